@@ -113,14 +113,16 @@ impl Seen {
             let regions = callbacks::REGIONS.lock().expect("no callback panics");
             let total: usize = regions.iter().map(|(start, stop)| stop - start).sum();
             self.buckets.resize(total, 0);
-            let (mut at, mut new) = (0, false);
+            let mut at = 0;
+            let mut new = false;
             for (start, stop) in regions.iter().copied() {
                 // SAFETY: as above; nothing else runs on this thread meanwhile.
                 let counters = unsafe { std::slice::from_raw_parts(start as *const u8, stop - start) };
                 for chunk in counters.chunks(64) {
                     if chunk.iter().any(|count| *count != 0) {
                         for (i, count) in chunk.iter().enumerate().filter(|(_, count)| **count != 0) {
-                            let (bit, seen) = (bucket(*count), &mut self.buckets[at + i]);
+                            let bit = bucket(*count);
+                            let seen = &mut self.buckets[at + i];
                             if *seen & bit == 0 {
                                 self.edges += usize::from(*seen == 0);
                                 *seen |= bit;

@@ -73,7 +73,6 @@ impl<P: Process> Driver<P> {
         driver
     }
 
-    /// The clocks.
     pub fn now(&self) -> Now {
         Now { mono: Instant(self.now), wall_ns: self.now }
     }
@@ -165,10 +164,7 @@ impl<P: Process> Driver<P> {
         let asked = self.asked.entry(link).or_default();
         let is_answer = matches!(kind, FrameKind::MdsReply | FrameKind::CsReply | FrameKind::DataReply);
         // Mostly the oldest question is answered; with the top bit set, one that nobody asked.
-        let id = match is_answer && *which & 128 == 0 {
-            true => asked.pop_front().unwrap_or(0),
-            false => u64::from(*which),
-        };
+        let id = if is_answer && *which & 128 == 0 { asked.pop_front().unwrap_or(0) } else { u64::from(*which) };
         // Checksums at the end of a prefix stand for blocks of zeros.
         let head = match kind {
             FrameKind::Data => DATA_HEADER_SIZE,

@@ -36,7 +36,6 @@ pub struct Options {
     pub keep: bool,
 }
 
-/// What came out.
 #[derive(Clone, Debug, Default)]
 pub struct Report {
     /// Inputs of the corpus.
@@ -174,8 +173,10 @@ impl Run<'_> {
 
     /// Takes pieces out of a failing input while it fails in the same way.
     fn smaller(&self, bytes: &[u8], finding: String) -> (Vec<u8>, String) {
-        let (mut best, mut text) = (bytes.to_vec(), finding);
-        let (mut width, mut tries) = (best.len().next_power_of_two() / 2, 400);
+        let mut best = bytes.to_vec();
+        let mut text = finding;
+        let mut width = best.len().next_power_of_two() / 2;
+        let mut tries = 400;
         while width > 0 {
             let mut at = 0;
             while at < best.len() && tries > 0 {

@@ -180,12 +180,14 @@ fn fit_compared(bytes: &mut [u8], compared: &[(u64, u64)], rng: &mut Rng) {
         if width < 8 && (found | wanted) >> (8 * width) != 0 {
             continue;
         }
-        let (little, big) = (found.to_le_bytes(), found.to_be_bytes());
+        let little = found.to_le_bytes();
+        let big = found.to_be_bytes();
         let places: Vec<(usize, bool)> = bytes
             .windows(width)
             .enumerate()
             .flat_map(|(at, window)| {
-                let (is_little, is_big) = (window == &little[..width], window == &big[8 - width..]);
+                let is_little = window == &little[..width];
+                let is_big = window == &big[8 - width..];
                 [is_little.then_some((at, false)), is_big.then_some((at, true))].into_iter().flatten()
             })
             .take(64)
@@ -193,9 +195,10 @@ fn fit_compared(bytes: &mut [u8], compared: &[(u64, u64)], rng: &mut Rng) {
         if let Some((at, big)) = rng.choose(&places) {
             let value = wanted.wrapping_add(rng.below(3)).wrapping_sub(1);
             let field = &mut bytes[*at..at + width];
-            match big {
-                true => field.copy_from_slice(&value.to_be_bytes()[8 - width..]),
-                false => field.copy_from_slice(&value.to_le_bytes()[..width]),
+            if big {
+                field.copy_from_slice(&value.to_be_bytes()[8 - width..])
+            } else {
+                field.copy_from_slice(&value.to_le_bytes()[..width])
             }
             return;
         }

@@ -105,7 +105,9 @@ pub fn raise_order() -> CsOrder {
 
 /// A map entry.
 pub fn chunk(index: u64) -> ChunkEntry {
-    let (chunk, layer, version) = (ChunkId(900 + index), LayerId(1), ChunkVersion(2));
+    let chunk = ChunkId(900 + index);
+    let layer = LayerId(1);
+    let version = ChunkVersion(2);
     ChunkEntry { index, chunk, layer, version, minimum: 2, replicas: replicas(), disks: vec![0, 1] }
 }
 
@@ -161,8 +163,12 @@ fn volume_info() -> VolumeInfo {
 /// The content of every call there is. Inodes, chunks and servers are those of the world of the target `meta_command`.
 pub fn requests() -> Named<MdsRequest> {
     use MdsRequest::*;
-    let (root, file, name) = (InodeId::ROOT, InodeId(3), b"a file".to_vec());
-    let (volume, epoch, cs) = (VolumeId(2), Epoch(1), CsId(1025));
+    let root = InodeId::ROOT;
+    let file = InodeId(3);
+    let name = b"a file".to_vec();
+    let volume = VolumeId(2);
+    let epoch = Epoch(1);
+    let cs = CsId(1025);
     let purpose = "test".to_owned();
     let order = OrderDone {
         chunk: ChunkId(1),
@@ -504,7 +510,8 @@ pub fn pushes() -> Named<Push> {
 
 /// Pieces of a state image.
 pub fn image_pieces() -> Named<ImagePiece> {
-    let (voters, learners): (Vec<(u64, u64)>, Vec<u64>) = (vec![(1, 101), (2, 102)], vec![]);
+    let voters: Vec<(u64, u64)> = vec![(1, 101), (2, 102)];
+    let learners: Vec<u64> = vec![];
     let first = ImagePiece {
         index: 5000,
         term: 2,
@@ -523,7 +530,10 @@ pub fn image_pieces() -> Named<ImagePiece> {
 
 /// Every rare call to a chunk server, about the world of the target `cs_core`.
 pub fn cs_calls() -> Named<CsRequest> {
-    let (volume, chunk, epoch, version) = (VolumeId(77), ChunkId(900), Epoch(3), ChunkVersion(2));
+    let volume = VolumeId(77);
+    let chunk = ChunkId(900);
+    let epoch = Epoch(3);
+    let version = ChunkVersion(2);
     vec![
         ("hello", CsRequest::Hello { session: 9, generation: 1 }),
         ("fence", CsRequest::Fence { volume, epoch }),
@@ -542,7 +552,9 @@ pub fn cs_calls() -> Named<CsRequest> {
 
 /// Every answer to them.
 pub fn cs_replies() -> Named<Result<CsReply, CsError>> {
-    let (volume, chunk, epoch) = (VolumeId(77), ChunkId(900), Epoch(3));
+    let volume = VolumeId(77);
+    let chunk = ChunkId(900);
+    let epoch = Epoch(3);
     let entry = TailEntry { chunk, first_block: 3, block_count: 2, epoch, sequence: Sequence(4), unmap: false };
     let range = BlockRange { first_block: 0, block_count: 16, mapped: true, tail: Some((epoch, Sequence(4))) };
     vec![

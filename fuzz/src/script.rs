@@ -37,7 +37,8 @@ pub fn script<'a>(pieces: impl IntoIterator<Item = (u8, &'a [u8])>) -> Vec<u8> {
 
 /// All pieces, however many: for makers of seeds.
 pub fn all(bytes: &[u8]) -> Vec<(u8, &[u8])> {
-    let (mut found, mut rest) = (Vec::new(), bytes);
+    let mut found = Vec::new();
+    let mut rest = bytes;
     loop {
         let some = pieces(rest);
         let used: usize = some.iter().map(|(_, piece)| HEAD + piece.len()).sum();

@@ -6,15 +6,12 @@
 
 use crate::Model;
 
-/// Replicas.
 const REPLICAS: usize = 3;
-/// Clients.
 const CLIENTS: usize = 2;
 
 /// A rule left out on purpose, to see that the model notices.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Mistake {
-    /// None.
     None,
     /// Chunk servers do not compare epochs.
     NoEpochCheck,

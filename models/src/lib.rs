@@ -21,7 +21,6 @@ pub trait Model {
     /// A state.
     type State: Clone + Eq + Hash + Debug;
 
-    /// Where it begins.
     fn initial(&self) -> Self::State;
 
     /// Every state one step away, with the name of the step.
@@ -31,18 +30,15 @@ pub trait Model {
     fn broken(&self, state: &Self::State) -> Option<&'static str>;
 }
 
-/// What exploring found.
 #[derive(Debug)]
 pub enum Verdict {
     /// No reachable state is broken; this many were visited.
     Holds(usize),
     /// A broken state, and the last step into it.
     Broken {
-        /// What is wrong.
         what: &'static str,
         /// The step that broke it.
         step: &'static str,
-        /// The state.
         state: String,
         /// States visited before.
         visited: usize,

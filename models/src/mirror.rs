@@ -15,7 +15,6 @@ use crate::Model;
 /// A rule left out on purpose.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Mistake {
-    /// None.
     None,
     /// A witness that has just started grants requests before both sides have confirmed their state.
     TrustStart,
@@ -103,7 +102,6 @@ struct Witness {
     is_promoted: bool,
 }
 
-/// A state.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct State {
     sides: [Side; 2],
@@ -164,7 +162,9 @@ impl State {
 
 impl Mirror {
     fn primary(&self, state: &State, own: usize, out: &mut Out) {
-        let (peer, side, other) = (1 - own, state.sides[own], state.sides[1 - own]);
+        let peer = 1 - own;
+        let side = state.sides[own];
+        let other = state.sides[1 - own];
         let is_peer = other.generation == side.generation && !other.is_promoting;
         let is_linked = side.is_linked && other.is_linked && is_peer;
         for is_answered in [false, true] {
@@ -257,7 +257,8 @@ impl Mirror {
 
     fn judge(&self, next: &mut State, own: usize) {
         let Message::Report { generation, round, is_claim, token, is_awaited } = next.messages[own] else { return };
-        let (witness, mistake) = (&mut next.witness, self.mistake);
+        let witness = &mut next.witness;
+        let mistake = self.mistake;
         if generation > witness.generation {
             *witness = Witness { generation, confirmed: witness.confirmed, ..Witness::default() };
         }
@@ -292,7 +293,8 @@ impl Model for Mirror {
 
     fn successors(&self, state: &State, out: &mut Out) {
         for own in 0..2 {
-            let (side, message) = (state.sides[own], state.messages[own]);
+            let side = state.sides[own];
+            let message = state.messages[own];
             if is_primary(own, side.generation) {
                 self.primary(state, own, out)
             } else {

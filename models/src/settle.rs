@@ -11,7 +11,6 @@ const REPLICAS: usize = 3;
 /// A rule left out on purpose.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Mistake {
-    /// None.
     None,
     /// The flush is acknowledged when all but one replica are durable.
     FlushEarly,

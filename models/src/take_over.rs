@@ -12,7 +12,6 @@ const TERM: u8 = 4;
 /// A rule left out on purpose, to see that the model notices.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Mistake {
-    /// None.
     None,
     /// A missing lock file counts as proof.
     AbsenceProves,
@@ -30,7 +29,6 @@ pub enum Mistake {
     ContestIgnored,
 }
 
-/// The model.
 #[derive(Clone, Copy, Debug)]
 pub struct TakeOver {
     /// Rule left out.

@@ -41,7 +41,9 @@ fn main() {
         }
         return;
     }
-    let (first, count, apart) = (number(0).unwrap_or(1), number(1).unwrap_or(1), number(2).unwrap_or(1));
+    let first = number(0).unwrap_or(1);
+    let count = number(1).unwrap_or(1);
+    let apart = number(2).unwrap_or(1);
     let options = Options {
         verbose: flag("--trace"),
         frames: flag("--frames"),

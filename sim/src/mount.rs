@@ -58,9 +58,7 @@ struct Open {
     on_lost: RefCell<Option<Box<dyn FnOnce()>>>,
 }
 
-/// One mount.
 pub(crate) struct Mount {
-    /// Its files.
     pub files: Files,
     shared: Rc<Shared>,
     volumes: BTreeMap<VolumeHandle, Weak<Open>>,
@@ -331,9 +329,8 @@ impl Mount {
                     }
                     done();
                 });
-                world.with::<ClientCore, _>(node, |core, now, out| match release {
-                    true => core.release(now, handle, done, out),
-                    false => core.close(now, handle, done, out),
+                world.with::<ClientCore, _>(node, |core, now, out| {
+                    if release { core.release(now, handle, done, out) } else { core.close(now, handle, done, out) }
                 });
             }
         }

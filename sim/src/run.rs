@@ -28,7 +28,6 @@ pub struct Options {
 /// What became of a seed.
 #[derive(Clone, Debug, Default)]
 pub struct Outcome {
-    /// The seed.
     pub seed: u64,
     /// Virtual time that passed, in nanoseconds.
     pub virtual_ns: u64,
@@ -59,7 +58,8 @@ impl Outcome {
 
 impl fmt::Display for Outcome {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (seed, seconds) = (self.seed, self.virtual_ns / 1_000_000_000);
+        let seed = self.seed;
+        let seconds = self.virtual_ns / 1_000_000_000;
         let Some(broken) = &self.broken else {
             let (writes, reads) = self.work;
             let fsx = self.fsx;

@@ -102,7 +102,6 @@ struct Clock {
 
 /// One simulated machine with one process.
 pub struct Node {
-    /// Where it listens.
     pub addr: SocketAddr,
     /// Who it is, as its peers learn after the handshake.
     pub identity: NodeId,
@@ -135,7 +134,6 @@ impl Node {
     }
 }
 
-/// The world.
 pub struct World {
     now: u64,
     tick: u64,
@@ -473,7 +471,9 @@ impl World {
 
     fn connected(&mut self, id: u64) {
         let Some(conn) = self.net.conn(id) else { return };
-        let (from, to, link) = (conn.initiator.0, conn.acceptor_node, conn.initiator.1);
+        let from = conn.initiator.0;
+        let to = conn.acceptor_node;
+        let link = conn.initiator.1;
         let reachable = !self.net.is_blocked(from, to) && !self.net.is_blocked(to, from);
         let is_closed = self.rejection(from, to).is_some();
         if self.nodes[to.0].process.is_none() || !reachable || is_closed || self.nodes[to.0].paused {
@@ -483,8 +483,10 @@ impl World {
             return;
         }
         let accepted = self.net.accept(id);
-        let (from_identity, to_identity) = (self.nodes[from.0].identity, self.nodes[to.0].identity);
-        let (from_level, to_level) = (self.nodes[from.0].level, self.nodes[to.0].level);
+        let from_identity = self.nodes[from.0].identity;
+        let to_identity = self.nodes[to.0].identity;
+        let from_level = self.nodes[from.0].level;
+        let to_level = self.nodes[to.0].level;
         self.deliver(to, Event::Net(NetEvent::Up { link: accepted, peer: from_identity, level: from_level }));
         self.deliver(from, Event::Net(NetEvent::Up { link, peer: to_identity, level: to_level }));
     }
@@ -637,7 +639,8 @@ impl World {
             let delay = state.disk_delay_ns + queued;
             state.disks[usize::from(index.0)].submit(request);
             let took = self.rng_disk.range(20_000, 200_000) + delay;
-            let (ready, expires) = (self.now + took, self.now + DISK_DEADLINE);
+            let ready = self.now + took;
+            let expires = self.now + DISK_DEADLINE;
             let at = DiskWork { disk: index.0, io, ready, expires };
             self.schedule(took.min(DISK_DEADLINE), Happening::Disk { node, incarnation, at });
         }

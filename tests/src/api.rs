@@ -14,14 +14,10 @@ pub struct Api {
     headers: Vec<(String, String)>,
 }
 
-/// A response.
 #[derive(Debug)]
 pub struct Reply {
-    /// Its status.
     pub status: u16,
-    /// Its headers.
     pub headers: HeaderMap,
-    /// Its body.
     pub text: String,
 }
 
@@ -36,9 +32,7 @@ pub struct EventStream {
 pub struct ServerEvent {
     /// The last id up to this event.
     pub id: String,
-    /// Its name.
     pub name: String,
-    /// Its data.
     pub data: Value,
 }
 
@@ -125,29 +119,26 @@ impl Api {
         self.send("GET", &format!("/api/v1{path}"), None)
     }
 
-    /// POST.
     pub fn post(&self, path: &str, body: Value) -> Reply {
         self.send("POST", &format!("/api/v1{path}"), Some(&body.to_string()))
     }
 
-    /// PUT.
     pub fn put(&self, path: &str, body: Value) -> Reply {
         self.send("PUT", &format!("/api/v1{path}"), Some(&body.to_string()))
     }
 
-    /// PATCH.
     pub fn patch(&self, path: &str, body: Value) -> Reply {
         self.send("PATCH", &format!("/api/v1{path}"), Some(&body.to_string()))
     }
 
-    /// DELETE.
     pub fn delete(&self, path: &str) -> Reply {
         self.send("DELETE", &format!("/api/v1{path}"), None)
     }
 
     /// The items of all pages of a list.
     pub fn list(&self, path: &str) -> Vec<Value> {
-        let (mut all, mut cursor) = (Vec::new(), String::new());
+        let mut all = Vec::new();
+        let mut cursor = String::new();
         loop {
             let page =
                 self.get(&format!("{path}{}cursor={cursor}", if path.contains('?') { '&' } else { '?' })).expect(200);
@@ -202,7 +193,8 @@ impl Reply {
 impl EventStream {
     /// The next event; `None` when the server has ended the stream.
     pub fn next_event(&mut self) -> Option<ServerEvent> {
-        let (mut name, mut data) = ("message".to_owned(), None);
+        let mut name = "message".to_owned();
+        let mut data = None;
         loop {
             let line = self.lines.next()?.expect("the stream delivers an event or ends");
             match line.split_once(':').map(|(field, value)| (field, value.trim_start())) {

@@ -216,7 +216,6 @@ impl Cluster {
         self.pids.lock().expect("not poisoned").extend(self.processes().values());
     }
 
-    /// Its directory.
     pub fn dir(&self) -> &Path {
         &self.dir
     }

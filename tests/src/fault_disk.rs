@@ -368,7 +368,8 @@ impl Filesystem for Passing {
             if !flags.is_empty() {
                 return Err(Errno::EINVAL);
             }
-            let (old, new) = (self.relative(parent)?.join(name), self.relative(new_parent)?.join(new_name));
+            let old = self.relative(parent)?.join(name);
+            let new = self.relative(new_parent)?.join(new_name);
             fs::rename(self.root.join(&old), self.root.join(&new))?;
             for path in self.paths.lock().expect("not poisoned").values_mut() {
                 if let Ok(rest) = path.strip_prefix(&old) {

@@ -26,11 +26,9 @@ pub struct Loss {
     pub percent: u8,
 }
 
-/// One host.
 pub struct Host {
     /// What it is called.
     pub name: String,
-    /// Its address.
     pub addr: String,
     namespace: String,
     handle: File,
@@ -192,7 +190,8 @@ impl Network {
         ip(&["netns", "add", &namespace])?;
         let handle = open(&namespace).inspect_err(|_| drop(ip(&["netns", "del", &namespace])))?;
         self.hosts.push(Host { name: name.to_owned(), addr: addr.clone(), namespace: namespace.clone(), handle });
-        let (middle, port) = (&self.middle, format!("port{number}"));
+        let middle = &self.middle;
+        let port = format!("port{number}");
         ip(&["link", "add", "eth0", "netns", &namespace, "type", "veth", "peer", "name", &port, "netns", middle])?;
         ip(&["-n", &namespace, "addr", "add", &format!("{addr}/24"), "dev", "eth0"])?;
         ip(&["-n", &namespace, "link", "set", "eth0", "up"])?;

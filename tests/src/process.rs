@@ -59,7 +59,8 @@ fn poll_interval(waited: Duration) -> Duration {
 /// Waits until `look` gives something, or for `limit`. The pauses grow as the wait goes on.
 #[expect(clippy::disallowed_methods, reason = "polling other processes")]
 pub fn try_poll<T>(limit: Duration, mut look: impl FnMut() -> Option<T>) -> Option<T> {
-    let (begun, limit) = (now(), wait_limit(limit));
+    let begun = now();
+    let limit = wait_limit(limit);
     loop {
         let found = look();
         if found.is_some() || begun.elapsed() >= limit {
@@ -169,7 +170,8 @@ fn wait_for_exit(child: &mut Child, limit: Duration) -> Option<ExitStatus> {
     let fd = unsafe { libc::syscall(libc::SYS_pidfd_open, child.id(), 0) };
     assert!(fd >= 0, "pidfd_open: {}", std::io::Error::last_os_error());
     // SAFETY: the descriptor is new, and nothing else owns it.
-    let (begun, pidfd) = (now(), unsafe { OwnedFd::from_raw_fd(fd as libc::c_int) });
+    let begun = now();
+    let pidfd = unsafe { OwnedFd::from_raw_fd(fd as libc::c_int) };
     loop {
         if let Some(status) = child.try_wait().expect("wait for a child") {
             return Some(status);

@@ -16,7 +16,8 @@ pub fn contains(bytes: &[u8], text: &[u8]) -> bool {
 
 /// Whether a file holds `text` within one 4 KiB block.
 pub fn file_contains(path: &Path, text: &[u8]) -> bool {
-    let (mut file, mut piece) = (File::open(path).expect("open the file"), vec![0; 1 << 20]);
+    let mut file = File::open(path).expect("open the file");
+    let mut piece = vec![0; 1 << 20];
     loop {
         let count = file.read(&mut piece).expect("read the file");
         if count == 0 {
@@ -41,7 +42,8 @@ impl Capture {
     #[expect(unsafe_code, reason = "packet(7)")]
     pub fn start() -> Self {
         use std::os::fd::FromRawFd;
-        let (kind, all) = (libc::SOCK_RAW | libc::SOCK_NONBLOCK | libc::SOCK_CLOEXEC, (libc::ETH_P_ALL as u16).to_be());
+        let kind = libc::SOCK_RAW | libc::SOCK_NONBLOCK | libc::SOCK_CLOEXEC;
+        let all = (libc::ETH_P_ALL as u16).to_be();
         let size: libc::c_int = 256 << 20;
         // SAFETY: plain system calls; `size` outlives them, and the new descriptor has no other owner.
         unsafe {
@@ -55,7 +57,8 @@ impl Capture {
 
     /// The bytes of all packets since the last call.
     pub fn take(&self) -> Vec<u8> {
-        let (mut all, mut packet) = (Vec::new(), vec![0; 1 << 20]);
+        let mut all = Vec::new();
+        let mut packet = vec![0; 1 << 20];
         while let Ok(count) = (&self.0).read(&mut packet) {
             all.extend_from_slice(&packet[..count]);
         }

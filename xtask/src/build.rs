@@ -76,10 +76,8 @@ impl Built {
         // Cargo's own warnings, such as those about the network, point at no source.
         let places = diagnostics.lines().filter_map(|line| line.trim_start().strip_prefix("--> "));
         let places: Vec<&str> = places.collect();
-        let warnings = match places.is_empty() {
-            true => Ok(()),
-            false => Err(format!("the build has warnings at {}", places.join(", "))),
-        };
+        let warnings =
+            if places.is_empty() { Ok(()) } else { Err(format!("the build has warnings at {}", places.join(", "))) };
         Self { test_executable_count, warnings }
     }
 }

@@ -184,7 +184,8 @@ fn add_blob(layout: &Path, file: &Path, kind: &str) -> Result<(String, String)> 
 }
 
 fn pack(work: &Path, tag: &str, out: &Path) -> Result<()> {
-    let (layout, blob) = (work.join("layout"), work.join("blob"));
+    let layout = work.join("layout");
+    let blob = work.join("blob");
     let add_json = |kind: &str, text: String| write(&blob, &text).and_then(|()| add_blob(&layout, &blob, kind));
     let architecture = match std::env::consts::ARCH {
         "x86_64" => "amd64",

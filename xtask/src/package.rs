@@ -70,7 +70,9 @@ pub(crate) type Result<T> = std::result::Result<T, String>;
 
 /// Builds the packages and prints their paths.
 pub fn run(root: &Path, arguments: &[String]) -> ExitCode {
-    let (mut binary, mut out, mut only) = (None, None, None);
+    let mut binary = None;
+    let mut out = None;
+    let mut only = None;
     for option in arguments.chunks(2) {
         match option {
             [flag, path] if flag == "--binary" => binary = Some(PathBuf::from(path)),

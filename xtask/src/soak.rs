@@ -62,7 +62,8 @@ fn list(root: &Path, options: &Options) -> Outcome {
 
 /// Runs a shard, and records its pass if that is true of `commit`, which was checked out when the soak began.
 fn run_shard(soak: &Soak<'_>, shard: &Shard, commit: &Result<String, String>) -> Outcome {
-    let (started, again) = (steps::now(), format!("cargo xtask soak {} --seed {}", shard.name, soak.seed));
+    let started = steps::now();
+    let again = format!("cargo xtask soak {} --seed {}", shard.name, soak.seed);
     println!("repeat this shard with `{again}`");
     steps::timed(shard.name, || soak.run(shard)).map_err(|why| format!("{why}\nrepeat it with `{again}`"))?;
     let minutes = started.elapsed().as_secs().div_ceil(60);
@@ -110,7 +111,8 @@ impl Options {
     fn parse(arguments: &[String]) -> Result<Self, String> {
         // The standard library keys its hashers from the operating system's random source.
         let seed = RandomState::new().build_hasher().finish() >> 16;
-        let (only, skipped) = (Vec::new(), Vec::new());
+        let only = Vec::new();
+        let skipped = Vec::new();
         let mut options = Self { minutes: SEARCH_MINUTES, seed, only, skipped, count: usize::MAX, is_listing: false };
         let mut words = arguments.iter().peekable();
         while let Some(word) = words.next() {

@@ -112,7 +112,8 @@ pub fn run(command: &mut Command) -> Outcome {
 pub fn task(root: &Path, name: &str, work: impl FnOnce() -> Outcome) -> ExitCode {
     verdict(name, || {
         require_nextest()?;
-        let (started, dir) = (now(), target::dir());
+        let started = now();
+        let dir = target::dir();
         let files = crate::tracked(root, "");
         if files.is_empty() {
             return Err(format!("git lists no files in {}; the tasks need a git checkout", root.display()));

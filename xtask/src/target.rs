@@ -181,7 +181,8 @@ mod tests {
     fn another_checkout_compiles_what_differs_whether_it_is_older_or_newer() {
         for second in [50, 1 << 32] {
             let (place, first) = built();
-            let (other, built_at) = (place.checkout("other", second), now());
+            let other = place.checkout("other", second);
+            let built_at = now();
             drop(place.claim(&other));
             let [same, differs, located] = times(&other);
             assert_eq!(same, times(&first)[0]);
@@ -225,7 +226,8 @@ mod tests {
         let task = place.claim(&first);
         write(&first.join("same.rs"), b"edited", 200);
         drop(task);
-        let (other, built_at) = (place.checkout("other", 50), now());
+        let other = place.checkout("other", 50);
+        let built_at = now();
         drop(place.claim(&other));
         assert!(times(&other)[0] >= built_at);
     }

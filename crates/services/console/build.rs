@@ -100,7 +100,8 @@ fn install(web: &Path, work: &Path) -> io::Result<()> {
     for name in MANIFESTS {
         copy(&web.join(name), &work.join(name))?;
     }
-    let (lock, installed) = (fs::read(web.join("package-lock.json"))?, work.join("node_modules/.installed"));
+    let lock = fs::read(web.join("package-lock.json"))?;
+    let installed = work.join("node_modules/.installed");
     if fs::read(&installed).is_ok_and(|previous| previous == lock) {
         return Ok(());
     }

@@ -17,7 +17,8 @@ pub const TARGET: Target = Target {
 };
 
 fn answer(bytes: &[u8]) -> (Vec<u8>, Result<Responder, AuthError>) {
-    let (key, cluster) = (samples::key(), samples::CLUSTER);
+    let key = samples::key();
+    let cluster = samples::CLUSTER;
     Responder::answer(&key, "stor1", cluster, samples::at_present(NodeId::Mds(MdsId(1))), [2; 32], bytes)
 }
 
@@ -46,7 +47,8 @@ fn seeds() -> Seeds {
     let initiator = samples::initiator(Some(samples::CLUSTER));
     let hello = initiator.hello();
     let (challenge, _) = answer(&hello);
-    let (proof, verdict) = (samples::proof(), samples::verdict());
+    let proof = samples::proof();
+    let verdict = samples::verdict();
     let (refusal, _) = answer(&samples::stranger().hello());
     let steps: [(u8, &[u8]); 5] = [(0, &hello), (1, &challenge), (2, &proof), (3, &verdict), (1, &refusal)];
     vec![

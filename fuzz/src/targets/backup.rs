@@ -50,9 +50,11 @@ fn seal(bytes: &mut [u8]) {
     let Some(after) = bytes.get(HEADER..HEADER.saturating_add(name)) else { return };
     let crc = crc64(&[&bytes[..HEADER - 8], after].concat());
     bytes[HEADER - 8..HEADER].copy_from_slice(&crc.to_le_bytes());
-    let (mut at, mut pairs) = (HEADER + name, 0u64);
+    let mut at = HEADER + name;
+    let mut pairs = 0u64;
     while bytes.len() >= at + BLOCK_HEADER {
-        let (size, count) = (number(bytes, at), number(bytes, at + 4));
+        let size = number(bytes, at);
+        let count = number(bytes, at + 4);
         if (size, count) == (0, 0) {
             bytes[at + 8..at + 16].copy_from_slice(&pairs.to_le_bytes());
             return;

@@ -48,9 +48,11 @@ fn run(bytes: &[u8]) {
 
 /// What the user does: open, write, read, flush, discard, list extents, close, call.
 fn act(driver: &mut Driver<ClientCore>, piece: &[u8], handle: &Rc<Cell<Option<VolumeHandle>>>, blocks: &Buf) {
-    let (now, mut out) = (driver.now(), Effects::default());
+    let now = driver.now();
+    let mut out = Effects::default();
     let byte = |at: usize| u64::from(piece.get(at).copied().unwrap_or(0));
-    let (offset, len) = (byte(1) << 16 | byte(2) << 9, (byte(3) << 8 | 1).min(blocks.len() as u64));
+    let offset = byte(1) << 16 | byte(2) << 9;
+    let len = (byte(3) << 8 | 1).min(blocks.len() as u64);
     let core = &mut driver.core;
     let op = match byte(0) & 7 {
         0 => {

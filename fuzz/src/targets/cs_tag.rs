@@ -28,7 +28,8 @@ fn seeds() -> Seeds {
     let replicas = vec![replica(1025, ReplicaRole::Current), replica(1026, ReplicaRole::Rebuilding)];
     let rebuilding = CopyState::Rebuilding { base: Some(ChunkVersion(4)), joined: ChunkVersion(7) };
     let tag = |state| {
-        let (set_version, replicas) = (ChunkVersion(8), replicas.clone());
+        let set_version = ChunkVersion(8);
+        let replicas = replicas.clone();
         ChunkTag { state, set_version, replicas, suspects: vec![(0, 16), (700, 1)] }.encode()
     };
     vec![

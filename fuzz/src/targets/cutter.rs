@@ -43,7 +43,9 @@ fn plain(stream: &[u8], authenticated: bool) -> Vec<(u64, u64, u64)> {
 }
 
 fn cut(stream: &[u8], authenticated: bool, piece: usize, scratch: &mut [u8]) -> Vec<(u64, u64, u64)> {
-    let (mut cutter, mut frames, mut at) = (Cutter::default(), Vec::new(), 0);
+    let mut cutter = Cutter::default();
+    let mut frames = Vec::new();
+    let mut at = 0;
     if authenticated {
         cutter.set_authenticated();
     }
@@ -75,7 +77,8 @@ fn cut(stream: &[u8], authenticated: bool, piece: usize, scratch: &mut [u8]) -> 
 
 fn run(bytes: &[u8]) {
     let [mode, piece, stream @ ..] = bytes else { return };
-    let (authenticated, piece) = (mode & 1 == 1, 1 + usize::from(*piece) * 64);
+    let authenticated = mode & 1 == 1;
+    let piece = 1 + usize::from(*piece) * 64;
     let mut scratch = vec![0; SCRATCH];
     let expected = plain(stream, authenticated);
     let found = measured(stream.len(), || cut(stream, authenticated, piece, &mut scratch));

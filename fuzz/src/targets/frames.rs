@@ -48,7 +48,8 @@ pub fn seal(bytes: &mut Vec<u8>) {
     while rest.len() >= FRAME_HEADER_SIZE {
         let len =
             |at: usize, rest: &[u8]| u32::from_le_bytes(rest[at..at + 4].try_into().expect("four bytes")) as usize;
-        let (prefix, payload) = (len(16, rest), len(20, rest));
+        let prefix = len(16, rest);
+        let payload = len(20, rest);
         if let Some(body) = rest.get(FRAME_HEADER_SIZE..FRAME_HEADER_SIZE.saturating_add(prefix)) {
             let sum = crc32c(body).to_le_bytes();
             rest[24..28].copy_from_slice(&sum);

@@ -117,7 +117,8 @@ fn place() -> NamedTempFile {
 /// Reads all of an image as a server does: in order for others, in ranges and by key for itself.
 fn read(base: &RedbBase) -> Result<State, BaseError> {
     let all = || -> Result<State, BaseError> {
-        let (mut reader, mut pairs) = (base.reader(), BTreeMap::new());
+        let mut reader = base.reader();
+        let mut pairs = BTreeMap::new();
         loop {
             let part = reader.next_pairs(10_000)?;
             if part.is_empty() {

@@ -74,7 +74,8 @@ fn run(bytes: &[u8]) {
     let [mode, piece, stream @ ..] = bytes else { return };
     let zeros = Buf::zeroed(64 << 10);
     measured(stream.len(), || {
-        let (mut stream, budget) = (stream, Budget::new(BUDGET_SIZE));
+        let mut stream = stream;
+        let budget = Budget::new(BUDGET_SIZE);
         if let Some(login) = log_in(&mut stream) {
             converse(Session::new(&login, budget.clone()), stream.chunks(1 + usize::from(*piece) * 16), *mode, &zeros);
         }
@@ -98,7 +99,8 @@ fn log_in(stream: &mut &[u8]) -> Option<Established> {
 }
 
 fn converse<'a>(mut session: Session, pieces: impl Iterator<Item = &'a [u8]>, mode: u8, zeros: &Buf) {
-    let (mut held, mut running) = (Vec::new(), Vec::new());
+    let mut held = Vec::new();
+    let mut running = Vec::new();
     for arrived in pieces {
         held.extend_from_slice(arrived);
         loop {
@@ -170,7 +172,8 @@ fn command(number: u32, flags: u8, size: u32, cdb: &[u8]) -> Header {
 }
 
 fn seeds() -> Seeds {
-    let (plain, checked) = (Digests::default(), Digests { header: true, data: true });
+    let plain = Digests::default();
+    let checked = Digests { header: true, data: true };
     let session = |parts: &[Vec<u8>]| [vec![0, 3], parts.concat()].concat();
     let open = login(0x87, "InitiatorName=i TargetName=t InitialR2T=No FirstBurstLength=512 MaxBurstLength=512");
     let immediate =

@@ -29,7 +29,8 @@ fn complete(disk: &mut SimDisk, request: DiskRequest) -> cairn_env::DiskDone {
 
 /// Each three bytes are a block, an offset and a value.
 fn run(bytes: &[u8]) {
-    let (mut main, mut log) = (SimDisk::new(SIZE), SimDisk::new(SIZE));
+    let mut main = SimDisk::new(SIZE);
+    let mut log = SimDisk::new(SIZE);
     let request = |op| DiskRequest { io: IoId(0), op };
     format::create(CONFIG.id, SIZE).into_iter().for_each(|op| drop(complete(&mut log, request(op))));
     let devices = |device, request| complete(if device == Device::Main { &mut main } else { &mut log }, request);

@@ -77,7 +77,8 @@ fn seeds() -> Seeds {
     let wait = |ms: u16| (WAIT, ms.to_le_bytes().to_vec());
     let begin = [wait(1100), wait(1100), wait(1100), (ACCEPT, vec![0, 9])];
     let call = |session: u64, sequence: u64, request: MdsRequest| {
-        let (session, acknowledged) = (ClientId(session), sequence.saturating_sub(1));
+        let session = ClientId(session);
+        let acknowledged = sequence.saturating_sub(1);
         let call = Call { session, sequence, acknowledged, wall_ns: 5, request };
         frame(FrameKind::MdsCall, 0, &cairn_wire::encode(&call))
     };

@@ -50,7 +50,8 @@ impl World {
 
     fn call(&mut self, session: u64, request: MdsRequest) -> Result<MdsReply, MdsError> {
         self.sequence += 1;
-        let (sequence, acknowledged) = (self.sequence, self.sequence - 1);
+        let sequence = self.sequence;
+        let acknowledged = self.sequence - 1;
         let call = Call { session: ClientId(session), sequence, acknowledged, wall_ns: 1, request };
         self.command(&Command::Call { call, wall_ns: 1 })
     }

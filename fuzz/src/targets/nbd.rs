@@ -53,7 +53,9 @@ fn run(bytes: &[u8]) {
 fn converse(stream: &[u8], tls: TlsMode, mode: u8, piece: usize, zeros: &Buf) {
     let mut output = Output::new();
     let mut session = Session::new(tls, &mut output);
-    let (mut held, mut events, mut waiting) = (Vec::new(), Vec::new(), Vec::new());
+    let mut held = Vec::new();
+    let mut events = Vec::new();
+    let mut waiting = Vec::new();
     for arrived in stream.chunks(piece) {
         let mut arrived = arrived;
         let room = session.payload_mut();
@@ -129,7 +131,8 @@ fn go(kind: u32, name: &str) -> Vec<u8> {
 }
 
 fn meta(kind: u32, name: &str, query: &str) -> Vec<u8> {
-    let (len, query_len) = (name.len() as u32, query.len() as u32);
+    let len = name.len() as u32;
+    let query_len = query.len() as u32;
     let count = 1u32.to_be_bytes();
     opt(kind, &[&len.to_be_bytes()[..], name.as_bytes(), &count, &query_len.to_be_bytes(), query.as_bytes()].concat())
 }
@@ -137,14 +140,16 @@ fn meta(kind: u32, name: &str, query: &str) -> Vec<u8> {
 fn request(kind: u16, flags: u16, offset: u64, len: u32, payload: &[u8]) -> Vec<u8> {
     let head = 0x2560_9513u32.to_be_bytes();
     let cookie = 7u64.to_be_bytes();
-    let (flags, kind) = (flags.to_be_bytes(), kind.to_be_bytes());
+    let flags = flags.to_be_bytes();
+    let kind = kind.to_be_bytes();
     [&head[..], &flags, &kind, &cookie, &offset.to_be_bytes(), &len.to_be_bytes(), payload].concat()
 }
 
 fn extended(kind: u16, flags: u16, offset: u64, len: u64, payload: &[u8]) -> Vec<u8> {
     let head = 0x21e4_1c71u32.to_be_bytes();
     let cookie = 7u64.to_be_bytes();
-    let (flags, kind) = (flags.to_be_bytes(), kind.to_be_bytes());
+    let flags = flags.to_be_bytes();
+    let kind = kind.to_be_bytes();
     [&head[..], &flags, &kind, &cookie, &offset.to_be_bytes(), &len.to_be_bytes(), payload].concat()
 }
 

@@ -61,7 +61,9 @@ fn run(bytes: &[u8]) {
 }
 
 fn converse(stream: &[u8], pool: &MemoryPool, reads: bool, piece: usize) {
-    let (mut session, mut role, mut held) = (Session::new(pool.clone()), Role::Unconnected, Vec::new());
+    let mut session = Session::new(pool.clone());
+    let mut role = Role::Unconnected;
+    let mut held = Vec::new();
     for mut arrived in stream.chunks(piece) {
         if held.is_empty() {
             let space = session.payload_mut();
@@ -153,9 +155,12 @@ type Step<'a> = (Command, &'a [u8], u32);
 
 /// A host that connects a queue, sends commands, and answers a first R2T for 512 bytes.
 fn host(digests: u8, nqn: &str, queue_id: u16, steps: &[Step<'_>]) -> Vec<u8> {
-    let (encoder, mut output) = (Encoder { digests: Digests::from_bits(digests), alignment: 0 }, Output::new());
+    let encoder = Encoder { digests: Digests::from_bits(digests), alignment: 0 };
+    let mut output = Output::new();
     encoder.greeting(&mut output, kind::IC_REQUEST, 0);
-    let (subsystem_nqn, host_nqn, controller_id) = (nqn.to_owned(), NQN.to_owned(), Connect::ANY_CONTROLLER);
+    let subsystem_nqn = nqn.to_owned();
+    let host_nqn = NQN.to_owned();
+    let controller_id = Connect::ANY_CONTROLLER;
     let connect = Connect {
         queue_id,
         entries: 32,

@@ -36,8 +36,8 @@ fn seal(bytes: &mut [u8]) {
 }
 
 fn seeds() -> Seeds {
-    let (pointer, mut record) =
-        (Pointer { pack: PACK, offset: 0, len: 2, checksum: crc32c(b"hi"), stamp_ns: 7, key: None }, Vec::new());
+    let pointer = Pointer { pack: PACK, offset: 0, len: 2, checksum: crc32c(b"hi"), stamp_ns: 7, key: None };
+    let mut record = Vec::new();
     encode(InodeId(5), &pointer, b"hi", &mut record);
     vec![seed("record", record)]
 }

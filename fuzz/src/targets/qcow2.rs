@@ -35,7 +35,8 @@ fn run(bytes: &[u8]) {
     drop(detect(&bytes[..bytes.len().min(HEAD_SIZE)], None));
     let read = async {
         let mut reader = Reader::open(Memory(bytes)).await?;
-        let (size, mut end) = (reader.disk_size(), 0);
+        let size = reader.disk_size();
+        let mut end = 0;
         while let Some((offset, cluster)) = reader.next().await? {
             assert!(offset >= end && offset + cluster.len() as u64 <= size, "clusters ascend within the disk");
             end = offset + cluster.len() as u64;

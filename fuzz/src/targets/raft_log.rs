@@ -88,7 +88,9 @@ fn run(bytes: &[u8]) {
         }
         base.clone()
     });
-    let (places, mut sealed, mut applied) = (groups(&log), true, 0);
+    let places = groups(&log);
+    let mut sealed = true;
+    let mut applied = 0;
     for (kind, piece) in script::pieces(bytes) {
         if kind == 255 {
             applied = piece.iter().fold(0, |sum, byte| sum << 8 | u64::from(*byte)) & ((1 << 62) - 1);

@@ -17,7 +17,8 @@ pub const TARGET: Target = Target {
 };
 
 fn decode(body: &[u8], step: usize) -> Option<(Vec<u8>, Trailers)> {
-    let (mut chunks, mut all) = (Chunks::default(), Vec::new());
+    let mut chunks = Chunks::default();
+    let mut all = Vec::new();
     for bytes in body.chunks(step) {
         let mut input = bytes.to_vec().into();
         while let Some(data) = chunks.decode(&mut input).ok()? {

@@ -82,13 +82,15 @@ impl World {
         let most = self.available(wait).map(|available| len.min(available as usize));
         assert_eq!(count.map(|count| count > 0), most.map(|most| most > 0), "{wait:?}");
         assert!(count <= most, "{count:?} bytes were moved of {most:?}");
-        let (at, count) = (self.moved[wait as usize] % SIZE, count.unwrap_or(0));
+        let at = self.moved[wait as usize] % SIZE;
+        let count = count.unwrap_or(0);
         self.moved[wait as usize] += count as u64;
         (at as usize, count)
     }
 
     fn step(&mut self, kind: u8, (selector, number, bytes): (usize, u32, &[u8]), scratch: &mut [u8]) {
-        let (wait, len) = (WAITS[selector % 2], number as usize % (scratch.len() + 1));
+        let wait = WAITS[selector % 2];
+        let len = number as usize % (scratch.len() + 1);
         match kind {
             SET_WORD | ADD_TO_WORD => {
                 let value = &mut self.peer_words[selector % 4];
@@ -138,7 +140,8 @@ fn run(bytes: &[u8]) {
 }
 
 fn play(bytes: &[u8]) -> World {
-    let (mut world, mut scratch) = (World::new(), vec![0x5a; 256 << 10]);
+    let mut world = World::new();
+    let mut scratch = vec![0x5a; 256 << 10];
     for (kind, piece) in script::pieces(bytes) {
         let Some((&[selector, a, b, c, d], bytes)) = piece.split_first_chunk() else { continue };
         world.step(kind % 8, (selector.into(), u32::from_le_bytes([a, b, c, d]), bytes), &mut scratch);
@@ -155,7 +158,9 @@ fn seeds() -> Seeds {
         }
         out
     };
-    let (size, read, write) = (CAPACITY as u32, (READ, 0, 120_000), (WRITE, 0, 120_000));
+    let size = CAPACITY as u32;
+    let read = (READ, 0, 120_000);
+    let write = (WRITE, 0, 120_000);
     let request = [(SLEEP, 0, 0), (PUT_BYTES, 0, 0), (ADD_TO_WORD, 0, 10), (DOORBELLS, 1, 0), read];
     let reply = [(SET_WORD, 2, 1), (WRITE, 0, 0), (OWES, 0, 0), (OWES, 0, 0), (ADD_TO_WORD, 1, 10), (SLEEP, 0, 0)];
     let wrap_in = [(PUT_BYTES, 0, size - 5), (SET_WORD, 0, size), read, (ADD_TO_WORD, 0, 9), read, read, read, read];

@@ -47,7 +47,8 @@ fn seal(bytes: &mut [u8]) {
         }
         return;
     }
-    let (mut at, mut checksum) = (12, 0u64);
+    let mut at = 12;
+    let mut checksum = 0u64;
     while let Some(header) = bytes.get(at..at + 24) {
         let size = u32::from_le_bytes(header[4..8].try_into().expect("four bytes")) as usize;
         let Some(payload) = bytes.get(at + 32..at + 32 + size) else { return };

@@ -216,7 +216,8 @@ fn patched(mut bytes: Vec<u8>, piece: &[u8]) -> Vec<u8> {
 /// Applies one patch. The low two bits of the kind: superblock, group header, tree page, leaf; the next four which one;
 /// bit 7 leaves checksums alone.
 fn patch(base: &Base, disk: &mut SimDisk, kind: u8, piece: &[u8]) {
-    let (which, sealed) = (usize::from(kind >> 2 & 15), kind & 128 == 0);
+    let which = usize::from(kind >> 2 & 15);
+    let sealed = kind & 128 == 0;
     let root_slot = base.newest;
     match kind & 3 {
         0 => {
@@ -307,7 +308,8 @@ fn open_and_use(disk: SimDisk) {
     let _ = (report.to_string(), report.is_healthy());
     let options =
         StoreOptions { cache_bytes: 1, dirty_leaves_max: 12, chain_groups_max: 24, ..StoreOptions::default() };
-    let (mut copy, mut rng) = (disk.clone(), Rng::new(1));
+    let mut copy = disk.clone();
+    let mut rng = Rng::new(1);
     let carry_out = |request| {
         copy.submit(request);
         copy.complete_next(&mut rng).expect("it was just asked for")

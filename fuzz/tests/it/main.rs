@@ -52,7 +52,8 @@ fn seeds() -> Seeds {
 }
 
 fn of(name: &'static str, run: fn(&[u8])) -> Target {
-    let (shape, bound) = (Shape::Bytes, Bound::STRICT);
+    let shape = Shape::Bytes;
+    let bound = Bound::STRICT;
     Target { name, covers: "", entry: "", shape, bound, run, seal: |_| {}, seeds }
 }
 

@@ -8,7 +8,6 @@ use crate::Model;
 /// A rule left out on purpose.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Mistake {
-    /// None.
     None,
     /// The secondary takes the disks that were granted, although others were not.
     TakePart,
@@ -22,7 +21,6 @@ pub enum Mistake {
     IgnoreStorage,
 }
 
-/// The model.
 #[derive(Clone, Copy, Debug)]
 pub struct Group {
     /// Rule left out.

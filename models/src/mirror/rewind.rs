@@ -12,7 +12,6 @@ const RECOVERIES_MAX: u8 = 2;
 /// A rule left out on purpose.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Mistake {
-    /// None.
     None,
     /// A recovered primary serves before its secondary has answered.
     ServeAtOnce,
@@ -45,7 +44,6 @@ struct Witness {
     is_promoted: bool,
 }
 
-/// A state.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct State {
     sides: [Side; 2],
@@ -96,7 +94,8 @@ impl Rewind {
 
     /// Returns whether the witness may grant what the side asks for.
     fn report(self, state: &mut State, own: usize) -> bool {
-        let (side, witness) = (state.sides[own], &mut state.witness);
+        let side = state.sides[own];
+        let witness = &mut state.witness;
         if side.generation > witness.generation {
             *witness = Witness { generation: side.generation, confirmed: witness.confirmed, ..Witness::default() };
         }
@@ -109,8 +108,11 @@ impl Rewind {
     }
 
     fn primary(self, state: &State, own: usize, out: &mut Out) {
-        let (peer, side, other) = (1 - own, state.sides[own], state.sides[1 - own]);
-        let (is_peer, is_alone) = (other.generation == side.generation, side.standing == Standing::Alone);
+        let peer = 1 - own;
+        let side = state.sides[own];
+        let other = state.sides[1 - own];
+        let is_peer = other.generation == side.generation;
+        let is_alone = side.standing == Standing::Alone;
         state.step(out, "rejoin", side.is_recovered && is_peer && !other.is_recovered, |next| {
             (0..2).for_each(|index| next.adopt(index, side.generation + 2));
             self.resume(next, own);
@@ -151,7 +153,8 @@ impl Model for Rewind {
 
     fn successors(&self, state: &State, out: &mut Out) {
         for own in 0..2 {
-            let (side, other) = (state.sides[own], state.sides[1 - own]);
+            let side = state.sides[own];
+            let other = state.sides[1 - own];
             if is_primary(own, side.generation) {
                 self.primary(state, own, out);
             }

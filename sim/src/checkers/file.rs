@@ -24,7 +24,6 @@ impl Layer {
     }
 }
 
-/// See the module.
 pub struct FileModel {
     /// The content, zeros past the end.
     bytes: Vec<u8>,
@@ -197,7 +196,8 @@ impl FileModel {
             return Err(format!("{what}, but the length is one of {:?}", self.sizes));
         }
         self.sizes = sizes;
-        let (from, to) = (self.longest() as usize, longest as usize);
+        let from = self.longest() as usize;
+        let to = longest as usize;
         // What a writer that is gone had written past this end never shows again.
         self.bytes[from..to].fill(0);
         self.know(from..to);

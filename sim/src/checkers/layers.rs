@@ -57,7 +57,6 @@ pub struct Cut {
     pub content: Content,
 }
 
-/// See the module.
 #[derive(Default)]
 pub struct History {
     time: u64,
@@ -164,7 +163,8 @@ impl History {
         first: usize,
         values: &[usize],
     ) -> Result<(), String> {
-        let (volume, mut settling) = (self.sessions[session.0].volume, None);
+        let volume = self.sessions[session.0].volume;
+        let mut settling = None;
         for (sector, &value) in (first..).zip(values) {
             self.check_sector((volume, sector), value, &during, Some(session))?;
             // Once the outcome of a doubtful write was seen, it may not change.

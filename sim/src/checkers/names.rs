@@ -43,7 +43,6 @@ pub enum NameOp {
 pub enum NameResult {
     /// The file made or found.
     Inode(u64),
-    /// Done.
     Done,
     /// There is no such name.
     Missing,
@@ -56,9 +55,7 @@ pub enum NameResult {
 /// A call; times are the simulator's true time.
 #[derive(Clone, Copy, Debug)]
 pub struct NameCall {
-    /// What was asked.
     pub op: NameOp,
-    /// When.
     pub begun: u64,
     /// When it was answered, and how; none when it never was.
     pub ended: Option<(u64, NameResult)>,

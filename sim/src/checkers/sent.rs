@@ -16,9 +16,7 @@ use cairn_wire::mds::network::NetworkRequest;
 use cairn_wire::mds::{Call, MdsError, MdsReply, MdsRequest};
 use std::collections::BTreeMap;
 
-/// Who sends.
 pub struct Sender<'a> {
-    /// Its node.
     pub node: NodeIndex,
     /// Which start of it.
     pub incarnation: u32,
@@ -26,7 +24,6 @@ pub struct Sender<'a> {
     pub process: &'a mut Option<Box<dyn SimProcess>>,
 }
 
-/// See the module.
 #[derive(Default)]
 pub struct Sent {
     /// The first invariant that was broken, and how.

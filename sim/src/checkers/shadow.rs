@@ -75,7 +75,6 @@ pub enum Invariant {
 /// A broken invariant and the evidence.
 #[derive(Clone, Debug)]
 pub struct Broken {
-    /// Which one.
     pub invariant: Invariant,
     /// What was seen, in words.
     pub detail: String,
@@ -84,7 +83,6 @@ pub struct Broken {
 /// A block of a volume. Volumes that are written in sectors count sectors.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct BlockKey {
-    /// The volume.
     pub volume: u64,
     /// Block within the volume.
     pub block: u64,
@@ -162,13 +160,15 @@ impl Shadow {
     /// A read was submitted.
     pub fn read_submitted(&mut self, now: u64, volume: u64, first_block: u64) -> OpId {
         let era = self.era(volume);
-        let (end, latest) = (u64::MAX, u64::MAX);
+        let end = u64::MAX;
+        let latest = u64::MAX;
         self.record(OpRecord { volume, first_block, values: Vec::new(), write: false, start: now, end, latest, era })
     }
 
     /// A compare-and-write that succeeded, or an answer about holes, saw these values.
     pub fn observed(&mut self, start: u64, end: u64, volume: u64, first_block: u64, values: Vec<u64>) {
-        let (latest, era) = (u64::MAX, self.era(volume));
+        let latest = u64::MAX;
+        let era = self.era(volume);
         self.record(OpRecord { volume, first_block, values, write: false, start, end, latest, era });
     }
 

@@ -240,7 +240,8 @@ impl History {
             return compare(found, &self.latest().listing(""));
         }
         self.check_in_doubt(&(tick..tick), "", found).map_err(|why| format!("after a fault, {why}"))?;
-        let (mut state, mut nodes) = (State::default(), BTreeMap::new());
+        let mut state = State::default();
+        let mut nodes = BTreeMap::new();
         for (path, entry) in found {
             let node = *nodes.entry(entry.inode).or_insert_with(|| self.new_node());
             self.set_inode(node, entry.inode);
@@ -284,7 +285,8 @@ impl History {
 
     /// The ticks, from the start of `window` on, at which the tree may have been as `found`.
     fn instants(&self, window: &Range<u64>, prefix: &str, found: &Listing) -> Result<Vec<Range<u64>>, String> {
-        let (mut spans, mut differences) = (Vec::new(), Vec::new());
+        let mut spans = Vec::new();
+        let mut differences = Vec::new();
         for (index, step) in self.steps.iter().enumerate() {
             let until = self.steps.get(index + 1).map_or(u64::MAX, |next| next.ended);
             if step.begun > window.end || until <= window.start {
@@ -317,7 +319,8 @@ pub fn check_snapshot(histories: &[&History], window: &Range<u64>, found: &Listi
     }
     let mut exact: BTreeMap<usize, Vec<Range<u64>>> = BTreeMap::new();
     for history in histories {
-        let (number, prefix) = (history.number, format!("{ROOT}/{}-", history.number));
+        let number = history.number;
+        let prefix = format!("{ROOT}/{}-", history.number);
         let mut own = found.clone();
         own.retain(|path, _| path.starts_with(&prefix));
         if history.doubts.iter().any(|doubt| doubt.start <= window.end && window.start < doubt.end) {
@@ -357,7 +360,8 @@ fn compare(found: &Listing, expected: &Listing) -> Result<(), String> {
         if entry.node.content.is_some() && entry.links != other.links {
             return Err(format!("{path} has {} links instead of {}", entry.links, other.links));
         }
-        let (names, wanted) = (names_of(found, entry.inode), names_of(expected, other.inode));
+        let names = names_of(found, entry.inode);
+        let wanted = names_of(expected, other.inode);
         if names != wanted {
             return Err(format!("the inode of {path} has the names {names:?} instead of {wanted:?}"));
         }

@@ -50,7 +50,6 @@ struct Node {
     synced: usize,
 }
 
-/// See the module.
 pub struct History {
     nodes: Vec<Node>,
     moments: Vec<Rc<Names>>,
@@ -95,7 +94,8 @@ impl History {
 
     /// The creation of a directory or an empty file begins.
     pub fn begin_create(&mut self, name: Name, is_directory: bool) -> NodeIndex {
-        let (node, versions) = (NodeIndex(self.nodes.len()), if is_directory { Vec::new() } else { vec![Vec::new()] });
+        let node = NodeIndex(self.nodes.len());
+        let versions = if is_directory { Vec::new() } else { vec![Vec::new()] };
         self.nodes.push(Node { inode: None, created: self.moments.len(), versions, closes: Vec::new(), synced: 0 });
         self.begin_change(|names| _ = names.insert(name, node));
         node
@@ -136,7 +136,8 @@ impl History {
     /// An fsync of a file has succeeded. `was_synced` is what [`History::is_synced`] said when the file was opened: the
     /// descriptor does not report what was lost before that.
     pub fn note_file_sync(&mut self, file: NodeIndex, was_synced: bool) {
-        let (is_ordered, is_sure) = (!self.is_in(Doubt::Unordered), was_synced || !self.needs_audit());
+        let is_ordered = !self.is_in(Doubt::Unordered);
+        let is_sure = was_synced || !self.needs_audit();
         let node = &mut self.nodes[file.0];
         if is_sure {
             node.synced = node.versions.len() - 1;
@@ -271,7 +272,8 @@ impl History {
 
     /// The versions that a file may have had from `moment` on.
     fn versions(&self, begun: &Begun, moment: usize, file: NodeIndex) -> &[Vec<u8>] {
-        let (node, synced) = (&self.nodes[file.0], begun.synced.get(file.0).copied().unwrap_or(0));
+        let node = &self.nodes[file.0];
+        let synced = begun.synced.get(file.0).copied().unwrap_or(0);
         let closed = node.closes.iter().rfind(|(at, _)| *at <= moment).map_or(0, |(_, version)| *version);
         &node.versions[if self.applies(Doubt::Unflushed, begun) { synced } else { synced.max(closed) }..]
     }
@@ -294,7 +296,8 @@ impl History {
         let past_end = may_have_holes.then_some(0);
         let is_known = |at: usize| versions.iter().any(|it| it.get(at).copied().or(past_end) == Some(content[at]));
         (0..content.len()).find(|at| !is_known(*at)).map_or(Ok(()), |at| {
-            let (inode, sizes) = (self.inode(file), versions.iter().map(Vec::len).collect::<Vec<_>>());
+            let inode = self.inode(file);
+            let sizes = versions.iter().map(Vec::len).collect::<Vec<_>>();
             Err(format!("byte {at} of {inode:?} is {}, which none of its versions of {sizes:?} bytes has", content[at]))
         })
     }

@@ -44,7 +44,6 @@ struct Newest {
     is_agents: bool,
 }
 
-/// See the module.
 #[derive(Default)]
 pub struct Versions {
     newest: BTreeMap<ChunkId, Newest>,
@@ -58,7 +57,9 @@ impl Versions {
         if !matches!(request.op, DataOp::Read | DataOp::Write | DataOp::Unmap) {
             return;
         }
-        let (chunk, version, reads) = (request.chunk, request.version, request.op == DataOp::Read);
+        let chunk = request.chunk;
+        let version = request.version;
+        let reads = request.op == DataOp::Read;
         let epoch = request.epoch;
         let frozen = (request.flags & FLAG_FROZEN != 0).then_some(request.volume);
         let may_be_missed = |newest: &Newest| frozen.is_some() && newest.is_agents && newest.epoch.0 + 1 == epoch.0;

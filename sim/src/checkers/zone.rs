@@ -23,15 +23,9 @@ pub struct BlockOp {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Violation {
     /// A read returned a value no write wrote (I2).
-    NeverWritten {
-        /// The read.
-        read: BlockOp,
-    },
+    NeverWritten { read: BlockOp },
     /// A read ended before the write of its value began.
-    FromTheFuture {
-        /// The read.
-        read: BlockOp,
-    },
+    FromTheFuture { read: BlockOp },
     /// Two values were each current in two overlapping spans, or a value was read after it had been overwritten.
     Stale {
         /// The value whose zone clashes.
@@ -154,7 +148,8 @@ mod tests {
             let mut next_value = 0;
             let mut ops: Vec<BlockOp> = (0..count)
                 .map(|i| {
-                    let (a, b) = (times[2 * i], times[2 * i + 1]);
+                    let a = times[2 * i];
+                    let b = times[2 * i + 1];
                     let write = rng.chance(1, 2);
                     next_value += u64::from(write);
                     let end = if write && rng.chance(1, 5) { u64::MAX } else { a.max(b) };

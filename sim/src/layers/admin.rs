@@ -92,7 +92,8 @@ impl Task {
         let start = self.tick();
         let (name, ids) = {
             let mut state = self.state();
-            let (name, mut members) = (format!("s{}", state.requests.len()), state.live_volumes());
+            let name = format!("s{}", state.requests.len());
+            let mut members = state.live_volumes();
             state.rng.shuffle(&mut members);
             members.truncate(count);
             state.requests.insert(name.clone(), start..u64::MAX);
@@ -138,8 +139,11 @@ impl Task {
         if is_known() {
             return Ok(());
         }
-        let (content, name, mut state) = (content?.into(), info.label.name.clone(), self.state());
-        let (volume, request) = (state.index_of(info.volume).expect("it was listed"), &state.requests[&name]);
+        let content = content?.into();
+        let name = info.label.name.clone();
+        let mut state = self.state();
+        let volume = state.index_of(info.volume).expect("it was listed");
+        let request = &state.requests[&name];
         let cut = Cut { volume, during: request.start..request.end.min(listed_at), content };
         self.log(&format!("{name} of v{volume} is {}", info.layer));
         state.snapshots.push(Snapshot { info, cut, is_doomed: false });
@@ -161,13 +165,17 @@ impl Task {
         let Some(index) = self.pick(State::live_snapshots) else { return Ok(()) };
         let (name, layer) = {
             let mut state = self.state();
-            let (name, snapshot) = (format!("clone{}", state.clones.len()), &state.snapshots[index]);
-            let (layer, content) = (snapshot.info.layer, Rc::clone(&snapshot.cut.content));
+            let name = format!("clone{}", state.clones.len());
+            let snapshot = &state.snapshots[index];
+            let layer = snapshot.info.layer;
+            let content = Rc::clone(&snapshot.cut.content);
             state.clones.insert(name.clone(), content);
             (name, layer)
         };
         self.log(&format!("clones {layer} as {name}"));
-        let (name, source, change) = (Some(name), VolumeSource::Clone(layer), VolumeChange::default());
+        let name = Some(name);
+        let source = VolumeSource::Clone(layer);
+        let change = VolumeChange::default();
         self.cluster.call(MdsRequest::Catalog(CatalogRequest::Create { name, source, change })).await?;
         self.discover().await
     }
@@ -224,7 +232,8 @@ impl Task {
         let (volume, snapshot, write) = self.with_rollback(|it| (it.volume, it.snapshot, it.write));
         if write.is_none() {
             self.sleep(2 * THINK).await;
-            let (start, mut state) = (self.tick(), self.state());
+            let start = self.tick();
+            let mut state = self.state();
             if Rc::strong_count(&state.volumes[volume].users) > 1 {
                 state.rollback = None;
                 return;
@@ -251,7 +260,8 @@ impl Task {
         if self.with_rollback(|rollback| rollback.in_doubt > 0) {
             self.persist("a deletion", async || self.delete_snapshot(snapshot).await).await;
         }
-        let (end, mut state) = (self.tick(), self.state());
+        let end = self.tick();
+        let mut state = self.state();
         let write = state.rollback.take().and_then(|rollback| rollback.write).expect("recorded above");
         state.history.acknowledge(write, end, true);
     }

@@ -10,7 +10,6 @@ use cairn_types::{BLOCK_SIZE_U64, Redundancy, VolumeId};
 use cairn_wire::mds::layers::ChainOf;
 use cairn_wire::mds::{MdsError, MdsRequest, VolumeOptions};
 
-/// Its name.
 pub(crate) const BALLAST: &str = "ballast";
 /// The client that writes it. Its writes fail rather than wait.
 pub(crate) const BALLAST_CLIENT: usize = 1;
@@ -37,15 +36,16 @@ impl Task {
 
     /// I16: with every chunk server full, a part of each volume can be discarded.
     pub(super) async fn discard_at_the_brim(&self, size: u64) -> Result<(), Error> {
-        let (redundancy, chunk_size) = (Redundancy::new(3, 2).ok(), Some(CHUNK));
+        let redundancy = Redundancy::new(3, 2).ok();
+        let chunk_size = Some(CHUNK);
         let options = VolumeOptions { redundancy, failure_domain: None, tier: None, chunk_size };
         match self.cluster.call(MdsRequest::VolumeCreate { name: BALLAST.to_owned(), size, options }).await {
             Err(Error::Mds(MdsError::Exists(_))) => {}
             created => drop(created?),
         }
         let id = self.cluster.volume(BALLAST).await?.volume;
-        let (ballast, mut filled) =
-            (self.cluster.open(ChainOf::Volume(id), false).await?, vec![0; (size / CHUNK) as usize]);
+        let ballast = self.cluster.open(ChainOf::Volume(id), false).await?;
+        let mut filled = vec![0; (size / CHUNK) as usize];
         for (piece, end) in
             [(BLOCK_SIZE_U64, BLOCK_SIZE_U64), (CHUNK / 2, CHUNK), (8 * BLOCK_SIZE_U64, CHUNK), (BLOCK_SIZE_U64, CHUNK)]
         {
@@ -54,7 +54,8 @@ impl Task {
         ballast.close().await?;
         let volumes = self.state().live_volumes();
         for index in volumes {
-            let (session, start) = (self.open(index, false).await?, self.below(SECTORS as u64) as usize);
+            let session = self.open(index, false).await?;
+            let start = self.below(SECTORS as u64) as usize;
             match self.write(&session, start..SECTORS.min(start + 600), DISCARD).await {
                 Err(error @ Error::Block(BlockError::NoSpace)) => {
                     self.state().fail(Invariant::I16, format!("a discard of v{index} in a full cluster: {error}"));
@@ -94,7 +95,8 @@ impl Task {
 
 /// Extends the written part of each chunk up to `end`, until several writes were refused.
 async fn fill(volume: &Volume, filled: &mut [u64], piece: u64, end: u64) -> Result<(), Error> {
-    let (bytes, mut refusals) = (Buf::copy_from(&vec![0x5a; piece as usize]), 0);
+    let bytes = Buf::copy_from(&vec![0x5a; piece as usize]);
+    let mut refusals = 0;
     for (chunk, filled) in (0u64..).zip(filled) {
         while *filled < end && refusals < REFUSALS_MAX {
             let data = bytes.slice(0, piece.min(end - *filled) as usize);

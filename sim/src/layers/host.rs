@@ -156,7 +156,8 @@ impl Host {
     }
 
     fn complete(&self, world: &mut World, completions: Vec<Completion>) {
-        let (link, clock) = (&self.link, world.local_now(self.node).mono);
+        let link = &self.link;
+        let clock = world.local_now(self.node).mono;
         link.time.set(world.now());
         link.clock.set(clock);
         world.inspect(self.node, |core: &mut ClientCore| {
@@ -219,9 +220,12 @@ impl Backend for Simulated {
     fn open(&self, data: VolumeId, mode: LeaseMode, as_layer: bool, done: LeaseDone) {
         let link = Rc::clone(&self.0);
         let done: OpenDone = Box::new(move |opened| done(opened.map(|handle| SimulatedLease::attach(link, handle))));
-        self.0.request(move |core, now, out| match as_layer {
-            true => core.open_layer(now, data, mode, done, out),
-            false => core.open(now, data, mode, SizeRule::Fixed, done, out),
+        self.0.request(move |core, now, out| {
+            if as_layer {
+                core.open_layer(now, data, mode, done, out)
+            } else {
+                core.open(now, data, mode, SizeRule::Fixed, done, out)
+            }
         });
     }
 
@@ -238,7 +242,8 @@ impl Backend for Simulated {
     }
 
     fn sleep(&self, duration: Duration) -> LocalBoxFuture<'static, ()> {
-        let (link, (sender, expired)) = (&self.0, oneshot::channel());
+        let link = &self.0;
+        let (sender, expired) = oneshot::channel();
         link.last_timer.set(link.last_timer.get() + 1);
         let at = link.time() + (duration.as_nanos() as u64).max(1);
         link.timers.borrow_mut().insert((at, link.last_timer.get()), sender);

@@ -57,7 +57,6 @@ struct Snapshot {
     is_doomed: bool,
 }
 
-/// See the module.
 pub(crate) struct State {
     pub history: History,
     /// The widest scheme, in seeds with erasure coding.
@@ -174,7 +173,8 @@ impl State {
 
 /// Starts the tasks of a client whose process has just started.
 pub(crate) fn start(host: &Host, client: usize, state: &Rc<RefCell<State>>) {
-    let (backend, tasks) = (host.cluster.backend(), Rc::clone(&state.borrow().tasks));
+    let backend = host.cluster.backend();
+    let tasks = Rc::clone(&state.borrow().tasks);
     let task = || Task {
         cluster: host.cluster.clone(),
         link: Rc::clone(&host.link),
@@ -184,9 +184,10 @@ pub(crate) fn start(host: &Host, client: usize, state: &Rc<RefCell<State>>) {
     if client == CLIENTS {
         return backend.spawn(Box::pin(task().finish()));
     }
-    match client == AGENT {
-        true => backend.spawn(Box::pin(cairn_layers::jobs::run_agent(host.cluster.clone()))),
-        false => backend.spawn(Box::pin(task().use_volumes())),
+    if client == AGENT {
+        backend.spawn(Box::pin(cairn_layers::jobs::run_agent(host.cluster.clone())))
+    } else {
+        backend.spawn(Box::pin(task().use_volumes()))
     }
     if let Some(ballast) = state.borrow().ballast.filter(|_| client == BALLAST_CLIENT) {
         backend.spawn(Box::pin(task().keep_full(ballast)));
@@ -199,9 +200,10 @@ pub(crate) fn start(host: &Host, client: usize, state: &Rc<RefCell<State>>) {
         (Some(encoding), 1) => backend.spawn(Box::pin(task().administer_stripes(encoding))),
         _ => {}
     }
-    match client.is_multiple_of(2) {
-        true => backend.spawn(Box::pin(task().administer())),
-        false => backend.spawn(Box::pin(task().read_snapshots())),
+    if client.is_multiple_of(2) {
+        backend.spawn(Box::pin(task().administer()))
+    } else {
+        backend.spawn(Box::pin(task().read_snapshots()))
     }
 }
 
@@ -252,7 +254,8 @@ impl Task {
 
     /// No fault of these seeds destroys data. Without faults, requests fail only by conflicts between administrators.
     fn judge(&self, what: &str, error: &Error) {
-        let (line, mut state) = (format!("{what} failed: {error}"), self.state());
+        let line = format!("{what} failed: {error}");
+        let mut state = self.state();
         self.log(&line);
         let lacks_space = matches!(error, Error::Block(BlockError::NoSpace) | Error::Mds(MdsError::NoSpace(_)));
         state.refusals += u64::from(lacks_space);

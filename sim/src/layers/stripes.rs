@@ -27,7 +27,8 @@ const SHARD: u64 = 256;
 
 /// The request that gives a volume an encoding, or as many replicas as its head has with that encoding.
 pub(crate) fn set_scheme(volume: VolumeId, encoding: Encoding, is_encoded: bool) -> MdsRequest {
-    let (redundancy, encoding) = ((!is_encoded).then(|| encoding.redundancy()), is_encoded.then_some(encoding));
+    let redundancy = (!is_encoded).then(|| encoding.redundancy());
+    let encoding = is_encoded.then_some(encoding);
     let settings = Settings { redundancy, encoding, ..Settings::default() };
     MdsRequest::Catalog(CatalogRequest::Change { volume, change: VolumeChange { settings, ..VolumeChange::default() } })
 }

@@ -101,7 +101,8 @@ impl Task {
 
     async fn keep_writing(&self, session: &Session, until: u64, read_only: bool) {
         loop {
-            let (now, burst) = (self.link.time(), self.state().burst.clone());
+            let now = self.link.time();
+            let burst = self.state().burst.clone();
             let think = self.below(if burst.contains(&now) { MS } else { THINK });
             self.sleep(if burst.start > now { think.min(burst.start - now) } else { think }).await;
             let must_leave = {
@@ -167,7 +168,9 @@ impl Task {
     }
 
     pub(super) async fn write(&self, session: &Session, sectors: Range<usize>, choice: u64) -> Result<(), Error> {
-        let ((offset, len), start, is_zero) = (self.bytes(&sectors), self.tick(), choice >= 78);
+        let (offset, len) = self.bytes(&sectors);
+        let start = self.tick();
+        let is_zero = choice >= 78;
         let fua = choice < 92 && self.one_in(10);
         let write = self.state().history.write(session.id, start, sectors.clone(), is_zero);
         let value = if is_zero { 0 } else { write.value() as u64 };
@@ -185,7 +188,8 @@ impl Task {
             self.log(&format!("v{}: {kind} of {value} to {sectors:?}, fua {fua}", session.index));
         }
         session.volume.run(op).await?;
-        let (end, mut state) = (self.tick(), self.state());
+        let end = self.tick();
+        let mut state = self.state();
         state.history.acknowledge(write, end, fua);
         state.volumes[session.index].active_at = self.link.time();
         state.work.0 += 1;
@@ -193,7 +197,8 @@ impl Task {
     }
 
     fn observe(&self, session: &Session, start: u64, first: usize, values: &[usize]) {
-        let (end, mut state) = (self.tick(), self.state());
+        let end = self.tick();
+        let mut state = self.state();
         if let Err(what) = state.history.read(session.id, start..end, first, values) {
             let what = format!("a volume does not read as written: v{}, {:?}: {what}", session.index, session.id);
             state.fail(Invariant::I13, what);
@@ -209,7 +214,8 @@ impl Task {
 
     /// A hole counts as a read of zeros.
     async fn check_holes(&self, session: &Session, sectors: Range<usize>) -> Result<(), Error> {
-        let ((offset, len), start) = (self.bytes(&sectors), self.tick());
+        let (offset, len) = self.bytes(&sectors);
+        let start = self.tick();
         let BlockReply::Extents(extents) = session.volume.run(BlockOp::Extents { offset, len }).await? else {
             panic!("an extent query was answered without extents");
         };
@@ -252,7 +258,9 @@ impl Task {
         let known = &state.snapshots[index];
         if let Some((sector, value)) = sectors.zip(values).find(|(sector, value)| known.cut.content[*sector] != *value)
         {
-            let (name, volume, before) = (&known.info.label.name, known.cut.volume, known.cut.content[sector]);
+            let name = &known.info.label.name;
+            let volume = known.cut.volume;
+            let before = known.cut.content[sector];
             let what = format!("a snapshot has changed: {name} of v{volume}: sector {sector} from {before} to {value}");
             state.fail(Invariant::I13, what);
         }

@@ -115,7 +115,8 @@ impl World {
 
     /// The reports of all secondaries in the cluster of `site`; none while one of them is not ready.
     pub(super) fn report_group(&mut self, site: usize) -> Vec<(usize, Report)> {
-        let (now, (primaries, secondaries)) = (self.clock(site), self.roles_at(site));
+        let now = self.clock(site);
+        let (primaries, secondaries) = self.roles_at(site);
         if secondaries.iter().any(|it| self.sites[*it].watch.is_none() || self.sites[*it].is_waiting(self.now)) {
             return Vec::new();
         }
@@ -144,7 +145,8 @@ impl World {
         if self.disks_at(site).all(|it| self.sites[it].promoted.is_none()) {
             return;
         }
-        let (now, disks) = (self.clock(site), self.sites.iter_mut().skip(site % 2).step_by(2));
+        let now = self.clock(site);
+        let disks = self.sites.iter_mut().skip(site % 2).step_by(2);
         let group: Vec<_> = disks.filter(|it| it.promoted.is_some()).collect();
         if !group.iter().all(|it| it.watch.as_ref().is_some_and(|watch| watch.is_silent(now))) {
             return;

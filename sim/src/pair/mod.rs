@@ -206,7 +206,8 @@ impl World {
 
     /// A client uses whichever site believes that it is the primary.
     fn submit(&mut self, site: usize) {
-        let (version, offset) = (self.number(), self.rng.below(BLOCKS as u64) * BLOCK_SIZE_U64);
+        let version = self.number();
+        let offset = self.rng.below(BLOCKS as u64) * BLOCK_SIZE_U64;
         let op = match self.rng.below(20) {
             0 => BlockOp::Flush,
             1..10 => BlockOp::Read { offset, len: BLOCK_SIZE as u32 },
@@ -244,7 +245,9 @@ impl World {
         else {
             return false;
         };
-        let (is_switching, a, b) = (holder.is_switching, &self.sites[site], &self.sites[site ^ 1]);
+        let is_switching = holder.is_switching;
+        let a = &self.sites[site];
+        let b = &self.sites[site ^ 1];
         if (a.cache != b.cache || a.durable != b.durable) && a.side().generation == b.side().generation {
             self.checkers[site / 2].fail("the sides differ where no log says so".to_owned());
         }
@@ -267,8 +270,10 @@ impl World {
     }
 
     fn inject_fault(&mut self) {
-        let (site, time) = (self.rng.below(2) as usize, self.rng.range(SECOND / 2, 25 * SECOND));
-        let (until, other) = (self.now + time, 1 - site);
+        let site = self.rng.below(2) as usize;
+        let time = self.rng.range(SECOND / 2, 25 * SECOND);
+        let until = self.now + time;
+        let other = 1 - site;
         if self.sites.len() > 2 && self.rng.chance(1, 3) {
             return self.inject_group_fault(site, until);
         }
@@ -338,7 +343,8 @@ pub fn failover_time_ms(seed: u64) -> Result<u64, String> {
 
 /// The milliseconds until the next operation is answered.
 fn outage_ms(mut world: World) -> Result<u64, String> {
-    let (begun, answered) = (world.now, world.answered);
+    let begun = world.now;
+    let answered = world.answered;
     while world.answered == answered && world.now < begun + 60 * SECOND {
         world.run_for(10 * MS);
     }

@@ -26,7 +26,8 @@ impl World {
     /// witness does not let the primary go on.
     fn needs_operator(&self) -> bool {
         let is_undecided = |site: usize| {
-            let (own, other) = (self.sites[site].side(), &self.sites[site ^ 1]);
+            let own = self.sites[site].side();
+            let other = &self.sites[site ^ 1];
             let waits = other.holder.as_ref().is_some_and(|it| !own.may_revoke(it.mirror.standing()));
             own.is_recovered && (other.side().is_recovered || waits)
         };
@@ -39,7 +40,8 @@ pub(super) fn run(seed: u64) -> Outcome {
     world.has_checksums = !seed.is_multiple_of(4);
     let mut backups = [world.back_up(0), world.back_up(1)];
     while world.now < 180 * SECOND {
-        let (pause, site) = (world.rng.range(0, 10 * SECOND), world.rng.below(2) as usize);
+        let pause = world.rng.range(0, 10 * SECOND);
+        let site = world.rng.below(2) as usize;
         world.run_for(pause);
         match world.rng.below(10) {
             0 | 1 => backups[site] = world.back_up(site),

@@ -162,7 +162,8 @@ impl World {
         let Some(mut holder) = self.sites[site].holder.take() else { return };
         event(&mut holder, now);
         while let Some(effect) = holder.mirror.next_effect() {
-            let (term, link) = (holder.term, holder.link.map_or(0, |it| it.0));
+            let term = holder.term;
+            let link = holder.link.map_or(0, |it| it.0);
             match effect {
                 Effect::Local(id, op) => self.after(1, 30, Event::Disk { site, term, id, op }),
                 Effect::Save(log) => self.after(1, 60, Event::Saved { site, term, log }),
@@ -198,8 +199,11 @@ impl World {
     }
 
     pub(super) fn tick(&mut self, site: usize) {
-        let (now, time, number) = (self.clock(site), self.now, self.number());
-        let (has_bridge, may_hold) = (self.has_bridge(site), self.may_hold(site));
+        let now = self.clock(site);
+        let time = self.now;
+        let number = self.number();
+        let has_bridge = self.has_bridge(site);
+        let may_hold = self.may_hold(site);
         self.attest(site);
         self.take_over(site);
         if self.sites[site].side().is_recovered {
@@ -228,12 +232,13 @@ impl World {
             return;
         }
         it.next_report = time + 500 * MS;
-        let reports = match side.is_primary() {
-            true => vec![(
+        let reports = if side.is_primary() {
+            vec![(
                 site,
                 Report::new(side.generation, side.vouching(it.token), Stance::Primary { revoked: it.log.revoked() }),
-            )],
-            false => self.report_group(site),
+            )]
+        } else {
+            self.report_group(site)
         };
         for (site, _) in &reports {
             let it = &mut self.sites[*site];
@@ -256,7 +261,8 @@ impl World {
         if sides.len() < reports.len() {
             return;
         }
-        let ((site, report), verdict) = (reports[0], verdicts[0]);
+        let (site, report) = reports[0];
+        let verdict = verdicts[0];
         let Stance::Primary { revoked } = report.stance else { return self.group_judged(&sides, verdicts) };
         self.sites[site].token = Some(verdict.token);
         self.sites[site].adopt(verdict.generation);
@@ -273,7 +279,8 @@ impl World {
             self.sites[site].link.take_if(|own| *own == link);
             return;
         }
-        let (now, it) = (self.clock(site), &mut self.sites[site]);
+        let now = self.clock(site);
+        let it = &mut self.sites[site];
         let own = it.side().clone();
         let mut is_heard = || it.watch.as_mut().is_some_and(|watch| watch.heard(now));
         let reply = match message {

@@ -20,7 +20,6 @@ use std::collections::{BTreeMap, BTreeSet};
 /// flushed within a second of its answer.
 const TOGETHER: u64 = 6 * SECOND;
 
-/// See the module.
 pub(super) struct AllowedLoss {
     /// When each chunk server last lost power with something unflushed.
     lost_power: Vec<Option<u64>>,

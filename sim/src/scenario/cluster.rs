@@ -23,9 +23,7 @@ use std::net::SocketAddr;
 pub(super) const CS_DISK: u64 = 64 << 20;
 /// Bytes of a metadata log.
 const MDS_LOG: u64 = 1 << 20;
-/// The one cluster.
 const CLUSTER: ClusterId = ClusterId([7; 16]);
-/// Its name.
 pub(super) const CLUSTER_NAME: &str = "sim";
 
 /// What a recovery made.
@@ -55,7 +53,6 @@ impl MdsNode {
         self.config.id
     }
 
-    /// Its image.
     pub fn image(&self) -> &MemBase {
         &self.base
     }
@@ -192,7 +189,8 @@ impl Cluster {
 
     /// Makes the first metadata server, the one that creates the cluster.
     pub fn create_first_mds(&mut self) {
-        let (id, instance) = (MdsId(1), self.rng.next_u64() | 1);
+        let id = MdsId(1);
+        let instance = self.rng.next_u64() | 1;
         let initial = Initial::Bootstrap { voters: vec![Member { id, instance }] };
         self.make_mds(id, instance, &initial, Vec::new(), MemBase::default());
     }
@@ -234,7 +232,8 @@ impl Cluster {
 
     /// Starts the first metadata server of a recovered cluster, then the chunk servers.
     pub fn start_recovered(&mut self, recovered: &Recovered<'_>) {
-        let (id, instance) = (recovered.report.mds, self.rng.next_u64() | 1);
+        let id = recovered.report.mds;
+        let instance = self.rng.next_u64() | 1;
         let pairs = recovered.state.scan(&[0], &[u8::MAX], usize::MAX);
         let mut base = MemBase::default();
         let initial = fill(&mut base, (id, instance), recovered.report.index, recovered.term, &pairs)
@@ -262,7 +261,8 @@ impl Cluster {
 
     /// Makes and starts a metadata server; who does not join others is the only one.
     fn make_mds(&mut self, id: MdsId, instance: u64, initial: &Initial, mut servers: Vec<MdsInfo>, base: MemBase) {
-        let (addr, log) = (self.next_mds_addr(), log_config(Member { id, instance }));
+        let addr = self.next_mds_addr();
+        let log = log_config(Member { id, instance });
         let disk = format_disk(MDS_LOG, Consensus::format(&log, initial));
         let bootstrap = !matches!(initial, Initial::Join);
         if bootstrap {
@@ -420,7 +420,9 @@ impl Cluster {
         let store = Store::new(self.shape.cs_disk, StoreOptions { index_copy_bytes, ..self.store_options(index) });
         let cs = &self.cs[index];
         if self.world.nodes[cs.node.0].process.is_none() && !cs.retired {
-            let (node, id, level) = (cs.node, cs.id, cs.level);
+            let node = cs.node;
+            let id = cs.id;
+            let level = cs.level;
             let config = CsConfig { cs: id, level, ..cs.config.clone() };
             let Addresses { given, known } = self.addresses_at_start(node);
             let config = CsConfig { mds: given, mds_known: known, ..config };

@@ -48,8 +48,10 @@ impl Scenario {
         self.run_until(self.now() + LISTED_WITHIN, |_| false)?;
         let Some((node, lost, replica, orphan)) = self.choose_victim() else { return Ok(None) };
         self.cluster.world.note(format_args!("{} loses {lost}, and gains an orphan of {orphan}", replica.cs));
-        let (volume, layer, version, tag) =
-            (VolumeId(u64::MAX), LayerId(u64::MAX), ChunkVersion(1), ChunkTag::whole().encode());
+        let volume = VolumeId(u64::MAX);
+        let layer = LayerId(u64::MAX);
+        let version = ChunkVersion(1);
+        let tag = ChunkTag::whole().encode();
         let create = StoreRequest::CreateChunk { chunk: orphan, volume, layer, index: 0, block_count: 1, version, tag };
         self.cluster.world.with::<CsServer, _>(node, |server, now, out| {
             server.with_core(now, out, |core, _| core.tamper(StoreRequest::DeleteChunk { chunk: lost }));
@@ -61,7 +63,8 @@ impl Scenario {
     }
 
     fn expect_found(&mut self, node: NodeIndex, (lost, replica): (ChunkId, Replica), orphan: ChunkId) -> Verdict {
-        let (cs, until) = (replica.cs, self.now() + FOUND_WITHIN);
+        let cs = replica.cs;
+        let until = self.now() + FOUND_WITHIN;
         let counts = |entry: &ChunkEntry| entry.chunk == lost && entry.replicas.contains(&replica);
         if !self.run_until(until, |s| s.leader().is_some_and(|leader| !s.map_entries(leader).iter().any(counts)))? {
             return Err(broken(Invariant::I8, format!("{cs} has lost its replica of {lost}, which still counts")));

@@ -64,7 +64,6 @@ impl Scenario {
         self.cluster.world.note(format_args!("the metadata {what}"));
     }
 
-    /// See the module.
     pub(super) fn lose_all_metadata(&mut self) -> Verdict {
         if !self.has_disaster() {
             return Ok(());
@@ -191,7 +190,8 @@ impl Cluster {
     /// The durable image of a metadata server, and the term it stands at; none while it is empty.
     fn image_of(&self, node: NodeIndex) -> Option<(u64, Pairs)> {
         let base = self.mds.iter().find(|mds| mds.node == node)?.image();
-        let (mark, pairs) = (base.mark(), base.scan(&[0], &[u8::MAX], usize::MAX));
+        let mark = base.mark();
+        let pairs = base.scan(&[0], &[u8::MAX], usize::MAX);
         (mark.index > 0).then_some((mark.term, pairs))
     }
 

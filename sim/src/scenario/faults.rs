@@ -509,7 +509,8 @@ impl Scenario {
             return;
         }
         let disk = &mut self.cluster.world.nodes[node.0].disks[0];
-        let (byte, bit) = (self.faults.rng.below(BLOCK_SIZE_U64), self.faults.rng.below(8) as u8);
+        let byte = self.faults.rng.below(BLOCK_SIZE_U64);
+        let bit = self.faults.rng.below(8) as u8;
         disk.rot(page * BLOCK_SIZE_U64 + byte, bit);
         self.faults.rotten_at.insert(index, generation.unwrap_or_default());
         self.cluster.world.note(format_args!("bit rot at {node:?}, page {page}"));
@@ -574,7 +575,8 @@ impl Scenario {
         let witnesses: Vec<usize> = clients.clone().filter(|client| self.has_untold(*client, copy.index)).collect();
         let is_late = self.plan.witnesses_die && self.faults.rng.chance(3, 4);
         let Some(&late) = self.faults.rng.choose(&witnesses).filter(|_| is_late) else { return Ok(()) };
-        let (untold, unaware) = (self.faults.rng.range(20 * MS, SECOND), self.faults.rng.range(MS, 5 * SECOND));
+        let untold = self.faults.rng.range(20 * MS, SECOND);
+        let unaware = self.faults.rng.range(MS, 5 * SECOND);
         self.cut_from_metadata(self.cluster.clients[late], untold);
         self.restore_after(untold - MS, Restore::KeepUnaware(copy.index, unaware));
         copy.since += untold + unaware;
@@ -719,7 +721,8 @@ impl Scenario {
             self.cluster.all_nodes().into_iter().partition(|node| island.contains(node));
         let pairs = there.iter().flat_map(|there| here.iter().map(move |here| (*here, *there)));
         let paths = pairs.flat_map(|(here, there)| [(here, there), (there, here)]);
-        let (paths, for_ns) = (paths.collect(), self.faults.rng.range(15 * SECOND, 40 * SECOND));
+        let paths = paths.collect();
+        let for_ns = self.faults.rng.range(15 * SECOND, 40 * SECOND);
         self.block(paths, for_ns);
     }
 

@@ -55,7 +55,6 @@ impl SilentFault {
 pub(super) struct FaultyDisk {
     rng: Rng,
     kind: SilentFault,
-    /// Its server.
     index: usize,
     /// Something was done wrong.
     did_wrong: bool,
@@ -104,7 +103,8 @@ impl Scenario {
         match wrong.kind {
             SilentFault::LostWrites => {
                 // A write of the log is a header and then data: without the first page the log itself is damaged.
-                let (nth, first) = (wrong.rng.below(30), wrong.rng.below(2) * wrong.rng.range(1, 4));
+                let nth = wrong.rng.below(30);
+                let first = wrong.rng.below(2) * wrong.rng.range(1, 4);
                 disk.inject(Fault::LosePart { nth, first });
             }
             SilentFault::MisdirectedWrites => {

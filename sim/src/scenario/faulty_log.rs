@@ -60,7 +60,6 @@ impl LogFault {
 pub(super) struct FaultyLog {
     rng: Rng,
     kind: LogFault,
-    /// Its server.
     index: usize,
     /// Something was done wrong.
     did_wrong: bool,
@@ -133,7 +132,8 @@ impl Scenario {
         self.learn_sets();
         self.note_misdeeds_of_log();
         let wrong = self.wrong_log.as_mut().expect("it has a node");
-        let (index, everybody) = (wrong.index, wrong.rng.chance(1, 4));
+        let index = wrong.index;
+        let everybody = wrong.rng.chance(1, 4);
         if everybody {
             for index in all {
                 let after = self.wrong_log.as_mut().expect("it has a node").rng.range(MS, SECOND);
@@ -160,7 +160,8 @@ impl Scenario {
     /// Looked at all the time: one leader a term, and a server that refuses its log is replaced.
     pub(super) fn tend_wrong_log(&mut self) -> Verdict {
         for index in 0..self.cluster.mds.len() {
-            let (node, id) = (self.cluster.mds[index].node, self.cluster.mds[index].id());
+            let node = self.cluster.mds[index].node;
+            let id = self.cluster.mds[index].id();
             // Of the group itself: the server hears a moment later that it does not lead any more.
             let term = |core: &mut SimMds| {
                 let status = core.consensus().status();
@@ -175,7 +176,8 @@ impl Scenario {
         self.note_misdeeds_of_log();
         let Some(node) = self.wrong_log_node() else { return Ok(()) };
         let wrong = self.wrong_log.as_ref().expect("it has a node");
-        let (index, did_wrong) = (wrong.index, wrong.did_wrong);
+        let index = wrong.index;
+        let did_wrong = wrong.did_wrong;
         if wrong.gone || self.cluster.is_running(node) || self.mds_starts_later(index) || !self.members.is_idle() {
             return Ok(());
         }

@@ -223,10 +223,12 @@ impl Scenario {
     }
 
     fn begin_on_file(&mut self, at: usize, op: FileOp) {
-        let (now, token) = (self.now(), self.token());
+        let now = self.now();
+        let token = self.token();
         let fsx = self.fsx.as_mut().expect("files are acted on");
         let file = &mut fsx.files[at];
-        let (client, inode) = (file.client, file.inode);
+        let client = file.client;
+        let inode = file.inode;
         self.pending.insert(token, Pending { client, since: now, kind: Kind::File { file: at, op: op.clone() } });
         (file.busy, file.asked) = (Some(token), Some(op.clone()));
         self.cluster.world.note(format_args!("file {at}, client {client}: {op:?}"));
@@ -234,7 +236,8 @@ impl Scenario {
         fsx.mounts.resize_with(fsx.mounts.len().max(client + 1), || None);
         let files = &fsx.mounts[client].get_or_insert_with(Mount::new).files;
         let handle = file.handle.map_or(0, |(handle, _)| handle);
-        let (answers, generation) = (Rc::clone(&fsx.answers), file.generation);
+        let answers = Rc::clone(&fsx.answers);
+        let generation = file.generation;
         let told = move |result| answers.borrow_mut().push((at, generation, result));
         match op {
             FileOp::Open { writer } => files.open(inode, writer, Box::new(move |r| told(r.map(Ended::Opened)))),
@@ -324,7 +327,8 @@ impl Scenario {
         let file = &mut fsx.files[at];
         let since = file.busy.take().and_then(|token| self.pending.remove(&token)).map_or(0, |op| op.since);
         let Some(op) = file.asked.take() else { return Ok(()) };
-        let (client, name) = (file.client, file.names[0].clone());
+        let client = file.client;
+        let name = file.names[0].clone();
         if let Err(errno) = &result {
             self.cluster.world.note(format_args!("file {at}, client {client}: {op:?} fails: {errno}"));
         }

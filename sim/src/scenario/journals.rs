@@ -33,7 +33,8 @@ pub(super) fn drained(disks: &[SimDisk]) -> Result<SimDisk, String> {
     let mut copies = disks.to_vec();
     if let Some(config) = config(disks, || 0) {
         let run = |device: Device, request: DiskRequest| {
-            let (io, disk) = (request.io, &mut copies[usize::from(device == Device::Log)]);
+            let io = request.io;
+            let disk = &mut copies[usize::from(device == Device::Log)];
             disk.submit(request);
             disk.complete(io).expect("a request of a disk at rest ends at once")
         };

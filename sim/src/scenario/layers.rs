@@ -58,12 +58,15 @@ impl Scenario {
     /// Hands the volumes over to the workload, which has its own checker.
     pub(super) fn start_layers(&mut self) -> Verdict {
         let ballast = self.plan.has_ballast.then(|| self.create_ballast()).transpose()?;
-        let (rng, volumes) = (Rng::new(self.seed).split(22), std::mem::take(&mut self.volumes));
+        let rng = Rng::new(self.seed).split(22);
+        let volumes = std::mem::take(&mut self.volumes);
         let ids: Vec<_> = volumes.iter().map(|volume| volume.info.volume).collect();
-        let (model, has_faults) = (volumes[0].info.clone(), !self.plan.faults.is_empty());
+        let model = volumes[0].info.clone();
+        let has_faults = !self.plan.faults.is_empty();
         let mut state = State::new(rng.split(1), &ids, model.size, has_faults, self.cluster.world.verbose);
         (state.encoding, state.ballast) = (self.plan.encoding, ballast);
-        let (state, hosts) = (Rc::new(RefCell::new(state)), (0..CLIENTS).map(|_| None).collect());
+        let state = Rc::new(RefCell::new(state));
+        let hosts = (0..CLIENTS).map(|_| None).collect();
         self.cluster.world.sent.agent = Some(self.cluster.clients[AGENT]);
         self.layers = Some(Layers { state, hosts, model, rng, aimed: 0, checked: (0, 0) });
         Ok(())
@@ -125,13 +128,15 @@ impl Scenario {
     /// Kills or stops a client in the middle of a cut, a rollback or a job, if the seed has such faults.
     pub(super) fn aim_at(&mut self, client: usize) -> Verdict {
         let has = |kinds: &[FaultKind]| kinds.iter().any(|kind| self.plan.has(*kind));
-        let (kills, stops) = (has(&[FaultKind::KillClient, FaultKind::CutHost]), has(&[FaultKind::SleepClient]));
+        let kills = has(&[FaultKind::KillClient, FaultKind::CutHost]);
+        let stops = has(&[FaultKind::SleepClient]);
         let cuts_power = has(&[FaultKind::CutAll, FaultKind::CutCs, FaultKind::CutHost]);
         let Some(layers) = self.layers.as_mut().filter(|layers| self.chaos && layers.aimed < AIMED_MAX) else {
             return Ok(());
         };
         layers.aimed += 1;
-        let (cuts_power, kills) = (cuts_power && layers.rng.chance(2, 3), kills && !(stops && layers.rng.chance(1, 2)));
+        let cuts_power = cuts_power && layers.rng.chance(2, 3);
+        let kills = kills && !(stops && layers.rng.chance(1, 2));
         if cuts_power {
             self.cut_power(&(0..self.cluster.cs.len()).collect::<Vec<_>>())?;
         }

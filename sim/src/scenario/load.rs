@@ -320,7 +320,8 @@ impl Scenario {
         let mode = if shared { LeaseMode::Shared } else { LeaseMode::Exclusive };
         let id = self.volumes[volume].info.volume;
         let token = self.begin(client, Kind::Open { volume });
-        let (node, mailbox) = (self.cluster.clients[client], self.mailbox.clone());
+        let node = self.cluster.clients[client];
+        let mailbox = self.mailbox.clone();
         self.cluster.world.with::<ClientCore, _>(node, |core, now, out| {
             let done = Box::new(move |result| mailbox.borrow_mut().push((token, Answer::Open(result))));
             core.open(now, id, mode, SizeRule::Fixed, done, out);
@@ -353,7 +354,8 @@ impl Scenario {
         load.known.retain(|(of, _), _| *of != volume);
         // Who keeps the lease flushes what was answered, and goes on with the rest.
         let token = self.begin(client, Kind::Close { volume, in_order: lease_too || !writes });
-        let (node, mailbox) = (self.cluster.clients[client], self.mailbox.clone());
+        let node = self.cluster.clients[client];
+        let mailbox = self.mailbox.clone();
         self.cluster.world.with::<ClientCore, _>(node, |core, now, out| {
             let done = Box::new(move || mailbox.borrow_mut().push((token, Answer::Closed)));
             if lease_too {
@@ -380,7 +382,8 @@ impl Scenario {
 
     pub(super) fn submit(&mut self, client: usize, handle: VolumeHandle, op: BlockOp, kind: Kind) {
         let token = self.begin(client, kind);
-        let (node, mailbox) = (self.cluster.clients[client], self.mailbox.clone());
+        let node = self.cluster.clients[client];
+        let mailbox = self.mailbox.clone();
         self.cluster.world.with::<ClientCore, _>(node, |core, now, out| {
             let done = Box::new(move |result| mailbox.borrow_mut().push((token, Answer::Block(result))));
             core.submit(now, handle, op, done, out);
@@ -401,7 +404,8 @@ impl Scenario {
     fn draw_range(&mut self, client: usize, volume: usize) -> (u64, u64) {
         let SimVolume { units, unit } = self.known_geometry(client, volume);
         let units = units - self.held_back(volume) / unit;
-        let (per_chunk, rng) = (self.volumes[volume].info.chunk_size / unit, &mut self.loads[client].rng);
+        let per_chunk = self.volumes[volume].info.chunk_size / unit;
+        let rng = &mut self.loads[client].rng;
         let hot = [0, per_chunk - 3, units / 2 + 1, units - 8];
         let first =
             if rng.chance(4, 5) { hot[rng.below(hot.len() as u64) as usize] + rng.below(4) } else { rng.below(units) };
@@ -430,9 +434,11 @@ impl Scenario {
         if self.goes_beyond(client, volume, handle) {
             return;
         }
-        let (id, unit) = (self.volumes[volume].info.volume, self.volumes[volume].unit);
+        let id = self.volumes[volume].info.volume;
+        let unit = self.volumes[volume].unit;
         let (first, count) = self.draw_range(client, volume);
-        let (offset, len) = (first * unit, count * unit);
+        let offset = first * unit;
+        let len = count * unit;
         let now = self.now();
         let choice = self.loads[client].rng.below(100);
         let choice = match self.mood() {
@@ -453,7 +459,8 @@ impl Scenario {
             82..88 => self.submit(client, handle, BlockOp::Flush, Kind::Flush { volume }),
             88..93 => {
                 let (first, count) = self.draw_drop(client, volume, 1).unwrap_or((first, count));
-                let (offset, len) = (first * unit, count * unit);
+                let offset = first * unit;
+                let len = count * unit;
                 let values = vec![0; count as usize];
                 let op = self.shadow.write_submitted(now, id.0, first, values.clone());
                 let durable = choice == 88;
@@ -484,7 +491,8 @@ impl Scenario {
     /// A place for a long request of whole blocks.
     fn draw_run(&mut self, client: usize, volume: usize) -> (u64, u64) {
         let SimVolume { units, unit } = self.known_geometry(client, volume);
-        let (per_block, rng) = (BLOCK_SIZE_U64 / unit, &mut self.loads[client].rng);
+        let per_block = BLOCK_SIZE_U64 / unit;
+        let rng = &mut self.loads[client].rng;
         let blocks = units / per_block;
         let first = rng.below(blocks);
         let count = rng.range(16, 200).min(blocks - first);
@@ -495,7 +503,8 @@ impl Scenario {
     fn draw_drop(&mut self, client: usize, volume: usize, step: u64) -> Option<(u64, u64)> {
         let SimVolume { units, unit } = self.known_geometry(client, volume);
         let units = units - self.held_back(volume) / unit;
-        let (per_chunk, rng) = (self.volumes[volume].info.chunk_size / unit, &mut self.loads[client].drops);
+        let per_chunk = self.volumes[volume].info.chunk_size / unit;
+        let rng = &mut self.loads[client].drops;
         if !SEEDS_DROP.contains(&(self.seed % SEEDS_DROP_OF)) || !rng.chance(1, 8) {
             return None;
         }
@@ -516,7 +525,8 @@ impl Scenario {
 
     /// Writes stamped units.
     pub(super) fn write(&mut self, client: usize, volume: usize, handle: VolumeHandle, first: u64, count: u64) {
-        let (id, unit) = (self.volumes[volume].info.volume, self.volumes[volume].unit);
+        let id = self.volumes[volume].info.volume;
+        let unit = self.volumes[volume].unit;
         let (values, data) = self.stamped(id, unit, first, count);
         let op = self.shadow.write_submitted(self.now(), id.0, first, values.clone());
         let kind = Kind::Write { volume, op, first, values, durable: false };
@@ -545,7 +555,8 @@ impl Scenario {
 
     /// Gives up some units of a volume.
     pub(super) fn trim(&mut self, client: usize, volume: usize, handle: VolumeHandle, first: u64, count: u64) {
-        let (id, unit) = (self.volumes[volume].info.volume, self.volumes[volume].unit);
+        let id = self.volumes[volume].info.volume;
+        let unit = self.volumes[volume].unit;
         let values = vec![0; count as usize];
         let op = self.shadow.write_submitted(self.now(), id.0, first, values.clone());
         let kind = Kind::Write { volume, op, first, values, durable: false };
@@ -554,7 +565,8 @@ impl Scenario {
 
     /// The faults are over: clients trim until whoever waited for room has got it (I16).
     pub(super) fn drain_at_last(&mut self) -> Verdict {
-        let (waiting, until): (Vec<u64>, u64) = (self.pending.keys().copied().collect(), self.now() + 15 * SECOND);
+        let waiting: Vec<u64> = self.pending.keys().copied().collect();
+        let until: u64 = self.now() + 15 * SECOND;
         self.wait("space that was returned is used", super::END_WITHIN, |s| {
             s.now() >= until && waiting.iter().all(|token| !s.pending.contains_key(token))
         })
@@ -563,7 +575,8 @@ impl Scenario {
 
     /// Reads blocks and has them judged.
     pub(super) fn read(&mut self, client: usize, volume: usize, handle: VolumeHandle, first: u64, count: u64) {
-        let (id, unit) = (self.volumes[volume].info.volume, self.volumes[volume].unit);
+        let id = self.volumes[volume].info.volume;
+        let unit = self.volumes[volume].unit;
         let op = self.shadow.read_submitted(self.now(), id.0, first);
         let request = BlockOp::Read { offset: first * unit, len: (count * unit) as u32 };
         self.submit(client, handle, request, Kind::Read { volume, op, first });
@@ -597,7 +610,8 @@ impl Scenario {
 
     /// What a client takes for the size of a volume that it has open.
     pub(super) fn known_size(&mut self, client: usize, volume: usize) -> Option<u64> {
-        let (handle, node) = (self.loads[client].handle(volume)?, self.cluster.clients[client]);
+        let handle = self.loads[client].handle(volume)?;
+        let node = self.cluster.clients[client];
         let known = self.cluster.world.inspect::<ClientCore, _>(node, |core| core.volume(handle)).flatten();
         known.map(|(_, _, size)| size)
     }
@@ -616,7 +630,8 @@ impl Scenario {
     fn act_on_names(&mut self, client: usize) {
         self.next_name += 1;
         let fresh = format!("c{client}-{}", self.next_name);
-        let (parent, name) = (InodeId::ROOT, |name: &String| name.as_bytes().to_vec());
+        let parent = InodeId::ROOT;
+        let name = |name: &String| name.as_bytes().to_vec();
         let load = &mut self.loads[client];
         let pick = load.rng.below(3);
         let (request, kind) = if load.files.is_empty() || pick == 0 {
@@ -626,7 +641,9 @@ impl Scenario {
             let at = load.rng.below(load.files.len() as u64) as usize;
             let old = load.files.swap_remove(at);
             if pick == 1 {
-                let (new_parent, new_name, mode) = (parent, name(&fresh), RenameMode::Replace);
+                let new_parent = parent;
+                let new_name = name(&fresh);
+                let mode = RenameMode::Replace;
                 let rename = MdsRequest::Rename { parent, name: name(&old), new_parent, new_name, mode };
                 (rename, Kind::Rename { from: old, to: fresh })
             } else {
@@ -639,7 +656,8 @@ impl Scenario {
 
     /// An operator revokes a session, from where a client runs.
     pub(super) fn revoke_from(&mut self, client: usize, session: ClientId) {
-        let (token, request) = (self.token(), MdsRequest::SessionRevoke { client: session });
+        let token = self.token();
+        let request = MdsRequest::SessionRevoke { client: session };
         self.cluster.world.note(format_args!("operator, at client {client}: {request:?}"));
         self.pending.insert(token, Pending { client, since: self.now(), kind: Kind::Revoke });
         self.call(self.cluster.clients[client], token, request);
@@ -701,7 +719,8 @@ impl Scenario {
             Ok(handle) => {
                 load.holds[volume] = Hold::Open(handle);
                 let shared = load.shared[volume];
-                let (now, node) = (self.now(), self.cluster.clients[client]);
+                let now = self.now();
+                let node = self.cluster.clients[client];
                 let known = self.cluster.world.inspect::<ClientCore, _>(node, |core| {
                     core.volume(handle).map(|(_, epoch, _)| (epoch, core.is_read_only(handle)))
                 });
@@ -731,7 +750,8 @@ impl Scenario {
 
     /// I5: from now on nothing shows that earlier holders had under way.
     fn took_over(&mut self, client: usize, volume: usize) {
-        let (now, id) = (self.now(), self.volumes[volume].info.volume.0);
+        let now = self.now();
+        let id = self.volumes[volume].info.volume.0;
         let its = self.pending.values().filter(|op| op.client == client).filter_map(|op| match op.kind {
             Kind::Write { op, .. } | Kind::CompareAndWrite { op, .. } => Some(op),
             _ => None,
@@ -771,7 +791,8 @@ impl Scenario {
         };
         // A flush promises what was acknowledged before; where all of that is durable, nobody needs to be asked.
         if let Some(volume) = kind.volume().filter(|_| !matches!(kind, Kind::Flush { .. })) {
-            let (id, epoch) = (self.volumes[volume].info.volume.0, self.loads[client].epochs[volume]);
+            let id = self.volumes[volume].info.volume.0;
+            let epoch = self.loads[client].epochs[volume];
             self.holders.answered(since, now, id, client, epoch).map_err(Box::new)?;
         }
         match kind {
@@ -820,7 +841,9 @@ impl Scenario {
     /// Who copies a volume leaves its holes out: a hole is a read of zeros. What was asked before an era ended may have
     /// seen what is gone since.
     fn saw_holes(&mut self, since: u64, volume: usize, era: u64, runs: &[Extent]) {
-        let (now, id, unit) = (self.now(), self.volumes[volume].info.volume.0, self.volumes[volume].unit);
+        let now = self.now();
+        let id = self.volumes[volume].info.volume.0;
+        let unit = self.volumes[volume].unit;
         if self.shadow.era(id) != era {
             return;
         }

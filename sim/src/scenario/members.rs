@@ -71,7 +71,6 @@ impl Replaced {
     }
 }
 
-/// A change.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Change {
     DrainCs(usize),
@@ -94,7 +93,6 @@ enum Step {
     AtWork(Option<u64>),
 }
 
-/// The operator.
 pub(super) struct Members {
     rng: Rng,
     change: Option<(Change, Step)>,
@@ -284,7 +282,8 @@ impl Scenario {
         self.cluster.create_cs_as(id, store);
         self.allowed_loss.add_cs();
         self.members.replaced.push(self.cluster.cs[index].node);
-        let (paths, after) = (self.paths_to_metadata(index), self.members.rng.range(SECOND, CUT_OFF_MAX));
+        let paths = self.paths_to_metadata(index);
+        let after = self.members.rng.range(SECOND, CUT_OFF_MAX);
         self.restore_after(after, Restore::Unblock(paths));
     }
 
@@ -341,7 +340,8 @@ impl Scenario {
 
     /// A drain is agreed to. At times the operator thinks better of it, or the server is lost before it is empty.
     fn begin_drain(&mut self) -> Step {
-        let (now, seed) = (self.now(), self.seed);
+        let now = self.now();
+        let seed = self.seed;
         let members = &mut self.members;
         // In a full cluster there is no room for its copies.
         let regret = members.rng.chance(1, 2) || self.plan.full;
@@ -404,7 +404,8 @@ impl Scenario {
         let cs = |s: &Self, index: usize| s.cluster.cs[index].id;
         let request = match change {
             Change::DrainCs(index) | Change::KeepCs(index) | Change::ForceCs(index) => cs(self, index).map(|cs| {
-                let (force, cancel) = (matches!(change, Change::ForceCs(_)), matches!(change, Change::KeepCs(_)));
+                let force = matches!(change, Change::ForceCs(_));
+                let cancel = matches!(change, Change::KeepCs(_));
                 MdsRequest::CsRemove { cs, force, cancel }
             }),
             Change::ReplaceCs(index, store) => cs(self, index).map(|cs| MdsRequest::CsReplace { cs, store }),

@@ -245,7 +245,8 @@ impl Scenario {
             }
         }
         self.cluster.world.wake_driver(SECOND, TOKEN_FAULT);
-        let (half, until) = (self.now() + self.plan.chaos_ns / 2, self.now() + self.plan.chaos_ns);
+        let half = self.now() + self.plan.chaos_ns / 2;
+        let until = self.now() + self.plan.chaos_ns;
         self.begin_skew();
         self.run_until(half, |_| false)?;
         self.back_metadata_up();

@@ -21,7 +21,9 @@ fn name(number: usize) -> Vec<u8> {
 
 /// Makes a file in the root directory.
 pub(super) fn create_file(name: Vec<u8>) -> MdsRequest {
-    let (parent, kind, mode) = (InodeId::ROOT, InodeKind::File, 0o644);
+    let parent = InodeId::ROOT;
+    let kind = InodeKind::File;
+    let mode = 0o644;
     MdsRequest::Create { parent, name, kind, mode, uid: 0, gid: 0, rdev: 0, lease: false }
 }
 

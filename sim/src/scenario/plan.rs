@@ -17,7 +17,6 @@ use cairn_stdx::Rng;
 use cairn_types::{BLOCK_SIZE_U64, Level};
 use cairn_wire::mds::stripes::Encoding;
 
-/// Kinds of fault.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum FaultKind {
     KillCs,
@@ -302,9 +301,10 @@ pub(super) struct FilesPlan {
 
 /// What the stores of a seed may keep of their leaves.
 fn cache_bytes(seed: u64) -> u64 {
-    match SEEDS_SMALL_CACHE.contains(&(seed % SEEDS_SMALL_CACHE_OF)) {
-        true => 0,
-        false => cairn_store::StoreOptions::default().cache_bytes,
+    if SEEDS_SMALL_CACHE.contains(&(seed % SEEDS_SMALL_CACHE_OF)) {
+        0
+    } else {
+        cairn_store::StoreOptions::default().cache_bytes
     }
 }
 

@@ -75,10 +75,12 @@ impl Scenario {
                 tier: None,
                 chunk_size: Some(chunk_size),
             };
-            let (name, size) = (format!("v{nth}"), volume.size + more);
-            let request = match self.plan.is_encrypted {
-                true => crate::layers::create_encrypted(name, size, &options, [nth as u8; 16]),
-                false => MdsRequest::VolumeCreate { name, size, options },
+            let name = format!("v{nth}");
+            let size = volume.size + more;
+            let request = if self.plan.is_encrypted {
+                crate::layers::create_encrypted(name, size, &options, [nth as u8; 16])
+            } else {
+                MdsRequest::VolumeCreate { name, size, options }
             };
             let MdsReply::Volume(info) = self.call_and_wait(request)? else {
                 return Err(broken(Invariant::I17, "VolumeCreate was answered by something else"));

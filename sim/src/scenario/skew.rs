@@ -253,9 +253,10 @@ impl Scenario {
         self.cluster.world.fatal.retain(|(other, _)| *other != node);
         // What it had under way at its disk ends with it.
         self.cluster.world.kill(node);
-        match gone {
-            true => Ok(()),
-            false => Err(broken(Invariant::I15, format!("{node:?} goes on with a release below the cluster's level"))),
+        if gone {
+            Ok(())
+        } else {
+            Err(broken(Invariant::I15, format!("{node:?} goes on with a release below the cluster's level")))
         }
     }
 

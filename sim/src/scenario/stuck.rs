@@ -50,9 +50,11 @@ impl Scenario {
         let is_metadata = rng.chance(1, 4);
         let of_which = if is_metadata { metadata } else { servers };
         let node = *rng.choose(&of_which).expect("there are servers");
-        let (how, after) = (rng.below(4), rng.range(100 * MS, 25 * SECOND));
+        let how = rng.below(4);
+        let after = rng.range(100 * MS, 25 * SECOND);
         let kind = *rng.choose(&[OpKind::Read, OpKind::Write, OpKind::Flush, OpKind::Any]).expect("not empty");
-        let (nth, delay) = (rng.below(40), rng.range(100 * MS, 12 * SECOND));
+        let nth = rng.below(40);
+        let delay = rng.range(100 * MS, 12 * SECOND);
         self.faults.metadata_stuck = is_metadata;
         self.disturb(node);
         self.learn_sets();
@@ -122,7 +124,8 @@ impl Scenario {
         let slow = servers.find(|node| self.cluster.world.nodes[node.0].disk_delay_ns > 0);
         let rng = &mut self.faults.rng;
         let a = *rng.choose(&nodes).expect("nodes");
-        let (client, cs) = (rng.choose(&self.cluster.clients).copied(), rng.below(self.cluster.cs.len() as u64));
+        let client = rng.choose(&self.cluster.clients).copied();
+        let cs = rng.below(self.cluster.cs.len() as u64);
         match client.filter(|_| rng.chance(1, 2)) {
             Some(client) => (client, slow.unwrap_or(self.cluster.cs[cs as usize].node)),
             None => (a, *rng.choose(&nodes).expect("nodes")),

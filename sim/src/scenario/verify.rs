@@ -241,11 +241,13 @@ impl Scenario {
         let leader = self.leader()?;
         let told = self.cluster.world.inspect::<SimMds, _>(leader, |core| core.meta().cs_infos())?;
         for index in 0..self.cluster.cs.len() {
-            let (node, id) = (self.cluster.cs[index].node, self.cluster.cs[index].id);
+            let node = self.cluster.cs[index].node;
+            let id = self.cluster.cs[index].id;
             let Some(info) = told.iter().find(|info| Some(info.cs) == id) else { continue };
             let Some(held) = self.cluster.world.inspect::<CsServer, _>(node, |core| core.stats()) else { continue };
             let figures = |stats: &CsStats| (stats.capacity, stats.used, stats.chunks);
-            let (told, held) = (figures(&info.stats), figures(&held));
+            let told = figures(&info.stats);
+            let held = figures(&held);
             if told != held {
                 return Some(format!(
                     "{} holds (capacity, used, chunks) {held:?}, and is said to hold {told:?}",
@@ -338,7 +340,8 @@ impl Scenario {
         for index in 0..self.cluster.mds.len() {
             let node = self.cluster.mds[index].node;
             let line = self.cluster.world.inspect::<SimMds, _>(node, |core| {
-                let (counts, status) = (core.meta().chunk_counts(), core.consensus().status());
+                let counts = core.meta().chunk_counts();
+                let status = core.consensus().status();
                 let sessions: Vec<_> = core.meta().sessions().collect();
                 let servers: Vec<_> = core.meta().servers().collect();
                 format!(
@@ -351,7 +354,8 @@ impl Scenario {
             lines.push(format!("MDS {index}: {}", line.unwrap_or_else(|| "down".to_owned())));
         }
         for index in 0..self.cluster.cs.len() {
-            let (node, id) = (self.cluster.cs[index].node, self.cluster.cs[index].id);
+            let node = self.cluster.cs[index].node;
+            let id = self.cluster.cs[index].id;
             let line = self.cluster.world.inspect::<CsServer, _>(node, |core| {
                 let store = core.store();
                 let chunks: Vec<_> = store
@@ -419,7 +423,8 @@ impl OpenStore {
         if let Some(found) = report.findings.iter().find(|found| found.severity > tolerated) {
             return Err(format!("{} at byte {}: {}", found.structure, found.offset, found.detail));
         }
-        let (stats, data) = (self.store.stats(), report.blocks * BLOCK_SIZE_U64);
+        let stats = self.store.stats();
+        let data = report.blocks * BLOCK_SIZE_U64;
         // A delta that has filled a hole may not be counted yet.
         let counted = stats.data_bytes..=stats.data_bytes + report.deltas * BLOCK_SIZE_U64;
         if !lossy && ((stats.chunks, stats.deltas) != (report.chunks, report.deltas) || !counted.contains(&data)) {

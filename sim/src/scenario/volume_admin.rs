@@ -64,7 +64,6 @@ struct Work {
     step: Step,
 }
 
-/// See the module.
 pub(super) struct VolumeAdmin {
     /// Which client it is; none where volumes stay as they are.
     client: Option<usize>,
@@ -253,7 +252,8 @@ impl Scenario {
     /// What lies behind the new end in the chunk that stays must not come back when the volume grows again.
     fn trim_rest(&mut self, client: usize, volume: usize, handle: VolumeHandle, size: u64) {
         let SimVolume { info, unit, .. } = &self.volumes[volume];
-        let (unit, end) = (*unit, info.size.min(size.next_multiple_of(info.chunk_size)));
+        let unit = *unit;
+        let end = info.size.min(size.next_multiple_of(info.chunk_size));
         if end <= size {
             return self.keeper.go_to(Step::Resize);
         }
@@ -263,9 +263,12 @@ impl Scenario {
 
     /// Asks for another size; for a smaller one only under the lease under which the rest was trimmed.
     fn ask_for_size(&mut self, client: usize, volume: usize, handle: Option<VolumeHandle>, size: u64) {
-        let (now, node) = (self.now(), self.cluster.clients[client]);
+        let now = self.now();
+        let node = self.cluster.clients[client];
         let SimVolume { info, unit, .. } = &self.volumes[volume];
-        let (id, unit, was) = (info.volume, *unit, info.size);
+        let id = info.volume;
+        let unit = *unit;
+        let was = info.size;
         if size < was {
             let holds = |handle| self.cluster.world.inspect::<ClientCore, _>(node, |core| !core.is_fenced(handle));
             if handle.and_then(holds) != Some(true) {
@@ -318,7 +321,8 @@ impl Scenario {
     fn found(&mut self, work: Work, info: Option<VolumeInfo>) -> Verdict {
         let Work { volume, change, .. } = work;
         let SimVolume { info: known, goes, .. } = &self.volumes[volume];
-        let (id, goes) = (known.volume, *goes);
+        let id = known.volume;
+        let goes = *goes;
         let step = match info {
             Some(info) if info.volume == id => {
                 self.has_size(volume, info.size);
@@ -383,7 +387,8 @@ impl Scenario {
         for client in 0..self.loads.len() {
             for volume in 0..self.volumes.len() {
                 let Some(size) = self.known_size(client, volume) else { continue };
-                let (id, since) = (self.volumes[volume].info.volume.0, self.loads[client].held_since(volume));
+                let id = self.volumes[volume].info.volume.0;
+                let since = self.loads[client].held_since(volume);
                 self.keeper.sizes.known(since, id, client, size).map_err(Box::new)?;
             }
         }
@@ -396,7 +401,8 @@ impl Scenario {
             return false;
         }
         let Some(size) = self.known_size(client, volume) else { return false };
-        let (unit, rng) = (self.volumes[volume].unit, &mut self.keeper.rng);
+        let unit = self.volumes[volume].unit;
+        let rng = &mut self.keeper.rng;
         let offset = size - unit * rng.below(4);
         let len = size - offset + unit * rng.range(1, 9);
         let op = match rng.below(4) {

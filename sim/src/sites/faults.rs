@@ -34,7 +34,8 @@ impl Sites {
     /// Notes one line in place of one for each node.
     fn quietly(&mut self, line: &str, change: impl FnOnce(&mut Self)) {
         self.world.note(format_args!("{line}"));
-        let (recent, verbose) = (std::mem::take(&mut self.world.recent), std::mem::take(&mut self.world.verbose));
+        let recent = std::mem::take(&mut self.world.recent);
+        let verbose = std::mem::take(&mut self.world.verbose);
         change(self);
         (self.world.recent, self.world.verbose) = (recent, verbose);
     }
@@ -126,7 +127,8 @@ impl Sites {
     }
 
     pub(super) fn inject_fault(&mut self) {
-        let (index, length) = (self.choose_victim(), self.rng.range(500 * MS, 25 * SECOND));
+        let index = self.choose_victim();
+        let length = self.rng.range(500 * MS, 25 * SECOND);
         let site = self.processes[index].site.expect("a victim is in a site");
         if self.servers.len() == 2 && self.rng.chance(if self.kind == Kind::Mirror { 3 } else { 1 }, 4) {
             self.break_between_sites(site, length);
@@ -137,7 +139,8 @@ impl Sites {
 
     /// Directory leases and batches last about a second, so most of these faults are short, and many are crashes.
     pub(super) fn break_small_files(&mut self) {
-        let (index, length_max) = (self.choose_victim(), if self.rng.chance(2, 3) { 3 } else { 20 } * SECOND);
+        let index = self.choose_victim();
+        let length_max = if self.rng.chance(2, 3) { 3 } else { 20 } * SECOND;
         let length = self.rng.range(100 * MS, length_max);
         match self.rng.below(12) {
             0 | 1 => self.kill_for(index, length / 4),
@@ -145,7 +148,8 @@ impl Sites {
             4 | 5 => (0..5).for_each(|_| self.lose_replies()),
             6 | 7 => {
                 // It dies after a time in which it could commit, but not write.
-                let (own, cs) = (self.processes[index].machine.nodes.to_vec(), self.servers[0].nodes[1]);
+                let own = self.processes[index].machine.nodes.to_vec();
+                let cs = self.servers[0].nodes[1];
                 self.note_trouble(index, 2 * SECOND);
                 self.cut_both_ways(own, vec![cs], 2 * SECOND);
                 self.run_for(length.min(2 * SECOND - MS));
@@ -160,7 +164,8 @@ impl Sites {
         self.shared.workspace.deferring.set(None);
         self.run_until(SECOND, |sites| sites.shared.workspace.deferring.get().is_some());
         let Some(index) = self.shared.workspace.deferring.get() else { return };
-        let (own, mds) = (self.processes[index].machine.nodes, self.servers[0].nodes[0]);
+        let own = self.processes[index].machine.nodes;
+        let mds = self.servers[0].nodes[0];
         self.shared.workspace.note_delay(index, self.shared.time.get(), SECOND);
         self.cut(vec![mds], own.to_vec(), 200 * MS);
         self.run_for(190 * MS);
@@ -217,7 +222,8 @@ impl Sites {
 
     /// Runs until the mirror has just ended a resynchronization, if that happens soon.
     fn await_round(&mut self, site: usize) {
-        let (waiting, client) = (Rc::new(()), self.clients.borrow()[site].clone());
+        let waiting = Rc::new(());
+        let client = self.clients.borrow()[site].clone();
         let ended = Rc::downgrade(&waiting);
         self.processes[0].machine.spawn(Box::pin(async move {
             let _ = timeout(Duration::from_secs(10), operator::await_round(client)).await;

@@ -125,7 +125,8 @@ impl Ledger {
     }
 
     pub fn begin(&self, session: usize, kind: Kind) -> Begun {
-        let (state, tick) = (self.state.borrow(), self.tick());
+        let state = self.state.borrow();
+        let tick = self.tick();
         let op = match kind {
             Kind::Read(block) => read_of(block),
             Kind::Write(block, fua) => {
@@ -138,12 +139,14 @@ impl Ledger {
 
     /// Checks and notes a success.
     pub fn succeeded(&self, begun: &Begun, reply: &BlockReply) {
-        let (state, (writes, reads)) = (&mut *self.state.borrow_mut(), self.work.get());
+        let state = &mut *self.state.borrow_mut();
+        let (writes, reads) = self.work.get();
         match begun.kind {
             Kind::Flush => return state.flush(begun),
             Kind::Read(block) => {
                 self.work.set((writes, reads + 1));
-                let (version, floor) = (version_in(block, reply), begun.floors[block]);
+                let version = version_in(block, reply);
+                let floor = begun.floors[block];
                 if version.is_none_or(|version| version < floor) {
                     self.fail(format!("block {block} reads as version {version:?} after {floor} was acknowledged"));
                 }

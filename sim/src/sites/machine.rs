@@ -185,7 +185,8 @@ impl Machine {
 
     /// Runs tasks until all of them wait. Returns false if there was nothing to do.
     pub fn run(self: &Rc<Self>, world: &mut World) -> bool {
-        let (time, has_woken) = (world.now(), || !self.woken.lock().expect("one thread uses it").is_empty());
+        let time = world.now();
+        let has_woken = || !self.woken.lock().expect("one thread uses it").is_empty();
         if self.paused_since.get().is_some() || !(self.is_stirred.take() || self.wake_at.get() <= time || has_woken()) {
             return false;
         }

@@ -180,7 +180,8 @@ async fn connect(config: &ClientConfig) -> Local {
 
 impl Sites {
     fn new(seed: u64, kind: Kind) -> Self {
-        let (mut world, mut rng) = (World::new(seed), Rng::new(seed).split(37));
+        let mut world = World::new(seed);
+        let mut rng = Rng::new(seed).split(37);
         // A cluster that is not upgraded judges continuity by epochs.
         let level = if kind == Kind::Reopen && rng.chance(1, 6) { Level::SERVICES } else { Level::CURRENT };
         let (count, invariant) = match kind {
@@ -207,7 +208,10 @@ impl Sites {
             departures: Cell::new(0),
             commands: Cell::new(0),
         });
-        let (processes, repairs, log, clients) = (Vec::new(), Vec::new(), log::Log::default(), Rc::default());
+        let processes = Vec::new();
+        let repairs = Vec::new();
+        let log = log::Log::default();
+        let clients = Rc::default();
         Self { world, kind, rng, shared, servers, processes, repairs, log, clients, last_user: None }
     }
 
@@ -233,7 +237,8 @@ impl Sites {
 
     /// Lets the next thing happen, and the processes react to it. One that has ended is started again.
     fn step(&mut self) {
-        let (world, now) = (&mut self.world, self.shared.time.get());
+        let world = &mut self.world;
+        let now = self.shared.time.get();
         loop {
             let mut has_run = false;
             for (index, Process { machine, main, has_exited, is_held_down, .. }) in self.processes.iter().enumerate() {
@@ -241,7 +246,8 @@ impl Sites {
                     machine.kill(world);
                 }
                 if !machine.is_running() && !is_held_down {
-                    let (main, has_exited) = (main(Rc::clone(machine)), Rc::clone(has_exited));
+                    let main = main(Rc::clone(machine));
+                    let has_exited = Rc::clone(has_exited);
                     machine.start(Box::pin(
                         main.then(async move |()| (sleep(Duration::from_secs(1)).await, has_exited.set(true)).1),
                     ));
@@ -296,8 +302,9 @@ impl Sites {
         what: &str,
         work: impl AsyncFnOnce(Vec<Site>) -> cairn_admin::Result<T> + 'static,
     ) -> Verdict<T> {
-        let (outcome, clients, end) =
-            (Rc::new(RefCell::new(None)), self.clients.borrow().clone(), self.world.now() + STEP_MAX);
+        let outcome = Rc::new(RefCell::new(None));
+        let clients = self.clients.borrow().clone();
+        let end = self.world.now() + STEP_MAX;
         let set = Rc::clone(&outcome);
         self.processes[0].machine.spawn(Box::pin(async move { drop(set.replace(Some(work(clients).await))) }));
         while outcome.borrow().is_none() && self.world.now() < end {
@@ -321,7 +328,9 @@ impl Sites {
         let key = Rc::new(
             ManagerKey::parse(&simulated::enter(checker, ManagerKey::generate)).expect("it was just generated"),
         );
-        let (kind, fingerprint, mut address) = (self.kind, key.fingerprint(), String::new());
+        let kind = self.kind;
+        let fingerprint = key.fingerprint();
+        let mut address = String::new();
         if kind == Kind::Mirror {
             let shared = Rc::clone(&self.shared);
             let serve =
@@ -347,10 +356,11 @@ impl Sites {
     }
 
     fn add_users(&mut self) {
-        let (kind, resumes) = (self.kind, |busy_ms, idle_ms| Guest { on_loss: OnLoss::Resume, busy_ms, idle_ms });
+        let kind = self.kind;
+        let resumes = |busy_ms, idle_ms| Guest { on_loss: OnLoss::Resume, busy_ms, idle_ms };
         for site in 0..self.servers.len() {
-            let (shared, on_loss) =
-                (Rc::clone(&self.shared), if self.rng.chance(1, 2) { OnLoss::Resume } else { OnLoss::Disconnect });
+            let shared = Rc::clone(&self.shared);
+            let on_loss = if self.rng.chance(1, 2) { OnLoss::Resume } else { OnLoss::Disconnect };
             self.add(("operator", Some(site), Role::Operator), move |_, config| {
                 operator::administer(Rc::clone(&shared), kind, config, 1 - site)
             });
@@ -400,7 +410,8 @@ impl Sites {
         let delay_ms = [1, 50, 400][self.rng.below(3) as usize];
         self.set_up(Duration::from_millis(delay_ms))?;
         self.add_users();
-        let (end, calm_max) = (self.world.now() + FAULTS_TIME, [10, 20, 35][self.rng.below(3) as usize] * SECOND);
+        let end = self.world.now() + FAULTS_TIME;
+        let calm_max = [10, 20, 35][self.rng.below(3) as usize] * SECOND;
         while self.world.now() < end {
             let calm = self.rng.range(MS, calm_max);
             self.run_for(calm);
@@ -421,7 +432,8 @@ impl Sites {
 
     /// The volume is writable somewhere and whole, and both sides of a mirror come to have the same data.
     fn finish(&mut self) -> Verdict {
-        let (shared, is_mirror) = (Rc::clone(&self.shared), self.kind == Kind::Mirror);
+        let shared = Rc::clone(&self.shared);
+        let is_mirror = self.kind == Kind::Mirror;
         if self.kind == Kind::Locks {
             let verified =
                 mounts::verify(shared, Rc::clone(&self.processes[0].machine), self.servers[0].client_config("last"));
@@ -461,9 +473,11 @@ impl Sites {
         options: &Options,
         script: impl FnOnce(&mut Self) -> Verdict<T>,
     ) -> (Outcome, Option<T>) {
-        let (mut sites, mut output) = (Self::new(seed, kind), None);
+        let mut sites = Self::new(seed, kind);
+        let mut output = None;
         (sites.world.verbose, sites.world.frames) = (options.verbose, options.frames);
-        let (begun, log) = (sites.world.now(), sites.log.clone());
+        let begun = sites.world.now();
+        let log = sites.log.clone();
         let play = || script(&mut sites).map(|it| output = Some(it));
         let broken = broken_by(tracing::subscriber::with_default(log.clone(), || cairn_stdx::panics::catch(play)));
         let outcome = Outcome {

@@ -57,7 +57,8 @@ pub(super) async fn run(shared: Rc<Shared>, machine: Rc<Machine>, config: Client
 /// Reads and checks every block.
 pub(super) async fn verify(shared: Rc<Shared>, machine: Rc<Machine>, config: ClientConfig) -> Result<(), Errno> {
     let mount = mount(shared, &machine, config).await;
-    let ((_, handle), session) = (mount.open().await?, mount.shared.ledger.new_session());
+    let (_, handle) = mount.open().await?;
+    let session = mount.shared.ledger.new_session();
     for block in 0..BLOCKS {
         mount.run(handle, session, Kind::Read(block)).await?;
     }
@@ -66,7 +67,8 @@ pub(super) async fn verify(shared: Rc<Shared>, machine: Rc<Machine>, config: Cli
 
 impl Mount {
     async fn open(&self) -> Result<(InodeId, u64), Errno> {
-        let (core, root) = (&self.core, InodeId::ROOT);
+        let core = &self.core;
+        let root = InodeId::ROOT;
         if let Some(stat) = completion(|done| core.lookup(root, NAME.to_vec(), CALLER, done)).await? {
             let opened = completion(|done| core.open(stat.attr.inode, libc::O_RDWR, done)).await?;
             return Ok((stat.attr.inode, opened.handle));

@@ -31,7 +31,8 @@ fn name_of(site: usize) -> String {
 
 pub(super) async fn serve_bridge(machine: Rc<Machine>, config: ClientConfig) {
     let purpose = cairn_wire::mds::jobs::BRIDGE_PURPOSE.to_owned();
-    let (local, attachments) = (connect(&ClientConfig { purpose, ..config.clone() }).await, connect(&config).await);
+    let local = connect(&ClientConfig { purpose, ..config.clone() }).await;
+    let attachments = connect(&config).await;
     let refused = || Error::Refused("the simulator has no members".to_owned());
     let options = Options {
         local,
@@ -48,10 +49,12 @@ pub(super) async fn serve_bridge(machine: Rc<Machine>, config: ClientConfig) {
 
 /// The witness of a multi-system manager, without the manager's files and pages.
 pub(super) async fn serve_witness(shared: Rc<Shared>, machine: Rc<Machine>, key: Rc<ManagerKey>, delay: Duration) {
-    let (mut listener, witness) =
-        (Listener::Simulated(machine.streams.listen()), Rc::new(RefCell::new(Witness::new(below(u64::MAX)))));
+    let mut listener = Listener::Simulated(machine.streams.listen());
+    let witness = Rc::new(RefCell::new(Witness::new(below(u64::MAX))));
     while let Ok((socket, _)) = listener.accept().await {
-        let (shared, key, witness) = (Rc::clone(&shared), Rc::clone(&key), Rc::clone(&witness));
+        let shared = Rc::clone(&shared);
+        let key = Rc::clone(&key);
+        let witness = Rc::clone(&witness);
         spawn(async move {
             let Ok((mut connection, _)) = Connection::accept(&key, socket).await else { return };
             while let Ok((ManagerRequest::Witness { reports, .. }, _)) = connection.receiver.receive().await {
@@ -87,7 +90,8 @@ pub(super) async fn set_up(kind: Kind, sites: &[Site], witness: Registration) ->
     }
     let token = peers::invite(there, peers::NewInvitation::default()).await?.token;
     peers::add(here, peers::NewPeer { token, name: None, member: false }).await?;
-    let (volume, to) = (VOLUME.to_owned(), name_of(1));
+    let volume = VOLUME.to_owned();
+    let to = name_of(1);
     match kind {
         Kind::Replication => {
             let new = NewReplication {
@@ -132,7 +136,8 @@ pub(super) async fn await_round(site: Site) {
 
 /// One command in one cluster. Most fail in the cluster that does not have the volume.
 async fn command(kind: Kind, site: &Site, other: usize) -> Result<()> {
-    let (volume, to) = (VOLUME.to_owned(), name_of(other));
+    let volume = VOLUME.to_owned();
+    let to = name_of(other);
     match kind {
         Kind::Replication => {
             replication::failover(site, Failover { volumes: vec![volume], ..Failover::default() }).await.map(drop)

@@ -43,7 +43,9 @@ fn log_config(member: Member, cluster: ClusterId) -> cairn_consensus::Config {
 
 impl Servers {
     pub fn new(world: &mut World, index: u8, (level, disk_size): (Level, u64), mut rng: Rng) -> Self {
-        let (cluster, id, store) = (ClusterId([index + 1; 16]), MdsId(1), [index + 11; 16]);
+        let cluster = ClusterId([index + 1; 16]);
+        let id = MdsId(1);
+        let store = [index + 11; 16];
         let [mds_addr, cs_addr] = [1, 2].map(|kind| SocketAddr::from(([127, 8, index, kind], 7000)));
         let member = Member { id, instance: rng.next_u64() | 1 };
         let log = log_config(member, cluster);

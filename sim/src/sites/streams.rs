@@ -33,7 +33,8 @@ impl Streams {
     pub fn connect(&self, address: &str) -> oneshot::Receiver<io::Result<DuplexStream>> {
         let (sender, connected) = oneshot::channel();
         self.last_link.set(self.last_link.get() + 1);
-        let (link, addr) = (LinkId(self.last_link.get()), address.parse().expect("the simulator has no names"));
+        let link = LinkId(self.last_link.get());
+        let addr = address.parse().expect("the simulator has no names");
         self.connecting.borrow_mut().insert(link, sender);
         self.effects.borrow_mut().push(NetEffect::Connect { link, addr });
         connected
@@ -51,14 +52,15 @@ impl Streams {
     }
 
     fn up(self: &Rc<Self>, link: LinkId) {
-        let ((theirs, ours), (sender, mut arrived)) =
-            (tokio::io::duplex(BUFFER_SIZE), mpsc::unbounded_channel::<Buf>());
+        let (theirs, ours) = tokio::io::duplex(BUFFER_SIZE);
+        let (sender, mut arrived) = mpsc::unbounded_channel::<Buf>();
         match self.connecting.borrow_mut().remove(&link) {
             Some(connected) => drop(connected.send(Ok(theirs))),
             None => drop(self.listener.borrow().as_ref().map(|listener| listener.send(theirs))),
         }
         self.open.borrow_mut().insert(link, sender);
-        let (this, (mut reader, mut writer)) = (Rc::clone(self), tokio::io::split(ours));
+        let this = Rc::clone(self);
+        let (mut reader, mut writer) = tokio::io::split(ours);
         runtime::spawn(async move {
             let mut buffer = vec![0; BUFFER_SIZE];
             let sending = async {

@@ -47,7 +47,9 @@ async fn work<E>(
     length: Duration,
     run: impl AsyncFn(BlockOp) -> Result<BlockReply, E>,
 ) -> Result<(), E> {
-    let (ledger, session, begun) = (&shared.ledger, shared.ledger.new_session(), monotonic());
+    let ledger = &shared.ledger;
+    let session = shared.ledger.new_session();
+    let begun = monotonic();
     let one = async |kind| {
         let op = ledger.begin(session, kind);
         run(op.op.clone()).await.map(|reply| ledger.succeeded(&op, &reply))
@@ -91,7 +93,8 @@ impl Guest {
         let site = Site::new(&connect(&config).await);
         loop {
             pause(self.idle_ms).await;
-            let (departed, _present) = (shared.departures.get(), Present(&shared));
+            let departed = shared.departures.get();
+            let _present = Present(&shared);
             shared.arrivals.set(shared.arrivals.get() + 1);
             let Ok(volume) = attach(&site, self.on_loss).await.inspect_err(|error| tracing::info!("open: {error}"))
             else {
@@ -117,7 +120,9 @@ impl Guest {
 
 /// Reads and checks every block.
 pub(super) async fn verify(ledger: &Ledger, site: &Site) -> Result<Versions> {
-    let (volume, session, mut versions) = (attach(site, OnLoss::Disconnect).await?, ledger.new_session(), [0; BLOCKS]);
+    let volume = attach(site, OnLoss::Disconnect).await?;
+    let session = ledger.new_session();
+    let mut versions = [0; BLOCKS];
     for kind in [Kind::Flush].into_iter().chain((0..BLOCKS).map(Kind::Read)) {
         let begun = ledger.begin(session, kind);
         let reply = volume.run(begun.op.clone()).await.map_err(|error| Error::Refused(error.to_string()))?;
@@ -140,7 +145,8 @@ pub(super) struct Portal {
 
 /// A target without its protocol.
 pub(super) async fn serve_gateway(portal: Rc<Portal>, config: ClientConfig) {
-    let (local, addr) = (connect(&config).await, portal.machine.addrs[0]);
+    let local = connect(&config).await;
+    let addr = portal.machine.addrs[0];
     let started = async || {
         let options = GatewayOptions { protocol: "iscsi", portals: vec![addr], link_ip: addr.ip() };
         let volume = local.cluster.volume(VOLUME).await?.volume;
@@ -150,8 +156,8 @@ pub(super) async fn serve_gateway(portal: Rc<Portal>, config: ClientConfig) {
     // A real one would exit, and be restarted.
     let Ok((gateway, volume)) = started().await else { return };
     let Ok(unit) = gateway.open(volume, false).await else { return };
-    let ((sender, mut commands), nexus) =
-        (mpsc::unbounded_channel(), Rc::new(Nexus { initiator: "host".to_owned(), port: 0 }));
+    let (sender, mut commands) = mpsc::unbounded_channel();
+    let nexus = Rc::new(Nexus { initiator: "host".to_owned(), port: 0 });
     portal.commands.replace(Some(sender));
     while let Some((op, abort, done)) = commands.recv().await {
         unit.submit(&nexus, op, &abort, done);
@@ -161,7 +167,9 @@ pub(super) async fn serve_gateway(portal: Rc<Portal>, config: ClientConfig) {
 impl Portal {
     /// The reply, or none once the initiator would try another path.
     async fn send(&self, shared: &Shared, op: BlockOp) -> Option<BlockReply> {
-        let ((sender, mut answer), abort, begun) = (oneshot::channel(), Abort::default(), monotonic());
+        let (sender, mut answer) = oneshot::channel();
+        let abort = Abort::default();
+        let begun = monotonic();
         let done: UnitDone = Box::new(|result| drop(sender.send(result)));
         self.commands.borrow().as_ref()?.send((op, abort.clone(), done)).ok()?;
         loop {

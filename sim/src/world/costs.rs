@@ -53,7 +53,6 @@ pub(crate) struct Host {
     effort: u64,
 }
 
-/// See the module.
 #[derive(Default)]
 pub(crate) struct Costs {
     hosts: BTreeMap<NodeIndex, Host>,

@@ -103,7 +103,9 @@ impl World {
             }
             return;
         };
-        let (now, is_frozen, is_cut) = (self.now, self.nodes[to.0].paused, self.is_cut(id));
+        let now = self.now;
+        let is_frozen = self.nodes[to.0].paused;
+        let is_cut = self.is_cut(id);
         let rate = self.host(from).speeds.port_rate;
         let size_max = (rate.min(self.host(to).speeds.port_rate) / PIECES_PER_SECOND).clamp(PIECE_MIN, PIECE_MAX);
         let pipe = self.pipe(id);
@@ -131,7 +133,8 @@ impl World {
     }
 
     pub(super) fn on_piece(&mut self, piece: Piece) {
-        let (now, Piece { pipe: id, to, size, stage }) = (self.now, piece);
+        let now = self.now;
+        let Piece { pipe: id, to, size, stage } = piece;
         match stage {
             Stage::Stalled => self.pipe(id).is_leaving = false,
             Stage::Left => {

@@ -101,7 +101,8 @@ impl History {
             Stamp::fill(out, self.volume, first_block + index as u64, *value);
         }
         let start = self.now();
-        let (end, latest) = (u64::MAX, u64::MAX);
+        let end = u64::MAX;
+        let latest = u64::MAX;
         self.ops.push(Op { first_block, values, write: true, start, end, latest, incarnation });
         (OpId(self.ops.len() - 1), bytes)
     }
@@ -150,7 +151,8 @@ impl History {
             values.push(value);
         }
         self.counts.blocks_read += values.len() as u64;
-        let (end, latest) = (self.now(), u64::MAX);
+        let end = self.now();
+        let latest = u64::MAX;
         self.ops.push(Op { first_block, values: values.clone(), write: false, start: sent, end, latest, incarnation });
         if incarnation > self.newest_incarnation {
             // The volume is in other hands since some moment before this answer.

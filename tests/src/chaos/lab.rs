@@ -54,7 +54,6 @@ struct Process {
 /// The hosts and all that runs on them. Dropping it ends everything.
 pub struct Lab {
     root: PathBuf,
-    /// The hosts.
     pub network: Network,
     disks: BTreeMap<usize, FaultDisk>,
     processes: Vec<Process>,
@@ -99,7 +98,6 @@ impl Lab {
         self.diary.push(line);
     }
 
-    /// The hosts.
     pub fn hosts(&self) -> &[Host] {
         self.network.hosts()
     }
@@ -147,7 +145,8 @@ impl Lab {
                 self.done(host, &["auth-node", "-b", &self.addr(0)]);
             }
             if host < MDS_HOSTS {
-                let (addr, dir) = (self.addr(host), self.dir(host, "mds"));
+                let addr = self.addr(host);
+                let dir = self.dir(host, "mds");
                 let words = ["make-mds", "-a", &addr, "-r", &dir, if host == 0 { "-Ip" } else { "-p" }];
                 self.done(host, &words);
                 self.add(&format!("mds-{name}"), host, &["mds", "run", "-r", &dir]);
@@ -155,7 +154,8 @@ impl Lab {
             }
         }
         for (host, name) in HOSTS.into_iter().enumerate().take(SERVER_HOSTS) {
-            let (addr, dir) = (format!("{}:3001", self.addr(host)), self.dir(host, "cs"));
+            let addr = format!("{}:3001", self.addr(host));
+            let dir = self.dir(host, "cs");
             self.done(host, &["make-cs", "-r", &dir, "-a", &addr, "--size", CS_SIZE]);
             self.add(&format!("cs-{name}"), host, &["cs", "run", "-r", &dir]);
         }
@@ -228,8 +228,10 @@ impl Lab {
         if process.child.is_some() {
             return;
         }
-        let (host, words, mount, load) =
-            (process.host, process.words.clone(), process.mount.clone(), process.load.clone());
+        let host = process.host;
+        let words = process.words.clone();
+        let mount = process.mount.clone();
+        let load = process.load.clone();
         while mount.as_ref().is_some_and(|mount| process::is_mounted(mount)) {
             process::unmount_lazily(mount.as_ref().expect("it has a mount"));
         }
@@ -374,7 +376,8 @@ impl Lab {
             stat["mds"].as_array()?.iter().find(is_here)?["id"].as_u64()
         });
         // Ids are never used twice, so neither are ports and directories.
-        let (at, dir) = (format!("{addr}:{}", 2510 + present), self.dir(host, &format!("mds-after-{present}")));
+        let at = format!("{addr}:{}", 2510 + present);
+        let dir = self.dir(host, &format!("mds-after-{present}"));
         self.done(host, &["make-mds", "-a", &at, "-r", &dir]);
         (dir, present)
     }

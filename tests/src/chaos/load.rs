@@ -28,9 +28,7 @@ pub const VOLUME_SIZE: u64 = BLOCK_COUNT / 8 * GROUP_STRIDE * BLOCK_SIZE as u64;
 pub enum Place {
     /// An export that the host itself serves on this port.
     Nbd {
-        /// The host.
         host: usize,
-        /// The port.
         port: u16,
         /// Name of the export.
         export: String,
@@ -149,7 +147,6 @@ pub struct Load {
     pub incarnation: AtomicU64,
     /// Connections that are shut down when the place changes, so that nobody waits for a stopped front end.
     sockets: Mutex<Vec<std::net::TcpStream>>,
-    /// What happened.
     pub history: Mutex<History>,
     /// Steps done by each worker.
     pub done: Vec<AtomicU64>,
@@ -285,7 +282,8 @@ impl Load {
     fn step(&self, worker: usize, target: &mut dyn Target, incarnation: u64, rng: &mut Rng) -> io::Result<()> {
         let count = if self.meter.is_some() { 1 } else { rng.range(1, 5) };
         let index = rng.below(BLOCK_COUNT / 8) * 8 + rng.below(8 - count + 1);
-        let (block, offset) = (Self::block(index), Self::block(index) * BLOCK_SIZE as u64);
+        let block = Self::block(index);
+        let offset = Self::block(index) * BLOCK_SIZE as u64;
         let choice = if self.meter.is_some() { 1 } else { rng.below(20) };
         let say = |what: &str| {
             *self.doing[worker].lock().expect("not poisoned") = format!("{what} of blocks {block}+{count}");
@@ -357,11 +355,8 @@ impl Load {
 
 /// All loads and the gate before them.
 pub struct Loads {
-    /// The loads.
     pub all: Vec<Arc<Load>>,
-    /// The names.
     pub names: Names,
-    /// The gate.
     pub gate: Gate,
 }
 

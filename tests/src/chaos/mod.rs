@@ -39,9 +39,7 @@ const WARM_UP: Duration = Duration::from_secs(2);
 /// What a run did.
 #[derive(Debug, Default)]
 pub struct Report {
-    /// Rounds.
     pub rounds: u64,
-    /// Faults.
     pub faults: u64,
     /// What happened, with times.
     pub diary: Vec<String>,
@@ -68,7 +66,8 @@ pub fn run(root: &Path, seed: u64, lasts: Duration) -> Result<Report, (String, V
     let outcome = std::thread::scope(|scope| {
         for load in &loads.all {
             for worker in 0..WORKERS {
-                let (hosts, gate) = (&hosts, &loads.gate);
+                let hosts = &hosts;
+                let gate = &loads.gate;
                 scope.spawn(move || load.work(worker, hosts, gate));
             }
         }
@@ -141,7 +140,8 @@ impl Run<'_> {
             self.goes_on(process::now())?;
         }
         for load in &self.loads.all {
-            let (counts, longest) = (load.history.lock().expect("not poisoned").counts, &load.stall_ms_max);
+            let counts = load.history.lock().expect("not poisoned").counts;
+            let longest = &load.stall_ms_max;
             let longest = longest.load(Ordering::SeqCst) as f64 / 1e3;
             self.lab.note(&format!("{}: {counts:?}, longest operation {longest:.1} s", load.name));
         }
@@ -264,7 +264,8 @@ impl Run<'_> {
         }
         let names = self.check_names()?;
         self.loads.gate.close(false);
-        let (went_on, healthy) = (went_on.as_secs_f64(), healthy.as_secs_f64());
+        let went_on = went_on.as_secs_f64();
+        let healthy = healthy.as_secs_f64();
         self.lab.note(&format!(
             "goes on after {went_on:.1} s, healthy after {healthy:.1} s; {blocks} blocks and {names} names judged"
         ));

@@ -102,7 +102,8 @@ impl Names {
 
     fn step(&self, root: &Path) -> io::Result<()> {
         let number = self.next.fetch_add(1, Ordering::SeqCst);
-        let (new, kept) = (format!("new{number}"), format!("kept{number}"));
+        let new = format!("new{number}");
+        let kept = format!("kept{number}");
         self.call(root, &[(&new, true)], ErrorKind::AlreadyExists, |root| {
             File::options().write(true).create_new(true).open(root.join(&new)).map(drop)
         })?;
@@ -165,7 +166,8 @@ mod tests {
     #[test]
     fn a_name_may_stay_when_its_removal_had_no_answer_and_not_when_it_had() {
         let dir = crate::cluster::scratch();
-        let (names, root) = (Names::new(dir.path()), dir.path());
+        let names = Names::new(dir.path());
+        let root = dir.path();
         (0..2).for_each(|_| names.step(root).unwrap());
         assert_eq!(names.check(Duration::ZERO), Ok(1));
         let remove = |answer: io::Result<()>| names.call(root, &[("kept1", false)], ErrorKind::NotFound, |_| answer);

@@ -20,7 +20,6 @@ const LEASE_MS: u64 = 10_000;
 pub enum Fault {
     /// A host hears nobody, or is not heard, or both.
     Isolate {
-        /// The host.
         host: usize,
         /// It hears nobody.
         deaf: bool,
@@ -28,47 +27,25 @@ pub enum Fault {
         mute: bool,
     },
     /// One host does not hear one other.
-    Cut {
-        /// The sender.
-        from: usize,
-        /// The receiver.
-        to: usize,
-    },
+    Cut { from: usize, to: usize },
     /// Every link loses packets.
-    Lossy {
-        /// In per cent.
-        percent: u8,
-    },
+    Lossy { percent: u8 },
     /// All connections of a host break.
-    Reset {
-        /// The host.
-        host: usize,
-    },
+    Reset { host: usize },
     /// SIGSTOP, and SIGCONT at the end.
-    Stop {
-        /// The process.
-        label: String,
-    },
+    Stop { label: String },
     /// `kill -9`, and a new start at the end.
-    Kill {
-        /// The process.
-        label: String,
-    },
+    Kill { label: String },
     /// `kill -9` of all processes of a host.
-    KillHost {
-        /// The host.
-        host: usize,
-    },
+    KillHost { host: usize },
     /// A disk errs; at the end its chunk server is started anew.
     Disk {
-        /// The host.
         host: usize,
         /// What it does wrong.
         fault: DiskFault,
     },
     /// Bits turn on the disk of a stopped chunk server.
     Rot {
-        /// The host.
         host: usize,
         /// In so many blocks.
         blocks: usize,
@@ -84,11 +61,9 @@ pub struct Step {
     pub at_ms: u64,
     /// Lasts so long.
     pub lasts_ms: u64,
-    /// What.
     pub fault: Fault,
 }
 
-/// One round.
 #[derive(Clone, Debug)]
 pub struct Round {
     /// Before anything else the disk of this host is lost and replaced.

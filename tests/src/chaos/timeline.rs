@@ -89,13 +89,17 @@ impl Meter {
     /// What was answered from shortly before a fault to `to`, and forgets it. Times without an answer and operations
     /// count from the fault on.
     fn show(&self, fault: Instant, to: Instant) -> Shown {
-        let (from, fault, to) = (fault - BEFORE - self.begun, fault - self.begun, to - self.begun);
+        let from = fault - BEFORE - self.begun;
+        let fault = fault - self.begun;
+        let to = to - self.begun;
         let mut all = std::mem::take(&mut *self.answered.lock().expect("not poisoned"));
         all.retain(|(_, end)| *end >= from && *end < to);
         all.sort_unstable_by_key(|(_, end)| *end);
         let mut tenths = vec![0; (to - from).as_nanos().div_ceil(TENTH.as_nanos()) as usize];
         let mut last = fault;
-        let (mut gap, mut still, mut longest) = (Duration::ZERO, Duration::ZERO, Duration::ZERO);
+        let mut gap = Duration::ZERO;
+        let mut still = Duration::ZERO;
+        let mut longest = Duration::ZERO;
         for (_, end) in &all {
             tenths[((*end - from).as_millis() / TENTH.as_millis()) as usize] += 1;
         }
@@ -119,7 +123,8 @@ struct Stall {
 impl Stall {
     /// Says so when it took too long, with `slack` times the limit.
     fn late(&self, slack: u32) -> Option<String> {
-        let (took, limit) = (self.took, self.limit * slack);
+        let took = self.took;
+        let limit = self.limit * slack;
         let text =
             || format!("{} for {:.2} s, the limit is {:.2} s", self.what, took.as_secs_f64(), limit.as_secs_f64());
         (took >= limit).then(text)
@@ -152,16 +157,21 @@ pub fn run(root: &Path, strict: bool) -> Result<(), (String, Vec<String>)> {
     let file = Arc::new(Load::new("file", 2, 2, Place::File(lab.mountpoint().join(EXPORT)), 0));
     lab.add_front_ends(&data, &file);
     let hosts: Vec<Host> = lab.hosts().iter().map(|host| host.again().expect("duplicate")).collect();
-    let (gate, names) = (Gate::default(), Meter::default());
+    let gate = Gate::default();
+    let names = Meter::default();
     let dir = lab.mountpoint();
     let outcome = std::thread::scope(|scope| {
         for worker in 0..DEPTH {
-            let (data, hosts, gate) = (&data, &hosts, &gate);
+            let data = &data;
+            let hosts = &hosts;
+            let gate = &gate;
             scope.spawn(move || data.work(worker, hosts, gate));
         }
         scope.spawn(|| make_names(&dir, &gate, &names));
         let shown = std::panic::AssertUnwindSafe(|| {
-            let (lab, exports, late) = (&mut lab, EXPORTS, Vec::new());
+            let lab = &mut lab;
+            let exports = EXPORTS;
+            let late = Vec::new();
             let mut scenes = Scenes { lab, data: &data, names: &names, strict, exports, late };
             scenes.all()?;
             scenes.judge(&gate, &hosts)?;
@@ -323,7 +333,9 @@ impl Scenes<'_> {
         fault(self.lab);
         self.linger(lasts);
         // What is still stalled now counts until it goes on.
-        let (data, names, later) = (self.data, self.names, process::now());
+        let data = self.data;
+        let names = self.names;
+        let later = process::now();
         let goes_on = |_: &mut Self| data.meter().answered_since(later) && names.answered_since(later);
         let ended = self.until("writes and names go on", goes_on)?;
         Ok(self.print(what, at, ended))
@@ -331,7 +343,8 @@ impl Scenes<'_> {
 
     /// Prints what clients felt from shortly before a fault on; the longest times without an answer to either of them.
     fn print(&mut self, what: &str, fault: Instant, to: Instant) -> [Duration; 2] {
-        let (data, names) = (self.data.meter().show(fault, to), self.names.show(fault, to));
+        let data = self.data.meter().show(fault, to);
+        let names = self.names.show(fault, to);
         let gaps = [data.gap, names.gap];
         self.lab.note(&format!(
             "{what}: 4 KiB writes at depth {DEPTH}: none answered for {:.2} s at most, {:.2} s in all, longest write \

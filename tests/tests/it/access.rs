@@ -95,8 +95,8 @@ fn a_sample_of_front_ends_and_kinds_of_volumes_is_resized_and_paused_or_killed()
 #[ignore = "soak"]
 fn a_guest_keeps_an_exported_volume_when_the_bridge_of_its_owner_hangs() {
     let scratch = scratch();
-    let (mut servers, sites) =
-        (Sites::start(scratch.path(), &process::binary(), "127.0.0.1"), Sites::at(scratch.path()));
+    let mut servers = Sites::start(scratch.path(), &process::binary(), "127.0.0.1");
+    let sites = Sites::at(scratch.path());
     servers.start_bridges();
     servers.wait_for_bridges();
     servers.peer.start("standby", &["bridge", "--listen", &crate::by_hand::free_addrs(1)[0]]);

@@ -70,7 +70,10 @@ fn each_channel_hears_once_of_a_dead_chunk_server_and_of_its_return() {
     let api = Api::start(&mut cluster, "mgmt2");
     watch_only(&api, &["chunk-server-down", "recovery-hold"]);
     done(&cluster, "set-config mds.wd.offline_tout=1d");
-    let (mail, slack, hook, flaky) = (Sink::smtp(), Sink::http(&[]), Sink::http(&[]), Sink::http(&[503]));
+    let mail = Sink::smtp();
+    let slack = Sink::http(&[]);
+    let hook = Sink::http(&[]);
+    let flaky = Sink::http(&[503]);
     let never_answers = std::net::TcpListener::bind("127.0.0.1:0").expect("listen");
     let addresses = "--from cairn@example.com --to ops@example.com";
     done(
@@ -84,8 +87,10 @@ fn each_channel_hears_once_of_a_dead_chunk_server_and_of_its_return() {
     for (name, kind, sink) in [("slack", "slack", &slack), ("hook", "webhook", &hook), ("flaky", "webhook", &flaky)] {
         api.post("/channels", json!({"name": name, "kind": kind, "url": sink.url()})).expect(201);
     }
-    let (first, second) = (server_id(&cluster, "cs1"), server_id(&cluster, "cs2"));
-    let (id, sinks) = (format!("chunk-server-down:{first}"), [&mail, &slack, &hook]);
+    let first = server_id(&cluster, "cs1");
+    let second = server_id(&cluster, "cs2");
+    let id = format!("chunk-server-down:{first}");
+    let sinks = [&mail, &slack, &hook];
 
     cluster.kill("cs1");
     let alert = wait_for_alert(&api, &id);
@@ -173,7 +178,8 @@ fn buckets_targets_and_subsystems_without_a_gateway_raise_alerts() {
 #[test]
 fn a_lost_quorum_is_reported_once_and_explained() {
     let mut cluster = Cluster::start_with_quorum(HANGS);
-    let (api, hook) = (Api::of(&cluster), Sink::http(&[]));
+    let api = Api::of(&cluster);
+    let hook = Sink::http(&[]);
     watch_only(&api, &["metadata-unavailable"]);
     api.post("/channels", json!({"name": "hook", "kind": "webhook", "url": hook.url()})).expect(201);
     Api::start(&mut cluster, "mgmt2");
@@ -192,7 +198,8 @@ fn a_lost_quorum_is_reported_once_and_explained() {
 
 #[test]
 fn channels_keep_their_secrets_and_follow_no_redirect() {
-    let (cluster, sink) = (Cluster::shared(), Sink::http(&[307]));
+    let cluster = Cluster::shared();
+    let sink = Sink::http(&[307]);
     let api = Api::of(&cluster);
     let channel = json!({"name": "quiet", "kind": "webhook", "enabled": false, "url": sink.url(), "token": "SECRET"});
     api.with_role("operator").post("/channels", channel.clone()).expect(403);
@@ -220,7 +227,8 @@ fn channels_keep_their_secrets_and_follow_no_redirect() {
 
 #[test]
 fn explain_knows_each_kind_of_thing_and_the_api_says_the_same() {
-    let (cluster, name) = (Cluster::shared(), "it's $x");
+    let cluster = Cluster::shared();
+    let name = "it's $x";
     let api = Api::of(&cluster);
     cluster.cairn(&["volume", "create", name, "1M"]).must_succeed("create");
     cluster.cairn(&["volume", "set", name, "iops-limit=100"]).must_succeed("set");

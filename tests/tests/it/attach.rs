@@ -9,7 +9,8 @@ use serde_json::json;
 #[test]
 fn a_detach_is_idempotent_also_through_the_agent_and_an_attach_names_what_is_missing() {
     let cluster = Cluster::shared();
-    let (api, host) = (Api::of(&cluster), cairn_client::cluster::host_name());
+    let api = Api::of(&cluster);
+    let host = cairn_client::cluster::host_name();
     process::poll("the agent runs", HANGS, || api.list("/clients").into_iter().find(|it| it["purpose"] == "agent"));
     assert_eq!(cluster.json(&["volume", "attachments"]), Some(json!([])));
     assert!(api.list("/attachments").is_empty());
@@ -34,7 +35,8 @@ fn a_detach_is_idempotent_also_through_the_agent_and_an_attach_names_what_is_mis
 fn a_mounted_device_grows_survives_its_processes_and_is_attached_through_the_api() {
     let Some(program) = virtual_machine::find_program() else { return };
     let cluster = Cluster::start(HANGS);
-    let (api, share) = (Api::of(&cluster), cluster.beside("share"));
+    let api = Api::of(&cluster);
+    let share = cluster.beside("share");
     std::fs::create_dir(&share).expect("make a directory");
     std::fs::copy(process::binary(), share.join("cairn")).expect("copy the executable");
     cluster.tool("cp", &["-r", &cluster.dir().join("etc").display().to_string(), &share.display().to_string()], HANGS);

@@ -6,7 +6,8 @@ use std::path::Path;
 use std::process::Command;
 
 fn run(path: &str) {
-    let (cluster, scratch) = (Cluster::shared(), scratch());
+    let cluster = Cluster::shared();
+    let scratch = scratch();
     let dir = scratch.path().to_str().expect("UTF-8");
     let shape = ["--rw", "randrw", "--iodepth", "4", "--fsync", "16", "--size", "4M", "--runtime", "1"];
     let words = [&["bench", "--path", path, "--threads", "2", "--raw-dir", dir, "-o", "json"][..], &shape].concat();

@@ -32,7 +32,8 @@ pub struct Node {
 
 impl Node {
     pub fn new(root: &Path, name: &str) -> Self {
-        let (etc, program) = (root.join(name), process::binary());
+        let etc = root.join(name);
+        let program = process::binary();
         Self {
             etc,
             root: root.to_path_buf(),
@@ -170,7 +171,8 @@ pub fn first_mds(node: &mut Node, addr: &str) {
 }
 
 pub fn add_cs(node: &mut Node, number: usize, addr: &str) {
-    let (dir, host) = (format!("cs{number}"), format!("{number:032x}"));
+    let dir = format!("cs{number}");
+    let host = format!("{number:032x}");
     node.done(&["make-cs", "-r", &dir, "-a", addr, "--size", size("512M", "1G"), "--host-id", &host]);
     node.run("cs", &dir);
 }

@@ -70,7 +70,8 @@ impl Sites {
 
     fn spawn(count: u16, host: Option<&Host>) -> Self {
         cairn_testkit::count_own_cluster();
-        let (scratch, port) = (cluster::scratch(), cairn_testkit::reserve_ports(16 * count));
+        let scratch = cluster::scratch();
+        let port = cairn_testkit::reserve_ports(16 * count);
         let mut command = host.map_or_else(|| Command::new(process::binary()), |host| host.command(process::binary()));
         command.args(["quickstart", "--no-mount", "--no-targets", "--cs-size", "512M", "--dir"]);
         command.arg(scratch.path().join("q")).args([
@@ -177,7 +178,8 @@ impl Site<'_> {
     fn attach_with(&self, options: &str, line: &str) -> Disk {
         let port = cairn_testkit::reserve_port();
         let mut server = self.start(&format!("{options}nbd serve {line} --listen 127.0.0.1:{port}"));
-        let (name, host) = (line.split(' ').next().expect("a name"), self.host);
+        let name = line.split(' ').next().expect("a name");
+        let host = self.host;
         let connect = || {
             host.iter().for_each(|host| host.enter().expect("enter the namespace"));
             poll("the NBD server serves", HANGS, || {

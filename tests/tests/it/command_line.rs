@@ -41,7 +41,9 @@ fn leaves(dir: &Path, path: &str) -> Vec<(String, String)> {
 
 /// The required options of a usage, with `1` for every value. Of alternatives it takes the first.
 fn required_words(usage: &str) -> String {
-    let (mut words, mut depth, mut is_passed_over) = (Vec::new(), 0, false);
+    let mut words = Vec::new();
+    let mut depth = 0;
+    let mut is_passed_over = false;
     for word in usage.split_whitespace() {
         let first = word.split('|').next().unwrap_or(word).trim_start_matches('<');
         if !is_passed_over && !word.starts_with('[') {
@@ -58,7 +60,8 @@ fn required_words(usage: &str) -> String {
 fn the_help_is_short_and_names_every_command() {
     let scratch = scratch();
     let done = |line: &str| alone(scratch.path(), line).must_succeed(line);
-    let (help, all) = (done("--help"), done("help --all"));
+    let help = done("--help");
+    let all = done("help --all");
     assert!(help.lines().count() <= 60 && help.lines().all(|line| line.chars().count() <= 80), "{help}");
     assert!(help == done("-h") && help == done("help") && help == alone(scratch.path(), "").stderr);
     assert!(help.contains("Common commands:\n  stat ") && all.contains("\n  rm-cs "), "{help}{all}");
@@ -74,7 +77,8 @@ fn the_help_is_short_and_names_every_command() {
 #[test]
 fn every_command_prints_one_json_value_when_it_fails() {
     let scratch = scratch();
-    let (all, mut have_run) = (leaves(scratch.path(), ""), 0);
+    let all = leaves(scratch.path(), "");
+    let mut have_run = 0;
     for (path, usage) in &all {
         let is_left_out =
             NEED_NO_CLUSTER.split(',').any(|it| format!("{path} ").starts_with(&format!("{} ", it.trim())));

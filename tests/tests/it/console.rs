@@ -103,14 +103,16 @@ fn two_consoles_work_in_one_browser_behind_nginx() {
     if !has_packages() {
         return;
     }
-    let (mut cluster, other) = (Cluster::shared(), Cluster::start(HANGS));
+    let mut cluster = Cluster::shared();
+    let other = Cluster::start(HANGS);
     let token = |cluster: &Cluster| std::fs::read_to_string(cluster.dir().join("etc/api-token")).expect("read a token");
     let [inner, plain, tls] = [(); 3].map(|()| cairn_testkit::reserve_port());
     cluster
         .run_by_hand("proxied", &["mgmt", "--listen", &format!("127.0.0.1:{inner}"), "--trusted-proxy", "127.0.0.1"]);
     let dir = other.beside("nginx");
     std::fs::create_dir(&dir).expect("make a directory");
-    let (first, second) = (format!("http://127.0.0.1:{inner}"), Api::of(&other).url);
+    let first = format!("http://127.0.0.1:{inner}");
+    let second = Api::of(&other).url;
     let temporary =
         ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"].map(|it| format!("{it}_temp_path {it};")).concat();
     let config = format!(

@@ -50,7 +50,8 @@ fn under_load(cluster: &mut Cluster, disturb: impl FnOnce(&mut Cluster, &dyn Fn(
     let mut nbd = cluster.nbd();
     let mut file = open_file(cluster);
     let names = cluster.mount().join("names");
-    let (mut nbd_model, mut file_model) = (Model::new(1), Model::new(2));
+    let mut nbd_model = Model::new(1);
+    let mut file_model = Model::new(2);
     let stop = AtomicBool::new(false);
     let done = [AtomicU64::new(0), AtomicU64::new(0), AtomicU64::new(0)];
     let mut kept = Vec::new();
@@ -150,7 +151,8 @@ fn after_a_crash_of_all_chunk_servers_the_others_do_without_one_that_is_lost() {
     model.run_steps(&mut cluster.nbd(), BLOCK_COUNT, size(150, 400));
     model.flush(&mut cluster.nbd()).expect("flush");
     ["nbd", "cs1", "cs2", "cs3", "cs4"].into_iter().for_each(|label| cluster.kill(label));
-    let (port, listen) = (cluster.nbd_port(), format!("127.0.0.1:{}", cluster.nbd_port()));
+    let port = cluster.nbd_port();
+    let listen = format!("127.0.0.1:{}", cluster.nbd_port());
     cluster.run_by_hand("nbd", &["nbd", "serve", "demo", "--listen", &listen]);
     ["cs2", "cs3", "cs4"].into_iter().for_each(|label| cluster.restart(label));
     let mut nbd = poll("the volume is served again", HANGS, || NbdClient::connect(port, "demo").ok());
@@ -167,7 +169,8 @@ fn what_was_flushed_survives_a_crash_of_every_process_at_once() {
     let mut cluster = Cluster::start_with_quorum(HANGS);
     let source = cluster.beside("source");
     tree::make(&source, size(60, 500), 5).expect("make the source tree");
-    let (mut nbd_model, mut file_model) = (Model::new(6), Model::new(7));
+    let mut nbd_model = Model::new(6);
+    let mut file_model = Model::new(7);
     for round in 0..size(1, 2) {
         let mount = cluster.mount().display().to_string();
         let copy = format!("{mount}/copy{round}");
@@ -179,7 +182,8 @@ fn what_was_flushed_survives_a_crash_of_every_process_at_once() {
                 File::open(path).and_then(|file| file.sync_all()).expect("fsync");
             }
         }
-        let (mut nbd, mut file) = (cluster.nbd(), open_file(&cluster));
+        let mut nbd = cluster.nbd();
+        let mut file = open_file(&cluster);
         nbd_model.run_steps(&mut nbd, BLOCK_COUNT, size(150, 400));
         file_model.run_steps(&mut file, BLOCK_COUNT, size(150, 400));
         nbd_model.flush(&mut nbd).expect("flush");

@@ -81,7 +81,8 @@ impl Plugin {
 
     /// The same on a node of this name. `words` are the role and further options.
     fn start_on(node: &str, mut cairn: Command, words: &[&str], dir: &Path) -> Self {
-        let (role, socket) = (words[0], dir.join(format!("{}.sock", words[0])));
+        let role = words[0];
+        let socket = dir.join(format!("{}.sock", words[0]));
         cairn.arg("csi").args(words);
         if role != "devices" {
             cairn.arg("--socket").arg(&socket);
@@ -193,7 +194,8 @@ fn file_system(fs_type: &str) -> VolumeCapability {
 }
 
 fn create_request(name: &str, size: i64) -> CreateVolumeRequest {
-    let (capacity_range, volume_capabilities) = (at_least(size), vec![file_system("")]);
+    let capacity_range = at_least(size);
+    let volume_capabilities = vec![file_system("")];
     CreateVolumeRequest { name: name.into(), capacity_range, volume_capabilities, ..Default::default() }
 }
 

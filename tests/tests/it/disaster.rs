@@ -42,8 +42,10 @@ fn load() -> Loaded {
     let source = cluster.beside("source");
     tree::make(&source, size(40, 200), 5).expect("make the source tree");
     copy_tree(&cluster, &source, "copy");
-    let (mut volume, mut file) = (Model::new(6), Model::new(7));
-    let (mut nbd, mut stamped) = (cluster.nbd(), open(&cluster.mount().join("stamped")));
+    let mut volume = Model::new(6);
+    let mut file = Model::new(7);
+    let mut nbd = cluster.nbd();
+    let mut stamped = open(&cluster.mount().join("stamped"));
     stamped.set_len(BLOCK_COUNT * 4096).expect("set its length");
     volume.run_steps(&mut nbd, BLOCK_COUNT, size(100, 300));
     file.run_steps(&mut stamped, BLOCK_COUNT, size(100, 300));

@@ -21,7 +21,8 @@ fn nodes(root: &Path, network: &Network, settings: &str) -> [Node; 2] {
 
 /// Runs dnsmasq on the first host as the authority for `stor.test`.
 fn start_dns(root: &Path, node: &mut Node, allows_transfer: bool) {
-    let (config, peer) = (root.join("dnsmasq.conf"), if allows_transfer { "10.77.0.2" } else { "10.77.0.99" });
+    let config = root.join("dnsmasq.conf");
+    let peer = if allows_transfer { "10.77.0.2" } else { "10.77.0.99" };
     let zone = format!(
         "no-resolv\nno-hosts\nauth-server=s1.stor.test,eth0\nauth-zone=stor.test\nauth-peer={peer}\n\
          host-record=s1.stor.test,10.77.0.1\n\

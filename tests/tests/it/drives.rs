@@ -30,7 +30,8 @@ impl Drop for Loop {
 fn prepare_drive_formats_a_whole_unused_drive_and_refuses_all_else() {
     crate::needs!("losetup", "sfdisk", "partx", "mkfs.ext4", "blkid", "mount", "umount");
     let scratch = scratch();
-    let (mut node, image) = (Node::new(scratch.path(), "etc"), scratch.path().join("drive"));
+    let mut node = Node::new(scratch.path(), "etc");
+    let image = scratch.path().join("drive");
     first_mds(&mut node, &free_addrs(1)[0]);
     std::fs::File::create(&image).and_then(|file| file.set_len(128 << 20)).expect("make an image");
     let image = image.to_str().expect("UTF-8");
@@ -40,7 +41,8 @@ fn prepare_drive_formats_a_whole_unused_drive_and_refuses_all_else() {
         return process::skip(&format!("no loop device: {}", attached.stderr));
     }
     let drive = Loop { device: attached.stdout.trim().to_owned(), mount: scratch.path().join("mnt") };
-    let (device, mount) = (drive.device.as_str(), drive.mount.to_str().expect("UTF-8"));
+    let device = drive.device.as_str();
+    let mount = drive.mount.to_str().expect("UTF-8");
     // udev, and children of other tests, may have the device open for a moment.
     let when_free = |words: &[&str]| {
         poll("the drive is free", HANGS, || Some(node.cairn(words)).filter(|it| !it.stderr.contains("is in use")))

@@ -89,7 +89,8 @@ fn a_mount_that_is_killed_during_an_outage_frees_its_readers() {
     let reader = std::thread::Builder::new().name("reader".to_owned());
     let reader = reader.spawn(move || file.read_exact_at(&mut [0; BLOCK], 20 << 20)).expect("start a thread");
     wait_until_blocked(std::process::id(), "reader");
-    let (path, pid) = (cluster.mount().join("f"), processes["second"]);
+    let path = cluster.mount().join("f");
+    let pid = processes["second"];
     std::thread::Builder::new().spawn(move || fs::File::options().write(true).open(path)).expect("start a thread");
     wait_until_blocked(pid, "cairn-fuse-tell");
     process::signal(pid, libc::SIGKILL);

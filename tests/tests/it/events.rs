@@ -51,7 +51,8 @@ fn what_is_stopped_missing_or_asked_for_stands_in_the_log_of_events() {
             |cs: &Value| cs["tier"] == 2 && cs["addr"].as_str().is_some_and(|addr| addr.starts_with("127.0.0.1:"));
         active(stat) == 2 && stat["cs"].as_array().is_some_and(|all| all.iter().any(is_it))
     });
-    let (mds, cs) = (node.json(&["list-services", "-M"]), node.json(&["list-services", "-C"]));
+    let mds = node.json(&["list-services", "-M"]);
+    let cs = node.json(&["list-services", "-C"]);
     let ids = |listed: &Value, role: &str| -> Vec<u64> {
         listed[role].as_array().into_iter().flatten().filter_map(|server| server["id"].as_u64()).collect()
     };
@@ -96,7 +97,8 @@ fn what_is_stopped_missing_or_asked_for_stands_in_the_log_of_events() {
     node.stop("cs1");
     let stopped = said(&node, " was stopped");
     assert!(stopped.contains(" MON ") && stopped.contains("CS#1025"), "{stopped}");
-    let (there, away) = (scratch.path().join("cs1"), scratch.path().join("cs1.away"));
+    let there = scratch.path().join("cs1");
+    let away = scratch.path().join("cs1.away");
     std::fs::rename(&there, &away).expect("rename");
     node.cairn(&["cs", "run", "-r", "cs1"]).must_fail("a missing directory", 1, "whether the disk is mounted");
     said(&node, "CS#1025 cannot start");

@@ -21,7 +21,8 @@ fn who_makes_a_chunk_server_that_others_cannot_reach_is_warned() {
     second.with_password(&["auth-node", "-b", &mds], PASSWORD).must_succeed("auth-node");
     network.hosts()[1].close_port(3001).expect("the kernel took such rules before");
     let make = |port: u16| {
-        let (dir, addr) = (format!("cs{port}"), format!("{}:{port}", network.hosts()[1].addr));
+        let dir = format!("cs{port}");
+        let addr = format!("{}:{port}", network.hosts()[1].addr);
         let made = second.cairn(&["make-cs", "-r", &dir, "-a", &addr, "--size", "64M"]);
         assert_eq!(made.code, 0, "{}", made.text());
         (addr, made.stderr)

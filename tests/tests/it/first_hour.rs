@@ -38,7 +38,8 @@ fn input_is_read_as_people_type_it() {
         assert_eq!(node.json(&["get-config"])["mds.wd.offline_tout"], seconds);
     }
 
-    let (key, value) = ("k".repeat(1024), "v".repeat(1 << 20));
+    let key = "k".repeat(1024);
+    let value = "v".repeat(1 << 20);
     node.with_password(&["kv", "put", &key], &value).must_succeed("the largest pair");
     assert!(node.done(&["kv", "get", &key]) == value);
     node.done(&["backup-metadata", "backup.cairn"]);

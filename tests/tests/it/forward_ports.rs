@@ -22,11 +22,13 @@ fn serve(cluster: &mut Cluster, label: &str) -> NbdClient {
 #[test]
 fn gateways_and_mounts_forward_within_the_range_of_the_cluster() {
     needs_fuse!();
-    let (mut cluster, first) = (Cluster::start(HANGS), cairn_testkit::reserve_ports(4));
+    let mut cluster = Cluster::start(HANGS);
+    let first = cairn_testkit::reserve_ports(4);
     let from = format!("gen.forward_port={first}");
     cluster.cairn(&["set-config", &from, "gen.forward_port_count=2"]).must_succeed("set the range");
     cluster.cairn(&["volume", "create", "v", "4M"]).must_succeed("create");
-    let (mut holder, mut other) = (serve(&mut cluster, "one"), serve(&mut cluster, "two"));
+    let mut holder = serve(&mut cluster, "one");
+    let mut other = serve(&mut cluster, "two");
     let mut found = [0; 4096];
     holder.write_at(&[7; 4096], 0).expect("write");
     other.read_at(&mut found, 0).expect("read");

@@ -123,7 +123,8 @@ impl Pair {
             self.fail(&format!("the size is {}, not {}", sizes[0], sizes[1]));
         }
         let length = length.min(sizes[0].saturating_sub(offset)) as usize;
-        let (mut real, mut shadow) = (vec![0; length], vec![0; length]);
+        let mut real = vec![0; length];
+        let mut shadow = vec![0; length];
         self.shadow.read_exact_at(&mut shadow, offset).expect("read the shadow");
         if let Err(error) = self.real.read_exact_at(&mut real, offset) {
             self.fail(&format!("reading failed: {error}"));
@@ -145,7 +146,8 @@ impl Mapping {
     /// `offset` is a multiple of the page size and the range lies within the file.
     #[expect(unsafe_code, reason = "mmap(2)")]
     fn new(file: &File, offset: u64, length: usize) -> std::io::Result<Self> {
-        let (rights, fd) = (libc::PROT_READ | libc::PROT_WRITE, file.as_raw_fd());
+        let rights = libc::PROT_READ | libc::PROT_WRITE;
+        let fd = file.as_raw_fd();
         // SAFETY: a fresh mapping at an address of the kernel's choice; the descriptor is open.
         let start = unsafe { libc::mmap(std::ptr::null_mut(), length, rights, libc::MAP_SHARED, fd, offset as i64) };
         if start == libc::MAP_FAILED { Err(std::io::Error::last_os_error()) } else { Ok(Self { start, length }) }
@@ -195,7 +197,8 @@ fn takes_holes(dir: &Path) -> bool {
 /// Runs for the time `limit`, or [`STEPS`] operations without one.
 fn exercise(seed: u64, limit: Option<Duration>) {
     let cluster = limit.map_or_else(Cluster::shared, |limit| Cluster::start(process::HANGS + limit));
-    let (path, shadow_path) = (cluster.work_dir().join("fsx-0"), cluster.beside("shadow"));
+    let path = cluster.work_dir().join("fsx-0");
+    let shadow_path = cluster.beside("shadow");
     let holes = takes_holes(&cluster.work_dir());
     let mut rng = Rng::new(seed);
     let mut pair = Pair { real: open(&path), shadow: open(&shadow_path), log: Vec::new(), path };
@@ -207,7 +210,8 @@ fn exercise(seed: u64, limit: Option<Duration>) {
         if pair.log.len() > 1000 {
             pair.log.drain(..500);
         }
-        let (offset, length) = (place(&mut rng), rng.range(1, LENGTH_MAX));
+        let offset = place(&mut rng);
+        let length = rng.range(1, LENGTH_MAX);
         match rng.below(24) {
             0..=6 => {
                 let mut bytes = vec![0; length as usize];

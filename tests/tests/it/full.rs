@@ -68,7 +68,9 @@ fn a_full_cluster_refuses_or_waits_and_goes_on_after_a_delete() {
 
     // Files until there is no room: the error comes, nothing hangs, and what was written stays.
     // Servers fill unevenly: only when it comes again and again there is no place left for any set of copies.
-    let (mut count, mut refusals, mut last_room) = (0, 0, process::now());
+    let mut count = 0;
+    let mut refusals = 0;
+    let mut last_room = process::now();
     while refusals < 8 || last_room.elapsed() < FIGURES_LAG || !is_at_rest(&cluster) {
         match write_file(&failing.join(name(count)), &content(count)) {
             Ok(()) => (count, refusals, last_room) = (count + 1, 0, process::now()),

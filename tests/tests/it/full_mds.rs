@@ -27,7 +27,8 @@ impl Disks {
     fn new(cluster: &Cluster) -> Self {
         let mut disks = Self { mounts: Vec::new(), devices: Vec::new() };
         for label in ["mds1", "mds2", "mds3"] {
-            let (dir, image) = (cluster.dir().join(label), cluster.beside(label));
+            let dir = cluster.dir().join(label);
+            let image = cluster.beside(label);
             let text = |path: &Path| path.display().to_string();
             File::create(&image).and_then(|file| file.set_len(DISK)).expect("make the image");
             cluster.tool("mkfs.ext4", &["-q", "-F", "-m", "0", &text(&image)], HANGS);

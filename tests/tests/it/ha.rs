@@ -55,7 +55,8 @@ fn the_watchdog_acts_before_a_resource_that_cannot_be_stopped_starts_elsewhere()
 
     // A new supervisor first stops what the killed one had started.
     let node = site.runs("db", None);
-    let (name, count) = (NAMES[node], site.lines("history").len());
+    let name = NAMES[node];
+    let count = site.lines("history").len();
     children(site.agent(node)).into_iter().for_each(|pid| process::signal(pid, libc::SIGKILL));
     let restarted =
         || Some(site.lines("history").split_off(count)).filter(|it| it.iter().any(|it| it.starts_with("start")));
@@ -90,7 +91,8 @@ fn groups_start_in_order_move_together_and_are_removed() {
     site.add("app --group web").must_succeed("add");
     site.wait_for_group("web", "waiting");
     site.done("ha start db");
-    let (from, history) = (site.runs("web", None), site.lines("history"));
+    let from = site.runs("web", None);
+    let history = site.lines("history");
     let first = |start: &str| history.iter().position(|line| line.starts_with(start)).expect("it was started");
     assert!(["start db", "try disk", "start disk", "try app"].map(first).is_sorted(), "{history:#?}");
 
@@ -217,7 +219,8 @@ fn a_drain_migrates_domains_and_the_cluster_stops_and_starts_in_order() {
     assert_eq!(["vm", "web"].map(|name| site.runs(name, None)), places);
     let history = site.lines("history");
     for last in ["web", "vm"] {
-        let (stop, start) = (format!("stop {last}"), format!("start {last}"));
+        let stop = format!("stop {last}");
+        let start = format!("start {last}");
         let order = [&stop[..], "stop-clients", "stop-servers", "start-servers", "start-clients", &start];
         assert!(order.map(|line| position(&history, line)).is_sorted(), "{history:#?}");
     }
@@ -235,7 +238,8 @@ fn the_api_manages_resources_of_a_quickstart_which_touches_no_watchdog_or_interf
     cluster.cairn(&["ha", "join", "--name", "one"]).must_succeed("join");
     install(&cluster.dir().join("etc/clusters/quickstart/ha/scripts/idle"), "#!/bin/sh\n");
     let admin = Api::of(&cluster);
-    let (viewer, operator) = (admin.with_role("viewer"), admin.with_role("operator"));
+    let viewer = admin.with_role("viewer");
+    let operator = admin.with_role("operator");
     let wait_for = |list: &str, state: &str| {
         wait(state, || (viewer.get("/ha").expect(200)[list][0]["state"] == state).then_some(()));
     };

@@ -54,7 +54,8 @@ impl Site {
             None => "node init".to_owned(),
             Some(first) => format!("node join {}", first.done(&["node", "invite"]).trim()),
         };
-        let (node, port) = (Node::new(self.scratch.path(), etc), self.port);
+        let node = Node::new(self.scratch.path(), etc);
+        let port = self.port;
         let options = format!("-a 127.0.38.{number}:{port} --disk disk{number} --little-space {OPTIONS} var{number}");
         let said = done(&node, &format!("{command} {options}"));
         self.nodes.insert(number - 1, node);
@@ -135,7 +136,8 @@ fn disks_are_added_replaced_and_removed_with_one_command_each() {
 #[test]
 fn servers_that_run_are_neither_erased_nor_replaced() {
     let mut site = Site::new();
-    let (root, options) = (site.scratch.path().to_owned(), format!("-a 127.0.38.3 {OPTIONS} var3"));
+    let root = site.scratch.path().to_owned();
+    let options = format!("-a 127.0.38.3 {OPTIONS} var3");
     site.nodes[0].start("upgrade", &["upgrade", "--rolling"]);
     let token = site.nodes[0].done(&["node", "invite"]);
     let join = format!("node join {} -a 127.0.38.3:{} --little-space {OPTIONS} var4", token.trim(), site.port);
@@ -190,7 +192,8 @@ fn a_raw_disk_is_replaced_when_its_name_is_gone_and_erased_only_with_consent() {
         return process::skip("loop devices need root");
     }
     let mut site = Site::new();
-    let (root, options) = (site.scratch.path().to_owned(), "-a 127.0.38.3 --no-units --state-dir var3");
+    let root = site.scratch.path().to_owned();
+    let options = "-a 127.0.38.3 --no-units --state-dir var3";
     let device = Device::attach(&root.join("image"));
     let Device(name) = &device;
     let serve_once = |site: &mut Site, said: String| {
@@ -232,7 +235,8 @@ fn an_address_that_can_merely_be_bound_is_not_taken_for_this_hosts() {
     if !process::is_root() {
         return process::skip("a network namespace needs root");
     }
-    let (scratch, mut command) = (scratch(), Command::new("unshare"));
+    let scratch = scratch();
+    let mut command = Command::new("unshare");
     let line = "echo 1 >/proc/sys/net/ipv4/ip_nonlocal_bind && exec \"$0\" -c c disk add . -a 192.0.2.1 --no-units";
     command.args(["--net", "sh", "-c", line]).arg(process::binary());
     command.env("CAIRN_CONFIG_DIR", scratch.path()).current_dir(scratch.path());
@@ -331,7 +335,8 @@ fn a_host_that_has_missed_a_new_address_still_follows_the_move_of_all() {
 #[test]
 fn the_cluster_keeps_a_placed_service_and_says_why_it_does_not_run() {
     let cluster = Cluster::shared();
-    let (api, cairn) = (Api::of(&cluster), |line: &str| cluster.cairn(&line.split(' ').collect::<Vec<_>>()));
+    let api = Api::of(&cluster);
+    let cairn = |line: &str| cluster.cairn(&line.split(' ').collect::<Vec<_>>());
     cairn("service add nfs --hosts nowhere").must_fail("an unknown host", 1, "no host `nowhere`");
     cairn("service add nfs --hosts all --tls").must_fail("an option of another service", 2, "no certificate");
     let added = poll("an agent runs", HANGS, || Some(cairn("service add nfs --hosts all")).filter(|it| it.code != 2));

@@ -40,7 +40,8 @@ fn add(cluster: &Cluster, handle: &Handle, numbers: Range<u32>) {
     for number in numbers {
         cluster.cairn(&["volume", "create", &format!("v{number}"), "1G", "--encoding", "2+1"]).must_succeed("create");
         for name in (0..10).map(|file| format!("{number}.{file}").into_bytes()) {
-            let (parent, kind) = (InodeId::ROOT, InodeKind::File);
+            let parent = InodeId::ROOT;
+            let kind = InodeKind::File;
             let create = MdsRequest::Create { parent, name, kind, mode: 0o644, uid: 0, gid: 0, rdev: 0, lease: false };
             runtime.block_on(handle.call(create)).expect("create a file");
         }

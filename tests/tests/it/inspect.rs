@@ -16,7 +16,8 @@ fn preflight_and_the_report_collect_from_the_agents_without_keys_or_user_data() 
     crate::needs!("tar");
     let scratch = scratch();
     let addrs = free_addrs(3);
-    let (mut first, mut second) = (Node::new(scratch.path(), "etc1"), Node::new(scratch.path(), "etc2"));
+    let mut first = Node::new(scratch.path(), "etc1");
+    let mut second = Node::new(scratch.path(), "etc2");
     first_mds(&mut first, &addrs[0]);
     second.with_password(&["auth-node", "-b", &addrs[0]], PASSWORD).must_succeed("auth-node");
     second.start("agent", &["agent"]);
@@ -47,7 +48,8 @@ fn preflight_and_the_report_collect_from_the_agents_without_keys_or_user_data() 
     };
     let archive = first.done(&["make-report", "--timeout", "500"]);
     assert!(archive.starts_with("cairn-report-20") && archive.ends_with("-1.tgz\n"), "{archive}");
-    let (names, content) = (unpack(archive.trim(), "-tzf"), unpack(archive.trim(), "-xzOf"));
+    let names = unpack(archive.trim(), "-tzf");
+    let content = unpack(archive.trim(), "-xzOf");
     for name in ["/stat.json", "/get-event.json", "/explain.json", "/preflight.json", "/host2-", "/proc-meminfo"] {
         assert!(names.contains(name), "{name} is missing from {names}");
     }

@@ -117,7 +117,8 @@ fn qemu_writes_and_verifies_volumes_of_each_sector_size() {
     iscsi(&cluster, "lun-add -t qemu -s 12M --sector-size 4096");
     iscsi(&cluster, "lun-add -t qemu -s 12M --sector-size 512e");
     let gateway = Gateway::start(&mut cluster);
-    let (path, mut content) = (cluster.beside("iscsi-image"), vec![0; 12 << 20]);
+    let path = cluster.beside("iscsi-image");
+    let mut content = vec![0; 12 << 20];
     cairn_stdx::Rng::new(1).fill(&mut content[..(5 << 20) + 512]);
     std::fs::write(&path, &content).expect("write the image");
     let image = path.to_str().expect("UTF-8");
@@ -259,7 +260,8 @@ fn two_gateways_report_their_paths_and_reservations_outlive_both() {
 #[test]
 fn the_api_manages_targets_and_never_returns_a_secret() {
     let cluster = Cluster::shared();
-    let (api, target) = (Api::of(&cluster), "/iscsi/targets/by-api");
+    let api = Api::of(&cluster);
+    let target = "/iscsi/targets/by-api";
     let account = json!({"user": "by-api", "secret": SECRET, "mutual": {"user": "array", "secret": MUTUAL_SECRET}});
     api.with_role("viewer").post("/iscsi/accounts", account.clone()).expect(403);
     let created = api.post("/iscsi/accounts", account).expect(201);

@@ -16,7 +16,8 @@ pub fn install(path: &Path, script: &str) {
 
 /// A host whose `systemctl` appends its arguments to `NAME.units`.
 fn with_systemd(root: &Path, name: &str) -> Node {
-    let (mut node, bin) = (Node::new(root, name), root.join(format!("{name}.bin")));
+    let mut node = Node::new(root, name);
+    let bin = root.join(format!("{name}.bin"));
     std::fs::create_dir(&bin).expect("create a directory");
     install(&bin.join("systemctl"), &format!("#!/bin/sh\nprintf '%s\\n' \"$*\" >> {name}.units\n"));
     let wrapper = format!("#!/bin/sh\nPATH='{}' exec '{}' \"$@\"\n", bin.display(), process::binary().display());
@@ -27,7 +28,8 @@ fn with_systemd(root: &Path, name: &str) -> Node {
 
 #[test]
 fn three_hosts_take_four_commands() {
-    let (scratch, addrs) = (scratch(), free_addrs(3));
+    let scratch = scratch();
+    let addrs = free_addrs(3);
     let root = scratch.path();
     let mut nodes = ["a", "b", "c"].map(|name| with_systemd(root, name));
     let line = |command: &str, index: usize| {
@@ -59,7 +61,8 @@ fn three_hosts_take_four_commands() {
     assert!(!root.join("a.units").exists(), "--no-units leaves systemd alone");
     let again = line(&format!("node join {}", tokens.lines().next().expect("a token")), 1);
     nodes[1].done(&again.split(' ').collect::<Vec<_>>());
-    let (stat, state) = (nodes[1].json(&["stat"]), nodes[1].json(&["node", "list"]));
+    let stat = nodes[1].json(&["stat"]);
+    let state = nodes[1].json(&["node", "list"]);
     assert_eq!((voters(&stat), active(&stat), state["nodes"].as_array().map(Vec::len)), (3, 3, Some(3)));
 
     let port = crate::nbd::free_port();
@@ -73,12 +76,15 @@ fn three_hosts_take_four_commands() {
 
 #[test]
 fn a_token_admits_one_host_even_without_a_password() {
-    let (scratch, addrs) = (scratch(), free_addrs(1));
+    let scratch = scratch();
+    let addrs = free_addrs(1);
     let [mut first, second, third] = ["a", "b", "c"].map(|name| Node::new(scratch.path(), name));
     first_mds(&mut first, &addrs[0]);
     let invite = |lifetime| first.done(&["node", "invite", "--expires-in", lifetime]).trim().to_owned();
     let join = |node: &Node, token: &str| node.with_password(&["node", "join", "-", "--no-mds", "--no-units"], token);
-    let (brief, token, cancelled) = (invite("1"), invite("1h"), invite("1h"));
+    let brief = invite("1");
+    let token = invite("1h");
+    let cancelled = invite("1h");
     first.cairn(&["node", "invite", "--expires-in", "8d"]).must_fail("too long", 2, "7 days");
     join(&second, &token[..token.len() - 5]).must_fail("a truncated token", 2, "not a whole token");
     second.cairn(&["-c", "other", "node", "join", &token]).must_fail("another name", 2, "is for cluster hand");

@@ -91,7 +91,8 @@ fn a_lost_journal_is_flag_s_at_the_start_and_while_the_server_runs() {
     let (mut node, mut nbd) = serve(scratch.path());
     nbd.write_durable_at(&[7; 4096], 0).expect("write");
     node.stop("cs1");
-    let (ssd, away) = (scratch.path().join("ssd"), scratch.path().join("away"));
+    let ssd = scratch.path().join("ssd");
+    let away = scratch.path().join("away");
     std::fs::rename(&ssd, &away).expect("take the SSD away");
     for words in [&["cs", "run", "-r", "cs1"][..], &["configure-cs", "-r", "cs1", "-d"], &["doctor", "cs", "cs1"]] {
         node.cairn(words).must_fail("a missing journal", 1, "is lost (flag S)");

@@ -32,7 +32,8 @@ struct Site {
 
 impl Site {
     fn new() -> Self {
-        let (scratch, addrs) = (scratch(), free_addrs(2));
+        let scratch = scratch();
+        let addrs = free_addrs(2);
         let mut node = Node::new(scratch.path(), "etc");
         first_mds(&mut node, &addrs[0]);
         node.done(&["make-cs", "-r", "cs", "--size", "256M"]);
@@ -126,7 +127,8 @@ fn with_outdated_unit<T>(site: &Site, request: impl FnOnce() -> T) -> T {
 #[test]
 fn a_stop_through_the_api_outlasts_it_and_one_that_failed_is_undone() {
     let mut site = Site::new();
-    let (api, stop) = (site.api.clone(), json!({"confirm": "hand"}));
+    let api = site.api.clone();
+    let stop = json!({"confirm": "hand"});
     assert!(api.post("/cluster/stop", stop.clone()).expect_problem(409, "refused").contains("no agent"));
     site.start_agent();
     for path in ["/cluster/stop", "/cluster/start", "/upgrade/rolling"] {
@@ -169,7 +171,8 @@ fn a_stop_through_the_api_outlasts_it_and_one_that_failed_is_undone() {
 fn a_rolling_upgrade_through_the_api_outlasts_it_and_says_why_it_failed() {
     let mut site = Site::new();
     site.start_agent();
-    let (api, root) = (site.api.clone(), site.scratch.path().to_owned());
+    let api = site.api.clone();
+    let root = site.scratch.path().to_owned();
     site.node.wait_for("it is healthy", |stat| stat["health"] == "healthy");
     let plan = with_outdated_unit(&site, || api.get("/upgrade/rolling-plan")).expect(200);
     assert_eq!(plan["hosts"], json!([{"host": "node1", "units": ["first"], "left": ["mount"]}]));
@@ -269,7 +272,8 @@ fn servers_are_changed_and_added_through_the_agent_of_their_host() {
 fn a_host_becomes_an_ha_node_through_the_api_only_with_its_consent() {
     let mut site = Site::new();
     site.start_agent();
-    let (api, host) = (site.api.clone(), site.node.json(&["stat"])["cs"][0]["host_id"].clone());
+    let api = site.api.clone();
+    let host = site.node.json(&["stat"])["cs"][0]["host_id"].clone();
     let path = format!("/hosts/{}/ha-node", host.as_str().expect("an id"));
     let nodes = || api.get("/ha").expect(200)["nodes"].clone();
     assert!(api.put(&path, json!({})).expect_problem(409, "refused").contains("run `cairn ha join` there"));
@@ -300,7 +304,8 @@ fn an_administrator_upgrades_stops_and_starts_the_cluster_in_the_console() {
     std::fs::write(site.path("secret"), [7; 32]).expect("write a secret");
     site.node.done(&["key", "create", "spare", "--file", &site.path("secret")]);
     site.node.wait_for("it is healthy", |stat| stat["health"] == "healthy");
-    let (mut node, root) = (Command::new("node"), site.scratch.path().to_owned());
+    let mut node = Command::new("node");
+    let root = site.scratch.path().to_owned();
     let inherited = std::env::var("PATH").unwrap_or_default();
     node.arg("tests/lifecycle.js")
         .current_dir(crate::console::web())

@@ -43,14 +43,16 @@ impl Guest {
 #[test]
 fn link_threads_carry_small_requests_through_the_loss_of_a_chunk_server_and_give_idle_links_back() {
     let cluster = Cluster::start(HANGS);
-    let (handle, socket) = (Handle::spawn(cluster.client_config()).expect("connect"), cluster.beside("disk.sock"));
+    let handle = Handle::spawn(cluster.client_config()).expect("connect");
+    let socket = cluster.beside("disk.sock");
     cluster.cairn(&["volume", "create", "disk", "256M"]).must_succeed("create");
     let mut command = cluster.command(process::binary());
     command.args(["vhost", "serve", "disk", "--unix"]).arg(&socket);
     command.env("CAIRN_WORKERS", "2").env("CAIRN_LINKS", "tcp").env("CAIRN_OFFLOAD", "always");
     process::die_with_test(&mut command, libc::SIGKILL);
     let mut server = command.spawn().expect("start the server");
-    let (driver, rng) = (Driver::connect(&socket, false), Rng::new(cairn_testkit::seed(1)));
+    let driver = Driver::connect(&socket, false);
+    let rng = Rng::new(cairn_testkit::seed(1));
     let mut guest = Guest { driver, blocks: vec![vec![0; 4096]; BLOCKS], rng };
 
     // The links that threads drive, and the frames that they have received. No other process has any.

@@ -26,7 +26,8 @@ struct Volume {
 
 impl Volume {
     fn create(node: &mut Node, name: &str, rng: &mut Rng) -> Self {
-        let (port, mut content) = (cairn_testkit::reserve_port(), vec![0_u8; CHUNK_COUNT * CHUNK_SIZE]);
+        let port = cairn_testkit::reserve_port();
+        let mut content = vec![0_u8; CHUNK_COUNT * CHUNK_SIZE];
         node.done(&["volume", "create", name, &content.len().to_string(), "--replicas", "1", "--chunk-size", "1M"]);
         node.start(name, &["nbd", "serve", name, "--listen", &format!("127.0.0.1:{port}")]);
         let mut nbd = poll("the NBD server serves", HANGS, || NbdClient::connect(port, name).ok());
@@ -39,7 +40,8 @@ impl Volume {
     fn work(&mut self, rng: &mut Rng) {
         for step in 0..32 * CHUNK_COUNT {
             let offset = (step % CHUNK_COUNT) * CHUNK_SIZE + (step / CHUNK_COUNT) * BLOCK_SIZE;
-            let (block, mut found) = (&mut self.content[offset..offset + BLOCK_SIZE], [0_u8; BLOCK_SIZE]);
+            let block = &mut self.content[offset..offset + BLOCK_SIZE];
+            let mut found = [0_u8; BLOCK_SIZE];
             self.nbd.read_at(&mut found, offset as u64).expect("read");
             assert!(found[..] == *block, "the block at {offset} differs");
             rng.fill(block);
@@ -74,7 +76,9 @@ fn a_hot_chunk_moves_off_a_busy_server_under_writes_and_cold_ones_stay() {
     if !fault_disk::available() {
         return;
     }
-    let (scratch, addrs, mut rng) = (scratch(), free_addrs(3), Rng::new(cairn_testkit::seed(1)));
+    let scratch = scratch();
+    let addrs = free_addrs(3);
+    let mut rng = Rng::new(cairn_testkit::seed(1));
     let disk = FaultDisk::mount(&scratch.path().join("below"), &scratch.path().join("disk")).expect("mount");
     let mut node = Node::new(scratch.path(), "etc");
     first_mds(&mut node, &addrs[0]);
@@ -87,7 +91,8 @@ fn a_hot_chunk_moves_off_a_busy_server_under_writes_and_cold_ones_stay() {
     poll("a chunk has left the busy server for the idle one", MOVE_TIME_MAX, || {
         hot.work(&mut rng);
         let stat = node.stat()?;
-        let (left, moved) = (chunks_on(&stat, BUSY_CS), chunks_on(&stat, IDLE_CS));
+        let left = chunks_on(&stat, BUSY_CS);
+        let moved = chunks_on(&stat, IDLE_CS);
         (moved > 0 && stat["chunks"]["total"] == left + moved).then_some(())
     });
     disk.set(DiskFault::None);

@@ -33,7 +33,8 @@ fn a_mount_that_starts_before_the_metadata_servers_waits_for_them() {
     let helper = cluster.beside("mount.fuse.cairn");
     std::os::unix::fs::symlink(process::binary(), &helper).expect("link");
     let start = |name: &str| {
-        let (dir, log) = (MountPoint(cluster.beside(name)), cluster.beside(&format!("{name}.log")));
+        let dir = MountPoint(cluster.beside(name));
+        let log = cluster.beside(&format!("{name}.log"));
         fs::create_dir(&dir.0).expect("make a mount point");
         let mut command = cluster.command(&helper);
         command.arg("cairn://quickstart").arg(&dir.0).arg(format!("-o_netdev,nofail,log={}", log.display()));

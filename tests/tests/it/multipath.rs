@@ -34,7 +34,8 @@ fn assert_holds(nbd: &mut NbdClient, content: &[u8]) {
 fn two_nbd_servers_share_a_volume_and_one_outlives_the_other() {
     let mut cluster = Cluster::shared();
     cluster.cairn(&["volume", "create", "twice", "6M", "--chunk-size", "1M"]).must_succeed("create");
-    let (mut rng, mut content) = (Rng::new(1), vec![0; 6 * MIB]);
+    let mut rng = Rng::new(1);
+    let mut content = vec![0; 6 * MIB];
     let mut write = |nbd: &mut NbdClient, content: &mut [u8], offset: usize, len: usize| {
         rng.fill(&mut content[offset..offset + len]);
         nbd.write_at(&content[offset..offset + len], offset as u64).expect("write");
@@ -71,7 +72,8 @@ struct Path {
 
 impl Path {
     async fn open(cluster: &Cluster, volume: VolumeId, portal: u16) -> Self {
-        let (config, link_ip) = (cluster.client_config(), Ipv4Addr::LOCALHOST.into());
+        let config = cluster.client_config();
+        let link_ip = Ipv4Addr::LOCALHOST.into();
         let client = LocalClient::connect(config.clone()).await.expect("connect");
         let local = Local { cluster: cairn_export::attach(&client), client: client.clone() };
         let options = GatewayOptions { protocol: "test", portals: vec![SocketAddr::new(link_ip, portal)], link_ip };
@@ -97,7 +99,8 @@ impl Path {
     }
 
     async fn swap(&self, old: u8, new: u8) -> Result<(), UnitError> {
-        let (compare, data) = (Buf::copy_from(&[old; 512]), Buf::copy_from(&[new; 512]));
+        let compare = Buf::copy_from(&[old; 512]);
+        let data = Buf::copy_from(&[new; 512]);
         self.run(BlockOp::CompareAndWrite { offset: 512, compare, data, fua: false }).await.map(drop)
     }
 
@@ -121,8 +124,10 @@ fn reservations_hold_on_every_path_and_survive_a_change_of_holder() {
     cluster.cairn(&["volume", "create", "reserved", "1M"]).must_succeed("create");
     let volume = VolumeId(cluster.json(&["volume", "info", "reserved"]).expect("info")["id"].as_u64().expect("an id"));
     let test = async {
-        let (a, mut b) = (Path::open(&cluster, volume, 1).await, Path::open(&cluster, volume, 2).await);
-        let (port_a, conflict) = (a.gateway.port(), Err(UnitError::Reservation(Refusal::Conflict)));
+        let a = Path::open(&cluster, volume, 1).await;
+        let mut b = Path::open(&cluster, volume, 2).await;
+        let port_a = a.gateway.port();
+        let conflict = Err(UnitError::Reservation(Refusal::Conflict));
         assert_eq!([a.unit.optimized_port(), b.unit.optimized_port()], [Some(port_a); 2]);
         assert_eq!(a.unit.identity(), b.unit.identity());
         assert_eq!(b.swap(0, 1).await, Ok(()));

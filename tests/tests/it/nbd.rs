@@ -58,7 +58,9 @@ fn tls_is_spoken_with_certificates_and_nothing_is_served_without() {
     std::fs::create_dir(&anonymous).expect("make a directory");
     std::fs::copy(all.join("ca-cert.pem"), anonymous.join("ca-cert.pem")).expect("copy");
     let file = |name: &str| all.join(name).display().to_string();
-    let (cert, key, ca) = (file("server-cert.pem"), file("server-key.pem"), file("ca-cert.pem"));
+    let cert = file("server-cert.pem");
+    let key = file("server-key.pem");
+    let ca = file("ca-cert.pem");
     let bytes = size(32u64 << 20, 1 << 30).to_string();
     for name in ["open", "closed"] {
         cluster.cairn(&["volume", "create", name, &bytes]).must_succeed("volume create");
@@ -78,7 +80,8 @@ fn tls_is_spoken_with_certificates_and_nothing_is_served_without() {
     let image = cluster.beside("image");
     let bytes: Vec<u8> = (0u32..4 << 20).flat_map(|word| word.wrapping_mul(2_654_435_761).to_le_bytes()).collect();
     std::fs::write(&image, &bytes).expect("write an image");
-    let (image, target) = (image.display().to_string(), uri(closed, "closed", &all));
+    let image = image.display().to_string();
+    let target = uri(closed, "closed", &all);
     cluster.tool("nbdcopy", &["--flush", &image, &target], HANGS);
     let back = cluster.beside("back");
     cluster.tool("nbdcopy", &[&target, &back.display().to_string()], HANGS);

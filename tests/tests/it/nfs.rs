@@ -154,8 +154,9 @@ fn a_file_and_its_clone_diverge_through_nfs() {
 fn the_permissions_of_the_caller_are_enforced() {
     needs_fuse!();
     let site = Site::new(Cluster::shared());
-    let ((mut admin, root), (mut ann, _), (mut bob, _)) =
-        (site.mount(0, &[]), site.mount(1001, &[]), site.mount(1002, &[1001]));
+    let (mut admin, root) = site.mount(0, &[]);
+    let (mut ann, _) = site.mount(1001, &[]);
+    let (mut bob, _) = site.mount(1002, &[1001]);
     assert_eq!(ann.create(&root, "f", 0o600), Err(NFS3ERR_ACCES));
     let tmp = admin.mkdir(&root, "tmp", 0o1777).expect("mkdir");
     let file = ann.create(&tmp, "f", 0o600).expect("create");
@@ -199,7 +200,8 @@ fn acls_and_flags_that_a_mount_has_set_are_enforced() {
     };
     on_mount("mkdir -m 755 d; setfacl -m u:1001:rwx,d:u:1002:r,d:u:1003:-,d:g:7:rw d; echo > fixed; chattr +i fixed");
     let (mut admin, root) = site.mount(0, &[]);
-    let (dir, fixed) = (admin.lookup(&root, "d").expect("lookup"), admin.lookup(&root, "fixed").expect("lookup"));
+    let dir = admin.lookup(&root, "d").expect("lookup");
+    let fixed = admin.lookup(&root, "fixed").expect("lookup");
     assert_eq!(site.mount(1002, &[0]).0.create(&dir, "f", 0o666), Err(NFS3ERR_ACCES));
     let file = site.mount(1001, &[]).0.create(&dir, "f", 0o666).expect("create");
     let rights = [(1002, 0), (1003, 7), (1004, 7), (1004, 8)].map(|(uid, gid)| site.mount(uid, &[gid]).0.access(&file));
@@ -213,7 +215,8 @@ fn an_export_confines_its_clients_and_changes_while_they_are_mounted() {
     needs_fuse!();
     let site = Site::new(Cluster::shared());
     let (mut nfs, root) = site.mount(0, &[]);
-    let (file, dir) = (nfs.create(&root, "f", 0o644).expect("create"), nfs.mkdir(&root, "d", 0o755).expect("mkdir"));
+    let file = nfs.create(&root, "f", 0o644).expect("create");
+    let dir = nfs.mkdir(&root, "d", 0o755).expect("mkdir");
     assert_eq!(nfs.mount(&format!("{}/d/", site.path)), Ok(dir.clone()));
     assert_eq!((nfs.lookup(&dir, ".."), nfs.lookup(&root, "..")), (Ok(root.clone()), Ok(root.clone())));
     assert_eq!(nfs.mount(&format!("{}/missing", site.path)), Err(2));

@@ -193,7 +193,9 @@ fn wrong_nvme_commands_name_their_cause_and_change_nothing() {
 #[test]
 fn the_api_and_the_command_line_share_the_nvme_configuration() {
     let cluster = Cluster::shared();
-    let (api, path, host) = (Api::of(&cluster), "/nvme/subsystems/nvme-api", "nqn.2014-08.org.example:host1");
+    let api = Api::of(&cluster);
+    let path = "/nvme/subsystems/nvme-api";
+    let host = "nqn.2014-08.org.example:host1";
     run(&cluster, "volume create nvme-api 4M");
     let new = json!({"name": "nvme-api"});
     api.with_role("viewer").post("/nvme/subsystems", new.clone()).expect(403);
@@ -225,7 +227,8 @@ fn beyond_loopback_a_subsystem_needs_an_allow_list_or_the_named_exception() {
     let check = async || {
         let listener = tokio::net::TcpListener::bind((gateway.addr.as_str(), 0)).await.expect("listen");
         let options = Options::new(listener.local_addr().expect("an address"), "nqn.2014-08.org.example:far", 1);
-        let (server, nqn) = (Server::new(ServerConfig::default()), &options.subsystem_nqn);
+        let server = Server::new(ServerConfig::default());
+        let nqn = &options.subsystem_nqn;
         tokio::task::spawn_local(server.clone().serve(listener));
         let listed = Access::Hosts([options.host_nqn.clone()].into());
         for (access, expected) in
@@ -233,7 +236,8 @@ fn beyond_loopback_a_subsystem_needs_an_allow_list_or_the_named_exception() {
         {
             server.set_subsystem(nqn, "serial", &access);
             server.set_online(nqn, true);
-            let (host, options) = (host.again().expect("the host"), options.clone());
+            let host = host.again().expect("the host");
+            let options = options.clone();
             let connect = move || host.enter().map_err(Error::Io).and_then(|()| Host::connect(&options).map(drop));
             let outcome = tokio::task::spawn_blocking(connect).await.expect("no panic");
             assert_eq!((outcome.is_ok(), refusal(outcome)), (expected.is_none(), expected), "{access:?}");

@@ -61,7 +61,9 @@ fn a_restored_directory_is_turned_away_and_the_right_one_is_let_in() {
     let mut cluster = Cluster::start_with_quorum(HANGS);
     fill(&cluster, 1);
     let label = &holder(&cluster);
-    let (dir, aside, old) = (cluster.dir().join(label), cluster.beside("right"), cluster.beside("old"));
+    let dir = cluster.dir().join(label);
+    let aside = cluster.beside("right");
+    let old = cluster.beside("old");
     // A copy of the running server's directory, as a snapshot of its file system would be.
     let pid = cluster.processes()[label];
     process::signal(pid, libc::SIGSTOP);

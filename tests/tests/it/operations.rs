@@ -57,14 +57,16 @@ impl Site {
     fn new() -> Option<Self> {
         let scratch = scratch();
         // Not at the agent's address, or the metadata servers would count as those of its host.
-        let (root, mut addrs) = (scratch.path(), free_addrs(3));
+        let root = scratch.path();
+        let mut addrs = free_addrs(3);
         addrs[..2].iter_mut().for_each(|addr| *addr = addr.replace("127.0.0.1", "127.0.39.1"));
         let Some(drives) = Self::attach(root) else {
             process::skip("this needs root, loop devices, namespaces, and device nodes in the scratch directory");
             return None;
         };
         drives[1].write(XFS_MAGIC, 0);
-        let (mut first, mut second) = (Node::new(root, "etc1"), Node::new(root, "etc2"));
+        let mut first = Node::new(root, "etc1");
+        let mut second = Node::new(root, "etc2");
         first.level = Some(Level::OLDEST_PEER.0);
         first_mds(&mut first, &addrs[0]);
         // After an orderly stop it would count as stopped for a moment more, and no server could join.
@@ -150,7 +152,8 @@ impl Site {
 fn a_stale_request_erases_no_drive_and_a_fresh_one_adds_and_replaces_disks() {
     needs!("losetup", "unshare", "cp", "sh", "mount");
     let Some(mut site) = Site::new() else { return };
-    let ([blank, full], api) = (&site.drives, site.api.clone());
+    let [blank, full] = &site.drives;
+    let api = site.api.clone();
     let unused = poll("both drives are offered", HANGS, || Some(site.unused()).filter(|all| all.len() == 2));
     let content = |drive: &Drive| unused.iter().find(|it| it["path"] == drive.0).map(|it| it["content"].clone());
     assert_eq!([content(blank), content(full)], [Some(Value::Null), Some(json!("an XFS file system"))]);
@@ -178,7 +181,9 @@ fn a_stale_request_erases_no_drive_and_a_fresh_one_adds_and_replaces_disks() {
     assert!(site.unused().iter().all(|it| it["path"] != blank.0));
     drop(held);
     // The other drive gets its name.
-    let (name, other, aside) = (site.node_of(blank), site.node_of(full), site.scratch.path().join("aside"));
+    let name = site.node_of(blank);
+    let other = site.node_of(full);
+    let aside = site.scratch.path().join("aside");
     let rename = |from: &PathBuf, to: &PathBuf| std::fs::rename(from, to).expect("rename a device");
     rename(&name, &aside);
     rename(&other, &name);
@@ -247,7 +252,8 @@ fn an_administrator_adds_disks_finalizes_and_downloads_in_the_console() {
 fn files_are_listed_cloned_and_given_attributes_without_a_mount() {
     let cluster = Cluster::shared();
     let admin = Api::of(&cluster);
-    let (api, viewer) = (admin.with_role("operator"), admin.with_role("viewer"));
+    let api = admin.with_role("operator");
+    let viewer = admin.with_role("viewer");
     for name in ["a/deep", "b", "c"] {
         api.post("/directories", json!({"path": format!("/api-files/{name}"), "parents": true})).expect(201);
     }
@@ -299,7 +305,8 @@ fn only_administrators_download_the_metadata_and_the_bundle_and_use_the_stores()
     let read = |name: &str| std::fs::read_to_string(cluster.dir().join(name)).expect("read a secret").trim().to_owned();
     let token = read("etc/api-token");
     let download = |name: &str| {
-        let (file, url) = (cluster.beside(name).display().to_string(), format!("{}/api/v1/{name}", api.url));
+        let file = cluster.beside(name).display().to_string();
+        let url = format!("{}/api/v1/{name}", api.url);
         let header = format!("Authorization: Bearer {token}");
         cluster.tool("curl", &["-fsS", "--noproxy", "*", "-H", &header, "-o", &file, &url], HANGS);
         file

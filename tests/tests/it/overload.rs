@@ -54,7 +54,8 @@ fn a_slow_server_is_named_and_writes_go_on_without_it() {
 #[ignore = "soak"]
 fn the_congestion_suite_sends_little_more_than_it_needs() {
     needs!("unshare", "tc", "ip");
-    let (scratch, mut command) = (scratch(), Command::new(process::binary()));
+    let scratch = scratch();
+    let mut command = Command::new(process::binary());
     command.args(["-o", "json", "bench", "--suite", "congestion", "--raw-dir"]).arg(scratch.path());
     let output = process::run(&mut command, 10 * HANGS).must_succeed("bench --suite congestion");
     let lines: Vec<Value> = serde_json::from_str(&output).expect("it prints JSON");

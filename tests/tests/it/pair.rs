@@ -4,7 +4,8 @@ use cairn_sim::pair::{self, GROUP_PLANTED, PLANTED, REWIND_PLANTED, REWIND_SEEDS
 use cairn_stdx::planted;
 
 fn run_seeds(seeds: std::ops::Range<u64>) {
-    let (mut answered, mut failovers) = (0, 0);
+    let mut answered = 0;
+    let mut failovers = 0;
     for seed in seeds.clone() {
         let outcome = pair::run(seed);
         assert_eq!(outcome.broken, None, "cairn sim --pair --seed {seed}");

@@ -18,7 +18,8 @@ fn a_polling_process_serves_requests_never_sleeps_and_stops_on_a_signal() {
     assert_eq!(driver.read(0, 4096), Ok(vec![5; 4096]));
 
     // An idle server that does not poll is asleep nearly always.
-    let (stat, mut awake) = (format!("/proc/{}/stat", server.id()), 0);
+    let stat = format!("/proc/{}/stat", server.id());
+    let mut awake = 0;
     process::poll("the idle server stays runnable", HANGS, || {
         awake = if std::fs::read_to_string(&stat).expect("it runs").contains(") R ") { awake + 1 } else { 0 };
         (awake == 20).then_some(())

@@ -164,7 +164,8 @@ fn postgres_recovers_from_its_own_crash_and_from_that_of_its_mount() {
         return;
     };
     let mut cluster = Cluster::start(HANGS);
-    let (base, socket) = (cluster.mount().join("pg"), cluster.beside("pg"));
+    let base = cluster.mount().join("pg");
+    let socket = cluster.beside("pg");
     for dir in [&base, &socket] {
         std::fs::create_dir(dir).expect("make a directory");
         std::os::unix::fs::chown(dir, Some(account.0), Some(account.1)).expect("give it away");

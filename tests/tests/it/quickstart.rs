@@ -39,7 +39,8 @@ fn a_stopped_cluster_serves_the_same_files_and_blocks_again() {
     let source = cluster.beside("source");
     tree::make(&source, size(100, 1000), 1).expect("make the source tree");
     cluster.tool("cp", &["-a", &source.display().to_string(), &cluster.mount().display().to_string()], HANGS);
-    let (tree, file) = (cluster.mount().join("source"), cluster.mount().join("source"));
+    let tree = cluster.mount().join("source");
+    let file = cluster.mount().join("source");
     let words = |path: &std::path::Path| path.display().to_string();
     cluster.cairn(&["set-attr", "-R", &words(&tree), "replicas=2:1", "tier=1"]).must_succeed("set-attr -R");
     // An entry keeps its directory open, and the mount in use: only its path is kept.

@@ -55,7 +55,8 @@ fn a_lost_disk_and_a_working_one_are_replaced_and_keep_their_ids() {
     nbd.flush().expect("flush");
     drop(nbd);
     let held = holders(&cluster);
-    let ((lost, lost_id), (worn, worn_id)) = (&held[0], &held[1]);
+    let (lost, lost_id) = &held[0];
+    let (worn, worn_id) = &held[1];
     let hosts = [*lost_id, *worn_id].map(|id| host_of(&cluster, id));
     let words = |dir: &Path, id: u64| {
         ["replace-cs", &id.to_string(), "-r", dir.to_str().expect("UTF-8"), "--size", size("512M", "1G")]

@@ -15,7 +15,8 @@ const GIB: u64 = 1 << 30;
 /// Runs a command whose standard input is a terminal on which `answer` was typed.
 #[expect(unsafe_code, reason = "openpty(3)")]
 fn on_terminal(etc: &Path, words: &[&str], answer: &str) -> Output {
-    let (mut keyboard, mut terminal) = (0, 0);
+    let mut keyboard = 0;
+    let mut terminal = 0;
     // SAFETY: the call fills in two new descriptors, and each gets one owner.
     let (mut keyboard, terminal) = unsafe {
         assert_eq!(libc::openpty(&mut keyboard, &mut terminal, null_mut(), null(), null()), 0, "open a terminal");
@@ -47,7 +48,8 @@ fn a_sign_is_relative_a_shrink_is_confirmed_and_an_unmet_placement_is_reported()
     node.cairn(&["volume", "resize", "v", "-10G"]).must_fail("no --shrink", 1, "from 120 GiB to 110 GiB");
     node.cairn(&["volume", "resize", "v", "-1T", "--shrink"]).must_fail("below zero", 2, "cannot take");
 
-    let (etc, shrink) = (scratch.path().join("etc"), ["volume", "resize", "v", "-10G", "--shrink"]);
+    let etc = scratch.path().join("etc");
+    let shrink = ["volume", "resize", "v", "-10G", "--shrink"];
     let declined = on_terminal(&etc, &shrink, "\n");
     let asked = String::from_utf8_lossy(&declined.stderr);
     assert!(asked.contains("from 120 GiB to 110 GiB") && asked.contains("[y/N]"), "{asked}");

@@ -25,7 +25,8 @@ fn revoke(cluster: &Cluster, purpose: &str) {
 
 /// Serves the volume on another host, as an operator does after `revoke`; returns the port once it has the volume.
 fn serve_elsewhere(cluster: &mut Cluster, label: &str) -> u16 {
-    let (port, begun) = (crate::nbd::free_port(), process::now());
+    let port = crate::nbd::free_port();
+    let begun = process::now();
     let listen = format!("127.0.0.1:{port}");
     cluster.run_by_hand(label, &["nbd", "serve", "demo", "--listen", &listen]);
     poll("another has the volume", HANGS, || NbdClient::connect(port, "demo").ok());
@@ -42,10 +43,13 @@ fn block_of(value: u64) -> Vec<u8> {
 #[test]
 fn a_revoked_client_writes_no_more_and_the_next_one_has_all_that_was_flushed() {
     let mut cluster = Cluster::start(HANGS);
-    let (first, first_port) = (cluster.processes()["nbd"], cluster.nbd_port());
-    let (flushed, revoked) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicBool::new(false)));
+    let first = cluster.processes()["nbd"];
+    let first_port = cluster.nbd_port();
+    let flushed = Arc::new(AtomicU64::new(0));
+    let revoked = Arc::new(AtomicBool::new(false));
     let mut client = cluster.nbd();
-    let (count, is_over) = (Arc::clone(&flushed), Arc::clone(&revoked));
+    let count = Arc::clone(&flushed);
+    let is_over = Arc::clone(&revoked);
     let write = move || {
         for value in 1.. {
             let begun_late = is_over.load(Ordering::SeqCst);
@@ -65,7 +69,8 @@ fn a_revoked_client_writes_no_more_and_the_next_one_has_all_that_was_flushed() {
     let port = serve_elsewhere(&mut cluster, "second");
     writer.join().expect("nothing is taken any more");
     let found = read_once(port, "demo", 0).expect("read");
-    let (found, last) = (u64::from_le_bytes(found[..8].try_into().expect("8 bytes")), flushed.load(Ordering::SeqCst));
+    let found = u64::from_le_bytes(found[..8].try_into().expect("8 bytes"));
+    let last = flushed.load(Ordering::SeqCst);
     assert!(found == last || found == last + 1, "{last} was flushed, {found} is there");
     poll("the revoked server ends", HANGS, || (!process::is_alive(first)).then_some(()));
     read_once(first_port, "demo", 0).expect_err("nobody serves there any more");
@@ -89,7 +94,8 @@ fn a_revoked_client_writes_no_more_and_the_next_one_has_all_that_was_flushed() {
 fn a_revoked_mount_stays_out_until_it_is_mounted_anew() {
     needs_fuse!();
     let cluster = Cluster::start(HANGS);
-    let (here, there) = (MountPoint(cluster.beside("here")), MountPoint(cluster.beside("there")));
+    let here = MountPoint(cluster.beside("here"));
+    let there = MountPoint(cluster.beside("there"));
     let mount = |point: &MountPoint| cluster.cairn(&["mount", point.0.to_str().expect("UTF-8")]).must_succeed("mount");
     for point in [&here, &there] {
         std::fs::create_dir(&point.0).expect("make a mount point");

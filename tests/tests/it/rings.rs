@@ -72,7 +72,8 @@ fn local_clients_use_rings_one_that_is_killed_harms_no_other_and_sockets_serve_t
     survivor.work(100);
     assert!(!regions(survivor.server.id()).is_empty());
     poll("the chunk servers free the victim's rings, and report the others", HANGS, || {
-        let (reports, mapped) = (reports(&handle), regions_of_chunk_servers(&cluster));
+        let reports = reports(&handle);
+        let mapped = regions_of_chunk_servers(&cluster);
         let servers = reports.iter().filter(|(source, _)| matches!(source, Source::Cs(_)));
         let links: u64 = servers.map(|(_, report)| report.gauges[gauge::RING_LINKS]).sum();
         (mapped.is_disjoint(&of_victim) && links > 0 && links <= mapped.len() as u64).then_some(())

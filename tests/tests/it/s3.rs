@@ -143,7 +143,8 @@ impl S3 {
             "PUT" | "POST" => self.agent.run(request.body(body)?)?,
             _ => self.agent.run(request.body(())?)?,
         };
-        let ((head, content), mut body) = (response.into_parts(), Vec::new());
+        let (head, content) = response.into_parts();
+        let mut body = Vec::new();
         content.into_reader().read_to_end(&mut body)?;
         Ok(Reply { status: head.status.as_u16(), headers: head.headers, body })
     }

@@ -57,11 +57,13 @@ fn tls_is_switched_on_in_an_old_cluster_while_it_serves_and_a_capture_shows_no_d
         network.hosts()[0].enter().expect("enter the namespace");
         let capture = Capture::start();
         network.hosts()[1].enter().expect("enter the namespace");
-        let (mut nbd, mut round) = (serve(&mut client, "disk", 10809), 0);
+        let mut nbd = serve(&mut client, "disk", 10809);
+        let mut round = 0;
         let mut is_visible = |size: usize| {
             round += 1;
             let text = format!("the user data of round {round:08}.");
-            let (data, mut read) = (text.repeat(size / text.len()).into_bytes(), vec![0; size]);
+            let data = text.repeat(size / text.len()).into_bytes();
+            let mut read = vec![0; size];
             nbd.write_durable_at(&data, 0).and_then(|()| nbd.read_at(&mut read, 0)).expect("I/O goes on");
             let packets = capture.take();
             assert!(read == data && packets.len() >= 2 * size, "{} bytes were captured", packets.len());
@@ -79,7 +81,8 @@ fn tls_is_switched_on_in_an_old_cluster_while_it_serves_and_a_capture_shows_no_d
 
 #[test]
 fn an_expelled_host_is_locked_out_until_it_is_given_the_new_password() {
-    let (scratch, addrs) = (scratch(), free_addrs(3));
+    let scratch = scratch();
+    let addrs = free_addrs(3);
     let [mut first, mut lost, away, copied] = ["a", "b", "c", "d"].map(|name| Node::new(scratch.path(), name));
     let auth = ["auth-node", "-b", &addrs[0]];
     first_mds(&mut first, &addrs[0]);
@@ -90,7 +93,8 @@ fn an_expelled_host_is_locked_out_until_it_is_given_the_new_password() {
     add_cs(&mut first, 1, &addrs[1]);
     add_cs(&mut lost, 2, &addrs[2]);
     first.wait_for("both chunk servers are active", |stat| active(stat) == 2);
-    let (old_key, first_key) = (key_of(&lost), key_of(&first));
+    let old_key = key_of(&lost);
+    let first_key = key_of(&first);
     first.cairn(&["node", "expel", &first_key, "-y"]).must_fail("itself", 1, "cannot expel itself");
     first.cairn(&["node", "expel", "nobody", "-y"]).must_fail("a stranger", 1, "no host `nobody`");
     first.cairn(&["node", "expel", &old_key]).must_fail("unconfirmed", 1, "--yes");

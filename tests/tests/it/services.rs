@@ -60,7 +60,8 @@ fn a_transaction_takes_effect_as_a_whole_or_not_at_all() {
 #[test]
 fn leadership_and_ephemeral_keys_end_with_their_session() {
     let cluster = Cluster::shared();
-    let (first, second) = (connect(&cluster), connect(&cluster));
+    let first = connect(&cluster);
+    let second = connect(&cluster);
     block_on(async {
         let old = first.lead("test").await.expect("lead");
         first.store().commit(old.batch().put_ephemeral("ephemeral", &Count(1))).await.expect("commit");

@@ -33,7 +33,8 @@ fn is_quiet(cluster: &Cluster, line: &str) {
 #[test]
 fn new_volumes_take_the_key_and_the_encoding_of_the_root_and_all_others_say_that_they_do_not() {
     let mut cluster = Cluster::start(4 * HANGS);
-    let (api, stream) = (Api::of(&cluster), cluster.beside("stream").display().to_string());
+    let api = Api::of(&cluster);
+    let stream = cluster.beside("stream").display().to_string();
     let key = json_of(&cluster, &format!("key create main --command {SECRET}"))["id"].clone();
     says(&cluster, "snapshot create demo plain", &[]);
     says(&cluster, "set-attr -p / encryption=main", &["1 existing volume(s) stay", "do not get the encryption"]);

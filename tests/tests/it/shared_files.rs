@@ -118,7 +118,8 @@ fn the_locks_of_a_killed_mount_are_released() {
     let pair = Pair::new(Cluster::shared(), "rw");
     let [here, there] = pair.dirs().map(|dir| dir.join("lock"));
     fs::write(&here, "").expect("create");
-    let (mine, theirs) = (File::open(here).expect("open"), File::open(there).expect("open"));
+    let mine = File::open(here).expect("open");
+    let theirs = File::open(there).expect("open");
     theirs.lock().expect("lock");
     assert!(matches!(mine.try_lock(), Err(fs::TryLockError::WouldBlock)));
     pair.cluster.kill(&pair.label);

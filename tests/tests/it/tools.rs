@@ -88,7 +88,8 @@ fn an_ext4_file_system_in_a_file_of_the_mount_stays_whole() {
     let image = text(cluster.work_dir().join("disk.img"));
     std::fs::File::create(&image).and_then(|file| file.set_len(size(80 << 20, 400 << 20))).expect("make the image");
     cluster.tool("mkfs.ext4", &["-q", "-F", &image], HANGS);
-    let (source, inner) = (cluster.beside("source"), cluster.beside("inner"));
+    let source = cluster.beside("source");
+    let inner = cluster.beside("inner");
     tree::make(&source, size(300, 3000), 21).expect("make the source tree");
     let mounted = LoopMount::new(&cluster, &image, inner.clone());
     cluster.tool("cp", &["-a", &text(&source), &text(inner.join("copy"))], HANGS);
@@ -105,7 +106,9 @@ fn an_ext4_file_system_in_a_file_of_the_mount_stays_whole() {
 fn images_go_in_and_out_through_qemu_img_and_nbdcopy() {
     needs!("qemu-img", "mkfs.ext4", "e2fsck");
     let cluster = Cluster::shared();
-    let (raw, qcow, back) = (cluster.beside("in.raw"), cluster.beside("in.qcow2"), cluster.beside("out.raw"));
+    let raw = cluster.beside("in.raw");
+    let qcow = cluster.beside("in.qcow2");
+    let back = cluster.beside("out.raw");
     // A file system with files, and holes, which must arrive as zeroes, also over old data.
     let files = cluster.beside("files");
     tree::make(&files, size(600, 6000), 31).expect("make files");
@@ -144,7 +147,8 @@ fn unpack(file_count: u64) {
     } else {
         Cluster::shared()
     };
-    let (source, archive) = (cluster.beside("source"), cluster.beside("tree.tar"));
+    let source = cluster.beside("source");
+    let archive = cluster.beside("tree.tar");
     tree::make(&source, file_count, 77).expect("make the source tree");
     cluster.tool("tar", &["-C", &text(&source), "-cf", &text(&archive), "."], HANGS);
     let target = cluster.work_dir().join("tree");

@@ -94,8 +94,10 @@ fn load(port: u16, stop: &AtomicBool, writes: &AtomicU64) {
 impl Load {
     #[expect(clippy::disallowed_methods, reason = "a client at work while servers are restarted")]
     fn start(port: u16) -> Self {
-        let (stop, writes) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
-        let (stops, counts) = (Arc::clone(&stop), Arc::clone(&writes));
+        let stop = Arc::new(AtomicBool::new(false));
+        let writes = Arc::new(AtomicU64::new(0));
+        let stops = Arc::clone(&stop);
+        let counts = Arc::clone(&writes);
         let thread = std::thread::spawn(move || load(port, &stops, &counts));
         Self { stop, writes, thread: Some(thread) }
     }
@@ -203,7 +205,9 @@ fn real_releases_from(first: release::Release) -> Vec<Release> {
 }
 
 fn upgrade_while_stopped(from: release::Release) {
-    let (old, new, scratch) = (Release::real(from), Release::current(), scratch());
+    let old = Release::real(from);
+    let new = Release::current();
+    let scratch = scratch();
     let mut node = Node::new(scratch.path(), "etc");
     let (export, load) = create(&mut node, &old);
     restart_all(&mut node, &old, &new, &export, &load);

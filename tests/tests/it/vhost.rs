@@ -122,7 +122,8 @@ fn two_queues_write_discard_and_zero_a_volume_that_grows_and_outlasts_its_server
     assert_eq!(driver.capacity(), 8 * MIB);
 
     // More requests than a queue holds, in pieces that are not whole blocks.
-    let (mut model, piece) = (random(1, 400 * 9 * 512), 9 * 512);
+    let mut model = random(1, 400 * 9 * 512);
+    let piece = 9 * 512;
     driver.bytes(model.len()).copy_from_slice(&model);
     for index in 0..400 {
         let from = (driver.buffer.addr + index * piece) as *const u8;

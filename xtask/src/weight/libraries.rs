@@ -6,7 +6,6 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// An rlib.
 #[derive(Debug)]
 pub struct Library {
     /// The name of the crate, as in the paths of its symbols.

@@ -42,7 +42,8 @@ struct Bench<'a> {
 /// Runs the suite, always in a quickstart cluster of its own.
 pub fn run(context: &Context, args: &BenchArgs) -> Result<Report> {
     let size = args.size.unwrap_or(SIZE_DEFAULT) / MIB * MIB;
-    let (has_volumes, has_files) = (args.has_part(Part::Volumes), args.has_part(Part::Files));
+    let has_volumes = args.has_part(Part::Volumes);
+    let has_files = args.has_part(Part::Files);
     if size < DATA_RATIO * WRITES * MIB {
         return Err(usage("--size takes 128M or more in this suite"));
     }
@@ -124,7 +125,8 @@ async fn rclone(words: &[&str]) -> Result<f64> {
 
 impl Bench<'_> {
     async fn lines(&self) -> Result<Vec<Line>> {
-        let (image, directory) = (self.dir.join("image"), self.dir.join("backups").display().to_string());
+        let image = self.dir.join("image");
+        let directory = self.dir.join("backups").display().to_string();
         self.fill("large", self.size, THIN_RATIO, Some(&image)).await?;
         self.fill("small", self.size / DATA_RATIO, 1, None).await?;
         rclone(&["mkdir", &format!("s3:{BUCKET}")]).await?;
@@ -152,7 +154,8 @@ impl Bench<'_> {
     /// Creates a volume that begins with `size` bytes of data, and a file with the same.
     async fn fill(&self, name: &str, size: u64, thin: u64, copy: Option<&Path>) -> Result<()> {
         volumes::create(&self.local.cluster, Some(name.to_owned()), size * thin, Default::default()).await?;
-        let (mut file, mut rng) = (copy.map(std::fs::File::create).transpose()?, Rng::new(size));
+        let mut file = copy.map(std::fs::File::create).transpose()?;
+        let mut rng = Rng::new(size);
         self.write(name, (0..size).step_by(MIB as usize), || {
             let data = noise(&mut rng);
             file.iter_mut().try_for_each(|file| file.write_all(&data))?;
@@ -182,7 +185,8 @@ impl Bench<'_> {
     }
 
     async fn full(&self, target: &str, image: &Path, copy: &str) -> Result<Line> {
-        let (mut ours, mut theirs) = (Vec::new(), Vec::new());
+        let mut ours = Vec::new();
+        let mut theirs = Vec::new();
         for _ in 0..ROUNDS {
             let mut seconds = rclone(&["copyto", &image.display().to_string(), copy]).await?;
             // A backup is durable when it ends. In a directory, rclone's copy is not.
@@ -206,7 +210,9 @@ impl Bench<'_> {
 
     /// The writes are aligned to 4 KiB only.
     async fn incremental(&self) -> Result<[Line; 2]> {
-        let (mut rng, mut sent, mut times) = (Rng::new(7), 0, [Vec::new(), Vec::new()]);
+        let mut rng = Rng::new(7);
+        let mut sent = 0;
+        let mut times = [Vec::new(), Vec::new()];
         for round in 0..=ROUNDS as u64 {
             for (index, (name, size)) in
                 [("large", self.size), ("small", self.size / DATA_RATIO)].into_iter().enumerate()
@@ -222,7 +228,9 @@ impl Bench<'_> {
             }
         }
         let [large, small] = times.map(median);
-        let (changed, data, size) = (WRITES * MIB, DATA_RATIO, DATA_RATIO * THIN_RATIO);
+        let changed = WRITES * MIB;
+        let data = DATA_RATIO;
+        let size = DATA_RATIO * THIN_RATIO;
         let sent_note = format!("the most of {} backups after {WRITES} writes of 1 MiB", 2 * ROUNDS);
         let time_note = format!("{large:.2} s and {small:.2} s; {data} times the data, {size} times the size");
         Ok([

@@ -56,12 +56,14 @@ impl RawFile {
         let mut latency = super::report::histogram()?;
         let begun = Instant::now();
         let mut next: Vec<usize> = (0..shape.depth as usize).collect();
-        let (mut in_flight, mut done) = (0usize, 0u64);
+        let mut in_flight = 0usize;
+        let mut done = 0u64;
         loop {
             let over = begun.elapsed() >= shape.duration;
             while let Some(slot) = next.pop().filter(|_| !over) {
                 let offset = offsets.next_offset();
-                let (at, len) = (buffers[slot].as_mut_ptr(), shape.block_size as u32);
+                let at = buffers[slot].as_mut_ptr();
+                let len = shape.block_size as u32;
                 let write = shape.is_write(&mut rng);
                 let entry = if write {
                     opcode::Write::new(fd, at, len).offset(offset).build()
@@ -151,7 +153,8 @@ pub fn loopback_round_trip(duration: Duration) -> Result<Figures> {
         });
         let mut stream = TcpStream::connect(addr)?;
         stream.set_nodelay(true)?;
-        let (request, mut answer) = ([7u8; 4096], [0u8; 32]);
+        let request = [7u8; 4096];
+        let mut answer = [0u8; 32];
         let begun = Instant::now();
         let mut done = 0;
         while begun.elapsed() < duration {

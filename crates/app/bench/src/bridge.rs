@@ -55,9 +55,13 @@ pub fn run(context: &Context, args: &BenchArgs) -> Result<Report> {
     let other = Context::of(&peer, &cairn_client::cluster::config_dir()).client_config(SessionKind::Client, "bench")?;
     let own = context.client_config(SessionKind::Client, "bench")?;
     let lines = context.with_local(async |local: &Local| {
-        let (own, other) = (LocalClient::connect(own).await?, LocalClient::connect(other).await?);
-        let (here, there) = (front_end(&own), front_end(&other));
-        let (site, cluster, span) = (Site::new(local), local.cluster.clone(), args.size.unwrap_or(SPAN));
+        let own = LocalClient::connect(own).await?;
+        let other = LocalClient::connect(other).await?;
+        let here = front_end(&own);
+        let there = front_end(&other);
+        let site = Site::new(local);
+        let cluster = local.cluster.clone();
+        let span = args.size.unwrap_or(SPAN);
         let bench = Bench { site, cluster, here, there, peer, span };
         let mut lines = vec![bench.export().await?, bench.stall().await?, bench.increment().await?];
         lines.extend(bench.mirror().await?);
@@ -92,7 +96,8 @@ impl Bench {
     }
 
     async fn replicate(&self, name: &str) -> Result<()> {
-        let (volume, to) = (Some(name.to_owned()), self.peer.clone());
+        let volume = Some(name.to_owned());
+        let to = self.peer.clone();
         let new =
             NewReplication { volume, tag: None, to, every_seconds: Some(86_400), keep: None, bandwidth_limit: None };
         Ok(replication::create(&self.site, new).await.map(drop)?)
@@ -105,7 +110,8 @@ impl Bench {
             .await?;
         let remote = open(&self.there, "exported").await?;
         let shape = Shape { duration: ROUND_TIME, ..Shape::random(Direction::Read, 1) };
-        let (mut added, mut trips) = (Vec::new(), Vec::new());
+        let mut added = Vec::new();
+        let mut trips = Vec::new();
         for _ in 0..ROUNDS {
             let baseline = load::drive(&local, &shape, self.span).await?.p50_us;
             added.push(load::drive(&remote, &shape, self.span).await?.p50_us - baseline);
@@ -114,7 +120,8 @@ impl Bench {
         }
         local.close().await?;
         remote.close().await?;
-        let (added, trip) = (median(added), median(trips));
+        let added = median(added);
+        let trip = median(trips);
         let note = format!("{added:.0} us more for a 4 KiB read; a round trip takes {trip:.0} us");
         Ok(Line::new("export: round trips added", added / trip, "x", Goal::AtMost, 1.5, note))
     }
@@ -122,7 +129,8 @@ impl Bench {
     async fn stall(&self) -> Result<Line> {
         let (id, volume) = self.filled("moved", self.span).await?;
         let shape = Shape { duration: Duration::from_secs(3600), ..Shape::random(Direction::Write, 1) };
-        let (over, begun) = (Rc::new(Cell::new(false)), Instant::now());
+        let over = Rc::new(Cell::new(false));
+        let begun = Instant::now();
         let moved = async {
             let ended = async {
                 moves::start(&self.site, NewMove { volume: "moved".into(), to: self.peer.clone(), bandwidth_limit: 0 })
@@ -147,7 +155,9 @@ impl Bench {
             let synced = replication::sync(&self.site, vec!["replicated".to_owned()]).await?;
             Ok(synced.first().context("it is not replicated")?.total_bytes)
         };
-        let (before, data, mut changed) = (total().await?, Buf::copy_from(&[7; 4096]), 0);
+        let before = total().await?;
+        let data = Buf::copy_from(&[7; 4096]);
+        let mut changed = 0;
         for offset in (0..self.span).step_by(CHANGE_STRIDE * data.len()) {
             volume.run(BlockOp::Write { offset, data: data.clone(), fua: false }).await?;
             changed += data.len();
@@ -172,8 +182,10 @@ impl Bench {
         while mirror::list(self.site.store()).await?.iter().any(|it| it.state != "in-sync") {
             tokio::time::sleep(ROUND_TIME / 10).await;
         }
-        let (local, remote) = (open(&self.here, "local").await?, open(&self.there, "exported").await?);
-        let (mirrored, mut cold) = (open(&self.here, "mirrored").await?, Vec::new());
+        let local = open(&self.here, "local").await?;
+        let remote = open(&self.there, "exported").await?;
+        let mirrored = open(&self.here, "mirrored").await?;
+        let mut cold = Vec::new();
         for offset in (0..self.span).step_by(REGION_SIZE) {
             let begun = Instant::now();
             mirrored.run(BlockOp::Write { offset, data: Buf::copy_from(&[7; 4096]), fua: false }).await?;
@@ -195,7 +207,8 @@ impl Bench {
             volume.close().await?;
         }
         mirror::delete(&self.site, "mirrored").await?;
-        let ([write, remote, read, plain], cold) = (rounds.map(median), median(cold));
+        let [write, remote, read, plain] = rounds.map(median);
+        let cold = median(cold);
         let writes = format!("{write:.0} us against {remote:.0} us; {cold:.0} us in a region that is not dirty yet");
         let reads = format!("{read:.0} us against {plain:.0} us");
         Ok(vec![

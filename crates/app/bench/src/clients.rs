@@ -36,8 +36,11 @@ pub trait Client {
 
 /// Keeps `shape.depth` requests in flight within the first `span` bytes.
 pub(super) fn drive(client: &mut dyn Client, shape: &Shape, span: u64) -> Result<Samples> {
-    let (mut offsets, mut rng) = (shape.offsets(span, 23), Rng::new(29));
-    let (begun, mut latency, mut operations) = (Instant::now(), super::report::histogram()?, 0u64);
+    let mut offsets = shape.offsets(span, 23);
+    let mut rng = Rng::new(29);
+    let begun = Instant::now();
+    let mut latency = super::report::histogram()?;
+    let mut operations = 0u64;
     // When each slot's operation began, and whether a flush is still to follow it.
     let mut slots = vec![(begun, false); shape.depth as usize];
     let mut free: Vec<usize> = (0..slots.len()).collect();
@@ -46,8 +49,9 @@ pub(super) fn drive(client: &mut dyn Client, shape: &Shape, span: u64) -> Result
         while begun.elapsed() < shape.duration
             && let Some(slot) = free.pop()
         {
-            let (offset, is_write, every) =
-                (offsets.next_offset(), shape.is_write(&mut rng), u64::from(shape.fsync_every));
+            let offset = offsets.next_offset();
+            let is_write = shape.is_write(&mut rng);
+            let every = u64::from(shape.fsync_every);
             slots[slot] = (Instant::now(), is_write && every > 0 && (operations + 1).is_multiple_of(every));
             client.start(slot, if is_write { Request::Write(offset) } else { Request::Read(offset) })?;
         }
@@ -112,7 +116,8 @@ impl Vhost {
 
 impl Client for Vhost {
     fn start(&mut self, slot: usize, request: Request) -> Result<()> {
-        let (buffer, len) = ((self.buffers.addr + slot * self.block_size) as *mut u8, self.block_size);
+        let buffer = (self.buffers.addr + slot * self.block_size) as *mut u8;
+        let len = self.block_size;
         match request {
             Request::Read(offset) => self.queue.read(offset, buffer, len, slot, ReqFlags::empty()),
             Request::Write(offset) => self.queue.write(offset, buffer, len, slot, ReqFlags::empty()),
@@ -158,7 +163,8 @@ impl Nbd {
 
 impl Client for Nbd {
     fn start(&mut self, slot: usize, request: Request) -> Result<()> {
-        let (cookie, len) = (slot as u64, self.written.len() as u32);
+        let cookie = slot as u64;
+        let len = self.written.len() as u32;
         let (command, cookie, offset, len) = match request {
             Request::Read(offset) => (0u32, cookie | Self::IS_READ, offset, len),
             Request::Write(offset) => (1, cookie, offset, len),

@@ -33,7 +33,8 @@ struct Row {
 
 /// Runs the suite, in a quickstart cluster of its own when no cluster is named.
 pub fn run(cluster: &Cluster, args: &BenchArgs) -> Result<Report> {
-    let (size, seconds) = (args.size.unwrap_or(SIZE_DEFAULT), args.runtime.unwrap_or(SECONDS_DEFAULT));
+    let size = args.size.unwrap_or(SIZE_DEFAULT);
+    let seconds = args.runtime.unwrap_or(SECONDS_DEFAULT);
     let topologies = if args.topology.is_empty() { &TOPOLOGIES_DEFAULT[..] } else { &args.topology[..] };
     if size < 1 << 20 {
         return Err(usage("--suite paths needs a --size of 1M or more"));
@@ -43,13 +44,15 @@ pub fn run(cluster: &Cluster, args: &BenchArgs) -> Result<Report> {
     }
     if !cluster.is_named() {
         let list = topologies.iter().map(|topology| topology.word()).collect::<Vec<_>>().join(",");
-        let (size, seconds) = (size.to_string(), seconds.to_string());
+        let size = size.to_string();
+        let seconds = seconds.to_string();
         let words = ["bench", "--suite", "paths", "--size", &size, "--runtime", &seconds, "--topology", &list];
         // The other topologies bring their own chunk servers.
         let stores: &[&str] = if topologies.contains(&Topology::Unix) { &[] } else { &["--cs-size", "512M"] };
         return suite::run_in_quickstart(cluster, args, &[&["--no-mount"], stores].concat(), &words);
     }
-    let (duration, mut rows) = (Duration::from_secs(seconds.max(1)), Vec::new());
+    let duration = Duration::from_secs(seconds.max(1));
+    let mut rows = Vec::new();
     if suite::is_in_own_quickstart() {
         for &topology in topologies {
             eprintln!("{}: {}", topology.word(), topology.description());
@@ -87,7 +90,8 @@ fn compare(
                 eprintln!("  {label:<8}{}   wake-ups {:.2}/op", measured.figures, measured.wakeups);
                 anyhow::Ok(measured)
             };
-            let (library, vhost) = (measure(Path::Library, "library")?, measure(Path::Vhost, "vhost")?);
+            let library = measure(Path::Library, "library")?;
+            let vhost = measure(Path::Vhost, "vhost")?;
             let nbd = measure(Path::Nbd, "NBD")?;
             let rates = [&library, &vhost, &nbd].map(|measured| measured.figures.iops);
             let note = format!("op/s: library {:.0}, vhost {:.0}, NBD {:.0}", rates[0], rates[1], rates[2]);

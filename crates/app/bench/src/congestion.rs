@@ -41,7 +41,8 @@ const LOADS: [(u64, usize, Direction, u64, u32); 9] = [
 /// Runs the suite. It starts itself again three times: in the namespace, in the cluster, and with TCP.
 pub fn run(cluster: &Cluster, args: &BenchArgs) -> Result<Report> {
     let namespace = std::fs::read_link("/proc/self/ns/net").context("look at the network namespace")?;
-    let (exe, words) = (std::env::current_exe()?, std::env::args_os().skip(1));
+    let exe = std::env::current_exe()?;
+    let words = std::env::args_os().skip(1);
     let Some(origin) = std::env::var_os(ORIGIN) else {
         let flags = if nix::unistd::geteuid().is_root() { "-n" } else { "-rn" };
         let mut command = Command::new("unshare");
@@ -107,7 +108,8 @@ async fn busy_link(
 ) -> Result<()> {
     let names: Vec<String> = (0..count).map(|index| format!("bench-congestion-{index}")).collect();
     let span = (size * u64::from(depth)).next_multiple_of(MIB);
-    let (mut volumes, mut versions) = (Vec::new(), Vec::new());
+    let mut volumes = Vec::new();
+    let mut versions = Vec::new();
     for name in &names {
         create_volume(client, name, span).await?;
         let volume = load::open(client, name).await?;
@@ -117,13 +119,16 @@ async fn busy_link(
     }
     let shape = Shape { duration: SUBMIT_FOR, ..Shape::sequential(direction, size as usize, depth) };
     tool("tc", &format!("qdisc add dev lo root tbf rate {mbit}mbit burst {}k latency 50ms", mbit.clamp(64, 256)))?;
-    let (before, begun) = (bytes_on_link()?, Instant::now());
+    let before = bytes_on_link()?;
+    let begun = Instant::now();
     let runs = join_all(volumes.iter().map(|volume| load::drive(volume, &shape, span))).await;
-    let (moved, seconds) = (bytes_on_link()? - before, begun.elapsed().as_secs_f64());
+    let moved = bytes_on_link()? - before;
+    let seconds = begun.elapsed().as_secs_f64();
     tool("tc", "qdisc del dev lo root")?;
     let requests = runs.into_iter().map(|run| Ok(run?.operations)).sum::<Result<u64>>()?;
     let (what, copies) = if direction == Direction::Write { ("write", 3) } else { ("read", 1) };
-    let (needed, mut changed) = ((copies * requests * size) as f64, 0);
+    let needed = (copies * requests * size) as f64;
+    let mut changed = 0;
     for ((name, volume), version) in names.iter().zip(volumes).zip(versions) {
         changed += u32::from(first_chunk(client, name).await?.version != version);
         load::release(volume).await;

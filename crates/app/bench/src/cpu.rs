@@ -46,7 +46,8 @@ fn config_dir(process: &Path) -> Option<PathBuf> {
 /// User and system time of a process in microseconds, with that of its threads that have ended; none when it is gone.
 #[expect(unsafe_code, reason = "clock_getcpuclockid(3): /proc has ticks of 10 ms, or living threads only")]
 fn cpu_us(pid: u32) -> Option<f64> {
-    let (pid, mut clock) = (libc::pid_t::try_from(pid).ok()?, 0);
+    let pid = libc::pid_t::try_from(pid).ok()?;
+    let mut clock = 0;
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
     // SAFETY: each call writes to the one variable it is given.
     let is_read =

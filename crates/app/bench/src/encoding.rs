@@ -38,7 +38,8 @@ pub(super) const REPORT_TIME: Duration = Duration::from_secs(12);
 pub fn run(context: &Context, args: &BenchArgs) -> Result<Report> {
     let span = args.size.unwrap_or(SPAN_DEFAULT).clamp(16 << 20, 1 << 40) >> 20 << 20;
     if !suite::is_in_own_quickstart() {
-        let (size, cs_size) = (span.to_string(), (6 * span + (512 << 20)).to_string());
+        let size = span.to_string();
+        let cs_size = (6 * span + (512 << 20)).to_string();
         let options = ["--no-mount", "--cs-count", "5", "--cs-size", &cs_size];
         return suite::run_in_quickstart(context, args, &options, &["bench", "--suite", "encoding", "--size", &size]);
     }
@@ -59,11 +60,13 @@ fn codec_lines() -> Result<Vec<Line>> {
 }
 
 fn gigabytes_per_second(transform: &Transform) -> f64 {
-    let (mut data, mut parity) = (BufMut::zeroed(5 * STRIP_SIZE), BufMut::zeroed(2 * STRIP_SIZE));
+    let mut data = BufMut::zeroed(5 * STRIP_SIZE);
+    let mut parity = BufMut::zeroed(2 * STRIP_SIZE);
     Rng::new(7).fill(&mut data);
     let inputs: Vec<&[u8]> = data.chunks(STRIP_SIZE).collect();
     let mut outputs: Vec<&mut [u8]> = parity.chunks_mut(STRIP_SIZE).collect();
-    let (begun, mut bytes) = (Instant::now(), 0);
+    let begun = Instant::now();
+    let mut bytes = 0;
     while begun.elapsed() < ROUND_TIME {
         transform.apply(std::hint::black_box(&inputs), &mut outputs);
         bytes += data.len();
@@ -73,7 +76,8 @@ fn gigabytes_per_second(transform: &Transform) -> f64 {
 
 async fn filled(cluster: &Cluster, name: &str, encoding: Option<Encoding>, span: u64) -> Result<(VolumeId, Volume)> {
     let change = VolumeChange { settings: Settings { encoding, ..Settings::default() }, ..VolumeChange::default() };
-    let (name, source) = (Some(name.to_owned()), VolumeSource::Empty(SIZE_FACTOR * span));
+    let name = Some(name.to_owned());
+    let source = VolumeSource::Empty(SIZE_FACTOR * span);
     let id =
         volume_of(cluster.call(MdsRequest::Catalog(CatalogRequest::Create { name, source, change })).await?)?.volume;
     let volume = cluster.open(ChainOf::Volume(id), false).await?;
@@ -150,7 +154,8 @@ async fn sealing_line(cluster: &Cluster, loaded: &Volume, span: u64) -> Result<L
     other.close().await?;
     let shape = Shape::random(Direction::Mixed(70), DEPTH);
     let without = load::drive(loaded, &shape, span).await?.p99_us;
-    let (over, shape) = (Rc::new(Cell::new(false)), Shape { duration: Duration::from_secs(3600), ..shape });
+    let over = Rc::new(Cell::new(false));
+    let shape = Shape { duration: Duration::from_secs(3600), ..shape };
     let sealing = async {
         let begun = Instant::now();
         let sealed = seal(cluster, id).await;
@@ -158,7 +163,8 @@ async fn sealing_line(cluster: &Cluster, loaded: &Volume, span: u64) -> Result<L
         sealed.map(|()| begun.elapsed())
     };
     let (with, took) = futures::join!(load::drive_until(loaded, &shape, span, &over), sealing);
-    let (with, rate) = (with?.p99_us, span as f64 / took?.as_secs_f64() / f64::from(1 << 20));
+    let with = with?.p99_us;
+    let rate = span as f64 / took?.as_secs_f64() / f64::from(1 << 20);
     let note = format!("{with:.0} us, and {without:.0} us without; sealing at {rate:.0} MiB/s");
     Ok(Line::new("3+2: p99 latency while sealing", with / without, "x", Goal::AtMost, 2.0, note))
 }

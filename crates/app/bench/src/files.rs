@@ -71,7 +71,8 @@ pub fn run(context: &Context, args: &BenchArgs) -> Result<Report> {
     if !suite::is_in_own_quickstart() {
         return run_in_quickstart(context, args, peer.as_deref());
     }
-    let (dir, percent) = (raw_dir(args), usize::from(args.scale));
+    let dir = raw_dir(args);
+    let percent = usize::from(args.scale);
     suite::wait_until_settled();
     super::awake::hold();
     if args.part == Some(Part::Locks) {
@@ -128,7 +129,9 @@ fn run_in_quickstart(context: &Context, args: &BenchArgs, peer: Option<&Path>) -
 
 fn rate_lines(suffix: &str, is_async: bool, ours: &[f64], theirs: Option<&[f64]>) -> Vec<Line> {
     let line = |(at, (name, plain, asynchronous, reference)): (usize, (&str, f64, f64, f64))| {
-        let (name, rate, multiple) = (format!("{name}{suffix}"), ours[at], if is_async { asynchronous } else { plain });
+        let name = format!("{name}{suffix}");
+        let rate = ours[at];
+        let multiple = if is_async { asynchronous } else { plain };
         match theirs.map(|theirs| theirs[at]) {
             Some(peer) => {
                 let note = format!("{rate:.0}/s against {peer:.0}/s in --peer-dir");
@@ -143,7 +146,8 @@ fn rate_lines(suffix: &str, is_async: bool, ours: &[f64], theirs: Option<&[f64]>
 /// The percentage of each rate of `base` that remains in `rates`.
 fn kept_lines(suffix: &str, target: f64, rates: &[f64], base: &[f64]) -> Vec<Line> {
     let line = |(at, (name, ..)): (usize, (&str, f64, f64, f64))| {
-        let (name, note) = (format!("{name}{suffix}"), format!("{:.0}/s against {:.0}/s", rates[at], base[at]));
+        let name = format!("{name}{suffix}");
+        let note = format!("{:.0}/s against {:.0}/s", rates[at], base[at]);
         Line::new(&name, 100.0 * rates[at] / base[at], "%", Goal::AtLeast, target, note)
     };
     PHASES.into_iter().enumerate().map(line).collect()
@@ -172,7 +176,8 @@ fn rates_in_turns(
         }
     }
     let [file_count, entry_count] = [FILES, TREE_ENTRIES].map(|count| count * percent / 100 / threads);
-    let (tree, mut rates) = (Tree::generate(entry_count), vec![Vec::<f64>::new(); roots.len()]);
+    let tree = Tree::generate(entry_count);
+    let mut rates = vec![Vec::<f64>::new(); roots.len()];
     // The steps of one turn follow each other at once, so that a later one finds the caches of an earlier one.
     let mut measure = |count: usize, steps: &[Step<'_>]| -> Result<()> {
         for (index, own) in dirs.chunks(threads).enumerate() {
@@ -221,9 +226,12 @@ fn dead_server_line(dir: &Path, count: usize) -> Result<Line> {
         let mount = Mount::new(dir, None)?;
         Ok(rate(std::slice::from_ref(&mount.path), count, &|dir| on_each_file(dir, count, operation))?)
     };
-    let read: Operation = |path| match fs::read(path)? == CONTENT {
-        true => Ok(()),
-        false => Err(io::Error::other(format!("{} has the wrong content", path.display()))),
+    let read: Operation = |path| {
+        if fs::read(path)? == CONTENT {
+            Ok(())
+        } else {
+            Err(io::Error::other(format!("{} has the wrong content", path.display())))
+        }
     };
     on_fresh_mount(|path| fs::write(path, CONTENT))?;
     let alive = on_fresh_mount(read)?;
@@ -251,7 +259,8 @@ impl Mount {
     /// Mounts with a new process, which has no leases and no caches.
     pub fn restart(&mut self) -> Result<()> {
         self.stop();
-        let (bare, begun) = (fs::metadata(&self.path)?.dev(), Instant::now());
+        let bare = fs::metadata(&self.path)?.dev();
+        let begun = Instant::now();
         let mut command = Command::new(std::env::current_exe()?);
         command.args(["mount", "--foreground"]).arg(&self.path);
         command.args(self.options.iter().flat_map(|list| ["-o", list]));

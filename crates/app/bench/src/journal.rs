@@ -84,8 +84,13 @@ impl Burst {
             !self.journal_out.done.is_empty() || !self.store_out.done.is_empty() || self.store_out.opened.is_some();
         self.journal_out.done.drain(..).for_each(|done| self.store.disk_done(done, &mut self.store_out));
         if self.store_out.opened.take().transpose()?.is_some() {
-            let (chunk, volume, layer, version) = (ChunkId(1), VolumeId(1), LayerId(1), ChunkVersion(1));
-            let (index, block_count, tag) = (0, CHUNK_BLOCKS, Vec::new());
+            let chunk = ChunkId(1);
+            let volume = VolumeId(1);
+            let layer = LayerId(1);
+            let version = ChunkVersion(1);
+            let index = 0;
+            let block_count = CHUNK_BLOCKS;
+            let tag = Vec::new();
             let create = StoreRequest::CreateChunk { chunk, volume, layer, index, block_count, version, tag };
             self.store.submit(0, create, &mut self.store_out);
         }
@@ -140,7 +145,8 @@ fn formatted(path: &Path, ops: Vec<DiskOp>) -> Result<Disk> {
 /// Synced writes per second.
 fn measure(parent: &Path, has_journal: bool) -> Result<f64> {
     let dir = tempfile::tempdir_in(parent).with_context(|| format!("create a directory in {}", parent.display()))?;
-    let (id, mut journal_out) = ([1; 16], Output::default());
+    let id = [1; 16];
+    let mut journal_out = Output::default();
     let store = cairn_store::format(&StoreConfig { cluster: ClusterId(id), store_uuid: id }, FILE_SIZE)?;
     let log = cairn_journal::format::create(id, FILE_SIZE);
     let disks = vec![formatted(&dir.path().join("store"), store)?, formatted(&dir.path().join("journal"), log)?];
@@ -175,7 +181,8 @@ fn measure(parent: &Path, has_journal: bool) -> Result<f64> {
 }
 
 pub fn run(_: &Context, args: &BenchArgs) -> Result<Report> {
-    let (without, with) = (measure(&raw_dir(args), false)?, measure(&raw_dir(args), true)?);
+    let without = measure(&raw_dir(args), false)?;
+    let with = measure(&raw_dir(args), true)?;
     let name = "gain of a journal on a 200 IOPS disk";
     let note = format!("{with:.0} against {without:.0} synced 4 KiB writes per second, {WRITES} at depth 1");
     report_of(&[Line::new(name, with / without, "x", Goal::AtLeast, RATIO_MIN, note)])

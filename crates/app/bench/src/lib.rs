@@ -334,7 +334,8 @@ fn run_here(cluster: &Cluster, args: &BenchArgs, shape: &Shape, size: u64) -> Re
 /// Fills what is to be read, warms up, measures with CPU.
 async fn run_volume(client: &cairn_client::LocalClient, name: &str, shape: &Shape, span: u64) -> Result<Figures> {
     let cluster = cairn_export::attach(client);
-    let (local, failed) = (cairn_admin::Local { client: client.clone(), cluster }, || format!("open volume {name}"));
+    let local = cairn_admin::Local { client: client.clone(), cluster };
+    let failed = || format!("open volume {name}");
     let info = local.cluster.volume(name).await.with_context(failed)?;
     dependents::check(&local, &info, Operation::Overwrite).await?;
     let volume = local.cluster.open(ChainOf::Volume(info.volume), false).await.with_context(failed)?;
@@ -356,14 +357,17 @@ async fn measure(volume: &(impl BlockDevice + Clone + 'static), shape: &Shape, s
     let servers = Meter::of_servers(&SERVER_ROLES);
     let client = Meter::start([std::process::id()]);
     let mut figures = load::drive(volume, shape, span).await?;
-    let (client, servers) = (client.used_us(), servers.used_us());
+    let client = client.used_us();
+    let servers = servers.used_us();
     let operations = figures.operations.max(1) as f64;
     (figures.cpu_us, figures.cpu_client_us) = (Some((client + servers) / operations), Some(client / operations));
     Ok(figures)
 }
 
 fn report_of(lines: &[report::Line]) -> Result<Report> {
-    let (mut all, lines, keep_awake) = (serde_json::to_value(lines)?, lines.to_vec(), awake::hold());
+    let mut all = serde_json::to_value(lines)?;
+    let lines = lines.to_vec();
+    let keep_awake = awake::hold();
     all.as_array_mut().into_iter().flatten().for_each(|line| line["keep_awake"] = keep_awake.into());
     Ok(Report::new(all, move |_| {
         println!("keep cores awake: {}", if keep_awake { "on" } else { "off" });

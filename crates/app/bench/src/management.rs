@@ -37,18 +37,21 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 pub fn run(context: &Context, args: &BenchArgs) -> Result<Report> {
     let runtime = args.runtime.unwrap_or(RUNTIME_SECONDS).max(1);
     if !suite::is_in_own_quickstart() {
-        let (scale, runtime) = (args.scale.to_string(), runtime.to_string());
+        let scale = args.scale.to_string();
+        let runtime = runtime.to_string();
         let words = ["bench", "--suite", "management", "--scale", &scale, "--runtime", &runtime];
         return suite::run_in_quickstart(context, args, &["--no-mount", "--cs-size", "768M"], &words);
     }
     let scaled = |full: usize| (full * usize::from(args.scale)).div_ceil(100);
-    let (api, hosts) = (Api::of_quickstart()?, scaled(HOSTS));
+    let api = Api::of_quickstart()?;
+    let hosts = scaled(HOSTS);
     let volumes = create_volumes(context, scaled(VOLUMES))?;
     let config =
         ClientConfig { patience: PATIENCE_MAX, ..context.client_config(SessionKind::Client, "simulated host")? };
     // The simulated servers all give this address. They are in a tier of their own, so nothing is sent there.
     let listener = std::net::TcpListener::bind("127.0.0.1:0")?;
-    let (addr, (stop, stopped)) = (listener.local_addr()?, oneshot::channel());
+    let addr = listener.local_addr()?;
+    let (stop, stopped) = oneshot::channel();
     let simulation = std::thread::Builder::new().spawn(move || simulate(config, hosts, addr, &volumes, stopped))?;
     let lines = api.wait_for(hosts * SERVERS_PER_HOST, scaled(VOLUMES), || simulation.is_finished()).and_then(|size| {
         let runtime = Duration::from_secs(runtime);
@@ -71,7 +74,8 @@ fn create_volumes(context: &Context, count: usize) -> Result<Vec<VolumeId>> {
             let tags = [("customer", format!("customer-{}", number % 500)), ("class", "standard".to_owned())];
             let change =
                 VolumeChange { tags: tags.map(|(key, value)| (key.into(), Some(value))).into(), ..Default::default() };
-            let (name, size) = (format!("vm-{number:06}-disk-0"), (1 + number as u64 % 64) << 30);
+            let name = format!("vm-{number:06}-disk-0");
+            let size = (1 + number as u64 % 64) << 30;
             cairn_admin::volumes::create(cluster, Some(name), size, change)
         };
         Ok(futures::stream::iter(0..count).map(create).buffered(128).try_collect().await?)
@@ -96,7 +100,8 @@ fn simulate(
 }
 
 async fn join(client: &LocalClient, location: &Location, addr: SocketAddr, disk: usize) -> Result<CsId> {
-    let (store, repository) = (cairn_env_real::random_bytes(), format!("/srv/cairn/cs{disk}"));
+    let store = cairn_env_real::random_bytes();
+    let repository = format!("/srv/cairn/cs{disk}");
     let server =
         CsProfile { cs: None, store, addr, location: location.clone(), tier: 3, capacity: SERVER_CAPACITY, repository };
     match client.call(MdsRequest::CsJoin { server, lineage: Lineage { boot: 1, ..Lineage::default() } }).await? {
@@ -129,13 +134,16 @@ async fn simulate_host(
     busy: &[VolumeId],
 ) -> Result<()> {
     (config.host, config.host_name) = (HostId(cairn_env_real::random_bytes()), format!("host{number:02}"));
-    let (host, host_name, rack) = (config.host, config.host_name.clone(), format!("rack{}", number / 16));
+    let host = config.host;
+    let host_name = config.host_name.clone();
+    let rack = format!("rack{}", number / 16);
     let location = Location { host, host_name, rack, ..Location::default() };
     // Hosts do not report in step.
     tokio::time::sleep(Duration::from_secs(1) * number as u32 / hosts as u32).await;
     let client = LocalClient::connect(config).await?;
     let servers = try_join_all((0..SERVERS_PER_HOST).map(|disk| join(&client, &location, addr, disk))).await?;
-    let (mut meter, mut ticks) = (Meter::new(cairn_types::Instant(0)), tokio::time::interval(Duration::from_secs(1)));
+    let mut meter = Meter::new(cairn_types::Instant(0));
+    let mut ticks = tokio::time::interval(Duration::from_secs(1));
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
     for second in 0.. {
         ticks.tick().await;
@@ -196,8 +204,9 @@ impl Api {
         let begun = Instant::now();
         loop {
             let summary: Value = self.get("/cluster")?.parse()?;
-            let (hosts, up, known) =
-                (&summary["counts"]["hosts"], &summary["counts"]["servers_up"], &summary["volumes"]);
+            let hosts = &summary["counts"]["hosts"];
+            let up = &summary["counts"]["servers_up"];
+            let known = &summary["volumes"];
             let size = format!("{hosts} hosts, {up} chunk servers, {known} volumes");
             // Quickstart has four servers and a volume of its own.
             if up.as_u64() >= Some(servers as u64 + 4) && known.as_u64() > Some(volumes as u64) {
@@ -229,7 +238,8 @@ async fn read_until(lines: &mut Lines<BufReader<TcpStream>>, wanted: &str) -> Re
 
 /// Requests are spread over the time, so that those that refresh the cached summary are among them.
 fn latency_line(api: &Api, name: &str, path: &str, runtime: Duration, target_ms: f64, size: &str) -> Result<Line> {
-    let (mut latency, begun) = (report::histogram()?, Instant::now());
+    let mut latency = report::histogram()?;
+    let begun = Instant::now();
     while begun.elapsed() < runtime {
         let sent = Instant::now();
         api.get(path)?;
@@ -247,7 +257,8 @@ fn subscribers_line(api: &Api, count: usize) -> Result<Line> {
             futures::stream::iter(0..count).map(|_| api.subscribe()).buffered(64).try_collect().await?;
         let mut slowest = Duration::ZERO;
         for change in 0..CHANGES {
-            let (name, sent) = (format!("announced-{change}"), Instant::now());
+            let name = format!("announced-{change}");
+            let sent = Instant::now();
             api.create_volume(&name)?;
             try_join_all(streams.iter_mut().map(|stream| read_until(stream, &name))).await?;
             slowest = slowest.max(sent.elapsed());

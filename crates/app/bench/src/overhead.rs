@@ -35,7 +35,8 @@ pub fn run(context: &Context, args: &BenchArgs) -> Result<Report> {
     if !suite::is_in_own_quickstart() {
         return suite::run_in_quickstart(context, args, &OPTIONS, &WORDS);
     }
-    let (dir, exe) = (raw_dir(args), std::env::current_exe()?);
+    let dir = raw_dir(args);
+    let exe = std::env::current_exe()?;
     suite::wait_until_settled();
     let mut lines = vec![idle_line(&dir)?];
     super::awake::hold();
@@ -47,7 +48,8 @@ pub fn run(context: &Context, args: &BenchArgs) -> Result<Report> {
         let round = |_| Ok(100.0 * with.round(direction)? / without.round(direction)?);
         let mut shares = (0..ROUNDS).map(round).collect::<Result<Vec<f64>>>()?;
         shares.sort_by(f64::total_cmp);
-        let (low, high) = (shares[ROUNDS / 4], shares[ROUNDS * 3 / 4]);
+        let low = shares[ROUNDS / 4];
+        let high = shares[ROUNDS * 3 / 4];
         let note = format!("of the rate without; half of {ROUNDS} rounds between {low:.1} and {high:.1} %");
         let name = format!("with metrics: 4K random {direction}");
         lines.push(Line::new(&name, shares[ROUNDS / 2], "%", Goal::AtLeast, 98.0, note));

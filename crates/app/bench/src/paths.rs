@@ -96,7 +96,8 @@ pub fn with_volumes<T>(
 ) -> Result<T> {
     let mut made = Vec::new();
     let prepared = cluster.block_on(async |client| {
-        let (mut names, mut span) = (Vec::new(), size);
+        let mut names = Vec::new();
+        let mut span = size;
         for index in 0..args.threads {
             let name = args.volume.clone().unwrap_or_else(|| format!("bench-{}-{index}", std::process::id()));
             if args.volume.is_none() {
@@ -147,7 +148,8 @@ pub fn measure(
     hosts: Option<&Hosts>,
 ) -> Result<Measurement> {
     let servers = Servers::start(cluster, path, names)?;
-    let (warm, meters) = (Shape { duration: WARM_UP, ..shape.clone() }, OnceLock::new());
+    let warm = Shape { duration: WARM_UP, ..shape.clone() };
+    let meters = OnceLock::new();
     // The client's CPU is that of this process and of the front end.
     let own: Vec<u32> = servers.children.iter().map(|(child, _)| child.id()).chain([std::process::id()]).collect();
     let roles = if hosts.is_some() { &["mds"][..] } else { &SERVER_ROLES[..] };
@@ -159,7 +161,8 @@ pub fn measure(
         anyhow::Ok(())
     };
     let run_thread = |index: usize| -> Result<Samples> {
-        let (name, socket) = (&names[index], servers.socket(&names[index]));
+        let name = &names[index];
+        let socket = servers.socket(&names[index]);
         let mut client: Box<dyn Client> = match path {
             Path::Vhost => Box::new(Vhost::connect(&socket, shape)?),
             Path::Nbd => Box::new(Nbd::connect(&socket, name, shape)?),
@@ -213,7 +216,8 @@ impl Servers {
         let dir = std::env::temp_dir().join(format!("cairn-bench-{}", std::process::id()));
         std::fs::DirBuilder::new().mode(0o700).create(&dir).with_context(|| format!("create {}", dir.display()))?;
         let mut servers = Self { dir, children: Vec::new() };
-        let (threads, dir) = (format!("--threads={}", names.len()), format!("--unix-dir={}", servers.dir.display()));
+        let threads = format!("--threads={}", names.len());
+        let dir = format!("--unix-dir={}", servers.dir.display());
         match path {
             Path::Library => {}
             Path::Vhost => servers.spawn(cluster, &["vhost", "serve", &threads, &dir], names)?,
@@ -239,7 +243,8 @@ impl Servers {
         let log = BufReader::new(child.stderr.take().context("the child has a pipe")?);
         self.children.push((child, log));
         let (_, log) = self.children.last_mut().expect("pushed above");
-        let (mut serving, mut last) = (0, String::new());
+        let mut serving = 0;
+        let mut last = String::new();
         while serving < names.len() {
             let mut line = String::new();
             ensure!(log.read_line(&mut line)? > 0, "the front end has ended: {}", last.trim());

@@ -105,7 +105,8 @@ pub fn run(context: &Context, args: &BenchArgs) -> Result<Report> {
         executable,
         dir,
     };
-    let (mut lines, mut outcome) = (Vec::new(), Ok(()));
+    let mut lines = Vec::new();
+    let mut outcome = Ok(());
     for event in events {
         match stage.measure(event).with_context(|| format!("event {}", event.word())) {
             Ok(more) => lines.extend(more),
@@ -165,8 +166,10 @@ impl Stage<'_> {
         let line = |(way, latencies): (&str, Vec<Duration>)| {
             let ms = |index: usize| latencies[index].as_secs_f64() * 1000.0;
             let count = latencies.len();
-            let (longest, p999) = (ms(count - 1), ms((count * 999).div_ceil(1000) - 1));
-            let (name, note) = (format!("{}, {way}", event.word()), format!("p99.9 {p999:.2} ms of {count} requests"));
+            let longest = ms(count - 1);
+            let p999 = ms((count * 999).div_ceil(1000) - 1);
+            let name = format!("{}, {way}", event.word());
+            let note = format!("p99.9 {p999:.2} ms of {count} requests");
             eprintln!("{name}: longest {longest:.1} ms, {note}");
             Line::new(&format!("{name}: longest request"), longest, "ms", Goal::AtMost, event.target_ms(), note)
         };

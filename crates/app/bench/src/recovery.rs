@@ -175,12 +175,14 @@ async fn lost_under_load(
     };
     let endless = Shape { duration: PATIENCE, ..shape.clone() };
     let (took, during) = tokio::join!(rebuilt, load::drive_until(volume, &endless, span, &over));
-    let (took, during) = (took?, during?);
+    let took = took?;
+    let during = during?;
     eprintln!("load during the rebuild:  {during}");
     let note = format!("; on one new server, {:.0} op/s meanwhile, {:.0} before", during.iops, calm.iops);
     let name = format!("lost server, {load}: whole");
     lines.push(rebuild_line(&name, took, victim.stats.used, disk, &note));
-    let (name, ratio) = (format!("lost server, {load}: p99"), during.p99_us / calm.p99_us);
+    let name = format!("lost server, {load}: p99");
+    let ratio = during.p99_us / calm.p99_us;
     let note = format!("{:.0} us against {:.0} us without a rebuild", during.p99_us, calm.p99_us);
     lines.push(Line::new(&name, ratio, "x", Goal::AtMost, 3.0, note));
     Ok(())
@@ -188,7 +190,9 @@ async fn lost_under_load(
 
 /// Random writes at a moderate rate; gives the offsets.
 async fn paced_writes(volume: &LocalVolume, span: u64, rng: &mut Rng, duration: Duration) -> Result<BTreeSet<u64>> {
-    let (mut changed, data, begun) = (BTreeSet::new(), noise(4096), now());
+    let mut changed = BTreeSet::new();
+    let data = noise(4096);
+    let begun = now();
     while begun.elapsed() < duration {
         let tick = now();
         let offsets: Vec<u64> = (0..AWAY_WRITES).map(|_| rng.below(span / 4096) * 4096).collect();
@@ -232,7 +236,8 @@ async fn away(
     let took = begun.elapsed();
     tokio::time::sleep(Duration::from_millis(2500)).await;
     let others: Vec<CsInfo> = lab.active(client).await?.into_iter().filter(|info| info.cs != victim.cs).collect();
-    let (moved, changed) = (read(&others) - before, changed.len() as u64 * 4096);
+    let moved = read(&others) - before;
+    let changed = changed.len() as u64 * 4096;
     let note = format!(
         "{:.1} MiB moved, {:.1} MiB changed of {:.0} MiB held; healthy {:.1} s after its start, known to be back \
          after {:.1} s",
@@ -253,7 +258,8 @@ async fn restarted(client: &LocalClient, lab: &mut Lab, lines: &mut Vec<Line>) -
     const SPARSE_VOLUME: &str = "bench-sparse";
     create_volume(client, SPARSE_VOLUME, SPARSE).await?;
     let volume = load::open(client, SPARSE_VOLUME).await?;
-    let (mut rng, data) = (Rng::new(43), noise(4096));
+    let mut rng = Rng::new(43);
+    let data = noise(4096);
     let chunk_count = SPARSE / CHUNK_SIZE_DEFAULT;
     for _ in 0..SPARSE_WRITES {
         for first in (0..chunk_count).step_by(64) {

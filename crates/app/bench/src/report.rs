@@ -16,7 +16,6 @@ pub struct Figures {
     pub operations: u64,
     /// Per second.
     pub iops: f64,
-    /// Bytes per second.
     pub bytes_per_second: f64,
     /// Mean latency.
     pub mean_us: f64,
@@ -87,13 +86,9 @@ pub enum Goal {
 /// One line of a suite.
 #[derive(Clone, Debug, Serialize)]
 pub struct Line {
-    /// What is measured.
     pub name: String,
-    /// The value.
     pub value: f64,
-    /// Its unit.
     pub unit: &'static str,
-    /// The target.
     pub target: f64,
     /// Which side of the target is good.
     pub goal: Goal,

@@ -52,7 +52,8 @@ impl Server {
         time: Duration,
         request: impl Fn(&Client<'_>, u64) -> Result<()> + Sync,
     ) -> Result<(u64, f64)> {
-        let (next, begun) = (AtomicU64::new(0), Instant::now());
+        let next = AtomicU64::new(0);
+        let begun = Instant::now();
         let work = || {
             let client = self.connect();
             let numbers = std::iter::from_fn(|| (begun.elapsed() < time).then(|| next.fetch_add(1, Ordering::Relaxed)));
@@ -111,7 +112,8 @@ impl Minio {
         command.envs([("MINIO_ROOT_USER", &signer.access_key), ("MINIO_ROOT_PASSWORD", &signer.secret_key)]);
         // The last lets it use directories on the root file system.
         command.envs([("MINIO_UPDATE", "off"), ("MINIO_BROWSER", "off"), ("MINIO_CI_CD", "on")]);
-        let (minio, begun) = (Self(command.spawn().context("start minio")?, Server { host, signer }), Instant::now());
+        let minio = Self(command.spawn().context("start minio")?, Server { host, signer });
+        let begun = Instant::now();
         while TcpStream::connect(&minio.1.host).is_err() || minio.1.connect().put("/rates", 0, "").is_err() {
             ensure!(begun.elapsed() < Duration::from_secs(60), "minio does not answer");
             #[expect(clippy::disallowed_methods, reason = "it polls another process")]
@@ -138,7 +140,8 @@ pub(super) fn peak_memory(dir: &Path, label: &str) -> Result<f64> {
 }
 
 fn stream_line(cairn: &Server, dir: &Path, size: u64) -> Result<Line> {
-    let (client, begun) = (cairn.connect(), Instant::now());
+    let client = cairn.connect();
+    let begun = Instant::now();
     client.put("/rates/large", size, ureq::SendBody::from_reader(&mut std::io::repeat(0x5a).take(size)))?;
     let written = begun.elapsed();
     ensure!(client.get("/rates/large")? == size, "the large object has a wrong size");
@@ -160,7 +163,8 @@ fn encryption_lines(cairn: &Server, time: Duration) -> Result<Vec<Line>> {
     const DEFAULT: &str = "<ServerSideEncryptionConfiguration><Rule><ApplyServerSideEncryptionByDefault><SSEAlgorithm>\
         AES256</SSEAlgorithm></ApplyServerSideEncryptionByDefault></Rule></ServerSideEncryptionConfiguration>";
     const BUCKETS: [&str; 2] = ["plain", "encrypted"];
-    let (client, mut lines) = (cairn.connect(), Vec::new());
+    let client = cairn.connect();
+    let mut lines = Vec::new();
     BUCKETS.iter().try_for_each(|bucket| client.put(&format!("/{bucket}"), 0, ""))?;
     client.put("/encrypted?encryption", DEFAULT.len() as u64, DEFAULT)?;
     for (size, name) in [(4 << 10, "4 KiB"), (1 << 20, "1 MiB")] {
@@ -170,8 +174,8 @@ fn encryption_lines(cairn: &Server, time: Duration) -> Result<Vec<Line>> {
             means[turn].iter_mut().zip(rates).for_each(|(mean, rate)| *mean += rate / 2.0);
         }
         for ((method, plain), encrypted) in ["PUT", "GET"].into_iter().zip(means[0]).zip(means[1]) {
-            let (name, note) =
-                (format!("{name} {method}, AES256 / plain"), format!("{encrypted:.0}/s; plain {plain:.0}/s"));
+            let name = format!("{name} {method}, AES256 / plain");
+            let note = format!("{encrypted:.0}/s; plain {plain:.0}/s");
             lines.push(Line::new(&name, encrypted / plain, "x", Goal::AtLeast, 0.8, note));
         }
     }
@@ -185,7 +189,9 @@ fn bucket_lines(cairn: &Server, count: u64) -> Result<[Line; 2]> {
         cairn.load(connections, to - from, Duration::MAX, put).map(|(_, rate)| rate)
     };
     // The late sample is long, so that it includes the sweeps of the index.
-    let (client, few, sample) = (cairn.connect(), KEYS_FEW.min(count / 10), count / 4);
+    let client = cairn.connect();
+    let few = KEYS_FEW.min(count / 10);
+    let sample = count / 4;
     client.put("/many", 0, "")?;
     fill(CONNECTIONS_FILLING, 0, few)?;
     let early = fill(CONNECTIONS, few, 2 * few)?;
@@ -198,8 +204,8 @@ fn bucket_lines(cairn: &Server, count: u64) -> Result<[Line; 2]> {
     };
     let mut times = (0..21).map(time_page).collect::<Result<Vec<f64>>>()?;
     times.sort_by(f64::total_cmp);
-    let (page_note, put_note) =
-        (format!("median of 21; longest {:.0} ms", times[20]), format!("{late:.0}/s and {early:.0}/s"));
+    let page_note = format!("median of 21; longest {:.0} ms", times[20]);
+    let put_note = format!("{late:.0}/s and {early:.0}/s");
     Ok([
         Line::new(&format!("page of 1,000 among {count} keys"), times[10], "ms", Goal::AtMost, 50.0, page_note),
         Line::new(&format!("PUT at {count} keys / at {few}"), late / early, "x", Goal::AtLeast, 0.8, put_note),
@@ -208,7 +214,8 @@ fn bucket_lines(cairn: &Server, count: u64) -> Result<[Line; 2]> {
 
 /// Runs the suite, always in a quickstart cluster of its own.
 pub fn run(context: &Context, args: &BenchArgs) -> Result<Report> {
-    let (size, seconds) = (args.size.unwrap_or(SIZE_DEFAULT), args.runtime.unwrap_or(5).max(1));
+    let size = args.size.unwrap_or(SIZE_DEFAULT);
+    let seconds = args.runtime.unwrap_or(5).max(1);
     if !(16 << 20..=SIZE_DEFAULT).contains(&size) {
         return Err(usage("--size takes 16M to 5G in this suite"));
     }
@@ -226,15 +233,16 @@ pub fn run(context: &Context, args: &BenchArgs) -> Result<Report> {
     let variable = |name: &str| std::env::var(name).with_context(|| format!("read {name}"));
     let signer = Signer { access_key: variable("CAIRN_S3_ACCESS_KEY")?, secret_key: variable("CAIRN_S3_SECRET_KEY")? };
     let cairn = Server { host: variable("CAIRN_S3")?.replace("http://", ""), signer: signer.clone() };
-    let (dir, time) = (PathBuf::from(variable("CAIRN_QUICKSTART_DIR")?), Duration::from_secs(seconds));
+    let dir = PathBuf::from(variable("CAIRN_QUICKSTART_DIR")?);
+    let time = Duration::from_secs(seconds);
     super::awake::hold();
     suite::wait_until_settled();
     cairn.connect().put("/rates", 0, "")?;
     let mut lines = vec![stream_line(&cairn, &dir, size)?];
     let minio = Minio::start(&dir, signer)?;
     for (size, name, target) in [(4 << 10, "4 KiB", 2.0), (1 << 20, "1 MiB", 1.0)] {
-        let (ours, theirs) =
-            (cairn.rates("rates", size, time, WRITTEN_MAX)?, minio.1.rates("rates", size, time, WRITTEN_MAX)?);
+        let ours = cairn.rates("rates", size, time, WRITTEN_MAX)?;
+        let theirs = minio.1.rates("rates", size, time, WRITTEN_MAX)?;
         for ((method, ours), theirs) in ["PUT", "GET"].into_iter().zip(ours).zip(theirs) {
             let note = format!("{ours:.0}/s; MinIO {theirs:.0}/s; {CONNECTIONS} connections");
             lines.push(Line::new(&format!("{name} {method} / MinIO"), ours / theirs, "x", Goal::AtLeast, target, note));

@@ -75,7 +75,9 @@ struct FleetHandle(mpsc::Sender<Task>);
 impl FleetHandle {
     fn start(group: &Group, capacity: u64) -> Result<Self> {
         let (sender, mut tasks) = mpsc::channel::<Task>(1);
-        let (key, cluster, mds) = (group.context.key()?, Some(group.cluster), group.addrs.clone());
+        let key = group.context.key()?;
+        let cluster = Some(group.cluster);
+        let mds = group.addrs.clone();
         let identity = Identity { key, cluster_name: CLUSTER_NAME.to_owned(), cluster, node: NodeId::Cs(CsId(0)) };
         let serve = async move || {
             let config =
@@ -120,7 +122,8 @@ pub fn run(_: &Context, args: &BenchArgs) -> Result<Report> {
     let dir = tempfile::Builder::new().prefix("cairn-bench-").tempdir_in(&parent);
     let dir = dir.with_context(|| format!("create a directory in {}", parent.display()))?;
     let mut group = Group::new(dir.path())?;
-    let (servers, level) = (size.servers(), cairn_env_real::release_level());
+    let servers = size.servers();
+    let level = cairn_env_real::release_level();
     eprintln!(
         "placing {} replicas on {servers} chunk servers, for {} writers, at {level}",
         size.replicas, size.writers
@@ -135,7 +138,9 @@ pub fn run(_: &Context, args: &BenchArgs) -> Result<Report> {
         metadata::SERVERS.into_iter().try_for_each(|mds| group.start(mds))?;
         let client = LocalClient::connect(group.context.client_config(SessionKind::Client, "bench")?).await?;
         fleet.with(|fleet, _| volumes.into_iter().for_each(|volume| fleet.add_writer(volume))).await?;
-        let (observer, lines, killed) = (observer::Observer::start(client), Vec::new(), Default::default());
+        let observer = observer::Observer::start(client);
+        let lines = Vec::new();
+        let killed = Default::default();
         scenes::Scenes {
             size,
             runtime,

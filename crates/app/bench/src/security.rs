@@ -27,10 +27,12 @@ const ROUNDS: u32 = 11;
 
 /// Runs the suite, always in a quickstart cluster of its own.
 pub fn run(context: &Context, args: &BenchArgs) -> Result<Report> {
-    let (span, seconds) =
-        (args.size.unwrap_or(SPAN_DEFAULT).max(16 << 20) >> 20 << 20, args.runtime.unwrap_or(4).max(1));
+    let span = args.size.unwrap_or(SPAN_DEFAULT).max(16 << 20) >> 20 << 20;
+    let seconds = args.runtime.unwrap_or(4).max(1);
     if !suite::is_in_own_quickstart() {
-        let (size, runtime, store) = (span.to_string(), seconds.to_string(), (4 * span + (512 << 20)).to_string());
+        let size = span.to_string();
+        let runtime = seconds.to_string();
+        let store = (4 * span + (512 << 20)).to_string();
         let words = ["bench", "--suite", "security", "--size", &size, "--runtime", &runtime];
         return suite::run_in_quickstart(context, args, &["--no-mount", "--cs-size", &store], &words);
     }

@@ -111,7 +111,8 @@ async fn plain_lines(client: &LocalClient, cluster: &Cluster) -> Result<Vec<Line
 async fn layered_lines(cluster: &Cluster) -> Result<Vec<Line>> {
     let (_, plain) = filled(cluster, "baseline", SPAN).await?;
     let (id, deep) = filled(cluster, "deep", SPAN).await?;
-    let (mut rng, mut data) = (Rng::new(5), BufMut::zeroed(4096));
+    let mut rng = Rng::new(5);
+    let mut data = BufMut::zeroed(4096);
     rng.fill(&mut data);
     let data: Buf = data.freeze();
     let mut top = None;
@@ -125,7 +126,8 @@ async fn layered_lines(cluster: &Cluster) -> Result<Vec<Line>> {
     }
     deep.close().await?;
     let deep = cluster.open(ChainOf::Volume(id), false).await?;
-    let (warm, cold) = (iops(&plain, Direction::Read).await?, iops(&deep, Direction::Read).await?);
+    let warm = iops(&plain, Direction::Read).await?;
+    let cold = iops(&deep, Direction::Read).await?;
     let note = format!("{cold:.0} of {warm:.0} op/s in the first second after opening; no target");
     let mut lines =
         vec![Line::new("100 layers, cold: 4K random reads", 100.0 * cold / warm, "%", Goal::AtLeast, 1.0, note)];
@@ -142,7 +144,8 @@ async fn stall_line(context: &Context, cluster: &Cluster, size: u64, direction: 
     let other = LocalClient::connect(context.client_config(SessionKind::Client, "benchmark")?).await?;
     let requester = cairn_export::attach(&other);
     let shape = Shape { duration: Duration::from_secs(60), ..Shape::random(direction, DEPTH) };
-    let (mut with, mut without) = (Vec::new(), Vec::new());
+    let mut with = Vec::new();
+    let mut without = Vec::new();
     for round in 0..2 * CUTS {
         let over = Rc::new(Cell::new(false));
         let act = async {
@@ -184,8 +187,8 @@ async fn limit_lines(cluster: &Cluster) -> Result<Vec<Line>> {
         let shape = Shape { duration: 5 * ROUND_TIME, ..Shape::random(Direction::Read, DEPTH) };
         self::iops(&volume, Direction::Read).await?;
         let reached = load::drive(&volume, &shape, SPAN).await?.iops;
-        let (deviation, note) =
-            ((reached / RATE as f64 - 1.0).abs(), format!("{reached:.0} of {RATE} 4K reads per second"));
+        let deviation = (reached / RATE as f64 - 1.0).abs();
+        let note = format!("{reached:.0} of {RATE} 4K reads per second");
         lines.push(Line::new(&format!("{name}: deviation"), 100.0 * deviation, "%", Goal::AtMost, 5.0, note));
     }
     volume.close().await?;
@@ -204,7 +207,8 @@ async fn populate(cluster: &Cluster) -> Result<()> {
 }
 
 fn listing_line() -> Result<Line> {
-    let (begun, mut count) = (Instant::now(), 0);
+    let begun = Instant::now();
+    let mut count = 0;
     for noun in ["volume", "snapshot"] {
         let output = std::process::Command::new(std::env::current_exe()?).args([noun, "list"]).output()?;
         ensure!(output.status.success(), "{noun} list: {}", String::from_utf8_lossy(&output.stderr));

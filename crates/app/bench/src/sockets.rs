@@ -13,7 +13,8 @@ fn own_rows(pid: u32, table: &str, inode_column: usize) -> Result<Vec<Vec<String
         let target = std::fs::read_link(entry.path()).ok()?;
         Some(target.to_str()?.strip_prefix("socket:[")?.strip_suffix(']')?.to_owned())
     };
-    let (descriptors, table) = (format!("/proc/{pid}/fd"), format!("/proc/{pid}/net/{table}"));
+    let descriptors = format!("/proc/{pid}/fd");
+    let table = format!("/proc/{pid}/net/{table}");
     let entries = std::fs::read_dir(&descriptors).with_context(|| format!("read {descriptors}"))?;
     let inodes: BTreeSet<String> = entries.flatten().filter_map(inode).collect();
     // The names of other processes' sockets need not be UTF-8.
@@ -47,7 +48,8 @@ mod tests {
 
     #[test]
     fn a_socket_counts_once_it_is_connected() {
-        let (pid, tcp) = (std::process::id(), TcpListener::bind("127.0.0.2:0").unwrap());
+        let pid = std::process::id();
+        let tcp = TcpListener::bind("127.0.0.2:0").unwrap();
         let address = tcp.local_addr().unwrap();
         let name = format!("cairn-test/{address}");
         let unix = UnixListener::bind_addr(&unix::SocketAddr::from_abstract_name(&name).unwrap()).unwrap();

@@ -180,7 +180,8 @@ fn block_lines(cluster: &Cluster, dir: &Path, lines: &mut Vec<Line>) -> Result<(
 async fn baselines_at_rest(raw: &Arc<RawFile>, shape: &Shape) -> Result<(Figures, Figures)> {
     const REST: Duration = Duration::from_millis(500);
     tokio::time::sleep(REST).await;
-    let (raw, shape) = (Arc::clone(raw), shape.clone());
+    let raw = Arc::clone(raw);
+    let shape = shape.clone();
     let run = move || anyhow::Ok((baseline::loopback_round_trip(Duration::from_millis(500))?, raw.run(&shape)?));
     tokio::task::spawn_blocking(run).await.context("measure the baselines")?
 }
@@ -233,7 +234,8 @@ fn judge(name: &str, us: &Figures, raw: &Figures, rtt: &Figures, three: f64, lin
             line("cpu per MiB", cpu, "us", Goal::AtMost, 1500.0, String::new());
         }
         "1m read depth 8" => {
-            let (ours, raw) = (us.bytes_per_second, raw.bytes_per_second);
+            let ours = us.bytes_per_second;
+            let raw = raw.bytes_per_second;
             let note = format!("{:.0} MiB/s, raw {:.0} MiB/s", ours / 1048576.0, raw / 1048576.0);
             line("share of raw", share(ours, raw), "%", Goal::AtLeast, 95.0, note);
             line("cpu per MiB", cpu, "us", Goal::AtMost, 600.0, String::new());
@@ -276,9 +278,10 @@ pub async fn join_all<F: std::future::Future>(futures: impl IntoIterator<Item = 
                 *output = Some(value);
             }
         }
-        match pending.iter().all(|(_, output)| output.is_some()) {
-            true => std::task::Poll::Ready(()),
-            false => std::task::Poll::Pending,
+        if pending.iter().all(|(_, output)| output.is_some()) {
+            std::task::Poll::Ready(())
+        } else {
+            std::task::Poll::Pending
         }
     })
     .await;
@@ -327,7 +330,8 @@ fn mount_lines(dir: &Path, lines: &mut Vec<Line>) -> Result<usize> {
     const SHARED: usize = 4_000;
     const THREADS: usize = 16;
     const LIMIT: Duration = Duration::from_secs(15);
-    let (one, shared) = (dir.join("one"), dir.join("shared"));
+    let one = dir.join("one");
+    let shared = dir.join("shared");
     let own = |thread: usize| dir.join(format!("own{thread}"));
     for sub in [one.clone(), shared.clone()].into_iter().chain((0..THREADS).map(own)) {
         std::fs::create_dir_all(sub).context("make a directory on the mount")?;

@@ -86,7 +86,8 @@ pub fn run(context: &Context, args: &BenchArgs) -> Result<Report> {
         return suite::run_in_quickstart(context, args, &["--no-mount", "--cs-size", &cs_size], &words);
     }
     super::awake::hold();
-    let (dir, mut lines) = (raw_dir(args), Vec::new());
+    let dir = raw_dir(args);
+    let mut lines = Vec::new();
     if args.has_part(Part::Blocks) {
         lines.extend(block_lines(&dir, size)?);
     }
@@ -105,7 +106,8 @@ pub fn run(context: &Context, args: &BenchArgs) -> Result<Report> {
 
 fn block_lines(dir: &Path, size: u64) -> Result<Vec<Line>> {
     let variable = |name: &str| std::env::var(name).with_context(|| format!("read {name}"));
-    let (iscsi_url, nqn) = (variable("CAIRN_ISCSI")?, variable("CAIRN_NVME_NQN")?);
+    let iscsi_url = variable("CAIRN_ISCSI")?;
+    let nqn = variable("CAIRN_NVME_NQN")?;
     let target_url = iscsi_url.rsplit_once('/').context("read CAIRN_ISCSI")?.0;
     let target = target_url.rsplit_once('/').context("read CAIRN_ISCSI")?.1;
     for (name, replicas) in [("by-nbd", 3), ("by-iscsi", 3), ("by-nvme", 3), ("single", 1)] {
@@ -164,7 +166,8 @@ fn cpu_line(protocol: &str, load: &Load, pairs: Vec<(Sample, Sample)>) -> Line {
 
 /// A volume with one replica, beside tgt with a file in the same directory as the stores.
 fn tgt_lines(single: &Export, dir: &Path, size: u64) -> Result<Vec<Line>> {
-    let (file, address) = (dir.join("tgt.img"), free_address()?);
+    let file = dir.join("tgt.img");
+    let address = free_address()?;
     std::fs::File::create(&file)?.set_len(size)?;
     let portal = format!("portal={address}");
     let private = |program: &str| {
@@ -197,7 +200,8 @@ fn fill(export: &Export, size: u64) -> Result<()> {
 
 fn measure(export: &Export, role: &str, load: &Load, size: u64) -> Result<Sample> {
     let count = load.passes * size / load.size as u64;
-    let (gateway, servers) = (Meter::of_servers(&[role]), Meter::of_servers(&SERVER_ROLES));
+    let gateway = Meter::of_servers(&[role]);
+    let servers = Meter::of_servers(&SERVER_ROLES);
     let seconds = match export {
         Export::Url(url) => drive_qemu(url, load, count)?,
         Export::Nvme(address, nqn, namespace) => {
@@ -205,7 +209,8 @@ fn measure(export: &Export, role: &str, load: &Load, size: u64) -> Result<Sample
             drive_nvme(&options, *namespace, load, count, size)?
         }
     };
-    let (gateway_cpu, server_cpu) = (gateway.used_us() / count as f64, servers.used_us() / count as f64);
+    let gateway_cpu = gateway.used_us() / count as f64;
+    let server_cpu = servers.used_us() / count as f64;
     Ok(Sample { iops: count as f64 / seconds, gateway_cpu, total_cpu: gateway_cpu + server_cpu })
 }
 
@@ -223,7 +228,8 @@ fn drive_nvme(options: &Options, namespace: u32, load: &Load, count: u64, size: 
     let mut queue = host.io_queue()?;
     let (opcode, data) =
         if load.is_write { (nvm::WRITE, Buf::copy_from(&vec![90; load.size])) } else { (nvm::READ, Buf::default()) };
-    let (begun, depth) = (Instant::now(), count.min(load.depth as u64));
+    let begun = Instant::now();
+    let depth = count.min(load.depth as u64);
     for index in 0..count + depth {
         if index >= depth {
             let status = queue.receive()?.status;

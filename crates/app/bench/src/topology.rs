@@ -158,7 +158,8 @@ impl Hosts {
 
     /// Fails unless each chunk of the volume has a replica on each of these servers, and no other.
     pub async fn check_placement(&self, client: &LocalClient, name: &str) -> Result<()> {
-        let (volume, mut index) = (context::volume(client, name).await?.volume, 0);
+        let volume = context::volume(client, name).await?.volume;
+        let mut index = 0;
         loop {
             let chunks = match client.call(MdsRequest::ChunkMap { volume, index, limit: MAP_PAGE }).await? {
                 MdsReply::Chunks(chunks) => chunks,
@@ -183,7 +184,8 @@ impl Hosts {
         for server in &self.servers {
             let address = server.address;
             let has_unix = sockets::has_accepted(server.child.id(), &socket_name(address))?;
-            let (has_tcp, is_remote) = (peers.contains(&address), server.taken_name.is_some());
+            let has_tcp = peers.contains(&address);
+            let is_remote = server.taken_name.is_some();
             let expected = if is_remote { "TCP" } else { "a Unix socket" };
             ensure!(
                 has_tcp == is_remote && has_unix != is_remote,
@@ -209,7 +211,8 @@ impl Server {
             bind(held.as_raw_fd(), &UnixAddr::new_abstract(socket_name(address).as_bytes())?).map(|()| held)
         };
         let taken_name = (!is_local).then(take_name).transpose().context("take the name of a Unix socket")?;
-        let (mut command, log) = (cluster.command()?, std::fs::File::create(make.dir.join("log"))?);
+        let mut command = cluster.command()?;
+        let log = std::fs::File::create(make.dir.join("log"))?;
         command.args(["cs", "run", "-r"]).arg(&make.dir).stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
         if std::env::var_os("GLIBC_TUNABLES").is_none() {
             // Huge pages for its buffers, as in `cairn-csd@.service`.

@@ -107,9 +107,12 @@ fn common(root: &Command) -> impl Iterator<Item = (&Command, &'static str)> {
 fn verbs(noun: &Command) -> Vec<String> {
     let mut all: Vec<_> = noun.get_subcommands().filter(|it| !it.is_hide_set()).collect();
     all.sort_by_key(|it| it.get_display_order());
-    let word = |it: &Command| match it.has_subcommands() {
-        true => format!("{} ({})", it.get_name(), verbs(it).join(", ")),
-        false => it.get_name().to_owned(),
+    let word = |it: &Command| {
+        if it.has_subcommands() {
+            format!("{} ({})", it.get_name(), verbs(it).join(", "))
+        } else {
+            it.get_name().to_owned()
+        }
     };
     all.into_iter().map(word).collect()
 }

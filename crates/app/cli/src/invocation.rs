@@ -30,7 +30,8 @@ impl Invocation {
         let mut root = Cli::command();
         let words = aliases::expand(typed, &root);
         let matches = root.try_get_matches_from_mut(&words).map_err(|error| refusal(typed).unwrap_or(error))?;
-        let (mut command, mut arguments) = (&root, &matches);
+        let mut command = &root;
+        let mut arguments = &matches;
         while let Some((name, inner)) = arguments.subcommand() {
             (command, arguments) = (command.find_subcommand(name).expect("the parser has found it"), inner);
         }

@@ -125,7 +125,8 @@ pub(crate) async fn begin(config: ClientConfig) {
     let Ok(Ok(handle)) = tokio::task::spawn_blocking(move || Handle::spawn(config)).await else {
         return eprintln!("warning: this command is not recorded in the audit log: no session could be opened");
     };
-    let (store, intent) = (handle.store(), Intent::new(attributed(change.request())));
+    let store = handle.store();
+    let intent = Intent::new(attributed(change.request()));
     let batch = if change.ends_cluster { Outcome::Done.add_to(Batch::new(), intent.request()) } else { intent.begin() };
     match store.commit(batch).await {
         Ok(revision) if !change.ends_cluster => {
@@ -188,8 +189,9 @@ fn outcome(result: &anyhow::Result<i32>, secrets: &[String]) -> Outcome {
         matches!(cause.downcast_ref(), Some(cairn_admin::Error::Partial(_)))
             || matches!(cause.downcast_ref(), Some(MdsError::Unknown | MdsError::Unavailable(_)))
     });
-    match is_uncertain {
-        true => Outcome::Uncertain(format!("failed and may have taken effect: {reason}")),
-        false => Outcome::Refused(format!("was refused or failed: {reason}")),
+    if is_uncertain {
+        Outcome::Uncertain(format!("failed and may have taken effect: {reason}"))
+    } else {
+        Outcome::Refused(format!("was refused or failed: {reason}"))
     }
 }

@@ -51,17 +51,23 @@ impl Context {
     /// From the command line.
     pub fn new(cli: &dyn GlobalOptions) -> Self {
         let given = cli.cluster().map(str::to_owned).or_else(|| std::env::var("CAIRN_CLUSTER").ok());
-        let (mds_addr, root) = (cli.mds_addr().to_vec(), cluster::config_dir());
+        let mds_addr = cli.mds_addr().to_vec();
+        let root = cluster::config_dir();
         let only = || <[String; 1]>::try_from(cluster::known_clusters(&root)).ok().map(|[name]| name);
-        let (named, cluster) = (given.is_some(), given.or_else(only));
-        let (typed, bootstrap) = (cli.cluster().map(str::to_owned), Vec::new());
+        let named = given.is_some();
+        let cluster = given.or_else(only);
+        let typed = cli.cluster().map(str::to_owned);
+        let bootstrap = Vec::new();
         Self { cluster, named, typed, mds_addr, bootstrap, output: cli.output(), patience: PATIENCE, root }
     }
 
     /// A context for a named cluster, whose servers may be starting at this moment.
     pub fn of(cluster: &str, root: &Path) -> Self {
-        let (cluster, root) = (Some(cluster.to_owned()), root.to_owned());
-        let (mds_addr, bootstrap, output) = (Vec::new(), Vec::new(), Output::Text);
+        let cluster = Some(cluster.to_owned());
+        let root = root.to_owned();
+        let mds_addr = Vec::new();
+        let bootstrap = Vec::new();
+        let output = Output::Text;
         Self { cluster, named: true, typed: None, mds_addr, bootstrap, output, patience: PATIENCE_MAX, root }
     }
 
@@ -304,9 +310,10 @@ pub fn key_of(files: &ClusterFiles) -> Result<ClusterKey> {
 /// that command has to be told of one.
 fn with_advice(files: &ClusterFiles, error: ClusterFileError) -> anyhow::Error {
     let name = files.name();
-    let how = match files.bs_list_path().exists() {
-        true => format!("run `cairn -c {name} node auth`"),
-        false => format!("run `cairn -c {name} node auth -b ADDRESS` with the address of one of its metadata servers"),
+    let how = if files.bs_list_path().exists() {
+        format!("run `cairn -c {name} node auth`")
+    } else {
+        format!("run `cairn -c {name} node auth -b ADDRESS` with the address of one of its metadata servers")
     };
     match error {
         ClusterFileError::Unknown { path, .. } => {

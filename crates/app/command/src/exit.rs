@@ -6,7 +6,6 @@ use cairn_wire::auth::{AuthError, PasswordError};
 use cairn_wire::mds::MdsError;
 use std::io::{self, ErrorKind};
 
-/// Done.
 pub const DONE: i32 = 0;
 /// Failed; the reason is on stderr.
 pub const FAILED: i32 = 1;

@@ -24,12 +24,14 @@ pub fn warn_of_repeats<'a>(words: impl IntoIterator<Item = &'a String>) {
 }
 
 fn repeats<'a>(words: impl IntoIterator<Item = &'a String>) -> Vec<String> {
-    let (mut seen, mut doubts) = (BTreeMap::new(), Vec::new());
+    let mut seen = BTreeMap::new();
+    let mut doubts = Vec::new();
     for word in words {
         let (typed, value) = word.split_once('=').unwrap_or((word, ""));
-        let key = match typed.starts_with("tag.") {
-            true => typed.to_owned(),
-            false => typed.trim().trim_start_matches('/').to_lowercase().replace('_', "-"),
+        let key = if typed.starts_with("tag.") {
+            typed.to_owned()
+        } else {
+            typed.trim().trim_start_matches('/').to_lowercase().replace('_', "-")
         };
         if let Some(earlier) = seen.insert(key, value).filter(|earlier| *earlier != value) {
             doubts.push(format!("{typed} is given twice, as `{earlier}` and as `{value}`; `{value}` is used"));

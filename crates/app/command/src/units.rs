@@ -56,7 +56,8 @@ pub fn rate(text: &str) -> Result<u64, String> {
     let amount = per_second.unwrap_or(trimmed).trim_end();
     let bits = ["bits", "bit", "Bit", "BIT"].iter().find_map(|end| amount.strip_suffix(end));
     let Some(number) = bits.or(amount.strip_suffix('b')) else { return size(amount) };
-    let (bytes, number) = (size(number)?, number.replace(char::is_whitespace, ""));
+    let bytes = size(number)?;
+    let number = number.replace(char::is_whitespace, "");
     let factor =
         number.trim_end_matches(['i', 'I']).chars().last().and_then(|it| "kmgtp".find(it.to_ascii_lowercase()));
     // The prefixes of bit rates are powers of 1000.
@@ -113,7 +114,8 @@ impl VolumeSize {
             None => self.bytes,
             Some(Sign::Plus) => current.checked_add(self.bytes).ok_or_else(too_large)?,
             Some(Sign::Minus) => current.checked_sub(self.bytes).filter(|left| *left > 0).ok_or_else(|| {
-                let (less, current) = (cairn_types::format_size(self.bytes), cairn_types::format_size(current));
+                let less = cairn_types::format_size(self.bytes);
+                let current = cairn_types::format_size(current);
                 format!("cannot take {less} from a volume of {current}")
             })?,
         };

@@ -13,7 +13,6 @@ use cairn_command::operations::with_store;
 pub struct Api {
     /// `http://127.0.0.1:PORT`.
     pub url: String,
-    /// The token.
     pub token: String,
 }
 

@@ -163,7 +163,8 @@ impl<'a> Children<'a> {
         self.layout.environment(&mut command)?;
         die_with_parent(&mut command);
         let child = command.spawn().with_context(|| format!("start {label}"))?;
-        let (label, place) = (label.to_owned(), place.to_owned());
+        let label = label.to_owned();
+        let place = place.to_owned();
         self.running.push(Running { label, pid: child.id(), place, child, reported: false, log_start });
         Ok(())
     }
@@ -308,7 +309,8 @@ impl<'a> Children<'a> {
         if failed.is_empty() {
             return Ok(());
         }
-        let (names, limit) = (failed.join(", "), STOP_DEADLINE.as_secs());
+        let names = failed.join(", ");
+        let limit = STOP_DEADLINE.as_secs();
         bail!("{names} did not stop within {limit} s and had to be killed: is the mount or the volume still in use?")
     }
 }

@@ -93,7 +93,8 @@ impl State {
 
     fn from_text(text: &[u8]) -> Result<Self> {
         let state: Self = serde_json::from_str(&cairn_types::text::decode(text)?)?;
-        let (mds, cs) = (state.mds_ports.len(), state.cs_ports.len());
+        let mds = state.mds_ports.len();
+        let cs = state.cs_ports.len();
         if ![1, MDS_COUNT].contains(&mds) || !(CS_COUNT..=CS_COUNT_MAX).contains(&cs) {
             bail!("it names {mds} + {cs} servers, not 1 or {MDS_COUNT} + {CS_COUNT} to {CS_COUNT_MAX}");
         }
@@ -102,7 +103,10 @@ impl State {
 
     /// What the directories of the servers tell; only the port of the NBD server is a new one.
     fn of_servers(dir: &Path) -> Result<Self> {
-        let (mut clusters, mut mds_ports, mut cs_ports, mut cs_size) = (Vec::new(), Vec::new(), Vec::new(), 0);
+        let mut clusters = Vec::new();
+        let mut mds_ports = Vec::new();
+        let mut cs_ports = Vec::new();
+        let mut cs_size = 0;
         for n in 1..=MDS_COUNT {
             let identity = cairn_mds::repository::Repository::open(&dir.join(format!("mds{n}")))?.identity;
             clusters.push((identity.cluster_id().unwrap_or_default(), identity.cluster_name));
@@ -147,7 +151,6 @@ impl State {
 pub struct Layout {
     /// The directory, absolute.
     pub dir: PathBuf,
-    /// Its state.
     pub state: State,
     service_ports: std::cell::OnceCell<ServicePorts>,
 }
@@ -215,7 +218,8 @@ impl Layout {
         }
         let needed = (cs_count as u64).saturating_mul(cs_size).saturating_add(METADATA_SIZE);
         if needed > free {
-            let (needed, free) = (cairn_types::format_size(needed), cairn_types::format_size(free));
+            let needed = cairn_types::format_size(needed);
+            let free = cairn_types::format_size(free);
             bail!("quickstart needs {needed}, but {} has {free} free; choose a smaller --cs-size", dir.display());
         }
         let mut ports = free_ports(first_port, cs_count)?.into_iter();
@@ -519,7 +523,8 @@ mod tests {
     use super::*;
 
     fn layout_in(dir: &Path) -> Layout {
-        let (mds_ports, cs_ports) = (vec![1, 2, 3], vec![4, 5, 6, 7]);
+        let mds_ports = vec![1, 2, 3];
+        let cs_ports = vec![4, 5, 6, 7];
         let state = State {
             cluster: "quickstart".into(),
             mds_ports,
@@ -539,7 +544,8 @@ mod tests {
     fn a_lost_or_damaged_state_is_made_anew_from_the_servers() {
         let scratch = tempfile::tempdir().unwrap();
         let layout = layout_in(scratch.path());
-        let (dir, cluster) = (&layout.dir, ClusterId([7; 16]));
+        let dir = &layout.dir;
+        let cluster = ClusterId([7; 16]);
         for name in ["etc", "bin"] {
             std::fs::create_dir(dir.join(name)).unwrap();
         }

@@ -94,12 +94,12 @@ pub fn run(args: &QuickstartArgs) -> Result<i32> {
     let _alone = layout::keep_others_out(&args.dir)?;
     let fresh = !Layout::exists(&args.dir);
     let cs_count = args.cs_count.map(usize::from);
-    let layout = match fresh {
-        true => {
-            let (mds_count, cs_count) = (args.mds_count.unwrap_or(MDS_COUNT), cs_count.unwrap_or(CS_COUNT));
-            Layout::create(&args.dir, mds_count, cs_count, args.cs_size, args.first_port)?
-        }
-        false => Layout::open(&args.dir)?,
+    let layout = if fresh {
+        let mds_count = args.mds_count.unwrap_or(MDS_COUNT);
+        let cs_count = cs_count.unwrap_or(CS_COUNT);
+        Layout::create(&args.dir, mds_count, cs_count, args.cs_size, args.first_port)?
+    } else {
+        Layout::open(&args.dir)?
     };
     if cs_count.is_some_and(|count| count != layout.cs_count()) {
         eprintln!("note: this cluster was created with {} chunk servers; --cs-count is ignored", layout.cs_count());
@@ -269,7 +269,8 @@ fn run_command(
             return Ok(if error.kind() == std::io::ErrorKind::NotFound { 127 } else { 126 });
         }
     };
-    let (began, mut told) = (now(), false);
+    let began = now();
+    let mut told = false;
     let status = loop {
         if let Some(status) = running.try_wait()? {
             break status;
@@ -291,7 +292,8 @@ fn print_welcome(
     health: &str,
     took: Duration,
 ) {
-    let (cluster, dir) = (&layout.state.cluster, layout.dir.display());
+    let cluster = &layout.state.cluster;
+    let dir = layout.dir.display();
     tell!("Cluster {cluster} is up after {:.1} s: {health}. Its directory is {dir}.", took.as_secs_f64());
     tell!("");
     tell!("{:<7} {:>7}  WHERE", "WHAT", "PID");

@@ -20,7 +20,8 @@ pub fn layouts(args: &QuickstartArgs, first: &Layout) -> Result<Vec<(Layout, boo
     let mut all: Vec<(Layout, bool)> = Vec::new();
     for number in 2u8.. {
         let name = format!("{}{number}", first.state.cluster);
-        let (dir, previous) = (first.dir.join(&name), all.last().map_or(first, |(layout, _)| layout));
+        let dir = first.dir.join(&name);
+        let previous = all.last().map_or(first, |(layout, _)| layout);
         if Layout::exists(&dir) {
             all.push((Layout::open(&dir)?, false));
         } else if number <= args.clusters {

@@ -33,7 +33,8 @@ pub fn start(layout: &Layout, children: &mut Children<'_>, clusters: &[Context])
         Some(port) => (port, false),
         None => (free_ports(layout.state.ports().max().map(|last| last.saturating_add(1)), 0)?[0], true),
     };
-    let (address, path) = (format!("127.0.0.1:{port}"), dir(layout).display().to_string());
+    let address = format!("127.0.0.1:{port}");
+    let path = dir(layout).display().to_string();
     children.start_front_end(
         "msm",
         &format!("https://{address}"),

@@ -16,7 +16,8 @@ pub fn start(
     fresh: bool,
 ) -> Result<(&'static str, String)> {
     if fresh {
-        let (root_squash, privileged_ports) = (Some(false), Some(false));
+        let root_squash = Some(false);
+        let privileged_ports = Some(false);
         let root = NewExport { path: "/".to_owned(), root_squash, privileged_ports, ..NewExport::default() };
         context
             .with_cluster(async |client, cluster| Ok(config::add(&Handle::attach(client, cluster), &root).await?))?;

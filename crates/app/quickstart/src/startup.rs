@@ -53,7 +53,8 @@ impl Startup<'_, '_> {
             return Ok(stat);
         }
         let creation = self.in_background(|context| {
-            let (name, options) = (DEMO_VOLUME.to_owned(), VolumeOptions::default());
+            let name = DEMO_VOLUME.to_owned();
+            let options = VolumeOptions::default();
             context.block_on(async |client| {
                 match client.call(MdsRequest::VolumeCreate { name, size: DEMO_SIZE, options }).await {
                     Ok(_) | Err(MdsError::Exists(_)) => Ok(()),
@@ -92,7 +93,8 @@ impl Startup<'_, '_> {
         };
         self.finish("mds1 to answer", self.in_background(answer)?)?;
         for n in 2..=self.layout.mds_count() {
-            let (addr, dir) = (layout.mds_addr(n), layout.mds_dir(n));
+            let addr = layout.mds_addr(n);
+            let dir = layout.mds_dir(n);
             cairn_mds::repository::prepare(&dir)?;
             let join = move |context: Context| metadata_server::join(&context, &context.key()?, addr, &dir).map(drop);
             self.finish(&format!("mds{n} to be admitted"), self.in_background(join)?)?;
@@ -203,8 +205,11 @@ impl Startup<'_, '_> {
             eprintln!("{} does not start: {}", ended.label, ended.reason);
             eprintln!("  log: {}", log.display());
         }
-        let (mds, cs, all) = (self.running("mds"), self.running("cs"), self.layout.cs_count());
-        let (members, quorum) = (self.layout.mds_count(), self.layout.mds_count() / 2 + 1);
+        let mds = self.running("mds");
+        let cs = self.running("cs");
+        let all = self.layout.cs_count();
+        let members = self.layout.mds_count();
+        let quorum = self.layout.mds_count() / 2 + 1;
         if !self.fresh && members == 1 && mds == 0 {
             bail!(
                 "mds1 has the only copy of the metadata, so no new server can replace it; fix the error above, or if \
@@ -226,7 +231,8 @@ fn repair_advice(layout: &Layout, label: &str, stat: &ClusterStat) -> Vec<String
     let number = label.trim_start_matches(|c: char| !c.is_ascii_digit()).parse::<usize>().unwrap_or(1);
     let environment = format!("  . {}", quote::shell(layout.environment_file()));
     if label.starts_with("mds") {
-        let (dir, addr) = (quote::shell(layout.mds_dir(number)), layout.mds_addr(number));
+        let dir = quote::shell(layout.mds_dir(number));
+        let addr = layout.mds_addr(number);
         let id = stat.mds.iter().find(|mds| mds.addr == addr).map_or("ID".to_owned(), |mds| mds.mds.0.to_string());
         return vec![
             format!("The cluster runs without {label}; the other metadata servers have all its data."),
@@ -236,7 +242,8 @@ fn repair_advice(layout: &Layout, label: &str, stat: &ClusterStat) -> Vec<String
             format!("  cairn mds create -a {addr} -r {dir} && cairn mds run -r {dir}"),
         ];
     }
-    let (dir, addr) = (quote::shell(layout.cs_dir(number)), layout.cs_addr(number));
+    let dir = quote::shell(layout.cs_dir(number));
+    let addr = layout.cs_addr(number);
     let known = stat.cs.iter().find(|cs| cs.addr == addr && cs.state != CsState::Dropped);
     let id = known.map_or("ID".to_owned(), |cs| cs.cs.0.to_string());
     let host = known.map_or("ID".to_owned(), |cs| cs.location.host.to_string());

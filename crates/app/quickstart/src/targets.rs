@@ -25,7 +25,8 @@ pub fn start(layout: &Layout, context: &Context, children: &mut Children<'_>) ->
         }
     };
     let ServicePorts { iscsi, nvme, .. } = layout.service_ports()?;
-    let (iscsi_addr, nvme_addr) = (format!("127.0.0.1:{iscsi}"), format!("127.0.0.1:{nvme}"));
+    let iscsi_addr = format!("127.0.0.1:{iscsi}");
+    let nvme_addr = format!("127.0.0.1:{nvme}");
     let url = format!("iscsi://{iscsi_addr}/{iqn}/1");
     children.start_front_end("iscsi", &url, &["iscsi", "serve", "--listen", &iscsi_addr])?;
     children.start_front_end("nvme", &format!("{nvme_addr} {nqn}"), &["nvme", "serve", "--listen", &nvme_addr])?;

@@ -53,8 +53,10 @@ fn read_terminal() -> io::Result<mpsc::Receiver<io::Result<Event>>> {
 }
 
 async fn show(terminal: &mut DefaultTerminal, mut latest: watch::Receiver<Latest>) -> io::Result<()> {
-    let (mut screen, mut events) = (Screen::default(), read_terminal()?);
-    let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+    let mut screen = Screen::default();
+    let mut events = read_terminal()?;
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut interrupt = signal(SignalKind::interrupt())?;
     loop {
         terminal.draw(|frame| {
             let latest = latest.borrow_and_update();

@@ -10,7 +10,6 @@ pub const RESOURCES: &str = "RESOURCE GROUP STATUS NODE KIND";
 /// The columns that are aligned to the left.
 pub(crate) const TEXT_COLUMNS: [&str; 6] = ["RESOURCE", "GROUP", "NODE", "KIND", "WATCHDOG", "TAKES"];
 
-/// The nodes.
 pub fn nodes(nodes: &[NodeStatus]) -> Table {
     let takes = |node: &NodeStatus| {
         let words = [(true, "scripts"), (node.libvirt, "domains")].into_iter().filter(|(has, _)| *has);

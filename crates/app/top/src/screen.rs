@@ -103,7 +103,8 @@ impl Section {
                 Severity::Error => ("ERR", Color::Red),
             };
             let time = cairn_env_real::log::utc(event.wall_ns);
-            let (code, text) = (escape(&event.code), escape(&event.text));
+            let code = escape(&event.code);
+            let text = escape(&event.text);
             Line::from(format!("{} {} {word} {code:<8} {text}", &time[5..10], &time[11..19])).fg(color)
         });
         Self { heading: "TIME (UTC)     SEV CODE     MESSAGE".to_owned(), rows: rows.collect(), key: 'e' }
@@ -144,8 +145,8 @@ fn title(status: &Status) -> Line<'static> {
     };
     let leader = status.stat.leader.map(|leader| format!("Connected to {leader}   ")).unwrap_or_default();
     let time = cairn_env_real::log::utc(status.figures.time.saturating_mul(1_000_000_000));
-    let (name, time) =
-        (format!("{leader}Cluster {}: ", escape(&status.stat.name)), format!("   {} UTC", &time[11..19]));
+    let name = format!("{leader}Cluster {}: ", escape(&status.stat.name));
+    let time = format!("   {} UTC", &time[11..19]);
     Line::from(vec![name.into(), Span::styled(health, Style::new().fg(color).bold()), time.into()])
 }
 
@@ -245,7 +246,8 @@ impl Screen {
 
     /// Draws `status`, below a line with the `problem` that keeps it from being updated.
     pub fn draw(&mut self, frame: &mut Frame<'_>, status: Option<&Status>, problem: Option<&str>) {
-        let (width, height) = (usize::from(frame.area().width), usize::from(frame.area().height).saturating_sub(1));
+        let width = usize::from(frame.area().width);
+        let height = usize::from(frame.area().height).saturating_sub(1);
         let mut lines: Vec<Line<'_>> = problem.iter().map(|text| summary_line(text).red().bold()).collect();
         match status {
             Some(status) => {

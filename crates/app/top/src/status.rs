@@ -75,7 +75,8 @@ impl Source {
             let MdsReply::Pairs(config) = handle.call(MdsRequest::ConfigList).await? else { return Err(unexpected()) };
             self.quota = cairn_admin::license::quota(&config);
         }
-        let (events, drives) = (self.events.clone(), self.drives.clone());
+        let events = self.events.clone();
+        let drives = self.drives.clone();
         Ok(Status { stat: *stat, figures, allocatable, events, ha, drives, quota: self.quota })
     }
 

@@ -23,7 +23,8 @@ pub fn space_verdict(space: &Allocatable) -> &'static str {
 
 /// Allocatable space, for `stat`.
 pub fn allocatable(space: &Allocatable) -> String {
-    let (free, capacity) = (format_size(space.free), format_size(space.capacity));
+    let free = format_size(space.free);
+    let capacity = format_size(space.capacity);
     format!("Allocatable: {free} of {capacity} with replicas={} [{}]", space.redundancy, space_verdict(space))
 }
 
@@ -31,7 +32,8 @@ pub fn allocatable(space: &Allocatable) -> String {
 pub fn stripes(counts: &StripeCounts) -> Option<String> {
     let StripeCounts { groups, degraded, unreadable, data_size, raw_size } = *counts;
     let verdict = verdict_of(unreadable, degraded);
-    let (data, raw) = (format_size(data_size), format_size(raw_size));
+    let data = format_size(data_size);
+    let raw = format_size(raw_size);
     (groups > 0).then(|| {
         format!(
             "Stripe groups: [{verdict}] {groups} total, {degraded} degraded, {unreadable} unreadable; {data} in {raw}"
@@ -50,12 +52,14 @@ pub fn metadata_servers(stat: &ClusterStat, figures: &Snapshot) -> String {
 /// Chunk servers by state.
 pub fn chunk_servers(stat: &ClusterStat) -> String {
     let count = |wanted: &[CsState]| stat.cs.iter().filter(|cs| wanted.contains(&cs.state)).count();
-    let (active, inactive, offline) =
-        (count(&[CsState::Active]), count(&[CsState::Inactive]), count(&[CsState::Offline]));
+    let active = count(&[CsState::Active]);
+    let inactive = count(&[CsState::Inactive]);
+    let offline = count(&[CsState::Offline]);
     let others = [("draining", count(&[CsState::Draining])), ("failed", count(&[CsState::Failed]))];
     let others: Vec<_> =
         others.iter().filter(|(_, count)| *count > 0).map(|(word, n)| format!(", {n} {word}")).collect();
-    let (serving, total) = (count(&[CsState::Active, CsState::Draining]), stat.cs.len() - count(&[CsState::Dropped]));
+    let serving = count(&[CsState::Active, CsState::Draining]);
+    let total = stat.cs.len() - count(&[CsState::Dropped]);
     format!(
         "CS nodes: {serving} of {total} ({active} active, {inactive} inactive, {offline} offline{})",
         others.concat()
@@ -69,15 +73,16 @@ pub fn io(figures: &Snapshot) -> String {
     }
     let rates = &figures.cluster.window;
     let part = |bytes: f64, ops: f64| format!("{}/s ({} ops/s)", size(bytes), format::count(ops));
-    let (read, write) =
-        (part(rates.read_bytes_per_s, rates.read_iops), part(rates.write_bytes_per_s, rates.write_iops));
+    let read = part(rates.read_bytes_per_s, rates.read_iops);
+    let write = part(rates.write_bytes_per_s, rates.write_iops);
     format!("IO: read {read}, write {write}")
 }
 
 /// Rebuilds and flushes.
 pub fn repair_and_sync(figures: &Snapshot) -> [String; 2] {
     let Rates { repair_read_bytes_per_s: read, repair_write_bytes_per_s: write, flush_iops, .. } = figures.all_disks();
-    let (users, disks) = (format::count(figures.cluster.window.flush_iops), format::count(flush_iops));
+    let users = format::count(figures.cluster.window.flush_iops);
+    let disks = format::count(flush_iops);
     [
         format!("Repl IO: read {}/s, write {}/s", size(read), size(write)),
         format!("Sync: {users} flushes/s by users, {disks} flushes/s on disks"),
@@ -89,7 +94,8 @@ pub fn io_totals(figures: &Snapshot) -> String {
     let clients = || figures.clients.iter().filter_map(|client| client.totals.as_ref());
     let sum = |counter: Counter| clients().map(|totals| totals.counters[counter] as f64).sum::<f64>();
     let part = |bytes, ops| format!("{} ({} ops)", size(sum(bytes)), format::count(sum(ops)).replace(".0", ""));
-    let (read, write) = (part(Counter::ReadBytes, Counter::Reads), part(Counter::WriteBytes, Counter::Writes));
+    let read = part(Counter::ReadBytes, Counter::Reads);
+    let write = part(Counter::WriteBytes, Counter::Writes);
     format!("IO total: read {read}, write {write}")
 }
 
@@ -149,13 +155,15 @@ pub(crate) fn lines(status: &Status, verbose: bool) -> Vec<String> {
     let Status { stat, figures, allocatable, .. } = status;
     let mut lines: Vec<String> = stat.brake.iter().map(|why| format!("[ERR] Repair is suspended: {why}")).collect();
     lines.extend(smart_warning(&status.drives).map(|line| format!("[WARN] {line} (s)")));
-    let (used, capacity) = (figures.cluster.used_bytes.unwrap_or(0), figures.cluster.capacity_bytes.unwrap_or(0));
+    let used = figures.cluster.used_bytes.unwrap_or(0);
+    let capacity = figures.cluster.capacity_bytes.unwrap_or(0);
     let raw = format!("free {} of {}", format_size(capacity.saturating_sub(used)), format_size(capacity));
     let replication = allocatable.map(|Allocatable { redundancy, .. }| {
         format!("   Replication: {} norm, {} limit", redundancy.replicas(), redundancy.minimum())
     });
     lines.push(allocatable.map_or(format!("Space: {raw}"), |it| {
-        let (free, capacity) = (format_size(it.free), format_size(it.capacity));
+        let free = format_size(it.free);
+        let capacity = format_size(it.capacity);
         format!("Space: [{}] allocatable {free} of {capacity}, {raw}", space_verdict(&it))
     }));
     lines.push(metadata_servers(stat, figures) + &replication.unwrap_or_default());
@@ -166,7 +174,8 @@ pub(crate) fn lines(status: &Status, verbose: bool) -> Vec<String> {
     lines.extend(counts.as_ref().and_then(stripes));
     if verbose {
         let replicas: u64 = stat.cs.iter().filter(|cs| cs.state != CsState::Dropped).map(|cs| cs.stats.chunks).sum();
-        let (inodes, total) = (stat.inodes, stat.chunks.total);
+        let inodes = stat.inodes;
+        let total = stat.chunks.total;
         lines.push(format!("FS: {inodes} files and directories, {total} chunks, {replicas} chunk replicas"));
         lines.extend([tiers(stat), io_totals(figures)]);
         lines.extend(repair_and_sync(figures));

@@ -54,7 +54,9 @@ fn status(disks: u32) -> Status {
     let mut figures = Collector::default().snapshot(&stat);
     figures.time = 0;
     figures.volumes.push(Item::new(Scope::Volume, 9, "vm1"));
-    let (read_iops, read_bytes_per_s, read_us_per_s) = (123_000.0, 500e6, 123_000.0 * 250.0);
+    let read_iops = 123_000.0;
+    let read_bytes_per_s = 500e6;
+    let read_us_per_s = 123_000.0 * 250.0;
     let window = Rates { read_iops, read_bytes_per_s, read_us_per_s, latency_max_us: 1_200_000, ..Rates::default() };
     let process = Process { build: "0.2.0".into(), direct_io: true, leader_ms: Some(61_000), ..Process::default() };
     let lists =
@@ -64,10 +66,12 @@ fn status(disks: u32) -> Status {
         item.window = Rates { busy: 1.0, queue_depth: 30.75, ..window };
     }
     let event = |number| {
-        let (code, text) = ("MDS-4010".to_owned(), format!("event {number}"));
+        let code = "MDS-4010".to_owned();
+        let text = format!("event {number}");
         ClusterEvent { number, wall_ns: 0, severity: Severity::Warning, code, text }
     };
-    let (redundancy, stripes) = ("3:2".parse().unwrap(), Default::default());
+    let redundancy = "3:2".parse().unwrap();
+    let stripes = Default::default();
     let allocatable = Some(Allocatable { capacity: 10 << 40, free: 6 << 40, redundancy, stripes });
     Status {
         stat,
@@ -139,7 +143,8 @@ fn keys_choose_tables_columns_and_summary_lines() {
 
 #[test]
 fn a_long_table_scrolls_to_its_end_and_no_further() {
-    let (mut screen, status) = (Screen::default(), status(756));
+    let mut screen = Screen::default();
+    let status = status(756);
     for key in [KeyCode::Char('c'), KeyCode::End, KeyCode::Down] {
         screen.press(key);
     }
@@ -178,7 +183,8 @@ fn a_smart_warning_is_in_the_summary_and_the_drives_have_a_table() {
         temperature: Some(31),
         ..Default::default()
     };
-    let (status, mut screen) = (Status { drives: vec![drive], ..status(4) }, Screen::default());
+    let status = Status { drives: vec![drive], ..status(4) };
+    let mut screen = Screen::default();
     screen.press(KeyCode::Char('s'));
     let mut terminal = Terminal::new(TestBackend::new(80, 24)).unwrap();
     terminal.draw(|frame| screen.draw(frame, Some(&status), None)).unwrap();

@@ -15,7 +15,9 @@ pub struct MasterKey([u8; 32]);
 
 /// HKDF-SHA-256 (RFC 5869) with 32 bytes of output.
 fn derive(secret: &[u8], salt: &[u8], info: &str) -> [u8; 32] {
-    let (extracted, info, mut key) = (Salt::new(HKDF_SHA256, salt).extract(secret), [info.as_bytes()], [0; 32]);
+    let extracted = Salt::new(HKDF_SHA256, salt).extract(secret);
+    let info = [info.as_bytes()];
+    let mut key = [0; 32];
     extracted.expand(&info, HKDF_SHA256).and_then(|output| output.fill(&mut key)).expect("the length is one digest");
     key
 }

@@ -77,7 +77,8 @@ mod tests {
     fn the_ciphertext_is_standard_xts() {
         let cipher = Xts::new(&std::array::from_fn(|index| index as u8));
         let plain: Vec<u8> = (0..2 * UNIT_SIZE).map(|index| (index % 251) as u8).collect();
-        let (mut stored, mut read) = (vec![0; plain.len()], vec![0; plain.len()]);
+        let mut stored = vec![0; plain.len()];
+        let mut read = vec![0; plain.len()];
         cipher.encrypt(0xffff_ffff, &plain, &mut stored);
         assert_eq!(
             hex(ring::digest::digest(&ring::digest::SHA256, &stored).as_ref()),
@@ -92,7 +93,8 @@ mod tests {
         let cipher = Xts::new(&std::array::from_fn(|index| index as u8));
         let mut plain = vec![0; 2 * UNIT_SIZE];
         plain[2 * UNIT_SIZE - 1] = 1;
-        let (mut stored, mut read) = (vec![9; plain.len()], vec![9; plain.len()]);
+        let mut stored = vec![9; plain.len()];
+        let mut read = vec![9; plain.len()];
         cipher.encrypt(7, &plain, &mut stored);
         assert_eq!(stored[..UNIT_SIZE], ZEROS);
         assert!(stored[UNIT_SIZE..].chunks(16).all(|block| block != [0; 16]));

@@ -72,7 +72,8 @@ impl Dns {
 
     /// The records of `prefix` in each domain that has some.
     async fn search(&self, prefix: &str, kind: RecordType) -> Result<Vec<Vec<Record>>, Error> {
-        let (mut found, mut causes) = (Vec::new(), Vec::new());
+        let mut found = Vec::new();
+        let mut causes = Vec::new();
         for domain in &self.domains {
             let name = Name::from_ascii(prefix).and_then(|name| name.append_domain(domain)).map_err(Error::new)?;
             match self.resolver.lookup(name.clone(), kind).await {
@@ -116,7 +117,9 @@ async fn transfer_from(server: SocketAddr, zone: &Name) -> Result<BTreeSet<Strin
     let (connect, sender) = TcpClientStream::new(server, None, Some(QUERY_TIMEOUT), TokioRuntimeProvider::new());
     let (mut client, background) = Client::<TokioRuntimeProvider>::new(connect.await.map_err(Error::new)?, sender);
     tokio::spawn(background);
-    let (mut responses, mut names, mut is_allowed) = (client.zone_transfer(zone.clone(), None), BTreeSet::new(), false);
+    let mut responses = client.zone_transfer(zone.clone(), None);
+    let mut names = BTreeSet::new();
+    let mut is_allowed = false;
     while let Some(response) = responses.next().await {
         let response = response.map_err(Error::new)?;
         is_allowed |= !response.answers.is_empty();
@@ -164,7 +167,8 @@ pub(crate) fn listed_names(settings: &Settings) -> Result<BTreeSet<String>, Erro
 /// The names in the SRV records of all zones that can be transferred.
 pub(crate) fn transferred_names(settings: &Settings) -> Result<BTreeSet<String>, Error> {
     run(settings, async |dns| {
-        let (mut names, mut failure) = (BTreeSet::new(), None);
+        let mut names = BTreeSet::new();
+        let mut failure = None;
         for zone in &dns.domains {
             match dns.transfer(zone).await {
                 Ok(more) => names.extend(more),

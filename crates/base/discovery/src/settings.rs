@@ -55,7 +55,6 @@ pub enum SettingsError {
     Invalid {
         /// The file and line, or the variable.
         place: String,
-        /// What is wrong.
         reason: String,
     },
 }
@@ -70,7 +69,8 @@ impl Settings {
     }
 
     fn load_with(dir: &Path, variable: Option<&str>) -> Result<Self, SettingsError> {
-        let (path, mut settings) = (dir.join(FILE), Self::default());
+        let path = dir.join(FILE);
+        let mut settings = Self::default();
         let text = match std::fs::read(&path).and_then(|bytes| cairn_types::text::decode(&bytes)) {
             Err(error) if [ErrorKind::NotFound, ErrorKind::NotADirectory].contains(&error.kind()) => None,
             read => Some(read.map_err(|error| SettingsError::Read(path.clone(), error))?),

@@ -48,7 +48,8 @@ impl Announcement {
         if !settings.methods.contains(&Method::Zeroconf) {
             return Ok(None);
         }
-        let (name, properties) = (format!("cairn-mds-{instance:016x}"), [(CLUSTER_KEY, cluster)]);
+        let name = format!("cairn-mds-{instance:016x}");
+        let properties = [(CLUSTER_KEY, cluster)];
         let info = ServiceInfo::new(SERVICE, &name, &format!("{name}.local."), addr.ip(), addr.port(), &properties[..]);
         let daemon = Daemon::start()?;
         daemon.0.register(info.map_err(Error::new)?).map_err(Error::new)?;
@@ -61,7 +62,8 @@ impl Announcement {
 pub(crate) fn browse(wanted: Option<&str>) -> Result<BTreeSet<(String, SocketAddr)>, Error> {
     let daemon = Daemon::start()?;
     let events = daemon.0.browse(SERVICE).map_err(Error::new)?;
-    let (mut found, mut deadline) = (BTreeSet::new(), Instant::now() + BROWSE_TIME);
+    let mut found = BTreeSet::new();
+    let mut deadline = Instant::now() + BROWSE_TIME;
     while found.len() < NAMES_MAX
         && Instant::now() < deadline
         && let Ok(event) = events.recv_deadline(deadline)

@@ -115,14 +115,17 @@ fn client(addr: SocketAddr, depth: usize, handshake: bool, seconds: f64) -> (Vec
     write_frame_head(&mut request, FrameKind::Data, 1, &[0; PREFIX], REQUEST);
     request.extend_from_slice(&[7; REQUEST]);
     let batch = request.repeat(depth);
-    let (cpu_before, start) = (cpu(libc::CLOCK_THREAD_CPUTIME_ID), Instant::now());
+    let cpu_before = cpu(libc::CLOCK_THREAD_CPUTIME_ID);
+    let start = Instant::now();
     let mut sent: std::collections::VecDeque<Instant> = (0..depth).map(|_| start).collect();
     let mut latencies = Vec::new();
-    let (mut buffer, mut held) = ([0u8; 65_536], 0);
+    let mut buffer = [0u8; 65_536];
+    let mut held = 0;
     stream.write_all(&batch).expect("write");
     while !sent.is_empty() {
         held += stream.read(&mut buffer).expect("read");
-        let (arrived, now) = (held / reply, Instant::now());
+        let arrived = held / reply;
+        let now = Instant::now();
         held %= reply;
         for _ in 0..arrived {
             let at = sent.pop_front().expect("as many answers as requests");
@@ -146,16 +149,19 @@ struct Outcome {
 
 /// Runs `clients` client threads of `depth` each and relates what the rest of this process used to their work.
 fn measure(addr: SocketAddr, clients: usize, depth: usize, handshake: bool, seconds: f64) -> Outcome {
-    let (cpu_before, start) = (cpu(libc::CLOCK_PROCESS_CPUTIME_ID), Instant::now());
+    let cpu_before = cpu(libc::CLOCK_PROCESS_CPUTIME_ID);
+    let start = Instant::now();
     let threads: Vec<_> =
         (0..clients).map(|_| std::thread::spawn(move || client(addr, depth, handshake, seconds))).collect();
-    let (mut latencies, mut client_cpu) = (Vec::new(), Duration::ZERO);
+    let mut latencies = Vec::new();
+    let mut client_cpu = Duration::ZERO;
     for thread in threads {
         let (mut mine, cpu) = thread.join().expect("client thread");
         latencies.append(&mut mine);
         client_cpu += cpu;
     }
-    let (elapsed, total) = (start.elapsed(), cpu(libc::CLOCK_PROCESS_CPUTIME_ID) - cpu_before);
+    let elapsed = start.elapsed();
+    let total = cpu(libc::CLOCK_PROCESS_CPUTIME_ID) - cpu_before;
     latencies.sort_unstable();
     let count = latencies.len() as f64;
     let quantile = |q: f64| f64::from(latencies[(count * q) as usize]) / 1000.0;
@@ -199,7 +205,8 @@ fn blocking_server(path: &Path) -> SocketAddr {
     let file = std::sync::Arc::new(how.open(path).expect("open the disk"));
     std::thread::spawn(move || {
         for (number, stream) in listener.incoming().enumerate() {
-            let (mut stream, file) = (stream.expect("accept"), file.clone());
+            let mut stream = stream.expect("accept");
+            let file = file.clone();
             stream.set_nodelay(true).expect("nodelay");
             std::thread::spawn(move || {
                 let mut request = vec![0u8; FRAME_HEADER_SIZE + PREFIX + REQUEST];
@@ -245,7 +252,8 @@ fn main() {
     print("reactor, 1 in flight", &measure(reactor, 1, 1, true, seconds), &base_1);
     print("reactor, 1 x 32 in flight", &measure(reactor, 1, 32, true, seconds), &base_32);
     print("reactor, 8 x 4 in flight", &measure(reactor, 8, 4, true, seconds), &base_32);
-    let (before, wait) = (cpu(libc::CLOCK_PROCESS_CPUTIME_ID), Duration::from_secs(2));
+    let before = cpu(libc::CLOCK_PROCESS_CPUTIME_ID);
+    let wait = Duration::from_secs(2);
     std::thread::sleep(wait);
     let idle = (cpu(libc::CLOCK_PROCESS_CPUTIME_ID) - before).as_secs_f64() / wait.as_secs_f64() * 100.0;
     println!("idle: {idle:.3} % CPU");

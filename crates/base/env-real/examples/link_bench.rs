@@ -21,7 +21,8 @@ struct Server(Buf);
 impl Process for Server {
     fn step(&mut self, _now: Now, event: Event, out: &mut Effects) {
         if let Event::Net(NetEvent::Frame { link, frame }) = event {
-            let (kind, payload) = (FrameKind::DataReply, vec![self.0.slice(0, frame.id as usize)]);
+            let kind = FrameKind::DataReply;
+            let payload = vec![self.0.slice(0, frame.id as usize)];
             out.net.push(NetEffect::Send { link, kind, id: frame.id, prefix: vec![0; 40], payload });
         }
     }
@@ -55,7 +56,8 @@ impl Process for Client {
 }
 
 fn start<P: Process + 'static>(node: NodeId, listen: Vec<TcpListener>, process: P) -> Reactor<P> {
-    let (key, cluster) = (ClusterKey::from_bytes([0x5a; 32]), Some(ClusterId([1; 16])));
+    let key = ClusterKey::from_bytes([0x5a; 32]);
+    let cluster = Some(ClusterId([1; 16]));
     let identity = Identity { key, cluster_name: "bench".to_owned(), cluster, node };
     let config = ReactorConfig { identity, listen, disks: Vec::new(), options: ReactorOptions::default() };
     Reactor::start(config, process).expect("start")
@@ -70,7 +72,8 @@ async fn measure(server: SocketAddr, size: u64, depth: usize, seconds: f64) {
     let mut latencies = reactor.peek_mut(|client| std::mem::take(&mut client.latencies));
     latencies.sort_unstable();
     let [p50, p99] = [50, 99].map(|percent| latencies[latencies.len() * percent / 100].as_secs_f64() * 1e6);
-    let (kib, rate) = (size >> 10, latencies.len() as f64 / seconds);
+    let kib = size >> 10;
+    let rate = latencies.len() as f64 / seconds;
     println!("{kib:4} KiB, depth {depth:2}, {link:6} {rate:9.0}/s  p50 {p50:7.1} us  p99 {p99:8.1} us");
 }
 

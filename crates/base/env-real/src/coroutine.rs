@@ -137,7 +137,8 @@ impl<P: Process> Shared<P> {
     }
 
     fn carry_out(&self, now: Now, task: Task<P>) {
-        let (process, effects) = (&mut *self.process.borrow_mut(), &mut *self.effects.borrow_mut());
+        let process = &mut *self.process.borrow_mut();
+        let effects = &mut *self.effects.borrow_mut();
         match task {
             Task::Step(event) => process.step(now, event, effects),
             Task::Call(call) => call(process, now, effects),
@@ -151,7 +152,6 @@ pub struct CoroutineProcess<P: Process> {
     stack: Option<Coroutine<(), Left, ()>>,
     /// A step is waiting.
     waits: bool,
-    /// What came since.
     kept: VecDeque<Task<P>>,
     works: Sender<Work>,
     /// Steps that waited.
@@ -392,7 +392,8 @@ mod tests {
         let (words, receiver) = std::sync::mpsc::channel();
         words.send("word").expect("it listens");
         let (works, queue) = channel();
-        let (mut patient, mut effects) = (CoroutineProcess::new(Waits(receiver), works), Effects::default());
+        let mut patient = CoroutineProcess::new(Waits(receiver), works);
+        let mut effects = Effects::default();
         patient.set_standby(Logs);
         for event in [Event::Start, Event::Timer, Event::Turn] {
             patient.step(NOW, event, &mut effects);

@@ -91,7 +91,8 @@ impl Cutter {
             return Ok(None);
         };
         let (header, kind) = FrameHeader::parse(head, self.authenticated)?;
-        let (prefix_len, payload_len) = (header.prefix_len.get() as usize, header.payload_len.get() as usize);
+        let prefix_len = header.prefix_len.get() as usize;
+        let payload_len = header.payload_len.get() as usize;
         let size = FRAME_HEADER_SIZE + prefix_len + payload_len;
         if planted!("wire_room_by_promise") {
             std::hint::black_box(Vec::<u8>::with_capacity(payload_len));
@@ -103,7 +104,8 @@ impl Cutter {
         }
         if !is_whole {
             *bytes = &bytes[FRAME_HEADER_SIZE..];
-            let (prefix, early) = (Vec::new(), Vec::new());
+            let prefix = Vec::new();
+            let early = Vec::new();
             self.large = Some(Box::new(Large { header, kind, prefix, early, payload: None, filled: 0 }));
             return self.continue_large(bytes);
         }
@@ -118,8 +120,8 @@ impl Cutter {
 
     fn continue_large(&mut self, bytes: &mut &[u8]) -> Result<Option<Frame>, FrameError> {
         let large = self.large.as_mut().expect("the caller checked");
-        let (prefix_len, payload_len) =
-            (large.header.prefix_len.get() as usize, large.header.payload_len.get() as usize);
+        let prefix_len = large.header.prefix_len.get() as usize;
+        let payload_len = large.header.payload_len.get() as usize;
         if large.prefix.len() < prefix_len {
             let (now, later) = bytes.split_at(bytes.len().min(prefix_len - large.prefix.len()));
             large.prefix.extend_from_slice(now);
@@ -161,7 +163,8 @@ impl Cutter {
 }
 
 fn check_prefix(header: &FrameHeader, prefix: &[u8]) -> Result<(), FrameError> {
-    let (computed, expected) = (crc32c(prefix), header.prefix_crc32c.get());
+    let computed = crc32c(prefix);
+    let expected = header.prefix_crc32c.get();
     if computed == expected { Ok(()) } else { Err(FrameError::Checksum { part: "prefix", expected, computed }) }
 }
 
@@ -173,7 +176,10 @@ mod tests {
 
     /// Plays a socket that hands out `stream` in pieces of the given sizes.
     fn cut(stream: &[u8], pieces: &[usize]) -> Result<Vec<(u64, usize, Vec<u8>)>, FrameError> {
-        let (mut cutter, mut frames, mut at, mut turn) = (Cutter::default(), Vec::new(), 0, 0);
+        let mut cutter = Cutter::default();
+        let mut frames = Vec::new();
+        let mut at = 0;
+        let mut turn = 0;
         cutter.set_authenticated();
         let mut scratch = vec![0u8; 64 << 10];
         while at < stream.len() {
@@ -205,7 +211,8 @@ mod tests {
             control in 0usize..200_000,
             pieces in prop::collection::vec(1usize..90_000, 1..8),
         ) {
-            let (mut stream, mut expected) = (Vec::new(), Vec::new());
+            let mut stream = Vec::new();
+            let mut expected = Vec::new();
             for (id, (prefix, payload)) in sizes.into_iter().enumerate() {
                 let data: Vec<u8> = (0..payload).map(|i| (i * 7 + id) as u8).collect();
                 write_frame_head(&mut stream, FrameKind::Data, id as u64, &vec![3; prefix], payload);

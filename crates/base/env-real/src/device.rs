@@ -57,9 +57,10 @@ pub(crate) fn users(device: &Path) -> String {
     if users.is_empty() {
         users.extend(processes(&parts));
     }
-    match users.is_empty() {
-        true => "another process has it open".to_owned(),
-        false => users.into_iter().collect::<Vec<_>>().join(", "),
+    if users.is_empty() {
+        "another process has it open".to_owned()
+    } else {
+        users.into_iter().collect::<Vec<_>>().join(", ")
     }
 }
 
@@ -84,9 +85,10 @@ fn with_partitions(rdev: u64) -> Vec<Part> {
         let number = std::fs::read_to_string(sys.join("dev")).ok()?.trim().to_owned();
         Some(Part { number, sys })
     };
-    let others: Vec<PathBuf> = match own.join("partition").exists() {
-        true => own.parent().map(Path::to_path_buf).into_iter().collect(),
-        false => std::fs::read_dir(&own).into_iter().flatten().flatten().map(|entry| entry.path()).collect(),
+    let others: Vec<PathBuf> = if own.join("partition").exists() {
+        own.parent().map(Path::to_path_buf).into_iter().collect()
+    } else {
+        std::fs::read_dir(&own).into_iter().flatten().flatten().map(|entry| entry.path()).collect()
     };
     let others = others.into_iter().filter(|sys| sys.join("partition").exists() || own.starts_with(sys));
     std::iter::once(own.clone()).chain(others).filter_map(part).collect()
@@ -96,7 +98,8 @@ fn with_partitions(rdev: u64) -> Vec<Part> {
 fn mounts(mountinfo: &str, parts: &[Part]) -> Vec<String> {
     let mounted = |line: &str| {
         let (mount, source) = line.split_once(" - ")?;
-        let (number, place) = (mount.split(' ').nth(2)?, mount.split(' ').nth(4)?);
+        let number = mount.split(' ').nth(2)?;
+        let place = mount.split(' ').nth(4)?;
         // Some file systems have a number of their own and name the device.
         let source = source.split(' ').nth(1)?;
         let part = parts.iter().find(|part| part.number == number || part.path().to_str() == Some(source))?;

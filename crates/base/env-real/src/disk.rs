@@ -49,9 +49,10 @@ impl Default for DiskOptions {
 impl DiskOptions {
     /// The options for a server's store or log: `CAIRN_ZERO_FILL=off` leaves its unused part unwritten.
     pub fn from_environment() -> Self {
-        match std::env::var_os("CAIRN_ZERO_FILL").is_some_and(|value| value == "off") {
-            true => Self { fill_ahead: 0, ..Self::default() },
-            false => Self::default(),
+        if std::env::var_os("CAIRN_ZERO_FILL").is_some_and(|value| value == "off") {
+            Self { fill_ahead: 0, ..Self::default() }
+        } else {
+            Self::default()
         }
     }
 }
@@ -66,7 +67,6 @@ pub enum OpenDiskError {
         action: &'static str,
         /// The file or device.
         path: PathBuf,
-        /// Why not.
         #[source]
         source: io::Error,
     },
@@ -79,21 +79,16 @@ pub enum OpenDiskError {
     /// A block device that somebody uses: the kernel gives it to one user at a time.
     #[error("{path} is in use: {by}; choose another device, or release this one first")]
     DeviceInUse {
-        /// The device.
         path: PathBuf,
         /// Who uses it, as far as can be told.
         by: String,
     },
     /// Neither a file nor a block device.
     #[error("{path} is neither a regular file nor a block device")]
-    Kind {
-        /// The path.
-        path: PathBuf,
-    },
+    Kind { path: PathBuf },
     /// The size asked for is not a positive multiple of the block size.
     #[error("the size of {path} must be a positive multiple of {DISK_ALIGNMENT} bytes, not {size}")]
     Size {
-        /// The file.
         path: PathBuf,
         /// The size asked for.
         size: u64,
@@ -186,9 +181,10 @@ impl Disk {
         }
         let mut how = OpenOptions::new();
         how.read(true).write(!options.read_only);
-        let (file, is_direct) = match device::is_device(path) && !options.read_only {
-            true => open_device(&how, path, options.direct)?,
-            false => open_direct(&how, path, options.direct, 0).map_err(system("open", path))?,
+        let (file, is_direct) = if device::is_device(path) && !options.read_only {
+            open_device(&how, path, options.direct)?
+        } else {
+            open_direct(&how, path, options.direct, 0).map_err(system("open", path))?
         };
         lock(&file, path, options.read_only)?;
         let metadata = file.metadata().map_err(system("stat", path))?;

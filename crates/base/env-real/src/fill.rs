@@ -162,7 +162,8 @@ mod tests {
             let mut set = RangeSet::default();
             let mut model = [false; 64];
             for (add, a, b) in ops {
-                let (start, end) = (a.min(b), a.max(b));
+                let start = a.min(b);
+                let end = a.max(b);
                 if add { set.insert(start, end) } else { set.remove(start, end) }
                 model[start as usize..end as usize].fill(add);
                 let mut points = [false; 64];
@@ -212,7 +213,8 @@ mod tests {
     fn small_writes_find_their_place_filled_and_large_ones_have_no_zeros_written_before_them() {
         let mut unwritten = RangeSet::default();
         unwritten.insert(0, 1 << 40);
-        let (mut filler, mut at) = (Filler::new(unwritten, 512 << 20), 0);
+        let mut filler = Filler::new(unwritten, 512 << 20);
+        let mut at = 0;
         let mut filled_beside = |count: u64, len: u64| {
             let mut filled = 0;
             for _ in 0..count {

@@ -79,7 +79,8 @@ impl LifeLocks {
         let prove = |entry: std::fs::DirEntry| {
             let name = entry.file_name().into_string().ok()?;
             let nonce = name.strip_prefix(owner)?.strip_prefix('.')?.split('.').next()?;
-            let (nonce, path) = (u64::from_str_radix(nonce, 16).ok()?, entry.path());
+            let nonce = u64::from_str_radix(nonce, 16).ok()?;
+            let path = entry.path();
             let file = open_unlocked(&path)?;
             // An owner that drops its lock removes the file first.
             let is_original = self.path_of(owner, nonce, &file).ok()? == path && file.metadata().ok()?.nlink() > 0;
@@ -141,7 +142,8 @@ mod tests {
     fn only_the_released_lock_of_this_boot_proves_a_death() {
         let dir = tempfile::tempdir().unwrap();
         let locks = LifeLocks::at(dir.path().join("locks"), "boot").unwrap();
-        let (lock, _other) = (locks.hold("c-1", 7).unwrap(), locks.hold("c-12", 8).unwrap());
+        let lock = locks.hold("c-1", 7).unwrap();
+        let _other = locks.hold("c-12", 8).unwrap();
         assert!(nonces(&locks, "c-1").is_empty(), "it lives");
         assert!(nonces(&locks, "c-2").is_empty(), "it has no file");
         die(lock);

@@ -272,7 +272,8 @@ struct Shaker {
 impl Shaker {
     fn new(socket: Socket) -> Result<Self, LinkError> {
         let (read, write) = socket.prepare().map_err(|error| format!("prepare the socket: {error}"))?;
-        let (cutter, admission) = (Cutter::default(), Admission::Plain);
+        let cutter = Cutter::default();
+        let admission = Admission::Plain;
         Ok(Self { read, write, cutter, session: None, admission, heard: false, knocked: false })
     }
 
@@ -316,7 +317,8 @@ impl Shaker {
     async fn initiate<P: Process + 'static>(&mut self, inner: &Rc<Inner<P>>) -> Result<Peer, LinkError> {
         let Identity { key, cluster_name, cluster, node } = inner.state().identity.clone();
         let us = Peer { node, level: crate::release_level() };
-        let (trust, password) = (&inner.trust, inner.trust.password());
+        let trust = &inner.trust;
+        let password = inner.trust.password();
         if self.session.as_ref().is_some_and(|session| trust.roster().is_expelled(&session.peer)) {
             return Err(admission::expelled());
         }
@@ -415,14 +417,16 @@ impl<P: Process + 'static> Inner<P> {
             }
             let number = self.next_handshake.get();
             self.next_handshake.set(number + 1);
-            let (inner, counted) = (Rc::clone(&self), Handshaking(Rc::clone(&self), number));
+            let inner = Rc::clone(&self);
+            let counted = Handshaking(Rc::clone(&self), number);
             let task = crate::spawn_local(async move {
                 if let Err(reason) = inner.accept_link(socket, counted).await {
                     inner.log_limited(&format!("link from {peer} refused: {reason}"));
                 }
             });
             self.handshakes.borrow_mut().insert(number, task.abort_handle());
-            let (count, count_max) = (self.handshakes.borrow().len(), self.state().options.unauthenticated_max);
+            let count = self.handshakes.borrow().len();
+            let count_max = self.state().options.unauthenticated_max;
             assert!(count <= count_max.max(1), "{count} handshakes are unfinished");
             if (number + 1).is_multiple_of(ACCEPTS_AT_ONCE) {
                 tokio::task::yield_now().await;
@@ -464,7 +468,8 @@ impl<P: Process + 'static> Inner<P> {
     pub(crate) fn connect(self: &Rc<Self>, state: &mut State<P>, link: LinkId, addr: SocketAddr) {
         assert!(!link.is_accepted(), "{link:?} of a connect has the bit of accepted links");
         let inner = Rc::clone(self);
-        let (connect_limit, shake_limit) = (state.options.connect_deadline, state.options.handshake_deadline);
+        let connect_limit = state.options.connect_deadline;
+        let shake_limit = state.options.handshake_deadline;
         let task = crate::spawn_local(async move {
             let attempt = async |with_tls: bool| {
                 let connecting =
@@ -546,7 +551,8 @@ impl<P: Process + 'static> Inner<P> {
         let mut kept = [0u8; HANDSHAKE_BUFFER];
         let held = cutter.restore(&mut kept);
         self.schedule_turn();
-        let (state, now) = (&mut *self.state(), clock::now());
+        let state = &mut *self.state();
+        let now = clock::now();
         receive::cut(cutter, &kept[..held], |frame| step_frame(state, now, link, frame))
     }
 
@@ -598,7 +604,8 @@ impl<P: Process + 'static> Inner<P> {
         match flush_briefly(socket, &mut entry.output) {
             Flush::Done => {}
             stopped @ (Flush::Full | Flush::Paused) => {
-                let (inner, socket) = (Rc::clone(self), Rc::clone(socket));
+                let inner = Rc::clone(self);
+                let socket = Rc::clone(socket);
                 let writer = crate::spawn_local(async move { inner.write_rest(link, socket, stopped).await });
                 entry.writer = Some(writer.abort_handle());
             }
@@ -685,7 +692,8 @@ mod tests {
             let (near, mut far) = std::os::unix::net::UnixStream::pair().unwrap();
             near.set_nonblocking(true).unwrap();
             let (_, socket) = Socket::Unix(tokio::net::UnixStream::from_std(near).unwrap()).prepare().unwrap();
-            let (mut output, mut sent) = (Output::default(), [0; 2 * SLICES_MAX]);
+            let mut output = Output::default();
+            let mut sent = [0; 2 * SLICES_MAX];
             (0..sent.len() as u8).for_each(|byte| output.put_buf(Buf::copy_from(&[byte]), 0));
             assert_eq!((flush(&socket, &mut output, |_| true), output.len()), (Flush::Paused, SLICES_MAX));
             assert_eq!(flush(&socket, &mut output, |_| true), Flush::Done);

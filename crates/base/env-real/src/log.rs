@@ -171,7 +171,8 @@ struct AsLines<F>(F);
 
 impl<S: Subscriber, F: Fn(Level, &str) + 'static> Layer<S> for AsLines<F> {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
-        let (mut message, mut fields) = (String::new(), String::new());
+        let mut message = String::new();
+        let mut fields = String::new();
         event.record(&mut |field: &Field, value: &dyn fmt::Debug| {
             let _ = match field.name() {
                 "message" => write!(message, "{value:?}"),
@@ -186,17 +187,22 @@ impl<S: Subscriber, F: Fn(Level, &str) + 'static> Layer<S> for AsLines<F> {
 ///
 /// Source of the calendar arithmetic: Howard Hinnant, "chrono-compatible low-level date algorithms" (civil_from_days).
 pub fn utc(wall_ns: u64) -> String {
-    let (seconds, millis) = (wall_ns / 1_000_000_000, wall_ns / 1_000_000 % 1000);
-    let (days, second) = (seconds / 86_400, seconds % 86_400);
+    let seconds = wall_ns / 1_000_000_000;
+    let millis = wall_ns / 1_000_000 % 1000;
+    let days = seconds / 86_400;
+    let second = seconds % 86_400;
     let shifted = days + 719_468; // Days since 0000-03-01, so that leap days end a year.
-    let (era, day_of_era) = (shifted / 146_097, shifted % 146_097);
+    let era = shifted / 146_097;
+    let day_of_era = shifted % 146_097;
     let year_of_era = (day_of_era - day_of_era / 1460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
     let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
     let month_from_march = (5 * day_of_year + 2) / 153;
     let day = day_of_year - (153 * month_from_march + 2) / 5 + 1;
     let month = if month_from_march < 10 { month_from_march + 3 } else { month_from_march - 9 };
     let year = era * 400 + year_of_era + u64::from(month <= 2);
-    let (hour, minute, second) = (second / 3600, second / 60 % 60, second % 60);
+    let hour = second / 3600;
+    let minute = second / 60 % 60;
+    let second = second % 60;
     format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{millis:03}Z")
 }
 

@@ -43,7 +43,8 @@ impl KeyPair {
     /// # Panics
     /// If the provider has no cipher suite of TLS 1.3.
     pub fn client_config(&self, provider: Arc<CryptoProvider>, protocol: &[u8], pinned: Option<&str>) -> ClientConfig {
-        let (algorithms, pinned) = (provider.signature_verification_algorithms, pinned.map(str::to_owned));
+        let algorithms = provider.signature_verification_algorithms;
+        let pinned = pinned.map(str::to_owned);
         let mut config = ClientConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&rustls::version::TLS13])
             .expect("the provider has TLS 1.3")

@@ -107,15 +107,12 @@ pub enum Stopped {
 /// What a reactor has done since its start.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Stats {
-    /// Turns.
     pub turns: u64,
     /// Frames received.
     pub frames_in: u64,
     /// Frames sent.
     pub frames_out: u64,
-    /// Requests to disks.
     pub disk_requests: u64,
-    /// Completions of disks.
     pub disk_completions: u64,
 }
 

@@ -176,7 +176,8 @@ impl Ring {
         }
         self.engine.add_disk(index, &disk.file)?;
         self.log.extend(disk.warning.take());
-        let (queue, behind_fill) = (VecDeque::new(), Vec::new());
+        let queue = VecDeque::new();
+        let behind_fill = Vec::new();
         self.disks.push(DiskState {
             disk,
             queue,
@@ -350,7 +351,10 @@ impl Ring {
         {
             let len = end - offset;
             // Nobody waits for it, so it has no deadline; store writes that wait behind it have theirs.
-            let (io, work, deadline, io_vectors) = (IoId(0), Work::Fill, Instant(u64::MAX), Vec::new());
+            let io = IoId(0);
+            let work = Work::Fill;
+            let deadline = Instant(u64::MAX);
+            let io_vectors = Vec::new();
             state.queue.push_back(Op { disk: index, io, work, offset, len, done: 0, deadline, io_vectors });
             state.filled = now;
         }
@@ -378,7 +382,8 @@ impl Ring {
     fn push_entry(&mut self, ticket: u64) {
         let op = self.slots[ticket as u32 as usize].op.as_mut().expect("a launched slot holds its request");
         let flags = if self.disks[op.disk].disk.options.write_through { libc::RWF_DSYNC } else { 0 };
-        let (offset, left) = (op.offset + op.done, op.len - op.done);
+        let offset = op.offset + op.done;
+        let left = op.len - op.done;
         let call = match &mut op.work {
             Work::Read(buf) => {
                 let rest = &mut buf[op.done as usize..];
@@ -408,7 +413,8 @@ impl Ring {
             Work::Fill => Call::Write { from: self.zeros.as_ptr(), len: left as u32, flags: 0 },
             Work::Flush => Call::Flush,
         };
-        let (command, disk) = (Command { ticket, disk: op.disk, offset, call }, &self.disks[op.disk].disk);
+        let command = Command { ticket, disk: op.disk, offset, call };
+        let disk = &self.disks[op.disk].disk;
         if disk.is_in_memory && left <= AT_ONCE_MAX {
             // SAFETY: the call points into buffers and io vectors that the slot owns.
             self.executed.push((ticket, unsafe { command.execute(&disk.file) }));
@@ -420,7 +426,8 @@ impl Ring {
     }
 
     fn complete(&mut self, ticket: u64, result: i32) {
-        let (number, generation) = (ticket as u32, (ticket >> 32) as u32);
+        let number = ticket as u32;
+        let generation = (ticket >> 32) as u32;
         let slot = &mut self.slots[number as usize];
         assert_eq!(slot.generation, generation, "a completion belongs to the request in its slot");
         let op = slot.op.as_mut().expect("a completion belongs to a request in flight");

@@ -26,7 +26,8 @@ pub fn poll_pause(period: Duration) -> impl Future<Output = ()> + Send {
     if period < GRID || simulated::host().is_some() {
         return sleep(period);
     }
-    let (grid_ns, end) = (GRID.as_nanos() as u64, clock::monotonic() + period);
+    let grid_ns = GRID.as_nanos() as u64;
+    let end = clock::monotonic() + period;
     sleep(until(Instant(end.0.saturating_add(grid_ns / 2) / grid_ns * grid_ns)))
 }
 
@@ -99,7 +100,8 @@ impl<T: 'static> Tasks<T> {
     /// Runs a task on this thread.
     pub fn spawn(&mut self, task: impl Future<Output = T> + 'static) {
         self.last_id += 1;
-        let ((task, handle), report) = (abortable(task), Report(self.last_id, None, self.sender.clone()));
+        let (task, handle) = abortable(task);
+        let report = Report(self.last_id, None, self.sender.clone());
         self.running.insert(self.last_id, handle);
         spawn(async move {
             let mut report = report;
@@ -135,7 +137,8 @@ mod tests {
     #[test]
     fn tasks_report_their_end_and_end_with_their_set() {
         let run = async {
-            let (mut tasks, alive) = (Tasks::default(), Rc::new(()));
+            let mut tasks = Tasks::default();
+            let alive = Rc::new(());
             let held = Rc::clone(&alive);
             tasks.spawn(std::future::pending().map(move |()| Rc::strong_count(&held)));
             tasks.spawn(async { 7 });

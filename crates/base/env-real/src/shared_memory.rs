@@ -91,7 +91,8 @@ impl Rings {
     /// # Errors
     /// When the peer has broken the rules.
     pub fn write(&mut self, slices: &[IoSlice<'_>]) -> Result<usize, RingError> {
-        let (room, mut count) = (self.available(Wait::Room)?.min(PIECE_MAX), 0);
+        let room = self.available(Wait::Room)?.min(PIECE_MAX);
+        let mut count = 0;
         for slice in slices {
             let part = &slice[..slice.len().min(room - count)];
             self.own.copy_in(self.written.wrapping_add(count as u32), part);
@@ -171,7 +172,8 @@ impl Rings {
             Wait::Data => ("write", Word::Written, &mut self.peer_written, self.read.wrapping_add(CAPACITY as u32)),
             Wait::Room => ("read", Word::Read, &mut self.peer_read, self.written),
         };
-        let (from, to) = (*known, self.peer.load(word));
+        let from = *known;
+        let to = self.peer.load(word);
         if to.wrapping_sub(from) > limit.wrapping_sub(from) {
             return Err(*self.broken.insert(RingError::Index { name, from, to }));
         }

@@ -15,7 +15,6 @@ use tokio::sync::oneshot;
 
 /// The machine of one simulated process.
 pub trait Host {
-    /// Its clocks.
     fn now(&self) -> Now;
     /// Fills `bytes` from the seed.
     fn fill(&self, bytes: &mut [u8]);

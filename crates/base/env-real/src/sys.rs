@@ -127,15 +127,18 @@ pub fn tcp_transfer(fd: BorrowedFd<'_>) -> Option<cairn_wire::flow::Transfer> {
         bytes_acked: u64,
         bytes_received: u64,
     }
-    let (mut info, mut size, mut queued) =
-        (TcpInfo::default(), size_of::<TcpInfo>() as libc::socklen_t, 0 as libc::c_int);
+    let mut info = TcpInfo::default();
+    let mut size = size_of::<TcpInfo>() as libc::socklen_t;
+    let mut queued = 0 as libc::c_int;
     let fd = fd.as_raw_fd();
     // SAFETY: the pointers and the size describe `info` and `size`, which live through the call.
     check(unsafe { libc::getsockopt(fd, libc::IPPROTO_TCP, libc::TCP_INFO, (&raw mut info).cast(), &raw mut size) })
         .ok()?;
     // SAFETY: on a socket this request is SIOCOUTQ, which writes one int.
     check(unsafe { libc::ioctl(fd, libc::TIOCOUTQ, &raw mut queued) }).ok()?;
-    let (acknowledged, unacknowledged, received) = (info.bytes_acked, u64::try_from(queued).ok()?, info.bytes_received);
+    let acknowledged = info.bytes_acked;
+    let unacknowledged = u64::try_from(queued).ok()?;
+    let received = info.bytes_received;
     (size as usize == size_of::<TcpInfo>()).then_some(cairn_wire::flow::Transfer {
         acknowledged,
         unacknowledged,
@@ -341,8 +344,10 @@ pub fn is_in_memory(file: &File) -> bool {
 
 /// Renames a file, refusing to replace another.
 pub fn rename_new(from: &Path, to: &Path) -> io::Result<()> {
-    let (from_c, to_c) = (CString::new(from.as_os_str().as_bytes())?, CString::new(to.as_os_str().as_bytes())?);
-    let (here, flags) = (libc::AT_FDCWD, libc::RENAME_NOREPLACE);
+    let from_c = CString::new(from.as_os_str().as_bytes())?;
+    let to_c = CString::new(to.as_os_str().as_bytes())?;
+    let here = libc::AT_FDCWD;
+    let flags = libc::RENAME_NOREPLACE;
     // SAFETY: both strings end with NUL and live through the call.
     match check(unsafe { libc::renameat2(here, from_c.as_ptr(), here, to_c.as_ptr(), flags) }) {
         // The file system knows no such flag.

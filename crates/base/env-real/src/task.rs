@@ -20,9 +20,12 @@ pub fn run_local(runtime: &Runtime, mut task: Pin<&mut dyn Future<Output = ()>>)
         let thread = poll_fn(|cx| Poll::Ready(cx.waker().clone())).await;
         let main = Arc::new(MainWaker { is_woken: AtomicBool::new(true), thread });
         let waker = Waker::from(Arc::clone(&main));
-        poll_fn(|_| match main.is_woken.swap(false, Ordering::AcqRel) {
-            true => task.as_mut().poll(&mut Context::from_waker(&waker)),
-            false => Poll::Pending,
+        poll_fn(|_| {
+            if main.is_woken.swap(false, Ordering::AcqRel) {
+                task.as_mut().poll(&mut Context::from_waker(&waker))
+            } else {
+                Poll::Pending
+            }
         })
         .await;
     });
@@ -56,7 +59,8 @@ mod tests {
 
     #[test]
     fn the_main_future_is_not_polled_for_the_work_of_other_tasks() {
-        let (mut other, mut polls) = (None, 0);
+        let mut other = None;
+        let mut polls = 0;
         let busy = || async {
             for _ in 0..100 {
                 tokio::task::yield_now().await;

@@ -201,7 +201,9 @@ mod tests {
 
     #[test]
     fn the_caller_and_every_worker_do_pieces_at_the_same_time() {
-        let (workers, all_inside, mut threads) = (Workers::new(3), Barrier::new(4), [None; 4]);
+        let workers = Workers::new(3);
+        let all_inside = Barrier::new(4);
+        let mut threads = [None; 4];
         for round in 1..=20 {
             workers.for_each(threads.iter_mut(), |slot| {
                 all_inside.wait();
@@ -229,7 +231,9 @@ mod tests {
 
     #[test]
     fn a_caller_does_not_wait_for_workers_that_are_busy_elsewhere() {
-        let (workers, entered, released) = (Workers::new(1), Barrier::new(3), Barrier::new(3));
+        let workers = Workers::new(1);
+        let entered = Barrier::new(3);
+        let released = Barrier::new(3);
         thread::scope(|scope| {
             let block = |_| {
                 entered.wait();
@@ -246,7 +250,9 @@ mod tests {
 
     #[test]
     fn a_panic_on_either_side_reaches_the_caller_after_the_other_piece_has_ended() {
-        let (workers, both_inside, caller) = (Workers::new(1), Barrier::new(2), thread::current().id());
+        let workers = Workers::new(1);
+        let both_inside = Barrier::new(2);
+        let caller = thread::current().id();
         for is_callers in [false, true, false] {
             let ended = AtomicUsize::new(0);
             let work = |_| {

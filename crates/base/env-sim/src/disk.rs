@@ -16,15 +16,12 @@ mod tests;
 const PAGE: usize = 4096;
 /// Bytes a sector: the unit of tearing.
 const SECTOR: usize = 512;
-/// Sectors a page.
 pub const SECTORS_PER_PAGE: usize = PAGE / SECTOR;
 
 /// Kinds of request, for counting and for choosing what fails.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum OpKind {
-    /// Reads.
     Read,
-    /// Writes.
     Write,
     /// Flushes.
     Flush,
@@ -37,7 +34,6 @@ pub enum OpKind {
 pub enum Fault {
     /// The `nth` request of `kind` fails with an input/output error; with `forever`, all later ones too.
     Fail {
-        /// Which requests count.
         kind: OpKind,
         /// How many of them succeed first.
         nth: u64,
@@ -71,7 +67,6 @@ pub enum Fault {
     },
     /// The `nth` request of `kind` never completes.
     Hang {
-        /// Which requests count.
         kind: OpKind,
         /// How many of them complete first.
         nth: u64,
@@ -106,11 +101,9 @@ enum Fate {
 /// Something wrong that was done, of which the disk said nothing.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Misdeed {
-    /// What it was.
     pub what: &'static str,
     /// The first page it concerns.
     pub page: u64,
-    /// How many pages.
     pub pages: u64,
 }
 
@@ -389,7 +382,8 @@ impl SimDisk {
             }
             Work::Write { first_page, pages } => {
                 self.completed[1] += 1;
-                let (offset, len) = (first_page * PAGE as u64, (pages.len() * PAGE) as u64);
+                let offset = first_page * PAGE as u64;
+                let len = (pages.len() * PAGE) as u64;
                 let grows = pages.len() as u64;
                 let used = (self.stable.len() + self.dirty.len()) as u64;
                 if failed {

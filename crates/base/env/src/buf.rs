@@ -127,7 +127,8 @@ mod pool {
         // Without a pool the thread is ending.
         let _ = POOL.try_with(|pool| {
             let pool = &mut *pool.borrow_mut();
-            let (class, kept_max) = (size.ilog2() as usize, KEPT_PAGES_MAX + pool.extra);
+            let class = size.ilog2() as usize;
+            let kept_max = KEPT_PAGES_MAX + pool.extra;
             if pool.kept + size > kept_max {
                 // What was in use lately is kept, the other sizes go.
                 pool.classes.iter_mut().enumerate().filter(|(other, _)| *other != class).for_each(|(_, c)| c.clear());

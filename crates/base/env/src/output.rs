@@ -142,7 +142,8 @@ mod tests {
     #[test]
     fn bytes_leave_in_the_order_they_came_whatever_the_size_of_a_send() {
         for step in [7, 4096, 1 << 20] {
-            let (mut output, mut expected) = (Output::new(), Vec::new());
+            let mut output = Output::new();
+            let mut expected = Vec::new();
             for i in 0..40u32 {
                 let piece = vec![i as u8; (i as usize * 977) % 40_000];
                 if i % 3 == 0 {

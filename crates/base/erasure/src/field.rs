@@ -4,7 +4,9 @@ const POLYNOMIAL: u16 = 0x11d;
 
 /// Powers of the generator, twice over, so that a sum of two logarithms needs no reduction.
 static POWERS: [u8; 510] = {
-    let (mut powers, mut value, mut exponent) = ([0; 510], 1u16, 0);
+    let mut powers = [0; 510];
+    let mut value = 1u16;
+    let mut exponent = 0;
     while exponent < powers.len() {
         powers[exponent] = value as u8;
         value = if value & 0x80 == 0 { value << 1 } else { (value << 1) ^ POLYNOMIAL };
@@ -14,7 +16,8 @@ static POWERS: [u8; 510] = {
 };
 
 static LOGARITHMS: [u8; 256] = {
-    let (mut logarithms, mut exponent) = ([0; 256], 0);
+    let mut logarithms = [0; 256];
+    let mut exponent = 0;
     while exponent < 255 {
         logarithms[POWERS[exponent] as usize] = exponent as u8;
         exponent += 1;

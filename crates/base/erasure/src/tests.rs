@@ -88,7 +88,8 @@ proptest! {
 
     #[test]
     fn all_kernels_agree_and_any_m_shards_give_the_others((data, order) in stripes()) {
-        let (count, parity) = (data.len(), order.len() - data.len());
+        let count = data.len();
+        let parity = order.len() - data.len();
         let inputs: Vec<&[u8]> = data.iter().map(Vec::as_slice).collect();
         let expected = apply(&Code::with_kernel(count, parity, Kernel::SCALAR).unwrap().encoder(), &inputs, parity);
         let shard = |position: &usize| data.iter().chain(&expected).nth(*position).unwrap().as_slice();

@@ -91,7 +91,6 @@ pub(crate) fn bucket_of(latency_us: u64) -> usize {
 
 /// The kinds of operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[expect(missing_docs, reason = "the names say it")]
 pub enum Kind {
     Read,
     Write,
@@ -117,7 +116,6 @@ impl Kind {
 /// All that was counted since a meter was created.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Totals {
-    /// The counters.
     pub counters: Counters,
     /// Operations by latency, for each of [`Kind::TIMED`]. The buckets are not cumulative.
     pub buckets: [[u64; BUCKETS]; Kind::TIMED.len()],

@@ -74,7 +74,8 @@ impl Meter {
     pub fn end(&mut self, now: Instant, began: Instant, kind: Kind, bytes: Option<u64>) {
         self.advance(now);
         self.in_flight = self.in_flight.saturating_sub(1);
-        let (counters, (count, volume, time)) = (&mut self.total.counters, kind.counters());
+        let counters = &mut self.total.counters;
+        let (count, volume, time) = kind.counters();
         counters.add(count, 1);
         match (bytes, volume) {
             (None, _) => counters.add(Counter::Errors, 1),

@@ -60,7 +60,6 @@ pub mod gauge {
     pub const LEADER_MS: &str = "leader_ms";
     /// Commands that this metadata server has committed as the leader.
     pub const COMMITS: &str = "commits";
-    /// Their bytes.
     pub const LOG_BYTES: &str = "log_bytes";
     /// Reads of the state that this metadata server has answered.
     pub const READS: &str = "reads";
@@ -116,7 +115,6 @@ pub struct Report {
     pub build: String,
     /// Present values, by the names in [`gauge`].
     pub gauges: BTreeMap<String, u64>,
-    /// Its I/O.
     pub figures: Figures,
     /// A client's volumes that are in use, the busiest first.
     pub volumes: Vec<(VolumeId, Figures)>,

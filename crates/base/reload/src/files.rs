@@ -16,9 +16,7 @@ pub enum TlsError {
     Read {
         /// What was looked for.
         what: &'static str,
-        /// The file.
         path: PathBuf,
-        /// What is wrong.
         reason: String,
     },
     /// The certificate and the key do not match, or are of an unsupported kind.
@@ -71,7 +69,6 @@ pub struct Files {
     client_authority: Option<Pem>,
 }
 
-/// What handshakes use.
 #[derive(Clone)]
 pub struct Loaded {
     pub config: Arc<ServerConfig>,

@@ -10,7 +10,6 @@ use std::sync::{Arc, Mutex, PoisonError, RwLock};
 /// A certificate that is being served.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Certificate {
-    /// Its file.
     pub path: PathBuf,
     /// The earliest end of a certificate in its chain, in seconds since 1970.
     pub expires: u64,

@@ -87,7 +87,8 @@ mod tests {
 
     #[test]
     fn one_seed_gives_one_sequence() {
-        let (mut a, mut b) = (Rng::new(7), Rng::new(7));
+        let mut a = Rng::new(7);
+        let mut b = Rng::new(7);
         assert!((0..1000).all(|_| a.next_u64() == b.next_u64()));
         assert_ne!(Rng::new(7).next_u64(), Rng::new(8).next_u64());
     }

@@ -2,6 +2,8 @@
 //!
 //! Start at [`ids`] for who is who, [`redundancy`] for `replicas=N[:M]`, [`units`] for blocks, sizes and time.
 
+#![warn(missing_docs)]
+
 mod global_id;
 pub mod hex;
 pub mod ids;

@@ -19,7 +19,8 @@ impl Network {
     /// Reads `ADDRESS/PREFIX`, or a single address. The prefix of an IPv4-mapped address may count in either family.
     pub fn parse(text: &str) -> Option<Self> {
         let Some((ip, prefix)) = text.split_once('/') else { return text.parse::<IpAddr>().ok().map(Self::from) };
-        let (ip, prefix): (IpAddr, u8) = (ip.parse().ok()?, prefix.parse().ok()?);
+        let ip: IpAddr = ip.parse().ok()?;
+        let prefix: u8 = prefix.parse().ok()?;
         let canonical = ip.to_canonical();
         let network = match prefix {
             _ if canonical == ip => IpNet::new(ip, prefix),

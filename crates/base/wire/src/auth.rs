@@ -284,7 +284,8 @@ pub struct Responder {
 impl Initiator {
     /// Starts a handshake; `nonce` must be fresh randomness of the operating system.
     pub fn new(key: ClusterKey, cluster_name: &str, cluster: Option<ClusterId>, us: Peer, nonce: [u8; 32]) -> Self {
-        let (cluster_name, Peer { node, level }) = (cluster_name.to_owned(), us);
+        let cluster_name = cluster_name.to_owned();
+        let Peer { node, level } = us;
         Self { key, hello: Hello { protocol: PROTOCOL_VERSION, level, cluster_name, cluster, node, nonce } }
     }
 
@@ -451,7 +452,8 @@ mod tests {
     fn an_initiator_takes_no_responder_without_the_key() {
         let key = ClusterKey::derive("stor1", "correct horse").unwrap();
         let other = ClusterKey::derive("stor1", "wrong horse!").unwrap();
-        let (initiator, cluster) = (Initiator::new(key.clone(), "stor1", None, CS, [1; 32]), ClusterId([7; 16]));
+        let initiator = Initiator::new(key.clone(), "stor1", None, CS, [1; 32]);
+        let cluster = ClusterId([7; 16]);
         let (challenge, impostor) = Responder::answer(&other, "stor1", cluster, MDS, [2; 32], &initiator.hello());
         let (proof, proven) = initiator.challenged(&challenge).unwrap();
         let transcript = impostor.unwrap().transcript;

@@ -75,7 +75,8 @@ impl Window {
     /// Takes an answered request out, and adapts the size to the time that it took.
     pub fn answered(&mut self, now: Instant, ticket: Ticket) {
         self.answered_bytes += ticket.size as u64;
-        let (took, bytes) = (now.saturating_since(ticket.sent), self.answered_bytes - ticket.answered_before);
+        let took = now.saturating_since(ticket.sent);
+        let bytes = self.answered_bytes - ticket.answered_before;
         let fitting = u128::from(bytes) * HORIZON.as_nanos() / took.as_nanos().max(1);
         let fitting = usize::try_from(fitting).unwrap_or(usize::MAX).clamp(self.size_min, WINDOW_MAX);
         if took < HORIZON {
@@ -104,7 +105,8 @@ mod tests {
 
     /// Keeps the window full for 2,000 answers on a link of `rate` bytes a second. Returns the last one's latency.
     fn drive(window: &mut Window, now: &mut Instant, rate: u64, size: usize) -> Duration {
-        let (mut sent, mut latency) = (VecDeque::new(), Duration::ZERO);
+        let mut sent = VecDeque::new();
+        let mut latency = Duration::ZERO;
         for _ in 0..2000 {
             while window.is_open() {
                 sent.push_back(window.take(*now, size));
@@ -120,7 +122,8 @@ mod tests {
 
     #[test]
     fn a_window_follows_the_rate_of_its_link_in_both_directions() {
-        let (mut window, mut now) = (Window::new(64 << 10, 64 << 10), Instant(0));
+        let mut window = Window::new(64 << 10, 64 << 10);
+        let mut now = Instant(0);
         for rate in [1 << 30, 250_000, 4 << 20, 100_000] {
             let latency = drive(&mut window, &mut now, rate, 32 << 10);
             let fitting = (rate as usize).min(WINDOW_MAX);

@@ -176,7 +176,8 @@ impl FrameHeader {
         }
         let field = |field, value: u64| FrameError::Field { field, value };
         let kind = FrameKind::from_byte(header.kind).ok_or_else(|| field("kind", u64::from(header.kind)))?;
-        let (prefix, payload) = (header.prefix_len.get() as usize, header.payload_len.get() as usize);
+        let prefix = header.prefix_len.get() as usize;
+        let payload = header.payload_len.get() as usize;
         let carries_data = matches!(kind, FrameKind::Data | FrameKind::DataReply | FrameKind::Forward);
         let prefix_max = if authenticated { FRAME_PREFIX_MAX } else { FRAME_UNAUTHENTICATED_MAX };
         if prefix > prefix_max {
@@ -236,7 +237,8 @@ impl FrameReader {
         let held = &self.bytes[self.start..];
         let Some(head) = held.first_chunk::<FRAME_HEADER_SIZE>() else { return Ok(None) };
         let (header, kind) = FrameHeader::parse(head, self.authenticated)?;
-        let (prefix_len, payload_len) = (header.prefix_len.get() as usize, header.payload_len.get() as usize);
+        let prefix_len = header.prefix_len.get() as usize;
+        let payload_len = header.payload_len.get() as usize;
         let body = &held[FRAME_HEADER_SIZE..];
         if body.len() < prefix_len + payload_len {
             return Ok(None);

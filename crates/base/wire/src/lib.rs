@@ -9,6 +9,8 @@
 //! Layouts and their history: `docs/formats/wire.md`. Invariant I19: no bytes panic a decoder or make it allocate
 //! more than they are long.
 
+#![warn(missing_docs)]
+
 pub mod auth;
 pub mod cs;
 pub mod data;

@@ -65,7 +65,8 @@ pub fn audit(text: &str) -> Option<Audit> {
         ("cairn", words) => (AuditRequest::Command { words: words.split(' ').map(str::to_owned).collect() }, ""),
         (method, rest) => {
             let (target, rest) = rest.split_once(' ').unwrap_or((rest, ""));
-            let (method, target) = (method.to_owned(), target.to_owned());
+            let method = method.to_owned();
+            let target = target.to_owned();
             (AuditRequest::Http { method, target, body: String::new(), volume: None }, rest)
         }
     };
@@ -90,7 +91,8 @@ mod tests {
 
     #[test]
     fn the_events_of_level_4_yield_their_facts() {
-        let (cs, mds) = (CsId(1025), MdsId(2));
+        let cs = CsId(1025);
+        let mds = MdsId(2);
         let state = |state, is_flapping| Some(EventFact::CsState { cs, state, is_flapping });
         for (code, text, fact) in [
             ("MDS-4010", "CS#1025 on a is active", state(CsState::Active, false)),
@@ -102,7 +104,8 @@ mod tests {
             ("MON-1039", "MDS#2 at 10.0.0.2:2510 was stopped", Some(EventFact::MdsLag { mds })),
             ("API-1001", "CS#1025 on a is active", None),
         ] {
-            let (code, text) = (code.to_owned(), text.to_owned());
+            let code = code.to_owned();
+            let text = text.to_owned();
             let event = ClusterEvent { number: 1, wall_ns: 0, severity: Severity::Info, code, text };
             assert_eq!(event_fact(&event), fact, "{}", event.text);
         }

@@ -187,7 +187,9 @@ impl Server {
     /// # Errors
     /// As that.
     pub async fn resize(&self, size: u64) -> io::Result<()> {
-        let (driver, index, id) = (self.driver, self.index, self.id.clone());
+        let driver = self.driver;
+        let index = self.index;
+        let id = self.id.clone();
         off_thread(move || driver.resize(index, &id, size)).await
     }
 
@@ -202,7 +204,8 @@ impl Server {
 #[expect(unsafe_code, reason = "prctl(2)")]
 pub fn protect_from_memory_pressure() {
     const PR_SET_IO_FLUSHER: libc::c_int = 57;
-    let (on, unused): (libc::c_ulong, libc::c_ulong) = (1, 0);
+    let on: libc::c_ulong = 1;
+    let unused: libc::c_ulong = 0;
     // SAFETY: the call takes no pointers.
     if unsafe { libc::prctl(PR_SET_IO_FLUSHER, on, unused, unused, unused) } != 0 {
         tracing::warn!("the device may stall when memory is short: PR_SET_IO_FLUSHER: {}", io::Error::last_os_error());
@@ -248,9 +251,12 @@ mod tests {
     #[test]
     fn nbd_takes_the_place_of_ublk_that_fails_and_both_errors_are_told() {
         let outcome = |preferred: Driver, working: &[Driver]| {
-            let start = async |driver: Driver| match working.contains(&driver) {
-                true => Ok(driver.name().to_owned()),
-                false => Err(io::Error::other(format!("no {}", driver.name()))),
+            let start = async |driver: Driver| {
+                if working.contains(&driver) {
+                    Ok(driver.name().to_owned())
+                } else {
+                    Err(io::Error::other(format!("no {}", driver.name())))
+                }
             };
             let started = with_fallback(preferred, "id", start).now_or_never().expect("nothing waits");
             started.unwrap_or_else(|error| error.to_string())

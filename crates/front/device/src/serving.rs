@@ -49,7 +49,8 @@ pub async fn serve<R: Record>(
     signal: impl Future<Output = ()>,
 ) -> Result<()> {
     let site = Site::new(&Local { cluster: cairn_export::attach(&client), client });
-    let (store, mut stop) = (&site.store, pin!(stop_requested(slot, signal)));
+    let store = &site.store;
+    let mut stop = pin!(stop_requested(slot, signal));
     let device = tokio::select! {
         biased;
         () = &mut stop => return Ok(()),
@@ -134,7 +135,8 @@ pub(crate) async fn present(
     (state.driver, state.index) = (server.driver(), Some(server.index()));
     slot.write(state)?;
     slot.link(state, &state.driver.node(server.index()))?;
-    let (record, session) = (record(state), client.session());
+    let record = record(state);
+    let session = client.session();
     store.commit(record.clone()).await?;
     state.phase = Phase::Serving;
     slot.write(state)?;

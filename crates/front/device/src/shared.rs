@@ -25,7 +25,8 @@ pub async fn serve_shared<R: Record>(
     if state.phase != Phase::Starting && state.node().is_none() {
         return Err(ServeError::Lost(Error::Refused("it was disconnected from outside".to_owned())));
     }
-    let (store, stop) = (Site::new(local).store, pin!(stop_requested(slot, signal)));
+    let store = Site::new(local).store;
+    let stop = pin!(stop_requested(slot, signal));
     let gate = Rc::new(Gate::default());
     let device: Rc<dyn BlockDevice> = Rc::new(Gated { volume, gate: Rc::clone(&gate) });
     let record = |state: &State| Batch::new().put_ephemeral(key, &describe(state));

@@ -30,7 +30,6 @@ pub enum Phase {
     Resuming,
     /// The server has given up.
     Failed {
-        /// Why.
         reason: String,
         /// The exit code for `attach`.
         code: i32,

@@ -100,7 +100,6 @@ impl Files {
         self.core.open(inode, flags, done);
     }
 
-    /// Reads.
     pub fn read(&self, handle: u64, offset: u64, len: u32, done: Outcome<Buf>) {
         self.core.read(handle, offset, len, then(done, join));
     }
@@ -108,14 +107,19 @@ impl Files {
     /// Writes at `offset` or, to `append`, at the end; `durable` as with `O_DSYNC`.
     pub fn write(&self, handle: u64, offset: u64, data: Buf, append: bool, durable: bool, done: Outcome<u32>) {
         let flags = if append { libc::O_APPEND } else { 0 } | if durable { libc::O_DSYNC } else { 0 };
-        let (caller, from_cache, kill_privileges) = (Caller::Thread(0), false, false);
+        let caller = Caller::Thread(0);
+        let from_cache = false;
+        let kill_privileges = false;
         let write = WriteArgs { offset, data, flags, from_cache, caller, kill_privileges };
         self.core.write(handle, write, then(done, |len| len));
     }
 
     /// The page cache writes back through a handle of its choice.
     pub fn write_back(&self, handle: u64, offset: u64, data: Buf, done: Outcome<u32>) {
-        let (caller, flags, from_cache, kill_privileges) = (Caller::Thread(0), 0, true, false);
+        let caller = Caller::Thread(0);
+        let flags = 0;
+        let from_cache = true;
+        let kill_privileges = false;
         let write = WriteArgs { offset, data, flags, from_cache, caller, kill_privileges };
         self.core.write(handle, write, then(done, |len| len));
     }

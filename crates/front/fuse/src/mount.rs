@@ -45,18 +45,14 @@ pub enum MountError {
     /// The log file could not be opened.
     #[error("open log file {path}")]
     Log {
-        /// The file.
         path: PathBuf,
-        /// Why.
         #[source]
         source: io::Error,
     },
     /// The kernel refused.
     #[error("mount {mountpoint}")]
     Mount {
-        /// Where.
         mountpoint: PathBuf,
-        /// Why.
         #[source]
         source: io::Error,
     },
@@ -66,7 +62,6 @@ pub enum MountError {
     /// Somebody uses it.
     #[error("{mountpoint} is in use{}", holders_text(.holders))]
     Busy {
-        /// Where.
         mountpoint: PathBuf,
         /// Processes that have files open or stand inside: id and name.
         holders: Vec<(u32, String)>,
@@ -74,9 +69,7 @@ pub enum MountError {
     /// The kernel refused to unmount.
     #[error("unmount {mountpoint}")]
     Unmount {
-        /// Where.
         mountpoint: PathBuf,
-        /// Why.
         #[source]
         source: io::Error,
     },
@@ -90,10 +83,7 @@ pub enum EndError {
         "the size and times of {files} files could not be sent to the metadata servers; the data last appended to them \
          is not visible"
     )]
-    Untold {
-        /// How many.
-        files: usize,
-    },
+    Untold { files: usize },
     /// Changes that `async-metadata` had deferred were not committed.
     #[error("changes to names and small files that had returned could not be committed, and are lost")]
     Uncommitted,
@@ -135,9 +125,10 @@ pub fn mount_with(runner: Arc<dyn Runner>, options: &MountOptions) -> Result<Mou
         return Err(mount_error(io::Error::new(io::ErrorKind::Unsupported, reason)));
     }
     let (notices, notices_received) = mpsc::channel();
-    let (core_log, settings) =
-        (log.clone(), Settings { counts_blocks: true, ..options.settings(writes_before_it_forgets()) });
-    let (async_metadata, fail_on_no_space) = (options.async_metadata, options.fail_on_no_space);
+    let core_log = log.clone();
+    let settings = Settings { counts_blocks: true, ..options.settings(writes_before_it_forgets()) };
+    let async_metadata = options.async_metadata;
+    let fail_on_no_space = options.fail_on_no_space;
     let small = cairn_vfs::small::Options { async_metadata, fail_on_no_space, is_stateless: false, log: log.clone() };
     runner.start(Box::new(move |backend| {
         let backend = Rc::clone(&backend).with_small_files(small).unwrap_or(backend);
@@ -181,7 +172,8 @@ fn enter_subdirectory(runner: &dyn Runner, id: u64, path: &str) -> Result<InodeI
     if path == "/" {
         return Ok(InodeId::ROOT);
     }
-    let ((tell, told), wanted) = (mpsc::channel(), path.to_owned());
+    let (tell, told) = mpsc::channel();
+    let wanted = path.to_owned();
     let enter = move |core: &Rc<Core>| subdirectory::enter(core, wanted, move |root| drop(tell.send(root)));
     runner.run(Box::new(move || with_core(id, enter)));
     told.recv().unwrap_or_else(|_| Err(SubdirectoryError::Lookup(path.to_owned(), cairn_vfs::Errno::EIO)))
@@ -310,7 +302,8 @@ fn seen_by(mountpoint: &Path) -> Vec<(u32, String)> {
 }
 
 fn copies_text(mountpoint: &Path) -> String {
-    let (path, holders) = (mountpoint.display(), holders_text(&seen_by(mountpoint)));
+    let path = mountpoint.display();
+    let holders = holders_text(&seen_by(mountpoint));
     format!("{path} is unmounted here, but still used in another mount namespace{holders}; waiting")
 }
 
@@ -360,7 +353,8 @@ impl Mounted {
     /// after it has gone here. The log says so when that takes a while; dropping the sender says that it has ended.
     fn tell_of_copies(&self) -> mpsc::Sender<()> {
         let (ended, end) = mpsc::channel();
-        let (log, mountpoint) = (self.log.clone(), self.mountpoint.clone());
+        let log = self.log.clone();
+        let mountpoint = self.mountpoint.clone();
         let tell = move || {
             if end.recv_timeout(TELL_AFTER) == Err(mpsc::RecvTimeoutError::Timeout) {
                 log.line(format_args!("{}", copies_text(&mountpoint)));
@@ -414,7 +408,8 @@ impl Mounted {
     }
 
     fn close(&self) -> Result<(), EndError> {
-        let (id, (closed, all_closed)) = (self.id, mpsc::channel());
+        let id = self.id;
+        let (closed, all_closed) = mpsc::channel();
         let closing = move || {
             with_core(id, |core| {
                 core.close_all(Box::new(move |outcome| _ = closed.send(outcome.is_ok())));

@@ -17,7 +17,6 @@ pub(crate) const COMMIT_ATTRIBUTE: &CStr = c"system.cairn.commit";
 pub struct MountEntry {
     /// `major:minor` of the file system.
     pub device: String,
-    /// The mount point.
     pub mountpoint: PathBuf,
     /// The file system type, such as `fuse.cairn`.
     pub fs_type: String,

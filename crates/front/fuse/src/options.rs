@@ -13,7 +13,6 @@ const SOURCE_MAX: usize = 1024;
 pub struct MountOptions {
     /// Name of the cluster.
     pub cluster: String,
-    /// Where.
     pub mountpoint: PathBuf,
     /// The directory of the cluster that is the root of the mount: `/`, or such as `/a/b`. See [`Self::set_subdir`].
     pub subdir: String,
@@ -90,16 +89,10 @@ pub enum MountArgsError {
     },
     /// A source of the wrong form.
     #[error("`{source_name}` is not cairn://NAME")]
-    Source {
-        /// What was given.
-        source_name: String,
-    },
+    Source { source_name: String },
     /// A word too many.
     #[error("unexpected argument `{argument}`")]
-    Argument {
-        /// The word.
-        argument: String,
-    },
+    Argument { argument: String },
     /// A flag without its value.
     #[error("`{flag}` needs a value")]
     ValueMissing {
@@ -108,20 +101,10 @@ pub enum MountArgsError {
     },
     /// A value of the wrong form.
     #[error("mount option `{option}`: `{value}` is not {expected}")]
-    Value {
-        /// The option.
-        option: String,
-        /// What was given.
-        value: String,
-        /// What would do.
-        expected: &'static str,
-    },
+    Value { option: String, value: String, expected: &'static str },
     /// An option nobody knows.
     #[error("unknown mount option `{option}`; see docs/guide/mount.md for the supported options")]
-    Option {
-        /// The option.
-        option: String,
-    },
+    Option { option: String },
     /// `-N`, which would otherwise mount in the wrong namespace.
     #[error("mounting in another namespace (-N) is not supported; run mount under `nsenter --mount` instead")]
     Namespace,
@@ -298,7 +281,8 @@ impl MountOptions {
 
 /// Splits a list at its commas. A value in double quotes may contain commas, as SELinux contexts do.
 fn split_options(list: &str) -> Vec<&str> {
-    let (mut options, mut rest) = (Vec::new(), list);
+    let mut options = Vec::new();
+    let mut rest = list;
     while !rest.is_empty() {
         let first = rest.split(',').next().unwrap_or_default();
         let opening = first.find("=\"").map(|at| at + 2);
@@ -335,7 +319,10 @@ fn cluster_name(source: &str) -> Result<&str, MountArgsError> {
 /// # Errors
 /// [`MountArgsError`] names what is missing, malformed or unknown.
 pub fn parse_mount_args(arguments: &[String]) -> Result<MountArgs, MountArgsError> {
-    let (mut words, mut lists, mut fake, mut sloppy) = (Vec::new(), Vec::new(), false, false);
+    let mut words = Vec::new();
+    let mut lists = Vec::new();
+    let mut fake = false;
+    let mut sloppy = false;
     let mut rest = arguments.iter();
     while let Some(argument) = rest.next() {
         let mut value =

@@ -131,7 +131,8 @@ struct Follower {
 impl Follower {
     async fn follow(&mut self, store: &Store, mut changes: Subscription) -> Result<(), Error> {
         let context = "could not read the iSCSI configuration, so the previous one stays";
-        let (duty, mut is_stale) = (Duty::new("iscsi-configuration", context, Backoff::fixed(RETRY_PAUSE)), false);
+        let duty = Duty::new("iscsi-configuration", context, Backoff::fixed(RETRY_PAUSE));
+        let mut is_stale = false;
         loop {
             let has_failed = self.volumes.values().any(|volume| !volume.is_online() && !volume.is_opening);
             tokio::select! {
@@ -181,7 +182,8 @@ impl Follower {
     fn open_missing(&mut self) {
         for (&key, volume) in self.volumes.iter_mut().filter(|(_, it)| !it.is_online() && !it.is_opening) {
             volume.is_opening = true;
-            let (gateway, known) = (self.gateway.clone(), volume.unit.clone());
+            let gateway = self.gateway.clone();
+            let known = volume.unit.clone();
             self.opening.spawn_local(async move { (key, Volume::open(&gateway, key, known).await) });
         }
     }
@@ -208,7 +210,8 @@ impl Follower {
                 volume: key.0,
                 reason: volume.error.clone().unwrap_or_else(|| "the volume is being opened".to_owned()),
             });
-            let (revision, offline) = (self.config.revision, offline.collect());
+            let revision = self.config.revision;
+            let offline = offline.collect();
             self.status.send_replace(GatewayStatus { revision, offline, sessions: Vec::new() });
         }
     }
@@ -243,7 +246,8 @@ fn chap(account: &Account) -> cairn_iscsi_proto::Account {
 
 /// Ends a RESERVE(6) that an earlier process of this gateway left. It asks before any session can send a command.
 fn release_stale(unit: &Rc<dyn Unit>, port: u16) {
-    let (state, unit) = (unit.reservations(), Rc::clone(unit));
+    let state = unit.reservations();
+    let unit = Rc::clone(unit);
     cairn_env_real::spawn_local(async move {
         if let Some(stale) = state.await.ok().and_then(|it| it.legacy_holder).filter(|it| it.port == port) {
             let _ = unit.reserve(&Rc::new(stale), cairn_target::reservations::Command::LegacyRelease).await;

@@ -251,7 +251,8 @@ impl Connection {
     /// Sends until the output is empty or the socket is full; then the task is woken when it is not. True when
     /// anything went out.
     fn send_all(&self, state: &mut State, cx: &mut Context<'_>) -> bool {
-        let (before, wanted) = (state.output.len(), state.transport.wants_write());
+        let before = state.output.len();
+        let wanted = state.transport.wants_write();
         while !state.write_closed && (!state.output.is_empty() || state.transport.wants_write()) {
             if state.send(&self.stream) {
                 continue;

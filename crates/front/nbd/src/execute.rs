@@ -51,7 +51,8 @@ fn submit(connection: &Rc<Connection>, device: &Rc<dyn BlockDevice>, ticket: Tic
 
 /// For an operation that has no forced unit access of its own: a flush behind it has the same effect.
 fn submit_then_flush(connection: &Rc<Connection>, device: &Rc<dyn BlockDevice>, ticket: Ticket, op: BlockOp) {
-    let (connection, behind) = (Rc::clone(connection), Rc::clone(device));
+    let connection = Rc::clone(connection);
+    let behind = Rc::clone(device);
     let done = move |result: BlockResult| match result {
         Ok(_) => submit(&connection, &behind, ticket, BlockOp::Flush),
         Err(error) => connection.complete(ticket, Err(error)),
@@ -156,7 +157,8 @@ impl Provision {
             return;
         }
         let Some(ticket) = progress.ticket.take() else { return };
-        let (error, fua) = (progress.error.take(), progress.fua);
+        let error = progress.error.take();
+        let fua = progress.fua;
         drop(progress);
         match error {
             Some(error) => self.connection.complete(ticket, Err(error)),

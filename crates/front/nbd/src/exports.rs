@@ -14,10 +14,7 @@ use tokio::sync::Notify;
 pub enum InsertError {
     /// The name is in use.
     #[error("there is an export named `{name}` already")]
-    Taken {
-        /// The name.
-        name: String,
-    },
+    Taken { name: String },
     /// The protocol allows 4096 bytes without a zero byte for a name and for a description.
     #[error("an export name or description of {size} bytes, or with a zero byte; 4096 bytes at most")]
     Text {

@@ -47,8 +47,10 @@ pub async fn keep(
     mut volume: Attachment,
 ) -> cairn_service::operation::Error {
     loop {
-        let ((sender, placed), lost) = (tokio::sync::oneshot::channel(), volume.clone());
-        let (theirs, export) = (exports.clone(), name.clone());
+        let (sender, placed) = tokio::sync::oneshot::channel();
+        let lost = volume.clone();
+        let theirs = exports.clone();
+        let export = name.clone();
         let what = if volume.is_snapshot() { "its snapshot was deleted" } else { "the lease of its volume is lost" };
         // The gate is in place before the first operation fails, so nothing that a client had under way gets past it.
         volume.on_lost(move || {

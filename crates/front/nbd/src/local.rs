@@ -58,7 +58,8 @@ impl LocalStream {
     }
 
     pub(crate) fn try_read(&self, bufs: &mut [IoSliceMut<'_>]) -> io::Result<usize> {
-        let (space, mut short) = (bufs.iter().map(|buf| buf.len()).sum::<usize>(), None);
+        let space = bufs.iter().map(|buf| buf.len()).sum::<usize>();
+        let mut short = None;
         let result = self.readable.try_io(Interest::READABLE, |_| match self.socket().read_vectored(bufs)? {
             // The socket is empty now. `WouldBlock` tells tokio so, which saves the system call that would find out.
             count if (1..space).contains(&count) => {

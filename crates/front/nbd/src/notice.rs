@@ -9,25 +9,20 @@ use std::io;
 pub enum Notice {
     /// A client chose an export.
     Started {
-        /// Who it is.
         peer: String,
-        /// The export.
         export: String,
         /// True when the connection is encrypted.
         tls: bool,
     },
     /// A connection is over.
     Ended {
-        /// Who it was.
         peer: String,
         /// The export, if it got that far.
         export: Option<String>,
-        /// Why.
         ending: Ending,
     },
     /// A connection was turned away: there are too many.
     TooMany {
-        /// Who it was.
         peer: String,
         /// How many are allowed.
         connections_max: usize,

@@ -100,7 +100,8 @@ pub async fn list(handle: &Handle) -> Result<Vec<Client>, Error> {
             Some(takeover) if *takeover > record.revision => ClientState::Reclaiming,
             _ => ClientState::Active,
         };
-        let (ClientRecord { name, address, since }, locks) = (record.value, locks.remove(&key).unwrap_or_default());
+        let ClientRecord { name, address, since } = record.value;
+        let locks = locks.remove(&key).unwrap_or_default();
         Some(Client { id: key.to_string(), server: keys.0, address: address.to_string(), name, since, state, locks })
     });
     Ok(described.collect())
@@ -153,7 +154,8 @@ async fn current_path(handle: &Handle, inode: InodeId, path: Option<String>) -> 
 /// # Errors
 /// See the module; `MdsError::Refused` when its server has not done it in time.
 pub async fn evict(handle: &Handle, id: &str) -> Result<(), Error> {
-    let (store, wanted) = (handle.store(), ClientKey::parse(id));
+    let store = handle.store();
+    let wanted = ClientKey::parse(id);
     let known = revisions(&store, CLIENTS).await?;
     let found = known.keys().filter_map(|key| client_of(key)).find(|(_, client)| Some(*client) == wanted);
     let (keys, client) = found.ok_or_else(|| MdsError::NotFound(format!("the NFS client {id:?}")))?;
@@ -200,7 +202,8 @@ async fn remove(store: &Store, keys: &Keys, only: Option<ClientKey>) -> Result<(
     let holders: BTreeSet<ClientKey> = held.iter().map(|it| it.client).collect();
     for stored in store.list::<ClientRecord>(&keys.clients()).await? {
         let Some((_, client)) = client_of(&stored.key).filter(|(_, client)| is_meant(*client)) else { continue };
-        let (batch, end) = (step(revision).delete(stored.key), only.map_or(End::ServerGone, |_| End::Evicted));
+        let batch = step(revision).delete(stored.key);
+        let end = only.map_or(End::ServerGone, |_| End::Evicted);
         revision = store.commit(end.report(batch, keys, &stored.value, holders.contains(&client))).await?;
     }
     for key in revisions(store, &keys.evictions()).await?.into_keys() {
@@ -228,7 +231,8 @@ impl Reaper {
     /// See the module.
     pub async fn step(&mut self, handle: &Handle) -> Result<(), Error> {
         // A failure starts the count over: while the cluster does not answer, no server can return.
-        let (store, earlier) = (handle.store(), std::mem::take(&mut self.absent));
+        let store = handle.store();
+        let earlier = std::mem::take(&mut self.absent);
         let mut absent = BTreeMap::new();
         for (key, revision) in revisions(&store, SERVERS).await? {
             let keys = Keys(key[SERVERS.len()..].to_owned());

@@ -59,7 +59,8 @@ pub struct NewExport {
 impl From<ExportRecord> for Export {
     fn from(record: ExportRecord) -> Self {
         let ExportRecord { read_only, root_squash, privileged_ports, .. } = record;
-        let (id, networks) = (id_text(record.id), record.networks.into_iter().map(String::from).collect());
+        let id = id_text(record.id);
+        let networks = record.networks.into_iter().map(String::from).collect();
         Self { id, path: record.path, networks, read_only, root_squash, privileged_ports }
     }
 }

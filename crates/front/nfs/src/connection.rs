@@ -28,7 +28,8 @@ pub(crate) async fn read_record(
     let mut record = Vec::new();
     loop {
         let mark = input.read_u32().await?;
-        let (start, size) = (record.len(), (mark & !LAST_FRAGMENT) as usize);
+        let start = record.len();
+        let size = (mark & !LAST_FRAGMENT) as usize;
         if start + size > SMALL_RECORD_MAX && start + size > size_max() {
             return Err(io::Error::new(io::ErrorKind::InvalidData, format!("a record of {} bytes", start + size)));
         }
@@ -46,7 +47,8 @@ pub(crate) async fn serve(state: Rc<State>, mut stream: TcpStream, client: Socke
     socket2::SockRef::from(&stream).set_tcp_keepalive(&socket2::TcpKeepalive::new().with_time(KEEPALIVE))?;
     let (input, mut output) = stream.split();
     let (replies, mut ready) = mpsc::unbounded_channel::<(Vec<u8>, OwnedSemaphorePermit)>();
-    let (mut input, permits) = (BufReader::new(input), Arc::new(Semaphore::new(CALLS_MAX)));
+    let mut input = BufReader::new(input);
+    let permits = Arc::new(Semaphore::new(CALLS_MAX));
     let (peer, mut callbacks) = Peer::new(client);
     // Once admitted, a client is told that its export has gone instead of being disconnected.
     let was_admitted = state.admits(client);
@@ -59,7 +61,9 @@ pub(crate) async fn serve(state: Rc<State>, mut stream: TcpStream, client: Socke
                 state.v4.callback_answered(&peer, &record);
                 continue;
             };
-            let (state, replies, peer) = (Rc::clone(&state), replies.clone(), peer.clone());
+            let state = Rc::clone(&state);
+            let replies = replies.clone();
+            let peer = peer.clone();
             tokio::task::spawn_local(async move {
                 let _ = replies.send((state.answer(&peer, xid, record).await, permit));
             });

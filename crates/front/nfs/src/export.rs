@@ -83,9 +83,10 @@ pub(crate) fn export_of(handle: &[u8]) -> Option<u64> {
 impl ExportRecord {
     pub fn admits(&self, client: SocketAddr) -> bool {
         let ip = client.ip().to_canonical();
-        let is_listed = match self.networks.is_empty() {
-            true => ip.is_loopback(),
-            false => self.networks.iter().any(|network| network.contains(ip)),
+        let is_listed = if self.networks.is_empty() {
+            ip.is_loopback()
+        } else {
+            self.networks.iter().any(|network| network.contains(ip))
         };
         is_listed && (!self.privileged_ports || client.port() < 1024)
     }

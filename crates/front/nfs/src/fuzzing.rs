@@ -8,8 +8,12 @@ use cairn_vfs::core::Core;
 use std::rc::Rc;
 
 pub(crate) fn export() -> ExportRecord {
-    let (path, root, networks) = ("/".to_owned(), InodeId::ROOT.0, Vec::new());
-    let (read_only, root_squash, privileged_ports) = (false, false, false);
+    let path = "/".to_owned();
+    let root = InodeId::ROOT.0;
+    let networks = Vec::new();
+    let read_only = false;
+    let root_squash = false;
+    let privileged_ports = false;
     let numbering = crate::export::Numbering::Stable;
     ExportRecord { id: 1, path, root, secret: [1; 16], networks, read_only, root_squash, privileged_ports, numbering }
 }

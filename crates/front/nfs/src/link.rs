@@ -51,7 +51,9 @@ impl Link {
             self.state.v4.callback_answered(&self.peer, &record);
             return Vec::new();
         };
-        let (state, peer, (sender, reply)) = (Rc::clone(&self.state), self.peer.clone(), oneshot::channel());
+        let state = Rc::clone(&self.state);
+        let peer = self.peer.clone();
+        let (sender, reply) = oneshot::channel();
         cairn_env_real::runtime::spawn(async move {
             let _ = sender.send(state.answer(&peer, xid, record).await.split_off(MARK_SIZE));
         });

@@ -22,8 +22,9 @@ pub(crate) fn run(mut call: Call<'_>, port: u16) -> Outcome {
         (2, NULL) => Ok(Vec::new()),
         (2, GETPORT) => {
             let arguments = &mut call.arguments;
-            let (program, version, protocol): (u32, u32, u32) =
-                (arguments.fixed()?, arguments.fixed()?, arguments.fixed()?);
+            let program: u32 = arguments.fixed()?;
+            let version: u32 = arguments.fixed()?;
+            let protocol: u32 = arguments.fixed()?;
             let is_served = SERVED.contains(&(program, version)) && protocol == TCP;
             Ok(rpc::pack(&if is_served { u32::from(port) } else { 0 }))
         }

@@ -33,7 +33,8 @@ mod tests {
 
     #[test]
     fn clients_and_their_locks_are_client_state_and_exports_are_not() {
-        let (keys, client) = (Keys("a".to_owned()), ClientKey::parse("00000000000000ff").unwrap());
+        let keys = Keys("a".to_owned());
+        let client = ClientKey::parse("00000000000000ff").unwrap();
         let state = [keys.client(client), keys.eviction(client), keys.holdings(cairn_types::InodeId(7), client)];
         assert!(state.iter().all(|key| is_client_state(key)));
         assert!(!is_client_state("nfs/exports/nfs-a") && !is_client_state(&keys.server()));

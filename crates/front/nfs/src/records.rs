@@ -177,7 +177,8 @@ mod tests {
 
     #[test]
     fn a_key_names_its_server_even_if_that_has_a_dash() {
-        let (keys, client) = (Keys("a-b".into()), ClientKey(255));
+        let keys = Keys("a-b".into());
+        let client = ClientKey(255);
         let key = keys.holdings(InodeId(12), client);
         assert_eq!(key, "files/locks/12/nfs-a-b-00000000000000ff");
         let stored = StoredHoldings::new(&key, Holdings::default()).unwrap();

@@ -20,7 +20,8 @@ pub(crate) struct Replies {
 impl Replies {
     /// The reply of the first call with this key, which may still be running.
     pub fn once(&self, key: Key, run: impl Future<Output = Vec<u8>> + 'static) -> Reply {
-        let (mut by_key, mut order) = (self.by_key.borrow_mut(), self.oldest_first.borrow_mut());
+        let mut by_key = self.by_key.borrow_mut();
+        let mut order = self.oldest_first.borrow_mut();
         if order.len() > REPLIES_MAX
             && let Some(oldest) = order.pop_front()
         {

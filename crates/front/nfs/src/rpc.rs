@@ -94,8 +94,11 @@ impl User {
             return Ok(Self { uid: NOBODY, gid: NOBODY, groups: Vec::new() });
         }
         let mut body = Reader(body);
-        let (_stamp, _machine) = (body.fixed::<u32>()?, body.opaque()?);
-        let (uid, gid, count): (u32, u32, u32) = (body.fixed()?, body.fixed()?, body.fixed()?);
+        let _stamp = body.fixed::<u32>()?;
+        let _machine = body.opaque()?;
+        let uid: u32 = body.fixed()?;
+        let gid: u32 = body.fixed()?;
+        let count: u32 = body.fixed()?;
         if flavor != AUTH_SYS || count > GROUPS_MAX {
             return Err(Failure::Credentials);
         }
@@ -124,7 +127,8 @@ pub(crate) struct Call<'a> {
 /// The transaction id of a call; none for anything else.
 pub(crate) fn xid(record: &[u8]) -> Option<u32> {
     let mut reader = Reader(record);
-    let (xid, kind): (u32, u32) = (reader.fixed().ok()?, reader.fixed().ok()?);
+    let xid: u32 = reader.fixed().ok()?;
+    let kind: u32 = reader.fixed().ok()?;
     (kind == 0).then_some(xid)
 }
 
@@ -134,7 +138,9 @@ impl<'a> Call<'a> {
         if reader.fixed::<u32>()? != 2 {
             return Err(Failure::RpcVersion);
         }
-        let (program, version, procedure) = (reader.fixed()?, reader.fixed()?, reader.fixed()?);
+        let program = reader.fixed()?;
+        let version = reader.fixed()?;
+        let procedure = reader.fixed()?;
         let user = User::read(reader.fixed()?, reader.opaque()?).map_err(|_| Failure::Credentials)?;
         let _verifier = (reader.fixed::<u32>()?, reader.opaque()?);
         Ok(Self { program, version, procedure, user, arguments: reader })

@@ -53,7 +53,8 @@ pub(crate) struct State {
 
 impl State {
     pub fn new(files: Rc<Core>, handle: Option<Handle>, port: u16) -> Self {
-        let (reloading, boot) = (Mutex::new(()), u64::from_le_bytes(cairn_env_real::random_bytes()));
+        let reloading = Mutex::new(());
+        let boot = u64::from_le_bytes(cairn_env_real::random_bytes());
         let fence = Fence::new(&files);
         let v4 = v4::Service::new(&files, &fence, handle.as_ref().map(Handle::store));
         Self {
@@ -138,7 +139,8 @@ impl State {
         if !Call::read(&record).is_ok_and(runs_once) {
             return rpc::reply(xid, self.route(client, &record).await);
         }
-        let (key, state) = ((client.ip(), xid, crc32c(&record)), Rc::clone(&self));
+        let key = (client.ip(), xid, crc32c(&record));
+        let state = Rc::clone(&self);
         let run = async move {
             let outcome = state.route(client, &record).await;
             let busy = (nfsstat3::NFS3ERR_JUKEBOX as u32).to_be_bytes();
@@ -225,7 +227,8 @@ impl Server {
     /// Serves until the future is dropped, which closes all connections, or until the client is revoked.
     pub fn run(&mut self, listeners: Vec<TcpListener>) -> LocalBoxFuture<'_, ()> {
         Box::pin(async move {
-            let (mut tasks, permits) = (tokio::task::JoinSet::new(), Arc::new(Semaphore::new(CONNECTIONS_MAX)));
+            let mut tasks = tokio::task::JoinSet::new();
+            let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
             for listener in listeners {
                 if let Some(address) = listener.local_addr().ok().filter(|it| it.port() == portmap::PORT) {
                     tasks.spawn_local(portmap::serve_udp(address, self.state.port));

@@ -69,7 +69,9 @@ fn admit(connection: &Connection, connect: &Connect) -> Result<Rc<Controller>, R
     }
     let id = subsystem.allocate_controller_id(server.config.port).ok_or(busy("all controller ids are in use"))?;
     if subsystem.nqn != DISCOVERY_NQN {
-        let (host, peer, nqn) = (&connect.host_nqn, connection.peer, &subsystem.nqn);
+        let host = &connect.host_nqn;
+        let peer = connection.peer;
+        let nqn = &subsystem.nqn;
         tracing::info!("host {host} at {peer} is connected to {nqn} (controller {id})");
     }
     Ok(Controller::new(Rc::clone(server), subsystem, id, connect))

@@ -353,7 +353,8 @@ pub async fn add_namespace(handle: &Handle, name: &str, new: &NewNamespace) -> R
         }
     }
     find(handle, name).await?;
-    let (block_size, mut id) = (settle_block_size(handle, info.clone(), new.block_size).await?, 0);
+    let block_size = settle_block_size(handle, info.clone(), new.block_size).await?;
+    let mut id = 0;
     let add = |record: &mut SubsystemRecord| {
         let name = &record.name;
         if let Some(old) = record.namespaces.iter().find(|it| it.volume == info.volume.0) {

@@ -307,7 +307,8 @@ impl Connection {
     fn read(&self, cx: &mut Context<'_>) -> io::Result<bool> {
         let State { session, input } = &mut *self.state.borrow_mut();
         let payload = if input.is_empty() { session.payload_mut() } else { &mut [] };
-        let (awaited, space) = (payload.len(), input.space());
+        let awaited = payload.len();
+        let space = input.space();
         let capacity = awaited + space.len();
         let mut slices = [IoSliceMut::new(payload), IoSliceMut::new(space)];
         let mut count = 0;

@@ -34,7 +34,9 @@ pub(crate) struct Controller {
 
 impl Controller {
     pub fn new(server: Rc<Shared>, subsystem: Rc<Subsystem>, id: u16, connect: &Connect) -> Rc<Self> {
-        let (nqn, serial, host_id) = (subsystem.nqn.clone(), subsystem.serial.clone(), connect.host_id);
+        let nqn = subsystem.nqn.clone();
+        let serial = subsystem.serial.clone();
+        let host_id = connect.host_id;
         let state = proto::Controller::new(ControllerInfo { id, nqn, serial, host_id }, connect.keep_alive_ms);
         let state = state
             .with_io_queues_max(capacity::io_queues_max(server.config.connections_max, server.controller_count.get()));
@@ -90,7 +92,9 @@ impl Controller {
         }
         self.server.controller_count.update(|count| count - 1);
         self.subsystem.controllers.borrow_mut().remove(&self.id);
-        let (id, host, nqn) = (self.id, &self.host_nqn, &self.subsystem.nqn);
+        let id = self.id;
+        let host = &self.host_nqn;
+        let nqn = &self.subsystem.nqn;
         match ending {
             Ending::Closed if nqn == proto::DISCOVERY_NQN => {}
             Ending::Closed | Ending::SubsystemStopped | Ending::ServerStopped => {
@@ -175,7 +179,8 @@ impl Inventory for View<'_> {
     }
 
     fn discovery(&self) -> (u64, Vec<DiscoveryEntry>) {
-        let (server, host) = (&self.controller.server, &self.controller.host_nqn);
+        let server = &self.controller.server;
+        let host = &self.controller.host_nqn;
         let is_loopback = |address: SocketAddr| address.ip().is_loopback();
         let is_reachable = |address| address != self.admin.local && (self.admin.is_loopback() || !is_loopback(address));
         let mut portals = vec![(server.config.port, self.admin.local)];

@@ -48,14 +48,16 @@ pub(crate) fn execute(connection: &Rc<Connection>, controller: &Rc<Controller>, 
         }
         (Ok(Io::Block(op)), Some(namespace), _) => {
             connection.begin_operation(controller);
-            let (owner, unit) = (Rc::clone(connection), Rc::clone(&namespace.unit));
+            let owner = Rc::clone(connection);
+            let unit = Rc::clone(&namespace.unit);
             // The completion keeps the volume open if the namespace is removed meanwhile.
             let done = move |result| owner.complete_operation(ticket, &reply(&namespace, result));
             unit.submit(&controller.nexus, op, &connection.abort, Box::new(done));
         }
         (Ok(io), Some(namespace), _) => {
             connection.begin_operation(controller);
-            let (connection, controller) = (Rc::clone(connection), Rc::clone(controller));
+            let connection = Rc::clone(connection);
+            let controller = Rc::clone(controller);
             tokio::task::spawn_local(async move {
                 let outcome = run_steps(&connection.abort, &controller, &namespace, io, command.data_size()).await;
                 connection.complete_operation(ticket, &outcome.unwrap_or_else(|error| reply(&namespace, Err(error))));
@@ -72,7 +74,8 @@ fn compare_and_write(
     (compare, write): (Ticket, Ticket),
 ) {
     connection.begin_operation(controller);
-    let (owner, unit) = (Rc::clone(connection), Rc::clone(&namespace.unit));
+    let owner = Rc::clone(connection);
+    let unit = Rc::clone(&namespace.unit);
     let done = move |result| {
         let first = reply(&namespace, result);
         let second = if first.status == Status::COMPARE_FAILURE { Status::ABORTED_FAILED_FUSED } else { first.status };

@@ -12,7 +12,6 @@ use std::time::Duration;
 /// How often the gateways are looked at, and a failed update is tried again.
 const TICK: Duration = Duration::from_secs(1);
 
-/// See the module.
 pub struct Follower {
     server: Server,
     gateway: Gateway,
@@ -105,7 +104,9 @@ impl Follower {
             if opened.contains(namespace) {
                 continue;
             }
-            let (id, block_size, read_only) = (namespace.id, namespace.block_size, namespace.read_only);
+            let id = namespace.id;
+            let block_size = namespace.block_size;
+            let read_only = namespace.read_only;
             match self.gateway.open(VolumeId(namespace.volume), read_only).await {
                 Ok(unit) => self.server.attach(&new.nqn, NamespaceSettings { id, block_size, read_only }, unit),
                 Err(error) if is_not_found(&error) => {

@@ -31,9 +31,7 @@ pub enum Error {
 /// Who connects to what.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// The gateway.
     pub address: SocketAddr,
-    /// The subsystem.
     pub subsystem_nqn: String,
     /// The host's name.
     pub host_nqn: String,
@@ -64,7 +62,6 @@ impl Options {
 pub struct Completion {
     /// The id that [`Queue::submit`] returned.
     pub id: u16,
-    /// Its status.
     pub status: Status,
     /// Dwords 0 and 1.
     pub result: u64,
@@ -126,7 +123,8 @@ impl Queue {
         while self.outstanding.contains_key(&self.id_next) {
             self.id_next = self.id_next.wrapping_add(1);
         }
-        let (id, size) = (self.id_next, data.len().max(read_size) as u32);
+        let id = self.id_next;
+        let size = data.len().max(read_size) as u32;
         self.id_next = id.wrapping_add(1);
         if (1..=IN_CAPSULE_SIZE_MAX).contains(&data.len()) {
             let command = command.addressed(id, SGL_IN_CAPSULE, size);
@@ -206,15 +204,18 @@ impl Queue {
         if self.reader.buffer().is_empty() {
             self.send()?;
         }
-        let (digests, mut bytes) = (self.encoder.digests, Vec::with_capacity(pdu::HEADER_SIZE));
+        let digests = self.encoder.digests;
+        let mut bytes = Vec::with_capacity(pdu::HEADER_SIZE);
         self.read_checked(&mut bytes, pdu::COMMON_HEADER_SIZE, false)?;
         let header = Header::parse(&bytes).filter(|header| header.kind != kind::C2H_TERMINATE);
         let header = header.ok_or_else(|| violation("a termination request"))?;
         self.read_checked(&mut bytes, pdu::HEADER_SIZE - pdu::COMMON_HEADER_SIZE, digests.header)?;
-        let (span, unknown) = (Span::parse(&bytes), || violation("an unknown command id"));
+        let span = Span::parse(&bytes);
+        let unknown = || violation("an unknown command id");
         match header.kind {
             kind::RESPONSE => {
-                let (id, status) = (u16_at(&bytes, 20), Status(u16_at(&bytes, 22) >> 1));
+                let id = u16_at(&bytes, 20);
+                let status = Status(u16_at(&bytes, 22) >> 1);
                 let (_, data) = self.outstanding.remove(&id).ok_or_else(unknown)?;
                 self.completed.push_back(Completion { id, status, result: u64_at(&bytes, 8), data });
             }

@@ -210,7 +210,8 @@ impl Server {
         // For hosts without a keep-alive timeout: one that vanishes is noticed after about two minutes.
         let probes = TcpKeepalive::new().with_interval(Duration::from_secs(10)).with_retries(6);
         SockRef::from(&stream).set_tcp_keepalive(&probes.with_time(Duration::from_secs(60)))?;
-        let (shared, connection) = (Rc::clone(&self.0), Connection::new(Rc::clone(&self.0), stream, peer)?);
+        let shared = Rc::clone(&self.0);
+        let connection = Connection::new(Rc::clone(&self.0), stream, peer)?;
         let id = shared.connection_next.replace(shared.connection_next.get() + 1);
         shared.connections.borrow_mut().insert(id, Rc::clone(&connection));
         tokio::task::spawn_local(async move {

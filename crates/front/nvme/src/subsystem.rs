@@ -96,7 +96,8 @@ impl Subsystem {
     /// A free controller id. Its high byte is the port, which makes it unique across gateways. Ids are handed out in
     /// rotation, because a host may still know an ended controller by its id.
     pub fn allocate_controller_id(&self, port: u16) -> Option<u16> {
-        let (controllers, last) = (self.controllers.borrow(), self.controller_last.get());
+        let controllers = self.controllers.borrow();
+        let last = self.controller_last.get();
         let mut ids = (0..=u8::MAX).map(|step| port << 8 | u16::from(last.wrapping_add(1).wrapping_add(step)));
         ids.find(|id| *id <= CONTROLLER_ID_MAX && !controllers.contains_key(id))
             .inspect(|id| self.controller_last.set(*id as u8))
@@ -112,8 +113,10 @@ impl Subsystem {
 
     pub fn attach(self: &Rc<Self>, mut settings: NamespaceSettings, unit: Rc<dyn Unit>) {
         settings.read_only |= unit.read_only();
-        let (id, namespace) = (settings.id, Rc::new(Namespace { settings, identity: unit.identity(), unit }));
-        let (subsystem, attached) = (Rc::downgrade(self), Rc::downgrade(&namespace));
+        let id = settings.id;
+        let namespace = Rc::new(Namespace { settings, identity: unit.identity(), unit });
+        let subsystem = Rc::downgrade(self);
+        let attached = Rc::downgrade(&namespace);
         namespace.unit.watch(Box::new(move |notice| {
             let subsystem = subsystem.upgrade().filter(|_| attached.strong_count() > 0);
             subsystem.map(|subsystem| subsystem.pass_on(id, notice)).is_some()

@@ -177,7 +177,8 @@ impl Permission {
 }
 
 fn credentials(user: &User, key: &Key) -> Credentials {
-    let (access_key, secret_key) = (key.access_key.clone(), key.secret_key.clone());
+    let access_key = key.access_key.clone();
+    let secret_key = key.secret_key.clone();
     Credentials { user: user.name.clone(), user_id: user.id.clone(), access_key, secret_key }
 }
 
@@ -336,7 +337,8 @@ impl Catalog {
         }
         let plan = move |view: Arc<View>| async move {
             let mut user = user_named(&view, name).await?;
-            let (all, full) = (user.keys.len(), user.keys.iter().filter(|key| !key.is_limited()).count());
+            let all = user.keys.len();
+            let full = user.keys.iter().filter(|key| !key.is_limited()).count();
             if all >= KEYS_MAX || (full >= FULL_KEYS_MAX && !key.is_limited() && new.access_key.is_none()) {
                 let why = format!("`{name}` has {all} keys, {full} of them without limits; revoke one first");
                 return Err(Error::from(MdsError::Refused(why)));
@@ -366,7 +368,9 @@ impl Catalog {
     /// All users, by name.
     pub async fn list_users(&self) -> Result<Vec<UserInfo>, Error> {
         let view = self.refresh().await?;
-        let (users, buckets, usage) = (view.users().await?, view.buckets().await?, self.usage().await?);
+        let users = view.users().await?;
+        let buckets = view.buckets().await?;
+        let usage = self.usage().await?;
         let describe = |user: &User| {
             let owned = buckets.iter().filter(|bucket| bucket.owner == user.id);
             let key = |key: &Key| KeyInfo {
@@ -392,7 +396,6 @@ impl Catalog {
         Ok(all)
     }
 
-    /// One user.
     pub async fn user_info(&self, name: &str) -> Result<UserInfo, Error> {
         Ok(self.list_users().await?.into_iter().find(|user| user.name == name).ok_or_else(|| no_user(name))?)
     }
@@ -400,7 +403,9 @@ impl Catalog {
     /// All buckets, or those of one user, by name.
     pub async fn list_buckets(&self, owner: Option<&str>) -> Result<Vec<BucketInfo>, Error> {
         let view = self.refresh().await?;
-        let (users, buckets, usage) = (view.users().await?, view.buckets().await?, self.usage().await?);
+        let users = view.users().await?;
+        let buckets = view.buckets().await?;
+        let usage = self.usage().await?;
         if let Some(owner) = owner {
             user_named(&view, owner).await?;
         }
@@ -459,7 +464,6 @@ impl Catalog {
         }
     }
 
-    /// One bucket.
     pub async fn bucket_info(&self, name: &str) -> Result<BucketInfo, Error> {
         Ok(self.list_buckets(None).await?.into_iter().find(|it| it.name == name).ok_or_else(|| no_bucket(name))?)
     }
@@ -488,14 +492,17 @@ impl Catalog {
 
     /// The gateways, and the sums of the store.
     pub async fn status(&self) -> Result<Status, Error> {
-        let (view, gateways, usage) = (self.refresh().await?, self.gateways().await?, self.usage().await?);
+        let view = self.refresh().await?;
+        let gateways = self.gateways().await?;
+        let usage = self.usage().await?;
         let (indexes, wanted) = self.layout().await?.map(|it| (it.indexes, it.wanted)).unwrap_or_default();
         let mut shards_served = 0;
         for volume in &indexes {
             let reply = self.handle.call(MdsRequest::VolumeGet { name: volume.0.to_string() }).await?;
             shards_served += usize::from(matches!(reply, MdsReply::Volume(info) if info.holder.is_some()));
         }
-        let (users, buckets) = (view.users().await?.len(), view.buckets().await?);
+        let users = view.users().await?.len();
+        let buckets = view.buckets().await?;
         let owners = node::assign(indexes.len(), &gateways);
         let describe = |gateway: &crate::catalog::Gateway| GatewayInfo {
             host: gateway.host.clone(),

@@ -56,7 +56,9 @@ pub struct Body {
 impl Body {
     /// Copies the stored pieces to `shard`, if a split has moved the key there since the first was written.
     pub(crate) async fn follow(&mut self, shard: u16) -> Result<(), Error> {
-        let (objects, from, blob) = (self.hold.0.clone(), self.hold.1.0, self.blob);
+        let objects = self.hold.0.clone();
+        let from = self.hold.1.0;
+        let blob = self.blob;
         if from == shard {
             return Ok(());
         }
@@ -81,7 +83,6 @@ async fn copy_piece(objects: Objects, (from, to): (u16, u16), blob: Blob, number
     objects.send_with(call, data, permit).await.map(drop)
 }
 
-/// Writes a body.
 pub struct BodyWriter {
     body: Body,
     size_max: u64,
@@ -139,8 +140,10 @@ impl BodyWriter {
 
     fn take_piece(&mut self) -> Option<(Piece, Buf)> {
         let mut buffer = self.buffer.take()?;
-        let (blob, last) = (self.body.blob, self.body.size - 1);
-        let (number, size) = ((last / PIECE_SIZE as u64) as u32, (last % PIECE_SIZE as u64) as usize + 1);
+        let blob = self.body.blob;
+        let last = self.body.size - 1;
+        let number = (last / PIECE_SIZE as u64) as u32;
+        let size = (last % PIECE_SIZE as u64) as usize + 1;
         let tags = self.cipher.as_ref().map(|it| it.seal(blob, number * BLOCKS_PER_PIECE, &mut buffer[..size]));
         let mut sums = block_sums(&buffer[..size]);
         sums.extend(tags.unwrap_or_default().as_chunks().0.iter().map(|word| u32::from_le_bytes(*word)));
@@ -181,7 +184,8 @@ fn pieces(blobs: Vec<(Blob, u64)>, range: Range<u64>) -> impl Iterator<Item = (B
     const SIZE: u64 = PIECE_SIZE as u64;
     let mut next = 0;
     blobs.into_iter().flat_map(move |(blob, size)| {
-        let (start, end) = (range.start.saturating_sub(next), range.end.saturating_sub(next).min(size));
+        let start = range.start.saturating_sub(next);
+        let end = range.end.saturating_sub(next).min(size);
         next += size;
         let numbers = if start < end { start / SIZE..end.div_ceil(SIZE) } else { 0..0 };
         numbers.map(move |n| {
@@ -244,7 +248,8 @@ impl Objects {
             let whole = read_inline(found, inline, cipher.as_ref());
             return futures::stream::iter([whole.map(|it| it.slice(range.start as usize..range.end as usize))]).boxed();
         }
-        let (body, shard) = (found.object.body, found.shard);
+        let body = found.object.body;
+        let shard = found.shard;
         let blobs = match found.object.parts {
             0 => vec![(Blob { body, nonce: 0 }, found.object.size)],
             _ => found.parts.iter().map(|part| (Blob { body, nonce: part.nonce }, part.size)).collect(),
@@ -276,7 +281,9 @@ mod tests {
 
     #[test]
     fn a_range_is_divided_at_parts_and_pieces() {
-        let (a, b, size) = (Blob { body: 1, nonce: 1 }, Blob { body: 1, nonce: 2 }, PIECE_SIZE as u64 + 10);
+        let a = Blob { body: 1, nonce: 1 };
+        let b = Blob { body: 1, nonce: 2 };
+        let size = PIECE_SIZE as u64 + 10;
         let divide = |range| pieces(vec![(a, size), (b, 20)], range).collect::<Vec<_>>();
         assert_eq!(divide(5..size + 3), [(a, 0, 5..PIECE_SIZE), (a, 1, 0..10), (b, 0, 0..3)]);
         assert_eq!(divide(size..size + 20), [(b, 0, 0..20)]);

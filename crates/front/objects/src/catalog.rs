@@ -75,7 +75,6 @@ pub struct Gateway {
     pub id: String,
     /// Its host name.
     pub host: String,
-    /// Its URL.
     pub endpoint: String,
     /// Where other gateways reach it.
     pub link: SocketAddr,
@@ -119,7 +118,6 @@ impl Quota {
 
 /// A key pair. Signatures are verified with the secret itself, so it cannot be stored as a hash.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[expect(missing_docs, reason = "the names say it")]
 pub struct Key {
     pub access_key: String,
     pub secret_key: String,
@@ -140,7 +138,6 @@ impl Key {
 
 /// A user of the store.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[expect(missing_docs, reason = "the names say it")]
 pub struct User {
     /// Random, so that a new user with the name of a deleted one inherits no grants.
     pub id: String,
@@ -164,9 +161,7 @@ pub(crate) struct RootKey {
     pub key: [u8; 32],
 }
 
-/// A bucket.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[expect(missing_docs, reason = "the names say it")]
 pub struct Bucket {
     /// Random, so that a new bucket with the name of a deleted one has none of its objects.
     pub id: u64,
@@ -404,7 +399,8 @@ impl Catalog {
         let earlier = self.started.load(Ordering::SeqCst);
         let mut finished = self.finished.lock().await;
         if *finished <= earlier && !is_covered() {
-            let (number, begun) = (self.started.fetch_add(1, Ordering::SeqCst) + 1, monotonic());
+            let number = self.started.fetch_add(1, Ordering::SeqCst) + 1;
+            let begun = monotonic();
             let generation = self.store.get::<Generation>(GENERATION).await?.map_or(0, |it| it.revision);
             if self.view().generation != generation {
                 *lock(&self.current) = View::new(self.store.clone(), generation);
@@ -461,7 +457,8 @@ impl Catalog {
         if let Some(layout) = self.layout().await? {
             return Ok(layout);
         }
-        let (store, id) = (self.store.clone(), format!("{:08x}", random_u64() as u32));
+        let store = self.store.clone();
+        let id = format!("{:08x}", random_u64() as u32);
         let create = self.handle.run(async move |local: Local| {
             let mut layout = Layout { id, indexes: Vec::new(), template, added: 0, wanted: shards };
             let outcome = async {
@@ -471,7 +468,8 @@ impl Catalog {
                 let scheme = if encoding.is_some() { store.update(SCHEME, or_template).await? } else { None };
                 let settings = scheme.map(Scheme::replicated).unwrap_or_default();
                 for shard in 0..shards {
-                    let (name, template) = (layout.index_name(shard), layout.template.clone());
+                    let name = layout.index_name(shard);
+                    let template = layout.template.clone();
                     layout
                         .indexes
                         .push(create_volume(&local.cluster, name, index::VOLUME_SIZE, template, settings).await?);

@@ -13,7 +13,8 @@ use std::ops::Range;
 const EXAMINED_MAX: usize = 4096;
 
 pub(crate) fn bodies_in(index: &Index, segment: u64, range: Range<u64>) -> Result<Reply, Error> {
-    let (prefix, mut bodies) = (keys::extents(segment), Vec::new());
+    let prefix = keys::extents(segment);
+    let mut bodies = Vec::new();
     let first = keys::extent(segment, range.start.saturating_sub(PIECE_SIZE as u64));
     for entry in index.scan::<Vec<u8>>(&prefix, &first)? {
         let key = entry?.1;

@@ -181,7 +181,8 @@ impl Catalog {
 
     /// The id of the master key with this name or id, if there is one. The bucket counts as a user of it from now on.
     pub async fn use_key(&self, name: &str, bucket: u64) -> Result<Option<KeyId>, cairn_service::Error> {
-        let (entry, now) = ((name.to_owned(), bucket), Instant::now());
+        let entry = (name.to_owned(), bucket);
+        let now = Instant::now();
         let is_fresh = |since: Instant| now.saturating_duration_since(since) < BUCKET_USE_AGE_MAX;
         if let Some((id, _)) = crate::lock(&self.known_keys.ids).get(&entry).filter(|it| is_fresh(it.1)) {
             return Ok(Some(*id));
@@ -210,7 +211,8 @@ mod tests {
         let (_, cipher) = Envelope::create(KeySource::Store, &MasterKey::new([1; 32]));
         let mut data = vec![7; BLOCK_SIZE + 5];
         let tags = cipher.seal(BLOB, 0, &mut data);
-        let (last, tag) = (&data[BLOCK_SIZE..], &tags[TAG_SIZE..]);
+        let last = &data[BLOCK_SIZE..];
+        let tag = &tags[TAG_SIZE..];
         let open = |blob, first, block: &[u8], tag: &[u8]| {
             let mut block = block.to_vec();
             cipher.unseal(blob, first, &mut block, tag).ok().map(|()| block)
@@ -227,12 +229,14 @@ mod tests {
     fn a_stored_sample_opens_with_its_key_only() {
         let bytes = |text| cairn_wire::hex::decode_array::<16>(text).unwrap();
         let stored = [&[1, 1][..], &[2; 16], &bytes("5a80888f3c37262b4407b176a7b801d9"), &[9; 8], b"main"].concat();
-        let (envelope, mut attributes) = (Envelope::decode(&stored).unwrap(), Attributes::default());
+        let envelope = Envelope::decode(&stored).unwrap();
+        let mut attributes = Attributes::default();
         assert_eq!(envelope.source, KeySource::Named(KeyId([9; 8]), "main".into()));
         envelope.attach(&mut attributes);
         assert_eq!(attributes.headers, [(":encryption".to_owned(), stored)]);
         assert!(envelope.open(&MasterKey::new([0; 32])).is_none());
-        let (mut block, tag) = (bytes("d8eab599c7b71986bbb8bc07900fbcc3"), bytes("0877c8e0a8167a0c58ec37f5d42d59a3"));
+        let mut block = bytes("d8eab599c7b71986bbb8bc07900fbcc3");
+        let tag = bytes("0877c8e0a8167a0c58ec37f5d42d59a3");
         envelope.open(&MasterKey::new([1; 32])).unwrap().unseal(BLOB, 17, &mut block, &tag).unwrap();
         assert_eq!(&block, b"sixteen bytes...");
     }

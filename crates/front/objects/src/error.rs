@@ -7,7 +7,6 @@ use serde::{Deserialize, Serialize};
 
 /// Why a request failed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages describe the variants")]
 #[serde(rename = "S3Error")]
 pub enum Error {
     /// The request was not carried out, and may be sent again.

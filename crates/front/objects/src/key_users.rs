@@ -67,7 +67,8 @@ impl Catalog {
             return Ok(None);
         }
         let unknown = |why: String| cairn_admin::Error::Refused(format!("key {} may encrypt objects: {why}", key.name));
-        let (store, has_gateway) = (self.handle().store(), !self.gateways().await?.is_empty());
+        let store = self.handle().store();
+        let has_gateway = !self.gateways().await?.is_empty();
         let used = buckets_of(&store, &key.id).await?;
         if !has_gateway {
             if are_buckets_known(&store, &key.id).await? && !buckets.iter().any(|it| used.contains(&it.id)) {

@@ -152,7 +152,8 @@ impl Links {
         listener: Option<TcpListener>,
     ) -> std::io::Result<(Self, mpsc::UnboundedReceiver<Incoming>)> {
         let (incoming, calls) = mpsc::unbounded_channel();
-        let (key, cluster_name) = (config.key.clone(), config.cluster_name.clone());
+        let key = config.key.clone();
+        let cluster_name = config.cluster_name.clone();
         let config = ReactorConfig {
             identity: Identity { key, cluster_name, cluster, node: NodeId::Client(ClientId(0)) },
             listen: Vec::from_iter(listener),
@@ -172,11 +173,13 @@ impl Links {
         self.0.with(|core, now, out| {
             core.last_id += 1;
             let known = core.peers.iter().find(|(_, peer)| (peer.addr, peer.is_for_reports) == (addr, is_for_reports));
-            let (id, link) = (core.last_id, known.map_or(LinkId(core.last_id), |(link, _)| *link));
+            let id = core.last_id;
+            let link = known.map_or(LinkId(core.last_id), |(link, _)| *link);
             let peer = core.peers.entry(link).or_insert_with(|| {
                 out.net.push(NetEffect::Connect { link, addr });
-                let (window, unsent, waiting) =
-                    (Window::new(WINDOW_MIN, WINDOW_START), VecDeque::new(), BTreeMap::new());
+                let window = Window::new(WINDOW_MIN, WINDOW_START);
+                let unsent = VecDeque::new();
+                let waiting = BTreeMap::new();
                 Peer { addr, is_for_reports, is_up: false, window, unsent, waiting, answer_count: 0, look: None }
             });
             let call = Unsent { id, frame: frame(link, FrameKind::Data, id, encode(call), data), size, caller: sender };
@@ -202,7 +205,8 @@ impl Links {
     /// True when calls to a gateway are late because of its link.
     pub fn is_backlogged(&self, addr: SocketAddr) -> bool {
         self.links_to(addr).into_iter().any(|link| {
-            let (now, transfer) = (cairn_env_real::clock::monotonic(), self.0.transfer(link));
+            let now = cairn_env_real::clock::monotonic();
+            let transfer = self.0.transfer(link);
             self.0.peek_mut(|core| core.peers.get_mut(&link).is_some_and(|peer| peer.is_backlogged(now, transfer)))
         })
     }

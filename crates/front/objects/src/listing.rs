@@ -12,7 +12,6 @@ use serde::{Deserialize, Serialize};
 /// Index entries that one scan examines at most, so that many delete markers do not hold up other requests.
 const EXAMINED_MAX: usize = 4096;
 
-/// What is listed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename = "S3Kind")]
 pub enum Kind {
@@ -54,7 +53,6 @@ pub struct After {
 /// Selects a page of a listing.
 #[derive(Clone, Debug)]
 pub struct Listing {
-    /// What is listed.
     pub kind: Kind,
     /// Only keys that start with this.
     pub prefix: String,
@@ -76,9 +74,11 @@ pub struct Page {
 }
 
 pub(crate) fn scan(index: &Index, scan: &Scan, share: Option<Share>) -> Result<Reply, Error> {
-    let (table, bucket) = (scan.kind.table(), scan.bucket);
+    let table = scan.kind.table();
+    let bucket = scan.bucket;
     let prefix = keys::prefix(table, bucket, &scan.prefix);
-    let (mut entries, mut previous) = (Vec::new(), None::<String>);
+    let mut entries = Vec::new();
+    let mut previous = None::<String>;
     let mut cursor = index.scan::<Object>(&prefix, &scan.from)?;
     for examined in 0.. {
         let Some((position, object)) = cursor.next().transpose()? else { break };
@@ -152,7 +152,8 @@ impl Objects {
                 [keys::entry(kind.table(), bucket.id, &key, it), vec![0]].concat()
             }
         };
-        let (mut entries, mut next) = (Vec::<Entry>::new(), Some(start.clone()).filter(|_| limit > 0));
+        let mut entries = Vec::<Entry>::new();
+        let mut next = Some(start.clone()).filter(|_| limit > 0);
         while entries.len() <= limit
             && let Some(from) = next.take()
         {

@@ -1,8 +1,6 @@
 //! What a shard stores about objects. These types are stored and sent with postcard: structs are frozen, and enums
 //! grow only at the end.
 
-#![expect(missing_docs, reason = "fields without a comment are the S3 properties of the same name")]
-
 use serde::{Deserialize, Serialize};
 
 /// Whether a bucket keeps old versions.

@@ -131,7 +131,8 @@ impl Node {
                 listener.as_ref().map_or(Ok(NO_LINK), TcpListener::local_addr).map_err(cairn_export::Error::Io)?;
             let (links, incoming) =
                 Links::start(config, local.client.cluster(), listener).map_err(cairn_export::Error::Io)?;
-            let (id, host) = (format!("{:016x}", random_u64()), config.host_name.clone());
+            let id = format!("{:016x}", random_u64());
+            let host = config.host_name.clone();
             let inner = Rc::new(Inner {
                 local: local.clone(),
                 store: handle.store(),
@@ -324,7 +325,8 @@ impl Inner {
     }
 
     async fn forward(&self, addr: SocketAddr, call: &Call, data: Buf) -> Outcome {
-        let (mut begun, mut reply) = (Instant::now(), std::pin::pin!(self.links.call(addr, call, data)));
+        let mut begun = Instant::now();
+        let mut reply = std::pin::pin!(self.links.call(addr, call, data));
         let index = self.index_of(call.number());
         let mut is_doubted = false;
         loop {

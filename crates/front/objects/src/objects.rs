@@ -40,7 +40,6 @@ pub struct Objects(pub(crate) Arc<Shared>);
 /// A version or an upload, as it was read.
 #[derive(Clone, Debug)]
 pub struct Found {
-    /// Its entry.
     pub object: Object,
     /// Its parts, if they were asked for.
     pub parts: Vec<Part>,
@@ -65,7 +64,8 @@ impl Objects {
         gateway: String,
         defaults: Option<NewStore>,
     ) -> Self {
-        let (is_created, map) = (OnceCell::new(), Mutex::default());
+        let is_created = OnceCell::new();
+        let map = Mutex::default();
         let sending = Arc::new(Semaphore::new(SENDING_MAX));
         Self(Arc::new(Shared { calls, catalog, gateway, defaults, is_created, map, sending, in_use: InUse::default() }))
     }
@@ -120,7 +120,8 @@ impl Objects {
 
     /// The shards that fall to this gateway.
     pub async fn own_shards(&self) -> Result<Vec<u16>, Error> {
-        let (count, gateways) = (self.read_map().await?.count, self.catalog().gateways().await?);
+        let count = self.read_map().await?.count;
+        let gateways = self.catalog().gateways().await?;
         let owners = node::assign(count.into(), &gateways);
         Ok((0..count).filter(|n| owners[usize::from(*n)].is_some_and(|it| it.id == self.0.gateway)).collect())
     }

@@ -34,7 +34,9 @@ const KEY_PREFIXES: [&str; 3] = ["s3:x-amz-", "s3:existingobjecttag/", "s3:reque
 
 /// Matches `text` against a pattern in which `*` is any text and `?` any character.
 pub fn matches(pattern: &str, text: &str) -> bool {
-    let (mut pattern, mut text, mut last_star) = (pattern.chars(), text.chars(), None);
+    let mut pattern = pattern.chars();
+    let mut text = text.chars();
+    let mut last_star = None;
     loop {
         let before = text.clone();
         match (pattern.next(), text.next()) {
@@ -73,7 +75,6 @@ impl<T> OneOrMany<T> {
 
 /// What a statement does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
-#[expect(missing_docs, reason = "the names say it")]
 pub enum Effect {
     Allow,
     Deny,
@@ -320,8 +321,8 @@ impl Statement {
     }
 
     fn applies(&self, question: &Question<'_>) -> bool {
-        let (action, resource) =
-            (format!("s3:{}", question.action.to_lowercase()), format!("{ARN}{}", question.resource));
+        let action = format!("s3:{}", question.action.to_lowercase());
+        let resource = format!("{ARN}{}", question.resource);
         let is_met = |name: &str, key: &str, wanted: &OneOrMany<Value>| {
             if question.waived.includes(key) {
                 return self.effect == Effect::Allow;

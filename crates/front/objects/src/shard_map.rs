@@ -17,7 +17,6 @@ fn hash(bucket: u64, key: &str) -> u64 {
 pub struct Share {
     /// It has the keys whose hash, divided by this, leaves its number.
     pub modulus: u16,
-    /// Its number.
     pub shard: u16,
 }
 
@@ -81,12 +80,15 @@ mod tests {
             assert!(keys.iter().all(|key| u64::from(start.shard_of(7, key)) == hash(7, key) % u64::from(first)));
             assert_eq!(start.address(first - 1), first - 1, "as earlier releases send it");
             for count in first..SHARDS_MAX {
-                let (old, new) = (ShardMap { first, count }, ShardMap { first, count: count + 1 });
-                let (child, parent) = (old.next(), old.next().other_half());
+                let old = ShardMap { first, count };
+                let new = ShardMap { first, count: count + 1 };
+                let child = old.next();
+                let parent = old.next().other_half();
                 assert_eq!([child, parent].map(|it| new.share(it.shard)), [Some(child), Some(parent)]);
                 assert!(child.modulus <= 255, "it fits an address");
                 for key in &keys {
-                    let (from, to) = (old.shard_of(7, key), new.shard_of(7, key));
+                    let from = old.shard_of(7, key);
+                    let to = new.shard_of(7, key);
                     assert_eq!(to, if child.has(7, key) { child.shard } else { from });
                     assert!(to == from || from == parent.shard);
                     assert!(new.share(to).is_none_or(|share| share.has(7, key)));

@@ -64,7 +64,8 @@ impl Catalog {
     /// Adds the shard that a split has made, unless it is known already.
     pub(crate) async fn add_shard(&self, child: Share, index: VolumeId) -> Result<(), Error> {
         let plan = move |_| async move {
-            let (layout, store) = (self.existing_layout().await?, self.handle.store());
+            let layout = self.existing_layout().await?;
+            let store = self.handle.store();
             if layout.map().next() != child {
                 return Ok::<_, Error>((None, ()));
             }

@@ -98,7 +98,8 @@ pub struct Call {
 
 impl Call {
     pub fn new(objects: &Objects, request: Parts, peer: Peer, sender: Sender, form: Option<HeaderMap>) -> Result<Self> {
-        let (mut headers, is_form) = (request.headers, form.is_some());
+        let mut headers = request.headers;
+        let is_form = form.is_some();
         if let Some(mut fields) = form {
             // Only the fields are covered by the form's policy.
             for name in ["host", "referer", "user-agent"] {

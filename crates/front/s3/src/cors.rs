@@ -32,7 +32,8 @@ pub fn validate(rules: &[CORSRule]) -> Result {
 
 /// The headers for the response. A preflight request that no rule allows is an error.
 pub fn headers(rules: &[CORSRule], method: &Method, request: &HeaderMap) -> Result<HeaderMap> {
-    let (is_preflight, mut reply) = (method == Method::OPTIONS, HeaderMap::new());
+    let is_preflight = method == Method::OPTIONS;
+    let mut reply = HeaderMap::new();
     let method = header(request, "access-control-request-method").or((!is_preflight).then_some(method.as_str()));
     let (Some(origin), Some(method)) = (header(request, "origin"), method) else {
         let error = fail!(InvalidRequest, "a preflight request needs Origin and Access-Control-Request-Method");

@@ -149,7 +149,8 @@ impl Digests {
         let trailer = header(headers, "x-amz-trailer").map(str::to_ascii_lowercase);
         let mut sent =
             ALGORITHMS.iter().filter(|(.., name)| headers.contains_key(*name) || trailer.as_deref() == Some(name));
-        let (first, second) = (sent.next().map(|it| it.0), sent.next());
+        let first = sent.next().map(|it| it.0);
+        let second = sent.next();
         let named = header(headers, "x-amz-sdk-checksum-algorithm").map(parse_algorithm).transpose()?;
         let in_form = header(headers, "x-amz-checksum-algorithm").and_then(|text| parse_algorithm(text).ok());
         let algorithm = first.or(named).or(required).or(in_form);
@@ -190,8 +191,8 @@ impl Digests {
             return Err(fail!(InvalidRequest, "the trailer {name} was not announced in x-amz-trailer"));
         }
         let Some((algorithm, hasher)) = self.hasher else { return Ok((md5, None)) };
-        let (checksum, name) =
-            (Checksum { algorithm, is_composite: false, digest: hasher.finish() }, header_name(algorithm));
+        let checksum = Checksum { algorithm, is_composite: false, digest: hasher.finish() };
+        let name = header_name(algorithm);
         let trailing: Vec<_> = trailers.iter().filter(|(it, _)| it == name).map(|(_, value)| value).collect();
         if self.is_in_trailer && trailing.is_empty() {
             return Err(fail!(IncompleteBody, "the trailer {name} is missing"));

@@ -103,7 +103,8 @@ fn describe(call: &mut Call, source: &KeySource, attributes: &Attributes) {
 
 /// Encrypts a new object or upload as the request asks, or else as its bucket does.
 pub async fn create(call: &mut Call, bucket: &Bucket, attributes: &mut Attributes) -> Result<Option<Cipher>> {
-    let (customer, default) = (customer_key(call, CUSTOMER)?, documents::get(bucket)?);
+    let customer = customer_key(call, CUSTOMER)?;
+    let default = documents::get(bucket)?;
     if customer.is_some() && BlockedEncryption::of(bucket) == Some(BlockedEncryption::CustomerKeys) {
         return Err(fail!(AccessDenied, "the bucket blocks encryption with customer keys"));
     }
@@ -140,7 +141,8 @@ fn wants_bucket_key(call: &Call, default: Option<&ServerSideEncryptionConfigurat
 }
 
 async fn open_with(call: &Call, object: &Object, names: CustomerHeaders) -> Result<Option<Cipher>> {
-    let (envelope, customer) = (Envelope::of(&object.attributes)?, customer_key(call, names)?);
+    let envelope = Envelope::of(&object.attributes)?;
+    let customer = customer_key(call, names)?;
     if customer.is_some() && envelope.as_ref().is_none_or(|it| it.source != KeySource::Customer) {
         return Err(fail!(InvalidRequest, "the object is not encrypted with a customer key"));
     }

@@ -18,7 +18,8 @@ pub struct History(pub Vec<Entry>);
 
 /// Removes the run of elements with this name from a document, and returns them. Text has no `<`, which is escaped.
 fn extract(xml: &mut String, name: &str) -> std::vec::IntoIter<String> {
-    let (opening, closing) = (format!("<{name}>"), format!("</{name}>"));
+    let opening = format!("<{name}>");
+    let closing = format!("</{name}>");
     let run = xml.find(&opening).zip(xml.rfind(&closing)).map_or(0..0, |(first, last)| first..last + closing.len());
     let elements: Vec<String> = xml.drain(run).as_str().split_inclusive(&closing).map(str::to_owned).collect();
     elements.into_iter()
@@ -28,7 +29,8 @@ fn extract(xml: &mut String, name: &str) -> std::vec::IntoIter<String> {
 pub fn interleave(response: &mut Response<Body>) {
     let Some(History(entries)) = response.extensions_mut().remove::<History>() else { return };
     let mut xml = crate::service::text_of(response);
-    let (mut versions, mut markers) = (extract(&mut xml, "Version"), extract(&mut xml, "DeleteMarker"));
+    let mut versions = extract(&mut xml, "Version");
+    let mut markers = extract(&mut xml, "DeleteMarker");
     let element = |entry| match entry {
         Entry::Version => versions.next(),
         Entry::DeleteMarker => markers.next(),

@@ -73,7 +73,8 @@ mod tests {
 
     /// Lets the work end only after the response has begun, and returns the rest of it.
     async fn late(outcome: Response<Body>) -> Option<Bytes> {
-        let (early, (end, ended)) = (EarlyHeaders::default(), tokio::sync::oneshot::channel());
+        let early = EarlyHeaders::default();
+        let (end, ended) = tokio::sync::oneshot::channel();
         let mut headers = HeaderMap::new();
         set(&mut headers, "x-amz-version-id", "7");
         early.set(headers).unwrap();

@@ -33,7 +33,8 @@ pub struct Filter<'a> {
 
 impl<'a> Filter<'a> {
     pub fn of(rule: &'a LifecycleRule) -> Self {
-        let (filter, and) = (rule.filter.as_ref(), rule.filter.as_ref().and_then(|it| it.and.as_ref()));
+        let filter = rule.filter.as_ref();
+        let and = rule.filter.as_ref().and_then(|it| it.and.as_ref());
         let prefix = rule.prefix.as_deref().or(filter.and_then(|it| it.prefix.as_deref()));
         Self {
             prefix: prefix.or(and.and_then(|it| it.prefix.as_deref())).unwrap_or_default(),
@@ -202,7 +203,8 @@ struct Pass<'a> {
 
 impl Pass<'_> {
     async fn apply(&self, key: &str, listed: &Object, age: Age) -> std::result::Result<(), Error> {
-        let (objects, bucket) = (self.objects, self.bucket);
+        let objects = self.objects;
+        let bucket = self.bucket;
         let version = if listed.is_null { Which::Null } else { Which::Id(listed.sequence) };
         let mut object = listed.clone();
         if age != Age::Upload && self.rules.rules.iter().any(|rule| !Filter::of(rule).tags.is_empty()) {
@@ -278,7 +280,8 @@ async fn apply_to_all(objects: &Objects, day: Duration) -> std::result::Result<(
         return Ok(());
     }
     let buckets = async { objects.catalog().refresh().await?.buckets().await }.await;
-    let (buckets, mut failures) = (buckets.map_err(|error| error.to_string())?, Vec::new());
+    let buckets = buckets.map_err(|error| error.to_string())?;
+    let mut failures = Vec::new();
     for bucket in buckets.iter().filter(|bucket| documents::has::<BucketLifecycleConfiguration>(bucket)) {
         let outcome = apply_to_bucket(objects, bucket, day.as_millis() as u64).await;
         failures.extend(outcome.err().map(|error| format!("bucket {}: {}", bucket.name, error.0)));
@@ -290,7 +293,8 @@ async fn apply_to_all(objects: &Objects, day: Duration) -> std::result::Result<(
 pub async fn run(objects: Objects, day: Duration) {
     let period = day / PASSES_PER_DAY;
     let duty = Duty::new("s3-lifecycle", "could not apply the lifecycle rules", Backoff::new(RETRY_PAUSE, period));
-    let (duty, mut pause) = (duty.with_step_limit(PASS_TIME_MAX), period);
+    let duty = duty.with_step_limit(PASS_TIME_MAX);
+    let mut pause = period;
     loop {
         tokio::time::sleep(pause).await;
         let _step = duty.begin_step();

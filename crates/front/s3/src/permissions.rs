@@ -197,7 +197,8 @@ impl Call {
         action: &str,
         permission: Option<Permission>,
     ) -> Result {
-        let (owner, grants) = (&object.attributes.owner, &object.attributes.grants);
+        let owner = &object.attributes.owner;
+        let grants = &object.attributes.grants;
         let by_default = if self.is(bucket, &Grantee::BucketOwner) {
             true
         } else if self.is(bucket, owner) {

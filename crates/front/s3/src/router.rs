@@ -92,7 +92,8 @@ impl Router {
             // Only its presence matters for the choice of the operation.
             set(request.headers_mut(), COPY_SOURCE, "bucket/key");
         }
-        let (s3, has_attributes) = (self.0.clone(), parameter(&call.uri, "attributes").is_some());
+        let s3 = self.0.clone();
+        let has_attributes = parameter(&call.uri, "attributes").is_some();
         request.extensions_mut().insert(Handover(Arc::new(Mutex::new(Some(call)))));
         let work = Box::pin(async move {
             s3.call(request).await.unwrap_or_else(|error| fail!(InternalError, "{error:?}").into_response())

@@ -110,8 +110,11 @@ async fn accept(
     let expiry = tokio::spawn(lifecycle::run(objects.clone(), options.lifecycle_day));
     let requests = Requests::start();
     let reports = tokio::spawn(requests.clone().report(objects.catalog().handle().clone()));
-    let (service, tls) = (Arc::new(Service::new(objects, options.domains, requests)), options.tls);
-    let (mut connections, stopping, mut stop) = (JoinSet::new(), watch::Sender::new(()), std::pin::pin!(stop));
+    let service = Arc::new(Service::new(objects, options.domains, requests));
+    let tls = options.tls;
+    let mut connections = JoinSet::new();
+    let stopping = watch::Sender::new(());
+    let mut stop = std::pin::pin!(stop);
     loop {
         let accepted = tokio::select! {
             () = &mut stop => break,
@@ -127,7 +130,9 @@ async fn accept(
             }
         };
         let peer = Peer { ip: addr.ip().to_canonical(), is_secure: tls.is_some() };
-        let (service, tls, stopping) = (Arc::clone(&service), tls.clone(), stopping.subscribe());
+        let service = Arc::clone(&service);
+        let tls = tls.clone();
+        let stopping = stopping.subscribe();
         let connection = async move {
             let Some(tls) = tls else { return serve_http(stream, service, peer, stopping).await };
             if let Ok(Ok(stream)) = timeout(HEADER_DEADLINE, tls.accept(stream)).await {

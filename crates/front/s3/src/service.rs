@@ -76,7 +76,8 @@ impl Service {
         if Health::is_asked(&request) && bucket_in_host().is_none() {
             return self.health.answer(&self.objects).await;
         }
-        let (method, sent) = (request.method().clone(), content_length(request.headers()));
+        let method = request.method().clone();
+        let sent = content_length(request.headers());
         let mut timer = self.requests.begin(&method);
         let expects_continue = request.headers().contains_key(names::EXPECT);
         let has_body = !hyper::body::Body::is_end_stream(request.body());
@@ -151,7 +152,8 @@ impl Service {
         if !hyper::body::Body::is_end_stream(&body) {
             upload.grow(1)?;
         }
-        let (method, payload) = (request.method.clone(), Payload::new(body, &request.headers, chain)?);
+        let method = request.method.clone();
+        let payload = Payload::new(body, &request.headers, chain)?;
         let (document, payload) = if document::is_expected(&request, !key.is_empty()) {
             (Box::pin(document::read(&request, payload, &mut memory)).await?, None)
         } else {

@@ -10,9 +10,7 @@ use sha2::{Digest, Sha256};
 /// A key pair.
 #[derive(Clone)]
 pub struct Signer {
-    /// The access key.
     pub access_key: String,
-    /// The secret key.
     pub secret_key: String,
 }
 
@@ -29,7 +27,8 @@ impl Signer {
 
     /// The query of a presigned URL for GET. `path` is percent-encoded, and `parameters` are not.
     pub fn presign(&self, host: &str, path: &str, parameters: &[(&str, &str)], seconds: u64, now_ms: u64) -> String {
-        let (time, seconds) = (compact_date(now_ms), seconds.to_string());
+        let time = compact_date(now_ms);
+        let seconds = seconds.to_string();
         let credential = format!("{}/{}", self.access_key, scope_of(&time));
         let mut all = vec![
             ("X-Amz-Algorithm", ALGORITHM),
@@ -69,7 +68,8 @@ impl Signer {
         let lines: String = all.iter().map(|(name, value)| [*name, ":", &collapsed(value), "\n"].concat()).collect();
         let names = all.iter().map(|(name, _)| *name).collect::<Vec<_>>().join(";");
         let canonical = [method, path, &query, &lines, &names, payload.unwrap_or("UNSIGNED-PAYLOAD")].join("\n");
-        let (scope, signature) = (scope_of(&time), self.signature(&time, &canonical));
+        let scope = scope_of(&time);
+        let signature = self.signature(&time, &canonical);
         let credential = format!("Credential={}/{scope}", self.access_key);
         let authorization = format!("AWS4-HMAC-SHA256 {credential}, SignedHeaders={names}, Signature={signature}");
         all.push(("authorization", &authorization));

@@ -47,7 +47,8 @@ pub struct SharingRunner {
 
 impl Runner for SharingRunner {
     fn start(&self, job: Box<dyn FnOnce(Rc<dyn Backend>) + Send>) {
-        let (config, ip) = (self.config.clone(), self.ip);
+        let config = self.config.clone();
+        let ip = self.ip;
         self.runner.0.run(move |local| job(Rc::new(ClientBackend::new(local.clone()).sharing(config, ip))));
     }
 

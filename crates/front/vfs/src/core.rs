@@ -37,7 +37,6 @@ pub type Later = Box<dyn FnOnce(&Rc<Core>)>;
 /// An inode's attributes and how long the kernel may believe them.
 #[derive(Clone, Debug)]
 pub struct Stat {
-    /// The attributes.
     pub attr: Attr,
     /// How long they hold.
     pub ttl: Duration,
@@ -67,7 +66,6 @@ pub struct Told {
 
 /// An open file description of the kernel.
 pub struct Handle {
-    /// The file.
     pub file: Rc<File>,
     /// Opened for writing.
     pub writer: bool,
@@ -116,7 +114,6 @@ pub struct Settings {
 
 /// State of one mount.
 pub struct Core {
-    /// The client.
     pub backend: Rc<dyn Backend>,
     /// Where lines for the operator go.
     pub log: Log,

@@ -138,7 +138,9 @@ fn send_again(core: &Rc<Core>, request: MdsRequest, retries: u32, done: CallDone
     if retries == 0 {
         return core.backend.call(request, done);
     }
-    let (owner, again, losses) = (Rc::clone(core), request.clone(), core.write_losses.get());
+    let owner = Rc::clone(core);
+    let again = request.clone();
+    let losses = core.write_losses.get();
     let then = move |answer| match answer {
         Err(MdsError::Posix(libc::EDQUOT)) => cairn_env_real::runtime::spawn(async move {
             cairn_env_real::runtime::sleep(RETRY_PAUSE).await;
@@ -196,7 +198,8 @@ pub(crate) fn admit<T: 'static>(
         return admit_counted(core, file, range, done, write);
     }
     // The first report would otherwise count only this write, and free the rest of the file's charge for a while.
-    let (owner, file) = (Rc::clone(core), Rc::clone(file));
+    let owner = Rc::clone(core);
+    let file = Rc::clone(file);
     let inode = file.inode;
     let then = move |stat: Result<Stat, Errno>| match stat {
         Ok(stat) => {
@@ -224,7 +227,8 @@ fn admit_counted<T: 'static>(
     if core.quotas.allows(file, added_max, core.backend.is_served()) {
         return write(core, admitted.until(added_max, done));
     }
-    let (core, file) = (Rc::clone(core), Rc::clone(file));
+    let core = Rc::clone(core);
+    let file = Rc::clone(file);
     cairn_env_real::runtime::spawn(async move {
         while admitted.is_checking.replace(true) {
             cairn_env_real::runtime::sleep(DRAIN_PAUSE).await;
@@ -301,7 +305,8 @@ mod tests {
 
     #[test]
     fn a_ceiling_outlasts_the_lease_of_a_closed_file_and_is_then_forgotten() {
-        let (quotas, file) = (Quotas::default(), InodeId(7));
+        let quotas = Quotas::default();
+        let file = InodeId(7);
         quotas.set(file, 4096, None);
         (0..100).for_each(|_| quotas.expire(|_| true));
         (0..35).for_each(|_| quotas.expire(|_| false));

@@ -33,7 +33,6 @@ pub struct Disk {
     pub serial: String,
     /// Bytes of a logical block: 512 or 4096. Requests count in units of 512 bytes with either.
     pub sector_size: u32,
-    /// The data.
     pub device: Rc<dyn BlockDevice>,
 }
 
@@ -51,9 +50,10 @@ impl Disk {
             VIRTIO_BLK_F_TOPOLOGY,
             VIRTIO_BLK_F_MQ,
         ];
-        let access: &[u32] = match self.device.read_only() {
-            true => &[VIRTIO_BLK_F_RO],
-            false => &[VIRTIO_BLK_F_DISCARD, VIRTIO_BLK_F_WRITE_ZEROES],
+        let access: &[u32] = if self.device.read_only() {
+            &[VIRTIO_BLK_F_RO]
+        } else {
+            &[VIRTIO_BLK_F_DISCARD, VIRTIO_BLK_F_WRITE_ZEROES]
         };
         always.iter().chain(access).fold(0, |bits, bit| bits | (1u64 << bit))
     }

@@ -21,8 +21,8 @@ pub fn serve(
     let serve = || -> Result<()> {
         let inflight = inflight.map(|file| InflightRegion::map(file, 0, 1, size)?.queue(0, size)).transpose()?;
         let layout = Layout { size, descriptors, available, used };
-        let (mut ring, mut chain) =
-            (Ring::new(Rc::clone(memory), layout, base, has_event_index, inflight)?, Chain::default());
+        let mut ring = Ring::new(Rc::clone(memory), layout, base, has_event_index, inflight)?;
+        let mut chain = Chain::default();
         let log = Rc::new(DirtyLog::default());
         log.set_enabled(true);
         ring.set_used_log(Some(UsedLog { log: Rc::clone(&log), address: used }));

@@ -31,8 +31,10 @@ impl Regions {
     /// Maps the region that is described at `offset` of the message.
     pub fn add(&mut self, message: &mut Message, offset: usize) -> Result<()> {
         require(self.0.len() < REGIONS_MAX, "there are too many memory regions")?;
-        let (guest_address, size) = (message.u64(offset)?, message.u64(offset + 8)?);
-        let (user_address, file_offset) = (message.u64(offset + 16)?, message.u64(offset + 24)?);
+        let guest_address = message.u64(offset)?;
+        let size = message.u64(offset + 8)?;
+        let user_address = message.u64(offset + 16)?;
+        let file_offset = message.u64(offset + 24)?;
         let mapping = GuestRegionMmap::new(map(message.file()?, file_offset, size)?, GuestAddress(guest_address));
         let mapping = Arc::new(mapping.ok_or(Error::Protocol("a memory region ends beyond the address space"))?);
         self.0.push(Region { guest_address, size, user_address, mapping });
@@ -67,7 +69,8 @@ impl Regions {
 
 /// Maps part of a file. An access beyond the end of the file would end this process with SIGBUS.
 pub(crate) fn map(file: File, offset: u64, size: u64) -> Result<MmapRegion<()>> {
-    let (metadata, end) = (file.metadata()?, offset.checked_add(size));
+    let metadata = file.metadata()?;
+    let end = offset.checked_add(size);
     let fits = end.is_some_and(|end| !metadata.is_file() || end <= metadata.len());
     require(fits, "a shared region is larger than its file")?;
     Ok(MmapRegion::from_file(FileOffset::new(file, offset), size as usize).map_err(io::Error::other)?)

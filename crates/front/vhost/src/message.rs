@@ -30,7 +30,8 @@ pub(crate) struct Message {
 impl Message {
     /// The next message, or none when the front end has disconnected. It is not safe to cancel.
     pub async fn receive(stream: &UnixStream) -> Result<Option<Self>> {
-        let (mut header, mut files) = ([0; HEADER_SIZE], Vec::new());
+        let mut header = [0; HEADER_SIZE];
+        let mut files = Vec::new();
         if !fill(stream, &mut header, &mut files).await? {
             return Ok(None);
         }

@@ -149,7 +149,9 @@ impl MigratableVolume {
         };
         self.arrival.set(Some(arrival));
         self.token.set(ring::next_token(arrival.token.unwrap_or(last)));
-        let (mut task, this, kept) = (JoinSet::new(), Rc::clone(self), earlier.clone());
+        let mut task = JoinSet::new();
+        let this = Rc::clone(self);
+        let kept = earlier.clone();
         task.spawn_local(async move {
             let needs_ticket =
                 arrival.token.is_some() || (earlier.is_none() && arrival.has_moved && this.has_tickets.get());
@@ -178,7 +180,9 @@ impl MigratableVolume {
         if self.is_suspended.get() {
             attachment.suspend();
         }
-        let (mut watcher, watched, name) = (JoinSet::new(), attachment.clone(), self.options.name.clone());
+        let mut watcher = JoinSet::new();
+        let watched = attachment.clone();
+        let name = self.options.name.clone();
         watcher.spawn_local(async move {
             let error = watched.failed().await;
             tracing::error!("{name}: all requests of this guest fail: {error}");

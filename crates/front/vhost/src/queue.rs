@@ -129,7 +129,8 @@ impl Queue {
             ended: Notify::new(),
         });
         queue.set_call(call);
-        let (this, mut chain) = (Rc::clone(&queue), Chain::default());
+        let this = Rc::clone(&queue);
+        let mut chain = Chain::default();
         tokio::task::spawn_local(async move {
             poll_fn(|cx| this.poll(cx, &kick, &mut chain)).await;
             this.has_ended.set(true);

@@ -110,13 +110,15 @@ impl Response {
             VIRTIO_BLK_T_GET_ID => return Ok(Command::Serial),
             kind @ (VIRTIO_BLK_T_DISCARD | VIRTIO_BLK_T_WRITE_ZEROES) => {
                 let [sector, rest] = words(&self.memory, readable, HEADER_SIZE)?;
-                let (sectors, flags) = (rest as u32, (rest >> 32) as u32);
+                let sectors = rest as u32;
+                let flags = (rest >> 32) as u32;
                 let known_flags = if kind == VIRTIO_BLK_T_DISCARD { 0 } else { VIRTIO_BLK_WRITE_ZEROES_FLAG_UNMAP };
                 if payload_size != RANGE_SIZE || flags & !known_flags != 0 {
                     return Ok(Command::Unsupported);
                 }
                 require(sectors <= ZERO_SECTORS_MAX, "a range is too long")?;
-                let (offset, len) = (offset_of(sector)?, u64::from(sectors) * SECTOR_SIZE);
+                let offset = offset_of(sector)?;
+                let len = u64::from(sectors) * SECTOR_SIZE;
                 match kind {
                     VIRTIO_BLK_T_DISCARD => BlockOp::Discard { offset, len },
                     _ => BlockOp::WriteZeroes { offset, len, fua },
@@ -148,7 +150,9 @@ impl Response {
     }
 
     fn scatter(&self, pieces: &[Buf], log: &DirtyLog) -> Result<u32> {
-        let (mut segments, mut room, mut written) = (self.data.iter(), Segment { address: 0, len: 0 }, 0);
+        let mut segments = self.data.iter();
+        let mut room = Segment { address: 0, len: 0 };
+        let mut written = 0;
         for piece in pieces {
             let mut rest: &[u8] = piece;
             while !rest.is_empty() {

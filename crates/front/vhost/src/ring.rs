@@ -96,7 +96,8 @@ fn last_element(memory: &Memory, layout: Layout, next_used: u16) -> Result<[u32;
 /// records nobody can tell which of its requests are open.
 pub(crate) fn check_arrival(memory: &Memory, layout: Layout, inflight: &Inflight) -> Result<()> {
     let load = |ring, offset| -> Result<u16> { Ok(u16::from_le(memory.load(at(ring, offset)?, Acquire)?)) };
-    let (flags, used) = (load(layout.used, 0)?, load(layout.used, INDEX_AT)?);
+    let flags = load(layout.used, 0)?;
+    let used = load(layout.used, INDEX_AT)?;
     require(
         !inflight.is_new()?
             || flags == DRAINED
@@ -126,7 +127,8 @@ impl Ring {
             }
             None => (VecDeque::new(), base),
         };
-        let (checked_used, used_log) = (next_used, None);
+        let checked_used = next_used;
+        let used_log = None;
         let last_used = last_element(&memory, layout, next_used)?;
         Ok(Self {
             memory,
@@ -229,13 +231,17 @@ impl Ring {
     pub fn walk(&self, head: u16, memory: &Memory, chain: &mut Chain) -> Result<()> {
         chain.readable.clear();
         chain.writable.clear();
-        let (mut table, mut count) = (self.layout.descriptors, u64::from(self.layout.size));
-        let (mut index, mut is_indirect) = (u64::from(head), false);
+        let mut table = self.layout.descriptors;
+        let mut count = u64::from(self.layout.size);
+        let mut index = u64::from(head);
+        let mut is_indirect = false;
         for _ in 0..=CHAIN_MAX {
             require(index < count, "a chain leaves its descriptor table")?;
             let source = if is_indirect { memory } else { &self.memory };
             let [address, rest] = source.read_obj::<[u64; 2]>(at(table, index * DESCRIPTOR_SIZE)?)?.map(u64::from_le);
-            let (len, flags, next) = (rest as u32, u32::from((rest >> 32) as u16), rest >> 48);
+            let len = rest as u32;
+            let flags = u32::from((rest >> 32) as u16);
+            let next = rest >> 48;
             if flags & VRING_DESC_F_INDIRECT != 0 {
                 require(!is_indirect, "an indirect table refers to another")?;
                 (table, count, index, is_indirect) = (address, u64::from(len) / DESCRIPTOR_SIZE, 0, true);
@@ -272,7 +278,8 @@ impl Ring {
 
     /// True if the guest wants an interrupt for the completions since the last call (section 2.7.7).
     pub fn needs_interrupt(&mut self) -> Result<bool> {
-        let (old, new) = (std::mem::replace(&mut self.checked_used, self.next_used), self.next_used);
+        let old = std::mem::replace(&mut self.checked_used, self.next_used);
+        let new = self.next_used;
         if old == new {
             return Ok(false);
         }

@@ -35,7 +35,8 @@ fn run(
     volume: Option<Rc<MigratableVolume>>,
 ) -> LocalBoxFuture<'static, Infallible> {
     Box::pin(async move {
-        let (mut next, mut dropped) = (None, None);
+        let mut next = None;
+        let mut dropped = None;
         loop {
             let stream = match next.take() {
                 Some(stream) => stream,

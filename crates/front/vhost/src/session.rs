@@ -193,7 +193,9 @@ impl Session {
                 return Ok(Some(Reply(body, Some(file))));
             }
             FrontendReq::SET_INFLIGHT_FD => {
-                let (offset, queue_count, queue_size) = (message.u64(8)?, message.u16(16)?, message.u16(18)?);
+                let offset = message.u64(8)?;
+                let queue_count = message.u16(16)?;
+                let queue_size = message.u16(18)?;
                 self.inflight = Some(InflightRegion::map(message.file()?, offset, queue_count, queue_size)?);
             }
             FrontendReq::SET_FEATURES => {
@@ -202,7 +204,8 @@ impl Session {
                 self.shared.log.set_enabled(self.features & log_all != 0);
             }
             FrontendReq::SET_LOG_BASE if self.migratable.is_some() => {
-                let (size, offset) = (message.u64(0)?, message.u64(8)?);
+                let size = message.u64(0)?;
+                let offset = message.u64(8)?;
                 self.shared.log.replace(message.file()?, offset, size)?;
                 return number(0);
             }
@@ -230,7 +233,8 @@ impl Session {
 
     /// Fields that are newer than our configuration space read as zeros.
     fn config(&mut self, message: &Message) -> Result<Reply> {
-        let (offset, size) = (message.u32(0)? as usize, message.u32(4)? as usize);
+        let offset = message.u32(0)? as usize;
+        let size = message.u32(4)? as usize;
         require(message.body.len() == CONFIG_HEADER_SIZE + size, "GET_CONFIG has the wrong length")?;
         let mut body = message.body[..CONFIG_HEADER_SIZE].to_vec();
         body.extend(self.shared.disk.config().iter().skip(offset));
@@ -259,13 +263,16 @@ impl Session {
             FrontendReq::SET_VRING_KICK | FrontendReq::SET_VRING_CALL => u16::from(message.u64(0)? as u8),
             _ => queue_index(message.u32(0)?)?,
         };
-        let (vring, migratable) = (self.vrings.entry(index).or_default(), self.migratable.clone());
+        let vring = self.vrings.entry(index).or_default();
+        let migratable = self.migratable.clone();
         match request {
             FrontendReq::SET_VRING_NUM => {
                 vring.layout.size = message.u32(4)?.try_into().map_err(|_| Error::Protocol("a queue is too large"))?;
             }
             FrontendReq::SET_VRING_ADDR => {
-                let (descriptors, used, available) = (message.u64(8)?, message.u64(16)?, message.u64(24)?);
+                let descriptors = message.u64(8)?;
+                let used = message.u64(16)?;
+                let available = message.u64(24)?;
                 vring.layout = Layout { descriptors, used, available, ..vring.layout };
                 let is_logged = message.u32(4)? & VhostUserVringAddrFlags::VHOST_VRING_F_LOG.bits() != 0;
                 vring.log_address = is_logged.then(|| message.u64(32)).transpose()?;

@@ -59,7 +59,8 @@ impl Guest {
     /// Offers a read of sector `head`, through an indirect table.
     fn offer_read(&self, head: u16) {
         let number = u64::from(head);
-        let (header, table) = (0x4000 + 16 * number, 0x6000 + 64 * number);
+        let header = 0x4000 + 16 * number;
+        let table = 0x6000 + 64 * number;
         self.put(header, &[0, number].map(u64::to_le_bytes).concat());
         self.describe(table, 0, (header, 16, NEXT));
         self.describe(table, 1, (0x8000 + 512 * number, 512, NEXT | WRITE));
@@ -120,7 +121,8 @@ impl BlockDevice for Held {
 
 #[test]
 fn a_new_server_repeats_exactly_the_requests_that_were_not_completed() {
-    let (guest, (region, _)) = (Guest::new(), inflight_region());
+    let guest = Guest::new();
+    let (region, _) = inflight_region();
     [9, 2, 5, 7].into_iter().for_each(|head| guest.offer(head));
     let mut first = guest.ring(Some(&region));
     assert_eq!(take_all(&mut first), [9, 2, 5, 7]);
@@ -138,7 +140,8 @@ fn a_new_server_repeats_exactly_the_requests_that_were_not_completed() {
 #[test]
 fn the_inflight_region_is_read_in_its_documented_form() {
     use std::os::unix::fs::FileExt;
-    let (guest, (region, file)) = (Guest::new(), inflight_region());
+    let guest = Guest::new();
+    let (region, file) = inflight_region();
     file.write_all_at(&[0u16, 0, 0, 0, 1, 16, 0, 0].map(u16::to_ne_bytes).concat(), 0).unwrap();
     for (head, sequence) in [(3u64, 41u64), (1, 42)] {
         file.write_all_at(&[[1, 0, 0, 0, 0, 0, 0, 0], sequence.to_ne_bytes()].concat(), 16 + 16 * head).unwrap();
@@ -189,9 +192,11 @@ fn buffers_may_be_divided_anywhere() {
 
 #[test]
 fn each_change_of_the_used_ring_is_marked_at_its_log_address() {
-    let (guest, log) = (Guest::new(), Rc::new(DirtyLog::default()));
+    let guest = Guest::new();
+    let log = Rc::new(DirtyLog::default());
     log.set_enabled(true);
-    let (file, mut ring) = (attach(&log, 8), guest.ring(None));
+    let file = attach(&log, 8);
+    let mut ring = guest.ring(None);
     // The index is in one page, and the entries and the event index are in the next.
     ring.set_used_log(Some(UsedLog { log, address: 40 * 4096 - 4 }));
     guest.offer(0);
@@ -203,7 +208,9 @@ fn each_change_of_the_used_ring_is_marked_at_its_log_address() {
 
 #[test]
 fn a_read_that_runs_out_of_guest_memory_fails_and_marks_what_it_has_changed() {
-    let (guest, log, mut chain) = (Guest::new(), DirtyLog::default(), Chain::default());
+    let guest = Guest::new();
+    let log = DirtyLog::default();
+    let mut chain = Chain::default();
     log.set_enabled(true);
     let file = attach(&log, 8);
     guest.describe(LAYOUT.descriptors, 0, (MEMORY_SIZE as u64 - 100, 512, NEXT | WRITE));
@@ -216,8 +223,11 @@ fn a_read_that_runs_out_of_guest_memory_fails_and_marks_what_it_has_changed() {
 
 #[test]
 fn damaged_requests_end_in_an_error_and_never_in_a_panic() {
-    let (guest, mut rng, mut chain) = (Guest::new(), Rng::new(1), Chain::default());
-    let (mut served, mut refused) = (0, 0);
+    let guest = Guest::new();
+    let mut rng = Rng::new(1);
+    let mut chain = Chain::default();
+    let mut served = 0;
+    let mut refused = 0;
     for _ in 0..20_000 {
         guest.put(LAYOUT.available, &[0; 4]);
         guest.put(LAYOUT.used, &[0; 4]);
@@ -243,7 +253,8 @@ fn damaged_requests_end_in_an_error_and_never_in_a_panic() {
 fn completions_share_an_interrupt_and_an_abandoned_queue_leaves_guest_memory_alone() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     tokio::task::LocalSet::new().block_on(&runtime, async {
-        let (guest, device) = (Guest::new(), Rc::new(Held::default()));
+        let guest = Guest::new();
+        let device = Rc::new(Held::default());
         let disk = Disk { name: "test".into(), serial: "test".into(), sector_size: 512, device: device.clone() };
         let shared = Shared::new(disk, Rc::clone(&guest.0));
         let (ours, mut theirs) = UnixStream::pair().unwrap();
@@ -279,7 +290,8 @@ fn completions_share_an_interrupt_and_an_abandoned_queue_leaves_guest_memory_alo
 fn a_polled_queue_needs_no_kicks_and_asks_for_them_when_it_is_idle_or_polling_ends() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     tokio::task::LocalSet::new().block_on(&runtime, async {
-        let (guest, device) = (Guest::new(), Rc::new(Held::default()));
+        let guest = Guest::new();
+        let device = Rc::new(Held::default());
         let disk = Disk { name: "test".into(), serial: "test".into(), sector_size: 512, device: device.clone() };
         let shared = Shared::new(disk, Rc::clone(&guest.0));
         shared.is_polling.set(|| true);

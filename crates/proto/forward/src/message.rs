@@ -14,7 +14,6 @@ const EXTENTS_MAX: usize = 65_536;
 
 /// From a forwarder to the holder.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[expect(missing_docs, reason = "each variant describes its fields")]
 pub enum ForwardRequest {
     /// The first message of a link. `term` is the revision of the holder's record. A higher `generation` ends the
     /// earlier links of this `gateway`.
@@ -27,7 +26,6 @@ pub enum ForwardRequest {
 
 /// A forwarded command. Data is in the payload of the frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[expect(missing_docs, reason = "the fields are those of `BlockOp`")]
 pub enum ForwardAction {
     Read {
         offset: u64,
@@ -62,7 +60,6 @@ pub enum ForwardAction {
 pub struct ForwardReply {
     /// The holder's monotonic clock.
     pub now_ns: u64,
-    /// The answer.
     pub answer: ForwardAnswer,
 }
 
@@ -89,7 +86,6 @@ pub enum ForwardAnswer {
 
 /// Why a forwarded command failed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[expect(missing_docs, reason = "the variants are those of `BlockError` and `UnitError`")]
 pub enum ForwardError {
     OutOfRange { offset: u64, len: u64, size: u64 },
     NoSpace,
@@ -137,7 +133,6 @@ impl From<ForwardError> for UnitError {
 
 /// A command as it is carried out.
 #[derive(Clone, Debug)]
-#[expect(missing_docs, reason = "the variants are named after their content")]
 pub enum Action {
     Block(BlockOp),
     Reserve(Command),
@@ -146,7 +141,6 @@ pub enum Action {
 
 /// What a command returns.
 #[derive(Debug)]
-#[expect(missing_docs, reason = "the variants are named after their content")]
 pub enum Output {
     Block(BlockReply),
     Reservations(Reservations),
@@ -158,7 +152,8 @@ pub fn sealed(pieces: &[Buf]) -> (Buf, u32) {
         [] => Buf::default(),
         [one] => one.clone(),
         _ => {
-            let (mut all, mut at) = (BufMut::recycled(pieces.iter().map(|piece| piece.len()).sum()), 0);
+            let mut all = BufMut::recycled(pieces.iter().map(|piece| piece.len()).sum());
+            let mut at = 0;
             for piece in pieces {
                 all[at..at + piece.len()].copy_from_slice(piece);
                 at += piece.len();
@@ -203,7 +198,8 @@ impl Action {
             ForwardAction::Discard { offset, len } => BlockOp::Discard { offset, len },
             ForwardAction::WriteZeroes { offset, len } => BlockOp::WriteZeroes { offset, len, fua },
             ForwardAction::CompareAndWrite { offset } => {
-                let (compare, data) = (payload.slice(0, half), payload.slice(half, half));
+                let compare = payload.slice(0, half);
+                let data = payload.slice(half, half);
                 BlockOp::CompareAndWrite { offset, compare, data, fua }
             }
             ForwardAction::Extents { offset, len } => BlockOp::Extents { offset, len },
@@ -285,7 +281,8 @@ impl ForwardAnswer {
             (Self::Failed(error), _) => return Err(error.into()),
             (Self::Data(_), Read { len, .. }) if payload.len() == len as usize => BlockReply::Data(vec![payload]),
             (Self::Extents(all), Extents { offset, len }) => {
-                let (mut at, end) = (offset, offset.saturating_add(len));
+                let mut at = offset;
+                let end = offset.saturating_add(len);
                 let check = |(offset, len, data): (u64, u64, bool)| {
                     at = offset.checked_add(len).filter(|next| offset >= at && len > 0 && *next <= end)?;
                     Some(Extent { offset, len, data })
@@ -307,7 +304,8 @@ mod tests {
 
     #[test]
     fn damaged_data_is_never_passed_on() {
-        let (data, damaged) = (Buf::copy_from(b"abcd"), Buf::copy_from(b"abce"));
+        let data = Buf::copy_from(b"abcd");
+        let damaged = Buf::copy_from(b"abce");
         let write = ForwardAction::Write { offset: 0 };
         assert!(ForwardRequest::action(write, data.clone(), crc32c(&data)).is_some());
         assert!(ForwardRequest::action(write, damaged.clone(), crc32c(&data)).is_none());
@@ -319,7 +317,8 @@ mod tests {
     #[test]
     fn an_answer_that_does_not_fit_its_command_is_an_error() {
         use ForwardAnswer::{Data, Done, Extents};
-        let (read, map) = (ForwardAction::Read { offset: 0, len: 8 }, ForwardAction::Extents { offset: 10, len: 10 });
+        let read = ForwardAction::Read { offset: 0, len: 8 };
+        let map = ForwardAction::Extents { offset: 10, len: 10 };
         let fits = |answer: ForwardAnswer, asked, len| answer.decode(asked, Buf::zeroed(len)).is_ok();
         assert!(fits(Data(0), read, 8) && fits(Extents(vec![(10, 4, true), (14, 6, false)]), map, 0));
         assert!(!fits(Data(0), read, 7) && !fits(Done, read, 0) && !fits(Data(0), ForwardAction::Flush, 0));

@@ -22,7 +22,6 @@ pub enum Ask {
 /// What a primary tells its secondary besides writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[expect(missing_docs, reason = "the fields are those of `cairn_mirror::Effect`")]
 pub enum Control {
     /// A sign of life.
     Heartbeat,
@@ -141,9 +140,10 @@ impl TryFrom<Value> for Ask {
             return Control::deserialize(control).map(Self::Mirror);
         }
         let fua = fields(&mut value).is_some_and(|fields| fields.get("fua") == Some(&Value::Bool(true)));
-        match value == "detach" {
-            true => Ok(Self::Detach),
-            false => Ok(Self::Run(serde_json::from_value(renamed(value, camel_case))?, fua)),
+        if value == "detach" {
+            Ok(Self::Detach)
+        } else {
+            Ok(Self::Run(serde_json::from_value(renamed(value, camel_case))?, fua))
         }
     }
 }

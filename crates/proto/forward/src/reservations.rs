@@ -10,7 +10,6 @@ pub const REGISTRATIONS_MAX: usize = 256;
 
 /// The types of reservation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[expect(missing_docs, reason = "the names are those of the standards")]
 pub enum Kind {
     WriteExclusive,
     ExclusiveAccess,
@@ -38,7 +37,6 @@ impl Kind {
 /// A reservation command. `key` is the key under which the sender claims to be registered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename = "ReservationCommand")]
-#[expect(missing_docs, reason = "each variant describes its fields")]
 pub enum Command {
     /// SCSI: registers `new_key`, or unregisters if that is zero. Without `key`, the existing key is ignored.
     Register { key: Option<u64>, new_key: u64 },
@@ -93,16 +91,13 @@ pub enum Attention {
 /// A registered initiator.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Registration {
-    /// The initiator.
     pub nexus: Nexus,
-    /// Its key.
     pub key: u64,
 }
 
 /// A persistent reservation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reservation {
-    /// Its type.
     pub kind: Kind,
     /// Who took it. With [`Kind::is_all_registrants`], every registrant holds it.
     pub holder: Nexus,
@@ -149,9 +144,8 @@ impl Reservations {
 
     /// Whether an initiator holds the persistent reservation.
     pub fn is_held_by(&self, nexus: &Nexus) -> bool {
-        self.reservation.as_ref().is_some_and(|it| match it.kind.is_all_registrants() {
-            true => self.key_of(nexus).is_some(),
-            false => it.holder == *nexus,
+        self.reservation.as_ref().is_some_and(|it| {
+            if it.kind.is_all_registrants() { self.key_of(nexus).is_some() } else { it.holder == *nexus }
         })
     }
 

@@ -19,7 +19,6 @@ pub const IMMEDIATE: u8 = 0x40;
 const COPIED_MAX: usize = 8 << 10;
 
 /// Operation codes.
-#[expect(missing_docs, reason = "the names are those of the standard")]
 pub mod opcode {
     pub const NOP_OUT: u8 = 0x00;
     pub const COMMAND: u8 = 0x01;
@@ -40,7 +39,6 @@ pub mod opcode {
 }
 
 /// Byte offsets of the header's 32-bit fields. Their meaning depends on the operation code.
-#[expect(missing_docs, reason = "the names are those of the standard")]
 pub mod field {
     pub const TASK_TAG: usize = 16;
     pub const TRANSFER_TAG: usize = 20;
@@ -140,7 +138,8 @@ pub struct Digests {
 impl Digests {
     /// A whole PDU as bytes.
     pub fn encode(self, header: Header, data: &[u8]) -> Vec<u8> {
-        let (mut output, mut bytes) = (Output::new(), Vec::new());
+        let mut output = Output::new();
+        let mut bytes = Vec::new();
         self.put(&mut output, header, data);
         while !output.is_empty() {
             bytes.extend_from_slice(output.front());

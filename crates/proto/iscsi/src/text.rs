@@ -55,7 +55,8 @@ pub(crate) fn binary(text: &str) -> Option<Vec<u8>> {
         "0b" | "0B" => (6, digits.trim_end_matches('='), 0),
         _ => return None,
     };
-    let (mut bytes, mut bits) = (Vec::new(), 0u32);
+    let mut bytes = Vec::new();
+    let mut bits = 0u32;
     for digit in digits.chars() {
         let value = if width == 4 { digit.to_digit(16)? } else { BASE64.find(digit)? as u32 };
         bits = bits << width | value;

@@ -284,7 +284,9 @@ impl Handshake {
         if fields.0.len() != usize::from(count) * 2 {
             return Err(invalid("the number of information requests does not match the length of the option"));
         }
-        let (mut wants_name, mut wants_description, mut wants_block_size) = (false, false, false);
+        let mut wants_name = false;
+        let mut wants_description = false;
+        let mut wants_block_size = false;
         while let Some(wanted) = fields.u16() {
             match wanted {
                 info::NAME => wants_name = true,

@@ -7,7 +7,6 @@ use cairn_env::Buf;
 pub struct Request {
     /// Goes back to [`crate::Session::finish`] with the outcome.
     pub ticket: Ticket,
-    /// What to do.
     pub command: Command,
 }
 

@@ -49,16 +49,10 @@ pub enum ProtocolError {
     },
     /// An option does not start with its magic number.
     #[error("an option starts with {found:#018x} instead of IHAVEOPT")]
-    OptionMagic {
-        /// What stood there.
-        found: u64,
-    },
+    OptionMagic { found: u64 },
     /// A request does not start with its magic number.
     #[error("a request starts with {found:#010x} instead of its magic number")]
-    RequestMagic {
-        /// What stood there.
-        found: u32,
-    },
+    RequestMagic { found: u32 },
     /// `NBD_OPT_EXPORT_NAME` for an export that does not exist; that option has no error reply.
     #[error("there is no export named `{name}`")]
     UnknownExport {
@@ -82,10 +76,7 @@ pub enum ProtocolError {
     ShuttingDown,
     /// A payload too long even to read past.
     #[error("a request announces {size} bytes of payload")]
-    PayloadTooLong {
-        /// Its length.
-        size: u64,
-    },
+    PayloadTooLong { size: u64 },
 }
 
 enum Phase {

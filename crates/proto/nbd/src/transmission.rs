@@ -248,7 +248,10 @@ impl Transmission {
         let mut fields = Fields(bytes);
         let parsed = (|| {
             let found = fields.u32()?;
-            let (flags, kind, cookie, offset) = (fields.u16()?, fields.u16()?, fields.u64()?, fields.u64()?);
+            let flags = fields.u16()?;
+            let kind = fields.u16()?;
+            let cookie = fields.u64()?;
+            let offset = fields.u64()?;
             let len = if extended { fields.u64()? } else { u64::from(fields.u32()?) };
             // QEMU as a client leaves the flag out of its extended writes and sends the payload all the same (seen with
             // 10.0); its own server takes a write to carry one in any case, and so do we.

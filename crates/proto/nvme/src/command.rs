@@ -4,7 +4,6 @@ use crate::Status;
 use cairn_env::Buf;
 
 /// Opcodes of the admin command set.
-#[expect(missing_docs, reason = "the names are those of the standard")]
 pub mod admin {
     pub const GET_LOG_PAGE: u8 = 0x02;
     pub const IDENTIFY: u8 = 0x06;
@@ -16,7 +15,6 @@ pub mod admin {
 }
 
 /// Opcodes of the NVM command set.
-#[expect(missing_docs, reason = "the names are those of the standard")]
 pub mod nvm {
     pub const FLUSH: u8 = 0x00;
     pub const WRITE: u8 = 0x01;
@@ -31,7 +29,6 @@ pub mod nvm {
 }
 
 /// The opcode of all Fabrics commands, and their types.
-#[expect(missing_docs, reason = "the names are those of the standard")]
 pub mod fabrics {
     pub const OPCODE: u8 = 0x7f;
     pub const PROPERTY_SET: u8 = 0x00;
@@ -71,7 +68,6 @@ impl Command {
         self.with(8, data_size)
     }
 
-    /// The opcode.
     pub fn opcode(&self) -> u8 {
         self.0[0]
     }
@@ -124,7 +120,6 @@ impl Command {
 /// The answer to a command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Reply {
-    /// Its status.
     pub status: Status,
     /// Dwords 0 and 1 of the completion.
     pub result: u64,

@@ -11,7 +11,6 @@ const DATA_SIZE: usize = 1024;
 
 /// The fields of a Connect command that a refusal can name, by their offset; bit 16 marks those in its data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[expect(missing_docs, reason = "the names are those of the standard")]
 pub enum ConnectField {
     QueueId = 42,
     QueueSize = 44,
@@ -39,9 +38,7 @@ pub struct Connect {
     pub host_id: [u8; 16],
     /// The controller of an I/O queue; [`Connect::ANY_CONTROLLER`] for an admin queue.
     pub controller_id: u16,
-    /// The subsystem.
     pub subsystem_nqn: String,
-    /// The host.
     pub host_nqn: String,
 }
 
@@ -61,7 +58,9 @@ impl Connect {
         if u16_at(&command.0, 40) != 0 {
             return Err(Status::CONNECT_INCOMPATIBLE_FORMAT.into());
         }
-        let (queue_id, size, controller_id) = (u16_at(&command.0, 42), u16_at(&command.0, 44), u16_at(data, 16));
+        let queue_id = u16_at(&command.0, 42);
+        let size = u16_at(&command.0, 44);
+        let controller_id = u16_at(data, 16);
         if !(1..QUEUE_DEPTH_MAX).contains(&size) {
             return Err(ConnectField::QueueSize.into());
         }

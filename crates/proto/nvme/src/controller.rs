@@ -63,7 +63,6 @@ pub enum Outcome {
     Quiesce,
 }
 
-/// See the module.
 pub struct Controller {
     info: ControllerInfo,
     configuration: u32,
@@ -202,8 +201,10 @@ impl Controller {
         if (command.dword(11), command.dword(10) & 7) != (0x14, 0) {
             return Err(Status::INVALID_FIELD);
         }
-        let (old, new) = (self.configuration, command.dword(12));
-        let (is_enabling, is_resetting) = (!old & new & CC_ENABLE != 0, old & !new & CC_ENABLE != 0);
+        let old = self.configuration;
+        let new = command.dword(12);
+        let is_enabling = !old & new & CC_ENABLE != 0;
+        let is_resetting = old & !new & CC_ENABLE != 0;
         let is_shutting_down = old & CC_SHUTDOWN == 0 && new & CC_SHUTDOWN != 0;
         if is_enabling && self.is_quiescing {
             return Err(Status::COMMAND_SEQUENCE_ERROR);
@@ -263,7 +264,8 @@ impl Controller {
             _ if command.dword(10) >> 31 != 0 => return Err(Status::FEATURE_NOT_SAVEABLE),
             feature::WRITE_CACHE => self.write_cache = value & 1 != 0,
             feature::QUEUE_COUNT => {
-                let (submission, completion) = (value as u16, (value >> 16) as u16);
+                let submission = value as u16;
+                let completion = (value >> 16) as u16;
                 if submission.max(completion) == u16::MAX {
                     return Err(Status::INVALID_FIELD);
                 }

@@ -9,7 +9,6 @@ const NOTIFICATIONS_MAX: usize = 64;
 
 /// What happened to a host's registration or reservation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[expect(missing_docs, reason = "the names are those of the standard")]
 pub enum ReservationEvent {
     RegistrationPreempted = 1,
     ReservationReleased = 2,

@@ -10,7 +10,6 @@ pub(crate) const FUSED_SIZE_MAX: u64 = 4096;
 
 /// A valid I/O command. Offsets and lengths are in bytes.
 #[derive(Debug)]
-#[expect(missing_docs, reason = "each variant describes its fields")]
 pub enum Io {
     /// Read, Write, Write Zeroes or Flush.
     Block(BlockOp),
@@ -26,7 +25,6 @@ pub enum Io {
 
 /// A type of reservation; the numbers are those of the standard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[expect(missing_docs, reason = "the names are those of the standard")]
 pub enum ReservationType {
     WriteExclusive = 1,
     ExclusiveAccess = 2,
@@ -38,7 +36,6 @@ pub enum ReservationType {
 
 /// Reservation Register, Acquire or Release. `key` is the sender's current key; `None` ignores it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[expect(missing_docs, reason = "the names are those of the standard")]
 pub enum ReservationCommand {
     Register { new_key: u64 },
     Unregister { key: Option<u64> },
@@ -54,7 +51,6 @@ pub enum ReservationCommand {
 pub struct Registrant {
     /// Its host identifier.
     pub host_id: [u8; 16],
-    /// Its key.
     pub key: u64,
     /// It holds the reservation.
     pub is_holder: bool,
@@ -125,7 +121,8 @@ fn reservation(command: &Command, data: &[u8]) -> Result<ReservationCommand, Sta
         command.expect_data_size(16)?;
     }
     let options = command.dword(10);
-    let (key, ignores_key) = (u64_at(data, 0), options & 8 != 0);
+    let key = u64_at(data, 0);
+    let ignores_key = options & 8 != 0;
     let checked_key = (!ignores_key).then_some(key);
     let kind = || match (options >> 8) as u8 {
         1 => Ok(WriteExclusive),

@@ -23,7 +23,6 @@ const ANA_LOG_SIZE: usize = 16 + 36 * NAMESPACE_ID_MAX as usize;
 /// A way to reach a subsystem.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DiscoveryEntry {
-    /// The subsystem.
     pub nqn: String,
     /// The port id of the gateway.
     pub port: u16,
@@ -37,7 +36,8 @@ pub(crate) fn get(
     events: &mut Events,
     inventory: &dyn Inventory,
 ) -> Result<Reply, Status> {
-    let (options, offset) = (command.dword(10), command.qword(12));
+    let options = command.dword(10);
+    let offset = command.qword(12);
     let dwords = u64::from(command.dword(11) << 16 | options >> 16) + 1;
     command.expect_data_size(dwords * 4)?;
     if !offset.is_multiple_of(4) {
@@ -75,7 +75,8 @@ pub(crate) fn get(
 }
 
 fn ana(inventory: &dyn Inventory, changes: u64, groups_only: bool) -> Vec<u8> {
-    let (mut log, namespaces) = (vec![0; 16], inventory.namespaces());
+    let mut log = vec![0; 16];
+    let namespaces = inventory.namespaces();
     put(&mut log, 0, &changes.to_le_bytes());
     put(&mut log, 8, &(namespaces.len() as u16).to_le_bytes());
     for namespace in namespaces {

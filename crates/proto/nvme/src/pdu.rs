@@ -7,7 +7,6 @@ use cairn_stdx::checksum::crc32c;
 use crc_fast::{CrcAlgorithm, Digest};
 
 /// The types of PDU.
-#[expect(missing_docs, reason = "the names are those of the standard")]
 pub mod kind {
     pub const IC_REQUEST: u8 = 0;
     pub const IC_RESPONSE: u8 = 1;
@@ -85,7 +84,8 @@ impl Header {
     /// The header at the front of `bytes`, once it has arrived.
     pub fn parse(bytes: &[u8]) -> Option<Self> {
         let bytes = bytes.get(..COMMON_HEADER_SIZE)?;
-        let (header_size, data_offset) = (bytes[2].into(), bytes[3].into());
+        let header_size = bytes[2].into();
+        let data_offset = bytes[3].into();
         Some(Self { kind: bytes[0], flags: bytes[1], header_size, data_offset, size: u32_at(bytes, 4) as usize })
     }
 }

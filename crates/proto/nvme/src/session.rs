@@ -126,7 +126,6 @@ enum Step {
     Ready(Request),
 }
 
-/// See the module.
 pub struct Session {
     /// None until the greeting.
     encoder: Option<Encoder>,
@@ -455,7 +454,8 @@ impl Session {
             return Err(ProtocolError::TooLarge);
         }
         // A recycled buffer holds old data, so every byte must be overwritten: no gaps.
-        let (start, end) = (transfer.filled, transfer.filled + data_size);
+        let start = transfer.filled;
+        let end = transfer.filled + data_size;
         if span.offset as usize != start || end > transfer.buffer.len() {
             return Err(ProtocolError::OutOfRange);
         }

@@ -8,7 +8,6 @@ pub struct Status(pub u16);
 
 const DO_NOT_RETRY: u16 = 1 << 14;
 
-#[expect(missing_docs, reason = "the names are those of the standard")]
 impl Status {
     pub const SUCCESS: Self = Self(0);
     pub const INVALID_OPCODE: Self = Self(DO_NOT_RETRY | 0x01);

@@ -97,7 +97,9 @@ fn main() {
     for batch in [1u64, 8, 64] {
         let mut bench = Bench::new();
         let rounds = 100_000 / batch;
-        let (committed, writes, messages) = (bench.committed, bench.disk_writes, bench.messages);
+        let committed = bench.committed;
+        let writes = bench.disk_writes;
+        let messages = bench.messages;
         let start = std::time::Instant::now();
         for round in 0..rounds {
             for i in 0..batch {
@@ -105,7 +107,8 @@ fn main() {
             }
             bench.settle();
         }
-        let (elapsed, count) = (start.elapsed(), bench.committed - committed);
+        let elapsed = start.elapsed();
+        let count = bench.committed - committed;
         assert_eq!(count, rounds * batch);
         println!(
             "batch {batch:>2}: {:.2} us per entry, {:.2} disk writes and {:.2} messages per batch",

@@ -202,7 +202,8 @@ impl Consensus {
     pub fn propose(&mut self, token: u64, data: Vec<u8>) -> Result<(), ProposeError> {
         let State::Open(node) = &mut self.state else { return Err(ProposeError::Closed) };
         node.check_leads()?;
-        let (size, max) = (data.len() as u64, self.config.command_size_max());
+        let size = data.len() as u64;
+        let max = self.config.command_size_max();
         if size == 0 || size > max {
             return Err(ProposeError::Size { size, max });
         }

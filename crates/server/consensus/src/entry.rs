@@ -93,7 +93,8 @@ pub(crate) fn decode_all(mut bytes: &[u8], count: usize, first_index: u64) -> Re
             return Err("entry payload is truncated");
         }
         let (payload, rest) = rest.split_at(size);
-        let (term, index) = (header.term.get(), header.index.get());
+        let term = header.term.get();
+        let index = header.index.get();
         if index != first_index + i as u64 {
             return Err("entry index");
         }

@@ -18,7 +18,6 @@ pub enum OpenError {
     Version {
         /// Where the group lies.
         offset: u64,
-        /// Its version.
         found: u16,
         /// Ours.
         supported: u16,
@@ -41,18 +40,13 @@ pub enum OpenError {
     },
     /// The log was formatted another time than this node was made.
     #[error("the log and the identity of {node} were created at different times: one of the two was copied here")]
-    OtherInstance {
-        /// The node.
-        node: MdsId,
-    },
+    OtherInstance { node: MdsId },
     /// A record is bad though later ones are good: rot, not a torn tail. The node must be replaced, not truncated.
     #[error("the log is corrupt at offset {offset} (group {sequence}; later groups are intact): {what}")]
     Corrupt {
         /// Where the bad group lies or should lie.
         offset: u64,
-        /// Its number.
         sequence: u64,
-        /// What is wrong.
         what: &'static str,
     },
     /// The state machine is older than the start of the log.

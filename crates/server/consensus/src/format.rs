@@ -186,9 +186,7 @@ impl GroupWriter {
 /// Number and offset of a group.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Place {
-    /// Its number.
     pub sequence: u64,
-    /// Its offset.
     pub offset: u64,
 }
 
@@ -227,7 +225,8 @@ fn read_record(kind: u16, payload: &[u8]) -> Result<Record, &'static str> {
             ..HardState::default()
         })),
         RECORD_BASE | RECORD_INTENT => {
-            let (index, term) = (bounded(0)?, bounded(8)?);
+            let index = bounded(0)?;
+            let term = bounded(8)?;
             let members = Members::decode(&payload[16..]).ok_or("configuration in a record")?;
             if (index == 0) != (term == 0) {
                 return Err("index and term of a base or intent");
@@ -261,7 +260,8 @@ mod tests {
         writer.intent(None);
         let entry = Entry { term: 3, index: 6, ..entry::command_entry(b"abc".to_vec()) };
         writer.entries(6, 1, [&entry].into_iter());
-        let (place, head) = (Place { sequence: 9, offset: 8192 }, Place { sequence: 4, offset: 4096 });
+        let place = Place { sequence: 9, offset: 8192 };
+        let head = Place { sequence: 4, offset: 4096 };
         writer.seal(&identity, place, head, 0x55)
     }
 

@@ -79,7 +79,8 @@ impl Node {
     /// A voter that answers and has all of the log, or at least more of it durable than this node.
     fn healthy_voter(&self) -> Option<MdsId> {
         let raft = &self.raw.raft;
-        let (last, persisted) = (raft.raft_log.last_index(), raft.raft_log.persisted);
+        let last = raft.raft_log.last_index();
+        let persisted = raft.raft_log.persisted;
         let voters = &self.raw.store().members().voters;
         let fits = |id: u64, matched: u64, active: bool| {
             let other = id != self.identity.id.0 && voters.contains_key(&MdsId(id));

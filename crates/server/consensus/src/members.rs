@@ -14,7 +14,6 @@ pub const MEMBERS_MAX: usize = 16;
 /// has another instance, and its votes and acknowledgements do not count.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Member {
-    /// The node.
     pub id: MdsId,
     /// The instance of its log, not zero.
     pub instance: u64,

@@ -188,9 +188,11 @@ impl Node {
         if !self.may_hear(from, instance, &message, out) {
             return Ok(());
         }
-        let (kind, log) = (message.get_msg_type(), &self.raw.raft.raft_log);
+        let kind = message.get_msg_type();
+        let log = &self.raw.raft.raft_log;
         self.lost_link_to.take_if(|leader| *leader == from);
-        let (term, last) = (self.raw.raft.term, log.last_index());
+        let term = self.raw.raft.term;
+        let last = log.last_index();
         match kind {
             MessageType::MsgHeartbeat if message.term >= term && message.commit > last => {
                 // Asked again, the leader notices that it has to send again what is missing.
@@ -230,7 +232,8 @@ impl Node {
 
     /// See [`crate::Consensus::signs_of_life`].
     pub fn signs_of_life(&self) -> Vec<(MdsId, Vec<u8>)> {
-        let (raft, own) = (&self.raw.raft, self.identity.id);
+        let raft = &self.raw.raft;
+        let own = self.identity.id;
         let (kind, peers): (MessageType, Vec<MdsId>) = match raft.state {
             _ if self.term_needed > self.sync_durable || !self.inquiry.is_sound() => return Vec::new(),
             StateRole::Leader => {
@@ -350,7 +353,8 @@ impl Node {
         let installed = (metadata.index != 0).then_some((metadata.index, metadata.term));
         let entries = ready.take_entries();
         let committed = ready.take_committed_entries();
-        let (messages, promises) = (ready.take_messages(), ready.take_persisted_messages());
+        let messages = ready.take_messages();
+        let promises = ready.take_persisted_messages();
         if let Some((index, term)) = installed {
             let members = self.installed_members();
             self.raw.mut_store().install(&SnapshotMeta { index, term, members });
@@ -416,7 +420,8 @@ impl Node {
 
     /// Gives a committed entry to the state machine, unless an installed image contains it (C3).
     pub fn emit(&mut self, entry: Entry, out: &mut Output) {
-        let (index, term) = (entry.index, entry.term);
+        let index = entry.index;
+        let term = entry.term;
         let content = entry::content(entry);
         if index <= self.emitted {
             if let Content::Change(change) = content

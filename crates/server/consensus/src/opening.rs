@@ -54,7 +54,8 @@ impl Node {
             store.install(&meta);
             wal.base_dirty = true;
         }
-        let (base, last) = (store.base().0, store.last());
+        let base = store.base().0;
+        let last = store.last();
         let state_lost = has_nothing && base > 0;
         if state_lost {
             // Up to its base a log is committed. What comes after waits for the image.
@@ -131,7 +132,8 @@ impl Node {
     }
 
     pub fn status(&self) -> Status {
-        let (raft, store) = (&self.raw.raft, self.raw.store());
+        let raft = &self.raw.raft;
+        let store = self.raw.store();
         let last = raft.raft_log.last_index();
         let peers = match raft.state {
             StateRole::Leader => {

@@ -47,7 +47,6 @@ pub struct WentBack {
     pub promised_term: u64,
     /// What it acknowledged in that term; zero when it acknowledged nothing.
     pub promised: u64,
-    /// Who remembers.
     pub known_by: MdsId,
 }
 
@@ -56,7 +55,6 @@ pub struct WentBack {
 pub struct Opened {
     /// Instance drawn when the log was formatted; goes into `Member` when this node joins a group.
     pub instance: u64,
-    /// Term.
     pub term: u64,
     /// Index before the first entry held.
     pub base: u64,
@@ -71,22 +69,18 @@ pub struct Opened {
 pub struct Committed {
     /// Its index; indexes are consecutive.
     pub index: u64,
-    /// Its term.
     pub term: u64,
     /// The token of `propose` when this node proposed it and still leads.
     pub token: Option<u64>,
-    /// Its content.
     pub kind: CommittedKind,
 }
 
 /// What a committed entry says.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CommittedKind {
-    /// A command.
     Command(Vec<u8>),
     /// A configuration change and the configuration after it.
     Change {
-        /// The step.
         change: Change,
         /// The configuration now in force.
         members: Members,
@@ -95,12 +89,10 @@ pub enum CommittedKind {
     Noop,
 }
 
-/// Who leads.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct RoleChange {
     /// The leader, as far as this node knows.
     pub leader: Option<MdsId>,
-    /// The term.
     pub term: u64,
     /// True when this node leads.
     pub we_are_leader: bool,
@@ -120,7 +112,6 @@ pub struct SnapshotMeta {
 /// A follower lacks entries that are compacted here.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SnapshotWanted {
-    /// The follower.
     pub to: MdsId,
     /// The image must contain at least this index; its exact place is the shell's choice (`snapshot_meta`).
     pub index_min: u64,
@@ -136,7 +127,6 @@ pub enum Role {
     PreCandidate,
     /// Asks for votes.
     Candidate,
-    /// Leads.
     Leader,
 }
 
@@ -147,9 +137,7 @@ pub struct Status {
     pub id: MdsId,
     /// Instance of its log.
     pub instance: u64,
-    /// Its role.
     pub role: Role,
-    /// Its term.
     pub term: u64,
     /// The leader it knows.
     pub leader: Option<MdsId>,
@@ -184,7 +172,6 @@ pub struct Status {
 /// A leader's view of one peer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct PeerStatus {
-    /// The peer.
     pub id: MdsId,
     /// Last entry known to be durable there.
     pub matched: u64,

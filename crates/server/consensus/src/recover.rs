@@ -103,7 +103,8 @@ impl Reader {
     pub fn issue(&mut self, disk: &mut Vec<DiskRequest>) {
         let size = self.found.bytes.len() as u64;
         while self.reads.len() < READS_MAX && self.next_offset < size {
-            let (offset, len) = (self.next_offset, READ_SIZE.min(size - self.next_offset));
+            let offset = self.next_offset;
+            let len = READ_SIZE.min(size - self.next_offset);
             self.next_io += 1;
             self.reads.insert(IoId(self.next_io), offset);
             disk.push(DiskRequest { io: IoId(self.next_io), op: DiskOp::Read { offset, len: len as u32 } });
@@ -143,7 +144,8 @@ struct Scan {
 
 /// Whose group this is, and of which release.
 fn check_owner(config: &Config, header: &GroupHeader) -> Result<(), OpenError> {
-    let (offset, found) = (header.offset.get(), header.version.get());
+    let offset = header.offset.get();
+    let found = header.version.get();
     if !LOG_VERSIONS_READ.contains(&found) {
         return Err(OpenError::Version { offset, found, supported: LOG_VERSION });
     }
@@ -201,7 +203,8 @@ fn scan(config: &Config, RingBytes { bytes, used }: &RingBytes) -> Result<Scan, 
 /// The groups from the head to the newest, each one linked to its predecessor.
 fn chain(scan: &Scan) -> Result<Vec<GroupHeader>, OpenError> {
     let Some((_, newest)) = scan.groups.last_key_value() else { return Err(OpenError::NotFormatted) };
-    let (head, last) = (newest.head_sequence.get(), newest.sequence.get());
+    let head = newest.head_sequence.get();
+    let last = newest.sequence.get();
     let mut chain: Vec<GroupHeader> = Vec::new();
     if head > last || last >= NUMBER_MAX {
         let what = "the head lies behind the newest group";
@@ -232,13 +235,15 @@ fn chain(scan: &Scan) -> Result<Vec<GroupHeader>, OpenError> {
 
 /// Rebuilds the log from the bytes of the whole ring.
 pub(crate) fn recover(config: &Config, ring: &RingBytes, next_io: u64) -> Result<Recovered, OpenError> {
-    let (scan, bytes) = (scan(config, ring)?, &ring.bytes);
+    let scan = scan(config, ring)?;
+    let bytes = &ring.bytes;
     let chain = chain(&scan)?;
     let mut store = LogStore::new();
     let mut intent = None;
     let mut started = false;
     for group in &chain {
-        let (offset, sequence) = (group.offset.get(), group.sequence.get());
+        let offset = group.offset.get();
+        let sequence = group.sequence.get();
         let corrupt = |what| OpenError::Corrupt { offset, sequence, what };
         let start = offset as usize + GROUP_HEADER_SIZE;
         let body = &bytes[start..start + group.body_size_bytes.get() as usize];
@@ -270,7 +275,8 @@ pub(crate) fn recover(config: &Config, ring: &RingBytes, next_io: u64) -> Result
     }
     let newest = chain.last().expect("a chain has its newest group");
     let corrupt = |what| OpenError::Corrupt { offset: newest.offset.get(), sequence: newest.sequence.get(), what };
-    let ((base, base_term), last) = (store.base(), store.last());
+    let (base, base_term) = store.base();
+    let last = store.last();
     if !started || (base == 0) != (base_term == 0) {
         return Err(corrupt("the base of the log is not recorded"));
     }

@@ -141,7 +141,8 @@ impl Consensus {
 impl Node {
     fn install_prepared(&mut self, out: &mut Output) {
         let meta = self.install.as_ref().expect("checked by the caller").meta.clone();
-        let (term, state) = (self.raw.raft.term, self.raw.raft.state);
+        let term = self.raw.raft.term;
+        let state = self.raw.raft.state;
         if term < meta.term || !matches!(state, StateRole::Leader | StateRole::Follower) {
             self.raw.raft.become_follower(term.max(meta.term), INVALID_ID);
         }

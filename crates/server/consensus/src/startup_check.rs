@@ -164,9 +164,10 @@ impl Node {
     fn other_voters(&self) -> Option<BTreeSet<MdsId>> {
         let store = self.raw.store();
         let (named_index, named) = &self.inquiry.named;
-        let mut voters = match *named_index > store.members_index() {
-            true => named.clone(),
-            false => store.members().voters.keys().copied().collect(),
+        let mut voters = if *named_index > store.members_index() {
+            named.clone()
+        } else {
+            store.members().voters.keys().copied().collect()
         };
         let is_known = !voters.is_empty();
         voters.remove(&self.identity.id);
@@ -297,7 +298,8 @@ impl Node {
     /// The library trusts for ever what a follower acknowledged, and would never send again what it lost.
     fn forget_progress(&mut self, follower: MdsId, last: Position) {
         let log = &self.raw.raft.raft_log;
-        let (is_ours, own_last) = (log.match_term(last.index, last.term), log.last_index());
+        let is_ours = log.match_term(last.index, last.term);
+        let own_last = log.last_index();
         let Some(progress) = self.raw.raft.mut_prs().get_mut(follower.0) else { return };
         if progress.matched == 0 || (is_ours && progress.matched <= last.index) {
             return;
@@ -314,8 +316,10 @@ impl Node {
         }
         let found = self.inquiry.found;
         if self.inquiry.is_asking() && answer.heard > found && out.went_back.is_none() {
-            let (term, last) = (found.term, found.index);
-            let (promised_term, promised) = (answer.heard.term, answer.heard.index);
+            let term = found.term;
+            let last = found.index;
+            let promised_term = answer.heard.term;
+            let promised = answer.heard.index;
             out.went_back = Some(WentBack { term, last, promised_term, promised, known_by: from });
         }
         self.inquiry.term = self.inquiry.term.max(answer.term);
@@ -331,15 +335,18 @@ impl Node {
 
     /// What these answered not too long ago.
     fn answers_of<'a>(&'a self, others: &'a BTreeSet<MdsId>) -> impl Iterator<Item = &'a Answer> {
-        let (answers, oldest) = (&self.inquiry.answers, self.ticks.saturating_sub(self.inquiry.patience_ticks()));
+        let answers = &self.inquiry.answers;
+        let oldest = self.ticks.saturating_sub(self.inquiry.patience_ticks());
         others.iter().filter_map(move |id| answers.get(id)).filter(move |answer| answer.asked >= oldest)
     }
 
     /// Looks whether enough have answered, and how far this log is behind theirs.
     fn judge(&mut self) {
         let Some(others) = self.other_voters() else { return };
-        let (patience, settled) = (self.inquiry.patience_ticks(), self.inquiry.settled_ticks());
-        let (now, since) = (self.ticks, self.inquiry.since);
+        let patience = self.inquiry.patience_ticks();
+        let settled = self.inquiry.settled_ticks();
+        let now = self.ticks;
+        let since = self.inquiry.since;
         let answers: Vec<&Answer> = self.answers_of(&others).collect();
         let late = answers.iter().filter(|answer| answer.asked >= since + settled).count();
         let quorum = quorum_of(&others);

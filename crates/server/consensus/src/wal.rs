@@ -70,7 +70,8 @@ pub(crate) struct Ring {
 
 impl Wal {
     pub fn new(config: &Config, identity: Identity, ring: Ring) -> Self {
-        let (first, last) = (ring.groups.front().copied(), ring.groups.back().copied());
+        let first = ring.groups.front().copied();
+        let last = ring.groups.back().copied();
         Self {
             identity,
             size: config.log_size_bytes,
@@ -127,10 +128,7 @@ impl Wal {
             return Some(if self.tail + size <= self.size { self.tail } else { 0 });
         };
         if self.tail > head {
-            match self.tail + size <= self.size {
-                true => Some(self.tail),
-                false => (size <= head).then_some(0),
-            }
+            if self.tail + size <= self.size { Some(self.tail) } else { (size <= head).then_some(0) }
         } else {
             (self.tail + size <= head).then_some(self.tail)
         }

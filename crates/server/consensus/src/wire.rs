@@ -62,9 +62,7 @@ const _: () = assert!(HEADER_SIZE == 112);
 /// Who sends: goes into each header.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Identity {
-    /// The cluster.
     pub cluster: ClusterId,
-    /// The node.
     pub id: MdsId,
     /// The instance of its log.
     pub instance: u64,
@@ -217,7 +215,8 @@ pub(crate) fn decode(me: &Identity, expected: MdsId, bytes: &[u8]) -> Result<(Re
     if header.cluster_id != me.cluster.0 {
         return Err(ReceiveError::OtherCluster(ClusterId(header.cluster_id)));
     }
-    let (from, to) = (MdsId(header.from.get()), MdsId(header.to.get()));
+    let from = MdsId(header.from.get());
+    let to = MdsId(header.to.get());
     if from != expected || to != me.id || from == to {
         return Err(ReceiveError::Misdirected { from, to, expected });
     }

@@ -116,9 +116,12 @@ fn main() {
     bench.turn();
     bench.step(Event::Net(NetEvent::Up { link: LINK, peer: NodeId::Client(ClientId(1)), level: Level::CURRENT }));
     bench.call(CsRequest::Hello { session: 1, generation: 1 });
-    let (volume, epoch, chunk) = (VolumeId(1), Epoch(1), ChunkId(1));
+    let volume = VolumeId(1);
+    let epoch = Epoch(1);
+    let chunk = ChunkId(1);
     bench.call(CsRequest::Fence { volume, epoch });
-    let (layer, version) = (LayerId(1), ChunkVersion(1));
+    let layer = LayerId(1);
+    let version = ChunkVersion(1);
     bench.call(CsRequest::Create { chunk, volume, layer, index: 0, block_count: BLOCKS, version, epoch });
     let payload = Buf::copy_from(&[7; 4096]);
     let checksum = crc64(&payload);

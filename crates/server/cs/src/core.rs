@@ -85,7 +85,6 @@ pub struct CsConfig {
     pub store: [u8; 16],
     /// Where clients reach it.
     pub addr: SocketAddr,
-    /// Where it stands.
     pub location: Location,
     /// Tier, 0 to 3.
     pub tier: u8,
@@ -189,7 +188,8 @@ impl Copy {
     /// Blocks that were given up are to be fetched after all, whether a source lists them as changed or not. False when
     /// there are none.
     fn ask_again(&mut self) -> bool {
-        let (lost, mut suspects) = (std::mem::take(&mut self.lost), std::mem::take(&mut self.suspects));
+        let lost = std::mem::take(&mut self.lost);
+        let mut suspects = std::mem::take(&mut self.suspects);
         lost.iter().for_each(|block| clear_blocks(&mut self.fresh, *block, 1));
         suspects.extend(lost.iter().map(|block| (*block, 1)));
         self.suspects = merge_runs(suspects);
@@ -471,8 +471,10 @@ impl CsCore {
                     joined = cairn_types::ChunkVersion(0);
                 }
                 // The tag does not tell one from the other.
-                let (suspects, doubts) = (tag.suspects.clone(), tag.suspects);
-                let (fresh, lost) = (no_blocks(info.block_count), BTreeSet::new());
+                let suspects = tag.suspects.clone();
+                let doubts = tag.suspects;
+                let fresh = no_blocks(info.block_count);
+                let lost = BTreeSet::new();
                 let mut copy = Copy { base, joined, suspects, doubts, fresh, lost };
                 // Unsettled writes were taken after the rebuild began: older ones were forgotten then.
                 for entry in self.store.tail(info.volume).filter(|entry| entry.chunk == chunk) {
@@ -485,7 +487,8 @@ impl CsCore {
             }
         }
         let rebuilding = self.copies.len() as u64;
-        let (groups_replayed, torn_tail) = (report.groups_replayed, report.torn_tail);
+        let groups_replayed = report.groups_replayed;
+        let torn_tail = report.torn_tail;
         out.log.push(format!(
             "the chunk store is open: {chunks} replicas, {rebuilding} of them being rebuilt; {groups_replayed} \
              groups replayed{}",
@@ -496,9 +499,10 @@ impl CsCore {
         self.flushes.durable_lsn = report.lsn;
         self.scrub.begin(now);
         self.lineage = Lineage::decode(&self.store.label());
-        match self.lineage.begin(self.rng.next_u64() | 1, report.recovered_lsn) {
-            true => self.write_label(self.lineage, false),
-            false => self.mds.begin(now),
+        if self.lineage.begin(self.rng.next_u64() | 1, report.recovered_lsn) {
+            self.write_label(self.lineage, false)
+        } else {
+            self.mds.begin(now)
         }
     }
 

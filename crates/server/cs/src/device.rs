@@ -16,7 +16,6 @@ const SKIPPED: [&str; 6] = ["sr", "fd", "ram", "zram", "nbd", "ublk"];
 /// What a superblock says of its store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StoreLabel {
-    /// The cluster.
     pub cluster: ClusterId,
     /// The uuid of the store.
     pub store: [u8; 16],
@@ -27,7 +26,9 @@ pub struct StoreLabel {
 /// # Errors
 /// When it cannot be read, or all superblocks are damaged.
 pub fn label(device: &Path) -> io::Result<Option<StoreLabel>> {
-    let (file, mut slot, mut failure) = (File::open(device)?, vec![0; BLOCK_SIZE], None);
+    let file = File::open(device)?;
+    let mut slot = vec![0; BLOCK_SIZE];
+    let mut failure = None;
     for index in SUPERBLOCK_SLOTS {
         match file.read_exact_at(&mut slot, index as u64 * BLOCK_SIZE_U64).map(|()| cairn_store::identity_of(&slot)) {
             Ok(Ok(found)) => return Ok(Some(StoreLabel { cluster: found.cluster, store: found.store_uuid })),
@@ -61,7 +62,9 @@ pub fn follow(dir: &Path, identity: &CsIdentity) -> Result<(), RepositoryError> 
     let Some(device) = find(dir, identity)?.filter(|found| Some(found) != last_name(dir).as_ref()) else {
         return Ok(());
     };
-    let (name, fresh, link) = (cairn_env_real::stable_name(&device), dir.join("store.new"), dir.join("store"));
+    let name = cairn_env_real::stable_name(&device);
+    let fresh = dir.join("store.new");
+    let link = dir.join("store");
     let _ = std::fs::remove_file(&fresh);
     std::os::unix::fs::symlink(&name, &fresh)
         .and_then(|()| cairn_env_real::put_in_place(&fresh, &link))

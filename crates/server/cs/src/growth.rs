@@ -25,7 +25,6 @@ pub enum GrowError {
         format_size(*.size), format_size(*.size_max)
     )]
     NoRoom {
-        /// Its size.
         size: u64,
         /// The largest size that it may have there.
         size_max: u64,

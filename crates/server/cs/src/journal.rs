@@ -55,7 +55,6 @@ pub enum JournalFileError {
     Lost {
         /// The link to it.
         link: PathBuf,
-        /// What is wrong.
         reason: String,
     },
     /// The main disk failed.
@@ -151,7 +150,8 @@ pub(crate) fn config(id: JournalId, log_size: u64, main_size: u64) -> Config {
 /// # Errors
 /// [`JournalFileError`]. The server keeps a journal that could not be copied.
 pub fn remove(repository: &mut Repository) -> Result<(), JournalFileError> {
-    let (dir, link) = (repository.dir().to_owned(), repository.dir().join(LINK));
+    let dir = repository.dir().to_owned();
+    let link = repository.dir().join(LINK);
     if let Some(id) = repository.identity().journal {
         let store = repository.store_path();
         // The locks are free only when the kernel has finished the writes of the last process.
@@ -209,7 +209,8 @@ impl OfflineStore {
     /// [`JournalFileError`].
     pub fn open(dir: &Path, identity: &CsIdentity) -> Result<Self, JournalFileError> {
         let mut main = OfflineDisk::open(&dir.join("store")).map_err(system("open the store in", dir))?;
-        let (size, written) = (main.size(), BTreeMap::new());
+        let size = main.size();
+        let written = BTreeMap::new();
         let Some(id) = identity.journal else {
             return Ok(Self { size, read: Box::new(move |request| main.run(request)), written, journaled: Vec::new() });
         };
@@ -234,7 +235,8 @@ impl OfflineStore {
 
     fn with_remains(dir: &Path, identity: &CsIdentity, passes_damage: bool) -> Result<Self, JournalFileError> {
         let mut main = OfflineDisk::open(&dir.join("store")).map_err(system("open the store in", dir))?;
-        let (size, mut remains) = (main.size(), BTreeMap::new());
+        let size = main.size();
+        let mut remains = BTreeMap::new();
         let mut log = OfflineDisk::open(&dir.join(LINK)).ok();
         let mut read = move |op| log.as_mut()?.run(DiskRequest { io: cairn_env::IoId(0), op }).result.ok();
         if let (Some(id), Ok(log)) = (identity.journal, OfflineDisk::open(&dir.join(LINK))) {
@@ -246,7 +248,8 @@ impl OfflineStore {
             let DiskOp::Read { offset, len } = request.op else { return main.run(request) };
             let mut done = main.run(request);
             if let Ok(bytes) = &mut done.result {
-                let (first, mut merged) = (offset / DISK_ALIGNMENT, BufMut::copy_from(bytes));
+                let first = offset / DISK_ALIGNMENT;
+                let mut merged = BufMut::copy_from(bytes);
                 for (block, at) in remains.range(first..first + u64::from(len) / DISK_ALIGNMENT) {
                     let content = read(DiskOp::Read { offset: *at, len: BLOCK as u32 }).unwrap_or(Buf::zeroed(BLOCK));
                     merged[(block - first) as usize * BLOCK..][..BLOCK].copy_from_slice(&content);
@@ -270,7 +273,8 @@ impl OfflineStore {
 
     /// Carries out a request.
     pub fn run(&mut self, request: DiskRequest) -> DiskDone {
-        let (io, mut result) = (request.io, Ok(Buf::default()));
+        let io = request.io;
+        let mut result = Ok(Buf::default());
         match request.op {
             DiskOp::Read { offset, len } => {
                 result = (self.read)(request).result.map(|stored| {

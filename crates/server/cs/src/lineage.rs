@@ -29,7 +29,8 @@ pub(crate) struct Lineage {
 impl Lineage {
     pub(crate) fn decode(label: &[u8; LABEL_BYTES]) -> Self {
         let word = |at: usize| u64::from_le_bytes(label[8 * at..8 * at + 8].try_into().expect("eight bytes"));
-        let (generation, disk) = (word(0) as u32, (word(0) >> 32) as u32);
+        let generation = word(0) as u32;
+        let disk = (word(0) >> 32) as u32;
         Self { generation, disk, acknowledged: word(1), pending: word(2), recovered: word(3) }
     }
 

@@ -20,7 +20,6 @@ struct Entry {
     lsn: u64,
 }
 
-/// See the module.
 #[derive(Debug, Default)]
 pub struct Marks {
     /// Ascending by sequence; durable ones are dropped from the front when a mark is asked for.
@@ -162,7 +161,10 @@ mod tests {
             let mut marks = Marks::default();
             // Sequence, lsn once answered.
             let mut model: Vec<(u64, Option<u64>)> = Vec::new();
-            let (mut lsn, mut durable, mut published, mut highest) = (0u64, 0u64, 0u64, 0u64);
+            let mut lsn = 0u64;
+            let mut durable = 0u64;
+            let mut published = 0u64;
+            let mut highest = 0u64;
             for (step, number) in steps {
                 match step {
                     0 | 1 if !model.iter().any(|(sequence, _)| *sequence == number) && number > published => {

@@ -50,9 +50,7 @@ const CONF_BYTES_MAX: u64 = 64 << 10;
 /// Who a chunk server is.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CsIdentity {
-    /// The cluster.
     pub cluster: ClusterId,
-    /// Its name.
     pub cluster_name: String,
     /// Its id; none before it first registered.
     pub cs: Option<CsId>,
@@ -75,7 +73,6 @@ pub struct MakeCs {
     pub dir: PathBuf,
     /// The cluster to join.
     pub cluster: ClusterId,
-    /// Its name.
     pub cluster_name: String,
     /// The removed server whose place it takes, with its id; none for a new one.
     pub replaces: Option<CsId>,
@@ -103,7 +100,6 @@ pub enum RepositoryError {
     /// Not made by `cs create`.
     #[error("{} is not the directory of a chunk server: {missing} is missing; check the path and whether the disk is mounted", .dir.display())]
     NotACs {
-        /// The directory.
         dir: PathBuf,
         /// What is not there.
         missing: &'static str,
@@ -113,14 +109,10 @@ pub enum RepositoryError {
          its data is still there: `cairn metadata recover` recovers it. Otherwise remove that server with `cairn \
          cs delete`, if the cluster still lists it, and then delete this directory",
             .dir.display())]
-    Exists {
-        /// The directory.
-        dir: PathBuf,
-    },
+    Exists { dir: PathBuf },
     /// It holds something else.
     #[error("{} is not empty ({found}); a chunk server needs a directory of its own", .dir.display())]
     NotEmpty {
-        /// The directory.
         dir: PathBuf,
         /// The first thing in it.
         found: String,
@@ -128,36 +120,28 @@ pub enum RepositoryError {
     /// Of another cluster.
     #[error("{} belongs to cluster {theirs}, not to {ours}; check the path and `-c`", .dir.display())]
     OtherCluster {
-        /// The directory.
         dir: PathBuf,
-        /// Its cluster.
         theirs: String,
         /// The cluster wanted.
         ours: String,
     },
     /// Another process uses it.
     #[error("{} is in use by another process", .dir.display())]
-    InUse {
-        /// The directory.
-        dir: PathBuf,
-    },
+    InUse { dir: PathBuf },
     /// `cs.conf` cannot be understood.
     #[error("{} is damaged{}: {what}; restore the file from a backup (`cairn doctor cs` shows the cluster and the \
          store), or remove this server with `cairn cs delete -f` and create a new one: its replicas are rebuilt from \
          the others",
              .path.display(), if *.line == 0 { String::new() } else { format!(", line {line}") })]
     Conf {
-        /// The file.
         path: PathBuf,
         /// Number of the line; zero when a line is missing.
         line: usize,
-        /// What is wrong.
         what: String,
     },
     /// Too little space.
     #[error("{} has {} free, of which a store may use {FREE_SHARE_PERCENT} %: too little", .dir.display(), format_size(*.free))]
     TooSmall {
-        /// The directory.
         dir: PathBuf,
         /// Bytes free.
         free: u64,
@@ -176,7 +160,6 @@ pub enum RepositoryError {
          contents",
             .device.display())]
     DeviceHolds {
-        /// The device.
         device: PathBuf,
         /// What was found on it.
         what: String,
@@ -185,7 +168,6 @@ pub enum RepositoryError {
     #[error("no disk of this host holds the store of {}; {}, its last name, {state}. Attach the disk, or replace it \
              with `cairn disk replace`", .dir.display(), .last.display())]
     NoDevice {
-        /// The directory.
         dir: PathBuf,
         /// The name that the disk had last.
         last: PathBuf,
@@ -195,23 +177,16 @@ pub enum RepositoryError {
     /// A raw store was copied to another disk.
     #[error("{} all hold the store of {}; detach the copies",
             .devices.iter().map(|it| it.display().to_string()).collect::<Vec<_>>().join(", "), .dir.display())]
-    SeveralDevices {
-        /// The directory.
-        dir: PathBuf,
-        /// The disks.
-        devices: Vec<PathBuf>,
-    },
+    SeveralDevices { dir: PathBuf, devices: Vec<PathBuf> },
     /// A tier there is not.
     #[error("there is no tier {0}; tiers are 0 to 3")]
     Tier(u8),
     /// The operating system refused.
     #[error("{action} {}", .path.display())]
     System {
-        /// What was tried.
         action: &'static str,
         /// On what.
         path: PathBuf,
-        /// Why not.
         #[source]
         source: io::Error,
     },
@@ -247,15 +222,22 @@ impl CsIdentity {
 
     fn from_text(path: &Path, text: &str) -> Result<Self, RepositoryError> {
         let wrong = |line: usize, what: String| RepositoryError::Conf { path: path.to_owned(), line, what };
-        let (mut format, mut cluster, mut name, mut store, mut host) = (None, None, None, None, None);
-        let (mut tier, mut cs, mut journal) = (None, None, None);
+        let mut format = None;
+        let mut cluster = None;
+        let mut name = None;
+        let mut store = None;
+        let mut host = None;
+        let mut tier = None;
+        let mut cs = None;
+        let mut journal = None;
         for (at, line) in text.lines().enumerate() {
             let line = line.trim();
             if line.is_empty() || line.starts_with('#') {
                 continue;
             }
             let (key, value) = line.split_once('=').ok_or_else(|| wrong(at + 1, "not a `key = value` line".into()))?;
-            let (key, value) = (key.trim(), value.trim());
+            let key = key.trim();
+            let value = value.trim();
             let bad = |what: &dyn std::fmt::Display| wrong(at + 1, format!("{key}: {what}"));
             match key {
                 "format" if value.parse().is_ok_and(|found| FORMATS_READ.contains(&found)) => {
@@ -313,7 +295,8 @@ impl Repository {
         let lock = lock(dir)?;
         let identity = read_identity(dir)?;
         if identity.cluster_name != cluster_name {
-            let (theirs, ours) = (identity.cluster_name, cluster_name.to_owned());
+            let theirs = identity.cluster_name;
+            let ours = cluster_name.to_owned();
             return Err(RepositoryError::OtherCluster { dir: dir.to_owned(), theirs, ours });
         }
         crate::device::follow(dir, &identity)?;
@@ -328,7 +311,6 @@ impl Repository {
         &self.identity
     }
 
-    /// The directory.
     pub fn dir(&self) -> &Path {
         &self.dir
     }
@@ -529,7 +511,9 @@ pub fn unfinished_bytes(dir: &Path) -> u64 {
 /// # Errors
 /// When the directory cannot be written, or belongs to a server.
 pub fn adopt(make: &MakeCs, device: &Path, store: [u8; 16]) -> Result<(), RepositoryError> {
-    let (dir, link, options) = (&make.dir, make.dir.join("store"), make.dir.join(OPTIONS_FILE));
+    let dir = &make.dir;
+    let link = make.dir.join("store");
+    let options = make.dir.join(OPTIONS_FILE);
     std::fs::create_dir_all(dir).map_err(system("create", dir))?;
     let _lock = lock(dir)?;
     if dir.join("cs.conf").exists() {
@@ -556,7 +540,8 @@ fn new_identity(make: &MakeCs, store: [u8; 16]) -> CsIdentity {
 
 /// Makes all that belongs into the directory of a chunk server, which is locked and holds none.
 fn make_store(make: &MakeCs, progress: impl FnMut(u64)) -> Result<CsIdentity, RepositoryError> {
-    let (dir, store) = (&make.dir, make.dir.join("store"));
+    let dir = &make.dir;
+    let store = make.dir.join("store");
     let identity = new_identity(make, cairn_env_real::random_bytes());
     // Without `cs.conf` a store here is what an interrupted attempt left.
     match std::fs::remove_file(&store) {
@@ -703,7 +688,8 @@ mod tests {
     #[test]
     fn a_server_counts_as_on_the_machine_that_runs_it_unless_its_host_was_given() {
         let scratch = tempfile::tempdir().unwrap();
-        let (made_on, moved_to) = (HostId([9; 16]), HostId([8; 16]));
+        let made_on = HostId([9; 16]);
+        let moved_to = HostId([8; 16]);
         for (name, host_is_given, host) in [("moved", false, moved_to), ("given", true, made_on)] {
             let dir = scratch.path().join(name);
             make_cs(&MakeCs { host_is_given, ..make(&dir) }, |_| {}).unwrap();
@@ -719,7 +705,8 @@ mod tests {
     #[test]
     fn wrong_places_are_named() {
         let scratch = tempfile::tempdir().unwrap();
-        let (dir, missing) = (scratch.path(), scratch.path().join("none"));
+        let dir = scratch.path();
+        let missing = scratch.path().join("none");
         assert!(matches!(Repository::open(&missing, "stor1"), Err(RepositoryError::NotACs { .. })));
         assert!(matches!(Repository::open(dir, "stor1"), Err(RepositoryError::NotACs { .. })));
         std::fs::write(dir.join("photo.jpg"), b"x").unwrap();
@@ -755,7 +742,8 @@ mod tests {
     #[test]
     fn what_fails_leaves_no_new_directory_behind() {
         let scratch = tempfile::tempdir().unwrap();
-        let (dir, device) = (scratch.path().join("cs1"), scratch.path().join("device"));
+        let dir = scratch.path().join("cs1");
+        let device = scratch.path().join("device");
         let refused = make_cs(&MakeCs { size: Some(1 << 20), ..make(&dir) }, |_| {}).unwrap_err().to_string();
         assert!(refused.starts_with("a store of 1.00 MiB is too small"), "{refused}");
         assert!(!dir.exists());

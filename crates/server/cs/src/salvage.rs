@@ -70,7 +70,8 @@ pub fn distrust_replicas(size: u64, run: impl FnMut(DiskRequest) -> DiskDone) ->
 /// # Errors
 /// [`SalvageError`].
 pub fn salvage(repository: &mut Repository) -> Result<usize, SalvageError> {
-    let (dir, path) = (repository.dir().to_owned(), repository.store_path());
+    let dir = repository.dir().to_owned();
+    let path = repository.store_path();
     let mut remains = OfflineStore::open_salvaged(&dir, repository.identity())?;
     // The lock is free only when the kernel has finished the writes of the last process.
     let lock = Disk::open_file(&path, DiskOptions { fill_ahead: 0, ..DiskOptions::default() });

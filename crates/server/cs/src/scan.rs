@@ -44,7 +44,6 @@ pub struct Held {
     pub used: u64,
     /// Highest epoch seen of each volume: fenced, settled or in the tail.
     pub epochs: Vec<(VolumeId, Epoch)>,
-    /// Its copies.
     pub copies: Vec<FoundCopy>,
     /// Other chunk servers that its copies mention.
     pub mentioned: Vec<CsId>,
@@ -84,7 +83,8 @@ pub fn scan_store(
     stopped.open()?;
     let (copies, mentioned) = stopped.copies()?;
     let stats = stopped.store.stats();
-    let (disk, epochs) = (Lineage::decode(&stopped.store.label()).disk(), stopped.epochs());
+    let disk = Lineage::decode(&stopped.store.label()).disk();
+    let epochs = stopped.epochs();
     let headers = copies.iter().filter_map(|copy| stopped.header(copy)).collect();
     if let Some(on_pack) = on_pack {
         let packs = || copies.iter().rev().filter(|copy| is_pack(copy.volume) && copy.index == 0 && copy.whole);
@@ -214,7 +214,8 @@ impl<F: FnMut(DiskRequest) -> DiskDone> Stopped<F> {
         let request = StoreRequest::Read { chunk: copy.chunk, first_block: 0, block_count: 1 };
         let StoreReply::Data(read) = self.ask(request).ok()? else { return None };
         let block = read.data.first()?;
-        let (header, stripe) = (LayerHeader::decode(block), StripeHeader::decode(block));
+        let header = LayerHeader::decode(block);
+        let stripe = StripeHeader::decode(block);
         (header.is_some() || stripe.is_some()).then_some(FoundHeader {
             data: copy.volume,
             version: copy.version,
@@ -225,7 +226,8 @@ impl<F: FnMut(DiskRequest) -> DiskDone> Stopped<F> {
 
     /// The bytes of a copy, up to the first that cannot be read.
     fn content(&mut self, copy: &FoundCopy) -> Vec<u8> {
-        let (end, mut bytes) = (copy.end_block.unwrap_or(0), Vec::new());
+        let end = copy.end_block.unwrap_or(0);
+        let mut bytes = Vec::new();
         for first_block in (0..end).step_by(256) {
             let request =
                 StoreRequest::Read { chunk: copy.chunk, first_block, block_count: (end - first_block).min(256) };
@@ -237,7 +239,8 @@ impl<F: FnMut(DiskRequest) -> DiskDone> Stopped<F> {
 
     /// One past the last block that holds data.
     fn end_block(&mut self, chunk: ChunkId) -> Result<u32, ScanError> {
-        let (mut end, mut from_block) = (0, 0);
+        let mut end = 0;
+        let mut from_block = 0;
         loop {
             let request = StoreRequest::ChangedSince { chunk, version: ChunkVersion(0), from_block, limit: 1024 };
             let StoreReply::Changed { ranges, next } = self.ask(request)? else { return Err(ScanError::Silent) };

@@ -43,7 +43,6 @@ impl CsServer {
         Self { core, journal, journal_out, write_back_at: None, exit_at: None, has_failed: false, discard_after: None }
     }
 
-    /// Its journal.
     pub fn journal(&self) -> Option<&Journal> {
         self.journal.as_ref()
     }

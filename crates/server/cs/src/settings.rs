@@ -33,7 +33,6 @@ pub struct Settings {
 /// Why settings cannot be read or written.
 #[derive(Debug, thiserror::Error)]
 pub enum SettingsError {
-    /// The file.
     #[error(transparent)]
     File(#[from] RepositoryError),
     /// Too little memory.
@@ -53,7 +52,8 @@ impl Settings {
     /// # Errors
     /// [`SettingsError`].
     pub fn read(dir: &Path) -> Result<Self, SettingsError> {
-        let (path, mut text) = (dir.join(FILE), String::new());
+        let path = dir.join(FILE);
+        let mut text = String::new();
         match std::fs::File::open(&path).and_then(|file| file.take(FILE_BYTES_MAX).read_to_string(&mut text)) {
             Err(error) if error.kind() != ErrorKind::NotFound => Err(system("read", &path)(error).into()),
             _ => Self::parse(&text),

@@ -52,7 +52,6 @@ pub struct CsRunConfig {
     pub dir: PathBuf,
     /// Name of the cluster.
     pub cluster_name: String,
-    /// Its key.
     pub key: ClusterKey,
     /// Addresses of metadata servers.
     pub mds: Vec<SocketAddr>,
@@ -91,13 +90,11 @@ impl CsRunConfig {
 /// Why the daemon did not start, or ended.
 #[derive(Debug, thiserror::Error)]
 pub enum CsRunError {
-    /// The directory.
     #[error(transparent)]
     Repository(#[from] RepositoryError),
     /// The store file or device.
     #[error(transparent)]
     Disk(#[from] OpenDiskError),
-    /// The journal.
     #[error(transparent)]
     Journal(#[from] JournalFileError),
     /// No metadata server is known.
@@ -106,13 +103,10 @@ pub enum CsRunError {
     /// The address cannot be listened on.
     #[error("listen on {addr}{}", if .source.kind() == io::ErrorKind::AddrInUse { " (another process uses this address: choose another port with -a)" } else if .source.kind() == io::ErrorKind::AddrNotAvailable { " (if this host has a new address, run `cairn node address NEW_ADDRESS`)" } else { "" })]
     Listen {
-        /// The address.
         addr: SocketAddr,
-        /// Why not.
         #[source]
         source: io::Error,
     },
-    /// The reactor.
     #[error("start the reactor")]
     Reactor(#[source] io::Error),
     /// The server cannot go on.
@@ -245,7 +239,8 @@ fn report_metrics(reactor: &Reactor<CsServer>, is_direct: bool, memory_bytes: Rc
             for (name, time) in [gauge::SCRUB_PERIOD_SECONDS, gauge::SCRUB_PASS_SECONDS].into_iter().zip(scrub) {
                 report.gauges.extend(time.map(|time| (name.to_owned(), time.as_secs())));
             }
-            let (source, body) = (Source::Cs(cs).to_string(), report.encode());
+            let source = Source::Cs(cs).to_string();
+            let body = report.encode();
             reactor.with(|it, now, out| it.with_core(now, out, |core, out| core.send_metrics(now, source, body, out)));
         }
     });
@@ -394,12 +389,16 @@ impl RunningCs {
 
     /// Follows the settings in `dir`, and has the store grow with its disk. It never ends.
     async fn follow(&self, dir: &Path) -> std::convert::Infallible {
-        let (mut applied, mut asked_size, mut warned) = (None, 0, None);
+        let mut applied = None;
+        let mut asked_size = 0;
+        let mut warned = None;
         loop {
             cairn_env_real::runtime::poll_pause(SETTINGS_POLL).await;
             let (stats, serves) =
                 self.reactor.peek(|it| (it.store().stats(), it.is_admitted() && it.failed().is_none()));
-            let (dir, file, size) = (dir.to_owned(), Arc::clone(&self.store), stats.size_bytes.max(asked_size));
+            let dir = dir.to_owned();
+            let file = Arc::clone(&self.store);
+            let size = stats.size_bytes.max(asked_size);
             // On another thread, because the directory may be on a disk that hangs.
             let look = move || (Settings::read(&dir), serves.then(|| growth::larger_size(&file, size)));
             let Ok((settings, larger)) = tokio::task::spawn_blocking(look).await else { continue };
@@ -408,7 +407,8 @@ impl RunningCs {
                 self.reactor.grow_disk(DiskIndex(0), size);
                 self.reactor.with(|server, now, out| server.grow(now, size, out));
             }
-            let (needed, limit) = (stats.memory_bytes_min + PROGRAM_BYTES, self.memory_bytes.get());
+            let needed = stats.memory_bytes_min + PROGRAM_BYTES;
+            let limit = self.memory_bytes.get();
             let warning = match settings {
                 Ok(settings) if applied.replace(settings) != Some(settings) => {
                     self.apply(settings);
@@ -492,7 +492,8 @@ pub fn run(config: &CsRunConfig) -> Result<(), CsRunError> {
             }
         });
         loop {
-            let (dir, log) = (config.dir.display(), cairn_env_real::log::write_line);
+            let dir = config.dir.display();
+            let log = cairn_env_real::log::write_line;
             log(&format!("chunk server in {dir} listens on {}", running.addr));
             let pauses = tokio::select! {
                 biased;

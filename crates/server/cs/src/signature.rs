@@ -67,7 +67,8 @@ impl Edges {
     fn read(device: &File) -> io::Result<Self> {
         let size = (&*device).seek(SeekFrom::End(0))?;
         let len = EDGE_BYTES.min(size);
-        let (mut head, mut tail) = (vec![0; len as usize], vec![0; len as usize]);
+        let mut head = vec![0; len as usize];
+        let mut tail = vec![0; len as usize];
         device.read_exact_at(&mut head, 0)?;
         device.read_exact_at(&mut tail, size - len)?;
         Ok(Self { size, head, tail })

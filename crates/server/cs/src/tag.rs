@@ -86,7 +86,6 @@ impl ChunkTag {
         Self { state: CopyState::Whole, set_version: ChunkVersion(0), replicas: Vec::new(), suspects: Vec::new() }
     }
 
-    /// The bytes.
     pub fn encode(&self) -> Vec<u8> {
         let (state, base, joined) = match &self.state {
             CopyState::Whole => (0, 0, 0),
@@ -130,7 +129,8 @@ impl ChunkTag {
         if bytes.len() < FIXED || !TAG_VERSIONS_READ.contains(&bytes[0]) {
             return Err(TagError("unknown layout version"));
         }
-        let (replica_count, suspect_count) = (usize::from(bytes[2]), usize::from(bytes[3]));
+        let replica_count = usize::from(bytes[2]);
+        let suspect_count = usize::from(bytes[3]);
         if replica_count > TAG_REPLICAS_MAX || suspect_count > TAG_SUSPECTS_MAX {
             return Err(TagError("a list longer than its maximum"));
         }
@@ -149,7 +149,8 @@ impl ChunkTag {
         let suspects_at = FIXED + replica_count * REPLICA;
         let suspects: Vec<(u32, u32)> =
             (0..suspect_count).map(|i| suspects_at + i * SUSPECT).map(|at| (half(at), half(at + 4))).collect();
-        let (base, joined) = (word(4), ChunkVersion(word(12)));
+        let base = word(4);
+        let joined = ChunkVersion(word(12));
         let state = match bytes[1] {
             0 => CopyState::Whole,
             1 => CopyState::Rebuilding { base: base.checked_sub(1).map(ChunkVersion), joined },

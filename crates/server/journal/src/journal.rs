@@ -285,7 +285,8 @@ impl Journal {
 
     /// Writes the next record, if a write waits and the log has space.
     fn append_next(&mut self, out: &mut Output) -> bool {
-        let (at, tail) = (self.head, self.back.tail.position);
+        let at = self.head;
+        let tail = self.back.tail.position;
         let Some(write) = self.writes.front_mut() else { return false };
         // In the last block of the ring this gives a record without data.
         let count_max = RECORD_BLOCKS_MAX.min(self.ring.block_count / 4).min(self.ring.until_wrap(at.position) - 1);

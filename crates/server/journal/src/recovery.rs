@@ -129,7 +129,8 @@ fn read_chain(ring: Ring, state: Recovered) -> Step {
 
 /// Indexes the records in `bytes`. Returns true if the chain may go on behind them.
 fn follow(config: &Config, state: &mut Recovered, bytes: &[u8]) -> Result<bool, JournalError> {
-    let (ring, start) = (Ring::of(config.log_size), state.head.position);
+    let ring = Ring::of(config.log_size);
+    let start = state.head.position;
     loop {
         let rest = &bytes[(state.head.position - start) as usize * BLOCK..];
         let (record, next) = match Record::find(rest, state.head, &config.id) {

@@ -19,7 +19,9 @@ pub fn salvage(
     passes_damage: bool,
     mut read: impl FnMut(DiskOp) -> Option<Buf>,
 ) -> Result<BTreeMap<u64, u64>, JournalError> {
-    let (ring, mut blocks, mut headers) = (Ring::of(config.log_size), BTreeMap::new(), Vec::new());
+    let ring = Ring::of(config.log_size);
+    let mut blocks = BTreeMap::new();
+    let mut headers = Vec::new();
     for copy in 0..HEADER_COPIES {
         let block = read(DiskOp::Read { offset: copy * BLOCK_U64, len: BLOCK as u32 });
         headers.extend(block.map(|block| Header::decode(&block)).transpose()?.flatten());

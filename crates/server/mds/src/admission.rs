@@ -76,7 +76,8 @@ mod tests {
     #[test]
     fn the_longer_the_backlog_the_more_classes_are_refused() {
         let beat = |done| {
-            let (cs, stats) = (CsId(1025), CsStats::default());
+            let cs = CsId(1025);
+            let stats = CsStats::default();
             MdsRequest::CsHeartbeat { cs, boot: 1, stats, done, damaged: Vec::new(), failed: None }
         };
         let requests = [
@@ -87,7 +88,8 @@ mod tests {
             MdsRequest::SessionRenew,
             MdsRequest::Stat,
         ];
-        let (mut admission, at) = (Admission::default(), |ms| Instant(0) + Duration::from_millis(ms));
+        let mut admission = Admission::default();
+        let at = |ms| Instant(0) + Duration::from_millis(ms);
         admission.proposed(4, at(100));
         let refused = |admission: &Admission, ms| {
             requests.iter().map(|request| u8::from(admission.refusal(at(ms), request).is_some())).collect::<Vec<_>>()

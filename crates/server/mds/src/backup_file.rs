@@ -24,9 +24,7 @@ const NAME_MAX: usize = 256;
 /// What the file says of the state in it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BackupHeader {
-    /// The cluster.
     pub cluster: ClusterId,
-    /// Its name.
     pub name: String,
     /// Log index of the state.
     pub index: u64,
@@ -50,7 +48,6 @@ pub enum BackupFileError {
     Version(u32),
 }
 
-/// Writes a backup.
 pub struct BackupWriter<W> {
     to: W,
     count: u64,
@@ -138,7 +135,9 @@ pub fn read(mut from: impl Read) -> Result<(BackupHeader, Pairs), BackupFileErro
     loop {
         let mut head = [0; BLOCK_HEADER];
         from.read_exact(&mut head)?;
-        let (size, count, crc) = (half(&head, 0) as usize, half(&head, 4), word(&head, 8));
+        let size = half(&head, 0) as usize;
+        let count = half(&head, 4);
+        let crc = word(&head, 8);
         if size == 0 && count == 0 {
             if crc != pairs.len() as u64 {
                 return Err(BackupFileError::Content("the file is missing some of its records"));
@@ -200,7 +199,8 @@ pub fn read_header(from: &mut impl Read) -> Result<BackupHeader, BackupFileError
 fn read_pairs(mut body: &[u8], count: u32, pairs: &mut Pairs) -> Result<(), BackupFileError> {
     for _ in 0..count {
         let (head, rest) = body.split_at_checked(8).ok_or(BackupFileError::Content("a record is truncated"))?;
-        let (key, value) = (half(head, 0) as usize, half(head, 4) as usize);
+        let key = half(head, 0) as usize;
+        let value = half(head, 4) as usize;
         let (key, rest) = rest.split_at_checked(key).ok_or(BackupFileError::Content("a key is truncated"))?;
         let (value, rest) = rest.split_at_checked(value).ok_or(BackupFileError::Content("a value is truncated"))?;
         if pairs.last().is_some_and(|(last, _)| last.as_slice() >= key) {

@@ -43,7 +43,6 @@ pub struct Room {
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("metadata image: {what}")]
 pub struct BaseError {
-    /// What is wrong.
     pub what: String,
     /// Only room is missing: the image is whole.
     pub no_room: bool,

@@ -385,7 +385,8 @@ impl<B: Base> MdsCore<B> {
         let unheard = self.silent_peers();
         let is_silent = |id: &MdsId| *id != self.config.id && (unheard.contains(id) || !self.group.reaches(*id));
         let silent: Vec<MdsId> = rest.iter().copied().filter(is_silent).collect();
-        let (answer, majority) = (rest.len() - silent.len(), rest.len() / 2 + 1);
+        let answer = rest.len() - silent.len();
+        let majority = rest.len() / 2 + 1;
         // The last one that votes is refused by the state itself.
         if rest.is_empty() || answer >= majority {
             return None;

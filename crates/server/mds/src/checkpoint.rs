@@ -32,7 +32,6 @@ pub(crate) struct Checkpoint {
 
 /// What moves the image on.
 pub(crate) struct Flushing {
-    /// Where it stood.
     pub from: u64,
     /// Where it will stand.
     pub to: u64,

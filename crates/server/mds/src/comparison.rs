@@ -95,7 +95,8 @@ mod tests {
 
     #[test]
     fn servers_that_ask_at_once_get_their_turns_one_after_the_other() {
-        let (mut pace, now) = (Pace::default(), Instant(0));
+        let mut pace = Pace::default();
+        let now = Instant(0);
         let waits: Vec<u128> = (0..3).map(|_| pace.book(now, 1000, true).as_millis()).collect();
         assert_eq!(waits, [0, 40, 80]);
         assert_eq!(pace.book(now, 1000, false), Duration::ZERO, "a digest does not wait for lists");
@@ -105,7 +106,8 @@ mod tests {
 
     #[test]
     fn a_range_that_takes_long_is_followed_by_a_longer_rest() {
-        let (mut pace, at) = (Pace::default(), |ms| Instant(0) + Duration::from_millis(ms));
+        let mut pace = Pace::default();
+        let at = |ms| Instant(0) + Duration::from_millis(ms);
         assert!(pace.begin(at(0)) && !pace.begin(at(0)), "one in a turn");
         pace.end_turn(at(200));
         assert!(!pace.begin(at(700)));

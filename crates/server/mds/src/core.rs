@@ -43,15 +43,12 @@ const IMAGE_PERIOD: Duration = Duration::from_millis(2);
 /// What a metadata server is told at its start.
 #[derive(Clone, Debug)]
 pub struct MdsConfig {
-    /// Its id.
     pub id: MdsId,
     /// The level it runs at.
     pub level: Level,
-    /// Its cluster.
     pub cluster: ClusterId,
     /// Name of the cluster.
     pub cluster_name: String,
-    /// Where it listens.
     pub addr: SocketAddr,
     /// Its repository directory, for `list-services`.
     pub repository: String,
@@ -61,7 +58,6 @@ pub struct MdsConfig {
     pub moved: Vec<(MdsId, SocketAddr)>,
     /// It is the first server of a new cluster: proposes the bootstrap command while the state is empty.
     pub bootstrap: bool,
-    /// Its log.
     pub log: cairn_consensus::Config,
     /// Memtable size that starts a checkpoint.
     pub checkpoint_bytes: usize,
@@ -72,7 +68,6 @@ pub struct MdsConfig {
 pub struct Work {
     /// Commands that it has committed as the leader.
     pub commits: u64,
-    /// Their bytes.
     pub log_bytes: u64,
     /// Reads of the state that it has answered.
     pub reads: u64,
@@ -319,7 +314,8 @@ impl<B: Base> MdsCore<B> {
     /// Opens the log, which is held against the place of the image.
     fn start_log(&mut self) {
         let mark = self.meta.kv().base().mark();
-        let (rng, out) = (&mut self.rng, &mut self.out);
+        let rng = &mut self.rng;
+        let out = &mut self.out;
         match decode_members(&mark.members) {
             _ if mark.index == 0 => self.consensus.start_without_state(rng, out),
             Some(members) => {
@@ -418,7 +414,8 @@ impl<B: Base> MdsCore<B> {
                     self.work.log_bytes += bytes.len() as u64;
                 }
                 let (level, command) = command.expect("decoded above");
-                let (moves, dead) = (matches!(command, Command::MdsMoved { .. }), said_dead(&command));
+                let moves = matches!(command, Command::MdsMoved { .. });
+                let dead = said_dead(&command);
                 let caller = contests::caller(&command);
                 if !matches!(command, Command::Tick { .. }) {
                     self.stay_alert(now);

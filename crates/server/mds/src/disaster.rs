@@ -23,20 +23,13 @@ pub const TERM_MARGIN: u64 = 1 << 20;
 /// Why a state cannot be written or read.
 #[derive(Debug, thiserror::Error)]
 pub enum DisasterError {
-    /// The directory.
     #[error(transparent)]
     Repository(#[from] RepositoryError),
-    /// The image.
     #[error(transparent)]
     Image(#[from] BaseError),
     /// The system refused.
     #[error("{action}: {source}")]
-    Io {
-        /// What was tried.
-        action: String,
-        /// Why it failed.
-        source: std::io::Error,
-    },
+    Io { action: String, source: std::io::Error },
     /// The survivor's log cannot be read.
     #[error("{0}")]
     Log(String),
@@ -138,7 +131,8 @@ fn copy_image(dir: &Path, copy: &Path) -> Result<RedbBase, DisasterError> {
 
 fn read_image(base: &RedbBase) -> Result<(u64, Pairs), DisasterError> {
     let mut reader = base.reader();
-    let (mark, mut pairs) = (reader.mark(), Pairs::new());
+    let mark = reader.mark();
+    let mut pairs = Pairs::new();
     if mark.index == 0 {
         return Err(DisasterError::Log("the metadata image is empty: there is nothing to read without the log".into()));
     }
@@ -195,7 +189,8 @@ fn read_all(dir: &Path, identity: &Identity, base: RedbBase) -> Result<(u64, Pai
         return Err(DisasterError::Log(text.to_owned()));
     }
     if core.applied() < status.committed {
-        let (applied, committed) = (core.applied(), status.committed);
+        let applied = core.applied();
+        let committed = status.committed;
         return Err(DisasterError::Log(format!("the log ends at {applied} and {committed} was committed")));
     }
     let mut meta = core.into_meta();

@@ -94,9 +94,10 @@ impl Feed {
     pub fn wake(&mut self, now: Instant, applied: u64, effects: &mut Effects) {
         if std::mem::take(&mut self.has_news) {
             for subscriber in std::mem::take(&mut self.waiting) {
-                match self.has_after(subscriber.after, subscriber.filter.as_ref()) {
-                    true => self.answer(&subscriber, applied, effects),
-                    false => self.waiting.push_back(Subscriber { after: subscriber.after.max(applied), ..subscriber }),
+                if self.has_after(subscriber.after, subscriber.filter.as_ref()) {
+                    self.answer(&subscriber, applied, effects)
+                } else {
+                    self.waiting.push_back(Subscriber { after: subscriber.after.max(applied), ..subscriber })
                 }
             }
         }

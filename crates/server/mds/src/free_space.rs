@@ -21,7 +21,6 @@ const REPORT_TERM: Duration = Duration::from_secs(5);
 const HAND_OVER_PAUSE: Duration = Duration::from_secs(5);
 /// A server that lacks more entries than this, not only for a moment, lags.
 const LAG_MAX: u64 = 1000;
-/// A moment.
 const LAG_MOMENT: Duration = Duration::from_secs(2);
 /// A server that has accepted nothing for this long, though there was something, is stale.
 const ACCEPTS_NOTHING: Duration = Duration::from_secs(10);
@@ -105,7 +104,8 @@ impl<B: Base> MdsCore<B> {
         self.report_lost_writes(now, effects);
         let room = self.meta.kv().base().room();
         let before = std::mem::replace(&mut self.rooms.own, room);
-        let (free, dir) = (format_size(room.free), &self.config.repository);
+        let free = format_size(room.free);
+        let dir = &self.config.repository;
         match (before.short, room.short) {
             (false, true) => effects
                 .log
@@ -162,7 +162,9 @@ impl<B: Base> MdsCore<B> {
         let Some(link) = leader.and_then(|leader| self.group.link(leader)) else { return };
         let Room { short, free, .. } = self.rooms.own;
         let state_wanted = if self.state_lost { self.consensus.status().base + 1 } else { 0 };
-        let (mds, stopping, repository) = (self.config.id, self.rooms.stopping, self.config.repository.clone());
+        let mds = self.config.id;
+        let stopping = self.rooms.stopping;
+        let repository = self.config.repository.clone();
         let request = MdsRequest::MdsReport { mds, short, free, state_wanted, stopping, repository };
         let call = Call { session: ClientId(0), sequence: 0, acknowledged: 0, wall_ns: 0, request };
         effects.send(link, FrameKind::MdsCall, 0, cairn_wire::encode(&call));
@@ -206,7 +208,10 @@ impl<B: Base> MdsCore<B> {
         self.rooms.reports.retain(|mds, _| voters.contains(mds));
         for mds in voters {
             let known = self.meta.mds_condition(mds);
-            let (mut condition, mut free, mut lacks, mut silent) = (known, 0, 0, Duration::ZERO);
+            let mut condition = known;
+            let mut free = 0;
+            let mut lacks = 0;
+            let mut silent = Duration::ZERO;
             if mds == self.config.id {
                 let lag = if self.rooms.stopping { MdsLag::Stopped } else { MdsLag::None };
                 condition = MdsCondition { no_room: self.rooms.own.short, lag };
@@ -230,7 +235,8 @@ impl<B: Base> MdsCore<B> {
                 self.rooms.following.remove(&mds);
             }
             if condition != known {
-                let (silent_s, wall_ns) = (silent.as_secs(), now.wall_ns);
+                let silent_s = silent.as_secs();
+                let wall_ns = now.wall_ns;
                 self.propose_own(&Command::MdsCondition { mds, condition, free, lacks, silent_s, wall_ns });
             }
         }
@@ -270,10 +276,12 @@ mod tests {
     fn what_a_follower_does_is_judged_with_patience() {
         use MdsLag::{Behind, None, Resync, Silent};
         // A burst is no lag; one that lasts is, until it has nearly caught up.
-        let (burst, lags) = ((10, 5000, true, false), |matched| (matched, 1001, true, false));
+        let burst = (10, 5000, true, false);
+        let lags = |matched| (matched, 1001, true, false);
         let looks =
             [burst, (5010, 0, true, false), lags(6000), lags(7000), lags(8000), lags(9000), (9500, 900, true, false)];
-        let (mut looks, mut expected) = (looks.to_vec(), vec![None, None, None, None, Behind, Behind, Behind]);
+        let mut looks = looks.to_vec();
+        let mut expected = vec![None, None, None, None, Behind, Behind, Behind];
         looks.push((9900, 256, true, false));
         expected.push(None);
         assert_eq!(judged(&looks), expected);

@@ -48,7 +48,9 @@ pub(crate) struct Group {
 
 impl Group {
     pub fn new(own: MdsId, servers: &[MdsInfo], moved: &[(MdsId, SocketAddr)]) -> Self {
-        let (peers, addrs, heard) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
+        let peers = BTreeMap::new();
+        let addrs = BTreeMap::new();
+        let heard = BTreeMap::new();
         let moved = moved.iter().copied().collect();
         let mut group = Self { own, next_link: 1, peers, addrs, moved, heard };
         servers.iter().for_each(|info| group.know(info));

@@ -92,7 +92,6 @@ impl Blocks for RealBlocks {
     }
 }
 
-/// What is reserved.
 struct Space {
     /// One bit for each piece of the image: its blocks are there.
     backed: Vec<u64>,
@@ -322,7 +321,8 @@ fn distrust(header: &mut [u8]) {
         return;
     }
     header[FLAGS_AT] &= !TWO_PHASES;
-    let (first, second) = (SLOTS_AT, SLOTS_AT + SLOT);
+    let first = SLOTS_AT;
+    let second = SLOTS_AT + SLOT;
     let (counts, other) = if header[FLAGS_AT] & SECOND_COUNTS == 0 { (first, second) } else { (second, first) };
     header.copy_within(counts..counts + SLOT, other);
 }

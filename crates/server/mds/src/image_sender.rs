@@ -26,7 +26,6 @@ const CHANGES_MAX_BYTES: usize = 32 << 20;
 pub(crate) struct Sending {
     /// The link it goes over.
     pub link: LinkId,
-    /// Where it stands.
     pub mark: ImageMark,
     reader: Box<dyn ImageReader>,
     /// The last key that was read.
@@ -78,7 +77,8 @@ impl Sending {
         if self.finished || self.sent >= self.acknowledged + WINDOW {
             return Ok(None);
         }
-        let (pairs, piece) = (self.next_records()?, self.sent);
+        let pairs = self.next_records()?;
+        let piece = self.sent;
         let last = pairs.is_empty();
         (self.sent, self.finished) = (piece + 1, last);
         assert!(self.sent <= self.acknowledged + WINDOW, "piece {piece} is beyond the window");
@@ -89,7 +89,8 @@ impl Sending {
 
     /// The next records that the receiver lacks; empty at the end.
     fn next_records(&mut self) -> Result<Records, BaseError> {
-        let (mut records, mut bytes) = (Records::new(), 0);
+        let mut records = Records::new();
+        let mut bytes = 0;
         while bytes < piece_bytes()
             && let Some((key, value)) = self.changes.pop_first()
         {
@@ -133,7 +134,8 @@ mod tests {
             let value = rng.chance(4, 5).then(|| vec![rng.below(256) as u8; 10_000]);
             changes.insert(key.to_be_bytes().to_vec(), value);
         }
-        let (from, changes): (u64, Changes) = (base.mark().index, Arc::new(changes));
+        let from: u64 = base.mark().index;
+        let changes: Changes = Arc::new(changes);
         let mark = ImageMark { index: from + 10, ..ImageMark::default() };
         base.begin_flush(mark, Arc::clone(&changes));
         base.poll().expect("memory has room").unwrap();
@@ -160,7 +162,9 @@ mod tests {
     #[test]
     fn an_image_that_changes_while_it_is_sent_arrives_as_it_is_at_the_end() {
         for seed in 0..10 {
-            let (mut rng, mut base, mut received) = (Rng::new(seed), MemBase::default(), BTreeMap::new());
+            let mut rng = Rng::new(seed);
+            let mut base = MemBase::default();
+            let mut received = BTreeMap::new();
             checkpoint(&mut base, &(0..500).collect::<Vec<u64>>(), &mut rng);
             let mut sending = Sending::new(LinkId(1), base.reader());
             while !take(&mut sending, &mut received) {
@@ -177,13 +181,16 @@ mod tests {
 
     #[test]
     fn who_takes_changes_more_slowly_than_they_are_made_gets_the_image_as_it_stood() {
-        let (mut rng, mut base, mut received) = (Rng::new(1), MemBase::default(), BTreeMap::new());
+        let mut rng = Rng::new(1);
+        let mut base = MemBase::default();
+        let mut received = BTreeMap::new();
         checkpoint(&mut base, &(0..500).collect::<Vec<u64>>(), &mut rng);
         let mut sending = Sending::new(LinkId(1), base.reader());
         take(&mut sending, &mut received);
         let flushed = checkpoint(&mut base, &[0, 1, 2, 499], &mut rng);
         sending.move_on(&flushed, || base.reader());
-        let (mark, stood) = (base.mark(), all(&base));
+        let mark = base.mark();
+        let stood = all(&base);
         // As if it had been far more.
         sending.changes_bytes += CHANGES_MAX_BYTES;
         for _ in 0..3 {

@@ -202,11 +202,13 @@ impl<B: Base> MdsCore<B> {
         let is_wanted = crate::liveness::look(self, now, effects);
         self.look_at_members(now);
         self.push_topology(now, effects);
-        let (has_work, is_held) = (self.meta.has_work(), self.liveness.is_unsettled());
+        let has_work = self.meta.has_work();
+        let is_held = self.liveness.is_unsettled();
         if has_work || is_wanted || is_held {
             self.stay_alert(now);
         }
-        let (token, demand) = (self.calls.next_token(), Demand { has_work, is_wanted, is_held });
+        let token = self.calls.next_token();
+        let demand = Demand { has_work, is_wanted, is_held };
         if self.meta.identity().is_some()
             && let Some(tick) = self.leader_tasks.ticks.next(now, token, demand, self.meta.level())
             && self.consensus.propose(token, tick.encode()).is_ok()
@@ -307,7 +309,8 @@ impl<B: Base> MdsCore<B> {
         for entry in registry {
             let id = entry.info.mds;
             self.look_where_it_is(now, &entry.info);
-            let (votes, learns) = (status.members.voters.contains_key(&id), status.members.learners.contains_key(&id));
+            let votes = status.members.voters.contains_key(&id);
+            let learns = status.members.learners.contains_key(&id);
             if entry.leaving {
                 self.move_out(now, id, votes || learns);
             } else if !votes && !learns {

@@ -239,7 +239,10 @@ pub(crate) fn look<B: Base>(core: &mut MdsCore<B>, now: Now, effects: &mut Effec
         // Registered under this leader and not heard since: begin to count now.
         core.liveness.admit(now.mono, &core.meta.cs_infos());
     }
-    let (mut serving, mut unheard, mut silent, mut due) = (0, 0, 0, Vec::new());
+    let mut serving = 0;
+    let mut unheard = 0;
+    let mut silent = 0;
+    let mut due = Vec::new();
     let mut next_offline = Instant(u64::MAX);
     for (cs, state) in core.meta.servers() {
         let server = &core.liveness.servers[&cs];
@@ -286,7 +289,8 @@ pub(crate) fn look<B: Base>(core: &mut MdsCore<B>, now: Now, effects: &mut Effec
             is_waiting = true;
             continue;
         }
-        let (token, verdict) = (core.calls.next_token(), Command::CsSilent { cs, state, wall_ns: now.wall_ns });
+        let token = core.calls.next_token();
+        let verdict = Command::CsSilent { cs, state, wall_ns: now.wall_ns };
         if core.consensus.propose(token, verdict.encode()).is_ok() {
             core.liveness.verdicts.insert(cs, token);
         }

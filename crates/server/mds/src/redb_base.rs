@@ -82,7 +82,6 @@ fn damaged(what: impl std::fmt::Display) -> BaseError {
     BaseError { damaged: true, ..wrong(what) }
 }
 
-/// What redb says.
 fn failed(error: impl Into<redb::Error>) -> BaseError {
     use std::io::ErrorKind::{InvalidData, StorageFull, UnexpectedEof};
     match error.into() {
@@ -230,7 +229,8 @@ impl RedbBase {
             })
             .map_err(wrong)?;
         let (shown, table, mark) = guarded(|| read_state(&database))?;
-        let (jobs, writer) = (Some(jobs), Some(writer));
+        let jobs = Some(jobs);
+        let writer = Some(writer);
         Ok(Self { database, shown, table, mark, installs_anew: false, file, keeper: None, jobs, writer, outcomes })
     }
 

@@ -48,7 +48,8 @@ impl Reports {
         self.expire(now);
         // A cursor from the future belongs to a cluster that was recovered since.
         let mut cursor = if after > self.last { 0 } else { after };
-        let (mut reports, mut size) = (Vec::new(), 0);
+        let mut reports = Vec::new();
+        let mut size = 0;
         for (at, (received, source, body)) in self.reports.range(cursor + 1..) {
             if size >= PAGE_BYTES_MAX {
                 return ServiceReply::Reports { reports, cursor, end: false };
@@ -111,7 +112,8 @@ mod tests {
 
     #[test]
     fn a_reader_gets_only_the_latest_report_of_each_live_source() {
-        let (mut reports, start) = (Reports::default(), Instant(0));
+        let mut reports = Reports::default();
+        let start = Instant(0);
         reports.put(start, 1, "a".into(), vec![1]).unwrap();
         reports.put(start, 1, "b".into(), vec![2]).unwrap();
         let (first, cursor) = page(&mut reports, start, 0);

@@ -50,7 +50,6 @@ pub struct Identity {
     pub instance: u64,
     /// It is the first server of the cluster.
     pub bootstrap: bool,
-    /// Where it listens.
     pub addr: SocketAddr,
     /// Servers known when it was made, and later when they change: id, address.
     pub servers: Vec<(u64, SocketAddr)>,
@@ -64,40 +63,22 @@ pub struct Identity {
 pub enum RepositoryError {
     /// The directory holds something already.
     #[error("{path} is not empty ({found}); choose a new directory, or remove this one if it holds nothing of value")]
-    NotEmpty {
-        /// The directory.
-        path: PathBuf,
-        /// What it holds.
-        found: String,
-    },
+    NotEmpty { path: PathBuf, found: String },
     /// Not made by `mds create`.
     #[error(
         "{} is not the directory of a metadata server (no mds.json); create one with `cairn -c NAME mds create -r {}`",
         path.display(),
         cairn_types::text::shell_quote(path)
     )]
-    NotARepository {
-        /// The directory.
-        path: PathBuf,
-    },
+    NotARepository { path: PathBuf },
     /// `mds.json` cannot be understood.
     #[error("{path} is damaged: {reason}; restore it from a backup, or remove this server from the cluster with `cairn \
          mds delete` and create a new one: the others have all the metadata", path = path.display())]
-    Damaged {
-        /// The file.
-        path: PathBuf,
-        /// Why.
-        reason: String,
-    },
+    Damaged { path: PathBuf, reason: String },
     /// `mds.json` was written by a newer release.
     #[error("{path} has format version {found}, and this release reads up to {IDENTITY_VERSION}: start the newer \
              release; nothing was changed", path = path.display())]
-    Newer {
-        /// The file.
-        path: PathBuf,
-        /// Its version.
-        found: u64,
-    },
+    Newer { path: PathBuf, found: u64 },
     /// There is no such server.
     #[error("there is no metadata server {id}; there are {}", known.join(", "))]
     Unknown {
@@ -108,18 +89,13 @@ pub enum RepositoryError {
     },
     /// Another process has it.
     #[error("{path} is in use by another process", path = path.display())]
-    InUse {
-        /// The directory.
-        path: PathBuf,
-    },
+    InUse { path: PathBuf },
     /// The operating system refused.
     #[error("{action} {path}: {source}", path = path.display())]
     Io {
-        /// What was tried.
         action: &'static str,
         /// On what.
         path: PathBuf,
-        /// Why it failed.
         source: std::io::Error,
     },
 }
@@ -130,7 +106,6 @@ fn io<'a>(action: &'static str, path: &'a Path) -> impl FnOnce(std::io::Error) -
 
 /// A repository that this process has locked.
 pub struct Repository {
-    /// The directory.
     pub dir: PathBuf,
     /// What it says of itself.
     pub identity: Identity,
@@ -196,7 +171,8 @@ pub fn is_unfinished(dir: &Path) -> bool {
 /// # Errors
 /// [`RepositoryError`] when the directory cannot be written.
 pub fn begin(dir: &Path, addr: SocketAddr, instance: u64) -> Result<(), RepositoryError> {
-    let (path, text) = (dir.join(UNFINISHED), serde_json::json!({"instance": instance, "addr": addr}).to_string());
+    let path = dir.join(UNFINISHED);
+    let text = serde_json::json!({"instance": instance, "addr": addr}).to_string();
     cairn_env_real::replace_file(&path, text.as_bytes(), 0o644).map_err(io("write", &path))
 }
 
@@ -280,7 +256,8 @@ impl Repository {
         let moved: Vec<_> = self.identity.moved.iter().copied().filter(is_pending).collect();
         if !servers.is_empty() && (&servers, &moved) != (&self.identity.servers, &self.identity.moved) {
             let identity = Identity { servers, moved, ..self.identity.clone() };
-            let (dir, written) = (self.dir.clone(), identity.clone());
+            let dir = self.dir.clone();
+            let written = identity.clone();
             let _ = cairn_env_real::wait_for(move || write_identity(&dir, &written));
             self.identity = identity;
         }
@@ -406,7 +383,8 @@ mod tests {
     #[test]
     fn a_log_is_formatted_again_only_if_its_server_was_never_finished() {
         let scratch = tempfile::tempdir().unwrap();
-        let (dir, addr) = (scratch.path(), SocketAddr::from(([127, 0, 0, 1], 1)));
+        let dir = scratch.path();
+        let addr = SocketAddr::from(([127, 0, 0, 1], 1));
         std::fs::write(dir.join("log"), b"votes").unwrap();
         assert!(matches!(prepare(dir), Err(RepositoryError::NotEmpty { .. })));
         begin(dir, addr, 7).unwrap();

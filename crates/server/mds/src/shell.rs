@@ -38,10 +38,8 @@ pub struct RunConfig {
 /// Why the daemon could not run or stopped.
 #[derive(Debug, thiserror::Error)]
 pub enum RunError {
-    /// The repository.
     #[error(transparent)]
     Repository(#[from] RepositoryError),
-    /// The image.
     #[error("{0}; the image was neither used nor changed")]
     Image(BaseError),
     /// The image is damaged again and again.
@@ -67,17 +65,10 @@ pub enum RunError {
     NoLog {
         /// Where it should be.
         path: PathBuf,
-        /// The server.
         id: u64,
     },
-    /// The address.
     #[error("listen on {addr}: {source}{}", listen_advice(.source))]
-    Listen {
-        /// Where.
-        addr: SocketAddr,
-        /// Why not.
-        source: std::io::Error,
-    },
+    Listen { addr: SocketAddr, source: std::io::Error },
     /// The runtime or the ring.
     #[error("start the reactor: {0}")]
     Start(std::io::Error),
@@ -168,7 +159,8 @@ fn run_core(
     key: &ClusterKey,
     on_ready: &mut Option<Box<dyn FnOnce(SocketAddr)>>,
 ) -> Result<Ended, RunError> {
-    let (dir, identity) = (repository.borrow().dir.clone(), repository.borrow().identity.clone());
+    let dir = repository.borrow().dir.clone();
+    let identity = repository.borrow().identity.clone();
     let addr = identity.addr;
     let base = match RedbBase::open(&dir.join("image.redb")).and_then(RedbBase::wait_for_room) {
         Ok(base) => base,
@@ -223,7 +215,8 @@ fn run_core(
     };
     let damage = Rc::new(RefCell::new(None));
     let repository = Rc::clone(repository);
-    let (pulse, looked) = (Pulse::default(), Instant(0));
+    let pulse = Pulse::default();
+    let looked = Instant(0);
     let watched = Watched { core: Some(core), damage: Rc::clone(&damage), repository, looked, pulse: pulse.clone() };
     let stopped = cairn_env_real::block_on_local(async move {
         let reactor = CoroutineProcess::start(reactor_config, watched)?;

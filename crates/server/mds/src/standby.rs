@@ -99,7 +99,8 @@ mod tests {
         let sent = |pulse: &mut Pulse, ms, request: Option<MdsRequest>| {
             let event = request.map_or(Event::Timer, |request| {
                 let call = Call { session: ClientId(0), sequence: 0, acknowledged: 0, wall_ns: u64::MAX, request };
-                let (kind, prefix) = (FrameKind::MdsCall, cairn_wire::encode(&call));
+                let kind = FrameKind::MdsCall;
+                let prefix = cairn_wire::encode(&call);
                 let frame = Frame { kind, id: 1, prefix, payload: Default::default() };
                 Event::Net(NetEvent::Frame { link: LinkId(9), frame })
             });

@@ -43,7 +43,9 @@ pub(crate) struct Ticks {
 
 impl Default for Ticks {
     fn default() -> Self {
-        let (idle_commit, halvings, grows_from) = (IDLE_COMMIT_MAX, TICK_HALVINGS_MAX, Instant(0));
+        let idle_commit = IDLE_COMMIT_MAX;
+        let halvings = TICK_HALVINGS_MAX;
+        let grows_from = Instant(0);
         Self { proposed: None, pending: None, is_applied: false, idle_commit, halvings, grows_from }
     }
 }

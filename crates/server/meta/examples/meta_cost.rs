@@ -42,7 +42,8 @@ impl Bench {
 
     fn encode(&mut self, request: MdsRequest) -> Vec<u8> {
         self.sequence += 1;
-        let (session, sequence) = (self.session, self.sequence);
+        let session = self.session;
+        let sequence = self.sequence;
         let call = Call { session, sequence, acknowledged: sequence - 1, wall_ns: 1_700_000_000_000_000_000, request };
         Command::Call { call, wall_ns: 1_700_000_000_000_000_000 }.encode()
     }
@@ -172,7 +173,8 @@ fn allocate(bench: &mut Bench, volume: VolumeId, epoch: Epoch) {
     let bytes = bench.meta.kv().size_bytes() - before;
     println!("{:<28} {:>7} B", "  per chunk", bytes as u64 / CHUNKS);
     let mut answering: Vec<_> = bench.meta.servers().map(|(cs, _)| cs).collect();
-    let (cs, chunks) = (answering.remove(0), Vec::new());
+    let cs = answering.remove(0);
+    let chunks = Vec::new();
     let failed = bench.encode(MdsRequest::ReplicaFailed { volume, epoch, cs, chunks, answering });
     let start = Instant::now();
     bench.apply(&failed).unwrap();

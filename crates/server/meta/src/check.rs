@@ -50,7 +50,8 @@ fn check_tree<K: Kv>(tx: &Tx<K>, inodes: &BTreeMap<InodeId, Inode>) {
     let mut names: BTreeMap<InodeId, u32> = BTreeMap::from([(InodeId::ROOT, 1)]);
     let mut entries: BTreeMap<InodeId, (u64, u32)> = BTreeMap::new();
     for (key, value) in table(tx, keys::DENTRY) {
-        let (parent, entry) = (InodeId(keys::number(&key, 1)), decode_record::<Dentry>(&value));
+        let parent = InodeId(keys::number(&key, 1));
+        let entry = decode_record::<Dentry>(&value);
         let inode = inodes.get(&entry.inode).expect("an entry leads to an inode");
         assert_eq!(inode.kind, entry.kind, "{} has two kinds", entry.inode);
         *names.entry(entry.inode).or_default() += 1;
@@ -61,7 +62,8 @@ fn check_tree<K: Kv>(tx: &Tx<K>, inodes: &BTreeMap<InodeId, Inode>) {
             *directories += 1;
         }
     }
-    let (mut in_tree, mut volumes) = (0, 0);
+    let mut in_tree = 0;
+    let mut volumes = 0;
     for (id, inode) in inodes {
         let garbage = tx.kv().get(&keys::one(keys::GARBAGE, id.0)).is_some();
         match inode.kind {
@@ -105,7 +107,8 @@ fn check_leases<K: Kv>(tx: &Tx<K>, sessions: &Sessions, inodes: &BTreeMap<InodeI
     }
     let mut handles: BTreeMap<InodeId, u32> = BTreeMap::new();
     for (key, value) in table(tx, keys::HANDLE) {
-        let (inode, client) = (InodeId(keys::number(&key, 1)), keys::number(&key, 9));
+        let inode = InodeId(keys::number(&key, 1));
+        let client = keys::number(&key, 9);
         *handles.entry(inode).or_default() += decode_record::<u32>(&value);
         assert!(tx.kv().get(&keys::two(keys::HANDLE_OF, client, inode.0)).is_some(), "handle of {inode}");
     }
@@ -132,11 +135,15 @@ fn check_leases<K: Kv>(tx: &Tx<K>, sessions: &Sessions, inodes: &BTreeMap<InodeI
 
 fn check_chunks<K: Kv>(tx: &Tx<K>, fleet: &Fleet, upkeep: &Upkeep, inodes: &BTreeMap<InodeId, Inode>) {
     let sweeping = !self::table(tx, keys::SWEEP).is_empty();
-    let (mut counts, mut true_counts) = (ChunkCounts::default(), ChunkCounts::default());
+    let mut counts = ChunkCounts::default();
+    let mut true_counts = ChunkCounts::default();
     let mut of_volume: BTreeMap<InodeId, u64> = BTreeMap::new();
-    let (mut replicas, mut copies, mut queue) = (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
+    let mut replicas = BTreeSet::new();
+    let mut copies = BTreeSet::new();
+    let mut queue = BTreeSet::new();
     for (key, value) in self::table(tx, keys::CHUNK) {
-        let (volume, index) = (VolumeId(keys::number(&key, 1)), keys::number(&key, 9));
+        let volume = VolumeId(keys::number(&key, 1));
+        let index = keys::number(&key, 9);
         let chunk: Chunk = decode_record(&value);
         if !sweeping {
             let (state, work) = repair::evaluate(tx, fleet, upkeep, &chunk);
@@ -159,7 +166,8 @@ fn check_chunks<K: Kv>(tx: &Tx<K>, fleet: &Fleet, upkeep: &Upkeep, inodes: &BTre
             assert_eq!(rebuild, replica.role == ReplicaRole::Rebuilding, "order for {} on {}", chunk.id, replica.cs);
         }
     }
-    let (mut deleting, mut rebuilding) = (0, BTreeMap::<CsId, u32>::new());
+    let mut deleting = 0;
+    let mut rebuilding = BTreeMap::<CsId, u32>::new();
     for (key, value) in self::table(tx, keys::ORDER) {
         let cs = CsId(u32::from_be_bytes(key[1..5].try_into().expect("four bytes")));
         match decode_record::<Order>(&value).kind {

@@ -20,7 +20,6 @@ pub enum Command {
     Bootstrap {
         /// Identity.
         cluster: ClusterId,
-        /// Name.
         name: String,
         /// The first metadata server.
         first: MdsInfo,
@@ -29,26 +28,18 @@ pub enum Command {
     },
     /// A call of a client or a server.
     Call {
-        /// The call.
         call: Call,
         /// The leader's clock.
         wall_ns: u64,
     },
     /// A session has not renewed for its term: it ends, but its leases stay where they are until
     /// [`Command::LeasesFree`].
-    SessionExpired {
-        /// The session.
-        client: ClientId,
-    },
+    SessionExpired { client: ClientId },
     /// The term of the leases of an ended session has passed by the leader's monotonic clock, counted from the last
     /// renewal that any leader may have answered: they may be granted anew.
-    LeasesFree {
-        /// The session.
-        client: ClientId,
-    },
+    LeasesFree { client: ClientId },
     /// A chunk server is silent: inactive at first, offline after `mds.wd.offline_tout`.
     CsSilent {
-        /// The server.
         cs: CsId,
         /// [`CsState::Inactive`] or [`CsState::Offline`].
         state: CsState,
@@ -57,7 +48,6 @@ pub enum Command {
     },
     /// A metadata server leads from now on.
     MdsLeads {
-        /// The server.
         mds: MdsId,
         /// Since this term.
         term: u64,
@@ -66,16 +56,13 @@ pub enum Command {
     },
     /// A metadata server votes from now on, or no longer.
     MdsVoter {
-        /// The server.
         mds: MdsId,
-        /// It votes.
         voter: bool,
         /// The leader's clock.
         wall_ns: u64,
     },
     /// A metadata server has left the group.
     MdsLeft {
-        /// The server.
         mds: MdsId,
         /// The leader's clock.
         wall_ns: u64,
@@ -87,7 +74,6 @@ pub enum Command {
     },
     /// What ails a metadata server has changed, as its leader sees it.
     MdsCondition {
-        /// The server.
         mds: MdsId,
         /// What ails it now.
         condition: MdsCondition,
@@ -102,7 +88,6 @@ pub enum Command {
     },
     /// A metadata server has another address or another directory.
     MdsMoved {
-        /// The server.
         mds: MdsId,
         /// Its address now.
         addr: SocketAddr,
@@ -125,7 +110,6 @@ pub enum Command {
     },
     /// Many chunk servers have fallen silent together, and the leader withholds its verdicts.
     MassSilence {
-        /// How many.
         silent: u32,
         /// Of how many.
         servers: u32,
@@ -138,17 +122,11 @@ pub enum Command {
     FailingPaths(crate::FailingPaths),
     /// The holder of a volume does not reach a server that has to stay in its sets. Some of those replicas get
     /// successors on other servers.
-    ReplaceReplicas {
-        /// The volume.
-        volume: cairn_types::VolumeId,
-        /// The server.
-        cs: CsId,
-    },
+    ReplaceReplicas { volume: cairn_types::VolumeId, cs: CsId },
     /// A metadata server has found that its disk lost acknowledged writes.
     MdsLostWrites {
         /// The member whose disk it is.
         mds: MdsId,
-        /// What it found.
         loss: crate::LostWrites,
         /// The leader's clock.
         wall_ns: u64,
@@ -229,7 +207,6 @@ pub type Answer = Result<MdsReply, MdsError>;
 /// Whom a push is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Recipient {
-    /// One session.
     Session(ClientId),
     /// One chunk server.
     Cs(CsId),
@@ -244,7 +221,6 @@ pub enum MetaEffect {
     Push {
         /// To whom.
         to: Recipient,
-        /// The news.
         push: Push,
     },
     /// An event was added to the log of events.
@@ -260,6 +236,5 @@ pub enum MetaEffect {
 pub struct Applied {
     /// The answer of a call; [`MdsReply::Done`] for all else.
     pub reply: Answer,
-    /// What to do.
     pub effects: Vec<MetaEffect>,
 }

@@ -95,7 +95,8 @@ impl<K: Kv> JobHandler<'_, K> {
     }
 
     pub(crate) fn queue_job(&mut self, kind: JobKind, subject: String, family: Marker) -> u64 {
-        let (id, created_ns) = (next_job(self.tx, self.sessions), self.tx.globals.wall_ns);
+        let id = next_job(self.tx, self.sessions);
+        let created_ns = self.tx.globals.wall_ns;
         let state = JobState::Queued;
         let info = JobInfo { id, kind, subject, state, owner: None, done: 0, total: 0, error: None, created_ns };
         let job = Job { info, family, failures: 0, again: false };

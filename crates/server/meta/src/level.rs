@@ -153,7 +153,8 @@ mod tests {
 
     #[test]
     fn golden_records_and_commands_of_both_levels() {
-        let (first, second) = (server().encode(Level(1)), server().encode(Level(2)));
+        let first = server().encode(Level(1));
+        let second = server().encode(Level(2));
         assert_eq!(hex(&first), SERVER_1.replace(' ', ""));
         assert_eq!(hex(&second), format!("{}ac02", hex(&first)), "300 thousandths behind what was there before");
         assert_eq!(Server::decode(&first, Level(1)), Server { busy: 0, ..server() });

@@ -57,13 +57,15 @@ fn unfinished<K: Kv>(tx: &Tx<K>) -> Vec<(u64, Move)> {
 
 pub(crate) fn list<K: Kv>(tx: &Tx<K>, fleet: &Fleet, only_unfinished: bool) -> Vec<MoveInfo> {
     let all = || tx.kv().scan(&[keys::MOVE], &[keys::MOVE + 1], JOBS_MAX).into_iter();
-    let jobs = match only_unfinished {
-        true => unfinished(tx),
-        false => all().map(|(key, value)| (keys::number(&key, 1), decode_row(&value))).collect(),
+    let jobs = if only_unfinished {
+        unfinished(tx)
+    } else {
+        all().map(|(key, value)| (keys::number(&key, 1), decode_row(&value))).collect()
     };
     let describe = |(id, job): (u64, Move)| {
         let left = if job.state.is_final() { job.left } else { bytes_left(tx, fleet, &job) };
-        let (done, spent) = (job.total.saturating_sub(left), (tx.globals.clock_ns - job.began_ns) / 1_000_000_000);
+        let done = job.total.saturating_sub(left);
+        let spent = (tx.globals.clock_ns - job.began_ns) / 1_000_000_000;
         let seconds_left = (u128::from(spent) * u128::from(left)).checked_div(done.into());
         let seconds_left = seconds_left.and_then(|it| it.try_into().ok()).filter(|_| !job.state.is_final());
         let Move { kind, subject, state, created_ns, .. } = job;
@@ -143,8 +145,11 @@ fn begin<K: Kv>(tx: &mut Tx<K>, sessions: &Sessions, fleet: &Fleet, kind: MoveKi
         MoveKind::Rebalance => "the cluster".to_owned(),
         MoveKind::Relocate(volume) => files::owner_name(tx, volume),
     };
-    let (id, created_ns, began_ns) = (jobs::next_job(tx, sessions), tx.globals.wall_ns, tx.globals.clock_ns);
-    let (state, pass) = (JobState::Running, Default::default());
+    let id = jobs::next_job(tx, sessions);
+    let created_ns = tx.globals.wall_ns;
+    let began_ns = tx.globals.clock_ns;
+    let state = JobState::Running;
+    let pass = Default::default();
     let mut job = Move { kind, subject, state, created_ns, began_ns, total: 0, left: 0, pass };
     job.total = bytes_left(tx, fleet, &job);
     tx.put_row(&keys::one(keys::MOVE, id), &job);
@@ -182,7 +187,8 @@ fn imbalance(servers: &[&CsStats], slack: u64) -> u64 {
     let lacking = |low: u64| servers.iter().map(|it| level(it, low).saturating_sub(it.used)).sum::<u64>();
     let excess = |low: u64| servers.iter().map(|it| it.used.saturating_sub(level(it, low + slack))).sum::<u64>();
     // One rises with the lower end of the range and the other falls, so the larger is least where they cross.
-    let (mut low, mut high) = (0, WHOLE);
+    let mut low = 0;
+    let mut high = WHOLE;
     while low + 1 < high {
         let middle = low.midpoint(high);
         *if lacking(middle) < excess(middle) { &mut low } else { &mut high } = middle;

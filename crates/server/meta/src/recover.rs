@@ -188,7 +188,8 @@ fn check_listings(listings: &[Listing]) -> Result<ClusterId, RecoverError> {
     let mut stores: BTreeMap<[u8; 16], &str> = BTreeMap::new();
     for listing in listings {
         if listing.cluster != first.cluster {
-            let (one, other) = (first.repository.clone(), listing.repository.clone());
+            let one = first.repository.clone();
+            let other = listing.repository.clone();
             return Err(RecoverError::TwoClusters { one, other });
         }
         if let Some(one) = stores.insert(listing.store, &listing.repository) {
@@ -284,8 +285,10 @@ impl Recovery<'_> {
     /// A drop of many chunks is answered before all are freed; its record alone hides the rest.
     fn finish_drops(&mut self) {
         for (key, value) in self.scan(keys::DROP) {
-            let (volume, indexes): (_, Range<u64>) = (VolumeId(keys::number(&key, 1)), decode_record(&value));
-            let (from, to) = (keys::chunk(volume, indexes.start), chunks_end(volume, indexes.end));
+            let volume = VolumeId(keys::number(&key, 1));
+            let indexes: Range<u64> = decode_record(&value);
+            let from = keys::chunk(volume, indexes.start);
+            let to = chunks_end(volume, indexes.end);
             for (chunk, _) in self.meta.tx.kv().scan(&from, &to, usize::MAX) {
                 self.meta.tx.kv_mut().delete(&chunk);
             }
@@ -522,9 +525,10 @@ impl Recovery<'_> {
             policy.chunk_shift = shift;
             let found = usual_copies(&chunks);
             let derived = Redundancy::new(found, Redundancy::derived_minimum(found)).expect("one to fifteen");
-            let redundancy = match self.stripes.has_shard(volume) {
-                true => Redundancy::new(1, 1).expect("one replica"),
-                false => self.options.redundancy.unwrap_or(derived),
+            let redundancy = if self.stripes.has_shard(volume) {
+                Redundancy::new(1, 1).expect("one replica")
+            } else {
+                self.options.redundancy.unwrap_or(derived)
             };
             (policy.replicas, policy.minimum) = (redundancy.replicas(), redundancy.minimum());
             policy.tier = copies()
@@ -611,7 +615,10 @@ impl Recovery<'_> {
                 let fits =
                     |(_, copy): &Seen<'_>| size.is_some_and(|s| u64::from(copy.block_count) * BLOCK_SIZE_U64 == s);
                 for (server, copy) in seen.iter().filter(|one| !fits(one)) {
-                    let (volume, chunk, server, whole) = (*volume, *chunk, *server, copy.whole);
+                    let volume = *volume;
+                    let chunk = *chunk;
+                    let server = *server;
+                    let whole = copy.whole;
                     self.report.problems.push(Problem::Odd { volume, chunk, server, whole });
                 }
                 seen.retain(|one| fits(one));

@@ -106,10 +106,12 @@ fn service_revision<K: Kv>(tx: &Tx<K>, sessions: &Sessions, key: &str) -> u64 {
 }
 
 fn service_list<K: Kv>(tx: &Tx<K>, sessions: &Sessions, prefix: &str, after: &str, limit: u32) -> ServiceReply {
-    let (first, end) = (row_key(prefix), keys::after(&row_key(prefix)));
+    let first = row_key(prefix);
+    let end = keys::after(&row_key(prefix));
     let mut from = [row_key(after), vec![0]].concat().max(first);
     let limit = (limit as usize).clamp(1, LIST_MAX);
-    let (mut entries, mut size) = (Vec::new(), 0);
+    let mut entries = Vec::new();
+    let mut size = 0;
     while from < end {
         let page = tx.kv().scan(&from, &end, LIST_PAGE);
         let Some((last, _)) = page.last() else { break };

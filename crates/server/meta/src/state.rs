@@ -143,10 +143,11 @@ impl<K: Kv> Meta<K> {
         self.upkeep.damage = DamageIndex::load(self.tx.kv());
         for (key, value) in self.tx.kv().scan(&[keys::SERVER], &[keys::SERVER + 1], usize::MAX) {
             let cs = CsId(u32::from_be_bytes(key[1..5].try_into().expect("four bytes")));
-            let server = match planted!("newer_state_read_as_old") && self.level() > self.reads {
+            let server = if planted!("newer_state_read_as_old") && self.level() > self.reads {
                 // A reader that takes what it finds and leaves what it does not know.
-                true => decode_record(&value),
-                false => Server::decode(&value, self.level()),
+                decode_record(&value)
+            } else {
+                Server::decode(&value, self.level())
             };
             self.fleet.servers.insert(cs, server);
         }
@@ -521,7 +522,8 @@ impl<K: Kv> Meta<K> {
             .chain(sessions)
             .fold(crc64(&encode_plain(&self.tx.globals)), |hash, record| mix(hash, crc64(&record)));
         let is_resident = |key: &[u8]| matches!(key.first(), Some(&(keys::GLOBALS | keys::SERVER | keys::SESSION)));
-        let (mut hash, mut from) = (residents, vec![0]);
+        let mut hash = residents;
+        let mut from = vec![0];
         loop {
             let page = self.tx.kv().scan(&from, &[u8::MAX], 4096);
             let Some((last, _)) = page.last() else { return hash };
@@ -557,7 +559,6 @@ impl<K: Kv> Meta<K> {
         self.tx.kv().scan(&from, &[u8::MAX], limit)
     }
 
-    /// The store.
     pub fn kv(&self) -> &K {
         self.tx.kv()
     }

@@ -60,7 +60,8 @@ pub(crate) fn user_list<K: Kv>(tx: &Tx<K>, prefix: &[u8], after: &[u8], limit: u
     }
     let mut from = from.max(prefix);
     let limit = (limit as usize).clamp(1, LIST_MAX);
-    let (mut entries, mut bytes) = (Vec::new(), 0);
+    let mut entries = Vec::new();
+    let mut bytes = 0;
     while entries.len() < limit && bytes < LIST_BYTES_MAX {
         let page = tx.kv().scan(&from, &end, LIST_PAGE.min(limit - entries.len()));
         let Some((last, _)) = page.last() else { return MdsReply::KvList { entries, end: true } };

@@ -190,7 +190,9 @@ fn measure(
     queue: u64,
     mut request: impl FnMut(&mut Bench) -> StoreRequest,
 ) {
-    let (writes, bytes, start) = (bench.disk.writes, bench.disk.bytes, cpu_ns());
+    let writes = bench.disk.writes;
+    let bytes = bench.disk.bytes;
+    let start = cpu_ns();
     for batch in 0..operations / queue {
         let requests = (0..queue).map(|_| request(bench)).collect();
         bench.batch(requests);
@@ -199,7 +201,8 @@ fn measure(
         }
     }
     let per = (cpu_ns() - start) / operations;
-    let (writes, bytes) = (bench.disk.writes - writes, bench.disk.bytes - bytes);
+    let writes = bench.disk.writes - writes;
+    let bytes = bench.disk.bytes - bytes;
     println!(
         "{name:34} {per:6} ns/op   {:.2} device writes/op   {:.2} x 4 KiB written/op   failed {}",
         writes as f64 / operations as f64,
@@ -269,7 +272,8 @@ fn open() {
         bench.write(block, &data, &checksums)
     });
     let stats = bench.store.stats();
-    let (reads, start) = (bench.disk.reads, cpu_ns());
+    let reads = bench.disk.reads;
+    let start = cpu_ns();
     bench.store = cairn_store::Store::new(110 << 30, StoreOptions::default());
     bench.store.start(&mut bench.out);
     bench.settle();

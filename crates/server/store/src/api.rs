@@ -103,52 +103,36 @@ pub enum StoreRequest {
     CreateChunk {
         /// New, never used before.
         chunk: ChunkId,
-        /// Its volume.
         volume: VolumeId,
-        /// Its layer.
         layer: LayerId,
         /// Its place in the layer.
         index: u64,
         /// Blocks it spans, at most [`CHUNK_BLOCKS_MAX`](crate::CHUNK_BLOCKS_MAX).
         block_count: u32,
-        /// Its version.
         version: ChunkVersion,
         /// Opaque map fragment, at most [`TAG_BYTES_MAX`](crate::TAG_BYTES_MAX) bytes.
         tag: Vec<u8>,
     },
     /// Removes a chunk and everything in it. Durable when answered.
-    DeleteChunk {
-        /// The chunk.
-        chunk: ChunkId,
-    },
+    DeleteChunk { chunk: ChunkId },
     /// Sets the version of a chunk and of the blocks of its unsettled tail. Durable when answered.
     SetVersion {
-        /// The chunk.
         chunk: ChunkId,
         /// The new version.
         version: ChunkVersion,
     },
     /// Replaces the tag of a chunk. Durable when answered.
     SetTag {
-        /// The chunk.
         chunk: ChunkId,
         /// The new tag.
         tag: Vec<u8>,
     },
     /// Takes all blocks of a chunk out of the unsettled tail, and leaves them as they are: a copy that is about to be
     /// brought up to date from another one no longer answers for them. Durable when answered.
-    ForgetTail {
-        /// The chunk.
-        chunk: ChunkId,
-    },
+    ForgetTail { chunk: ChunkId },
     /// Raises the lowest epoch that may write to a volume. Writes of a lower epoch that are not in the log yet fail
     /// from now on. Durable when answered.
-    Fence {
-        /// The volume.
-        volume: VolumeId,
-        /// The epoch.
-        epoch: Epoch,
-    },
+    Fence { volume: VolumeId, epoch: Epoch },
     /// Forgets fence and settled mark of a deleted volume. Durable when answered.
     ForgetVolume {
         /// The volume; must have no chunks here.
@@ -156,7 +140,6 @@ pub enum StoreRequest {
     },
     /// Writes whole blocks. Sequence zero marks a repair: it does not enter the unsettled tail.
     Write {
-        /// The chunk.
         chunk: ChunkId,
         /// Version the blocks get.
         version: ChunkVersion,
@@ -164,7 +147,6 @@ pub enum StoreRequest {
         epoch: Epoch,
         /// Sequence of the write.
         sequence: Sequence,
-        /// First block.
         first_block: u32,
         /// CRC-64 of each block; the caller has verified them.
         checksums: Vec<u64>,
@@ -177,7 +159,6 @@ pub enum StoreRequest {
     },
     /// Gives up blocks: they read as zeros, their space returns, their version stays known.
     Unmap {
-        /// The chunk.
         chunk: ChunkId,
         /// Version the blocks get.
         version: ChunkVersion,
@@ -185,7 +166,6 @@ pub enum StoreRequest {
         epoch: Epoch,
         /// Sequence of the write.
         sequence: Sequence,
-        /// First block.
         first_block: u32,
         /// Blocks, any number within the chunk.
         block_count: u32,
@@ -197,7 +177,6 @@ pub enum StoreRequest {
     /// Gives up a block that is to be copied, and whose content no other copy can give: it is
     /// [`StoreError::Corrupt`] until it is written. What is here stays if it has the checksum of that content.
     GiveUp {
-        /// The chunk.
         chunk: ChunkId,
         /// Version the block gets.
         version: ChunkVersion,
@@ -206,16 +185,13 @@ pub enum StoreRequest {
         /// Its sequence; zero when it is settled. The block enters the unsettled tail under the one before, so that no
         /// earlier write passes for the lost one, and that is taken should it come again.
         sequence: Sequence,
-        /// The block.
         block: u32,
         /// CRC-64 of the content; zero when nobody knows it.
         checksum: u64,
     },
     /// Reads blocks and verifies their checksums.
     Read {
-        /// The chunk.
         chunk: ChunkId,
-        /// First block.
         first_block: u32,
         /// Blocks, at most [`REQUEST_BLOCKS_MAX`].
         block_count: u32,
@@ -223,9 +199,7 @@ pub enum StoreRequest {
     /// As [`StoreRequest::Read`], for another copy: the answer also names the unsettled writes that the blocks come
     /// from.
     ReadLabelled {
-        /// The chunk.
         chunk: ChunkId,
-        /// First block.
         first_block: u32,
         /// Blocks, at most [`REQUEST_BLOCKS_MAX`].
         block_count: u32,
@@ -235,7 +209,6 @@ pub enum StoreRequest {
     /// Writes of `volume` up to this mark are durable on all replicas: they leave the tail. Answered at once, though a
     /// long tail takes some turns to shrink. After a crash it may be longer again.
     Settle {
-        /// The volume.
         volume: VolumeId,
         /// Epoch of the mark.
         epoch: Epoch,
@@ -244,7 +217,6 @@ pub enum StoreRequest {
     },
     /// Lists blocks whose version is higher than `version`, mapped or not.
     ChangedSince {
-        /// The chunk.
         chunk: ChunkId,
         /// Versions up to this one are not listed.
         version: ChunkVersion,
@@ -255,7 +227,6 @@ pub enum StoreRequest {
     },
     /// Reads the mapped blocks of a range and compares checksums (scrub).
     Verify {
-        /// The chunk.
         chunk: ChunkId,
         /// First block to look at.
         from_block: u32,
@@ -263,10 +234,7 @@ pub enum StoreRequest {
         limit: u32,
     },
     /// Keeps a few bytes for the owner of the store, in place of those before. Durable when answered.
-    SetLabel {
-        /// The bytes.
-        label: [u8; crate::LABEL_BYTES],
-    },
+    SetLabel { label: [u8; crate::LABEL_BYTES] },
     /// Writes a checkpoint now: before a planned stop, so that the next start has nothing to replay.
     Checkpoint,
     /// Takes the rest of a device that has grown into use. Durable when answered.
@@ -408,9 +376,7 @@ pub struct ReadData {
 /// Blocks with a version above the one asked for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ChangedRange {
-    /// First block.
     pub first_block: u32,
-    /// Blocks.
     pub block_count: u32,
     /// False: the blocks were unmapped.
     pub mapped: bool,
@@ -427,10 +393,7 @@ pub enum StoreError {
     },
     /// The chunk exists already.
     #[error("{chunk} exists already")]
-    Exists {
-        /// The chunk.
-        chunk: ChunkId,
-    },
+    Exists { chunk: ChunkId },
     /// The request makes no sense.
     #[error("invalid request: {what}")]
     Invalid {
@@ -443,17 +406,14 @@ pub enum StoreError {
     /// The volume is fenced above the epoch of the request.
     #[error("{volume} is fenced at {current}, the request carries {requested}")]
     StaleEpoch {
-        /// The volume.
         volume: VolumeId,
         /// Epoch of the request.
         requested: Epoch,
-        /// The fence.
         current: Epoch,
     },
     /// Blocks are damaged here; another replica has them. Writing a block repairs it.
     #[error("{chunk} has {} damaged blocks, the first is {}", .blocks.len(), .blocks.first().copied().unwrap_or(0))]
     Corrupt {
-        /// The chunk.
         chunk: ChunkId,
         /// The damaged blocks.
         blocks: Vec<u32>,
@@ -463,10 +423,7 @@ pub enum StoreError {
     Io(#[source] DiskError),
     /// The store stopped after a failed write or flush and must be opened anew (I12).
     #[error("the store has stopped: {what}")]
-    Failed {
-        /// What failed.
-        what: String,
-    },
+    Failed { what: String },
     /// The store is not open yet.
     #[error("the store is not open")]
     NotOpen,
@@ -477,7 +434,6 @@ pub enum StoreError {
 pub enum Notice {
     /// Blocks were found damaged: fetch them from another replica and write them.
     Corrupt {
-        /// The chunk.
         chunk: ChunkId,
         /// The damaged blocks.
         blocks: Vec<u32>,
@@ -487,10 +443,7 @@ pub enum Notice {
     /// The copy of the index is out of use until the store is opened again. Nothing is lost.
     IndexCopyFailed(DiskError),
     /// The store has stopped and answers everything with [`StoreError::Failed`].
-    Stopped {
-        /// What failed.
-        what: String,
-    },
+    Stopped { what: String },
 }
 
 /// What the store wants done. The caller empties it after every call.
@@ -510,7 +463,6 @@ pub struct StoreOutput {
     pub notices: Vec<Notice>,
 }
 
-/// What opening found.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OpenReport {
     /// The cluster of the store.
@@ -586,11 +538,9 @@ pub enum OpenError {
     /// A metadata structure is damaged.
     #[error("{structure} at byte {offset} is damaged: {detail}; remove this server and let its data be rebuilt")]
     Damaged {
-        /// Which structure.
         structure: &'static str,
         /// Byte offset, zero when it has no single place.
         offset: u64,
-        /// What is wrong.
         detail: String,
     },
     /// The log is damaged at a place that had been flushed: opening would lose acknowledged writes.
@@ -598,7 +548,6 @@ pub enum OpenError {
         "group {group} of the log at byte {offset} is damaged although it was flushed; remove this server and let its data be rebuilt"
     )]
     LogDamaged {
-        /// The group.
         group: u64,
         /// Where its header is.
         offset: u64,
@@ -608,10 +557,7 @@ pub enum OpenError {
     Io(#[source] DiskError),
     /// The device failed to write the first group of the session.
     #[error("the store stopped while opening: {what}")]
-    Failed {
-        /// What failed.
-        what: String,
-    },
+    Failed { what: String },
 }
 
 fn not_a_store(reason: &SuperblockError) -> String {
@@ -624,13 +570,11 @@ fn not_a_store(reason: &SuperblockError) -> String {
 /// Why a device cannot be formatted.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FormatError {
-    /// Too small.
     #[error("{bytes} bytes are too few for a store, the minimum is 16 MiB")]
     TooSmall {
         /// Bytes available.
         bytes: u64,
     },
-    /// Too large.
     #[error("{bytes} bytes are too many for a store, the maximum is 4 PiB")]
     TooLarge {
         /// Bytes available.
@@ -645,17 +589,14 @@ pub struct StoreStats {
     pub capacity_bytes: u64,
     /// Bytes they occupy. A delta counts as an overwrite until it is merged.
     pub used_bytes: u64,
-    /// The rest.
     pub free_bytes: u64,
     /// Bytes of mapped blocks.
     pub data_bytes: u64,
-    /// Chunks.
     pub chunks: u64,
     /// Unsettled tail entries.
     pub tail_entries: u64,
     /// Index leaves in memory.
     pub cached_leaves: u64,
-    /// Their bytes.
     pub leaf_bytes: u64,
     /// What [`leaf_bytes`](Self::leaf_bytes) keeps to, but for what one turn loads and changes.
     pub leaf_bytes_max: u64,

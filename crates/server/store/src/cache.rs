@@ -92,7 +92,6 @@ impl Cache {
         self.bytes + self.copied_bytes
     }
 
-    /// The bound.
     pub(crate) fn bytes_max(&self) -> u64 {
         let bytes = self.base_bytes.max(self.available_bytes);
         // After the memory was lowered, deltas take more than their share until they are merged.
@@ -157,7 +156,8 @@ impl Cache {
         let cached = self.slab[handle as usize].as_mut().expect("handles point to cached leaves");
         let before = cached.is_held();
         change(cached);
-        let (held, bytes) = (cached.is_held(), cached.leaf.bytes());
+        let held = cached.is_held();
+        let bytes = cached.leaf.bytes();
         if held && !before {
             self.held_len += 1;
             self.held_bytes += bytes;

@@ -454,10 +454,14 @@ fn parse_page(bytes: &[u8], slot_count: u64) -> Result<Vec<Parsed>, &'static str
 
 fn parse_record(take: &mut Take<'_>, slot_count: u64) -> Option<Parsed> {
     let id = ChunkId(take.u64()?);
-    let (volume, layer, index) = (VolumeId(take.u64()?), LayerId(take.u64()?), take.u64()?);
+    let volume = VolumeId(take.u64()?);
+    let layer = LayerId(take.u64()?);
+    let index = take.u64()?;
     let version = ChunkVersion(u64::from(take.u32()?));
-    let (block_count, mapped_blocks) = (take.u32()?, take.u32()?);
-    let (tag_len, pointers) = (usize::from(take.u16()?), usize::from(take.u16()?));
+    let block_count = take.u32()?;
+    let mapped_blocks = take.u32()?;
+    let tag_len = usize::from(take.u16()?);
+    let pointers = usize::from(take.u16()?);
     let blank_version = ChunkVersion(u64::from(take.u32()?));
     if version.max(blank_version).0 > VERSION_MAX
         || block_count == 0
@@ -471,7 +475,8 @@ fn parse_record(take: &mut Take<'_>, slot_count: u64) -> Option<Parsed> {
     let mut open = OpenChunk::blank(block_count);
     open.leaf_blocks = mapped_blocks;
     for leaf in 0..pointers {
-        let (slot, checksum) = (take.u40()?, take.u64()?);
+        let slot = take.u40()?;
+        let checksum = take.u64()?;
         let leaf = open.leaves.get_mut(leaf)?;
         if slot >= slot_count {
             return None;

@@ -44,7 +44,6 @@ pub struct Finding {
     pub structure: &'static str,
     /// Its byte offset on the device; zero when it has no single place.
     pub offset: u64,
-    /// What is wrong.
     pub detail: String,
 }
 

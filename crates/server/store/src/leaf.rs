@@ -5,7 +5,6 @@ use crate::layout::{LEAF_BLOCKS, SLOT};
 use cairn_types::ChunkVersion;
 use std::sync::Arc;
 
-/// Entries a leaf.
 pub(crate) const LEAF_ENTRIES: usize = LEAF_BLOCKS as usize;
 const SLOT_BITS: u32 = 40;
 const SLOT_MASK: u64 = (1 << SLOT_BITS) - 1;
@@ -89,7 +88,6 @@ const LIST_ENTRIES_MAX: usize = 64;
 /// adds.
 const OVERHEAD_BYTES: usize = 160;
 
-/// One leaf.
 #[derive(Clone)]
 pub(crate) enum Leaf {
     /// Entries that were ever written, by their place.
@@ -254,7 +252,8 @@ mod tests {
     fn a_leaf_agrees_with_an_array_in_either_form() {
         let mut rng = Rng::new(5);
         for round in 0..300 {
-            let (mut leaf, mut model) = (Leaf::default(), [Entry::default(); LEAF_ENTRIES]);
+            let mut leaf = Leaf::default();
+            let mut model = [Entry::default(); LEAF_ENTRIES];
             for _ in 0..rng.below(40) {
                 let count = 1 + rng.below(if round % 2 == 0 { 3 } else { 60 }) as usize;
                 let first = rng.below((LEAF_ENTRIES - count) as u64 + 1) as usize;

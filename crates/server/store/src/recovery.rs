@@ -465,7 +465,8 @@ impl Recovery {
     }
 
     fn walk_read(&mut self, window: &[Page]) -> Result<(), OpenError> {
-        let (first, end) = (window[0].0, window[0].0 + window.len() as u64);
+        let first = window[0].0;
+        let end = window[0].0 + window.len() as u64;
         while (first..end).contains(&self.position.current.start) {
             let (slot, page) = &window[(self.position.current.start - first) as usize];
             self.torn_tail |= page.is_none();
@@ -477,7 +478,8 @@ impl Recovery {
                 return Ok(());
             };
             if group.header.generation > self.root().generation && !self.losses.is_salvage {
-                let (found, needed) = (self.root().generation, group.header.generation);
+                let found = self.root().generation;
+                let needed = group.header.generation;
                 return Err(OpenError::SuperblockLost { found, needed });
             }
             self.flushed_through = self.flushed_through.max(group.header.flushed_through);
@@ -529,7 +531,8 @@ impl Recovery {
             self.phase = Phase::ChunkPages(self.touched_pages());
             return;
         }
-        let (mut to, mut slots) = (from, 0);
+        let mut to = from;
+        let mut slots = 0;
         while to < self.groups.len() && (to == from || slots < VERIFY_SLOTS_MAX) {
             slots += self.groups[to].header.data_slots().count();
             to += 1;

@@ -148,7 +148,8 @@ impl State {
     /// Marks a leaf as changed and returns its handle; none when it is not in memory. Only for `merged_leaf`.
     pub(crate) fn dirty_leaf(&mut self, chunk: ChunkId, number: u32) -> Option<u32> {
         let owner = self.chunks.get(chunk)?;
-        let (reference, blank_version) = (*owner.open().leaves.get(number as usize)?, owner.blank_version);
+        let reference = *owner.open().leaves.get(number as usize)?;
+        let blank_version = owner.blank_version;
         if reference.cached == NOT_CACHED {
             return None;
         }
@@ -255,7 +256,8 @@ impl State {
         if first + count > info.block_count {
             return Err("a write beyond the end of its chunk");
         }
-        let (mut mapped_change, mut was_damaged) = (0i64, false);
+        let mut mapped_change = 0i64;
+        let mut was_damaged = false;
         for (number, places) in segments(first, first + count) {
             if let Content::Hole(version) = content
                 && self.stamp_if_blank(chunk, number, version)

@@ -116,7 +116,8 @@ mod tests {
     #[test]
     fn spans_agree_with_a_map_of_blocks() {
         let mut rng = Rng::new(11);
-        let (mut tail, mut model) = (TailMap::default(), BTreeMap::new());
+        let mut tail = TailMap::default();
+        let mut model = BTreeMap::new();
         for _ in 0..20_000 {
             let first = rng.below(60) as u32;
             let end = first + 1 + rng.below(9) as u32;

@@ -22,7 +22,6 @@ const GIVEN_UP: u32 = 1 << 30;
 /// One unsettled write: these blocks of a chunk, at this epoch and sequence.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct TailEntry {
-    /// The chunk.
     pub chunk: ChunkId,
     /// First block written.
     pub first_block: u32,
@@ -121,7 +120,8 @@ impl Volumes {
     }
 
     fn volume_mut(&mut self, volume: VolumeId) -> &mut Volume {
-        let (cells, vacant) = (&mut self.cells, &mut self.vacant);
+        let cells = &mut self.cells;
+        let vacant = &mut self.vacant;
         self.map.entry(volume).or_insert_with(|| {
             let cell = vacant.pop_first().unwrap_or_else(|| {
                 cells.push(None);

@@ -207,7 +207,8 @@ impl Engine {
         if !matches!(mutation.change, Change::Write { .. }) {
             return false;
         }
-        let (first, count) = (mutation.first, mutation.count);
+        let first = mutation.first;
+        let count = mutation.count;
         let leaves = PAGES_PER_CHANGE + leaves_of(first, count).len() as u64;
         let new_slots = self.new_slots(mutation, first, count);
         // What its first pieces replace comes back with a checkpoint before the last ones are written.

@@ -10,7 +10,8 @@ const BACKOFF: Backoff = Backoff::fixed(Duration::from_secs(5));
 
 /// Serves the requests for this host, also across outages and the upgrade of the cluster.
 pub(crate) async fn run(local: &Local, command: &dyn Fn() -> Result<Command, String>) -> Infallible {
-    let (handle, host) = (Handle::attach(&local.client, &local.cluster), cairn_client::cluster::host_name());
+    let handle = Handle::attach(&local.client, &local.cluster);
+    let host = cairn_client::cluster::host_name();
     let duty = Duty::new("attachments", "could not read the requests to attach volumes", BACKOFF).uninterruptible();
     duty.run(|| attachments::serve(&handle, &host, &duty, |action, volume| execute(command(), action, volume))).await
 }

@@ -19,7 +19,8 @@ const CLOSE_TIME_MAX: Duration = Duration::from_secs(2);
 /// Runs [`Host::run`] on a thread of its own. If this is dropped, the supervisor stops the resources, and the lease is
 /// left to expire.
 pub(crate) async fn run<T>(host: Host, config: ClientConfig, stop: impl Future<Output = T>) -> Result<T, RunError> {
-    let ((tell_stop, stopped), (mut tell_end, ended)) = (oneshot::channel(), oneshot::channel());
+    let (tell_stop, stopped) = oneshot::channel();
+    let (mut tell_end, ended) = oneshot::channel();
     let thread = move || {
         let outcome = cairn_env_real::block_on_local(async {
             tokio::select! {

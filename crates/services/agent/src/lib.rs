@@ -73,7 +73,8 @@ impl Agent {
     /// # Errors
     /// [`RunError`].
     pub async fn run<T>(self, client: &LocalClient, stop: impl Future<Output = T>) -> Result<T, RunError> {
-        let (ha, config) = (self.ha.clone(), self.options.client.clone());
+        let ha = self.ha.clone();
+        let config = self.options.client.clone();
         tokio::select! {
             biased;
             stopped = ha::run(ha, config, stop) => stopped,

@@ -44,23 +44,18 @@ impl Severity {
 pub enum Subject {
     /// The cluster as a whole.
     Cluster,
-    /// A chunk server.
     ChunkServer(CsId),
-    /// A metadata server.
     MetadataServer(MdsId),
-    /// A job.
     Job(u64),
     /// A delivery channel.
     Channel(String),
     /// A group of HA resources.
     HaGroup(String),
-    /// An HA node.
     HaNode(String),
     /// A physical drive, as `HOST.NAME`.
     Drive(String),
     /// A gateway or another listener, as `KIND.ADDRESS`.
     Service(String),
-    /// A host.
     Host(String),
     /// The network between two hosts, as `HOST_HOST`.
     Path(String),

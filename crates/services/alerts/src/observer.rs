@@ -134,15 +134,17 @@ impl Observer {
         };
         let number = |key: &str| config.iter().find(|(name, _)| name == key)?.1.parse::<u64>().ok();
         let offline_after_ns = number("mds.wd.offline_tout").map(|seconds| seconds * SECOND_NS);
-        let (layout, root) = (Layout::fetch(client).await?, Placement::of_inode(client, InodeId::ROOT).await?);
+        let layout = Layout::fetch(client).await?;
+        let root = Placement::of_inode(client, InodeId::ROOT).await?;
         Ok(View {
             shortfalls: self.shortfalls(client, &layout, root).await?,
             repair_warning: layout.lacks_rebuild_space(root),
             timeline: Timeline { now_ns: local.clock().await?.present_ns(), events, facts, offline_after_ns },
             recovery_hold: number("mds.recovery.hold") == Some(1),
-            losses: match cairn_admin::health::is_flawless(&stat) {
-                true => Vec::new(),
-                false => cairn_admin::damage::known_losses(client).await?,
+            losses: if cairn_admin::health::is_flawless(&stat) {
+                Vec::new()
+            } else {
+                cairn_admin::damage::known_losses(client).await?
             },
             quota: cairn_admin::license::quota(&config),
             stat,
@@ -191,7 +193,9 @@ impl Observer {
     }
 
     async fn scan(&mut self, client: &LocalClient) -> Result<(), Error> {
-        let (mut groups, mut after, mut pages) = (BTreeMap::new(), String::new(), 0);
+        let mut groups = BTreeMap::new();
+        let mut after = String::new();
+        let mut pages = 0;
         loop {
             let (volumes, end) = match client.call(MdsRequest::VolumeList { after, limit: LIST_MAX as u32 }).await? {
                 MdsReply::Volumes { volumes, end } => (volumes, end),
@@ -255,7 +259,9 @@ async fn events_after(client: &LocalClient, mut after: u64) -> Result<Vec<Cluste
 /// Those of the metadata servers.
 pub async fn newest_events(client: &LocalClient, count: u64) -> Result<Vec<ClusterEvent>, Error> {
     // An exponential search for a number within `count` of the last event.
-    let (mut reached, mut step, mut growing) = (0, count, true);
+    let mut reached = 0;
+    let mut step = count;
+    let mut growing = true;
     while step >= count.max(1) {
         match event_page(client, reached + step, 1).await?.first() {
             Some(event) => reached = event.number,

@@ -81,7 +81,8 @@ impl Alerts {
 
     /// The active alerts.
     pub async fn list(&self) -> Result<AlertList, Error> {
-        let (raised, now) = (self.raised().await?, crate::now());
+        let raised = self.raised().await?;
+        let now = crate::now();
         let monitored = raised.is_some();
         let mut alerts = match raised {
             Some(alerts) => alerts,
@@ -144,7 +145,8 @@ impl Alerts {
     /// Sets the hold time of a rule, or restores its default.
     pub async fn set_hold(&self, name: &str, seconds: Option<u64>) -> Result<RuleInfo, Error> {
         let unknown = || Error::NotFound(format!("`{name}` is not an alert rule; `cairn alert catalogue` lists them"));
-        let (rule, key) = (Rule::named(name).ok_or_else(unknown)?, format!("{HOLDS}{name}"));
+        let rule = Rule::named(name).ok_or_else(unknown)?;
+        let key = format!("{HOLDS}{name}");
         let batch = match seconds {
             Some(seconds @ ..=HOLD_SECONDS_MAX) => self.audit.clone().put(key, &Hold { seconds }),
             Some(_) => return Err(Error::Invalid("a hold time is at most 30 days".to_owned())),
@@ -156,7 +158,8 @@ impl Alerts {
 
     /// The silences that have not ended, the oldest first.
     pub async fn silences(&self) -> Result<Vec<Silence>, Error> {
-        let (all, now) = (or_empty(self.store.list::<Silence>(SILENCES).await)?, crate::now());
+        let all = or_empty(self.store.list::<Silence>(SILENCES).await)?;
+        let now = crate::now();
         let mut all: Vec<Silence> = all.into_iter().map(|it| it.value).filter(|it| now < it.until).collect();
         all.sort_by_key(|silence| silence.created);
         Ok(all)
@@ -205,7 +208,8 @@ impl Alerts {
         kind: ChannelKind,
         settings: ChannelChange,
     ) -> Result<ChannelInfo, Error> {
-        let (channel, key) = (Channel::new(name, kind, settings)?, format!("{CHANNELS}{name}"));
+        let channel = Channel::new(name, kind, settings)?;
+        let key = format!("{CHANNELS}{name}");
         if self.store.list::<Presence>(CHANNELS).await?.len() >= CHANNELS_MAX {
             return Err(Error::Refused(format!("a cluster has at most {CHANNELS_MAX} channels")));
         }
@@ -217,7 +221,6 @@ impl Alerts {
         }
     }
 
-    /// Changes a channel.
     pub async fn change_channel(&self, name: &str, change: ChannelChange) -> Result<ChannelInfo, Error> {
         let old = self.channel(name).await?;
         let new = old.value.changed(change)?;
@@ -248,7 +251,8 @@ impl Alerts {
 
     /// Sends a test message from this process, even if the channel is disabled.
     pub async fn test_channel(&self, cluster: &str, name: &str) -> Result<TestOutcome, Error> {
-        let (channel, now) = (self.channel(name).await?.value, crate::now());
+        let channel = self.channel(name).await?.value;
+        let now = crate::now();
         let alert = Alert {
             id: format!("test:{}", crate::random_id()),
             rule: "test".to_owned(),

@@ -72,11 +72,9 @@ impl Record for Registration {}
 impl Service {
     /// Its name in alerts. An address of the network identifies it on whichever host it is.
     pub(crate) fn name(&self) -> String {
-        let (ip, port) = (self.address.ip().to_canonical(), self.address.port());
-        let place = match self.is_named_by_host() {
-            true => format!("{}.{ip}", self.host),
-            false => ip.to_string(),
-        };
+        let ip = self.address.ip().to_canonical();
+        let port = self.address.port();
+        let place = if self.is_named_by_host() { format!("{}.{ip}", self.host) } else { ip.to_string() };
         crate::alert::typable(&format!("{}.{place}-{port}", self.kind))
     }
 
@@ -145,8 +143,10 @@ async fn ports_of(store: &Store, kind: &str) -> Result<Vec<KnownPort>, Error> {
     let describe = |port: cairn_target::Port| {
         let key = Forgotten::key(kind, port.id);
         let address = *port.portals.first()?;
-        let (record, mark) = (records.iter().find(|it| it.value.id == port.id), marks.iter().find(|it| it.key == key));
-        let (revision, host_id) = (record.map_or(0, |it| it.revision), record.map(|it| it.value.host_id.clone()));
+        let record = records.iter().find(|it| it.value.id == port.id);
+        let mark = marks.iter().find(|it| it.key == key);
+        let revision = record.map_or(0, |it| it.revision);
+        let host_id = record.map(|it| it.value.host_id.clone());
         let service = Service { kind: kind.to_owned(), host: port.host, address, certificate: None, is_up: port.is_up };
         Some(KnownPort {
             is_marked: mark.is_some_and(|it| it.value.applies_to(revision, address)),
@@ -160,7 +160,9 @@ async fn ports_of(store: &Store, kind: &str) -> Result<Vec<KnownPort>, Error> {
 /// Tells the cluster that this process serves `kind` at `address`, and with which certificate, until it is dropped or
 /// the client stops.
 pub async fn announce(store: Store, kind: &str, address: SocketAddr) {
-    let (host, mut announced, duty) = (cairn_client::cluster::host_name(), None, registration_duty());
+    let host = cairn_client::cluster::host_name();
+    let mut announced = None;
+    let duty = registration_duty();
     loop {
         let earliest = cairn_reload::certificates_in_use().into_iter().min_by_key(|it| it.expires);
         let certificate =

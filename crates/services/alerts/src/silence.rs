@@ -71,7 +71,8 @@ impl Silence {
             Some(subject) => Ok(subject.to_string()),
             None => Err(Error::Invalid(format!("`{text}` is not a subject; write cluster, CS#1025, MDS#2 or job:7"))),
         };
-        let (subject, created_by) = (subject.map(parse).transpose()?, created_by.to_owned());
+        let subject = subject.map(parse).transpose()?;
+        let created_by = created_by.to_owned();
         Ok(Self { id, rule, subject, host, created: now, until: now + duration_seconds, created_by, comment })
     }
 

@@ -71,7 +71,6 @@ pub struct Shortfall {
 /// A channel whose last delivery failed.
 #[derive(Clone, Debug)]
 pub struct FailingChannel {
-    /// Its name.
     pub name: String,
     /// The last error.
     pub error: String,
@@ -91,9 +90,7 @@ pub struct Figures {
 /// Mean latencies in microseconds; zero without requests.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Latency {
-    /// Of reads.
     pub read_us: f64,
-    /// Of writes.
     pub write_us: f64,
 }
 

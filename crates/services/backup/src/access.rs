@@ -42,9 +42,10 @@ impl Access {
     /// The S3 store, which the agent joins as a guest when it first needs it.
     pub async fn objects(&self, local: &Local) -> Result<Objects> {
         let objects = self.objects.get_or_try_init(|| Node::guest(local, &self.config)).await?.clone();
-        match objects.find_gateway().await.map_err(|error| of_store(error, "the S3 store"))? {
-            true => Ok(objects),
-            false => Err(Error::Waiting("no S3 gateway is running".to_owned())),
+        if objects.find_gateway().await.map_err(|error| of_store(error, "the S3 store"))? {
+            Ok(objects)
+        } else {
+            Err(Error::Waiting("no S3 gateway is running".to_owned()))
         }
     }
 
@@ -70,7 +71,8 @@ impl Access {
         };
         let core = Core::new(backend, log, settings, std::sync::mpsc::channel().0);
         core.start_clock();
-        let ((alive, dropped), closing) = (oneshot::channel::<()>(), Rc::clone(&core));
+        let (alive, dropped) = oneshot::channel::<()>();
+        let closing = Rc::clone(&core);
         cairn_env_real::spawn_local(async move {
             let _ = dropped.await;
             // All that counts was made durable before, and the rest ends with the session.
@@ -165,7 +167,8 @@ impl OpenFile {
     }
 
     pub async fn write(&self, offset: u64, bytes: &[u8]) -> Result<()> {
-        let (data, flags) = (Buf::copy_from(bytes), libc::O_WRONLY);
+        let data = Buf::copy_from(bytes);
+        let flags = libc::O_WRONLY;
         let write = WriteArgs { offset, data, flags, from_cache: false, caller: CALLER, kill_privileges: false };
         let written = completion(|done| self.core.write(self.handle, write, done)).await;
         if written.map_err(|errno| self.failed(errno))? as usize != bytes.len() {

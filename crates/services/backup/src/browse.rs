@@ -93,7 +93,8 @@ fn describe_file(above: &[&[u8]], name: &[u8], Located { node, value, .. }: Loca
 
 fn describe_version((position, value): &Row) -> crate::Result<BackupEntry> {
     let (name, version) = versions::decode(position, value)?;
-    let (version_id, object) = (Some(version.id()), version.object);
+    let version_id = Some(version.id());
+    let object = version.object;
     Ok(BackupEntry {
         name,
         kind: if object.is_delete_marker { "delete_marker" } else { "object" },
@@ -131,7 +132,8 @@ impl OpenArchive {
     /// or `bucket/NAME`. Without a secret in `key`, its key must be loaded on this host.
     pub async fn open(local: &Local, target: &str, word: &str, filter: &Filter, key: &KeyMaterial) -> Result<Self> {
         let repository = targets::open(&crate::store(local), target).await?;
-        let (manifest, storage) = (choose_archive(&repository, word, filter).await?, &repository.storage);
+        let manifest = choose_archive(&repository, word, filter).await?;
+        let storage = &repository.storage;
         let loaded = match manifest.key.as_ref().filter(|_| key.secret.is_none()) {
             Some(id) => match cairn_admin::keys::find(local, id).await {
                 // To read a backup imports no key.
@@ -154,7 +156,6 @@ impl OpenArchive {
         Ok(Self { objects: key.objects(&repository.storage, &manifest).await?, manifest })
     }
 
-    /// Its id.
     pub fn id(&self) -> String {
         self.manifest.id.to_string()
     }
@@ -173,7 +174,8 @@ impl OpenArchive {
     pub async fn list(&self, within: &[u8], after: &str, limit: usize) -> Result<(Vec<BackupEntry>, Option<String>)> {
         let after =
             hex::decode(after).ok_or_else(|| Error::Invalid("the position is not that of a page".to_owned()))?;
-        let (catalogue, limit) = (self.catalogue(), limit.clamp(1, PAGE_MAX));
+        let catalogue = self.catalogue();
+        let limit = limit.clamp(1, PAGE_MAX);
         if self.is_bucket() {
             let scan = Scan::prefix(crate::format::rows::object_prefix(within)).after(&after);
             let (rows, next) = page(&catalogue, scan, limit).await?;
@@ -207,13 +209,15 @@ impl OpenArchive {
             (Member::File(path), false) => {
                 let found = files::find(&self.catalogue(), &names_within(path)?).await?;
                 if found.node.kind != InodeKind::File {
-                    let (path, advice) = (String::from_utf8_lossy(path), "`cairn backup restore` takes the others");
+                    let path = String::from_utf8_lossy(path);
+                    let advice = "`cairn backup restore` takes the others";
                     return Err(Error::Invalid(format!("{path:?} is not a regular file; {advice}")));
                 }
                 found.value.content
             }
             (Member::Object(key, version), true) => {
-                let (object, version) = (Some(key.to_owned()), version.map(str::to_owned));
+                let object = Some(key.to_owned());
+                let version = version.map(str::to_owned);
                 self.content_of(&Selection { object, version, prefix: String::new() }).await?
             }
             (_, true) => return Err(Error::Invalid(format!("{} holds a bucket; give --key", self.id()))),
@@ -223,7 +227,8 @@ impl OpenArchive {
     }
 
     async fn content_of(&self, selection: &Selection) -> crate::Result<Content> {
-        let (catalogue, mut scan) = (self.catalogue(), selection.scan());
+        let catalogue = self.catalogue();
+        let mut scan = selection.scan();
         while let Some(rows) = scan.rows(&catalogue).await? {
             for (position, value) in rows {
                 match versions::decode(&position, &value)? {
@@ -253,7 +258,9 @@ impl OpenMember<'_> {
 
     /// Writes its content. With `salvage`, what is damaged of 1 MiB or more becomes zeros.
     pub async fn extract(&self, output: Output, salvage: bool, on_progress: OnProgress<'_>) -> images::Result<Holes> {
-        let (objects, size, mut runs) = (self.objects, self.size(), Vec::new());
+        let objects = self.objects;
+        let size = self.size();
+        let mut runs = Vec::new();
         match self.content {
             Content::Indexed { root, .. } => {
                 let root = objects.root(root).await.map_err(Error::from)?;

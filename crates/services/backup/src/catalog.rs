@@ -148,7 +148,8 @@ impl Listing {
     pub async fn describe(&self, local: &Local, keys: &[(u64, String)]) -> Result<Vec<Backup>> {
         let chosen = keys.iter().filter_map(|key| self.ids.get(key).cloned()).collect();
         let describe = |it: Listed| {
-            let (protected, check) = (self.protected.contains(&it.0), self.checks.get(&it.0.to_string()));
+            let protected = self.protected.contains(&it.0);
+            let check = self.checks.get(&it.0.to_string());
             describe(Some(local), it, protected, check)
         };
         Ok(self.repository.read(chosen).await?.into_iter().map(describe).collect())
@@ -233,7 +234,8 @@ pub(crate) fn pick(all: &[Listed], (words, tags): Wanted<'_>, several: Several) 
 /// `all` is oldest first.
 fn choose(all: &[Listed], (words, tags): Wanted<'_>, several: Several) -> Result<Vec<Listed>> {
     let readable = || all.iter().filter_map(|(_, manifest)| manifest.as_ref().ok());
-    let (mut chosen, mut volumes) = (BTreeMap::new(), BTreeMap::new());
+    let mut chosen = BTreeMap::new();
+    let mut volumes = BTreeMap::new();
     for word in words {
         let path = cairn_admin::directories::normalized(word).ok().filter(|_| word.starts_with('/'));
         let word = path.as_ref().unwrap_or(word);
@@ -347,7 +349,8 @@ pub(crate) struct Everything {
 impl Everything {
     /// `all` is oldest first.
     pub fn of(all: &[Listed]) -> Self {
-        let (mut found, mut series) = (Self::default(), BTreeMap::<Series, Vec<&Manifest>>::new());
+        let mut found = Self::default();
+        let mut series = BTreeMap::<Series, Vec<&Manifest>>::new();
         let volumes = || all.iter().filter(|(id, _)| id.series.volume != Series::METADATA);
         for it in volumes().filter_map(|(_, manifest)| manifest.as_ref().ok()) {
             series.entry(it.id.series.clone()).or_default().push(it);
@@ -358,7 +361,8 @@ impl Everything {
         let mut wanted = BTreeMap::new();
         for it in &newest {
             let mut namesakes = newest.iter().filter(|other| other.name == it.name && other.id != it.id);
-            let (subject, kind) = (format!("{} ({})", it.name, it.id), it.id.series.kind.name());
+            let subject = format!("{} ({})", it.name, it.id);
+            let kind = it.id.series.kind.name();
             if namesakes.clone().any(|other| other.id.series.cluster != it.id.series.cluster) {
                 found
                     .skipped
@@ -429,7 +433,8 @@ pub(crate) mod tests {
 
     #[test]
     fn a_group_is_restored_from_its_newest_complete_moment() {
-        let (a, b) = ((1, "a"), (2, "b"));
+        let a = (1, "a");
+        let b = (2, "b");
         let all = [backup('a', a, 1, &[1, 2]), backup('a', b, 1, &[1, 2]), backup('a', a, 2, &[1, 2])];
         assert_eq!(chosen(&all, &["a"], &[], Several::Newest), Ok(vec![(1, 2)]));
         assert_eq!(chosen(&all, &["a@s1"], &[], Several::Refuse), Ok(vec![(1, 1)]));
@@ -441,7 +446,8 @@ pub(crate) mod tests {
 
     #[test]
     fn the_disks_of_a_group_are_not_taken_from_different_moments_without_a_word() {
-        let (a, b) = ((1, "a"), (2, "b"));
+        let a = (1, "a");
+        let b = (2, "b");
         let all = [backup('a', a, 1, &[1, 2]), backup('a', b, 1, &[1, 2]), backup('a', a, 2, &[1])];
         assert!(chosen(&all, &[], &["vm=web"], Several::Newest).unwrap_err().contains("different moments"));
         let found = Everything::of(&all);
@@ -475,7 +481,8 @@ pub(crate) mod tests {
 
     #[test]
     fn a_name_never_means_another_cluster_or_an_older_backup_by_accident() {
-        let (first, second) = (backup('a', (1, "a"), 1, &[]), backup('b', (1, "a"), 2, &[]));
+        let first = backup('a', (1, "a"), 1, &[]);
+        let second = backup('b', (1, "a"), 2, &[]);
         let all = [first.clone(), second.clone()];
         assert!(chosen(&all, &["a"], &[], Several::Newest).unwrap_err().contains("several volumes"));
         assert_eq!(chosen(&all, &[&second.0.to_string()], &[], Several::Newest), Ok(vec![(1, 2)]));

@@ -56,7 +56,8 @@ impl<'a> Changes<'a> {
         is_due: impl Fn() -> bool,
         mut save: impl AsyncFnMut(&mut Tree, u64, u64) -> Result<()>,
     ) -> Result<()> {
-        let (read, mut done) = (&read, 0);
+        let read = &read;
+        let mut done = 0;
         while let Some((number, segments)) = self.next_page().await? {
             let mut page = tree.page(uploader, number).await?;
             let with_parts = |(segment, change)| (segment, change, page.0.get(&segment).cloned().unwrap_or_default());
@@ -81,7 +82,8 @@ impl<'a> Changes<'a> {
 
     /// The number of the next page that has changes, and the change of each of its segments.
     async fn next_page(&mut self) -> Result<Option<(u64, BTreeMap<u64, Change>)>> {
-        let (mut page, mut segments) = (None, BTreeMap::<u64, Change>::new());
+        let mut page = None;
+        let mut segments = BTreeMap::<u64, Change>::new();
         loop {
             let Some(&Extent { offset, len, data }) = self.extents.front() else {
                 let Some(extents) = self.more.try_next().await? else { break };
@@ -96,7 +98,8 @@ impl<'a> Changes<'a> {
             if *page.get_or_insert(start / PAGE_SPAN) != start / PAGE_SPAN {
                 break;
             }
-            let (segment, is_data) = (start / SEGMENT_SIZE, data && start < self.size);
+            let segment = start / SEGMENT_SIZE;
+            let is_data = data && start < self.size;
             let end = (offset + len).min((segment + 1) * SEGMENT_SIZE).min(if is_data { self.size } else { u64::MAX });
             let block = |byte: u64| ((byte - segment * SEGMENT_SIZE) / BLOCK_SIZE_U64) as usize;
             let change = segments.entry(segment).or_default();

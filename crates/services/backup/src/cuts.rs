@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 
 /// Takes each volume with its machine. The disks of a machine stay together, unless they are too many for one cut.
 pub(crate) fn divide<T: Clone>(volumes: impl IntoIterator<Item = (T, Option<String>)>) -> Vec<Vec<T>> {
-    let (mut machines, mut cuts) = (BTreeMap::<_, Vec<T>>::new(), Vec::<Vec<T>>::new());
+    let mut machines = BTreeMap::<_, Vec<T>>::new();
+    let mut cuts = Vec::<Vec<T>>::new();
     for (index, (volume, machine)) in volumes.into_iter().enumerate() {
         machines.entry(machine.ok_or(index)).or_default().push(volume);
     }

@@ -66,7 +66,9 @@ pub async fn outcomes(store: &Store) -> Result<Vec<Outcome>> {
 }
 
 async fn outcome_of(store: &Store, job: &BackupJob, kind: Kind) -> Result<(String, Outcome)> {
-    let (key, target, volume) = (key(&job.series, &job.target, kind), job.target.clone(), job.volume.clone());
+    let key = key(&job.series, &job.target, kind);
+    let target = job.target.clone();
+    let volume = job.volume.clone();
     let old = store.get::<Outcome>(&key).await?.map(|stored| stored.value);
     let old = old.map(|old| (old.success_ns, old.policies, old.damaged_ns, old.left_out));
     let (success_ns, policies, damaged_ns, left_out) = old.unwrap_or_default();
@@ -221,7 +223,8 @@ mod tests {
     fn damage_is_reported_without_end_until_the_volume_has_a_later_backup() {
         let stored = r#"{"kind":"backup","target":"t","volume":"a","success_ns":null,"policies":{},"failure":null}"#;
         let backup: Outcome = serde_json::from_str(stored).unwrap();
-        let (failure, damaged_ns) = (Some((0, "why".to_owned())), Some(10 * SECOND_NS));
+        let failure = Some((0, "why".to_owned()));
+        let damaged_ns = Some(10 * SECOND_NS);
         let finding = Outcome { kind: Kind::Verify, failure, damaged_ns, ..backup.clone() };
         let until = |seconds: u64| {
             failures(&[Outcome { success_ns: Some(seconds * SECOND_NS), ..backup.clone() }, finding.clone()])[0].0

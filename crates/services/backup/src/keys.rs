@@ -63,7 +63,8 @@ pub(crate) async fn refresh(local: &Local, storage: &Storage, key: &WrappedKey) 
 }
 
 async fn names(storage: &Storage, id: &str) -> Result<Vec<String>> {
-    let (all, infix) = (storage.list("keys/".to_owned(), Depth::All).await?, format!("/{id}."));
+    let all = storage.list("keys/".to_owned(), Depth::All).await?;
+    let infix = format!("/{id}.");
     Ok(all.iter().filter(|it| it.contains(&infix) && it.ends_with(".json")).map(|it| format!("keys/{it}")).collect())
 }
 

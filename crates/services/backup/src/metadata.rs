@@ -93,7 +93,8 @@ impl Appender {
             if self.size > 0 && self.size.is_multiple_of(PAGE_SPAN) {
                 self.store_page().await?;
             }
-            let (mut content, mut blocks) = (piece.to_vec(), Blocks::default());
+            let mut content = piece.to_vec();
+            let mut blocks = Blocks::default();
             content.resize(piece.len().next_multiple_of(BLOCK_SIZE), 0);
             blocks.insert(0..content.len() / BLOCK_SIZE);
             self.page.0.insert(self.size / SEGMENT_SIZE, Vec::from_iter(self.uploader.part(blocks, content).await?));
@@ -109,8 +110,10 @@ impl Appender {
 
 /// An attempt that is interrupted starts again.
 pub(crate) async fn save(attempt: &Attempt, key: Option<String>) -> Result<()> {
-    let (local, repository) = (&attempt.local, attempt.repository().await?);
-    let (series, storage) = (Series::own(local, Series::METADATA), &repository.storage);
+    let local = &attempt.local;
+    let repository = attempt.repository().await?;
+    let series = Series::own(local, Series::METADATA);
+    let storage = &repository.storage;
     let objects = keys::objects(local, (storage, &series), key.as_deref(), 0).await?;
     if let Some(id) = &key {
         keys::publish(attempt, storage, &series, id).await?;
@@ -124,7 +127,8 @@ pub(crate) async fn save(attempt: &Attempt, key: Option<String>) -> Result<()> {
     attempt.save((0, 0), &id).await?;
     let uploader = Uploader::new(objects, id.time_ns, 0);
     let mut file = Appender { uploader, tree: Tree::default(), page: Page::default(), size: 0 };
-    let (name, spool) = (cairn_admin::cluster::stat(&local.client).await?.name, RefCell::default());
+    let name = cairn_admin::cluster::stat(&local.client).await?.name;
+    let spool = RefCell::default();
     let failed = |error: io::Error| Error::refused(format!("write the metadata: {error}"));
     let mut pages = StatePages::new(&local.client);
     let (index, term, mut pairs) = pages.read().await.map_err(cairn_admin::Error::from)?;

@@ -63,7 +63,8 @@ impl Objects {
 
     /// Writes an object, and returns its stored size too.
     pub async fn put(&self, time_ns: u64, number: u64, class: Class, plain: Vec<u8>) -> Result<(Reference, u64)> {
-        let (name, key) = (self.name(time_ns, number), self.key.clone());
+        let name = self.name(time_ns, number);
+        let key = self.key.clone();
         let context = name.clone();
         let (bytes, checksum) = blocking::unblock(move || {
             let packed = compress(&plain).map_err(|error| Error::refused(format!("compress an object: {error}")))?;
@@ -86,7 +87,8 @@ impl Objects {
         (class, size_max): (Class, usize),
         decode: impl FnOnce(Vec<u8>) -> Option<T> + Send + 'static,
     ) -> Result<T> {
-        let (name, key) = (self.name(object.time_ns, object.number), self.key.clone());
+        let name = self.name(object.time_ns, object.number);
+        let key = self.key.clone();
         // What does not compress grows a little.
         let bytes = self.storage.get(name.clone(), (size_max + size_max / 64 + 1024) as u64).await?;
         let bytes = bytes.ok_or_else(|| Error::Damaged(format!("object {name} is missing")))?;
@@ -134,7 +136,8 @@ impl Objects {
 
     /// The live runs of a part, each with its offset in the volume.
     pub async fn data(&self, segment: u64, Part { object, stored, live }: Part) -> Result<Vec<(u64, Vec<u8>)>> {
-        let (start, size) = (segment * SEGMENT_SIZE, stored.count() * BLOCK_SIZE);
+        let start = segment * SEGMENT_SIZE;
+        let size = stored.count() * BLOCK_SIZE;
         let cut = move |bytes: Vec<u8>| {
             let run = |run: std::ops::Range<usize>| {
                 let content = &bytes[stored.rank(run.start) * BLOCK_SIZE..][..run.len() * BLOCK_SIZE];

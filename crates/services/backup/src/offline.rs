@@ -58,14 +58,14 @@ impl OpenBackup {
         let repository = Repository::new(target)?;
         let (manifest, warning) = choose(&repository, word, filter).await?;
         if !manifest.id.series.kind.is_volume() {
-            let (id, kind) = (&manifest.id, manifest.id.series.kind.name());
+            let id = &manifest.id;
+            let kind = manifest.id.series.kind.name();
             return Err(Error::Invalid(format!("{id} holds a {kind}; extract a part of it with --path or --key")));
         }
         let objects = key.objects(&repository.storage, &manifest).await?;
         Ok(Self { root: objects.root(manifest.root).await?, objects, manifest, warning })
     }
 
-    /// Its id.
     pub fn id(&self) -> String {
         self.manifest.id.to_string()
     }

@@ -57,7 +57,8 @@ pub(crate) fn newer_backups(all: &[Listed], chosen: &[&Manifest]) -> Vec<String>
 
 /// The volumes that were cut together with one of `wanted`, are not `chosen`, and have no backup of that moment.
 pub(crate) fn missing_volumes(all: &[Listed], wanted: &[&Manifest], chosen: &[Manifest]) -> Vec<String> {
-    let (series, mut missing) = (by_series(all), Vec::new());
+    let series = by_series(all);
+    let mut missing = Vec::new();
     let mut known = BTreeSet::from_iter(chosen.iter().map(|it| it.id.series.clone()));
     for it in wanted {
         for (index, id) in it.group.iter().enumerate() {
@@ -99,7 +100,8 @@ mod tests {
             backup('a', (1, "a"), 2, &[1, 2]),
         ];
         let chosen = [0, 1].map(|index| all[index].1.clone().unwrap());
-        let (both, first) = ([&chosen[0], &chosen[1]], &chosen[..1]);
+        let both = [&chosen[0], &chosen[1]];
+        let first = &chosen[..1];
         let newer = newer_backups(&all, &both);
         assert!(newer.len() == 1 && newer[0].contains(&all[2].0.to_string()), "{newer:?}");
         for missing in [missing_volumes(&all, &both, &chosen), missing_volumes(&all, &both[..1], first)] {

@@ -200,7 +200,8 @@ pub async fn impact(local: &Local, policy: &BackupPolicy, always: bool) -> Resul
     let archives = policy.subjects(local).await?.into_iter().flatten().map(|subject| subject.series);
     let all = Vec::from_iter(volumes.iter().map(|it| Series::own(local, it.volume.0)).chain(archives));
     let count = async {
-        let (repository, mut count) = (targets::open(&store, &policy.target).await?, 0);
+        let repository = targets::open(&store, &policy.target).await?;
+        let mut count = 0;
         let stored = BTreeSet::from_iter(repository.ids(None).await?.into_iter().map(|id| id.series));
         for series in all.iter().filter(|it| stored.contains(*it)) {
             let rules = (Some(&policy.name), policy.keep, policy.time_zone.as_deref());
@@ -213,7 +214,8 @@ pub async fn impact(local: &Local, policy: &BackupPolicy, always: bool) -> Resul
 }
 
 async fn write(store: &Store, policy: BackupPolicy, revision: u64) -> Result<BackupPolicyInfo> {
-    let (target, name) = (targets::stored(store, &policy.target).await?, &policy.name);
+    let target = targets::stored(store, &policy.target).await?;
+    let name = &policy.name;
     let batch = Batch::new().expect(target.key, target.revision).expect(key(name), revision).put(key(name), &policy);
     store.commit(scheduler::reset(batch, &scheduler::policy_key(name), true)).await?;
     get(store, name).await

@@ -36,7 +36,8 @@ impl Marks {
         }
         let mut unseen = Vec::from_iter(is_new.then_some(backup.root));
         while !unseen.is_empty() {
-            let (some, mut roots) = (unseen.split_off(unseen.len().saturating_sub(REQUESTS_MAX)), Vec::new());
+            let some = unseen.split_off(unseen.len().saturating_sub(REQUESTS_MAX));
+            let mut roots = Vec::new();
             let pages = try_join_all(some.into_iter().map(|page| objects.catalogue_page(page))).await?;
             for row in pages.iter().flat_map(|page| page.rows()) {
                 match row.content {

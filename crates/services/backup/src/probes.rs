@@ -48,11 +48,13 @@ impl Record for Probe {}
 
 /// Asks the running agents, and waits for their answers.
 pub async fn check(local: &Local, target: &str) -> Result<TargetCheck> {
-    let (store, key) = (crate::store(local), format!("{PREFIX}{target}"));
+    let store = crate::store(local);
+    let key = format!("{PREFIX}{target}");
     targets::stored(&store, target).await?;
     let clients = cairn_admin::cluster::stat(&local.client).await?.clients;
     let count = clients.iter().filter(|client| client.purpose == AGENT_PURPOSE).count();
-    let (mut agents, mut deadline) = (Vec::<AgentAccess>::new(), Instant::now() + WAIT_TIME_MAX);
+    let mut agents = Vec::<AgentAccess>::new();
+    let mut deadline = Instant::now() + WAIT_TIME_MAX;
     store.commit(Batch::new().put(&key, &Probe::default())).await?;
     while agents.len() < count && Instant::now() < deadline {
         sleep(LOOK_EVERY).await;
@@ -87,7 +89,8 @@ pub(crate) async fn run(local: &Local) -> Infallible {
 
 async fn follow(local: &Local, duty: &Duty, agent: &str) -> Result<Infallible> {
     let handle = Handle::attach(&local.client, &local.cluster);
-    let (mut changes, store) = (handle.subscribe_keys(&[PREFIX]).await?, handle.store());
+    let mut changes = handle.subscribe_keys(&[PREFIX]).await?;
+    let store = handle.store();
     loop {
         let answer_all = async {
             let mut probes = store.list::<Probe>(PREFIX).await?;

@@ -10,7 +10,8 @@ pub async fn set(local: &Local, target: &str, backup: &str, is_protected: bool) 
     if is_protected {
         crate::require_level(local, "the protection of a backup").await?;
     }
-    let (store, words) = (crate::store(local), [backup.to_owned()]);
+    let store = crate::store(local);
+    let words = [backup.to_owned()];
     let repository = targets::open(&store, target).await?;
     let (id, _) = catalog::select(&repository, (&words, &[]), Several::Refuse).await?.remove(0);
     repository.set_protected(&id, is_protected).await?;

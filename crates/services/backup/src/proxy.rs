@@ -41,7 +41,8 @@ mod tests {
     #[test]
     fn a_password_reaches_the_proxy_and_never_stays_in_the_url() {
         let separated = |url: &str, password: Option<&str>| {
-            let (proxy, proxy_password) = (Some(url.to_owned()), password.map(String::from));
+            let proxy = Some(url.to_owned());
+            let proxy_password = password.map(String::from);
             let mut target = BackupTarget { proxy, proxy_password, ..BackupTarget::default() };
             separate_password(&mut target).ok().map(|()| target)
         };

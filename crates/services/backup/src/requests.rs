@@ -69,7 +69,8 @@ pub(crate) struct Order<'a> {
 
 impl<'a> Order<'a> {
     pub fn new(target: &'a BackupTarget) -> Self {
-        let (key, bandwidth_limit) = (target.encryption_key.as_deref(), target.bandwidth_limit);
+        let key = target.encryption_key.as_deref();
+        let bandwidth_limit = target.bandwidth_limit;
         Self { target, key, bandwidth_limit, full: false, policy: None, late_ns: None }
     }
 
@@ -91,9 +92,11 @@ impl<'a> Order<'a> {
         volumes: &[VolumeInfo],
         snapshots: Vec<SnapshotInfo>,
     ) -> Result<Vec<Job>> {
-        let (key, ids) = (self.key_id(local).await?, Vec::from_iter(volumes.iter().map(|info| info.volume)));
+        let key = self.key_id(local).await?;
+        let ids = Vec::from_iter(volumes.iter().map(|info| info.volume));
         let machines = local.cluster.details(&ids).await?.into_iter().map(|mut it| it.tags.remove(VM_TAG));
-        let (cuts, mut jobs) = (cuts::divide(ids.iter().map(|id| id.0.to_string()).zip(machines)), Vec::new());
+        let cuts = cuts::divide(ids.iter().map(|id| id.0.to_string()).zip(machines));
+        let mut jobs = Vec::new();
         let steps = async {
             for cut in &cuts {
                 jobs.extend(self.cut(local, key.as_ref(), cut).await?);
@@ -114,7 +117,8 @@ impl<'a> Order<'a> {
     }
 
     async fn cut(&self, local: &Local, key: Option<&String>, volumes: &[String]) -> Result<Vec<Job>> {
-        let (target, name) = (&self.target.name, save::snapshot_name(&self.target.name));
+        let target = &self.target.name;
+        let name = save::snapshot_name(&self.target.name);
         let taken = cairn_admin::snapshots::create(&local.cluster, &Scope::default(), volumes, &name).await?;
         let queued = self.queue(local, key, &taken, true).await;
         for snapshot in taken.iter().filter(|_| queued.is_err()) {
@@ -149,7 +153,8 @@ impl<'a> Order<'a> {
 
     /// Queues a backup of the metadata.
     pub async fn submit_metadata(&self, local: &Local) -> Result<Vec<Job>> {
-        let (task, name) = (Task::Metadata { key: self.key_id(local).await? }, crate::metadata::NAME);
+        let task = Task::Metadata { key: self.key_id(local).await? };
+        let name = crate::metadata::NAME;
         // The metadata servers keep their copy of the state only while it is being read.
         let job = self.job(local, (&Series::own(local, Series::METADATA), name), name, &task);
         let job = BackupJob { bandwidth_limit: 0, ..job };
@@ -168,7 +173,8 @@ pub(crate) fn check_counts(lists: [&[String]; 2]) -> Result<()> {
 
 /// Takes the snapshots, and queues a job for each volume, directory and bucket.
 pub async fn create(local: &Local, target: &str, new: &NewBackup) -> Result<Vec<Job>> {
-    let (cluster, target) = (&local.cluster, targets::get(&crate::store(local), Some(target)).await?);
+    let cluster = &local.cluster;
+    let target = targets::get(&crate::store(local), Some(target)).await?;
     check_counts([&new.volumes, &new.tags])?;
     check_counts([&new.directories, &new.buckets])?;
     check_apart(&new.directories)?;
@@ -182,7 +188,8 @@ pub async fn create(local: &Local, target: &str, new: &NewBackup) -> Result<Vec<
     order.key = new.encryption_key.as_deref().or(order.key).filter(|key| *key != cairn_admin::inheritance::NO_KEY);
     order.bandwidth_limit = new.bandwidth_limit.unwrap_or(order.bandwidth_limit);
     targets::check_bandwidth(order.bandwidth_limit)?;
-    let (mut infos, mut snapshots) = (BTreeMap::new(), BTreeMap::new());
+    let mut infos = BTreeMap::new();
+    let mut snapshots = BTreeMap::new();
     for word in &new.volumes {
         match cluster.resolve(word).await? {
             Target::Volume(info) => drop(infos.insert(info.volume, info)),
@@ -190,8 +197,8 @@ pub async fn create(local: &Local, target: &str, new: &NewBackup) -> Result<Vec<
         }
     }
     if !new.tags.is_empty() {
-        let (wanted, (all, details)) =
-            (Vec::from_iter(new.tags.iter().map(|it| split_tag(it))), volumes::list(cluster).await?);
+        let wanted = Vec::from_iter(new.tags.iter().map(|it| split_tag(it)));
+        let (all, details) = volumes::list(cluster).await?;
         let tagged = all
             .into_iter()
             .zip(details)
@@ -289,7 +296,8 @@ impl Deletion {
 
     /// Queues a job for each volume.
     pub async fn submit(self, local: &Local) -> Result<Vec<Job>> {
-        let (store, mut by_series) = (crate::store(local), BTreeMap::<_, (String, Vec<BackupId>)>::new());
+        let store = crate::store(local);
+        let mut by_series = BTreeMap::<_, (String, Vec<BackupId>)>::new();
         let in_use = tasks::backups_in_use(&store, &self.target).await?;
         for (id, manifest) in self.backups {
             if let Some(job) = in_use.get(&id) {

@@ -147,7 +147,8 @@ pub(crate) async fn run(local: &Local) -> Infallible {
 
 async fn follow(local: &Local, duty: &Duty) -> Result<Infallible> {
     let handle = Handle::attach(&local.client, &local.cluster);
-    let (mut changes, store) = (handle.subscribe_keys(&[PREFIX]).await?.key_changes(PREFIX), &handle.store());
+    let mut changes = handle.subscribe_keys(&[PREFIX]).await?.key_changes(PREFIX);
+    let store = &handle.store();
     let read = move || async move {
         let schedules = schedules(store).await?;
         let clock = local.clock().await?;
@@ -194,7 +195,9 @@ pub(crate) struct Run {
 /// The series that have an unfinished backup to a target, made for `policy`. They get no other, so that nothing piles
 /// up while the target is down. One that has an earlier key of the target may wait for ever, and does not count.
 async fn pending(local: &Local, order: &Order<'_>) -> Result<BTreeSet<String>> {
-    let (target, policy, key) = (order.target.name.as_str(), order.policy, order.key_id(local).await?);
+    let target = order.target.name.as_str();
+    let policy = order.policy;
+    let key = order.key_id(local).await?;
     let jobs = backup_jobs::queued(&crate::store(local)).await?.into_iter().map(|it| it.value);
     let jobs = jobs.filter(|job| key.is_none() || job.encryption_key() == key.as_deref());
     let is_same = |job: &backup_jobs::BackupJob| match Task::of(job) {
@@ -220,7 +223,8 @@ pub(crate) async fn run_policy(local: &Local, policy: &BackupPolicy, force: bool
     let target = targets::get(&store, Some(&policy.target)).await?;
     let late_ns = Some(late_ns(timing.period_seconds(), now));
     let order = Order { policy: Some(&policy.name), late_ns, ..Order::new(&target) };
-    let (pending, mut run) = (pending(local, &order).await?, Run::default());
+    let pending = pending(local, &order).await?;
+    let mut run = Run::default();
     let is_wanted = async |series: &[String]| {
         let mut is_due = force;
         for series in series {

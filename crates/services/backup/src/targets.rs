@@ -229,9 +229,11 @@ async fn write(local: &Local, mut target: BackupTarget, old: Option<Stored<Backu
     if !is_same_place {
         checks::forget_target(&crate::store(local), &target.name).await?;
     }
-    let (name, credentials) = (target.name.clone(), format!("{CREDENTIALS}{}", target.name));
+    let name = target.name.clone();
+    let credentials = format!("{CREDENTIALS}{}", target.name);
     let mut batch = Batch::new().expect(key(&name), old.as_ref().map_or(0, |old| old.revision));
-    let (session_token, proxy_password) = (target.session_token.take(), target.proxy_password.take());
+    let session_token = target.session_token.take();
+    let proxy_password = target.proxy_password.take();
     batch = match target.secret_key.take() {
         Some(secret_key) => batch.put(credentials, &Credentials { secret_key, session_token, proxy_password }),
         None => batch.delete(credentials),
@@ -252,7 +254,8 @@ async fn write(local: &Local, mut target: BackupTarget, old: Option<Stored<Backu
 /// Stores the present wrapping of a key on the targets that have an earlier one, and has the metadata sent again to
 /// those that take it. Returns what failed, which also raises an alert.
 pub async fn refresh_key(local: &Local, name: &str) -> Result<Vec<String>> {
-    let (store, key) = (&crate::store(local), &keys::find(local, name).await?);
+    let store = &crate::store(local);
+    let key = &keys::find(local, name).await?;
     let refresh = |target: BackupTarget| async move {
         let steps = async {
             if target.metadata {

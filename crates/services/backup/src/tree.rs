@@ -36,7 +36,8 @@ impl Uploader {
     /// Sends those of a segment's `blocks` that are not zeros. `content` has them one after the other.
     pub async fn part(&self, blocks: Blocks, mut content: Vec<u8>) -> Result<Option<Part>> {
         assert_eq!(content.len(), blocks.count() * BLOCK_SIZE);
-        let (mut stored, mut size) = (Blocks::default(), 0);
+        let mut stored = Blocks::default();
+        let mut size = 0;
         for (block, at) in blocks.runs().flatten().zip((0..).step_by(BLOCK_SIZE)) {
             if content[at..at + BLOCK_SIZE] != [0; BLOCK_SIZE] {
                 if at != size {

@@ -47,7 +47,8 @@ struct Worker {
 pub(crate) async fn run(local: &Local, config: ClientConfig) -> Infallible {
     let (running, missing_keys, pauses, ended) = Default::default();
     let duty = Duty::new("backup-jobs", "could not run the backup jobs", Backoff::fixed(TICK)).uninterruptible();
-    let (store, access) = (crate::store(local), Rc::new(Access::new(config)));
+    let store = crate::store(local);
+    let access = Rc::new(Access::new(config));
     let worker = Worker { duty, local: local.clone(), store, access, running, missing_keys, pauses, ended };
     let (sender, mut claimed) = mpsc::unbounded_channel();
     let dispatch = worker.duty.run(|| worker.follow(&sender));
@@ -98,7 +99,8 @@ impl Worker {
     }
 
     fn can_start(&self, job: &BackupJob) -> bool {
-        let (running, pauses) = (self.running.borrow(), self.pauses.borrow());
+        let running = self.running.borrow();
+        let pauses = self.pauses.borrow();
         let is_paused = |key: String| pauses.get(&key).is_some_and(|(_, until)| *until > Instant::now());
         let has_room = has_room(&running, job.kind, &job.target);
         let can_work = has_room && !is_paused(job.id.to_string()) && !is_paused(target_pause(job));
@@ -112,7 +114,8 @@ impl Worker {
             self.missing_keys.borrow_mut().clear();
             return Ok(());
         }
-        let (mut claims, session) = (self.store.list::<Claim>(CLAIMS).await?, self.local.client.session());
+        let mut claims = self.store.list::<Claim>(CLAIMS).await?;
+        let session = self.local.client.session();
         // A claim whose commit or release had an unknown outcome.
         let is_stale =
             |it: &mut Stored<Claim>| it.owner == session && !self.running.borrow().contains_key(&it.value.job);
@@ -120,8 +123,8 @@ impl Worker {
             self.commit(Batch::new().expect(&stale.key, stale.revision).delete(stale.key)).await?;
         }
         let claimed_jobs = queue.iter().filter(|job| claims.iter().any(|it| it.value.job == job.value.id));
-        let (mut lanes, mut busy) =
-            (BTreeSet::new(), BTreeSet::from_iter(claimed_jobs.map(|it| health::outcome_key(&it.value))));
+        let mut lanes = BTreeSet::new();
+        let mut busy = BTreeSet::from_iter(claimed_jobs.map(|it| health::outcome_key(&it.value)));
         for Stored { key: record, value: job, revision, .. } in queue {
             // The backups of a volume are made in order, and so are its deletions. Only those that wait for a key are
             // overtaken, and even then one runs at a time.
@@ -239,7 +242,8 @@ impl Worker {
 
 /// Waits until the job is cancelled. Fails when another agent may have it.
 async fn cancellation(attempt: &Attempt) -> Result<()> {
-    let (store, mut state) = (&attempt.store, attempt.job.state.clone());
+    let store = &attempt.store;
+    let mut state = attempt.job.state.clone();
     while state != State::Cancelling {
         sleep(TICK).await;
         let record = format!("{QUEUE}{}", attempt.job.id);

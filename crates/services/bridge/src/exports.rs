@@ -77,7 +77,9 @@ pub async fn create(site: &Site, new: NewPeerExport) -> Result<PeerExport> {
             (export, snapshot.size)
         }
     };
-    let (global_id, name, settings) = (export.global_id.clone(), export.name.clone(), Settings::default());
+    let global_id = export.global_id.clone();
+    let name = export.name.clone();
+    let settings = Settings::default();
     // A move may later fill the volume that stands for this one.
     let encryption = site.cluster.encryption(export.chain_of()).await?.filter(|_| export.layer.is_none());
     let sector_size = sectors::of(&site.cluster, VolumeId(export.volume)).await?;
@@ -101,7 +103,8 @@ pub async fn create(site: &Site, new: NewPeerExport) -> Result<PeerExport> {
 
 /// The exports of this cluster and those to it, by name.
 pub async fn list(site: &Site) -> Result<Vec<PeerExport>> {
-    let (peers, mut found) = (peers::all(&site.store).await?, Vec::new());
+    let peers = peers::all(&site.store).await?;
+    let mut found = Vec::new();
     for mut export in all(&site.store).await? {
         let Some(info) = optional(site.info(VolumeId(export.volume)).await)? else { continue };
         export.name = if export.layer.is_some() { export.name } else { info.name };
@@ -111,7 +114,10 @@ pub async fn list(site: &Site) -> Result<Vec<PeerExport>> {
     for tracked in tracked::all(&site.store).await? {
         let Role::Remote { peer, read_only, is_arriving } = &tracked.role else { continue };
         let Some(info) = optional(site.info(tracked.id()).await)? else { continue };
-        let (name, peer, read_only, moving) = (info.name, peers::name_of(&peers, peer), *read_only, *is_arriving);
+        let name = info.name;
+        let peer = peers::name_of(&peers, peer);
+        let read_only = *read_only;
+        let moving = *is_arriving;
         found.push(PeerExport { name, global_id: tracked.global_id, direction: "in", peer, read_only, moving });
     }
     found.sort_by(|a, b| (&a.name, &a.peer).cmp(&(&b.name, &b.peer)));

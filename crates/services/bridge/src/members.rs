@@ -34,7 +34,8 @@ pub async fn names(site: &Site) -> Result<(Vec<String>, Vec<String>)> {
 
 /// The member in which a volume is writable; this cluster is preferred. A number is an id of this cluster only.
 pub async fn locate(site: &Site, name: &str) -> Result<Location> {
-    let (here, (up, down)) = (site.locate_here(name).await?, names(site).await?);
+    let here = site.locate_here(name).await?;
+    let (up, down) = names(site).await?;
     let is_here = here.as_ref().is_some_and(|here| here.is_primary);
     let is_id = name.split('@').next().is_some_and(|volume| volume.parse::<u64>().is_ok());
     let asked = match (is_id, is_here) {
@@ -74,9 +75,10 @@ pub async fn locate(site: &Site, name: &str) -> Result<Location> {
 
 /// Runs a `cairn` command in a member, or through the bridge of this cluster if that is named.
 pub async fn command(site: &Site, cluster: &str, words: Vec<String>) -> Result<CommandOutput> {
-    let mut link = match cluster == site.name().await? {
-        true => site.connect_home().await?,
-        false => site.connect_with(&site.peer_named(cluster).await?, IfBusy::Wait).await?,
+    let mut link = if cluster == site.name().await? {
+        site.connect_home().await?
+    } else {
+        site.connect_with(&site.peer_named(cluster).await?, IfBusy::Wait).await?
     };
     expect_reply!(link.call_and_wait(&Request::Command { words }).await?, Reply::Output(it) => it)
 }
@@ -84,7 +86,8 @@ pub async fn command(site: &Site, cluster: &str, words: Vec<String>) -> Result<C
 /// Starts to move a volume here, or has a snapshot exported. Either can be attached when this returns. Returns the
 /// member that it comes from; none if it is here already.
 pub async fn bring_here(site: &Site, name: &str) -> Result<Option<String>> {
-    let (here, from) = (site.name().await?, locate(site, name).await?.cluster);
+    let here = site.name().await?;
+    let from = locate(site, name).await?.cluster;
     if from == here {
         return Ok(None);
     }

@@ -53,7 +53,8 @@ pub(crate) async fn refuse_if_moving(site: &Site, volume: &Tracked) -> Result<()
 /// Starts a move, or returns the same one if it is in progress. From then on the destination can attach the volume.
 pub async fn start(site: &Site, new: NewMove) -> Result<Move> {
     check_bandwidth(new.bandwidth_limit)?;
-    let (peer, volume) = (site.peer_named(&new.to).await?, site.cluster.volume(&new.volume).await?.volume);
+    let peer = site.peer_named(&new.to).await?;
+    let volume = site.cluster.volume(&new.volume).await?.volume;
     let last = site.store.get::<Move>(&key(volume)).await?;
     let is_same = |it: &Move| it.state == MoveState::Copying && it.fingerprint == peer.fingerprint;
     if let Some(same) = last.as_ref().filter(|last| is_same(&last.value)) {
@@ -75,7 +76,8 @@ pub async fn start(site: &Site, new: NewMove) -> Result<Move> {
     }
     site.connect_home().await?;
     site.check_destination(&peer, std::slice::from_ref(&tracked), Purpose::Move).await?;
-    let (mut description, own) = (site.describe(&tracked).await?, GlobalId { cluster: site.id(), id: volume.0 });
+    let mut description = site.describe(&tracked).await?;
+    let own = GlobalId { cluster: site.id(), id: volume.0 };
     let identity = site.store.get::<LunIdentity>(&Keys::of(volume).identity).await?;
     description.tags.insert(IDENTITY_TAG.to_owned(), identity.map_or(own.to_string(), |it| it.value.global_id));
     let prepare = Request::Prepare { volume: description, purpose: Purpose::Move };

@@ -128,9 +128,10 @@ pub struct NewPeer {
 }
 
 fn check_name(name: &str) -> Result<()> {
-    match cairn_wire::auth::is_cluster_name(name) {
-        true => Ok(()),
-        false => Err(Error::Invalid("the name of a peer has 1 to 63 of a-z A-Z 0-9 - _".to_owned())),
+    if cairn_wire::auth::is_cluster_name(name) {
+        Ok(())
+    } else {
+        Err(Error::Invalid("the name of a peer has 1 to 63 of a-z A-Z 0-9 - _".to_owned()))
     }
 }
 
@@ -181,7 +182,8 @@ impl Site {
         };
         let cluster = expect_reply!(call(Request::Introduce).await?, Reply::Cluster(it) => it);
         let cluster = cluster.and_then(|it| it.check().map(|()| it)).map_err(|error| error.to_string())?;
-        let (mut best, first) = (Duration::MAX, monotonic());
+        let mut best = Duration::MAX;
+        let first = monotonic();
         for _ in (0..PINGS_MAX).take_while(|count| *count == 0 || since(first) < PINGS_TIME_MAX) {
             let begun = monotonic();
             call(Request::Ping).await?;
@@ -191,15 +193,18 @@ impl Site {
     }
 
     async fn probed(&self, peer: Peer) -> Result<PeerInfo> {
-        let (probe, link) = (self.probe(&peer).await, LinkSettings::read(&self.store, &peer.fingerprint).await?);
+        let probe = self.probe(&peer).await;
+        let link = LinkSettings::read(&self.store, &peer.fingerprint).await?;
         Ok(PeerInfo::of(peer, link, Some(probe.map(|(time, _)| Some(time)))))
     }
 
     /// Probes a peer, and stores its state and its addresses if they have changed.
     pub(crate) async fn watch_peer(&self, peer: &Peer) -> Result<()> {
-        let (probe, key) = (self.probe(peer).await, format!("{STATES}{}", peer.fingerprint));
+        let probe = self.probe(peer).await;
+        let key = format!("{STATES}{}", peer.fingerprint);
         let Some(stored) = self.store.get::<Peer>(&peer_key(&peer.fingerprint)).await? else { return Ok(()) };
-        let (batch, error) = (Batch::new().expect(&stored.key, stored.revision), probe.as_ref().err().cloned());
+        let batch = Batch::new().expect(&stored.key, stored.revision);
+        let error = probe.as_ref().err().cloned();
         if self.store.get::<PeerState>(&key).await?.is_none_or(|old| old.value.error.is_some() != error.is_some()) {
             self.store.commit(batch.clone().put(key, &PeerState { error })).await?;
         }
@@ -250,7 +255,8 @@ impl Site {
         let invitation = invitation.filter(|it| wall_ns() < it.value.expires_ns).ok_or_else(spent)?;
         cluster.check()?;
         let Introduction { name, cluster_id, location, addresses } = cluster;
-        let (name, is_member) = (invitation.value.name.unwrap_or(name), invitation.value.is_member);
+        let name = invitation.value.name.unwrap_or(name);
+        let is_member = invitation.value.is_member;
         self.check_new_peer(&name, fingerprint, "cairn peer invite").await?;
         let peer = Peer { fingerprint: fingerprint.to_owned(), name, cluster_id, location, addresses, is_member };
         let reply = Reply::Cluster(self.introduction().await?);
@@ -299,8 +305,10 @@ pub async fn invite(site: &Site, new: NewInvitation) -> Result<CreatedInvitation
         return Err(Error::Invalid("an invitation is valid for 1 s to 30 days".to_owned()));
     }
     new.name.as_deref().map_or(Ok(()), check_name)?;
-    let (identity, secret) = (Identity::read(&site.store).await?, hex(&cairn_env_real::random_bytes::<32>()));
-    let (now, old) = (wall_ns(), site.store.list::<Invitation>(INVITATIONS).await?);
+    let identity = Identity::read(&site.store).await?;
+    let secret = hex(&cairn_env_real::random_bytes::<32>());
+    let now = wall_ns();
+    let old = site.store.list::<Invitation>(INVITATIONS).await?;
     let expired = old.iter().filter(|it| it.value.expires_ns < now).take(100);
     let invitation = Invitation { name: new.name, is_member: new.member, expires_ns: now + seconds * SECOND_NS };
     let batch = expired.fold(Batch::new(), |batch, it| batch.delete(&it.key));
@@ -338,9 +346,10 @@ pub async fn add(site: &Site, new: NewPeer) -> Result<PeerInfo> {
     let name = new.name.unwrap_or(token.name);
     site.check_new_peer(&name, &token.fingerprint, "cairn peer create").await?;
     if token.is_member != new.member {
-        return Err(Error::Refused(match token.is_member {
-            true => format!("this invitation lets cluster {name} administer this one too; agree to that with --member"),
-            false => "this invitation is not for a member; ask for one from `cairn peer invite --member`".to_owned(),
+        return Err(Error::Refused(if token.is_member {
+            format!("this invitation lets cluster {name} administer this one too; agree to that with --member")
+        } else {
+            "this invitation is not for a member; ask for one from `cairn peer invite --member`".to_owned()
         }));
     }
     let key = Identity::read(&site.store).await?.key()?;
@@ -362,7 +371,8 @@ pub async fn list(site: &Site) -> Result<Vec<PeerInfo>> {
 /// Changes the link to a peer. Transfers that are running follow within a second or two.
 pub async fn set(site: &Site, name: &str, PeerChange { bandwidth_limit }: PeerChange) -> Result<PeerInfo> {
     crate::replication::check_bandwidth(bandwidth_limit)?;
-    let (peer, link) = (site.peer_named(name).await?, LinkSettings { bandwidth_limit });
+    let peer = site.peer_named(name).await?;
+    let link = LinkSettings { bandwidth_limit };
     site.store.commit(Batch::new().put(LinkSettings::key(&peer.fingerprint), &link)).await?;
     let changed = last_seen(&site.store).await?.into_iter().find(|it| it.fingerprint == peer.fingerprint);
     changed.ok_or_else(|| Error::NotFound(format!("peer `{name}` has just been removed")))
@@ -374,7 +384,8 @@ pub async fn last_seen(store: &Store) -> Result<Vec<PeerInfo>> {
     if peers.is_empty() {
         return Ok(Vec::new());
     }
-    let (states, links) = (store.list::<PeerState>(STATES).await?, store.list::<LinkSettings>(SETTINGS).await?);
+    let states = store.list::<PeerState>(STATES).await?;
+    let links = store.list::<LinkSettings>(SETTINGS).await?;
     let info = |peer: Peer| {
         let state = states.iter().find(|state| state.key.ends_with(&peer.fingerprint));
         let link = links.iter().find(|link| link.key.ends_with(&peer.fingerprint)).map(|link| link.value);

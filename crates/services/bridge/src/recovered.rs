@@ -28,7 +28,8 @@ impl Marks {
     pub fn of(table: &Table, may_lack_data: impl Fn(VolumeId) -> bool) -> Self {
         let mut marks = Self::default();
         for old in marks.read::<Pair>(table, PAIRS) {
-            let (side, may_lack_data) = (old.side.recovered(), old.may_lack_data || may_lack_data(old.volume()));
+            let side = old.side.recovered();
+            let may_lack_data = old.may_lack_data || may_lack_data(old.volume());
             let new = Pair { side, may_lack_data, released: None, has_common_point: false, ..old };
             marks.put(new.keys().pair, &Pair { is_switching: false, is_urgent: false, ..new });
         }
@@ -89,8 +90,8 @@ mod tests {
     #[test]
     fn a_recovered_side_has_no_round_and_may_not_serve() {
         for is_home in [false, true] {
-            let (mut pair, mut backup) =
-                (Pair::new(&volume(5), "id".to_owned(), "peer".to_owned(), is_home, None), Marks::default());
+            let mut pair = Pair::new(&volume(5), "id".to_owned(), "peer".to_owned(), is_home, None);
+            let mut backup = Marks::default();
             (pair.side.round, pair.is_switching) = (Some(3), true);
             backup.put(pair.keys().pair, &pair);
             let new: Pair = written(&Marks::of(&backup.written, |_| false), &pair.keys().pair);
@@ -101,8 +102,8 @@ mod tests {
 
     #[test]
     fn a_primary_that_may_lack_data_does_not_rejoin_after_a_second_recovery_either() {
-        let (pair, mut backup) =
-            (Pair::new(&volume(5), "id".to_owned(), "peer".to_owned(), true, None), Marks::default());
+        let pair = Pair::new(&volume(5), "id".to_owned(), "peer".to_owned(), true, None);
+        let mut backup = Marks::default();
         backup.put(pair.keys().pair, &pair);
         let first = Marks::of(&backup.written, |volume| volume == pair.volume());
         for marks in [&first, &Marks::of(&first.written, |_| false)] {

@@ -50,9 +50,10 @@ fn respond_from(files: &Files, path: &str, accept_encoding: &str) -> Response {
     let is_asset = path.starts_with("assets/");
     let name = if is_asset || find(path).is_some() { path } else { "index.html" };
     let Some(content) = find(name) else {
-        return match is_asset {
-            true => response(404, TEXT, "no-store", b"No such file.\n"),
-            false => response(501, HTML, "no-store", include_bytes!("missing.html")),
+        return if is_asset {
+            response(404, TEXT, "no-store", b"No such file.\n")
+        } else {
+            response(501, HTML, "no-store", include_bytes!("missing.html"))
         };
     };
     let caching = if is_asset { "public, max-age=31536000, immutable" } else { "no-cache" };

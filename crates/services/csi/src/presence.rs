@@ -19,7 +19,8 @@ impl Record for Presence {}
 
 /// Records a node until the session ends. Unless `is_new`, a record that is right is left alone.
 pub(crate) async fn announce(store: &Store, node: &str, keys: Vec<String>, is_new: bool) -> Result<()> {
-    let (key, presence) = (format!("{NODES}{node}"), Presence { keys });
+    let key = format!("{NODES}{node}");
+    let presence = Presence { keys };
     if is_new || store.get::<Presence>(&key).await?.is_none_or(|stored| stored.value != presence) {
         store.commit(Batch::new().put_ephemeral(key, &presence)).await?;
     }

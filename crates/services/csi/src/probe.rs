@@ -26,7 +26,8 @@ async fn call(socket: &Path) -> Result<bool, Box<dyn std::error::Error>> {
     let head = http::Request::post("http://localhost/csi.v1.Identity/Probe").header("content-type", "application/grpc");
     let (response, mut request) = client.ready().await?.send_request(head.header("te", "trailers").body(())?, false)?;
     request.send_data(Bytes::from_static(&[0; PREFIX_SIZE]), true)?;
-    let (mut body, mut reply) = (response.await?.into_body(), Vec::new());
+    let mut body = response.await?.into_body();
+    let mut reply = Vec::new();
     while let Some(bytes) = body.data().await {
         reply.extend_from_slice(&bytes?);
     }

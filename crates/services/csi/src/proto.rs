@@ -3,7 +3,6 @@
 //! Fields that the driver does not read are left out. In particular, `secrets` is never decoded and so cannot reach a
 //! log. A `oneof` is declared as optional fields, an enumeration as an integer, and an empty message as `()`: all are
 //! the same on the wire.
-#![expect(missing_docs, reason = "the specification describes the messages")]
 
 use std::collections::BTreeMap;
 

@@ -89,7 +89,8 @@ impl Router {
 
     /// Serves until `stop` completes and the calls in progress have been answered.
     pub(crate) async fn serve(self, listener: UnixListener, stop: impl Future<Output = ()>) -> Result<()> {
-        let (routes, incoming) = (Routes(Arc::new(self)), UnixListenerStream::new(listener));
+        let routes = Routes(Arc::new(self));
+        let incoming = UnixListenerStream::new(listener);
         let served = tonic::transport::Server::builder().serve_with_incoming_shutdown(routes, incoming, stop).await;
         served.map_err(|error| Error::new(Code::Internal, format!("serve gRPC: {error}")))
     }
@@ -123,7 +124,8 @@ impl UnaryService<Bytes> for Method {
     type Future = BoxFuture<'static, Result<tonic::Response<Vec<u8>>, Status>>;
 
     fn call(&mut self, request: tonic::Request<Bytes>) -> Self::Future {
-        let (name, reply) = (self.name, (self.handler)(request.into_inner()));
+        let name = self.name;
+        let reply = (self.handler)(request.into_inner());
         Box::pin(async move {
             match reply.await {
                 Ok(reply) => Ok(tonic::Response::new(reply)),

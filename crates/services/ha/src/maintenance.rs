@@ -61,7 +61,8 @@ async fn outage_problem(local: &Local, servers: &[&CsInfo]) -> Result<Option<Str
 
 /// The volumes that may have fewer replicas than their minimum without this many chunk servers of one host.
 async fn volume_problem(local: &Local, server_count: usize) -> Result<Option<String>> {
-    let (mut names, mut after) = (Vec::new(), String::new());
+    let mut names = Vec::new();
+    let mut after = String::new();
     while server_count > 0 && names.len() < VOLUMES_NAMED_MAX {
         let (volumes, end) = match local.client.call(MdsRequest::VolumeList { after, limit: LIST_MAX as u32 }).await? {
             MdsReply::Volumes { volumes, end } => (volumes, end),
@@ -82,7 +83,8 @@ async fn volume_problem(local: &Local, server_count: usize) -> Result<Option<Str
 
 /// Plans the moves one after another, so that each counts against the free memory of its new node.
 fn plan_moves(snapshot: &Snapshot, plan: &mut DrainPlan) {
-    let (scheduler, mut state) = (Scheduler::trusting(snapshot), snapshot.state.clone());
+    let scheduler = Scheduler::trusting(snapshot);
+    let mut state = snapshot.state.clone();
     for (name, group) in snapshot.state.owned_by(&plan.node).filter(|(_, group)| group.enabled) {
         match scheduler.choose(&state, name, group) {
             Ok(target) => {
@@ -97,11 +99,13 @@ fn plan_moves(snapshot: &Snapshot, plan: &mut DrainPlan) {
 
 /// Says whether a host can be stopped safely. It changes nothing.
 pub async fn plan_drain(local: &Local, node: &str) -> Result<DrainPlan> {
-    let (snapshot, stat) = (records::load(&store(local)).await?, cluster::stat(&local.client).await?);
+    let snapshot = records::load(&store(local)).await?;
+    let stat = cluster::stat(&local.client).await?;
     let hosts = HostMap::read(local, &snapshot.state.members, &stat.cs, &stat.mds).await?;
     let host = hosts.find(node)?;
     let node = host.name.as_str();
-    let (servers, member) = (servers_of(&snapshot, &stat, node), snapshot.state.members.get(node));
+    let servers = servers_of(&snapshot, &stat, node);
+    let member = snapshot.state.members.get(node);
     let mut plan = DrainPlan { node: node.to_owned(), safe: false, problems: Vec::new(), notes: Vec::new() };
     let is_current = |mds: &MdsInfo| matches!(cluster::mds_word(&stat, mds), "leader" | "follower");
     plan.problems.extend(hosts.quorum_problem(&host, &is_current));
@@ -140,7 +144,8 @@ async fn set_offline_timeout(local: &Local, seconds: u64) -> Result<()> {
 
 /// The record is written first, so the old value is never lost.
 async fn hold(local: &Local, name: &str, seconds: u64, until: u64) -> Result<()> {
-    let (store, present) = (store(local), offline_timeout(local).await?);
+    let store = store(local);
+    let present = offline_timeout(local).await?;
     let raised = update(&store, |_, change| {
         let first = || Hold { previous_seconds: present, raised_seconds: present, ..Hold::default() };
         let hold = change.state.cluster.hold.get_or_insert_with(first);
@@ -156,7 +161,8 @@ async fn hold(local: &Local, name: &str, seconds: u64, until: u64) -> Result<()>
 
 /// Ends the holds whose time is over, and after the last one restores the timeout unless an operator has changed it.
 pub async fn apply_hold(local: &Local) -> Result<()> {
-    let (store, now) = (store(local), wall_seconds());
+    let store = store(local);
+    let now = wall_seconds();
     let Some(old) = store.get::<Cluster>(records::CLUSTER).await?.and_then(|it| it.value.hold) else { return Ok(()) };
     let is_over = old.until.values().all(|until| *until <= now);
     if is_over && old.raised_seconds != old.previous_seconds && offline_timeout(local).await? == old.raised_seconds {
@@ -213,7 +219,8 @@ pub async fn drain(local: &Local, node: &str, seconds: u64, force: bool) -> Resu
 /// The groups that are still on a drained node. It fails when all that are left need an operator.
 pub async fn evacuation(store: &Store, node: &str) -> Result<Vec<String>> {
     let snapshot = records::load(store).await?;
-    let (mut left, mut stuck) = (Vec::new(), Vec::new());
+    let mut left = Vec::new();
+    let mut stuck = Vec::new();
     for (name, group) in snapshot.state.owned_by(node).filter(|_| snapshot.held(node).is_some()) {
         let is_stuck = group.phase == Phase::Blocked || (group.pinned && group.target.is_none() && group.enabled);
         match group.unplaced.as_ref().or(group.error.as_ref().filter(|_| is_stuck)) {
@@ -270,7 +277,8 @@ pub async fn enter(local: &Local, stage: Option<Stage>) -> Result<()> {
 
 /// What a stage still waits for. It fails when the hook of a node has failed.
 pub async fn pending(local: &Local, stage: Stage) -> Result<Vec<String>> {
-    let (snapshot, mut pending) = (records::load(&store(local)).await?, Vec::new());
+    let snapshot = records::load(&store(local)).await?;
+    let mut pending = Vec::new();
     for node in snapshot.state.members.keys() {
         let Some(facts) = snapshot.held(node).map(|lease| &lease.facts) else { continue };
         match &facts.stage_error {
@@ -291,7 +299,8 @@ pub async fn pending(local: &Local, stage: Stage) -> Result<Vec<String>> {
 
 /// The servers and agents that have not come back after `cluster stop`.
 pub async fn absent(local: &Local) -> Result<Vec<String>> {
-    let (snapshot, stat) = (records::load(&store(local)).await?, cluster::stat(&local.client).await?);
+    let snapshot = records::load(&store(local)).await?;
+    let stat = cluster::stat(&local.client).await?;
     let servers = stat.cs.iter().filter(|cs| cs.state == CsState::Inactive);
     let mut absent: Vec<String> = servers.map(|cs| format!("{} on {}", cs.cs, cs.location.host_name)).collect();
     let owners = snapshot.state.members.keys().filter(|node| snapshot.state.owned_by(node).next().is_some());

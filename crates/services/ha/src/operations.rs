@@ -67,9 +67,10 @@ pub async fn join(store: &Store, node: &str, new: &Member) -> Result<()> {
     update(store, |_, change| {
         let members = &mut change.state.members;
         if let Some((name, _)) = members.iter().find(|(name, it)| (*name == node) != (it.host_id == new.host_id)) {
-            return Err(Error::Exists(match name == node {
-                true => format!("another host has joined as {node}; choose another --name"),
-                false => format!("this host has joined as {name}; run `cairn ha leave` first"),
+            return Err(Error::Exists(if name == node {
+                format!("another host has joined as {node}; choose another --name")
+            } else {
+                format!("this host has joined as {name}; run `cairn ha leave` first")
             }));
         }
         if members.len() >= NODES_MAX && !members.contains_key(node) {
@@ -153,7 +154,8 @@ pub(crate) fn check_allowed(state: &State, new: &Resource) -> Result<()> {
 
 /// True when `group` is `other` or starts after it, directly or not.
 pub(crate) fn depends_on(state: &State, group: &str, other: &str) -> bool {
-    let (mut open, mut seen) = (vec![group], BTreeSet::new());
+    let mut open = vec![group];
+    let mut seen = BTreeSet::new();
     while let Some(name) = open.pop() {
         if seen.insert(name) {
             open.extend(state.groups.get(name).into_iter().flat_map(|it| &it.after).map(String::as_str));
@@ -163,7 +165,8 @@ pub(crate) fn depends_on(state: &State, group: &str, other: &str) -> bool {
 }
 
 pub(crate) fn add_to(snapshot: &Snapshot, change: &mut Change, new: &NewResource) -> Result<String> {
-    let (state, name) = (&snapshot.state, new.group.clone().unwrap_or_else(|| new.name.clone()));
+    let state = &snapshot.state;
+    let name = new.group.clone().unwrap_or_else(|| new.name.clone());
     let timeout_seconds = new.timeout_seconds.unwrap_or(new.kind.default_timeout_seconds());
     let resource =
         Resource { name: new.name.clone(), kind: new.kind.clone(), memory_bytes: new.memory_bytes, timeout_seconds };
@@ -207,7 +210,8 @@ pub(crate) fn add_to(snapshot: &Snapshot, change: &mut Change, new: &NewResource
 }
 
 fn check_fit(snapshot: &Snapshot, name: &str, group: &Group) -> Result<()> {
-    let (scheduler, state) = (Scheduler::trusting(snapshot), &snapshot.state);
+    let scheduler = Scheduler::trusting(snapshot);
+    let state = &snapshot.state;
     if state.members.is_empty() {
         return Err(Error::Refused("no host has joined; run `cairn ha join` on each host first".to_owned()));
     }
@@ -295,7 +299,8 @@ pub struct Move {
 }
 
 pub(crate) fn move_in(snapshot: &Snapshot, change: &mut Change, name: &str, to: &Move) -> Result<(String, String)> {
-    let (scheduler, state) = (Scheduler::trusting(snapshot), &snapshot.state);
+    let scheduler = Scheduler::trusting(snapshot);
+    let state = &snapshot.state;
     let (name, mut group) = find(state, name)?;
     if let Some(target) = &group.target {
         return Err(Error::Refused(format!("{name} is already moving to {target}")));

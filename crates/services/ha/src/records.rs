@@ -50,7 +50,8 @@ pub fn node_of_lease(key: &str) -> Option<&str> {
 pub async fn refresh(store: &Store, snapshot: &mut Snapshot) -> Result<(), Error> {
     let leases = store.list::<Lease>(LEASE).await?;
     if store.get::<Any>(CLUSTER).await?.map_or(0, |it| it.revision) != snapshot.version {
-        let (mut version, mut state) = (0, State::default());
+        let mut version = 0;
+        let mut state = State::default();
         for stored in store.list::<Any>(STATE).await? {
             if stored.key == CLUSTER {
                 (version, state.cluster) = (stored.revision, typed(&stored)?);
@@ -120,7 +121,8 @@ pub async fn update<T>(
     store: &Store,
     mut edit: impl FnMut(&Snapshot, &mut Change) -> crate::Result<T>,
 ) -> crate::Result<T> {
-    let (mut snapshot, mut attempts) = (Snapshot::default(), 0);
+    let mut snapshot = Snapshot::default();
+    let mut attempts = 0;
     loop {
         refresh(store, &mut snapshot).await?;
         let mut change = Change::new(&snapshot);

@@ -290,7 +290,8 @@ impl Status {
     /// # Errors
     /// Those of the store.
     pub async fn read(store: &Store) -> Result<Self, Error> {
-        let (snapshot, now) = (crate::records::load(store).await?, crate::wall_seconds());
+        let snapshot = crate::records::load(store).await?;
+        let now = crate::wall_seconds();
         let state = &snapshot.state;
         let holds = state.cluster.hold.iter().flat_map(|hold| hold.until.clone());
         Ok(Self {
@@ -325,8 +326,8 @@ impl Status {
 pub fn example(node_state: &'static str, state: &'static str) -> Status {
     let kind = Kind::Script { script: "web".to_owned(), args: Vec::new() };
     let resources = vec![crate::model::Resource { name: "web".to_owned(), kind, memory_bytes: 0, timeout_seconds: 30 }];
-    let (snapshot, web) =
-        (Snapshot::default(), Group { resources, owner: Some("node1".to_owned()), ..Group::default() });
+    let snapshot = Snapshot::default();
+    let web = Group { resources, owner: Some("node1".to_owned()), ..Group::default() };
     Status {
         nodes: vec![NodeStatus { state: node_state, ..node(&snapshot, "node1", &Member::default(), 0) }],
         groups: vec![GroupStatus { state, ..group(&snapshot, "web", &web, 0) }],

@@ -56,7 +56,8 @@ fn sys_dir(path: &Path) -> Option<PathBuf> {
         return Some(sys);
     }
     // btrfs has device numbers of its own, but names a device as the source of its mount.
-    let (path, mounts) = (std::fs::canonicalize(path).ok()?, read_value("/proc/self/mounts")?);
+    let path = std::fs::canonicalize(path).ok()?;
+    let mounts = read_value("/proc/self/mounts")?;
     let mounts = mounts.lines().filter_map(|line| line.split(' ').next().zip(line.split(' ').nth(1)));
     let (source, _) = mounts.filter(|(_, place)| path.starts_with(place)).max_by_key(|(_, place)| place.len())?;
     of(std::fs::metadata(source).ok().filter(|it| it.file_type().is_block_device())?.rdev()).ok()

@@ -41,7 +41,6 @@ pub enum Role {
 pub struct Storage {
     /// `CS#1025`, `MDS#1`, or a path that no server uses yet.
     pub owner: String,
-    /// What it holds.
     pub role: Role,
     /// The disks below it.
     pub devices: Vec<Device>,
@@ -51,11 +50,9 @@ pub struct Storage {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Link {
-    /// Its name.
     pub name: String,
     /// Its speed in Mbit/s, if its driver knows it.
     pub speed_mbits: Option<u64>,
-    /// Its MTU.
     pub mtu: Option<u64>,
     /// True when it runs at half duplex.
     pub is_half_duplex: bool,
@@ -79,9 +76,7 @@ pub struct RoundTrip {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Facts {
-    /// Its name.
     pub name: String,
-    /// Its host id.
     pub host_id: String,
     /// Differs between machines, even between clones.
     pub boot_id: String,

@@ -50,7 +50,8 @@ fn send(to: SocketAddr, bytes_max: usize) -> Option<Attempt> {
 
 #[expect(unsafe_code, reason = "getsockopt(2)")]
 fn option(stream: &TcpStream, level: libc::c_int, name: libc::c_int) -> Option<u64> {
-    let (mut value, mut size): (libc::c_int, _) = (0, size_of::<libc::c_int>() as libc::socklen_t);
+    let mut value: libc::c_int = 0;
+    let mut size = size_of::<libc::c_int>() as libc::socklen_t;
     // SAFETY: both pointers are valid for the call, and `size` is that of `value`.
     let result = unsafe { libc::getsockopt(stream.as_raw_fd(), level, name, (&raw mut value).cast(), &raw mut size) };
     u64::try_from(value).ok().filter(|_| result == 0)

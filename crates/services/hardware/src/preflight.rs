@@ -109,7 +109,8 @@ fn disks(host: &Facts, policy: Policy, found: &mut Findings) {
 
 fn disk(name: &str, device: &Device, users: &[&Storage], policy: Policy, found: &mut Findings) {
     let owners = |role: Role| users.iter().filter(|it| it.role == role).map(|it| &it.owner).collect::<BTreeSet<_>>();
-    let (stores, journals) = (owners(Role::Store), owners(Role::Journal));
+    let stores = owners(Role::Store);
+    let journals = owners(Role::Journal);
     if device.is_controller_volume {
         let text = format!(
             "{name} is behind a RAID controller ({}). Switch off the write caches of its disks, make sure that the \
@@ -141,9 +142,10 @@ fn disk(name: &str, device: &Device, users: &[&Storage], policy: Policy, found: 
         found.add("shared-disk", if policy.has_disk_domain { Level::Error } else { Level::Warning }, text);
     }
     if journals.len() > 1 {
-        let (level, advice) = match policy.has_disk_domain {
-            true => (Level::Error, " With failure-domain=disk, all replicas of a chunk may depend on it; use host."),
-            false => (Level::Note, ""),
+        let (level, advice) = if policy.has_disk_domain {
+            (Level::Error, " With failure-domain=disk, all replicas of a chunk may depend on it; use host.")
+        } else {
+            (Level::Note, "")
         };
         let text = format!("{name} holds the journals of {}, which will fail together.{advice}", list(&journals));
         found.add("shared-journal", level, text);
@@ -171,7 +173,8 @@ fn network(host: &Facts, found: &mut Findings) {
         }
     }
     for trip in &host.round_trips {
-        let (from, to) = (&host.name, &trip.to);
+        let from = &host.name;
+        let to = &trip.to;
         match trip.micros {
             None => found.add(
                 "round-trip",
@@ -197,7 +200,8 @@ fn network(host: &Facts, found: &mut Findings) {
 }
 
 fn paths(host: &Facts, found: &mut Findings) {
-    let (from, own) = (&host.name, host.links.iter().filter_map(|link| link.mtu).min());
+    let from = &host.name;
+    let own = host.links.iter().filter_map(|link| link.mtu).min();
     for trip in &host.round_trips {
         let to = &trip.to;
         if let Some(bytes) = trip.lost_segment_bytes {
@@ -224,7 +228,8 @@ fn health(host: &Facts, drives: &[Drive], found: &mut Findings) {
         found.add("drive-health", Level::Warning, text);
     }
     for drive in drives {
-        let (name, details) = (format!("{} on {}", drive.name, host.name), drive.details.join(", "));
+        let name = format!("{} on {}", drive.name, host.name);
+        let details = drive.details.join(", ");
         match drive.health {
             "warning" => found.add("drive-health", Level::Error, format!("{name} reports {details}. Replace it.")),
             "unknown" => {
@@ -249,7 +254,8 @@ fn between_hosts(hosts: &[Facts], found: &mut Findings) {
         groups
     };
     for (id, machines) in machines_by(&|host| vec![host.host_id.clone()]).iter().filter(|it| it.1.len() > 1) {
-        let (count, names) = (machines.len(), list(machines.values()));
+        let count = machines.len();
+        let names = list(machines.values());
         let text =
             format!("{count} machines ({names}) have the host id {id}. Delete /etc/cairn/host_id on the clones.");
         found.add("host-id", Level::Error, text);

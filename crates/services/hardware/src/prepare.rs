@@ -22,12 +22,7 @@ const LOOKS_MAX: u32 = 600;
 pub enum PrepareError {
     /// The drive is not suitable. Nothing was changed.
     #[error("{} {reason}", .device.display())]
-    Refused {
-        /// The drive.
-        device: PathBuf,
-        /// Why.
-        reason: String,
-    },
+    Refused { device: PathBuf, reason: String },
     /// It cannot be opened exclusively. Nothing was changed.
     #[error(transparent)]
     Open(#[from] OpenDiskError),
@@ -146,7 +141,8 @@ impl Candidate {
         let Self { device, sys, claim, .. } = self;
         progress(&format!("Zeroing the beginning and the end of {}...", device.display()));
         let wipe = || {
-            let (file, zeros) = (std::fs::File::options().write(true).open(&device)?, vec![0; WIPE_SIZE as usize]);
+            let file = std::fs::File::options().write(true).open(&device)?;
+            let zeros = vec![0; WIPE_SIZE as usize];
             file.write_all_at(&zeros, 0)?;
             file.write_all_at(&zeros, claim.size() - WIPE_SIZE)?;
             file.sync_all()

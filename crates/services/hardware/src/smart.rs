@@ -63,9 +63,7 @@ const COMMAND_FAILED: u64 = 1 << 2;
 pub struct Reading {
     /// Its name on its host, such as `sda`.
     pub name: String,
-    /// Its model.
     pub model: String,
-    /// Its serial number.
     pub serial: String,
     /// Its size in bytes.
     pub capacity: Option<u64>,
@@ -87,7 +85,8 @@ pub fn read_all() -> Result<Vec<Reading>, ToolError> {
     let listed = SMARTCTL.run(&[&"--json", &"--scan"], "")?;
     let listed: Value = serde_json::from_str(&listed).map_err(|_| SMARTCTL.failed("version 7.0 or later is needed"))?;
     let read = |device: &Value| {
-        let (path, kind) = (device["name"].as_str()?, device["type"].as_str().unwrap_or("auto"));
+        let path = device["name"].as_str()?;
+        let kind = device["type"].as_str().unwrap_or("auto");
         // A scan calls every SATA disk `scsi`, which would hide its attributes. Only a controller's slot must be named.
         let kind = if kind.contains(',') { kind } else { "auto" };
         let slot = if kind == "auto" { String::new() } else { format!(" [{kind}]") };
@@ -157,7 +156,8 @@ fn wear_percent(json: &Value) -> Option<u64> {
 /// Interprets the output of `smartctl --json` for one drive.
 pub fn parse(name: String, output: &[u8]) -> Reading {
     let json: Value = serde_json::from_slice(output).unwrap_or_default();
-    let (nvme, passed) = (&json["nvme_smart_health_information_log"], json["smart_status"]["passed"].as_bool());
+    let nvme = &json["nvme_smart_health_information_log"];
+    let passed = json["smart_status"]["passed"].as_bool();
     let attributes = || items(&json["ata_smart_attributes"]["table"]);
     let ata = COUNTERS
         .map(|(what, id, names)| (what, attributes().filter(|it| is_counter(it, id, names)).filter_map(count).max()));

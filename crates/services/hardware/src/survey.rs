@@ -78,7 +78,8 @@ async fn gather(
     with_files: bool,
     replies: &mut BTreeMap<Option<ClientId>, Facts>,
 ) -> Result<(), Error> {
-    let (store, mut changes) = (handle.store(), handle.subscribe().await?);
+    let store = handle.store();
+    let mut changes = handle.subscribe().await?;
     let asked_ns = cairn_env_real::clock::wall_ns();
     let mut request = MAILBOX.post(&store, Request { with_files }).await?;
     while agents.iter().any(|agent| !replies.contains_key(&Some(agent.client))) {
@@ -99,7 +100,8 @@ fn clock_offset_ms(facts: &Facts, asked_ns: u64, answered_ns: u64) -> i64 {
 
 /// Answers surveys for as long as it is polled, also through outages and before the cluster is finalized.
 pub async fn answer(handle: Handle, host: HostId) {
-    let (duty, mut inbox) = (Duty::new("surveys", "could not answer surveys", BACKOFF), MAILBOX.inbox());
+    let duty = Duty::new("surveys", "could not answer surveys", BACKOFF);
+    let mut inbox = MAILBOX.inbox();
     loop {
         duty.attempt(follow(&handle, host, &duty, &mut inbox)).await;
     }

@@ -14,19 +14,13 @@ pub enum ToolError {
     /// It is not installed.
     #[error("{program} is not installed; install the package {package}")]
     Missing {
-        /// The program.
         program: &'static str,
         /// Its Debian package.
         package: &'static str,
     },
     /// It failed, or did not end in time.
     #[error("{program} failed: {reason}")]
-    Failed {
-        /// The program.
-        program: &'static str,
-        /// What it said.
-        reason: String,
-    },
+    Failed { program: &'static str, reason: String },
 }
 
 #[derive(Clone, Copy)]

@@ -30,7 +30,6 @@ const BACKOFF: Backoff = Backoff::fixed(Duration::from_secs(2));
 pub struct AgentStatus {
     /// The id of the host.
     pub host_id: String,
-    /// Its name.
     pub name: String,
     /// Its address in the cluster's network.
     pub address: Option<IpAddr>,
@@ -115,7 +114,8 @@ impl Agent {
         route: &dyn Fn() -> Option<IpAddr>,
         forget: &impl AsyncFn(Kind) -> Result<()>,
     ) -> Result<std::convert::Infallible> {
-        let (store, mut changes) = (handle.store(), handle.subscribe_keys(&[REQUESTS, services::PREFIX, KNOWN]).await?);
+        let store = handle.store();
+        let mut changes = handle.subscribe_keys(&[REQUESTS, services::PREFIX, KNOWN]).await?;
         let own = [services::PREFIX, KNOWN].map(|prefix| format!("{prefix}{}", self.host_id));
         loop {
             let step = async {
@@ -147,7 +147,8 @@ impl Agent {
         }
         let services = self.provide(store, address).await?;
         let is_busy = services.values().any(|report| report.state == State::Starting);
-        let (host_id, has_units) = (self.host_id.clone(), self.units.is_some());
+        let host_id = self.host_id.clone();
+        let has_units = self.units.is_some();
         let status = AgentStatus { host_id, name: host_name(), address, has_units, services };
         let agents = store.list::<AgentStatus>(&format!("{PREFIX}{}/", self.host_id)).await?;
         if !agents.iter().any(|it| it.key == self.key && it.value == status) {
@@ -283,7 +284,8 @@ impl Agent {
             (Task::Start, Some(units)) => acted(blocking(move || power::start(&units)).await),
             (Task::StopServers, Some(units)) => {
                 let mds = cairn_admin::cluster::topology(&local.client).await?.0.iter().map(|it| it.addr).collect();
-                let (again, request) = (units.clone(), key.to_owned());
+                let again = units.clone();
+                let request = key.to_owned();
                 let servers = blocking(move || power::prepare_stop(&again, &request, mds)).await;
                 let names = servers.as_ref().cloned().unwrap_or_default();
                 let answered = self.inbox.answer(store, key, acted(servers)).await;

@@ -201,8 +201,8 @@ async fn ask(local: &Local, host: &str, work: DiskTask) -> Result<DiskAnswer> {
 }
 
 async fn ask_host(local: &Local, host: &Host, work: DiskTask) -> Result<DiskAnswer> {
-    let (name, is_change) =
-        (&host.name, !matches!(work, DiskTask::List | DiskTask::Plan(_) | DiskTask::PlanAddress(_)));
+    let name = &host.name;
+    let is_change = !matches!(work, DiskTask::List | DiskTask::Plan(_) | DiskTask::PlanAddress(_));
     host.check_reachable(match work {
         DiskTask::Change(_) => "use `cairn cs` with -r there",
         DiskTask::AddMetadataServer(_) => "use `cairn node join --mds` there",
@@ -210,7 +210,8 @@ async fn ask_host(local: &Local, host: &Host, work: DiskTask) -> Result<DiskAnsw
         DiskTask::JoinHa(_) => "use `cairn ha join` there",
         _ => "use `cairn disk` there",
     })?;
-    let (store, patience) = (crate::store(local), if is_change { ADD_PATIENCE } else { LOOK_PATIENCE });
+    let store = crate::store(local);
+    let patience = if is_change { ADD_PATIENCE } else { LOOK_PATIENCE };
     // A server that is created or changed meanwhile could keep the old address.
     if is_change && crate::maintenance::is_running(&store, Operation::Address).await? {
         return refuse("the change of address is running; try again when it has ended");
@@ -262,12 +263,13 @@ pub async fn change_server<T: DeserializeOwned>(
     may_act: bool,
 ) -> Result<T> {
     change.check()?;
-    let (server, inventory) = (cairn_admin::servers::find(&local.client, cs).await?, Inventory::read(local).await?);
+    let server = cairn_admin::servers::find(&local.client, cs).await?;
+    let inventory = Inventory::read(local).await?;
     if server.state == CsState::Dropped {
         return refuse(format!("{cs} was removed"));
     }
-    let (task, cluster) =
-        (ServerTask { cs: cs.0, directory: server.repository.into(), change }, inventory.stat.cluster);
+    let task = ServerTask { cs: cs.0, directory: server.repository.into(), change };
+    let cluster = inventory.stat.cluster;
     if may_act && network::is_own(server.addr.ip()) && task.check_directory(cluster).is_ok() {
         return serde_json::from_value(blocking(move || task.run(cluster, &|_| ())).await?).map_err(failed);
     }
@@ -319,7 +321,8 @@ async fn ask_for_steps(local: &Local, host: &str, work: DiskTask) -> Result<Host
 
 /// Runs a task until it has answered. The thread may go on.
 pub(crate) async fn work(worker: &Worker, task: DiskTask) -> (Result<Reply>, Option<JoinHandle<()>>) {
-    let (worker, (sender, mut answers)) = (worker.clone(), tokio::sync::mpsc::unbounded_channel());
+    let worker = worker.clone();
+    let (sender, mut answers) = tokio::sync::mpsc::unbounded_channel();
     let thread = std::thread::Builder::new().spawn(move || worker(task, &|answer| drop(sender.send(answer))));
     let reply = match answers.recv().await {
         Some(answer) => answer.map(|answer| Reply { disk: Some(answer), ..Reply::default() }).map_err(Error::Refused),
@@ -330,8 +333,11 @@ pub(crate) async fn work(worker: &Worker, task: DiskTask) -> (Result<Reply>, Opt
 
 /// The helper. It answers one task after the other, and returns when it has had nothing to do for a while.
 pub async fn help(handle: &Handle, host_id: String, worker: &Worker) -> Result<()> {
-    let (store, mut changes) = (handle.store(), handle.subscribe_keys(&[REQUESTS]).await?);
-    let (mut inbox, mut threads, mut is_idle) = (Inbox::new(host_id), Vec::<JoinHandle<()>>::new(), false);
+    let store = handle.store();
+    let mut changes = handle.subscribe_keys(&[REQUESTS]).await?;
+    let mut inbox = Inbox::new(host_id);
+    let mut threads = Vec::<JoinHandle<()>>::new();
+    let mut is_idle = false;
     loop {
         // The requests are read again after each task, so that one which was withdrawn meanwhile is not done.
         let open = match inbox.open(&store).await {

@@ -108,8 +108,8 @@ impl Disk {
 
     fn examine_device(path: PathBuf, state_dir: &Path, known: &[PathBuf]) -> std::io::Result<Self> {
         let dirs: Vec<PathBuf> = known.iter().cloned().chain(subdirectories(state_dir)).collect();
-        let (label, signature) =
-            (device::label(&path).ok().flatten(), cairn_cs::find_signature(&std::fs::File::open(&path)?)?);
+        let label = device::label(&path).ok().flatten();
+        let signature = cairn_cs::find_signature(&std::fs::File::open(&path)?)?;
         let owner = |dir: &PathBuf| {
             let identity = cairn_cs::read_identity(dir).ok().filter(|it| Some(it.store) == label.map(|it| it.store))?;
             Some((dir.clone(), Content::Server(identity)))
@@ -155,9 +155,10 @@ impl Disk {
     /// True when this disk is where that of a server was: under its name, or on its mount point.
     pub fn has_place_of(&self, server: &CsInfo) -> bool {
         let dir = Path::new(&server.repository);
-        match self.is_raw {
-            true => device::last_name(dir).is_some_and(|last| is_same_device(&last, &self.path)),
-            false => dir == self.directory || dir.parent() == Some(&self.path),
+        if self.is_raw {
+            device::last_name(dir).is_some_and(|last| is_same_device(&last, &self.path))
+        } else {
+            dir == self.directory || dir.parent() == Some(&self.path)
         }
     }
 
@@ -201,7 +202,8 @@ impl Disk {
             if !has_store(client, server.cs, store).await? {
                 continue;
             }
-            let (id, host) = (server.cs, &server.location.host_name);
+            let id = server.cs;
+            let host = &server.location.host_name;
             let is_elsewhere = !network::is_own(server.addr.ip()) || Path::new(&server.repository) != self.directory;
             let is_copy = !network::is_own(server.addr.ip()) || self.is_local_copy_of(server);
             return match &self.content {
@@ -250,7 +252,8 @@ pub fn has_run(dir: &Path) -> bool {
 /// The servers that a device, mount point or directory of this host holds, or else that were there last.
 pub fn servers_at<'a>(path: &Path, servers: &[&'a CsInfo]) -> Vec<&'a CsInfo> {
     let path = mounts::resolve(path);
-    let (label, number) = (device::label(&path).ok().flatten(), path.metadata().map(|it| it.rdev()).unwrap_or(0));
+    let label = device::label(&path).ok().flatten();
+    let number = path.metadata().map(|it| it.rdev()).unwrap_or(0);
     let holds = |server: &&CsInfo| {
         let dir = Path::new(&server.repository);
         let by_store = cairn_cs::read_identity(dir).is_ok_and(|it| Some(it.store) == label.map(|it| it.store));

@@ -106,14 +106,17 @@ pub fn digest<'a>(parts: impl IntoIterator<Item = &'a [u8]>) -> String {
 /// Changes when the path of a disk leads to another disk, when the host restarts, and with each write to a device.
 pub fn fingerprint(disk: &Disk) -> Result<String> {
     let read = || -> io::Result<String> {
-        let (found, boot) = (disk.path.metadata()?, cairn_env_real::boot_id().unwrap_or_default());
+        let found = disk.path.metadata()?;
+        let boot = cairn_env_real::boot_id().unwrap_or_default();
         let place = format!("{boot} {:?} {:?}", disk.path, disk.content);
         if !disk.is_raw {
             return Ok(digest([place.as_bytes(), &found.dev().to_le_bytes(), &found.ino().to_le_bytes()]));
         }
         let sys = sys_dir(&disk.path)?;
-        let (stat, mut file) = (value(&sys, "stat"), File::open(&disk.path)?);
-        let (written, size) = (WRITE_COUNTERS.map(|at| stat.split_whitespace().nth(at)), file.seek(SeekFrom::End(0))?);
+        let stat = value(&sys, "stat");
+        let mut file = File::open(&disk.path)?;
+        let written = WRITE_COUNTERS.map(|at| stat.split_whitespace().nth(at));
+        let size = file.seek(SeekFrom::End(0))?;
         // The kernel gives each medium that it sees a new `diskseq`.
         let device = format!("{sys:?} {:?} {:?} {size} {written:?}", serial(&sys), value(&sys, "diskseq"));
         let [mut head, mut tail] = [(); 2].map(|()| vec![0; EDGE_SIZE.min(size) as usize]);

@@ -13,12 +13,10 @@ use std::net::IpAddr;
 /// Fewest digits of a host id that select a host.
 const ID_PREFIX_MIN: usize = 8;
 
-/// One host.
 #[derive(Clone, Debug, Default)]
 pub struct Host {
     /// Its id. That of a metadata server whose host is not known is empty.
     pub id: String,
-    /// Its name.
     pub name: String,
     /// The addresses of its servers and of its agent.
     pub addresses: Vec<IpAddr>,
@@ -65,7 +63,8 @@ impl Host {
         }
         // One machine may have servers at several addresses, or from before it was renamed.
         for cs in self.chunk_servers.iter().filter(|cs| cs.state.serves()) {
-            let (name, ip) = (&cs.location.host_name, cs.addr.ip());
+            let name = &cs.location.host_name;
+            let ip = cs.addr.ip();
             machines.extend(machines.iter().all(|it| it.0 != *name && it.1 != ip).then(|| (name.clone(), ip)));
         }
         machines
@@ -84,10 +83,13 @@ pub struct Inventory {
 impl Inventory {
     /// Asks the cluster.
     pub async fn read(local: &Local) -> Result<Self> {
-        let (stat, roster) = (cluster::stat(&local.client).await?, roster::read(&local.client).await?);
+        let stat = cluster::stat(&local.client).await?;
+        let roster = roster::read(&local.client).await?;
         let mut nodes: Vec<_> = roster.nodes.into_values().filter(|node| node.expelled_ns.is_none()).collect();
         nodes.sort_by_key(|node| node.joined_ns);
-        let (mut known, mut agents, mut ha_nodes) = (Vec::new(), Vec::new(), BTreeMap::new());
+        let mut known = Vec::new();
+        let mut agents = Vec::new();
+        let mut ha_nodes = BTreeMap::new();
         if local.cluster.has_layers().await? {
             let store = crate::store(local);
             let stored = store.list::<KnownHost>(KNOWN).await?;
@@ -150,7 +152,8 @@ impl Inventory {
                 (Some(host), None) => host.metadata_servers.push(mds.clone()),
                 (Some(_), Some(_)) => {}
                 (None, _) => {
-                    let (name, metadata_servers) = (ip.to_string(), vec![mds.clone()]);
+                    let name = ip.to_string();
+                    let metadata_servers = vec![mds.clone()];
                     hosts.push(Host { name, addresses: vec![ip], metadata_servers, ..Host::default() });
                 }
             }

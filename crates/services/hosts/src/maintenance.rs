@@ -29,7 +29,6 @@ pub type Helper = Arc<dyn Fn() + Send + Sync>;
 /// What a helper is asked to do.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Order {
-    /// The sequence.
     pub operation: Operation,
     /// The time limit of each step.
     pub timeout_seconds: u64,
@@ -86,14 +85,16 @@ async fn ask(local: &Local, host: Option<&str>, order: Order) -> Result<Reply> {
     if !(1..=STEP_SECONDS_MAX).contains(&order.timeout_seconds) {
         return Err(Error::Invalid(format!("`timeout_seconds` is 1 to {STEP_SECONDS_MAX}")));
     }
-    let (store, inventory) = (crate::store(local), Inventory::read(local).await?);
+    let store = crate::store(local);
+    let inventory = Inventory::read(local).await?;
     check_idle(&store).await?;
     let host = match host {
         Some(word) => inventory.find(word)?,
         None => any_host(&inventory)?,
     };
     host.check_reachable("use the command there")?;
-    let (name, task) = (&host.name, Task::Maintenance { order: MaintenanceTask::Order(order) });
+    let name = &host.name;
+    let task = Task::Maintenance { order: MaintenanceTask::Order(order) };
     match tasks::ask(&store, Some(&host.id), task, PATIENCE, |all| !all.is_empty()).await?.into_iter().next() {
         Some(Reply { error: Some(why), .. }) => refuse(why),
         Some(reply) => Ok(reply),

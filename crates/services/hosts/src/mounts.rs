@@ -64,7 +64,8 @@ fn read(path: &str) -> String {
 fn entries(text: &str) -> impl Iterator<Item = (&str, PathBuf, &str)> {
     text.lines().filter(|line| !line.trim_start().starts_with('#')).filter_map(|line| {
         let mut fields = line.split_whitespace();
-        let (source, place) = (fields.next()?, fields.next().filter(|place| place.starts_with('/'))?);
+        let source = fields.next()?;
+        let place = fields.next().filter(|place| place.starts_with('/'))?;
         let mut pieces = place.split('\\');
         let mut bytes = pieces.next()?.as_bytes().to_vec();
         for (digits, rest) in pieces.filter_map(|piece| piece.split_at_checked(3)) {

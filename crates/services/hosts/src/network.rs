@@ -53,7 +53,8 @@ impl Moves {
             let Some((old, new)) = word.split_once('=') else {
                 return invalid("give either one new address, or OLD=NEW for each address that changes");
             };
-            let (old, new) = (parse(old)?, parse(new)?);
+            let old = parse(old)?;
+            let new = parse(new)?;
             if old.host_bits() != new.host_bits() {
                 return invalid("the two networks differ in size");
             }

@@ -68,7 +68,6 @@ pub enum Step {
     Adopt {
         /// The disk, with that new directory.
         disk: Box<Disk>,
-        /// The server.
         server: Box<CsInfo>,
         /// The uuid of the store.
         store: [u8; 16],
@@ -160,7 +159,8 @@ impl Planner {
         }
         let state_dir = mounts::resolve(&options.state_dir).join(cluster);
         mounts::check_mounted(&state_dir)?;
-        let (cluster, port_count) = (cluster.to_owned(), Cell::new(0));
+        let cluster = cluster.to_owned();
+        let port_count = Cell::new(0);
         Ok(Self { units: None, state_dir, cluster, options, listed: Vec::new(), port_count })
     }
 
@@ -168,7 +168,8 @@ impl Planner {
     pub fn examine(&mut self, paths: &[PathBuf]) -> Result<Vec<Disk>> {
         let units = self.options.has_units.then(|| Units::required(&self.cluster));
         self.listed = units.iter().flatten().map(Units::list).next().transpose()?.unwrap_or_default();
-        let (known, mut disks) = (self.known_directories(), Vec::<Disk>::new());
+        let known = self.known_directories();
+        let mut disks = Vec::<Disk>::new();
         for path in paths {
             let disk = Disk::examine(path, &self.state_dir, &known)?;
             if disks.iter().any(|other| other.path == disk.path) {
@@ -214,9 +215,7 @@ impl Planner {
 
 /// The cluster as this host sees it, for one plan.
 pub struct View<'a> {
-    /// A session.
     pub local: &'a Local,
-    /// The hosts.
     pub inventory: &'a Inventory,
     /// The id of this host.
     pub host: HostId,

@@ -229,7 +229,8 @@ pub(crate) fn watch(units: &Units) {
     let duty = Duty::new("cluster-start", "could not follow the start of the cluster", Backoff::fixed(WATCH_PERIOD));
     loop {
         std::thread::sleep(WATCH_PERIOD);
-        let (_step, before) = (duty.begin_step(), Stopped::read(units));
+        let _step = duty.begin_step();
+        let before = Stopped::read(units);
         if before.servers.is_empty() {
             duty.note_success("");
             continue;

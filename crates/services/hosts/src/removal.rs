@@ -34,7 +34,8 @@ pub struct HostRemoval {
 impl HostRemoval {
     /// Refuses a removal that could not end. It changes nothing.
     pub async fn examine(local: &Local, inventory: &Inventory, host: &Host) -> Result<Self> {
-        let (name, stat) = (&host.name, &inventory.stat);
+        let name = &host.name;
+        let stat = &inventory.stat;
         // The agent would stop a metadata server whose vote still counts.
         let shared =
             stat.mds.iter().find(|mds| host.addresses.contains(&mds.addr.ip()) && !host.metadata_servers.contains(mds));
@@ -46,7 +47,8 @@ impl HostRemoval {
             )));
         }
         let staying = || stat.mds.iter().filter(|mds| mds.voter && !host.metadata_servers.contains(mds));
-        let (all, running) = (staying().count(), staying().filter(|mds| inventory.is_running(mds)).count());
+        let all = staying().count();
+        let running = staying().filter(|mds| inventory.is_running(mds)).count();
         if !host.metadata_servers.is_empty() && 2 * running <= all {
             return Err(Error::Refused(format!(
                 "without {name}, {running} of {all} metadata servers would be running, which is no majority; start \
@@ -73,7 +75,8 @@ impl HostRemoval {
 
     /// The steps of the removal, each with its text. The agent of the host then disables its units.
     pub fn steps(&self, host: &Host, lose_data: bool) -> Vec<(String, Step)> {
-        let (name, mut steps) = (&host.name, Vec::new());
+        let name = &host.name;
+        let mut steps = Vec::new();
         if let Some(node) = &host.ha_node {
             let text = format!("move the HA resources off {name}, and take it out of high availability");
             steps.push((text, Step::LeaveHa(node.clone())));

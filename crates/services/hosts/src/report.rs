@@ -37,9 +37,11 @@ pub async fn inspect(
     patience: Duration,
 ) -> Result<(Survey, Vec<Finding>)> {
     let client = &local.client;
-    let (handle, stat) = (Handle::attach(client, &local.cluster), cairn_admin::cluster::stat(client).await?);
+    let handle = Handle::attach(client, &local.cluster);
+    let stat = cairn_admin::cluster::stat(client).await?;
     let survey = survey::ask(&handle, host, &stat, with_files, patience).await?;
-    let (layout, root) = (Layout::fetch(client).await?, Placement::of_inode(client, InodeId::ROOT).await?);
+    let layout = Layout::fetch(client).await?;
+    let root = Placement::of_inode(client, InodeId::ROOT).await?;
     let policy = Policy { is_replicated: root.replicas() > 1, has_disk_domain: root.domain() == FailureDomain::Disk };
     let mut found = preflight::check(&survey.hosts, Some(&health::list(&handle.store()).await?), policy);
     let missing = (!survey.missing.is_empty())
@@ -66,7 +68,8 @@ impl Report {
     /// The outcome of [`inspect`], and the output of some commands. This process must be `cairn`, which runs them.
     pub fn of_cluster(name: &str, mds: &[SocketAddr], survey: Survey, found: &[Finding]) -> Result<Self> {
         let mut files = vec![("preflight.json".to_owned(), serde_json::to_vec_pretty(found).map_err(failed)?)];
-        let (servers, mut problems) = (Vec::from_iter(mds.iter().map(ToString::to_string)).join(","), Vec::new());
+        let servers = Vec::from_iter(mds.iter().map(ToString::to_string)).join(",");
+        let mut problems = Vec::new();
         for command in REPORTED {
             // This path also leads to an executable that an upgrade has replaced.
             let mut cairn = Command::new("/proc/self/exe");
@@ -97,9 +100,10 @@ impl Report {
         let scratch = tempfile::tempdir().map_err(|error| failed(format!("create a temporary directory: {error}")))?;
         self.unpack(&scratch.path().join(TOP)).map_err(|error| failed(format!("collect the report: {error}")))?;
         let status = Command::new("tar").args(["-czf", "-", TOP]).current_dir(scratch.path()).stdout(archive).status();
-        match status.map_err(|error| failed(format!("run tar: {error}")))?.success() {
-            true => Ok(()),
-            false => Err(failed("tar could not write the report")),
+        if status.map_err(|error| failed(format!("run tar: {error}")))?.success() {
+            Ok(())
+        } else {
+            Err(failed("tar could not write the report"))
         }
     }
 

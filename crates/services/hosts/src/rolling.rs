@@ -268,7 +268,8 @@ impl<'a> Rollout<'a> {
     async fn restart(&self, host: &Reply, unit: &str) -> Result<()> {
         let in_sync: Vec<u64> =
             self.mirrors().await?.iter().filter(|it| it.is_in_sync).map(|it| it.volume_id).collect();
-        let (task, patience) = (Task::Restart { unit: unit.to_owned() }, Duration::from_secs(self.seconds));
+        let task = Task::Restart { unit: unit.to_owned() };
+        let patience = Duration::from_secs(self.seconds);
         let replies = tasks::ask(&self.store, Some(&host.host_id), task, patience, |all| !all.is_empty()).await?;
         if let Some(why) =
             &replies.first().ok_or_else(|| Error::Refused(format!("{unit} was not restarted in time")))?.error
@@ -299,7 +300,8 @@ impl<'a> Rollout<'a> {
     }
 
     async fn wait_for_health(&self, seconds: u64) -> Result<()> {
-        let (mut looks, mut last) = (0, String::new());
+        let mut looks = 0;
+        let mut last = String::new();
         let look = async || {
             let trouble = match cairn_admin::cluster::stat(&self.local.client).await {
                 Err(Error::Service(error)) if error.is_unavailable() => Some(error.to_string()),

@@ -157,7 +157,6 @@ impl State {
     pub const ALL: [Self; 7] =
         [Self::Running, Self::Starting, Self::Failed, Self::Manual, Self::Stopped, Self::Removing, Self::Unknown];
 
-    /// Its name.
     pub fn word(self) -> &'static str {
         ["running", "starting", "failed", "manual", "stopped", "removing", "unknown"][self as usize]
     }
@@ -168,9 +167,7 @@ impl State {
 pub struct Report {
     /// The revision of the wish that it is about.
     pub revision: u64,
-    /// The state.
     pub state: State,
-    /// Where it listens.
     pub endpoint: Option<String>,
     /// Why it is in that state.
     pub detail: Option<String>,
@@ -241,7 +238,8 @@ pub async fn list(local: &Local, inventory: &Inventory) -> Result<Vec<Placed>> {
         for (service, report) in agent.services.iter().filter_map(|(kind, it)| Some((kind.parse().ok()?, it.clone()))) {
             if !all.iter().any(|it| it.host_id == host.id && it.service == service) {
                 let (host, host_id, Report { endpoint, detail, .. }) = (host.name.clone(), host.id.clone(), report);
-                let (state, options) = (State::Removing, Options::default());
+                let state = State::Removing;
+                let options = Options::default();
                 all.push(Placed { service, host, host_id, state, endpoint, detail, options });
             }
         }

@@ -49,7 +49,8 @@ impl Shutdown<'_> {
     /// True when an earlier stop has reached its last step, and the metadata servers have ended, so that no cluster is
     /// left to ask. It waits for those that are about to end.
     pub async fn has_stopped(&self, units: &Units) -> Result<bool> {
-        let (mds, is_ending) = (power::stopped_metadata_servers(units), power::is_stopped(units));
+        let mds = power::stopped_metadata_servers(units);
+        let is_ending = power::is_stopped(units);
         if mds.is_empty() {
             return Ok(false);
         }
@@ -138,7 +139,8 @@ impl Shutdown<'_> {
 
     /// Waits until `look` lists nothing.
     async fn wait(&self, look: impl AsyncFn() -> Result<Vec<String>>) -> Result<()> {
-        let (deadline, mut named) = (self.deadline(), String::new());
+        let deadline = self.deadline();
+        let mut named = String::new();
         loop {
             let left = match look().await {
                 Err(Error::Refused(why)) if self.force => {
@@ -171,7 +173,8 @@ impl Shutdown<'_> {
             let silent = hosts.iter().filter(|host| replies.iter().all(|it| it.host_id != host.id));
             silent.map(|host| format!("the agent of {} does not answer", host.name)).collect()
         };
-        let (store, patience) = (crate::store(local), self.deadline() - Instant::now());
+        let store = crate::store(local);
+        let patience = self.deadline() - Instant::now();
         let replies = tasks::ask(&store, None, task, patience, |replies| silent(replies).is_empty()).await?;
         for Reply { name, units, .. } in &replies {
             if let Some(units) = units.as_ref().filter(|it| !it.is_empty()) {

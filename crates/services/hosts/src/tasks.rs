@@ -27,7 +27,6 @@ pub enum Task {
     Disable {
         /// The id of the server.
         cs: u32,
-        /// Its directory.
         directory: PathBuf,
     },
     /// Stop mounts, exports, gateways and management services.
@@ -39,20 +38,11 @@ pub enum Task {
     /// Tell the units that run an outdated executable.
     ListOutdated,
     /// Restart one of those.
-    Restart {
-        /// Its name.
-        unit: String,
-    },
+    Restart { unit: String },
     /// List, plan or add disks.
-    Disk {
-        /// Which of those.
-        work: DiskTask,
-    },
+    Disk { work: DiskTask },
     /// Stop, start or upgrade the cluster.
-    Maintenance {
-        /// Which of those.
-        order: MaintenanceTask,
-    },
+    Maintenance { order: MaintenanceTask },
     /// Start the servers that [`Self::StopServers`] has stopped.
     StartServers,
     /// That of a later release.
@@ -74,9 +64,7 @@ impl Record for Request {}
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Reply {
-    /// Its id.
     pub host_id: String,
-    /// Its name.
     pub name: String,
     /// The release of the process that answers.
     pub release: String,
@@ -113,7 +101,9 @@ pub async fn ask(
     patience: Duration,
     is_enough: impl Fn(&[Reply]) -> bool,
 ) -> Result<Vec<Reply>> {
-    let (asked_ns, deadline, mut replies) = (wall_ns(), Instant::now() + patience, Vec::new());
+    let asked_ns = wall_ns();
+    let deadline = Instant::now() + patience;
+    let mut replies = Vec::new();
     let mut request = MAILBOX.post(store, Request { host: host.map(str::to_owned), task }).await?;
     while !is_enough(&replies) && Instant::now() < deadline {
         tokio::time::sleep(LOOK_EVERY).await;

@@ -17,17 +17,13 @@ const PROPERTIES: &str = "--property=Id,LoadState,ActiveState,UnitFileState,Main
 /// What a unit runs, in the order in which a host starts them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Role {
-    /// A metadata server.
     MetadataServer,
-    /// A chunk server.
     ChunkServer,
     /// A gateway, bridge or management service. Its clients reconnect after a restart.
     Service,
     /// A mount, or an NBD or vhost-user server. Its users lose their disks when it stops.
     Attachment,
-    /// A timer.
     Timer,
-    /// The agent.
     Agent,
 }
 
@@ -36,7 +32,6 @@ pub enum Role {
 pub struct Unit {
     /// Its full name.
     pub name: String,
-    /// What it runs.
     pub role: Role,
     /// `ActiveState`.
     pub state: String,
@@ -316,7 +311,8 @@ mod tests {
 
     #[test]
     fn paths_are_escaped_as_systemd_does_it() {
-        let (path, escaped) = (Path::new("/.srv/disk-1/a b.ü"), r"\x2esrv-disk\x2d1-a\x20b.\xc3\xbc");
+        let path = Path::new("/.srv/disk-1/a b.ü");
+        let escaped = r"\x2esrv-disk\x2d1-a\x20b.\xc3\xbc";
         assert_eq!((escape(path).as_str(), unescape(escaped).as_path()), (escaped, path));
     }
 

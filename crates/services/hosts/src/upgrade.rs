@@ -27,7 +27,6 @@ const IDLE_PERIOD: Duration = Duration::from_secs(10);
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Restarting {
-    /// Its name.
     pub host: String,
     /// The HA node that was drained for it.
     pub drained: Option<String>,
@@ -121,8 +120,9 @@ fn restart(units: &Units, name: &str) -> Result<Reply> {
 
 /// Serves `cairn upgrade --rolling` until none runs and no unit of this host is outdated.
 pub async fn help(handle: &Handle, units: &Units, host_id: String) -> Result<()> {
-    let (store, mut inbox, mut changes) =
-        (handle.store(), Inbox::new(host_id), handle.subscribe_keys(&[REQUESTS]).await?);
+    let store = handle.store();
+    let mut inbox = Inbox::new(host_id);
+    let mut changes = handle.subscribe_keys(&[REQUESTS]).await?;
     loop {
         match help_once(&store, units, &mut inbox).await {
             Ok(true) => return Ok(()),

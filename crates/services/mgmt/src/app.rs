@@ -75,7 +75,6 @@ pub struct AppState {
     core: Core,
     /// Metrics and their history.
     pub metrics: metrics::State,
-    /// Alerts.
     pub alerts: alerts::State,
     /// iSCSI targets.
     pub iscsi: iscsi::State,
@@ -108,8 +107,10 @@ impl App {
             logins: Throttle::default(),
             stop: watch::Sender::new(false),
         };
-        let (metrics, alerts) = (metrics::State::new(&core), alerts::State::new(&core));
-        let (iscsi, nvme) = (iscsi::State::new(&core), nvme::State::new(&core));
+        let metrics = metrics::State::new(&core);
+        let alerts = alerts::State::new(&core);
+        let iscsi = iscsi::State::new(&core);
+        let nvme = nvme::State::new(&core);
         Self(Arc::new(AppState { core, metrics, alerts, iscsi, nvme, s3: s3_objects::State::new(config) }))
     }
 }

@@ -51,7 +51,8 @@ pub(crate) async fn render(app: &App, deadline: Duration) -> String {
     async fn within<T, E>(deadline: Duration, read: impl Future<Output = Result<T, E>>) -> Option<T> {
         tokio::time::timeout(deadline, read).await.ok()?.ok()
     }
-    let (catalog, mut out) = (Catalog::new(app.handle.clone()), Families::default());
+    let catalog = Catalog::new(app.handle.clone());
+    let mut out = Families::default();
     let found = tokio::join!(
         within(deadline, app.alerts.operations.list()),
         within(deadline, catalog.list_buckets(None)),
@@ -74,7 +75,8 @@ pub(crate) async fn render(app: &App, deadline: Duration) -> String {
     buckets(&mut out, found.1);
     policies(&mut out, &found.2.unwrap_or_default());
     peers(&mut out, &found.3.unwrap_or_default());
-    let (replicated, mirrored) = (found.4.unwrap_or_default(), found.9.unwrap_or_default());
+    let replicated = found.4.unwrap_or_default();
+    let mirrored = found.9.unwrap_or_default();
     replications(&mut out, &replicated);
     transfers(&mut out, &replicated, &mirrored);
     mirrors(&mut out, &mirrored);
@@ -108,8 +110,10 @@ fn alerts(out: &mut Families, active: Option<&[ActiveAlert]>) {
     let labels = ["alert", "rule", "severity", "subject", "host", "silenced"];
     let family = out.gauge("alert_active", &labels, "1 for each active alert.");
     for ActiveAlert { alert, silenced } in active.unwrap_or_default() {
-        let (id, rule, subject, host) =
-            (alert.id.clone(), alert.rule.clone(), alert.subject.clone(), alert.host.clone());
+        let id = alert.id.clone();
+        let rule = alert.rule.clone();
+        let subject = alert.subject.clone();
+        let host = alert.host.clone();
         family.set(vec![id, rule, word(alert.severity), subject, host.unwrap_or_default(), silenced.to_string()], 1.0);
     }
 }
@@ -330,10 +334,8 @@ fn mirrors(out: &mut Families, mirrors: &[Mirror]) {
 mod tests {
     #[test]
     fn the_published_catalogue_is_that_of_the_code() {
-        let (page, table) = (
-            &std::fs::read_to_string("../../../docs/guide/metrics.md").unwrap(),
-            super::metric_catalogue().catalogue(),
-        );
+        let page = &std::fs::read_to_string("../../../docs/guide/metrics.md").unwrap();
+        let table = super::metric_catalogue().catalogue();
         assert!(page.ends_with(&table), "replace the table in docs/guide/metrics.md: `cairn metrics catalogue`");
     }
 }

@@ -112,7 +112,8 @@ impl Tunnel {
     }
 
     async fn read(&self, mut receiver: Receiver) -> Result<()> {
-        let (mut tasks, mut running) = (JoinSet::new(), BTreeMap::<u64, AbortHandle>::new());
+        let mut tasks = JoinSet::new();
+        let mut running = BTreeMap::<u64, AbortHandle>::new();
         loop {
             match receiver.receive::<Down>().await? {
                 (Down::Call { id, user, role, call }, body) => {
@@ -163,7 +164,9 @@ impl Tunnel {
     }
 
     async fn token(&self, user: &(String, Role)) -> Result<String> {
-        let (mut issued, store, now) = (self.tokens.lock().await, &self.app.store, wall_ns());
+        let mut issued = self.tokens.lock().await;
+        let store = &self.app.store;
+        let now = wall_ns();
         let is_fresh = |it: &&CreatedToken| it.properties.expires_ns > Some(now + 60 * 1_000_000_000);
         if let Some(known) = issued.get(user).filter(is_fresh) {
             return Ok(known.token.clone());
@@ -173,7 +176,8 @@ impl Tunnel {
                 let _ = tokens::delete(store, Batch::new(), &old.id).await;
             }
         }
-        let (name, role) = (format!("{TOKEN_PREFIX}{}", user.0), user.1);
+        let name = format!("{TOKEN_PREFIX}{}", user.0);
+        let role = user.1;
         let new = NewToken {
             name,
             role,
@@ -190,11 +194,15 @@ impl Tunnel {
 }
 
 async fn summarize(app: &App) -> ApiResult<ClusterSummary> {
-    let (stat, mut alerts) = (app.cache.stat().await?, app.alerts.operations.list().await?.alerts);
+    let stat = app.cache.stat().await?;
+    let mut alerts = app.alerts.operations.list().await?.alerts;
     alerts.sort_by_key(|it| std::cmp::Reverse(it.alert.severity));
     let mut sides = Vec::new();
     let mut add = |volume, global_id, peer, [mode, role, state]: [&str; 3], automatic_failover| {
-        let (cluster, mode, role, state) = (String::new(), mode.to_owned(), role.to_owned(), state.to_owned());
+        let cluster = String::new();
+        let mode = mode.to_owned();
+        let role = role.to_owned();
+        let state = state.to_owned();
         sides.push(PairSide { cluster, volume, global_id, mode, role, peer, state, automatic_failover });
     };
     for it in mirror::list(&app.store).await? {

@@ -126,7 +126,8 @@ impl Directory {
 
     /// A self-signed certificate for browsers.
     pub(crate) fn certificate(&self, names: Vec<String>) -> Result<Tls, OpenError> {
-        let (certificate, key) = (self.path.join("https.crt"), self.path.join("https.key"));
+        let certificate = self.path.join("https.crt");
+        let key = self.path.join("https.key");
         if !certificate.exists() {
             let made = rcgen::generate_simple_self_signed(names);
             let made = made.map_err(|error| OpenError::Refused(format!("create a certificate: {error}")))?;
@@ -159,7 +160,8 @@ impl Directory {
     /// Adds a line to the witness's log. The witness works without it, so a failure is only reported.
     pub(crate) fn note(&mut self, text: String) {
         tracing::info!("{}", text.escape_debug());
-        let (id, time_ns) = (self.log.back().map_or(1, |last| last.id + 1), cairn_env_real::clock::wall_ns());
+        let id = self.log.back().map_or(1, |last| last.id + 1);
+        let time_ns = cairn_env_real::clock::wall_ns();
         self.log.push_back(WitnessEvent { id, time_ns, text });
         self.log.drain(..self.log.len().saturating_sub(LOG_LINES_MAX));
         let is_rewritten = self.logged >= 2 * LOG_LINES_MAX;

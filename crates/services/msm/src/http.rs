@@ -113,9 +113,10 @@ impl Web {
         let token = ManagerToken::parse(login["token"].as_str().ok_or_else(no_token)?).ok();
         let token_digest = token.map(|token| ManagerToken::digest(&token.secret)).unwrap_or_default();
         let wrong = || Problem::unauthenticated("the token is wrong, or its user was deleted");
-        let (caller, secret) =
-            (self.manager.caller(&token_digest).ok_or_else(wrong)?, ManagerToken::generate("").secret);
-        let (mut sessions, expires_ns) = (self.sessions(), wall_ns() + SESSION_SECONDS * 1_000_000_000);
+        let caller = self.manager.caller(&token_digest).ok_or_else(wrong)?;
+        let secret = ManagerToken::generate("").secret;
+        let mut sessions = self.sessions();
+        let expires_ns = wall_ns() + SESSION_SECONDS * 1_000_000_000;
         sessions.push_front(Session { digest: ManagerToken::digest(&secret), token_digest, expires_ns });
         sessions.truncate(SESSIONS_MAX);
         Ok((self.cookies(parts).set(&secret, SESSION_SECONDS, true), describe(&caller)).into_response())

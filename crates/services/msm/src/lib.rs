@@ -46,7 +46,8 @@ struct Server {
 /// Serves until it is dropped. Call it inside a `LocalSet`.
 pub async fn serve(manager: Manager, listener: TcpListener, tls: Tls) {
     let manager = Arc::new(manager);
-    let (for_clusters, for_browsers) = (manager.key.server_config(), Arc::clone(tls.into_acceptor().config()));
+    let for_clusters = manager.key.server_config();
+    let for_browsers = Arc::clone(tls.into_acceptor().config());
     let server = Server { router: http::router(Arc::clone(&manager)), manager, for_clusters, for_browsers };
     let duty = Duty::new("witness", "could not expire the reports of clusters", Backoff::fixed(UPKEEP_EVERY));
     let upkeep = || async {

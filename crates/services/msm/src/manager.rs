@@ -105,7 +105,8 @@ impl Manager {
     pub fn open(dir: &Path, group: Option<&str>) -> Result<Self, OpenError> {
         group.map_or(Ok(()), |it| check_name("group", it)).map_err(|error| OpenError::Refused(error.to_string()))?;
         let mut directory = Directory::open(dir)?;
-        let (stored, key) = (directory.load(group)?, directory.key()?);
+        let stored = directory.load(group)?;
+        let key = directory.key()?;
         let join_digest = directory.token(JOIN_TOKEN_FILE, &key.fingerprint())?;
         let admin_digest = directory.token(ADMIN_TOKEN_FILE, &key.fingerprint())?;
         directory
@@ -145,7 +146,8 @@ impl Manager {
     /// Returns the new user's token.
     pub(crate) fn create_user(&self, name: String, role: Role) -> Result<String> {
         check_name("user", &name)?;
-        let (mut state, token) = (self.state(), ManagerToken::generate(&self.key.fingerprint()));
+        let mut state = self.state();
+        let token = ManagerToken::generate(&self.key.fingerprint());
         if name == ADMIN || state.stored.users.contains_key(&name) {
             return Err(Error::Exists(format!("user `{name}` exists")));
         }
@@ -175,7 +177,8 @@ impl Manager {
         if !cairn_wire::auth::is_cluster_name(&member.name) || member.cluster_id.len() > 64 {
             return Err(Error::Invalid("the name or the id of the cluster is malformed".to_owned()));
         }
-        let (mut state, name) = (self.state(), member.name.clone());
+        let mut state = self.state();
+        let name = member.name.clone();
         if state.fingerprint_of(&name).is_ok_and(|other| other != fingerprint) {
             return Err(Error::Exists(format!("another cluster is registered as {name}; choose another --name")));
         }
@@ -211,7 +214,8 @@ impl Manager {
         reports: &[PairReport],
         round_trip_us: Option<Option<u64>>,
     ) -> Result<Vec<Verdict>> {
-        let (mut state, now) = (self.state(), monotonic());
+        let mut state = self.state();
+        let now = monotonic();
         let name = state.member(own)?.name.clone();
         if let Some(round_trip_us) = round_trip_us
             && state.live(own)?.witness.replace((now.0, round_trip_us)).is_none()
@@ -232,7 +236,8 @@ impl Manager {
             let named: Vec<_> = pairs.iter().zip(group).map(|(pair, it)| (pair.as_str(), it.report)).collect();
             for (it, (verdict, news)) in group.iter().zip(state.witness.judge(now, &named)) {
                 if let Some(news) = news {
-                    let (volume, generation) = (it.volume.chars().take(255).collect::<String>(), verdict.generation);
+                    let volume = it.volume.chars().take(255).collect::<String>();
+                    let generation = verdict.generation;
                     state.directory.note(format!("volume {volume} of cluster {name}, generation {generation}: {news}"));
                 }
                 verdicts.push(verdict);
@@ -276,8 +281,10 @@ impl Manager {
     }
 
     pub(crate) fn overview(&self) -> ManagerOverview {
-        let (state, none) = (self.state(), Live::default());
-        let (mut clusters, mut pairs) = (Vec::new(), BTreeMap::<String, Vec<PairSide>>::new());
+        let state = self.state();
+        let none = Live::default();
+        let mut clusters = Vec::new();
+        let mut pairs = BTreeMap::<String, Vec<PairSide>>::new();
         for (fingerprint, Member { name, cluster_id }) in &state.stored.clusters {
             let live = state.live.get(fingerprint).unwrap_or(&none);
             let connected =

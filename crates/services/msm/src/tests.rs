@@ -14,7 +14,8 @@ const HANGS: Duration = Duration::from_secs(600);
 /// Registers a cluster, reports its mirrors to the witness, and keeps its tunnel open.
 async fn join(address: &str, token: &ManagerToken, number: usize) -> Connection {
     let mut connection = Connection::as_user(address, token).await.unwrap();
-    let (secret, name) = (token.secret.clone(), format!("c{number}"));
+    let secret = token.secret.clone();
+    let name = format!("c{number}");
     connection.call(&ManagerRequest::Register { secret, name, cluster_id: number.to_string() }, HANGS).await.unwrap();
     let report = Report::attestation(1, false);
     let report = |index: usize| PairReport {
@@ -48,7 +49,8 @@ async fn sixty_four_clusters_take_less_than_100_mb_of_memory_and_little_disk() {
     let manager = Manager::open(dir.path(), None).unwrap();
     let tls = manager.certificate(vec!["localhost".to_owned()]).unwrap();
     let token = |name: &str| ManagerToken::parse(&std::fs::read_to_string(dir.path().join(name)).unwrap()).unwrap();
-    let (join_token, admin) = (token(JOIN_TOKEN_FILE), token(crate::ADMIN_TOKEN_FILE));
+    let join_token = token(JOIN_TOKEN_FILE);
+    let admin = token(crate::ADMIN_TOKEN_FILE);
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let local = tokio::task::LocalSet::new();

@@ -96,7 +96,8 @@ pub(crate) async fn call(manager: &Manager, cluster: &str, caller: &Caller, call
         Ok(None) => return away(),
         Err(error) => return Problem::from(error).into_response(),
     };
-    let (id, (sender, frames)) = (tunnel.last_id.fetch_add(1, Ordering::Relaxed), mpsc::channel(PIECES_MAX));
+    let id = tunnel.last_id.fetch_add(1, Ordering::Relaxed);
+    let (sender, frames) = mpsc::channel(PIECES_MAX);
     tunnel.calls().insert(id, sender);
     let is_sent =
         tunnel.outbox.send((Down::Call { id, user: caller.name.clone(), role: caller.role, call }, body)).is_ok();

@@ -119,9 +119,11 @@ mod tests {
     fn runs(period: Period, at: &str, zone: &str, from: &str, count: usize) -> Vec<String> {
         let calendar = Calendar::parse(Some(at), Some(zone)).unwrap();
         let of = |time: i64| calendar.period(period, time.cast_unsigned() * SECOND_NS);
-        let (mut time, mut runs) = (format!("{from}:00Z").parse::<Timestamp>().unwrap().as_second(), Vec::new());
+        let mut time = format!("{from}:00Z").parse::<Timestamp>().unwrap().as_second();
+        let mut runs = Vec::new();
         while runs.len() < count {
-            let (before, after) = (of(time), of(time + 300));
+            let before = of(time);
+            let after = of(time + 300);
             time += 300;
             if before != after {
                 assert_eq!((before.end, after.start), (time, time));

@@ -59,7 +59,8 @@ pub(crate) async fn exclusively(run: &Run<'_>, source: VolumeId, work: impl Futu
         work.await;
         return Ok(());
     }
-    let (store, guard) = (&run.store, format!("policy/copying/{}", source.0));
+    let store = &run.store;
+    let guard = format!("policy/copying/{}", source.0);
     while let Err(error) = store.commit(Batch::new().expect(&guard, 0).put_ephemeral(&guard, &locks::Mark {})).await {
         if !matches!(error, cairn_service::Error::Conflict { .. }) {
             return Err(error.into());
@@ -74,7 +75,8 @@ pub(crate) async fn exclusively(run: &Run<'_>, source: VolumeId, work: impl Futu
 }
 
 async fn destination(run: &Run<'_>, source: &VolumeInfo, tier: u8) -> Result<VolumeId> {
-    let (cluster, key) = (&run.local.cluster, key(source.volume, tier));
+    let cluster = &run.local.cluster;
+    let key = key(source.volume, tier);
     let temporary = format!(".incoming-{}-tier{tier}", source.volume.0);
     let known = run.store.get::<TierCopy>(&key).await?;
     let found = match known {
@@ -117,11 +119,13 @@ async fn destination(run: &Run<'_>, source: &VolumeInfo, tier: u8) -> Result<Vol
 
 async fn send_missing(run: &Run<'_>, job: &Tracker, source: VolumeId, copy: VolumeId) -> Result<()> {
     let cluster = &run.local.cluster;
-    let (ours, theirs) = (run.snapshots(source).await?, cluster.snapshots(Some(copy)).await?);
+    let ours = run.snapshots(source).await?;
+    let theirs = cluster.snapshots(Some(copy)).await?;
     let common = ours.iter().rposition(|it| theirs.iter().any(|other| other.label.id == it.label.id));
     let mut base = common.map(|position| &ours[position]);
     for snapshot in &ours[common.map_or(0, |position| position + 1)..] {
-        let (label, base_id) = (snapshot.label.clone(), base.map(|base| base.label.id));
+        let label = snapshot.label.clone();
+        let base_id = base.map(|base| base.label.id);
         let mut intake = Intake::begin((cluster, &run.store), copy, label, snapshot.size, base_id).await?;
         let start = intake.offset();
         let step = format!("copying {}", snapshot.label.name);

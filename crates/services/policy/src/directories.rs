@@ -108,7 +108,8 @@ pub(crate) async fn count_expired(local: &Local, policy: &Policy, all: &[PolicyI
     }
     check_beside(policy, all).map_err(Error::Refused)?;
     let old = all.iter().map(|it| &it.policy).find(|old| old.name == policy.name);
-    let (roots, mut count) = (directory_snapshots::roots(local).await?, 0);
+    let roots = directory_snapshots::roots(local).await?;
+    let mut count = 0;
     for path in &policy.directories {
         // One that the policy has already must not keep its other settings from being changed.
         let is_new = old.is_none_or(|old| !old.directories.contains(path));
@@ -200,8 +201,10 @@ mod tests {
     use cairn_wire::mds::catalog::VolumeDetails;
 
     fn policy(name: &str, last: u16, paths: &[&str]) -> Policy {
-        let (keep, directories) = (Retention { last, ..Retention::default() }, paths.iter().map(|it| it.to_string()));
-        let (name, every_seconds) = (name.to_owned(), Some(60));
+        let keep = Retention { last, ..Retention::default() };
+        let directories = paths.iter().map(|it| it.to_string());
+        let name = name.to_owned();
+        let every_seconds = Some(60);
         Policy { name, every_seconds, keep, directories: directories.collect(), ..Policy::default() }
     }
 
@@ -209,7 +212,8 @@ mod tests {
     fn stored_records_are_read_and_a_policy_of_directories_selects_no_volume() {
         let page = std::fs::read_to_string("../../../docs/formats/bridge.md").unwrap();
         let sample = |key: &str| page.lines().find_map(|line| line.strip_prefix(key)).unwrap();
-        let (stored, status) = (sample("policy/rule/homes "), sample("policy/directory/NAME/POSITION "));
+        let stored = sample("policy/rule/homes ");
+        let status = sample("policy/directory/NAME/POSITION ");
         let homes: Policy = serde_json::from_str(stored).unwrap();
         assert_eq!(serde_json::to_string(&homes).unwrap(), stored);
         assert_eq!(serde_json::from_str::<PolicyDirectoryStatus>(status).unwrap().path, homes.directories[0]);
@@ -253,7 +257,8 @@ mod tests {
 
     #[test]
     fn only_the_snapshots_of_the_policy_expire_and_decide_what_is_due() {
-        let (gold, other) = (policy("gold", 2, &["/a"]), policy("gold-2", 1, &["/a"]));
+        let gold = policy("gold", 2, &["/a"]);
+        let other = policy("gold-2", 1, &["/a"]);
         let at = |minute: u64| minute * 60 * SECOND_NS;
         let snapshot = |minute: u64| {
             let name = match minute {
@@ -262,7 +267,9 @@ mod tests {
                 2 => "auto-gold-keep".to_owned(),
                 _ => gold.snapshot_name(at(minute)),
             };
-            let (id, path, created_ns) = (minute, "/a".to_owned(), at(minute));
+            let id = minute;
+            let path = "/a".to_owned();
+            let created_ns = at(minute);
             DirectorySnapshot {
                 id,
                 path,

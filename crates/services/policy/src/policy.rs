@@ -269,7 +269,8 @@ pub async fn get(store: &Store, name: &str) -> Result<PolicyInfo> {
 
 async fn write(store: &Store, policy: Policy, old: Option<&Stored<Policy>>) -> Result<PolicyInfo> {
     policy.check().map_err(Error::Invalid)?;
-    let (policy, revision) = (policy.normalized()?, old.map_or(0, |old| old.revision));
+    let policy = policy.normalized()?;
+    let revision = old.map_or(0, |old| old.revision);
     let mut batch = forget_runs(old.map_or(&policy, |old| &old.value)).expect(key(&policy.name), revision);
     if let Some(peer) = policy.copy.as_ref().and_then(|copy| copy.peer.as_ref()) {
         let known = store.get::<Mark>(&peer_name_key(peer)).await?;
@@ -363,7 +364,8 @@ mod tests {
         let all = policies.into_iter().chain([gold()]).map(|policy| PolicyInfo::new(policy, None));
         let all: Vec<_> = all.collect();
         let chosen = |class: &str, template: &str| {
-            let (tags, template) = ([("class".into(), class.into())].into(), Some(template.into()));
+            let tags = [("class".into(), class.into())].into();
+            let template = Some(template.into());
             choose(&all, &VolumeDetails { tags, template, ..VolumeDetails::default() }).unwrap().name.clone()
         };
         assert_eq!([chosen("gold", "t"), chosen("tin", "t"), chosen("tin", "u")], ["gold", "b", "a"]);

@@ -29,7 +29,8 @@ pub struct Retention {
 
 impl Retention {
     fn calendar(&self) -> [(Period, u16); 4] {
-        let (hour, day) = (Period::Seconds(HOUR_SECONDS), Period::Seconds(DAY_SECONDS));
+        let hour = Period::Seconds(HOUR_SECONDS);
+        let day = Period::Seconds(DAY_SECONDS);
         [(hour, self.hourly), (day, self.daily), (Period::Week, self.weekly), (Period::Month, self.monthly)]
     }
 
@@ -84,7 +85,8 @@ impl std::str::FromStr for Retention {
 
     /// Reads `hourly=24,daily=7`.
     fn from_str(text: &str) -> Result<Self, String> {
-        let (mut keep, mut seen) = (Self::default(), Vec::new());
+        let mut keep = Self::default();
+        let mut seen = Vec::new();
         for word in text.split(',').map(str::trim) {
             let wrong = || format!("`{word}` is not last=N, hourly=N, daily=N, weekly=N or monthly=N");
             let (name, count) = word.split_once('=').ok_or_else(wrong)?;
@@ -97,7 +99,8 @@ impl std::str::FromStr for Retention {
                 _ => return Err(wrong()),
             };
             *field = count.trim().parse().map_err(|_| wrong())?;
-            let (name, count) = (name.trim(), *field);
+            let name = name.trim();
+            let count = *field;
             if let Some((_, other)) = seen.iter().find(|(it, other)| *it == name && *other != count) {
                 return Err(format!("{name} is given twice; write either {name}={other} or {name}={count}"));
             }
@@ -118,7 +121,9 @@ mod tests {
     }
 
     fn left_in(zone: Option<&str>, keep: &str, hours: u64) -> Vec<String> {
-        let (keep, start, mut kept): (Retention, _, _) = (keep.parse().unwrap(), 1_767_225_600, Vec::new());
+        let keep: Retention = keep.parse().unwrap();
+        let start = 1_767_225_600;
+        let mut kept = Vec::new();
         for hour in 0..=hours {
             kept.push((start + hour * 3600) * SECOND_NS);
             let expired = keep.expired(zone, kept.clone(), |time| *time);

@@ -68,9 +68,10 @@ pub(crate) async fn run_parts(local: &Local, name: &str, only: Option<&Part>, fo
     let stored = store.get::<Policy>(&policy::key(name)).await?.ok_or_else(|| policy::missing(name))?;
     let is_wanted = |part: Part| only.is_none_or(|only| *only == part);
     let of_volumes = async {
-        match is_wanted(Part::Volumes) {
-            true => run_volumes(local, &store, &stored, force).await,
-            false => Ok(PolicyRun::default()),
+        if is_wanted(Part::Volumes) {
+            run_volumes(local, &store, &stored, force).await
+        } else {
+            Ok(PolicyRun::default())
         }
     };
     let paths = &stored.value.directories;
@@ -88,7 +89,8 @@ pub(crate) async fn run_parts(local: &Local, name: &str, only: Option<&Part>, fo
 }
 
 async fn run_volumes(local: &Local, store: &Store, stored: &Stored<Policy>, force: bool) -> Result<PolicyRun> {
-    let (name, run_ns) = (&stored.value.name, wall_ns());
+    let name = &stored.value.name;
+    let run_ns = wall_ns();
     let policies = policy::list(store).await?;
     let groups = groups(local, store, &policies, name).await?;
     let clock = local.clock().await?;
@@ -104,7 +106,8 @@ async fn run_volumes(local: &Local, store: &Store, stored: &Stored<Policy>, forc
         }
     };
     futures::stream::iter(&groups).for_each_concurrent(GROUPS_AT_ONCE_MAX, apply).await;
-    let (outcome, volumes) = (run.outcome.take(), groups.iter().map(Vec::len).sum::<usize>() as u64);
+    let outcome = run.outcome.take();
+    let volumes = groups.iter().map(Vec::len).sum::<usize>() as u64;
     let status = PolicyStatus { run_ns, volumes, error: outcome.errors.first().cloned() };
     put_status(store, stored, policy::status_key(name), &status).await?;
     Ok(outcome)

@@ -23,7 +23,8 @@ pub async fn schedule(handle: Handle) {
 
 /// Returns when no policy is left. A slow policy or directory does not delay the others.
 async fn lead(handle: &Handle, duty: &Duty) -> Result<()> {
-    let (mut changes, store) = (handle.subscribe_keys(&[PREFIX]).await?, handle.store());
+    let mut changes = handle.subscribe_keys(&[PREFIX]).await?;
+    let store = handle.store();
     while list(&store).await?.is_empty() {
         duty.note_success("");
         changes.key_changed(PREFIX).await?;
@@ -111,7 +112,8 @@ mod tests {
         let ran = |path: &str, error: Option<String>| PolicyDirectoryStatus { path: path.into(), run_ns: 0, error };
         let directories = vec![ran("/gone", Some("it does not exist".into())), ran("/fine", None)];
         let info = PolicyInfo { directories, ..PolicyInfo::new(policy, Some(PolicyStatus::default())) };
-        let (entries, mut scheduler) = (Scheduled::parts_of(info), Scheduler::new(usize::MAX));
+        let entries = Scheduled::parts_of(info);
+        let mut scheduler = Scheduler::new(usize::MAX);
         let mut start = |second: u64| -> Vec<String> {
             let now = Now { mono: Instant(0), wall_ns: second * SECOND_NS };
             scheduler.start_due(&entries, now).into_iter().map(Scheduled::name).collect()

@@ -94,7 +94,9 @@ impl Collector {
     pub(crate) fn insert(&mut self, received: Instant, source: Source, report: Report) {
         let Report { build, gauges, figures, volumes } = report;
         let value = |name: &str| gauges.get(name).copied().unwrap_or(0);
-        let (run, uptime_ms, totals) = (value(gauge::RUN), value(gauge::UPTIME_MS), Arc::new(figures.total));
+        let run = value(gauge::RUN);
+        let uptime_ms = value(gauge::UPTIME_MS);
+        let totals = Arc::new(figures.total);
         let summed = match self.sources.remove(&source) {
             Some(old) if old.run == run => old.summed,
             _ if uptime_ms <= NEW_MS => Arc::default(),
@@ -132,7 +134,9 @@ impl Collector {
             window: (&figures.window).into(),
             totals: Arc::new(figures.total),
         });
-        let (second, window, volumes) = ((&figures.second).into(), (&figures.window).into(), volumes.collect());
+        let second = (&figures.second).into();
+        let window = (&figures.window).into();
+        let volumes = volumes.collect();
         self.sources.insert(source, Entry { received, run, process, second, window, totals, summed, volumes });
     }
 
@@ -177,7 +181,8 @@ impl Collector {
             .mds
             .iter()
             .map(|it| self.item(now, Source::Mds(it.mds), Item::new(Scope::Mds, it.mds.0, it.addr.to_string())));
-        let (clients, mds): (Vec<Item>, _) = (clients.collect(), mds.collect());
+        let clients: Vec<Item> = clients.collect();
+        let mds = mds.collect();
         let mut cluster = Item {
             age_ms: self.sources.values().filter_map(|entry| entry.age_ms(now)).min(),
             totals: Some(Arc::new(self.cluster.clone())),
@@ -204,9 +209,11 @@ impl Collector {
     }
 
     fn hosts_and_disks(&mut self, now: Instant, stat: &ClusterStat) -> (Vec<Item>, Vec<Item>) {
-        let (mut hosts, mut disks) = (BTreeMap::<&str, Item>::new(), Vec::new());
+        let mut hosts = BTreeMap::<&str, Item>::new();
+        let mut disks = Vec::new();
         for cs in stat.cs.iter().filter(|cs| cs.state != CsState::Dropped) {
-            let (name, source) = (cs.location.host_name.as_str(), Source::Cs(cs.cs));
+            let name = cs.location.host_name.as_str();
+            let source = Source::Cs(cs.cs);
             let sum = self.hosts.entry(name.to_owned()).or_default();
             self.sources.get_mut(&source).into_iter().for_each(|entry| entry.sum_into(sum));
             let mut disk = self.item(now, source, Item::new(Scope::Disk, cs.cs.0, name));
@@ -260,7 +267,8 @@ mod tests {
 
     #[test]
     fn hosts_sum_their_disks_and_weigh_latency_by_operations() {
-        let (mut collector, stat) = (Collector::default(), stat(2, 2, 0));
+        let mut collector = Collector::default();
+        let stat = stat(2, 2, 0);
         collector.insert(at(10), Source::Cs(CsId(0)), report(1, 1, figures(30, 100)));
         collector.insert(at(10), Source::Cs(CsId(1)), report(1, 1, figures(10, 500)));
         collector.insert(at(5), Source::Cs(CsId(2)), report(1, 1, figures(99, 1)));
@@ -275,7 +283,8 @@ mod tests {
 
     #[test]
     fn sums_neither_fall_nor_jump_when_processes_restart_leave_or_turn_up_late() {
-        let (mut collector, stat) = (Collector::default(), stat(0, 0, 1));
+        let mut collector = Collector::default();
+        let stat = stat(0, 0, 1);
         let mut step = |second: u64, client: u64, report: Report| {
             collector.insert(at(second), Source::Client(ClientId(client)), report);
             reads(&collector.snapshot_at(at(second), 0, &stat).cluster)
@@ -290,7 +299,8 @@ mod tests {
 
     #[test]
     fn of_too_many_volumes_the_busiest_are_kept() {
-        let (mut collector, stat) = (Collector::default(), stat(0, 0, 12));
+        let mut collector = Collector::default();
+        let stat = stat(0, 0, 12);
         for client in 0..12 {
             let volumes = (0..1000).map(|n| (VolumeId(client * 1000 + n), figures(1 + u64::from(n == 999), 1)));
             let report = Report { volumes: volumes.collect(), ..Report::default() };

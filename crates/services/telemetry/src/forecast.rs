@@ -47,7 +47,8 @@ impl Forecast {
             return unknown;
         }
         let mean = |of: fn(&(f64, f64)) -> f64| points.iter().map(of).sum::<f64>() / points.len() as f64;
-        let (time, used) = (mean(|point| point.0), mean(|point| point.1));
+        let time = mean(|point| point.0);
+        let used = mean(|point| point.1);
         let covariance: f64 = points.iter().map(|point| (point.0 - time) * (point.1 - used)).sum();
         let per_second = covariance / points.iter().map(|point| (point.0 - time).powi(2)).sum::<f64>();
         let left = space.free as f64 * f64::from(space.redundancy.replicas()) / per_second;

@@ -83,7 +83,6 @@ impl Rates {
 /// I/O figures as the API and `-o json` show them. A latency is null without operations of its kind.
 #[derive(Clone, Copy, Debug, PartialEq, serde::Serialize, utoipa::ToSchema)]
 #[schema(as = IoFigures)]
-#[expect(missing_docs, reason = "the names have their units")]
 pub struct Io {
     pub read_iops: f64,
     pub write_iops: f64,

@@ -94,7 +94,6 @@ impl Process {
 /// The figures of one thing.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Item {
-    /// Its kind.
     pub scope: Scope,
     /// The name of a host, the id of anything else, and empty for the cluster.
     pub id: String,
@@ -132,9 +131,7 @@ impl Item {
 /// The counters of a volume in one client.
 #[derive(Clone, Debug)]
 pub struct VolumeTotals {
-    /// The volume.
     pub volume: VolumeId,
-    /// The client.
     pub client: ClientId,
     /// Since the volume was last idle there for two minutes.
     pub totals: Arc<Totals>,
@@ -144,7 +141,6 @@ pub struct VolumeTotals {
 
 /// All figures at one moment. Servers and clients are in the order of the [`ClusterStat`], without removed servers.
 #[derive(Clone, Debug, Default)]
-#[expect(missing_docs, reason = "a list for each scope")]
 pub struct Snapshot {
     /// Unix time in seconds.
     pub time: u64,
@@ -194,12 +190,10 @@ impl Snapshot {
         self.find(Scope::Disk, &cs.0.to_string())
     }
 
-    /// A client.
     pub fn client(&self, client: ClientId) -> Option<&Item> {
         self.find(Scope::Client, &client.0.to_string())
     }
 
-    /// A metadata server.
     pub fn metadata_server(&self, mds: MdsId) -> Option<&Item> {
         self.find(Scope::Mds, &mds.0.to_string())
     }

@@ -361,7 +361,8 @@ impl Inner {
         if matches!(*self.phase.borrow(), Phase::Ended(_)) {
             return;
         }
-        let (is_ended, is_lost) = (matches!(phase, Phase::Ended(_)), phase != Phase::Ended(BlockError::Closed));
+        let is_ended = matches!(phase, Phase::Ended(_));
+        let is_lost = phase != Phase::Ended(BlockError::Closed);
         self.phase.replace(phase);
         self.wake.notify_one();
         if is_ended {

@@ -19,7 +19,8 @@ pub async fn describe(client: &LocalClient, who: ClientId) -> String {
 /// Says for whom an open of a volume will wait, if for anybody.
 pub async fn describe_wait(client: &LocalClient, info: &cairn_wire::mds::VolumeInfo) -> Option<String> {
     let (holder, _) = info.holder.filter(|(holder, _)| client.session() != Some(*holder))?;
-    let (name, who) = (&info.name, describe(client, holder).await);
+    let name = &info.name;
+    let who = describe(client, holder).await;
     Some(format!("volume {name} is in use by {who}; it is asked to give the volume back, and this waits for it"))
 }
 

@@ -98,9 +98,11 @@ impl Inner {
 
     /// The task of an attachment.
     pub(crate) async fn keep(self: Rc<Self>) {
-        let (mut mark, mut is_new) = (None, true);
+        let mut mark = None;
+        let mut is_new = true;
         let outcome = loop {
-            let (phase, is_first_step) = (self.phase.borrow().clone(), std::mem::take(&mut is_new));
+            let phase = self.phase.borrow().clone();
+            let is_first_step = std::mem::take(&mut is_new);
             let step = match phase {
                 Phase::Serving => self.serve(&mut mark).await,
                 Phase::Paused if is_first_step => self.arrive().await,
@@ -184,7 +186,8 @@ impl Inner {
 
     /// Closes the volume, and opens it wherever it is then.
     async fn switch(self: &Rc<Self>, volume: VolumeId, is_local: bool) -> Result<()> {
-        let (store, key) = (&self.site.store, paused_key(volume, &cairn_records::new_id()));
+        let store = &self.site.store;
+        let key = paused_key(volume, &cairn_records::new_id());
         // Before the lease goes back, so that the bridge sees it.
         if is_local && store.commit(Batch::new().put_ephemeral(&key, &Mark {})).await.is_err() {
             sleep(PAUSE_MAX).await;
@@ -256,7 +259,8 @@ impl Inner {
         waiting: &'a dyn Fn(&Obstacle),
     ) -> futures::future::LocalBoxFuture<'a, Result<bool>> {
         Box::pin(async move {
-            let (begun, mut logged) = (monotonic(), String::new());
+            let begun = monotonic();
+            let mut logged = String::new();
             // Only a user that reconnects can go on after a foreign write.
             let is_strict = cause == Cause::Switch || self.options.on_loss == OnLoss::Resume;
             loop {
@@ -351,7 +355,8 @@ impl Inner {
         assert!(self.route.replace(Some(route.clone())).is_none(), "A1: an attachment has two routes");
         self.enter(Phase::Paused);
         // Other users of the same volume in this client can keep the hook alive.
-        let (this, count) = (Rc::downgrade(self), self.closed_count.get());
+        let this = Rc::downgrade(self);
+        let count = self.closed_count.get();
         route.on_lost(Box::new(move || {
             this.upgrade().filter(|it| it.closed_count.get() == count).iter().for_each(Inner::lose)
         }));

@@ -48,12 +48,14 @@ fn part_of(change: &BlockOp, Range { start, end }: Range<u64>) -> BlockOp {
 
 /// Takes the next changes to write again from the end of `parts`, which do not overlap. A large write is divided.
 pub(crate) fn take_batch(parts: &mut Vec<BlockOp>) -> Vec<BlockOp> {
-    let (mut batch, mut room) = (Vec::new(), cairn_stdx::limit!(BATCH_SIZE, 16 << 10));
+    let mut batch = Vec::new();
+    let mut room = cairn_stdx::limit!(BATCH_SIZE, 16 << 10);
     while room > 0
         && let Some(mut part) = parts.pop()
     {
         if let BlockOp::Write { data, .. } = &part {
-            let (Range { start, end }, size) = (range_of(&part), data.len().min(room));
+            let Range { start, end } = range_of(&part);
+            let size = data.len().min(room);
             room -= size;
             if size < data.len() {
                 parts.push(part_of(&part, start..end - size as u64));
@@ -151,7 +153,8 @@ mod tests {
                 for last in ranges() {
                     let hole = BlockOp::Discard { offset: hole.start, len: hole.end - hole.start };
                     let changes = [write(first.clone(), 10, false), hole, write(last, 20, true)];
-                    let (mut kept, mut expected) = (Unflushed::default(), BTreeMap::new());
+                    let mut kept = Unflushed::default();
+                    let mut expected = BTreeMap::new();
                     expected.extend(changes.iter().flat_map(bytes));
                     changes.into_iter().for_each(|change| kept.completed(change, 0));
                     let repeated: Vec<_> = kept.operations().iter().flat_map(bytes).collect();

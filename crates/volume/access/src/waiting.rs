@@ -30,7 +30,8 @@ pub fn submit_waiting(
     if matches!(op, BlockOp::Read { .. } | BlockOp::Extents { .. } | BlockOp::Flush | BlockOp::CompareAndWrite { .. }) {
         return device.submit(op, done);
     }
-    let (weak, again) = (Rc::downgrade(device), op.clone());
+    let weak = Rc::downgrade(device);
+    let again = op.clone();
     let finish = move |result| match result {
         Err(BlockError::NoSpace) => {
             log_wait();

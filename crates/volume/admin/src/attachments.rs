@@ -126,7 +126,8 @@ pub async fn serve<F>(handle: &Handle, host: &str, duty: &Duty, execute: impl Fn
 where
     F: Future<Output = Result<Option<Attachment>, String>> + 'static,
 {
-    let (store, prefix) = (handle.store(), requests_of(host));
+    let store = handle.store();
+    let prefix = requests_of(host);
     let mut changes = handle.subscribe_keys(&[&prefix]).await?;
     loop {
         duty.step(accept(&store, &prefix, &execute)).await?;
@@ -147,7 +148,8 @@ where
             Err(cairn_service::Error::Conflict { .. }) => continue,
             other => other?,
         };
-        let (store, work) = (store.clone(), execute(request.action, request.volume.clone()));
+        let store = store.clone();
+        let work = execute(request.action, request.volume.clone());
         tokio::task::spawn_local(async move {
             let request = Request { progress: work.await.map_or_else(Progress::Failed, Progress::Done), ..request };
             if store.commit(Batch::new().expect(&key, revision).put_ephemeral(&key, &request)).await.is_ok() {

@@ -65,7 +65,8 @@ pub async fn set(
         *value = id.to_string();
         key_ids.push(id);
     }
-    let (client, mut queue) = (&local.client, vec![top]);
+    let client = &local.client;
+    let mut queue = vec![top];
     let mut may_lower = pairs.iter().any(|(key, _)| ["replicas", "encoding", "failure-domain"].contains(&key.as_str()));
     while let Some(inode) = queue.pop() {
         let before = if may_lower { Protection::of_inode(client, inode).await.ok() } else { None };

@@ -64,12 +64,10 @@ pub enum State {
     Cancelled,
 }
 
-/// A backup job.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupJob {
     /// Its id, which [`submit`] gives.
     pub id: u64,
-    /// What it does.
     pub kind: Kind,
     /// What it works on, for people.
     pub subject: String,
@@ -79,7 +77,6 @@ pub struct BackupJob {
     pub series: String,
     /// The name of that volume.
     pub volume: String,
-    /// Where it stands.
     pub state: State,
     /// Its creation time in nanoseconds since 1970.
     pub created_ns: u64,
@@ -98,7 +95,6 @@ pub struct Progress {
     pub done: u64,
     /// Bytes to copy.
     pub total: u64,
-    /// Why it waits.
     pub error: Option<String>,
     /// From where another attempt continues.
     pub checkpoint: serde_json::Value,
@@ -198,7 +194,8 @@ pub fn finish(batch: Batch, job: &BackupJob) -> Batch {
 }
 
 pub(crate) async fn list(cluster: &Cluster, unfinished: bool) -> Result<Vec<Job>> {
-    let (queued, mut all) = (queue::unfinished::<BackupJob>(cluster).await?, BTreeMap::new());
+    let queued = queue::unfinished::<BackupJob>(cluster).await?;
+    let mut all = BTreeMap::new();
     if !queued.is_empty() {
         let (agents, progress) =
             futures::try_join!(queue::owners::<BackupJob>(cluster), table::list::<Progress>(cluster, PROGRESS))?;

@@ -92,7 +92,8 @@ impl Damaged {
 }
 
 async fn pages(client: &LocalClient, count_max: usize) -> Result<Vec<Loss>> {
-    let (mut all, mut at) = (Vec::new(), Some(Place::default()));
+    let mut all = Vec::new();
+    let mut at = Some(Place::default());
     for _ in 0..count_max {
         let Some(from) = at else { break };
         match client.call(MdsRequest::Damage(DamageRequest::List { from })).await? {
@@ -160,7 +161,8 @@ pub fn summarize(losses: &[Loss]) -> Vec<Damaged> {
 
 /// The files of a pack whose records are lost.
 async fn affected_members(client: &LocalClient, pack: &Damaged) -> Vec<u64> {
-    let (mut found, mut after) = (Vec::new(), InodeId(0));
+    let mut found = Vec::new();
+    let mut after = InodeId(0);
     while found.len() < MEMBERS_MAX {
         let request = MdsRequest::SmallFile(SmallFileRequest::Members { pack: VolumeId(pack.id), after });
         let Ok(MdsReply::SmallFile(SmallFileReply::Members { files, .. })) = client.call(request).await else { break };
@@ -267,7 +269,9 @@ impl Remedy {
 /// Makes the cluster stop relying on a stopped server wherever it can, and rejects that server until [`readmit`].
 /// Returns how many replicas will be brought up to date, and what the server alone has.
 pub async fn distrust(client: &LocalClient, cs: CsId) -> Result<(u64, Vec<String>)> {
-    let (mut count, mut names, mut at) = (0, Vec::new(), Some(Place::default()));
+    let mut count = 0;
+    let mut names = Vec::new();
+    let mut at = Some(Place::default());
     while let Some(from) = at {
         match client.call(MdsRequest::Damage(DamageRequest::Salvage { cs, from })).await? {
             MdsReply::Damage(DamageReply::Salvaged { outdated, alone, next }) => {

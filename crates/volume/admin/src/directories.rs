@@ -141,7 +141,8 @@ pub async fn walk(local: &Local, names: &[impl AsRef<[u8]>], creates: bool) -> R
     let mut at = attr(local, MdsRequest::GetAttr { inode: InodeId::ROOT }).await?;
     for (depth, name) in names.iter().enumerate() {
         let name: &[u8] = name.as_ref();
-        let (path, lookup) = (joined(&names[..=depth]), MdsRequest::Lookup { parent: at.inode, name: name.to_vec() });
+        let path = joined(&names[..=depth]);
+        let lookup = MdsRequest::Lookup { parent: at.inode, name: name.to_vec() };
         let mut found = attr(local, lookup.clone()).await;
         if creates && found.as_ref().is_err_and(|error| is(error, ErrorKind::NotFound)) {
             found = match attr(local, mkdir(at.inode, name, (DEFAULT_MODE, 0, 0))).await {
@@ -171,14 +172,16 @@ fn parse_mode(text: &str) -> Result<u32> {
 /// One directory, with its quota and usage.
 pub async fn get(local: &Local, path: &str) -> Result<Directory> {
     let names = names_of(path)?;
-    let (attr, path) = (walk(local, &names, false).await?, joined(&names));
+    let attr = walk(local, &names, false).await?;
+    let path = joined(&names);
     let quota = quotas::own(local, attr.inode, &path).await?;
     Ok(described(path, &attr, quota))
 }
 
 /// Creates a directory. Fails with [`Error::Exists`] if the name is taken, and then changes nothing.
 pub async fn create(local: &Local, new: &NewDirectory) -> Result<Directory> {
-    let (names, mode) = (names_of(&new.path)?, new.mode.as_deref().map_or(Ok(DEFAULT_MODE), parse_mode)?);
+    let names = names_of(&new.path)?;
+    let mode = new.mode.as_deref().map_or(Ok(DEFAULT_MODE), parse_mode)?;
     let path = joined(&names);
     let Some((name, above)) = names.split_last() else { return Err(Error::Exists("\"/\" exists already".into())) };
     let change = QuotaChange { quota_bytes: new.quota_bytes, quota_files: new.quota_files };
@@ -204,7 +207,8 @@ pub async fn create(local: &Local, new: &NewDirectory) -> Result<Directory> {
 /// Changes the limits of a directory. A limit may be lower than the usage.
 pub async fn set_quota(local: &Local, path: &str, change: QuotaChange) -> Result<Directory> {
     let names = names_of(path)?;
-    let (attr, path) = (walk(local, &names, false).await?, joined(&names));
+    let attr = walk(local, &names, false).await?;
+    let path = joined(&names);
     let quota = quotas::set(local, attr.inode, &path, change).await?;
     Ok(described(path, &attr, quota))
 }
@@ -244,7 +248,8 @@ async fn top(local: &Local, path: &str, is_recursive: bool) -> Result<Level> {
 async fn level_at(local: &Local, path: &str) -> Result<Level> {
     let names = names_of(path)?;
     let Some(name) = names.last() else { return Err(Error::Refused("the root directory cannot be deleted".into())) };
-    let (inode, path) = (walk(local, &names, false).await?.inode, joined(&names));
+    let inode = walk(local, &names, false).await?.inode;
+    let path = joined(&names);
     let parent = attr(local, MdsRequest::Parent { inode }).await.map_err(|error| explained(error, &path))?.inode;
     Ok(Level { parent, name: (*name).into(), inode, path, refills: 0 })
 }
@@ -258,7 +263,8 @@ pub async fn remove_tree(local: &Local, path: &str) -> Result<RemovedTree> {
 
 /// Removes everything below a directory that has snapshots, and so has to stay. It can be repeated.
 pub async fn clear(local: &Local, path: &str) -> Result<()> {
-    let (mut stack, mut removed) = (vec![level_at(local, path).await?], 0);
+    let mut stack = vec![level_at(local, path).await?];
+    let mut removed = 0;
     while let Some(level) = stack.pop() {
         if stack.is_empty() && entries(local, level.inode, 0).await.map_err(|it| explained(it, path))?.0.is_empty() {
             break;
@@ -274,7 +280,8 @@ pub async fn remove_by_inode(local: &Local, (parent, name): (InodeId, &str), ino
 }
 
 async fn remove_from(local: &Local, top: Level) -> Result<RemovedTree> {
-    let (mut stack, mut removed) = (vec![top], 0);
+    let mut stack = vec![top];
+    let mut removed = 0;
     while let Some(level) = stack.pop() {
         if let Err(error) = remove_some(local, level, &mut stack, &mut removed).await {
             return Err(if removed > 0 { Error::Partial(Box::new(error)) } else { error });
@@ -285,7 +292,8 @@ async fn remove_from(local: &Local, top: Level) -> Result<RemovedTree> {
 
 /// Removes one page of entries, or else the directory. What is left to do goes onto `stack`.
 async fn remove_some(local: &Local, mut level: Level, stack: &mut Vec<Level>, removed: &mut u64) -> Result<()> {
-    let (parent, path) = (level.inode, level.path.clone());
+    let parent = level.inode;
+    let path = level.path.clone();
     let page = match entries(local, parent, 0).await {
         Err(error) if is(&error, ErrorKind::NotFound) => return Ok(()),
         listed => listed?.0,

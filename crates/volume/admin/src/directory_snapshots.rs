@@ -73,7 +73,6 @@ impl DirectorySnapshot {
 pub struct Root {
     /// Its path from the root of the cluster.
     pub path: String,
-    /// Its inode.
     pub inode: InodeId,
     /// How many snapshots it has.
     pub snapshots: u32,
@@ -129,7 +128,8 @@ pub async fn roots(local: &Local) -> Result<Vec<Root>> {
         Err(NeedsUpgrade) => Vec::new(),
         infos => infos?,
     };
-    let (mut paths, mut roots) = (quotas::Paths::default(), Vec::new());
+    let mut paths = quotas::Paths::default();
+    let mut roots = Vec::new();
     for info in infos {
         let path = paths.current(local, info.directory, info.path.as_deref()).await?;
         roots.extend(path.map(|path| Root { path, inode: info.directory, snapshots: info.snapshots }));
@@ -218,7 +218,8 @@ pub async fn check_none_within(local: &Local, path: &str) -> Result<()> {
 
 /// As [`check_none_within`]. Returns the ids of the snapshots of backups, which go with their directory.
 pub(crate) async fn bases_within(local: &Local, path: &str) -> Result<Vec<u64>> {
-    let (path, mut all) = (joined(&names_of(path)?), Vec::new());
+    let path = joined(&names_of(path)?);
+    let mut all = Vec::new();
     for root in roots(local).await?.into_iter().filter(|root| Path::new(&root.path).starts_with(&path)) {
         all.extend(snapshots_of(local, root.inode, root.path).await?);
     }
@@ -321,7 +322,9 @@ mod tests {
     #[test]
     fn only_the_snapshots_of_finished_backups_go_with_their_directory() {
         let snapshot = |id: u64, name: &str| {
-            let (id, directory, name) = (SnapshotId(id), InodeId(7), name.to_owned());
+            let id = SnapshotId(id);
+            let directory = InodeId(7);
+            let name = name.to_owned();
             let taken = wire::DirectorySnapshot { id, directory, name, created_ns: 0, is_inexact: false };
             DirectorySnapshot::new("/data", taken)
         };

@@ -45,7 +45,9 @@ pub async fn list(cluster: &Cluster) -> Result<Vec<Duty>> {
         let client = entry.owner.map_or(0, |owner| owner.0);
         let (_, Report { service, host, duties }) = table::decode(entry)?;
         for DutyStatus { name, state, since_ns, reason, failures_total, last_error, last_error_ns } in duties {
-            let (host, service, state) = (host.clone(), service.clone(), state.name());
+            let host = host.clone();
+            let service = service.clone();
+            let state = state.name();
             all.push(Duty {
                 host,
                 service,

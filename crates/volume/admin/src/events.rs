@@ -89,7 +89,8 @@ impl Event {
             None => is_audit(&event).then(|| prose_fallback::audit_user(&event.text).to_owned()),
         };
         let ClusterEvent { number, wall_ns, severity, code, text } = event;
-        let (sys, audit) = (code.split('-').next().unwrap_or_default().to_owned(), audit.map(AuditFields::from));
+        let sys = code.split('-').next().unwrap_or_default().to_owned();
+        let audit = audit.map(AuditFields::from);
         Self { number, wall_ns, sys, severity: severity_word(severity), code, text, user, audit }
     }
 }
@@ -151,7 +152,8 @@ pub async fn audits(client: &LocalClient, events: &[ClusterEvent]) -> Result<BTr
 
 /// The number of the newest event, found by bisection.
 pub async fn newest_number(client: &LocalClient) -> Result<u64> {
-    let (mut known, mut step) = (0_u64, u64::from(PAGE_SIZE));
+    let mut known = 0_u64;
+    let mut step = u64::from(PAGE_SIZE);
     loop {
         match after(client, known.saturating_add(step), 1).await?.pop() {
             Some(event) => (known, step) = (event.number, step.saturating_mul(2)),

@@ -38,7 +38,8 @@ impl FileEntry {
     pub(crate) fn new(entry: DirEntry) -> Option<Self> {
         let Attr { inode, size, allocated, mode, uid, gid, mtime_ns: modified_ns, .. } = entry.attr?;
         let kind = kind_name(entry.kind);
-        let (name, mode) = (String::from_utf8_lossy(&entry.name).into_owned(), format!("{mode:04o}"));
+        let name = String::from_utf8_lossy(&entry.name).into_owned();
+        let mode = format!("{mode:04o}");
         Some(Self { name, kind, inode: inode.0, size, allocated, mode, uid, gid, modified_ns })
     }
 }
@@ -87,7 +88,8 @@ pub async fn list(local: &Local, path: &str, cookie: u64, limit: u32) -> Result<
 
 /// All entries of a directory. A file has none, and neither has a directory that was removed meanwhile.
 pub(crate) async fn all_entries(local: &Local, inode: InodeId, attributes: bool) -> Result<Vec<DirEntry>> {
-    let (mut found, mut cookie) = (Vec::new(), 0);
+    let mut found = Vec::new();
+    let mut cookie = 0;
     loop {
         match local.client.call(MdsRequest::ReadDir { inode, cookie, limit: PAGE_MAX, attributes }).await {
             Ok(MdsReply::Entries { entries, end }) => {

@@ -65,8 +65,10 @@ pub async fn create(
 
 /// Says which attributes of the root directory a volume lacks that [`create`] has not made.
 pub async fn missed_defaults(local: &Local, volume: &VolumeInfo) -> Result<Vec<String>> {
-    let (root, details) = (Root::read(local).await?, local.cluster.details(&[volume.volume]).await?.remove(0));
-    let (name, mut notes) = (&volume.name, Vec::new());
+    let root = Root::read(local).await?;
+    let details = local.cluster.details(&[volume.volume]).await?.remove(0);
+    let name = &volume.name;
+    let mut notes = Vec::new();
     if root.key.is_some() && !details.tags.contains_key(KEY_TAG) {
         notes.push(format!("volume {name} is not encrypted, although the root directory is"));
     }
@@ -88,7 +90,9 @@ pub async fn s3_note(local: &Local) -> Result<Option<String>> {
 /// Says what a new clone has not taken from its origin, and which of its own settings the shared data lacks.
 pub async fn clone_notes(cluster: &Cluster, origin: &VolumeInfo, clone: &VolumeInfo) -> Result<Vec<String>> {
     let details = cluster.details(&[origin.volume, clone.volume]).await?;
-    let (theirs, ours, mut notes) = (&details[0], &details[1], Vec::new());
+    let theirs = &details[0];
+    let ours = &details[1];
+    let mut notes = Vec::new();
     let is_missing = |key: &String| !ours.tags.contains_key(key) && !key.starts_with("cairn.");
     let missed = [
         ("IOPS limit", theirs.limits.iops > 0 && ours.limits.iops == 0),

@@ -26,7 +26,6 @@ const LIFETIME_MAX: u64 = 7 * 86_400;
 pub struct Token {
     /// The name of the cluster.
     pub cluster_name: String,
-    /// Its id.
     pub cluster: ClusterId,
     /// Metadata servers, with the fingerprints of their hosts.
     pub servers: Vec<(SocketAddr, [u8; 32])>,
@@ -76,7 +75,8 @@ impl Token {
     /// Encrypts or decrypts a cluster key, as hexadecimal digits, with a pad that is used for nothing else.
     fn mask(&self, key: &str) -> Option<String> {
         let pad = ClusterKey::from_bytes(*self.key.seed()).bound_to(b"invitation").to_hex();
-        let (key, pad) = (hex::decode_array::<32>(key)?, hex::decode_array::<32>(&pad)?);
+        let key = hex::decode_array::<32>(key)?;
+        let pad = hex::decode_array::<32>(&pad)?;
         Some(hex::encode(&std::array::from_fn::<u8, 32, _>(|index| key[index] ^ pad[index])))
     }
 
@@ -109,7 +109,8 @@ pub async fn invite(local: &Local, count: usize, seconds: u64) -> Result<Vec<Joi
     if !(1..=LIFETIME_MAX).contains(&seconds) || !(1..=OPEN_MAX).contains(&count) {
         return Err(Error::Invalid(format!("invite 1 to {OPEN_MAX} hosts, for 1 second to 7 days")));
     }
-    let (known, stat) = (current(local).await?, cluster::stat(&local.client).await?);
+    let known = current(local).await?;
+    let stat = cluster::stat(&local.client).await?;
     let servers = keys_of(stat.mds.iter().map(|it| (it.addr, it.addr)).collect()).await.into_iter();
     let servers = servers.filter(|(_, key)| known.is_member(key));
     let servers: Vec<_> = servers.filter_map(|(addr, key)| Some((addr, hex::decode_array(&key)?))).collect();

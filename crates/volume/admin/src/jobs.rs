@@ -135,7 +135,8 @@ pub async fn list(cluster: &Cluster, unfinished: bool) -> Result<Vec<Job>> {
 
 /// The ids of the unfinished jobs that need an agent.
 pub async fn for_agents(cluster: &Cluster) -> Result<Vec<u64>> {
-    let (jobs, backups) = (cluster.jobs(true).await?, backup_jobs::list(cluster, true).await?);
+    let jobs = cluster.jobs(true).await?;
+    let backups = backup_jobs::list(cluster, true).await?;
     Ok(jobs.iter().map(|job| job.id).chain(backups.iter().map(|job| job.id)).collect())
 }
 

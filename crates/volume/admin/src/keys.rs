@@ -68,8 +68,10 @@ pub async fn list(store: &Store, count: impl Fn(&str) -> usize) -> Result<Vec<En
     let wrapping = store.get::<Wrapping>(WRAPPING).await?.map(|it| it.value.id);
     let describe = |stored: Stored<KeyRecord>| {
         let WrappedKey { id, name, created_ns, rotated_ns, .. } = stored.value.0;
-        let (s3, secrets) = (s3.as_ref() == Some(&id), wrapping.as_ref() == Some(&id));
-        let (volumes, used_by) = (count(&id) as u64, Vec::new());
+        let s3 = s3.as_ref() == Some(&id);
+        let secrets = wrapping.as_ref() == Some(&id);
+        let volumes = count(&id) as u64;
+        let used_by = Vec::new();
         EncryptionKey { volumes, s3, secrets, id, name, created_ns, rotated_ns, used_by, may_have_files: false }
     };
     let mut keys: Vec<_> = store.list(KEYS).await?.into_iter().map(describe).collect();
@@ -87,22 +89,26 @@ pub async fn list_counted(local: &Local, files_max: usize) -> Result<Vec<Encrypt
 
 /// Commits `batch` together with a new key.
 async fn insert(store: &Store, batch: Batch, key: &WrappedKey, how: &str) -> Result<()> {
-    let (by_id, by_name) = (format!("{KEYS}{}", key.id), format!("{NAMES}{}", key.name));
+    let by_id = format!("{KEYS}{}", key.id);
+    let by_name = format!("{NAMES}{}", key.name);
     let batch = batch.expect(&by_id, 0).expect(&by_name, 0).delete(deletion::deleted_key(&key.id));
     let batch =
         batch.put(&by_id, &KeyRecord(key.clone())).put(by_name, &Reference(KeyReference { id: key.id.clone() }));
     match store.commit(batch.event(Severity::Info, "SEC-2001", format!("key {} was {how}", key.name))).await {
-        Err(cairn_service::Error::Conflict { key: taken, .. }) => Err(Error::Exists(match taken == by_id {
-            true => format!("this cluster already has the key with id {}", key.id),
-            false => format!("this cluster already has a key named {}", key.name),
+        Err(cairn_service::Error::Conflict { key: taken, .. }) => Err(Error::Exists(if taken == by_id {
+            format!("this cluster already has the key with id {}", key.id)
+        } else {
+            format!("this cluster already has a key named {}", key.name)
         })),
         outcome => Ok(outcome.map(drop)?),
     }
 }
 
 fn generate(name: &str, secret: &[u8]) -> (WrappedKey, MasterKey) {
-    let (id, master) = (KeyId(random_bytes()), MasterKey::new(random_bytes()));
-    let (name, wrapped) = (name.to_owned(), hex::encode(&master.wrapped(secret, &id.0, random_bytes())));
+    let id = KeyId(random_bytes());
+    let master = MasterKey::new(random_bytes());
+    let name = name.to_owned();
+    let wrapped = hex::encode(&master.wrapped(secret, &id.0, random_bytes()));
     (WrappedKey { id: id.to_string(), name, wrapped, created_ns: clock::wall_ns(), rotated_ns: None }, master)
 }
 
@@ -121,7 +127,8 @@ fn rewrap(old: WrappedKey, master: &MasterKey, secret: &[u8]) -> Result<WrappedK
 /// Stores the new wrapping of a key whose record still has this revision.
 async fn replace(store: &Store, key: &WrappedKey, master: &MasterKey, revision: u64) -> Result<()> {
     fingerprint::check(store, key, master).await?;
-    let (record, event) = (format!("{KEYS}{}", key.id), format!("the secret of key {} was changed", key.name));
+    let record = format!("{KEYS}{}", key.id);
+    let event = format!("the secret of key {} was changed", key.name);
     let batch = Batch::new().expect(&record, revision).put(record, &KeyRecord(key.clone()));
     let batch = fingerprint::put(batch, &key.id, master).delete(imported::record_key(&key.id));
     Ok(store.commit(batch.event(Severity::Info, "SEC-2002", event)).await.map(drop)?)

@@ -15,7 +15,6 @@ const LOOKS_MAX: u32 = 300;
 /// What a new metadata server needs to know to join.
 #[derive(Clone, Debug)]
 pub struct Admission {
-    /// Its id.
     pub id: MdsId,
     /// The id of the cluster.
     pub cluster: ClusterId,

@@ -54,7 +54,8 @@ pub struct ClusterNode {
 }
 
 fn describe(local: &Local, roster: Roster) -> LinkSecurity {
-    let (trust, now) = (local.client.trust(), clock::wall_ns());
+    let trust = local.client.trust();
+    let now = clock::wall_ns();
     let nodes = roster.nodes.into_iter().map(|(key, node)| ClusterNode {
         local: trust.host_key() == Some(key.as_str()),
         key,
@@ -192,7 +193,8 @@ pub async fn set_password(local: &Local, password: String) -> Result<LinkSecurit
 /// Lists this host, which is a clone, as `node`. Returns true if it has the key of the original, and so must use the
 /// new `key` from now on.
 pub async fn separate_clone(client: &LocalClient, key: &str, node: &Node) -> Result<bool> {
-    let (trust, mut is_shared) = (client.trust(), true);
+    let trust = client.trust();
+    let mut is_shared = true;
     let own = trust.host_key().unwrap_or_default();
     let change = |roster: &mut Roster| {
         // An interrupted attempt has done this.

@@ -91,7 +91,8 @@ impl Layout {
 
     /// Refuses `scheme`, as in `encoding=3+2`, unless the cluster has `needed` failure domains for `placement`.
     pub fn require(&self, placement: Placement, scheme: &str, needed: usize) -> Result<(), MdsError> {
-        let (Placement { domain, tier, .. }, found) = (placement, self.domain_count(placement));
+        let Placement { domain, tier, .. } = placement;
+        let found = self.domain_count(placement);
         if found >= needed {
             return Ok(());
         }
@@ -157,7 +158,8 @@ impl Layout {
 
     /// Says so if `placement` is met, but every failure domain is needed for that.
     pub fn lacks_spare_domain(&self, placement: Placement) -> Option<String> {
-        let (count, domain) = (self.domain_count(placement), placement.domain);
+        let count = self.domain_count(placement);
+        let domain = placement.domain;
         (count > 1 && count == usize::from(placement.replicas())).then(|| {
             format!(
                 "The cluster has {count} {domain}s for {count} replicas, so a lost {domain} cannot be rebuilt elsewhere"
@@ -179,7 +181,9 @@ impl Layout {
             .map(|(used, free)| (one_of_each.min(*used), all_free - free))
             .filter(|(used, free)| used > free);
         let (used, free) = needs.max().filter(|_| replicas > 1 && domains.len() as u64 > replicas)?;
-        let (used, free, domain) = (format_size(used), format_size(free), placement.domain);
+        let used = format_size(used);
+        let free = format_size(free);
+        let domain = placement.domain;
         Some(format!(
             "One {domain} holds {used}, and the others have only {free} free to rebuild it. Add space, or delete data"
         ))
@@ -189,7 +193,8 @@ impl Layout {
     pub fn shortfall(&self, placement: Placement) -> Option<String> {
         let Placement { redundancy, domain, tier } = placement;
         let domains = self.domain_count(placement);
-        let (replicas, minimum) = (usize::from(redundancy.replicas()), usize::from(redundancy.minimum()));
+        let replicas = usize::from(redundancy.replicas());
+        let minimum = usize::from(redundancy.minimum());
         if domains >= replicas {
             return None;
         }

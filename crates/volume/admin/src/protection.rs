@@ -31,7 +31,8 @@ impl Protection {
     /// That of a file or a directory.
     pub async fn of_inode(client: &LocalClient, inode: InodeId) -> Result<Self> {
         let pairs = pairs(client, MdsRequest::AttributesGet { inode }).await?;
-        let (redundancy, domain) = (value(&pairs, "replicas")?, value(&pairs, "failure-domain")?);
+        let redundancy = value(&pairs, "replicas")?;
+        let domain = value(&pairs, "failure-domain")?;
         Ok(Self { redundancy, encoding: value(&pairs, "encoding").ok(), domain })
     }
 
@@ -48,19 +49,24 @@ impl Protection {
 
     /// Says in which ways it is weaker than `before`. `subject` is what has it, such as `volume vm1`.
     pub fn warnings(self, before: Self, subject: &str) -> Vec<String> {
-        let (new, old, mut warnings) = (self.redundancy, before.redundancy, Vec::new());
+        let new = self.redundancy;
+        let old = before.redundancy;
+        let mut warnings = Vec::new();
         let scheme = self.encoding.map_or_else(|| format!("replicas={new}"), |it| format!("encoding={it}"));
         if new.replicas() < old.replicas() {
-            let (survives, survived) = (new.replicas() - 1, old.replicas() - 1);
+            let survives = new.replicas() - 1;
+            let survived = old.replicas() - 1;
             let effect = if survives == 0 { "; the failure of one disk loses data" } else { "" };
             warnings.push(format!("with {scheme} it survives {survives} failure(s), not {survived}{effect}"));
         } else if new.minimum() < old.minimum() {
-            let (needs, needed) = (new.minimum(), old.minimum());
+            let needs = new.minimum();
+            let needed = old.minimum();
             warnings
                 .push(format!("with {scheme} a write is acknowledged by as few as {needs} replica(s), not {needed}"));
         }
         if self.domain < before.domain {
-            let (new, old) = (self.domain, before.domain);
+            let new = self.domain;
+            let old = before.domain;
             warnings.push(format!("with failure-domain={new} the failure of one {old} can lose data"));
         }
         warnings.into_iter().map(|warning| format!("this lowers the redundancy of {subject}: {warning}")).collect()

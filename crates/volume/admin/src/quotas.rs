@@ -116,7 +116,9 @@ pub(crate) async fn own(local: &Local, inode: InodeId, path: &str) -> Result<Opt
 /// Changes the limits of the directory `inode`, which is at `path`, and returns its quota.
 pub async fn set(local: &Local, inode: InodeId, path: &str, change: QuotaChange) -> Result<Option<Quota>> {
     check(local, change).await?;
-    let (stored, bytes, files) = (path.bytes().take(QUOTA_PATH_MAX).collect(), change.quota_bytes, change.quota_files);
+    let stored = path.bytes().take(QUOTA_PATH_MAX).collect();
+    let bytes = change.quota_bytes;
+    let files = change.quota_files;
     let covering = ask(local, QuotaRequest::Set { directory: inode, path: stored, bytes, files }).await;
     Ok(own_of(&covering.map_err(|error| explained(error, path))?, inode, path))
 }
@@ -131,7 +133,8 @@ pub async fn covering(local: &Local, inode: InodeId) -> Result<Vec<(InodeId, Quo
 
 /// All quotas, by path.
 pub async fn list(local: &Local) -> Result<Vec<Quota>> {
-    let (mut infos, mut has_more) = (Vec::<QuotaInfo>::new(), is_available(local).await?);
+    let mut infos = Vec::<QuotaInfo>::new();
+    let mut has_more = is_available(local).await?;
     while has_more {
         let page = ask(local, QuotaRequest::List { after: infos.last().map_or(InodeId(0), |it| it.directory) }).await?;
         has_more = page.len() == QUOTA_PAGE_MAX;
@@ -151,7 +154,8 @@ pub async fn path_of(local: &Local, directory: InodeId) -> Result<String> {
 }
 
 async fn with_paths(local: &Local, infos: Vec<QuotaInfo>) -> Result<Vec<(InodeId, Quota)>> {
-    let (mut paths, mut quotas) = (Paths::default(), Vec::new());
+    let mut paths = Paths::default();
+    let mut quotas = Vec::new();
     for info in infos {
         let path = paths.current(local, info.directory, info.path.as_deref()).await?;
         quotas.extend(path.map(|path| (info.directory, described(path, &info))));
@@ -182,7 +186,8 @@ impl Paths {
     }
 
     async fn find(&mut self, local: &Local, directory: InodeId) -> Result<String, MdsError> {
-        let (mut names, mut at) = (Vec::new(), directory);
+        let mut names = Vec::new();
+        let mut at = directory;
         while at != InodeId::ROOT {
             if !self.0.contains_key(&at) {
                 self.list(local, attr(local, MdsRequest::Parent { inode: at }).await?.inode).await?;

@@ -40,7 +40,8 @@ pub async fn describe_stale_hosts(local: &Local, key: &WrappedKey) -> Result<Opt
 /// Services on a host without the key would stop working.
 async fn check_hosts(local: &Local, key: &WrappedKey) -> Result<()> {
     let clients = cluster::stat(&local.client).await?.clients;
-    let (store, mut lacking) = (store(local), Vec::new());
+    let store = store(local);
+    let mut lacking = Vec::new();
     for host in clients.into_iter().map(|it| it.host_name).collect::<BTreeSet<_>>() {
         let loaded = store.get::<Loaded>(&loaded_key(key, &host)).await?;
         if loaded.is_none_or(|it| it.value.rotated_ns != key.rotated_ns) {

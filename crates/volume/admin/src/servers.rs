@@ -91,7 +91,8 @@ impl Removal {
     /// Asks the cluster.
     pub async fn examine(client: &LocalClient, cs: CsId) -> Result<Self> {
         let mut all = Self { cs, chunks: 0, lost: Vec::new(), against_drain: None, against_force: None, hold: None };
-        let (mut found, mut from): (Vec<LostChunks>, _) = (Vec::new(), Some((VolumeId(0), 0)));
+        let mut found: Vec<LostChunks> = Vec::new();
+        let mut from = Some((VolumeId(0), 0));
         while let Some((volume, index)) = from {
             let (chunks, lost, next, drain, force) =
                 match client.call(MdsRequest::CsExamine { cs, volume, index }).await? {
@@ -216,7 +217,8 @@ pub async fn drain_job(client: &LocalClient, cs: CsId) -> Result<DrainJob> {
     if !info.draining {
         return job("idle", info.stats.chunks, Vec::new());
     }
-    let (stat, mut waits_for) = (cluster::stat(client).await?, Vec::new());
+    let stat = cluster::stat(client).await?;
+    let mut waits_for = Vec::new();
     // Examining reads every chunk of the server, so it is done only while nothing is copied.
     if stat.chunks.replicating == 0 {
         let removal = Removal::examine(client, cs).await;
@@ -271,7 +273,8 @@ pub async fn replace_store(client: &LocalClient, cs: CsId, store: [u8; 16], wait
 /// Drains servers together, and returns what they will wait for. If one cannot begin, none is left draining that was
 /// not before.
 pub async fn drain_all(client: &LocalClient, all: &[CsId]) -> Result<Vec<String>> {
-    let (mut begun, mut waits_for) = (Vec::new(), Vec::new());
+    let mut begun = Vec::new();
+    let mut waits_for = Vec::new();
     for cs in all {
         let before = find(client, *cs).await?;
         if before.draining || before.state == CsState::Dropped {
@@ -295,7 +298,8 @@ pub async fn drain_all(client: &LocalClient, all: &[CsId]) -> Result<Vec<String>
 async fn with_packed_files(client: &LocalClient, found: Vec<LostChunks>) -> Vec<LostChunks> {
     let mut all = Vec::new();
     for lost in found {
-        let (pack, mut after) = (lost.volume, InodeId(0));
+        let pack = lost.volume;
+        let mut after = InodeId(0);
         all.push(lost);
         while is_pack(pack) && all.len() < PACKED_FILES_MAX {
             let request = MdsRequest::SmallFile(SmallFileRequest::Members { pack, after });

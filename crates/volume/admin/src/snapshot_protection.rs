@@ -93,7 +93,8 @@ pub async fn protect(local: &Local, snapshot: &SnapshotInfo) -> Result<()> {
         return Err(cairn_export::Error::NeedsUpgrade.into());
     }
     let store = Handle::attach(&local.client, &local.cluster).store();
-    let (key, name) = (protection_key(snapshot.volume, snapshot.layer), full_name(snapshot));
+    let key = protection_key(snapshot.volume, snapshot.layer);
+    let name = full_name(snapshot);
     let batch = Batch::new().expect(purge_key(snapshot.volume), 0).expect(&key, 0).put(&key, &Mark {});
     match store.commit(batch.event(Severity::Info, "VOL-2001", format!("snapshot {name} was protected"))).await {
         Err(cairn_service::Error::Conflict { key: other, .. }) if other != key => {

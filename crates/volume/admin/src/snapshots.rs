@@ -72,7 +72,8 @@ pub async fn finish(cluster: &Cluster, snapshot: &SnapshotInfo) -> Result<()> {
 /// Takes a snapshot of each volume at one instant.
 pub async fn create(cluster: &Cluster, scope: &Scope, volumes: &[String], name: &str) -> Result<Vec<SnapshotInfo>> {
     scope.check_snapshot_name(name)?;
-    let (mut ids, mut names) = (Vec::new(), Vec::new());
+    let mut ids = Vec::new();
+    let mut names = Vec::new();
     for volume in volumes {
         let info = volumes::find(cluster, scope, volume).await?;
         if info.name == cairn_metrics::HISTORY_VOLUME {
@@ -136,7 +137,8 @@ pub async fn page(
 
 /// The volumes that were cloned from a snapshot, or from a deleted snapshot that followed it.
 pub async fn clones(cluster: &Cluster, snapshot: &SnapshotInfo) -> Result<Vec<VolumeId>> {
-    let (mut clones, mut pending) = (Vec::new(), vec![snapshot.layer]);
+    let mut clones = Vec::new();
+    let mut pending = vec![snapshot.layer];
     while let Some(layer) = pending.pop() {
         for child in children(cluster, layer).await? {
             if child.volume != snapshot.volume {

@@ -99,10 +99,11 @@ pub async fn repair_warning(client: &cairn_client::LocalClient) -> Result<Option
 
 /// Counts for at most `limit`.
 pub async fn report(local: &Local, limit: Duration) -> Result<SpaceReport> {
-    let (stat, mut all) = (cluster::stat(&local.client).await?, local.cluster.volumes().await?);
+    let stat = cluster::stat(&local.client).await?;
+    let mut all = local.cluster.volumes().await?;
     all.sort_by_key(|info| Reverse(info.chunks.saturating_mul(info.chunk_size)));
-    let (existing, claimed) =
-        (all.iter().map(|info| info.volume).collect::<BTreeSet<_>>(), RefCell::new(BTreeSet::new()));
+    let existing = all.iter().map(|info| info.volume).collect::<BTreeSet<_>>();
+    let claimed = RefCell::new(BTreeSet::new());
     // The layers of a deleted origin count for one of its clones.
     let claims = |layer: &LayerInfo| !existing.contains(&layer.volume) && claimed.borrow_mut().insert(layer.data);
     let counted = RefCell::new(BTreeMap::new());

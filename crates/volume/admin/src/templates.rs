@@ -80,8 +80,10 @@ pub async fn set(cluster: &Cluster, name: &str, settings: Settings, create: bool
 /// Changes a template for a user. Also returns warnings: that the redundancy is lower now, and which volumes stay as
 /// they are.
 pub async fn update(local: &Local, name: &str, settings: Settings) -> Result<((String, Settings), Vec<String>)> {
-    let (cluster, root) = (&local.cluster, Protection::of_inode(&local.client, InodeId::ROOT).await?);
-    let ((_, old), (_, details)) = (get(cluster, name).await?, volumes::list(cluster).await?);
+    let cluster = &local.cluster;
+    let root = Protection::of_inode(&local.client, InodeId::ROOT).await?;
+    let (_, old) = get(cluster, name).await?;
+    let (_, details) = volumes::list(cluster).await?;
     let new = set(cluster, name, settings, false).await?;
     let mut warnings = root.with(&new.1).warnings(root.with(&old), &format!("new volumes of template {name}"));
     let count = details.iter().filter(|it| it.template.as_deref() == Some(name)).count();

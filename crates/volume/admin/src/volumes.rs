@@ -320,9 +320,10 @@ pub async fn clone(
 /// What a user should know about a new clone of `snapshot`.
 pub async fn clone_warnings(local: &Local, snapshot: &SnapshotInfo, clone: VolumeId) -> Result<Vec<String>> {
     let cluster = &local.cluster;
-    let (origin, clone) = (info(cluster, snapshot.volume).await?, info(cluster, clone).await?);
-    let (before, after) =
-        (Protection::of_volume(cluster, &origin).await?, Protection::of_volume(cluster, &clone).await?);
+    let origin = info(cluster, snapshot.volume).await?;
+    let clone = info(cluster, clone).await?;
+    let before = Protection::of_volume(cluster, &origin).await?;
+    let after = Protection::of_volume(cluster, &clone).await?;
     Ok([
         after.warnings(before, "the clone"),
         inheritance::clone_notes(cluster, &origin, &clone).await?,
@@ -393,7 +394,9 @@ pub async fn rename(cluster: &Cluster, volume: VolumeId, name: String) -> Result
 
 /// Describes what shrinking a volume to `size` would lose: `volume vm1 from 2 GiB to 1 GiB and discard ...`.
 pub fn shrink_plan(info: &VolumeInfo, size: u64) -> String {
-    let (old, new, lost) = (format_size(info.size), format_size(size), format_size(info.size.saturating_sub(size)));
+    let old = format_size(info.size);
+    let new = format_size(size);
+    let lost = format_size(info.size.saturating_sub(size));
     format!("volume {} from {old} to {new} and discard its last {lost}", info.name)
 }
 
@@ -430,7 +433,8 @@ pub async fn shrink(
     check_not_of_s3(info)?;
     // A confirmation and the wait for the lease can take long.
     if open.size() != info.size || size >= info.size {
-        let (name, now) = (&info.name, format_size(open.size()));
+        let name = &info.name;
+        let now = format_size(open.size());
         return Err(Error::Refused(format!("volume {name} was resized to {now} in the meantime; it was not shrunk")));
     }
     let steps = async {

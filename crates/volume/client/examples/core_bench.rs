@@ -154,7 +154,8 @@ fn main() {
     let block = Buf::copy_from(&[7; 4096]);
     let sum = crc64(&block);
     let core = ClientCore::new(config, Rng::new(1));
-    let (links, events) = (BTreeMap::new(), VecDeque::new());
+    let links = BTreeMap::new();
+    let events = VecDeque::new();
     let mut bench = Bench { core, now: 1, spent: Span::ZERO, links, events, block: block.clone(), sum };
     bench.step(|core, now, out| core.step(now, Event::Start, out));
     bench.drain();

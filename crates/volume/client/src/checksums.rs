@@ -13,7 +13,8 @@ const PIECE_BLOCKS: usize = 64;
 pub(crate) fn compute(workers: Workers, data: &[Buf]) -> Vec<u64> {
     let mut checksums = Vec::with_capacity(data.iter().map(|buf| buf.len() / BLOCK_SIZE).sum());
     for buf in data {
-        let (blocks, start) = (buf.as_chunks::<BLOCK_SIZE>().0, checksums.len());
+        let blocks = buf.as_chunks::<BLOCK_SIZE>().0;
+        let start = checksums.len();
         checksums.resize(start + blocks.len(), 0);
         let pieces = blocks.chunks(PIECE_BLOCKS).zip(checksums[start..].chunks_mut(PIECE_BLOCKS));
         workers.for_each(pieces, |(blocks, sums)| {

@@ -366,7 +366,8 @@ impl ClientCore {
     fn look_after(&mut self, now: Now, out: &mut Effects, key: u64) {
         let Some(volume) = self.volumes.get_mut(key) else { return };
         if volume.death().is_some() {
-            let (id, refs) = (volume.id, volume.refs);
+            let id = volume.id;
+            let refs = volume.refs;
             if self.by_id.get(&id) == Some(&key) {
                 self.by_id.remove(&id);
             }
@@ -835,7 +836,8 @@ impl ClientCore {
     }
 
     fn note_session(&mut self) {
-        let (linked, failures) = (self.session.is_linked(), self.session.failed_attempts);
+        let linked = self.session.is_linked();
+        let failures = self.session.failed_attempts;
         if linked != std::mem::replace(&mut self.known_linked, linked) && linked {
             // News may have been missed meanwhile.
             self.servers.doubt_states();
@@ -875,7 +877,8 @@ impl ClientCore {
     /// The metadata servers hear how long the logs of all chunk servers are by now: these hold what is settled.
     fn report_logs(&mut self, now: Now, keys: BTreeSet<u64>, out: &mut Effects) {
         let marks = keys.into_iter().filter_map(|key| Some((key, self.volumes.get(key)?.unreported()?)));
-        let (marks, logs): (Vec<(u64, u64)>, _) = (marks.collect(), self.servers.all_news());
+        let marks: Vec<(u64, u64)> = marks.collect();
+        let logs = self.servers.all_news();
         if marks.is_empty() || logs.is_empty() {
             return self.on_reported(now, marks, true, out);
         }
@@ -886,9 +889,10 @@ impl ClientCore {
     fn on_reported(&mut self, now: Now, marks: Vec<(u64, u64)>, is_heard: bool, out: &mut Effects) {
         self.log_reports.answered();
         for (key, mark) in marks {
-            match is_heard {
-                true => self.with_volume(now, out, key, |volume, ctx| volume.on_reported(ctx, mark)),
-                false => self.log_reports.want(now.mono, &mut self.timers, key, false),
+            if is_heard {
+                self.with_volume(now, out, key, |volume, ctx| volume.on_reported(ctx, mark))
+            } else {
+                self.log_reports.want(now.mono, &mut self.timers, key, false)
             }
         }
     }

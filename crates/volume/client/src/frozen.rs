@@ -118,10 +118,12 @@ impl FrozenReads {
         self.turn = self.turn.wrapping_add(1);
         let Some(pending) = self.pending.get_mut(id) else { return };
         let entry = &pending.read.entry;
-        let (mut best, mut local) = (None, None);
+        let mut best = None;
+        let mut local = None;
         for step in 0..entry.replicas.len() {
             let position = (step + self.turn) % entry.replicas.len();
-            let (replica, slot) = (entry.replicas[position], position as u16);
+            let replica = entry.replicas[position];
+            let slot = position as u16;
             if replica.role != ReplicaRole::Current || pending.failed.iter().any(|(tried, _)| *tried == slot) {
                 continue;
             }
@@ -236,8 +238,11 @@ impl Pending {
 
     fn packet(&self) -> Packet {
         let FrozenRead { volume, epoch, ref entry, ref blocks, extents } = self.read;
-        let (chunk, version, since) = (entry.chunk, entry.version, entry.replicas[usize::from(self.asked)].since);
-        let (first_block, block_count) = (blocks.start, blocks.len() as u32);
+        let chunk = entry.chunk;
+        let version = entry.version;
+        let since = entry.replicas[usize::from(self.asked)].since;
+        let first_block = blocks.start;
+        let block_count = blocks.len() as u32;
         if extents {
             let request = CsRequest::FrozenExtents { chunk, volume, epoch, since, version, first_block, block_count };
             return Packet::call(&request);

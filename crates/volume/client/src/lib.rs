@@ -12,6 +12,8 @@
 //!
 //! Start at [`ClientCore`] for the state, at `volume/mod.rs` for the data path.
 
+#![warn(missing_docs)]
+
 mod checksums;
 mod close_report;
 pub mod cluster;

@@ -209,7 +209,8 @@ mod tests {
 
     #[test]
     fn many_chunks_that_cannot_follow_cost_one_call_in_two_minutes_and_hide_no_other() {
-        let (mut locality, mut calls) = (Locality { has_level: true, ..Locality::default() }, Vec::new());
+        let mut locality = Locality { has_level: true, ..Locality::default() };
+        let mut calls = Vec::new();
         for second in 0..400 {
             let places = (0..300).map(|index| (VolumeId(1), index)).chain((second >= 200).then_some(PLACE));
             places.for_each(|place| (0..4).for_each(|_| locality.heat(at(second), place, 0..1)));

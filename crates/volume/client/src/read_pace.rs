@@ -54,7 +54,8 @@ mod tests {
 
     /// Whether a server is prompt after each answer to eight reads that were sent together.
     fn verdicts(bytes: usize, each_us: u64) -> Vec<bool> {
-        let (mut pace, asked) = (ReadPace::default(), Asked(Instant(0), 0));
+        let mut pace = ReadPace::default();
+        let asked = Asked(Instant(0), 0);
         let answer = |count: u64| {
             let now = Instant(count * each_us * 1000);
             pace.answered(now, asked, bytes);
@@ -72,7 +73,8 @@ mod tests {
 
     #[test]
     fn a_server_that_owes_an_answer_is_not_prompt_and_a_slow_read_is_remembered_for_a_while() {
-        let (mut pace, asked) = (ReadPace::default(), Asked(Instant(0), 0));
+        let mut pace = ReadPace::default();
+        let asked = Asked(Instant(0), 0);
         let at = |ms: u64| Instant(ms * 1_000_000);
         assert!(pace.is_prompt(at(3), None) && !pace.is_prompt(at(3), Some(asked)));
         pace.answered(at(200), asked, 4096);

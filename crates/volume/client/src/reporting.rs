@@ -28,7 +28,8 @@ impl Reporting {
     pub fn start() -> Option<Rc<Self>> {
         metrics::is_enabled().then(|| {
             let now = clock::monotonic();
-            let (meters, ask_level_at) = (RefCell::new(ClientMeters::new(now)), Cell::new(Some(now)));
+            let meters = RefCell::new(ClientMeters::new(now));
+            let ask_level_at = Cell::new(Some(now));
             Rc::new(Self { meters, reporter: Reporter::start(), ask_level_at })
         })
     }

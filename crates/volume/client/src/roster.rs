@@ -73,7 +73,8 @@ async fn learn(client: &LocalClient, roster: &Roster) {
     if trust.learn(roster)
         && let Some(dir) = trust.dir().filter(|_| trust.host_key().is_some())
     {
-        let (dir, roster) = (dir.to_owned(), trust.roster());
+        let dir = dir.to_owned();
+        let roster = trust.roster();
         let written = tokio::task::spawn_blocking(move || files::write_roster(&dir, &roster));
         // A disk that hangs must not keep this process from learning of the next change.
         let written = tokio::time::timeout(PERIOD, written).await;

@@ -363,7 +363,9 @@ impl Servers {
     pub(crate) fn explain(&self, number: u32) -> String {
         let server = &self.servers[number as usize];
         let asked: Vec<String> = server.window.iter().flatten().map(|sent| format!("{:?}", sent.owner)).collect();
-        let (state, addr, waiting) = (server.state, server.addr, server.waiting.len());
+        let state = server.state;
+        let addr = server.addr;
+        let waiting = server.waiting.len();
         format!("link {state:?} to {addr:?}, asked [{}], {waiting} more to send", asked.join(", "))
     }
 
@@ -546,7 +548,8 @@ impl Servers {
             self.late_reads.arm(io);
         }
         packet.race.enter();
-        let (owner, queued) = (Some(owner), (now, self.load(number) as u32 + 1));
+        let owner = Some(owner);
+        let queued = (now, self.load(number) as u32 + 1);
         let server = self.at(number);
         server.waiting.push_back(Sent { packet, owner, at: now, delivered: 0, end: 0, ticket: None, queued, looks: 0 });
         match server.state {

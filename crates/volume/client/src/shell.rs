@@ -165,7 +165,8 @@ impl LocalClient {
     /// after [`ClientConfig::patience`], anything else after [`PATIENCE_MAX`]. Servers that are running and
     /// stall are waited for a minute, unless the patience is zero.
     pub async fn connect(config: ClientConfig) -> Result<Self, ConnectError> {
-        let (node, may_write) = (roster::node_of(&config), config.kind == SessionKind::Client);
+        let node = roster::node_of(&config);
+        let may_write = config.kind == SessionKind::Client;
         let trust = Trust::of(&config.key)?;
         let mut started = Self::start(config.clone(), false).await;
         if matches!(&started, Err(Unconnected { error: ConnectError::Unreachable { .. }, is_password_refused: true }))
@@ -192,7 +193,8 @@ impl LocalClient {
     }
 
     fn keep_following(&self, mut follower: Follower) {
-        let (weak, reactor) = (Rc::downgrade(&self.0), self.0.reactor.clone());
+        let weak = Rc::downgrade(&self.0);
+        let reactor = self.0.reactor.clone();
         let follow = async move {
             while let Some(client) = weak.upgrade().map(Self) {
                 // What fails is tried again at the next look.
@@ -292,8 +294,10 @@ impl LocalClient {
         patience: Duration,
         cluster: String,
     ) -> Result<(), ConnectError> {
-        let (begun, mut is_stall) = (cairn_env_real::clock::monotonic(), false);
-        let (mut waited, mut look_after) = (Duration::ZERO, CONNECT_LOOK_EVERY);
+        let begun = cairn_env_real::clock::monotonic();
+        let mut is_stall = false;
+        let mut waited = Duration::ZERO;
+        let mut look_after = CONNECT_LOOK_EVERY;
         loop {
             if let Ok(outcome) = runtime::timeout(look_after, &mut connected).await {
                 return outcome.unwrap_or_else(|_| Err(self.unreachable(cluster)));
@@ -363,7 +367,8 @@ impl LocalClient {
         let log = |error: &dyn std::fmt::Display| {
             cairn_env_real::log::write_line(&format!("could not save the addresses of the metadata servers: {error}"));
         };
-        let (files, servers) = (keep.files.clone(), kept.clone());
+        let files = keep.files.clone();
+        let servers = kept.clone();
         let write = move || files.keep_servers(&servers).unwrap_or_else(|error| log(&error));
         keep.background.borrow_mut().run(write).unwrap_or_else(|error| log(&error));
     }
@@ -513,7 +518,8 @@ impl LocalClient {
         rule: SizeRule,
         done: impl FnOnce(Result<LocalVolume, OpenError>) + 'static,
     ) {
-        let (client, done) = (Rc::downgrade(&self.0), Box::new(done) as Box<dyn FnOnce(_)>);
+        let client = Rc::downgrade(&self.0);
+        let done = Box::new(done) as Box<dyn FnOnce(_)>;
         self.open_unless_packed(volume, mode, rule, move |result| match (result, client.upgrade().map(Self)) {
             (Err(OpenError::Mds(MdsError::Packed(file))), Some(client)) => runtime::spawn(async move {
                 match crate::unpack::unpack(&client, file).await {
@@ -792,8 +798,10 @@ mod tests {
 
     #[test]
     fn opens_that_share_a_handle_all_hear_news_and_leave_nothing_behind() {
-        let (mut opens, handle) = (Opens::default(), VolumeHandle(7));
-        let (first, second) = (Rc::new(1), Rc::new(2));
+        let mut opens = Opens::default();
+        let handle = VolumeHandle(7);
+        let first = Rc::new(1);
+        let second = Rc::new(2);
         opens.add(handle, &first);
         opens.add(handle, &second);
         assert_eq!(opens.of(handle), [Rc::clone(&first), Rc::clone(&second)]);

@@ -63,7 +63,9 @@ mod tests {
     use cairn_wire::mds::{CsState, CsStats, Location};
 
     fn info(cs: u32, state: CsState) -> CsInfo {
-        let (addr, location, stats) = (([127, 0, 0, 1], 1).into(), Location::default(), CsStats::default());
+        let addr = ([127, 0, 0, 1], 1).into();
+        let location = Location::default();
+        let stats = CsStats::default();
         CsInfo { cs: CsId(cs), addr, location, tier: 0, state, draining: false, stats, repository: String::new() }
     }
 

@@ -44,15 +44,16 @@ async fn attempt(client: &LocalClient, file: InodeId) -> Result<(), MdsError> {
             return Err(MdsError::Refused(format!("{file} is encrypted: open it through a mount")));
         }
         let Some(pointer) = pointer else { return Ok(()) };
-        let (write, (done, written)) =
-            (BlockOp::Write { offset: 0, data: read(client, file, pointer).await?, fua: true }, oneshot::channel());
+        let write = BlockOp::Write { offset: 0, data: read(client, file, pointer).await?, fua: true };
+        let (done, written) = oneshot::channel();
         volume.submit(write, Box::new(|result| drop(done.send(result))));
         if let Err(error) = written.await.map_err(|_| MdsError::Unknown)? {
             return Err(MdsError::Refused(format!("{file} cannot be moved out of its pack: {error}")));
         }
         client.call(MdsRequest::SmallFile(SmallFileRequest::Unpack { file })).await.map(drop)
     };
-    let (outcome, (done, released)) = (moved.await, oneshot::channel::<()>());
+    let outcome = moved.await;
+    let (done, released) = oneshot::channel::<()>();
     volume.release_with(|| drop(done));
     let _ = released.await;
     outcome
@@ -70,14 +71,16 @@ async fn read(client: &LocalClient, file: InodeId, pointer: Pointer) -> Result<B
     let (None, [layer]) = (chain.marker, &chain.layers[..]) else {
         return Err(MdsError::Refused(format!("{file} is erasure-coded: open it through a mount")));
     };
-    let (volume, epoch) = (pointer.pack, layer.epoch);
+    let volume = pointer.pack;
+    let epoch = layer.epoch;
     let LayerReply::Map(Some(mut entries)) = ask(LayerRequest::Map { data: volume, epoch, index: 0, limit: 1 }).await?
     else {
         return Err(changed());
     };
     let start = u64::from(pointer.offset) + RECORD_HEADER_SIZE;
     let blocks = (start / BLOCK_SIZE_U64) as u32..pointer.end().div_ceil(BLOCK_SIZE_U64) as u32;
-    let (entry, (done, reply)) = (Rc::new(entries.pop().ok_or_else(changed)?), oneshot::channel());
+    let entry = Rc::new(entries.pop().ok_or_else(changed)?);
+    let (done, reply) = oneshot::channel();
     client.read_frozen(FrozenRead { volume, epoch, entry, blocks, extents: false }, Box::new(|it| drop(done.send(it))));
     match reply.await {
         Ok(FrozenReply::Data(data)) => Some(data.slice(start as usize % BLOCK_SIZE, pointer.len as usize))

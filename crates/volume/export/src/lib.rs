@@ -7,6 +7,8 @@
 //! # Ok(()) }
 //! ```
 
+#![warn(missing_docs)]
+
 pub mod keys;
 
 pub use cairn_layers::{Cluster, Error, FileHolder, Volume, packs};
@@ -43,9 +45,10 @@ impl Backend for Real {
     }
 
     fn open(&self, data: VolumeId, mode: LeaseMode, as_layer: bool, done: LeaseDone) {
-        match as_layer {
-            true => self.0.open_layer_with(data, mode, as_lease(done)),
-            false => self.0.open_with(data, mode, SizeRule::Fixed, as_lease(done)),
+        if as_layer {
+            self.0.open_layer_with(data, mode, as_lease(done))
+        } else {
+            self.0.open_with(data, mode, SizeRule::Fixed, as_lease(done))
         }
     }
 

@@ -56,7 +56,8 @@ pub(crate) struct Forwarder {
 
 impl Forwarder {
     pub fn connect(gateway: Rc<Shared>, volume: VolumeId, holder: &HolderRecord, term: u64) -> Self {
-        let (link, now) = (gateway.links.connect(holder.addr), monotonic());
+        let link = gateway.links.connect(holder.addr);
+        let now = monotonic();
         Self {
             attach: ForwardRequest::Attach { volume, term, gateway: gateway.id, generation: link.0 },
             gateway,
@@ -96,9 +97,11 @@ impl Forwarder {
     }
 
     pub fn send(&self, pending: Pending) {
-        let ((action, payload), (heard, clock)) = (pending.action.encode(), self.heard.get());
+        let (action, payload) = pending.action.encode();
+        let (heard, clock) = self.heard.get();
         let sent_ns = clock.saturating_add(monotonic().saturating_since(heard).as_nanos() as u64);
-        let (nexus, (payload, checksum)) = (Nexus::clone(&pending.nexus), sealed(&payload));
+        let nexus = Nexus::clone(&pending.nexus);
+        let (payload, checksum) = sealed(&payload);
         assert!(self.is_attached.get(), "a command is forwarded before the holder has ended the earlier link");
         self.gateway.links.send(
             self.link,
@@ -106,7 +109,8 @@ impl Forwarder {
             &ForwardRequest::Run { nexus, sent_ns, action, checksum },
             payload,
         );
-        let (at, size) = (monotonic(), pending.action.size());
+        let at = monotonic();
+        let size = pending.action.size();
         let ticket = (size > 0).then(|| self.window.borrow_mut().take(at, size));
         self.unanswered.set(self.unanswered.get() + size);
         self.sent.borrow_mut().insert(pending.id, Sent { pending, at, ticket });

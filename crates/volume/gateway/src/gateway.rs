@@ -197,7 +197,8 @@ impl Shared {
                 sleep(TICK).await;
             }
             for path in self.all_paths() {
-                let (key, volume) = (Change::Key(holder_key(path.volume)), Change::Volume(path.volume));
+                let key = Change::Key(holder_key(path.volume));
+                let volume = Change::Volume(path.volume);
                 if ports_changed || changes.changes.iter().any(|(_, change)| *change == key || *change == volume) {
                     path.wake.notify_one();
                 }
@@ -288,8 +289,8 @@ impl Gateway {
         Box::pin(async move {
             let GatewayOptions { protocol, portals, link_ip } = options;
             let site = Site::new(local);
-            let (store, changes) =
-                (site.store.clone(), site.handle.subscribe_keys_and_volumes(&[&prefix(protocol), HOLDERS]).await?);
+            let store = site.store.clone();
+            let changes = site.handle.subscribe_keys_and_volumes(&[&prefix(protocol), HOLDERS]).await?;
             let id = u64::from_le_bytes(cairn_env_real::random_bytes());
             let cluster = local.client.cluster().ok_or(Error::Stopped)?;
             let links =

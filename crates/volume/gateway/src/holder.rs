@@ -161,7 +161,8 @@ impl Holder {
                 done(Some(Ok(Output::Reservations(state))));
             }
             Action::Reserve(command) => {
-                let (holder, nexus) = (Rc::clone(self), nexus.clone());
+                let holder = Rc::clone(self);
+                let nexus = nexus.clone();
                 cairn_env_real::runtime::spawn(async move { done(holder.reserve(&nexus, command).await) });
             }
         }
@@ -177,7 +178,8 @@ impl Holder {
             *fua |= writes_through;
         }
         self.is_dirty.set(self.is_dirty.get() || (!writes_through && is_write(&op)));
-        let (holder, batch) = (Rc::clone(self), Rc::clone(&self.in_flight.borrow()));
+        let holder = Rc::clone(self);
+        let batch = Rc::clone(&self.in_flight.borrow());
         let finish = move |result: BlockResult| {
             let attempt = match result {
                 Err(BlockError::Fenced | BlockError::Closed) => None,
@@ -212,7 +214,8 @@ impl Holder {
             Err(refusal) => return Some(Err(refusal.into())),
         };
         if state != before {
-            let (key, batch) = (reservations_key(self.id), Batch::new().expect(holder_key(self.id), self.term));
+            let key = reservations_key(self.id);
+            let batch = Batch::new().expect(holder_key(self.id), self.term);
             let is_empty = state.registrations.is_empty() && state.legacy_holder.is_none();
             let batch = if is_empty { batch.delete(key) } else { batch.put(key, &StoredReservations(state.clone())) };
             if self.gateway.store.commit(batch).await.is_err() {
@@ -275,7 +278,8 @@ impl Holder {
             return false;
         }
         assert!(self.writes_through(), "rule 2: a holder caches writes while a gateway forwards to it");
-        let (holder, id) = (Rc::clone(self), frame.id);
+        let holder = Rc::clone(self);
+        let id = frame.id;
         self.run(&nexus, action, move |attempt| {
             if let Some((answer, pieces)) = attempt.map(ForwardAnswer::encode) {
                 let (answer, payload) = answer.seal(&pieces);
@@ -309,7 +313,8 @@ mod tests {
                 "reservation":{{"kind":"WriteExclusive","holder":{nexus}}},"legacy_holder":null}}"#
         );
         let state: Reservations = serde_json::from_str(&json).unwrap();
-        let (holder, other) = (serde_json::from_str(nexus).unwrap(), Nexus { initiator: "b".into(), port: 1 });
+        let holder = serde_json::from_str(nexus).unwrap();
+        let other = Nexus { initiator: "b".into(), port: 1 };
         assert_eq!([state.allows(&holder, true), state.allows(&other, true)], [true, false]);
     }
 }

@@ -65,7 +65,8 @@ impl Links {
         addr: SocketAddr,
         listen: Vec<TcpListener>,
     ) -> io::Result<Self> {
-        let (key, cluster_name) = (config.key.clone(), config.cluster_name.clone());
+        let key = config.key.clone();
+        let cluster_name = config.cluster_name.clone();
         let identity = Identity { key, cluster_name, cluster: Some(cluster), node: node_of(gateway) };
         let options = ReactorOptions::default();
         let config = ReactorConfig { identity, listen, disks: Vec::new(), options };

@@ -10,7 +10,6 @@ use futures::future::{LocalBoxFuture, ready};
 use std::cell::RefCell;
 use std::rc::Rc;
 
-/// See the module.
 pub struct LocalUnit {
     device: Rc<dyn BlockDevice>,
     identity: [u8; 16],

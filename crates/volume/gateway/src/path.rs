@@ -100,7 +100,9 @@ impl Path {
 
     fn add(self: &Rc<Self>, nexus: &Rc<Nexus>, action: Action, abort: Abort, waiter: Waiter) {
         self.last_id.set(self.last_id.get() + ID_STEP);
-        let (id, nexus, arrived) = (self.last_id.get(), Rc::clone(nexus), self.gateway.now());
+        let id = self.last_id.get();
+        let nexus = Rc::clone(nexus);
+        let arrived = self.gateway.now();
         let pending = Pending { id, nexus, action, abort, arrived, interrupted: None, waiter };
         // Flushes and reservations need no room on the link, and depend on no command that has not been answered.
         let may_overtake = !matches!(&pending.action, Action::Block(op) if !matches!(op, BlockOp::Flush));
@@ -144,7 +146,8 @@ impl Path {
                 forwarder.send(piece);
             }
             Route::Local(holder) => {
-                let (path, nexus) = (Rc::clone(self), Rc::clone(&pending.nexus));
+                let path = Rc::clone(self);
+                let nexus = Rc::clone(&pending.nexus);
                 holder.run(&nexus, pending.action.clone(), move |attempt| match attempt {
                     Some(outcome) => pending.finish(outcome),
                     None => {
@@ -183,7 +186,8 @@ impl Path {
         let Some(forwarder) = self.forwarder() else { return };
         self.route.take();
         self.obstacle.replace(format!("the link to the gateway that holds it failed: {why}"));
-        let (mut unanswered, now) = (forwarder.close(), self.gateway.now());
+        let mut unanswered = forwarder.close();
+        let now = self.gateway.now();
         unanswered.values_mut().for_each(|pending| pending.interrupted = Some(now));
         self.waiting.borrow_mut().append(&mut unanswered);
         self.wake.notify_one();
@@ -347,7 +351,8 @@ impl Unit for PathUnit {
     fn reservations(&self) -> LocalBoxFuture<'static, Result<Reservations, UnitError>> {
         // Initiators must be able to find and probe a path before a failover makes it serve.
         if self.path.is_standby.get() {
-            let (store, volume) = (self.path.gateway.store.clone(), self.path.volume);
+            let store = self.path.gateway.store.clone();
+            let volume = self.path.volume;
             return Box::pin(async move {
                 read_reservations(&store, volume).await.map_err(|error| UnitError::Unavailable(error.to_string()))
             });

@@ -33,9 +33,11 @@ pub(crate) struct Pending {
 
 /// Two completions that complete `done` once both are called, with the data of the first before that of the second.
 fn in_halves(done: UnitDone) -> [UnitDone; 2] {
-    let (done, earlier) = (Rc::new(Cell::new(Some(done))), Rc::new(Cell::new(None)));
+    let done = Rc::new(Cell::new(Some(done)));
+    let earlier = Rc::new(Cell::new(None));
     [true, false].map(|is_first| -> UnitDone {
-        let (done, earlier) = (Rc::clone(&done), Rc::clone(&earlier));
+        let done = Rc::clone(&done);
+        let earlier = Rc::clone(&earlier);
         Box::new(move |own| {
             let Some(other) = earlier.take() else { return earlier.set(Some(own)) };
             let whole = match if is_first { (own, other) } else { (other, own) } {
@@ -65,7 +67,8 @@ impl Pending {
                 (BlockOp::Read { offset, len: size as u32 }, rest)
             }
             Action::Block(BlockOp::Write { offset, ref data, fua }) => {
-                let (piece, data) = (data.slice(0, size), data.slice(size, data.len() - size));
+                let piece = data.slice(0, size);
+                let data = data.slice(size, data.len() - size);
                 let rest = BlockOp::Write { offset: offset + size as u64, data, fua };
                 (BlockOp::Write { offset, data: piece, fua }, rest)
             }
@@ -76,7 +79,8 @@ impl Pending {
         };
         let [first, second] = in_halves(done).map(Waiter::Block);
         let part = |id, op, waiter| {
-            let (nexus, abort) = (Rc::clone(&nexus), abort.clone());
+            let nexus = Rc::clone(&nexus);
+            let abort = abort.clone();
             Self { id, nexus, action: Action::Block(op), abort, arrived, interrupted, waiter }
         };
         (part(id, piece, first), Some(part(id + size.div_ceil(BLOCK_SIZE) as u64, rest, second)))
@@ -109,9 +113,11 @@ mod tests {
     use cairn_env::Buf;
 
     fn read(len: u32, done: UnitDone) -> Pending {
-        let (nexus, action) =
-            (Rc::new(Nexus { initiator: String::new(), port: 0 }), BlockOp::Read { offset: 512, len });
-        let (abort, arrived, waiter) = (Abort::default(), Instant(0), Waiter::Block(done));
+        let nexus = Rc::new(Nexus { initiator: String::new(), port: 0 });
+        let action = BlockOp::Read { offset: 512, len };
+        let abort = Abort::default();
+        let arrived = Instant(0);
+        let waiter = Waiter::Block(done);
         Pending { id: ID_STEP, nexus, action: Action::Block(action), abort, arrived, interrupted: None, waiter }
     }
 
@@ -120,7 +126,8 @@ mod tests {
         for failing in [None, Some(1)] {
             let outcome = Rc::new(Cell::new(None));
             let noted = Rc::clone(&outcome);
-            let (mut rest, mut pieces) = (Some(read(20_000, Box::new(move |it| noted.set(Some(it))))), Vec::new());
+            let mut rest = Some(read(20_000, Box::new(move |it| noted.set(Some(it)))));
+            let mut pieces = Vec::new();
             while let Some(pending) = rest {
                 let piece;
                 (piece, rest) = pending.split(9000);

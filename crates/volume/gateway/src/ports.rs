@@ -106,7 +106,8 @@ impl OwnPort {
             };
             record.id = id;
             let revision = known.iter().find(|port| port.record.id == id).map_or(0, |port| port.revision);
-            let (known, up) = (key(protocol, "known", id), key(protocol, "up", id));
+            let known = key(protocol, "known", id);
+            let up = key(protocol, "up", id);
             match store
                 .commit(Batch::new().expect(&known, revision).put(known, &record).put_ephemeral(up, &record))
                 .await

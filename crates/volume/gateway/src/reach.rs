@@ -65,7 +65,8 @@ mod tests {
 
     #[test]
     fn a_path_without_metadata_is_reachable_for_as_long_as_reads_succeed() {
-        let (prober, at) = (Prober::default(), |seconds| Instant(0) + Duration::from_secs(seconds));
+        let prober = Prober::default();
+        let at = |seconds| Instant(0) + Duration::from_secs(seconds);
         let tick = |seconds, is_served| (prober.tick(at(seconds), is_served, true).is_some(), prober.reach.get());
         assert_eq!([tick(10, true), tick(11, false)], [(false, Reach::Full), (true, Reach::Doubtful)]);
         prober.probed(at(14), true);

@@ -46,7 +46,8 @@ fn failed(text: String) -> Error {
 }
 
 pub(crate) async fn run(path: Rc<Path>) {
-    let (mut logged, mut pause) = (String::new(), RETRY_FIRST);
+    let mut logged = String::new();
+    let mut pause = RETRY_FIRST;
     while path.is_wanted() {
         let begun = monotonic();
         let outcome = take_role(&path).await;
@@ -90,7 +91,8 @@ async fn read_volume(path: &Path) -> Result<VolumeInfo, Error> {
 }
 
 async fn take_role(path: &Rc<Path>) -> Result<Turn, Error> {
-    let (gateway, key) = (&path.gateway, holder_key(path.volume));
+    let gateway = &path.gateway;
+    let key = holder_key(path.volume);
     let info = read_volume(path).await?;
     // Initiators would take a former secondary for a path to its primary.
     if gateway.protocol != "nbd" && gateway.identity(path.volume).await? != path.identity {
@@ -128,7 +130,8 @@ async fn take_role(path: &Rc<Path>) -> Result<Turn, Error> {
         gateway.site.local.client.contest(client, false);
         return Ok(Turn::Held(failed(format!("it is in use by {client}, which does not share it"))));
     }
-    let (protocol, port) = (gateway.protocol.to_owned(), gateway.port());
+    let protocol = gateway.protocol.to_owned();
+    let port = gateway.port();
     let record = HolderRecord { gateway: gateway.id, addr: gateway.links.addr, protocol, port };
     let term = gateway.store.commit(Batch::new().expect(&key, revision).put_ephemeral(&key, &record)).await?;
     let outcome = hold(path, term).await;
@@ -146,7 +149,8 @@ fn contest(path: &Path, info: &VolumeInfo) {
 
 /// Commands wait for a failover, unless the primary is connected: then the initiator should use its path instead.
 async fn stand_by(path: &Path) -> Result<(), Error> {
-    let (gateway, why) = (&path.gateway, "it is the secondary of a mirror, so this path stands by");
+    let gateway = &path.gateway;
+    let why = "it is the secondary of a mirror, so this path stands by";
     path.set_optimized_port(None);
     path.obstacle.replace(why.to_owned());
     let progress = gateway.store.get::<Progress>(&Keys::of(path.volume).progress).await?;
@@ -180,13 +184,15 @@ async fn hold(path: &Rc<Path>, term: u64) -> Result<(), Error> {
 }
 
 async fn serve(path: &Rc<Path>, term: u64, volume: cairn_access::Attachment) -> Result<(), Error> {
-    let (gateway, key) = (&path.gateway, holder_key(path.volume));
+    let gateway = &path.gateway;
+    let key = holder_key(path.volume);
     // The lease may have been granted to a later session than the record belongs to.
     gateway.store.commit(Batch::new().expect(&key, term)).await?;
     let reservations = read_reservations(&gateway.store, path.volume).await?;
     let woken = Rc::downgrade(path);
     volume.on_lost(move || woken.upgrade().iter().for_each(|path| path.wake.notify_one()));
-    let (role, events) = ((path.volume, term), Rc::clone(path));
+    let role = (path.volume, term);
+    let events = Rc::clone(path);
     let holder = Holder::new(Rc::clone(gateway), events, role, volume, reservations);
     path.route.replace(Some(Route::Local(Rc::clone(&holder))));
     path.set_optimized_port(Some(gateway.port()));
@@ -210,7 +216,8 @@ async fn serve(path: &Rc<Path>, term: u64, volume: cairn_access::Attachment) -> 
 }
 
 async fn forward(path: &Rc<Path>, held: &Stored<HolderRecord>) -> Result<(), Error> {
-    let (gateway, holder) = (&path.gateway, &held.value);
+    let gateway = &path.gateway;
+    let holder = &held.value;
     let forwarder = Rc::new(Forwarder::connect(Rc::clone(gateway), path.volume, holder, held.revision));
     path.previous.take();
     gateway.route(forwarder.link, path);

@@ -21,7 +21,8 @@ pub(crate) fn submit(unit: &dyn Unit, nexus: &Rc<Nexus>, op: BlockOp, abort: &Ab
         return done(Err(BlockError::OutOfRange { offset, len: len as u64, size: unit.size() }.into()));
     }
     let start = |(at, len): (usize, usize)| {
-        let (offset, (sender, outcome)) = (offset + at as u64, oneshot::channel());
+        let offset = offset + at as u64;
+        let (sender, outcome) = oneshot::channel();
         let piece = match &op {
             BlockOp::Write { data, fua, .. } => BlockOp::Write { offset, data: data.slice(at, len), fua: *fua },
             _ => BlockOp::Read { offset, len: len as u32 },

@@ -68,7 +68,8 @@ pub(crate) fn zeros(blocks: &Blocks) -> Buf {
 }
 
 pub(crate) fn concat(pieces: &[Buf]) -> BufMut {
-    let (mut whole, mut at) = (BufMut::recycled(pieces.iter().map(|piece| piece.len()).sum()), 0);
+    let mut whole = BufMut::recycled(pieces.iter().map(|piece| piece.len()).sum());
+    let mut at = 0;
     for piece in pieces {
         whole[at..at + piece.len()].copy_from_slice(piece);
         at += piece.len();

@@ -74,7 +74,8 @@ impl Geometry {
     }
 
     pub(crate) fn address(&self, packed: u64) -> Address {
-        let (stripe, within) = (packed / self.width(), packed % self.width());
+        let stripe = packed / self.width();
+        let within = packed % self.width();
         let block = (stripe % self.stripes + 1) * self.strip + within % self.strip;
         Address { group: stripe / self.stripes, position: (within / self.strip) as usize, block }
     }
@@ -144,7 +145,8 @@ impl IndexPage {
     /// Reads a page of a layer that has `blocks` in all. Returns none if it cannot be one.
     pub(crate) fn decode(page: &[u8], blocks: u64) -> Option<Self> {
         let word = |at: usize| u64::from_le_bytes(page[at..at + 8].try_into().expect("eight bytes"));
-        let (first, bits): (_, [u64; WORDS]) = (word(8), std::array::from_fn(|index| word(BITMAP_OFFSET + 8 * index)));
+        let first = word(8);
+        let bits: [u64; WORDS] = std::array::from_fn(|index| word(BITMAP_OFFSET + 8 * index));
         let mut count = 0;
         let ranks = bits.map(|word| {
             count += word.count_ones() as u16;
@@ -158,7 +160,8 @@ impl IndexPage {
 
     /// A valid page, with those of `stripes` pruned that it has blocks of. A stripe has `width` blocks.
     pub(crate) fn prune(&self, stored: &[u8], stripes: &RangeSet<u64>, width: u64) -> Buf {
-        let (mut page, packed) = (BufMut::copy_from(stored), self.packed(&(0..PAGE_SPAN)));
+        let mut page = BufMut::copy_from(stored);
+        let packed = self.packed(&(0..PAGE_SPAN));
         let own = packed.start / width..packed.end.div_ceil(width);
         for stripe in own.clone().filter(|stripe| stripes.contains(stripe)) {
             page[..8].copy_from_slice(&PRUNED_MAGIC);
@@ -176,7 +179,8 @@ impl IndexPage {
     pub(crate) fn kept(&self, blocks: Blocks, width: u64) -> impl Iterator<Item = (u64, Blocks)> + '_ {
         self.present(blocks).flat_map(move |run| {
             let packed = self.packed(&run);
-            let (first_block, first_number) = (run.start, packed.start);
+            let first_block = run.start;
+            let first_number = packed.start;
             let address = move |number: u64| first_block + (number - first_number);
             let parts = blocks::split(packed, width).filter(move |part| !self.is_pruned(part.start, width));
             parts.map(move |part| (part.start / width, address(part.start)..address(part.end)))
@@ -260,7 +264,8 @@ mod tests {
 
     #[test]
     fn a_shard_marks_only_the_stripes_of_its_group() {
-        let (geometry, mut header) = (Geometry::new(Encoding { data: 2, parity: 1 }, 1 << 20), [0; BLOCK_SIZE]);
+        let geometry = Geometry::new(Encoding { data: 2, parity: 1 }, 1 << 20);
+        let mut header = [0; BLOCK_SIZE];
         geometry.mark(1, &mut header, &[0..31, 62..70].into());
         assert_eq!(header, [0; BLOCK_SIZE]);
         geometry.mark(1, &mut header, &[30..33, 61..70].into());

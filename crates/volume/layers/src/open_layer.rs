@@ -88,9 +88,10 @@ impl OpenLayer {
         // Wrapped in the callback, so that the lease goes back if nobody waits for it any more.
         let opened = callback(|done| {
             let wrap = move |lease: Result<_, _>| done(lease.map(|lease| Self::new(data, lease)));
-            match is_quiet {
-                true => cluster.backend().open_quietly(data, mode, Box::new(wrap)),
-                false => cluster.backend().open(data, mode, as_layer, Box::new(wrap)),
+            if is_quiet {
+                cluster.backend().open_quietly(data, mode, Box::new(wrap))
+            } else {
+                cluster.backend().open(data, mode, as_layer, Box::new(wrap))
             }
         });
         Ok(opened.await??)
@@ -186,7 +187,8 @@ impl OpenLayer {
         mode: WriteMode,
         is_discard: bool,
     ) -> Result<(), Error> {
-        let (mut whole, fua) = (blocks.clone(), mode.fua);
+        let mut whole = blocks.clone();
+        let fua = mode.fua;
         if self.has_parent() {
             let edges;
             (whole, edges) = blocks::granules(&blocks);
@@ -210,7 +212,8 @@ impl OpenLayer {
 
     /// Removes blocks from this layer, so that those of its ancestors show.
     pub(crate) async fn unmap(&self, blocks: Blocks, fua: bool, is_discard: bool) -> Result<(), Error> {
-        let (offset, len) = (blocks.start * BLOCK_SIZE_U64, blocks::bytes(&blocks));
+        let offset = blocks.start * BLOCK_SIZE_U64;
+        let len = blocks::bytes(&blocks);
         let op = if is_discard { BlockOp::Discard { offset, len } } else { BlockOp::WriteZeroes { offset, len, fua } };
         self.run(op).await.map(drop)
     }
@@ -225,7 +228,8 @@ impl OpenLayer {
 
     /// A lost page is replaced if nothing that it said matters any more.
     async fn white_out(&self, blocks: Blocks, end: u64) -> Result<(), Error> {
-        let (_guard, number) = (self.whiteout_lock.lock().await, blocks.start / WINDOW);
+        let _guard = self.whiteout_lock.lock().await;
+        let number = blocks.start / WINDOW;
         let is_all = blocks.start == number * WINDOW && blocks.end >= end.min((number + 1) * WINDOW);
         let (old, blocks) = match self.load_page(number).await {
             // What a shrink has cut off stays hidden too.

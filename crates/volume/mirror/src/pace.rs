@@ -123,7 +123,8 @@ mod tests {
 
     #[test]
     fn a_new_rate_shortens_the_wait_for_bytes_that_were_already_sent() {
-        let (mut throttle, now) = (Throttle::default(), Instant(0));
+        let mut throttle = Throttle::default();
+        let now = Instant(0);
         throttle.set_rate(now, 1000);
         throttle.charge(now, 8000);
         assert_eq!(throttle.wait(now + Duration::from_secs(2)), Duration::from_secs(6));
@@ -135,7 +136,8 @@ mod tests {
 
     #[test]
     fn a_long_pause_earns_only_a_short_burst() {
-        let (mut throttle, later) = (Throttle::default(), Instant(0) + Duration::from_secs(3600));
+        let mut throttle = Throttle::default();
+        let later = Instant(0) + Duration::from_secs(3600);
         throttle.set_rate(Instant(0), 1000);
         throttle.charge(later, 1200);
         assert_eq!(throttle.wait(later), Duration::from_secs(1));

@@ -27,12 +27,10 @@ pub struct Token {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Stance {
-    /// The primary.
     Primary {
         /// It asks that this round and all earlier ones be revoked.
         revoked: u64,
     },
-    /// The secondary.
     Secondary {
         /// Its round, if this witness may promote it.
         round: Option<u64>,
@@ -44,11 +42,9 @@ pub enum Stance {
 /// The durable state of a side.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Report {
-    /// Its generation.
     pub generation: u64,
     /// The token of the last verdict, if the state was read after that.
     pub token: Option<Token>,
-    /// Its role.
     pub stance: Stance,
     /// Of a primary: its cluster has been unable to write to it for [`crate::STALL_GRACE`].
     #[serde(default)]
@@ -199,7 +195,8 @@ impl Entry {
 
     /// Takes the generation and the token of a report.
     fn note(&mut self, now: Instant, report: &Report) -> Option<&'static str> {
-        let (was_confirmed, mut news) = (self.is_confirmed(), None);
+        let was_confirmed = self.is_confirmed();
+        let mut news = None;
         self.touched = now;
         if report.generation > self.generation {
             news = (self.generation > 0).then_some("the primary has changed sides");

@@ -5,8 +5,6 @@
 //! Front ends use it through `cairn-access`, and the bridge for the rest. Everything runs on the client's thread,
 //! through a [`Site`].
 
-#![expect(missing_docs, reason = "the pages of the formats describe the fields of records and messages")]
-
 pub mod continuity;
 pub mod manager;
 pub mod mirror;

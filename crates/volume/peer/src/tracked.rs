@@ -25,7 +25,8 @@ impl Site {
 
     /// The record of a volume. One without a record is a primary with its own global id.
     pub async fn tracked(&self, info: &VolumeInfo) -> Result<Tracked> {
-        let (global_id, name) = (GlobalId { cluster: self.id(), id: info.volume.0 }.to_string(), info.name.clone());
+        let global_id = GlobalId { cluster: self.id(), id: info.volume.0 }.to_string();
+        let name = info.name.clone();
         Ok(match get(&self.store, info.volume).await? {
             Some(tracked) => Tracked { name, ..tracked },
             None => Tracked::new(info.volume, global_id, name),
@@ -42,7 +43,8 @@ impl Site {
 
     /// The volume with a global id. Names and tags play no part, because users choose those.
     pub async fn find(&self, global_id: &str) -> Result<Option<Tracked>> {
-        let (parsed, prefix) = (parse_id(global_id)?, locks::alias_prefix(global_id));
+        let parsed = parse_id(global_id)?;
+        let prefix = locks::alias_prefix(global_id);
         let aliases = self.store.list::<Mark>(&prefix).await?;
         let aliased = aliases.iter().filter_map(|alias| alias.key[prefix.len()..].parse().ok());
         for id in (parsed.cluster == self.id()).then_some(parsed.id).into_iter().chain(aliased) {
@@ -77,7 +79,9 @@ impl Site {
             bandwidth_limit: Some(details.limits.bandwidth),
             encoding: details.encoding,
         };
-        let (global_id, template, tags) = (tracked.global_id.clone(), details.template, details.tags);
+        let global_id = tracked.global_id.clone();
+        let template = details.template;
+        let tags = details.tags;
         let is_home = tracked.home.is_none();
         Ok(Description {
             global_id,

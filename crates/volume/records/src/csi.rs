@@ -1,7 +1,5 @@
 //! The Kubernetes nodes that may use a volume. Format: `docs/formats/csi.md`.
 
-#![expect(missing_docs, reason = "the page of the format describes the fields")]
-
 use cairn_service::Record;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;

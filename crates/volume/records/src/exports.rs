@@ -1,7 +1,5 @@
 //! The volumes and snapshots that peers may attach. Format: `docs/formats/bridge.md`.
 
-#![expect(missing_docs, reason = "the page of the format describes the fields")]
-
 use crate::tracked;
 use cairn_service::Record;
 use cairn_types::{LayerId, VolumeId};
@@ -31,7 +29,9 @@ pub fn key(peer: &str, global_id: &str) -> String {
 
 impl Export {
     pub fn of(volume: &tracked::Tracked, peer: &str, read_only: bool) -> Self {
-        let (peer, global_id, name) = (peer.to_owned(), volume.global_id.clone(), volume.name.clone());
+        let peer = peer.to_owned();
+        let global_id = volume.global_id.clone();
+        let name = volume.name.clone();
         Self { peer, global_id, name, volume: volume.volume, layer: None, read_only, is_for_move: false }
     }
 

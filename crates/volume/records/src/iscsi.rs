@@ -1,7 +1,5 @@
 //! iSCSI targets and their LUNs. Format: `docs/formats/iscsi.md`.
 
-#![expect(missing_docs, reason = "the page of the format describes the fields")]
-
 use cairn_service::{Error, Record};
 use cairn_types::Network;
 use cairn_wire::mds::MdsError;

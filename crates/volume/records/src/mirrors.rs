@@ -1,7 +1,5 @@
 //! The records of a mirrored volume. Format: `docs/formats/mirror.md`.
 
-#![expect(missing_docs, reason = "the page of the format describes the fields")]
-
 use crate::recovery::TransferProgress;
 use crate::tracked::Tracked;
 use crate::volumes::identity_key;
@@ -305,7 +303,8 @@ impl Pair {
 
     /// Adds the record to a batch, on condition that it has not changed since it was read.
     pub fn write(&self, batch: Batch) -> Batch {
-        let (keys, is_primary) = (self.keys(), self.side.is_primary());
+        let keys = self.keys();
+        let is_primary = self.side.is_primary();
         batch.expect(&keys.pair, self.revision).put(keys.pair, self).put(keys.mirrored, &Mirrored { is_primary })
     }
 

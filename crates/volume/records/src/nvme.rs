@@ -1,7 +1,5 @@
 //! NVMe subsystems and their namespaces. Format: `docs/formats/nvme.md`.
 
-#![expect(missing_docs, reason = "the page of the format describes the fields")]
-
 use cairn_service::Record;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;

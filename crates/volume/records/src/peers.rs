@@ -1,7 +1,5 @@
 //! The other clusters that this one knows. Format: `docs/formats/bridge.md`.
 
-#![expect(missing_docs, reason = "the page of the format describes the fields")]
-
 use cairn_service::Record;
 use serde::{Deserialize, Serialize};
 

@@ -1,7 +1,5 @@
 //! The iSCSI and NVMe/TCP gateways, each under its port id. Format: `docs/formats/multipath.md`.
 
-#![expect(missing_docs, reason = "the page of the format describes the fields")]
-
 use cairn_service::Record;
 use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;

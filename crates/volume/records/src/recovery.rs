@@ -1,7 +1,5 @@
 //! The parts of a volume's role that also travel between clusters. Format: `docs/formats/bridge.md`.
 
-#![expect(missing_docs, reason = "the page of the format describes the fields")]
-
 use cairn_types::ClusterId;
 use cairn_wire::mds::layers::{Continuity, SnapshotLabel};
 use serde::{Deserialize, Serialize};
@@ -62,7 +60,6 @@ pub struct Sibling {
     pub is_pinned: bool,
 }
 
-/// A snapshot.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Label {
     pub name: String,
@@ -121,7 +118,8 @@ mod tests {
 
     #[test]
     fn a_resumed_writer_ends_the_continuity_of_readers_only() {
-        let (here, there) = (ClusterId([1; 16]), ClusterId([2; 16]));
+        let here = ClusterId([1; 16]);
+        let there = ClusterId([2; 16]);
         let at = |cluster, writer, content| Baseline::Recorded(cluster, Continuity { writer, content });
         let both = |now| [false, true].map(|read_only| at(here, 5, 5).is_continued_by(now, read_only));
         assert_eq!(both(at(here, 5, 5)), [Some(true); 2]);

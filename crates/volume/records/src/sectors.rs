@@ -48,7 +48,8 @@ pub async fn of(cluster: &Cluster, volume: VolumeId) -> Result<Option<&'static s
 /// The sector size for a new export: the one that is wanted, or else the volume's own. One that would make the
 /// volume's data unreadable is refused.
 pub async fn choose(cluster: &Cluster, info: &VolumeInfo, wanted: Option<&str>) -> Result<&'static str> {
-    let (own, wanted) = (of(cluster, info.volume).await?, wanted.and_then(known));
+    let own = of(cluster, info.volume).await?;
+    let wanted = wanted.and_then(known);
     if let Some((own, wanted)) = own.zip(wanted).filter(|(own, wanted)| logical_size(own) != logical_size(wanted))
         && (info.chunks > 0 || cluster.details(&[info.volume]).await?.remove(0).parent.is_some())
     {
@@ -95,8 +96,9 @@ pub async fn inherit(cluster: &Cluster, origin: &VolumeInfo, change: &mut Volume
 /// Refuses a value of the tag that is no sector size.
 pub fn check(change: &VolumeChange) -> Result<()> {
     let is_wrong = |(key, value): &(String, Option<String>)| key == TAG && value.iter().any(|it| known(it).is_none());
-    match change.tags.iter().any(is_wrong) {
-        true => Err(Error::Invalid(format!("the tag {TAG} is one of {}", SIZES.join(", ")))),
-        false => Ok(()),
+    if change.tags.iter().any(is_wrong) {
+        Err(Error::Invalid(format!("the tag {TAG} is one of {}", SIZES.join(", "))))
+    } else {
+        Ok(())
     }
 }

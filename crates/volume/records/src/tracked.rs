@@ -1,7 +1,5 @@
 //! The role of a volume that other clusters know too. The record and the lock of the volume change in one commit.
 
-#![expect(missing_docs, reason = "the page of the format describes the fields")]
-
 use crate::locks;
 use crate::recovery::{Baseline, Label, Promotion, Schedule, Succession};
 use cairn_service::operation::Result;

@@ -91,9 +91,10 @@ pub fn is_internal(name: &str) -> bool {
 /// Refuses an [internal](is_internal) volume, and one in the trash. `action` says what was asked for, as in `exported`.
 pub fn check_not_internal(name: &str, action: &str) -> Result<(), MdsError> {
     check_outside_trash(name)?;
-    let (content, way_out) = match is_of_s3(name) {
-        true => ("S3 objects", "only the S3 gateways change it"),
-        false => ("the metrics history", "see `cairn metrics retention`"),
+    let (content, way_out) = if is_of_s3(name) {
+        ("S3 objects", "only the S3 gateways change it")
+    } else {
+        ("the metrics history", "see `cairn metrics retention`")
     };
     if is_internal(name) {
         return Err(MdsError::Refused(format!("volume {name} holds {content}, so it cannot be {action}; {way_out}")));

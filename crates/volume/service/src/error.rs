@@ -19,7 +19,6 @@ pub enum Error {
     /// A stored record is damaged or was written by a later release.
     #[error("the record `{key}` cannot be read: {reason}")]
     Record {
-        /// Its key.
         key: String,
         /// What is wrong with it.
         reason: String,

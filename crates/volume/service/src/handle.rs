@@ -25,7 +25,6 @@ type Pending = Pin<Box<dyn Future<Output = Result<Output, Error>> + Send>>;
 /// The client as work sees it on the client's thread.
 #[derive(Clone)]
 pub struct Local {
-    /// The session.
     pub client: LocalClient,
     /// Volumes, snapshots and jobs.
     pub cluster: Cluster,

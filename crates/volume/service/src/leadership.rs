@@ -34,7 +34,8 @@ impl Handle {
     /// # Errors
     /// As [`Handle::call`].
     pub async fn lead(&self, name: &str) -> Result<Leadership, Error> {
-        let (key, store) = (format!("leader/{name}"), self.store());
+        let key = format!("leader/{name}");
+        let store = self.store();
         let mut changes = self.subscribe_keys(&[&key]).await?;
         loop {
             let session = self.run(async |local: Local| Ok::<_, Error>(local.client.session())).await?;
@@ -75,7 +76,8 @@ impl Leadership {
 
 impl Drop for Leadership {
     fn drop(&mut self) {
-        let (store, resign) = (self.handle.store(), self.batch().delete(&self.key));
+        let store = self.handle.store();
+        let resign = self.batch().delete(&self.key);
         // If this fails, the key goes with the session or is taken again by this client.
         self.handle.post(|_| runtime::spawn(async move { drop(store.commit(resign).await) }));
     }

@@ -43,7 +43,8 @@ impl<Request: Record, Reply: Record> Mailbox<Request, Reply> {
     /// As [`Store::commit`].
     pub async fn post(&self, store: &Store, request: Request) -> Result<Posted<Reply>, Error> {
         let name = random_name();
-        let (key, prefix) = (format!("{}{name}", self.requests), format!("{}{name}/", self.replies));
+        let key = format!("{}{name}", self.requests);
+        let prefix = format!("{}{name}/", self.replies);
         store.commit(Batch::new().put_ephemeral(&key, &request)).await?;
         Ok(Posted { key, prefix, seen: Vec::new(), records: PhantomData })
     }

@@ -31,7 +31,6 @@ pub enum Error {
     /// A client holds the volume.
     #[error("{text}")]
     InUse {
-        /// The client.
         holder: ClientId,
         /// The message, which describes the client.
         text: String,

@@ -26,7 +26,6 @@ pub trait Queued: Record {
     /// The first id. Each queue has a range of its own.
     const FIRST_ID: u64;
 
-    /// Its id.
     fn id(&self) -> u64;
 
     /// Takes the id that [`submit`] gives.

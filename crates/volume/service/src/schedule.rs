@@ -33,7 +33,8 @@ impl Scheduler {
         due.sort_by_key(|entry| entry.waits_since_ns());
         let mut room = self.runs_max.saturating_sub(self.running.values().filter(|is_limited| **is_limited).count());
         due.retain(|entry| {
-            let (name, is_limited) = (entry.name(), entry.is_limited());
+            let name = entry.name();
+            let is_limited = entry.is_limited();
             let is_held =
                 self.running.contains_key(&name) || self.not_before.get(&name).is_some_and(|at| *at > now.mono);
             if is_held || (is_limited && room == 0) {
@@ -91,7 +92,8 @@ where
     Read: Future<Output = Result<Vec<T>, E>>,
     Run: Future<Output = Result<(), E>>,
 {
-    let (mut scheduler, mut runs) = (Scheduler::new(runs_max), FuturesUnordered::new());
+    let mut scheduler = Scheduler::new(runs_max);
+    let mut runs = FuturesUnordered::new();
     let end = |scheduler: &mut Scheduler, (name, outcome): (String, Result<(), E>)| {
         duty.note(&name, &outcome);
         scheduler.end(name, if outcome.is_ok() { Duration::ZERO } else { TICK }, clock::monotonic());
@@ -175,7 +177,8 @@ mod tests {
 
     #[test]
     fn work_starts_neither_twice_nor_during_its_pause() {
-        let (mut scheduler, entries) = (Scheduler::new(9), [('a', None), ('b', None)]);
+        let mut scheduler = Scheduler::new(9);
+        let entries = [('a', None), ('b', None)];
         assert_eq!(start(&mut scheduler, &entries[..1], 0), "a");
         assert_eq!(start(&mut scheduler, &entries, 9), "b");
         scheduler.end("a".to_owned(), 3 * TICK, Instant(0) + 10 * TICK);
@@ -184,7 +187,8 @@ mod tests {
 
     #[test]
     fn the_longest_waiting_work_gets_the_room_and_short_work_needs_none() {
-        let (mut scheduler, entries) = (Scheduler::new(1), [('a', Some(9)), ('b', Some(5)), ('c', None)]);
+        let mut scheduler = Scheduler::new(1);
+        let entries = [('a', Some(9)), ('b', Some(5)), ('c', None)];
         assert_eq!(start(&mut scheduler, &entries, 0), "cb");
         scheduler.end("c".to_owned(), Duration::ZERO, Instant(0));
         assert_eq!(start(&mut scheduler, &entries, 1), "c");
@@ -194,7 +198,8 @@ mod tests {
 
     /// The entries that start within five ticks. The run of `hangs` never ends.
     async fn started(runs_max: usize) -> Vec<&'static str> {
-        let (duty, started) = (Duty::new("test", "test", Backoff::fixed(TICK)), RefCell::new(Vec::new()));
+        let duty = Duty::new("test", "test", Backoff::fixed(TICK));
+        let started = RefCell::new(Vec::new());
         let read = || {
             let entries = vec![("hangs", true), ("later", false), ("once", !started.borrow().contains(&"once"))];
             std::future::ready(Ok::<_, Error>(entries))

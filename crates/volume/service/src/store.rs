@@ -25,9 +25,7 @@ pub trait Record: Serialize + DeserializeOwned {
 /// A record as it was read.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Stored<T> {
-    /// Its key.
     pub key: String,
-    /// The record.
     pub value: T,
     /// For [`Batch::expect`].
     pub revision: u64,
@@ -212,9 +210,10 @@ impl Store {
     }
 
     async fn send(&self, transaction: Transaction, audits: Audits) -> Result<u64, Error> {
-        let request = match !audits.is_empty() && self.has_facts().await? {
-            true => ServiceRequest::CommitAudited { transaction, audits },
-            false => ServiceRequest::Commit(transaction),
+        let request = if !audits.is_empty() && self.has_facts().await? {
+            ServiceRequest::CommitAudited { transaction, audits }
+        } else {
+            ServiceRequest::Commit(transaction)
         };
         match self.0.service_call(request).await? {
             ServiceReply::Committed { revision } => Ok(revision),
@@ -266,7 +265,8 @@ mod tests {
 
     #[test]
     fn a_record_is_stored_in_its_documented_form() {
-        let (stored, note) = (r#"{"version":1,"data":{"text":"a"}}"#, Note { text: "a".into() });
+        let stored = r#"{"version":1,"data":{"text":"a"}}"#;
+        let note = Note { text: "a".into() };
         let written = Write::Put { key: "k".into(), value: stored.into(), ephemeral: false };
         assert_eq!(Batch::new().put("k", &note).0.writes, [written]);
         assert_eq!(read(stored).unwrap(), note);

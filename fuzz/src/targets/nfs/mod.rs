@@ -48,7 +48,10 @@ impl Cluster {
         let first = MdsInfo { mds: MdsId(1), addr: samples::addr(7001), voter: true, repository: String::new() };
         let bootstrap = Command::Bootstrap { cluster: samples::CLUSTER, name: "stor1".into(), first, wall_ns: 1 };
         cluster.meta.get_mut().apply(1, Level::CURRENT, bootstrap).reply.expect("a first command");
-        let (kind, host, host_name, purpose) = (SessionKind::Client, HostId([1; 16]), "host".into(), "nfs".into());
+        let kind = SessionKind::Client;
+        let host = HostId([1; 16]);
+        let host_name = "host".into();
+        let purpose = "nfs".into();
         let opened = cluster.ask(MdsRequest::SessionOpen { kind, host, host_name, purpose, nonce: 1 });
         let Ok(MdsReply::Session { client, .. }) = opened else { panic!("a session opens") };
         Self { session: client, ..cluster }
@@ -206,7 +209,9 @@ fn seeds() -> Seeds {
     });
     let Ok(MdsReply::Attr(first)) = first else { panic!("a link is made") };
     let [root, new] = [InodeId::ROOT, first.inode].map(|inode| opaque(&cairn_nfs::fuzzing::handle(inode)));
-    let (name, other, mode) = (opaque(b"name"), opaque(b"other"), words(&[1, 0o644, 0, 0, 0, 0, 0]));
+    let name = opaque(b"name");
+    let other = opaque(b"other");
+    let mode = words(&[1, 0o644, 0, 0, 0, 0, 0]);
     let file = calls(&[
         (NFS, 8, &[&root, &name, &words(&[1]), &mode]),
         (NFS, 7, &[&new, &words(&[0, 4096, 5, 0]), &opaque(b"bytes")]),

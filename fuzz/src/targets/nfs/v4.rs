@@ -62,7 +62,8 @@ fn exchange_id(name: &str) -> Vec<u8> {
 }
 
 fn create_session(id: u64, sequence: u32) -> Vec<u8> {
-    let (fore, back) = ([0, 1 << 20, 1 << 20, 4096, 32, SLOTS, 0], [0u32, 4096, 4096, 0, 2, 1, 0]);
+    let fore = [0, 1 << 20, 1 << 20, 4096, 32, SLOTS, 0];
+    let back = [0u32, 4096, 4096, 0, 2, 1, 0];
     let callbacks = [0x4000_0000u32, 1, 1, 0, 0, 0, 0, 0];
     sessionless().op(op::CREATE_SESSION, &[&id, &sequence, &2u32, &fore, &back, &callbacks]).call.0
 }
@@ -110,7 +111,9 @@ fn open(name: &[u8], deny: u32) -> Vec<u8> {
 }
 
 fn data() -> Vec<u8> {
-    let (file, id, range): (Operation<'_>, _, _) = ((15, &[&opaque(b"a")]), state(1), words(&[0, 4096, 0, 8192]));
+    let file: Operation<'_> = (15, &[&opaque(b"a")]);
+    let id = state(1);
+    let range = words(&[0, 4096, 0, 8192]);
     // The size, the mode, the owner, the group and both times.
     let values = [words(&[0, 100, 0o600]), opaque(b"5"), opaque(b"6"), words(&[0, 1, 0, 7, 8])].concat();
     let copy = words(&[0, 0, 0, 9, 0, 50, 1, 1, 0]);
@@ -126,9 +129,11 @@ fn data() -> Vec<u8> {
 }
 
 fn locks() -> Vec<u8> {
-    let (file, range): (Operation<'_>, _) = ((15, &[&opaque(b"a")]), words(&[0, 10, 0, 100]));
+    let file: Operation<'_> = (15, &[&opaque(b"a")]);
+    let range = words(&[0, 10, 0, 100]);
     let first = |open| [words(&[4, 0]), range.clone(), words(&[1, 0]), state(open), words(&[0]), owner()].concat();
-    let (all, reclaim) = (words(&[0, 0, u32::MAX, u32::MAX]), [words(&[0, 3, 0]), owner(), words(&[0, 1, 0])].concat());
+    let all = words(&[0, 0, u32::MAX, u32::MAX]);
+    let reclaim = [words(&[0, 3, 0]), owner(), words(&[0, 1, 0])].concat();
     let mut bytes = compounds(&[
         (0, 0, &[ROOT, (18, &[&open(b"a", 0)]), (12, &[&first(1)])]),
         (SECOND_CLIENT, status::SHARE_DENIED, &[ROOT, (18, &[&open(b"a", 2)])]),
@@ -140,7 +145,8 @@ fn locks() -> Vec<u8> {
         (0, status::NO_GRACE, &[ROOT, file, (18, &[&reclaim])]),
     ]);
     // The reply to the callback.
-    let (head, tail) = (words(&[1, 1, 0, 0, 0, 0, 0, 0, 2, 11, 0]), words(&[1, 0, 0, 0, 13, 0]));
+    let head = words(&[1, 1, 0, 0, 0, 0, 0, 0, 2, 11, 0]);
+    let tail = words(&[1, 0, 0, 0, 13, 0]);
     script::put(&mut bytes, 0, &[&head[..], &HANDSHAKE.clients[1].1, &tail].concat());
     bytes
 }
@@ -162,7 +168,8 @@ fn names() -> Vec<u8> {
 
 fn extended_attributes() -> Vec<u8> {
     let handle = opaque(&cairn_nfs::fuzzing::handle(cairn_types::InodeId::ROOT));
-    let (root, name): (Operation<'_>, _) = ((op::PUTFH, &[&handle]), opaque(b"name"));
+    let root: Operation<'_> = (op::PUTFH, &[&handle]);
+    let name = opaque(b"name");
     compounds(&[
         (0, 0, &[root, (73, &[&words(&[1]), &name, &opaque(b"value")]), (72, &[&name])]),
         (0, 0, &[root, (74, &[&words(&[0, 0, 4096])]), (75, &[&name])]),

@@ -70,7 +70,8 @@ fn random_history(rng: &mut Rng, length: u64, lost: u64) -> Vec<NameCall> {
     let mut state: [Option<u64>; NAMES] = [None; NAMES];
     let mut calls = Vec::new();
     for at in 1..=length {
-        let (a, b) = (rng.below(NAMES as u64) as usize, rng.below(NAMES as u64) as usize);
+        let a = rng.below(NAMES as u64) as usize;
+        let b = rng.below(NAMES as u64) as usize;
         let op = match rng.below(5) {
             0 | 1 => Create(a),
             2 => Lookup(a),
@@ -195,7 +196,8 @@ fn many_calls_without_an_answer_are_judged_mostly_and_never_refused() {
         let mut calls = random_history(&mut rng, 60, 12);
         // Twenty more whose clients were killed before anybody heard of them.
         for _ in 0..20 {
-            let (a, b) = (rng.below(NAMES as u64) as usize, rng.below(NAMES as u64) as usize);
+            let a = rng.below(NAMES as u64) as usize;
+            let b = rng.below(NAMES as u64) as usize;
             let op = [Create(a), Unlink(a), Rename(a, b)][rng.below(3) as usize];
             calls.push(lost(op, rng.below(600)));
         }

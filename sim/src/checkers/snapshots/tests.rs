@@ -21,7 +21,9 @@ fn history(number: usize, contents: &[(u64, &str)]) -> History {
 /// The file of each tree.
 fn listing(contents: &[&str]) -> Listing {
     let entry = |(number, content): (usize, &&str)| {
-        let (node, inode, size) = (file(content.as_bytes()), InodeId(100 + number as u64), content.len() as u64);
+        let node = file(content.as_bytes());
+        let inode = InodeId(100 + number as u64);
+        let size = content.len() as u64;
         (format!("{ROOT}/{number}-0"), Entry { node, inode, links: 1, size, times_ns: (1, 1) })
     };
     contents.iter().enumerate().map(entry).collect()
@@ -40,7 +42,8 @@ fn a_snapshot_has_a_whole_step_of_its_time() {
 
 #[test]
 fn a_snapshot_has_all_trees_at_one_instant() {
-    let (first, second) = (history(0, &[(1, "a"), (20, "b")]), history(1, &[(4, "x"), (30, "y")]));
+    let first = history(0, &[(1, "a"), (20, "b")]);
+    let second = history(1, &[(4, "x"), (30, "y")]);
     let check = |contents: [&str; 2]| check_snapshot(&[&first, &second], &(10..40), &listing(&contents));
     assert_eq!([check(["a", "x"]), check(["b", "x"]), check(["b", "y"])], [Ok(2), Ok(2), Ok(2)]);
     assert!(check(["a", "y"]).unwrap_err().contains("not one instant"));

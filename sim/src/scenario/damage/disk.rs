@@ -44,7 +44,8 @@ impl Run {
     /// A new client begins to open the volume.
     pub(super) fn begin_open(&mut self) {
         (self.disk.client, self.disk.handle) = (self.scenario.add_load(), Slot::default());
-        let (volume, slot) = (self.scenario.volumes[0].info.volume, Rc::clone(&self.disk.handle));
+        let volume = self.scenario.volumes[0].info.volume;
+        let slot = Rc::clone(&self.disk.handle);
         let node = self.scenario.cluster.clients[self.disk.client];
         self.world().with::<ClientCore, _>(node, |core, now, out| {
             let done = Box::new(move |result: Result<_, _>| *slot.borrow_mut() = result.ok());
@@ -73,8 +74,10 @@ impl Run {
     }
 
     pub(super) fn submit(&mut self, op: BlockOp) -> Slot<BlockResult> {
-        let (handle, slot) = (self.disk.handle.borrow().expect("the volume is open"), Slot::default());
-        let (node, filled) = (self.scenario.cluster.clients[self.disk.client], Rc::clone(&slot));
+        let handle = self.disk.handle.borrow().expect("the volume is open");
+        let slot = Slot::default();
+        let node = self.scenario.cluster.clients[self.disk.client];
+        let filled = Rc::clone(&slot);
         self.world().with::<ClientCore, _>(node, |core, now, out| {
             core.submit(now, handle, op, Box::new(move |result| *filled.borrow_mut() = Some(result)), out);
         });
@@ -93,7 +96,8 @@ impl Run {
     /// Submits a write, or with `is_trim` a trim.
     pub(super) fn begin_write(&mut self, blocks: Range<u64>, is_trim: bool) -> Slot<BlockResult> {
         self.disk.writes += 1;
-        let (write, offset) = (if is_trim { 0 } else { self.disk.writes }, blocks.start * BLOCK_SIZE_U64);
+        let write = if is_trim { 0 } else { self.disk.writes };
+        let offset = blocks.start * BLOCK_SIZE_U64;
         blocks.clone().for_each(|block| self.disk.contents.entry(block).or_insert(vec![0]).push(write));
         let data = Buf::copy_from(&blocks.map(|block| content(block, write)).collect::<Vec<_>>().concat());
         let len = data.len() as u64;

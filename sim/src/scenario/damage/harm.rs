@@ -29,8 +29,10 @@ pub(super) fn leaf_of(block: u64) -> Range<u64> {
 impl Run {
     /// Disk and offset of each such page, old copies included.
     fn pages(&mut self, server: usize, part: Part, block: u64) -> Vec<(usize, u64)> {
-        let (bytes, node) = (self.disk.bytes(block), self.node(server));
-        let (checksum, entry) = (crc64(&bytes).to_le_bytes(), (block % CHUNK_BLOCKS % 256) as usize * 16);
+        let bytes = self.disk.bytes(block);
+        let node = self.node(server);
+        let checksum = crc64(&bytes).to_le_bytes();
+        let entry = (block % CHUNK_BLOCKS % 256) as usize * 16;
         let is_it = |page: &[u8]| match part {
             Part::Data => page == bytes,
             Part::GroupHeader => page.starts_with(b"CAIRNGRP") && page.windows(8).any(|word| word == checksum),
@@ -48,10 +50,12 @@ impl Run {
 
     /// Flips a bit in each such page.
     pub(super) fn rot(&mut self, server: usize, part: Part, block: u64) {
-        let (pages, node) = (self.pages(server, part, block), self.node(server));
+        let pages = self.pages(server, part, block);
+        let node = self.node(server);
         self.note(format!("{part:?} of block {block} rots on server {server}: {} pages", pages.len()));
         for (disk, offset) in pages {
-            let (at, bit) = (self.rng.below(if part == Part::Data { 4096 } else { 200 }), self.rng.below(8) as u8);
+            let at = self.rng.below(if part == Part::Data { 4096 } else { 200 });
+            let bit = self.rng.below(8) as u8;
             self.world().nodes[node.0].disks[disk].rot(offset + at, bit);
         }
     }
@@ -89,7 +93,9 @@ impl Run {
     pub(super) fn salvage(&mut self, server: usize) -> Verdict {
         self.note(format!("server {server} is salvaged"));
         self.await_absence(server)?;
-        let (cs, node, mut at) = (self.id(server), self.node(server), Some(Default::default()));
+        let cs = self.id(server);
+        let node = self.node(server);
+        let mut at = Some(Default::default());
         while let Some(from) = at {
             let reply = self.call(MdsRequest::Damage(DamageRequest::Salvage { cs, from }))?;
             let MdsReply::Damage(DamageReply::Salvaged { next, .. }) = reply else { unreachable!("{reply:?}") };
@@ -103,7 +109,8 @@ impl Run {
                 disks[0].poke(block * BLOCK_SIZE_U64, &log.peek(offset, BLOCK_SIZE as u32));
             }
         }
-        let (size, disk) = (disks[0].size(), &mut disks[0]);
+        let size = disks[0].size();
+        let disk = &mut disks[0];
         let run = |request: DiskRequest| {
             let io = request.io;
             disk.submit(request);

@@ -118,7 +118,8 @@ fn plan(Layout { servers, replicas, minimum, has_journals }: Layout) -> Plan {
     (shape.level, shape.older, shape.newer) = (Level::CURRENT, Level::CURRENT, Level::CURRENT);
     (shape.chain_groups_max, shape.journal_size) = (8192, has_journals.then_some(16 << 20));
     (plan.keeper, plan.offline_after, plan.slow_one_in) = (false, None, u64::MAX);
-    let (size, unit) = (CHUNKS * CHUNK_BLOCKS * BLOCK_SIZE_U64, BLOCK_SIZE_U64);
+    let size = CHUNKS * CHUNK_BLOCKS * BLOCK_SIZE_U64;
+    let unit = BLOCK_SIZE_U64;
     plan.volumes = vec![VolumePlan { size, replicas, minimum, unit }];
     plan.chunk_size = Some(CHUNK_BLOCKS * BLOCK_SIZE_U64);
     plan
@@ -188,7 +189,8 @@ impl Run {
     }
 
     fn losses(&mut self) -> Found<Vec<Loss>> {
-        let (mut all, mut at) = (Vec::new(), Some(Default::default()));
+        let mut all = Vec::new();
+        let mut at = Some(Default::default());
         while let Some(from) = at {
             let reply = self.call(MdsRequest::Damage(DamageRequest::List { from }))?;
             let MdsReply::Damage(DamageReply::Lost { losses, next }) = reply else { unreachable!("{reply:?}") };

@@ -17,7 +17,8 @@ use std::collections::BTreeSet;
 const FILLED: std::ops::Range<u64> = 240..272;
 
 pub(super) fn of(scene: Scene, rng: &mut Rng) -> (Layout, fn(&mut Run) -> Verdict) {
-    let (replicas, spare) = (2 + rng.below(2) as u8, rng.below(2) as usize);
+    let replicas = 2 + rng.below(2) as u8;
+    let spare = rng.below(2) as usize;
     let usual = Layout { servers: usize::from(replicas) + spare, replicas, minimum: replicas - 1, has_journals: false };
     let small = |servers, replicas, minimum| Layout { servers, replicas, minimum, has_journals: false };
     match scene {
@@ -47,9 +48,11 @@ fn scattered(run: &mut Run) -> Verdict {
             let MdsReply::Stat(stat) = run.call(MdsRequest::Stat)? else { unreachable!("no figures") };
             Ok(stat.chunks.healthy == stat.chunks.total && stat.chunks.replicating == 0)
         })?;
-        let (holders, mut leafless) = (run.holders(0)?, BTreeSet::new());
+        let holders = run.holders(0)?;
+        let mut leafless = BTreeSet::new();
         if run.rng.chance(1, 3) {
-            let (server, block) = (holders[0], run.rng.range(FILLED.start, FILLED.end - 1));
+            let server = holders[0];
+            let block = run.rng.range(FILLED.start, FILLED.end - 1);
             run.stop(server)?;
             run.rot(server, Part::Leaf, block);
             run.start(server);
@@ -67,7 +70,8 @@ fn scattered(run: &mut Run) -> Verdict {
             }
         }
         for _ in 0..8 {
-            let (block, pause) = (run.rng.range(FILLED.start, FILLED.end - 1), run.rng.below(2 * SECOND));
+            let block = run.rng.range(FILLED.start, FILLED.end - 1);
+            let pause = run.rng.below(2 * SECOND);
             run.read(block..block + 1)?;
             run.pass(pause)?;
         }
@@ -80,7 +84,8 @@ fn scattered(run: &mut Run) -> Verdict {
 
 fn log_end(run: &mut Run) -> Verdict {
     fill(run)?;
-    let (block, holders) = (FILLED.start, run.holders(0)?);
+    let block = FILLED.start;
+    let holders = run.holders(0)?;
     for _ in 0..run.rng.range(1, 40) {
         let pause = run.rng.below(40 * MS);
         run.pass(pause)?;
@@ -133,7 +138,8 @@ fn lost_journal(run: &mut Run) -> Verdict {
     let Some(server) = run.holders(0)?.into_iter().find(|server| journaled(run, *server)) else { return Ok(()) };
     FILLED.step_by(4).try_for_each(|block| run.write(block..block + 2, false))?;
     // The writes settle and leave the tails of the others, while the journal may still hold them.
-    let (pause, node) = (run.rng.below(900 * MS), run.node(server));
+    let pause = run.rng.below(900 * MS);
+    let node = run.node(server);
     run.pass(pause)?;
     run.kill(server);
     match run.rng.below(3) {
@@ -180,7 +186,8 @@ fn removed(run: &mut Run) -> Verdict {
         run.scenario.cluster.cs[server].retired = true;
     }
     run.disk.doomed.extend(0..CHUNK_BLOCKS);
-    let (first, is_trim) = (run.rng.below(CHUNK_BLOCKS - 8), run.rng.chance(1, 2));
+    let first = run.rng.below(CHUNK_BLOCKS - 8);
+    let is_trim = run.rng.chance(1, 2);
     run.write(first..first + 8, is_trim)
 }
 

@@ -17,7 +17,8 @@ const RACK_HOSTS: usize = 9;
 impl Run {
     /// How often the log of events has a code.
     fn events(&mut self, code: &str) -> usize {
-        let (leader, request) = (self.watch.leader(), MdsRequest::Events { after: 0, limit: u32::MAX });
+        let leader = self.watch.leader();
+        let request = MdsRequest::Events { after: 0, limit: u32::MAX };
         match self.world().inspect(leader, |core: &mut SimMds| core.meta().query(&request)) {
             Some(Ok(MdsReply::Events(events))) => events.iter().filter(|event| event.code == code).count(),
             _ => 0,

@@ -18,8 +18,11 @@ const SENT_MAX: u64 = 130;
 
 pub(super) fn congestion(rng: &mut Rng) -> (Layout, Play) {
     let mut pick = |among: &[u64]| *rng.choose(among).expect("not empty");
-    let (rate, volumes, is_write) = (pick(&[2, 2, 10, 50, 300]) * MBIT, pick(&[1, 2, 4]), pick(&[0, 1, 1]) == 1);
-    let (size, volume_size) = (pick(&[4 << 10, 64 << 10, MIB, 4 * MIB]), 16 * MIB / volumes);
+    let rate = pick(&[2, 2, 10, 50, 300]) * MBIT;
+    let volumes = pick(&[1, 2, 4]);
+    let is_write = pick(&[0, 1, 1]) == 1;
+    let size = pick(&[4 << 10, 64 << 10, MIB, 4 * MIB]);
+    let volume_size = 16 * MIB / volumes;
     // Fewer bytes in flight than the link carries in 10 ms could not fill it.
     let depth = pick(&[1, 8, 64, 1024]).max((rate / 100).div_ceil(size)).min(volume_size / size);
     let requests = (5 * rate).min(volume_size).div_ceil(size).max(depth);
@@ -40,21 +43,24 @@ pub(super) fn congestion(rng: &mut Rng) -> (Layout, Play) {
 fn transfer(run: &mut Run, rate: u64, flows: Vec<Flow>) -> Verdict {
     let copies = if flows[0].is_write { 3 } else { 1 };
     let needed = copies * flows.iter().map(|flow| flow.size * flow.requests).sum::<u64>();
-    let (client, begun) = (run.client(), run.now());
+    let client = run.client();
+    let begun = run.now();
     let moved =
         |run: &mut Run| if copies > 1 { run.world().host(client).sent } else { run.world().host(client).received };
     let before = moved(run);
     run.world().host(client).speeds.port_rate = rate;
     run.traffic.start(flows);
     let has_ended = run.run_until(2 * needed * SECOND / rate + 10 * SECOND, |run| run.traffic.is_over())?;
-    let (took, moved) = (run.now() - begun, moved(run) - before);
+    let took = run.now() - begun;
+    let moved = moved(run) - before;
     judge(run, rate, needed, moved, took)?;
     require(has_ended, || "the requests have not ended".to_owned())?;
     require_first_sets(run)
 }
 
 fn judge(run: &mut Run, rate: u64, needed: u64, moved: u64, took: u64) -> Verdict {
-    let (goodput, sent) = (100 * (needed * SECOND / rate) / took.max(1), 100 * moved / needed);
+    let goodput = 100 * (needed * SECOND / rate) / took.max(1);
+    let sent = 100 * moved / needed;
     run.note(format!("{} Mbit/s: goodput {goodput} %, {sent} % of the needed bytes sent", rate / MBIT));
     require(sent <= SENT_MAX, || format!("{moved} bytes were sent for {needed}"))?;
     require(goodput >= GOODPUT_MIN, || format!("{needed} bytes took {} ms at {} Mbit/s", took / MS, rate / MBIT))
@@ -77,7 +83,8 @@ pub(super) fn burst(run: &mut Run) -> Verdict {
     }
     run.note("all servers pause for 2.5 s".to_owned());
     // The chunks exist, so that nothing holds the burst back.
-    let (stride, requests) = (BURST.chunk_size, BURST.volume_size / BURST.chunk_size);
+    let stride = BURST.chunk_size;
+    let requests = BURST.volume_size / BURST.chunk_size;
     run.traffic.start((0..BURST.volumes).map(|it| Flow { stride, requests, ..Flow::writes(it, BLOCK_SIZE_U64, 1) }));
     run.wait("the chunks are made", END_WITHIN, |run| run.traffic.is_over())?;
     let servers: Vec<_> = (0..BURST.servers).map(|index| run.server(index)).collect();
@@ -86,7 +93,8 @@ pub(super) fn burst(run: &mut Run) -> Verdict {
     run.pass(2500 * MS)?;
     servers.iter().for_each(|node| run.world().pause(*node, false));
     run.wait("the writes end after the pause", 3 * SECOND, |run| run.traffic.is_over())?;
-    let (client, needed) = (run.client(), 3 * BURST.volume_size * BURST.volumes as u64);
+    let client = run.client();
+    let needed = 3 * BURST.volume_size * BURST.volumes as u64;
     let sent = run.world().host(client).sent;
     require(100 * sent <= SENT_MAX * needed, || format!("{sent} bytes were sent for {needed}"))?;
     require_first_sets(run)
@@ -94,7 +102,8 @@ pub(super) fn burst(run: &mut Run) -> Verdict {
 
 /// A server is away while the volume is written again, and returns with a slow port. It copies from many sources.
 pub(super) fn rebuild(run: &mut Run) -> Verdict {
-    let (node, rate) = (run.server(0), run.pick(&[2, 2, 5, 20]) * MBIT);
+    let node = run.server(0);
+    let rate = run.pick(&[2, 2, 5, 20]) * MBIT;
     run.fill(REBUILD.volume_size)?;
     let cs = run.watch.info(&mut run.scenario, 0).cs;
     let sets = run.watch.sets(&mut run.scenario);
@@ -107,10 +116,12 @@ pub(super) fn rebuild(run: &mut Run) -> Verdict {
     run.wait("the copying begins", END_WITHIN, |run| run.world().host(node).received > before + (32 << 10))?;
     let begun = run.now();
     // One small write to each chunk, which overtakes the older data that are on their way.
-    let (stride, requests) = (REBUILD.chunk_size, REBUILD.volume_size / REBUILD.chunk_size);
+    let stride = REBUILD.chunk_size;
+    let requests = REBUILD.volume_size / REBUILD.chunk_size;
     run.traffic.start([Flow { stride, requests, ..Flow::writes(0, BLOCK_SIZE_U64, 4) }]);
     let has_ended = run.run_until(2 * needed * SECOND / rate + 10 * SECOND, |run| run.scenario.is_converged())?;
-    let (took, moved) = (run.now() - begun, run.world().host(node).received - before);
+    let took = run.now() - begun;
+    let moved = run.world().host(node).received - before;
     judge(run, rate, needed, moved, took)?;
     require(has_ended, || "the rebuilds have not ended".to_owned())
 }

@@ -36,7 +36,8 @@ impl Run {
 
     /// Makes a call through the first client, and does not wait for it.
     pub(super) fn ask(&mut self, request: MdsRequest) {
-        let (token, since) = (self.scenario.token(), self.now());
+        let token = self.scenario.token();
+        let since = self.now();
         self.scenario.pending.insert(token, Pending { client: 0, since, kind: Kind::Setup });
         self.scenario.call(self.client(), token, request);
     }
@@ -54,7 +55,8 @@ impl Run {
 
 pub(super) fn slow_restart(run: &mut Run) -> Verdict {
     run.fill(Layout::SMALL.volume_size)?;
-    let (servers, delay) = (0..Layout::SMALL.servers, run.rng.range(20 * MS, 400 * MS));
+    let servers = 0..Layout::SMALL.servers;
+    let delay = run.rng.range(20 * MS, 400 * MS);
     run.note(format!("a disk takes {} ms", delay / MS));
     servers.clone().try_for_each(|index| run.kill(index))?;
     for index in servers.clone() {
@@ -73,7 +75,9 @@ pub(super) fn slow_restart(run: &mut Run) -> Verdict {
 pub(super) fn stalled_logs(run: &mut Run) -> Verdict {
     run.fill(Layout::SMALL.volume_size)?;
     run.traffic.start([guest(true)]);
-    let (normal, handshakes, leader) = (run.rate()?, run.handshakes(), run.watch.leader());
+    let normal = run.rate()?;
+    let handshakes = run.handshakes();
+    let leader = run.watch.leader();
     let followers: Vec<NodeIndex> = run.metadata_servers().into_iter().filter(|node| *node != leader).collect();
     for round in 0..3 {
         let stall = run.rng.range(1500 * MS, 8 * SECOND);
@@ -104,7 +108,8 @@ pub(super) fn busy_leader(run: &mut Run) -> Verdict {
         run.world().host(node).speeds.cpu_slowness = slowness;
     }
     run.traffic.start([Flow { stride: MIB, ..guest(true) }]);
-    let (normal, index) = (run.rate()?, run.rng.below(BUSY_LEADER.servers as u64) as usize);
+    let normal = run.rate()?;
+    let index = run.rng.below(BUSY_LEADER.servers as u64) as usize;
     run.kill(index)?;
     run.pass(11 * SECOND)?;
     run.wait("the repair ends", END_WITHIN, |run| {
@@ -118,7 +123,8 @@ pub(super) fn busy_leader(run: &mut Run) -> Verdict {
 pub(super) fn stalled_leader(run: &mut Run) -> Verdict {
     run.fill(Layout::SMALL.volume_size)?;
     for _ in 0..4 {
-        let (stall, rest) = (run.rng.range(1500 * MS, 7 * SECOND), run.pick(&[50 * MS, 500 * MS, 5 * SECOND]));
+        let stall = run.rng.range(1500 * MS, 7 * SECOND);
+        let rest = run.pick(&[50 * MS, 500 * MS, 5 * SECOND]);
         run.note(format!("they stop for {} ms and run for {} ms", stall / MS, rest / MS));
         for (is_paused, length) in [(true, stall), (false, rest)] {
             run.metadata_servers().into_iter().for_each(|node| run.world().pause(node, is_paused));
@@ -131,9 +137,11 @@ pub(super) fn stalled_leader(run: &mut Run) -> Verdict {
 pub(super) fn late_verdict(run: &mut Run) -> Verdict {
     run.fill(Layout::SMALL.volume_size)?;
     run.pass(25 * SECOND)?;
-    let (leader, index) = (run.watch.leader(), run.rng.below(Layout::SMALL.servers as u64) as usize);
+    let leader = run.watch.leader();
+    let index = run.rng.below(Layout::SMALL.servers as u64) as usize;
     let followers: Vec<NodeIndex> = run.metadata_servers().into_iter().filter(|node| *node != leader).collect();
-    let (server, hang) = (run.server(index), run.rng.range(4500 * MS, 7 * SECOND));
+    let server = run.server(index);
+    let hang = run.rng.range(4500 * MS, 7 * SECOND);
     run.note(format!("it hangs for {} ms", hang / MS));
     run.world().pause(server, true);
     run.pass(2 * SECOND)?;

@@ -125,7 +125,8 @@ type Play = Box<dyn FnOnce(&mut Run) -> Verdict>;
 
 pub(crate) fn run(seed: u64, options: &Options) -> Outcome {
     if seed >= take_over::SEEDS_FROM {
-        let (scene, mut plan) = (take_over::Scene::of(seed), plan(Layout::SMALL));
+        let scene = take_over::Scene::of(seed);
+        let mut plan = plan(Layout::SMALL);
         plan.shape.clients = 2;
         let scenario = Scenario::with_plan(seed, plan, options);
         return perform(scenario, Rng::new(seed).split(41), format!("{scene:?}"), scene.play());
@@ -136,7 +137,8 @@ pub(crate) fn run(seed: u64, options: &Options) -> Outcome {
         let scenario = Scenario::with_plan(seed, scene.plan(&mut rng), options);
         return perform(scenario, rng, format!("{scene:?}"), scene.play());
     }
-    let (scene, mut rng) = (SCENES[((seed - SEEDS_FROM) % SCENES.len() as u64) as usize], Rng::new(seed).split(41));
+    let scene = SCENES[((seed - SEEDS_FROM) % SCENES.len() as u64) as usize];
+    let mut rng = Rng::new(seed).split(41);
     let (layout, play): (Layout, Play) = match scene {
         Scene::Congestion => links::congestion(&mut rng),
         Scene::Burst => (links::BURST, Box::new(links::burst)),
@@ -159,7 +161,8 @@ pub(crate) fn run(seed: u64, options: &Options) -> Outcome {
 
 fn perform(mut scenario: Scenario, rng: Rng, name: String, play: Play) -> Outcome {
     scenario.cluster.world.charge_costs();
-    let (traffic, watch) = (Traffic::default(), Watch::default());
+    let traffic = Traffic::default();
+    let watch = Watch::default();
     let mut run = Run { scenario, rng, traffic, watch, report: vec![name] };
     let verdict = cairn_stdx::panics::catch(|| {
         run.set_up()?;

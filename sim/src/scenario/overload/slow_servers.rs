@@ -56,11 +56,15 @@ fn mean(latencies: &[u64]) -> u64 {
 }
 
 pub(super) fn slow_server(run: &mut Run) -> Verdict {
-    let (depth, is_write) = (run.pick(&[1, 1, 8]), run.rng.chance(2, 3));
+    let depth = run.pick(&[1, 1, 8]);
+    let is_write = run.rng.chance(2, 3);
     let index = begin(run, Some(Flow { depth, ..guest(is_write) }))?;
-    let (node, since) = (run.server(index), run.now());
-    let (normal, usual) = (run.rate()?, mean(&run.traffic.latencies(since)));
-    let (what, mut turns) = (run.pick(&["process", "disk", "CPU", "port"]), (0, SECOND));
+    let node = run.server(index);
+    let since = run.now();
+    let normal = run.rate()?;
+    let usual = mean(&run.traffic.latencies(since));
+    let what = run.pick(&["process", "disk", "CPU", "port"]);
+    let mut turns = (0, SECOND);
     match what {
         "process" => turns = run.pick(&[(SECOND, 100 * MS), (400 * MS, 20 * MS), (2 * SECOND, SECOND)]),
         "disk" => run.world().nodes[node.0].disk_delay_ns = run.pick(&[150 * MS, 800 * MS]),
@@ -81,9 +85,11 @@ pub(super) fn slow_server(run: &mut Run) -> Verdict {
 }
 
 pub(super) fn late_reads(run: &mut Run) -> Verdict {
-    let (depth, size) = (run.pick(&[1, 8]), run.pick(&[BLOCK_SIZE_U64, 64 << 10]));
+    let depth = run.pick(&[1, 8]);
+    let size = run.pick(&[BLOCK_SIZE_U64, 64 << 10]);
     begin(run, Some(Flow { depth, size, stride: MIB + size, ..guest(false) }))?;
-    let (normal, since) = (run.rate()?, run.now());
+    let normal = run.rate()?;
+    let since = run.now();
     for index in 0..Layout::SMALL.servers {
         let stopped = run.rng.range(500 * MS, 2 * SECOND);
         stutter(run, index, (stopped, 6 * SECOND), stopped + 6 * SECOND)?;
@@ -96,7 +102,8 @@ pub(super) fn late_reads(run: &mut Run) -> Verdict {
 
 pub(super) fn flapping(run: &mut Run) -> Verdict {
     let index = begin(run, Some(guest(true)))?;
-    let (normal, turns) = (run.rate()?, (run.rng.range(4500 * MS, 6 * SECOND), run.rng.range(2 * SECOND, 4 * SECOND)));
+    let normal = run.rate()?;
+    let turns = (run.rng.range(4500 * MS, 6 * SECOND), run.rng.range(2 * SECOND, 4 * SECOND));
     run.watch.set_hindered(index, true);
     stutter(run, index, turns, NAMED_WITHIN)?;
     let since = run.now();
@@ -114,8 +121,12 @@ pub(super) fn known_down(run: &mut Run) -> Verdict {
     run.scenario.close(0, 0, handle, true);
     run.wait("the volume is closed", END_WITHIN, |run| run.scenario.pending.is_empty())?;
     run.kill(index)?;
-    let (client, is_silent, is_write) = (run.scenario.add_load(), run.rng.chance(1, 2), run.rng.chance(1, 2));
-    let (from, to, begun) = (run.scenario.cluster.clients[client], run.server(index), run.now());
+    let client = run.scenario.add_load();
+    let is_silent = run.rng.chance(1, 2);
+    let is_write = run.rng.chance(1, 2);
+    let from = run.scenario.cluster.clients[client];
+    let to = run.server(index);
+    let begun = run.now();
     // A host without power does not even refuse.
     run.world().set_blocked(from, to, is_silent);
     run.scenario.open(client, 0);
@@ -131,7 +142,9 @@ pub(super) fn moves(run: &mut Run) -> Verdict {
     let size = run.pick(&[16 << 10, 64 << 10]);
     begin(run, Some(Flow { size, stride: MIB, think: 5 * MS, ..guest(true) }))?;
     // The chunk servers hear of a change before the client does.
-    let (leader, client, delay) = (run.watch.leader(), run.client(), run.rng.range(5 * MS, 30 * MS));
+    let leader = run.watch.leader();
+    let client = run.client();
+    let delay = run.rng.range(5 * MS, 30 * MS);
     run.world().delay_path(leader, client, delay);
     if run.rng.chance(2, 3) {
         // Only one of them does, and may delete a replica while the others still take writes.
@@ -141,7 +154,8 @@ pub(super) fn moves(run: &mut Run) -> Verdict {
             run.world().delay_path(leader, server, delay);
         }
     }
-    let (since, volume) = (run.now(), run.scenario.volumes[0].info.volume);
+    let since = run.now();
+    let volume = run.scenario.volumes[0].info.volume;
     for count in [4, 3, 4, 3] {
         let settings = Settings { redundancy: Redundancy::new(count, 2).ok(), ..Settings::default() };
         let change = VolumeChange { settings, ..VolumeChange::default() };

@@ -82,7 +82,8 @@ impl Scene {
                     take_over(run, &[contest(true)], 5 * SECOND)
                 }
                 Self::CutOffReader | Self::CutOffWriter => {
-                    let (holder, leader) = (run.client(), run.watch.leader());
+                    let holder = run.client();
+                    let leader = run.watch.leader();
                     run.world().reset_connections(holder, leader);
                     set_cut_off(run, false, true);
                     take_over(run, &[proof(nonce ^ 1), contest(true)], 5 * SECOND)
@@ -112,8 +113,8 @@ fn kill(run: &mut Run) -> Verdict {
 
 /// Between the holder and the metadata servers, or everybody.
 fn set_cut_off(run: &mut Run, from_all: bool, is_blocked: bool) {
-    let (holder, others) =
-        (run.client(), if from_all { run.scenario.cluster.all_nodes() } else { run.metadata_servers() });
+    let holder = run.client();
+    let others = if from_all { run.scenario.cluster.all_nodes() } else { run.metadata_servers() };
     for other in others.into_iter().filter(|other| *other != holder) {
         run.world().set_blocked(holder, other, is_blocked);
         run.world().set_blocked(other, holder, is_blocked);
@@ -122,7 +123,8 @@ fn set_cut_off(run: &mut Run, from_all: bool, is_blocked: bool) {
 
 fn ask(run: &mut Run, requests: &[MdsRequest]) -> Verdict {
     for request in requests {
-        let (token, since) = (run.scenario.token(), run.now());
+        let token = run.scenario.token();
+        let since = run.now();
         run.scenario.pending.insert(token, Pending { client: SUCCESSOR, since, kind: Kind::Setup });
         run.scenario.call(run.scenario.cluster.clients[SUCCESSOR], token, request.clone());
     }
@@ -147,7 +149,8 @@ fn take_over(run: &mut Run, requests: &[MdsRequest], limit: u64) -> Verdict {
 fn goodbye(run: &mut Run) -> Verdict {
     let id = run.watch.sets(&mut run.scenario)[0].1[0];
     let index = run.scenario.cluster.cs.iter().position(|cs| cs.id == Some(id)).expect("a replica is on a server");
-    let (node, since) = (run.server(index), run.now());
+    let node = run.server(index);
+    let since = run.now();
     run.world().with(node, |server: &mut CsServer, now, out| {
         server.with_core(now, out, |core, out| {
             core.say_goodbye(out);
@@ -166,7 +169,8 @@ fn goodbye(run: &mut Run) -> Verdict {
 
 /// Another server leads sooner than an election could make it, and the holder keeps its session.
 fn hand_over(run: &mut Run) -> Verdict {
-    let (leader, before) = (run.watch.leader(), session(run));
+    let leader = run.watch.leader();
+    let before = session(run);
     run.watch.allow_election();
     let has_begun = run.world().with(leader, |core: &mut SimMds, now, out| core.hand_over(now, out));
     require(has_begun == Some(true), || "the leader found no successor".into())?;

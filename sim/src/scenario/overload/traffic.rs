@@ -63,7 +63,8 @@ impl Traffic {
 
     /// Notes the requests that have ended, and submits those that are due. True when any has ended.
     pub fn tend(&mut self, scenario: &mut Scenario) -> bool {
-        let (now, count) = (scenario.now(), self.finished.len());
+        let now = scenario.now();
+        let count = self.finished.len();
         if scenario.pending.len() != self.pending_count || scenario.pending.len() != self.in_flight.len() {
             for (_, (index, begun)) in self.in_flight.extract_if(.., |token, _| !scenario.pending.contains_key(token)) {
                 let running = &mut self.flows[index];

@@ -33,7 +33,8 @@ struct Watch<'a> {
 
 impl Watch<'_> {
     async fn expect(&mut self, has_risen: bool, after: &str) -> Checked {
-        let (old, new) = (self.change, self.client.getattr(self.object).await?.change);
+        let old = self.change;
+        let new = self.client.getattr(self.object).await?.change;
         self.change = new;
         let is_right = if has_risen { new > old } else { new == old };
         if is_right { Ok(()) } else { Err(format!("change goes from {old} to {new} after {after}").into()) }

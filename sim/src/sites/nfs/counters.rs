@@ -64,7 +64,6 @@ pub(super) struct Request {
     tick: u64,
 }
 
-/// See the module.
 pub(super) struct Counters {
     pub shared: Rc<Shared>,
     pub all: Vec<Counter>,

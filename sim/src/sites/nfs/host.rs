@@ -109,7 +109,8 @@ impl Host<'_> {
     }
 
     async fn recover(&self, held: Held<'_>) -> Result<()> {
-        let (client, before) = (&self.client, self.client.id());
+        let client = &self.client;
+        let before = self.client.id();
         if client.connect().await? && client.id() == before {
             return Ok(());
         }
@@ -132,12 +133,15 @@ impl Host<'_> {
     }
 
     async fn use_file(&self, counter: &Counter) -> Result<()> {
-        let (client, lock, think_ms) = (&self.client, lock_of(counter.place), self.counters.shared.think_ms);
+        let client = &self.client;
+        let lock = lock_of(counter.place);
+        let think_ms = self.counters.shared.think_ms;
         let open = async || client.open(&client.resolve("/").await?, counter.place.file_name(), Open::WRITE).await;
         let file = &self.call(Held::Nothing, open).await?;
         for _ in 0..=below(8) {
             pause(think_ms).await;
-            let (request, is_waiting) = (self.counters.request(self.process), below(4) == 0);
+            let request = self.counters.request(self.process);
+            let is_waiting = below(4) == 0;
             match self.call(Held::Open(file), async || client.lock(file, lock, is_waiting).await).await {
                 Err(Error::Status(status::DENIED)) => continue,
                 locked => locked?,
@@ -149,8 +153,11 @@ impl Host<'_> {
     }
 
     async fn raise(&self, file: &File, tenure: &Tenure<'_>) -> Result<()> {
-        let (client, held, place) = (&self.client, Held::Lock(file, tenure), tenure.counter.place);
-        let ((start, len), is_stable) = (place.range(), below(2) == 0);
+        let client = &self.client;
+        let held = Held::Lock(file, tenure);
+        let place = tenure.counter.place;
+        let (start, len) = place.range();
+        let is_stable = below(2) == 0;
         let before = self.call(held, async || client.getattr(&file.handle).await).await?;
         let value = place.decode(before.size, &self.call(held, async || client.read(file, start, len).await).await?.0);
         tenure.note_read(value);
@@ -171,7 +178,8 @@ impl Host<'_> {
 
     /// Without faults, `change` has risen if the counter has. It has not if nothing in the file has changed.
     fn check_change(&self, tenure: &Tenure<'_>, value: u64, change: u64) {
-        let (last, name) = (tenure.counter.last_seen.replace((value, change)), tenure.counter.place.file_name());
+        let last = tenure.counter.last_seen.replace((value, change));
+        let name = tenure.counter.place.file_name();
         let is_alone = self.counters.all.iter().filter(|it| it.place.file_name() == name).count() == 1;
         let is_right =
             if value == last.0 { change == last.1 || (change > last.1 && !is_alone) } else { change > last.1 };

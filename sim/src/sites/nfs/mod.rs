@@ -66,7 +66,8 @@ impl Scene<'_> {
     fn export(&mut self) -> Verdict {
         self.sites.check("the export", async |sites| {
             for name in [Place::Size, Place::Bytes(0)].map(|place| place.file_name().into()) {
-                let (parent, kind) = (InodeId::ROOT, InodeKind::File);
+                let parent = InodeId::ROOT;
+                let kind = InodeKind::File;
                 let create =
                     MdsRequest::Create { parent, name, kind, mode: 0o644, uid: 0, gid: 0, rdev: 0, lease: false };
                 sites[0].cluster.call(create).await?;
@@ -100,14 +101,16 @@ impl Scene<'_> {
             });
         }
         sites.add(("agent", Some(0), Role::Service), async |_, config| {
-            let (local, mut reaper) = (connect(&config).await, Reaper::default());
+            let local = connect(&config).await;
+            let mut reaper = Reaper::default();
             let handle = Handle::attach(&local.client, &local.cluster);
             while reaper.step(&handle).await.is_ok() {
                 sleep(Duration::from_secs(30)).await;
             }
         });
         for process in &sites.processes[SERVERS.start..] {
-            let (nodes, skew) = (process.machine.nodes, sites.rng.below(2 * CLOCK_SKEW_MAX));
+            let nodes = process.machine.nodes;
+            let skew = sites.rng.below(2 * CLOCK_SKEW_MAX);
             sites.world.set_clock(
                 nodes[0],
                 sites.rng.below(40_000) as i64 - 20_000,
@@ -118,8 +121,10 @@ impl Scene<'_> {
     }
 
     fn check_coherence(&mut self) -> Verdict {
-        let (portal, machine) = (Rc::clone(&self.portal), Rc::clone(&self.sites.processes[0].machine));
-        let (config, shared) = (self.sites.servers[0].client_config("plain"), Rc::clone(&self.sites.shared));
+        let portal = Rc::clone(&self.portal);
+        let machine = Rc::clone(&self.sites.processes[0].machine);
+        let config = self.sites.servers[0].client_config("plain");
+        let shared = Rc::clone(&self.sites.shared);
         self.sites.check("the coherence of caches", async move |_| {
             let core = mount::start(&machine, config, false).await;
             if let Err(error) = coherence::check(&host::boot(&portal, MOUNTS.end), &core).await {
@@ -163,9 +168,11 @@ impl Scene<'_> {
     fn inject_fault(&mut self) -> Verdict {
         let host = self.await_holder(3 * SECOND).map_or(HOSTS.start, |(host, _)| host);
         // Often a call is then under way.
-        let (victim, moment) = (self.sites.choose_victim(), self.sites.rng.range(1, 5 * MS));
+        let victim = self.sites.choose_victim();
+        let moment = self.sites.rng.range(1, 5 * MS);
         self.sites.run_for(moment);
-        let (length, leader) = (self.sites.rng.range(500 * MS, 25 * SECOND), self.leader());
+        let length = self.sites.rng.range(500 * MS, 25 * SECOND);
+        let leader = self.leader();
         match self.sites.rng.below(12) {
             0 | 1 => self.sites.kill_for(leader, length),
             2..5 => self.sites.break_within_site(0, leader, length),
@@ -233,7 +240,8 @@ impl Scene<'_> {
     fn outlive_a_client(&mut self) -> Verdict {
         let has_ended = self.await_holder(STEP_MAX).is_some_and(|(host, index)| {
             self.sites.kill(host);
-            let (counter, killed) = (&self.counters.all[index], self.sites.shared.ledger.tick());
+            let counter = &self.counters.all[index];
+            let killed = self.sites.shared.ledger.tick();
             self.sites.run_until(LEASE_TIME + NOTICE_TIME, |_| counter.last_granted.get() > killed);
             counter.last_granted.get() > killed
         });

@@ -65,7 +65,8 @@ async fn round(
     counter: &Counter,
     (inode, handle): (InodeId, u64),
 ) -> Result<(), Errno> {
-    let (place, request) = (counter.place, counters.request(process));
+    let place = counter.place;
+    let request = counters.request(process);
     let (start, len) = place.range();
     let end = if place == Place::Size { u64::MAX } else { start + u64::from(len) - 1 };
     // Mounts keep the two kinds apart, so all of them use the same for a file.
@@ -81,7 +82,8 @@ async fn round(
     tenure.note_read(value);
     pause(counters.shared.think_ms / 4).await;
     let (offset, data) = place.encode(value + 1);
-    let (data, flags) = (Buf::copy_from(&data), libc::O_DSYNC);
+    let data = Buf::copy_from(&data);
+    let flags = libc::O_DSYNC;
     let write = WriteArgs { offset, data, flags, from_cache: false, caller: CALLER, kill_privileges: false };
     tenure.guard("a write", completion(|done| core.write(handle, write, done))).await?;
     tenure.note_update(value + 1);

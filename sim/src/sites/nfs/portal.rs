@@ -36,7 +36,8 @@ impl Portal {
         let backend = Rc::new(ClientBackend::new(local.client).sharing(config, machine.addrs[0].ip()));
         // A real one would exit, and be restarted.
         let Ok(mut server) = Server::start_named(&handle, backend, PORT_DEFAULT, "portal").await else { return };
-        let (endpoint, (sender, mut requests)) = (server.endpoint(), mpsc::unbounded_channel());
+        let endpoint = server.endpoint();
+        let (sender, mut requests) = mpsc::unbounded_channel();
         self.queues[index].replace(Some(sender));
         spawn(self.attract_address(index, endpoint.connect(([127, 0, 0, 1], 700).into())));
         spawn(async move {

@@ -64,7 +64,8 @@ async fn thin_out(mount: &Mount) -> std::result::Result<Vec<Vec<u8>>, cairn_vfs:
     let open = async |number| {
         mount.open(mount.lookup(&file_name(number)).await?.expect("it exists").inode, libc::O_RDWR).await
     };
-    let (first, second) = (open(1).await?, open(2).await?);
+    let first = open(1).await?;
+    let second = open(2).await?;
     first.write(10, b"other").await?;
     expected[0][10..15].copy_from_slice(b"other");
     second.set(SetAttr { size: Some(1000), ..SetAttr::default() }).await?;
@@ -93,7 +94,8 @@ impl Sites {
             cairn_layers::jobs::run_agent(connect(&config).await.cluster).await;
         });
         let disks = Rc::new(Disks::new(Rc::clone(&self.shared)));
-        let (own, read) = (Rc::clone(&disks), Rc::clone(&disks));
+        let own = Rc::clone(&disks);
+        let read = Rc::clone(&disks);
         self.check("the volumes", async move |sites| {
             coded::create(&own, &sites[0].cluster).await?;
             own.create(&sites[0].cluster).await
@@ -112,7 +114,8 @@ impl Sites {
         self.rng.shuffle(&mut steps);
         steps.push(Step::DeleteSnapshot(WATCHED));
         for step in steps {
-            let (own, checked) = (Rc::clone(&disks), Rc::clone(&disks));
+            let own = Rc::clone(&disks);
+            let checked = Rc::clone(&disks);
             self.free(&format!("{step:?} in a full cluster"), async move |cluster| {
                 own.fill(&cluster).await?;
                 match step {
@@ -178,7 +181,9 @@ impl Sites {
 
     /// It comes last, because the sealing job then waits for space for good.
     fn discard_coded(&mut self, disks: &Rc<Disks>, agent: Option<usize>) -> Verdict {
-        let (held, closed, checked) = (Rc::clone(disks), Rc::clone(disks), Rc::clone(disks));
+        let held = Rc::clone(disks);
+        let closed = Rc::clone(disks);
+        let checked = Rc::clone(disks);
         self.free("discarding erasure-coded data in use", async move |cluster| {
             coded::discard_held(&held, &cluster).await
         })?;
@@ -202,17 +207,20 @@ impl Sites {
     fn interrupt(&mut self, agent: usize) {
         let delay = self.rng.range(MS, 700 * MS);
         self.run_for(delay);
-        match self.rng.chance(1, 2) {
-            true => self.cut_power_of_site(0, 2 * SECOND),
-            false => self.kill_for(agent, SECOND),
+        if self.rng.chance(1, 2) {
+            self.cut_power_of_site(0, 2 * SECOND)
+        } else {
+            self.kill_for(agent, SECOND)
         }
         self.run_until(STEP_MAX, |sites| sites.repairs.is_empty());
         self.run_for(5 * SECOND);
     }
 
     fn empty_files(&mut self, disks: &Rc<Disks>) -> Verdict {
-        let (shared, machine) = (Rc::clone(&self.shared), Rc::clone(&self.processes[0].machine));
-        let (config, disks) = (self.servers[0].client_config("mount"), Rc::clone(disks));
+        let shared = Rc::clone(&self.shared);
+        let machine = Rc::clone(&self.processes[0].machine);
+        let config = self.servers[0].client_config("mount");
+        let disks = Rc::clone(disks);
         self.free("deleting files in a full cluster", async move |cluster| {
             let mount = Mount::new(shared, (0, &machine), config, below(2) == 0).await;
             for number in 0..FILE_COUNT {

@@ -63,7 +63,8 @@ impl Counter {
 
     /// Fails with `EEXIST` or `EAGAIN` while another mount has it.
     async fn try_lock(&self) -> Result<Option<OpenFile<'_>>, Errno> {
-        let (kernel, own) = (&self.kernel, self.own_name("link", &self.lock));
+        let kernel = &self.kernel;
+        let own = self.own_name("link", &self.lock);
         if self.kind == LockKind::Link && kernel.lookup(&own).await?.is_none() {
             kernel.make(&own, InodeKind::File, None).await?;
         }
@@ -91,7 +92,8 @@ impl Counter {
 
     /// In place, by a rename, or by removing the file and making it again.
     async fn write(&self, value: u64) -> Result<(), Errno> {
-        let (kernel, way) = (&self.kernel, below(4));
+        let kernel = &self.kernel;
+        let way = below(4);
         let own = self.own_name("new", &self.counter);
         let name = match way {
             0 => (self.private, own.1),
@@ -109,7 +111,8 @@ impl Counter {
     }
 
     async fn round(&self) -> Result<(), String> {
-        let (truth, me) = (&self.truth, self.kernel.mount.process);
+        let truth = &self.truth;
+        let me = self.kernel.mount.process;
         let failed = |what: &'static str| move |errno: Errno| format!("{what}: {errno}");
         let held = loop {
             // A look without the lock fills the caches.
@@ -150,18 +153,23 @@ impl Sites {
     pub(in crate::sites) fn run_counters(&mut self, seed: u64, has_faults: bool) -> Verdict {
         self.set_up(cairn_types::Duration::ZERO)?;
         self.make_directories()?;
-        let (kind, truth) = (LOCKS[(seed % LOCKS.len() as u64) as usize], Rc::new(Truth::default()));
+        let kind = LOCKS[(seed % LOCKS.len() as u64) as usize];
+        let truth = Rc::new(Truth::default());
         let directories = self.shared.workspace.directories();
         let places = (directories[0], directories[self.rng.below(2) as usize]);
         let async_count = self.rng.below(2 * MOUNTS.len() as u64).saturating_sub(2) as usize;
         for (nth, name) in MOUNTS.into_iter().enumerate() {
-            let (shared, truth, process) = (Rc::clone(&self.shared), Rc::clone(&truth), self.processes.len());
+            let shared = Rc::clone(&self.shared);
+            let truth = Rc::clone(&truth);
+            let process = self.processes.len();
             self.add((name, Some(0), Role::Holder), move |machine, config| {
-                let (shared, truth, (tell, notices)) =
-                    (Rc::clone(&shared), Rc::clone(&truth), std::sync::mpsc::channel());
+                let shared = Rc::clone(&shared);
+                let truth = Rc::clone(&truth);
+                let (tell, notices) = std::sync::mpsc::channel();
                 async move {
                     let mount = Mount::with_notices(shared, (process, &machine), config, nth < async_count, tell).await;
-                    let (lock, counter) = ((places.0, "lock".to_owned()), (places.1, "counter".to_owned()));
+                    let lock = (places.0, "lock".to_owned());
+                    let counter = (places.1, "counter".to_owned());
                     let Ok(private) = mount.mkdir(&(InodeId::ROOT, format!("of-{process}"))).await else { return };
                     let counter = Counter { kernel: Kernel::new(mount), truth, kind, lock, counter, private };
                     futures::join!(counter.kernel.obey(notices), counter.run());
@@ -170,7 +178,8 @@ impl Sites {
         }
         let end = self.world.now() + RUN_TIME;
         while self.world.now() < end {
-            let (calm, length) = (self.rng.range(MS, 3 * SECOND), self.rng.range(MS, 2 * SECOND));
+            let calm = self.rng.range(MS, 3 * SECOND);
+            let length = self.rng.range(MS, 2 * SECOND);
             self.run_for(calm);
             self.verdict()?;
             // A mount with `async-metadata` that stalls for a second may lose its changes.

@@ -88,7 +88,8 @@ impl Kernel {
         if self.lookup(name).await?.is_some() {
             return Err(Errno::EEXIST);
         }
-        let (core, node) = (&self.mount.core, new_node(kind));
+        let core = &self.mount.core;
+        let node = new_node(kind);
         let made = match (link_to, kind) {
             (Some(inode), _) => completion(|done| core.link(inode, name.0, bytes(name).1, done)).await,
             (None, InodeKind::Directory) => completion(|done| core.make_node_inheriting(bytes(name), node, done)).await,

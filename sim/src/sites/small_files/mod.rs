@@ -120,7 +120,8 @@ impl Workspace {
         if let Some(tree) = free.get(below(free.len() as u64) as usize) {
             return Rc::clone(tree);
         }
-        let (number, history) = (trees.len(), RefCell::default());
+        let number = trees.len();
+        let history = RefCell::default();
         let (writer, abandoned, unordered_since) = Default::default();
         trees.push(Rc::new(Tree { number, history, writer, abandoned, unordered_since }));
         Rc::clone(&trees[number])
@@ -133,7 +134,8 @@ impl Sites {
         planted::set_small_limits(self.rng.chance(3, 4));
         self.set_up(cairn_types::Duration::ZERO)?;
         self.add_mounts()?;
-        let (end, calm_max) = (self.world.now() + FAULTS_TIME, [5, 12, 25][self.rng.below(3) as usize] * SECOND);
+        let end = self.world.now() + FAULTS_TIME;
+        let calm_max = [5, 12, 25][self.rng.below(3) as usize] * SECOND;
         while self.world.now() < end {
             let calm = self.rng.range(MS, calm_max);
             self.run_for(calm);
@@ -159,7 +161,9 @@ impl Sites {
         let directories = self.check("the shared directories", async |sites| {
             let mut inodes = [InodeId::ROOT; 2];
             for (inode, name) in inodes.iter_mut().zip(["left", "right"]) {
-                let (parent, name, kind) = (InodeId::ROOT, name.into(), InodeKind::Directory);
+                let parent = InodeId::ROOT;
+                let name = name.into();
+                let kind = InodeKind::Directory;
                 let create =
                     MdsRequest::Create { parent, name, kind, mode: 0o755, uid: 0, gid: 0, rdev: 0, lease: false };
                 let MdsReply::CreatedIn { attr, .. } = sites[0].cluster.call(create).await? else {
@@ -180,7 +184,8 @@ impl Sites {
         });
         let async_count = self.rng.below(MOUNTS.len() as u64 + 1) as usize;
         for (nth, name) in MOUNTS.into_iter().enumerate() {
-            let (shared, process) = (Rc::clone(&self.shared), self.processes.len());
+            let shared = Rc::clone(&self.shared);
+            let process = self.processes.len();
             self.add((name, Some(0), Role::Holder), move |machine, config| {
                 let shared = Rc::clone(&shared);
                 async move {
@@ -204,7 +209,8 @@ impl Sites {
             }
         }
         self.run_for(FLIGHT_TIME);
-        let (shared, machine): (Rc<Shared>, _) = (Rc::clone(&self.shared), Rc::clone(&self.processes[0].machine));
+        let shared: Rc<Shared> = Rc::clone(&self.shared);
+        let machine = Rc::clone(&self.processes[0].machine);
         let config = self.servers[0].client_config("last");
         self.check("the final read", async move |_| {
             let trees = shared.workspace.trees.borrow().clone();

@@ -88,7 +88,8 @@ impl Mount {
 
     /// The same mount for one task, which judges its errors itself.
     pub fn unjudged(&self) -> Self {
-        let (shared, core) = (Rc::clone(&self.shared), Rc::clone(&self.core));
+        let shared = Rc::clone(&self.shared);
+        let core = Rc::clone(&self.core);
         Self { shared, core, failure: Some(RefCell::default()), ..*self }
     }
 
@@ -163,7 +164,9 @@ impl Mount {
         directory: InodeId,
         attributes: bool,
     ) -> Result<Vec<(Name, InodeId, Option<Attr>)>, Errno> {
-        let (handle, mut position, mut entries) = (self.core.new_handle(), 0, Vec::new());
+        let handle = self.core.new_handle();
+        let mut position = 0;
+        let mut entries = Vec::new();
         loop {
             let read = |done| self.core.read_directory(directory, handle, position, attributes, done);
             let lines = self.call(format_args!("list {directory}"), (self.now(), &[]), read).await?;
@@ -181,13 +184,15 @@ impl Mount {
 
     /// Fails with `ESTALE` if the inode is gone.
     pub async fn open(&self, inode: InodeId, flags: i32) -> Result<OpenFile<'_>, Errno> {
-        let (opened, open) = (self.now(), |done| self.core.open_unless_protected(inode, flags, done));
+        let opened = self.now();
+        let open = |done| self.core.open_unless_protected(inode, flags, done);
         let handle = self.call(format_args!("open {inode}, {flags}"), (opened, &[Errno::ESTALE]), open).await?.handle;
         Ok(OpenFile { mount: self, inode, handle, opened })
     }
 
     pub async fn create(&self, name: &Name) -> Result<OpenFile<'_>, Errno> {
-        let (opened, flags) = (self.now(), libc::O_WRONLY | libc::O_EXCL);
+        let opened = self.now();
+        let flags = libc::O_WRONLY | libc::O_EXCL;
         let create = |done| self.core.create_inheriting(bytes(name), new_node(InodeKind::File), flags, done);
         let (stat, file) = self.call(format_args!("create {name:?}"), (opened, &[]), create).await?;
         Ok(OpenFile { mount: self, inode: stat.attr.inode, handle: file.handle, opened })
@@ -258,7 +263,9 @@ impl OpenFile<'_> {
     }
 
     pub async fn write(&self, offset: usize, data: &[u8]) -> Result<(), Errno> {
-        let (offset, len, data) = (offset as u64, data.len(), Buf::copy_from(data));
+        let offset = offset as u64;
+        let len = data.len();
+        let data = Buf::copy_from(data);
         let write = WriteArgs { offset, data, flags: 0, from_cache: false, caller: CALLER, kill_privileges: false };
         self.call(format_args!("write {len} at {offset}"), |core, done| core.write(self.handle, write, done)).await?;
         self.mount.shared.ledger.work.update(|(writes, reads)| (writes + 1, reads));
@@ -266,7 +273,8 @@ impl OpenFile<'_> {
     }
 
     pub async fn set(&self, set: SetAttr) -> Result<(), Errno> {
-        let (size, by) = (set.size, ChangedBy { handle: Some(self.handle), credentials: Credentials::ROOT });
+        let size = set.size;
+        let by = ChangedBy { handle: Some(self.handle), credentials: Credentials::ROOT };
         let change = |core: &Rc<Core>, done| core.setattr_unless_protected(self.inode, set, by, done);
         self.call(format_args!("setattr with the size {size:?}"), change).await.map(drop)
     }

@@ -108,8 +108,10 @@ async fn use_file(mount: &Mount, tree: &Tree, file: NodeIndex, inode: InodeId) -
 /// Reads a whole tree that nobody changes, and ends the doubts about it.
 pub(super) async fn audit(mount: &Mount, tree: &Tree) -> Result<(), Errno> {
     let workspace = &mount.shared.workspace;
-    let (begun, power_cuts) = (tree.history.borrow_mut().begin(), workspace.power_cuts.get());
-    let (mut contents, mut directories) = (Contents::new(), workspace.directories().to_vec());
+    let begun = tree.history.borrow_mut().begin();
+    let power_cuts = workspace.power_cuts.get();
+    let mut contents = Contents::new();
+    let mut directories = workspace.directories().to_vec();
     while let Some(directory) = directories.pop() {
         for (name, inode, attr) in mount.list(directory, true).await? {
             if (0..NAMES).all(|index| name.1 != tree.name(index)) {

@@ -57,7 +57,8 @@ impl Turn<'_> {
     }
 
     async fn run(&self) -> Result<(), Errno> {
-        let (mount, tree) = (self.mount, &self.tree);
+        let mount = self.mount;
+        let tree = &self.tree;
         if tree.history.borrow().needs_audit() || below(8) == 0 {
             reader::audit(mount, tree).await?;
         }
@@ -68,7 +69,8 @@ impl Turn<'_> {
             tree.raise_loss(mount.now());
         }
         // Changes follow each other closely, so that a batch has several.
-        let (gap_ms, mut directory) = (any(&[1, 30, 300]), any(&self.directories()));
+        let gap_ms = any(&[1, 30, 300]);
+        let mut directory = any(&self.directories());
         for _ in 0..1 + below(CHANGES_MAX) {
             if below(3) == 0 || !self.directories().contains(&directory) {
                 directory = any(&self.directories());
@@ -107,7 +109,8 @@ impl Turn<'_> {
     }
 
     async fn change(&self, name: &Name) -> Result<(), Errno> {
-        let (found, choice) = (self.find(name).await?, below(10));
+        let found = self.find(name).await?;
+        let choice = below(10);
         match found {
             _ if below(15) == 0 => {
                 self.mount.sync_directory(name.0).await?;
@@ -196,7 +199,8 @@ impl Turn<'_> {
 
 impl Drop for Turn<'_> {
     fn drop(&mut self) {
-        let (tree, now) = (&self.tree, self.mount.now());
+        let tree = &self.tree;
+        let now = self.mount.now();
         tree.writer.set(None);
         if self.is_complete {
             return;

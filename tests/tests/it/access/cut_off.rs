@@ -16,7 +16,8 @@ fn a_gateway_that_is_cut_off_reports_its_path_as_unavailable_until_it_is_back() 
     if !hosts::available(Fabric::Switch) {
         return;
     }
-    let (scratch, network) = (scratch(), Network::new(Fabric::Switch, &["cluster", "iscsi", "nvme"]).expect("hosts"));
+    let scratch = scratch();
+    let network = Network::new(Fabric::Switch, &["cluster", "iscsi", "nvme"]).expect("hosts");
     // New processes and connections are on the host that their thread has entered.
     let enter = |host: usize| network.hosts()[host].enter().expect("enter a host");
     enter(0);

@@ -81,7 +81,8 @@ impl Server {
         let port = std::iter::repeat_with(cairn_testkit::reserve_port).find(is_new).expect("a port");
         let mut node = Node::new(&sites.root, "etc");
         (node.cluster, node.program) = (like.cluster, like.program.clone());
-        let (address, dir) = ((Ipv4Addr::LOCALHOST, port).into(), sites.root.join(port.to_string()));
+        let address = (Ipv4Addr::LOCALHOST, port).into();
+        let dir = sites.root.join(port.to_string());
         let mut server = Self { front, disks: Vec::new(), names, node, address, dir, processes: Processes::Stopped };
         if let Some(guest) = sites.guest.as_ref().filter(|_| Front::WITH_KERNEL.contains(&front)) {
             server.processes = Processes::Remote(Remote::start(guest, front, &server.names));
@@ -104,7 +105,8 @@ impl Server {
         if let Processes::Remote(remote) = &self.processes {
             return remote.call(Call::Run);
         }
-        let (names, address) = (self.names.join(" "), self.address);
+        let names = self.names.join(" ");
+        let address = self.address;
         let serve = |line: String| {
             let mut command = self.node.command(&line.split(' ').collect::<Vec<_>>());
             Processes::One(Daemon::start(&mut command, self.dir.join(format!("{}.log", self.names[0]))))
@@ -144,7 +146,8 @@ impl Server {
     }
 
     fn try_connect(&self, index: usize) -> Option<Box<dyn Disk>> {
-        let (name, address) = (self.names[index].clone(), self.address);
+        let name = self.names[index].clone();
+        let address = self.address;
         let socket = self.dir.join(format!("{name}.sock"));
         Some(match (self.front, &self.processes) {
             (Front::Nbd | Front::SharedNbd, _) => {
@@ -225,7 +228,8 @@ impl Server {
         let (Front::Vhost, Processes::One(daemon)) = (self.front, &mut self.processes) else { return self.stop() };
         self.disks.clear();
         process::signal(daemon.child.id(), libc::SIGTERM);
-        let (code, log) = (daemon.wait(), daemon.log());
+        let code = daemon.wait();
+        let log = daemon.log();
         assert_eq!(code, Some(log.contains("with unflushed writes lost their lease").into()), "{log}");
         self.processes = Processes::Stopped;
     }

@@ -16,11 +16,13 @@ const TEST: &str = "access::linux::kernel_devices_keep_every_kind_of_volume_thro
 #[ignore = "soak"]
 fn kernel_devices_keep_every_kind_of_volume_through_every_event() {
     if let Ok(servers) = std::env::var(SERVERS) {
-        let (_relay, sites) = (relay(&servers), Sites::at(Path::new("/run/table")));
+        let _relay = relay(&servers);
+        let sites = Sites::at(Path::new("/run/table"));
         return super::remote::serve(&sites, &std::env::var(OUTSIDE).expect("an address"));
     }
     let Some(program) = crate::virtual_machine::find_program() else { return };
-    let (scratch, limit) = (scratch(), 5 * HANGS);
+    let scratch = scratch();
+    let limit = 5 * HANGS;
     let share = scratch.path();
     let mut servers = Sites::start(share, &process::binary(), "127.0.0.1");
     fs::copy(process::binary(), share.join("cairn")).expect("copy cairn");

@@ -71,9 +71,11 @@ fn upgrade_home(servers: &mut Sites, mut rows: [Row<'_>; 3], old: &Sites, new: &
 #[test]
 #[ignore = "soak"]
 fn gateways_and_peers_of_the_real_release_0_4_0_work_with_new_ones_throughout_an_upgrade() {
-    let (scratch, program) = (scratch(), V0_4_0.binary());
+    let scratch = scratch();
+    let program = V0_4_0.binary();
     let mut servers = Sites::start_joined(scratch.path(), &program);
-    let (mut old, new) = (Sites::at(scratch.path()), Sites::at(scratch.path()));
+    let mut old = Sites::at(scratch.path());
+    let new = Sites::at(scratch.path());
     old.home.program = program;
     let mut rows = start_rows(&new);
 
@@ -105,7 +107,8 @@ fn upgrade_beside_peer(peer: Release) {
         upgrade(&mut servers.home, &servers.addresses[0], release.binary());
         finalize(&servers.home);
     }
-    let (mut old, mut new) = (Sites::at(scratch.path()), Sites::at(scratch.path()));
+    let mut old = Sites::at(scratch.path());
+    let mut new = Sites::at(scratch.path());
     (old.home.program, new.peer.program) = (servers.home.program.clone(), servers.peer.program.clone());
     new.wait_for_bridges();
     let mut rows = start_rows(&new);

@@ -84,7 +84,8 @@ impl<'a> Row<'a> {
     }
 
     fn pause(&mut self, events: &[Event]) {
-        let (sites, mut holders) = (self.sites, Vec::new());
+        let sites = self.sites;
+        let mut holders = Vec::new();
         for volume in &self.volumes {
             holders.push(run(volume.owner(sites), &format!("volume info {}", volume.name))["holder"]["client"].take());
         }
@@ -95,7 +96,8 @@ impl<'a> Row<'a> {
         }
         self.server.signal(libc::SIGSTOP);
         for ((volume, event), holder) in self.volumes.iter_mut().zip(events).zip(holders) {
-            let (name, owner) = (volume.name.clone(), volume.owner(sites));
+            let name = volume.name.clone();
+            let owner = volume.owner(sites);
             wait_for(owner, &format!("volume info {name}"), "the lease has ended", |info| {
                 info["holder"].is_null() || info["holder"]["client"] != holder
             });

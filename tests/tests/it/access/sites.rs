@@ -43,7 +43,8 @@ impl Sites {
         sites.addresses = (0..10).map(|_| format!("{ip}:{}", cairn_testkit::reserve_port())).collect();
         for (node, addresses) in [(&mut sites.home, &sites.addresses[2..6]), (&mut sites.peer, &sites.addresses[6..])] {
             node.program = program.to_owned();
-            let (mds, count) = (format!("mds-{}", node.cluster), addresses.len() - 1);
+            let mds = format!("mds-{}", node.cluster);
+            let count = addresses.len() - 1;
             node.with_password(&["make-mds", "-I", "-a", &addresses[0], "-r", &mds], PASSWORD).must_succeed("make-mds");
             node.run("mds", &mds);
             node.wait_for("the metadata server leads", |stat| stat["mds"][0]["voter"] == true);

@@ -47,7 +47,8 @@ impl Volume {
 
     /// Freezes, exports or copies what has been written.
     pub fn prepare(&mut self, sites: &Sites) {
-        let (name, owner) = (&self.name, self.owner(sites));
+        let name = &self.name;
+        let owner = self.owner(sites);
         match self.kind {
             Kind::Plain | Kind::Encrypted => {}
             Kind::Snapshotted => drop(run(owner, &format!("snapshot create {name} base"))),

@@ -10,7 +10,9 @@ use std::time::Duration;
 #[test]
 fn an_alert_reaches_everyone_it_can_and_when_they_can_take_it() {
     let cluster = Cluster::start(HANGS);
-    let (api, mail, busy) = (Api::of(&cluster), Sink::smtp(), Sink::http(&[429]));
+    let api = Api::of(&cluster);
+    let mail = Sink::smtp();
+    let busy = Sink::http(&[429]);
     watch_only(&api, &["recovery-hold", "channel-failing"]);
     let server = format!("--server 127.0.0.1 --port {} --security none --from cairn@example.com", mail.port);
     let to = "--to left@example.com --to grey@example.com --to ops@example.com";

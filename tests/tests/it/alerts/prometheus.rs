@@ -30,7 +30,8 @@ fn promtool_accepts_the_rules_and_each_passes_its_test() {
 
 #[test]
 fn every_metric_that_a_rule_uses_is_exported() {
-    let (cluster, rules) = (Cluster::start(HANGS), read("cairn.rules.yml"));
+    let cluster = Cluster::start(HANGS);
+    let rules = read("cairn.rules.yml");
     let words = rules.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
     let used: BTreeSet<&str> = words.filter(|word| word.starts_with("cairn_")).collect();
     assert!(used.len() > 10, "{used:?}");

@@ -85,7 +85,8 @@ fn a_gateway_that_returns_at_a_new_address_or_under_a_new_host_name_leaves_no_al
         return process::skip("another host name needs root");
     }
     let mut cluster = Cluster::start(HANGS);
-    let (api, host) = (Api::of(&cluster), cairn_client::cluster::host_name());
+    let api = Api::of(&cluster);
+    let host = cairn_client::cluster::host_name();
     watch_only(&api, &["gateway-down"]);
     let dying = ["iscsi", "nvme", "s3", "nfs"].map(|kind| (kind, reserve_port()));
     let before = [
@@ -167,7 +168,8 @@ fn every_listener_takes_a_renewed_certificate_and_no_daemon_ends_at_sighup() {
     done(&cluster, "volume create tls 1M");
     let commands = ["mgmt", "s3 serve", "nbd serve tls", &format!("msm serve --dir {manager}")];
     let listeners = commands.map(|command| {
-        let (kind, port) = (command.split(' ').next().expect("a word"), reserve_port());
+        let kind = command.split(' ').next().expect("a word");
+        let port = reserve_port();
         serve(&mut cluster, &format!("{kind}-tls"), &format!("{command} --tls-cert {cert} --tls-key {key}"), port);
         (kind, port)
     });
@@ -192,7 +194,8 @@ fn every_listener_takes_a_renewed_certificate_and_no_daemon_ends_at_sighup() {
 #[test]
 fn a_manager_logs_a_failed_login_with_its_address() {
     needs!("curl");
-    let (mut cluster, port) = (Cluster::shared(), reserve_port());
+    let mut cluster = Cluster::shared();
+    let port = reserve_port();
     let command = format!("msm serve --dir {}", cluster.beside("msm-logins").display());
     serve(&mut cluster, "msm-logins", &command, port);
     let url = format!("https://127.0.0.1:{port}/api/v1/session");
@@ -205,7 +208,8 @@ fn a_manager_logs_a_failed_login_with_its_address() {
 #[ignore = "soak"]
 fn the_health_urls_fail_while_the_services_cannot_serve() {
     let mut cluster = Cluster::start_with_quorum(HANGS);
-    let (api, s3) = (Api::of(&cluster), crate::s3::S3::first(&mut cluster));
+    let api = Api::of(&cluster);
+    let s3 = crate::s3::S3::first(&mut cluster);
     let mut gateway = api.anonymous();
     gateway.url =
         cluster.json(&["s3", "status"]).expect("status")["gateways"][0]["endpoint"].as_str().expect("a URL").into();

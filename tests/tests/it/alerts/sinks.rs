@@ -27,7 +27,8 @@ impl Sink {
     pub fn smtp() -> Self {
         let has_deferred = std::cell::Cell::new(false);
         Self::start(move |mut stream, received| {
-            let (mut lines, mut envelope) = (BufReader::new(stream).lines(), String::new());
+            let mut lines = BufReader::new(stream).lines();
+            let mut envelope = String::new();
             stream.write_all(b"220 sink\r\n")?;
             while let Some(line) = lines.next() {
                 let line = line?;
@@ -55,7 +56,8 @@ impl Sink {
     /// pause of 4 seconds.
     pub fn http(statuses: &'static [u16]) -> Self {
         Self::start(move |mut stream, received| {
-            let (mut reader, mut request) = (BufReader::new(stream), String::new());
+            let mut reader = BufReader::new(stream);
+            let mut request = String::new();
             while reader.read_line(&mut request)? > 2 {}
             let length = header(&request, "content-length").map_or(0, |text| text.parse().expect("a number"));
             reader.take(length).read_to_string(&mut request)?;

@@ -30,7 +30,8 @@ fn with_handle<T>(cluster: &Cluster, work: impl AsyncFnOnce(&Handle) -> T) -> T 
 fn every_operation_needs_a_login_and_its_role() {
     let cluster = Cluster::shared();
     let admin = Api::of(&cluster);
-    let (viewer, operator) = (admin.with_role("viewer"), admin.with_role("operator"));
+    let viewer = admin.with_role("viewer");
+    let operator = admin.with_role("operator");
     let forged =
         admin.with_token(&format!("cairn_{}_{}", admin.list("/tokens")[0]["id"].as_str().expect("id"), "0".repeat(64)));
     for (method, route) in operations(&admin).into_iter().filter(|(_, route)| !route.contains("/session")) {
@@ -64,7 +65,8 @@ fn every_operation_needs_a_login_and_its_role() {
 #[test]
 fn a_session_is_valid_on_every_instance_and_ends_with_its_user() {
     let mut cluster = Cluster::shared();
-    let (admin, second) = (Api::of(&cluster), Api::start(&mut cluster, "mgmt-sessions"));
+    let admin = Api::of(&cluster);
+    let second = Api::start(&mut cluster, "mgmt-sessions");
     let mut command = cluster.command(process::binary());
     process::run_verb(command.args(["user", "create", "ann", "--role", "admin"]), "first password\n")
         .must_succeed("create");

@@ -83,7 +83,8 @@ fn servers_clients_and_parameters_are_changed_with_the_guards_of_the_command_lin
             .map(|event| event["number"].as_u64().expect("a number"))
             .collect()
     };
-    let (oldest_first, newest_first) = (numbers("order=asc"), numbers(""));
+    let oldest_first = numbers("order=asc");
+    let newest_first = numbers("");
     assert!(oldest_first.iter().copied().eq(1..=oldest_first.len() as u64), "{oldest_first:?}");
     assert!(newest_first.len() >= oldest_first.len() && newest_first.iter().rev().copied().eq(1..=newest_first[0]));
     let warnings = api.list("/events?severity=warning");

@@ -24,7 +24,8 @@ fn sums(api: &Api) -> (Value, Value) {
 #[test]
 fn two_instances_are_active_at_once_and_killing_one_loses_nothing() {
     let mut cluster = Cluster::start_with_quorum(HANGS);
-    let (one, two) = (Api::of(&cluster), Api::start(&mut cluster, "mgmt2"));
+    let one = Api::of(&cluster);
+    let two = Api::start(&mut cluster, "mgmt2");
 
     // A change through one reaches the subscribers of the other that asked for it.
     let watched = create(&one, "watched", json!({}));

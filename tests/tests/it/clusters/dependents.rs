@@ -175,10 +175,12 @@ fn set_up(site: &Site<'_>, kind: &Kind) {
 #[test]
 fn every_operation_is_refused_by_every_dependent_that_it_would_harm() {
     let sites = Sites::start(2);
-    let (site, api) = (sites.site(1), sites.site(1).api());
+    let site = sites.site(1);
+    let api = sites.site(1).api();
     site.done("ha join --name node1");
     for kind in &KINDS {
-        let (name, stops) = (kind.name, |operation: &&str| kind.stops.contains(operation));
+        let name = kind.name;
+        let stops = |operation: &&str| kind.stops.contains(operation);
         set_up(&site, kind);
         for operation in OPERATIONS.into_iter().filter(stops) {
             if operation == "failover" {
@@ -238,7 +240,8 @@ fn the_disks_of_a_domain_are_found(site: &Site<'_>) {
 #[ignore = "soak"]
 fn a_move_keeps_what_hosts_depend_on_and_starts_only_if_it_can_end() {
     let sites = Sites::start(2);
-    let (a, b) = (sites.site(1), sites.site(2));
+    let a = sites.site(1);
+    let b = sites.site(2);
     a.done("volume create wide 1M --replicas 9");
     a.refused(&format!("volume move wide --to {PEER}"), "needs 9 ");
     assert_eq!(a.json("volume moves"), json!([]));
@@ -262,7 +265,8 @@ fn a_move_keeps_what_hosts_depend_on_and_starts_only_if_it_can_end() {
 #[ignore = "soak"]
 fn replicas_and_stand_ins_get_the_sector_size_of_a_lun_that_has_left_no_tag() {
     let sites = Sites::start(2);
-    let (a, b) = (sites.site(1), sites.site(2));
+    let a = sites.site(1);
+    let b = sites.site(2);
     for (name, link) in [("replica", "replication create"), ("stand-in", "export create")] {
         a.all("iscsi create -n @; iscsi lun-add -t @ --volume @ -s 1M --sector-size 4096", name);
         a.all(&format!("volume set @ tag.cairn.sector-size=; {link} @ --to {PEER}"), name);

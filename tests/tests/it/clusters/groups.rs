@@ -40,7 +40,8 @@ fn number_in(site: &Site<'_>, point: &str) -> u64 {
 #[ignore = "soak"]
 fn timed_points_and_policy_snapshots_keep_arriving_consistent_and_as_differences() {
     let sites = Sites::start(2);
-    let (a, b) = (sites.site(1), sites.site(2));
+    let a = sites.site(1);
+    let b = sites.site(2);
     a.volume("root", 8 * MIB);
     a.done("volume set root tag.vm=web");
     a.done("volume create data 1M --tag vm=web");
@@ -78,7 +79,8 @@ fn timed_points_and_policy_snapshots_keep_arriving_consistent_and_as_differences
 #[ignore = "soak"]
 fn mirrors_are_tested_at_one_instant_under_a_writer_and_only_if_the_primary_confirms_it() {
     let sites = Sites::start(2);
-    let (a, b) = (sites.site(1), sites.site(2));
+    let a = sites.site(1);
+    let b = sites.site(2);
     for disk in ["root", "data"] {
         a.done(&format!("volume create {disk} 1M --tag vm=web"));
         a.done(&format!("replication create {disk} --to {B} --mode sync"));
@@ -122,7 +124,8 @@ fn mirrors_are_tested_at_one_instant_under_a_writer_and_only_if_the_primary_conf
 #[ignore = "soak"]
 fn a_group_is_shown_tested_and_switched_in_the_api_and_the_console() {
     let sites = Sites::start(2);
-    let (a, b) = (sites.site(1), sites.site(2));
+    let a = sites.site(1);
+    let b = sites.site(2);
     for (volume, machine) in [("root", "web"), ("data", "web"), ("swap", "web"), ("ledger", "bank")] {
         a.done(&format!("volume create {volume} 1M --tag vm={machine}"));
     }

@@ -6,7 +6,8 @@ use serde_json::Value;
 
 /// Runs `work` while a client writes to the volume and verifies all of it.
 fn under_load(site: &Site<'_>, volume: &str, content: &mut [u8], work: impl FnOnce() + Send) {
-    let (mut disk, block_count) = (site.attach(volume), content.len() / 4096);
+    let mut disk = site.attach(volume);
+    let block_count = content.len() / 4096;
     std::thread::scope(|scope| {
         let worker = scope.spawn(work);
         for block in (0..).map(|round| round * 37 % block_count).take_while(|_| !worker.is_finished()) {
@@ -40,10 +41,12 @@ fn add_tier(site: &Site<'_>) -> [Daemon; 2] {
 #[ignore = "soak"]
 fn a_volume_holds_more_data_than_any_of_its_disks() {
     let sites = Sites::start(1);
-    let (site, size) = (sites.site(1), 260 * MIB);
+    let site = sites.site(1);
+    let size = 260 * MIB;
     let _servers = add_tier(&site);
     site.done(&format!("volume create large {size} --chunk-size 4M --replicas 1 --tier 1"));
-    let (mut disk, mut content) = (site.attach("large"), vec![0; size]);
+    let mut disk = site.attach("large");
+    let mut content = vec![0; size];
     disk.write(&mut content, 0..size);
     disk.assert_content(&content);
     assert!(of_tier(&site, 1, "capacity").iter().all(|capacity| *capacity < size as u64));
@@ -54,7 +57,8 @@ fn a_volume_holds_more_data_than_any_of_its_disks() {
 #[ignore = "soak"]
 fn size_limits_tier_and_cluster_change_and_management_stops_under_one_connection() {
     let sites = Sites::start(2);
-    let (a, b) = (sites.site(1), sites.site(2));
+    let a = sites.site(1);
+    let b = sites.site(2);
     let _servers = add_tier(&a);
     let mut content = a.volume("disk", MIB);
     under_load(&a, "disk", &mut content, || {

@@ -9,7 +9,8 @@ use serde_json::json;
 #[ignore = "soak"]
 fn an_operator_neither_changes_nor_exports_the_volumes_of_services() {
     let sites = Sites::start(2);
-    let (a, b) = (sites.site(2), sites.site(1));
+    let a = sites.site(2);
+    let b = sites.site(1);
     a.done("template create objects replicas=2");
     let host = format!("127.0.0.1:{}", cairn_testkit::reserve_port());
     let _gateway = a.start(&format!("s3 serve --listen {host} --shards 1 --template objects"));

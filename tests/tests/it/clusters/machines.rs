@@ -97,7 +97,8 @@ impl Site<'_> {
 
 /// Two sites with mock nodes, of which the first runs the domain `web` and then the script `app`.
 fn mock_machine(sites: &Sites, replication: &str, options: &str) -> [Daemon; 2] {
-    let (a, b) = (sites.site(1), sites.site(2));
+    let a = sites.site(1);
+    let b = sites.site(2);
     let agents = [a.start_mock_node(""), b.start_mock_node(options)];
     a.volume("root", MIB);
     a.done("volume set root tag.vm=web");
@@ -124,7 +125,8 @@ const BACK: [&str; 4] = ["stop app b", "stop web b", "start web a", "start app a
 #[test]
 fn an_accepted_machine_is_copied_tested_and_follows_a_planned_failover_in_order() {
     let sites = Sites::start(2);
-    let (a, b) = (sites.site(1), sites.site(2));
+    let a = sites.site(1);
+    let b = sites.site(2);
     let _agents = mock_machine(&sites, "--every 1h", "");
     a.wait_for_state("root", "quickstart2", "ok");
     a.refused("replication failover root", "cairn ha accept quickstart");
@@ -141,7 +143,8 @@ fn an_accepted_machine_is_copied_tested_and_follows_a_planned_failover_in_order(
     assert!(b.wait_for_ha("web-test", "failed")["error"].to_string().contains("--define-domains"));
     b.join_ha(&format!("--libvirt={} --define-domains", b.node_dir().display()));
     b.done("ha start web-test --wait");
-    let (xml, clone) = (text(b.node_dir().join("web-test.xml")), b.json("volume info root-test")["id"].clone());
+    let xml = text(b.node_dir().join("web-test.xml"));
+    let clone = b.json("volume info root-test")["id"].clone();
     assert!(xml.contains(&format!("name='{clone}'")) && !xml.contains("<interface"), "{xml}");
     b.done("ha remove web-test --wait");
     assert_eq!(take_history(&sites, 2), ["start web-test b", "stop web-test b"]);
@@ -164,7 +167,8 @@ fn an_accepted_machine_is_copied_tested_and_follows_a_planned_failover_in_order(
 #[ignore = "soak"]
 fn a_machine_outlasts_refused_failovers_and_gives_way_to_a_forced_one() {
     let sites = Sites::start(2);
-    let (a, b) = (sites.site(1), sites.site(2));
+    let a = sites.site(1);
+    let b = sites.site(2);
     let _agents = mock_machine(&sites, "--every 1h", " --define-domains");
     a.wait_for_state("root", "quickstart2", "ok");
     b.done("ha add web --script service --stopped");
@@ -204,7 +208,8 @@ fn a_machine_outlasts_refused_failovers_and_gives_way_to_a_forced_one() {
 #[ignore = "soak"]
 fn the_tags_of_a_peer_that_is_not_accepted_take_no_group_away() {
     let sites = Sites::start(2);
-    let (a, b) = (sites.site(1), sites.site(2));
+    let a = sites.site(1);
+    let b = sites.site(2);
     b.done("ha join --name node1");
     b.done("ha add web --domain web --stopped");
     a.volume("root", MIB);
@@ -220,7 +225,8 @@ fn the_tags_of_a_peer_that_is_not_accepted_take_no_group_away() {
 #[ignore = "soak"]
 fn the_machine_of_an_accepted_peer_takes_no_group_of_the_same_name_away() {
     let sites = Sites::start(2);
-    let (a, b) = (sites.site(1), sites.site(2));
+    let a = sites.site(1);
+    let b = sites.site(2);
     b.done("ha accept quickstart");
     b.done("ha join --name node1");
     b.done("ha add web --domain web --stopped");
@@ -236,7 +242,8 @@ fn the_machine_of_an_accepted_peer_takes_no_group_of_the_same_name_away() {
 #[ignore = "soak"]
 fn the_later_of_two_forced_failovers_keeps_the_machine_and_nothing_is_deleted() {
     let sites = Sites::start(2);
-    let (a, b) = (sites.site(1), sites.site(2));
+    let a = sites.site(1);
+    let b = sites.site(2);
     b.done("ha accept quickstart");
     let _agents = mock_machine(&sites, "--every 1h", " --define-domains");
     a.wait_for_state("root", "quickstart2", "ok");
@@ -269,7 +276,8 @@ fn the_later_of_two_forced_failovers_keeps_the_machine_and_nothing_is_deleted() 
 #[ignore = "soak"]
 fn a_mirrored_machine_follows_a_switchover() {
     let sites = Sites::start(2);
-    let (a, b) = (sites.site(1), sites.site(2));
+    let a = sites.site(1);
+    let b = sites.site(2);
     b.done("ha accept quickstart");
     let _agents = mock_machine(&sites, "--mode sync", " --define-domains");
     a.wait_for_copy();
@@ -281,7 +289,8 @@ fn a_mirrored_machine_follows_a_switchover() {
 #[ignore = "soak"]
 fn a_mirrored_machine_starts_on_clones_for_a_test() {
     let sites = Sites::start(2);
-    let (a, b) = (sites.site(1), sites.site(2));
+    let a = sites.site(1);
+    let b = sites.site(2);
     b.done("ha accept quickstart");
     let _agents = mock_machine(&sites, "--mode sync", " --define-domains");
     a.wait_for_copy();
@@ -295,7 +304,8 @@ fn a_mirrored_machine_starts_on_clones_for_a_test() {
 #[ignore = "soak"]
 fn shared_servers_of_two_clusters_see_each_others_writes_while_the_volume_moves() {
     let sites = Sites::start(2);
-    let (a, b) = (sites.site(1), sites.site(2));
+    let a = sites.site(1);
+    let b = sites.site(2);
     let mut content = a.volume("root", MIB);
     a.done("export create root --to quickstart2");
     let mut disks = [a.attach("root --shared"), b.attach("root --shared")];
@@ -303,7 +313,8 @@ fn shared_servers_of_two_clusters_see_each_others_writes_while_the_volume_moves(
         std::thread::scope(|scope| {
             let mover = scope.spawn(|| from.done(&format!("volume move root --to {} --wait", to.name)));
             for round in (0usize..).take_while(|_| !mover.is_finished()) {
-                let (start, mut found) = (round * 37 % 256 * 4096, [0; 4096]);
+                let start = round * 37 % 256 * 4096;
+                let mut found = [0; 4096];
                 disks[round % 2].write(&mut content, start..start + 4096);
                 disks[1 - round % 2].nbd.read_at(&mut found, start as u64).expect("read");
                 assert!(found[..] == content[start..start + 4096], "round {round}");
@@ -323,7 +334,8 @@ fn shared_servers_of_two_clusters_see_each_others_writes_while_the_volume_moves(
 #[ignore = "soak"]
 fn the_server_of_a_fenced_guest_ends_with_it_and_returns_with_the_lease() {
     let sites = Sites::start(2);
-    let (a, [agent, _other]) = (sites.site(1), mock_machine(&sites, "--every 1h", ""));
+    let a = sites.site(1);
+    let [agent, _other] = mock_machine(&sites, "--every 1h", "");
     // The agent may go on with the earlier setting until its next renewal.
     a.done("ha set-config LOCK_TIMEOUT=20");
     a.done("ha remove app --wait");

@@ -44,9 +44,12 @@ fn check_that_objects_are_out_of_reach(a: &Site<'_>, b: &Site<'_>) {
 #[test]
 fn the_api_finds_volumes_in_any_member_and_runs_routes_there() {
     let sites = Sites::start(2);
-    let (a, b) = (sites.site(1), sites.site(2));
-    let (admin, there) = (a.api(), "cluster=quickstart2");
-    let (operator, viewer) = (admin.with_role("operator"), admin.with_role("viewer"));
+    let a = sites.site(1);
+    let b = sites.site(2);
+    let admin = a.api();
+    let there = "cluster=quickstart2";
+    let operator = admin.with_role("operator");
+    let viewer = admin.with_role("viewer");
     let new = json!({"name": "vm", "size": MIB});
     let keyed = operator.with_header("idempotency-key", "once");
     let id = keyed.post(&format!("/volumes?{there}"), new.clone()).expect(201)["global_id"].clone();
@@ -82,8 +85,8 @@ fn the_api_finds_volumes_in_any_member_and_runs_routes_there() {
     let refusal = poll("the name is refused", HANGS, || {
         Some(viewer.get("/volumes/vm?multi_cluster=true")).filter(|reply| reply.status != 200)
     });
-    let (detail, [id, other]) =
-        (refusal.expect_problem(409, "refused"), [&id, &other].map(|it| it.as_str().expect("an id")));
+    let detail = refusal.expect_problem(409, "refused");
+    let [id, other] = [&id, &other].map(|it| it.as_str().expect("an id"));
     assert!(detail.contains(id) && detail.contains(other), "{detail}");
     assert_eq!(viewer.get(&format!("/volumes/{id}?multi_cluster=true")).header("cairn-cluster"), "quickstart2");
 
@@ -109,8 +112,10 @@ fn await_moves(site: &Site<'_>, count: usize) {
 #[ignore = "soak"]
 fn a_lun_or_namespace_moves_its_volume_here() {
     let sites = Sites::start(2);
-    let (a, b) = (sites.site(1), sites.site(2));
-    let (mut first, second) = (a.volume("first", 2 * MIB), a.volume("second", 2 * MIB));
+    let a = sites.site(1);
+    let b = sites.site(2);
+    let mut first = a.volume("first", 2 * MIB);
+    let second = a.volume("second", 2 * MIB);
     let ports = [0; 2].map(|_| cairn_testkit::reserve_port());
     let nvme = b.start(&format!("nvme serve --listen 127.0.0.1:{}", ports[0]));
     let iscsi = b.start(&format!("iscsi serve --listen 127.0.0.1:{}", ports[1]));

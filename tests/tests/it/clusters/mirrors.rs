@@ -96,7 +96,8 @@ impl Drop for Frozen<'_> {
 #[test]
 fn a_volume_in_use_is_mirrored_fails_over_by_itself_and_is_switched_back() {
     let sites = Sites::start(2);
-    let (a, b) = (sites.site(1), sites.site(2));
+    let a = sites.site(1);
+    let b = sites.site(2);
     let mut content = a.volume("vm", 16 * MIB);
     let mut disk = a.attach("vm");
     a.done("replication create vm --to quickstart2 --mode sync");
@@ -118,7 +119,8 @@ fn a_volume_in_use_is_mirrored_fails_over_by_itself_and_is_switched_back() {
     // A stalled machine can end the round just before the freeze. Then no failover is due, and it is tried again.
     let (frozen, begun) = poll("the secondary takes over", HANGS, || {
         (has_taken_over() || a.mirror()["automatic_failover"] == true).then_some(())?;
-        let (begun, frozen) = (process::now(), Frozen::new(&a, &[]));
+        let begun = process::now();
+        let frozen = Frozen::new(&a, &[]);
         poll("a failover is due", HANGS, || (has_taken_over() || begun.elapsed() > HANGS / 10).then_some(()));
         has_taken_over().then_some((frozen, begun))
     });
@@ -153,8 +155,10 @@ fn a_volume_in_use_is_mirrored_fails_over_by_itself_and_is_switched_back() {
 #[test]
 fn a_manager_shows_its_clusters_and_lets_users_manage_them_under_their_roles() {
     let sites = Sites::start(2);
-    let (a, b) = (sites.site(1), sites.site(2));
-    let (admin, join) = (read(a.root.join("msm/admin-token")), read(a.root.join("msm/join-token")));
+    let a = sites.site(1);
+    let b = sites.site(2);
+    let admin = read(a.root.join("msm/admin-token"));
+    let join = read(a.root.join("msm/join-token"));
     assert!(read(a.root.join("env")).contains(&format!("CAIRN_MSM={}", a.manager())));
     let done = |token: &str, line: &str| a.through_manager(token, line).must_succeed(line);
     let overview = || done(&admin, "-o json msm status").parse::<Value>().expect("JSON");
@@ -221,7 +225,8 @@ fn a_manager_shows_its_clusters_and_lets_users_manage_them_under_their_roles() {
 #[ignore = "soak"]
 fn a_mirror_outlasts_its_witness_and_its_link_and_copies_only_dirty_regions() {
     let sites = Sites::start(2);
-    let (a, b) = (sites.site(1), sites.site(2));
+    let a = sites.site(1);
+    let b = sites.site(2);
     let mut content = a.volume("vm", 64 * MIB);
     a.done("replication create vm --to quickstart2 --mode sync");
     a.wait_for_mirror("primary", "in-sync", true);
@@ -305,8 +310,10 @@ fn each_link_is_cut_in_turn_under_a_writer_that_verifies() {
     }
     let network = Network::new(Fabric::Switch, &["a", "b", "witness"]).expect("make the hosts");
     let [on_a, on_b, on_witness] = network.hosts() else { panic!("three hosts") };
-    let (first, second) = (Sites::spawn(1, Some(on_a)).ready(), Sites::spawn(1, Some(on_b)).ready());
-    let (a, b) = (first.site(1), second.site(1));
+    let first = Sites::spawn(1, Some(on_a)).ready();
+    let second = Sites::spawn(1, Some(on_b)).ready();
+    let a = first.site(1);
+    let b = second.site(1);
     let mut command = on_witness.command(process::binary());
     command.args(["msm", "serve", "--dir"]).arg(a.root.join("msm"));
     let _manager = Daemon::start(command, a.root.join("log/msm.log"));
@@ -328,8 +335,10 @@ fn each_link_is_cut_in_turn_under_a_writer_that_verifies() {
     a.done("volume create vm 16M");
     a.done("replication create vm --to b --mode sync");
     let cut = |x, y| [Loss { from: x, to: y, percent: 100 }, Loss { from: y, to: x, percent: 100 }];
-    let (mut disk, mut model) = (a.attach("vm"), Model::new(1));
-    let (stop, steps) = (AtomicBool::new(false), AtomicU64::new(0));
+    let mut disk = a.attach("vm");
+    let mut model = Model::new(1);
+    let stop = AtomicBool::new(false);
+    let steps = AtomicU64::new(0);
     std::thread::scope(|scope| {
         let _stop = StopGuard(&stop);
         scope.spawn(|| model.run_until(&mut disk.nbd, 4096, &stop, &steps));

@@ -18,7 +18,8 @@ impl Drop for Stop<'_> {
 #[test]
 fn a_volume_moves_and_returns_under_a_writer_with_its_snapshots_and_its_id() {
     let sites = Sites::start(2);
-    let (a, b) = (sites.site(1), sites.site(2));
+    let a = sites.site(1);
+    let b = sites.site(2);
     let mut content = a.volume("vm", 8 * MIB);
     let first = content.clone();
     for line in
@@ -46,7 +47,8 @@ fn a_volume_moves_and_returns_under_a_writer_with_its_snapshots_and_its_id() {
     assert!(b.column("volume list", "name").is_empty());
     assert_eq!(a.snapshots("vm"), ["first"]);
 
-    let (mut disk, is_over) = (a.attach("vm"), AtomicBool::new(false));
+    let mut disk = a.attach("vm");
+    let is_over = AtomicBool::new(false);
     std::thread::scope(|scope| {
         let _stop = Stop(&is_over);
         scope.spawn(|| {
@@ -83,7 +85,8 @@ fn a_volume_moves_and_returns_under_a_writer_with_its_snapshots_and_its_id() {
 fn fio_verifies_through_a_move_whose_bridges_are_killed_and_through_the_move_back() {
     needs!("fio");
     let sites = Sites::start(2);
-    let (a, b) = (sites.site(1), sites.site(2));
+    let a = sites.site(1);
+    let b = sites.site(2);
     a.volume("vm", 16 * MIB);
     let disk = a.attach("vm");
     let mut fio = Command::new("fio");

@@ -7,7 +7,8 @@ use cairn_tests::process::{HANGS, poll};
 #[test]
 fn a_peer_joins_once_gets_only_what_it_is_given_and_is_revoked() {
     let sites = Sites::start(2);
-    let (a, b) = (sites.site(1), sites.site(2));
+    let a = sites.site(1);
+    let b = sites.site(2);
     let listed =
         poll("the peer answers", HANGS, || Some(a.json("peer list")[0].clone()).filter(|it| it["error"].is_null()));
     assert!(listed["member"] == true && listed["state"] == "connected" && listed["round_trip_us"].is_u64(), "{listed}");
@@ -18,7 +19,8 @@ fn a_peer_joins_once_gets_only_what_it_is_given_and_is_revoked() {
     a.done("peer remove quickstart2");
     assert!(b.column("peer list", "name").is_empty());
 
-    let (brief, member) = (a.done("peer invite --expires 1s"), a.done("peer invite --member"));
+    let brief = a.done("peer invite --expires 1s");
+    let member = a.done("peer invite --member");
     b.refused(&format!("peer add {}", member.trim()), "agree to that with --member");
     a.refused(&format!("peer add --member {}", member.trim()), "its own peer");
     b.run(&format!("peer add {}", &member[..80])).must_fail("half a token", 2, "not a whole token");
@@ -49,7 +51,8 @@ fn a_peer_joins_once_gets_only_what_it_is_given_and_is_revoked() {
     b.refused("volume resize shared 1G", "resize its original");
     b.api().post("/volumes/shared/resize", serde_json::json!({"size": 1 << 30})).expect_problem(409, "refused");
     b.refused("volume delete shared --yes", "is in use by");
-    let (info, id) = (b.done("volume info shared"), a.json("volume info shared")["global_id"].clone());
+    let info = b.done("volume info shared");
+    let id = a.json("volume info shared")["global_id"].clone();
     assert!(info.contains("through the peer") && info.contains("stand-in"), "{info}");
     assert!(info.contains(&format!("global id       {}\n", id.as_str().expect("an id"))), "{info}");
     assert!(b.done("volume list").lines().any(|line| line.starts_with("shared ") && !line.ends_with('-')));
@@ -81,7 +84,8 @@ fn replication_resumes_after_the_link_is_cut_and_raises_its_alert() {
     }
     let network = Network::new(Fabric::Switch, &["a", "b"]).expect("make the namespaces");
     let [one, two] = [0, 1].map(|index| Sites::spawn(1, Some(&network.hosts()[index]))).map(Sites::ready);
-    let (a, b) = (one.site(1), two.site(1));
+    let a = one.site(1);
+    let b = two.site(1);
     let _bridges =
         [(&a, 0), (&b, 1)].map(|(site, index)| site.start(&format!("bridge --listen {}", network.hosts()[index].addr)));
     let token = cairn_tests::process::until_accepted("the first bridge runs", || a.run("peer invite --name b"));

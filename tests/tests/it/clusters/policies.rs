@@ -33,7 +33,8 @@ fn a_missing_directory_fails_alone(site: &Site<'_>) {
 #[test]
 fn a_policy_cuts_groups_keeps_its_count_and_copies_to_a_tier_and_a_peer() {
     let sites = Sites::start(2);
-    let (a, b) = (sites.site(1), sites.site(2));
+    let a = sites.site(1);
+    let b = sites.site(2);
     b.done("template create fast tier=0");
     let mut content = a.volume("root", 4 * MIB);
     for line in [

@@ -10,8 +10,10 @@ const C: &str = "quickstart3";
 #[test]
 fn a_virtual_machine_is_replicated_tested_failed_over_by_force_and_failed_back() {
     let sites = Sites::start(2);
-    let (a, b) = (sites.site(1), sites.site(2));
-    let (mut root, data) = (a.volume("root", 8 * MIB), a.volume("data", MIB));
+    let a = sites.site(1);
+    let b = sites.site(2);
+    let mut root = a.volume("root", 8 * MIB);
+    let data = a.volume("data", MIB);
     a.done("volume set root tag.vm=web");
     a.done("volume set data tag.vm=web");
     a.done(&format!("replication create --tag vm=web --to {B} --every 1h --keep 2"));
@@ -125,19 +127,23 @@ fn three_clusters_protect_each_other_in_all_four_models() {
         content
     };
     // Active-passive, and then both ways.
-    let (from_a, from_b) = (protect(a, "of-a", &[B]), protect(b, "of-b", &[A]));
+    let from_a = protect(a, "of-a", &[B]);
+    let from_b = protect(b, "of-b", &[A]);
     a.done("replication failover of-a");
     b.done("replication failover of-b");
     b.assert_content("of-a", &from_a);
     a.assert_content("of-b", &from_b);
     // Many to one, with one name in both sources.
-    let (first, second) = (protect(a, "db", &[C]), protect(b, "db", &[C]));
+    let first = protect(a, "db", &[C]);
+    let second = protect(b, "db", &[C]);
     c.done(&format!("replication failover --force db db.{B}"));
     c.assert_content("db", &first);
     c.assert_content(&format!("db.{B}"), &second);
     // A mesh: each cluster is the primary of one volume and has replicas of the two others.
     for (position, site) in all.iter().enumerate() {
-        let (next, last, name) = (&all[(position + 1) % 3], &all[(position + 2) % 3], format!("mesh{position}"));
+        let next = &all[(position + 1) % 3];
+        let last = &all[(position + 2) % 3];
+        let name = format!("mesh{position}");
         let content = protect(site, &name, &[&next.name, &last.name]);
         site.run(&format!("replication failover {name}")).must_fail("two replicas", 2, "choose one with --to");
         site.done(&format!("replication failover {name} --to {}", next.name));
@@ -151,7 +157,8 @@ fn three_clusters_protect_each_other_in_all_four_models() {
 #[ignore = "soak"]
 fn an_encrypted_volume_is_replicated_without_its_secret_and_moves_with_it() {
     let sites = Sites::start(2);
-    let (a, b) = (sites.site(1), sites.site(2));
+    let a = sites.site(1);
+    let b = sites.site(2);
     let [secret, exported] = ["secret", "main.key"].map(|name| a.root.join(name).display().to_string());
     std::fs::write(&secret, [7; 32]).expect("write the secret");
     a.done(&format!("key create main --file {secret}"));

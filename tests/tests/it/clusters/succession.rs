@@ -32,7 +32,8 @@ fn wait_for_content(replica: &Site<'_>, volume: &str, source: &Site<'_>, content
 #[ignore = "soak"]
 fn history_settings_and_names_survive_routine_changes_and_failovers() {
     let sites = Sites::start(2);
-    let (a, b) = (sites.site(1), sites.site(2));
+    let a = sites.site(1);
+    let b = sites.site(2);
     a.volume("db", MIB);
     a.done(&format!("replication create db --to {B} --every 1h --keep 9 --bandwidth-limit 64M"));
     while b.run("snapshot list db").stdout.matches("rp-").count() < 5 {
@@ -86,7 +87,8 @@ fn history_settings_and_names_survive_routine_changes_and_failovers() {
 #[ignore = "soak"]
 fn neither_a_second_failover_nor_the_interval_of_one_disk_takes_points_from_the_replica() {
     let sites = Sites::start(2);
-    let (a, b) = (sites.site(1), sites.site(2));
+    let a = sites.site(1);
+    let b = sites.site(2);
     a.done("volume create root 1M --tag vm=web");
     a.done(&format!("replication create root --to {B} --every 1h --keep 20"));
     let mut history = Vec::new();
@@ -115,7 +117,8 @@ fn neither_a_second_failover_nor_the_interval_of_one_disk_takes_points_from_the_
 #[ignore = "soak"]
 fn a_split_machine_raises_an_alert_and_the_command_that_explain_names_joins_it() {
     let sites = Sites::start(2);
-    let (a, b) = (sites.site(1), sites.site(2));
+    let a = sites.site(1);
+    let b = sites.site(2);
     a.done("witness disable");
     for (disk, mode) in [("root", "async"), ("data", "async"), ("log", "sync")] {
         a.done(&format!("volume create {disk} 1M --tag vm=web"));
@@ -146,7 +149,8 @@ fn a_split_machine_raises_an_alert_and_the_command_that_explain_names_joins_it()
 #[ignore = "soak"]
 fn a_rule_reverses_with_its_machine_and_no_disk_is_left_behind_silently() {
     let sites = Sites::start(2);
-    let (a, b) = (sites.site(1), sites.site(2));
+    let a = sites.site(1);
+    let b = sites.site(2);
     b.done("volume create own 1M --tag dr=yes");
     a.done("volume create root 1M --tag vm=web --tag dr=yes");
     a.done("volume create swap 1M --tag vm=web");
@@ -226,7 +230,8 @@ fn a_mesh_needs_no_members_and_a_plain_peer_cannot_select_volumes() {
         host.done(&format!("peer remove {}", guest.name));
         guest.done(&format!("peer add {}", host.done("peer invite").trim()));
     }
-    let (a, b) = (sites.site(1), sites.site(2));
+    let a = sites.site(1);
+    let b = sites.site(2);
     a.done("volume create root 1M --tag vm=web");
     a.done(&format!("replication create --tag vm --to {B} --every 1h"));
     a.done("replication failover root");

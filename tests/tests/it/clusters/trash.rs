@@ -8,7 +8,8 @@ use serde_json::json;
 #[ignore = "soak"]
 fn the_trash_ends_a_replication_and_a_replica_keeps_its_protected_snapshot() {
     let sites = Sites::start(2);
-    let (a, b) = (sites.site(1), sites.site(2));
+    let a = sites.site(1);
+    let b = sites.site(2);
     for site in [&a, &b] {
         site.done("set-config gen.trash_default=1");
     }

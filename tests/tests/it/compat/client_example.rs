@@ -14,7 +14,8 @@ fn the_frozen_client_example_writes_and_reads_a_volume() {
     let digest: String = Sha256::digest(source)[..8].iter().map(|byte| format!("{byte:02x}")).collect();
     assert_eq!(digest, "45028d82900c8fd7", "the example is frozen: change the library so that it works as it is");
 
-    let (scratch, addrs) = (scratch(), free_addrs(2));
+    let scratch = scratch();
+    let addrs = free_addrs(2);
     let mut node = Node::new(scratch.path(), "etc");
     first_mds(&mut node, &addrs[0]);
     add_cs(&mut node, 1, &addrs[1]);

@@ -49,7 +49,8 @@ impl Drop for Fixture {
 
 impl Fixture {
     fn unpack(archive: &Path) -> Self {
-        let (scratch, addrs) = (scratch(), free_addrs(7));
+        let scratch = scratch();
+        let addrs = free_addrs(7);
         let root = scratch.path();
         let mut tar = Command::new("tar");
         process::run(tar.arg("-xJf").arg(archive).current_dir(root), HANGS).must_succeed("tar");
@@ -162,7 +163,8 @@ impl Fixture {
     fn check_written(&self, round: usize) {
         let data = block("new", round);
         assert!(fs::read(self.mount().join(format!("live/new-{round}"))).expect("read the new file") == data);
-        let (mut nbd, mut found) = (self.nbd("live"), vec![0; BLOCK]);
+        let mut nbd = self.nbd("live");
+        let mut found = vec![0; BLOCK];
         nbd.read_at(&mut found, nbd.size / 2 + (round * BLOCK) as u64).expect("read the volume");
         assert!(found == data, "the volume lost the write of round {round}");
         assert_eq!(self.node.json(&["kv", "get", &format!("new/{round}")])["value"], "value");
@@ -234,7 +236,8 @@ fn describe(path: &Path) -> Value {
     if found.is_file() {
         entry["sha256"] = json!(hex(&Sha256::digest(fs::read(path).expect("read a file"))));
     }
-    let (mut names, mut value) = ([0u8; 1024], [0u8; 1024]);
+    let mut names = [0u8; 1024];
+    let mut value = [0u8; 1024];
     let size = rustix::fs::listxattr(path, &mut names[..]).expect("listxattr");
     entry["xattrs"] = json!({});
     for name in str::from_utf8(&names[..size]).expect("UTF-8").split_terminator('\0') {

@@ -7,7 +7,8 @@ use std::process::Command;
 
 /// The entries under all headings for which `wanted` is true: what is typed, and the description on one line.
 fn entries(help: &str, wanted: impl Fn(&str) -> bool) -> Vec<(String, String)> {
-    let (mut entries, mut inside) = (Vec::<(String, String)>::new(), false);
+    let mut entries = Vec::<(String, String)>::new();
+    let mut inside = false;
     for line in help.lines().filter(|line| !line.is_empty()) {
         let text = line.trim();
         match line.len() - line.trim_start().len() {

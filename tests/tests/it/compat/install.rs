@@ -60,7 +60,8 @@ fn the_debian_package_has_everything_and_runs_quickstart() {
     let scratch = scratch();
     let mut package = cargo(&["xtask", "package", "--format", "deb", "--binary"]);
     let deb = process::run(package.arg(process::binary()).arg("--out").arg(scratch.path()), HANGS);
-    let (deb, root) = (deb.must_succeed("cargo xtask package"), scratch.path().join("root"));
+    let deb = deb.must_succeed("cargo xtask package");
+    let root = scratch.path().join("root");
     process::run(Command::new("dpkg-deb").args(["--extract", deb.trim()]).arg(&root), HANGS).must_succeed("dpkg-deb");
     for unit in fs::read_dir(workspace().join("packaging/systemd")).expect("list the units") {
         assert!(root.join("usr/lib/systemd/system").join(unit.expect("a unit").file_name()).is_file());
@@ -91,7 +92,8 @@ fn the_rpm_installs_and_its_removal_keeps_the_data() {
     let scratch = scratch();
     let mut package = cargo(&["xtask", "package", "--format", "rpm", "--binary"]);
     let file = process::run(package.arg(process::binary()).arg("--out").arg(scratch.path()), HANGS);
-    let (file, root) = (file.must_succeed("cargo xtask package"), scratch.path().join("root"));
+    let file = file.must_succeed("cargo xtask package");
+    let root = scratch.path().join("root");
     let rpm = |words: &[&str]| {
         process::run(Command::new("rpm").arg("--root").arg(&root).args(words), HANGS).must_succeed("rpm")
     };

@@ -21,12 +21,14 @@ fn unit_facts(name: &str, unit: &str) -> Facts {
 
 /// Each key with its default. The file is plain block YAML. The images of the sidecars may change.
 fn value_facts(values: &str) -> Facts {
-    let (mut facts, mut path) = (Facts::new(), Vec::new());
+    let mut facts = Facts::new();
+    let mut path = Vec::new();
     let lines = values.lines().filter(|line| !line.trim_start().starts_with(['#', '-']));
     for (key, default) in lines.filter_map(|line| line.split_once(':')) {
         path.truncate((key.len() - key.trim_start().len()) / 2);
         path.push(key.trim_start());
-        let (name, default) = (format!("Helm value {}", path.join(".")), default.trim());
+        let name = format!("Helm value {}", path.join("."));
+        let default = default.trim();
         facts.extend((!default.is_empty() && path[0] != "sidecars").then(|| format!("{name}: defaults to {default}")));
         facts.insert(name + EXISTS);
     }

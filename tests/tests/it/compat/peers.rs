@@ -139,7 +139,8 @@ fn a_cluster_of_the_real_release_0_2_0_and_an_upgraded_peer_keep_replicating() {
 }
 
 fn keep_replicating(release: Release) {
-    let (mut script, program) = (Script::new(10), release.binary());
+    let mut script = Script::new(10);
+    let program = release.binary();
     script.node.program = program.clone();
     script.run_file("peers.txt");
     let mut peers = Peers { script, old_program: program.clone(), new_program: program, write_count: 0 };

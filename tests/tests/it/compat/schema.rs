@@ -269,7 +269,8 @@ fn stored_and_sent_types_match_the_schema_lock() {
     let additions = workspace().join("tests/fixtures/schema.lock");
     let old: BTreeSet<String> = release::ALL.iter().flat_map(|it| read_lines(&it.file("schema.lock"))).collect();
     let added = read_lines(&additions);
-    let (found, locked) = (Schema::of(trace_all), &old | &added);
+    let found = Schema::of(trace_all);
+    let locked = &old | &added;
     let new = found.difference(&locked).map(|line| format!("new:  {line}"));
     if !locked.is_subset(&found) {
         let lost = locked.difference(&found).map(|line| format!("lost: {line}"));

@@ -42,7 +42,8 @@ pub struct Script {
 
 impl Script {
     pub fn new(addr_count: usize) -> Self {
-        let (scratch, addrs) = (scratch(), free_addrs(addr_count));
+        let scratch = scratch();
+        let addrs = free_addrs(addr_count);
         let paths = [("STAND_INS", scripts()), ("ROOT", scratch.path().to_owned())];
         let variables = paths.map(|(name, path)| (name.to_owned(), path.display().to_string())).into();
         Self { node: Node::new(scratch.path(), "etc"), addrs, facts: Facts::new(), variables, scratch }
@@ -54,7 +55,8 @@ impl Script {
 
     /// Runs `line` with `input`. `label` tells apart two runs of one line.
     pub fn run_with(&mut self, label: &str, line: &str, input: &str) -> Outcome {
-        let (outcome, step) = (self.attempt(line, input), format!("{line}{label}"));
+        let outcome = self.attempt(line, input);
+        let step = format!("{line}{label}");
         eprintln!("{step}: exit {}\n{}", outcome.code, outcome.stderr);
         record(&step, line.ends_with("-o json"), &outcome, &mut self.facts);
         outcome
@@ -144,8 +146,8 @@ impl Script {
     }
 
     fn attempt(&mut self, line: &str, input: &str) -> Outcome {
-        let (mut words, program) =
-            (line.split(' ').map(|word| self.expand(word)).collect::<Vec<_>>(), self.node.program.clone());
+        let mut words = line.split(' ').map(|word| self.expand(word)).collect::<Vec<_>>();
+        let program = self.node.program.clone();
         if words[0].contains('=') {
             words.insert(1, program.display().to_string());
             self.node.program = "env".into();

@@ -19,7 +19,8 @@ pub struct Pods {
 
 impl Pods {
     pub fn start(host: &Node, dir: &Path, volumes: &[String]) -> Self {
-        let (devices, node) = (Plugin::start(host.command(&[]), "devices", dir), node::start_node(dir));
+        let devices = Plugin::start(host.command(&[]), "devices", dir);
+        let node = node::start_node(dir);
         let pods: Vec<Pod> = volumes.iter().map(|volume| Pod::new(dir, volume, block(SINGLE_NODE_WRITER))).collect();
         pods.iter().for_each(|pod| pod.start(&node));
         Self { pods, node, devices }

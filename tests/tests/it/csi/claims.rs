@@ -14,7 +14,8 @@ fn needing(request: CreateVolumeRequest, fs_type: &str, modes: &[i32]) -> Create
 fn a_claim_that_no_pod_could_mount_is_rounded_up_or_refused() {
     let cluster = Cluster::shared();
     let controller = start(&cluster, "controller");
-    let (writer, readers) = (&[SINGLE_NODE_WRITER][..], &[MULTI_NODE_READER_ONLY][..]);
+    let writer = &[SINGLE_NODE_WRITER][..];
+    let readers = &[MULTI_NODE_READER_ONLY][..];
     let small = |name: &str, fs_type: &str| needing(create_request(name, 1), fs_type, writer);
     assert_eq!(controller.create(&small("pvc-fit-xfs", "xfs")).capacity_bytes, 300 * MIB);
     let raw = CreateVolumeRequest { volume_capabilities: vec![block(SINGLE_NODE_WRITER)], ..small("pvc-fit-raw", "") };
@@ -22,7 +23,8 @@ fn a_claim_that_no_pod_could_mount_is_rounded_up_or_refused() {
     let origin = controller.create(&small("pvc-fit-ext4", ""));
     assert_eq!(origin.capacity_bytes, 8 * MIB);
 
-    let (origin, name) = (origin.volume_id, "pvc-unfit");
+    let origin = origin.volume_id;
+    let name = "pvc-unfit";
     let clean = controller.snapshot(&origin, "snapshot-clean").snapshot_id;
     controller.publish(&origin, "worker1", SINGLE_NODE_WRITER);
     let dirty = controller.snapshot(&origin, "snapshot-dirty").snapshot_id;
@@ -82,14 +84,16 @@ fn a_deleted_claim_leaves_its_snapshots_and_its_volume_goes_with_the_last() {
 fn a_claim_is_encrypted_once_a_node_has_its_key() {
     // Its nodes would be the only ones that other tests may publish to.
     let cluster = Cluster::start_sized(HANGS, "512M");
-    let (keys, secret) = (cluster.beside("secrets"), cluster.beside("secret"));
+    let keys = cluster.beside("secrets");
+    let secret = cluster.beside("secret");
     std::fs::create_dir(&keys).expect("make a directory");
     std::fs::write(&secret, "a".repeat(32)).expect("write a secret");
     run(&cluster, &format!("key create main --file {}", secret.display()));
     // The key is now loaded nowhere, as the node has only a wrong secret.
     std::fs::write(keys.join("main"), "b".repeat(32)).expect("write a secret");
     std::fs::remove_file(secret).expect("remove the secret");
-    let (cairn, option) = (cluster.command(process::binary()), format!("--keys-dir={}", keys.display()));
+    let cairn = cluster.command(process::binary());
+    let option = format!("--keys-dir={}", keys.display());
     let devices = Plugin::start_on("worker1", cairn, &["devices", &option], &cluster.beside(""));
     let controller = start(&cluster, "controller");
     let request = CreateVolumeRequest { parameters: map(&[("encryption", "main")]), ..create_request("pvc-secret", 1) };

@@ -39,7 +39,8 @@ pub(super) fn export(cluster: &Cluster, volume: &str) -> (Daemon, NbdClient) {
 }
 
 pub(super) fn first_block(cluster: &Cluster, volume: &str) -> [u8; 4096] {
-    let ((mut server, mut nbd), mut block) = (export(cluster, volume), [0; 4096]);
+    let (mut server, mut nbd) = export(cluster, volume);
+    let mut block = [0; 4096];
     nbd.read_at(&mut block, 0).expect("read");
     process::signal(server.child.id(), libc::SIGTERM);
     server.wait();
@@ -172,8 +173,10 @@ fn unpublishing_fences_the_node_that_still_writes() {
     let (mut server, mut nbd) = export(&cluster, &id);
     nbd.write_durable_at(&[1; 4096], 0).expect("write");
     let session = volumes(&cluster, "pvc-fenced")[0]["holder"]["client"].clone();
-    let (handle, key) = (Handle::spawn(cluster.client_config()).expect("connect"), format!("csi/publication/{id}"));
-    let (store, runtime) = (handle.store(), tokio::runtime::Builder::new_current_thread().build().expect("a runtime"));
+    let handle = Handle::spawn(cluster.client_config()).expect("connect");
+    let key = format!("csi/publication/{id}");
+    let store = handle.store();
+    let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
     let enter = store.update(&key, |record: Option<Publication>| {
         let mut record = record.expect("the volume is published");
         record.0["nodes"]["worker2"]["session"] = session.clone();
@@ -293,7 +296,8 @@ fn a_call_during_an_outage_is_unavailable_and_its_repetition_leaves_one_volume()
     assert_eq!(volumes(&cluster, "pvc-outage").len(), 1);
 
     // A host that has joined is known by a key of its own, so this is another host.
-    let (config, files) = (cluster.beside("stranger"), cluster.beside("stranger/clusters/quickstart"));
+    let config = cluster.beside("stranger");
+    let files = cluster.beside("stranger/clusters/quickstart");
     std::fs::create_dir_all(&files).expect("make a directory");
     std::fs::copy(cluster.dir().join("etc/clusters/quickstart/bs.list"), files.join("bs.list")).expect("copy");
     std::fs::write(files.join("auth_digest.key"), "12".repeat(32)).expect("write a key");
@@ -312,7 +316,8 @@ fn the_driver_heeds_protected_snapshots_and_deletes_past_the_trash() {
     let id = controller.create(&create_request("pvc-kept", 8 * MIB)).volume_id;
     let snapshot_id = controller.snapshot(&id, "golden").snapshot_id;
     run(&cluster, "snapshot protect pvc-kept@golden");
-    let (method, request) = ("Controller/DeleteSnapshot", DeleteSnapshotRequest { snapshot_id });
+    let method = "Controller/DeleteSnapshot";
+    let request = DeleteSnapshotRequest { snapshot_id };
     controller.must_fail(method, &request, Code::FailedPrecondition, "`cairn snapshot unprotect pvc-kept@golden`");
     run(&cluster, "snapshot unprotect pvc-kept@golden");
     controller.twice::<()>(method, &request);

@@ -53,7 +53,8 @@ fn shared() -> VolumeCapability {
 }
 
 fn request(name: &str, parameters: &[(&str, &str)]) -> CreateVolumeRequest {
-    let (volume_capabilities, parameters) = (vec![shared()], map(parameters));
+    let volume_capabilities = vec![shared()];
+    let parameters = map(parameters);
     CreateVolumeRequest { volume_capabilities, parameters, ..create_request(name, 8 * MIB) }
 }
 
@@ -93,7 +94,8 @@ fn two_nodes_share_a_directory_within_its_quota_while_the_driver_restarts() {
     let flags = rustix::fs::statvfs(&two.pod.target).expect("statvfs").f_flag;
     assert!(flags.contains(rustix::fs::StatVfsMountFlags::NOEXEC), "the mount options of the class apply");
     let open = |pod: &Pod| File::options().create(true).append(true).open(pod.target.join("log")).expect("open");
-    let (mut first, mut second) = (open(&one.pod), open(&two.pod));
+    let mut first = open(&one.pod);
+    let mut second = open(&two.pod);
     first.write_all(b"1").and_then(|()| second.write_all(b"2")).expect("both nodes write one file");
 
     [&mut one.devices, &mut one.node].into_iter().for_each(|plugin| plugin.daemon.kill());
@@ -138,14 +140,16 @@ fn two_nodes_share_a_directory_within_its_quota_while_the_driver_restarts() {
 fn a_restore_whose_controller_is_killed_gives_all_files_when_it_is_repeated() {
     needs_fuse!();
     let cluster = Cluster::start_sized(4 * HANGS, "512M");
-    let (mut first, all) = (start(&cluster, "controller"), cluster.mount().join("kubernetes"));
+    let mut first = start(&cluster, "controller");
+    let all = cluster.mount().join("kubernetes");
     fs::create_dir(cluster.beside("second")).expect("make a directory");
     let second = Plugin::start(cluster.command(process::binary()), "controller", &cluster.beside("second"));
     let id = first.create(&request("pvc-source", &[])).volume_id;
     first.expand(&id, 128 * MIB);
     tree::make(&all.join("pvc-source"), 5000, 1).expect("make a tree");
     let request = restoring("pvc-copy", &first.snapshot(&id, "snapshot").snapshot_id);
-    let (encoded, pid) = (request.encode_to_vec(), first.daemon.child.id());
+    let encoded = request.encode_to_vec();
+    let pid = first.daemon.child.id();
     let names = || fs::read_dir(&all).expect("list").map(|it| it.expect("an entry").file_name().display().to_string());
     let staging = std::thread::scope(|scope| {
         let call = scope.spawn(|| first.exchange(CREATE, &encoded));
@@ -201,7 +205,8 @@ fn what_a_directory_cannot_do_is_refused_and_foreign_ones_are_never_deleted() {
 fn snapshots_outlive_their_directory(cluster: &Cluster, controller: &Plugin, id: &str) {
     let exists = |path: &str| cluster.json(&["directory", "show", &format!("/kubernetes/{path}")]).is_some();
     let list = |source: &str, snapshot: &str| -> Vec<Snapshot> {
-        let (source_volume_id, snapshot_id) = (source.into(), snapshot.into());
+        let source_volume_id = source.into();
+        let snapshot_id = snapshot.into();
         let request = ListSnapshotsRequest { source_volume_id, snapshot_id, ..Default::default() };
         let reply: ListSnapshotsResponse = controller.call("Controller/ListSnapshots", &request).expect("list");
         reply.entries.into_iter().filter_map(|entry| entry.snapshot).collect()

@@ -124,7 +124,8 @@ fn check_update_strategy(server: &ApiServer, upgrade: impl Fn()) {
 #[ignore = "soak"]
 fn helm_installs_upgrades_and_removes_the_chart() {
     needs!("helm", "kubectl", "kube-apiserver", "etcd", "openssl");
-    let (scratch, root) = (scratch(), Path::new(env!("CARGO_MANIFEST_DIR")).join(".."));
+    let scratch = scratch();
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     std::os::unix::fs::symlink(root.join("integrations/kubernetes/chart"), scratch.path().join("chart")).expect("link");
     let server = ApiServer::start(scratch.path(), "127.0.0.1");
     let helm = |line: &str| client(scratch.path(), "helm", line, "");

@@ -64,7 +64,8 @@ fn a_paused_node_resumes_unless_it_was_unpublished_meanwhile() {
     }
     needs!("qemu-io");
     let cluster = Cluster::start_sized(HANGS, "512M");
-    let (dir, socket) = (cluster.beside(""), cluster.beside("pvc-paused.sock"));
+    let dir = cluster.beside("");
+    let socket = cluster.beside("pvc-paused.sock");
     let controller = Plugin::start(cluster.command(process::binary()), "controller", &dir);
     controller.create(&create_request("pvc-paused", 8 * MIB));
     controller.publish("pvc-paused", "worker1", SINGLE_NODE_WRITER);

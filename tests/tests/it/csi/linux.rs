@@ -102,7 +102,9 @@ fn in_the_guest(servers: &str) {
     let dir = Path::new("/run/csi");
     fs::create_dir_all(dir).expect("make a directory");
     let start = |role: &str| Plugin::start(Command::new(process::binary()), role, dir);
-    let (controller, mut devices, mut node) = (start("controller"), start("devices"), node::start_node(dir));
+    let controller = start("controller");
+    let mut devices = start("devices");
+    let mut node = node::start_node(dir);
     let published = |request: CreateVolumeRequest| {
         let id = controller.create(&request).volume_id;
         controller.publish(&id, "worker1", SINGLE_NODE_WRITER);

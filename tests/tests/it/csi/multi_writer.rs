@@ -22,8 +22,8 @@ fn a_block_volume_is_written_on_two_nodes_and_follows_a_live_migration() {
     let id = controller.create(&CreateVolumeRequest { volume_capabilities, ..create_request("pvc-vm", MIB) }).volume_id;
     let attach = |node: &str| {
         controller.publish(&id, node, MULTI_NODE_MULTI_WRITER);
-        let (options, socket) =
-            (lease::options(cluster.client_config(), node, cluster.beside(node)), cluster.beside(node));
+        let options = lease::options(cluster.client_config(), node, cluster.beside(node));
+        let socket = cluster.beside(node);
         let attachment = Attachment::open(&options, &id, &socket.with_extension("sock")).expect("attach");
         (attachment, NbdClient::connect_unix(&socket.with_extension("sock"), "volume").expect("connect"))
     };

@@ -34,7 +34,8 @@ impl Pod {
     }
 
     pub(super) fn stage_request(&self) -> NodeStageVolumeRequest {
-        let (volume_id, volume_capability) = (self.volume.clone(), Some(self.capability.clone()));
+        let volume_id = self.volume.clone();
+        let volume_capability = Some(self.capability.clone());
         NodeStageVolumeRequest { volume_id, staging_target_path: text(&self.staging), volume_capability }
     }
 
@@ -81,7 +82,8 @@ impl Pod {
     }
 
     fn expand_request(&self, size: i64) -> NodeExpandVolumeRequest {
-        let (volume_id, volume_path) = (self.volume.clone(), text(&self.target));
+        let volume_id = self.volume.clone();
+        let volume_path = text(&self.target);
         NodeExpandVolumeRequest { volume_id, volume_path, capacity_range: at_least(size) }
     }
 
@@ -217,7 +219,8 @@ struct StandIn(Arc<Mutex<Loops>>);
 impl StandIn {
     fn start(dir: &Path) -> Self {
         let loops = Arc::new(Mutex::new(Loops { dir: dir.to_owned(), ..Loops::default() }));
-        let (listener, served) = (UnixListener::bind(dir.join("devices.sock")).expect("listen"), Arc::clone(&loops));
+        let listener = UnixListener::bind(dir.join("devices.sock")).expect("listen");
+        let served = Arc::clone(&loops);
         let serve = move || {
             for stream in listener.incoming().flatten() {
                 let request = serde_json::from_reader(&stream).expect("a request");

@@ -55,7 +55,8 @@ fn write(path: &Path, content: &[u8]) {
 
 /// Makes a directory with one of each kind of file. It has nine names with its own.
 fn make_tree(cluster: &Cluster, dir: &Path) {
-    let (small, sub) = (dir.join("small"), dir.join("sub"));
+    let small = dir.join("small");
+    let sub = dir.join("sub");
     fs::create_dir_all(&sub).expect("mkdir");
     write(&small, b"as it was");
     write(&sub.join("large"), &vec![7; LARGE_SIZE]);
@@ -78,7 +79,8 @@ fn make_tree(cluster: &Cluster, dir: &Path) {
 /// All that a restore must keep of each name in a tree. It waits until the kernel sees the tree.
 fn describe(top: &Path) -> BTreeMap<PathBuf, String> {
     poll("the tree is there", HANGS, || top.exists().then_some(()));
-    let (mut found, mut todo) = (BTreeMap::new(), vec![top.to_owned()]);
+    let mut found = BTreeMap::new();
+    let mut todo = vec![top.to_owned()];
     while let Some(path) = todo.pop() {
         let meta = fs::symlink_metadata(&path).expect("stat");
         let content = if meta.is_file() { tree::checksum(&fs::read(&path).expect("read")) } else { 0 };
@@ -109,7 +111,8 @@ fn names(api: &Api, path: &str) -> Vec<String> {
 fn snapshots_of_a_directory_are_taken_listed_restored_from_and_deleted() {
     needs_fuse!();
     let cluster = Cluster::shared();
-    let (api, (dir, root)) = (Api::of(&cluster), new_root(&cluster));
+    let api = Api::of(&cluster);
+    let (dir, root) = new_root(&cluster);
     let above = root.strip_suffix("/root").expect("its parent");
     make_tree(&cluster, &dir.join("tree"));
     let taken = snapshot(&cluster, &format!("create {root} monday"));
@@ -155,7 +158,8 @@ fn snapshots_of_a_directory_are_taken_listed_restored_from_and_deleted() {
 }
 
 fn browse_and_restore(admin: &Api, dir: &Path, root: &str) {
-    let (api, viewer) = (admin.with_role("operator"), admin.with_role("viewer"));
+    let api = admin.with_role("operator");
+    let viewer = admin.with_role("viewer");
     let route = |rest: &str| format!("/directory-snapshots/monday{rest}?path={root}");
     assert!(viewer.get(&route("")).expect(200)["kept_files"].as_u64() > Some(0));
     assert!(viewer.list("/directory-snapshots").iter().any(|it| it["path"] == root && it["kept_bytes"].is_null()));
@@ -182,7 +186,8 @@ fn browse_and_restore(admin: &Api, dir: &Path, root: &str) {
 }
 
 fn delete_what_was_seen(cluster: &Cluster, api: &Api, root: &str) {
-    let (route, new) = (format!("/directory-snapshots/monday?path={root}"), json!({"path": root, "name": "monday"}));
+    let route = format!("/directory-snapshots/monday?path={root}");
+    let new = json!({"path": root, "name": "monday"});
     let seen = api.get(&format!("/preconditions?fields=id,name&path=/directory-snapshots%3Fpath%3D{root}")).expect(200);
     let careful = api.with_header("cairn-precondition", seen["items"][0]["precondition"].as_str().expect("one"));
     snapshot(cluster, &format!("delete {root} monday --dry-run"));
@@ -199,7 +204,8 @@ fn delete_what_was_seen(cluster: &Cluster, api: &Api, root: &str) {
 fn a_restore_that_is_stopped_or_killed_leaves_nothing_once_it_is_repeated() {
     needs_fuse!();
     let mut cluster = Cluster::start(4 * HANGS);
-    let (api, (dir, root)) = (Api::of(&cluster), new_root(&cluster));
+    let api = Api::of(&cluster);
+    let (dir, root) = new_root(&cluster);
     tree::make(&dir.join("tree"), 5000, 1).expect("make a tree");
     snapshot(&cluster, &format!("create {root} s"));
     let line = format!("directory snapshot restore {root} s tree --to {root}/back");

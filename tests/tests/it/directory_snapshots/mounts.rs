@@ -151,9 +151,11 @@ fn walk(nfs: &mut Client, from: &nfs_fh3, path: &str) -> nfs_fh3 {
 /// Returns the handle of a file in the snapshot.
 fn check_through_nfs(site: &mut Site, files: &Files) -> nfs_fh3 {
     let (mut nfs, export) = site.mount(0, &[]);
-    let (root, then) = (walk(&mut nfs, &export, "root"), walk(&mut nfs, &export, "root/.snapshots/first"));
+    let root = walk(&mut nfs, &export, "root");
+    let then = walk(&mut nfs, &export, "root/.snapshots/first");
     for (name, content) in files {
-        let (file, size) = (walk(&mut nfs, &then, name), content.len().min(MIB));
+        let file = walk(&mut nfs, &then, name);
+        let size = content.len().min(MIB);
         let expected = Ok((content[..size].to_vec(), size == content.len()));
         assert!(nfs.read(&file, 0, MIB as u32) == expected, "{name}");
     }
@@ -209,7 +211,8 @@ fn a_snapshot_keeps_every_kind_of_file_for_mounts_and_nfs() {
     for (name, start) in [("written", b"later"), ("sub/moved", b"later")] {
         assert!(fs::read(root.join(".snapshots/second").join(name)).expect(name).starts_with(start), "{name}");
     }
-    let (from, copy) = (root.join(".snapshots/first"), writer.dir.join("copy"));
+    let from = root.join(".snapshots/first");
+    let copy = writer.dir.join("copy");
     site.cluster.tool("cp", &["-a", from.to_str().expect("UTF-8"), copy.to_str().expect("UTF-8")], HANGS);
     check(&copy, &files);
     assert_eq!(inode(&copy.join("plain")), inode(&copy.join("sub/link")));
@@ -246,7 +249,8 @@ fn snapshots_are_one_instant_of_a_writer_on_two_mounts() {
     needs_fuse!();
     let mut cluster = Cluster::start(HANGS);
     let deferring = Mount::new(&mut cluster, "deferring", "async-metadata");
-    let (here, there) = (cluster.work_dir().join("root"), deferring.dir.join("root"));
+    let here = cluster.work_dir().join("root");
+    let there = deferring.dir.join("root");
     fs::create_dir_all(here.join("small")).expect("mkdir");
     let files = [here.join("first"), there.join("second")].map(|path| {
         fs::write(&path, vec![0; 128 * KIB]).expect("write");
@@ -282,7 +286,8 @@ fn snapshots_are_one_instant_of_a_writer_on_two_mounts() {
 fn a_snapshot_keeps_encrypted_and_erasure_coded_files() {
     needs_fuse!();
     let mut cluster = Cluster::start(HANGS);
-    let (other, root) = (Mount::new(&mut cluster, "other", "writeback"), cluster.work_dir().join("root"));
+    let other = Mount::new(&mut cluster, "other", "writeback");
+    let root = cluster.work_dir().join("root");
     ["safe", "coded"].into_iter().for_each(|name| fs::create_dir_all(root.join(name)).expect("mkdir"));
     let secret = cluster.beside("secret");
     fs::write(&secret, format!("{:x<40}\n", "main")).expect("write a secret");
@@ -309,16 +314,19 @@ fn a_snapshot_keeps_encrypted_and_erasure_coded_files() {
 fn a_frozen_mount_delays_a_snapshot_and_pauses_no_other_writer() {
     needs_fuse!();
     let mut cluster = Cluster::start(HANGS);
-    let (frozen, root) = (Mount::new(&mut cluster, "frozen", "rw"), cluster.work_dir().join("root"));
+    let frozen = Mount::new(&mut cluster, "frozen", "rw");
+    let root = cluster.work_dir().join("root");
     fs::create_dir(&root).expect("mkdir");
     let mut log = File::create(root.join("log")).expect("create");
     // It keeps the lease of the closed file. A descriptor would make every child of this process wait for it.
     let files = write_files(&frozen.dir.join("root"), &[("theirs", 200 * KIB)]);
     for_writing(&frozen.dir.join("root/theirs")).and_then(|file| file.sync_all()).expect("fsync");
-    let (pid, begun) = (cluster.processes()[&frozen.label], process::now());
+    let pid = cluster.processes()[&frozen.label];
+    let begun = process::now();
     process::signal(pid, libc::SIGSTOP);
     let longest = std::thread::scope(|scope| {
-        let (taker, mut longest) = (scope.spawn(|| snapshot(&cluster, "create", "first")), Duration::ZERO);
+        let taker = scope.spawn(|| snapshot(&cluster, "create", "first"));
+        let mut longest = Duration::ZERO;
         while !taker.is_finished() {
             let asked = process::now();
             log.write_all(&[1; 4096]).expect("write");
@@ -340,7 +348,8 @@ fn a_full_cluster_keeps_its_snapshot_and_gets_the_space_back_when_that_is_delete
     needs_fuse!();
     let mut cluster = Cluster::start_sized(HANGS, "512M");
     let failing = Mount::new(&mut cluster, "failing", "fail-on-nospace");
-    let (root, data) = (failing.dir.join("root"), content(8 * MIB));
+    let root = failing.dir.join("root");
+    let data = content(8 * MIB);
     let store = |path: &Path| {
         let stored = File::create(path).and_then(|mut file| file.write_all(&data).and_then(|()| file.sync_all()));
         let Err(error) = stored else { return true };
@@ -352,7 +361,8 @@ fn a_full_cluster_keeps_its_snapshot_and_gets_the_space_back_when_that_is_delete
     let kept: Vec<String> = (0..12).map(|number| format!("kept{number}")).collect();
     assert!(kept.iter().all(|name| store(&root.join(name))));
     snapshot(&cluster, "create", "first");
-    let (mut count, mut refusals) = (0, 0);
+    let mut count = 0;
+    let mut refusals = 0;
     while refusals < 16 {
         refusals = if store(&failing.dir.join(format!("ballast{count}"))) { 0 } else { refusals + 1 };
         count += 1;
@@ -378,7 +388,8 @@ fn a_mount_defers_creates_in_a_root_but_not_its_removal() {
     needs_fuse!();
     let mut cluster = Cluster::shared();
     let deferring = Mount::new(&mut cluster, "root-deferring", "async-metadata");
-    let (root, beside) = (deferring.dir.join("root"), cluster.work_dir().join("beside"));
+    let root = deferring.dir.join("root");
+    let beside = cluster.work_dir().join("beside");
     [&root, &beside].into_iter().for_each(|dir| fs::create_dir(dir).expect("mkdir"));
     // Others do not see a deferred `mkdir` whose lease has run out.
     File::open(&deferring.dir).and_then(|dir| dir.sync_all()).expect("fsync");

@@ -18,7 +18,8 @@ fn a_file_and_its_clones_diverge_and_what_they_share_is_freed_with_the_last() {
     let mut cluster = Cluster::start(HANGS);
     let other = Mount::new(&mut cluster, "other", "rw");
     let mut source = Model::create(cluster.work_dir().join("source"), 2 * MIB + 123);
-    let (mut first, second) = (source.clone_to(&cluster, "first"), source.clone_to(&cluster, "second"));
+    let mut first = source.clone_to(&cluster, "first");
+    let second = source.clone_to(&cluster, "second");
     assert_eq!(second.layers(&cluster).len(), 2, "clones of an unchanged file have the same parent");
     assert!(source.is_closed_to_old_clients(&cluster) && first.is_closed_to_old_clients(&cluster));
     source.change(1);
@@ -35,7 +36,8 @@ fn a_file_and_its_clones_diverge_and_what_they_share_is_freed_with_the_last() {
 
     // The source goes first, while another mount has it open.
     let mut last = source.clone_to(&cluster, "last");
-    let (open, mut found) = (File::open(other.dir.join("source")).expect("open"), vec![0; MIB]);
+    let open = File::open(other.dir.join("source")).expect("open");
+    let mut found = vec![0; MIB];
     fs::remove_file(&source.path).expect("unlink");
     open.read_exact_at(&mut found, 0).expect("read the unlinked file");
     assert!(found == source.content[..MIB]);
@@ -63,7 +65,9 @@ fn a_clone_counts_its_blocks_and_grows_far_beyond_its_source() {
     poll("the blocks are counted", HANGS, || (used(&clone) == 512 * KIB).then_some(()));
     assert_eq!(used(&source), MIB);
 
-    let (file, far, mut found) = (clone.open(), 100 << 30, vec![1; MIB]);
+    let file = clone.open();
+    let far = 100 << 30;
+    let mut found = vec![1; MIB];
     file.set_len(far).expect("grow");
     for offset in [far / 2, (256 << 20) - 4096] {
         file.read_exact_at(&mut found, offset).expect("read a hole");
@@ -96,9 +100,12 @@ fn records(log: &[u8]) -> u64 {
 fn a_file_is_cloned_while_it_is_written_and_after_its_mount_is_killed() {
     needs_fuse!();
     let mut cluster = Cluster::shared();
-    let (writer, dir) = (Mount::new(&mut cluster, "writer", "rw"), cluster.work_dir());
+    let writer = Mount::new(&mut cluster, "writer", "rw");
+    let dir = cluster.work_dir();
     let mut log = File::options().create(true).append(true).open(writer.dir.join("log")).expect("create");
-    let (stop, written, synced) = (AtomicBool::new(false), AtomicU64::new(0), AtomicU64::new(0));
+    let stop = AtomicBool::new(false);
+    let written = AtomicU64::new(0);
+    let synced = AtomicU64::new(0);
     let mut counts = Vec::new();
     std::thread::scope(|scope| {
         let _stop = StopGuard(&stop);
@@ -140,7 +147,8 @@ fn a_file_is_cloned_while_it_is_written_and_after_its_mount_is_killed() {
 fn a_tree_is_cloned_with_its_links_and_attributes_and_bad_targets_are_refused() {
     needs_fuse!();
     let cluster = Cluster::shared();
-    let (tree, copy) = (cluster.work_dir().join("tree"), cluster.work_dir().join("copy"));
+    let tree = cluster.work_dir().join("tree");
+    let copy = cluster.work_dir().join("copy");
     fs::create_dir(&tree).expect("mkdir");
     tree::make(&tree, 8, 1).expect("make a tree");
     Model::create(tree.join("file"), 5000);

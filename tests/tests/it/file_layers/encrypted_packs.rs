@@ -28,7 +28,8 @@ fn repeated(path: PathBuf, text: &[u8], count: usize) -> Model {
 fn encrypted_files_are_packed_promoted_and_compacted_without_plaintext() {
     needs_fuse!();
     let mut cluster = Cluster::start(HANGS);
-    let (dir, other) = (encrypted_directory(&cluster), Mount::new(&mut cluster, "other", "async-metadata"));
+    let dir = encrypted_directory(&cluster);
+    let other = Mount::new(&mut cluster, "other", "async-metadata");
     let there = other.dir.join("safe");
     let public = repeated(cluster.work_dir().join("public"), PUBLIC_TEXT, 30);
     let [mut grown, mut changed, kept] = ["grown", "changed", "kept"].map(|it| repeated(dir.join(it), SECRET_TEXT, 30));
@@ -83,8 +84,10 @@ fn encrypted_packed_files_are_recovered_with_their_key() {
     let [kept, _, mut grown] = <[Model; 3]>::try_from(files(&dir, "file", 3, 1000)).ok().expect("three files");
     let backup = cluster.beside("backup").display().to_string();
     done(&cluster, &format!("backup-metadata {backup}"));
-    let (rewritten, new) = (Model::create(dir.join("file1"), 77), Model::create(dir.join("new"), 3000));
-    let (file, nameless) = (grown.open(), format!("recovered/volume-{}", new.volume().0));
+    let rewritten = Model::create(dir.join("file1"), 77);
+    let new = Model::create(dir.join("new"), 3000);
+    let file = grown.open();
+    let nameless = format!("recovered/volume-{}", new.volume().0);
     grown.write(&file, 1002, &[7; 127 * KIB + 22]);
     file.sync_all().expect("fsync");
     drop(file);

@@ -53,9 +53,11 @@ pub(crate) struct Mount {
 
 impl Mount {
     pub fn new(cluster: &mut Cluster, name: &str, options: &str) -> Self {
-        let (point, work) = (MountPoint(cluster.beside(name)), cluster.work_dir());
+        let point = MountPoint(cluster.beside(name));
+        let work = cluster.work_dir();
         let work = work.file_name().expect("a name");
-        let (label, dir) = (format!("{name}{}", work.display()), point.0.join(work));
+        let label = format!("{name}{}", work.display());
+        let dir = point.0.join(work);
         fs::create_dir(&point.0).expect("make a mount point");
         cluster.run_by_hand(&label, &["mount", "--foreground", point.0.to_str().expect("UTF-8"), "-o", options]);
         poll("it is mounted", HANGS, || process::is_mounted(&point.0).then_some(()));
@@ -105,10 +107,12 @@ impl Model {
 
     /// Writes data and zeros, punches holes, shrinks and grows, all at unaligned offsets.
     fn change(&mut self, seed: u64) {
-        let (file, mut rng) = (self.open(), Rng::new(seed));
+        let file = self.open();
+        let mut rng = Rng::new(seed);
         for step in 0..25 {
             let size = self.content.len();
-            let (offset, len) = (rng.below(size as u64 + 1) as usize, 1 + rng.below(200 << 10) as usize);
+            let offset = rng.below(size as u64 + 1) as usize;
+            let len = 1 + rng.below(200 << 10) as usize;
             let mut data = vec![0; len];
             match step % 5 {
                 0 => self.write(&file, offset, &data),

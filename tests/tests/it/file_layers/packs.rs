@@ -52,8 +52,10 @@ fn used(cluster: &Cluster) -> u64 {
 fn small_files_are_packed_and_leave_their_pack_when_they_change() {
     needs_fuse!();
     let mut cluster = Cluster::shared();
-    let (other, dir) = (Mount::new(&mut cluster, "packs", "rw"), cluster.work_dir());
-    let (mut small, largest) = (Model::create(dir.join("small"), 1000), Model::create(dir.join("largest"), 64 * KIB));
+    let other = Mount::new(&mut cluster, "packs", "rw");
+    let dir = cluster.work_dir();
+    let mut small = Model::create(dir.join("small"), 1000);
+    let largest = Model::create(dir.join("largest"), 64 * KIB);
     let large = Model::create(dir.join("large"), 64 * KIB + 1);
     assert_eq!([&small, &largest, &large].map(|file| pointer(&cluster, file).is_some()), [true, true, false]);
     [&small, &largest, &large].iter().for_each(|file| file.check_in(&other.dir));
@@ -114,8 +116,8 @@ fn a_program_that_uses_the_client_library_reads_a_packed_file() {
 fn another_mount_sees_deferred_changes_at_once_and_reads_without_leases() {
     needs_fuse!();
     let mut cluster = Cluster::shared();
-    let (fast, other) =
-        (Mount::new(&mut cluster, "fast", "async-metadata"), Mount::new(&mut cluster, "plain", "shared"));
+    let fast = Mount::new(&mut cluster, "fast", "async-metadata");
+    let other = Mount::new(&mut cluster, "plain", "shared");
     fs::create_dir_all(fast.dir.join("a/b")).expect("mkdir");
     let written = files(&fast.dir.join("a/b"), "file", 40, 900);
     fs::set_permissions(&written[0].path, fs::Permissions::from_mode(0o604)).expect("chmod");
@@ -168,7 +170,8 @@ fn packs_take_little_space_and_give_back_that_of_deleted_files() {
     needs_fuse!();
     let mut cluster = Cluster::start(HANGS);
     let fast = Mount::new(&mut cluster, "fast", "async-metadata");
-    let (count, empty) = (2000, used(&cluster));
+    let count = 2000;
+    let empty = used(&cluster);
     let names = (0..count).map(|number| (fast.dir.join(format!("file{number}")), format!("{number:1000}")));
     let written: Vec<Model> = names.map(|(path, text)| Model { path, content: text.into_bytes() }).collect();
     written.iter().for_each(|file| fs::write(&file.path, &file.content).expect("write"));
@@ -184,7 +187,8 @@ fn packs_take_little_space_and_give_back_that_of_deleted_files() {
     kept.iter().for_each(|(_, file)| file.check_in(&cluster.work_dir()));
 
     // A change of redundancy moves the file to another pack.
-    let (file, before) = (kept[1].1, pointer(&cluster, kept[1].1).expect("it is packed"));
+    let file = kept[1].1;
+    let before = pointer(&cluster, kept[1].1).expect("it is packed");
     done(&cluster, "set-attr file10 replicas=2");
     let moved = poll("it has moved", HANGS, || pointer(&cluster, file).filter(|now| now.pack != before.pack));
     let Ok(MdsReply::Chunks(chunks)) = call(&cluster, MdsRequest::ChunkMap { volume: moved.pack, index: 0, limit: 1 })
@@ -203,7 +207,8 @@ pub(crate) fn recover(cluster: &mut Cluster, name: &str, options: &str) -> (Moun
     let top = cluster.dir().display().to_string();
     let state: Value = fs::read_to_string(format!("{top}/quickstart.json")).expect("read").parse().expect("JSON");
     (1..=3).for_each(|number| drop(fs::remove_dir_all(format!("{top}/mds{number}"))));
-    let (port, servers) = (&state["mds_ports"][0], ["cs1", "cs2", "cs3", "cs4"]);
+    let port = &state["mds_ports"][0];
+    let servers = ["cs1", "cs2", "cs3", "cs4"];
     let sources = servers.map(|label| format!("{top}/{label}")).join(" ");
     let line = format!("recover-metadata -r {top}/mds1 -a 127.0.0.1:{port} {options} {sources}");
     cluster.cairn(&line.split_whitespace().collect::<Vec<_>>()).must_succeed(&line);
@@ -224,7 +229,8 @@ pub(super) fn await_content(path: &Path, content: &[u8]) {
 fn full_packs_are_sealed_and_packed_files_are_recovered_with_and_without_a_backup() {
     needs_fuse!();
     let mut cluster = Cluster::start(HANGS);
-    let (fast, dir) = (Mount::new(&mut cluster, "fast", "async-metadata"), cluster.work_dir());
+    let fast = Mount::new(&mut cluster, "fast", "async-metadata");
+    let dir = cluster.work_dir();
     fs::create_dir(dir.join("coded")).expect("mkdir");
     done(&cluster, "set-attr coded encoding=2+1");
     let coded = files(&fast.dir.join("coded"), "file", 540, 63 * KIB);
@@ -243,7 +249,8 @@ fn full_packs_are_sealed_and_packed_files_are_recovered_with_and_without_a_backu
     fs::remove_file(&deleted.path).expect("unlink");
     let backup = cluster.beside("backup").display().to_string();
     done(&cluster, &format!("backup-metadata {backup}"));
-    let (rewritten, new) = (Model::create(dir.join("file1"), 77), Model::create(dir.join("new"), 3000));
+    let rewritten = Model::create(dir.join("file1"), 77);
+    let new = Model::create(dir.join("new"), 3000);
     let file = grown.open();
     grown.write(&file, 1000, &[7; 127 * KIB + 24]);
     file.sync_all().expect("fsync");

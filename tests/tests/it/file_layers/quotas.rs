@@ -57,7 +57,8 @@ fn a_full_quota_refuses_appends_to_files_that_were_open_before() {
 fn a_writer_meets_the_quota_of_bytes_and_df_shows_it() {
     needs_fuse!();
     let cluster = Cluster::shared();
-    let (dir, path) = (cluster.work_dir().join("q"), inside(&cluster, "q"));
+    let dir = cluster.work_dir().join("q");
+    let path = inside(&cluster, "q");
     fs::create_dir_all(dir.join("below")).expect("mkdir");
     fs::write(dir.join("below/old"), vec![1; MIB]).expect("write");
     fs::write(dir.join("packed"), "x").expect("write");
@@ -70,7 +71,8 @@ fn a_writer_meets_the_quota_of_bytes_and_df_shows_it() {
     await_usage(&cluster, &path, MIB, 2);
 
     // Holes are free, and so is overwriting.
-    let (sparse, data) = (File::create(dir.join("sparse")).expect("create"), vec![2; MIB]);
+    let sparse = File::create(dir.join("sparse")).expect("create");
+    let data = vec![2; MIB];
     sparse.set_len(1 << 40).expect("truncate");
     (0..3).for_each(|at| sparse.write_all_at(&data, at << 30).expect("a write that fits"));
     assert_eq!(errno(sparse.write_all_at(&data, 5 << 30)), Some(libc::EDQUOT));
@@ -127,7 +129,8 @@ fn an_asynchronous_mount_meets_the_quota_of_files_and_loses_none() {
     let path = inside(&cluster, "q");
     done(&cluster, &format!("directory create {path} --quota-files 20"));
     let mount = Mount::new(&mut cluster, "quota", "async-metadata");
-    let (dir, mut made) = (mount.dir.join("q"), 0);
+    let dir = mount.dir.join("q");
+    let mut made = 0;
     let refusal = poll("a create is refused", HANGS, || {
         (0..20).find_map(|_| errno(fs::write(dir.join(made.to_string()), [7; KIB]).map(|()| made += 1)))
     });
@@ -143,8 +146,11 @@ fn an_asynchronous_mount_meets_the_quota_of_files_and_loses_none() {
 fn a_subdirectory_is_the_root_of_a_mount() {
     needs_fuse!();
     let mut cluster = Cluster::shared();
-    let (point, path, work) = (MountPoint(cluster.beside("subdir")), inside(&cluster, "a/b"), cluster.work_dir());
-    let (root, at) = (&point.0, point.0.to_str().expect("UTF-8"));
+    let point = MountPoint(cluster.beside("subdir"));
+    let path = inside(&cluster, "a/b");
+    let work = cluster.work_dir();
+    let root = &point.0;
+    let at = point.0.to_str().expect("UTF-8");
     fs::create_dir(root).expect("make a mount point");
     done(&cluster, &format!("directory create -p {path} --mode 750 --uid 7 --quota-bytes 1M"));
     fs::write(work.join("file"), "outside").expect("write");
@@ -160,7 +166,8 @@ fn a_subdirectory_is_the_root_of_a_mount() {
         &["mount", "-f", at, "--subdir", &path],
     );
     poll("it is mounted", HANGS, || process::is_mounted(root).then_some(()));
-    let (own, real) = (root.metadata().expect("stat"), work.join("a/b").metadata().expect("stat"));
+    let own = root.metadata().expect("stat");
+    let real = work.join("a/b").metadata().expect("stat");
     assert_eq!((own.ino(), own.mode() & 0o777, own.uid(), df(root)[0]), (real.ino(), 0o750, 7, 1 << 20));
     fs::create_dir(root.join("d")).expect("mkdir");
     fs::write(root.join("d/f"), "inside").expect("write");
@@ -186,8 +193,10 @@ fn a_subdirectory_is_the_root_of_a_mount() {
 fn directories_and_quotas_are_managed_through_the_api() {
     needs_fuse!();
     let cluster = Cluster::shared();
-    let (api, path) = (Api::of(&cluster).with_role("operator"), inside(&cluster, "api"));
-    let (route, new) = (format!("/directories?path={path}"), json!({"path": path, "quota_bytes": MIB}));
+    let api = Api::of(&cluster).with_role("operator");
+    let path = inside(&cluster, "api");
+    let route = format!("/directories?path={path}");
+    let new = json!({"path": path, "quota_bytes": MIB});
     api.get(&route).expect_problem(404, "not_found");
     let made = api.post("/directories", new.clone()).expect(201);
     assert_eq!(Some(made), cluster.json(&["directory", "info", &path]));

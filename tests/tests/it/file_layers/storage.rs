@@ -25,8 +25,10 @@ pub(super) fn errno<T>(result: io::Result<T>) -> Option<i32> {
 fn large_files_of_an_encoded_directory_are_sealed_and_return_to_replicas() {
     needs_fuse!();
     let mut cluster = Cluster::start(HANGS);
-    let (other, dir) = (Mount::new(&mut cluster, "other", "rw"), cluster.work_dir());
-    let (mut old, small) = (Model::create(dir.join("old"), 5 * MIB + 77), Model::create(dir.join("small"), 9 * KIB));
+    let other = Mount::new(&mut cluster, "other", "rw");
+    let dir = cluster.work_dir();
+    let mut old = Model::create(dir.join("old"), 5 * MIB + 77);
+    let small = Model::create(dir.join("small"), 9 * KIB);
     refused(&cluster, "set-attr -R . encoding=3+2", "needs 5 failure domains");
     refused(&cluster, "set-attr -R . encoding=2+1 replicas=2", "not both");
     refused(&cluster, "set-attr -R . encoding=many", "is not M+N");
@@ -73,7 +75,8 @@ pub(crate) fn create_key(cluster: &Cluster, name: &str) {
 fn an_encrypted_directory_admits_no_plaintext_and_needs_its_key() {
     needs_fuse!();
     let mut cluster = Cluster::shared();
-    let (dir, plain) = (cluster.work_dir().join("safe"), Model::create(cluster.work_dir().join("plain"), 10));
+    let dir = cluster.work_dir().join("safe");
+    let plain = Model::create(cluster.work_dir().join("plain"), 10);
     create_key(&cluster, "Files");
     fs::create_dir(&dir).expect("mkdir");
     refused(&cluster, "set-attr safe encryption=other", "no key `other`");
@@ -98,7 +101,8 @@ fn an_encrypted_directory_admits_no_plaintext_and_needs_its_key() {
 
     // A mount that cannot get the secret neither opens the file nor has the holder read it.
     fs::remove_file(cluster.beside("secret")).expect("remove the secret");
-    let (_writer, locked) = (file.open(), Mount::new(&mut cluster, "locked", "shared"));
+    let _writer = file.open();
+    let locked = Mount::new(&mut cluster, "locked", "shared");
     assert_eq!(errno(File::open(locked.dir.join("safe/below/file"))), Some(libc::ENOKEY));
     assert_eq!(errno(File::create(locked.dir.join("safe/new"))), Some(libc::ENOKEY));
     let log = cluster.dir().join(format!("log/{}.log", locked.label));
@@ -143,7 +147,8 @@ fn encrypted_cloned_and_sealed_files_leave_no_plaintext_and_are_recovered_with_a
     let top = cluster.dir().display().to_string();
     let state: Value = fs::read_to_string(format!("{top}/quickstart.json")).expect("read").parse().expect("JSON");
     (1..=3).for_each(|number| fs::remove_dir_all(format!("{top}/mds{number}")).expect("remove the metadata"));
-    let (port, servers) = (&state["mds_ports"][0], ["cs1", "cs2", "cs3", "cs4"]);
+    let port = &state["mds_ports"][0];
+    let servers = ["cs1", "cs2", "cs3", "cs4"];
     let sources = servers.map(|label| format!("{top}/{label}")).join(" ");
     let line = format!("recover-metadata -r {top}/mds1 -a 127.0.0.1:{port} --from-backup {backup} {sources}");
     cluster.cairn(&line.split(' ').collect::<Vec<_>>()).must_succeed(&line);

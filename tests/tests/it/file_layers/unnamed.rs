@@ -28,7 +28,8 @@ fn an_unnamed_file_has_the_key_of_its_directory_and_is_freed_at_close_or_with_it
     fs::create_dir(dir.join("safe")).expect("mkdir");
     done(&cluster, "set-attr safe encryption=Unnamed");
     let other = Mount::new(&mut cluster, "other", "rw");
-    let (public, secret) = (b"a public text of 32 bytes, here.", b"a secret text of 32 bytes, here.");
+    let public = b"a public text of 32 bytes, here.";
+    let secret = b"a secret text of 32 bytes, here.";
     let closed = (unnamed(&dir, public), unnamed(&dir.join("safe"), secret));
     let _abandoned = (unnamed(&other.dir, public), unnamed(&other.dir.join("safe"), secret));
     assert_eq!(stores_contain(cluster.dir(), [public, secret]), [true, false]);

@@ -23,8 +23,10 @@ fn virsh(host: &Host, words: &[&str]) -> Outcome {
 fn a_libvirt_domain_migrates_and_restarts_on_another_node() {
     crate::needs!("virsh", "libvirtd", "qemu-system-x86_64");
     let Some(network) = network() else { return };
-    let (mut site, hosts) = (Site::new(Some(&network)), network.hosts());
-    let (script, definition) = (site.path("libvirtd.sh"), site.path("vm.xml"));
+    let mut site = Site::new(Some(&network));
+    let hosts = network.hosts();
+    let script = site.path("libvirtd.sh");
+    let definition = site.path("vm.xml");
     install(&script, include_str!("libvirtd.sh"));
     std::fs::write(&definition, DOMAIN).expect("write the domain");
     for index in [1, 2] {

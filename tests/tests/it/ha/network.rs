@@ -35,7 +35,8 @@ fn on<T: Send>(host: &Host, work: impl FnOnce() -> T + Send) -> T {
 #[test]
 fn floating_addresses_are_announced_and_one_in_use_is_refused() {
     let Some(network) = network() else { return };
-    let (mut site, hosts) = (Site::new(Some(&network)), network.hosts());
+    let mut site = Site::new(Some(&network));
+    let hosts = network.hosts();
     let client = &hosts[3];
     ip(client, "address add fd00::4/64 dev eth0 nodad");
     // The client keeps what it has learned, unless it is told otherwise.
@@ -129,7 +130,8 @@ fn nvme_and_iscsi_portals_spread_over_the_nodes_and_restart_when_their_gateway_d
 #[ignore = "soak"]
 fn an_s3_portal_serves_its_objects_from_another_node_when_its_host_dies() {
     let Some(network) = network() else { return };
-    let (mut site, hosts) = (Site::new(Some(&network)), network.hosts());
+    let mut site = Site::new(Some(&network));
+    let hosts = network.hosts();
     add_servers(&mut site, hosts);
     site.join(&["--interface", "eth0"]);
     let client = S3::at(&format!("{PORTAL}:9000"), &site.nodes[0].json(&["s3", "user", "create", "ann"]));
@@ -182,7 +184,8 @@ pub fn start_servers(site: &mut Site, index: usize) {
 /// Adds metadata servers and chunk servers, so that each host has one of each.
 pub fn add_servers(site: &mut Site, hosts: &[Host]) {
     for (index, host) in hosts.iter().enumerate().take(3) {
-        let (node, [mds, cs]) = (&mut site.nodes[index], ["mds", "cs"].map(|role| format!("{role}{}", index + 1)));
+        let node = &mut site.nodes[index];
+        let [mds, cs] = ["mds", "cs"].map(|role| format!("{role}{}", index + 1));
         if index > 0 {
             node.done(&["make-mds", "-a", &format!("{}:2510", host.addr), "-r", &mds, "-b", "10.77.0.1:2510"]);
             node.run("mds", &mds);
@@ -205,8 +208,8 @@ fn write_and_verify(client: &Host, url: &str, written: &AtomicU64, is_done: &Ato
     command.args(["-f", "raw", "-t", "none", url]).stdin(Stdio::piped()).stdout(Stdio::piped());
     process::die_with_test(&mut command, libc::SIGKILL);
     let mut child = command.spawn().expect("start qemu-io");
-    let (mut input, mut output) =
-        (child.stdin.take().expect("piped"), BufReader::new(child.stdout.take().expect("piped")));
+    let mut input = child.stdin.take().expect("piped");
+    let mut output = BufReader::new(child.stdout.take().expect("piped"));
     let mut transfer = |verb: &str, block: u64, expected: &str| {
         writeln!(input, "{verb} -P {} {} 4k", block % 255 + 1, block * 4096).expect("qemu-io takes commands");
         let mut line = String::new();
@@ -229,7 +232,8 @@ fn write_and_verify(client: &Host, url: &str, written: &AtomicU64, is_done: &Ato
 fn an_iscsi_client_writes_without_an_error_while_one_host_is_killed_and_another_cut_off() {
     crate::needs!("qemu-io");
     let Some(network) = network() else { return };
-    let (mut site, hosts) = (Site::new(Some(&network)), network.hosts());
+    let mut site = Site::new(Some(&network));
+    let hosts = network.hosts();
     add_servers(&mut site, hosts);
     site.done("ha set-config OUTAGE_GRACE=300");
     site.join(&["--interface", "eth0"]);
@@ -239,8 +243,9 @@ fn an_iscsi_client_writes_without_an_error_while_one_host_is_killed_and_another_
     // The first host also leads the metadata servers, which is the slowest case.
     site.done(&format!("ha add portal --portal iscsi --address {PORTAL}/24 --node a --wait"));
 
-    let (url, written, is_done) =
-        (format!("iscsi://{PORTAL}/{}/1", iqn.trim()), AtomicU64::new(0), AtomicBool::new(false));
+    let url = format!("iscsi://{PORTAL}/{}/1", iqn.trim());
+    let written = AtomicU64::new(0);
+    let is_done = AtomicBool::new(false);
     let mut times = Vec::new();
     std::thread::scope(|scope| {
         let writer = scope.spawn(|| write_and_verify(&hosts[3], &url, &written, &is_done));

@@ -14,7 +14,8 @@ fn sqlite_on_linux_and_on_a_mount_keeps_its_locks_and_rows_while_the_host_of_the
     crate::needs_fuse!();
     crate::needs!("python3");
     let (Some(program), Some(network)) = (find_program(), network()) else { return };
-    let (mut site, hosts) = (Site::new(Some(&network)), network.hosts());
+    let mut site = Site::new(Some(&network));
+    let hosts = network.hosts();
     add_servers(&mut site, hosts);
     site.join(&["--interface", "eth0"]);
     let mount = MountPoint(site.path("mount"));

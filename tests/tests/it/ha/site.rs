@@ -52,12 +52,14 @@ impl Site {
     /// A cluster with one metadata server. In a network, each node also has a host name of its own.
     pub fn new(network: Option<&Network>) -> Self {
         let scratch = scratch();
-        let (root, mut nodes) = (scratch.path(), Vec::new());
+        let root = scratch.path();
+        let mut nodes = Vec::new();
         std::fs::create_dir(root.join("bin")).expect("create a directory");
         for (index, name) in NAMES.into_iter().enumerate() {
             let mut node = Node::new(root, name);
             let rename = format!("unshare --uts sh -c 'hostname {name} && exec \"$0\" \"$@\"'");
-            let (rename, cairn) = (if network.is_some() { &rename[..] } else { "" }, node.program.display());
+            let rename = if network.is_some() { &rename[..] } else { "" };
+            let cairn = node.program.display();
             let wrapper = format!("#!/bin/sh\nPATH=$PWD/bin:$PATH\nexec {rename} '{cairn}' \"$@\"\n");
             node.program = root.join(format!("cairn-{name}"));
             install(&node.program, &wrapper);
@@ -67,7 +69,8 @@ impl Site {
         let address = network.map_or_else(|| free_addrs(1).remove(0), |it| format!("{}:2510", it.hosts()[0].addr));
         first_mds(&mut nodes[0], &address);
         for name in &NAMES[1..] {
-            let (from, to) = (root.join("a/clusters/hand"), root.join(name).join("clusters/hand"));
+            let from = root.join("a/clusters/hand");
+            let to = root.join(name).join("clusters/hand");
             std::fs::create_dir_all(&to).expect("create a directory");
             for file in ["bs.list", "auth_digest.key"] {
                 std::fs::copy(from.join(file), to.join(file)).expect("copy the cluster's files");
@@ -124,7 +127,8 @@ impl Site {
 
     /// `kill -9` of the agent alone.
     pub fn kill_agent(&mut self, index: usize) {
-        let (pid, running) = (self.agent(index), &mut self.nodes[index].running);
+        let pid = self.agent(index);
+        let running = &mut self.nodes[index].running;
         self.orphans.extend(children(pid));
         let (_, mut child) = running.remove(running.iter().position(|(_, child)| child.id() == pid).expect("it runs"));
         child.kill().and_then(|()| child.wait()).expect("kill the agent");
@@ -182,7 +186,8 @@ impl Site {
 
     /// Replays the history. A watchdog action ends everything on its node.
     pub fn assert_never_two_owners(&self) {
-        let (history, mut owners) = (self.lines("history"), BTreeMap::new());
+        let history = self.lines("history");
+        let mut owners = BTreeMap::new();
         for line in &history {
             match line.split(' ').collect::<Vec<_>>()[..] {
                 ["start" | "resume", name, node] => {

@@ -20,7 +20,8 @@ struct Managed {
 
 impl Managed {
     fn new() -> Self {
-        let (site, listen) = (Site::new(), free_addrs(1).remove(0));
+        let site = Site::new();
+        let listen = free_addrs(1).remove(0);
         let token = site.nodes[0].done(&["token", "create", "admin", "--role", "admin"]);
         let id = site.nodes[0].json(&["stat"])["cs"][2]["host_id"].as_str().expect("an id").to_owned();
         let api = Api::at_address(&listen).with_token(token.trim());
@@ -107,7 +108,9 @@ fn the_api_moves_stopped_servers_to_a_new_address_and_keeps_its_quorum() {
 /// The third host as its agent and its helper see it under systemd, in a mount namespace of their own. Its `systemctl`
 /// writes each order to the file `order`, and returns when the test has carried that out.
 fn under_systemd(root: &Path) -> Node {
-    let (mut node, bin, root) = (Node::new(root, "etc3"), root.join("bin"), root.canonicalize().expect("a path"));
+    let mut node = Node::new(root, "etc3");
+    let bin = root.join("bin");
+    let root = root.canonicalize().expect("a path");
     let escaped = |dir: &str| root.join(dir).display().to_string()[1..].replace('-', r"\x2d").replace('/', "-");
     let servers = [format!("mdsd@{}", escaped("var3/hand/mds")), format!("csd@{}", escaped("disk3/cs"))];
     let names = servers.iter().map(String::as_str).chain(["mgmt@hand", "agent@hand"]);
@@ -127,7 +130,8 @@ if [ -e fail ]; then rm fail; echo "it has timed out" >&2; exit 1; fi
     install(&bin.join("systemctl"), systemctl);
     let mounts = "mount -nt tmpfs none /run && mount -nt tmpfs none /etc && mkdir -p /run/systemd/system /etc/cairn && \
                   mount -n --bind etc3 /etc/cairn && mount -n --bind cgroup /proc/$$/cgroup";
-    let (path, cairn) = (bin.display(), process::binary());
+    let path = bin.display();
+    let cairn = process::binary();
     let wrapper = format!(
         "#!/bin/sh\nexport CAIRN_CONFIG_DIR=/etc/cairn PATH='{path}':$PATH\n\
          exec unshare --mount --propagation private sh -c '{mounts} && exec \"$0\" \"$@\"' '{}' \"$@\"\n",
@@ -146,7 +150,8 @@ fn a_change_of_address_outlasts_the_api_and_the_agent_that_it_restarts() {
     }
     let mut it = Managed::new();
     let root = it.site.scratch.path().to_owned();
-    let (mut systemd, file) = (under_systemd(&root), root.join("order"));
+    let mut systemd = under_systemd(&root);
+    let file = root.join("order");
     let expect_order = |start: &str, unit: &str| {
         let order = poll(start, HANGS, || std::fs::read_to_string(&file).ok());
         assert!(order.starts_with(start) && order.contains(unit), "{order}");

@@ -41,9 +41,8 @@ struct Scene {
 
 /// The files below a directory, sorted.
 fn files(dir: &Path) -> Vec<PathBuf> {
-    let below = |entry: std::fs::DirEntry| match entry.file_type().is_ok_and(|it| it.is_dir()) {
-        true => files(&entry.path()),
-        false => vec![entry.path()],
+    let below = |entry: std::fs::DirEntry| {
+        if entry.file_type().is_ok_and(|it| it.is_dir()) { files(&entry.path()) } else { vec![entry.path()] }
     };
     let mut all: Vec<PathBuf> = std::fs::read_dir(dir).into_iter().flatten().flatten().flat_map(below).collect();
     all.sort();
@@ -138,12 +137,14 @@ impl Scene {
             let parts: Vec<_> = parts.map(|part| if part.starts_with("cs-") { "cs-*".into() } else { part }).collect();
             lines.extend((!INCIDENTAL.contains(&name)).then(|| format!("{} {size}", parts.join("/"))));
         }
-        let (first, stat) = (&self.nodes[0], self.nodes[0].stat()?);
+        let first = &self.nodes[0];
+        let stat = self.nodes[0].stat()?;
         for server in items(&stat["mds"]).chain(items(&stat["cs"])) {
             let state = server["state"].as_str()?.replace("leader", "follower");
             lines.push(format!("server {} {state} {}", server["id"], server["addr"].as_str()?.rsplit_once(':')?.0));
         }
-        let (keys, ha) = (first.json(&["node", "list"]), first.json(&["ha", "status"]));
+        let keys = first.json(&["node", "list"]);
+        let ha = first.json(&["ha", "status"]);
         lines.push(format!("{} keys, {} invitations", items(&keys["nodes"]).count(), keys["invitations"]));
         lines.push(format!("level {}, stage {}", first.json(&["upgrade"])["level"], ha["stage"]));
         let drained = items(&ha["nodes"]).filter(|node| node["draining"] == true).count();
@@ -374,7 +375,8 @@ impl Procedure {
     fn play(&self, library: &Path, point: Option<u32>) -> Option<Scene> {
         let mut scene = Scene::new();
         let line = (self.prepare)(&mut scene);
-        let (node, words) = (&scene.nodes[self.host], Vec::from_iter(line.split(' ')));
+        let node = &scene.nodes[self.host];
+        let words = Vec::from_iter(line.split(' '));
         if let Some(point) = point {
             let mut command = node.command(&words);
             command.env("LD_PRELOAD", library).env("KILL_AT", point.to_string());
@@ -397,7 +399,8 @@ impl Procedure {
 
     /// The state after a run that was not killed, once no server is starting or writing a file.
     fn expected(&self, library: &Path) -> String {
-        let (scene, mut last) = (self.play(library, None).expect("nothing kills it"), None);
+        let scene = self.play(library, None).expect("nothing kills it");
+        let mut last = None;
         let is_right = |state: &String| state.contains(self.effect) && !state.contains(".new.");
         let settled = try_poll(SETTLE_TIME_MAX, || {
             let state = scene.state().filter(is_right);
@@ -408,7 +411,8 @@ impl Procedure {
     }
 
     fn kill_at_each_point(&self, library: &Path) {
-        let (expected, mut count) = (self.expected(library), 0);
+        let expected = self.expected(library);
+        let mut count = 0;
         while let Some(scene) = self.play(library, Some(count + 1)) {
             count += 1;
             assert!(count < POINTS_MAX, "{} has no end", self.name);
@@ -431,7 +435,8 @@ fn every_procedure_that_is_killed_at_any_flush_or_step_and_repeated_ends_as_if_i
     if !hosts::available(Fabric::Switch) {
         return;
     }
-    let (build, mut compiler) = (scratch(), Command::new("cc"));
+    let build = scratch();
+    let mut compiler = Command::new("cc");
     let library = build.path().join("kill_at.so");
     compiler.args(["-shared", "-fPIC", "-x", "c", "-", "-o"]).arg(&library);
     process::run_with_input(&mut compiler, include_str!("kill_at.c"), HANGS).must_succeed("cc");

@@ -65,7 +65,9 @@ fn a_tenant_uploads_and_downloads_its_own_images_and_is_audited() {
     let desk = Desk::new(Cluster::shared());
     desk.disk("disk.raw", 4 * MIB);
     desk.done("qemu-img convert -c -O qcow2 disk.raw in.qcow2");
-    let (admin, raw, qcow2) = (Api::of(&desk.cluster), desk.read("disk.raw"), desk.read("in.qcow2"));
+    let admin = Api::of(&desk.cluster);
+    let raw = desk.read("disk.raw");
+    let qcow2 = desk.read("in.qcow2");
     let tenant = |name: &str| json!({"name": name, "role": "operator", "tag": format!("images={name}")});
     let [own, other] = ["images-a", "images-b"].map(|name| Client::new(&admin, tenant(name)));
     let viewer = Client::new(&admin, json!({"name": "images-viewer", "role": "viewer"}));
@@ -122,14 +124,16 @@ fn a_transfer_ends_with_its_connection_or_its_token_and_leaves_nothing() {
         let left = || desk.temporary_volumes().len() + desk.names("snapshot list large").len();
         poll("the temporary volumes and snapshots", HANGS, || (left() == count).then_some(()));
     };
-    let (upload, download) = (client.begin_upload("cut"), client.send("GET", "/volumes/large/export", ()));
+    let upload = client.begin_upload("cut");
+    let download = client.send("GET", "/volumes/large/export", ());
     wait_for(2);
     upload.shutdown(Shutdown::Both).expect("shut down");
     drop(download);
     wait_for(0);
     wait_for_audit(&admin, "GET /api/v1/volumes/large/export was cut off", "interrupted");
 
-    let (mut upload, download) = (client.begin_upload("cut"), client.send("GET", "/volumes/large/export", ()));
+    let mut upload = client.begin_upload("cut");
+    let download = client.send("GET", "/volumes/large/export", ());
     wait_for(2);
     desk.done("cairn token delete brief");
     std::io::copy(&mut download.into_body().into_reader(), &mut std::io::sink()).expect_err("it is cut off");
@@ -144,11 +148,13 @@ fn a_transfer_ends_with_its_connection_or_its_token_and_leaves_nothing() {
 fn a_snapshot_stream_is_received_whole_or_not_at_all() {
     let cluster = Cluster::shared();
     let client = Client::new(&Api::of(&cluster), json!({"name": "streams", "role": "operator"}));
-    let (content, file) = (vec![7; 1 << 20], cluster.beside("streamed.snap"));
+    let content = vec![7; 1 << 20];
+    let file = cluster.beside("streamed.snap");
     client.upload("name=streamed", &content).expect(201);
     client.api.post("/volumes/streamed/snapshots", json!({"name": "s"})).expect(201);
     cluster.cairn(&["snapshot", "send", "streamed@s", "--file", file.to_str().expect("UTF-8")]).must_succeed("send");
-    let (stream, path) = (std::fs::read(file).expect("read the stream"), "/snapshot-imports?volume=streamed-copy");
+    let stream = std::fs::read(file).expect("read the stream");
+    let path = "/snapshot-imports?volume=streamed-copy";
     client.post(path, &stream[..stream.len() / 2]).expect_problem(400, "invalid");
     client.api.get("/volumes/streamed-copy").expect_problem(404, "not_found");
     assert_eq!(client.post(path, &stream).expect(201)["name"], "s");

@@ -11,7 +11,8 @@ fn every_kind_of_qcow2_image_that_qemu_writes_is_imported() {
     needs!("qemu-img", "qemu-io");
     let desk = Desk::new(Cluster::shared());
     desk.disk("disk.raw", 5 * MIB + 1536);
-    let (subclusters, zeros) = ("-c 'write -P 5 4100k 3k' -c 'write -z 4k 8k'", "-c 'write -z 0 64k'");
+    let subclusters = "-c 'write -P 5 4100k 3k' -c 'write -z 4k 8k'";
+    let zeros = "-c 'write -z 0 64k'";
     let kinds = [
         ("-o compat=0.10", ""),
         ("-o cluster_size=512", ""),

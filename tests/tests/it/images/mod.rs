@@ -59,7 +59,8 @@ impl Desk {
     /// Writes a sparse file. It has data that does not compress, data that does, zeros that are no hole, and a last
     /// byte.
     fn disk(&self, name: &str, size: u64) {
-        let (file, mut rng) = (std::fs::File::create(self.dir.join(name)).expect("create a file"), Rng::new(size));
+        let file = std::fs::File::create(self.dir.join(name)).expect("create a file");
+        let mut rng = Rng::new(size);
         let noise: Vec<u8> = (0..70_000).map(|_| rng.next_u64() as u8).collect();
         let parts =
             [(1000, noise), (MIB - 700, b"text ".repeat(30_000)), (2 * MIB, vec![0; 1 << 20]), (size - 1, vec![9])];

@@ -30,14 +30,16 @@ const NEEDS_READ_ONLY: &str = "ReadOnly.ReadOnlySBC";
 fn run(cluster: &Cluster, cases: &str, urls: &[String]) -> (usize, Vec<String>) {
     let outcome = process::run(cluster.command("iscsi-test-cu").args(["-d", "-t", cases]).args(urls), 3 * HANGS);
     let output = outcome.must_succeed("iscsi-test-cu");
-    let (mut passed, mut skipped) = (0, Vec::new());
+    let mut passed = 0;
+    let mut skipped = Vec::new();
     for suite in output.split("\nSuite: ").skip(1) {
         let name = suite.lines().next().unwrap_or_default();
         for case in suite.split("\n  Test: ").skip(1) {
             assert!(case.contains("passed"), "{name}.{case}");
-            match case.contains("[SKIPPED]") {
-                true => skipped.push(format!("{name}.{}", case.split(' ').next().unwrap_or_default())),
-                false => passed += 1,
+            if case.contains("[SKIPPED]") {
+                skipped.push(format!("{name}.{}", case.split(' ').next().unwrap_or_default()))
+            } else {
+                passed += 1
             }
         }
     }
@@ -54,7 +56,8 @@ fn the_suite_of_libiscsi_fails_nothing_and_skips_only_what_is_not_offered() {
     let iqn = export(&cluster, "suite", "64M");
     iscsi(&cluster, "lun-add -t suite -l 2 -s 8M --sector-size 512e");
     iscsi(&cluster, "lun-add -t suite -l 3 -s 8M --read-only");
-    let (holder, forwarder) = (Gateway::start(&mut cluster), Gateway::start(&mut cluster));
+    let holder = Gateway::start(&mut cluster);
+    let forwarder = Gateway::start(&mut cluster);
     let (passed, mut skipped) = run(&cluster, "ALL", &[holder.url(&iqn, 1), forwarder.url(&iqn, 1)]);
     eprintln!("{passed} cases passed and {} were skipped", skipped.len());
     let expected = NOT_OFFERED.iter().chain(&NEED_512E).chain([&NEEDS_READ_ONLY]);

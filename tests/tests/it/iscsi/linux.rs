@@ -53,7 +53,8 @@ fn linux_formats_a_lun_and_verifies_it_through_kills_of_either_gateway() {
     let secrets = format!("{SECRET}\n{MUTUAL_SECRET}\n");
     try_iscsi(&cluster, "account-create -u linux --mutual-user array", &secrets).must_succeed("account-create");
     iscsi(&cluster, "set -t linux -u linux");
-    let (first, second) = (Gateway::start(&mut cluster), Gateway::start(&mut cluster));
+    let first = Gateway::start(&mut cluster);
+    let second = Gateway::start(&mut cluster);
     let share = cluster.beside("share");
     std::fs::create_dir(&share).expect("make a directory");
     let ports = format!("first={} second={}", first.address.port(), second.address.port());

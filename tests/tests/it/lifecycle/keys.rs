@@ -35,7 +35,9 @@ impl Site {
 #[test]
 fn a_key_is_created_and_rotated_with_secrets_that_nothing_keeps() {
     let site = Site::new();
-    let (api, old, new) = (&site.api, site.secret_file("0123456789abcdef"), site.secret_file("fedcba9876543210"));
+    let api = &site.api;
+    let old = site.secret_file("0123456789abcdef");
+    let new = site.secret_file("fedcba9876543210");
     api.with_role("operator").post("/keys/k", json!({"secret": OLD})).expect_problem(403, "forbidden");
     for (secret, cause) in [(format!("{OLD}!"), "not Base64"), (OLD[..20].to_owned(), "at least 32")] {
         assert!(api.post("/keys/k", json!({"secret": secret})).expect_problem(400, "invalid").contains(cause));
@@ -72,7 +74,8 @@ fn a_key_is_created_and_rotated_with_secrets_that_nothing_keeps() {
 #[test]
 fn a_key_is_deleted_only_when_nothing_uses_it() {
     let site = Site::new();
-    let (api, secret) = (&site.api, site.secret_file("0123456789abcdef"));
+    let api = &site.api;
+    let secret = site.secret_file("0123456789abcdef");
     let done = |line: &str| site.node.done(&Vec::from_iter(line.split(' ')));
     let id = site.node.json(&["key", "create", "k", "--file", &secret])["id"].as_str().expect("an id").to_owned();
     let in_use = |user: &str| {
@@ -133,7 +136,8 @@ fn a_volume_that_is_created_while_its_key_is_deleted_keeps_the_key() {
     let site = Site::new();
     let api = &site.api;
     for round in 0..20 {
-        let (name, path) = (format!("k{round}"), format!("/keys/k{round}"));
+        let name = format!("k{round}");
+        let path = format!("/keys/k{round}");
         api.post(&path, json!({"secret": OLD})).expect(201);
         let (deleted, created) = std::thread::scope(|scope| {
             let deleted = scope.spawn(|| api.delete(&path).status);

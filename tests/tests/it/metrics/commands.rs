@@ -9,10 +9,12 @@ use std::process::Stdio;
 #[test]
 fn allocatable_space_is_limited_by_the_smaller_hosts() {
     let scratch = scratch();
-    let (mut node, addrs) = (Node::new(scratch.path(), "etc"), free_addrs(4));
+    let mut node = Node::new(scratch.path(), "etc");
+    let addrs = free_addrs(4);
     first_mds(&mut node, &addrs[0]);
     for (number, size) in [(1, "200M"), (2, "500M"), (3, "1000M")] {
-        let (dir, host) = (format!("cs{number}"), format!("{number:032x}"));
+        let dir = format!("cs{number}");
+        let host = format!("{number:032x}");
         node.done(&["make-cs", "-r", &dir, "-a", &addrs[number], "--size", size, "--host-id", &host]);
         node.run("cs", &dir);
     }

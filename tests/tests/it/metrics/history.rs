@@ -99,7 +99,8 @@ fn figures_are_streamed_and_bad_queries_are_refused() {
     });
     let id = disks["items"][0]["id"].as_str().expect("an id");
     let mut stream = api.stream(&format!("/metrics/stream?scope=disk&id={id}"));
-    let (first, second) = (stream.next_event().expect("an event").data, stream.next_event().expect("an event").data);
+    let first = stream.next_event().expect("an event").data;
+    let second = stream.next_event().expect("an event").data;
     assert_eq!(
         (&first["id"], &second["capacity_bytes"]),
         (&disks["items"][0]["id"], &disks["items"][0]["capacity_bytes"])

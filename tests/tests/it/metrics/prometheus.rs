@@ -9,7 +9,8 @@ use std::process::{Command, Stdio};
 #[test]
 fn the_page_passes_promtool_and_a_limited_token_sees_only_its_volumes() {
     let cluster = Cluster::shared();
-    let (api, name) = (Api::of(&cluster), r#"metrics "a\b" é"#);
+    let api = Api::of(&cluster);
+    let name = r#"metrics "a\b" é"#;
     api.post("/volumes", json!({"name": name, "size": 1 << 20, "tags": {"owner": "metrics"}})).expect(201);
     api.post("/volumes", json!({"name": "metrics-other", "size": 1 << 20})).expect(201);
     let handle = cairn_service::Handle::spawn(cluster.client_config()).expect("connect");
@@ -51,7 +52,8 @@ fn every_query_of_the_dashboard_has_an_answer_in_a_real_prometheus() {
         return;
     }
     let cluster = Cluster::start(HANGS);
-    let (api, listen) = (Api::of(&cluster), format!("127.0.0.1:{}", cairn_testkit::reserve_port()));
+    let api = Api::of(&cluster);
+    let listen = format!("127.0.0.1:{}", cairn_testkit::reserve_port());
     let target = api.url.trim_start_matches("http://");
     let job = json!({"job_name": "cairn", "scrape_interval": "1s", "authorization": {"credentials_file": cluster.dir().join("etc/api-token")},
         "static_configs": [{"targets": [target]}]});

@@ -41,7 +41,8 @@ impl Client {
     pub fn rpc(&mut self, (prog, vers, proc): (u32, u32, u32), arguments: &impl Pack) -> (u32, Vec<u8>) {
         static NEXT: AtomicU32 = AtomicU32::new(1000);
         let xid = self.xid.unwrap_or_else(|| NEXT.fetch_add(1, Ordering::Relaxed));
-        let (cred, verf) = (opaque_auth::auth_unix(&self.credentials), opaque_auth::default());
+        let cred = opaque_auth::auth_unix(&self.credentials);
+        let verf = opaque_auth::default();
         let body = msg_body::CALL(call_body { rpcvers: RPC_VERSION_2, prog, vers, proc, cred, verf });
         let mut call = Vec::new();
         rpc_msg { xid, body }.pack(&mut call).and_then(|_| arguments.pack(&mut call)).expect("pack");
@@ -106,7 +107,9 @@ impl Client {
     }
 
     pub fn write(&mut self, file: &nfs_fh3, offset: u64, data: &[u8]) -> Reply<writeverf3> {
-        let (file, count, stable) = (file.clone(), data.len() as u32, stable_how::UNSTABLE);
+        let file = file.clone();
+        let count = data.len() as u32;
+        let stable = stable_how::UNSTABLE;
         let arguments = WRITE3args { file, offset, count, stable, data: Opaque::borrowed(data) };
         let written = self.call::<WRITE3resok, WRITE3resfail>(7, &arguments)?;
         assert_eq!((written.count, written.committed), (count, stable));
@@ -136,9 +139,11 @@ impl Client {
 
     /// The sorted names of a directory, read in small pages.
     pub fn names(&mut self, dir: &nfs_fh3) -> Reply<Vec<String>> {
-        let (mut names, mut cookie) = (Vec::new(), 0);
+        let mut names = Vec::new();
+        let mut cookie = 0;
         loop {
-            let (dir, cookieverf) = (dir.clone(), cookieverf3::default());
+            let dir = dir.clone();
+            let cookieverf = cookieverf3::default();
             let arguments = READDIRPLUS3args { dir, cookie, cookieverf, dircount: 600, maxcount: 600 };
             let page = self.call::<READDIRPLUS3resok<'static>, READDIRPLUS3resfail>(17, &arguments)?;
             assert!(page.packed_size() + 4 <= 600);

@@ -7,8 +7,10 @@ use serde_json::Value;
 
 /// `listed` is a client that has locked the whole file `f`. Nothing here may evict it. `renew` keeps its lease.
 pub fn check_client(site: &Site, listed: &Value, renew: impl Fn()) {
-    let (id, admin) = (listed["id"].as_str().expect("an id"), Api::of(&site.cluster));
-    let (route, viewer) = (format!("/nfs/clients/{id}"), admin.with_role("viewer"));
+    let id = listed["id"].as_str().expect("an id");
+    let admin = Api::of(&site.cluster);
+    let route = format!("/nfs/clients/{id}");
+    let viewer = admin.with_role("viewer");
     let cairn = |verb: &str, id: &str| {
         renew();
         site.cluster.cairn(&["nfs", "client", verb, id])

@@ -70,7 +70,8 @@ fn is_locked(file: &File) -> bool {
 fn files_and_exports_are_those_of_version_3_and_other_dialects_are_refused() {
     needs_fuse!();
     let site = Site::new(Cluster::shared());
-    let ((nfs, root), local) = (Session::mount(&site), site.cluster.work_dir().join("f"));
+    let (nfs, root) = Session::mount(&site);
+    let local = site.cluster.work_dir().join("f");
     let guarded = Open { create: Some(0o600), is_guarded: true, ..Open::CREATE };
     let file = nfs.run(|it| it.open(&root, "f", guarded)).expect("create");
     assert_eq!(nfs.run(|it| it.open(&root, "f", guarded)).err(), Some(Status(status::EXIST)));
@@ -173,7 +174,8 @@ fn linux_shares_locks_and_sparse_files_with_a_mount_and_its_locks_end_with_its_l
     site.cluster.run_by_hand("shared", &["mount", "--foreground", mount.0.to_str().expect("UTF-8"), "-o", "shared"]);
     poll("it is mounted", HANGS, || process::is_mounted(&mount.0).then_some(()));
     for (version, scenes) in [("4.1", "locks"), ("4.2", "locks operations")] {
-        let (dir, sides) = (mount.0.join(&site.path[1..]).join(version), Sides::new(site.cluster.beside(version)));
+        let dir = mount.0.join(&site.path[1..]).join(version);
+        let sides = Sides::new(site.cluster.beside(version));
         fs::create_dir(&dir).expect("make a directory");
         let last = File::create(dir.join("last")).expect("create");
         let attach = format!("mount 10.0.2.2:{}/{version} /mnt -o port={},vers", site.path, site.port);

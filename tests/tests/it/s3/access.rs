@@ -7,9 +7,11 @@ use serde_json::json;
 #[test]
 fn a_user_reaches_only_what_was_granted() {
     let mut cluster = Cluster::start(4 * HANGS);
-    let (ann, api) = (S3::first(&mut cluster), Api::of(&cluster));
+    let ann = S3::first(&mut cluster);
+    let api = Api::of(&cluster);
     let created = api.post("/s3/users", json!({"name": "bob"})).expect(201);
-    let (bob, anyone) = (ann.with_key(&created), ann.anonymous());
+    let bob = ann.with_key(&created);
+    let anyone = ann.anonymous();
     let cairn = |words: &[&str]| cluster.cairn(&[&["s3"][..], words].concat());
     ann.get("/anns/key").fails(404, "NoSuchBucket");
     assert_eq!(s3_volumes(&cluster), [""; 0], "an unused store has no volume");

@@ -16,7 +16,8 @@ fn volumes(api: &Api, part: &str) -> Vec<Value> {
 
 fn await_segments(api: &Api, encoding: Option<&str>, sealed: usize) {
     poll(&format!("{sealed} bytes are sealed as {encoding:?}"), HANGS, || {
-        let (status, segments) = (api.get("/s3").expect(200), volumes(api, "segment"));
+        let status = api.get("/s3").expect(200);
+        let segments = volumes(api, "segment");
         let found: u64 = segments.iter().filter_map(|it| it["sealed_bytes"].as_u64()).sum();
         let has_scheme = segments.iter().all(|it| it["encoding"].as_str() == encoding);
         (status["shards_converting"] == 0 && has_scheme && found == sealed as u64).then_some(())
@@ -26,7 +27,8 @@ fn await_segments(api: &Api, encoding: Option<&str>, sealed: usize) {
 #[test]
 fn a_store_in_use_is_erasure_coded_survives_failures_and_returns_space() {
     let mut cluster = Cluster::start_wide(4 * HANGS, 5);
-    let (s3, api) = (S3::first(&mut cluster), Api::of(&cluster));
+    let s3 = S3::first(&mut cluster);
+    let api = Api::of(&cluster);
     let used = |cluster: &Cluster| cluster.stat()["used"].as_u64().expect("bytes") as usize;
     let stripes = |field: &str| api.get("/cluster").expect(200)["stripes"][field].as_u64().expect(field) as usize;
     let put = |s3: &S3, n: u64| drop(s3.put(&format!("/coded/{n}"), pattern(n, 3 * MIB)).ok());
@@ -76,7 +78,8 @@ fn the_encoding_of_a_template_applies_to_the_store_but_not_to_its_index() {
     let mut cluster = Cluster::start(4 * HANGS);
     cluster.cairn(&["template", "create", "cold", "encoding=2+1"]).must_succeed("a template");
     let first = S3::first(&mut cluster);
-    let (s3, api) = (first.start(&mut cluster, "s3b", &["--shards", "1", "--template", "cold"]), Api::of(&cluster));
+    let s3 = first.start(&mut cluster, "s3b", &["--shards", "1", "--template", "cold"]);
+    let api = Api::of(&cluster);
     s3.put("/cold", "").ok();
     assert_eq!(api.get("/s3").expect(200)["encoding"], "2+1");
     let indexes = volumes(&api, "index");

@@ -11,7 +11,8 @@ fn an_encrypted_store_leaves_neither_bodies_nor_object_names_in_plaintext() {
     let create = |name| cluster.cairn(&["key", "create", name, "--command", "printf %040d 7"]).must_succeed("create");
     let _ = ["objects", "other"].map(create);
     let s3 = S3::first_with(&mut cluster, &["--encrypt", "objects"]);
-    let (large, small) = ("the body of a large object. ".repeat(40_000), "the body of a small object");
+    let large = "the body of a large object. ".repeat(40_000);
+    let small = "the body of a small object";
     s3.put("/safe", "").ok();
     s3.put("/safe/name-of-the-large-object", &large).ok();
     s3.put("/safe/small", small).ok();
@@ -87,7 +88,8 @@ fn objects_are_encrypted_as_the_client_or_the_bucket_asks() {
     let s3 = s3.start(&mut cluster, "other", &[]);
     for (bucket, _, key, shown) in modes {
         for (name, size) in [("small", 4096), ("whole", body.len()), ("copy", body.len()), ("parts", body.len())] {
-            let (target, first) = (format!("/{bucket}/{name}"), size - size / 50);
+            let target = format!("/{bucket}/{name}");
+            let first = size - size / 50;
             let read = s3.send("GET", &target, key, "").ok();
             assert!(read.body == body[..size] && read.header(ALGORITHM) == shown, "{target}");
             let range = format!("bytes={first}-{}", size - 2);

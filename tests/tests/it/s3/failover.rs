@@ -24,7 +24,8 @@ fn whole(reply: &Reply) -> u64 {
 fn write_until(gateways: &[S3; 2], writer: u64, stop: &AtomicBool, done: &AtomicU64) -> [Option<u64>; KEYS as usize] {
     let mut acknowledged = [None; KEYS as usize];
     for n in (0_u64..).take_while(|_| !stop.load(Ordering::SeqCst)) {
-        let (key, side) = ((n % KEYS) as usize, (n / KEYS % 2) as usize);
+        let key = (n % KEYS) as usize;
+        let side = (n / KEYS % 2) as usize;
         let target = format!("/load/{writer}-{key}");
         if gateways[side].try_send("PUT", &target, &[], &body(n)).is_ok_and(|reply| reply.status == 200) {
             acknowledged[key] = Some(n);
@@ -45,7 +46,8 @@ fn kill_under_load(cluster: &Cluster, gateways: &[S3; 2], victim: &str, survivor
         let status = cluster.json(&["s3", "status"])?;
         (status["gateways"].as_array()?.len() == 2 && status["shards_served"] == 2).then_some(())
     });
-    let (stop, done) = (&AtomicBool::new(false), &AtomicU64::new(0));
+    let stop = &AtomicBool::new(false);
+    let done = &AtomicU64::new(0);
     let written = std::thread::scope(|scope| {
         let guard = StopGuard(stop);
         let writers = [0, 1, 2].map(|writer| scope.spawn(move || write_until(gateways, writer, stop, done)));
@@ -78,7 +80,8 @@ fn a_killed_gateway_loses_no_acknowledged_object() {
 #[ignore = "soak"]
 fn gateways_are_killed_in_turn_and_then_everything() {
     let mut cluster = Cluster::start_sized(8 * HANGS, "2G");
-    let (mut survivor, mut label) = (S3::first(&mut cluster), "s3".to_owned());
+    let mut survivor = S3::first(&mut cluster);
+    let mut label = "s3".to_owned();
     survivor.put("/load", "").ok();
     for round in 0..3 {
         let gateways = [survivor.start(&mut cluster, &format!("s3-{round}"), &[]), survivor];

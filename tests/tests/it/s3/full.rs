@@ -13,7 +13,8 @@ fn percent_used(cluster: &Cluster) -> u64 {
 
 /// Stores objects of one size until they are refused, and returns their paths.
 fn fill(s3: &S3, round: &str, size: usize) -> Vec<String> {
-    let (mut paths, mut refusals) = (Vec::new(), 0);
+    let mut paths = Vec::new();
+    let mut refusals = 0;
     while refusals < REFUSALS_IN_A_ROW && paths.len() < 3000 {
         let path = format!("/full/{round}-{size}-{}", paths.len());
         // A gateway may close the connection before it has read a body that it refuses.

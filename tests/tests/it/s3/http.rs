@@ -77,7 +77,8 @@ fn checksums_of_uploads(s3: &S3) {
 
 fn conditions_on_markers(s3: &S3) {
     s3.put("/web?versioning", "<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>").ok();
-    let (version, marker) = (s3.put("/web/gone", "x").ok(), s3.delete("/web/gone").ok());
+    let version = s3.put("/web/gone", "x").ok();
+    let marker = s3.delete("/web/gone").ok();
     assert_eq!(marker.header("x-amz-delete-marker"), "true");
     for target in ["/web/gone", &format!("/web/gone?versionId={}", marker.header("x-amz-version-id"))] {
         for condition in [("if-match", version.header("etag")), ("x-amz-if-match-size", "1")] {

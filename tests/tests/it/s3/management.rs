@@ -88,13 +88,15 @@ fn versions_are_listed_read_and_deleted(api: &Api, s3: &S3) {
 }
 
 fn settings_are_checked_and_applied_as_by_the_gateway(api: &Api, s3: &S3) {
-    let (lifecycle, policy) = (format!("{BUCKET}/lifecycle"), format!("{BUCKET}/policy"));
+    let lifecycle = format!("{BUCKET}/lifecycle");
+    let policy = format!("{BUCKET}/policy");
     let filter = "<And><Prefix> a&amp;b </Prefix><Tag><Key>k</Key><Value>v</Value></Tag>\
         <ObjectSizeLessThan>9</ObjectSizeLessThan></And>";
     let action = "<Expiration><Date>2099-01-01T00:00:00Z</Date></Expiration>";
     let rule = format!("<Rule><ID>r</ID><Status>Enabled</Status><Filter>{filter}</Filter>{action}</Rule>");
     s3.put("/files?lifecycle", format!("<LifecycleConfiguration>{rule}</LifecycleConfiguration>")).ok();
-    let (before, rules) = (s3.get("/files?lifecycle").ok().text(), api.get(&format!("{BUCKET}/settings")).expect(200));
+    let before = s3.get("/files?lifecycle").ok().text();
+    let rules = api.get(&format!("{BUCKET}/settings")).expect(200);
     assert_eq!(rules["lifecycle"][0]["prefix"], " a&b ");
     api.put(&lifecycle, json!({"rules": rules["lifecycle"]})).expect(200);
     let refusal = api.put(&lifecycle, json!({"rules": [{"expire_days": 0}]})).expect_problem(400, "invalid");
@@ -147,7 +149,8 @@ fn only_admins_reach_objects_and_their_keys(cluster: &Cluster, admin: &Api) {
     assert!(!admin.get("/explain?thing=API-1001").text.contains(secret));
 
     let tagged = admin.post("/tokens", json!({"name": "t", "role": "operator", "tag": "team=a"})).expect(201);
-    let (viewer, operator) = (admin.with_role("viewer"), admin.with_role("operator"));
+    let viewer = admin.with_role("viewer");
+    let operator = admin.with_role("operator");
     for api in [&viewer, &operator] {
         assert_eq!(naming(api), [""; 0]);
         assert!(api.list("/events").iter().all(|event| !event["audit"].to_string().contains(secret)));
@@ -171,7 +174,8 @@ fn only_admins_reach_objects_and_their_keys(cluster: &Cluster, admin: &Api) {
 }
 
 fn large_objects_go_in_parts_and_a_broken_upload_leaves_nothing(cluster: &Cluster, api: &Api, s3: &S3) {
-    let (content, paths) = (pattern(3, (64 << 20) + 5), ["large", "large.copy"].map(|it| cluster.beside(it)));
+    let content = pattern(3, (64 << 20) + 5);
+    let paths = ["large", "large.copy"].map(|it| cluster.beside(it));
     let [file, copy] = paths.each_ref().map(|path| path.to_str().expect("UTF-8"));
     std::fs::write(file, &content).expect("write");
     let stored = cluster.json(&["s3", "object", "upload", "files", "large", file]).expect("upload");
@@ -208,7 +212,8 @@ fn folders_are_copied_whole_and_deleted_as_they_were_seen(cluster: &Cluster, api
     std::fs::write(tar, api.get(&format!("{BUCKET}/archive?prefix=dir/")).text).expect("write");
     assert_eq!(cluster.tool("tar", &["-xOf", tar], HANGS), format!("a.txt{long}"));
 
-    let (folder, details) = (format!("{BUCKET}/folder?prefix=dir/"), format!("{BUCKET}/object-details?key=dir/a.txt"));
+    let folder = format!("{BUCKET}/folder?prefix=dir/");
+    let details = format!("{BUCKET}/object-details?key=dir/a.txt");
     api.patch(&details, json!({"tags": [{"key": "k", "value": "a, b"}]})).expect(204);
     let shown = cluster.json(&["s3", "object", "show", "files", "dir/a.txt"]).expect("show");
     assert_eq!((&shown["content_type"], &shown["tags"][0]["value"]), (&json!("text/plain"), &json!("a, b")));
@@ -248,7 +253,8 @@ fn a_bucket_encrypts_and_retains_its_new_objects(api: &Api) {
 fn links_end_with_their_time_and_their_key(api: &Api, s3: &S3) {
     share(api, "doc", "", 7 * 86_400 + 1).expect_problem(400, "invalid");
     share(api, "absent", "", 60).expect_problem(404, "not_found");
-    let (short, long) = (share(api, "doc", "", 1).expect(201), share(api, "doc", "", 7 * 86_400).expect(201));
+    let short = share(api, "doc", "", 1).expect(201);
+    let long = share(api, "doc", "", 7 * 86_400).expect(201);
     poll("the link expires", HANGS, || (follow(s3, &short).status == 403).then_some(()));
     assert!(short["expires"].as_u64().is_some_and(|end| end <= now_ms() / 1000));
     follow(s3, &long).ok();
@@ -261,7 +267,8 @@ fn links_end_with_their_time_and_their_key(api: &Api, s3: &S3) {
 #[test]
 fn admins_and_nobody_else_use_objects_through_the_api() {
     let mut cluster = Cluster::start(4 * HANGS);
-    let (api, ann) = (Api::of(&cluster), cluster.json(&["s3", "user", "create", "ann"]).expect("create a user"));
+    let api = Api::of(&cluster);
+    let ann = cluster.json(&["s3", "user", "create", "ann"]).expect("create a user");
     api.post("/s3/buckets", json!({"name": "files", "owner": "ann"})).expect(201);
     assert!(api.get(&format!("{BUCKET}/objects")).expect_problem(409, "no_gateway").contains("cairn s3 serve"));
     upload(&api, "a", "", "x").expect_problem(409, "no_gateway");

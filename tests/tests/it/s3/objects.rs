@@ -28,7 +28,8 @@ fn objects_are_the_same_through_any_gateway() {
 fn bodies_and_ranges(a: &S3, b: &S3) {
     a.put("/bodies", "").ok();
     for size in [0, 1, 4096, 4097, 1 << 20, (2 << 20) + 5] {
-        let (target, body) = (format!("/bodies/{size}"), pattern(size as u64, size));
+        let target = format!("/bodies/{size}");
+        let body = pattern(size as u64, size);
         a.send("PUT", &target, &[("content-type", "a/b"), ("x-amz-meta-note", "n")], &body).ok();
         b.send("PUT", "/bodies/copy", &[("x-amz-copy-source", &target)], "").ok();
         for got in [b.get(&target).ok(), a.get("/bodies/copy").ok()] {
@@ -36,7 +37,8 @@ fn bodies_and_ranges(a: &S3, b: &S3) {
             assert_eq!((got.header("content-type"), got.header("x-amz-meta-note")), ("a/b", "n"));
         }
     }
-    let (target, body) = ("/bodies/2097157", pattern(2_097_157, 2_097_157));
+    let target = "/bodies/2097157";
+    let body = pattern(2_097_157, 2_097_157);
     for (range, wanted) in [("bytes=1048570-1114200", 1_048_570..1_114_201), ("bytes=-7", 2_097_150..2_097_157)] {
         let got = b.send("GET", target, &[("range", range)], "");
         assert!(got.status == 206 && got.body == body[wanted], "{range}");
@@ -63,7 +65,8 @@ fn listings(a: &S3, b: &S3) {
     keys.iter().for_each(|key| drop(a.put(&format!("/list/{key}"), "").ok()));
     keys.sort();
     let pages = |query: &str| {
-        let (mut all, mut token) = (Vec::new(), String::new());
+        let mut all = Vec::new();
+        let mut token = String::new();
         loop {
             let page = b.get(&format!("/list?list-type=2&continuation-token={token}&{query}")).ok();
             all.extend(page.all("Key").into_iter().chain(page.all("CommonPrefixes")));
@@ -122,7 +125,8 @@ fn versions(a: &S3, b: &S3) {
 
 fn multipart(a: &S3, b: &S3) {
     let id = a.send("POST", "/bodies/parts?uploads", &[], "").ok().all("UploadId").remove(0);
-    let (target, first) = (format!("/bodies/parts?uploadId={id}"), pattern(1, 5 << 20));
+    let target = format!("/bodies/parts?uploadId={id}");
+    let first = pattern(1, 5 << 20);
     let etags = [
         b.put(&format!("{target}&partNumber=1"), &first).ok().header("etag").to_owned(),
         a.put(&format!("{target}&partNumber=2"), "unused").ok().header("etag").to_owned(),
@@ -158,7 +162,8 @@ fn conditional_writes(a: &S3, b: &S3) {
 }
 
 fn bad_input(s3: &S3) {
-    let (target, zeros) = ("/bodies/abc", "0".repeat(64));
+    let target = "/bodies/abc";
+    let zeros = "0".repeat(64);
     for (header, status, code) in [
         (("content-md5", "AAAAAAAAAAAAAAAAAAAAAA=="), 400, "BadDigest"),
         (("content-md5", "short"), 400, "InvalidDigest"),
@@ -199,7 +204,8 @@ fn bad_input(s3: &S3) {
     let raw = |headers: &[(&str, &str)], body: &[u8]| {
         let lines: String =
             s3.sign("PUT", target, headers, now_ms()).iter().flat_map(|(a, b)| [a.as_str(), ": ", b, "\r\n"]).collect();
-        let (mut stream, mut answer) = (std::net::TcpStream::connect(&s3.host).expect("connect"), String::new());
+        let mut stream = std::net::TcpStream::connect(&s3.host).expect("connect");
+        let mut answer = String::new();
         stream
             .write_all(
                 &[format!("PUT {target} HTTP/1.1\r\n{lines}connection: close\r\n\r\n").as_bytes(), body].concat(),
@@ -232,7 +238,8 @@ fn bad_input(s3: &S3) {
 /// A write and a deletion of its bucket never both succeed.
 fn bucket_deletion(a: &S3, b: &S3) {
     for round in 0..10 {
-        let (bucket, key) = (format!("/race{round}"), format!("/race{round}/k"));
+        let bucket = format!("/race{round}");
+        let key = format!("/race{round}/k");
         a.put(&bucket, "").ok();
         let (written, deleted) = std::thread::scope(|scope| {
             let deleter = scope.spawn(|| b.delete(&bucket).status);

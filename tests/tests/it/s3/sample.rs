@@ -39,7 +39,8 @@ impl S3 {
         put("/held", &[("x-amz-object-lock-legal-hold", "ON")], "kept too");
 
         let id = self.send("POST", &format!("/{bucket}/parts?uploads"), &[], "").ok().all("UploadId").remove(0);
-        let (upload, mut parts) = (format!("/{bucket}/parts?uploadId={id}"), String::new());
+        let upload = format!("/{bucket}/parts?uploadId={id}");
+        let mut parts = String::new();
         for (number, part) in (1..).zip(Self::sample_parts()) {
             let reply = self.put(&format!("{upload}&partNumber={number}"), part).ok();
             parts += &format!("<Part><PartNumber>{number}</PartNumber><ETag>{}</ETag></Part>", reply.header("etag"));

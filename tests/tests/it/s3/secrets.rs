@@ -8,7 +8,8 @@ use cairn_tests::search::file_contains;
 #[test]
 fn wrapped_secrets_leave_the_metadata_and_keep_working() {
     let mut cluster = Cluster::start(HANGS);
-    let (secret, moved) = (cluster.beside("secret"), cluster.beside("moved"));
+    let secret = cluster.beside("secret");
+    let moved = cluster.beside("moved");
     std::fs::write(&secret, "s".repeat(40)).expect("write a secret");
     let s3 = S3::first(&mut cluster);
     s3.put("/bucket", "").ok();

@@ -97,7 +97,8 @@ fn the_owner_of_a_bucket_controls_what_is_in_it() {
 #[test]
 fn keys_are_imported_limited_and_expire() {
     let mut cluster = Cluster::start(4 * HANGS);
-    let (ann, api) = (S3::first(&mut cluster), Api::of(&cluster));
+    let ann = S3::first(&mut cluster);
+    let api = Api::of(&cluster);
     cluster
         .cairn(&["s3", "bucket", "create", "logs", "--owner", "ann", "--versioned"])
         .must_succeed("the first bucket");

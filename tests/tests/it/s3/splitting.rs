@@ -12,7 +12,8 @@ const SIZES: [usize; 3] = [100, 70_000, 5000];
 fn work(gateways: &[S3; 2], names: &[String], stop: &AtomicBool, done: &AtomicU64) -> u64 {
     let mut n = KEYS;
     while !stop.load(Ordering::SeqCst) {
-        let (target, side) = (format!("/data/{}", names[(n % KEYS) as usize]), (n % 5 % 2) as usize);
+        let target = format!("/data/{}", names[(n % KEYS) as usize]);
+        let side = (n % 5 % 2) as usize;
         gateways[side].put(&target, body(n)).ok();
         assert!(gateways[1 - side].get(&target).ok().body == body(n), "{target} is stale");
         assert_eq!(gateways[side].get("/data?list-type=2").ok().all("Key"), names);
@@ -31,7 +32,8 @@ fn begin_put(s3: &S3, target: &str, body: &[u8]) -> std::net::TcpStream {
     let mut stream = std::net::TcpStream::connect(&s3.host).expect("connect");
     let signed = s3.sign("PUT", target, &[], now_ms()).into_iter().filter(|(name, _)| name != "host");
     let headers: String = signed.map(|(name, value)| format!("{name}: {value}\r\n")).collect();
-    let (host, len) = (&s3.host, body.len());
+    let host = &s3.host;
+    let len = body.len();
     write!(stream, "PUT {target} HTTP/1.1\r\nhost: {host}\r\n{headers}content-length: {len}\r\n\r\n").expect("send");
     stream.write_all(&body[..len - 1]).expect("send");
     stream
@@ -53,7 +55,8 @@ fn shards_split_while_they_are_written_and_listed() {
     let large = pattern(1, (1 << 20) + 99);
     let slow: Vec<_> = (0..8).map(|n| begin_put(&gateways[0], &format!("/late/{n}"), &large)).collect();
 
-    let (stop, done) = (&AtomicBool::new(false), &AtomicU64::new(0));
+    let stop = &AtomicBool::new(false);
+    let done = &AtomicU64::new(0);
     let written = std::thread::scope(|scope| {
         let guard = StopGuard(stop);
         let worker = scope.spawn(|| work(&gateways, &names, stop, done));

@@ -47,7 +47,8 @@ fn awscli_s3cmd_rclone_and_restic_work_unchanged() {
     if !have_tools(&["aws", "s3cmd", "rclone", "restic", "curl", "openssl"]) {
         return;
     }
-    let (scratch, port) = (scratch(), cairn_testkit::reserve_port().to_string());
+    let scratch = scratch();
+    let port = cairn_testkit::reserve_port().to_string();
     tree::make(&scratch.path().join("tree"), 60, 1).expect("make a tree");
     in_quickstart(scratch.path(), "", &["bash", "-c", include_str!("tools.sh"), "tools.sh", &port]);
 }

@@ -83,7 +83,8 @@ fn later_backups_send_only_changes_and_each_can_be_deleted_alone() {
     let (mut cluster, dir) = with_directory();
     let mut disk = Disk::create(&mut cluster, "a", 12 * MIB);
     disk.write(0, 8 * MIB);
-    let (first, full) = (back_up(&cluster, "a"), disk.content.clone());
+    let first = back_up(&cluster, "a");
+    let full = disk.content.clone();
     assert!((8 * MIB..8 * MIB + 16 * KIB).contains(&first.1), "{first:?}");
 
     disk.write(4 * MIB + 20 * KIB, MIB);
@@ -135,7 +136,8 @@ fn a_thin_volume_is_compressed_and_comes_back_thin_across_the_pages_of_its_index
         poll("the NBD server serves", HANGS, || NbdClient::connect(port, name).ok())
     };
     done(&cluster, "volume create thin 1T --chunk-size 1M");
-    let (mut nbd, places) = (open(&mut cluster, "thin"), [(1 << 30) - 8192, 5 << 30, (1 << 40) - 16_384]);
+    let mut nbd = open(&mut cluster, "thin");
+    let places = [(1 << 30) - 8192, 5 << 30, (1 << 40) - 16_384];
     places.iter().for_each(|at| nbd.write_at(&[7; 16_384], *at).expect("write"));
     assert!(back_up(&cluster, "thin").1 < 2 * KIB);
     nbd.write_zeroes(places[1], 16_384).expect("zero");
@@ -146,7 +148,8 @@ fn a_thin_volume_is_compressed_and_comes_back_thin_across_the_pages_of_its_index
     done(&cluster, "volume delete copy -y");
     done(&cluster, "backup restore copy");
     assert!(json(&cluster, "volume info copy")["chunks"].as_u64() <= Some(4));
-    let (mut copy, mut found) = (open(&mut cluster, "copy"), [[1; 16_384]; 2]);
+    let mut copy = open(&mut cluster, "copy");
+    let mut found = [[1; 16_384]; 2];
     for at in places {
         nbd.read_at(&mut found[0], at).and_then(|()| copy.read_at(&mut found[1], at)).expect("read");
         assert!(found[0] == found[1], "at {at}");
@@ -172,13 +175,15 @@ fn a_new_cluster_restores_from_the_target_alone_and_damage_is_named() {
         files(&dir).into_keys().find(has)
     };
     assert_eq!(holding(&db[MIB..]), None, "the backup of an encrypted volume is encrypted");
-    let (object, next) = (holding(&www[MIB..]).expect("an object"), holding(&www[2 * MIB..]).expect("an object"));
+    let object = holding(&www[MIB..]).expect("an object");
+    let next = holding(&www[2 * MIB..]).expect("an object");
     let snapshots = backups(&old, "").iter().map(|it| it["snapshot"].clone()).collect::<Vec<_>>();
     assert_eq!(snapshots[0], snapshots[1], "a group is cut at one instant");
     old.stop();
 
     let mut new = Cluster::start_sized(4 * HANGS, "512M");
-    let (secret, file) = (secret_file(&new), new.beside("metadata.cairn").display().to_string());
+    let secret = secret_file(&new);
+    let file = new.beside("metadata.cairn").display().to_string();
     std::fs::write(&secret, SECRET.to_uppercase()).expect("write the secret");
     let fetch = format!("backup fetch-metadata {} {file}", dir.display());
     refused(&new, &fetch, 2, "give the secret of key main");
@@ -201,7 +206,8 @@ fn a_new_cluster_restores_from_the_target_alone_and_damage_is_named() {
     check(&mut new, "db", &db);
     check(&mut new, "www", &www);
 
-    let (theirs, before) = (text(&backups(&new, "www")[0]["id"]), files(&dir));
+    let theirs = text(&backups(&new, "www")[0]["id"]);
+    let before = files(&dir);
     refused(&new, &format!("backup delete {theirs}"), 1, "another cluster made");
     let ours = back_up(&new, "www").0;
     refused(&new, "backup verify www", 2, "several volumes were named");
@@ -253,7 +259,8 @@ fn survives_kills(cluster: &mut Cluster, stop: impl Fn(&mut Cluster), start: imp
     done(cluster, &format!("job cancel {job}"));
     wait_for_job(cluster, job, "it is cancelled", |job| job["state"] == "cancelled");
     assert_eq!((backups(cluster, "a").len(), snapshot_names(cluster, "a").len()), (1, 1));
-    let (first, (second, sent)) = (text(&backups(cluster, "a")[0]["id"]), back_up(cluster, "a"));
+    let first = text(&backups(cluster, "a")[0]["id"]);
+    let (second, sent) = back_up(cluster, "a");
     assert!((20 * MIB..21 * MIB).contains(&sent), "{sent}");
     done(cluster, &format!("backup delete {first}"));
     done(cluster, "backup verify a");
@@ -284,7 +291,8 @@ fn a_backup_to_a_gateway_resumes_after_a_kill_and_waits_for_its_target() {
     };
     start(&mut cluster);
     let user = json(&cluster, "s3 user create keeper");
-    let (keys, url) = ((text(&user["access_key"]), text(&user["secret_key"])), format!("http://{address}/vault/site1"));
+    let keys = (text(&user["access_key"]), text(&user["secret_key"]));
+    let url = format!("http://{address}/vault/site1");
     add_bucket(&cluster, &url, (&keys.0, &keys.1)).must_fail("no bucket", 1, "NoSuchBucket");
     done(&cluster, "s3 bucket create vault --owner keeper");
     add_bucket(&cluster, &url, (&keys.0, "wrong")).must_fail("a wrong key", 1, "SignatureDoesNotMatch");
@@ -298,8 +306,10 @@ fn a_backup_to_a_gateway_resumes_after_a_kill_and_waits_for_its_target() {
 fn a_backup_to_minio_resumes_after_a_kill_and_waits_for_its_target() {
     needs!("minio");
     let mut cluster = Cluster::start_sized(6 * HANGS, "1G");
-    let (address, dir) = (format!("127.0.0.1:{}", cairn_testkit::reserve_port()), cluster.beside("minio"));
-    let (keys, server) = (("keeper", "a long secret".replace(' ', "-")), std::cell::RefCell::new(None));
+    let address = format!("127.0.0.1:{}", cairn_testkit::reserve_port());
+    let dir = cluster.beside("minio");
+    let keys = ("keeper", "a long secret".replace(' ', "-"));
+    let server = std::cell::RefCell::new(None);
     std::fs::create_dir_all(dir.join("data/vault")).expect("create the bucket");
     let start = |_: &mut Cluster| {
         let mut command = std::process::Command::new("minio");
@@ -324,10 +334,9 @@ fn a_backup_to_minio_resumes_after_a_kill_and_waits_for_its_target() {
 #[test]
 fn a_policy_keeps_its_count_and_alerts_tell_of_late_and_damaged_backups() {
     let (mut cluster, dir) = with_directory();
-    let (admin, policy) = (
-        Api::of(&cluster),
-        json!({"name": "p", "target": "nas", "keep": {"last": 2}, "every_seconds": 31_000_000, "tags": ["keep"]}),
-    );
+    let admin = Api::of(&cluster);
+    let policy =
+        json!({"name": "p", "target": "nas", "keep": {"last": 2}, "every_seconds": 31_000_000, "tags": ["keep"]});
     let operator = admin.with_role("operator");
     let mut disk = Disk::create(&mut cluster, "a", 2 * MIB);
     disk.write(0, MIB);
@@ -403,7 +412,8 @@ fn a_recovery_of_the_metadata_does_not_resume_a_restore_that_has_ended() {
     disk.write(0, 4 * MIB);
     disk.close(&mut cluster);
     back_up(&cluster, "a");
-    let (job, file) = (queue(&cluster, "backup restore a --name b --bandwidth-limit 256K"), cluster.beside("metadata"));
+    let job = queue(&cluster, "backup restore a --name b --bandwidth-limit 256K");
+    let file = cluster.beside("metadata");
     wait_for_job(&cluster, job, "it has its volume", |job| job["total_bytes"] != 0);
     done(&cluster, &format!("backup-metadata {}", file.display()));
     done(&cluster, &format!("job wait {job}"));
@@ -411,7 +421,8 @@ fn a_recovery_of_the_metadata_does_not_resume_a_restore_that_has_ended() {
     disk.write(0, 4 * MIB);
     let content = disk.close(&mut cluster);
 
-    let (dir, servers) = (cluster.dir().display().to_string(), ["cs1", "cs2", "cs3", "cs4"]);
+    let dir = cluster.dir().display().to_string();
+    let servers = ["cs1", "cs2", "cs3", "cs4"];
     let state: Value = std::fs::read_to_string(format!("{dir}/quickstart.json")).expect("read").parse().expect("JSON");
     cluster.kill_everything();
     (1..=3).for_each(|number| drop(std::fs::remove_dir_all(format!("{dir}/mds{number}"))));

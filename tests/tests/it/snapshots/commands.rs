@@ -108,7 +108,8 @@ fn a_group_snapshot_cuts_the_volumes_of_different_clients_at_one_instant() {
     const CUTS: u64 = 5;
     let mut cluster = Cluster::shared();
     let mut disks = ["journal", "table"].map(|name| Disk::create(&mut cluster, name, MIB));
-    let (stop, written) = (AtomicBool::new(false), AtomicU64::new(0));
+    let stop = AtomicBool::new(false);
+    let written = AtomicU64::new(0);
     let outcomes: Vec<_> = std::thread::scope(|scope| {
         // Each number reaches the table only after the journal has it.
         let writer = scope.spawn(|| {

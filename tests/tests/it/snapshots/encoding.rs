@@ -71,7 +71,8 @@ fn await_groups(cluster: &Cluster, degraded: u64, unreadable: u64) {
 fn a_sealed_volume_takes_five_thirds_survives_two_failures_and_is_repaired() {
     let mut cluster = Cluster::start_wide(HANGS, 7);
     let used = |cluster: &Cluster| cluster.stat()["used"].as_u64().expect("bytes") as usize;
-    let (empty, mut disk) = (used(&cluster), create(&mut cluster, "coded", 30 * MIB, "--encoding 3+2"));
+    let empty = used(&cluster);
+    let mut disk = create(&mut cluster, "coded", 30 * MIB, "--encoding 3+2");
     // An agent could seal a part of the data during the fill, and what follows counts on a single stripe group.
     cluster.kill("agent");
     fill(&mut disk);
@@ -199,7 +200,8 @@ fn rot_a_shard(cluster: &mut Cluster) -> (Disk, Vec<String>) {
     seal(cluster, "rotten");
     let (_, servers) = layout(cluster, "rotten");
     let store = std::fs::File::options().read(true).write(true).open(cluster.dir().join(&servers[0]).join("store"));
-    let (store, mut piece) = (store.expect("open the store"), vec![0; MIB]);
+    let store = store.expect("open the store");
+    let mut piece = vec![0; MIB];
     // The freed replica of the head may still be there too.
     for offset in (0..store.metadata().expect("stat").len()).step_by(MIB) {
         let read = store.read_at(&mut piece, offset).expect("read the store");
@@ -258,14 +260,16 @@ fn sealed_layers_are_recovered_after_all_metadata_and_a_server_are_lost() {
     seal(&cluster, "saved");
     disk.write(3 * MIB, 8 * KIB);
     let content = disk.close(&mut cluster);
-    let (id, dir) = (json(&cluster, "volume info saved")["id"].to_string(), cluster.dir().display().to_string());
+    let id = json(&cluster, "volume info saved")["id"].to_string();
+    let dir = cluster.dir().display().to_string();
     let state: Value = std::fs::read_to_string(format!("{dir}/quickstart.json")).expect("read").parse().expect("JSON");
     let lost = format!(" --removed {}", server_id(&cluster, "cs4"));
     for (options, count) in [(format!(" --from-backup {backup}"), 4), (lost, 3)] {
         cluster.kill_everything();
         (1..=3).for_each(|number| drop(std::fs::remove_dir_all(format!("{dir}/mds{number}"))));
         let servers: Vec<String> = (1..=count).map(|number| format!("{dir}/cs{number}")).collect();
-        let (port, servers) = (&state["mds_ports"][0], servers.join(" "));
+        let port = &state["mds_ports"][0];
+        let servers = servers.join(" ");
         done(&cluster, &format!("recover-metadata -r {dir}/mds1 -a 127.0.0.1:{port}{options} {servers}"));
         cluster.restart("mds1");
         (1..=count).for_each(|number| cluster.restart(&format!("cs{number}")));
@@ -310,7 +314,8 @@ fn random_overwrites_leave_space_and_depth_within_the_bounds() {
         }
         poll("the head is sealed", HANGS, || (layout(&cluster, "churned").0[0].data != head).then_some(()));
         done(&cluster, "job wait");
-        let (depth, sealed) = (layout(&cluster, "churned").0.len(), sealed_bytes(&cluster, "churned"));
+        let depth = layout(&cluster, "churned").0.len();
+        let sealed = sealed_bytes(&cluster, "churned");
         assert!(depth <= 9 && sealed <= 48 * MIB, "{depth} layers with {sealed} bytes");
     }
     disk.check();

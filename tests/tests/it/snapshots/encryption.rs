@@ -66,7 +66,8 @@ fn an_encrypted_volume_leaves_no_plaintext_and_is_recovered_with_its_exported_ke
     let dir = cluster.dir().display().to_string();
     let state: Value = std::fs::read_to_string(format!("{dir}/quickstart.json")).expect("read").parse().expect("JSON");
     (1..=3).for_each(|number| drop(std::fs::remove_dir_all(format!("{dir}/mds{number}"))));
-    let (port, servers) = (&state["mds_ports"][0], ["cs1", "cs2", "cs3", "cs4"]);
+    let port = &state["mds_ports"][0];
+    let servers = ["cs1", "cs2", "cs3", "cs4"];
     let sources = servers.map(|label| format!("{dir}/{label}")).join(" ");
     done(&cluster, &format!("recover-metadata -r {dir}/mds1 -a 127.0.0.1:{port} {sources}"));
     ["mds1"].iter().chain(&servers).for_each(|label| cluster.restart(label));
@@ -83,7 +84,8 @@ fn an_encrypted_volume_leaves_no_plaintext_and_is_recovered_with_its_exported_ke
 #[test]
 fn a_key_is_rotated_under_an_open_volume_and_a_wrong_secret_is_refused() {
     let mut cluster = Cluster::shared();
-    let (old, new) = (secret(&cluster, "old"), secret(&cluster, "new"));
+    let old = secret(&cluster, "old");
+    let new = secret(&cluster, "new");
     refused(&cluster, "key create rotated --file /dev/null", 1, "at least 32");
     refused(&cluster, &format!("key create ../rotated --file {old}"), 2, "the name of a key");
     let random = ["key", "create", "rotated", "--command", "head -c 32 /dev/urandom"];

@@ -85,7 +85,8 @@ fn a_group_snapshot_outlasts_a_dead_holder_and_a_reader_steps_aside() {
         disk.write(0, MIB);
         disk
     });
-    let (content, port) = (read.close(&mut cluster), cairn_testkit::reserve_port());
+    let content = read.close(&mut cluster);
+    let port = cairn_testkit::reserve_port();
     cluster.run_by_hand("reader", &["nbd", "serve", "read", "--read-only", "--listen", &format!("127.0.0.1:{port}")]);
     let mut reader = poll("the export serves", HANGS, || NbdClient::connect(port, "read").ok());
     done(&cluster, "snapshot create read s");
@@ -128,7 +129,8 @@ fn zeros_over_a_parent_stay_zeros_after_repair_and_rebuild() {
 
     // Then every replica is rebuilt on a new server, and the old ones are killed.
     for number in 1..=3 {
-        let (label, port) = (format!("new{number}"), cairn_testkit::reserve_port());
+        let label = format!("new{number}");
+        let port = cairn_testkit::reserve_port();
         let dir = cluster.beside(&label).display().to_string();
         done(
             &cluster,
@@ -142,8 +144,8 @@ fn zeros_over_a_parent_stay_zeros_after_repair_and_rebuild() {
         let servers = stat["cs"].as_array().expect("servers").iter().filter(|cs| cs["tier"] == tier);
         servers.map(|cs| cs["chunks"].as_u64().expect("a count")).sum()
     };
-    let (before, chunks) =
-        (replicas(&cluster, 0), json(&cluster, "volume info zeroed")["chunks"].as_u64().expect("a count"));
+    let before = replicas(&cluster, 0);
+    let chunks = json(&cluster, "volume info zeroed")["chunks"].as_u64().expect("a count");
     done(&cluster, "volume set zeroed tier=1");
     poll("all replicas are on the new tier", HANGS, || {
         disk.check();
@@ -194,7 +196,8 @@ fn chains_are_recovered_after_all_metadata_are_lost() {
         });
         assert_eq!(snapshot_names(&cluster, &id), ["early", "late"], "recovered{source}");
         let name = |id: &str| json(&cluster, &format!("volume info {id}"))["name"].as_str().expect("a name").to_owned();
-        let (chain, copy) = (name(&id), name(&clone_id));
+        let chain = name(&id);
+        let copy = name(&clone_id);
         assert!(source.is_empty() || chain == "chain", "the backup has the name");
         check(&mut cluster, &format!("{chain}@early"), &early);
         check(&mut cluster, &format!("{chain}@late"), &late);

@@ -49,7 +49,8 @@ fn a_volume_in_the_trash_is_out_of_reach_and_comes_back_whole() {
     done(&cluster, "iscsi create -n web");
     done(&cluster, "iscsi lun-add -t web --volume clone");
     refused(&cluster, "volume delete clone --trash", 1, "is an iSCSI LUN");
-    let (before, usage) = (json(&cluster, "volume info vm --brief"), json(&cluster, "usage --tag owner"));
+    let before = json(&cluster, "volume info vm --brief");
+    let usage = json(&cluster, "usage --tag owner");
     let id = before["id"].to_string();
 
     done(&cluster, "volume delete vm --trash");
@@ -150,7 +151,8 @@ fn a_protected_snapshot_outlasts_every_way_to_delete_it() {
     done(&cluster, "policy create guarded --every 300d --keep last=1 --tag guarded");
     poll("the policy has run", HANGS, || (!json(&cluster, "policy info guarded")["status"].is_null()).then_some(()));
     let name = snapshot_names(&cluster, "guarded").pop().expect("a snapshot");
-    let (full, path) = (format!("guarded@{name}"), format!("/volumes/guarded/snapshots/{name}"));
+    let full = format!("guarded@{name}");
+    let path = format!("/volumes/guarded/snapshots/{name}");
     done(&cluster, &format!("snapshot protect {full} {full}"));
     let snapshot = api.get(&path).expect(200);
     assert_eq!(snapshot["protected"], true);

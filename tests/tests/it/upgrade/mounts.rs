@@ -90,8 +90,11 @@ struct Writer {
 impl Writer {
     #[expect(clippy::disallowed_methods, reason = "a client at work while servers are restarted")]
     fn start(root: &Path, name: &'static str, mut promised: Promised) -> Self {
-        let (stop, rounds) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
-        let (stops, counts, dir) = (Arc::clone(&stop), Arc::clone(&rounds), root.join(name).join(SHARED));
+        let stop = Arc::new(AtomicBool::new(false));
+        let rounds = Arc::new(AtomicU64::new(0));
+        let stops = Arc::clone(&stop);
+        let counts = Arc::clone(&rounds);
+        let dir = root.join(name).join(SHARED);
         let thread = std::thread::spawn(move || {
             process::own_descriptors();
             let log = File::options().create(true).append(true).open(dir.join(format!("{name}.log")));
@@ -230,7 +233,9 @@ fn roll_under(mounts: &Mounts, node: &mut Node, servers: &[(&str, &Release)], lo
 #[ignore = "soak"]
 fn a_cluster_of_the_real_release_0_4_0_is_upgraded_under_old_and_new_mounts_and_loses_no_file() {
     needs_fuse!();
-    let (old, new, scratch) = (&Release::real(V0_4_0), &Release::current(), scratch());
+    let old = &Release::real(V0_4_0);
+    let new = &Release::current();
+    let scratch = scratch();
     let mut node = Node::new(scratch.path(), "etc");
     let (export, load) = create(&mut node, old);
     node.start("agent", &["agent"]);

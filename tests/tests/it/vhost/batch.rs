@@ -12,7 +12,8 @@ impl Driver {
             buffer.copy_from_slice(data.as_deref().unwrap_or(&[0xee; BLOCK]));
         }
         for (index, (block, data)) in requests.iter().enumerate() {
-            let (offset, buffer) = ((block * BLOCK) as u64, (self.buffer.addr + index * BLOCK) as *mut u8);
+            let offset = (block * BLOCK) as u64;
+            let buffer = (self.buffer.addr + index * BLOCK) as *mut u8;
             match data {
                 Some(_) => self.queues[0].write(offset, buffer, BLOCK, 0, NONE),
                 None => self.queues[0].read(offset, buffer, BLOCK, 0, NONE),

@@ -94,7 +94,9 @@ impl Guest {
     /// Offers the transfer of a block of 4 KiB to or from a page.
     pub fn offer(&mut self, kind: u64, block: u64, page: u64) {
         let number = u64::from(self.index(AVAILABLE));
-        let (head, next, writable) = (3 * number, 1, 2);
+        let head = 3 * number;
+        let next = 1;
+        let writable = 2;
         assert!(head + 3 <= QUEUE_SIZE.into());
         self.put(HEADERS, 16 * number, &words(&[kind, 8 * block]));
         let buffers = [
@@ -132,7 +134,8 @@ impl FrontEnd {
 
     fn send(&self, request: u32, body: &[u8], files: &[RawFd]) {
         let header = [request, FLAGS, body.len() as u32].map(u32::to_le_bytes).concat();
-        let (parts, rights) = ([IoSlice::new(&header), IoSlice::new(body)], [ControlMessage::ScmRights(files)]);
+        let parts = [IoSlice::new(&header), IoSlice::new(body)];
+        let rights = [ControlMessage::ScmRights(files)];
         let control = &rights[..usize::from(!files.is_empty())];
         sendmsg::<()>(self.socket.as_raw_fd(), &parts, control, MsgFlags::empty(), None).expect("send a message");
     }

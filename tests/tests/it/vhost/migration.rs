@@ -51,7 +51,8 @@ fn switch_over(front: &FrontEnd, guest: &Guest, copy: &mut Guest) {
 }
 
 fn boot(socket: &Path) -> (FrontEnd, Guest) {
-    let (mut front, mut guest) = (FrontEnd::connect(socket), Guest::new());
+    let mut front = FrontEnd::connect(socket);
+    let mut guest = Guest::new();
     front.start(&guest);
     offer_write(&mut guest, 0);
     front.kick();
@@ -61,7 +62,8 @@ fn boot(socket: &Path) -> (FrontEnd, Guest) {
 
 #[test]
 fn a_migrating_guest_has_its_pages_logged_and_takes_its_volume_to_another_server_and_back() {
-    let (mut cluster, volume) = (Cluster::shared(), "vhost-moving");
+    let mut cluster = Cluster::shared();
+    let volume = "vhost-moving";
     let [a, b] = two_servers(&mut cluster, volume, "8M");
     let (mut source, mut guest) = boot(&a);
     let first_holder = holder(&cluster, volume).expect("the source has the volume");
@@ -112,10 +114,12 @@ fn a_migrating_guest_has_its_pages_logged_and_takes_its_volume_to_another_server
 
 #[test]
 fn a_guest_goes_on_after_a_failed_migration_and_a_paused_one_migrates_when_its_source_has_ended() {
-    let (mut cluster, volume) = (Cluster::shared(), "vhost-staying");
+    let mut cluster = Cluster::shared();
+    let volume = "vhost-staying";
     let [a, b] = two_servers(&mut cluster, volume, "8M");
     let (mut source, mut guest) = boot(&a);
-    let (first_holder, destination) = (holder(&cluster, volume), FrontEnd::connect(&b));
+    let first_holder = holder(&cluster, volume);
+    let destination = FrontEnd::connect(&b);
     destination.capacity();
     let mut copy = source.begin_migration(&mut guest);
     offer_write(&mut guest, 1);
@@ -148,7 +152,8 @@ fn a_guest_goes_on_after_a_failed_migration_and_a_paused_one_migrates_when_its_s
 
 #[test]
 fn a_guest_that_migrates_without_its_server_is_served_only_if_it_has_no_open_request() {
-    let (mut cluster, volume) = (Cluster::shared(), "vhost-orphaned");
+    let mut cluster = Cluster::shared();
+    let volume = "vhost-orphaned";
     let [a, b] = two_servers(&mut cluster, volume, "8M");
     let (mut source, mut guest) = boot(&a);
     // An earlier pause must not vouch for what follows it.
@@ -171,10 +176,12 @@ fn a_guest_that_migrates_without_its_server_is_served_only_if_it_has_no_open_req
 #[test]
 #[ignore = "soak"]
 fn a_second_guest_waits_for_a_migratable_volume_and_leaves_no_claim_when_it_dies() {
-    let (mut cluster, volume) = (Cluster::start(HANGS), "contested");
+    let mut cluster = Cluster::start(HANGS);
+    let volume = "contested";
     let [a, b] = two_servers(&mut cluster, volume, "8M");
     let (first, mut guest) = boot(&a);
-    let (mut second, mut twin) = (FrontEnd::connect(&b), Guest::new());
+    let mut second = FrontEnd::connect(&b);
+    let mut twin = Guest::new();
     twin.offer(WRITE, 0, 63);
     second.start(&twin);
     wait_for_log(&cluster, "contested-b", "the volume cannot be opened yet: it is still in use by");

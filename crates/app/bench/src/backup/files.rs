@@ -89,9 +89,12 @@ impl Tree {
     }
 
     fn verify(&self, root: &Path) -> Result<()> {
-        let check = |path: &Path, is_right: bool| match is_right {
-            true => Ok(()),
-            false => Err(io::Error::other(format!("{} differs from the original", path.display()))),
+        let check = |path: &Path, is_right: bool| {
+            if is_right {
+                Ok(())
+            } else {
+                Err(io::Error::other(format!("{} differs from the original", path.display())))
+            }
         };
         let has_entries = |path: &Path, count: usize| check(path, fs::read_dir(path)?.count() == count);
         has_entries(root, self.directory_count)?;
@@ -111,7 +114,8 @@ fn on_threads(count: usize, work: impl Fn(usize) -> io::Result<()> + Sync) -> Re
 fn time(command: &mut Command) -> Result<f64> {
     let begun = Instant::now();
     let output = command.output().with_context(|| format!("start {}", command.get_program().display()))?;
-    let (program, said) = (command.get_program().display(), String::from_utf8_lossy(&output.stderr));
+    let program = command.get_program().display();
+    let said = String::from_utf8_lossy(&output.stderr);
     ensure!(output.status.success(), "{program} ended with {}: {}", output.status, said.trim());
     Ok(begun.elapsed().as_secs_f64())
 }
@@ -145,7 +149,8 @@ impl Bench<'_> {
         let secret = self.dir.join("files.secret");
         fs::write(&secret, "the secret of a temporary cluster")?;
         time(Command::new(std::env::current_exe()?).args(["key", "create", TARGET, "--file"]).arg(&secret))?;
-        let (url, key) = (self.dir.join("files-cairn").display().to_string(), Some(TARGET.to_owned()));
+        let url = self.dir.join("files-cairn").display().to_string();
+        let key = Some(TARGET.to_owned());
         let target = BackupTarget { name: TARGET.to_owned(), url, encryption_key: key, ..BackupTarget::default() };
         self.context.with_local(async |local| Ok(targets::add(local, target).await.map(drop)?))
     }
@@ -176,14 +181,17 @@ impl Bench<'_> {
 
     /// Takes a new tree through the [`STEPS`]. `name` is that of its directory and of its lines.
     fn measure(&mut self, name: &str, directory_count: usize, has_restic: bool) -> Result<Vec<Line>> {
-        let (mut tree, root) = (Tree { directory_count, rounds: 0 }, self.mount.path.join(name));
-        let (copy, their_copy) = (format!("{name}-cairn"), format!("{name}-restic"));
+        let mut tree = Tree { directory_count, rounds: 0 };
+        let root = self.mount.path.join(name);
+        let copy = format!("{name}-cairn");
+        let their_copy = format!("{name}-restic");
         tree.create(&root).context("create the files")?;
         self.mount.restart()?;
 
         let restic = |words: &[&str]| if has_restic { self.restic(words) } else { Ok(0.0) };
         let full = (self.back_up(name, false)?, restic(&["backup", name])?);
-        let (mut ours, mut theirs) = (Vec::new(), Vec::new());
+        let mut ours = Vec::new();
+        let mut theirs = Vec::new();
         for _ in 0..ROUNDS {
             tree.change(&root).context("change the files")?;
             ours.push(self.back_up(name, true)?);
@@ -197,11 +205,14 @@ impl Bench<'_> {
         if has_restic {
             tree.verify(&self.mount.path.join(their_copy).join(name)).context("verify the files of restic")?;
         }
-        let (times, count) = ([full, (median(ours), median(theirs)), restore], tree.file_count());
-        let (mut lines, mut note) = (Vec::new(), format!("the peak with {count} files"));
+        let times = [full, (median(ours), median(theirs)), restore];
+        let count = tree.file_count();
+        let mut lines = Vec::new();
+        let mut note = format!("the peak with {count} files");
         for ((step, target), (ours, theirs)) in STEPS.into_iter().zip(times) {
             if has_restic {
-                let (name, note) = (format!("{name}: {step} / restic"), format!("{ours:.2} s; restic {theirs:.2} s"));
+                let name = format!("{name}: {step} / restic");
+                let note = format!("{ours:.2} s; restic {theirs:.2} s");
                 lines.push(Line::new(&name, theirs / ours, "x", Goal::AtLeast, target, note));
             } else {
                 note += &format!("; {step} {ours:.2} s");
@@ -219,7 +230,8 @@ mod tests {
 
     #[test]
     fn a_copy_with_stale_missing_or_further_files_fails_the_check() {
-        let (dir, mut tree) = (tempfile::tempdir().unwrap(), Tree { directory_count: 4, rounds: 0 });
+        let dir = tempfile::tempdir().unwrap();
+        let mut tree = Tree { directory_count: 4, rounds: 0 };
         let root = dir.path();
         tree.create(root).unwrap();
         tree.change(root).unwrap();

@@ -63,8 +63,8 @@ pub(super) async fn measure(cluster: &Cluster, client: &LocalClient, lines: &mut
     load::fill(&volume, SPAN).await?;
     late_reads(client, &lab, &volume, lines).await?;
     for (cause, stopped_ms, running_ms) in [("slow", 1000, 100), ("flapping", 5000, 3000)] {
-        let (victim, turns) =
-            (Victim::new(client, &lab, 0).await?, [stopped_ms, running_ms].map(Duration::from_millis));
+        let victim = Victim::new(client, &lab, 0).await?;
+        let turns = [stopped_ms, running_ms].map(Duration::from_millis);
         stutter(client, &volume, &victim, cause, turns, lines).await?;
         // The next scene needs a spare server too.
         configure(client, "mds.wd.probation_max", 0).await?;
@@ -78,7 +78,8 @@ pub(super) async fn measure(cluster: &Cluster, client: &LocalClient, lines: &mut
     let Victim { cs, number, .. } = Victim::new(client, &lab, 0).await?;
     lab.kill(number)?;
     wait_until("the server is known to be down", async || Ok(!info(client, cs).await?.state.serves())).await?;
-    let (one_down, name) = (first_write(cluster).await?, "server known to be down: first write of a fresh client");
+    let one_down = first_write(cluster).await?;
+    let name = "server known to be down: first write of a fresh client";
     lines.push(Line::new(name, one_down, "ms", Goal::AtMost, 200.0, format!("{all_up:.0} ms with all servers")));
     Ok(())
 }
@@ -118,7 +119,8 @@ async fn stutter(
 ) -> Result<()> {
     let writes = |seconds: u64| Shape { duration: Duration::from_secs(seconds), ..Shape::random(Direction::Write, 1) };
     let before = load::drive(volume, &writes(3), SPAN).await?;
-    let (begun, is_named) = (Instant::now(), Rc::new(Cell::new(false)));
+    let begun = Instant::now();
+    let is_named = Rc::new(Cell::new(false));
     let watch = async {
         while info(client, victim.cs).await?.stats.flags.probation().is_none() && begun.elapsed() < NAMED_MAX {
             sleep(Duration::from_millis(200)).await;
@@ -142,7 +144,8 @@ async fn stutter(
     victim.resume()?;
     let note = format!("stopped for {stopped:?}, then running for {running:?}");
     lines.push(Line::new(&format!("{cause} server: on probation"), named.as_secs_f64(), "s", Goal::AtMost, 30.0, note));
-    let (name, ratio) = (format!("{cause} server: write latency then"), after.mean_us / before.mean_us);
+    let name = format!("{cause} server: write latency then");
+    let ratio = after.mean_us / before.mean_us;
     let note =
         format!("mean {:.0} us against {:.0} us; worst {:.0} ms", after.mean_us, before.mean_us, after.max_us / 1e3);
     lines.push(Line::new(&name, ratio, "x", Goal::AtMost, 3.0, note));

@@ -52,7 +52,8 @@ struct Taker<'a> {
 impl Taker<'_> {
     /// Returns the time of the snapshot in milliseconds.
     async fn take(&self, local: &Local, path: &str) -> Result<f64> {
-        let (name, begun) = (format!("s{:04}", self.count.replace(self.count.get() + 1)), Instant::now());
+        let name = format!("s{:04}", self.count.replace(self.count.get() + 1));
+        let begun = Instant::now();
         directory_snapshots::create(local, path, &name).await.with_context(|| format!("take a snapshot of {path}"))?;
         Ok(milliseconds(begun.elapsed()))
     }
@@ -85,7 +86,8 @@ pub(super) fn lines(context: &Context, dir: &Path, percent: usize, all_options: 
     lines.push(pause_line(&taker, dir)?);
     for threads in THREADS {
         for (number, options) in all_options.iter().copied().enumerate() {
-            let (mut mount, name) = (Mount::new(dir, options)?, format!("snapshots-rates-{threads}-{number}"));
+            let mut mount = Mount::new(dir, options)?;
+            let name = format!("snapshots-rates-{threads}-{number}");
             let (with, without) = paired_rates(&taker, &mut mount, &name, percent.div_ceil(RATES_DIVISOR), threads)?;
             let suffix = format!("{}, {KEPT_SNAPSHOTS} snapshots", suffix_of(threads, options));
             lines.extend(kept_lines(&suffix, RATES_TARGET, &with, &without));
@@ -107,9 +109,12 @@ fn paired_rates(
     percent: usize,
     threads: usize,
 ) -> Result<(Vec<f64>, Vec<f64>)> {
-    let take = |index: usize, count: usize| match has_snapshots(index) {
-        true => taker.take_several(&format!("/{name}-{index}"), count, Duration::ZERO),
-        false => Ok(()),
+    let take = |index: usize, count: usize| {
+        if has_snapshots(index) {
+            taker.take_several(&format!("/{name}-{index}"), count, Duration::ZERO)
+        } else {
+            Ok(())
+        }
     };
     let roots = Vec::from_iter((0..2 * RATE_PAIRS).map(|index| mount.path.join(format!("{name}-{index}"))));
     for (index, root) in roots.iter().enumerate() {
@@ -142,7 +147,8 @@ async fn populate(local: &Local, path: &str, count: usize) -> Result<()> {
         let new = NewDirectory { path: format!("{path}/d{number:03}"), parents: true, ..NewDirectory::default() };
         let parent = InodeId(directories::create(local, &new).await?.inode);
         let create = |number: usize| {
-            let (name, kind) = (format!("f{number:06}").into_bytes(), InodeKind::File);
+            let name = format!("f{number:06}").into_bytes();
+            let kind = InodeKind::File;
             local.cluster.call(MdsRequest::Create {
                 parent,
                 name,
@@ -167,7 +173,8 @@ struct Rows(BTreeMap<Vec<u8>, usize>);
 impl Rows {
     /// Reads the metadata again, and returns the bytes of the rows that are new.
     async fn added(&mut self, local: &Local) -> Result<usize> {
-        let (before, mut pages) = (std::mem::take(&mut self.0), StatePages::new(&local.client));
+        let before = std::mem::take(&mut self.0);
+        let mut pages = StatePages::new(&local.client);
         loop {
             let (_, _, pairs) = pages.read().await.context("read the metadata")?;
             if pairs.is_empty() {
@@ -187,14 +194,16 @@ async fn metadata_line(taker: &Taker<'_>, local: &Local, files: usize) -> Result
     taker.take(local, SMALL).await?;
     rows.added(local).await?;
     let first_ms = taker.take(local, LARGE).await?;
-    let (first, mut added) = (rows.added(local).await? / files, Vec::new());
+    let first = rows.added(local).await? / files;
+    let mut added = Vec::new();
     for path in [SMALL, LARGE] {
         for _ in 0..ROUNDS {
             taker.take(local, path).await?;
         }
         added.push(rows.added(local).await?);
     }
-    let (small, large) = (added[0], added[1]);
+    let small = added[0];
+    let large = added[1];
     let note = format!(
         "{ROUNDS} snapshots add {large} B at {files} files, and {small} B at {FILES_PER_DIRECTORY}; the first took \
          {first_ms:.0} ms and {first} B a file"

@@ -67,9 +67,13 @@ fn draw_size(rng: &mut Rng) -> usize {
 impl Tree {
     /// A tree of `entry_count` entries. About one in eleven is a directory, and a few directories are large.
     pub fn generate(entry_count: usize) -> Self {
-        let (mut rng, mut text) = (Rng::new(1), vec![0; 2 * FILE_SIZE_MAX]);
+        let mut rng = Rng::new(1);
+        let mut text = vec![0; 2 * FILE_SIZE_MAX];
         rng.fill(&mut text);
-        let (mut members, mut open, mut files_left, mut sum) = (Vec::new(), Vec::<PathBuf>::new(), 0, 0);
+        let mut members = Vec::new();
+        let mut open = Vec::<PathBuf>::new();
+        let mut files_left = 0;
+        let mut sum = 0;
         for number in 0..entry_count {
             if files_left == 0 {
                 let depth = rng.below(DEPTH_MAX as u64) as usize;
@@ -97,7 +101,8 @@ impl Tree {
 
     /// As `tar -x` by root, which also restores times, owners and modes.
     pub fn untar(&self, root: &Path) -> io::Result<()> {
-        let (uid, gid) = (Some(geteuid().as_raw()), Some(getegid().as_raw()));
+        let uid = Some(geteuid().as_raw());
+        let gid = Some(getegid().as_raw());
         let restore = |path: &Path| {
             utimensat(AT_FDCWD, path, &TimeSpec::UTIME_OMIT, &MODIFIED.into(), UtimensatFlags::NoFollowSymlink)?;
             lchown(path, uid, gid)?;
@@ -142,7 +147,8 @@ impl Tree {
 
     /// As `grep -r`. Fails unless the bytes add up to those that were written.
     pub fn read(&self, root: &Path) -> io::Result<()> {
-        let (mut sum, mut buffer) = (0, vec![0; READ_SIZE]);
+        let mut sum = 0;
+        let mut buffer = vec![0; READ_SIZE];
         walk(root, &mut |entry| {
             if entry.file_type()?.is_dir() {
                 entry.metadata()?;
@@ -189,7 +195,8 @@ mod tests {
 
     #[test]
     fn the_steps_notice_a_missing_entry_and_wrong_content() {
-        let (tree, dir) = (Tree::generate(200), tempfile::tempdir().unwrap());
+        let tree = Tree::generate(200);
+        let dir = tempfile::tempdir().unwrap();
         tree.untar(dir.path()).unwrap();
         tree.list(dir.path()).unwrap();
         tree.read(dir.path()).unwrap();

@@ -47,7 +47,8 @@ impl Guests {
     pub fn start(places: &Places) -> Self {
         let shared = Shared::default();
         for index in 0..GUEST_COUNT {
-            let (shared, places) = (shared.clone(), places.clone());
+            let shared = shared.clone();
+            let places = places.clone();
             std::thread::spawn(move || match index {
                 0 => drive(&shared, index, through_vhost(&shared, &places)),
                 _ => drive(&shared, index, through_iscsi(&shared, &places, index - 1)),
@@ -105,9 +106,11 @@ impl Drop for Guests {
 type Attempt = Result<Result<()>>;
 
 fn drive(shared: &Shared, index: usize, mut attempt: impl FnMut(u64, bool) -> Attempt) {
-    let (mut rng, mut is_write) = (Rng::new(53 + index as u64), false);
+    let mut rng = Rng::new(53 + index as u64);
+    let mut is_write = false;
     while !shared.lock().is_over {
-        let (offset, begun) = (rng.below(VOLUME_SIZE / BLOCK_SIZE as u64) * BLOCK_SIZE as u64, Instant::now());
+        let offset = rng.below(VOLUME_SIZE / BLOCK_SIZE as u64) * BLOCK_SIZE as u64;
+        let begun = Instant::now();
         is_write = !is_write;
         loop {
             match attempt(offset, is_write) {
@@ -119,7 +122,8 @@ fn drive(shared: &Shared, index: usize, mut attempt: impl FnMut(u64, bool) -> At
                 }
             }
         }
-        let (latency, mut board) = (begun.elapsed(), shared.lock());
+        let latency = begun.elapsed();
+        let mut board = shared.lock();
         board.latencies[index].push(latency);
         board.served[index] = Some(begun);
         drop(board);
@@ -149,7 +153,9 @@ fn through_vhost(shared: &Shared, places: &Places) -> impl FnMut(u64, bool) -> A
 }
 
 fn through_iscsi(shared: &Shared, places: &Places, own: usize) -> impl FnMut(u64, bool) -> Attempt {
-    let (mut session, mut portal, mut round) = (None, own, 0);
+    let mut session = None;
+    let mut portal = own;
+    let mut round = 0;
     move |offset, is_write| {
         let current = shared.lock().round;
         if std::mem::replace(&mut round, current) != current && portal != own {

@@ -115,7 +115,8 @@ impl Fleet {
     pub fn running(&self) -> Vec<Running> {
         let running = |(number, &member): (usize, &usize)| {
             let core = self.core(member)?;
-            let (is_open, is_admitted) = (core.start_report().is_some(), core.is_admitted());
+            let is_open = core.start_report().is_some();
+            let is_admitted = core.is_admitted();
             Some(Running { number, cs: core.id(), is_open, is_admitted, replicas: core.stats().chunks })
         };
         self.servers.iter().enumerate().filter_map(running).collect()
@@ -149,7 +150,8 @@ impl Fleet {
     }
 
     fn turn(&mut self, member: usize, out: &mut Effects) {
-        let (now, mut effects) = (clock::now(), Effects::default());
+        let now = clock::now();
+        let mut effects = Effects::default();
         let Member { role, inbox, links, .. } = &mut self.members[member];
         // Nothing follows the close of a link.
         let is_closed = |event: &Event, effects: &Effects| match event {

@@ -34,8 +34,8 @@ impl Group {
     pub fn new(dir: &Path) -> Result<Self> {
         let reserved = SERVERS.iter().map(|_| TcpListener::bind("127.0.0.1:0")).collect::<Result<Vec<_>, _>>()?;
         let addrs = reserved.iter().map(TcpListener::local_addr).collect::<Result<Vec<_>, _>>()?;
-        let (context, cluster) =
-            (Context::of(CLUSTER_NAME, &dir.join("etc")), ClusterId(cairn_env_real::random_bytes()));
+        let context = Context::of(CLUSTER_NAME, &dir.join("etc"));
+        let cluster = ClusterId(cairn_env_real::random_bytes());
         context.files()?.write_key(&ClusterKey::from_bytes(cairn_env_real::random_bytes()))?;
         context.add_to_bs_list(&addrs)?;
         cairn_command::metadata_server::begin_cluster(&context.files()?, cluster.to_string())?;

@@ -53,7 +53,8 @@ impl Observer {
     }
 
     pub async fn take(&mut self) -> Observed {
-        let (marked_down, log) = (self.marked_down().await, self.log().await);
+        let marked_down = self.marked_down().await;
+        let log = self.log().await;
         let (longest, begun) = self.probe.get();
         let pause = begun.map_or(longest, |begun| longest.max(begun.elapsed()));
         self.probe.set((Duration::ZERO, begun.map(|_| Instant::now())));
@@ -89,7 +90,8 @@ impl Observer {
     }
 
     async fn log(&mut self) -> Option<[u64; 2]> {
-        let (mut after, mut sums) = (0, [0; 2]);
+        let mut after = 0;
+        let mut sums = [0; 2];
         loop {
             let reply = self.call(MdsRequest::Service(ServiceRequest::Reports { after })).await?;
             let MdsReply::Service(ServiceReply::Reports { reports, cursor, end }) = reply else { return None };

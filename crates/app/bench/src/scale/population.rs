@@ -58,7 +58,9 @@ impl Builder {
 
     fn call(&mut self, request: MdsRequest) -> Result<MdsReply> {
         self.sequence += u64::from(self.session.0 != 0);
-        let (session, sequence, wall_ns) = (self.session, self.sequence, cairn_env_real::clock::wall_ns());
+        let session = self.session;
+        let sequence = self.sequence;
+        let wall_ns = cairn_env_real::clock::wall_ns();
         let call = Call { session, sequence, acknowledged: sequence.saturating_sub(1), wall_ns, request };
         self.apply(Command::Call { call, wall_ns })
     }
@@ -85,7 +87,10 @@ impl Builder {
     }
 
     fn open_session(&mut self) -> Result<()> {
-        let (kind, host, host_name, purpose) = (SessionKind::Client, HostId([0; 16]), "bench".into(), "fill".into());
+        let kind = SessionKind::Client;
+        let host = HostId([0; 16]);
+        let host_name = "bench".into();
+        let purpose = "fill".into();
         match self.call(MdsRequest::SessionOpen { kind, host, host_name, purpose, nonce: 1 })? {
             MdsReply::Session { client, .. } => self.session = client,
             other => return Err(unexpected(&other)),
@@ -94,7 +99,8 @@ impl Builder {
     }
 
     fn create_volume(&mut self, name: String, chunks: u64) -> Result<VolumeId> {
-        let (failure_domain, chunk_size) = (Some(FailureDomain::Rack), Some(CHUNK_SIZE));
+        let failure_domain = Some(FailureDomain::Rack);
+        let chunk_size = Some(CHUNK_SIZE);
         let options = VolumeOptions { failure_domain, chunk_size, ..VolumeOptions::default() };
         match self.call(MdsRequest::VolumeCreate { name, size: chunks * CHUNK_SIZE, options })? {
             MdsReply::Volume(info) => Ok(info.volume),
@@ -125,7 +131,8 @@ impl Builder {
 
     /// The metadata hear that the replicas exist, as they would have when each was written.
     fn report(&mut self, cs: CsId, replicas: &[Placed]) -> Result<()> {
-        let (mut after, pages) = (ChunkId(0), replicas.len().div_ceil(REPORT_PAGE));
+        let mut after = ChunkId(0);
+        let pages = replicas.len().div_ceil(REPORT_PAGE);
         for (page, number) in replicas.chunks(REPORT_PAGE).zip(1..) {
             let chunks = page.iter().map(|&(chunk, ..)| ChunkReport { chunk, version: VERSION }).collect();
             self.call(MdsRequest::CsReport { cs, after, chunks, last: number == pages })?;
@@ -165,7 +172,8 @@ pub fn build(size: Size, cluster: ClusterId, mds: &[SocketAddr]) -> Result<Popul
 pub fn config(number: usize, cluster: ClusterId, mds: &[SocketAddr]) -> CsConfig {
     let id = |number: usize| (number as u128 + 1).to_le_bytes();
     let host = Size::host_of(number);
-    let (host_name, rack) = (format!("host{host:02}"), format!("rack{}", Size::rack_of(number)));
+    let host_name = format!("host{host:02}");
+    let rack = format!("rack{}", Size::rack_of(number));
     CsConfig {
         cs: None,
         level: cairn_env_real::release_level(),
@@ -188,7 +196,8 @@ pub fn server(config: CsConfig, replicas: &[Placed]) -> Result<Server> {
     for op in cairn_store::format(&StoreConfig { cluster: config.cluster, store_uuid: config.store }, DISK_SIZE)? {
         disk.apply(op);
     }
-    let (mut store, mut out) = (disk::store(), StoreOutput::default());
+    let mut store = disk::store();
+    let mut out = StoreOutput::default();
     let mut run = |store: &mut cairn_store::Store, out: &mut StoreOutput| loop {
         store.turn(out);
         if out.disk.is_empty() {
@@ -201,9 +210,12 @@ pub fn server(config: CsConfig, replicas: &[Placed]) -> Result<Server> {
     store.start(&mut out);
     run(&mut store, &mut out);
     ensure!(matches!(out.opened, Some(Ok(_))), "a new store does not open: {:?}", out.opened);
-    let (block_count, tag) = ((CHUNK_SIZE / BLOCK_SIZE_U64) as u32, ChunkTag::whole().encode());
+    let block_count = (CHUNK_SIZE / BLOCK_SIZE_U64) as u32;
+    let tag = ChunkTag::whole().encode();
     for &(chunk, volume, index) in replicas {
-        let (layer, version, tag) = (LayerId(volume.0), VERSION, tag.clone());
+        let layer = LayerId(volume.0);
+        let version = VERSION;
+        let tag = tag.clone();
         store.submit(0, StoreRequest::CreateChunk { chunk, volume, layer, index, block_count, version, tag }, &mut out);
     }
     run(&mut store, &mut out);

@@ -56,7 +56,8 @@ impl Scenes<'_> {
         self.lose_rack().await?;
         self.restart_everything().await?;
         self.add_host().await?;
-        let (memory, own) = (self.group.memory_max(), crate::cpu::rss_bytes(std::process::id()));
+        let memory = self.group.memory_max();
+        let own = crate::cpu::rss_bytes(std::process::id());
         let note = format!("peak of the largest; the chunk servers and writers take {} MiB together", own >> 20);
         self.line("memory of a metadata server", (memory >> 20) as f64, "MiB", 1024.0, note);
         Ok(self.lines)
@@ -90,7 +91,8 @@ impl Scenes<'_> {
         let target = REPAIR_BEGINS_TARGET_S + lost as f64 / PLANNING_TARGET;
         self.line("host killed: repair ends", deadline.elapsed().as_secs_f64(), "s", target, note);
         let running = self.running().await?;
-        let (unused, note) = (running.len() - gained(&running), format!("of {}", running.len()));
+        let unused = running.len() - gained(&running);
+        let note = format!("of {}", running.len());
         self.line("host killed: disks not used", unused as f64, "", 0.0, note);
         self.set_offline_timeout(OFFLINE_AFTER_S[1]).await?;
         self.end_scene("host killed", PAUSE_TARGET_S).await.map(drop)
@@ -100,7 +102,8 @@ impl Scenes<'_> {
     async fn lose_rack(&mut self) -> Result<()> {
         let dead = self.killed.clone();
         let rack = self.kill(|number| Size::rack_of(number) == 1).await?;
-        let (since, down) = (Instant::now(), self.killed.len());
+        let since = Instant::now();
+        let down = self.killed.len();
         self.until(|stat| !stat.counting && stat.cs.iter().filter(|it| !it.state.serves()).count() >= down).await;
         self.line("rack killed: stat is right", since.elapsed().as_secs_f64(), "s", STAT_TARGET_S, String::new());
         tokio::time::sleep(self.runtime).await;
@@ -156,7 +159,9 @@ impl Scenes<'_> {
         }
         let writes = (written - std::mem::replace(&mut self.written, written)) as f64 / seen.seconds;
         let rates = seen.log.map_or([f64::NAN; 2], |sums| sums.map(|sum| sum as f64 / seen.seconds));
-        let (seconds, commits, kib) = (seen.seconds, rates[0], rates[1] / 1024.0);
+        let seconds = seen.seconds;
+        let commits = rates[0];
+        let kib = rates[1] / 1024.0;
         let note =
             format!("for {seconds:.0} s, a second: {commits:.0} commits, {kib:.1} KiB of log, {writes:.0} writes");
         self.line(&format!("{name}: longest call"), seen.pause.as_secs_f64(), "s", pause_target_s, note);
@@ -177,7 +182,8 @@ impl Scenes<'_> {
     /// Ends a scene in which no replica moves, so that the log should carry little but the writers' reports.
     async fn end_quiet_scene(&mut self, name: &str) -> Result<()> {
         let [commits, bytes] = self.end_scene(name, PAUSE_TARGET_S).await?;
-        let (servers, writers) = (self.size.servers() as f64, self.size.writers as f64);
+        let servers = self.size.servers() as f64;
+        let writers = self.size.writers as f64;
         let note = "the target allows 2 for each writer, and 0.2 for each chunk server".to_owned();
         self.line(&format!("{name}: commits"), commits, "/s", 30.0 + 2.0 * writers + servers / 5.0, note);
         let target = 2.0 + 0.5 * writers + servers / 20.0;

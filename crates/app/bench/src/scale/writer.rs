@@ -58,7 +58,8 @@ impl Writer {
                 self.core.open(now, self.volume, LeaseMode::Exclusive, SizeRule::Fixed, Box::new(done), out);
             }
             State::Open(handle) => {
-                let (written, mut data) = (Rc::clone(&self.written), BufMut::zeroed(BLOCK_SIZE_U64 as usize));
+                let written = Rc::clone(&self.written);
+                let mut data = BufMut::zeroed(BLOCK_SIZE_U64 as usize);
                 data[..8].copy_from_slice(&now.wall_ns.to_le_bytes());
                 let offset = written.get() % WRITER_CHUNKS * CHUNK_SIZE;
                 let done = move |result: BlockResult| {

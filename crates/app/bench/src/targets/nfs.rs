@@ -66,7 +66,8 @@ pub fn lines(dir: &Path, mount: &Mount, size: u64, percent: usize) -> Result<Vec
     let mut daemons = vec![start(serve.args(["nfs", "serve", "--listen", &server.to_string()]), server)?];
     let has_ganesha = nix::unistd::geteuid().is_root() && Command::new(GANESHA).arg("-v").output().is_ok();
     if let Some(ip) = ganesha_address().filter(|_| has_ganesha) {
-        let (server, exported) = (free_address()?, mount.path.join("ganesha").canonicalize()?);
+        let server = free_address()?;
+        let exported = mount.path.join("ganesha").canonicalize()?;
         daemons.push(start_ganesha(&dir.canonicalize()?, &exported, ip, server)?);
         let cached = Some(exported);
         exports.push(Export { label: "nfs-ganesha", server, path: "/ganesha", is_version_3: false, cached });
@@ -80,9 +81,10 @@ pub fn lines(dir: &Path, mount: &Mount, size: u64, percent: usize) -> Result<Vec
 fn compare(exports: &[Export], size: u64, file_count: usize) -> Result<Vec<Line>> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let measure = |export: &Export, load| {
-        let rate = match export.is_version_3 {
-            true => runtime.block_on(measure::<Version3>(export, load, size, file_count)),
-            false => runtime.block_on(measure::<Version4>(export, load, size, file_count)),
+        let rate = if export.is_version_3 {
+            runtime.block_on(measure::<Version3>(export, load, size, file_count))
+        } else {
+            runtime.block_on(measure::<Version4>(export, load, size, file_count))
         };
         rate.with_context(|| format!("measure {}", export.label))
     };
@@ -104,7 +106,8 @@ fn compare(exports: &[Export], size: u64, file_count: usize) -> Result<Vec<Line>
         for (index, (_, load)) in LOADS.into_iter().enumerate() {
             let pairs: Vec<_> = baseline[index].iter().copied().zip(rates[0][index].clone()).collect();
             let ratios = pairs.iter().map(|(theirs, ours)| ours / theirs);
-            let (least, most) = (ratios.clone().fold(f64::MAX, f64::min), ratios.fold(0.0, f64::max));
+            let least = ratios.clone().fold(f64::MAX, f64::min);
+            let most = ratios.fold(0.0, f64::max);
             let (theirs, ours, ratio) = median(pairs, |rate| *rate);
             let name = format!("NFSv4.1 speed over {}'s: {load}", export.label);
             let note = format!("{ours:.0} and {theirs:.0} op/s; rounds from {least:.2} to {most:.2} x");
@@ -122,7 +125,8 @@ async fn measure<M: Mounted>(export: &Export, load: Load, size: u64, file_count:
             posix_fadvise(fs::File::open(entry?.path())?, 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED)?;
         }
     }
-    let (nfs, data) = (M::mount(export.server, export.path).await?, vec![90; LARGE_SIZE]);
+    let nfs = M::mount(export.server, export.path).await?;
+    let data = vec![90; LARGE_SIZE];
     let offsets = stream::iter((0..size).step_by(LARGE_SIZE));
     let names = (0..file_count).map(|number| number.to_string());
     let verify = async |file: &M::File, offset, size: usize| {
@@ -136,7 +140,8 @@ async fn measure<M: Mounted>(export: &Export, load: Load, size: u64, file_count:
         Load::LargeWrites => {
             let file = nfs.create("large").await?;
             let writes = offsets.map(|offset| nfs.write(&file, offset, &data, false)).buffer_unordered(LARGE_DEPTH);
-            let (verifiers, committed) = (writes.try_collect::<Vec<_>>().await?, nfs.commit(&file).await?);
+            let verifiers = writes.try_collect::<Vec<_>>().await?;
+            let committed = nfs.commit(&file).await?;
             ensure!(verifiers.iter().all(|verifier| *verifier == committed), "the server has lost unstable writes");
             nfs.close(file).await?;
         }
@@ -175,7 +180,8 @@ async fn measure<M: Mounted>(export: &Export, load: Load, size: u64, file_count:
 /// An address at which no other host reaches nfs-ganesha. Given one of IPv4, release 4.3 listens on every interface.
 fn ganesha_address() -> Option<&'static str> {
     // It resolves the mapped address only on a host that has an IPv6 address besides `::1`.
-    let (addresses, loopback) = (fs::read_to_string("/proc/net/if_inet6").ok()?, format!("{:032x}", 1));
+    let addresses = fs::read_to_string("/proc/net/if_inet6").ok()?;
+    let loopback = format!("{:032x}", 1);
     addresses.lines().any(|line| !line.starts_with(&loopback)).then_some("::ffff:127.0.0.1")
 }
 

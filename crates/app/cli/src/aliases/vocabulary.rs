@@ -20,7 +20,8 @@ fn alias_in(line: &str) -> Option<&'static str> {
     let uses = |alias: &&str| {
         let leads = if alias.contains([' ', '-']) { &LEADS[..] } else { &LEADS[..2] };
         let is_command = |(at, _): (usize, &str)| {
-            let (before, after) = (&line[..at], &line[at + alias.len()..]);
+            let before = &line[..at];
+            let after = &line[at + alias.len()..];
             let is_unique = alias.contains('-') && (before.is_empty() || before.ends_with(' '));
             (is_unique || leads.iter().any(|lead| before.ends_with(lead))) && !after.starts_with(is_in_word)
         };

@@ -47,7 +47,8 @@ fn list_and_show_only_read_and_a_viewer_changes_nothing() {
 fn no_secret_and_no_dry_run_of_a_change_lacks_its_mark() {
     for (path, command, _) in leaves(&Cli::command()).filter(|(.., facts)| facts.change.is_some()) {
         for arg in command.get_arguments() {
-            let (id, mark) = (arg.get_id().as_str(), arg.get::<Mark>());
+            let id = arg.get_id().as_str();
+            let mark = arg.get::<Mark>();
             assert!(!SECRET_NAMES.contains(&id) || matches!(mark, Some(Mark::Secret)), "{path}: {id}");
             assert!(id != "dry_run" || matches!(mark, Some(Mark::DryRun)), "{path}: {id}");
         }

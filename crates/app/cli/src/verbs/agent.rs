@@ -63,7 +63,8 @@ fn serve(context: &Context) -> Result<()> {
     let mut config = context.client_config(SessionKind::Client, AGENT_PURPOSE)?;
     // As a service it may start together with the whole cluster.
     config.patience = PATIENCE_MAX;
-    let (for_route, for_command) = (context.clone(), context.clone());
+    let for_route = context.clone();
+    let for_command = context.clone();
     let agent = cairn_agent::Agent::new(cairn_agent::Options {
         cluster: context.name()?.to_owned(),
         host_id: context.host()?,

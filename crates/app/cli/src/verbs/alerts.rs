@@ -98,7 +98,8 @@ impl Details {
         if !has_chunk_servers(stat) {
             lines.push("No chunk servers: the cluster cannot store data. Add some with `cairn cs create`".to_owned());
         }
-        let (offline, blocked) = (stat.chunks.offline, stat.chunks.blocked);
+        let offline = stat.chunks.offline;
+        let blocked = stat.chunks.blocked;
         if offline > 0 {
             lines.push(format!("Reads and writes are waiting on {}: no current replica is reachable", chunks(offline)));
         }
@@ -212,7 +213,8 @@ mod tests {
             code: code.to_string(),
             text: text.to_string(),
         };
-        let (events, offline_after_ns) = (events.iter().map(event).collect(), Some(300 * SECOND_NS));
+        let events = events.iter().map(event).collect();
+        let offline_after_ns = Some(300 * SECOND_NS);
         let timeline = Timeline { now_ns: 1000 * SECOND_NS, events, offline_after_ns, ..Timeline::default() };
         Details { timeline, ..Details::default() }
     }

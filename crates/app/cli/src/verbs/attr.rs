@@ -130,7 +130,6 @@ pub(super) async fn inode_of(client: &LocalClient, known: Option<InodeId>, path:
     }
 }
 
-/// Runs the command.
 pub fn run(context: &Context, command: &FileCommand) -> Result<Report> {
     match command {
         FileCommand::Show(args) => get(context, args),
@@ -173,9 +172,10 @@ fn set_all(context: &Context, args: &SetAttrArgs) -> Result<AttributeChange> {
             path.with_context(|| format!("set a quota on {}", crate::quote::escape(&args.path.to_string_lossy())))?,
         ))
     })?;
-    let change = match others.is_empty() {
-        true => AttributeChange { changed: 1, ..AttributeChange::default() },
-        false => set_storage(context, args, &others)?,
+    let change = if others.is_empty() {
+        AttributeChange { changed: 1, ..AttributeChange::default() }
+    } else {
+        set_storage(context, args, &others)?
     };
     target.context.with_local(async |local| directory::set_limits(local, inode, &path, limits).await)?;
     Ok(change)
@@ -190,10 +190,11 @@ fn set_storage(context: &Context, args: &SetAttrArgs, words: &[String]) -> Resul
             *value = word.split_once('=').map_or("", |(_, name)| name.trim()).to_owned();
         }
     }
-    let (Target { context, inode }, mut change) =
-        (target_of(context, &args.path, args.in_cluster)?, AttributeChange::default());
+    let Target { context, inode } = target_of(context, &args.path, args.in_cluster)?;
+    let mut change = AttributeChange::default();
     let outcome = context.with_local(async |local| {
-        let (inode, name) = (inode_of(&local.client, inode, &args.path).await?, args.path.to_string_lossy());
+        let inode = inode_of(&local.client, inode, &args.path).await?;
+        let name = args.path.to_string_lossy();
         Ok(attributes::set(local, (inode, &name), pairs, args.recursive, &mut change).await?)
     });
     super::volume::warn(change.warnings.clone());

@@ -34,7 +34,6 @@ pub struct BackupArgs {
     file: PathBuf,
 }
 
-/// Runs the command.
 pub fn run(context: &Context, command: &MetadataCommand) -> Result<Report> {
     match command {
         MetadataCommand::Backup(args) => back_up(context, args),
@@ -126,7 +125,8 @@ mod tests {
     fn only_a_regular_file_is_replaced_and_a_link_to_one_stays() {
         let scratch = tempfile::tempdir().unwrap();
         let dir = std::fs::canonicalize(scratch.path()).unwrap();
-        let (file, link) = (dir.join("stor1.cairn"), dir.join("newest"));
+        let file = dir.join("stor1.cairn");
+        let link = dir.join("newest");
         std::os::unix::fs::symlink(&file, &link).unwrap();
         assert_eq!(target(&file).unwrap(), file);
         std::fs::write(&file, b"older").unwrap();

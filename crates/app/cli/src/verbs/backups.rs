@@ -198,7 +198,6 @@ pub struct RunArgs {
     no_wait: bool,
 }
 
-/// Runs the command.
 pub fn run(context: &Context, command: &BackupCommand) -> Result<Report> {
     match command {
         BackupCommand::Target(command) => target::run(context, command),

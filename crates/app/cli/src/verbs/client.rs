@@ -37,7 +37,6 @@ pub enum ClientCommand {
     },
 }
 
-/// Runs the command.
 pub fn run(context: &Context, command: &ClientCommand) -> Result<Report> {
     match command {
         ClientCommand::List => Ok(CLIENT.list(stat::clients(&stat::fetch(context)?.0))),

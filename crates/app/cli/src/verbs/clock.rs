@@ -24,7 +24,6 @@ pub enum ClockCommand {
     },
 }
 
-/// Runs the verb.
 pub fn run(context: &Context, command: &ClockCommand) -> Result<Report> {
     let report = context.with_local(async |local| Ok(clocks::report(local).await?))?;
     let ClockCommand::Confirm { yes } = command else { return Ok(Report::new(report, print)) };

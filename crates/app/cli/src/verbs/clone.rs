@@ -40,7 +40,8 @@ pub fn run(context: &Context, args: &CloneArgs) -> Result<Report> {
     let Target { context, inode: source } = target_of(context, &args.source, args.in_cluster)?;
     let Target { inode: parent, .. } = target_of(&context, &directory, args.in_cluster)?;
     let clone = context.with_local(async |local| {
-        let (source_path, target_path) = (args.source.to_string_lossy(), args.target.to_string_lossy());
+        let source_path = args.source.to_string_lossy();
+        let target_path = args.target.to_string_lossy();
         let request = CloneRequest {
             source: inode_of(&local.client, source, &args.source).await?,
             source_path: &source_path,

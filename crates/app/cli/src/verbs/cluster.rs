@@ -102,7 +102,8 @@ mod tests {
 
     #[test]
     fn services_of_other_machines_are_left_out_when_those_of_this_one_are_asked_for() {
-        let (host, other) = (HostId([1; 16]), HostId([2; 16]));
+        let host = HostId([1; 16]);
+        let other = HostId([2; 16]);
         let servers = vec![cs(1025, HERE, other), cs(1026, ELSEWHERE, host), cs(1027, ELSEWHERE, other)];
         let stat = cluster(vec![mds(1, HERE), mds(2, ELSEWHERE)], servers);
         let shown = |mds: bool, cs: bool| -> (Vec<u64>, Vec<u32>) {

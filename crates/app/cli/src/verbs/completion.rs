@@ -89,9 +89,12 @@ fn bash_script() -> String {
 
 /// `empty` with the arguments and the listed commands of `command`. The generators would offer hidden ones too.
 fn without_hidden(command: &Command, empty: Command) -> Command {
-    let copy = |inner: &Command| match inner.has_subcommands() {
-        true => without_hidden(inner, Command::new(inner.get_name().to_owned().leak() as &str)),
-        false => inner.clone(),
+    let copy = |inner: &Command| {
+        if inner.has_subcommands() {
+            without_hidden(inner, Command::new(inner.get_name().to_owned().leak() as &str))
+        } else {
+            inner.clone()
+        }
     };
     let listed = command.get_subcommands().filter(|it| !it.is_hide_set());
     let empty = empty.about(command.get_about().cloned().unwrap_or_default());
@@ -112,7 +115,8 @@ pub fn volumes(args: &CompleteArgs) -> Result<Report> {
     if !line.expects_volume {
         return Ok(Report::done().exit(exit::FAILED));
     }
-    let (context, (sender, receiver)) = (Context::new(&line), std::sync::mpsc::channel());
+    let context = Context::new(&line);
+    let (sender, receiver) = std::sync::mpsc::channel();
     std::thread::Builder::new().spawn(move || {
         let _ = sender.send(context.with_cluster(async |_, cluster| Ok(cairn_admin::volumes::list(cluster).await?.0)));
     })?;
@@ -126,7 +130,9 @@ impl Line {
     fn read(words: &[OsString]) -> Self {
         let root = Cli::command();
         let words = aliases::expand(&[&["cairn".into()], words].concat(), &root);
-        let (mut line, mut command, mut operand_count) = (Self::default(), &root, 0);
+        let mut line = Self::default();
+        let mut command = &root;
+        let mut operand_count = 0;
         let mut option: Option<&Arg> = None;
         // Bash makes three words of `--cluster=a`.
         for word in words[1..].iter().map(|word| word.to_string_lossy()).filter(|word| word != "=") {

@@ -34,7 +34,6 @@ pub enum ConfigCommand {
     },
 }
 
-/// Runs the command.
 pub fn run(context: &Context, command: &ConfigCommand) -> Result<Report> {
     let read = || context.block_on(async |client| Ok(cairn_admin::config::values(&client).await?));
     match command {

@@ -70,7 +70,9 @@ pub struct StoreArgs {
 impl StoreArgs {
     fn spec(&self) -> StoreSpec {
         let Self { size, force, fill, host_id, durable_always, .. } = *self;
-        let (repository, addr, device) = (self.repository.clone(), self.addr.clone(), self.device.clone());
+        let repository = self.repository.clone();
+        let addr = self.addr.clone();
+        let device = self.device.clone();
         let journal = self.journal.wanted();
         StoreSpec { repository, addr, size, device, force, fill, host_id, durable_always, journal }
     }
@@ -286,7 +288,8 @@ pub fn replace(context: &Context, args: &ReplaceCsArgs) -> Result<Report> {
 fn replace_store(context: &Context, args: &ReplaceCsArgs) -> Result<()> {
     args.store.check_device()?;
     args.store.check_place()?;
-    let (cs, dir) = (CsId(args.id), &args.store.repository);
+    let cs = CsId(args.id);
+    let dir = &args.store.repository;
     if stores::replace(context, cs, &args.store.spec())? {
         eprintln!("{cs} has a new store in {}; missing replicas will be rebuilt on it", dir.display());
         eprintln!("run it with: cairn cs run -r {}", quote::shell(dir));
@@ -322,7 +325,6 @@ pub fn remove(context: &Context, args: &RmCsArgs) -> Result<Report> {
     Ok(if context.json() { Report::json(cluster::cs_json(&server(context, cs)?)) } else { Report::done() })
 }
 
-/// Runs the command.
 pub fn run(context: &Context, verb: &CsVerb) -> Result<Report> {
     let all = || super::stat::fetch(context).map(|(status, details)| super::stat::chunk_servers(&status, &details));
     match verb {
@@ -369,7 +371,8 @@ fn set_location(repository: &Path, place: &PlaceArgs) -> Result<Report> {
 /// Tells the clusters this machine knows that the directory of a chunk server is not there: one of them may miss it. It
 /// can do without: the server is silent, too. With `file`, only that file of the directory is missing.
 fn tell_missing(repository: &Path, file: Option<&str>) {
-    let (root, dir) = (cairn_client::cluster::config_dir(), path_of_missing(repository));
+    let root = cairn_client::cluster::config_dir();
+    let dir = path_of_missing(repository);
     let path = file.map_or_else(|| dir.clone(), |file| dir.join(file));
     for name in cairn_client::cluster::known_clusters(&root) {
         let context = Context::of(&name, &root);
@@ -414,7 +417,8 @@ fn serve(repository: &Path) -> Result<()> {
     let options = CsOptions::read(repository)?;
     // What the cluster shows as its place must mean the same everywhere.
     let repository = std::fs::canonicalize(repository).with_context(|| format!("resolve {}", repository.display()))?;
-    let (key, context) = (key_of(&files)?, Context::of(&name, &cairn_client::cluster::config_dir()));
+    let key = key_of(&files)?;
+    let context = Context::of(&name, &cairn_client::cluster::config_dir());
     let mut config = CsRunConfig::new(repository, name, key, context.mds().unwrap_or_default());
     config.is_solid_state = is_solid_state(&config.dir.join("store"));
     let Place { rack, row, room, site } = options.place;
@@ -449,8 +453,8 @@ fn listen_address(context: &Context, config: &CsRunConfig, listen: SocketAddr) -
     let Some(ip) = config.mds.iter().find(is_here).map(SocketAddr::ip) else {
         bail!("{lacking}; run `cairn node address NEW_ADDRESS`, or on a clone `cairn node new-id`");
     };
-    let (id, (_, servers)) =
-        (cairn_cs::read_identity(&config.dir)?.cs, context.block_on(async |it| topology(&it).await)?);
+    let id = cairn_cs::read_identity(&config.dir)?.cs;
+    let (_, servers) = context.block_on(async |it| topology(&it).await)?;
     if let Some(cs) = servers.iter().find(|cs| Some(cs.cs) == id && cs.state.serves() && !network::is_own(cs.addr.ip()))
     {
         bail!("{lacking}, and {} still runs at {}; if this host is a clone, run `cairn node new-id`", cs.cs, cs.addr);

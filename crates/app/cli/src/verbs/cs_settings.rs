@@ -94,7 +94,8 @@ pub fn set(context: &Context, args: &SetArgs) -> Result<Report> {
         reset: args.reset,
     };
     let new: ServerSettings = args.target.change(context, ServerChange::Set(update))?;
-    let (memory, days) = (new.memory_bytes, new.scrub_days);
+    let memory = new.memory_bytes;
+    let days = new.scrub_days;
     let budget = new.compaction_budget_bytes;
     Ok(Report::new(json!({"memory_bytes": memory, "scrub_days": days, "compaction_budget_bytes": budget}), move |_| {
         let origin = |is_default: bool| if is_default { " (default)" } else { "" };

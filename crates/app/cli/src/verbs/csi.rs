@@ -115,7 +115,8 @@ fn files_dir(text: &str) -> Result<String, String> {
 pub fn run(context: &Context, command: &CsiCommand) -> Result<()> {
     match command {
         CsiCommand::Controller { socket, files_dir, accept_unknown_nodes } => {
-            let (files_dir, accepts_unknown_nodes) = (files_dir.clone(), *accept_unknown_nodes);
+            let files_dir = files_dir.clone();
+            let accepts_unknown_nodes = *accept_unknown_nodes;
             serve_controller(
                 context,
                 socket,
@@ -181,12 +182,14 @@ fn serve_devices(
     }
     let mut config = context.client_config(SessionKind::Client, "csi devices")?;
     config.patience = PATIENCE_MAX;
-    let (link_ip, mounter) = (context.own_ip()?, devices::Mounter { cairn: context.command()?, cgroups });
+    let link_ip = context.own_ip()?;
+    let mounter = devices::Mounter { cairn: context.command()?, cgroups };
     block_on_config(config.clone(), async |client| {
         let local = Local { cluster: upgraded(&client).await?, client: client.clone() };
         let created = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&state_dir);
         created.with_context(|| format!("create {}", state_dir.display()))?;
-        let (node, tag_prefix) = (node.node_name.clone(), tag_prefix.to_owned());
+        let node = node.node_name.clone();
+        let tag_prefix = tag_prefix.to_owned();
         let options = devices::Options { config, node, state_dir, tag_prefix, link_ip, keys_dir };
         devices::serve(&local, options, mounter, or_revoked(super::nbd::catch_stop_signal()?, &client)).await?;
         client.revoked().map_or(Ok(()), |session| Err(MdsError::SessionRevoked(session).into()))

@@ -64,7 +64,6 @@ pub struct SalvageArgs {
     yes: bool,
 }
 
-/// Runs the verb.
 pub fn run(context: &Context, command: &DamageCommand) -> Result<Report> {
     match command {
         DamageCommand::List => Ok(Report::new(list(context)?, |all| print(&all))),
@@ -128,7 +127,8 @@ fn print(all: &[Damaged]) {
 }
 
 fn advise(it: &Damaged) {
-    let (name, word) = (escape(&it.name), cairn_types::text::shell_quote(&it.name));
+    let name = escape(&it.name);
+    let word = cairn_types::text::shell_quote(&it.name);
     match it.kind {
         _ if it.ranges.is_empty() => {}
         DamagedKind::Snapshot => {

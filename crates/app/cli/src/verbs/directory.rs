@@ -86,7 +86,6 @@ pub enum DirectoryVerb {
     Snapshot(snapshot::SnapshotVerb),
 }
 
-/// Runs the command.
 pub fn run(context: &Context, verb: &DirectoryVerb) -> Result<Report> {
     match verb.clone() {
         DirectoryVerb::Create { path, parents, mode, uid, gid, quota_bytes, quota_files } => {
@@ -135,9 +134,12 @@ fn delete(context: &Context, path: &str, recursive: bool, yes: bool) -> Result<R
             None => bail!("deleting {} destroys the files below it; confirm with --yes", escape(&path)),
         }
     }
-    let outcome = context.with_local(async |local| match recursive {
-        true => Ok(directories::remove_tree(local, path).await?),
-        false => Ok(directories::remove(local, path).await?),
+    let outcome = context.with_local(async |local| {
+        if recursive {
+            Ok(directories::remove_tree(local, path).await?)
+        } else {
+            Ok(directories::remove(local, path).await?)
+        }
     })?;
     Ok(Report::new(outcome, move |outcome| {
         if recursive {
@@ -169,7 +171,9 @@ fn files_limit(text: &str) -> Result<u64, String> {
 
 /// Takes the limits out of the words of `file set`. Returns them, if there are any, and the other words.
 pub(super) fn split_limits(words: &[String]) -> Result<(Option<QuotaChange>, Vec<String>)> {
-    let (mut change, mut others, mut own) = (QuotaChange::default(), Vec::new(), Vec::new());
+    let mut change = QuotaChange::default();
+    let mut others = Vec::new();
+    let mut own = Vec::new();
     for word in words {
         let (key, value) = word.split_once('=').unwrap_or_default();
         let key = key.trim_start_matches('/').trim().to_lowercase().replace('_', "-");
@@ -196,7 +200,9 @@ pub(super) async fn set_limits(local: &Local, inode: InodeId, path: &str, change
     let Some(quota) = quotas::set(local, inode, path, change).await? else { return Ok(()) };
     let is_over = |limit: Option<u64>, used| limit.is_some_and(|limit| used > limit);
     if is_over(quota.quota_bytes, quota.used_bytes) || is_over(quota.quota_files, quota.used_files) {
-        let (path, bytes, files) = (escape(path), format_size(quota.used_bytes), quota.used_files);
+        let path = escape(path);
+        let bytes = format_size(quota.used_bytes);
+        let files = quota.used_files;
         eprintln!(
             "warning: {path} already holds {bytes} in {files} files; nothing can be added until some are deleted"
         );

@@ -18,7 +18,8 @@ pub fn run() -> Result<Report> {
     if settings.methods.is_empty() {
         bail!("discovery is off; enable it in {}, and unset CAIRN_DISCOVERY", root.join("discovery.conf").display());
     }
-    let (mut names, mut methods) = (BTreeSet::new(), Vec::new());
+    let mut names = BTreeSet::new();
+    let mut methods = Vec::new();
     for method in &settings.methods {
         let label = match method {
             Method::Dns => "DNS TXT records",

@@ -106,7 +106,8 @@ pub fn run(context: &Context, command: &DriveCommand) -> Result<Report> {
 }
 
 fn prepare(context: &Context, args: &PrepareArgs) -> Result<Report> {
-    let (candidate, device) = (Candidate::examine(&args.device)?, args.device.display());
+    let candidate = Candidate::examine(&args.device)?;
+    let device = args.device.display();
     // blkid does not know a store, and a stopped server does not hold its device.
     for node in candidate.nodes.iter().filter(|_| !args.force) {
         let found = std::fs::File::open(node).and_then(|file| cairn_cs::find_store(&file));
@@ -125,7 +126,8 @@ fn prepare(context: &Context, args: &PrepareArgs) -> Result<Report> {
         }
     }
     let prepared = candidate.prepare(args.ssd, |step| eprintln!("{step}"))?;
-    let (cluster, kind) = (context.name().unwrap_or("cairn"), if args.ssd { "ssd" } else { "cs" });
+    let cluster = context.name().unwrap_or("cairn");
+    let kind = if args.ssd { "ssd" } else { "cs" };
     let place = format!("{MOUNT_PARENT}/{cluster}-{kind}-{:.8}", prepared.uuid);
     let fstab = format!("UUID={} {place} ext4 {MOUNT_OPTIONS} 0 0", prepared.uuid);
     eprintln!("Done. Add this line to /etc/fstab, then run `mkdir {place} && mount {place}`:");
@@ -133,7 +135,8 @@ fn prepare(context: &Context, args: &PrepareArgs) -> Result<Report> {
 }
 
 fn check_flushes(context: &Context, server: &str, dir: &Path, threads: u32, time: Option<Duration>) -> Result<()> {
-    let (server, host) = (crate::address::address(server, PORT_DEFAULT)?, host_name());
+    let server = crate::address::address(server, PORT_DEFAULT)?;
+    let host = host_name();
     let create = || std::fs::create_dir_all(dir).and_then(|()| std::fs::canonicalize(dir));
     let dir = create().with_context(|| format!("create {}", dir.display()))?;
     cairn_env_real::sync_parent(&dir)?;
@@ -165,7 +168,8 @@ fn check_flushes(context: &Context, server: &str, dir: &Path, threads: u32, time
 fn send(context: &Context) -> Result<()> {
     // The cluster comes first: a mistyped name must not wake every drive.
     context.key()?;
-    let (host, readings) = (context.host()?, smart::read_all()?);
+    let host = context.host()?;
+    let readings = smart::read_all()?;
     let count = readings.len();
     context.with_cluster(async |client, cluster| {
         Ok(health::report(&Handle::attach(client, cluster).store(), host, host_name(), readings).await?)
@@ -179,11 +183,13 @@ fn read(context: &Context) -> Result<Vec<health::Drive>> {
 }
 
 fn list(context: &Context) -> Result<Report> {
-    let (drives, name) = (read(context)?, context.name()?.to_owned());
-    Ok(Report::new(drives, move |drives| match drives.is_empty() {
-        true => {
+    let drives = read(context)?;
+    let name = context.name()?.to_owned();
+    Ok(Report::new(drives, move |drives| {
+        if drives.is_empty() {
             eprintln!("no host has reported its drives; each needs smartmontools and cairn-send-diskinfo@{name}.timer")
+        } else {
+            crate::table::print_screen_table(cairn_top::drives::table(&drives))
         }
-        false => crate::table::print_screen_table(cairn_top::drives::table(&drives)),
     }))
 }

@@ -61,7 +61,6 @@ pub struct GetEventArgs {
     follow: bool,
 }
 
-/// Runs the command.
 pub fn run(context: &Context, command: &EventCommand) -> Result<Report> {
     match command {
         EventCommand::List(args) => list(context, args),
@@ -162,7 +161,8 @@ fn describe(event: &ClusterEvent) -> serde_json::Value {
 }
 
 fn row(event: &ClusterEvent) -> String {
-    let (sys, severity) = (system(event), severity_word(event.severity));
+    let sys = system(event);
+    let severity = severity_word(event.severity);
     format!("{} {sys:<3} {severity:<7} {:<8} {}", utc(event.wall_ns), event.code, escape(&event.text))
 }
 

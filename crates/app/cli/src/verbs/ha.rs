@@ -125,7 +125,6 @@ fn with_store<T>(context: &Context, work: impl AsyncFnOnce(&Store) -> Result<T>)
     context.with_cluster(async |client, cluster| work(&Handle::attach(client, cluster).store()).await)
 }
 
-/// Runs the command.
 pub fn run(context: &Context, command: &Ha) -> Result<Report> {
     let status = || with_store(context, async |store| Ok(Status::read(store).await?));
     match command {
@@ -189,7 +188,8 @@ fn unless_blocked(group: &GroupStatus, is_done: bool) -> Result<bool> {
 
 fn has_started(group: &GroupStatus) -> Result<bool> {
     if let Some(stray) = group.obstacle() {
-        let (name, why) = (&group.name, crate::quote::escape(&stray.description));
+        let name = &group.name;
+        let why = crate::quote::escape(&stray.description);
         bail!("{name} is not started, because {why}; see `cairn explain resource:{name}`");
     }
     match group.state {

@@ -210,7 +210,6 @@ pub struct Set {
     insecure_allow_any: Option<bool>,
 }
 
-/// Runs the command.
 pub fn run(context: &Context, command: &Iscsi) -> Result<Report> {
     match command {
         Iscsi::Serve { listen, threads } => serve::run(context, listen, *threads).map(Report::from),
@@ -237,7 +236,10 @@ async fn target(handle: &Handle, command: &Iscsi) -> Result<Report> {
             return Ok(Report::done());
         }
         Iscsi::Create { name, iqn, portals, users, allow, insecure_allow_any } => {
-            let (portals, users, allow, iqn) = (portals.clone(), users.clone(), allow.clone(), iqn.clone());
+            let portals = portals.clone();
+            let users = users.clone();
+            let allow = allow.clone();
+            let iqn = iqn.clone();
             let new =
                 NewTarget { name: name.clone(), iqn, portals, users, allow, insecure_allow_any: *insecure_allow_any };
             let iqn = config::create_target(handle, &new).await?;

@@ -132,9 +132,10 @@ async fn get(cluster: &Cluster, id: u64) -> Result<Job> {
 /// The jobs that a command has queued, when they are finished if it is to `wait`.
 pub(super) async fn report(client: &LocalClient, cluster: &Cluster, ids: &[u64], wait: bool) -> Result<Report> {
     warn_without_agent(client, cluster).await?;
-    let jobs = match wait {
-        true => self::wait(cluster, ids).await?,
-        false => jobs::get_all(cluster, ids).await?.iter().map(Job::from).collect(),
+    let jobs = if wait {
+        self::wait(cluster, ids).await?
+    } else {
+        jobs::get_all(cluster, ids).await?.iter().map(Job::from).collect()
     };
     Ok(conclude(jobs))
 }
@@ -161,7 +162,8 @@ pub(super) async fn wait_with(cluster: &Cluster, ids: &[u64], on_delay: OnDelay)
     let mut finished = Vec::new();
     for id in ids {
         let bar = super::snapshot::stream::progress_bar();
-        let (mut said, mut looks) = (None, 0);
+        let mut said = None;
+        let mut looks = 0;
         finished.push(loop {
             let job = get(cluster, *id).await?;
             if job.is_final() {

@@ -100,7 +100,6 @@ impl HostArgs {
     }
 }
 
-/// Runs the command.
 pub fn run(context: &Context, command: &JoinCommand) -> Result<Report> {
     match command {
         JoinCommand::Init { addr, password_file, no_console, host } => {
@@ -110,7 +109,8 @@ pub fn run(context: &Context, command: &JoinCommand) -> Result<Report> {
             let context = &context.patient();
             let new_key = || Password::ask(password_file.as_deref(), true)?.key(context.name()?);
             let console: StartConsole<'_> = &|units| start_console(context, units);
-            let (yes, host) = (host.store.yes, Host::check(context, host.servers(), Some(addr))?);
+            let yes = host.store.yes;
+            let host = Host::check(context, host.servers(), Some(addr))?;
             run_procedure(context, false, yes, |run| {
                 host.create_cluster(&new_key, (!no_console).then_some(console), run)
             })
@@ -132,7 +132,8 @@ pub fn run(context: &Context, command: &JoinCommand) -> Result<Report> {
             }
             // A mistake in the options must not use the token up.
             let patient = context.patient();
-            let (yes, host) = (host.store.yes, Host::check(&patient, host.servers(), addr.as_ref())?);
+            let yes = host.store.yes;
+            let host = Host::check(&patient, host.servers(), addr.as_ref())?;
             token.iter().try_for_each(|token| authenticate(context, token))?;
             let wants_mds = (*mds || *no_mds).then_some(*mds);
             run_procedure(context, false, yes, |run| host.join(wants_mds, replaces.as_deref(), run))

@@ -139,7 +139,6 @@ pub enum KeyCommand {
     UnwrapSecrets,
 }
 
-/// Runs the command.
 pub fn run(context: &Context, command: &KeyCommand) -> Result<Report> {
     if let KeyCommand::Delete { name, yes: false } = command {
         match crate::confirm::ask(&format!("Delete key {name}?"))? {
@@ -275,9 +274,11 @@ async fn list(context: &Context, local: &Local, files_max: usize) -> Result<Repo
             },
             _ => "no",
         };
-        let (s3, set) = (word(key.s3), format_time(key.rotated_ns.unwrap_or(key.created_ns)));
+        let s3 = word(key.s3);
+        let set = format_time(key.rotated_ns.unwrap_or(key.created_ns));
         let users = if key.used_by.is_empty() { "-".to_owned() } else { key.used_by.join(", ") };
-        let (name, id) = (key.name.clone(), key.id.clone());
+        let name = key.name.clone();
+        let id = key.id.clone();
         rows.push([name, id, key.volumes.to_string(), s3.to_owned(), loaded.to_owned(), set, users]);
         if key.secrets {
             eprintln!("key {} wraps the stored secrets of services", key.name);

@@ -61,7 +61,6 @@ pub enum KvVerb {
     },
 }
 
-/// Runs the verb.
 pub fn run(context: &Context, verb: &KvVerb) -> Result<Report> {
     match verb {
         KvVerb::Show { key } => get(context, key),
@@ -118,7 +117,8 @@ struct Entry {
 
 fn list(context: &Context, prefix: &str) -> Result<Report> {
     let pairs = context.block_on(async |client| {
-        let (mut all, mut after) = (Vec::new(), Vec::new());
+        let mut all = Vec::new();
+        let mut after = Vec::new();
         loop {
             let prefix = prefix.to_owned().into_bytes();
             match client.call(MdsRequest::KvList { prefix, after, limit: PAGE }).await? {

@@ -103,7 +103,6 @@ pub enum MdsVerb {
     },
 }
 
-/// Runs the command.
 pub fn run(context: &Context, verb: &MdsVerb) -> Result<Report> {
     let all = || super::stat::fetch(context).map(|(status, _)| super::stat::metadata_servers(&status));
     match verb {
@@ -130,7 +129,8 @@ fn create(context: &Context, args: &MakeMdsArgs) -> Result<PathBuf> {
         return Err(usage("name the new cluster with -c NAME or CAIRN_CLUSTER"));
     }
     let name = context.name()?;
-    let (addr, dir) = (metadata_server::check_new(context, &args.addr, args.init)?, &args.repository);
+    let addr = metadata_server::check_new(context, &args.addr, args.init)?;
+    let dir = &args.repository;
     let context = &context.with_bootstrap(&args.bootstrap)?;
     let key = match args.init || args.password || args.password_file.is_some() {
         true if args.init => Password::ask(args.password_file.as_deref(), true)?.key(name)?,

@@ -114,7 +114,8 @@ async fn subject(cluster: &cairn_export::Cluster, args: &HistoryArgs) -> Result<
 
 fn history(context: &Context, args: &HistoryArgs) -> Result<Report> {
     let graph = context.with_cluster(async |client, cluster| {
-        let ((scope, id), to) = (subject(cluster, args).await?, cairn_env_real::clock::wall_ns() / SECOND_NS);
+        let (scope, id) = subject(cluster, args).await?;
+        let to = cairn_env_real::clock::wall_ns() / SECOND_NS;
         let query = Query { scope, id, from: to.saturating_sub(args.last), to, points: args.points };
         Ok(History::new(Handle::attach(client, cluster)).query(&query).await?)
     })?;
@@ -164,7 +165,8 @@ fn retention(context: &Context, args: &RetentionArgs) -> Result<Report> {
         let settings = change_settings(&handle, args).await?;
         Ok((settings, cairn_telemetry::allocatable(cluster).await?, History::new(handle).usage().await?))
     })?;
-    let (space, (seconds, minutes)) = (settings.space(pool.capacity), settings.retention());
+    let space = settings.space(pool.capacity);
+    let (seconds, minutes) = settings.retention();
     let value =
         json!({"space_bytes": space, "per_second_seconds": seconds, "per_minute_seconds": minutes, "stored": tiers});
     Ok(Report::new(value, move |_| {

@@ -215,7 +215,8 @@ fn serve(context: &Context, options: &MountOptions) -> Result<()> {
 #[expect(clippy::disallowed_methods, reason = "a command that waits for servers to start")]
 fn connect(context: &Context, options: &MountOptions) -> Result<Client> {
     let purpose = format!("mount {}", options.mountpoint.display());
-    let (begun, limit) = (Instant::now(), Duration::from_secs(options.connect_wait_seconds.unwrap_or(0)));
+    let begun = Instant::now();
+    let limit = Duration::from_secs(options.connect_wait_seconds.unwrap_or(0));
     let mut is_first = true;
     loop {
         let mut config = context.client_config(SessionKind::Client, &purpose)?;
@@ -280,7 +281,8 @@ fn unmount_on_signal(mountpoint: PathBuf, ender: Ender) -> Result<()> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         runtime.block_on(async {
             use tokio::signal::unix::{SignalKind, signal};
-            let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+            let mut terminate = signal(SignalKind::terminate())?;
+            let mut interrupt = signal(SignalKind::interrupt())?;
             let _ = ready.send(());
             let mut told = false;
             loop {

@@ -228,7 +228,8 @@ pub fn route(context: &Context, address: &str, verb: &Verb) -> Result<Report> {
     };
     let token =
         std::env::var("CAIRN_MSM_TOKEN").map_err(|_| usage("set CAIRN_MSM_TOKEN to your token of the manager"))?;
-    let (address, token) = (manager::address(address)?, ManagerToken::parse(&token).context("read CAIRN_MSM_TOKEN")?);
+    let address = manager::address(address)?;
+    let token = ManagerToken::parse(&token).context("read CAIRN_MSM_TOKEN")?;
     let limit = if matches!(question, Question::Command { .. }) { COMMAND_TIME_MAX } else { QUESTION_TIME_MAX };
     let request = ManagerRequest::Ask { secret: Some(token.secret.clone()), question };
     let reply =

@@ -79,7 +79,6 @@ pub enum NbdVerb {
     },
 }
 
-/// Runs the verb.
 pub fn run(context: &Context, verb: &NbdVerb) -> Result<()> {
     let NbdVerb::Serve { volumes, listen, no_tcp, unix, threads, .. } = verb;
     if *no_tcp && unix.is_none() {
@@ -307,7 +306,8 @@ fn tls_of(verb: &NbdVerb) -> Result<Option<Tls>> {
 /// Waits for SIGTERM or SIGINT.
 pub async fn stop_signal() -> Result<()> {
     use tokio::signal::unix::{SignalKind, signal};
-    let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut interrupt = signal(SignalKind::interrupt())?;
     tokio::select! {
         biased;
         _ = terminate.recv() => {}
@@ -339,7 +339,8 @@ mod tests {
         let _guard = runtime.enter();
         let scratch = tempfile::tempdir().unwrap();
         let bind_unix = |path: &Path| bind_unix(path, SocketAccess::default());
-        let (file, socket) = (scratch.path().join("thesis"), scratch.path().join("sock"));
+        let file = scratch.path().join("thesis");
+        let socket = scratch.path().join("sock");
         std::fs::write(&file, "mine").unwrap();
         let refused = bind_unix(&file).unwrap_err().to_string();
         assert!(refused.contains("thesis: what is there is no socket"), "{refused}");

@@ -16,7 +16,6 @@ pub enum NetworkCommand {
     Show,
 }
 
-/// Runs the verb.
 pub fn run(context: &Context, command: &NetworkCommand) -> Result<Report> {
     let NetworkCommand::Show = command;
     let report = context.block_on(async |client| Ok(network::report(&client).await?))?;

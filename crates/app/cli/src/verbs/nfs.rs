@@ -114,7 +114,8 @@ pub fn run(context: &Context, command: &NfsCommand) -> Result<Report> {
     let addresses = listen.iter().map(|text| crate::address::listen(text, PORT_DEFAULT)).collect::<Result<Vec<_>>>()?;
     // As a service it may start together with the whole cluster.
     let config = ClientConfig { patience: PATIENCE_MAX, ..context.client_config(SessionKind::Client, "nfs")? };
-    let (own_ip, host_id) = (context.own_ip()?, context.host()?.to_string());
+    let own_ip = context.own_ip()?;
+    let host_id = context.host()?.to_string();
     let name_at = |address| name.clone().unwrap_or_else(|| default_name(&host_name(), &host_id, address));
     cairn_target::ForwardPorts::of_process()?;
     block_on_config(config.clone(), async |client| {

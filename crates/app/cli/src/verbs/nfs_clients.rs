@@ -71,7 +71,8 @@ fn print_clients(clients: &[Client]) {
             ClientState::Evicting => "evicting",
             ClientState::ServerDown => "server down",
         };
-        let (state, since) = (state.to_owned(), format_time(it.since.saturating_mul(1_000_000_000)));
+        let state = state.to_owned();
+        let since = format_time(it.since.saturating_mul(1_000_000_000));
         [
             it.id.clone(),
             it.address.clone(),

@@ -70,7 +70,6 @@ pub enum TrustCommand {
     },
 }
 
-/// Runs the command.
 pub fn run(context: &Context, command: &TrustCommand) -> Result<Report> {
     let status = || context.with_local(async |local| Ok(nodes::status(local).await?));
     let (state, note) = match command {
@@ -78,9 +77,10 @@ pub fn run(context: &Context, command: &TrustCommand) -> Result<Report> {
         TrustCommand::Show { node } => return HOST.show(status()?.nodes, node),
         TrustCommand::Tls { setting } => {
             let is_on = *setting == Switch::On;
-            let note = match is_on {
-                true => "TLS is on; every process reconnects with it within a few seconds",
-                false => "TLS is off for new connections; existing ones keep it",
+            let note = if is_on {
+                "TLS is on; every process reconnects with it within a few seconds"
+            } else {
+                "TLS is off for new connections; existing ones keep it"
             };
             (context.with_local(async |local| Ok(nodes::set_tls(local, is_on).await?))?, note)
         }
@@ -117,7 +117,8 @@ fn show(state: &LinkSecurity) {
     let rows = state.nodes.iter().map(|node| {
         let joined = if node.removed { "removed; joined" } else { "joined" };
         let (word, time) = node.expelled_ns.map_or((joined, node.joined_ns), |time| ("expelled", time));
-        let (time, this) = (format_time(time), if node.local { " (this host)" } else { "" });
+        let time = format_time(time);
+        let this = if node.local { " (this host)" } else { "" };
         [node.name.clone(), format!("{:.16}", node.key), node.host_id.clone(), format!("{word} {time}{this}")]
     });
     print_table(["NAME", "KEY", "HOST ID", "STATE"], rows);
@@ -125,7 +126,8 @@ fn show(state: &LinkSecurity) {
 
 /// Keeps a server's view of the cluster's hosts current. `known` gives metadata servers beyond the cluster files.
 pub(super) fn follow(name: &str, key: ClusterKey, known: impl Fn() -> Vec<SocketAddr> + Send + 'static) -> Result<()> {
-    let (cluster_files, host) = (ClusterFiles::new(name)?, cluster::host_id().unwrap_or(HostId([0; 16])));
+    let cluster_files = ClusterFiles::new(name)?;
+    let host = cluster::host_id().unwrap_or(HostId([0; 16]));
     let config = move || {
         let mut mds = [known(), cluster_files.all_servers().unwrap_or_default()].concat();
         mds.sort();

@@ -132,7 +132,8 @@ async fn configure(handle: &Handle, cluster: &Cluster, command: &Action) -> Resu
     let running = |running| SubsystemChange { running: Some(running), ..SubsystemChange::default() };
     let subsystem = match command {
         Action::Create { name, hosts, allow_any_host, start } => {
-            let (name, hosts) = (name.clone(), hosts.clone());
+            let name = name.clone();
+            let hosts = hosts.clone();
             config::create(handle, &NewSubsystem { name, hosts, allow_any_host: *allow_any_host, running: *start })
                 .await?
         }
@@ -205,7 +206,8 @@ async fn serve(
     if let std::task::Poll::Ready(stopped) = futures::poll!(&mut stop) {
         return stopped;
     }
-    let (mut listeners, mut portals) = (Vec::new(), Vec::new());
+    let mut listeners = Vec::new();
+    let mut portals = Vec::new();
     for address in addresses {
         let failed = || format!("listen on {address}");
         let listener = TcpListener::bind(address).await.with_context(failed)?;
@@ -215,8 +217,8 @@ async fn serve(
     }
     let local = Local { cluster: cairn_export::attach(&client), client };
     let handle = Handle::attach(&local.client, &local.cluster);
-    let (start, first) =
-        (cairn_alerts::PortStart::prepare(handle.store(), "nvme", config.host).await?, portals.first().copied());
+    let start = cairn_alerts::PortStart::prepare(handle.store(), "nvme", config.host).await?;
+    let first = portals.first().copied();
     let options = GatewayOptions { protocol: "nvme", portals, link_ip: own_ip };
     let gateway = cairn_target::Gateway::start(&local, config, options).await?.with_threads(threads, config).await?;
     if let Some(address) = first {

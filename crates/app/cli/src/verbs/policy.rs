@@ -90,12 +90,12 @@ impl PolicyArgs {
         }
         let directories = if self.directory.is_empty() { &old.directories } else { &self.directory };
         let directories = directories.iter().filter(|path| !path.is_empty()).cloned().collect();
-        let (name, default) = (self.name.clone(), self.default.unwrap_or(old.default));
+        let name = self.name.clone();
+        let default = self.default.unwrap_or(old.default);
         Policy { name, default, directories, copy, ..old }.normalized()
     }
 }
 
-/// Runs the command.
 pub fn run(context: &Context, command: &PolicyCommand) -> Result<Report> {
     let one = match command {
         PolicyCommand::Create(args) if args.schedule.keep.is_none() => {

@@ -114,10 +114,8 @@ pub fn scan(context: &Context, args: &ScanArgs) -> Result<()> {
 pub fn run(context: &Context, args: &RecoverArgs) -> Result<Report> {
     let name = context.name()?;
     let ask = args.password || args.password_file.is_some();
-    let key = match ask {
-        true => Password::ask(args.password_file.as_deref(), false)?.offline_key(context)?,
-        false => context.key()?,
-    };
+    let key =
+        if ask { Password::ask(args.password_file.as_deref(), false)?.offline_key(context)? } else { context.key()? };
     refuse_if_alive(context, &args.sources)?;
     let addr = own_address(context, &args.addr)?;
     let mut fresh = None;

@@ -15,9 +15,10 @@ use cairn_types::CsId;
 pub(super) fn drop_server(context: &Context, cs: CsId, lose_data: bool) -> Result<()> {
     context.block_on(async |client| {
         let removal = Removal::examine(&client, cs).await?;
-        match lose_data {
-            true => print_declared_lost(&removal, cs),
-            false => removal.lost.iter().for_each(|lost| eprintln!("{lost}")),
+        if lose_data {
+            print_declared_lost(&removal, cs)
+        } else {
+            removal.lost.iter().for_each(|lost| eprintln!("{lost}"))
         }
         Ok(removal.drop_server(&client, lose_data).await?)
     })

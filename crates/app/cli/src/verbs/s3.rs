@@ -393,8 +393,12 @@ fn print_credentials(Credentials { user, user_id, access_key, secret_key }: Cred
 
 fn print_users(users: Vec<UserInfo>) {
     let row = |user: UserInfo| {
-        let (state, keys, buckets) = (state_text(&user).to_owned(), user.keys.len(), user.buckets.len());
-        let (objects, size, quota) = (user.usage.objects, size_text(user.usage.bytes), quota_text(user.quota));
+        let state = state_text(&user).to_owned();
+        let keys = user.keys.len();
+        let buckets = user.buckets.len();
+        let objects = user.usage.objects;
+        let size = size_text(user.usage.bytes);
+        let quota = quota_text(user.quota);
         [user.name, state, keys.to_string(), buckets.to_string(), objects.to_string(), size, quota]
     };
     print_table(["NAME", "STATE", "KEYS", "BUCKETS", "OBJECTS", "SIZE", "QUOTA"], users.into_iter().map(row));

@@ -69,7 +69,6 @@ pub struct SimArgs {
     damage: bool,
 }
 
-/// Runs the verb.
 pub fn run(args: &SimArgs) -> Result<Report> {
     if args.pair {
         return run_pairs(args);
@@ -132,7 +131,8 @@ fn run_all(seeds: impl IntoIterator<Item = u64, IntoIter: Send>, limit: Option<D
     let begun = Instant::now();
     let in_time = || limit.is_none_or(|limit| begun.elapsed() < limit);
     let summary = run_many(seeds, options, |so_far| so_far.broken.len() < BROKEN_MAX && in_time());
-    let (real, simulated) = (begun.elapsed().as_secs_f64(), summary.virtual_ns as f64 / 1e9);
+    let real = begun.elapsed().as_secs_f64();
+    let simulated = summary.virtual_ns as f64 / 1e9;
     let mut lines = Vec::from_iter(summary.broken.iter().map(Outcome::to_string));
     lines.push(format!(
         "{} seeds, {} broken, {} with shared names not judged, {simulated:.0} cluster-seconds in {real:.1} s ({:.0} x), \

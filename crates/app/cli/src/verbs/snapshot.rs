@@ -132,7 +132,6 @@ pub enum SnapshotVerb {
     },
 }
 
-/// Runs the command.
 pub fn run(context: &Context, verb: &SnapshotVerb) -> Result<Report> {
     match verb {
         SnapshotVerb::Create { words, group, name } => create(context, words, *group, name.as_deref()),
@@ -190,9 +189,10 @@ fn create(context: &Context, words: &[String], group: bool, named: Option<&str>)
         let snapshots = snapshots::create(cluster, &Scope::ALL, &volumes, name).await?;
         let print = |snapshot: &SnapshotInfo| list::print_one(snapshot, false);
         let described = Vec::from_iter(snapshots.iter().map(|it| Protected::default().describe(it)));
-        Ok(match group {
-            true => Report::new(described, move |_| snapshots.iter().for_each(print)),
-            false => list::one(snapshots.into_iter().next().context("no snapshot was taken")?, &Protected::default()),
+        Ok(if group {
+            Report::new(described, move |_| snapshots.iter().for_each(print))
+        } else {
+            list::one(snapshots.into_iter().next().context("no snapshot was taken")?, &Protected::default())
         })
     })
 }
@@ -200,7 +200,8 @@ fn create(context: &Context, words: &[String], group: bool, named: Option<&str>)
 /// The last word is the name of the snapshot. If it names a volume, the name has probably been forgotten.
 async fn check_name_is_no_volume(cluster: &Cluster, volumes: &[&str], name: &str, group: bool) -> Result<()> {
     let Ok(other) = cluster.volume(name).await else { return Ok(()) };
-    let (volumes, last) = (volumes.iter().map(shell).collect::<Vec<_>>().join(" "), shell(name));
+    let volumes = volumes.iter().map(shell).collect::<Vec<_>>().join(" ");
+    let last = shell(name);
     let choices =
         format!("write `--group {volumes} {last} --name NAME` to include it, or `--name {last}` if that is the name");
     if group && other.name == name {
@@ -241,9 +242,10 @@ fn set_protection(context: &Context, names: &[String], is_protected: bool) -> Re
         let found =
             parts.iter().map(|(volume, name)| snapshot_protection::find(&local.cluster, &Scope::ALL, volume, name));
         for snapshot in futures::future::try_join_all(found).await? {
-            match is_protected {
-                true => snapshot_protection::protect(local, &snapshot).await?,
-                false => snapshot_protection::unprotect(local, &snapshot).await?,
+            if is_protected {
+                snapshot_protection::protect(local, &snapshot).await?
+            } else {
+                snapshot_protection::unprotect(local, &snapshot).await?
             }
         }
         Ok(())
@@ -251,7 +253,8 @@ fn set_protection(context: &Context, names: &[String], is_protected: bool) -> Re
 }
 
 async fn diff(context: &Context, cluster: &Cluster, from: &str, to: &str) -> Result<Report> {
-    let (from, to) = (cluster.resolve(from).await?.chain_of(), cluster.resolve(to).await?.chain_of());
+    let from = cluster.resolve(from).await?.chain_of();
+    let to = cluster.resolve(to).await?.chain_of();
     let mut diff = Diff::new(cluster, Some(from), to).await?;
     let listing = Listing::<Extent> {
         heading: format!("{:>16} {:>14}  TYPE", "OFFSET", "LENGTH"),

@@ -8,7 +8,6 @@ use anyhow::Result;
 use cairn_admin::space::{self, SpaceHolder, SpaceReport};
 use cairn_types::format_size;
 
-/// Runs the verb.
 pub fn run(context: &Context) -> Result<Report> {
     let report = context.with_local(async |local| Ok(space::report(local, space::THOROUGH).await?))?;
     let warning =
@@ -17,7 +16,8 @@ pub fn run(context: &Context) -> Result<Report> {
 }
 
 fn print(report: SpaceReport) {
-    let (used, capacity) = (format_size(report.used_bytes), format_size(report.capacity_bytes));
+    let used = format_size(report.used_bytes);
+    let capacity = format_size(report.capacity_bytes);
     println!("{used} of {capacity} are used, with replicas and parity");
     report.repair_warning.iter().for_each(|warning| println!("[WARN] {}", escape(warning)));
     let cells = |it: &SpaceHolder| [it.kind.name().to_owned(), format_size(it.raw_bytes).to_string()];

@@ -77,7 +77,9 @@ fn print_summary(Status { stat, figures, allocatable, drives, .. }: &Status, det
     details.alerts(stat).iter().for_each(|line| println!("{}", escape(line)));
     summary::smart_warning(drives).iter().for_each(|line| println!("{}; see `cairn drive list`", escape(line)));
     let free = stat.capacity.saturating_sub(stat.used);
-    let (total, used, free) = (format_size(stat.capacity), format_size(stat.used), format_size(free));
+    let total = format_size(stat.capacity);
+    let used = format_size(stat.used);
+    let free = format_size(free);
     println!("Space: {total} raw, {used} used ({} %), {free} free", per_cent(stat.used, stat.capacity));
     allocatable.iter().for_each(|space| println!("{}", summary::allocatable(space)));
     if let Some(line) = full_line(stat) {
@@ -112,7 +114,8 @@ fn print_members(stat: &ClusterStat) {
         "CS", "ADDRESS", "HOST", "STATE", "TIER", "SPACE", "USED", "CHUNKS", "QUEUE", "FLAGS"
     );
     for cs in &stat.cs {
-        let (space, used) = (format_size(cs.stats.capacity), format_size(cs.stats.used));
+        let space = format_size(cs.stats.capacity);
+        let used = format_size(cs.stats.used);
         let line = format!(
             "{:<6} {:<22} {:<16} {:<9} {:>4} {space:>10} {used:>10} {:>7} {:>6} {:<5}  {}",
             cs.cs.0,
@@ -140,7 +143,8 @@ fn print_members(stat: &ClusterStat) {
     }
     println!("\n{:<8} {:<16} {:>7}  PURPOSE", "CLIENT", "HOST", "LEASES");
     for client in &stat.clients {
-        let (host, purpose) = (escape(&client.host_name), escape(&client.purpose));
+        let host = escape(&client.host_name);
+        let purpose = escape(&client.purpose);
         println!("{:<8} {host:<16} {:>7}  {purpose}", client.client.0, client.leases);
     }
 }
@@ -154,8 +158,8 @@ fn per_cent(used: u64, capacity: u64) -> u64 {
 fn full_line(stat: &ClusterStat) -> Option<String> {
     let in_use = stat.cs.iter().filter(|cs| cs.state != CsState::Dropped);
     let fills: Vec<u64> = in_use.map(|cs| per_cent(cs.stats.used, cs.stats.capacity)).collect();
-    let (full, filling) =
-        (fills.iter().filter(|fill| **fill >= 95).count(), fills.iter().filter(|f| **f >= 80).count());
+    let full = fills.iter().filter(|fill| **fill >= 95).count();
+    let filling = fills.iter().filter(|f| **f >= 80).count();
     let of = fills.len();
     if full > 0 {
         Some(format!("FULL: {full} of {of} chunk servers are 95 % full or more; add servers or delete data"))
@@ -305,7 +309,8 @@ mod tests {
     #[test]
     fn a_scrub_that_cannot_end_within_its_period_is_named() {
         let disk = |id: &str, pass_days: Option<u64>| {
-            let (scrub_period_seconds, scrub_pass_seconds) = (Some(30 * 86_400), pass_days.map(|days| days * 86_400));
+            let scrub_period_seconds = Some(30 * 86_400);
+            let scrub_pass_seconds = pass_days.map(|days| days * 86_400);
             let process = cairn_telemetry::Process { scrub_period_seconds, scrub_pass_seconds, ..Default::default() };
             Item { id: id.to_owned(), process: Some(Box::new(process)), ..Item::default() }
         };

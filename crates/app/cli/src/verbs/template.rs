@@ -49,7 +49,6 @@ pub enum TemplateVerb {
     },
 }
 
-/// Runs the command.
 pub fn run(context: &Context, verb: &TemplateVerb) -> Result<Report> {
     let templates = match verb {
         TemplateVerb::Create { name, pairs } | TemplateVerb::Set { name, pairs } => {

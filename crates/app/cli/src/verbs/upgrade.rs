@@ -46,7 +46,8 @@ pub fn run(context: &Context, args: &UpgradeArgs) -> Result<Report> {
 }
 
 fn print(status: UpgradeStatus) {
-    let (cluster, leader) = (Level(status.level), Level(status.leader_level));
+    let cluster = Level(status.level);
+    let leader = Level(status.leader_level);
     println!("Cluster: {cluster}; metadata leader: {leader}\n");
     let rows = status.leader.iter().chain(&status.members).map(|UpgradeMember { kind, id, level, place }| {
         let level = level.map_or_else(|| "?".to_owned(), |level| level.to_string());

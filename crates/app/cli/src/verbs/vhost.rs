@@ -75,7 +75,8 @@ impl ServeArgs {
         if self.unix.is_some() && self.volumes.len() > 1 {
             return Err(usage("--unix is for one volume; use --unix-dir for several"));
         }
-        let (mut exports, mut seen) = (Vec::new(), BTreeSet::new());
+        let mut exports = Vec::new();
+        let mut seen = BTreeSet::new();
         for name in &self.volumes {
             if !seen.insert(name) {
                 return Err(usage(format!("volume {name} is named twice")));
@@ -92,7 +93,6 @@ impl ServeArgs {
     }
 }
 
-/// Runs the command.
 pub fn run(context: &Context, verb: &VhostVerb) -> Result<()> {
     let VhostVerb::Serve(args) = verb;
     let exports = args.exports()?;
@@ -148,7 +148,8 @@ async fn serve(
     stop: &watch::Sender<bool>,
     threads_starting: &AtomicUsize,
 ) -> Result<()> {
-    let (mut served, mut stopped) = (Served::default(), stop.subscribe());
+    let mut served = Served::default();
+    let mut stopped = stop.subscribe();
     let work = async {
         let site = Site::new(&Local { cluster: cairn_export::attach(&client), client: client.clone() });
         for export in exports {
@@ -211,7 +212,8 @@ async fn start(site: &Site, args: &ServeArgs, (name, path): &Export<'_>, served:
     let client = site.local.client.clone();
     if args.migratable {
         let volume = Rc::new(MigratableVolume::new(site, &target, name, args.read_only).await.with_context(opening)?);
-        let (listener, disk) = (listen(args, name, path, served)?, disk(volume.clone()));
+        let listener = listen(args, name, path, served)?;
+        let disk = disk(volume.clone());
         served.migratable.push(Rc::clone(&volume));
         served.tasks.spawn_local(async move {
             tokio::select! {
@@ -229,7 +231,8 @@ async fn start(site: &Site, args: &ServeArgs, (name, path): &Export<'_>, served:
     let device = cairn_access::open_target(site, &target, options).await.with_context(opening)?;
     let listener = listen(args, name, path, served)?;
     served.devices.push(device.clone());
-    let (disk, name) = (disk(Rc::new(device.clone())), name.to_string());
+    let disk = disk(Rc::new(device.clone()));
+    let name = name.to_string();
     served.tasks.spawn_local(async move {
         let keep = async {
             let error = anyhow::Error::from(device.failed().await);

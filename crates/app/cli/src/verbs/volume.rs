@@ -220,7 +220,6 @@ pub enum VolumeVerb {
     Moves,
 }
 
-/// Runs the command.
 pub fn run(context: &Context, verb: &VolumeVerb) -> Result<Report> {
     // What was typed wrong is reported before the cluster is asked.
     let (change, create) = match verb {
@@ -393,7 +392,9 @@ fn resize(context: &Context, name: &str, size: VolumeSize, shrink: bool, yes: bo
 }
 
 fn confirm_shrink(info: &VolumeInfo, size: u64, shrink: bool, yes: bool) -> Result<()> {
-    let (old, new, plan) = (format_size(info.size), format_size(size), volumes::shrink_plan(info, size));
+    let old = format_size(info.size);
+    let new = format_size(size);
+    let plan = volumes::shrink_plan(info, size);
     if !shrink {
         bail!("this would shrink {plan}; add --shrink to do that, or write +SIZE to grow the volume by SIZE");
     }
@@ -441,7 +442,8 @@ fn rollback(context: &Context, name: &str, yes: bool) -> Result<Report> {
         dependents::check(local, &info, Operation::Rollback).await?;
         Ok(snapshot)
     })?;
-    let (volume, name) = (&snapshot.volume_name, &snapshot.label.name);
+    let volume = &snapshot.volume_name;
+    let name = &snapshot.label.name;
     if !yes {
         match confirm::ask(&format!(
             "Roll volume {volume} back to {name} and lose what was written since its last snapshot?"

@@ -47,7 +47,9 @@ impl Shaker {
 
     /// Prepares an accepted socket. TLS and plain links share the port, and their first bytes tell them apart.
     pub(super) async fn accepted(socket: Socket, trust: &Trust) -> Result<Self, LinkError> {
-        let (mut shaker, mut opening, mut held) = (Self::new(socket)?, [0; OPENING_SIZE], 0);
+        let mut shaker = Self::new(socket)?;
+        let mut opening = [0; OPENING_SIZE];
+        let mut held = 0;
         while held < OPENING_SIZE {
             match shaker.read.read(&mut opening[held..]).await.map_err(|error| format!("receive: {error}"))? {
                 0 => break,
@@ -82,7 +84,9 @@ pub(super) async fn admit_initiator(
     proof: &[u8],
 ) -> Result<Admission, LinkError> {
     let mut decide = || {
-        let (roster, password, key) = (trust.roster(), trust.password(), &session.peer);
+        let roster = trust.roster();
+        let password = trust.password();
+        let key = &session.peer;
         responder.set_key(session_key(password.as_ref(), session));
         if roster.is_expelled(key) {
             Some(Err(expelled()))

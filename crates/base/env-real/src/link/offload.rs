@@ -145,23 +145,27 @@ impl<P: Process + 'static> Inner<P> {
 
     /// The result is notified by each reply that comes with `depth_min` requests in flight.
     fn count_load_for(&self, threads: Arc<LinkThreads>, depth_min: u64) -> Rc<Notify> {
-        let (loaded, window) = (Rc::new(Notify::new()), Window::default());
+        let loaded = Rc::new(Notify::new());
+        let window = Window::default();
         self.state().links.offload = Some(Offload { threads, in_flight: 0, window, depth_min, loaded: loaded.clone() });
         loaded
     }
 
     async fn watch_load(self: Rc<Self>, loaded: Rc<Notify>, is_forced: bool) {
-        let (mut policy, mut uses_threads) = (Policy::default(), false);
+        let mut policy = Policy::default();
+        let mut uses_threads = false;
         loop {
             if !uses_threads {
                 loaded.notified().await;
                 self.state().links.begin_window();
             }
-            let (begun, cpu_ns_before) = (clock::monotonic(), sys::thread_cpu_ns());
+            let begun = clock::monotonic();
+            let cpu_ns_before = sys::thread_cpu_ns();
             tokio::time::sleep(WINDOW).await;
             let cpu = Duration::from_nanos(sys::thread_cpu_ns().saturating_sub(cpu_ns_before));
             let links = &mut self.state().links;
-            let (window, length) = (links.begin_window(), clock::monotonic().saturating_since(begun));
+            let window = links.begin_window();
+            let length = clock::monotonic().saturating_since(begun);
             uses_threads = if is_forced { window.replies > 0 } else { policy.uses_threads(window, length, cpu) };
             links.direct(uses_threads);
         }
@@ -196,7 +200,8 @@ impl<P: Process + 'static> Inner<P> {
     }
 
     fn step_batch(&self, link: LinkId, batch: Batch) -> Result<(), LinkError> {
-        let (state, now) = (&mut *self.state(), clock::now());
+        let state = &mut *self.state();
+        let now = clock::now();
         FRAMES.fetch_add(batch.frames.len() as u64, Ordering::Relaxed);
         if let Some(offloaded) = state.links.table.get(&link).and_then(|entry| entry.offloaded.as_ref()) {
             offloaded.replace_buffers(&batch.frames);

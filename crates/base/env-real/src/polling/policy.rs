@@ -43,7 +43,8 @@ struct History {
 
 impl History {
     fn new(window_max: Duration) -> Self {
-        let (paused_until, check_load_at) = (Instant(0), Instant(0));
+        let paused_until = Instant(0);
+        let check_load_at = Instant(0);
         Self { window_max, typical: 2 * window_max, debt: 0, next_pause: PAUSE_MIN, paused_until, check_load_at }
     }
 
@@ -189,7 +190,8 @@ mod tests {
     #[test]
     fn a_core_that_another_thread_keeps_is_rarely_polled_on() {
         let polled = |away_us: u64| {
-            let (mut run, mut count) = (Run::default(), 0);
+            let mut run = Run::default();
+            let mut count = 0;
             for _ in 0..50_000 {
                 if run.play(Phase::InFlight, 1, |_| 40)[0].is_some() {
                     run.policy.has_yielded(run.now, Duration::from_micros(away_us));

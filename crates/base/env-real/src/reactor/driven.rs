@@ -10,7 +10,8 @@ pub(super) struct Adapter<P: Process>(pub Rc<Inner<P>>);
 
 impl<P: Process + 'static> Process for Adapter<P> {
     fn step(&mut self, now: Now, event: Event, out: &mut Effects) {
-        let (mut state, is_turn) = (self.0.state(), matches!(event, Event::Turn));
+        let mut state = self.0.state();
+        let is_turn = matches!(event, Event::Turn);
         // The reactor has had its start.
         if !matches!(event, Event::Start) {
             state.step(now, event);

@@ -31,7 +31,8 @@ impl Command {
     /// # Safety
     /// The memory that the command points to must be valid, and otherwise unused if the command writes to it.
     pub unsafe fn execute(&self, file: &File) -> i32 {
-        let (fd, offset) = (file.as_raw_fd(), self.offset as libc::off_t);
+        let fd = file.as_raw_fd();
+        let offset = self.offset as libc::off_t;
         // SAFETY: the caller vouches for the memory.
         let result = unsafe {
             match self.call {

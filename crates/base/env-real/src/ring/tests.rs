@@ -13,7 +13,8 @@ const DISK: DiskIndex = DiskIndex(0);
 
 /// A disk over any descriptor, past the checks of [`Disk::open_file`].
 fn disk_over(file: File, options: DiskOptions) -> Disk {
-    let (path, filler) = ("test".into(), Filler::new(RangeSet::default(), 0));
+    let path = "test".into();
+    let filler = Filler::new(RangeSet::default(), 0);
     Disk { file, path, size: 1 << 30, options, filler, warning: None, is_in_memory: false }
 }
 
@@ -228,9 +229,11 @@ fn conformance(ring_over: fn(Disk) -> Ring, options: DiskOptions, path: &Path) {
             // Overlapping requests in flight are the core's mistake: each request has its own stripe of the disk.
             let mut expected = Vec::new();
             for io in 0..64u64 {
-                let (first, count) = (io * 64 + rng.below(32), 1 + rng.below(32));
+                let first = io * 64 + rng.below(32);
+                let count = 1 + rng.below(32);
                 let blocks = first as usize..(first + count) as usize;
-                let (offset, len) = (first * 4096, count * 4096);
+                let offset = first * 4096;
+                let len = count * 4096;
                 match rng.below(9) {
                     0..=4 => {
                         let byte = 1 + rng.below(255) as u8;

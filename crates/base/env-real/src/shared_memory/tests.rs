@@ -31,10 +31,13 @@ fn fill(rings: &mut Rings) -> usize {
 
 #[test]
 fn bytes_keep_their_order_around_the_end_of_the_ring_and_of_the_indexes() {
-    let ([mut writer, mut reader], mut rng) = (pair_at(u32::MAX - 700_000), Rng::new(1));
-    let (mut sent, mut received) = (vec![0; 5 * CAPACITY], vec![0; 5 * CAPACITY]);
+    let [mut writer, mut reader] = pair_at(u32::MAX - 700_000);
+    let mut rng = Rng::new(1);
+    let mut sent = vec![0; 5 * CAPACITY];
+    let mut received = vec![0; 5 * CAPACITY];
     rng.fill(&mut sent);
-    let (mut written, mut read) = (0, 0);
+    let mut written = 0;
+    let mut read = 0;
     while read < sent.len() {
         let len = rng.below(200_000) as usize;
         if rng.chance(3, 5) {
@@ -69,7 +72,8 @@ fn a_doorbell_is_owed_once_and_only_to_a_side_that_sleeps() {
 #[test]
 fn an_index_that_goes_back_or_too_far_breaks_the_rings_for_good() {
     let start = u32::MAX - 4;
-    let (full, honest) = (CAPACITY as u32 + 10, 10);
+    let full = CAPACITY as u32 + 10;
+    let honest = 10;
     for (word, wait, step) in [
         (Word::Written, Wait::Data, 9),
         (Word::Written, Wait::Data, full + 1),
@@ -115,7 +119,8 @@ impl Sleeper {
 
 #[test]
 fn two_threads_that_sleep_whenever_they_can_lose_no_wake_up() {
-    let ([left, right], [(to_left, at_left), (to_right, at_right)]) = (pair(), [(); 2].map(|()| mpsc::channel()));
+    let [left, right] = pair();
+    let [(to_left, at_left), (to_right, at_right)] = [(); 2].map(|()| mpsc::channel());
     let mut caller = Sleeper { rings: left, doorbell: at_left, peer: to_right };
     let mut echo = Sleeper { rings: right, doorbell: at_right, peer: to_left };
     let sizes = || (0..3000).map(|round| if round % 200 == 0 { 2 * CAPACITY + round } else { 1 + round % 50 });
@@ -128,7 +133,8 @@ fn two_threads_that_sleep_whenever_they_can_lose_no_wake_up() {
         });
         let mut rng = Rng::new(2);
         for size in sizes() {
-            let (mut sent, mut received) = (vec![0; size], vec![0; size]);
+            let mut sent = vec![0; size];
+            let mut received = vec![0; size];
             rng.fill(&mut sent);
             caller.transfer(Wait::Room, &mut sent);
             caller.transfer(Wait::Data, &mut received);

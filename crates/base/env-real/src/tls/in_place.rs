@@ -73,14 +73,16 @@ impl InPlace {
     }
 
     fn seal_batch(&mut self, sealer: &mut Sealer) {
-        let (start, last) = (self.sealed.end, self.payload.len() - 1);
+        let start = self.sealed.end;
+        let last = self.payload.len() - 1;
         let count = (last - start).div_ceil(CONTENT_SIZE_MAX).min(sealer.batch_records_max());
         let end = last.min(start + count * CONTENT_SIZE_MAX);
         let (update, first) = sealer.reserve(count);
         self.before.extend(update.iter().flatten());
         self.envelopes.resize(count, Envelope::default());
 
-        let (key, area) = (&sealer.key, &mut self.payload[start..=end]);
+        let key = &sealer.key;
+        let area = &mut self.payload[start..=end];
         let pieces = area.chunks_mut(PIECE_RECORDS * CONTENT_SIZE_MAX).zip(self.envelopes.chunks_mut(PIECE_RECORDS));
         sealer.workers.for_each(pieces.enumerate(), |(number, (piece, envelopes))| {
             for (index, envelope) in envelopes.iter_mut().enumerate().take(PIECE_RECORDS - 1) {

@@ -125,7 +125,8 @@ fn expand_label<const N: usize>(secret: &Prk, label: &[u8]) -> [u8; N] {
         }
     }
     const PREFIX: &[u8] = b"tls13 ";
-    let (lengths, mut output) = ([0, N as u8, (PREFIX.len() + label.len()) as u8], [0; N]);
+    let lengths = [0, N as u8, (PREFIX.len() + label.len()) as u8];
+    let mut output = [0; N];
     let info = [&lengths[..], PREFIX, label, &[0]];
     secret.expand(&info, Length(N)).and_then(|okm| okm.fill(&mut output)).expect("the output is short");
     output

@@ -164,7 +164,8 @@ impl Opener {
     /// Opens `count` records that are full of data: all of them, or none.
     fn open_run(&mut self, area: &mut [u8], opened: Opened, count: usize) -> Result<Opened, RecordError> {
         let Opened { data_size, used_size } = opened;
-        let (key, first) = (&self.key, self.sequence);
+        let key = &self.key;
+        let first = self.sequence;
         let pieces = area[used_size..][..count * RECORD_SIZE_MAX].chunks_mut(PIECE_RECORDS * RECORD_SIZE_MAX);
         let mut heads = vec![None; pieces.len()];
         self.workers.for_each(pieces.zip(&mut heads).enumerate(), |(index, (piece, head))| {

@@ -21,7 +21,6 @@ pub(super) const KEY_UPDATE: u8 = 24;
 
 /// Why nothing more is received in a session.
 #[derive(Clone, Copy, Debug, PartialEq, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages say it")]
 pub enum RecordError {
     #[error("the peer ended the TLS session")]
     Closed,

@@ -41,7 +41,8 @@ impl Sealer {
             slices.iter().map(|slice| slice.len()).sum::<usize>().min(self.batch_records_max() * CONTENT_SIZE_MAX);
         let count = size.div_ceil(CONTENT_SIZE_MAX);
         let (update, first) = self.reserve(count);
-        let (key, update) = (&self.key, update.as_slice().as_flattened());
+        let key = &self.key;
+        let update = update.as_slice().as_flattened();
         let mut batch = BufMut::recycled(update.len() + size + count * OVERHEAD_SIZE);
         let (front, records) = batch.split_at_mut(update.len());
         front.copy_from_slice(update);

@@ -31,13 +31,14 @@ struct Peer {
 
 fn pair(is_client: bool, workers: Workers) -> Pair {
     let start = |is_client: bool| {
-        let (secrets, start) =
-            (Arc::new(Secrets::default()), if is_client { NodeKey::client } else { NodeKey::server });
+        let secrets = Arc::new(Secrets::default());
+        let start = if is_client { NodeKey::client } else { NodeKey::server };
         let mut connection = start(&NodeKey::generate(), b"cairn", Arc::clone(&secrets)).unwrap();
         connection.set_buffer_limit(None);
         Peer { connection, secrets }
     };
-    let (mut ours, mut peer) = (start(is_client), start(!is_client));
+    let mut ours = start(is_client);
+    let mut peer = start(!is_client);
     while ours.connection.is_handshaking() || peer.connection.is_handshaking() {
         peer.receive(&ours.send(&[]));
         ours.receive(&peer.send(&[]));
@@ -131,7 +132,8 @@ fn read_in_pieces(opener: Opener, wire: &[u8], piece_size_max: u64, seed: u64) -
         let (near, mut far) = sockets().await;
         let (near, _sending) = crate::tcp::split(near).unwrap();
         let send = async move {
-            let (mut rng, mut wire) = (Rng::new(seed), wire);
+            let mut rng = Rng::new(seed);
+            let mut wire = wire;
             while let Some(piece) = wire.split_off(..wire.len().min(1 + rng.below(piece_size_max) as usize)) {
                 if piece.is_empty() || far.write_all(piece).await.is_err() {
                     break;
@@ -140,8 +142,10 @@ fn read_in_pieces(opener: Opener, wire: &[u8], piece_size_max: u64, seed: u64) -
             }
         };
         let receive = async move {
-            let (mut read, mut rng) = (TlsRead::new(near, opener), Rng::new(!seed));
-            let (mut data, mut buffer) = (Vec::new(), vec![0; 1 << 20]);
+            let mut read = TlsRead::new(near, opener);
+            let mut rng = Rng::new(!seed);
+            let mut data = Vec::new();
+            let mut buffer = vec![0; 1 << 20];
             loop {
                 let rooms = [1, 4096, 8 << 10, RECORD_SIZE_MAX - 1, RECORD_SIZE_MAX, 50_000, 256 << 10, 1 << 20];
                 let mut output = ReadBuf::new(&mut buffer[..*rng.choose(&rooms).unwrap()]);
@@ -167,7 +171,8 @@ fn what_rustls_sends_arrives_however_it_is_split() {
     let cases: [(u64, &[usize]); 4] = [(3, &[1, 40, 2, 300]), (1500, &large[..5]), (70_000, &large), (4 << 20, &large)];
     for (piece_size_max, sizes) in cases {
         for (seed, Pair { opener, mut peer, .. }) in (cairn_testkit::seed(1)..).zip(pairs()) {
-            let (mut data, mut wire) = (Vec::new(), Vec::new());
+            let mut data = Vec::new();
+            let mut wire = Vec::new();
             for (index, size) in sizes.iter().enumerate() {
                 let message = random(index as u64, *size);
                 wire.extend(peer.send(&message));
@@ -200,7 +205,9 @@ fn a_full_socket_takes_the_rest_of_a_batch_later() {
     let test = async {
         let (near, mut far) = sockets().await;
         let (_receiving, near) = crate::tcp::split(near).unwrap();
-        let (write, piece, mut data) = (TlsWrite::new(near, sealer), random(1, 300_000), Vec::new());
+        let write = TlsWrite::new(near, sealer);
+        let piece = random(1, 300_000);
+        let mut data = Vec::new();
         write.socket.writable().await.unwrap();
         let full = loop {
             match write.try_write_vectored(&[IoSlice::new(&piece)]) {
@@ -219,7 +226,8 @@ fn a_full_socket_takes_the_rest_of_a_batch_later() {
 
 #[test]
 fn workers_seal_and_open_what_rustls_opens_and_seals() {
-    let (data, [sealing, opening]) = (random(1, 43 * FULL + 5), [3, 3].map(Workers::new));
+    let data = random(1, 43 * FULL + 5);
+    let [sealing, opening] = [3, 3].map(Workers::new);
     let Pair { mut opener, mut sealer, mut peer } = pair(true, opening);
     sealer.workers = sealing;
     // On a busy machine a caller may do all pieces of many jobs itself.
@@ -235,7 +243,8 @@ fn workers_seal_and_open_what_rustls_opens_and_seals() {
 #[test]
 fn many_short_records_may_precede_full_ones() {
     for short_count in [500, 724, 725, 2000] {
-        let (Pair { mut opener, mut peer, .. }, data) = (pair(false, POOLS[1]), random(1, short_count + 20 * FULL));
+        let Pair { mut opener, mut peer, .. } = pair(false, POOLS[1]);
+        let data = random(1, short_count + 20 * FULL);
         let (short, full) = data.split_at(short_count);
         let wire: Vec<u8> = short.chunks(1).chain([full]).flat_map(|piece| peer.send(piece)).collect();
         assert!(open(&mut opener, &wire) == (data, None), "{short_count}");
@@ -349,7 +358,8 @@ fn no_key_protects_more_records_than_its_limit() {
 #[test]
 fn padding_may_make_any_record_as_large_as_a_full_one() {
     for Pair { mut opener, peer, .. } in pairs() {
-        let (first, data) = (peer.into_key(), random(1, FULL));
+        let first = peer.into_key();
+        let data = random(1, FULL);
         let second = first.updated();
         let full = |key, sequences: std::ops::Range<u64>| -> Vec<u8> {
             sequences.flat_map(|sequence| craft(key, sequence, &data, APPLICATION_DATA, 0)).collect()

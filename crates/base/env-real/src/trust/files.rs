@@ -25,7 +25,8 @@ fn read<T>(dir: &Path, name: &str, parse: impl FnOnce(&[u8]) -> io::Result<T>) -
 
 /// Writes a file for those who may read the cluster key.
 fn write(dir: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
-    let (path, model) = (dir.join(name), fs::metadata(dir.join("auth_digest.key")).ok());
+    let path = dir.join(name);
+    let model = fs::metadata(dir.join("auth_digest.key")).ok();
     crate::replace_file(&path, bytes, 0o600)?;
     if let Some(model) = model
         && std::os::unix::fs::chown(&path, Some(model.uid()), Some(model.gid())).is_ok()

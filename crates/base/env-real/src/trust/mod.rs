@@ -35,7 +35,6 @@ pub(crate) enum Admission {
     Invited(u64, cairn_types::Instant),
 }
 
-/// See the module.
 pub struct Trust {
     cluster_key: ClusterKey,
     node_key: NodeKey,
@@ -69,7 +68,8 @@ impl Trust {
             }
             None => (None, None),
         };
-        let (is_stored, node_key) = (stored.is_some(), stored.unwrap_or_else(NodeKey::generate));
+        let is_stored = stored.is_some();
+        let node_key = stored.unwrap_or_else(NodeKey::generate);
         let trust = Self::new(cluster_key.clone(), node_key, is_stored, roster.unwrap_or_default());
         all.push(Arc::downgrade(&trust));
         Ok(trust)
@@ -159,7 +159,8 @@ impl Trust {
     /// Waits briefly until a follower has read the roster again.
     pub(crate) async fn refresh(&self) {
         if self.followers.receiver_count() > 0 {
-            let (before, mut ended) = (self.started.load(Ordering::SeqCst), self.ended.subscribe());
+            let before = self.started.load(Ordering::SeqCst);
+            let mut ended = self.ended.subscribe();
             self.refresh_wanted.notify_one();
             let _ = tokio::time::timeout(REFRESH_DEADLINE, ended.wait_for(|number| *number > before)).await;
         }

@@ -46,7 +46,6 @@ pub struct Invitation {
     pub sealed_key: String,
 }
 
-/// See the module.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Roster {
     /// The id of the cluster.

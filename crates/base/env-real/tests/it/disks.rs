@@ -114,7 +114,8 @@ fn works(command: &mut Command) -> bool {
 #[test]
 fn a_block_device_that_somebody_uses_is_refused_by_name_of_its_user() {
     let dir = tempfile::tempdir().unwrap();
-    let (file, place) = (dir.path().join("image"), dir.path().join("mounted"));
+    let file = dir.path().join("image");
+    let place = dir.path().join("mounted");
     std::fs::create_dir(&place).unwrap();
     std::fs::File::create(&file).unwrap().set_len(16 << 20).unwrap();
     let made = works(Command::new("mkfs.ext4").args(["-q", "-F"]).arg(&file));

@@ -23,7 +23,8 @@ fn frames_of_every_size_come_back_whole_and_in_order() {
 
 fn frames_of_every_size(server: impl FnOnce() -> Host) {
     run(async {
-        let (server, client) = (server(), Host::client(identity(CLIENT)));
+        let server = server();
+        let client = Host::client(identity(CLIENT));
         let link = client.link(server.addr).await;
         let sizes = [1, 100, 4096, 5000, 32 << 10, 65_536, 100_000, 1 << 20, 4 << 20, 3, 4096];
         let payloads: Vec<Buf> = sizes.iter().enumerate().map(|(i, size)| pattern(*size, i as u64)).collect();
@@ -309,7 +310,8 @@ fn timers_fire_no_earlier_than_asked_and_the_earliest_wins() {
 #[test]
 fn stopping_closes_links_and_a_fatal_process_stops() {
     run(async {
-        let (server, client) = (Host::server(ReactorOptions::default()), Host::client(identity(CLIENT)));
+        let server = Host::server(ReactorOptions::default());
+        let client = Host::client(identity(CLIENT));
         let link = client.link(server.addr).await;
         client.send(link, FrameKind::Data, 1, b"F", Vec::new());
         assert_eq!(server.reactor.stopped().await, Stopped::Fatal("told to".to_owned()));

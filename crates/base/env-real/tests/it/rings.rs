@@ -110,7 +110,8 @@ impl Local {
         listener.set_nonblocking(true).unwrap();
         let link = client.connect(addr);
         let mut local = Self::new(eventually(|| listener.accept().ok()).await.0);
-        let (hello, us) = (local.frame().await.prefix, Peer { node: SERVER, level });
+        let hello = local.frame().await.prefix;
+        let us = Peer { node: SERVER, level };
         let (challenge, responder) = Responder::answer(&key("good"), "stor1", CLUSTER, us, [4; 32], &hello);
         let (verdict, _) = responder.unwrap().judge(&local.ask(&challenge, None).await);
         local.send(FrameKind::Auth, &verdict, None);
@@ -121,7 +122,8 @@ impl Local {
 
     /// With both directions on their rings.
     async fn on_rings(server: &Host) -> (Self, OwnRegion, PeerRegion) {
-        let (mut local, (own, fd)) = (Self::connect(server, Level::CURRENT).await, OwnRegion::create().unwrap());
+        let mut local = Self::connect(server, Level::CURRENT).await;
+        let (own, fd) = OwnRegion::create().unwrap();
         assert_eq!(local.ask(&OFFER, Some(fd)).await, OFFER);
         let peer = PeerRegion::map(local.fd.take().unwrap()).unwrap();
         assert_eq!(local.ask(&SWITCH, None).await, SWITCH);
@@ -177,7 +179,9 @@ fn request(prefix: &[u8], payload: &[u8]) -> Vec<u8> {
 #[test]
 fn only_a_local_link_that_carries_data_moves_to_rings() {
     run(async {
-        let (server, far, client) = (server(), Host::far_server(), Host::client(identity(CLIENT)));
+        let server = server();
+        let far = Host::far_server();
+        let client = Host::client(identity(CLIENT));
         busy_link(&client, &far).await;
         let link = client.link(server.addr).await;
         echo(&client, link, &[4096; OFFER_AT_REQUEST - 1]).await;
@@ -195,7 +199,8 @@ fn only_a_local_link_that_carries_data_moves_to_rings() {
 #[test]
 fn no_frame_overtakes_another_while_full_sockets_switch() {
     run(async {
-        let (server, client) = (server(), Host::client(identity(CLIENT)));
+        let server = server();
+        let client = Host::client(identity(CLIENT));
         let link = client.link(server.addr).await;
         let sizes = [1 << 20, 5, 70_000, 4096, 300_000];
         let payload = |id: u64| pattern(sizes[id as usize % sizes.len()], id % 10);
@@ -216,7 +221,8 @@ fn no_frame_overtakes_another_while_full_sockets_switch() {
 
 #[test]
 fn reactors_on_two_threads_lose_no_wake_up() {
-    let ((tell, told), (stop, stopped)) = (std::sync::mpsc::channel(), tokio::sync::oneshot::channel::<()>());
+    let (tell, told) = std::sync::mpsc::channel();
+    let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
     std::thread::scope(|scope| {
         scope.spawn(move || {
             run(async {
@@ -226,9 +232,11 @@ fn reactors_on_two_threads_lose_no_wake_up() {
             });
         });
         run(async {
-            let (client, _stop) = (Host::client(identity(CLIENT)), stop);
+            let client = Host::client(identity(CLIENT));
+            let _stop = stop;
             let link = client.link(told.recv().unwrap()).await;
-            let (small, large) = (pattern(4096, 1), pattern(3 * CAPACITY, 2));
+            let small = pattern(4096, 1);
+            let large = pattern(3 * CAPACITY, 2);
             let answered = std::rc::Rc::new(tokio::sync::Notify::new());
             let signal = std::rc::Rc::clone(&answered);
             client.reactor.after_turn(move |reactor| {
@@ -257,13 +265,15 @@ fn idle_rings_cost_no_turn_no_wake_up_and_no_cpu_time() {
     /// How often this thread has gone to sleep, and its CPU time in hundredths of a second.
     fn usage() -> [u64; 2] {
         let [status, stat] = ["status", "stat"].map(|it| std::fs::read_to_string(format!("/proc/thread-self/{it}")));
-        let (status, stat) = (status.unwrap(), stat.unwrap());
+        let status = status.unwrap();
+        let stat = stat.unwrap();
         let sleeps = status.lines().find_map(|line| line.strip_prefix("voluntary_ctxt_switches:")).unwrap();
         let times = stat.rsplit_once(") ").unwrap().1.split(' ').skip(11).take(2);
         [sleeps.trim().parse().unwrap(), times.map(|ticks| ticks.parse::<u64>().unwrap()).sum()]
     }
     run(async {
-        let (server, client) = (server(), Host::client(identity(CLIENT)));
+        let server = server();
+        let client = Host::client(identity(CLIENT));
         let link = busy_link(&client, &server).await;
         for _ in 0..100 {
             echo(&client, link, &[4096]).await;
@@ -278,7 +288,8 @@ fn idle_rings_cost_no_turn_no_wake_up_and_no_cpu_time() {
             tokio::task::yield_now().await;
         }
         let turns = || [&server, &client].map(|host| host.reactor.stats().turns);
-        let (turns_before, before) = (turns(), usage());
+        let turns_before = turns();
+        let before = usage();
         tokio::time::sleep(Duration::from_millis(500)).await;
         let [sleeps, ticks] = [0, 1].map(|at| usage()[at] - before[at]);
         assert_eq!((turns(), server.reactor.ring_links()), (turns_before, 2));
@@ -310,7 +321,8 @@ fn a_peer_that_scribbles_on_its_ring_loses_its_link_and_harms_no_other() {
         ("more often than it was asked to", |local, _| local.socket.write_all(&[0; 1000]).unwrap()),
     ];
     run(async {
-        let (server, client) = (server(), Host::client(identity(CLIENT)));
+        let server = server();
+        let client = Host::client(identity(CLIENT));
         let link = busy_link(&client, &server).await;
         for (expected, scribble) in cases {
             let (mut local, mut own, _peer) = Local::on_rings(&server).await;
@@ -328,10 +340,12 @@ fn a_peer_that_scribbles_on_its_ring_loses_its_link_and_harms_no_other() {
 #[test]
 fn what_a_peer_wrote_before_it_died_arrives_and_half_a_frame_does_not() {
     run(async {
-        let (server, client) = (server(), Host::client(identity(CLIENT)));
+        let server = server();
+        let client = Host::client(identity(CLIENT));
         let link = busy_link(&client, &server).await;
         let (local, own, peer) = Local::on_rings(&server).await;
-        let (mut rings, whole) = (Rings::new(own, peer), request(b"E", &[1; 40_000]));
+        let mut rings = Rings::new(own, peer);
+        let whole = request(b"E", &[1; 40_000]);
         server.reactor.peek_mut(|echo| echo.served.clear());
         rings.write(&[IoSlice::new(&whole), IoSlice::new(&whole[..20_000])]).unwrap();
         drop((local, rings));
@@ -413,7 +427,8 @@ fn a_peer_of_an_earlier_release_never_sees_an_offer() {
         return assert!(said.contains("1 passed"), "{said}");
     }
     run(async {
-        let (server, client) = (server(), Host::client(identity(CLIENT)));
+        let server = server();
+        let client = Host::client(identity(CLIENT));
         let (mut old_server, link) = Local::accept(&client, Level::SERVICES).await;
         let mut old_client = Local::connect(&server, Level::SERVICES).await;
         for _ in 0..2 * OFFER_AT_REQUEST {
@@ -429,7 +444,8 @@ fn a_peer_of_an_earlier_release_never_sees_an_offer() {
 #[test]
 fn a_server_has_rings_for_a_limited_number_of_links_and_takes_them_back() {
     run(async {
-        let (server, client) = (server(), Host::client(identity(CLIENT)));
+        let server = server();
+        let client = Host::client(identity(CLIENT));
         let mut others = Vec::new();
         for _ in 0..RING_LINKS_MAX {
             others.push(Local::on_rings(&server).await.0);

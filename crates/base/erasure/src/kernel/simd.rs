@@ -88,7 +88,9 @@ kernel!(neon, "neon", uint8x16_t, vdupq_n_u8(0), veorq_u8, multiply_neon);
 fn multiply_avx2(factor: &Factor, value: __m256i) -> __m256i {
     // SAFETY: each table has the size of a vector, for which any bytes are valid.
     let [low, high] = unsafe { std::mem::transmute::<[[u8; 16]; 2], [__m128i; 2]>(factor.nibbles) };
-    let (low, high, mask) = (_mm256_broadcastsi128_si256(low), _mm256_broadcastsi128_si256(high), _mm256_set1_epi8(15));
+    let low = _mm256_broadcastsi128_si256(low);
+    let high = _mm256_broadcastsi128_si256(high);
+    let mask = _mm256_set1_epi8(15);
     _mm256_xor_si256(
         _mm256_shuffle_epi8(low, _mm256_and_si256(value, mask)),
         _mm256_shuffle_epi8(high, _mm256_and_si256(_mm256_srli_epi16::<4>(value), mask)),

@@ -77,7 +77,8 @@ impl Audit {
     /// A request without an outcome. What is too long is truncated, and control characters are replaced.
     pub fn new(user: &str, origin: &str, mut request: AuditRequest) -> Self {
         let mut left = AUDIT_LENGTH_MAX;
-        let (user, origin) = (take(user, &mut left), take(origin, &mut left));
+        let user = take(user, &mut left);
+        let origin = take(origin, &mut left);
         match &mut request {
             AuditRequest::Command { words } => {
                 *words = words.iter().map_while(|word| (left > 0).then(|| take(word, &mut left))).collect();
@@ -139,7 +140,9 @@ mod tests {
     use super::*;
 
     fn http(target: &str, body: &str, volume: &str) -> AuditRequest {
-        let (method, target, body) = ("PATCH".to_owned(), target.to_owned(), body.to_owned());
+        let method = "PATCH".to_owned();
+        let target = target.to_owned();
+        let body = body.to_owned();
         AuditRequest::Http { method, target, body, volume: Some(volume.to_owned()) }
     }
 

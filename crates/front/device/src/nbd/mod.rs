@@ -170,7 +170,9 @@ fn connect(mut stream: UnixStream, id: &str, existing: Option<u32>) -> io::Resul
 pub fn negotiate(stream: &mut UnixStream, export: &str) -> io::Result<(u64, u16)> {
     const FIXED_NEWSTYLE_NO_ZEROES: u32 = 3;
     const OPT_EXPORT_NAME: u32 = 1;
-    let (mut greeting, mut size, mut flags) = ([0; 18], [0; 8], [0; 2]);
+    let mut greeting = [0; 18];
+    let mut size = [0; 8];
+    let mut flags = [0; 2];
     stream.read_exact(&mut greeting)?;
     let option = [OPT_EXPORT_NAME, export.len() as u32].map(u32::to_be_bytes).concat();
     stream

@@ -81,7 +81,8 @@ impl Family {
         let flags = (libc::NLM_F_REQUEST | libc::NLM_F_ACK) as u16;
         let header = [&len.to_ne_bytes()[..], &self.id.to_ne_bytes(), &flags.to_ne_bytes(), &[0; 8]].concat();
         self.socket.write_all(&[&header[..], &[command, VERSION, 0, 0], &attributes.0].concat())?;
-        let (mut reply, mut buffer) = (Attributes::default(), vec![0; REPLY_SIZE_MAX]);
+        let mut reply = Attributes::default();
+        let mut buffer = vec![0; REPLY_SIZE_MAX];
         loop {
             // The reply and the acknowledgement are a datagram each.
             let count = self.socket.read(&mut buffer)?;

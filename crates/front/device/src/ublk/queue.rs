@@ -163,7 +163,8 @@ impl Queue {
 
     fn begin(self: &Rc<Self>, tag: u16) -> io::Result<()> {
         let request = self.requests.get(tag);
-        let (offset, len) = (request.sector.wrapping_mul(SECTOR_SIZE), u64::from(request.sector_count) * SECTOR_SIZE);
+        let offset = request.sector.wrapping_mul(SECTOR_SIZE);
+        let len = u64::from(request.sector_count) * SECTOR_SIZE;
         let fua = request.op_and_flags & FLAG_FUA != 0;
         let (op, transferred) = match request.op_and_flags as u8 {
             OP_READ => (BlockOp::Read { offset, len: len as u32 }, len),

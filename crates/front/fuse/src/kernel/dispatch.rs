@@ -80,7 +80,8 @@ pub(crate) struct Kernel {
 impl Kernel {
     /// The kernel's side of mount `id`.
     pub fn new(id: u64, runner: Arc<dyn Runner>, log: Log, options: &MountOptions) -> Self {
-        let (cluster, writeback) = (options.cluster.clone(), options.writeback);
+        let cluster = options.cluster.clone();
+        let writeback = options.writeback;
         Self {
             id,
             runner,
@@ -127,7 +128,8 @@ impl Kernel {
     }
 
     fn set_acl(&self, request: &Request, (inode, kind): (INodeNo, AclKind), value: Option<Vec<u8>>, reply: ReplyEmpty) {
-        let (caller, by) = (caller_of(request), (credentials_of(request), request.gid().unwrap_or(NO_ID)));
+        let caller = caller_of(request);
+        let by = (credentials_of(request), request.gid().unwrap_or(NO_ID));
         self.run(move |core| {
             core.set_acl((id(core, inode), kind), value, by, core.answer_about_inode(caller, empty_reply(reply)))
         });
@@ -142,7 +144,8 @@ impl Kernel {
         reply: ReplyCreate,
         create: impl FnOnce(&Rc<Core>, i32, Done<(Stat, Opened)>) + Send + 'static,
     ) {
-        let (caller, opener) = (caller_of(request), self.opener(request, flags));
+        let caller = caller_of(request);
+        let opener = self.opener(request, flags);
         let flags = self.understood(flags);
         let reports_close = self.has_record_locks.load(Ordering::Relaxed);
         self.run(move |core| {
@@ -215,7 +218,8 @@ fn send_entry(core: &Core, reply: ReplyEntry, (parent, name): (INodeNo, &[u8]), 
 
 /// The reply to a request that makes a name.
 fn entry_reply(core: &Rc<Core>, reply: ReplyEntry, parent: INodeNo, name: &[u8]) -> Done<Stat> {
-    let (core, name) = (Rc::clone(core), name.to_vec());
+    let core = Rc::clone(core);
+    let name = name.to_vec();
     Box::new(move |result| match result {
         Ok(stat) => send_entry(&core, reply, (parent, &name), stat, false),
         Err(errno) => reply.error(code(errno)),
@@ -224,7 +228,8 @@ fn entry_reply(core: &Rc<Core>, reply: ReplyEntry, parent: INodeNo, name: &[u8])
 
 /// Adds a directory entry with its attributes. Returns true, and adds nothing, when the reply is full.
 fn add_with_attributes(core: &Core, parent: InodeId, reply: &mut ReplyDirectoryPlus, line: &Line) -> bool {
-    let (inode, name) = (INodeNo(line.inode.0), OsStr::from_bytes(&line.name));
+    let inode = INodeNo(line.inode.0);
+    let name = OsStr::from_bytes(&line.name);
     let ttl = core.name_ttl(parent, &line.name, Some((line.inode, line.kind)));
     let Some(stat) = line.stat.clone() else {
         // `.` and `..`: the kernel ignores their attributes, but `fuser` takes the entry's inode number from there, and
@@ -233,7 +238,8 @@ fn add_with_attributes(core: &Core, parent: InodeId, reply: &mut ReplyDirectoryP
         return reply.add(inode, line.position, name, &ttl, &attr, GENERATION);
     };
     let entry = core.entry(stat, true);
-    let (ttl, attr) = (ttl.min(entry.stat.ttl), file_attr(&entry.stat.attr));
+    let ttl = ttl.min(entry.stat.ttl);
+    let attr = file_attr(&entry.stat.attr);
     let is_full = reply.add(inode, line.position, name, &ttl, &attr, Generation(entry.generation));
     if !is_full {
         core.entry_sent(&entry);
@@ -306,7 +312,8 @@ impl Filesystem for Kernel {
         let caller = caller_of(request);
         let direct_reply = self.device.reply_to(request);
         self.run(move |core| {
-            let (owner, asked) = (Rc::clone(core), name.clone());
+            let owner = Rc::clone(core);
+            let asked = name.clone();
             let reply = move |result: Result<Option<Stat>, Errno>| match result {
                 Ok(Some(stat)) if is_in_snapshot(stat.attr.inode) => {
                     direct_reply.send_entry(&owner, id(&owner, parent), &asked, stat, reply);
@@ -422,7 +429,8 @@ impl Filesystem for Kernel {
         reply: ReplyEntry,
     ) {
         let name = bytes(name);
-        let (kind, mode) = (InodeKind::Directory, mode & 0o7777);
+        let kind = InodeKind::Directory;
+        let mode = mode & 0o7777;
         let node = NewNode { kind, mode, uid: owner.uid, gid: owner.gid, rdev: 0 };
         let caller = caller_of(request);
         self.run(move |core| {
@@ -460,7 +468,8 @@ impl Filesystem for Kernel {
         owner: Owner,
         reply: ReplyEntry,
     ) {
-        let (name, target) = (bytes(name), bytes(target.as_os_str()));
+        let name = bytes(name);
+        let target = bytes(target.as_os_str());
         let Owner { uid, gid } = owner;
         let caller = caller_of(request);
         self.run(move |core| {
@@ -486,11 +495,13 @@ impl Filesystem for Kernel {
             flags if flags.is_empty() => RenameMode::Replace,
             _ => return reply.error(code(Errno::EINVAL)),
         };
-        let (name, new_name) = (bytes(name), bytes(new_name));
+        let name = bytes(name);
+        let new_name = bytes(new_name);
         let caller = caller_of(request);
         let whiteout = whiteout_owner.map(|owner| (owner.uid, owner.gid));
         self.run(move |core| {
-            let (old, new) = ((id(core, parent), name), (id(core, new_parent), new_name));
+            let old = (id(core, parent), name);
+            let new = (id(core, new_parent), new_name);
             match (whiteout, core.answer_to(caller, empty_reply(reply))) {
                 (Some(owner), done) => core.rename_leaving_whiteout((old, new), mode, owner, done),
                 (None, done) => core.rename(old, new, mode, done),
@@ -509,7 +520,8 @@ impl Filesystem for Kernel {
 
     fn open(&self, request: &Request, inode: INodeNo, flags: OpenFlags, _kill_suid_gid: bool, reply: ReplyOpen) {
         let caller = caller_of(request);
-        let (opener, flags) = (self.opener(request, flags.0), self.understood(flags.0));
+        let opener = self.opener(request, flags.0);
+        let flags = self.understood(flags.0);
         let reports_close = self.has_record_locks.load(Ordering::Relaxed);
         self.run(move |core| {
             let owner = Rc::clone(core);
@@ -538,7 +550,8 @@ impl Filesystem for Kernel {
         owner: Owner,
         reply: ReplyCreate,
     ) {
-        let (name, node) = (bytes(name), new_file(mode, owner));
+        let name = bytes(name);
+        let node = new_file(mode, owner);
         self.create_with(request, (parent, name.clone()), flags, reply, move |core, flags, done| {
             core.create_inheriting((id(core, parent), name), (node, umask), flags, done);
         });
@@ -635,7 +648,8 @@ impl Filesystem for Kernel {
         pid: u32,
         reply: ReplyLock,
     ) {
-        let (caller, wanted) = (caller_of(request), lock_of(request, (handle, owner, pid), (start, end), kind));
+        let caller = caller_of(request);
+        let wanted = lock_of(request, (handle, owner, pid), (start, end), kind);
         let reply = move |result: Result<Option<Lock>, Errno>| match result {
             Ok(Some(Lock { span, pid, .. })) => {
                 reply.locked(span.start, span.end, if span.exclusive { libc::F_WRLCK } else { libc::F_RDLCK }, pid);
@@ -659,7 +673,8 @@ impl Filesystem for Kernel {
         waits: bool,
         reply: ReplyEmpty,
     ) {
-        let (caller, wanted) = (caller_of(request), lock_of(request, (handle, owner, pid), (start, end), kind));
+        let caller = caller_of(request);
+        let wanted = lock_of(request, (handle, owner, pid), (start, end), kind);
         self.has_record_locks.fetch_or(!wanted.span.flock, Ordering::Relaxed);
         let attempt = if kind == libc::F_UNLCK { ReadLocks::try_unlock } else { ReadLocks::try_lock };
         if attempt(&self.read_locks, InodeId(inode.0), wanted) {
@@ -791,7 +806,9 @@ impl Filesystem for Kernel {
         let pid = request.pid();
         let is_umount = move || std::fs::read(format!("/proc/{pid}/comm")).is_ok_and(|name| name == b"umount\n");
         self.run(move |core| {
-            let (owner, inode, done) = (Rc::clone(core), id(core, inode), core.answer_to(caller, Box::new(reply)));
+            let owner = Rc::clone(core);
+            let inode = id(core, inode);
+            let done = core.answer_to(caller, Box::new(reply));
             let then = move |committed: Result<(), Errno>| match committed {
                 Err(errno) if is_umount() => done(Err(errno)),
                 _ => space::statfs(&owner, inode, done),
@@ -810,7 +827,8 @@ impl Filesystem for Kernel {
         _position: u32,
         reply: ReplyEmpty,
     ) {
-        let (name, value) = (bytes(name), value.to_vec());
+        let name = bytes(name);
+        let value = value.to_vec();
         if let Some(kind) = AclKind::named(&name) {
             return self.set_acl(request, (inode, kind), Some(value), reply);
         }
@@ -824,7 +842,8 @@ impl Filesystem for Kernel {
         // Commands read the name of the cluster before they ask its metadata servers about an inode.
         let own = [(CLUSTER_ATTRIBUTE, Commit::Barrier), (COMMIT_ATTRIBUTE, Commit::Deferred)];
         if let Some((_, what)) = own.into_iter().find(|(own, _)| own.to_bytes() == name.as_bytes()) {
-            let (caller, value) = (caller_of(request), self.cluster.clone().into_bytes());
+            let caller = caller_of(request);
+            let value = self.cluster.clone().into_bytes();
             return self.run(move |core| {
                 let done = core.answer_to(caller, xattr_reply(reply, size));
                 let then = move |committed: Result<(), Errno>| match committed {
@@ -845,7 +864,8 @@ impl Filesystem for Kernel {
     }
 
     fn listxattr(&self, request: &Request, inode: INodeNo, size: u32, reply: ReplyXattr) {
-        let (caller, credentials) = (caller_of(request), credentials_of(request));
+        let caller = caller_of(request);
+        let credentials = credentials_of(request);
         self.run(move |core| {
             core.listxattr(id(core, inode), credentials, core.answer_about_inode(caller, xattr_reply(reply, size)))
         });
@@ -873,7 +893,8 @@ impl Filesystem for Kernel {
         size: u32,
         reply: ReplyIoctl,
     ) {
-        let (caller, input) = (caller_of(request), input.to_vec());
+        let caller = caller_of(request);
+        let input = input.to_vec();
         let reply = move |result: Result<Vec<u8>, Errno>| match result {
             Ok(output) => reply.ioctl(0, &output),
             Err(errno) => reply.error(code(errno)),
@@ -898,7 +919,8 @@ impl Filesystem for Kernel {
         mode: i32,
         reply: ReplyEmpty,
     ) {
-        let (caller, bits) = (caller_of(request), SetIdBits::AsAllowed(credentials_of(request)));
+        let caller = caller_of(request);
+        let bits = SetIdBits::AsAllowed(credentials_of(request));
         self.run(move |core| {
             let change = move |core: &Rc<Core>, done| core.fallocate(handle.0, offset, len, mode, done);
             core.without_privileges(handle.0, (bits, true), core.answer_to(caller, empty_reply(reply)), change);
@@ -945,7 +967,8 @@ impl Filesystem for Kernel {
     ) {
         let from = CopyEnd { handle: handle_in.0, offset: offset_in };
         let to = CopyEnd { handle: handle_out.0, offset: offset_out };
-        let (caller, bits) = (caller_of(request), SetIdBits::AsAllowed(credentials_of(request)));
+        let caller = caller_of(request);
+        let bits = SetIdBits::AsAllowed(credentials_of(request));
         self.run(move |core| {
             let reply = move |result: Result<u32, Errno>| match result {
                 Ok(copied) => reply.written(copied),

@@ -111,7 +111,8 @@ mod tests {
         let (notices, received) = mpsc::channel();
         let (release, held) = mpsc::channel::<()>();
         let (sent, seen) = mpsc::channel();
-        let (held, sent) = (Mutex::new(held), Mutex::new(sent));
+        let held = Mutex::new(held);
+        let sent = Mutex::new(sent);
         serve(received, move |notice| {
             if notice.token == 1 {
                 held.lock().unwrap().recv().unwrap();

@@ -24,7 +24,8 @@ pub(crate) fn recognizes_flock() -> bool {
 }
 
 fn is_flock(request: &Request, fields: [u64; 4]) -> bool {
-    let (mut arguments, address) = ([0; ARGUMENTS_SIZE], std::ptr::from_ref(request).addr() as u64 + HEADER_SIZE);
+    let mut arguments = [0; ARGUMENTS_SIZE];
+    let address = std::ptr::from_ref(request).addr() as u64 + HEADER_SIZE;
     MEMORY.as_ref().is_some_and(|memory| memory.read_exact_at(&mut arguments, address).is_ok())
         && arguments.starts_with(fields.map(u64::to_ne_bytes).as_flattened())
         && arguments[FLAGS_OFFSET..].starts_with(&FUSE_LK_FLOCK.to_ne_bytes())

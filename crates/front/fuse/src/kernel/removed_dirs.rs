@@ -22,7 +22,6 @@ impl Removed {
         self.map().insert(attr.ino.0, attr);
     }
 
-    /// What it was.
     pub fn attr(&self, inode: INodeNo) -> Option<FileAttr> {
         self.map().get(&inode.0).copied()
     }

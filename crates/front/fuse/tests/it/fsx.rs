@@ -120,7 +120,8 @@ pub fn run_on(seed: u64, new_mount: impl Fn() -> Option<TestMount>, flags: i32, 
         let open = |append| {
             OpenOptions::new().read(true).write(true).create(true).append(append).custom_flags(flags).open(&path)
         };
-        let (file, append) = (open(false).expect("open"), open(true).expect("open to append"));
+        let file = open(false).expect("open");
+        let append = open(true).expect("open to append");
         for _ in 0..steps / 3 {
             fsx.step(&file, &append);
         }

@@ -48,11 +48,13 @@ fn writes_fail_where_the_mount_says_so() {
 fn writes_wait_for_room_and_a_kill_ends_the_wait() {
     let cluster = Cluster::start(32);
     let Some(mount) = TestMount::new(&cluster, "") else { return };
-    let (kept, given_up) = (mount.path().join("kept"), mount.path().join("given-up"));
+    let kept = mount.path().join("kept");
+    let given_up = mount.path().join("given-up");
     fs::write(&kept, b"old").expect("write");
     fs::write(mount.path().join("other"), b"other").expect("write");
     cluster.set_full(true);
-    let (mut patient, mut doomed) = (writer(&kept), writer(&given_up));
+    let mut patient = writer(&kept);
+    let mut doomed = writer(&given_up);
     while !given_up.exists() {
         assert_eq!(ends_within(&mut doomed, Duration::from_millis(10)), None, "it waits");
     }
@@ -74,7 +76,8 @@ fn writes_wait_for_room_and_a_kill_ends_the_wait() {
 fn a_kill_ends_every_wait() {
     let cluster = Cluster::start(33);
     let Some(mount) = TestMount::new(&cluster, "") else { return };
-    let (old, new) = (mount.path().join("old"), mount.path().join("new"));
+    let old = mount.path().join("old");
+    let new = mount.path().join("new");
     fs::write(&old, b"old").expect("write");
     cluster.set_silent(true);
     let run = |program: &str, path: &Path| {

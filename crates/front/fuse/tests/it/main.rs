@@ -43,7 +43,6 @@ impl TestMount {
         Some(Self { mounted, directory })
     }
 
-    /// Where it is.
     pub fn path(&self) -> &Path {
         self.directory.path()
     }

@@ -74,7 +74,8 @@ fn every_change_of_content_removes_privileges() {
 #[test]
 fn a_directory_lists_itself_and_its_parent_with_their_inode_numbers() {
     let Some(mount) = TestMount::new(&Cluster::start(44), "") else { return };
-    let (parent, child) = (mount.path().join("a"), mount.path().join("a/b"));
+    let parent = mount.path().join("a");
+    let child = mount.path().join("a/b");
     fs::create_dir_all(&child).expect("mkdir");
     let output = Command::new("ls").arg("-ai").arg(&child).env("LC_ALL", "C").output().expect("ls");
     let listed = String::from_utf8_lossy(&output.stdout).split_whitespace().collect::<Vec<_>>().join(" ");

@@ -22,7 +22,8 @@ pub fn has(program: &str) -> bool {
 
 fn run(command: &mut Command) {
     let output = command.output().expect("the program starts");
-    let (out, err) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+    let out = String::from_utf8_lossy(&output.stdout);
+    let err = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{command:?}\n{out}\n{err}");
 }
 
@@ -248,7 +249,8 @@ pub fn figures_on(mount: &TestMount) {
         let output = fio.output().expect("fio");
         let text = String::from_utf8_lossy(&output.stdout);
         let fields: Vec<&str> = text.trim().split(';').collect();
-        let (read, write) = (fields.get(7).unwrap_or(&"?"), fields.get(48).unwrap_or(&"?"));
+        let read = fields.get(7).unwrap_or(&"?");
+        let write = fields.get(48).unwrap_or(&"?");
         println!("{name}: {read} reads/s, {write} writes/s");
     }
     let mut created = 0;
@@ -267,7 +269,8 @@ pub fn figures_on(mount: &TestMount) {
 #[test]
 fn link_counts_follow_every_change_of_a_name() {
     let Some(mount) = TestMount::new(&Cluster::start(14), "") else { return };
-    let (one, two) = (mount.path().join("one"), mount.path().join("two"));
+    let one = mount.path().join("one");
+    let two = mount.path().join("two");
     let mut file = fs::File::create(&one).expect("create");
     std::io::Write::write_all(&mut file, b"x").expect("write");
     fs::hard_link(&one, &two).expect("link");

@@ -34,7 +34,8 @@ fn thread(name: &str, work: impl FnOnce() + Send + 'static) {
 
 fn start_mds(directory: &Path, cluster: ClusterId, key: ClusterKey) -> SocketAddr {
     let addr = SocketAddr::from(([127, 0, 0, 1], cairn_testkit::reserve_port()));
-    let (id, instance) = (MdsId(1), 77);
+    let id = MdsId(1);
+    let instance = 77;
     let identity = Identity {
         version: 1,
         cluster: cluster.to_string(),

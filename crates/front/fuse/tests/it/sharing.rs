@@ -24,7 +24,8 @@ fn two(options: &str) -> Option<(Cluster, TestMount, TestMount)> {
 #[test]
 fn what_was_closed_here_is_read_there() {
     let Some((_cluster, a, b)) = two("") else { return };
-    let (here, there) = (a.path().join("f"), b.path().join("f"));
+    let here = a.path().join("f");
+    let there = b.path().join("f");
     for round in 0..40_usize {
         // Longer, shorter, and of equal length: sizes and cached pages must both follow.
         let text = format!("round {round} ").repeat(1 + (round * 7919) % 3000);
@@ -38,7 +39,8 @@ fn what_was_closed_here_is_read_there() {
 #[test]
 fn pages_read_before_are_dropped_when_another_mount_writes() {
     let Some((_cluster, a, b)) = two("") else { return };
-    let (here, there) = (a.path().join("f"), b.path().join("f"));
+    let here = a.path().join("f");
+    let there = b.path().join("f");
     fs::write(&here, vec![1; 300_000]).expect("write");
     let reader = File::open(&there).expect("open");
     let mut byte = [0; 1];
@@ -71,7 +73,8 @@ fn a_file_open_for_writing_is_busy_elsewhere_until_it_is_closed() {
 #[test]
 fn a_lost_lease_fails_its_writers_and_nobody_else() {
     let Some((cluster, a, b)) = two("") else { return };
-    let (here, there) = (a.path().join("f"), b.path().join("f"));
+    let here = a.path().join("f");
+    let there = b.path().join("f");
     fs::write(&here, b"old content").expect("write");
     let writer = OpenOptions::new().read(true).write(true).open(&here).expect("open");
     let mut text = String::new();
@@ -102,7 +105,8 @@ fn a_mount_that_has_lost_a_lock_can_be_told_to_change_nothing_more() {
 #[test]
 fn a_file_is_not_cut_off_through_a_handle_that_lost_its_lease() {
     let Some((cluster, a, b)) = two("") else { return };
-    let (here, there) = (a.path().join("f"), b.path().join("f"));
+    let here = a.path().join("f");
+    let there = b.path().join("f");
     let writer = File::create(&here).expect("create");
     writer.write_all_at(b"old content", 0).expect("write");
     cluster.fence_all();
@@ -218,7 +222,8 @@ fn a_write_that_waits_for_a_change_of_the_mode_has_lost_its_lease_meanwhile() {
 fn what_the_kernel_gathered_under_a_lost_lease_overwrites_nothing() {
     let Some((cluster, a, b)) = two("writeback") else { return };
     for (name, is_used) in [("f", false), ("g", true)] {
-        let (here, there) = (a.path().join(name), b.path().join(name));
+        let here = a.path().join(name);
+        let there = b.path().join(name);
         File::create(&here).and_then(|file| file.write_all_at(&[1; 4096], 0).and(file.sync_all())).expect("write");
         let writer = OpenOptions::new().write(true).open(&here).expect("open");
         if is_used {
@@ -260,7 +265,8 @@ fn a_map_made_after_a_lost_lease_is_written_or_refused_when_an_older_handle_is_m
 #[test]
 fn a_file_open_here_shows_when_it_was_changed_there() {
     let Some((_cluster, a, b)) = two("") else { return };
-    let (here, there) = (a.path().join("f"), b.path().join("f"));
+    let here = a.path().join("f");
+    let there = b.path().join("f");
     fs::write(&here, b"mine").expect("write");
     let open = File::open(&here).expect("open");
     fs::write(&there, b"yours, and longer").expect("write there");
@@ -437,7 +443,9 @@ fn mounts_that_fight_over_files_never_read_what_is_outdated() {
 #[test]
 fn a_name_replaced_elsewhere_is_never_missing() {
     let Some((_cluster, a, b)) = two("") else { return };
-    let (new, name, there) = (a.path().join("f.t"), a.path().join("f"), b.path().join("f"));
+    let new = a.path().join("f.t");
+    let name = a.path().join("f");
+    let there = b.path().join("f");
     fs::write(&name, "0").expect("write");
     let mut seen = 0;
     for round in 1..8_u32 {
@@ -462,7 +470,8 @@ fn a_name_replaced_elsewhere_is_never_missing() {
 #[test]
 fn a_file_removed_elsewhere_stays_for_whoever_has_it_open() {
     let Some((_cluster, a, b)) = two("") else { return };
-    let (here, there) = (a.path().join("f"), b.path().join("f"));
+    let here = a.path().join("f");
+    let there = b.path().join("f");
     fs::write(&here, vec![7; 300_000]).expect("write");
     let reader = File::open(&there).expect("open");
     // Another mount takes the lease, so the one that reads holds nothing when the name goes.
@@ -488,7 +497,8 @@ fn a_file_removed_elsewhere_stays_for_whoever_has_it_open_since_an_earlier_sessi
     let Some((cluster, a, b)) = two("") else { return };
     // With a lease until the session ends, and without.
     for (name, is_taken) in [("f", false), ("g", true)] {
-        let (here, there) = (a.path().join(name), b.path().join(name));
+        let here = a.path().join(name);
+        let there = b.path().join(name);
         fs::write(&here, vec![7; 300_000]).expect("write");
         let reader = File::open(&there).expect("open");
         if is_taken {
@@ -510,7 +520,8 @@ fn a_file_open_here_outlives_its_name_while_the_metadata_servers_are_only_being_
     let Some((cluster, a, b)) = two("") else { return };
     cluster.delay_keeping();
     for (name, is_removed_here) in [("f", true), ("g", false)] {
-        let (here, there) = (a.path().join(name), b.path().join(name));
+        let here = a.path().join(name);
+        let there = b.path().join(name);
         fs::write(&there, vec![7; 300_000]).expect("write");
         let reader = File::open(&here).expect("open");
         cluster.end_sessions();
@@ -576,7 +587,8 @@ fn a_removed_file_is_freed_although_it_was_closed_during_an_open_that_failed() {
     let cluster = Cluster::start(11);
     let Some(a) = TestMount::new(&cluster, "lease-wait=1,threads=1") else { return };
     let b = TestMount::new(&cluster, "lease-wait=600,threads=1").expect("a second mount");
-    let (here, there) = (a.path().join("f"), b.path().join("f"));
+    let here = a.path().join("f");
+    let there = b.path().join("f");
     let inodes = cluster.inodes();
     fs::write(&here, b"text").expect("write");
     let reader = File::open(&here).expect("open");
@@ -609,10 +621,12 @@ fn pages_outlive_a_lease_only_until_the_next_open() {
 #[test]
 fn a_mount_that_reads_begins_to_write_without_closing() {
     let Some((_cluster, a, b)) = two("") else { return };
-    let (here, there) = (a.path().join("f"), b.path().join("f"));
+    let here = a.path().join("f");
+    let there = b.path().join("f");
     fs::write(&here, vec![1; 200_000]).expect("write");
     // Both have it open for reading, under leases they share, with pages cached.
-    let (reader, other) = (File::open(&here).expect("open"), File::open(&there).expect("open"));
+    let reader = File::open(&here).expect("open");
+    let other = File::open(&there).expect("open");
     let mut all = vec![0; 200_000];
     for file in [&reader, &other] {
         file.read_exact_at(&mut all, 0).expect("read");
@@ -633,7 +647,9 @@ fn a_mount_that_reads_begins_to_write_without_closing() {
 fn while_replaced(act: fn(&Path) -> io::Result<()>) -> io::Result<()> {
     let Some((_cluster, a, b)) = two("") else { return Ok(()) };
     (0..200).map(|number| format!("f{number}")).try_for_each(|name| {
-        let (target, temporary, seen) = (a.path().join(&name), a.path().join("new"), b.path().join(&name));
+        let target = a.path().join(&name);
+        let temporary = a.path().join("new");
+        let seen = b.path().join(&name);
         let replace = |round: u32| {
             fs::write(&temporary, format!("round {round}")).expect("write");
             fs::rename(&temporary, &target).expect("replace");

@@ -432,7 +432,8 @@ impl Backend for SessionBackend {
         if !self.world.keeps_late.get() || !matches!(request, MdsRequest::OpenHandle { .. }) {
             return self.world.serve(&self.session, request, done);
         }
-        let (world, session) = (Rc::clone(&self.world), Rc::clone(&self.session));
+        let world = Rc::clone(&self.world);
+        let session = Rc::clone(&self.session);
         tokio::task::spawn_local(async move {
             tokio::time::sleep(ASKED_AGAIN).await;
             world.serve(&session, request, done);
@@ -452,7 +453,8 @@ impl Backend for SessionBackend {
     }
 
     fn open(&self, volume: VolumeId, mode: LeaseMode, done: OpenDone) {
-        let (world, session) = (Rc::clone(&self.world), Rc::clone(&self.session));
+        let world = Rc::clone(&self.world);
+        let session = Rc::clone(&self.session);
         tokio::task::spawn_local(async move {
             let gave_up = world.gave_up.get();
             loop {
@@ -559,7 +561,8 @@ impl Volume for MemVolume {
     }
 
     fn submit(&self, op: BlockOp, done: BlockDone) {
-        let (volume, epoch) = (self.id, self.epoch);
+        let volume = self.id;
+        let epoch = self.epoch;
         let changes = !matches!(op, BlockOp::Read { .. } | BlockOp::Extents { .. } | BlockOp::Flush);
         if changes && let Some(waiting) = &mut *self.world.lacking.borrow_mut() {
             let world = Rc::clone(&self.world);
@@ -619,7 +622,8 @@ impl Content {
         let inside: Vec<u64> =
             self.blocks.range(offset / BLOCK..end.div_ceil(BLOCK)).map(|(block, _)| *block).collect();
         for block in inside {
-            let (start, stop) = (offset.max(block * BLOCK), end.min((block + 1) * BLOCK));
+            let start = offset.max(block * BLOCK);
+            let stop = end.min((block + 1) * BLOCK);
             if stop - start == BLOCK {
                 self.blocks.remove(&block);
             } else if let Some(bytes) = self.blocks.get_mut(&block) {
@@ -632,7 +636,8 @@ impl Content {
         let mut extents: Vec<Extent> = Vec::new();
         self.each(offset, len, |block, at, range| {
             let data = self.blocks.contains_key(&block);
-            let (offset, len) = (block * BLOCK + at as u64, range.len() as u64);
+            let offset = block * BLOCK + at as u64;
+            let len = range.len() as u64;
             match extents.last_mut() {
                 Some(last) if last.data == data => last.len += len,
                 _ => extents.push(Extent { offset, len, data }),

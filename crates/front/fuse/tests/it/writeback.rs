@@ -19,7 +19,8 @@ struct Shared {
 fn shared(first: &str) -> Option<Shared> {
     let cluster = Cluster::start(41);
     let mounts = [TestMount::new(&cluster, "writeback")?, TestMount::new(&cluster, "")?];
-    let (cached, other) = (mounts[0].path().join("f"), mounts[1].path().join("f"));
+    let cached = mounts[0].path().join("f");
+    let other = mounts[1].path().join("f");
     fs::write(&other, first).expect("write");
     assert_eq!(text(&cached), first);
     Some(Shared { cached, other, _mounts: mounts, cluster })

@@ -76,7 +76,6 @@ pub async fn accounts(handle: &Handle, user: Option<&str>) -> Result<Vec<Account
     }
 }
 
-/// Creates an account.
 pub async fn create_account(handle: &Handle, account: &Account) -> Result<AccountInfo, Error> {
     check(account)?;
     change(handle, |config| match config.accounts.insert(account.user.clone(), account.clone()) {

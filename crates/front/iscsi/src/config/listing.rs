@@ -115,15 +115,14 @@ pub async fn target(handle: &Handle, name: &str, count_space: bool) -> Result<Ta
 
 /// The names of the started targets that no running gateway offers.
 pub async fn unserved(store: &Store) -> Result<Vec<String>, Error> {
-    let (targets, ports) =
-        (read_all::<Target>(store, TARGETS).await?, cairn_target::ports(store, crate::PROTOCOL).await?);
+    let targets = read_all::<Target>(store, TARGETS).await?;
+    let ports = cairn_target::ports(store, crate::PROTOCOL).await?;
     let addresses: Vec<SocketAddr> =
         ports.into_iter().filter(|port| port.is_up).flat_map(|port| port.portals).collect();
     let is_unserved = |target: &Target| target.started && !addresses.iter().any(|it| target.is_offered_on(it));
     Ok(targets.into_values().filter(is_unserved).map(|target| target.name).collect())
 }
 
-/// One LUN.
 pub async fn lun(handle: &Handle, name: &str, number: u8) -> Result<LunInfo, Error> {
     let TargetInfo { name, luns, .. } = target(handle, name, false).await?;
     luns.into_iter().find(|it| it.lun == number).ok_or_else(|| not_found(format!("LUN {number} of target {name}")))
@@ -153,7 +152,8 @@ impl Gateways {
         let mut addresses = Vec::new();
         for (port, address) in self.ports.iter().flat_map(|port| port.portals.iter().map(move |it| (port, it))) {
             if target.is_offered_on(address) {
-                let (host, address) = (port.host.clone(), address.to_string());
+                let host = port.host.clone();
+                let address = address.to_string();
                 addresses.push(PortalInfo { gateway: port.id, host, address, up: port.is_up });
             }
         }

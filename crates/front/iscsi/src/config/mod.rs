@@ -116,7 +116,8 @@ async fn change_in<T>(
     scope: Scope<'_>,
     edit: impl Fn(&mut Configuration) -> Result<T, Error>,
 ) -> Result<T, Error> {
-    let (store, mut attempts) = (handle.store(), 0);
+    let store = handle.store();
+    let mut attempts = 0;
     let turn = CHANGE_TURN.lock().await;
     loop {
         let old = Configuration::read(&store, scope).await?;

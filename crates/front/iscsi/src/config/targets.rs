@@ -129,7 +129,8 @@ impl Configuration {
             |list: &[String]| list.iter().map(|it| it.parse().map_err(invalid)).collect::<Result<Vec<Allowed>, _>>();
         let target = self.target(name)?;
         if let Some(portals) = &edit.portals {
-            let (mut list, portals) = (None, portals.iter().map(|it| parse_portal(it)).collect::<Result<_, _>>()?);
+            let mut list = None;
+            let portals = portals.iter().map(|it| parse_portal(it)).collect::<Result<_, _>>()?;
             edit_list(&mut list, (portals, Vec::new(), false), "portals")?;
             target.portals = list.unwrap_or_default();
         }
@@ -265,9 +266,10 @@ pub async fn delete_target(handle: &Handle, name: &str, force: bool) -> Result<(
 }
 
 fn check_size(size: u64) -> Result<(), Error> {
-    match size > 0 && size.is_multiple_of(BLOCK_SIZE_U64) {
-        true => Ok(()),
-        false => Err(invalid(format!("the size of a LUN must be a positive multiple of {BLOCK_SIZE_U64} bytes"))),
+    if size > 0 && size.is_multiple_of(BLOCK_SIZE_U64) {
+        Ok(())
+    } else {
+        Err(invalid(format!("the size of a LUN must be a positive multiple of {BLOCK_SIZE_U64} bytes")))
     }
 }
 
@@ -280,7 +282,8 @@ pub async fn add_lun(handle: &Handle, name: &str, new: &NewLun) -> Result<u8, Er
             check_size(size)?;
             // No volume is created for a LUN that will be refused.
             let mut config = Configuration::read(&handle.store(), Scope::Target(name)).await?;
-            let (lun, target) = (config.free_lun(name, new.lun)?, config.target(name)?);
+            let lun = config.free_lun(name, new.lun)?;
+            let target = config.target(name)?;
             let name = volume.unwrap_or_else(|| format!("{}-lun{lun}", target.name));
             check_not_internal(&name, "exported")?;
             let named = Some(name.clone());
@@ -295,7 +298,8 @@ pub async fn add_lun(handle: &Handle, name: &str, new: &NewLun) -> Result<u8, Er
     let new = NewLun { sector_size: Some(sector_size(handle, &volume, new.sector_size).await?), ..new.clone() };
     // Nothing is recorded for a LUN that will be refused.
     Configuration::read(&handle.store(), Scope::All).await?.insert_lun(name, &volume, &new)?;
-    let (info, size) = (volume.clone(), new.sector_size.unwrap_or_default().to_string());
+    let info = volume.clone();
+    let size = new.sector_size.unwrap_or_default().to_string();
     let record = async move |local: Local| sectors::record(&local.cluster, &info, &size).await;
     handle.run(record).await.map_err(cairn_admin::Error::into_service)?;
     change(handle, |config| config.insert_lun(name, &volume, &new)).await
@@ -303,7 +307,8 @@ pub async fn add_lun(handle: &Handle, name: &str, new: &NewLun) -> Result<u8, Er
 
 /// The sector size for a new LUN.
 async fn sector_size(handle: &Handle, info: &VolumeInfo, wanted: Option<SectorFormat>) -> Result<SectorFormat, Error> {
-    let (info, wanted) = (info.clone(), wanted.map(|size| size.to_string()));
+    let info = info.clone();
+    let wanted = wanted.map(|size| size.to_string());
     let choose = async move |Local { cluster, .. }: Local| sectors::choose(&cluster, &info, wanted.as_deref()).await;
     handle.run(choose).await.map_err(cairn_admin::Error::into_service)?.parse().map_err(invalid)
 }
@@ -354,7 +359,8 @@ pub async fn delete_lun(handle: &Handle, name: &str, lun: u8) -> Result<(), Erro
 /// Makes sure that a started target of this name has the volume as LUN 1, and returns its IQN. A new target has no
 /// access rules, so it is offered only on loopback.
 pub async fn ensure_exported(handle: &Handle, name: &str, volume: &str) -> Result<String, Error> {
-    let (iqn, volume) = (iqn_of(handle, name, None).await?, find_volume(handle, volume.to_owned()).await?);
+    let iqn = iqn_of(handle, name, None).await?;
+    let volume = find_volume(handle, volume.to_owned()).await?;
     change(handle, |config| {
         if !config.targets.contains_key(name) {
             config.insert_target(name, &iqn)?;

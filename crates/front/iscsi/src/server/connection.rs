@@ -104,8 +104,8 @@ impl Connection {
 
     /// Serves the session, and returns when it has ended and none of its commands can take effect any more.
     pub async fn run(self: &Rc<Self>) {
-        let (who, is_normal) =
-            (format!("{:?} from {}", self.login.initiator, self.ends.peer), !self.target().is_empty());
+        let who = format!("{:?} from {}", self.login.initiator, self.ends.peer);
+        let is_normal = !self.target().is_empty();
         if is_normal {
             tracing::info!("{who} logged in to {}", self.target());
         }

@@ -56,7 +56,8 @@ impl TargetView for View<'_> {
 
 impl Connection {
     pub fn execute(self: &Rc<Self>, command: Command) {
-        let (tag, (lun, Plan { action, size })) = (command.tag, self.plan(&command));
+        let tag = command.tag;
+        let (lun, Plan { action, size }) = self.plan(&command);
         // The unit may reuse a buffer that nothing else refers to.
         drop(command);
         let connection = Rc::clone(self);

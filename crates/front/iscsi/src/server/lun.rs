@@ -9,7 +9,6 @@ use std::rc::Rc;
 /// A logical unit to serve.
 #[derive(Clone)]
 pub struct LunSpec {
-    /// Its volume.
     pub unit: Rc<dyn Unit>,
     /// Its sector sizes.
     pub format: SectorFormat,
@@ -25,7 +24,8 @@ impl Lun {
     /// From now on the unit's notices reach the sessions that see it.
     pub fn new(server: &Rc<Shared>, LunSpec { unit, format }: LunSpec) -> Rc<Self> {
         let lun = Rc::new(Self { identity: unit.identity(), unit, format });
-        let (server, weak) = (Rc::downgrade(server), Rc::downgrade(&lun));
+        let server = Rc::downgrade(server);
+        let weak = Rc::downgrade(&lun);
         lun.unit.watch(Box::new(move |notice| {
             let Some((server, lun)) = server.upgrade().zip(weak.upgrade()) else { return false };
             server.sessions().iter().for_each(|session| session.notice(&lun, notice));
@@ -44,7 +44,8 @@ impl Lun {
             SectorFormat::Emulated512 => (512, 4096),
             SectorFormat::Native4096 => (4096, 4096),
         };
-        let (size, read_only) = (self.unit.size(), self.unit.read_only());
+        let size = self.unit.size();
+        let read_only = self.unit.read_only();
         Disk { size, block_size, physical_block_size, read_only, identity: self.identity }
     }
 }

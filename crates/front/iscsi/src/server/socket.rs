@@ -80,7 +80,8 @@ impl Input {
         (self.start, self.end) = (0, self.end - self.start);
         let limit = if session.is_bulk() { INPUT_SIZE.min(self.end + BULK_READ_AHEAD) } else { INPUT_SIZE };
         let payload = if self.end == 0 { session.payload_mut() } else { &mut [] };
-        let (awaited, ahead) = (payload.len(), limit - self.end);
+        let awaited = payload.len();
+        let ahead = limit - self.end;
         let mut buffers = [IoSliceMut::new(payload), IoSliceMut::new(&mut self.bytes[self.end..limit])];
         let mut count = 0;
         let result = stream.try_io(Interest::READABLE, || {

@@ -137,7 +137,8 @@ fn with_server(limits: Limits, test: impl AsyncFnOnce(Fixture)) {
     tokio::task::LocalSet::new().block_on(&runtime, async {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let disk = Rc::new(Memory { bytes: RefCell::new(vec![0; 1 << 20]), ..Memory::default() });
-        let (server, unit) = (Server::new(1, Vec::new, limits), Rc::new(LocalUnit::new(disk.clone(), [1; 16], 1)));
+        let server = Server::new(1, Vec::new, limits);
+        let unit = Rc::new(LocalUnit::new(disk.clone(), [1; 16], 1));
         let fixture = Fixture { server: server.clone(), address: listener.local_addr().unwrap(), disk, unit };
         fixture.configure(Rules::default(), &[1]);
         tokio::task::spawn_local(async move { server.serve(listener).await });
@@ -195,7 +196,8 @@ fn test_unit_ready_reports_an_attention_that_was_on_its_way_from_another_gateway
 #[test]
 fn a_reset_waits_for_the_writes_of_other_initiators_and_tells_them() {
     with_server(Limits::default(), async |it| {
-        let (mut writer, mut other) = (it.initiator("iqn.a").await, it.initiator("iqn.b").await);
+        let mut writer = it.initiator("iqn.a").await;
+        let mut other = it.initiator("iqn.b").await;
         it.stall(&mut writer).await;
         manage(&mut other, 5, u32::MAX).await;
         assert_quiet(&mut other).await;
@@ -209,7 +211,8 @@ fn a_reset_waits_for_the_writes_of_other_initiators_and_tells_them() {
 #[test]
 fn a_new_session_begins_only_when_the_writes_of_the_old_one_have_ended() {
     with_server(Limits::default(), async |it| {
-        let (mut old, mut other) = (it.initiator("iqn.a").await, it.initiator("iqn.b").await);
+        let mut old = it.initiator("iqn.a").await;
+        let mut other = it.initiator("iqn.b").await;
         it.stall(&mut old).await;
         let mut new = Initiator::connect(it.address, "iqn.a", TARGET).await;
         assert!(old.receive().await.is_none());
@@ -237,7 +240,8 @@ fn a_write_that_is_read_after_its_initiator_hung_up_is_dropped() {
 #[test]
 fn a_logout_waits_for_writes_and_frees_the_memory() {
     with_server(Limits::default(), async |it| {
-        let (mut leaving, mut other) = (it.initiator("iqn.a").await, it.initiator("iqn.b").await);
+        let mut leaving = it.initiator("iqn.a").await;
+        let mut other = it.initiator("iqn.b").await;
         it.stall(&mut leaving).await;
         leaving.send(Header::new(IMMEDIATE | opcode::LOGOUT, FINAL, 5), &[]).await;
         assert_quiet(&mut other).await;
@@ -252,7 +256,8 @@ fn a_logout_waits_for_writes_and_frees_the_memory() {
 #[test]
 fn sessions_follow_the_configuration() {
     with_server(Limits::default(), async |it| {
-        let (mut first, mut second) = (it.initiator("iqn.a").await, it.initiator("iqn.b").await);
+        let mut first = it.initiator("iqn.a").await;
+        let mut second = it.initiator("iqn.b").await;
         it.disk.bytes.borrow_mut().resize(2 << 20, 0);
         it.unit.notify(&Notice::Resized);
         assert_eq!(first.command(1, &[0x25], &[]).await, Reply::Sense(0x6_2a09));
@@ -281,7 +286,8 @@ fn sessions_follow_the_configuration() {
 #[test]
 fn a_preempted_initiator_is_told_and_can_no_longer_write() {
     with_server(Limits::default(), async |it| {
-        let (mut first, mut second) = (it.initiator("iqn.a").await, it.initiator("iqn.b").await);
+        let mut first = it.initiator("iqn.a").await;
+        let mut second = it.initiator("iqn.b").await;
         assert_eq!([first.reserve_out(0, 0, 1).await, first.reserve_out(1, 1, 0).await], [GOOD, GOOD]);
         assert_eq!([second.reserve_out(0, 0, 2).await, second.reserve_out(5, 2, 1).await], [GOOD, GOOD]);
         assert_eq!(first.command(1, &one_block(WRITE, 0), &[1; 512]).await, Reply::Sense(0x6_2a05));
@@ -320,7 +326,8 @@ fn bad_connections_do_not_disturb_others() {
         garbage.read_to_end(&mut response).await.unwrap();
         assert_eq!(response[36..38], [0x02, 0x0b]);
 
-        let (mut oversized, _third) = (it.initiator("iqn.bad").await, it.initiator("iqn.third").await);
+        let mut oversized = it.initiator("iqn.bad").await;
+        let _third = it.initiator("iqn.third").await;
         assert_eq!(Initiator::log_in(it.address, "iqn.fourth", TARGET).await.err(), Some(0x0302));
         oversized.stream.write_all(&Header::new(opcode::COMMAND, FINAL, 9).with(4, 0xff_ffff).0).await.unwrap();
         assert_eq!(oversized.receive().await.unwrap().0.opcode(), opcode::REJECT);

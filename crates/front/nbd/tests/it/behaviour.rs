@@ -300,7 +300,8 @@ fn a_client_that_never_chooses_an_export_is_disconnected() {
 fn exports_come_and_go() {
     on_one_thread(async {
         let fixture = Fixture::start(MemDevice::new(MIB).answering(Answers::WhenReleased)).await;
-        let (exports, device) = (&fixture.exports, &fixture.device);
+        let exports = &fixture.exports;
+        let device = &fixture.device;
         let taken = exports.insert("disk", device.clone(), ExportOptions::default());
         assert_eq!(taken, Err(InsertError::Taken { name: "disk".into() }));
         exports.insert("more", Rc::new(MemDevice::new(4096)), ExportOptions::default()).unwrap();

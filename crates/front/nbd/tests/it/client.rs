@@ -43,7 +43,8 @@ impl Client {
     }
 
     pub(crate) fn request(kind: u16, flags: u16, cookie: u64, offset: u64, len: u32) -> Vec<u8> {
-        let (flags, kind) = (flags.to_be_bytes(), kind.to_be_bytes());
+        let flags = flags.to_be_bytes();
+        let kind = kind.to_be_bytes();
         let magic = 0x2560_9513u32.to_be_bytes();
         [&magic[..], &flags, &kind, &cookie.to_be_bytes(), &offset.to_be_bytes(), &len.to_be_bytes()].concat()
     }

@@ -104,7 +104,8 @@ impl State {
 
     fn persist(&mut self, offset: u64, len: u64) {
         let range = offset as usize..(offset + len) as usize;
-        let (data, durable) = (&self.data, &mut self.durable);
+        let data = &self.data;
+        let durable = &mut self.durable;
         durable[range.clone()].copy_from_slice(&data[range]);
     }
 

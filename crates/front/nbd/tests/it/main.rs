@@ -41,14 +41,16 @@ impl Fixture {
             ..ServerConfig::default()
         };
         adjust(&mut config);
-        let (exports, device) = (Exports::new(), Rc::new(device));
+        let exports = Exports::new();
+        let device = Rc::new(device);
         let options = ExportOptions { description: "a test disk".into(), ..ExportOptions::default() };
         exports.insert("disk", device.clone(), options).unwrap();
         let server = NbdServer::with_config(exports.clone(), config);
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let tcp = listener.local_addr().unwrap();
         let unix = UnixListener::bind(&socket).unwrap();
-        let (on_tcp, on_unix) = (server.clone(), server.clone());
+        let on_tcp = server.clone();
+        let on_unix = server.clone();
         tokio::task::spawn_local(async move { on_tcp.serve_tcp(listener).await });
         tokio::task::spawn_local(async move { on_unix.serve_unix(unix).await });
         Self { exports, server, device, tcp, socket, directory, notices }

@@ -98,7 +98,8 @@ fn nbdcopy_moves_an_image_in_and_out() {
         on_one_thread(async move {
             let image = image();
             let fixture = Fixture::start(MemDevice::new(image.len() as u64).answering(answers).without_log()).await;
-            let (source, target) = (fixture.directory.path().join("in"), fixture.directory.path().join("out"));
+            let source = fixture.directory.path().join("in");
+            let target = fixture.directory.path().join("out");
             std::fs::write(&source, &image).unwrap();
             run(&["nbdcopy", "--flush", path(&source), &fixture.tcp_uri()]).await;
             assert!(fixture.device.data() == image);
@@ -117,7 +118,8 @@ fn qemu_img_converts_in_and_out_and_maps() {
     on_one_thread(async {
         let image = image();
         let fixture = Fixture::start(MemDevice::new(image.len() as u64).without_log()).await;
-        let (source, target) = (fixture.directory.path().join("in"), fixture.directory.path().join("out"));
+        let source = fixture.directory.path().join("in");
+        let target = fixture.directory.path().join("out");
         std::fs::write(&source, &image).unwrap();
         let uri = fixture.unix_uri();
         run(&["qemu-img", "convert", "-n", "-f", "raw", "-O", "raw", path(&source), &uri]).await;
@@ -201,11 +203,13 @@ async fn certificates(directory: &Path) {
     let file = |name: &str| path(&directory.join(name)).to_owned();
     let new = ["openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes"];
     let days = ["-days", "2"];
-    let (authority, authority_key) = (file("ca-cert.pem"), file("ca-key.pem"));
+    let authority = file("ca-cert.pem");
+    let authority_key = file("ca-key.pem");
     let line = ["-subj", "/CN=cairn test", "-keyout", &authority_key, "-out", &authority];
     run(&[&new[..], &days, &line].concat()).await;
     for (role, names) in [("server", "DNS:localhost,IP:127.0.0.1"), ("client", "DNS:client")] {
-        let (certificate, key) = (file(&format!("{role}-cert.pem")), file(&format!("{role}-key.pem")));
+        let certificate = file(&format!("{role}-cert.pem"));
+        let key = file(&format!("{role}-key.pem"));
         let names = format!("subjectAltName={names}");
         let signed = ["-CA", &authority, "-CAkey", &authority_key, "-addext", &names, "-addext"];
         let rest = ["basicConstraints=CA:FALSE", "-subj", "/CN=localhost", "-keyout", &key, "-out", &certificate];
@@ -249,7 +253,8 @@ fn libnbd_copies_over_tls_and_is_refused_without() {
     on_one_thread(async {
         let (fixture, certificates) = with_tls(true, true).await;
         let image = image();
-        let (source, target) = (fixture.directory.path().join("in"), fixture.directory.path().join("out"));
+        let source = fixture.directory.path().join("in");
+        let target = fixture.directory.path().join("out");
         std::fs::write(&source, &image).unwrap();
         let port = fixture.tcp.port();
         let uri = format!("nbds://localhost:{port}/disk?tls-certificates={}", certificates.path().display());
@@ -307,7 +312,9 @@ fn bench() {
                 ("read", "1m", 8),
                 ("write", "1m", 8),
             ] {
-                let (uri, rw, bs) = (format!("--uri={uri}"), format!("--rw={rw}"), format!("--bs={bs}"));
+                let uri = format!("--uri={uri}");
+                let rw = format!("--rw={rw}");
+                let bs = format!("--bs={bs}");
                 let depth = format!("--iodepth={depth}");
                 let job =
                     ["fio", "--name=b", "--ioengine=nbd", "--size=256m", "--time_based", "--runtime=3", "--thread"];

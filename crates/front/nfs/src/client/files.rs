@@ -30,10 +30,15 @@ impl Attributes {
             return Err(Error::Malformed("an attribute is missing"));
         }
         let mut values = Reply::new(reply.opaque()?.to_vec());
-        let (kind, change, size, _fsid) = (values.u32()?, values.u64()?, values.u64()?, values.take(16)?);
-        let (file_id, [mode, _links]) = (values.u64()?, values.words()?);
+        let kind = values.u32()?;
+        let change = values.u64()?;
+        let size = values.u64()?;
+        let _fsid = values.take(16)?;
+        let file_id = values.u64()?;
+        let [mode, _links] = values.words()?;
         let mut text = || values.opaque().map(|bytes| String::from_utf8_lossy(bytes).into_owned());
-        let (owner, group) = (text()?, text()?);
+        let owner = text()?;
+        let group = text()?;
         // The device, the space used, three times and `mounted_on_fileid`.
         values.take(8 + 8 + 3 * 12 + 8)?;
         reply.end(values.end(Self { kind, change, size, file_id, mode, owner, group })?)
@@ -121,7 +126,8 @@ impl<T: Transport> Client<T> {
 
     /// Opens the file again after the server has restarted. Its locks are reclaimed separately.
     pub async fn reclaim_open(&self, file: &File) -> Result<()> {
-        let (how, claim_previous) = (Open { create: None, ..file.how }, [1u32, 0]);
+        let how = Open { create: None, ..file.how };
+        let claim_previous = [1u32, 0];
         let opened = self.finish_open(self.begin_open(&file.handle, how).with(&[&claim_previous]), how).await?;
         file.state.set(opened.state.get());
         file.lock_state.set(None);
@@ -146,7 +152,8 @@ impl<T: Transport> Client<T> {
     pub async fn read(&self, file: &File, offset: u64, size: u32) -> Result<(Vec<u8>, bool)> {
         let call = self.at(&file.handle, false).op(op::READ, &[&file.io_state(), &offset, &size]);
         let mut reply = self.send_at(call).await?;
-        let (is_end, data) = (reply.op(op::READ)?.u32()? != 0, reply.opaque()?.to_vec());
+        let is_end = reply.op(op::READ)?.u32()? != 0;
+        let data = reply.opaque()?.to_vec();
         reply.end((data, is_end))
     }
 
@@ -155,7 +162,8 @@ impl<T: Transport> Client<T> {
         let stability = 2 * u32::from(is_stable);
         let call = self.at(&file.handle, true).op(op::WRITE, &[&file.io_state(), &offset, &stability, &data]);
         let mut reply = self.send_at(call.op(op::GETATTR, &[&CACHE_BITMAP])).await?;
-        let ([size, committed], verifier) = (reply.op(op::WRITE)?.words()?, reply.bytes()?);
+        let [size, committed] = reply.op(op::WRITE)?.words()?;
+        let verifier = reply.bytes()?;
         if size as usize != data.len() || committed < stability {
             return Err(Error::Malformed("a write is short, or less stable than was asked"));
         }
@@ -198,7 +206,8 @@ impl<T: Transport> Client<T> {
         let call = call.op(op::GETFH, &[]).op(op::ACCESS, &[&0x2du32]).op(op::GETATTR, &[&INODE_BITMAP]);
         let mut reply = self.send_at(call).await?;
         let state = Cell::new(reply.op(op::OPEN)?.bytes()?);
-        let (_change_info_and_flags, _attributes_set) = (reply.words::<6>()?, reply.list()?);
+        let _change_info_and_flags = reply.words::<6>()?;
+        let _attributes_set = reply.list()?;
         match reply.u32()? {
             0 => {}
             // OPEN_DELEGATE_NONE_EXT. Two of its reasons are followed by a flag.

@@ -38,7 +38,9 @@ impl<T: Transport> Client<T> {
         let mut reply = self.send_at(call.with(&[&self.id(), &[4, file.how.owner]])).await?;
         match reply.op(op::LOCKT) {
             Err(Error::Status(status::DENIED)) => {
-                let (offset, length, kind) = (reply.u64()?, reply.u64()?, reply.u32()?);
+                let offset = reply.u64()?;
+                let length = reply.u64()?;
+                let kind = reply.u32()?;
                 let _owner = (reply.u64()?, reply.opaque()?);
                 reply.end(Some(Lock { is_exclusive: kind % 2 == 0, offset, length }))
             }
@@ -87,7 +89,8 @@ impl Notification {
         let [1, _, 2, CB_SEQUENCE] = call.words()? else { return Err(OTHER) };
         let session: [u8; 16] = call.bytes()?;
         let [sequence, 0, _, _, 0, CB_NOTIFY_LOCK] = call.words()? else { return Err(OTHER) };
-        let (handle, client_id) = (call.opaque()?.to_vec(), call.u64()?);
+        let handle = call.opaque()?.to_vec();
+        let client_id = call.u64()?;
         let [4, owner] = call.words()? else { return Err(OTHER) };
         let reply = Call(Vec::new()).with(&[&[xid, 1, 0, 0, 0, 0, 0], &tag, &[2, CB_SEQUENCE, 0], &session]);
         call.end((Self { handle, client_id, owner }, reply.with(&[&[sequence, 0, 0, 0, CB_NOTIFY_LOCK, 0]]).0))

@@ -91,9 +91,12 @@ impl<T: Transport> Client<T> {
         }
         let call = self.sessionless().op(op::EXCHANGE_ID, &[&self.boot, &self.name.as_str(), &[0u32; 3]]);
         let mut reply = self.exchange(&call).await?;
-        let (id, [sequence, flags]) = (reply.op(op::EXCHANGE_ID)?.u64()?, reply.words()?);
+        let id = reply.op(op::EXCHANGE_ID)?.u64()?;
+        let [sequence, flags] = reply.words()?;
         let fore = [0, RECORD_SIZE_MAX, RECORD_SIZE_MAX, 4096, 16, SLOTS_MAX, 0];
-        let (back, with_back_channel, auth_none) = ([0u32, 4096, 4096, 0, 2, 1, 0], 2u32, [1u32, 0]);
+        let back = [0u32, 4096, 4096, 0, 2, 1, 0];
+        let with_back_channel = 2u32;
+        let auth_none = [1u32, 0];
         let call = self.sessionless().op(op::CREATE_SESSION, &[&id, &sequence, &with_back_channel, &fore, &back]);
         let mut reply = self.exchange(&call.with(&[&CALLBACK_PROGRAM, &auth_none])).await?;
         self.session.set(reply.op(op::CREATE_SESSION)?.bytes()?);
@@ -137,7 +140,8 @@ impl<T: Transport> Client<T> {
 
     /// Sends a compound on a free slot, and returns the results after that of SEQUENCE.
     pub async fn send(&self, mut compound: Compound) -> Result<Reply> {
-        let (session, (slot, sequence)) = (self.session.get(), self.slots.borrow_mut().pop().ok_or(Error::NoSlot)?);
+        let session = self.session.get();
+        let (slot, sequence) = self.slots.borrow_mut().pop().ok_or(Error::NoSlot)?;
         let arguments = Call(Vec::new()).with(&[&session, &sequence, &slot]).0;
         compound.call.0[compound.count_offset + 8..][..SLOT_ARGUMENTS_SIZE].copy_from_slice(&arguments);
         let (mut reply, was_repeated) = self.repeat(&compound).await?;

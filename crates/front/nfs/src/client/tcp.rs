@@ -28,7 +28,8 @@ impl Tcp {
     pub async fn connect(server: SocketAddr) -> io::Result<Self> {
         let stream = TcpStream::connect(server).await?;
         stream.set_nodelay(true)?;
-        let ((input, output), (called, callbacks)) = (stream.into_split(), mpsc::channel(CALLBACKS_MAX));
+        let (input, output) = stream.into_split();
+        let (called, callbacks) = mpsc::channel(CALLBACKS_MAX);
         let pending = Arc::new(Mutex::new(Some(BTreeMap::new())));
         let tcp = Self { output: output.into(), pending: Arc::clone(&pending), callbacks: callbacks.into() };
         tokio::spawn(async move {
@@ -54,7 +55,8 @@ impl Tcp {
     }
 
     async fn send(&self, record: &[u8]) -> io::Result<()> {
-        let (mark, mut output) = ((LAST_FRAGMENT | record.len() as u32).to_be_bytes(), self.output.lock().await);
+        let mark = (LAST_FRAGMENT | record.len() as u32).to_be_bytes();
+        let mut output = self.output.lock().await;
         let sent = output.write_vectored(&[IoSlice::new(&mark), IoSlice::new(record)]).await?;
         output.write_all(&mark[sent.min(4)..]).await?;
         output.write_all(&record[sent.saturating_sub(4)..]).await

@@ -175,10 +175,12 @@ fn a_rename_does_not_go_on_in_the_next_session() {
 
 #[test]
 fn no_other_change_goes_on_in_the_next_session() {
-    let (root, file) = (handle(InodeId::ROOT), handle(FILE));
+    let root = handle(InodeId::ROOT);
+    let file = handle(FILE);
     let new = |procedure: NFS_PROGRAM| Call::new(1, [PROGRAM, 3, procedure as u32], 0);
     // Mode, owner, group, size and both times, each behind a flag.
-    let (no_attributes, new_owner) = ([0u32; 6], [0u32, 1, 1000, 0, 0, 0, 0]);
+    let no_attributes = [0u32; 6];
+    let new_owner = [0u32, 1, 1000, 0, 0, 0, 0];
     check(async |client| call(client, NFS_PROGRAM::NFSPROC3_RMDIR, &["lock"]).await);
     check(async |client| send(client, new(NFS_PROGRAM::NFSPROC3_MKDIR).with(&[&root, &"lock", &no_attributes])).await);
     check(async |client| send(client, new(NFS_PROGRAM::NFSPROC3_LINK).with(&[&file, &root, &"lock"])).await);
@@ -194,9 +196,11 @@ fn a_create_commits_its_inherited_acls_and_its_verifier_with_its_name() {
     let xattr = |kind: &str| (format!("system.posix_acl_{kind}").into_bytes(), acl.clone());
     let test = async {
         let cluster = Rc::new(Cluster { default_acl: Some(acl.clone()), ..Cluster::default() });
-        let (client, root) = (connect(Rc::clone(&cluster)).await, handle(InodeId::ROOT));
+        let client = connect(Rc::clone(&cluster)).await;
+        let root = handle(InodeId::ROOT);
         let new = |procedure: NFS_PROGRAM| Call::new(1, [PROGRAM, 3, procedure as u32], 0).with(&[&root, &"new"]);
-        let (mode, exclusive) = ([1u32, 0o777, 0, 0, 0, 0, 0], [2u32, 5, 6]);
+        let mode = [1u32, 0o777, 0, 0, 0, 0, 0];
+        let exclusive = [2u32, 5, 6];
         send(&client, new(NFS_PROGRAM::NFSPROC3_MKDIR).with(&[&mode])).await.unwrap_err();
         send(&client, new(NFS_PROGRAM::NFSPROC3_CREATE).with(&[&exclusive])).await.unwrap_err();
         let directory = Presets { xattrs: vec![xattr("default"), xattr("access")], times_ns: None };

@@ -50,7 +50,10 @@ impl From<sattr3> for Wanted {
             set_mtime::SET_TO_SERVER_TIME => Some(Time::Now),
             set_mtime::SET_TO_CLIENT_TIME(time) => Some(Time::At(time_ns(time))),
         };
-        let (mode, uid, gid, size) = (option(set.mode), option(set.uid), option(set.gid), option(set.size));
+        let mode = option(set.mode);
+        let uid = option(set.uid);
+        let gid = option(set.gid);
+        let size = option(set.size);
         Self { mode, umask: 0, uid, gid, size, atime, mtime }
     }
 }
@@ -122,7 +125,8 @@ impl Session<'_> {
     }
 
     pub(super) async fn setattr(&self, object: &Attr, arguments: &mut Reader<'_>) -> Outcome {
-        let (wanted, guard): (sattr3, sattrguard3) = (arguments.fixed()?, arguments.fixed()?);
+        let wanted: sattr3 = arguments.fixed()?;
+        let guard: sattrguard3 = arguments.fixed()?;
         if option(guard).is_some_and(|ctime| ctime != time(object.ctime_ns)) {
             return Err(nfsstat3::NFS3ERR_NOT_SYNC.into());
         }
@@ -135,7 +139,8 @@ impl Session<'_> {
         let Wanted { uid, gid, size, .. } = wanted;
         let mode = wanted.mode.filter(|_| object.kind != InodeKind::Symlink);
         let mode = mode.map(|mode| self.permitted_mode(mode, gid.unwrap_or(object.gid)));
-        let (times, now) = ([wanted.atime, wanted.mtime], wall_ns());
+        let times = [wanted.atime, wanted.mtime];
+        let now = wall_ns();
         let [atime_ns, mtime_ns] = times.map(|time| time.map(|time| if let Time::At(ns) = time { ns } else { now }));
         let is_time_given = times.iter().any(|time| matches!(time, Some(Time::At(_))));
         let needs_root = uid.is_some_and(|uid| uid != object.uid)

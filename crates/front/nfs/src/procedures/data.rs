@@ -26,16 +26,19 @@ impl Session<'_> {
     }
 
     pub(super) async fn read(&self, file: &Attr, arguments: &mut Reader<'_>) -> Outcome {
-        let (offset, wanted): (u64, u32) = (arguments.fixed()?, arguments.fixed::<u32>()?.min(IO_SIZE_MAX));
+        let offset: u64 = arguments.fixed()?;
+        let wanted: u32 = arguments.fixed::<u32>()?.min(IO_SIZE_MAX);
         let data = join(self.read_data(file, offset, wanted).await?);
-        let (attr, count) = (self.attr(file.inode).await?, data.len() as u32);
+        let attr = self.attr(file.inode).await?;
+        let count = data.len() as u32;
         let eof = count < wanted || offset.saturating_add(count.into()) >= attr.size;
         succeeded(READ3resok { file_attributes: self.known(&attr), count, eof, data: Opaque::borrowed(&data) })
     }
 
     pub(super) async fn write(&self, file: &Attr, arguments: &mut Reader<'_>) -> Outcome {
-        let (offset, count, committed): (u64, u32, stable_how) =
-            (arguments.fixed()?, arguments.fixed()?, arguments.fixed()?);
+        let offset: u64 = arguments.fixed()?;
+        let count: u32 = arguments.fixed()?;
+        let committed: stable_how = arguments.fixed()?;
         let data = arguments.opaque()?.get(..count as usize).ok_or(Errno::EINVAL)?;
         let (count, verf) = self.write_data(file, offset, Buf::copy_from(data), committed).await?;
         succeeded(WRITE3resok { file_wcc: self.changed(file.inode).await, count, committed, verf })

@@ -60,20 +60,25 @@ impl Session<'_> {
     }
 
     pub(super) async fn readdir(&self, directory: &Attr, arguments: &mut Reader<'_>) -> Outcome {
-        let (cookie, _verifier, size): (u64, u64, u32) = (arguments.fixed()?, arguments.fixed()?, arguments.fixed()?);
+        let cookie: u64 = arguments.fixed()?;
+        let _verifier: u64 = arguments.fixed()?;
+        let size: u32 = arguments.fixed()?;
         let entry = |line: Line| entry3 {
             fileid: self.export.numbering.file_id(self.files, &line),
             name: line.name.into(),
             cookie: line.position,
         };
         let (entries, eof) = self.list(directory, (cookie, size), false, entry).await?;
-        let (dir_attributes, cookieverf) = (self.known(directory), cookieverf3::default());
+        let dir_attributes = self.known(directory);
+        let cookieverf = cookieverf3::default();
         succeeded(READDIR3resok { dir_attributes, cookieverf, reply: dirlist3 { entries, eof } })
     }
 
     pub(super) async fn readdirplus(&self, directory: &Attr, arguments: &mut Reader<'_>) -> Outcome {
-        let (cookie, _verifier): (u64, u64) = (arguments.fixed()?, arguments.fixed()?);
-        let (_names_size, size): (u32, u32) = (arguments.fixed()?, arguments.fixed()?);
+        let cookie: u64 = arguments.fixed()?;
+        let _verifier: u64 = arguments.fixed()?;
+        let _names_size: u32 = arguments.fixed()?;
+        let size: u32 = arguments.fixed()?;
         // A handle would let the caller past a directory that it may list but not search.
         let attributes = self.may(directory, EXECUTE).await?;
         let entry = |line: Line| {
@@ -87,7 +92,8 @@ impl Session<'_> {
             }
         };
         let (entries, eof) = self.list(directory, (cookie, size), attributes, entry).await?;
-        let (dir_attributes, cookieverf) = (self.known(directory), cookieverf3::default());
+        let dir_attributes = self.known(directory);
+        let cookieverf = cookieverf3::default();
         succeeded(READDIRPLUS3resok { dir_attributes, cookieverf, reply: dirlistplus3 { entries, eof } })
     }
 }

@@ -92,7 +92,8 @@ async fn dispatch(state: &State, client: SocketAddr, procedure: NFS_PROGRAM, cal
         return Err(nfsstat3::NFS3ERR_ACCES.into());
     }
     let session = Session::new(state, export, &user);
-    let (object, arguments) = (&session.object(handle).await?, &mut arguments);
+    let object = &session.object(handle).await?;
+    let arguments = &mut arguments;
     // The file logic answers a rename out of a snapshot so that the client copies instead.
     let is_frozen = is_in_snapshot(object.inode) && procedure != NFSPROC3_RENAME;
     if (session.export.read_only || is_frozen) && changes(procedure) {

@@ -43,7 +43,8 @@ impl Session<'_> {
 
     pub(super) async fn lookup(&self, directory: &Attr, arguments: &mut Reader<'_>) -> Outcome {
         let found = self.find(directory, arguments.opaque()?).await?;
-        let (obj_attributes, dir_attributes) = (self.known(&found), self.known(directory));
+        let obj_attributes = self.known(&found);
+        let dir_attributes = self.known(directory);
         succeeded(LOOKUP3resok { object: self.handle(found.inode), obj_attributes, dir_attributes })
     }
 
@@ -70,7 +71,9 @@ impl Session<'_> {
         let mode = wanted.mode.unwrap_or(if kind == InodeKind::Directory { 0o700 } else { 0o600 });
         let node =
             NewNode { kind, mode: self.permitted_mode(mode, group), uid: self.user.uid, gid: self.user.gid, rdev };
-        let (parent, name, node) = (directory.inode, name.to_vec(), (node, wanted.umask));
+        let parent = directory.inode;
+        let name = name.to_vec();
+        let node = (node, wanted.umask);
         let files = self.changing()?;
         if kind != InodeKind::File {
             return Ok(completion(|done| files.make_node_inheriting((parent, name), node, done)).await?.attr);
@@ -98,7 +101,8 @@ impl Session<'_> {
     /// CREATE, MKDIR, SYMLINK and MKNOD have the same result.
     async fn created(&self, directory: &Attr, new: Attr, wanted: Wanted) -> Outcome {
         let attr = self.initialize(new, wanted).await?;
-        let (obj, obj_attributes) = (Nfs3Option::Some(self.handle(attr.inode)), self.known(&attr));
+        let obj = Nfs3Option::Some(self.handle(attr.inode));
+        let obj_attributes = self.known(&attr);
         succeeded(CREATE3resok { obj, obj_attributes, dir_wcc: self.changed(directory.inode).await })
     }
 
@@ -127,8 +131,10 @@ impl Session<'_> {
     }
 
     pub(super) async fn create(&self, directory: &Attr, arguments: &mut Reader<'_>) -> Outcome {
-        let (name, how): (_, createhow3) = (arguments.opaque()?, arguments.fixed()?);
-        let (may_exist, nothing) = (matches!(how, createhow3::UNCHECKED(_)), Wanted::default());
+        let name = arguments.opaque()?;
+        let how: createhow3 = arguments.fixed()?;
+        let may_exist = matches!(how, createhow3::UNCHECKED(_));
+        let nothing = Wanted::default();
         let (file, wanted) = match how {
             createhow3::GUARDED(wanted) | createhow3::UNCHECKED(wanted) => {
                 let wanted = Wanted::from(wanted);
@@ -148,7 +154,8 @@ impl Session<'_> {
     }
 
     pub(super) async fn mkdir(&self, directory: &Attr, arguments: &mut Reader<'_>) -> Outcome {
-        let (name, wanted) = (arguments.opaque()?, arguments.fixed::<sattr3>()?.into());
+        let name = arguments.opaque()?;
+        let wanted = arguments.fixed::<sattr3>()?.into();
         let new = self.make(directory, name, (InodeKind::Directory, 0), &wanted).await?;
         self.created(directory, new, wanted).await
     }
@@ -158,19 +165,24 @@ impl Session<'_> {
             return Err(Errno::EINVAL.into());
         }
         self.require_in_directory(directory, WRITE | EXECUTE).await?;
-        let (name, target, uid, gid) = (name.to_vec(), target.to_vec(), self.user.uid, self.user.gid);
+        let name = name.to_vec();
+        let target = target.to_vec();
+        let uid = self.user.uid;
+        let gid = self.user.gid;
         let files = self.changing()?;
         Ok(completion(|done| files.symlink(directory.inode, name, target, uid, gid, done)).await?.attr)
     }
 
     pub(super) async fn symlink(&self, directory: &Attr, arguments: &mut Reader<'_>) -> Outcome {
-        let (name, wanted): (_, sattr3) = (arguments.opaque()?, arguments.fixed()?);
+        let name = arguments.opaque()?;
+        let wanted: sattr3 = arguments.fixed()?;
         let new = self.make_symlink(directory, name, arguments.opaque()?).await?;
         self.created(directory, new, wanted.into()).await
     }
 
     pub(super) async fn mknod(&self, directory: &Attr, arguments: &mut Reader<'_>) -> Outcome {
-        let (name, what): (_, mknoddata3) = (arguments.opaque()?, arguments.fixed()?);
+        let name = arguments.opaque()?;
+        let what: mknoddata3 = arguments.fixed()?;
         let (kind, rdev, wanted) = match what {
             mknoddata3::NF3CHR(_) | mknoddata3::NF3BLK(_) if !self.is_root() => return Err(Errno::EPERM.into()),
             mknoddata3::NF3CHR(it) => (InodeKind::CharDevice, device_number(&it.spec), it.dev_attributes),
@@ -210,7 +222,9 @@ impl Session<'_> {
     }
 
     pub(super) async fn rename(&self, from: &Attr, arguments: &mut Reader<'_>) -> Outcome {
-        let (name, to, new_name) = (arguments.opaque()?, self.other_object(arguments).await?, arguments.opaque()?);
+        let name = arguments.opaque()?;
+        let to = self.other_object(arguments).await?;
+        let new_name = arguments.opaque()?;
         self.move_entry((from, name), (&to, new_name)).await?;
         let (fromdir_wcc, todir_wcc) = futures::join!(self.changed(from.inode), self.changed(to.inode));
         succeeded(RENAME3resok { fromdir_wcc, todir_wcc })
@@ -223,14 +237,16 @@ impl Session<'_> {
         if moved.kind == InodeKind::Directory && from.inode != to.inode {
             self.require(&moved, WRITE).await?;
         }
-        let (old, new) = ((from.inode, name.to_vec()), (to.inode, new_name.to_vec()));
+        let old = (from.inode, name.to_vec());
+        let new = (to.inode, new_name.to_vec());
         let files = self.changing()?;
         completion(|done| files.rename(old, new, RenameMode::Replace, done)).await?;
         Ok(moved.inode)
     }
 
     pub(super) async fn link(&self, file: &Attr, arguments: &mut Reader<'_>) -> Outcome {
-        let (directory, name) = (self.other_object(arguments).await?, arguments.opaque()?.to_vec());
+        let directory = self.other_object(arguments).await?;
+        let name = arguments.opaque()?.to_vec();
         self.require_in_directory(&directory, WRITE | EXECUTE).await?;
         let files = self.changing()?;
         let linked = completion(|done| files.link(file.inode, directory.inode, name, done)).await?;

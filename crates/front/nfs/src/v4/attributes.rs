@@ -67,7 +67,8 @@ impl Subject<'_> {
     }
 
     fn write_one(&self, attribute: Bitmap, out: &mut Writer) {
-        let (attr, space) = (self.attr, |part: fn(&Space) -> u64| self.space.map_or(0, part));
+        let attr = self.attr;
+        let space = |part: fn(&Space) -> u64| self.space.map_or(0, part);
         match attribute {
             SUPPORTED_ATTRS => out.bitmap(supported(self.minor)),
             SUPPATTR_EXCLCREAT => out.bitmap(supported(self.minor) & OF_EXCLUSIVE_CREATE),
@@ -108,7 +109,8 @@ impl Subject<'_> {
 
 /// Stored times are signed.
 fn write_time(out: &mut Writer, ns: u64) -> &mut Writer {
-    let (ns, unit) = (ns as i64, NS_PER_SECOND as i64);
+    let ns = ns as i64;
+    let unit = NS_PER_SECOND as i64;
     out.u64(ns.div_euclid(unit) as u64).u32(ns.rem_euclid(unit) as u32)
 }
 
@@ -116,7 +118,8 @@ fn read_time(values: &mut Reader<'_>) -> Outcome<Time> {
     if !values.bool()? {
         return Ok(Time::Now);
     }
-    let (seconds, ns) = (values.u64()? as i64, values.u32()?);
+    let seconds = values.u64()? as i64;
+    let ns = values.u32()?;
     require(u64::from(ns) < NS_PER_SECOND, Status::INVAL)?;
     Ok(Time::At(seconds.saturating_mul(NS_PER_SECOND as i64).saturating_add(ns.into()) as u64))
 }
@@ -128,7 +131,8 @@ fn read_id(values: &mut Reader<'_>) -> Outcome<u32> {
 
 /// Reads the attributes that a client sets, and says which they are.
 pub(super) fn read_wanted(arguments: &mut Reader<'_>, minor: u32) -> Outcome<(Wanted, Bitmap)> {
-    let (bitmap, values) = (arguments.bitmap()?, &mut Reader(arguments.opaque()?));
+    let bitmap = arguments.bitmap()?;
+    let values = &mut Reader(arguments.opaque()?);
     require(bitmap & !supported(minor) == 0, Status::ATTRNOTSUPP)?;
     let mut wanted = Wanted::default();
     for attribute in each(bitmap) {

@@ -140,7 +140,8 @@ impl BackChannel {
     fn send(&mut self, last_xid: &mut u32) {
         let (Some(peer), Some(waiter), None) = (&self.peer, self.queue.front(), self.sent) else { return };
         *last_xid = last_xid.wrapping_add(1);
-        let (mut call, (flavor, credential)) = (Writer::default(), &self.target.credential);
+        let mut call = Writer::default();
+        let (flavor, credential) = &self.target.credential;
         call.gap();
         // A call of RPC version 2 to CB_COMPOUND of the program's version 1.
         call.u32(*last_xid).u32(0).u32(2).u32(self.target.program).u32(1).u32(1);
@@ -156,9 +157,14 @@ impl BackChannel {
 
 /// The status of CB_SEQUENCE in a reply, after its transaction id.
 fn sequence_status(mut reply: Reader<'_>) -> Outcome<Status> {
-    let (_kind, denied, _verifier, failed) =
-        (reply.u32()?, reply.u32()?, (reply.u32()?, reply.opaque()?), reply.u32()?);
-    let (_status, _tag, _count, operation) = (reply.u32()?, reply.opaque()?, reply.u32()?, reply.u32()?);
+    let _kind = reply.u32()?;
+    let denied = reply.u32()?;
+    let _verifier = (reply.u32()?, reply.opaque()?);
+    let failed = reply.u32()?;
+    let _status = reply.u32()?;
+    let _tag = reply.opaque()?;
+    let _count = reply.u32()?;
+    let operation = reply.u32()?;
     require((denied, failed, operation) == (0, 0, CB_SEQUENCE), Status::BADXDR)?;
     reply.u32().map(Status)
 }

@@ -63,7 +63,8 @@ pub(crate) async fn answer(server: &State, peer: &Peer, xid: u32, size: usize, c
     };
     let mut out = Writer(rpc::reply(xid, Ok(Vec::new())));
     out.0.reserve(REPLY_SIZE_USUAL);
-    let (start, count_gap) = (out.gap(), out.opaque(tag).gap());
+    let start = out.gap();
+    let count_gap = out.opaque(tag).gap();
     let mut compound = Compound {
         server,
         service: &server.v4,
@@ -102,7 +103,8 @@ impl<'a> Compound<'a> {
     async fn step(&mut self) -> Status {
         let read = self.arguments.u32();
         let code = read.ok().filter(|code| opcode::is_legal(*code, self.minor)).unwrap_or(opcode::ILLEGAL);
-        let (gap, losses) = (self.out.u32(code).gap(), self.server.files.write_losses.get());
+        let gap = self.out.u32(code).gap();
+        let losses = self.server.files.write_losses.get();
         let outcome = match read.and_then(|_| self.check_position(code)) {
             Ok(()) => self.run(code).await,
             refused => refused,

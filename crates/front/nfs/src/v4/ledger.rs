@@ -82,7 +82,8 @@ impl End {
             Self::ShutOut => ("NFS-1001", "lost its locks in an export that no longer admits it"),
             _ => return batch,
         };
-        let (ClientRecord { name, address, .. }, server) = (client, &server.0);
+        let ClientRecord { name, address, .. } = client;
+        let server = &server.0;
         let text = format!("the NFS client {address} (\"{name:.EVENT_NAME_SIZE_MAX$}\") of the server {server} {what}");
         batch.event(Severity::Warning, code, text)
     }
@@ -174,7 +175,8 @@ impl Ledger {
         let _alone = self.saving_client.lock().await;
         let Some((departure, record)) = pending() else { return Ok(()) };
         if let Some(term) = self.term()? {
-            let (batch, key) = (term.leadership.batch(), term.keys.client(client));
+            let batch = term.leadership.batch();
+            let key = term.keys.client(client);
             let mut batch = if let Some(record) = &record { batch.put(key, record) } else { batch.delete(key) };
             if let Some(it) = &departure {
                 batch = it.end.report(batch, &term.keys, &it.record, it.had_locks);
@@ -228,7 +230,8 @@ impl FileTurn<'_> {
     /// Stores a record, unless another excludes one of the spans that it has `added`.
     pub async fn store(&mut self, client: ClientKey, new: &Holdings, added: &[Span]) -> Result<Option<Denial>, Error> {
         let Some(term) = self.term.clone() else { return Ok(None) };
-        let (key, guard) = (term.keys.holdings(self.inode, client), self.inode.0 % GUARD_COUNT);
+        let key = term.keys.holdings(self.inode, client);
+        let guard = self.inode.0 % GUARD_COUNT;
         let batch = term.leadership.batch();
         let batch = if new.is_empty() { batch.delete(key) } else { batch.put(key, new) };
         let mut attempts = 0;

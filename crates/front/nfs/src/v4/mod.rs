@@ -45,7 +45,8 @@ pub(crate) struct Service {
 impl Service {
     /// Without a store, all state stays in memory.
     pub fn new(files: &Rc<Core>, fence: &Rc<Fence>, store: Option<Store>) -> Self {
-        let (registry, is_offered) = (Rc::default(), Cell::new(store.is_none()));
+        let registry = Rc::default();
+        let is_offered = Cell::new(store.is_none());
         let ledger = ledger::Ledger::new(files, fence, store, &registry);
         Self { registry, ledger, callbacks: RefCell::default(), paths: RefCell::default(), is_offered }
     }

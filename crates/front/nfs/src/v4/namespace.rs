@@ -69,7 +69,9 @@ impl Namespace {
         let ctime_ns =
             self.0.iter().fold(0, |all, export| all ^ export.id.wrapping_mul(pseudo_id(&export.path) | 1)) >> 24;
         let (uid, gid, size, allocated, rdev, atime_ns) = Default::default();
-        let (inode, kind, mtime_ns) = (InodeId(pseudo_id(path)), InodeKind::Directory, ctime_ns);
+        let inode = InodeId(pseudo_id(path));
+        let kind = InodeKind::Directory;
+        let mtime_ns = ctime_ns;
         Attr { inode, kind, mode: 0o555, uid, gid, nlink: 2, size, allocated, rdev, atime_ns, mtime_ns, ctime_ns }
     }
 }

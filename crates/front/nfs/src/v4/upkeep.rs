@@ -44,7 +44,8 @@ impl Upkeep {
 
     /// Runs until the client has stopped.
     pub async fn run(&mut self, server: &State) {
-        let (role, service) = (&self.role, &server.v4);
+        let role = &self.role;
+        let service = &server.v4;
         let follow = async {
             while let Ok(changes) = self.changes.next().await {
                 if changes.touches(EVICTIONS) {
@@ -118,7 +119,9 @@ impl Role {
             return self.check_level(service).await;
         }
         service.resign();
-        let (fences, store, keys) = (service.ledger.fence.count(), self.handle.store(), self.keys.clone());
+        let fences = service.ledger.fence.count();
+        let store = self.handle.store();
+        let keys = self.keys.clone();
         if let Some(session) = store.get::<Mark>(&keys.leader()).await?.and_then(|leader| leader.owner) {
             let name = &keys.0;
             tracing::warn!("clients of NFS version 4 wait until the other server named {name} ({session}) has gone");

@@ -18,7 +18,8 @@ fn a_host_that_leaves_the_allow_list_is_disconnected_and_others_go_on() {
     let target = Target::start();
     allow(&target, &[1, 2]);
     assert_eq!(status(Host::connect(&target.options(3))), Status::CONNECT_INVALID_HOST);
-    let ((_first_host, mut first), (mut second_host, mut second)) = (target.connect(1), target.connect(2));
+    let (_first_host, mut first) = target.connect(1);
+    let (mut second_host, mut second) = target.connect(2);
     allow(&target, &[1]);
     assert_closes(&mut second);
     assert_closes(&mut second_host.admin);
@@ -43,7 +44,8 @@ fn an_io_queue_must_belong_to_the_host_and_subsystem_of_its_controller() {
         it.server.set_subsystem(OTHER_NQN, "other", &Access::Anyone);
         it.server.set_online(OTHER_NQN, true);
     });
-    let ((host, _queue), own) = (target.connect(1), target.options(1));
+    let (host, _queue) = target.connect(1);
+    let own = target.options(1);
     let join = |options: &Options, queue_id| status(Queue::connect(options, host.controller_id, queue_id));
     let strangers = [
         Options { host_id: own.host_id, ..target.options(2) },

@@ -20,7 +20,8 @@ fn pipelined_writes_of_all_sizes_are_read_back_through_another_queue() {
     for (bits, memory_size) in [(0, 256 << 20), (1, 0), (2, 256 << 20), (3, 0)] {
         let target = Target::with(ServerConfig { memory_size, ..ServerConfig::default() });
         let mut host = Host::connect(&Options { digests: Digests::from_bits(bits), ..target.options(1) }).unwrap();
-        let (mut writer, mut reader) = (host.io_queue().unwrap(), host.io_queue().unwrap());
+        let mut writer = host.io_queue().unwrap();
+        let mut reader = host.io_queue().unwrap();
         let sizes = [512, 1 << 20, 4096, 64 << 10, (64 << 10) + 512, 1 << 20, 300 << 10, 1 << 20];
         let command = |opcode, index: usize| block_command(opcode, 1, index as u64 * 2048, sizes[index] / 512);
         let data = |index| pattern(index, sizes[index]);
@@ -157,7 +158,8 @@ fn reserve(queue: &mut Queue, opcode: u8, options: u32, keys: &[u64]) -> Status 
 #[test]
 fn a_reservation_belongs_to_a_host_and_can_be_preempted() {
     let target = Target::start();
-    let ((mut first_host, mut first), (_second_host, mut second)) = (target.connect(1), target.connect(2));
+    let (mut first_host, mut first) = target.connect(1);
+    let (_second_host, mut second) = target.connect(2);
     assert_eq!(reserve(&mut first, nvm::RESERVATION_REGISTER, 0, &[0, 11]), Status::SUCCESS);
     assert_eq!(reserve(&mut first, nvm::RESERVATION_ACQUIRE, 0x100, &[12, 0]), Status::RESERVATION_CONFLICT);
     assert_eq!(reserve(&mut first, nvm::RESERVATION_ACQUIRE, 0x100, &[11, 0]), Status::SUCCESS);

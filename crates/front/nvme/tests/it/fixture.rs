@@ -97,10 +97,12 @@ impl Target {
     pub fn with(config: ServerConfig) -> Self {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         listener.set_nonblocking(true).unwrap();
-        let (address, (jobs, mut inbox)) = (listener.local_addr().unwrap(), mpsc::unbounded_channel::<Job>());
+        let address = listener.local_addr().unwrap();
+        let (jobs, mut inbox) = mpsc::unbounded_channel::<Job>();
         let serve = async move || {
             let memory = Rc::new(Memory { bytes: RefCell::new(vec![0; SIZE]), ..Memory::default() });
-            let (server, unit) = (Server::new(config), Rc::new(LocalUnit::new(memory.clone(), [7; 16], 1)));
+            let server = Server::new(config);
+            let unit = Rc::new(LocalUnit::new(memory.clone(), [7; 16], 1));
             server.set_subsystem(NQN, "serial", &Access::Loopback);
             server.attach(NQN, NamespaceSettings { id: 1, block_size: 512, read_only: false }, unit.clone());
             server.set_online(NQN, true);

@@ -28,7 +28,6 @@ const SEQUENCE_MAX: u64 = 1 << 63;
 /// A version or a delete marker, without its body.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Version {
-    /// Its entry.
     pub object: Object,
     /// Its parts, ascending.
     pub parts: Vec<Part>,
@@ -52,7 +51,8 @@ impl Version {
 
     pub(crate) fn is_sound(&self) -> bool {
         let Self { object, parts } = self;
-        let (blobs, nonces) = (self.blobs(), BTreeSet::from_iter(parts.iter().map(|part| part.nonce)));
+        let blobs = self.blobs();
+        let nonces = BTreeSet::from_iter(parts.iter().map(|part| part.nonce));
         object.sequence <= SEQUENCE_MAX
             && parts.len() <= PARTS_MAX
             && parts.is_empty() == (object.parts == 0)
@@ -67,9 +67,10 @@ impl Version {
     /// The blobs of its body, each with its size.
     pub(crate) fn blobs(&self) -> Vec<(Blob, u64)> {
         let body = self.object.body;
-        match self.parts.is_empty() {
-            true => vec![(Blob { body, nonce: 0 }, self.object.size)],
-            false => self.parts.iter().map(|part| (Blob { body, nonce: part.nonce }, part.size)).collect(),
+        if self.parts.is_empty() {
+            vec![(Blob { body, nonce: 0 }, self.object.size)]
+        } else {
+            self.parts.iter().map(|part| (Blob { body, nonce: part.nonce }, part.size)).collect()
         }
     }
 
@@ -90,9 +91,10 @@ impl Version {
 
     /// Bytes of the portable form of its body.
     pub fn portable_size(&self) -> u64 {
-        match self.has_customer_key() {
-            true => self.blobs().into_iter().map(|(_, size)| with_tags(size)).sum(),
-            false => self.object.size,
+        if self.has_customer_key() {
+            self.blobs().into_iter().map(|(_, size)| with_tags(size)).sum()
+        } else {
+            self.object.size
         }
     }
 }
@@ -128,9 +130,12 @@ impl Export {
         if let Some(inline) = &self.found.inline {
             return Ok(within(&inline[..], 0));
         }
-        let (stride, mut at, mut bytes) = (with_tags(PIECE_SIZE as u64), 0, Vec::new());
+        let stride = with_tags(PIECE_SIZE as u64);
+        let mut at = 0;
+        let mut bytes = Vec::new();
         for (blob, size) in self.version.blobs() {
-            let (start, end) = (range.start.saturating_sub(at), range.end.saturating_sub(at).min(with_tags(size)));
+            let start = range.start.saturating_sub(at);
+            let end = range.end.saturating_sub(at).min(with_tags(size));
             let numbers = if start < end { start / stride..end.div_ceil(stride) } else { 0..0 };
             for number in numbers {
                 let piece = self.sealed_piece(blob, number as u32, size - number * PIECE_SIZE as u64).await?;
@@ -143,7 +148,8 @@ impl Export {
 
     /// `left` bytes of the blob follow the start of the piece.
     async fn sealed_piece(&self, blob: Blob, number: u32, left: u64) -> Result<Vec<u8>, Error> {
-        let (shard, size) = (self.found.shard, left.min(PIECE_SIZE as u64));
+        let shard = self.found.shard;
+        let size = left.min(PIECE_SIZE as u64);
         let request = Request::Read { blob, number, first: 0, count: size.div_ceil(BLOCK_SIZE as u64) as u32 };
         let (Reply::Data(sums), data) = self.hold.0.send(Call { shard, request, piece: None }, Buf::default()).await?
         else {
@@ -206,8 +212,8 @@ impl Import {
             oldest.await?;
         }
         let Hold(objects, (shard, _)) = &self.body.hold;
-        let (call, permit) =
-            (Call { shard: *shard, request: Request::Append, piece: Some(piece) }, objects.admit(&data).await);
+        let call = Call { shard: *shard, request: Request::Append, piece: Some(piece) };
+        let permit = objects.admit(&data).await;
         self.in_flight.push_back(Box::pin(objects.send_with(call, data, permit)));
         Ok(())
     }
@@ -219,7 +225,8 @@ impl Import {
             return Err(wrong_size());
         }
         futures::future::try_join_all(self.in_flight).await?;
-        let (objects, Version { object, parts }) = (self.body.hold.0.clone(), self.version);
+        let objects = self.body.hold.0.clone();
+        let Version { object, parts } = self.version;
         let request = KeyRequest::Import { object: Box::new(object), parts, condition };
         objects.on_key(bucket, key, request, Some(self.body)).await.map(drop)
     }
@@ -289,7 +296,8 @@ impl Objects {
             cipher = Some(own);
         }
         version.object.body = new_body();
-        let (blob, size) = (Blob { body: version.object.body, nonce: 0 }, version.object.size);
+        let blob = Blob { body: version.object.body, nonce: 0 };
+        let size = version.object.size;
         let hold = Hold::new(self, self.map().await?.shard_of(bucket.id, key), blob.body);
         let missing: Box<dyn Iterator<Item = _> + Send> = Box::new(pieces(version.blobs(), 0..size));
         Ok(Import {

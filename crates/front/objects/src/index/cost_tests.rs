@@ -34,7 +34,8 @@ impl Device for Counting {
 /// As `cairn bench --suite s3` writes them: scattered keys, and bodies of 16 bytes.
 fn put(index: &mut Index, n: u64) -> Result<(), Error> {
     let key = format!("{:016x}", n.wrapping_mul(0x9e37_79b9_7f4a_7c15));
-    let (at, body) = (Target { bucket: 1, epoch: 1, versioning: Versioning::Off, key }, crate::objects::new_body());
+    let at = Target { bucket: 1, epoch: 1, versioning: Versioning::Off, key };
+    let body = crate::objects::new_body();
     let piece = StoredPiece { place: Place::Inline(Bytes::from_static(&[7; 16])), sums: vec![u32::MAX] };
     blobs::add(index, Blob { body, nonce: 0 }, 0, &piece)?;
     let object = Box::new(Object { body, size: 16, etag: "e".repeat(32), ..Object::default() });
@@ -44,7 +45,8 @@ fn put(index: &mut Index, n: u64) -> Result<(), Error> {
 /// Pages read and written for each PUT, from each of these numbers of keys to the next.
 fn costs<const N: usize>(is_deferring: bool, limits: [u64; N]) -> [[f64; 2]; N] {
     let device = Arc::new(Counting::default());
-    let (mut index, mut count) = (Index::open(device.clone()).unwrap(), 0);
+    let mut index = Index::open(device.clone()).unwrap();
+    let mut count = 0;
     if is_deferring {
         index.raise_format().unwrap();
     }
@@ -73,6 +75,7 @@ fn a_put_writes_no_more_pages_in_a_larger_index() {
 #[ignore = "soak"]
 fn a_put_among_half_a_million_keys_costs_less_than_a_page() {
     let limits = [5000, 50_000, 400_000, 560_000];
-    let ([.., deferring], [.., direct]) = (costs(true, limits), costs(false, limits));
+    let [.., deferring] = costs(true, limits);
+    let [.., direct] = costs(false, limits);
     assert!(deferring[0] + deferring[1] < 1.0 && direct[0] + direct[1] > 1.5, "{deferring:?} and {direct:?}");
 }

@@ -53,7 +53,8 @@ impl Deferred {
         let mut writes: Overlay = changes().filter(|(key, value)| !is_version(key) || value.is_none()).collect();
         let batch: Vec<_> = changes().filter(|(key, _)| is_version(key)).collect();
         if !batch.is_empty() {
-            let (number, bytes) = (self.batches.last_key_value().map_or(0, |(last, _)| last + 1), encode(&batch));
+            let number = self.batches.last_key_value().map_or(0, |(last, _)| last + 1);
+            let bytes = encode(&batch);
             self.batches.insert(number, bytes.len());
             writes.insert(batch_key(number), Some(bytes.into()));
             if self.sweep.is_none() && self.batches.values().sum::<usize>() >= self.bytes_max {

@@ -141,7 +141,9 @@ impl Index {
             file.set_ready()?;
         }
         let (table, salt) = load(&database)?;
-        let (mut overlay, mut changed, mut log_len) = (Overlay::new(), BTreeSet::new(), 0);
+        let mut overlay = Overlay::new();
+        let mut changed = BTreeSet::new();
+        let mut log_len = 0;
         let deferred = Deferred::load(&table, &mut overlay)?;
         if device.read(LOG_START, PAGE)?.starts_with(&salt) {
             let log = device.read(LOG_START, LOG_SIZE)?;
@@ -286,7 +288,8 @@ impl Index {
         if self.log_len + size > LOG_SIZE {
             return self.with_reserve(Self::checkpoint);
         }
-        let (len, sum) = ((content.len() as u32).to_le_bytes(), crc32c(&content).to_le_bytes());
+        let len = (content.len() as u32).to_le_bytes();
+        let sum = crc32c(&content).to_le_bytes();
         let append = |index: &mut Self| {
             index
                 .device

@@ -53,7 +53,8 @@ impl Index {
 
     /// Returns the free pages of a database that has lost most of its records. True if it did.
     pub(super) fn shrink(&mut self) -> Result<bool, Error> {
-        let (size, removed) = (redb::StorageBackend::len(&self.file).unwrap_or(0), self.space.removed_size);
+        let size = redb::StorageBackend::len(&self.file).unwrap_or(0);
+        let removed = self.space.removed_size;
         let is_due =
             removed >= REMOVED_SIZE_MIN.max(size / 4) && size.saturating_sub(2 * removed) <= COMPACTED_SIZE_MAX;
         if is_due {
@@ -84,9 +85,10 @@ mod tests {
     impl Device for Filling {
         fn run(&self, ops: Vec<BlockOp>) -> Result<Vec<BlockReply>, BlockError> {
             let writes = ops.iter().any(|op| matches!(op, BlockOp::Write { .. }));
-            match writes && self.is_full.load(Ordering::Relaxed) && *lock(&self.reserve) == Reserve::None {
-                true => Err(BlockError::NoSpace),
-                false => self.memory.run(ops),
+            if writes && self.is_full.load(Ordering::Relaxed) && *lock(&self.reserve) == Reserve::None {
+                Err(BlockError::NoSpace)
+            } else {
+                self.memory.run(ops)
             }
         }
 

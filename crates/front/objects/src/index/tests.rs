@@ -76,7 +76,8 @@ fn content(index: &Index) -> Model {
 fn work(device: Arc<dyn Device>, committed: &mut Model, attempted: &mut Model) -> Result<(), Error> {
     let mut index = Index::open(device)?;
     for round in 0..9_u8 {
-        let (new, old) = (vec![b'k', round % 5], vec![b'k', (round + 3) % 5]);
+        let new = vec![b'k', round % 5];
+        let old = vec![b'k', (round + 3) % 5];
         let value = round.to_string().repeat(5000);
         index.put(new.clone(), &value);
         index.delete(old.clone());
@@ -96,7 +97,8 @@ fn work(device: Arc<dyn Device>, committed: &mut Model, attempted: &mut Model) -
 fn a_power_failure_at_any_operation_keeps_every_commit_and_no_half_of_one() {
     for operations in 1.. {
         let device = Arc::new(Mutex::new(Memory { remaining: Some(operations), ..Memory::default() }));
-        let (mut committed, mut attempted) = (Model::new(), Model::new());
+        let mut committed = Model::new();
+        let mut attempted = Model::new();
         let outcome = work(device.clone(), &mut committed, &mut attempted);
         let Memory { durable, remaining, .. } = std::mem::take(&mut *lock(&device));
         let after = Memory { visible: durable.clone(), durable, remaining: None };
@@ -123,7 +125,8 @@ fn a_failed_transaction_changes_nothing() {
 
 /// Changes versions in an index whose sweeps take several checkpoints, until the device fails.
 fn work_deferring(device: Arc<dyn Device>, committed: &mut Model, attempted: &mut Model) -> Result<(), Error> {
-    let (mut index, mut rng) = (Index::open(device)?, cairn_stdx::Rng::new(1));
+    let mut index = Index::open(device)?;
+    let mut rng = cairn_stdx::Rng::new(1);
     (index.deferred.bytes_max, index.deferred.swept_max) = (500, 2);
     for round in 0..24 {
         if round == 2 {
@@ -158,7 +161,8 @@ fn first_loss_of_deferred_changes() -> Option<u64> {
     // Later checkpoints repeat the steps of earlier ones, so the gate tries only some.
     for operations in (1..).step_by(cairn_testkit::size(3, 1) as usize) {
         let device = Arc::new(Mutex::new(Memory { remaining: Some(operations), ..Memory::default() }));
-        let (mut committed, mut attempted) = (Model::new(), Model::new());
+        let mut committed = Model::new();
+        let mut attempted = Model::new();
         let outcome = work_deferring(device.clone(), &mut committed, &mut attempted);
         let Memory { durable, remaining, .. } = std::mem::take(&mut *lock(&device));
         let after = Memory { visible: durable.clone(), durable, remaining: None };

@@ -125,7 +125,8 @@ pub fn collect(
 ) -> Result<(Vec<Extent>, Option<Vec<u8>>), Error> {
     let garbage: Vec<(Vec<u8>, u64)> =
         index.scan(&[keys::GARBAGE], from)?.take(COLLECTED_MAX + 1).collect::<Result<_, _>>()?;
-    let (mut freed, mut budget) = (Vec::new(), COLLECTED_MAX);
+    let mut freed = Vec::new();
+    let mut budget = COLLECTED_MAX;
     for (key, since_ms) in garbage {
         if budget == 0 {
             return Ok((freed, Some(key)));

@@ -80,7 +80,8 @@ impl<V: Volumes> Contents<V> {
     }
 
     pub async fn execute(&self, call: Call, data: Buf) -> Outcome {
-        let (modulus, Call { request, piece, .. }) = (call.modulus(), call);
+        let modulus = call.modulus();
+        let Call { request, piece, .. } = call;
         let since_barrier = Arc::clone(&self.since_barrier.borrow());
         let _since_barrier = since_barrier.try_read().expect("a barrier takes only a lock that it has replaced");
         match &request {
@@ -128,7 +129,8 @@ impl<V: Volumes> Contents<V> {
         let data = match place {
             Place::Inline(bytes) => Buf::copy_from(&bytes),
             Place::Segment(extent) => {
-                let (start, end) = (blocks.start * BLOCK_SIZE, (blocks.end * BLOCK_SIZE).min(extent.len as usize));
+                let start = blocks.start * BLOCK_SIZE;
+                let end = (blocks.end * BLOCK_SIZE).min(extent.len as usize);
                 let len = end.saturating_sub(start) as u32;
                 self.segments.read(Extent { offset: extent.offset + start as u64, len, ..extent }).await?
             }

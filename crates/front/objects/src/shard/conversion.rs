@@ -35,12 +35,14 @@ impl Shard {
     }
 
     async fn convert_to(&self, store: &Store, scheme: Scheme, revision: u64) -> Result<(), Error> {
-        let (cluster, key) = (&self.local.cluster, converted_key(self.number));
+        let cluster = &self.local.cluster;
+        let key = converted_key(self.number);
         let before = store.get::<Converted>(&key).await?.map(|it| it.value).filter(|it| it.revision == revision);
         if before.is_none() {
             convert_index(cluster, self.volume_id, scheme).await?;
         }
-        let (mut now, mut failure) = (before.unwrap_or(Converted { revision, next: 0 }), None);
+        let mut now = before.unwrap_or(Converted { revision, next: 0 });
+        let mut failure = None;
         for segment in self.contents.segments.closed(&self.contents.index, now.next, scheme, revision).await? {
             if store.get::<Scheme>(SCHEME).await?.is_none_or(|it| it.revision != revision) {
                 return Ok(());
@@ -67,7 +69,8 @@ async fn set(cluster: &Cluster, volume: VolumeId, scheme: Scheme) -> Result<(), 
 
 /// An index stays replicated. With an encoding it gets N+1 replicas unless it has more.
 async fn convert_index(cluster: &Cluster, volume: VolumeId, scheme: Scheme) -> Result<(), cairn_export::Error> {
-    let (old, new) = (cluster.volume(&volume.0.to_string()).await?.redundancy, scheme.redundancy());
+    let old = cluster.volume(&volume.0.to_string()).await?.redundancy;
+    let new = scheme.redundancy();
     let is_due = if matches!(scheme, Scheme::Encoding(_)) { old.replicas() < new.replicas() } else { old != new };
     if is_due { set(cluster, volume, Scheme::Replicas(new)).await } else { Ok(()) }
 }

@@ -195,7 +195,8 @@ impl Owner {
     }
 
     fn delete(&self, key: &str, which: Which) -> Result<Reply, Error> {
-        let (caller, condition) = (Grantee::BucketOwner, Condition::default());
+        let caller = Grantee::BucketOwner;
+        let condition = Condition::default();
         self.ask(key, KeyRequest::Delete { which, caller, condition, bypass_governance: false })
     }
 
@@ -208,7 +209,9 @@ impl Owner {
             self.send(key, KeyRequest::PutPart { upload, part }, Blob { body, nonce }, data)?;
             self.return_space()?;
         }
-        let (parts, etag, condition) = (vec![(1, 2), (2, 3)], String::new(), Condition::default());
+        let parts = vec![(1, 2), (2, 3)];
+        let etag = String::new();
+        let condition = Condition::default();
         self.ask(key, KeyRequest::Complete { upload, parts, etag, checksum: None, default_retention: None, condition })
     }
 
@@ -248,7 +251,8 @@ impl Owner {
     fn read(&self, key: &str, version: &Object) -> Result<Arc<Vec<u8>>, Error> {
         let which = if version.is_null { Which::Null } else { Which::Id(version.sequence) };
         let Reply::Object(_, parts, _) = self.ask(key, KeyRequest::Get { which, with_body: true })? else { panic!() };
-        let (mut body, whole) = (Vec::new(), parts.is_empty().then_some((0, version.size)));
+        let mut body = Vec::new();
+        let whole = parts.is_empty().then_some((0, version.size));
         for (nonce, size) in parts.iter().map(|part| (part.nonce, part.size)).chain(whole) {
             for (start, number) in (0..size as usize).step_by(PIECE_SIZE).zip(0..) {
                 let count = (size as usize - start).min(PIECE_SIZE).div_ceil(BLOCK_SIZE) as u32;
@@ -278,7 +282,8 @@ fn require(holds: bool, what: &str) -> Result<(), Error> {
 fn crash(models: &[Model], operations: u64, loses_cache: bool, ignores_fua: Option<u64>) -> Result<bool, Error> {
     let disks = Disks::new(ignores_fua, None);
     let cut_power = || lock(&disks).volumes.values_mut().for_each(Memory::lose_cache);
-    let (mut answered, mut begun) = (0, 0);
+    let mut answered = 0;
+    let mut begun = 0;
     let outcome = Owner::open(&disks, Some(operations)).and_then(|owner| {
         STEPS.into_iter().try_for_each(|step| {
             begun += 1;
@@ -339,7 +344,8 @@ fn the_crashes_find_a_piece_or_a_commit_that_was_not_durable() {
 
 #[test]
 fn an_idle_shard_does_not_read_its_segment_records() {
-    let (owner, models) = (Owner::open(&Disks::new(None, None), None).unwrap(), models());
+    let owner = Owner::open(&Disks::new(None, None), None).unwrap();
+    let models = models();
     let looks =
         || [(); 4].map(|()| block_on(owner.0.collect(u64::MAX)).and_then(|()| block_on(owner.0.compact())).unwrap());
     owner.take(STEPS[1], 1, &models[2]).unwrap();

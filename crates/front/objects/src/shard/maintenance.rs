@@ -32,7 +32,8 @@ impl Shard {
     pub async fn maintain(&self, catalog: &Catalog, layouts: watch::Receiver<Option<Layout>>) {
         let store = &catalog.handle.store();
         let accounting = async {
-            let (mut published, mut asked_at) = (Published::default(), None);
+            let mut published = Published::default();
+            let mut asked_at = None;
             loop {
                 if std::mem::replace(&mut asked_at, published.commits) != published.commits {
                     self.step("raise the format of the index", self.raise_format(catalog)).await;

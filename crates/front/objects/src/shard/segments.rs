@@ -116,7 +116,8 @@ impl<V: Volumes> Segments<V> {
         if let [whole] = &pieces[..] {
             return Ok(whole.clone());
         }
-        let (mut all, mut at) = (BufMut::recycled(pieces.iter().map(|piece| piece.len()).sum()), 0);
+        let mut all = BufMut::recycled(pieces.iter().map(|piece| piece.len()).sum());
+        let mut at = 0;
         for piece in pieces {
             all[at..at + piece.len()].copy_from_slice(&piece);
             at += piece.len();

@@ -163,9 +163,10 @@ impl<'a, V: Volumes> Split<'a, V> {
     /// A blob lacks a piece. That is right only if it was deleted and collected meanwhile.
     async fn check_deleted(&self, name: Name, blob: Blob) -> Result<(), Error> {
         let check = self.parent.index.run(move |index| {
-            match entries::read(index, &name)?.iter().flat_map(entries::Entry::blobs).any(|it| it.0 == blob) {
-                true => Err(Error::Damaged(format!("a piece of `{}` is missing; delete that object", name.1))),
-                false => Ok(()),
+            if entries::read(index, &name)?.iter().flat_map(entries::Entry::blobs).any(|it| it.0 == blob) {
+                Err(Error::Damaged(format!("a piece of `{}` is missing; delete that object", name.1)))
+            } else {
+                Ok(())
             }
         });
         check.await

@@ -35,7 +35,8 @@ impl Shard {
     }
 
     async fn split(&self, catalog: &Catalog, mut layout: Layout) -> Result<(), Error> {
-        let (share, store) = (layout.map().next(), catalog.handle.store());
+        let share = layout.map().next();
+        let store = catalog.handle.store();
         let volume = self.index_of(share, &layout, &store).await?;
         if !split::is_switched(&self.contents.index, share).await? {
             tracing::info!("shard {} is being split into shard {}", self.number, share.shard);
@@ -52,7 +53,8 @@ impl Shard {
 
     /// The index volume of a new shard, which an earlier attempt may have created.
     async fn index_of(&self, child: Share, layout: &Layout, store: &Store) -> Result<VolumeId, Error> {
-        let (cluster, name) = (&self.local.cluster, layout.index_name(child.shard));
+        let cluster = &self.local.cluster;
+        let name = layout.index_name(child.shard);
         match cluster.volume(&name).await {
             // Once it has keys, an empty one must not take its place.
             Err(error) if error.is_not_found() && !split::is_switched(&self.contents.index, child).await? => {}

@@ -48,14 +48,16 @@ fn a_repeated_piece_does_not_turn_an_object_into_garbage() {
 
 #[test]
 fn an_imported_version_keeps_its_id_its_time_and_its_parts_and_later_writes_are_newer() {
-    let (mut index, ahead) = (with_piece(), 1 << 62);
+    let mut index = with_piece();
+    let ahead = 1 << 62;
     let part = Part { number: 3, size: 5000, modified_ms: 4, ..Part::default() };
     let attributes = Attributes { legal_hold: Some(true), ..Attributes::default() };
     let stored = Object { body: BLOB.body, size: 5000, parts: 1, etag: "e-1".into(), attributes, ..Object::default() };
     let stored = Object { sequence: ahead, modified_ms: 9, ..stored };
     let marker = |sequence: u64| Object { sequence, is_delete_marker: true, is_null: true, ..Object::default() };
     let import = |index: &mut Index, object: &Object, parts: Vec<Part>| {
-        let (object, condition) = (Box::new(object.clone()), Condition::default());
+        let object = Box::new(object.clone());
+        let condition = Condition::default();
         on_key(index, 1, KeyRequest::Import { object, parts, condition })
     };
     assert_eq!(import(&mut index, &stored, Vec::new()), Err(Error::InvalidPart));
@@ -103,7 +105,8 @@ fn a_reserved_version_is_added_only_as_the_latest() {
         object: Box::new(Object { sequence, ..Object::default() }),
         condition: Condition::default(),
     };
-    let (first, second) = (run(reserve()).unwrap(), run(reserve()).unwrap());
+    let first = run(reserve()).unwrap();
+    let second = run(reserve()).unwrap();
     assert_eq!(run(put(second)), Ok(second));
     assert_eq!(run(put(first)), Err(Error::Conflict));
     assert_eq!(run(reserve()), Err(Error::PreconditionFailed));
@@ -124,7 +127,8 @@ fn a_deleted_body_is_collected_from_its_new_place_once_its_readers_have_ended() 
     let moved = Extent { segment: 2, ..EXTENT };
     blobs::relocate(&mut index, keys::piece(BLOB, 0), EXTENT, moved).unwrap();
     assert_eq!(blobs::live_in(&index, 1, 9), Ok(Vec::new()));
-    let (caller, condition) = (Grantee::BucketOwner, Condition::default());
+    let caller = Grantee::BucketOwner;
+    let condition = Condition::default();
     on_key(&mut index, 1, KeyRequest::Delete { which: Which::Latest, caller, condition, bypass_governance: false })
         .unwrap();
     assert_eq!(collect(&mut index, &[BLOB.body]), []);
@@ -137,7 +141,8 @@ fn a_deleted_body_is_collected_from_its_new_place_once_its_readers_have_ended() 
 fn a_version_that_is_current_again_does_not_expire_as_noncurrent() {
     let mut index = with_piece();
     put(&mut index, 1).unwrap();
-    let (caller, condition) = (Grantee::BucketOwner, Condition { is_noncurrent: true, ..Condition::default() });
+    let caller = Grantee::BucketOwner;
+    let condition = Condition { is_noncurrent: true, ..Condition::default() };
     let expire = KeyRequest::Delete { which: Which::Null, caller, condition, bypass_governance: false };
     assert_eq!(on_key(&mut index, 1, expire), Err(Error::PreconditionFailed));
 }

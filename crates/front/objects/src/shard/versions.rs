@@ -196,7 +196,8 @@ fn upload_of(index: &Index, at: &Target, upload: u64) -> Result<(Vec<u8>, Object
 
 /// Keeps the listed parts of an upload, removes the others, and returns the size of those kept.
 fn select_parts(index: &mut Index, bucket: u64, body: u128, listed: Vec<(u32, u64)>) -> Result<u64, Error> {
-    let (mut wanted, mut size) = (BTreeMap::from_iter(listed), 0);
+    let mut wanted = BTreeMap::from_iter(listed);
+    let mut size = 0;
     for part in parts_of(index, body)? {
         match wanted.remove(&part.number) {
             Some(nonce) if nonce == part.nonce => size += part.size,
@@ -302,7 +303,8 @@ pub fn apply(index: &mut Index, at: &Target, request: KeyRequest) -> Result<Repl
 }
 
 pub fn close(index: &mut Index, bucket: u64, epoch: u64) -> Result<(), Error> {
-    let (share, prefix) = (index.get::<Share>(keys::SHARE)?, keys::numbered(VERSIONS, bucket));
+    let share = index.get::<Share>(keys::SHARE)?;
+    let prefix = keys::numbered(VERSIONS, bucket);
     for entry in index.scan::<()>(&prefix, &prefix)? {
         let key = keys::key_of(&entry?.0)?;
         if share.is_none_or(|share| share.has(bucket, &key)) {

@@ -104,8 +104,10 @@ impl AmazonRule {
         if !self.transitions.is_empty() || !self.noncurrent_version_transitions.is_empty() {
             return Err(DirectError::Invalid("transitions are not supported: there is one storage class".to_owned()));
         }
-        let (filter, expiration) = (self.filter.unwrap_or_default(), self.expiration.unwrap_or_default());
-        let (and, noncurrent) = (filter.and.unwrap_or_default(), self.noncurrent_version_expiration);
+        let filter = self.filter.unwrap_or_default();
+        let expiration = self.expiration.unwrap_or_default();
+        let and = filter.and.unwrap_or_default();
+        let noncurrent = self.noncurrent_version_expiration;
         let tags = filter.tag.into_iter().chain(and.tags).map(|Tag { key, value }| RuleTag { key, value });
         Ok(Rule {
             id: self.id,

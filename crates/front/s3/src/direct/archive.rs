@@ -25,7 +25,8 @@ impl Folder {
 impl BucketAccess {
     /// The objects of a folder, read one after the other. The stream ends with an error at one that cannot be read.
     pub fn archive(&self, folder: &Folder) -> Result<Pieces> {
-        let (top, mut members) = (folder.archive_name(&self.bucket), Vec::new());
+        let top = folder.archive_name(&self.bucket);
+        let mut members = Vec::new();
         for entry in &folder.entries {
             members.extend(folder.path_of(entry).map(|path| (format!("{top}/{path}"), entry.clone())));
         }
@@ -45,7 +46,8 @@ async fn member(access: BucketAccess, path: String, entry: ListedObject) -> io::
     if path.ends_with('/') {
         return Ok(piece(headers(&path, 0, modified)));
     }
-    let (name, no_range) = (ObjectName { key: entry.key, version: entry.version }, HeaderMap::new());
+    let name = ObjectName { key: entry.key, version: entry.version };
+    let no_range = HeaderMap::new();
     let Download { size, body, .. } = access.download(name, &no_range).await.map_err(io::Error::other)?;
     let padding = vec![0; (size.next_multiple_of(BLOCK_SIZE as u64) - size) as usize];
     Ok(piece(headers(&path, size, modified)).chain(body).chain(piece(padding)).boxed())

@@ -48,11 +48,11 @@ pub struct FolderDeletion {
 }
 
 impl Folder {
-    /// Its sums.
     pub fn summary(&self) -> FolderSummary {
         let mut digest = Context::new(&SHA256);
         for ListedObject { key, etag, version, modified, .. } in &self.entries {
-            let (etag, version) = (etag.as_deref().unwrap_or_default(), version.as_deref().unwrap_or_default());
+            let etag = etag.as_deref().unwrap_or_default();
+            let version = version.as_deref().unwrap_or_default();
             digest.update(format!("{} {key} {etag} {version} {}\n", key.len(), modified.unwrap_or(0)).as_bytes());
         }
         FolderSummary {
@@ -82,7 +82,8 @@ impl BucketAccess {
         if !prefix.is_empty() && !prefix.ends_with('/') {
             return Err(DirectError::Invalid("the prefix of a folder ends with `/`".to_owned()));
         }
-        let (mut entries, mut after) = (Vec::new(), None);
+        let mut entries = Vec::new();
+        let mut after = None;
         loop {
             let query =
                 ListQuery { prefix: prefix.clone(), is_recursive: true, with_versions, after, limit: PAGE_SIZE };
@@ -117,7 +118,8 @@ impl BucketAccess {
             }
             // Each further key would wait for the store too.
             if let Some((_, error)) = done.kept.iter().find(|(_, it)| matches!(it, DirectError::Unavailable(_))) {
-                let (deleted, all) = (done.deleted, folder.entries.len());
+                let deleted = done.deleted;
+                let all = folder.entries.len();
                 return Err(DirectError::Unavailable(format!("{deleted} of {all} objects were deleted: {error}")));
             }
         }
@@ -149,7 +151,8 @@ mod tests {
     use super::*;
 
     fn entry(key: &str, size: u64) -> ListedObject {
-        let (key, etag) = (key.to_owned(), Some(size.to_string()));
+        let key = key.to_owned();
+        let etag = Some(size.to_string());
         ListedObject { key, kind: "object", size: Some(size), modified: Some(1), etag, version: None, latest: true }
     }
 

@@ -87,7 +87,8 @@ impl BucketAccess {
         let disposition = format!("attachment; filename*=UTF-8''{file_name}");
         let mut parameters = vec![("response-content-disposition", disposition.as_str())];
         parameters.extend(name.version.as_deref().map(|id| ("versionId", id)));
-        let (path, now) = (path_of(&self.bucket, &name.key), now_ms());
+        let path = path_of(&self.bucket, &name.key);
+        let now = now_ms();
         let query = signer.presign(&host, &path, &parameters, expires_in_seconds, now);
         let url = format!("{scheme}://{host}{path}?{query}");
         Ok(Link { url, expires: now / 1000 + expires_in_seconds, access_key: signer.access_key })
@@ -105,7 +106,8 @@ mod tests {
         for text in ["", "s3.example.com", "ftp://a", "http://a/b", "http://u@a", "http://a?b", "http://a b"] {
             assert_eq!(split_endpoint(text), None, "{text}");
         }
-        let (endpoint, link) = ("http://0.0.0.0:9000".into(), ([10, 0, 0, 1], 41000).into());
+        let endpoint = "http://0.0.0.0:9000".into();
+        let link = ([10, 0, 0, 1], 41000).into();
         let gateway = Gateway { id: String::new(), host: String::new(), endpoint, link, new_store: None };
         assert_eq!(endpoint_of(&gateway), "http://10.0.0.1:9000");
     }

@@ -34,7 +34,6 @@ use std::net::IpAddr;
 
 /// Why an operation failed. No message names a key, because messages go into the audit log.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the names say it")]
 pub enum DirectError {
     #[error("no S3 gateway is running; start one with `cairn s3 serve` or `cairn service create s3`")]
     NoGateway,
@@ -62,7 +61,8 @@ type Result<T = ()> = std::result::Result<T, DirectError>;
 
 impl From<Failure> for DirectError {
     fn from(failure: Failure) -> Self {
-        let (error, message) = (&failure.0, failure.0.message().unwrap_or_default().to_owned());
+        let error = &failure.0;
+        let message = failure.0.message().unwrap_or_default().to_owned();
         match error.status_code().unwrap_or(StatusCode::BAD_REQUEST) {
             _ if error.message() == Failure::denied().0.message() => {
                 Self::Refused("the policy of the bucket denies this to its owner".to_owned())

@@ -20,7 +20,6 @@ pub type Position = (String, Option<u64>);
 /// Names an object, or one of its versions.
 #[derive(Clone, Debug)]
 pub struct ObjectName {
-    /// Its key.
     pub key: String,
     /// The id of a version. None means the latest.
     pub version: Option<String>,
@@ -67,7 +66,6 @@ pub struct Download {
     pub size: u64,
     /// The headers with which a gateway would send it.
     pub headers: HeaderMap,
-    /// The bytes.
     pub body: BoxStream<'static, std::io::Result<Bytes>>,
 }
 
@@ -91,7 +89,8 @@ impl BucketAccess {
         if !s3s::path::check_key(&prefix) {
             return Err(DirectError::Invalid("a prefix has at most 1024 bytes".to_owned()));
         }
-        let (mut call, delimiter) = (self.served_call().await?, if is_recursive { "" } else { "/" });
+        let mut call = self.served_call().await?;
+        let delimiter = if is_recursive { "" } else { "/" };
         // The conditions of a policy read these.
         let pairs = [("prefix", prefix.as_str()), ("delimiter", delimiter)];
         let parameters = form_urlencoded::Serializer::new(String::new()).extend_pairs(pairs).finish();
@@ -160,10 +159,13 @@ pub(super) async fn remove(call: &Call, bucket: &Bucket, target: &ObjectIdentifi
     match delete::delete(call, bucket, target).await.map_err(DirectError::from) {
         Ok(removed) => Ok(removed.is_some()),
         // S3 has one error for all conditions, and the marker of another deletion fails them too.
-        Err(DirectError::Exists) => match exists(call, bucket, target).await? {
-            true => Err(DirectError::Changed),
-            false => Ok(false),
-        },
+        Err(DirectError::Exists) => {
+            if exists(call, bucket, target).await? {
+                Err(DirectError::Changed)
+            } else {
+                Ok(false)
+            }
+        }
         Err(error) => Err(error),
     }
 }

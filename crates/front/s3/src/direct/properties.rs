@@ -74,7 +74,8 @@ impl BucketAccess {
     pub async fn details(&self, ObjectName { key, version }: ObjectName) -> Result<ObjectDetails> {
         check_key(&key)?;
         let call = self.served_call().await?;
-        let (bucket, which) = (call.addressed_bucket(&self.bucket).await?, ops::which(version.as_deref())?);
+        let bucket = call.addressed_bucket(&self.bucket).await?;
+        let which = ops::which(version.as_deref())?;
         call.refuse_denied(&bucket, "GetObjectAttributes", &key)?;
         let object = self.objects.get(&bucket, &key, which, false).await?.object;
         if object.is_delete_marker {
@@ -82,7 +83,8 @@ impl BucketAccess {
         }
         let is_latest = version.is_none()
             || self.objects.get(&bucket, &key, Which::Latest, false).await?.object.sequence == object.sequence;
-        let (attributes, has_version) = (object.attributes.clone(), version.is_some() || !object.is_null);
+        let attributes = object.attributes.clone();
+        let has_version = version.is_some() || !object.is_null;
         let content_type = attributes.visible_headers().find(|(name, _)| name == "content-type");
         Ok(ObjectDetails {
             object: describe(Entry { key, object: Some(object), is_latest }, has_version),
@@ -101,7 +103,9 @@ impl BucketAccess {
     /// Changes the tags, the retention or the legal hold of an object.
     pub async fn change(&self, ObjectName { key, version }: ObjectName, change: ObjectChange) -> Result {
         check_key(&key)?;
-        let (mut call, bucket, version_id) = (self.served_call().await?, self.bucket.clone(), version);
+        let mut call = self.served_call().await?;
+        let bucket = self.bucket.clone();
+        let version_id = version;
         match (change.tags, change.retention, change.legal_hold) {
             (Some(tags), None, None) => {
                 let tag_set = tags_to_xml(tags.into_iter().map(|it| (it.key, it.value)).collect());
@@ -121,7 +125,8 @@ impl BucketAccess {
                 return Err(DirectError::Invalid("a retention ends before the year 10000, in seconds".to_owned()));
             }
             (None, Some(ObjectRetention { mode, until }), None) => {
-                let (mode, retain_until_date) = (Some(mode.to_s3()), Some(timestamp(until * 1000)));
+                let mode = Some(mode.to_s3());
+                let retain_until_date = Some(timestamp(until * 1000));
                 let retention = Some(dto::ObjectLockRetention { mode, retain_until_date });
                 let input = dto::PutObjectRetentionInput { bucket, key, version_id, retention, ..Default::default() };
                 properties::put_object_retention(&mut call, input).await?;

@@ -130,7 +130,8 @@ pub(super) fn exposure(bucket: &Bucket) -> Result<(bool, bool)> {
 impl BucketAccess {
     /// Sets or removes the encryption of new objects.
     pub async fn set_encryption(&self, encryption: Option<Encryption>) -> Result<Settings> {
-        let (mut call, bucket) = (self.call().await?, self.bucket.clone());
+        let mut call = self.call().await?;
+        let bucket = self.bucket.clone();
         if let Some(Encryption { algorithm, key }) = encryption {
             let default =
                 dto::ServerSideEncryptionByDefault { kms_master_key_id: key, sse_algorithm: algorithm.into() };
@@ -172,7 +173,8 @@ impl BucketAccess {
 
     /// Switches all four settings of the public access block on or off.
     pub async fn block_public_access(&self, is_blocked: bool) -> Result<Settings> {
-        let (mut call, bucket) = (self.call().await?, self.bucket.clone());
+        let mut call = self.call().await?;
+        let bucket = self.bucket.clone();
         if is_blocked {
             let input = dto::PutPublicAccessBlockInput {
                 bucket,

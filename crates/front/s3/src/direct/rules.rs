@@ -54,7 +54,8 @@ pub struct RuleTag {
 
 impl Rule {
     pub(super) fn from_s3(rule: &LifecycleRule) -> Self {
-        let (filter, expiration) = (Filter::of(rule), rule.expiration.clone().unwrap_or_default());
+        let filter = Filter::of(rule);
+        let expiration = rule.expiration.clone().unwrap_or_default();
         let noncurrent = rule.noncurrent_version_expiration.clone().unwrap_or_default();
         let tag =
             |it: &Tag| RuleTag { key: it.key.clone().unwrap_or_default(), value: it.value.clone().unwrap_or_default() };

@@ -98,7 +98,8 @@ impl BucketAccess {
 
     /// Replaces all lifecycle rules.
     pub async fn set_lifecycle(&self, rules: &[Rule]) -> Result<Settings> {
-        let (mut call, bucket) = (self.call().await?, self.bucket.clone());
+        let mut call = self.call().await?;
+        let bucket = self.bucket.clone();
         if rules.is_empty() {
             let input = DeleteBucketLifecycleInput { bucket, ..Default::default() };
             buckets::delete_bucket_lifecycle(&mut call, input).await?;
@@ -113,7 +114,8 @@ impl BucketAccess {
 
     /// Replaces or removes the policy.
     pub async fn set_policy(&self, policy: Option<String>) -> Result<Settings> {
-        let (mut call, bucket) = (self.call().await?, self.bucket.clone());
+        let mut call = self.call().await?;
+        let bucket = self.bucket.clone();
         if let Some(policy) = policy {
             buckets::put_bucket_policy(&mut call, PutBucketPolicyInput { bucket, policy, ..Default::default() })
                 .await?;

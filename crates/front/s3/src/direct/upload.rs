@@ -29,7 +29,6 @@ type Input = Arc<Mutex<Pin<Box<dyn AsyncRead + Send>>>>;
 /// An object that is about to be stored.
 #[derive(Clone, Debug)]
 pub struct NewObject {
-    /// Its key.
     pub key: String,
     /// Its size. If that is not known, it is at most 5 GiB.
     pub size: Option<u64>,
@@ -97,7 +96,8 @@ impl BucketAccess {
 
     /// Stores an object. It appears whole, or not at all.
     pub async fn upload(&self, new: NewObject, input: Pin<Box<dyn AsyncRead + Send>>) -> Result<StoredObject> {
-        let (mut call, input) = (self.begin_upload(&new).await?, Arc::new(Mutex::new(input)));
+        let mut call = self.begin_upload(&new).await?;
+        let input = Arc::new(Mutex::new(input));
         let etag = if let Some(size) = new.size.filter(|size| *size > PART_SIZE_MIN) {
             self.upload_in_parts(&mut call, &new.key, &input, size).await?
         } else {
@@ -111,7 +111,8 @@ impl BucketAccess {
 
     /// Returns the ETag.
     async fn upload_in_parts(&self, call: &mut Call, key: &str, input: &Input, size: u64) -> Result<String> {
-        let (bucket, key) = (self.bucket.clone(), key.to_owned());
+        let bucket = self.bucket.clone();
+        let key = key.to_owned();
         let create = CreateMultipartUploadInput { bucket: bucket.clone(), key: key.clone(), ..Default::default() };
         let upload_id = multipart::create_multipart_upload(call, create).await?.upload_id.expect("an upload has an id");
         let abort = AbortMultipartUploadInput { bucket, key, upload_id, ..Default::default() };
@@ -132,16 +133,18 @@ impl BucketAccess {
         size: u64,
     ) -> Result<String> {
         let name = || (to.bucket.clone(), to.key.clone(), to.upload_id.clone());
-        let (part_size, mut parts) = (size.div_ceil(PARTS_MAX).max(PART_SIZE_MIN), Vec::new());
+        let part_size = size.div_ceil(PARTS_MAX).max(PART_SIZE_MIN);
+        let mut parts = Vec::new();
         for (part_number, start) in (1..).zip((0..size).step_by(part_size as usize)) {
-            let ((bucket, key, upload_id), mut call) = (name(), self.call().await?);
+            let (bucket, key, upload_id) = name();
+            let mut call = self.call().await?;
             attach(&mut call, input, Some(part_size.min(size - start)));
             let part = UploadPartInput { bucket, key, upload_id, part_number, ..Default::default() };
             let e_tag = multipart::upload_part(&mut call, part).await?.e_tag;
             parts.push(CompletedPart { e_tag, part_number: Some(part_number), ..Default::default() });
         }
-        let ((bucket, key, upload_id), multipart_upload) =
-            (name(), Some(CompletedMultipartUpload { parts: Some(parts) }));
+        let (bucket, key, upload_id) = name();
+        let multipart_upload = Some(CompletedMultipartUpload { parts: Some(parts) });
         let complete = CompleteMultipartUploadInput { bucket, key, upload_id, multipart_upload, ..Default::default() };
         let etag = multipart::complete_multipart_upload(call, complete).await?.e_tag;
         Ok(etag.map(|it| it.value().to_owned()).unwrap_or_default())

@@ -49,8 +49,10 @@ pub async fn list_buckets(call: &mut Call, input: ListBucketsInput) -> Result<Li
     let region = input.bucket_region.as_deref().filter(|region| !region.is_empty());
     let has_parameters =
         region.is_some() || input.prefix.is_some() || input.max_buckets.is_some() || input.continuation_token.is_some();
-    let (user, all) = (call.signed_in()?, call.view.buckets().await?);
-    let (prefix, after) = (input.prefix.as_deref().unwrap_or_default(), input.continuation_token.unwrap_or_default());
+    let user = call.signed_in()?;
+    let all = call.view.buckets().await?;
+    let prefix = input.prefix.as_deref().unwrap_or_default();
+    let after = input.continuation_token.unwrap_or_default();
     let sees_all = call.require_of_key("*", "ListAllMyBuckets").is_ok();
     let visible = all.iter().filter(|it| it.owner == user.id && (sees_all || call.reaches(&it.name)));
     let visible = visible.filter(|bucket| region.is_none_or(|region| region == region_of(bucket)));

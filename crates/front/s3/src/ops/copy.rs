@@ -71,11 +71,13 @@ pub async fn copy_object(call: &mut Call, input: CopyObjectInput) -> Result<Copy
         Some("REPLACE") => Ok(true),
         Some(_) => Err(fail!(InvalidArgument, "{name} is COPY or REPLACE")),
     };
-    let (replaces_headers, replaces_tags) =
-        (replaces("x-amz-metadata-directive")?, replaces("x-amz-tagging-directive")?);
-    let (bucket, key) = (call.writable(&input.bucket, &input.key, "PutObject").await?, &input.key);
+    let replaces_headers = replaces("x-amz-metadata-directive")?;
+    let replaces_tags = replaces("x-amz-tagging-directive")?;
+    let bucket = call.writable(&input.bucket, &input.key, "PutObject").await?;
+    let key = &input.key;
     let (found, old_cipher) = open_source(call).await?;
-    let (old, mut attributes) = (&found.object, attributes::from_request(call, &bucket, key).await?);
+    let old = &found.object;
+    let mut attributes = attributes::from_request(call, &bucket, key).await?;
     if !replaces_headers {
         // These two are never copied, and are set whatever the directive says.
         let is_from_request = |name: &str| name == REDIRECT || name == Attributes::STORAGE_CLASS;

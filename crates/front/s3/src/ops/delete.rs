@@ -21,7 +21,8 @@ pub fn bypasses_governance(call: &Call, bucket: &Bucket, key: &str) -> bool {
 
 /// Returns the version that was removed or the marker that was added.
 pub async fn delete(call: &Call, bucket: &Bucket, target: &ObjectIdentifier) -> Result<Option<Object>> {
-    let (key, version) = (&target.key, which(target.version_id.as_deref())?);
+    let key = &target.key;
+    let version = which(target.version_id.as_deref())?;
     // An access control list lets others add delete markers, but only the owner destroys versions.
     match target.version_id {
         Some(_) => call.require(bucket, "DeleteObjectVersion", Some(key), call.has(bucket, None))?,
@@ -56,15 +57,18 @@ pub async fn delete_object(call: &mut Call, input: DeleteObjectInput) -> Result<
 }
 
 pub async fn delete_objects(call: &mut Call, input: DeleteObjectsInput) -> Result<DeleteObjectsOutput> {
-    let (bucket, Delete { objects, quiet }) = (call.addressed_bucket(&input.bucket).await?, input.delete);
+    let bucket = call.addressed_bucket(&input.bucket).await?;
+    let Delete { objects, quiet } = input.delete;
     if objects.is_empty() || objects.len() > KEYS_MAX {
         return Err(fail!(MalformedXML, "a request deletes 1 to {KEYS_MAX} keys"));
     }
     let deletions: Vec<_> = objects.iter().map(|target| delete(call, &bucket, target)).collect();
     let outcomes: Vec<_> = futures::stream::iter(deletions).buffered(CONCURRENCY).collect().await;
-    let (mut deleted, mut errors) = (Vec::new(), Vec::new());
+    let mut deleted = Vec::new();
+    let mut errors = Vec::new();
     for (target, outcome) in objects.into_iter().zip(outcomes) {
-        let (key, requested) = (Some(target.key), target.version_id);
+        let key = Some(target.key);
+        let requested = target.version_id;
         match outcome.map(|object| object.filter(|it| it.is_delete_marker)) {
             Ok(_) if quiet == Some(true) => {}
             Ok(marker) => deleted.push(DeletedObject {

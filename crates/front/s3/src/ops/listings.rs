@@ -49,7 +49,8 @@ impl Query {
         if encoding.as_ref().is_some_and(|it| it.as_str() != EncodingType::URL) {
             return Err(fail!(InvalidArgument, "the only encoding type is url"));
         }
-        let (prefix, delimiter) = (prefix.unwrap_or_default(), delimiter.unwrap_or_default());
+        let prefix = prefix.unwrap_or_default();
+        let delimiter = delimiter.unwrap_or_default();
         Ok(Self { prefix, delimiter, limit: limit(max)?, is_encoded: encoding.is_some() })
     }
 
@@ -62,7 +63,8 @@ impl Query {
     }
 
     async fn run(&self, call: &Call, bucket: &Bucket, kind: Kind, after: Option<After>) -> Result<Listed> {
-        let (prefix, delimiter) = (self.prefix.clone(), self.delimiter.clone());
+        let prefix = self.prefix.clone();
+        let delimiter = self.delimiter.clone();
         let page = call.objects.list(bucket, &Listing { kind, prefix, delimiter, after, limit: self.limit }).await?;
         let next =
             page.entries.last().filter(|_| page.is_truncated).map(|last| (last.key.clone(), last.object.clone()));
@@ -171,10 +173,12 @@ pub async fn list_object_versions(call: &mut Call, input: ListObjectVersionsInpu
     let listed = query.run(call, &bucket, Kind::Versions, after(Some(&key_marker), sequence)).await?;
     let entry = |object: &Object| if object.is_delete_marker { Entry::DeleteMarker } else { Entry::Version };
     call.reply_extensions.insert(History(listed.objects.iter().map(|(_, object, _)| entry(object)).collect()));
-    let (mut versions, mut markers) = (Vec::new(), Vec::new());
+    let mut versions = Vec::new();
+    let mut markers = Vec::new();
     for (key, object, is_latest) in listed.objects {
         let owner = Some(acl::owner(call, &bucket, &object.attributes.owner).await?);
-        let (is_latest, version_id) = (Some(is_latest), Some(version_id(&object)));
+        let is_latest = Some(is_latest);
+        let version_id = Some(version_id(&object));
         let last_modified = modified(object.modified_ms);
         if object.is_delete_marker {
             markers.push(DeleteMarkerEntry { is_latest, key, last_modified, owner, version_id });
@@ -219,7 +223,8 @@ pub async fn list_multipart_uploads(
     let bucket = call.bucket(&input.bucket, "ListBucketMultipartUploads", Some(Permission::Read)).await?;
     let query = Query::new(input.prefix, input.delimiter, input.max_uploads, &input.encoding_type)?;
     let start = after(input.key_marker.as_deref(), input.upload_id_marker.as_deref().and_then(parse_id));
-    let (listed, mut uploads) = (query.run(call, &bucket, Kind::Uploads, start).await?, Vec::new());
+    let listed = query.run(call, &bucket, Kind::Uploads, start).await?;
+    let mut uploads = Vec::new();
     for (key, upload, _) in listed.objects {
         let owner = acl::owner(call, &bucket, &upload.attributes.owner).await?;
         uploads.push(MultipartUpload {

@@ -149,7 +149,8 @@ pub async fn list_parts(call: &mut Call, input: ListPartsInput) -> Result<ListPa
     let name = (&*input.bucket, &*input.key, &*input.upload_id);
     let upload = Upload::open(call, name, "ListMultipartUploadParts", true).await?;
     let owner = acl::owner(call, &upload.bucket, &upload.found.object.attributes.owner).await?;
-    let (marker, limit) = (input.part_number_marker.unwrap_or(0), listings::limit(input.max_parts)?);
+    let marker = input.part_number_marker.unwrap_or(0);
+    let limit = listings::limit(input.max_parts)?;
     let describe = |part: &Part| {
         let described = s3s::dto::Part {
             part_number: Some(part.number.cast_signed()),
@@ -242,8 +243,8 @@ async fn complete(call: &mut Call, upload: Upload, input: &mut CompleteMultipart
     }
     let verified = verify_whole(call, &parts)?;
     let checksum = checksum.or(verified);
-    let (id, derived) =
-        (upload.found.object.sequence, (etag, checksum, attributes::default_retention(&upload.bucket)?));
+    let id = upload.found.object.sequence;
+    let derived = (etag, checksum, attributes::default_retention(&upload.bucket)?);
     Ok(call.objects.complete(&upload.bucket, &upload.key, id, &parts, derived, condition(call)).await?)
 }
 

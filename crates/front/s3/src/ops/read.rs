@@ -143,8 +143,8 @@ async fn open(
 pub async fn get_object(call: &mut Call, input: GetObjectInput) -> Result<GetObjectOutput> {
     let name = (input.bucket.as_str(), input.key.as_str(), input.version_id.as_deref());
     let (found, range, cipher) = open(call, name, input.part_number).await?;
-    let (content_length, mut rest) =
-        (Some((range.end - range.start).cast_signed()), call.objects.read(&found, range, cipher).boxed());
+    let content_length = Some((range.end - range.start).cast_signed());
+    let mut rest = call.objects.read(&found, range, cipher).boxed();
     // An error in the first piece can still be told. A later one breaks the connection.
     let first = rest.try_next().await.inspect_err(|_| call.reply.clear())?;
     let rest = rest.inspect_err(|error| tracing::warn!("a download was cut short: {error}"));
@@ -168,10 +168,12 @@ pub async fn get_object_attributes(
     encryption::open_for_reading(call, &object).await?;
     let wants =
         |name: &str| input.object_attributes.iter().any(|it| it.as_str().split(',').any(|it| it.trim() == name));
-    let (marker, limit) = (input.part_number_marker.unwrap_or(0), listings::limit(input.max_parts)?);
+    let marker = input.part_number_marker.unwrap_or(0);
+    let limit = listings::limit(input.max_parts)?;
     let mut rest = parts.iter().filter(|part| part.number.cast_signed() > marker);
     let describe = |part: &cairn_objects::model::Part| {
-        let (part_number, size) = (Some(part.number.cast_signed()), Some(part.size.cast_signed()));
+        let part_number = Some(part.number.cast_signed());
+        let size = Some(part.size.cast_signed());
         with_checksum!(ObjectPart { part_number, size, ..Default::default() }, part.checksum)
     };
     let page: Vec<ObjectPart> = rest.by_ref().take(limit).map(describe).collect();

@@ -58,7 +58,8 @@ impl Source {
 
     /// Stores and verifies the bytes. The caller has admitted the least size; more is admitted as it arrives.
     pub async fn store(mut self, call: &Call, bucket: &Bucket, writer: BodyWriter) -> Result<Stored> {
-        let (mut writer, mut size) = (writer.limited_to(*self.sizes.end()), 0);
+        let mut writer = writer.limited_to(*self.sizes.end());
+        let mut size = 0;
         loop {
             let next = match &mut self.origin {
                 Origin::Request(payload) => payload.next().await?,

@@ -42,7 +42,8 @@ pub async fn commit(
     object: Object,
     unchanged: Option<(u64, u32)>,
 ) -> Result<Object> {
-    let (object, condition) = (Object { etag: digests::hex(&etag), checksum, ..object }, condition(call));
+    let object = Object { etag: digests::hex(&etag), checksum, ..object };
+    let condition = condition(call);
     let is_unconditional = condition == Condition::default();
     let object = match call.objects.put(bucket, key, body, object, Condition { unchanged, ..condition }).await {
         Err(Error::PreconditionFailed) if is_unconditional => return Err(Error::Conflict.into()),
@@ -83,7 +84,8 @@ pub async fn post_object(mut call: Call, bucket: &str, sizes: RangeInclusive<u64
     let key = &*call.header("key").unwrap_or_default().to_owned();
     let etag = &*upload(&mut call, bucket, key, Some(sizes)).await?;
     let scheme = if call.peer.is_secure { "https" } else { "http" };
-    let (host, path) = (call.header("host").unwrap_or_default(), call.uri.path().trim_end_matches('/'));
+    let host = call.header("host").unwrap_or_default();
+    let path = call.uri.path().trim_end_matches('/');
     let mut location = format!("{scheme}://{host}{path}/{}", utf8_percent_encode(key, IN_PATH));
     let redirect = call.header("success_action_redirect").or(call.header("redirect")).filter(|url| url.contains("://"));
     let mut xml = Vec::new();
@@ -97,8 +99,8 @@ pub async fn post_object(mut call: Call, bucket: &str, sizes: RangeInclusive<u64
             StatusCode::SEE_OTHER
         }
         (None, Some("201")) => {
-            let (result, mut out) =
-                (PostResponse { location: &location, bucket, key, etag }, Serializer::new(&mut xml));
+            let result = PostResponse { location: &location, bucket, key, etag };
+            let mut out = Serializer::new(&mut xml);
             out.decl().and_then(|()| result.serialize(&mut out)).map_err(|error| fail!(InternalError, "{error}"))?;
             call.set("content-type", "application/xml");
             StatusCode::CREATED

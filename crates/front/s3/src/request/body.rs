@@ -90,7 +90,8 @@ impl Payload {
 
     /// Reads the fields of a form. The payload is its file.
     pub async fn of_form(body: Incoming, content_type: &str) -> Result<(HeaderMap, Self)> {
-        let (mut this, mut reader) = (Self::with(body, None, Encoding::Plain), FormReader::new(content_type)?);
+        let mut this = Self::with(body, None, Encoding::Plain);
+        let mut reader = FormReader::new(content_type)?;
         let read = async move {
             while this.receive().await? {
                 if let Some((fields, file)) = reader.decode(&mut this.input)? {
@@ -104,7 +105,8 @@ impl Payload {
 
     /// Fills `input`. Returns false at the end of the body.
     async fn receive(&mut self) -> Result<bool> {
-        let (frame, begun) = (std::future::poll_fn(|cx| Pin::new(&mut self.body).poll_frame(cx)), Instant::now());
+        let frame = std::future::poll_fn(|cx| Pin::new(&mut self.body).poll_frame(cx));
+        let begun = Instant::now();
         let frame = match self.patience {
             Some(patience) => timeout(patience, frame).await.map_err(too_slow)?,
             None => frame.await,

@@ -132,8 +132,8 @@ mod tests {
 
     #[test]
     fn an_unsigned_chunk_is_passed_on_as_it_arrives() {
-        let (body, whole) =
-            ("7\r\nabcdefg\r\n0\r\nT:v\r\n", Some((b"abcdefg".to_vec(), vec![("t".into(), "v".into())])));
+        let body = "7\r\nabcdefg\r\n0\r\nT:v\r\n";
+        let whole = Some((b"abcdefg".to_vec(), vec![("t".into(), "v".into())]));
         (1..body.len()).for_each(|step| assert_eq!(decode(Chunks::default(), body, step), whole));
         assert_eq!(Chunks::default().decode(&mut "140000000\r\nab".into()).unwrap().unwrap(), "ab");
         for body in ["1\r\nab\r\n0\r\n", "1\r\na\r\n", "2\r\na", ""] {
@@ -146,7 +146,8 @@ mod tests {
     fn signed_chunks_and_trailers_are_verified() {
         let signed = || {
             let seed = "106e2a8a18243abcf37539882f36619c00e2dfc72633413f02d3b74544bfeb8e";
-            let (secret, scope) = ("wJalrXUtnFEMI/K7MDENG/bPxRfiCYEXAMPLEKEY", "20130524/us-east-1/s3/aws4_request");
+            let secret = "wJalrXUtnFEMI/K7MDENG/bPxRfiCYEXAMPLEKEY";
+            let scope = "20130524/us-east-1/s3/aws4_request";
             Chunks::signed(Chain::new(secret, "20130524T000000Z", scope, seed))
         };
         let lines = [

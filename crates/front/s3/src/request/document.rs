@@ -64,7 +64,8 @@ fn refuse_unknown_checksums(xml: &str) -> Result {
 
 /// Turns CDATA sections into escaped text, because `s3s` reads them as empty. Comments are dropped.
 fn without_cdata(mut rest: &str) -> Result<String> {
-    let (mut xml, malformed) = (String::new(), || fail!(MalformedXML, "a CDATA section or comment is malformed"));
+    let mut xml = String::new();
+    let malformed = || fail!(MalformedXML, "a CDATA section or comment is malformed");
     while let Some((before, markup)) = rest.split_once("<!") {
         xml.push_str(before);
         if let Some(section) = markup.strip_prefix("[CDATA[") {

@@ -154,7 +154,8 @@ impl File {
 
 /// The fields and the file of a valid form that arrives `step` bytes at a time. For tests and the fuzzer.
 pub fn read_in_steps(content_type: &str, body: &[u8], step: usize) -> Option<(HeaderMap, Vec<u8>)> {
-    let (mut reader, mut inputs) = (FormReader::new(content_type).ok()?, body.chunks(step));
+    let mut reader = FormReader::new(content_type).ok()?;
+    let mut inputs = body.chunks(step);
     loop {
         let mut input = Bytes::copy_from_slice(inputs.next()?);
         if let Some((fields, mut file)) = reader.decode(&mut input).ok()? {
@@ -173,7 +174,8 @@ mod tests {
         let part = |name: &str| format!("--b\r\nContent-Disposition: form-data; name=\"{name}\"\r\n\r\n");
         let [key, ignored, file, acl] = ["key", "x-ignore-a", "file", "acl"].map(part);
         let body = format!("{key}é\r\n{ignored}{file}first\r\n{acl}public-read\r\n{file}second\r\n--\r\n--b--\r\n");
-        let (kind, body) = ("multipart/form-data; boundary=\"b\"", body.as_bytes());
+        let kind = "multipart/form-data; boundary=\"b\"";
+        let body = body.as_bytes();
         for step in 1..=body.len() {
             let (fields, file) = read_in_steps(kind, body, step).unwrap();
             assert_eq!(fields["acl"], "public-read", "the policy sees it");

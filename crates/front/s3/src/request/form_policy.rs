@@ -14,7 +14,8 @@ const EXEMPT_PREFIXES: [&str; 2] = ["x-amz-checksum-", "x-ignore-"];
 
 /// Checks the fields against the form's policy, if it has one, and returns the sizes that its file may have.
 pub fn check(fields: &HeaderMap, bucket: &str) -> Result<RangeInclusive<u64>> {
-    let (mut sizes, mut covered) = (0..=u64::MAX, EXEMPT.to_vec());
+    let mut sizes = 0..=u64::MAX;
+    let mut covered = EXEMPT.to_vec();
     let Some(text) = header(fields, "policy") else { return Ok(sizes) };
     let policy = PostPolicy::from_base64(text).map_err(|error| fail!(InvalidPolicyDocument, "{error}"))?;
     if millis(&policy.expiration) <= now_ms() {

@@ -34,7 +34,8 @@ impl Sender {
         if key.expires_ms.is_some_and(|end| end <= now_ms()) {
             return Err(fail!(InvalidAccessKeyId, "the access key has expired"));
         }
-        let (limits, secret) = (key.policy.as_deref().map(Policy::parse_for_key).transpose(), key.secret_key.clone());
+        let limits = key.policy.as_deref().map(Policy::parse_for_key).transpose();
+        let secret = key.secret_key.clone();
         let limits = limits.map_err(|error| fail!(InternalError, "the policy of the key is unreadable: {error}"))?;
         Ok((Self { user, limits }, secret))
     }

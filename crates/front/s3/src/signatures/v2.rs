@@ -40,7 +40,8 @@ fn signed_texts(request: &Parts, bucket_in_host: Option<&str>, date: &str) -> Re
     let names = request.headers.keys().map(|name| name.as_str()).filter(|name| name.starts_with("x-amz-"));
     start.extend(BTreeSet::from_iter(names).into_iter().map(|name| format!("{name}:{}\n", value(name))));
     let path = bucket_in_host.map(|bucket| format!("/{bucket}")).unwrap_or_default() + request.uri.path();
-    let (query, names_bucket) = (subresources(request)?, path.len() > 1 && path.matches('/').count() == 1);
+    let query = subresources(request)?;
+    let names_bucket = path.len() > 1 && path.matches('/').count() == 1;
     Ok([""].into_iter().chain(names_bucket.then_some("/")).map(|end| format!("{start}{path}{end}{query}")).collect())
 }
 

@@ -69,10 +69,11 @@ impl Chain {
     }
 
     fn verify_request(&mut self, request: &Parts, signed: &str, payload: &str, signature: &str) -> Result {
-        let (query, names) = (canonical_query(request), signed_names(&request.headers, signed)?);
+        let query = canonical_query(request);
+        let names = signed_names(&request.headers, signed)?;
         let mut verify_with = |path: &str, is_space: fn(char) -> bool| {
-            let (start, headers) =
-                (format!("{}\n{path}\n{query}\n", request.method), canonical_headers(request, &names, is_space));
+            let start = format!("{}\n{path}\n{query}\n", request.method);
+            let headers = canonical_headers(request, &names, is_space);
             let hash = Sha256::new().chain_update(start).chain_update(headers).chain_update(payload).finalize();
             let text = format!("{ALGORITHM}\n{}\n{}", self.time_and_scope, hex(&hash));
             self.verify(&text, signature)
@@ -159,7 +160,8 @@ pub async fn verify_query(view: &View, request: &Parts) -> Result<Sender> {
     if field("Algorithm")? != ALGORITHM {
         return Err(invalid("Algorithm"));
     }
-    let (time, credential) = (field("Date")?, field("Credential")?);
+    let time = field("Date")?;
+    let credential = field("Credential")?;
     let age = now_seconds() - syntax::date(&time).ok_or_else(|| invalid("Date"))?;
     let expires = field("Expires")?.parse::<i64>().ok().filter(|seconds| (1..=EXPIRES_MAX).contains(seconds));
     if age >= expires.ok_or_else(|| fail!(AccessDenied, "X-Amz-Expires must be between 1 second and 7 days"))? {

@@ -35,7 +35,8 @@ impl Core {
             done(Ok(()));
             return;
         }
-        let (reported, fences) = (Rc::clone(file), file.fences.get());
+        let reported = Rc::clone(file);
+        let fences = file.fences.get();
         self.enter_attr(
             file,
             Box::new(move |core| {
@@ -69,7 +70,8 @@ impl Core {
     }
 
     fn then_commit(&self, file: &File, what: Commit, done: Done<()>) -> Done<()> {
-        let (backend, inode) = (Rc::clone(&self.backend), file.inode);
+        let backend = Rc::clone(&self.backend);
+        let inode = file.inode;
         Box::new(move |result| backend.commit(inode, what, Box::new(move |committed| done(result.and(committed)))))
     }
 

@@ -24,7 +24,8 @@ impl Core {
         if !self.settings.counts_blocks || !file.attributes.is_estimated() {
             return then(self);
         }
-        let (core, file) = (Rc::clone(self), Rc::clone(file));
+        let core = Rc::clone(self);
+        let file = Rc::clone(file);
         cairn_env_real::runtime::spawn(async move {
             let _ = cairn_env_real::runtime::timeout(CLOSE_WAIT_MAX, core.count_blocks(&file, CLOSE_ROUNDS_MAX)).await;
             then(&core);
@@ -61,7 +62,9 @@ impl Core {
         let size = file.size();
         let was_quiet = file.writes.is_idle();
         let estimate_before = file.attributes.allocated();
-        let (mut offset, mut allocated, mut rounds) = (0, 0, 0);
+        let mut offset = 0;
+        let mut allocated = 0;
+        let mut rounds = 0;
         while offset < size {
             if rounds == rounds_max || !file.is_exclusive() {
                 return Ok(rounds);

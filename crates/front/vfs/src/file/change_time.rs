@@ -9,7 +9,6 @@ use cairn_wire::mds::{MdsError, MdsReply, MdsRequest, SetAttr};
 use std::cell::Cell;
 use std::rc::Rc;
 
-/// See the module.
 #[derive(Default)]
 pub(crate) struct ChangeTime {
     /// The highest that the metadata servers were seen to have.
@@ -39,7 +38,8 @@ impl ChangeTime {
 
     /// Takes in a time from the metadata servers. Another's change must neither hide one made here nor hide behind it.
     pub fn observe(&self, stored_ns: u64) {
-        let (before_ns, local_ns) = (self.stored_ns.get(), self.local_ns.get());
+        let before_ns = self.stored_ns.get();
+        let local_ns = self.local_ns.get();
         if stored_ns > before_ns && self.is_unreported() && stored_ns != self.sent_ns.get() {
             let is_first_look = before_ns == 0;
             self.local_ns.set(local_ns.saturating_add((!is_first_look).into()).max(stored_ns.saturating_add(1)));
@@ -78,7 +78,8 @@ pub(crate) fn send(
     (update, mut set): (Update, SetAttr),
     then: impl FnOnce(&Rc<Core>, Result<MdsReply, MdsError>) + 'static,
 ) {
-    let (inode, file) = (file.inode, Rc::clone(file));
+    let inode = file.inode;
+    let file = Rc::clone(file);
     if !core.settings.is_stateless {
         return core.call(MdsRequest::SetAttr { inode, set }, then);
     }

@@ -26,9 +26,12 @@ impl Core {
         if file.writes.is_truncating() {
             // One whose lease is lost meanwhile is refused anyway: it must not wait for the next lease first.
             let fences = file.fences.get();
-            let later = move |core: &Rc<Self>| match changed.fences.get() == fences {
-                true => core.begin_change(&changed, writer, done, change),
-                false => done(Err(Errno::EIO)),
+            let later = move |core: &Rc<Self>| {
+                if changed.fences.get() == fences {
+                    core.begin_change(&changed, writer, done, change)
+                } else {
+                    done(Err(Errno::EIO))
+                }
             };
             file.writes.wait_for_truncations(Box::new(later));
         } else if file.held(LeaseMode::Exclusive).is_none() {
@@ -41,7 +44,8 @@ impl Core {
                 Ok(()) => core.begin_change(&changed, writer, done, change),
                 Err(errno) => done(Err(errno)),
             };
-            let (waited, fences) = (Rc::clone(file), file.fences.get());
+            let waited = Rc::clone(file);
+            let fences = file.fences.get();
             gate::wait(self, file, move |core, cleared| match writer.filter(|_| cleared == Err(Errno::ENOSPC)) {
                 Some(caller) => core.wait_for_room(&waited, (fences, caller), Box::new(resume)),
                 None => resume(core, cleared),

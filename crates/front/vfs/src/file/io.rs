@@ -63,7 +63,9 @@ impl Core {
             self.snapshots.gate.enter(file);
         }
         let losses = file.writes.losses();
-        let (core, file, used) = (Rc::clone(self), Rc::clone(file), Rc::clone(volume));
+        let core = Rc::clone(self);
+        let file = Rc::clone(file);
+        let used = Rc::clone(volume);
         let complete = move |result: Result<BlockReply, BlockError>| {
             if let Some(write) = written {
                 file.writes.end(write);
@@ -179,7 +181,8 @@ impl Core {
     /// was given up.
     pub fn flush_data(self: &Rc<Self>, file: &Rc<File>, done: Done<()>) {
         let upto = file.writes.answered();
-        let (inode, volume) = (file.inode, VolumeId::of_inode(file.inode));
+        let inode = file.inode;
+        let volume = VolumeId::of_inode(file.inode);
         let doubtful = self.backend.is_doubtful(volume) || self.doubtful.borrow().contains(&inode);
         let flushed = Rc::clone(file);
         if !doubtful && file.writes.needs_flush() && file.lease.is_leaving() {

@@ -64,19 +64,22 @@ impl Core {
         file.lease.grant(Rc::clone(&volume), mode);
         file.check();
         self.clean_pages(file);
-        let (core, recalled) = (Rc::downgrade(self), Rc::downgrade(file));
+        let core = Rc::downgrade(self);
+        let recalled = Rc::downgrade(file);
         let held = Rc::downgrade(&volume);
         volume.on_recall(Box::new(move |wanted| {
             if let (Some(core), Some(file), Some(volume)) = (core.upgrade(), recalled.upgrade(), held.upgrade()) {
                 core.recall(&file, &volume, wanted);
             }
         }));
-        let (core, cut) = (Rc::downgrade(self), Rc::downgrade(file));
+        let core = Rc::downgrade(self);
+        let cut = Rc::downgrade(file);
         volume.on_cut(Rc::new(move |done: CloseDone| match core.upgrade().zip(cut.upgrade()) {
             Some((core, file)) => core.report(&file, Box::new(|_| done())),
             None => done(),
         }));
-        let (core, lost) = (Rc::downgrade(self), Rc::downgrade(file));
+        let core = Rc::downgrade(self);
+        let lost = Rc::downgrade(file);
         let held = Rc::downgrade(&volume);
         // At once when it is lost already, so it has to be the present one by now.
         volume.on_lost(Box::new(move || {
@@ -187,8 +190,10 @@ impl Core {
         file.lease.begin_open();
         self.opening.borrow_mut().insert(file.inode, self.now_tick.get() + 1 + self.lease_wait);
         self.search_holder(file);
-        let (core, opened) = (Rc::clone(self), Rc::clone(file));
-        let (backend, volume) = (Rc::clone(&self.backend), VolumeId::of_inode(file.inode));
+        let core = Rc::clone(self);
+        let opened = Rc::clone(file);
+        let backend = Rc::clone(&self.backend);
+        let volume = VolumeId::of_inode(file.inode);
         let ask = move || backend.open(volume, mode, Box::new(move |result| core.opened(&opened, mode, result)));
         let Some(pause) = pause else { return ask() };
         runtime::spawn(async move {
@@ -299,7 +304,8 @@ impl Core {
         let core = Rc::clone(self);
         let gone = Box::new(move || core.left(&leaving));
         // F2: the size goes first, then the lease.
-        let (core, open) = (Rc::clone(self), Rc::clone(file));
+        let core = Rc::clone(self);
+        let open = Rc::clone(file);
         self.report(
             file,
             Box::new(move |_| match why {
@@ -313,10 +319,7 @@ impl Core {
     /// Without a lease nothing keeps a file whose last name goes, so a file open here is kept by a handle from now on.
     /// Opens that come later wait for the next lease.
     fn keep_while_open(self: &Rc<Self>, file: &Rc<File>, then: Later) {
-        match file.is_open() {
-            true => self.keep(file, move |core, _| then(core)),
-            false => then(self),
-        }
+        if file.is_open() { self.keep(file, move |core, _| then(core)) } else { then(self) }
     }
 
     /// Has the metadata servers keep a file that is open here until it is closed, also without a name and a lease. They

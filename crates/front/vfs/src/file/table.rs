@@ -96,7 +96,6 @@ pub struct AttrAge {
 
 /// A regular file in use.
 pub struct File {
-    /// Which.
     pub inode: InodeId,
     /// How often a lease of this file was lost to a fence.
     pub fences: Cell<u64>,

@@ -110,7 +110,8 @@ impl Signals {
             field.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok()).unwrap_or(0)
         };
         let own = status(self.thread);
-        let (accepted, pending) = (!mask(&own, "SigBlk:"), mask(&own, "ShdPnd:"));
+        let accepted = !mask(&own, "SigBlk:");
+        let pending = mask(&own, "ShdPnd:");
         // A thread that is not waiting takes a signal for the process at once. The main thread is offered it first.
         let lasting = std::mem::replace(&mut self.shared, pending) & pending & accepted;
         let is_ours = || {
@@ -233,7 +234,9 @@ mod tests {
         let status = |own: &str, shared: &str| format!("Name:\tdd\nSigPnd:\t{own}\nShdPnd:\t{shared}\nSigBlk:\tffff\n");
         let stat = |flags: u32, code: u32| format!("7 (a ) b) D 1 7 7 0 -1 {flags} {}{code}\n", "0 ".repeat(42));
         let of = |own, shared, flags, code| Ending::parse(&status(own, shared), &stat(flags, code));
-        let (none, other, kill) = ("0000000000000000", "0000000000000002", "0000000000000100");
+        let none = "0000000000000000";
+        let other = "0000000000000002";
+        let kill = "0000000000000100";
         assert_eq!(of(none, other, 0x40_0000, 0), Ending::default());
         assert!(of(kill, other, 0x40_0000, 0).killed);
         assert!(of(none, kill, 0x40_0000, 0).killed);

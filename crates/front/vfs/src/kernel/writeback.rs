@@ -204,7 +204,8 @@ impl Core {
                 return done(result);
             };
             let reply: DelayedReply = Rc::new(Cell::new(Some(Box::new(move || done(result)))));
-            let (inode, due) = (file.inode, core.now_tick.get() + GETATTR_WAIT_TICKS);
+            let inode = file.inode;
+            let due = core.now_tick.get() + GETATTR_WAIT_TICKS;
             core.kernel_inodes.delayed.borrow_mut().push((due, Rc::clone(&reply)));
             core.kernel_inodes.update(inode, |known| known.is_refreshing = true);
             let extended = move |core: &Rc<Self>| {
@@ -232,7 +233,8 @@ impl Core {
         let Some(known) = self.kernel_inodes.get(file.inode).filter(|_| file.handles.new_writers() == 0) else {
             return then(self, Ok(()));
         };
-        let (inode, checked) = (file.inode, Rc::clone(&file));
+        let inode = file.inode;
+        let checked = Rc::clone(&file);
         if writer && !file.is_exclusive() {
             // The lease was lost while the open waited, so the size is not known.
             then(self, Err(Errno::ESTALE))
@@ -262,7 +264,8 @@ impl Core {
                 core.kernel_inodes.invalidate(file.inode);
                 return then(core);
             }
-            let (reader, read) = (Rc::clone(core), Rc::clone(&file));
+            let reader = Rc::clone(core);
+            let read = Rc::clone(&file);
             let store =
                 move |result: Result<Vec<Buf>, Errno>| reader.store_last_byte(&read, size, result.map(join), then);
             core.read_file(&file, size - 1, 1, Box::new(store));

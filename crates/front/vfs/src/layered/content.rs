@@ -94,16 +94,17 @@ struct Shared {
     reserve: Cell<Reserve>,
 }
 
-/// See the module.
 pub(crate) struct FileContent(Rc<Shared>);
 
 impl FileContent {
     pub(crate) fn plain(files: &Rc<Files>, volume: LocalVolume) -> Rc<dyn Volume> {
         let hooks = Hooks::default();
-        let (recalled, lost) = (hooks.clone(), hooks.clone());
+        let recalled = hooks.clone();
+        let lost = hooks.clone();
         volume.on_recall(move |wanted| recalled.recall(wanted));
         volume.on_lost(move || lost.lose());
-        let (file, eof) = (volume.id(), (volume.size(), volume.has_remains()));
+        let file = volume.id();
+        let eof = (volume.size(), volume.has_remains());
         Rc::new(Self(Shared::new(files, file, Stored::Plain(volume), eof, hooks)))
     }
 
@@ -230,7 +231,8 @@ impl Shared {
         let capacity = volume.size();
         match &mut op {
             BlockOp::Write { offset, data, .. } if *offset + data.len() as u64 > capacity => {
-                let (offset, len) = (*offset, data.len() as u64);
+                let offset = *offset;
+                let len = data.len() as u64;
                 if offset + len > LAYERED_SIZE_MAX {
                     return done(Err(BlockError::OutOfRange { offset, len, size: LAYERED_SIZE_MAX }));
                 }

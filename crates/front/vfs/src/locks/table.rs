@@ -30,7 +30,6 @@ impl Span {
 /// A lock, or a request for one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Lock {
-    /// What it covers.
     pub span: Span,
     /// The kernel's id of the process or open file description that owns it.
     pub owner: u64,
@@ -75,7 +74,8 @@ impl Table {
     /// Replaces what the owner has in the range, and merges adjacent locks of the same type.
     pub fn insert(&mut self, mut new: Lock) {
         self.remove(&new);
-        let (owner, span) = (new.owner, new.span);
+        let owner = new.owner;
+        let span = new.span;
         let around = Span { start: span.start.saturating_sub(1), end: span.end.saturating_add(1), ..span };
         let joins = |held: &mut Lock| {
             held.owner == owner && held.span.exclusive == span.exclusive && held.span.overlaps(&around)

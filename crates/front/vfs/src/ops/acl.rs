@@ -62,7 +62,8 @@ impl Core {
     /// # Errors
     /// When the metadata servers refuse.
     pub async fn acl(self: &Rc<Self>, inode: InodeId, kind: AclKind) -> Result<Option<Acl>, Errno> {
-        let (known, round) = (self.acls.known.borrow().get(&(inode, kind)).cloned(), self.acls.round.get());
+        let known = self.acls.known.borrow().get(&(inode, kind)).cloned();
+        let round = self.acls.round.get();
         if let Some(acl) = known {
             return Ok(acl);
         }
@@ -155,7 +156,8 @@ impl Core {
     }
 
     pub(super) async fn inherit(self: &Rc<Self>, new: Stat, inherited: Option<(Acl, u32)>) -> Result<Stat, Errno> {
-        let (inode, is_directory) = (new.attr.inode, new.attr.kind == InodeKind::Directory);
+        let inode = new.attr.inode;
+        let is_directory = new.attr.kind == InodeKind::Directory;
         let Some((acl, rights)) = inherited else { return Ok(new) };
         if is_directory {
             self.store_acl(inode, AclKind::Default, Some(&acl)).await?;

@@ -140,7 +140,9 @@ impl Core {
         by: ChangedBy,
         done: Done<Stat>,
     ) -> Done<Stat> {
-        let (core, set, fences) = (Rc::clone(self), set.clone(), self.fences(inode));
+        let core = Rc::clone(self);
+        let set = set.clone();
+        let fences = self.fences(inode);
         Box::new(move |result| match result {
             Err(errno) if errno == Errno::EIO && core.fences(inode) != fences => core.setattr(inode, set, by, done),
             result => done(result),
@@ -174,7 +176,8 @@ impl Core {
                 done(result.map(|attr| core.stat(attr)));
             });
         };
-        let (changed, losses) = (Rc::clone(&file), self.write_losses.get());
+        let changed = Rc::clone(&file);
+        let losses = self.write_losses.get();
         self.enter_attr(
             &file,
             Box::new(move |core| {
@@ -205,7 +208,8 @@ impl Core {
         on_success: impl FnOnce(&Rc<Self>, &File, &Attr) + 'static,
     ) {
         file.attr_changing();
-        let (mtime, fences) = (set.mtime_ns, file.fences.get());
+        let mtime = set.mtime_ns;
+        let fences = file.fences.get();
         let age = self.attr_age();
         change_time::send(self, &Rc::clone(&file), (Update::Change, set), move |core, result| {
             file.attr_changing();
@@ -232,20 +236,21 @@ impl Core {
     /// drop whole chunks only, and a later growth must find zeros.
     fn truncate(self: &Rc<Self>, fences: u64, inode: InodeId, size: u64, set: SetAttr, done: Done<Stat>) {
         let file = self.file(inode);
-        let (rest, repeated) = (SetAttr { size: None, ..set.clone() }, set.clone());
+        let rest = SetAttr { size: None, ..set.clone() };
+        let repeated = set.clone();
         let finish = move |core: &Rc<Self>, _, done| core.set_attributes(inode, rest, done);
         // The successor of a stateless front end may have carried it out, and later writes too.
         let losses = self.write_losses.get();
         let is_late = move |core: &Self| core.may_be_superseded(losses);
-        let again = move |core: &Rc<Self>, done: Done<Stat>| match is_late(core) {
-            true => done(Err(Errno::EBUSY)),
-            false => core.set_under(fences, inode, repeated, done),
+        let again = move |core: &Rc<Self>, done: Done<Stat>| {
+            if is_late(core) { done(Err(Errno::EBUSY)) } else { core.set_under(fences, inode, repeated, done) }
         };
         let done = self.or_forward(&file, (FileAction::Truncate { size }, Buf::default()), done, finish, again);
         // It counts as a writer, so that the lease, and with it the size, stays until the new one is told.
         self.add_handle(&file, true);
         file.writes.begin_truncation();
-        let (core, used) = (Rc::clone(self), Rc::clone(&file));
+        let core = Rc::clone(self);
+        let used = Rc::clone(&file);
         let done: Done<Stat> = Box::new(move |result| {
             done(result);
             core.truncation_ended(&used);

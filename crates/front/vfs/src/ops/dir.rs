@@ -37,11 +37,8 @@ pub struct Directory {
 
 /// One line of a directory for the kernel.
 pub struct Line {
-    /// The inode.
     pub inode: InodeId,
-    /// Its kind.
     pub kind: InodeKind,
-    /// The name.
     pub name: Vec<u8>,
     /// Position after this line.
     pub position: u64,

@@ -25,7 +25,6 @@ const DIRECT_WRITE_TICKS: u64 = 30;
 
 /// What the kernel is told of a file just opened.
 pub struct Opened {
-    /// Handle number.
     pub handle: u64,
     /// Flags as for open(2). With `O_DIRECT`, nothing that passes through the handle may be cached.
     pub flags: i32,
@@ -36,7 +35,6 @@ pub struct Opened {
 pub struct WriteArgs {
     /// Where, as the kernel thinks.
     pub offset: u64,
-    /// What.
     pub data: Buf,
     /// Flags of the open file.
     pub flags: i32,
@@ -196,7 +194,9 @@ impl Core {
             Err(errno) => return done(Err(errno)),
         };
         let file = Rc::clone(&handle.file);
-        let (core, read, fences) = (Rc::clone(self), Rc::clone(&file), file.fences.get());
+        let core = Rc::clone(self);
+        let read = Rc::clone(&file);
+        let fences = file.fences.get();
         let forwarded = Rc::clone(&file);
         let finish = move |core: &Rc<Self>, (_, data): (u64, Buf), done: Done<Vec<Buf>>| {
             if cached {
@@ -269,11 +269,10 @@ impl Core {
         let range = (if appends { handle.file.coming_end() } else { write.offset }, write.data.len() as u64);
         let is_direct = handle.direct && !write.from_cache;
         // Linux reports every error of a write-back as EIO, except for ENOSPC.
-        let done: Done<u32> = match write.from_cache {
-            true => {
-                Box::new(move |result| done(result.map_err(|it| if it == Errno::EDQUOT { Errno::ENOSPC } else { it })))
-            }
-            false => done,
+        let done: Done<u32> = if write.from_cache {
+            Box::new(move |result| done(result.map_err(|it| if it == Errno::EDQUOT { Errno::ENOSPC } else { it })))
+        } else {
+            done
         };
         quotas::admit(self, &handle.file, range, done, move |core, done| {
             core.write_admitted(number, write, is_direct, done);
@@ -304,7 +303,8 @@ impl Core {
             return done(Err(Errno::EPERM));
         }
         let action = if appends { FileAction::Append } else { FileAction::Write { offset: write.offset } };
-        let (repeated, forwarded) = (write.clone(), Rc::clone(&handle));
+        let repeated = write.clone();
+        let forwarded = Rc::clone(&handle);
         let finish = move |core: &Rc<Self>, (count, _): (u64, Buf), done: Done<u32>| {
             if !forwarded.direct {
                 core.cached_from_holder(&forwarded.file);
@@ -352,7 +352,8 @@ impl Core {
     /// Linux forgets the pages under a direct write before it sends it, not after: one that was read meanwhile would
     /// keep what was there before. A write of many MiB comes in pieces, so reads of a while ago count as well.
     fn past_the_cache(self: &Rc<Self>, file: &Rc<File>, (offset, len): (u64, u64), done: Done<u32>) -> Done<u32> {
-        let (core, file) = (Rc::clone(self), Rc::clone(file));
+        let core = Rc::clone(self);
+        let file = Rc::clone(file);
         Box::new(move |result| {
             if !file.pages.has_cached_read_since(core.now_tick.get().saturating_sub(DIRECT_WRITE_TICKS)) {
                 done(result);
@@ -450,7 +451,8 @@ impl Core {
 
     /// Makes all writes to an inode durable, whether or not it is open. It takes no lease for a clean file.
     pub fn sync(self: &Rc<Self>, inode: InodeId, done: Done<()>) {
-        let (core, file) = (Rc::clone(self), self.file(inode));
+        let core = Rc::clone(self);
+        let file = self.file(inode);
         let synced = Rc::clone(&file);
         let then = move |result| {
             done(result);
@@ -461,10 +463,12 @@ impl Core {
 
     /// As [`Core::fsync`], without a handle.
     fn sync_file(self: &Rc<Self>, file: &Rc<File>, data_only: bool, done: Done<()>) {
-        let (owner, inode) = (Rc::clone(self), file.inode);
+        let owner = Rc::clone(self);
+        let inode = file.inode;
         let done: Done<()> =
             Box::new(move |result| done(owner.snapshots.attempts.take_failure(inode).map_or(result, Err)));
-        let (core, synced) = (Rc::clone(self), Rc::clone(file));
+        let core = Rc::clone(self);
+        let synced = Rc::clone(file);
         let report = move |result: Result<(), Errno>| match result {
             Ok(()) => core.report_for_sync(&synced, data_only, done),
             Err(errno) => done(Err(errno)),

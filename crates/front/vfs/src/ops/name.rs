@@ -13,7 +13,6 @@ use std::rc::Rc;
 
 /// What a new inode is to be.
 pub struct NewNode {
-    /// Its kind.
     pub kind: InodeKind,
     /// Permission bits, the umask already applied.
     pub mode: u32,
@@ -93,11 +92,13 @@ impl Core {
             return done(Err(errno));
         }
         let request = create_request(parent, name, node, true);
-        let (changes, age) = (self.changes.get(), self.attr_age());
+        let changes = self.changes.get();
+        let age = self.attr_age();
         self.call(request, move |core, result| match result {
             // An encrypted file comes without a lease, and only a host that has the key can open it.
             Ok(MdsReply::CreatedIn { attr, lease: None, .. }) => {
-                let (inode, stat) = (attr.inode, core.stat(attr));
+                let inode = attr.inode;
+                let stat = core.stat(attr);
                 let opened = move |result: Result<Opened, Errno>| done(result.map(|it| (stat, Opened { flags, ..it })));
                 core.open(inode, flags & !libc::O_ACCMODE | libc::O_RDWR, Box::new(opened));
             }
@@ -126,10 +127,13 @@ impl Core {
     /// Enters a handle of a file whose handle count already includes it.
     pub fn enter_handle(&self, file: &Rc<File>, flags: i32) -> u64 {
         let number = self.new_handle();
-        let (writer, direct) = (flags & libc::O_ACCMODE != libc::O_RDONLY, flags & libc::O_DIRECT != 0);
+        let writer = flags & libc::O_ACCMODE != libc::O_RDONLY;
+        let direct = flags & libc::O_DIRECT != 0;
         let fences = Cell::new(file.fences.get());
         let losses = Cell::new(file.writes.losses());
-        let (opened_after, used, opener) = (file.fences.get(), Cell::new(false), Cell::new(0));
+        let opened_after = file.fences.get();
+        let used = Cell::new(false);
+        let opener = Cell::new(0);
         let generation = self.kernel_inodes.generation(file.inode);
         let handle = Handle {
             file: Rc::clone(file),
@@ -213,9 +217,10 @@ impl Core {
     /// file until it is closed.
     pub fn unlink(self: &Rc<Self>, parent: InodeId, name: Vec<u8>, done: Done<()>) {
         let entry = (parent, name.clone());
-        let request = match self.lacks_unlink_in.get() {
-            true => MdsRequest::Unlink { parent, name },
-            false => MdsRequest::UnlinkIn { parent, name },
+        let request = if self.lacks_unlink_in.get() {
+            MdsRequest::Unlink { parent, name }
+        } else {
+            MdsRequest::UnlinkIn { parent, name }
         };
         self.remove(entry, request, done);
     }
@@ -225,7 +230,6 @@ impl Core {
         self.call_attr(MdsRequest::Rmdir { parent, name }, move |_, result| done(result));
     }
 
-    /// Renames.
     pub fn rename(
         self: &Rc<Self>,
         (parent, name): (InodeId, Vec<u8>),
@@ -290,7 +294,8 @@ impl Core {
             if core.may_be_superseded(losses) {
                 return done(Err(Errno::EBUSY));
             }
-            let (changes, tells_parent) = (core.changes.get(), matches!(request, MdsRequest::UnlinkIn { .. }));
+            let changes = core.changes.get();
+            let tells_parent = matches!(request, MdsRequest::UnlinkIn { .. });
             core.call(request.clone(), move |core, result| {
                 core.quotas.removed_at.set(Some(core.now_tick.get()));
                 // Where that failed it is kept all the same, until it is closed.

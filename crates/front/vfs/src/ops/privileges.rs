@@ -80,7 +80,8 @@ impl Core {
         if cleared == mode || matches!(bits, SetIdBits::AsAllowed(caller) if caller.has(Capability::KeepSetId)) {
             return then(self, Ok(()));
         }
-        let (core, set) = (Rc::clone(self), SetAttr { mode: Some(cleared), ..SetAttr::default() });
+        let core = Rc::clone(self);
+        let set = SetAttr { mode: Some(cleared), ..SetAttr::default() };
         let changed = move |result: Result<_, Errno>| {
             // execve(2) would use the cached mode. The change does not wait for the notification: an earlier one may
             // wait for a page that this change has locked.
@@ -112,7 +113,9 @@ impl Core {
         if !is_first {
             return;
         }
-        let (core, inode, waiting) = (Rc::clone(self), file.inode, Rc::clone(file));
+        let core = Rc::clone(self);
+        let inode = file.inode;
+        let waiting = Rc::clone(file);
         let removed: Done<()> = Box::new(move |result| {
             let result = result.or_else(|errno| if errno == Errno::ENODATA { Ok(()) } else { Err(errno) });
             waiting.protection.end_removal().into_iter().for_each(|then| then(&core, result));

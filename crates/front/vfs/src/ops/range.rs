@@ -22,7 +22,6 @@ const COPY_MAX: u64 = 16 << 20;
 
 /// A range of a file to copy from or to.
 pub struct CopyEnd {
-    /// Handle number.
     pub handle: u64,
     /// Byte offset.
     pub offset: u64,
@@ -52,7 +51,8 @@ impl Core {
                 let then = move |core: &Rc<Self>, done| core.fallocate_now(number, offset, len, mode, done);
                 // It reserves nothing, but a range that could not be filled is refused.
                 let range = (offset, if mode & !libc::FALLOC_FL_KEEP_SIZE == 0 { len } else { 0 });
-                let (file, done) = (Rc::clone(&handle.file), handle.unless_locks_are_lost(done));
+                let file = Rc::clone(&handle.file);
+                let done = handle.unless_locks_are_lost(done);
                 quotas::admit(self, &handle.file, range, done, move |core, done| {
                     core.begin_change(&file, None, done, then)
                 });
@@ -206,7 +206,9 @@ impl Core {
         if left == 0 || (copy.copied > 0 && self.has_left(copy.caller)) {
             return done(Ok(copy.copied as u32));
         }
-        let (core, from, offset) = (Rc::clone(self), Rc::clone(&copy.from), copy.from_offset + copy.copied);
+        let core = Rc::clone(self);
+        let from = Rc::clone(&copy.from);
+        let offset = copy.from_offset + copy.copied;
         let write = move |result: Result<Vec<Buf>, Errno>| {
             let data = match result {
                 Ok(_) if copy.to.fences.get() != copy.fences && copy.copied == 0 => return done(Err(Errno::EIO)),
@@ -219,7 +221,8 @@ impl Core {
             if data.is_empty() {
                 return done(Ok(copy.copied as u32));
             }
-            let (offset, len) = (copy.to_offset + copy.copied, data.len() as u64);
+            let offset = copy.to_offset + copy.copied;
+            let len = data.len() as u64;
             let to = Rc::clone(&copy.to);
             let op = BlockOp::Write { offset, data, fua: false };
             let fails_at_once = copy.copied > 0;

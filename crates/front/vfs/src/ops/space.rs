@@ -36,7 +36,8 @@ impl Space {
             let all = quotas.iter().map(move |it| (of(it.limit), of(it.limit).saturating_sub(of(it.used))));
             all.filter(|(limit, _)| *limit > 0)
         };
-        let (bytes, files) = (limited(|it| it.bytes), limited(|it| it.files));
+        let bytes = limited(|it| it.bytes);
+        let files = limited(|it| it.files);
         (self.capacity, self.free) = bytes.clone().next().unwrap_or((self.capacity, self.free));
         self.available = bytes.map(|(_, left)| left).fold(self.available, u64::min);
         self.free_files = files.clone().map(|(_, left)| left).min().unwrap_or(self.available / BLOCK_SIZE_U64);

@@ -30,7 +30,8 @@ pub fn enter(core: &Rc<Core>, path: String, done: impl FnOnce(Result<InodeId, Su
 }
 
 async fn find(core: &Rc<Core>, path: &str) -> Result<InodeId, SubdirectoryError> {
-    let (mut parent, mut walked) = (InodeId::ROOT, String::new());
+    let mut parent = InodeId::ROOT;
+    let mut walked = String::new();
     for name in path.split('/').filter(|name| !name.is_empty()) {
         walked = format!("{walked}/{name}");
         let request = MdsRequest::Lookup { parent, name: name.into() };

@@ -42,7 +42,8 @@ fn create_and_open(core: &Rc<Core>, file: UnnamedFile, flags: i32, done: Done<(S
             Ok(attr) => attr,
             Err(errno) => return done(Err(errno)),
         };
-        let (inode, stat) = (attr.inode, core.stat(attr));
+        let inode = attr.inode;
+        let stat = core.stat(attr);
         // The reply comes with a handle, which is closed with the file or when the open fails.
         core.file(inode).orphan.set(true);
         core.open(inode, flags, Box::new(move |result| done(result.map(|opened| (stat, opened)))));

@@ -59,7 +59,8 @@ impl Core {
         if !self.can_forward() || !file.sharing.begin_search() {
             return;
         }
-        let (core, file) = (Rc::clone(self), Rc::clone(file));
+        let core = Rc::clone(self);
+        let file = Rc::clone(file);
         cairn_env_real::runtime::spawn(async move {
             let is_wanted = || {
                 let is_used = file.is_open() || file.lease.is_awaited();
@@ -92,7 +93,8 @@ impl Core {
     /// The first of the recorded holders that carries out `action`.
     pub(crate) async fn ask_holders(self: &Rc<Self>, inode: InodeId, action: FileAction) -> Option<Holder> {
         for record in self.backend.store()?.list::<Holder>(&prefix(inode)).await.ok()? {
-            let (peers, request) = (self.listen().await?, FileRequest { inode, action, checksum: crc32c(&[]) });
+            let peers = self.listen().await?;
+            let request = FileRequest { inode, action, checksum: crc32c(&[]) };
             let answer = cairn_env_real::runtime::timeout(
                 CHECK_PERIOD,
                 peers.ask(record.value, request, Buf::default(), &|| true),
@@ -125,7 +127,8 @@ impl Core {
         if !self.can_forward() {
             return done;
         }
-        let (core, file) = (Rc::clone(self), Rc::clone(file));
+        let core = Rc::clone(self);
+        let file = Rc::clone(file);
         Box::new(move |result| {
             if !matches!(result, Err(FORWARD)) {
                 return done(result);
@@ -306,8 +309,10 @@ async fn ask_in_pieces(
         let start = offset + sent as u64;
         // No block is divided.
         let size_max = peers.piece_size(holder) - start as usize % BLOCK_SIZE;
-        let (piece, action) = (data.slice(sent, size_max.min(data.len() - sent)), FileAction::Write { offset: start });
-        let (size, request) = (piece.len(), FileRequest { inode, action, checksum: crc32c(&piece) });
+        let piece = data.slice(sent, size_max.min(data.len() - sent));
+        let action = FileAction::Write { offset: start };
+        let size = piece.len();
+        let request = FileRequest { inode, action, checksum: crc32c(&piece) };
         match peers.ask(holder, request, piece, may_send).await {
             answer if size == data.len() => return answer,
             Ok((FileAnswer::Done { .. }, _)) if sent + size == data.len() => return written(data.len()),

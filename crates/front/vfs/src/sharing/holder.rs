@@ -28,7 +28,8 @@ impl Core {
         if !file.sharing.announce() {
             return;
         }
-        let (core, file) = (Rc::clone(self), Rc::clone(file));
+        let core = Rc::clone(self);
+        let file = Rc::clone(file);
         cairn_env_real::runtime::spawn(async move {
             let key = key(file.inode, core.id);
             // No port is opened in a cluster that is not upgraded.
@@ -88,7 +89,8 @@ impl Core {
         let Some(file) = self.file_if_known(request.inode).filter(is_served) else {
             return (FileAnswer::NotHolder, Buf::default());
         };
-        let (action, fences) = (request.action, file.fences.get());
+        let action = request.action;
+        let fences = file.fences.get();
         if action.changes_content() && self.writeback {
             return (FileAnswer::Failed(libc::EBUSY), Buf::default());
         }
@@ -123,7 +125,9 @@ impl Core {
             "S2: the kernel could keep a dirty page of {}",
             file.inode
         );
-        let (inode, caller, len) = (file.inode, Caller::Thread(0), data.len() as u64);
+        let inode = file.inode;
+        let caller = Caller::Thread(0);
+        let len = data.len() as u64;
         let _protected = match action {
             FileAction::Write { offset } => Some(file.sharing.protect_guest_write(offset, data.clone())),
             _ => None,

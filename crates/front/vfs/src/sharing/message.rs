@@ -6,9 +6,7 @@ use serde::{Deserialize, Serialize};
 /// From a guest to the holder. Data is in the payload of the frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FileRequest {
-    /// The file.
     pub inode: InodeId,
-    /// What to do.
     pub action: FileAction,
     /// CRC-32C of the payload.
     pub checksum: u32,
@@ -16,7 +14,6 @@ pub struct FileRequest {
 
 /// A forwarded operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[expect(missing_docs, reason = "the fields are those of the system calls")]
 pub enum FileAction {
     /// Asks for the size.
     Size,

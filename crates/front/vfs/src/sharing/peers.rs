@@ -226,7 +226,8 @@ impl Peers {
         let ticket = (size > 0).then(|| peer.window.borrow_mut().take(monotonic(), size));
         self.last_id.set(self.last_id.get().wrapping_add(1));
         let age_ms = since(peer.since.get()).as_millis() as u64;
-        let (id, (waiter, answer)) = (age_ms << COUNTER_BITS | u64::from(self.last_id.get()), oneshot::channel());
+        let id = age_ms << COUNTER_BITS | u64::from(self.last_id.get());
+        let (waiter, answer) = oneshot::channel();
         peer.sent.borrow_mut().insert(id, (waiter, ticket));
         self.links.send(peer.link, id, request, data);
         let frame = answer.await.map_err(|_| Lost::Unknown)?;

@@ -104,7 +104,6 @@ impl Held {
     }
 }
 
-/// See the module.
 #[derive(Default)]
 pub(super) struct Cache {
     pub leases: BTreeMap<InodeId, Held>,

@@ -47,7 +47,8 @@ pub(super) fn make(shared: &Rc<Shared>, request: MdsRequest, done: CallDone) {
 }
 
 fn send_in_order(shared: &Rc<Shared>, request: MdsRequest, done: CallDone) {
-    let (losses, tie) = (shared.queue.borrow().losses, shared.queue.borrow().tie(&request));
+    let losses = shared.queue.borrow().losses;
+    let tie = shared.queue.borrow().tie(&request);
     let written_file = reported_file(&request);
     let in_turn = Box::new(move |shared: &Rc<Shared>| {
         // The name may be another client's by now, or its file may lack its content.
@@ -62,7 +63,8 @@ fn send_in_order(shared: &Rc<Shared>, request: MdsRequest, done: CallDone) {
         let has_errors = shared.queue.borrow().has_errors();
         match request {
             MdsRequest::Rename { parent, ref name, .. } if has_errors => {
-                let (owner, lookup) = (Rc::clone(shared), MdsRequest::Lookup { parent, name: name.clone() });
+                let owner = Rc::clone(shared);
+                let lookup = MdsRequest::Lookup { parent, name: name.clone() };
                 let check = move |found| match found {
                     Ok(MdsReply::Attr(attr)) if attr.kind == InodeKind::File && lacks_change(&owner, attr.inode) => {
                         done(Err(MdsError::Posix(libc::EIO)));
@@ -118,7 +120,8 @@ fn send(shared: &Rc<Shared>, request: MdsRequest, done: CallDone) {
     let name = name_of(&request).map(|(parent, name)| (parent, name.clone(), lease_of(shared, parent)));
     let creates = request.adds_to_directory();
     let has_xattrs = matches!(&request, MdsRequest::CreateWith { presets, .. } if !presets.xattrs.is_empty());
-    let (owner, sets_attributes) = (Rc::clone(shared), matches!(request, MdsRequest::SetAttr { .. }));
+    let owner = Rc::clone(shared);
+    let sets_attributes = matches!(request, MdsRequest::SetAttr { .. });
     let recalls_own = u32::from(name.is_none() && !sets_attributes);
     shared.names.borrow_mut().own_changes += recalls_own;
     let follow = move |answer: Result<MdsReply, MdsError>| {
@@ -140,9 +143,10 @@ fn send(shared: &Rc<Shared>, request: MdsRequest, done: CallDone) {
 }
 
 fn follow_attr(shared: &Shared, attr: &Attr) {
-    match shared.queue.borrow().changes(attr.inode) {
-        true => shared.cache.borrow_mut().forget_node(attr.inode),
-        false => shared.cache.borrow_mut().update(attr),
+    if shared.queue.borrow().changes(attr.inode) {
+        shared.cache.borrow_mut().forget_node(attr.inode)
+    } else {
+        shared.cache.borrow_mut().update(attr)
     }
 }
 
@@ -168,7 +172,8 @@ fn follow_name(
     }
     let mut cache = shared.cache.borrow_mut();
     let Some(held) = cache.leases.get_mut(&parent) else { return };
-    let (old, class) = (held.entry(&name).flatten(), held.class);
+    let old = held.entry(&name).flatten();
+    let class = held.class;
     held.set_entry(name, new.map(|attr| attr.inode));
     old.into_iter().for_each(|inode| cache.forget_node(inode));
     if let MdsReply::CreatedIn { attr, lease, .. } = reply {
@@ -304,7 +309,8 @@ fn defer_or_send(shared: &Rc<Shared>, request: MdsRequest, done: CallDone) {
     if queries::entry(shared, parent, name).is_some_and(is_known) && queries::node(shared, parent).is_some() {
         return defer(shared, request, done);
     }
-    let (owner, question) = (Rc::clone(shared), Question::Name(name.clone()));
+    let owner = Rc::clone(shared);
+    let question = Question::Name(name.clone());
     leases::ask(shared, parent, question, move |_, _| defer(&owner, request, done));
 }
 
@@ -362,7 +368,8 @@ fn change_directory(
     kind: InodeKind,
     at_ns: u64,
 ) -> Attr {
-    let (mut cache, step) = (shared.cache.borrow_mut(), if entry.is_some() { 1 } else { -1 });
+    let mut cache = shared.cache.borrow_mut();
+    let step = if entry.is_some() { 1 } else { -1 };
     cache.leases.get_mut(&parent).expect("the caller has found it").set_entry(name.to_vec(), entry);
     let attr = &mut cache.node_mut(parent).expect("the caller has found it").attr;
     attr.size = attr.size.saturating_add_signed(step.into());
@@ -374,12 +381,14 @@ fn change_directory(
 fn create(shared: &Rc<Shared>, request: &MdsRequest, inode: InodeId) -> Option<MdsReply> {
     let MdsRequest::Create { parent, ref name, kind, mode, uid, gid, .. } = *request else { return None };
     let (_, directory) = deferrable(shared, parent).filter(|(under, _)| *under == parent)?;
-    let (class, is_directory) = (shared.cache.borrow().leases[&parent].class?, kind == InodeKind::Directory);
+    let class = shared.cache.borrow().leases[&parent].class?;
+    let is_directory = kind == InodeKind::Directory;
     let has_lease = || shared.cache.borrow().usable(inode, monotonic()).is_some_and(|held| held.is_exclusive);
     if queries::entry(shared, parent, name) != Some(None) || (is_directory && !has_lease()) {
         return None;
     }
-    let (at_ns, inherits) = (shared.inner.wall_ns(), directory.attr.mode & libc::S_ISGID != 0);
+    let at_ns = shared.inner.wall_ns();
+    let inherits = directory.attr.mode & libc::S_ISGID != 0;
     let attr = Attr {
         inode,
         kind,
@@ -442,9 +451,10 @@ fn remove(shared: &Rc<Shared>, request: &MdsRequest) -> Option<Attr> {
     let at_ns = shared.inner.wall_ns();
     let directory = change_directory(shared, (parent, name), None, attr.kind, at_ns);
     shared.cache.borrow_mut().forget_node(inode);
-    let step = match attr.kind == InodeKind::File && shared.has_current_names.get() {
-        true => Step::RemoveUnchanged { parent, name: name.clone(), inode, ctime_ns: attr.ctime_ns },
-        false => Step::Remove { parent, name: name.clone(), inode },
+    let step = if attr.kind == InodeKind::File && shared.has_current_names.get() {
+        Step::RemoveUnchanged { parent, name: name.clone(), inode, ctime_ns: attr.ctime_ns }
+    } else {
+        Step::Remove { parent, name: name.clone(), inode }
     };
     queue::push(shared, Change { at_ns, step, record: None, lease: Some(parent), end: Box::new(|_, _| ()) });
     Some(if attr.kind == InodeKind::Directory { Attr { nlink: 0, ctime_ns: at_ns, ..attr } } else { directory })

@@ -28,7 +28,8 @@ pub(super) fn ask(
     question: Question,
     done: impl FnOnce(&Rc<Shared>, Result<Description, MdsError>) + 'static,
 ) {
-    let (asked_at, owner) = (monotonic(), Rc::clone(shared));
+    let asked_at = monotonic();
+    let owner = Rc::clone(shared);
     let is_renewal = question == Question::Nothing && shared.cache.borrow().leases.contains_key(&inode);
     shared.send(SmallFileRequest::Lease { inode, question: question.clone() }, move |answer| match answer {
         Ok(SmallFileReply::Described(description)) => {
@@ -50,7 +51,8 @@ fn learn(shared: &Rc<Shared>, inode: InodeId, (question, description): (&Questio
     let Some(lease) = description.lease else {
         return shared.names.borrow_mut().note_change(inode, monotonic());
     };
-    let (mut cache, queue) = (shared.cache.borrow_mut(), shared.queue.borrow());
+    let mut cache = shared.cache.borrow_mut();
+    let queue = shared.queue.borrow();
     if !cache.leases.contains_key(&inode) && !cache.released.contains_key(&lease.id) && !queue.changes(inode) {
         cache.leases.insert(inode, Held::new(lease, asked_at));
         if !std::mem::replace(&mut cache.is_swept, true) {
@@ -76,7 +78,8 @@ fn learn(shared: &Rc<Shared>, inode: InodeId, (question, description): (&Questio
 
 /// Notes that the lease on an inode has answered something.
 pub(super) fn used(shared: &Rc<Shared>, inode: InodeId) {
-    let (now, mut cache) = (monotonic(), shared.cache.borrow_mut());
+    let now = monotonic();
+    let mut cache = shared.cache.borrow_mut();
     let Some(held) = cache.leases.get_mut(&inode) else { return };
     let is_due = now.saturating_since(held.asked_at) >= RENEW_AGE && !held.is_renewing;
     if !is_due || (wants_better(shared, held) && now.saturating_since(held.granted_at) >= SHARED_AGE_MAX) {
@@ -97,7 +100,8 @@ async fn sweep(shared: Weak<Shared>) {
     loop {
         runtime::sleep(SWEEP_EVERY).await;
         let Some(shared) = shared.upgrade() else { return };
-        let (now, mut cache) = (monotonic(), shared.cache.borrow_mut());
+        let now = monotonic();
+        let mut cache = shared.cache.borrow_mut();
         cache.released.retain(|_, at| now.saturating_since(*at) < DIRECTORY_LEASE_TERM);
         shared.names.borrow_mut().sweep(now);
         if cache.leases.is_empty() {
@@ -138,9 +142,10 @@ pub(super) fn recalled(shared: &Rc<Shared>, inode: InodeId, lease: u64) {
 
 fn release(shared: &Shared, inode: InodeId, lease: u64) {
     shared.cache.borrow_mut().released.insert(lease, monotonic());
-    let request = match shared.names.borrow().may_linger(inode, monotonic()) {
-        true => SmallFileRequest::ReleaseLingering { inode, lease },
-        false => SmallFileRequest::Release { inode, lease },
+    let request = if shared.names.borrow().may_linger(inode, monotonic()) {
+        SmallFileRequest::ReleaseLingering { inode, lease }
+    } else {
+        SmallFileRequest::Release { inode, lease }
     };
     shared.inner.call(MdsRequest::SmallFile(request), Box::new(|_| ()));
 }
@@ -161,7 +166,8 @@ pub(super) fn surrender(shared: &Rc<Shared>, inode: InodeId) {
     if readers.is_empty() && !has_changes {
         return end(shared, inode);
     }
-    let (shared, leased): (_, Vec<_>) = (Rc::clone(shared), readers.iter().map(|reader| reader.take_lease()).collect());
+    let shared = Rc::clone(shared);
+    let leased: Vec<_> = readers.iter().map(|reader| reader.take_lease()).collect();
     runtime::spawn(async move {
         if has_changes {
             queue::committed(&shared).await;

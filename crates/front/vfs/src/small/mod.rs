@@ -61,7 +61,6 @@ pub struct Options {
     pub log: Log,
 }
 
-/// See the module.
 pub struct SmallFiles(Rc<Shared>);
 
 type Later = Box<dyn FnOnce()>;
@@ -122,7 +121,8 @@ impl SmallFiles {
             contents: RefCell::default(),
             created: RefCell::default(),
         });
-        let (pushed, ended) = (Rc::downgrade(&shared), Rc::downgrade(&shared));
+        let pushed = Rc::downgrade(&shared);
+        let ended = Rc::downgrade(&shared);
         shared.inner.client().on_push(move |push| {
             if let (Push::DirectoryRecall { inode, lease }, Some(shared)) = (push, pushed.upgrade()) {
                 leases::recalled(&shared, *inode, *lease);
@@ -141,9 +141,11 @@ async fn start(shared: Weak<Shared>, cluster: Cluster) {
         let levels = callback(|done| inner.call(MdsRequest::Levels, done)).await;
         drop(inner);
         let has = |level| matches!(levels, Some(Ok(MdsReply::Levels { cluster, .. })) if cluster >= level);
-        let (is_on, is_current) = (has(Level::PACKS), has(Level::CURRENT_NAMES));
+        let is_on = has(Level::PACKS);
+        let is_current = has(Level::CURRENT_NAMES);
         if is_on && !std::mem::replace(&mut was_on, true) {
-            let (cluster, (indexing, indexed)) = (cluster.clone(), tokio::sync::oneshot::channel());
+            let cluster = cluster.clone();
+            let (indexing, indexed) = tokio::sync::oneshot::channel();
             // An agent tries again, and reports what fails.
             runtime::spawn(async move { drop(indexing.send(index_packs(&cluster).await)) });
             let _ = runtime::timeout(INDEX_WAIT_MAX, indexed).await;
@@ -214,7 +216,8 @@ impl Backend for SmallFiles {
     }
 
     fn adopt(&self, grant: LeaseGrant) -> Rc<dyn Volume> {
-        let (shared, inode) = (&self.0, InodeId(grant.volume.0));
+        let shared = &self.0;
+        let inode = InodeId(grant.volume.0);
         let content = match shared.created.take().filter(|content| content.inode == inode) {
             Some(content) => content,
             None if shared.is_on.get() => Content::empty(shared, inode, None),
@@ -239,7 +242,8 @@ impl Backend for SmallFiles {
     }
 
     fn name_ttl(&self, parent: InodeId, name: &[u8], inode: Option<InodeId>) -> Option<Duration> {
-        let (shared, now) = (&self.0, cairn_env_real::clock::monotonic());
+        let shared = &self.0;
+        let now = cairn_env_real::clock::monotonic();
         shared.has_current_names.get().then(|| {
             let is_covered = shared.cache.borrow().usable(parent, now).and_then(|held| held.entry(name)) == Some(inode);
             if is_covered { shared.names.borrow_mut().give(parent, now) } else { Duration::ZERO }

@@ -82,17 +82,17 @@ pub(super) async fn acquire(shared: &Shared, file: InodeId, mode: LeaseMode) -> 
 
 async fn with_lease(shared: &Rc<Shared>, inode: InodeId, mode: LeaseMode) -> Result<Rc<dyn Volume>, OpenFailure> {
     let is_pointer = |(_, node): (InodeId, small_files::Node)| matches!(node.content, small_files::Content::Packed(_));
-    let (mut is_packed, mut pause) = (queries::node(shared, inode).is_some_and(is_pointer), Duration::from_millis(1));
+    let mut is_packed = queries::node(shared, inode).is_some_and(is_pointer);
+    let mut pause = Duration::from_millis(1);
     let begun = monotonic();
     loop {
-        let opened = match is_packed {
-            true => acquire(shared, inode, mode).await.map_err(OpenFailure::Mds),
-            false => {
-                let opened = callback(|done| shared.inner.open(VolumeId::of_inode(inode), mode, done)).await;
-                opened
-                    .unwrap_or(Err(MdsError::Unknown.into()))
-                    .map(|volume| Some(Acquired { volume, pointer: None, key: None }))
-            }
+        let opened = if is_packed {
+            acquire(shared, inode, mode).await.map_err(OpenFailure::Mds)
+        } else {
+            let opened = callback(|done| shared.inner.open(VolumeId::of_inode(inode), mode, done)).await;
+            opened
+                .unwrap_or(Err(MdsError::Unknown.into()))
+                .map(|volume| Some(Acquired { volume, pointer: None, key: None }))
         };
         match opened {
             Ok(Some(acquired)) => return Ok(wrap(shared, inode, unless_key_is_missing(shared, acquired).await?)),

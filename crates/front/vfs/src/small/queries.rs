@@ -38,7 +38,8 @@ pub(super) fn may_have_xattrs(shared: &Rc<Shared>, under: InodeId, node: &Node) 
         return known;
     }
     held.has_xattrs = Some(true);
-    let (lease, owner) = (held.id, Rc::clone(shared));
+    let lease = held.id;
+    let owner = Rc::clone(shared);
     drop(cache);
     let learn = move |answer: Result<MdsReply, MdsError>| {
         if let Some(held) = owner.cache.borrow_mut().leases.get_mut(&under).filter(|held| held.id == lease) {

@@ -71,7 +71,6 @@ struct Waiter {
     then: Continuation,
 }
 
-/// See the module.
 #[derive(Default)]
 pub(super) struct Queue {
     waiting: VecDeque<Change>,
@@ -252,7 +251,8 @@ pub(super) fn discard(shared: &Rc<Shared>) {
 
 /// Sends a batch if one is due, and otherwise sees to it that one is in time.
 fn go_on(shared: &Rc<Shared>) {
-    let (mut queue, owner) = (shared.queue.borrow_mut(), Rc::clone(shared));
+    let mut queue = shared.queue.borrow_mut();
+    let owner = Rc::clone(shared);
     if queue.is_sending || queue.waiting.is_empty() {
         return;
     }
@@ -359,7 +359,8 @@ async fn send_changes(
     let records: Vec<_> = records.into_iter().map(|record| record.map(outcome)).collect();
     let first = shared.queue.borrow().ended;
     let void = shared.queue.borrow().void_to.saturating_sub(first);
-    let (mut steps, mut sent) = (Vec::new(), Vec::new());
+    let mut steps = Vec::new();
+    let mut sent = Vec::new();
     for (at, (Change { at_ns, mut step, lease, end, .. }, placed)) in changes.into_iter().zip(&records).enumerate() {
         let refusal = match (placed, &mut step) {
             _ if (at as u64) < void => Some(MdsError::SessionEnded(ClientId(0))),

@@ -64,7 +64,8 @@ pub(crate) fn open(core: &Rc<Core>, inode: InodeId, flags: i32, done: Done<Opene
 
 /// As [`Core::read_file`].
 pub(crate) fn read(core: &Rc<Core>, file: &File, offset: u64, len: u32, done: Done<Vec<Buf>>) {
-    let (inode, len) = (file.inode, file.size().saturating_sub(offset).min(len.into()) as u32);
+    let inode = file.inode;
+    let len = file.size().saturating_sub(offset).min(len.into()) as u32;
     if len == 0 {
         return done(Ok(Vec::new()));
     }
@@ -76,7 +77,8 @@ pub(crate) fn read(core: &Rc<Core>, file: &File, offset: u64, len: u32, done: Do
 
 /// As [`Core::seek`].
 pub(crate) fn seek(core: &Rc<Core>, file: &File, start: u64, data: bool, caller: Caller, done: Done<u64>) {
-    let (inode, size) = (file.inode, file.size());
+    let inode = file.inode;
+    let size = file.size();
     core.spawn(done, async move |core: Rc<Core>| {
         let mut offset = start;
         while offset < size {
@@ -210,7 +212,8 @@ async fn other_writer(core: &Core, place: Place) -> Result<Option<ClientId>, Err
 }
 
 async fn preserve_once(core: &Core, file: &File) {
-    let (cut, before) = (&file.shared_cut, file.shared_cut.ended.get());
+    let cut = &file.shared_cut;
+    let before = file.shared_cut.ended.get();
     let _turn = cut.turn.lock().await;
     if cut.ended.get() != before {
         return;

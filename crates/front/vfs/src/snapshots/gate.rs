@@ -120,7 +120,9 @@ pub(crate) fn may_change(core: &Core, file: &File) -> bool {
 
 /// Runs `then` when [`may_change`] holds or the lease has gone. It fails if the lease was lost meanwhile.
 pub(crate) fn wait(core: &Rc<Core>, file: &Rc<File>, then: impl FnOnce(&Rc<Core>, Result<(), Errno>) + 'static) {
-    let (is_first, fences, waited) = (!file.clearance.is_awaited(), file.fences.get(), Rc::clone(file));
+    let is_first = !file.clearance.is_awaited();
+    let fences = file.fences.get();
+    let waited = Rc::clone(file);
     let then = move |core: &Rc<Core>, outcome: Result<(), Errno>| {
         then(core, if waited.fences.get() == fences { outcome } else { Err(Errno::EIO) });
     };
@@ -130,7 +132,8 @@ pub(crate) fn wait(core: &Rc<Core>, file: &Rc<File>, then: impl FnOnce(&Rc<Core>
     }
     // It counts as a writer, so that the lease stays for the cut even if the caller is killed.
     core.add_handle(file, true);
-    let (core, file) = (Rc::clone(core), Rc::clone(file));
+    let core = Rc::clone(core);
+    let file = Rc::clone(file);
     runtime::spawn(async move {
         let outcome = clear(&core, &file).await;
         let waiting = file.clearance.waiting.take();

@@ -52,7 +52,8 @@ impl Numbers {
         if inode.0 >= WIDE_END {
             return None;
         }
-        let (mut slots, first) = (self.0.borrow_mut(), snapshot.0 % SLOTS_MAX);
+        let mut slots = self.0.borrow_mut();
+        let first = snapshot.0 % SLOTS_MAX;
         let mut candidates = (first..SLOTS_MAX).chain(0..first);
         let slot = candidates.find(|slot| *slots.entry(*slot).or_insert(snapshot) == snapshot)?;
         Some(InodeId(IN_SNAPSHOT + WIDE + slot * WIDE_END + inode.0))
@@ -75,7 +76,8 @@ mod tests {
 
     #[test]
     fn each_place_has_a_number_of_its_own_that_leads_back_to_it() {
-        let (numbers, mut seen) = (Numbers::default(), BTreeSet::new());
+        let numbers = Numbers::default();
+        let mut seen = BTreeSet::new();
         for snapshot in [0, 7, 7 + SLOTS_MAX, NARROW_END - 1, NARROW_END, 2 * NARROW_END - 1, u64::MAX] {
             for inode in [1, 7, NARROW_END - 1, NARROW_END, WIDE_END - 1] {
                 let place = Place { snapshot: SnapshotId(snapshot), inode: InodeId(inode) };

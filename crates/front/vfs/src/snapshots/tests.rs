@@ -187,9 +187,10 @@ impl Backend for Fake {
         let world = Rc::clone(&self.0);
         self.0.step("preserve", move |is_ok| {
             world.is_borrowed.set(!is_ok);
-            let failure = match world.is_slow.get() {
-                true => cairn_export::Error::Failed("no snapshot was taken: it was paused".to_owned()),
-                false => cairn_export::Error::Block(BlockError::NoSpace),
+            let failure = if world.is_slow.get() {
+                cairn_export::Error::Failed("no snapshot was taken: it was paused".to_owned())
+            } else {
+                cairn_export::Error::Block(BlockError::NoSpace)
             };
             done(if is_ok { Ok(()) } else { Err(failure) });
         });
@@ -270,7 +271,8 @@ pub(crate) fn begin<T: 'static>(start: impl FnOnce(Done<T>)) -> Outcome {
 }
 
 fn write(core: &Rc<Core>, handle: u64) -> Outcome {
-    let (data, caller) = (Buf::copy_from(b"new"), Caller::Thread(0));
+    let data = Buf::copy_from(b"new");
+    let caller = Caller::Thread(0);
     let write = WriteArgs { offset: 0, data, flags: 0, from_cache: false, caller, kill_privileges: false };
     begin(|done| core.write(handle, write, done))
 }

@@ -30,7 +30,8 @@ pub(crate) fn send(core: &Rc<Core>, request: MdsRequest, done: CallDone) {
     }
     let Some(root) = parent_of_listing(&request) else { return quotas::send(core, request, done) };
     // A real entry of that name wins.
-    let (owner, is_lookup) = (Rc::clone(core), request.is_read());
+    let owner = Rc::clone(core);
+    let is_lookup = request.is_read();
     let then = move |real: Answer| match real {
         Err(MdsError::Posix(libc::ENOENT)) => runtime::spawn(async move {
             let found = listing_attr(&owner, root).await.map(MdsReply::Attr);
@@ -208,7 +209,8 @@ async fn find_snapshot(core: &Core, root: InodeId, name: &[u8]) -> Result<Attr, 
 
 /// The cookie of a snapshot is its id.
 async fn list_snapshots(core: &Core, root: InodeId, cookie: u64, attributes: bool) -> Answer {
-    let (all, mut entries) = (nodes::fetch_list(core, root).await?, Vec::new());
+    let all = nodes::fetch_list(core, root).await?;
+    let mut entries = Vec::new();
     for snapshot in all.iter().filter(|snapshot| snapshot.id.0 > cookie) {
         if entries.len() == PAGE_MAX {
             return Ok(MdsReply::Entries { entries, end: false });
@@ -216,7 +218,8 @@ async fn list_snapshots(core: &Core, root: InodeId, cookie: u64, attributes: boo
         let place = Place { snapshot: snapshot.id, inode: root };
         let attr = if attributes { top_attr(core, place).await? } else { None };
         if attr.is_some() || !attributes {
-            let (name, inode) = (snapshot.name.clone().into_bytes(), number(core, place)?);
+            let name = snapshot.name.clone().into_bytes();
+            let inode = number(core, place)?;
             entries.push(DirEntry { name, inode, kind: InodeKind::Directory, cookie: snapshot.id.0, attr });
         }
     }

@@ -57,7 +57,8 @@ fn each_type_admits_the_initiators_that_the_standard_lists() {
 
 #[test]
 fn a_command_needs_the_key_of_its_sender() {
-    let (mut state, kind) = (reserved(Some(WriteExclusive)), WriteExclusive);
+    let mut state = reserved(Some(WriteExclusive));
+    let kind = WriteExclusive;
     for (port, key) in [(1, 30), (1, 0), (STRANGER, 10)] {
         for command in [
             Register { key: Some(key), new_key: 5 },
@@ -77,7 +78,8 @@ fn a_command_needs_the_key_of_its_sender() {
 #[test]
 fn only_the_holder_reserves_again_or_releases_and_the_generation_stays() {
     for kind in KINDS {
-        let (mut state, other) = (reserved(Some(kind)), if kind == KINDS[0] { KINDS[1] } else { KINDS[0] });
+        let mut state = reserved(Some(kind));
+        let other = if kind == KINDS[0] { KINDS[1] } else { KINDS[0] };
         assert_eq!(apply(&mut state, 1, Reserve { key: 10, kind }), Ok(vec![]));
         assert_eq!(apply(&mut state, 1, Reserve { key: 10, kind: other }), Err(Refusal::Conflict));
         assert_eq!(apply(&mut state, 3, Reserve { key: 30, kind }).is_ok(), kind.is_all_registrants());

@@ -37,7 +37,8 @@ impl Decompressor {
                 (is_valid && filled == cluster.len()).then_some(taken)
             }
             Self::Zstd(state) => {
-                let (mut taken, mut filled) = (0, 0);
+                let mut taken = 0;
+                let mut filled = 0;
                 while filled < cluster.len() {
                     let rest = input.get(taken..).filter(|rest| !rest.is_empty())?;
                     let frame = rest.get(..zstd::zstd_safe::find_frame_compressed_size(rest).ok()?)?;

@@ -105,9 +105,10 @@ impl Header {
 }
 
 fn require(head: &[u8], size: usize) -> Result<(), ImageError> {
-    match head.len() < size {
-        true => Err(ImageError::Truncated { what: "its header", end: size as u64, size: head.len() as u64 }),
-        false => Ok(()),
+    if head.len() < size {
+        Err(ImageError::Truncated { what: "its header", end: size as u64, size: head.len() as u64 })
+    } else {
+        Ok(())
     }
 }
 

@@ -46,7 +46,9 @@ impl Window {
         len: u64,
         what: &'static str,
     ) -> Result<&[u8], S::Error> {
-        let (end, size, held_end) = (offset.saturating_add(len), source.size(), self.offset + self.bytes.len() as u64);
+        let end = offset.saturating_add(len);
+        let size = source.size();
+        let held_end = self.offset + self.bytes.len() as u64;
         if end > size {
             return Err(ImageError::Truncated { what, end, size }.into());
         }
@@ -196,7 +198,9 @@ impl<S: Source> Reader<S> {
 
     async fn read_compressed(&mut self, offset: u64, len: u64) -> Result<(), S::Error> {
         // The last sector of the last cluster need not be complete.
-        let (end, size, what) = (offset + len, self.source.size(), "a compressed cluster");
+        let end = offset + len;
+        let size = self.source.size();
+        let what = "a compressed cluster";
         let input = self.data.get(&self.source, offset, if offset < size { len.min(size - offset) } else { len }, what);
         match self.decompressor.fill(input.await?, &mut self.cluster) {
             Some(taken) => self.claim(taken as u64),
@@ -221,13 +225,16 @@ fn place(header: &Header, bytes: &[u8]) -> Result<Option<Place>, ()> {
     let entry = be64(bytes, 0) & !COPIED;
     if entry & COMPRESSED != 0 {
         let offset_bits = 62 - (header.cluster_bits - 8);
-        let (offset, sectors) = (entry & ((1 << offset_bits) - 1), ((entry & !COMPRESSED) >> offset_bits) + 1);
+        let offset = entry & ((1 << offset_bits) - 1);
+        let sectors = ((entry & !COMPRESSED) >> offset_bits) + 1;
         return Ok(Some(Place::Compressed { offset, len: sectors * SECTOR_SIZE - offset % SECTOR_SIZE }));
     }
-    let (offset, flags) = (entry & OFFSET_MASK, entry & !OFFSET_MASK);
-    let (zeros, present) = match header.has_subclusters {
-        true => ((be64(bytes, 8) >> 32) as u32, be64(bytes, 8) as u32),
-        false => (0, if offset == 0 || flags == ZERO { 0 } else { u32::MAX }),
+    let offset = entry & OFFSET_MASK;
+    let flags = entry & !OFFSET_MASK;
+    let (zeros, present) = if header.has_subclusters {
+        ((be64(bytes, 8) >> 32) as u32, be64(bytes, 8) as u32)
+    } else {
+        (0, if offset == 0 || flags == ZERO { 0 } else { u32::MAX })
     };
     let is_valid = (flags == 0 || (flags == ZERO && header.has_zero_flag))
         && offset.is_multiple_of(header.cluster_size())

@@ -20,7 +20,9 @@ impl Source for &[u8] {
 
 /// An image with `spare` unused clusters before its trailer.
 fn image(disk_size: u64, writes: &[(u64, &[u8])], spare: u64) -> Vec<u8> {
-    let (mut writer, mut count, mut file) = (Writer::default(), ClusterCount::default(), vec![0; CLUSTER]);
+    let mut writer = Writer::default();
+    let mut count = ClusterCount::default();
+    let mut file = vec![0; CLUSTER];
     for (offset, bytes) in writes {
         writer.write(*offset, bytes, &mut file);
         count.add(*offset..offset + bytes.len() as u64);
@@ -39,7 +41,8 @@ fn patched(file: &[u8], offset: usize, bytes: &[u8]) -> Vec<u8> {
 
 fn clusters(file: &[u8]) -> Result<Vec<(u64, Vec<u8>)>, ImageError> {
     let read = async {
-        let (mut reader, mut all) = (Reader::open(file).await?, Vec::new());
+        let mut reader = Reader::open(file).await?;
+        let mut all = Vec::new();
         while let Some((offset, bytes)) = reader.next().await? {
             all.push((offset, bytes.to_vec()));
         }
@@ -78,7 +81,8 @@ fn clusters_that_lie_wholly_in_a_hole_of_the_file_are_not_read() {
     // The hole has the second and the third cluster of the disk.
     let file = Sparse(image(1 << 20, &[(0, &vec![7; 4 * CLUSTER])], 0), 2 * CLUSTER_SIZE..4 * CLUSTER_SIZE);
     let offsets = async {
-        let (mut reader, mut offsets) = (Reader::open(file).await.unwrap(), Vec::new());
+        let mut reader = Reader::open(file).await.unwrap();
+        let mut offsets = Vec::new();
         while let Some((offset, _)) = reader.next().await.unwrap() {
             offsets.push(offset / CLUSTER_SIZE);
         }
@@ -103,7 +107,8 @@ fn what_was_written_is_read_back_from_a_disk_of_any_size() {
 #[test]
 fn the_reference_counts_cover_exactly_the_used_clusters_also_where_they_need_another_block() {
     for body_count in (32_760..32_770).chain([0]) {
-        let (layout, mut writer) = (Layout::new(1 << 40, body_count), Writer::default());
+        let layout = Layout::new(1 << 40, body_count);
+        let mut writer = Writer::default();
         writer.end_body(&mut Vec::new());
         let trailer = writer.trailer(&layout).collect::<Vec<_>>().concat();
         let blocks = (0..8).map(|index| be64(&trailer, 8 * index)).take_while(|offset| *offset != 0);

@@ -30,7 +30,8 @@ impl ClusterCount {
     /// Adds a range of bytes. Ranges must ascend.
     pub fn add(&mut self, range: Range<u64>) {
         for (next, span) in self.next.iter_mut().zip([CLUSTER_SIZE, CLUSTER_SIZE * TABLE_ENTRY_COUNT]) {
-            let (first, end) = ((range.start / span).max(*next), range.end.div_ceil(span));
+            let first = (range.start / span).max(*next);
+            let end = range.end.div_ceil(span);
             self.total += end.saturating_sub(first);
             *next = end.max(*next);
         }
@@ -55,7 +56,8 @@ impl Layout {
     /// The layout of an image whose body has `body_count` clusters.
     pub fn new(disk_size: u64, body_count: u64) -> Self {
         assert!((1..=DISK_SIZE_MAX).contains(&disk_size), "a disk of {disk_size} bytes");
-        let (start, mut block_count) = (1 + body_count, 1u64);
+        let start = 1 + body_count;
+        let mut block_count = 1u64;
         // The blocks of reference counts also count themselves and their table.
         loop {
             let refcount_table = start..start + block_count.div_ceil(TABLE_ENTRY_COUNT);
@@ -121,7 +123,8 @@ impl Writer {
         assert!(offset >= self.position, "byte {offset} comes after byte {}", self.position);
         self.position = offset + bytes.len() as u64;
         while !bytes.is_empty() {
-            let (index, start) = (offset / CLUSTER_SIZE, (offset % CLUSTER_SIZE) as usize);
+            let index = offset / CLUSTER_SIZE;
+            let start = (offset % CLUSTER_SIZE) as usize;
             if self.cluster.as_ref().is_some_and(|(open, _)| *open != index) {
                 self.end_cluster(body);
             }
@@ -158,7 +161,8 @@ impl Writer {
 
     fn end_cluster(&mut self, body: &mut Vec<u8>) {
         let Some((index, cluster)) = self.cluster.take() else { return };
-        let (l1_index, at) = (index / TABLE_ENTRY_COUNT, 8 * (index % TABLE_ENTRY_COUNT) as usize);
+        let l1_index = index / TABLE_ENTRY_COUNT;
+        let at = 8 * (index % TABLE_ENTRY_COUNT) as usize;
         if self.table.as_ref().is_some_and(|(open, _)| *open != l1_index) {
             self.end_table(body);
         }

@@ -23,7 +23,6 @@ impl std::fmt::Debug for Secret {
 pub struct Credentials {
     /// The value of `CHAP_N`.
     pub user: String,
-    /// Its secret.
     pub secret: Secret,
 }
 

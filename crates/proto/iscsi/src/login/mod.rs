@@ -33,7 +33,6 @@ pub trait Gate {
 
 /// Why a login failed. The initiator gets only the status code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum LoginError {
     #[error("{0}")]
     Malformed(&'static str),
@@ -202,7 +201,8 @@ impl Login {
         reply: &mut Vec<u8>,
     ) -> Result<u8, LoginError> {
         check_header(request)?;
-        let (stage, next) = (request.0[1] >> 2 & 3, request.0[1] & 3);
+        let stage = request.0[1] >> 2 & 3;
+        let next = request.0[1] & 3;
         let is_bad_transit = request.has(FINAL) && (request.has(CONTINUE) || next <= stage || next == 2);
         if stage != self.stage || stage == FULL_FEATURE || is_bad_transit {
             return Err(LoginError::Malformed("the login stages are out of order"));

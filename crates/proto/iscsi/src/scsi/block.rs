@@ -61,7 +61,8 @@ impl LbaStatus {
 
     /// The parameter data. A block that is partly data counts as mapped.
     pub fn answer(&self, extents: &[Extent]) -> Outcome {
-        let (mut body, mut lba) = (vec![0; 4], self.offset / self.block_size);
+        let mut body = vec![0; 4];
+        let mut lba = self.offset / self.block_size;
         let runs_max = (self.allocation.saturating_sub(8) as usize / 16).clamp(1, STATUS_RUNS_MAX);
         for run in extents.chunk_by(|a, b| a.data == b.data).filter_map(<[Extent]>::last).take(runs_max) {
             let end = (run.offset + run.len).min(self.offset + self.len);
@@ -190,7 +191,8 @@ pub(super) fn compare_and_write(command: &Command, disk: &Disk) -> Result<Plan, 
     if len == 0 {
         return Ok(nothing(Access::Write, 0));
     }
-    let (compare, data) = (command.data.slice(0, len as usize), command.data.slice(len as usize, len as usize));
+    let compare = command.data.slice(0, len as usize);
+    let data = command.data.slice(len as usize, len as usize);
     let op = BlockOp::CompareAndWrite { offset, compare, data, fua: flags(command) & FUA != 0 };
     Ok(Plan { action: Action::Block(op), size: 2 * len })
 }

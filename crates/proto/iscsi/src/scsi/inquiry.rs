@@ -43,7 +43,8 @@ pub(super) fn without_disk(command: &Command, presence: Presence) -> Result<Outc
 }
 
 pub(super) fn inquiry(command: &Command, disk: &Disk, view: &dyn TargetView) -> Result<Outcome, Sense> {
-    let (page, allocation) = (command.cdb[2], command.field(3, 2));
+    let page = command.cdb[2];
+    let allocation = command.field(3, 2);
     let sized = |start: &[u8]| [start, &[0; 60][start.len()..]].concat();
     let body = match (command.cdb[1] & 3, page) {
         (0, 0) => return Ok(Outcome::parameters(&standard(0), allocation)),
@@ -71,7 +72,8 @@ fn world_wide_name(disk: &Disk) -> [u8; 16] {
 }
 
 fn designators(disk: &Disk, view: &dyn TargetView) -> Vec<u8> {
-    let (name, port) = (world_wide_name(disk), u32::from(view.port()).to_be_bytes());
+    let name = world_wide_name(disk);
+    let port = u32::from(view.port()).to_be_bytes();
     let mut bytes = Vec::new();
     // Protocol and code set, then association and type.
     let mut add = |code_set: u8, kind: u8, value: &[u8]| {

@@ -75,13 +75,11 @@ pub enum Presence {
     Absent,
     /// A volume that is not open yet.
     Offline,
-    /// A volume.
     Online(Disk),
 }
 
 /// The asymmetric access state of a target port group (SPC-4, section 5.16).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[expect(missing_docs, reason = "the names are those of the standard")]
 pub enum AccessState {
     Optimized = 0,
     NonOptimized = 1,
@@ -113,7 +111,6 @@ pub enum Access {
 
 /// What to do for a command. Offsets and lengths are bytes.
 #[derive(Clone, Debug)]
-#[expect(missing_docs, reason = "each variant describes its fields")]
 pub enum Action {
     /// Send this answer.
     Answer(Outcome),
@@ -142,7 +139,6 @@ pub enum Action {
 /// A checked command.
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// What to do.
     pub action: Action,
     /// The [`Outcome::size`] of success, where the action does not make the outcome itself.
     pub size: u32,

@@ -25,7 +25,8 @@ fn length(command: &Command) -> u32 {
 pub(super) fn sense(command: &Command, disk: &Disk) -> Result<Outcome, Sense> {
     const CHANGEABLE: u8 = 1;
     const SAVED: u8 = 3;
-    let (control, code) = (command.cdb[2] >> 6, command.cdb[2] & 0x3f);
+    let control = command.cdb[2] >> 6;
+    let code = command.cdb[2] & 0x3f;
     if control == SAVED {
         return Err(Sense::SAVING_NOT_SUPPORTED);
     }
@@ -36,7 +37,8 @@ pub(super) fn sense(command: &Command, disk: &Disk) -> Result<Outcome, Sense> {
     if pages.is_empty() || !matches!(command.cdb[3], 0 | 0xff) {
         return Err(Sense::invalid_field(if pages.is_empty() { 2 } else { 3 }));
     }
-    let (count, size) = (disk.block_count(), disk.block_size.to_be_bytes());
+    let count = disk.block_count();
+    let size = disk.block_size.to_be_bytes();
     let descriptor = if command.cdb[1] & 0x08 != 0 {
         Vec::new()
     } else if command.cdb[1] & 0x10 != 0 && !is_short(command) {
@@ -46,10 +48,12 @@ pub(super) fn sense(command: &Command, disk: &Disk) -> Result<Outcome, Sense> {
     };
     // Write protection, and support of DPO and FUA.
     let device = u8::from(disk.read_only) << 7 | 0x10;
-    let (described, rest) = (descriptor.len() as u8, (descriptor.len() + pages.len()) as u8);
-    let header = match is_short(command) {
-        true => vec![3 + rest, 0, device, described],
-        false => vec![0, 6 + rest, 0, device, u8::from(described == 16), 0, 0, described],
+    let described = descriptor.len() as u8;
+    let rest = (descriptor.len() + pages.len()) as u8;
+    let header = if is_short(command) {
+        vec![3 + rest, 0, device, described]
+    } else {
+        vec![0, 6 + rest, 0, device, u8::from(described == 16), 0, 0, described]
     };
     Ok(Outcome::parameters(&[header, descriptor, pages].concat(), length(command)))
 }

@@ -136,7 +136,8 @@ pub(super) fn find(cdb: &[u8; 16]) -> Result<Operation, Sense> {
 pub(super) fn report(command: &Command) -> Result<Outcome, Sense> {
     let wants_timeouts = command.cdb[2] & 0x80 != 0;
     let timeouts = if wants_timeouts { &TIMEOUTS[..] } else { &[] };
-    let (opcode, action) = (command.cdb[3], command.field(4, 2) as u16);
+    let opcode = command.cdb[3];
+    let action = command.field(4, 2) as u16;
     let has_actions = entries(opcode).next().map(|entry| entry.service_action().is_some());
     let bytes = match (command.cdb[2] & 7, has_actions) {
         (0, _) => {

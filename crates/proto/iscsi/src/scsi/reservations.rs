@@ -11,7 +11,6 @@ const CAPABILITIES: [u8; 8] = [0, 8, 0x11, 0xb1, 0xea, 0x01, 0, 0];
 
 /// The type of a persistent reservation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[expect(missing_docs, reason = "the names are those of the standard")]
 pub enum ReservationType {
     WriteExclusive = 1,
     ExclusiveAccess = 3,
@@ -23,7 +22,6 @@ pub enum ReservationType {
 
 /// A command that changes reservations. `key` is the key under which the sender claims to be registered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[expect(missing_docs, reason = "the names are those of the standard")]
 pub enum ReserveOut {
     /// Without `key`, REGISTER AND IGNORE EXISTING KEY.
     Register {
@@ -118,7 +116,8 @@ fn full_status(registrant: &Registrant, kind: Option<ReservationType>) -> Vec<u8
 
 pub(super) fn reserve_out(command: &Command) -> Result<Plan, Sense> {
     use ReservationType::*;
-    let (action, size) = (command.cdb[1] & 0x1f, command.field(5, 4));
+    let action = command.cdb[1] & 0x1f;
+    let size = command.field(5, 4);
     let list = command.parameter_list(PARAMETERS_SIZE)?;
     if list[20] & SPECIFY_PORTS != 0 || (matches!(action, 0 | 6) && list[20] & ALL_TARGET_PORTS != 0) {
         return Err(Sense::INVALID_FIELD_IN_PARAMETER_LIST);
@@ -126,7 +125,8 @@ pub(super) fn reserve_out(command: &Command) -> Result<Plan, Sense> {
     if size != PARAMETERS_SIZE {
         return Err(Sense::PARAMETER_LIST_LENGTH_ERROR);
     }
-    let (key, other_key) = (big_endian(&list[..8]), big_endian(&list[8..16]));
+    let key = big_endian(&list[..8]);
+    let other_key = big_endian(&list[8..16]);
     // The scope in the upper bits must be zero: the logical unit.
     let kind = match command.cdb[2] {
         1 => Ok(WriteExclusive),

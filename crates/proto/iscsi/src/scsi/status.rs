@@ -5,7 +5,6 @@ use cairn_env::block::BlockError;
 
 /// How a command ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[expect(missing_docs, reason = "the names are those of the standard")]
 pub enum Status {
     Good,
     CheckCondition(Sense),
@@ -36,7 +35,6 @@ impl From<Sense> for Status {
 /// The answer to a command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Outcome {
-    /// Its status.
     pub status: Status,
     /// Data for the initiator.
     pub data: Vec<Buf>,
@@ -86,7 +84,6 @@ pub struct Sense {
     detail: Detail,
 }
 
-#[expect(missing_docs, reason = "the names are those of the standard")]
 impl Sense {
     pub const NONE: Self = Self::new(0x0, 0x0000);
     pub const BECOMING_READY: Self = Self::new(0x2, 0x0401);
@@ -168,7 +165,6 @@ impl From<&BlockError> for Sense {
 
 /// A unit attention condition. They are reported in this order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[expect(missing_docs, reason = "the names are those of the standard")]
 pub enum Attention {
     PowerOnOrReset,
     ReservationsPreempted,

@@ -30,7 +30,6 @@ const BULK_SIZE_MIN: usize = 32 << 10;
 
 /// Why a session cannot go on. What is in the output should still be sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum ProtocolError {
     #[error("a header digest is wrong")]
     HeaderDigest,
@@ -60,13 +59,11 @@ pub struct Management {
     pub tag: u32,
     /// The logical unit, if the field holds a possible one.
     pub lun: Option<u8>,
-    /// What to do.
     pub function: Function,
 }
 
 /// The supported task management functions (RFC 7143, section 11.5.1).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[expect(missing_docs, reason = "the names are those of the standard")]
 pub enum Function {
     AbortTask(u32),
     AbortTaskSet,
@@ -78,7 +75,6 @@ pub enum Function {
 
 /// The result of a task management function (RFC 7143, section 11.6.1).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[expect(missing_docs, reason = "the names are those of the standard")]
 pub enum ManagementResponse {
     Complete = 0,
     TaskDoesNotExist = 1,
@@ -136,9 +132,10 @@ impl Session {
     pub fn receive(&mut self, bytes: &[u8], directory: &dyn Directory) -> Result<usize, ProtocolError> {
         let mut rest = bytes;
         while !self.is_closed {
-            let progress = match self.incoming.is_some() {
-                true => self.take_body(&mut rest, directory),
-                false => self.take_header(&mut rest),
+            let progress = if self.incoming.is_some() {
+                self.take_body(&mut rest, directory)
+            } else {
+                self.take_header(&mut rest)
             };
             self.is_closed |= progress.is_err();
             if !progress? {
@@ -233,7 +230,8 @@ impl Session {
         let Some(&bytes) = rest.first_chunk().filter(|_| self.pending.is_none() && !self.is_congested()) else {
             return Ok(false);
         };
-        let (header, has_digest) = (Header(bytes), self.sender.parameters.digests.header);
+        let header = Header(bytes);
+        let has_digest = self.sender.parameters.digests.header;
         let covered = HEADER_SIZE + header.additional_size();
         let Some(whole) = rest.split_off(..covered + if has_digest { 4 } else { 0 }) else { return Ok(false) };
         if has_digest && whole[covered..] != crc32c(&whole[..covered]).to_le_bytes() {
@@ -267,7 +265,8 @@ impl Session {
 
     fn take_body(&mut self, rest: &mut &[u8], directory: &dyn Directory) -> Result<bool, ProtocolError> {
         let payload = self.payload_mut();
-        let (missing, count) = (payload.len(), payload.len().min(rest.len()));
+        let missing = payload.len();
+        let count = payload.len().min(rest.len());
         payload[..count].copy_from_slice(&rest[..count]);
         *rest = &rest[count..];
         self.filled(count);
@@ -279,7 +278,8 @@ impl Session {
         }
         let Some(trailer) = rest.split_off(..trailer_size) else { return Ok(false) };
         let Incoming { header, sink, is_lent, is_ignored, .. } = self.incoming.take().expect("a header was taken");
-        let (data, (padding, digest)) = (&sink.buffer[sink.offset..][..size], trailer.split_at(padding(size)));
+        let data = &sink.buffer[sink.offset..][..size];
+        let (padding, digest) = trailer.split_at(padding(size));
         if has_digest && digest != data_digest([data], padding) {
             self.sender.reject(&header, REJECT_DATA_DIGEST);
             return Err(ProtocolError::DataDigest);

@@ -103,9 +103,12 @@ impl Sender {
 
     /// Sends the first `size` bytes of `pieces`. The last PDU carries the status GOOD.
     fn send_data(&mut self, tag: u32, pieces: Vec<Buf>, size: usize, residual_flags: u8, residual: u32) {
-        let (burst, segment_max) = (self.parameters.max_burst as usize, self.parameters.send_segment as usize);
-        let (mut pieces, mut rest) = (pieces.into_iter(), Buf::default());
-        let (mut offset, mut data_sn) = (0, 0);
+        let burst = self.parameters.max_burst as usize;
+        let segment_max = self.parameters.send_segment as usize;
+        let mut pieces = pieces.into_iter();
+        let mut rest = Buf::default();
+        let mut offset = 0;
+        let mut data_sn = 0;
         while offset < size {
             let end = size.min(offset + segment_max).min((offset / burst + 1) * burst);
             let mut missing = end - offset;
@@ -118,10 +121,10 @@ impl Sender {
                 missing -= piece.len();
                 self.segment.push(piece);
             }
-            let header = match end == size {
-                true => Header::new(opcode::DATA_IN, FINAL | HAS_STATUS | residual_flags, tag)
-                    .with(field::RESIDUAL, residual),
-                false => Header::new(opcode::DATA_IN, if end.is_multiple_of(burst) { FINAL } else { 0 }, tag),
+            let header = if end == size {
+                Header::new(opcode::DATA_IN, FINAL | HAS_STATUS | residual_flags, tag).with(field::RESIDUAL, residual)
+            } else {
+                Header::new(opcode::DATA_IN, if end.is_multiple_of(burst) { FINAL } else { 0 }, tag)
             };
             let header = self
                 .number(header, end == size)

@@ -154,7 +154,8 @@ impl Tasks {
             is_admitted: false,
             held: 0,
         };
-        let (write_size, parameters) = (task.size_if(WRITE), sender.parameters);
+        let write_size = task.size_if(WRITE);
+        let parameters = sender.parameters;
         let burst = write_size.min(parameters.first_burst);
         let has_sequence = !header.has(FINAL) && task.received < burst;
         if task.received > burst
@@ -192,7 +193,8 @@ impl Tasks {
         let Some(sequence) = task.sequence.as_mut().filter(|it| it.transfer_tag == transfer_tag) else {
             return Ok(None);
         };
-        let (offset, size) = (task.received, header.data_size() as u32);
+        let offset = task.received;
+        let size = header.data_size() as u32;
         if header.get(field::BUFFER_OFFSET) != offset || size > sequence.end - offset {
             return Err(ProtocolError::Violation("data lies outside the range that was asked for"));
         }
@@ -220,7 +222,8 @@ impl Tasks {
     }
 
     fn can_admit(&self, task: &Task, sender: &Sender) -> bool {
-        let (cost, unsent) = (task.cost(), sender.output.len());
+        let cost = task.cost();
+        let unsent = sender.output.len();
         let fits = self.working + unsent + cost <= WORKING_MAX && self.charge.fits(cost);
         match self.working {
             0 => fits || unsent < OUTPUT_SHARE,
@@ -252,7 +255,8 @@ impl Tasks {
     /// Takes the next step of a command, unless data is under way.
     fn advance(&mut self, tag: u32, sender: &mut Sender) {
         let Some(task) = self.all.get_mut(&tag).filter(|it| !it.is_receiving && it.sequence.is_none()) else { return };
-        let (received, size) = (task.received, task.size_if(WRITE));
+        let received = task.received;
+        let size = task.size_if(WRITE);
         match task.phase {
             Phase::Failed(status) => self.finish(tag, Some(status.into()), sender),
             Phase::Admitted if received == size => {

@@ -61,7 +61,8 @@ impl Peer {
 
     /// Takes the output, and checks its padding and digests.
     fn pdus(&mut self) -> Vec<(Header, Vec<u8>)> {
-        let (mut bytes, mut pdus) = (Vec::new(), Vec::new());
+        let mut bytes = Vec::new();
+        let mut pdus = Vec::new();
         while !self.session.output().is_empty() {
             bytes.extend_from_slice(self.session.output().front());
             self.session.sent(self.session.output().front().len());
@@ -184,7 +185,8 @@ fn the_window_and_the_memory_of_a_session_are_bounded() {
     }
     assert_eq!((peer.session.command_count(), budget.used()), (WINDOW as usize, WORKING_MAX));
     // An initiator that does not read its responses gets no further commands started.
-    let (running, data) = (peer.commands(), Buf::zeroed(TRANSFER_MAX as usize));
+    let running = peer.commands();
+    let data = Buf::zeroed(TRANSFER_MAX as usize);
     for command in &running {
         peer.session.complete(command.tag, Outcome { data: vec![data.clone()], ..Outcome::good(TRANSFER_MAX) });
     }
@@ -242,7 +244,9 @@ fn an_aborted_write_never_runs_and_its_late_data_is_dropped() {
 fn a_long_list_of_targets_is_sent_in_parts_and_discovery_takes_no_commands() {
     let mut peer = Peer::new();
     peer.session = Session::new(&Established::default(), Budget::new(0));
-    let (mut text, mut transfer_tag, mut request) = (Vec::new(), NO_TAG, &b"SendTargets=All\0"[..]);
+    let mut text = Vec::new();
+    let mut transfer_tag = NO_TAG;
+    let mut request = &b"SendTargets=All\0"[..];
     loop {
         let header = Header::new(IMMEDIATE | opcode::TEXT, FINAL, 1).with(field::TRANSFER_TAG, transfer_tag);
         peer.send(header, std::mem::take(&mut request)).unwrap();

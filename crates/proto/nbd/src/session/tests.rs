@@ -125,12 +125,16 @@ fn meta(name: &str, queries: &[&str]) -> Vec<u8> {
 }
 
 fn req(kind: u16, flags: u16, cookie: u64, offset: u64, len: u32) -> Vec<u8> {
-    let (magic, flags, kind) = (REQUEST_MAGIC.to_be_bytes(), flags.to_be_bytes(), kind.to_be_bytes());
+    let magic = REQUEST_MAGIC.to_be_bytes();
+    let flags = flags.to_be_bytes();
+    let kind = kind.to_be_bytes();
     [&magic[..], &flags, &kind, &cookie.to_be_bytes(), &offset.to_be_bytes(), &len.to_be_bytes()].concat()
 }
 
 fn xreq(kind: u16, flags: u16, cookie: u64, offset: u64, len: u64) -> Vec<u8> {
-    let (magic, flags, kind) = (EXTENDED_REQUEST_MAGIC.to_be_bytes(), flags.to_be_bytes(), kind.to_be_bytes());
+    let magic = EXTENDED_REQUEST_MAGIC.to_be_bytes();
+    let flags = flags.to_be_bytes();
+    let kind = kind.to_be_bytes();
     [&magic[..], &flags, &kind, &cookie.to_be_bytes(), &offset.to_be_bytes(), &len.to_be_bytes()].concat()
 }
 
@@ -560,7 +564,8 @@ fn conversation() -> impl Strategy<Value = Vec<u8>> {
 /// all pieces were fed or no more were taken.
 fn run(bytes: &[u8], cuts: &[usize]) -> (Vec<Event>, Vec<u8>, Option<ProtocolError>) {
     let mut peer = Peer::haggling(TlsMode::Optional);
-    let (mut fed, mut cuts) = (0, cuts.iter().cycle());
+    let mut fed = 0;
+    let mut cuts = cuts.iter().cycle();
     let mut sent = Vec::new();
     while fed < bytes.len() {
         let count = (*cuts.next().unwrap()).clamp(1, bytes.len() - fed);

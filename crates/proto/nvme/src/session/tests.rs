@@ -6,7 +6,8 @@ use crate::command::nvm;
 const BOTH: Encoder = Encoder { digests: Digests { header: true, data: true }, alignment: 0 };
 
 fn encoded(write: impl FnOnce(&mut Output)) -> Vec<u8> {
-    let (mut output, mut bytes) = (Output::new(), Vec::new());
+    let mut output = Output::new();
+    let mut bytes = Vec::new();
     write(&mut output);
     while !output.is_empty() {
         bytes.extend_from_slice(output.front());
@@ -66,7 +67,9 @@ fn splitting_the_input_changes_nothing() {
     ];
     let stream = parts.concat();
     for size in 1..=stream.len() {
-        let (mut session, mut held, mut found) = (connected(&MemoryPool::new(0)), Vec::new(), Vec::new());
+        let mut session = connected(&MemoryPool::new(0));
+        let mut held = Vec::new();
+        let mut found = Vec::new();
         for piece in stream.chunks(size) {
             held.extend_from_slice(piece);
             let mut input = &held[..];
@@ -111,7 +114,8 @@ fn fatal_errors_end_with_the_termination_request_of_the_standard() {
         ("an oversized capsule", capsule(nvm::WRITE, 0, &vec![0; IN_CAPSULE_SIZE_MAX + 4]), 5),
     ];
     for (what, stream, fatal_status) in cases {
-        let (mut session, mut input) = (connected(&MemoryPool::new(0)), &stream[..]);
+        let mut session = connected(&MemoryPool::new(0));
+        let mut input = &stream[..];
         while let Ok(request) = session.receive(&mut input) {
             assert!(request.is_some(), "{what} was accepted");
         }
@@ -169,13 +173,19 @@ fn fused_commands_are_paired_in_the_order_of_their_capsules() {
     };
     let mut corrupt = data_of(1, 0);
     corrupt[28] ^= 1;
-    let (first, second, flush) = (half(1, b"same"), half(2, b"next"), capsule(nvm::FLUSH, 0, &[]));
-    let (late_first, late_second) = (half(1, &[]), half(2, &[]));
-    let (write, large) = (capsule(nvm::WRITE, 4, &[]), capsule(nvm::WRITE, TRANSFER_SIZE_MAX, &[]));
-    let (missing, failed) = (Status::ABORTED_MISSING_FUSED, Status::ABORTED_FAILED_FUSED);
+    let first = half(1, b"same");
+    let second = half(2, b"next");
+    let flush = capsule(nvm::FLUSH, 0, &[]);
+    let late_first = half(1, &[]);
+    let late_second = half(2, &[]);
+    let write = capsule(nvm::WRITE, 4, &[]);
+    let large = capsule(nvm::WRITE, TRANSFER_SIZE_MAX, &[]);
+    let missing = Status::ABORTED_MISSING_FUSED;
+    let failed = Status::ABORTED_FAILED_FUSED;
     let check = |pdus: &[&Vec<u8>], order: &[u64], refusals: &[(u16, Status)]| {
         let pool = MemoryPool::new(0);
-        let (mut session, stream) = (connected(&pool), pdus.iter().copied().flatten().copied().collect::<Vec<u8>>());
+        let mut session = connected(&pool);
+        let stream = pdus.iter().copied().flatten().copied().collect::<Vec<u8>>();
         let found = requests(&mut session, &mut &stream[..]);
         assert_eq!(found.iter().map(|it| it.sequence).collect::<Vec<_>>(), order);
         let output = drain(&mut session);

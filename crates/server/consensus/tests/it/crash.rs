@@ -53,7 +53,8 @@ fn every_torn_state_of_every_group_opens_with_everything_acknowledged() {
     workload(&mut solo, 60);
     let mut bytes = format(&config, &Initial::Bootstrap { voters: vec![member(1)] });
     let mut rng = Rng::new(3);
-    let (mut states, mut cuts) = (0u64, 0u64);
+    let mut states = 0u64;
+    let mut cuts = 0u64;
     for (offset, data, acknowledged) in &solo.writes {
         let sectors = data.len() / SECTOR;
         let subsets = if sectors <= 8 { 1 << sectors } else { 64 };
@@ -94,7 +95,8 @@ fn a_restart_continues_with_every_entry_and_the_same_configuration() {
     let config = config(1);
     let mut solo = bootstrap(&config);
     workload(&mut solo, 200);
-    let (status, base) = (solo.core.status(), solo.core.status().base);
+    let status = solo.core.status();
+    let base = solo.core.status().base;
     assert!(status.used_bytes < config.log_size_bytes / 2 + (64 << 10), "{status:?}");
     let mut again = Solo::open(config, solo.bytes.clone(), base);
     again.turn();
@@ -160,7 +162,8 @@ fn random_damage_never_panics_and_never_invents() {
     let config = config(1);
     let mut solo = bootstrap(&config);
     workload(&mut solo, 30);
-    let (base, last) = (solo.core.status().base, solo.core.status().last);
+    let base = solo.core.status().base;
+    let last = solo.core.status().last;
     let mut rng = Rng::new(17);
     for _ in 0..400 {
         let mut bytes = solo.bytes.clone();
@@ -208,7 +211,10 @@ fn a_group_made_by_somebody_who_can_write_into_entries_is_none() {
         bytes[place..].copy_from_slice(&page);
         Solo::open(config.clone(), bytes, 0).opened.unwrap().map(|opened| opened.last)
     };
-    let (version, cluster, node, sequence) = (12, 24, 40, 56);
+    let version = 12;
+    let cluster = 24;
+    let node = 40;
+    let sequence = 56;
     for changed_at in [version, cluster, node, sequence] {
         assert_eq!(open_beside(77, changed_at), Ok(solo.core.status().last));
         assert!(open_beside(config.instance, changed_at).is_err(), "with the instance it counts");
@@ -375,7 +381,8 @@ fn an_image_that_moves_on_while_it_is_sent_is_installed_where_it_stands_at_the_e
 
 /// Carries what one node has sent to another.
 fn deliver(sender: &mut Solo, receiver: &mut Solo) {
-    let (from, to) = (sender.core.status().id, receiver.core.status().id);
+    let from = sender.core.status().id;
+    let to = receiver.core.status().id;
     for (_, message) in std::mem::take(&mut sender.sent).into_iter().filter(|(addressee, _)| *addressee == to) {
         let mut out = Output::default();
         receiver.core.receive(from, &message, &mut out).unwrap();
@@ -396,7 +403,8 @@ fn meet(one: &mut Solo, other: &mut Solo) {
 
 #[test]
 fn a_lone_voter_sends_its_learner_nothing_of_a_term_that_a_crash_can_undo() {
-    let (first, second) = (config(1), config(2));
+    let first = config(1);
+    let second = config(2);
     let mut voter = bootstrap(&first);
     voter.core.propose_change(1, Change::AddLearner(member(2))).unwrap();
     voter.turn();

@@ -67,14 +67,17 @@ impl SimDisk {
     pub fn complete(&mut self, op: &DiskOp, flush_covers: usize) -> Buf {
         match op {
             DiskOp::Read { offset, len } => {
-                let (from, to) = (*offset as usize, *offset as usize + *len as usize);
+                let from = *offset as usize;
+                let to = *offset as usize + *len as usize;
                 if let Some(old) = self.old.take() {
                     return Buf::copy_from(&old[from..to]);
                 }
                 let mut bytes = self.durable[from..to].to_vec();
                 for (at, data) in &self.volatile {
-                    let (start, end) = (*at as usize, *at as usize + data.len());
-                    let (low, high) = (start.max(from), end.min(to));
+                    let start = *at as usize;
+                    let end = *at as usize + data.len();
+                    let low = start.max(from);
+                    let high = end.min(to);
                     if low < high {
                         bytes[low - from..high - from].copy_from_slice(&data[low - start..high - start]);
                     }

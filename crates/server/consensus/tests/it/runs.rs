@@ -11,7 +11,12 @@ fn seeds() -> u64 {
 #[test]
 fn seeds_of_the_small_world_hold_every_invariant() {
     let only: Option<u64> = std::env::var("CAIRN_SEED").ok().and_then(|text| text.parse().ok());
-    let (mut acks, mut reads, mut images, mut restarts, mut changes, mut refused) = (0, 0, 0, 0, 0, 0);
+    let mut acks = 0;
+    let mut reads = 0;
+    let mut images = 0;
+    let mut restarts = 0;
+    let mut changes = 0;
+    let mut refused = 0;
     for seed in only.map_or(0..seeds(), |seed| seed..seed + 1) {
         let mut world = World::new(seed);
         if let Err(panic) = catch_unwind(AssertUnwindSafe(|| world.run())) {
@@ -34,7 +39,10 @@ fn seeds_of_the_small_world_hold_every_invariant() {
 #[test]
 fn one_disk_that_does_wrong_costs_nothing() {
     let only: Option<u64> = std::env::var("CAIRN_SEED").ok().and_then(|text| text.parse().ok());
-    let (mut acks, mut restarts, mut went_back, mut refused) = (0, 0, 0, 0);
+    let mut acks = 0;
+    let mut restarts = 0;
+    let mut went_back = 0;
+    let mut refused = 0;
     for seed in only.map_or(0..seeds(), |seed| seed..seed + 1) {
         let mut world = World::with_wrong_disk(seed);
         if let Err(panic) = catch_unwind(AssertUnwindSafe(|| world.run())) {

@@ -380,7 +380,8 @@ impl World {
         let delay = if self.hung == Some(id) { 10_000 * MS } else { base + self.rng.below(slow) };
         let node = self.nodes.get_mut(&id).unwrap();
         node.in_flight.insert(request.io.0, request.op.clone());
-        let (life, flush_covers) = (node.life, node.disk.volatile.len());
+        let life = node.life;
+        let flush_covers = node.disk.volatile.len();
         self.at(delay, Event::Disk { node: id, life, request, flush_covers });
     }
 
@@ -425,7 +426,8 @@ impl World {
     }
 
     fn install(&mut self, id: u64, meta: &SnapshotMeta, out: &mut Output) {
-        let (abandon, die) = (self.rng.chance(1, 10), self.rng.chance(1, 5) && self.faults);
+        let abandon = self.rng.chance(1, 10);
+        let die = self.rng.chance(1, 5) && self.faults;
         let node = self.nodes.get_mut(&id).unwrap();
         let (image, hash, from, request) = node.image.take().expect("an image was announced");
         assert_eq!(image, *meta);
@@ -836,7 +838,8 @@ impl World {
         let leader = world.leader().expect("one leads");
         world.stop(world.status(leader).peers[1].id.0, true);
         world.run_for(Duration::from_millis(1200));
-        let (mut seen, end) = ([(false, false); 2], world.now + 5000 * MS);
+        let mut seen = [(false, false); 2];
+        let end = world.now + 5000 * MS;
         while world.now < end {
             world.step();
             for (peer, (active, silent)) in world.status(leader).peers.iter().zip(&mut seen) {
@@ -855,7 +858,8 @@ impl World {
         world.faults = false;
         world.run_for(Duration::from_secs(5));
         let leader = world.leader().expect("one leads");
-        let (began, leaders) = (world.now, world.leaders.len());
+        let began = world.now;
+        let leaders = world.leaders.len();
         world.hung = Some(leader);
         // What is under way counts for the old disk; from the second command on everything waits for the new one.
         world.run_for(Duration::from_millis(50));
@@ -882,7 +886,8 @@ impl World {
         let again: Vec<u64> = followers.into_iter().skip(away).chain([leader]).take(restarted).collect();
         again.iter().for_each(|id| world.stop(*id, true));
         again.iter().for_each(|id| world.start(*id));
-        let (began, before) = (world.now, world.acknowledged);
+        let began = world.now;
+        let before = world.acknowledged;
         while world.acknowledged <= before + 1 && world.now < began + 60_000 * MS {
             world.step();
         }

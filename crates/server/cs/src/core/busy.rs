@@ -109,7 +109,8 @@ mod tests {
 
     #[test]
     fn it_follows_the_load_and_small_moves_are_no_news() {
-        let (mut busy, mut now) = (Busy::default(), 0);
+        let mut busy = Busy::default();
+        let mut now = 0;
         let mut run = |busy: &mut Busy, seconds: u64, share: u64| {
             for _ in 0..seconds {
                 busy.pass(Instant(now + 1_000_000 * share), true);
@@ -135,7 +136,8 @@ mod tests {
 
     #[test]
     fn the_busiest_chunks_are_found_among_many() {
-        let (mut hot, mut busy) = (Hot::default(), Busy::default());
+        let mut hot = Hot::default();
+        let mut busy = Busy::default();
         let ask = |hot: &mut Hot| {
             for round in 0..1000 {
                 hot.note(ChunkId(7));

@@ -311,7 +311,8 @@ impl CsCore {
                 cut.push(range);
                 continue;
             }
-            let (mut at, end) = (range.first_block, range.first_block + range.block_count);
+            let mut at = range.first_block;
+            let end = range.first_block + range.block_count;
             while at < end {
                 let of = self.store.tail_latest(chunk, at);
                 let bounds = tail.iter().flat_map(|entry| [entry.first_block, entry.first_block + entry.block_count]);

@@ -90,9 +90,10 @@ impl Checks {
     /// True for a damaged block that was reported, or that the check under way is about to report.
     pub fn knows(&self, chunk: ChunkId, block: u32) -> bool {
         let Pass { from, lost, .. } = &self.pass;
-        match self.is_repairing(chunk) {
-            true => block >= *from || is_in_runs(lost, block),
-            false => self.known.get(&chunk).is_some_and(|runs| is_in_runs(runs, block)),
+        if self.is_repairing(chunk) {
+            block >= *from || is_in_runs(lost, block)
+        } else {
+            self.known.get(&chunk).is_some_and(|runs| is_in_runs(runs, block))
         }
     }
 
@@ -150,7 +151,8 @@ impl CsCore {
     /// Reads the present piece: unlike verifying, that fails for blocks that were given up, too.
     pub(super) fn check_piece(&mut self, chunk: ChunkId) {
         let Some(info) = self.store.chunk(chunk) else { return self.check_missing(chunk) };
-        let (first_block, pass) = (self.checks.pass.from, &mut self.checks.pass);
+        let first_block = self.checks.pass.from;
+        let pass = &mut self.checks.pass;
         pass.is_reading = true;
         let block_count = info.block_count.saturating_sub(first_block).min(pass.piece_blocks());
         self.submit(Pending::Check { chunk, first_block }, StoreRequest::Read { chunk, first_block, block_count });
@@ -164,7 +166,8 @@ impl CsCore {
     pub(super) fn on_checked(&mut self, now: Now, chunk: ChunkId, first: u32, result: Result<StoreReply, StoreError>) {
         // Otherwise the disk was out of use meanwhile.
         let Some((_, sources)) = self.checks.queue.front().filter(|check| check.0 == chunk) else { return };
-        let (repairs, pass) = (sources.is_some(), &mut self.checks.pass);
+        let repairs = sources.is_some();
+        let pass = &mut self.checks.pass;
         pass.is_reading = false;
         let Some((version, end)) = self.store.chunk(chunk).map(|info| (info.version, info.block_count)) else {
             return self.check_missing(chunk);
@@ -199,7 +202,8 @@ impl CsCore {
     fn end_pass(&mut self, chunk: ChunkId, version: ChunkVersion) {
         let Pass { lost, trouble, is_outdated, .. } = std::mem::take(&mut self.checks.pass);
         // A source that did not answer may have the rest.
-        let (first, error) = (lost.first().map(|run| run.0), trouble.filter(|_| !lost.is_empty()));
+        let first = lost.first().map(|run| run.0);
+        let error = trouble.filter(|_| !lost.is_empty());
         self.checks.known.remove(&chunk);
         if let Some((_, Some(sources))) = self.checks.queue.front().filter(|_| first.is_some()) {
             let sources = sources.iter().map(|source| source.0).collect();

@@ -80,9 +80,10 @@ impl Comparison {
         }
         let is_of_lists = now < self.digests_at || (self.lists_have_waited && self.digests_at > Instant(0));
         self.lists_have_waited = !is_of_lists && now >= self.lists_at;
-        match is_of_lists {
-            true => self.lists_at = now + lists_every(),
-            false => self.digests_at = now + digests_every(),
+        if is_of_lists {
+            self.lists_at = now + lists_every()
+        } else {
+            self.digests_at = now + digests_every()
         }
         let mut ids = all();
         ids.sort_unstable();
@@ -111,15 +112,17 @@ impl Comparison {
             return Some(ReplicaRequest::Differences { cs, boot, upto, present, missing });
         }
         let count = round.ids.len().min(range_replicas());
-        let (after, upto) = (round.after, if count == round.ids.len() { END } else { round.ids[count - 1] });
+        let after = round.after;
+        let upto = if count == round.ids.len() { END } else { round.ids[count - 1] };
         if round.booked.take().is_none() {
             round.listed |= round.ids.range(..count).any(|chunk| unreported.contains(chunk));
             return Some(ReplicaRequest::Book { replicas: count as u32, listed: round.listed });
         }
         let chunks = round.ids.range(..count).filter_map(|chunk| report(*chunk));
-        Some(match round.listed {
-            true => ReplicaRequest::List { cs, after, upto, chunks: chunks.collect() },
-            false => ReplicaRequest::Digest { cs, after, upto, digest: chunks.map(|report| report.chunk).collect() },
+        Some(if round.listed {
+            ReplicaRequest::List { cs, after, upto, chunks: chunks.collect() }
+        } else {
+            ReplicaRequest::Digest { cs, after, upto, digest: chunks.map(|report| report.chunk).collect() }
         })
     }
 
@@ -190,7 +193,8 @@ mod tests {
 
     #[test]
     fn lists_follow_a_round_of_digests_that_outlasts_its_period() {
-        let (mut comparison, late) = (Comparison::default(), NOW + Duration::from_secs(2 * 3600));
+        let mut comparison = Comparison::default();
+        let late = NOW + Duration::from_secs(2 * 3600);
         assert!(!range(&mut comparison).0);
         comparison.answered(late, &ReplicaReply::Compared { upto: END });
         assert_eq!(request(&mut comparison, late), Some(ReplicaRequest::Book { replicas: 1024, listed: true }));
@@ -198,12 +202,16 @@ mod tests {
 
     #[test]
     fn a_replica_that_was_made_after_the_list_is_not_reported_as_missing() {
-        let (mut comparison, (made, lost, upto)) = (Comparison::default(), (ChunkId(3), ChunkId(5), ChunkId(9)));
+        let mut comparison = Comparison::default();
+        let made = ChunkId(3);
+        let lost = ChunkId(5);
+        let upto = ChunkId(9);
         range(&mut comparison);
         comparison.answered(NOW, &ReplicaReply::Suspects { upto, chunks: vec![made, lost] });
         let report = ChunkReport { chunk: made, version: ChunkVersion(1) };
         let told = comparison.request(NOW, (CsId(1), 7), &BTreeSet::new(), |chunk| (chunk == made).then_some(report));
-        let (present, missing) = (vec![report], vec![lost]);
+        let present = vec![report];
+        let missing = vec![lost];
         assert_eq!(told, Some(ReplicaRequest::Differences { cs: CsId(1), boot: 7, upto, present, missing }));
     }
 

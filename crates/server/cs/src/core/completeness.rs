@@ -61,7 +61,9 @@ mod tests {
 
     #[test]
     fn only_an_unbroken_epoch_or_the_holder_gives_it() {
-        let (mut vouch, chunk, other) = (Completeness::default(), ChunkId(1), ChunkId(2));
+        let mut vouch = Completeness::default();
+        let chunk = ChunkId(1);
+        let other = ChunkId(2);
         vouch.opened();
         assert!(!vouch.is_given(chunk), "an earlier process may have answered writes of this epoch");
         vouch.fenced();

@@ -296,7 +296,8 @@ impl CsCore {
     /// is settled: then they leave the tail. The holder has compared them with the other copies, but a copy that was
     /// left out of that may have writes that nobody else got.
     pub(super) fn note_doubts(&mut self, id: VolumeId) {
-        let (settled, fenced) = (self.store.settled(id), self.volumes.get(&id).expect("it has a mark").fenced);
+        let settled = self.store.settled(id);
+        let fenced = self.volumes.get(&id).expect("it has a mark").fenced;
         let is_doubtful = |entry: &TailEntry| entry.epoch < fenced && (entry.epoch, entry.sequence) > settled;
         let mut doubts: BTreeMap<ChunkId, Vec<(u32, u32)>> = BTreeMap::new();
         for entry in self.store.tail(id).filter(is_doubtful) {
@@ -344,7 +345,9 @@ impl CsCore {
 
     /// Makes a copy ready for being rebuilt, or tells that it needs none. The volume has no writes under way here.
     fn begin_rebuild(&mut self, id: VolumeId, order: RebuildOrder, out: &mut Effects) {
-        let (chunk, version, joined) = (order.entry.chunk, order.entry.version, order.joined);
+        let chunk = order.entry.chunk;
+        let version = order.entry.version;
+        let joined = order.joined;
         self.volumes.get_mut(&id).expect("its line is moving").completeness.copied(chunk);
         let none = |base| {
             let fresh = no_blocks(order.block_count);
@@ -527,9 +530,11 @@ impl CsCore {
     /// still be under way.
     fn on_forgotten(&mut self, now: Now, id: VolumeId) {
         let volume = self.volumes.get_mut(&id).expect("a volume with operations is kept");
-        let (waiting, raising) = (std::mem::take(&mut volume.waiting), std::mem::take(&mut volume.raising));
-        let (tagging, controls, settle_queued) =
-            (std::mem::take(&mut volume.tagging), volume.controls, volume.settle_queued);
+        let waiting = std::mem::take(&mut volume.waiting);
+        let raising = std::mem::take(&mut volume.raising);
+        let tagging = std::mem::take(&mut volume.tagging);
+        let controls = volume.controls;
+        let settle_queued = volume.settle_queued;
         let anew = Volume::load(&self.store, id, now.mono);
         *volume = Volume { waiting, raising, tagging, controls, settle_queued, ..anew };
         if volume.is_idle(now.mono, Duration::ZERO, self.flushes.durable_lsn) {

@@ -93,7 +93,8 @@ impl CsCore {
             volume.completeness.opened();
         }
         if request.settled > volume.settled {
-            let (id, settled) = (request.volume, request.settled);
+            let id = request.volume;
+            let settled = request.settled;
             self.note_settled(now, id, settled, false);
         }
         match call.request.op {
@@ -178,9 +179,10 @@ impl CsCore {
         let frozen = (call.request.flags & FLAG_FROZEN != 0).then_some(call.request.epoch);
         let DataCall { caller, arrived, .. } = *call;
         let read = ReadInFlight { caller, arrived, volume, chunk, first_block, block_count, repair, frozen };
-        let request = match repair {
-            true => StoreRequest::ReadLabelled { chunk, first_block, block_count },
-            false => StoreRequest::Read { chunk, first_block, block_count },
+        let request = if repair {
+            StoreRequest::ReadLabelled { chunk, first_block, block_count }
+        } else {
+            StoreRequest::Read { chunk, first_block, block_count }
         };
         self.submit(Pending::Read(read), request);
     }
@@ -222,7 +224,9 @@ impl CsCore {
     /// A write or unmap whose turn has come.
     pub(super) fn write(&mut self, call: DataCall, out: &mut Effects) {
         let request = &call.request;
-        let (id, epoch, sequence) = (request.volume, request.epoch, request.sequence);
+        let id = request.volume;
+        let epoch = request.epoch;
+        let sequence = request.sequence;
         if let Err((status, detail)) = self.judge_chunk(request) {
             return self.refuse_in(call.caller, id, status, detail, out);
         }
@@ -271,13 +275,15 @@ impl CsCore {
         let store_request = if request.op == DataOp::Unmap {
             StoreRequest::Unmap { chunk, version, epoch, sequence, first_block, block_count, durable, copied: false }
         } else {
-            let data = match whole {
-                true => payload.clone(),
-                false => payload.slice(skipped * BLOCK_SIZE, block_count as usize * BLOCK_SIZE),
+            let data = if whole {
+                payload.clone()
+            } else {
+                payload.slice(skipped * BLOCK_SIZE, block_count as usize * BLOCK_SIZE)
             };
-            let checksums = match whole {
-                true => std::mem::take(&mut request.checksums),
-                false => request.checksums[skipped..skipped + block_count as usize].to_vec(),
+            let checksums = if whole {
+                std::mem::take(&mut request.checksums)
+            } else {
+                request.checksums[skipped..skipped + block_count as usize].to_vec()
             };
             StoreRequest::Write {
                 chunk,
@@ -363,7 +369,8 @@ impl CsCore {
     }
 
     fn flush(&mut self, call: DataCall, out: &mut Effects) {
-        let (caller, id) = (call.caller, call.request.volume);
+        let caller = call.caller;
+        let id = call.request.volume;
         let durable_lsn = self.flushes.durable_lsn;
         let volume = self.volumes.get_mut(&id).expect("judged by the caller");
         volume.habit.flushed();
@@ -456,9 +463,10 @@ impl CsCore {
         result: Result<StoreReply, StoreError>,
         out: &mut Effects,
     ) {
-        match read.repair {
-            true => self.repairs_out -= weight(read.block_count),
-            false => self.client_answered(now, read.arrived),
+        if read.repair {
+            self.repairs_out -= weight(read.block_count)
+        } else {
+            self.client_answered(now, read.arrived)
         }
         self.answer_read(read, result, out);
         while self.repairs_out == 0 || self.repairs_out < self.repair_window(now) {

@@ -72,9 +72,10 @@ impl CsCore {
         let ok = self.failed.is_none();
         let joined = std::mem::take(&mut self.flushes.joined);
         for waiter in waiters.into_iter().chain(joined) {
-            match ok {
-                true => self.answer_ok(waiter.caller, waiter.volume, out),
-                false => self.refuse(waiter.caller, DataStatus::DiskFailed, 0, out),
+            if ok {
+                self.answer_ok(waiter.caller, waiter.volume, out)
+            } else {
+                self.refuse(waiter.caller, DataStatus::DiskFailed, 0, out)
             }
         }
     }

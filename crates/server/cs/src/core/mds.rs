@@ -290,7 +290,8 @@ impl MdsLink {
         let round = self.servers.len() + usize::from(!others.is_empty());
         let nth = self.target;
         self.target = self.target.wrapping_add(1);
-        let (rounds, place) = (nth.checked_div(round)?, nth % round);
+        let rounds = nth.checked_div(round)?;
+        let place = nth % round;
         Some(self.servers.get(place).copied().unwrap_or_else(|| others[rounds % others.len()]))
     }
 
@@ -613,7 +614,8 @@ impl CsCore {
         }
         let (ids, after) = self.mds.report.as_mut().expect("made above");
         let page: Vec<ChunkId> = ids.drain(..ids.len().min(report_page())).collect();
-        let (from, last) = (*after, ids.is_empty());
+        let from = *after;
+        let last = ids.is_empty();
         *after = page.last().copied().unwrap_or(from);
         // Chunks made or deleted meanwhile: what is gone is left out, what is new is left for the next report.
         let chunks: Vec<ChunkReport> = page.iter().filter_map(|chunk| self.chunk_report(*chunk)).collect();

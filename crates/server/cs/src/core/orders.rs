@@ -51,7 +51,8 @@ impl CsCore {
                     self.mds.heartbeat_now();
                 }
                 CsOrder::Rebuild { entry, volume, block_count, sources, created, priority } => {
-                    let (chunk, version) = (entry.chunk, entry.version);
+                    let chunk = entry.chunk;
+                    let version = entry.version;
                     let sane = (1..=cairn_store::CHUNK_BLOCKS_MAX).contains(&block_count)
                         && (1..=cairn_store::VERSION_MAX).contains(&version.0);
                     if !sane {

@@ -64,7 +64,8 @@ impl Histogram {
 
     /// The bucket of the 99th percentile; none without requests.
     pub(super) fn p99(&self) -> Option<usize> {
-        let (allowed, mut slower) = (self.0.iter().sum::<u64>() / 100, 0);
+        let allowed = self.0.iter().sum::<u64>() / 100;
+        let mut slower = 0;
         (0..BUCKET_COUNT).rev().find(|bucket| {
             slower += self.0[*bucket];
             slower > allowed
@@ -201,7 +202,8 @@ mod tests {
         /// A request takes `base_us`, and `block_us` more for each block that a rebuild has in flight.
         fn run(&mut self, seconds: u64, base_us: u64, block_us: Option<u64>) -> Outcome {
             let end = self.now + Duration::from_secs(seconds);
-            let (mut latencies, mut windows) = (Vec::new(), Vec::new());
+            let mut latencies = Vec::new();
+            let mut windows = Vec::new();
             while self.now < end {
                 let arrived = self.now;
                 self.pacer.arrived(arrived);

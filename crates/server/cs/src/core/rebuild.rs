@@ -146,7 +146,6 @@ struct Job {
     /// Fetched after what changed, which mostly names the same blocks.
     suspects: Vec<(u32, u32)>,
     reads: u32,
-    /// Their blocks.
     asked: u32,
     writes: u32,
     /// It would read if there were room in the window.
@@ -300,7 +299,8 @@ impl CsCore {
         if let Some(job) = self.rebuilds.jobs.get_mut(&chunk) {
             if order.joined == job.order.joined && order.entry.version >= job.order.entry.version {
                 let is_later = order.entry.version > job.order.entry.version && job.phase != Phase::Beginning;
-                let (id, raise) = (order.volume, is_later.then(|| order.raise()));
+                let id = order.volume;
+                let raise = is_later.then(|| order.raise());
                 let asked = job.order.sources.get(job.source).copied();
                 let known = std::mem::replace(&mut job.order, order).sources;
                 let is_there = job.order.sources.iter().position(|source| Some(*source) == asked);
@@ -346,7 +346,8 @@ impl CsCore {
         while self.failed.is_none() {
             let Some(order) = self.rebuilds.next_order() else { return };
             self.rebuilds.attempts += 1;
-            let (chunk, volume) = (order.entry.chunk, order.volume);
+            let chunk = order.entry.chunk;
+            let volume = order.volume;
             if let Some(copy) = self.copies.get_mut(&chunk) {
                 copy.ask_again();
             }
@@ -417,7 +418,8 @@ impl CsCore {
         (job.progress, job.given) = (now.mono, now.mono);
         if self.store.chunk(chunk).is_some_and(|info| info.version < job.order.entry.version) {
             // A later order came while the copy was made ready.
-            let (volume, raise) = (job.order.volume, job.order.raise());
+            let volume = job.order.volume;
+            let raise = job.order.raise();
             self.control(now, volume, raise, out);
         }
         self.relist(chunk);
@@ -523,9 +525,10 @@ impl CsCore {
         let attempt = job.attempt;
         if let Some(from_block) = job.list_from.filter(|_| !job.listing && job.work.is_empty()) {
             job.listing = true;
-            let request = match is_comparing {
-                true => CsRequest::Unsettled { chunk, version, from_block },
-                false => CsRequest::Changed { chunk, version, after: base, from_block },
+            let request = if is_comparing {
+                CsRequest::Unsettled { chunk, version, from_block }
+            } else {
+                CsRequest::Changed { chunk, version, after: base, from_block }
             };
             self.call_source(link, chunk, attempt, &request, out);
         }
@@ -585,7 +588,9 @@ impl CsCore {
             return;
         };
         (job.source, job.absent, job.listing) = (0, 0, true);
-        let (attempt, addr, order) = (job.attempt, job.order.sources[0].1, job.order.clone());
+        let attempt = job.attempt;
+        let addr = job.order.sources[0].1;
+        let order = job.order.clone();
         let Some(link) = self.peer_link(now, addr, out) else {
             // The round begins anew when the link is up.
             self.rebuilds.jobs.get_mut(&chunk).expect("found above").listing = false;
@@ -626,7 +631,8 @@ impl CsCore {
     /// The next blocks to read, if another read may begin now. Holes on the way are unmapped.
     fn next_read(&mut self, now: Now, chunk: ChunkId) -> Option<(u32, u32)> {
         loop {
-            let (under_way, window) = (self.rebuilds.under_way(), self.repair_window(now));
+            let under_way = self.rebuilds.under_way();
+            let window = self.repair_window(now);
             let full = under_way >= window || self.rebuilds.is_outranked(chunk);
             let job = self.rebuilds.jobs.get(&chunk)?;
             let is_link_full = !self.peers.has_room(job.source_addr()?) || self.rebuilds.is_queued_behind(job);
@@ -662,10 +668,13 @@ impl CsCore {
                 job.work.pop_front();
             }
             if !range.mapped {
-                let (volume, attempt) = (job.order.volume, job.attempt);
+                let volume = job.order.volume;
+                let attempt = job.attempt;
                 job.writes += 1;
                 let tail = range.tail;
-                let (first_block, block_count, content) = (first, count, Copied::Holes);
+                let first_block = first;
+                let block_count = count;
+                let content = Copied::Holes;
                 self.repair(now, RepairWrite { volume, chunk, attempt, first_block, block_count, tail, content });
                 continue;
             }
@@ -771,7 +780,8 @@ impl CsCore {
             return self.next_source(now, chunk, problem, out);
         }
         (job.progress, job.given, job.busy) = (now.mono, now.mono, 0);
-        let (volume, mut at) = (job.order.volume, 0usize);
+        let volume = job.order.volume;
+        let mut at = 0usize;
         let holes = reply.flags & FLAG_ZERO != 0;
         // Zeros that were written keep their room. Suspects are asked for though they may be holes, and must need none.
         let suspects = self.copies.get(&chunk).map_or(&[][..], |copy| &copy.suspects);
@@ -785,15 +795,15 @@ impl CsCore {
         let tail_of = |index: usize| reply.labels.get(index).copied().filter(|label| *label != Default::default());
         // Runs of equal kind and origin become one write each.
         while at < block_count as usize {
-            let (hole, tail) = (is_hole[at], tail_of(at));
+            let hole = is_hole[at];
+            let tail = tail_of(at);
             let alike = |index: &usize| is_hole[*index] == hole && tail_of(*index) == tail;
             let len = (at..block_count as usize).take_while(alike).count();
-            let content = match hole {
-                true => Copied::Holes,
-                false => {
-                    let data = payload.slice(at * BLOCK_SIZE, len * BLOCK_SIZE);
-                    Copied::Data(data, reply.checksums[at..at + len].to_vec())
-                }
+            let content = if hole {
+                Copied::Holes
+            } else {
+                let data = payload.slice(at * BLOCK_SIZE, len * BLOCK_SIZE);
+                Copied::Data(data, reply.checksums[at..at + len].to_vec())
             };
             let first_block = first_block + at as u32;
             if let Some(job) = self.rebuilds.job(chunk, attempt) {
@@ -813,7 +823,8 @@ impl CsCore {
         job.phase = Phase::Ending;
         // One that a later order names is not asked any more.
         job.asked_all = job.order.sources.iter().map(|source| source.0).collect();
-        let (attempt, volume) = (job.attempt, job.order.volume);
+        let attempt = job.attempt;
+        let volume = job.order.volume;
         self.control(now, volume, Control::EndRebuild { chunk, attempt }, out);
     }
 
@@ -833,7 +844,8 @@ impl CsCore {
         job.lost = self.copies.get(&chunk).and_then(|copy| copy.lost.first().copied());
         let state = CopyState::Rebuilt { joined: job.order.joined, lost: job.lost };
         let suspects = self.copies.get(&chunk).map(|copy| copy.doubts.clone()).unwrap_or_default();
-        let (set_version, replicas) = (job.order.entry.version, job.order.entry.replicas.clone());
+        let set_version = job.order.entry.version;
+        let replicas = job.order.entry.replicas.clone();
         Some(ChunkTag { state, set_version, replicas, suspects }.encode())
     }
 
@@ -864,7 +876,9 @@ impl CsCore {
     fn rebuild_told(&mut self, now: Now, chunk: ChunkId, out: &mut Effects) {
         let Some(job) = self.rebuilds.jobs.remove(&chunk) else { return };
         self.rebuilds.moved = true;
-        let (version, lost, sources) = (job.order.entry.version, job.lost, job.asked_all);
+        let version = job.order.entry.version;
+        let lost = job.lost;
+        let sources = job.asked_all;
         out.log.push(format!("{chunk} is rebuilt at {version}"));
         self.mds.rely_on(self.store.durable_lsn());
         self.rebuilds.note_sources(chunk, lost.map(|_| sources.clone()));

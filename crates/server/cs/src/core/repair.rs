@@ -62,7 +62,8 @@ pub(super) struct Fetched {
 impl CsCore {
     /// Asks for the next run, or reads the piece again when all sources have had their turn.
     pub(super) fn fetch_next(&mut self, now: Now, out: &mut Effects) {
-        let (pass, check) = (&mut self.checks.pass, self.checks.queue.front());
+        let pass = &mut self.checks.pass;
+        let check = self.checks.queue.front();
         let (Some(fetch), Some((chunk, Some(sources)))) = (&mut pass.fetch, check) else { return };
         let is_over = |fetch: &Fetch, cs| fetch.wanted.is_empty() || pass.silent.contains(cs);
         while fetch.storing == 0 && sources.get(fetch.source).is_some_and(|source| is_over(fetch, &source.0)) {
@@ -89,7 +90,8 @@ impl CsCore {
             }
             return self.pass_source_over(now, "it does not answer");
         }
-        let (volume, version) = (info.volume, fetch.version.unwrap_or(info.version));
+        let volume = info.volume;
+        let version = fetch.version.unwrap_or(info.version);
         let Some(&(first_block, block_count)) = fetch.wanted.front().filter(|_| fetch.asked.is_none()) else { return };
         let Some(link) = self.peer_link(now, addr, out).filter(|_| self.peers.has_room(addr)) else { return };
         self.checks.asked += 1;
@@ -101,7 +103,8 @@ impl CsCore {
     }
 
     fn pass_source_over(&mut self, now: Now, why: &str) {
-        let (pass, check) = (&mut self.checks.pass, self.checks.queue.front());
+        let pass = &mut self.checks.pass;
+        let check = self.checks.queue.front();
         let (Some(fetch), Some((_, Some(sources)))) = (&mut pass.fetch, check) else { return };
         let cs = sources[fetch.source].0;
         pass.silent.push(cs);
@@ -113,7 +116,8 @@ impl CsCore {
         let (Some(fetch), Some(&(chunk, _))) = (&mut self.checks.pass.fetch, self.checks.queue.front()) else { return };
         let Some((_, version)) = fetch.asked.take_if(|asked| asked.0 == number) else { return };
         let (first, count) = fetch.wanted.pop_front().expect("what is asked for is wanted");
-        let (end, bad) = (first + count, u32::try_from(reply.detail).unwrap_or(u32::MAX));
+        let end = first + count;
+        let bad = u32::try_from(reply.detail).unwrap_or(u32::MAX);
         let is_intact = data.chunks_exact(BLOCK_SIZE).zip(&reply.checksums).all(|(block, sum)| crc64(block) == *sum);
         fetch.since = now.mono;
         let mut ask_first = |runs: &[(u32, u32)]| {
@@ -152,7 +156,9 @@ impl CsCore {
     pub(super) fn store_fetched(&mut self, id: VolumeId, fetched: &Fetched) {
         let Fetched { chunk, first_block, ref reply, ref data, .. } = *fetched;
         let version = self.store.chunk(chunk).map(|info| info.version).filter(|_| !self.copies.contains_key(&chunk));
-        let (settled, mut refused, mut writes) = (self.settled_mark(id), Vec::new(), 0);
+        let settled = self.settled_mark(id);
+        let mut refused = Vec::new();
+        let mut writes = 0;
         let mut is_evicted = false;
         for (at, block) in (first_block..first_block + reply.block_count).enumerate() {
             let Some(version) = version else { break };
@@ -174,20 +180,24 @@ impl CsCore {
             if epoch == volume.fenced {
                 volume.marks.copied(sequence);
             }
-            let (first_block, durable, copied) = (block, true, true);
+            let first_block = block;
+            let durable = true;
+            let copied = true;
             let request = if checksum == ZERO_BLOCK_CHECKSUM && (is_unknown || reply.flags & FLAG_ZERO != 0) {
                 StoreRequest::Unmap { chunk, version, epoch, sequence, first_block, block_count: 1, durable, copied }
             } else {
-                let (data, checksums) = (data.slice(at * BLOCK_SIZE, BLOCK_SIZE), vec![checksum]);
+                let data = data.slice(at * BLOCK_SIZE, BLOCK_SIZE);
+                let checksums = vec![checksum];
                 StoreRequest::Write { chunk, version, epoch, sequence, first_block, checksums, data, durable, copied }
             };
             writes += 1;
             self.submit_control(id, Done::Repaired, request);
         }
         if !refused.is_empty() {
-            let why = match is_evicted {
-                true => "the checksum of a damaged block has left the memory",
-                false => "another replica has other content in a damaged block",
+            let why = if is_evicted {
+                "the checksum of a damaged block has left the memory"
+            } else {
+                "another replica has other content in a damaged block"
             };
             self.checks.pass.trouble = Some(why.to_owned());
             self.checks.pass.was_evicted |= is_evicted;

@@ -364,12 +364,16 @@ fn at_level_4_a_reconnect_is_followed_by_no_report_and_a_new_copy_by_one_call() 
     let (mut world, client) = ready(15);
     world.order(0, CsOrder::Level(Level::COMPARISON));
     world.pass(Duration::from_secs(5));
-    let (compared, registrations) = (world.nodes[0].comparisons, world.nodes[0].registrations);
+    let compared = world.nodes[0].comparisons;
+    let registrations = world.nodes[0].registrations;
     assert!(compared >= 4, "a round of digests and one of lists, each booked");
     world.nodes[0].mds_errors.push_back(MdsError::NotLeader { leader: None });
     world.pass(Duration::from_secs(10));
     assert_eq!((world.nodes[0].comparisons, world.nodes[0].registrations), (compared, registrations + 1));
-    let (chunk, layer, epoch, version) = (ChunkId(901), LayerId(VOLUME.0), Epoch(5), ChunkVersion(1));
+    let chunk = ChunkId(901);
+    let layer = LayerId(VOLUME.0);
+    let epoch = Epoch(5);
+    let version = ChunkVersion(1);
     let create = CsRequest::Create { chunk, volume: VOLUME, layer, index: 1, block_count: BLOCKS, version, epoch };
     assert_eq!(world.call(client, create), Ok(CsReply::Done));
     let (request, data) = write(1, 5, 1, 0, 1, 1);
@@ -396,7 +400,8 @@ fn it_follows_the_group_when_all_its_members_are_replaced_running_and_started_an
         world.pass(Duration::from_secs(10));
         assert_eq!(world.core(0).mds_servers(), [mds_addr(round)]);
         world.cut_mds(0);
-        let (before, asked) = (world.nodes[0].heartbeats, world.nodes[0].topologies);
+        let before = world.nodes[0].heartbeats;
+        let asked = world.nodes[0].topologies;
         world.pass(Duration::from_secs(10));
         assert!(world.nodes[0].heartbeats > before, "round {round}");
         assert!(world.nodes[0].topologies > asked, "asked after each registration");

@@ -126,8 +126,10 @@ async fn session(dir: &Path, generation: u64, listener: TcpListener, group: &[So
     call(&other, 1, CsRequest::Hello { session: 1, generation }).await;
     call(&other, 2, CsRequest::Fence { volume: VOLUME, epoch: Epoch(generation) }).await;
     if generation == 1 {
-        let (chunk, layer) = (crate::world::CHUNK, LayerId(1));
-        let (version, epoch) = (ChunkVersion(1), Epoch(1));
+        let chunk = crate::world::CHUNK;
+        let layer = LayerId(1);
+        let version = ChunkVersion(1);
+        let epoch = Epoch(1);
         let create = CsRequest::Create { chunk, volume: VOLUME, layer, index: 0, block_count: 64, version, epoch };
         call(&other, 3, create).await;
         let (request, payload) = write(1, 1, 1, 7, 2, 0x77);

@@ -205,7 +205,8 @@ fn run(seed: u64) -> Result<(), String> {
     }
     // Both at version 1; writes reach one, the other or both.
     for _ in 0..rng.below(60) {
-        let (first, count) = (hot(&mut rng), 1 + rng.below(4) as u32);
+        let first = hot(&mut rng);
+        let count = 1 + rng.below(4) as u32;
         let value = if rng.chance(1, 5) { 0 } else { rng.next_u64() | 1 };
         holder.issue(first, count, value);
         let mut op = holder.pending.pop().expect("just issued");
@@ -242,13 +243,16 @@ fn run(seed: u64) -> Result<(), String> {
     holder.durable = [0; 2];
     world.order(1, rebuild(1, 3, 3, &[0]));
     let crashes = rng.below(4);
-    let (rate, pace) = (1 + rng.below(6), 2 + rng.below(11));
-    let (mut crashed, mut down) = (0, 0);
+    let rate = 1 + rng.below(6);
+    let pace = 2 + rng.below(11);
+    let mut crashed = 0;
+    let mut down = 0;
     for step in 0..3000u64 {
         // Writes after the end of the rebuild would only hide what went wrong in it.
         let open = !world.nodes[1].orders.is_empty() && step < 2000;
         if open && holder.pending.len() < 8 && rng.chance(1, rate) && !holder.reconcile {
-            let (first, count) = (hot(&mut rng), 1 + rng.below(3) as u32);
+            let first = hot(&mut rng);
+            let count = 1 + rng.below(3) as u32;
             if holder.free(first, count) {
                 let value = if rng.chance(1, 5) { 0 } else { rng.next_u64() | 1 };
                 holder.issue(first, count, value);
@@ -300,7 +304,8 @@ fn run(seed: u64) -> Result<(), String> {
     }
     for block in 0..BLOCKS {
         let expected = holder.model.get(&block).copied().unwrap_or(0);
-        let (left, right) = (found[0][block as usize], found[1][block as usize]);
+        let left = found[0][block as usize];
+        let right = found[1][block as usize];
         if left != expected || right != expected {
             return Err(format!("seed {seed}: block {block}: source {left:x}, copy {right:x}, written {expected:x}"));
         }

@@ -58,9 +58,11 @@ fn same(world: &mut World, version: u64) {
 
 fn same_at(world: &mut World, version: u64, epoch: u64) {
     assert!(world.nodes[1].orders.is_empty(), "{:?} {:?}", world.nodes[1].done, world.nodes[1].log);
-    let (a, b) = (world.client(0, 50, world.now), world.client(1, 50, world.now));
+    let a = world.client(0, 50, world.now);
+    let b = world.client(1, 50, world.now);
     world.fence(b, epoch).unwrap();
-    let (left, right) = (world.read_all(a, version, epoch), world.read_all(b, version, epoch));
+    let left = world.read_all(a, version, epoch);
+    let right = world.read_all(b, version, epoch);
     assert_eq!(left, right);
     assert!(left.unwrap().iter().any(|value| *value > 0));
 }
@@ -149,7 +151,8 @@ fn a_copy_from_before_a_recovery_of_the_metadata_gets_everything() {
 #[test]
 pub fn what_is_copied_stands_under_the_write_it_comes_from() {
     const BLOCK: u32 = 260;
-    let (mut with, mut without) = (0, 0);
+    let mut with = 0;
+    let mut without = 0;
     for steps in 0..150 {
         let mut world = World::new(30, 2);
         let client = source(&mut world, 2);

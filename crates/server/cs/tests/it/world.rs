@@ -239,7 +239,8 @@ impl World {
     pub fn change_store(&mut self, node: usize, request: StoreRequest) {
         let n = &mut self.nodes[node];
         let options = StoreOptions { cluster: Some(CLUSTER), store_uuid: Some(n.config.store), ..Default::default() };
-        let (mut store, mut out) = (Store::new(n.disk.size(), options), StoreOutput::default());
+        let mut store = Store::new(n.disk.size(), options);
+        let mut out = StoreOutput::default();
         let mut requests = vec![StoreRequest::Flush, request];
         store.start(&mut out);
         while out.done.len() < 2 {
@@ -261,7 +262,8 @@ impl World {
     pub fn list(&mut self, node: usize) -> Held {
         let n = &mut self.nodes[node];
         let options = StoreOptions { cluster: Some(CLUSTER), store_uuid: Some(n.config.store), ..Default::default() };
-        let (size, disk) = (n.disk.size(), &mut n.disk);
+        let size = n.disk.size();
+        let disk = &mut n.disk;
         let run = |request: DiskRequest| {
             let io = request.io;
             disk.submit(request);
@@ -606,7 +608,8 @@ impl World {
         let accepted = LinkId(LinkId::ACCEPTED | self.accepted);
         let client = self.clients.len();
         self.clients.push(Client { next_id: 1, ..Client::default() });
-        let (here, there) = (End::Client(client), End::Node(node, accepted));
+        let here = End::Client(client);
+        let there = End::Node(node, accepted);
         self.routes.insert(here, there);
         self.routes.insert(there, here);
         self.queues.entry(there).or_default().push_back(NetEvent::Up { link: accepted, peer, level: Level::CURRENT });
@@ -783,7 +786,8 @@ pub fn both() -> Vec<Replica> {
 
 /// What a lease holder asks for to have a version adopted.
 pub fn raising(since: u64, version: u64, epoch: u64) -> CsRequest {
-    let (since, version) = (ChunkVersion(since), ChunkVersion(version));
+    let since = ChunkVersion(since);
+    let version = ChunkVersion(version);
     CsRequest::Raise { chunk: CHUNK, volume: VOLUME, epoch: Epoch(epoch), since, version, replicas: both() }
 }
 

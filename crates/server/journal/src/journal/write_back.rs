@@ -102,7 +102,9 @@ impl Journal {
     fn plan_batch(&mut self, bytes: &Buf) -> Result<(), JournalError> {
         let start = self.back.tail.position;
         let offset = |position: u64| (position - start) as usize * BLOCK;
-        let (mut at, mut seeks, mut next_target) = (self.back.tail, 0, None);
+        let mut at = self.back.tail;
+        let mut seeks = 0;
+        let mut next_target = None;
         let mut newest: BTreeMap<u64, u64> = BTreeMap::new();
         while seeks < BATCH_SEEKS_MAX {
             let (record, next) = match Record::find(&bytes[offset(at.position)..], at, &self.config.id) {
@@ -121,7 +123,8 @@ impl Journal {
             latest == *position || (latest >= self.durable && !planted!("journal_skips_for_volatile_record"))
         });
         for (block, position) in &newest {
-            let (target, data) = (block * BLOCK_U64, bytes.slice(offset(*position), BLOCK));
+            let target = block * BLOCK_U64;
+            let data = bytes.slice(offset(*position), BLOCK);
             match self.back.writes.back_mut() {
                 Some(DiskOp::Write { offset, bufs })
                     if *offset + bufs.len() as u64 * BLOCK_U64 == target && bufs.len() < WRITE_BLOCKS_MAX =>

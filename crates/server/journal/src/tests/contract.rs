@@ -43,7 +43,8 @@ fn content(write: u64, block: u64) -> Vec<u8> {
 impl World {
     fn submit(&mut self) {
         let rng = &mut self.rig.rng;
-        let (first, length_max) = (rng.below(BLOCKS), if rng.chance(1, 8) { 40 } else { 3 });
+        let first = rng.below(BLOCKS);
+        let length_max = if rng.chance(1, 8) { 40 } else { 3 };
         let range = first..BLOCKS.min(first + 1 + rng.below(length_max));
         let kind = rng.below(10);
         let overlaps = |other: &Request| match other {
@@ -54,7 +55,8 @@ impl World {
             return;
         }
         self.next += 1;
-        let (id, offset) = (self.next, first * 4096);
+        let id = self.next;
+        let offset = first * 4096;
         let (op, request) = match kind {
             0 => (DiskOp::Flush, Request::Flush(self.blocks.iter().map(|block| block.current).collect())),
             1..=3 => (DiskOp::Read { offset, len: (range.end - first) as u32 * 4096 }, Request::Read(range)),

@@ -48,7 +48,8 @@ fn damage_to_a_flushed_record_is_an_error_and_one_header_is_enough() {
 
 #[test]
 fn a_block_that_rots_in_a_running_journal_is_neither_served_nor_copied() {
-    let (mut reading, mut copying) = (with_records(), with_records());
+    let mut reading = with_records();
+    let mut copying = with_records();
     reading.log.rot(5 * 4096, 0);
     assert!(reading.read(0, 1).result.is_err());
     copying.log.rot(5 * 4096, 0);
@@ -82,7 +83,8 @@ fn the_fixture_of_format_1_opens_and_is_what_is_written() {
     if let Some(copy) = std::env::var_os("CAIRN_WRITE_FIXTURE") {
         std::fs::write(copy, &*written).unwrap();
     }
-    let (fixture, mut log) = (std::fs::read(path).unwrap(), SimDisk::new(64 * 4096));
+    let fixture = std::fs::read(path).unwrap();
+    let mut log = SimDisk::new(64 * 4096);
     log.poke(0, &fixture);
     assert_eq!(reopened(Rig::over(2, SimDisk::new(16 * 4096), log)), Ok(vec![1, 2, 3, 4]));
     assert!(*written == *fixture, "the format has changed without a new version");

@@ -19,12 +19,15 @@ struct Stack {
 impl Stack {
     fn new(seed: u64, log_blocks: u64) -> Self {
         let mut rig = Rig::new(seed, cairn_store::SLOTS_MIN, log_blocks);
-        let (size, config) = (rig.main.size(), StoreConfig { cluster: ClusterId([1; 16]), store_uuid: [2; 16] });
+        let size = rig.main.size();
+        let config = StoreConfig { cluster: ClusterId([1; 16]), store_uuid: [2; 16] };
         apply(&mut rig.main, cairn_store::format(&config, size).unwrap());
         let store = Store::new(size, StoreOptions::default());
         let mut stack = Self { rig, store, out: StoreOutput::default(), sequence: 0 };
         stack.open();
-        let (volume, layer, version) = (VolumeId(1), LayerId(1), ChunkVersion(1));
+        let volume = VolumeId(1);
+        let layer = LayerId(1);
+        let version = ChunkVersion(1);
         let tag = Vec::new();
         stack.call(StoreRequest::CreateChunk {
             chunk: CHUNK,

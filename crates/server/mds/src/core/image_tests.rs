@@ -45,12 +45,14 @@ impl Pair {
             first.call(ADMIN, session, put(2 * key, 100_000)).unwrap();
             first.run(100);
         }
-        let (addr, repository) = (addr_of(2), "/srv/mds".to_owned());
+        let addr = addr_of(2);
+        let repository = "/srv/mds".to_owned();
         first.call(ADMIN, session, MdsRequest::MdsAdd { addr, repository, nonce: 102 }).unwrap();
         let mut second = Lone::new(server_of(2, LOG_BYTES, false, &Initial::Join));
         second.ms = first.ms;
         second.step(Event::Start);
-        let (ends, under_way) = (BTreeMap::new(), BTreeMap::new());
+        let ends = BTreeMap::new();
+        let under_way = BTreeMap::new();
         Self { servers: [first, second], session, ends, under_way, number: 0, line_free: 0, states: 0 }
     }
 
@@ -150,13 +152,15 @@ fn a_state_that_takes_long_to_send_arrives_under_constant_change() {
 #[test]
 fn a_state_that_is_asked_for_again_while_it_is_sent_is_not_begun_anew() {
     let mut pair = Pair::start();
-    let (mut ticks, mut asked) = (0, 0);
+    let mut ticks = 0;
+    let mut asked = 0;
     while pair.servers[0].core.consensus().status().members.voters.len() < 2 {
         pair.tick();
         ticks += 1;
         if ticks % 20 == 0 && pair.servers[0].core.images.is_sending(MdsId(2)) {
             // As one does that was elected anew.
-            let (wanted, mut effects) = (SnapshotWanted { to: MdsId(2), index_min: 1 }, Effects::default());
+            let wanted = SnapshotWanted { to: MdsId(2), index_min: 1 };
+            let mut effects = Effects::default();
             pair.servers[0].core.image_wanted(&wanted, &mut effects);
             assert!(effects.net.is_empty());
             asked += 1;

@@ -38,7 +38,9 @@ impl Lone {
 
     /// A server that was not started yet.
     pub fn new((core, log): (MdsCore<MemBase>, Vec<u8>)) -> Self {
-        let (answers, pushes, other) = (BTreeMap::new(), Vec::new(), Vec::new());
+        let answers = BTreeMap::new();
+        let pushes = Vec::new();
+        let other = Vec::new();
         Self { core, log, ms: 0, next: 0, answers, pushes, other }
     }
 
@@ -111,7 +113,8 @@ impl Lone {
         for request in requests {
             self.next += 1;
             let call = Call { session, sequence: self.next, acknowledged: self.next - 1, wall_ns: 0, request };
-            let (kind, prefix) = (FrameKind::MdsCall, cairn_wire::encode(&call));
+            let kind = FrameKind::MdsCall;
+            let prefix = cairn_wire::encode(&call);
             let frame = Frame { kind, id: self.next, prefix, payload: Buf::default() };
             events.push(Event::Net(NetEvent::Frame { link, frame }));
         }
@@ -120,8 +123,10 @@ impl Lone {
     }
 
     pub fn open_session(&mut self, link: LinkId) -> ClientId {
-        let (kind, host) = (SessionKind::Client, HostId([1; 16]));
-        let (host_name, purpose) = ("h".to_owned(), "test".to_owned());
+        let kind = SessionKind::Client;
+        let host = HostId([1; 16]);
+        let host_name = "h".to_owned();
+        let purpose = "test".to_owned();
         let open = MdsRequest::SessionOpen { kind, host, host_name, purpose, nonce: link.0 };
         match self.call(link, ClientId(0), open) {
             Ok(MdsReply::Session { client, .. }) => client,
@@ -235,7 +240,9 @@ fn who_does_not_lead_notes_no_session() {
 #[test]
 fn leases_of_a_revoked_client_pass_on_when_its_servers_have_fenced_them_and_its_term_is_over() {
     let mut lone = Lone::start(true);
-    let (admin, holder, cs) = (lone.open_session(ADMIN), lone.open_session(HOLDER), lone.join());
+    let admin = lone.open_session(ADMIN);
+    let holder = lone.open_session(HOLDER);
+    let cs = lone.join();
     lone.beat(cs);
     let (volume, epoch) = lone.hold(holder);
     lone.run(1_000);
@@ -264,7 +271,9 @@ fn leases_of_a_revoked_client_pass_on_when_its_servers_have_fenced_them_and_its_
 fn leases_of_a_revoked_client_outlast_its_term_however_soon_they_are_fenced() {
     let passes_early = || {
         let mut lone = Lone::start(true);
-        let (admin, holder, cs) = (lone.open_session(ADMIN), lone.open_session(HOLDER), lone.join());
+        let admin = lone.open_session(ADMIN);
+        let holder = lone.open_session(HOLDER);
+        let cs = lone.join();
         lone.beat(cs);
         let (volume, epoch) = lone.hold(holder);
         lone.call(HOLDER, holder, MdsRequest::SessionRenew).unwrap();
@@ -288,7 +297,9 @@ fn leases_of_a_revoked_client_outlast_its_term_however_soon_they_are_fenced() {
 #[test]
 fn a_chunk_server_that_says_nothing_delays_the_leases_of_a_revoked_client_for_a_bounded_time() {
     let mut lone = Lone::start(true);
-    let (admin, holder, cs) = (lone.open_session(ADMIN), lone.open_session(HOLDER), lone.join());
+    let admin = lone.open_session(ADMIN);
+    let holder = lone.open_session(HOLDER);
+    let cs = lone.join();
     lone.beat(cs);
     let (volume, _) = lone.hold(holder);
     lone.call(ADMIN, admin, MdsRequest::SessionRevoke { client: holder }).unwrap();
@@ -320,7 +331,9 @@ fn a_server_that_falls_silent_while_it_is_drained_counts_as_silent() {
 fn metadata_servers_are_listed_in_the_directories_they_run_in() {
     let mut lone = Lone::start(true);
     let admin = lone.open_session(ADMIN);
-    let (mds, link, addr) = (MdsId(2), LinkId(LinkId::ACCEPTED | 4), SocketAddr::from(([127, 0, 0, 1], 3)));
+    let mds = MdsId(2);
+    let link = LinkId(LinkId::ACCEPTED | 4);
+    let addr = SocketAddr::from(([127, 0, 0, 1], 3));
     lone.call(ADMIN, admin, MdsRequest::MdsAdd { addr, repository: "/old".to_owned(), nonce: 9 }).unwrap();
     lone.core.propose_own(&Command::MdsVoter { mds, voter: true, wall_ns: 0 });
     lone.step(Event::Net(NetEvent::Up { link, peer: NodeId::Mds(mds), level: Level::CURRENT }));
@@ -355,7 +368,8 @@ fn reads_and_writes_above_the_level_of_the_cluster_say_to_finalize() {
 #[test]
 fn the_report_of_a_metadata_server_is_not_answered_however_old_its_release_is() {
     let mut lone = Lone::start(true);
-    let (mds, link) = (MdsId(2), LinkId(LinkId::ACCEPTED | 4));
+    let mds = MdsId(2);
+    let link = LinkId(LinkId::ACCEPTED | 4);
     lone.step(Event::Net(NetEvent::Up { link, peer: NodeId::Mds(mds), level: Level::OLDEST }));
     lone.report(link, mds, "/new");
     lone.report(HOLDER, mds, "/forged");
@@ -368,7 +382,8 @@ fn the_report_of_a_metadata_server_is_not_answered_however_old_its_release_is() 
 fn a_link_to_another_server_that_is_closed_here_is_opened_anew() {
     let mut lone = Lone::start(true);
     let admin = lone.open_session(ADMIN);
-    let (mds, addr) = (MdsId(2), SocketAddr::from(([127, 0, 0, 1], 3)));
+    let mds = MdsId(2);
+    let addr = SocketAddr::from(([127, 0, 0, 1], 3));
     lone.call(ADMIN, admin, MdsRequest::MdsAdd { addr, repository: "/srv/mds".to_owned(), nonce: 9 }).unwrap();
     let opened = |lone: &mut Lone| -> Vec<LinkId> {
         lone.other.clear();
@@ -382,7 +397,8 @@ fn a_link_to_another_server_that_is_closed_here_is_opened_anew() {
     lone.step(Event::Net(NetEvent::Up { link, peer: NodeId::Mds(mds), level: Level::CURRENT }));
     assert_eq!(lone.core.group.link(mds), Some(link));
     let answer: Result<MdsReply, MdsError> = Err(MdsError::Unavailable("nobody asked".to_owned()));
-    let (kind, prefix) = (FrameKind::MdsReply, cairn_wire::encode(&answer));
+    let kind = FrameKind::MdsReply;
+    let prefix = cairn_wire::encode(&answer);
     lone.step(Event::Net(NetEvent::Frame { link, frame: Frame { kind, id: 0, prefix, payload: Buf::default() } }));
     assert_eq!(lone.core.group.link(mds), None);
     let after = opened(&mut lone);
@@ -506,7 +522,8 @@ fn a_new_leader_waits_longer_for_a_quarter_of_the_servers_unless_they_share_a_ho
         let mut lone = Lone::start(true);
         let mut stores = 10..;
         let mut join = |host: u8| lone.join_on(host, stores.next().unwrap());
-        let (late, punctual) = (hosts.map(&mut join), [4; 9].map(&mut join));
+        let late = hosts.map(&mut join);
+        let punctual = [4; 9].map(&mut join);
         let beat = |lone: &mut Lone, servers: &[CsId], seconds: u64| {
             for _ in 0..seconds {
                 servers.iter().for_each(|cs| drop(lone.beat(*cs)));
@@ -626,7 +643,9 @@ fn a_log_full_of_what_the_image_contains_is_shortened_though_nothing_changes() {
 #[test]
 fn the_lease_of_a_dead_holder_passes_on_at_once_with_its_own_proof_only() {
     let mut lone = Lone::start(true);
-    let (admin, holder, cs) = (lone.open_session(ADMIN), lone.open_session(HOLDER), lone.join());
+    let admin = lone.open_session(ADMIN);
+    let holder = lone.open_session(HOLDER);
+    let cs = lone.join();
     lone.beat(cs);
     let (volume, epoch) = lone.hold(holder);
     let dead = |nonce| MdsRequest::SessionDead { client: holder, nonce };
@@ -643,7 +662,9 @@ fn the_lease_of_a_dead_holder_passes_on_at_once_with_its_own_proof_only() {
 fn a_contested_lease_passes_on_when_its_term_is_over() {
     for is_reset in [true, false] {
         let mut lone = Lone::start(true);
-        let (admin, holder, cs) = (lone.open_session(ADMIN), lone.open_session(HOLDER), lone.join());
+        let admin = lone.open_session(ADMIN);
+        let holder = lone.open_session(HOLDER);
+        let cs = lone.join();
         lone.beat(cs);
         let (volume, epoch) = lone.hold(holder);
         if is_reset {

@@ -13,7 +13,8 @@ const BOOT: u64 = 5;
 
 fn join(cs: Option<CsId>, number: u8, tier: u8) -> MdsRequest {
     let location = Location { host: HostId([number; 16]), host_name: format!("h{number}"), ..Location::default() };
-    let (store, addr) = ([number; 16], SocketAddr::from(([127, 0, 0, 1], number.into())));
+    let store = [number; 16];
+    let addr = SocketAddr::from(([127, 0, 0, 1], number.into()));
     let server = CsProfile { cs, store, addr, location, tier, capacity: 1 << 40, repository: String::new() };
     MdsRequest::CsJoin { server, lineage: Lineage { boot: BOOT, ..Lineage::default() } }
 }
@@ -47,7 +48,8 @@ fn reports(ids: &[u64]) -> Vec<ChunkReport> {
 #[test]
 fn only_what_differs_enters_the_log() {
     let mut lone = Lone::start(true);
-    let (cs, holder) = (lone.join(), lone.open_session(HOLDER));
+    let cs = lone.join();
+    let holder = lone.open_session(HOLDER);
     lone.beat(cs);
     let (volume, epoch) = lone.hold(holder);
     lone.call(HOLDER, holder, MdsRequest::ChunkAllocate { volume, epoch, indexes: vec![1, 2] }).unwrap();
@@ -69,8 +71,8 @@ fn only_what_differs_enters_the_log() {
 
     // An orphan is news until it is ordered to go.
     lone.call(HOLDER, holder, MdsRequest::ChunkDrop { volume, epoch, index: 2, count: 1 }).unwrap();
-    let (stats, done) =
-        (CsStats::default(), vec![OrderDone::new(ChunkId(3), ChunkVersion(1), OrderKind::Delete, None)]);
+    let stats = CsStats::default();
+    let done = vec![OrderDone::new(ChunkId(3), ChunkVersion(1), OrderKind::Delete, None)];
     lone.counted(MdsRequest::CsHeartbeat { cs, boot: BOOT, stats, done, damaged: vec![], failed: None }).0.unwrap();
     assert_eq!(lone.replicas(list(&[1, 2, 3])), suspects(&[3]));
     lone.replicas(told(&[3]));
@@ -101,7 +103,8 @@ fn many_servers_cause_one_push_and_their_marks_one_commit() {
     assert_eq!(pushes, 2, "the first change at once, and the others together");
     let before = lone.core.work().commits;
     let mut mark = |cs, boot| lone.ask(SERVER, ClientId(0), MdsRequest::CsDurable { cs, boot, durable: 9 });
-    let (replaced, calls) = (mark(servers[0], 7), servers[1..].iter().map(|cs| mark(*cs, BOOT)).collect::<Vec<_>>());
+    let replaced = mark(servers[0], 7);
+    let calls = servers[1..].iter().map(|cs| mark(*cs, BOOT)).collect::<Vec<_>>();
     lone.run(200);
     assert!(lone.core.work().commits - before <= 2, "the marks, and perhaps a tick");
     assert!(calls.iter().all(|call| lone.answers[&(SERVER, *call)] == Ok(MdsReply::Done)));
@@ -129,7 +132,8 @@ fn a_subscriber_is_woken_only_by_what_it_waits_for() {
     assert_eq!(lone.answers.get(&waiting), None);
     lone.call(ADMIN, admin, put("a/1")).unwrap();
     let position = lone.core.applied();
-    let (changes, missed) = (vec![(position, Change::Key("a/1".to_owned()))], false);
+    let changes = vec![(position, Change::Key("a/1".to_owned()))];
+    let missed = false;
     assert_eq!(lone.answers[&waiting], Ok(MdsReply::Service(ServiceReply::Changes { position, changes, missed })));
     assert!(matches!(lone.call(HOLDER, ClientId(0), watch(position, 33)), Err(MdsError::Invalid(_))));
 }
@@ -150,7 +154,8 @@ impl Lone {
     }
 
     fn beat_as_new(&mut self, cs: CsId) {
-        let (stats, done) = (CsStats { capacity: 1 << 50, ..CsStats::default() }, Vec::new());
+        let stats = CsStats { capacity: 1 << 50, ..CsStats::default() };
+        let done = Vec::new();
         self.ask(
             SERVER,
             ClientId(0),
@@ -167,8 +172,8 @@ impl Lone {
             &Initial::Bootstrap { voters: vec![Member { id: MdsId(1), instance: 101 }] },
         ));
         lone.begin();
-        let (servers, holder): (Vec<CsId>, _) =
-            ((1..=6).map(|number| lone.joined(number)).collect(), lone.open_session(HOLDER));
+        let servers: Vec<CsId> = (1..=6).map(|number| lone.joined(number)).collect();
+        let holder = lone.open_session(HOLDER);
         lone.run_with(1, &servers, holder);
         let create =
             MdsRequest::VolumeCreate { name: "disk".to_owned(), size: 1 << 42, options: VolumeOptions::default() };
@@ -192,7 +197,8 @@ fn stat_is_right_before_the_chunks_of_servers_that_went_are_rewritten() {
         servers[..4].iter().for_each(|cs| lone.beat_as_new(*cs));
         lone.run(50);
     }
-    let (shown, recorded) = (lone.stat(), lone.core.meta().chunk_counts());
+    let shown = lone.stat();
+    let recorded = lone.core.meta().chunk_counts();
     assert!(!shown.counting && shown.chunks.standby > 2 * recorded.standby, "{:?} {recorded:?}", shown.chunks);
     lone.core.meta().check();
     lone.run_with(12, &servers[..4], holder);

@@ -68,7 +68,8 @@ fn start_without_image(voters: &[u64]) -> (Option<String>, Vec<String>) {
     let voters = voters.iter().map(|id| (MdsId(*id), 100 + id)).collect();
     let meta = SnapshotMeta { index: 1000, term: 3, members: Members { voters, ..Members::default() } };
     let (mut core, mut bytes) = server(false, &Initial::Image(meta));
-    let (mut effects, mut said) = (Effects::default(), Vec::new());
+    let mut effects = Effects::default();
+    let mut said = Vec::new();
     let at = |ms: u64| Now { mono: Instant(ms * 1_000_000), wall_ns: 0 };
     core.step(at(0), Event::Start, &mut effects);
     for ms in (0..10_000).step_by(50) {

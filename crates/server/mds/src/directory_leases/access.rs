@@ -11,7 +11,6 @@ use cairn_wire::mds::{Call, LeaseMode, MdsReply, MdsRequest};
 /// The directories of a path that are looked at for leases.
 const PATH_DEPTH_MAX: usize = 64;
 
-/// See the module.
 #[derive(Debug, Default)]
 pub(crate) struct Access {
     pub session: ClientId,

@@ -40,7 +40,6 @@ struct Contention {
     writer: Option<ClientId>,
 }
 
-/// See the module.
 #[derive(Default)]
 pub(crate) struct DirectoryLeases {
     leases: BTreeMap<u64, Lease>,
@@ -109,11 +108,15 @@ impl DirectoryLeases {
             return (access.reads.len() + access.writes.len() > 0).then(Vec::new);
         }
         let mut found = Vec::new();
-        let (reads, writes) = (access.reads.iter().map(|it| (*it, false)), access.writes.iter().map(|it| (*it, true)));
+        let reads = access.reads.iter().map(|it| (*it, false));
+        let writes = access.writes.iter().map(|it| (*it, true));
         for (inode, is_write) in reads.chain(writes) {
-            let is_in_the_way = |lease: &Lease| match lease.session == access.session {
-                true => is_write && (!access.is_followed || access.removed == Some(lease.inode)),
-                false => (is_write || lease.is_exclusive) && !planted!("directory_recall_is_missed"),
+            let is_in_the_way = |lease: &Lease| {
+                if lease.session == access.session {
+                    is_write && (!access.is_followed || access.removed == Some(lease.inode))
+                } else {
+                    (is_write || lease.is_exclusive) && !planted!("directory_recall_is_missed")
+                }
             };
             found.extend(
                 self.covering(inode, now).filter(|(_, it)| is_in_the_way(it)).map(|(id, _)| (id, inode, is_write)),
@@ -274,7 +277,8 @@ impl DirectoryLeases {
             return;
         }
         lease.until = now + DIRECTORY_LEASE_TERM;
-        let (is_exclusive, is_recalled) = (lease.is_exclusive, lease.recalled_at.is_some());
+        let is_exclusive = lease.is_exclusive;
+        let is_recalled = lease.recalled_at.is_some();
         description.lease = Some(DirectoryLease { id, is_exclusive, is_recalled });
         description.own.iter_mut().for_each(|own| own.is_covered = !is_recalled);
         let count_max = self.covers.len().max(COVERED_MAX);

@@ -12,7 +12,8 @@ pub(super) struct PageSums(Vec<u32>);
 impl PageSums {
     /// The entries of the pages that are wholly in `data`, and the checksums that it gives them.
     fn pages<'a>(&'a mut self, offset: u64, data: &'a [u8]) -> impl Iterator<Item = (&'a mut u32, u32)> {
-        let (first, end) = ((offset as usize).div_ceil(PAGE), (offset as usize + data.len()).div_ceil(PAGE));
+        let first = (offset as usize).div_ceil(PAGE);
+        let end = (offset as usize + data.len()).div_ceil(PAGE);
         self.0.resize(self.0.len().max(end), 0);
         let whole = data.get(first * PAGE - offset as usize..).unwrap_or_default().chunks_exact(PAGE);
         self.0[first..].iter_mut().zip(whole.map(|page| crc32c(page).max(1)))

@@ -21,7 +21,8 @@ struct SmallDisk(Arc<Disk>);
 impl SmallDisk {
     fn new(image: &Path) -> Self {
         let reserve = image.with_extension("reserve");
-        let (size, named) = (AtomicU64::new(MUCH), AtomicU64::new(0));
+        let size = AtomicU64::new(MUCH);
+        let named = AtomicU64::new(0);
         Self(Arc::new(Disk { size, pieces: Mutex::default(), reserve, named }))
     }
 
@@ -212,7 +213,8 @@ fn a_page_that_changes_while_the_image_is_open_is_not_read() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("image.redb");
     std::fs::write(&path, [1; 3 * 4096]).unwrap();
-    let (backend, mut page) = (Backend(ImageFile::open(&path, Box::new(RealBlocks)).unwrap()), [0; 4096]);
+    let backend = Backend(ImageFile::open(&path, Box::new(RealBlocks)).unwrap());
+    let mut page = [0; 4096];
     backend.read(4096, &mut page).unwrap();
     backend.write(8192, &[2; 4096]).unwrap();
     for offset in [4096, 8192] {

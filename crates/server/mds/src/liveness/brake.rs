@@ -98,7 +98,9 @@ pub(super) fn look<B: Base>(core: &mut MdsCore<B>, now: Now, has_suspects: bool,
         Phase::Off if is_mass => {
             liveness.brake.phase = Phase::Until(now.mono + TERM);
             liveness.brake.witnessed.clear();
-            let (silent, servers, seconds) = (quiet.len() as u32, infos.len() as u32, TERM.as_secs() as u32);
+            let silent = quiet.len() as u32;
+            let servers = infos.len() as u32;
+            let seconds = TERM.as_secs() as u32;
             if core.meta.level() >= Level::BRAKES {
                 core.propose_own(&Command::MassSilence { silent, servers, seconds, wall_ns: now.wall_ns });
             } else {
@@ -115,7 +117,8 @@ pub(super) fn look<B: Base>(core: &mut MdsCore<B>, now: Now, has_suspects: bool,
 
 /// Leaves leading to a voter that most of the `quiet` servers reach, if there is one.
 fn hand_over<B: Base>(core: &mut MdsCore<B>, now: Instant, quiet: &[&CsInfo], effects: &mut Effects) {
-    let (brake, status) = (&mut core.liveness.brake, core.consensus.status());
+    let brake = &mut core.liveness.brake;
+    let status = core.consensus.status();
     let reached_by = |mds: MdsId| {
         let since = quiet.iter().filter_map(|info| brake.witnessed.get(&(mds, info.cs)));
         since.filter(|at| now >= **at + LOST_AFTER).count()

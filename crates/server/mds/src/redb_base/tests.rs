@@ -122,11 +122,13 @@ fn read_all(path: &Path) -> Result<bool, BaseError> {
 #[test]
 fn rot_in_an_image_is_found_or_does_no_harm() {
     let dir = tempfile::tempdir().unwrap();
-    let (path, rotted) = (dir.path().join("image.redb"), dir.path().join("rotted.redb"));
+    let path = dir.path().join("image.redb");
+    let rotted = dir.path().join("rotted.redb");
     small_image(&path);
     let sound = std::fs::read(&path).unwrap();
     let mut rng = cairn_stdx::Rng::new(7);
-    let (mut seen, mut whole) = (0, 0);
+    let mut seen = 0;
+    let mut whole = 0;
     for _ in 0..400 {
         let mut bytes = sound.clone();
         // A bit, or a sector of something else.
@@ -151,7 +153,8 @@ fn rot_in_an_image_is_found_or_does_no_harm() {
 }
 
 fn every_bit_of_a_record_counts() {
-    let (key, stored) = (b"key", seal(b"key", b"some value"));
+    let key = b"key";
+    let stored = seal(b"key", b"some value");
     assert_eq!(unseal(key, &stored).unwrap(), b"some value");
     for bit in 0..stored.len() * 8 {
         let mut rotted = stored.clone();

@@ -26,7 +26,9 @@ const PAGE_ITEMS_MAX: usize = 16_384;
 
 /// See [`cairn_wire::mds::damage::DamageRequest::List`].
 pub(crate) fn list<K: Kv>(tx: &Tx<K>, fleet: &Fleet, upkeep: &Upkeep, from: Place) -> Answer {
-    let (page, mut places, mut last) = (limit!(1024, 2), BTreeSet::new(), None::<Place>);
+    let page = limit!(1024, 2);
+    let mut places = BTreeSet::new();
+    let mut last = None::<Place>;
     let removed = fleet.servers.iter().filter(|(_, server)| server.dropped);
     let prefixes = removed.map(|(cs, _)| keys::server(keys::REPLICA, *cs).to_vec());
     for prefix in prefixes.chain([vec![keys::LOSS], vec![keys::UNHEALTHY]]) {
@@ -38,7 +40,9 @@ pub(crate) fn list<K: Kv>(tx: &Tx<K>, fleet: &Fleet, upkeep: &Upkeep, from: Plac
     }
     let mut last = last.into_iter().chain(places.iter().nth(page).copied()).min();
     let places = places.into_iter().take_while(move |place| last.is_none_or(|last| *place <= last));
-    let (mut losses, mut known, mut count) = (Vec::<Loss>::new(), BTreeMap::new(), 0);
+    let mut losses = Vec::<Loss>::new();
+    let mut known = BTreeMap::new();
+    let mut count = 0;
     for mut loss in places.filter_map(|place| loss_at(tx, fleet, upkeep, place)) {
         if let Some(layer) = loss.layer {
             loss.clones = known.entry(layer).or_insert_with(|| clones(tx, layer, loss.owner)).clone();
@@ -63,7 +67,9 @@ pub(crate) fn lacks_header<K: Kv>(tx: &Tx<K>, fleet: &Fleet, upkeep: &Upkeep, da
 
 /// The other volumes that have a layer above this one.
 fn clones<K: Kv>(tx: &Tx<K>, layer: LayerId, owner: VolumeId) -> Vec<VolumeId> {
-    let (mut above, mut at, mut found) = (layers::children(tx, layer, LAYERS_MAX), 0, BTreeSet::new());
+    let mut above = layers::children(tx, layer, LAYERS_MAX);
+    let mut at = 0;
+    let mut found = BTreeSet::new();
     while let Some(&child) = above.get(at) {
         found.extend(layers::layer(tx, child).ok().map(|layer| layer.volume).filter(|volume| *volume != owner));
         above.extend(layers::children(tx, child, LAYERS_MAX.saturating_sub(above.len())));
@@ -76,7 +82,8 @@ fn clones<K: Kv>(tx: &Tx<K>, layer: LayerId, owner: VolumeId) -> Vec<VolumeId> {
 fn loss_at<K: Kv>(tx: &Tx<K>, fleet: &Fleet, upkeep: &Upkeep, place: Place) -> Option<Loss> {
     let (volume, index) = place;
     let inode = tx.inode(InodeId(volume.0)).ok().filter(|_| !chunks::dropping(tx, volume).contains(&index))?;
-    let (size, mut older) = (inode.policy.chunk_size(), None);
+    let size = inode.policy.chunk_size();
+    let mut older = None;
     let (cause, ranges) = match chunks::chunk(tx, volume, index) {
         _ if stripes::health::is_group_lost(tx, fleet, upkeep, place) => (LossCause::Shards, Vec::new()),
         Some(chunk) if stripes::health::group_of(tx, volume, &chunk).is_some() => return None,
@@ -93,7 +100,8 @@ fn loss_at<K: Kv>(tx: &Tx<K>, fleet: &Fleet, upkeep: &Upkeep, place: Place) -> O
             (if lost.is_refilled { LossCause::Removed } else { LossCause::Damaged }, ranges)
         }
     };
-    let (mut owner, mut is_frozen) = (volume, false);
+    let mut owner = volume;
+    let mut is_frozen = false;
     let layer = if let Some(DataRole::Layer(id)) = layers::role(tx, volume) { Some(id) } else { None };
     if let Some(id) = layer {
         let layer = layers::layer(tx, id).ok()?;
@@ -105,13 +113,14 @@ fn loss_at<K: Kv>(tx: &Tx<K>, fleet: &Fleet, upkeep: &Upkeep, place: Place) -> O
     let is_sealed = stripes::sealed(tx, volume).is_some();
     // Before its header, a sealed layer has only its index.
     let end = tx.inode(InodeId(owner.0)).map_or(0, |owner| owner.size);
-    let indexed = |(offset, len): (u64, u64)| match offset < LAYER_HEADER_OFFSET && is_sealed {
-        true => {
+    let indexed = |(offset, len): (u64, u64)| {
+        if offset < LAYER_HEADER_OFFSET && is_sealed {
             let [start, len] = [offset, len].map(|bytes| bytes.saturating_mul(INDEX_PAGE_SPAN));
             let len = len.min(end.saturating_sub(start).max(INDEX_PAGE_SPAN * BLOCK_SIZE_U64));
             (start < LAYER_HEADER_OFFSET).then_some((start, len))
+        } else {
+            Some((offset, len))
         }
-        false => Some((offset, len)),
     };
     let ranges = ranges.into_iter().filter_map(indexed).collect();
     Some(Loss { place, owner, name, layer, is_sealed, is_frozen, clones: Vec::new(), ranges, cause, older })

@@ -215,7 +215,8 @@ impl<K: Kv> DamageHandler<'_, K> {
             )));
         }
         self.tx.globals.next_chunk += 1;
-        let (removed, version) = (old.currents().next().expect("rule 13"), ChunkVersion(1));
+        let removed = old.currents().next().expect("rule 13");
+        let version = ChunkVersion(1);
         let mut lost = Chunk {
             id,
             version,

@@ -21,11 +21,13 @@ impl<K: Kv> DamageHandler<'_, K> {
         }
         lineage::forget_starts(self.tx, cs);
         crate::redundancy::unwritten::note_salvaged(self.tx, cs);
-        let (page, end) = (limit!(1024, 2), keys::after(&keys::server(keys::REPLICA, cs)));
+        let page = limit!(1024, 2);
+        let end = keys::after(&keys::server(keys::REPLICA, cs));
         let rows = self.tx.kv().scan(&keys::replica(cs, from.0, from.1), &end, page);
         let places: Vec<Place> =
             rows.iter().map(|(key, _)| (VolumeId(keys::number(key, 5)), keys::number(key, 13))).collect();
-        let (mut outdated, mut alone) = (0, Vec::new());
+        let mut outdated = 0;
+        let mut alone = Vec::new();
         for &(volume, index) in &places {
             let old = chunks::chunk(self.tx, volume, index).expect("the index by server names chunks that exist");
             let is_member =

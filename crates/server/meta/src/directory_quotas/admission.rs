@@ -37,7 +37,8 @@ pub(crate) fn admit<K: Kv>(tx: &Tx<K>, request: &MdsRequest) -> Result<(), MdsEr
             else {
                 return Ok(());
             };
-            let (from, to) = (enclosing(tx, *parent), enclosing(tx, *new_parent));
+            let from = enclosing(tx, *parent);
+            let to = enclosing(tx, *new_parent);
             match (mode, target) {
                 (RenameMode::NoReplace, Some(_)) | (RenameMode::Exchange, None) => Ok(()),
                 (RenameMode::Exchange, Some(other)) => {
@@ -76,10 +77,12 @@ fn cross<K: Kv>(
 
 /// Checks that an existing inode fits into those of `quotas` that it is not in, in the place of `replaced`.
 fn enter<K: Kv>(tx: &Tx<K>, inode: InodeId, quotas: Vec<QuotaId>, replaced: Option<InodeId>) -> Result<(), MdsError> {
-    let (own, bytes) = (ledger::charge(tx, inode), cost_of(tx, inode));
+    let own = ledger::charge(tx, inode);
+    let bytes = cost_of(tx, inode);
     let leaving = replaced.map(|inode| ledger::charge(tx, inode)).unwrap_or_default();
     let fits = |id: &QuotaId| {
-        let (quota, frees) = (quota(tx, *id), leaving.shares.get(id) == Some(&1));
+        let quota = quota(tx, *id);
+        let frees = leaving.shares.get(id) == Some(&1);
         let added = bytes.saturating_sub(if frees { leaving.bytes } else { 0 });
         (frees || quota.files_left() != Some(0)) && quota.bytes_left().is_none_or(|left| added <= left)
     };

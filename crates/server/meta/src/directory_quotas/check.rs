@@ -30,7 +30,8 @@ pub(crate) fn check<K: Kv>(tx: &Tx<K>) {
 }
 
 fn check_quota<K: Kv>(tx: &Tx<K>, id: QuotaId, charges: &BTreeMap<InodeId, Charge>) {
-    let (mut used, mut named) = (QuotaAmount::default(), BTreeMap::new());
+    let mut used = QuotaAmount::default();
+    let mut named = BTreeMap::new();
     for (inode, charge) in charges {
         let Some(names) = charge.shares.get(&id) else { continue };
         let record = ledger::living(tx, *inode).unwrap_or_else(|| panic!("Q1: {inode} is freed and charged"));
@@ -47,7 +48,8 @@ fn check_quota<K: Kv>(tx: &Tx<K>, id: QuotaId, charges: &BTreeMap<InodeId, Charg
 }
 
 fn names_below<K: Kv>(tx: &Tx<K>, top: InodeId) -> BTreeMap<InodeId, u32> {
-    let (mut names, mut directories) = (BTreeMap::new(), vec![top]);
+    let mut names = BTreeMap::new();
+    let mut directories = vec![top];
     while let Some(directory) = directories.pop() {
         let prefix = keys::one(keys::DENTRY, directory.0);
         for (_, value) in tx.kv().scan(&prefix, &keys::after(&prefix), usize::MAX) {

@@ -72,7 +72,8 @@ fn count<K: Kv>(tx: &mut Tx<K>, prefix: &[u8], mut left: usize) {
     while left > 0
         && let Some((directory, (id, last))) = first_cursor(tx, prefix)
     {
-        let (from, to) = ([&last[..], &[0]].concat(), keys::after(&keys::one(keys::DENTRY, directory.0)));
+        let from = [&last[..], &[0]].concat();
+        let to = keys::after(&keys::one(keys::DENTRY, directory.0));
         let mut page = if tx.quotas.is_live(id) { tx.kv().scan(&from, &to, left) } else { Vec::new() };
         page.iter().for_each(|(_, entry)| ledger::add_name(tx, &[id], decode_record(entry)));
         let found = page.len();

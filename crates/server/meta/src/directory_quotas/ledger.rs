@@ -73,7 +73,8 @@ fn change<K: Kv>(tx: &mut Tx<K>, inode: InodeId, edit: impl FnOnce(&Tx<K>, &mut 
             _ => {}
         }
         let part = |charge: &Charge| if charge.shares.contains_key(id) { (charge.bytes, 1) } else { (0, 0) };
-        let (before, after) = (part(&old), part(&new));
+        let before = part(&old);
+        let after = part(&new);
         if before != after {
             let mut row = quota(tx, *id);
             // Clients report any number they like, so a sum may wrap. It is right again when that file goes.
@@ -86,7 +87,8 @@ fn change<K: Kv>(tx: &mut Tx<K>, inode: InodeId, edit: impl FnOnce(&Tx<K>, &mut 
 
 /// Counts one name of an inode in these quotas.
 pub(super) fn add_name<K: Kv>(tx: &mut Tx<K>, quotas: &[QuotaId], entry: Dentry) {
-    let (inode, mut joined) = (living(tx, entry.inode), Vec::new());
+    let inode = living(tx, entry.inode);
+    let mut joined = Vec::new();
     change(tx, entry.inode, |_, charge| {
         charge.bytes = inode.as_ref().map_or(0, cost);
         for id in quotas {

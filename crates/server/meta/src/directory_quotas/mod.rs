@@ -193,7 +193,8 @@ pub(crate) fn counted_so_far<K: Kv>(tx: &Tx<K>, directory: InodeId) -> Option<u6
 
 /// None for the quota of a root of snapshots that has no limits.
 fn info<K: Kv>(tx: &Tx<K>, id: QuotaId) -> Option<QuotaInfo> {
-    let (Quota { limit, used, .. }, directory) = (quota(tx, id), id.directory);
+    let Quota { limit, used, .. } = quota(tx, id);
+    let directory = id.directory;
     (limit != QuotaAmount::default()).then(|| QuotaInfo {
         directory,
         path: current_path(tx, directory),
@@ -239,17 +240,19 @@ pub(crate) fn call<K: Kv>(tx: &mut Tx<K>, sessions: &Sessions, request: QuotaReq
             tx.push(Recipient::Session(client), Push::Quota(QuotaNews::InUse));
         }
     }
-    match limit == QuotaAmount::default() && !directory_snapshots::is_root(tx, directory) {
-        true => remove(tx, directory),
-        false => put(tx, directory, path, Some(limit))?,
+    if limit == QuotaAmount::default() && !directory_snapshots::is_root(tx, directory) {
+        remove(tx, directory)
+    } else {
+        put(tx, directory, path, Some(limit))?
     }
     covering(tx, directory)
 }
 
 fn check_path(path: &[u8]) -> Result<(), MdsError> {
-    match path.len() > QUOTA_PATH_MAX {
-        true => Err(MdsError::Invalid(format!("a path has at most {QUOTA_PATH_MAX} bytes"))),
-        false => Ok(()),
+    if path.len() > QUOTA_PATH_MAX {
+        Err(MdsError::Invalid(format!("a path has at most {QUOTA_PATH_MAX} bytes")))
+    } else {
+        Ok(())
     }
 }
 
@@ -265,7 +268,8 @@ fn put<K: Kv>(tx: &mut Tx<K>, directory: InodeId, path: Vec<u8>, limit: Option<Q
             return Err(MdsError::Refused(format!("a cluster has at most {QUOTAS_MAX} quotas")));
         }
         None => {
-            let (generation, limit) = (tx.globals.applied, limit.unwrap_or_default());
+            let generation = tx.globals.applied;
+            let limit = limit.unwrap_or_default();
             tx.put_row(&key(directory), &Quota { generation, limit, used: QuotaAmount::default(), path });
             tx.quotas.generations.insert(directory, generation);
             count::begin(tx, QuotaId { directory, generation });

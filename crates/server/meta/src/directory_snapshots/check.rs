@@ -17,7 +17,9 @@ use std::collections::{BTreeMap, BTreeSet};
 pub(crate) fn check<K: Kv>(tx: &Tx<K>) {
     assert_eq!(tx.snapshots, DirectorySnapshots::load(tx.kv()), "snapshots of directories");
     let keys_of = |letter: u8| -> BTreeSet<Vec<u8>> { table(tx, letter).into_iter().map(|(key, _)| key).collect() };
-    let (mut index, mut borrowed, mut copies) = (BTreeSet::new(), keys_of(keys::BORROWED), 0);
+    let mut index = BTreeSet::new();
+    let mut borrowed = keys_of(keys::BORROWED);
+    let mut copies = 0;
     for (key, value) in table(tx, keys::SAVED) {
         let (history, id) = History::of_key(&key);
         let is_known = tx.snapshots.of(history.root).any(|it| it == id) || tx.snapshots.deleted.contains_key(&id);
@@ -52,14 +54,17 @@ fn check_tree<K: Kv>(tx: &Tx<K>, of: &DirectorySnapshot) {
     let find = |id: InodeId| {
         reading::find(tx, of, id).unwrap_or_else(|_| panic!("N1: snapshot {} has lost {id}", of.name)).inode
     };
-    let (mut directories, mut names) = (vec![of.directory], BTreeMap::<InodeId, u32>::new());
+    let mut directories = vec![of.directory];
+    let mut names = BTreeMap::<InodeId, u32>::new();
     while let Some(directory) = directories.pop() {
-        let (mut count, mut next) = (0, Some(0));
+        let mut count = 0;
+        let mut next = Some(0);
         while let Some(cookie) = next {
             let page;
             (page, next) = reading::entries(tx, of, directory, cookie);
             for entry in page {
-                let (inode, seen) = (find(entry.inode), names.entry(entry.inode).or_default());
+                let inode = find(entry.inode);
+                let seen = names.entry(entry.inode).or_default();
                 (count, *seen) = (count + 1, *seen + 1);
                 assert!(inode.kind == entry.kind && *seen <= inode.nlink, "N1: {} in {}", entry.inode, of.name);
                 if entry.kind == InodeKind::Directory {

@@ -63,9 +63,10 @@ pub(super) fn share<K: Kv>(tx: &mut Tx<K>, (file, inode): (InodeId, &Inode), cop
     if let Some(pointer) = packs::pointer(tx, file) {
         // With it, the record keeps its class. A file that only borrows has nothing to seal.
         extras.encoding = layers::extras(tx, VolumeId::of_inode(file)).encoding;
-        match planted!("pack_forgets_snapshot") {
-            true => tx.put_row(&keys::one(keys::POINTER, copy.0), &pointer),
-            false => packs::add_pointer(tx, copy, pointer),
+        if planted!("pack_forgets_snapshot") {
+            tx.put_row(&keys::one(keys::POINTER, copy.0), &pointer)
+        } else {
+            packs::add_pointer(tx, copy, pointer)
         }
     } else if inode.size > 0 && (inode.chunks > 0 || files::is_layered_file(tx, file, inode)) {
         tx.put(&borrow_key(file, copy), Vec::new());
@@ -97,7 +98,8 @@ pub(super) fn preserve<K: Kv>(
     if is_borrowed(namespace.tx, file) {
         saved::save_inode(namespace.tx, file);
     }
-    let (volume, copies) = (VolumeId::of_inode(file), borrowers(namespace.tx, file, usize::MAX));
+    let volume = VolumeId::of_inode(file);
+    let copies = borrowers(namespace.tx, file, usize::MAX);
     // The oldest snapshots are the first to be deleted.
     let Some(&newest) = copies.last() else { return Ok(MdsReply::Done) };
     let inode = namespace.tx.inode(file).expect("a borrowed file is not freed");

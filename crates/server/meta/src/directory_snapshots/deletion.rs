@@ -38,7 +38,8 @@ pub(super) fn sweep<K: Kv>(namespace: &mut NamespaceHandler<'_, K>, mut left: us
     while left > 0
         && let Some((&id, &root)) = namespace.tx.snapshots.deleted.first_key_value()
     {
-        let (prefix, limit) = (keys::one(keys::SAVED_BY, id.0), left);
+        let prefix = keys::one(keys::SAVED_BY, id.0);
+        let limit = left;
         let page = namespace.tx.kv().scan(&prefix, &keys::after(&prefix), limit);
         for (key, _) in &page {
             if left == 0 {
@@ -57,7 +58,8 @@ pub(super) fn sweep<K: Kv>(namespace: &mut NamespaceHandler<'_, K>, mut left: us
 /// Returns as how many rows that counts.
 fn pass_on<K: Kv>(namespace: &mut NamespaceHandler<'_, K>, history: History<'_>, id: SnapshotId) -> usize {
     let tx = &mut *namespace.tx;
-    let (root, inode) = (history.root, InodeId(keys::number(history.live, 1)));
+    let root = history.root;
+    let inode = InodeId(keys::number(history.live, 1));
     let is_entry = history.live[0] == keys::DENTRY;
     let saved = history.at(tx, id).expect("the index names rows that exist");
     let previous = tx.snapshots.of(root).rfind(|other| *other < id);

@@ -110,7 +110,8 @@ pub(super) fn entries<K: Kv>(
     directory: InodeId,
     cookie: u64,
 ) -> (Vec<DirEntry>, Option<u64>) {
-    let (first, root) = (cookie.saturating_add(1) >> 8, keys::one(keys::SAVED, of.directory.0));
+    let first = cookie.saturating_add(1) >> 8;
+    let root = keys::one(keys::SAVED, of.directory.0);
     let from = keys::dentry_prefix(directory, first);
     let scan = |to: &[u8], limit: usize| -> [Pairs; 2] {
         let saved = tx.kv().scan(&[&root[..], &from].concat(), &[&root[..], to].concat(), limit);
@@ -133,7 +134,8 @@ pub(super) fn entries<K: Kv>(
     }
     let entry = |(key, row): (&[u8], Saved)| {
         let Saved::Entry(Dentry { inode, kind, slot }) = row else { return None };
-        let (name, cookie) = (key[keys::DENTRY_PREFIX..].to_vec(), hash_of(key) << 8 | u64::from(slot));
+        let name = key[keys::DENTRY_PREFIX..].to_vec();
+        let cookie = hash_of(key) << 8 | u64::from(slot);
         Some(DirEntry { name, inode, kind, cookie, attr: None })
     };
     let next = end.map(|hash| (hash << 8) - 1);
@@ -151,7 +153,8 @@ fn read_dir<K: Kv>(
     limit: u32,
 ) -> Answer {
     check_directory(tx, of, directory)?;
-    let ((mut page, mut next), limit) = (entries(tx, of, directory, cookie), (limit as usize).clamp(1, ENTRIES_MAX));
+    let (mut page, mut next) = entries(tx, of, directory, cookie);
+    let limit = (limit as usize).clamp(1, ENTRIES_MAX);
     if page.len() > limit {
         page.truncate(limit);
         next = page.last().map(|entry| entry.cookie);
@@ -199,7 +202,8 @@ fn replaced_bytes<K: Kv>(tx: &Tx<K>, sessions: &Sessions, of: &DirectorySnapshot
 
 fn kept<K: Kv>(tx: &Tx<K>, sessions: &Sessions, of: &DirectorySnapshot, after: InodeId) -> Reply {
     let key = |live: &[u8]| History { root: of.directory, live }.index_key(of.id);
-    let (from, to) = (key(&keys::inode(InodeId(after.0.saturating_add(1)))), key(&[keys::INODE + 1]));
+    let from = key(&keys::inode(InodeId(after.0.saturating_add(1))));
+    let to = key(&[keys::INODE + 1]);
     let page = tx.kv().scan(&from, &to, page_rows());
     let mut ids = page.iter().map(|(key, _)| InodeId(keys::number(key, 10)));
     let found: Vec<Found> = ids.clone().filter_map(|id| find(tx, of, id).ok()).collect();

@@ -12,9 +12,12 @@ use std::collections::BTreeMap;
 
 pub(crate) fn check_layers<K: Kv>(tx: &Tx<K>, inodes: &BTreeMap<InodeId, Inode>) {
     let table = |table: u8| tx.kv().scan(&[table], &[table + 1], usize::MAX);
-    let (mut layers, mut children, mut snapshots) = (0, 0, 0);
+    let mut layers = 0;
+    let mut children = 0;
+    let mut snapshots = 0;
     for (key, value) in table(keys::LAYER) {
-        let (id, layer) = (LayerId(keys::number(&key, 1)), decode_row::<Layer>(&value));
+        let id = LayerId(keys::number(&key, 1));
+        let layer = decode_row::<Layer>(&value);
         layers += 1;
         children += usize::from(layer.parent.is_some());
         snapshots += usize::from(layer.snapshot.is_some());

@@ -152,14 +152,16 @@ impl<K: Kv> LayerHandler<'_, K> {
     fn switch_head(&mut self, member: &CutMember) {
         let CutMember { volume, layer: id, next, marker, .. } = *member;
         let inode = files::layer_owner(self.tx, volume).expect("a volume with a pending cut cannot be deleted");
-        let (size, state) = (inode.size, LayerState::Closing);
+        let size = inode.size;
+        let state = LayerState::Closing;
         let root =
             Layer { data: volume, volume, marker, parent: None, state, size, span: size, snapshot: None, job: None };
         let mut old = layers::head(self.tx, volume).map_or(root, |(_, head)| Layer { state, ..head });
         if planted!("snapshot_frozen_before_flush") {
             old.state = LayerState::Frozen;
         }
-        let (global, created_ns) = (details::global_id(self.tx, id.0), self.tx.globals.wall_ns);
+        let global = details::global_id(self.tx, id.0);
+        let created_ns = self.tx.globals.wall_ns;
         old.snapshot = member.name.clone().map(|name| SnapshotLabel { name, id: global, created_ns });
         let head = old.child(id, next, volume);
         if inode.kind == InodeKind::File {

@@ -138,8 +138,8 @@ impl<K: Kv> LayerHandler<'_, K> {
     /// inode must stay: its head is still held, or it lives on as the data volume of a layer.
     pub(crate) fn free_layers(&mut self, id: InodeId, inode: &Inode) -> bool {
         let file = VolumeId::of_inode(id);
-        let (VolumeExtras { head, cut, .. }, is_data) =
-            (layers::extras(self.tx, file), layers::role(self.tx, file).is_some());
+        let VolumeExtras { head, cut, .. } = layers::extras(self.tx, file);
+        let is_data = layers::role(self.tx, file).is_some();
         if head.is_some()
             && !layers::data_inode(self.tx, &self.sessions, layers::head_data(self.tx, file)).lease.is_free()
         {
@@ -223,7 +223,8 @@ pub(crate) fn is_small_file<K: Kv>(tx: &Tx<K>, volume: VolumeId) -> bool {
 }
 
 pub(super) fn file_layers<K: Kv>(tx: &Tx<K>, file: VolumeId) -> Answer {
-    let (inode, head) = (file_inode(tx, file)?, layers::head(tx, file).map(|(_, head)| head));
+    let inode = file_inode(tx, file)?;
+    let head = layers::head(tx, file).map(|(_, head)| head);
     if head.is_none() && layers::role(tx, file).is_some() {
         let id = InodeId(file.0);
         return Err(MdsError::Refused(format!("{id} was deleted before the metadata were recovered; remove it")));

@@ -25,7 +25,8 @@ const FILES_LEVEL: Level = Level(6);
 /// The unnamed, replicated layer that only the head of a volume reads.
 fn parent_of<K: Kv>(tx: &Tx<K>, volume: VolumeId) -> Option<(LayerId, Layer)> {
     let (head_id, head) = layers::head(tx, volume)?;
-    let (id, parent) = (head.parent?, layers::layer(tx, head.parent?).ok()?);
+    let id = head.parent?;
+    let parent = layers::layer(tx, head.parent?).ok()?;
     let is_mergeable =
         merge::merge_source(tx, id, &parent) == Some(head_id) && stripes::sealed(tx, parent.data).is_none();
     is_mergeable.then_some((id, parent))

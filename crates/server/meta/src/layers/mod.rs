@@ -97,7 +97,8 @@ impl<K: Kv> LayerHandler<'_, K> {
 
     /// Writes nothing when nothing changes, so that it is safe below level 3.
     pub(crate) fn change_extras(&mut self, volume: VolumeId, change: impl FnOnce(&mut VolumeExtras)) {
-        let (key, old) = (keys::one(keys::EXTRAS, volume.0), extras(self.tx, volume));
+        let key = keys::one(keys::EXTRAS, volume.0);
+        let old = extras(self.tx, volume);
         let mut new = old.clone();
         change(&mut new);
         if old.head.is_some() && new.head.is_none() {
@@ -119,7 +120,8 @@ impl<K: Kv> LayerHandler<'_, K> {
             entries
         };
         let old = self::layer(self.tx, id).ok();
-        let (before, after) = (old.as_ref().map_or(Vec::new(), entries), new.map_or(Vec::new(), entries));
+        let before = old.as_ref().map_or(Vec::new(), entries);
+        let after = new.map_or(Vec::new(), entries);
         before.iter().filter(|key| !after.contains(key)).for_each(|key| self.tx.delete(key));
         after.iter().filter(|key| !before.contains(key)).for_each(|key| self.tx.put_row(key, &id));
         for layer in old.iter().chain(new) {
@@ -131,7 +133,8 @@ impl<K: Kv> LayerHandler<'_, K> {
         if let Some(head) = new.filter(|layer| old.is_none() && layer.state == LayerState::Head) {
             long_chains::note_new_head(self.tx, head);
         }
-        let (old_data, new_data) = (old.map(|layer| layer.data), new.map(|layer| layer.data));
+        let old_data = old.map(|layer| layer.data);
+        let new_data = new.map(|layer| layer.data);
         if old_data != new_data {
             old_data.into_iter().for_each(|data| self.tx.delete(&keys::one(keys::DATA_ROLE, data.0)));
             let role = DataRole::Layer(id);
@@ -184,7 +187,9 @@ impl<K: Kv> LayerHandler<'_, K> {
     /// Gives a new volume a head without a parent. The head has a data volume of its own, so no merge makes the volume
     /// plain, and the marker stays.
     pub(crate) fn new_root(&mut self, volume: VolumeId, inode: &Inode, marker: cairn_wire::mds::layers::Marker) {
-        let (data, state, size) = (self.create_data(inode.policy), LayerState::Head, inode.size);
+        let data = self.create_data(inode.policy);
+        let state = LayerState::Head;
+        let size = inode.size;
         let head = Layer { data, volume, marker, parent: None, state, size, span: size, snapshot: None, job: None };
         self.set_layer(LayerId(data.0), Some(&head));
         self.change_extras(volume, |extras| extras.head = Some(LayerId(data.0)));

@@ -56,14 +56,18 @@ pub(super) fn full_name<K: Kv>(tx: &Tx<K>, volume: VolumeId, name: &str) -> Stri
 pub(super) fn layer_info<K: Kv>(tx: &Tx<K>, sessions: &Sessions, id: LayerId, layer: Layer) -> LayerInfo {
     let lease = layers::data_inode(tx, sessions, layer.data).lease;
     let Layer { data, volume, parent, state, size, span, snapshot, .. } = layer;
-    let (epoch, held, clean) = (lease.epoch, !lease.is_free(), !lease.unclean);
+    let epoch = lease.epoch;
+    let held = !lease.is_free();
+    let clean = !lease.unclean;
     let sealed = stripes::sealed(tx, data).map(|sealed| sealed.info);
     LayerInfo { layer: id, data, epoch, held, clean, volume, parent, state, size, span, snapshot, sealed }
 }
 
 /// The one layer of a plain volume.
 fn implicit_layer<K: Kv>(tx: &Tx<K>, sessions: &Sessions, volume: VolumeId, size: u64) -> LayerInfo {
-    let (data, state, marker) = (volume, LayerState::Head, [0; 32]);
+    let data = volume;
+    let state = LayerState::Head;
+    let marker = [0; 32];
     let layer = Layer { data, volume, marker, parent: None, state, size, span: size, snapshot: None, job: None };
     layer_info(tx, sessions, LayerId(0), layer)
 }
@@ -72,8 +76,11 @@ fn chain<K: Kv>(tx: &Tx<K>, sessions: &Sessions, fleet: &Fleet, of: ChainOf) -> 
     let (top, limits, cut, encoding) = match of {
         ChainOf::Layer(id) => (id, Default::default(), None, None),
         ChainOf::Volume(volume) => {
-            let (inode, extras) = (files::layer_owner(tx, volume)?, layers::extras(tx, volume));
-            let (limits, cut, encoding) = (extras.limits, cut::pending_cut(tx, volume), extras.encoding);
+            let inode = files::layer_owner(tx, volume)?;
+            let extras = layers::extras(tx, volume);
+            let limits = extras.limits;
+            let cut = cut::pending_cut(tx, volume);
+            let encoding = extras.encoding;
             let Some(head) = extras.head else {
                 let size = if inode.kind == InodeKind::File {
                     files::plain_file_end(tx, fleet, volume, &inode)?
@@ -140,7 +147,8 @@ fn snapshot_list<K: Kv>(
     let limit = (limit as usize).clamp(1, SNAPSHOTS_MAX);
     let prefix = volume.map_or(vec![keys::SNAPSHOT], |volume| keys::snapshot(volume, ""));
     let next = after.map(|(volume, name)| [keys::snapshot(*volume, name), vec![0]].concat());
-    let (from, to) = (next.unwrap_or_default().max(prefix.clone()), keys::after(&prefix));
+    let from = next.unwrap_or_default().max(prefix.clone());
+    let to = keys::after(&prefix);
     let rows = if from < to { tx.kv().scan(&from, &to, limit + 1) } else { Vec::new() };
     let infos = rows.iter().take(limit).map(|(_, value)| snapshot_info(tx, decode_row(value)));
     reply(LayerReply::Snapshots(infos.collect(), rows.len() <= limit))

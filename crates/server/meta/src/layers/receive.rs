@@ -18,9 +18,10 @@ use cairn_wire::mds::{MdsError, MdsReply, Severity};
 const STEP_RECEIVES: usize = 256;
 
 pub(super) fn check_marker(marker: &Marker) -> Result<(), MdsError> {
-    match marker[..24].iter().all(|byte| *byte == 0) {
-        true => Err(MdsError::Invalid("a marker is random".into())),
-        false => Ok(()),
+    if marker[..24].iter().all(|byte| *byte == 0) {
+        Err(MdsError::Invalid("a marker is random".into()))
+    } else {
+        Ok(())
     }
 }
 
@@ -48,7 +49,8 @@ impl<K: Kv> LayerHandler<'_, K> {
             }
             None => {
                 let policy = self.tx.inode(InodeId::ROOT)?.policy;
-                let (volume, data) = (VolumeId(self.fresh_id()), self.create_data(policy));
+                let volume = VolumeId(self.fresh_id());
+                let data = self.create_data(policy);
                 Layer { data, volume, marker, parent: None, state, size, span: size, snapshot: None, job: None }
             }
         };
@@ -69,7 +71,8 @@ impl<K: Kv> LayerHandler<'_, K> {
     ) -> Answer {
         let layer = layers::layer(self.tx, id).ok().filter(|_| receiver(self.tx, id) == Some(client));
         let layer = layer.ok_or_else(|| MdsError::Refused("the session that received the stream has ended".into()))?;
-        let (volume, data) = (layer.volume, layers::data_inode(self.tx, &self.sessions, layer.data));
+        let volume = layer.volume;
+        let data = layers::data_inode(self.tx, &self.sessions, layer.data);
         check_size(size)?;
         if data.lease.unclean || size > layer.size {
             return Err(MdsError::Refused("the received data were not flushed".into()));

@@ -197,7 +197,8 @@ impl<K: Kv> Meta<K> {
 
 /// The chunks by state, and whether that is exact. It is not while a sweep is needed to tell.
 pub(crate) fn counts<K: Kv>(tx: &Tx<K>, fleet: &Fleet, upkeep: &Upkeep) -> (ChunkCounts, bool) {
-    let (census, recorded) = (&upkeep.census, tx.globals.counts);
+    let census = &upkeep.census;
+    let recorded = tx.globals.counts;
     let swept = swept(tx);
     if swept.is_empty() || !can_tell(tx, upkeep) {
         return (recorded, swept.is_empty());

@@ -87,7 +87,8 @@ pub(crate) fn tell_health<K: Kv>(
     let told: Option<Told> = tx.record(&key);
     let count = |state: CsState| fleet.servers.values().filter(|server| server.state() == state).count() as u32;
     let active = count(CsState::Active) + count(CsState::Draining);
-    let (inactive, offline) = (count(CsState::Inactive), count(CsState::Offline) + count(CsState::Failed));
+    let inactive = count(CsState::Inactive);
+    let offline = count(CsState::Offline) + count(CsState::Failed);
     let health = stat::health(tx, fleet, upkeep, unhealthy);
     if is_in_doubt && health == ClusterHealth::Healthy {
         return;
@@ -144,7 +145,8 @@ pub(crate) fn note_offline<K: Kv>(tx: &mut Tx<K>, volume: VolumeId, chunk: &Chun
 pub(crate) fn tell_offline<K: Kv>(tx: &mut Tx<K>) {
     let key = [keys::OFFLINE];
     let Some(first) = tx.record::<OutOfReach>(&key) else { return };
-    let (count, now) = (tx.globals.counts.offline, tx.globals.clock_ns);
+    let count = tx.globals.counts.offline;
+    let now = tx.globals.clock_ns;
     if count == 0 {
         tx.delete(&key);
         if first.told {
@@ -162,7 +164,8 @@ pub(crate) fn tell_offline<K: Kv>(tx: &mut Tx<K>) {
         return;
     }
     tx.put_record(&key, &OutOfReach { told: true, ..first });
-    let (what, cs) = (what_is(tx, first.volume), first.cs);
+    let what = what_is(tx, first.volume);
+    let cs = first.cs;
     let text = format!(
         "chunks offline: {count}; no server with a replica is reachable, and I/O to them waits. The first \
          belongs to {what}; `cairn cs delete {} -f --dry-run` lists all that need {cs}, and removes nothing",
@@ -231,9 +234,10 @@ fn count_sway<K: Kv>(tx: &mut Tx<K>, key: &[u8]) -> (u32, u32) {
     let now = tx.globals.clock_ns;
     let old: FlapCounter = tx.record(key).unwrap_or_default();
     let is_over = now >= old.since_ns.saturating_add(SWAY_NS);
-    let new = match is_over {
-        true => FlapCounter { since_ns: now, changes: 1 },
-        false => FlapCounter { changes: old.changes.saturating_add(1), ..old },
+    let new = if is_over {
+        FlapCounter { since_ns: now, changes: 1 }
+    } else {
+        FlapCounter { changes: old.changes.saturating_add(1), ..old }
     };
     tx.put_record(key, &new);
     (new.changes, if is_over { old.changes.saturating_sub(SWAYS_MAX) } else { 0 })

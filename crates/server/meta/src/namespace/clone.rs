@@ -36,7 +36,8 @@ impl<K: Kv> NamespaceHandler<'_, K> {
         (parent, name): (InodeId, &[u8]),
         basis: Option<CloneBasis>,
     ) -> Answer {
-        let (from, now_ns) = (self.tx.inode(source)?, self.tx.globals.wall_ns);
+        let from = self.tx.inode(source)?;
+        let now_ns = self.tx.globals.wall_ns;
         if from.kind == InodeKind::Volume {
             return Err(posix(errno::ENOENT));
         }
@@ -67,7 +68,8 @@ impl<K: Kv> NamespaceHandler<'_, K> {
         let MdsReply::CreatedIn { attr, .. } = self.create(client, parent, name, new, false, now_ns)? else {
             unreachable!("a creation is answered by the new inode");
         };
-        let (id, original) = (attr.inode, from.attr(source));
+        let id = attr.inode;
+        let original = from.attr(source);
         let mut inode = self.tx.inode(id).expect("just created");
         (inode.mode, inode.gid) = (mode, gid);
         inode.set_atime(original.atime_ns);
@@ -113,7 +115,8 @@ impl<K: Kv> NamespaceHandler<'_, K> {
 
     /// Returns the bytes of names and values that were copied.
     fn copy_xattrs(&mut self, from: InodeId, to: InodeId) -> u32 {
-        let (prefix, mut bytes) = (keys::one(keys::XATTR, from.0), 0);
+        let prefix = keys::one(keys::XATTR, from.0);
+        let mut bytes = 0;
         for (key, value) in self.tx.kv().scan(&prefix, &keys::after(&prefix), usize::MAX) {
             let name = &key[prefix.len()..];
             if name != super::flags::ATTRIBUTE {

@@ -290,7 +290,8 @@ fn xattr_name(name: &[u8]) -> Result<(), MdsError> {
 
 /// Refuses what [`NamespaceHandler::set_xattr`] would refuse on a new inode.
 fn check_first_xattrs(xattrs: &[(Vec<u8>, Vec<u8>)]) -> Result<(), MdsError> {
-    let (mut bytes, mut list_bytes) = (0, 0);
+    let mut bytes = 0;
+    let mut list_bytes = 0;
     for (name, value) in xattrs {
         xattr_name(name)?;
         if value.len() > XATTR_VALUE_MAX {

@@ -95,7 +95,8 @@ impl<K: Kv> NamespaceHandler<'_, K> {
         now_ns: u64,
     ) -> Answer {
         // Keys and slots stay, only what the names lead to changes.
-        let (old_slot, new_slot) = (source.slot, target.slot);
+        let old_slot = source.slot;
+        let new_slot = target.slot;
         self.tx.put_record(&keys::dentry(old.0, old.1), &Dentry { slot: old_slot, ..target });
         self.tx.put_record(&keys::dentry(new.0, new.1), &Dentry { slot: new_slot, ..source });
         let mut subdirectories = [0i32; 2];

@@ -26,7 +26,8 @@ impl<K: Kv> NamespaceHandler<'_, K> {
 
     /// Gives a new inode the encoding and the key of its directory. Returns true for an encrypted file.
     pub(super) fn inherit_storage(&mut self, parent: InodeId, id: InodeId, inode: &Inode) -> bool {
-        let (extras, volume) = (layers::extras(self.tx, VolumeId::of_inode(parent)), VolumeId::of_inode(id));
+        let extras = layers::extras(self.tx, VolumeId::of_inode(parent));
+        let volume = VolumeId::of_inode(id);
         let key = extras.tags.get(KEY_TAG).and_then(|key| KeyId::parse(key));
         if key.is_none() && extras.encoding.is_none() {
             return false;
@@ -52,7 +53,8 @@ impl<K: Kv> NamespaceHandler<'_, K> {
     /// Sets the attributes of a file or directory in a cluster that has layers.
     pub(crate) fn storage_set(&mut self, id: InodeId, inode: Inode, pairs: &[(String, String)], now_ns: u64) -> Answer {
         let volume = VolumeId::of_inode(id);
-        let (mut policy, mut extras) = (inode.policy, layers::extras(self.tx, volume));
+        let mut policy = inode.policy;
+        let mut extras = layers::extras(self.tx, volume);
         let pairs = pairs.iter().map(|(key, value)| (key.strip_prefix('/').unwrap_or(key), value));
         if ["replicas", "encoding"].iter().all(|name| pairs.clone().any(|(key, _)| key == *name)) {
             return Err(MdsError::Invalid("give either replicas or encoding, not both".into()));

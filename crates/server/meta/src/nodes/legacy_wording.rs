@@ -175,7 +175,8 @@ mod tests {
 
     /// Sends each request twice to a new cluster at `level`. Returns the first and the remembered refusal of each.
     fn refusals(level: Level, requests: Vec<MdsRequest>) -> Vec<[String; 2]> {
-        let (mut meta, mut index) = (Meta::open(MemKv::new()), 1);
+        let mut meta = Meta::open(MemKv::new());
+        let mut index = 1;
         let first = MdsInfo { mds: MdsId(1), addr: ([127, 0, 0, 1], 1).into(), voter: true, repository: "/m".into() };
         meta.apply(1, level, Command::Bootstrap { cluster: ClusterId([7; 16]), name: "c".into(), first, wall_ns: 1 });
         let mut call = |session, sequence, request| {
@@ -183,7 +184,10 @@ mod tests {
             let call = Call { session, sequence, acknowledged: 0, wall_ns: 1, request };
             meta.apply(index, level, Command::Call { call, wall_ns: 1 }).reply
         };
-        let (kind, host, host_name, purpose) = (SessionKind::Client, HostId([1; 16]), String::new(), String::new());
+        let kind = SessionKind::Client;
+        let host = HostId([1; 16]);
+        let host_name = String::new();
+        let purpose = String::new();
         let opened = call(ClientId(0), 0, MdsRequest::SessionOpen { kind, host, host_name, purpose, nonce: 1 });
         let Ok(MdsReply::Session { client, .. }) = opened else { panic!("{opened:?}") };
         let twice = |(request, sequence): (MdsRequest, u64)| {
@@ -216,7 +220,8 @@ mod tests {
             MdsRequest::LeaseAcquire { volume, mode: cairn_wire::mds::LeaseMode::Exclusive },
             MdsRequest::ChunkAllocate { volume, epoch: Epoch(1), indexes: vec![0] },
         ];
-        let (before, now) = (refusals(Level::BUSY, requests.clone()), refusals(Level::SERVICES, requests));
+        let before = refusals(Level::BUSY, requests.clone());
+        let now = refusals(Level::SERVICES, requests);
         let released = [
             "refused: the key is at revision 0, expected was 5",
             "invalid argument: mds.events.kept is a number from 100 to 1000000: Events kept in the log of events.",

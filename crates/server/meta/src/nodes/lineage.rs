@@ -41,9 +41,7 @@ struct Earlier {
 /// What is known of the last start of a server that was let in.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Known {
-    /// Its number.
     generation: u64,
-    /// Its nonce.
     nonce: u64,
     /// Drawn by its process.
     boot: u64,
@@ -94,17 +92,18 @@ impl Known {
             });
         }
         if told.previous != self.nonce || told.previous == told.nonce {
-            return Err(match told.generation > self.generation.saturating_add(1) {
-                true => format!(
+            return Err(if told.generation > self.generation.saturating_add(1) {
+                format!(
                     "the last start of this store that the cluster knows is number {}, but this would be number {}: \
                      the metadata is older than the chunk server",
                     self.generation, told.generation
-                ),
-                false => format!(
+                )
+            } else {
+                format!(
                     "the cluster has since seen start number {} of this store, which this directory does not know: \
                      it is an older or a second copy",
                     self.generation
-                ),
+                )
             });
         }
         if told.recovered < self.durable && !planted!("old_copy_judged_by_starts_only") {
@@ -140,7 +139,8 @@ impl Known {
         };
         let mut earlier = self.earlier;
         earlier[at].written |= log.written;
-        let (later, start) = (&self.earlier[..at], earlier[at]);
+        let later = &self.earlier[..at];
+        let start = earlier[at];
         if log.durable <= start.found {
             return Self { earlier, ..*self };
         }
@@ -198,9 +198,10 @@ impl<K: Kv> NodeHandler<'_, K> {
     }
 
     fn turn_away(&mut self, cs: CsId, why: &str) -> MdsReply {
-        let (why, advice) = match lineage(self.tx, cs).is_some_and(|known| known.forked) {
-            true => (FORKED, "Remove"),
-            false => (why, "Start the directory that ran last; if that one is lost, remove"),
+        let (why, advice) = if lineage(self.tx, cs).is_some_and(|known| known.forked) {
+            (FORKED, "Remove")
+        } else {
+            (why, "Start the directory that ran last; if that one is lost, remove")
         };
         let reason = format!(
             "{cs} is rejected and serves nothing: {why}. Its data may be stale and is not used. {advice} the server \
@@ -342,7 +343,8 @@ mod tests {
 
     #[test]
     fn after_writes_to_a_start_that_is_undone_no_store_is_let_in() {
-        let (undoing, right) = (wrote(3, 507), told(4, 30, 41, 9, 507));
+        let undoing = wrote(3, 507);
+        let right = told(4, 30, 41, 9, 507);
         for known in started_anew() {
             for write in [wrote(4, 501), wrote(known.boot, 501)] {
                 // It is told before, afterwards, and when the right directory runs again.

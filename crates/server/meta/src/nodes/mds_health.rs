@@ -65,22 +65,25 @@ impl<K: Kv> MembershipHandler<'_, K> {
         self.set_condition(mds, new);
         let who = format!("{mds} at {}", info.addr);
         if new.no_room != old.no_room {
-            let (free, dir) = (format_size(figures.free), &info.repository);
-            let (severity, code, text) = match new.no_room {
-                true => (
+            let free = format_size(figures.free);
+            let dir = &info.repository;
+            let (severity, code, text) = if new.no_room {
+                (
                     Severity::Warning,
                     "MDS-1030",
                     format!(
                         "{who} is low on disk space: {free} free in {dir}; it continues on its reserve and leaves \
                          leadership to others; free some space there"
                     ),
-                ),
-                false => (Severity::Info, "MDS-1031", format!("{who} has free disk space again: {free} free")),
+                )
+            } else {
+                (Severity::Info, "MDS-1031", format!("{who} has free disk space again: {free} free"))
             };
             self.tx.event(severity, code, text);
         }
         if new.lag != old.lag {
-            let (lacks, silent) = (figures.lacks, figures.silent_s);
+            let lacks = figures.lacks;
+            let silent = figures.silent_s;
             let (severity, code, text) = match new.lag {
                 MdsLag::Behind => {
                     (Severity::Error, "JRN-1032", format!("{who} is stale: it is {lacks} log entries behind"))
@@ -132,12 +135,11 @@ impl<K: Kv> MembershipHandler<'_, K> {
         }
         let (all, with_room, needed) = voters_with_room(self.tx, self.unhealthy);
         let figures = format!("{with_room} of {all} metadata servers have free disk space, {needed} are required");
-        let (severity, code, text) = match lacked {
-            false => {
-                let text = format!("{figures}: operations that add metadata are refused until there is free space");
-                (Severity::Error, "MDS-1037", text)
-            }
-            true => (Severity::Info, "MDS-1038", format!("{figures}: operations that add metadata are accepted again")),
+        let (severity, code, text) = if lacked {
+            (Severity::Info, "MDS-1038", format!("{figures}: operations that add metadata are accepted again"))
+        } else {
+            let text = format!("{figures}: operations that add metadata are refused until there is free space");
+            (Severity::Error, "MDS-1037", text)
         };
         self.tx.event(severity, code, text);
     }

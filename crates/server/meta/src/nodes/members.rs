@@ -58,9 +58,10 @@ impl<K: Kv> MembershipHandler<'_, K> {
                     return Err(MdsError::Invalid("the nonce must be random and not zero".into()));
                 }
                 if let Some(member) = self.tx.globals.members.values().find(|member| member.info.addr == addr) {
-                    let (mds, hint) = match member.leaving {
-                        true => (member.info.mds, "it is leaving the cluster; try again in a moment"),
-                        false => (member.info.mds, "choose another address, or remove that server first"),
+                    let (mds, hint) = if member.leaving {
+                        (member.info.mds, "it is leaving the cluster; try again in a moment")
+                    } else {
+                        (member.info.mds, "choose another address, or remove that server first")
                     };
                     return Err(MdsError::Refused(format!("{mds} of this cluster has the address {addr}; {hint}")));
                 }
@@ -133,7 +134,8 @@ impl<K: Kv> MembershipHandler<'_, K> {
         let old = std::mem::replace(&mut member.info, new.clone());
         self.tx.digest(&cairn_wire::encode(&new));
         fleet::topology_changed(self.tx, self.fleet);
-        let (was_at, was_in) = (old.addr, old.repository);
+        let was_at = old.addr;
+        let was_in = old.repository;
         let text = format!("{mds} is at {addr} in {} now; it was at {was_at} in {was_in}", new.repository);
         self.tx.event(Severity::Info, "MDS-1023", text);
     }

@@ -158,14 +158,15 @@ impl<K: Kv> NodeHandler<'_, K> {
     pub(crate) fn cs_replace(&mut self, cs: CsId, store: [u8; 16]) -> Answer {
         let server = self.fleet.servers.get(&cs).ok_or_else(|| MdsError::NotFound(cs.to_string()))?;
         if !server.dropped {
-            return match server.store == store {
+            return if server.store == store {
                 // The answer was lost.
-                true => Ok(MdsReply::CsReplaced { left: 0 }),
-                false => Err(MdsError::Refused(format!(
+                Ok(MdsReply::CsReplaced { left: 0 })
+            } else {
+                Err(MdsError::Refused(format!(
                     "{cs} is still a member of the cluster; remove it first, with `cairn cs delete --wait {0}`, or \
                      with `cairn cs delete -f {0}` if its disk is lost",
                     cs.0
-                ))),
+                )))
             };
         }
         if let Some(other) =
@@ -354,7 +355,8 @@ fn examine<K: Kv>(
     let mut examined = Examined { next: last.map(|(volume, index)| (volume, index + 1)), ..Examined::default() };
     for (volume, index) in places {
         let Some(chunk) = chunks::chunk(tx, volume, index) else { continue };
-        let (fate, is_old) = (fate_without(tx, fleet, upkeep, &chunk, cs), chunk.replica(cs).is_none());
+        let fate = fate_without(tx, fleet, upkeep, &chunk, cs);
+        let is_old = chunk.replica(cs).is_none();
         if is_old && matches!(fate, Fate::Kept) {
             continue;
         }

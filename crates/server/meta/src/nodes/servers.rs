@@ -44,7 +44,8 @@ pub(crate) struct Heartbeat {
 impl<K: Kv> Meta<K> {
     /// The answer to a registration that would change nothing, as that of a server that has only reconnected.
     pub fn repeated_join(&self, new: &CsProfile, lineage: &Lineage) -> Option<MdsReply> {
-        let (cs, cluster) = (new.cs?, self.tx.globals.identity.as_ref()?.cluster);
+        let cs = new.cs?;
+        let cluster = self.tx.globals.identity.as_ref()?.cluster;
         let server = self.fleet.servers.get(&cs).filter(|server| server.state().serves() && !server.stopped)?;
         let is_same =
             (server.store, server.addr, &server.location, server.tier, &server.repository, server.stats.capacity)
@@ -295,7 +296,8 @@ impl<K: Kv> NodeHandler<'_, K> {
         self.tx.changed();
         let end = if last { ChunkId(u64::MAX) } else { chunks.last().map_or(after, |chunk| chunk.chunk) };
         let mut reported = chunks.iter().peekable();
-        let (from, to) = (keys::copy(cs, ChunkId(after.0.saturating_add(1))), keys::after(&keys::copy(cs, end)));
+        let from = keys::copy(cs, ChunkId(after.0.saturating_add(1)));
+        let to = keys::after(&keys::copy(cs, end));
         for (key, value) in self.tx.kv().scan(&from, &to, usize::MAX) {
             let id = ChunkId(keys::number(&key, 5));
             while let Some(orphan) = reported.next_if(|report| report.chunk < id) {
@@ -411,7 +413,9 @@ impl<K: Kv> NodeHandler<'_, K> {
     /// Reports a change of state and looks at the chunks of the server again.
     pub(crate) fn server_state_changed(&mut self, cs: CsId, was: CsState) {
         let server = &self.fleet.servers[&cs];
-        let (is, host, stopped) = (server.state(), server.location.host_name.clone(), server.stopped);
+        let is = server.state();
+        let host = server.location.host_name.clone();
+        let stopped = server.stopped;
         if is == was {
             return;
         }
@@ -514,15 +518,22 @@ mod tests {
             Command::Call { call, wall_ns: 2 }
         };
         let text = String::new;
-        let (host_name, rack, row, room, site) = (text(), text(), text(), text(), text());
+        let host_name = text();
+        let rack = text();
+        let row = text();
+        let room = text();
+        let site = text();
         let location = Location { host: HostId([1; 16]), host_name, rack, row, room, site };
         let server =
             CsProfile { cs: None, store: [1; 16], addr, location, tier: 0, capacity: 1 << 40, repository: text() };
         let lineage = Lineage { boot: 1, ..Lineage::default() };
         apply(&mut meta, call(MdsRequest::CsJoin { server, lineage }));
         let full = super::slots(&meta.tx, &meta.fleet)[0].weight;
-        let (cs, stats) = (CsId(1025), CsStats { capacity: 1 << 40, used: 1 << 39, ..CsStats::default() });
-        let (done, damaged, failed) = (Vec::new(), Vec::new(), None);
+        let cs = CsId(1025);
+        let stats = CsStats { capacity: 1 << 40, used: 1 << 39, ..CsStats::default() };
+        let done = Vec::new();
+        let damaged = Vec::new();
+        let failed = None;
         apply(&mut meta, call(MdsRequest::CsHeartbeat { cs, boot: 1, stats, done, damaged, failed }));
         assert!(meta.fleet.domains.get().is_some(), "kept");
         assert!(super::slots(&meta.tx, &meta.fleet)[0].weight < full, "news of its space");

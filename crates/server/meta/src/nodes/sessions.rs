@@ -36,7 +36,8 @@ pub(crate) type Sessions = BTreeMap<ClientId, Session>;
 impl<K: Kv> Meta<K> {
     /// A call of a session: executed once, however often it arrives.
     pub(crate) fn session_call(&mut self, call: Call) -> Answer {
-        let (client, level) = (call.session, self.level());
+        let client = call.session;
+        let level = self.level();
         let Some(session) = self.sessions.get_mut(&client).filter(|session| session.state == SessionState::Live) else {
             return Err(self.why_ended(client));
         };

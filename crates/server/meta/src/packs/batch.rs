@@ -89,7 +89,8 @@ impl<K: Kv> PackHandler<'_, K> {
         set: SetAttr,
         now_ns: u64,
     ) -> Result<MdsReply, MdsError> {
-        let (volume, size) = (VolumeId::of_inode(file), u64::from(record.pointer.len));
+        let volume = VolumeId::of_inode(file);
+        let size = u64::from(record.pointer.len);
         let mut inode = check_holder(self.tx, client, file)?;
         check_written(self.tx, client, &record)?;
         lease::refuse_if_layered(self.tx, volume)?;

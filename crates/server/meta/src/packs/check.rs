@@ -15,9 +15,11 @@ use std::collections::{BTreeMap, BTreeSet};
 pub(crate) fn check<K: Kv>(tx: &Tx<K>, inodes: &BTreeMap<InodeId, Inode>) {
     let keys_of =
         |table: u8| -> BTreeSet<Vec<u8>> { crate::check::table(tx, table).into_iter().map(|(key, _)| key).collect() };
-    let (mut live, mut members) = (BTreeMap::<VolumeId, (u64, u64)>::new(), BTreeSet::new());
+    let mut live = BTreeMap::<VolumeId, (u64, u64)>::new();
+    let mut members = BTreeSet::new();
     for (key, value) in crate::check::table(tx, keys::POINTER) {
-        let (file, pointer) = (InodeId(keys::number(&key, 1)), decode_row::<Pointer>(&value));
+        let file = InodeId(keys::number(&key, 1));
+        let pointer = decode_row::<Pointer>(&value);
         assert_eq!(inodes.get(&file).map(|inode| inode.size), Some(pointer.len.into()), "P1: size of {file}");
         assert_eq!(pointer.key, namespace::storage::key_of(tx, file), "P7: key of {file}");
         let (size, end) = live.entry(pointer.pack).or_default();
@@ -25,9 +27,11 @@ pub(crate) fn check<K: Kv>(tx: &Tx<K>, inodes: &BTreeMap<InodeId, Inode>) {
         members.insert(keys::two(keys::MEMBER, pointer.pack.0, file.0).to_vec());
     }
     assert_eq!(members, keys_of(keys::MEMBER), "files by pack");
-    let (mut spares, mut count) = (keys_of(keys::SPARE_PACK), 0);
+    let mut spares = keys_of(keys::SPARE_PACK);
+    let mut count = 0;
     for (key, value) in crate::check::table(tx, keys::PACK).iter().filter(|(key, _)| keys::number(key, 1) != 0) {
-        let (id, pack) = (VolumeId(keys::number(key, 1)), decode_row::<Pack>(value));
+        let id = VolumeId(keys::number(key, 1));
+        let pack = decode_row::<Pack>(value);
         let (size, end) = live.remove(&id).unwrap_or_default();
         assert_eq!(pack.live_size, size, "live size of {id}");
         assert!(pack.end >= end, "P2: a record of {id} would be overwritten");

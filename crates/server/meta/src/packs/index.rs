@@ -60,7 +60,8 @@ impl<K: Kv> PackHandler<'_, K> {
                 None => return,
             }
         }
-        let (volume, mut inode) = (VolumeId::of_inode(file), self.tx.inode(file).expect("just found"));
+        let volume = VolumeId::of_inode(file);
+        let mut inode = self.tx.inode(file).expect("just found");
         let is_newer = pointer(self.tx, file).map_or(inode.chunks == 0, |old| old.stamp_ns < record.stamp_ns);
         if is_newer
             && lease::refuse_if_layered(self.tx, volume).is_ok()
@@ -107,7 +108,8 @@ impl<K: Kv> PackHandler<'_, K> {
     /// The file that stands for `file` among those without a name. A new one is empty, and has the class of the pack.
     fn nameless(&mut self, file: InodeId, record: Pointer) -> Option<InodeId> {
         let directory = (InodeId::ROOT.0 + 1..PACK_BIT).contains(&file.0).then(|| self.directory())??;
-        let (name, now_ns) = (format!("volume-{}", file.0), sums(self.tx).recovered_ns);
+        let name = format!("volume-{}", file.0);
+        let now_ns = sums(self.tx).recovered_ns;
         if let Some(entry) = tree::entry(self.tx, directory, name.as_bytes()) {
             return Some(entry.inode);
         }

@@ -129,7 +129,8 @@ impl<K: Kv> PackHandler<'_, K> {
     /// Decides what comes next for a pack whose lease or live size has changed.
     pub(crate) fn reconsider(&mut self, id: VolumeId) {
         let Some(old) = pack(self.tx, id) else { return };
-        let (mut row, mut inode) = (old.clone(), layers::data_inode(self.tx, &self.sessions, id));
+        let mut row = old.clone();
+        let mut inode = layers::data_inode(self.tx, &self.sessions, id);
         row.writer.take_if(|writer| inode.lease.exclusive != Some(*writer));
         if row.writer.is_some() || row.is_unindexed {
             return;

@@ -121,9 +121,10 @@ pub(crate) fn refuse_if_packed<K: Kv>(tx: &Tx<K>, file: InodeId) -> Result<(), M
 
 /// Refuses the lease of a pack to all but the session that has taken it.
 pub(crate) fn refuse_unless_writer<K: Kv>(tx: &Tx<K>, client: ClientId, id: VolumeId) -> Result<(), MdsError> {
-    match is_pack(id) && pack(tx, id).is_none_or(|pack| pack.writer != Some(client)) {
-        true => Err(MdsError::StaleEpoch { volume: id, current: leases::volume_inode(tx, id)?.lease.epoch }),
-        false => Ok(()),
+    if is_pack(id) && pack(tx, id).is_none_or(|pack| pack.writer != Some(client)) {
+        Err(MdsError::StaleEpoch { volume: id, current: leases::volume_inode(tx, id)?.lease.epoch })
+    } else {
+        Ok(())
     }
 }
 
@@ -149,7 +150,8 @@ impl<K: Kv> PackHandler<'_, K> {
     }
 
     fn acquire(&mut self, client: ClientId, file: InodeId, mode: LeaseMode) -> Answer {
-        let (volume, pointer) = (VolumeId::of_inode(file), pointer(self.tx, file));
+        let volume = VolumeId::of_inode(file);
+        let pointer = pointer(self.tx, file);
         let inode = files::file_inode(self.tx, volume)?;
         if pointer.is_none() && (inode.size > 0 || lease::refuse_if_layered(self.tx, volume).is_err()) {
             return reply(SmallFileReply::Acquired(None));

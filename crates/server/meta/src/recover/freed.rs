@@ -95,9 +95,10 @@ impl Past {
     pub(super) fn last_use(&self, old: &Chunk, claims: &Claims<'_>) -> ChunkId {
         let seen = claims.get(&old.id).map_or(&[][..], Vec::as_slice);
         let is_incomplete = |cs: CsId| seen.iter().any(|(other, copy)| *other == cs && !copy.whole);
-        match old.currents().any(|cs| self.judged.contains(&cs) && !is_incomplete(cs)) {
-            true => old.id.max(ChunkId(self.next_chunk.0.saturating_sub(1))),
-            false => old.id,
+        if old.currents().any(|cs| self.judged.contains(&cs) && !is_incomplete(cs)) {
+            old.id.max(ChunkId(self.next_chunk.0.saturating_sub(1)))
+        } else {
+            old.id
         }
     }
 }

@@ -134,7 +134,8 @@ impl Recovery<'_> {
 
 /// The path of a file. Directories are taken once: a damaged state may have them in a circle.
 fn path(names: &Names, file: InodeId) -> String {
-    let (mut path, mut at) = (String::new(), file);
+    let mut path = String::new();
+    let mut at = file;
     for _ in 0..names.len() {
         let Some((parent, name)) = names.get(&at) else { break };
         path = format!("/{}{path}", String::from_utf8_lossy(name));

@@ -295,7 +295,8 @@ impl Recovery<'_> {
             } else if layer.snapshot.is_none() && (lost_name || !parents.contains(id)) && self.chunks_of(layer.data) > 0
             {
                 // Nothing is thrown away.
-                let (name, created_ns) = (format!("recovered-{}", id.0), self.options.wall_ns);
+                let name = format!("recovered-{}", id.0);
+                let created_ns = self.options.wall_ns;
                 layer.snapshot = Some(SnapshotLabel { name, id: details::global_id(&self.meta.tx, id.0), created_ns });
             }
         }
@@ -313,9 +314,10 @@ impl Recovery<'_> {
         }
         for (volume, id) in &newest {
             let id = heads.get(volume).unwrap_or(id);
-            match self.is_file(*volume) {
-                true => self.restore_file(*volume, *id, old),
-                false => self.restore_volume(*volume, &layers[id]),
+            if self.is_file(*volume) {
+                self.restore_file(*volume, *id, old)
+            } else {
+                self.restore_volume(*volume, &layers[id])
             }
         }
         self.keep_encrypted(old, &newest);
@@ -347,8 +349,10 @@ impl Recovery<'_> {
         let mut inode = self.inodes.remove(&InodeId(volume.0)).unwrap_or_else(fresh);
         inode.size = top.size;
         if inode.is_hidden() {
-            let (name, redundancy) = (self.name_volume(volume, &mut inode), policy.redundancy());
-            let (size, chunks) = (top.size, 0);
+            let name = self.name_volume(volume, &mut inode);
+            let redundancy = policy.redundancy();
+            let size = top.size;
+            let chunks = 0;
             self.report.nameless.push(super::RecoveredVolume {
                 volume,
                 name,

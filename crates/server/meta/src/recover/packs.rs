@@ -17,7 +17,6 @@ pub struct FoundRecord {
     pub file: InodeId,
     /// When its content was first packed.
     pub stamp_ns: u64,
-    /// Where it is.
     pub pack: VolumeId,
     /// Of its header, in bytes.
     pub offset: u32,
@@ -87,7 +86,8 @@ impl Recovery<'_> {
                 newest.entry(file).and_modify(|known| *known = stamp_ns.max(*known)).or_insert(stamp_ns);
             }
         }
-        let (mut gone, mut explained) = (BTreeMap::new(), BTreeSet::new());
+        let mut gone = BTreeMap::new();
+        let mut explained = BTreeSet::new();
         for (volume, chunks) in std::mem::take(&mut self.gone) {
             let pack = Some(volume).filter(|id| is_pack(*id)).or_else(|| packs::pack_of_layer(&self.meta.tx, volume));
             let has_moved = |file: InodeId| {

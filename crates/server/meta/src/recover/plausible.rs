@@ -21,13 +21,15 @@ const STORE_BYTES_MAX: u64 = 1 << 50;
 
 /// The listings without what no cluster can have, and what to say about it.
 pub(super) fn plausible(listings: &[Listing]) -> (Cow<'_, [Listing]>, Vec<Problem>) {
-    let cleaned: Vec<(Listing, u64)> = match listings.iter().any(|listing| !is_plausible(listing)) {
-        true => listings.iter().map(clean).collect(),
-        false => return (Cow::Borrowed(listings), Vec::new()),
+    let cleaned: Vec<(Listing, u64)> = if listings.iter().any(|listing| !is_plausible(listing)) {
+        listings.iter().map(clean).collect()
+    } else {
+        return (Cow::Borrowed(listings), Vec::new());
     };
     let told = cleaned.iter().filter(|(_, records)| *records > 0);
     let problem = |(listing, records): &(Listing, u64)| {
-        let (repository, records) = (listing.repository.clone(), *records);
+        let repository = listing.repository.clone();
+        let records = *records;
         Problem::NotBelieved { repository, records }
     };
     let problems = told.map(problem).collect();

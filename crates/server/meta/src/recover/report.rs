@@ -14,9 +14,7 @@ use std::net::SocketAddr;
 /// One copy of a chunk that a chunk server holds.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FoundCopy {
-    /// The chunk.
     pub chunk: ChunkId,
-    /// Its volume.
     pub volume: VolumeId,
     /// Its place in the volume.
     pub index: u64,
@@ -52,9 +50,7 @@ pub struct Listing {
     pub disk: Option<u32>,
     /// Identity of its host.
     pub host: HostId,
-    /// Tier.
     pub tier: u8,
-    /// Its directory.
     pub repository: String,
     /// Bytes it can store.
     pub capacity: u64,
@@ -62,7 +58,6 @@ pub struct Listing {
     pub used: u64,
     /// Highest epoch seen of each volume: fenced, settled or in the tail.
     pub epochs: Vec<(VolumeId, Epoch)>,
-    /// Its copies.
     pub copies: Vec<FoundCopy>,
     /// Other chunk servers that its copies mention.
     pub mentioned: Vec<CsId>,
@@ -77,7 +72,6 @@ pub struct Options {
     pub name: String,
     /// Where the first metadata server will listen.
     pub addr: SocketAddr,
-    /// Its directory.
     pub repository: String,
     /// Redundancy of volumes of which nothing else is known; else as many copies as were found.
     pub redundancy: Option<Redundancy>,
@@ -104,14 +98,10 @@ pub enum RecoverError {
     LaterRelease(Level),
     /// The state in the backup is none that a metadata server had.
     #[error("the backup is inconsistent ({why}): use an earlier one, or recover without a backup")]
-    Contradiction {
-        /// Where it does.
-        why: String,
-    },
+    Contradiction { why: String },
     /// Servers of different clusters.
     #[error("{one} and {other} belong to different clusters")]
     TwoClusters {
-        /// A directory.
         one: String,
         /// Another.
         other: String,
@@ -121,7 +111,6 @@ pub enum RecoverError {
         "{one} and {other} are the same chunk server (or one is a copy of the other); give the one that served last"
     )]
     Twice {
-        /// A directory.
         one: String,
         /// Another.
         other: String,
@@ -131,9 +120,7 @@ pub enum RecoverError {
         "{one} and {other} both claim to be {cs}, and it is unknown which is newer; give only the one that served last"
     )]
     TwoStores {
-        /// The id.
         cs: CsId,
-        /// A directory.
         one: String,
         /// Another.
         other: String,
@@ -151,7 +138,6 @@ pub enum RecoverError {
 /// How a volume came back.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct RecoveredVolume {
-    /// Its id.
     pub volume: VolumeId,
     /// Where it is found now: a path on the mount, or the name of a block volume.
     pub name: String,
@@ -161,7 +147,6 @@ pub struct RecoveredVolume {
     pub redundancy: Redundancy,
     /// Its size in bytes.
     pub size: u64,
-    /// Its chunks.
     pub chunks: u64,
 }
 
@@ -170,44 +155,35 @@ pub struct RecoveredVolume {
 pub enum Problem {
     /// No complete copy of a chunk was found: what it held cannot be read.
     Lost {
-        /// The volume.
         volume: VolumeId,
         /// Place in it.
         index: u64,
-        /// The chunk.
         chunk: ChunkId,
         /// Where incomplete copies are.
         servers: Vec<CsId>,
     },
     /// No complete copy of the latest version of a chunk was found: an older one is served, and writes may be missing.
     Outdated {
-        /// The volume.
         volume: VolumeId,
         /// Place in it.
         index: u64,
-        /// The chunk.
         chunk: ChunkId,
         /// Where the older copies are.
         servers: Vec<CsId>,
     },
     /// The complete copies of a chunk are on servers that were not given: it waits for them.
     Waits {
-        /// The volume.
         volume: VolumeId,
         /// Place in it.
         index: u64,
-        /// The chunk.
         chunk: ChunkId,
-        /// The servers.
         servers: Vec<CsId>,
     },
     /// Fewer complete copies than writes need.
     BelowMinimum {
-        /// The volume.
         volume: VolumeId,
         /// Place in it.
         index: u64,
-        /// The chunk.
         chunk: ChunkId,
         /// Complete copies.
         found: usize,
@@ -216,47 +192,38 @@ pub enum Problem {
     },
     /// A chunk of the backup of which no server has a copy; it reads as zeros. See [`Report::gone`].
     GoneSinceBackup {
-        /// The volume.
         volume: VolumeId,
         /// Place in it.
         index: u64,
-        /// The chunk.
         chunk: ChunkId,
     },
     /// Two chunks claim one place: the one in use last is used, the other is kept and not reachable.
     Superseded {
-        /// The volume.
         volume: VolumeId,
         /// Place in it.
         index: u64,
         /// The other chunk.
         chunk: ChunkId,
-        /// Where it is.
         servers: Vec<CsId>,
     },
     /// Of a chunk there are only copies that were begun and are empty, and a server they were to be made of has none.
     Empty {
-        /// The volume.
         volume: VolumeId,
         /// Place in it.
         index: u64,
-        /// The chunk.
         chunk: ChunkId,
     },
     /// A chunk that had been trimmed, cut off or deleted before the backup: its copies are kept and not reachable.
     Freed {
-        /// The volume.
         volume: VolumeId,
         /// Place in it.
         index: u64,
-        /// The chunk.
         chunk: ChunkId,
         /// Where copies are left.
         servers: Vec<CsId>,
     },
     /// A volume has more data than the backup says: it grew; its size is now a multiple of a block.
     Grown {
-        /// The volume.
         volume: VolumeId,
         /// Size in the backup.
         before: u64,
@@ -267,9 +234,7 @@ pub enum Problem {
     Odd {
         /// The volume they say they belong to.
         volume: VolumeId,
-        /// The chunk.
         chunk: ChunkId,
-        /// The server.
         server: CsId,
         /// A complete copy: it may be the data of something.
         whole: bool,
@@ -283,26 +248,16 @@ pub enum Problem {
     },
     /// A chunk server the cluster had and that was not given, or not with the disk it had.
     ServerNotGiven {
-        /// The server.
         server: CsId,
         /// Its directory, where that is known.
         repository: String,
     },
     /// A chunk server that the backup knows as removed: its copies were left out.
-    ServerRemoved {
-        /// The server.
-        server: CsId,
-    },
+    ServerRemoved { server: CsId },
     /// A store that is not the last disk of its chunk server, as that was replaced: its copies were left out.
-    DiskNotInUse {
-        /// The server.
-        server: CsId,
-        /// The directory.
-        repository: String,
-    },
+    DiskNotInUse { server: CsId, repository: String },
     /// A volume or snapshot that needs a layer which was not found. It cannot be opened.
     LayerLost {
-        /// The volume.
         volume: VolumeId,
         /// Its snapshot, or none for the volume itself.
         snapshot: Option<String>,
@@ -311,7 +266,6 @@ pub enum Problem {
     },
     /// A sealed layer has stripe groups with fewer than M shards. Reads of the missing parts fail.
     GroupsLost {
-        /// The volume.
         volume: VolumeId,
         /// Its snapshot, if the layer is one.
         snapshot: Option<String>,
@@ -397,7 +351,6 @@ impl fmt::Display for Problem {
 /// What was recovered and what was not.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Report {
-    /// The cluster.
     pub cluster: ClusterId,
     /// Id of the first metadata server.
     pub mds: MdsId,
@@ -407,7 +360,6 @@ pub struct Report {
     pub from_backup: bool,
     /// Files and directories, the root and what was made for the recovery included.
     pub inodes: u64,
-    /// Block volumes.
     pub block_volumes: u64,
     /// Chunk servers read, with their copies.
     pub servers: Vec<(CsId, String, u64)>,
@@ -495,7 +447,8 @@ impl fmt::Display for Report {
         }
         for volume in &self.nameless {
             let kind = if volume.block_volume { "block volume" } else { "file" };
-            let (id, size) = (volume.volume, format_size(volume.size.next_multiple_of(BLOCK_SIZE_U64)));
+            let id = volume.volume;
+            let size = format_size(volume.size.next_multiple_of(BLOCK_SIZE_U64));
             writeln!(
                 f,
                 "  {id:<9} {kind} {} ({size}, {} chunks, replicas={})",

@@ -140,7 +140,8 @@ impl Recovery<'_> {
             }
             let groups = self.stripes.lost_groups(data);
             if groups > 0 {
-                let (volume, snapshot) = (layer.volume, layer.snapshot.map(|label| label.name));
+                let volume = layer.volume;
+                let snapshot = layer.snapshot.map(|label| label.name);
                 self.report.problems.push(Problem::GroupsLost { volume, snapshot, groups });
             }
             // A layer that was sealed after the backup tells the encoding; the newest one is met last.

@@ -253,7 +253,8 @@ impl<K: Kv> RedundancyHandler<'_, K> {
             if budget == 0 {
                 return;
             }
-            let (inode, indexes): (_, Range<u64>) = (InodeId(keys::number(&key, 1)), decode_record(&value));
+            let inode = InodeId(keys::number(&key, 1));
+            let indexes: Range<u64> = decode_record(&value);
             let Some(mut record) = self.tx.record::<Inode>(&keys::inode(inode)) else {
                 // It was deleted with its last chunk, before the job had another look.
                 self.tx.delete(&key);
@@ -420,9 +421,10 @@ fn outage<K: Kv>(tx: &Tx<K>, fleet: &Fleet) -> Option<String> {
     };
     if let Some(limit) = exceeded("mds.wd.max_offline_cs_hosts", whole, hosts.len() / 20) {
         let gone = hosts.difference(&living).count() as u64;
-        let counted = match gone == whole {
-            true => String::new(),
-            false => format!(" (they count as {whole}: a lost rack, row or room counts once)"),
+        let counted = if gone == whole {
+            String::new()
+        } else {
+            format!(" (they count as {whole}: a lost rack, row or room counts once)")
         };
         return Some(format!(
             "mds.wd.max_offline_cs_hosts: {gone} hosts are offline{counted}, the limit for automatic repair is \

@@ -95,12 +95,13 @@ impl<K: Kv> DamageHandler<'_, K> {
 
     pub(crate) fn tell_of_loss(&mut self, (volume, index): Place, id: ChunkId, cs: CsId, block: u32) {
         // Events are part of the state, so all members of a group must word them alike.
-        let (whose, how) = match crate::damage::is_enabled(self.tx) {
-            true => (
+        let (whose, how) = if crate::damage::is_enabled(self.tx) {
+            (
                 format!(" (chunk {index} of {})", health_events::what_is(self.tx, volume)),
                 "; `cairn damage list` has the ranges",
-            ),
-            false => (String::new(), ""),
+            )
+        } else {
+            (String::new(), "")
         };
         let text = format!(
             "no reachable replica of {id}{whose} has block {block} intact, and other blocks may be affected: reads of \

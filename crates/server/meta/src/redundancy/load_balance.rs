@@ -69,7 +69,8 @@ impl<K: Kv> RedundancyHandler<'_, K> {
             return false;
         };
         self.add_copy(volume, index, &old, target);
-        let (from, to) = (busy / 10, self.fleet.servers[&target].busy / 10);
+        let from = busy / 10;
+        let to = self.fleet.servers[&target].busy / 10;
         let text =
             format!("a replica of {chunk} is moving from {source}, busy {from} % of the time, to {target}, {to} %");
         self.tx.event(Severity::Info, "MDS-5043", text);

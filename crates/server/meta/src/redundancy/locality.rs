@@ -129,7 +129,8 @@ impl Home {
             let fits = |count| fill(server.stats.used.saturating_add(size(count)), server.stats.capacity) <= takes;
             // Thin chunks grow. They must fit when they are whole, or be no denser here than in the tier.
             let can_grow = |count: u64| {
-                let (replicas, capacity) = (server.stats.chunks.saturating_add(count), server.stats.capacity);
+                let replicas = server.stats.chunks.saturating_add(count);
+                let capacity = server.stats.capacity;
                 fill(policy.chunk_size().saturating_mul(replicas), capacity) <= usable(tx)
                     || u128::from(replicas) * u128::from(all_capacity)
                         <= u128::from(all_replicas) * u128::from(capacity)

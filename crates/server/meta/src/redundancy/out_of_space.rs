@@ -167,7 +167,8 @@ impl<K: Kv> RedundancyHandler<'_, K> {
     /// Says when a server, or the cluster as a whole, fills up, and when there is room again.
     pub(crate) fn watch_fill(&mut self, cs: CsId) {
         let Some(server) = self.fleet.servers.get(&cs) else { return };
-        let (used, capacity) = (server.stats.used, server.stats.capacity);
+        let used = server.stats.used;
+        let capacity = server.stats.capacity;
         self.note_fill(cs, used, capacity);
         let in_use = self.fleet.servers.values().filter(|server| !server.dropped);
         let (used, capacity) = in_use.fold((0u64, 0u64), |(used, capacity), s| {

@@ -24,11 +24,8 @@ pub type Domains = [u32; 6];
 /// What placement knows of one server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Slot {
-    /// The server.
     pub cs: CsId,
-    /// Where it stands.
     pub domains: Domains,
-    /// Its tier.
     pub tier: u8,
     /// Weight for new data; zero takes none.
     pub weight: u64,
@@ -36,7 +33,6 @@ pub struct Slot {
     pub repair_weight: u64,
 }
 
-/// What is wanted.
 #[derive(Clone, Copy, Debug)]
 pub struct PlacementRequest<'a> {
     /// The chunk: the source of chance.
@@ -45,7 +41,6 @@ pub struct PlacementRequest<'a> {
     pub count: usize,
     /// Level on which copies differ.
     pub domain: FailureDomain,
-    /// Tier.
     pub tier: u8,
     /// Never two copies in one domain.
     pub strict_domain: bool,
@@ -71,7 +66,8 @@ impl PlacementRequest<'_> {
 
 /// The tiers to try, in order.
 fn tiers(wish: &PlacementRequest<'_>) -> impl Iterator<Item = u8> {
-    let (tier, strict) = (wish.tier, wish.strict_tier);
+    let tier = wish.tier;
+    let strict = wish.strict_tier;
     let spill = (0..tier).rev().chain(tier + 1..=TIER_MAX).filter(move |_| !strict);
     std::iter::once(tier).chain(spill)
 }
@@ -226,7 +222,8 @@ pub fn allocatable(sizes: &[u64], copies: u64) -> u64 {
         room >= u128::from(copies) * u128::from(total)
     };
     let all: u128 = sizes.iter().copied().map(u128::from).sum();
-    let (mut low, mut high) = (0, u64::try_from(all / u128::from(copies.max(1))).unwrap_or(u64::MAX));
+    let mut low = 0;
+    let mut high = u64::try_from(all / u128::from(copies.max(1))).unwrap_or(u64::MAX);
     while low < high {
         let middle = low + (high - low).div_ceil(2);
         if fits(middle) { low = middle } else { high = middle - 1 }

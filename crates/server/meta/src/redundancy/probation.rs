@@ -105,7 +105,8 @@ fn term_max_ns<K: Kv>(tx: &Tx<K>) -> u64 {
 
 impl<K: Kv> ProbationHandler<'_, K> {
     fn store(&mut self, cs: CsId, conduct: Option<Conduct>) {
-        let (key, before) = (keys::one(keys::CONDUCT, cs.0.into()), self.fleet.probation.flags(cs));
+        let key = keys::one(keys::CONDUCT, cs.0.into());
+        let before = self.fleet.probation.flags(cs);
         match conduct {
             Some(conduct) => self.tx.put_row(&key, &conduct),
             None => self.tx.delete(&key),
@@ -137,7 +138,8 @@ impl<K: Kv> ProbationHandler<'_, K> {
         }
         self.store(cs, Some(conduct));
         if self.fleet.probation.flags(cs) != before {
-            let (host, seconds) = (&self.fleet.servers[&cs].location.host_name, conduct.term_ns / SECOND_NS);
+            let host = &self.fleet.servers[&cs].location.host_name;
+            let seconds = conduct.term_ns / SECOND_NS;
             let text = format!("{cs} on {host} is on probation for at least {seconds} s, because {}", why(self));
             self.tx.event(Severity::Warning, "MDS-4015", text);
         }
@@ -145,7 +147,8 @@ impl<K: Kv> ProbationHandler<'_, K> {
 
     /// A server that was active has failed for a client, or has fallen silent.
     pub(crate) fn note_failure(&mut self, cs: CsId) {
-        let (now_ns, known) = (self.tx.globals.clock_ns, self.fleet.probation.0.get(&cs).copied());
+        let now_ns = self.tx.globals.clock_ns;
+        let known = self.fleet.probation.0.get(&cs).copied();
         let is_unplanned = self.fleet.servers.get(&cs).is_some_and(|server| server.state().serves() && !server.stopped);
         let is_counted = known.is_some_and(|conduct| now_ns < conduct.points_ns + SAME_FAILURE_NS);
         if term_max_ns(self.tx) == 0 || !is_unplanned || is_counted || planted!("flapping_server_gets_its_chunks_back")
@@ -162,8 +165,8 @@ impl<K: Kv> ProbationHandler<'_, K> {
         if term_max_ns(self.tx) == 0 || !repair::standing(self.fleet, cs).answers() {
             return false;
         }
-        let (now_ns, mut conduct) =
-            (self.tx.globals.clock_ns, self.fleet.probation.0.get(&cs).copied().unwrap_or_default());
+        let now_ns = self.tx.globals.clock_ns;
+        let mut conduct = self.fleet.probation.0.get(&cs).copied().unwrap_or_default();
         if conduct.slow_ns.replace(now_ns).is_none() {
             conduct.set_points((conduct.points_at(now_ns) + SLOW_POINTS.0 * POINT).max(SLOW_POINTS.1 * POINT), now_ns);
         }
@@ -199,8 +202,10 @@ impl<K: Kv> ProbationHandler<'_, K> {
 
     /// Relieves some chunks of a volume of their replicas on `cs`, from this one on.
     pub(crate) fn replace_from(&mut self, cs: CsId, (volume, index): (VolumeId, u64), policy: &Policy) {
-        let (first, end) = (keys::replica(cs, volume, 0), keys::replica(cs, VolumeId(volume.0 + 1), 0));
-        let (from, count_max) = (keys::replica(cs, volume, index), limit!(512, 2));
+        let first = keys::replica(cs, volume, 0);
+        let end = keys::replica(cs, VolumeId(volume.0 + 1), 0);
+        let from = keys::replica(cs, volume, index);
+        let count_max = limit!(512, 2);
         let mut rows = self.tx.kv().scan(&from, &end, count_max);
         rows.extend(self.tx.kv().scan(&first, &from, count_max - rows.len()));
         for index in rows.iter().map(|(key, _)| keys::number(key, 13)) {
@@ -243,7 +248,8 @@ impl<K: Kv> ProbationHandler<'_, K> {
 
     /// Ends the terms that are over, and forgets points that have faded and servers that have left.
     pub(crate) fn tick(&mut self) {
-        let (now_ns, term_max_ns) = (self.tx.globals.clock_ns, term_max_ns(self.tx));
+        let now_ns = self.tx.globals.clock_ns;
+        let term_max_ns = term_max_ns(self.tx);
         for (cs, conduct) in self.fleet.probation.0.clone() {
             let server = &self.fleet.servers[&cs];
             if server.dropped || (conduct.term_ns == 0 && conduct.points_at(now_ns) < POINT / 8) {
@@ -267,7 +273,8 @@ pub(crate) fn spare_for<K: Kv>(
     policy: &Policy,
 ) -> Option<CsId> {
     let excluded: Vec<CsId> = fleet.avoided().chain(stripes::health::barred_for(tx, fleet, chunk)).collect();
-    let (tier, usual) = (fleet.servers[&slow].tier, chunks::wish(tx, chunk.id, policy, false));
+    let tier = fleet.servers[&slow].tier;
+    let usual = chunks::wish(tx, chunk.id, policy, false);
     let request = PlacementRequest { count: 1, tier, strict_tier: true, strict_domain: true, members, ..usual };
     placement::choose(&PlacementRequest { excluded: &excluded, ..request }, servers::slots(tx, fleet)).pop()
 }

@@ -87,8 +87,10 @@ impl<K: Kv> RedundancyHandler<'_, K> {
             Some(Balance::Moving { moved, last_ns }) => (moved, last_ns),
             Some(Balance::Resting { .. }) | None => match spread {
                 Some(spread) if gap > limit => {
-                    let ((full, from), (empty, to)) = (spread.fullest, spread.emptiest);
-                    let (full, empty) = (full / 100, empty / 100);
+                    let (full, from) = spread.fullest;
+                    let (empty, to) = spread.emptiest;
+                    let full = full / 100;
+                    let empty = empty / 100;
                     let text = format!("rebalancing started: {from} is {full} % full, {to} {empty} %");
                     self.tx.event(Severity::Info, "MDS-5040", text);
                     (0, now)
@@ -256,7 +258,8 @@ fn spreads(fleet: &Fleet) -> Vec<Spread> {
 fn some_copies<K: Kv>(tx: &Tx<K>, cs: CsId, left: &mut usize) -> Vec<(VolumeId, u64)> {
     let chance = placement::scramble(tx.globals.clock_ns ^ u64::from(cs.0));
     let start = cairn_types::ChunkId(chance % tx.globals.next_chunk.max(1));
-    let (from, end) = (keys::copy(cs, start), keys::after(&keys::server(keys::COPY, cs)));
+    let from = keys::copy(cs, start);
+    let end = keys::after(&keys::server(keys::COPY, cs));
     let mut copies = tx.kv().scan(&from, &end, *left);
     if copies.len() < *left {
         copies.extend(tx.kv().scan(&keys::server(keys::COPY, cs), &from, *left - copies.len()));
@@ -294,11 +297,13 @@ pub(crate) fn other_place<K: Kv>(
     candidates: &[(u64, CsId)],
     slack: u64,
 ) -> Option<CsId> {
-    let (level, size) = (policy.domain as usize, policy.chunk_size());
+    let level = policy.domain as usize;
+    let size = policy.chunk_size();
     let slots = servers::slots(tx, fleet);
     let domain = |cs: CsId| placement::domain_of(slots, cs, level);
     let per_cs = tx.config(MOVES);
-    let (from, limit) = (fleet.servers[&source].stats, WHOLE / 100 * reserve::upkeep_percent(tx));
+    let from = fleet.servers[&source].stats;
+    let limit = WHOLE / 100 * reserve::upkeep_percent(tx);
     let leaving = size.saturating_mul(tx.globals.counts.replicating + 1);
     let source_after = fill(from.used.saturating_sub(leaving), from.capacity);
     let stays = |cs: &CsId| *cs != source;

@@ -70,9 +70,11 @@ impl<K: Kv> RedundancyHandler<'_, K> {
     fn relocate_some(&mut self, scan: VolumeId, before: Cursor) {
         let end = if scan == ALL { vec![keys::CHUNK + 1] } else { keys::after(&keys::one(keys::CHUNK, scan.0)) };
         let chunks = self.tx.kv().scan(&keys::chunk(before.0, before.1), &end, STEP_CHUNKS + 1);
-        let (mut unsettled, mut stop) = (before.2, None);
+        let mut unsettled = before.2;
+        let mut stop = None;
         for (position, (key, _)) in chunks.iter().enumerate() {
-            let (volume, index) = (VolumeId(keys::number(key, 1)), keys::number(key, 9));
+            let volume = VolumeId(keys::number(key, 1));
+            let index = keys::number(key, 9);
             // It is read again because moving a shard may change the records of its group.
             let chunk = chunks::chunk(self.tx, volume, index).expect("a move deletes no chunk");
             let step = if position < STEP_CHUNKS { self.relocate(volume, index, &chunk) } else { Step::Busy };
@@ -95,7 +97,8 @@ impl<K: Kv> RedundancyHandler<'_, K> {
 
     pub(super) fn relocate(&mut self, volume: VolumeId, index: u64, chunk: &Chunk) -> Step {
         let inode: Inode = self.tx.record(&keys::inode(InodeId(volume.0))).expect("a chunk has a volume");
-        let (policy, servers) = (inode.policy, chunk.currents().collect::<Vec<_>>());
+        let policy = inode.policy;
+        let servers = chunk.currents().collect::<Vec<_>>();
         let domain = |cs: CsId| placement::domain_of(servers::slots(self.tx, self.fleet), cs, policy.domain as usize);
         let shares = |cs: CsId| servers.iter().any(|other| *other != cs && domain(*other) == domain(cs));
         let misplaced: Vec<CsId> = servers

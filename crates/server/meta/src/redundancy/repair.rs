@@ -373,7 +373,8 @@ pub(crate) fn evaluate<K: Kv>(tx: &Tx<K>, fleet: &Fleet, upkeep: &Upkeep, chunk:
         return (ChunkState::Offline, None);
     }
     let census = self::census(tx, fleet, upkeep, chunk);
-    let (normal, minimum) = (usize::from(chunk.replicas_normal), usize::from(chunk.minimum));
+    let normal = usize::from(chunk.replicas_normal);
+    let minimum = usize::from(chunk.minimum);
     let stale = chunk.stale.iter().any(|stale| !stale.deleting);
     let is_torn = damaged::is_torn(fleet, upkeep, chunk);
     let lacks_block =
@@ -382,9 +383,10 @@ pub(crate) fn evaluate<K: Kv>(tx: &Tx<K>, fleet: &Fleet, upkeep: &Upkeep, chunk:
     let current = if is_torn { 0 } else { chunk.current() };
     let state = state_of([current, census.online, census.silent], [normal, minimum], is_short, stale);
     let missing = self::missing(tx, fleet, upkeep, chunk, &census) > 0;
-    let surplus = match is_torn {
-        true => damaged::next_covered(tx, fleet, upkeep, chunk, 1).is_some(),
-        false => census.staying >= normal && (census.departing > 0 || census.staying > normal),
+    let surplus = if is_torn {
+        damaged::next_covered(tx, fleet, upkeep, chunk, 1).is_some()
+    } else {
+        census.staying >= normal && (census.departing > 0 || census.staying > normal)
     };
     let work = if census.online == 0 && !unwritten::successors(tx, fleet, upkeep, chunk).is_empty() {
         Some(PRIORITY_BLOCKED)
@@ -572,7 +574,8 @@ pub(crate) fn why_no_copy<K: Kv>(
 ) -> Option<String> {
     let chunk = chunks::chunk(tx, volume, index)?;
     let Inode { policy, .. } = tx.record(&keys::inode(InodeId(volume.0)))?;
-    let (census, normal) = (self::census(tx, fleet, upkeep, &chunk), usize::from(chunk.replicas_normal));
+    let census = self::census(tx, fleet, upkeep, &chunk);
+    let normal = usize::from(chunk.replicas_normal);
     let missing = self::missing(tx, fleet, upkeep, &chunk, &census);
     if missing == 0 || census.online == 0 || replaceable_in_place(tx, fleet, upkeep, &chunk).is_some() {
         return None;
@@ -683,7 +686,8 @@ pub(crate) fn least_wanted<K: Kv>(
     policy: &Policy,
     coming: Option<(CsId, u64)>,
 ) -> CsId {
-    let (level, slack) = (policy.domain as usize, rebalance::balance_slack(tx).max(1));
+    let level = policy.domain as usize;
+    let slack = rebalance::balance_slack(tx).max(1);
     let slots = servers::slots(tx, fleet);
     let domain = |cs: CsId| placement::domain_of(slots, cs, level);
     let local = Home::of_chunk(tx, sessions, chunk).and_then(|home| home.kept(tx, fleet, kept));

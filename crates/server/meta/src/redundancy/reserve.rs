@@ -29,7 +29,8 @@ pub(crate) fn upkeep_percent<K: Kv>(tx: &Tx<K>) -> u64 {
 /// The servers that a further replica of `size` bytes would fill beyond that. `with_coming`: together with the replicas
 /// that they are making.
 pub(crate) fn too_full<K: Kv>(tx: &Tx<K>, fleet: &Fleet, size: u64, with_coming: bool) -> impl Iterator<Item = CsId> {
-    let (percent, is_enabled) = (upkeep_percent(tx), is_enabled(tx));
+    let percent = upkeep_percent(tx);
+    let is_enabled = is_enabled(tx);
     fleet.servers.iter().filter(move |_| is_enabled).filter_map(move |(cs, server)| {
         let count = 1 + if with_coming { u64::from(server.rebuilding) } else { 0 };
         let after = server.stats.used.saturating_add(size.saturating_mul(count));

@@ -27,7 +27,6 @@ pub const HEALTH: u8 = b'W';
 pub const OFFLINE: u8 = b'o';
 /// Open handle: inode, session.
 pub const HANDLE: u8 = b'H';
-/// Inode.
 pub const INODE: u8 = b'I';
 /// Job that gives the chunks of a volume a new redundancy: inode.
 pub const RETARGET: u8 = b'J';
@@ -214,7 +213,6 @@ pub fn bytes(table: u8, bytes: &[u8]) -> Vec<u8> {
     key
 }
 
-/// An inode.
 pub fn inode(inode: InodeId) -> [u8; 9] {
     one(INODE, inode.0)
 }

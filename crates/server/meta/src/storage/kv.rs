@@ -56,7 +56,6 @@ enum Key {
 const _: () = assert!(size_of::<Key>() == 32);
 
 impl Key {
-    /// The bytes.
     #[inline]
     fn as_slice(&self) -> &[u8] {
         match self {
@@ -222,7 +221,6 @@ impl<B: BaseKv> Overlay<B> {
         self.operations.set(self.operations.get() + 1);
     }
 
-    /// The base.
     pub fn base(&self) -> &B {
         &self.base
     }
@@ -325,7 +323,9 @@ impl<B: BaseKv> BaseKv for Overlay<B> {
             return result;
         }
         let range = (Bound::Included(from), Bound::Excluded(to));
-        let (tables, first, end) = (&self.active[table_of(from)..=table_of(to)], Key::from(from), Key::from(to));
+        let tables = &self.active[table_of(from)..=table_of(to)];
+        let first = Key::from(from);
+        let end = Key::from(to);
         let mut active = tables.iter().flat_map(|table| table.range::<Key, _>(&first..&end)).peekable();
         let empty = Memtable::new();
         let mut frozen = self.frozen.as_deref().unwrap_or(&empty).range::<[u8], _>(range).peekable();
@@ -418,7 +418,8 @@ mod tests {
                     }
                     8 => assert_eq!(model.get(&key), overlay.get(&key)),
                     _ => {
-                        let (from, to) = (draw_key(&mut rng), draw_key(&mut rng));
+                        let from = draw_key(&mut rng);
+                        let to = draw_key(&mut rng);
                         let limit = rng.below(40) as usize;
                         assert_eq!(model.scan(&from, &to, limit), overlay.scan(&from, &to, limit));
                     }

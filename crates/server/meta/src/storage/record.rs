@@ -20,7 +20,6 @@ pub struct Policy {
     pub minimum: u8,
     /// On which level copies differ.
     pub domain: FailureDomain,
-    /// Tier.
     pub tier: u8,
     /// Binary logarithm of the chunk size.
     pub chunk_shift: u8,
@@ -40,7 +39,6 @@ impl Default for Policy {
 }
 
 impl Policy {
-    /// The redundancy.
     pub fn redundancy(&self) -> Redundancy {
         Redundancy::new(self.replicas, self.minimum).expect("checked when it was set")
     }
@@ -81,7 +79,6 @@ impl Lease {
 /// An inode or a block volume. Times are kept relative to the birth, where they are short.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Inode {
-    /// Kind.
     pub kind: InodeKind,
     /// Permission bits.
     pub mode: u32,
@@ -180,7 +177,6 @@ impl Inode {
         self.set_ctime(ns);
     }
 
-    /// What callers see.
     pub fn attr(&self, inode: InodeId) -> Attr {
         Attr {
             inode,
@@ -202,9 +198,7 @@ impl Inode {
 /// A directory entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Dentry {
-    /// The inode.
     pub inode: InodeId,
-    /// Its kind.
     pub kind: InodeKind,
     /// Tells entries apart whose names have the same hash.
     pub slot: u8,
@@ -232,7 +226,6 @@ pub enum ChunkState {
 /// A copy that is no longer in the set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StaleCopy {
-    /// Where it is.
     pub cs: CsId,
     /// The copy is being deleted: no source for a resync.
     pub deleting: bool,
@@ -240,12 +233,9 @@ pub struct StaleCopy {
     pub failed: bool,
 }
 
-/// A chunk.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Chunk {
-    /// Its id.
     pub id: ChunkId,
-    /// Its version.
     pub version: ChunkVersion,
     /// Normal number of copies.
     pub replicas_normal: u8,
@@ -256,7 +246,6 @@ pub struct Chunk {
     /// Servers of the set that have shown that they have their copy. One that has not may never have created it. From
     /// level 6 on also the servers outside the set whose copies have missed no write.
     pub holders: Vec<CsId>,
-    /// The set.
     pub replicas: Vec<Replica>,
     /// Copies outside the set.
     pub stale: Vec<StaleCopy>,
@@ -315,7 +304,6 @@ pub enum OrderKindRecord {
     Raise,
     /// Rebuild at the chunk's version.
     Rebuild,
-    /// Delete.
     Delete,
     /// Read through.
     Check,
@@ -324,17 +312,13 @@ pub enum OrderKindRecord {
 /// An outstanding order; versions of raise and rebuild orders are the chunk's at the time of sending.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Order {
-    /// What.
     pub kind: OrderKindRecord,
-    /// The volume.
     pub volume: VolumeId,
-    /// The index.
     pub index: u64,
     /// Highest version to delete.
     pub version: ChunkVersion,
 }
 
-/// Where balancing stands.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Balance {
     /// Copies move.
@@ -369,13 +353,10 @@ pub struct Server {
     pub store: [u8; 16],
     /// Where clients reach it.
     pub addr: SocketAddr,
-    /// Where it stands.
     pub location: Location,
-    /// Tier.
     pub tier: u8,
     /// Repository directory.
     pub repository: String,
-    /// Presence.
     pub presence: Presence,
     /// Being drained.
     pub draining: bool,
@@ -459,7 +440,6 @@ impl Server {
         }
     }
 
-    /// How it counts.
     pub fn standing(&self) -> Standing {
         match (self.state(), self.draining) {
             (CsState::Active, _) => Standing::Good,
@@ -470,7 +450,6 @@ impl Server {
         }
     }
 
-    /// What callers see.
     pub fn info(&self, cs: CsId) -> CsInfo {
         CsInfo {
             cs,
@@ -500,13 +479,9 @@ pub enum SessionState {
 /// A client session.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Session {
-    /// Its kind.
     pub kind: SessionKind,
-    /// Its host.
     pub host: HostId,
-    /// Host name.
     pub host_name: String,
-    /// What it is.
     pub purpose: String,
     /// Drawn by the client.
     pub nonce: u64,
@@ -526,7 +501,6 @@ pub struct Session {
 /// A metadata server.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
-    /// What callers see.
     pub info: MdsInfo,
     /// Drawn by it when it joined.
     pub nonce: u64,
@@ -539,7 +513,6 @@ pub struct Member {
 pub struct Identity {
     /// Id.
     pub cluster: ClusterId,
-    /// Name.
     pub name: String,
 }
 

@@ -27,7 +27,6 @@ pub struct Layer {
     pub marker: Marker,
     /// The layer below.
     pub parent: Option<LayerId>,
-    /// Its state.
     pub state: LayerState,
     /// Size in bytes.
     pub size: u64,
@@ -59,9 +58,7 @@ pub struct VolumeExtras {
     pub head: Option<LayerId>,
     /// The cut that is pending on it.
     pub cut: Option<u64>,
-    /// Its tags.
     pub tags: BTreeMap<String, String>,
-    /// Its limits.
     pub limits: Limits,
     /// The template that was last applied to it.
     pub template: Option<String>,
@@ -72,7 +69,6 @@ pub struct VolumeExtras {
 /// One volume of a cut.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CutMember {
-    /// The volume.
     pub volume: VolumeId,
     /// Name of the snapshot; absent when a job freezes the head.
     pub name: Option<String>,
@@ -104,9 +100,7 @@ pub enum CutStage {
 pub struct Cut {
     /// The session that asked.
     pub requester: ClientId,
-    /// Its stage.
     pub stage: CutStage,
-    /// Its volumes.
     pub members: Vec<CutMember>,
 }
 
@@ -126,7 +120,6 @@ pub enum AttemptStage {
 /// A job of the agents.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Job {
-    /// What users see.
     pub info: JobInfo,
     /// Below level 6, jobs of one family of layers run one at a time.
     pub family: Marker,
@@ -139,7 +132,6 @@ pub struct Job {
 /// A sealed layer, or a draft of one.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Sealed {
-    /// What readers see.
     pub info: SealedInfo,
     /// Binary logarithm of the size of a shard.
     pub chunk_shift: u8,
@@ -174,9 +166,7 @@ pub enum GroupHealth {
 /// A layer that a job is writing to replace others. It lasts as long as its session owns the job.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Draft {
-    /// The job.
     pub job: u64,
-    /// The session.
     pub owner: ClientId,
     /// The block volume whose settings it follows.
     pub volume: VolumeId,
@@ -214,7 +204,8 @@ impl<K: Kv> Tx<K> {
 
     /// The second numbers above `after` of the keys `table, owner, number`.
     pub(crate) fn index_of(&self, table: u8, owner: u64, after: u64, limit: usize) -> Vec<u64> {
-        let (from, to) = (keys::two(table, owner, after.saturating_add(1)), keys::after(&keys::one(table, owner)));
+        let from = keys::two(table, owner, after.saturating_add(1));
+        let to = keys::after(&keys::one(table, owner));
         self.kv().scan(&from, &to, limit).iter().map(|(key, _)| keys::number(key, 9)).collect()
     }
 }

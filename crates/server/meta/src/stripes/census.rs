@@ -129,7 +129,9 @@ impl GroupCensus {
     }
 
     fn insert(&mut self, (data, number): GroupId, group: &LoadedGroup, servers: &[u16]) {
-        let (row, width, needed) = (number as usize, servers.len(), group.needed());
+        let row = number as usize;
+        let width = servers.len();
+        let needed = group.needed();
         let empty = || Rows { width, needed, used: 0, health: Vec::new(), servers: Vec::new(), states: Vec::new() };
         let rows = self.layers.entry(data).or_insert_with(empty);
         if rows.health.len() <= row {
@@ -232,7 +234,8 @@ fn plain_servers<K: Kv>(tx: &Tx<K>, fleet: &Fleet, upkeep: &Upkeep, group: &Load
     if !group.record.spares.is_empty() || group.record.shards.contains(&None) {
         return None;
     }
-    let (mut domains, level) = (BTreeSet::new(), group.sealed.info.form.domain as usize);
+    let mut domains = BTreeSet::new();
+    let level = group.sealed.info.form.domain as usize;
     let server = |Member { chunk, .. }: &Member| {
         let [replica] = &chunk.replicas[..] else { return None };
         let is_plain = chunk.stale.is_empty()

@@ -37,10 +37,14 @@ impl<K: Kv> Meta<K> {
 
 pub(crate) fn check_stripes<K: Kv>(tx: &Tx<K>, fleet: &Fleet, upkeep: &Upkeep) {
     let table = |table: u8| tx.kv().scan(&[table], &[table + 1], usize::MAX);
-    let (mut counts, mut members, mut unhealthy) = (StripeCounts::default(), 0, Vec::new());
+    let mut counts = StripeCounts::default();
+    let mut members = 0;
+    let mut unhealthy = Vec::new();
     for (key, value) in table(keys::SEALED) {
-        let (data, sealed) = (VolumeId(keys::number(&key, 1)), decode_row::<Sealed>(&value));
-        let (info, counted) = (sealed.info, super::pruning::counted(tx, data, &sealed));
+        let data = VolumeId(keys::number(&key, 1));
+        let sealed = decode_row::<Sealed>(&value);
+        let info = sealed.info;
+        let counted = super::pruning::counted(tx, data, &sealed);
         counts.data_size += counted.data_size();
         counts.raw_size += counted.raw_size();
         let is_retired = tx.kv().get(&keys::one(keys::RETIRED, data.0)).is_some();

@@ -48,7 +48,8 @@ impl<K: Kv> StripeHandler<'_, K> {
     ) -> Answer {
         let mut job = jobs::owned_job(self.tx, &self.sessions, client, id)?;
         let volume = job.info.kind.volume().ok_or_else(changed)?;
-        let (policy, form) = (files::layer_owner(self.tx, volume)?.policy, sealing::form_of(self.tx, volume));
+        let policy = files::layer_owner(self.tx, volume)?.policy;
+        let form = sealing::form_of(self.tx, volume);
         let marker = unchanged(self.tx, &self.sessions, &sources)?[0].marker;
         if let Some(obstacle) = sealing::obstacle(self.tx, &self.fleet, form) {
             return Err(MdsError::NoSpace(obstacle));
@@ -78,20 +79,20 @@ impl<K: Kv> StripeHandler<'_, K> {
         sealed.info.groups += 1;
         self.set_sealed(data, Some(&sealed));
         self.install_group((data, group), &record);
-        let (shards, chunk_size) = (record.members().collect(), 1 << sealed.chunk_shift);
+        let shards = record.members().collect();
+        let chunk_size = 1 << sealed.chunk_shift;
         reply(StripeReply::Shards { group, shards, sealed: sealed.info, chunk_size })
     }
 
     pub(super) fn draft_commit(&mut self, client: ClientId, data: VolumeId, blocks: u64) -> Answer {
         let draft = wanted_draft(self.tx, &self.sessions, client, data)?;
-        let (layers, id) = (unchanged(self.tx, &self.sessions, &draft.sources)?, draft.sources[0].0);
+        let layers = unchanged(self.tx, &self.sessions, &draft.sources)?;
+        let id = draft.sources[0].0;
         let policy = files::layer_owner(self.tx, draft.volume)?.policy;
         merge::check_released(self.tx, &self.sessions, data, Epoch(1))?;
         if let Some(mut sealed) = stripes::sealed(self.tx, data) {
-            let (written, prefix) = (
-                last_written(self.tx, &self.sessions, &self.fleet, &self.upkeep, data, &sealed)?,
-                keys::one(keys::UNHEALTHY, data.0),
-            );
+            let written = last_written(self.tx, &self.sessions, &self.fleet, &self.upkeep, data, &sealed)?;
+            let prefix = keys::one(keys::UNHEALTHY, data.0);
             if !self.tx.kv().scan(&prefix, &keys::after(&prefix), 1).is_empty() {
                 return Err(server_failed());
             }
@@ -103,7 +104,8 @@ impl<K: Kv> StripeHandler<'_, K> {
             sealed.info.blocks = blocks;
             self.set_sealed(data, Some(&sealed));
         }
-        let (top, parent) = (&layers[0], layers[layers.len() - 1].parent);
+        let top = &layers[0];
+        let parent = layers[layers.len() - 1].parent;
         // Commits of other jobs name an epoch of the old data volume, which must not fit the new one by chance.
         let mut inode = layers::data_inode(self.tx, &self.sessions, data);
         inode.lease.epoch = Epoch(draft.sources[0].2.0 + 2);
@@ -167,7 +169,8 @@ fn unchanged<K: Kv>(
 /// Servers for the shards of a new group, each in a failure domain of its own whatever the parameters allow.
 pub(super) fn place_group<K: Kv>(tx: &Tx<K>, fleet: &Fleet, form: SealedForm) -> Result<Vec<CsId>, String> {
     let policy = crate::record::Policy { domain: form.domain, tier: form.tier, ..Default::default() };
-    let (usual, count) = (chunks::wish(tx, ChunkId(tx.globals.next_chunk), &policy, false), form.encoding.shards());
+    let usual = chunks::wish(tx, ChunkId(tx.globals.next_chunk), &policy, false);
+    let count = form.encoding.shards();
     let request = PlacementRequest { count, strict_domain: true, ..usual };
     let mut chosen = probation::choose(tx, fleet, &request);
     if chosen.len() < count && reserve::is_enabled(tx) {

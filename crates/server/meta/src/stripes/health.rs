@@ -85,7 +85,8 @@ impl<K: Kv> StripeHandler<'_, K> {
 }
 
 pub(super) fn load_group<K: Kv>(tx: &Tx<K>, id: GroupId) -> Option<LoadedGroup> {
-    let (sealed, record) = (stripes::sealed(tx, id.0)?, stripes::group(tx, id)?);
+    let sealed = stripes::sealed(tx, id.0)?;
+    let record = stripes::group(tx, id)?;
     let member = |(position, volume)| Member { position, volume, chunk: stripes::shard_chunk(tx, &sealed, volume) };
     let members = record.members().map(member).collect();
     Some(LoadedGroup { sealed, record, members })
@@ -136,7 +137,8 @@ pub(super) fn neighbors<K: Kv>(
     sealed: &Sealed,
     taken: impl Iterator<Item = CsId>,
 ) -> Vec<CsId> {
-    let (slots, level) = (servers::slots(tx, fleet), sealed.info.form.domain as usize);
+    let slots = servers::slots(tx, fleet);
+    let level = sealed.info.form.domain as usize;
     let taken = taken.filter(|cs| fleet.servers.get(cs).is_some_and(|server| !server.dropped));
     let domains: Vec<u32> = taken.filter_map(|cs| placement::domain_of(slots, cs, level)).collect();
     slots.iter().filter(|slot| domains.contains(&slot.domains[level])).map(|slot| slot.cs).collect()
@@ -157,7 +159,8 @@ pub(crate) fn barred_for<K: Kv>(tx: &Tx<K>, fleet: &Fleet, chunk: &Chunk) -> Vec
 /// The positions that need a new shard: it is missing, lost or damaged, or its server was moved into the failure
 /// domain of an earlier one.
 pub(super) fn bad_positions<K: Kv>(tx: &Tx<K>, fleet: &Fleet, upkeep: &Upkeep, group: &LoadedGroup) -> Vec<u8> {
-    let (mut good, mut domains) = (Vec::new(), Vec::new());
+    let mut good = Vec::new();
+    let mut domains = Vec::new();
     let level = group.sealed.info.form.domain as usize;
     for shard in group.shards().iter().filter(|shard| !is_beyond_waiting(fleet, upkeep, &shard.chunk)) {
         let own: Vec<_> =

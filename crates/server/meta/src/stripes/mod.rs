@@ -129,7 +129,8 @@ impl<K: Kv> StripeHandler<'_, K> {
                 .map(|it| pruning::counted(self.tx, data, it))
                 .map_or((0, 0), |info| (info.data_size(), info.raw_size()))
         };
-        let (before, after) = (sizes(self::sealed(self.tx, data).as_ref()), sizes(new));
+        let before = sizes(self::sealed(self.tx, data).as_ref());
+        let after = sizes(new);
         change_stripe_counts(self.tx, |counts| {
             counts.data_size = counts.data_size - before.0 + after.0;
             counts.raw_size = counts.raw_size - before.1 + after.1;
@@ -159,7 +160,8 @@ impl<K: Kv> StripeHandler<'_, K> {
         // It ends with its chunk, so that its writer allocates none ahead.
         (inode.size, inode.chunks) = (LAYER_HEADER_OFFSET + inode.policy.chunk_size(), 1);
         self.tx.put_inode(InodeId(volume.0), &inode);
-        let (id, version) = (ChunkId(self.tx.globals.next_chunk), ChunkVersion(1));
+        let id = ChunkId(self.tx.globals.next_chunk);
+        let version = ChunkVersion(1);
         self.tx.globals.next_chunk += 1;
         let mut chunk = Chunk {
             id,
@@ -273,8 +275,8 @@ pub(crate) fn stripe_query<K: Kv>(
 ) -> Answer {
     match *request {
         StripeRequest::Counts => {
-            let (recorded, correction) =
-                (stripe_counts(tx), crate::monitor::census::group_correction(tx, fleet, upkeep));
+            let recorded = stripe_counts(tx);
+            let correction = crate::monitor::census::group_correction(tx, fleet, upkeep);
             let degraded = correction.groups(GroupHealth::Degraded, recorded.degraded);
             let unreadable = correction.groups(GroupHealth::Unreadable, recorded.unreadable);
             reply(StripeReply::Counts(StripeCounts { degraded, unreadable, ..recorded }))

@@ -131,7 +131,8 @@ fn replacements<K: Kv>(
     upkeep: &Upkeep,
     group: &LoadedGroup,
 ) -> Result<Vec<(u8, CsId)>, String> {
-    let (bad, form) = (super::health::bad_positions(tx, fleet, upkeep, group), group.sealed.info.form);
+    let bad = super::health::bad_positions(tx, fleet, upkeep, group);
+    let form = group.sealed.info.form;
     if bad.is_empty() || config::on_hold(tx) || tx.globals.brake.is_some() {
         return Ok(Vec::new());
     }

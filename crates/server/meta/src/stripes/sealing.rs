@@ -40,8 +40,8 @@ impl<K: Kv> StripeHandler<'_, K> {
         (policy, extras): (Policy, VolumeExtras),
         now_ns: u64,
     ) -> Result<(), MdsError> {
-        let (before, after) =
-            (inode.policy.form(layers::extras(self.tx, volume).encoding), policy.form(extras.encoding));
+        let before = inode.policy.form(layers::extras(self.tx, volume).encoding);
+        let after = policy.form(extras.encoding);
         let has_data = (inode.chunks > 0 || extras.head.is_some()) && !files::is_small_file(self.tx, volume);
         if before != after {
             check_form(self.tx, &self.fleet, after, inode.size)?;

@@ -97,7 +97,8 @@ impl<K: Kv> VolumeHandler<'_, K> {
         if matches!(record.kind, InodeKind::File | InodeKind::Directory) && self.tx.level() >= Level::SERVICES {
             return self.namespace().storage_set(inode, record, pairs, now_ns);
         }
-        let (mut policy, volume) = (record.policy, VolumeId::of_inode(inode));
+        let mut policy = record.policy;
+        let volume = VolumeId::of_inode(inode);
         let sets = |name: &str| pairs.iter().any(|(key, _)| key.strip_prefix('/').unwrap_or(key) == name);
         if sets("encoding") && self.tx.level() >= Level::SERVICES {
             let text =

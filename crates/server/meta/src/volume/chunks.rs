@@ -168,7 +168,8 @@ impl<K: Kv> ChunkHandler<'_, K> {
                 health_events::note_offline(self.tx, volume, new);
             }
         }
-        let (old_queued, new_queued) = (old.and_then(|chunk| chunk.queued), new.and_then(|chunk| chunk.queued));
+        let old_queued = old.and_then(|chunk| chunk.queued);
+        let new_queued = new.and_then(|chunk| chunk.queued);
         if old_queued != new_queued {
             if let Some((priority, due_ns)) = old_queued {
                 self.tx.delete(&keys::queue(priority, due_ns, volume, index));
@@ -216,14 +217,16 @@ impl<K: Kv> ChunkHandler<'_, K> {
         };
         let copies =
             |chunk: Option<&Chunk>| -> Vec<CsId> { chunk.map_or(Vec::new(), |chunk| chunk.servers().collect()) };
-        let (old_replicas, new_replicas) = (replicas(old), replicas(new));
+        let old_replicas = replicas(old);
+        let new_replicas = replicas(new);
         for cs in old_replicas.iter().filter(|cs| !new_replicas.contains(cs)) {
             self.tx.delete(&keys::replica(*cs, volume, index));
         }
         for cs in new_replicas.iter().filter(|cs| !old_replicas.contains(cs)) {
             self.tx.put(&keys::replica(*cs, volume, index), Vec::new());
         }
-        let (old_copies, new_copies) = (copies(old), copies(new));
+        let old_copies = copies(old);
+        let new_copies = copies(new);
         for cs in old_copies.iter().filter(|cs| !new_copies.contains(cs)) {
             self.tx.delete(&keys::copy(*cs, id));
         }
@@ -593,12 +596,14 @@ pub(crate) fn report_no_space<K: Kv>(
     if tx.globals.no_space_reported_ns.is_none_or(|last| now >= last + NO_SPACE_REPORT_NS) {
         tx.globals.no_space_reported_ns = Some(now);
         let tier = tx.inode(InodeId(volume.0)).map_or(0, |inode| inode.policy.tier);
-        let (what, who) = (health_events::what_is(tx, volume), health_events::requester(sessions, client));
+        let what = health_events::what_is(tx, volume);
+        let who = health_events::requester(sessions, client);
         let request = format!("{needed} replicas at tier {tier} for {what} by request of {who}");
         let registered = fleet.servers.values().filter(|server| !server.dropped).count();
-        let text = match registered < needed {
-            true => format!("cannot allocate {request}, only {registered} chunk servers are registered"),
-            false => format!("failed to allocate {request}: {refusal}"),
+        let text = if registered < needed {
+            format!("cannot allocate {request}, only {registered} chunk servers are registered")
+        } else {
+            format!("failed to allocate {request}: {refusal}")
         };
         tx.event(Severity::Warning, "MDS-3001", text);
     }

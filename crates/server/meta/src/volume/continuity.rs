@@ -43,7 +43,8 @@ pub(crate) fn begin_writes<K: Kv>(
     resumes: Option<u64>,
 ) -> Answer {
     catalog::block_volume(tx, volume)?;
-    let (lease, known) = (layers::data_inode(tx, sessions, layers::head_data(tx, volume)).lease, of(tx, volume));
+    let lease = layers::data_inode(tx, sessions, layers::head_data(tx, volume)).lease;
+    let known = of(tx, volume);
     if lease.exclusive != Some(client) {
         return Err(MdsError::StaleEpoch { volume, current: lease.epoch });
     }

@@ -106,7 +106,8 @@ impl<K: Kv> VolumeHandler<'_, K> {
     ) -> Answer {
         // It is true whatever becomes of this call.
         self.own_step(|this| this.forget_answering(volume, cs));
-        let (key, epoch) = (keys::exclusion(volume, cs), inode.lease.epoch);
+        let key = keys::exclusion(volume, cs);
+        let epoch = inode.lease.epoch;
         let begun: Option<Exclusion> = self.tx.record(&key).filter(|begun: &Exclusion| begun.epoch == epoch);
         let was_begun = begun.is_some();
         let mut exclusion =
@@ -153,7 +154,8 @@ impl<K: Kv> VolumeHandler<'_, K> {
         let all = self.tx.kv().scan(&[keys::EXCLUSION], &[keys::EXCLUSION + 1], usize::MAX);
         let share = (budget.share_of_exclusions(tick_chunks()) / all.len().max(1)).max(1);
         for (key, value) in all {
-            let (volume, cs) = (VolumeId(keys::number(&key, 1)), CsId(keys::number(&key, 9) as u32));
+            let volume = VolumeId(keys::number(&key, 1));
+            let cs = CsId(keys::number(&key, 9) as u32);
             let mut exclusion: Exclusion = decode_record(&value);
             let held = |inode: &Inode| inode.lease.epoch == exclusion.epoch && !inode.lease.is_free();
             let Some(inode) = leases::volume_inode(self.tx, volume).ok().filter(held) else {
@@ -175,7 +177,8 @@ impl<K: Kv> VolumeHandler<'_, K> {
     /// Takes a server out of the sets of the next chunks of a volume, up to `limit`.
     fn exclude_next(&mut self, volume: VolumeId, cs: CsId, exclusion: &mut Exclusion, limit: usize) -> Step {
         let Some(from) = exclusion.next else { return Step::default() };
-        let (first, end) = (keys::replica(cs, volume, from), keys::replica(cs, VolumeId(volume.0 + 1), 0));
+        let first = keys::replica(cs, volume, from);
+        let end = keys::replica(cs, VolumeId(volume.0 + 1), 0);
         let found = self.tx.kv().scan(&first, &end, limit);
         let indexes: Vec<u64> = found.iter().map(|(key, _)| keys::number(key, 13)).collect();
         exclusion.next = indexes.last().filter(|_| indexes.len() == limit).map(|last| last + 1);

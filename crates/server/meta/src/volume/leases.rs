@@ -182,7 +182,8 @@ pub(crate) fn lease_settle(sessions: &Sessions, lease: &mut Lease) -> bool {
 
 /// Whether a chunk server has a replica of a volume.
 pub(crate) fn has_replica<K: Kv>(tx: &Tx<K>, cs: CsId, volume: VolumeId) -> bool {
-    let (from, to) = (keys::replica(cs, volume, 0), keys::replica(cs, VolumeId(volume.0 + 1), 0));
+    let from = keys::replica(cs, volume, 0);
+    let to = keys::replica(cs, VolumeId(volume.0 + 1), 0);
     !tx.kv().scan(&from, &to, 1).is_empty()
 }
 

@@ -68,7 +68,8 @@ impl Full {
 #[test]
 fn a_server_that_comes_and_goes_does_not_hold_up_the_look_at_the_chunks_of_others() {
     let mut full = Full::new(4, (3, 2), 6_000);
-    let (restless, dead) = (full.servers[0], full.servers[1]);
+    let restless = full.servers[0];
+    let dead = full.servers[1];
     let lost = full.copies(dead);
     assert!(full.copies(restless) > 4_000 && lost > 4_000);
     full.silence(dead, CsState::Inactive);
@@ -104,7 +105,9 @@ fn chunks_that_cannot_be_helped_leave_others_their_turn() {
 #[test]
 fn copies_are_made_before_thousands_are_deleted() {
     let mut full = Full::new(3, (3, 2), 1_000);
-    let (volume, epoch, cs) = (full.volume, full.epoch, full.servers[1]);
+    let volume = full.volume;
+    let epoch = full.epoch;
+    let cs = full.servers[1];
     full.world.call(full.session, MdsRequest::ChunkDrop { volume, epoch, index: 0, count: 1_000 }).unwrap();
     full.allocate(2_000..2_003);
     let chunk = full.entries()[0].chunk;
@@ -122,7 +125,8 @@ fn copies_are_made_before_thousands_are_deleted() {
     assert_eq!(kinds(&full, cs), (1, 0, ORDERS_MAX - 1));
     assert_eq!(kinds(&full, full.servers[0]), (0, 1, ORDERS_MAX - 1));
     // The same after a start.
-    let (wall_ns, kv) = (full.world.wall_ns, full.world.meta.into_kv());
+    let wall_ns = full.world.wall_ns;
+    let kv = full.world.meta.into_kv();
     let world = World::resume(kv, wall_ns);
     full = Full { world, ..full };
     assert_eq!(kinds(&full, cs), (1, 0, ORDERS_MAX - 1));
@@ -142,7 +146,9 @@ fn copies_to_make(world: &World, cs: CsId) -> Vec<(u8, ChunkId)> {
 #[test]
 fn a_stale_copy_is_freshened_when_a_server_of_the_set_has_just_failed() {
     let mut full = Full::new(3, (3, 2), 6_000);
-    let (session, dead, returned) = (full.session, full.servers[0], full.servers[2]);
+    let session = full.session;
+    let dead = full.servers[0];
+    let returned = full.servers[2];
     let redundancy = Some(Redundancy::new(3, 2).unwrap());
     let volume = full.world.volume(session, "w", VolumeOptions { redundancy, ..VolumeOptions::default() }).volume;
     let epoch = full.world.acquire(session, volume, LeaseMode::Exclusive).unwrap().epoch;
@@ -169,7 +175,8 @@ fn a_stale_copy_is_freshened_when_a_server_of_the_set_has_just_failed() {
 #[test]
 fn copies_are_ordered_by_how_badly_off_their_chunks_are() {
     let mut world = World::new();
-    let (whole, session) = (world.server(0, 1 << 50), world.session());
+    let whole = world.server(0, 1 << 50);
+    let session = world.session();
     let one_chunk = |world: &mut World, name: &str, copies: (u8, u8)| {
         let redundancy = Some(Redundancy::new(copies.0, copies.1).unwrap());
         let volume = world.volume(session, name, VolumeOptions { redundancy, ..VolumeOptions::default() }).volume;
@@ -223,7 +230,9 @@ fn is_early(answer: &Result<MdsReply, MdsError>) -> bool {
 fn a_server_is_taken_out_of_a_large_volume_in_steps_and_the_holder_hears_of_it_when_all_is_done() {
     const CHUNKS: u64 = 30_000;
     let mut full = Full::new(3, (3, 2), CHUNKS);
-    let (volume, epoch, cs) = (full.volume, full.epoch, full.servers[2]);
+    let volume = full.volume;
+    let epoch = full.epoch;
+    let cs = full.servers[2];
     let call = full.world.envelope(full.session, full.failed(cs));
     assert!(is_early(&full.world.send(call.clone())));
     let left = full.copies(cs);
@@ -305,7 +314,8 @@ fn what_removing_a_server_with_many_copies_would_lose_is_found_out_in_steps() {
 #[test]
 fn what_happens_while_it_is_found_out_what_would_be_lost_counts() {
     let mut full = Full::new(4, (2, 1), 40_000);
-    let (cs, other) = (full.servers[0], full.servers[1]);
+    let cs = full.servers[0];
+    let other = full.servers[1];
     let is_shared = |entry: &&ChunkEntry| entry.replicas.iter().all(|replica| [cs, other].contains(&replica.cs));
     let entries = full.entries();
     let shared: Vec<ChunkId> = entries.iter().filter(is_shared).map(|entry| entry.chunk).collect();
@@ -317,7 +327,8 @@ fn what_happens_while_it_is_found_out_what_would_be_lost_counts() {
     };
     full.silence(cs, CsState::Offline);
     assert!(is_early(&remove(&mut full)));
-    let (stats, damaged) = (CsStats { capacity: 1 << 50, ..CsStats::default() }, vec![(shared[0], 3)]);
+    let stats = CsStats { capacity: 1 << 50, ..CsStats::default() };
+    let damaged = vec![(shared[0], 3)];
     let beat = MdsRequest::CsHeartbeat { cs: other, boot: 1, stats, done: Vec::new(), damaged, failed: None };
     full.world.call(ClientId(0), beat).unwrap();
     assert!(is_early(&remove(&mut full)), "all is looked at anew");
@@ -358,7 +369,9 @@ fn fences_are_looked_for_in_steps() {
 #[test]
 fn answers_that_nobody_acknowledges_are_kept_up_to_a_size() {
     let mut full = Full::new(3, (3, 2), 4096);
-    let (volume, epoch, cs) = (full.volume, full.epoch, full.servers[0]);
+    let volume = full.volume;
+    let epoch = full.epoch;
+    let cs = full.servers[0];
     let chunks: Vec<_> = full.entries().iter().map(|entry| entry.chunk).collect();
     let mut next = || {
         let chunks = chunks.clone();

@@ -157,7 +157,8 @@ fn files_cross_a_border_if_they_fit_and_directories_do_not() {
     let mut tree = Tree::new();
     let quota = tree.directory(ROOT, "q");
     let (below, _) = (tree.directory(quota, "below"), tree.directory(ROOT, "outside"));
-    let (small, large) = (tree.file(ROOT, "small", 6), tree.file(ROOT, "large", 8));
+    let small = tree.file(ROOT, "small", 6);
+    let large = tree.file(ROOT, "large", 8);
     tree.limit(quota, 10, 0);
     assert_eq!(tree.rename((ROOT, "outside"), (quota, "x")), EXDEV);
     assert_eq!(tree.rename((quota, "below"), (ROOT, "x")), EXDEV);
@@ -250,8 +251,10 @@ impl Random {
     }
 
     fn request(&mut self) -> MdsRequest {
-        let ((parent, name), (other, other_name)) = (self.place(), self.place());
-        let (inode, blocks) = (Self::pick(&mut self.rng, &self.files), self.rng.below(20));
+        let (parent, name) = self.place();
+        let (other, other_name) = self.place();
+        let inode = Self::pick(&mut self.rng, &self.files);
+        let blocks = self.rng.below(20);
         let create = |kind| MdsRequest::Create {
             parent,
             name: name.clone().into(),
@@ -296,7 +299,8 @@ fn the_counters_equal_a_walk_whatever_happens_during_a_count_and_across_images()
     for seed in 0..6 {
         let mut tree = Tree::new();
         let top = tree.directory(ROOT, "top");
-        let (rng, next_reserved) = (Rng::new(seed), tree.reserve());
+        let rng = Rng::new(seed);
+        let next_reserved = tree.reserve();
         let mut random = Random { rng, directories: vec![ROOT, top], files: Vec::new(), next_reserved };
         for number in 0..6 {
             let parent = Random::pick(&mut random.rng, &random.directories[1..]);

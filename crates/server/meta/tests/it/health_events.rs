@@ -76,7 +76,8 @@ fn a_server_that_comes_and_goes_does_not_fill_the_log() {
         beat(&mut world, cs[0], CsStats::default(), None);
         (0..5).for_each(|_| world.tick(SECOND));
     }
-    let (presence, health) = (said(&world, &["MDS-4010"]), said(&world, &["MDS-1050", "MDS-1051"]));
+    let presence = said(&world, &["MDS-4010"]);
+    let health = said(&world, &["MDS-1050", "MDS-1051"]);
     assert!(presence.len() <= 6 * 145, "{}", presence.len());
     assert!(health.len() <= 160, "{}", health.len());
     assert!(presence[5].contains("it is flapping"), "{}", presence[5]);
@@ -90,7 +91,8 @@ fn a_server_that_comes_and_goes_does_not_fill_the_log() {
 #[test]
 fn a_server_that_was_stopped_is_told_from_a_silent_one() {
     let mut world = World::new();
-    let (first, second) = (world.server(1, 1 << 40), world.server(2, 1 << 40));
+    let first = world.server(1, 1 << 40);
+    let second = world.server(2, 1 << 40);
     let mark = MdsRequest::CsMark { cs: first, boot: 1, durable: 5, stopping: true };
     world.call(ClientId(0), mark).unwrap();
     silent(&mut world, first, CsState::Inactive);
@@ -125,7 +127,8 @@ fn an_audit_is_stored_beside_its_own_event() {
     use cairn_wire::mds::facts::{AUDIT_SIZE_MAX, Audit, AuditRequest, EventFact};
     use cairn_wire::mds::services::{NewEvent, ServiceReply, ServiceRequest, Transaction};
     let mut world = crate::locality::raise(filled(3, 1), cairn_types::Level::FACTS).world;
-    let (session, audit) = (world.session(), Audit::new("ann", "", AuditRequest::Login));
+    let session = world.session();
+    let audit = Audit::new("ann", "", AuditRequest::Login);
     let event = |code: &str| NewEvent { severity: Severity::Info, code: code.to_owned(), text: "text".to_owned() };
     let mut commit = |index: u32, audit: Audit| {
         let transaction = Transaction { events: vec![event("BRG-1003"), event("API-1004")], ..Transaction::default() };

@@ -17,7 +17,8 @@ pub fn whoever_asks_there_is_one_exclusive_holder_and_epochs_rise() {
         // What each session was granted and neither gave back nor lost.
         let mut holders: BTreeMap<ClientId, (LeaseMode, Epoch)> = BTreeMap::new();
         let mut ended: Vec<ClientId> = Vec::new();
-        let (mut highest, mut dirty) = (Epoch(0), false);
+        let mut highest = Epoch(0);
+        let mut dirty = false;
         for step in 0..400 {
             let at = rng.below(4) as usize;
             let session = sessions[at];
@@ -93,14 +94,16 @@ pub fn whoever_asks_there_is_one_exclusive_holder_and_epochs_rise() {
 #[test]
 fn who_closes_its_session_in_a_take_over_leaves_the_volume_unclean() {
     let mut world = World::new();
-    let (writer, heir) = (world.session(), world.session());
+    let writer = world.session();
+    let heir = world.session();
     let volume = world.volume(writer, "v", VolumeOptions::default()).volume;
     assert!(world.acquire(writer, volume, LeaseMode::Exclusive).unwrap().clean);
     world.command(Command::SessionExpired { client: writer }).unwrap();
     world.command(Command::LeasesFree { client: writer }).unwrap();
     assert!(!world.acquire(heir, volume, LeaseMode::Exclusive).unwrap().clean);
     world.call(heir, MdsRequest::SessionClose).unwrap();
-    let (next, last) = (world.session(), world.session());
+    let next = world.session();
+    let last = world.session();
     let grant = world.acquire(next, volume, LeaseMode::Shared).unwrap();
     assert_eq!((grant.clean, grant.mode), (false, LeaseMode::Exclusive));
     world.call(next, MdsRequest::LeaseRelease { leases: vec![(volume, grant.epoch)] }).unwrap();
@@ -111,7 +114,8 @@ fn who_closes_its_session_in_a_take_over_leaves_the_volume_unclean() {
 #[test]
 fn remains_of_a_writer_are_told_until_another_has_zeroed_them() {
     let mut world = World::new();
-    let (writer, heir) = (world.session(), world.session());
+    let writer = world.session();
+    let heir = world.session();
     let file = VolumeId::of_inode(world.make(writer, InodeId::ROOT, "f", InodeKind::File).unwrap().inode);
     let volume = world.volume(writer, "v", VolumeOptions::default()).volume;
     for id in [file, volume] {
@@ -123,7 +127,8 @@ fn remains_of_a_writer_are_told_until_another_has_zeroed_them() {
     let set = SetAttr { remains_zeroed: true, ..SetAttr::default() };
     let zeroed = MdsRequest::SetAttr { inode: InodeId(file.0), set };
     // The first grant is exclusive, whatever is asked for; the word of a reader does not count.
-    let (shared, exclusive) = (LeaseMode::Shared, LeaseMode::Exclusive);
+    let shared = LeaseMode::Shared;
+    let exclusive = LeaseMode::Exclusive;
     let turns = [(shared, false), (shared, true), (exclusive, false), (exclusive, true)];
     for (mode, says_zeroed) in turns {
         let grant = world.acquire(heir, file, mode).unwrap();
@@ -142,8 +147,10 @@ fn remains_of_a_writer_are_told_until_another_has_zeroed_them() {
 #[test]
 fn a_session_that_was_revoked_is_told_from_one_that_ran_out() {
     let mut world = World::new();
-    let (admin, ran_out) = (world.session(), world.session());
-    let (revoked, both) = (world.session(), world.session());
+    let admin = world.session();
+    let ran_out = world.session();
+    let revoked = world.session();
+    let both = world.session();
     for client in [ran_out, both] {
         world.command(Command::SessionExpired { client }).unwrap();
     }
@@ -177,7 +184,8 @@ fn only_the_holder_of_the_epoch_changes_the_map() {
     for host in 0..3 {
         world.server(host, 1 << 40);
     }
-    let (one, two) = (world.session(), world.session());
+    let one = world.session();
+    let two = world.session();
     let volume = world.volume(one, "v", VolumeOptions::default()).volume;
     let grant = world.acquire(one, volume, LeaseMode::Exclusive).unwrap();
     let allocate = |epoch| MdsRequest::ChunkAllocate { volume, epoch, indexes: vec![0, 5] };

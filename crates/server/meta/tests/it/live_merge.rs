@@ -18,7 +18,8 @@ struct Held {
 impl Held {
     fn new(level: Level) -> Self {
         let mut world = World::new();
-        let (holder, agent) = (world.session(), world.session());
+        let holder = world.session();
+        let agent = world.session();
         for level in (2..=level.0).map(Level) {
             world.call(agent, MdsRequest::LevelRaise { level }).unwrap();
         }
@@ -77,7 +78,8 @@ impl Held {
     }
 
     fn commit(&mut self, epoch: Epoch) -> Result<MdsReply, MdsError> {
-        let (volume, head) = (self.volume, (self.head, Epoch(1)));
+        let volume = self.volume;
+        let head = (self.head, Epoch(1));
         self.layer(self.holder, LayerRequest::LiveMergeCommit { volume, head, parent: (volume, epoch) })
     }
 }

@@ -115,7 +115,8 @@ fn an_earlier_level_and_the_parameter_place_chunks_as_for_a_writer_without_disks
     assert!(matches!(set(&mut released, "mds.alloc.locality", "1"), Err(MdsError::Invalid(_))));
     let mut off = empty();
     set(&mut off, "mds.alloc.locality", "0").unwrap();
-    let (released, mut off) = (fill(released, CHUNKS), fill(off, CHUNKS));
+    let released = fill(released, CHUNKS);
+    let mut off = fill(off, CHUNKS);
     assert_eq!(follow(&mut off, CHUNKS).declined.len(), CHUNKS as usize);
     for cluster in [released, off] {
         assert_eq!(cluster.world.chunks(cluster.volume), expected.world.chunks(expected.volume));
@@ -161,11 +162,14 @@ fn a_disk_takes_no_more_thin_chunks_than_it_could_hold_unless_all_have_as_many()
         for cs in Vec::from_iter(cluster.servers.keys().copied()) {
             let chunks = if cs == home { 1000 } else { others };
             let stats = CsStats { capacity: 1000 << 20, chunks, ..CsStats::default() };
-            let (done, damaged) = (Vec::new(), Vec::new());
+            let done = Vec::new();
+            let damaged = Vec::new();
             let heartbeat = MdsRequest::CsHeartbeat { cs, boot: 1, stats, done, damaged, failed: None };
             cluster.world.call(cairn_types::ClientId(0), heartbeat).unwrap();
         }
-        let (volume, epoch, indexes) = (cluster.volume, cluster.epoch, (0..CHUNKS).collect());
+        let volume = cluster.volume;
+        let epoch = cluster.epoch;
+        let indexes = (0..CHUNKS).collect();
         cluster.world.call(cluster.session, MdsRequest::ChunkAllocate { volume, epoch, indexes }).unwrap();
         assert_eq!(local(&cluster, FIRST) == CHUNKS, is_local);
     }
@@ -176,7 +180,9 @@ fn one_call_does_not_allocate_beyond_the_ceiling() {
     let mut cluster = empty();
     cluster.capacity = Some(100 << 20);
     cluster.run(1);
-    let (volume, epoch, indexes) = (cluster.volume, cluster.epoch, (0..64).collect());
+    let volume = cluster.volume;
+    let epoch = cluster.epoch;
+    let indexes = (0..64).collect();
     cluster.world.call(cluster.session, MdsRequest::ChunkAllocate { volume, epoch, indexes }).unwrap();
     assert!(local(&cluster, FIRST) < 32, "{}", local(&cluster, FIRST));
 }
@@ -185,7 +191,8 @@ fn one_call_does_not_allocate_beyond_the_ceiling() {
 fn hot_chunks_follow_a_guest_two_at_a_time_and_the_others_stay() {
     let mut cluster = fill(empty(), 2 * CHUNKS);
     move_guest(&mut cluster, SECOND);
-    let (cold, there) = (versions(&cluster).split_off(CHUNKS as usize), local(&cluster, SECOND));
+    let cold = versions(&cluster).split_off(CHUNKS as usize);
+    let there = local(&cluster, SECOND);
     assert_eq!([follow(&mut cluster, CHUNKS).started, follow(&mut cluster, CHUNKS).started], [2, 0]);
     assert_eq!(local(&cluster, SECOND), there + 2);
     work(&mut cluster, 40, CHUNKS);
@@ -215,7 +222,8 @@ fn a_replica_that_follows_replaces_the_one_in_its_rack() {
 fn nothing_follows_another_host_than_the_holders_or_during_repair() {
     let mut cluster = fill(empty(), CHUNKS);
     move_guest(&mut cluster, SECOND);
-    let (other, holder) = (cluster.world.session_on(7), cluster.session);
+    let other = cluster.world.session_on(7);
+    let holder = cluster.session;
     cluster.session = other;
     assert_eq!(follow(&mut cluster, CHUNKS).declined.len(), CHUNKS as usize);
     cluster.session = holder;
@@ -236,7 +244,9 @@ fn the_rebalancer_fills_new_disks_with_other_replicas_than_the_local_ones() {
     cluster.capacity = Some(200 << 20);
     let mut cluster = fill(cluster, CHUNKS);
     // The chunks of a volume that nobody holds are most of the data.
-    let (volume, epoch, written) = (cluster.volume, cluster.epoch, std::mem::take(&mut cluster.written));
+    let volume = cluster.volume;
+    let epoch = cluster.epoch;
+    let written = std::mem::take(&mut cluster.written);
     cluster.volume = cluster.world.volume(cluster.session, "idle", options()).volume;
     cluster.epoch = cluster.world.acquire(cluster.session, cluster.volume, LeaseMode::Exclusive).unwrap().epoch;
     let mut cluster = fill(cluster, 80);
@@ -280,7 +290,8 @@ fn local_replicas_do_not_wait_to_leave_a_disk_that_is_filling_up() {
 #[test]
 fn a_busy_disk_passes_a_local_replica_only_to_a_disk_of_its_host() {
     let mut cluster = fill(empty(), CHUNKS);
-    let (busy, chunk) = (servers_on(&cluster, FIRST)[0], cluster.world.chunks(cluster.volume)[0].chunk);
+    let busy = servers_on(&cluster, FIRST)[0];
+    let chunk = cluster.world.chunks(cluster.volume)[0].chunk;
     let report = |cluster: &mut Cluster| {
         cluster.world.call(cluster.session, MdsRequest::CsBusy { cs: busy, busy: 900 }).unwrap();
         cluster.world.call(cluster.session, MdsRequest::CsHot { cs: busy, chunks: vec![(chunk, 300)] }).unwrap();
@@ -328,7 +339,8 @@ fn read_snapshot(cluster: &mut Cluster, volume: VolumeId, host: u8) -> u32 {
 #[test]
 fn a_snapshot_follows_its_volume_until_it_has_a_clone() {
     let mut cluster = fill(empty(), CHUNKS);
-    let (volume, epoch) = (cluster.volume, cluster.epoch);
+    let volume = cluster.volume;
+    let epoch = cluster.epoch;
     layer(&mut cluster, LayerRequest::CutBegin { members: vec![(volume, Some("s".into()))], marker: [7; 32] });
     let next = chain(&mut cluster, volume).cut.unwrap().next;
     layer(&mut cluster, LayerRequest::Acquire { data: next, mode: LeaseMode::Exclusive });

@@ -97,7 +97,8 @@ fn random_world<K: Kv>(seed: u64, kv: K, mut between: impl FnMut(&mut Rng, &mut 
             0 => world.tick(rng.below(20) * SECOND),
             1 => {
                 let state = *rng.choose(&[CsState::Inactive, CsState::Offline, CsState::Active]).unwrap();
-                let (cs, wall_ns) = (CsId(1025 + rng.below(4) as u32), world.wall_ns);
+                let cs = CsId(1025 + rng.below(4) as u32);
+                let wall_ns = world.wall_ns;
                 let _ = world.command(Command::CsSilent { cs, state, wall_ns });
             }
             2 if rng.chance(1, 4) => {
@@ -148,7 +149,8 @@ fn one_log_one_state() {
         let mut second = Meta::open(MemKv::new());
         let mut third = Meta::open(Overlay::new(MemKv::new()));
         let mut rng = Rng::new(seed ^ 0xabc);
-        let (mut flushing, mut at) = (None, 0);
+        let mut flushing = None;
+        let mut at = 0;
         while at < first.log.len() {
             let index = at as u64 + 1;
             replay(&mut second, index, &first.log[at]);
@@ -250,7 +252,8 @@ fn the_key_value_store_compares_and_lists() {
         put(&mut world, &format!("svc/b{n:02}"), "x", None).unwrap();
     }
     put(&mut world, "svd", "x", None).unwrap();
-    let (mut found, mut after) = (Vec::new(), Vec::new());
+    let mut found = Vec::new();
+    let mut after = Vec::new();
     loop {
         let request = MdsRequest::KvList { prefix: b"svc/".to_vec(), after: after.clone(), limit: 6 };
         let Ok(MdsReply::KvList { entries, end }) = world.meta.query(&request) else { panic!() };
@@ -335,7 +338,9 @@ fn a_metadata_server_that_moved_is_listed_where_it_is() {
     let mut world = World::new();
     let session = world.session();
     world.call(session, MdsRequest::LevelRaise { level: Level::MDS_MOVES }).unwrap();
-    let (mds, addr, wall_ns) = (MdsId(1), addr(9), world.wall_ns);
+    let mds = MdsId(1);
+    let addr = addr(9);
+    let wall_ns = world.wall_ns;
     // The longest path is longer than what is kept of it: it must not count as moved for ever.
     for repository in ["/srv/new".to_owned(), "/d".repeat(2048)] {
         assert!(world.meta.has_moved(mds, addr, &repository));

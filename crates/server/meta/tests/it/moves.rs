@@ -43,7 +43,8 @@ fn watch(cluster: &mut Cluster, kind: MoveKind) -> MoveInfo {
     assert!(seen.iter().all(|job| job.id == end.id && job.done <= job.total), "{seen:?}");
     assert!(seen.is_sorted_by_key(|job| job.done), "{seen:?}");
     let midway = seen.iter().position(|job| job.done * 2 >= job.total && job.done < job.total).expect("progress");
-    let (told, taken) = (seen[midway].seconds_left.unwrap(), (seen.len() - midway) as u64);
+    let told = seen[midway].seconds_left.unwrap();
+    let taken = (seen.len() - midway) as u64;
     assert!(told <= 3 * taken + 2 && taken <= 3 * told + 6, "{told} s were announced, and it took {taken}");
     assert_eq!((end.state, end.seconds_left), (JobState::Done, None));
     assert!(moves(cluster, true).iter().all(|job| job.kind != kind));

@@ -175,7 +175,8 @@ fn compare(world: &World, model: &Model) {
 }
 
 fn list(world: &World, inode: InodeId, limit: u32) -> Vec<DirEntry> {
-    let (mut all, mut cookie) = (Vec::<DirEntry>::new(), 0);
+    let mut all = Vec::<DirEntry>::new();
+    let mut cookie = 0;
     loop {
         let request = MdsRequest::ReadDir { inode, cookie, limit, attributes: true };
         let Ok(MdsReply::Entries { entries, end }) = world.meta.query(&request) else { panic!("listing {inode}") };
@@ -294,7 +295,8 @@ fn a_listing_shows_what_stays_exactly_once_whatever_else_happens() {
         for n in 0..200 {
             world.make(session, root, &format!("go{n}"), InodeKind::File).unwrap();
         }
-        let (mut seen, mut cookie) = (Vec::new(), 0);
+        let mut seen = Vec::new();
+        let mut cookie = 0;
         loop {
             let request = MdsRequest::ReadDir { inode: root, cookie, limit: 7, attributes: false };
             let Ok(MdsReply::Entries { entries, end }) = world.meta.query(&request) else { panic!() };
@@ -329,7 +331,8 @@ fn a_directory_of_100_000_entries_is_listed_and_emptied_page_by_page() {
     }
     let listed: BTreeSet<Vec<u8>> = list(&world, InodeId::ROOT, 512).into_iter().map(|entry| entry.name).collect();
     assert_eq!(listed, (0..ENTRIES).map(|n| bytes(&n.to_string())).collect());
-    let (mut removed, mut cookie) = (0, 0);
+    let mut removed = 0;
+    let mut cookie = 0;
     loop {
         let request = MdsRequest::ReadDir { inode: InodeId::ROOT, cookie, limit: 512, attributes: false };
         let Ok(MdsReply::Entries { entries, end }) = world.meta.query(&request) else { panic!("a listing") };
@@ -432,7 +435,8 @@ fn attributes_and_extended_attributes_behave() {
 #[test]
 fn a_held_file_without_a_name_is_asked_back_and_then_freed() {
     let mut world = World::new();
-    let (holder, other) = (world.session(), world.session());
+    let holder = world.session();
+    let other = world.session();
     let request = MdsRequest::Create {
         parent: InodeId::ROOT,
         name: bytes("f"),
@@ -458,7 +462,8 @@ fn a_held_file_without_a_name_is_asked_back_and_then_freed() {
 #[test]
 fn an_unnamed_file_gets_one_first_name_and_otherwise_ends_with_its_handle() {
     let mut world = World::new();
-    let (session, root) = (world.session(), InodeId::ROOT);
+    let session = world.session();
+    let root = InodeId::ROOT;
     for level in [Level::BUSY, Level::SERVICES, Level::UNNAMED_FILES] {
         world.call(session, MdsRequest::LevelRaise { level }).unwrap();
     }
@@ -500,14 +505,17 @@ fn an_unnamed_file_gets_one_first_name_and_otherwise_ends_with_its_handle() {
 #[test]
 fn a_create_has_all_of_its_presets_or_leaves_nothing() {
     let mut world = World::new();
-    let (session, parent) = (world.session(), InodeId::ROOT);
+    let session = world.session();
+    let parent = InodeId::ROOT;
     while world.meta.level() < Level::PRESETS {
         world.call(session, MdsRequest::LevelRaise { level: world.meta.level().next() }).unwrap();
     }
     let create = |world: &mut World<_>, second: (&str, usize)| {
         let xattrs = vec![(b"user.a".to_vec(), vec![1]), (second.0.into(), vec![2; second.1])];
-        let (name, presets) = (b"new".to_vec(), Box::new(Presets { xattrs, times_ns: Some((7, 8)) }));
-        let (kind, mode) = (InodeKind::File, 0o640);
+        let name = b"new".to_vec();
+        let presets = Box::new(Presets { xattrs, times_ns: Some((7, 8)) });
+        let kind = InodeKind::File;
+        let mode = 0o640;
         world.call(
             session,
             MdsRequest::CreateWith { parent, name, kind, mode, uid: 1, gid: 2, rdev: 0, lease: true, presets },
@@ -529,12 +537,14 @@ fn a_create_has_all_of_its_presets_or_leaves_nothing() {
 #[test]
 fn from_level_5_a_change_time_rises_although_the_clock_of_the_caller_is_behind() {
     let mut world = World::new();
-    let (session, root) = (world.session(), InodeId::ROOT);
+    let session = world.session();
+    let root = InodeId::ROOT;
     let inode = world.make(session, root, "a", InodeKind::File).unwrap().inode;
     let set = |set| MdsRequest::SetAttr { inode, set };
     let rise = |world: &mut World<_>, request| {
         let times = |world: &World<_>| [inode, root].map(|it| world.attr(it).unwrap().ctime_ns as i64);
-        let (before, call) = (times(world), world.envelope(session, request));
+        let before = times(world);
+        let call = world.envelope(session, request);
         world.send(Call { wall_ns: 1, ..call }).unwrap();
         [0, 1].map(|at| times(world)[at] - before[at])
     };
@@ -542,7 +552,9 @@ fn from_level_5_a_change_time_rises_although_the_clock_of_the_caller_is_behind()
     while world.meta.level() < Level::CURRENT {
         world.call(session, MdsRequest::LevelRaise { level: world.meta.level().next() }).unwrap();
     }
-    let (name, new_name, mode) = (b"b".to_vec(), b"c".to_vec(), RenameMode::Replace);
+    let name = b"b".to_vec();
+    let new_name = b"c".to_vec();
+    let mode = RenameMode::Replace;
     for (request, expected) in [
         (set(SetAttr { size: Some(9), ..SetAttr::default() }), [1, 0]),
         (set(SetAttr { mtime_ns: Some(0), ..SetAttr::default() }), [1, 0]),

@@ -89,7 +89,8 @@ fn unlink(world: &mut World<MemKv>, session: ClientId, name: &str) {
 #[test]
 fn a_pointer_commits_only_under_the_leases_of_its_file_and_its_pack() {
     let (mut world, session) = world();
-    let (record, other) = (take(&mut world, session), world.session());
+    let record = take(&mut world, session);
+    let other = world.session();
     let inode = world.make(session, InodeId::ROOT, "file", InodeKind::File).unwrap().inode;
     let is_stale = |done| matches!(done, StepDone::Refused(MdsError::StaleEpoch { .. }));
     assert!(is_stale(store(&mut world, session, inode, record)), "it does not hold the file");
@@ -121,7 +122,8 @@ fn a_packed_file_is_closed_to_those_who_would_use_its_own_volume() {
 #[test]
 fn a_pack_outlives_its_writer_and_is_compacted_and_freed_as_its_files_go() {
     let (mut world, writer) = world();
-    let (record, agent) = (take(&mut world, writer), world.session());
+    let record = take(&mut world, writer);
+    let agent = world.session();
     let kept = packed(&mut world, writer, "kept", record);
     let emptied = packed(&mut world, writer, "emptied", next(record));
     packed(&mut world, writer, "deleted", next(next(record)));
@@ -151,7 +153,8 @@ fn a_pack_outlives_its_writer_and_is_compacted_and_freed_as_its_files_go() {
 fn a_batch_creates_only_under_unused_numbers_and_removes_only_the_inode_that_it_names() {
     let (mut world, session) = world();
     let SmallFileReply::Reserved(inode) = ask(&mut world, session, SmallFileRequest::ReserveInodes) else { panic!() };
-    let (parent, kind) = (InodeId::ROOT, InodeKind::Directory);
+    let parent = InodeId::ROOT;
+    let kind = InodeKind::Directory;
     let create = |name: &str, inode| Step::Create { parent, name: name.into(), inode, kind, mode: 0, uid: 0, gid: 0 };
     assert_eq!(step(&mut world, session, create("a", inode)), StepDone::Created(None));
     for taken in [inode, parent, InodeId(1 << 40)] {
@@ -174,7 +177,8 @@ fn current_world() -> (World<MemKv>, ClientId) {
 #[test]
 fn a_late_unlink_spares_a_file_that_another_session_has_changed_or_is_writing() {
     let (mut world, late) = current_world();
-    let (record, other) = (take(&mut world, late), world.session());
+    let record = take(&mut world, late);
+    let other = world.session();
     let inode = packed(&mut world, late, "file", record);
     let ctime_ns = world.attr(inode).unwrap().ctime_ns;
     let remove = |ctime_ns| Step::RemoveUnchanged { parent: InodeId::ROOT, name: "file".into(), inode, ctime_ns };
@@ -192,7 +196,8 @@ fn a_pack_that_is_being_written_gets_the_replicas_of_its_file_and_a_compaction()
     let (mut world, session) = current_world();
     world.server(4, 1 << 40);
     let record = take(&mut world, session);
-    let (inode, pack) = (packed(&mut world, session, "file", record), record.pointer.pack);
+    let inode = packed(&mut world, session, "file", record);
+    let pack = record.pointer.pack;
     world.call(session, MdsRequest::AttributesSet { inode, pairs: vec![("replicas".into(), "4".into())] }).unwrap();
     let Ok(MdsReply::Job(JobReply::Jobs(jobs))) = world.meta.query(&MdsRequest::Job(JobRequest::Peek)) else {
         panic!()

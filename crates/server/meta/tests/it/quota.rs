@@ -10,7 +10,9 @@ use cairn_wire::mds::*;
 const GIB: u64 = 1 << 30;
 
 fn open_session(purpose: &str) -> MdsRequest {
-    let (kind, host, host_name) = (SessionKind::Client, HostId([1; 16]), "host".into());
+    let kind = SessionKind::Client;
+    let host = HostId([1; 16]);
+    let host_name = "host".into();
     MdsRequest::SessionOpen { kind, host, host_name, purpose: purpose.into(), nonce: 777 }
 }
 
@@ -58,7 +60,8 @@ fn a_used_up_quota_refuses_new_chunks_of_users_and_never_a_repair_or_a_job() {
 
 #[test]
 fn a_cluster_below_level_3_knows_no_new_parameter() {
-    let (mut meta, level) = (Meta::open(MemKv::new()), Level(2));
+    let mut meta = Meta::open(MemKv::new());
+    let level = Level(2);
     let first = MdsInfo { mds: MdsId(1), addr: crate::support::addr(1), voter: true, repository: "/m".into() };
     meta.apply(1, level, Command::Bootstrap { cluster: ClusterId([7; 16]), name: "c".into(), first, wall_ns: 1 });
     let mut call = |session, sequence: u64, request| {

@@ -59,7 +59,8 @@ fn new_servers_get_their_share_under_writes_and_then_it_rests() {
     run_whole(&mut cluster, 120, 60);
     let after = copies(&cluster);
     assert_eq!(after.iter().sum::<usize>(), 180, "{after:?}");
-    let (least, most) = (*after.iter().min().unwrap(), *after.iter().max().unwrap());
+    let least = *after.iter().min().unwrap();
+    let most = *after.iter().max().unwrap();
     assert!(most - least <= 6, "half of 10 % and one: {after:?}");
     assert_eq!(events(&cluster, "MDS-5040").len(), 1);
     assert!(events(&cluster, "MDS-5041")[0].starts_with("the servers are balanced, "));
@@ -129,7 +130,8 @@ fn a_busy_server_passes_a_busy_chunk_on_and_it_does_not_come_back() {
     let mut servers: Vec<CsId> = cluster.servers.keys().copied().collect();
     // Load moves nothing that space would bring back.
     servers.sort_by_key(|cs| cluster.servers[cs].copies.len());
-    let (busy, idle) = (servers[3], servers[0]);
+    let busy = servers[3];
+    let idle = servers[0];
     cluster.world.call(cluster.session, MdsRequest::LevelRaise { level: Level::BUSY }).unwrap();
     let tell = |cluster: &mut Cluster, cs: CsId, busy: u16| {
         cluster.world.call(cluster.session, MdsRequest::CsBusy { cs, busy }).unwrap();

@@ -108,7 +108,8 @@ fn register(world: &mut World, cs: CsId, store: [u8; 16]) -> MdsReply {
 
 fn join(world: &mut World, cs: CsId, store: [u8; 16]) -> Result<MdsReply, MdsError> {
     let location = Location { host: listing(cs).host, host_name: format!("host{}", cs.0), ..Location::default() };
-    let (addr, repository) = (addr(cs.0 as u16), "/c".into());
+    let addr = addr(cs.0 as u16);
+    let repository = "/c".into();
     let server = CsProfile { cs: Some(cs), store, addr, location, tier: 0, capacity: 1 << 40, repository };
     let request = MdsRequest::CsJoin { server, lineage: Lineage { boot: 1, ..Lineage::default() } };
     world.call(ClientId(0), request)
@@ -199,7 +200,8 @@ pub fn every_acknowledged_write_is_found_after_random_failures_with_and_without_
 
 #[test]
 fn without_a_backup_volumes_become_files_with_the_size_of_their_data_and_the_report_says_what_is_missing() {
-    let (one, two) = (VolumeId(17), VolumeId(30));
+    let one = VolumeId(17);
+    let two = VolumeId(30);
     let mut servers: Vec<Listing> = (1025..1028).map(|cs| listing(CsId(cs))).collect();
     for server in &mut servers {
         server.copies = vec![copy(5, one, 0, 1), copy(9, one, 2, 4)];
@@ -254,7 +256,8 @@ fn an_empty_piece_of_a_chunk_that_its_sources_never_had_is_no_loss() {
     let is_lost = |mapped_blocks: u32, disk: u32, given: &[u32]| {
         let mut servers: Vec<Listing> =
             given.iter().map(|cs| Listing { disk: Some(disk), ..listing(CsId(*cs)) }).collect();
-        let (set_version, replicas) = (ChunkVersion(2), set_with_a_copy_being_made());
+        let set_version = ChunkVersion(2);
+        let replicas = set_with_a_copy_being_made();
         let piece = FoundCopy { whole: false, mapped_blocks, set_version, replicas, ..copy(5, volume, 0, 2) };
         servers.push(Listing { copies: vec![piece], mentioned: vec![CsId(1025), CsId(1026)], ..listing(CsId(1027)) });
         let (world, report) = must(&options(), &servers, None);
@@ -354,7 +357,9 @@ fn sets(world: &World, volume: VolumeId) -> Vec<Vec<u32>> {
 #[test]
 fn the_disk_a_server_got_last_counts_with_the_copies_it_has_whatever_the_backup_knew() {
     let mut cluster = filled(3, 2);
-    let (cs, volume, backup) = (CsId(1025), cluster.volume, state(&mut cluster.world));
+    let cs = CsId(1025);
+    let volume = cluster.volume;
+    let backup = state(&mut cluster.world);
     let mut found = listings(&cluster);
     let before = found[0].clone();
     // Since then the disk was replaced, and one of the two chunks has a copy on the new one.
@@ -380,7 +385,8 @@ fn the_disk_a_server_got_last_counts_with_the_copies_it_has_whatever_the_backup_
 #[test]
 fn no_earlier_disk_and_none_that_never_ran_hides_that_the_last_one_is_missing() {
     let mut cluster = filled(3, 2);
-    let (cs, backup) = (CsId(1025), state(&mut cluster.world));
+    let cs = CsId(1025);
+    let backup = state(&mut cluster.world);
     let found = listings(&cluster);
     let new =
         Listing { store: [0xdd; 16], disk: None, repository: "/new".into(), copies: Vec::new(), ..found[0].clone() };
@@ -405,7 +411,9 @@ fn no_earlier_disk_and_none_that_never_ran_hides_that_the_last_one_is_missing() 
 #[test]
 fn other_servers_tell_that_the_last_disk_of_one_is_missing() {
     let mut cluster = filled(3, 2);
-    let (cs, volume, backup) = (CsId(1025), cluster.volume, state(&mut cluster.world));
+    let cs = CsId(1025);
+    let volume = cluster.volume;
+    let backup = state(&mut cluster.world);
     let mut found = listings(&cluster);
     // Its disk was replaced, which another one heard, and its copies were made anew elsewhere.
     found[1..].iter_mut().flat_map(|server| &mut server.copies).for_each(|copy| copy.version.0 += 3);
@@ -460,8 +468,10 @@ fn the_chunk_allocated_last_tells_the_chunk_size_of_its_volume() {
 /// The second of two chunks was dropped before the backup, while the third server was away.
 fn dropped_while_one_was_away() -> (VolumeId, MemKv, Vec<Listing>) {
     let mut cluster = filled(3, 2);
-    let (volume, away) = (cluster.volume, listings(&cluster).remove(2));
-    let (session, epoch) = (cluster.session, cluster.epoch);
+    let volume = cluster.volume;
+    let away = listings(&cluster).remove(2);
+    let session = cluster.session;
+    let epoch = cluster.epoch;
     cluster.world.call(session, MdsRequest::ChunkDrop { volume, epoch, index: 1, count: 1 }).unwrap();
     let backup = state(&mut cluster.world);
     let mut found = listings(&cluster);
@@ -532,7 +542,8 @@ fn a_repeated_recovery_tells_what_the_one_before_brought_back_from_what_had_been
 #[test]
 fn a_server_that_turns_up_after_the_operator_confirmed_brings_back_what_only_it_has() {
     let mut cluster = filled(3, 2);
-    let (volume, backup) = (cluster.volume, state(&mut cluster.world));
+    let volume = cluster.volume;
+    let backup = state(&mut cluster.world);
     let mut found = listings(&cluster);
     let [first, moved] = [0, 1].map(|at| found[0].copies[at].clone());
     assert_eq!((first.index, moved.index), (0, 1));
@@ -733,7 +744,9 @@ fn a_chunk_with_a_block_that_no_copy_could_give_counts_after_a_recovery_as_befor
     let ChunkEntry { chunk, version, .. } = world.chunks(VolumeId(17)).remove(0);
     // The first copy is found to be damaged, and the old one did not have the block either.
     let stats = CsStats { capacity: 1 << 40, used: 1 << 30, ..CsStats::default() };
-    let (cs, done, damaged) = (CsId(1025), Vec::new(), vec![(chunk, 3)]);
+    let cs = CsId(1025);
+    let done = Vec::new();
+    let damaged = vec![(chunk, 3)];
     world.call(ClientId(0), MdsRequest::CsHeartbeat { cs, boot: 1, stats, done, damaged, failed: None }).unwrap();
     let done = OrderDone {
         chunk,
@@ -744,7 +757,8 @@ fn a_chunk_with_a_block_that_no_copy_could_give_counts_after_a_recovery_as_befor
         sources: vec![CsId(1025), CsId(1026)],
     };
     world.heartbeat(CsId(1027), 1 << 40, 1 << 30, vec![done]);
-    let (counts, version) = (world.meta.chunk_counts(), world.chunks(VolumeId(17))[0].version);
+    let counts = world.meta.chunk_counts();
+    let version = world.chunks(VolumeId(17))[0].version;
     for copy in servers.iter_mut().flat_map(|server| &mut server.copies) {
         (copy.version, copy.lost) = (version, None);
     }
@@ -755,7 +769,8 @@ fn a_chunk_with_a_block_that_no_copy_could_give_counts_after_a_recovery_as_befor
 #[test]
 fn a_server_that_was_not_given_serves_nothing_before_another_recovery_judges_its_copies() {
     let mut cluster = filled(3, 1);
-    let (volume, backup) = (cluster.volume, state(&mut cluster.world));
+    let volume = cluster.volume;
+    let backup = state(&mut cluster.world);
     let mut found = listings(&cluster);
     // Since the backup the third one left the set, and the others got writes without it.
     found[..2].iter_mut().for_each(|server| server.copies[0].version.0 += 1);
@@ -791,7 +806,8 @@ fn a_server_that_was_not_given_serves_nothing_before_another_recovery_judges_its
 
 #[test]
 fn a_server_that_no_backup_knew_is_to_keep_its_directory_also_after_the_operator_confirmed() {
-    let (given, missed) = (listing(CsId(1025)), listing(CsId(1027)));
+    let given = listing(CsId(1025));
+    let missed = listing(CsId(1027));
     let refused = |world: &mut World| join(world, CsId(1027), missed.store).unwrap_err().to_string();
     let (mut world, _) = must(&options(), &[given], None);
     for _ in 0..2 {
@@ -883,7 +899,8 @@ fn a_chunk_that_a_listing_names_twice_counts_once() {
 
 #[test]
 fn listings_that_cannot_be_of_one_cluster_are_refused() {
-    let (one, two) = (listing(CsId(1025)), listing(CsId(1026)));
+    let one = listing(CsId(1025));
+    let two = listing(CsId(1026));
     let refused = |listings: &[Listing], backup| recover(&options(), listings, backup).unwrap_err();
     assert_eq!(refused(&[], None), RecoverError::NoServers);
     let other = Listing { cluster: ClusterId([8; 16]), ..two.clone() };

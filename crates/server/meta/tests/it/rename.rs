@@ -61,7 +61,8 @@ fn the_matrix_of_sources_and_targets() {
                     }
                 }
             };
-            let ((parent, name), (new_parent, new_name)) = (place(&world, from), place(&world, to));
+            let (parent, name) = place(&world, from);
+            let (new_parent, new_name) = place(&world, to);
             let inode_at = |world: &World, parent, name: &[u8]| match world
                 .meta
                 .query(&MdsRequest::Lookup { parent, name: name.to_vec() })

@@ -91,9 +91,12 @@ impl Cluster {
     }
 
     fn fail(&mut self, cs: CsId, chunks: Vec<ChunkId>) {
-        let (before, whole) = (self.world.chunks(self.volume), chunks.is_empty());
+        let before = self.world.chunks(self.volume);
+        let whole = chunks.is_empty();
         let answering: Vec<CsId> = self.servers.iter().filter(|(_, server)| server.up).map(|(cs, _)| *cs).collect();
-        let (volume, epoch, heard) = (self.volume, self.epoch, answering.clone());
+        let volume = self.volume;
+        let epoch = self.epoch;
+        let heard = answering.clone();
         let request = MdsRequest::ReplicaFailed { volume, epoch, cs, chunks, answering };
         let MdsReply::Excluded { entries, needed } = self.world.call(self.session, request).unwrap() else { panic!() };
         let mut kept = BTreeSet::new();
@@ -235,9 +238,10 @@ impl Cluster {
                 copy.value = copy.value.max(value);
                 copy.rebuilding = false;
                 let lost = !has_it && sources.iter().all(|(from, _)| self.lacking.contains(&(*from, entry.chunk)));
-                match lost && !sources.is_empty() {
-                    true => drop(self.lacking.insert((cs, entry.chunk))),
-                    false => drop(self.lacking.remove(&(cs, entry.chunk))),
+                if lost && !sources.is_empty() {
+                    drop(self.lacking.insert((cs, entry.chunk)))
+                } else {
+                    drop(self.lacking.remove(&(cs, entry.chunk)))
                 }
                 let lost = self.lacking.contains(&(cs, entry.chunk)).then_some(3);
                 let done = done(entry.chunk, entry.version, OrderKind::Rebuild, None);
@@ -712,7 +716,8 @@ fn no_copy_leaves_while_none_is_known_to_be_there() {
 #[test]
 fn a_chunk_that_nobody_created_keeps_a_place_where_somebody_answers() {
     let mut cluster = filled(4, 0);
-    let (volume, epoch) = (cluster.volume, cluster.epoch);
+    let volume = cluster.volume;
+    let epoch = cluster.epoch;
     cluster.world.call(cluster.session, MdsRequest::ChunkAllocate { volume, epoch, indexes: vec![0] }).unwrap();
     let all = cluster.current(0);
     cluster.silence(all[0], CsState::Offline);
@@ -734,7 +739,8 @@ fn a_full_server_keeps_the_copy_that_would_be_the_last_in_reach() {
     let all: Vec<CsId> = entry.replicas.iter().map(|replica| replica.cs).collect();
     cluster.silence(all[0], CsState::Inactive);
     cluster.silence(all[1], CsState::Inactive);
-    let (volume, epoch) = (cluster.volume, cluster.epoch);
+    let volume = cluster.volume;
+    let epoch = cluster.epoch;
     let full = MdsRequest::ReplicaFull { volume, epoch, cs: all[2], chunk: entry.chunk };
     cluster.world.call(cluster.session, full).unwrap();
     let is_kept = |replica: &Replica| replica.cs == all[2] && replica.role == ReplicaRole::Current;
@@ -852,7 +858,8 @@ fn a_damaged_copy_without_another_server_is_made_anew_in_its_place() {
 fn damage_is_not_forgotten_while_a_copy_is_out_of_the_set() {
     for is_found_later in [false, true] {
         let mut cluster = filled(3, 4);
-        let (chunk, cs) = (cluster.entry(0).unwrap().chunk, cluster.current(0)[0]);
+        let chunk = cluster.entry(0).unwrap().chunk;
+        let cs = cluster.current(0)[0];
         if !is_found_later {
             cluster.damage(cs, chunk);
         }
@@ -912,7 +919,8 @@ fn what_removing_a_server_would_lose_is_listed_and_refused() {
     }
     assert_eq!(cluster.world.meta.chunk_counts().offline, 6);
     // Who opens the volume does not wait for it.
-    let (volume, epoch) = (cluster.volume, cluster.epoch);
+    let volume = cluster.volume;
+    let epoch = cluster.epoch;
     let failed = MdsRequest::ReplicaFailed { volume, epoch, cs: all[2], chunks: Vec::new(), answering: Vec::new() };
     let answer = cluster.world.call(cluster.session, failed).unwrap();
     assert!(matches!(&answer, MdsReply::Excluded { needed, .. } if needed.is_empty()), "{answer:?}");

@@ -9,7 +9,8 @@ const NEW_STORE: [u8; 16] = [0xee; 16];
 
 fn join(cluster: &mut Cluster, cs: CsId, store: [u8; 16], lineage: Lineage) -> Result<MdsReply, MdsError> {
     let location = Location { host: HostId([0; 16]), host_name: "host0".into(), ..Location::default() };
-    let (addr, repository) = (addr(99), "/new".into());
+    let addr = addr(99);
+    let repository = "/new".into();
     let server = CsProfile { cs: Some(cs), store, addr, location, tier: 0, capacity: 1 << 40, repository };
     cluster.world.call(ClientId(0), MdsRequest::CsJoin { server, lineage })
 }

@@ -150,8 +150,8 @@ impl Cluster {
             let serving: Vec<CsId> =
                 self.world.meta.servers().filter(|(_, it)| *it != CsState::Dropped).map(|it| it.0).collect();
             for cs in serving.into_iter().filter(|cs| !self.down.contains(cs)) {
-                let (used, done) =
-                    (self.used.get(&cs).copied().unwrap_or(0), self.done.remove(&cs).unwrap_or_default());
+                let used = self.used.get(&cs).copied().unwrap_or(0);
+                let done = self.done.remove(&cs).unwrap_or_default();
                 self.done.insert(cs, self.world.heartbeat(cs, CAPACITY, used, done).iter().filter_map(obey).collect());
             }
             if let Some(JobInfo { id: job, kind: JobKind::Repair { .. }, .. }) = self.claim() {
@@ -240,7 +240,8 @@ fn several_disks_in_two_hosts_and_then_the_two_hosts_are_lost_and_repaired() {
     let mut cluster = Cluster::new(7);
     let lost = cluster.placed()[0][..2].to_vec();
     lost.iter().for_each(|cs| cluster.fail(*cs, CsState::Offline));
-    let (chunks, groups) = (cluster.world.meta.chunk_counts(), cluster.world.meta.stripe_counts());
+    let chunks = cluster.world.meta.chunk_counts();
+    let groups = cluster.world.meta.stripe_counts();
     assert!(chunks.degraded >= 2 && groups.degraded >= 1, "{chunks:?} {groups:?}");
     assert_eq!((chunks.offline, groups.unreadable), (0, 0));
     cluster.run(20);
@@ -329,7 +330,9 @@ fn a_draft_is_refused_once_its_volume_has_another_scheme() {
 #[test]
 fn only_its_sealing_job_prunes_a_layer_and_the_sums_follow() {
     let mut cluster = Cluster::new(5);
-    let (data, volume, other) = (cluster.data, cluster.volume, cluster.world.session());
+    let data = cluster.data;
+    let volume = cluster.volume;
+    let other = cluster.world.session();
     let request = MdsRequest::Stripe(StripeRequest::Group { data, group: 0 });
     let Ok(MdsReply::Stripe(StripeReply::Group(Some(shards)))) = cluster.world.meta.query(&request) else { panic!() };
     let shard = shards[0].as_ref().unwrap().volume;
@@ -408,8 +411,9 @@ fn stat_counts_shards_and_groups_before_the_sweeps_reach_them() {
         cluster.world.settle();
         while cluster.world.meta.collect_census() {}
         cluster.placed()[0][..hosts].iter().for_each(|cs| cluster.fail_host(*cs, state));
-        let (early, early_groups, recorded) =
-            (cluster.world.stat(), groups(&cluster), cluster.world.meta.chunk_counts());
+        let early = cluster.world.stat();
+        let early_groups = groups(&cluster);
+        let recorded = cluster.world.meta.chunk_counts();
         assert!(!early.counting && early.chunks.healthy < recorded.healthy, "{:?} {recorded:?}", early.chunks);
         cluster.world.settle();
         let states = |all: ChunkCounts| [all.healthy, all.standby, all.degraded, all.offline];

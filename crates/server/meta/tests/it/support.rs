@@ -49,7 +49,9 @@ impl<K: Kv> World<K> {
     pub fn resume(kv: K, wall_ns: u64) -> Self {
         let meta = Meta::open(kv);
         let base = meta.applied_index();
-        let (log, effects, sequences) = (Vec::new(), Vec::new(), BTreeMap::new());
+        let log = Vec::new();
+        let effects = Vec::new();
+        let sequences = BTreeMap::new();
         World { meta, log, wall_ns, effects, sequences, nonce: 1_000_000, base }
     }
 

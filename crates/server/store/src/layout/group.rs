@@ -305,11 +305,17 @@ impl GroupHeader {
         if take.array() != Some(*store_uuid) || checksum != crc64(&slot[16..]) {
             return None;
         }
-        let (group, session, previous, flushed_through, generation) =
-            (take.u64()?, take.u64()?, take.u64()?, take.u64()?, take.u64()?);
+        let group = take.u64()?;
+        let session = take.u64()?;
+        let previous = take.u64()?;
+        let flushed_through = take.u64()?;
+        let generation = take.u64()?;
         let next = Run { start: take.u64()?, end: take.u64()? };
         let after = Run { start: take.u64()?, end: take.u64()? };
-        let (record_bytes, _records, run_count, version) = (take.u16()?, take.u16()?, take.u16()?, take.u16()?);
+        let record_bytes = take.u16()?;
+        let _records = take.u16()?;
+        let run_count = take.u16()?;
+        let version = take.u16()?;
         if !FORMAT_VERSIONS_READ.contains(&version) {
             return Some(Err("version"));
         }
@@ -326,7 +332,8 @@ impl GroupHeader {
         let mut runs = Vec::with_capacity(usize::from(run_count));
         for _ in 0..run_count {
             let word = take.u64()?;
-            let (start, len) = (word & ((1 << 48) - 1), word >> 48);
+            let start = word & ((1 << 48) - 1);
+            let len = word >> 48;
             let run = Run { start, end: start + len };
             if !run.is_valid(slot_count) || run.is_empty() || (run.start..run.end).any(is_superblock) {
                 return Some(Err("runs"));
@@ -409,7 +416,8 @@ impl<'a> Iterator for Records<'a> {
 
 fn decode_record<'a>(take: &mut Take<'a>) -> Option<Record<'a>> {
     let [kind, flags] = take.array()?;
-    let (small, word) = (take.u16()?, take.u32()?);
+    let small = take.u16()?;
+    let word = take.u32()?;
     let version = |v: u64| (v <= VERSION_MAX).then_some(ChunkVersion(v));
     let range = |first: u32, count: u32| {
         (count > 0 && first.checked_add(count).is_some_and(|end| end <= CHUNK_BLOCKS_MAX)).then_some(())
@@ -433,7 +441,9 @@ fn decode_record<'a>(take: &mut Take<'a>) -> Option<Record<'a>> {
         }
         3 => {
             let chunk = ChunkId(take.u64()?);
-            let (volume, layer, index) = (VolumeId(take.u64()?), LayerId(take.u64()?), take.u64()?);
+            let volume = VolumeId(take.u64()?);
+            let layer = LayerId(take.u64()?);
+            let index = take.u64()?;
             let version = version(take.u64()?)?;
             let tag = take.bytes(usize::from(small))?;
             range(0, word)?;

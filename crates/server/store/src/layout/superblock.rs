@@ -101,10 +101,7 @@ pub enum SuperblockError {
     },
     /// Checksum good, content impossible.
     #[error("field {field} is out of range")]
-    Field {
-        /// Which one.
-        field: &'static str,
-    },
+    Field { field: &'static str },
 }
 
 impl Superblock {
@@ -158,8 +155,11 @@ impl Superblock {
         take.bytes(6)?;
         let cluster = ClusterId(take.array()?);
         let store_uuid = take.array()?;
-        let (slot_count, generation) = (take.u64()?, take.u64()?);
-        let (group, session, header_checksum) = (take.u64()?, take.u64()?, take.u64()?);
+        let slot_count = take.u64()?;
+        let generation = take.u64()?;
+        let group = take.u64()?;
+        let session = take.u64()?;
+        let header_checksum = take.u64()?;
         let current = Run { start: take.u64()?, end: take.u64()? };
         let after = Run { start: take.u64()?, end: take.u64()? };
         let mut trees = [TreeRoot::default(); TREES];

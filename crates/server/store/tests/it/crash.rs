@@ -17,7 +17,8 @@ fn random_request(checked: &mut Checked, rng: &mut Rng, next: &mut u64) -> Store
     let Some((chunk, block_count)) = rng.choose(&chunks).copied() else { return create(*next + 100, VOLUME.0, 600) };
     // Few hot blocks: contention finds bugs, space does not. Some hot spots span a leaf boundary.
     let hot = if rng.chance(1, 2) { rng.below(12) as u32 } else { 250 + rng.below(12) as u32 };
-    let (first, count) = (hot.min(block_count - 1), 1 + rng.below(6) as u32);
+    let first = hot.min(block_count - 1);
+    let count = 1 + rng.below(6) as u32;
     let count = count.min(block_count - first);
     match rng.below(100) {
         0..=54 => write(chunk.0, first, count, *next, rng.chance(1, 10)),

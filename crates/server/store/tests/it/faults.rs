@@ -130,7 +130,8 @@ pub fn rot_everywhere(step: usize) {
     let truth = world.dump();
     let healthy = world.disk.clone();
     let mut rng = Rng::new(8);
-    let (mut noticed, mut tried) = (0, 0);
+    let mut noticed = 0;
+    let mut tried = 0;
     let pages = healthy.written_pages();
     for (n, page) in pages.iter().enumerate().step_by(step) {
         let mut disk = healthy.clone();
@@ -273,7 +274,8 @@ fn what_changed_is_listed_though_a_leaf_cannot_be_read() {
     world.call(StoreRequest::Checkpoint).unwrap();
     let mut found = 0;
     for mut world in with_a_harmed_page(&world.disk, 1, |disk, page| disk.spoil(page)) {
-        let (chunk, version) = (ChunkId(2), ChunkVersion(0));
+        let chunk = ChunkId(2);
+        let version = ChunkVersion(0);
         let answer = world.call(StoreRequest::ChangedSince { chunk, version, from_block: 0, limit: 1000 });
         assert!(matches!(answer, Ok(StoreReply::Changed { next: None, .. })), "{answer:?}");
         found += usize::from(world.notices.iter().any(|notice| matches!(notice, Notice::Corrupt { .. })));
@@ -392,7 +394,8 @@ fn a_disk_that_reads_nothing_for_a_while_loses_nothing() {
         world.disk.lift_faults();
         world.open().unwrap();
         let mut now = world.dump();
-        let (then, written) = (truth[&(ChunkId(3), 300)], now[&(ChunkId(3), 300)]);
+        let then = truth[&(ChunkId(3), 300)];
+        let written = now[&(ChunkId(3), 300)];
         assert!(written == then || written == 800);
         now.insert((ChunkId(3), 300), then);
         assert_eq!(now, truth, "{nth}");
@@ -406,9 +409,10 @@ fn a_bad_copy_of_the_superblock_is_written_anew_when_the_store_opens() {
     for slot in [0, 1, 256, 257u64] {
         for spoils in [false, true] {
             let mut disk = healthy.clone();
-            match spoils {
-                true => disk.spoil(slot * BLOCK as u64),
-                false => disk.rot(slot * BLOCK as u64 + 100, 3),
+            if spoils {
+                disk.spoil(slot * BLOCK as u64)
+            } else {
+                disk.rot(slot * BLOCK as u64 + 100, 3)
             }
             let mut world = World::on(disk, 1, options());
             world.open().unwrap();
@@ -438,7 +442,8 @@ fn lost_misdirected_and_stale_writes_never_show_wrong_data() {
         }
         let mut truth = std::collections::BTreeMap::new();
         for stamp in 1..60 {
-            let (first, count) = (rng.below(590) as u32, 1 + rng.below(8) as u32);
+            let first = rng.below(590) as u32;
+            let count = 1 + rng.below(8) as u32;
             let answer = world.call(write(1, first, count, stamp, false));
             if answer.is_ok() {
                 truth.extend((first..first + count).map(|block| (block, stamp)));
@@ -478,7 +483,8 @@ fn a_hanging_write_delays_its_followers_and_reads_go_on() {
 #[test]
 fn a_bad_spot_behind_what_was_flushed_keeps_no_store_from_opening() {
     let mut world = settled_world(1);
-    let (truth, before) = (world.dump(), world.disk.clone());
+    let truth = world.dump();
+    let before = world.disk.clone();
     world.call(write(1, 4, 20, 721, false)).unwrap();
     let changed = |page: &u64| {
         let offset = page * BLOCK as u64;

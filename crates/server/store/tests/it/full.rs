@@ -282,7 +282,8 @@ fn each_purpose_finds_space_in_the_reserve_after_the_earlier_ones_have_taken_the
     for chunk in 1..=13 {
         world.create(chunk, VOLUME, 1024).unwrap();
     }
-    let (mut stamp, mut block) = (0, 0);
+    let mut stamp = 0;
+    let mut block = 0;
     fill(&mut world, &mut stamp);
     for reserve in Reserve::ALL {
         let first = block;

@@ -82,7 +82,8 @@ fn a_disk_of_format_one_opens() {
     let shown: Vec<(u64, u32, u64)> =
         world.dump().into_iter().filter(|(_, stamp)| *stamp > 0).map(|((c, b), s)| (c.0, b, s)).collect();
     assert_eq!(shown, [(1, 254, 1), (1, 256, 1), (2, 0, 3)]);
-    let (one, two) = (world.store.chunk(ChunkId(1)).unwrap(), world.store.chunk(ChunkId(2)).unwrap());
+    let one = world.store.chunk(ChunkId(1)).unwrap();
+    let two = world.store.chunk(ChunkId(2)).unwrap();
     assert_eq!((one.version, one.mapped_blocks, &two.tag[..]), (ChunkVersion(7), 2, &b"map"[..]));
     assert_eq!(world.store.fence(VolumeId(8)), Some(Epoch(3)));
     assert_eq!(world.store.tail_latest(ChunkId(1), 255), Some((Epoch(1), Sequence(2))));

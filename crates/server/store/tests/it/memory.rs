@@ -14,7 +14,9 @@ const UNDER_WAY_BYTES: u64 = 3 * 32 * 4400;
 /// leaves ever took beyond the bound.
 fn excess_of_random_writes(world: &mut World, blocks: u32, rounds: u64) -> u64 {
     let mut rng = Rng::new(u64::from(blocks));
-    let (mut excess, mut stamp, mut open) = (0, 0, 0);
+    let mut excess = 0;
+    let mut stamp = 0;
+    let mut open = 0;
     for _ in 0..rounds {
         while open < 32 {
             stamp += 1;

@@ -17,7 +17,9 @@ fn settle_tail(world: &mut World, stamp: u64) {
 
 /// Random changes of many chunks, with few of them open, against a model.
 pub fn churn(seed: u64) {
-    let (mut rng, mut model, mut stamp) = (Rng::new(seed), BTreeMap::<u64, BTreeMap<u32, u64>>::new(), 0);
+    let mut rng = Rng::new(seed);
+    let mut model = BTreeMap::<u64, BTreeMap<u32, u64>>::new();
+    let mut stamp = 0;
     let mut world = World::new(32 << 20, seed, StoreOptions { open_chunks_max: rng.below(8), ..tight_options() });
     if seed % 2 == 1 {
         world.upgrade();

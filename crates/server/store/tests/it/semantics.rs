@@ -107,7 +107,9 @@ fn a_block_that_was_given_up_and_came_later_is_not_marked_any_more() {
     let mut world = World::new(32 * MIB, 1, options());
     world.create(1, VOLUME.0, 600).unwrap();
     for block in [10, 11, 12, 400] {
-        let (version, epoch, sequence) = (ChunkVersion(2), Epoch(1), Sequence(7));
+        let version = ChunkVersion(2);
+        let epoch = Epoch(1);
+        let sequence = Sequence(7);
         let give_up = StoreRequest::GiveUp { chunk: CHUNK, version, epoch, sequence, block, checksum: 5 };
         world.call(give_up).unwrap();
     }
@@ -430,7 +432,8 @@ fn a_clean_reopen_shows_exactly_the_same_state() {
         let tails = world.store.volumes(VolumeId(0)).flat_map(|volume| world.store.tail(volume)).collect();
         (chunks, tails, world.store.stats().data_bytes)
     };
-    let (before, dump) = (picture(&world), world.dump());
+    let before = picture(&world);
+    let dump = world.dump();
     world.open().unwrap();
     assert_eq!(picture(&world), before);
     assert_eq!(world.dump(), dump);

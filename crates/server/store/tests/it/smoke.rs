@@ -55,7 +55,9 @@ fn long_random_overwrites_pass_through_many_checkpoints() {
     let mut rng = cairn_stdx::Rng::new(9);
     let mut model = std::collections::BTreeMap::new();
     for stamp in 1..3000u64 {
-        let (chunk, first, count) = (1 + rng.below(4), rng.below(990) as u32, 1 + rng.below(10) as u32);
+        let chunk = 1 + rng.below(4);
+        let first = rng.below(990) as u32;
+        let count = 1 + rng.below(10) as u32;
         world.submit(write(chunk, first, count, stamp, false));
         model.extend((first..first + count).map(|b| ((ChunkId(chunk), b), stamp)));
         if rng.chance(1, 8) {

@@ -55,7 +55,8 @@ fn an_idle_replica_takes_at_most_300_bytes() {
     /// What the chunk server's scrub keeps for each.
     const SCRUB_BYTES: u64 = 8;
     let mut world = World::new(128 << 20, 1, StoreOptions { open_chunks_max: 0, ..options() });
-    let (empty, mut count) = (memory_of_store(&mut world), 0);
+    let empty = memory_of_store(&mut world);
+    let mut count = 0;
     // The table of chunks is fullest at 3,584, and emptiest just after.
     for goal in [3584, 3600] {
         while count < goal {

@@ -14,7 +14,8 @@ type Error = Box<dyn std::error::Error>;
 
 pub(super) fn send(channel: &Channel, message: &Message) -> Result<Receipt, Failure> {
     let attempt = || {
-        let (mail, mut connection) = (compose(channel, message)?, connect(channel)?);
+        let mail = compose(channel, message)?;
+        let mut connection = connect(channel)?;
         let outcome = transact(&mut connection, &channel.to, &mail);
         connection.abort();
         outcome
@@ -24,7 +25,8 @@ pub(super) fn send(channel: &Channel, message: &Message) -> Result<Receipt, Fail
 
 /// Sends to every recipient that the server takes (RFC 5321, section 3.3). The library gives up at the first refusal.
 fn transact(connection: &mut SmtpConnection, to: &[String], mail: &lettre::Message) -> Result<Receipt, Error> {
-    let (content, server) = (mail.formatted(), connection.server_info());
+    let content = mail.formatted();
+    let server = connection.server_info();
     let has_utf8 = server.supports_feature(Extension::SmtpUtfEight);
     let mut options = Vec::new();
     if !content.is_ascii() {
@@ -33,7 +35,8 @@ fn transact(connection: &mut SmtpConnection, to: &[String], mail: &lettre::Messa
         options.extend(server.supports_feature(Extension::EightBitMime).then_some(body));
     }
     connection.command(Mail::new(mail.envelope().from().cloned(), options))?;
-    let (mut refusals, mut deferred) = (Vec::new(), Vec::new());
+    let mut refusals = Vec::new();
+    let mut deferred = Vec::new();
     for recipient in to {
         let address = recipient.parse::<Mailbox>()?.email;
         if !has_utf8 && !address.to_string().is_ascii() {

@@ -75,7 +75,9 @@ impl Courier {
     /// Waits until there is something to send, and makes one attempt. `repetitions` counts those for deferred
     /// recipients since the last news.
     async fn round(&self, situation: &mut watch::Receiver<Situation>, repetitions: &mut u32) -> Result<(), Error> {
-        let (store, channel, key) = (self.engine.handle.store(), &self.channel.value, self.delivery_key());
+        let store = self.engine.handle.store();
+        let channel = &self.channel.value;
+        let key = self.delivery_key();
         let duty = &self.engine.delivery;
         let (delivery, revision) = duty.step(self.await_claim()).await?;
         let asked = delivery.retry_at.map_or(0, |at| at.saturating_sub(crate::now()));
@@ -127,7 +129,9 @@ impl Courier {
 
     /// Returns the number of consecutive failures.
     async fn attempt(self, guarded: Batch, before: Delivery, parcel: Parcel) -> Result<u32, Error> {
-        let (store, mut channel, key) = (self.engine.handle.store(), self.channel.value.clone(), self.delivery_key());
+        let store = self.engine.handle.store();
+        let mut channel = self.channel.value.clone();
+        let key = self.delivery_key();
         if let Some(only_to) = &parcel.only_to {
             channel.to.retain(|recipient| only_to.contains(recipient));
             if channel.to.is_empty() {

@@ -24,10 +24,12 @@ const TRANSITIONS_MAX: usize = 64;
 
 /// Runs for one term. `fence` commits only during that term.
 pub async fn run(engine: &Engine, duty: &Duty, fence: Batch) -> Result<(), Error> {
-    let (store, start) = (engine.handle.store(), Instant::now());
+    let store = engine.handle.store();
+    let start = Instant::now();
     let mut changes = engine.handle.subscribe().await?;
     let mut tracker = Tracker::new(records::by_name(&store, ACTIVE).await?);
-    let (mut observer, mut settings) = (Observer::default(), Settings::load(&store).await?);
+    let mut observer = Observer::default();
+    let mut settings = Settings::load(&store).await?;
     let mut couriers = Couriers::default();
     loop {
         let step = duty.begin_step();
@@ -42,7 +44,8 @@ pub async fn run(engine: &Engine, duty: &Duty, fence: Batch) -> Result<(), Error
         duty.note_success("");
         drop(step);
 
-        let (earliest, latest) = (start + now.elapsed + PERIOD_MIN, now.elapsed + PERIOD_MAX);
+        let earliest = start + now.elapsed + PERIOD_MIN;
+        let latest = now.elapsed + PERIOD_MAX;
         let mut next = earliest.max(start + tracker.next_due().map_or(latest, |due| due.min(latest)));
         let mut is_stale = false;
         while let Ok(changed) = tokio::time::timeout_at(next, changes.next()).await {

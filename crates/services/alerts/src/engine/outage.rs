@@ -52,9 +52,12 @@ struct Watcher<'a> {
 
 /// Runs until the client stops.
 pub async fn watch(engine: &Engine) {
-    let (id, memory, reason) = (crate::random_id(), Memory::default(), String::new());
+    let id = crate::random_id();
+    let memory = Memory::default();
+    let reason = String::new();
     let mut watcher = Watcher { engine, id, memory, unanswered_seconds: 0, reason, report: None, answered_since: None };
-    let (mut changes, mut is_stale) = (None, true);
+    let mut changes = None;
+    let mut is_stale = true;
     // A probe that gets no answer is what this is looking for, so it is never abandoned.
     let duty = Duty::new("outage-watch", "could not read the alert settings", Backoff::fixed(SECOND)).uninterruptible();
     loop {
@@ -115,14 +118,16 @@ async fn probe(
     if changes.is_none() {
         *changes = Some(engine.handle.subscribe().await?);
     }
-    let (store, key) = (engine.handle.store(), format!("{INSTANCES}{id}"));
+    let store = engine.handle.store();
+    let key = format!("{INSTANCES}{id}");
     if store.get::<Instance>(&key).await?.is_none() {
         store.commit(Batch::new().put_ephemeral(key, &engine.instance)).await?;
     }
     if !is_stale {
         return Ok(None);
     }
-    let (settings, instances) = (Settings::load(&store).await?, records::by_name(&store, INSTANCES).await?);
+    let settings = Settings::load(&store).await?;
+    let instances = records::by_name(&store, INSTANCES).await?;
     Ok(Some(Memory { settings, instances, stage: stage(&store).await? }))
 }
 
@@ -143,7 +148,8 @@ impl Watcher<'_> {
         if self.report.is_some() || self.unanswered_seconds < self.memory.settings.hold_seconds(OUTAGE).max(3) {
             return;
         }
-        let (engine, now) = (self.engine, crate::now());
+        let engine = self.engine;
+        let now = crate::now();
         let reason = if self.reason.is_empty() { "requests get no reply" } else { &self.reason };
         let since = now.saturating_sub(self.unanswered_seconds);
         let alert = outage_alert_in(self.memory.stage, &engine.cluster, &engine.instance.host, reason, since);
@@ -214,7 +220,8 @@ async fn notify(engine: Engine, channel: Channel, alert: Alert, mut ongoing: wat
     if ended.is_err() || !sending.has_reached_some {
         return;
     }
-    let (mut sending, ok) = (Sending::to(&channel), records::resolved(&alert, crate::now()));
+    let mut sending = Sending::to(&channel);
+    let ok = records::resolved(&alert, crate::now());
     while sending.attempts < ATTEMPTS_MAX
         && let Some(pause) = sending.attempt(&engine, &ok).await
     {
@@ -237,7 +244,8 @@ impl Sending {
     /// Returns the pause before the next attempt, if one is needed.
     async fn attempt(&mut self, engine: &Engine, alert: &Alert) -> Option<Duration> {
         self.attempts += 1;
-        let (name, pause) = (self.channel.name.clone(), BACKOFF.pause(self.attempts));
+        let name = self.channel.name.clone();
+        let pause = BACKOFF.pause(self.attempts);
         match deliver::send(&self.channel, Message::new(&engine.cluster, &name, vec![alert.clone()])).await {
             Ok(receipt) => {
                 engine.note_sent(&name, receipt.error.as_deref());

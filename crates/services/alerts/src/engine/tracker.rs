@@ -70,7 +70,8 @@ impl Tracker {
         let mut all: BTreeMap<String, Option<Condition>> = BTreeMap::new();
         all.extend(self.active.values().filter(|it| !is_masked(view, it)).map(|alert| (alert.id.clone(), None)));
         all.extend(crate::evaluate(view).into_iter().map(|condition| (condition.id(), Some(condition))));
-        let (before, mut transitions) = (std::mem::take(&mut self.pending), Vec::new());
+        let before = std::mem::take(&mut self.pending);
+        let mut transitions = Vec::new();
         for (id, condition) in all {
             let old = self.active.get(&id);
             let (difference, rule) = match (old, &condition) {
@@ -120,7 +121,9 @@ mod tests {
 
     /// Evaluates once a second for 200 seconds while a server goes through `states`, and lists the transitions.
     fn run(states: &[(u64, CsState)]) -> Vec<String> {
-        let (mut tracker, mut view, mut seen) = (Tracker::new(BTreeMap::new()), view(), Vec::new());
+        let mut tracker = Tracker::new(BTreeMap::new());
+        let mut view = view();
+        let mut seen = Vec::new();
         for second in 0..200 {
             view.timeline.now_ns += 1_000_000_000;
             states.iter().filter(|(at, _)| *at == second).for_each(|(_, state)| view.stat.cs[0].state = *state);

@@ -341,7 +341,8 @@ pub(super) fn explain(code: &str, live: Option<(&str, &[ClusterEvent])>) -> Opti
     let logged: Vec<&ClusterEvent> = log.iter().filter(|event| event.code == *code).collect();
     let summary = match logged.last() {
         Some(last) => {
-            let (times, at) = (count(logged.len() as u64, "time"), utc(last.wall_ns / SECOND_NS));
+            let times = count(logged.len() as u64, "time");
+            let at = utc(last.wall_ns / SECOND_NS);
             // An audit event may name objects, which not every caller may see.
             let text = if cairn_admin::events::is_audit(last) { ".".to_owned() } else { format!(": {}", last.text) };
             format!("Event {code} is in the recent log {times}, last at {at}{text}")

@@ -108,7 +108,8 @@ impl Hosts {
     /// Explains a host that has no chunk server, or that is named by its address or id.
     pub fn explain(&self, word: &str, alerts: &[Alert]) -> Option<super::Explanation> {
         let host = self.inventory.find(word).ok()?;
-        let (name, count) = (&host.name, crate::finding::count(host.chunk_servers.len() as u64, "chunk server"));
+        let name = &host.name;
+        let count = crate::finding::count(host.chunk_servers.len() as u64, "chunk server");
         let summary =
             if host.is_removed { format!("Host {name} was removed.") } else { format!("Host {name} has {count}.") };
         let found = super::findings(alerts, |alert| alert.host.as_ref() == Some(name));
@@ -151,7 +152,8 @@ impl Hosts {
 
     /// A server that was stopped in order needs a start, and one of a host that is down needs its host.
     fn amend_down(&self, view: &View, host: &Host, planned: Option<&Finding>, alert: &mut Alert) {
-        let (name, subject) = (&host.name, &alert.subject);
+        let name = &host.name;
+        let subject = &alert.subject;
         let cs = host.chunk_servers.iter().find(|cs| cs.cs.to_string() == *subject);
         let mds = host.metadata_servers.iter().find(|mds| mds.mds.to_string() == *subject);
         let (unit, was_stopped, is_recent) = match (cs, mds) {
@@ -162,7 +164,8 @@ impl Hosts {
             _ => return,
         };
         let start = format!("systemctl start {}", shell_quote(Units::of_directory(unit.0, Path::new(unit.1))));
-        let (effect, is_down) = (alert.explanation.effect.clone(), self.inventory.is_machine_down(host));
+        let effect = alert.explanation.effect.clone();
+        let is_down = self.inventory.is_machine_down(host);
         let is_moved = |reply: &Reply| reply.misplaced.iter().any(|(server, _)| server == subject);
         let finding = if let Some(reply) = self.reports.iter().find(|it| is_moved(it) && !self.is_clone(&it.host_id)) {
             let finding = misplaced(&reply.name, &reply.misplaced, reply.address);
@@ -222,7 +225,8 @@ fn clones(host: &Host) -> Option<Finding> {
 
 fn service(Placed { service, host, state, detail, .. }: &Placed, place: &Host, view: &View) -> Option<Finding> {
     let cause = format!("The service {service} does not run on {host}: {}.", detail.as_ref()?);
-    let (finding, cluster) = (Finding::new(Warning, cause, "Its clients must use another host."), &view.stat.name);
+    let finding = Finding::new(Warning, cause, "Its clients must use another host.");
+    let cluster = &view.stat.name;
     let finding = match state {
         State::Failed => {
             finding.run(format!("journalctl -u {} -n 50", service.unit(cluster)), format!("On {host}, read its log"))
@@ -251,8 +255,8 @@ fn clocks(reports: &[Reply]) -> Vec<(String, Finding)> {
     let support = |offset: i64| all.iter().filter(|(_, other)| (other - offset).abs() <= CLOCK_SECONDS_MAX).count();
     let right = all.iter().map(|(_, offset)| *offset).max_by_key(|it| (support(*it), -it.abs())).unwrap_or(0);
     let finding = |(name, offset): &(String, i64)| {
-        let (amount, way) =
-            (span((offset - right).unsigned_abs()), if *offset > right { "ahead of" } else { "behind" });
+        let amount = span((offset - right).unsigned_abs());
+        let way = if *offset > right { "ahead of" } else { "behind" };
         let cause = format!("The clock of {name} is about {amount} {way} those of the other hosts.");
         let effect = "No data is at risk. Times of events and files, schedules, tokens and S3 signatures depend on it.";
         let finding = Finding::new(Warning, cause, effect)
@@ -307,7 +311,8 @@ mod tests {
 
     /// The text of all findings after a change to a cluster whose hosts have addresses of their own.
     fn explained(change: impl FnOnce(&mut View, &mut Vec<AgentStatus>, &mut Hosts)) -> String {
-        let (mut view, mut agents) = (crate::fixtures::view(), Vec::new());
+        let mut view = crate::fixtures::view();
+        let mut agents = Vec::new();
         let ip = |index: usize| IpAddr::from([192, 0, 2, index as u8]);
         view.stat.cs.iter_mut().enumerate().for_each(|(index, cs)| cs.addr.set_ip(ip(index)));
         view.stat.mds.iter_mut().enumerate().for_each(|(index, mds)| mds.addr.set_ip(ip(index)));
@@ -354,7 +359,8 @@ mod tests {
         });
         assert!(upgraded.contains("CS#1026 is down, as planned. A rolling upgrade"), "{upgraded}");
         let restarted = explained(|view, _, _| {
-            let (code, text) = ("MON-4013".to_owned(), "CS#1026 on node1 was stopped".to_owned());
+            let code = "MON-4013".to_owned();
+            let text = "CS#1026 on node1 was stopped".to_owned();
             view.timeline.events.push(ClusterEvent { number: 1, wall_ns: 0, severity: Severity::Warning, code, text });
             view.stat.cs[1].state = CsState::Inactive;
         });
@@ -378,7 +384,8 @@ mod tests {
     fn a_clone_is_told_from_a_renamed_host() {
         let with_agent = |last: u8| {
             explained(|view, agents, _| {
-                let (host_id, address) = (view.stat.cs[1].location.host.to_string(), Some([192, 0, 2, last].into()));
+                let host_id = view.stat.cs[1].location.host.to_string();
+                let address = Some([192, 0, 2, last].into());
                 agents.push(AgentStatus { host_id, name: "other".into(), address, ..AgentStatus::default() });
             })
         };

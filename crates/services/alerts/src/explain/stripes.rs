@@ -29,7 +29,8 @@ pub(super) struct Groups {
 
 impl Groups {
     pub(super) async fn fetch(local: &Local, volume: VolumeId) -> Result<Self, Error> {
-        let (mut groups, cluster) = (Self::default(), &local.cluster);
+        let mut groups = Self::default();
+        let cluster = &local.cluster;
         if !cluster.has_layers().await? {
             return Ok(groups);
         }

@@ -12,7 +12,8 @@ use cairn_wire::mds::{CsInfo, CsState};
 
 /// `None` when the cluster has no such server or job.
 pub(super) fn explain(subject: &Subject, view: &View, alerts: &[Alert]) -> Option<Explanation> {
-    let (stat, name) = (&view.stat, subject.to_string());
+    let stat = &view.stat;
+    let name = subject.to_string();
     let mut found = findings(alerts, |alert| *subject == Subject::Cluster || alert.subject == name);
     found.extend(network_findings(subject, view, &found));
     let verdict = if found.is_empty() { " Nothing needs attention." } else { "" };
@@ -20,9 +21,11 @@ pub(super) fn explain(subject: &Subject, view: &View, alerts: &[Alert]) -> Optio
         Subject::Cluster => (format!("Cluster {} is {}.{verdict}", stat.name, health_word(stat)), None),
         Subject::ChunkServer(id) => {
             let cs = stat.cs.iter().find(|cs| cs.cs == *id)?;
-            let (used, capacity) = (format_size(cs.stats.used), format_size(cs.stats.capacity));
-            let (host, state, replicas) =
-                (&cs.location.host_name, state_word(cs.state), count(cs.stats.chunks, "replica"));
+            let used = format_size(cs.stats.used);
+            let capacity = format_size(cs.stats.capacity);
+            let host = &cs.location.host_name;
+            let state = state_word(cs.state);
+            let replicas = count(cs.stats.chunks, "replica");
             (format!("{id} on {host} is {state}, with {replicas} in {used} of {capacity}.{verdict}"), server_note(cs))
         }
         Subject::MetadataServer(id) => {
@@ -108,7 +111,8 @@ fn job_note(job: &JobInfo, view: &View) -> Option<Finding> {
             "It starts as soon as an agent is free.",
         )),
         (JobState::Running, _) => {
-            let (done, total) = (format_size(job.done), format_size(job.total));
+            let done = format_size(job.done);
+            let total = format_size(job.total);
             wait(note(format!("An agent has copied {done} of {total}.{earlier}"), "Its volume stays usable."))
                 .run(format!("cairn job cancel {id}"), "Or cancel it; no data is lost")
         }

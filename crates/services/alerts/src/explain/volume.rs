@@ -77,9 +77,10 @@ impl Census {
 
 /// Counts the chunks of the volume and of the layers below it.
 async fn census(local: &Local, info: &VolumeInfo, view: &View) -> Result<Census, Error> {
-    let layers: Vec<VolumeId> = match local.cluster.has_layers().await? {
-        true => local.cluster.chain(ChainOf::Volume(info.volume)).await?.layers.iter().map(|it| it.data).collect(),
-        false => vec![info.volume],
+    let layers: Vec<VolumeId> = if local.cluster.has_layers().await? {
+        local.cluster.chain(ChainOf::Volume(info.volume)).await?.layers.iter().map(|it| it.data).collect()
+    } else {
+        vec![info.volume]
     };
     let serving = view.servers().filter(|cs| cs.state.serves()).map(|cs| cs.cs).collect();
     let mut census = Census::default();
@@ -172,7 +173,8 @@ mod tests {
 
     #[test]
     fn a_chunk_counts_by_its_reachable_current_replicas() {
-        let (mut census, serving) = (Census::default(), BTreeSet::from([1, 2, 3].map(CsId)));
+        let mut census = Census::default();
+        let serving = BTreeSet::from([1, 2, 3].map(CsId));
         // Server 3 is being rebuilt in the last chunk.
         for (servers, rebuilding) in [([1, 2, 3], 0), ([1, 2, 7], 0), ([1, 7, 8], 0), ([7, 8, 3], 3)] {
             let role = |cs| if cs == rebuilding { ReplicaRole::Rebuilding } else { ReplicaRole::Current };

@@ -199,7 +199,8 @@ pub(super) fn quota(view: &View) -> Vec<Condition> {
     let used = view.stat.used;
     let Some(quota) = view.quota.filter(|quota| used >= quota - quota / 10) else { return Vec::new() };
     let (severity, state) = if used >= quota { (Critical, "used up") } else { (Warning, "nearly used up") };
-    let (used, quota) = (cairn_types::format_size(used), cairn_types::format_size(quota));
+    let used = cairn_types::format_size(used);
+    let quota = cairn_types::format_size(quota);
     let cause = format!("The chunk servers hold {used}, and the capacity quota is {quota}.");
     let finding =
         Finding::new(severity, cause, "At the quota, writes that need a new chunk wait or fail. Repair goes on.")

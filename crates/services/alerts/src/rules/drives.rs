@@ -8,7 +8,8 @@ use cairn_hardware::health::{Drive, WORN_PERCENT};
 const WORN_OUT_PERCENT: u64 = 95;
 
 fn condition(drive: &Drive, rule: &str, predicate: &str, finding: Finding) -> Condition {
-    let (Drive { host, name, .. }, subject) = (drive, Subject::drive(drive));
+    let Drive { host, name, .. } = drive;
+    let subject = Subject::drive(drive);
     let finding = finding
         .run("cairn drive list", "Show the health of all drives")
         .run("lsblk -o NAME,SERIAL,MOUNTPOINT", format!("On {host}, find the directories on it"))

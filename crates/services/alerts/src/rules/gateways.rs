@@ -29,7 +29,8 @@ impl Unserved {
     }
 
     pub(crate) async fn read(handle: &Handle) -> Result<Self, Error> {
-        let (catalog, store) = (Catalog::new(handle.clone()), handle.store());
+        let catalog = Catalog::new(handle.clone());
+        let store = handle.store();
         let (s3, iscsi_targets, nvme_subsystems) = tokio::try_join!(
             catalog.is_unserved(),
             cairn_iscsi::config::unserved(&store),

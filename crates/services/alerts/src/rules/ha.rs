@@ -15,7 +15,8 @@ pub(crate) fn agent_unit(view: &View, is_node: bool) -> String {
 
 pub(super) fn groups(view: &View) -> Vec<Condition> {
     let condition = |group: &GroupStatus| {
-        let (name, why) = (&group.name, group.error.as_deref().unwrap_or("its node does not answer"));
+        let name = &group.name;
+        let why = group.error.as_deref().unwrap_or("its node does not answer");
         let finding = |cause: &str, effect| Finding::new(Critical, format!("{name} {cause}: {why}."), effect);
         let (predicate, finding) = match group.state {
             "failed" => (
@@ -51,7 +52,8 @@ pub(super) fn groups(view: &View) -> Vec<Condition> {
 }
 
 fn stray_remedy(view: &View, group: &GroupStatus, stray: &StrayStatus, finding: Finding) -> Finding {
-    let (node, resource) = (&stray.node, &stray.resource);
+    let node = &stray.node;
+    let resource = &stray.resource;
     match group.kind_of(resource) {
         // This may be the node that is to run it.
         Some(Kind::Unit { unit }) if stray.state == "enabled" => finding
@@ -82,7 +84,8 @@ fn stray_remedy(view: &View, group: &GroupStatus, stray: &StrayStatus, finding: 
 
 pub(super) fn strays(view: &View) -> Vec<Condition> {
     let condition = |group: &GroupStatus| {
-        let (name, runs) = (&group.name, group.strays.iter().any(|stray| stray.state == "running"));
+        let name = &group.name;
+        let runs = group.strays.iter().any(|stray| stray.state == "running");
         let causes: Vec<&str> = group.strays.iter().map(|stray| stray.description.as_str()).collect();
         let (severity, predicate, effect) = match (runs, group.obstacle()) {
             (true, Some(_)) => (Critical, "runs where it should not", "The cluster does not start it meanwhile."),
@@ -102,9 +105,10 @@ pub(super) fn links(view: &View) -> Vec<Condition> {
         let is_stuck =
             |it: &&GroupStatus| it.node.as_ref() == Some(name) && it.dead_link.is_some() && it.target.is_none();
         let stuck: Vec<&str> = view.ha.groups.iter().filter(is_stuck).map(|group| group.name.as_str()).collect();
-        let (severity, effect) = match stuck.is_empty() {
-            true => (Warning, "Its addresses and portals run on other nodes until the link is back.".to_owned()),
-            false => (Critical, format!("Clients cannot reach {}, which no other node can take.", stuck.join(", "))),
+        let (severity, effect) = if stuck.is_empty() {
+            (Warning, "Its addresses and portals run on other nodes until the link is back.".to_owned())
+        } else {
+            (Critical, format!("Clients cannot reach {}, which no other node can take.", stuck.join(", ")))
         };
         let summary = format!("The HA node {name} has no link on {}", dead_links.join(", "));
         let cause = format!("{summary}: the interface is missing or down, or its cable or switch has failed.");
@@ -117,7 +121,8 @@ pub(super) fn links(view: &View) -> Vec<Condition> {
 }
 
 pub(super) fn nodes(view: &View) -> Vec<Condition> {
-    let (unit, other) = (agent_unit(view, true), agent_unit(view, false));
+    let unit = agent_unit(view, true);
+    let other = agent_unit(view, false);
     let condition = |NodeStatus { name, state, .. }: &NodeStatus| {
         let cause = format!("The HA node {name} is {state}: its host is down or cut off, or its agent does not run.");
         let finding = Finding::new(Warning, cause, "Its resources run on other nodes if they fit there.")

@@ -9,7 +9,9 @@ use cairn_wire::mds::ClusterHealth;
 
 /// True when `view` cannot show whether the cause of `alert` has ended.
 pub(crate) fn is_masked(view: &View, alert: &Alert) -> bool {
-    let (rule, stat, chunks) = (alert.rule.as_str(), &view.stat, &view.stat.chunks);
+    let rule = alert.rule.as_str();
+    let stat = &view.stat;
+    let chunks = &view.stat.chunks;
     let lacks_figures = view.figures.is_none() && Rule::named(rule).is_some_and(Rule::needs_figures);
     // A new metadata leader knows no server's state, and has counted no chunks.
     if lacks_figures || stat.health == ClusterHealth::Unknown {

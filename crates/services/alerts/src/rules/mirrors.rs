@@ -11,7 +11,8 @@ const REMEDIES_MAX: usize = 5;
 
 /// The command that makes a volume serve again, and what it does.
 fn remedy(it: &Mirror) -> Option<(String, String)> {
-    let (volume, peer) = (cairn_types::text::shell_quote(&it.volume), &it.peer);
+    let volume = cairn_types::text::shell_quote(&it.volume);
+    let peer = &it.peer;
     let machine = it.group.as_ref().map(|group| format!("--vm {}", cairn_types::text::shell_quote(group)));
     let machine = machine.unwrap_or_else(|| volume.to_string());
     let force = format!("cairn replication failover {volume} --force");

@@ -45,7 +45,6 @@ pub struct Rule {
     pub severities: &'static [Severity],
     /// How long a condition must last before it becomes an alert, unless an operator has set another time.
     pub hold_seconds: u64,
-    /// When it applies.
     pub description: &'static str,
     check: Check,
 }

@@ -35,7 +35,8 @@ impl Protection {
     }
 
     pub(crate) async fn read(store: &Store) -> Result<Self, cairn_service::Error> {
-        let (replications, peers) = (cairn_bridge::replication::list(store), cairn_bridge::peers::last_seen(store));
+        let replications = cairn_bridge::replication::list(store);
+        let peers = cairn_bridge::peers::last_seen(store);
         let mirrors = cairn_bridge::mirror::list(store);
         let convert = |error| match error {
             cairn_admin::Error::Service(error) => error,

@@ -52,7 +52,9 @@ pub(super) fn health_unknown(view: &View) -> Vec<Condition> {
 
 pub(super) fn down(view: &View) -> Vec<Condition> {
     let condition = |cs: &CsInfo| {
-        let (id, host, since) = (cs.cs, &cs.location.host_name, since(view.timeline.down_since_ns(cs)));
+        let id = cs.cs;
+        let host = &cs.location.host_name;
+        let since = since(view.timeline.down_since_ns(cs));
         let is_rejected = view.timeline.was_rejected(cs);
         let mut cause = match cs.state {
             _ if is_rejected => {
@@ -68,9 +70,10 @@ pub(super) fn down(view: &View) -> Vec<Condition> {
         if cs.stats.flags.has(CsFlags::FLAPPING) {
             cause += " It is flapping, and may be back in a moment.";
         } else if cs.state != CsState::Failed && !is_rejected && neighbors.peek().is_some() {
-            cause += match neighbors.any(|other| other.state.serves()) {
-                true => " Other servers of that host respond, so suspect the process or its disk.",
-                false => " No server of that host responds, so suspect the host or its network.",
+            cause += if neighbors.any(|other| other.state.serves()) {
+                " Other servers of that host respond, so suspect the process or its disk."
+            } else {
+                " No server of that host responds, so suspect the host or its network."
             };
         }
         let severity = if cs.state == CsState::Inactive { Warning } else { Critical };
@@ -80,16 +83,18 @@ pub(super) fn down(view: &View) -> Vec<Condition> {
             .run(format!("systemctl restart {unit}"), format!("On {host}, start it again"))
             .run(format!("cairn cs run -r {}", shell_quote(&cs.repository)), "Or start it without systemd")
             .run(format!("cairn cs delete {} -f --dry-run", id.0), "Show what would be lost without it");
-        let finding = match is_rejected {
-            true => finding.run(
+        let finding = if is_rejected {
+            finding.run(
                 format!("cairn cs salvage -r {}", shell_quote(&cs.repository)),
                 format!("Or, on {host}, stop it, keep what it has, and start it again"),
-            ),
-            false => finding,
+            )
+        } else {
+            finding
         };
-        let finding = match cs.draining {
-            true => finding.run(format!("cairn disk delete {}", id.0), "If it is lost, finish its removal"),
-            false => replace(finding, cs, "If the disk is lost"),
+        let finding = if cs.draining {
+            finding.run(format!("cairn disk delete {}", id.0), "If it is lost, finish its removal")
+        } else {
+            replace(finding, cs, "If the disk is lost")
         };
         let predicate = match cs.state {
             CsState::Failed => "has failed",
@@ -133,9 +138,10 @@ pub(super) fn flapping(view: &View) -> Vec<Condition> {
     let condition = |cs: &CsInfo| {
         let host = &cs.location.host_name;
         let effect = "Writes to its chunks pause for up to 3 seconds each time, and its replicas must catch up.";
-        let (cause, effect) = match cs.stats.flags.has(CsFlags::FLAPPING) {
-            true => ("has stopped answering again and again", format!("{effect} {PROBATION}")),
-            false => ("disconnected and returned more than three times in 10 minutes", effect.to_owned()),
+        let (cause, effect) = if cs.stats.flags.has(CsFlags::FLAPPING) {
+            ("has stopped answering again and again", format!("{effect} {PROBATION}"))
+        } else {
+            ("disconnected and returned more than three times in 10 minutes", effect.to_owned())
         };
         let finding = Finding::new(Warning, format!("{} on {host} {cause}.", cs.cs), effect)
             .run(
@@ -185,7 +191,8 @@ pub(super) fn disk_errors(view: &View) -> Vec<Condition> {
 }
 
 fn flag_remedy(mut finding: Finding, cs: &CsInfo, flag: CsFlags) -> Finding {
-    let (host, directory) = (&cs.location.host_name, shell_quote(&cs.repository));
+    let host = &cs.location.host_name;
+    let directory = shell_quote(&cs.repository);
     let kernel_log = |it: Finding| it.run("journalctl -k -p warning -n 100", format!("On {host}, read the kernel log"));
     match flag {
         CsFlags::BROKEN => {
@@ -241,9 +248,10 @@ pub(super) fn mds_down(view: &View) -> Vec<Condition> {
         let how = if view.mds_condition(mds.mds).lag == MdsLag::Stopped { "stopped" } else { "unreachable" };
         let cause =
             format!("{} at {} has been {how}{}.", mds.mds, mds.addr, since(view.timeline.mds_down_since_ns(mds.mds)));
-        let (severity, risk) = match mds.voter && up <= quorum {
-            true => (Critical, "One more failure stops all changes of the metadata."),
-            false => (Warning, "The quorum is not at risk yet."),
+        let (severity, risk) = if mds.voter && up <= quorum {
+            (Critical, "One more failure stops all changes of the metadata.")
+        } else {
+            (Warning, "The quorum is not at risk yet.")
         };
         let effect = format!("{up} of {all} voting metadata servers are up, and {quorum} are needed. {risk}");
         let finding = mds_log(Finding::new(severity, cause, effect), mds)
@@ -279,9 +287,10 @@ pub(super) fn mds_full(view: &View) -> Vec<Condition> {
     let is_full = |mds: &MdsInfo| view.mds_condition(mds.mds).no_room;
     let (_, with_space, quorum) = votes(view, |mds| !is_full(mds));
     let condition = |mds: &MdsInfo| {
-        let (severity, effect) = match with_space < quorum {
-            true => (Critical, "No majority has free space, so new files, volumes and chunks are refused."),
-            false => (Warning, "It runs on its reserve, and falls behind once that is used up."),
+        let (severity, effect) = if with_space < quorum {
+            (Critical, "No majority has free space, so new files, volumes and chunks are refused.")
+        } else {
+            (Warning, "It runs on its reserve, and falls behind once that is used up.")
         };
         let cause = format!("The file system of {} on {} has less than 64 MiB free.", mds.repository, mds.addr.ip());
         let purpose =

@@ -45,7 +45,8 @@ pub(super) fn down(view: &View) -> Vec<Condition> {
         _ => false,
     };
     let describe = |service: &Service| {
-        let (title, host) = (title(service), &service.host);
+        let title = title(service);
+        let host = &service.host;
         let effect = "Its clients wait, or use another gateway if they have one. They survive one failure less.";
         let units = shell_quote(format!("cairn-{}@*", service.kind));
         let finding = Finding::new(Warning, format!("The {title} has stopped, or cannot reach the cluster."), effect)
@@ -64,7 +65,9 @@ pub(super) fn certificates(view: &View) -> Vec<Condition> {
             left if left <= EXPIRY_WARNING_SECONDS => (Warning, "expires"),
             _ => return None,
         };
-        let (title, path, when) = (title(service), &certificate.path, utc(certificate.expires));
+        let title = title(service);
+        let path = &certificate.path;
+        let when = utc(certificate.expires);
         let cause = format!("The {title} presents the chain from {path}, which {verb} at {when}.");
         let effect = "Clients refuse an expired certificate. Replace the files; the service needs no restart.";
         let finding = Finding::new(severity, cause, effect).run(

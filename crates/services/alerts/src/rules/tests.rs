@@ -7,14 +7,16 @@ use cairn_wire::mds::jobs::{JobInfo, JobKind, JobState};
 use cairn_wire::mds::{ClusterEvent, ClusterHealth, CsFlags, CsState, MdsCondition, MdsLag};
 
 fn event(view: &mut View, second: u64, code: &str, text: &str) {
-    let (wall_ns, severity) = (second * 1_000_000_000, cairn_wire::mds::Severity::Warning);
+    let wall_ns = second * 1_000_000_000;
+    let severity = cairn_wire::mds::Severity::Warning;
     assert!(crate::timeline::CODES.contains(&code), "the observer drops {code}, so no rule sees it");
     view.timeline.events.push(ClusterEvent { number: second, wall_ns, severity, code: code.into(), text: text.into() });
 }
 
 fn job(view: &mut View, state: JobState) {
     let id = view.jobs.len() as u64 + 1;
-    let (kind, subject) = (JobKind::Merge { layer: LayerId(5), may_freeze: id == 1 }, "vm1".to_owned());
+    let kind = JobKind::Merge { layer: LayerId(5), may_freeze: id == 1 };
+    let subject = "vm1".to_owned();
     view.jobs.push(JobInfo { id, kind, subject, state, owner: None, done: 0, total: 0, error: None, created_ns: 0 });
 }
 
@@ -35,7 +37,8 @@ fn replication(view: &mut View, state: &'static str, late_ns: Option<u64>) {
 }
 
 fn drive(view: &mut View, health: &'static str) {
-    let (host, name) = ("node1".into(), "bus/0".into());
+    let host = "node1".into();
+    let name = "bus/0".into();
     view.drives.push(cairn_hardware::health::Drive { host, name, health, ..Default::default() });
 }
 
@@ -380,7 +383,8 @@ fn an_alert_outlasts_what_hides_its_trouble_and_ends_in_a_healthy_cluster() {
     let mut healthy = view();
     figures(&mut healthy);
     for (index, (trouble, hide)) in WORSENINGS.iter().enumerate() {
-        let (alert, mut hidden) = (conditions(trouble).remove(0).into_alert(0, 0), healthy.clone());
+        let alert = conditions(trouble).remove(0).into_alert(0, 0);
+        let mut hidden = healthy.clone();
         hide(&mut hidden);
         assert!(evaluate(&hidden).iter().all(|it| it.id() != alert.id) && is_masked(&hidden, &alert), "case {index}");
     }

@@ -37,7 +37,8 @@ pub(super) fn agent(view: &View) -> Vec<Condition> {
         return Vec::new();
     }
     let has_nodes = !view.ha.nodes.is_empty();
-    let (unit, place) = (super::agent_unit(view, has_nodes), if has_nodes { "HA node" } else { "host" });
+    let unit = super::agent_unit(view, has_nodes);
+    let place = if has_nodes { "HA node" } else { "host" };
     let finding = Finding::new(
         Warning,
         format!("No agent is connected to run {}.", count(waiting, "waiting job")),

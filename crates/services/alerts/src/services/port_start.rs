@@ -27,7 +27,8 @@ impl PortStart {
 
     /// Call it once the gateway has its port, whose first portal is `address`. It runs until the client stops.
     pub async fn announce(self, address: SocketAddr) {
-        let (mut own_key, duty) = (None, super::registration_duty());
+        let mut own_key = None;
+        let duty = super::registration_duty();
         loop {
             match duty.step(self.round(address, &mut own_key)).await {
                 Ok(()) => {}
@@ -54,7 +55,8 @@ impl PortStart {
 
     /// Returns the key that would mark this gateway's port as forgotten.
     async fn replace_predecessor(&self, address: SocketAddr) -> Result<Option<String>, Error> {
-        let (host_id, ports) = (Some(self.host.to_string()), ports_of(&self.store, self.kind).await?);
+        let host_id = Some(self.host.to_string());
+        let ports = ports_of(&self.store, self.kind).await?;
         let is_own = |port: &&Known| port.service.address == address && port.host_id == host_id && port.service.is_up;
         let Some(own) = ports.iter().map(|port| &port.known).find(is_own) else { return Ok(None) };
         // A gateway that has taken over a watched port has replaced that one.

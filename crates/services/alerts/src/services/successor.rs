@@ -31,7 +31,8 @@ impl Successor<'_> {
 
     /// At most one, so that a second service that has died keeps its alert.
     pub fn predecessor<'k>(&self, known: &'k [Known]) -> Option<&'k Known> {
-        let (name, address) = (self.service.name(), self.service.address);
+        let name = self.service.name();
+        let address = self.service.address;
         let namesake = known.iter().find(|it| it.service.name() == name);
         if namesake.is_some_and(|it| self.is_on_same_host(it)) {
             return None;
@@ -72,7 +73,8 @@ mod tests {
     /// Reads `HOST_ID HOST ADDRESS STATE`. No host has an address of 192.0.2.0/24.
     fn known(line: &str) -> Known {
         let [id, host, address, state] = line.split(' ').collect::<Vec<_>>()[..] else { panic!("{line}") };
-        let (address, is_up) = (address.parse().unwrap(), state == "up");
+        let address = address.parse().unwrap();
+        let is_up = state == "up";
         let service = Service { kind: "s3".into(), host: host.into(), address, certificate: None, is_up };
         Known { key: line.into(), revision: 1, host_id: (id != "-").then(|| id.into()), service }
     }

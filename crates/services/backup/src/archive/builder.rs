@@ -89,7 +89,6 @@ impl State {
     }
 }
 
-/// See the module.
 pub(crate) struct Builder<'a> {
     /// Inodes and versions are changed only through [`Builder::apply`].
     pub catalogue: Catalogue<'a>,
@@ -122,7 +121,8 @@ impl<'a> Builder<'a> {
         let olds = self.catalogue.get_many(&keys).await?;
         for ((key, new), old) in keys.into_iter().zip(values).zip(olds).filter(|((_, new), old)| new != old) {
             if new.as_ref().is_some_and(|new| new.with_key(&key).size() > RowRef::SIZE_MAX) {
-                let (key, limit) = (key.escape_ascii(), RowRef::SIZE_MAX);
+                let key = key.escape_ascii();
+                let limit = RowRef::SIZE_MAX;
                 return Err(Error::refused(format!("the attributes of \"{key}\" have more than {limit} bytes")));
             }
             for (value, sign) in [(&old, -1_i64), (&new, 1)] {
@@ -153,7 +153,8 @@ impl<'a> Builder<'a> {
             }
             .ok_or_else(|| malformed(&key))?;
             let live = live.checked_add_signed(change).ok_or_else(|| malformed(&key))?;
-            let (mut counts, mut reference) = (Vec::new(), Vec::new());
+            let mut counts = Vec::new();
+            let mut reference = Vec::new();
             put_number(&mut counts, size);
             put_number(&mut counts, live);
             put_reference(&mut reference, bundle);

@@ -83,7 +83,6 @@ impl Cache {
     }
 }
 
-/// See the module.
 pub(crate) struct Catalogue<'a> {
     objects: &'a Objects,
     /// None while it has no rows.
@@ -105,7 +104,9 @@ fn width(page: &CataloguePage) -> usize {
 fn divide<'r, 'a>(rows: &'r [RowRef<'a>], page_size: usize) -> Vec<&'r [RowRef<'a>]> {
     let total = rows.iter().map(|row| row.size()).sum::<usize>();
     let share = if total <= page_size * 3 / 2 { total } else { total.div_ceil(total.div_ceil(page_size)) };
-    let (mut pages, mut start, mut size) = (Vec::new(), 0, 0);
+    let mut pages = Vec::new();
+    let mut start = 0;
+    let mut size = 0;
     for (index, row) in rows.iter().enumerate() {
         size += row.size();
         // With two rows in a page, each level has fewer pages than the one below.
@@ -184,10 +185,13 @@ impl<'a> Catalogue<'a> {
 
     /// The first rows from `from` on and below `to`, and the key below which they are complete.
     async fn scan(&self, from: &[u8], to: &[u8]) -> Result<(Chunk, Vec<u8>)> {
-        let (mut rows, mut damage, mut end) = (BTreeMap::<Vec<u8>, Value>::new(), Vec::new(), to.to_vec());
+        let mut rows = BTreeMap::<Vec<u8>, Value>::new();
+        let mut damage = Vec::new();
+        let mut end = to.to_vec();
         let mut branches = Vec::from_iter(self.root.map(Branch::root));
         while !branches.is_empty() {
-            let (pages, mut below) = (join_all(branches.iter().map(|branch| self.load(branch))).await, Vec::new());
+            let pages = join_all(branches.iter().map(|branch| self.load(branch))).await;
+            let mut below = Vec::new();
             for (branch, page) in branches.iter().zip(pages) {
                 match page {
                     Err(Error::Damaged(why)) => damage.push(why),

@@ -104,14 +104,14 @@ impl<'a> Tree<'a> {
         let top_file = (top.node.kind != InodeKind::Directory).then_some(top.inode);
         let mut tree = Self { catalogue, folders: vec![folder((0, Vec::new(), 0))], top_file, path: path.to_owned() };
         tree.folders.extend(top_file.is_none().then(|| folder((0, TOP.to_vec(), top.inode))));
-        let (mut seen, mut cursor) = (BTreeSet::from([top.inode]), Cursor::default());
+        let mut seen = BTreeSet::from([top.inode]);
+        let mut cursor = Cursor::default();
         while let Some(names) = cursor.next(&tree, reading, true).await? {
             for name in names {
-                match seen.insert(name.2) {
-                    true => tree.folders.push(folder(name)),
-                    false => {
-                        reading.pass_over(&format!("{}: a directory has two names", tree.path(name.0, &name.1)))?
-                    }
+                if seen.insert(name.2) {
+                    tree.folders.push(folder(name))
+                } else {
+                    reading.pass_over(&format!("{}: a directory has two names", tree.path(name.0, &name.1)))?
                 }
             }
             if tree.folders.len() > FOLDERS_MAX {
@@ -208,7 +208,9 @@ impl Cursor {
             let Some(next) = tree.folders.get(self.folder + 1) else { return Ok(None) };
             (self.folder, self.scan) = (self.folder + 1, Some(Scan::prefix(Entry::key(next.inode, b""))));
         };
-        let (index, folder, mut names) = (self.folder, &tree.folders[self.folder], Vec::new());
+        let index = self.folder;
+        let folder = &tree.folders[self.folder];
+        let mut names = Vec::new();
         let pass_over =
             |why: String| reading.pass_over(&format!("names in {}: {why}", tree.path(folder.parent, &folder.name)));
         damage.into_iter().try_for_each(pass_over)?;
@@ -240,7 +242,9 @@ impl<'a> Files<'a> {
 
 impl Batches for Files<'_> {
     async fn next(&mut self, reading: &Reading<'_>) -> Result<Option<Vec<Item>>> {
-        let (mut items, mut size, mut is_end) = (BTreeMap::<u64, Item>::new(), 0, false);
+        let mut items = BTreeMap::<u64, Item>::new();
+        let mut size = 0;
+        let mut is_end = false;
         while size < BATCH_SIZE_MAX && !is_end {
             let mut names = Vec::from_iter(self.top.take().map(|inode| (0, TOP.to_vec(), inode)));
             while names.len() < LOOKUPS_MAX && !is_end {

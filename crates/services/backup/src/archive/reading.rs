@@ -116,7 +116,6 @@ pub(crate) struct Checkpoint {
     pub parents: Vec<(usize, u64)>,
 }
 
-/// See the module.
 pub(crate) struct Reading<'a> {
     objects: &'a Objects,
     journal: &'a dyn Journal,
@@ -208,7 +207,8 @@ impl<'a> Reading<'a> {
 
     /// All that was lost, if anything.
     pub fn losses(&self) -> Option<Losses> {
-        let (checkpoint, unlisted) = (self.checkpoint.borrow(), self.unlisted.borrow());
+        let checkpoint = self.checkpoint.borrow();
+        let unlisted = self.unlisted.borrow();
         let is_counted = checkpoint.result.is_some() && checkpoint.losses.count > 0;
         let all = checkpoint.losses.clone();
         Some(if is_counted { all } else { all.join(&unlisted.0) }).filter(|all| all.count > 0)
@@ -243,7 +243,8 @@ impl<'a> Reading<'a> {
 
     /// Gives all items to `destination`, from the checkpoint on.
     pub async fn copy(&self, batches: &mut impl Batches, destination: &impl Destination) -> Result<()> {
-        let (mut batch, mut digest) = (0, 0);
+        let mut batch = 0;
+        let mut digest = 0;
         while let Some(mut items) = batches.next(self).await? {
             items.sort_by_key(order_of);
             (batch, digest) = (batch + 1, items.iter().fold(digest, digest_of));
@@ -280,8 +281,10 @@ impl<'a> Reading<'a> {
                     stream::iter(copies).buffer_unordered(GROUPS_MAX).try_collect().await?
                 }
             };
-            let (at, sizes) = (self.position(), done.iter().copied().flatten().map(|item| item.value.content.size()));
-            let (items, bytes) = (at.items + sizes.clone().count(), sizes.fold(at.bytes, u64::saturating_add));
+            let at = self.position();
+            let sizes = done.iter().copied().flatten().map(|item| item.value.content.size());
+            let items = at.items + sizes.clone().count();
+            let bytes = sizes.fold(at.bytes, u64::saturating_add);
             self.move_to(Position { items, offset: 0, bytes, ..at });
             if self.journal.is_due() {
                 self.save().await?;
@@ -300,7 +303,8 @@ impl<'a> Reading<'a> {
     ) -> Result<&'g [Item]> {
         let copy = async {
             if let Content::Indexed { root, size } = group[0].value.content {
-                let (root, name) = (self.objects.root(root).await?, batches.describe(&group[0]));
+                let root = self.objects.root(root).await?;
+                let name = batches.describe(&group[0]);
                 let start = if is_alone { self.position().offset } else { 0 };
                 let feed = Feed { reading: self, root, name, is_alone, size, start };
                 return destination.write_large(&group[0], &feed).await;
@@ -308,7 +312,8 @@ impl<'a> Reading<'a> {
             let Some(object) = bundle_of(&group[0]) else {
                 return destination.write_small(&Vec::from_iter(group.iter().map(|item| (item, &b""[..])))).await;
             };
-            let (bundle, mut items) = (self.objects.bundle(object).await?, Vec::new());
+            let bundle = self.objects.bundle(object).await?;
+            let mut items = Vec::new();
             for item in group {
                 let content = bundle.content(order_of(item).2, item.value.content.size() as u32);
                 items.push((item, content.ok_or_else(|| self.objects.misfit(object))?));

@@ -105,7 +105,8 @@ impl Pending {
 
     fn decode((position, value): Row) -> Result<Queued> {
         let mut reader = Reader(&value.bytes);
-        let (size, mut field) = (reader.number(), || reader.bytes().map(<[u8]>::to_vec));
+        let size = reader.number();
+        let mut field = || reader.bytes().map(<[u8]>::to_vec);
         let (Some(size), Some(key), Some(bytes), Some(hint)) = (size, field(), field(), field()) else {
             return Err(malformed(&position));
         };
@@ -115,7 +116,9 @@ impl Pending {
 
 /// Divides items into those of one bundle each. What has the size of a bundle is a group by itself.
 fn divide<T>(items: &[T], size_of: impl Fn(&T) -> u64) -> Vec<&[T]> {
-    let (mut groups, mut start, mut size) = (Vec::new(), 0, 0_u64);
+    let mut groups = Vec::new();
+    let mut start = 0;
+    let mut size = 0_u64;
     for (index, item) in items.iter().enumerate() {
         size = size.saturating_add(size_of(item));
         let is_last = items.get(index + 1).is_none_or(|next| size_of(next) >= Bundle::SIZE);
@@ -129,7 +132,8 @@ fn divide<T>(items: &[T], size_of: impl Fn(&T) -> u64) -> Vec<&[T]> {
 
 /// Sends all that is queued, and completes the catalogue.
 pub(crate) async fn finish(builder: &mut Builder<'_>, source: &impl Source) -> Result<()> {
-    let (mut scan, mut total) = (Scan::prefix(vec![PENDING]), builder.state.done);
+    let mut scan = Scan::prefix(vec![PENDING]);
+    let mut total = builder.state.done;
     while let Some(rows) = scan.rows(&builder.catalogue).await? {
         total = rows.iter().filter_map(|(_, value)| Reader(&value.bytes).number()).fold(total, u64::saturating_add);
     }
@@ -220,7 +224,8 @@ async fn read_exactly<S: Source>(source: &S, reader: &S::Reader, range: Range<u6
 
 /// Returns the rows. Those with bytes point to the new bundle.
 async fn send_bundle(uploader: &Uploader, members: Vec<(Row, Vec<u8>)>) -> Result<Vec<Row>> {
-    let (mut content, mut offsets) = (Bundle::default(), Vec::new());
+    let mut content = Bundle::default();
+    let mut offsets = Vec::new();
     let mut rows = Vec::from_iter(members.iter().map(|(row, _)| row.clone()));
     for (index, ((key, _), bytes)) in members.iter().enumerate().filter(|(_, (_, bytes))| !bytes.is_empty()) {
         offsets.push((index, content.push(key, bytes), bytes.len() as u32));
@@ -251,7 +256,8 @@ async fn send_large<S: Source>(
     if base.size() == size && changed.as_ref().is_some_and(Vec::is_empty) {
         return Ok((key, Value { bytes, content: base }));
     }
-    let (row, has_base) = (hex::encode(&key), base_root.is_some());
+    let row = hex::encode(&key);
+    let has_base = base_root.is_some();
     let partial = builder.as_ref().and_then(|builder| builder.state.partial.clone());
     let partial = partial.filter(|it| it.row == row && it.has_base == has_base);
     let (root, start) = partial.map_or((base_root, 0), |it| (Some(it.root), it.offset));
@@ -283,7 +289,8 @@ fn extents_to_send<'a, S: Source>(
 ) -> LocalBoxStream<'a, Result<Vec<Extent>>> {
     let floor = |byte: u64| byte / BLOCK_SIZE_U64 * BLOCK_SIZE_U64;
     let (base_size, mut known) = base.unwrap_or_default();
-    let (shared, base_end) = (floor(base_size.min(size)), base_size.next_multiple_of(BLOCK_SIZE_U64));
+    let shared = floor(base_size.min(size));
+    let base_end = base_size.next_multiple_of(BLOCK_SIZE_U64);
     known.retain(|extent| extent.offset < shared);
     known.iter_mut().for_each(|extent| extent.len = extent.len.min(shared - extent.offset));
     known.push(Extent { offset: shared, len: base_end - shared, data: true });

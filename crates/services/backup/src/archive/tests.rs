@@ -21,7 +21,8 @@ use model::{Input, MIB, Notes, Output, ROOT, Target, draft, file, noise, with_ta
 use std::collections::BTreeMap;
 
 async fn all_rows(catalogue: &Catalogue<'_>, prefix: &[u8]) -> Result<BTreeMap<Vec<u8>, Value>> {
-    let (mut scan, mut all) = (Scan::prefix(prefix.to_vec()), BTreeMap::new());
+    let mut scan = Scan::prefix(prefix.to_vec());
+    let mut all = BTreeMap::new();
     while let Some(rows) = scan.rows(catalogue).await? {
         all.extend(rows);
     }
@@ -45,7 +46,8 @@ async fn check(target: &Target, backup: &Manifest) -> Result<()> {
 #[test]
 fn the_parents_of_a_result_get_their_former_permissions_as_far_as_it_keeps_its_path() {
     with_target(async |target| {
-        let (outer, inner) = (Permissions { mode: 0o700, uid: 0, gid: 5 }, Permissions { mode: 0o640, uid: 1, gid: 2 });
+        let outer = Permissions { mode: 0o700, uid: 0, gid: 5 };
+        let inner = Permissions { mode: 0o640, uid: 1, gid: 2 };
         let header = DirectoryHeader { inode: ROOT, parents: vec![outer], ..DirectoryHeader::default() };
         let mut input = Input::with_header(&header);
         input.rows.push((numbered(INODES, ROOT), Some(Value::plain(node(InodeKind::Directory).encode()))));
@@ -73,8 +75,10 @@ fn the_parents_of_a_result_get_their_former_permissions_as_far_as_it_keeps_its_p
 fn a_catalogue_agrees_with_a_map_and_a_flush_rewrites_only_the_pages_that_have_changed() {
     with_target(async |target| {
         let uploader = Uploader::new(target.objects(&draft(SourceKind::Directory, 1)).await, 1_000_000_000, 0);
-        let (mut catalogue, mut model) = (Catalogue::new(&uploader.objects, None), BTreeMap::new());
-        let (mut rng, mut root) = (Rng::new(7), None);
+        let mut catalogue = Catalogue::new(&uploader.objects, None);
+        let mut model = BTreeMap::new();
+        let mut rng = Rng::new(7);
+        let mut root = None;
         catalogue.page_size = 400;
         for step in 0..9_u8 {
             for _ in 0..150 {
@@ -89,8 +93,8 @@ fn a_catalogue_agrees_with_a_map_and_a_flush_rewrites_only_the_pages_that_have_c
             assert_eq!(all_rows(&catalogue, &[INODES]).await.unwrap(), model, "before flush {step}");
             root = catalogue.flush(&uploader).await.unwrap();
             catalogue.tidy().await;
-            let (stored, keys) =
-                (Catalogue::new(&uploader.objects, root), (0..400).rev().map(|it| numbered(INODES, it)));
+            let stored = Catalogue::new(&uploader.objects, root);
+            let keys = (0..400).rev().map(|it| numbered(INODES, it));
             assert_eq!(all_rows(&stored, &[INODES]).await.unwrap(), model, "after flush {step}");
             let keys = Vec::from_iter(keys);
             let expected = Vec::from_iter(keys.iter().map(|key| model.get(key).cloned()));
@@ -153,7 +157,8 @@ fn a_later_backup_reads_only_what_has_changed_and_sends_the_rest_of_a_bundle_tha
 #[test]
 fn a_large_file_sends_only_its_changed_blocks_and_keeps_nothing_of_a_tail_that_was_truncated() {
     with_target(async |target| {
-        let (mut content, mut base) = (noise(1, 2 * MIB + 100), None);
+        let mut content = noise(1, 2 * MIB + 100);
+        let mut base = None;
         let block = Extent { offset: 8192, len: 4096, data: true };
         for (second, size, read) in [(1, 2 * MIB + 100, 2 * MIB + 100), (2, MIB + 10, 4106), (3, 2 * MIB, MIB + 4096)] {
             content.resize(size, 0);
@@ -172,13 +177,16 @@ fn a_large_file_sends_only_its_changed_blocks_and_keeps_nothing_of_a_tail_that_w
 fn the_deletion_of_a_backup_frees_what_only_it_needs_and_harms_no_other() {
     for doomed in 0..2 {
         with_target(async |target| {
-            let (mut one, mut other) = (many_files(60), Input::default());
+            let mut one = many_files(60);
+            let mut other = Input::default();
             one.add(ROOT, b"kept", 200, file(noise(1, MIB)));
             one.add(ROOT, b"large", 201, file(noise(2, MIB)));
             other.add(ROOT, b"large", 201, file(noise(3, MIB)));
             let first = target.save(1, None, &one).await;
             let backups = [first.clone(), target.save(2, Some(&first), &other).await];
-            let (kept, mut marks, before) = (&backups[1 - doomed], Marks::default(), target.size());
+            let kept = &backups[1 - doomed];
+            let mut marks = Marks::default();
+            let before = target.size();
             marks.add(&target.objects(kept).await, kept).await.unwrap();
             for backup in &backups {
                 prune::sweep(&target.repository, &backup.id, &marks).await.unwrap();
@@ -193,18 +201,21 @@ fn the_deletion_of_a_backup_frees_what_only_it_needs_and_harms_no_other() {
 #[test]
 fn a_backup_and_a_restore_go_on_from_their_last_checkpoint_within_a_large_file() {
     with_target(async |target| {
-        let (mut input, mut sparse) = (Input::directory(), file(Vec::new()));
+        let mut input = Input::directory();
+        let mut sparse = file(Vec::new());
         sparse.runs = Vec::from_iter((0..4).map(|index| (index * 5 * MIB as u64, noise(index, 4096))));
         sparse.size = 20 * MIB as u64;
         let expected = sparse.bytes(0..sparse.size);
         input.add(ROOT, b"sparse", 100, sparse);
         input.add(ROOT, b"small", 101, file(b"small".to_vec()));
-        let (draft, notes) = (draft(SourceKind::Directory, 1), Notes::failing_after(2));
+        let draft = draft(SourceKind::Directory, 1);
+        let notes = Notes::failing_after(2);
         assert!(target.build(draft.clone(), None, &input, &notes).await.is_err());
         input.read.set(0);
         let backup = target.build(draft, None, &input, &notes).await.unwrap();
         assert_eq!(input.read.get(), 3 * 4096 + 5);
-        let (output, notes) = (Output::default(), Notes::failing_after(2));
+        let output = Output::default();
+        let notes = Notes::failing_after(2);
         assert!(target.restore_to(&backup, &output, &notes, false).await.is_err());
         assert_eq!(output.written.replace(0), 5 + 2 * 4096);
         target.restore_to(&backup, &output, &notes, false).await.unwrap();
@@ -216,7 +227,9 @@ fn a_backup_and_a_restore_go_on_from_their_last_checkpoint_within_a_large_file()
 #[test]
 fn what_an_attempt_sent_after_its_last_checkpoint_is_removed() {
     with_target(async |target| {
-        let (input, draft, notes) = (many_files(10), draft(SourceKind::Directory, 1), Notes::failing_after(1));
+        let input = many_files(10);
+        let draft = draft(SourceKind::Directory, 1);
+        let notes = Notes::failing_after(1);
         assert!(target.build(draft.clone(), None, &input, &notes).await.is_err());
         let backup = target.build(draft, None, &input, &notes).await.unwrap();
         assert!(target.size() > 400_000);
@@ -259,7 +272,8 @@ fn damage_to_any_object_is_noticed_and_a_salvage_returns_nothing_wrong() {
         let mut input = Input::directory();
         (100..130).for_each(|inode| input.add(ROOT, format!("f{inode}").as_bytes(), inode, file(noise(inode, 99))));
         input.add(ROOT, b"large", 200, file(noise(1, MIB + 1)));
-        let (backup, mut salvaged) = (target.save(1, None, &input).await, 0);
+        let backup = target.save(1, None, &input).await;
+        let mut salvaged = 0;
         let whole = target.restore(&backup, false).await.unwrap().0;
         for path in target.files() {
             let bytes = std::fs::read(&path).unwrap();

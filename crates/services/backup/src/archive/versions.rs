@@ -128,7 +128,8 @@ impl Batches for Versions<'_> {
     async fn next(&mut self, reading: &Reading<'_>) -> Result<Option<Vec<Item>>> {
         self.note_left_out(reading).await?;
         let may_be_outdated = self.is_partial && self.is_current_only;
-        let (mut items, mut size) = (Vec::new(), 0);
+        let mut items = Vec::new();
+        let mut size = 0;
         while size < BATCH_SIZE_MAX
             && let Some(chunk) = self.scan.next(self.catalogue).await?
         {

@@ -49,7 +49,8 @@ impl StorageAttributes {
 
     /// The attributes as the metadata servers take them.
     pub(crate) fn pairs(self) -> Vec<(String, String)> {
-        let (domain, tier) = (("failure-domain", self.domain.to_string()), ("tier", self.tier.to_string()));
+        let domain = ("failure-domain", self.domain.to_string());
+        let tier = ("tier", self.tier.to_string());
         let all = [self.scheme(), domain, tier, ("chunk-size", (1_u64 << self.chunk_shift).to_string())];
         Vec::from(all.map(|(name, value)| (name.to_owned(), value)))
     }

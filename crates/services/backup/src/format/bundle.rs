@@ -2,7 +2,6 @@
 
 use super::codec::{Reader, put_bytes};
 
-/// See the module.
 #[derive(Debug, Default)]
 pub struct Bundle(pub Vec<u8>);
 
@@ -22,7 +21,8 @@ impl Bundle {
     pub fn records(&self) -> impl Iterator<Item = (&[u8], u32, &[u8])> {
         let mut reader = Reader(&self.0);
         std::iter::from_fn(move || {
-            let (key, content) = (reader.bytes()?, reader.bytes()?);
+            let key = reader.bytes()?;
+            let content = reader.bytes()?;
             Some((key, (self.0.len() - reader.0.len() - content.len()) as u32, content))
         })
     }

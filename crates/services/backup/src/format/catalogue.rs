@@ -10,7 +10,6 @@ const ROW_OVERHEAD: usize = 32;
 
 /// The objects that belong to a row.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[expect(missing_docs, reason = "each variant describes its fields")]
 pub enum Content {
     /// None.
     #[default]
@@ -65,7 +64,6 @@ pub struct RowRef<'a> {
     pub key: &'a [u8],
     /// What that table stores.
     pub bytes: &'a [u8],
-    /// Its objects.
     pub content: Content,
 }
 
@@ -130,7 +128,9 @@ impl CataloguePage {
     /// The inverse of [`CataloguePage::encode`].
     pub fn decode(mut bytes: Vec<u8>) -> Option<Self> {
         let (level, rest) = bytes.split_first().filter(|_| bytes.len() <= Self::SIZE_MAX)?;
-        let (mut reader, mut starts, mut previous) = (Reader(rest), Vec::new(), None);
+        let mut reader = Reader(rest);
+        let mut starts = Vec::new();
+        let mut previous = None;
         while !reader.0.is_empty() {
             starts.push((bytes.len() - reader.0.len()) as u32);
             let row = RowRef::decode(&mut reader)?;
@@ -200,8 +200,10 @@ mod tests {
 
     #[test]
     fn a_page_that_is_empty_unsorted_truncated_or_of_the_wrong_level_is_refused() {
-        let (a, b) = (row("a", Content::Indexed { root: OBJECT, size: 9 }), row("b", Content::Empty));
-        let (branch, huge) = (row("c", Content::Page(OBJECT)), Content::Indexed { root: OBJECT, size: u64::MAX });
+        let a = row("a", Content::Indexed { root: OBJECT, size: 9 });
+        let b = row("b", Content::Empty);
+        let branch = row("c", Content::Page(OBJECT));
+        let huge = Content::Indexed { root: OBJECT, size: u64::MAX };
         let is_read = |level, rows: &[RowRef<'_>]| CataloguePage::decode(CataloguePage::encode(level, rows)).is_some();
         assert!(is_read(0, &[a, b]) && is_read(1, &[branch]));
         assert!(!is_read(0, &[]) && !is_read(0, &[b, a]) && !is_read(0, &[a, a]) && !is_read(0, &[row("a", huge)]));

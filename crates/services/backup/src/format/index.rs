@@ -83,7 +83,8 @@ impl Page {
     pub fn decode(number: u64, bytes: &[u8]) -> Option<Self> {
         let mut page = Self::default();
         for [segment, time_ns, object, checksum, maps @ ..] in entries::<PAGE_ENTRY_WORDS>(bytes)? {
-            let (stored, live) = (Blocks(*maps.first_chunk()?), Blocks(*maps.last_chunk()?));
+            let stored = Blocks(*maps.first_chunk()?);
+            let live = Blocks(*maps.last_chunk()?);
             let parts = page.0.entry(segment).or_default();
             let is_sound = segment / SEGMENTS_PER_PAGE == number
                 && parts.len() < PARTS_MAX
@@ -144,11 +145,14 @@ mod tests {
     /// Changes one segment at random, and compares each block with a model that holds the step which wrote it.
     #[test]
     fn a_segment_keeps_its_content_in_few_parts_that_are_never_nearly_dead() {
-        let (mut model, mut objects, mut parts) = ([None; 256], Vec::new(), Vec::<Part>::new());
+        let mut model = [None; 256];
+        let mut objects = Vec::new();
+        let mut parts = Vec::<Part>::new();
         for step in 0..2000_u64 {
             let [start, len, kind, ..] = cairn_stdx::checksum::crc64(&step.to_le_bytes()).to_le_bytes();
             let range = usize::from(start)..256.min(usize::from(start) + 1 + usize::from(len >> (kind % 8)));
-            let (mut change, is_zero) = (Change::default(), kind > 230);
+            let mut change = Change::default();
+            let is_zero = kind > 230;
             if is_zero { &mut change.zeroed } else { &mut change.written }.insert(range.clone());
             model[range].fill((!is_zero).then_some(step));
             let send = change.apply(&mut parts);

@@ -108,8 +108,10 @@ impl<'a> Entry<'a> {
 
     /// Reads a row. A name that could lead out of its directory is refused.
     pub fn decode(key: &'a [u8], bytes: &[u8]) -> Option<Self> {
-        let (name, mut reader) = (key.get(1 + size_of::<u64>()..)?, Reader(bytes));
-        let ([kind], inode) = (reader.array::<1>()?, reader.number()?);
+        let name = key.get(1 + size_of::<u64>()..)?;
+        let mut reader = Reader(bytes);
+        let [kind] = reader.array::<1>()?;
+        let inode = reader.number()?;
         let is_name = name.len() <= NAME_MAX
             && !matches!(name, b"" | b"." | b"..")
             && !name.iter().any(|byte| matches!(*byte, b'/' | 0));
@@ -119,7 +121,6 @@ impl<'a> Entry<'a> {
 
 /// An inode. Its size is that of the content of its row.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[expect(missing_docs, reason = "the fields without a comment are those of stat(2)")]
 pub struct Node {
     pub kind: InodeKind,
     pub mode: u32,
@@ -205,16 +206,19 @@ pub fn version_key(key: &str, sequence: u64) -> Vec<u8> {
 /// The inverse of [`version_key`].
 pub(crate) fn object_of(position: &[u8]) -> Option<(String, u64)> {
     let (name, sequence) = position.split_last_chunk::<8>()?;
-    let (escaped, mut is_after_zero) = (name.get(1..name.len().checked_sub(2)?)?, false);
+    let escaped = name.get(1..name.len().checked_sub(2)?)?;
+    let mut is_after_zero = false;
     let bytes = escaped.iter().copied().filter(|byte| !std::mem::replace(&mut is_after_zero, *byte == 0));
-    let (key, sequence) = (String::from_utf8(bytes.collect()).ok()?, !u64::from_be_bytes(*sequence));
+    let key = String::from_utf8(bytes.collect()).ok()?;
+    let sequence = !u64::from_be_bytes(*sequence);
     let is_sound = (1..=OBJECT_KEY_MAX).contains(&key.len()) && version_key(&key, sequence) == position;
     is_sound.then_some((key, sequence))
 }
 
 /// Reads the row of a version whose content has `size` bytes. Returns the key of its object too.
 pub fn version_of(position: &[u8], bytes: &[u8], size: u64) -> Option<(String, Version)> {
-    let ((key, sequence), version) = (object_of(position)?, Version::decode(bytes)?);
+    let (key, sequence) = object_of(position)?;
+    let version = Version::decode(bytes)?;
     (sequence != 0 && version.object.sequence == sequence && version.portable_size() == size).then_some((key, version))
 }
 
@@ -224,7 +228,8 @@ pub(crate) mod tests {
 
     pub fn node(kind: InodeKind) -> Node {
         let target = if kind == InodeKind::Symlink { b"/etc".to_vec() } else { Vec::new() };
-        let (key, xattrs) = (None, Vec::new());
+        let key = None;
+        let xattrs = Vec::new();
         Node {
             kind,
             mode: 0o640,

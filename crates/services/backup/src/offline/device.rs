@@ -57,7 +57,8 @@ pub struct BackupDevice(Rc<Shared>);
 impl BackupDevice {
     /// The device with the content of this backup.
     pub fn new(backup: OpenBackup) -> Self {
-        let (pages, segments) = (Cache::new(PAGES_MAX), Cache::new(SEGMENTS_MAX));
+        let pages = Cache::new(PAGES_MAX);
+        let segments = Cache::new(SEGMENTS_MAX);
         Self(Rc::new(Shared { backup, pages, segments, requests: Semaphore::new(REQUESTS_MAX) }))
     }
 }
@@ -111,11 +112,13 @@ impl Shared {
     /// Answers by whole segments, and up to the end of the first page.
     async fn extents(&self, wanted: Range<u64>) -> Result<BlockReply> {
         let number = wanted.start / PAGE_SPAN;
-        let (page, end) = (self.page(number).await?, wanted.end.min((number + 1) * PAGE_SPAN));
+        let page = self.page(number).await?;
+        let end = wanted.end.min((number + 1) * PAGE_SPAN);
         let mut extents = Vec::<Extent>::new();
         for segment in wanted.start / SEGMENT_SIZE..end.div_ceil(SEGMENT_SIZE) {
             let range = overlap(&(segment * SEGMENT_SIZE..(segment + 1) * SEGMENT_SIZE), &wanted);
-            let (len, data) = (range.end - range.start, page.0.contains_key(&segment));
+            let len = range.end - range.start;
+            let data = page.0.contains_key(&segment);
             match extents.last_mut().filter(|last| last.data == data) {
                 Some(last) => last.len += len,
                 None => extents.push(Extent { offset: range.start, len, data }),

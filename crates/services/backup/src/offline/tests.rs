@@ -13,9 +13,10 @@ const OBJECT: &str = "objects/6b059508d85977444e715ecfee54ac36/4/20261229T034950
 fn copy(from: &Path, to: &Path) {
     std::fs::create_dir_all(to).unwrap();
     for entry in from.read_dir().unwrap().map(Result::unwrap) {
-        match entry.path().is_dir() {
-            true => copy(&entry.path(), &to.join(entry.file_name())),
-            false => drop(std::fs::copy(entry.path(), to.join(entry.file_name())).unwrap()),
+        if entry.path().is_dir() {
+            copy(&entry.path(), &to.join(entry.file_name()))
+        } else {
+            drop(std::fs::copy(entry.path(), to.join(entry.file_name())).unwrap())
         }
     }
 }
@@ -68,7 +69,8 @@ fn a_backup_is_extracted_and_served_without_a_cluster() {
 #[test]
 fn a_missing_object_is_noticed_and_a_salvage_lists_exactly_its_blocks() {
     with_fixture(async |dir, target| {
-        let (backup, storage) = (open(&target).await, Repository::new(&target).unwrap().storage);
+        let backup = open(&target).await;
+        let storage = Repository::new(&target).unwrap().storage;
         presence::check(&storage, &backup.objects, &backup.manifest).await.unwrap();
         std::fs::remove_file(dir.join(OBJECT)).unwrap();
         let noticed = presence::check(&storage, &backup.objects, &backup.manifest).await;
@@ -76,7 +78,8 @@ fn a_missing_object_is_noticed_and_a_salvage_lists_exactly_its_blocks() {
         assert!(extract(&backup, dir, false).await.is_err() && !dir.join("image").exists());
         let (image, holes) = extract(&backup, dir, true).await.unwrap();
         assert_eq!((holes.ranges.len(), holes.size), (1, 8192));
-        let (hole, mut expected) = (holes.ranges[0].clone(), content());
+        let hole = holes.ranges[0].clone();
+        let mut expected = content();
         expected[hole.start as usize..hole.end as usize].fill(0);
         assert!(image == expected && image != content());
         let device = BackupDevice::new(backup);
@@ -90,7 +93,8 @@ fn a_missing_object_is_noticed_and_a_salvage_lists_exactly_its_blocks() {
 fn an_encrypted_backup_opens_with_any_wrapping_that_fits_the_secret() {
     with_fixture(async |dir, target| {
         let secret = |text: &str| Some(SecretSource::Command(format!("printf '{text}'")));
-        let (right, wrong) = ("a secret of thirty-two bytes or more", "another secret of thirty-two bytes");
+        let right = "a secret of thirty-two bytes or more";
+        let wrong = "another secret of thirty-two bytes";
         let open = async |secret, export| {
             OpenBackup::open(&target, "secret", &Filter::default(), &KeyMaterial { secret, export }).await
         };

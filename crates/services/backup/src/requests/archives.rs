@@ -115,11 +115,13 @@ impl Order<'_> {
 
     /// Takes the snapshot of a directory, and queues the backup.
     pub async fn submit_archive(&self, local: &Local, subject: &Subject) -> Result<Vec<Job>> {
-        let (key, Subject { series, name, .. }) = (self.key_for(local, subject).await?, subject);
+        let key = self.key_for(local, subject).await?;
+        let Subject { series, name, .. } = subject;
         let (origin, taken) = match name.strip_prefix(BUCKET_PREFIX) {
             Some(bucket) => (Origin::Bucket { id: series.volume, name: bucket.to_owned() }, None),
             None => {
-                let (inode, label) = (series.volume, save::snapshot_name(&self.target.name));
+                let inode = series.volume;
+                let label = save::snapshot_name(&self.target.name);
                 directory_snapshots::await_index(local).await?;
                 let taken = match local.cluster.snapshot_directory(InodeId(inode), name.as_bytes(), &label).await {
                     Ok(taken) => taken,
@@ -145,7 +147,8 @@ impl NewRestore {
     pub(super) fn check_parts(&self, chosen: &[Manifest]) -> Result<()> {
         let has = |kind: SourceKind| chosen.iter().any(|it| it.id.series.kind == kind);
         let is_one = |kind: SourceKind| !self.all && chosen.len() == 1 && has(kind);
-        let (has_path, has_objects) = (self.path.is_some() || self.path_hex.is_some(), self.selects_objects());
+        let has_path = self.path.is_some() || self.path_hex.is_some();
+        let has_objects = self.selects_objects();
         let overrides = self.overriding(VolumeSettings::default());
         restore::placement(&overrides)?;
         let problem = match () {
@@ -184,7 +187,8 @@ impl NewRestore {
             Some(to) => to.as_bytes().to_vec(),
             None => [manifest.name.as_bytes(), &within[..]].join(&b'/'),
         };
-        let (to, suffix) = (names_within(&to)?.join(&b'/'), self.suffix.as_deref().unwrap_or_default());
+        let to = names_within(&to)?.join(&b'/');
+        let suffix = self.suffix.as_deref().unwrap_or_default();
         Ok((within, [&b"/"[..], &to[..], suffix.as_bytes()].concat()))
     }
 
@@ -204,7 +208,9 @@ impl NewRestore {
     /// The task that restores a directory or a bucket. It fails with [`Error::Exists`] if the destination is taken.
     pub(super) async fn archive_task(&self, local: &Local, manifest: &Manifest) -> Result<Task> {
         crate::require_level(local, FEATURE).await?;
-        let (backup, overwrite, salvage) = (manifest.id.clone(), self.overwrite, self.salvage);
+        let backup = manifest.id.clone();
+        let overwrite = self.overwrite;
+        let salvage = self.salvage;
         if manifest.id.series.kind == SourceKind::Directory {
             let (within, to) = self.paths(manifest)?;
             let overrides = self.overriding(VolumeSettings::default());
@@ -212,7 +218,8 @@ impl NewRestore {
             task.check(local, task.within.is_empty()).await?;
             return Ok(Task::RestoreDirectory(task));
         }
-        let (name, view) = (self.bucket_name(manifest), buckets(local).refresh().await?);
+        let name = self.bucket_name(manifest);
+        let view = buckets(local).refresh().await?;
         check_bucket_name(&name).map_err(|rule| Error::Invalid(format!("{name:?}: {rule}")))?;
         let place = match view.bucket(&name).await? {
             Some(bucket) if self.selects_objects() => restore_bucket::Place::Existing { id: bucket.id },
@@ -229,7 +236,8 @@ impl NewRestore {
                 restore_bucket::Place::New { owner: owner.ok_or_else(missing)? }
             }
         };
-        let (object, version) = (self.key.clone(), self.version_id.clone());
+        let object = self.key.clone();
+        let version = self.version_id.clone();
         let selection = Selection { object, version, prefix: self.prefix.clone().unwrap_or_default() };
         Ok(Task::RestoreBucket(restore_bucket::Restore { backup, name, place, selection, overwrite, salvage }))
     }
@@ -248,7 +256,8 @@ mod tests {
 
     #[test]
     fn a_destination_is_the_former_place_unless_another_is_given_and_never_above_the_root() {
-        let (data, text) = (manifest(SourceKind::Directory, "/data"), |text: &str| Some(text.to_owned()));
+        let data = manifest(SourceKind::Directory, "/data");
+        let text = |text: &str| Some(text.to_owned());
         let to = |new: NewRestore| new.destination(&data).ok();
         assert_eq!(to(NewRestore::default()), text("/data"));
         assert_eq!(

@@ -24,7 +24,6 @@ use tokio::time::Instant;
 /// How long a request reads catalogues to learn their sizes. The jobs measure the rest.
 const MEASURING_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// See the module.
 pub(super) struct RestorePlan<'a> {
     local: &'a Local,
     target: &'a str,

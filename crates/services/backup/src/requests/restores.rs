@@ -87,11 +87,12 @@ impl NewRestore {
     }
 
     async fn choose(&self, local: &Local, target: &str, names: &LaterNames) -> Result<Everything> {
-        let (repository, wanted) =
-            (targets::open(&crate::store(local), target).await?, (&self.backups[..], &self.tags[..]));
-        let all = match self.all {
-            true => repository.read(repository.ids(None).await?).await?,
-            false => catalog::candidates(&repository, wanted).await?,
+        let repository = targets::open(&crate::store(local), target).await?;
+        let wanted = (&self.backups[..], &self.tags[..]);
+        let all = if self.all {
+            repository.read(repository.ids(None).await?).await?
+        } else {
+            catalog::candidates(&repository, wanted).await?
         };
         let (mut all, later) = Filter { cluster: self.cluster.clone(), before_ns: self.before_ns }.split(all)?;
         names.apply(&mut all);
@@ -160,7 +161,8 @@ impl NewRestore {
     }
 
     pub(super) fn task(&self, manifest: &Manifest) -> restore::Restore {
-        let (backup, settings) = (manifest.id.clone(), self.overriding(manifest.settings.clone()));
+        let backup = manifest.id.clone();
+        let settings = self.overriding(manifest.settings.clone());
         restore::Restore { backup, settings, salvage: self.salvage, suffix: self.suffix.clone() }
     }
 }

@@ -25,7 +25,8 @@ pub(super) struct Directory {
 
 impl Directory {
     fn failed(&self, action: &str, key: &str, error: &io::Error) -> Error {
-        let (root, host) = (self.root.display(), host_name());
+        let root = self.root.display();
+        let host = host_name();
         let advice = match error.kind() {
             ErrorKind::ReadOnlyFilesystem => {
                 format!(

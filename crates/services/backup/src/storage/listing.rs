@@ -19,8 +19,11 @@ impl BucketPage {
     pub fn parse(text: &str) -> Result<Self, String> {
         const DEPTH_MAX: usize = 8;
         let text = text.trim_start_matches('\u{feff}');
-        let (mut reader, mut page, mut is_truncated) = (quick_xml::Reader::from_str(text), Self::default(), false);
-        let (mut path, mut start) = (Vec::<String>::new(), 0);
+        let mut reader = quick_xml::Reader::from_str(text);
+        let mut page = Self::default();
+        let mut is_truncated = false;
+        let mut path = Vec::<String>::new();
+        let mut start = 0;
         loop {
             let before = reader.buffer_position() as usize;
             let content = || {

@@ -74,9 +74,11 @@ impl Storage {
         &self,
         call: impl Fn(&dyn Backend) -> Result<T> + Send + Sync + 'static,
     ) -> Result<T> {
-        let (call, mut pauses) = (Arc::new(call), PAUSES.into_iter());
+        let call = Arc::new(call);
+        let mut pauses = PAUSES.into_iter();
         loop {
-            let (backend, call) = (Arc::clone(&self.backend), Arc::clone(&call));
+            let backend = Arc::clone(&self.backend);
+            let call = Arc::clone(&call);
             let guard = Arc::clone(&self.calls).read_owned().await;
             let work = move || {
                 let _guard = guard;

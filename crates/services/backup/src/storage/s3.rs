@@ -54,7 +54,8 @@ impl S3 {
         let bucket = Bucket::new(url, style, bucket, region).map_err(|error| wrong(error.to_string()))?;
         let unusable = || Invalid("the CA certificate must be certificates in PEM, and no key".to_owned());
         let roots = target.ca_certificate.as_deref().map(|pem| outbound::certificates(pem).ok_or_else(unusable));
-        let (host, proxy) = (bucket.base_url().host_str().unwrap_or_default(), crate::proxy::of(target)?);
+        let host = bucket.base_url().host_str().unwrap_or_default();
+        let proxy = crate::proxy::of(target)?;
         let agent = outbound::agent(host, roots.transpose()?.as_deref(), |config| {
             let config = if proxy.is_some() { config.proxy(proxy) } else { config };
             config
@@ -91,7 +92,8 @@ impl S3 {
             }
             response => response.map_err(|error| self.unreachable(error))?.into_parts(),
         };
-        let (status, mut bytes) = (head.status, Vec::new());
+        let status = head.status;
+        let mut bytes = Vec::new();
         let mut reader = body.into_reader().take(if status.is_success() { size_max } else { ERROR_SIZE_MAX });
         reader.read_to_end(&mut bytes).map_err(|error| self.unreachable(error))?;
         if !status.is_success() {
@@ -107,7 +109,8 @@ impl S3 {
 
     /// What an error document means. A missing object is no error.
     fn failure(&self, status: StatusCode, document: &str, action: &str) -> Result<()> {
-        let (code, message) = (element(document, "Code"), element(document, "Message"));
+        let code = element(document, "Code");
+        let message = element(document, "Message");
         let why = if code.is_empty() { format!("HTTP status {status}") } else { format!("{code} ({message})") };
         let is_full = FULL.iter().any(|word| why.to_lowercase().contains(word));
         let is_transient = status.is_server_error()
@@ -159,7 +162,9 @@ impl Backend for S3 {
     }
 
     fn list(&self, prefix: &str, depth: Depth) -> Result<Vec<String>> {
-        let (whole, mut names, mut token) = (format!("{}{prefix}", self.prefix), Vec::new(), None::<String>);
+        let whole = format!("{}{prefix}", self.prefix);
+        let mut names = Vec::new();
+        let mut token = None::<String>;
         loop {
             let mut action = self.bucket.list_objects_v2(Some(&self.credentials));
             // The names of a target need no encoding, and not every service has one.

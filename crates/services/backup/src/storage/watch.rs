@@ -57,7 +57,8 @@ impl Watch {
     }
 
     fn hung(&self) -> Error {
-        let (root, host) = (self.root.display(), cairn_client::cluster::host_name());
+        let root = self.root.display();
+        let host = cairn_client::cluster::host_name();
         Error::Unreachable(format!("the file system of {root} on host {host} does not answer"))
     }
 

@@ -37,7 +37,8 @@ impl<'a> Lineage<'a> {
         policy: &Option<String>,
     ) -> Result<Self> {
         let Attempt { store, job, .. } = attempt;
-        let (repository, damaged_ns) = (attempt.repository().await?, health::damaged_until(store, job).await?);
+        let repository = attempt.repository().await?;
+        let damaged_ns = health::damaged_until(store, job).await?;
         let policy = match policy {
             Some(name) => policies::find(store, name).await?.filter(|policy| policy.target == job.target),
             None => None,

@@ -137,7 +137,8 @@ pub(crate) struct Attempt {
 
 impl Attempt {
     pub fn new(local: &Local, store: &Store, access: Rc<Access>, job: BackupJob, claim: (String, u64)) -> Self {
-        let (progress, saved) = (RefCell::default(), Cell::new(Instant::now()));
+        let progress = RefCell::default();
+        let saved = Cell::new(Instant::now());
         let (remarks, repository) = Default::default();
         Self {
             local: local.clone(),

@@ -27,13 +27,15 @@ pub(crate) type Rules<'a> = (Option<&'a String>, Retention, Option<&'a str>);
 
 /// A job that deletes backups of one series.
 pub(crate) fn job(local: &Local, target: &str, volume: &str, backups: Vec<BackupId>) -> BackupJob {
-    let (series, subject) = (backups[0].series.clone(), format!("{} backup(s) of {volume} on {target}", backups.len()));
+    let series = backups[0].series.clone();
+    let subject = format!("{} backup(s) of {volume} on {target}", backups.len());
     BackupJob { subject, ..super::job(local, target, (&series, volume), &Task::Prune { backups, unfinished: None }) }
 }
 
 /// The backups of a series that a policy has made and no longer keeps.
 pub(crate) async fn expired(repository: &Repository, series: &Series, rules: Rules<'_>) -> Result<Vec<BackupId>> {
-    let ((ids, protected), (policy, keep, time_zone)) = (repository.ids_and_protected(Some(series)).await?, rules);
+    let (ids, protected) = repository.ids_and_protected(Some(series)).await?;
+    let (policy, keep, time_zone) = rules;
     let all = repository.read(ids).await?.into_iter().filter_map(|(_, it)| it.ok());
     let mut own = Vec::from_iter(all.filter(|it| it.policy.as_ref() == policy));
     // A policy saves what is there when it runs, so the ids give the order even after the clocks were wrong.
@@ -83,7 +85,8 @@ pub(crate) async fn expire(
 
 pub(super) async fn run(attempt: &Attempt, backups: &[BackupId], unfinished: Option<&BackupId>) -> Result<()> {
     let Some(newest) = backups.iter().chain(unfinished).max() else { return Ok(()) };
-    let (repository, series) = (attempt.repository().await?, &newest.series);
+    let repository = attempt.repository().await?;
+    let series = &newest.series;
     let protected = repository.ids_and_protected(Some(series)).await?.1;
     let (spared, doomed): (Vec<_>, Vec<_>) = backups.iter().partition(|id| protected.contains(id));
     attempt.remarks.borrow_mut().extend(spared.iter().map(|id| format!("{id} stays, because it is protected")));
@@ -102,7 +105,8 @@ pub(super) async fn run(attempt: &Attempt, backups: &[BackupId], unfinished: Opt
     }
     let ids = repository.ids(Some(series)).await?;
     let last_ns = ids.last().map_or(0, |last| last.time_ns);
-    let (count, bound) = (ids.len(), last_ns.max(newest.time_ns));
+    let count = ids.len();
+    let bound = last_ns.max(newest.time_ns);
     health::release_finding(&attempt.store, &attempt.job, last_ns).await?;
     let kept = repository.read(ids).await?;
     if kept.len() < count {
@@ -139,7 +143,8 @@ struct Needs<'a> {
 
 impl<'a> Needs<'a> {
     async fn find(attempt: &Attempt, repository: &Repository, kept: &'a [Listed]) -> Result<Self> {
-        let (mut needs, mut lost_keys) = (Self::default(), BTreeSet::new());
+        let mut needs = Self::default();
+        let mut lost_keys = BTreeSet::new();
         let current_key = kept.last().and_then(|(_, manifest)| manifest.as_ref().ok()?.key.as_ref());
         for (id, manifest) in kept {
             let marked = match manifest {
@@ -203,8 +208,8 @@ pub(super) async fn examine(attempt: &Attempt, repository: &Repository, backup: 
 
 /// Deletes what one backup has written, except for the marked objects.
 pub(crate) async fn sweep(repository: &Repository, id: &BackupId, marks: &Marks) -> Result<()> {
-    let (storage, directory) =
-        (&repository.storage, format!("{}{}/", objects::directory(&id.series), stamp(id.time_ns)));
+    let storage = &repository.storage;
+    let directory = format!("{}{}/", objects::directory(&id.series), stamp(id.time_ns));
     for group in storage.list(directory.clone(), Depth::Children).await?.iter().filter(|it| it.ends_with('/')) {
         let is_marked = |name: &str| u64::from_str_radix(name, 16).is_ok_and(|it| marks.contains(id.time_ns, it));
         let names = storage.list(format!("{directory}{group}"), Depth::Children).await?;

@@ -97,7 +97,8 @@ async fn find(local: &Local, name: &str) -> Result<Option<VolumeInfo>> {
 }
 
 pub(super) async fn run(attempt: &Attempt, task: &Restore) -> Result<()> {
-    let (local, temporary) = (&attempt.local, temporary_name(attempt));
+    let local = &attempt.local;
+    let temporary = temporary_name(attempt);
     let resumed = attempt.checkpoint::<Checkpoint>();
     if let Some(checkpoint) = &resumed {
         match find(local, &checkpoint.volume.to_string()).await? {
@@ -161,7 +162,8 @@ async fn fill(
     salvage: bool,
     checkpoint: &mut Checkpoint,
 ) -> Result<()> {
-    let (root, total) = (objects.root(manifest.root).await?, manifest.data_size);
+    let root = objects.root(manifest.root).await?;
+    let total = manifest.data_size;
     let volume = attempt.local.cluster.open(ChainOf::Volume(VolumeId(checkpoint.volume)), false).await?;
     let write = async |content: Content| {
         let advise = |error| Error::Damaged(format!("{error}; --salvage restores the rest"));
@@ -197,7 +199,8 @@ async fn reveal(
     original: &str,
     volume: VolumeId,
 ) -> Result<()> {
-    let (local, job) = (&attempt.local, &attempt.job);
+    let local = &attempt.local;
+    let job = &attempt.job;
     let series = &backup.series;
     let has_original =
         series.is_own(local) && find(local, &series.volume.to_string()).await?.is_some_and(|it| !trash::contains(&it));
@@ -213,7 +216,8 @@ async fn reveal(
         tags.insert(VM_TAG.to_owned(), Some(format!("{machine}{suffix}")));
     }
     let tags = tags.into_iter().collect();
-    let (iops_limit, bandwidth_limit) = (Some(settings.iops_limit), Some(settings.bandwidth_limit));
+    let iops_limit = Some(settings.iops_limit);
+    let bandwidth_limit = Some(settings.bandwidth_limit);
     let settings = Settings { iops_limit, bandwidth_limit, ..Settings::default() };
     volumes::set(&local.cluster, volume, VolumeChange { template: None, settings, tags }).await?;
     if find(local, &job.volume).await?.is_none() {

@@ -95,7 +95,9 @@ struct Saving<'a> {
 }
 
 pub(super) async fn run(attempt: &Attempt, task: &Save) -> Result<()> {
-    let (local, job, volume) = (&attempt.local, &attempt.job, VolumeId(task.volume));
+    let local = &attempt.local;
+    let job = &attempt.job;
+    let volume = VolumeId(task.volume);
     let gone = || Error::refused(format!("the snapshot of {} was deleted before its backup was complete", job.volume));
     let snapshots = local.cluster.snapshots(Some(volume)).await;
     let snapshots = snapshots.map_err(|error| if error.is_not_found() { gone() } else { error.into() })?;
@@ -143,7 +145,8 @@ impl Saving<'_> {
 
     async fn send(&self, resumed: Option<(Checkpoint, Option<SnapshotInfo>)>, is_full: bool) -> Result<()> {
         let Self { attempt, task, lineage: Lineage { repository, series, .. }, snapshot, .. } = self;
-        let (local, cluster) = (&attempt.local, &attempt.local.cluster);
+        let local = &attempt.local;
+        let cluster = &attempt.local.cluster;
         let volume_key = cluster.encryption(ChainOf::Layer(snapshot.layer)).await?.map(|it| it.key.to_string());
         for id in task.key.iter().chain(&volume_key) {
             keys::open(local, &repository.storage, series, id).await?;
@@ -154,7 +157,8 @@ impl Saving<'_> {
             None => self.begin(is_full).await?,
         };
         cairn_admin::snapshots::finish(cluster, snapshot).await?;
-        let (from, to) = (base.map(|base| ChainOf::Layer(base.layer)), ChainOf::Layer(snapshot.layer));
+        let from = base.map(|base| ChainOf::Layer(base.layer));
+        let to = ChainOf::Layer(snapshot.layer);
         let total = transfer::changed_size(cluster, from, to).await?;
         let done = if checkpoint.offset > 0 { attempt.done() } else { 0 };
         attempt.save((done, total), &checkpoint).await?;
@@ -267,7 +271,8 @@ async fn read(source: &cairn_export::Volume, segment: u64, blocks: Blocks) -> Re
 }
 
 pub(super) async fn abandon(attempt: &Attempt, task: &Save) -> Result<()> {
-    let (local, checkpoint) = (&attempt.local, attempt.checkpoint::<Checkpoint>());
+    let local = &attempt.local;
+    let checkpoint = attempt.checkpoint::<Checkpoint>();
     if let Some(Checkpoint { time_ns, offset, .. }) = checkpoint {
         let id = Series::own(local, task.volume).backup(time_ns);
         prune::abandon(attempt, &id).await?;

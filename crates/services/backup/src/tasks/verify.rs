@@ -46,8 +46,10 @@ pub(super) async fn run(attempt: &Attempt, backup: &BackupId) -> Result<()> {
 
 async fn read_volume(attempt: &Attempt, objects: &Objects, manifest: &Manifest) -> Result<()> {
     let backup = &manifest.id;
-    let (root, total) = (objects.root(manifest.root).await?, manifest.data_size);
-    let (mut checkpoint, mut done) = (attempt.checkpoint::<Checkpoint>().unwrap_or_default(), attempt.done());
+    let root = objects.root(manifest.root).await?;
+    let total = manifest.data_size;
+    let mut checkpoint = attempt.checkpoint::<Checkpoint>().unwrap_or_default();
+    let mut done = attempt.done();
     attempt.save((done, total), &checkpoint).await?;
     let read = async |found: Result<(u64, Vec<Part>)>| {
         let (segment, parts) = match found {

@@ -60,7 +60,8 @@ pub(crate) struct Seat<'a> {
 
 impl Default for Secondary {
     fn default() -> Self {
-        let (watch, seat) = (RefCell::new(Watch::new(monotonic())), Mutex::new(()));
+        let watch = RefCell::new(Watch::new(monotonic()));
+        let seat = Mutex::new(());
         Self {
             watch,
             is_linked: Cell::new(false),
@@ -130,7 +131,8 @@ impl Site {
 
     /// Ends the recovery of a secondary. It may have been a primary since the backup, or have been half copied.
     async fn resume_secondary(&self, pair: &Pair) -> Result<()> {
-        let (volume, kept) = (pair.volume(), self.keep_as_diverged(&[pair.volume()]).await?);
+        let volume = pair.volume();
+        let kept = self.keep_as_diverged(&[pair.volume()]).await?;
         let content = match optional(self.cluster.snapshot_of(volume, BEFORE_RESYNC).await)? {
             Some(_) => Content::Resyncing,
             None if pair.content == Content::Partial => Content::Partial,
@@ -147,7 +149,8 @@ impl Site {
     async fn grow_secondary(&self, pair: &Pair, size: u64) -> Result<()> {
         let old_size = self.info(pair.volume()).await?.size;
         if old_size < size {
-            let ((log, revision), key) = (pair.log(&self.store).await?, pair.keys().log);
+            let (log, revision) = pair.log(&self.store).await?;
+            let key = pair.keys().log;
             let log = StoredLog(Log { dirty: log.dirty.with_tail(old_size, size), ..log });
             self.store.commit(Batch::new().expect(&key, revision).put(&key, &log)).await?;
             volumes::grow(&self.cluster, pair.volume(), size).await?;
@@ -178,7 +181,8 @@ impl Site {
 
     /// Prepares a secondary for a link. Returns its volume and its own dirty regions.
     async fn open_secondary(&self, pair: &Pair, hello: Hello, disks: &Disks) -> Result<(Volume, DirtyMap)> {
-        let (id, cutting) = (pair.volume(), disks.lock(pair.volume()).await);
+        let id = pair.volume();
+        let cutting = disks.lock(pair.volume()).await;
         let now = self.pair(id).await?;
         if now.side.is_primary() {
             return Err(unavailable("the secondary has just taken over"));
@@ -190,7 +194,8 @@ impl Site {
             self.resume_secondary(&now).await?;
         }
         self.grow_secondary(pair, hello.size).await?;
-        let (dirty, now) = (pair.log(&self.store).await?.0.dirty, self.pair(id).await?);
+        let dirty = pair.log(&self.store).await?.0.dirty;
+        let now = self.pair(id).await?;
         if hello.has_dirty || !dirty.is_empty() {
             self.preserve(&now, is_forced, (disks, &cutting)).await?;
         }
@@ -246,7 +251,9 @@ impl Secondary {
         hello: Hello,
         link: &mut Link,
     ) -> Result<()> {
-        let (id, keys, generation) = (pair.volume(), pair.keys(), pair.side.generation);
+        let id = pair.volume();
+        let keys = pair.keys();
+        let generation = pair.side.generation;
         // A former holder must not end the link of the present one.
         pair.side.linked(generation, hello.term).ok_or_else(|| Error::Refused("it has a newer holder".to_owned()))?;
         if pair.side.is_recovered {
@@ -272,8 +279,10 @@ impl Secondary {
         self.is_linked.set(true);
         self.is_clean.set(!hello.has_dirty && dirty.is_empty());
         link.reader.expect_heartbeats();
-        let (received, is_partial) = (link.reader.received(), pair.content == Content::Partial);
-        let (window, mut tickets) = (Arc::new(Semaphore::new(WINDOW)), self.tickets.subscribe());
+        let received = link.reader.received();
+        let is_partial = pair.content == Content::Partial;
+        let window = Arc::new(Semaphore::new(WINDOW));
+        let mut tickets = self.tickets.subscribe();
         let served = async {
             link.writer
                 .send(&Reply::Mirror(MirrorReply::Linked {
@@ -283,7 +292,8 @@ impl Secondary {
                     is_partial,
                 }))
                 .await?;
-            let ((outbox, queued), (rounds, announced)) = (mpsc::unbounded_channel(), mpsc::channel(1));
+            let (outbox, queued) = mpsc::unbounded_channel();
+            let (rounds, announced) = mpsc::channel(1);
             let evicted = async { drop(tickets.wait_for(|count| *count != seat.ticket).await) };
             tokio::select! {
                 biased;
@@ -344,8 +354,8 @@ impl Secondary {
                     continue;
                 }
                 Ask::Mirror(Control::Compare { offset, len }) if len <= checksums::RANGE_SIZE_MAX => {
-                    let (permit, outbox) =
-                        (Arc::clone(window).acquire_many_owned(len.max(cost)).await.ok(), outbox.clone());
+                    let permit = Arc::clone(window).acquire_many_owned(len.max(cost)).await.ok();
+                    let outbox = outbox.clone();
                     let answer = move |read| {
                         let outcome = Outcome::of(Ok(differences((offset, len), read, &data))).0;
                         drop(outbox.send((Tell::Answer(id, outcome), Vec::new(), permit)));
@@ -359,7 +369,8 @@ impl Secondary {
             if !matches!(op, BlockOp::Flush | BlockOp::Extents { .. }) {
                 disks.before_write(site, volume_id, self).await?;
             }
-            let (permit, outbox) = (Arc::clone(window).acquire_many_owned(cost).await.ok(), outbox.clone());
+            let permit = Arc::clone(window).acquire_many_owned(cost).await.ok();
+            let outbox = outbox.clone();
             let answer = move |result| drop(outbox.send((Tell::Answer(id, Outcome::of(result).0), Vec::new(), permit)));
             volume.submit(op, Box::new(answer));
         }

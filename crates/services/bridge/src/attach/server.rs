@@ -197,12 +197,14 @@ impl Server {
         check().await?;
         sharing::reach(&unit).await?;
         let (outbox, queued): (Outbox, _) = mpsc::unbounded_channel();
-        let (out, watched) = (outbox.clone(), std::rc::Rc::downgrade(&unit));
+        let out = outbox.clone();
+        let watched = std::rc::Rc::downgrade(&unit);
         unit.watch(Box::new(move |notice| match (notice, watched.upgrade()) {
             (Notice::Resized, Some(unit)) => out.send((Tell::Resized(unit.size()), Vec::new(), None)).is_ok(),
             (_, unit) => unit.is_some(),
         }));
-        let (device, window) = (UnitDevice::new(unit), Arc::new(Semaphore::new(WINDOW)));
+        let device = UnitDevice::new(unit);
+        let window = Arc::new(Semaphore::new(WINDOW));
         link.writer.send(&Reply::Shared { size: device.size() }).await?;
         let recalled = async {
             self.sharing.recalled(id).await;
@@ -240,7 +242,8 @@ impl Server {
         mut changes: Subscription,
         out: &Outbox,
     ) -> Result<()> {
-        let (id, mut size) = (VolumeId(export.volume), volume.size());
+        let id = VolumeId(export.volume);
+        let mut size = volume.size();
         let keys = [peer_key(&peer.fingerprint), export.key(), tracked::key(id)];
         loop {
             let changed = changes.next().await?;
@@ -277,7 +280,8 @@ async fn read(
         if ask == Ask::Mirror(Control::Heartbeat) {
             // They are not answered one by one, because operations may fill the window for any time.
             if reader.expect_heartbeats() {
-                let (outbox, tell) = (outbox.clone(), Tell::Answer(id, Outcome::of(Ok(BlockReply::Done)).0));
+                let outbox = outbox.clone();
+                let tell = Tell::Answer(id, Outcome::of(Ok(BlockReply::Done)).0);
                 spawn(heartbeat::beat(move || outbox.send((tell.clone(), Vec::new(), None)).is_ok()));
             }
             continue;

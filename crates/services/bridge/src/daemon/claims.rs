@@ -89,7 +89,8 @@ mod tests {
     #[tokio::test]
     async fn an_urgent_claim_interrupts_work_on_any_of_its_volumes_and_no_other() {
         let claims = Claims::default();
-        let (first, other) = (claims.wait([VolumeId(1), VolumeId(2)]).await, claims.wait([VolumeId(3)]).await);
+        let first = claims.wait([VolumeId(1), VolumeId(2)]).await;
+        let other = claims.wait([VolumeId(3)]).await;
         assert!(claims.try_take(VolumeId(2)).is_none());
         let work = async move { first.yielding(std::future::pending::<Result<()>>()).await };
         let (interrupted, seized) = tokio::join!(work, claims.seize([VolumeId(2)]));

@@ -67,7 +67,8 @@ impl Bridge {
     }
 
     async fn place(&self, peer: &Peer, volume: &Description, purpose: Purpose) -> Result<Place> {
-        let (site, name) = (&self.site, &volume.name);
+        let site = &self.site;
+        let name = &volume.name;
         let found = site.find(&volume.global_id).await?;
         let is_filled = |it: &Tracked| it.source().is_none() || matches!(it.role, Role::Replica { .. });
         if let Some(template) = volume.template.as_ref().filter(|_| !found.as_ref().is_some_and(is_filled))
@@ -105,7 +106,8 @@ impl Bridge {
         let stat = cairn_admin::cluster::stat(&self.site.local.client).await?;
         let templates = self.site.cluster.templates().await?;
         let template = templates.iter().find(|(name, _)| Some(name) == volume.template.as_ref());
-        let (client, defaults) = (&self.site.local.client, template.map(|it| it.1).unwrap_or_default());
+        let client = &self.site.local.client;
+        let defaults = template.map(|it| it.1).unwrap_or_default();
         let root = Placement::of_inode(client, InodeId::ROOT).await?;
         Layout::fetch(client).await?.require_writable(root, &placement(volume, purpose).settings.or(defaults))?;
         let redundancy = template.and_then(|(_, settings)| settings.redundancy).or(volume.settings.redundancy);
@@ -194,7 +196,8 @@ impl Bridge {
 
     /// Gives a volume the tags of its source, and with `place` its placement.
     pub(super) async fn follow(&self, tracked: &Tracked, source: &Description, place: bool) -> Result<()> {
-        let (cluster, mut tags) = (&self.site.cluster, source.tags.clone());
+        let cluster = &self.site.cluster;
+        let mut tags = source.tags.clone();
         let mut old = cluster.details(&[tracked.id()]).await?.remove(0).tags;
         old.remove(KEY_TAG);
         tags.remove(GLOBAL_ID_TAG);
@@ -212,7 +215,8 @@ impl Bridge {
 
     /// The volume gets its name only when it is locked.
     async fn create(&self, peer: &Peer, volume: &Description, purpose: Purpose, name: String) -> Result<VolumeId> {
-        let (site, temporary) = (&self.site, format!(".incoming-{}", volume.global_id));
+        let site = &self.site;
+        let temporary = format!(".incoming-{}", volume.global_id);
         let id = match optional(site.cluster.volume(&temporary).await)? {
             Some(left)
                 if left.chunks == 0
@@ -296,7 +300,8 @@ impl Bridge {
         (label, size): (Label, u64),
         base: Option<String>,
     ) -> Result<()> {
-        let (site, base) = (&self.site, base.as_deref().map(parse_id).transpose()?);
+        let site = &self.site;
+        let base = base.as_deref().map(parse_id).transpose()?;
         let claim = self.claims.seize([self.filled_by(peer, global_id).await?.id()]).await;
         let mut tracked = self.filled_by(peer, global_id).await?;
         let snapshot =
@@ -381,7 +386,8 @@ impl Bridge {
     }
 
     pub(super) async fn delete(&self, tracked: &Tracked) -> Result<()> {
-        let (site, info) = (&self.site, self.site.info(tracked.id()).await?);
+        let site = &self.site;
+        let info = self.site.info(tracked.id()).await?;
         volumes::remove(&site.local, &info, &site.cluster.snapshots(Some(info.volume)).await?).await?;
         self.forget(tracked).await
     }
@@ -396,7 +402,8 @@ impl Bridge {
 
     /// Frees the data and the snapshots of a locked volume.
     pub(super) async fn clear(&self, volume: VolumeId) -> Result<()> {
-        let (cluster, store) = (&self.site.cluster, &self.site.store);
+        let cluster = &self.site.cluster;
+        let store = &self.site.store;
         locks::enter(store, volume).await?;
         store.commit(Batch::new().delete(progress_key(volume))).await?;
         let snapshots = cluster.snapshots(Some(volume)).await?;
@@ -427,7 +434,8 @@ fn role_for(peer: &Peer, purpose: Purpose) -> Role {
 fn placement(source: &Description, purpose: Purpose) -> VolumeChange {
     let kept =
         if source.template.is_none() && purpose == Purpose::Move { source.settings } else { Settings::default() };
-    let (chunk_size, none) = (source.settings.chunk_size, Some(0));
+    let chunk_size = source.settings.chunk_size;
+    let none = Some(0);
     let settings = Settings { chunk_size, iops_limit: none, bandwidth_limit: none, ..kept };
     VolumeChange { template: source.template.clone(), settings, tags: Vec::new() }
 }

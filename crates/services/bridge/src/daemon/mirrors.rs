@@ -60,9 +60,11 @@ pub(super) async fn run(bridge: &Rc<Bridge>) -> Result<()> {
 
 /// Runs one task for each mirror, and one for each group of secondaries.
 async fn run_tasks(bridge: &Rc<Bridge>) -> Result<()> {
-    let (mut changes, mut tasks, mut running) =
-        (bridge.site.handle.subscribe().await?, Tasks::default(), BTreeSet::new());
-    let (mut watches, mut watched) = (Tasks::<Vec<VolumeId>>::default(), BTreeSet::new());
+    let mut changes = bridge.site.handle.subscribe().await?;
+    let mut tasks = Tasks::default();
+    let mut running = BTreeSet::new();
+    let mut watches = Tasks::<Vec<VolumeId>>::default();
+    let mut watched = BTreeSet::new();
     loop {
         let listed = Pair::all(&bridge.site.store).await?;
         bridge.mirrors.disks.listed.replace(listed.clone());
@@ -78,7 +80,8 @@ async fn run_tasks(bridge: &Rc<Bridge>) -> Result<()> {
             });
         }
         for pair in listed.iter().filter(|it| !it.side.is_primary()) {
-            let (group, bridge) = (bridge.mirrors.group_of(pair.volume()).1, Rc::clone(bridge));
+            let group = bridge.mirrors.group_of(pair.volume()).1;
+            let bridge = Rc::clone(bridge);
             // A group that has changed waits for the watches of its members to end.
             if group.iter().all(|volume| !watched.contains(volume)) {
                 watched.extend(group.iter().copied());
@@ -130,7 +133,8 @@ impl Bridge {
 
     /// Returns when the generation or the mirror has ended.
     async fn run_mirror(&self, volume: VolumeId) -> Result<()> {
-        let (site, mut changes) = (&self.site, self.site.handle.subscribe().await?);
+        let site = &self.site;
+        let mut changes = self.site.handle.subscribe().await?;
         let Some(pair) = Pair::read(&site.store, volume).await? else { return Ok(()) };
         let keys = pair.keys();
         let ended = async {
@@ -206,7 +210,8 @@ impl Bridge {
             None => Ok(Vec::new()),
         };
         for (index, pair) in group.iter().enumerate() {
-            let (obstacle, keys) = (obstacle(answer.as_ref().map(|all| all.get(index))), pair.keys());
+            let obstacle = obstacle(answer.as_ref().map(|all| all.get(index)));
+            let keys = pair.keys();
             let cover = Cover { obstacle, is_stalled: self.is_primary_stalled(pair) };
             let batch = Batch::new().expect(keys.pair, pair.revision).put_ephemeral(keys.cover, &cover);
             if covers.get(&pair.volume) != Some(&cover) && self.site.store.commit(batch).await.is_ok() {
@@ -218,11 +223,14 @@ impl Bridge {
 
     /// A report also tells the witness that this cluster is alive, since its metadata servers have just answered.
     async fn report_primary(&self, pair: &Pair) -> Result<()> {
-        let (site, mut token, mut covers) = (&self.site, None, BTreeMap::new());
+        let site = &self.site;
+        let mut token = None;
+        let mut covers = BTreeMap::new();
         self.secondary(pair.volume()).is_primary_stalled.set(false);
         loop {
             // The log before the record: a later generation resets the log.
-            let ((log, _), now) = (pair.log(&site.store).await?, site.pair(pair.volume()).await?);
+            let (log, _) = pair.log(&site.store).await?;
+            let now = site.pair(pair.volume()).await?;
             if now.side.generation != pair.side.generation {
                 return Ok(());
             }
@@ -231,8 +239,8 @@ impl Bridge {
             let is_needed =
                 |it: &Registration| it.is_witness_enabled || (log.standing != Standing::Alone && log.witness.is_some());
             let witness = registration.filter(is_needed).map(|it| it.fingerprint);
-            let (stance, is_stalled) =
-                (Stance::Primary { revoked: log.revoked() }, self.mirrors.stalls.borrow().is_lasting(&now));
+            let stance = Stance::Primary { revoked: log.revoked() };
+            let is_stalled = self.mirrors.stalls.borrow().is_lasting(&now);
             let reports =
                 vec![Report { generation: now.side.generation, token: now.side.vouching(token), stance, is_stalled }];
             for verdict in self.report((std::slice::from_ref(&now), reports), witness.as_deref(), &mut covers).await {
@@ -267,7 +275,9 @@ impl Bridge {
 
     /// Holds a primary from when no front end has it until one wants it, or hands it over.
     async fn hold(&self, volume: VolumeId, generation: u64) -> Result<()> {
-        let (site, keys, mut changes) = (&self.site, Keys::of(volume), self.site.handle.subscribe().await?);
+        let site = &self.site;
+        let keys = Keys::of(volume);
+        let mut changes = self.site.handle.subscribe().await?;
         let mut primary: Option<Primary> = None;
         loop {
             let pair = site.pair(volume).await?;
@@ -321,7 +331,8 @@ impl Bridge {
     async fn adopt(&self, volume: VolumeId, generation: u64) -> Result<()> {
         let secondary = self.secondary(volume);
         if generation > self.site.pair(volume).await?.side.generation {
-            let (_seat, pair) = (secondary.seat().await, self.site.pair(volume).await?);
+            let _seat = secondary.seat().await;
+            let pair = self.site.pair(volume).await?;
             let is_primary = Side::new(generation, pair.side.is_home).is_primary();
             let why = if is_primary { "a switchover" } else { "the other side has taken over" };
             self.site.adopt(&pair, generation, why).await?;
@@ -331,7 +342,8 @@ impl Bridge {
 
     /// A request of the other side.
     pub(super) async fn answer_mirror(&self, peer: &Peer, request: MirrorRequest, link: &mut Link) -> Result<Reply> {
-        let (site, reply) = (&self.site, |generation| Reply::Mirror(MirrorReply::Generation(generation)));
+        let site = &self.site;
+        let reply = |generation| Reply::Mirror(MirrorReply::Generation(generation));
         if let Action::Create { volume, identity } = request.action {
             return self.create_secondary(peer, request.pair, &volume, identity).await.map(|()| reply(1));
         }
@@ -395,8 +407,10 @@ impl Bridge {
 
     /// Makes a secondary a stopped replica, whose recovery point is its last consistent state.
     pub(super) async fn end_secondary(&self, volume: VolumeId) -> Result<()> {
-        let (site, secondary) = (&self.site, self.secondary(volume));
-        let (_seat, pair) = (secondary.seat().await, site.pair(volume).await?);
+        let site = &self.site;
+        let secondary = self.secondary(volume);
+        let _seat = secondary.seat().await;
+        let pair = site.pair(volume).await?;
         if pair.side.is_primary() {
             return Err(Error::Refused(format!("volume {} is the primary", pair.name)));
         }
@@ -404,7 +418,8 @@ impl Bridge {
             locks::enter(&site.store, volume).await?;
             site.cluster.create_snapshots(&[volume], &format!("mirror-{}", cairn_policy::stamp(wall_ns()))).await?;
         }
-        let (mut tracked, keys) = (site.tracked_by_id(volume).await?, pair.keys());
+        let mut tracked = site.tracked_by_id(volume).await?;
+        let keys = pair.keys();
         (tracked.role, tracked.home) = (Role::Replica { peer: pair.peer.clone() }, Some(pair.peer.clone()));
         tracked.schedule = Schedule::default();
         // An initiator must no longer take it for a path to the primary, whichever side had the identity first.

@@ -42,7 +42,6 @@ pub type Router = Rc<dyn Fn(String, RouteRequest) -> LocalBoxFuture<'static, Res
 
 /// What a bridge needs.
 pub struct Options<L = TcpListener> {
-    /// Its client.
     pub local: Local,
     /// A second client, for the volumes that peers attach. It has no rights on locked volumes.
     pub attachments: Local,
@@ -93,7 +92,8 @@ pub(crate) struct Bridge {
 impl Bridge {
     /// Ends when a cluster is no longer a peer.
     async fn revoked(&self, fingerprint: &str) {
-        let (mut changed, key) = (self.peers_changed.subscribe(), peers::peer_key(fingerprint));
+        let mut changed = self.peers_changed.subscribe();
+        let key = peers::peer_key(fingerprint);
         loop {
             match self.site.store.get::<Peer>(&key).await {
                 Ok(None) => return,

@@ -53,7 +53,8 @@ impl<'a> Monitor<'a> {
         flow.set_limit(tighter(out.schedule.bandwidth_limit, link_limit));
         flow.position.set(None);
         let place = Place::new(&bridge.site.store, &out.peer, out.id(), LinkUse { takes_turns: false });
-        let (meter, counted) = (Meter::default(), (0, monotonic()));
+        let meter = Meter::default();
+        let counted = (0, monotonic());
         Self { bridge, out, blamed, flow, link_limit, place, meter, end: None, counted, is_shown: false }
     }
 
@@ -68,13 +69,16 @@ impl<'a> Monitor<'a> {
     }
 
     async fn look(&mut self) -> Result<()> {
-        let (site, key, sent) = (&self.bridge.site, self.out.key(), self.flow.sent.get());
+        let site = &self.bridge.site;
+        let key = self.out.key();
+        let sent = self.flow.sent.get();
         let Some((layers, offset)) = self.flow.position.get() else { return Ok(()) };
         let Some(now) = site.store.get::<Outgoing>(&key).await?.map(|it| it.value) else { return Ok(()) };
         let end = match self.end {
             Some((known, end)) if known == layers => end,
             _ => {
-                let (from, to) = (layers.0.map(ChainOf::Layer), ChainOf::Layer(layers.1));
+                let from = layers.0.map(ChainOf::Layer);
+                let to = ChainOf::Layer(layers.1);
                 self.meter = Meter::default();
                 self.end.insert((layers, sent + changed_size_after(&site.cluster, from, to, offset).await?)).1
             }

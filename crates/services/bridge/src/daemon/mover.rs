@@ -75,7 +75,9 @@ impl Bridge {
 
     /// It yields while it waits for the peer, but not in a snapshot, which is short.
     async fn copy(&self, claim: &Claim, peer: &Peer, record: &Move, tracked: Tracked) -> Result<(Link, Sender<'_>)> {
-        let (site, volume, points) = (&self.site, tracked.id(), self.site.point_names(peer).await?);
+        let site = &self.site;
+        let volume = tracked.id();
+        let points = self.site.point_names(peer).await?;
         let mut link = claim.yielding(site.connect(peer)).await?;
         let mut sender = claim.yielding(Sender::prepare(site, &mut link, tracked, Purpose::Move)).await?;
         sender.flow.set_limit(record.bandwidth_limit);
@@ -86,7 +88,8 @@ impl Bridge {
                 site.cluster.create_snapshots(&[volume], &points.now("move")).await?;
             }
             claim.yielding(sender.send_all(&mut link)).await?;
-            let (sent, took) = (sender.flow.sent.take(), since(begun));
+            let sent = sender.flow.sent.take();
+            let took = since(begun);
             self.note_move(volume, |it| (it.sent_bytes, it.error) = (it.sent_bytes + sent, None)).await?;
             let mut ours = site.snapshots(volume).await?;
             ours.retain(|it| points.is_move(&it.label.name));
@@ -109,7 +112,8 @@ impl Bridge {
     }
 
     async fn switch(&self, peer: &Peer, link: &mut Link, sender: &mut Sender<'_>) -> Result<()> {
-        let (site, volume) = (&self.site, sender.tracked.id());
+        let site = &self.site;
+        let volume = sender.tracked.id();
         let name = site.point_names(peer).await?.now("move");
         let _recall = self.attachments.recall(volume, PAUSE_WAIT).await?;
         self.begin_switch(std::slice::from_mut(&mut sender.tracked), true, PAUSE_WAIT).await?;
@@ -117,7 +121,8 @@ impl Bridge {
         sender.send_all(link).await?;
         let export_back = !site.store.list::<Mark>(&crate::tracked::paused_key(volume, "")).await?.is_empty()
             || dependents::of(&site.cluster, &site.info(volume).await?).await?.iter().any(Dependent::needs_stand_in);
-        let (tracked, baseline) = (&mut sender.tracked, site.baseline(volume).await?);
+        let tracked = &mut sender.tracked;
+        let baseline = site.baseline(volume).await?;
         tracked.handover = Some(Promotion { global_id: tracked.global_id.clone(), snapshot, export_back, baseline });
         tracked.role = Role::Remote { peer: peer.fingerprint.clone(), read_only: false, is_arriving: false };
         let mut batch = Batch::new().delete(exports::key(&peer.fingerprint, &tracked.global_id));
@@ -129,7 +134,8 @@ impl Bridge {
 
     /// The data is freed only after the peer has confirmed that it has the volume.
     async fn finish_move(&self, peer: &Peer, mut tracked: Tracked) -> Result<()> {
-        let (store, volume) = (&self.site.store, tracked.id());
+        let store = &self.site.store;
+        let volume = tracked.id();
         if store.get::<Mark>(&switched_key(volume)).await?.is_none() {
             return Err(Error::Refused(format!("volume {} is no longer the primary", tracked.name)));
         }
@@ -173,7 +179,8 @@ impl Bridge {
 
     /// Ends a move whose destination was removed as a peer after the switch. Like a forced failover, it asks nobody.
     async fn take_back(&self, record: &Move) -> Result<()> {
-        let (site, volume) = (&self.site, VolumeId(record.volume_id));
+        let site = &self.site;
+        let volume = VolumeId(record.volume_id);
         if site.store.get::<Peer>(&peer_key(&record.fingerprint)).await?.is_some() {
             return Err(switched_already());
         }
@@ -191,7 +198,8 @@ impl Bridge {
     }
 
     async fn abandon(&self, record: &Move, exists: bool) -> Result<()> {
-        let (site, volume) = (&self.site, VolumeId(record.volume_id));
+        let site = &self.site;
+        let volume = VolumeId(record.volume_id);
         let key = exports::key(&record.fingerprint, &record.global_id);
         let is_exported = exists && site.store.get::<Export>(&key).await?.is_some_and(|it| !it.value.is_for_move);
         self.end_switch(volume).await?;

@@ -29,7 +29,8 @@ fn is_retired(holder: &Tracked, peer: &Peer) -> bool {
 impl Bridge {
     /// The name of the source, or for a replica `NAME.PEER` if that is taken. It changes nothing.
     pub(super) async fn choose_name(&self, peer: &Peer, volume: &Description, purpose: Purpose) -> Result<Name> {
-        let (site, name) = (&self.site, &volume.name);
+        let site = &self.site;
+        let name = &volume.name;
         check_name(name)?;
         // A name wins over a global id, and the names with a dot are the cluster's own.
         if name.starts_with('.') || (GlobalId::parse(name).is_some() && *name != volume.global_id) {
@@ -45,7 +46,8 @@ impl Bridge {
         let Some(other) = optional(site.tracked_by_name(name).await)? else {
             return Ok(Name { text: name.clone(), retired: None });
         };
-        let (is_replica, qualified) = (matches!(purpose, Purpose::Replica(_)), format!("{name}.{}", peer.name));
+        let is_replica = matches!(purpose, Purpose::Replica(_));
+        let qualified = format!("{name}.{}", peer.name);
         if is_replica && is_retired(&other, peer) {
             return Ok(Name { text: name.clone(), retired: Some(other.id()) });
         }

@@ -23,7 +23,8 @@ impl Bridge {
         if volumes.len() > CUT_MEMBERS_MAX {
             return Err(Error::Invalid(format!("a group has at most {CUT_MEMBERS_MAX} volumes")));
         }
-        let (site, mut waiting) = (&self.site, Vec::new());
+        let site = &self.site;
+        let mut waiting = Vec::new();
         for volume in volumes {
             let tracked = site.find(&volume.global_id).await?.ok_or_else(not_shared)?;
             match tracked.source() {
@@ -34,7 +35,9 @@ impl Bridge {
             }
         }
         let _claim = self.claims.seize(waiting.iter().map(|(id, _)| *id)).await;
-        let (mut batch, mut records, mut moved) = (Batch::new(), Vec::new(), Vec::new());
+        let mut batch = Batch::new();
+        let mut records = Vec::new();
+        let mut moved = Vec::new();
         let mut inherited = Inheritance::default();
         for (id, volume) in waiting {
             let mut tracked = site.tracked_by_id(id).await?;
@@ -76,13 +79,17 @@ impl Bridge {
 
     /// Promotes a group of replicas without asking their primary.
     pub(super) async fn force(&self, group: &[Tracked], point: Option<&str>) -> Result<Vec<Switched>> {
-        let (site, _claim) = (&self.site, self.claims.seize(group.iter().map(Tracked::id)).await);
-        let (mut records, mut batch, mut report) = (self.reload(group).await?, Batch::new(), Vec::new());
+        let site = &self.site;
+        let _claim = self.claims.seize(group.iter().map(Tracked::id)).await;
+        let mut records = self.reload(group).await?;
+        let mut batch = Batch::new();
+        let mut report = Vec::new();
         if point.is_none() && records.iter().any(Tracked::is_unconfirmed_primary) {
             records.retain(Tracked::is_unconfirmed_primary);
             return Box::pin(self.force_primaries(records)).await;
         }
-        let (points, here) = (common_point(site, &records, point).await?, site.name().await?);
+        let points = common_point(site, &records, point).await?;
+        let here = site.name().await?;
         let mut inherited = Inheritance::default();
         for (tracked, point) in records.iter_mut().zip(&points) {
             let diverged = Box::pin(self.keep_own_writes(tracked)).await?;
@@ -120,7 +127,8 @@ impl Bridge {
 
     /// Gives a locked volume the content of a snapshot, without what an unfinished transfer has left.
     async fn reset(&self, point: &SnapshotInfo) -> Result<()> {
-        let (cluster, store) = (&self.site.cluster, &self.site.store);
+        let cluster = &self.site.cluster;
+        let store = &self.site.store;
         locks::enter(store, point.volume).await?;
         cluster.rollback(point).await?;
         store.commit(Batch::new().delete(progress_key(point.volume))).await?;
@@ -139,7 +147,8 @@ impl Bridge {
         error: Option<String>,
     ) -> Result<()> {
         if let Some(limits) = tracked.limits.take() {
-            let (iops_limit, bandwidth_limit) = (Some(limits.iops), Some(limits.bandwidth));
+            let iops_limit = Some(limits.iops);
+            let bandwidth_limit = Some(limits.bandwidth);
             let settings = Settings { iops_limit, bandwidth_limit, ..Settings::default() };
             volumes::set(&self.site.cluster, tracked.id(), VolumeChange { settings, ..Default::default() }).await?;
         }

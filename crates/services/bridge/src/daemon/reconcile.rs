@@ -45,7 +45,8 @@ impl Bridge {
 
     /// Creates, changes and ends the replications that rules and policies ask for.
     pub(super) async fn reconcile(&self) -> Result<()> {
-        let (store, _alone) = (&self.site.store, self.reconciling.lock().await);
+        let store = &self.site.store;
+        let _alone = self.reconciling.lock().await;
         self.end_reversed_rules().await?;
         // Before the records and again after them, because a failover changes the lock and the records together.
         let mut skipped = locks::locked(store).await?;
@@ -53,12 +54,14 @@ impl Bridge {
         let known = outgoing(store, None).await?;
         let mut existing: BTreeMap<(u64, String), Outgoing> =
             known.iter().map(|out| ((out.volume, out.peer.clone()), out.clone())).collect();
-        let (rules, policies) = (store.list::<Rule>(RULES).await?, cairn_policy::list(store).await?);
+        let rules = store.list::<Rule>(RULES).await?;
+        let policies = cairn_policy::list(store).await?;
         let sends = |it: &cairn_policy::PolicyInfo| it.policy.copy.as_ref().is_some_and(|copy| copy.peer.is_some());
         if existing.is_empty() && rules.is_empty() && !policies.iter().any(sends) {
             return Ok(());
         }
-        let ((infos, details), peers) = (volumes::list(&self.site.cluster).await?, peers::all(store).await?);
+        let (infos, details) = volumes::list(&self.site.cluster).await?;
+        let peers = peers::all(store).await?;
         skipped.extend(locks::locked(store).await?);
         let moves = moves::list(store).await?;
         skipped.extend(moves.iter().filter(|it| it.state == MoveState::Copying).map(|it| VolumeId(it.volume_id)));

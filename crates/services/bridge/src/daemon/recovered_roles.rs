@@ -95,7 +95,8 @@ impl Bridge {
         if !tracked.is_recovered || !(was_primary || matches!(tracked.role, Role::Replica { .. })) {
             return Ok(());
         }
-        let (sent, ours) = (outgoing(&site.store, Some(volume)).await?, site.snapshots(volume).await?);
+        let sent = outgoing(&site.store, Some(volume)).await?;
+        let ours = site.snapshots(volume).await?;
         let mut peers = peers::all(&site.store).await?;
         peers.retain(|peer| {
             tracked.is_replica_of(&peer.fingerprint)
@@ -148,7 +149,8 @@ impl Bridge {
         sent: &[Outgoing],
         ours: &[SnapshotInfo],
     ) -> Result<()> {
-        let (mut inherited, known) = (Inheritance::default(), tracked.generation);
+        let mut inherited = Inheritance::default();
+        let known = tracked.generation;
         self.forget_rivals(sent).await?;
         if tracked.role != Role::Primary {
             let point = ours.last().ok_or_else(|| unavailable("it has no recovery point"))?;

@@ -14,7 +14,8 @@ impl Bridge {
     /// Keeps what a replica has beyond its snapshots, before that is replaced, and returns the name of the snapshot. A
     /// replica has such data if it was the primary at a time that its metadata has forgotten.
     pub(super) async fn keep_own_writes(&self, replica: &Tracked) -> Result<Option<String>> {
-        let (site, id) = (&self.site, replica.id());
+        let site = &self.site;
+        let id = replica.id();
         // A part of a transfer is worth nothing.
         if !replica.is_recovered && site.store.get::<locks::Mark>(&progress_key(id)).await?.is_some() {
             return Ok(None);

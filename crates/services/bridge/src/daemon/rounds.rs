@@ -68,13 +68,15 @@ impl<'a> Round<'a> {
     /// The caller has claimed the volumes. Those that are not sent to the peer are left out.
     pub(super) async fn open(bridge: &'a Bridge, peer: &Peer, group: Vec<Tracked>) -> Result<Self> {
         let site = &bridge.site;
-        let (link, points) = (site.connect(peer).await?, site.point_names(peer).await?);
+        let link = site.connect(peer).await?;
+        let points = site.point_names(peer).await?;
         let link_limit = Some(LinkSettings::read(&site.store, &peer.fingerprint).await?.bandwidth_limit);
         let mut round = Self { bridge, link, points, link_limit, members: Vec::new() };
         for tracked in group {
             let key = outgoing_key(tracked.id(), &peer.fingerprint);
             let Some(out) = site.store.get::<Outgoing>(&key).await?.map(|stored| stored.value) else { continue };
-            let (mut volume, purpose) = (site.describe(&tracked).await?, Purpose::Replica(out.effective()));
+            let mut volume = site.describe(&tracked).await?;
+            let purpose = Purpose::Replica(out.effective());
             volume.succession = Some(Box::new(bridge.succession(&tracked, &out).await?));
             let sender = Sender::prepare_as(site, &mut round.link, tracked, volume, purpose).await?;
             let is_outranked = bridge.is_outranked(&sender.tracked, peer, &sender.remote);
@@ -100,7 +102,8 @@ impl<'a> Round<'a> {
 
     /// Leaves out the disks that were added to a group with recovery points, and have a long first copy ahead.
     async fn set_new_disks_apart(&mut self) -> Result<()> {
-        let (site, mut apart) = (&self.bridge.site, Vec::new());
+        let site = &self.bridge.site;
+        let mut apart = Vec::new();
         if self.members.iter().all(|(out, _)| out.newest.is_none()) {
             return Ok(());
         }
@@ -148,7 +151,8 @@ impl<'a> Round<'a> {
                 }
                 None => (sending.await, 0),
             };
-            let (sent, newest) = (flow.sent.take(), outcome.as_ref().ok().cloned());
+            let sent = flow.sent.take();
+            let newest = outcome.as_ref().ok().cloned();
             if let Some(Some(newest)) = newest.as_ref().filter(|_| out.policy.is_some()) {
                 let hold = Hold { snapshot: newest.id.clone() };
                 let batch = Batch::new().put(hold_key(out.id(), &out.peer), &hold).delete(out.next_hold_key());

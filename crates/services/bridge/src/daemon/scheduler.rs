@@ -117,7 +117,8 @@ pub(super) async fn run(bridge: &Rc<Bridge>) -> Result<()> {
         admission: schedule::Scheduler::new(TRANSFERS_MAX),
         tasks: Tasks::default(),
     };
-    let (mut is_stale, mut tick) = (true, monotonic());
+    let mut is_stale = true;
+    let mut tick = monotonic();
     let mut confirm_at = monotonic() + CONFIRM_EVERY;
     bridge.peers_changed.send_replace(());
     bridge.hide_old_transfers().await?;
@@ -190,7 +191,8 @@ impl Known {
 impl Scheduler {
     /// A bridge that has just started tells its peers everything once.
     fn learn(&mut self, known: Known) {
-        let (old, new) = (self.known.settings(), known.settings());
+        let old = self.known.settings();
+        let new = known.settings();
         self.needs_reconcile |= old != new;
         self.outdated.retain(|(volume, _)| new.contains_key(volume));
         for (volume, replications) in new.iter().filter(|(volume, it)| old.get(*volume) != Some(*it)) {
@@ -320,8 +322,10 @@ impl Bridge {
 
     /// Deletes the records of deleted volumes and of old moves, and names a volume whose creation was interrupted.
     async fn sweep(&self) -> Result<()> {
-        let (site, now) = (&self.site, cairn_env_real::clock::wall_ns());
-        let (tracked, exports) = (tracked::all(&site.store).await?, exports::all(&site.store).await?);
+        let site = &self.site;
+        let now = cairn_env_real::clock::wall_ns();
+        let tracked = tracked::all(&site.store).await?;
+        let exports = exports::all(&site.store).await?;
         let outgoing = outgoing(&site.store, None).await?;
         if !(tracked.is_empty() && exports.is_empty() && outgoing.is_empty()) {
             // Listed after the records, which are written after their volumes. A rename can hide one from a listing.

@@ -123,11 +123,13 @@ impl<'a> Sender<'a> {
     }
 
     async fn send(&mut self, link: &mut Link, snapshot: &SnapshotInfo, base: Option<&SnapshotInfo>) -> Result<()> {
-        let (label, global_id) = (Label::from(&snapshot.label), self.tracked.global_id.clone());
+        let label = Label::from(&snapshot.label);
+        let global_id = self.tracked.global_id.clone();
         let base_id = base.map(|base| base.label.id.to_string());
         let request = Request::Receive { global_id, snapshot: label.clone(), base: base_id, size: snapshot.size };
         if let Reply::Offset(start) = link.call(&request).await? {
-            let (reader, writer) = (&mut link.reader, &mut link.writer);
+            let reader = &mut link.reader;
+            let writer = &mut link.writer;
             let mut reply = std::pin::pin!(reader.read::<Reply>(LIMITS));
             // An answer before the end is a failure, and has the reason.
             let reply = tokio::select! {
@@ -150,7 +152,8 @@ impl<'a> Sender<'a> {
     }
 
     async fn stream(&self, out: &mut Writer, to: &SnapshotInfo, from: Option<&SnapshotInfo>, start: u64) -> Result<()> {
-        let (flow, layers) = (&self.flow, (from.map(|it| it.layer), to.layer));
+        let flow = &self.flow;
+        let layers = (from.map(|it| it.layer), to.layer);
         flow.position.set(Some((layers, start)));
         let write = async |piece: Piece| {
             let (end, size) = match piece {

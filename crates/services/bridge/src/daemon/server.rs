@@ -29,7 +29,8 @@ pub(super) async fn accept(bridge: &Rc<Bridge>, listener: &mut Listener, accepto
             _ = connections.ended() => {}
             accepted = listener.accept(), if connections.count() < CONNECTIONS_MAX => match accepted {
                 Ok((socket, from)) => {
-                    let (bridge, acceptor) = (Rc::clone(bridge), acceptor.clone());
+                    let bridge = Rc::clone(bridge);
+                    let acceptor = acceptor.clone();
                     connections.spawn(async move {
                         if let Err(error) = bridge.connection(&acceptor, socket).await {
                             tracing::debug!("the connection of {from} ended: {error}");

@@ -39,10 +39,10 @@ pub(super) fn tolerate(checked: Result<()>, scope: Scope) -> Result<Option<Strin
 
 pub(super) fn with_warning(mut report: Vec<Switched>, warning: Option<String>) -> Vec<Switched> {
     if let Some(first) = report.first_mut() {
-        first.warning = warning.into_iter().chain(first.warning.take()).reduce(|one, other| match one == other {
-            true => one,
-            false => format!("{one}; {other}"),
-        });
+        first.warning = warning
+            .into_iter()
+            .chain(first.warning.take())
+            .reduce(|one, other| if one == other { one } else { format!("{one}; {other}") });
     }
     report
 }
@@ -58,7 +58,8 @@ impl Machines {
 
 impl Bridge {
     pub(super) async fn machines_of(&self, infos: &[VolumeInfo], details: &[VolumeDetails]) -> Result<Machines> {
-        let (mut elsewhere, mut machines) = (locks::locked(&self.site.store).await?, Machines::default());
+        let mut elsewhere = locks::locked(&self.site.store).await?;
+        let mut machines = Machines::default();
         for primary in mirror::list(&self.site.store).await?.iter().filter(|it| it.role == "primary") {
             elsewhere.remove(&VolumeId(primary.volume_id));
         }

@@ -129,7 +129,8 @@ impl Bridge {
         let peers = peers::all(&self.site.store).await?;
         let source = peers.iter().find(|it| replica.is_replica_of(&it.fingerprint));
         if let Some(source) = source {
-            let (peer, rule) = (source.fingerprint.clone(), replica.succession.as_ref().and_then(|it| it.rule.clone()));
+            let peer = source.fingerprint.clone();
+            let rule = replica.succession.as_ref().and_then(|it| it.rule.clone());
             let former = Sibling { peer, schedule: replica.schedule, rule, is_pinned: false };
             let out = self.replication_to(&former, replica, &mut into.rules).await?;
             into.outgoing.push(Outgoing { newest: Some(point), error, ..out });

@@ -124,7 +124,8 @@ impl Bridge {
                 .newest
                 .filter(|it| it.name == name)
                 .ok_or_else(|| unavailable("the last recovery point was deleted"))?;
-            let (global_id, snapshot) = (tracked.global_id.clone(), last.id.clone());
+            let global_id = tracked.global_id.clone();
+            let snapshot = last.id.clone();
             tracked.handover = Some(Promotion { global_id, snapshot, export_back: false, baseline: None });
             tracked.role = Role::Replica { peer: peer.fingerprint.clone() };
             (tracked.newest, tracked.schedule, tracked.group) = (Some(last), schedule, out.group);
@@ -296,7 +297,8 @@ impl Bridge {
     }
 
     async fn ask_state(&self, peer: &Peer, group: &[Tracked]) -> Result<Vec<VolumeState>> {
-        let (mut link, mut states) = (self.site.connect(peer).await?, Vec::new());
+        let mut link = self.site.connect(peer).await?;
+        let mut states = Vec::new();
         for global_id in group.iter().map(|it| it.global_id.clone()) {
             states.push(expect_reply!(link.call(&Request::Inspect { global_id }).await?, Reply::Volume(it) => it)?);
         }
@@ -321,7 +323,9 @@ impl Bridge {
         }
         if home.is_member && states.iter().any(|state| state.is_primary) {
             // This side has checked that the group is whole, and release 0.2.0 rejects that field.
-            let (volumes, alone, prepare) = (vec![group[0].global_id.clone()], order.alone, order.prepare);
+            let volumes = vec![group[0].global_id.clone()];
+            let alone = order.alone;
+            let prepare = order.prepare;
             let order = Request::Order(Order::Failback(Failback { volumes, alone, prepare, whole: false }));
             let reply = self.site.connect(home).await?.call_and_wait(&order).await?;
             return expect_reply!(reply, Reply::Switched(it) => it);
@@ -370,7 +374,8 @@ impl Bridge {
         let mut group = self.reload(group).await?;
         let demoted = async {
             self.begin_switch(&mut group, false, RELEASE_WAIT).await?;
-            let (diverged, mut batch) = (self.keep_diverged(&group, &states).await?, Batch::new());
+            let diverged = self.keep_diverged(&group, &states).await?;
+            let mut batch = Batch::new();
             for (it, state) in group.iter_mut().zip(&states) {
                 it.role = Role::Replica { peer: peer.fingerprint.clone() };
                 // The next failover here is then the later one, whatever the clocks say.
@@ -394,7 +399,8 @@ impl Bridge {
     }
 
     async fn keep_diverged(&self, group: &[Tracked], states: &[VolumeState]) -> Result<Option<String>> {
-        let (cluster, mut has_diverged) = (&self.site.cluster, false);
+        let cluster = &self.site.cluster;
+        let mut has_diverged = false;
         for (tracked, state) in group.iter().zip(states) {
             cluster.settle(tracked.id()).await?;
             let snapshots = self.site.snapshots(tracked.id()).await?;
@@ -411,9 +417,10 @@ impl Bridge {
 }
 
 fn in_use(volume: &Tracked, who: &str, is_move: bool) -> Error {
-    let how = match is_move {
-        true => "that does not follow moves; the move waits until that is stopped or restarted",
-        false => "in the cluster of its primary; stop its clients first",
+    let how = if is_move {
+        "that does not follow moves; the move waits until that is stopped or restarted"
+    } else {
+        "in the cluster of its primary; stop its clients first"
     };
     Error::Refused(format!("volume {} is in use by {who} {how}", volume.name))
 }

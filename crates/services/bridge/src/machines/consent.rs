@@ -42,7 +42,8 @@ pub async fn revoke(site: &Site, peer: &str) -> Result<()> {
 
 /// The names of the accepted peers.
 pub async fn accepted(site: &Site) -> Result<Vec<String>> {
-    let (given, peers) = (site.store.list::<Mark>(PREFIX).await?, peers::all(&site.store).await?);
+    let given = site.store.list::<Mark>(PREFIX).await?;
+    let peers = peers::all(&site.store).await?;
     Ok(peers.into_iter().filter(|peer| given.iter().any(|it| it.key == key(peer))).map(|it| it.name).collect())
 }
 

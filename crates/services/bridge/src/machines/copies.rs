@@ -37,8 +37,8 @@ pub(crate) async fn receive(site: &Site, peer: &Peer, offers: serde_json::Value)
         obstacles.extend(outcome.err().map(|why| (name.clone(), why.to_string())));
     }
     // The consent may have been revoked meanwhile.
-    let (groups, has_consent) =
-        (cairn_ha::recovery::Groups::read(&site.store).await?, consent::is_given(site, peer).await?);
+    let groups = cairn_ha::recovery::Groups::read(&site.store).await?;
+    let has_consent = consent::is_given(site, peer).await?;
     consent::remove_copies(&groups, peer, |name, it| receiver.stands_by(it) && !(has_consent && exists(name))).await?;
     Ok(Reply::Obstacles(obstacles))
 }
@@ -81,7 +81,8 @@ impl Receiver<'_> {
 
     /// Fails if the group would not start here, even if it was stored.
     async fn take(&self, name: &str, offer: &Offer, after: Vec<String>) -> Result<()> {
-        let (groups, old) = (&self.survey.groups, self.survey.groups.all().get(name));
+        let groups = &self.survey.groups;
+        let old = self.survey.groups.all().get(name);
         let placed = |group: &Group| groups.obstacle(name, group).map_or(Ok(()), |why| Err(Error::Refused(why)));
         let volumes: BTreeSet<u64> = offer.volumes.iter().map(|it| self.volume(it)).collect::<Result<_>>()?;
         let is_same = |it: &&Group| self.stands_by(it) && !it.recovery.volumes.is_disjoint(&volumes);

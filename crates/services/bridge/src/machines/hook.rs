@@ -60,7 +60,8 @@ pub(super) async fn call(
     step: Step,
     (machine, volumes): (&str, &[u64]),
 ) -> Result<bool> {
-    let (step, known) = (format!("{step:?}").to_lowercase(), peers::all(&site.store).await?);
+    let step = format!("{step:?}").to_lowercase();
+    let known = peers::all(&site.store).await?;
     let volumes = Vec::from_iter(volumes.iter().map(|id| &survey.volumes[id]));
     let names = |fingerprints: BTreeSet<&String>| {
         Vec::from_iter(fingerprints.into_iter().map(|it| peers::name_of(&known, it))).join(" ")

@@ -46,8 +46,9 @@ impl Machines {
     pub(crate) async fn run(&self) -> Result<()> {
         let (site, Some(host)) = (&self.site, &self.host) else { return std::future::pending().await };
         site.store.commit(Batch::new().put_ephemeral(ACTIVE, &Mark {})).await?;
-        let (mut placement, mut sender, mut hook) =
-            (placement::Placement::default(), offers::Sender::default(), hook::Hook::default());
+        let mut placement = placement::Placement::default();
+        let mut sender = offers::Sender::default();
+        let mut hook = hook::Hook::default();
         tokio::select! {
             biased;
             ended = self.repeat("machine-placement", async |survey| placement.step(survey).await) => ended,

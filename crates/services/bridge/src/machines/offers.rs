@@ -134,7 +134,8 @@ pub(super) struct Sender(BTreeMap<String, (Offers, Obstacles, Instant)>);
 
 impl Sender {
     pub(super) async fn step(&mut self, site: &Site, survey: &Survey) -> Result<()> {
-        let (peers, mut due) = (peers::all(&site.store).await?, Vec::new());
+        let peers = peers::all(&site.store).await?;
+        let mut due = Vec::new();
         super::consent::sweep(site).await?;
         self.0.retain(|name, _| peers.iter().any(|it| it.name == *name));
         for peer in peers.iter().filter(|_| survey.groups.was_used()) {

@@ -19,7 +19,9 @@ pub(super) struct Placement {
 
 impl Placement {
     pub(super) async fn step(&mut self, survey: &Survey) -> Result<()> {
-        let (groups, arrived, mut outcome) = (survey.groups.all(), std::mem::take(&mut self.arrived), Ok(()));
+        let groups = survey.groups.all();
+        let arrived = std::mem::take(&mut self.arrived);
+        let mut outcome = Ok(());
         let stands_by = |name: &String| groups.get(name).is_some_and(|it| it.recovery.standby.is_some());
         for (name, mut group) in groups.clone() {
             group.recovery.volumes = survey.volumes_of(&group);

@@ -84,7 +84,8 @@ impl Machines {
     /// The bridge's part of [`Site::stop_machines`].
     pub(crate) async fn stop(&self, hold: serde_json::Value) -> Result<Reply> {
         let hold: Hold = serde_json::from_value(hold).map_err(|error| Error::Invalid(error.to_string()))?;
-        let (site, survey) = (&self.site, Survey::read(&self.site).await?);
+        let site = &self.site;
+        let survey = Survey::read(&self.site).await?;
         let mut leaving = BTreeMap::new();
         // A group that would lose only some of its volumes goes on, and the guard of those refuses the failover.
         for (name, group) in survey.groups.all() {
@@ -113,7 +114,8 @@ impl Machines {
 
     /// Goes by the election records of the gateways, because the lease of an idle mirror is never free.
     async fn await_release(&self, volumes: &BTreeSet<u64>) -> Result<()> {
-        let (begun, mut held_at) = (monotonic(), monotonic());
+        let begun = monotonic();
+        let mut held_at = monotonic();
         while since(held_at) < TAKEOVER_WAIT && since(begun) < RELEASE_WAIT {
             sleep(LOOK_PERIOD).await;
             for id in volumes {

@@ -16,12 +16,14 @@ pub struct Rehearsal(Vec<(String, Group, BTreeMap<String, Definition>)>);
 impl Rehearsal {
     /// Checks that the machines of these replicas can start, before anything is cloned.
     pub async fn plan(site: &Site, replicas: &BTreeSet<u64>, suffix: &str) -> Result<Self> {
-        let (survey, mut planned) = (Survey::read(site).await?, Vec::new());
+        let survey = Survey::read(site).await?;
+        let mut planned = Vec::new();
         let renamed = |name: &String| format!("{name}{suffix}");
         let is_meant =
             |it: &Group| it.has_domain() && it.recovery.standby.is_some() && it.recovery.volumes.is_subset(replicas);
         for (name, original) in survey.groups.all().iter().filter(|(_, it)| is_meant(it)) {
-            let (mut known, mut definitions) = (survey.definitions(site, original).await?, BTreeMap::new());
+            let mut known = survey.definitions(site, original).await?;
+            let mut definitions = BTreeMap::new();
             let mut group =
                 Group { enabled: true, after: original.after.iter().map(renamed).collect(), ..Group::default() };
             group.recovery.is_copy = true;

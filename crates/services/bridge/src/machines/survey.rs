@@ -55,9 +55,11 @@ impl Survey {
     /// ensures that a group which it has stopped is seen with the hold, or with the new roles.
     pub(super) async fn read(site: &Site) -> Result<Self> {
         let store = &site.store;
-        let (groups, told) = (Groups::read(store).await?, hook::told(store).await?);
+        let groups = Groups::read(store).await?;
+        let told = hook::told(store).await?;
         let holds = store.list::<Hold>(HOLDS).await?;
-        let (outgoing, pairs) = (outgoing(store, None).await?, store.list::<Pair>(PAIRS).await?);
+        let outgoing = outgoing(store, None).await?;
+        let pairs = store.list::<Pair>(PAIRS).await?;
         let mut tracked = BTreeMap::from_iter(tracked::all(store).await?.into_iter().map(|it| (it.volume, it)));
         let mut volumes = BTreeMap::new();
         if tracked.is_empty() && outgoing.is_empty() && groups.all().values().all(|it| it.recovery.volumes.is_empty()) {
@@ -66,7 +68,8 @@ impl Survey {
         let accepted = super::consent::fingerprints(site).await?;
         let (infos, details) = volumes::list(&site.cluster).await?;
         for (info, mut details) in infos.into_iter().zip(details) {
-            let (id, record) = (info.volume.0, tracked.remove(&info.volume.0));
+            let id = info.volume.0;
+            let record = tracked.remove(&info.volume.0);
             let sent = || outgoing.iter().filter(|it| it.volume == id);
             let targets = || sent().map(|it| it.peer.clone()).collect::<BTreeSet<_>>();
             let home = record.as_ref().and_then(|it| it.home.clone());
@@ -96,7 +99,8 @@ impl Survey {
             }
             let stranger = home.clone().filter(|it| peers.contains(it) && !accepted.contains(it));
             let global_id = record.map_or_else(|| GlobalId { cluster: site.id(), id }.to_string(), |it| it.global_id);
-            let (machine, resource) = (details.tags.remove(VM_TAG), details.tags.remove(HA_RESOURCE_TAG));
+            let machine = details.tags.remove(VM_TAG);
+            let resource = details.tags.remove(HA_RESOURCE_TAG);
             volumes.insert(
                 id,
                 Volume { name: info.name, global_id, machine, resource, is_trusted, place, peers, home, stranger },
@@ -157,7 +161,8 @@ impl Survey {
 
     /// The definitions of the domains of a group, with those of its volumes that are their disks.
     pub(super) async fn definitions(&self, site: &Site, group: &Group) -> Result<BTreeMap<String, Definition>> {
-        let (volumes, mut found) = (self.volumes_of(group), BTreeMap::new());
+        let volumes = self.volumes_of(group);
+        let mut found = BTreeMap::new();
         for domain in group.domains() {
             let mut definition = Definition::read(&site.store, Origin::Own, domain).await?;
             if group.recovery.is_copy && (definition.is_none() || group.recovery.standby.is_some()) {

@@ -69,7 +69,8 @@ impl Attestor {
 
     /// Returns false if there is nothing to do.
     async fn attest(&mut self) -> Result<bool> {
-        let (site, store) = (&self.site, &self.site.store);
+        let site = &self.site;
+        let store = &self.site.store;
         if Registration::witness(store).await?.is_none() {
             return Ok(false);
         }

@@ -69,7 +69,8 @@ pub fn address(text: &str) -> Result<String> {
 
 /// Registers this cluster. With the same manager again it changes the address.
 pub async fn register(site: &Site, new: NewRegistration) -> Result<ManagerStatus> {
-    let (address, ManagerToken { fingerprint, secret }) = (address(&new.address)?, ManagerToken::parse(&new.token)?);
+    let address = address(&new.address)?;
+    let ManagerToken { fingerprint, secret } = ManagerToken::parse(&new.token)?;
     let old = site.store.get::<Registration>(REGISTRATION).await?;
     if let Some(Registration { address, group, .. }) =
         old.as_ref().map(|it| &it.value).filter(|it| it.fingerprint != fingerprint)

@@ -84,7 +84,8 @@ impl Site {
 
     /// The same after a change, which ends the link and the witness's cover for a moment.
     async fn steady_mirrors(&self, group: &[Pair]) -> Result<Vec<Mirror>> {
-        let (deadline, has_witness) = (monotonic() + CONNECT_WAIT, Registration::witness(&self.store).await?.is_some());
+        let deadline = monotonic() + CONNECT_WAIT;
+        let has_witness = Registration::witness(&self.store).await?.is_some();
         let is_steady = |it: &Mirror| match it.state {
             "in-sync" => it.automatic_failover || !has_witness,
             state => state == "copying" && it.generation == 1,
@@ -109,8 +110,10 @@ pub async fn create(site: &Site, new: NewMirror) -> Result<Mirror> {
     if exists(site, &new.volume).await? {
         return Err(Error::Exists(format!("volume {} has a mirror already", new.volume)));
     }
-    let (peer, mut tracked) = (site.peer_named(&new.to).await?, site.primary(&new.volume).await?);
-    let (id, name) = (tracked.id(), tracked.name.clone());
+    let peer = site.peer_named(&new.to).await?;
+    let mut tracked = site.primary(&new.volume).await?;
+    let id = tracked.id();
+    let name = tracked.name.clone();
     crate::moves::refuse_if_moving(site, &tracked).await?;
     let is_exported = crate::exports::all(&site.store).await?.iter().any(|it| it.volume == id.0 && it.layer.is_none());
     if is_exported || !outgoing(&site.store, Some(id)).await?.is_empty() {
@@ -145,7 +148,9 @@ pub async fn delete(site: &Site, name: &str) -> Result<Vec<String>> {
         site.connect_home().await?.call(&Request::Order(Order::EndMirror { volume: pair.volume })).await?;
         return Ok(vec!["the primary goes on alone; end the mirror there too".to_owned()]);
     }
-    let (keys, mut notes, mut batch) = (pair.keys(), Vec::new(), Batch::new());
+    let keys = pair.keys();
+    let mut notes = Vec::new();
+    let mut batch = Batch::new();
     match site.ask_other_side(&pair, Action::End).await {
         Ok(generation) if generation <= pair.side.generation => {}
         Ok(_) => return Err(Error::Refused(format!("the other cluster has taken volume {name} over"))),

@@ -47,7 +47,8 @@ impl Switch {
             secondaries.extend((!pair.side.is_primary()).then(|| (pair.peer.clone(), pair)));
         }
         futures::future::join_all(secondaries.values().map(|pair| site.inspect_other_side(pair))).await;
-        let (mut all, catalog) = (Pair::all(&site.store).await?, volumes::list(&site.cluster).await?);
+        let mut all = Pair::all(&site.store).await?;
+        let catalog = volumes::list(&site.cluster).await?;
         for pair in &mut all {
             if let Some((info, details)) = catalog.0.iter().zip(&catalog.1).find(|it| it.0.volume == pair.volume()) {
                 (pair.name, pair.group) = (info.name.clone(), details.tags.get(GROUP_TAG).cloned());

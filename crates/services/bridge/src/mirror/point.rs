@@ -23,7 +23,8 @@ impl Site {
     /// The answer to [`Action::Inspect`].
     pub(crate) async fn inspected(&self, pair: &Pair) -> Result<MirrorReply> {
         // The log before the record: a later generation resets the log.
-        let ((log, _), now) = (pair.log(&self.store).await?, self.pair(pair.volume()).await?);
+        let (log, _) = pair.log(&self.store).await?;
+        let now = self.pair(pair.volume()).await?;
         let stands = now.side == pair.side && now.side.may_serve() && log.standing == Standing::Mirrored;
         let last_test = self.store.get::<LastTest>(&test_key(pair.volume())).await?.map(|it| it.value);
         // The secondary of any release may be forced when its primary cannot write.
@@ -44,7 +45,8 @@ impl Site {
 
     /// The secondaries with these names, in groups.
     pub(crate) async fn secondaries(&self, names: &[String], alone: bool) -> Result<Vec<Vec<Pair>>> {
-        let (all, mut groups) = (Pair::all(&self.store).await?, Vec::<Vec<Pair>>::new());
+        let all = Pair::all(&self.store).await?;
+        let mut groups = Vec::<Vec<Pair>>::new();
         for name in names {
             let own = self.pair_of(name).await?;
             let is_meant = |it: &&Pair| it.volume == own.volume || (!alone && it.is_grouped_with(&own));

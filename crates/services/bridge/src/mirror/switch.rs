@@ -53,9 +53,10 @@ impl Plan {
     /// Switches one group after the other, and stops at the first that fails.
     pub async fn run(&self, site: &Site) -> Result<Vec<Mirror>> {
         for group in &self.groups {
-            match self.is_forced {
-                true => Box::pin(site.force_group(group)).await?,
-                false => Box::pin(site.switch_group(group)).await?,
+            if self.is_forced {
+                Box::pin(site.force_group(group)).await?
+            } else {
+                Box::pin(site.switch_group(group)).await?
             }
         }
         let all = self.groups.concat();
@@ -160,9 +161,10 @@ impl Site {
     }
 
     async fn switch_group(&self, group: &[Pair]) -> Result<()> {
-        match group[0].side.is_primary() {
-            true => self.begin_switchover(group).await?,
-            false => self.request_switchover(group).await?,
+        if group[0].side.is_primary() {
+            self.begin_switchover(group).await?
+        } else {
+            self.request_switchover(group).await?
         }
         let deadline = monotonic() + SWITCH_TIME_MAX + ANSWER_TIME_MAX;
         for old in group {

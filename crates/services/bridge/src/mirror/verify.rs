@@ -27,7 +27,8 @@ impl Site {
     /// Changes the record of a mirror's verifications, unless the mirror has ended.
     async fn change_verification(&self, pair: &Pair, change: impl Fn(Verification) -> Verification) -> Result<()> {
         loop {
-            let (keys, now) = (pair.keys(), self.pair(pair.volume()).await?);
+            let keys = pair.keys();
+            let now = self.pair(pair.volume()).await?;
             let stored = self.store.get::<Verification>(&keys.verification).await?;
             let (old, revision) = stored.map(|it| (it.value, it.revision)).unwrap_or_default();
             let new = change(old.clone());
@@ -48,9 +49,8 @@ impl Site {
                 "verifications are 1 minute to 366 days apart, or 0 for no schedule".to_owned(),
             ));
         }
-        let change = |old: Verification| match old.every_seconds == every_seconds {
-            true => old,
-            false => old.scheduled(every_seconds, wall_ns()),
+        let change = |old: Verification| {
+            if old.every_seconds == every_seconds { old } else { old.scheduled(every_seconds, wall_ns()) }
         };
         self.change_verification(pair, change).await
     }
@@ -76,7 +76,8 @@ pub async fn verify(site: &Site, name: &str, verify: VerifyMirror) -> Result<Mir
 
 /// Waits for the verification that [`verify`] has begun.
 pub async fn await_verification(site: &Site, name: &str) -> Result<Mirror> {
-    let (pair, mut active_at) = (site.pair_of(name).await?, monotonic());
+    let pair = site.pair_of(name).await?;
+    let mut active_at = monotonic();
     loop {
         let mirror = site.mirrors(std::slice::from_ref(&pair)).await?.remove(0);
         if mirror.role != "primary" {

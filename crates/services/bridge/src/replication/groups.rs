@@ -94,7 +94,9 @@ pub struct GroupDetails {
 impl From<Replication> for GroupDisk {
     fn from(replication: Replication) -> Self {
         let Replication { volume, volume_id, global_id, role, peer, state, error, .. } = replication;
-        let (mode, lag_seconds, schedule) = ("async", replication.age_seconds, Some(replication.schedule));
+        let mode = "async";
+        let lag_seconds = replication.age_seconds;
+        let schedule = Some(replication.schedule);
         Self { volume, volume_id, global_id, mode, role, peer, state, lag_seconds, schedule, is_home: true, error }
     }
 }
@@ -102,7 +104,8 @@ impl From<Replication> for GroupDisk {
 impl From<Mirror> for GroupDisk {
     fn from(mirror: Mirror) -> Self {
         let Mirror { volume, volume_id, global_id, mode, role, peer, state, error, .. } = mirror;
-        let (lag_seconds, schedule) = ((state == "in-sync").then_some(0), None);
+        let lag_seconds = (state == "in-sync").then_some(0);
+        let schedule = None;
         Self { volume, volume_id, global_id, mode, role, peer, state, lag_seconds, schedule, is_home: true, error }
     }
 }
@@ -129,7 +132,8 @@ impl ProtectedGroup {
 
 /// All groups that have a replicated or mirrored volume.
 pub async fn groups(site: &Site) -> Result<Vec<ProtectedGroup>> {
-    let (store, mut disks) = (&site.store, BTreeMap::<u64, Vec<GroupDisk>>::new());
+    let store = &site.store;
+    let mut disks = BTreeMap::<u64, Vec<GroupDisk>>::new();
     let mirrored = mirror::list(store).await?.into_iter().map(GroupDisk::from);
     for disk in super::list(store).await?.into_iter().map(GroupDisk::from).chain(mirrored) {
         disks.entry(disk.volume_id).or_default().push(disk);
@@ -138,10 +142,12 @@ pub async fn groups(site: &Site) -> Result<Vec<ProtectedGroup>> {
         return Ok(Vec::new());
     }
     let tracked: BTreeMap<_, _> = tracked::all(store).await?.into_iter().map(|it| (it.volume, it)).collect();
-    let ((infos, details), locked) = (volumes::list(&site.cluster).await?, locks::locked(store).await?);
+    let (infos, details) = volumes::list(&site.cluster).await?;
+    let locked = locks::locked(store).await?;
     let mut groups = BTreeMap::<String, ProtectedGroup>::new();
     for (info, details) in infos.iter().zip(&details) {
-        let (machine, record) = (details.tags.get(GROUP_TAG), tracked.get(&info.volume.0));
+        let machine = details.tags.get(GROUP_TAG);
+        let record = tracked.get(&info.volume.0);
         let id = machine.map_or_else(|| info.volume.0.to_string(), |name| format!("{GROUP_TAG}={name}"));
         let name = machine.unwrap_or(&info.name).clone();
         let group = groups.entry(id.clone()).or_insert(ProtectedGroup { id, name, ..ProtectedGroup::default() });
@@ -158,7 +164,8 @@ pub async fn groups(site: &Site) -> Result<Vec<ProtectedGroup>> {
 
 /// The group with this id or name, or that of the volume with this name or id.
 pub async fn group(site: &Site, name: &str) -> Result<GroupDetails> {
-    let (all, tag) = (groups(site).await?, format!("{GROUP_TAG}={name}"));
+    let all = groups(site).await?;
+    let tag = format!("{GROUP_TAG}={name}");
     let is_named = |disk: &GroupDisk| disk.volume == name || name.parse() == Ok(disk.volume_id);
     let found = [name, tag.as_str()].into_iter().find_map(|id| all.iter().find(|it| it.id == id));
     let Some(group) = found.or_else(|| all.iter().find(|it| it.disks.iter().any(is_named))).cloned() else {
@@ -195,7 +202,8 @@ pub async fn group(site: &Site, name: &str) -> Result<GroupDetails> {
 }
 
 async fn inspect(site: &Site, peer: &str, disks: &[GroupDisk]) -> Result<Vec<VolumeState>> {
-    let (mut link, mut states) = (site.connect(&site.peer_named(peer).await?).await?, Vec::new());
+    let mut link = site.connect(&site.peer_named(peer).await?).await?;
+    let mut states = Vec::new();
     for global_id in disks.iter().filter(|it| it.peer == peer).map(|it| it.global_id.clone()) {
         states.push(expect_reply!(link.call(&Request::Inspect { global_id }).await?, Reply::Volume(it) => it)?);
     }
@@ -226,7 +234,8 @@ impl GroupDetails {
         let is_common = |name: &str| lists.iter().all(|list| list.iter().any(|it| it.name == name));
         let labels = lists.first().into_iter().flatten();
         for label in labels.filter(|it| is_common(&it.name) && !it.name.starts_with("diverged-")) {
-            let (name, peers) = (label.name.clone(), Vec::from_iter(peer.map(str::to_owned)));
+            let name = label.name.clone();
+            let peers = Vec::from_iter(peer.map(str::to_owned));
             match self.points.iter_mut().find(|it| it.name == name) {
                 Some(point) => point.peers.extend(peers),
                 None => {

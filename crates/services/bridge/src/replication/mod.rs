@@ -93,9 +93,10 @@ pub(crate) fn check_bandwidth(limit: u64) -> Result<()> {
 
 /// Refuses a primary whose role is not known since its metadata was recovered.
 pub(crate) fn check_confirmed(tracked: &Tracked) -> Result<()> {
-    match tracked.is_unconfirmed_primary() {
-        true => Err(Error::Refused(format!("volume {}: {RECOVERED}", tracked.name))),
-        false => Ok(()),
+    if tracked.is_unconfirmed_primary() {
+        Err(Error::Refused(format!("volume {}: {RECOVERED}", tracked.name)))
+    } else {
+        Ok(())
     }
 }
 
@@ -126,7 +127,8 @@ impl Site {
 
     /// Asks a peer whether it would take these volumes, all together.
     pub(crate) async fn check_destination(&self, peer: &Peer, volumes: &[Tracked], purpose: Purpose) -> Result<()> {
-        let (mut link, mut data_size) = (self.connect_with(peer, IfBusy::Wait).await?, 0);
+        let mut link = self.connect_with(peer, IfBusy::Wait).await?;
+        let mut data_size = 0;
         link.call(&Request::Ping).await?;
         for tracked in volumes {
             data_size += changed_size(&self.cluster, None, ChainOf::Volume(tracked.id())).await?;
@@ -163,7 +165,8 @@ pub async fn create(site: &Site, new: NewReplication) -> Result<Vec<Replication>
         crate::moves::refuse_if_moving(site, tracked).await?;
         site.refuse_if_too_large(tracked).await?;
     }
-    let (mut fresh, known) = (chosen.clone(), outgoing(&site.store, None).await?);
+    let mut fresh = chosen.clone();
+    let known = outgoing(&site.store, None).await?;
     let schedule_of = |volume: u64| {
         known.iter().find(|out| out.volume == volume && out.peer == peer.fingerprint).map(|out| out.schedule)
     };
@@ -213,7 +216,8 @@ async fn with_warnings(
     chosen: &[Tracked],
     kept: impl Fn(u64) -> Option<u16>,
 ) -> Result<Vec<Replication>> {
-    let (mut all, mut sent) = (list(&site.store).await?, outgoing(&site.store, None).await?);
+    let mut all = list(&site.store).await?;
+    let mut sent = outgoing(&site.store, None).await?;
     all.retain(|it| it.peer == peer.name && chosen.iter().any(|tracked| tracked.volume == it.volume_id));
     sent.retain(|out| out.peer == peer.fingerprint);
     for it in &mut all {
@@ -239,7 +243,8 @@ fn outranks_rule(old: &Outgoing, rule: Schedule) -> bool {
 
 /// A retention that deletes none of the recovery points which an earlier replication has left in the peer.
 async fn default_keep(site: &Site, peer: &Peer, volumes: &[Tracked]) -> Result<u16> {
-    let (mut link, mut keep) = (site.connect_with(peer, IfBusy::Wait).await?, KEEP_DEFAULT);
+    let mut link = site.connect_with(peer, IfBusy::Wait).await?;
+    let mut keep = KEEP_DEFAULT;
     for global_id in volumes.iter().map(|it| it.global_id.clone()) {
         match link.call(&Request::Inspect { global_id }).await {
             Ok(Reply::Volume(state)) => {
@@ -255,7 +260,8 @@ async fn default_keep(site: &Site, peer: &Peer, volumes: &[Tracked]) -> Result<u
 
 async fn tagged(site: &Site, tag: &str) -> Result<Vec<Tracked>> {
     cairn_admin::access::Scope::parse(Some(tag))?;
-    let ((infos, details), locked) = (volumes::list(&site.cluster).await?, locks::locked(&site.store).await?);
+    let (infos, details) = volumes::list(&site.cluster).await?;
+    let locked = locks::locked(&site.store).await?;
     let mut found = Vec::new();
     for (info, _) in infos.iter().zip(&details).filter(|(info, it)| has_tag(it, tag) && !locked.contains(&info.volume))
     {
@@ -295,7 +301,8 @@ pub async fn delete(site: &Site, subject: ReplicationSubject) -> Result<Vec<Stri
         }
         _ => return Err(one_subject()),
     };
-    let (mut notes, mut hint) = (Vec::<String>::new(), "");
+    let mut notes = Vec::<String>::new();
+    let mut hint = "";
     for out in outgoing(&site.store, volume).await?.into_iter().filter(|out| is_meant(&out.peer)) {
         if out.origin != origin {
             hint = "; one that a tag or a policy has set up ends with that tag or policy";

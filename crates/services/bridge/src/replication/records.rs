@@ -149,7 +149,8 @@ impl Outgoing {
 
     pub(crate) fn set_policy(&mut self, policy: Option<&cairn_policy::Policy>) {
         self.policy = policy.and_then(|policy| {
-            let (keep, time_zone) = (policy.copy.as_ref()?.keep, policy.time_zone.clone());
+            let keep = policy.copy.as_ref()?.keep;
+            let time_zone = policy.time_zone.clone();
             Some(SentPolicy { name: policy.name.clone(), period_seconds: policy.period_seconds(), keep, time_zone })
         });
     }
@@ -242,11 +243,13 @@ impl Replication {
 
 /// All replications to and from this cluster, by volume name. It reads only records.
 pub async fn list(store: &Store) -> Result<Vec<Replication>> {
-    let (peers, tracked, now) = (peers::all(store).await?, tracked::all(store).await?, wall_ns());
+    let peers = peers::all(store).await?;
+    let tracked = tracked::all(store).await?;
+    let now = wall_ns();
     let dormant: BTreeSet<u64> = tracked.iter().filter(|it| it.source().is_some()).map(|it| it.volume).collect();
     let transfers = store.list::<TransferProgress>(TRANSFERS).await?;
-    let (mut all, mut transfers) =
-        (Vec::new(), BTreeMap::from_iter(transfers.into_iter().map(|it| (it.key, it.value))));
+    let mut all = Vec::new();
+    let mut transfers = BTreeMap::from_iter(transfers.into_iter().map(|it| (it.key, it.value)));
     for out in outgoing(store, None).await?.into_iter().filter(|out| !dormant.contains(&out.volume)) {
         let replication = Replication {
             schedule: out.effective(),

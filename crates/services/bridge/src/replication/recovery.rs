@@ -46,7 +46,8 @@ pub(crate) async fn with_groups(site: &Site, names: &[String], alone: bool) -> R
     if names.is_empty() {
         return Err(Error::Invalid("name at least one volume".to_owned()));
     }
-    let (outgoing, tracked) = (super::outgoing(&site.store, None).await?, tracked::all(&site.store).await?);
+    let outgoing = super::outgoing(&site.store, None).await?;
+    let tracked = tracked::all(&site.store).await?;
     let mut sides: BTreeMap<u64, (Option<&String>, bool, Vec<&str>)> = BTreeMap::new();
     for out in &outgoing {
         sides.entry(out.volume).or_insert((out.group.as_ref(), true, Vec::new())).2.push(&out.peer);
@@ -133,14 +134,16 @@ pub(crate) async fn without_new_disks(site: &Site, group: &mut Vec<Tracked>, wan
 /// Clones a recovery point of each replica, and the present state of each secondary. Replication goes on, and the
 /// clones are ordinary volumes.
 pub async fn test(site: &Site, test: RecoveryTest) -> Result<Vec<TestClone>> {
-    let (mut replicated, mut mirrored) = (Vec::new(), Vec::new());
+    let mut replicated = Vec::new();
+    let mut mirrored = Vec::new();
     for name in &test.volumes {
         if crate::mirror::exists(site, name).await? { &mut mirrored } else { &mut replicated }.push(name.clone());
     }
     if test.point.is_some() && !mirrored.is_empty() {
         return Err(Error::Invalid("a mirror has no recovery points to choose from".to_owned()));
     }
-    let (mirrors, mut points) = (site.secondaries(&mirrored, test.alone).await?, Vec::new());
+    let mirrors = site.secondaries(&mirrored, test.alone).await?;
+    let mut points = Vec::new();
     if mirrored.is_empty() || !replicated.is_empty() {
         for mut group in with_groups(site, &replicated, test.alone).await? {
             without_new_disks(site, &mut group, test.point.as_deref()).await?;
@@ -180,7 +183,8 @@ async fn clone_all(site: &Site, points: &[SnapshotInfo], suffix: &str) -> Result
         volumes::clone(&site.cluster, Some(volume.clone()), point, VolumeChange::default()).await?;
         let tested = LastTest { tested_ns: wall_ns(), point: point.label.name.clone() };
         site.store.commit(Batch::new().put(test_key(point.volume), &tested)).await?;
-        let (point_ns, point) = (point.label.created_ns, format!("{}@{}", point.volume_name, point.label.name));
+        let point_ns = point.label.created_ns;
+        let point = format!("{}@{}", point.volume_name, point.label.name);
         clones.push(TestClone { volume, point, point_ns });
     }
     Ok(clones)

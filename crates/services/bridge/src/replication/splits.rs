@@ -65,9 +65,11 @@ mod tests {
 
     /// Each disk has its role, its state, and whether it belongs in the peer. Returns the disks that must fail back.
     fn check(disks: [(&'static str, &'static str, bool); 2]) -> Vec<String> {
-        let (mut all, mut homes) = (Vec::new(), BTreeMap::new());
+        let mut all = Vec::new();
+        let mut homes = BTreeMap::new();
         for (volume_id, (role, state, is_theirs)) in (0..).zip(disks) {
-            let (volume, group) = (format!("disk{volume_id}"), Some("web".to_owned()));
+            let volume = format!("disk{volume_id}");
+            let group = Some("web".to_owned());
             all.push(Replication { volume, volume_id, group, role, state, ..Replication::default() });
             homes.extend(is_theirs.then(|| (volume_id, "peer".to_owned())));
         }

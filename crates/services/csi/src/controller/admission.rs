@@ -31,8 +31,8 @@ impl<'a> Needs<'a> {
         if all.iter().any(|it| it.mount.is_some() != first.mount.is_some()) {
             return Err(Error::invalid("a volume is either a file system or a raw block device"));
         }
-        let (read_only, multi_writer) =
-            (all.iter().all(|it| it.is_read_only()), all.iter().any(|it| it.is_multi_writer()));
+        let read_only = all.iter().all(|it| it.is_read_only());
+        let multi_writer = all.iter().any(|it| it.is_multi_writer());
         if !read_only && !multi_writer && all.iter().any(|it| it.is_shared()) {
             let text = "Kubernetes cannot attach a volume that is both ReadWriteOnce and ReadOnlyMany; choose one";
             return Err(Error::invalid(text));
@@ -83,7 +83,8 @@ impl Controller {
             None => Settings::default(),
         };
         let client = &self.local.client;
-        let (layout, defaults) = (Layout::fetch(client).await?, Placement::of_inode(client, parent).await?);
+        let layout = Layout::fetch(client).await?;
+        let defaults = Placement::of_inode(client, parent).await?;
         let checked = layout.require_writable(defaults, &change.settings.or(template));
         checked.map_err(|error| Error::new(Code::ResourceExhausted, error.to_string()))
     }

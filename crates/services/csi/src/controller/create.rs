@@ -66,7 +66,8 @@ impl Controller {
             self.remove_snapshot(origin, &clone_snapshot(&name)).await?;
         }
         let volume = outcome?;
-        let (capacity_bytes, content_source) = (volume.size as i64, request.volume_content_source);
+        let capacity_bytes = volume.size as i64;
+        let content_source = request.volume_content_source;
         Ok(CreateVolumeResponse {
             volume: Some(Volume { capacity_bytes, volume_id: volume.global_id, content_source }),
         })
@@ -123,7 +124,8 @@ impl Controller {
         mut change: VolumeChange,
     ) -> Result<VolumeId> {
         needs.check_empty()?;
-        let (name, size) = (Some(name.to_owned()), range.for_empty(needs.size_min())?);
+        let name = Some(name.to_owned());
+        let size = range.for_empty(needs.size_min())?;
         change.tags.extend(needs.new_file_system().map(|it| (names::FILE_SYSTEM_TAG.to_owned(), Some(it.to_owned()))));
         Ok(match key.filter(|key| key != inheritance::NO_KEY) {
             Some(key) => {

@@ -54,7 +54,8 @@ impl Controller {
     }
 
     async fn retire(&self, id: &str, info: &VolumeInfo) -> Result<()> {
-        let (cluster, name) = (&self.local.cluster, &info.name);
+        let cluster = &self.local.cluster;
+        let name = &info.name;
         dependents::check(&self.local, info, Operation::Delete).await?;
         if self.has_user(id).await? {
             return Err(Error::refused(format!("volume {name} is in use; `cairn volume show` names its holder")));

@@ -121,7 +121,8 @@ impl Controller {
         if source.is_none() {
             needs.check_empty()?;
         }
-        let (path, words) = (format!("{}/{name}", self.settings.files_dir), parameters::words(&request.parameters));
+        let path = format!("{}/{name}", self.settings.files_dir);
+        let words = parameters::words(&request.parameters);
         let digest = names::digest(&words.iter().map(String::as_str).chain(source).collect::<Vec<_>>());
         self.delete_directory_if_retired(&path).await?;
         let owned = self.store.get::<Owned>(&key(&path)).await?.map(|stored| stored.value);
@@ -172,7 +173,8 @@ impl Controller {
         }
         let parent = InodeId(inode);
         self.check_placement(parent, &wanted.change).await?;
-        let (mut attributes, encryption) = (wanted.attributes(), self.encryption(parent, named_key).await?);
+        let mut attributes = wanted.attributes();
+        let encryption = self.encryption(parent, named_key).await?;
         let mut snapshot = None;
         match source {
             // One that exists is complete, and needs its source no more. It has the key of that.
@@ -222,7 +224,8 @@ impl Controller {
     }
 
     async fn find_or_make(&self, path: &str, mode: &str) -> Result<Directory> {
-        let (parents, mode) = (true, Some(mode.to_owned()));
+        let parents = true;
+        let mode = Some(mode.to_owned());
         let new = NewDirectory { path: path.to_owned(), parents, mode, ..NewDirectory::default() };
         match directories::create(&self.local, &new).await {
             Err(cairn_admin::Error::Exists(_)) => self.directory(path).await,
@@ -275,7 +278,8 @@ impl Controller {
 
     /// The attributes apply to the files that are created from now on.
     pub(super) async fn modify_directory(&self, path: &str, words: Vec<String>) -> Result<()> {
-        let (directory, wanted) = (self.directory(path).await?, self.wanted(words).await?);
+        let directory = self.directory(path).await?;
+        let wanted = self.wanted(words).await?;
         self.set_attributes(&directory, wanted.attributes()).await?;
         if wanted.quota_files.is_some() {
             let change = QuotaChange { quota_bytes: None, quota_files: wanted.quota_files };

@@ -48,7 +48,8 @@ impl Controller {
 
     /// One that the driver has taken keeps the id that it got then. A static volume may have another handle in that.
     async fn all_snapshots(&self) -> Result<Vec<Snapshot>> {
-        let (cluster, handles) = (self.local.client.cluster().unwrap_or_default(), self.handles().await?);
+        let cluster = self.local.client.cluster().unwrap_or_default();
+        let handles = self.handles().await?;
         let (infos, details) = volumes::list(&self.local.cluster).await?;
         let listed = infos.iter().zip(&details).filter(|(info, _)| volumes::is_listed(info));
         let global_ids: BTreeMap<_, _> = listed
@@ -114,7 +115,9 @@ mod tests {
             (0, "7", "", "", Err(Code::Aborted)),
             (-1, "", "", "", Err(Code::InvalidArgument)),
         ] {
-            let (starting_token, source_volume_id, snapshot_id) = (token.into(), volume.into(), id.into());
+            let starting_token = token.into();
+            let source_volume_id = volume.into();
+            let snapshot_id = id.into();
             let request = ListSnapshotsRequest { max_entries, starting_token, source_volume_id, snapshot_id };
             assert_eq!(ids(&request), expected.map(|(ids, token)| (ids.to_owned(), token.to_owned())), "{request:?}");
         }

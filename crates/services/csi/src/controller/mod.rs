@@ -90,9 +90,13 @@ impl Routes {
         R: Message + 'static,
         M: AsyncFn(&Controller, Q) -> Result<R> + Copy + Send + Sync + 'static,
     {
-        let (handle, busy, settings) = (self.handle.clone(), self.busy.clone(), Arc::clone(&self.settings));
+        let handle = self.handle.clone();
+        let busy = self.busy.clone();
+        let settings = Arc::clone(&self.settings);
         self.router.add(name, move |request: Q| {
-            let (store, busy, settings) = (handle.store(), busy.clone(), Arc::clone(&settings));
+            let store = handle.store();
+            let busy = busy.clone();
+            let settings = Arc::clone(&settings);
             handle.run(async move |local: Local| method(&Controller { local, store, busy, settings }, request).await)
         });
     }
@@ -138,7 +142,8 @@ impl Controller {
     }
 
     async fn publish(&self, request: ControllerPublishVolumeRequest) -> Result<()> {
-        let (id, node) = (required("the volume id", &request.volume_id)?, required("the node id", &request.node_id)?);
+        let id = required("the volume id", &request.volume_id)?;
+        let node = required("the node id", &request.node_id)?;
         let capability = capability::check_for(id, request.volume_capability.as_ref())?;
         let _claim = self.busy.claim("volume", id)?;
         self.require(id).await?;
@@ -146,7 +151,8 @@ impl Controller {
             presence::require_node(&self.store, node).await?;
         }
         let multi_writer = capability.is_multi_writer() || names::directory(id).is_some();
-        let (read_only, shared) = (request.readonly || capability.is_read_only(), capability.is_shared());
+        let read_only = request.readonly || capability.is_read_only();
+        let shared = capability.is_shared();
         publication::publish(&self.store, id, node, Access { read_only, shared, multi_writer }).await?;
         tracing::info!("published volume {id} to node {node}");
         Ok(())

@@ -53,8 +53,11 @@ impl Attachment {
             is_formatting: AtomicBool::new(false),
             close: Notify::new(),
         });
-        let ((jobs, queue), (opened, is_open)) = (mpsc::unbounded_channel(), oneshot::channel());
-        let (options, theirs, is_old) = (options.clone(), Arc::clone(&shared), matches!(front, Front::OldDevice(..)));
+        let (jobs, queue) = mpsc::unbounded_channel();
+        let (opened, is_open) = oneshot::channel();
+        let options = options.clone();
+        let theirs = Arc::clone(&shared);
+        let is_old = matches!(front, Front::OldDevice(..));
         let work = move || {
             let outcome = Worker::new(options, saved, front, theirs).run(opened, queue);
             // Nobody waits for the outcome of an old device.

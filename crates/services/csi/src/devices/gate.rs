@@ -48,11 +48,10 @@ impl BlockDevice for Gate {
     }
 
     fn submit(&self, op: BlockOp, done: BlockDone) {
-        let (held, volume) = (Rc::clone(&self.held), self.volume.borrow().clone());
-        let finish = move |result| match held.is_holding.get() {
-            true => held.requests.borrow_mut().push(done),
-            false => done(result),
-        };
+        let held = Rc::clone(&self.held);
+        let volume = self.volume.borrow().clone();
+        let finish =
+            move |result| if held.is_holding.get() { held.requests.borrow_mut().push(done) } else { done(result) };
         match volume {
             Some(volume) => volume.submit(op, Box::new(finish)),
             None => finish(Err(BlockError::Fenced)),

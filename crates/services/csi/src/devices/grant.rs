@@ -18,7 +18,8 @@ pub(super) struct Grant {
 
 impl Grant {
     pub(super) async fn check(&self, stage: Stage) -> Result<()> {
-        let (store, saved) = (&self.site.store, self.journal.get().clone());
+        let store = &self.site.store;
+        let saved = self.journal.get().clone();
         let earlier: Vec<ClientId> = saved.sessions.iter().copied().map(ClientId).collect();
         // This comes first, so that a node that has lost the volume does not ask its successor for the lease.
         if stage == Stage::Before || self.is_entered() {
@@ -46,9 +47,12 @@ impl Grant {
         Rc::new(move |stage| {
             let grant = Rc::clone(&grant);
             Box::pin(async move {
-                grant.check(stage).await.map_err(|error| match error.may_pass() {
-                    true => cairn_export::Error::Failed(error.to_string()).into(),
-                    false => cairn_admin::Error::Forbidden(error.to_string()),
+                grant.check(stage).await.map_err(|error| {
+                    if error.may_pass() {
+                        cairn_export::Error::Failed(error.to_string()).into()
+                    } else {
+                        cairn_admin::Error::Forbidden(error.to_string())
+                    }
                 })
             })
         })

@@ -55,7 +55,8 @@ impl Journal {
 
     /// Changes the state and replaces the file in one step.
     pub(super) fn update(&self, change: impl FnOnce(&mut Saved)) -> Result<()> {
-        let (mut saved, new) = (self.get().clone(), self.path.with_extension("new"));
+        let mut saved = self.get().clone();
+        let new = self.path.with_extension("new");
         change(&mut saved);
         let write = || -> io::Result<()> {
             std::fs::create_dir_all(self.path.parent().expect("it is in the directory of volumes"))?;

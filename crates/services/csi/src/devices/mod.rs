@@ -74,7 +74,6 @@ pub enum Action {
 /// The block device of a volume, or the mount point of a file volume.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Device {
-    /// Its path.
     pub path: PathBuf,
     /// False once the volume is lost for good. All I/O fails until it is attached again.
     pub is_alive: bool,

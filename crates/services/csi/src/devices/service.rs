@@ -63,14 +63,18 @@ struct Service {
 /// # Errors
 /// When the cluster does not answer at the start.
 pub async fn serve(local: &Local, options: Options, mounter: Mounter, stop: impl Future<Output = ()>) -> Result<()> {
-    let (store, socket) = (Handle::attach(&local.client, &local.cluster).store(), super::socket_in(&options.state_dir));
-    let (node, mut keys) = (options.node.clone(), Keys::new(options.keys_dir.clone(), &options.state_dir));
+    let store = Handle::attach(&local.client, &local.cluster).store();
+    let socket = super::socket_in(&options.state_dir);
+    let node = options.node.clone();
+    let mut keys = Keys::new(options.keys_dir.clone(), &options.state_dir);
     let mut announce =
         async |is_new: bool| presence::announce(&store, &node, keys.refresh(local, &store).await?, is_new).await;
     announce(true).await?;
     // The socket also keeps a second service from the devices, so it stays until they are closed.
     let listener = crate::listen(&socket)?;
-    let (store, busy, attachments) = (store.clone(), Busy::default(), Mutex::default());
+    let store = store.clone();
+    let busy = Busy::default();
+    let attachments = Mutex::default();
     let service = Arc::new(Service { options, mounter, store, busy, attachments });
     service.resume()?;
     tracing::info!("serving the devices of node {node} on {}", socket.display());

@@ -32,8 +32,11 @@ impl Volume {
         link_ip: IpAddr,
         is_resumed: bool,
     ) -> Result<Self> {
-        let (site, saved) = (&grant.site, grant.journal.get().clone());
-        let (id, name, read_only) = (VolumeId(saved.id), format!("volume {}", saved.volume), saved.read_only);
+        let site = &grant.site;
+        let saved = grant.journal.get().clone();
+        let id = VolumeId(saved.id);
+        let name = format!("volume {}", saved.volume);
+        let read_only = saved.read_only;
         if saved.multi_writer {
             grant.check(Stage::After).await?;
             let options = GatewayOptions { protocol: "nbd", portals: Vec::new(), link_ip };

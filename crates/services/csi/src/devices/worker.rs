@@ -51,7 +51,8 @@ pub(super) struct Worker {
 
 impl Worker {
     pub(super) fn new(options: Options, saved: Saved, front: Front, shared: Arc<Shared>) -> Self {
-        let (name, journal) = (saved.volume.clone(), Rc::new(Journal::new(&options.state_dir, saved)));
+        let name = saved.volume.clone();
+        let journal = Rc::new(Journal::new(&options.state_dir, saved));
         Self { options, name, front, shared, journal, client: RefCell::default() }
     }
 
@@ -166,7 +167,8 @@ impl Worker {
     }
 
     async fn open(&self) -> Result<(Rc<Grant>, Volume)> {
-        let (config, connected) = (self.config(), self.client.borrow().clone());
+        let config = self.config();
+        let connected = self.client.borrow().clone();
         let unreachable = |error: cairn_client::ConnectError| Error::new(Code::Unavailable, error.to_string());
         let client = match connected {
             Some(client) => client,
@@ -174,7 +176,8 @@ impl Worker {
         };
         self.client.replace(Some(client.clone()));
         let site = Site::new(&Local { cluster: cairn_export::attach(&client), client });
-        let (node, is_resumed) = (self.options.node.clone(), matches!(self.front, Front::OldDevice(..)));
+        let node = self.options.node.clone();
+        let is_resumed = matches!(self.front, Front::OldDevice(..));
         if !is_resumed {
             let info = site.cluster.volume(&self.name).await?;
             let access = publication::access(&site.store, &self.name, &node, &[]).await?;
@@ -195,12 +198,14 @@ impl Worker {
 
     /// Runs beside the keeper of the lease, because the kernel reads a new device at once.
     async fn present(&self, device: Rc<Gate>, opened: oneshot::Sender<()>) -> Result<()> {
-        let (id, dir) = (device_id(&self.name), &self.options.state_dir);
+        let id = device_id(&self.name);
+        let dir = &self.options.state_dir;
         // A file system handles a stall better than a failed write.
         let device = cairn_access::waiting_for_space(device);
         let started = match self.front {
             Front::Socket(ref socket) => {
-                let (exports, listener) = (Exports::new(), crate::listen(socket)?);
+                let exports = Exports::new();
+                let listener = crate::listen(socket)?;
                 let inserted = exports.insert("volume", device, ExportOptions::default());
                 inserted.map_err(|error| Error::new(Code::Internal, error.to_string()))?;
                 let _ = opened.send(());
@@ -221,7 +226,8 @@ impl Worker {
     }
 
     async fn carry_out(&self, grant: &Grant, volume: &Volume, command: Command) -> Result<()> {
-        let (local, id) = (&grant.site.local, VolumeId(self.journal.get().id));
+        let local = &grant.site.local;
+        let id = VolumeId(self.journal.get().id);
         let set_tag = async |key: &str, value: Option<String>| {
             let change = VolumeChange { tags: vec![(key.to_owned(), value)], ..VolumeChange::default() };
             volumes::set(&local.cluster, id, change).await

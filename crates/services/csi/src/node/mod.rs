@@ -150,7 +150,8 @@ impl Node {
     }
 
     fn stats(&self, request: NodeGetVolumeStatsRequest) -> Result<NodeGetVolumeStatsResponse> {
-        let (volume, path) = (&request.volume_id, volume_path(&request.volume_id, &request.volume_path)?);
+        let volume = &request.volume_id;
+        let path = volume_path(&request.volume_id, &request.volume_path)?;
         if names::directory(volume).is_some() {
             return directories::stats(volume, &path);
         }
@@ -167,7 +168,8 @@ impl Node {
     }
 
     fn expand(&self, request: NodeExpandVolumeRequest) -> Result<NodeExpandVolumeResponse> {
-        let (volume, path) = (&request.volume_id, volume_path(&request.volume_id, &request.volume_path)?);
+        let volume = &request.volume_id;
+        let path = volume_path(&request.volume_id, &request.volume_path)?;
         if names::directory(volume).is_some() {
             // The controller has raised the quota, and the mount follows by itself.
             return directories::stats(volume, &path).map(|_| NodeExpandVolumeResponse::default());

@@ -241,7 +241,8 @@ impl Agent {
                     change.expected.insert(node.clone(), *revision);
                 }
                 change.leases.insert(node.clone(), Some(Lease { state: LeaseState::Fenced, ..lease.clone() }));
-                let (seconds, by) = (lease.term_ms / 1000, &self.node);
+                let seconds = lease.term_ms / 1000;
+                let by = &self.node;
                 let text = format!("node {node} did not renew its lease for {seconds} s and was fenced by {by}");
                 change.event(Severity::Error, FENCED, text);
             }

@@ -90,7 +90,8 @@ impl Owner {
                     group.migrated = has_arrived;
                 }
                 Progress::MigrationFailed(error) => {
-                    let (node, target) = (&self.node, group.target.take().unwrap_or_default());
+                    let node = &self.node;
+                    let target = group.target.take().unwrap_or_default();
                     let text = format!("the migration from {node} to {target} failed: {error}");
                     change.event(Severity::Warning, FAILED, format!("{name}: {text}"));
                     (group.phase, group.pinned, group.error) = (Phase::Running, true, Some(text));
@@ -129,7 +130,8 @@ impl Owner {
 
     /// A group that must leave is first ordered to stop: a new supervisor would not know that it has failed.
     fn failed(&self, scheduler: &Scheduler<'_>, change: &mut Change, name: &str, group: &mut Group, error: &str) {
-        let (node, config) = (&self.node, change.state.cluster.config.clone());
+        let node = &self.node;
+        let config = change.state.cluster.config.clone();
         change.event(Severity::Warning, FAILED, format!("{name} failed on {node}: {error}"));
         (group.phase, group.migrated, group.error) = (Phase::Stopped, false, Some(format!("on {node}: {error}")));
         group.generation += 1;

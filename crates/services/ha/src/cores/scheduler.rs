@@ -97,8 +97,10 @@ impl<'a> Scheduler<'a> {
 
     /// The node that the modes choose for a group, or why there is none.
     pub fn choose(&self, state: &State, name: &str, group: &Group) -> Result<String, String> {
-        let (loads, from) = (loads(state, name), group.owner.as_deref().or(group.previous.as_deref()));
-        let (mut fitting, mut reasons) = (Vec::new(), Vec::new());
+        let loads = loads(state, name);
+        let from = group.owner.as_deref().or(group.previous.as_deref());
+        let mut fitting = Vec::new();
+        let mut reasons = Vec::new();
         for (node, load) in loads.iter().filter(|(node, _)| group.owner.as_deref() != Some(**node)) {
             match self.obstacle_with(state, group, node, load) {
                 Some(why) => reasons.push(format!("{node} {why}")),

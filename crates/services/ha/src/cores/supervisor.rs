@@ -184,7 +184,8 @@ mod tests {
 
     /// The check has had the id 1, and the start the id 2.
     fn running() -> Supervisor {
-        let (mut core, mut effects) = (Supervisor::new(0, Journal::default()), Vec::new());
+        let mut core = Supervisor::new(0, Journal::default());
+        let mut effects = Vec::new();
         core.ordered(0, orders(Want::Run), &mut effects);
         core.done(0, 1, Ok(()), &mut effects);
         core.done(0, 2, Ok(()), &mut effects);
@@ -202,7 +203,8 @@ mod tests {
     #[test]
     fn a_migration_is_cancelled_when_its_target_changes() {
         let migrate = |node: &str| orders(Want::Migrate { node: node.to_owned(), uri: node.to_owned() });
-        let (mut core, mut effects) = (running(), Vec::new());
+        let mut core = running();
+        let mut effects = Vec::new();
         core.ordered(0, migrate("b"), &mut effects);
         core.ordered(0, migrate("b"), &mut effects);
         assert!(!effects.contains(&Effect::Cancel { id: 3 }));

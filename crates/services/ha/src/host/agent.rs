@@ -78,7 +78,9 @@ impl Host {
 
     /// Runs this host's resources whenever it has joined. After `stop` it stops them, releases the lease and returns.
     pub async fn run<T>(&self, local: &Local, stop: impl Future<Output = T>) -> T {
-        let (is_stopping, wake, outcome) = (Cell::new(false), Notify::new(), Cell::new(None));
+        let is_stopping = Cell::new(false);
+        let wake = Notify::new();
+        let outcome = Cell::new(None);
         let signal = async {
             outcome.set(Some(stop.await));
             is_stopping.set(true);
@@ -161,7 +163,9 @@ fn memory_bytes(meminfo: &str, key: &str) -> u64 {
 
 impl Node<'_> {
     async fn rounds(&self, mut agent: Agent) {
-        let (store, mut snapshot, mut has_read) = (self.handle.store(), Snapshot::default(), false);
+        let store = self.handle.store();
+        let mut snapshot = Snapshot::default();
+        let mut has_read = false;
         let duty = Duty::new("ha-lease", "could not renew the HA lease", BACKOFF).uninterruptible();
         loop {
             let begun = now();
@@ -183,7 +187,8 @@ impl Node<'_> {
             match outcome {
                 Ok(()) if agent.is_released() => return,
                 Ok(()) => {
-                    let (stage, is_first) = (snapshot.state.cluster.stage, !std::mem::replace(&mut has_read, true));
+                    let stage = snapshot.state.cluster.stage;
+                    let is_first = !std::mem::replace(&mut has_read, true);
                     self.stage.send_if_modified(|known| std::mem::replace(known, stage) != stage || is_first);
                 }
                 // The lease sets the time of the next round.
@@ -369,7 +374,8 @@ impl Node<'_> {
     /// Runs one supervisor. When this future is dropped, the supervisor sees its input end and stops everything.
     async fn link(&self) -> io::Result<()> {
         let mut child = self.host.supervisor().stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
-        let (mut input, output) = (child.stdin.take().expect("piped"), child.stdout.take().expect("piped"));
+        let mut input = child.stdin.take().expect("piped");
+        let output = child.stdout.take().expect("piped");
         let mut orders = self.orders.subscribe();
         let send = async {
             loop {

@@ -92,7 +92,8 @@ mod tests {
 
     #[test]
     fn an_announcement_claims_its_address_and_a_probe_or_a_fragment_does_not() {
-        let (mac, ip) = ([2, 0, 0, 0, 0, 1], Ipv4Addr::new(192, 0, 2, 9));
+        let mac = [2, 0, 0, 0, 0, 1];
+        let ip = Ipv4Addr::new(192, 0, 2, 9);
         let announcement = arp_request(mac, ip, ip);
         assert_eq!((announcement.len(), claimant(&announcement, ip)), (28, Some(mac)));
         assert_eq!(claimant(&arp_request(mac, Ipv4Addr::UNSPECIFIED, ip), ip), None);

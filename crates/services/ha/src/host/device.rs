@@ -164,7 +164,8 @@ mod tests {
     #[tokio::test]
     async fn a_device_that_cannot_be_stopped_is_fed_until_it_guards_again_also_by_a_successor() {
         let dir = tempfile::tempdir().unwrap();
-        let (host, path) = (Host::new(dir.path(), "c"), dir.path().join("watchdog"));
+        let host = Host::new(dir.path(), "c");
+        let path = dir.path().join("watchdog");
         host.join(&Settings::default()).unwrap();
         let feeds = |idle: &mut IdleDevices| {
             File::create(&path).unwrap();

@@ -127,7 +127,6 @@ impl Domain<'_> {
 pub struct LocalDomain {
     /// It runs here.
     pub is_running: bool,
-    /// Its memory.
     pub memory_bytes: u64,
 }
 

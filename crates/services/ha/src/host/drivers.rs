@@ -129,7 +129,8 @@ impl Job {
     }
 
     async fn domain(&self, name: &str, action: &Action) -> Result<(), String> {
-        let (domain, begun) = (Domain { runner: &self.runner, settings: &self.settings, name }, process::now());
+        let domain = Domain { runner: &self.runner, settings: &self.settings, name };
+        let begun = process::now();
         let sockets = self.settings.socket_dir().display().to_string();
         loop {
             match (action, Readiness::read(&self.host, name)) {

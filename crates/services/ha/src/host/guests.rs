@@ -94,7 +94,8 @@ impl Guests {
                     }
                 }
                 let Ok(Some(settings)) = host.settings() else { continue };
-                let (previous, (cancel, runner)) = (self.0.remove(name).map(|it| it.handle), Runner::new());
+                let previous = self.0.remove(name).map(|it| it.handle);
+                let (cancel, runner) = Runner::new();
                 Readiness::Pending.write(host, name);
                 let guest = Guest {
                     host: host.clone(),
@@ -207,11 +208,13 @@ impl Guest {
 
     /// Never replaces a definition that an administrator of this host has made.
     async fn define(&mut self) -> Result<(), String> {
-        let (name, path) = (&self.name, self.defined_path());
+        let name = &self.name;
+        let path = self.defined_path();
         let copy = self.runner.or_cancelled(Definition::read(&self.store, Origin::Copied, name)).await?;
         let copy = copy.map_err(|error| error.to_string())?;
         let copy = copy.ok_or_else(|| format!("the definition of the domain {name} has not been copied"))?;
-        let (exists, last) = (self.domain().state().await? != "undefined", std::fs::read_to_string(&path).ok());
+        let exists = self.domain().state().await? != "undefined";
+        let last = std::fs::read_to_string(&path).ok();
         if exists && if copy.is_test { last.is_none() } else { self.dump().await?.uuid() != copy.uuid() } {
             return Err(format!("this host has another domain with the name {name}"));
         }
@@ -243,7 +246,8 @@ impl Guest {
     }
 
     async fn serve(&mut self, definition: &Definition) -> Result<Vec<String>, String> {
-        let (dir, mut sockets) = (self.settings.socket_dir().to_owned(), BTreeMap::<_, BTreeSet<_>>::new());
+        let dir = self.settings.socket_dir().to_owned();
+        let mut sockets = BTreeMap::<_, BTreeSet<_>>::new();
         for (socket, volume) in definition.disks().into_iter().filter_map(|it| it.socket.zip(it.volume)) {
             if Path::new(&socket).parent() == Some(dir.as_path()) {
                 sockets.entry(socket).or_default().insert(volume);
@@ -255,7 +259,8 @@ impl Guest {
             }
             let created = std::fs::DirBuilder::new().recursive(true).mode(0o755).create(&dir);
             created.map_err(|error| format!("create {}: {error}", dir.display()))?;
-            let (mut command, log) = (self.host.cairn(), self.host.path(&format!("run/{}.nbd{index}", self.name)));
+            let mut command = self.host.cairn();
+            let log = self.host.path(&format!("run/{}.nbd{index}", self.name));
             let access =
                 self.settings.socket_group.map_or("--unix-mode=600".to_owned(), |id| format!("--unix-group={id}"));
             command.args(["nbd", "serve", "--shared", "--no-tcp", "--unix", &socket, &access, "--"]).args(volumes);

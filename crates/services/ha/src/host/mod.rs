@@ -180,7 +180,8 @@ pub fn trusted_program(path: &Path) -> Result<PathBuf, String> {
             _ => format!("{}: {error}", path.display()),
         })
     };
-    let (program, dir) = (resolve(path)?, resolve(path.parent().unwrap_or(path))?);
+    let program = resolve(path)?;
+    let dir = resolve(path.parent().unwrap_or(path))?;
     for part in program.ancestors().chain(dir.ancestors()) {
         let known = part.metadata().map_err(|error| format!("{}: {error}", part.display()))?;
         let is_sticky = known.is_dir() && known.mode() & 0o1000 != 0 && part != dir;

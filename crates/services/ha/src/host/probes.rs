@@ -31,7 +31,8 @@ impl Probes {
     }
 
     pub fn begin(&mut self, host: &Host, store: &Store, probe: Probe) {
-        let (host, store) = (host.clone(), store.clone());
+        let host = host.clone();
+        let store = store.clone();
         self.running.spawn_local(async move {
             let outcome = run(host, &store, &probe).await;
             (probe, outcome)
@@ -67,7 +68,9 @@ impl Probes {
 
 async fn run(host: Host, store: &Store, probe: &Probe) -> Outcome {
     let settings = host.settings().map_err(|error| error.to_string())?.ok_or("this host has left")?;
-    let (node, resource, remedy) = (settings.node.clone(), probe.resource.clone(), probe.remedy);
+    let node = settings.node.clone();
+    let resource = probe.resource.clone();
+    let remedy = probe.remedy;
     let is_own = probe.is_own;
     resource.check()?;
     let work = async move |runner: Runner| {

@@ -159,8 +159,10 @@ impl Runner {
         use tokio::io::AsyncReadExt;
         self.or_cancelled(async {}).await?;
         let mut child = spawn(command.env("LC_ALL", "C").stdout(Stdio::piped()).stderr(Stdio::piped()))?;
-        let (mut stdout, mut stderr) = (child.stdout.take().expect("piped"), child.stderr.take().expect("piped"));
-        let (mut printed, mut errors) = (Vec::new(), Vec::new());
+        let mut stdout = child.stdout.take().expect("piped");
+        let mut stderr = child.stderr.take().expect("piped");
+        let mut printed = Vec::new();
+        let mut errors = Vec::new();
         let read = async { tokio::join!(stdout.read_to_end(&mut printed), stderr.read_to_end(&mut errors)) };
         let _ = self.or_cancelled(read).await;
         if self.wait(&mut child).await?.success() {

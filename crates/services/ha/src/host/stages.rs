@@ -28,7 +28,8 @@ impl Host {
     /// As [`Host::run_hook`].
     pub async fn run_hook_with(&self, name: &str, args: &[&str], variables: &[(&str, String)]) -> Result<bool, String> {
         let Some(hook) = self.hook(name)? else { return Ok(false) };
-        let (mut command, log) = (self.command(hook), self.path(&format!("run/{name}.log")));
+        let mut command = self.command(hook);
+        let log = self.path(&format!("run/{name}.log"));
         command.envs(variables.iter().cloned());
         let outcome = Runner::within(HOOK_TIME_MAX, async |runner| runner.run(command.args(args), &log).await).await;
         outcome.map(|()| true).map_err(|error| format!("the hook `{name} {}`: {error}", args.join(" ")))

@@ -153,8 +153,10 @@ async fn feed_until_succeeded(idle: &mut IdleDevices, lock: File) -> io::Result<
 
 impl Shell {
     async fn run(mut self, mut events: mpsc::UnboundedReceiver<Event>, lock: File) -> io::Result<()> {
-        let (reports, mut terminate) = (write_reports()?, signal(SignalKind::terminate())?);
-        let (mut reported, mut is_orphaned) = (None, false);
+        let reports = write_reports()?;
+        let mut terminate = signal(SignalKind::terminate())?;
+        let mut reported = None;
+        let mut is_orphaned = false;
         // A device that guarded resources must go on starving until they have stopped.
         if !self.has_inherited {
             self.idle.inherit().await;
@@ -279,7 +281,9 @@ impl Shell {
 
     /// Trips the watchdog, or recovers from that, after whatever it is still doing.
     fn watchdog(&mut self, trip: Option<Policy>) {
-        let (host, settings, previous) = (self.host.clone(), self.settings.clone(), self.watchdog_task.take());
+        let host = self.host.clone();
+        let settings = self.settings.clone();
+        let previous = self.watchdog_task.take();
         let is_isolated = Rc::clone(&self.is_isolated);
         self.watchdog_task = Some(spawn_local(async move {
             if let Some(previous) = previous {

@@ -22,7 +22,9 @@ fn filter_rules(ports: &[u16]) -> String {
         let discovery = "icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert } accept;";
         format!("{side} lo accept; tcp sport {{ {ports} }} accept; tcp dport {{ {ports} }} accept; {discovery}")
     };
-    let (input, output, forward) = (chain("input", &open("iif")), chain("output", &open("oif")), chain("forward", ""));
+    let input = chain("input", &open("iif"));
+    let output = chain("output", &open("oif"));
+    let forward = chain("forward", "");
     format!("table inet {TABLE} {{\n{input}{output}{forward}}}\ntable bridge {TABLE} {{\n{forward}}}\n")
 }
 
@@ -31,7 +33,8 @@ async fn nft(limit: Duration, script: &str) -> Result<(), String> {
 }
 
 async fn run_command(host: &Host, command: &Path, word: &str) -> Result<(), String> {
-    let (mut command, log) = (host.command(trusted_program(command)?), host.path("run/watchdog.log"));
+    let mut command = host.command(trusted_program(command)?);
+    let log = host.path("run/watchdog.log");
     Runner::within(COMMAND_TIME_MAX, async |runner| runner.run(command.arg(word), &log).await).await
 }
 

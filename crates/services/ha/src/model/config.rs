@@ -34,7 +34,6 @@ pub enum Mode {
 /// The settings. `docs/guide/ha.md` describes them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[expect(missing_docs, reason = "each field is the setting of the same name")]
 pub struct Config {
     pub lock_timeout: u64,
     pub watchdog_timeout: Option<u64>,
@@ -108,7 +107,6 @@ fn number(key: &str, value: &str, min: u64, max: u64) -> Result<u64, String> {
 }
 
 impl Config {
-    /// The deadlines.
     pub fn timing(&self) -> Timing {
         let lock_ms = self.lock_timeout * 1000;
         let latest = lock_ms * 13 / 15;
@@ -140,7 +138,8 @@ impl Config {
     pub fn with(&self, pairs: &BTreeMap<String, String>) -> Result<Self, String> {
         let mut new = self.clone();
         for (key, value) in pairs {
-            let (key, value) = (&key.trim().to_ascii_uppercase()[..], value.trim());
+            let key = &key.trim().to_ascii_uppercase()[..];
+            let value = value.trim();
             match key {
                 "LOCK_TIMEOUT" => new.lock_timeout = number(key, value, 6, 3600)?,
                 "WATCHDOG_TIMEOUT" if value == "auto" => new.watchdog_timeout = None,
@@ -159,7 +158,8 @@ impl Config {
                 }
             }
         }
-        let (lock, latest) = (new.lock_timeout, new.lock_timeout * 13 / 15);
+        let lock = new.lock_timeout;
+        let latest = new.lock_timeout * 13 / 15;
         if new.watchdog_timeout.is_some_and(|seconds| seconds > latest) {
             return Err(format!(
                 "WATCHDOG_TIMEOUT is at most {latest} while LOCK_TIMEOUT is {lock}: the watchdog must act before \

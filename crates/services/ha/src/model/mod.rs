@@ -15,7 +15,6 @@ use utoipa::ToSchema;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Member {
-    /// Its host id.
     pub host_id: String,
     /// The host name that its clients give.
     pub host_name: String,
@@ -43,7 +42,6 @@ pub struct Member {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum LeaseState {
-    /// It may.
     Held,
     /// Its agent has stopped them all and ended.
     Released,
@@ -74,7 +72,6 @@ pub struct Facts {
     pub time: u64,
     /// All its memory.
     pub memory_total_bytes: u64,
-    /// Its available memory.
     pub memory_available_bytes: u64,
     /// The last stage of a cluster stop or start that it has completed.
     pub stage: Option<Stage>,
@@ -134,7 +131,6 @@ pub struct Hold {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Cluster {
-    /// The settings.
     pub config: Config,
     /// Set from `cluster stop` until `cluster start` has ended.
     pub stage: Option<Stage>,
@@ -165,7 +161,6 @@ impl State {
 pub struct Snapshot {
     /// The revision of the cluster-wide record, which every change of the state rewrites.
     pub version: u64,
-    /// The state.
     pub state: State,
     /// Each node's lease with its revision.
     pub leases: BTreeMap<String, (u64, Lease)>,

@@ -53,7 +53,8 @@ pub struct Disk {
 
 impl Disk {
     fn of(disk: &Element) -> Option<Self> {
-        let (target, source) = (disk.child("target")?.attribute("dev")?.to_owned(), disk.child("source")?);
+        let target = disk.child("target")?.attribute("dev")?.to_owned();
+        let source = disk.child("source")?;
         let nbd = Some(source).filter(|it| it.attribute("protocol") == Some("nbd"));
         let device =
             || ["/dev/cairn/by-id/", "/dev/cairn/"].iter().find_map(|dir| source.attribute("dev")?.strip_prefix(dir));

@@ -75,7 +75,8 @@ impl Groups {
         definitions: &BTreeMap<String, Definition>,
         news: &str,
     ) -> Result<()> {
-        let (mut batch, mut has_changed) = (Batch::new(), self.all().get(name) != Some(&group));
+        let mut batch = Batch::new();
+        let mut has_changed = self.all().get(name) != Some(&group);
         for (domain, definition) in group.domains().filter_map(|it| definitions.get_key_value(it)) {
             if Definition::read(&self.store, Origin::Copied, domain).await?.as_ref() != Some(definition) {
                 (batch, has_changed) = (batch.put(Origin::Copied.key(domain), definition), true);
@@ -94,7 +95,9 @@ impl Groups {
     }
 
     async fn commit(&self, name: &str, group: &Group, news: Option<&str>, batch: Batch) -> Result<()> {
-        let (old, mut snapshot, mut attempts) = (self.all().get(name), self.snapshot.clone(), 0);
+        let old = self.all().get(name);
+        let mut snapshot = self.snapshot.clone();
+        let mut attempts = 0;
         loop {
             if !group.resources.is_empty()
                 && old.is_none_or(|it| it.resources != group.resources || it.after != group.after)

@@ -20,7 +20,8 @@ impl Element {
     pub fn parse(text: &str) -> Option<Self> {
         // The reader does not count a byte order mark in its positions.
         text.strip_prefix('<')?;
-        let (mut reader, mut open) = (quick_xml::Reader::from_str(text), Vec::<Self>::new());
+        let mut reader = quick_xml::Reader::from_str(text);
+        let mut open = Vec::<Self>::new();
         while open.len() <= DEPTH_MAX {
             let start = reader.buffer_position() as usize;
             let mut closed = match reader.read_event().ok()? {

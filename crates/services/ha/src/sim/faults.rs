@@ -14,7 +14,8 @@ fn inject(world: &mut World, index: usize, kind: u64) {
     let time = world.time;
     // Many faults end near the moment of a takeover.
     let length = if world.rng.chance(1, 2) { world.rng.range(12_000, 19_000) } else { world.rng.below(45_000) };
-    let (until, machine) = (time + length, &mut world.machines[index]);
+    let until = time + length;
+    let machine = &mut world.machines[index];
     match kind {
         0 => machine.crash(until),
         1 | 2 => machine.cut_until = until,
@@ -33,7 +34,8 @@ fn inject(world: &mut World, index: usize, kind: u64) {
 }
 
 fn command(world: &mut World, kind: u64) {
-    let (group, node) = (*world.rng.choose(&GROUPS).unwrap(), *world.rng.choose(&NODES).unwrap());
+    let group = *world.rng.choose(&GROUPS).unwrap();
+    let node = *world.rng.choose(&NODES).unwrap();
     let is_rare = world.rng.chance(1, 3);
     world.administer(|store, change| {
         let cluster = &mut change.state.cluster;
@@ -64,8 +66,10 @@ pub fn chaos_in(mut world: World, more: impl Fn(&mut World)) -> Result<World, St
     if world.rng.chance(1, 8) {
         world.machines.push(Machine::new(NODES[0], "clone".to_owned(), Guard::Device, 1000));
     }
-    let (faults, commands) = (kinds(&mut world, FAULT_KINDS), kinds(&mut world, COMMAND_KINDS));
-    let (fault_period, command_period) = (world.rng.range(4, 16), world.rng.range(1, 6));
+    let faults = kinds(&mut world, FAULT_KINDS);
+    let commands = kinds(&mut world, COMMAND_KINDS);
+    let fault_period = world.rng.range(4, 16);
+    let command_period = world.rng.range(1, 6);
     for _ in 0..CHAOS_SECONDS {
         if world.rng.chance(1, fault_period) {
             let index = world.rng.below(world.machines.len() as u64) as usize;

@@ -142,7 +142,8 @@ impl Machine {
             return;
         }
         let Some(mut core) = self.supervisor.take() else { return };
-        let (mut effects, has_link) = (Vec::new(), time >= self.lag_until || rng.chance(1, 10));
+        let mut effects = Vec::new();
+        let has_link = time >= self.lag_until || rng.chance(1, 10);
         if !self.is_attached {
             core.orphaned(now, &mut effects);
         } else if let Some(orders) = self.orders.take_if(|_| has_link) {

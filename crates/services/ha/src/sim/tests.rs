@@ -41,7 +41,10 @@ fn settled(seed: u64) -> World {
 
 #[test]
 fn no_resource_ever_runs_on_two_hosts_and_all_run_in_the_end() {
-    let (first, mut fences, mut trips, mut resumes) = (seed(0), 0, 0, 0);
+    let first = seed(0);
+    let mut fences = 0;
+    let mut trips = 0;
+    let mut resumes = 0;
     for seed in (0..size(25, 3000)).map(|offset| first.wrapping_add(offset)) {
         let world = faults::run(seed).unwrap_or_else(|violation| panic!("seed {seed}: {violation}"));
         fences += world.events.iter().filter(|(code, _)| *code == FENCED).count();
@@ -98,7 +101,8 @@ fn an_election_after_the_death_of_a_host_does_not_delay_its_fence() {
 /// The metadata servers are gone for a minute, and the hosts return one after another.
 fn moves_after_outage(seed: u64) -> bool {
     let mut world = settled(seed);
-    let (before, back_at) = (world.placement(), world.time + 60_000);
+    let before = world.placement();
+    let back_at = world.time + 60_000;
     world.outage_until = back_at;
     for (machine, delay) in world.machines.iter_mut().zip([0, 40_000, 120_000]) {
         if seed.is_multiple_of(2) {

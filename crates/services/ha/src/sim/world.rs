@@ -86,9 +86,12 @@ pub fn resource(name: &str, group: &str, after: &[&str]) -> NewResource {
 impl World {
     /// Three nodes on which four groups run.
     pub fn new(seed: u64) -> Self {
-        let (mut rng, mut store, mut machines) = (Rng::new(seed), Snapshot::default(), Vec::new());
+        let mut rng = Rng::new(seed);
+        let mut store = Snapshot::default();
+        let mut machines = Vec::new();
         for node in NODES {
-            let (interfaces, units) = (vec![INTERFACE.to_owned()], vec![UNIT.to_owned()]);
+            let interfaces = vec![INTERFACE.to_owned()];
+            let units = vec![UNIT.to_owned()];
             let member = Member { migration_uri: Some(node.to_owned()), interfaces, units, ..Member::default() };
             store.state.members.insert(node.to_owned(), member);
             let guard = *rng.choose(&[Guard::None, Guard::Software, Guard::Device]).unwrap();
@@ -160,9 +163,11 @@ impl World {
 
     /// A request may take effect after its sender has given up. During a cut it is lost, or arrives afterwards.
     fn send(&mut self, index: usize, process: &mut Process, request: Request) {
-        let (machine, time) = (&self.machines[index], self.time);
+        let machine = &self.machines[index];
+        let time = self.time;
         let mut delay = || if time < machine.slow_until && self.rng.chance(1, 5) { self.rng.below(16_000) } else { 0 };
-        let (there, back) = (delay(), delay());
+        let there = delay();
+        let back = delay();
         let there = there + if matches!(request, Request::Commit(_)) { self.commit_delay_ms } else { 0 };
         let open_at = machine.cut_until.max(self.outage_until);
         self.next_request += 1;
@@ -174,7 +179,8 @@ impl World {
     }
 
     fn step_agent(&mut self, index: usize, process: &mut Process) {
-        let (time, now) = (self.time, self.machines[index].clock(self.time));
+        let time = self.time;
+        let now = self.machines[index].clock(self.time);
         // The change feed. While the network is slow, it tells nothing.
         if time >= self.machines[index].cut_until.max(self.machines[index].slow_until).max(self.outage_until) {
             self.store.leases.iter().for_each(|(node, (revision, _))| process.core.heard(now, node, *revision));
@@ -251,9 +257,10 @@ impl World {
                 if time >= process.paused_until {
                     self.step_agent(index, &mut process);
                 }
-                match process.core.is_released() {
-                    true => self.machines[index].kill_agent(time + self.rng.below(4000)),
-                    false => self.machines[index].agent = Some(process),
+                if process.core.is_released() {
+                    self.machines[index].kill_agent(time + self.rng.below(4000))
+                } else {
+                    self.machines[index].agent = Some(process)
                 }
             }
             self.machines[index].step(time, &mut self.rng, &mut self.outside);

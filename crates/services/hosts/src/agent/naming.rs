@@ -25,8 +25,10 @@ pub async fn follow(local: &Local, store: &Store, id: &str, name: &str, address:
         // This machine is a clone of that one.
         return Ok(false);
     }
-    let (trust, listed) = (local.client.trust(), name.chars().take(NAME_LENGTH_MAX).collect::<String>());
-    let (roster, own) = (roster::read(&local.client).await?, trust.host_key().unwrap_or_default());
+    let trust = local.client.trust();
+    let listed = name.chars().take(NAME_LENGTH_MAX).collect::<String>();
+    let roster = roster::read(&local.client).await?;
+    let own = trust.host_key().unwrap_or_default();
     let in_roster = roster.nodes.get(own).map(|node| node.name.clone()).filter(|old| *old != listed);
     let before = Renames::read(&local.client).await.0.remove(id);
     let mut former: Vec<String> = servers().map(|cs| cs.location.host_name.clone()).collect();

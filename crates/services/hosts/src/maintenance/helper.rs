@@ -25,8 +25,10 @@ const LINE_LENGTH_MAX: usize = 500;
 /// Does the orders for this host, and returns when none has come for a while, or when it has stopped the cluster.
 pub async fn help(local: &Local, host_id: String, say: Say<'_>) -> Result<()> {
     let handle = Handle::attach(&local.client, &local.cluster);
-    let (store, mut changes) = (handle.store(), handle.subscribe_keys(&[REQUESTS]).await?);
-    let (mut inbox, mut is_idle) = (Inbox::new(host_id), false);
+    let store = handle.store();
+    let mut changes = handle.subscribe_keys(&[REQUESTS]).await?;
+    let mut inbox = Inbox::new(host_id);
+    let mut is_idle = false;
     loop {
         match inbox.open(&store).await?.into_iter().find(|(_, task)| matches!(task, Task::Maintenance { .. })) {
             Some((key, Task::Maintenance { order: MaintenanceTask::Order(order) })) => {
@@ -67,7 +69,8 @@ struct Job<'a> {
 
 impl Job<'_> {
     async fn run(&mut self, order: &Order) -> Result<()> {
-        let (local, record) = (self.local, self.record);
+        let local = self.local;
+        let record = self.record;
         check_idle(record.store).await?;
         let sequence = Shutdown { timeout_seconds: order.timeout_seconds, force: order.force, say: self.say };
         match order.operation {
@@ -91,7 +94,8 @@ impl Job<'_> {
     }
 
     async fn upgrade(&mut self, order: &Order) -> Result<()> {
-        let (rollout, record) = (Rollout::lock(self.local, order.timeout_seconds, self.say).await?, self.record);
+        let rollout = Rollout::lock(self.local, order.timeout_seconds, self.say).await?;
+        let record = self.record;
         let checked = async {
             let hosts = rollout.plan().await?;
             rollout.check(&hosts).await?;
@@ -119,7 +123,8 @@ impl Job<'_> {
 
     /// Records the run and answers. It returns once the management service may be stopped.
     async fn begin(&mut self) -> Result<()> {
-        let (store, request) = (self.record.store, self.request);
+        let store = self.record.store;
+        let request = self.request;
         let run = self.record.begin(request).await?;
         let reply = Reply { run: Some(run), ..Reply::default() };
         if let Err(error) = self.inbox.answer(store, request, Ok(reply)).await {
@@ -146,7 +151,8 @@ pub(crate) struct RunRecord<'a> {
 
 impl<'a> RunRecord<'a> {
     pub fn new(store: &'a Store, operation: Operation) -> Self {
-        let (id, host) = (cairn_admin::access::new_id(), cairn_client::cluster::host_name());
+        let id = cairn_admin::access::new_id();
+        let host = cairn_client::cluster::host_name();
         let state = State::Running;
         let run = Run { id, operation, state, host, started_ns: 0, ended_ns: None, log: Vec::new(), error: None };
         Self { store, run: RefCell::new(run) }
@@ -215,14 +221,16 @@ impl<'a> RunRecord<'a> {
     /// The write is conditional, so that one which was given up cannot replace a later one.
     async fn save(&self) -> Result<()> {
         let key = self.run.borrow().operation.key();
-        let (stored, mark) = (self.store.get::<Run>(&key).await?, self.store.get::<Running>(RUNNING).await?);
+        let stored = self.store.get::<Run>(&key).await?;
+        let mark = self.store.get::<Running>(RUNNING).await?;
         let run = self.run.borrow().clone();
         let Some(stored) = stored.filter(|it| it.value.id == run.id) else { return Ok(()) };
         if stored.value == run && (mark.is_some() || run.state != State::Running) {
             return Ok(());
         }
         let mut batch = Batch::new().expect(&key, stored.revision).put(&key, &run);
-        let (title, host) = (run.operation.title(), &run.host);
+        let title = run.operation.title();
+        let host = &run.host;
         batch = match (mark, run.state) {
             // The mark has ended with an earlier session of this process.
             (None, State::Running) => batch.expect(RUNNING, 0).put_ephemeral(RUNNING, &Running { id: run.id.clone() }),

@@ -24,7 +24,8 @@ pub(super) struct Job {
 impl Planner {
     /// Plans a disk of a cluster that does not exist yet.
     pub fn plan_first_disk(&self, disk: Disk, tier: u8) -> Result<Steps> {
-        let (usage, mut plan) = (disk.judge_alone(self.options.force)?, Steps::default());
+        let usage = disk.judge_alone(self.options.force)?;
+        let mut plan = Steps::default();
         let Use::Format(erased) = usage.clone() else { unreachable!("without a cluster, no server is kept") };
         self.plan_store(&mut plan, Job { disk, usage, model: None, replaces: false, tier }, erased);
         Ok(plan)
@@ -39,7 +40,9 @@ impl Planner {
         tier: u8,
         predecessors: &[String],
     ) -> Result<Steps> {
-        let (own, mut plan, mut usages) = (view.host.to_string(), Steps::default(), Vec::new());
+        let own = view.host.to_string();
+        let mut plan = Steps::default();
+        let mut usages = Vec::new();
         let hosts = view.inventory.hosts.iter().filter(|host| host.id == own || predecessors.contains(&host.id));
         let mut others: Vec<&CsInfo> = hosts.flat_map(|host| &host.chunk_servers).collect();
         for disk in &disks {
@@ -73,7 +76,8 @@ impl Planner {
     }
 
     pub(super) async fn plan_disk(&self, view: &View<'_>, plan: &mut Steps, job: Job) -> Result<()> {
-        let (path, dir) = (job.disk.path.display().to_string(), job.disk.directory.clone());
+        let path = job.disk.path.display().to_string();
+        let dir = job.disk.directory.clone();
         match job.usage.clone() {
             Use::Format(erased) => self.plan_store(plan, job, erased),
             Use::Keep(server) => self.plan_kept(plan, &job.disk, server)?,
@@ -102,7 +106,8 @@ impl Planner {
     }
 
     fn plan_kept(&self, plan: &mut Steps, disk: &Disk, server: Option<CsInfo>) -> Result<()> {
-        let (dir, path) = (disk.directory.clone(), disk.path.display());
+        let dir = disk.directory.clone();
+        let path = disk.path.display();
         let name = Units::of_directory("csd", &dir);
         let is_enabled = self.units.is_none() || self.listed.iter().any(|it| it.name == name && it.is_enabled);
         match &server {
@@ -133,7 +138,8 @@ impl Planner {
 
     fn plan_store(&self, plan: &mut Steps, job: Job, erased: Option<String>) {
         let Job { disk, usage, model, replaces, tier } = job;
-        let (path, old_dir) = (disk.path.display().to_string(), disk.directory.clone());
+        let path = disk.path.display().to_string();
+        let old_dir = disk.directory.clone();
         let has_old_directory = old_dir.join("cs.conf").exists();
         let dir =
             if disk.is_raw && has_old_directory { disks::new_directory(&self.state_dir) } else { old_dir.clone() };
@@ -168,7 +174,9 @@ impl Planner {
             let text = format!("drop {cs}, unless data would be lost with it");
             plan.step(text, Step::Remove(removal::Step::Drop { cs, lose_data: false }));
         }
-        let (port, directory, erases) = (self.port(replaced.as_ref()), dir.clone(), erased.is_some());
+        let port = self.port(replaced.as_ref());
+        let directory = dir.clone();
+        let erases = erased.is_some();
         let erasing = erased.as_ref().map(|what| format!(", erasing {what}")).unwrap_or_default();
         plan.erases = erased.or_else(|| disk.is_raw.then(|| "whatever data it has".to_owned()));
         let new = NewStore { disk, directory, port, model, replaces, tier, erases, has_old_directory };

@@ -16,7 +16,9 @@ const RETURNS_WITHIN: Duration = Duration::from_secs(30);
 /// Returns what the cluster knows of the server then. One that is unreachable may only be restarting. One that only
 /// this machine does not reach goes on serving.
 pub async fn until_noticed(client: &LocalClient, mut info: CsInfo, say: Say<'_>) -> Result<CsInfo> {
-    let (begun, cs, mut watch) = (tokio::time::Instant::now(), info.cs, ReturnWatch::default());
+    let begun = tokio::time::Instant::now();
+    let cs = info.cs;
+    let mut watch = ReturnWatch::default();
     loop {
         match watch.look(info.state, accepts(info.addr).await, begun.elapsed()) {
             ReturnNews::Clear => return Ok(info),
@@ -76,7 +78,9 @@ mod tests {
 
     #[test]
     fn a_silent_server_has_half_a_minute_to_return_whether_or_not_its_silence_was_noticed_before() {
-        let (at_once, noticed, late) = (Duration::ZERO, NOTICED_WITHIN, RETURNS_WITHIN);
+        let at_once = Duration::ZERO;
+        let noticed = NOTICED_WITHIN;
+        let late = RETURNS_WITHIN;
         let cases = [
             (CsState::Active, true, at_once, ReturnNews::Clear),
             (CsState::Draining, true, at_once, ReturnNews::Clear),

@@ -21,7 +21,8 @@ impl Planner {
         lose_data: bool,
         dry_run: bool,
     ) -> Result<Steps> {
-        let (inventory, mut plan) = (view.inventory, Steps::default());
+        let inventory = view.inventory;
+        let mut plan = Steps::default();
         let mut usage = self.judge(view.local, &disk, inventory).await?;
         let was_replaced = disk.directory.join(REPLACED).exists();
         let old = match (find(view, old), &usage) {
@@ -50,7 +51,8 @@ impl Planner {
         }
         let (old, is_working) = condition(view, old, dry_run).await?;
         if is_same && is_working {
-            let (cs, path) = (old.cs, disk.path.display());
+            let cs = old.cs;
+            let path = disk.path.display();
             return refuse(format!("{cs} is running again on {path}, so nothing was erased; stop it first"));
         }
         let is_whole = view.lost_with(&old).await?.is_empty()
@@ -78,7 +80,8 @@ impl Planner {
 
 /// Plans to move the data off a disk, or to drop a lost one, and to disable its unit. A dry run waits for nothing.
 pub async fn plan_disk_removal(view: &View<'_>, old: Named<'_>, lose_data: bool, dry_run: bool) -> Result<Steps> {
-    let ((server, is_working), mut plan) = (condition(view, find(view, old)?, dry_run).await?, Steps::default());
+    let (server, is_working) = condition(view, find(view, old)?, dry_run).await?;
+    let mut plan = Steps::default();
     if server.state == CsState::Dropped {
         plan.note(format!("{} is removed already", server.cs));
     } else if is_working && !server.draining {
@@ -148,7 +151,8 @@ async fn plan_leaving(
     is_working: bool,
     lose_data: bool,
 ) -> Result<()> {
-    let (cs, host) = (server.cs, &server.location.host_name);
+    let cs = server.cs;
+    let host = &server.location.host_name;
     if server.state == CsState::Dropped {
         return plan_disable(view, plan, server).await;
     }
@@ -167,14 +171,19 @@ async fn plan_leaving(
 
 /// Plans to disable the unit of a server, here or through the agent of its host.
 async fn plan_disable(view: &View<'_>, plan: &mut Steps, server: &CsInfo) -> Result<()> {
-    let (inventory, cs, directory) = (view.inventory, server.cs, PathBuf::from(&server.repository));
-    let (name, host, id) = (Units::of_directory("csd", &directory), &server.location.host_name, server.location.host);
+    let inventory = view.inventory;
+    let cs = server.cs;
+    let directory = PathBuf::from(&server.repository);
+    let name = Units::of_directory("csd", &directory);
+    let host = &server.location.host_name;
+    let id = server.location.host;
     let has_agent = inventory.get(&id.to_string()).is_some_and(|it| it.agents.iter().any(|agent| agent.has_units));
     let is_reused = |it: &CsInfo| it.state != CsState::Dropped && it.cs != cs && it.repository == server.repository;
     if inventory.stat.cs.iter().any(|it| it.location.host == id && is_reused(it)) {
         return Ok(());
     }
-    let (cluster, is_own) = (inventory.stat.name.clone(), id == view.host);
+    let cluster = inventory.stat.name.clone();
+    let is_own = id == view.host;
     let own_units = move || Units::find(&cluster).filter(|_| is_own).map(|it| Ok((it.list()?, it))).transpose();
     match blocking(own_units).await? {
         Some((listed, _)) if listed.iter().all(|unit| unit.name != name) => {}

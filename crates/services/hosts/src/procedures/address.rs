@@ -148,7 +148,9 @@ impl Change {
     /// `directories` are those of servers without a unit.
     pub fn examine(context: &dyn HostContext, words: &[String], directories: &[PathBuf]) -> Result<Self> {
         context.key()?;
-        let (units, files, mut notes) = (Units::find(context.name()?), context.files()?, Vec::new());
+        let units = Units::find(context.name()?);
+        let files = context.files()?;
+        let mut notes = Vec::new();
         let listed = units.as_ref().map(Units::list).transpose()?.unwrap_or_default();
         let mut servers = directories.iter().cloned().map(Server::read).collect::<Result<Vec<_>>>()?;
         for unit in listed.iter().filter(|unit| unit.is_server()) {
@@ -174,7 +176,8 @@ impl Change {
 
     /// The steps, of which a host that has moved already has none.
     pub fn plan<'a>(&'a self, context: &'a dyn HostContext) -> Result<Plan<'a>> {
-        let (mut plan, moves) = (Plan::default(), &self.moves);
+        let mut plan = Plan::default();
+        let moves = &self.moves;
         self.notes.iter().for_each(|note| plan.note(note));
         if !self.is_needed() {
             plan.note("no server and no file of this host has an old address");
@@ -272,7 +275,8 @@ impl Change {
     }
 
     fn wait(&self, context: &dyn HostContext, is_renumbering: bool) -> Result<()> {
-        let (patient, mut missing) = (context.patient(), Vec::new());
+        let patient = context.patient();
+        let mut missing = Vec::new();
         let context = if is_renumbering { context } else { &*patient };
         let waited = context.with_local(async |local| {
             let look = async || {

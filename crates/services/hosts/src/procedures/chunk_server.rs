@@ -16,7 +16,6 @@ pub struct CsOptions {
     pub listen: SocketAddr,
     /// Every write is durable before its answer.
     pub durable_always: bool,
-    /// Where it stands.
     #[serde(default)]
     pub place: Place,
 }
@@ -25,13 +24,9 @@ pub struct CsOptions {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Place {
-    /// Rack.
     pub rack: String,
-    /// Row.
     pub row: String,
-    /// Room.
     pub room: String,
-    /// Site.
     pub site: String,
 }
 

@@ -19,7 +19,8 @@ const PENDING: &str = "new-id.pending";
 
 /// The plan that gives this host an id and a key of its own.
 pub fn plan(context: &dyn HostContext) -> Result<Plan<'_>> {
-    let (inventory, mut plan) = (inventory(context)?, Plan::default());
+    let inventory = inventory(context)?;
+    let mut plan = Plan::default();
     let lost = Units::find(context.name()?).as_ref().map(crate::agent::lost_address).transpose()?.flatten();
     let own = context.host()?.to_string();
     let mut twin = original(&inventory, &own);
@@ -84,7 +85,8 @@ fn plan_steps<'a>(
 /// The machine that this one is a clone of. If servers run under the host id, one must answer on another machine:
 /// otherwise this is the original, or it has just changed its address.
 fn original(inventory: &Inventory, host_id: &str) -> Option<(String, IpAddr)> {
-    let (twin, host) = (inventory.twin_of(host_id)?, inventory.get(host_id)?);
+    let twin = inventory.twin_of(host_id)?;
+    let host = inventory.get(host_id)?;
     let mds = host.metadata_servers.iter().filter(|mds| inventory.is_running(mds)).map(|mds| mds.addr);
     let running: Vec<_> =
         mds.chain(host.chunk_servers.iter().filter(|cs| cs.state.serves()).map(|cs| cs.addr)).collect();
@@ -113,7 +115,8 @@ fn choose_identity(marker: &Path, old: HostId) -> Result<(HostId, NodeKey)> {
     if let Some(chosen) = read().filter(|(id, _)| *id != old) {
         return Ok(chosen);
     }
-    let (id, key) = (HostId(cairn_env_real::random_bytes()), NodeKey::generate());
+    let id = HostId(cairn_env_real::random_bytes());
+    let key = NodeKey::generate();
     let text = format!("{id} {}\n", hex::encode(key.seed()));
     cairn_env_real::replace_file(marker, text.as_bytes(), 0o600).context("write to the cluster's directory")?;
     Ok((id, key))
@@ -121,7 +124,8 @@ fn choose_identity(marker: &Path, old: HostId) -> Result<(HostId, NodeKey)> {
 
 /// The id is written last: until then this host is still found to be a clone.
 fn replace_identity(context: &dyn HostContext, (id, fresh): (HostId, NodeKey)) -> Result<()> {
-    let (dir, name) = (context.files()?.dir().to_owned(), host_name().chars().take(64).collect());
+    let dir = context.files()?.dir().to_owned();
+    let name = host_name().chars().take(64).collect();
     let node = Node { name, host: id.to_string(), joined_ns: 0, expelled_ns: None };
     context.block_on(async |client| {
         let is_shared = cairn_admin::nodes::separate_clone(&client, fresh.fingerprint(), &node).await?;

@@ -119,7 +119,8 @@ impl<'a> Host<'a> {
         console: Option<StartConsole<'_>>,
         run: Runner<'_>,
     ) -> Result<()> {
-        let (context, temporary) = (self.site.context, std::cell::OnceCell::new());
+        let context = self.site.context;
+        let temporary = std::cell::OnceCell::new();
         // `cs create` asks the cluster.
         let run_for_now = || {
             if self.site.planner.units.is_none() && !self.disks.is_empty() {
@@ -174,17 +175,20 @@ impl<'a> Host<'a> {
     /// Adds the servers of a host that has its key. `wants_mds` is what the options say, if anything.
     pub fn join(&self, wants_mds: Option<bool>, replaces: Option<&str>, run: Runner<'_>) -> Result<()> {
         let context = self.site.context;
-        let (mut found, mut first) = (inventory(context)?, Plan::default());
+        let mut found = inventory(context)?;
+        let mut first = Plan::default();
         if identity::plan_new_id(context, &mut first, &found)? {
             say!(context, "this host is a clone of another one, so it first gets an identity of its own");
             first.run_aside(context)?;
             found = inventory(context)?;
         }
-        let (own, ip) = (context.host()?.to_string(), self.addr()?.ip());
+        let own = context.host()?.to_string();
+        let ip = self.addr()?.ip();
         if ip.is_loopback() && found.stat.mds.iter().all(|mds| !mds.addr.ip().is_loopback()) {
             return Err(usage(format!("-a {ip} is a loopback address, which the other hosts cannot reach")));
         }
-        let (predecessors, mut plan) = (self.predecessors(&found, &own, replaces)?, Plan::default());
+        let predecessors = self.predecessors(&found, &own, replaces)?;
+        let mut plan = Plan::default();
         if found.get(&own).is_some_and(|host| host.is_removed) {
             plan.step("take the removal of this host back", || {
                 context.with_local(async |local| Ok(removal::readmit(&store(local), &own).await?))
@@ -260,7 +264,9 @@ impl<'a> Host<'a> {
         predecessors: &[&inventory::Host],
         wanted: Option<bool>,
     ) -> Result<()> {
-        let (context, addr, all) = (self.site.context, self.addr()?, &found.stat.mds);
+        let context = self.site.context;
+        let addr = self.addr()?;
+        let all = &found.stat.mds;
         let is_in = |dir: &Path, mds: &MdsInfo| {
             mds_identity(dir).is_some_and(|it| it.id == mds.mds.0 && it.cluster_id() == Some(found.stat.cluster))
         };
@@ -321,7 +327,8 @@ impl<'a> Host<'a> {
 
     /// With `new_key`, it creates the cluster.
     fn make_mds(&self, addr: SocketAddr, new_key: Option<NewKey<'_>>) -> Result<()> {
-        let (context, dir) = (self.site.context, &self.mds_dir);
+        let context = self.site.context;
+        let dir = &self.mds_dir;
         check_address(addr)?;
         // Nothing is deleted: what looks like an interrupted attempt may be the log of a server that lost its image.
         let is_taken = self.has_run() || ["mds.json", "log"].iter().any(|name| dir.join(name).exists());

@@ -40,7 +40,8 @@ pub fn remove_host(
     run: Runner<'_>,
 ) -> Result<()> {
     let inventory = context.with_local(async |local| Ok(host_removal::settled_inventory(local, host).await?))?;
-    let (host, mut plan) = (inventory.find(host)?, Plan::default());
+    let host = inventory.find(host)?;
+    let mut plan = Plan::default();
     let found = context.with_local(async |local| Ok(HostRemoval::examine(local, &inventory, host).await?))?;
     let name = &host.name;
     host_removal::check_loss(&found.lost, lose_data)?.into_iter().for_each(|note| plan.note(note));
@@ -61,9 +62,10 @@ pub fn remove_host(
             plan.note(format!("`{}` on {name} is left running", client.purpose));
         }
     }
-    plan.note(match host.is_removed {
-        true => format!("{name} is removed already"),
-        false => format!("the key of {name} stays valid; `cairn node expel` locks it out"),
+    plan.note(if host.is_removed {
+        format!("{name} is removed already")
+    } else {
+        format!("the key of {name} stays valid; `cairn node expel` locks it out")
     });
     if !host.is_removed {
         plan.ask(Consent::Needed);

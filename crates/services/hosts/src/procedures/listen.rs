@@ -64,7 +64,8 @@ mod tests {
 
     #[test]
     fn a_host_name_that_resolves_to_loopback_is_not_advertised() {
-        let (loopback, public) = ("127.0.1.1:2510".parse().unwrap(), "192.0.2.1:2510".parse().unwrap());
+        let loopback = "127.0.1.1:2510".parse().unwrap();
+        let public = "192.0.2.1:2510".parse().unwrap();
         let refused = choose_advertised("node1:2510", &[loopback]).unwrap_err().to_string();
         assert!(refused.contains("`node1` resolves to the loopback address 127.0.1.1"), "{refused}");
         assert_eq!(choose_advertised("node1", &[loopback, public]).unwrap(), public);

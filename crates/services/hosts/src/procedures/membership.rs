@@ -29,7 +29,8 @@ pub fn register(context: &dyn HostContext, key: &ClusterKey) -> Result<()> {
 
 /// True when this host is a member of the token's cluster. It refuses one that has the key of another of that name.
 pub fn has_joined(context: &dyn HostContext, token: &Token) -> Result<bool> {
-    let (name, cluster_files) = (&token.cluster_name, context.files()?);
+    let name = &token.cluster_name;
+    let cluster_files = context.files()?;
     if !cluster_files.key_path().exists() {
         return Ok(false);
     }
@@ -47,7 +48,8 @@ pub fn has_joined(context: &dyn HostContext, token: &Token) -> Result<bool> {
 /// Uses a token up, and gives this host its cluster files. After an interruption it goes on with the same token.
 pub fn redeem(context: &dyn HostContext, token: &Token) -> Result<()> {
     let cluster_files = context.files()?;
-    let (dir, pending) = (cluster_files.dir(), cluster_files.dir().join(PENDING_KEY));
+    let dir = cluster_files.dir();
+    let pending = cluster_files.dir().join(PENDING_KEY);
     std::fs::create_dir_all(dir).with_context(|| format!("create {}", dir.display()))?;
     let admitted = if pending.exists() { earlier_admission(context, token, dir)? } else { None };
     let roster = admitted.map_or_else(|| spend(context, token, dir), Ok)?;
@@ -77,7 +79,8 @@ fn spend(context: &dyn HostContext, token: &Token, dir: &Path) -> Result<Roster>
     let node = roster::node_of(&config);
     context.block_on_config(config, async |client| {
         let current = learn_roster(&client, &trust).await?;
-        let (host_key, cluster_key) = (files::usable_key(dir, &current), token.cluster_key(&current)?);
+        let host_key = files::usable_key(dir, &current);
+        let cluster_key = token.cluster_key(&current)?;
         files::write_key(dir, &host_key).context("save the key of this host")?;
         cairn_env_real::replace_file(&dir.join(PENDING_KEY), format!("{}\n", cluster_key.to_hex()).as_bytes(), 0o600)
             .context("save the key of the cluster")?;

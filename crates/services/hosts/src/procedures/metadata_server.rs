@@ -22,7 +22,6 @@ use std::path::{Path, PathBuf};
 pub struct NewServer<'a> {
     /// What [`check_new`] has returned.
     pub addr: SocketAddr,
-    /// Its directory.
     pub dir: &'a Path,
     /// It is the first of a new cluster.
     pub is_first: bool,
@@ -41,7 +40,8 @@ pub fn check_new(context: &dyn HostContext, text: &str, is_first: bool) -> Resul
 
 /// Creates a metadata server, and returns its directory.
 pub fn create(context: &dyn HostContext, key: &ClusterKey, new: &NewServer<'_>) -> Result<PathBuf> {
-    let (name, addr) = (context.name()?, new.addr);
+    let name = context.name()?;
+    let addr = new.addr;
     crate::mounts::check_mounted(new.dir)?;
     let mut fresh = FreshDir::prepare(new.dir)?;
     check_space(context.say(), new.dir, free_space(new.dir), new.little_space)?;
@@ -59,7 +59,8 @@ pub fn create(context: &dyn HostContext, key: &ClusterKey, new: &NewServer<'_>) 
 
 /// The key of a living cluster must not be replaced by that of a new one.
 fn refuse_known_name(context: &dyn HostContext) -> Result<()> {
-    let (name, path) = (context.name()?, context.files()?.key_path());
+    let name = context.name()?;
+    let path = context.files()?.key_path();
     if path.exists() {
         let dir = path.parent().unwrap_or(&path).display();
         bail!(
@@ -112,7 +113,8 @@ impl Drop for FreshDir<'_> {
 /// A metadata server without room refuses what adds to the metadata, and later falls behind.
 fn check_space(say: crate::Say<'_>, dir: &Path, free: Option<u64>, little_will_do: bool) -> Result<()> {
     let Some(free) = free.filter(|free| *free < repository::FREE_ADVISED) else { return Ok(()) };
-    let (dir, free) = (dir.display(), cairn_types::format_size(free));
+    let dir = dir.display();
+    let free = cairn_types::format_size(free);
     if !little_will_do {
         bail!(
             "{dir} has {free} free, and a metadata server needs at least 10 GB: choose a larger disk, or use \

@@ -69,9 +69,11 @@ fn change(context: &dyn HostContext, task: &ServerTask) -> Result<serde_json::Va
 
 fn unused(context: &dyn HostContext, has_units: bool) -> Result<Vec<UnusedDrive>> {
     let options = options(None, true, has_units);
-    let (mut site, inventory) = (Site::new(context, options)?, inventory_of_member(context)?);
+    let mut site = Site::new(context, options)?;
+    let inventory = inventory_of_member(context)?;
     site.planner.examine(&[])?;
-    let (known, free) = (site.planner.known_directories(), drives::free());
+    let known = site.planner.known_directories();
+    let free = drives::free();
     let examine =
         |drive: UnusedDrive| Some((Disk::examine(drive.path.as_ref(), &site.planner.state_dir, &known).ok()?, drive));
     let disks: Vec<(Disk, UnusedDrive)> = free.into_iter().filter_map(examine).collect();
@@ -91,7 +93,8 @@ fn unused(context: &dyn HostContext, has_units: bool) -> Result<Vec<UnusedDrive>
 fn add(context: &dyn HostContext, has_units: bool, (new, dry_run): (&NewDisk, bool), answer: Answer<'_>) -> Result<()> {
     new.check()?;
     let options = options(new.size, new.force, has_units);
-    let (mut site, inventory) = (Site::new(context, options)?, inventory_of_member(context)?);
+    let mut site = Site::new(context, options)?;
+    let inventory = inventory_of_member(context)?;
     let disk = site.planner.examine(&[new.path.clone().into()])?.remove(0);
     let state = drives::fingerprint(&disk)?;
     site.fingerprint = Some(state.clone());
@@ -111,7 +114,8 @@ fn add(context: &dyn HostContext, has_units: bool, (new, dry_run): (&NewDisk, bo
     if disk.would_fill_root() {
         plan.note(format!("{} is on the root file system; is the disk mounted?", new.path));
     }
-    let ((steps, notes), erases) = (plan.texts(), plan.erases.clone());
+    let (steps, notes) = plan.texts();
+    let erases = plan.erases.clone();
     if disk.is_raw && erases.is_some() {
         drives::check_free(&disk.path)?;
     }

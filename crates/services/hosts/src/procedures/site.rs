@@ -37,7 +37,8 @@ pub fn plan_removal<'a>(
     lose_data: bool,
     dry_run: bool,
 ) -> Result<Plan<'a>> {
-    let (inventory, mut plan) = (super::inventory(context)?, Plan::default());
+    let inventory = super::inventory(context)?;
+    let mut plan = Plan::default();
     let ask = async |view: &View<'_>| plan_disk_removal(view, old, lose_data, dry_run).await;
     plan.append(context, with_view(context, &inventory, ask)?, move |step| run_removal(context, step));
     Ok(plan)
@@ -126,7 +127,8 @@ impl<'a> Site<'a> {
             Step::Start(dir) => {
                 let units = self.planner.units.as_ref().expect("only a host with units has this step");
                 self.start(units, "cairn-csd.target", &Units::of_directory("csd", &dir), async |client| {
-                    let (id, (_, servers)) = (cairn_cs::read_identity(&dir)?.cs, topology(client).await?);
+                    let id = cairn_cs::read_identity(&dir)?.cs;
+                    let (_, servers) = topology(client).await?;
                     let is_it =
                         |cs: &CsInfo| Some(cs.cs) == id && Path::new(&cs.repository) == dir && cs.state.serves();
                     Ok(servers.into_iter().find(is_it).map(|cs| format!("{} is in service at {}", cs.cs, cs.addr)))
@@ -147,7 +149,8 @@ impl<'a> Site<'a> {
         if has_old_directory && !disk.is_raw {
             disks::erase_directory(&disk.directory)?;
         }
-        let (addr, device) = (Some(SocketAddr::new(self.ip()?, port).to_string()), disk.is_raw.then_some(disk.path));
+        let addr = Some(SocketAddr::new(self.ip()?, port).to_string());
+        let device = disk.is_raw.then_some(disk.path);
         let args =
             StoreSpec { repository: directory, addr, size: self.size, device, force: erases, ..StoreSpec::default() };
         stores::make_store(self.context, &args, model.map_or(Role::new(tier), |old| Role::like(&old, replaces)))?;

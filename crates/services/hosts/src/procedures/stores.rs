@@ -54,7 +54,6 @@ pub struct Role {
     /// The host it counts as for good; the machine that runs it when there is none.
     host: Option<HostId>,
     tier: u8,
-    /// Where it stands.
     pub place: Place,
 }
 
@@ -117,14 +116,16 @@ pub fn make_store(context: &dyn HostContext, args: &StoreSpec, role: Role) -> Re
     let unfinished = cairn_cs::repository::unfinished_bytes(&args.repository);
     let free = free_space(&args.repository).map_or(u64::MAX, |free| free.saturating_add(unfinished));
     if let Some(size) = args.size.filter(|size| args.device.is_none() && *size > free) {
-        let (size, free) = (cairn_types::format_size(size), cairn_types::format_size(free));
+        let size = cairn_types::format_size(size);
+        let free = cairn_types::format_size(free);
         bail!("--size {size}: {} has only {free} free", args.repository.display());
     }
     preflight::warn_about_alignment(context, args.device.as_deref().unwrap_or(&args.repository));
     preflight::warn_about_reachability(context, cluster, addr, role.replaces);
     if args.size.is_none() && args.device.is_none() && free != u64::MAX {
         let takes = cairn_types::format_size(free / 100 * cairn_cs::FREE_SHARE_PERCENT);
-        let (free, dir) = (cairn_types::format_size(free), args.repository.display());
+        let free = cairn_types::format_size(free);
+        let dir = args.repository.display();
         say!(context, "the store will use {takes} of the {free} free in {dir}; choose another size with --size SIZE");
     }
     let journal = args.create_journal()?;
@@ -270,8 +271,10 @@ mod tests {
     #[test]
     fn a_new_store_keeps_its_host_only_where_one_machine_plays_several() {
         let [machine, first, second] = [1, 2, 3].map(|byte| HostId([byte; 16]));
-        let (here, elsewhere) = ("127.0.0.1", "192.0.2.1");
-        let (active, dropped) = (CsState::Active, CsState::Dropped);
+        let here = "127.0.0.1";
+        let elsewhere = "192.0.2.1";
+        let active = CsState::Active;
+        let dropped = CsState::Dropped;
         let cases = [
             (here, first, vec![(here, second, active)], Some(first)),
             // One that was made without `--host-id` beside them changes nothing for the others.

@@ -103,7 +103,8 @@ fn why_stuck(stat: &ClusterStat) -> Option<String> {
 /// only be starting anew, with good copies.
 pub fn until_drained(context: &dyn HostContext, cs: CsId, replaced: bool) -> Result<()> {
     context.block_on(async |client| {
-        let (mut drain, mut refused) = (DrainWatch { replaced, seen: None, same_looks: 0 }, None::<String>);
+        let mut drain = DrainWatch { replaced, seen: None, same_looks: 0 };
+        let mut refused = None::<String>;
         loop {
             let (_, servers) = topology(&client).await?;
             match drain.look(servers.iter().find(|info| info.cs == cs)) {
@@ -240,7 +241,8 @@ fn copy_activity(stat: &ClusterStat) -> CopyActivity {
 }
 
 fn cannot_go_on(info: &CsInfo, why: &str) -> Error {
-    let (cs, left) = (info.cs, info.stats.chunks);
+    let cs = info.cs;
+    let left = info.stats.chunks;
     anyhow!(
         "{cs} is not empty yet, {left} chunks are left: {why}. The drain then continues by itself; `cairn cs delete {} \
          --cancel` keeps the server instead",
@@ -284,7 +286,8 @@ mod tests {
 
     #[test]
     fn a_drain_stands_still_after_fifteen_looks_without_a_change_and_again_after_as_many() {
-        let (seven, six) = (server(CsState::Draining, 7), server(CsState::Draining, 6));
+        let seven = server(CsState::Draining, 7);
+        let six = server(CsState::Draining, 6);
         let mut drain = drain(false);
         assert_eq!(drain.look(Some(&seven)), DrainNews::Changed(&seven));
         assert_eq!(look_again(&mut drain, &seven, DRAIN_LOOKS - 2), DrainNews::Same);

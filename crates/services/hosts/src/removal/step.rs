@@ -22,7 +22,6 @@ pub enum Step {
     LeaveHa(String),
     /// Drops a chunk server that has stopped, once the cluster has noticed that.
     Drop {
-        /// The server.
         cs: CsId,
         /// Declares lost what has no other reachable replica.
         lose_data: bool,
@@ -33,9 +32,7 @@ pub enum Step {
     DisableUnit {
         /// The id of that host.
         host_id: String,
-        /// The server.
         cs: CsId,
-        /// Its directory.
         directory: PathBuf,
     },
     /// Removes a metadata server.
@@ -44,7 +41,6 @@ pub enum Step {
     Record(Box<Host>),
     /// Ends the maintenance of a removed host, an upgrade that has stopped there, and the alerts about its drives.
     Forget {
-        /// Its id.
         host_id: String,
         /// Its name, unless another host has that too.
         name: Option<String>,
@@ -66,7 +62,8 @@ pub fn check_loss(lost: &[Lost], lose_data: bool) -> Result<Vec<String>> {
 impl Step {
     /// The drop of a server that is down, with its text.
     pub fn drop_lost(server: &CsInfo, lose_data: bool) -> (String, Self) {
-        let (cs, host) = (server.cs, &server.location.host_name);
+        let cs = server.cs;
+        let host = &server.location.host_name;
         let text = format!("drop {cs} on {host}, which is down; its replicas are rebuilt where there is room");
         (text, Self::Drop { cs, lose_data })
     }
@@ -82,7 +79,8 @@ impl Step {
             Self::Drop { cs, lose_data } => drop_server(local, *cs, *lose_data, say).await?,
             Self::Drain(all) => return servers::drain_all(&local.client, all).await,
             Self::DisableUnit { host_id, cs, directory } => {
-                let (store, task) = (crate::store(local), Task::Disable { cs: cs.0, directory: directory.clone() });
+                let store = crate::store(local);
+                let task = Task::Disable { cs: cs.0, directory: directory.clone() };
                 let mut replies = tasks::ask(&store, Some(host_id), task, STOP_PATIENCE, |all| !all.is_empty()).await?;
                 if let Some(why) = replies.pop().map_or(Some("its agent does not answer".to_owned()), |it| it.error) {
                     return refuse(why);
@@ -124,9 +122,10 @@ async fn drop_server(local: &Local, cs: CsId, lose_data: bool, say: Say<'_>) -> 
         Some(CsState::Dropped) => Ok(()),
         Some(_) => {
             let removal = Removal::examine(client, cs).await?;
-            match lose_data {
-                true => removal.declared_lost().iter().for_each(|it| say(&format!("declared lost with {cs}: {it}"))),
-                false => removal.lost.iter().for_each(|lost| say(&lost.to_string())),
+            if lose_data {
+                removal.declared_lost().iter().for_each(|it| say(&format!("declared lost with {cs}: {it}")))
+            } else {
+                removal.lost.iter().for_each(|lost| say(&lost.to_string()))
             }
             removal.drop_server(client, lose_data).await
         }

@@ -56,7 +56,8 @@ impl Runner {
         is_paused: bool,
     ) -> BTreeMap<String, Report> {
         for kind in Kind::ALL {
-            let (service, before) = (Service { units, kind, address }, self.seen.remove(&kind));
+            let service = Service { units, kind, address };
+            let before = self.seen.remove(&kind);
             let wish = wishes.iter().find(|wish| wish.kind == kind);
             let outcome = match wish {
                 Some(wish) => service.provide(wish, before.as_ref(), is_paused).map(Some),
@@ -67,7 +68,8 @@ impl Runner {
                 }),
             };
             let now = outcome.unwrap_or_else(|error| {
-                let (revision, detail) = (wish.map_or(0, |wish| wish.revision), Some(error.to_string()));
+                let revision = wish.map_or(0, |wish| wish.revision);
+                let detail = Some(error.to_string());
                 Some((0, Report { revision, state: State::Failed, endpoint: None, detail }))
             });
             let state = |seen: &Option<(u32, Report)>| seen.as_ref().map(|(_, report)| report.state);
@@ -109,7 +111,8 @@ impl Service<'_> {
     }
 
     fn provide(&self, wish: &Wish, before: Option<&(u32, Report)>, is_paused: bool) -> Result<(u32, Report)> {
-        let (name, present) = (self.unit(), self.settings());
+        let name = self.unit();
+        let present = self.settings();
         let unit = self.units.get(&name)?.ok_or_else(|| failed(format!("{name} is not installed")))?;
         let report = |state, endpoint, detail| (unit.pid, Report { revision: wish.revision, state, endpoint, detail });
         if is_paused && !unit.is_started() {

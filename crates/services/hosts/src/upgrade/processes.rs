@@ -8,10 +8,12 @@ const NAMED_MAX: usize = 200;
 /// Names the processes that run an earlier file at the path `installed`, but for those in the `known` units.
 pub(super) fn outdated(installed: &Path, known: &[String]) -> Vec<String> {
     let name = |entry: std::fs::DirEntry| {
-        let (dir, pid) = (entry.path(), entry.file_name().to_str()?.parse::<u32>().ok()?);
+        let dir = entry.path();
+        let pid = entry.file_name().to_str()?.parse::<u32>().ok()?;
         std::fs::read_link(dir.join("exe")).ok().filter(|executable| is_replaced(executable, installed))?;
         let cgroups = std::fs::read_to_string(dir.join("cgroup")).ok()?;
-        let (unit, line) = (unit_of(&cgroups), std::fs::read(dir.join("cmdline")).ok()?);
+        let unit = unit_of(&cgroups);
+        let line = std::fs::read(dir.join("cmdline")).ok()?;
         let is_known = unit.is_some_and(|unit| known.iter().any(|it| it == unit));
         (!is_known).then(|| describe(pid, unit, &String::from_utf8_lossy(&line)))
     };
@@ -27,7 +29,8 @@ pub(super) fn outdated(installed: &Path, known: &[String]) -> Vec<String> {
 
 /// A package manager may rename the old file before it deletes it, as to `cairn.dpkg-tmp`.
 fn is_replaced(executable: &Path, installed: &Path) -> bool {
-    let (executable, installed) = (executable.to_string_lossy(), installed.to_string_lossy());
+    let executable = executable.to_string_lossy();
+    let installed = installed.to_string_lossy();
     let rest = executable.strip_suffix(" (deleted)").and_then(|path| path.strip_prefix(&*installed));
     rest.is_some_and(|rest| rest.is_empty() || rest.starts_with(['.', ';', '~']))
 }

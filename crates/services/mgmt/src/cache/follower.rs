@@ -64,7 +64,8 @@ async fn announce_summaries(cache: &Cache) {
 /// The volumes whose holder has no session. The feed does not report it when such a lease runs out.
 async fn orphaned(cache: &Cache) -> Option<Distinct> {
     let live: BTreeSet<ClientId> = cache.stat().await.ok()?.clients.iter().map(|info| info.client).collect();
-    let (position, volumes) = (*cache.position.borrow(), cache.volumes());
+    let position = *cache.position.borrow();
+    let volumes = cache.volumes();
     let orphans = volumes.iter().filter(|it| it.info.holder.is_some_and(|(holder, _)| !live.contains(&holder)));
     Some(orphans.map(|it| (Change::Volume(it.info.volume), position)).collect())
 }
@@ -124,7 +125,8 @@ async fn apply(cache: &Cache, step: &Step) -> Result<Notices> {
         cache.expire_stat();
         return Ok(Notices::Missed(step.position));
     }
-    let (changes, known) = (step.changes.clone(), Arc::clone(&cache.volumes));
+    let changes = step.changes.clone();
+    let known = Arc::clone(&cache.volumes);
     let lookup = async move |local: Local| {
         let jobs = notice::job_volumes(&local, &changes).await?;
         Ok::<_, Error>((jobs, fetch_changed(&local, &known, &changes).await?))

@@ -85,7 +85,8 @@ impl Cache {
     /// # Errors
     /// When that takes too long.
     pub async fn catch_up(&self) -> ApiResult<()> {
-        let (written, mut position) = (self.written.load(Ordering::SeqCst), self.position.subscribe());
+        let written = self.written.load(Ordering::SeqCst);
+        let mut position = self.position.subscribe();
         match tokio::time::timeout(CATCH_UP_MAX, position.wait_for(|position| *position >= written)).await {
             Ok(_) => Ok(()),
             Err(_) => Err(Problem::unavailable("this instance is still reading the latest changes")),

@@ -15,7 +15,6 @@ use std::sync::Arc;
 pub struct CachedVolume {
     /// Its name, size, placement and holder.
     pub info: VolumeInfo,
-    /// Its limits.
     pub limits: Limits,
     /// Bytes that it and its snapshots use at most, before replication.
     pub used: u64,
@@ -95,7 +94,8 @@ pub struct Volumes {
 impl Volumes {
     /// Reads all volumes, page by page. What changes meanwhile is reported by the feed.
     pub(super) async fn load(local: Local) -> cairn_admin::Result<Self> {
-        let (mut all, mut after) = (Self::default(), String::new());
+        let mut all = Self::default();
+        let mut after = String::new();
         loop {
             let (page, end) = match local.cluster.call(MdsRequest::VolumeList { after, limit: LIST_MAX as u32 }).await?
             {

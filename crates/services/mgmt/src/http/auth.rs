@@ -51,7 +51,8 @@ pub(crate) async fn complete_scope(core: &Core, scope: Scope, method: &Method, r
         return Ok(scope);
     }
     core.cache.catch_up().await?;
-    let (mut ids, mut templates) = (BTreeSet::new(), BTreeSet::new());
+    let mut ids = BTreeSet::new();
+    let mut templates = BTreeSet::new();
     for volume in core.cache.volumes().iter().filter(|it| it.is_in(&scope)) {
         ids.extend(volume.tag(KEY_TAG).map(str::to_owned));
         templates.extend(volume.template().map(str::to_owned));

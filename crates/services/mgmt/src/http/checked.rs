@@ -148,7 +148,10 @@ mod tests {
         let mut checked = Checked::default();
         checked.add("/directory-snapshots?path=/a", &[&json!({"id": 9, "name": "s", "path": "/a", "inode": 7})]);
         let is_allowed = |id: u64, inode: u64, path: &str| {
-            let (path, name, kept_files, kept_bytes) = (path.to_owned(), "s".to_owned(), None, None);
+            let path = path.to_owned();
+            let name = "s".to_owned();
+            let kept_files = None;
+            let kept_bytes = None;
             let found =
                 DirectorySnapshot { id, path, inode, name, created_ns: 1, inexact: false, kept_files, kept_bytes };
             checked.confirm_directory_snapshot(&found).is_ok()

@@ -169,7 +169,8 @@ async fn handle(parts: Parts, body: Bytes, next: Next) -> Response {
 
 pub(super) async fn read(body: Body) -> ApiResult<Bytes> {
     let whole = async {
-        let (mut pieces, mut bytes) = (body.into_data_stream(), Vec::new());
+        let mut pieces = body.into_data_stream();
+        let mut bytes = Vec::new();
         while let Some(piece) = pieces.next().await {
             let piece = piece.map_err(|error| Problem::invalid(format!("the body could not be read: {error}")))?;
             if bytes.len() + piece.len() > BODY_SIZE_MAX {

@@ -28,9 +28,10 @@ pub struct FromMember(pub Caller);
 impl FromMember {
     /// Its caller, if a member may use this route.
     pub fn caller(&self, method: &Method, route: &str) -> ApiResult<Caller> {
-        match Rules::at(method, &format!("{BASE}{route}")).is_for_members {
-            true => Ok(self.0.clone()),
-            false => Err(Problem::forbidden(format!("a member may not use {method} {route}"))),
+        if Rules::at(method, &format!("{BASE}{route}")).is_for_members {
+            Ok(self.0.clone())
+        } else {
+            Err(Problem::forbidden(format!("a member may not use {method} {route}")))
         }
     }
 }
@@ -65,7 +66,6 @@ pub fn add_parameters(path: &str, operation: &mut Value) {
     }
 }
 
-/// The middleware.
 pub async fn dispatch(app: App, request: Request, next: Next) -> ApiResult<Response> {
     let (mut parts, body) = request.into_parts();
     let Query(Choice { cluster, multi_cluster }) = Query::from_request_parts(&mut parts, &app).await?;
@@ -73,12 +73,14 @@ pub async fn dispatch(app: App, request: Request, next: Next) -> ApiResult<Respo
     if (cluster.is_none() && !is_multi) || parts.extensions.get::<FromMember>().is_some() {
         return Ok(next.run(Request::from_parts(parts, body)).await);
     }
-    let (rules, route) = (Rules::of(&parts), route_of(&parts));
+    let rules = Rules::of(&parts);
+    let route = route_of(&parts);
     let caller = parts.extensions.get::<Caller>().filter(|caller| !caller.scope.is_limited()).cloned();
     let caller =
         caller.ok_or_else(|| Problem::forbidden("this needs a login or a token that is not limited to a tag"))?;
     let here = app.run(async |local| Site::new(&local).name().await).await?;
-    let (body, mut has_moved) = (super::guard::read(body).await?, false);
+    let body = super::guard::read(body).await?;
+    let mut has_moved = false;
     let cluster = match (cluster, subject(rules, &route)) {
         (Some(_), _) if is_multi => return Err(Problem::invalid("give either `cluster` or `multi_cluster`")),
         (Some(cluster), _) if rules.is_for_members => cluster,
@@ -97,9 +99,10 @@ pub async fn dispatch(app: App, request: Request, next: Next) -> ApiResult<Respo
             here.clone()
         }
     };
-    let mut response = match cluster == here {
-        true => next.run(Request::from_parts(parts, body.into())).await,
-        false => forward(&app, cluster.clone(), &caller, &parts, &body).await?,
+    let mut response = if cluster == here {
+        next.run(Request::from_parts(parts, body.into())).await
+    } else {
+        forward(&app, cluster.clone(), &caller, &parts, &body).await?
     };
     if has_moved {
         response.extensions_mut().insert(Partial);
@@ -130,7 +133,8 @@ fn names_in(body: &[u8], field: &str) -> ApiResult<Vec<String>> {
 /// The one member that has all these volumes; none without a name.
 async fn locate(app: &App, names: Vec<String>) -> ApiResult<Option<String>> {
     let found = app.run(async move |local| {
-        let (site, mut clusters) = (Site::new(&local), BTreeSet::new());
+        let site = Site::new(&local);
+        let mut clusters = BTreeSet::new();
         for name in names {
             clusters.insert(members::locate(&site, &name).await?.cluster);
         }

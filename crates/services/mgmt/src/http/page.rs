@@ -88,7 +88,8 @@ impl PageQuery {
         mut items: Vec<T>,
         key: impl Fn(&T) -> K,
     ) -> ApiResult<Page<T>> {
-        let (limit, total) = (self.limit()?, Some(items.len()));
+        let limit = self.limit()?;
+        let total = Some(items.len());
         if let Some(after) = self.after::<K>()? {
             items.retain(|item| key(item) > after);
         }

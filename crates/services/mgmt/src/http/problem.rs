@@ -46,7 +46,8 @@ pub(crate) struct Reason(pub String);
 impl Problem {
     /// A problem with any status and code.
     pub fn new(status: StatusCode, code: &'static str, detail: impl Into<String>) -> Self {
-        let (title, detail) = (status.canonical_reason().unwrap_or_default(), detail.into());
+        let title = status.canonical_reason().unwrap_or_default();
+        let detail = detail.into();
         Self {
             kind: "about:blank",
             title,

@@ -20,7 +20,11 @@ const EXTENSION: &str = "x-cairn";
 static DECLARED: LazyLock<BTreeMap<String, Rules>> = LazyLock::new(|| {
     let mut all = BTreeMap::from([routes::metrics::root_rules()]);
     for (path, item) in routes::declarations().paths.paths {
-        let (get, put, post, delete, patch) = (item.get, item.put, item.post, item.delete, item.patch);
+        let get = item.get;
+        let put = item.put;
+        let post = item.post;
+        let delete = item.delete;
+        let patch = item.patch;
         for (method, operation) in [("GET", get), ("PUT", put), ("POST", post), ("DELETE", delete), ("PATCH", patch)] {
             let declared = operation.and_then(|it| it.extensions?.remove(EXTENSION));
             all.extend(declared.map(|it| (format!("{method} {path}"), Rules::read(&it))));

@@ -69,7 +69,8 @@ pub fn supervise(
         return Ok(response);
     }
     let full = |_| Problem::unavailable(format!("this instance has its maximum of {STREAMS_MAX} open streams"));
-    let (permit, app) = (Arc::clone(&app.streams.permits).try_acquire_owned().map_err(full)?, app.clone());
+    let permit = Arc::clone(&app.streams.permits).try_acquire_owned().map_err(full)?;
+    let app = app.clone();
     let end = async move {
         let _permit = permit;
         end_of(app, caller, revocations).await;

@@ -48,7 +48,8 @@ async fn list_backup_entries(
     Query(page): Query<PageQuery>,
 ) -> ApiResult<Json<Page<BackupEntry>>> {
     let within = bytes_of("path", query.path, query.path_hex)?;
-    let (after, limit) = (page.after::<String>()?.unwrap_or_default(), page.limit()?);
+    let after = page.after::<String>()?.unwrap_or_default();
+    let limit = page.limit()?;
     let list = async move |local: Local| -> cairn_admin::Result<(bool, Listed)> {
         let archive = OpenArchive::open(&local, &name, &id, &Filter::default(), &KeyMaterial::default()).await?;
         Ok((archive.is_bucket(), archive.list(&within, &after, limit).await))

@@ -260,7 +260,8 @@ async fn replace_backup_policy(
     Query(query): Query<DryRun>,
     Json(new): Json<BackupPolicy>,
 ) -> ApiResult<Json<BackupPolicyInfo>> {
-    let (old, is_dry_run) = (policies::get(&app.store, &name).await?, query.dry_run == Some(true));
+    let old = policies::get(&app.store, &name).await?;
+    let is_dry_run = query.dry_run == Some(true);
     let replace = async move |local: cairn_admin::Local| {
         let impact = policies::impact(&local, &new, is_dry_run).await?;
         let info = if is_dry_run { old } else { policies::update(&local, &name, new).await? };

@@ -86,7 +86,8 @@ async fn get_cluster(_: Viewer, app: App) -> ApiResult<Json<Cluster>> {
         metadata_servers_up: stat.mds.iter().filter(|mds| !stat.mds_silent.contains(&mds.mds)).count(),
         clients: stat.clients.len(),
     };
-    let (states, volumes) = (cluster::chunk_states(&stat), app.cache.volumes());
+    let states = cluster::chunk_states(&stat);
+    let volumes = app.cache.volumes();
     let chunks = states.iter().map(|(name, count, _)| (*name, *count)).chain([("total", stat.chunks.total)]);
     Ok(Json(Cluster {
         name: stat.name.clone(),

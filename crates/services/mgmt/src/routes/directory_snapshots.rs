@@ -172,7 +172,8 @@ async fn list_directory_snapshot_files(
     Query(page): Query<PageQuery>,
 ) -> ApiResult<Json<Page<SnapshotFile>>> {
     let file = bytes_of("file", within.file, within.file_hex)?;
-    let (cookie, limit) = (page.after::<u64>()?.unwrap_or(0), page.limit()? as u32);
+    let cookie = page.after::<u64>()?.unwrap_or(0);
+    let limit = page.limit()? as u32;
     let browse = async move |local: Local| -> cairn_admin::Result<(Vec<SnapshotFile>, Option<u64>)> {
         let snapshot = snapshots::find(&local, &path, &name).await?;
         snapshots::browse(&local, &snapshot, &file, cookie, limit).await
@@ -199,7 +200,8 @@ async fn restore_from_directory_snapshot(
     Json(new): Json<NewRestoration>,
 ) -> ApiResult<Json<Restoration>> {
     let NewRestoration { file, file_hex, to, overwrite } = new;
-    let (file, instance) = (bytes_of("file", file, file_hex)?, app.clone());
+    let file = bytes_of("file", file, file_hex)?;
+    let instance = app.clone();
     let restore = async move |local: Local| -> cairn_admin::Result<Restoration> {
         let snapshot = snapshots::find(&local, &path, &name).await?;
         checked.confirm_directory_snapshot(&snapshot)?;

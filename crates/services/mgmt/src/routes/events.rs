@@ -55,7 +55,9 @@ async fn list_events(
     Query(page): Query<PageQuery>,
     Query(query): Query<EventQuery>,
 ) -> ApiResult<Json<Page<Event>>> {
-    let (from, limit, newest_first) = (page.after()?, page.limit()?, query.order != Some(Order::Asc));
+    let from = page.after()?;
+    let limit = page.limit()?;
+    let newest_first = query.order != Some(Order::Asc);
     let (found, mut audits, next) = app
         .run(async move |local| {
             let (found, next) =

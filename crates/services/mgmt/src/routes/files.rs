@@ -68,7 +68,8 @@ async fn list_files(
     Query(PathQuery { path }): Query<PathQuery>,
     Query(page): Query<PageQuery>,
 ) -> ApiResult<Json<Page<FileEntry>>> {
-    let (cookie, limit) = (page.after::<u64>()?.unwrap_or(0), page.limit()? as u32);
+    let cookie = page.after::<u64>()?.unwrap_or(0);
+    let limit = page.limit()? as u32;
     let (items, next) = app.run(async move |local| files::list(&local, &path, cookie, limit).await).await?;
     Ok(Json(Page { items, next_cursor: next.map(|next| cursor(&next)), total: None }))
 }
@@ -108,7 +109,8 @@ async fn set_file_attributes(
     if pairs.is_empty() {
         return Err(Problem::invalid("give at least one attribute"));
     }
-    let (name, recursive) = (path.clone(), update.recursive);
+    let name = path.clone();
+    let recursive = update.recursive;
     let inode = app.run(async move |local| files::find(&local, &path).await).await?;
     if inode == cairn_types::InodeId::ROOT {
         crate::http::extract::require(&caller, cairn_admin::access::Role::Admin)?;
@@ -136,7 +138,9 @@ async fn clone_file(_: Operator, app: App, Json(new): Json<NewFileClone>) -> Api
         let source = files::find(&local, &new.source).await?;
         let place = files::place_of(&local, &new.target).await?;
         let (parent, name) = place.ok_or_else(|| Error::Exists("\"/\" exists already".to_owned()))?;
-        let (source_path, target_path, recursive) = (new.source.as_str(), new.target.as_str(), new.recursive);
+        let source_path = new.source.as_str();
+        let target_path = new.target.as_str();
+        let recursive = new.recursive;
         let request = CloneRequest { source, source_path, target: (parent, name.as_bytes()), target_path, recursive };
         file_clones::create(&local, request).await
     };

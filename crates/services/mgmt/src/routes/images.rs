@@ -192,12 +192,16 @@ async fn import_volume(
     Query(query): Query<ImportQuery>,
     Query(pairs): Query<Vec<(String, String)>>,
 ) -> ApiResult<Response> {
-    let (scope, is_dry_run) = (caller.scope.clone(), query.dry_run == Some(true));
-    let (mut request, size) = (query.into_request(&pairs)?, body_size(&parts)?);
+    let scope = caller.scope.clone();
+    let is_dry_run = query.dry_run == Some(true);
+    let mut request = query.into_request(&pairs)?;
+    let size = body_size(&parts)?;
     check_foreign_tags(&app, &scope, &request.change).await?;
     scope.apply(&mut request.change)?;
     scope.check_name(&request.name)?;
-    let (_permit, is_placing, instance) = (admit(&parts)?, is_placing(&scope, &request.change), app.clone());
+    let _permit = admit(&parts)?;
+    let is_placing = is_placing(&scope, &request.change);
+    let instance = app.clone();
     let import = async move |local: Local| -> images::Result<Option<Volume>> {
         if let Some(key) = &request.key {
             scope.check_key(&local, key).await?;
@@ -228,7 +232,8 @@ async fn import_snapshot(
     Query(ReceiveQuery { volume, force }): Query<ReceiveQuery>,
 ) -> ApiResult<(StatusCode, Json<snapshots::Snapshot>)> {
     body_size(&parts)?;
-    let (_permit, options) = (admit(&parts)?, ReceiveOptions { force: force == Some(true) });
+    let _permit = admit(&parts)?;
+    let options = ReceiveOptions { force: force == Some(true) };
     let received = app.run(async move |local| {
         volumes::check_receive(&local, &volume).await?;
         let received = local.cluster.receive(&volume, upload.into_reader(), options, |_, _| ()).await;
@@ -257,7 +262,8 @@ async fn export_volume(
         Some(name) => Ok(Subject::Snapshot(local.cluster.snapshot_of(info.volume, &name).await?)),
         None => Ok(Subject::Volume(info)),
     });
-    let (subject, permit) = (subject.await?, admit(&parts)?);
+    let subject = subject.await?;
+    let permit = admit(&parts)?;
     if query.dry_run == Some(true) || parts.method == Method::HEAD {
         app.handle.run(async move |local: Local| subject.check(&local).await).await?;
         return Ok(StatusCode::NO_CONTENT.into_response());
@@ -266,7 +272,8 @@ async fn export_volume(
     // The router has removed the prefix, which other audit events have.
     parts.uri = uri;
     let intent = audit::Intent::new(audit::request(&caller, &parts, &[], None));
-    let ((started, size), (sender, mut pieces)) = (oneshot::channel(), mpsc::channel(PIECES_MAX));
+    let (started, size) = oneshot::channel();
+    let (sender, mut pieces) = mpsc::channel(PIECES_MAX);
     let download = Download { app: app.clone(), subject, format, started: Some(started), sender };
     // In a task of its own, so that a client that disconnects cannot separate the export from its audit event.
     tokio::spawn(download.run(intent, permit));

@@ -145,7 +145,8 @@ async fn delete_encryption_key(
     Path(name): Path<String>,
     checked: Checked,
 ) -> ApiResult<StatusCode> {
-    let (name, catalog) = (checked.id_or_name(Kind::Key, name), Catalog::new(app.handle.clone()));
+    let name = checked.id_or_name(Kind::Key, name);
+    let catalog = Catalog::new(app.handle.clone());
     let objects = if catalog.layout().await?.is_some() { Some(app.s3.objects(&app).await?) } else { None };
     let delete = async move |local: cairn_admin::Local| {
         let is_new = || cairn_admin::Error::Refused("the S3 store was created meanwhile; try again".to_owned());

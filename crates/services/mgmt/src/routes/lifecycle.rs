@@ -101,7 +101,8 @@ async fn stop_cluster(_: Admin, app: App, Json(stop): Json<ClusterStop>) -> ApiR
     extensions(("x-cairn" = json!(Rules::NONE.records("force host timeout_seconds")
         .deed("request", "a start of the cluster")))))]
 async fn start_cluster(_: Admin, app: App, Json(start): Json<ClusterStart>) -> ApiResult<Response> {
-    let (timeout_seconds, force) = (start.timeout_seconds.unwrap_or(POWER_SECONDS_DEFAULT), start.force);
+    let timeout_seconds = start.timeout_seconds.unwrap_or(POWER_SECONDS_DEFAULT);
+    let force = start.force;
     begin(&app, start.host, Order { operation: Operation::Start, timeout_seconds, force, dry_run: false }).await
 }
 

@@ -67,11 +67,13 @@ async fn download_support_bundle(
     parts: Parts,
     uri: OriginalUri,
 ) -> ApiResult<Response> {
-    let (download, stat) = (Download::admit(&caller, parts, uri)?, app.cache.stat().await?);
+    let download = Download::admit(&caller, parts, uri)?;
+    let stat = app.cache.stat().await?;
     let host = cairn_client::cluster::host_id().map_err(|error| Problem::internal(error.to_string()))?;
     let (survey, found) = app.run(async move |local| report::inspect(&local, host, true, AGENT_PATIENCE).await).await?;
-    let (name, mds, spool) =
-        (stat.name.clone(), Vec::from_iter(stat.mds.iter().map(|it| it.addr)), download.spool.clone());
+    let name = stat.name.clone();
+    let mds = Vec::from_iter(stat.mds.iter().map(|it| it.addr));
+    let spool = download.spool.clone();
     let write = move || -> ApiResult<()> {
         let archive = spool.file.try_clone().map_err(spool_failed)?;
         Ok(Report::of_cluster(&name, &mds, survey, &found)?.write(archive)?)
@@ -90,8 +92,11 @@ async fn download_metadata_backup(
     parts: Parts,
     uri: OriginalUri,
 ) -> ApiResult<Response> {
-    let (download, stat) = (Download::admit(&caller, parts, uri)?, app.cache.stat().await?);
-    let (cluster, name, spool) = (stat.cluster, stat.name.clone(), download.spool.clone());
+    let download = Download::admit(&caller, parts, uri)?;
+    let stat = app.cache.stat().await?;
+    let cluster = stat.cluster;
+    let name = stat.name.clone();
+    let spool = download.spool.clone();
     let write = async move |local: cairn_admin::Local| {
         Ok(metadata_file::write(&local.client, (cluster, &name), &spool.file, |_| ()).await)
     };

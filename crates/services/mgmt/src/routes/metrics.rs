@@ -92,7 +92,8 @@ impl State {
         if let Some((_, forecast)) = cached.filter(|(made, _)| made.abs_diff(now()) < FORECAST_SECONDS) {
             return Ok(forecast);
         }
-        let (now, space) = (now(), app.cache.stat_and_space().await?.1);
+        let now = now();
+        let space = app.cache.stat_and_space().await?.1;
         let graph = self.history.query(&Forecast::query(now)).await.map_err(|e| Problem::unavailable(e.to_string()))?;
         Ok(cached.insert((now, Forecast::new(now, &graph, &space))).1)
     }
@@ -170,13 +171,15 @@ async fn scrape(Viewer(caller): Viewer, app: App) -> ApiResult<impl IntoResponse
         None
     };
     let ha = if jobs.is_some() { timeout(ANSWER_DEADLINE, super::ha::counts(&app)).await.ok().flatten() } else { None };
-    let placed = match jobs.is_some() {
-        true => timeout(ANSWER_DEADLINE, super::services::counts(&app)).await.ok().flatten(),
-        false => None,
+    let placed = if jobs.is_some() {
+        timeout(ANSWER_DEADLINE, super::services::counts(&app)).await.ok().flatten()
+    } else {
+        None
     };
-    let services = match live.is_some() && !only_volumes {
-        true => crate::service_metrics::render(&app, ANSWER_DEADLINE).await,
-        false => String::new(),
+    let services = if live.is_some() && !only_volumes {
+        crate::service_metrics::render(&app, ANSWER_DEADLINE).await
+    } else {
+        String::new()
     };
     let permit = Arc::clone(&app.metrics.scrapes).acquire_owned().await;
     let render = move || {
@@ -254,7 +257,9 @@ struct CurrentMetrics {
 impl CurrentMetrics {
     fn new(time: u64, item: &Item) -> Self {
         let Item { scope, age_ms, used_bytes, capacity_bytes, .. } = *item;
-        let (id, name, io) = (item.id.clone(), item.name.clone(), Io::from(&item.second));
+        let id = item.id.clone();
+        let name = item.name.clone();
+        let io = Io::from(&item.second);
         let take_overs = item.process.as_ref().filter(|_| scope == Scope::Mds).map(|process| process.take_overs);
         let layout = item.process.as_ref().and_then(|process| process.layout);
         Self { scope, id, name, time, age_ms, io, used_bytes, capacity_bytes, take_overs, layout }
@@ -292,8 +297,8 @@ async fn get_current_metrics(
     app: App,
     Query(subject): Query<Subject>,
 ) -> ApiResult<Json<CurrentMetricsList>> {
-    let (scope, snapshot) =
-        (subject.scope.unwrap_or_default(), app.metrics.live().await.ok_or_else(unreachable)?.snapshot);
+    let scope = subject.scope.unwrap_or_default();
+    let snapshot = app.metrics.live().await.ok_or_else(unreachable)?.snapshot;
     let items = if subject.id.is_some() {
         let id = subject.id(&app)?;
         vec![CurrentMetrics::find(&app, &snapshot, scope, &id).ok_or_else(|| no_such(&id))?]
@@ -314,7 +319,8 @@ async fn stream_metrics(
     app: App,
     Query(subject): Query<Subject>,
 ) -> ApiResult<Sse<impl Stream<Item = Result<Event, axum::Error>>>> {
-    let (scope, id) = (subject.scope.unwrap_or_default(), subject.id(&app)?);
+    let scope = subject.scope.unwrap_or_default();
+    let id = subject.id(&app)?;
     if app.metrics.live().await.is_some_and(|known| CurrentMetrics::find(&app, &known.snapshot, scope, &id).is_none()) {
         return Err(no_such(&id));
     }
@@ -356,7 +362,8 @@ async fn get_metric_history(
     Query(subject): Query<Subject>,
     Query(period): Query<Period>,
 ) -> ApiResult<Json<Graph>> {
-    let (to, points) = (period.to.unwrap_or_else(now), period.points.unwrap_or(POINTS_DEFAULT));
+    let to = period.to.unwrap_or_else(now);
+    let points = period.points.unwrap_or(POINTS_DEFAULT);
     let from = period.from.unwrap_or(to.saturating_sub(RANGE_DEFAULT));
     if from > to {
         return Err(Problem::invalid("`from` is later than `to`"));

@@ -253,7 +253,8 @@ async fn update_s3_bucket(
     Path(name): Path<String>,
     Json(new): Json<S3BucketUpdate>,
 ) -> ApiResult<Json<BucketInfo>> {
-    let (catalog, quota) = (catalog(&app), QuotaChange { bytes: new.max_bytes, objects: new.max_objects });
+    let catalog = catalog(&app);
+    let quota = QuotaChange { bytes: new.max_bytes, objects: new.max_objects };
     catalog.configure_bucket(&name, new.owner.as_deref(), quota).await?;
     Ok(Json(catalog.bucket_info(&name).await?))
 }

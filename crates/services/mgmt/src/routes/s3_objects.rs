@@ -218,7 +218,8 @@ async fn download_s3_object(
 ) -> ApiResult<Response> {
     auth::check_origin(&parts.headers)?;
     let disposition = attachment(key.rsplit('/').next().unwrap_or_default());
-    let (name, permit) = (ObjectName { key, version }, admit(&parts)?);
+    let name = ObjectName { key, version };
+    let permit = admit(&parts)?;
     if dry_run == Some(true) || parts.method == Method::HEAD {
         bucket.access.check_readable(name).await?;
         return Ok(StatusCode::NO_CONTENT.into_response());
@@ -262,7 +263,8 @@ async fn upload_s3_object(
         let detail = "send the object itself as the body, without a form or a content encoding";
         return Err(Problem::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, "unsupported_media_type", detail));
     }
-    let (size, _permit) = (dry_run_size.or(text(header::CONTENT_LENGTH).parse().ok()), admit(&parts)?);
+    let size = dry_run_size.or(text(header::CONTENT_LENGTH).parse().ok());
+    let _permit = admit(&parts)?;
     let new = NewObject { key, size, content_type: media_type, overwrite: overwrite != Some(false) };
     if dry_run_size.is_some() {
         bucket.access.check_upload(&new).await?;

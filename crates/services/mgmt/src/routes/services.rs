@@ -45,8 +45,9 @@ async fn place_service(
     params(("service" = Kind, Path), ("host" = String, Path, description = "Name, address or id of the host, or `all`")),
     responses((status = 204)))]
 async fn remove_service(_: Admin, app: App, Path((service, host)): Path<(Kind, String)>) -> ApiResult<StatusCode> {
-    match app.run(async move |local| services::remove(&local, service, &[host]).await).await?.is_empty() {
-        true => Err(Problem::not_found(format!("{service} is not placed there"))),
-        false => Ok(StatusCode::NO_CONTENT),
+    if app.run(async move |local| services::remove(&local, service, &[host]).await).await?.is_empty() {
+        Err(Problem::not_found(format!("{service} is not placed there")))
+    } else {
+        Ok(StatusCode::NO_CONTENT)
     }
 }

@@ -66,7 +66,8 @@ struct Session {
 
 impl From<Caller> for Session {
     fn from(caller: Caller) -> Self {
-        let (user, tag) = (caller.name(), caller.scope.tag());
+        let user = caller.name();
+        let tag = caller.scope.tag();
         Self { user, role: caller.role, token: caller.token, tag, expires_ns: caller.expires_ns }
     }
 }

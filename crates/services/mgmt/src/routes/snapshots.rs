@@ -103,7 +103,9 @@ async fn list_snapshots(
     app: App,
     Query(page): Query<PageQuery>,
 ) -> ApiResult<Json<Page<Snapshot>>> {
-    let (limit, scope, mut items) = (page.limit()?, caller.scope, Vec::new());
+    let limit = page.limit()?;
+    let scope = caller.scope;
+    let mut items = Vec::new();
     let mut after = page.after::<(u64, String)>()?.map(|(volume, name)| (VolumeId(volume), name));
     let step = if scope.is_limited() { LIST_MAX } else { limit + 1 } as u32;
     app.cache.catch_up().await?;

@@ -86,7 +86,8 @@ impl Subscriber {
 
     /// The changes after the subscriber's position up to `end`, unless they are no longer known.
     async fn missed(&self, end: u64) -> Option<Vec<Notice>> {
-        let (mut after, mut distinct) = (self.position, Distinct::new());
+        let mut after = self.position;
+        let mut distinct = Distinct::new();
         while after != end {
             let reply = self.app.handle.service_call(ServiceRequest::Changes { after: Some(after) }).await.ok()?;
             let ServiceReply::Changes { position, changes, missed: false } = reply else { return None };
@@ -116,7 +117,8 @@ impl Subscriber {
 
     /// The next piece of the stream.
     async fn next(&mut self) -> Option<String> {
-        let (mut text, deadline) = (String::new(), tokio::time::Instant::now() + KEEP_ALIVE_PERIOD);
+        let mut text = String::new();
+        let deadline = tokio::time::Instant::now() + KEEP_ALIVE_PERIOD;
         while text.is_empty() {
             match tokio::time::timeout_at(deadline, self.notices.recv()).await {
                 Ok(Ok(notices)) => match &*notices {

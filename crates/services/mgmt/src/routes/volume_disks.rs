@@ -70,7 +70,8 @@ async fn get_volume_disks(
     app: App,
     Path(path): Path<VolumePath>,
 ) -> ApiResult<Json<VolumeDisks>> {
-    let (stat, is_limited) = (app.cache.stat().await?, caller.scope.is_limited());
+    let stat = app.cache.stat().await?;
+    let is_limited = caller.scope.is_limited();
     with_volume(&app, &caller.scope, path.volume, async move |local, info| {
         let census = Survey::new(&local, &stat).census(&info).await?;
         let disks = stat.cs.iter().filter(|_| !is_limited).filter_map(|cs| {
@@ -97,7 +98,9 @@ async fn list_server_volumes(
     Path(id): Path<u32>,
     Query(page): Query<PageQuery>,
 ) -> ApiResult<Json<Page<ServerVolume>>> {
-    let (limit, after, stat) = (page.limit()?, page.after::<u64>()?, app.cache.stat().await?);
+    let limit = page.limit()?;
+    let after = page.after::<u64>()?;
+    let stat = app.cache.stat().await?;
     if !stat.cs.iter().any(|cs| cs.cs.0 == id) {
         return Err(Problem::not_found(format!("there is no chunk server {id}")));
     }
@@ -112,7 +115,8 @@ async fn list_server_volumes(
     let volumes = app.cache.volumes();
     let describe = |(volume, health, share): Found| {
         let info = &volumes.get(volume)?.info;
-        let (name, in_trash) = (info.name.clone(), trash::contains(info));
+        let name = info.name.clone();
+        let in_trash = trash::contains(info);
         Some(ServerVolume { id: volume.0, name, size: info.size, in_trash, health, share })
     };
     let items = found.into_iter().filter_map(describe).collect();
@@ -129,8 +133,11 @@ async fn search(
     candidates: Vec<VolumeId>,
     limit: usize,
 ) -> cairn_admin::Result<(Vec<Found>, Option<VolumeId>)> {
-    let (survey, started, count) = (Survey::new(local, stat), Instant::now(), candidates.len());
-    let (mut censuses, mut found) = (std::pin::pin!(survey.censuses(candidates).enumerate()), Vec::new());
+    let survey = Survey::new(local, stat);
+    let started = Instant::now();
+    let count = candidates.len();
+    let mut censuses = std::pin::pin!(survey.censuses(candidates).enumerate());
+    let mut found = Vec::new();
     while let Some((index, (volume, census))) = censuses.next().await {
         match census {
             Ok(census) => found.extend(census.disks.get(&cs).map(|share| (volume, census.health, *share))),

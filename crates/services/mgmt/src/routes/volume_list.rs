@@ -60,7 +60,9 @@ async fn scan<T: Send + 'static>(
     work: impl FnOnce(Vec<Arc<CachedVolume>>) -> ApiResult<T> + Send + 'static,
 ) -> ApiResult<T> {
     app.cache.catch_up().await?;
-    let (permit, app, scope) = (SCANS.acquire().await, app.clone(), scope.clone());
+    let permit = SCANS.acquire().await;
+    let app = app.clone();
+    let scope = scope.clone();
     let scanned = tokio::task::spawn_blocking(move || {
         let _permit = permit;
         let volumes = app.cache.volumes().iter().filter(|it| it.is_in(&scope)).cloned().collect();
@@ -85,7 +87,9 @@ fn select(
     }
     let order = |a: (u64, &str), b: (u64, &str)| if query.order == Some(Order::Desc) { b.cmp(&a) } else { a.cmp(&b) };
     let compare = |a: &Arc<CachedVolume>, b: &Arc<CachedVolume>| order(key(query.sort, a), key(query.sort, b));
-    let (limit, offset, total) = (page.limit()?, query.offset.unwrap_or(0), Some(volumes.len()));
+    let limit = page.limit()?;
+    let offset = query.offset.unwrap_or(0);
+    let total = Some(volumes.len());
     if let Some((number, name)) = page.after::<(u64, String)>()? {
         volumes.retain(|it| order(key(query.sort, it), (number, &name)).is_gt());
     }

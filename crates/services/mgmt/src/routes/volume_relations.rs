@@ -77,7 +77,8 @@ async fn get_volume_exports(
         Ok((dependents::of(&local.cluster, &info).await?, info))
     });
     let (all, info) = found.await?;
-    let (mut exports, mut holder) = (VolumeExports::default(), info.holder.map(|(client, _)| client));
+    let mut exports = VolumeExports::default();
+    let mut holder = info.holder.map(|(client, _)| client);
     for dependent in all {
         let description = dependent.describe();
         let mut add =

@@ -194,14 +194,18 @@ async fn create_volume(
     app: App,
     Json(new): Json<NewVolume>,
 ) -> ApiResult<(StatusCode, Json<Volume>)> {
-    let (scope, settings) = (caller.scope.clone(), new.settings()?);
+    let scope = caller.scope.clone();
+    let settings = new.settings()?;
     let tags = new.tags.into_iter().map(|(key, value)| (key, Some(value))).collect();
     let mut change = VolumeChange { template: new.template, settings, tags };
     check_foreign_tags(&app, &scope, &change).await?;
     scope.apply(&mut change)?;
     scope.check_name(&new.name)?;
-    let (name, size, snapshot) = (Some(new.name), new.size, new.snapshot);
-    let (key, is_placing) = (new.encryption_key, is_placing(&scope, &change));
+    let name = Some(new.name);
+    let size = new.size;
+    let snapshot = new.snapshot;
+    let key = new.encryption_key;
+    let is_placing = is_placing(&scope, &change);
     if key.is_some() && snapshot.is_some() {
         return Err(Problem::invalid("a clone is encrypted as its snapshot is; leave out `encryption_key`"));
     }
@@ -249,8 +253,8 @@ async fn update_volume(
     Json(update): Json<VolumeUpdate>,
 ) -> ApiResult<Json<Volume>> {
     let settings = update.settings()?;
-    let (name, change) =
-        (update.name, VolumeChange { template: update.template, settings, tags: update.tags.into_iter().collect() });
+    let name = update.name;
+    let change = VolumeChange { template: update.template, settings, tags: update.tags.into_iter().collect() };
     caller.scope.check(&change)?;
     let is_placing = is_placing(&caller.scope, &change);
     check_foreign_tags(&app, &caller.scope, &change).await?;
@@ -340,7 +344,8 @@ async fn roll_back_volume(
     checked: Checked,
     Json(to): Json<Rollback>,
 ) -> ApiResult<Json<Volume>> {
-    let (scope, volume) = (caller.scope.clone(), checked.id_or_name(Kind::Volume, path.volume));
+    let scope = caller.scope.clone();
+    let volume = checked.id_or_name(Kind::Volume, path.volume);
     let volume = change_volume(&app, &caller.scope, volume, async move |local, info| {
         let target = local.cluster.snapshot_of(info.volume, &to.snapshot).await?;
         checked.confirm_snapshot(&target)?;

@@ -20,7 +20,8 @@ pub(super) enum Source {
 /// Reads a JSON object. A claim that is verified must have its type and appear once. Null claims are left out.
 pub(super) fn parse(json: &[u8], source: Source) -> Result<Claims, TokenError> {
     let Members(members) = serde_json::from_slice(json).map_err(|_| TokenError::Malformed("claims"))?;
-    let (mut claims, mut seen) = (Claims::new(), BTreeSet::new());
+    let mut claims = Claims::new();
+    let mut seen = BTreeSet::new();
     for (name, value) in members {
         if let Some(has_type) = type_of(&name, source)
             && !(seen.insert(name.clone()) && (value.is_null() || has_type(&value)))

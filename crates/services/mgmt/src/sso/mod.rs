@@ -50,7 +50,8 @@ async fn with_provider<T: Send + 'static>(
     provider: &Provider,
     work: impl FnOnce(Connection) -> Result<T> + Send + 'static,
 ) -> Result<T> {
-    let (provider, permit) = (provider.clone(), EXCHANGES.acquire().await);
+    let provider = provider.clone();
+    let permit = EXCHANGES.acquire().await;
     let exchange = blocking::unblock(move || {
         let _permit = permit;
         work(Connection::discover(&provider)?)

@@ -175,7 +175,8 @@ impl Connection {
         check_redirect(&returned.redirect_uri)?;
         let tokens = self.redeem(returned).map_err(|it| denied("the provider did not confirm the login", &it))?;
         let token = tokens.id_token.ok_or_else(|| Error::Forbidden("the provider sent no ID token".to_owned()))?;
-        let (nonce, now_ns) = (derived("nonce", &returned.secret), cairn_env_real::clock::wall_ns());
+        let nonce = derived("nonce", &returned.secret);
+        let now_ns = cairn_env_real::clock::wall_ns();
         let signed = self.verifier.id_token(&token, &nonce, now_ns);
         let signed = signed.map_err(|it| denied("the provider's ID token is not valid", &it))?;
         self.complete(identity::verified(signed), &tokens.access_token)

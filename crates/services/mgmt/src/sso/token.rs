@@ -14,7 +14,6 @@ pub(super) mod tests;
 
 /// Why a token or the user info is refused.
 #[derive(Debug, PartialEq, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum TokenError {
     #[error("it is not a signed JSON Web Token of three parts")]
     Parts,

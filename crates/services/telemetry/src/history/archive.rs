@@ -74,7 +74,8 @@ impl Entry {
     fn decode(bytes: &[u8; ENTRY_SIZE]) -> Self {
         let short = |at: usize| u32::from_le_bytes(bytes.as_chunks().0[at]);
         let long = |at: usize| u64::from_le_bytes(bytes.as_chunks().0[at]);
-        let (position, present) = (long(2), long(3));
+        let position = long(2);
+        let present = long(3);
         Self {
             number: short(0).into(),
             len: short(1),
@@ -98,7 +99,6 @@ fn ring_offset(tier: Tier, position: u64) -> u64 {
     CHUNK_SIZE + tier as u64 * RING_SIZE + position % RING_SIZE
 }
 
-/// See the module.
 pub struct Archive<'a> {
     device: &'a dyn BlockDevice,
     rings: [Ring; 3],
@@ -154,8 +154,10 @@ impl<'a> Archive<'a> {
 
     /// The stored segments with these numbers, in order.
     pub async fn entries(&self, tier: Tier, numbers: Range<u64>) -> Result<Vec<Entry>> {
-        let (ring, mut entries) = (self.ring(tier), Vec::new());
-        let (mut at, end) = (numbers.start, numbers.end.min(numbers.start.saturating_add(INDEX_SLOTS)));
+        let ring = self.ring(tier);
+        let mut entries = Vec::new();
+        let mut at = numbers.start;
+        let end = numbers.end.min(numbers.start.saturating_add(INDEX_SLOTS));
         while at < end && ring.tail < ring.head {
             let count = (end - at).min(INDEX_SLOTS - at % INDEX_SLOTS);
             let bytes = self.read(index_offset(tier, at), count as u32 * ENTRY_SIZE as u32).await?;
@@ -197,7 +199,8 @@ impl<'a> Archive<'a> {
 
     /// Stores a segment, together with the samples that a stored one of the same number has besides.
     pub async fn store(&mut self, segment: &Segment) -> Result<()> {
-        let (tier, number) = (segment.tier, segment.number);
+        let tier = segment.tier;
+        let number = segment.number;
         let old = self.entries(tier, number..number + 1).await?.pop();
         let mut merged = std::borrow::Cow::Borrowed(segment);
         match old {
@@ -208,14 +211,16 @@ impl<'a> Archive<'a> {
             _ => {}
         }
         let (mut bytes, directory_len) = merged.encode();
-        let (len, head) = (bytes.len() as u32, self.ring(tier).head);
+        let len = bytes.len() as u32;
+        let head = self.ring(tier).head;
         bytes.resize(bytes.len().next_multiple_of(BLOCK_SIZE), 0);
         // The newest segment grows in place, and no segment wraps around.
         let mut position = old.filter(|old| old.end() == head).map_or(head, |old| old.position);
         if position % RING_SIZE + bytes.len() as u64 > RING_SIZE {
             position = position.next_multiple_of(RING_SIZE);
         }
-        let (directory_checksum, present) = (crc32c(&bytes[..directory_len]), merged.present);
+        let directory_checksum = crc32c(&bytes[..directory_len]);
+        let present = merged.present;
         let entry = Entry { number, present, position, len, directory_len: directory_len as u32, directory_checksum };
         self.write(ring_offset(tier, position), &bytes).await?;
         if entry.end() > head {
@@ -233,7 +238,8 @@ impl<'a> Archive<'a> {
                 Tier::Minutes => now.saturating_sub(SETTLE),
                 _ => self.ring(fine).built * fine.span(),
             };
-            let (built, end) = (self.ring(tier).built, finished / tier.span());
+            let built = self.ring(tier).built;
+            let end = finished / tier.span();
             if built == end {
                 continue;
             }

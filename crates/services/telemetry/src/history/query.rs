@@ -22,7 +22,6 @@ const READS_AT_ONCE: usize = 32;
 /// Asks for the history of one thing.
 #[derive(Clone, Debug)]
 pub struct Query {
-    /// Its kind.
     pub scope: Scope,
     /// As [`crate::Item::id`].
     pub id: String,
@@ -37,7 +36,6 @@ pub struct Query {
 /// One value for each of the times; null where nothing was recorded, and for the latency of a time without operations.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, utoipa::ToSchema)]
 #[schema(as = MetricSeries)]
-#[expect(missing_docs, reason = "the names have their units")]
 pub struct Columns {
     pub read_iops: Vec<Option<f32>>,
     pub write_iops: Vec<Option<f32>>,
@@ -82,7 +80,8 @@ impl Query {
 impl Reading {
     /// Begins with the minutes that are in memory.
     pub fn new(query: &Query, recent: &[Arc<Segment>]) -> Self {
-        let (key, to) = (query.key(), query.to.min(TIME_MAX));
+        let key = query.key();
+        let to = query.to.min(TIME_MAX);
         let from = query.from.clamp(to.saturating_sub(RANGE_MAX), to);
         let step = (to - from).div_ceil(query.points.clamp(1, POINTS_MAX)).max(1);
         let only_key = |segment: &Arc<Segment>| {
@@ -136,7 +135,9 @@ impl Reading {
     /// Reads the stored segments: the tier that suits the step, and finer ones for what is not averaged yet.
     pub async fn read(&mut self, archive: &Archive<'_>) -> Result<(), BlockError> {
         self.skip_expired_tiers(archive).await?;
-        let (key, Range { mut start, end }, coarsest) = (self.key, self.range(), self.tier());
+        let key = self.key;
+        let Range { mut start, end } = self.range();
+        let coarsest = self.tier();
         for tier in Tier::ALL.into_iter().rev().filter(|tier| *tier <= coarsest) {
             let until = if tier == Tier::Seconds { end } else { end.min(archive.ring(tier).built * tier.span()) };
             if until <= start {
@@ -156,7 +157,8 @@ impl Reading {
     }
 
     pub fn graph(&self, complete: bool) -> Graph {
-        let (range, step) = (self.range(), self.step);
+        let range = self.range();
+        let step = self.step;
         let times: Vec<u64> = range.clone().step_by(step as usize).collect();
         let mut means = vec![Mean::default(); times.len()];
         for Segment { tier, number, present, series } in self.segments.values() {

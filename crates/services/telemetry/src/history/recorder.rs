@@ -62,7 +62,6 @@ impl Minute {
     }
 }
 
-/// See the module.
 #[derive(Default)]
 pub struct Recorder {
     finished: VecDeque<Arc<Segment>>,

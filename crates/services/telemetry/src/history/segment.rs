@@ -84,7 +84,6 @@ impl Series {
 /// Key, length and checksum of each series of a stored segment, in the order in which they follow it.
 pub type Directory = Vec<(u64, u32, u32)>;
 
-/// See the module.
 #[derive(Clone, Debug)]
 pub struct Segment {
     pub tier: Tier,
@@ -129,7 +128,8 @@ impl Segment {
 
     /// The stored form, and the length of the directory at its start.
     pub fn encode(&self) -> (Vec<u8>, usize) {
-        let (mut directory, mut bodies) = (Directory::new(), Vec::new());
+        let mut directory = Directory::new();
+        let mut bodies = Vec::new();
         for (key, series) in &self.series {
             let start = bodies.len();
             bodies = postcard::to_extend(series, bodies).expect("a series is serializable");

@@ -27,7 +27,6 @@ const READ_DEADLINE: Duration = Duration::from_secs(10);
 /// Nothing is written into a cluster with less allocatable space than this.
 const FREE_MIN: u64 = 4 * CHUNK_SIZE;
 
-/// See the module.
 pub struct History {
     handle: Handle,
     recorder: Mutex<Recorder>,

@@ -32,7 +32,8 @@ struct Memory {
 /// The block, the range within it, and the range within the request, for each block of a request.
 fn pieces(offset: u64, len: u64) -> impl Iterator<Item = (u64, Range<usize>, Range<usize>)> {
     (offset / BLOCK..(offset + len).div_ceil(BLOCK)).map(move |block| {
-        let (start, end) = (offset.max(block * BLOCK), (offset + len).min((block + 1) * BLOCK));
+        let start = offset.max(block * BLOCK);
+        let end = (offset + len).min((block + 1) * BLOCK);
         let from = |base: u64| (start - base) as usize..(end - base) as usize;
         (block, from(block * BLOCK), from(offset))
     })
@@ -120,7 +121,8 @@ fn two_writers_of_one_minute_both_keep_their_seconds_and_the_gap_stays() {
     let device = Memory::default();
     device.update(START, &recorded(START + 57..START + 61, |_| 1.0), UNLIMITED).unwrap();
     device.update(START, &recorded(START + 62..START + 64, |_| 3.0), UNLIMITED).unwrap();
-    let (one, three) = (Some(1.0), Some(3.0));
+    let one = Some(1.0);
+    let three = Some(3.0);
     assert_eq!(device.iops(START + 56..START + 64, 100), (1, vec![None, one, one, one, one, None, three, three]));
     let graph = device.graph(Scope::Cluster, "", START + 60..START + 65, 1);
     assert_eq!((graph.step, graph.series.read_iops[0]), (4, Some(7.0 / 3.0)));
@@ -130,7 +132,8 @@ fn two_writers_of_one_minute_both_keep_their_seconds_and_the_gap_stays() {
 
 #[test]
 fn the_hundred_busiest_volumes_have_seconds_and_the_others_a_minute() {
-    let (device, mut recorder) = (Memory::default(), Recorder::default());
+    let device = Memory::default();
+    let mut recorder = Recorder::default();
     for second in 0..4 {
         let volumes = (0..102).filter(|_| second < 2).map(|id| item(Scope::Volume, id, f64::from(200 - id)));
         let cluster = item(Scope::Cluster, "", 0.0);
@@ -261,7 +264,8 @@ fn a_damaged_byte_anywhere_causes_no_panic_and_no_invented_value() {
     let intact = Memory::default();
     intact.fill([60, 61, 130].into_iter(), UNLIMITED);
     let used = |(block, bytes): (&u64, &Vec<u8>)| {
-        let (first, last) = (bytes.iter().position(|it| *it != 0), bytes.iter().rposition(|it| *it != 0));
+        let first = bytes.iter().position(|it| *it != 0);
+        let last = bytes.iter().rposition(|it| *it != 0);
         (*block, first.unwrap_or(0)..=last.unwrap_or(0))
     };
     let places: Vec<_> = intact.blocks.borrow().iter().map(used).collect();

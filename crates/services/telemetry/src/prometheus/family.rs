@@ -42,14 +42,12 @@ impl Family {
 /// A metric as the catalogue lists it.
 #[derive(Debug, serde::Serialize)]
 pub struct MetricInfo {
-    /// Its name.
     pub name: String,
     /// `gauge`, `counter` or `histogram`.
     #[serde(rename = "type")]
     pub kind: String,
     /// The names of its labels.
     pub labels: Vec<&'static str>,
-    /// What it means.
     pub help: String,
 }
 
@@ -60,7 +58,8 @@ pub struct Families(Vec<Family>);
 impl Families {
     /// Adds a family. `name` has no prefix, and that of a counter no suffix.
     pub fn add(&mut self, kind: MetricType, name: &str, labels: &[&'static str], help: &str) -> &mut Family {
-        let (name, help) = (format!("cairn_{name}"), help.to_owned());
+        let name = format!("cairn_{name}");
+        let help = help.to_owned();
         self.0.push(Family { name, kind, help, labels: labels.to_vec(), samples: Vec::new() });
         self.0.last_mut().expect("just added")
     }
@@ -77,7 +76,8 @@ impl Families {
 
     /// The Prometheus text format, version 0.0.4.
     pub fn into_text(self) -> String {
-        let (mut registry, mut text) = (Registry::default(), String::new());
+        let mut registry = Registry::default();
+        let mut text = String::new();
         registry.register_collector(Box::new(self));
         prometheus_text::encode(&mut text, &registry).expect("a string takes any text");
         text
@@ -87,7 +87,8 @@ impl Families {
     pub fn describe(&self) -> Vec<MetricInfo> {
         let describe = |Family { name, kind, help, labels, .. }: &Family| {
             let suffix = if matches!(kind, MetricType::Counter) { "_total" } else { "" };
-            let (name, kind) = (format!("{name}{suffix}"), kind.as_str().to_owned());
+            let name = format!("{name}{suffix}");
+            let kind = kind.as_str().to_owned();
             MetricInfo { name, kind, labels: labels.clone(), help: help.clone() }
         };
         self.0.iter().map(describe).collect()

@@ -439,7 +439,8 @@ mod tests {
 
     /// Every disk reports, and each client has so many busy volumes.
     fn snapshot(stat: &ClusterStat, volumes_per_client: u64) -> Snapshot {
-        let (mut collector, busy) = (Collector::default(), figures(2, 300));
+        let mut collector = Collector::default();
+        let busy = figures(2, 300);
         stat.cs.iter().for_each(|cs| collector.insert(at(1), Source::Cs(cs.cs), report(1, 1, busy.clone())));
         for client in 0..stat.clients.len() as u64 {
             let ids = (0..volumes_per_client).map(|n| VolumeId(client * volumes_per_client + n));
@@ -454,7 +455,8 @@ mod tests {
     fn names_stay_text_and_a_limited_caller_sees_only_its_volumes() {
         let mut stat = stat(1, 1, 1);
         stat.cs[0].location.host_name = "a\"} 1\nforged{x=\"\\".to_owned();
-        let (snapshot, own) = (snapshot(&stat, 2), volume(1, "x\"y"));
+        let snapshot = snapshot(&stat, 2);
+        let own = volume(1, "x\"y");
         let mut page = Page { live: Some((&stat, &snapshot)), volumes: vec![&own], ..Page::default() };
         let text = page.render();
         for line in [
@@ -475,7 +477,8 @@ mod tests {
     #[test]
     fn the_page_of_a_large_cluster_is_bounded() {
         let stat = stat(63, 12, 63);
-        let (snapshot, volumes) = (snapshot(&stat, 200), (0..100_000).map(|id| volume(id, "vm")).collect::<Vec<_>>());
+        let snapshot = snapshot(&stat, 200);
+        let volumes = (0..100_000).map(|id| volume(id, "vm")).collect::<Vec<_>>();
         let text =
             Page { live: Some((&stat, &snapshot)), volumes: volumes.iter().collect(), ..Page::default() }.render();
         assert!(text.len() < 20 << 20, "{} bytes", text.len());

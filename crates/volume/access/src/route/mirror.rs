@@ -86,7 +86,8 @@ struct Session {
 
 /// Becomes the one client that may open the volume. Returns the record and the term.
 async fn enter(site: &Site, volume: VolumeId, is_bridge: bool, changes: &mut Subscription) -> Result<(Pair, u64)> {
-    let (keys, deadline) = (Keys::of(volume), monotonic() + HOLDER_WAIT);
+    let keys = Keys::of(volume);
+    let deadline = monotonic() + HOLDER_WAIT;
     loop {
         let pair = Pair::read(&site.store, volume).await?.ok_or_else(|| unavailable("its mirror has just ended"))?;
         if !pair.side.is_primary() {
@@ -158,7 +159,8 @@ impl Primary {
     pub async fn open(site: &Site, id: VolumeId, claim: &Claim) -> Result<Opened<Self>> {
         let is_bridge = claim.intent == Intent::Hold;
         outwait_stall(site, id, is_bridge).await?;
-        let (mut changes, keys) = (site.handle.subscribe().await?, Keys::of(id));
+        let mut changes = site.handle.subscribe().await?;
+        let keys = Keys::of(id);
         let entered = timeout(HOLDER_WAIT + YIELD_WAIT, enter(site, id, is_bridge, &mut changes)).await;
         let entered = entered.unwrap_or_else(|_| Err(unavailable("the bridge has not given the volume up")));
         if entered.is_err() && !is_bridge && site.store.get::<Mark>(&keys.wanted).await?.is_some() {
@@ -203,7 +205,8 @@ impl Primary {
             is_closed: watch::Sender::new(false),
             lost_hook: RefCell::default(),
         });
-        let (weak, primary) = (Rc::downgrade(&session), Self(Rc::clone(&session)));
+        let weak = Rc::downgrade(&session);
+        let primary = Self(Rc::clone(&session));
         session.volume.on_lost(move || weak.upgrade().iter().for_each(|it| it.finish(BlockError::Fenced)));
         runtime::spawn(Rc::clone(&session).run(changes));
         // Writes before the first link would have to be copied, and would cost the secondary a snapshot.
@@ -227,7 +230,8 @@ impl Primary {
     }
 
     pub(crate) fn submit(&self, op: BlockOp, done: BlockDone) {
-        let (session, end) = (&self.0, self.0.end.borrow().clone());
+        let session = &self.0;
+        let end = self.0.end.borrow().clone();
         if let Some(why) = end {
             return done(Err(why));
         }
@@ -452,7 +456,8 @@ impl Session {
 
     /// Fails when this client no longer holds the primary. With `is_changed` it also reads the other records.
     async fn check(self: &Rc<Self>, is_changed: bool) -> Result<()> {
-        let (store, begun) = (&self.site.store, monotonic());
+        let store = &self.site.store;
+        let begun = monotonic();
         let read = async {
             let is_held = store.get::<Holder>(&self.keys.holder).await?.is_some_and(|it| it.revision == self.term);
             if is_held && !is_changed {
@@ -520,9 +525,11 @@ impl Session {
     }
 
     async fn link(self: &Rc<Self>) -> Result<()> {
-        let (site, peer) = (&self.site, self.site.peer(&self.pair.peer).await?);
+        let site = &self.site;
+        let peer = self.site.peer(&self.pair.peer).await?;
         let mut link = site.connect(&peer).await?;
-        let (size, has_dirty) = (self.core.borrow().size(), self.core.borrow().pending_size() > 0);
+        let size = self.core.borrow().size();
+        let has_dirty = self.core.borrow().pending_size() > 0;
         let is_forced = self.pair.forced == Some(self.pair.side.generation);
         let is_leaving = Some(self.core.borrow().standing() != Standing::Alone);
         let hello = Hello { term: self.term, size, has_dirty, is_forced, is_leaving };

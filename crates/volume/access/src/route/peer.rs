@@ -60,7 +60,8 @@ impl Remote {
         let mut route = Self::over(link, peer.name, size);
         // A bridge of release 0.2 sends no baseline, and would take a heartbeat for an error.
         if baseline.is_some() || is_shared {
-            let (outbox, header) = (route.outbox.clone(), (heartbeat::ID, Ask::Mirror(Control::Heartbeat)));
+            let outbox = route.outbox.clone();
+            let header = (heartbeat::ID, Ask::Mirror(Control::Heartbeat));
             route.tasks.spawn(heartbeat::beat(move || outbox.send((header, Vec::new(), ())).is_ok()));
         }
         Ok(Opened { route, baseline, is_continuous })
@@ -75,7 +76,8 @@ impl Remote {
     pub(crate) fn over(link: Link, peer: String, size: u64) -> Self {
         let state = Rc::new(State { size: Cell::new(size), ..State::default() });
         let (outbox, queued) = mpsc::unbounded_channel();
-        let (mut task, shared) = (Tasks::default(), Rc::clone(&state));
+        let mut task = Tasks::default();
+        let shared = Rc::clone(&state);
         task.spawn(async move {
             let Link { reader, mut writer, .. } = link;
             let ended = tokio::select! {

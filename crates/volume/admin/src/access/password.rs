@@ -53,10 +53,12 @@ impl PasswordHash {
 
     async fn derive(&self, password: &str) -> Option<[u8; 32]> {
         let params = Params::new(self.memory_kib, self.iterations, self.lanes, Some(32)).ok()?;
-        let (salt, password) = (unhex(&self.salt)?, password.to_owned());
+        let salt = unhex(&self.salt)?;
+        let password = password.to_owned();
         let permit = HASHING.acquire().await.ok()?;
         let work = move || {
-            let (_permit, mut hash) = (permit, [0; 32]);
+            let _permit = permit;
+            let mut hash = [0; 32];
             let argon2 = Argon2::new(Algorithm::Argon2id, Version::V0x13, params);
             argon2.hash_password_into(password.as_bytes(), &salt, &mut hash).ok().map(|()| hash)
         };

@@ -40,7 +40,8 @@ pub async fn open(store: &Store, caller: &mut Caller) -> Result<String> {
         _ => caller.person.clone().map_or_else(|| Login::Token { id: caller.id.clone() }, Login::Sso),
     };
     let expires_ns = (now_ns() + LIFETIME_SECONDS * 1_000_000_000).min(caller.expires_ns.unwrap_or(u64::MAX));
-    let (prefix, secret) = (format!("{PREFIX}{}/", caller.id), new_secret());
+    let prefix = format!("{PREFIX}{}/", caller.id);
+    let secret = new_secret();
     let mut existing = store.list::<SessionRecord>(&prefix).await?;
     existing.sort_by_key(|session| std::cmp::Reverse(session.revision));
     let oldest = existing.into_iter().skip(SESSIONS_MAX - 1).take(SESSIONS_MAX);

@@ -198,7 +198,6 @@ pub async fn read(store: &Store) -> Result<Option<Stored<Provider>>> {
     Ok(store.get(KEY).await?)
 }
 
-/// The settings.
 pub async fn require(store: &Store) -> Result<Stored<Provider>> {
     read(store).await?.ok_or_else(|| Error::NotFound("single sign-on is not set up; see `cairn sso set --help`".into()))
 }
@@ -218,7 +217,8 @@ pub fn plain_name(name: &str) -> String {
 
 /// Names from the provider for a refusal. Those that do not fit are counted.
 pub fn listed(names: &[String]) -> String {
-    let (mut shown, mut length) = (Vec::new(), 0);
+    let mut shown = Vec::new();
+    let mut length = 0;
     for name in names {
         let quoted = format!("`{}`", cairn_types::text::escape(name));
         length += quoted.chars().count() + 2;
@@ -245,7 +245,9 @@ pub fn admit(provider: &Stored<Provider>, subject: &str, name: &str, sent: &[Str
     let groups = known.filter(|group| sent.iter().any(|it| is_same_group(group, it))).cloned().collect();
     let person = Person { provider: id.clone(), subject: digest(subject), name: plain_name(name), groups };
     caller(provider, &person).ok_or_else(|| {
-        let (name, claim, sent) = (&person.name, &settings.groups_claim, listed(sent));
+        let name = &person.name;
+        let claim = &settings.groups_claim;
+        let sent = listed(sent);
         Error::Forbidden(format!(
             "{name} is in no group that has a role in this cluster; the claim `{claim}` has {sent}"
         ))

@@ -104,8 +104,10 @@ impl Record for TokenRecord {}
 
 fn describe(key: &str, record: TokenRecord) -> Token {
     let TokenRecord { name, owner, role, tag, keys, templates, created_ns, expires_ns, .. } = record;
-    let (id, user) = (key.trim_start_matches(PREFIX).to_owned(), owner.map(|owner| owner.name));
-    let (keys, templates) = (keys.unwrap_or_default(), templates.unwrap_or_default());
+    let id = key.trim_start_matches(PREFIX).to_owned();
+    let user = owner.map(|owner| owner.name);
+    let keys = keys.unwrap_or_default();
+    let templates = templates.unwrap_or_default();
     Token { id, name, user, role, tag, keys, templates, created_ns, expires_ns }
 }
 
@@ -188,7 +190,8 @@ pub async fn update(store: &Store, batch: Batch, id: &str, change: TokenUpdate) 
     if old.tag.is_none() {
         return Err(needs_tag());
     }
-    let (keys, templates) = (change.keys.or(old.keys), change.templates.or(old.templates));
+    let keys = change.keys.or(old.keys);
+    let templates = change.templates.or(old.templates);
     let record = TokenRecord { keys, templates, ..old };
     store.commit(batch.expect(&key, revision).put(&key, &record)).await?;
     Ok(describe(&key, record))
@@ -214,7 +217,8 @@ pub async fn create(store: &Store, mut batch: Batch, new: NewToken) -> Result<Cr
         let end = seconds.checked_mul(1_000_000_000).and_then(|ns| ns.checked_add(created_ns)).filter(|_| seconds > 0);
         end.ok_or_else(|| Error::Invalid(format!("a token cannot expire in {seconds} seconds")))
     };
-    let (expires_ns, mut owner) = (new.expires_in_seconds.map(expiry).transpose()?, None);
+    let expires_ns = new.expires_in_seconds.map(expiry).transpose()?;
+    let mut owner = None;
     if let Some(name) = new.user {
         let user = users::require(store, &name).await?;
         if user.value.role < new.role {
@@ -226,9 +230,11 @@ pub async fn create(store: &Store, mut batch: Batch, new: NewToken) -> Result<Cr
         batch = batch.expect(user.key, user.revision);
         owner = Some(Owner { name, id: user.value.id });
     }
-    let (id, secret) = (new_id(), new_secret());
+    let id = new_id();
+    let secret = new_secret();
     let NewToken { name, role, keys, templates, .. } = new;
-    let (keys, templates) = (tag.is_some().then_some(keys), tag.is_some().then_some(templates));
+    let keys = tag.is_some().then_some(keys);
+    let templates = tag.is_some().then_some(templates);
     let record =
         TokenRecord { name, owner, role, tag, keys, templates, sha256: digest(&secret), created_ns, expires_ns };
     let key = format!("{PREFIX}{id}");

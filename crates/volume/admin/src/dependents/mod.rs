@@ -22,7 +22,6 @@ pub const VM_TAG: &str = "vm";
 /// What replaces or removes the content of a volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Operation {
-    /// Its deletion.
     Delete,
     /// A return to a snapshot.
     Rollback,
@@ -40,7 +39,6 @@ pub enum Operation {
 
 /// Something that uses a volume, or is set up to.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[expect(missing_docs, reason = "each variant describes its fields")]
 pub enum Dependent {
     /// The S3 store.
     S3,
@@ -131,7 +129,8 @@ impl Dependent {
 
     /// What lets `operation` go ahead on the volume with this name.
     pub fn way_out(&self, volume: &str, operation: Operation) -> String {
-        let (volume, must_go) = (shell_quote(volume), matches!(operation, Operation::Delete | Operation::Move));
+        let volume = shell_quote(volume);
+        let must_go = matches!(operation, Operation::Delete | Operation::Move);
         match self {
             Self::S3 => "only the S3 gateways change it; delete objects or buckets instead".to_owned(),
             Self::Lun { target, lun, .. } if must_go => {
@@ -178,16 +177,19 @@ pub async fn check(local: &Local, info: &VolumeInfo, operation: Operation) -> Re
 pub(crate) async fn check_obstacles(local: &Local, info: &VolumeInfo, operation: Operation) -> Result<()> {
     let mut obstacles = of(&local.cluster, info).await?;
     obstacles.retain(|it| it.forbids(operation, info.holder.is_some()));
-    let (mut sentences, mut holder) = (Vec::new(), info.holder.map(|(client, _)| client));
+    let mut sentences = Vec::new();
+    let mut holder = info.holder.map(|(client, _)| client);
     for obstacle in &obstacles {
-        let (mut what, way_out) = (obstacle.describe(), obstacle.way_out(&info.name, operation));
+        let mut what = obstacle.describe();
+        let way_out = obstacle.way_out(&info.name, operation);
         if let Dependent::Forwarder(client) = obstacle {
             what += &format!(", and is in use by {}", clients::describe(&local.client, *client).await);
             holder = Some(*client);
         }
-        sentences.push(match sentences.is_empty() {
-            true => format!("volume {} {what}, so it cannot be {}; {way_out}", info.name, operation.participle()),
-            false => format!("It also {what}; {way_out}"),
+        sentences.push(if sentences.is_empty() {
+            format!("volume {} {what}, so it cannot be {}; {way_out}", info.name, operation.participle())
+        } else {
+            format!("It also {what}; {way_out}")
         });
     }
     // Programs tell `in_use`, which may end by itself, from `refused`, which takes a change of the configuration.
@@ -208,7 +210,9 @@ pub(crate) async fn check_obstacles(local: &Local, info: &VolumeInfo, operation:
 /// What a user should know who has just made a volume a LUN or a namespace.
 pub async fn export_warnings(cluster: &Cluster, volume: &str) -> Result<Vec<String>> {
     let info = cluster.volume(volume).await?;
-    let (all, name, mut warnings) = (of(cluster, &info).await?, &info.name, Vec::new());
+    let all = of(cluster, &info).await?;
+    let name = &info.name;
+    let mut warnings = Vec::new();
     let lun = all.iter().find(|it| matches!(it, Dependent::Lun { .. }));
     if let Some((lun, namespace)) = lun.zip(all.iter().find(|it| matches!(it, Dependent::Namespace { .. }))) {
         let effect = "a host takes them for two disks, and the access rules of one do not protect the other";

@@ -70,7 +70,9 @@ async fn devices(cluster: &Cluster, info: &VolumeInfo, tags: &BTreeMap<String, S
 }
 
 async fn ha_resources(cluster: &Cluster, tags: &BTreeMap<String, String>) -> Result<Vec<Dependent>> {
-    let (named, machine, mut found) = (tags.get(HA_RESOURCE_TAG), tags.get(VM_TAG), Vec::new());
+    let named = tags.get(HA_RESOURCE_TAG);
+    let machine = tags.get(VM_TAG);
+    let mut found = Vec::new();
     if named.or(machine).is_none() {
         return Ok(found);
     }

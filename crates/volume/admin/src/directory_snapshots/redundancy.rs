@@ -23,7 +23,8 @@ pub(crate) async fn set_redundancy(local: &Local, top: InodeId, pairs: &[(String
     if roots.is_empty() || attr(local, MdsRequest::GetAttr { inode: top }).await?.kind != InodeKind::Directory {
         return Ok(None);
     }
-    let (path, mut note) = (quotas::path_of(local, top).await?, None);
+    let path = quotas::path_of(local, top).await?;
+    let mut note = None;
     for root in &roots {
         if Path::new(&root.path).starts_with(&path) {
             set_in_root(local, root, &pairs).await?;

@@ -20,7 +20,6 @@ use utoipa::ToSchema;
 /// What to restore, and where to.
 #[derive(Clone, Copy, Debug)]
 pub struct RestoreRequest<'a> {
-    /// The snapshot.
     pub snapshot: &'a DirectorySnapshot,
     /// The path of a file or directory, relative to the directory of the snapshot. Empty for that directory itself.
     pub file: &'a [u8],
@@ -104,12 +103,15 @@ impl Resolved {
             }
             found => found?.inode,
         };
-        let (source_path, name, path) = (former_path(snapshot, &within), name.to_vec(), joined(&names));
+        let source_path = former_path(snapshot, &within);
+        let name = name.to_vec();
+        let path = joined(&names);
         Ok(Self { snapshot: SnapshotId(snapshot.id), node, source_path, parent, name, path, overwrite })
     }
 
     async fn plan(&self, local: &Local) -> Result<Restoration> {
-        let (path, kind) = (self.path.clone(), self.node.attr.kind);
+        let path = self.path.clone();
+        let kind = self.node.attr.kind;
         let present = match attr(local, MdsRequest::Lookup { parent: self.parent, name: self.name.clone() }).await {
             Ok(present) => Some(present.kind),
             Err(error) if is(&error, ErrorKind::NotFound) => None,
@@ -183,7 +185,8 @@ impl Resolved {
         check_stop()?;
         staging.check_claim().await?;
         let mode = if plan.replaces { RenameMode::Replace } else { RenameMode::NoReplace };
-        let (new_parent, new_name) = (self.parent, self.name.clone());
+        let new_parent = self.parent;
+        let new_name = self.name.clone();
         let rename = MdsRequest::Rename { parent: directory, name: UNFINISHED.to_vec(), new_parent, new_name, mode };
         let failed = |error| described(error, format!("name the restored {}", escape(&self.path)));
         local.cluster.call(rename).await.map_err(failed)?;

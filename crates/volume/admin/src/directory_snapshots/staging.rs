@@ -65,7 +65,8 @@ impl Staging {
     }
 
     async fn try_claim(local: &Local, key: &str) -> Result<Option<Self>> {
-        let (store, claim) = (keys::store(local), format!("{key}{RUNNING}"));
+        let store = keys::store(local);
+        let claim = format!("{key}{RUNNING}");
         let claimed = store.commit(Batch::new().expect(&claim, 0).put_ephemeral(&claim, &Mark {})).await;
         match claimed {
             Ok(revision) => Ok(Some(Self { local: local.clone(), store, key: key.to_owned(), revision })),
@@ -105,7 +106,8 @@ impl Staging {
 
     /// Removes the directory and its record, and gives the claim back.
     pub(super) async fn end(self) -> Result<()> {
-        let (removed, release) = (self.remove().await, Batch::new().delete(self.claim_key()));
+        let removed = self.remove().await;
+        let release = Batch::new().delete(self.claim_key());
         let released = self.commit(if removed.is_ok() { release.delete(&self.key) } else { release }).await;
         removed.and(released)
     }
@@ -113,7 +115,9 @@ impl Staging {
     /// Renames the result before it is emptied. An earlier holder that has stalled since its last look at the claim
     /// then moves all of it into place, or nothing.
     async fn discard(&self, parent: InodeId) -> std::result::Result<(), MdsError> {
-        let (name, new_name, mode) = (UNFINISHED.to_vec(), DISCARDED.to_vec(), RenameMode::NoReplace);
+        let name = UNFINISHED.to_vec();
+        let new_name = DISCARDED.to_vec();
+        let mode = RenameMode::NoReplace;
         match self.local.client.call(MdsRequest::Rename { parent, name, new_parent: parent, new_name, mode }).await {
             Err(error) if !is(&error, ErrorKind::NotFound) && !is(&error, ErrorKind::AlreadyExists) => Err(error),
             _ => Ok(()),
@@ -124,7 +128,8 @@ impl Staging {
         let Some(stored) = self.store.get::<StagingRecord>(&self.key).await? else { return Ok(()) };
         // Otherwise the record may be that of the next holder.
         self.check_claim().await?;
-        let (parent, name) = (InodeId(stored.value.parent), stored.value.name);
+        let parent = InodeId(stored.value.parent);
+        let name = stored.value.name;
         if let Some(inode) = stored.value.inode {
             self.discard(InodeId(inode)).await.map_err(|error| explained(error, &name))?;
             return remove_by_inode(&self.local, (parent, name.as_str()), InodeId(inode)).await.map(drop);
@@ -169,7 +174,8 @@ pub fn is_record(key: &str) -> bool {
 
 /// Removes the temporary directories of the restores whose process has died.
 pub async fn sweep(local: &Local) -> Result<()> {
-    let (entries, mut outcome) = (table::all(&local.cluster, PREFIX).await?, Ok(()));
+    let entries = table::all(&local.cluster, PREFIX).await?;
+    let mut outcome = Ok(());
     let is_claimed = |key: &str| entries.iter().any(|entry| entry.key.strip_suffix(RUNNING) == Some(key));
     for entry in entries.iter().filter(|entry| is_record(&entry.key) && !is_claimed(&entry.key)) {
         if let Some(staging) = Staging::try_claim(local, &entry.key).await? {

@@ -125,7 +125,9 @@ pub(crate) async fn clone_below(
     let _writer = local.cluster.clone_writer();
     let tree = Tree { local, linked: RefCell::default(), names: Cell::new(0), bytes: Cell::new(0) };
     let top = Filling { original, clone, path: path.trim_end_matches('/').to_owned() };
-    let (mut steps, mut running, mut outcome) = (vec![Step::List(Rc::new(top), 0)], FuturesUnordered::new(), Ok(()));
+    let mut steps = vec![Step::List(Rc::new(top), 0)];
+    let mut running = FuturesUnordered::new();
+    let mut outcome = Ok(());
     loop {
         while outcome.is_ok() && running.len() < STEPS_MAX {
             let Some(step) = steps.pop() else { break };

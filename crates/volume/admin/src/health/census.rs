@@ -24,7 +24,6 @@ pub struct DiskShare {
 pub struct Census {
     /// The worst state among them.
     pub health: VolumeHealth,
-    /// Their number.
     pub total: u64,
     /// The number of those that are not healthy.
     pub unhealthy: u64,

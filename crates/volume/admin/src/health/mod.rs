@@ -65,7 +65,8 @@ pub fn is_empty(volume: &Volume) -> bool {
 
 /// Sets the health of each volume. It is unknown for those that are not examined within `limit`.
 pub async fn fill(local: &Local, volumes: &mut [Volume], limit: Duration) -> Result<()> {
-    let (stat, mut found) = (cluster::stat(&local.client).await?, BTreeMap::new());
+    let stat = cluster::stat(&local.client).await?;
+    let mut found = BTreeMap::new();
     let is_suspect = |volume: &Volume| !is_flawless(&stat) && !is_empty(volume);
     let suspects = volumes.iter().filter(|it| is_suspect(it)).map(|it| VolumeId(it.id)).collect();
     let report = |volume: VolumeId, health| found.extend([(volume.0, health)]);

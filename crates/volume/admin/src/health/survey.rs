@@ -41,7 +41,8 @@ impl<'a> Survey<'a> {
 
     /// Counts what a volume and its snapshots read, also from the origin of a clone.
     pub async fn census(&self, info: &VolumeInfo) -> Result<Census> {
-        let (mut census, own) = (Census::default(), Some(info.redundancy.replicas()));
+        let mut census = Census::default();
+        let own = Some(info.redundancy.replicas());
         if !self.cluster.has_layers().await? {
             self.add_chunks(&mut census, info.volume, own).await?;
             return Ok(census);

@@ -22,12 +22,10 @@ const READS_IN_FLIGHT_MAX: usize = 32;
 /// How long a stream is delayed to find the zeros that were written as data. Clients and proxies wait little longer.
 const SCAN_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// What is exported.
 #[derive(Clone, Debug)]
 pub enum Subject {
     /// A volume as it is now, whoever holds it.
     Volume(VolumeInfo),
-    /// A snapshot.
     Snapshot(SnapshotInfo),
 }
 
@@ -139,7 +137,9 @@ impl Snapshot {
             return Ok(Plan { layout: None, size: self.size() });
         }
         Qcow2Encoder::check_size(self.size())?;
-        let (begun, mut count, mut position) = (clock::monotonic(), ClusterCount::default(), 0);
+        let begun = clock::monotonic();
+        let mut count = ClusterCount::default();
+        let mut position = 0;
         let mut pieces = self.pieces().await?;
         while runtime::since(begun) < SCAN_TIME_MAX {
             match pieces.try_next().await? {

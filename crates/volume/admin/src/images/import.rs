@@ -46,7 +46,8 @@ pub struct Imported {
 impl Imported {
     /// Says so if the volume is larger than the disk.
     pub fn note(&self) -> Option<String> {
-        let (disk, volume) = (self.disk_size, self.disk_size.next_multiple_of(BLOCK_SIZE_U64));
+        let disk = self.disk_size;
+        let volume = self.disk_size.next_multiple_of(BLOCK_SIZE_U64);
         (disk != volume)
             .then(|| format!("the disk of {disk} bytes is padded with zeros to {volume}, a multiple of the block size"))
     }
@@ -146,7 +147,8 @@ impl Importer<'_> {
     /// import down, and the tags would show it to tenants and platforms. It is created with them, so that they are
     /// checked before the copy.
     async fn create(&self, name: String, size: Option<u64>) -> Result<(VolumeId, VolumeChange)> {
-        let (cluster, Import { key, change, .. }) = (&self.local.cluster, self.request);
+        let cluster = &self.local.cluster;
+        let Import { key, change, .. } = self.request;
         let size = size.unwrap_or(STREAM_SIZE_FIRST).next_multiple_of(BLOCK_SIZE_U64);
         let volume = inheritance::create(self.local, Some(name), (size, key.as_deref()), change.clone()).await?;
         let limits = cluster.details(&[volume]).await?.remove(0).limits;
@@ -183,7 +185,9 @@ impl Importer<'_> {
     }
 
     async fn copy_file(&self, file: FileSource, volume: VolumeId) -> Result<u64> {
-        let (mut filler, size, mut position) = (Filler::open(self.local, volume).await?, file.size(), 0);
+        let mut filler = Filler::open(self.local, volume).await?;
+        let size = file.size();
+        let mut position = 0;
         while position < size {
             let data = file.next_data(position).await?;
             for offset in data.clone().step_by(PIECE_SIZE) {
@@ -203,7 +207,8 @@ impl Importer<'_> {
         volume: VolumeId,
         step: &'static str,
     ) -> Result<u64> {
-        let (mut filler, mut done) = (Filler::open(self.local, volume).await?, 0);
+        let mut filler = Filler::open(self.local, volume).await?;
+        let mut done = 0;
         loop {
             let bytes = stream.read(PIECE_SIZE).await?;
             filler.write(done, &bytes).await?;
@@ -216,7 +221,8 @@ impl Importer<'_> {
     }
 
     async fn copy_qcow2(&self, source: impl Source<Error = ImageTransferError>, volume: VolumeId) -> Result<u64> {
-        let (mut reader, mut filler) = (Reader::open(source).await?, Filler::open(self.local, volume).await?);
+        let mut reader = Reader::open(source).await?;
+        let mut filler = Filler::open(self.local, volume).await?;
         let size = reader.disk_size();
         while let Some((offset, bytes)) = reader.next().await? {
             filler.write(offset, bytes).await?;

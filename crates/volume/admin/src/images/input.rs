@@ -114,12 +114,14 @@ impl Source for FileSource {
     }
 
     async fn read(&self, offset: u64, len: usize) -> Result<Vec<u8>> {
-        let (file, mut bytes) = (Arc::clone(&self.file), vec![0; len]);
+        let file = Arc::clone(&self.file);
+        let mut bytes = vec![0; len];
         unblock(move || file.read_exact_at(&mut bytes, offset).map(|()| bytes)).await.map_err(ImageTransferError::Read)
     }
 
     async fn next_data(&self, offset: u64) -> Result<Range<u64>> {
-        let (file, size) = (Arc::clone(&self.file), self.size);
+        let file = Arc::clone(&self.file);
+        let size = self.size;
         let find = move || match seek(&*file, SeekFrom::Data(offset)) {
             Ok(start) => Ok(start.min(size)..seek(&*file, SeekFrom::Hole(start))?.min(size)),
             // Either the rest is a hole, or the file has shrunk.

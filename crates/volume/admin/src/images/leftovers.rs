@@ -112,11 +112,13 @@ pub fn is_record(key: &str) -> bool {
 
 /// Removes the temporary volumes and snapshots of the transfers whose process has died.
 pub async fn sweep(local: &Local) -> Result<()> {
-    let (records, mut outcome) = (crate::table::list::<TransferRecord>(&local.cluster, PREFIX).await?, Ok(()));
+    let records = crate::table::list::<TransferRecord>(&local.cluster, PREFIX).await?;
+    let mut outcome = Ok(());
     for (key, record) in records.iter().filter(|(key, _)| is_record(key)) {
         // A listing is not of one instant, so the mark is read by itself.
         if crate::table::get::<Mark>(&local.cluster, format!("{key}{RUNNING}")).await?.is_none() {
-            let (id, exported) = (key[PREFIX.len()..].to_owned(), record.volume.map(VolumeId));
+            let id = key[PREFIX.len()..].to_owned();
+            let exported = record.volume.map(VolumeId);
             outcome =
                 outcome.and(Transfer { local: local.clone(), store: store_of(local), id, exported }.remove().await);
         }

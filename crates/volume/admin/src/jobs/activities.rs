@@ -141,7 +141,8 @@ async fn describe_running(cluster: &Cluster, running: Vec<Activity>) -> Result<V
     if running.is_empty() {
         return Ok(Vec::new());
     }
-    let (owners, mut all) = (queue::owners::<Activity>(cluster).await?, Vec::new());
+    let owners = queue::owners::<Activity>(cluster).await?;
+    let mut all = Vec::new();
     for activity in running {
         all.push(match owners.get(&activity.id) {
             Some(owner) => activity.describe(Some(*owner)),

@@ -69,7 +69,8 @@ pub async fn delete(
 
 /// Call it after something was given this key. It makes a deletion that has missed the new user fail, or undoes it.
 pub(crate) async fn confirm_use(local: &Local, id: KeyId) -> Result<()> {
-    let (store, id) = (store(local), id.to_string());
+    let store = store(local);
+    let id = id.to_string();
     let confirmed = async {
         if store.get::<Mark>(&mark_key(&id)).await?.is_some() {
             store.commit(Batch::new().delete(mark_key(&id))).await?;

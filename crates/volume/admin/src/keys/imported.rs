@@ -73,7 +73,8 @@ mod tests {
 
     #[test]
     fn a_secret_opens_the_wrapping_that_it_made_and_the_key_keeps_its_name() {
-        let (old, new) = ([1; 32], [2; 32]);
+        let old = [1; 32];
+        let new = [2; 32];
         let (first, master) = generate("main", &old);
         let first = WrappedKey { rotated_ns: Some(u64::MAX - 1), ..first };
         let rotated = rewrap(first.clone(), &master, &new).unwrap();
@@ -93,9 +94,11 @@ mod tests {
 
     #[test]
     fn only_a_later_wrapping_of_the_same_key_replaces_it_unasked() {
-        let ((first, master), other) = (generate("main", &[1; 32]), MasterKey::new([9; 32]));
+        let (first, master) = generate("main", &[1; 32]);
+        let other = MasterKey::new([9; 32]);
         let later = rewrap(first.clone(), &master, &[2; 32]).unwrap();
-        let (known, unopened) = (Some(Fingerprint::of(&master)), Some(Fingerprint::default()));
+        let known = Some(Fingerprint::of(&master));
+        let unopened = Some(Fingerprint::default());
         for (case, current, imported, unasked, forced) in [
             ("after a recovery", (&first, known.clone()), (&later, &master), true, true),
             ("stale", (&later, known.clone()), (&first, &master), false, true),

@@ -14,7 +14,8 @@ use serde_json::Value;
 /// most `files_max` live files and directories.
 pub async fn add_users(local: &Local, keys: &mut [EncryptionKey], files_max: usize) -> Result<()> {
     let store = store(local);
-    let (targets, tokens) = (store.list::<BackupTarget>(backups::TARGETS).await?, tokens::list(&store).await?);
+    let targets = store.list::<BackupTarget>(backups::TARGETS).await?;
+    let tokens = tokens::list(&store).await?;
     let found = files::search(local, &Vec::from_iter(keys.iter().map(|it| it.id.as_str())), files_max).await?;
     for EncryptionKey { id, name, used_by, may_have_files, .. } in keys {
         let targets = targets.iter().filter(|it| it.value.encryption_key.as_ref() == Some(&*name));
@@ -84,8 +85,11 @@ async fn among_volumes(local: &Local, id: &str) -> Result<Option<String>> {
     let volumes = local.cluster.volumes().await?;
     let details = local.cluster.details(&Vec::from_iter(volumes.iter().map(|info| info.volume))).await?;
     let found = volumes.iter().zip(details).find(|(_, details)| details.tags.get(KEY_TAG).is_some_and(|it| it == id));
-    Ok(found.map(|(info, _)| match trash::contains(info) {
-        false => format!("volume {} is encrypted with it", info.name),
-        true => format!("the volume with id {} in the trash is encrypted with it", info.volume.0),
+    Ok(found.map(|(info, _)| {
+        if trash::contains(info) {
+            format!("the volume with id {} in the trash is encrypted with it", info.volume.0)
+        } else {
+            format!("volume {} is encrypted with it", info.name)
+        }
     }))
 }

@@ -75,7 +75,8 @@ impl Transport for Forwarded {
         let start = &self.socket.get_mut().buffers().output()[..size];
         let after = |wanted: u8| start.iter().position(|byte| *byte == wanted).map(|index| index + 1);
         let (path, headers) = after(b' ').zip(after(b'\n')).ok_or(ureq::Error::ConnectionFailed)?;
-        let (origin, authorization) = (self.origin.as_bytes(), self.authorization.as_bytes());
+        let origin = self.origin.as_bytes();
+        let authorization = self.authorization.as_bytes();
         let bytes = [&start[..path], origin, &start[path..headers], authorization, &start[headers..]].concat();
         self.socket.set_timeout(timeout);
         Ok(self.socket.write_all(&bytes)?)
@@ -109,7 +110,8 @@ mod tests {
                 (head, body)
             })
         };
-        let (server, body) = (blocking::unblock(serve), b"GET / \n\r\nx".repeat(30_000));
+        let server = blocking::unblock(serve);
+        let body = b"GET / \n\r\nx".repeat(30_000);
         let agent = super::super::agent("nas.invalid", None, |config| config.proxy(Some(proxy)));
         for _ in 0..2 {
             let mut response = agent.put("http://nas.invalid:9000/b/k?x=1").send(&body[..]).unwrap();

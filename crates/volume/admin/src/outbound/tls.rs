@@ -23,7 +23,8 @@ struct Verifier {
 
 impl Verifier {
     fn new(given: Vec<CertificateDer<'static>>) -> Option<Self> {
-        let (mut roots, provider) = (rustls::RootCertStore::empty(), rustls::crypto::ring::default_provider());
+        let mut roots = rustls::RootCertStore::empty();
+        let provider = rustls::crypto::ring::default_provider();
         roots.add_parsable_certificates(given.iter().cloned());
         let chains = WebPkiServerVerifier::builder_with_provider(roots.into(), provider.into()).build().ok()?;
         Some(Self { chains, given })
@@ -167,7 +168,8 @@ mod tests {
     #[test]
     fn a_self_signed_certificate_counts_only_if_it_was_given_is_valid_and_names_no_other_host() {
         let given = [authority(&["nas"], 2040), authority(&[], 2040), authority(&["nas"], 2020)];
-        let (verifier, stranger) = (Verifier::new(given.to_vec()).unwrap(), authority(&["nas"], 2040));
+        let verifier = Verifier::new(given.to_vec()).unwrap();
+        let stranger = authority(&["nas"], 2040);
         let now = UnixTime::since_unix_epoch(Duration::from_secs(1_800_000_000));
         let accepts = |certificate: &CertificateDer<'_>, name: &str| {
             verifier.verify_server_cert(certificate, &[], &name.try_into().unwrap(), &[], now).is_ok()

@@ -126,7 +126,8 @@ impl Intake {
         if let Some(head) = &self.head {
             return Ok(head.clone());
         }
-        let (cluster, is_new) = (&self.cluster, !self.is_resumed);
+        let cluster = &self.cluster;
+        let is_new = !self.is_resumed;
         locks::enter(&self.store, self.volume).await?;
         if is_new {
             self.store.commit(Batch::new().delete(progress_key(self.volume))).await?;

@@ -20,7 +20,8 @@ pub async fn changed_size(cluster: &Cluster, from: Option<ChainOf>, to: ChainOf)
 
 /// The same from the byte `start` on.
 pub async fn changed_size_after(cluster: &Cluster, from: Option<ChainOf>, to: ChainOf, start: u64) -> Result<u64> {
-    let (mut diff, mut size) = (Diff::new(cluster, from, to).await?, 0);
+    let mut diff = Diff::new(cluster, from, to).await?;
+    let mut size = 0;
     let rest = |extent: &Extent| (extent.offset + extent.len).saturating_sub(extent.offset.max(start));
     while let Some(extents) = diff.next().await? {
         size += extents.iter().filter(|extent| extent.data).map(rest).sum::<u64>();
@@ -59,7 +60,8 @@ pub async fn read_changes(
 
 /// The part of an extent from `start` to `end`, with data cut into reads.
 pub(crate) fn split(extent: Extent, start: u64, end: u64) -> impl Iterator<Item = Extent> {
-    let (start, end) = (start.max(extent.offset), end.min(extent.offset + extent.len));
+    let start = start.max(extent.offset);
+    let end = end.min(extent.offset + extent.len);
     let step = if extent.data { READ_SIZE_MAX } else { 1 << 62 };
     (start..end).step_by(step as usize).map(move |offset| Extent { offset, len: step.min(end - offset), ..extent })
 }
@@ -83,11 +85,13 @@ pub(crate) fn runs(offset: u64, content: &Buf) -> Vec<Piece> {
     let is_zero: Vec<bool> = content.chunks(BLOCK_SIZE).map(|block| block == [0; BLOCK_SIZE]).collect();
     let mut at = 0;
     let piece = |run: &[bool]| {
-        let (start, len) = (at, run.len() * BLOCK_SIZE);
+        let start = at;
+        let len = run.len() * BLOCK_SIZE;
         at += len;
-        match run[0] {
-            true => Piece::Zero(offset + start as u64, len as u64),
-            false => Piece::Data(offset + start as u64, content.slice(start, len)),
+        if run[0] {
+            Piece::Zero(offset + start as u64, len as u64)
+        } else {
+            Piece::Data(offset + start as u64, content.slice(start, len))
         }
     };
     is_zero.chunk_by(|a, b| a == b).map(piece).collect()

@@ -45,7 +45,8 @@ async fn look(handle: &Handle, duty: &Duty) -> Result<(Option<Duration>, Option<
 }
 
 async fn follow(handle: &Handle, duty: &Duty) -> Result<()> {
-    let (mut changes, mut sweeps) = (handle.subscribe_keys(&[PREFIX, PROTECTIONS]).await?, 0_u32);
+    let mut changes = handle.subscribe_keys(&[PREFIX, PROTECTIONS]).await?;
+    let mut sweeps = 0_u32;
     loop {
         let wait = match duty.step(look(handle, duty)).await? {
             (_, Some(next)) => {
@@ -97,7 +98,8 @@ async fn sweep(local: &Local) -> Result<(u64, Result<()>)> {
 
 async fn expire(local: &Local, stored: &Stored<TrashRecord>) -> Result<()> {
     let Ok(volume) = stored.key[PREFIX.len()..].parse().map(VolumeId) else { return Ok(()) };
-    let (store, record) = (store(local), &stored.value);
+    let store = store(local);
+    let record = &stored.value;
     match local.cluster.volume(&volume.0.to_string()).await {
         Ok(info) if contains(&info) => {
             purge::run(local, &store, &info, (record, stored.revision), "because its time was up").await

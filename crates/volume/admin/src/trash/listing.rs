@@ -111,7 +111,8 @@ pub async fn list(local: &Local, scope: &Scope) -> Result<Vec<Entry>> {
 
 /// Volumes are listed by name, so those in the trash follow each other.
 async fn trashed_volumes(local: &Local) -> Result<Vec<VolumeInfo>> {
-    let (mut all, mut after) = (Vec::new(), TRASH_PREFIX.to_owned());
+    let mut all = Vec::new();
+    let mut after = TRASH_PREFIX.to_owned();
     while after.starts_with(TRASH_PREFIX) {
         let (page, end) = match local.cluster.call(MdsRequest::VolumeList { after, limit: PAGE_SIZE }).await? {
             MdsReply::Volumes { volumes, end } => (volumes, end),
@@ -137,7 +138,8 @@ pub async fn find(local: &Local, scope: &Scope, name: &str) -> Result<Entry> {
             format!("{} (deleted {}Z)", it.volume.id, &time[..19])
         };
         let choices: Vec<String> = entries.iter().rev().take(CHOICES_MAX).map(choice).collect();
-        let (count, choices) = (entries.len(), choices.join(", "));
+        let count = entries.len();
+        let choices = choices.join(", ");
         return Err(Error::Refused(format!(
             "the trash has {count} volumes named {name}; give one by its id: {choices}"
         )));
@@ -151,7 +153,8 @@ pub async fn describe(local: &Local, entries: Vec<Entry>) -> Result<Vec<TrashedV
 }
 
 async fn describe_one(local: &Local, entry: Entry) -> Result<TrashedVolume> {
-    let (cluster, id) = (&local.cluster, entry.info.volume);
+    let cluster = &local.cluster;
+    let id = entry.info.volume;
     let snapshots = match cluster.snapshots(Some(id)).await {
         Err(error) if error.is_not_found() => Vec::new(),
         snapshots => snapshots?,

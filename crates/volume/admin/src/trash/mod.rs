@@ -109,7 +109,8 @@ async fn check_deletable(local: &Local, info: &VolumeInfo) -> Result<()> {
 
 /// Refuses a volume that a service would go on working with.
 async fn check_keepable(local: &Local, info: &VolumeInfo) -> Result<()> {
-    let (cluster, name) = (&local.cluster, &info.name);
+    let cluster = &local.cluster;
+    let name = &info.name;
     volumes::check_not_internal(name, "moved to the trash")?;
     if locks::is_copy(cluster, info.volume).await? {
         return Err(Error::Refused(format!(
@@ -129,7 +130,9 @@ async fn check_keepable(local: &Local, info: &VolumeInfo) -> Result<()> {
 
 /// Moves a volume with its snapshots to the trash, for the time of a [`Plan::Trash`].
 pub async fn put(local: &Local, volume: VolumeId, retention_seconds: u64) -> Result<()> {
-    let (cluster, store, key) = (&local.cluster, store(local), key(volume));
+    let cluster = &local.cluster;
+    let store = store(local);
+    let key = key(volume);
     // Before the name, so that the commit fails if the volume has entered the trash since.
     let left_over = store.get::<TrashRecord>(&key).await?.map_or(0, |it| it.revision);
     // A confirmation can take long.

@@ -32,7 +32,8 @@ pub(super) async fn run(
     (record, revision): (&TrashRecord, u64),
     why: &str,
 ) -> Result<()> {
-    let (volume, key) = (info.volume, key(info.volume));
+    let volume = info.volume;
+    let key = key(info.volume);
     check(local, info).await?;
     let was_marked = store.get::<Mark>(&purge_key(volume)).await?.is_some();
     let now = local.clock().await?.creation_ns();

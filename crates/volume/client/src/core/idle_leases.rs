@@ -27,7 +27,8 @@ impl ClientCore {
             }
         }
         idle.sort_unstable();
-        let (surplus, mut kept) = (idle.len().saturating_sub(IDLE_LEASES_MAX), 0);
+        let surplus = idle.len().saturating_sub(IDLE_LEASES_MAX);
+        let mut kept = 0;
         for (at, (since, key)) in idle.into_iter().enumerate() {
             let volume = self.volumes.get_mut(key).expect("just seen");
             // Only a new lease says whether there are still remains.

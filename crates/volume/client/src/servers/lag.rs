@@ -126,8 +126,10 @@ impl Lag {
 
 impl Servers {
     pub(super) fn note_latency(&mut self, now: Instant, number: u32, sent: &Sent) {
-        let (Packet { reply_size, race, .. }, (queued, load)) = (&*sent.packet, sent.queued);
-        let (server, cost) = (&self.servers[number as usize], now.saturating_since(queued) / load);
+        let Packet { reply_size, race, .. } = &*sent.packet;
+        let (queued, load) = sent.queued;
+        let server = &self.servers[number as usize];
+        let cost = now.saturating_since(queued) / load;
         let cs = server.cs;
         if *reply_size > 0 {
             let lag = self.read_lag(now, server, sent, cost).filter(|_| !planted!("slow_reads_name_nobody"));

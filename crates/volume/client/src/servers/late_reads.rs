@@ -106,8 +106,10 @@ impl Servers {
 
     /// Takes a read back if `other` would have answered long since. The caller then asks there.
     pub(crate) fn give_up_read(&mut self, now: Instant, read: LateRead, other: u32) -> bool {
-        let (own, other) = (&self.servers[read.server as usize], &self.servers[other as usize]);
-        let (age, usual) = (now.saturating_since(read.sent), &other.read_latency);
+        let own = &self.servers[read.server as usize];
+        let other = &self.servers[other as usize];
+        let age = now.saturating_since(read.sent);
+        let usual = &other.read_latency;
         let is_behind_too = other.oldest().is_some_and(|sent| now.saturating_since(sent.at) > age / PEAK_TIMES);
         let is_in_doubt = self.is_congested(now) && usual.answered + FRESH_FOR < read.sent;
         let is_unfit = usual.is_avoided(now) || other.down_since.is_some() || other.is_down || is_behind_too;

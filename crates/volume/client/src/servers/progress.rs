@@ -51,7 +51,8 @@ impl Servers {
         for server in &mut self.servers {
             let before = server.look.take();
             let (State::Up { link }, Some(oldest)) = (server.state, server.oldest()) else { continue };
-            let (end, is_due) = (oldest.end, now >= oldest.at + LOOK_AFTER);
+            let end = oldest.end;
+            let is_due = now >= oldest.at + LOOK_AFTER;
             let Some(transfer) = is_due.then(|| transfer(link)).flatten() else { continue };
             server.redial.observe(now, Some(transfer).filter(|_| server.is_watched(now)));
             let look = Look { transfer, sent_bytes: server.sent_bytes, last_frame: server.last_frame };

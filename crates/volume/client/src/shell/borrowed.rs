@@ -12,7 +12,8 @@ type Opened = Box<dyn FnOnce(Result<LocalVolume, OpenError>)>;
 
 /// `volume` is plain and held exclusively. No snapshot of its directory is taken meanwhile, so the answer stays true.
 pub(super) fn refuse_if_borrowed(volume: LocalVolume, done: Opened) {
-    let (client, file) = (volume.0.client.clone(), InodeId(volume.id().0));
+    let client = volume.0.client.clone();
+    let file = InodeId(volume.id().0);
     if client.0.reactor.peek(|core| core.snapshots.preserves_files || !core.snapshots.are_in_use) {
         return done(Ok(volume));
     }

@@ -27,7 +27,8 @@ impl Volume {
         let Some(part) = self.parts.get_mut(id) else { return };
         let Body::Write(write) = &mut part.body else { return };
         let taken = write.take_sent();
-        let (sequence, body) = (taken.sequence, Body::Write(Box::new(taken)));
+        let sequence = taken.sequence;
+        let body = Body::Write(Box::new(taken));
         self.tracker.acknowledge(sequence, Some(Box::new(Part { body, ..*part })));
         self.start_part(ctx, id);
         self.advance(ctx);
@@ -48,8 +49,10 @@ impl Volume {
         let Some(last) = self.tracker.last_kept() else { return };
         while let Some(id) = self.stuck_write(self.tracker.settled() + 1).filter(|_| self.tracker.settled() < last) {
             let Some(Part { index, body: Body::Write(write), .. }) = self.parts.get_mut(id) else { return };
-            let (index, old) = (*index, write.sequence);
-            let (sequence, slots) = (self.tracker.reissue(old), write.renumber(self.tracker.last()));
+            let index = *index;
+            let old = write.sequence;
+            let sequence = self.tracker.reissue(old);
+            let slots = write.renumber(self.tracker.last());
             self.chunk(index).unsettled += 1;
             let settled = self.tracker.settled();
             for slot in slots {

@@ -25,7 +25,8 @@ impl Volume {
     /// A server says that the data of a write do not match their sums.
     pub(super) fn on_damaged(&mut self, ctx: &mut Ctx<'_>, id: u64, slot: u16) {
         let Some(Part { index, body: Body::Write(write), .. }) = self.parts.get_mut(id) else { return };
-        let (index, is_whole) = (*index, write.is_whole());
+        let index = *index;
+        let is_whole = write.is_whole();
         let Some(target) = write.targets.iter_mut().find(|target| target.slot == slot) else { return };
         let accidents = target.accidents;
         let again = is_whole && accidents < ACCIDENTS_MAX;
@@ -52,7 +53,9 @@ impl Volume {
     /// Goes on with a write that the server in `slot` cannot be given, once all replicas have answered.
     pub(super) fn on_undeliverable(&mut self, ctx: &mut Ctx<'_>, id: u64, slot: u16) {
         let Some(Part { index, revived, body: Body::Write(write), .. }) = self.parts.get(id) else { return };
-        let (index, revived, is_whole) = (*index, *revived, write.is_whole());
+        let index = *index;
+        let revived = *revived;
+        let is_whole = write.is_whole();
         let is_taken = write.targets.iter().any(|target| target.at == At::Ok);
         if is_taken && (is_whole || revived || !self.is_current(index, slot)) {
             self.fail_copy(ctx, slot, index);
@@ -72,7 +75,8 @@ impl Volume {
     /// Every server lost an acknowledged write with its power, and what was kept of it here is damaged.
     fn lose_write(&mut self, ctx: &mut Ctx<'_>, id: u64) {
         let Some(Part { index, body: Body::Write(write), .. }) = self.parts.get(id) else { return };
-        let (index, sequence) = (*index, write.sequence);
+        let index = *index;
+        let sequence = write.sequence;
         ctx.log(format!("a write to chunk {index} of {} that was not flushed is lost: a flush will fail", self.id));
         // First, or a flush that waits for it could end well once it is forgotten.
         self.fail_flushes(ctx, (sequence, sequence));

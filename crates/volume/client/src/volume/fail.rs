@@ -222,7 +222,8 @@ impl Volume {
     /// Who has sent nothing by now is not counted on. With much to do the question may still wait for its turn.
     pub(crate) fn on_roll_call_timer(&mut self, ctx: &mut Ctx<'_>) {
         let Some(call) = self.roll_call.as_mut().filter(|call| ctx.io.now >= call.begun + ROLL_CALL) else { return };
-        let (begun, late) = (call.begun, std::mem::take(&mut call.asked));
+        let begun = call.begun;
+        let late = std::mem::take(&mut call.asked);
         late.iter().for_each(|slot| self.take_back_question(ctx, *slot));
         let is_there = |slot: &u16| ctx.servers.was_heard_since(self.server(*slot).number, begun);
         let heard: Vec<CsId> = late.into_iter().filter(is_there).map(|slot| self.server(slot).cs).collect();
@@ -250,7 +251,8 @@ impl Volume {
                 self.go_on_without(ctx, slot, Vec::new());
                 continue;
             }
-            let (cs, answering) = (server.cs, answering.clone());
+            let cs = server.cs;
+            let answering = answering.clone();
             let request =
                 MdsRequest::ReplicaFailed { volume: self.id, epoch: self.epoch, cs, chunks: Vec::new(), answering };
             ctx.call(request, self.waiter(VolumeCall::Failed { slot, index: None }));
@@ -280,7 +282,8 @@ impl Volume {
         }
         chunk.failing = true;
         ctx.log(format!("the replica of {name} on {cs} is unusable: asking to continue without it"));
-        let (chunks, answering) = (vec![name], Vec::new());
+        let chunks = vec![name];
+        let answering = Vec::new();
         let request = MdsRequest::ReplicaFailed { volume: self.id, epoch: self.epoch, cs, chunks, answering };
         ctx.call(request, self.waiter(VolumeCall::Failed { slot, index: Some(index) }));
     }
@@ -310,7 +313,8 @@ impl Volume {
             }
         };
         // The answer names every chunk asked about, changed or not: only another version is news.
-        let (mut changed, mut told) = (Vec::new(), BTreeSet::new());
+        let mut changed = Vec::new();
+        let mut told = BTreeSet::new();
         for entry in entries {
             let Some(chunk) = self.chunks.get(&entry.index) else { continue };
             told.insert(entry.index);
@@ -356,7 +360,8 @@ impl Volume {
 
     /// The server had to stay where one of `needed` has to answer first.
     fn note_needed(&mut self, ctx: &mut Ctx<'_>, slot: u16, needed: Vec<CsId>) {
-        let (volume, now) = (self.id, ctx.io.now);
+        let volume = self.id;
+        let now = ctx.io.now;
         let server = self.server_mut(slot);
         if server.needed.is_empty() && !needed.is_empty() {
             let names: Vec<String> = needed.iter().map(CsId::to_string).collect();
@@ -380,7 +385,8 @@ impl Volume {
         if server.fence == Fence::Asked {
             server.fence = Fence::No;
         }
-        let (number, needed) = (server.number, server.needed.clone());
+        let number = server.number;
+        let needed = server.needed.clone();
         touched.append(&mut std::mem::take(&mut server.chunks));
         // Reads move last: where this server keeps the only copy they go to it again, and must not be cancelled with
         // the rest.

@@ -44,7 +44,8 @@ impl Volume {
     }
 
     pub(super) fn start_flush(&mut self, ctx: &mut Ctx<'_>, id: u64) {
-        let (upto, covered) = (self.tracker.last(), self.tracker.all_acknowledged());
+        let upto = self.tracker.last();
+        let covered = self.tracker.all_acknowledged();
         let op = self.ops.get_mut(&id).expect("the caller holds it");
         op.kind = Kind::flush(upto, covered);
         let by_user = matches!(op.done, Done::User(_));

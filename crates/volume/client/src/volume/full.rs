@@ -32,7 +32,8 @@ impl Volume {
         if !write.is_refused() {
             return;
         }
-        let (index, is_damaged) = (*index, write.is_damaged());
+        let index = *index;
+        let is_damaged = write.is_damaged();
         let is_full = write.targets.iter().any(|target| target.at == At::Refused);
         let kind = match is_damaged {
             true => At::Damaged,
@@ -57,7 +58,9 @@ impl Volume {
     /// may have something that no other copy has: so everything else is copied before.
     pub(super) fn on_refused_at_opening(&mut self, ctx: &mut Ctx<'_>, id: u64) {
         let Some(Part { index, revived, body: Body::Write(write), .. }) = self.parts.get(id) else { return };
-        let (index, revived, is_damaged) = (*index, *revived, write.is_damaged());
+        let index = *index;
+        let revived = *revived;
+        let is_damaged = write.is_damaged();
         let is_spoiled = is_damaged && !write.is_whole();
         if revived {
             // The server lost it with its power and does not take it any more. New tails say so.
@@ -286,9 +289,11 @@ impl Volume {
 
     /// Gives those who took a write back what the others still hold. The range lock of the failed write covers it.
     pub(super) fn undo(&mut self, ctx: &mut Ctx<'_>, id: u64) {
-        let (chunk_blocks, sources) = (self.chunk_blocks, self.undo_sources(id));
+        let chunk_blocks = self.chunk_blocks;
+        let sources = self.undo_sources(id);
         let Some(part) = self.parts.get_mut(id) else { return };
-        let (block, count) = (part.index * chunk_blocks + u64::from(part.first), part.count);
+        let block = part.index * chunk_blocks + u64::from(part.first);
+        let count = part.count;
         let Body::Write(write) = &mut part.body else { return };
         write.undoing = true;
         let why = match write.is_damaged() {

@@ -88,10 +88,7 @@ impl Volume {
         let may_refill = !std::mem::take(&mut self.chunk(index).is_refill_refused) && self.is_open();
         let mut writes = Vec::new();
         for part in &parts {
-            match may_refill && self.begin_anew(*part) {
-                true => writes.push(*part),
-                false => self.end_lost_part(ctx, *part, &why),
-            }
+            if may_refill && self.begin_anew(*part) { writes.push(*part) } else { self.end_lost_part(ctx, *part, &why) }
         }
         self.tracker.drop_chunks(index, index + 1);
         if !writes.is_empty() {
@@ -144,7 +141,8 @@ impl Volume {
 
     fn end_lost_part(&mut self, ctx: &mut Ctx<'_>, id: u64, why: &str) {
         let Some(Part { op, index, first, count, body, .. }) = self.parts.get(id) else { return };
-        let (op, index) = (*op, *index);
+        let op = *op;
+        let index = *index;
         let offset = (index * self.chunk_blocks + u64::from(*first)) * BLOCK_SIZE_U64;
         let if_lost = match self.ops.get(&op).map(|op| &op.kind) {
             Some(Kind::Zero { if_lost, .. }) => *if_lost,

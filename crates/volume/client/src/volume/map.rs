@@ -166,7 +166,9 @@ impl Chunk {
                 .collect();
             format!("{} {} min {} [{}]", entry.chunk, entry.version, entry.minimum, reps.join(", "))
         });
-        let (waiting, active, unsettled) = (self.waiting.len(), self.active, self.unsettled);
+        let waiting = self.waiting.len();
+        let active = self.active;
+        let unsettled = self.unsettled;
         let revived = self.revived;
         format!(
             "{entry}: {}; {waiting} parts wait, {active} pins, {unsettled} unsettled, {revived} sent again",
@@ -248,7 +250,8 @@ impl Volume {
         let mut reps = Vec::with_capacity(entry.replicas.len());
         for replica in entry.replicas.iter().take(super::tracker::SET_MAX) {
             let slot = self.slot_of(ctx, replica.cs);
-            let (number, disk) = (ctx.servers.number(replica.cs), entry.disks.get(reps.len()).copied().unwrap_or(0));
+            let number = ctx.servers.number(replica.cs);
+            let disk = entry.disks.get(reps.len()).copied().unwrap_or(0);
             ctx.servers.means_disk(&mut ctx.io, number, disk);
             // Whatever it failed at before: it is in a set again.
             let server = self.server_mut(slot);
@@ -344,7 +347,8 @@ impl Volume {
             return;
         };
         let entry = entry.clone();
-        let (create, raise) = (chunk.create, chunk.raise);
+        let create = chunk.create;
+        let raise = chunk.raise;
         if self.is_lost(ctx, &entry) {
             self.judge_lost(ctx, index, &entry);
             return;
@@ -365,9 +369,10 @@ impl Volume {
                 self.ask_fence(ctx, rep.slot);
             }
         }
-        let goes_ahead = match create {
-            true => std::mem::take(&mut self.creates_with_fence),
-            false => !raise && self.needs_one_fence && entry.current().any(|at| self.server(at).fence == Fence::Yes),
+        let goes_ahead = if create {
+            std::mem::take(&mut self.creates_with_fence)
+        } else {
+            !raise && self.needs_one_fence && entry.current().any(|at| self.server(at).fence == Fence::Yes)
         };
         if blocked && !goes_ahead {
             self.chunk(index).ready = false;
@@ -387,7 +392,10 @@ impl Volume {
     }
 
     fn prepare(&mut self, ctx: &mut Ctx<'_>, index: u64, entry: &Entry, create: bool) {
-        let (volume, epoch, version, blocks) = (self.id, self.epoch, entry.version, self.chunk_blocks as u32);
+        let volume = self.id;
+        let epoch = self.epoch;
+        let version = entry.version;
+        let blocks = self.chunk_blocks as u32;
         let slots: Vec<Rep> = entry.reps.iter().filter(|rep| create || rep.since < version).copied().collect();
         let chunk = self.chunk(index);
         chunk.ready = false;
@@ -442,7 +450,8 @@ impl Volume {
             return;
         }
         let Some(entry) = &chunk.entry else { return };
-        let (version, rep) = (entry.version, entry.rep(slot).copied());
+        let version = entry.version;
+        let rep = entry.rep(slot).copied();
         let create = chunk.create;
         match result {
             Ok(_) => self.count_prepared(ctx, index),
@@ -816,9 +825,10 @@ impl Volume {
             volume.parts.get(part).is_some_and(|p| matches!(&p.body, Body::Write(w) if w.sequence == 0 && w.unmap))
         };
         for part in std::mem::take(&mut self.chunk(index).waiting) {
-            match is_trim(self, part) {
-                true => self.finish_part(ctx, part, Ok(None)),
-                false => self.chunk(index).waiting.push(part),
+            if is_trim(self, part) {
+                self.finish_part(ctx, part, Ok(None))
+            } else {
+                self.chunk(index).waiting.push(part)
             }
         }
     }

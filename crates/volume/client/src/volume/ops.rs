@@ -336,16 +336,20 @@ impl Volume {
                 self.add_reads(ctx, id, first, end, &[]);
             }
             Kind::Write { offset, data, .. } => {
-                let (offset, len) = (*offset, data.len() as u64);
+                let offset = *offset;
+                let len = data.len() as u64;
                 self.read_edges(ctx, id, offset, len);
             }
             Kind::Zero { offset, len, .. } => {
-                let (offset, len) = (*offset, *len);
+                let offset = *offset;
+                let len = *len;
                 self.read_edges(ctx, id, offset, len);
             }
             Kind::Copy { unmap: true, .. } => {}
             Kind::Copy { block, count, sources, .. } => {
-                let (first, end, sources) = (*block, *block + u64::from(*count), sources.clone());
+                let first = *block;
+                let end = *block + u64::from(*count);
+                let sources = sources.clone();
                 self.add_reads(ctx, id, first, end, &sources);
             }
             Kind::Extents { .. } => {
@@ -402,7 +406,8 @@ impl Volume {
 
     /// Unmaps whole blocks: whole chunks are dropped at the metadata servers in one call, the rest at the replicas.
     fn add_unmaps(&mut self, ctx: &mut Ctx<'_>, id: u64, first: u64, end: u64, fua: bool) {
-        let (whole_first, whole_end) = (first.div_ceil(self.chunk_blocks), end / self.chunk_blocks);
+        let whole_first = first.div_ceil(self.chunk_blocks);
+        let whole_end = end / self.chunk_blocks;
         let mut rest = vec![(first, end)];
         if whole_first < whole_end {
             rest = vec![(first, whole_first * self.chunk_blocks), (whole_end * self.chunk_blocks, end)];
@@ -490,18 +495,24 @@ impl Volume {
         let pieces = std::mem::take(&mut op.pieces);
         match &op.kind {
             Kind::Write { offset, data, fua } => {
-                let (offset, data, fua) = (*offset, data.clone(), *fua);
+                let offset = *offset;
+                let data = data.clone();
+                let fua = *fua;
                 let blocks = merge_edges(offset, &data, &pieces);
                 self.write_end = (offset + data.len() as u64).div_ceil(BLOCK_SIZE_U64);
                 self.add_writes(ctx, id, offset / BLOCK_SIZE_U64, blocks, fua);
             }
             Kind::Zero { offset, len, fua, if_lost } => {
                 assert!(*if_lost == IfLost::Skip || pieces.iter().all(Option::is_some), "every piece was read");
-                let (offset, len, fua) = (*offset, *len, *fua);
+                let offset = *offset;
+                let len = *len;
+                let fua = *fua;
                 self.act_zero(ctx, id, offset, len, fua, &pieces);
             }
             Kind::Compare { offset, compare, data, fua } => {
-                let (offset, data, fua) = (*offset, data.clone(), *fua);
+                let offset = *offset;
+                let data = data.clone();
+                let fua = *fua;
                 let mut held = gather(&pieces);
                 let start = (offset % BLOCK_SIZE_U64) as usize;
                 let range = start..start + data.len();
@@ -539,7 +550,8 @@ impl Volume {
 
     fn act_zero(&mut self, ctx: &mut Ctx<'_>, id: u64, offset: u64, len: u64, fua: bool, pieces: &[Option<Buf>]) {
         let end = offset + len;
-        let (whole_first, whole_end) = (offset.div_ceil(BLOCK_SIZE_U64), end / BLOCK_SIZE_U64);
+        let whole_first = offset.div_ceil(BLOCK_SIZE_U64);
+        let whole_end = end / BLOCK_SIZE_U64;
         let mut pieces = pieces.iter();
         let mut zero_edge = |block: u64| {
             // Only a trim may lack one, and leaves it alone: its chunk was given up.
@@ -591,7 +603,9 @@ impl Volume {
                 BlockReply::Data(data)
             }
             Kind::Extents { offset, len, next } => {
-                let (offset, len, next) = (*offset, *len, *next);
+                let offset = *offset;
+                let len = *len;
+                let next = *next;
                 let looked_at = (next - offset / BLOCK_SIZE_U64) / self.chunk_blocks;
                 let is_enough = looked_at >= EXTENT_CHUNKS as u64 && op.extents.iter().any(|run| run.data);
                 if next < (offset + len).div_ceil(BLOCK_SIZE_U64) && !is_enough {
@@ -656,7 +670,8 @@ impl Volume {
             let data = entries.first().map_or(end, |first| first.index.saturating_mul(self.chunk_blocks).min(end));
             is_hole = entries.first().is_none_or(|first| first.index > index);
             if is_hole {
-                let (offset, len) = (*next * BLOCK_SIZE_U64, (data - *next) * BLOCK_SIZE_U64);
+                let offset = *next * BLOCK_SIZE_U64;
+                let len = (data - *next) * BLOCK_SIZE_U64;
                 extents.push(Extent { offset, len, data: false });
                 *next = data;
             }
@@ -673,7 +688,8 @@ impl Volume {
     /// Asks for the extents of the next chunks, as far as the map is known, and of one at least.
     fn ask_for_extents(&mut self, ctx: &mut Ctx<'_>, id: u64) {
         let Some(Kind::Extents { offset, len, next }) = self.ops.get(&id).map(|op| &op.kind) else { return };
-        let (first, end) = (*next, (*offset + *len).div_ceil(BLOCK_SIZE_U64));
+        let first = *next;
+        let end = (*offset + *len).div_ceil(BLOCK_SIZE_U64);
         let cuts = cut(self.chunk_blocks, first, end, u32::MAX).take(EXTENT_CHUNKS).enumerate();
         let cuts: Vec<_> =
             cuts.take_while(|(nth, (index, ..))| *nth == 0 || self.is_known(*index)).map(|(_, cut)| cut).collect();

@@ -91,9 +91,11 @@ impl Volume {
         read.verified = !fresh;
         read.confirms = 0;
         let attempt = read.attempt;
-        let (bad, sources) = (read.bad.clone(), read.sources.clone());
+        let bad = read.bad.clone();
+        let sources = read.sources.clone();
         let chunk = &self.chunks[&index];
-        let (entry, hint) = (chunk.entry.clone(), chunk.hint);
+        let entry = chunk.entry.clone();
+        let hint = chunk.hint;
         if hint {
             self.refresh(ctx, index);
         }
@@ -258,7 +260,8 @@ impl Volume {
     /// it, and where the write found no room it is damaged. So the block keeps what was written.
     fn keep_new_block(&mut self, ctx: &mut Ctx<'_>, id: u64, bad: &[(u16, DataStatus)]) {
         let Some(Part { index, first, .. }) = self.parts.get(id) else { return };
-        let (index, first) = (*index, *first);
+        let index = *index;
+        let first = *first;
         let Some((write, start)) = self.undone_write(id) else {
             let error = BlockError::Other("the write to roll back is gone".to_owned());
             return self.finish_part(ctx, id, Err(error));
@@ -347,11 +350,15 @@ impl Volume {
     /// Every replica has a damaged block, but perhaps not the same: each half is asked for by itself.
     fn split_read(&mut self, ctx: &mut Ctx<'_>, id: u64) {
         let part = self.parts.get_mut(id).expect("the caller read it");
-        let (op, index, first, count) = (part.op, part.index, part.first, part.count);
+        let op = part.op;
+        let index = part.index;
+        let first = part.first;
+        let count = part.count;
         let half = count / 2;
         part.count = half;
         let Body::Read(read) = &mut part.body else { unreachable!("only reads are split") };
-        let (piece, sources) = (read.piece, read.sources.clone());
+        let piece = read.piece;
+        let sources = read.sources.clone();
         *read = ReadPart { attempt: read.attempt, ..ReadPart::new(piece, sources.clone()) };
         let others: Vec<u64> = self.parts.iter().filter(|(_, part)| part.op == op).map(|(id, _)| id).collect();
         for other in others {
@@ -550,7 +557,10 @@ impl Volume {
         let Some(Part { body: Body::Extents { next, tried }, index, first, count, .. }) = self.parts.get(id) else {
             return;
         };
-        let (index, next, end, tried) = (*index, *next, *first + *count, tried.clone());
+        let index = *index;
+        let next = *next;
+        let end = *first + *count;
+        let tried = tried.clone();
         if !ctx.session.is_fresh(ctx.io.now) {
             // Somebody else may have written since; data is what reads are made for, and these are verified.
             return self.end_extents(ctx, id, vec![(next, end)]);
@@ -596,7 +606,8 @@ impl Volume {
         let Some(Part { body: Body::Extents { next, tried }, index, first, count, .. }) = self.parts.get_mut(id) else {
             return;
         };
-        let (index, end) = (*index, *first + *count);
+        let index = *index;
+        let end = *first + *count;
         let base = index * self.chunk_blocks;
         match result {
             Ok(CsReply::Ranges { .. }) if !ctx.session.is_fresh(ctx.io.now) => {
@@ -622,8 +633,8 @@ impl Volume {
             Err(CsError::StaleEpoch { .. }) => self.taken_over(ctx),
             Err(error) => {
                 let entry = self.chunks[&index].entry.as_ref();
-                let (version, since) =
-                    (entry.map(|entry| entry.version), entry.and_then(|entry| Some(entry.rep(slot)?.since)));
+                let version = entry.map(|entry| entry.version);
+                let since = entry.and_then(|entry| Some(entry.rep(slot)?.since));
                 match error {
                     CsError::VersionMismatch { current, .. } if Some(current) < since => {
                         tried.push((slot, DataStatus::VersionMismatch));
@@ -659,7 +670,10 @@ impl Volume {
         let Some(Part { body: Body::Extents { next, .. }, op, index, first, count, .. }) = self.parts.get(id) else {
             return;
         };
-        let (op, from, end, base) = (*op, *next, *first + *count, *index * self.chunk_blocks);
+        let op = *op;
+        let from = *next;
+        let end = *first + *count;
+        let base = *index * self.chunk_blocks;
         self.push_extents(op, base, from, end, &runs);
         self.finish_part(ctx, id, Ok(None));
     }
@@ -674,7 +688,8 @@ impl Volume {
         };
         let mut at = from;
         for (first, last) in runs {
-            let (first, last) = ((*first).max(at), (*last).min(end));
+            let first = (*first).max(at);
+            let last = (*last).min(end);
             if first >= last {
                 continue;
             }

@@ -119,7 +119,8 @@ impl Painting {
     fn split(&mut self, at: u32) {
         let Some((_, (end, origin))) = self.0.range_mut(..at).next_back() else { return };
         if *end > at {
-            let (old_end, origin) = (std::mem::replace(end, at), *origin);
+            let old_end = std::mem::replace(end, at);
+            let origin = *origin;
             self.0.insert(at, (old_end, origin));
         }
     }
@@ -158,7 +159,8 @@ fn differences(
     let bounds: Vec<u32> = bounds.into_iter().collect();
     let mut copies: Vec<Copy> = Vec::new();
     for pair in bounds.windows(2) {
-        let (first, end) = (pair[0], pair[1]);
+        let first = pair[0];
+        let end = pair[1];
         let origins: Vec<(u16, Option<Origin>)> = paintings.iter().map(|(slot, p)| (*slot, p.at(first))).collect();
         let is_sound = |slot: u16| !rotten.contains(&(slot, first));
         let sound = || origins[..current].iter().filter(|(slot, _)| is_sound(*slot));

@@ -115,7 +115,10 @@ impl Tracker {
     /// Gives an unacknowledged write the next number. Its old one needs nobody.
     pub(crate) fn reissue(&mut self, old: u64) -> u64 {
         let entry = self.entry(old).expect("an unacknowledged write is not settled");
-        let (index, bytes, servers, version) = (entry.index, entry.bytes, entry.servers, entry.version);
+        let index = entry.index;
+        let bytes = entry.bytes;
+        let servers = entry.servers;
+        let version = entry.version;
         self.void(old);
         let sequence = self.issue(index, bytes);
         servers.as_slice().iter().for_each(|slot| self.sent(sequence, *slot, version));
@@ -211,7 +214,8 @@ impl Tracker {
     /// write, and whether a write is being sent again.
     pub(crate) fn undurable(&self, sequence: u64) -> (BTreeSet<u16>, bool) {
         let count = usize::try_from((sequence + 1).saturating_sub(self.base)).unwrap_or(usize::MAX);
-        let (mut slots, mut revived) = (BTreeSet::new(), false);
+        let mut slots = BTreeSet::new();
+        let mut revived = false;
         for (entry, at) in self.entries.iter().zip(self.base..).take(count) {
             revived |= entry.revived;
             if entry.acknowledged {
@@ -230,7 +234,8 @@ impl Tracker {
 
     /// Number and bytes of the writes that were acknowledged and are not known to be durable on all their servers.
     pub(crate) fn unflushed(&self) -> (u64, u64) {
-        let (mut count, mut bytes) = (0, 0);
+        let mut count = 0;
+        let mut bytes = 0;
         for (entry, at) in self.entries.iter().zip(self.base..) {
             if self.is_unflushed(entry, at) {
                 count += 1;

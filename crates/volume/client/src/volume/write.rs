@@ -185,7 +185,8 @@ impl WritePart {
 
     /// Returns what was sent, and leaves a write of the same data that has not begun.
     pub(super) fn take_sent(&mut self) -> Self {
-        let (data, checksums) = (self.data.clone(), self.checksums.clone());
+        let data = self.data.clone();
+        let checksums = self.checksums.clone();
         let again = Self {
             unmap: self.unmap,
             reserve: self.reserve,
@@ -251,10 +252,8 @@ impl WritePart {
         if !self.is_damaged() {
             return BlockError::NoSpace;
         }
-        let what = match self.is_whole() {
-            true => "arrived damaged at every replica",
-            false => "changed in the memory of this machine",
-        };
+        let what =
+            if self.is_whole() { "arrived damaged at every replica" } else { "changed in the memory of this machine" };
         BlockError::Other(format!("the data of a write {what}"))
     }
 
@@ -274,7 +273,8 @@ impl Volume {
     /// Starts a part as soon as nothing stands in its way.
     pub(super) fn start_part(&mut self, ctx: &mut Ctx<'_>, id: u64) {
         let Some(part) = self.parts.get(id) else { return };
-        let (index, is_write) = (part.index, matches!(part.body, Body::Write(_)));
+        let index = part.index;
+        let is_write = matches!(part.body, Body::Write(_));
         let chunk = self.chunk(index);
         if chunk.revived > 0 && !is_write {
             // Whoever answered might lack what is being sent again.
@@ -359,10 +359,14 @@ impl Volume {
 
     fn start_write(&mut self, ctx: &mut Ctx<'_>, id: u64) {
         let part = self.parts.get(id).expect("the caller holds it");
-        let (index, count, internal, first) = (part.index, part.count, part.internal, part.first);
+        let index = part.index;
+        let count = part.count;
+        let internal = part.internal;
+        let first = part.first;
         let needs_no_minimum = part.needs_no_minimum(&self.state);
         let Body::Write(write) = &part.body else { unreachable!("only for writes") };
-        let (unmap, sequence) = (write.unmap, write.sequence);
+        let unmap = write.unmap;
+        let sequence = write.sequence;
         if sequence != 0 {
             return;
         }
@@ -407,13 +411,15 @@ impl Volume {
 
     fn start_write_in_hole(&mut self, ctx: &mut Ctx<'_>, id: u64) {
         let Some(Part { index, internal, body: Body::Write(write), .. }) = self.parts.get(id) else { return };
-        let (index, internal) = (*index, *internal);
+        let index = *index;
+        let internal = *internal;
         if write.unmap {
             // There is nothing to unmap, says a map that only the holder may trust. Nobody else can be asked: where the
             // lease may have ended, this ends when it is renewed, or with the handle (I6).
-            match ctx.session.is_fresh(ctx.io.now) {
-                true => self.finish_part(ctx, id, Ok(None)),
-                false => self.retry_soon(ctx, id, SOON),
+            if ctx.session.is_fresh(ctx.io.now) {
+                self.finish_part(ctx, id, Ok(None))
+            } else {
+                self.retry_soon(ctx, id, SOON)
             }
         } else if internal {
             // The chunk was dropped meanwhile, and with it the copies that were to be made equal.
@@ -437,7 +443,9 @@ impl Volume {
 
     /// Sends a write to every target that does not have it and is not being asked.
     pub(super) fn send_unsent(&mut self, ctx: &mut Ctx<'_>, id: u64) {
-        let (volume, epoch, key) = (self.id, self.epoch, self.key);
+        let volume = self.id;
+        let epoch = self.epoch;
+        let key = self.key;
         let Some(Part { body: Body::Write(write), .. }) = self.parts.get(id) else { return };
         let mark = self.mark_for(write.targets.iter().map(|target| target.slot));
         let Some(part) = self.parts.get_mut(id) else { return };
@@ -499,14 +507,16 @@ impl Volume {
         }
         target.at = At::Unsent;
         let now = ctx.io.now;
-        let (since, has_data) = (*write.refused_since.get_or_insert(now), !write.unmap);
+        let since = *write.refused_since.get_or_insert(now);
+        let has_data = !write.unmap;
         let chunk = self.chunks.get(&index).expect("a part pins its chunk");
         let Some(entry) = &chunk.entry else { return };
         let Some(rep) = entry.rep(slot).copied() else {
             self.drive(ctx, index);
             return;
         };
-        let (version, detail) = (entry.version, ChunkVersion(reply.detail));
+        let version = entry.version;
+        let detail = ChunkVersion(reply.detail);
         let rebuild_late = !rep.current && now.saturating_since(since) > REBUILD_BEGINS_WITHIN;
         match reply.status {
             DataStatus::VersionMismatch if detail > version => self.refetch(ctx, index),
@@ -700,7 +710,8 @@ impl Volume {
             self.on_refused(ctx, id);
             return;
         }
-        let (sequence, index) = (write.sequence, part.index);
+        let sequence = write.sequence;
+        let index = part.index;
         if self.chunks[&index].entry.as_deref().is_some_and(|entry| write.lacks_member_of(entry)) {
             // All of an older set have it, and the set in force has a member that lacks it: it goes there as soon as
             // the chunk is ready in the new version.
@@ -723,7 +734,9 @@ impl Volume {
         let mut part = self.parts.remove(id).expect("the caller holds it");
         let Body::Write(write) = &mut part.body else { unreachable!("only for writes") };
         write.packet = None;
-        let (op, index, revived) = (part.op, part.index, std::mem::take(&mut part.revived));
+        let op = part.op;
+        let index = part.index;
+        let revived = std::mem::take(&mut part.revived);
         self.tracker.acknowledge(sequence, Some(Box::new(part)));
         let chunk = self.chunk(index);
         chunk.active -= 1;

@@ -218,7 +218,8 @@ fn a_client_that_dies_is_taken_over_from() {
         let mut seen = Vec::new();
         for block in 0..32u64 {
             let data = world.read(other, theirs, block * 4096 * 9, 4096).unwrap();
-            let (old, new) = (1 + block as u8, 100 + block as u8);
+            let old = 1 + block as u8;
+            let new = 100 + block as u8;
             assert!(data.iter().all(|b| *b == data[0]) && (data[0] == old || data[0] == new), "{} at {block}", data[0]);
             seen.push(data[0]);
         }
@@ -725,7 +726,8 @@ pub fn storm(seed: u64) {
                 _ => {
                     let block = rng.below(BLOCKS);
                     let value = if rng.chance(1, 8) { 0 } else { (step % 250) as u8 + 1 };
-                    let (offset, fua) = (block * 40_960, rng.chance(1, 5));
+                    let offset = block * 40_960;
+                    let fua = rng.chance(1, 5);
                     let op = match value {
                         0 => BlockOp::Discard { offset, len: 4096 },
                         _ => BlockOp::Write { offset, data: Buf::copy_from(&[value; 4096]), fua },
@@ -842,7 +844,8 @@ fn a_reopened_volume_never_reuses_a_number() {
 /// was.
 pub fn moved_chunks_are_found(seed: u64) {
     let mut world = World::new(seed, 3);
-    let (client, operator) = (world.add_client(), world.add_client());
+    let client = world.add_client();
+    let operator = world.add_client();
     let volume = world.create_volume(client, "moved", 8 * CHUNK, "1:1");
     let mut handle = world.open(client, volume);
     fill(&mut world, client, handle, 1);
@@ -904,7 +907,8 @@ fn new_chunks_are_written_though_one_of_their_servers_has_just_died() {
 pub fn uncreated_chunks_find_another_place() {
     for seed in 90..93 {
         let mut world = World::new(seed, 3);
-        let (client, operator) = (world.add_client(), world.add_client());
+        let client = world.add_client();
+        let operator = world.add_client();
         let volume = world.create_volume(client, "new", 16 * CHUNK, "1:1");
         let handle = world.open(client, volume);
         world.kill(1);

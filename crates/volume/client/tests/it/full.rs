@@ -57,7 +57,8 @@ fn copies_leave_a_full_server_for_one_with_room() {
         let small = usize::from(copies.as_bytes()[0] - b'0');
         let (mut world, client, handle) = ready(&vec![16 * MIB; small], OnNoSpace::Fail, copies);
         // Chunks are thin: so many find a place that they cannot all be filled there.
-        let (chunks, per_chunk) = (16, MIB / PIECE);
+        let chunks = 16;
+        let per_chunk = MIB / PIECE;
         for chunk in 0..chunks {
             world.run(client, handle, write(chunk * per_chunk, 0)).unwrap();
         }
@@ -210,10 +211,12 @@ const WRITTEN_PIECES: u64 = 5;
 fn opening_after_loss(seed: u64, disks: &[u64], copies: &str) -> (World, usize, u64, usize, VolumeHandle) {
     let mut world = World::with_disks(seed, disks);
     world.on_no_space = OnNoSpace::Fail;
-    let (writer, other) = (world.add_client(), world.add_client());
+    let writer = world.add_client();
+    let other = world.add_client();
     let mine = world.create_volume(writer, "mine", 256 * MIB, copies);
     let theirs = world.create_volume(other, "theirs", 256 * MIB, copies);
-    let (handle, filler) = (world.open(writer, mine), world.open(other, theirs));
+    let handle = world.open(writer, mine);
+    let filler = world.open(other, theirs);
     world.run(writer, handle, write(0, 0)).unwrap();
     world.flush(writer, handle);
     for number in 1..WRITTEN_PIECES {

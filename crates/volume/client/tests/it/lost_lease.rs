@@ -46,7 +46,8 @@ fn it_fails_once_when_every_server_was_restarted_and_else_all_is_there() {
 fn a_flush_does_not_vouch_for_a_copy_that_was_made_anew() {
     for (seed, dies) in [(182, false), (183, true), (184, false), (185, true)] {
         let mut world = World::new(seed, 2);
-        let (client, other) = (world.add_client(), world.add_client());
+        let client = world.add_client();
+        let other = world.add_client();
         let volume = world.create_volume(client, "disk", 16 << 20, "2:1");
         let handle = world.open(client, volume);
         fill(&mut world, client, handle, 1);
@@ -115,7 +116,8 @@ fn what_rests_on_a_session_does_not_go_on_in_the_next_one() {
 /// It would overtake the calls by which the next session keeps what is open.
 #[test]
 fn a_name_is_not_taken_in_the_next_session_by_itself() {
-    let (parent, new_parent) = (InodeId::ROOT, InodeId::ROOT);
+    let parent = InodeId::ROOT;
+    let new_parent = InodeId::ROOT;
     let [name, new_name] = [b"old", b"new"].map(|name| name.to_vec());
     let unlink = MdsRequest::Unlink { parent, name: name.clone() };
     let rename = |mode| MdsRequest::Rename { parent, name: name.clone(), new_parent, new_name: new_name.clone(), mode };

@@ -22,15 +22,18 @@ fn no_request_waits_for_a_timer_while_a_server_is_drained() {
         (0..CHUNK_COUNT).for_each(|index| world.write(client, handle, index * CHUNK, &[7; 4096]));
         world.flush(client, handle);
         let operator = world.add_client();
-        let (cs, since) = (servers_of(&mut world, operator, volume)[0], world.now);
+        let cs = servers_of(&mut world, operator, volume)[0];
+        let since = world.now;
         world.call(operator, MdsRequest::CsRemove { cs, force: false, cancel: false }).unwrap();
         while servers_of(&mut world, operator, volume).contains(&cs) {
             assert!(world.now - since < 60 * SECOND, "seed {seed}: the drain does not end");
             for _ in 0..8 {
-                let (offset, begun) = (world.rng.below(CHUNK_COUNT) * CHUNK, world.now);
-                match world.rng.chance(1, 4) {
-                    true => world.write(client, handle, offset, &[7; 4096]),
-                    false => assert_eq!(world.read(client, handle, offset, 4096).unwrap(), [7; 4096]),
+                let offset = world.rng.below(CHUNK_COUNT) * CHUNK;
+                let begun = world.now;
+                if world.rng.chance(1, 4) {
+                    world.write(client, handle, offset, &[7; 4096])
+                } else {
+                    assert_eq!(world.read(client, handle, offset, 4096).unwrap(), [7; 4096])
                 }
                 let took = world.now - begun;
                 assert!(took < 40 * MS, "seed {seed}: a request took {} ms", took / MS);

@@ -52,12 +52,11 @@ pub fn shorter_log_is_found_out(seed: u64, by_next: bool) {
         world.close(client, handle, true);
     }
     let right = start_from(&mut world, copy);
-    let (reader, handle) = match by_next {
-        true => {
-            let next = world.add_client();
-            (next, world.open(next, volume))
-        }
-        false => (client, handle),
+    let (reader, handle) = if by_next {
+        let next = world.add_client();
+        (next, world.open(next, volume))
+    } else {
+        (client, handle)
     };
     for _ in 0..6 {
         check(&mut world, reader, handle, 90);

@@ -7,7 +7,8 @@ use cairn_wire::mds::{InodeKind, LeaseMode, MdsReply, MdsRequest};
 use std::rc::Rc;
 
 fn open_file(world: &mut World, client: usize, volume: VolumeId, mode: LeaseMode) -> VolumeHandle {
-    let (token, outcomes) = (world.token(), Rc::clone(&world.outcomes));
+    let token = world.token();
+    let outcomes = Rc::clone(&world.outcomes);
     let done = Box::new(move |result| drop(outcomes.borrow_mut().opens.insert(token, result)));
     world.with(client, |core, now, out| core.open(now, volume, mode, SizeRule::File, done, out));
     world.opened(token, 40 * SECOND).unwrap()
@@ -76,13 +77,15 @@ fn a_reader_turns_to_a_server_that_it_has_not_fenced_when_the_others_die() {
 #[test]
 fn the_leases_of_removed_files_go_back_together() {
     let mut world = World::new(303, 3);
-    let (client, parent) = (world.add_client(), InodeId::ROOT);
+    let client = world.add_client();
+    let parent = InodeId::ROOT;
     for level in [Level::BUSY, Level::SERVICES] {
         world.call(client, MdsRequest::LevelRaise { level }).unwrap();
     }
     let names = || (0..100).map(|number| format!("f{number}").into_bytes());
     for name in names() {
-        let (kind, lease) = (InodeKind::File, true);
+        let kind = InodeKind::File;
+        let lease = true;
         let create = MdsRequest::Create { parent, name, kind, mode: 0o644, uid: 0, gid: 0, rdev: 0, lease };
         let Ok(MdsReply::CreatedIn { lease: Some(grant), .. }) = world.call(client, create) else { panic!("create") };
         world.with(client, |core, now, out| {

@@ -17,7 +17,8 @@ fn heard(effect: NetEffect, running: &[usize], answer: &MdsError) -> Option<NetE
         }),
         NetEffect::Send { link, id, .. } => {
             let refused: Result<MdsReply, MdsError> = Err(answer.clone());
-            let (kind, prefix) = (FrameKind::MdsReply, cairn_wire::encode(&refused));
+            let kind = FrameKind::MdsReply;
+            let prefix = cairn_wire::encode(&refused);
             Some(NetEvent::Frame { link, frame: Frame { kind, id, prefix, payload: Buf::default() } })
         }
         NetEffect::Close { .. } => None,

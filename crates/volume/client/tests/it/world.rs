@@ -492,7 +492,8 @@ impl World {
                 self.links.insert((to, accepted), (conn, 1));
                 let ends = [(place, link), (to, accepted)];
                 self.conns.insert(conn, Conn { ends, queues: Default::default(), alive: [true; 2] });
-                let (here, there) = (self.identity(place), self.identity(to));
+                let here = self.identity(place);
+                let there = self.identity(to);
                 self.send(conn, 0, NetEvent::Up { link, peer: there, level: Level::CURRENT });
                 self.send(conn, 1, NetEvent::Up { link: accepted, peer: here, level: Level::CURRENT });
             }
@@ -565,7 +566,8 @@ impl World {
     fn arrive(&mut self, id: u64, acceptor: bool) {
         let side = usize::from(acceptor);
         let Some(conn) = self.conns.get_mut(&id) else { return };
-        let (to, from) = (conn.ends[side], conn.ends[1 - side]);
+        let to = conn.ends[side];
+        let from = conn.ends[1 - side];
         if self.cut.contains(&(from.0, to.0)) {
             return;
         }

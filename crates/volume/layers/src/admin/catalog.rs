@@ -10,9 +10,7 @@ use cairn_wire::mds::{LIST_MAX, MdsError, MdsReply, MdsRequest, VolumeInfo};
 /// What a name stands for.
 #[derive(Clone, Debug)]
 pub enum Target {
-    /// A volume.
     Volume(VolumeInfo),
-    /// A snapshot.
     Snapshot(SnapshotInfo),
 }
 
@@ -75,7 +73,8 @@ impl Cluster {
 
     /// The snapshots of one volume or of all, by volume name and age.
     pub async fn snapshots(&self, volume: Option<VolumeId>) -> Result<Vec<SnapshotInfo>, Error> {
-        let (mut all, mut end): (Vec<SnapshotInfo>, _) = (Vec::new(), !self.has_layers().await?);
+        let mut all: Vec<SnapshotInfo> = Vec::new();
+        let mut end = !self.has_layers().await?;
         while !end {
             let after = all.last().map(|last| (last.volume, last.label.name.clone()));
             let page = self.snapshot_page(LayerRequest::SnapshotList { volume, after, limit: LIST_MAX as u32 }).await?;
@@ -151,7 +150,6 @@ impl Cluster {
         }
     }
 
-    /// One job.
     pub async fn job(&self, id: u64) -> Result<JobInfo, Error> {
         self.job_call(JobRequest::Get { id }).await?.pop().ok_or(Error::Stale)
     }

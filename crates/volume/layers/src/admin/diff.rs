@@ -50,7 +50,8 @@ impl Diff {
 
     /// Reads the chains; returns the larger size.
     async fn load(&mut self) -> Result<u64, Error> {
-        let (to, cancel) = (self.chain(self.to).await?, Cancel::default());
+        let to = self.chain(self.to).await?;
+        let cancel = Cancel::default();
         self.target = self.target.updated(&self.cluster, &to.layers, to.chunk_size, &cancel);
         let Some(from) = self.from else { return Ok(to.layers[0].size) };
         let from = self.chain(from).await?;
@@ -70,7 +71,8 @@ impl Diff {
     /// # Errors
     /// [`Error::Mds`] when a snapshot was deleted meanwhile, [`Error::Block`] when a layer is damaged.
     pub async fn next(&mut self) -> Result<Option<Vec<Extent>>, Error> {
-        let (mut backoff, mut attempts) = (Backoff::up_to(Duration::from_millis(500)), 0);
+        let mut backoff = Backoff::up_to(Duration::from_millis(500));
+        let mut attempts = 0;
         while !self.rest.is_empty() {
             match self.next_window().await {
                 Err(Error::Stale) if attempts < ATTEMPTS_MAX => {

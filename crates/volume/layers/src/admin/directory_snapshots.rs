@@ -77,7 +77,8 @@ impl Cluster {
     }
 
     async fn begin_attempt(&self, request: Request) -> Result<SnapshotId, Error> {
-        let (mut backoff, deadline) = (Backoff::up_to(POLL_EVERY_MAX), self.backend().now() + BUSY_MAX);
+        let mut backoff = Backoff::up_to(POLL_EVERY_MAX);
+        let deadline = self.backend().now() + BUSY_MAX;
         while self.backend().now() < deadline {
             let pick = |reply| match reply {
                 Reply::Begun(attempt) => Ok(Some(attempt)),
@@ -98,8 +99,10 @@ impl Cluster {
 
     /// Returns the snapshot, or why the attempt was aborted.
     async fn follow_attempt(&self, attempt: SnapshotId) -> Result<Result<DirectorySnapshot, String>, Error> {
-        let (mut backoff, mut quick) = (Backoff::up_to(POLL_EVERY_MAX), Backoff::up_to(PAUSED_POLL_EVERY_MAX));
-        let (mut since, mut waiting) = (self.backend().now(), Vec::new());
+        let mut backoff = Backoff::up_to(POLL_EVERY_MAX);
+        let mut quick = Backoff::up_to(PAUSED_POLL_EVERY_MAX);
+        let mut since = self.backend().now();
+        let mut waiting = Vec::new();
         while self.backend().now() < since + WAIT_MAX {
             let pick = |reply| if let Reply::Progress(progress) = reply { Ok(progress) } else { Err(reply) };
             match self.ask_snapshots(Request::Take { attempt }, pick).await? {
@@ -171,7 +174,8 @@ impl Cluster {
         node: &SnapshotNode,
         (parent, name): (InodeId, &[u8]),
     ) -> Result<Attr, Error> {
-        let (source, mut content) = (node.attr.inode, node.source);
+        let source = node.attr.inode;
+        let mut content = node.source;
         let request = |basis| {
             MdsRequest::DirectorySnapshot(Request::Clone { snapshot, source, parent, name: name.to_vec(), basis })
         };
@@ -258,7 +262,8 @@ impl Cluster {
     /// # Errors
     /// As [`Cluster::call_snapshots`].
     pub async fn kept_by_snapshot(&self, snapshot: SnapshotId) -> Result<(u64, u64), Error> {
-        let (mut sums, mut from) = ((0, 0u64), Some(InodeId(0)));
+        let mut sums = (0, 0u64);
+        let mut from = Some(InodeId(0));
         while let Some(after) = from {
             let pick = |reply| match reply {
                 Reply::Kept { inodes, bytes, next } => Ok((inodes, bytes, next)),

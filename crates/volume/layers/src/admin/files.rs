@@ -65,7 +65,8 @@ impl Cluster {
         let pick = |reply| if let SmallFileReply::Described(it) = reply { Ok(it) } else { Err(reply.into()) };
         let Description { own, class, .. } = *ask(self, SmallFileRequest::Describe { inode }, pick).await?;
         let (Some(Content::Packed(pointer)), Some(class)) = (own.map(|own| own.content), class) else { return Ok(()) };
-        let (body, writer) = (PackReader::new(self).read_body(inode, pointer).await?, self.clone_writer());
+        let body = PackReader::new(self).read_body(inode, pointer).await?;
+        let writer = self.clone_writer();
         let copy = writer.append(class, NewRecord::copy(inode, pointer, body)).await?;
         self.call(MdsRequest::SmallFile(SmallFileRequest::Move(vec![(inode, pointer, copy.written)]))).await.map(drop)
     }

@@ -93,7 +93,9 @@ impl Cluster {
         members: Vec<(VolumeId, Option<String>)>,
         then: Option<&dyn Fn(LayerId) -> MdsRequest>,
     ) -> Result<MdsReply, Error> {
-        let (mut stand_ins, mut waiting, mut refusal) = (StandIns::default(), Vec::new(), String::new());
+        let mut stand_ins = StandIns::default();
+        let mut waiting = Vec::new();
+        let mut refusal = String::new();
         let attempts = async {
             for _ in 0..CUT_ATTEMPTS_MAX {
                 let (cut, end) = self.begin_cut(&members).await?;
@@ -198,7 +200,8 @@ impl Cluster {
     /// Sends a request that is refused while the volume is open, and waits a moment for a lease that is on its way
     /// back.
     pub async fn call_when_released(&self, request: MdsRequest) -> Result<MdsReply, Error> {
-        let (deadline, mut backoff) = (self.backend().now() + RELEASE_WAIT, Backoff::up_to(RELEASE_WAIT / 4));
+        let deadline = self.backend().now() + RELEASE_WAIT;
+        let mut backoff = Backoff::up_to(RELEASE_WAIT / 4);
         loop {
             match self.call(request.clone()).await {
                 Err(Error::Mds(MdsError::Held { .. })) if self.backend().now() < deadline => backoff.pause(self).await,
@@ -207,7 +210,6 @@ impl Cluster {
         }
     }
 
-    /// Renames a snapshot.
     pub async fn rename_snapshot(&self, layer: LayerId, name: &str) -> Result<(), Error> {
         self.change(LayerRequest::SnapshotRename { layer, name: name.to_owned() }).await
     }

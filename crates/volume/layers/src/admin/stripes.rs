@@ -51,7 +51,8 @@ impl Cluster {
 
     /// The volumes that have an encoding, ascending.
     pub(crate) async fn encoded_volumes(&self) -> Result<Vec<VolumeId>, Error> {
-        let (mut all, mut next) = (Vec::new(), Some(VolumeId(0)));
+        let mut all = Vec::new();
+        let mut next = Some(VolumeId(0));
         while let Some(after) = next {
             match self.stripe_call(StripeRequest::Volumes { after }).await? {
                 StripeReply::Volumes(page, rest) => (all, next) = ([all, page].concat(), rest),

@@ -36,8 +36,10 @@ pub(super) async fn run(cluster: &Cluster, pack: VolumeId, progress: &Progress) 
         }
     }
     progress.begin(live_size);
-    let (reader, writer) = (PackReader::new(cluster), PackWriter::with_reserve(cluster, Reserve::Move));
-    let (mut after, mut outcome) = (InodeId(0), Ok(()));
+    let reader = PackReader::new(cluster);
+    let writer = PackWriter::with_reserve(cluster, Reserve::Move);
+    let mut after = InodeId(0);
+    let mut outcome = Ok(());
     loop {
         let (files, _) = members(cluster, pack, after).await?;
         let Some((last, _, class)) = files.last() else { return outcome };
@@ -46,7 +48,8 @@ pub(super) async fn run(cluster: &Cluster, pack: VolumeId, progress: &Progress) 
             FreeSpace::read(cluster).await?.require(demand, u64::MAX)?;
         }
         after = *last;
-        let (mut originals, mut copies) = (Vec::new(), Vec::new());
+        let mut originals = Vec::new();
+        let mut copies = Vec::new();
         for (file, pointer, class) in files {
             progress.add(pointer.record_size());
             match reader.read_body(file, pointer).await {

@@ -15,7 +15,8 @@ use cairn_wire::mds::{LeaseMode, MdsError};
 use std::rc::Rc;
 
 pub(super) async fn run(cluster: &Cluster, job: u64, volume: VolumeId, progress: &Progress) -> Result<(), Error> {
-    let (mut backoff, mut was_stale) = (Backoff::up_to(Duration::from_secs(1)), false);
+    let mut backoff = Backoff::up_to(Duration::from_secs(1));
+    let mut was_stale = false;
     for _ in 0..ROUNDS_MAX {
         let chain = match cluster.chain(ChainOf::Volume(volume)).await {
             Err(error) if error.is_not_found() => return Ok(()),
@@ -25,7 +26,8 @@ pub(super) async fn run(cluster: &Cluster, job: u64, volume: VolumeId, progress:
         let step = match chain.layers[origin - 1].state {
             LayerState::Head => cluster.cut(vec![(volume, None)]).await,
             LayerState::Frozen if chain.encoding.is_some() || chain.layers[origin - 1].sealed.is_some() => {
-                let (plan, mut top) = (cluster.seal_plan(volume).await?, origin - 1);
+                let plan = cluster.seal_plan(volume).await?;
+                let mut top = origin - 1;
                 // After an interrupted pruning, a run can be read only from its top.
                 if was_stale && cluster.had_reserve().await? {
                     let is_top = |info: &LayerInfo| plan.runs.iter().any(|run| run.top == info.layer);
@@ -53,9 +55,12 @@ async fn flatten(
     position: usize,
     progress: &Progress,
 ) -> Result<(), Error> {
-    let (root, marker, cancel) = (&chain.layers[position], chain.marker.ok_or(Error::Stale)?, Cancel::default());
+    let root = &chain.layers[position];
+    let marker = chain.marker.ok_or(Error::Stale)?;
+    let cancel = Cancel::default();
     let origin = FrozenStack::empty().updated(cluster, &chain.layers[position + 1..], chain.chunk_size, &cancel);
-    let (before, mut total) = (FrozenLayer::new(cluster, root.clone(), chain.chunk_size, &cancel), 0);
+    let before = FrozenLayer::new(cluster, root.clone(), chain.chunk_size, &cancel);
+    let mut total = 0;
     let mut added = 0;
     let mut windows = Windows::up_to(root.span);
     while let Some(window) = windows.next(origin.layers()).await? {
@@ -67,8 +72,8 @@ async fn flatten(
     FreeSpace::read(cluster).await?.require(Demand::of(cluster, root.data, None, added).await?, 0)?;
     progress.begin(total);
 
-    let (target, marker_block) =
-        (Rc::new(OpenLayer::open(cluster, root.data, LeaseMode::Exclusive).await?), marker_block(&marker));
+    let target = Rc::new(OpenLayer::open(cluster, root.data, LeaseMode::Exclusive).await?);
+    let marker_block = marker_block(&marker);
     target.join_chain(Some(&marker_block));
     let view = View { open: vec![Rc::clone(&target)], frozen: Rc::clone(&origin), marker: Some(marker_block) };
     let mut windows = Windows::up_to(root.span);
@@ -95,7 +100,8 @@ async fn flatten(
 pub(super) async fn undo(cluster: &Cluster, volume: VolumeId) -> Result<(), Error> {
     let chain = cluster.chain(ChainOf::Volume(volume)).await?;
     let Some(position) = chain.layers.iter().position(|info| info.volume != volume) else { return Ok(()) };
-    let (root, marker) = (&chain.layers[position - 1], chain.marker.ok_or(Error::Stale)?);
+    let root = &chain.layers[position - 1];
+    let marker = chain.marker.ok_or(Error::Stale)?;
     // After an interrupted merge, the replicas of the origin may differ in blocks that the clone hides.
     let is_settled = chain.layers[position..].iter().all(|info| info.clean && !info.held);
     // Blocks that the clone hides may have been pruned from an origin without a name.

@@ -31,7 +31,8 @@ pub(super) async fn run(
     mut may_freeze: bool,
     progress: &Progress,
 ) -> Result<(), Error> {
-    let (mut backoff, mut has_run_out) = (Backoff::up_to(Duration::from_secs(1)), false);
+    let mut backoff = Backoff::up_to(Duration::from_secs(1));
+    let mut has_run_out = false;
     for _ in 0..ROUNDS_MAX {
         let chain = match cluster.chain(ChainOf::Layer(layer)).await {
             Err(error) if error.is_not_found() => return Ok(()),
@@ -106,7 +107,8 @@ impl<'a> Merge<'a> {
         (parent, child): (&LayerInfo, &LayerInfo),
         progress: &'a Progress,
     ) -> Result<Self, Error> {
-        let (marker, chunk_size) = (chain.marker.ok_or(Error::Stale)?, chain.chunk_size);
+        let marker = chain.marker.ok_or(Error::Stale)?;
+        let chunk_size = chain.chunk_size;
         let child = FrozenLayer::new(cluster, child.clone(), chunk_size, &Cancel::default());
         Ok(Self { cluster, parent: parent.clone(), child, marker, chunk_size, progress })
     }
@@ -165,7 +167,8 @@ impl<'a> Merge<'a> {
         }
         self.copy_all(&target).await?;
         target.write_header(self.merged_header()).await?;
-        let (child, epoch) = (&self.child.info, target.lease.epoch());
+        let child = &self.child.info;
+        let epoch = target.lease.epoch();
         target.release().await;
         self.cluster.change(LayerRequest::MergeCommit { job, child: (child.data, child.epoch), epoch }).await?;
         Ok(Step::Done)
@@ -178,7 +181,8 @@ impl<'a> Merge<'a> {
 
     /// Its header once it has all of the child.
     fn merged_header(&self) -> LayerHeader {
-        let (child, parent) = (&self.child.info, &self.parent);
+        let child = &self.child.info;
+        let parent = &self.parent;
         let merged_from = Some((child.data, child.epoch, parent.layer));
         LayerHeader { parent: parent.parent, merged_from, ..LayerHeader::of(child, self.marker) }
     }

@@ -90,13 +90,15 @@ pub enum Round<'a> {
 pub type Observer = Box<dyn FnMut(Round<'_>)>;
 
 async fn run_job(cluster: &Cluster, job: &JobInfo, rests_until: &Cell<Instant>) {
-    let (id, progress) = (job.id, Progress::default());
+    let id = job.id;
+    let progress = Progress::default();
     let title = format!("job {id} ({} of {})", job.kind.name(), job.subject);
     if job.error.is_none() {
         cluster.backend().log(&format!("{title} started"));
     }
     let report = async || {
-        let (done, total) = (progress.done.get(), progress.total.get());
+        let done = progress.done.get();
+        let total = progress.total.get();
         cluster.job_call(JobRequest::Progress { id, done, total }).await
     };
     let attempt = async || match job.kind {

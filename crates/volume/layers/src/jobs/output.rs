@@ -69,7 +69,8 @@ impl Output {
     /// Makes the content durable, then the header, and gives the lease back. A recovery relies on that order.
     pub(super) async fn finish(mut self, header: &[u8]) -> Result<(), Error> {
         self.submit(BlockOp::Flush, 1).await?;
-        let (offset, data) = (HEADER_BLOCK * BLOCK_SIZE_U64, Buf::copy_from(header));
+        let offset = HEADER_BLOCK * BLOCK_SIZE_U64;
+        let data = Buf::copy_from(header);
         self.submit(BlockOp::Write { offset, data, fua: true }, 1).await?;
         self.drain(0).await?;
         let released = async {

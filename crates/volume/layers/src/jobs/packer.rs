@@ -63,10 +63,12 @@ impl Packer {
             self.next_group().await?;
         }
         self.info.blocks = self.next();
-        let (fresh, filled) = (BufMut::recycled(self.stripe.len()), std::mem::take(&mut self.filled));
+        let fresh = BufMut::recycled(self.stripe.len());
+        let filled = std::mem::take(&mut self.filled);
         let mut stripe = std::mem::replace(&mut self.stripe, fresh);
         stripe[filled..].fill(0);
-        let (stripe, size) = (stripe.freeze(), self.geometry.strip as usize * BLOCK_SIZE);
+        let stripe = stripe.freeze();
+        let size = self.geometry.strip as usize * BLOCK_SIZE;
         let mut parity: Vec<BufMut> = (0..self.geometry.encoding.parity).map(|_| BufMut::recycled(size)).collect();
         let inputs: Vec<&[u8]> = stripe.chunks_exact(size).collect();
         self.encoder.apply(&inputs, &mut parity.iter_mut().map(|strip| &mut strip[..]).collect::<Vec<_>>());

@@ -16,7 +16,8 @@ use futures::StreamExt;
 const READ_DEADLINE: Duration = Duration::from_secs(20);
 
 pub(super) async fn run(cluster: &Cluster, job: u64, data: VolumeId, progress: &Progress) -> Result<(), Error> {
-    let (mut from, mut failure) = (0, None);
+    let mut from = 0;
+    let mut failure = None;
     progress.begin(0);
     loop {
         let (group, shards, sealed, chunk_size) =

@@ -70,7 +70,8 @@ impl Sources {
 
     /// The topmost stored blocks of one piece, in the order of their addresses.
     async fn read(&self, footprints: &[Footprint], piece: Blocks, marker: &Buf) -> Result<Vec<Run>, Error> {
-        let (mut missing, mut found) = (BlockSet::from([piece.clone()]), Vec::new());
+        let mut missing = BlockSet::from([piece.clone()]);
+        let mut found = Vec::new();
         for (layer, footprint) in self.0.iter().zip(footprints) {
             let wanted = &footprint.data.overlapping(&piece).cloned().collect::<BlockSet>() & &missing;
             for (first, data) in read_runs(layer, &wanted).await? {
@@ -166,7 +167,8 @@ pub(super) async fn run(
     infos: &[LayerInfo],
     progress: &Progress,
 ) -> Result<(), Error> {
-    let (marker, parent) = (chain.marker.ok_or(Error::Stale)?, infos[infos.len() - 1].parent);
+    let marker = chain.marker.ok_or(Error::Stale)?;
+    let parent = infos[infos.len() - 1].parent;
     let sources = Sources::new(cluster, infos, chain.chunk_size);
     let weights = sources.weigh().await?;
     progress.begin(weights.iter().map(|weight| weight.live).sum());

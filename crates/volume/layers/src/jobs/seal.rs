@@ -30,8 +30,10 @@ pub(super) async fn run(
     effort: SealEffort,
     progress: &Progress,
 ) -> Result<(), Error> {
-    let (mut backoff, mut must_freeze) = (Backoff::up_to(Duration::from_secs(1)), effort >= SealEffort::Head);
-    let (mut conflict, mut unfrozen) = (Error::Stale, None);
+    let mut backoff = Backoff::up_to(Duration::from_secs(1));
+    let mut must_freeze = effort >= SealEffort::Head;
+    let mut conflict = Error::Stale;
+    let mut unfrozen = None;
     for _ in 0..ROUNDS_MAX {
         let plan = match cluster.seal_plan(volume).await {
             Err(error) if error.is_not_found() => return Ok(()),
@@ -84,7 +86,8 @@ async fn freeze_head(cluster: &Cluster, volume: VolumeId, plan: &SealPlan) -> Re
         return Ok(());
     }
     // After the cut, overwriting its blocks needs space. So it is made only if they can be sealed, or if it frees some.
-    let (head, mut refusal) = (&chain.layers[..1], Ok(()));
+    let head = &chain.layers[..1];
+    let mut refusal = Ok(());
     if plan.form.is_some() {
         let weights = Sources::new(cluster, head, chain.chunk_size).weigh().await?;
         match rewrite::check_space(cluster, (head, &weights), plan.form).await {
@@ -125,9 +128,10 @@ impl Run {
         chain.layers = chain.layers.get(..run.count as usize).ok_or(Error::Stale)?.to_vec();
         let layers = &chain.layers;
         let unfit = layers.iter().rposition(|layer| layer.sealed.map(|it| it.form) != form).map_or(0, |last| last + 1);
-        let weights = match must_weigh || (unfit < layers.len() && form.is_some()) {
-            true => Sources::new(cluster, layers, chain.chunk_size).weigh().await?,
-            false => Vec::new(),
+        let weights = if must_weigh || (unfit < layers.len() && form.is_some()) {
+            Sources::new(cluster, layers, chain.chunk_size).weigh().await?
+        } else {
+            Vec::new()
         };
         Ok(Self { chain, weights, unfit })
     }
@@ -242,7 +246,8 @@ mod tests {
 
     /// Seals `rounds` heads into a model of the layers, and checks the bounds after each. Returns the blocks written.
     fn seal_heads(rounds: u64, mut head: impl FnMut(u64) -> BTreeSet<u64>) -> u64 {
-        let (mut layers, mut written): (Vec<BTreeSet<u64>>, u64) = (Vec::new(), 0);
+        let mut layers: Vec<BTreeSet<u64>> = Vec::new();
+        let mut written: u64 = 0;
         for round in 0..rounds {
             layers.insert(0, head(round));
             let mut live = BTreeSet::<u64>::new();

@@ -78,9 +78,10 @@ impl Rota {
     }
 
     fn set(&mut self, volume: VolumeId, takes_part: bool) {
-        match takes_part {
-            true => self.volumes.insert(volume),
-            false => self.volumes.remove(&volume),
+        if takes_part {
+            self.volumes.insert(volume)
+        } else {
+            self.volumes.remove(&volume)
         };
     }
 }
@@ -99,9 +100,10 @@ struct Sealer {
 impl Sealer {
     /// Makes the volumes due that have changed. Below level 4 that is not known, and all are.
     async fn catch_up(&mut self) -> Result<(), Error> {
-        let end = match self.cluster.has_feed_filters().await? {
-            true => Some(self.cluster.feed(ServiceRequest::Changes { after: None }).await?.0),
-            false => None,
+        let end = if self.cluster.has_feed_filters().await? {
+            Some(self.cluster.feed(ServiceRequest::Changes { after: None }).await?.0)
+        } else {
+            None
         };
         while let Some(after) = self.position.filter(|position| Some(*position) != end) {
             let filter = Filter { encoded: true, ..Filter::default() };
@@ -192,7 +194,8 @@ async fn look(cluster: &Cluster, volume: VolumeId, policy: SealPolicy, seen: &mu
         return Ok(Next::At(now));
     }
     let chain = cluster.chain(ChainOf::Volume(volume)).await?;
-    let (head, closed_at) = (&chain.layers[0], Some(chain.layers[0].epoch).filter(|_| !chain.layers[0].held));
+    let head = &chain.layers[0];
+    let closed_at = Some(chain.layers[0].epoch).filter(|_| !chain.layers[0].held);
     let before = seen.head.filter(|(data, ..)| *data == head.data);
     let bytes = match before {
         Some((_, bytes, _)) if closed_at.is_some() && closed_at == seen.closed_at => bytes,

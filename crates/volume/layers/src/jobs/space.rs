@@ -116,7 +116,8 @@ impl FreeSpace {
 
     /// Where failure domains are missing, so are replicas.
     fn holds(&self, demand: Demand, free: impl Fn(&CsStats) -> u64) -> bool {
-        let (usable, part) = (self.usable(demand, free), demand.raw_size / demand.width.max(1));
+        let usable = self.usable(demand, free);
+        let part = demand.raw_size / demand.width.max(1);
         usable.iter().sum::<u64>() >= part * demand.width.min(usable.len() as u64)
     }
 
@@ -137,7 +138,9 @@ impl FreeSpace {
         }
         let percent = upkeep_fill_percent(self.fill_margin);
         let free = format_size(self.usable(demand, free_below(percent)).iter().sum());
-        let (needed, width, domain) = (format_size(demand.raw_size), demand.width, demand.domain);
+        let needed = format_size(demand.raw_size);
+        let width = demand.width;
+        let domain = demand.domain;
         Err(MdsError::NoSpace(format!(
             "it needs {needed} on {width} or more {domain}s, and only {free} of that fit below {percent} %; \
              delete data, or add space"

@@ -72,7 +72,9 @@ mod tests {
     /// The ciphertext of the sample is that of OpenSSL's AES-256-XTS.
     #[test]
     fn an_encrypted_record_is_written_and_read_as_stored() {
-        let (pack, body, mut bytes) = (VolumeId(PACK_BIT | 9), encrypt(&cipher(), KEY, b"hello"), Vec::new());
+        let pack = VolumeId(PACK_BIT | 9);
+        let body = encrypt(&cipher(), KEY, b"hello");
+        let mut bytes = Vec::new();
         let pointer = Pointer { pack, offset: 48, len: 5, checksum: crc32c(&body), stamp_ns: 1 << 60, key: Some(KEY) };
         record::encode(InodeId(7), &pointer, &body, &mut bytes);
         assert_eq!(bytes, FIXTURE);

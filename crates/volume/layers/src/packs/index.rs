@@ -18,7 +18,9 @@ const _: () = assert!(READ_SIZE >= RECORD_SIZE_MAX);
 /// # Errors
 /// The last one that a pack had. The other packs are indexed all the same.
 pub async fn index_packs(cluster: &Cluster) -> Result<(), Error> {
-    let (reader, mut after, mut outcome) = (PackReader::new(cluster), VolumeId(0), Ok(()));
+    let reader = PackReader::new(cluster);
+    let mut after = VolumeId(0);
+    let mut outcome = Ok(());
     let pick = |reply| if let SmallFileReply::Unindexed(next) = reply { Ok(next) } else { Err(reply.into()) };
     while let Some((pack, from)) = ask(cluster, SmallFileRequest::Unindexed { after }, pick).await? {
         let step = async {
@@ -40,7 +42,8 @@ async fn next_records(
     from: u64,
 ) -> Result<(Vec<(InodeId, Pointer)>, bool), Error> {
     let bytes = reader.read_bytes(pack, from..from + READ_SIZE).await?;
-    let (mut records, mut at) = (Vec::new(), 0);
+    let mut records = Vec::new();
+    let mut at = 0;
     // Sizes are multiples of 8, so the id of a key behind such a header is there too.
     while records.len() < BATCH_MAX && at + (RECORD_HEADER_SIZE as usize) < bytes.len() {
         let Some((file, pointer)) = record::decode_header(&bytes[at..], pack, (from + at as u64) as u32) else {

@@ -27,7 +27,6 @@ const TOUCHED_MAX: usize = 4096;
 /// How often a read starts over because the pack has changed.
 const ATTEMPTS_MAX: usize = 16;
 
-/// See the module.
 pub struct PackReader {
     cluster: Cluster,
     cancel: Cancel,
@@ -58,7 +57,8 @@ impl PackReader {
 
     /// A reader that caches at most so many bytes.
     pub fn with_cache(cluster: &Cluster, size_max: usize) -> Self {
-        let (views, pieces) = (Cache::new(PACKS_MAX), Cache::new(size_max));
+        let views = Cache::new(PACKS_MAX);
+        let pieces = Cache::new(size_max);
         Self { cluster: cluster.clone(), cancel: Cancel::default(), views, pieces, touched: RefCell::default() }
     }
 
@@ -75,7 +75,8 @@ impl PackReader {
 
     /// As [`PackReader::read`], but an encrypted record stays so.
     pub(crate) async fn read_body(&self, file: InodeId, mut pointer: Pointer) -> Result<Buf, Error> {
-        let (mut backoff, mut mismatches) = (Backoff::up_to(Duration::from_secs(1)), 0);
+        let mut backoff = Backoff::up_to(Duration::from_secs(1));
+        let mut mismatches = 0;
         for attempt in 0..ATTEMPTS_MAX {
             let range = body_range(&pointer);
             let outcome = match attempt {
@@ -130,7 +131,8 @@ impl PackReader {
         for piece in pieces_of(&bytes) {
             let whole = piece * PIECE_SIZE..(piece + 1) * PIECE_SIZE;
             let load = async || Ok((self.read_bytes(pack, whole.clone()).await?, PIECE_SIZE as usize));
-            let (start, end) = (bytes.start.max(whole.start), bytes.end.min(whole.end));
+            let start = bytes.start.max(whole.start);
+            let end = bytes.end.min(whole.end);
             let cached = self.pieces.get(piece_key(pack, piece), load).await?;
             parts.push(cached.slice((start - whole.start) as usize, (end - start) as usize));
         }

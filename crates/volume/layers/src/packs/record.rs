@@ -45,7 +45,8 @@ pub fn decode_header(bytes: &[u8], pack: VolumeId, offset: u32) -> Option<(Inode
         [1, 0, 0, 0] => Some(KeyId(*bytes[HEADER_SIZE..].first_chunk()?)),
         _ => return None,
     };
-    let (len, stamp_ns) = (u32::from_le_bytes(*len), u64::from_le_bytes(*stamp_ns));
+    let len = u32::from_le_bytes(*len);
+    let stamp_ns = u64::from_le_bytes(*stamp_ns);
     let is_valid = checksum == header_checksum(fields, pack, offset) && (1..=PACKED_SIZE_MAX).contains(&len.into());
     let pointer = Pointer { pack, offset, len, checksum: u32::from_le_bytes(*body_checksum), stamp_ns, key };
     is_valid.then_some((InodeId(u64::from_le_bytes(*file)), pointer))

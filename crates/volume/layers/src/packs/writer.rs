@@ -144,7 +144,9 @@ async fn serve(
     reserve: Reserve,
     mut requests: mpsc::UnboundedReceiver<Request>,
 ) {
-    let (mut open, mut waiting, mut failures): (Option<OpenPack>, VecDeque<Request>, _) = (None, VecDeque::new(), 0);
+    let mut open: Option<OpenPack> = None;
+    let mut waiting: VecDeque<Request> = VecDeque::new();
+    let mut failures = 0;
     loop {
         if waiting.is_empty() {
             let next = match open {
@@ -199,7 +201,8 @@ impl OpenPack {
         if held.0.epoch().0 != epoch.0 + 1 {
             return Err(BlockError::Fenced);
         }
-        let (mut tail, used) = (Vec::new(), end % BLOCK_SIZE_U64);
+        let mut tail = Vec::new();
+        let used = end % BLOCK_SIZE_U64;
         if used > 0
             && let BlockReply::Data(pieces) = held.run(BlockOp::Read { offset: end - used, len: used as u32 }).await?
         {
@@ -216,7 +219,8 @@ impl OpenPack {
     /// Writes as many of the waiting records as fit. None when the pack is full. After an error it is not used again.
     async fn append(mut self, waiting: &mut VecDeque<Request>) -> Result<Option<Self>, BlockError> {
         let offset = self.end - self.tail.len() as u64;
-        let (mut bytes, mut pointers) = (std::mem::take(&mut self.tail), Vec::new());
+        let mut bytes = std::mem::take(&mut self.tail);
+        let mut pointers = Vec::new();
         for (NewRecord { file, pointer, body }, _) in waiting.iter() {
             let pointer = Pointer { pack: self.id, offset: self.end as u32, ..*pointer };
             if pointer.end() > self.size || bytes.len() >= WRITE_SIZE_MAX {
@@ -232,9 +236,10 @@ impl OpenPack {
         self.tail = bytes[bytes.len() / BLOCK_SIZE * BLOCK_SIZE..].to_vec();
         bytes.resize(bytes.len().next_multiple_of(BLOCK_SIZE), 0);
         let write = BlockOp::Write { offset, data: Buf::copy_from(&bytes), fua: true };
-        match planted!("pack_pointer_commits_before_its_data") {
-            true => self.held.0.submit(write, Box::new(|_| ())),
-            false => drop(self.held.run(write).await?),
+        if planted!("pack_pointer_commits_before_its_data") {
+            self.held.0.submit(write, Box::new(|_| ()))
+        } else {
+            drop(self.held.run(write).await?)
         }
         let count = pointers.len();
         for (pointer, (_, done)) in pointers.into_iter().zip(waiting.drain(..count)) {

@@ -59,7 +59,8 @@ impl<V> Cache<V> {
         let loaded = Box::pin(load()).await;
         self.loading.borrow_mut().remove(&key);
         let (value, cost) = loaded?;
-        let (mut ready, mut order) = (self.ready.borrow_mut(), self.order.borrow_mut());
+        let mut ready = self.ready.borrow_mut();
+        let mut order = self.order.borrow_mut();
         self.cost.set(self.cost.get() + cost);
         while let Some((oldest, freed)) = order.pop_front_if(|_| self.cost.get() > self.cost_max) {
             ready.remove(&oldest);

@@ -188,7 +188,8 @@ impl FrozenLayer {
 
     /// An upper bound of the blocks in the data volume.
     pub(crate) async fn mapped(&self, blocks: Blocks) -> Result<BlockSet, Error> {
-        let (mut index, end) = (blocks.start / self.chunk_blocks, blocks.end.div_ceil(self.chunk_blocks));
+        let mut index = blocks.start / self.chunk_blocks;
+        let end = blocks.end.div_ceil(self.chunk_blocks);
         let mut parts = Vec::new();
         while index < end {
             let page = self.page(index).await?;
@@ -202,7 +203,8 @@ impl FrozenLayer {
     }
 
     async fn mapped_in_chunk(&self, mut blocks: Blocks) -> Result<Vec<Blocks>, Error> {
-        let (base, mut mapped) = (blocks.start / self.chunk_blocks * self.chunk_blocks, Vec::new());
+        let base = blocks.start / self.chunk_blocks * self.chunk_blocks;
+        let mut mapped = Vec::new();
         while !blocks.is_empty() {
             match self.ask(&blocks, true).await {
                 Ok(Some(FrozenReply::Extents(runs, next))) => {

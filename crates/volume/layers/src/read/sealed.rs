@@ -58,10 +58,14 @@ impl Sealed {
     pub(super) async fn read(&self, layer: &FrozenLayer, blocks: Blocks) -> Result<Buf, Error> {
         let page = self.page(layer, blocks.start / PAGE_SPAN).await?;
         let Some(page) = page.as_deref() else { return Ok(blocks::zeros(&blocks)) };
-        let (packed, geometry) = (page.packed(&blocks), self.shards.geometry);
-        let read = async |part: Blocks| match page.is_pruned(part.start, geometry.width()) {
-            true => Ok(blocks::zeros(&part)),
-            false => self.shards.read(geometry.address(part.start), part.end - part.start).await,
+        let packed = page.packed(&blocks);
+        let geometry = self.shards.geometry;
+        let read = async |part: Blocks| {
+            if page.is_pruned(part.start, geometry.width()) {
+                Ok(blocks::zeros(&part))
+            } else {
+                self.shards.read(geometry.address(part.start), part.end - part.start).await
+            }
         };
         let stored = match packed {
             _ if packed.is_empty() => return Ok(blocks::zeros(&blocks)),
@@ -79,7 +83,8 @@ impl Sealed {
         if stored.len() as u64 == blocks::bytes(&blocks) {
             return Ok(stored);
         }
-        let (mut spread, mut rest) = (BufMut::zeroed(blocks::bytes(&blocks) as usize), &stored[..]);
+        let mut spread = BufMut::zeroed(blocks::bytes(&blocks) as usize);
+        let mut rest = &stored[..];
         for run in page.present(blocks.clone()) {
             let part = rest.split_off(..blocks::bytes(&run) as usize).expect("the page counted these blocks");
             spread[(run.start - blocks.start) as usize * BLOCK_SIZE..][..part.len()].copy_from_slice(part);

@@ -86,7 +86,8 @@ impl Shard {
     }
 
     fn request(&self, blocks: &Blocks) -> FrozenRead {
-        let (entry, blocks) = (Rc::clone(&self.chunk), blocks.start as u32..blocks.end as u32);
+        let entry = Rc::clone(&self.chunk);
+        let blocks = blocks.start as u32..blocks.end as u32;
         FrozenRead { volume: self.volume, epoch: Epoch(self.epoch.0 + 1), entry, blocks, extents: false }
     }
 }
@@ -194,7 +195,8 @@ impl ShardReader {
             match fetch(&self.cluster, self.data, number).await {
                 Err(error) if error.is_unavailable() => self.wait(&mut backoff).await?,
                 shards => {
-                    let (shards, fetched) = (RefCell::new(shards?), Cell::new(self.cluster.backend().now()));
+                    let shards = RefCell::new(shards?);
+                    let fetched = Cell::new(self.cluster.backend().now());
                     return Ok((Group { shards, fetched }, self.geometry.encoding.shards()));
                 }
             }
@@ -209,12 +211,14 @@ impl ShardReader {
     /// False for a shard that is unlikely to answer. Its server is probed from time to time.
     fn is_promising(&self, shard: Option<&Shard>) -> bool {
         let Some(shard) = shard.filter(|shard| shard.is_reachable) else { return false };
-        let (cs, mut unreachable) = (shard.server(), self.cluster.unreachable().next_probes.borrow_mut());
+        let cs = shard.server();
+        let mut unreachable = self.cluster.unreachable().next_probes.borrow_mut();
         let Some(next_probe) = unreachable.get_mut(&cs) else { return true };
         let now = self.cluster.backend().now();
         if now >= *next_probe {
             *next_probe = now + PROBE_EVERY;
-            let (cluster, request) = (self.cluster.clone(), shard.request(&(0..1)));
+            let cluster = self.cluster.clone();
+            let request = shard.request(&(0..1));
             self.cluster.backend().spawn(Box::pin(async move {
                 let reply = callback(|done| cluster.backend().read_frozen(request, done)).await;
                 if reply.is_ok_and(|reply| !matches!(reply, FrozenReply::Unavailable)) {
@@ -234,8 +238,10 @@ impl ShardReader {
 
     /// Asks the wanted shard. If it is late, the others are asked too, and its server is avoided if they are faster.
     async fn ask_or_decode(&self, shards: &Shards, at: Address, count: u64) -> Result<Buf, Erasure> {
-        let (backend, servers) = (self.cluster.backend(), self.cluster.unreachable());
-        let (cs, begun) = (shards[at.position].as_ref().ok_or(Erasure::Lost)?.server(), backend.now());
+        let backend = self.cluster.backend();
+        let servers = self.cluster.unreachable();
+        let cs = shards[at.position].as_ref().ok_or(Erasure::Lost)?.server();
+        let begun = backend.now();
         let own = async {
             let data = self.ask(shards, at, count).await?;
             let peak = servers.peak.get();
@@ -306,7 +312,8 @@ impl ShardReader {
             // The layer may have been replaced, or shards moved. Only a look after the servers have answered tells.
             match self.cluster.within(5 * RETRY_MAX, fetch(&self.cluster, self.data, at.group)).await {
                 Some(Ok(now)) if erasure == Erasure::Lost && now == shards => {
-                    let (encoding, group) = (self.geometry.encoding, at.group);
+                    let encoding = self.geometry.encoding;
+                    let group = at.group;
                     let detail = format!("more than {} shards of stripe group {group} are lost", encoding.parity);
                     return Err(BlockError::Damaged { offset: 0, detail }.into());
                 }
@@ -322,7 +329,9 @@ impl ShardReader {
         let now = self.cluster.backend().now();
         if now.saturating_since(group.fetched.get()) >= REFRESH_EVERY {
             group.fetched.set(now);
-            let (cluster, data, group) = (self.cluster.clone(), self.data, Rc::clone(group));
+            let cluster = self.cluster.clone();
+            let data = self.data;
+            let group = Rc::clone(group);
             self.cluster.backend().spawn(Box::pin(async move {
                 if let Ok(shards) = fetch(&cluster, data, number).await {
                     *group.shards.borrow_mut() = shards;
@@ -339,7 +348,8 @@ impl ShardReader {
         let ask = |position| async move { (position, self.ask(shards, Address { position, ..at }, count).await) };
         let mut rest = order.into_iter();
         let mut asked: FuturesUnordered<_> = rest.by_ref().take(needed).map(ask).collect();
-        let (mut sources, mut lost) = (Vec::new(), Vec::from_iter((own == Some(Erasure::Lost)).then_some(at.position)));
+        let mut sources = Vec::new();
+        let mut lost = Vec::from_iter((own == Some(Erasure::Lost)).then_some(at.position));
         while let Some((position, outcome)) = asked.next().await {
             match outcome {
                 Ok(data) if position == at.position => return Ok(data),

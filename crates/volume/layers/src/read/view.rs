@@ -42,7 +42,6 @@ impl Gathered {
     }
 }
 
-/// See the module.
 #[derive(Clone)]
 pub(crate) struct View {
     /// The head, and the old head while it is closing. Empty for a snapshot.
@@ -67,9 +66,11 @@ impl View {
     }
 
     async fn read_piece(&self, blocks: Blocks, gathered: &Gathered) -> Result<(), Error> {
-        let (marker, mut missing) = (self.marker.as_ref(), vec![blocks]);
+        let marker = self.marker.as_ref();
+        let mut missing = vec![blocks];
         for layer in &self.open {
-            let (mut wanted, mut absent) = (Vec::new(), Vec::new());
+            let mut wanted = Vec::new();
+            let mut absent = Vec::new();
             for run in missing {
                 for (may_have, run) in layer.may_have(run).await? {
                     if may_have { wanted.push(run) } else { absent.push(run) }

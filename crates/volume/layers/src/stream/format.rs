@@ -24,7 +24,6 @@ const BEGIN_ENCRYPTED: u32 = 5;
 /// What a stream holds.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Begin {
-    /// The snapshot.
     pub snapshot: SnapshotLabel,
     /// The snapshot that the receiver must have; absent in a full stream.
     pub base: Option<SnapshotLabel>,
@@ -116,8 +115,9 @@ pub struct Reader<R> {
 impl<R: AsyncRead + Unpin> Reader<R> {
     /// Reads the start of a stream.
     pub async fn begin(input: R) -> Result<(Self, Begin), Error> {
-        let (mut reader, mut magic, mut version) =
-            (Self { input, checksum: 0, position: 0, rest: 0..0, encryption: None }, [0; 8], [0; 4]);
+        let mut reader = Self { input, checksum: 0, position: 0, rest: 0..0, encryption: None };
+        let mut magic = [0; 8];
+        let mut version = [0; 4];
         if reader.input.read(&mut magic[..1]).await? == 0 {
             return Err(refused("it is empty"));
         }
@@ -171,12 +171,15 @@ impl<R: AsyncRead + Unpin> Reader<R> {
     }
 
     async fn take(&mut self) -> Result<(u32, u64, u64, Buf), Error> {
-        let (at, mut header, mut checksum) = (self.position, [0; 24], [0; 8]);
+        let at = self.position;
+        let mut header = [0; 24];
+        let mut checksum = [0; 8];
         let damaged = || refused(format!("it is damaged in the record at byte {at}"));
         self.fill(&mut header).await?;
         self.fill(&mut checksum).await?;
         let number = |from: usize| u64::from_le_bytes(header[from..from + 8].try_into().expect("eight bytes"));
-        let (kind, size) = (number(0) as u32, (number(0) >> 32) as usize);
+        let kind = number(0) as u32;
+        let size = (number(0) >> 32) as usize;
         if size > PAYLOAD_MAX {
             return Err(damaged());
         }

@@ -43,7 +43,8 @@ impl Cluster {
     ) -> Result<SnapshotInfo, Error> {
         let (reader, begin) = Reader::begin(input).await?;
         let destination = self.destination(name, &begin, options).await?;
-        let (base, size) = (destination.as_ref().map(|destination| destination.base), begin.size);
+        let base = destination.as_ref().map(|destination| destination.base);
+        let size = begin.size;
         let marker = reader.encryption().map_or_else(|| self.backend().random_marker(), |it| it.marker());
         let request = LayerRequest::ReceiveBegin { base, size, marker };
         // It has no effect after the commit.
@@ -67,7 +68,8 @@ impl Cluster {
                 target.write_header(LayerHeader { size, snapshot, ..LayerHeader::of(&layer, marker) }).await
             };
             filled.await.and(target.close().await)?;
-            let (label, volume_name) = (begin.snapshot.clone(), name.to_owned());
+            let label = begin.snapshot.clone();
+            let volume_name = name.to_owned();
             let head = destination.and_then(|destination| destination.head);
             let commit = LayerRequest::ReceiveCommit { layer: layer.layer, size, label, volume_name, head };
             self.call_when_released(MdsRequest::Layer(commit)).await

@@ -25,16 +25,19 @@ impl Cluster {
         out: impl AsyncWrite + Unpin,
         progress: impl Fn(u64, u64),
     ) -> Result<(), Error> {
-        let (from, to, size) =
-            (base.map(|base| ChainOf::Layer(base.layer)), ChainOf::Layer(snapshot.layer), snapshot.size);
-        let (mut diff, mut data_size) = (Diff::new(self, from, to).await?, 0);
+        let from = base.map(|base| ChainOf::Layer(base.layer));
+        let to = ChainOf::Layer(snapshot.layer);
+        let size = snapshot.size;
+        let mut diff = Diff::new(self, from, to).await?;
+        let mut data_size = 0;
         while let Some(extents) = diff.next().await? {
             data_size += extents.iter().filter(|extent| extent.data).map(|extent| extent.len).sum::<u64>();
         }
         let source = self.open_stored(to, true).await?;
         let begin =
             Begin { snapshot: snapshot.label.clone(), base: base.map(|base| base.label.clone()), size, data_size };
-        let (mut writer, mut done) = (Writer::begin_with(out, &begin, self.encryption(to).await?).await?, 0);
+        let mut writer = Writer::begin_with(out, &begin, self.encryption(to).await?).await?;
+        let mut done = 0;
         let mut diff = Diff::new(self, from, to).await?;
         while let Some(extents) = diff.next().await? {
             let pieces = extents.into_iter().flat_map(|extent| pieces(extent, size));

@@ -63,7 +63,6 @@ impl Cluster {
 }
 
 impl Volume {
-    /// Its encryption.
     pub fn encryption(&self) -> Option<Encryption> {
         Encryption::of_marker(self.0.shared.view.borrow().marker.as_ref()?)
     }
@@ -116,7 +115,8 @@ mod tests {
     #[test]
     fn workers_give_the_ciphertext_of_one_thread_and_read_it_back() {
         let cipher = Xts::new(&std::array::from_fn(|index| index as u8));
-        let (mut plain, mut stored) = (vec![0; 101 * BLOCK_SIZE], vec![0; 101 * BLOCK_SIZE]);
+        let mut plain = vec![0; 101 * BLOCK_SIZE];
+        let mut stored = vec![0; 101 * BLOCK_SIZE];
         Rng::new(1).fill(&mut plain);
         plain[15 * BLOCK_SIZE..17 * BLOCK_SIZE].fill(0);
         cipher.encrypt(77, &plain, &mut stored);

@@ -12,7 +12,6 @@ use cairn_wire::mds::layers::{ChainOf, Continuity, LayerReply, LayerRequest};
 /// Why a volume is opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Intent {
-    /// To read it.
     Read,
     /// To write to it.
     Write,

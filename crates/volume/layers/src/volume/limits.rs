@@ -89,7 +89,8 @@ impl Shared {
     }
 
     async fn drain_limiter(self: Rc<Self>) {
-        let (backend, limiter) = (self.cluster.backend(), &self.limiter);
+        let backend = self.cluster.backend();
+        let limiter = &self.limiter;
         loop {
             let Some((op, done)) = limiter.queue.borrow_mut().as_mut().and_then(VecDeque::pop_front) else { break };
             while let (Err(wait), false) = (limiter.admit(backend.now(), &op), self.cancel.get()) {
@@ -109,7 +110,8 @@ mod tests {
     fn admitted(limits: Limits, len: u32) -> u64 {
         let limiter = Limiter::default();
         limiter.set(limits);
-        let (mut now, mut count) = (Instant(0), 0);
+        let mut now = Instant(0);
+        let mut count = 0;
         while now < Instant(0) + Duration::from_secs(10) {
             match limiter.admit(now, &BlockOp::Read { offset: 0, len }) {
                 Ok(()) => count += 1,

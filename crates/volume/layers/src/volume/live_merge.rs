@@ -89,7 +89,8 @@ impl Shared {
 
     /// An operation on `view` has found no space, the first time at `since`. True when it should be tried again.
     pub(super) async fn make_space(self: &Rc<Self>, view: &View, since: Instant) -> bool {
-        let (merger, now) = (&self.live_merger, self.cluster.backend().now());
+        let merger = &self.live_merger;
+        let now = self.cluster.backend().now();
         let Some(head) = view.open.first().filter(|head| head.has_parent() && self.may_merge()) else { return false };
         if !Rc::ptr_eq(head, &self.view().open[0]) {
             return true;
@@ -122,7 +123,8 @@ impl Shared {
 
     /// Merges the head if that is wanted and possible. The caller holds [`Shared::working`].
     pub(super) async fn merge_live(self: &Rc<Self>, chain: &Chain) -> Outcome {
-        let (backend, head) = (self.cluster.backend(), &chain.layers[0]);
+        let backend = self.cluster.backend();
+        let head = &chain.layers[0];
         Box::pin(self.try_merge(chain)).await.unwrap_or_else(|error| {
             self.live_merger.failed.set(Some((head.data, backend.now())));
             if !(matches!(error, Error::Stale) || error.is_unavailable() || self.cancel.get()) {
@@ -133,7 +135,8 @@ impl Shared {
     }
 
     async fn try_merge(self: &Rc<Self>, chain: &Chain) -> Result<Outcome, Error> {
-        let (merger, head) = (&self.live_merger, &chain.layers[0]);
+        let merger = &self.live_merger;
+        let head = &chain.layers[0];
         let state = match chain.layers.get(1).filter(|below| below.snapshot.is_none() && below.sealed.is_none()) {
             Some(_) if self.may_merge() && self.view().open.len() > 1 => LiveMerge::Busy,
             Some(_) if self.may_merge() => self.cluster.live_merge(head.volume).await?,
@@ -168,7 +171,8 @@ impl Shared {
             Err(error) if error.is_not_found() => return Ok(Outcome::Later),
             copied => copied?,
         };
-        let (HeadMerge { target, unmerged, merged }, old) = (copy, self.view());
+        let HeadMerge { target, unmerged, merged } = copy;
+        let old = self.view();
         pause.is_in_doubt = true;
         target.write_header(merged.clone()).await?;
         if !self.commit(chain.layers[0].volume, &old.open[0], &target).await? {
@@ -195,7 +199,8 @@ impl Shared {
         while self.live_merger.running.get() > 0 && !planted!("live_merge_does_not_pause") {
             backoff.pause(&self.cluster).await;
         }
-        let (chain, old) = (self.reload_locked().await?, self.view());
+        let chain = self.reload_locked().await?;
+        let old = self.view();
         let [head] = &old.open[..] else { return Err(Error::Stale) };
         self.flush_head(head).await?;
         // What is cached of the parent would lack the copies, which stay there if the merge fails.
@@ -223,8 +228,10 @@ impl Shared {
 
     /// Asks until the metadata servers decide. True when `parent` has become the head.
     async fn commit(&self, volume: VolumeId, head: &OpenLayer, parent: &OpenLayer) -> Result<bool, Error> {
-        let (head, parent) = ((head.data, head.lease.epoch()), (parent.data, parent.lease.epoch()));
-        let (mut backoff, mut is_repeated) = (Backoff::up_to(Duration::from_secs(1)), false);
+        let head = (head.data, head.lease.epoch());
+        let parent = (parent.data, parent.lease.epoch());
+        let mut backoff = Backoff::up_to(Duration::from_secs(1));
+        let mut is_repeated = false;
         loop {
             match self.cluster.change(LayerRequest::LiveMergeCommit { volume, head, parent }).await {
                 Ok(()) => return Ok(true),

@@ -161,7 +161,8 @@ impl Shared {
 
     /// Follows the lease of a layer.
     pub(super) fn watch(self: &Rc<Self>, layer: OpenLayer) -> Rc<OpenLayer> {
-        let (recalled, lost) = (Rc::downgrade(self), Rc::downgrade(self));
+        let recalled = Rc::downgrade(self);
+        let lost = Rc::downgrade(self);
         layer.lease.on_recall(Box::new(move || recalled.upgrade().iter().for_each(|shared| shared.recalled())));
         layer
             .lease

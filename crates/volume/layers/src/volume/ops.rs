@@ -46,7 +46,8 @@ fn offset_and_len(op: &BlockOp) -> (u64, u64) {
 impl Shared {
     /// Takes an operation that has passed the gate.
     pub(super) fn start(self: &Rc<Self>, op: BlockOp, done: BlockDone) {
-        let ((offset, len), size) = (offset_and_len(&op), self.size.get());
+        let (offset, len) = offset_and_len(&op);
+        let size = self.size.get();
         let answer = match &op {
             _ if offset > size || len > size - offset => Err(BlockError::OutOfRange { offset, len, size }),
             BlockOp::CompareAndWrite { compare, data, .. }
@@ -100,7 +101,8 @@ impl Shared {
     /// Runs an operation again for as long as it fails only because the chain has changed under it. That happens while
     /// it reads, so nothing is written twice with another result. A write is also repeated after a live merge.
     async fn run_until_settled(self: &Rc<Self>, op: &BlockOp) -> Result<BlockReply, Error> {
-        let (mut backoff, mut refused_at) = (Backoff::up_to(RETRY_MAX), None);
+        let mut backoff = Backoff::up_to(RETRY_MAX);
+        let mut refused_at = None;
         loop {
             self.await_live_merge().await;
             self.ended()?;
@@ -213,7 +215,8 @@ impl Shared {
         for edge in [bytes.start..start, end..bytes.end].into_iter().filter(|edge| !edge.is_empty()) {
             self.write_unaligned(view, edge.start, &[0; BLOCK_SIZE][..(edge.end - edge.start) as usize], mode).await?;
         }
-        let (head, mut rest) = (&view.open[0], start / BLOCK_SIZE_U64..end / BLOCK_SIZE_U64);
+        let head = &view.open[0];
+        let mut rest = start / BLOCK_SIZE_U64..end / BLOCK_SIZE_U64;
         // A marker would take the space that the discard is to free.
         for edge in blocks::granules(&rest).1.filter(|_| is_discard && head.has_parent()) {
             if view.shows_nothing_below(edge.clone()).await? {
@@ -259,7 +262,8 @@ impl Shared {
 
 /// Cuts whole blocks down to the bytes that were asked for.
 fn clip(mut pieces: Vec<Buf>, bytes: &Range<u64>) -> Vec<Buf> {
-    let (front, back) = (bytes.start % BLOCK_SIZE_U64, bytes.end.next_multiple_of(BLOCK_SIZE_U64) - bytes.end);
+    let front = bytes.start % BLOCK_SIZE_U64;
+    let back = bytes.end.next_multiple_of(BLOCK_SIZE_U64) - bytes.end;
     if let Some(first) = pieces.first_mut().filter(|_| front > 0) {
         *first = first.slice(front as usize, first.len() - front as usize);
     }

@@ -33,7 +33,8 @@ impl Place {
 
 impl Drop for Place {
     fn drop(&mut self) {
-        let (cluster, key) = (self.0.clone(), std::mem::take(&mut self.1));
+        let cluster = self.0.clone();
+        let key = std::mem::take(&mut self.1);
         self.0.backend().spawn(Box::pin(async move {
             while commit(&cluster, Write::Delete { key: key.clone() }).await.is_err_and(|it| it.is_unavailable()) {
                 cluster.backend().sleep(RETRY_AFTER).await;

@@ -35,7 +35,8 @@ impl Shared {
 
     /// Sends the request if it is due.
     pub(super) async fn reclaim(&self, chain: &Chain) -> Result<(), Error> {
-        let (volume, below) = (chain.layers[0].volume, chain.layers.get(1));
+        let volume = chain.layers[0].volume;
+        let below = chain.layers.get(1);
         let is_sealed = below.is_some_and(|below| below.sealed.is_some() || chain.encoding.is_some());
         self.reclaim.sealed.set(is_sealed.then_some(volume));
         if !self.may_reclaim() || !self.reclaim.is_wanted.take() {

@@ -202,7 +202,8 @@ impl Shared {
             self.size.set(head.lease.size());
             head.join_chain(None);
         }
-        let (open, frozen) = (vec![self.watch(next), Rc::clone(head)], Rc::clone(&old.frozen));
+        let open = vec![self.watch(next), Rc::clone(head)];
+        let frozen = Rc::clone(&old.frozen);
         *self.view.borrow_mut() = Rc::new(View { open, frozen, marker: Some(marker_block(&cut.marker)) });
     }
 

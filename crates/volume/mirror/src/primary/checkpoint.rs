@@ -63,7 +63,8 @@ impl Mirror {
 
     /// Marks the regions that the next checkpoint cleans. Returns true if there are any.
     fn choose_idle_regions(&mut self, now: Instant) -> bool {
-        let (is_settling, mut is_any) = (self.checkpoints.is_settling, false);
+        let is_settling = self.checkpoints.is_settling;
+        let mut is_any = false;
         for region in self.regions.values_mut() {
             let is_idle = is_settling || region.last_write.is_none_or(|at| now.saturating_since(at) >= IDLE_AFTER);
             region.is_flushing = is_idle && region.writers == 0 && !region.is_stale;
@@ -73,7 +74,8 @@ impl Mirror {
     }
 
     fn begin_checkpoint(&mut self, now: Instant, begins_round: bool) {
-        let (id, is_local) = (self.new_id(), planted!("mirror_cleans_unflushed"));
+        let id = self.new_id();
+        let is_local = planted!("mirror_cleans_unflushed");
         self.checkpoints.running = Some(Checkpoint { id, sides_left: if is_local { 1 } else { 2 }, begins_round });
         if !is_local {
             self.send(now, id, BlockOp::Flush);

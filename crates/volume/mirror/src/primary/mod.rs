@@ -185,7 +185,8 @@ impl Mirror {
     /// the one that both sides have enabled.
     pub fn linked(&mut self, now: Instant, dirty: &DirtyMap, witness: Option<String>) {
         assert!(self.link.is_none(), "a mirror has one link at a time");
-        let (heard, pending) = (now, (0, now));
+        let heard = now;
+        let pending = (0, now);
         self.link = Some(Link { witness, heard, lease_end: now, next_heartbeat: now, pending, is_announced: false });
         if !planted!("mirror_ignores_the_other_log") {
             self.add_dirty(dirty);

@@ -77,7 +77,8 @@ fn span(op: &BlockOp) -> Option<(u64, u64)> {
 impl Mirror {
     /// Starts an operation. An [`Effect::Done`] with the returned id answers it.
     pub fn submit(&mut self, now: Instant, op: BlockOp) -> IoId {
-        let (id, size) = (self.new_id(), self.size);
+        let id = self.new_id();
+        let size = self.size;
         let bytes = match span(&op) {
             Some((offset, len)) if offset.checked_add(len).is_none_or(|end| end > size) => {
                 self.effects.push_back(Effect::Done(id, Err(BlockError::OutOfRange { offset, len, size })));
@@ -172,7 +173,8 @@ impl Mirror {
 
     pub(super) fn op_done_locally(&mut self, now: Instant, id: IoId, result: BlockResult) {
         let entry = self.ops.get(id);
-        let (write, is_read) = (entry.op.take(), entry.is_read);
+        let write = entry.op.take();
+        let is_read = entry.is_read;
         match (&result, write) {
             (Ok(_), Some(write)) => self.send_op(now, id, write),
             (Ok(_), None) => {}

@@ -98,7 +98,8 @@ fn joined(mut parts: Vec<Buf>) -> Buf {
     if parts.len() == 1 {
         return parts.remove(0);
     }
-    let (mut whole, mut at) = (BufMut::zeroed(parts.iter().map(|part| part.len()).sum()), 0);
+    let mut whole = BufMut::zeroed(parts.iter().map(|part| part.len()).sum());
+    let mut at = 0;
     for part in parts {
         whole[at..at + part.len()].copy_from_slice(&part);
         at += part.len();
@@ -196,7 +197,9 @@ impl Mirror {
         if let Some(task) = self.resync.tasks.pop_front() {
             return Some(task);
         }
-        let (size, region_size, checksums) = (self.size, self.region_size, self.resync.checksums);
+        let size = self.size;
+        let region_size = self.region_size;
+        let checksums = self.resync.checksums;
         let from = |offset: u64, kind| {
             let region = offset / region_size;
             Task { region, rest: offset..((region + 1) * region_size).min(size), kind }
@@ -217,7 +220,8 @@ impl Mirror {
     pub(super) fn copy_locked(&mut self, id: IoId) {
         let Some(piece) = self.resync.pieces.get_mut(&id) else { return self.unlock(id) };
         piece.phase = Phase::Mapping;
-        let (offset, len) = (piece.task.rest.start, piece.task.rest.end - piece.task.rest.start);
+        let offset = piece.task.rest.start;
+        let len = piece.task.rest.end - piece.task.rest.start;
         self.effects.push_back(Effect::Local(id, BlockOp::Extents { offset, len }));
     }
 
@@ -250,7 +254,8 @@ impl Mirror {
 
     fn piece_mapped(&mut self, now: Instant, id: IoId, extents: &[Extent]) {
         let piece = self.resync.pieces.get_mut(&id).expect("the caller has seen it");
-        let (Range { start: offset, end }, kind) = (piece.task.rest.clone(), piece.task.kind);
+        let Range { start: offset, end } = piece.task.rest.clone();
+        let kind = piece.task.kind;
         let is_leading_hole = |it: &&Extent| !it.data && it.offset == offset && kind != Kind::Compare;
         let hole = extents.first().filter(is_leading_hole).map_or(0, |it| it.len.min(end - offset));
         let len = piece.permit.as_ref().map_or(PIECE_SIZE_MAX, |permit| permit.size).min(end - offset).max(hole);
@@ -268,7 +273,8 @@ impl Mirror {
     }
 
     fn send_piece(&mut self, now: Instant, id: IoId, bytes: Range<u64>, data: Buf) {
-        let (offset, len) = (bytes.start, bytes.end - bytes.start);
+        let offset = bytes.start;
+        let len = bytes.end - bytes.start;
         if data.iter().all(|byte| *byte == 0) {
             self.resync.pieces.get_mut(&id).expect("the caller has seen it").phase = Phase::Hole(bytes.end);
             return self.send(now, id, BlockOp::Discard { offset, len });
@@ -298,7 +304,9 @@ impl Mirror {
 
     /// The extents with data get a task of the kind `next`. They may cover only a start of the piece.
     fn piece_compared(&mut self, id: IoId, bytes: Range<u64>, extents: &[Extent], next: Kind) {
-        let (region, mut end, mut found) = (self.resync.pieces[&id].task.region, bytes.start, Vec::<Task>::new());
+        let region = self.resync.pieces[&id].task.region;
+        let mut end = bytes.start;
+        let mut found = Vec::<Task>::new();
         for extent in extents {
             if extent.offset != end || extent.len == 0 || end == bytes.end {
                 break;
@@ -329,7 +337,8 @@ impl Mirror {
         let Piece { task, permit, .. } = self.resync.pieces.remove(&id).expect("the caller has seen it");
         permit.into_iter().for_each(|permit| self.pace.cancel(permit));
         self.unlock(id);
-        let (region, rest) = (task.region, Task { rest: end..task.rest.end, ..task });
+        let region = task.region;
+        let rest = Task { rest: end..task.rest.end, ..task };
         for task in found.into_iter().chain([rest]).filter(|task| !task.rest.is_empty()).rev() {
             self.resync.tasks.push_front(task);
         }

@@ -70,7 +70,8 @@ fn a_write_that_the_secondary_missed_waits_for_the_witness_only_if_there_is_one(
 #[test]
 fn a_compare_and_write_reaches_the_secondary_only_after_it_has_matched() {
     for (result, expected) in [(Ok(BlockReply::Done), "Remote"), (Err(BlockError::Miscompare { offset: 0 }), "Done")] {
-        let (mut mirror, data) = (in_sync(Some("w")), Buf::zeroed(512));
+        let mut mirror = in_sync(Some("w"));
+        let data = Buf::zeroed(512);
         let id = mirror.submit(NOW, BlockOp::CompareAndWrite { offset: 0, compare: data.clone(), data, fua: false });
         mirror.saved(NOW);
         assert_eq!(effects(&mut mirror), ["Save", "Local"]);
@@ -81,7 +82,8 @@ fn a_compare_and_write_reaches_the_secondary_only_after_it_has_matched() {
 
 #[test]
 fn only_a_wait_for_the_own_cluster_counts_as_stuck() {
-    let (mut mirror, later) = (in_sync(Some("w")), NOW + Duration::from_secs(5));
+    let mut mirror = in_sync(Some("w"));
+    let later = NOW + Duration::from_secs(5);
     let id = mirror.submit(NOW, write(0));
     mirror.saved(NOW);
     assert!(!mirror.is_stuck(NOW) && mirror.is_stuck(later));

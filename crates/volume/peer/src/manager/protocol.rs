@@ -177,11 +177,18 @@ pub enum Up {
     /// The state of its cluster.
     Summary(ClusterSummary),
     /// The start of a response.
-    Head { id: u64, status: u16, content_type: Option<String> },
+    Head {
+        id: u64,
+        status: u16,
+        content_type: Option<String>,
+    },
     /// The payload is a piece of its body.
-    Data { id: u64 },
-    /// Its end.
-    End { id: u64 },
+    Data {
+        id: u64,
+    },
+    End {
+        id: u64,
+    },
 }
 
 /// The state of a cluster, as it reports it to its manager.

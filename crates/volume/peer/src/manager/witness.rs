@@ -38,13 +38,14 @@ impl WitnessLink {
         reports: Vec<PairReport>,
         is_bridge: bool,
     ) -> Result<(String, Vec<Verdict>)> {
-        let (registration, count) = (Registration::require(&site.store).await?, reports.len());
+        let registration = Registration::require(&site.store).await?;
+        let count = reports.len();
         let mut connection = match self.open.take() {
             Some((known, connection)) if known == registration => connection,
             _ => registration.connect(site).await?,
         };
-        let (begun, request) =
-            (monotonic(), ManagerRequest::Witness { reports, is_bridge, round_trip_us: self.round_trip_us });
+        let begun = monotonic();
+        let request = ManagerRequest::Witness { reports, is_bridge, round_trip_us: self.round_trip_us };
         match connection.call(&request, CALL_TIME_MAX).await? {
             ManagerReply::Verdicts(verdicts) if verdicts.len() == count => {
                 self.round_trip_us = Some(since(begun).as_micros() as u64);
@@ -92,7 +93,8 @@ impl WitnessQueue {
                     continue;
                 }
             }
-            let (mut reports, mut answers) = (Vec::new(), Vec::new());
+            let mut reports = Vec::new();
+            let mut answers = Vec::new();
             while reports.len() < BATCH_MAX {
                 let Some((group, answer)) = self.queued.borrow_mut().pop_front() else { break };
                 answers.push((reports.len()..reports.len() + group.len(), answer));

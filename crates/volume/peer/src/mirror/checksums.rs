@@ -41,7 +41,8 @@ mod tests {
             assert_eq!((all[2].offset, all[2].len), (4096 + 2 * BLOCK_SIZE as u64, 512));
             Vec::from_iter(all.iter().map(|it| it.data))
         };
-        let (mut secondary, sums) = (primary.clone(), of(&primary));
+        let mut secondary = primary.clone();
+        let sums = of(&primary);
         secondary[BLOCK_SIZE] = 0;
         assert_eq!(check(Some(&secondary), &sums), [false, true, false]);
         assert_eq!(check(Some(&primary), &sums[..40]), [false, true, true]);

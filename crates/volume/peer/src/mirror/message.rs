@@ -38,7 +38,9 @@ pub trait PairRequests: Sized {
 impl PairRequests for Pair {
     fn request_with(&self, action: Action, others: &[Self]) -> Request {
         let with = others.iter().map(|it| it.id.clone()).collect();
-        let (global_id, pair, generation) = (self.global_id.clone(), self.id.clone(), self.side.generation);
+        let global_id = self.global_id.clone();
+        let pair = self.id.clone();
+        let generation = self.side.generation;
         Request::Mirror(MirrorRequest { global_id, pair, generation, action, with, rejoins: false })
     }
 }

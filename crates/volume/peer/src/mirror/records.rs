@@ -52,7 +52,8 @@ impl Site {
     }
 
     async fn adoption(&self, batch: Batch, old: &Pair, generation: u64, why: &str) -> Result<Batch> {
-        let ((log, revision), keys) = (old.log(&self.store).await?, old.keys());
+        let (log, revision) = old.log(&self.store).await?;
+        let keys = old.keys();
         let side = old.side.adopted(generation);
         let content = match (old.side.is_primary(), side.is_primary()) {
             (true, false) if log.standing == Standing::Alone && !log.dirty.is_empty() => Content::Diverged,
@@ -74,7 +75,8 @@ impl Site {
     /// record has changed since it was read. `why` is for the event log.
     pub async fn resume(&self, old: &Pair, generation: u64, why: &str) -> Result<()> {
         assert!(old.side.is_recovered, "a side that was not recovered forgets its log");
-        let ((side, log), keys) = (old.side.resumed(generation), old.keys());
+        let (side, log) = old.side.resumed(generation);
+        let keys = old.keys();
         assert_eq!(side.is_primary(), old.side.is_primary(), "a side changes its role as it resumes");
         // The other side may not have heard of a forced failover yet.
         let forced = if old.forced == Some(old.side.generation) { Some(generation) } else { old.forced };
@@ -165,17 +167,19 @@ pub async fn list(store: &Store) -> Result<Vec<Mirror>> {
     if pairs.is_empty() {
         return Ok(Vec::new());
     }
-    let (peers, mut progress) = (peers::all(store).await?, by_volume::<Progress>(store, PROGRESS).await?);
+    let peers = peers::all(store).await?;
+    let mut progress = by_volume::<Progress>(store, PROGRESS).await?;
     let mut covers = by_volume::<Cover>(store, COVERS).await?;
     let mut verifications = by_volume::<Verification>(store, VERIFICATIONS).await?;
     let show = |pair: Pair| {
-        let progress = match pair.side.is_recovered {
-            true => Progress {
+        let progress = if pair.side.is_recovered {
+            Progress {
                 is_blocked: pair.side.is_primary(),
                 error: Some(why_recovered_side_waits(&pair).to_owned()),
                 ..Progress::default()
-            },
-            false => progress.remove(&pair.volume).unwrap_or_default(),
+            }
+        } else {
+            progress.remove(&pair.volume).unwrap_or_default()
         };
         let verification = verifications.remove(&pair.volume).unwrap_or_default();
         let is_in_sync = progress.is_linked && (progress.is_in_sync || pair.side.round.is_some());

@@ -13,7 +13,8 @@ impl Site {
     /// The volumes that cannot be written now: fewer chunk servers answer than a write needs, or the holder is stuck
     /// while chunks are below their minimum. A slow or full cluster is not stalled.
     pub async fn stalled(&self, pairs: &[Pair]) -> Result<Vec<u64>> {
-        let (stat, mut stalled) = (cairn_records::hosts::stat(&self.local.client).await?, Vec::new());
+        let stat = cairn_records::hosts::stat(&self.local.client).await?;
+        let mut stalled = Vec::new();
         let has_lost_servers = stat.cs.iter().any(|it| !it.state.serves() && it.state != CsState::Dropped);
         if !has_lost_servers || stat.health == ClusterHealth::Unknown {
             return Ok(stalled);

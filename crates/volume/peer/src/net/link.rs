@@ -98,7 +98,8 @@ impl Reader {
         if header_size > limits.0 || payload_size > limits.1 {
             return Err(Error::Invalid("a message of the other cluster is too large".to_owned()));
         }
-        let (mut header, mut payload) = (vec![0; header_size], BufMut::recycled(payload_size));
+        let mut header = vec![0; header_size];
+        let mut payload = BufMut::recycled(payload_size);
         self.fill(&mut header).await?;
         self.fill(&mut payload).await?;
         let header = serde_json::from_slice(&header);
@@ -196,7 +197,8 @@ impl Link {
         if_busy: IfBusy,
         mismatch: &str,
     ) -> Result<Self, String> {
-        let (connector, begun) = (key.connector(fingerprint), monotonic());
+        let connector = key.connector(fingerprint);
+        let begun = monotonic();
         let attempt = async |address: &String| loop {
             let mut is_accepted = false;
             let connected = async {
@@ -257,7 +259,8 @@ mod tests {
     /// The fingerprint that the server saw, or the client's error.
     async fn connect(server: &Key, client: &Key, expected: &Key) -> Result<String, String> {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let (addresses, pin) = ([listener.local_addr().unwrap().to_string()], expected.fingerprint());
+        let addresses = [listener.local_addr().unwrap().to_string()];
+        let pin = expected.fingerprint();
         let accept = async { Link::accept(&server.acceptor(), Box::new(listener.accept().await.unwrap().0)).await };
         let (accepted, connected) = tokio::join!(accept, Link::connect(client, "b", &pin, &addresses, IfBusy::Fail));
         connected.map(|_| accepted.unwrap().1).map_err(|error| error.to_string())
@@ -267,7 +270,8 @@ mod tests {
     async fn a_command_waits_for_a_bridge_that_is_too_busy_for_the_first_handshake() {
         let [server, client] = [(); 2].map(|()| Key::parse(&Key::generate(), RELEASE).unwrap());
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let (addresses, pin) = ([listener.local_addr().unwrap().to_string()], server.fingerprint());
+        let addresses = [listener.local_addr().unwrap().to_string()];
+        let pin = server.fingerprint();
         let accept = async {
             let _ignored = listener.accept().await.unwrap();
             Link::accept(&server.acceptor(), Box::new(listener.accept().await.unwrap().0)).await
@@ -279,7 +283,8 @@ mod tests {
     #[tokio::test]
     async fn both_sides_prove_their_keys_and_their_release() {
         let key = |release| Key::parse(&Key::generate(), release).unwrap();
-        let (server, client) = (key(RELEASE), key(RELEASE));
+        let server = key(RELEASE);
+        let client = key(RELEASE);
         assert_eq!(connect(&server, &client, &server).await, Ok(client.fingerprint()));
         let error = connect(&server, &client, &key(RELEASE)).await.unwrap_err();
         assert!(error.contains("belongs to another cluster"), "{error}");

@@ -127,7 +127,6 @@ pub struct RouteRequest {
     pub target: String,
     /// The `Content-Type` header.
     pub content_type: Option<String>,
-    /// The body.
     pub body: String,
 }
 

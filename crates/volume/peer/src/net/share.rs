@@ -77,7 +77,9 @@ pub struct Place {
 
 impl Place {
     pub fn new(store: &Store, peer: &str, volume: VolumeId, own: LinkUse) -> Self {
-        let (store, key, peer) = (store.clone(), Self::key(peer, volume), peer.to_owned());
+        let store = store.clone();
+        let key = Self::key(peer, volume);
+        let peer = peer.to_owned();
         Self { store, peer, key, own, is_listed: Cell::new(false), turn_begun: Cell::new(None) }
     }
 

@@ -20,7 +20,8 @@ pub type Socket = Box<dyn Stream>;
 
 /// Makes a connection notice the loss of its other end.
 pub(crate) fn tune(socket: &TcpStream) -> io::Result<()> {
-    let (options, probe) = (socket2::SockRef::from(socket), SILENCE_MAX / 4);
+    let options = socket2::SockRef::from(socket);
+    let probe = SILENCE_MAX / 4;
     options.set_tcp_keepalive(&socket2::TcpKeepalive::new().with_time(probe).with_interval(probe))?;
     options.set_tcp_user_timeout(Some(SILENCE_MAX))?;
     socket.set_nodelay(true)
@@ -34,7 +35,6 @@ pub(crate) async fn connect(address: &str) -> io::Result<Socket> {
     tune(&socket).map(|()| Box::new(socket) as _)
 }
 
-/// Where connections arrive.
 pub enum Listener {
     Tcp(TcpListener),
     Simulated(mpsc::UnboundedReceiver<DuplexStream>),

@@ -17,7 +17,6 @@ const S3_OPTIONS: [&str; 5] = ["--domain", "--tls-cert", "--tls-key", "--shards"
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Address {
-    /// The address.
     pub ip: IpAddr,
     /// The length of its network's prefix.
     pub prefix: u8,
@@ -193,7 +192,6 @@ impl fmt::Display for Kind {
 pub struct Resource {
     /// Its name, unique in the cluster.
     pub name: String,
-    /// What it is.
     pub kind: Kind,
     /// The memory that it needs on its node.
     pub memory_bytes: u64,

@@ -115,7 +115,8 @@ impl Health {
             (None, None) => (DutyState::Ok, None, None),
         };
         let (last_error, last_error_ns) = self.last_error.clone().unzip();
-        let (name, failures_total) = (self.name.to_owned(), self.failures_total);
+        let name = self.name.to_owned();
+        let failures_total = self.failures_total;
         DutyStatus { name, state, since_ns, reason, failures_total, last_error, last_error_ns }
     }
 

@@ -125,12 +125,14 @@ impl Duty {
     /// # Errors
     /// That of `work`, or that it took too long. The caller notes it, as [`Duty::attempt`] does.
     pub async fn step<T, E: From<Error>>(&self, work: impl Future<Output = Result<T, E>>) -> Result<T, E> {
-        let (_step, limit) = (self.begin_step(), lock(&self.health).step_time_max);
+        let _step = self.begin_step();
+        let limit = lock(&self.health).step_time_max;
         // Boxed, so that the two branches do not each hold a copy of a large future.
         let work = Box::pin(work);
-        let outcome = match self.is_interruptible {
-            true => runtime::timeout(limit, work).await.unwrap_or_else(|_| Err(timed_out(limit).into())),
-            false => work.await,
+        let outcome = if self.is_interruptible {
+            runtime::timeout(limit, work).await.unwrap_or_else(|_| Err(timed_out(limit).into()))
+        } else {
+            work.await
         };
         outcome.inspect(|_| self.note_success(""))
     }

@@ -105,7 +105,8 @@ impl Publisher {
         self.log_stalls();
         // The record ends with a session, so it is read each time.
         let stored = self.store.get::<Report>(&self.key).await?.map(|stored| stored.value);
-        let (service, host) = (self.service.to_owned(), cairn_client::cluster::host_name());
+        let service = self.service.to_owned();
+        let host = cairn_client::cluster::host_name();
         let report = Report { service, host, duties: statuses() };
         if stored.is_none_or(|stored| report.replaces(&stored, runtime::since(self.written))) {
             self.store.commit(Batch::new().put_ephemeral(&self.key, &report)).await?;

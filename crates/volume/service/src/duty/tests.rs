@@ -22,7 +22,8 @@ fn pauses_double_up_to_the_longest() {
 #[tokio::test(start_paused = true)]
 async fn a_duty_backs_off_and_keeps_its_last_error_after_it_has_recovered() {
     let duty = Duty::new("test", "test", Backoff::new(SECOND, 4 * SECOND));
-    let (begun, attempts) = (tokio::time::Instant::now(), RefCell::new(Vec::new()));
+    let begun = tokio::time::Instant::now();
+    let attempts = RefCell::new(Vec::new());
     let fail = || {
         attempts.borrow_mut().push(begun.elapsed().as_secs());
         std::future::ready(Err::<(), _>(fault()))
@@ -37,7 +38,9 @@ async fn a_duty_backs_off_and_keeps_its_last_error_after_it_has_recovered() {
 #[tokio::test(start_paused = true)]
 async fn a_step_that_hangs_is_abandoned_and_holds_up_no_other_duty() {
     let new = |name| Duty::new(name, name, Backoff::fixed(SECOND)).with_step_limit(10 * SECOND);
-    let (hanging, healthy, steps) = (new("hanging"), new("healthy"), RefCell::new(0));
+    let hanging = new("hanging");
+    let healthy = new("healthy");
+    let steps = RefCell::new(0);
     let count = || std::future::ready(Ok::<_, Error>(steps.replace_with(|steps| *steps + 1)));
     let hang = std::future::pending::<Result<(), Error>>;
     let both = futures::future::join(hanging.every(SECOND, hang), healthy.every(2 * SECOND, count));

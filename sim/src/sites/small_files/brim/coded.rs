@@ -79,7 +79,8 @@ pub(super) async fn discard_held(disks: &Disks, cluster: &Cluster) -> Result<()>
 /// cluster used before.
 pub(super) async fn discard(disks: &Disks, cluster: &Cluster) -> Result<u64> {
     disks.refill(cluster, async || Ok(())).await?;
-    let (before, volume) = (used(cluster).await?, open(cluster, CODED).await?);
+    let before = used(cluster).await?;
+    let volume = open(cluster, CODED).await?;
     discard_round(disks, &volume, 1).await?;
     volume.close().await?;
     Ok(before)

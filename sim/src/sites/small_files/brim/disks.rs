@@ -74,10 +74,13 @@ impl Disks {
         is_write: bool,
         run: Range<usize>,
     ) -> std::result::Result<(), cairn_layers::Error> {
-        let (byte, offset, len) = (1 + below(255) as u8, (run.start * BLOCK_SIZE) as u64, run.len() * BLOCK_SIZE);
-        let op = match is_write {
-            true => BlockOp::Write { offset, data: Buf::copy_from(&vec![byte; len]), fua: false },
-            false => BlockOp::Discard { offset, len: len as u64 },
+        let byte = 1 + below(255) as u8;
+        let offset = (run.start * BLOCK_SIZE) as u64;
+        let len = run.len() * BLOCK_SIZE;
+        let op = if is_write {
+            BlockOp::Write { offset, data: Buf::copy_from(&vec![byte; len]), fua: false }
+        } else {
+            BlockOp::Discard { offset, len: len as u64 }
         };
         volume.run(op).await?;
         let mut contents = self.contents.borrow_mut();
@@ -100,7 +103,8 @@ impl Disks {
 
     /// Frees more than earlier steps have taken of the reserve, runs `work`, and fills the cluster again.
     pub async fn refill(&self, cluster: &Cluster, work: impl AsyncFnOnce() -> Result<()>) -> Result<()> {
-        let (filler, len) = (open(cluster, FILLER).await?, cairn_types::reserve::SIZE_MIN);
+        let filler = open(cluster, FILLER).await?;
+        let len = cairn_types::reserve::SIZE_MIN;
         self.filled.set(self.filled.get() - len);
         filler.run(BlockOp::Discard { offset: self.filled.get(), len }).await?;
         filler.close().await?;
@@ -128,7 +132,8 @@ impl Disks {
 
     /// The second snapshot is small, or has far more than the reserve of blocks that the first one lacks.
     pub async fn create(&self, cluster: &Cluster) -> Result<()> {
-        let (size, chunk_size) = ((BLOCKS * BLOCK_SIZE) as u64, CHUNK_BLOCKS * BLOCK_SIZE);
+        let size = (BLOCKS * BLOCK_SIZE) as u64;
+        let chunk_size = CHUNK_BLOCKS * BLOCK_SIZE;
         self.create_filler(cluster).await?;
         create(cluster, PLAIN, VolumeSource::Empty(size), chunk_size).await?;
         create(cluster, LAYERED, VolumeSource::Empty(size), chunk_size).await?;

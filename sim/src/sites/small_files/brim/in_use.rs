@@ -20,7 +20,8 @@ const AFTER: Range<usize> = 64..400;
 const DISCARDED: Range<usize> = 400..BLOCKS / 2;
 
 pub(super) async fn export(disks: &Disks, cluster: &Cluster) -> Result<()> {
-    let (id, volume) = (cluster.volume(IN_USE).await?.volume, open(cluster, IN_USE).await?);
+    let id = cluster.volume(IN_USE).await?.volume;
+    let volume = open(cluster, IN_USE).await?;
     let is_merged = async || Ok::<_, Error>(cluster.chain(ChainOf::Volume(id)).await?.layers.len() == 1);
     await_heartbeat().await;
 

@@ -32,15 +32,18 @@ impl Sites {
     }
 
     pub(super) fn break_snapshots(&mut self, truth: &Truth) {
-        let (index, length_max) = (self.aim(truth), if self.rng.chance(2, 3) { 3 * SECOND } else { 16 * SECOND });
-        let (kind, length) = (self.rng.below(14), self.rng.range(100 * MS, length_max));
+        let index = self.aim(truth);
+        let length_max = if self.rng.chance(2, 3) { 3 * SECOND } else { 16 * SECOND };
+        let kind = self.rng.below(14);
+        let length = self.rng.range(100 * MS, length_max);
         truth.calm_from.set(truth.calm_from.get().max(truth.now() + length + AFTERMATH_TIME));
         match kind {
             // The turn of a writer that is killed raises its doubt itself.
             0..4 => self.kill_for(index, length / 4),
             4..10 => {
                 truth.disturb(index..index + 1, length);
-                let (own, [mds, cs]) = (self.processes[index].machine.nodes.to_vec(), self.servers[0].nodes);
+                let own = self.processes[index].machine.nodes.to_vec();
+                let [mds, cs] = self.servers[0].nodes;
                 let others = (0..self.world.nodes.len()).map(NodeIndex).filter(|node| !own.contains(node)).collect();
                 match kind {
                     4 => self.cut_both_ways(own, others, length),

@@ -165,14 +165,16 @@ impl Truth {
     }
 
     fn summary(&self) -> String {
-        let ((snapshots, trees), restored) = (self.compared.get(), self.restored.borrow().len());
+        let (snapshots, trees) = self.compared.get();
+        let restored = self.restored.borrow().len();
         let layers = self.layers_max.get();
         format!("{snapshots} snapshots compared, {trees} trees exactly, {restored} restored, up to {layers} layers")
     }
 }
 
 async fn remove_all(mount: &Mount) -> Result<(), Errno> {
-    let (mut unread, mut directories) = (vec![InodeId::ROOT], Vec::new());
+    let mut unread = vec![InodeId::ROOT];
+    let mut directories = Vec::new();
     while let Some(directory) = unread.pop() {
         for (name, inode, attr) in mount.list(directory, true).await? {
             if attr.is_some_and(|attr| attr.kind == InodeKind::Directory) {
@@ -199,7 +201,8 @@ impl Sites {
         let truth = Rc::new(Truth::new(Rc::clone(&self.shared)));
         let task_count = self.add_snapshot_users(&truth);
         // The other seeds leave damaged metadata to the readers, which proves that those would notice.
-        let (has_faults, checks_metadata) = (self.rng.chance(4, 5) && may_have_faults, self.rng.chance(3, 4));
+        let has_faults = self.rng.chance(4, 5) && may_have_faults;
+        let checks_metadata = self.rng.chance(3, 4);
         let end = self.world.now() + if has_faults { FAULTS_TIME } else { FAULTLESS_TIME };
         let checks_between_faults = [12, 24, 40][self.rng.below(3) as usize];
         while self.world.now() < end {
@@ -234,7 +237,9 @@ impl Sites {
         self.add(("agent", Some(0), Role::Service), async |_, config| {
             cairn_layers::jobs::run_agent(connect(&config).await.cluster).await;
         });
-        let (own, process, kept_max) = (Rc::clone(truth), self.processes.len(), 2 + self.rng.below(4) as usize);
+        let own = Rc::clone(truth);
+        let process = self.processes.len();
+        let kept_max = 2 + self.rng.below(4) as usize;
         self.add(("requester", Some(0), Role::Holder), move |_, config| {
             let truth = Rc::clone(&own);
             async move {
@@ -242,15 +247,18 @@ impl Sites {
                 requester::run(&local.cluster, &truth, process, kept_max).await;
             }
         });
-        let (mount_count, async_count) = (2 + self.rng.below(2) as usize, 1 + usize::from(self.rng.chance(1, 4)));
+        let mount_count = 2 + self.rng.below(2) as usize;
+        let async_count = 1 + usize::from(self.rng.chance(1, 4));
         for (nth, name) in MOUNTS.into_iter().enumerate().take(mount_count) {
-            let (truth, process) = (Rc::clone(truth), self.processes.len());
+            let truth = Rc::clone(truth);
+            let process = self.processes.len();
             self.add((name, Some(0), Role::Holder), move |machine, config| {
                 let truth = Rc::clone(&truth);
                 async move {
                     let shared = Rc::clone(&truth.shared);
                     let mount = Mount::new(shared, (process, &machine), config, nth < async_count).await;
-                    let (writing, reading) = (mount.unjudged(), mount.unjudged());
+                    let writing = mount.unjudged();
+                    let reading = mount.unjudged();
                     futures::join!(writer::run(&writing, &truth), reader::run(&reading, &truth));
                 }
             });
@@ -273,7 +281,8 @@ impl Sites {
             }
         }
         self.run_for(FLIGHT_TIME + AFTERMATH_TIME);
-        let (truth, machine) = (Rc::clone(truth), Rc::clone(&self.processes[0].machine));
+        let truth = Rc::clone(truth);
+        let machine = Rc::clone(&self.processes[0].machine);
         let config = self.servers[0].client_config("last");
         self.check("the final read", async move |sites| {
             let mount = Mount::new(Rc::clone(&truth.shared), (0, &machine), config, false).await.unjudged();

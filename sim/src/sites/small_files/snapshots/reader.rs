@@ -25,7 +25,8 @@ pub(super) async fn run(mount: &Mount, truth: &Truth) {
             }
         }
         // The newest has the most files that are borrowed and being written.
-        let (begun, all) = (truth.now(), truth.undeleted());
+        let begun = truth.now();
+        let all = truth.undeleted();
         let snapshot = if below(3) == 0 { all.last().cloned() } else { any(&all) };
         let Some(snapshot) = snapshot else { continue };
         match read_snapshot(mount, truth, &snapshot).await {
@@ -56,7 +57,8 @@ pub(super) async fn read_all(mount: &Mount, truth: &Truth) -> Result<(), Errno> 
 
 /// Reads a whole live tree that nobody changes, and ends the doubt about it. False if a fault has come between.
 pub(super) async fn audit(mount: &Mount, truth: &Truth, tree: &Tree) -> Result<bool, Errno> {
-    let (faults, prefix) = (tree.faults.get(), format!("{}-", tree.number));
+    let faults = tree.faults.get();
+    let prefix = format!("{}-", tree.number);
     let tops = vec![(ROOT.to_owned(), truth.root), (OUTSIDE.to_owned(), truth.outside)];
     let found = walk(mount, tops, |name| name.starts_with(&prefix)).await?;
     // This mount may have read its own changes.
@@ -126,7 +128,8 @@ async fn walk(
             if !is_wanted(&name.1) {
                 continue;
             }
-            let (path, entry) = (format!("{path}/{}", name.1), read_entry(mount, &name).await?);
+            let path = format!("{path}/{}", name.1);
+            let entry = read_entry(mount, &name).await?;
             if entry.node.content.is_none() {
                 directories.push((path.clone(), entry.inode));
             }

@@ -38,7 +38,8 @@ pub(super) async fn run(mount: &Mount, truth: &Truth) {
     let is_free = |tree: &&Tree| tree.writer.get().is_none() && tree.abandoned.get().is_none_or(is_quiet);
     loop {
         truth.pause(2_000).await;
-        let (begun, free) = (truth.now(), truth.trees.iter().filter(is_free).collect::<Vec<&Tree>>());
+        let begun = truth.now();
+        let free = truth.trees.iter().filter(is_free).collect::<Vec<&Tree>>();
         let Some(tree) = any(&free).filter(|_| is_over(mount.process)) else { continue };
         tree.writer.set(Some(mount.process));
         let mut turn = Turn { mount, truth, tree, held: Vec::new(), is_complete: false };
@@ -183,9 +184,12 @@ impl Turn<'_> {
         if let Some((file, open)) = self.held.get(below(2 * HELD_MAX as u64) as usize) {
             return self.edit(*file, open).await;
         }
-        let (mount, path) = (self.mount, self.any_path());
-        let (name, node) = (self.name(&path), self.node_at(&path));
-        let (found, expected) = (mount.lookup(&name).await?.map(|attr| attr.inode), node.map(|it| self.inode(it)));
+        let mount = self.mount;
+        let path = self.any_path();
+        let name = self.name(&path);
+        let node = self.node_at(&path);
+        let found = mount.lookup(&name).await?.map(|attr| attr.inode);
+        let expected = node.map(|it| self.inode(it));
         let is_sure = !self.is_in_doubt();
         if found != expected {
             let detail = format!("in process {}, {path} leads to {found:?} instead of {expected:?}", mount.process);
@@ -224,7 +228,8 @@ impl Turn<'_> {
     }
 
     async fn create(&mut self, path: &str) -> Result<(), Errno> {
-        let (mount, name) = (self.mount, self.name(path));
+        let mount = self.mount;
+        let name = self.name(path);
         let node = self.history().new_node();
         let is_directory = below(3) == 0 && path.starts_with(ROOT) && self.directories().len() < DIRECTORIES_MAX;
         let change = |state: &mut State| {
@@ -250,7 +255,8 @@ impl Turn<'_> {
     }
 
     async fn remove(&self, path: &str, node: NodeIndex) -> Result<(), Errno> {
-        let (name, below_it) = (self.name(path), format!("{path}/"));
+        let name = self.name(path);
+        let below_it = format!("{path}/");
         let change = |state: &mut State| _ = state.names.remove(path);
         if self.content(node).is_some() {
             return self.step(format!("unlink {path}"), change, self.mount.unlink(&name)).await;
@@ -273,7 +279,8 @@ impl Turn<'_> {
                 return Ok(());
             }
         }
-        let (old, new) = (self.name(from), self.name(&to));
+        let old = self.name(from);
+        let new = self.name(&to);
         let change = |state: &mut State| state.rename(from, &to);
         self.step(format!("rename {from} to {to}"), change, self.mount.rename(&old, &new)).await
     }
@@ -283,7 +290,8 @@ impl Turn<'_> {
         if self.node_at(&to).is_some() {
             return Ok(());
         }
-        let (inode, name) = (self.inode(file), self.name(&to));
+        let inode = self.inode(file);
+        let name = self.name(&to);
         let change = |state: &mut State| _ = state.names.insert(to.clone(), file);
         self.step(format!("link {from} as {to}"), change, self.mount.link(inode, &name)).await
     }
@@ -291,7 +299,8 @@ impl Turn<'_> {
     /// Overwrites, appends or truncates once.
     async fn edit(&self, file: NodeIndex, open: &OpenFile<'_>) -> Result<(), Errno> {
         let mut content = self.content(file).expect("only files are opened").to_vec();
-        let (size, inode) = (content.len(), open.inode);
+        let size = content.len();
+        let inode = open.inode;
         if size == FILE_SIZE_MAX || (size > 0 && below(4) == 0) {
             let new = [0, below(size as u64) as usize, any_size()][below(3) as usize];
             content.resize(new, 0);

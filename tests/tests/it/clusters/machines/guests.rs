@@ -25,7 +25,8 @@ struct Libvirt {
 
 impl Libvirt {
     fn start(site: &Site<'_>, number: &str) -> Self {
-        let (dir, mut command) = (site.node_dir(), Command::new("unshare"));
+        let dir = site.node_dir();
+        let mut command = Command::new("unshare");
         install(&dir.join("libvirtd.sh"), &text(source("ha/libvirtd.sh")));
         command.args(["--mount", "--uts", "--net", "--pid", "--kill-child", "--mount-proc"]);
         command.arg(dir.join("libvirtd.sh")).args([number, &format!("libvirt{number}")]).arg(&dir).stdin(Stdio::null());
@@ -67,8 +68,8 @@ impl Drop for Libvirt {
 }
 
 fn create_guest(site: &Site<'_>, libvirt: &Libvirt) {
-    let (dir, build) =
-        (site.node_dir(), "as --32 -o o \"$0\" && ld -m elf_i386 -Ttext 0x7c00 --oformat binary -o boot o");
+    let dir = site.node_dir();
+    let build = "as --32 -o o \"$0\" && ld -m elf_i386 -Ttext 0x7c00 --oformat binary -o boot o";
     let mut command = Command::new("sh");
     command.current_dir(&dir).args(["-c", build]).arg(source("clusters/machines/guest.s"));
     process::run(&mut command, HANGS).must_succeed("assemble the guest");
@@ -92,8 +93,10 @@ fn with_protected_guest(replication: &str, test: impl FnOnce([&Site<'_>; 2], [&L
         return;
     }
     let sites = Sites::start(2);
-    let (a, b) = (sites.site(1), sites.site(2));
-    let (here, there) = (Libvirt::start(&a, "1"), Libvirt::start(&b, "2"));
+    let a = sites.site(1);
+    let b = sites.site(2);
+    let here = Libvirt::start(&a, "1");
+    let there = Libvirt::start(&b, "2");
     let agent = a.start_node(&format!("--libvirt={}", here.uri));
     let _other = b.start_node(&format!("--libvirt={} --define-domains", there.uri));
     create_guest(&a, &here);
@@ -114,7 +117,8 @@ fn a_libvirt_guest_writes_in_the_peer_within_a_minute_of_the_loss_of_its_site() 
         b.wait_for_mirror("secondary", "in-sync", true);
         here.assert_goes_on("web");
         let node = [vec![agent], children(agent)].concat();
-        let (begun, frozen) = (process::now(), Frozen::new(a, &node));
+        let begun = process::now();
+        let frozen = Frozen::new(a, &node);
         wait("the guest writes in the peer", || (there.writes("web") > 0).then_some(()));
         let took = begun.elapsed();
         eprintln!("from the loss of the site to the first write: {took:.1?}");
@@ -122,8 +126,8 @@ fn a_libvirt_guest_writes_in_the_peer_within_a_minute_of_the_loss_of_its_site() 
         there.assert_goes_on("web");
         there.done("suspend web");
         // It writes once at its boot, and twice for each number.
-        let (counted, [last, boots]) =
-            ((here.writes("web") - 1) / 2 + (there.writes("web") - 1) / 2, counters(b, "root"));
+        let counted = (here.writes("web") - 1) / 2 + (there.writes("web") - 1) / 2;
+        let [last, boots] = counters(b, "root");
         assert!(last >= counted && boots == 2, "{last} of {counted}, after {boots} boots");
         there.done("resume web");
 
@@ -167,8 +171,10 @@ fn a_guest_that_verifies_its_writes_migrates_live_to_the_peer_and_back_with_its_
         return;
     }
     let sites = Sites::start(2);
-    let (a, b) = (sites.site(1), sites.site(2));
-    let (here, there) = (Libvirt::start(&a, "1"), Libvirt::start(&b, "2"));
+    let a = sites.site(1);
+    let b = sites.site(2);
+    let here = Libvirt::start(&a, "1");
+    let there = Libvirt::start(&b, "2");
     let socket = |site: &Site<'_>| format!("{}/web.sock", site.node_dir().display());
     let serve = |site: &Site<'_>, options: &str| {
         let server = site.attach_with(options, &format!("root --shared --unix {}", socket(site)));
@@ -177,9 +183,11 @@ fn a_guest_that_verifies_its_writes_migrates_live_to_the_peer_and_back_with_its_
     };
     let migrate = |(from, source): (&Site<'_>, &Libvirt), (to, target): (&Site<'_>, &Libvirt)| {
         // Both hosts share one file system here, so their sockets differ.
-        let (dir, xml) = (to.node_dir(), source.done("dumpxml web --migratable").replace(&socket(from), &socket(to)));
+        let dir = to.node_dir();
+        let xml = source.done("dumpxml web --migratable").replace(&socket(from), &socket(to));
         std::fs::write(dir.join("next.xml"), xml).expect("write the definition");
-        let (dir, uri) = (dir.display(), &target.uri);
+        let dir = dir.display();
+        let uri = &target.uri;
         source.done(&format!("migrate --live web {uri} --migrateuri unix://{dir}/memory --xml {dir}/next.xml"));
         assert_eq!(target.done("domstate web --reason"), "running (migrated)");
         target.assert_goes_on("web");

@@ -71,7 +71,8 @@ fn assert_stays_secondary(site: &Site<'_>) {
 #[ignore = "soak"]
 fn a_machine_switches_over_whole_under_its_present_names_and_warns_before_it_is_split() {
     let sites = Sites::start(2);
-    let (a, b) = (sites.site(1), sites.site(2));
+    let a = sites.site(1);
+    let b = sites.site(2);
     let [root, data] = a.mirror_machine();
     // The first copy may still be running.
     let outcome = a.run("replication switchover --vm web");
@@ -106,7 +107,8 @@ fn an_idle_machine_outlasts_its_bridge_and_fails_over_whole_with_its_site() {
 #[test]
 #[ignore = "soak"]
 fn a_witness_of_the_real_release_0_2_0_keeps_a_machine_together() {
-    let (mut command, sites) = (Command::new(V0_2_0.binary()), Sites::start(2));
+    let mut command = Command::new(V0_2_0.binary());
+    let sites = Sites::start(2);
     let a = sites.site(1);
     a.signal("msm", libc::SIGTERM);
     command.args(["msm", "serve", "--listen", &a.manager(), "--dir"]).arg(a.root.join("msm"));
@@ -115,7 +117,8 @@ fn a_witness_of_the_real_release_0_2_0_keeps_a_machine_together() {
 }
 
 fn lose_bridge_and_then_site(sites: &Sites) {
-    let (a, b) = (sites.site(1), sites.site(2));
+    let a = sites.site(1);
+    let b = sites.site(2);
     let [root, data] = a.mirror_machine();
     b.wait_for_all("automatic_failover", true);
     let _bridge = Paused::new(&a, "bridge");
@@ -131,12 +134,14 @@ fn lose_bridge_and_then_site(sites: &Sites) {
 #[ignore = "soak"]
 fn a_machine_leaves_a_cluster_without_chunk_servers_by_itself_or_by_the_command_that_explain_names() {
     let sites = Sites::start(2);
-    let (a, b) = (sites.site(1), sites.site(2));
+    let a = sites.site(1);
+    let b = sites.site(2);
     let [mut root, data] = a.mirror_machine();
     let mut disk = a.attach("root");
     disk.write(&mut root, 0..MIB);
     b.wait_for_all("automatic_failover", true);
-    let (begun, servers) = (process::now(), Paused::new(&a, "cs"));
+    let begun = process::now();
+    let servers = Paused::new(&a, "cs");
     b.wait_for_machine();
     let mut there = b.attach("root");
     there.write(&mut root, MIB..2 * MIB);
@@ -172,7 +177,8 @@ fn a_machine_leaves_a_cluster_without_chunk_servers_by_itself_or_by_the_command_
 #[ignore = "soak"]
 fn a_machine_that_is_forced_while_one_disk_catches_up_returns_to_one_instant_and_keeps_the_rest() {
     let sites = Sites::start(2);
-    let (a, b) = (sites.site(1), sites.site(2));
+    let a = sites.site(1);
+    let b = sites.site(2);
     let old = a.mirror_machine();
     b.wait_for_all("automatic_failover", true);
     let bridge = Paused::new(&b, "bridge");
@@ -198,7 +204,8 @@ fn a_machine_that_is_forced_while_one_disk_catches_up_returns_to_one_instant_and
 #[ignore = "soak"]
 fn a_cluster_that_is_stopped_on_purpose_keeps_its_machine() {
     let sites = Sites::start(2);
-    let (a, b) = (sites.site(1), sites.site(2));
+    let a = sites.site(1);
+    let b = sites.site(2);
     a.mirror_machine();
     b.wait_for_all("automatic_failover", true);
     // No unit or hook stops the processes of this cluster.

@@ -33,11 +33,13 @@ fn request(site: &Site<'_>, field: &str, value: &str) -> Option<String> {
 
 /// Answers in the place of `cairn-upgrade@`, which needs systemd. The first host has these units, and the others none.
 fn answer(site: &Site<'_>, request: &str, mut units: &[&str]) {
-    let (mut batch, stat) = (Batch::new(), site.json("stat"));
+    let mut batch = Batch::new();
+    let stat = site.json("stat");
     let own = client_config(&site.root.join("etc"), &site.name).host.to_string();
     let servers = stat["cs"].as_array().expect("a list").iter().map(|it| it["host_id"].as_str().expect("an id"));
     for (number, host) in std::collections::BTreeSet::from_iter(servers.chain([own.as_str()])).iter().enumerate() {
-        let (units, release) = (std::mem::take(&mut units), env!("CARGO_PKG_VERSION"));
+        let units = std::mem::take(&mut units);
+        let release = env!("CARGO_PKG_VERSION");
         let reply = Json(json!({"host_id": host, "name": host, "release": release, "units": units}));
         batch = batch.put(format!("hosts/replies/{request}/{number}"), &reply);
     }
@@ -65,7 +67,8 @@ fn a_stop_that_fails_leaves_the_witness_enabled() {
 #[ignore = "soak"]
 fn a_rolling_upgrade_restarts_no_further_unit_until_its_mirrors_are_in_sync_again() {
     let sites = Sites::start(2);
-    let (a, b) = (sites.site(1), sites.site(2));
+    let a = sites.site(1);
+    let b = sites.site(2);
     mirror(&a);
     let upgrade = a.start("upgrade --rolling");
     let asked = |field, value| poll(value, HANGS, || request(&a, field, value));

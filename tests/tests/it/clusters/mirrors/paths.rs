@@ -69,10 +69,13 @@ fn mirror(site: &Site<'_>, volume: &str) {
 fn a_lun_has_the_same_identity_in_both_clusters_and_its_other_path_serves_after_a_switchover() {
     crate::needs!("iscsi-inq", "qemu-io");
     let sites = Sites::start(2);
-    let (a, b) = (sites.site(1), sites.site(2));
+    let a = sites.site(1);
+    let b = sites.site(2);
     mirror(&a, "vm");
-    let (on_a, on_b) = (Path::iscsi(&a, "vm"), Path::iscsi(&b, "vm"));
-    let (serial, other) = (on_a.serial(), on_b.serial());
+    let on_a = Path::iscsi(&a, "vm");
+    let on_b = Path::iscsi(&b, "vm");
+    let serial = on_a.serial();
+    let other = on_b.serial();
     assert!(serial.contains("Serial Number") && serial == other, "{serial} {other}");
     let io = |path: &Path, line: &str| {
         process::run(Command::new("qemu-io").args(["-f", "raw", "-c", line, &path.url()]), HANGS).must_succeed(line)
@@ -100,10 +103,13 @@ fn a_lun_has_the_same_identity_in_both_clusters_and_its_other_path_serves_after_
 #[ignore = "soak"]
 fn a_namespace_has_the_same_identity_in_both_clusters_and_only_its_primary_is_optimized() {
     let sites = Sites::start(2);
-    let (a, b) = (sites.site(1), sites.site(2));
+    let a = sites.site(1);
+    let b = sites.site(2);
     mirror(&a, "vm");
-    let (on_a, on_b) = (Path::nvme(&a, "vm"), Path::nvme(&b, "vm"));
-    let (mut old, mut new) = (on_a.connect(), on_b.connect());
+    let on_a = Path::nvme(&a, "vm");
+    let on_b = Path::nvme(&b, "vm");
+    let mut old = on_a.connect();
+    let mut new = on_b.connect();
     let descriptors = old.identify(3, 1).expect("the NGUID and the UUID");
     assert!(descriptors.iter().any(|byte| *byte != 0) && descriptors == new.identify(3, 1).expect("identify"));
     let wait_for_state = |host: &mut Host, state: u8| {
@@ -111,7 +117,8 @@ fn a_namespace_has_the_same_identity_in_both_clusters_and_only_its_primary_is_op
     };
     wait_for_state(&mut old, 1);
     wait_for_state(&mut new, 2);
-    let (mut old_queue, mut new_queue) = (old.io_queue().expect("a queue"), new.io_queue().expect("a queue"));
+    let mut old_queue = old.io_queue().expect("a queue");
+    let mut new_queue = new.io_queue().expect("a queue");
     poll("the primary takes a write", HANGS, || old_queue.write(1, 0, &[7; 4096]).ok());
     assert!(matches!(new_queue.read(1, 0, 4096), Err(Error::Status(Status::INTERNAL_PATH_ERROR))));
 
@@ -173,10 +180,12 @@ fn linux_follows_a_lun_and_a_namespace_through_a_switchover_and_a_failover() {
     crate::needs!("iscsi-inq");
     let Some(program) = find_program() else { return };
     let sites = Sites::start(2);
-    let (a, b) = (sites.site(1), sites.site(2));
+    let a = sites.site(1);
+    let b = sites.site(2);
     mirror(&a, "lun");
     mirror(&a, "namespace");
-    let (iscsi, nvme) = ([&a, &b].map(|it| Path::iscsi(it, "lun")), [&a, &b].map(|it| Path::nvme(it, "namespace")));
+    let iscsi = [&a, &b].map(|it| Path::iscsi(it, "lun"));
+    let nvme = [&a, &b].map(|it| Path::nvme(it, "namespace"));
     assert_eq!(iscsi[0].serial(), iscsi[1].serial());
     let luns = iscsi.each_ref().map(|it| format!("{}@{}", it.name, it.port)).join(" ");
     let script = format!("iscsi='{luns}' nvme='{} {}' nqn={NQN}{GUEST}", nvme[0].port, nvme[1].port);
@@ -186,7 +195,8 @@ fn linux_follows_a_lun_and_a_namespace_through_a_switchover_and_a_failover() {
             site.json("replication list").as_array()?.iter().all(is_armed).then_some(())
         });
     };
-    let (gateways, mut frozen) = ([iscsi[1].gateway.0.id(), nvme[1].gateway.0.id()], None);
+    let gateways = [iscsi[1].gateway.0.id(), nvme[1].gateway.0.id()];
+    let mut frozen = None;
     let act = |step: &str| {
         if step == "switchover" {
             wait_until_armed(&a);

@@ -16,7 +16,8 @@ impl Site<'_> {
 #[test]
 fn a_first_copy_keeps_to_the_limit_of_its_link_and_takes_no_snapshot_until_it_is_whole() {
     let sites = Sites::start(2);
-    let (a, b) = (sites.site(1), sites.site(2));
+    let a = sites.site(1);
+    let b = sites.site(2);
     let content = a.volume("vm", 16 * MIB);
     assert_eq!(a.json("peer set quickstart2 --bandwidth-limit 64K")["bandwidth_limit"], 65_536);
     a.done("replication create vm --to quickstart2 --mode sync");
@@ -38,7 +39,8 @@ fn a_first_copy_keeps_to_the_limit_of_its_link_and_takes_no_snapshot_until_it_is
 #[ignore = "soak"]
 fn a_machine_gets_recovery_points_and_fails_over_while_a_new_disk_has_its_first_copy() {
     let sites = Sites::start(2);
-    let (a, b) = (sites.site(1), sites.site(2));
+    let a = sites.site(1);
+    let b = sites.site(2);
     let root = a.volume("root", MIB);
     a.volume("data", 32 * MIB);
     a.done("volume set root tag.vm=web");

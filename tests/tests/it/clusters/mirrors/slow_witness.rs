@@ -46,8 +46,10 @@ fn forward_late(mut from: TcpStream, mut to: TcpStream) {
 #[ignore = "soak"]
 fn the_secondary_takes_over_with_round_trips_of_a_second_to_the_witness() {
     let sites = Sites::start(2);
-    let (a, b) = (sites.site(1), sites.site(2));
-    let (proxy, token) = (start_slow_proxy(a.manager()), read(a.root.join("msm/join-token")));
+    let a = sites.site(1);
+    let b = sites.site(2);
+    let proxy = start_slow_proxy(a.manager());
+    let token = read(a.root.join("msm/join-token"));
     for site in [&a, &b] {
         site.done("msm unregister");
         site.done(&format!("msm register {proxy} --token {token}"));
@@ -59,7 +61,8 @@ fn the_secondary_takes_over_with_round_trips_of_a_second_to_the_witness() {
     a.wait_for_mirror("primary", "in-sync", true);
     disk.write(&mut content, MIB..2 * MIB);
 
-    let (begun, frozen) = (process::now(), Frozen::new(&a, &[]));
+    let begun = process::now();
+    let frozen = Frozen::new(&a, &[]);
     poll("the secondary takes over", HANGS, || (b.mirror()["role"] == "primary").then_some(()));
     let promoted = begun.elapsed();
     b.attach("vm").assert_content(&content);

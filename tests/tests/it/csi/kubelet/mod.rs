@@ -28,7 +28,8 @@ fn a_claim_reaches_a_pod_under_a_kubelet_and_outlasts_the_devices_pod() {
     needs!("openssl", "socat", "busybox", "strip", "mkfs.xfs");
     let Some(program) = virtual_machine::find_program().filter(|_| hosts::available(Fabric::Switch)) else { return };
     let scratch = scratch();
-    let (dir, platform) = (scratch.path(), Platform::start(scratch.path(), &program));
+    let dir = scratch.path();
+    let platform = Platform::start(scratch.path(), &program);
     platform.server.define("VolumeSnapshotClass", "volumesnapshotclasses", "Cluster");
     platform.server.define("VolumeSnapshot", "volumesnapshots", "Namespaced");
     let address = install(&User { dir, meanwhile: &|| platform.assert_node_runs() });
@@ -111,7 +112,8 @@ fn replace_the_devices_pod(user: &User<'_>, digest: &str) {
     let gates = |gates| json!({"spec": {"schedulingGates": gates}});
     user.patch("daemonset/cairn-devices", &json!({"spec": {"template": gates(json!([{"name": "test.cairn/hold"}]))}}));
     user.kubectl(&format!("delete pods {DEVICES}"));
-    let (stalled, begun) = (written(user), process::now());
+    let stalled = written(user);
+    let begun = process::now();
     user.exec("writer", "dd if=/shared/random of=/shared/meanwhile bs=64k conv=fsync");
     user.wait_until("the stall has lasted", || begun.elapsed() > STALL);
     // One number may have been durable, and not yet printed.

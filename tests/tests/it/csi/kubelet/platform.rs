@@ -31,7 +31,8 @@ impl Platform {
     pub(super) fn start(dir: &Path, program: &Path) -> Self {
         gather_files(dir);
         let network = enter_network(dir);
-        let (cairn, server) = (start_cairn(dir), ApiServer::start(dir, HOST));
+        let cairn = start_cairn(dir);
+        let server = ApiServer::start(dir, HOST);
         let manager = "--service-account-private-key-file accounts.key --root-ca-file certs/apiserver.crt \
                        --node-monitor-grace-period 1h";
         let controllers = [("kube-controller-manager", manager), ("kube-scheduler", "")].map(|(name, options)| {
@@ -101,7 +102,9 @@ fn start_cairn(dir: &Path) -> Node {
     let mut node = Node::new(dir, "etc");
     by_hand::first_mds(&mut node, HOST);
     for number in 1..=3 {
-        let (name, address, host) = (format!("cs{number}"), format!("{HOST}:300{number}"), format!("{number:032x}"));
+        let name = format!("cs{number}");
+        let address = format!("{HOST}:300{number}");
+        let host = format!("{number:032x}");
         node.done(&["make-cs", "-r", &name, "-a", &address, "--size", "512M", "--host-id", &host]);
         node.run("cs", &name);
     }

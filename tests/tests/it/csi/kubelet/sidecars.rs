@@ -74,8 +74,8 @@ impl Sidecars {
         ] {
             client(dir, "kubectl", line, "").must_succeed(line);
         }
-        let (line, socket) =
-            (format!("UNIX-LISTEN:csi.sock,fork,unlink-early TCP:{address}:9000"), dir.join("csi.sock"));
+        let line = format!("UNIX-LISTEN:csi.sock,fork,unlink-early TCP:{address}:9000");
+        let socket = dir.join("csi.sock");
         let mut daemon = Daemon::start(&mut words("socat", dir, &line), dir.join("relay.log"));
         daemon.wait_until("the relays listen", || {
             TcpStream::connect((address, 9000)).is_ok() && UnixStream::connect(&socket).is_ok()
@@ -112,7 +112,8 @@ impl Sidecars {
     }
 
     fn patch(&self, object: &Value, options: &str, patch: &Value) {
-        let (kind, name) = (text(&object["kind"]), text(&object["metadata"]["name"]));
+        let kind = text(&object["kind"]);
+        let name = text(&object["metadata"]["name"]);
         self.kubectl(
             &format!("patch {kind} {name} --type merge --patch-file /dev/stdin {options}"),
             &patch.to_string(),
@@ -124,7 +125,8 @@ impl Sidecars {
     }
 
     fn provision(&self, objects: &Objects, claim: &Value, name: String) {
-        let (metadata, spec) = (&claim["metadata"], &claim["spec"]);
+        let metadata = &claim["metadata"];
+        let spec = &claim["spec"];
         let class = objects.find("StorageClass", &spec["storageClassName"]).expect("the class exists");
         let mut parameters: Map = serde_json::from_value(class["parameters"].clone()).expect("parameters");
         let fs_type = json!(parameters.remove("csi.storage.k8s.io/fstype").filter(|_| spec["volumeMode"] != "Block"));
@@ -226,7 +228,9 @@ struct PluginInfo {
 
 /// Starts the registrar, which tells the kubelet the `endpoint` of the node plug-in. It ends with the process.
 pub(super) fn start_registrar(endpoint: &str) {
-    let (kind, name, supported_version) = ("CSIPlugin".into(), DRIVER_NAME.into(), "1.0.0".into());
+    let kind = "CSIPlugin".into();
+    let name = DRIVER_NAME.into();
+    let supported_version = "1.0.0".into();
     let info = PluginInfo { kind, name, endpoint: endpoint.into(), supported_version }.encode_to_vec();
     let listener = TcpListener::bind((HOST, 9001)).expect("listen");
     let serve = move || listener.incoming().flatten().for_each(|stream| drop(answer_calls(stream, &info)));

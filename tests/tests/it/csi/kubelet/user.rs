@@ -42,7 +42,8 @@ impl User<'_> {
     }
 
     pub(super) fn wait_until(&self, what: &str, mut holds: impl FnMut() -> bool) {
-        let (begun, mut next) = (process::now(), process::now());
+        let begun = process::now();
+        let mut next = process::now();
         poll(what, 2 * HANGS, || {
             if process::now() < next {
                 return None;

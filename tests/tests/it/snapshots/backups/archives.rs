@@ -34,7 +34,8 @@ fn names_in_root(cluster: &Cluster) -> Vec<String> {
 /// Runs a slow job, and kills its agent at its first checkpoint and past its middle. With `keeps_progress`, it must
 /// not fall back. `meanwhile` runs while there is no agent.
 fn kill_twice(cluster: &mut Cluster, line: &str, keeps_progress: bool, meanwhile: impl Fn(&Cluster)) {
-    let (id, mut reached) = (queue(cluster, &format!("{line} --bandwidth-limit 2M")), 0_u64);
+    let id = queue(cluster, &format!("{line} --bandwidth-limit 2M"));
+    let mut reached = 0_u64;
     let size = |job: &Value, field: &str| job[field].as_u64().expect("a size");
     let has_ended = |job: &Value| ["done", "failed", "cancelled"].iter().any(|state| job["state"] == *state);
     for percent in [Some(0), Some(50), None] {
@@ -109,14 +110,17 @@ fn an_encrypted_backup_shows_no_name_and_no_content_of_a_directory_or_a_bucket()
     crate::needs_fuse!();
     crate::needs!("setfacl");
     let (cluster, plain, s3) = with_samples(100, 2 * MIB);
-    let (root, secret, sealed) = (cluster.mount().join("data"), secret_file(&cluster), cluster.beside("sealed"));
+    let root = cluster.mount().join("data");
+    let secret = secret_file(&cluster);
+    let sealed = cluster.beside("sealed");
     let words @ [name, content, link, key, body, tag] =
         ["secret-name", "secret-content", "secret-link", "secret-key", "secret-body", "secret-tag"];
     fs::write(root.join(name), content).expect("write");
     std::os::unix::fs::symlink(link, root.join("shortcut")).expect("symlink");
     s3.put(&format!("/docs/{key}"), body).ok();
     s3.set_tag(&format!("/docs/{key}"), tag);
-    let (large, part) = (noise(2 * MIB), S3::sample_parts().concat());
+    let large = noise(2 * MIB);
+    let part = S3::sample_parts().concat();
     let pieces = [&words.map(str::as_bytes)[..], &[&large[..64], &part[..64]][..]].concat();
     let shown = |dir: &Path| {
         let all = readable(dir);
@@ -169,8 +173,10 @@ fn the_real_release_0_3_0_shares_a_target_with_backups_of_directories_and_bucket
     V0_3_0.binary();
     let (mut cluster, dir, s3) = with_samples(100, 2 * MIB);
     done(&cluster, "backup create --directory /data --bucket docs");
-    let (archives, content) = (files(&dir), noise(3 * MIB));
-    let (image, node) = (cluster.beside("image").display().to_string(), start_older(&cluster.beside("older")));
+    let archives = files(&dir);
+    let content = noise(3 * MIB);
+    let image = cluster.beside("image").display().to_string();
+    let node = start_older(&cluster.beside("older"));
     fs::write(&image, &content).expect("write");
     done(&cluster, &format!("volume import {image} new"));
     let ours = back_up(&cluster, "new").0;

@@ -9,7 +9,8 @@ fn restore_parts(cluster: &Cluster, s3: &S3) {
     refused(cluster, "backup restore bucket/docs", 1, "bucket docs exists");
     refused(cluster, "backup restore bucket/docs --key twice", 1, "stay without --overwrite");
     assert_eq!(current("/docs/twice"), b"third");
-    let (admin, names_key) = (Api::of(cluster), |api: &Api| api.get("/jobs").expect(200).to_string().contains("twice"));
+    let admin = Api::of(cluster);
+    let names_key = |api: &Api| api.get("/jobs").expect(200).to_string().contains("twice");
     assert!(names_key(&admin) && json(cluster, "job list").to_string().contains("twice"));
     assert!(!names_key(&admin.with_role("operator")));
     let events = done(cluster, "get-event");
@@ -67,7 +68,8 @@ fn a_bucket_comes_back_with_its_versions_locks_and_settings() {
 
     s3.put("/docs/new", "later").ok();
     s3.set_tag("/docs/parts", "legal");
-    let (second, wanted) = (back_up(&cluster, "--bucket docs"), s3.describe("docs"));
+    let second = back_up(&cluster, "--bucket docs");
+    let wanted = s3.describe("docs");
     assert!(second.1 < 16 * KIB, "{second:?}");
     done(&cluster, &format!("backup delete {}", first.0));
     done(&cluster, "backup restore bucket/docs --name copy");

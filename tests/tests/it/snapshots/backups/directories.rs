@@ -52,7 +52,8 @@ pub(super) fn describe(root: &Path) -> BTreeMap<PathBuf, String> {
     let mut all = tree::digest(root).expect("read the tree");
     all.insert(PathBuf::new(), format!("{:o}", top.mode()));
     for (path, line) in &mut all {
-        let (path, mut buffer) = (root.join(path), [0_u8; 256]);
+        let path = root.join(path);
+        let mut buffer = [0_u8; 256];
         let it = path.symlink_metadata().expect("stat");
         let xattrs = XATTRS.map(|name| {
             let size = lgetxattr(&path, name, &mut buffer[..]).ok()?;
@@ -139,7 +140,8 @@ fn a_directory_comes_back_whole_and_in_part_and_later_backups_send_only_changes(
     crate::needs_fuse!();
     crate::needs!("setfacl");
     let (mut cluster, dir) = with_directory();
-    let (root, copy) = (cluster.mount().join("data"), cluster.mount().join("copy"));
+    let root = cluster.mount().join("data");
+    let copy = cluster.mount().join("copy");
     populate(&cluster, &root, cairn_testkit::size(150, 3000), 6 * MIB + 1);
     fs::write(root.join("removed"), noise(2 * MIB)).expect("write");
     let held = File::create(root.join("held")).expect("create");
@@ -154,7 +156,8 @@ fn a_directory_comes_back_whole_and_in_part_and_later_backups_send_only_changes(
     let large = change(&root);
     done(&cluster, "directory set /data/empty quota-files=0");
     done(&cluster, "directory set /data/renamed quota-bytes=4K");
-    let (second, before) = (back_up(&cluster, "--directory /data"), used(&dir));
+    let second = back_up(&cluster, "--directory /data");
+    let before = used(&dir);
     assert!(second.1 < 256 * KIB, "{second:?}");
     drop(held);
     done(&cluster, &format!("backup delete {}", first.0));

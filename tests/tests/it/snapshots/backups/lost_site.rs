@@ -35,9 +35,11 @@ impl Reader {
 
     /// Runs the next section, and returns its output.
     fn follow(&mut self, cluster: &Cluster, heading: &str) -> String {
-        let (etc, backups) = (cluster.beside("secrets"), self.safe.path().join("backup"));
+        let etc = cluster.beside("secrets");
+        let backups = self.safe.path().join("backup");
         fs::create_dir_all(&etc).and_then(|()| fs::create_dir_all(&backups)).expect("mkdir");
-        let (mut shell, mut script) = (cluster.command("bash"), self.take(heading));
+        let mut shell = cluster.command("bash");
+        let mut script = self.take(heading);
         for (path, variable, ours) in
             [("/etc/cairn", "ETC", etc), ("/mnt/backup", "BACKUPS", backups), ("/mnt/stor1", "MOUNT", cluster.mount())]
         {

@@ -45,7 +45,8 @@ fn a_policy_notices_lost_objects_and_deletes_only_what_it_has_announced() {
     poll("the alert ends", HANGS, || alert().is_none().then_some(()));
 
     done(&cluster, &format!("key create main --file {}", secret_file(&cluster)));
-    let (away, rotated) = (cluster.beside("away"), cluster.beside("rotated"));
+    let away = cluster.beside("away");
+    let rotated = cluster.beside("rotated");
     std::fs::write(&rotated, SECRET.to_uppercase()).expect("write the secret");
     std::fs::rename(&dir, &away).expect("move the target");
     refused(&cluster, &format!("key rotate main --file {}", rotated.display()), 1, "warning: backup target nas");
@@ -128,7 +129,8 @@ struct Keeper {
 
 impl Keeper {
     fn new(safe: &Path) -> Self {
-        let (cluster, safe) = (Cluster::start_sized(20 * HANGS, "512M"), safe.display().to_string());
+        let cluster = Cluster::start_sized(20 * HANGS, "512M");
+        let safe = safe.display().to_string();
         let mut keeper = Self { cluster, safe, secrets: 0, backup: String::new(), content: Vec::new() };
         keeper.change_secret("create");
         let Self { cluster, safe, .. } = &mut keeper;
@@ -136,7 +138,8 @@ impl Keeper {
         done(cluster, "volume create vm 1M --encrypt main");
         let mut disk = Disk::open(cluster, "vm", &vec![0; MIB]);
         disk.write(0, MIB);
-        let (content, backup) = (disk.close(cluster), back_up(cluster, "vm").0);
+        let content = disk.close(cluster);
+        let backup = back_up(cluster, "vm").0;
         done(cluster, &format!("metadata backup {safe}/metadata"));
         Self { content, backup, ..keeper }
     }
@@ -175,7 +178,8 @@ impl Keeper {
     }
 
     fn recover(&mut self) {
-        let (dir, servers) = (self.cluster.dir().display().to_string(), ["cs1", "cs2", "cs3", "cs4"]);
+        let dir = self.cluster.dir().display().to_string();
+        let servers = ["cs1", "cs2", "cs3", "cs4"];
         let state = std::fs::read_to_string(format!("{dir}/quickstart.json")).expect("read");
         let port = state.parse::<Value>().expect("JSON")["mds_ports"][0].clone();
         self.cluster.kill_everything();
@@ -189,7 +193,8 @@ impl Keeper {
     }
 
     fn take(&mut self, step: Step) {
-        let (target, away) = (format!("{}/target", self.safe), format!("{}/away", self.safe));
+        let target = format!("{}/target", self.safe);
+        let away = format!("{}/away", self.safe);
         match step {
             Step::Rotate => assert!(!self.change_secret("rotate").contains("backup target")),
             Step::RotateUnseen => {
@@ -210,8 +215,8 @@ impl Keeper {
             }
         }
         check(&mut self.cluster, "vm", &self.content);
-        let (image, key) =
-            (format!("{}/image", self.safe), format!("{} --key-export {}/export", self.secret(), self.safe));
+        let image = format!("{}/image", self.safe);
+        let key = format!("{} --key-export {}/export", self.secret(), self.safe);
         done(&self.cluster, &format!("backup extract {target} {} {image} --force --key-file {key}", self.backup));
         assert!(std::fs::read(image).expect("read") == self.content, "after {step:?}");
     }

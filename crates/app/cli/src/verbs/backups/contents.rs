@@ -56,27 +56,32 @@ pub(super) fn ls(context: &Context, args: &LsArgs) -> Result<Report> {
 }
 
 fn file_row(it: &BackupEntry) -> String {
-    let (mode, owner) = (it.mode.as_deref().unwrap_or("-"), format!("{}:{}", it.uid.unwrap_or(0), it.gid.unwrap_or(0)));
+    let mode = it.mode.as_deref().unwrap_or("-");
+    let owner = format!("{}:{}", it.uid.unwrap_or(0), it.gid.unwrap_or(0));
     let target = it.target.as_ref().map(|target| format!(" -> {}", escape(target))).unwrap_or_default();
-    let (time, name) = (format_time(it.modified_ns), escape(&it.name));
+    let time = format_time(it.modified_ns);
+    let name = escape(&it.name);
     format!("{:<9}  {mode:<4}  {owner:<11}  {:>14}  {time:<20}  {name}{target}", it.kind, it.size)
 }
 
 fn version_row(it: &BackupEntry) -> String {
-    let (version, time) = (it.version_id.as_deref().unwrap_or("-"), format_time(it.modified_ns));
+    let version = it.version_id.as_deref().unwrap_or("-");
+    let time = format_time(it.modified_ns);
     format!("{:<13}  {version:<16}  {:>14}  {time:<20}  {}", it.kind, it.size, escape(&it.name))
 }
 
 /// Prints the entries as they come, since a bucket may have millions.
 async fn print(context: &Context, backup: &OpenArchive, args: &LsArgs) -> Result<Report> {
-    let heading = match backup.is_bucket() {
-        true => format!("{:<13}  {:<16}  {:>14}  {:<20}  KEY", "KIND", "VERSION", "SIZE", "MODIFIED"),
-        false => format!("{:<9}  MODE  {:<11}  {:>14}  {:<20}  NAME", "KIND", "OWNER", "SIZE", "MODIFIED"),
+    let heading = if backup.is_bucket() {
+        format!("{:<13}  {:<16}  {:>14}  {:<20}  KEY", "KIND", "VERSION", "SIZE", "MODIFIED")
+    } else {
+        format!("{:<9}  MODE  {:<11}  {:>14}  {:<20}  NAME", "KIND", "OWNER", "SIZE", "MODIFIED")
     };
     let row: fn(&BackupEntry) -> String = if backup.is_bucket() { version_row } else { file_row };
     let listing = Listing::<BackupEntry> { heading, row, describe: |it| serde_json::json!(it) };
     let within = args.within.as_ref().map(|path| path.as_os_str().as_bytes()).unwrap_or_default();
-    let (mut stream, mut next) = (listing.stream_array(context.json()), Some(String::new()));
+    let mut stream = listing.stream_array(context.json());
+    let mut next = Some(String::new());
     while let Some(after) = next {
         let (entries, more) = backup.list(within, &after, PAGE_MAX).await?;
         stream.print(&entries);

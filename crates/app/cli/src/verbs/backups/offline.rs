@@ -132,7 +132,9 @@ pub(super) fn browse(place: &Place) -> Result<Vec<Backup>> {
 }
 
 pub(super) fn fetch_metadata(args: &FetchArgs) -> Result<()> {
-    let (target, path, key) = (args.place.target()?, &args.file, args.key.read()?);
+    let target = args.place.target()?;
+    let path = &args.file;
+    let key = args.key.read()?;
     if path.symlink_metadata().is_ok() {
         return Err(usage(format!("{} exists; name another file", path.display())));
     }
@@ -149,15 +151,18 @@ async fn extract_member(context: &Context, args: &ExtractArgs, member: Member<'_
     let BackupArgs { place, backup, filter, key } = &args.backup;
     let archive = OpenArchive::open_offline(&place.target()?, backup, &filter.offline(context), &key.read()?).await?;
     let member = archive.member(member).await?;
-    let (output, meter) = (args.output.open()?, Meter::new(args.output.progress));
-    let (is_pipe, show) = (output.is_pipe(), |progress| meter.show(progress));
+    let output = args.output.open()?;
+    let meter = Meter::new(args.output.progress);
+    let is_pipe = output.is_pipe();
+    let show = |progress| meter.show(progress);
     let holes = tokio::select! {
         biased;
         () = stopped() => bail!("interrupted"),
         extracted = member.extract(output, args.salvage, &show) => extracted?,
     };
     drop(meter);
-    let (id, file) = (archive.id(), args.output.file.to_string_lossy());
+    let id = archive.id();
+    let file = args.output.file.to_string_lossy();
     let outcome = if holes.size == 0 { Ok(()) } else { Err(anyhow!("it was salvaged; {holes}")) };
     let text = format!("extracted {} bytes of backup {id} to {}", member.size(), escape(&file));
     let value = json!({"backup": id, "file": file, "size": member.size(), "holes": holes});
@@ -173,15 +178,19 @@ pub(super) fn extract(context: &Context, args: &ExtractArgs) -> Result<Report> {
     let format = args.output.format()?;
     block_on_local(async {
         let backup = args.backup.open(context).await?;
-        let (output, meter) = (args.output.open()?, Meter::new(args.output.progress));
-        let (is_pipe, show) = (output.is_pipe(), |progress| meter.show(progress));
+        let output = args.output.open()?;
+        let meter = Meter::new(args.output.progress);
+        let is_pipe = output.is_pipe();
+        let show = |progress| meter.show(progress);
         let (image_size, holes) = tokio::select! {
             biased;
             () = stopped() => bail!("interrupted"),
             extracted = backup.extract((output, format), args.salvage, &show) => extracted?,
         };
         drop(meter);
-        let (id, file, format) = (backup.id(), args.output.file.to_string_lossy(), format.name());
+        let id = backup.id();
+        let file = args.output.file.to_string_lossy();
+        let format = format.name();
         let outcome = if holes.size == 0 { Ok(()) } else { Err(anyhow!("backup {id} was salvaged; {holes}")) };
         let text = format!("extracted backup {id} to {} as a {format} image", escape(&file));
         let value = json!({
@@ -194,8 +203,10 @@ pub(super) fn extract(context: &Context, args: &ExtractArgs) -> Result<Report> {
 
 pub(super) fn serve(context: &Context, args: &ServeArgs) -> Result<()> {
     block_on_local(async {
-        let (backup, exports) = (args.backup.open(context).await?, Exports::new());
-        let (id, name) = (backup.id(), backup.volume().to_owned());
+        let backup = args.backup.open(context).await?;
+        let exports = Exports::new();
+        let id = backup.id();
+        let name = backup.volume().to_owned();
         let options = ExportOptions { description: format!("backup {id}"), read_only: true };
         exports.insert(&name, Rc::new(BackupDevice::new(backup)), options)?;
         let server = NbdServer::new(exports);

@@ -116,11 +116,13 @@ impl BackupPolicyArgs {
 
     /// Creates a policy or changes `old`, after it has said which backups that costs.
     fn change(&self, context: &Context, old: BackupPolicy, is_new: bool) -> Result<BackupPolicyInfo> {
-        let (before, new) = (old.keep, self.apply(old));
+        let before = old.keep;
+        let new = self.apply(old);
         let impact = context.with_local(async |local| Ok(policies::impact(local, &new, self.dry_run).await?))?;
-        let subject = match is_new || before == new.keep {
-            true => format!("keeping {}", new.keep),
-            false => format!("keeping {} in place of {before}", new.keep),
+        let subject = if is_new || before == new.keep {
+            format!("keeping {}", new.keep)
+        } else {
+            format!("keeping {} in place of {before}", new.keep)
         };
         let mut is_costly = true;
         match impact.as_ref().map(|it| (it.expired, escape(it.error.as_deref().unwrap_or_default()))) {

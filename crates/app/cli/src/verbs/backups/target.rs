@@ -236,7 +236,8 @@ pub(super) fn run(context: &Context, command: &TargetCommand) -> Result<Report> 
             return TARGET.show(with_store(context, async |store| targets::list(store).await)?, name);
         }
     };
-    let (name, is_temporary) = (new.name.clone(), new.session_token.is_some());
+    let name = new.name.clone();
+    let is_temporary = new.session_token.is_some();
     let (target, problem) = context.with_local(async |local| {
         let target =
             if is_changed { targets::update(local, &name, new).await? } else { targets::add(local, new).await? };

@@ -66,11 +66,13 @@ pub fn run(context: &Context, args: &BridgeArgs) -> Result<()> {
         let address = args.advertise.clone().unwrap_or(SocketAddr::new(ip, listener.local_addr()?.port()).to_string());
         let api = Rc::new(MemberApi::new(config.clone()));
         config.purpose = "bridge, for peers".to_owned();
-        let (link_ip, files) = (context.own_ip()?, crate::verbs::ha::host(context)?);
+        let link_ip = context.own_ip()?;
+        let files = crate::verbs::ha::host(context)?;
         let host = Some(HostOptions { client: config.clone(), link_ip, files });
         let second = LocalClient::connect(config).await?;
         let local = |client: &LocalClient| Local { client: client.clone(), cluster: cairn_export::attach(client) };
-        let (location, runner) = (args.location.clone(), runner(context.name()?.to_owned(), local(&client)));
+        let location = args.location.clone();
+        let runner = runner(context.name()?.to_owned(), local(&client));
         let (local, attachments, router) = (local(&client), local(&second), router(&api));
         let published = cairn_service::duty::publish(cairn_hosts::store(&local), "bridge");
         let options = Options { local, attachments, listener, address, location, runner, router, host };

@@ -26,7 +26,8 @@ pub(super) fn are_mirrored(context: &Context, volumes: &[String]) -> Result<bool
 
 /// The named volumes, and the mirrors of the named machines. None if a machine has no mirror.
 fn with_machines(context: &Context, volumes: &[String], machines: &[String]) -> Result<Option<Vec<String>>> {
-    let (all, mut names) = (with_site(context, async |site| mirror::list(site.store()).await)?, volumes.to_vec());
+    let all = with_site(context, async |site| mirror::list(site.store()).await)?;
+    let mut names = volumes.to_vec();
     for machine in machines {
         let count = names.len();
         names.extend(all.iter().filter(|it| it.group.as_ref() == Some(machine)).map(|it| it.volume_id.to_string()));
@@ -123,7 +124,8 @@ pub(crate) fn print(all: &[Mirror]) {
     let note =
         |it: &Mirror| Some(format!("volume {}: {}", it.volume, it.error.as_ref().or(it.failover_obstacle.as_ref())?));
     let work = |it: &Mirror| {
-        let (transfer, what) = (it.transfer?, if it.is_in_sync { "its verification" } else { "its catch-up" });
+        let transfer = it.transfer?;
+        let what = if it.is_in_sync { "its verification" } else { "its catch-up" };
         let state = if it.queued {
             " waits for its turn on the link".to_owned()
         } else {

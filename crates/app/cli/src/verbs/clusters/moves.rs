@@ -54,7 +54,8 @@ pub(crate) fn run(context: &Context, args: &MoveArgs) -> Result<Report> {
         }
         moves::wait(site, VolumeId(started.volume_id), |now| print_notes(note(now))).await
     })?;
-    let (note, is_cancelled) = (note(&outcome), args.wait && outcome.state == MoveState::Cancelled);
+    let note = note(&outcome);
+    let is_cancelled = args.wait && outcome.state == MoveState::Cancelled;
     let check = if is_cancelled { Err(anyhow!("the move was cancelled")) } else { Ok(()) };
     Ok(Report::row(outcome, HEADER, row).remarks("note", note).checked(check))
 }

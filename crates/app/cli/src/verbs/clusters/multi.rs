@@ -30,9 +30,10 @@ fn run_in(context: &Context, cluster: &str, mut words: Vec<String>) -> Result<Co
 
 /// Passes on what a command has printed in another cluster, and its exit code.
 pub(crate) fn relay(output: &CommandOutput) -> Report {
-    let stdout = match cairn_command::json::is_value(&output.stdout) && cairn_command::json::is_active() {
-        true => output.stdout.clone(),
-        false => Vec::from_iter(output.stdout.lines().map(quote::escape)).join("\n"),
+    let stdout = if cairn_command::json::is_value(&output.stdout) && cairn_command::json::is_active() {
+        output.stdout.clone()
+    } else {
+        Vec::from_iter(output.stdout.lines().map(quote::escape)).join("\n")
     };
     Report::rendered(&stdout).notes(output.stderr.lines().map(str::to_owned)).exit(output.code)
 }
@@ -44,7 +45,8 @@ pub(super) fn forward(context: &Context, cluster: &str, words: Vec<String>) -> R
 
 /// The arguments without those that choose the cluster.
 fn portable(arguments: impl IntoIterator<Item = String>) -> Vec<String> {
-    let (mut arguments, mut words) = (arguments.into_iter(), Vec::new());
+    let mut arguments = arguments.into_iter();
+    let mut words = Vec::new();
     while let Some(word) = arguments.next() {
         let joined = ["-c", "-Mc", "--cluster=", "--mds-addr="].iter().any(|option| word.starts_with(option));
         match word.as_str() {
@@ -162,7 +164,9 @@ fn list_everywhere(context: &Context, verb: &Verb) -> Result<Option<Report>> {
     if up.is_empty() {
         return Ok(None);
     }
-    let (mut merged, mut code, here) = (Vec::new(), DONE, context.name()?);
+    let mut merged = Vec::new();
+    let mut code = DONE;
+    let here = context.name()?;
     let mut merge = |cluster: &str, list: Value| {
         let items = list.as_array().with_context(|| format!("cluster {cluster} has answered with no list"))?;
         merged.extend(items.iter().map(|item| with_field(item, "cluster", cluster)));

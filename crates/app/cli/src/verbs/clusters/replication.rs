@@ -209,7 +209,6 @@ impl Group {
     }
 }
 
-/// Runs the command.
 pub fn run(context: &Context, command: &ReplicationCommand) -> Result<Report> {
     use ReplicationCommand as C;
     match command {
@@ -242,7 +241,9 @@ pub fn run(context: &Context, command: &ReplicationCommand) -> Result<Report> {
             with_site(context, async |site| replication::delete(site, subject).await).map(noted)
         }
         C::Test { group, point, suffix, start } => {
-            let (alone, point, suffix) = (group.alone, point.clone(), Some(suffix.clone()));
+            let alone = group.alone;
+            let point = point.clone();
+            let suffix = Some(suffix.clone());
             let mirrored = mirrors::named(context, &group.volumes, &group.vm)?;
             let clones = with_site(context, async |site| {
                 let volumes = if let Some(names) = mirrored { names } else { group.names(site).await? };
@@ -252,14 +253,18 @@ pub fn run(context: &Context, command: &ReplicationCommand) -> Result<Report> {
             Ok(Report::table(clones, ["CLONE", "RECOVERY POINT", "TAKEN"], row))
         }
         C::Failover { group, to, force, point } => switch(group.yes, |whole| {
-            let (alone, to, force, point) = (group.alone, to.clone(), *force, point.clone());
+            let alone = group.alone;
+            let to = to.clone();
+            let force = *force;
+            let point = point.clone();
             with_site(context, async |site| {
                 let volumes = group.names(site).await?;
                 replication::failover(site, Failover { volumes, alone, to, force, point, whole }).await
             })
         }),
         C::Failback { group, prepare } => switch(group.yes, |whole| {
-            let (alone, prepare) = (group.alone, *prepare);
+            let alone = group.alone;
+            let prepare = *prepare;
             with_site(context, async |site| {
                 let volumes = group.names(site).await?;
                 replication::failback(site, Failback { volumes, alone, prepare, whole }).await
@@ -284,8 +289,8 @@ fn switch(yes: bool, attempt: impl Fn(bool) -> Result<Vec<Switched>>) -> Result<
 fn list_rules(context: &Context) -> Result<Report> {
     let all = with_site(context, async |site| replication::rules(site).await)?;
     let row = |it: &ReplicationRule| {
-        let (every, origin) =
-            (format_seconds(it.schedule.every_seconds), if it.reversed { "failover" } else { "user" });
+        let every = format_seconds(it.schedule.every_seconds);
+        let origin = if it.reversed { "failover" } else { "user" };
         [it.tag.clone(), it.peer.clone(), every, it.schedule.keep.to_string(), origin.to_owned()]
     };
     Ok(Report::table(all, ["TAG", "PEER", "EVERY", "KEEP", "SET BY"], row))
@@ -297,13 +302,14 @@ fn show_group(context: &Context, name: &str) -> Result<Report> {
 }
 
 fn print_group(GroupDetails { group, points, last_test, notes }: GroupDetails) {
-    let (lag, target) = (or_dash(group.lag_seconds.map(format_seconds)), format_seconds(group.target_seconds));
+    let lag = or_dash(group.lag_seconds.map(format_seconds));
+    let target = format_seconds(group.target_seconds);
     let tested = last_test.map_or("never".to_owned(), |it| format!("{}, of {}", format_time(it.tested_ns), it.point));
     println!("Group:     {}\nState:     {}", group.name, group.state);
     println!("Lag:       {lag} (target {target})\nLast test: {tested}\n");
     let row = |it: &GroupDisk| {
-        let (lag, keep) =
-            (or_dash(it.lag_seconds.map(format_seconds)), or_dash(it.schedule.map(|it| it.keep.to_string())));
+        let lag = or_dash(it.lag_seconds.map(format_seconds));
+        let keep = or_dash(it.schedule.map(|it| it.keep.to_string()));
         [it.volume.clone(), it.mode.to_owned(), it.role.to_owned(), it.peer.clone(), it.state.to_owned(), lag, keep]
     };
     print_table(["VOLUME", "MODE", "ROLE", "PEER", "STATE", "LAG", "KEEP"], group.disks.iter().map(row));
@@ -332,11 +338,13 @@ fn create_mirror(context: &Context, settings: &Settings) -> Result<Report> {
 
 /// Starts a replication, or changes one. That keeps the settings that are not given.
 fn create(context: &Context, settings: &Settings) -> Result<Report> {
-    let (Settings { every, keep, bandwidth_limit, .. }, subject, to) =
-        (settings, &settings.subject, settings.to.as_str());
+    let Settings { every, keep, bandwidth_limit, .. } = settings;
+    let subject = &settings.subject;
+    let to = settings.to.as_str();
     let volume = subject.volume.as_ref().map(|name| crate::verbs::volume::find(context, name)).transpose()?;
     let old = with_site(context, async |site| {
-        let (rules, all) = (replication::rules(site).await?, replication::list(site.store()).await?);
+        let rules = replication::rules(site).await?;
+        let all = replication::list(site.store()).await?;
         let rule = rules.iter().find(|it| it.peer == to && Some(&it.tag) == subject.tag.as_ref());
         let own =
             all.iter().find(|it| it.peer == to && volume.as_ref().is_some_and(|info| info.volume.0 == it.volume_id));

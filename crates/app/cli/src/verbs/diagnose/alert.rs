@@ -52,7 +52,6 @@ pub enum AlertCommand {
     Channel(channel::ChannelCommand),
 }
 
-/// Runs the command.
 pub fn run(context: &Context, command: &AlertCommand) -> Result<Report> {
     match command {
         AlertCommand::List => list(context),

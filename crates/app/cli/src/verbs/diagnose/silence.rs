@@ -58,7 +58,6 @@ pub struct SilenceArgs {
     comment: String,
 }
 
-/// Runs the command.
 pub fn run(context: &Context, command: &SilenceCommand) -> Result<Report> {
     let all = || with_alerts(context, async |alerts| alerts.silences().await);
     match command {

@@ -79,7 +79,8 @@ fn troubled() -> View {
     };
     let events = [("MDS-3001", "no space"), ("MDS-4010", "CS#1028 on a is active; it is flapping")].map(event).to_vec();
     let job = |id, state| {
-        let (kind, subject) = (JobKind::Merge { layer: LayerId(id), may_freeze: true }, "vm1".to_owned());
+        let kind = JobKind::Merge { layer: LayerId(id), may_freeze: true };
+        let subject = "vm1".to_owned();
         JobInfo { id, kind, subject, state, owner: None, done: 0, total: 0, error: None, created_ns: 0 }
     };
     let slow = Latency { read_us: 2e6, write_us: 0.0 };
@@ -166,7 +167,8 @@ fn troubled() -> View {
 
 /// The findings of every rule and every event code.
 fn all_findings() -> Vec<Finding> {
-    let (mut suspended, mut empty) = (troubled(), troubled());
+    let mut suspended = troubled();
+    let mut empty = troubled();
     suspended.stat.brake = Some("mds.wd.max_offline_cs: why".into());
     empty.stat.cs.clear();
     let mut behind = troubled();

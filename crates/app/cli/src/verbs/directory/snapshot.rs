@@ -152,9 +152,10 @@ fn restore(context: &Context, args: &RestoreArgs) -> Result<Report> {
     let (restoration, is_inexact) = context.with_local(async |local| {
         let snapshot = snapshots::find(local, &args.named.path, &args.named.name).await?;
         let request = RestoreRequest { snapshot: &snapshot, file, to: args.to.as_deref(), overwrite: args.overwrite };
-        let restoration = match args.dry_run {
-            true => snapshots::plan_restore(local, request).await?,
-            false => snapshots::restore(local, request, stopped()).await?,
+        let restoration = if args.dry_run {
+            snapshots::plan_restore(local, request).await?
+        } else {
+            snapshots::restore(local, request, stopped()).await?
         };
         Ok((restoration, snapshot.inexact))
     })?;

@@ -86,7 +86,8 @@ pub struct AddArgs {
 
 impl AddArgs {
     fn resource_kind(&self) -> Result<Kind> {
-        let (args, interface) = (self.args.clone(), self.interface.clone());
+        let args = self.args.clone();
+        let interface = self.interface.clone();
         let protocol = self.portal.map(|portal| match portal {
             Portal::Iscsi => Protocol::Iscsi,
             Portal::Nvme => Protocol::Nvme,
@@ -169,7 +170,8 @@ pub fn run(context: &Context, args: &AddArgs) -> Result<Report> {
         stopped: args.stopped,
     };
     context.with_cluster(async |client, cluster| {
-        let (store, host) = (&Handle::attach(client, cluster).store(), host(context)?);
+        let store = &Handle::attach(client, cluster).store();
+        let host = host(context)?;
         inspect_here(&host, &mut new).await?;
         let volumes = volumes_of(cluster, &host, args).await?;
         let group = operations::add(store, &new).await?;

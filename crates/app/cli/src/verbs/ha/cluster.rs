@@ -72,8 +72,8 @@ fn stop(context: &Context, patience: &Patience, yes: bool) -> Result<()> {
         Some(false) => bail!("nothing was stopped"),
         None => return Err(usage("this stops the whole cluster; confirm it with --yes")),
     }
-    let (sequence, runtime) =
-        (patience.sequence(), tokio::runtime::Builder::new_current_thread().enable_all().build()?);
+    let sequence = patience.sequence();
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     if let Some(units) = Units::find(context.name()?)
         && runtime.block_on(sequence.has_stopped(&units))?
     {
@@ -84,7 +84,8 @@ fn stop(context: &Context, patience: &Patience, yes: bool) -> Result<()> {
 }
 
 fn start(context: &Context, patience: &Patience) -> Result<()> {
-    let (host, runtime) = (host(context)?, tokio::runtime::Builder::new_current_thread().enable_all().build()?);
+    let host = host(context)?;
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let has_hook = runtime.block_on(host.run_hook("services", &["start-servers"])).map_err(|why| anyhow!(why))?;
     let units = Units::find(context.name()?).filter(|_| !has_hook);
     if let Some(units) = &units {
@@ -92,7 +93,8 @@ fn start(context: &Context, patience: &Patience) -> Result<()> {
     }
     eprintln!("waiting for the metadata servers");
     let deadline = patience.sequence().deadline();
-    let (mut signalled, mut follow_time) = (Instant::now(), FOLLOW_TIME);
+    let mut signalled = Instant::now();
+    let mut follow_time = FOLLOW_TIME;
     while let Err(error) = context.call(cairn_wire::mds::MdsRequest::Stat) {
         if code_of(&error) != UNREACHABLE || Instant::now() >= deadline {
             return Err(error);

@@ -58,7 +58,6 @@ pub enum MaintenanceCommand {
     },
 }
 
-/// Runs the command.
 pub fn run(context: &Context, command: &NodeCommand) -> Result<Report> {
     match command {
         NodeCommand::Join(command) => join::run(context, command),
@@ -80,7 +79,8 @@ fn maintain(context: &Context, command: &MaintenanceCommand) -> Result<Report> {
         let plan = maintenance::plan_drain(local, node).await?;
         let node = &plan.node.clone();
         let name = escape(node);
-        let (is_refused, shown) = (!plan.safe && !force, name.to_string());
+        let is_refused = !plan.safe && !force;
+        let shown = name.to_string();
         let report = Report::new(plan, move |plan| {
             println!("{shown} {} be stopped safely.", if plan.safe { "can" } else { "cannot" });
             plan.problems.iter().for_each(|problem| println!("  problem: {}", escape(problem)));

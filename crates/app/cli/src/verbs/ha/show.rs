@@ -39,9 +39,10 @@ pub fn status(status: Status) {
             format_time(until.saturating_mul(1_000_000_000))
         );
     }
-    match status.nodes.is_empty() {
-        true => println!("No host has joined; run `cairn ha join` on each."),
-        false => print_screen_table(nodes(&status.nodes)),
+    if status.nodes.is_empty() {
+        println!("No host has joined; run `cairn ha join` on each.")
+    } else {
+        print_screen_table(nodes(&status.nodes))
     }
     if !status.groups.is_empty() {
         println!();

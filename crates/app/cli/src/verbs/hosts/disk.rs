@@ -127,7 +127,6 @@ pub struct NewArgs {
     plan: DryRun,
 }
 
-/// Runs the command.
 pub fn run(context: &Context, command: &DiskCommand) -> Result<Report> {
     match command {
         DiskCommand::List => Ok(Report::table(list(context)?, HEADER, row)),
@@ -135,7 +134,8 @@ pub fn run(context: &Context, command: &DiskCommand) -> Result<Report> {
         DiskCommand::Serve => super::requested::serve(context).map(Report::from),
         DiskCommand::Create { disks, tier, new } => {
             let mut site = Site::new(context, new.store.with_ip(new.ip))?;
-            let (disks, mut plan) = (site.planner.examine(disks)?, Plan::default());
+            let disks = site.planner.examine(disks)?;
+            let mut plan = Plan::default();
             site.plan_disks(&mut plan, disks, *tier, (&inventory_of_member(context)?, &[]))?;
             plan::run(context, new.plan.dry_run, new.store.yes, plan)
         }
@@ -145,7 +145,8 @@ pub fn run(context: &Context, command: &DiskCommand) -> Result<Report> {
                 disk => disk.clone().unwrap_or_else(|| old.into()),
             };
             let mut site = Site::new(context, new.store.with_ip(new.ip))?;
-            let (disk, mut plan) = (site.planner.examine(&[path])?.remove(0), Plan::default());
+            let disk = site.planner.examine(&[path])?.remove(0);
+            let mut plan = Plan::default();
             site.plan_replacement(&mut plan, ((old, cs::server_id(old).ok()), disk), *lose_data, new.plan.dry_run)?;
             plan::run(context, new.plan.dry_run, new.store.yes, plan)
         }
@@ -165,7 +166,8 @@ struct Disk {
 }
 
 fn list(context: &Context) -> Result<Vec<Disk>> {
-    let (inventory, own) = (inventory(context)?, context.host()?);
+    let inventory = inventory(context)?;
+    let own = context.host()?;
     let describe = |cs: &CsInfo| {
         let dir = Path::new(&cs.repository);
         let identity = cairn_cs::read_identity(dir).ok().filter(|_| cs.location.host == own);

@@ -9,7 +9,8 @@ use std::sync::Arc;
 
 /// Runs `cluster serve`.
 pub fn serve(context: &Context) -> Result<()> {
-    let (config, mut has_ended) = (context.patient().client_config(SessionKind::Client, "maintenance helper")?, false);
+    let config = context.patient().client_config(SessionKind::Client, "maintenance helper")?;
+    let mut has_ended = false;
     let outcome = block_on_config(config, async |client| {
         let local = Local { cluster: cairn_export::attach(&client), client };
         help(&local, context.host()?.to_string(), &super::say).await?;

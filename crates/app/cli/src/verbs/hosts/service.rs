@@ -84,7 +84,6 @@ pub struct AddArgs {
     domain: Vec<String>,
 }
 
-/// Runs the command.
 pub fn run(context: &Context, command: &ServiceCommand) -> Result<Report> {
     let words = |hosts: &[String]| hosts.iter().filter(|it| !it.trim().is_empty()).cloned().collect::<Vec<_>>();
     match command {
@@ -92,7 +91,9 @@ pub fn run(context: &Context, command: &ServiceCommand) -> Result<Report> {
         ServiceCommand::Show { service } => SERVICE.show(context.with_local(async |local| read(local).await)?, service),
         ServiceCommand::Create(args) | ServiceCommand::Set(args) => {
             let AddArgs { service, hosts, listen, port, tls, tls_cert, tls_key, domain } = args;
-            let (listen, tls_cert, tls_key) = (listen.clone(), tls_cert.clone(), tls_key.clone());
+            let listen = listen.clone();
+            let tls_cert = tls_cert.clone();
+            let tls_key = tls_key.clone();
             let options = Options { listen, port: *port, tls: *tls, tls_cert, tls_key, domains: domain.clone() };
             let placed = add(context, *service, &words(hosts), &options)?;
             let settled = check(&placed, |state| matches!(state, State::Running | State::Manual | State::Stopped))
@@ -119,7 +120,8 @@ pub(crate) async fn read(local: &Local) -> Result<Vec<Placed>> {
 /// Places a service, and returns its states once they are settled.
 pub(crate) fn add(context: &Context, kind: Kind, hosts: &[String], options: &Options) -> Result<Vec<Placed>> {
     context.with_local(async |local| {
-        let (ids, mut placed) = (services::add(local, kind, hosts, options).await?, Vec::new());
+        let ids = services::add(local, kind, hosts, options).await?;
+        let mut placed = Vec::new();
         let left_out = services::left_out(&Inventory::read(local).await?, hosts, &ids);
         if !left_out.is_empty() {
             eprintln!("note: `all` leaves out the hosts that have no agent: {}", escape(&left_out.join(", ")));
@@ -146,7 +148,8 @@ pub(crate) fn check(placed: &[Placed], is_good: impl Fn(State) -> bool) -> Resul
 
 fn remove(context: &Context, kind: Kind, hosts: &[String]) -> Result<Report> {
     let (removed, left) = context.with_local(async |local| {
-        let (removed, mut left) = (services::remove(local, kind, hosts).await?, Vec::new());
+        let removed = services::remove(local, kind, hosts).await?;
+        let mut left = Vec::new();
         let look = async || {
             left = read(local).await?;
             left.retain(|it| it.service == kind && removed.iter().any(|other| other.host_id == it.host_id));
@@ -174,7 +177,8 @@ fn remove(context: &Context, kind: Kind, hosts: &[String]) -> Result<Report> {
 
 /// A link to a running console, that of this host if it has one, with a new token.
 pub(crate) fn login_link(context: &Context) -> Result<String> {
-    let (placed, own) = (context.with_local(async |local| read(local).await)?, context.host()?.to_string());
+    let placed = context.with_local(async |local| read(local).await)?;
+    let own = context.host()?.to_string();
     let running = placed.into_iter().filter(|it| it.service == Kind::Console && it.state == State::Running);
     let url = running.max_by_key(|it| it.host_id == own).and_then(|it| it.endpoint);
     let url =

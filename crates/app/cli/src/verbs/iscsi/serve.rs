@@ -22,7 +22,8 @@ pub(super) fn run(context: &Context, listen: &[String], threads: Threads) -> Res
         if let std::task::Poll::Ready(stopped) = futures::poll!(&mut signal) {
             return stopped;
         }
-        let (mut listeners, mut bound) = (Vec::new(), Vec::new());
+        let mut listeners = Vec::new();
+        let mut bound = Vec::new();
         for address in addresses {
             let listener = TcpListener::bind(address).await;
             let listener = listener.with_context(|| format!("listen on {address}"))?;

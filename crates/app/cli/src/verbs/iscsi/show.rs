@@ -21,7 +21,8 @@ fn status(target: &TargetInfo) -> &'static str {
 pub(super) fn targets(targets: Vec<TargetInfo>) -> Report {
     let row = |target: &TargetInfo| {
         let portals: Vec<_> = target.addresses.iter().filter(|it| it.up).map(|it| it.address.as_str()).collect();
-        let (luns, sessions) = (target.luns.len().to_string(), target.sessions.len().to_string());
+        let luns = target.luns.len().to_string();
+        let sessions = target.sessions.len().to_string();
         [
             target.name.clone(),
             target.iqn.clone(),

@@ -133,9 +133,11 @@ impl Given {
     /// The lists, once their entries are known to exist.
     fn checked(&self, context: &Context) -> Result<TokenUpdate> {
         let names = |list: &Vec<String>| list.iter().filter(|it| !it.is_empty()).cloned().collect::<Vec<_>>();
-        let (keys, templates) = (self.keys.as_ref().map(names), self.templates.as_ref().map(names));
+        let keys = self.keys.as_ref().map(names);
+        let templates = self.templates.as_ref().map(names);
         if keys.is_some() || templates.is_some() {
-            let (keys, templates) = (keys.as_deref().unwrap_or_default(), templates.as_deref().unwrap_or_default());
+            let keys = keys.as_deref().unwrap_or_default();
+            let templates = templates.as_deref().unwrap_or_default();
             context.with_local(async |local| Ok(tokens::check_given(local, keys, templates).await?))?;
         }
         Ok(TokenUpdate { keys, templates })
@@ -182,8 +184,11 @@ pub fn token(context: &Context, command: &TokenCommand) -> Result<Report> {
     match command {
         TokenCommand::Create { name, role, tag, given, user, expires_in } => {
             let TokenUpdate { keys, templates } = given.checked(context)?;
-            let (keys, templates) = (keys.unwrap_or_default(), templates.unwrap_or_default());
-            let (name, user, tag) = (name.clone(), user.clone(), tag.clone());
+            let keys = keys.unwrap_or_default();
+            let templates = templates.unwrap_or_default();
+            let name = name.clone();
+            let user = user.clone();
+            let tag = tag.clone();
             let new = NewToken { name, role: *role, user, tag, keys, templates, expires_in_seconds: *expires_in };
             let created = with_store(context, async |store| tokens::create(store, Batch::new(), new).await)?;
             Ok(Report::new(created, |created| println!("{}", created.token)))
@@ -232,7 +237,8 @@ fn print_tokens(tokens: &[Token]) {
         let given =
             keys.iter().map(|it| format!(", key {it}")).chain(templates.iter().map(|it| format!(", template {it}")));
         let given: String = given.collect();
-        let (user, tag) = (user.as_deref().unwrap_or("-"), tag.as_deref().unwrap_or("-"));
+        let user = user.as_deref().unwrap_or("-");
+        let tag = tag.as_deref().unwrap_or("-");
         let expires = expires_ns.map_or("never".to_owned(), format_time);
         [id.clone(), name.clone(), role.to_string(), user.to_owned(), expires, format!("{tag}{given}")]
     };

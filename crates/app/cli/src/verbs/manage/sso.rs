@@ -90,7 +90,6 @@ impl Settings {
     }
 }
 
-/// Runs the command.
 pub fn run(context: &Context, command: &SsoCommand) -> Result<Report> {
     let shown = match command {
         SsoCommand::Show => with_store(context, async |store| sso::require(store).await)?.value.settings,

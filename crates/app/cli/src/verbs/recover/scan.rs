@@ -144,7 +144,8 @@ pub fn scan_remains(dir: &Path, cluster_name: &str, is_journal_gone: bool) -> Re
         }
         other => other.into(),
     })?;
-    let (identity, disks) = (repository.identity().clone(), repository.disks()?);
+    let identity = repository.identity().clone();
+    let disks = repository.disks()?;
     let (mut disk, is_salvaged) = match OfflineStore::open(dir, &identity) {
         Err(JournalFileError::Lost { link, reason }) if is_journal_gone || link.exists() => {
             eprintln!(

@@ -82,7 +82,8 @@ pub fn delete(context: &Context, bucket: &str, key: &str, with_versions: bool, y
         return Err(usage("name a folder; `cairn s3 bucket delete` deletes a whole bucket"));
     }
     let folder = with_bucket(context, bucket, async |it| Ok(it.folder(prefix_of(key), with_versions).await?))?;
-    let (summary, place) = (folder.summary(), format!("{} in bucket {bucket}", folder.prefix));
+    let summary = folder.summary();
+    let place = format!("{} in bucket {bucket}", folder.prefix);
     if summary.objects == 0 {
         bail!("there are no objects below {}, so nothing was deleted", escape(&place));
     }
@@ -98,7 +99,8 @@ pub fn download(context: &Context, bucket: &str, key: &str, directory: &Path) ->
         return Err(usage("a folder is written to a directory, and not to the standard output"));
     }
     let tally = with_bucket(context, bucket, async |it| {
-        let (folder, mut tally) = (it.folder(prefix_of(key), false).await?, Tally::default());
+        let folder = it.folder(prefix_of(key), false).await?;
+        let mut tally = Tally::default();
         if folder.entries.is_empty() {
             bail!("there are no objects below {} in bucket {}", escape(&folder.prefix), escape(bucket));
         }
@@ -133,7 +135,8 @@ pub fn upload(
     content_type: Option<&str>,
     overwrite: bool,
 ) -> Result<Report> {
-    let (prefix, files) = (prefix_of(key), files_below(directory)?);
+    let prefix = prefix_of(key);
+    let files = files_below(directory)?;
     if files.is_empty() {
         bail!("{} has no files", directory.display());
     }
@@ -170,7 +173,8 @@ async fn store(bucket: &BucketAccess, new: NewObject, directory: &Path, path: &P
 
 /// The paths below a directory that are no directories, sorted. Links are not followed.
 fn files_below(directory: &Path) -> Result<Vec<PathBuf>> {
-    let (mut files, mut pending) = (Vec::new(), vec![PathBuf::new()]);
+    let mut files = Vec::new();
+    let mut pending = vec![PathBuf::new()];
     while let Some(below) = pending.pop() {
         let failed = || format!("read the directory {}", directory.join(&below).display());
         for entry in std::fs::read_dir(directory.join(&below)).with_context(failed)? {

@@ -142,7 +142,8 @@ impl ObjectArgs {
 
 /// Runs `work` as a guest of the store. Its links are authenticated by the cluster key, so they count as secure.
 pub fn with_bucket<T>(context: &Context, bucket: &str, work: impl AsyncFnOnce(BucketAccess) -> Result<T>) -> Result<T> {
-    let (config, source) = (context.client_config(SessionKind::Client, "command line")?, context.own_ip()?);
+    let config = context.client_config(SessionKind::Client, "command line")?;
+    let source = context.own_ip()?;
     let outcome = block_on_config(config.clone(), async |client| {
         let objects = Node::guest(&Local { cluster: cairn_export::attach(&client), client }, &config).await?;
         work(BucketAccess::new(objects, bucket.to_owned(), source, true)).await
@@ -156,7 +157,8 @@ pub fn with_bucket<T>(context: &Context, bucket: &str, work: impl AsyncFnOnce(Bu
 pub fn run(context: &Context, command: &ObjectCommand) -> Result<Report> {
     match command {
         ObjectCommand::List { bucket, prefix, recursive, versions, limit } => {
-            let (prefix, limit) = (prefix.clone().unwrap_or_default(), *limit as usize);
+            let prefix = prefix.clone().unwrap_or_default();
+            let limit = *limit as usize;
             let query = ListQuery { prefix, is_recursive: *recursive, with_versions: *versions, after: None, limit };
             Ok(Report::new(with_bucket(context, bucket, async |it| list(&it, query).await)?, print_objects))
         }
@@ -220,7 +222,8 @@ fn delete(context: &Context, object: &ObjectArgs, yes: bool) -> Result<Report> {
         let may_be_folder = object.version_id.is_none() && (!is_deleted || object.key.ends_with('/'));
         Ok((is_deleted, may_be_folder && it.list(below).await.is_ok_and(|(first, _)| !first.is_empty())))
     })?;
-    let (what, report) = (escape(&what), Report::json(json!({"ok": true, "deleted": u8::from(is_deleted)})));
+    let what = escape(&what);
+    let report = Report::json(json!({"ok": true, "deleted": u8::from(is_deleted)}));
     match (is_deleted, is_folder) {
         (true, false) => Ok(report),
         (true, true) => Ok(report.notes(["note: the objects in that folder stay; --recursive deletes them".into()])),
@@ -233,7 +236,8 @@ fn delete(context: &Context, object: &ObjectArgs, yes: bool) -> Result<Report> {
 }
 
 async fn list(bucket: &BucketAccess, query: ListQuery) -> Result<Vec<ListedObject>> {
-    let (mut all, mut after) = (Vec::new(), None);
+    let mut all = Vec::new();
+    let mut after = None;
     while all.len() < query.limit {
         let limit = PAGE_SIZE.min(query.limit - all.len());
         let (page, next) = bucket.list(ListQuery { after, limit, ..query.clone() }).await?;
@@ -271,7 +275,8 @@ fn download(context: &Context, object: &ObjectArgs, path: &Path) -> Result<()> {
 }
 
 async fn copy(bucket: &BucketAccess, name: ObjectName, output: Box<dyn std::io::Write + Send>) -> Result<()> {
-    let (mut body, mut output) = (bucket.download(name, &Default::default()).await?.body, Unblock::new(output));
+    let mut body = bucket.download(name, &Default::default()).await?.body;
+    let mut output = Unblock::new(output);
     while let Some(bytes) = body.try_next().await.context("read the object")? {
         output.write_all(&bytes).await.context("write the file")?;
     }

@@ -67,7 +67,8 @@ pub fn mode_text(mode: RetentionMode) -> String {
 }
 
 fn print(details: ObjectDetails) {
-    let (object, plain) = (&details.object, |text: &str| escape(text).into_owned());
+    let object = &details.object;
+    let plain = |text: &str| escape(text).into_owned();
     // Nanoseconds since 1970 end in the year 2554.
     let until = |seconds: u64| if seconds < 1 << 34 { time_text(seconds) } else { "after the year 2500".to_owned() };
     let retention = details.retention.map(|it| format!("{} until {}", mode_text(it.mode), until(it.until)));

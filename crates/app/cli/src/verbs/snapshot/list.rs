@@ -41,7 +41,8 @@ fn print_many(snapshots: &[SnapshotInfo], protected: &Protected) {
     let row = |snapshot: &SnapshotInfo| {
         let parent =
             snapshot.parent.map_or("-", |parent| names.get(&parent).map_or("(another volume)", String::as_str));
-        let (size, created) = (format_size(snapshot.size).to_string(), format_time(snapshot.label.created_ns));
+        let size = format_size(snapshot.size).to_string();
+        let created = format_time(snapshot.label.created_ns);
         let state = if protected.contains(snapshot) { "protected" } else { Snapshot::from(snapshot).state };
         [names[&snapshot.layer].clone(), size, created, state.to_owned(), parent.to_owned()]
     };
@@ -94,9 +95,12 @@ pub(super) fn run(context: &Context, volume: Option<&str>, tree: bool) -> Result
         ))
     })?;
     let described = Vec::from_iter(snapshots.iter().map(|it| protected.describe(it)));
-    Ok(Report::new(described, move |_| match is_tree {
-        true => tree_lines(&snapshots, &heads, volume).iter().for_each(|line| println!("{line}")),
-        false => print_many(&snapshots, &protected),
+    Ok(Report::new(described, move |_| {
+        if is_tree {
+            tree_lines(&snapshots, &heads, volume).iter().for_each(|line| println!("{line}"))
+        } else {
+            print_many(&snapshots, &protected)
+        }
     }))
 }
 

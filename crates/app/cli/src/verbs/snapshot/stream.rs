@@ -53,7 +53,8 @@ pub(super) fn send(context: &Context, snapshot: &str, from: Option<&str>, path: 
             Some(path) => create(path).with_context(|| format!("create {}", path.display()))?,
             None => std::io::stdout().as_fd().try_clone_to_owned()?.into(),
         };
-        let (bar, mut out) = (progress_bar(), Unblock::new(file));
+        let bar = progress_bar();
+        let mut out = Unblock::new(file);
         let mut sent =
             cluster.send(&snapshot, base.as_ref(), &mut out, show_on(&bar)).await.context("send the snapshot");
         bar.finish_and_clear();

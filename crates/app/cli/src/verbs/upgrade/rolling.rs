@@ -26,9 +26,10 @@ pub fn run(context: &Context, dry_run: bool, seconds: u64) -> Result<Report> {
     context.patient().with_local(async |local| {
         let rollout = Rollout::lock(local, seconds, &say).await?;
         let hosts = rollout.plan().await?;
-        match dry_run {
-            true => eprintln!("this was a dry run; nothing was changed"),
-            false => rollout.run(&hosts).await?,
+        if dry_run {
+            eprintln!("this was a dry run; nothing was changed")
+        } else {
+            rollout.run(&hosts).await?
         }
         let hosts = Vec::from_iter(hosts.iter().map(Restarts::from));
         Ok(Report::json(serde_json::json!({"hosts": hosts, "done": !dry_run})))

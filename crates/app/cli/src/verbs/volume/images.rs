@@ -156,7 +156,9 @@ pub(super) fn export(context: &Context, args: &ExportArgs) -> Result<Report> {
             .await
             .with_context(|| format!("export {}", escape(&args.name)))
     })?;
-    let (name, file, format) = (subject.name(), args.output.file.to_string_lossy(), format.name());
+    let name = subject.name();
+    let file = args.output.file.to_string_lossy();
+    let format = format.name();
     if !is_reported {
         return Ok(Report::done());
     }

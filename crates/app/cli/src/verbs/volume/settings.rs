@@ -91,7 +91,8 @@ pub(crate) fn parse(words: &[String]) -> Result<VolumeChange> {
         let Some((typed, value)) = word.split_once('=') else {
             return Err(usage(format!("`{word}` is not key=value, as in replicas=3:2")));
         };
-        let (settings, invalid) = (&mut change.settings, |why: String| usage(format!("{typed}: {why}")));
+        let settings = &mut change.settings;
+        let invalid = |why: String| usage(format!("{typed}: {why}"));
         if let Some(key) = typed.strip_prefix("tag.") {
             lists::tag(&word["tag.".len()..])?;
             change.tags.push((key.to_owned(), Some(value.to_owned()).filter(|value| !value.is_empty())));

@@ -58,7 +58,8 @@ fn dependent_json(dependent: &Dependent, is_held: bool) -> Value {
 
 /// One volume. `count_space` adds its space, snapshots and dependents, and says whether to wait for the count.
 pub(super) async fn one(local: &Local, volume: VolumeId, count_space: Option<bool>) -> Result<Report> {
-    let (cluster, cluster_id) = (&local.cluster, local.client.cluster().unwrap_or_default());
+    let cluster = &local.cluster;
+    let cluster_id = local.client.cluster().unwrap_or_default();
     let info = cluster.volume(&volume.0.to_string()).await?;
     let (details, used) = with_details(cluster, std::slice::from_ref(&info)).await?.remove(0);
     let (snapshots, space, dependents) = match count_space {
@@ -173,7 +174,8 @@ pub(super) async fn bad_health(local: &Local, volume: VolumeId) -> Result<Option
 
 /// The volumes that have all of `tags`. Those of the S3 store are left out unless they are asked for.
 pub(super) async fn list(context: &Context, local: &Local, tags: &[String], all: bool, health: bool) -> Result<Report> {
-    let (cluster, cluster_id) = (&local.cluster, local.client.cluster().unwrap_or_default());
+    let cluster = &local.cluster;
+    let cluster_id = local.client.cluster().unwrap_or_default();
     let volumes = cairn_admin::volumes::infos(cluster).await?;
     let details = with_details(cluster, &volumes).await?;
     let wanted: Vec<_> = tags.iter().map(|word| split_tag(word)).collect();

@@ -43,7 +43,8 @@ fn retention(text: &str) -> Result<u64, String> {
 }
 
 pub(super) fn put(context: &Context, info: &VolumeInfo, seconds: u64, args: &TrashArgs, yes: bool) -> Result<Report> {
-    let (name, time) = (escape(&info.name), format_seconds(seconds));
+    let name = escape(&info.name);
+    let time = format_seconds(seconds);
     if !yes {
         match confirm::ask(&format!("Move volume {} ({}) to the trash for {time}?", info.name, format_size(info.size)))?
         {

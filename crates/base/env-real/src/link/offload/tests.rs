@@ -62,7 +62,8 @@ fn is_intact(frame: &Frame) -> bool {
 }
 
 fn request(id: u64) -> NetEffect {
-    let (prefix, payload) = (id.to_le_bytes().to_vec(), vec![payload(id)]);
+    let prefix = id.to_le_bytes().to_vec();
+    let payload = vec![payload(id)];
     NetEffect::Send { link: LINK, kind: FrameKind::Data, id, prefix, payload }
 }
 
@@ -118,7 +119,8 @@ async fn sockets(with_tls: bool) -> (Shaker, Far) {
     let mut near = Shaker::new(Socket::Tcp(near)).unwrap();
     let (mut read, mut write) = Socket::Tcp(listener.accept().await.unwrap().0).prepare().unwrap();
     if with_tls {
-        let (key, mut opening) = (NodeKey::generate(), [0; tls::OPENING_SIZE]);
+        let key = NodeKey::generate();
+        let mut opening = [0; tls::OPENING_SIZE];
         let respond = async {
             read.read_exact(&mut opening).await?;
             tls::secure(&key, (read, write), Some(opening)).await
@@ -138,11 +140,13 @@ struct Near {
 impl Near {
     fn start(shaker: Shaker) -> Self {
         // Not as a client, so that the test alone decides where the link is.
-        let (key, node) = (ClusterKey::from_bytes([1; 32]), NodeId::Cs(CsId(1025)));
+        let key = ClusterKey::from_bytes([1; 32]);
+        let node = NodeId::Cs(CsId(1025));
         let identity = Identity { key, cluster_name: "test".to_owned(), cluster: None, node };
         let options = ReactorOptions { output_max: OUTPUT_MAX, ..ReactorOptions::default() };
         let config = ReactorConfig { identity, listen: Vec::new(), disks: Vec::new(), options };
-        let (reactor, threads) = (Reactor::start(config, Recorder::default()).unwrap(), LinkThreads::new(1));
+        let reactor = Reactor::start(config, Recorder::default()).unwrap();
+        let threads = LinkThreads::new(1);
         let loaded = reactor.0.count_load_for(Arc::clone(&threads), DEPTH_MIN);
         reactor.0.state().links.insert(LINK, None, None);
         reactor.0.link_up(LINK, Peer { node: NodeId::Client(ClientId(1)), level: Level::CURRENT }, shaker);
@@ -202,7 +206,8 @@ fn with_link(test: impl AsyncFn(Near, Far)) {
 #[test]
 fn frames_keep_their_order_in_both_directions_while_the_link_moves_back_and_forth() {
     with_link(async |near, mut far| {
-        let (moves, received) = (Cell::new(0), || near.reactor.peek(|recorder| recorder.ids.len() as u64));
+        let moves = Cell::new(0);
+        let received = || near.reactor.peek(|recorder| recorder.ids.len() as u64);
         let echo = async {
             for id in 0.. {
                 assert_eq!(far.receive().await, Some(id));
@@ -267,7 +272,8 @@ fn a_peer_that_does_not_read_meets_the_bound_on_the_output_of_both_queues() {
 #[test]
 fn a_thread_stops_reading_while_its_batches_wait_and_still_sends() {
     with_sockets(async |near, mut far| {
-        let (threads, offloaded) = (LinkThreads::new(1), Offloaded::new(Output::default()));
+        let threads = LinkThreads::new(1);
+        let offloaded = Offloaded::new(Output::default());
         let halves = TcpHalves::leave_runtime(near.read, &near.write).ok().unwrap();
         let Driven { mut batches, end: _end } = threads.next().unwrap().drive(halves, cutter(), offloaded.outbox());
         let mut output = replies(0..2000);
@@ -304,7 +310,8 @@ fn a_closed_link_sends_its_last_frame_and_delivers_nothing_more() {
 fn the_last_frame_is_sent_by_the_close_itself_although_the_thread_is_stalled() {
     with_link(async |near, mut far| {
         near.offload(&far).await;
-        let ((release, released), (enter, entered)) = (std::sync::mpsc::channel(), tokio::sync::oneshot::channel());
+        let (release, released) = std::sync::mpsc::channel();
+        let (enter, entered) = tokio::sync::oneshot::channel();
         let stall = move || enter.send(()).map(|()| released.recv().unwrap()).unwrap();
         near.threads.next().unwrap().0.send(Box::new(stall)).unwrap();
         entered.await.unwrap();

@@ -65,7 +65,8 @@ impl LinkThreads {
 
     /// The threads that are alive take turns.
     pub fn next(&self) -> Option<&LinkThread> {
-        let (first, count) = (self.next.fetch_add(1, Ordering::Relaxed), self.threads.len());
+        let first = self.next.fetch_add(1, Ordering::Relaxed);
+        let count = self.threads.len();
         let mut threads = (0..count).map(|step| self.threads[(first % count + step) % count].get_or_init(start));
         threads.find(|thread| !thread.0.is_closed())
     }
@@ -88,7 +89,8 @@ fn start() -> LinkThread {
 impl LinkThread {
     /// Sends what is in `outbox` and receives frames, until the link fails or is called back.
     pub fn drive(&self, halves: TcpHalves, mut cutter: Cutter, outbox: Arc<Outbox>) -> Driven {
-        let ((sender, batches), (report, end)) = (mpsc::channel(BATCHES_MAX), oneshot::channel());
+        let (sender, batches) = mpsc::channel(BATCHES_MAX);
+        let (report, end) = oneshot::channel();
         let task = async move || {
             let (mut read, write) = halves.into_halves();
             let outcome = tokio::select! {
@@ -148,7 +150,8 @@ fn poll_batch(
     outbox: &Outbox,
 ) -> Poll<(Batch, Option<LinkError>)> {
     outbox.recycle_buffers();
-    let (mut batch, mut scratch) = (Batch::default(), BufMut::recycled(SCRATCH_SIZE));
+    let mut batch = Batch::default();
+    let mut scratch = BufMut::recycled(SCRATCH_SIZE);
     while batch.size < READ_BUDGET {
         let received = receive::poll_frames(cx, read, cutter, &mut scratch, |frame| {
             batch.size += if frame.payload.is_empty() { size_of::<Frame>() } else { FRAME_COST };

@@ -9,10 +9,13 @@ fn rustls_reads_a_payload_that_is_sent_from_its_own_buffer_through_short_writes_
     let sizes = [1, 2, FULL, FULL + 1, FULL + 2, 8 * FULL, 8 * FULL + 1, 8 * FULL + 2, 15 * FULL + 1, 31 * FULL + 2];
     for (seed, Pair { mut sealer, mut peer, .. }) in (cairn_testkit::seed(1)..).zip(pairs()) {
         sealer.records_max = 40;
-        let (mut rng, mut records) = (Rng::new(seed), Vec::new());
+        let mut rng = Rng::new(seed);
+        let mut records = Vec::new();
         for size in sizes.into_iter().chain([1 << 20]) {
             let data = random(size as u64, size);
-            let (payload, mut wire, mut own_size) = (BufMut::copy_from(&data), Vec::new(), 0);
+            let payload = BufMut::copy_from(&data);
+            let mut wire = Vec::new();
+            let mut own_size = 0;
             let own = payload.as_ptr_range();
             let mut write = |slices: &[IoSlice<'_>]| {
                 let mut room = *rng.choose(&[0, 1, 7, 5000, 100_000, 1 << 20]).unwrap();
@@ -47,10 +50,14 @@ fn only_large_payloads_without_another_owner_are_sealed_in_place_and_all_keep_th
         let test = async {
             let (near, mut far) = sockets().await;
             let (_receiving, write) = crate::tcp::split(near).unwrap();
-            let (write, mut output) = (WriteHalf::Tls(TlsWrite::new(write, sealer)), Output::default());
-            let (mut data, mut kept, mut wire) = (Vec::new(), Vec::new(), Vec::new());
+            let write = WriteHalf::Tls(TlsWrite::new(write, sealer));
+            let mut output = Output::default();
+            let mut data = Vec::new();
+            let mut kept = Vec::new();
+            let mut wire = Vec::new();
             for (index, (size, is_shared)) in pieces.repeat(3).into_iter().enumerate() {
-                let (head, bytes) = (random(0, index % 4 * 100), random(index as u64, size));
+                let head = random(0, index % 4 * 100);
+                let bytes = random(index as u64, size);
                 let mut payload = [Buf::copy_from(&bytes)];
                 kept.extend(is_shared.then(|| (payload[0].clone(), bytes.clone())));
                 write.claim(&mut payload);

@@ -25,7 +25,8 @@ const XATTR_LIST: u32 = 0x100;
 
 pub(super) async fn access(call: &mut Compound<'_>) -> Outcome {
     let known = BASIC_RIGHTS | if call.minor == 1 { 0 } else { XATTR_READ | XATTR_WRITE | XATTR_LIST };
-    let (asked, attr) = (call.arguments.u32()? & known, call.attr().await?);
+    let asked = call.arguments.u32()? & known;
+    let attr = call.attr().await?;
     let mut granted = ACCESS3_READ | ACCESS3_LOOKUP;
     if let Some((session, _)) = call.enter(&call.current()?.node) {
         granted = session.rights(&attr, asked).await?;
@@ -67,7 +68,8 @@ pub(super) fn describe(
 }
 
 async fn write_current(call: &mut Compound<'_>, asked: Bitmap) -> Outcome {
-    let (attr, bitmap) = (call.attr().await?, readable(asked, call.minor)?);
+    let attr = call.attr().await?;
+    let bitmap = readable(asked, call.minor)?;
     let node = call.current()?.node.clone();
     let space = space(call, &node, bitmap).await?;
     let mut out = std::mem::take(&mut call.out);
@@ -89,7 +91,9 @@ pub(super) async fn get(call: &mut Compound<'_>) -> Outcome {
 }
 
 pub(super) async fn verify(call: &mut Compound<'_>, wants_same: bool) -> Outcome {
-    let (asked, values, start) = (call.arguments.bitmap()?, call.arguments.opaque()?, call.out.size());
+    let asked = call.arguments.bitmap()?;
+    let values = call.arguments.opaque()?;
+    let start = call.out.size();
     require(asked & !supported(call.minor) == 0, Status::ATTRNOTSUPP)?;
     require(asked & RDATTR_ERROR == 0, Status::INVAL)?;
     write_current(call, asked).await?;
@@ -100,7 +104,8 @@ pub(super) async fn verify(call: &mut Compound<'_>, wants_same: bool) -> Outcome
 }
 
 pub(super) async fn set(call: &mut Compound<'_>) -> Outcome {
-    let (id, (wanted, bitmap)) = (call.state_id()?, read_wanted(&mut call.arguments, call.minor)?);
+    let id = call.state_id()?;
+    let (wanted, bitmap) = read_wanted(&mut call.arguments, call.minor)?;
     require(bitmap & MODE_UMASK == 0, Status::INVAL)?;
     let (session, attr) = match wanted.size {
         Some(_) => data::contents(call, id, SHARE_WRITE).await?,

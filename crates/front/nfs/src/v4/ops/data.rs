@@ -32,7 +32,9 @@ pub(super) async fn contents<'a>(call: &mut Compound<'a>, id: StateId, access: u
 }
 
 pub(super) async fn read(call: &mut Compound<'_>) -> Outcome {
-    let (id, offset, asked) = (call.state_id()?, call.arguments.u64()?, call.arguments.u32()?.min(IO_SIZE_MAX));
+    let id = call.state_id()?;
+    let offset = call.arguments.u64()?;
+    let asked = call.arguments.u32()?.min(IO_SIZE_MAX);
     let size = call.room().saturating_sub(READ_OVERHEAD_SIZE).min(asked as usize);
     let (session, mut file) = contents(call, id, SHARE_READ).await?;
     let pieces = session.read_data(&file, offset, size as u32).await?;
@@ -50,8 +52,10 @@ pub(super) async fn read(call: &mut Compound<'_>) -> Outcome {
 }
 
 pub(super) async fn write(call: &mut Compound<'_>) -> Outcome {
-    let (id, offset) = (call.state_id()?, call.arguments.u64()?);
-    let (stable, data): (stable_how, _) = (call.arguments.fixed()?, call.arguments.opaque()?);
+    let id = call.state_id()?;
+    let offset = call.arguments.u64()?;
+    let stable: stable_how = call.arguments.fixed()?;
+    let data = call.arguments.opaque()?;
     let (session, file) = contents(call, id, SHARE_WRITE).await?;
     let data = Buf::copy_from(&data[..data.len().min(IO_SIZE_MAX as usize)]);
     let (count, verifier) = session.write_data(&file, offset, data, stable).await?;
@@ -69,7 +73,9 @@ pub(super) async fn commit(call: &mut Compound<'_>) -> Outcome {
 }
 
 pub(super) async fn seek(call: &mut Compound<'_>) -> Outcome {
-    let (id, offset, what) = (call.state_id()?, call.arguments.u64()?, call.arguments.u32()?);
+    let id = call.state_id()?;
+    let offset = call.arguments.u64()?;
+    let what = call.arguments.u32()?;
     require(matches!(what, SEEK_DATA | SEEK_HOLE), Status::UNION_NOTSUPP)?;
     let (session, file) = contents(call, id, SHARE_READ).await?;
     session.require_for_contents(&file, READ).await?;
@@ -93,8 +99,11 @@ async fn contents_to_change<'a>(call: &mut Compound<'a>, id: StateId) -> Outcome
 }
 
 pub(super) async fn allocate(call: &mut Compound<'_>, is_hole: bool) -> Outcome {
-    let (id, offset, length) = (call.state_id()?, call.arguments.u64()?, call.arguments.u64()?);
-    let ((session, file), files) = (contents_to_change(call, id).await?, &call.server.files);
+    let id = call.state_id()?;
+    let offset = call.arguments.u64()?;
+    let length = call.arguments.u64()?;
+    let (session, file) = contents_to_change(call, id).await?;
+    let files = &call.server.files;
     let mode = if is_hole { libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE } else { 0 };
     let opened = session.open(file.inode, libc::O_WRONLY).await?;
     completion(|done| files.fallocate(opened.handle, offset, length, mode, done)).await?;
@@ -104,9 +113,15 @@ pub(super) async fn allocate(call: &mut Compound<'_>, is_hole: bool) -> Outcome 
 
 /// Copies from the saved file to the current one. It may copy less than asked, and the client then asks for the rest.
 pub(super) async fn copy(call: &mut Compound<'_>) -> Outcome {
-    let (source_id, target_id, arguments) = (call.arguments.state_id()?, call.state_id()?, &mut call.arguments);
-    let (from, to, asked) = (arguments.u64()?, arguments.u64()?, arguments.u64()?);
-    let (_is_consecutive, _is_synchronous, other_servers) = (arguments.bool()?, arguments.bool()?, arguments.u32()?);
+    let source_id = call.arguments.state_id()?;
+    let target_id = call.state_id()?;
+    let arguments = &mut call.arguments;
+    let from = arguments.u64()?;
+    let to = arguments.u64()?;
+    let asked = arguments.u64()?;
+    let _is_consecutive = arguments.bool()?;
+    let _is_synchronous = arguments.bool()?;
+    let other_servers = arguments.u32()?;
     require(other_servers == 0, Status::NOTSUPP)?;
     std::mem::swap(&mut call.current, &mut call.saved);
     let source_id = if source_id == StateId::CURRENT { call.current()?.state_id } else { source_id };

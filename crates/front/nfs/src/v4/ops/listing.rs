@@ -39,8 +39,11 @@ impl Page {
 
 pub(super) async fn read_directory(call: &mut Compound<'_>) -> Outcome {
     let arguments = &mut call.arguments;
-    let (cookie, _verifier, _names_size) = (arguments.u64()?, arguments.u64()?, arguments.u32()?);
-    let (size, bitmap) = (arguments.u32()?.min(IO_SIZE_MAX), readable(arguments.bitmap()?, call.minor)?);
+    let cookie = arguments.u64()?;
+    let _verifier = arguments.u64()?;
+    let _names_size = arguments.u32()?;
+    let size = arguments.u32()?.min(IO_SIZE_MAX);
+    let bitmap = readable(arguments.bitmap()?, call.minor)?;
     require(cookie == 0 || cookie > AFTER_DOTS, Status::BAD_COOKIE)?;
     let size_max = call.room().min(size as usize).checked_sub(OVERHEAD_SIZE).ok_or(Status::TOOSMALL)?;
     let mut page = Page { cookie: cookie.max(AFTER_DOTS), bitmap, size_max, entries: Writer::default() };
@@ -57,7 +60,8 @@ async fn list_real(call: &mut Compound<'_>, page: &mut Page) -> Outcome<bool> {
     let (session, directory) = call.object(Status::NOTDIR).await?;
     // A handle would let the caller past a directory that it may list but not search.
     let has_attributes = page.bitmap & !OF_ENTRY != 0 && session.may(&directory, EXECUTE).await?;
-    let (space, namespace) = (space(call, &call.current()?.node, page.bitmap).await?, call.namespace());
+    let space = space(call, &call.current()?.node, page.bitmap).await?;
+    let namespace = call.namespace();
     let cookie = page.cookie;
     let mut take = |line: Line| {
         let (attr, bitmap) = match line.stat {
@@ -75,7 +79,8 @@ async fn list_real(call: &mut Compound<'_>, page: &mut Page) -> Outcome<bool> {
 }
 
 async fn list_pseudo(call: &Compound<'_>, path: &str, page: &mut Page) -> Outcome<bool> {
-    let (namespace, bitmap) = (call.namespace(), page.bitmap);
+    let namespace = call.namespace();
+    let bitmap = page.bitmap;
     let mut names: Vec<(u64, &str)> = namespace.children(path).into_iter().map(|it| (pseudo_id(it), it)).collect();
     names.retain(|(cookie, _)| *cookie > page.cookie);
     names.sort_unstable();

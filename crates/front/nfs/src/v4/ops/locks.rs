@@ -20,7 +20,8 @@ const ENDLESS: u64 = u64::MAX;
 
 fn read_span(kind: u32, arguments: &mut Reader<'_>) -> Outcome<Span> {
     require((READ_LOCK..=WRITE_LOCK_WAITING).contains(&kind), Status::BADXDR)?;
-    let (start, length) = (arguments.u64()?, arguments.u64()?);
+    let start = arguments.u64()?;
+    let length = arguments.u64()?;
     let end = match length {
         0 => return Err(Status::INVAL),
         ENDLESS => u64::MAX,
@@ -39,13 +40,17 @@ fn deny(call: &mut Compound<'_>, Denial { span, owner }: Denial) -> Outcome {
 }
 
 pub(super) async fn lock(call: &mut Compound<'_>) -> Outcome {
-    let (kind, is_reclaim) = (call.arguments.u32()?, call.arguments.bool()?);
+    let kind = call.arguments.u32()?;
+    let is_reclaim = call.arguments.bool()?;
     let span = read_span(kind, &mut call.arguments)?;
     let locker = if call.arguments.bool()? {
-        let (_open_sequence, open, _sequence) = (call.arguments.u32()?, call.state_id()?, call.arguments.u32()?);
+        let _open_sequence = call.arguments.u32()?;
+        let open = call.state_id()?;
+        let _sequence = call.arguments.u32()?;
         Locker::New { open, owner: call.arguments.owner()? }
     } else {
-        let (id, _sequence) = (call.state_id()?, call.arguments.u32()?);
+        let id = call.state_id()?;
+        let _sequence = call.arguments.u32()?;
         Locker::Known(id)
     };
     if let Node::Real(export, inode) = &call.current()?.node
@@ -73,7 +78,9 @@ async fn try_lock(
     is_reclaim: bool,
     waits: bool,
 ) -> Outcome<Result<StateId, Denial>> {
-    let ((holder, request), inode, service) = (call.taken()?, call.inode()?, call.service);
+    let (holder, request) = call.taken()?;
+    let inode = call.inode()?;
+    let service = call.service;
     let mut turn = service.ledger.turn(inode).await?;
     call.registry().admit(holder, is_reclaim)?;
     let claim = call.registry().files.claim(holder, inode, locker, span)?;
@@ -107,9 +114,11 @@ async fn try_lock(
 }
 
 pub(super) async fn test(call: &mut Compound<'_>) -> Outcome {
-    let (span, owner) = (read_span(call.arguments.u32()?, &mut call.arguments)?, call.arguments.owner()?);
+    let span = read_span(call.arguments.u32()?, &mut call.arguments)?;
+    let owner = call.arguments.owner()?;
     require_regular(&call.attr().await?)?;
-    let (holder, inode) = (call.holder()?, call.inode()?);
+    let holder = call.holder()?;
+    let inode = call.inode()?;
     let turn = call.service.ledger.turn(inode).await?;
     let mut denial = call.registry().files.conflict(holder, inode, owner, span);
     if denial.is_none() {
@@ -119,8 +128,11 @@ pub(super) async fn test(call: &mut Compound<'_>) -> Outcome {
 }
 
 pub(super) async fn unlock(call: &mut Compound<'_>) -> Outcome {
-    let (kind, _sequence, id) = (call.arguments.u32()?, call.arguments.u32()?, call.state_id()?);
-    let (span, inode) = (read_span(kind, &mut call.arguments)?, call.inode()?);
+    let kind = call.arguments.u32()?;
+    let _sequence = call.arguments.u32()?;
+    let id = call.state_id()?;
+    let span = read_span(kind, &mut call.arguments)?;
+    let inode = call.inode()?;
     let id = call.registry().files.unlock(call.holder()?, inode, id, span)?;
     call.return_state_id(id);
     publish_release(call, inode).await

@@ -57,7 +57,8 @@ pub(super) async fn create(call: &mut Compound<'_>) -> Outcome {
     let is_device = matches!(kind, InodeKind::BlockDevice | InodeKind::CharDevice);
     let rdev = if is_device { device_number(&arguments.fixed()?).ok_or(Status::INVAL)? } else { 0 };
     let target = (kind == InodeKind::Symlink).then(|| arguments.opaque()).transpose()?;
-    let (name, (wanted, bitmap)) = (arguments.name()?, read_wanted(arguments, call.minor)?);
+    let name = arguments.name()?;
+    let (wanted, bitmap) = read_wanted(arguments, call.minor)?;
     let (session, directory) = call.object_to_change().await?;
     require(!is_device || session.is_root(), Status::PERM)?;
     let new = match target {
@@ -84,7 +85,8 @@ async fn saved(call: &Compound<'_>, session: &Session<'_>, current: &Attr) -> Ou
 
 pub(super) async fn link(call: &mut Compound<'_>) -> Outcome {
     let (session, directory) = call.object_to_change().await?;
-    let (file, name) = (saved(call, &session, &directory).await?, call.arguments.name()?.to_vec());
+    let file = saved(call, &session, &directory).await?;
+    let name = call.arguments.name()?.to_vec();
     require(file.kind != InodeKind::Directory, Status::ISDIR)?;
     require(!session.is_read_only(&file), Status::XDEV)?;
     session.require_in_directory(&directory, WRITE | EXECUTE).await?;
@@ -110,7 +112,8 @@ pub(super) async fn remove(call: &mut Compound<'_>) -> Outcome {
 
 pub(super) async fn rename(call: &mut Compound<'_>) -> Outcome {
     call.saved.as_ref().ok_or(Status::NOFILEHANDLE)?;
-    let (name, new_name) = (call.arguments.name()?, call.arguments.name()?);
+    let name = call.arguments.name()?;
+    let new_name = call.arguments.name()?;
     let (session, to) = call.object_to_change().await?;
     let from = saved(call, &session, &to).await?;
     require(to.kind == InodeKind::Directory, Status::NOTDIR)?;

@@ -49,8 +49,11 @@ enum Claim<'a> {
 
 /// Also returns the delegation that is wanted.
 fn read_share(arguments: &mut Reader<'_>) -> Outcome<(Share, u32)> {
-    let (_sequence, access, deny) = (arguments.u32()?, arguments.u32()?, arguments.u32()?);
-    let (share, both) = (Share { access: access & 0xff, deny }, SHARE_READ | SHARE_WRITE);
+    let _sequence = arguments.u32()?;
+    let access = arguments.u32()?;
+    let deny = arguments.u32()?;
+    let share = Share { access: access & 0xff, deny };
+    let both = SHARE_READ | SHARE_WRITE;
     require((1..=both).contains(&share.access) && deny <= both, Status::INVAL)?;
     Ok((share, access & WANT_MASK))
 }
@@ -81,9 +84,11 @@ fn read_claim<'a>(arguments: &mut Reader<'a>) -> Outcome<Claim<'a>> {
 
 pub(super) async fn open(call: &mut Compound<'_>) -> Outcome {
     let arguments = &mut call.arguments;
-    let ((share, want), owner) = (read_share(arguments)?, arguments.owner()?);
+    let (share, want) = read_share(arguments)?;
+    let owner = arguments.owner()?;
     let create = arguments.bool()?.then(|| read_create(arguments, call.minor)).transpose()?;
-    let (claim, holder) = (read_claim(arguments)?, call.holder()?);
+    let claim = read_claim(arguments)?;
+    let holder = call.holder()?;
     let is_reclaim = claim == Claim::Reclaim;
     call.registry().admit(holder, is_reclaim)?;
     // Opens that deny nothing are not stored, so a new denial could exclude one that is yet to be reclaimed.
@@ -192,7 +197,8 @@ async fn grant(
     is_reclaim: bool,
     truncates: bool,
 ) -> Outcome<StateId> {
-    let (holder, inode) = (call.holder()?, file.inode);
+    let holder = call.holder()?;
+    let inode = file.inode;
     call.registry().admit(holder, is_reclaim)?;
     if is_reclaim && !is_in_snapshot(inode) {
         require(call.registry().files.has_inherited_share(holder.key, inode, share), Status::RECLAIM_BAD)?;
@@ -224,21 +230,26 @@ async fn grant(
 }
 
 pub(super) async fn downgrade(call: &mut Compound<'_>) -> Outcome {
-    let (id, (share, _), inode) = (call.state_id()?, read_share(&mut call.arguments)?, call.inode()?);
+    let id = call.state_id()?;
+    let (share, _) = read_share(&mut call.arguments)?;
+    let inode = call.inode()?;
     let id = call.registry().files.downgrade(call.holder()?, inode, id, share)?;
     call.return_state_id(id);
     locks::publish_release(call, inode).await
 }
 
 pub(super) async fn close(call: &mut Compound<'_>) -> Outcome {
-    let (_sequence, id, inode) = (call.arguments.u32()?, call.state_id()?, call.inode()?);
+    let _sequence = call.arguments.u32()?;
+    let id = call.state_id()?;
+    let inode = call.inode()?;
     call.registry().files.close(call.holder()?, inode, id)?;
     call.return_state_id(StateId::INVALID);
     locks::publish_release(call, inode).await
 }
 
 pub(super) fn test_state_ids(call: &mut Compound<'_>) -> Outcome {
-    let (count, holder) = (call.arguments.u32()?, call.holder()?);
+    let count = call.arguments.u32()?;
+    let holder = call.holder()?;
     call.out.u32(count);
     for _ in 0..count {
         let status = call.registry().files.locate(holder, call.arguments.state_id()?).err();

@@ -27,8 +27,11 @@ const CREDENTIAL_SIZE_MAX: usize = 400;
 
 pub(super) async fn sequence(call: &mut Compound<'_>) -> Outcome {
     let arguments = &mut call.arguments;
-    let (session, sequence, slot) = (arguments.array()?, arguments.u32()?, arguments.u32()?);
-    let (_highest_slot, is_cached) = (arguments.u32()?, arguments.bool()?);
+    let session = arguments.array()?;
+    let sequence = arguments.u32()?;
+    let slot = arguments.u32()?;
+    let _highest_slot = arguments.u32()?;
+    let is_cached = arguments.bool()?;
     require(call.registry().has_session(&session), Status::BADSESSION)?;
     call.service.ledger.until_leading().await?;
     call.fences = call.server.fence.count();
@@ -38,9 +41,10 @@ pub(super) async fn sequence(call: &mut Compound<'_>) -> Outcome {
         Turn::Run => Slot::Taken(holder, request),
         Turn::Repeat(reply) => Slot::Repeated(reply),
     };
-    call.reply_limit = match is_cached && channel.cached_size < channel.reply_size {
-        true => (channel.cached_size as usize, Status::REP_TOO_BIG_TO_CACHE),
-        false => (channel.reply_size as usize, Status::REP_TOO_BIG),
+    call.reply_limit = if is_cached && channel.cached_size < channel.reply_size {
+        (channel.cached_size as usize, Status::REP_TOO_BIG_TO_CACHE)
+    } else {
+        (channel.reply_size as usize, Status::REP_TOO_BIG)
     };
     let flags = if call.service.callbacks.borrow().is_down(&session) { CB_PATH_DOWN_SESSION } else { 0 };
     call.out.raw(&session).u32(sequence).u32(slot).u32(channel.slots - 1).u32(channel.slots - 1).u32(flags);
@@ -49,7 +53,9 @@ pub(super) async fn sequence(call: &mut Compound<'_>) -> Outcome {
 
 pub(super) async fn exchange_id(call: &mut Compound<'_>) -> Outcome {
     let arguments = &mut call.arguments;
-    let (verifier, name, flags) = (arguments.u64()?, arguments.short_opaque()?, arguments.u32()?);
+    let verifier = arguments.u64()?;
+    let name = arguments.short_opaque()?;
+    let flags = arguments.u32()?;
     // Both kinds of state protection need Kerberos.
     match arguments.u32()? {
         0 => {}
@@ -80,8 +86,12 @@ pub(super) async fn exchange_id(call: &mut Compound<'_>) -> Outcome {
 }
 
 fn read_channel(arguments: &mut Reader<'_>) -> Outcome<Channel> {
-    let (_padding, request_size, reply_size) = (arguments.u32()?, arguments.u32()?, arguments.u32()?);
-    let (cached_size, operations, slots) = (arguments.u32()?, arguments.u32()?, arguments.u32()?);
+    let _padding = arguments.u32()?;
+    let request_size = arguments.u32()?;
+    let reply_size = arguments.u32()?;
+    let cached_size = arguments.u32()?;
+    let operations = arguments.u32()?;
+    let slots = arguments.u32()?;
     if arguments.bool()? {
         let _rdma_depth = arguments.u32()?;
     }
@@ -94,13 +104,17 @@ fn write_channel(out: &mut Writer, it: Channel) {
 
 /// The program of callbacks, with the first credential that the server can use.
 fn read_target(arguments: &mut Reader<'_>) -> Outcome<Target> {
-    let (program, mut credential) = (arguments.u32()?, None);
+    let program = arguments.u32()?;
+    let mut credential = None;
     for _ in 0..arguments.u32()? {
-        let (flavor, start) = (arguments.u32()?, arguments.0);
+        let flavor = arguments.u32()?;
+        let start = arguments.0;
         match flavor {
             AUTH_NONE => {}
             AUTH_SYS => {
-                let (_stamp, _machine, _ids) = (arguments.u32()?, arguments.opaque()?, arguments.u64()?);
+                let _stamp = arguments.u32()?;
+                let _machine = arguments.opaque()?;
+                let _ids = arguments.u64()?;
                 (0..arguments.u32()?).try_for_each(|_| arguments.u32().map(drop))?;
             }
             RPCSEC_GSS => {
@@ -123,8 +137,12 @@ async fn save(call: &Compound<'_>) {
 
 pub(super) async fn create_session(call: &mut Compound<'_>) -> Outcome {
     let arguments = &mut call.arguments;
-    let (id, sequence, flags) = (arguments.u64()?, arguments.u32()?, arguments.u32()?);
-    let (fore, back, target) = (read_channel(arguments)?, read_channel(arguments)?, read_target(arguments)?);
+    let id = arguments.u64()?;
+    let sequence = arguments.u32()?;
+    let flags = arguments.u32()?;
+    let fore = read_channel(arguments)?;
+    let back = read_channel(arguments)?;
+    let target = read_target(arguments)?;
     require(flags & !SESSION_FLAGS == 0, Status::INVAL)?;
     let fore = fore.granted()?;
     // The back channel is the client's to size.
@@ -141,7 +159,9 @@ pub(super) async fn create_session(call: &mut Compound<'_>) -> Outcome {
 }
 
 pub(super) fn bind_connection(call: &mut Compound<'_>) -> Outcome {
-    let (session, asked, _rdma) = (call.arguments.array()?, call.arguments.u32()?, call.arguments.bool()?);
+    let session = call.arguments.array()?;
+    let asked = call.arguments.u32()?;
+    let _rdma = call.arguments.bool()?;
     require(matches!(asked, 1 | 2 | 3 | 7), Status::INVAL)?;
     require(call.registry().has_session(&session), Status::BADSESSION)?;
     if asked != FORE {

@@ -32,7 +32,8 @@ pub(super) async fn may_change(session: &Session<'_>, object: &Attr) -> Outcome<
 }
 
 pub(super) async fn get(call: &mut Compound<'_>) -> Outcome {
-    let (name, (session, object)) = (read_name(&mut call.arguments)?, call.object(Status::NOXATTR).await?);
+    let name = read_name(&mut call.arguments)?;
+    let (session, object) = call.object(Status::NOXATTR).await?;
     session.require(&object, READ).await?;
     let value = completion(|done| call.server.files.getxattr(object.inode, name, done)).await?;
     call.out.opaque(&value);
@@ -42,7 +43,8 @@ pub(super) async fn get(call: &mut Compound<'_>) -> Outcome {
 pub(super) async fn set(call: &mut Compound<'_>) -> Outcome {
     let flags =
         *[0, libc::XATTR_CREATE, libc::XATTR_REPLACE].get(call.arguments.u32()? as usize).ok_or(Status::INVAL)?;
-    let (name, value) = (read_name(&mut call.arguments)?, call.arguments.opaque()?.to_vec());
+    let name = read_name(&mut call.arguments)?;
+    let value = call.arguments.opaque()?.to_vec();
     let (session, object) = call.object_to_change().await?;
     require(may_change(&session, &object).await?, Status::ACCESS)?;
     let files = session.changing()?;
@@ -52,7 +54,8 @@ pub(super) async fn set(call: &mut Compound<'_>) -> Outcome {
 }
 
 pub(super) async fn remove(call: &mut Compound<'_>) -> Outcome {
-    let (name, (session, object)) = (read_name(&mut call.arguments)?, call.object_to_change().await?);
+    let name = read_name(&mut call.arguments)?;
+    let (session, object) = call.object_to_change().await?;
     require(may_change(&session, &object).await?, Status::ACCESS)?;
     let files = session.changing()?;
     completion(|done| files.removexattr(object.inode, name, done)).await?;
@@ -62,15 +65,19 @@ pub(super) async fn remove(call: &mut Compound<'_>) -> Outcome {
 
 /// The cookie is the number of names that the client has.
 pub(super) async fn list(call: &mut Compound<'_>) -> Outcome {
-    let (cookie, size) = (call.arguments.u64()?, call.arguments.u32()? as usize);
-    let (object, mut all) = (call.attr().await?, Vec::new());
+    let cookie = call.arguments.u64()?;
+    let size = call.arguments.u32()? as usize;
+    let object = call.attr().await?;
+    let mut all = Vec::new();
     if let Some((session, inode)) = call.enter(&call.current()?.node) {
         session.require(&object, READ).await?;
         all = completion(|done| call.server.files.listxattr(inode, Credentials::ROOT, done)).await?;
     }
     let size_max = call.room().min(size).checked_sub(LIST_OVERHEAD_SIZE).ok_or(Status::TOOSMALL)?;
     let names = all.split(|byte| *byte == 0).filter_map(|name| name.strip_prefix(NAMESPACE));
-    let (mut names, mut page, mut count) = (names.skip(cookie as usize).peekable(), Writer::default(), 0);
+    let mut names = names.skip(cookie as usize).peekable();
+    let mut page = Writer::default();
+    let mut count = 0;
     while let Some(name) = names.next_if(|name| page.size() + 4 + name.len().next_multiple_of(4) <= size_max) {
         page.opaque(name);
         count += 1;

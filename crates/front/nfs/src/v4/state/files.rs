@@ -216,7 +216,8 @@ impl Files {
 
     /// The id of a state that has changed.
     pub(super) fn advance(&mut self, inode: InodeId, number: u64) -> StateId {
-        let (epoch, state) = (self.epoch, self.state_mut(inode, number));
+        let epoch = self.epoch;
+        let state = self.state_mut(inode, number);
         state.sequence = state.sequence.wrapping_add(1).max(1);
         StateId { sequence: state.sequence, epoch, number }
     }
@@ -318,7 +319,8 @@ impl Files {
 
     fn set_open(&mut self, inode: InodeId, number: u64, kind: Kind) {
         let state = self.state_mut(inode, number);
-        let (old, key) = (std::mem::replace(&mut state.kind, kind), state.holder.key);
+        let old = std::mem::replace(&mut state.kind, kind);
+        let key = state.holder.key;
         if [old, kind].iter().any(|it| matches!(it, Kind::Open { share, .. } if share.deny != 0)) {
             self.unsaved.insert((inode, key));
         }

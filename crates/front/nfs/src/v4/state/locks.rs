@@ -90,7 +90,8 @@ impl Files {
     /// The record that must be stored before the lock is granted, and the spans that it adds. None if it adds nothing.
     pub fn plan(&self, claim: &Claim) -> Outcome<Option<(Holdings, Vec<Span>)>> {
         let file = self.files.get(&claim.inode).ok_or(Status::BAD_STATEID)?;
-        let (mut table, number) = (file.table.clone(), file.find(claim.holder, &claim.owner, None));
+        let mut table = file.table.clone();
+        let number = file.find(claim.holder, &claim.owner, None);
         if number.is_none() {
             self.require_room(claim.holder)?;
         }
@@ -121,7 +122,8 @@ impl Files {
     pub fn grant(&mut self, Claim { holder, inode, open, owner, span }: &Claim) -> Outcome<StateId> {
         let file = self.files.get(inode).filter(|file| file.states.get(open).is_some_and(|it| it.holder == *holder));
         let file = file.ok_or(Status::BAD_STATEID)?;
-        let (mut table, known) = (file.table.clone(), file.find(*holder, owner, None));
+        let mut table = file.table.clone();
+        let known = file.find(*holder, owner, None);
         let export = file.states[open].export;
         let number = known.unwrap_or_else(|| self.add(*holder, *inode, owner, export, Kind::Locks { open: *open }));
         assert_eq!(table.conflict(&lock(number, *span)), None, "{span:?} is granted beside a lock that excludes it");

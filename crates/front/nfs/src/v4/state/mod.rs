@@ -178,14 +178,16 @@ impl Registry {
     }
 
     pub fn create_session(&mut self, id: u64, sequence: u32, uid: u32, channel: Channel) -> Outcome<Grant> {
-        let (session, has_room) = (self.issue(), self.sessions.len() < SESSIONS_MAX);
+        let session = self.issue();
+        let has_room = self.sessions.len() < SESSIONS_MAX;
         let client = self.client(id)?;
         require(client.grant.is_some() || client.identity.uid == uid, Status::CLID_INUSE)?;
         if sequence != client.sequence.wrapping_add(1) {
             return client.grant.filter(|_| sequence == client.sequence).ok_or(Status::SEQ_MISORDERED);
         }
         require(has_room && client.sessions.len() < CLIENT_SESSIONS_MAX, Status::NOSPC)?;
-        let (grant, holder) = (Grant { session, channel }, Holder { id, key: client.key });
+        let grant = Grant { session, channel };
+        let holder = Holder { id, key: client.key };
         (client.sequence, client.idle_seconds) = (sequence, 0);
         client.sessions.push(session);
         if client.grant.replace(grant).is_none() {

@@ -117,7 +117,8 @@ fn a_successor_keeps_what_was_held_until_it_is_reclaimed_or_grace_ends() {
     first.files.open(old, FILE, OPENER, Share { deny: SHARE_WRITE, ..BOTH }).unwrap();
 
     let mut registry = successor(&first, old);
-    let ((holder, _), (stranger, _)) = (connect(&mut registry, 1, 1), connect(&mut registry, 2, 2));
+    let (holder, _) = connect(&mut registry, 1, 1);
+    let (stranger, _) = connect(&mut registry, 2, 2);
     assert_eq!(registry.admit(stranger, true), Err(Status::NO_GRACE));
     assert_eq!(registry.files.open(stranger, FILE, OPENER, BOTH), Err(Status::SHARE_DENIED));
     assert_eq!([true, false].map(|it| registry.admit(holder, it)), [Ok(()), Err(Status::GRACE)]);

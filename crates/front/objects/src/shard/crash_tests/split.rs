@@ -80,10 +80,12 @@ fn fill(owner: &Owner, sizes: &mut Sizes) -> Result<u64, Error> {
 
 /// Returns whether the first owner has crashed before its end.
 fn crash(operations: u64, loses_cache: bool) -> Result<bool, Error> {
-    let (clock, share) = (Arc::new(Mutex::new(None)), BEFORE.next());
+    let clock = Arc::new(Mutex::new(None));
+    let share = BEFORE.next();
     let disks = [(); 2].map(|()| Disks::new(None, Some(Arc::clone(&clock))));
     let cut_power = || disks.iter().for_each(|it| lock(it).volumes.values_mut().for_each(Memory::lose_cache));
-    let (mut sizes, parent) = (Sizes::new(), Owner::open(&disks[0], None)?);
+    let mut sizes = Sizes::new();
+    let parent = Owner::open(&disks[0], None)?;
     let upload = fill(&parent, &mut sizes)?;
     let mut attempted = sizes.clone();
     *lock(&clock) = Some(operations);
@@ -102,7 +104,8 @@ fn crash(operations: u64, loses_cache: bool) -> Result<bool, Error> {
     loses_cache.then(cut_power);
     *lock(&clock) = None;
 
-    let (mut parent, mut child) = (Owner::open(&disks[0], None)?, Owner::open(&disks[1], None)?);
+    let mut parent = Owner::open(&disks[0], None)?;
+    let mut child = Owner::open(&disks[1], None)?;
     if !block_on(split::is_switched(&parent.0.index, share))? {
         let found = parent.listed()?;
         require(found == sizes || found == attempted, "the keys are in no state that the history allows")?;
@@ -117,7 +120,9 @@ fn crash(operations: u64, loses_cache: bool) -> Result<bool, Error> {
 
     (parent, child) = (Owner::open(&disks[0], None)?, Owner::open(&disks[1], None)?);
     (parent.1, child.1) = (AFTER.address(0), AFTER.address(1));
-    let (parts, etag, condition) = (vec![(1, 1)], String::new(), Condition::default());
+    let parts = vec![(1, 1)];
+    let etag = String::new();
+    let condition = Condition::default();
     let complete = KeyRequest::Complete { upload, parts, etag, checksum: None, default_retention: None, condition };
     child.ask(&key(1, 5), complete)?;
     sizes.insert(key(1, 5), 5000);

@@ -49,7 +49,6 @@ struct Hooks {
     cut: RefCell<Option<OnCut>>,
 }
 
-/// See the module.
 pub(super) struct Content {
     shared: Rc<Shared>,
     pub inode: InodeId,
@@ -149,7 +148,9 @@ impl Content {
             return volume.release(Box::new(|| ()));
         }
         self.volume.replace(Some(Rc::clone(&volume)));
-        let (recalled, cut, lost) = (Rc::downgrade(self), Rc::downgrade(self), Rc::downgrade(self));
+        let recalled = Rc::downgrade(self);
+        let cut = Rc::downgrade(self);
+        let lost = Rc::downgrade(self);
         // A reader gets the exclusive lease of a file whose writer has died, and then stands in the way of readers too.
         let is_stronger = volume.mode() != self.mode;
         volume.on_recall(Box::new(move |wanted| {

@@ -87,7 +87,8 @@ impl Content {
         if self.is_plain() {
             return Ok(());
         }
-        let (volume, data) = (self.settled().await?, self.load().await?);
+        let volume = self.settled().await?;
+        let data = self.load().await?;
         let is_packed = matches!(*self.form.borrow(), Form::Packed { .. });
         if is_packed {
             queue::committed(&self.shared).await;
@@ -151,7 +152,8 @@ impl Content {
             self.size.set(0);
             return Ok(reply);
         }
-        let (size, is_buffered) = (self.size.get(), matches!(*self.form.borrow(), Form::Buffered(_)));
+        let size = self.size.get();
+        let is_buffered = matches!(*self.form.borrow(), Form::Buffered(_));
         if set.size.is_none() && set.grow_to <= Some(size) {
             if !is_buffered || set.grow_to.is_none_or(|reported| reported == 0) {
                 return self.commit(set, None).await;
@@ -192,11 +194,13 @@ impl Content {
         if self.shared.queue.borrow().lets_pass(Some(self.inode)) {
             return None;
         }
-        let (class, content) = (self.class.get().flatten()?, self.load().await.ok()?);
+        let class = self.class.get().flatten()?;
+        let content = self.load().await.ok()?;
         let new = self.new_record(content).await?;
-        let record = match self.shared.options.async_metadata && changes::may_defer(&self.shared, self.inode) {
-            true => Record::New(class, new),
-            false => Record::Placed(self.shared.writer.append(class, new).await.ok()?),
+        let record = if self.shared.options.async_metadata && changes::may_defer(&self.shared, self.inode) {
+            Record::New(class, new)
+        } else {
+            Record::Placed(self.shared.writer.append(class, new).await.ok()?)
         };
         let answer = self.commit(set, Some(record)).await;
         if answer.is_ok() {

@@ -143,7 +143,8 @@ impl Volume for SmallFile {
     }
 
     fn expect_overwrites(&self, when: Overwrites) {
-        let (content, options) = (&self.0, &self.0.shared.options);
+        let content = &self.0;
+        let options = &self.0.shared.options;
         let is_packed = matches!(*content.form.borrow(), Form::Packed { .. });
         let is_due = match when {
             _ if options.async_metadata || options.is_stateless => false,

@@ -114,7 +114,8 @@ impl CsCore {
 
     /// Blocks of the source are damaged: all around them is still asked for there.
     pub(super) fn leave_blocks(&mut self, now: Now, chunk: ChunkId, bad: Range<u32>, blocks: (u32, u32)) {
-        let ((first, count), Range { start: bad, end }) = (blocks, bad);
+        let (first, count) = blocks;
+        let Range { start: bad, end } = bad;
         let Some(job) = self.rebuilds.jobs.get_mut(&chunk) else { return };
         job.ask_first([(first, bad - first), (end, first + count - end)]);
         job.left += u32::from(!planted!("cs_repair_passes_damaged_over"));
@@ -163,13 +164,16 @@ impl CsCore {
             return true;
         }
         let Some(job) = self.rebuilds.jobs.get_mut(&chunk) else { return false };
-        let (count, named) = (missing.len(), missing.iter().map(|(block, _)| block).take(LOGGED_MAX));
+        let count = missing.len();
+        let named = missing.iter().map(|(block, _)| block).take(LOGGED_MAX);
         let blocks: Vec<String> = named.map(u32::to_string).collect();
         out.log.push(format!("{chunk}: damaged in every replica: blocks {}, {count} in total", blocks.join(", ")));
         job.writes += missing.len() as u32;
-        let (volume, attempt) = (job.order.volume, job.attempt);
+        let volume = job.order.volume;
+        let attempt = job.attempt;
         for (first_block, bad) in missing {
-            let (tail, content) = (Some(bad.write), Copied::Lost { checksum: bad.checksum });
+            let tail = Some(bad.write);
+            let content = Copied::Lost { checksum: bad.checksum };
             self.repair(now, RepairWrite { volume, chunk, attempt, first_block, block_count: 1, tail, content });
         }
         true
@@ -183,9 +187,11 @@ impl CsCore {
             let blocks = unknown.iter().filter(|block| wanted(job.own.blocks.get(block).copied()));
             merge_runs(blocks.map(|block| (*block, 1)).collect())
         };
-        let (data, readable) = (runs(&|it| it == Some(Held::Data)), runs(&|it| it != Some(Held::Nothing)));
+        let data = runs(&|it| it == Some(Held::Data));
+        let readable = runs(&|it| it != Some(Held::Nothing));
         if let Some(&(first_block, count)) = runs(&|it| it.is_none()).first() {
-            let (block_count, attempt) = (count.min(REQUEST_BLOCKS_MAX), job.attempt);
+            let block_count = count.min(REQUEST_BLOCKS_MAX);
+            let attempt = job.attempt;
             job.writes += 1;
             let pending = Pending::Own { chunk, attempt, blocks: (first_block, block_count) };
             self.submit(pending, StoreRequest::Read { chunk, first_block, block_count });
@@ -251,7 +257,8 @@ impl CsCore {
             return self.end_rebuild(now, chunk, out);
         };
         job.writes += count;
-        let (volume, attempt) = (job.order.volume, job.attempt);
+        let volume = job.order.volume;
+        let attempt = job.attempt;
         for first_block in first..first + count {
             let content = Copied::Lost { checksum: 0 };
             self.repair(now, RepairWrite { volume, chunk, attempt, first_block, block_count: 1, tail: None, content });

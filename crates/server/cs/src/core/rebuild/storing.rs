@@ -27,7 +27,8 @@ impl CsCore {
         let (true, Some(version)) = (live, self.store.chunk(chunk).map(|info| info.version)) else {
             return self.repair_settled(now, chunk, attempt);
         };
-        let (mut at, end) = (first_block, first_block + block_count);
+        let mut at = first_block;
+        let end = first_block + block_count;
         let settled = self.settled_mark(id);
         let mut parts = 0;
         while let Some((first, count)) =
@@ -65,7 +66,8 @@ impl CsCore {
                     copied: true,
                 },
                 Copied::Data(bytes, checksums) => {
-                    let (skip, len) = ((first - first_block) as usize, count as usize);
+                    let skip = (first - first_block) as usize;
+                    let len = count as usize;
                     let checksums = checksums[skip..skip + len].to_vec();
                     let data = bytes.slice(skip * BLOCK_SIZE, len * BLOCK_SIZE);
                     StoreRequest::Write {

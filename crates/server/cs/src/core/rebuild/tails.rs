@@ -34,7 +34,6 @@ struct Told {
     is_all: bool,
 }
 
-/// See the module.
 pub(super) struct Tails {
     is_comparing: bool,
     told: BTreeMap<CsId, Told>,
@@ -74,7 +73,8 @@ impl Tails {
 
 /// What ranges, ascending and apart, leave uncovered of some blocks: first block and count.
 fn gaps(blocks: Range<u32>, covered: impl Iterator<Item = Range<u32>>) -> Vec<(u32, u32)> {
-    let (mut at, mut gaps) = (blocks.start, Vec::new());
+    let mut at = blocks.start;
+    let mut gaps = Vec::new();
     for range in covered.take_while(|range| range.start < blocks.end).chain(std::iter::once(blocks.end..blocks.end)) {
         if at < range.start {
             gaps.push((at, range.start - at));
@@ -145,7 +145,8 @@ mod tests {
     const BLOCKS: u32 = 60;
 
     fn draw(rng: &mut Rng) -> Vec<Run> {
-        let (mut runs, mut at) = (Vec::new(), 0);
+        let mut runs = Vec::new();
+        let mut at = 0;
         while at < BLOCKS {
             let end = (at + 1 + rng.below(9) as u32).min(BLOCKS);
             if rng.chance(2, 3) {
@@ -162,9 +163,11 @@ mod tests {
         let write_of =
             |runs: &[Run], block| runs.iter().find(|run| (run.first..run.end).contains(&block)).map(|run| run.write);
         for _ in 0..2_000 {
-            let (own, other) = (draw(&mut rng), draw(&mut rng));
+            let own = draw(&mut rng);
+            let other = draw(&mut rng);
             let tails = Tails { passed_over: merge_runs(ahead(&other, &own)), ..Tails::new(2) };
-            let (first_block, block_count) = (rng.below(30) as u32, rng.below(30) as u32);
+            let first_block = rng.below(30) as u32;
+            let block_count = rng.below(30) as u32;
             let parts = tails.not_passed_over(BlockRange { first_block, block_count, mapped: true, tail: None });
             let asked: Vec<(u32, u32)> = parts.map(|part| (part.first_block, part.block_count)).collect();
             for block in 0..BLOCKS {

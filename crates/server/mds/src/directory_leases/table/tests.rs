@@ -17,7 +17,13 @@ fn at(ms: u64) -> Instant {
 }
 
 fn node(inode: InodeId, kind: InodeKind) -> Node {
-    let (mode, uid, gid, nlink, size, allocated, rdev) = (0, 0, 0, 1, 0, 0, 0);
+    let mode = 0;
+    let uid = 0;
+    let gid = 0;
+    let nlink = 1;
+    let size = 0;
+    let allocated = 0;
+    let rdev = 0;
     let attr =
         Attr { inode, kind, mode, uid, gid, nlink, size, allocated, rdev, atime_ns: 0, mtime_ns: 0, ctime_ns: 0 };
     Node { attr, parent: InodeId::ROOT, content: Content::Empty, has_xattrs: false, is_covered: true }
@@ -97,7 +103,8 @@ fn a_lease_is_exclusive_again_after_a_snapshot_unless_another_session_has_come()
         if let Some(inode) = other {
             table.grant(at(3), B, inode, &mut Description::default());
         }
-        let (id, name) = (SnapshotId(9), "s".to_owned());
+        let id = SnapshotId(9);
+        let name = "s".to_owned();
         let taken =
             Progress::Taken(DirectorySnapshot { id, directory: DIRECTORY, name, created_ns: 0, is_inexact: false });
         table.end(at(4), ASKED, &Ok(MdsReply::DirectorySnapshot(DirectorySnapshotReply::Progress(taken))));

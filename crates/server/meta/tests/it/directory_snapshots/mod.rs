@@ -132,7 +132,8 @@ impl Site {
 
     /// The head gets the chunks with these indexes before it is frozen.
     fn cut_after_allocating(&mut self, file: InodeId, indexes: &[u64]) -> (u64, CloneBasis) {
-        let (admin, volume) = (self.admin, VolumeId::of_inode(file));
+        let admin = self.admin;
+        let volume = VolumeId::of_inode(file);
         let begin = LayerRequest::CutBegin { members: vec![(volume, None)], marker: [7; 32] };
         self.send(admin, Request::Join).unwrap();
         self.call(admin, MdsRequest::Layer(begin)).unwrap();
@@ -259,7 +260,8 @@ fn a_busy_session_is_a_writer_only_once_a_file_that_it_holds_is_in_the_root() {
         site.world.acquire(busy, VolumeId::of_inode(file), LeaseMode::Exclusive).unwrap();
     }
     site.snapshot("second");
-    let (name, mode) = (b"7".to_vec(), cairn_wire::mds::RenameMode::Replace);
+    let name = b"7".to_vec();
+    let mode = cairn_wire::mds::RenameMode::Replace;
     let rename =
         MdsRequest::Rename { parent: InodeId::ROOT, name: name.clone(), new_parent: site.top, new_name: name, mode };
     site.call(site.admin, rename).unwrap();
@@ -271,7 +273,8 @@ fn a_busy_session_is_a_writer_only_once_a_file_that_it_holds_is_in_the_root() {
 fn an_attempt_that_is_aborted_or_abandoned_takes_nothing_and_leaves_nothing() {
     let mut site = Site::new();
     site.world.settle();
-    let (before, attempt) = (site.rows(), site.begin(site.top, "s").unwrap());
+    let before = site.rows();
+    let attempt = site.begin(site.top, "s").unwrap();
     site.send(site.admin, Request::Abort { attempt, reason: "too slow".into() }).unwrap();
     assert_eq!(site.take(attempt), Progress::Aborted("too slow".into()));
     let attempt = site.begin(site.top, "s").unwrap();
@@ -283,7 +286,8 @@ fn an_attempt_that_is_aborted_or_abandoned_takes_nothing_and_leaves_nothing() {
 #[test]
 fn a_borrowed_file_is_written_only_after_a_cut_that_came_after_the_instant() {
     let mut site = Site::new();
-    let (file, stranger) = (site.closed("a"), site.world.session());
+    let file = site.closed("a");
+    let stranger = site.world.session();
     let first = site.snapshot("first");
     assert_eq!(site.node(first, file).source, Source::Live { holder: None });
     let refusal = site.world.acquire(stranger, VolumeId::of_inode(file), LeaseMode::Exclusive);
@@ -310,7 +314,8 @@ fn a_removed_file_stays_for_its_snapshots_and_is_not_charged() {
     let mut site = Site::new();
     let limit = QuotaRequest::Set { directory: site.top, path: b"/top".to_vec(), bytes: Some(4 * SIZE), files: None };
     site.call(site.admin, MdsRequest::Quota(limit)).unwrap();
-    let (inodes, file) = (site.world.stat().inodes, site.closed("a"));
+    let inodes = site.world.stat().inodes;
+    let file = site.closed("a");
     let [first, second] = ["first", "second"].map(|name| site.snapshot(name));
     site.unlink("a");
     let quotas = site.call(site.admin, MdsRequest::Quota(QuotaRequest::List { after: InodeId(0) }));
@@ -381,14 +386,17 @@ fn a_recovery_keeps_the_snapshots_and_marks_them_inexact() {
 #[test]
 fn an_empty_file_is_restored_whether_it_is_being_written_or_was_removed() {
     let mut site = Site::new();
-    let (admin, parent) = (site.admin, site.top);
+    let admin = site.admin;
+    let parent = site.top;
     let files = ["held", "removed"].map(|name| site.world.make(admin, parent, name, InodeKind::File).unwrap().inode);
-    let (snapshot, volume) = (site.snapshot("s"), VolumeId::of_inode(files[0]));
+    let snapshot = site.snapshot("s");
+    let volume = VolumeId::of_inode(files[0]);
     let epoch = site.world.acquire(admin, volume, LeaseMode::Exclusive).unwrap().epoch;
     site.call(admin, MdsRequest::ChunkAllocate { volume, epoch, indexes: vec![0] }).unwrap();
     site.unlink("removed");
     for source in files {
-        let (name, basis) = (source.0.to_string().into_bytes(), CloneBasis::Nothing);
+        let name = source.0.to_string().into_bytes();
+        let basis = CloneBasis::Nothing;
         let clone = site.send(admin, Request::Clone { snapshot, source, parent, name, basis });
         assert!(matches!(&clone, Ok(MdsReply::Attr(attr)) if attr.size == 0), "{clone:?}");
     }
@@ -397,7 +405,8 @@ fn an_empty_file_is_restored_whether_it_is_being_written_or_was_removed() {
 #[test]
 fn a_saved_directory_gets_neither_entries_nor_snapshots() {
     let mut site = Site::new();
-    let (admin, snapshot) = (site.admin, site.snapshot("s"));
+    let admin = site.admin;
+    let snapshot = site.snapshot("s");
     let set = SetAttr { mode: Some(0o700), ..SetAttr::default() };
     site.call(admin, MdsRequest::SetAttr { inode: site.top, set }).unwrap();
     let saved = InodeId(snapshot.0 + 1);
@@ -415,9 +424,12 @@ fn a_clone_that_a_recovery_finds_longer_keeps_its_content_in_a_snapshot() {
     let request = FileLayerRequest::Clone { source, parent: site.top, name: "b".into(), basis };
     let cloned = site.call(site.admin, MdsRequest::Layer(LayerRequest::File(request)));
     let Ok(MdsReply::Attr(clone)) = cloned else { panic!("{cloned:?}") };
-    let (snapshot, chain) = (site.snapshot("s"), site.chain(VolumeId::of_inode(clone.inode)));
-    let (head, below) = (chain.layers[0].data, chain.layers[1].data);
-    let (chunk, block_count) = (site.world.chunks(below)[0].chunk.0, (chain.chunk_size / BLOCK_SIZE_U64) as u32);
+    let snapshot = site.snapshot("s");
+    let chain = site.chain(VolumeId::of_inode(clone.inode));
+    let head = chain.layers[0].data;
+    let below = chain.layers[1].data;
+    let chunk = site.world.chunks(below)[0].chunk.0;
+    let block_count = (chain.chunk_size / BLOCK_SIZE_U64) as u32;
     let end_block = Some((2 * SIZE / BLOCK_SIZE_U64) as u32);
     let found = |cs: CsId| {
         let old = FoundCopy { block_count, ..copy(chunk, below, 0, 1) };
@@ -437,9 +449,11 @@ fn a_clone_that_a_recovery_finds_longer_keeps_its_content_in_a_snapshot() {
 fn one_tick_frees_only_some_of_the_files_with_layers_that_a_deleted_snapshot_had() {
     let mut site = Site::new();
     let files = Vec::from_iter((0..34).map(|n| site.closed(&format!("file{n}"))));
-    let (snapshot, mut saved) = (site.snapshot("s"), Vec::new());
+    let snapshot = site.snapshot("s");
+    let mut saved = Vec::new();
     for file in files {
-        let (witness, (cut, basis)) = (site.preserve(file, None).unwrap(), site.cut(file));
+        let witness = site.preserve(file, None).unwrap();
+        let (cut, basis) = site.cut(file);
         assert_eq!(site.preserve(file, Some((witness, basis))), None);
         site.call(site.admin, MdsRequest::Layer(LayerRequest::CutEnd { cut })).unwrap();
         saved.push(witness);

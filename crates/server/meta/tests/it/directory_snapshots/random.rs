@@ -20,7 +20,9 @@ const XATTR: &[u8] = b"user.a";
 type Tree = BTreeMap<(InodeId, Vec<u8>), (Attr, Option<MdsReply>, Option<u32>)>;
 
 fn live_tree(site: &Site, top: InodeId) -> Tree {
-    let (mut tree, mut directories, ask) = (Tree::new(), vec![top], |request| site.world.meta.query(&request).ok());
+    let mut tree = Tree::new();
+    let mut directories = vec![top];
+    let ask = |request| site.world.meta.query(&request).ok();
     while let Some(inode) = directories.pop() {
         let listing = ask(MdsRequest::ReadDir { inode, cookie: 0, limit: u32::MAX, attributes: true });
         let Some(MdsReply::Entries { entries, .. }) = listing else { panic!("{listing:?}") };
@@ -37,7 +39,8 @@ fn live_tree(site: &Site, top: InodeId) -> Tree {
 }
 
 fn tree_of(site: &Site, snapshot: SnapshotId) -> Tree {
-    let (mut tree, mut pages) = (Tree::new(), vec![(site.top, 0)]);
+    let mut tree = Tree::new();
+    let mut pages = vec![(site.top, 0)];
     while let Some((inode, cookie)) = pages.pop() {
         let page = site.ask(Request::ReadDir { snapshot, inode, cookie, limit: 2 });
         let Ok(Reply::Entries { entries, next }) = page else { panic!("{page:?}") };
@@ -57,7 +60,8 @@ fn tree_of(site: &Site, snapshot: SnapshotId) -> Tree {
 
 /// Whatever differs between the two trees is listed, or lies in a new directory.
 fn check_changes(site: &Site, (from, old): &(SnapshotId, Tree), (to, new): &(SnapshotId, Tree)) {
-    let (mut listed, mut from_key) = (Vec::new(), Some(Vec::new()));
+    let mut listed = Vec::new();
+    let mut from_key = Some(Vec::new());
     while let Some(after) = from_key {
         let Ok(Reply::Changes { changes, next }) = site.ask(Request::Changes { from: *from, to: *to, after }) else {
             panic!("no changes")
@@ -79,7 +83,8 @@ fn check_changes(site: &Site, (from, old): &(SnapshotId, Tree), (to, new): &(Sna
 
 /// Gives a file new content in a pack.
 fn rewrite(site: &mut Site, inode: InodeId, checksum: u32) {
-    let (admin, volume) = (site.admin, VolumeId::of_inode(inode));
+    let admin = site.admin;
+    let volume = VolumeId::of_inode(inode);
     site.call(admin, MdsRequest::SetAttr { inode, set: SetAttr { size: Some(0), ..SetAttr::default() } }).unwrap();
     let held = site.world.acquire(admin, volume, LeaseMode::Exclusive).unwrap().epoch;
     let taken = site.call(admin, MdsRequest::SmallFile(SmallFileRequest::TakePack { class: CLASS }));
@@ -98,7 +103,8 @@ fn change(site: &mut Site, rng: &mut Rng) {
     let all = live_tree(site, InodeId::ROOT);
     let inodes =
         |kind| Vec::from_iter(all.values().filter(|(attr, ..)| attr.kind == kind).map(|(attr, ..)| attr.inode));
-    let (files, mut directories) = (inodes(InodeKind::File), inodes(InodeKind::Directory));
+    let files = inodes(InodeKind::File);
+    let mut directories = inodes(InodeKind::Directory);
     directories.extend([InodeId::ROOT, site.top]);
     let mut pick = |ids: &[InodeId]| ids.get(rng.below(ids.len().max(1) as u64) as usize).copied();
     let [parent, new_parent] = [(); 2].map(|()| pick(&directories).unwrap());
@@ -130,7 +136,8 @@ pub fn every_snapshot_stays_as_the_tree_was_while_others_come_and_go() {
     // Pages and sweeps then have three rows.
     cairn_stdx::planted::set_small_limits(true);
     for seed in 0..6 {
-        let (mut site, mut rng) = (Site::new(), Rng::new(seed));
+        let mut site = Site::new();
+        let mut rng = Rng::new(seed);
         let mut copies: Vec<(SnapshotId, Tree)> = Vec::new();
         for step in 0..500 {
             match rng.below(40) {

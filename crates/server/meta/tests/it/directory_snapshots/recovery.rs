@@ -18,14 +18,17 @@ fn a_removed_file_that_was_preserved_after_the_backup_stays_in_its_snapshot() {
     for has_own_header in [true, false] {
         let mut site = Site::new();
         let file = site.closed("a");
-        let (snapshot, volume) = (site.snapshot("s"), VolumeId::of_inode(file));
+        let snapshot = site.snapshot("s");
+        let volume = VolumeId::of_inode(file);
         site.unlink("a");
-        let (chunk, backup) = (site.world.chunks(volume)[0].chunk.0, site.world.meta.into_kv());
+        let chunk = site.world.chunks(volume)[0].chunk.0;
+        let backup = site.world.meta.into_kv();
         site.world = World::resume(backup.clone(), SECOND);
         site.admin = site.world.session();
         let saved = site.preserved(file);
         let chain = site.chain(VolumeId::of_inode(saved));
-        let (block_count, mut headers) = ((chain.chunk_size / BLOCK_SIZE_U64) as u32, Vec::new());
+        let block_count = (chain.chunk_size / BLOCK_SIZE_U64) as u32;
+        let mut headers = Vec::new();
         let mut copies = vec![FoundCopy { block_count, ..copy(chunk, volume, 0, 1) }];
         for (later, layer) in (chunk + 1..).zip(&chain.layers) {
             // The file's own head has a header too, until it is freed.
@@ -80,7 +83,8 @@ impl Merged {
     fn with_unfreed_head() -> Self {
         let mut merged = Self::new();
         let head = merged.site.chain(merged.volume).layers.remove(0);
-        let (data, header) = (head.data, Some(LayerHeader::of(&head, [7; 32])));
+        let data = head.data;
+        let header = Some(LayerHeader::of(&head, [7; 32]));
         merged.headers.push(FoundHeader { data, version: ChunkVersion(1), header, stripe: None });
         merged.add_copy(data, 0);
         merged.add_copy(data, LAYER_HEADER_OFFSET / CHUNK_SIZE_DEFAULT);
@@ -127,7 +131,8 @@ fn the_header_of_a_merged_file_is_gone_only_if_its_head_may_not_have_been_copied
     copied.epochs.push((copied.volume, Epoch(100)));
     let cases = [(Merged::new(), false), (copied, false), (Merged::with_unfreed_head(), true)];
     for (merged, is_gone) in cases {
-        let (volume, (report, _)) = (merged.volume, merged.recover(3));
+        let volume = merged.volume;
+        let (report, _) = merged.recover(3);
         let told = [!report.gone.is_empty(), report.may_lack_data(volume), report.to_string().contains("as zeros")];
         assert_eq!(told, [is_gone; 3], "{report}");
     }

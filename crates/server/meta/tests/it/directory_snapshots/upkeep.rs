@@ -14,7 +14,8 @@ const EEXIST: i32 = 17;
 impl Site {
     /// Preserves a borrowed file, and returns its newest saved inode.
     pub(super) fn preserved(&mut self, file: InodeId) -> InodeId {
-        let (witness, (cut, basis)) = (self.preserve(file, None).unwrap(), self.cut(file));
+        let witness = self.preserve(file, None).unwrap();
+        let (cut, basis) = self.cut(file);
         assert_eq!(self.preserve(file, Some((witness, basis))), None);
         self.call(self.admin, MdsRequest::Layer(LayerRequest::CutEnd { cut })).unwrap();
         witness
@@ -31,13 +32,18 @@ impl Site {
 #[test]
 fn a_root_gets_no_new_entry_that_would_hide_its_snapshots() {
     let mut site = Site::new();
-    let (admin, parent, file, name) = (site.admin, site.top, site.closed("a"), || b".snapshots".to_vec());
+    let admin = site.admin;
+    let parent = site.top;
+    let file = site.closed("a");
+    let name = || b".snapshots".to_vec();
     site.world.make(admin, parent, ".snapshots", InodeKind::Directory).unwrap();
-    let (snapshot, mode) = (site.snapshot("s"), RenameMode::Replace);
+    let snapshot = site.snapshot("s");
+    let mode = RenameMode::Replace;
     let rename = |name, new_name| MdsRequest::Rename { parent, name, new_parent: parent, new_name, mode };
     site.call(admin, rename(name(), b"earlier".to_vec())).unwrap();
     let empty = site.world.make(admin, parent, "empty", InodeKind::File).unwrap().inode;
-    let (later, basis) = (site.snapshot("later"), CloneBasis::Nothing);
+    let later = site.snapshot("later");
+    let basis = CloneBasis::Nothing;
     for request in [
         rename(b"earlier".to_vec(), name()),
         MdsRequest::Link { inode: file, parent, name: name() },
@@ -75,7 +81,8 @@ fn what_was_discarded_counts_as_kept() {
 fn a_change_of_redundancy_reaches_the_data_that_only_a_snapshot_has() {
     let mut site = Site::new();
     let pairs = |key: &str, value: &str| vec![(key.to_owned(), value.to_owned())];
-    let (admin, directory) = (site.admin, site.top);
+    let admin = site.admin;
+    let directory = site.top;
     site.call(admin, MdsRequest::AttributesSet { inode: directory, pairs: pairs("replicas", "1") }).unwrap();
     let names = Vec::from_iter((0..40).map(|n| format!("file{n}")));
     let mut files = Vec::from_iter(names.iter().map(|name| site.closed(name)));
@@ -83,7 +90,8 @@ fn a_change_of_redundancy_reaches_the_data_that_only_a_snapshot_has() {
     let saved = site.preserved(files[0]);
     files[0] = InodeId(site.chain(VolumeId::of_inode(saved)).layers[1].data.0);
     names.iter().for_each(|name| site.unlink(name));
-    let (before, mut from) = (site.node(snapshot, files[1]), Some(Vec::new()));
+    let before = site.node(snapshot, files[1]);
+    let mut from = Some(Vec::new());
     while let Some(after) = from {
         match site.send(admin, Request::SetRedundancy { directory, pairs: pairs("replicas", "3:2"), after }) {
             Ok(MdsReply::DirectorySnapshot(Reply::RedundancySet { refusal: None, next })) => from = next,

@@ -202,7 +202,8 @@ impl Model {
         }
         copy.version = entry.version;
         let mut copy = copy.clone();
-        let (mut lost, mut all_answered) = (None, true);
+        let mut lost = None;
+        let mut all_answered = true;
         for index in 0..BLOCKS {
             let own = copy.blocks[index];
             let is_wanted = copy.anew || own.given_up || own.value != self.truth[index];
@@ -267,7 +268,8 @@ impl Model {
             let is_up = self.servers[&bad].up;
             let chunks = if is_up { vec![entry.chunk] } else { Vec::new() };
             let answering = self.servers.iter().filter(|(_, server)| server.up).map(|(cs, _)| *cs).collect();
-            let (volume, epoch) = (self.volume, self.epoch);
+            let volume = self.volume;
+            let epoch = self.epoch;
             let failed = MdsRequest::ReplicaFailed { volume, epoch, cs: bad, chunks, answering };
             self.world.call(self.session, failed).unwrap();
             if self.entry().version == entry.version {
@@ -346,7 +348,9 @@ impl Model {
             31 if !self.servers[&cs].up => drop(self.remove(cs, true, false)),
             32 => self.set_replicas(["1", "2", "2:2", "3:2"][rng.below(4) as usize]),
             33 => {
-                let (volume, epoch, chunk) = (self.volume, self.epoch, self.entry().chunk);
+                let volume = self.volume;
+                let epoch = self.epoch;
+                let chunk = self.entry().chunk;
                 let request = MdsRequest::ReplicaFull { volume, epoch, cs, chunk };
                 // Refused when no other place has room.
                 drop(self.world.call(self.session, request));
@@ -384,7 +388,8 @@ impl Model {
         self.run(300, SECOND);
         // Copies are read through once an hour.
         let is_healthy = |model: &Self| {
-            let (counts, stat) = (model.world.meta.chunk_counts(), model.world.stat());
+            let counts = model.world.meta.chunk_counts();
+            let stat = model.world.stat();
             counts.healthy == 1 && counts.deleting == 0 && stat.damaged == 0
         };
         for _ in 0..2 {

@@ -29,7 +29,9 @@ fn a_chunk_goes_on_without_its_replica_on_a_full_server_that_nothing_can_replace
     let all = cluster.current(0);
     cluster.full = Some(all[0]);
     cluster.run(10);
-    let (volume, epoch, chunk) = (cluster.volume, cluster.epoch, cluster.entry(0).unwrap().chunk);
+    let volume = cluster.volume;
+    let epoch = cluster.epoch;
+    let chunk = cluster.entry(0).unwrap().chunk;
     cluster.world.call(cluster.session, MdsRequest::ReplicaFull { volume, epoch, cs: all[0], chunk }).unwrap();
     assert_eq!(cluster.current(0), all[1..]);
     let below_minimum =

@@ -160,7 +160,8 @@ fn copies_that_are_still_being_read_through_are_not_replaced() {
     before.iter().for_each(|cs| cluster.damage(*cs, chunk));
     cluster.run(60);
     cluster.lacking.clear();
-    let (current, copied) = (cluster.current(0), cluster.copied);
+    let current = cluster.current(0);
+    let copied = cluster.copied;
     let damaged = cluster.world.stat().damaged;
     for _ in 0..4300 {
         cluster.run(1);
@@ -184,7 +185,8 @@ fn a_server_with_a_block_that_no_copy_can_give_is_drained() {
     let mut cluster = Cluster::new(5, 1, options);
     cluster.write(0);
     cluster.heal();
-    let (chunk, source) = (cluster.entry(0).unwrap().chunk, cluster.current(0)[0]);
+    let chunk = cluster.entry(0).unwrap().chunk;
+    let source = cluster.current(0)[0];
     cluster.lacking.insert((source, chunk));
     cluster.damage(source, chunk);
     let remove = MdsRequest::CsRemove { cs: source, force: false, cancel: false };
@@ -261,7 +263,8 @@ fn an_old_copy_with_the_lost_block_stays_when_a_write_finds_no_room_there() {
         }
     }
     assert!(is_begun(&cluster));
-    let (volume, epoch) = (cluster.volume, cluster.epoch);
+    let volume = cluster.volume;
+    let epoch = cluster.epoch;
     let full = MdsRequest::ReplicaFull { volume, epoch, cs: away, chunk };
     cluster.world.call(cluster.session, full).unwrap();
     for _ in 0..60 {
@@ -291,7 +294,9 @@ fn an_old_copy_that_lacks_the_same_block_stays_until_another_has_all_of_it() {
     cluster.run(60);
     assert_eq!(cluster.entry(0).unwrap().version, version, "no copy is made again and again");
     // One of them is full: there are enough besides, and the writer does not wait for another place.
-    let (volume, epoch, full) = (cluster.volume, cluster.epoch, current[0]);
+    let volume = cluster.volume;
+    let epoch = cluster.epoch;
+    let full = current[0];
     cluster.world.call(cluster.session, MdsRequest::ReplicaFull { volume, epoch, cs: full, chunk }).unwrap();
     assert!(cluster.entry(0).unwrap().replicas.len() == 2 && !cluster.current(0).contains(&full));
     cluster.run(60);
@@ -347,7 +352,8 @@ fn a_copy_that_reads_a_lost_block_again_is_not_covered_any_more() {
     assert_eq!(cluster.world.meta.chunk_counts().healthy, 1);
     let version = cluster.entry(0).unwrap().version;
     let done = vec![OrderDone { lost: Some(9), ..OrderDone::new(chunk, version, OrderKind::Check, None) }];
-    let (stats, damaged) = (CsStats { capacity: 1 << 40, ..CsStats::default() }, vec![(chunk, 9)]);
+    let stats = CsStats { capacity: 1 << 40, ..CsStats::default() };
+    let damaged = vec![(chunk, 9)];
     let beat = MdsRequest::CsHeartbeat { cs: source, boot: 1, stats, done, damaged, failed: None };
     cluster.world.call(ClientId(0), beat).unwrap();
     let counts = cluster.world.meta.chunk_counts();

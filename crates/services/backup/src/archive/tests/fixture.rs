@@ -34,7 +34,8 @@ fn linked() -> Node {
 /// The key, the version and the content of each.
 fn versions() -> [(&'static str, Version, &'static str); 3] {
     let object = |sequence: u64, size: u64| Object { sequence, size, modified_ms: sequence, ..Object::default() };
-    let (tags, retention) = (vec![("a".into(), "b".into())], Some(Retention { is_compliance: true, until_ms: 9 }));
+    let tags = vec![("a".into(), "b".into())];
+    let retention = Some(Retention { is_compliance: true, until_ms: 9 });
     let attributes = Attributes { tags, retention, ..Attributes::default() };
     let part = |number: u32| Part { number, nonce: number.into(), size: 3, ..Part::default() };
     let locked = Object { etag: "e-2".into(), parts: 2, attributes, ..object(1, 6) };
@@ -48,11 +49,13 @@ fn versions() -> [(&'static str, Version, &'static str); 3] {
 #[test]
 #[ignore = "writes the fixture, which never changes once it is released"]
 fn the_fixture_of_version_2_is_written() {
-    let (directory, first) = (fixture("backup-target-2"), draft(SourceKind::Directory, 1));
+    let directory = fixture("backup-target-2");
+    let first = draft(SourceKind::Directory, 1);
     std::fs::create_dir(&directory).unwrap();
     let key = std::fs::read(fixture(&format!("backup-target-1/keys/6b059508d85977444e715ecfee54ac36/{KEY}.json")));
     let write = async {
-        let (target, mut input) = (Target::at(&directory), Input::directory());
+        let target = Target::at(&directory);
+        let mut input = Input::directory();
         target.repository.prepare().await.unwrap();
         let name = format!("keys/{}/{KEY}.json", first.id.series.cluster);
         target.repository.storage.put(name, key.unwrap()).await.unwrap();
@@ -62,7 +65,8 @@ fn the_fixture_of_version_2_is_written() {
         input.add_empty(101, b"link", 102, &node(InodeKind::Symlink));
         input.add(101, b"sparse", 103, sparse());
         input.add(ROOT, ODD_NAME, 104, file(b"odd".to_vec()));
-        let (base, mut input) = (target.save(1, None, &input).await, Input::default());
+        let base = target.save(1, None, &input).await;
+        let mut input = Input::default();
         input.add(ROOT, b"a", 100, File { row: linked().encode(), ..file(b"second".to_vec()) });
         target.save(2, Some(&base), &input).await;
         let bucket = Bucket { id: ROOT, name: "photos".into(), versioning: Versioning::Enabled, ..Bucket::default() };
@@ -78,7 +82,8 @@ fn the_fixture_of_version_2_is_written() {
 }
 
 pub(super) async fn extract(archive: &OpenArchive, member: Member<'_>) -> Option<Vec<u8>> {
-    let (scratch, member) = (tempfile::tempdir().unwrap(), archive.member(member).await.ok()?);
+    let scratch = tempfile::tempdir().unwrap();
+    let member = archive.member(member).await.ok()?;
     let path = scratch.path().join("out");
     member.extract(Output::open(&path, false).unwrap(), false, &|_| ()).await.unwrap();
     Some(std::fs::read(path).unwrap())
@@ -86,7 +91,8 @@ pub(super) async fn extract(archive: &OpenArchive, member: Member<'_>) -> Option
 
 /// The names and the kinds, in pages of two.
 pub(super) async fn list(archive: &OpenArchive, within: &[u8]) -> Vec<String> {
-    let (mut all, mut next) = (Vec::new(), Some(String::new()));
+    let mut all = Vec::new();
+    let mut next = Some(String::new());
     while let Some(after) = next {
         let (entries, more) = archive.list(within, &after, 2).await.unwrap();
         all.extend(entries.iter().map(|it| format!("{} {}", it.name, it.kind)));
@@ -102,15 +108,18 @@ pub(super) async fn open(target: &Target, word: &str, key: &KeyMaterial) -> cair
 #[test]
 fn the_directory_in_the_fixture_of_version_2_is_listed_extracted_and_restored() {
     let read = async {
-        let (target, no_key) = (Target::at(&fixture("backup-target-2")), KeyMaterial::default());
+        let target = Target::at(&fixture("backup-target-2"));
+        let no_key = KeyMaterial::default();
         let all = offline::list(&target.place).await.unwrap();
         let described = Vec::from_iter(all.iter().map(|it| (it.kind, it.incremental, it.entries)));
         assert_eq!(
             described,
             [("directory", false, Some(6)), ("directory", true, Some(6)), ("bucket", false, Some(3))]
         );
-        let (first, newest) = (open(&target, &all[0].id, &no_key).await, open(&target, "/data", &no_key).await);
-        let (first, newest) = (first.unwrap(), newest.unwrap());
+        let first = open(&target, &all[0].id, &no_key).await;
+        let newest = open(&target, "/data", &no_key).await;
+        let first = first.unwrap();
+        let newest = newest.unwrap();
         assert_eq!(list(&newest, b"/sub").await, ["b file", "link symlink", "sparse file"]);
         assert_eq!(list(&newest, b"sub/b").await, ["b file"]);
         assert_eq!(extract(&first, Member::File(b"sub/b")).await.unwrap(), b"first");

@@ -52,7 +52,8 @@ impl File {
     pub fn bytes(&self, range: Range<u64>) -> Vec<u8> {
         let mut bytes = vec![0; (range.end - range.start) as usize];
         for (offset, run) in &self.runs {
-            let (start, end) = (range.start.max(*offset), range.end.min(offset + run.len() as u64));
+            let start = range.start.max(*offset);
+            let end = range.end.min(offset + run.len() as u64);
             if start < end {
                 let part = &run[(start - offset) as usize..(end - offset) as usize];
                 bytes[(start - range.start) as usize..][..part.len()].copy_from_slice(part);
@@ -153,7 +154,8 @@ pub struct Output {
 
 impl Output {
     fn write(&self, item: &Item, offset: u64, bytes: &[u8]) {
-        let (mut files, size) = (self.files.borrow_mut(), item.value.content.size() as usize);
+        let mut files = self.files.borrow_mut();
+        let size = item.value.content.size() as usize;
         let file = files.entry(number_of(&item.key).unwrap()).or_insert_with(|| vec![0; size]);
         file[offset as usize..][..bytes.len()].copy_from_slice(bytes);
         self.written.set(self.written.get() + bytes.len());
@@ -328,7 +330,8 @@ impl Target {
         let reading = Reading::new(&objects, notes, notes.last().unwrap_or_default(), (salvage, 0));
         let tree = Tree::read(&reading, &catalogue, &files::find(&catalogue, &[]).await?, &backup.name).await?;
         reading.copy(&mut Files::new(&tree), output).await?;
-        let (mut files, mut paths) = (Files::new(&tree), BTreeMap::new());
+        let mut files = Files::new(&tree);
+        let mut paths = BTreeMap::new();
         while let Some(items) = files.next(&reading).await? {
             for (item, (folder, name)) in items.iter().flat_map(|item| item.names.iter().map(move |it| (item, it))) {
                 paths.insert(tree.path(*folder, name), number_of(&item.key).unwrap());

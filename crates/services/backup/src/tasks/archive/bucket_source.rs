@@ -93,7 +93,8 @@ impl BucketSource {
                 builder.checkpoint_if_due().await?;
             }
             for (key, object) in listed {
-                let (size, hint) = (object.size, vec![u8::from(object.is_null)]);
+                let size = object.size;
+                let hint = vec![u8::from(object.is_null)];
                 Pending { key: key.clone(), size, hint, ..Pending::default() }.queue(builder, &key);
             }
             builder.state.stage = last.map_or(Stage::Sending, |last| Stage::Comparing(hex::encode(&last)));
@@ -104,7 +105,8 @@ impl BucketSource {
 
     /// Returns how these rows change, and takes the versions that need no content out of `listed`.
     async fn reconcile(&self, rows: Vec<Row>, listed: &mut BTreeMap<Vec<u8>, Object>) -> Result<Vec<RowChange>> {
-        let (mut changes, mut revised) = (Vec::<RowChange>::new(), Vec::new());
+        let mut changes = Vec::<RowChange>::new();
+        let mut revised = Vec::new();
         for (position, value) in rows {
             let (key, stored) = versions::decode(&position, &value)?;
             match listed.get(&position).filter(|now| has_same_body(now, &stored.object)).map(|now| now.revision) {
@@ -152,7 +154,8 @@ impl Source for BucketSource {
                 return Err(needs_key(&format!("object {key:?} of bucket {}", self.bucket.name)).into());
             }
             let position = version_key(&key, version.object.sequence);
-            let (bytes, size) = (version.encode(), version.portable_size());
+            let bytes = version.encode();
+            let size = version.portable_size();
             let is_overwritten = version.object.sequence > sequence && !version.object.is_delete_marker;
             let is_substitute = version.object.sequence != sequence && !is_overwritten;
             return Ok(Some(Opened { key: position, bytes, size, is_substitute, reader: (key, export) }));

@@ -126,7 +126,8 @@ impl DirectorySource {
             builder.checkpoint_if_due().await?;
         }
         while builder.state.stage != Stage::Sending {
-            let (mut scan, mut stage) = (Scan::prefix(vec![UNLISTED]), Stage::Sending);
+            let mut scan = Scan::prefix(vec![UNLISTED]);
+            let mut stage = Stage::Sending;
             while let Some(rows) = scan.rows(&builder.catalogue).await? {
                 for some in rows.chunks(LISTINGS_MAX) {
                     self.list(builder, some).await?;
@@ -195,7 +196,8 @@ impl DirectorySource {
 
     /// The present limits of the directories below the root, since a snapshot keeps none.
     async fn nested_quotas(&self) -> Result<BTreeMap<u64, (u64, u64)>> {
-        let (mut nested, mut next) = (BTreeMap::new(), Some(InodeId(0)));
+        let mut nested = BTreeMap::new();
+        let mut next = Some(InodeId(0));
         while let Some(after) = next {
             let page = match self.session.local.client.call(MdsRequest::Quota(QuotaRequest::List { after })).await? {
                 MdsReply::Quota(QuotaReply::List(page)) => page,
@@ -222,7 +224,8 @@ impl DirectorySource {
     async fn note_changes(&self, builder: &mut Builder<'_>, changes: &[Changed]) -> Result<()> {
         let fetches = stream::iter(changes).map(|change| self.fetch(change));
         let found: Vec<Option<SnapshotNode>> = fetches.buffered(CALLS_MAX).try_collect().await?;
-        let (mut nodes, mut removed) = (Vec::new(), Vec::new());
+        let mut nodes = Vec::new();
+        let mut removed = Vec::new();
         for (change, node) in changes.iter().zip(found) {
             match change {
                 Changed::Inode(inode) if node.is_none() => removed.push((numbered(INODES, inode.0), None)),
@@ -243,7 +246,8 @@ impl DirectorySource {
         let places = unlisted.iter().map(place).collect::<Result<Vec<(u64, u64)>>>()?;
         let ask =
             |&(inode, cookie): &(u64, u64)| self.cluster().snapshot_entries(self.snapshot, InodeId(inode), cookie);
-        let (pages, mut nodes) = (try_join_all(places.iter().map(ask)).await?, Vec::new());
+        let pages = try_join_all(places.iter().map(ask)).await?;
+        let mut nodes = Vec::new();
         for (&(directory, _), (entries, next)) in places.iter().zip(pages) {
             builder.catalogue.set(numbered(UNLISTED, directory), next.map(listed_up_to));
             for (entry, node) in entries {
@@ -260,7 +264,8 @@ impl DirectorySource {
         let olds = builder.catalogue.get_many(&keys).await?;
         let wanted = nodes.into_iter().zip(olds).filter(|((_, has_changed), old)| *has_changed || old.is_none());
         let findings = stream::iter(wanted).map(|((node, _), old)| self.examine(node, old.map(|old| old.content)));
-        let (mut findings, mut changes) = (findings.buffered(CALLS_MAX), Vec::new());
+        let mut findings = findings.buffered(CALLS_MAX);
+        let mut changes = Vec::new();
         while let Some(finding) = findings.try_next().await? {
             match finding {
                 Finding::Pending(pending, order) => pending.queue(builder, &order),
@@ -277,11 +282,13 @@ impl DirectorySource {
 
     /// `old` is its content in the base, if it is there.
     async fn examine(&self, node: SnapshotNode, old: Option<Content>) -> Result<Finding> {
-        let (inode, kind) = (node.attr.inode, node.attr.kind);
+        let inode = node.attr.inode;
+        let kind = node.attr.kind;
         if node.key.is_some() && !self.has_key {
             return Err(needs_key(&format!("the file or directory with inode {}", inode.0)).into());
         }
-        let (key, bytes) = (numbered(INODES, inode.0), self.describe(&node).await?.encode());
+        let key = numbered(INODES, inode.0);
+        let bytes = self.describe(&node).await?.encode();
         let size = if kind == InodeKind::File { node.attr.size } else { 0 };
         let content = match old {
             _ if size == 0 => Content::Empty,
@@ -292,7 +299,8 @@ impl DirectorySource {
                     _ => (u64::MAX, 0),
                 };
                 let order = [pack, offset, inode.0].map(u64::to_be_bytes).concat();
-                let (hint, base) = (cairn_wire::encode(&node.source), old.unwrap_or_default());
+                let hint = cairn_wire::encode(&node.source);
+                let base = old.unwrap_or_default();
                 return Ok(Finding::Pending(Pending { key, bytes, size, hint, base }, order));
             }
         };
@@ -303,7 +311,8 @@ impl DirectorySource {
     /// True if it is certain that a file has the content that it had in the base.
     async fn is_unchanged(&self, node: &SnapshotNode) -> Result<bool> {
         let Some(base) = self.base else { return Ok(false) };
-        let (inode, size) = (node.attr.inode, node.attr.size);
+        let inode = node.attr.inode;
+        let size = node.attr.size;
         let Some(old) = unless_absent(self.cluster().snapshot_node(base, inode).await)? else { return Ok(false) };
         match (old.source, node.source) {
             // The base still borrows it, so nobody has written to it since.
@@ -319,8 +328,8 @@ impl DirectorySource {
             _ => {}
         }
         // A file that is open for writing leaves its pack, gets layers or is packed again, even without a write.
-        let (earlier, later) =
-            (FileReader::new(base, inode, old.source), FileReader::new(self.snapshot, inode, node.source));
+        let earlier = FileReader::new(base, inode, old.source);
+        let later = FileReader::new(self.snapshot, inode, node.source);
         let compared =
             tokio::time::timeout(COMPARISON_TIME_MAX, Box::pin(self.are_equal(&earlier, &later, size))).await;
         // The backup does not need the content of its base. Any other error comes again when the file is sent.
@@ -353,7 +362,8 @@ impl DirectorySource {
         if !matches!(node.attr.kind, InodeKind::File | InodeKind::Directory) {
             return Ok(None);
         }
-        let (namespace, inode) = (Namespace(&self.session.local), node.attr.inode);
+        let namespace = Namespace(&self.session.local);
+        let inode = node.attr.inode;
         let holder = |source: Source| match source {
             Source::Packed { file, .. } | Source::Saved(file) => file,
             Source::None | Source::Live { .. } => inode,
@@ -366,8 +376,11 @@ impl DirectorySource {
     }
 
     async fn describe(&self, node: &SnapshotNode) -> Result<Node> {
-        let (snapshot, inode, attr) = (self.snapshot, node.attr.inode, &node.attr);
-        let (mut target, mut xattrs) = (Vec::new(), Vec::new());
+        let snapshot = self.snapshot;
+        let inode = node.attr.inode;
+        let attr = &node.attr;
+        let mut target = Vec::new();
+        let mut xattrs = Vec::new();
         if attr.kind == InodeKind::Symlink {
             target = self.bytes(Request::Readlink { snapshot, inode }).await?;
         }
@@ -399,14 +412,16 @@ impl DirectorySource {
 
     /// Compares the layers of a file with those of `saved`, its inode in the base. None if they share none.
     async fn compare_layers(&self, saved: InodeId, inode: InodeId) -> Result<Option<Vec<Extent>>> {
-        let (cluster, chain_of) = (self.cluster(), |file: InodeId| ChainOf::Volume(VolumeId::of_inode(file)));
+        let cluster = self.cluster();
+        let chain_of = |file: InodeId| ChainOf::Volume(VolumeId::of_inode(file));
         for _ in 0..ATTEMPTS_MAX {
             let (file, is_live, is_held) = match cluster.snapshot_node(self.snapshot, inode).await?.source {
                 Source::Saved(file) => (file, false, false),
                 Source::Live { holder } => (inode, true, holder.is_some()),
                 Source::None | Source::Packed { .. } => break,
             };
-            let (earlier, later) = (cluster.chain(chain_of(saved)).await?, cluster.chain(chain_of(file)).await?);
+            let earlier = cluster.chain(chain_of(saved)).await?;
+            let later = cluster.chain(chain_of(file)).await?;
             if is_live && (is_held || !later.layers[0].clean) {
                 cluster.preserve_file(inode).await?;
                 continue;
@@ -435,7 +450,8 @@ impl DirectorySource {
 /// Half as many extents, which cover these.
 fn coarser(extents: &[Extent]) -> Vec<Extent> {
     let join = |pair: &[Extent]| {
-        let (first, last) = (pair[0], pair[pair.len() - 1]);
+        let first = pair[0];
+        let last = pair[pair.len() - 1];
         Extent { offset: first.offset, len: last.offset + last.len - first.offset, data: true }
     };
     extents.chunks(2).map(join).collect()

@@ -35,7 +35,6 @@ const LINKS: &str = "links";
 const CALLS_MAX: usize = 128;
 const FILES_MAX: usize = 8;
 
-/// See the module.
 pub(super) struct FileWriter<'a> {
     session: &'a FileSession,
     tree: &'a Tree<'a>,
@@ -102,7 +101,8 @@ fn node_of(item: &Item) -> Result<Node> {
 
 /// The ranges of a small file to write. Blocks of zeros stay holes, unless the file fits into a pack.
 fn ranges_of(bytes: &[u8]) -> Vec<Range<usize>> {
-    let (mut blocks, is_packed) = (Blocks::default(), bytes.len() as u64 <= PACKED_SIZE_MAX);
+    let mut blocks = Blocks::default();
+    let is_packed = bytes.len() as u64 <= PACKED_SIZE_MAX;
     let (head, tail) = bytes.split_at(bytes.len().min(crate::format::SEGMENT_SIZE as usize));
     let with_data = head.chunks(BLOCK_SIZE).enumerate().filter(|(_, it)| is_packed || it.iter().any(|byte| *byte != 0));
     with_data.for_each(|(block, _)| blocks.insert(block..block + 1));
@@ -130,11 +130,13 @@ impl<'a> FileWriter<'a> {
         let storage = Namespace(&session.local).storage(staging).await?;
         let storage = storage.ok_or_else(|| Error::refused("the unfinished result was deleted"))?;
         let folders = vec![Directory { inode: staging, is_encrypted, storage }];
-        let (packs, numbers) = (PackWriter::new(&session.local.cluster), Mutex::new(0..0));
+        let packs = PackWriter::new(&session.local.cluster);
+        let numbers = Mutex::new(0..0);
         let covering = quotas::covering(&session.local, staging).await?;
         let mut allowance = Allowance::under(covering.iter().map(|(_, quota)| quota));
         allowance.files = allowance.files.saturating_sub(tree.folders.len() as u64);
-        let (links, allowance) = (Mutex::default(), Mutex::new(allowance));
+        let links = Mutex::default();
+        let allowance = Mutex::new(allowance);
         let mut writer = Self { session, tree, spare_key, folders, placer, links, packs, numbers, allowance };
         while writer.folders.len() < tree.folders.len() {
             let count = writer.folders.len();
@@ -194,7 +196,8 @@ impl<'a> FileWriter<'a> {
     }
 
     async fn links_directory(&self, key: Option<KeyId>) -> Result<InodeId> {
-        let (mut known, staging) = (self.links.lock().await, self.folders[0]);
+        let mut known = self.links.lock().await;
+        let staging = self.folders[0];
         if let Some(directory) = known.get(&key) {
             return Ok(*directory);
         }
@@ -219,9 +222,11 @@ impl<'a> FileWriter<'a> {
         if !self.is_linked(item, node) {
             return self.make(self.spot(&item.names[0]), self.parent(item).storage, node, data).await.map(drop);
         }
-        let (namespace, directory) = (self.namespace(), self.links_directory(node.key).await?);
+        let namespace = self.namespace();
+        let directory = self.links_directory(node.key).await?;
         let name = number_of(&item.key).ok_or_else(|| malformed(&item.key))?.to_string();
-        let (complete, unfinished) = ((directory, name.as_bytes()), format!("{name}.new"));
+        let complete = (directory, name.as_bytes());
+        let unfinished = format!("{name}.new");
         let inode = match namespace.lookup(complete).await? {
             Some(attr) => attr.inode,
             None => {
@@ -293,22 +298,25 @@ impl<'a> FileWriter<'a> {
         if bytes.is_empty() {
             return Ok(None);
         }
-        let (cluster, now_ns) = (&self.session.local.cluster, cairn_env_real::clock::wall_ns());
+        let cluster = &self.session.local.cluster;
+        let now_ns = cairn_env_real::clock::wall_ns();
         let record = NewRecord::new(cluster, (inode, None), now_ns, Buf::copy_from(bytes)).await?;
         Ok(Some(self.packs.append(class, record).await.map_err(cairn_export::Error::from)?))
     }
 
     /// Creates files with one write and one commit. Returns those that were refused.
     async fn pack<'f>(&self, class: StorageClass, files: &[&'f SmallFile<'f>]) -> Result<Vec<&'f SmallFile<'f>>> {
-        let (first, now_ns) = (self.reserve(files.len() as u64).await?, cairn_env_real::clock::wall_ns());
+        let first = self.reserve(files.len() as u64).await?;
+        let now_ns = cairn_env_real::clock::wall_ns();
         let numbered = || files.iter().copied().zip((first..).map(InodeId));
         let placed = try_join_all(numbered().map(|(file, inode)| self.append(class, inode, file.bytes))).await?;
         let mut steps = Vec::new();
         for ((file, inode), placed) in numbered().zip(&placed) {
-            let ((parent, name), kind) = (self.spot(&file.item.names[0]), InodeKind::File);
+            let (parent, name) = self.spot(&file.item.names[0]);
+            let kind = InodeKind::File;
             let allocated = Some((file.bytes.len() as u64).next_multiple_of(BLOCK_SIZE_U64));
-            let (set, record) =
-                (SetAttr { allocated, ..attributes_of(&file.node) }, placed.as_ref().map(|it| it.written));
+            let set = SetAttr { allocated, ..attributes_of(&file.node) };
+            let record = placed.as_ref().map(|it| it.written);
             let create = Step::Create { parent, name: name.to_vec(), inode, kind, mode: PRIVATE_MODE, uid: 0, gid: 0 };
             steps.extend([(now_ns, create), (now_ns, Step::SetAttr { inode, set, record })]);
         }
@@ -322,7 +330,8 @@ impl<'a> FileWriter<'a> {
             |step: &StepDone| if let StepDone::Created(Some(it)) = step { Some((it.volume, it.epoch)) } else { None };
         let leases = done.iter().filter_map(lease).collect();
         self.session.local.client.call(MdsRequest::LeaseRelease { leases }).await?;
-        let (mut refused, mut xattrs) = (Vec::new(), Vec::new());
+        let mut refused = Vec::new();
+        let mut xattrs = Vec::new();
         for (index, (file, inode)) in numbered().enumerate() {
             match done[2 * index..] {
                 [StepDone::Created(_), StepDone::Changed(_), ..] => {
@@ -354,7 +363,8 @@ impl<'a> FileWriter<'a> {
 
     /// Removes the extra names, and gives the directories their attributes.
     pub async fn finish(&self, reading: &Reading<'_>) -> Result<()> {
-        let (namespace, staging) = (self.namespace(), self.folders[0].inode);
+        let namespace = self.namespace();
+        let staging = self.folders[0].inode;
         if let Some(links) = namespace.lookup((staging, LINKS.as_bytes())).await? {
             directories::remove_by_inode(&self.session.local, (staging, LINKS), links.inode).await?;
         }

@@ -56,7 +56,8 @@ fn outcome(attempt: &Attempt, reading: &Reading<'_>) -> Result<()> {
 }
 
 fn write_outcome(attempt: &Attempt, reading: &Reading<'_>) -> Result<()> {
-    let (name, spared) = (&attempt.job.volume, reading.checkpoint.borrow().spared.clone());
+    let name = &attempt.job.volume;
+    let spared = reading.checkpoint.borrow().spared.clone();
     let kept = format!("{} object(s) exist with other content, and stay without --overwrite: {spared}", spared.count);
     match (reading.losses(), spared.count) {
         (None, 0) => Ok(()),

@@ -16,7 +16,6 @@ pub(super) type Spot<'a> = (InodeId, &'a [u8]);
 /// Until it has its own attributes, only root can use what a restore has made.
 pub(super) const PRIVATE_MODE: u32 = 0o700;
 
-/// See the module.
 #[derive(Clone, Copy)]
 pub(super) struct Namespace<'a>(pub &'a Local);
 
@@ -33,7 +32,9 @@ fn creation((parent, name): Spot<'_>, kind: InodeKind, rdev: u32) -> MdsRequest 
 
 /// The owner, the mode and the times of an inode.
 pub(super) fn attributes_of(node: &Node) -> SetAttr {
-    let (mode, uid, gid) = (Some(node.mode), Some(node.uid), Some(node.gid));
+    let mode = Some(node.mode);
+    let uid = Some(node.uid);
+    let gid = Some(node.gid);
     SetAttr { mode, uid, gid, atime_ns: Some(node.atime_ns), mtime_ns: Some(node.mtime_ns), ..SetAttr::default() }
 }
 

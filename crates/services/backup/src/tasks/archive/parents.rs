@@ -150,7 +150,6 @@ fn differences(former: &Node, present: &Node) -> Vec<&'static str> {
     all.into_iter().filter_map(|(name, differs)| differs.then_some(name)).collect()
 }
 
-/// See the module.
 pub(super) struct Parents<'a> {
     pub placer: Placer<'a>,
     pub reading: &'a Reading<'a>,

@@ -16,7 +16,6 @@ use std::collections::BTreeSet;
 const ADVICE: &str =
     "restore it with fewer replicas, a smaller failure domain or another tier: --replicas, --failure-domain, --tier";
 
-/// See the module.
 pub(super) struct Placer<'a> {
     pub attempt: &'a Attempt,
     /// What the request gives in place of the former attributes.
@@ -27,7 +26,8 @@ impl Placer<'_> {
     /// Fails if the cluster cannot store some part of the tree as it should, before any of it is written.
     pub async fn check(&self, reading: &Reading<'_>, tree: &Tree<'_>, staging: InodeId) -> Result<()> {
         let client = &self.attempt.local.client;
-        let (layout, root) = (Layout::fetch(client).await?, Placement::of_inode(client, InodeId::ROOT).await?);
+        let layout = Layout::fetch(client).await?;
+        let root = Placement::of_inode(client, InodeId::ROOT).await?;
         let mut seen = BTreeSet::new();
         let mut check = |former: Option<StorageAttributes>, folder: usize, name: &[u8]| {
             let wanted = former.map(|it| it.with(&self.overrides)).filter(|it| seen.insert(it.encode()));
@@ -65,7 +65,9 @@ impl Placer<'_> {
     }
 
     fn check_one(&self, layout: &Layout, root: Placement, wanted: StorageAttributes) -> Result<(), MdsError> {
-        let (redundancy, failure_domain, tier) = (Some(wanted.redundancy), Some(wanted.domain), Some(wanted.tier));
+        let redundancy = Some(wanted.redundancy);
+        let failure_domain = Some(wanted.domain);
+        let tier = Some(wanted.tier);
         let settings = Settings { redundancy, failure_domain, tier, ..Settings::default() };
         let (name, value) = wanted.scheme();
         let require = |count: usize| layout.require(root.with(&settings), &format!("{name}={value}"), count);

@@ -256,7 +256,8 @@ impl Destination for BucketWriter<'_> {
     async fn write_large(&self, item: &Item, feed: &Feed<'_>) -> Result<()> {
         let Some((key, mut import)) = self.begin(item).await? else { return Ok(()) };
         // With holes it would not have its ETag.
-        let (mut pieces, mut end) = (feed.pieces(0, false), 0);
+        let mut pieces = feed.pieces(0, false);
+        let mut end = 0;
         while let Some(piece) = pieces.try_next().await? {
             for (offset, bytes) in &piece.runs {
                 self.push((key.as_str(), &mut import), offset - end, bytes).await?;
@@ -273,12 +274,14 @@ impl Destination for BucketWriter<'_> {
 
 /// The bucket that takes the objects.
 async fn find(attempt: &Attempt, task: &Restore, reading: &Reading<'_>, catalog: &Catalog) -> Result<Bucket> {
-    let (temporary, known) = (attempt.unique_name(TEMPORARY_PREFIX), reading.checkpoint.borrow().temporary);
+    let temporary = attempt.unique_name(TEMPORARY_PREFIX);
+    let known = reading.checkpoint.borrow().temporary;
     let id = match (&task.place, known) {
         (Place::Existing { id }, _) => *id,
         (Place::New { .. }, Some((_, id))) => id,
         (Place::New { owner }, None) => {
-            let (name, documents) = (temporary.clone(), [("policy".to_owned(), CLOSED.to_owned())].into());
+            let name = temporary.clone();
+            let documents = [("policy".to_owned(), CLOSED.to_owned())].into();
             catalog.create_bucket(Bucket { name, owner: owner.clone(), documents, ..Bucket::default() }).await?;
             let made = catalog.refresh().await?.bucket(&temporary).await?.filter(|it| it.owner == *owner);
             let id = made.ok_or_else(|| Error::refused(format!("another user has made the bucket {temporary}")))?.id;
@@ -291,9 +294,12 @@ async fn find(attempt: &Attempt, task: &Restore, reading: &Reading<'_>, catalog:
 }
 
 pub(crate) async fn run(attempt: &Attempt, task: &Restore) -> Result<()> {
-    let (local, (manifest, stored)) = (&attempt.local, open(attempt, &task.backup).await?);
-    let (catalogue, objects) = (Catalogue::new(&stored, Some(manifest.root)), attempt.access.objects(local).await?);
-    let (original, is_whole) = (header::<Bucket>(&catalogue).await?, task.selection == Selection::default());
+    let local = &attempt.local;
+    let (manifest, stored) = open(attempt, &task.backup).await?;
+    let catalogue = Catalogue::new(&stored, Some(manifest.root));
+    let objects = attempt.access.objects(local).await?;
+    let original = header::<Bucket>(&catalogue).await?;
+    let is_whole = task.selection == Selection::default();
     let options = (task.salvage, if is_whole { manifest.size } else { 0 });
     let reading = Reading::new(&stored, attempt, attempt.checkpoint().unwrap_or_default(), options);
     let known = objects.catalog().refresh().await?.users().await?.iter().map(|user| user.id.clone()).collect();
@@ -324,7 +330,8 @@ pub(crate) async fn run(attempt: &Attempt, task: &Restore) -> Result<()> {
     if is_new {
         let (settings, changes) = users.settings(original.clone(), &task.name)?;
         if !catalog.rename_bucket(&bucket, &settings).await? {
-            let (name, other) = (&task.name, format!("restored-{}", attempt.job.id));
+            let name = &task.name;
+            let other = format!("restored-{}", attempt.job.id);
             catalog.rename_bucket(&bucket, &users.settings(original, &other)?.0).await?;
             return Err(Error::refused(format!("the name {name} was taken meanwhile; the bucket is named {other}")));
         }
@@ -359,7 +366,8 @@ fn conclude(attempt: &Attempt, reading: &Reading<'_>, remarks: &[String]) -> Res
 
 pub(crate) async fn abandon(attempt: &Attempt, task: &Restore) -> Result<()> {
     let Place::New { owner } = &task.place else { return Ok(()) };
-    let (catalog, name) = (buckets(&attempt.local), attempt.unique_name(TEMPORARY_PREFIX));
+    let catalog = buckets(&attempt.local);
+    let name = attempt.unique_name(TEMPORARY_PREFIX);
     let known = attempt.checkpoint::<Checkpoint>().and_then(|it| it.temporary).map(|(_, id)| id);
     let is_ours = |it: &Bucket| known.map_or(it.owner == *owner, |id| it.id == id);
     match catalog.refresh().await?.bucket(&name).await?.filter(|it| is_ours(it)) {
@@ -385,7 +393,8 @@ mod tests {
     fn what_a_lost_owner_had_goes_to_the_owner_of_the_bucket_and_other_lost_users_lose_their_grants() {
         let grant = |grantee| Grant { grantee, permission: Permission::Read };
         let all = [user("writer"), user("former"), user("other"), user("kept"), Grantee::Everyone];
-        let (mut owner, mut grants) = (user("writer"), Vec::from(all.map(grant)));
+        let mut owner = user("writer");
+        let mut grants = Vec::from(all.map(grant));
         users().adopt(&mut owner, &mut grants);
         assert_eq!(owner, Grantee::BucketOwner);
         assert_eq!(grants, [Grantee::BucketOwner, Grantee::BucketOwner, user("kept"), Grantee::Everyone].map(grant));
@@ -407,7 +416,9 @@ mod tests {
     #[test]
     fn nobody_reads_from_a_temporary_bucket() {
         use cairn_objects::policy::{Effect, Policy, Question, Waived};
-        let (action, resource, waived) = ("GetObject", "restoring-1-2/key", Waived::Nothing);
+        let action = "GetObject";
+        let resource = "restoring-1-2/key";
+        let waived = Waived::Nothing;
         let question = Question { user: None, action, resource, value_of: &|_| None, waived };
         assert_eq!(Policy::parse(CLOSED).unwrap().decide(&question), Some(Effect::Deny));
     }

@@ -94,9 +94,11 @@ impl Restore {
 }
 
 pub(crate) async fn run(attempt: &Attempt, task: &Restore) -> Result<()> {
-    let (local, namespace) = (&attempt.local, Namespace(&attempt.local));
+    let local = &attempt.local;
+    let namespace = Namespace(&attempt.local);
     let (manifest, objects) = open(attempt, &task.backup).await?;
-    let (catalogue, within) = (Catalogue::new(&objects, Some(manifest.root)), names_within(&task.within)?);
+    let catalogue = Catalogue::new(&objects, Some(manifest.root));
+    let within = names_within(&task.within)?;
     let top = files::find(&catalogue, &within).await?;
     let total = if within.is_empty() { manifest.size } else { top.value.content.size() };
     let reading = Reading::new(&objects, attempt, attempt.checkpoint().unwrap_or_default(), (task.salvage, total));
@@ -118,7 +120,8 @@ pub(crate) async fn run(attempt: &Attempt, task: &Restore) -> Result<()> {
         let replaces = task.overwrite && top.node.kind != InodeKind::Directory;
         let mode = if replaces { RenameMode::Replace } else { RenameMode::NoReplace };
         if !namespace.rename((staging, TOP), (parent, task.destination()?.1), mode).await? {
-            let (path, other) = (&attempt.job.volume, spare_name(attempt));
+            let path = &attempt.job.volume;
+            let other = spare_name(attempt);
             return Err(Error::refused(format!("{path:?} was taken meanwhile; the result is {other} beside it")));
         }
     }
@@ -146,7 +149,8 @@ async fn stage(
     if let Some((parent, staging)) = known {
         return Ok((InodeId(parent), InodeId(staging)));
     }
-    let (local, name) = (&attempt.local, attempt.unique_name(STAGING_PREFIX));
+    let local = &attempt.local;
+    let name = attempt.unique_name(STAGING_PREFIX);
     task.check(local, top.node.kind == InodeKind::Directory).await?;
     let parent = Box::pin(parents.make()).await?;
     let staging = Namespace(local).private_directory(parent, &name).await?;
@@ -167,7 +171,8 @@ async fn build(
         placer.check(reading, tree, staging).await?;
     }
     let session = attempt.access.files().await?;
-    let (writer, mut has_flags) = (FileWriter::new(&session, tree, staging, spare_key, placer).await?, true);
+    let writer = FileWriter::new(&session, tree, staging, spare_key, placer).await?;
+    let mut has_flags = true;
     if reading.result().is_none() {
         let mut files = Files::new(tree);
         reading.copy(&mut files, &writer).await?;
@@ -191,9 +196,10 @@ async fn build(
 }
 
 pub(crate) async fn abandon(attempt: &Attempt, task: &Restore) -> Result<()> {
-    let (local, namespace) = (&attempt.local, Namespace(&attempt.local));
-    let (checkpoint, name) =
-        (attempt.checkpoint::<Checkpoint>().unwrap_or_default(), attempt.unique_name(STAGING_PREFIX));
+    let local = &attempt.local;
+    let namespace = Namespace(&attempt.local);
+    let checkpoint = attempt.checkpoint::<Checkpoint>().unwrap_or_default();
+    let name = attempt.unique_name(STAGING_PREFIX);
     let Some((parent, staging)) = checkpoint.temporary.map(|(parent, it)| (InodeId(parent), InodeId(it))) else {
         parents::remove_temporary(attempt, &task.destination()?.0).await?;
         // It may have been made just before a crash, and is empty then.

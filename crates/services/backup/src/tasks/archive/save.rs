@@ -31,7 +31,6 @@ pub(crate) struct Save {
     pub policy: Option<String>,
 }
 
-/// What is saved.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Origin {
@@ -121,7 +120,8 @@ impl Saving<'_> {
     }
 
     fn is_comparable(&self, base: &Manifest) -> bool {
-        let (earlier, later) = (self.exact(base.snapshot.as_ref()), self.exact(self.task.origin.snapshot()));
+        let earlier = self.exact(base.snapshot.as_ref());
+        let later = self.exact(self.task.origin.snapshot());
         self.task.origin.snapshot().is_none() || earlier.zip(later).is_some_and(|(one, other)| one.id <= other.id)
     }
 
@@ -145,14 +145,16 @@ impl Saving<'_> {
 
     async fn send(&self, is_full: bool, may_resume: bool) -> Result<()> {
         let Self { attempt, task, lineage, .. } = self;
-        let (storage, series) = (&lineage.repository.storage, &lineage.series);
+        let storage = &lineage.repository.storage;
+        let series = &lineage.series;
         let limit = attempt.job.bandwidth_limit;
         let objects = keys::objects(&attempt.local, (storage, series), task.key.as_deref(), limit).await?;
         if let Some(id) = &task.key {
             keys::publish(attempt, storage, series, id).await?;
         }
         let (state, base) = self.start(is_full, may_resume).await?;
-        let (uploader, check) = (Uploader::new(objects, state.time_ns, state.sent), lineage.check_base(state.base_ns));
+        let uploader = Uploader::new(objects, state.time_ns, state.sent);
+        let check = lineage.check_base(state.base_ns);
         let mut builder = Builder::new(&uploader, self.attempt, state);
         builder.tolerance = self.tolerance(&builder.state).await?;
         let built = futures::future::try_join(Box::pin(self.build(&mut builder, base.as_ref())), Box::pin(check)).await;
@@ -206,7 +208,8 @@ impl Saving<'_> {
     }
 
     async fn build(&self, builder: &mut Builder<'_>, base: Option<&Manifest>) -> Result<()> {
-        let (Attempt { local, access, job, .. }, has_key) = (self.attempt, self.task.key.is_some());
+        let Attempt { local, access, job, .. } = self.attempt;
+        let has_key = self.task.key.is_some();
         match &self.task.origin {
             _ if builder.state.stage == Stage::Complete => Ok(()),
             Origin::Directory { snapshot, .. } => {
@@ -228,8 +231,10 @@ impl Saving<'_> {
     }
 
     async fn manifest(&self, state: &State) -> Result<Manifest> {
-        let (Attempt { local, job, .. }, series) = (self.attempt, &self.lineage.series);
-        let (mut owner, mut settings) = (None, VolumeSettings::default());
+        let Attempt { local, job, .. } = self.attempt;
+        let series = &self.lineage.series;
+        let mut owner = None;
+        let mut settings = VolumeSettings::default();
         if let Origin::Bucket { id, name } = &self.task.origin {
             // This also proves that no deletion of the bucket has emptied its listing.
             let bucket = find_bucket(local, *id, name).await?;

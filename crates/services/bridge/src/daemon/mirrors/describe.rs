@@ -90,10 +90,13 @@ impl Bridge {
 
     async fn describe_to(&self, peer: &str) -> Result<()> {
         let accepted = Rc::clone(self.mirrors.descriptions.peers.borrow_mut().entry(peer.to_owned()).or_default());
-        let (site, mut accepted) = (&self.site, accepted.lock().await);
-        let (pairs, catalog) = (Pair::all(&site.store).await?, volumes::list(&site.cluster).await?);
+        let site = &self.site;
+        let mut accepted = accepted.lock().await;
+        let pairs = Pair::all(&site.store).await?;
+        let catalog = volumes::list(&site.cluster).await?;
         accepted.retain(|_, (_, time)| since(*time) < REPEAT_AFTER);
-        let (mut open, mut outcome) = (None, Ok(()));
+        let mut open = None;
+        let mut outcome = Ok(());
         for pair in pairs.iter().filter(|it| it.peer == peer && it.side.may_serve()) {
             let found = catalog.0.iter().zip(&catalog.1).find(|it| it.0.volume == pair.volume());
             let Some((info, details)) = found else { continue };

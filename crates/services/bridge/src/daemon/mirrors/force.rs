@@ -17,14 +17,16 @@ use std::collections::BTreeSet;
 
 impl Bridge {
     pub(in crate::daemon) async fn force_mirrors(&self, volumes: &[u64]) -> Result<()> {
-        let (site, volumes) = (&self.site, volumes.iter().copied().map(VolumeId).collect::<BTreeSet<_>>());
+        let site = &self.site;
+        let volumes = volumes.iter().copied().map(VolumeId).collect::<BTreeSet<_>>();
         let old = site.pairs(volumes.iter().copied()).await?;
         if old.iter().all(|it| it.side.is_primary()) {
             return site.release(&old).await;
         }
         let checked = self.check_primaries_are_lost(&old).await;
         let secondaries: Vec<_> = volumes.iter().filter(|_| checked.is_ok()).map(|it| self.secondary(*it)).collect();
-        let (_seats, mut group) = (Secondary::seats(&secondaries).await, site.pairs(volumes).await?);
+        let _seats = Secondary::seats(&secondaries).await;
+        let mut group = site.pairs(volumes).await?;
         // The witness was faster.
         if group.iter().all(|it| it.side.is_primary()) {
             return Ok(());
@@ -72,7 +74,8 @@ impl Bridge {
 
     /// Returns a secondary to its snapshot. It gives up its round first, in case the failover ends here.
     async fn roll_back(&self, pair: &mut Pair) -> Result<()> {
-        let (site, keys) = (&self.site, pair.keys());
+        let site = &self.site;
+        let keys = pair.keys();
         let point = site.cluster.snapshot_of(pair.volume(), BEFORE_RESYNC).await?;
         (pair.content, pair.side) = (Content::Resyncing, Side { round: None, witness: None, ..pair.side.clone() });
         // The primary has cleaned the regions that the rollback undoes.
@@ -97,7 +100,8 @@ impl Bridge {
     /// Fails while the other cluster is alive and can write to all of the group. Returns true if the witness knows that
     /// the secondaries have every acknowledged write.
     async fn check_primaries_are_lost(&self, group: &[Pair]) -> Result<bool> {
-        let (site, first) = (&self.site, &group[0]);
+        let site = &self.site;
+        let first = &group[0];
         let answer = timeout(COMPARE_TIME_MAX, site.ask_other_side(first, Action::Compare)).await;
         if answer.is_ok_and(|it| it.is_ok()) {
             let is_stalled = join_all(group.iter().map(|it| site.inspect_other_side(it))).await.contains(&true);

@@ -12,7 +12,8 @@ use cairn_service::Batch;
 impl Bridge {
     /// While the record says so, no front end opens the volume, and the one that has it closes it.
     pub(super) async fn hand_mirror_over(&self, pair: &Pair, mut held: Option<Primary>) -> Result<()> {
-        let (site, deadline) = (&self.site, monotonic() + SWITCH_TIME_MAX);
+        let site = &self.site;
+        let deadline = monotonic() + SWITCH_TIME_MAX;
         self.describe_now(&pair.peer).await;
         // In an urgent switchover the holder yields by itself.
         if !pair.is_urgent && !self.has_yielded(pair).await? {
@@ -46,7 +47,8 @@ impl Bridge {
 
     /// Takes a primary, and closes it when both sides durably have the same data.
     async fn bring_to_rest(&self, pair: &Pair, mut held: Option<Primary>) -> Result<()> {
-        let (site, keys) = (&self.site, pair.keys());
+        let site = &self.site;
+        let keys = pair.keys();
         while site.pair(pair.volume()).await?.revision == pair.revision {
             if held.is_none() {
                 held = Primary::open(site, pair.volume(), &Claim::HOLD).await.ok().map(|it| it.route);

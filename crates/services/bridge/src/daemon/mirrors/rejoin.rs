@@ -13,7 +13,8 @@ use cairn_types::VolumeId;
 
 impl Bridge {
     pub(super) async fn rejoin(&self, pair: &Pair) -> Result<()> {
-        let (site, generation) = (&self.site, pair.side.generation);
+        let site = &self.site;
+        let generation = pair.side.generation;
         let changed = "the roles have changed since the backup of the metadata";
         let resized = Box::pin(self.regain_size(pair)).await;
         // The secondary keeps its round and its data, until an operator chooses a side.
@@ -23,7 +24,9 @@ impl Bridge {
         }
         // Release 0.2 tells its generation above, but no size.
         resized?;
-        let (global_id, id, action) = (pair.global_id.clone(), pair.id.clone(), Action::Revoke(u64::MAX));
+        let global_id = pair.global_id.clone();
+        let id = pair.id.clone();
+        let action = Action::Revoke(u64::MAX);
         let request = MirrorRequest { global_id, pair: id, generation, action, with: Vec::new(), rejoins: true };
         let why = "it is still the primary";
         match site.connect(&site.peer(&pair.peer).await?).await?.call(&Request::Mirror(request)).await? {
@@ -57,7 +60,8 @@ impl Bridge {
     /// The secondary's part.
     pub(super) async fn let_rejoin(&self, volume: VolumeId, generation: u64) -> Result<MirrorReply> {
         let secondary = self.secondary(volume);
-        let (_seat, pair) = (secondary.seat().await, self.site.pair(volume).await?);
+        let _seat = secondary.seat().await;
+        let pair = self.site.pair(volume).await?;
         if pair.side.generation > generation {
             return Ok(MirrorReply::Generation(pair.side.generation));
         }

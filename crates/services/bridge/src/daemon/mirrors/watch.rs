@@ -36,20 +36,23 @@ impl Bridge {
     }
 
     async fn watch_primaries(&self, volumes: &[VolumeId], secondaries: &[Rc<Secondary>]) -> Result<()> {
-        let (site, mut covers) = (&self.site, BTreeMap::new());
+        let site = &self.site;
+        let mut covers = BTreeMap::new();
         loop {
             let group = site.pairs(volumes.iter().copied()).await?;
             let (primaries, members) = self.mirrors.group_of(volumes[0]);
             if members != volumes || group.iter().any(|it| it.side.is_primary()) {
                 return Ok(());
             }
-            let (witness, own) = (Registration::witness(&site.store).await?, self.readiness(&group, primaries).await?);
+            let witness = Registration::witness(&site.store).await?;
+            let own = self.readiness(&group, primaries).await?;
             let reports =
                 with_watches(secondaries, &group, |all| Watch::report(monotonic(), all, witness.as_deref(), own));
             let verdicts = self.report((&group, reports), witness.as_deref(), &mut covers).await;
-            let steps = match verdicts.is_empty() {
-                true => Vec::new(),
-                false => with_watches(secondaries, &group, |all| Watch::judged(all, &verdicts)),
+            let steps = if verdicts.is_empty() {
+                Vec::new()
+            } else {
+                with_watches(secondaries, &group, |all| Watch::judged(all, &verdicts))
             };
             for (pair, step) in group.iter().zip(&steps) {
                 match step {
@@ -71,7 +74,8 @@ impl Bridge {
     }
 
     async fn readiness(&self, group: &[Pair], primaries: Vec<VolumeId>) -> Result<Readiness> {
-        let (site, mut has_undecided_primary) = (&self.site, false);
+        let site = &self.site;
+        let mut has_undecided_primary = false;
         for pair in site.pairs(primaries).await? {
             // The record again after the log: a later generation resets the log.
             has_undecided_primary |= pair.log(&site.store).await?.0.standing != Standing::Alone
@@ -82,9 +86,10 @@ impl Bridge {
     }
 
     async fn take_group_over(&self, group: &[Pair], secondaries: &[Rc<Secondary>]) -> Result<()> {
-        let why = match group.iter().any(|it| self.is_primary_stalled(it)) {
-            true => "the primary's cluster cannot write, and the witness has agreed to a failover",
-            false => "the primary fell silent, and the witness has agreed to a failover",
+        let why = if group.iter().any(|it| self.is_primary_stalled(it)) {
+            "the primary's cluster cannot write, and the witness has agreed to a failover"
+        } else {
+            "the primary fell silent, and the witness has agreed to a failover"
         };
         let _seats = Secondary::seats(secondaries).await;
         while !secondaries.iter().all(|it| it.watch.borrow().is_silent(monotonic())) {

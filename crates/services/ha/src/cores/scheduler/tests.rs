@@ -8,7 +8,8 @@ fn cluster(modes: &[Mode], free: [u64; 4]) -> Snapshot {
     let mut snapshot = Snapshot::default();
     snapshot.state.cluster.config.resource_relocation_mode = modes.to_vec();
     for (node, free) in ["a", "b", "c", "d"].into_iter().zip(free) {
-        let (interfaces, migration_uri) = (vec!["eth0".to_owned()], Some(String::new()));
+        let interfaces = vec!["eth0".to_owned()];
+        let migration_uri = Some(String::new());
         snapshot.state.members.insert(node.to_owned(), Member { interfaces, migration_uri, ..Member::default() });
         let facts = Facts { memory_total_bytes: 64 * GIB, memory_available_bytes: free * GIB, ..Facts::default() };
         let state = if node == "a" { LeaseState::Fenced } else { LeaseState::Held };
@@ -36,7 +37,8 @@ fn run_on(snapshot: &mut Snapshot, node: &str, sizes: &[u64]) {
 
 /// Schedules, and returns the destination of each group.
 fn schedule(snapshot: &mut Snapshot) -> String {
-    let (scheduler, mut change) = (Scheduler::trusting(snapshot), Change::new(snapshot));
+    let scheduler = Scheduler::trusting(snapshot);
+    let mut change = Change::new(snapshot);
     scheduler.schedule(&mut change);
     scheduler.rebalance(&scheduler.usable, &mut change);
     snapshot.state = change.state;

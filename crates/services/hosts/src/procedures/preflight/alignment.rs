@@ -43,8 +43,8 @@ fn misalignments(path: &Path, devices: &Path) -> Vec<String> {
 
 /// The numbers of a device as `/sys` writes them.
 fn numbers(device: u64) -> String {
-    let (major, minor) =
-        (((device >> 8) & 0xfff) | ((device >> 32) & !0xfff), (device & 0xff) | ((device >> 12) & !0xff));
+    let major = ((device >> 8) & 0xfff) | ((device >> 32) & !0xfff);
+    let minor = (device & 0xff) | ((device >> 12) & !0xff);
     format!("{major}:{minor}")
 }
 

@@ -85,7 +85,8 @@ fn shut_out(context: &dyn HostContext, cluster: ClusterId, addr: SocketAddr, mds
         addr.set_ip(context.own_ip()?);
     }
     let config = context.session_config(None, SessionKind::Admin, "make-cs")?;
-    let (key, cluster_name) = (config.key.clone(), config.cluster_name.clone());
+    let key = config.key.clone();
+    let cluster_name = config.cluster_name.clone();
     let identity = Identity { key, cluster_name, cluster: Some(cluster), node: NodeId::Cs(CsId(0)) };
     // Of strangers who knock in this moment nobody needs to hear.
     let options = ReactorOptions { log: Box::new(|_: &str| ()), ..ReactorOptions::default() };

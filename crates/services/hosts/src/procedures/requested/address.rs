@@ -45,14 +45,17 @@ pub fn plan(context: &dyn HostContext, ip: IpAddr) -> Result<(Change, HostSteps)
 
 /// Fails only before it has answered.
 pub fn set(context: &dyn HostContext, ip: IpAddr, answer: Answer<'_>) -> Result<()> {
-    let ((change, planned), host_id) = (plan(context, ip)?, context.host()?.to_string());
+    let (change, planned) = plan(context, ip)?;
+    let host_id = context.host()?.to_string();
     if planned.steps.is_empty() {
         answer(Ok(DiskAnswer::Steps(planned)));
         return Ok(());
     }
-    let (_running, mut has_answered) = (RUNNING.read().unwrap_or_else(PoisonError::into_inner), false);
+    let _running = RUNNING.read().unwrap_or_else(PoisonError::into_inner);
+    let mut has_answered = false;
     let outcome = context.with_local(async |local| {
-        let (store, task) = (crate::store(local), Task::Disk { work: DiskTask::SetAddress(ip) });
+        let store = crate::store(local);
+        let task = Task::Disk { work: DiskTask::SetAddress(ip) };
         check_idle(&store).await?;
         let request = tasks::find(&store, &host_id, &task).await?.context("the request was withdrawn")?;
         let record = RunRecord::new(&store, Operation::Address);
@@ -76,7 +79,8 @@ pub fn set(context: &dyn HostContext, ip: IpAddr, answer: Answer<'_>) -> Result<
 fn carry_out(context: &dyn HostContext, change: &Change) -> crate::Result<()> {
     let Err(error) = change.plan(context).and_then(|plan| plan.run_aside(context)) else { return Ok(()) };
     let stopped = change.start_servers().err().map(|it| format!("; its servers were not started: {it:#}"));
-    let (cause, stopped) = (context.in_words(&error), stopped.unwrap_or_default());
+    let cause = context.in_words(&error);
+    let stopped = stopped.unwrap_or_default();
     crate::refuse(format!("{cause}{stopped}; the same request continues from there"))
 }
 
@@ -100,7 +104,8 @@ fn without_unit(context: &dyn HostContext, inventory: &Inventory) -> Result<Vec<
 fn check_quorum(context: &dyn HostContext, inventory: &Inventory, stopped: &[&str]) -> Result<()> {
     let voters = || inventory.stat.mds.iter().filter(|mds| mds.voter);
     let staying = || voters().filter(|mds| !stopped.contains(&mds.mds.to_string().as_str()));
-    let (all, running) = (voters().count(), staying().filter(|mds| inventory.is_running(mds)).count());
+    let all = voters().count();
+    let running = staying().filter(|mds| inventory.is_running(mds)).count();
     if 2 * running <= all {
         bail!(
             "while its servers are stopped, {running} of {all} metadata servers would be running, which is no \

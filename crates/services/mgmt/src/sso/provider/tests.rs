@@ -57,7 +57,8 @@ impl Mock {
     }
 
     fn connect(&self) -> Result<Connection> {
-        let (responses, requests) = (self.responses.clone(), Rc::clone(&self.requests));
+        let responses = self.responses.clone();
+        let requests = Rc::clone(&self.requests);
         let transport = move |request: Request<Vec<u8>>| {
             let (status, content_type, body) = responses[request.uri().path()].clone();
             requests.borrow_mut().push(request);
@@ -104,7 +105,8 @@ fn id_token(changes: Value) -> String {
 }
 
 fn returned() -> SsoReturn {
-    let (code, state) = ("c&d".to_owned(), derived("state", "tab"));
+    let code = "c&d".to_owned();
+    let state = derived("state", "tab");
     SsoReturn { code, state, secret: "tab".to_owned(), redirect_uri: REDIRECT.to_owned() }
 }
 
@@ -169,7 +171,8 @@ fn the_authorization_url_has_the_state_the_nonce_and_the_challenge() {
 #[test]
 fn the_client_authenticates_in_the_way_that_the_provider_offers() {
     let form = |client: &str| {
-        let (verifier, redirect) = (derived("verifier", "tab"), "https%3A%2F%2FCairn.example%2Flogin");
+        let verifier = derived("verifier", "tab");
+        let redirect = "https%3A%2F%2FCairn.example%2Flogin";
         format!("grant_type=authorization_code&code=c%26d&code_verifier={verifier}{client}&redirect_uri={redirect}")
     };
     let basic = format!("Basic {}", BASE64_STANDARD.encode("cairn:s3%3Acr+t"));

@@ -72,7 +72,8 @@ fn with_key(name: &str, id: &str, changes: Value) -> Result<(), TokenError> {
 
 #[test]
 fn each_algorithm_accepts_its_signature_and_no_other() {
-    let (samples, verifier) = (samples(), verifier());
+    let samples = samples();
+    let verifier = verifier();
     let forged = BASE64_URL_SAFE_NO_PAD.encode(with(claims(), json!({"sub": "eve"})).to_string());
     assert_eq!(samples["tokens"].as_object().unwrap().len(), 13);
     for (name, token) in samples["tokens"].as_object().unwrap() {
@@ -153,7 +154,8 @@ fn a_header_may_not_ask_for_another_kind_of_token() {
 
 #[test]
 fn malformed_tokens_are_refused() {
-    let (verifier, good) = (verifier(), sample("HS256"));
+    let verifier = verifier();
+    let good = sample("HS256");
     for token in ["", "a.b", &format!("{good}."), "a.b.c.d.e"] {
         assert_eq!(verdict(&verifier, token), Err(TokenError::Parts));
     }
@@ -221,7 +223,8 @@ fn user_info_must_be_about_the_same_person() {
 
 #[test]
 fn signed_user_info_needs_rs256_and_no_other_audience() {
-    let (samples, verifier) = (samples(), verifier());
+    let samples = samples();
+    let verifier = verifier();
     let [good, shared] = ["good", "shared"].map(|name| samples["user_info"][name].as_str().unwrap());
     assert_eq!(verifier.signed_user_info(good, "ann").unwrap()["groups"], json!(["staff"]));
     assert_eq!(verifier.signed_user_info(good, "eve"), Err(TokenError::Subject));

@@ -54,7 +54,8 @@ impl Session {
 
     pub(super) async fn report_progress(&self) {
         // With the bytes that were copied before the running transfer.
-        let (mut reported, mut meter) = (None, None::<(Meter, u64)>);
+        let mut reported = None;
+        let mut meter = None::<(Meter, u64)>;
         loop {
             let progress = {
                 let core = self.core.borrow();

@@ -17,7 +17,8 @@ const STORE_EVERY: Duration = Duration::from_secs(1);
 const IDLE_TIME_MAX: Duration = Duration::from_secs(30);
 
 fn event(name: &str, outcome: &MirrorVerification) -> (Severity, String) {
-    let (repaired, unreadable) = (format_size(outcome.repaired_bytes), format_size(outcome.unreadable_bytes));
+    let repaired = format_size(outcome.repaired_bytes);
+    let unreadable = format_size(outcome.unreadable_bytes);
     match outcome {
         MirrorVerification { error: Some(error), .. } => {
             (Severity::Warning, format!("the mirror of volume {name} was not verified: {error}"))

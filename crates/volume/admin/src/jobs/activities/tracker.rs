@@ -28,7 +28,8 @@ pub struct Tracker {
 impl Tracker {
     /// `subject` is what the operation works on, for people.
     pub fn new(local: &Local, kind: Kind, subject: String) -> Self {
-        let (state, created_ns) = (State::Running, clock::wall_ns());
+        let state = State::Running;
+        let created_ns = clock::wall_ns();
         let activity = Activity { id: 0, kind, subject, state, created_ns, step: None, done: 0, total: 0 };
         Self {
             local: local.clone(),
@@ -61,8 +62,10 @@ impl Tracker {
     /// # Errors
     /// That of `work`.
     pub async fn run<T, E: Display>(&self, work: impl Future<Output = Result<T, E>>) -> Result<T, E> {
-        let ((tell_end, ended), (tell_stored, stored)) = (oneshot::channel(), oneshot::channel::<()>());
-        let (activity, is_cancelled) = (Rc::clone(&self.activity), self.is_cancelled.clone());
+        let (tell_end, ended) = oneshot::channel();
+        let (tell_stored, stored) = oneshot::channel::<()>();
+        let activity = Rc::clone(&self.activity);
+        let is_cancelled = self.is_cancelled.clone();
         let writer = Writer { local: self.local.clone(), activity, is_cancelled };
         // A task of its own, because a commit that is dropped halfway could leave a job that never ends.
         runtime::spawn(async move {
@@ -91,7 +94,8 @@ impl Writer {
         if runtime::timeout(PERIOD, &mut ended).await.is_ok() {
             return;
         }
-        let (store, backoff) = (keys::store(&self.local), Backoff::fixed(PERIOD));
+        let store = keys::store(&self.local);
+        let backoff = Backoff::fixed(PERIOD);
         let duty = Duty::new("job-progress", "could not store the progress of a job", backoff).uninterruptible();
         let state = loop {
             duty.note("", &duty.step(self.store_progress(&store)).await);
@@ -128,7 +132,8 @@ impl Writer {
             self.activity.borrow_mut().id = activity.id;
             return Ok(());
         }
-        let (key, claim_key) = (activity.key(), activity.claim_key());
+        let key = activity.key();
+        let claim_key = activity.claim_key();
         let (stored, held) = futures::try_join!(store.get::<Activity>(&key), store.get::<Claim>(&claim_key))?;
         if stored.as_ref().is_some_and(|stored| stored.value.state == State::Cancelling) {
             self.is_cancelled.send_replace(true);

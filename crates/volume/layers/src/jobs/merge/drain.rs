@@ -28,7 +28,8 @@ impl Merge<'_> {
     pub(super) async fn drain(&mut self, target: OpenLayer, batch_size: u64) -> Result<OpenLayer, Error> {
         assert_eq!(self.child.info.state, LayerState::Frozen, "only a frozen layer is drained");
         let mut target = self.move_whiteouts(target).await?;
-        let (mut batch, mut size) = (BlockSet::new(), 0);
+        let mut batch = BlockSet::new();
+        let mut size = 0;
         let mut windows = Windows::up_to(self.child.info.span);
         while let Some(window) = windows.next([&self.child]).await? {
             let data = self.child.footprint(window.clone()).await?.data;
@@ -46,7 +47,8 @@ impl Merge<'_> {
             self.copy(&target, &batch).await?;
             (target, size) = (self.remove(target, &std::mem::take(&mut batch)).await?, 0);
         }
-        let (chunk_blocks, mut start) = (self.chunk_size / BLOCK_SIZE_U64, 0);
+        let chunk_blocks = self.chunk_size / BLOCK_SIZE_U64;
+        let mut start = 0;
         // A write finds space as a whole or not at all.
         let unit = (batch_size / 4 / BLOCK_SIZE_U64).clamp(1, PIECE);
         let mut windows = Windows::up_to(self.child.info.span);

@@ -56,7 +56,8 @@ fn is_wasteful(size: u64, live_size: u64, encoding: Encoding, replicas: u64) -> 
 
 impl Search {
     pub(super) async fn new(cluster: &Cluster, chain: &Chain, position: usize) -> Result<Self, Error> {
-        let (chunk_size, cancel) = (chain.chunk_size, Cancel::default());
+        let chunk_size = chain.chunk_size;
+        let cancel = Cancel::default();
         let infos = chain.layers[..=position].iter().cloned();
         let layers = infos.map(|info| FrozenLayer::new(cluster, info, chunk_size, &cancel)).collect();
         Ok(Self { layers, chunk_size, replicas: Demand::of(cluster, chain.layers[0].data, None, 1).await?.raw_size })
@@ -144,7 +145,8 @@ impl Search {
     }
 
     pub(super) fn is_wanted(&self, stripe: &Stripe, wanted: Wanted) -> bool {
-        let (size, live_size) = (blocks::bytes_in(&stripe.blocks), blocks::bytes_in(&stripe.live));
+        let size = blocks::bytes_in(&stripe.blocks);
+        let live_size = blocks::bytes_in(&stripe.live);
         match wanted {
             Wanted::Hidden => live_size == 0,
             Wanted::Wasteful => is_wasteful(size, live_size, self.layout().0.encoding, self.replicas),
@@ -159,7 +161,10 @@ impl Search {
         filter: impl Fn(&Stripe) -> bool,
     ) -> Result<Vec<Stripe>, Error> {
         let (geometry, total) = self.layout();
-        let (mut found, mut live_size, mut stripe, mut count) = (Vec::new(), 0, Stripe::default(), 0);
+        let mut found = Vec::new();
+        let mut live_size = 0;
+        let mut stripe = Stripe::default();
+        let mut count = 0;
         let mut windows = self.windows(from);
         while let Some(window) = windows.next([self.target()]).await? {
             let runs = self.target().stripes(window.clone()).await?;

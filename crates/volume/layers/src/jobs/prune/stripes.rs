@@ -63,7 +63,8 @@ impl Pruner<'_> {
 
     /// Drops the stripes of groups that have a shard on a server which may be back soon.
     async fn keep_reachable(&mut self, search: &Search, stripes: &mut Vec<Stripe>) -> Result<Groups, Error> {
-        let (mut groups, per_group) = (Groups::new(), search.layout().0.stripes);
+        let mut groups = Groups::new();
+        let per_group = search.layout().0.stripes;
         let is_gone = |shard: &ShardEntry| shard.chunk.replicas.iter().all(|it| self.space.gone.contains(&it.cs));
         for group in stripes.iter().map(|stripe| stripe.number / per_group) {
             if let Entry::Vacant(entry) = groups.entry(group) {
@@ -86,7 +87,8 @@ impl Pruner<'_> {
         if stripes.iter().all(|stripe| stripe.live.is_empty()) || planted!("prune_forgets_live_blocks") {
             return Ok((top.epoch, None));
         }
-        let (target, mut unplaced) = (self.open(top, top.epoch).await?, None);
+        let target = self.open(top, top.epoch).await?;
+        let mut unplaced = None;
         for stripe in std::mem::take(stripes) {
             match copy(search, &stripe.live, &target).await {
                 Ok(()) => stripes.push(stripe),
@@ -105,7 +107,8 @@ impl Pruner<'_> {
 
     /// Removes stripes without a live block from their shards, and then from the index.
     async fn remove(&self, search: &Search, stripes: &[Stripe], groups: &Groups) -> Result<(), Error> {
-        let ((geometry, total), info) = (search.layout(), &search.target().info);
+        let (geometry, total) = search.layout();
+        let info = &search.target().info;
         let numbers: RangeSet<u64> = stripes.iter().map(|stripe| stripe.number..stripe.number + 1).collect();
         for (group, shards) in groups {
             let own = &numbers & &RangeSet::from_iter(Some(group * geometry.stripes..(group + 1) * geometry.stripes));

@@ -22,7 +22,9 @@ struct Servers([Vec<u8>; 3]);
 impl Backend for Servers {
     fn call(&self, request: MdsRequest, done: CallDone) {
         let entry = |position: u64| {
-            let (chunk, layer, version) = (ChunkId(position), LayerId(position), ChunkVersion(1));
+            let chunk = ChunkId(position);
+            let layer = LayerId(position);
+            let version = ChunkVersion(1);
             let chunk = ChunkEntry { index: 0, chunk, layer, version, minimum: 1, replicas: vec![], disks: vec![] };
             (position > 0).then_some(ShardEntry {
                 volume: VolumeId(position),
@@ -80,7 +82,8 @@ fn reader(pruned_position: usize) -> ShardReader {
         shard
     };
     let form = SealedForm { encoding: ENCODING, domain: FailureDomain::Disk, tier: 0 };
-    let (cluster, info) = (Cluster::new(Servers([0, 1, 2].map(shard))), SealedInfo { form, blocks: 48, groups: 1 });
+    let cluster = Cluster::new(Servers([0, 1, 2].map(shard)));
+    let info = SealedInfo { form, blocks: 48, groups: 1 };
     ShardReader::new(&cluster, DATA, info, CHUNK_SIZE, &Cancel::default())
 }
 

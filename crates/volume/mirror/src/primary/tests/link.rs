@@ -78,12 +78,14 @@ impl World {
             core.linked(now, &DirtyMap::default(), None);
             Pair { core, primary, secondary, damage: None }
         };
-        let (pairs, answers) = (volumes.into_iter().map(pair).collect(), VecDeque::new());
+        let pairs = volumes.into_iter().map(pair).collect();
+        let answers = VecDeque::new();
         Self { now, pairs, rate, round_trip, busy_until: now, answers, wait_max: Duration::ZERO }
     }
 
     fn carry_out(&mut self, index: usize) {
-        let (now, pair) = (self.now, &mut self.pairs[index]);
+        let now = self.now;
+        let pair = &mut self.pairs[index];
         while let Some(effect) = pair.core.next_effect() {
             let (size, answer) = match effect {
                 Effect::Local(id, op) => {
@@ -206,7 +208,8 @@ fn a_catch_up_keeps_to_its_limit() {
 
 #[test]
 fn a_comparison_sends_only_the_blocks_that_differ() {
-    let (primary, mut secondary) = (vec![1; 4 << 20], vec![1; 4 << 20]);
+    let primary = vec![1; 4 << 20];
+    let mut secondary = vec![1; 4 << 20];
     (secondary[5], secondary[3 << 20]) = (2, 0);
     let mut world = World::new(vec![(primary, secondary)], Checksums::Always, 10 << 20, STEP);
     world.run(0, Mirror::is_in_sync);
@@ -235,7 +238,8 @@ fn a_verification_leaves_the_secondary_alone_where_the_primary_is_damaged() {
 
 #[test]
 fn a_request_that_is_still_arriving_keeps_its_link() {
-    let (mut core, mut now) = (super::in_sync(None), super::NOW);
+    let mut core = super::in_sync(None);
+    let mut now = super::NOW;
     core.submit(now, super::write(0));
     core.saved(now);
     for _ in 0..30 {

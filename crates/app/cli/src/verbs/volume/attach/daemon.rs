@@ -34,7 +34,8 @@ pub(super) fn start(context: &Context, id: &str, running: File) -> Result<()> {
 
 /// Runs the server until the device is detached or lost.
 pub(super) fn supervise(context: &Context, id: &str) -> Result<()> {
-    let (slot, mut server) = (slot(id), context.command()?);
+    let slot = slot(id);
+    let mut server = context.command()?;
     server.args(["volume", "serve-device", id]);
     while !slot.is_stopping() {
         let ended = server.status().map_or_else(|error| error.to_string(), |status| status.to_string());

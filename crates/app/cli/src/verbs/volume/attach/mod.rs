@@ -199,7 +199,8 @@ fn attach(context: &Context, args: &AttachArgs) -> Result<Attachment> {
 fn bring_up(context: &Context, slot: &Slot, new: &State) -> Result<Attachment> {
     let mut has_started = false;
     for _ in 0..POLLS_MAX {
-        let (running, old) = (slot.try_run()?, slot.read()?);
+        let running = slot.try_run()?;
+        let old = slot.read()?;
         if let Some(old) = old.as_ref().filter(|old| running.is_none() || old.index.is_some()) {
             check_same(old, new)?;
         }
@@ -218,7 +219,8 @@ fn bring_up(context: &Context, slot: &Slot, new: &State) -> Result<Attachment> {
 }
 
 fn check_same(old: &State, new: &State) -> Result<()> {
-    let (name, mode) = (&old.name, if old.read_only { "read-only" } else { "for writing" });
+    let name = &old.name;
+    let mode = if old.read_only { "read-only" } else { "for writing" };
     ensure!(old.cluster == new.cluster, "volume {name} is attached from the cluster {}; detach it first", old.cluster);
     ensure!(old.read_only == new.read_only, "volume {name} is attached {mode}; detach it first");
     let sharing = if old.shared { "with" } else { "without" };
@@ -268,7 +270,8 @@ fn stop(slot: &Slot) -> Result<()> {
 
 /// The id of the attachment of `name` on this host. It needs the cluster only for a volume that was renamed.
 fn find(context: &Context, name: &str) -> Result<Option<String>> {
-    let (cluster, mut all) = (context.name()?, state::list(Path::new(ROOT))?);
+    let cluster = context.name()?;
+    let mut all = state::list(Path::new(ROOT))?;
     all.retain(|it| it.cluster == cluster);
     let is_named = |it: &&State| it.name == name || it.id == name;
     if let Some(state) = all.iter().find(is_named) {
@@ -307,7 +310,8 @@ fn detach(context: &Context, name: &str, force: bool) -> Result<()> {
 
 /// A process that has the device or one of its partitions open, as far as this PID namespace shows it.
 fn opener(node: &Path) -> Option<u32> {
-    let (number, partitions) = (node.metadata().ok()?.rdev(), format!("{}p", node.display()));
+    let number = node.metadata().ok()?.rdev();
+    let partitions = format!("{}p", node.display());
     let is_device = |descriptor: &Path| {
         // Files elsewhere are not examined, because their file system may hang.
         let target = descriptor.read_link().unwrap_or_default();
