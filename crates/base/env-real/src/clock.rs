@@ -1,7 +1,7 @@
 //! The two clocks of this machine.
 
 use crate::{simulated, sys};
-use cairn_types::Instant;
+use cairn_types::{Instant, Timestamp};
 use cairn_wire::Now;
 
 /// Both clocks, read now. Every reactor of one host shares the monotonic origin (`CLOCK_BOOTTIME`).
@@ -12,6 +12,11 @@ pub fn now() -> Now {
 /// The monotonic clock alone.
 pub fn monotonic() -> Instant {
     simulated::host().map_or_else(sys::monotonic, |host| host.now().mono)
+}
+
+/// The wall clock alone.
+pub fn wall() -> Timestamp {
+    Timestamp::from_nanos(wall_ns())
 }
 
 /// Nanoseconds since 1970; zero on a machine whose clock stands before that.

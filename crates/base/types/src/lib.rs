@@ -13,6 +13,7 @@ mod network;
 pub mod redundancy;
 pub mod reserve;
 pub mod text;
+mod timestamp;
 pub mod units;
 
 pub use global_id::GlobalId;
@@ -22,4 +23,5 @@ pub use name::NameRule;
 pub use network::Network;
 pub use redundancy::{FailureDomain, Redundancy, RedundancyError};
 pub use reserve::Reserve;
+pub use timestamp::{Timestamp, saturating_nanos};
 pub use units::{BLOCK_SIZE, BLOCK_SIZE_U64, CHUNK_SIZE_DEFAULT, Duration, Instant, format_size, parse_size};
