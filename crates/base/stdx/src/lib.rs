@@ -10,8 +10,10 @@ mod range_locks;
 pub mod repeats;
 pub mod rng;
 mod slab;
+mod sort;
 
 pub use hash::{FixedMap, FixedSet};
 pub use range_locks::RangeLocks;
 pub use rng::Rng;
 pub use slab::Slab;
+pub use sort::ColdSort;
