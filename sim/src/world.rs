@@ -558,6 +558,7 @@ impl World {
         let seen = state.held.net.len();
         let cost = self.costs.as_mut().map(|costs| costs.of_event(node, &event));
         process.step(now, event, &mut state.held);
+        process.check_invariants();
         if let (Some(costs), Some(cost)) = (&mut self.costs, cost) {
             costs.charge(self.now, node, cost, process.as_mut(), &state.held.net[seen..]);
         }

@@ -43,6 +43,13 @@ pub struct Now {
     pub wall_ns: u64,
 }
 
+impl Now {
+    /// [`Self::wall_ns`] as a point in time.
+    pub fn wall(self) -> cairn_types::Timestamp {
+        cairn_types::Timestamp::from_nanos(self.wall_ns)
+    }
+}
+
 /// Why a link ended, or could not be opened.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LinkError {
@@ -188,4 +195,7 @@ pub trait Process {
     /// Comes before each [`Event::Timer`], so that time-outs can follow the progress of a frame that is partly through.
     /// `transfer` costs a system call. It knows nothing of links within a host, which are never the bottleneck.
     fn observe_links(&mut self, _now: Now, _transfer: &dyn Fn(LinkId) -> Option<Transfer>) {}
+
+    /// Panics if an invariant of the state is broken. The simulator calls it after every step.
+    fn check_invariants(&self) {}
 }
