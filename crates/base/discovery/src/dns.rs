@@ -129,7 +129,7 @@ async fn transfer_from(server: SocketAddr, zone: &Name) -> Result<BTreeSet<Strin
     if is_allowed { Ok(names) } else { Err(Error::new("the server refused")) }
 }
 
-/// `stor1` for `_pstorage._tcp.stor1.example.com`.
+/// Returns `stor1` for `_pstorage._tcp.stor1.example.com`.
 fn cluster_of(name: &Name) -> Option<String> {
     let mut labels = name.iter();
     let is_ours = SERVICE.iter().all(|ours| labels.next().is_some_and(|it| it.eq_ignore_ascii_case(ours.as_bytes())));

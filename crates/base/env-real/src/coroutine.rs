@@ -154,7 +154,7 @@ pub struct CoroutineProcess<P: Process> {
     waits: bool,
     kept: VecDeque<Task<P>>,
     works: Sender<Work>,
-    /// Steps that waited.
+    /// How many steps had to wait.
     waited: u64,
     standby: Option<Box<dyn Standby>>,
 }

@@ -32,7 +32,6 @@ pub struct RangeSet {
 }
 
 impl RangeSet {
-    /// Adds `start..end`.
     pub fn insert(&mut self, start: u64, end: u64) {
         self.remove(start, end);
         if start < end {
@@ -40,7 +39,6 @@ impl RangeSet {
         }
     }
 
-    /// Takes `start..end` out.
     pub fn remove(&mut self, start: u64, end: u64) {
         if start >= end || self.ranges.is_empty() {
             return;

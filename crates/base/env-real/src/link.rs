@@ -58,7 +58,7 @@ const COPIED_MAX: usize = 2 << 10;
 
 #[derive(Default)]
 struct Link {
-    /// None while connecting.
+    /// `None` until the connection is established.
     socket: Option<Rc<WriteHalf>>,
     /// Why the peer was let in; none while connecting.
     admission: Option<Admission>,
@@ -332,7 +332,7 @@ impl Shaker {
         let (peer, theirs) = match &self.session {
             None => proven.judged(&verdict)?,
             Some(session) => {
-                self.admission = admission::admit_responder(trust, (session, password), &proven, &verdict).await?;
+                self.admission = admission::admit_responder(trust, session, password, &proven, &verdict).await?;
                 proven.responder()
             }
         };
@@ -464,7 +464,6 @@ impl<P: Process + 'static> Inner<P> {
         Ok(())
     }
 
-    /// Carries out [`NetEffect::Connect`](cairn_wire::NetEffect::Connect).
     pub(crate) fn connect(self: &Rc<Self>, state: &mut State<P>, link: LinkId, addr: SocketAddr) {
         assert!(!link.is_accepted(), "{link:?} of a connect has the bit of accepted links");
         let inner = Rc::clone(self);

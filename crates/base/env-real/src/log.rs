@@ -7,6 +7,7 @@
 //! counted and left out.
 
 use crate::clock;
+use cairn_types::Timestamp;
 use std::fmt::{self, Write as _};
 use std::io::{self, Write};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -125,19 +126,19 @@ pub fn write_line(line: &str) {
 
 fn emit(level: Level, line: &str) {
     static JOURNAL: LazyLock<bool> = LazyLock::new(|| std::env::var_os("JOURNAL_STREAM").is_some());
-    say(format_line(level, line, (!*JOURNAL).then(clock::wall_ns)));
+    say(format_line(level, line, (!*JOURNAL).then(clock::wall)));
 }
 
 /// A line with its time, or for the journal with its syslog priority.
-fn format_line(level: Level, line: &str, wall_ns: Option<u64>) -> String {
+fn format_line(level: Level, line: &str, time: Option<Timestamp>) -> String {
     let (priority, word) = match level {
         Level::ERROR => (3, "error: "),
         Level::WARN => (4, "warning: "),
         Level::INFO => (6, ""),
         _ => (7, "debug: "),
     };
-    match wall_ns {
-        Some(wall_ns) => format!("{} {word}{line}\n", utc(wall_ns)),
+    match time {
+        Some(time) => format!("{} {word}{line}\n", time.to_rfc3339()),
         None => format!("<{priority}>{line}\n"),
     }
 }
@@ -183,27 +184,9 @@ impl<S: Subscriber, F: Fn(Level, &str) + 'static> Layer<S> for AsLines<F> {
     }
 }
 
-/// RFC 3339 in UTC with milliseconds.
-///
-/// Source of the calendar arithmetic: Howard Hinnant, "chrono-compatible low-level date algorithms" (civil_from_days).
+/// [`Timestamp::to_rfc3339`] for the `_ns` field of a message.
 pub fn utc(wall_ns: u64) -> String {
-    let seconds = wall_ns / 1_000_000_000;
-    let millis = wall_ns / 1_000_000 % 1000;
-    let days = seconds / 86_400;
-    let second = seconds % 86_400;
-    let shifted = days + 719_468; // Days since 0000-03-01, so that leap days end a year.
-    let era = shifted / 146_097;
-    let day_of_era = shifted % 146_097;
-    let year_of_era = (day_of_era - day_of_era / 1460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
-    let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
-    let month_from_march = (5 * day_of_year + 2) / 153;
-    let day = day_of_year - (153 * month_from_march + 2) / 5 + 1;
-    let month = if month_from_march < 10 { month_from_march + 3 } else { month_from_march - 9 };
-    let year = era * 400 + year_of_era + u64::from(month <= 2);
-    let hour = second / 3600;
-    let minute = second / 60 % 60;
-    let second = second % 60;
-    format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{millis:03}Z")
+    Timestamp::from_nanos(wall_ns).to_rfc3339()
 }
 
 /// Lets a burst of lines through and then one per second, so that a hostile peer cannot fill the log.
@@ -295,7 +278,9 @@ mod tests {
     fn an_event_becomes_one_line_with_its_fields() {
         let (written, read) = mpsc::channel();
         let layer = AsLines(move |level: Level, line: &str| {
-            written.send([Some(0), None].map(|wall_ns| format_line(level, line, wall_ns))).expect("the test listens");
+            written
+                .send([Some(Timestamp::EPOCH), None].map(|time| format_line(level, line, time)))
+                .expect("the test listens");
         });
         tracing::subscriber::with_default(tracing_subscriber::registry().with(layer), || {
             tracing::info!("started");

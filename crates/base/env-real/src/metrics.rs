@@ -4,11 +4,9 @@ use crate::{clock, sys};
 use cairn_env::{DiskDone, DiskOp, DiskRequest, IoId};
 use cairn_metrics::{Counter, Kind, Meter, Report, gauge};
 use cairn_stdx::FixedMap;
-use cairn_types::{Duration, Instant, Level};
+use cairn_types::{Duration, Instant, Level, Timestamp};
 use cairn_wire::DiskIndex;
 use std::sync::LazyLock;
-
-const SECOND_NS: u64 = 1_000_000_000;
 
 /// False when `CAIRN_METRICS` is `off`, or the process acts as a release that has no reports.
 pub fn is_enabled() -> bool {
@@ -21,9 +19,12 @@ pub fn is_enabled() -> bool {
 
 /// Sleeps until the wall clock is next `offset` past a whole second, and for at least a quarter of a second.
 pub async fn next_second(offset: Duration) {
-    let past = clock::wall_ns().saturating_sub(offset.as_nanos() as u64) % SECOND_NS;
-    let wait = SECOND_NS - past;
-    tokio::time::sleep(Duration::from_nanos(if wait < SECOND_NS / 4 { wait + SECOND_NS } else { wait })).await;
+    let shifted = clock::wall() - offset;
+    let mut wait = Timestamp::from_secs(shifted.as_secs() + 1).saturating_since(shifted);
+    if wait < Duration::from_millis(250) {
+        wait += Duration::from_secs(1);
+    }
+    tokio::time::sleep(wait).await;
 }
 
 /// Makes the reports of one process.

@@ -49,7 +49,6 @@ pub struct Identity {
     pub cluster_name: String,
     /// Identity of the cluster; learnt from the first peer that proves itself when not known.
     pub cluster: Option<ClusterId>,
-    /// This node.
     pub node: NodeId,
 }
 
@@ -91,7 +90,6 @@ pub struct ReactorConfig {
     pub listen: Vec<std::net::TcpListener>,
     /// The disks, by [`DiskIndex`].
     pub disks: Vec<Disk>,
-    /// Knobs.
     pub options: ReactorOptions,
 }
 
@@ -100,7 +98,7 @@ pub struct ReactorConfig {
 pub enum Stopped {
     /// The process cannot go on, for this reason.
     Fatal(String),
-    /// [`Reactor::stop`] was called.
+    /// The owner called [`Reactor::stop`].
     Asked,
 }
 
@@ -108,9 +106,7 @@ pub enum Stopped {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Stats {
     pub turns: u64,
-    /// Frames received.
     pub frames_in: u64,
-    /// Frames sent.
     pub frames_out: u64,
     pub disk_requests: u64,
     pub disk_completions: u64,

@@ -40,11 +40,10 @@ pub enum RingError {
     /// An index went backwards, or further than the ring allows.
     #[error("the peer's ring is corrupt: its {name} index went from {from} to {to}")]
     Index {
-        /// `write` or `read`.
+        /// Which index of the ring: `write` or `read`.
         name: &'static str,
         /// Its last valid value.
         from: u32,
-        /// Its value now.
         to: u32,
     },
     /// More doorbells came than were asked for.

@@ -39,19 +39,13 @@ pub fn allows_rings() -> bool {
     std::env::var_os("CAIRN_LINKS").is_none_or(|it| it != "unix")
 }
 
-/// A connected socket.
 pub enum Socket {
-    /// To anywhere.
     Tcp(TcpStream),
-    /// On this host.
     Unix(UnixStream),
 }
 
-/// The receiving half.
 pub enum ReadHalf {
-    /// To anywhere.
     Tcp(TcpRead),
-    /// To anywhere, encrypted.
     Tls(TlsRead),
     /// On this host; watched for bytes to read.
     Unix(Rc<AsyncFd<std_unix::UnixStream>>),
@@ -59,11 +53,8 @@ pub enum ReadHalf {
     Local(Rc<LocalStream>),
 }
 
-/// The sending half.
 pub enum WriteHalf {
-    /// To anywhere.
     Tcp(TcpWrite),
-    /// To anywhere, encrypted.
     Tls(TlsWrite),
     /// On this host; watched for bytes to read.
     Unix(Rc<AsyncFd<std_unix::UnixStream>>),
@@ -73,17 +64,13 @@ pub enum WriteHalf {
 
 /// Both halves of a TCP socket on their way to another thread.
 pub enum TcpHalves {
-    /// Not encrypted.
     Plain(TcpRead, TcpWrite),
-    /// Encrypted.
     Tls(TlsRead, TlsWrite),
 }
 
 /// Where links are accepted.
 pub enum Listener {
-    /// From anywhere.
     Tcp(TcpListener),
-    /// From this host.
     Unix(UnixListener),
 }
 

@@ -10,7 +10,6 @@ use std::task::{Context, Poll};
 use tokio::io::unix::AsyncFd;
 use tokio::io::{Interest, ReadBuf};
 
-/// The receiving direction.
 pub struct TcpRead {
     stream: Arc<TcpStream>,
     /// With the runtime that has read first since [`TcpRead::leave_runtime`].
@@ -37,7 +36,6 @@ pub fn split(stream: tokio::net::TcpStream) -> io::Result<(TcpRead, TcpWrite)> {
 }
 
 impl TcpRead {
-    /// As [`tokio::io::AsyncRead::poll_read`].
     pub fn poll_read(&mut self, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let watch = match &mut self.watch {
             Some(watch) => watch,

@@ -13,7 +13,6 @@ use tokio::io::unix::AsyncFd;
 
 /// Deadlines are rounded up to this, so that close ones share a wake-up.
 const GRAIN_NS: u64 = 1_000_000;
-const SECOND_NS: u64 = 1_000_000_000;
 
 pub(crate) struct Timer(AsyncFd<OwnedFd>);
 
@@ -33,8 +32,8 @@ impl Timer {
         let now = clock::monotonic();
         let at = Instant(at.0.max(now.0 + 1).div_ceil(GRAIN_NS).saturating_mul(GRAIN_NS));
         // libfaketime moves absolute deadlines, and a process under it would never wake.
-        let wait_ns = at.0 - now.0;
-        let it_value = libc::timespec { tv_sec: (wait_ns / SECOND_NS) as _, tv_nsec: (wait_ns % SECOND_NS) as _ };
+        let wait = at.saturating_since(now);
+        let it_value = libc::timespec { tv_sec: wait.as_secs() as _, tv_nsec: wait.subsec_nanos() as _ };
         let setting = libc::itimerspec { it_interval: libc::timespec { tv_sec: 0, tv_nsec: 0 }, it_value };
         // SAFETY: `setting` is valid for the kernel to read, and the old setting is not asked for.
         let result = unsafe { libc::timerfd_settime(self.0.as_raw_fd(), 0, &raw const setting, std::ptr::null_mut()) };

@@ -23,9 +23,7 @@ pub const SECTORS_PER_PAGE: usize = PAGE / SECTOR;
 pub enum OpKind {
     Read,
     Write,
-    /// Flushes.
     Flush,
-    /// Any request.
     Any,
 }
 
@@ -184,7 +182,7 @@ impl SimDisk {
         }
     }
 
-    /// Size in bytes.
+    /// The size in bytes.
     pub fn size(&self) -> u64 {
         self.size
     }
@@ -492,7 +490,6 @@ impl SimDisk {
         }
     }
 
-    /// Arms a fault.
     pub fn inject(&mut self, fault: Fault) {
         self.armed.push(Armed { fault, seen: 0 });
     }

@@ -10,14 +10,14 @@ use crate::Buf;
 pub enum BlockOp {
     /// Reads `len` bytes at `offset`.
     Read {
-        /// Byte offset.
+        /// Bytes from the start of the device.
         offset: u64,
-        /// Length in bytes.
+        /// The length of the range in bytes.
         len: u32,
     },
     /// Writes `data` at `offset`.
     Write {
-        /// Byte offset.
+        /// Bytes from the start of the device.
         offset: u64,
         /// The bytes; need not be aligned, whole aligned blocks travel without a copy.
         data: Buf,
@@ -28,16 +28,16 @@ pub enum BlockOp {
     Flush,
     /// Gives up a range: it reads as zeros afterwards and its space returns. Partial blocks at the ends are zeroed.
     Discard {
-        /// Byte offset.
+        /// Bytes from the start of the device.
         offset: u64,
-        /// Length in bytes.
+        /// The length of the range in bytes.
         len: u64,
     },
     /// Makes a range read as zeros.
     WriteZeroes {
-        /// Byte offset.
+        /// Bytes from the start of the device.
         offset: u64,
-        /// Length in bytes.
+        /// The length of the range in bytes.
         len: u64,
         /// Durable before the answer.
         fua: bool,
@@ -45,16 +45,16 @@ pub enum BlockOp {
     /// Makes the end of a file read as zeros: behind the range nothing was written, nor is anything being written. The
     /// device may zero what lies there as well.
     ZeroRest {
-        /// Byte offset.
+        /// Bytes from the start of the device.
         offset: u64,
-        /// Length in bytes.
+        /// The length of the range in bytes.
         len: u64,
     },
     /// Writes `data` only if the range holds exactly `compare`; atomic against every other operation on the device.
     CompareAndWrite {
-        /// Byte offset.
+        /// Bytes from the start of the device.
         offset: u64,
-        /// The bytes expected.
+        /// What the device must hold for the write to happen.
         compare: Buf,
         /// The bytes to write; as long as `compare`.
         data: Buf,
@@ -63,9 +63,9 @@ pub enum BlockOp {
     },
     /// Which parts of a range hold data and which are holes that read as zeros.
     Extents {
-        /// Byte offset.
+        /// Bytes from the start of the device.
         offset: u64,
-        /// Length in bytes.
+        /// The length of the range in bytes.
         len: u64,
     },
 }
@@ -73,9 +73,9 @@ pub enum BlockOp {
 /// A run of a range that either holds data or is a hole.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Extent {
-    /// Byte offset.
+    /// Bytes from the start of the device.
     pub offset: u64,
-    /// Length in bytes.
+    /// The length of the range in bytes.
     pub len: u64,
     /// True for data, false for a hole.
     pub data: bool,
@@ -100,7 +100,7 @@ pub enum BlockError {
     OutOfRange {
         /// Byte offset asked for.
         offset: u64,
-        /// Length asked for.
+        /// The length of the range in bytes.
         len: u64,
         /// Size of the device in bytes.
         size: u64,

@@ -157,7 +157,7 @@ impl Buf {
         BufMut::copy_from(bytes).freeze()
     }
 
-    /// `len` zero bytes.
+    /// Allocates `len` zero bytes.
     pub fn zeroed(len: usize) -> Self {
         BufMut::zeroed(len).freeze()
     }

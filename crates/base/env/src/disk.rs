@@ -19,10 +19,10 @@ pub struct IoId(pub u64);
 
 /// One request to a disk.
 #[derive(Clone, Debug)]
+#[expect(missing_docs, reason = "a comment would repeat the name")]
 pub struct DiskRequest {
     /// Comes back in [`DiskDone`].
     pub io: IoId,
-    /// What to do.
     pub op: DiskOp,
 }
 
@@ -31,14 +31,14 @@ pub struct DiskRequest {
 pub enum DiskOp {
     /// Reads `len` bytes at `offset`.
     Read {
-        /// Byte offset, aligned.
+        /// Bytes from the start of the disk, which must be aligned.
         offset: u64,
         /// Length in bytes, aligned, not zero.
         len: u32,
     },
     /// Writes `bufs` one after the other from `offset`: one device write.
     Write {
-        /// Byte offset, aligned.
+        /// Bytes from the start of the disk, which must be aligned.
         offset: u64,
         /// Each aligned in memory, each a multiple of 4096 bytes long.
         bufs: Vec<Buf>,
@@ -50,7 +50,7 @@ pub enum DiskOp {
 /// Completion of a request. A successful read carries exactly the bytes asked for; other operations an empty buffer.
 #[derive(Clone, Debug)]
 pub struct DiskDone {
-    /// The request's id.
+    /// The id that the request carried.
     pub io: IoId,
     /// The bytes read, or why not.
     pub result: Result<Buf, DiskError>,
@@ -59,6 +59,7 @@ pub struct DiskDone {
 /// Why a disk did not do what it was asked.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("disk {operation} of {len} bytes at {offset}: {kind}")]
+#[expect(missing_docs, reason = "a comment would repeat the name")]
 pub struct DiskError {
     /// `read`, `write`, `flush` or `discard`.
     pub operation: &'static str,
@@ -66,7 +67,6 @@ pub struct DiskError {
     pub offset: u64,
     /// Length of the request in bytes.
     pub len: u64,
-    /// What went wrong.
     pub kind: DiskErrorKind,
 }
 

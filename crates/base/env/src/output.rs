@@ -31,12 +31,12 @@ pub struct Output {
 }
 
 impl Output {
-    /// An empty queue.
+    /// Creates an empty queue.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Bytes waiting.
+    /// The number of bytes that wait to be sent.
     pub fn len(&self) -> usize {
         self.len
     }

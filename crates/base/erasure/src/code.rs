@@ -94,7 +94,7 @@ impl Code {
 #[derive(Clone, Debug)]
 pub struct Transform {
     inputs: usize,
-    /// Row by row.
+    /// The matrix, in row-major order.
     factors: Vec<Factor>,
     kernel: Kernel,
 }

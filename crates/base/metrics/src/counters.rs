@@ -4,7 +4,6 @@ use std::ops::Index;
 
 macro_rules! counters {
     ($($variant:ident = $name:literal: $doc:literal,)*) => {
-        /// One cumulative counter.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         pub enum Counter {
             $(#[doc = $doc] $variant,)*
@@ -55,12 +54,10 @@ impl Index<Counter> for Counters {
 }
 
 impl Counters {
-    /// Raises one counter.
     pub fn add(&mut self, counter: Counter, amount: u64) {
         self.set(counter, self[counter].wrapping_add(amount));
     }
 
-    /// Replaces one counter.
     pub fn set(&mut self, counter: Counter, value: u64) {
         self.0[counter as usize] = value;
     }

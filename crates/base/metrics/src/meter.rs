@@ -64,7 +64,6 @@ impl Meter {
         }
     }
 
-    /// An operation begins.
     pub fn begin(&mut self, now: Instant) {
         self.advance(now);
         self.in_flight += 1;

@@ -70,7 +70,6 @@ impl ClientMeters {
         Some(Operation { volume, kind, bytes, began: now })
     }
 
-    /// An operation ends.
     pub fn end(&mut self, now: Instant, Operation { volume, kind, bytes, began }: Operation, succeeded: bool) {
         let bytes = succeeded.then_some(bytes);
         self.all.end(now, began, kind, bytes);

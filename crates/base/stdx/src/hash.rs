@@ -8,9 +8,9 @@
 use std::collections::{HashMap, HashSet};
 use std::hash::{BuildHasherDefault, Hasher};
 
-/// `HashMap` with [`FixedHasher`].
+/// A `HashMap` that iterates in the same order in every run.
 pub type FixedMap<K, V> = HashMap<K, V, BuildHasherDefault<FixedHasher>>;
-/// `HashSet` with [`FixedHasher`].
+/// A `HashSet` that iterates in the same order in every run.
 pub type FixedSet<K> = HashSet<K, BuildHasherDefault<FixedHasher>>;
 
 /// A multiply-xorshift hasher for small integer keys. Not for keys an adversary picks freely.

@@ -29,7 +29,6 @@ pub struct Scope {
 }
 
 impl Scope {
-    /// Begins a scope.
     pub fn enter(is_caught: bool) -> Self {
         Self { was_caught: IS_CAUGHT.replace(is_caught) }
     }

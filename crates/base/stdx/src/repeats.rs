@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-/// Different lines remembered.
+/// How many distinct lines are remembered.
 const LINES_MAX: usize = 32;
 /// Times one line is written within [`SPAN_NS`].
 const TIMES_MAX: u64 = 3;

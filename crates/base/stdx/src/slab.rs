@@ -63,12 +63,10 @@ impl<T> Slab<T> {
         self.iter().map(|(key, _)| key).collect()
     }
 
-    /// Number of items.
     pub fn len(&self) -> usize {
         self.places.len() - self.free.len()
     }
 
-    /// True without items.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }

@@ -124,10 +124,9 @@ pub struct ParseHexIdError {
 
 /// Any process that speaks on the wire.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "a comment would repeat the name")]
 pub enum NodeId {
-    /// A metadata server.
     Mds(MdsId),
-    /// A chunk server.
     Cs(CsId),
     /// A client session; zero before the MDS has given it an id.
     Client(ClientId),

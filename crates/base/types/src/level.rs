@@ -9,7 +9,7 @@ use std::fmt;
 pub struct Level(pub u32);
 
 impl Level {
-    /// The first one.
+    /// The level of release 0.1.0.
     pub const FIRST: Self = Self(1);
     /// Chunk servers say how busy they are.
     pub const BUSY: Self = Self(2);
@@ -35,7 +35,7 @@ impl Level {
     pub const COMPARISON: Self = Self(4);
     /// A subscriber of the change feed can say what it waits for.
     pub const FEED_FILTERS: Self = Self(4);
-    /// Directories have quotas.
+    /// From this level on, directories can have quotas.
     pub const QUOTAS: Self = Self(4);
     /// Slow and flapping chunk servers are put on probation.
     pub const PROBATION: Self = Self(5);
@@ -61,11 +61,11 @@ impl Level {
     pub const RECENT_CATALOG: Self = Self(5);
     /// The session of a dead holder ends early when somebody waits for its volume.
     pub const TAKE_OVER: Self = Self(5);
-    /// Directories have snapshots.
+    /// From this level on, directories can have snapshots.
     pub const DIRECTORY_SNAPSHOTS: Self = Self(5);
     /// A create commits the first extended attributes and times of its inode.
     pub const PRESETS: Self = Self(5);
-    /// Of this release.
+    /// The highest level that this build supports.
     pub const CURRENT: Self = Self(6);
     /// The oldest level of a process that this release exchanges messages with.
     pub const OLDEST_PEER: Self = Self(Self::CURRENT.0 - 1);

@@ -16,13 +16,11 @@ pub struct Redundancy {
 
 /// A redundancy scheme that cannot be.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "a comment would repeat the name")]
 pub enum RedundancyError {
     /// Not of the form `N` or `N:M`.
     #[error("`{text}` is not N or N:M, as in replicas=3 or replicas=3:2")]
-    Syntax {
-        /// What was given.
-        text: String,
-    },
+    Syntax { text: String },
     /// Outside `1..=15`, or more required than kept.
     #[error("replicas={replicas}:{minimum} is out of range: 1 <= minimum <= replicas <= 15")]
     Range {
@@ -103,13 +101,13 @@ pub enum FailureDomain {
     /// Different hosts (the default, R0115).
     #[default]
     Host,
-    /// Different racks.
+    /// Each replica is in another rack.
     Rack,
-    /// Different rows.
+    /// Each replica is in another row.
     Row,
-    /// Different rooms.
+    /// Each replica is in another room.
     Room,
-    /// Different sites.
+    /// Each replica is at another site.
     Site,
 }
 

@@ -56,6 +56,29 @@ impl Timestamp {
     pub const fn abs_diff(self, other: Self) -> Duration {
         Duration::from_nanos(self.0.abs_diff(other.0))
     }
+
+    /// RFC 3339 in UTC with milliseconds.
+    ///
+    /// Source: Howard Hinnant, "chrono-compatible low-level date algorithms" (civil_from_days).
+    pub fn to_rfc3339(self) -> String {
+        let seconds = self.as_secs();
+        let millis = self.as_millis() % 1000;
+        let days = seconds / 86_400;
+        let second = seconds % 86_400;
+        let shifted = days + 719_468; // Days since 0000-03-01, so that leap days end a year.
+        let era = shifted / 146_097;
+        let day_of_era = shifted % 146_097;
+        let year_of_era = (day_of_era - day_of_era / 1460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
+        let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
+        let month_from_march = (5 * day_of_year + 2) / 153;
+        let day = day_of_year - (153 * month_from_march + 2) / 5 + 1;
+        let month = if month_from_march < 10 { month_from_march + 3 } else { month_from_march - 9 };
+        let year = era * 400 + year_of_era + u64::from(month <= 2);
+        let hour = second / 3600;
+        let minute = second / 60 % 60;
+        let second = second % 60;
+        format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{millis:03}Z")
+    }
 }
 
 /// A duration as the `_ns` fields of messages hold it; `u64::MAX` beyond 584 years.

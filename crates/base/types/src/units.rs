@@ -8,7 +8,7 @@ pub use std::time::Duration;
 
 /// Size of a block: the unit of checksums, of redirect-on-write and of atomicity.
 pub const BLOCK_SIZE: usize = 4096;
-/// [`BLOCK_SIZE`] as `u64`.
+/// [`BLOCK_SIZE`], for arithmetic on offsets.
 pub const BLOCK_SIZE_U64: u64 = BLOCK_SIZE as u64;
 /// Size of a chunk unless the volume says otherwise: 64 MiB.
 pub const CHUNK_SIZE_DEFAULT: u64 = 64 << 20;

@@ -21,9 +21,9 @@ use std::sync::Arc;
 pub const PROTOCOL_VERSION: u32 = 3;
 /// Versions accepted from a peer. The range must include the version of the previous release.
 const PROTOCOL_VERSIONS_READ: RangeInclusive<u32> = 3..=PROTOCOL_VERSION;
-/// Shortest password accepted.
+/// The length of the shortest password that is accepted.
 pub const PASSWORD_MIN: usize = 8;
-/// Longest cluster name.
+/// The length of the longest cluster name.
 pub const CLUSTER_NAME_MAX: usize = 63;
 
 /// The secret every node of a cluster shares. Never printed.
@@ -46,8 +46,8 @@ impl fmt::Debug for ClusterKey {
 
 /// A password that cannot be used.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "a comment would repeat the name")]
 pub enum PasswordError {
-    /// Too short.
     #[error("the password has {0} characters; use at least {PASSWORD_MIN}")]
     TooShort(usize),
     /// The name is not allowed.
@@ -107,7 +107,7 @@ impl ClusterKey {
         Self(self.0, Some(dir.into()))
     }
 
-    /// See [`ClusterKey::found_in`].
+    /// The directory that was given to [`ClusterKey::found_in`].
     pub fn dir(&self) -> Option<&Path> {
         self.1.as_deref()
     }
@@ -144,32 +144,31 @@ pub struct Hello {
     pub cluster: Option<ClusterId>,
     /// Who it says it is.
     pub node: NodeId,
-    /// Fresh random bytes.
+    /// Random for each handshake, so that a proof cannot be replayed.
     pub nonce: [u8; 32],
 }
 
 /// Second frame, from the side that listens.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "a comment would repeat the name")]
 pub enum Challenge {
     /// Go on: prove yourself.
     Accept {
-        /// Who answers.
         node: NodeId,
-        /// Its release level.
+        /// The release level of the peer.
         level: Level,
         /// Identity of its cluster.
         cluster: ClusterId,
-        /// Fresh random bytes.
+        /// Random for each handshake, so that a proof cannot be replayed.
         nonce: [u8; 32],
     },
-    /// No, and why.
     Refuse(AuthError),
 }
 
 /// Third frame, from the initiator.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "a comment would repeat the name")]
 pub struct Proof {
-    /// Its proof.
     pub proof: [u8; 32],
 }
 
@@ -182,29 +181,17 @@ pub struct Verdict {
 
 /// Why a handshake failed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[expect(missing_docs, reason = "a comment would repeat the name")]
 pub enum AuthError {
-    /// Another protocol version.
+    /// The two sides speak different versions of the protocol.
     #[error("the peer speaks protocol version {theirs}, this process speaks {ours}; upgrade the older one")]
-    Protocol {
-        /// The peer's.
-        theirs: u32,
-        /// Ours.
-        ours: u32,
-    },
+    Protocol { theirs: u32, ours: u32 },
     /// Another cluster answers at this address; which one is not told to strangers.
     #[error("the server does not belong to cluster `{wanted}`; check the address and `-c`")]
-    ClusterName {
-        /// The cluster wanted.
-        wanted: String,
-    },
+    ClusterName { wanted: String },
     /// Same name, another cluster: the name was used again.
     #[error("a cluster with the same name but another id responds ({theirs}, expected {ours}); was it recreated?")]
-    ClusterId {
-        /// The server's identity.
-        theirs: ClusterId,
-        /// The identity expected.
-        ours: ClusterId,
-    },
+    ClusterId { theirs: ClusterId, ours: ClusterId },
     /// The peer does not hold the cluster key.
     #[error(
         "authentication failed: the two sides have different cluster passwords; run `cairn -c NAME node auth` again"
@@ -236,10 +223,10 @@ impl AuthError {
 
 /// Who is at the other end of a link, once that is proven.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[expect(missing_docs, reason = "a comment would repeat the name")]
 pub struct Peer {
-    /// Who it is.
     pub node: NodeId,
-    /// Its release level.
+    /// The release level of the peer.
     pub level: Level,
 }
 
@@ -257,7 +244,7 @@ impl Transcript {
     }
 }
 
-/// The initiator's side.
+/// The handshake as the connecting side runs it.
 #[derive(Debug)]
 pub struct Initiator {
     key: ClusterKey,

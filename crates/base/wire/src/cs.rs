@@ -14,6 +14,7 @@ pub const GOODBYE_ID: u64 = u64::MAX;
 
 /// Calls. All but those marked *repair* come from lease holders.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "a comment would repeat the name")]
 pub enum CsRequest {
     /// First call on a data link: who calls. Answered by [`CsReply::Hello`].
     Hello {
@@ -26,47 +27,38 @@ pub enum CsRequest {
     /// Durably refuses every lower epoch of the volume from now on, reads and writes alike; answered by
     /// [`CsReply::Fenced`].
     Fence {
-        /// The volume.
         volume: VolumeId,
-        /// The new epoch.
+        /// The new epoch, below which requests are refused.
         epoch: Epoch,
     },
     /// Unsettled writes of a volume known here, after `skip` entries; answered by [`CsReply::Tail`]. They come in order
     /// of epoch, sequence, chunk and first block. Some may come or go between two pages: whoever asks on does so from
     /// the last entry it has, and sees by it whether it missed any.
     Tail {
-        /// The volume.
         volume: VolumeId,
-        /// The caller's epoch.
+        /// The epoch of the sender's lease.
         epoch: Epoch,
         /// Entries to leave out.
         skip: u64,
     },
     /// Creates a chunk, if absent, at this version. Idempotent.
     Create {
-        /// The chunk.
         chunk: ChunkId,
-        /// Its volume.
         volume: VolumeId,
-        /// Its layer.
         layer: LayerId,
         /// Its index in the volume.
         index: u64,
-        /// Number of blocks.
         block_count: u32,
-        /// Its version.
         version: ChunkVersion,
-        /// The caller's epoch.
+        /// The epoch of the sender's lease.
         epoch: Epoch,
     },
     /// Raises a chunk from a version in `since..=version` to `version`, durably; its tail counts as written in the new
     /// version.
     Raise {
-        /// The chunk.
         chunk: ChunkId,
-        /// Its volume.
         volume: VolumeId,
-        /// The caller's epoch.
+        /// The epoch of the sender's lease.
         epoch: Epoch,
         /// Lowest version the copy may have now.
         since: ChunkVersion,
@@ -77,53 +69,42 @@ pub enum CsRequest {
     },
     /// Which blocks of a range are mapped; answered by [`CsReply::Ranges`].
     Extents {
-        /// The chunk.
         chunk: ChunkId,
-        /// Its volume.
         volume: VolumeId,
-        /// The caller's epoch.
+        /// The epoch of the sender's lease.
         epoch: Epoch,
         /// The version the caller relies on.
         version: ChunkVersion,
-        /// First block.
         first_block: u32,
-        /// Number of blocks.
         block_count: u32,
     },
     /// Everything of this epoch up to `settled` is durable on all replicas: tails may be dropped.
     Settle {
-        /// The volume.
         volume: VolumeId,
-        /// The caller's epoch.
+        /// The epoch of the sender's lease.
         epoch: Epoch,
-        /// The mark.
         settled: Sequence,
     },
     /// *Repair*: ranges of blocks whose version is above `after`, from `from_block` on; answered by
     /// [`CsReply::Ranges`]. Answered only by a copy at exactly `version`.
     Changed {
-        /// The chunk.
         chunk: ChunkId,
         /// The version the copy must have.
         version: ChunkVersion,
         /// Blocks written in this version or before are not wanted; none wants every block with any history.
         after: Option<ChunkVersion>,
-        /// First block wanted.
         from_block: u32,
     },
     /// *Repair*: ranges of blocks whose last write is unsettled, each with that write, from `from_block` on; answered
     /// by [`CsReply::Ranges`]. Answered only by a copy at exactly `version`.
     Unsettled {
-        /// The chunk.
         chunk: ChunkId,
         /// The version the copy must have.
         version: ChunkVersion,
-        /// First block wanted.
         from_block: u32,
     },
     /// As [`CsRequest::Extents`] for a frozen layer: admitted like a read with [`crate::data::FLAG_FROZEN`].
     FrozenExtents {
-        /// The chunk.
         chunk: ChunkId,
         /// The data volume of the layer.
         volume: VolumeId,
@@ -133,27 +114,23 @@ pub enum CsRequest {
         since: ChunkVersion,
         /// The highest version the replica may have.
         version: ChunkVersion,
-        /// First block wanted.
         first_block: u32,
-        /// Number of blocks.
         block_count: u32,
     },
     /// A probe or a ping, with the id [`crate::reach::ECHO_ID`]. It is answered at once by [`CsReply::Echo`], needs no
     /// hello, and takes no place in the window. Only for servers at [`crate::mds::network::LEVEL`].
     Echo {
-        /// Comes back unchanged.
+        /// The reply repeats it unchanged.
         padding: String,
     },
 }
 
-/// One unsettled write.
+/// A write that is not yet settled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "a comment would repeat the name")]
 pub struct TailEntry {
-    /// The chunk.
     pub chunk: ChunkId,
-    /// First block.
     pub first_block: u32,
-    /// Number of blocks.
     pub block_count: u32,
     /// Epoch of the write.
     pub epoch: Epoch,
@@ -165,10 +142,9 @@ pub struct TailEntry {
 
 /// A run of blocks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "a comment would repeat the name")]
 pub struct BlockRange {
-    /// First block.
     pub first_block: u32,
-    /// Number of blocks.
     pub block_count: u32,
     /// The blocks hold data; false: they were unmapped.
     pub mapped: bool,
@@ -178,12 +154,12 @@ pub struct BlockRange {
     pub tail: Option<(Epoch, Sequence)>,
 }
 
-/// Answers.
+/// A chunk server's answer to a [`CsRequest`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "a comment would repeat the name")]
 pub enum CsReply {
-    /// Done.
     Done,
-    /// The server's identity.
+    /// Tells the caller which server it has reached.
     Hello {
         /// Drawn at each start: tells a restart, after which unflushed writes may be lost.
         boot: u64,
@@ -199,14 +175,13 @@ pub enum CsReply {
     },
     /// Unsettled writes; `end` when none follow.
     Tail {
-        /// The entries.
         entries: Vec<TailEntry>,
-        /// No more follow.
+        /// This is the last page.
         end: bool,
     },
     /// Runs of blocks; `next` is where to ask on, none at the end.
     Ranges {
-        /// The runs, ascending.
+        /// The ranges in ascending order.
         ranges: Vec<BlockRange>,
         /// Next block to ask for.
         next: Option<u32>,
@@ -220,21 +195,20 @@ pub enum CsReply {
 
 /// Why a call was refused.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[expect(missing_docs, reason = "a comment would repeat the name")]
 pub enum CsError {
     /// A higher epoch is known.
     #[error("{volume} is fenced at {current}")]
     StaleEpoch {
-        /// The volume.
         volume: VolumeId,
-        /// The highest epoch.
+        /// The highest epoch that the server knows.
         current: Epoch,
     },
     /// The copy has another version.
     #[error("{chunk} is at {current} here")]
     VersionMismatch {
-        /// The chunk.
         chunk: ChunkId,
-        /// Its version here.
+        /// The version of this server's replica.
         current: ChunkVersion,
     },
     /// No such chunk here.
@@ -246,10 +220,8 @@ pub enum CsError {
     /// A later link of the same session exists.
     #[error("a later link of this session took over")]
     Superseded,
-    /// The disk failed.
     #[error("the disk of this chunk server failed: {0}")]
     DiskFailed(String),
-    /// No space.
     #[error("the disk of this chunk server is full")]
     NoSpace,
     /// The arguments make no sense.

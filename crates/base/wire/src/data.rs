@@ -46,10 +46,9 @@ pub const BLOCK_UNKNOWN: u64 = u64::MAX;
 /// What a data request asks for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
+#[expect(missing_docs, reason = "a comment would repeat the name")]
 pub enum DataOp {
-    /// Reads blocks.
     Read = 1,
-    /// Writes blocks.
     Write = 2,
     /// Unmaps blocks: they read as zeros and their space returns. Discard and write-zeroes both become this.
     Unmap = 3,
@@ -62,16 +61,16 @@ pub enum DataOp {
 /// Fixed part of a data request: 64 bytes, little-endian, no padding.
 #[derive(Clone, Copy, Debug, FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
 #[repr(C)]
+#[expect(missing_docs, reason = "a comment would repeat the name")]
 pub struct DataHeader {
-    /// A [`DataOp`].
+    /// The number of a [`DataOp`].
     pub op: u8,
-    /// `FLAG_*`.
+    /// A combination of the `FLAG_*` bits.
     pub flags: u8,
     /// Written as zero, checked as zero.
     pub reserved: U16,
     /// Number of blocks; zero for flush and confirm.
     pub block_count: U32,
-    /// The volume.
     pub volume: U64,
     /// The chunk; zero for flush and confirm.
     pub chunk: U64,
@@ -88,7 +87,7 @@ pub struct DataHeader {
     /// Written as zero, checked as zero.
     pub reserved_2: U32,
 }
-/// Size of [`DataHeader`].
+/// The encoded size of a [`DataHeader`] in bytes.
 pub const DATA_HEADER_SIZE: usize = 64;
 const _: () = assert!(size_of::<DataHeader>() == DATA_HEADER_SIZE);
 
@@ -96,9 +95,9 @@ const _: () = assert!(size_of::<DataHeader>() == DATA_HEADER_SIZE);
 #[derive(Clone, Copy, Debug, FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
 #[repr(C)]
 pub struct DataReplyHeader {
-    /// A [`DataStatus`].
+    /// The number of a [`DataStatus`].
     pub status: u8,
-    /// `FLAG_*`.
+    /// A combination of the `FLAG_*` bits.
     pub flags: u8,
     /// Written as zero, checked as zero.
     pub reserved: U16,
@@ -113,15 +112,15 @@ pub struct DataReplyHeader {
     /// The highest epoch the server knows for the volume.
     pub epoch: U64,
 }
-/// Size of [`DataReplyHeader`].
+/// The encoded size of a [`DataReplyHeader`] in bytes.
 pub const DATA_REPLY_HEADER_SIZE: usize = 32;
 const _: () = assert!(size_of::<DataReplyHeader>() == DATA_REPLY_HEADER_SIZE);
 
 /// Outcome of a data request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
+#[expect(missing_docs, reason = "a comment would repeat the name")]
 pub enum DataStatus {
-    /// Done.
     Ok = 0,
     /// A higher epoch is known: the sender lost its lease.
     StaleEpoch = 1,
@@ -152,18 +151,16 @@ impl DataStatus {
 
 /// A data request, decoded. The blocks themselves are the frame's payload.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[expect(missing_docs, reason = "a comment would repeat the name")]
 pub struct DataRequest {
-    /// What to do.
     pub op: DataOp,
-    /// `FLAG_*`.
+    /// A combination of the `FLAG_*` bits.
     pub flags: u8,
-    /// The volume.
     pub volume: VolumeId,
-    /// The chunk.
     pub chunk: ChunkId,
     /// The chunk version the sender relies on.
     pub version: ChunkVersion,
-    /// The sender's epoch.
+    /// The epoch of the sender's lease.
     pub epoch: Epoch,
     /// Number of the write within the epoch; zero for reads.
     pub sequence: Sequence,
@@ -171,7 +168,6 @@ pub struct DataRequest {
     pub settled: Sequence,
     /// First block within the chunk.
     pub first_block: u32,
-    /// Number of blocks.
     pub block_count: u32,
     /// One per block, for writes only.
     pub checksums: Vec<u64>,
@@ -179,14 +175,14 @@ pub struct DataRequest {
 
 /// An answer, decoded. The blocks read are the frame's payload.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[expect(missing_docs, reason = "a comment would repeat the name")]
 pub struct DataReply {
-    /// Outcome.
     pub status: DataStatus,
-    /// `FLAG_*`.
+    /// A combination of the `FLAG_*` bits.
     pub flags: u8,
     /// Durable mark of the epoch at this server.
     pub durable: Sequence,
-    /// See [`DataReplyHeader::detail`].
+    /// Depends on the status; see [`DataReplyHeader::detail`].
     pub detail: u64,
     /// Highest epoch the server knows.
     pub epoch: Epoch,
@@ -357,7 +353,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    /// As in `docs/formats/wire.md`.
+    /// The bytes are those of `docs/formats/wire.md`.
     #[test]
     fn requests_and_answers_have_the_documented_bytes() {
         let words = |words: &[u64]| words.iter().flat_map(|word| word.to_le_bytes()).collect::<Vec<u8>>();

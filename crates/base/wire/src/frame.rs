@@ -27,14 +27,15 @@ pub const FRAME_UNAUTHENTICATED_MAX: usize = 1024;
 /// Header of a frame: 32 bytes, little-endian, no padding.
 #[derive(Clone, Copy, Debug, FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
 #[repr(C)]
+#[expect(missing_docs, reason = "a comment would repeat the name")]
 pub struct FrameHeader {
-    /// Covers bytes 4..32.
+    /// The checksum of bytes 4..32.
     pub header_crc32c: U32,
-    /// [`FRAME_MAGIC`].
+    /// Always equal to [`FRAME_MAGIC`].
     pub magic: U16,
-    /// [`FRAME_VERSION`].
+    /// The sender writes [`FRAME_VERSION`].
     pub version: u8,
-    /// A [`FrameKind`].
+    /// The number of a [`FrameKind`].
     pub kind: u8,
     /// Number of the request on this link; an answer repeats it.
     pub id: U64,
@@ -42,7 +43,6 @@ pub struct FrameHeader {
     pub prefix_len: U32,
     /// Length of the payload in bytes.
     pub payload_len: U32,
-    /// Covers the prefix.
     pub prefix_crc32c: U32,
     /// Written as zero, checked as zero.
     pub reserved: U32,
@@ -52,6 +52,7 @@ const _: () = assert!(size_of::<FrameHeader>() == FRAME_HEADER_SIZE);
 /// What a frame carries.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
+#[expect(missing_docs, reason = "a comment would repeat the name")]
 pub enum FrameKind {
     /// A step of the handshake, [`crate::auth`].
     Auth = 1,
@@ -67,7 +68,6 @@ pub enum FrameKind {
     CsReply = 6,
     /// Read, write, unmap or flush at a chunk server, [`crate::data`].
     Data = 7,
-    /// The answer.
     DataReply = 8,
     /// A message between metadata servers, opaque here.
     Raft = 9,
@@ -88,12 +88,12 @@ impl FrameKind {
 
 /// A whole frame as received.
 #[derive(Clone, Debug)]
+#[expect(missing_docs, reason = "a comment would repeat the name")]
 pub struct Frame {
-    /// What it carries.
     pub kind: FrameKind,
     /// Number of the request on this link.
     pub id: u64,
-    /// The checked part.
+    /// The part that the frame's checksum covers.
     pub prefix: Vec<u8>,
     /// The data part, aligned in memory.
     pub payload: Buf,
@@ -101,34 +101,26 @@ pub struct Frame {
 
 /// Bytes that are no frame. The link is closed: after this nothing on it can be trusted.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "a comment would repeat the name")]
 pub enum FrameError {
     /// Not our protocol at all.
     #[error("the peer does not speak Cairn's protocol (first bytes {0:02x?})")]
     Magic([u8; 8]),
     /// Our protocol in another version.
     #[error("the peer speaks frame version {theirs}, this process speaks {FRAME_VERSION}")]
-    Version {
-        /// The peer's version.
-        theirs: u8,
-    },
+    Version { theirs: u8 },
     /// A checksum that does not match.
     #[error("frame {part} checksum is {computed:#010x}, expected {expected:#010x}")]
     Checksum {
-        /// `header` or `prefix`.
+        /// Either `header` or `prefix`.
         part: &'static str,
-        /// As carried.
+        /// The checksum that the frame carries.
         expected: u32,
-        /// As computed.
         computed: u32,
     },
     /// An unknown kind, a reserved field that is not zero, or a length over the limit.
     #[error("frame field {field} has the value {value}, which is not allowed")]
-    Field {
-        /// Which field.
-        field: &'static str,
-        /// Its value.
-        value: u64,
-    },
+    Field { field: &'static str, value: u64 },
 }
 
 /// Appends a frame without payload to `out`.
@@ -215,7 +207,7 @@ impl FrameReader {
         self.authenticated = true;
     }
 
-    /// Adds received bytes.
+    /// Appends bytes that were received.
     pub fn push(&mut self, bytes: &[u8]) {
         if self.start > 0 && self.start * 2 >= self.bytes.len() {
             self.bytes.drain(..self.start);
@@ -266,7 +258,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    /// As in `docs/formats/wire.md`.
+    /// The bytes are those of `docs/formats/wire.md`.
     #[test]
     fn a_frame_has_the_documented_bytes() {
         let mut bytes = Vec::new();

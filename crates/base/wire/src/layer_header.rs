@@ -14,16 +14,16 @@ const STRIPE_OFFSET: usize = BLOCK_SIZE / 2;
 
 /// What a layer says about itself in its own data volume.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "a comment would repeat the name")]
 pub struct LayerHeader {
-    /// The layer.
     pub layer: LayerId,
     /// The block volume it belongs to.
     pub volume: VolumeId,
-    /// The layer below.
+    /// The layer below this one.
     pub parent: Option<LayerId>,
     /// The marker of its chain.
     pub marker: Marker,
-    /// Size in bytes.
+    /// The size in bytes.
     pub size: u64,
     /// The largest size that it or an ancestor ever had.
     pub span: u64,
@@ -52,7 +52,7 @@ impl LayerHeader {
         }
     }
 
-    /// One block.
+    /// Encodes the header as one block.
     pub fn encode(&self) -> Vec<u8> {
         let mut block = frame(MAGIC, self);
         block.resize(BLOCK_SIZE, 0);
@@ -68,6 +68,7 @@ impl LayerHeader {
 /// The second half of a header block, written last by the job that filled the volume. Layout:
 /// `docs/formats/erasure-coding.md`. New variants go at the end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "a comment would repeat the name")]
 pub enum StripeHeader {
     /// The data volume of a layer, written to replace an older one.
     Layer {
@@ -76,11 +77,10 @@ pub enum StripeHeader {
         /// Present for a sealed layer.
         sealed: Option<SealedInfo>,
     },
-    /// A shard.
     Shard {
         /// The data volume of its layer.
         data: VolumeId,
-        /// Its stripe group.
+        /// The stripe group that the shard belongs to.
         group: u64,
         /// Its position in the group.
         position: u8,

@@ -70,6 +70,7 @@ pub const KV_VALUE_MAX: usize = 1 << 20;
 
 /// Envelope of every call.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "a comment would repeat the name")]
 pub struct Call {
     /// The caller's session; zero before [`MdsRequest::SessionOpen`] answered and for read-only calls without a
     /// session.
@@ -80,12 +81,12 @@ pub struct Call {
     pub acknowledged: u64,
     /// The caller's wall clock, nanoseconds since 1970: becomes the times of inodes.
     pub wall_ns: u64,
-    /// What is asked.
     pub request: MdsRequest,
 }
 
 /// What a chunk server says of itself when it joins or comes back.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "a comment would repeat the name")]
 pub struct CsProfile {
     /// Its id, none for a new server.
     pub cs: Option<CsId>,
@@ -93,11 +94,10 @@ pub struct CsProfile {
     pub store: [u8; 16],
     /// Where clients reach it.
     pub addr: SocketAddr,
-    /// Where it stands.
     pub location: Location,
     /// Tier 0 to 3.
     pub tier: u8,
-    /// Capacity in bytes.
+    /// The capacity in bytes.
     pub capacity: u64,
     /// Repository directory, for `list-services`.
     pub repository: String,
@@ -105,22 +105,18 @@ pub struct CsProfile {
 
 /// Unasked news for a session.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "a comment would repeat the name")]
 pub enum Push {
     /// Somebody else wants this lease: flush, settle, release when nothing has it open for writing.
     LeaseRecall {
-        /// The volume.
         volume: VolumeId,
         /// The mode wanted by the other side.
         wanted: LeaseMode,
     },
     /// Map entries of a volume changed (a replica was added or promoted).
-    MapChanged {
-        /// The volume.
-        volume: VolumeId,
-    },
+    MapChanged { volume: VolumeId },
     /// The size of a volume changed.
     Resized {
-        /// The volume.
         volume: VolumeId,
         /// New size in bytes.
         size: u64,

@@ -52,8 +52,8 @@ impl Now {
 
 /// Why a link ended, or could not be opened.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "a comment would repeat the name")]
 pub enum LinkError {
-    /// In the handshake.
     #[error(transparent)]
     Auth(#[from] AuthError),
     /// Anything else, in words.
@@ -69,28 +69,23 @@ impl<T: Into<String>> From<T> for LinkError {
 
 /// What happened on the network.
 #[derive(Clone, Debug)]
+#[expect(missing_docs, reason = "a comment would repeat the name")]
 pub enum NetEvent {
     /// A link is up and its peer authenticated.
     Up {
-        /// The link.
         link: LinkId,
         /// Who is at the other end.
         peer: NodeId,
-        /// Its release level.
+        /// The release level of the peer.
         level: Level,
     },
     /// A link ended, or could not be opened. Its id is dead.
     Down {
-        /// The link.
         link: LinkId,
-        /// Why.
         reason: LinkError,
     },
-    /// A frame arrived.
     Frame {
-        /// The link.
         link: LinkId,
-        /// The frame.
         frame: Frame,
     },
 }
@@ -104,14 +99,13 @@ impl NetEvent {
     }
 }
 
-/// What happened.
+/// The input of one step of a [`Process`].
 #[derive(Clone, Debug)]
+#[expect(missing_docs, reason = "a comment would repeat the name")]
 pub enum Event {
     /// The process begins (after each start).
     Start,
-    /// On the network.
     Net(NetEvent),
-    /// On a disk.
     Disk(DiskIndex, DiskDone),
     /// The time asked for by [`Effects::wake_at`] has come.
     Timer,
@@ -121,40 +115,30 @@ pub enum Event {
 
 /// What a process wants of the network.
 #[derive(Clone, Debug)]
+#[expect(missing_docs, reason = "a comment would repeat the name")]
 pub enum NetEffect {
     /// Open a link; [`NetEvent::Up`] or [`NetEvent::Down`] follows.
-    Connect {
-        /// Its id.
-        link: LinkId,
-        /// Where to.
-        addr: SocketAddr,
-    },
+    Connect { link: LinkId, addr: SocketAddr },
     /// Send a frame. On a link that is down it is dropped silently.
     Send {
-        /// The link.
         link: LinkId,
-        /// Kind of frame.
         kind: FrameKind,
         /// Number of the request.
         id: u64,
-        /// The checked part.
+        /// The part that the frame's checksum covers.
         prefix: Vec<u8>,
         /// The data part, in pieces.
         payload: Vec<Buf>,
     },
     /// Close a link; no event follows.
-    Close {
-        /// The link.
-        link: LinkId,
-    },
+    Close { link: LinkId },
 }
 
 /// All that a process wants done, in order per kind.
 #[derive(Default, Debug)]
+#[expect(missing_docs, reason = "a comment would repeat the name")]
 pub struct Effects {
-    /// On the network.
     pub net: Vec<NetEffect>,
-    /// On its disks.
     pub disk: Vec<(DiskIndex, DiskRequest)>,
     /// When to step it with [`Event::Timer`] at the latest; the earliest wins. Cleared once given.
     pub wake_at: Option<Instant>,

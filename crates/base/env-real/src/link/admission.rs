@@ -33,7 +33,7 @@ pub(super) fn expelled() -> LinkError {
 
 impl Shaker {
     async fn secured(self, trust: &Trust, opening: Option<[u8; OPENING_SIZE]>) -> Result<Self, LinkError> {
-        let secured = tls::secure(trust.node_key(), (self.read, self.write), opening).await;
+        let secured = tls::secure(trust.node_key(), self.read, self.write, opening).await;
         let (session, read, write) = secured.map_err(|error| format!("TLS handshake: {error}"))?;
         // A peer that leaves now has only asked for the key.
         Ok(Self { read, write, session: Some(session), heard: false, ..self })
@@ -109,7 +109,8 @@ pub(super) async fn admit_initiator(
 /// Decides on a responder that has sent its `verdict`. `password` is the one that this side has used.
 pub(super) async fn admit_responder(
     trust: &Trust,
-    (session, password): (&Session, Option<ClusterKey>),
+    session: &Session,
+    password: Option<ClusterKey>,
     proven: &Proven,
     verdict: &[u8],
 ) -> Result<Admission, LinkError> {

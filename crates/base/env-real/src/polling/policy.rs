@@ -26,14 +26,14 @@ const PAUSE_MAX: Duration = Duration::from_millis(256);
 pub(super) enum Phase {
     /// A reply, or the disk.
     InFlight,
-    /// The next request.
+    /// A request was answered, and the next one is awaited.
     Answered,
 }
 
 /// The record of the waits of one phase.
 struct History {
     window_max: Duration,
-    /// A moving average.
+    /// A moving average of past waits.
     typical: Duration,
     debt: u32,
     next_pause: Duration,
@@ -91,7 +91,7 @@ impl History {
 
 /// Decides on each wait. It reads no clock.
 pub(crate) struct Policy {
-    /// By [`Phase`].
+    /// One history for each [`Phase`].
     histories: [History; 2],
     /// The present wait: its phase, its begin, and how long it is polled for.
     wait: Option<(Phase, Instant, Option<Duration>)>,

@@ -115,7 +115,7 @@ fn place(index: u32, len: usize) -> (usize, usize) {
     (RING_AT + at, len.min(CAPACITY - at))
 }
 
-/// [`SIZE`] mapped bytes.
+/// The start of [`SIZE`] mapped bytes.
 struct Mapping(*mut u8);
 
 // SAFETY: a mapping belongs to the process, and this is its only owner.

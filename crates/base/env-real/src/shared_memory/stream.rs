@@ -106,7 +106,6 @@ fn put(output: &mut Output, step: u8) {
     output.gather(|bytes| write_frame(bytes, FrameKind::Auth, 0, &[step, VERSION]));
 }
 
-/// The negotiation.
 impl LocalStream {
     pub fn new(socket: Rc<AsyncFd<UnixStream>>, quota: Option<Quota>) -> Self {
         Self {
@@ -200,7 +199,6 @@ impl LocalStream {
     }
 }
 
-/// Reading and writing.
 impl LocalStream {
     pub fn poll_read(&self, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let out = buffer.initialize_unfilled();

@@ -40,7 +40,7 @@ impl NodeKey {
         Self { seed, fingerprint: pair.fingerprint(), pair }
     }
 
-    /// Its private half.
+    /// The private half of the key.
     pub fn seed(&self) -> &[u8; 32] {
         &self.seed
     }

@@ -55,7 +55,8 @@ pub(crate) struct Session {
 /// Runs the handshake on a fresh socket. A responder passes the `opening` that it has read.
 pub(crate) async fn secure(
     key: &NodeKey,
-    (mut read, mut write): (ReadHalf, WriteHalf),
+    mut read: ReadHalf,
+    mut write: WriteHalf,
     opening: Option<[u8; OPENING_SIZE]>,
 ) -> io::Result<(Session, ReadHalf, WriteHalf)> {
     let protocol: &[u8] = if matches!(read, ReadHalf::Unix(_)) { b"cairn-local" } else { b"cairn" };
@@ -140,6 +141,6 @@ async fn fill(read: &mut ReadHalf, record: &mut Vec<u8>, size: usize) -> io::Res
 /// # Errors
 /// When no server answers there with TLS.
 pub async fn key_at(addr: SocketAddr) -> io::Result<Fingerprint> {
-    let halves = socket::connect(addr).await?.prepare()?;
-    Ok(secure(&NodeKey::generate(), halves, None).await?.0.peer)
+    let (read, write) = socket::connect(addr).await?.prepare()?;
+    Ok(secure(&NodeKey::generate(), read, write, None).await?.0.peer)
 }

@@ -20,7 +20,6 @@ use tokio::io::ReadBuf;
 /// one would keep the other links waiting.
 const IN_PLACE_SIZES: RangeInclusive<usize> = 256 << 10..=1 << 20;
 
-/// The receiving direction.
 pub struct TlsRead {
     pub socket: TcpRead,
     opener: Box<Opener>,

@@ -54,7 +54,6 @@ pub struct Roster {
     pub generation: u64,
     /// Whether links without TLS are refused.
     pub tls: bool,
-    /// See [`Password`].
     pub password: Password,
     /// Entries are never removed.
     pub nodes: BTreeMap<Fingerprint, Node>,

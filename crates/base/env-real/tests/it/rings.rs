@@ -15,7 +15,7 @@ use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{self, UnixListener, UnixStream};
 use std::time::Duration;
 
-/// As in `docs/formats/rings.md`.
+/// The bytes that `docs/formats/rings.md` specifies.
 const OFFER: [u8; 2] = [1, 1];
 const DECLINE: [u8; 2] = [2, 1];
 const SWITCH: [u8; 2] = [3, 1];

@@ -51,7 +51,7 @@ enum Instructions {
 pub struct Kernel(Instructions);
 
 impl Kernel {
-    /// Runs anywhere.
+    /// Needs no SIMD instructions.
     pub const SCALAR: Self = Self(Instructions::Scalar);
 
     /// The kernels that this processor can run, slowest first.

@@ -37,8 +37,8 @@ pub fn check_name(name: &str) -> Result<(), MdsError> {
 
 /// Rate limits of a volume; zero means unlimited.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "a comment would repeat the name")]
 pub struct Limits {
-    /// Operations per second.
     pub iops: u64,
     /// Bytes read and written per second.
     pub bandwidth: u64,
@@ -79,7 +79,7 @@ impl Settings {
 pub struct VolumeChange {
     /// A template that supplies what `settings` leaves open.
     pub template: Option<String>,
-    /// Explicit settings.
+    /// The settings that are set explicitly.
     pub settings: Settings,
     /// Tags to set, or to remove where the value is absent.
     pub tags: Vec<(String, Option<String>)>,
@@ -87,10 +87,9 @@ pub struct VolumeChange {
 
 /// What a volume has beyond [`super::VolumeInfo`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "a comment would repeat the name")]
 pub struct VolumeDetails {
-    /// Its tags.
     pub tags: BTreeMap<String, String>,
-    /// Its limits.
     pub limits: Limits,
     /// The template that was last applied to it.
     pub template: Option<String>,
@@ -109,7 +108,7 @@ pub struct VolumeDetails {
 pub enum VolumeSource {
     /// Zeros, so many bytes.
     Empty(u64),
-    /// A snapshot.
+    /// The layer of the snapshot to clone.
     Clone(LayerId),
     /// Zeros, so many bytes, in a volume whose data is encrypted.
     Encrypted(u64, super::encryption::Encryption),
@@ -120,25 +119,41 @@ pub enum VolumeSource {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CatalogRequest {
     /// Answered by [`CatalogReply::Details`] for the first volumes, as many as fit.
-    Details { volumes: Vec<VolumeId> },
-    /// Answered by [`CatalogReply::Templates`].
+    Details {
+        volumes: Vec<VolumeId>,
+    },
+    /// The reply is [`CatalogReply::Templates`].
     Templates,
     /// Creates a volume; without a name it is listed under its global id. Answered by [`super::MdsReply::Volume`].
-    Create { name: Option<String>, source: VolumeSource, change: VolumeChange },
-    /// Changes a volume.
-    Change { volume: VolumeId, change: VolumeChange },
+    Create {
+        name: Option<String>,
+        source: VolumeSource,
+        change: VolumeChange,
+    },
+    Change {
+        volume: VolumeId,
+        change: VolumeChange,
+    },
     /// Creates a template, or changes an existing one.
-    TemplateSet { name: String, settings: Settings, create: bool },
+    TemplateSet {
+        name: String,
+        settings: Settings,
+        create: bool,
+    },
     /// Deletes a template. Volumes keep their settings.
-    TemplateDelete { name: String },
+    TemplateDelete {
+        name: String,
+    },
     /// As `Details`, answered by [`CatalogReply::DetailsAndUse`]. Of [`cairn_types::Level::USED_SPACE`].
-    DetailsAndUse { volumes: Vec<VolumeId> },
+    DetailsAndUse {
+        volumes: Vec<VolumeId>,
+    },
 }
 
 /// Replies to [`CatalogRequest`]. New variants go at the end.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "a comment would repeat the name")]
 pub enum CatalogReply {
-    /// Details by volume.
     Details(Vec<(VolumeId, VolumeDetails)>),
     /// All templates, by name.
     Templates(Vec<(String, Settings)>),

@@ -13,7 +13,7 @@ pub const STEP_MAX: Duration = Duration::from_secs(24 * 3600);
 /// Such a hold ends by itself when the cluster has run for so long.
 pub const HOLD_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
 
-/// Requests about clocks.
+/// A request about the clocks of the cluster's hosts.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ClockRequest {
     /// A metadata server tells another its clock, in [`super::Call::wall_ns`]. It is not answered.
@@ -62,16 +62,16 @@ pub struct WrongClock {
 /// Why nothing may expire now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ExpiryHold {
-    /// See [`ClockStatus::agreed_ns`].
+    /// No majority agrees on the time; see [`ClockStatus::agreed_ns`].
     #[error("no majority of the metadata servers agrees on the time")]
     NoMajority,
     /// This host's clock is ahead by so many seconds, or behind.
     #[error("the clock of this host differs from that of the metadata servers by {0} s")]
     WrongClock(i64),
-    /// See [`ClockStep`].
+    /// The clocks have jumped; see [`ClockStep`].
     #[error("the clocks of the cluster have stepped by {0} s; if the date is right, run `cairn clock confirm`")]
     Step(i64),
-    /// See [`ClockStatus::is_recovery_hold`].
+    /// The metadata was recovered; see [`ClockStatus::is_recovery_hold`].
     #[error("the hold after a recovery of the metadata is in place")]
     Recovery,
 }

@@ -9,58 +9,41 @@ pub const LOST_RUNS_MAX: usize = 1024;
 /// A data volume and the index of one of its chunks.
 pub type Place = (VolumeId, u64);
 
-/// Requests about damage.
+/// A request about damaged or lost data.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "a comment would repeat the name")]
 pub enum DamageRequest {
     /// A page of what is lost; answered by [`DamageReply::Lost`].
-    List {
-        /// Where to begin.
-        from: Place,
-    },
+    List { from: Place },
     /// A chunk server has asked all reachable replicas for these blocks in vain.
     Unreadable {
-        /// The server.
         cs: CsId,
         /// Drawn at each start.
         boot: u64,
-        /// What it found.
         blocks: UnreadableBlocks,
     },
     /// The holder has compared the replicas after a writer that did not give its lease back.
     Reconciled {
-        /// The volume.
         volume: VolumeId,
-        /// The holder's epoch.
+        /// The epoch of the sender's lease.
         epoch: Epoch,
     },
     /// Replaces a chunk whose servers were all removed by one in which every block is lost until it is written.
     /// Answered by [`super::MdsReply::Chunks`].
     Refill {
-        /// The volume.
         volume: VolumeId,
-        /// The holder's epoch.
+        /// The epoch of the sender's lease.
         epoch: Epoch,
-        /// The chunk.
+        /// The index of the chunk in the volume.
         index: u64,
     },
     /// Lost blocks of a chunk are to be taken from an older replica, although they may have been written since.
-    AcceptOlder {
-        /// The chunk.
-        place: Place,
-    },
+    AcceptOlder { place: Place },
     /// The store of a stopped server has lost writes. It leaves the replica sets that have another current replica, a
     /// page at a time, and is rejected until [`DamageRequest::Readmit`]. Answered by [`DamageReply::Salvaged`].
-    Salvage {
-        /// The server.
-        cs: CsId,
-        /// Where to begin.
-        from: Place,
-    },
+    Salvage { cs: CsId, from: Place },
     /// Ends a salvage: the next start of the server is admitted, whatever its log.
-    Readmit {
-        /// The server.
-        cs: CsId,
-    },
+    Readmit { cs: CsId },
 }
 
 impl DamageRequest {
@@ -72,8 +55,8 @@ impl DamageRequest {
 
 /// Blocks that a replica could not get.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "a comment would repeat the name")]
 pub struct UnreadableBlocks {
-    /// The chunk.
     pub chunk: ChunkId,
     /// First block and count, ascending; at most [`LOST_RUNS_MAX`].
     pub runs: Vec<(u32, u32)>,
@@ -96,6 +79,7 @@ pub enum LossCause {
 
 /// What is lost in one chunk or stripe group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "a comment would repeat the name")]
 pub struct Loss {
     /// Where it is stored.
     pub place: Place,
@@ -113,18 +97,17 @@ pub struct Loss {
     pub clones: Vec<VolumeId>,
     /// Offset and length in bytes.
     pub ranges: Vec<(u64, u64)>,
-    /// Why.
     pub cause: LossCause,
     /// A server that has data there which may be outdated.
     pub older: Option<CsId>,
 }
 
-/// Answers about damage.
+/// The answer to a [`DamageRequest`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DamageReply {
     /// A page of what is lost. It may be empty although more follows.
     Lost {
-        /// Ordered by place.
+        /// In the order of their places.
         losses: Vec<Loss>,
         /// Where to go on.
         next: Option<Place>,

@@ -33,10 +33,10 @@ pub struct SnapshotId(pub u64);
 
 /// A snapshot of a directory.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "a comment would repeat the name")]
 pub struct DirectorySnapshot {
-    /// Its id.
     pub id: SnapshotId,
-    /// Its root.
+    /// The root of the snapshot's tree.
     pub directory: InodeId,
     /// Its name, unique in that root.
     pub name: String,
@@ -48,8 +48,8 @@ pub struct DirectorySnapshot {
 
 /// A directory that has snapshots.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "a comment would repeat the name")]
 pub struct RootInfo {
-    /// The directory.
     pub directory: InodeId,
     /// Its path, unless it or an ancestor was renamed since its last snapshot.
     pub path: Option<Vec<u8>>,
@@ -89,10 +89,9 @@ pub struct SnapshotNode {
 
 /// A session that may be writing below a root.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "a comment would repeat the name")]
 pub struct Writer {
-    /// The session.
     pub client: ClientId,
-    /// Its host.
     pub host_name: String,
     /// What it said it is for.
     pub purpose: String,
@@ -102,6 +101,7 @@ pub struct Writer {
 
 /// How far an attempt has come. New variants go at the end.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "a comment would repeat the name")]
 pub enum Progress {
     /// The files of a new root are being counted; so many have been.
     Counting(u64),
@@ -109,7 +109,6 @@ pub enum Progress {
     Preparing(Vec<Writer>),
     /// These have yet to pause, and the others wait: ask again at once.
     Pausing(Vec<Writer>),
-    /// The snapshot exists.
     Taken(DirectorySnapshot),
     /// The attempt has ended for this reason.
     Aborted(String),
@@ -165,11 +164,11 @@ pub enum DirectorySnapshotRequest {
     /// [`Source::Saved`]. With [`Source::Live`] it is answered by [`super::layers::LayerReply::Busy`]: preserve the
     /// file first.
     Clone { snapshot: SnapshotId, source: InodeId, parent: InodeId, name: Vec<u8>, basis: CloneBasis },
-    /// Answered by [`DirectorySnapshotReply::Is`].
+    /// The reply is [`DirectorySnapshotReply::Is`].
     IsPending { attempt: SnapshotId },
     /// Whether a snapshot reads the chunks of this file. Answered by [`DirectorySnapshotReply::Is`].
     IsBorrowed { file: InodeId },
-    /// Answered by [`DirectorySnapshotReply::Roots`].
+    /// The reply is [`DirectorySnapshotReply::Roots`].
     Roots { after: InodeId },
     /// Answered by [`DirectorySnapshotReply::Snapshots`], which is empty for what is no root.
     List { directory: InodeId },
@@ -181,9 +180,9 @@ pub enum DirectorySnapshotRequest {
     Lookup { snapshot: SnapshotId, parent: InodeId, name: Vec<u8> },
     /// The entries after a cookie, which is 0 at first. Answered by [`DirectorySnapshotReply::Entries`].
     ReadDir { snapshot: SnapshotId, inode: InodeId, cookie: u64, limit: u32 },
-    /// Answered by [`super::MdsReply::Bytes`].
+    /// The reply is [`super::MdsReply::Bytes`].
     Readlink { snapshot: SnapshotId, inode: InodeId },
-    /// Answered by [`super::MdsReply::Bytes`].
+    /// The reply is [`super::MdsReply::Bytes`].
     GetXattr { snapshot: SnapshotId, inode: InodeId, name: Vec<u8> },
     /// Answered by [`super::MdsReply::Bytes`]: the names, each with a zero byte behind it.
     ListXattr { snapshot: SnapshotId, inode: InodeId },
@@ -235,39 +234,53 @@ impl DirectorySnapshotRequest {
 pub enum DirectorySnapshotReply {
     /// The id of the attempt, and of its snapshot.
     Begun(SnapshotId),
-    /// Try again soon.
+    /// The caller should retry soon.
     Busy,
     /// The state of an attempt.
     Progress(Progress),
-    /// Yes or no.
     Is(bool),
     /// The file needs a cut. This saved inode borrows it, and so proves later that nobody has written meanwhile.
     NeedsCut(InodeId),
     /// By inode number. More may follow a page of [`ROOTS_PAGE_MAX`].
     Roots(Vec<RootInfo>),
-    /// The oldest first.
+    /// Ordered from the oldest to the newest.
     Snapshots(Vec<DirectorySnapshot>),
-    /// One inode.
     Node(Box<SnapshotNode>),
     /// A page, which may be empty. The listing goes on after the cookie `next`, if there is one.
-    Entries { entries: Vec<(DirEntry, SnapshotNode)>, next: Option<u64> },
+    Entries {
+        entries: Vec<(DirEntry, SnapshotNode)>,
+        next: Option<u64>,
+    },
     /// Inodes that were changed or removed between this snapshot and the next, and at most how many bytes of content
     /// that keeps, before redundancy. More follows after `next`.
-    Kept { inodes: u64, bytes: u64, next: Option<InodeId> },
+    Kept {
+        inodes: u64,
+        bytes: u64,
+        next: Option<InodeId>,
+    },
     /// A page, which may be empty. More follows after `next`.
-    Changes { changes: Vec<Changed>, next: Option<Vec<u8>> },
+    Changes {
+        changes: Vec<Changed>,
+        next: Option<Vec<u8>>,
+    },
     /// The root whose snapshots need the key. Without one, the search goes on after `next`.
-    KeyUser { directory: Option<InodeId>, next: Option<InodeId> },
+    KeyUser {
+        directory: Option<InodeId>,
+        next: Option<InodeId>,
+    },
     /// A page was changed, up to the first inode that met a `refusal`. More follows after `next`.
-    RedundancySet { refusal: Option<String>, next: Option<Vec<u8>> },
+    RedundancySet {
+        refusal: Option<String>,
+        next: Option<Vec<u8>>,
+    },
 }
 
 /// What a writer is asked for. It comes again with each [`DirectorySnapshotRequest::Take`] until the writer has
 /// reported it. New variants go at the end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SnapshotNews {
-    /// Report [`Readiness::Prepared`].
+    /// The writer must report [`Readiness::Prepared`].
     Prepare(SnapshotId),
-    /// Report [`Readiness::Paused`].
+    /// The writer must report [`Readiness::Paused`].
     Pause(SnapshotId),
 }

@@ -32,7 +32,7 @@ impl fmt::Display for KeyId {
 /// The encryption of a volume and its clones. It holds no secret.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Encryption {
-    /// The master key.
+    /// The id of the master key.
     pub key: KeyId,
     /// Random bytes from which, with the master key, the key of the data derives.
     pub salt: [u8; 16],

@@ -6,8 +6,9 @@ use std::net::SocketAddr;
 
 /// Why a call was refused.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[expect(missing_docs, reason = "a comment would repeat the name")]
 pub enum MdsError {
-    /// Ask the leader.
+    /// The caller must ask the leader instead.
     #[error("this metadata server is not the leader")]
     NotLeader {
         /// Where the leader is, if known.
@@ -28,28 +29,19 @@ pub enum MdsError {
     /// The lease is held by another session, which has been asked to give it back.
     #[error("{volume} is held by {holder}")]
     Held {
-        /// The volume.
         volume: VolumeId,
-        /// The holder.
         holder: ClientId,
         /// True when the holder still renews; false when it is silent and will expire.
         alive: bool,
     },
     /// The caller's epoch is not the current one.
     #[error("the lease of {volume} is at {current}")]
-    StaleEpoch {
-        /// The volume.
-        volume: VolumeId,
-        /// Current epoch.
-        current: Epoch,
-    },
+    StaleEpoch { volume: VolumeId, current: Epoch },
     /// Not enough chunk servers with space in different failure domains.
     #[error("no space: {0}")]
     NoSpace(String),
-    /// No such thing.
     #[error("{0} does not exist")]
     NotFound(String),
-    /// It exists already.
     #[error("{0} exists already")]
     Exists(String),
     /// The state of things forbids it; says what to do.

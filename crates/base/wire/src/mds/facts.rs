@@ -13,26 +13,19 @@ const AUDIT_LENGTH_MAX: usize = 900;
 
 /// What an event says, stored beside it from [`cairn_types::Level::FACTS`] on. New variants go at the end.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "a comment would repeat the name")]
 pub enum EventFact {
     /// MDS-4010 and MON-4013: a chunk server changed its state.
     CsState {
-        /// The server.
         cs: CsId,
-        /// Its new state.
         state: CsState,
         /// Its next changes between active and inactive are not logged.
         is_flapping: bool,
     },
     /// MDS-4004: a process of a chunk server was rejected.
-    CsRejected {
-        /// The server.
-        cs: CsId,
-    },
+    CsRejected { cs: CsId },
     /// JRN-1032 to JRN-1035 and MON-1039: a metadata server fell behind, stopped or came back. The code says which.
-    MdsLag {
-        /// The server.
-        mds: MdsId,
-    },
+    MdsLag { mds: MdsId },
     /// API-1001 to API-1004: a user asked for something.
     Audit(Box<Audit>),
 }
@@ -52,15 +45,14 @@ pub struct Audit {
 
 /// What a user asked for. New variants go at the end.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "a comment would repeat the name")]
 pub enum AuditRequest {
-    /// A command.
     Command {
         /// Its words after `cairn`, each quoted for a shell.
         words: Vec<String>,
     },
     /// A request to the API.
     Http {
-        /// Its method.
         method: String,
         /// Its path with the query.
         target: String,
@@ -69,7 +61,6 @@ pub enum AuditRequest {
         /// The name of the volume that the path addresses by its id.
         volume: Option<String>,
     },
-    /// A login.
     Login,
 }
 

@@ -9,18 +9,18 @@ pub const SEALED_FILE_SIZE_MIN: u64 = 4 << 20;
 
 /// What a client needs to know to open a file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "a comment would repeat the name")]
 pub struct FileLayers {
     /// The data volume of its head; absent for a plain file.
     pub head: Option<VolumeId>,
     /// Whether a cut waits for its holder.
     pub has_cut: bool,
-    /// Its encryption.
     pub encryption: Option<Encryption>,
     /// Its size in bytes.
     pub size: u64,
     /// The size of its head. Everything beyond reads as zeros, and cannot be written.
     pub capacity: u64,
-    /// See [`super::LeaseGrant::remains`].
+    /// The same as [`super::LeaseGrant::remains`].
     pub remains: bool,
 }
 
@@ -39,7 +39,7 @@ pub enum CloneBasis {
 #[expect(missing_docs, reason = "each variant describes its fields")]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FileLayerRequest {
-    /// Answered by [`super::layers::LayerReply::File`].
+    /// The reply is [`super::layers::LayerReply::File`].
     Get { file: VolumeId },
     /// The exclusive holder is about to write up to `end`. A plain file with a pending cut gets its first layer.
     /// Answered by [`super::layers::LayerReply::File`].

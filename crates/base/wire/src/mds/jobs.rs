@@ -16,22 +16,19 @@ pub const BRIDGE_PURPOSE: &str = "bridge";
 
 /// What a job does. New variants go at the end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "a comment would repeat the name")]
 pub enum JobKind {
     /// Merges an unnamed layer with its only child.
     Merge {
-        /// The unnamed layer.
+        /// The unnamed layer to merge.
         layer: LayerId,
         /// Whether a child that is the head of a volume in use is frozen for it.
         may_freeze: bool,
     },
     /// Copies into a clone what it shares with its origin.
-    Flatten {
-        /// The clone.
-        volume: VolumeId,
-    },
+    Flatten { volume: VolumeId },
     /// Gives the frozen layers of a volume its encoding, or replicas again, and merges sealed layers.
     Seal {
-        /// The volume.
         volume: VolumeId,
         /// How much it does.
         effort: SealEffort,
@@ -42,10 +39,7 @@ pub enum JobKind {
         data: VolumeId,
     },
     /// Copies the live records of a pack to other packs, so that it can be freed.
-    Compact {
-        /// The pack.
-        pack: VolumeId,
-    },
+    Compact { pack: VolumeId },
     /// Finds the files in packs that recovered metadata do not know.
     Index,
 }
@@ -74,6 +68,7 @@ impl JobKind {
 
 /// The state of a job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "a comment would repeat the name")]
 pub enum JobState {
     /// Waits for an agent.
     Queued,
@@ -81,7 +76,6 @@ pub enum JobState {
     Running,
     /// Its agent has yet to notice that it was cancelled.
     Cancelling,
-    /// Finished.
     Done,
     /// Gave up after several attempts.
     Failed,
@@ -108,16 +102,15 @@ impl JobState {
     }
 }
 
-/// A job.
+/// A background job and its progress.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "a comment would repeat the name")]
 pub struct JobInfo {
     /// Its id, from 1.
     pub id: u64,
-    /// What it does.
     pub kind: JobKind,
     /// What it is about, for people.
     pub subject: String,
-    /// Its state.
     pub state: JobState,
     /// The session of its agent.
     pub owner: Option<ClientId>,
@@ -127,7 +120,7 @@ pub struct JobInfo {
     pub total: u64,
     /// Why the last attempt failed.
     pub error: Option<String>,
-    /// Nanoseconds since 1970.
+    /// Wall-clock time in nanoseconds since 1970.
     pub created_ns: u64,
 }
 
@@ -155,22 +148,22 @@ impl MoveKind {
 
 /// A job that moves replicas. The metadata servers run it themselves. Of [`cairn_types::Level::MOVE_JOBS`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "a comment would repeat the name")]
 pub struct MoveInfo {
     /// Its id, from the same series as [`JobInfo::id`].
     pub id: u64,
-    /// What it does.
     pub kind: MoveKind,
     /// What it is about, for people.
     pub subject: String,
     /// Running, done or cancelled.
     pub state: JobState,
-    /// Bytes moved.
+    /// The bytes moved so far.
     pub done: u64,
     /// Bytes to move in all; zero until they are counted.
     pub total: u64,
     /// Time until it ends at its average rate so far; none before anything has moved.
     pub seconds_left: Option<u64>,
-    /// Nanoseconds since 1970.
+    /// Wall-clock time in nanoseconds since 1970.
     pub created_ns: u64,
 }
 
@@ -178,27 +171,46 @@ pub struct MoveInfo {
 #[expect(missing_docs, reason = "each variant describes its fields")]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum JobRequest {
-    /// One job.
-    Get { id: u64 },
+    Get {
+        id: u64,
+    },
     /// Jobs with ids above `after`, or only the unfinished ones; empty at the end.
-    List { after: u64, unfinished: bool },
+    List {
+        after: u64,
+        unfinished: bool,
+    },
     /// The job that [`JobRequest::Claim`] would give, if any.
     Peek,
     /// Makes the caller's session the owner of the next job that may run, if any.
     Claim,
     /// The owner reports progress and learns of a cancellation. The answer has [`JobState::Done`] if the subject is
     /// gone: the owner then stops, and ends its attempt.
-    Progress { id: u64, done: u64, total: u64 },
+    Progress {
+        id: u64,
+        done: u64,
+        total: u64,
+    },
     /// The owner ends its attempt. After an error the job is queued again, a few times.
-    Finish { id: u64, error: Option<String> },
-    /// Cancels a job.
-    Cancel { id: u64 },
+    Finish {
+        id: u64,
+        error: Option<String>,
+    },
+    Cancel {
+        id: u64,
+    },
     /// Queues the work of a failed or cancelled job again; answered by the new jobs, if any is still needed.
-    Retry { id: u64 },
+    Retry {
+        id: u64,
+    },
     /// The jobs that move replicas, or only the unfinished ones; answered by [`JobReply::Moves`].
-    Moves { unfinished: bool },
+    Moves {
+        unfinished: bool,
+    },
     /// The owner ends its attempt for lack of space. The job is queued behind the others, and has not failed.
-    Wait { id: u64, reason: String },
+    Wait {
+        id: u64,
+        reason: String,
+    },
     /// As [`JobRequest::Claim`], for an agent that has a place only for a repair. Of [`LEVEL`].
     ClaimRepair,
 }
@@ -206,7 +218,7 @@ pub enum JobRequest {
 /// Replies to [`JobRequest`]. New variants go at the end.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum JobReply {
-    /// Jobs, by id.
+    /// In the order of their ids.
     Jobs(Vec<JobInfo>),
     /// Jobs that move replicas, by id.
     Moves(Vec<MoveInfo>),

@@ -41,12 +41,13 @@ pub struct SnapshotLabel {
     pub name: String,
     /// Identifies the content; a received snapshot keeps the id of its source.
     pub id: GlobalId,
-    /// Nanoseconds since 1970.
+    /// Wall-clock time in nanoseconds since 1970.
     pub created_ns: u64,
 }
 
-/// One layer.
+/// One layer in the chain of a volume.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "a comment would repeat the name")]
 pub struct LayerInfo {
     /// Its id; zero for the implicit layer of a plain volume.
     pub layer: LayerId,
@@ -60,9 +61,8 @@ pub struct LayerInfo {
     pub clean: bool,
     /// The block volume it belongs to.
     pub volume: VolumeId,
-    /// The layer below.
+    /// The layer below this one.
     pub parent: Option<LayerId>,
-    /// Its state.
     pub state: LayerState,
     /// Size in bytes. Beyond it the layer reads as zeros.
     pub size: u64,
@@ -76,8 +76,8 @@ pub struct LayerInfo {
 
 /// A cut that waits for the holder of a volume.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "a comment would repeat the name")]
 pub struct PendingCut {
-    /// The cut.
     pub cut: u64,
     /// The id that the present head will have as a frozen layer.
     pub layer: LayerId,
@@ -108,25 +108,24 @@ pub struct Chain {
 
 /// Where a chain starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "a comment would repeat the name")]
 pub enum ChainOf {
     /// At the head of a volume.
     Volume(VolumeId),
-    /// At a layer.
     Layer(LayerId),
 }
 
 /// A snapshot as users see it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "a comment would repeat the name")]
 pub struct SnapshotInfo {
-    /// Its layer.
     pub layer: LayerId,
     /// Name, id and creation time.
     pub label: SnapshotLabel,
-    /// Its volume.
     pub volume: VolumeId,
     /// Name of its volume.
     pub volume_name: String,
-    /// Size in bytes.
+    /// The size in bytes.
     pub size: u64,
     /// The nearest snapshot below it.
     pub parent: Option<LayerId>,
@@ -149,45 +148,97 @@ pub enum CutStatus {
 #[expect(missing_docs, reason = "each variant describes its fields")]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LayerRequest {
-    /// Answered by [`LayerReply::Chain`].
+    /// The reply is [`LayerReply::Chain`].
     Chain(ChainOf),
     /// Children of a layer with ids above `after`; answered by [`LayerReply::Layers`], empty at the end.
-    Children { layer: LayerId, after: LayerId },
+    Children {
+        layer: LayerId,
+        after: LayerId,
+    },
     /// Chunk map of a data volume from `index` on; answered by [`LayerReply::Map`].
-    Map { data: VolumeId, epoch: Epoch, index: u64, limit: u32 },
+    Map {
+        data: VolumeId,
+        epoch: Epoch,
+        index: u64,
+        limit: u32,
+    },
     /// Answered by [`LayerReply::Snapshots`] with one entry.
-    SnapshotGet { volume: VolumeId, name: String },
+    SnapshotGet {
+        volume: VolumeId,
+        name: String,
+    },
     /// Snapshots of one volume or of all, by volume id and name; answered by [`LayerReply::Snapshots`].
-    SnapshotList { volume: Option<VolumeId>, after: Option<(VolumeId, String)>, limit: u32 },
+    SnapshotList {
+        volume: Option<VolumeId>,
+        after: Option<(VolumeId, String)>,
+        limit: u32,
+    },
     /// As [`super::MdsRequest::LeaseAcquire`], from a caller that understands layers.
-    Acquire { data: VolumeId, mode: super::LeaseMode },
+    Acquire {
+        data: VolumeId,
+        mode: super::LeaseMode,
+    },
     /// Asks the holders of volumes to freeze their heads at one instant, under these snapshot names. `marker` is for
     /// volumes that have none yet. Answered by [`LayerReply::CutBegun`], or [`LayerReply::Busy`] during another cut.
-    CutBegin { members: Vec<(VolumeId, Option<String>)>, marker: Marker },
+    CutBegin {
+        members: Vec<(VolumeId, Option<String>)>,
+        marker: Marker,
+    },
     /// Reminds the holders; answered by [`LayerReply::Cut`].
-    CutPoll { cut: u64 },
+    CutPoll {
+        cut: u64,
+    },
     /// The holder of `epoch` has no write in flight and starts none until the cut is decided; answered by
     /// [`LayerReply::Cut`].
-    CutReady { volume: VolumeId, next: VolumeId, epoch: Epoch },
+    CutReady {
+        volume: VolumeId,
+        next: VolumeId,
+        epoch: Epoch,
+    },
     /// Abandons a cut unless its heads were switched already.
-    CutAbort { cut: u64, reason: String },
+    CutAbort {
+        cut: u64,
+        reason: String,
+    },
     /// The requester needs the cut no longer; aborts it if it is still pending.
-    CutEnd { cut: u64 },
-    /// Renames a snapshot.
-    SnapshotRename { layer: LayerId, name: String },
+    CutEnd {
+        cut: u64,
+    },
+    SnapshotRename {
+        layer: LayerId,
+        name: String,
+    },
     /// Removes the name of a snapshot; its layer is dropped or merged when nothing else needs it.
-    SnapshotDelete { layer: LayerId },
+    SnapshotDelete {
+        layer: LayerId,
+    },
     /// Replaces the head of the snapshot's volume with an empty one over the snapshot.
-    Rollback { layer: LayerId },
+    Rollback {
+        layer: LayerId,
+    },
     /// Queues the jobs that detach a clone from its origin and merge unnamed layers; answered by [`LayerReply::Jobs`].
-    Flatten { volume: VolumeId },
+    Flatten {
+        volume: VolumeId,
+    },
     /// The owner of `job` has copied `child` (data volume and epoch) into its parent, which it released at `epoch`.
-    MergeCommit { job: u64, child: (VolumeId, Epoch), epoch: Epoch },
+    MergeCommit {
+        job: u64,
+        child: (VolumeId, Epoch),
+        epoch: Epoch,
+    },
     /// The owner of `job` has copied the ancestors of `layer` into it, and released it at `epoch`.
-    Detach { job: u64, layer: LayerId, epoch: Epoch },
+    Detach {
+        job: u64,
+        layer: LayerId,
+        epoch: Epoch,
+    },
     /// Makes a layer that lasts as long as the caller's session: over `base`, or the root of a new volume. Answered by
     /// [`LayerReply::Layers`] with one entry.
-    ReceiveBegin { base: Option<LayerId>, size: u64, marker: Marker },
+    ReceiveBegin {
+        base: Option<LayerId>,
+        size: u64,
+        marker: Marker,
+    },
     /// Makes that layer a snapshot of `size` bytes with an empty head over it. `volume_name` names a new volume. An
     /// existing one loses its head, which must still have the data volume and epoch of `head`, if given.
     ReceiveCommit {
@@ -197,29 +248,54 @@ pub enum LayerRequest {
         volume_name: String,
         head: Option<(VolumeId, Epoch)>,
     },
-    /// Drops that layer.
-    ReceiveAbort { layer: LayerId },
+    /// Drops a layer that is being received.
+    ReceiveAbort {
+        layer: LayerId,
+    },
     /// The holder of a volume in a group has opened the next head, and could pause now.
-    CutPrepared { volume: VolumeId, next: VolumeId },
+    CutPrepared {
+        volume: VolumeId,
+        next: VolumeId,
+    },
     /// A request about a file.
     File(FileLayerRequest),
     /// As `Acquire`, but it leaves the [`Continuity`] as it is. The holder sends `BeginWrites` before it writes.
-    AcquireQuietly { data: VolumeId, mode: super::LeaseMode },
+    AcquireQuietly {
+        data: VolumeId,
+        mode: super::LeaseMode,
+    },
     /// The holder of a block volume is about to write. With `resumes`, it does so only if that still is the
     /// [`Continuity::writer`], and leaves that as it is. The reply has the continuity from then on.
-    BeginWrites { volume: VolumeId, resumes: Option<u64> },
+    BeginWrites {
+        volume: VolumeId,
+        resumes: Option<u64>,
+    },
     /// The continuity of a block volume.
-    Continuity { volume: VolumeId },
+    Continuity {
+        volume: VolumeId,
+    },
     /// As [`super::MdsRequest::ChunkAllocate`] for a write that may use the reserve, so also on servers that are full.
-    AllocateReserved { data: VolumeId, epoch: Epoch, index: u64 },
+    AllocateReserved {
+        data: VolumeId,
+        epoch: Epoch,
+        index: u64,
+    },
     /// The holder of a volume has discarded data or lacks space. If the cluster is nearly full, the unnamed layer below
     /// the head is merged although the volume is in use.
-    Reclaim { volume: VolumeId },
-    /// Answered by [`LayerReply::LiveMerge`].
-    LiveMergeGet { volume: VolumeId },
+    Reclaim {
+        volume: VolumeId,
+    },
+    /// The reply is [`LayerReply::LiveMerge`].
+    LiveMergeGet {
+        volume: VolumeId,
+    },
     /// The holder of a block volume has copied its head into the parent. It holds both data volumes at these epochs,
     /// and goes on with that of the parent as the head.
-    LiveMergeCommit { volume: VolumeId, head: (VolumeId, Epoch), parent: (VolumeId, Epoch) },
+    LiveMergeCommit {
+        volume: VolumeId,
+        head: (VolumeId, Epoch),
+        parent: (VolumeId, Epoch),
+    },
     /// Some of the chains with [`CHAIN_DEPTH_LONG`] layers or more; answered by [`LayerReply::LongChains`]. Of
     /// [`super::jobs::LEVEL`].
     LongChains,
@@ -241,12 +317,12 @@ pub struct LongChain {
 
 /// Whether the holder of a volume may merge its head with the layer below. New variants go at the end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "a comment would repeat the name")]
 pub enum LiveMerge {
     /// That layer is sealed or still needed, or this is not a block volume with a writer.
     Impossible,
     /// Not before a job or a cut has ended.
     Busy,
-    /// It may.
     Allowed,
     /// It may, and a job waits for it.
     Wanted,
@@ -264,10 +340,9 @@ pub struct Continuity {
 
 /// Replies to [`LayerRequest`]. New variants go at the end.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "a comment would repeat the name")]
 pub enum LayerReply {
-    /// A chain.
     Chain(Box<Chain>),
-    /// Some layers.
     Layers(Vec<LayerInfo>),
     /// Map entries; none when the data volume is gone or has another epoch, so that the chain must be read again.
     Map(Option<Vec<ChunkEntry>>),
@@ -279,7 +354,7 @@ pub enum LayerReply {
     Busy,
     /// The state of a cut.
     Cut(CutStatus),
-    /// Ids of jobs.
+    /// The ids of the jobs.
     Jobs(Vec<u64>),
     /// The layers of a file.
     File(FileLayers),

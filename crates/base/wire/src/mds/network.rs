@@ -16,7 +16,7 @@ pub const WAIT_MAX: Duration = Duration::from_secs(30);
 pub enum NetworkRequest {
     /// Any metadata server answers it at once, with [`NetworkReply::Echo`].
     Echo {
-        /// Comes back unchanged.
+        /// The reply repeats it unchanged.
         padding: String,
     },
     /// The first call on a link to a follower. If the leader has one of these addresses, the follower answers
@@ -86,9 +86,9 @@ pub struct Report {
 /// A read, write or flush that has not ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Waiting {
-    /// Its data volume.
+    /// The volume that holds its data.
     pub volume: VolumeId,
-    /// Its age.
+    /// Its age in seconds.
     pub seconds: u32,
 }
 
@@ -162,7 +162,7 @@ pub struct Fault {
 /// A client with a request that has waited for [`WAIT_MAX`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Stall {
-    /// The client's host.
+    /// The host of the client.
     pub host: u32,
     /// What the client is, as in `cairn client list`.
     pub purpose: String,

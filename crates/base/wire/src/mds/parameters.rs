@@ -24,16 +24,14 @@ pub const PROBATION_MAX: &str = "mds.wd.probation_max";
 /// What the value of a parameter counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
+#[expect(missing_docs, reason = "a comment would repeat the name")]
 pub enum Unit {
     /// 0 for off, 1 for on.
     Switch,
-    /// A time.
     Seconds,
-    /// A size.
     Bytes,
     /// A percentage, or percentage points.
     Percent,
-    /// A TCP port.
     Port,
     /// A number of things.
     Count,
@@ -56,14 +54,11 @@ impl Unit {
 /// One parameter; all are whole numbers.
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
+#[expect(missing_docs, reason = "a comment would repeat the name")]
 pub struct Parameter {
-    /// Key.
     pub key: &'static str,
-    /// Default.
     pub default: u64,
-    /// Smallest value.
     pub min: u64,
-    /// Largest value.
     pub max: u64,
     /// The unit of its values.
     pub unit: Unit,

@@ -21,14 +21,12 @@ pub struct QuotaAmount {
 
 /// The quota of a directory.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "a comment would repeat the name")]
 pub struct QuotaInfo {
-    /// The directory.
     pub directory: InodeId,
     /// Its path, unless it or an ancestor was renamed since the quota was last set.
     pub path: Option<Vec<u8>>,
-    /// The limits.
     pub limit: QuotaAmount,
-    /// The usage.
     pub used: QuotaAmount,
     /// What the directory held before it got the quota is still being added to `used`.
     pub is_counting: bool,
@@ -50,9 +48,9 @@ pub enum QuotaRequest {
     /// Changes the limits that are given. A directory whose limits are both zero has no quota. `path` is kept for
     /// listings. Answered by [`QuotaReply::Covering`].
     Set { directory: InodeId, path: Vec<u8>, bytes: Option<u64>, files: Option<u64> },
-    /// Answered by [`QuotaReply::Covering`].
+    /// The reply is [`QuotaReply::Covering`].
     Get { inode: InodeId },
-    /// Answered by [`QuotaReply::List`].
+    /// The reply is [`QuotaReply::List`].
     List { after: InodeId },
 }
 

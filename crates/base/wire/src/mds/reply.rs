@@ -4,96 +4,74 @@ use super::*;
 use cairn_types::{ClientId, ClusterId, CsId, Level, MdsId, VolumeId};
 use serde::{Deserialize, Serialize};
 
-/// Answers.
+/// A metadata server's answer to a request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "a comment would repeat the name")]
 pub enum MdsReply {
     /// Done; nothing to tell.
     Done,
     /// A session and how long it lasts without renewal.
     Session {
-        /// Its id.
         client: ClientId,
-        /// Term in milliseconds.
         term_ms: u32,
-        /// The cluster.
         cluster: ClusterId,
     },
-    /// Attributes.
     Attr(Attr),
     /// A new inode, with its lease when asked for, and what became of the directory.
     CreatedIn {
-        /// Attributes.
         attr: Attr,
-        /// The lease.
         lease: Option<LeaseGrant>,
         /// Attributes of the directory, after the creation.
         parent: Attr,
     },
     /// Directory entries; `end` when none follow.
     Entries {
-        /// The entries.
         entries: Vec<DirEntry>,
-        /// No more follow.
+        /// This is the last page.
         end: bool,
     },
-    /// Bytes.
     Bytes(Vec<u8>),
-    /// Space, inodes.
     StatFs {
         /// Bytes in all, after redundancy.
         capacity: u64,
         /// Bytes free, after redundancy.
         free: u64,
-        /// Inodes in use.
+        /// The number of inodes in use.
         inodes: u64,
     },
-    /// `key`, `value` pairs.
+    /// Pairs of a key and its value.
     Pairs(Vec<(String, String)>),
-    /// A volume.
     Volume(VolumeInfo),
     /// Volumes; `end` when none follow.
     Volumes {
-        /// The volumes.
         volumes: Vec<VolumeInfo>,
-        /// No more follow.
+        /// This is the last page.
         end: bool,
     },
-    /// A lease.
     Lease(LeaseGrant),
-    /// Map entries.
     Chunks(Vec<ChunkEntry>),
     /// A chunk server is known as this.
     CsRegistered {
-        /// Its id.
         cs: CsId,
-        /// The cluster.
         cluster: ClusterId,
         /// Number of its disk, see [`ChunkEntry::disks`].
         disk: u32,
     },
-    /// What to do.
     Orders(Vec<CsOrder>),
     /// All servers; `revision` grows with each change.
     Topology {
-        /// Revision.
         revision: u64,
-        /// Metadata servers.
         mds: Vec<MdsInfo>,
-        /// Chunk servers.
         cs: Vec<CsInfo>,
         /// Numbers of the disks of those that do not have their first one. Chunk servers keep them: when all metadata
         /// are lost, they tell that the last disk of a server is missing.
         disks: Vec<(CsId, u32)>,
     },
-    /// The summary.
     Stat(Box<ClusterStat>),
-    /// Events.
     Events(Vec<ClusterEvent>),
     /// Admission of a metadata server.
     MdsAdmitted {
-        /// Its id.
         mds: MdsId,
-        /// The cluster.
         cluster: ClusterId,
         /// Name of the cluster.
         name: String,
@@ -102,17 +80,13 @@ pub enum MdsReply {
     },
     /// State of one metadata server.
     MdsStatus {
-        /// Its id.
         mds: MdsId,
-        /// Its term.
         term: u64,
         /// Who it thinks leads.
         leader: Option<MdsId>,
-        /// Last log index.
+        /// The last index of the log.
         last: u64,
-        /// Commit index.
         committed: u64,
-        /// Applied index.
         applied: u64,
     },
     /// A value and its revision.
@@ -122,9 +96,8 @@ pub enum MdsReply {
     },
     /// Keys with values and revisions.
     KvList {
-        /// The entries.
         entries: Vec<(Vec<u8>, Vec<u8>, u64)>,
-        /// No more follow.
+        /// This is the last page.
         end: bool,
     },
     /// A page of the state; one without pairs that is ready is the end.
@@ -162,7 +135,6 @@ pub enum MdsReply {
         /// again while this is not zero.
         left: u64,
     },
-    /// Release levels.
     Levels {
         /// Of the cluster: what may be used.
         cluster: Level,
@@ -173,12 +145,10 @@ pub enum MdsReply {
     },
     /// Of the volumes asked about, those that were deleted. Their ids are never used again.
     VolumesGone {
-        /// The volumes.
         volumes: Vec<VolumeId>,
     },
     /// Said by the leader to a metadata server that still sends to the others: it was removed.
     MdsRemoved {
-        /// The server.
         mds: MdsId,
     },
     /// A server was taken out of replica sets, where that was possible.
@@ -198,11 +168,9 @@ pub enum MdsReply {
     Layer(layers::LayerReply),
     /// About tags, limits and templates.
     Catalog(catalog::CatalogReply),
-    /// About jobs.
     Job(jobs::JobReply),
     /// About the key-value table of the services, changes and metric reports.
     Service(services::ServiceReply),
-    /// About erasure coding.
     Stripe(super::stripes::StripeReply),
     /// About packs, directory leases and batches.
     SmallFile(super::small_files::SmallFileReply),
@@ -212,14 +180,10 @@ pub enum MdsReply {
     Quota(quotas::QuotaReply),
     /// Which chunks follow the caller to its host.
     Following(super::locality::Following),
-    /// About lost data.
     Damage(super::damage::DamageReply),
     /// About the snapshots of directories.
     DirectorySnapshot(super::directory_snapshots::DirectorySnapshotReply),
-    /// About the network.
     Network(super::network::NetworkReply),
-    /// About the clocks.
     Clocks(super::clocks::ClockStatus),
-    /// About risks.
     Risk(super::risks::RiskReply),
 }

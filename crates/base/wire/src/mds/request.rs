@@ -7,15 +7,13 @@ use std::net::SocketAddr;
 
 /// Everything that can be asked of the metadata servers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "a comment would repeat the name")]
 pub enum MdsRequest {
     // Sessions.
     /// Opens a session; answered by [`MdsReply::Session`].
     SessionOpen {
-        /// Its kind.
         kind: SessionKind,
-        /// Host identity.
         host: HostId,
-        /// Host name.
         host_name: String,
         /// What it is, for people.
         purpose: String,
@@ -30,7 +28,6 @@ pub enum MdsRequest {
     /// Ends another session by force: `cairn client delete`. Its leases pass on once fenced, and its client is told so
     /// whenever it comes back ([`MdsError::SessionRevoked`]).
     SessionRevoke {
-        /// The session.
         client: ClientId,
     },
 
@@ -42,37 +39,28 @@ pub enum MdsRequest {
     },
     /// Attributes of the inode a name leads to.
     Lookup {
-        /// Directory.
         parent: InodeId,
-        /// Name in it.
         name: Vec<u8>,
     },
     /// Attributes of an inode.
     GetAttr {
-        /// The inode.
         inode: InodeId,
     },
     /// Changes attributes; answered by [`MdsReply::Attr`].
     SetAttr {
-        /// The inode.
         inode: InodeId,
-        /// The changes.
         set: SetAttr,
     },
     /// Creates a file, directory or node; answered by [`MdsReply::CreatedIn`]. With `lease` a file's exclusive lease
     /// comes along.
     Create {
-        /// Directory.
         parent: InodeId,
-        /// Name in it.
         name: Vec<u8>,
         /// Kind of inode, any but symlink and volume.
         kind: InodeKind,
-        /// Permission bits.
+        /// The permission bits, within 0o7777.
         mode: u32,
-        /// Owner.
         uid: u32,
-        /// Group.
         gid: u32,
         /// Device number for device nodes.
         rdev: u32,
@@ -81,54 +69,39 @@ pub enum MdsRequest {
     },
     /// Creates a symbolic link; answered by [`MdsReply::Attr`].
     Symlink {
-        /// Directory.
         parent: InodeId,
-        /// Name in it.
         name: Vec<u8>,
         /// What it points to.
         target: Vec<u8>,
-        /// Owner.
         uid: u32,
-        /// Group.
         gid: u32,
     },
     /// Target of a symbolic link; answered by [`MdsReply::Bytes`].
     Readlink {
-        /// The link.
         inode: InodeId,
     },
     /// A further name for an inode; answered by [`MdsReply::Attr`].
     Link {
-        /// The inode.
         inode: InodeId,
         /// Directory of the new name.
         parent: InodeId,
-        /// The new name.
         name: Vec<u8>,
     },
     /// Removes a name; the inode goes with its last name and last open handle.
     Unlink {
-        /// Directory.
         parent: InodeId,
-        /// Name in it.
         name: Vec<u8>,
     },
     /// Removes an empty directory; the answer is what its attributes are without a name.
     Rmdir {
-        /// Directory.
         parent: InodeId,
-        /// Name in it.
         name: Vec<u8>,
     },
-    /// Renames, atomically.
+    /// Renames an entry atomically.
     Rename {
-        /// Old directory.
         parent: InodeId,
-        /// Old name.
         name: Vec<u8>,
-        /// New directory.
         new_parent: InodeId,
-        /// New name.
         new_name: Vec<u8>,
         /// What to do with an existing target.
         mode: RenameMode,
@@ -136,58 +109,49 @@ pub enum MdsRequest {
     /// Entries of a directory after `cookie` (0: from the start, without `.` and `..`); answered by
     /// [`MdsReply::Entries`].
     ReadDir {
-        /// The directory.
         inode: InodeId,
         /// Cookie of the last entry seen.
         cookie: u64,
-        /// Most entries wanted.
+        /// The reply has at most this many entries.
         limit: u32,
-        /// Attributes too.
+        /// Also return the attributes of each entry.
         attributes: bool,
     },
     /// Parent of a directory; answered by [`MdsReply::Attr`].
     Parent {
-        /// The directory.
         inode: InodeId,
     },
     /// Value of an extended attribute; answered by [`MdsReply::Bytes`].
     GetXattr {
-        /// The inode.
         inode: InodeId,
         /// Name with its namespace, as `user.note`.
         name: Vec<u8>,
     },
     /// Sets an extended attribute.
     SetXattr {
-        /// The inode.
         inode: InodeId,
         /// Name with its namespace.
         name: Vec<u8>,
-        /// Value.
         value: Vec<u8>,
         /// Must (`Some(true)`) or must not (`Some(false)`) exist already.
         exists: Option<bool>,
     },
     /// Names of extended attributes, NUL-terminated; answered by [`MdsReply::Bytes`].
     ListXattr {
-        /// The inode.
         inode: InodeId,
     },
     /// Removes an extended attribute.
     RemoveXattr {
-        /// The inode.
         inode: InodeId,
         /// Name with its namespace.
         name: Vec<u8>,
     },
     /// Says that this session has the inode open, so that it outlives its last name. Counted per session.
     OpenHandle {
-        /// The inode.
         inode: InodeId,
     },
-    /// Takes back [`MdsRequest::OpenHandle`].
+    /// Undoes one [`MdsRequest::OpenHandle`] request.
     CloseHandle {
-        /// The inode.
         inode: InodeId,
     },
     /// Space and inodes of the file system; answered by [`MdsReply::StatFs`].
@@ -201,7 +165,6 @@ pub enum MdsRequest {
     },
     /// Sets attributes, all of them or none; new files and directories inherit them.
     AttributesSet {
-        /// The inode.
         inode: InodeId,
         /// Keys and values, checked.
         pairs: Vec<(String, String)>,
@@ -210,28 +173,25 @@ pub enum MdsRequest {
     // Block volumes.
     /// Creates a volume; answered by [`MdsReply::Volume`].
     VolumeCreate {
-        /// Its name.
         name: String,
-        /// Size in bytes.
+        /// The size in bytes.
         size: u64,
-        /// Wishes.
         options: VolumeOptions,
     },
     /// Finds a volume by name, or by id written in digits; answered by [`MdsReply::Volume`].
     VolumeGet {
-        /// Name or id.
+        /// The volume's name or id.
         name: String,
     },
     /// Volumes after a name; answered by [`MdsReply::Volumes`].
     VolumeList {
         /// Name of the last one seen, empty at first.
         after: String,
-        /// Most wanted.
+        /// The reply has at most this many entries.
         limit: u32,
     },
     /// Changes the size; shrinking asks for `shrink` and drops what lies past the end.
     VolumeResize {
-        /// The volume.
         volume: VolumeId,
         /// New size in bytes.
         size: u64,
@@ -240,14 +200,10 @@ pub enum MdsRequest {
     },
     /// Deletes a volume; refused while somebody holds its lease.
     VolumeDelete {
-        /// The volume.
         volume: VolumeId,
     },
-    /// Renames a volume.
     VolumeRename {
-        /// The volume.
         volume: VolumeId,
-        /// New name.
         name: String,
     },
 
@@ -255,30 +211,25 @@ pub enum MdsRequest {
     /// Asks for a lease; answered by [`MdsReply::Lease`]. When another session holds it, that session is asked to give
     /// it back and the call answers [`MdsError::Held`]; the caller asks again.
     LeaseAcquire {
-        /// The volume.
         volume: VolumeId,
-        /// Wanted mode.
         mode: LeaseMode,
     },
     /// Gives leases back: everything acknowledged was flushed and settled.
     LeaseRelease {
-        /// Volumes and epochs.
         leases: Vec<(VolumeId, Epoch)>,
     },
     /// Map entries from `index` on; answered by [`MdsReply::Chunks`]. Unallocated indexes are absent.
     ChunkMap {
-        /// The volume.
         volume: VolumeId,
-        /// First index wanted.
+        /// The index of the first chunk.
         index: u64,
-        /// Most entries wanted.
+        /// The reply has at most this many entries.
         limit: u32,
     },
     /// Allocates chunks that do not exist yet; answered by [`MdsReply::Chunks`] with all asked for, new or not.
     ChunkAllocate {
-        /// The volume.
         volume: VolumeId,
-        /// The holder's epoch.
+        /// The epoch of the sender's lease.
         epoch: Epoch,
         /// Indexes wanted, at most [`ALLOCATE_MAX`].
         indexes: Vec<u64>,
@@ -287,11 +238,9 @@ pub enum MdsRequest {
     /// chunks (all of the volume's when empty) in one commit. Never takes the last current replica, nor, when it is
     /// about all chunks, one beside which no other is known to be there. Answered by [`MdsReply::Excluded`].
     ReplicaFailed {
-        /// The volume.
         volume: VolumeId,
-        /// The holder's epoch.
+        /// The epoch of the sender's lease.
         epoch: Epoch,
-        /// The server.
         cs: CsId,
         /// Chunks concerned; empty for all.
         chunks: Vec<ChunkId>,
@@ -301,13 +250,11 @@ pub enum MdsRequest {
     },
     /// Whole chunks of zeros: drops them from the map.
     ChunkDrop {
-        /// The volume.
         volume: VolumeId,
-        /// The holder's epoch.
+        /// The epoch of the sender's lease.
         epoch: Epoch,
-        /// First index.
+        /// The index of the first chunk.
         index: u64,
-        /// Number of indexes.
         count: u64,
     },
 
@@ -316,18 +263,15 @@ pub enum MdsRequest {
     /// [`MdsReply::CsRegistered`], or by [`MdsReply::CsTurnedAway`] when it is not the one the cluster last knew. Sent
     /// again with `previous` equal to `nonce` once the first answer is durable in the store: only then it serves.
     CsJoin {
-        /// Who it is.
         server: CsProfile,
         /// Where its store stands.
         lineage: Lineage,
     },
     /// Sent every second, and at once when an order was done; answered by [`MdsReply::Orders`].
     CsHeartbeat {
-        /// The server.
         cs: CsId,
         /// Drawn at each start: tells a restart.
         boot: u64,
-        /// Figures.
         stats: CsStats,
         /// Orders done since the last one.
         done: Vec<OrderDone>,
@@ -339,18 +283,15 @@ pub enum MdsRequest {
     /// A piece of the list of all copies a server holds, ascending by chunk, sent after registering and hourly. The
     /// answer [`MdsReply::Orders`] deletes orphans; the last piece has `last` set.
     CsReport {
-        /// The server.
         cs: CsId,
         /// Chunks above this id are covered by this piece.
         after: ChunkId,
-        /// The copies.
         chunks: Vec<ChunkReport>,
         /// No more pieces follow.
         last: bool,
     },
     /// Takes a server out: drains it, or drops it at once with `force`; `cancel` stops a drain.
     CsRemove {
-        /// The server.
         cs: CsId,
         /// Drop an irrecoverably lost server without draining.
         force: bool,
@@ -367,7 +308,7 @@ pub enum MdsRequest {
     Events {
         /// Number of the last one seen.
         after: u64,
-        /// Most wanted.
+        /// The reply has at most this many entries.
         limit: u32,
     },
     /// All configuration parameters; answered by [`MdsReply::Pairs`].
@@ -381,14 +322,13 @@ pub enum MdsRequest {
     MdsAdd {
         /// Where it will listen.
         addr: SocketAddr,
-        /// Repository directory.
+        /// The directory of the server's repository.
         repository: String,
         /// Drawn by the joining server: a retry finds the same id.
         nonce: u64,
     },
     /// Removes a metadata server.
     MdsRemove {
-        /// The server.
         mds: MdsId,
     },
     /// State of this very server, not the cluster's; answered by [`MdsReply::MdsStatus`].
@@ -397,32 +337,27 @@ pub enum MdsRequest {
     // Key-value store for services.
     /// Value of a key; answered by [`MdsReply::Kv`].
     KvGet {
-        /// The key.
         key: Vec<u8>,
     },
     /// Sets a key, if its revision is still `expected` (0: must not exist; none: whatever).
     KvPut {
-        /// The key.
         key: Vec<u8>,
-        /// The value.
         value: Vec<u8>,
-        /// Revision expected.
+        /// The revision that the key must have.
         expected: Option<u64>,
     },
     /// Deletes a key, if its revision is still `expected`.
     KvDelete {
-        /// The key.
         key: Vec<u8>,
-        /// Revision expected.
+        /// The revision that the key must have.
         expected: Option<u64>,
     },
     /// Keys with a prefix, after a key; answered by [`MdsReply::KvList`].
     KvList {
-        /// The prefix.
         prefix: Vec<u8>,
-        /// Last key seen.
+        /// The last key of the previous page.
         after: Vec<u8>,
-        /// Most wanted.
+        /// The reply has at most this many entries.
         limit: u32,
     },
 
@@ -431,13 +366,10 @@ pub enum MdsRequest {
     /// [`MdsReply::Chunks`] with the entry, unchanged while a copy is being made or all that have room are busy, and by
     /// [`MdsError::NoSpace`] when no server has room.
     ReplicaFull {
-        /// The volume.
         volume: VolumeId,
-        /// The holder's epoch.
+        /// The epoch of the sender's lease.
         epoch: Epoch,
-        /// The full server.
         cs: CsId,
-        /// The chunk.
         chunk: ChunkId,
     },
 
@@ -451,7 +383,6 @@ pub enum MdsRequest {
     },
     /// How much of its store's log is durable: a copy with less is an older one. Answered by [`MdsReply::Done`].
     CsMark {
-        /// The server.
         cs: CsId,
         /// Drawn at each start.
         boot: u64,
@@ -462,7 +393,6 @@ pub enum MdsRequest {
     },
     /// What removing a server would mean, a piece of its copies at a time; answered by [`MdsReply::CsExamined`].
     CsExamine {
-        /// The server.
         cs: CsId,
         /// Copies of this volume and later ones.
         volume: VolumeId,
@@ -472,20 +402,17 @@ pub enum MdsRequest {
     /// Drops a server at once, with the only current copies of chunks on it: what needs them is lost. All else is
     /// refused as in [`MdsRequest::CsRemove`] with `force`.
     CsAbandon {
-        /// The server.
         cs: CsId,
     },
     /// A removed server gets a new, empty store and is of the cluster again, with its id; answered by
     /// [`MdsReply::CsReplaced`].
     CsReplace {
-        /// The server.
         cs: CsId,
         /// Uuid of the new store.
         store: [u8; 16],
     },
     /// A metadata server tells the leader, every second, how it is. Not answered.
     MdsReport {
-        /// The server.
         mds: MdsId,
         /// Little room is left, or none.
         short: bool,
@@ -503,19 +430,16 @@ pub enum MdsRequest {
     Levels,
     /// Raises the cluster to the next level: there is no way back. Refused while somebody is not at it.
     LevelRaise {
-        /// The level.
         level: Level,
     },
     /// How busy a chunk server is; answered by [`MdsReply::Done`]. Of [`Level::BUSY`].
     CsBusy {
-        /// The server.
         cs: CsId,
         /// Share of the time with requests of clients under way, in thousandths.
         busy: u16,
     },
     /// Which of these volumes are gone for good; answered by [`MdsReply::VolumesGone`]. Of [`Level::BUSY`].
     VolumesGone {
-        /// The volumes.
         volumes: Vec<VolumeId>,
     },
     /// A chunk server could not start: its directory is not where it was. Told by its host; answered by
@@ -523,19 +447,17 @@ pub enum MdsRequest {
     CsMissing {
         /// Identity of the host.
         host: HostId,
-        /// The directory.
+        /// The directory of the server's repository.
         repository: String,
     },
     /// How long the logs of chunk servers were, as a client heard from them: a server that comes back with less has
     /// lost what clients rely on. Answered by [`MdsReply::Done`], or by [`MdsReply::CsTurnedAway`] when a process named
     /// in [`HeardLog::now`] is not to be used.
     CsHeard {
-        /// What was heard.
         logs: Vec<HeardLog>,
     },
     /// What keeps a busy chunk server busy; answered by [`MdsReply::Done`]. Of [`Level::BUSY`].
     CsHot {
-        /// The server.
         cs: CsId,
         /// Its busiest chunks, the busiest first, and the share of its time each takes, in thousandths.
         chunks: Vec<(ChunkId, u16)>,
@@ -543,7 +465,6 @@ pub enum MdsRequest {
     /// Has this very server, whether it leads or not, open a link to an address and close it again; answered by
     /// [`MdsReply::Probed`] within three seconds. Of [`Level::BUSY`].
     Probe {
-        /// The address.
         addr: SocketAddr,
     },
     /// Snapshots and clones. Of [`Level::SERVICES`].
@@ -558,9 +479,7 @@ pub enum MdsRequest {
     Stripe(super::stripes::StripeRequest),
     /// As [`Self::Unlink`]; the answer is the new attributes of the directory. Of [`Level::SERVICES`].
     UnlinkIn {
-        /// Directory.
         parent: InodeId,
-        /// Name in it.
         name: Vec<u8>,
     },
     /// Creates a file without a name, and does [`Self::OpenHandle`] on it; answered by [`MdsReply::Attr`]. Of
@@ -572,7 +491,6 @@ pub enum MdsRequest {
     Replicas(replicas::ReplicaRequest),
     /// As [`Self::CsMark`], when nothing waits for it: the leader logs many at once. Of [`Level::COMPARISON`].
     CsDurable {
-        /// The server.
         cs: CsId,
         /// Drawn at each start.
         boot: u64,
@@ -592,11 +510,9 @@ pub enum MdsRequest {
     /// A server keeps holding up the writes of the holder. It is put on probation, and its replicas of the volume are
     /// replaced where another server can take them. Of [`Level::PROBATION`].
     ReplicaSlow {
-        /// The volume.
         volume: VolumeId,
-        /// The holder's epoch.
+        /// The epoch of the sender's lease.
         epoch: Epoch,
-        /// The server.
         cs: CsId,
         /// The chunk of the last such write. A call handles only so many chunks, from this one on.
         index: u64,
@@ -605,7 +521,6 @@ pub enum MdsRequest {
     },
     /// A server keeps holding up the reads of the caller, and is put on probation. Of [`Level::PROBATION`].
     ReadsSlow {
-        /// The server.
         cs: CsId,
         /// By how many milliseconds the last such read was later than those from other servers.
         lag_ms: u32,
@@ -621,7 +536,6 @@ pub enum MdsRequest {
     /// The caller has proof that the process of a session is dead: the session ends, and its leases pass on at once.
     /// It is refused while the session has a link to the leader. Of [`Level::TAKE_OVER`].
     SessionDead {
-        /// The session.
         client: ClientId,
         /// That of its [`Self::SessionOpen`]. With another one, nothing happens.
         nonce: u64,
@@ -629,7 +543,6 @@ pub enum MdsRequest {
     /// The caller waits for a volume of this session, which then lasts only [`LEASE_TERM`](super::LEASE_TERM) without
     /// renewal if its link was reset. The leader keeps this in memory for two seconds. Of [`Level::TAKE_OVER`].
     SessionContest {
-        /// The session.
         client: ClientId,
         /// It does not answer the caller, which counts as a reset does.
         is_unresponsive: bool,
@@ -656,11 +569,10 @@ pub enum MdsRequest {
     /// The holder is about to write to a chunk for which [`ChunkEntry::has_unwritten_copies`] holds. Answered by
     /// [`MdsReply::Chunks`] with the chunk's entry. Of [`network::LEVEL`].
     ChunkWrite {
-        /// The volume.
         volume: VolumeId,
-        /// The holder's epoch.
+        /// The epoch of the sender's lease.
         epoch: Epoch,
-        /// The chunk.
+        /// The index of the chunk in the volume.
         index: u64,
     },
     /// Risks that the counts of replicas do not show. Of [`super::risks::LEVEL`].
@@ -676,14 +588,14 @@ pub struct Presets {
     pub times_ns: Option<(u64, u64)>,
 }
 
-/// What [`MdsRequest::CreateUnnamed`] creates.
+/// The file that [`MdsRequest::CreateUnnamed`] creates.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "a comment would repeat the name")]
 pub struct UnnamedFile {
     /// The directory whose policy and key the file gets.
     pub parent: InodeId,
-    /// Permission bits.
+    /// The permission bits, within 0o7777.
     pub mode: u32,
-    /// Owner.
     pub uid: u32,
     /// Group, unless the directory has the set-group-id bit.
     pub gid: u32,

@@ -9,7 +9,7 @@ pub const LEVEL: Level = Level(6);
 /// Questions about risks. None changes anything.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RiskRequest {
-    /// Answered by [`RiskReply::Status`].
+    /// The reply is [`RiskReply::Status`].
     Status,
     /// Counts the [colocated chunks](Risks::colocated_chunks) of one data volume. Answered by [`RiskReply::Colocated`].
     Colocated(VolumeId),

@@ -21,10 +21,9 @@ pub const REPORT_SIZE_MAX: usize = 1 << 20;
 
 /// A key of the services' table with its value.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "a comment would repeat the name")]
 pub struct Entry {
-    /// The key.
     pub key: String,
-    /// The value.
     pub value: Vec<u8>,
     /// The log index of the transaction that wrote it.
     pub revision: u64,
@@ -53,8 +52,8 @@ impl Write {
 
 /// An event for the cluster's event log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "a comment would repeat the name")]
 pub struct NewEvent {
-    /// Its severity.
     pub severity: Severity,
     /// Its code, such as `API-1001`.
     pub code: String,
@@ -67,7 +66,7 @@ pub struct NewEvent {
 pub struct Transaction {
     /// Keys and the revisions that they must have; zero for a key that must not exist.
     pub conditions: Vec<(String, u64)>,
-    /// Applied in order.
+    /// They are applied in this order.
     pub writes: Vec<Write>,
     /// Added to the event log.
     pub events: Vec<NewEvent>,
@@ -106,7 +105,7 @@ pub struct Filter {
     pub prefixes: Vec<String>,
     /// Volumes and their snapshots.
     pub volumes: bool,
-    /// [`Change::Encoded`].
+    /// Whether to report [`Change::Encoded`].
     pub encoded: bool,
 }
 
@@ -124,8 +123,8 @@ impl Filter {
 
 /// The latest metric report of one process.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "a comment would repeat the name")]
 pub struct Report {
-    /// Names the reporter.
     pub source: String,
     /// Milliseconds since the leader received it.
     pub age_ms: u32,

@@ -51,12 +51,12 @@ impl StorageClass {
 
 /// Where the content of a packed file is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "a comment would repeat the name")]
 pub struct Pointer {
-    /// The pack.
     pub pack: VolumeId,
     /// Byte offset of the record's header.
     pub offset: u32,
-    /// Bytes of content.
+    /// The length of the content in bytes.
     pub len: u32,
     /// CRC-32C of the record's body.
     pub checksum: u32,
@@ -91,8 +91,8 @@ impl Pointer {
 
 /// A record that is durable, and that nothing points to yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "a comment would repeat the name")]
 pub struct Written {
-    /// Where it is.
     pub pointer: Pointer,
     /// The epoch of the pack's lease under which it was written.
     pub epoch: Epoch,
@@ -111,12 +111,11 @@ pub enum Content {
 
 /// An inode as a client caches it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "a comment would repeat the name")]
 pub struct Node {
-    /// Its attributes.
     pub attr: Attr,
     /// The parent of a directory.
     pub parent: InodeId,
-    /// Its content.
     pub content: Content,
     /// Whether it has extended attributes, which include ACLs and the flags of chattr(1).
     pub has_xattrs: bool,
@@ -130,15 +129,17 @@ pub struct Node {
 pub enum Question {
     /// Only the inode itself, which need not exist yet. It recalls no lease of another client.
     Nothing,
-    /// The inode itself.
     Attributes,
     /// The inode itself, and its entry of this name.
     Name(Vec<u8>),
     /// The inode itself, and a page of its entries.
-    Entries { cookie: u64, limit: u32 },
+    Entries {
+        cookie: u64,
+        limit: u32,
+    },
 }
 
-/// A directory lease.
+/// A lease that a client holds on a directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DirectoryLease {
     /// Stays the same for as long as the lease is held without a break.
@@ -154,7 +155,7 @@ pub struct DirectoryLease {
 pub struct Description {
     /// Absent while other clients change the inode.
     pub lease: Option<DirectoryLease>,
-    /// The inode itself.
+    /// The described inode itself.
     pub own: Option<Node>,
     /// The class of this file, or of new files in this directory. Absent where they are not to be packed.
     pub class: Option<StorageClass>,
@@ -187,7 +188,7 @@ pub enum StepDone {
     Changed(Attr),
     /// The name is gone.
     Removed,
-    /// It changed nothing.
+    /// The step failed, and changed nothing.
     Refused(MdsError),
 }
 
@@ -210,7 +211,7 @@ pub enum SmallFileRequest {
     Acquire { file: InodeId, mode: LeaseMode },
     /// The exclusive holder has made the content of a packed file durable in the file's own volume.
     Unpack { file: InodeId },
-    /// Answered by [`SmallFileReply::Reserved`].
+    /// The reply is [`SmallFileReply::Reserved`].
     ReserveInodes,
     /// Carries out steps in order, each at its own time in nanoseconds since 1970. One that is refused does not stop
     /// the others. Answered by [`SmallFileReply::Batch`].
@@ -233,7 +234,7 @@ impl SmallFileRequest {
         is_of_lease || matches!(self, Describe { .. } | Members { .. } | Unindexed { .. })
     }
 
-    /// See [`super::MdsRequest::level`].
+    /// The release level that the request needs; see [`super::MdsRequest::level`].
     pub fn level(&self) -> Level {
         let is_new = |(_, step): &(u64, Step)| matches!(step, Step::RemoveUnchanged { .. });
         match self {
@@ -243,7 +244,7 @@ impl SmallFileRequest {
         }
     }
 
-    /// See [`super::MdsRequest::rests_on_session`].
+    /// What [`super::MdsRequest::rests_on_session`] answers for this request.
     pub fn rests_on_session(&self) -> bool {
         matches!(self, Self::Unpack { .. } | Self::Batch(_) | Self::Move(_))
     }

@@ -41,7 +41,7 @@ impl Encoding {
         if is_valid { Ok(self) } else { Err(EncodingError::Range) }
     }
 
-    /// M+N.
+    /// The number of data and parity shards together.
     pub fn shards(self) -> usize {
         usize::from(self.data) + usize::from(self.parity)
     }
@@ -75,19 +75,18 @@ impl FromStr for Encoding {
 
 /// How the shards of a sealed layer are coded and placed. A layer is sealed again when its volume wants another form.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "a comment would repeat the name")]
 pub struct SealedForm {
-    /// The scheme.
     pub encoding: Encoding,
     /// No two shards of a group share a domain of this level.
     pub domain: FailureDomain,
-    /// The tier.
     pub tier: u8,
 }
 
 /// What makes a layer a sealed one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "a comment would repeat the name")]
 pub struct SealedInfo {
-    /// Its form.
     pub form: SealedForm,
     /// The number of blocks that it stores.
     pub blocks: u64,
@@ -96,7 +95,7 @@ pub struct SealedInfo {
 }
 
 impl SealedInfo {
-    /// Bytes of data.
+    /// The bytes of data, without parity.
     pub fn data_size(&self) -> u64 {
         self.blocks.saturating_mul(cairn_types::BLOCK_SIZE_U64)
     }
@@ -110,12 +109,11 @@ impl SealedInfo {
 
 /// Where one shard is. It is the only chunk of a hidden volume.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "a comment would repeat the name")]
 pub struct ShardEntry {
-    /// That volume.
     pub volume: VolumeId,
     /// The epoch of its only writer.
     pub epoch: Epoch,
-    /// Its chunk.
     pub chunk: ChunkEntry,
     /// False when the metadata servers cannot reach its server.
     pub is_reachable: bool,
@@ -123,8 +121,8 @@ pub struct ShardEntry {
 
 /// Adjacent frozen layers that can be stored as one, because only the top one is read by itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "a comment would repeat the name")]
 pub struct LayerRun {
-    /// The top layer.
     pub top: LayerId,
     /// The number of layers.
     pub count: u32,
@@ -147,14 +145,14 @@ pub struct SealPlan {
 
 /// Sums over all sealed layers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "a comment would repeat the name")]
 pub struct StripeCounts {
-    /// Stripe groups.
     pub groups: u64,
     /// Groups that can be read, but have a shard that is unreachable, damaged or in the domain of another.
     pub degraded: u64,
     /// Groups with fewer than M reachable shards.
     pub unreadable: u64,
-    /// Bytes of data.
+    /// The bytes of data, without parity.
     pub data_size: u64,
     /// Bytes of data and parity.
     pub raw_size: u64,
@@ -164,13 +162,13 @@ pub struct StripeCounts {
 #[expect(missing_docs, reason = "each variant describes its fields")]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum StripeRequest {
-    /// Answered by [`StripeReply::Counts`].
+    /// The reply is [`StripeReply::Counts`].
     Counts,
-    /// Answered by [`StripeReply::Group`].
+    /// The reply is [`StripeReply::Group`].
     Group { data: VolumeId, group: u64 },
     /// Volumes with an encoding and ids above `after`; answered by [`StripeReply::Volumes`].
     Volumes { after: VolumeId },
-    /// Answered by [`StripeReply::Plan`].
+    /// The reply is [`StripeReply::Plan`].
     Plan { volume: VolumeId },
     /// Queues the sealing job of a volume, unless it has one; answered by [`StripeReply::Job`].
     Seal { volume: VolumeId, effort: SealEffort },
@@ -205,20 +203,23 @@ pub enum SealEffort {
 #[expect(missing_docs, reason = "each variant describes its fields")]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum StripeReply {
-    /// The sums.
     Counts(StripeCounts),
     /// The shards by position, each absent if it is lost. Nothing when the layer was replaced or dropped.
     Group(Option<Vec<Option<ShardEntry>>>),
     /// Some volumes, and where to continue.
     Volumes(Vec<VolumeId>, Option<VolumeId>),
-    /// A plan.
     Plan(SealPlan),
     /// The id of a job.
     Job(u64),
     /// The data volume of a draft, and its form; absent for replicas.
     Draft(VolumeId, Option<SealedForm>),
     /// Empty shards of a group to be written, with their positions.
-    Shards { group: u64, shards: Vec<(u8, VolumeId)>, sealed: SealedInfo, chunk_size: u64 },
+    Shards {
+        group: u64,
+        shards: Vec<(u8, VolumeId)>,
+        sealed: SealedInfo,
+        chunk_size: u64,
+    },
 }
 
 impl StripeRequest {

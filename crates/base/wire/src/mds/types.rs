@@ -18,20 +18,14 @@ pub enum SessionKind {
 
 /// The kinds of inode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "a comment would repeat the name")]
 pub enum InodeKind {
-    /// Regular file.
     File,
-    /// Directory.
     Directory,
-    /// Symbolic link.
     Symlink,
-    /// Named pipe.
     Fifo,
-    /// Socket.
     Socket,
-    /// Character device.
     CharDevice,
-    /// Block device.
     BlockDevice,
     /// A named block volume; lives outside the tree.
     Volume,
@@ -39,26 +33,22 @@ pub enum InodeKind {
 
 /// Attributes of an inode. Times are nanoseconds since 1970.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "a comment would repeat the name")]
 pub struct Attr {
-    /// The inode.
     pub inode: InodeId,
-    /// Its kind.
     pub kind: InodeKind,
-    /// Permission bits, 0o7777.
+    /// The permission bits, within 0o7777.
     pub mode: u32,
-    /// Owner.
     pub uid: u32,
-    /// Group.
     pub gid: u32,
     /// Number of names; for directories 2 + subdirectories.
     pub nlink: u32,
-    /// Size in bytes.
+    /// The size in bytes.
     pub size: u64,
     /// Bytes allocated: chunk granularity is too coarse, so this is what the last holder reported.
     pub allocated: u64,
     /// Device number of a device node.
     pub rdev: u32,
-    /// Last access.
     pub atime_ns: u64,
     /// Last change of content.
     pub mtime_ns: u64,
@@ -68,12 +58,11 @@ pub struct Attr {
 
 /// Changes to attributes; absent fields stay.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "a comment would repeat the name")]
 pub struct SetAttr {
-    /// New permission bits.
+    /// The permission bits, within 0o7777.
     pub mode: Option<u32>,
-    /// New owner.
     pub uid: Option<u32>,
-    /// New group.
     pub gid: Option<u32>,
     /// New size: growing leaves a hole; shrinking drops whole chunks past the end (the lease holder zeroes the partial
     /// one first).
@@ -82,18 +71,16 @@ pub struct SetAttr {
     pub grow_to: Option<u64>,
     /// Bytes allocated, as the holder counts them.
     pub allocated: Option<u64>,
-    /// New access time.
     pub atime_ns: Option<u64>,
-    /// New modification time.
     pub mtime_ns: Option<u64>,
     /// The exclusive holder has zeroed all that lay past the end, durably: see [`LeaseGrant::remains`].
     pub remains_zeroed: bool,
 }
 
-/// One directory entry.
+/// One entry in the listing of a directory.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "a comment would repeat the name")]
 pub struct DirEntry {
-    /// The name.
     pub name: Vec<u8>,
     /// The inode it names.
     pub inode: InodeId,
@@ -119,20 +106,19 @@ pub enum RenameMode {
 /// Lease modes: one exclusive holder, or any number of shared ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LeaseMode {
-    /// Reads only.
+    /// The holder may only read.
     Shared,
-    /// Reads and writes.
+    /// The holder may read and write.
     Exclusive,
 }
 
 /// A granted lease, and all that its holder needs to begin.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "a comment would repeat the name")]
 pub struct LeaseGrant {
-    /// The volume.
     pub volume: VolumeId,
     /// The epoch every request of this holder carries.
     pub epoch: Epoch,
-    /// Granted mode.
     pub mode: LeaseMode,
     /// Size of the volume in bytes.
     pub size: u64,
@@ -157,7 +143,7 @@ pub struct LeaseGrant {
 /// Part a chunk server plays for one chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ReplicaRole {
-    /// Serves and votes.
+    /// The replica serves requests, and counts for the quorum.
     Current,
     /// Receives new writes, serves nothing until promoted.
     Rebuilding,
@@ -165,10 +151,9 @@ pub enum ReplicaRole {
 
 /// One copy of a chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "a comment would repeat the name")]
 pub struct Replica {
-    /// Where it is.
     pub cs: CsId,
-    /// Its part.
     pub role: ReplicaRole,
     /// The version with which this server last joined the set: a copy at this version or later may be raised to the
     /// chunk's.
@@ -177,14 +162,13 @@ pub struct Replica {
 
 /// One entry of a volume's chunk map.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "a comment would repeat the name")]
 pub struct ChunkEntry {
     /// Index of the chunk within the volume.
     pub index: u64,
-    /// The chunk.
     pub chunk: ChunkId,
     /// The layer it belongs to.
     pub layer: LayerId,
-    /// Current version.
     pub version: ChunkVersion,
     /// Writes wait while fewer current replicas than this exist (rule 4).
     pub minimum: u8,
@@ -206,6 +190,7 @@ impl ChunkEntry {
 
 /// Where a chunk server stands in the tree disk < host < rack < row < room < site. The disk is the server itself.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "a comment would repeat the name")]
 pub struct Location {
     /// Identity of the host.
     pub host: HostId,
@@ -213,18 +198,15 @@ pub struct Location {
     pub host_name: String,
     /// Rack, row, room, site; empty where the operator gave none.
     pub rack: String,
-    /// Row.
     pub row: String,
-    /// Room.
     pub room: String,
-    /// Site.
     pub site: String,
 }
 
 /// States of a chunk server (R0089).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum CsState {
-    /// Answers heartbeats.
+    /// The server's heartbeats arrive.
     Active,
     /// Silent for less than `mds.wd.offline_tout`.
     Inactive,
@@ -247,16 +229,14 @@ impl CsState {
 
 /// What the cluster knows of a chunk server.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "a comment would repeat the name")]
 pub struct CsInfo {
-    /// Its id.
     pub cs: CsId,
     /// Where clients reach it.
     pub addr: SocketAddr,
-    /// Where it stands.
     pub location: Location,
     /// Its tier, 0 to 3.
     pub tier: u8,
-    /// Its state.
     pub state: CsState,
     /// It is being removed, in whatever state it is.
     pub draining: bool,
@@ -271,7 +251,7 @@ pub struct CsInfo {
 pub struct CsStats {
     /// Bytes it can store in all.
     pub capacity: u64,
-    /// Bytes taken.
+    /// The bytes in use.
     pub used: u64,
     /// Number of chunk copies.
     pub chunks: u64,
@@ -337,7 +317,7 @@ impl CsFlags {
         self.0 & other.0 == other.0
     }
 
-    /// Both together.
+    /// The union of both sets of flags.
     #[must_use]
     pub fn with(self, other: Self) -> Self {
         Self(self.0 | other.0)
@@ -360,8 +340,8 @@ impl std::fmt::Display for CsFlags {
 
 /// What the cluster knows of a metadata server.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "a comment would repeat the name")]
 pub struct MdsInfo {
-    /// Its id.
     pub mds: MdsId,
     /// Where clients, chunk servers and other metadata servers reach it.
     pub addr: SocketAddr,
@@ -373,8 +353,8 @@ pub struct MdsInfo {
 
 /// How far a metadata server is behind its leader.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "a comment would repeat the name")]
 pub enum MdsLag {
-    /// It keeps up.
     #[default]
     None,
     /// It lacks many entries of the log.
@@ -396,14 +376,14 @@ pub struct MdsCondition {
     pub lag: MdsLag,
 }
 
-/// A block volume.
+/// The identity, size and settings of a block volume.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "a comment would repeat the name")]
 pub struct VolumeInfo {
-    /// Its id.
     pub volume: VolumeId,
     /// Its name; names are hints, ids attach.
     pub name: String,
-    /// Size in bytes.
+    /// The size in bytes.
     pub size: u64,
     /// Chunk size in bytes.
     pub chunk_size: u64,
@@ -411,9 +391,8 @@ pub struct VolumeInfo {
     pub redundancy: Redundancy,
     /// On which level copies differ.
     pub failure_domain: FailureDomain,
-    /// Tier.
     pub tier: u8,
-    /// Chunks allocated.
+    /// The number of allocated chunks.
     pub chunks: u64,
     /// Holder of the exclusive lease, with its epoch.
     pub holder: Option<(ClientId, Epoch)>,
@@ -423,10 +402,9 @@ pub struct VolumeInfo {
 
 /// What a caller wants of a new volume; absent fields take the cluster's defaults.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "a comment would repeat the name")]
 pub struct VolumeOptions {
-    /// Redundancy.
     pub redundancy: Option<Redundancy>,
-    /// Failure domain.
     pub failure_domain: Option<FailureDomain>,
     /// Tier 0 to 3.
     pub tier: Option<u8>,
@@ -436,8 +414,8 @@ pub struct VolumeOptions {
 
 /// Severity of an event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "a comment would repeat the name")]
 pub enum Severity {
-    /// For the record.
     Info,
     /// Look at it some day.
     Warning,
@@ -447,12 +425,12 @@ pub enum Severity {
 
 /// One line of the event log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "a comment would repeat the name")]
 pub struct ClusterEvent {
     /// Number, from 1, without gaps.
     pub number: u64,
     /// When, nanoseconds since 1970 by the leader's clock.
     pub wall_ns: u64,
-    /// How serious.
     pub severity: Severity,
     /// Short code, as `MDS-1001`.
     pub code: String,
@@ -462,10 +440,10 @@ pub struct ClusterEvent {
 
 /// Counts of chunks by state (R0389–R0399), kept incrementally. A chunk counts under its most serious state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "a comment would repeat the name")]
 pub struct ChunkCounts {
-    /// All chunks.
     pub total: u64,
-    /// Enough current replicas.
+    /// Chunks with enough current replicas.
     pub healthy: u64,
     /// A replica inactive for less than the offline timeout.
     pub standby: u64,
@@ -483,16 +461,16 @@ pub struct ChunkCounts {
     pub replicating: u64,
     /// More replicas than normal.
     pub overcommitted: u64,
-    /// Replicas being removed.
+    /// Replicas that are being removed.
     pub deleting: u64,
-    /// Allocated, never used.
+    /// Chunks that were allocated but never used.
     pub void: u64,
 }
 
 /// Health of the whole cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "a comment would repeat the name")]
 pub enum ClusterHealth {
-    /// All is well.
     Healthy,
     /// Something is inactive, offline or below its redundancy.
     Degraded,
@@ -505,34 +483,27 @@ pub enum ClusterHealth {
 
 /// The summary behind `cairn stat`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "a comment would repeat the name")]
 pub struct ClusterStat {
-    /// Name.
     pub name: String,
-    /// Identity.
     pub cluster: ClusterId,
-    /// Health.
     pub health: ClusterHealth,
     /// Raw capacity of all chunk servers in use.
     pub capacity: u64,
-    /// Raw bytes taken.
+    /// The raw bytes in use.
     pub used: u64,
     /// Inodes in the namespace.
     pub inodes: u64,
-    /// Block volumes.
+    /// The number of block volumes.
     pub volumes: u64,
-    /// Chunks by state.
     pub chunks: ChunkCounts,
     /// Copies with a damaged block that have not been replaced yet: some may be the only ones.
     pub damaged: u64,
-    /// Metadata servers.
     pub mds: Vec<MdsInfo>,
-    /// The leader.
     pub leader: Option<MdsId>,
     /// Metadata servers that do not answer the leader.
     pub mds_silent: Vec<MdsId>,
-    /// Chunk servers.
     pub cs: Vec<CsInfo>,
-    /// Client sessions.
     pub clients: Vec<SessionInfo>,
     /// Metadata servers that something ails.
     pub mds_ill: Vec<(MdsId, MdsCondition)>,
@@ -544,23 +515,23 @@ pub struct ClusterStat {
     pub stuck: Option<String>,
 }
 
-/// One client session.
+/// A client's session, as the metadata servers see it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "a comment would repeat the name")]
 pub struct SessionInfo {
-    /// Its id.
     pub client: ClientId,
     /// Host it runs on.
     pub host_name: String,
     /// What it is, as `mount /mnt/stor1`.
     pub purpose: String,
-    /// Leases it holds.
+    /// The number of leases that it holds.
     pub leases: u64,
 }
 
 /// The release level of somebody in the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "a comment would repeat the name")]
 pub struct MemberLevel {
-    /// Who.
     pub node: NodeId,
     /// Where it is and what it does, for people.
     pub what: String,
@@ -570,8 +541,8 @@ pub struct MemberLevel {
 
 /// A chunk copy as a chunk server reports it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "a comment would repeat the name")]
 pub struct ChunkReport {
-    /// The chunk.
     pub chunk: ChunkId,
     /// The server's version of it.
     pub version: ChunkVersion,
@@ -579,10 +550,10 @@ pub struct ChunkReport {
 
 /// What a chunk server is told to do. Each order is idempotent and repeated until its effect is reported.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "a comment would repeat the name")]
 pub enum CsOrder {
     /// Raise a chunk from `since` or later to `version`.
     Raise {
-        /// The chunk.
         chunk: ChunkId,
         /// Lowest version the copy may have now.
         since: ChunkVersion,
@@ -595,9 +566,8 @@ pub enum CsOrder {
     Rebuild {
         /// Map entry of the chunk at that version.
         entry: ChunkEntry,
-        /// The volume.
         volume: VolumeId,
-        /// Blocks per chunk.
+        /// The number of blocks in the chunk.
         block_count: u32,
         /// Current replicas to copy from, nearest first, with their addresses.
         sources: Vec<(CsId, SocketAddr)>,
@@ -610,7 +580,6 @@ pub enum CsOrder {
     },
     /// Delete the copy: the chunk is gone or lives elsewhere. Only if the copy's version is at most `version`.
     Delete {
-        /// The chunk.
         chunk: ChunkId,
         /// Highest version to delete.
         version: ChunkVersion,
@@ -627,33 +596,25 @@ pub enum CsOrder {
     /// [`Level::FENCE_ORDERS`].
     Fence(Vec<(VolumeId, Epoch)>),
     /// Read a copy through, and report whether all of it is readable.
-    Check {
-        /// The chunk.
-        chunk: ChunkId,
-    },
+    Check { chunk: ChunkId },
     /// As [`CsOrder::Check`], and fetch each damaged block from a replica that has it. Of [`Level::DAMAGE`].
     Repair {
-        /// The chunk.
         chunk: ChunkId,
         /// The other current replicas that can be reached.
         sources: Vec<(CsId, SocketAddr)>,
     },
     /// Follows a [`CsOrder::Rebuild`]: where no source knows what a block held, the replica keeps its own. Of
     /// [`Level::DAMAGE`].
-    KeepOwn {
-        /// The chunk.
-        chunk: ChunkId,
-    },
+    KeepOwn { chunk: ChunkId },
 }
 
 /// How an order ended.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "a comment would repeat the name")]
 pub struct OrderDone {
-    /// The chunk.
     pub chunk: ChunkId,
     /// The version the order named.
     pub version: ChunkVersion,
-    /// What was done.
     pub kind: OrderKind,
     /// Why not, if it failed.
     pub error: Option<String>,
@@ -673,14 +634,11 @@ impl OrderDone {
 
 /// Kind of a finished order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "a comment would repeat the name")]
 pub enum OrderKind {
-    /// [`CsOrder::Raise`].
     Raise,
-    /// [`CsOrder::Rebuild`].
     Rebuild,
-    /// [`CsOrder::Delete`].
     Delete,
-    /// [`CsOrder::Check`].
     Check,
 }
 
@@ -702,8 +660,8 @@ pub struct Lineage {
 
 /// How long the log of a chunk server was, as a client heard it with an answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "a comment would repeat the name")]
 pub struct HeardLog {
-    /// The server.
     pub cs: CsId,
     /// Drawn by the process that said so.
     pub boot: u64,

@@ -13,7 +13,7 @@ const REMEMBERED_FOR: Duration = Duration::from_secs(15);
 /// A cluster has at most seven metadata servers.
 const ADDRESSES_MAX: usize = 8;
 
-/// See the module.
+/// Decides when a call goes to the leader through a follower.
 #[derive(Debug, Default)]
 pub struct Detour {
     unreachable: BTreeMap<SocketAddr, Instant>,

@@ -11,7 +11,7 @@ const PAUSE_MIN: Duration = Duration::from_millis(100);
 /// The pause after a refusal, as by a cluster that is not finalized.
 const PAUSE_AFTER_REFUSAL: Duration = Duration::from_secs(10);
 
-/// See the module.
+/// One process's reports about the network, and its probes in flight.
 #[derive(Debug, Default)]
 pub struct Reporter {
     prober: Prober,
@@ -86,7 +86,7 @@ impl Reporter {
         self.note_results(now);
     }
 
-    /// See [`Prober::expire`].
+    /// Times out probes, as [`Prober::expire`] does.
     pub fn expire(&mut self, now: Instant, is_congested: bool, out: &mut Effects) {
         self.prober.expire(now, is_congested, out);
         self.note_results(now);
@@ -104,7 +104,7 @@ impl Reporter {
         report.into_iter().chain(self.prober.wake_at()).min()
     }
 
-    /// Ends all probes.
+    /// Ends all probes in flight.
     pub fn stop(&mut self, out: &mut Effects) {
         self.prober.stop(out);
     }

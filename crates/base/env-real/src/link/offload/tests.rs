@@ -123,10 +123,10 @@ async fn sockets(with_tls: bool) -> (Shaker, Far) {
         let mut opening = [0; tls::OPENING_SIZE];
         let respond = async {
             read.read_exact(&mut opening).await?;
-            tls::secure(&key, (read, write), Some(opening)).await
+            tls::secure(&key, read, write, Some(opening)).await
         };
         ((_, near.read, near.write), (_, read, write)) =
-            tokio::try_join!(tls::secure(&key, (near.read, near.write), None), respond).unwrap();
+            tokio::try_join!(tls::secure(&key, near.read, near.write, None), respond).unwrap();
     }
     (near, Far { read, write, cutter: cutter(), frames: VecDeque::new() })
 }
