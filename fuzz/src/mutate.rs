@@ -195,7 +195,7 @@ fn fit_compared(bytes: &mut [u8], compared: &[(u64, u64)], rng: &mut Rng) {
         if let Some((at, big)) = rng.choose(&places) {
             let value = wanted.wrapping_add(rng.below(3)).wrapping_sub(1);
             let field = &mut bytes[*at..at + width];
-            if big {
+            if *big {
                 field.copy_from_slice(&value.to_be_bytes()[8 - width..])
             } else {
                 field.copy_from_slice(&value.to_le_bytes()[..width])

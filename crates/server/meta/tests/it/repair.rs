@@ -239,9 +239,9 @@ impl Cluster {
                 copy.rebuilding = false;
                 let lost = !has_it && sources.iter().all(|(from, _)| self.lacking.contains(&(*from, entry.chunk)));
                 if lost && !sources.is_empty() {
-                    drop(self.lacking.insert((cs, entry.chunk)))
+                    self.lacking.insert((cs, entry.chunk));
                 } else {
-                    drop(self.lacking.remove(&(cs, entry.chunk)))
+                    self.lacking.remove(&(cs, entry.chunk));
                 }
                 let lost = self.lacking.contains(&(cs, entry.chunk)).then_some(3);
                 let done = done(entry.chunk, entry.version, OrderKind::Rebuild, None);
