@@ -4,11 +4,14 @@
 //! off when it sends more, so all that can wait here is `links * LINK_WINDOW` requests of at most 1 MiB. The shell
 //! bounds the number of links.
 
+use crate::core::CHECKED_MAX;
+use cairn_env::Buf;
 use cairn_stdx::FixedMap;
 use cairn_types::{BLOCK_SIZE, NodeId};
-use cairn_wire::LinkId;
-use cairn_wire::data::{DATA_BLOCKS_MAX, LINK_WINDOW};
-use std::collections::BTreeMap;
+use cairn_wire::cs::{CsError, CsReply, CsRequest};
+use cairn_wire::data::{DATA_BLOCKS_MAX, DataReply, DataStatus, LINK_WINDOW};
+use cairn_wire::{Effects, Frame, FrameKind, LinkId, NetEffect};
+use std::collections::{BTreeMap, VecDeque};
 
 /// Unsent bytes at which a link is closed: above the answers to a whole window of reads, which clients of release 0.3
 /// ask for at once.
@@ -18,14 +21,16 @@ const _: () = assert!(OUTPUT_MAX >= cairn_wire::flow::OUTPUT_MAX);
 /// Most sessions whose newest link is remembered; sessions without a link go first.
 pub const SESSIONS_MAX: usize = 4096;
 
-/// One accepted link.
+/// Frames that may wait on one link while the store opens and the metadata servers have not admitted it.
+const EARLY_MAX: usize = LINK_WINDOW;
+
 #[derive(Debug)]
-pub(crate) struct Link {
-    pub peer: NodeId,
+struct Link {
+    peer: NodeId,
     /// Requests not answered yet.
-    pub outstanding: usize,
+    outstanding: usize,
     /// Said hello as this session.
-    pub session: Option<u64>,
+    session: Option<u64>,
 }
 
 /// Who waits for an answer.
@@ -49,11 +54,26 @@ pub(crate) struct Links {
     links: FixedMap<u64, Link>,
     sessions: BTreeMap<u64, Session>,
     stamp: u64,
+    /// Frames that arrived before the server was ready to serve.
+    early: BTreeMap<LinkId, VecDeque<Frame>>,
+}
+
+/// Numbers the links that this server opens, from 1.
+#[derive(Default)]
+pub(crate) struct LinkIds {
+    last: u64,
+}
+
+impl LinkIds {
+    pub(crate) fn allocate(&mut self) -> LinkId {
+        self.last += 1;
+        LinkId(self.last)
+    }
 }
 
 /// What a hello means.
 #[derive(PartialEq, Eq, Debug)]
-pub(crate) enum Hello {
+enum Hello {
     /// Welcome; the older link of the session, if any, is to be closed.
     Newest { superseded: Option<LinkId> },
     /// A newer link of this session exists.
@@ -73,6 +93,7 @@ impl Links {
 
     /// Forgets a link; requests still queued from it find it gone and do nothing.
     pub(crate) fn down(&mut self, link: LinkId) {
+        self.early.remove(&link);
         let Some(gone) = self.links.remove(&link.0) else { return };
         if let Some(session) = gone.session.and_then(|session| self.sessions.get_mut(&session))
             && session.link == Some(link)
@@ -81,11 +102,11 @@ impl Links {
         }
     }
 
-    pub(crate) fn get(&self, link: LinkId) -> Option<&Link> {
+    fn get(&self, link: LinkId) -> Option<&Link> {
         self.links.get(&link.0)
     }
 
-    pub(crate) fn get_mut(&mut self, link: LinkId) -> Option<&mut Link> {
+    fn get_mut(&mut self, link: LinkId) -> Option<&mut Link> {
         self.links.get_mut(&link.0)
     }
 
@@ -94,7 +115,7 @@ impl Links {
     }
 
     /// Takes one request off the link's count; false when the link is gone and no answer can be sent.
-    pub(crate) fn answered(&mut self, link: LinkId) -> bool {
+    fn answered(&mut self, link: LinkId) -> bool {
         let Some(link) = self.links.get_mut(&link.0) else { return false };
         assert!(link.outstanding > 0, "each request is answered once");
         assert!(link.outstanding <= LINK_WINDOW, "a link beyond its window is closed");
@@ -103,7 +124,7 @@ impl Links {
     }
 
     /// Judges a hello on an open link.
-    pub(crate) fn hello(&mut self, link: LinkId, session: u64, generation: u64) -> Hello {
+    fn hello(&mut self, link: LinkId, session: u64, generation: u64) -> Hello {
         self.stamp += 1;
         let stamp = self.stamp;
         let known = self.sessions.get(&session).map(|known| (known.generation, known.link));
@@ -124,6 +145,122 @@ impl Links {
             }
         }
         Hello::Newest { superseded }
+    }
+
+    /// Keeps a frame until the server is ready to serve.
+    pub(crate) fn hold(&mut self, link: LinkId, frame: Frame, out: &mut Effects) {
+        let queue = self.early.entry(link).or_default();
+        queue.push_back(frame);
+        assert!(queue.len() <= EARLY_MAX + 1, "a link with too many early frames was not closed");
+        if queue.len() > EARLY_MAX {
+            self.close(link, "more requests than its window while this server starts", out);
+        }
+    }
+
+    pub(crate) fn has_held_frames(&self) -> bool {
+        !self.early.is_empty()
+    }
+
+    pub(crate) fn take_held_frames(&mut self) -> BTreeMap<LinkId, VecDeque<Frame>> {
+        std::mem::take(&mut self.early)
+    }
+
+    pub(crate) fn check(&self) {
+        for link in self.links.values().take(CHECKED_MAX) {
+            assert!(link.outstanding <= LINK_WINDOW, "the link from {:?} exceeds its window", link.peer);
+        }
+        for link in self.early.keys().take(CHECKED_MAX) {
+            assert!(self.is_up(*link), "frames of the closed {link:?} are held");
+        }
+    }
+
+    /// Counts a request against its link's window; false when the link had to be closed.
+    pub(crate) fn admit(&mut self, caller: Caller, out: &mut Effects) -> bool {
+        let Some(link) = self.get_mut(caller.link) else { return false };
+        let spoke = link.session.is_some() || matches!(link.peer, cairn_types::NodeId::Cs(_));
+        link.outstanding += 1;
+        let outstanding = link.outstanding;
+        if !spoke {
+            self.close(caller.link, "a request before the hello of its session", out);
+            return false;
+        }
+        if outstanding > LINK_WINDOW {
+            self.close(caller.link, "more requests outstanding than its window", out);
+            return false;
+        }
+        true
+    }
+
+    pub(crate) fn close(&mut self, link: LinkId, reason: &str, out: &mut Effects) {
+        if let Some(gone) = self.get(link) {
+            out.log.push(format!("closing the link from {:?}: {reason}", gone.peer));
+        }
+        self.down(link);
+        out.net.push(NetEffect::Close { link });
+    }
+
+    /// The answer waits neither for the store nor for the metadata servers, since it speaks only for the path.
+    pub(crate) fn echo(&mut self, link: LinkId, frame: &Frame, out: &mut Effects) {
+        let Ok(CsRequest::Echo { padding }) = cairn_wire::decode("echo", &frame.prefix) else {
+            return self.close(link, "a frame with the id of an echo is something else", out);
+        };
+        let reply = Ok::<_, CsError>(CsReply::Echo { padding });
+        out.send(link, FrameKind::CsReply, frame.id, cairn_wire::encode(&reply));
+    }
+
+    pub(crate) fn is_from_server(&self, caller: Caller) -> bool {
+        self.get(caller.link).is_some_and(|link| matches!(link.peer, NodeId::Cs(_)))
+    }
+
+    pub(crate) fn answer_hello(
+        &mut self,
+        caller: Caller,
+        session: u64,
+        generation: u64,
+        welcome: CsReply,
+        out: &mut Effects,
+    ) {
+        let reply = match self.hello(caller.link, session, generation) {
+            Hello::Newest { superseded } => {
+                if let Some(old) = superseded {
+                    self.close(old, "a later link of its session took over", out);
+                }
+                Ok(welcome)
+            }
+            Hello::Stale => Err(CsError::Superseded),
+        };
+        let stale = reply.is_err();
+        out.send(caller.link, FrameKind::CsReply, caller.id, cairn_wire::encode(&reply));
+        if stale {
+            self.close(caller.link, "a later link of its session exists", out);
+        }
+    }
+
+    pub(crate) fn answer_call(&mut self, caller: Caller, reply: Result<CsReply, CsError>, out: &mut Effects) {
+        if self.answered(caller.link) {
+            out.send(caller.link, FrameKind::CsReply, caller.id, cairn_wire::encode(&reply));
+        }
+    }
+
+    /// Refuses without naming a volume.
+    pub(crate) fn refuse(&mut self, caller: Caller, status: DataStatus, detail: u64, out: &mut Effects) {
+        self.reply(caller, DataReply { detail, ..DataReply::of(status) }, Vec::new(), out);
+    }
+
+    pub(crate) fn reply(&mut self, caller: Caller, reply: DataReply, payload: Vec<Buf>, out: &mut Effects) {
+        if !self.answered(caller.link) {
+            return;
+        }
+        let behind = 8 * reply.checksums.len() + 16 * reply.labels.len();
+        let mut prefix = Vec::with_capacity(cairn_wire::data::DATA_REPLY_HEADER_SIZE + behind);
+        reply.encode(&mut prefix);
+        out.net.push(NetEffect::Send { link: caller.link, kind: FrameKind::DataReply, id: caller.id, prefix, payload });
+    }
+
+    pub(crate) fn refuse_fence(&mut self, caller: Option<Caller>, error: CsError, out: &mut Effects) {
+        if let Some(caller) = caller {
+            self.answer_call(caller, Err(error), out);
+        }
     }
 }
 

@@ -162,6 +162,10 @@ impl Process for CsServer {
         }
     }
 
+    fn check_invariants(&self) {
+        self.core.check_invariants();
+    }
+
     fn observe_links(&mut self, now: Now, transfer: &dyn Fn(cairn_wire::LinkId) -> Option<cairn_wire::flow::Transfer>) {
         self.core.observe_links(now, transfer);
     }

@@ -1,17 +1,22 @@
 //! Reads a replica through that the metadata servers know as damaged, one replica at a time. A plain check ends at the
-//! first damaged block. One with sources has each damaged piece [repaired](super::repair), reads it again, and reports
+//! first damaged block. One with sources has each damaged piece [repaired](repair), reads it again, and reports
 //! what is still unreadable.
 
-use super::repair::Fetch;
+pub(super) mod repair;
+
+use super::health::Health;
+use super::mds::MdsLink;
 use super::scrub::{YIELD, YIELDS_MAX};
-use super::{BUSY_DEPTH, CsCore, Pending};
+use super::storage::{Pending, Storage};
+use super::traffic::Traffic;
 use crate::blocks::{is_in_runs, merge_runs, widen_runs};
 use cairn_env::DiskErrorKind;
-use cairn_store::{REQUEST_BLOCKS_MAX, StoreError, StoreReply, StoreRequest};
+use cairn_store::{REQUEST_BLOCKS_MAX, Store, StoreError, StoreReply, StoreRequest};
 use cairn_types::{ChunkId, ChunkVersion, CsId, Duration, Instant};
+use cairn_wire::Now;
 use cairn_wire::mds::damage::UnreadableBlocks;
 use cairn_wire::mds::{OrderDone, OrderKind};
-use cairn_wire::{Effects, Now};
+use repair::Fetch;
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 
@@ -26,23 +31,23 @@ pub(super) type Sources = Vec<(CsId, SocketAddr)>;
 
 /// The check that is under way.
 #[derive(Debug, Default)]
-pub(super) struct Pass {
+struct Pass {
     /// The first block of the present piece.
     from: u32,
     /// How often it is halved, in search of the block that the disk cannot read.
     halved: u32,
     is_reading: bool,
-    pub fetch: Option<Fetch>,
+    fetch: Option<Fetch>,
     /// The present piece has had its turn to be repaired.
-    pub is_repaired: bool,
+    is_repaired: bool,
     /// A fetched block could not be verified, and how often a fetch was repeated for that.
-    pub was_evicted: bool,
-    pub retries: u32,
+    was_evicted: bool,
+    retries: u32,
     /// Runs before the present piece that nobody could give.
     lost: Vec<(u32, u32)>,
     /// Sources that did not answer, and why the last of them did not.
-    pub silent: Vec<CsId>,
-    pub trouble: Option<String>,
+    silent: Vec<CsId>,
+    trouble: Option<String>,
     /// Something before the present piece has changed since it was read.
     is_outdated: bool,
 }
@@ -56,10 +61,10 @@ impl Pass {
 #[derive(Debug, Default)]
 pub(super) struct Checks {
     /// The first is under way.
-    pub queue: VecDeque<(ChunkId, Option<Sources>)>,
-    pub pass: Pass,
+    queue: VecDeque<(ChunkId, Option<Sources>)>,
+    pass: Pass,
     /// Numbers the requests to sources.
-    pub asked: u64,
+    asked: u64,
     next_at: Option<Instant>,
     yields: u32,
     /// What was reported as unreadable. Reading it again is no news, and writing it is.
@@ -121,56 +126,76 @@ impl Checks {
     pub fn forget(&mut self, chunk: ChunkId) {
         self.known.remove(&chunk);
     }
-}
 
-impl CsCore {
-    /// Reads the next piece, unless clients are busy.
-    pub(super) fn check_turn(&mut self, now: Now, out: &mut Effects) {
-        let checks = &mut self.checks;
-        if self.failed.is_some() {
-            checks.queue.clear();
-            checks.pass = Pass::default();
+    pub(super) fn check(&self) {
+        let has_sources = self.queue.front().is_some_and(|(_, sources)| sources.is_some());
+        assert!(self.pass.fetch.is_none() || has_sources, "blocks are fetched without an order to repair");
+        assert!(!self.pass.is_reading || !self.queue.is_empty(), "a replica is read without an order");
+        assert!(self.queue.is_empty() || self.next_at.is_some(), "checks wait without a timer");
+    }
+
+    /// Reads the next piece, unless clients are busy. Returns true if [`Self::fetch_next`] is due instead.
+    pub(super) fn turn(
+        &mut self,
+        storage: &mut Storage,
+        mds: &mut MdsLink,
+        health: &Health,
+        traffic: &Traffic,
+        now: Now,
+    ) -> bool {
+        if health.is_failed() {
+            self.queue.clear();
+            self.pass = Pass::default();
         }
-        let Some(chunk) = checks.queue.front().map(|check| check.0) else { return };
-        if checks.pass.is_reading || checks.next_at.is_some_and(|at| now.mono < at) {
-            return;
+        let Some(chunk) = self.queue.front().map(|check| check.0) else { return false };
+        if self.pass.is_reading || self.next_at.is_some_and(|at| now.mono < at) {
+            return false;
         }
-        checks.next_at = Some(now.mono + PAUSE);
-        if checks.pass.fetch.is_some() {
-            return self.fetch_next(now, out);
+        self.next_at = Some(now.mono + PAUSE);
+        if self.pass.fetch.is_some() {
+            return true;
         }
-        if self.client_depth > BUSY_DEPTH && checks.yields < YIELDS_MAX {
-            checks.yields += 1;
-            checks.next_at = Some(now.mono + YIELD);
-            return;
+        if traffic.is_busy() && self.yields < YIELDS_MAX {
+            self.yields += 1;
+            self.next_at = Some(now.mono + YIELD);
+            return false;
         }
-        checks.yields = 0;
-        self.check_piece(chunk);
+        self.yields = 0;
+        self.read_piece(storage, mds, chunk);
+        false
     }
 
     /// Reads the present piece: unlike verifying, that fails for blocks that were given up, too.
-    pub(super) fn check_piece(&mut self, chunk: ChunkId) {
-        let Some(info) = self.store.chunk(chunk) else { return self.check_missing(chunk) };
-        let first_block = self.checks.pass.from;
-        let pass = &mut self.checks.pass;
+    fn read_piece(&mut self, storage: &mut Storage, mds: &mut MdsLink, chunk: ChunkId) {
+        let Some(info) = storage.store().chunk(chunk) else { return self.report_missing(mds, chunk) };
+        let first_block = self.pass.from;
+        let pass = &mut self.pass;
         pass.is_reading = true;
         let block_count = info.block_count.saturating_sub(first_block).min(pass.piece_blocks());
-        self.submit(Pending::Check { chunk, first_block }, StoreRequest::Read { chunk, first_block, block_count });
+        storage.submit(Pending::Check { chunk, first_block }, StoreRequest::Read { chunk, first_block, block_count });
     }
 
     /// The metadata servers repeat an order until it is answered.
-    fn check_missing(&mut self, chunk: ChunkId) {
-        self.end_check(chunk, ChunkVersion(0), None, Some(format!("{chunk} is not on this chunk server")));
+    fn report_missing(&mut self, mds: &mut MdsLink, chunk: ChunkId) {
+        self.end_check(mds, chunk, ChunkVersion(0), None, Some(format!("{chunk} is not on this chunk server")));
     }
 
-    pub(super) fn on_checked(&mut self, now: Now, chunk: ChunkId, first: u32, result: Result<StoreReply, StoreError>) {
+    pub(super) fn on_checked(
+        &mut self,
+        store: &Store,
+        mds: &mut MdsLink,
+        now: Now,
+        chunk: ChunkId,
+        first: u32,
+        result: Result<StoreReply, StoreError>,
+    ) {
         // Otherwise the disk was out of use meanwhile.
-        let Some((_, sources)) = self.checks.queue.front().filter(|check| check.0 == chunk) else { return };
+        let Some((_, sources)) = self.queue.front().filter(|check| check.0 == chunk) else { return };
         let repairs = sources.is_some();
-        let pass = &mut self.checks.pass;
+        let pass = &mut self.pass;
         pass.is_reading = false;
-        let Some((version, end)) = self.store.chunk(chunk).map(|info| (info.version, info.block_count)) else {
-            return self.check_missing(chunk);
+        let Some((version, end)) = store.chunk(chunk).map(|info| (info.version, info.block_count)) else {
+            return self.report_missing(mds, chunk);
         };
         let bad = match result {
             Ok(_) => Vec::new(),
@@ -181,48 +206,55 @@ impl CsCore {
             }
             Err(StoreError::Corrupt { blocks, .. }) if !blocks.is_empty() => blocks,
             Err(StoreError::Io(error)) if error.kind == DiskErrorKind::Io => vec![first],
-            Err(error) => return self.end_check(chunk, version, None, Some(error.to_string())),
+            Err(error) => return self.end_check(mds, chunk, version, None, Some(error.to_string())),
         };
         if !bad.is_empty() && !repairs {
-            return self.end_check(chunk, version, Some(bad[0]), None);
+            return self.end_check(mds, chunk, version, Some(bad[0]), None);
         }
         let runs = merge_runs(bad.iter().map(|block| (*block, 1)).collect());
         if !std::mem::take(&mut pass.is_repaired) && !runs.is_empty() {
             pass.fetch = Some(Fetch::new(now.mono, runs));
-            self.checks.next_at = Some(now.mono);
+            self.next_at = Some(now.mono);
             return;
         }
         pass.lost = merge_runs([&pass.lost[..], &runs].concat());
         (pass.from, pass.halved) = (first + pass.piece_blocks(), pass.halved.saturating_sub(1));
         if pass.from >= end {
-            self.end_pass(chunk, version);
+            self.end_pass(mds, chunk, version);
         }
     }
 
-    fn end_pass(&mut self, chunk: ChunkId, version: ChunkVersion) {
-        let Pass { lost, trouble, is_outdated, .. } = std::mem::take(&mut self.checks.pass);
+    fn end_pass(&mut self, mds: &mut MdsLink, chunk: ChunkId, version: ChunkVersion) {
+        let Pass { lost, trouble, is_outdated, .. } = std::mem::take(&mut self.pass);
         // A source that did not answer may have the rest.
         let first = lost.first().map(|run| run.0);
         let error = trouble.filter(|_| !lost.is_empty());
-        self.checks.known.remove(&chunk);
-        if let Some((_, Some(sources))) = self.checks.queue.front().filter(|_| first.is_some()) {
+        self.known.remove(&chunk);
+        if let Some((_, Some(sources))) = self.queue.front().filter(|_| first.is_some()) {
             let sources = sources.iter().map(|source| source.0).collect();
-            if self.checks.known.len() < KNOWN_MAX.0 {
-                self.checks.known.insert(chunk, widen_runs(&lost, KNOWN_MAX.1));
+            if self.known.len() < KNOWN_MAX.0 {
+                self.known.insert(chunk, widen_runs(&lost, KNOWN_MAX.1));
             }
             if error.is_none() {
-                self.mds.note_unreadable(UnreadableBlocks { chunk, runs: lost, sources, has_older: false });
+                mds.note_unreadable(UnreadableBlocks { chunk, runs: lost, sources, has_older: false });
             }
         }
-        assert!(self.checks.known.len() <= KNOWN_MAX.0, "the damage of {} replicas is kept", self.checks.known.len());
+        assert!(self.known.len() <= KNOWN_MAX.0, "the damage of {} replicas is kept", self.known.len());
         if !is_outdated {
-            self.end_check(chunk, version, first, error);
+            self.end_check(mds, chunk, version, first, error);
         }
     }
 
-    fn end_check(&mut self, chunk: ChunkId, version: ChunkVersion, lost: Option<u32>, error: Option<String>) {
-        self.mds.order_done(OrderDone { lost, ..OrderDone::new(chunk, version, OrderKind::Check, error) });
-        self.checks.queue.pop_front();
-        self.checks.pass = Pass::default();
+    fn end_check(
+        &mut self,
+        mds: &mut MdsLink,
+        chunk: ChunkId,
+        version: ChunkVersion,
+        lost: Option<u32>,
+        error: Option<String>,
+    ) {
+        mds.order_done(OrderDone { lost, ..OrderDone::new(chunk, version, OrderKind::Check, error) });
+        self.queue.pop_front();
+        self.pass = Pass::default();
     }
 }

@@ -101,7 +101,8 @@ impl Comparison {
     pub(super) fn request(
         &mut self,
         now: Instant,
-        (cs, boot): (CsId, u64),
+        cs: CsId,
+        boot: u64,
         unreported: &BTreeSet<ChunkId>,
         report: impl Fn(ChunkId) -> Option<ChunkReport>,
     ) -> Option<ReplicaRequest> {
@@ -151,7 +152,7 @@ mod tests {
     fn request(comparison: &mut Comparison, now: Instant) -> Option<ReplicaRequest> {
         comparison.begin_if_due(now, || (1..=1500).rev().map(|id| ChunkId(2 * id)).collect());
         let report = |chunk| Some(ChunkReport { chunk, version: ChunkVersion(1) });
-        comparison.request(now, (CsId(1), 7), &BTreeSet::new(), report)
+        comparison.request(now, CsId(1), 7, &BTreeSet::new(), report)
     }
 
     /// Books the next range, and returns it: whether it is listed, its bounds, and the replicas in it.
@@ -209,7 +210,7 @@ mod tests {
         range(&mut comparison);
         comparison.answered(NOW, &ReplicaReply::Suspects { upto, chunks: vec![made, lost] });
         let report = ChunkReport { chunk: made, version: ChunkVersion(1) };
-        let told = comparison.request(NOW, (CsId(1), 7), &BTreeSet::new(), |chunk| (chunk == made).then_some(report));
+        let told = comparison.request(NOW, CsId(1), 7, &BTreeSet::new(), |chunk| (chunk == made).then_some(report));
         let present = vec![report];
         let missing = vec![lost];
         assert_eq!(told, Some(ReplicaRequest::Differences { cs: CsId(1), boot: 7, upto, present, missing }));

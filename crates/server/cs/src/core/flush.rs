@@ -1,11 +1,13 @@
 //! Making answered writes durable: one flush of the device at a time, and who waits for it.
 
-use super::{CsCore, Pending};
+use super::health::Health;
+use super::storage::{Pending, Storage};
 use crate::links::Caller;
+use crate::marks::Marks;
+use cairn_stdx::planted;
 use cairn_store::{StoreError, StoreReply, StoreRequest};
-use cairn_types::{Duration, Instant, VolumeId};
-use cairn_wire::data::DataStatus;
-use cairn_wire::{Effects, Now};
+use cairn_types::{Duration, Instant, Sequence, VolumeId};
+use cairn_wire::Now;
 
 /// Writes answered and not durable are flushed after this time at the latest; with the flush itself it stays within the
 /// second that rule 3 of the design allows.
@@ -23,19 +25,19 @@ pub(super) struct FlushWaiter {
 /// How far the store's log was answered, how far it is durable, and the flush that brings them together.
 #[derive(Default)]
 pub(super) struct Flushes {
-    pub durable_lsn: u64,
-    pub answered_lsn: u64,
+    durable_lsn: u64,
+    answered_lsn: u64,
     /// Writes answered since the last flush began.
-    pub undurable: u32,
+    undurable: u32,
     undurable_since: Option<Instant>,
-    pub is_running: bool,
+    is_running: bool,
     /// Writes answered with a number up to this one were complete when the flush under way began.
-    pub covers: u64,
+    covers: u64,
     /// They came while that flush was under way, and it covers what they ask for.
-    pub joined: Vec<FlushWaiter>,
+    joined: Vec<FlushWaiter>,
     /// Somebody is about to ask for a flush.
-    pub expected: bool,
-    pub waiters: Vec<FlushWaiter>,
+    expected: bool,
+    waiters: Vec<FlushWaiter>,
 }
 
 impl Flushes {
@@ -54,48 +56,99 @@ impl Flushes {
     pub(super) fn wake_at(&self) -> Option<Instant> {
         self.undurable_since.filter(|_| !self.is_running).map(|since| since + SELF_FLUSH_AFTER)
     }
-}
 
-impl CsCore {
-    pub(super) fn on_flushed(
-        &mut self,
-        waiters: Vec<FlushWaiter>,
-        issued: Instant,
-        result: Result<StoreReply, StoreError>,
-        out: &mut Effects,
-    ) {
-        self.flushes.is_running = false;
+    pub(super) fn durable_lsn(&self) -> u64 {
+        self.durable_lsn
+    }
+
+    pub(super) fn is_running(&self) -> bool {
+        self.is_running
+    }
+
+    /// True if a client waits and no flush is running.
+    pub(super) fn is_wanted(&self) -> bool {
+        !self.waiters.is_empty() && !self.is_running
+    }
+
+    pub(super) fn on_store_opened(&mut self, lsn: u64) {
+        self.durable_lsn = lsn;
+    }
+
+    pub(super) fn on_client_write(&mut self, now: Instant, lsn: u64, expects_flush: bool) {
+        self.answered(now, lsn);
+        self.undurable += 1;
+        self.expected |= expects_flush;
+    }
+
+    pub(super) fn take_waiters(&mut self) -> Vec<FlushWaiter> {
+        std::mem::take(&mut self.waiters)
+    }
+
+    /// Takes a client's flush. Returns false if all its writes are durable, so that it need not wait.
+    pub(super) fn wait_for_marks(&mut self, waiter: FlushWaiter, marks: &mut Marks) -> bool {
+        if marks.is_clean(self.durable_lsn) {
+            return false;
+        }
+        if self.is_running && marks.all_durable(self.covers) {
+            // Everything this volume has answered was complete when the running flush began.
+            self.joined.push(waiter);
+        } else {
+            self.waiters.push(waiter);
+        }
+        true
+    }
+
+    pub(super) fn wait_for_next(&mut self, waiter: FlushWaiter) {
+        self.waiters.push(waiter);
+    }
+
+    /// Lets the durable mark pass a write that was sent again, once its blocks are durable.
+    pub(super) fn count_duplicate(&self, marks: &mut Marks, sequence: Sequence) {
+        if planted!("cs_duplicate_uncounted") {
+            // The mistake: what is there already counts for nothing.
+        } else if marks.is_clean(self.durable_lsn) && self.answered_lsn <= self.durable_lsn {
+            marks.repeated(sequence);
+        } else {
+            // Its blocks may stand under a later write that is not durable yet, or come from a rebuild, which the marks
+            // do not track.
+            marks.submitted(sequence);
+            marks.done(sequence, self.answered_lsn);
+        }
+    }
+
+    /// Ends the running flush, and returns the waiters that joined it.
+    pub(super) fn finish(&mut self, issued: Instant, result: Result<StoreReply, StoreError>) -> Vec<FlushWaiter> {
+        self.is_running = false;
         if let Ok(StoreReply::Flushed { lsn }) = result {
-            self.flushes.durable_lsn = self.flushes.durable_lsn.max(lsn);
-            self.flushes.undurable_since = (self.flushes.answered_lsn > self.flushes.durable_lsn).then_some(issued);
+            self.durable_lsn = self.durable_lsn.max(lsn);
+            self.undurable_since = (self.answered_lsn > self.durable_lsn).then_some(issued);
         }
-        let ok = self.failed.is_none();
-        let joined = std::mem::take(&mut self.flushes.joined);
-        for waiter in waiters.into_iter().chain(joined) {
-            if ok {
-                self.answer_ok(waiter.caller, waiter.volume, out)
-            } else {
-                self.refuse(waiter.caller, DataStatus::DiskFailed, 0, out)
-            }
-        }
+        std::mem::take(&mut self.joined)
+    }
+
+    pub(super) fn check(&self) {
+        assert!(self.is_running || self.joined.is_empty(), "clients wait for a flush that has ended");
+        assert!(self.covers <= self.answered_lsn, "a flush covers writes that were never answered");
+        let is_durable = self.answered_lsn <= self.durable_lsn;
+        assert!(is_durable || self.undurable_since.is_some(), "no timer will flush the answered writes");
     }
 
     /// Starts a device flush when somebody waits for one or is about to, or answered writes have been undurable for
     /// long enough. One runs at a time, so everybody who comes while it runs, and is not covered by it, shares the
     /// next.
-    pub(super) fn flush_if_due(&mut self, now: Now) {
-        if self.flushes.is_running || self.failed.is_some() {
+    pub(super) fn start_if_due(&mut self, storage: &mut Storage, health: &Health, now: Now) {
+        if self.is_running || health.is_failed() {
             return;
         }
-        let overdue = self.flushes.undurable_since.is_some_and(|since| now.mono >= since + SELF_FLUSH_AFTER);
-        let expected = std::mem::take(&mut self.flushes.expected);
-        if self.flushes.waiters.is_empty() && !overdue && !expected && self.flushes.undurable < UNDURABLE_MAX {
+        let overdue = self.undurable_since.is_some_and(|since| now.mono >= since + SELF_FLUSH_AFTER);
+        let expected = std::mem::take(&mut self.expected);
+        if self.waiters.is_empty() && !overdue && !expected && self.undurable < UNDURABLE_MAX {
             return;
         }
-        self.flushes.is_running = true;
-        self.flushes.covers = self.flushes.answered_lsn;
-        self.flushes.undurable = 0;
-        let waiters = std::mem::take(&mut self.flushes.waiters);
-        self.submit(Pending::Flush { waiters, issued: now.mono }, StoreRequest::Flush);
+        self.is_running = true;
+        self.covers = self.answered_lsn;
+        self.undurable = 0;
+        let waiters = std::mem::take(&mut self.waiters);
+        storage.submit(Pending::Flush { waiters, issued: now.mono }, StoreRequest::Flush);
     }
 }

@@ -7,22 +7,29 @@
 //! often its members were replaced, as long as it heard of some of the present ones.
 //! Data requests never wait for any of this.
 
+mod connection;
 mod link_watch;
+mod reports;
 
-use super::CsCore;
+use super::CsConfig;
+use super::admission::Admission;
 use super::comparison::Comparison;
-use super::control::Control;
+use super::health::Health;
+use super::incomplete::IncompleteReplicas;
+use super::storage::Storage;
+use super::traffic::Traffic;
 use crate::lineage::Lineage;
-use cairn_stdx::{limit, planted};
+use crate::links::LinkIds;
+use cairn_stdx::{Rng, limit, planted};
+use cairn_store::Store;
 use cairn_types::{ChunkId, ClientId, CsId, Duration, Instant, Level, VolumeId};
-use cairn_wire::auth::AuthError;
 use cairn_wire::mds::damage::{DamageRequest, LOST_RUNS_MAX, UnreadableBlocks};
-use cairn_wire::mds::replicas::{RANGE_REPLICAS_MAX, ReplicaReply, ReplicaRequest};
+use cairn_wire::mds::replicas::ReplicaReply;
 use cairn_wire::mds::services::ServiceRequest;
-use cairn_wire::mds::{Call, ChunkReport, CsProfile, MdsError, MdsReply, MdsRequest, OrderDone, Push};
-use cairn_wire::reach::{Detour, RELAY_ID, Redial};
-use cairn_wire::{Effects, Frame, FrameKind, LinkError, LinkId, NetEffect, Now};
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use cairn_wire::mds::{Call, CsOrder, CsProfile, MdsError, MdsReply, MdsRequest, OrderDone, Push};
+use cairn_wire::reach::{Detour, RELAY_ID, Redial, Reporter};
+use cairn_wire::{Effects, Frame, FrameKind, LinkId, Now};
+use std::collections::{BTreeSet, VecDeque};
 use std::net::SocketAddr;
 
 /// Time between heartbeats.
@@ -73,6 +80,8 @@ const CREATED_WAIT: Duration = Duration::from_secs(1);
 const CREATED_MAX: usize = 8192;
 /// Finished orders kept until a heartbeat has told them; the metadata servers repeat orders that are forgotten.
 const DONE_MAX: usize = 16_384;
+/// Damaged blocks remembered for the next heartbeats.
+const DAMAGED_MAX: usize = 1024;
 /// Finished orders and damaged blocks in one heartbeat.
 const HEARTBEAT_LIST_MAX: usize = 1024;
 const _: () = assert!(HEARTBEAT_LIST_MAX <= DONE_MAX);
@@ -126,17 +135,34 @@ enum Asked {
     Gone,
 }
 
-/// State of the link.
-#[derive(Debug)]
+/// What the link borrows to describe this server to the cluster.
+pub(super) struct MdsContext<'a> {
+    pub config: &'a CsConfig,
+    pub admission: &'a mut Admission,
+    pub storage: &'a mut Storage,
+    pub incomplete: &'a IncompleteReplicas,
+    pub health: &'a mut Health,
+    pub traffic: &'a mut Traffic,
+    pub link_ids: &'a mut LinkIds,
+    pub rng: &'a mut Rng,
+}
+
+/// What a reply asks of the rest of the server.
+pub(super) enum MdsWork {
+    Orders(Vec<CsOrder>),
+    DeletedVolumes(Vec<VolumeId>),
+}
+
 pub(super) struct MdsLink {
     cs: Option<CsId>,
     /// Number of this disk among those this server had.
-    pub disk: u32,
+    disk: u32,
     phase: Phase,
     redial: Redial,
     /// When the link was last looked at for being stuck.
     looked: Instant,
     detour: Detour,
+    reporter: Reporter,
     /// The call of a report on the network, until it is answered.
     network_report: Option<u64>,
     /// Addresses of all metadata servers, as they told them last.
@@ -170,7 +196,9 @@ pub(super) struct MdsLink {
     /// The periodic mark that the leader has yet to log: its call, and what it tells.
     periodic_mark: Option<(u64, u64)>,
     /// The level of the cluster, as told with heartbeats; and when it may be told next how busy this server is.
-    pub level: Level,
+    level: Level,
+    /// The level of this release.
+    own_level: Level,
     busy_at: Instant,
     hot_at: Instant,
     /// Volumes up to this one were looked at for those that were deleted; and when to go on.
@@ -207,16 +235,18 @@ pub(super) struct MdsLink {
 }
 
 impl MdsLink {
-    pub(super) fn new(cs: Option<CsId>, servers: Vec<SocketAddr>) -> Self {
+    pub(super) fn new(config: &CsConfig) -> Self {
         Self {
-            cs,
+            cs: config.cs,
+            own_level: config.level,
+            reporter: Reporter::default(),
             disk: 0,
             phase: Phase::Starting,
             redial: Redial::default(),
             looked: Instant(0),
             detour: Detour::default(),
             network_report: None,
-            servers,
+            servers: config.mds_known.clone(),
             disks: None,
             topology_wanted: false,
             topology_at: Instant(0),
@@ -359,21 +389,21 @@ impl MdsLink {
 
     /// Remembers a damaged block; false when it is known already.
     pub(super) fn note_damaged(&mut self, chunk: ChunkId, block: u32) -> bool {
-        if self.damaged.contains(&(chunk, block)) || self.damaged.len() >= super::DAMAGED_MAX {
+        if self.damaged.contains(&(chunk, block)) || self.damaged.len() >= DAMAGED_MAX {
             return false;
         }
         self.damaged.push_back((chunk, block));
-        assert!(self.damaged.len() <= super::DAMAGED_MAX, "{} damaged blocks wait", self.damaged.len());
+        assert!(self.damaged.len() <= DAMAGED_MAX, "{} damaged blocks wait", self.damaged.len());
         true
     }
 
     /// Remembers blocks that no replica could give. What does not fit is found again by the next check.
     pub(super) fn note_unreadable(&mut self, mut blocks: UnreadableBlocks) {
         blocks.runs = crate::blocks::widen_runs(&blocks.runs, LOST_RUNS_MAX);
-        if self.unreadable.len() < super::DAMAGED_MAX {
+        if self.unreadable.len() < DAMAGED_MAX {
             self.unreadable.push_back(blocks);
         }
-        assert!(self.unreadable.len() <= super::DAMAGED_MAX, "{} reports of lost blocks wait", self.unreadable.len());
+        assert!(self.unreadable.len() <= DAMAGED_MAX, "{} reports of lost blocks wait", self.unreadable.len());
         self.urgent = true;
     }
 
@@ -398,486 +428,252 @@ impl MdsLink {
         self.heard.max(self.pinged) + PING_EVERY
     }
 
-    fn is_link(&self, link: LinkId) -> bool {
+    pub(super) fn is_link(&self, link: LinkId) -> bool {
         matches!(&self.phase, Phase::Connecting { link: own, .. } | Phase::Up { link: own } if *own == link)
     }
-}
 
-impl CsCore {
-    /// Begins a round of digests or of lists as if its time had come. For checkers.
-    pub fn compare_soon(&mut self, listed: bool) {
-        if listed {
-            self.mds.comparison.lists_soon()
-        } else {
-            self.mds.comparison.digests_soon()
-        }
-        self.mds.report_at = Instant(0);
+    pub(super) fn disk(&self) -> u32 {
+        self.disk
     }
 
-    /// Changes the store, and tells nobody. For checkers.
-    pub fn tamper(&mut self, request: cairn_store::StoreRequest) {
-        self.submit(super::Pending::Nothing, request);
+    pub(super) fn set_cluster_level(&mut self, level: Level) {
+        self.level = level;
+    }
+
+    pub(super) fn check(&self) {
+        let is_up = matches!(self.phase, Phase::Up { .. });
+        assert!(is_up || !self.registered, "a registration outlived its link");
+        assert!(is_up || self.outstanding.is_none(), "a call outlived its link");
+        assert!(!self.registered || self.cs.is_some(), "the server is registered without an id");
+        if let Some((_, Asked::Heartbeat { done, damaged }, _)) = self.outstanding {
+            assert!(done <= self.done.len(), "finished orders were dropped before their heartbeat was answered");
+            assert!(damaged <= self.damaged.len(), "damage was dropped before its heartbeat was answered");
+        }
     }
 
     /// Starts whatever is due on the link.
-    pub(super) fn mds_turn(&mut self, now: Now, out: &mut Effects) {
-        match self.mds.phase {
-            Phase::Pause { until } if now.mono >= until => self.mds_connect(now, out),
+    pub(super) fn turn(&mut self, context: &mut MdsContext<'_>, now: Now, out: &mut Effects) {
+        self.reporter.expire(now.mono, false, out);
+        match self.phase {
+            Phase::Pause { until } if now.mono >= until => self.connect(context.config, context.link_ids, now, out),
             Phase::Connecting { since, .. } if now.mono >= since + CONNECT_MAX => {
-                self.mds.note_unreachable(now.mono);
-                self.mds_give_up(now, "no connection in time", out)
+                self.note_unreachable(now.mono);
+                self.disconnect(context, now, "no connection in time", out)
             }
             Phase::Up { link } => {
-                self.redial_mds(now, out);
+                self.redial_if_due(context.config, context.link_ids, now, out);
                 self.report_network(now, link, out);
-                self.mds_ask(now, link, out);
+                self.send_next_call(context, now, link, out);
             }
             Phase::Starting | Phase::Pause { .. } | Phase::Connecting { .. } => {}
         }
     }
 
-    fn mds_connect(&mut self, now: Now, out: &mut Effects) {
-        let leader = self.mds.leader.take();
-        let Some(addr) = leader.or_else(|| self.mds.next_address(&self.config.mds)) else {
-            self.mds.phase = Phase::Pause { until: now.mono + BACKOFF[1] };
-            return;
-        };
-        let link = self.new_link();
-        self.mds.addr = Some(addr);
-        self.mds.phase = Phase::Connecting { link, since: now.mono };
-        out.net.push(NetEffect::Connect { link, addr });
-    }
-
-    fn mds_ask(&mut self, now: Now, link: LinkId, out: &mut Effects) {
-        if let Some((_, _, sent)) = self.mds.outstanding {
+    fn send_next_call(&mut self, context: &mut MdsContext<'_>, now: Now, link: LinkId, out: &mut Effects) {
+        if let Some((_, _, sent)) = self.outstanding {
             let call_max = if planted!("cs_leaves_a_busy_leader") { ANSWER_PATIENCE } else { CALL_MAX };
-            if now.mono >= self.mds.heard + ANSWER_PATIENCE || now.mono >= sent + call_max {
-                self.mds.note_silent(now.mono);
-                self.mds_give_up(now, "no answer in time", out);
-            } else if now.mono >= self.mds.ping_at() {
-                self.mds.pinged = now.mono;
-                self.mds_send(now, link, MdsRequest::MdsStatus, out);
+            if now.mono >= self.heard + ANSWER_PATIENCE || now.mono >= sent + call_max {
+                self.note_silent(now.mono);
+                self.disconnect(context, now, "no answer in time", out);
+            } else if now.mono >= self.ping_at() {
+                self.pinged = now.mono;
+                self.send(now, link, MdsRequest::MdsStatus, out);
             }
             return;
         }
-        if now.mono < self.mds.ask_at {
+        if now.mono < self.ask_at {
             return;
         }
-        if self.mds.labelling {
-            self.mds.heartbeat_at = now.mono + HEARTBEAT_EVERY;
+        if self.labelling {
+            self.heartbeat_at = now.mono + HEARTBEAT_EVERY;
             return;
         }
-        let is_batched = self.may_say(Level::COMPARISON);
+        let is_batched = self.cluster_supports(Level::COMPARISON);
         if is_batched {
-            self.send_periodic_mark(now, link, out);
+            self.send_periodic_mark(context.storage.store(), context.admission, now, link, out);
         }
-        let (asked, request) = match self.mds.cs.filter(|_| self.mds.registered) {
-            None => (Asked::Register, self.registration()),
-            Some(cs) if self.mds.marked < self.mds.relied_on => self.mark(cs, false),
-            Some(cs) if let Some(blocks) = self.mds.unreadable.front().cloned() => {
-                (Asked::Unreadable, MdsRequest::Damage(DamageRequest::Unreadable { cs, boot: self.boot, blocks }))
+        let (asked, request) = match self.cs.filter(|_| self.registered) {
+            None => (Asked::Register, self.registration(context)),
+            Some(cs) if self.marked < self.relied_on => {
+                mark_request(context.storage.store(), context.admission, cs, false)
             }
-            Some(cs) if self.mds.urgent || now.mono >= self.mds.heartbeat_at => {
-                self.mds.urgent = false;
-                self.mds.heartbeat_at = now.mono + HEARTBEAT_EVERY;
-                self.heartbeat(cs)
+            Some(cs) if let Some(blocks) = self.unreadable.front().cloned() => (
+                Asked::Unreadable,
+                MdsRequest::Damage(DamageRequest::Unreadable { cs, boot: context.admission.boot(), blocks }),
+            ),
+            Some(cs) if self.urgent || now.mono >= self.heartbeat_at => {
+                self.urgent = false;
+                self.heartbeat_at = now.mono + HEARTBEAT_EVERY;
+                self.heartbeat(context, cs)
             }
-            Some(_) if self.mds.topology_wanted && now.mono >= self.mds.topology_at => {
-                self.mds.topology_wanted = false;
-                self.mds.topology_at = now.mono + TOPOLOGY_EVERY;
+            Some(_) if self.topology_wanted && now.mono >= self.topology_at => {
+                self.topology_wanted = false;
+                self.topology_at = now.mono + TOPOLOGY_EVERY;
                 (
                     Asked::Topology,
-                    if self.may_say(Level::COMPARISON) { MdsRequest::MdsTopology } else { MdsRequest::Topology },
+                    if self.cluster_supports(Level::COMPARISON) {
+                        MdsRequest::MdsTopology
+                    } else {
+                        MdsRequest::Topology
+                    },
                 )
             }
-            Some(cs) if !is_batched && self.is_mark_due(now) => {
-                self.mds.mark_at = now.mono + MARK_EVERY;
-                self.mark(cs, false)
+            Some(cs) if !is_batched && self.is_mark_due(context.storage.store(), now) => {
+                self.mark_at = now.mono + MARK_EVERY;
+                mark_request(context.storage.store(), context.admission, cs, false)
             }
-            Some(cs) if self.may_say(Level::BUSY) && now.mono >= self.mds.busy_at && self.busy.is_news() => {
-                self.mds.busy_at = now.mono + BUSY_EVERY;
-                (Asked::Busy, MdsRequest::CsBusy { cs, busy: self.busy.tell() })
+            Some(cs)
+                if self.cluster_supports(Level::BUSY)
+                    && now.mono >= self.busy_at
+                    && context.traffic.has_utilization_changed() =>
+            {
+                self.busy_at = now.mono + BUSY_EVERY;
+                (Asked::Busy, MdsRequest::CsBusy { cs, busy: context.traffic.report_utilization() })
             }
-            Some(cs) if self.may_say(Level::BUSY) && now.mono >= self.mds.hot_at => {
-                self.mds.hot_at = now.mono + HOT_EVERY;
-                match self.hot.take(&self.busy) {
+            Some(cs) if self.cluster_supports(Level::BUSY) && now.mono >= self.hot_at => {
+                self.hot_at = now.mono + HOT_EVERY;
+                match context.traffic.take_hot_chunks() {
                     chunks if chunks.is_empty() => return,
                     chunks => (Asked::Busy, MdsRequest::CsHot { cs, chunks }),
                 }
             }
-            Some(cs) => match self.report_page(now, cs).or_else(|| self.sweep(now)) {
+            Some(cs) => match self
+                .next_report(context, now, cs)
+                .or_else(|| self.sweep(context.storage.store(), context.health, now))
+            {
                 Some(page) => page,
                 None => return,
             },
         };
-        let id = self.mds_send(now, link, request, out);
-        (self.mds.outstanding, self.mds.heard) = (Some((id, asked, now.mono)), now.mono);
+        let id = self.send(now, link, request, out);
+        (self.outstanding, self.heard) = (Some((id, asked, now.mono)), now.mono);
     }
 
     /// What came with a level is said only to a cluster at that level (I15).
-    pub(super) fn may_say(&self, what: Level) -> bool {
-        let level = if planted!("used_before_finalize") { self.config.level } else { self.mds.level };
+    pub(super) fn cluster_supports(&self, what: Level) -> bool {
+        let level = if planted!("used_before_finalize") { self.own_level } else { self.level };
         level >= what
     }
 
-    fn mds_send(&mut self, now: Now, link: LinkId, request: MdsRequest, out: &mut Effects) -> u64 {
-        let id = self.mds.next_id;
-        self.mds.next_id += 1;
+    pub(super) fn send(&mut self, now: Now, link: LinkId, request: MdsRequest, out: &mut Effects) -> u64 {
+        let id = self.next_id;
+        self.next_id += 1;
         let call = Call { session: ClientId(0), sequence: 0, acknowledged: 0, wall_ns: now.wall_ns, request };
         out.send(link, FrameKind::MdsCall, id, cairn_wire::encode(&call));
         id
     }
 
-    /// Sends a metric report, if this server is registered with a cluster that takes them. The answer is ignored.
-    pub fn send_metrics(&mut self, now: Now, source: String, body: Vec<u8>, out: &mut Effects) {
-        if let Phase::Up { link } = self.mds.phase
-            && self.mds.registered
-            && self.may_say(Level::SERVICES)
-        {
-            self.mds_send(now, link, MdsRequest::Service(ServiceRequest::Report { source, body }), out);
-        }
-    }
-
-    fn mark(&self, cs: CsId, stopping: bool) -> (Asked, MdsRequest) {
-        let durable = self.store.durable_lsn();
-        (Asked::Mark { durable }, MdsRequest::CsMark { cs, boot: self.boot, durable, stopping })
-    }
-
-    fn is_mark_due(&self, now: Now) -> bool {
-        self.store.durable_lsn() > self.mds.marked && now.mono >= self.mds.mark_at
+    fn is_mark_due(&self, store: &Store, now: Now) -> bool {
+        store.durable_lsn() > self.marked && now.mono >= self.mark_at
     }
 
     /// The leader collects these for a while, so other calls do not wait for the answer.
-    fn send_periodic_mark(&mut self, now: Now, link: LinkId, out: &mut Effects) {
-        if let Some(cs) = self.mds.cs.filter(|_| self.mds.registered && self.mds.periodic_mark.is_none())
-            && self.is_mark_due(now)
+    fn send_periodic_mark(&mut self, store: &Store, admission: &Admission, now: Now, link: LinkId, out: &mut Effects) {
+        if let Some(cs) = self.cs.filter(|_| self.registered && self.periodic_mark.is_none())
+            && self.is_mark_due(store, now)
         {
-            self.mds.mark_at = now.mono + MARK_EVERY;
-            let durable = self.store.durable_lsn();
-            let id = self.mds_send(now, link, MdsRequest::CsDurable { cs, boot: self.boot, durable }, out);
-            self.mds.periodic_mark = Some((id, durable));
+            self.mark_at = now.mono + MARK_EVERY;
+            let durable = store.durable_lsn();
+            let id = self.send(now, link, MdsRequest::CsDurable { cs, boot: admission.boot(), durable }, out);
+            self.periodic_mark = Some((id, durable));
         }
     }
 
     /// Before a planned stop: what is durable by now.
-    pub(super) fn mds_last_mark(&mut self, now: Now, out: &mut Effects) {
-        if let (Phase::Up { link }, Some(cs), true) = (&self.mds.phase, self.mds.cs, self.mds.registered) {
-            let link = *link;
-            let (_, request) = self.mark(cs, true);
-            self.mds.last_mark = Some(self.mds_send(now, link, request, out));
+    pub(super) fn send_last_mark(&mut self, store: &Store, admission: &Admission, now: Now, out: &mut Effects) {
+        if let Phase::Up { link } = self.phase
+            && let Some(cs) = self.cs
+            && self.registered
+        {
+            let (_, request) = mark_request(store, admission, cs, true);
+            self.last_mark = Some(self.send(now, link, request, out));
         }
     }
 
-    fn registration(&self) -> MdsRequest {
-        let durable = Lineage::decode(&self.store.label()) == self.lineage;
-        assert!(durable || self.failed.is_some(), "I7: a start is told before it is durable: {:?}", self.lineage);
+    fn registration(&self, context: &mut MdsContext<'_>) -> MdsRequest {
+        let durable = Lineage::decode(&context.storage.store().label()) == context.admission.lineage();
+        assert!(
+            durable || context.health.is_failed(),
+            "I7: a start is told before it is durable: {:?}",
+            context.admission.lineage()
+        );
         MdsRequest::CsJoin {
             server: CsProfile {
-                cs: self.mds.cs,
-                store: self.config.store,
-                addr: self.config.addr,
-                location: self.config.location.clone(),
-                tier: self.config.tier,
-                capacity: self.stats().capacity,
-                repository: self.config.repository.clone(),
+                cs: self.cs,
+                store: context.config.store,
+                addr: context.config.addr,
+                location: context.config.location.clone(),
+                tier: context.config.tier,
+                capacity: context.traffic.stats(context.storage.store(), context.health).capacity,
+                repository: context.config.repository.clone(),
             },
-            lineage: self.lineage.told(self.boot),
+            lineage: context.admission.lineage().told(context.admission.boot()),
         }
     }
 
-    fn heartbeat(&mut self, cs: CsId) -> (Asked, MdsRequest) {
-        let done_max = if std::mem::take(&mut self.mds.withholds_done) { 0 } else { HEARTBEAT_LIST_MAX };
-        let done: Vec<OrderDone> = self.mds.done.iter().take(done_max).cloned().collect();
-        let damaged: Vec<(ChunkId, u32)> = self.mds.damaged.iter().take(HEARTBEAT_LIST_MAX).copied().collect();
+    fn heartbeat(&mut self, context: &mut MdsContext<'_>, cs: CsId) -> (Asked, MdsRequest) {
+        let done_max = if std::mem::take(&mut self.withholds_done) { 0 } else { HEARTBEAT_LIST_MAX };
+        let done: Vec<OrderDone> = self.done.iter().take(done_max).cloned().collect();
+        let damaged: Vec<(ChunkId, u32)> = self.damaged.iter().take(HEARTBEAT_LIST_MAX).copied().collect();
         let asked = Asked::Heartbeat { done: done.len(), damaged: damaged.len() };
-        let failed = self.failed.clone();
-        (asked, MdsRequest::CsHeartbeat { cs, boot: self.boot, stats: self.stats(), done, damaged, failed })
+        let failed = context.health.failure().map(str::to_owned);
+        (
+            asked,
+            MdsRequest::CsHeartbeat {
+                cs,
+                boot: context.admission.boot(),
+                stats: context.traffic.stats(context.storage.store(), context.health),
+                done,
+                damaged,
+                failed,
+            },
+        )
     }
 
-    /// The next piece of the chunk report, when one is due.
-    fn report_page(&mut self, now: Now, cs: CsId) -> Option<(Asked, MdsRequest)> {
-        if self.may_say(Level::COMPARISON) {
-            self.mds.report = None;
-            return self.comparison_step(now, cs);
-        }
-        if self.mds.report.is_none() {
-            if self.failed.is_some() {
-                return None;
-            }
-            if now.mono < self.mds.report_at {
-                return self.created_page(now, cs);
-            }
-            self.mds.created.clear();
-            let mut ids: Vec<ChunkId> = self.store.chunks().map(|(chunk, _)| chunk).collect();
-            ids.sort_unstable();
-            self.mds.report = Some((ids.into(), ChunkId(0)));
-        }
-        let (ids, after) = self.mds.report.as_mut().expect("made above");
-        let page: Vec<ChunkId> = ids.drain(..ids.len().min(report_page())).collect();
-        let from = *after;
-        let last = ids.is_empty();
-        *after = page.last().copied().unwrap_or(from);
-        // Chunks made or deleted meanwhile: what is gone is left out, what is new is left for the next report.
-        let chunks: Vec<ChunkReport> = page.iter().filter_map(|chunk| self.chunk_report(*chunk)).collect();
-        Some((Asked::Report { last }, MdsRequest::CsReport { cs, after: from, chunks, last }))
-    }
-
-    /// The copies just made, or else the next step of the comparison.
-    fn comparison_step(&mut self, now: Now, cs: CsId) -> Option<(Asked, MdsRequest)> {
-        if self.failed.is_some() {
-            self.mds.comparison.abandon();
-            return None;
-        }
-        let listed = self.settled_created(now, RANGE_REPLICAS_MAX);
-        if !listed.is_empty() {
-            self.mds.created_due = now.mono + CREATED_WAIT;
-            let present = listed.iter().filter_map(|chunk| self.chunk_report(*chunk)).collect();
-            let request =
-                ReplicaRequest::Differences { cs, boot: self.boot, upto: ChunkId(0), present, missing: vec![] };
-            return Some((Asked::Created { listed }, MdsRequest::Replicas(request)));
-        }
-        let mut comparison = std::mem::take(&mut self.mds.comparison);
-        comparison.begin_if_due(now.mono, || self.store.chunks().map(|(chunk, _)| chunk).collect());
-        let request =
-            comparison.request(now.mono, (cs, self.boot), &self.mds.created, |chunk| self.chunk_report(chunk));
-        self.mds.comparison = comparison;
-        let listed = match request.as_ref()? {
-            ReplicaRequest::List { chunks, .. } | ReplicaRequest::Differences { present: chunks, .. } => {
-                chunks.iter().map(|report| report.chunk).collect()
-            }
-            _ => Vec::new(),
-        };
-        Some((Asked::Comparison { listed }, MdsRequest::Replicas(request?)))
-    }
-
-    fn chunk_report(&self, chunk: ChunkId) -> Option<ChunkReport> {
-        let info = self.store.chunk(chunk)?;
-        let version = super::data::trusted_version(self, chunk, info.version);
-        Some(ChunkReport { chunk, version })
-    }
-
-    /// The first of the copies just made that may be told, when that is due.
-    ///
-    /// A copy is told only when all writes to it are settled: then every replica of the chunk has it, and a chunk that
-    /// is known to have been created is missed by nobody.
-    fn settled_created(&mut self, now: Now, limit: usize) -> Vec<ChunkId> {
-        if self.mds.created.is_empty() || now.mono < self.mds.created_due {
-            return Vec::new();
-        }
-        self.mds.created.retain(|chunk| self.store.chunk(*chunk).is_some());
-        let mut tails = BTreeMap::new();
-        let is_settled = |chunk: &ChunkId| {
-            self.store.chunk(*chunk).is_some_and(|info| {
-                let unsettled: &BTreeSet<ChunkId> = tails
-                    .entry(info.volume)
-                    .or_insert_with(|| self.store.tail(info.volume).map(|entry| entry.chunk).collect());
-                info.mapped_blocks > 0 && !unsettled.contains(chunk)
-            })
-        };
-        let settled: Vec<ChunkId> = self.mds.created.iter().copied().filter(is_settled).take(limit).collect();
-        if settled.is_empty() {
-            self.mds.created_due = now.mono + CREATED_WAIT;
-        }
-        settled
-    }
-
-    /// A piece of a report with neighbours among the copies just made. Its range holds nothing else, so it says of no
-    /// other copy that it is missing.
-    fn created_page(&mut self, now: Now, cs: CsId) -> Option<(Asked, MdsRequest)> {
-        let settled = self.settled_created(now, report_page());
-        let page = settled.chunk_by(|last, next| last.0 + 1 == next.0).next()?;
-        for chunk in page {
-            self.mds.created.remove(chunk);
-        }
-        let after = ChunkId(page.first()?.0.saturating_sub(1));
-        let chunks = page.iter().filter_map(|chunk| self.chunk_report(*chunk)).collect();
-        Some((Asked::Report { last: false }, MdsRequest::CsReport { cs, after, chunks, last: false }))
-    }
-
-    /// Asks which volumes without chunks here were deleted. Their fences outlive their last chunk, since a volume may
-    /// come back to this server; only the metadata servers know when nobody will ask for them again.
-    fn sweep(&mut self, now: Now) -> Option<(Asked, MdsRequest)> {
-        if !self.may_say(Level::BUSY) || now.mono < self.mds.sweep_at || self.failed.is_some() {
-            return None;
-        }
-        let page: Vec<VolumeId> = self.store.volumes(self.mds.swept).take(sweep_page()).collect();
-        let is_end = page.len() < sweep_page();
-        self.mds.swept = page.last().copied().filter(|_| !is_end).unwrap_or_default();
-        self.mds.sweep_at = now.mono + if is_end { SWEEP_EVERY } else { HEARTBEAT_EVERY };
-        let volumes: Vec<VolumeId> =
-            page.into_iter().filter(|volume| self.store.chunks_of(*volume).next().is_none()).collect();
-        (!volumes.is_empty()).then_some((Asked::Gone, MdsRequest::VolumesGone { volumes }))
-    }
-
-    /// True when the link is the one to the metadata servers.
-    pub(super) fn mds_up(&mut self, now: Now, link: LinkId, level: Level, out: &mut Effects) -> bool {
-        if let Some(addr) = self.mds.redial.take(link)
-            && !self.switch_mds_link(now, link, addr, out)
-        {
-            return true;
-        }
-        if !self.mds.is_link(link) {
-            return false;
-        }
-        self.ask_for_relay(now, link, level, out);
-        self.mds.phase = Phase::Up { link };
-        self.mds.missed = 0;
-        self.mds.registered = false;
-        self.mds.outstanding = None;
-        self.mds.heartbeat_at = now.mono;
-        true
-    }
-
-    /// True when the link was the one to the metadata servers.
-    pub(super) fn mds_down(&mut self, now: Now, link: LinkId, reason: &LinkError, out: &mut Effects) -> bool {
-        if !self.mds.is_link(link) {
-            return self.mds.redial.take(link).is_some();
-        }
-        self.mds.note_link_failed(now.mono);
-        // A link that was reset says nothing against its leader, unlike one that fell silent.
-        self.mds.leader = self.mds.addr.filter(|_| self.mds.registered);
-        self.mds_pause(now, &reason.to_string(), out);
-        if self.mds.leader.is_some() {
-            self.mds.phase = Phase::Pause { until: now.mono };
-            self.mds.backoff = BACKOFF[0];
-        }
-        let is_stranger =
-            matches!(reason, LinkError::Auth(AuthError::ClusterId { .. } | AuthError::ClusterName { .. }));
-        if is_stranger && !self.mds.ever_registered {
-            self.mds.strangers += 1;
-            if self.mds.strangers >= STRANGER_MAX {
-                let reason = format!(
-                    "this chunk server belongs to cluster {}, and no metadata server of it was found: {reason} If \
-                     the old cluster is gone, create a new chunk server in a new directory; otherwise correct the \
-                     addresses in bs.list",
-                    self.config.cluster
-                );
-                self.stop(reason, out);
-            }
-        }
-        true
-    }
-
-    fn mds_give_up(&mut self, now: Now, reason: &str, out: &mut Effects) {
-        if let Phase::Connecting { link, .. } | Phase::Up { link } = self.mds.phase {
-            out.net.push(NetEffect::Close { link });
-        }
-        self.mds_pause(now, reason, out);
-    }
-
-    fn mds_pause(&mut self, now: Now, reason: &str, out: &mut Effects) {
-        if self.mds.last_trouble != reason {
-            self.mds.last_trouble = reason.to_owned();
-            out.log.push(format!("the link to the metadata servers: {reason}"));
-        }
-        self.mds.missed = self.mds.missed.saturating_add(1);
-        if self.mds.missed == MISSED_ROUNDS * self.mds.known(&self.config.mds).len().max(1) as u32 {
-            let known: Vec<String> = self.mds.known(&self.config.mds).iter().map(SocketAddr::to_string).collect();
-            out.log.push(format!(
-                "none of the known metadata servers is reachable ({}); if all were replaced while this server was \
-                 down, add a current one to bs.list (cairn node auth -b ADDRESS) and restart this server",
-                known.join(", ")
-            ));
-        }
-        let jitter = Duration::from_nanos(self.rng.below(self.mds.backoff.as_nanos() as u64 / 4 + 1));
-        // An attempt that hung was pause enough.
-        let since = match self.mds.phase {
-            Phase::Connecting { since, .. } => since,
-            Phase::Up { .. } if self.mds.outstanding.is_some() => self.mds.heard,
-            _ => now.mono,
-        };
-        self.mds.phase = Phase::Pause { until: now.mono.max(since + self.mds.backoff + jitter) };
-        self.mds.hops = 0;
-        self.mds.backoff = (self.mds.backoff * 2).min(BACKOFF[1]);
-        self.forget_mds_link(now, out);
-    }
-
-    /// Nothing that was asked over the link will be answered.
-    fn forget_mds_link(&mut self, now: Now, out: &mut Effects) {
-        self.stop_mds_redial(out);
-        self.mds.detour.link_ended(now.mono);
-        self.mds.network_report = None;
-        self.reporter.link_ended(now.mono);
-        self.mds.registered = false;
-        self.mds.outstanding = None;
-        (self.mds.put_off, self.mds.ask_at) = (0, Instant(0));
-        self.mds.last_mark = None;
-        self.mds.periodic_mark = None;
-        self.mds.report = None;
-    }
-
-    /// The leader is busy. Closing the link would cost it a handshake, and this server its grace.
-    fn mds_ask_later(&mut self, now: Now, asked: &Asked, pause: Duration, put_off: u32) {
-        let jitter = Duration::from_nanos(self.rng.below(pause.as_nanos() as u64 / 2));
-        (self.mds.put_off, self.mds.ask_at) = (put_off, now.mono + pause / 2 + jitter);
-        self.mds.urgent = true;
-        if matches!(asked, Asked::Report { .. }) {
-            (self.mds.report, self.mds.report_at) = (None, now.mono);
-        }
-    }
-
-    /// Leaves for the leader a follower named, at once unless the servers send us round in circles.
-    fn mds_follow(&mut self, now: Now, leader: Option<SocketAddr>, out: &mut Effects) {
-        if let Phase::Up { link } = self.mds.phase {
-            out.net.push(NetEffect::Close { link });
-        }
-        // Being sent on to the leader is no trouble, so it gets no line in the log.
-        const REASON: &str = "asked a follower";
-        REASON.clone_into(&mut self.mds.last_trouble);
-        let hops = self.mds.hops + 1;
-        self.mds_pause(now, REASON, out);
-        self.mds.leader = leader;
-        if let Some(leader) = leader {
-            self.mds.detour.note_leader(leader);
-        }
-        if leader.is_some() && hops <= HOPS_MAX {
-            self.mds.hops = hops;
-            self.mds.phase = Phase::Pause { until: now.mono };
-            self.mds_connect(now, out);
-        }
-    }
-
-    /// True when the frame came over the link to the metadata servers.
-    pub(super) fn mds_frame(&mut self, now: Now, link: LinkId, frame: &Frame, out: &mut Effects) -> bool {
-        if !self.mds.is_link(link) {
-            return false;
-        }
-        self.mds.heard = now.mono;
-        self.stop_mds_redial(out);
+    pub(super) fn on_frame(
+        &mut self,
+        context: &mut MdsContext<'_>,
+        now: Now,
+        frame: &Frame,
+        out: &mut Effects,
+    ) -> Option<MdsWork> {
+        let mut work = None;
+        self.heard = now.mono;
+        self.stop_redial(out);
         let problem = match frame.kind {
             FrameKind::MdsReply if frame.id == RELAY_ID => {
-                self.mds.detour.note_relayed();
+                self.detour.note_relayed();
                 None
             }
             FrameKind::MdsPush => match cairn_wire::decode::<Push>("push", &frame.prefix) {
                 Ok(Push::OrdersWaiting) => {
-                    self.mds.urgent = true;
+                    self.urgent = true;
                     None
                 }
                 Ok(Push::TopologyChanged) => {
-                    self.mds.topology_wanted = true;
+                    self.topology_wanted = true;
                     None
                 }
                 Ok(_) => None,
                 Err(error) => Some(error.to_string()),
             },
             FrameKind::MdsReply => match cairn_wire::decode("metadata server reply", &frame.prefix) {
-                Ok(reply) if self.mds.network_report == Some(frame.id) => {
-                    self.on_network_answer(now, reply, out);
+                Ok(reply) if self.network_report == Some(frame.id) => {
+                    self.on_network_answer(context, now, reply, out);
                     None
                 }
                 Ok(reply) => {
                     // If it was refused, the next heartbeat will tell why.
-                    if let Some((_, durable)) = self.mds.periodic_mark.take_if(|(id, _)| *id == frame.id)
+                    if let Some((_, durable)) = self.periodic_mark.take_if(|(id, _)| *id == frame.id)
                         && reply == Ok(MdsReply::Done)
                     {
-                        self.mds.marked = self.mds.marked.max(durable);
+                        self.marked = self.marked.max(durable);
                     }
-                    match self.mds.outstanding.take() {
-                        Some((id, asked, _)) if id == frame.id => self.mds_answered(now, asked, reply, out),
-                        other => self.mds.outstanding = other,
+                    match self.outstanding.take() {
+                        Some((id, asked, _)) if id == frame.id => work = self.on_reply(context, now, asked, reply, out),
+                        other => self.outstanding = other,
                     }
-                    self.mds.last_mark.take_if(|id| *id == frame.id);
+                    self.last_mark.take_if(|id| *id == frame.id);
                     None
                 }
                 Err(error) => Some(error.to_string()),
@@ -885,107 +681,129 @@ impl CsCore {
             kind => Some(format!("unexpected frame of kind {kind:?}")),
         };
         if let Some(problem) = problem {
-            self.mds_give_up(now, &problem, out);
+            self.disconnect(context, now, &problem, out);
         }
-        true
+        work
     }
 
-    fn mds_answered(&mut self, now: Now, asked: Asked, reply: Result<MdsReply, MdsError>, out: &mut Effects) {
-        let put_off = std::mem::take(&mut self.mds.put_off);
+    fn on_reply(
+        &mut self,
+        context: &mut MdsContext<'_>,
+        now: Now,
+        asked: Asked,
+        reply: Result<MdsReply, MdsError>,
+        out: &mut Effects,
+    ) -> Option<MdsWork> {
+        let put_off = std::mem::take(&mut self.put_off);
         match (asked, reply) {
             (Asked::Register, Ok(MdsReply::CsRegistered { cs, cluster, disk })) => {
-                if cluster != self.config.cluster || self.mds.cs.is_some_and(|own| own != cs) {
-                    let own = self.config.cluster;
+                if cluster != context.config.cluster || self.cs.is_some_and(|own| own != cs) {
+                    let own = context.config.cluster;
                     let reason = format!(
                         "the metadata servers identify as cluster {cluster} and call this server {cs}, but its store \
                          belongs to cluster {own}; check the server directory and the addresses of the metadata \
                          servers"
                     );
-                    return self.stop(reason, out);
+                    context.health.exit(reason, out);
+                    return None;
                 }
-                (self.mds.cs, self.mds.disk) = (Some(cs), disk);
-                if !self.lineage.is_acknowledged() && self.failed.is_none() {
-                    self.mds.labelling = true;
-                    return self.write_label(self.lineage.acknowledge(disk), true);
+                (self.cs, self.disk) = (Some(cs), disk);
+                if !context.admission.lineage().is_acknowledged() && !context.health.is_failed() {
+                    self.labelling = true;
+                    context.storage.write_label(context.admission.lineage().acknowledge(disk), true);
+                    return None;
                 }
-                if !self.mds.ever_registered {
+                if !self.ever_registered {
                     out.log.push(format!("registered as {cs}"));
                 }
-                self.admitted |= self.lineage.is_acknowledged();
-                self.mds.registered = true;
+                context.admission.on_registered();
+                self.registered = true;
                 self.reporter.report_soon(now.mono);
-                self.mds.ever_registered = true;
-                self.mds.hops = 0;
-                self.mds.backoff = BACKOFF[0];
-                self.mds.last_trouble.clear();
-                self.mds.urgent = true;
-                self.mds.topology_wanted = true;
-                self.mds.report_at = now.mono;
-                self.mds.report = None;
+                self.ever_registered = true;
+                self.hops = 0;
+                self.backoff = BACKOFF[0];
+                self.last_trouble.clear();
+                self.urgent = true;
+                self.topology_wanted = true;
+                self.report_at = now.mono;
+                self.report = None;
             }
             (Asked::Heartbeat { done, damaged }, Ok(MdsReply::Orders(orders))) => {
-                self.mds.done.drain(..done);
-                self.mds.damaged.drain(..damaged);
-                self.mds.urgent |= !self.mds.done.is_empty();
-                self.take_orders(now, orders, out);
+                self.done.drain(..done);
+                self.damaged.drain(..damaged);
+                self.urgent |= !self.done.is_empty();
+                return Some(MdsWork::Orders(orders));
             }
             (Asked::Report { last }, Ok(MdsReply::Orders(orders))) => {
                 if last {
-                    self.mds.report = None;
-                    self.mds.report_at = now.mono + REPORT_EVERY;
+                    self.report = None;
+                    self.report_at = now.mono + REPORT_EVERY;
                 }
-                self.take_orders(now, orders, out);
+                return Some(MdsWork::Orders(orders));
             }
             (Asked::Created { listed }, Ok(MdsReply::Replicas(_))) => {
-                self.mds.created.retain(|chunk| listed.binary_search(chunk).is_err());
+                self.created.retain(|chunk| listed.binary_search(chunk).is_err());
             }
             (Asked::Comparison { listed }, Ok(MdsReply::Replicas(reply))) => {
                 if let ReplicaReply::Compared { upto } = reply {
-                    self.mds.created.retain(|chunk| *chunk > upto || listed.binary_search(chunk).is_err());
+                    self.created.retain(|chunk| *chunk > upto || listed.binary_search(chunk).is_err());
                 }
-                self.mds.comparison.answered(now.mono, &reply);
+                self.comparison.answered(now.mono, &reply);
             }
-            (Asked::Unreadable, Ok(MdsReply::Done) | Err(MdsError::Refused(_))) => {
-                drop(self.mds.unreadable.pop_front())
-            }
-            (Asked::Mark { durable }, Ok(MdsReply::Done)) => self.mds.marked = self.mds.marked.max(durable),
+            (Asked::Unreadable, Ok(MdsReply::Done) | Err(MdsError::Refused(_))) => drop(self.unreadable.pop_front()),
+            (Asked::Mark { durable }, Ok(MdsReply::Done)) => self.marked = self.marked.max(durable),
             (Asked::Topology, Ok(MdsReply::Topology { mds, disks, .. })) if !mds.is_empty() => {
-                self.mds.disks = Some(disks);
+                self.disks = Some(disks);
                 if planted!("servers_of_the_start_only") {
-                    return;
+                    return None;
                 }
-                self.mds.servers = mds.iter().map(|info| info.addr).take(SERVERS_MAX).collect();
+                self.servers = mds.iter().map(|info| info.addr).take(SERVERS_MAX).collect();
             }
             (Asked::Gone, Ok(MdsReply::VolumesGone { volumes })) => {
-                volumes.into_iter().for_each(|volume| self.control(now, volume, Control::Forget, out));
+                return Some(MdsWork::DeletedVolumes(volumes));
             }
             (_, Ok(MdsReply::CsTurnedAway { reason })) => {
-                self.mds_give_up(now, "rejected", out);
-                self.stop(reason, out);
+                self.disconnect(context, now, "rejected", out);
+                context.health.exit(reason, out);
             }
-            (_, Err(MdsError::NotLeader { leader })) => self.mds_follow(now, leader, out),
+            (_, Err(MdsError::NotLeader { leader })) => self.follow_redirect(context, now, leader, out),
             (asked, Err(MdsError::Busy { retry_after_ms })) => {
-                self.mds.withholds_done = matches!(asked, Asked::Heartbeat { .. });
+                self.withholds_done = matches!(asked, Asked::Heartbeat { .. });
                 let pause = Duration::from_millis(retry_after_ms.into()).clamp(BACKOFF[0], PING_EVERY);
-                self.mds_ask_later(now, &asked, pause, put_off.max(1));
+                self.retry_later(context.rng, now, &asked, pause, put_off.max(1));
             }
             // It is told again when it has changed, and they are asked again.
             (Asked::Busy, Ok(MdsReply::Done) | Err(_)) | (Asked::Gone, Err(_)) => {}
             // They are asked again; the link is good for everything else.
-            (Asked::Topology, Err(_)) => self.mds.topology_wanted = true,
-            (Asked::Register, Err(MdsError::Refused(reason))) if !self.mds.ever_registered => {
+            (Asked::Topology, Err(_)) => self.topology_wanted = true,
+            (Asked::Register, Err(MdsError::Refused(reason))) if !self.ever_registered => {
                 let reason = format!("the metadata servers refuse this chunk server: {reason}");
-                self.stop(reason, out);
+                context.health.exit(reason, out);
             }
             (asked, Err(MdsError::Unavailable(_) | MdsError::Unknown)) if put_off < PUT_OFF_MAX => {
-                self.mds_ask_later(now, &asked, (BACKOFF[0] * (1 << put_off)).min(PING_EVERY), put_off + 1);
+                self.retry_later(context.rng, now, &asked, (BACKOFF[0] * (1 << put_off)).min(PING_EVERY), put_off + 1);
             }
-            (_, Err(error)) => self.mds_give_up(now, &error.to_string(), out),
+            (_, Err(error)) => self.disconnect(context, now, &error.to_string(), out),
             (asked, Ok(other)) => {
                 let name = format!("{other:?}");
                 let name = name.split([' ', '(']).next().unwrap_or_default();
-                self.mds_give_up(now, &format!("{asked:?} was answered with {name}"), out);
+                self.disconnect(context, now, &format!("{asked:?} was answered with {name}"), out);
             }
         }
+        None
     }
+
+    pub(super) fn send_metrics(&mut self, now: Now, source: String, body: Vec<u8>, out: &mut Effects) {
+        if let Phase::Up { link } = self.phase
+            && self.registered
+            && self.cluster_supports(Level::SERVICES)
+        {
+            self.send(now, link, MdsRequest::Service(ServiceRequest::Report { source, body }), out);
+        }
+    }
+}
+
+fn mark_request(store: &Store, admission: &Admission, cs: CsId, stopping: bool) -> (Asked, MdsRequest) {
+    let durable = store.durable_lsn();
+    (Asked::Mark { durable }, MdsRequest::CsMark { cs, boot: admission.boot(), durable, stopping })
 }

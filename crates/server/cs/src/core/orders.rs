@@ -2,16 +2,17 @@
 
 use super::CsCore;
 use super::control::{Audience, Control};
-use super::rebuild::RebuildOrder;
+use super::mds::{MdsContext, MdsLink, MdsWork};
+use super::rebuild::{AfterOrder, RebuildOrder};
 use cairn_types::{ChunkId, ChunkVersion, VolumeId};
 use cairn_wire::mds::{CsOrder, OrderDone, OrderKind};
-use cairn_wire::{Effects, Now};
+use cairn_wire::{Effects, Frame, Now};
 
 impl CsCore {
     /// Carries out orders. All are idempotent, so repeated ones do no harm.
-    pub(super) fn take_orders(&mut self, now: Now, orders: Vec<CsOrder>, out: &mut Effects) {
+    fn take_orders(&mut self, now: Now, orders: Vec<CsOrder>, out: &mut Effects) {
         for order in orders {
-            if self.failed.is_some() {
+            if self.health.is_failed() {
                 return;
             }
             match order {
@@ -25,7 +26,7 @@ impl CsCore {
                     let delete = Control::Delete { chunk, version };
                     self.order_control(now, chunk, version, OrderKind::Delete, delete, out);
                 }
-                CsOrder::VerifyRate { chunks_per_minute } => self.set_scrub_rate(now, chunks_per_minute),
+                CsOrder::VerifyRate { chunks_per_minute } => self.scrub.set_rate(now, chunks_per_minute),
                 CsOrder::Check { chunk } => self.checks.order(now.mono, chunk, None),
                 CsOrder::Repair { chunk, sources } => self.checks.order(now.mono, chunk, Some(sources)),
                 CsOrder::KeepOwn { chunk } => self.rebuilds.keep_own(chunk),
@@ -35,14 +36,14 @@ impl CsCore {
                          newer release; nothing on its disk is lost",
                         self.config.level
                     );
-                    return self.stop(reason, out);
+                    return self.health.exit(reason, out);
                 }
                 CsOrder::Level(level) => {
-                    self.mds.level = level;
-                    if self.may_say(cairn_store::FORMAT_LEVEL) {
-                        self.store.upgrade_format();
+                    self.mds.set_cluster_level(level);
+                    if self.mds.cluster_supports(cairn_store::FORMAT_LEVEL) {
+                        self.storage.store_mut().upgrade_format();
                         // Each heartbeat brings this order.
-                        self.store.merge_if_idle(now.mono);
+                        self.storage.store_mut().merge_if_idle(now.mono);
                     }
                 }
                 CsOrder::Fence(volumes) => {
@@ -65,7 +66,13 @@ impl CsCore {
                     let own_id = self.mds.cs();
                     let sources = sources.into_iter().filter(|(cs, _)| Some(*cs) != own_id).collect();
                     let order = RebuildOrder { entry, volume, block_count, sources, joined, created, priority };
-                    self.order_rebuild(now, order, out);
+                    match self
+                        .step_rebuild(now, out, |rebuilds, context, out| rebuilds.take_order(context, now, order, out))
+                    {
+                        AfterOrder::Nothing => {}
+                        AfterOrder::Raise(volume, raise) => self.control(now, volume, raise, out),
+                        AfterOrder::StartWaiting => self.start_rebuilds(now, out),
+                    }
                 }
             }
         }
@@ -80,7 +87,7 @@ impl CsCore {
         control: Control,
         out: &mut Effects,
     ) {
-        let volume: Option<VolumeId> = self.store.chunk(chunk).map(|info| info.volume);
+        let volume: Option<VolumeId> = self.storage.store().chunk(chunk).map(|info| info.volume);
         match volume.or_else(|| self.rebuilds.volume_of(chunk)) {
             Some(volume) => self.control(now, volume, control, out),
             None => {
@@ -88,6 +95,24 @@ impl CsCore {
                 let error = (kind == OrderKind::Raise).then(|| format!("{chunk} is not on this chunk server"));
                 self.mds.order_done(OrderDone::new(chunk, version, kind, error));
             }
+        }
+    }
+
+    pub(super) fn mds_with_context(&mut self) -> (&mut MdsLink, MdsContext<'_>) {
+        let Self { mds, config, admission, storage, incomplete, health, traffic, link_ids, rng, .. } = self;
+        (mds, MdsContext { config, admission, storage, incomplete, health, traffic, link_ids, rng })
+    }
+
+    pub(super) fn on_mds_frame(&mut self, now: Now, frame: &Frame, out: &mut Effects) {
+        let (mds, mut context) = self.mds_with_context();
+        match mds.on_frame(&mut context, now, frame, out) {
+            Some(MdsWork::Orders(orders)) => self.take_orders(now, orders, out),
+            Some(MdsWork::DeletedVolumes(volumes)) => {
+                for volume in volumes {
+                    self.control(now, volume, Control::Forget, out);
+                }
+            }
+            None => {}
         }
     }
 }

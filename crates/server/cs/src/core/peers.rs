@@ -1,10 +1,11 @@
 //! Links this server opens to other chunk servers, to copy chunks from them.
 
-use super::CsCore;
+use super::CHECKED_MAX;
+use crate::links::LinkIds;
 use cairn_stdx::planted;
-use cairn_types::{BLOCK_SIZE, ChunkId, Duration, Epoch, Instant, Level, Sequence};
+use cairn_types::{BLOCK_SIZE, ChunkId, ChunkVersion, Duration, Epoch, Instant, Level, Sequence, VolumeId};
 use cairn_wire::cs::CsRequest;
-use cairn_wire::data::{DataRequest, LINK_WINDOW};
+use cairn_wire::data::{DataOp, DataRequest, FLAG_REPAIR, LINK_WINDOW};
 use cairn_wire::flow::{Ticket, Transfer, Window};
 use cairn_wire::reach::{ECHO_ID, Redial, RedialStep};
 use cairn_wire::{Effects, Frame, FrameKind, LinkId, NetEffect, Now};
@@ -35,6 +36,30 @@ pub(super) enum Asked {
     Blocks { first_block: u32, block_count: u32 },
     /// Blocks to repair a replica with.
     Repair,
+}
+
+/// What a new connection means for the rebuilds from that server.
+pub(super) enum Connected {
+    First(SocketAddr),
+    /// It replaces a stalled link, whose calls will not be answered.
+    Replacement(SocketAddr),
+}
+
+pub(super) struct ClosedLink {
+    pub addr: SocketAddr,
+    pub was_up: bool,
+}
+
+/// What a frame from a peer is.
+pub(super) enum Incoming {
+    /// The answer to a ping, or a frame of a closed link.
+    Ignored,
+    Unexpected,
+    Answer {
+        chunk: ChunkId,
+        attempt: u64,
+        asked: Asked,
+    },
 }
 
 struct Peer {
@@ -109,6 +134,180 @@ impl Peers {
         let since = self.silent.get(&addr).is_some_and(|at| now.mono.saturating_since(*at) < IDLE);
         since || self.by_addr.get(&addr).is_some_and(|link| self.links[link].does_not_open(now))
     }
+
+    pub(super) fn check(&self) {
+        assert_eq!(self.by_addr.len(), self.links.len(), "each peer has one link");
+        for peer in self.links.values().take(CHECKED_MAX) {
+            assert!(peer.tickets.len() <= peer.calls.len(), "{}: an answered read still fills the window", peer.addr);
+            assert!(peer.up || peer.calls.is_empty(), "{} was called before its link was up", peer.addr);
+        }
+    }
+
+    /// The link to a server, if it is up; begins to open one otherwise.
+    pub(super) fn link_to(
+        &mut self,
+        link_ids: &mut LinkIds,
+        now: Now,
+        addr: SocketAddr,
+        out: &mut Effects,
+    ) -> Option<LinkId> {
+        if let Some(link) = self.by_addr.get(&addr) {
+            let peer = self.links.get_mut(link).expect("both maps name the same links");
+            peer.used = now.mono;
+            return peer.up.then_some(*link);
+        }
+        let link = link_ids.allocate();
+        self.by_addr.insert(addr, link);
+        self.links.insert(link, Peer::new(now.mono, addr));
+        out.net.push(NetEffect::Connect { link, addr });
+        None
+    }
+
+    fn register_call(&mut self, link: LinkId, chunk: ChunkId, attempt: u64, asked: Asked) -> u64 {
+        let peer = self.links.get_mut(&link).expect("the caller asked for the link just now");
+        let id = peer.next_id;
+        peer.next_id += 1;
+        peer.calls.insert(id, (chunk, attempt, asked));
+        id
+    }
+
+    pub(super) fn call_source(
+        &mut self,
+        link: LinkId,
+        chunk: ChunkId,
+        attempt: u64,
+        request: &CsRequest,
+        out: &mut Effects,
+    ) {
+        let id = self.register_call(link, chunk, attempt, Asked::Call);
+        out.send(link, FrameKind::CsCall, id, cairn_wire::encode(request));
+    }
+
+    pub(super) fn ask_blocks(
+        &mut self,
+        now: Now,
+        link: LinkId,
+        attempt: u64,
+        asked: Asked,
+        request: &DataRequest,
+        out: &mut Effects,
+    ) {
+        let id = self.register_call(link, request.chunk, attempt, asked);
+        let peer = self.links.get_mut(&link).expect("the call was just noted");
+        peer.tickets.insert(id, peer.window.take(now.mono, request.block_count as usize * BLOCK_SIZE));
+        assert!(peer.tickets.len() <= LINK_WINDOW / 2, "{} reads of one source are unanswered", peer.tickets.len());
+        let mut prefix = Vec::with_capacity(cairn_wire::data::DATA_HEADER_SIZE);
+        request.encode(&mut prefix);
+        out.send(link, FrameKind::Data, id, prefix);
+    }
+
+    /// Pings the links that owe answers, and opens second connections beside those that are stuck.
+    pub(super) fn watch(&mut self, link_ids: &mut LinkIds, now: Now, out: &mut Effects) {
+        if now.mono < self.watched + LOOK_EVERY {
+            return;
+        }
+        self.watched = now.mono;
+        for (link, peer) in self.links.iter_mut().filter(|(_, peer)| !peer.calls.is_empty()) {
+            match peer.redial.next_step(now.mono) {
+                Some(RedialStep::Ping) if peer.knows_echo => {
+                    let ping = CsRequest::Echo { padding: String::new() };
+                    out.send(*link, FrameKind::CsCall, ECHO_ID, cairn_wire::encode(&ping));
+                }
+                Some(RedialStep::Dial) => {
+                    let second = link_ids.allocate();
+                    peer.redial.dialed(second, peer.addr);
+                    out.net.push(NetEffect::Connect { link: second, addr: peer.addr });
+                }
+                Some(RedialStep::Ping) | None => {}
+            }
+        }
+    }
+
+    /// The link beside which `second` was opened, if it is a second connection.
+    fn first_link_of(&mut self, second: LinkId) -> Option<LinkId> {
+        self.links.iter_mut().find_map(|(link, peer)| peer.redial.take(second).map(|_| *link))
+    }
+
+    /// A second connection is up. It replaces the first, unless that has moved again.
+    pub(super) fn switch_link(
+        &mut self,
+        now: Now,
+        first: LinkId,
+        second: LinkId,
+        out: &mut Effects,
+    ) -> Option<Connected> {
+        let peer = self.links.get_mut(&first).expect("the second connection is this link's");
+        if !peer.redial.should_switch(now.mono) {
+            out.net.push(NetEffect::Close { link: second });
+            return None;
+        }
+        peer.stop_redial(out);
+        out.net.push(NetEffect::Close { link: first });
+        let Peer { addr, redial, knows_echo, .. } = self.links.remove(&first).expect("found above");
+        self.by_addr.insert(addr, second);
+        self.links.insert(second, Peer { up: true, redial, knows_echo, ..Peer::new(now.mono, addr) });
+        Some(Connected::Replacement(addr))
+    }
+
+    pub(super) fn on_link_up(&mut self, now: Now, link: LinkId, level: Level, out: &mut Effects) -> Option<Connected> {
+        if let Some(first) = self.first_link_of(link) {
+            return self.switch_link(now, first, link, out);
+        }
+        let peer = self.links.get_mut(&link)?;
+        peer.up = true;
+        peer.knows_echo = level >= cairn_wire::mds::network::LEVEL;
+        peer.used = now.mono;
+        let addr = peer.addr;
+        self.silent.remove(&addr);
+        Some(Connected::First(addr))
+    }
+
+    pub(super) fn on_link_down(&mut self, now: Now, link: LinkId, out: &mut Effects) -> Option<ClosedLink> {
+        self.first_link_of(link);
+        let mut peer = self.links.remove(&link)?;
+        peer.stop_redial(out);
+        self.by_addr.remove(&peer.addr);
+        if peer.does_not_open(now) {
+            self.silent.insert(peer.addr, now.mono);
+        }
+        Some(ClosedLink { addr: peer.addr, was_up: peer.up })
+    }
+
+    /// Matches a frame with the call that it answers.
+    pub(super) fn on_frame(&mut self, now: Now, link: LinkId, frame: &Frame, out: &mut Effects) -> Incoming {
+        let Some(peer) = self.links.get_mut(&link) else { return Incoming::Ignored };
+        if frame.id == ECHO_ID {
+            // Its bytes are no part of an answer.
+            peer.seen = None;
+            return Incoming::Ignored;
+        }
+        peer.stop_redial(out);
+        peer.used = now.mono;
+        peer.heard = Some(now.mono);
+        if let Some(ticket) = peer.tickets.remove(&frame.id) {
+            peer.window.answered(now.mono, ticket);
+        }
+        match peer.calls.remove(&frame.id) {
+            Some((chunk, attempt, asked)) => Incoming::Answer { chunk, attempt, asked },
+            None => Incoming::Unexpected,
+        }
+    }
+
+    /// Forgets old timeouts, and returns the links that have had no traffic for [`IDLE`].
+    pub(super) fn expire_idle(&mut self, now: Now) -> Vec<LinkId> {
+        self.silent.retain(|_, at| now.mono.saturating_since(*at) < IDLE);
+        let quiet = |peer: &Peer| now.mono.saturating_since(peer.used) >= IDLE;
+        self.links.iter().filter(|(_, peer)| quiet(peer)).map(|(id, _)| *id).collect()
+    }
+
+    /// Ends the link to a server that does not answer.
+    pub(super) fn drop_unreachable(&mut self, now: Now, addr: SocketAddr, out: &mut Effects) {
+        self.silent.insert(addr, now.mono);
+        if let Some(link) = self.by_addr.remove(&addr) {
+            self.links.remove(&link).expect("both maps name the same links").stop_redial(out);
+            out.net.push(NetEffect::Close { link });
+        }
+    }
 }
 
 impl Peer {
@@ -138,179 +337,19 @@ impl Peer {
     }
 }
 
-impl CsCore {
-    /// The link to a server, if it is up; begins to open one otherwise.
-    pub(super) fn peer_link(&mut self, now: Now, addr: SocketAddr, out: &mut Effects) -> Option<LinkId> {
-        if let Some(link) = self.peers.by_addr.get(&addr) {
-            let peer = self.peers.links.get_mut(link).expect("both maps name the same links");
-            peer.used = now.mono;
-            return peer.up.then_some(*link);
-        }
-        let link = self.new_link();
-        self.peers.by_addr.insert(addr, link);
-        self.peers.links.insert(link, Peer::new(now.mono, addr));
-        out.net.push(NetEffect::Connect { link, addr });
-        None
-    }
-
-    fn peer_call(&mut self, link: LinkId, chunk: ChunkId, attempt: u64, asked: Asked) -> u64 {
-        let peer = self.peers.links.get_mut(&link).expect("the caller asked for the link just now");
-        let id = peer.next_id;
-        peer.next_id += 1;
-        peer.calls.insert(id, (chunk, attempt, asked));
-        id
-    }
-
-    pub(super) fn call_source(
-        &mut self,
-        link: LinkId,
-        chunk: ChunkId,
-        attempt: u64,
-        request: &CsRequest,
-        out: &mut Effects,
-    ) {
-        let id = self.peer_call(link, chunk, attempt, Asked::Call);
-        out.send(link, FrameKind::CsCall, id, cairn_wire::encode(request));
-    }
-
-    pub(super) fn ask_blocks(
-        &mut self,
-        now: Now,
-        link: LinkId,
-        (attempt, asked): (u64, Asked),
-        request: &DataRequest,
-        out: &mut Effects,
-    ) {
-        let id = self.peer_call(link, request.chunk, attempt, asked);
-        let peer = self.peers.links.get_mut(&link).expect("the call was just noted");
-        peer.tickets.insert(id, peer.window.take(now.mono, request.block_count as usize * BLOCK_SIZE));
-        assert!(peer.tickets.len() <= LINK_WINDOW / 2, "{} reads of one source are unanswered", peer.tickets.len());
-        let mut prefix = Vec::with_capacity(cairn_wire::data::DATA_HEADER_SIZE);
-        request.encode(&mut prefix);
-        out.send(link, FrameKind::Data, id, prefix);
-    }
-
-    /// Pings the links that owe answers, and opens second connections beside those that are stuck.
-    pub(super) fn watch_peers(&mut self, now: Now, out: &mut Effects) {
-        if now.mono < self.peers.watched + LOOK_EVERY {
-            return;
-        }
-        self.peers.watched = now.mono;
-        for (link, peer) in self.peers.links.iter_mut().filter(|(_, peer)| !peer.calls.is_empty()) {
-            match peer.redial.next_step(now.mono) {
-                Some(RedialStep::Ping) if peer.knows_echo => {
-                    let ping = CsRequest::Echo { padding: String::new() };
-                    out.send(*link, FrameKind::CsCall, ECHO_ID, cairn_wire::encode(&ping));
-                }
-                Some(RedialStep::Dial) => {
-                    let second = LinkId(self.next_link);
-                    self.next_link += 1;
-                    peer.redial.dialed(second, peer.addr);
-                    out.net.push(NetEffect::Connect { link: second, addr: peer.addr });
-                }
-                Some(RedialStep::Ping) | None => {}
-            }
-        }
-    }
-
-    /// The link beside which `second` was opened, if it is a second connection.
-    fn first_link_of(&mut self, second: LinkId) -> Option<LinkId> {
-        self.peers.links.iter_mut().find_map(|(link, peer)| peer.redial.take(second).map(|_| *link))
-    }
-
-    /// A second connection is up. It replaces the first, unless that has moved again.
-    fn switch_peer_link(&mut self, now: Now, first: LinkId, second: LinkId, out: &mut Effects) {
-        let peer = self.peers.links.get_mut(&first).expect("the second connection is this link's");
-        if !peer.redial.should_switch(now.mono) {
-            return out.net.push(NetEffect::Close { link: second });
-        }
-        peer.stop_redial(out);
-        out.net.push(NetEffect::Close { link: first });
-        let Peer { addr, redial, knows_echo, .. } = self.peers.links.remove(&first).expect("found above");
-        self.peers.by_addr.insert(addr, second);
-        self.peers.links.insert(second, Peer { up: true, redial, knows_echo, ..Peer::new(now.mono, addr) });
-        self.source_down(now, addr, "it stalled", true, out);
-    }
-
-    pub(super) fn peer_up(&mut self, now: Now, link: LinkId, level: Level, out: &mut Effects) {
-        if let Some(first) = self.first_link_of(link) {
-            return self.switch_peer_link(now, first, link, out);
-        }
-        let Some(peer) = self.peers.links.get_mut(&link) else { return };
-        peer.up = true;
-        peer.knows_echo = level >= cairn_wire::mds::network::LEVEL;
-        peer.used = now.mono;
-        let addr = peer.addr;
-        self.peers.silent.remove(&addr);
-        self.source_up(now, addr, out);
-    }
-
-    pub(super) fn peer_down(&mut self, now: Now, link: LinkId, reason: &str, out: &mut Effects) {
-        self.first_link_of(link);
-        let Some(mut peer) = self.peers.links.remove(&link) else { return };
-        peer.stop_redial(out);
-        self.peers.by_addr.remove(&peer.addr);
-        if peer.does_not_open(now) {
-            self.peers.silent.insert(peer.addr, now.mono);
-        }
-        self.source_down(now, peer.addr, reason, peer.up, out);
-    }
-
-    /// An answer of a peer. Anything that is no answer to what was asked ends the link.
-    pub(super) fn peer_frame(&mut self, now: Now, link: LinkId, frame: Frame, out: &mut Effects) {
-        let Some(peer) = self.peers.links.get_mut(&link) else { return };
-        if frame.id == ECHO_ID {
-            // Its bytes are no part of an answer.
-            peer.seen = None;
-            return;
-        }
-        peer.stop_redial(out);
-        peer.used = now.mono;
-        peer.heard = Some(now.mono);
-        if let Some(ticket) = peer.tickets.remove(&frame.id) {
-            peer.window.answered(now.mono, ticket);
-        }
-        let result = match (peer.calls.remove(&frame.id), frame.kind) {
-            (Some((chunk, attempt, Asked::Call)), FrameKind::CsReply) => {
-                let reply = cairn_wire::decode("chunk server reply", &frame.prefix).map_err(|error| error.to_string());
-                reply.map(|reply| self.on_source_reply(now, chunk, attempt, reply, out))
-            }
-            (Some((chunk, attempt, Asked::Blocks { first_block, block_count })), FrameKind::DataReply) => {
-                let reply = cairn_wire::data::DataReply::decode(&frame.prefix, frame.payload.len());
-                let blocks = (first_block, block_count);
-                reply
-                    .map(|reply| self.on_blocks(now, chunk, attempt, blocks, reply, frame.payload, out))
-                    .map_err(|error| error.to_string())
-            }
-            (Some((_, number, Asked::Repair)), FrameKind::DataReply) => {
-                let reply = cairn_wire::data::DataReply::decode(&frame.prefix, frame.payload.len());
-                reply.map(|reply| self.on_fetched(now, number, reply, frame.payload, out)).map_err(|it| it.to_string())
-            }
-            (_, kind) => Err(format!("an unexpected frame of kind {kind:?}")),
-        };
-        if let Err(reason) = result {
-            out.net.push(NetEffect::Close { link });
-            self.peer_down(now, link, &reason, out);
-        }
-    }
-
-    /// Closes links nobody needs and such as do not come up or do not answer.
-    pub(super) fn tidy_peers(&mut self, now: Now, out: &mut Effects) {
-        self.peers.silent.retain(|_, at| now.mono.saturating_since(*at) < IDLE);
-        let quiet = |peer: &Peer| now.mono.saturating_since(peer.used) >= IDLE;
-        let idle: Vec<LinkId> = self.peers.links.iter().filter(|(_, peer)| quiet(peer)).map(|(id, _)| *id).collect();
-        for link in idle {
-            out.net.push(NetEffect::Close { link });
-            self.peer_down(now, link, "it was idle", out);
-        }
-    }
-
-    /// Ends the link to a server that does not answer.
-    pub(super) fn drop_peer(&mut self, now: Now, addr: SocketAddr, out: &mut Effects) {
-        self.peers.silent.insert(addr, now.mono);
-        if let Some(link) = self.peers.by_addr.remove(&addr) {
-            self.peers.links.remove(&link).expect("both maps name the same links").stop_redial(out);
-            out.net.push(NetEffect::Close { link });
-        }
+/// A read by another chunk server: it needs no lease.
+pub(super) fn repair_read(volume: VolumeId, chunk: ChunkId, version: ChunkVersion, blocks: (u32, u32)) -> DataRequest {
+    DataRequest {
+        op: DataOp::Read,
+        flags: FLAG_REPAIR,
+        volume,
+        chunk,
+        version,
+        epoch: Epoch(0),
+        sequence: Sequence(0),
+        settled: Sequence(0),
+        first_block: blocks.0,
+        block_count: blocks.1,
+        checksums: Vec::new(),
     }
 }

@@ -10,25 +10,26 @@
 //! The tag says that a copy is being rebuilt, durably and before its version changes, so a crash never makes it
 //! current.
 
-mod lost;
-mod storing;
+mod copying;
+pub(super) mod lost;
+pub(super) mod storing;
 mod tails;
 
-use super::CsCore;
+use super::CHECKED_MAX;
 use super::control::{Audience, Control};
-use super::data::weight;
-use super::pacing::WINDOW_MIN;
-use super::peers::{Asked, Tail};
-use super::repair::repair_read;
-use crate::blocks::{is_in_runs, merge_runs, run_outside};
+use super::health::Health;
+use super::incomplete::IncompleteReplicas;
+use super::mds::MdsLink;
+use super::peers::{ClosedLink, Peers, Tail};
+use super::storage::Storage;
+use super::traffic::Traffic;
+use super::volumes::Volumes;
+use crate::links::LinkIds;
 use crate::tag::{ChunkTag, CopyState};
 use cairn_env::Buf;
-use cairn_stdx::checksum::crc64;
-use cairn_stdx::planted;
-use cairn_store::ZERO_BLOCK_CHECKSUM;
-use cairn_types::{BLOCK_SIZE, ChunkId, ChunkVersion, CsId, Duration, Epoch, Instant, VolumeId};
-use cairn_wire::cs::{BlockRange, CsError, CsReply, CsRequest};
-use cairn_wire::data::{BLOCK_UNKNOWN, DataReply, DataStatus, FLAG_ZERO};
+use cairn_store::Store;
+use cairn_types::{ChunkId, ChunkVersion, CsId, Duration, Instant, VolumeId};
+use cairn_wire::cs::{BlockRange, CsError};
 use cairn_wire::mds::{BLOCKED_COPIES_EXTRA, ChunkEntry, OrderDone, OrderKind, PRIORITY_BLOCKED};
 use cairn_wire::{Effects, Now};
 use lost::Bad;
@@ -190,12 +191,34 @@ impl Job {
     }
 }
 
-/// All rebuilds.
+/// What a rebuild borrows to read from its sources, store the blocks and report the result.
+pub(super) struct RebuildContext<'a> {
+    pub storage: &'a mut Storage,
+    pub volumes: &'a mut Volumes,
+    pub incomplete: &'a mut IncompleteReplicas,
+    pub peers: &'a mut Peers,
+    pub link_ids: &'a mut LinkIds,
+    pub mds: &'a mut MdsLink,
+    pub traffic: &'a Traffic,
+    pub health: &'a Health,
+}
+
+/// What the core has to do after a rebuild order.
+pub(super) enum AfterOrder {
+    Nothing,
+    /// Bring the replica of a running rebuild to the order's version.
+    Raise(VolumeId, Control),
+    StartWaiting,
+}
+
+/// The rebuilds that run, and those that wait for a slot.
 #[derive(Default)]
 pub(super) struct Rebuilds {
     jobs: BTreeMap<ChunkId, Job>,
     waiting: VecDeque<RebuildOrder>,
     attempts: u64,
+    /// The operation that ends a rebuild which has just copied its last block. The core queues it at once.
+    ending: Option<(VolumeId, Control)>,
     /// Reads asked for so far.
     reads: u64,
     /// Copied blocks that the store is writing.
@@ -285,18 +308,36 @@ impl Rebuilds {
     fn job(&mut self, chunk: ChunkId, attempt: u64) -> Option<&mut Job> {
         self.jobs.get_mut(&chunk).filter(|job| job.attempt == attempt)
     }
-}
 
-/// True when a block is one of these.
-fn has_block_in(block: u64, first: u32, count: u32) -> bool {
-    (u64::from(first)..u64::from(first) + u64::from(count)).contains(&block)
-}
+    pub(super) fn take_ending(&mut self) -> Option<(VolumeId, Control)> {
+        self.ending.take()
+    }
 
-impl CsCore {
+    /// True once each time that idle links to sources are to be closed.
+    pub(super) fn take_link_expiry(&mut self, now: Instant) -> bool {
+        self.tidy_at.take_if(|at| now >= *at).is_some()
+    }
+
+    pub(super) fn check(&self) {
+        assert!(self.ending.is_none(), "the end of a rebuild was not queued");
+        for (chunk, job) in self.jobs.iter().take(CHECKED_MAX) {
+            assert!(job.reads <= READS_MAX, "{chunk}: {} reads are in flight", job.reads);
+            assert_eq!(job.reads == 0, job.asked == 0, "{chunk}: only reads in flight fill the window");
+            assert!(!(job.starved && job.queued), "{chunk} waits for two windows");
+            assert!(job.attempt <= self.attempts, "{chunk}: the number of its attempt will be used again");
+        }
+    }
+
     /// Takes an order; a repeated one changes nothing.
-    pub(super) fn order_rebuild(&mut self, now: Now, order: RebuildOrder, out: &mut Effects) {
+    pub(super) fn take_order(
+        &mut self,
+        context: &mut RebuildContext<'_>,
+        now: Now,
+        order: RebuildOrder,
+        out: &mut Effects,
+    ) -> AfterOrder {
         let chunk = order.entry.chunk;
-        if let Some(job) = self.rebuilds.jobs.get_mut(&chunk) {
+        if let Some(job) = self.jobs.get_mut(&chunk) {
             if order.joined == job.order.joined && order.entry.version >= job.order.entry.version {
                 let is_later = order.entry.version > job.order.entry.version && job.phase != Phase::Beginning;
                 let id = order.volume;
@@ -305,659 +346,289 @@ impl CsCore {
                 let known = std::mem::replace(&mut job.order, order).sources;
                 let is_there = job.order.sources.iter().position(|source| Some(*source) == asked);
                 let is_more = job.order.sources.iter().any(|source| !known.contains(source));
-                let mut ask_again = || self.copies.get_mut(&chunk).is_some_and(|copy| copy.ask_again());
+                let mut ask_again = || context.incomplete.get_mut(chunk).is_some_and(|copy| copy.ask_again());
                 if is_same_set(&known, &job.order.sources) {
                     // The nearest come first, and those with little to do: that changes all the time.
                     job.order.sources = known;
                 } else if is_more && job.phase == Phase::Copying && ask_again() {
                     // The new ones may have what was given up.
                     job.given = now.mono;
-                    self.turn_to(now, chunk, 0, None, out);
+                    self.switch_source(context, now, chunk, 0, None, out);
                 } else if let Some(at) = is_there {
                     job.order.sources.swap(0, at);
                     job.source = 0;
                     job.begin_round();
                 } else {
-                    self.turn_to(now, chunk, 0, None, out);
+                    self.switch_source(context, now, chunk, 0, None, out);
                 }
-                if let Some(raise) = raise {
-                    self.control(now, id, raise, out);
-                }
-                return;
+                return raise.map_or(AfterOrder::Nothing, |raise| AfterOrder::Raise(id, raise));
             }
             if order.joined <= job.order.joined || job.phase == Phase::Beginning {
-                return;
+                return AfterOrder::Nothing;
             }
             // The server was taken out and joined anew: what it took before counts for nothing.
-            self.drop_rebuild(chunk);
+            self.cancel(chunk);
         }
-        if let Some(waiting) = self.rebuilds.waiting.iter_mut().find(|waiting| waiting.entry.chunk == chunk) {
+        if let Some(waiting) = self.waiting.iter_mut().find(|waiting| waiting.entry.chunk == chunk) {
             if (order.joined, order.entry.version) >= (waiting.joined, waiting.entry.version) {
                 *waiting = order;
             }
-        } else if self.rebuilds.waiting.len() < REBUILDS_WAITING_MAX {
-            self.rebuilds.waiting.push_back(order);
+        } else if self.waiting.len() < REBUILDS_WAITING_MAX {
+            self.waiting.push_back(order);
         }
-        assert!(self.rebuilds.waiting.len() <= REBUILDS_WAITING_MAX, "too many rebuilds wait");
-        self.start_rebuilds(now, out);
-    }
-
-    fn start_rebuilds(&mut self, now: Now, out: &mut Effects) {
-        while self.failed.is_none() {
-            let Some(order) = self.rebuilds.next_order() else { return };
-            self.rebuilds.attempts += 1;
-            let chunk = order.entry.chunk;
-            let volume = order.volume;
-            if let Some(copy) = self.copies.get_mut(&chunk) {
-                copy.ask_again();
-            }
-            let job = Job {
-                order: order.clone(),
-                number: self.rebuilds.attempts,
-                phase: Phase::Beginning,
-                source: 0,
-                tails: Tails::new(order.sources.len()),
-                relinked: BTreeSet::new(),
-                absent: 0,
-                left: 0,
-                spared: 0,
-                bad: BTreeMap::new(),
-                own: lost::Own::default(),
-                lost: None,
-                asked_all: Vec::new(),
-                again: false,
-                attempt: self.rebuilds.attempts,
-                list_from: Some(0),
-                listing: false,
-                work: VecDeque::new(),
-                suspects: Vec::new(),
-                reads: 0,
-                asked: 0,
-                writes: 0,
-                starved: false,
-                queued: false,
-                asked_end: 0,
-                recheck: false,
-                retry_at: None,
-                progress: now.mono,
-                busy: 0,
-                given: now.mono,
-                reason: "no source answered".to_owned(),
-            };
-            self.rebuilds.jobs.insert(chunk, job);
-            let count = self.rebuilds.jobs.len();
-            assert!(count <= REBUILDS_MAX + BLOCKED_COPIES_EXTRA as usize, "{count} rebuilds are running");
-            self.control(now, volume, Control::Rebuild(Box::new(order)), out);
-        }
+        assert!(self.waiting.len() <= REBUILDS_WAITING_MAX, "too many rebuilds wait");
+        AfterOrder::StartWaiting
     }
 
     /// Ends a rebuild without a word: it is not needed or not possible any more.
-    pub(super) fn drop_rebuild(&mut self, chunk: ChunkId) {
-        self.rebuilds.moved = true;
-        self.rebuilds.jobs.remove(&chunk);
+    pub(super) fn cancel(&mut self, chunk: ChunkId) {
+        self.moved = true;
+        self.jobs.remove(&chunk);
     }
 
     /// Ends a rebuild and tells why; the metadata servers order it again if they still want it.
-    pub(super) fn rebuild_failed(&mut self, chunk: ChunkId, error: String, out: &mut Effects) {
-        let Some(job) = self.rebuilds.jobs.remove(&chunk) else { return };
-        self.rebuilds.moved = true;
+    pub(super) fn fail(&mut self, mds: &mut MdsLink, chunk: ChunkId, error: String, out: &mut Effects) {
+        let Some(job) = self.jobs.remove(&chunk) else { return };
+        self.moved = true;
         out.log.push(format!("rebuilding {chunk} failed: {error}"));
         let version = job.order.entry.version;
-        self.mds.order_done(OrderDone::new(chunk, version, OrderKind::Rebuild, Some(error)));
+        mds.order_done(OrderDone::new(chunk, version, OrderKind::Rebuild, Some(error)));
     }
 
-    pub(super) fn fail_rebuilds(&mut self) {
-        self.rebuilds.jobs.clear();
-        self.rebuilds.waiting.clear();
+    pub(super) fn cancel_all(&mut self) {
+        self.jobs.clear();
+        self.waiting.clear();
     }
 
-    /// The copy accepts writes of the new version: copying may begin.
-    pub(super) fn rebuild_begun(&mut self, now: Now, chunk: ChunkId, out: &mut Effects) {
-        let Some(job) = self.rebuilds.jobs.get_mut(&chunk) else { return };
+    /// The copy accepts writes of the new version: copying may begin. Returns a version change to queue first.
+    pub(super) fn on_prepared(&mut self, store: &Store, now: Now, chunk: ChunkId) -> Option<(VolumeId, Control)> {
+        let job = self.jobs.get_mut(&chunk)?;
         job.phase = Phase::Copying;
         (job.progress, job.given) = (now.mono, now.mono);
-        if self.store.chunk(chunk).is_some_and(|info| info.version < job.order.entry.version) {
+        if store.chunk(chunk).is_some_and(|info| info.version < job.order.entry.version) {
             // A later order came while the copy was made ready.
-            let volume = job.order.volume;
-            let raise = job.order.raise();
-            self.control(now, volume, raise, out);
+            return Some((job.order.volume, job.order.raise()));
         }
-        self.relist(chunk);
-        self.advance(now, chunk, out);
-    }
-
-    /// Begins at the first block, from the present source.
-    fn relist(&mut self, chunk: ChunkId) {
-        let (Some(job), Some(copy)) = (self.rebuilds.jobs.get_mut(&chunk), self.copies.get(&chunk)) else { return };
-        job.work.clear();
-        job.suspects = copy.suspects.clone();
-        job.suspects.extend(merge_runs(job.bad.keys().map(|block| (*block, 1)).collect()));
-        job.plan_passing_over();
-        job.list_from = Some(0);
-        job.listing = false;
-    }
-
-    pub(super) fn rebuild_turn(&mut self, now: Now, out: &mut Effects) {
-        if self.rebuilds.tidy_at.is_some_and(|at| now.mono >= at) {
-            self.rebuilds.tidy_at = None;
-            self.tidy_peers(now, out);
-        }
-        // Rebuilds end in many places; whatever waits has its turn here at the latest.
-        self.start_rebuilds(now, out);
-        if self.rebuilds.jobs.is_empty() {
-            return;
-        }
-        self.rebuilds.tidy_at.get_or_insert(now.mono + Duration::from_secs(60));
-        let due = self.rebuilds.wake_at().is_some_and(|at| now.mono >= at);
-        if !std::mem::take(&mut self.rebuilds.moved) && !due {
-            return;
-        }
-        let mut ids: Vec<ChunkId> = self.rebuilds.jobs.keys().copied().collect();
-        ids.sort_by_key(|chunk| self.rebuilds.rank(&self.rebuilds.jobs[chunk]));
-        for chunk in ids {
-            let Some(job) = self.rebuilds.jobs.get_mut(&chunk) else { continue };
-            if job.phase != Phase::Copying {
-                job.progress = now.mono;
-                continue;
-            }
-            if job.starved {
-                // It waits for others here, and not for its sources.
-                job.given = job.given + now.mono.saturating_since(job.progress);
-            }
-            if job.writes > 0 || job.starved {
-                job.progress = now.mono;
-            }
-            if let Some(heard) = job.source_addr().filter(|_| job.queued).and_then(|addr| self.peers.heard(addr)) {
-                (job.progress, job.given) = (job.progress.max(heard), job.given.max(heard));
-            }
-            if now.mono >= job.progress + job.patience() {
-                let addr = job.order.sources.get(job.source).map(|source| source.1);
-                let heard = addr.and_then(|addr| self.peers.heard(addr)).filter(|heard| *heard > job.progress);
-                if let Some(heard) = heard.filter(|_| job.busy < BUSY_TIMES && !job.tails.is_comparing()) {
-                    job.busy += 1;
-                    job.progress = heard;
-                } else if heard.is_some() {
-                    self.next_source(now, chunk, None, out);
-                } else if let Some(addr) = addr.filter(|_| job.reads > 0 || job.listing || job.queued) {
-                    self.drop_peer(now, addr, out);
-                    self.source_down(now, addr, "it is unreachable", false, out);
-                } else {
-                    self.next_source(now, chunk, None, out);
-                }
-                continue;
-            }
-            if job.retry_at.is_some_and(|at| now.mono >= at) {
-                job.retry_at = None;
-            }
-            self.advance(now, chunk, out);
-        }
-    }
-
-    /// Asks for as much as may be under way now.
-    fn advance(&mut self, now: Now, chunk: ChunkId, out: &mut Effects) {
-        let Some(job) = self.rebuilds.jobs.get(&chunk) else { return };
-        if job.phase != Phase::Copying || job.retry_at.is_some() {
-            return;
-        }
-        let is_comparing = job.tails.is_comparing();
-        let Some(addr) = job.order.sources.get(job.source).map(|source| source.1) else {
-            return if is_comparing {
-                self.begin_copying(now, chunk, out)
-            } else {
-                self.sources_exhausted(now, chunk, out)
-            };
-        };
-        let Some(version) = self.store.chunk(chunk).map(|info| info.version) else {
-            return self.drop_rebuild(chunk);
-        };
-        let Some(base) = self.copies.get(&chunk).map(|copy| copy.base) else { return self.drop_rebuild(chunk) };
-        if self.finish_copying(chunk) {
-            return self.source_done(now, chunk, out);
-        }
-        let Some(link) = self.peer_link(now, addr, out) else {
-            // Else one server that is out of reach would hold up every copy that it is a source of.
-            if is_comparing && self.peers.is_silent(now, addr) {
-                self.next_source(now, chunk, None, out);
-            }
-            return;
-        };
-        let job = self.rebuilds.jobs.get_mut(&chunk).expect("found above");
-        let attempt = job.attempt;
-        if let Some(from_block) = job.list_from.filter(|_| !job.listing && job.work.is_empty()) {
-            job.listing = true;
-            let request = if is_comparing {
-                CsRequest::Unsettled { chunk, version, from_block }
-            } else {
-                CsRequest::Changed { chunk, version, after: base, from_block }
-            };
-            self.call_source(link, chunk, attempt, &request, out);
-        }
-        while let Some((first_block, block_count)) = self.next_read(now, chunk) {
-            let request =
-                repair_read(self.rebuilds.jobs[&chunk].order.volume, chunk, version, (first_block, block_count));
-            self.ask_blocks(now, link, (attempt, Asked::Blocks { first_block, block_count }), &request, out);
-        }
-        // Holes cost no read; they may have been the last of the work.
-        if self.finish_copying(chunk) {
-            self.source_done(now, chunk, out);
-        } else if self.rebuilds.jobs.get(&chunk).is_some_and(Job::awaits_nothing) {
-            // Every block of this page was here already, so no answer would lead to the next page.
-            self.advance(now, chunk, out);
-        }
-    }
-
-    /// Everything the source has was copied: that is all, or the next source is asked for what is damaged there, or
-    /// older.
-    fn source_done(&mut self, now: Now, chunk: ChunkId, out: &mut Effects) {
-        let fresh = self.copies.get(&chunk).map(|copy| &copy.fresh);
-        let lacks = |job: &Job| job.left > 0 || fresh.is_some_and(|fresh| job.tails.lacks_any(fresh));
-        match self.rebuilds.jobs.get_mut(&chunk).filter(|job| lacks(job)) {
-            Some(job) => {
-                job.spared += 1;
-                self.next_source(now, chunk, None, out);
-            }
-            None => self.end_rebuild(now, chunk, out),
-        }
-    }
-
-    /// No source could give what was asked. If that is because none of them has the chunk, and neither had this server,
-    /// it was allocated and no write to it was ever acknowledged: then the first source creates it, empty and at the
-    /// present version, and from there on it is a source like any other. Taking the absence itself for emptiness
-    /// would not do: a holder with an older map could still create the chunk there and write to it without this
-    /// copy.
-    fn sources_exhausted(&mut self, now: Now, chunk: ChunkId, out: &mut Effects) {
-        match self.rebuilds.jobs.get(&chunk).filter(|job| job.order.sources.is_empty()) {
-            Some(job) if job.order.created => return self.refill(now, chunk, out),
-            Some(_) => return self.accept_own_copy(now, chunk, out),
-            None => {}
-        }
-        let version = self.store.chunk(chunk).map(|info| info.version);
-        let is_new = self.copies.get(&chunk).is_some_and(|copy| copy.base.is_none());
-        let Some(job) = self.rebuilds.jobs.get_mut(&chunk) else { return };
-        let nowhere = job.absent > 0 && job.absent == job.order.sources.len();
-        let (true, Some(version)) = (nowhere && is_new && !job.order.created, version) else {
-            // The first round may take long, and skips sources that are slow or badly damaged.
-            if now.mono < job.given + ORDER_PATIENCE || !job.again {
-                job.again = true;
-                return self.turn_to(now, chunk, 0, Some(now.mono + ROUND_AFTER), out);
-            }
-            let reason = job.reason.clone();
-            if !self.give_up_blocks(now, chunk, out) {
-                self.rebuild_failed(chunk, reason, out);
-            }
-            return;
-        };
-        (job.source, job.absent, job.listing) = (0, 0, true);
-        let attempt = job.attempt;
-        let addr = job.order.sources[0].1;
-        let order = job.order.clone();
-        let Some(link) = self.peer_link(now, addr, out) else {
-            // The round begins anew when the link is up.
-            self.rebuilds.jobs.get_mut(&chunk).expect("found above").listing = false;
-            return;
-        };
-        out.log.push(format!("{chunk} was never created: it is created on {}", order.sources[0].0));
-        let request = CsRequest::Create {
-            chunk,
-            volume: order.volume,
-            layer: order.entry.layer,
-            index: order.entry.index,
-            block_count: order.block_count,
-            version,
-            epoch: Epoch(0),
-        };
-        self.call_source(link, chunk, attempt, &request, out);
-    }
-
-    /// True when all work is done. Lists the blocks once more if that is needed, and then it is not.
-    fn finish_copying(&mut self, chunk: ChunkId) -> bool {
-        let Some(job) = self.rebuilds.jobs.get_mut(&chunk) else { return false };
-        if job.list_from.is_some() || job.listing || !job.work.is_empty() {
-            return false;
-        }
-        if planted!("cs_rebuilt_before_last_block") {
-            return true;
-        }
-        if job.reads > 0 || job.writes > 0 {
-            return false;
-        }
-        if std::mem::take(&mut job.recheck) {
-            self.relist(chunk);
-            return false;
-        }
-        true
-    }
-
-    /// The next blocks to read, if another read may begin now. Holes on the way are unmapped.
-    fn next_read(&mut self, now: Now, chunk: ChunkId) -> Option<(u32, u32)> {
-        loop {
-            let under_way = self.rebuilds.under_way();
-            let window = self.repair_window(now);
-            let full = under_way >= window || self.rebuilds.is_outranked(chunk);
-            let job = self.rebuilds.jobs.get(&chunk)?;
-            let is_link_full = !self.peers.has_room(job.source_addr()?) || self.rebuilds.is_queued_behind(job);
-            let job = self.rebuilds.jobs.get_mut(&chunk)?;
-            (job.starved, job.queued) = (false, false);
-            if job.phase != Phase::Copying || job.reads >= READS_MAX || job.writes >= 2 * READS_MAX {
-                return None;
-            }
-            let range = *job.work.front()?;
-            let fresh = &self.copies.get(&chunk)?.fresh;
-            let block_limit = (fresh.len() * 64) as u32;
-            let end = range.first_block.saturating_add(range.block_count).min(block_limit);
-            let count_max = if range.mapped { (window / 2).clamp(WINDOW_MIN, READ_BLOCKS) } else { u32::MAX / 2 };
-            let Some((first, count)) = run_outside(fresh, range.first_block, end, count_max) else {
-                job.work.pop_front();
-                continue;
-            };
-            // Suspects are often among the changed blocks too. Those on their way are fresh once they are stored.
-            if range.mapped && first < job.asked_end && job.reads + job.writes > 0 {
-                return None;
-            }
-            job.starved = range.mapped && full && under_way > 0;
-            job.queued = range.mapped && is_link_full && !job.starved;
-            if job.starved || job.queued {
-                return None;
-            }
-            job.asked_end = first + count;
-            let done = first + count - range.first_block;
-            let front = job.work.front_mut().expect("looked at above");
-            front.first_block += done;
-            front.block_count = front.block_count.saturating_sub(done);
-            if front.block_count == 0 {
-                job.work.pop_front();
-            }
-            if !range.mapped {
-                let volume = job.order.volume;
-                let attempt = job.attempt;
-                job.writes += 1;
-                let tail = range.tail;
-                let first_block = first;
-                let block_count = count;
-                let content = Copied::Holes;
-                self.repair(now, RepairWrite { volume, chunk, attempt, first_block, block_count, tail, content });
-                continue;
-            }
-            job.reads += 1;
-            job.asked += weight(count);
-            self.rebuilds.reads += 1;
-            return Some((first, count));
-        }
-    }
-
-    /// The answer to a call: a list of changed or of unsettled blocks, or that the chunk was created.
-    pub(super) fn on_source_reply(
-        &mut self,
-        now: Now,
-        chunk: ChunkId,
-        attempt: u64,
-        reply: Result<CsReply, CsError>,
-        out: &mut Effects,
-    ) {
-        let Some(job) = self.rebuilds.job(chunk, attempt) else { return };
-        job.listing = false;
-        match reply {
-            Ok(CsReply::Ranges { ranges, next }) => {
-                (job.progress, job.busy) = (now.mono, 0);
-                let sane = next.is_none_or(|next| Some(next) > job.list_from)
-                    && ranges.iter().all(|range| range.first_block.checked_add(range.block_count).is_some());
-                if !sane {
-                    return self.next_source(now, chunk, Some("its list of blocks is invalid".into()), out);
-                }
-                job.list_from = next;
-                if job.tails.is_comparing() {
-                    return self.on_unsettled(now, chunk, &ranges, out);
-                }
-                let suspects = if next.is_none() { std::mem::take(&mut job.suspects) } else { Vec::new() };
-                let suspect =
-                    |(first_block, block_count)| BlockRange { first_block, block_count, mapped: true, tail: None };
-                let ranges = ranges.into_iter().chain(suspects.into_iter().map(suspect));
-                job.work.extend(ranges.flat_map(|range| job.tails.not_passed_over(range)));
-                self.advance(now, chunk, out);
-            }
-            // The chunk was created there.
-            Ok(CsReply::Done) => {
-                job.progress = now.mono;
-                self.advance(now, chunk, out);
-            }
-            Ok(other) => self.next_source(now, chunk, Some(format!("it answered {other:?}")), out),
-            Err(CsError::NoSuchChunk(_)) => {
-                job.absent += 1;
-                self.next_source(now, chunk, Some("it has no such chunk".to_owned()), out);
-            }
-            Err(CsError::VersionMismatch { .. }) => self.retry_source(now, chunk, "it is at another version"),
-            Err(error) => self.next_source(now, chunk, Some(error.to_string()), out),
-        }
-    }
-
-    #[expect(clippy::too_many_arguments, reason = "an answer with everything that identifies it")]
-    pub(super) fn on_blocks(
-        &mut self,
-        now: Now,
-        chunk: ChunkId,
-        attempt: u64,
-        blocks: (u32, u32),
-        reply: DataReply,
-        payload: Buf,
-        out: &mut Effects,
-    ) {
-        self.rebuilds.moved = true;
-        let Some(job) = self.rebuilds.job(chunk, attempt) else { return };
-        job.reads -= 1;
-        job.asked -= weight(blocks.1);
-        if job.phase != Phase::Copying {
-            return;
-        }
-        let (first_block, block_count) = blocks;
-        let again = BlockRange { first_block, block_count, mapped: true, tail: None };
-        let problem = match reply.status {
-            DataStatus::Ok if reply.block_count != block_count => Some("it answered with other blocks".to_owned()),
-            DataStatus::Ok => {
-                let sums = payload.chunks_exact(BLOCK_SIZE).zip(&reply.checksums);
-                let good = sums.into_iter().all(|(block, checksum)| crc64(block) == *checksum);
-                (!good).then(|| format!("blocks {first_block}+{block_count} arrived damaged"))
-            }
-            DataStatus::VersionMismatch => {
-                job.work.push_front(again);
-                return self.retry_source(now, chunk, "it is at another version");
-            }
-            DataStatus::Corrupt if reply.detail == BLOCK_UNKNOWN && block_count > 1 => {
-                self.ask_halves(now, chunk, blocks);
-                return self.advance(now, chunk, out);
-            }
-            DataStatus::Corrupt
-                if has_block_in(reply.detail, first_block, block_count) && (job.left < LEFT_MAX || job.again) =>
-            {
-                let bad = reply.detail as u32;
-                let bad = bad..(bad + reply.block_count.max(1)).min(first_block + block_count);
-                bad.clone().for_each(|block| job.note_bad(block, &reply));
-                self.leave_blocks(now, chunk, bad, blocks);
-                return self.advance(now, chunk, out);
-            }
-            status => Some(format!("it answered {status:?} for blocks {first_block}+{block_count}")),
-        };
-        if problem.is_some() {
-            return self.next_source(now, chunk, problem, out);
-        }
-        (job.progress, job.given, job.busy) = (now.mono, now.mono, 0);
-        let volume = job.order.volume;
-        let mut at = 0usize;
-        let holes = reply.flags & FLAG_ZERO != 0;
-        // Zeros that were written keep their room. Suspects are asked for though they may be holes, and must need none.
-        let suspects = self.copies.get(&chunk).map_or(&[][..], |copy| &copy.suspects);
-        let is_hole = |index: usize| {
-            reply.checksums[index] == ZERO_BLOCK_CHECKSUM
-                && is_in_runs(suspects, first_block + index as u32)
-                && is_zero(&payload[index * BLOCK_SIZE..][..BLOCK_SIZE])
-        };
-        let is_hole: Vec<bool> = (0..block_count as usize).map(|index| holes || is_hole(index)).collect();
-        // The unsettled write that this very content comes from.
-        let tail_of = |index: usize| reply.labels.get(index).copied().filter(|label| *label != Default::default());
-        // Runs of equal kind and origin become one write each.
-        while at < block_count as usize {
-            let hole = is_hole[at];
-            let tail = tail_of(at);
-            let alike = |index: &usize| is_hole[*index] == hole && tail_of(*index) == tail;
-            let len = (at..block_count as usize).take_while(alike).count();
-            let content = if hole {
-                Copied::Holes
-            } else {
-                let data = payload.slice(at * BLOCK_SIZE, len * BLOCK_SIZE);
-                Copied::Data(data, reply.checksums[at..at + len].to_vec())
-            };
-            let first_block = first_block + at as u32;
-            if let Some(job) = self.rebuilds.job(chunk, attempt) {
-                job.writes += 1;
-            }
-            let block_count = len as u32;
-            self.repair(now, RepairWrite { volume, chunk, attempt, first_block, block_count, tail, content });
-            at += len;
-        }
-        self.advance(now, chunk, out);
+        None
     }
 
     /// Every block was copied: once the writes before are answered the tag says so, and as the log is durable in its
     /// order, so is everything copied when the store has answered. Then the metadata servers are told.
-    fn end_rebuild(&mut self, now: Now, chunk: ChunkId, out: &mut Effects) {
-        let Some(job) = self.rebuilds.jobs.get_mut(&chunk) else { return };
+    pub(super) fn finish(&mut self, chunk: ChunkId) {
+        let Some(job) = self.jobs.get_mut(&chunk) else { return };
         job.phase = Phase::Ending;
         // One that a later order names is not asked any more.
         job.asked_all = job.order.sources.iter().map(|source| source.0).collect();
         let attempt = job.attempt;
         let volume = job.order.volume;
-        self.control(now, volume, Control::EndRebuild { chunk, attempt }, out);
+        assert!(self.ending.is_none(), "one step ends at most one rebuild");
+        self.ending = Some((volume, Control::EndRebuild { chunk, attempt }));
     }
 
     /// The tag of a complete copy; none when a client write failed after its blocks were taken for fresh, so that the
     /// copy has to list once more.
-    pub(super) fn rebuilt_tag(&mut self, now: Now, chunk: ChunkId, attempt: u64, out: &mut Effects) -> Option<Vec<u8>> {
-        let job = self.rebuilds.job(chunk, attempt)?;
+    pub(super) fn rebuilt_tag(
+        &mut self,
+        context: &mut RebuildContext<'_>,
+        now: Now,
+        chunk: ChunkId,
+        attempt: u64,
+        out: &mut Effects,
+    ) -> Option<Vec<u8>> {
+        let job = self.job(chunk, attempt)?;
         if std::mem::take(&mut job.recheck) {
             (job.phase, job.given) = (Phase::Copying, now.mono);
             // A source that was named since blocks were given up was not asked for them.
-            if let Some(copy) = self.copies.get_mut(&chunk) {
+            if let Some(copy) = context.incomplete.get_mut(chunk) {
                 copy.ask_again();
             }
-            self.turn_to(now, chunk, 0, None, out);
+            self.switch_source(context, now, chunk, 0, None, out);
             return None;
         }
-        job.lost = self.copies.get(&chunk).and_then(|copy| copy.lost.first().copied());
+        job.lost = context.incomplete.get(chunk).and_then(|copy| copy.lost.first().copied());
         let state = CopyState::Rebuilt { joined: job.order.joined, lost: job.lost };
-        let suspects = self.copies.get(&chunk).map(|copy| copy.doubts.clone()).unwrap_or_default();
+        let suspects = context.incomplete.get(chunk).map(|copy| copy.doubts.clone()).unwrap_or_default();
         let set_version = job.order.entry.version;
         let replicas = job.order.entry.replicas.clone();
         Some(ChunkTag { state, set_version, replicas, suspects }.encode())
     }
 
+    /// The store has answered the tag of the complete replica. Returns true if the rebuild has succeeded.
     pub(super) fn on_rebuilt_tag(
         &mut self,
-        now: Now,
+        context: &mut RebuildContext<'_>,
         chunk: ChunkId,
         attempt: u64,
         result: Result<(), CsError>,
         out: &mut Effects,
-    ) {
-        if self.rebuilds.job(chunk, attempt).is_none() {
-            return;
+    ) -> bool {
+        if self.job(chunk, attempt).is_none() {
+            return false;
         }
         match result {
             Ok(()) => {
-                self.copies.remove(&chunk);
-                let volume = self.store.chunk(chunk).map(|info| info.volume);
-                if let Some(volume) = volume.and_then(|id| self.volumes.get_mut(&id)) {
+                context.incomplete.remove(chunk);
+                let volume = context.storage.store().chunk(chunk).map(|info| info.volume);
+                if let Some(volume) = volume.and_then(|id| context.volumes.get_mut(id)) {
                     volume.completeness.copied(chunk);
                 }
-                self.rebuild_told(now, chunk, out);
+                self.report_rebuilt(context.storage.store(), context.mds, chunk, out);
+                true
             }
-            Err(error) => self.rebuild_failed(chunk, error.to_string(), out),
+            Err(error) => {
+                self.fail(context.mds, chunk, error.to_string(), out);
+                false
+            }
         }
     }
 
-    fn rebuild_told(&mut self, now: Now, chunk: ChunkId, out: &mut Effects) {
-        let Some(job) = self.rebuilds.jobs.remove(&chunk) else { return };
-        self.rebuilds.moved = true;
+    fn report_rebuilt(&mut self, store: &Store, mds: &mut MdsLink, chunk: ChunkId, out: &mut Effects) {
+        let Some(job) = self.jobs.remove(&chunk) else { return };
+        self.moved = true;
         let version = job.order.entry.version;
         let lost = job.lost;
         let sources = job.asked_all;
         out.log.push(format!("{chunk} is rebuilt at {version}"));
-        self.mds.rely_on(self.store.durable_lsn());
-        self.rebuilds.note_sources(chunk, lost.map(|_| sources.clone()));
-        self.mds.order_done(OrderDone { chunk, version, kind: OrderKind::Rebuild, error: None, lost, sources });
-        self.start_rebuilds(now, out);
+        mds.rely_on(store.durable_lsn());
+        self.note_sources(chunk, lost.map(|_| sources.clone()));
+        mds.order_done(OrderDone { chunk, version, kind: OrderKind::Rebuild, error: None, lost, sources });
     }
 
-    pub(super) fn source_up(&mut self, now: Now, addr: SocketAddr, out: &mut Effects) {
-        for chunk in self.rebuilds_from(addr) {
-            self.advance(now, chunk, out);
-        }
-    }
-
-    /// The link to a source has ended. Where it `broke` while it worked, the round begins anew, once for each source:
-    /// that may have writes that no other has.
-    pub(super) fn source_down(&mut self, now: Now, addr: SocketAddr, reason: &str, broke: bool, out: &mut Effects) {
-        for chunk in self.rebuilds_from(addr) {
-            let Some(job) = self.rebuilds.jobs.get_mut(&chunk) else { continue };
-            if broke && job.phase == Phase::Copying && job.relinked.insert(addr) {
-                self.turn_to(now, chunk, 0, None, out);
-            } else {
-                self.next_source(now, chunk, Some(format!("the link to it ended: {reason}")), out);
-            }
-        }
-    }
-
-    fn rebuilds_from(&self, addr: SocketAddr) -> Vec<ChunkId> {
+    pub(super) fn reading_from(&self, addr: SocketAddr) -> Vec<ChunkId> {
         let uses = |job: &Job| job.order.sources.get(job.source).is_some_and(|source| source.1 == addr);
-        self.rebuilds.jobs.iter().filter(|(_, job)| uses(job)).map(|(chunk, _)| *chunk).collect()
+        self.jobs.iter().filter(|(_, job)| uses(job)).map(|(chunk, _)| *chunk).collect()
     }
 
-    /// Asks the same source again in a moment; its version or ours is about to change.
-    fn retry_source(&mut self, now: Now, chunk: ChunkId, reason: &str) {
-        if let Some(job) = self.rebuilds.jobs.get_mut(&chunk) {
-            job.retry_at = Some(now.mono + RETRY_AFTER);
-            // Its answer is not what is waited for.
-            job.busy = BUSY_TIMES;
-            job.reason = format!("source {}: {reason}", job.source);
+    /// Starts the next waiting rebuild if a slot is free, and returns its order.
+    pub(super) fn start_next(&mut self, incomplete: &mut IncompleteReplicas, now: Now) -> Option<RebuildOrder> {
+        let order = self.next_order()?;
+        self.attempts += 1;
+        let chunk = order.entry.chunk;
+        if let Some(copy) = incomplete.get_mut(chunk) {
+            copy.ask_again();
         }
+        let job = Job {
+            order: order.clone(),
+            number: self.attempts,
+            phase: Phase::Beginning,
+            source: 0,
+            tails: Tails::new(order.sources.len()),
+            relinked: BTreeSet::new(),
+            absent: 0,
+            left: 0,
+            spared: 0,
+            bad: BTreeMap::new(),
+            own: lost::Own::default(),
+            lost: None,
+            asked_all: Vec::new(),
+            again: false,
+            attempt: self.attempts,
+            list_from: Some(0),
+            listing: false,
+            work: VecDeque::new(),
+            suspects: Vec::new(),
+            reads: 0,
+            asked: 0,
+            writes: 0,
+            starved: false,
+            queued: false,
+            asked_end: 0,
+            recheck: false,
+            retry_at: None,
+            progress: now.mono,
+            busy: 0,
+            given: now.mono,
+            reason: "no source answered".to_owned(),
+        };
+        self.jobs.insert(chunk, job);
+        let count = self.jobs.len();
+        assert!(count <= REBUILDS_MAX + BLOCKED_COPIES_EXTRA as usize, "{count} rebuilds are running");
+        Some(order)
     }
 
-    /// Goes on with the next source; without one, see [`Self::sources_exhausted`].
-    fn next_source(&mut self, now: Now, chunk: ChunkId, reason: Option<String>, out: &mut Effects) {
-        let Some(job) = self.rebuilds.jobs.get_mut(&chunk) else { return };
+    /// The rebuilds to [poll](Self::poll) in this turn, by rank.
+    pub(super) fn due(&mut self, now: Now) -> Vec<ChunkId> {
+        if self.jobs.is_empty() {
+            return Vec::new();
+        }
+        self.tidy_at.get_or_insert(now.mono + Duration::from_secs(60));
+        let due = self.wake_at().is_some_and(|at| now.mono >= at);
+        if !std::mem::take(&mut self.moved) && !due {
+            return Vec::new();
+        }
+        let mut ids: Vec<ChunkId> = self.jobs.keys().copied().collect();
+        ids.sort_by_key(|chunk| self.rank(&self.jobs[chunk]));
+        ids
+    }
+
+    /// Handles the timeouts of a rebuild, and lets it read on. Returns a source that has become unreachable.
+    pub(super) fn poll(
+        &mut self,
+        context: &mut RebuildContext<'_>,
+        now: Now,
+        chunk: ChunkId,
+        out: &mut Effects,
+    ) -> Option<SocketAddr> {
+        let job = self.jobs.get_mut(&chunk)?;
         if job.phase != Phase::Copying {
-            return;
+            job.progress = now.mono;
+            return None;
         }
-        if let Some(reason) = reason {
-            let name = job.order.sources.get(job.source).map(|source| source.0);
-            job.reason = format!("{}: {reason}", name.unwrap_or_default());
+        if job.starved {
+            // It waits for others here, and not for its sources.
+            job.given = job.given + now.mono.saturating_since(job.progress);
         }
-        let next = job.source + 1;
-        self.turn_to(now, chunk, next, None, out);
+        if job.writes > 0 || job.starved {
+            job.progress = now.mono;
+        }
+        if let Some(heard) = job.source_addr().filter(|_| job.queued).and_then(|addr| context.peers.heard(addr)) {
+            (job.progress, job.given) = (job.progress.max(heard), job.given.max(heard));
+        }
+        if now.mono >= job.progress + job.patience() {
+            let addr = job.order.sources.get(job.source).map(|source| source.1);
+            let heard = addr.and_then(|addr| context.peers.heard(addr)).filter(|heard| *heard > job.progress);
+            if let Some(heard) = heard.filter(|_| job.busy < BUSY_TIMES && !job.tails.is_comparing()) {
+                job.busy += 1;
+                job.progress = heard;
+            } else if heard.is_some() {
+                self.next_source(context, now, chunk, None, out);
+            } else if let Some(addr) = addr.filter(|_| job.reads > 0 || job.listing || job.queued) {
+                return Some(addr);
+            } else {
+                self.next_source(context, now, chunk, None, out);
+            }
+            return None;
+        }
+        if job.retry_at.is_some_and(|at| now.mono >= at) {
+            job.retry_at = None;
+        }
+        self.advance(context, now, chunk, out);
+        None
     }
 
-    /// Begins anew with a source; what was copied stays.
-    fn turn_to(&mut self, now: Now, chunk: ChunkId, source: usize, retry_at: Option<Instant>, out: &mut Effects) {
-        self.rebuilds.attempts += 1;
-        let attempt = self.rebuilds.attempts;
-        let Some(job) = self.rebuilds.jobs.get_mut(&chunk) else { return };
-        job.source = source;
-        if source == 0 {
-            job.begin_round();
+    /// The link to the source has ended. If it had been up, the round restarts, once for each source: that source may
+    /// have writes that no other has.
+    pub(super) fn on_source_down(
+        &mut self,
+        context: &mut RebuildContext<'_>,
+        now: Now,
+        chunk: ChunkId,
+        link: &ClosedLink,
+        reason: &str,
+        out: &mut Effects,
+    ) {
+        let Some(job) = self.jobs.get_mut(&chunk) else { return };
+        if link.was_up && job.phase == Phase::Copying && job.relinked.insert(link.addr) {
+            self.switch_source(context, now, chunk, 0, None, out);
+        } else {
+            self.next_source(context, now, chunk, Some(format!("the link to it ended: {reason}")), out);
         }
-        if job.phase != Phase::Copying {
-            return;
-        }
-        // Writes of the old attempt still come back; a new attempt must not count them.
-        job.attempt = attempt;
-        job.left = 0;
-        job.reads = 0;
-        job.asked = 0;
-        job.writes = 0;
-        job.retry_at = retry_at;
-        (job.starved, job.queued) = (false, false);
-        (job.progress, job.busy) = (now.mono, 0);
-        self.relist(chunk);
-        self.advance(now, chunk, out);
     }
+}
+
+/// True when a block is one of these.
+fn has_block_in(block: u64, first: u32, count: u32) -> bool {
+    (u64::from(first)..u64::from(first) + u64::from(count)).contains(&block)
 }
 
 fn is_same_set(some: &[(CsId, SocketAddr)], others: &[(CsId, SocketAddr)]) -> bool {

@@ -1,9 +1,12 @@
 //! The scrub: verifies every copy in the background, slowly, and steps back while clients are busy.
 
-use super::{BUSY_DEPTH, CsCore, Pending};
+use super::health::Health;
+use super::storage::{Pending, Storage};
+use super::traffic::Traffic;
 use cairn_env::DiskErrorKind;
-use cairn_store::{REQUEST_BLOCKS_MAX, StoreError, StoreReply, StoreRequest};
-use cairn_types::{ChunkId, Duration, Instant};
+use cairn_stdx::Rng;
+use cairn_store::{REQUEST_BLOCKS_MAX, Store, StoreError, StoreReply, StoreRequest};
+use cairn_types::{ChunkId, Duration, Instant, saturating_nanos};
 use cairn_wire::mds::CsFlags;
 use cairn_wire::{Effects, Now};
 
@@ -24,6 +27,8 @@ const PLANNED_PERCENT: u64 = 80;
 /// Where the scrub stands.
 #[derive(Debug, Default)]
 pub(super) struct Scrub {
+    /// Chunks a minute, as the cluster has set it; zero switches the scrub off.
+    ordered_rate: u32,
     next_at: Option<Instant>,
     /// The copy under the scrub and the next block of it.
     at: Option<(ChunkId, u32)>,
@@ -41,6 +46,10 @@ pub(super) struct Scrub {
 }
 
 impl Scrub {
+    pub(super) fn new(ordered_rate: u32) -> Self {
+        Self { ordered_rate, ..Self::default() }
+    }
+
     pub(super) fn begin(&mut self, now: Now) {
         self.next_at = Some(now.mono + IDLE);
     }
@@ -55,120 +64,106 @@ impl Scrub {
     pub(super) fn wake_at(&self) -> Option<Instant> {
         self.next_at.filter(|_| !self.running)
     }
-}
 
-impl CsCore {
-    /// Rounds of the scrub completed since start.
-    pub fn scrub_rounds(&self) -> u64 {
-        self.scrub.rounds
+    pub(super) fn check(&self) {
+        assert!(!self.running || self.at.is_some(), "the scrub runs without a position");
+        assert!(self.yields <= YIELDS_MAX, "clients starve the scrub");
     }
 
-    /// Sets the time within which all copies are to be verified.
-    pub fn set_scrub_period(&mut self, period: Option<Duration>) {
-        self.scrub.period = period;
-    }
-
-    /// The time within which all copies are to be verified.
-    pub fn scrub_period(&self) -> Option<Duration> {
-        self.scrub.period
-    }
-
-    /// How long the present round will have taken if it goes on at full rate; none while the scrub is off.
-    pub fn scrub_pass(&self, now: Instant) -> Option<Duration> {
-        let chunks = self.store.stats().chunks;
-        let (spent, left) = match self.scrub.round_began {
-            Some(began) => (now.saturating_since(began), chunks.min(self.scrub.round.len() as u64)),
-            None => (Duration::ZERO, chunks),
-        };
-        Some(spent + Duration::from_secs((left * 60).checked_div(self.scrub_rate().into())?))
-    }
-
-    fn scrub_rate(&self) -> u32 {
-        self.scrub.rate(self.config.scrub_chunks_per_minute, self.store.stats().chunks)
+    fn current_rate(&self, store: &Store) -> u32 {
+        self.rate(self.ordered_rate, store.stats().chunks)
     }
 
     /// The cluster says how fast to verify.
-    pub(super) fn set_scrub_rate(&mut self, now: Now, chunks_per_minute: u32) {
-        let before = std::mem::replace(&mut self.config.scrub_chunks_per_minute, chunks_per_minute);
+    pub(super) fn set_rate(&mut self, now: Now, chunks_per_minute: u32) {
+        let before = std::mem::replace(&mut self.ordered_rate, chunks_per_minute);
         if before == 0 && chunks_per_minute > 0 {
-            self.scrub.begin(now);
+            self.begin(now);
         }
     }
 
-    pub(super) fn scrub_turn(&mut self, now: Now) {
-        if self.config.scrub_chunks_per_minute == 0 || self.failed.is_some() {
-            self.scrub.next_at = None;
+    pub(super) fn turn(&mut self, storage: &mut Storage, rng: &mut Rng, health: &Health, traffic: &Traffic, now: Now) {
+        if self.ordered_rate == 0 || health.is_failed() {
+            self.next_at = None;
             return;
         }
-        if self.scrub.running || self.scrub.next_at.is_none_or(|at| now.mono < at) {
+        if self.running || self.next_at.is_none_or(|at| now.mono < at) {
             return;
         }
-        if self.client_depth > BUSY_DEPTH && self.scrub.yields < YIELDS_MAX {
-            self.scrub.yields += 1;
-            self.scrub.next_at = Some(now.mono + YIELD);
+        if traffic.is_busy() && self.yields < YIELDS_MAX {
+            self.yields += 1;
+            self.next_at = Some(now.mono + YIELD);
             return;
         }
-        self.scrub.yields = 0;
-        let Some((chunk, from_block)) = self.scrub_position(now.mono) else {
-            self.scrub.next_at = Some(now.mono + IDLE);
+        self.yields = 0;
+        let Some((chunk, from_block)) = self.next_position(storage.store(), rng, now.mono) else {
+            self.next_at = Some(now.mono + IDLE);
             return;
         };
-        let block_count = self.store.chunk(chunk).map_or(1, |info| info.block_count);
-        let steps = u64::from(block_count.div_ceil(REQUEST_BLOCKS_MAX)) * u64::from(self.scrub_rate());
-        self.scrub.next_at = Some(now.mono + Duration::from_nanos(60_000_000_000 / steps.max(1)));
-        self.scrub.running = true;
+        let block_count = storage.store().chunk(chunk).map_or(1, |info| info.block_count);
+        let steps = u64::from(block_count.div_ceil(REQUEST_BLOCKS_MAX)) * u64::from(self.current_rate(storage.store()));
+        self.next_at = Some(now.mono + Duration::from_nanos(saturating_nanos(Duration::from_secs(60)) / steps.max(1)));
+        self.running = true;
         let request = StoreRequest::Verify { chunk, from_block, limit: REQUEST_BLOCKS_MAX };
-        self.submit(Pending::Verify { chunk }, request);
+        storage.submit(Pending::Verify { chunk }, request);
     }
 
     /// The next blocks to verify, on a copy that still exists.
-    fn scrub_position(&mut self, now: Instant) -> Option<(ChunkId, u32)> {
-        if let Some((chunk, block)) = self.scrub.at.filter(|(chunk, _)| self.store.chunk(*chunk).is_some()) {
+    fn next_position(&mut self, store: &Store, rng: &mut Rng, now: Instant) -> Option<(ChunkId, u32)> {
+        if let Some((chunk, block)) = self.at.filter(|(chunk, _)| store.chunk(*chunk).is_some()) {
             return Some((chunk, block));
         }
-        self.scrub.at = None;
+        self.at = None;
         // What is left of this round, then a new one.
         for _ in 0..2 {
-            while let Some(chunk) = self.scrub.round.pop() {
-                if self.store.chunk(chunk).is_some_and(|info| info.mapped_blocks > 0) {
-                    self.scrub.at = Some((chunk, 0));
-                    return self.scrub.at;
+            while let Some(chunk) = self.round.pop() {
+                if store.chunk(chunk).is_some_and(|info| info.mapped_blocks > 0) {
+                    self.at = Some((chunk, 0));
+                    return self.at;
                 }
             }
-            self.scrub.round = self.store.chunks().map(|(chunk, _)| chunk).collect();
-            self.scrub.round.shrink_to_fit();
-            self.scrub.round.sort_unstable_by(|a, b| b.cmp(a));
-            if self.scrub.rounds == 0 {
+            self.round = store.chunks().map(|(chunk, _)| chunk).collect();
+            self.round.shrink_to_fit();
+            self.round.sort_unstable_by(|a, b| b.cmp(a));
+            if self.rounds == 0 {
                 // A round over a large disk may take longer than its server runs: it must not always begin at one end.
-                let first = self.rng.below(self.scrub.round.len().max(1) as u64);
-                self.scrub.round.rotate_left(first as usize);
+                let first = rng.below(self.round.len().max(1) as u64);
+                self.round.rotate_left(first as usize);
             }
-            self.scrub.rounds += 1;
-            self.scrub.round_began = Some(now);
+            self.rounds += 1;
+            self.round_began = Some(now);
         }
         None
     }
 
     /// The disk could not read these blocks for a client and does not say which of them is bad: the store finds out and
     /// gives notice. One such range at a time; what is passed over the scrub finds later.
-    pub(super) fn search(&mut self, chunk: ChunkId, from_block: u32, limit: u32) {
-        if !std::mem::replace(&mut self.scrub.searching, true) {
-            self.submit(Pending::Search, StoreRequest::Verify { chunk, from_block, limit });
+    pub(super) fn search(&mut self, storage: &mut Storage, chunk: ChunkId, from_block: u32, limit: u32) {
+        if !std::mem::replace(&mut self.searching, true) {
+            storage.submit(Pending::Search, StoreRequest::Verify { chunk, from_block, limit });
         }
     }
 
     pub(super) fn on_searched(&mut self) {
-        self.scrub.searching = false;
+        self.searching = false;
     }
 
-    pub(super) fn on_verified(&mut self, chunk: ChunkId, result: Result<StoreReply, StoreError>, out: &mut Effects) {
-        self.scrub.running = false;
+    /// Returns the first damaged block that the step has found.
+    pub(super) fn on_verified(
+        &mut self,
+        health: &mut Health,
+        chunk: ChunkId,
+        result: Result<StoreReply, StoreError>,
+        out: &mut Effects,
+    ) -> Option<u32> {
+        let mut damaged = None;
+        self.running = false;
         match result {
             Ok(StoreReply::Verified { bad, next }) => {
-                self.scrub.at = next.map(|next| (chunk, next));
+                self.at = next.map(|next| (chunk, next));
                 if let Some(first) = bad.first() {
-                    self.counters.flags = self.counters.flags.with(CsFlags::DAMAGED);
-                    self.note_damaged(chunk, *first, out);
+                    health.raise_flags(CsFlags::DAMAGED);
+                    damaged = Some(*first);
                 }
             }
             Ok(other) => panic!("the store answers a verification with {other:?}"),
@@ -176,12 +171,34 @@ impl CsCore {
                 out.log.push(format!("the scrub cannot read {chunk}: {error}"));
                 // A part of its index. A disk that does not answer in time has lost nothing.
                 if error.kind == DiskErrorKind::Io {
-                    self.note_damaged(chunk, self.scrub.at.map_or(0, |at| at.1), out);
+                    damaged = Some(self.at.map_or(0, |at| at.1));
                 }
-                self.scrub.at = None;
+                self.at = None;
             }
-            Err(_) => self.scrub.at = None,
+            Err(_) => self.at = None,
         }
+        damaged
+    }
+
+    pub(super) fn rounds(&self) -> u64 {
+        self.rounds
+    }
+
+    pub(super) fn set_period(&mut self, period: Option<Duration>) {
+        self.period = period;
+    }
+
+    pub(super) fn period(&self) -> Option<Duration> {
+        self.period
+    }
+
+    pub(super) fn pass_duration(&self, store: &Store, now: Instant) -> Option<Duration> {
+        let chunks = store.stats().chunks;
+        let (spent, left) = match self.round_began {
+            Some(began) => (now.saturating_since(began), chunks.min(self.round.len() as u64)),
+            None => (Duration::ZERO, chunks),
+        };
+        Some(spent + Duration::from_secs((left * 60).checked_div(self.current_rate(store).into())?))
     }
 }
 

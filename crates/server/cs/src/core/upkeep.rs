@@ -1,8 +1,12 @@
 //! Compaction and discards: the store decides what to do, and this says when. One step runs at a time.
 
+use super::admission::Admission;
+use super::health::Health;
+use super::rebuild::Rebuilds;
+use super::storage::{Pending, Storage};
 use super::throttle::{Throttle, default_compaction_budget};
-use super::{CsCore, Pending};
-use cairn_store::{DiscardStep, StoreError, StoreReply, StoreRequest};
+use super::traffic::Traffic;
+use cairn_store::{DiscardStep, Store, StoreError, StoreReply, StoreRequest};
 use cairn_types::{Duration, Instant};
 use std::ops::Range;
 
@@ -23,13 +27,13 @@ pub struct UpkeepConfig {
 }
 
 pub(super) struct Upkeep {
-    pub throttle: Throttle,
-    pub config: Option<UpkeepConfig>,
+    throttle: Throttle,
+    config: Option<UpkeepConfig>,
     has_journal: bool,
     compact_at: Instant,
     /// None once the device has refused.
     discard_at: Option<Instant>,
-    pub is_compacting: bool,
+    is_compacting: bool,
     discard: Option<Range<u64>>,
 }
 
@@ -50,90 +54,108 @@ impl Upkeep {
     fn next_compaction(&self) -> Option<Instant> {
         (self.config?.compaction_budget_bytes != Some(0)).then(|| self.compact_at.max(self.throttle.budget_at()))
     }
-}
 
-impl CsCore {
-    pub(crate) fn set_has_journal(&mut self, has_journal: bool) {
-        self.upkeep.has_journal = has_journal;
+    /// Starts no further step.
+    pub(super) fn disable(&mut self) {
+        self.config = None;
     }
 
-    /// Starts compaction and discards, or changes the budget.
-    pub fn set_upkeep(&mut self, now: Instant, config: UpkeepConfig) {
-        if self.upkeep.config.replace(config).is_none() {
-            self.upkeep.compact_at = now + config.pass_pause;
-            self.upkeep.discard_at = config.discards.then_some(now);
-        }
-        if config.compaction_budget_bytes == Some(0) {
-            self.store.cancel_compaction();
-        }
-        // A higher budget must not wait for the pause of the lower one.
-        self.upkeep.throttle.charge(0, 0);
+    pub(super) fn is_compacting(&self) -> bool {
+        self.is_compacting
     }
 
-    /// Bytes a day that compaction may move.
-    pub fn compaction_budget(&self) -> u64 {
-        let default = || {
-            default_compaction_budget(
-                self.store.stats().size_bytes,
-                self.store.options().is_rotational,
-                self.upkeep.has_journal,
-            )
-        };
-        self.upkeep.config.map_or(0, |config| config.compaction_budget_bytes.unwrap_or_else(default))
+    pub(super) fn on_client_write(&mut self, now: Instant, bytes: u64) {
+        self.throttle.written(now, bytes);
     }
 
-    pub(super) fn upkeep_at(&self) -> Option<Instant> {
-        let upkeep = &self.upkeep;
-        if upkeep.config.is_none() || !self.admitted || self.failed.is_some() {
+    pub(super) fn on_client_answered(&mut self, now: Instant, arrived: Instant) {
+        self.throttle.answered(now, arrived);
+    }
+
+    pub(super) fn check(&self) {
+        let steps = u32::from(self.is_compacting) + u32::from(self.discard.is_some());
+        assert_eq!(steps, u32::from(self.throttle.step_at().is_none()), "one step runs, and the throttle knows of it");
+    }
+
+    pub(super) fn wake_at(&self, admission: &Admission, health: &Health) -> Option<Instant> {
+        if self.config.is_none() || !admission.is_admitted() || health.is_failed() {
             return None;
         }
-        let due = [upkeep.next_compaction(), upkeep.discard_at].into_iter().flatten().min()?;
-        Some(due.max(upkeep.throttle.step_at()?))
+        let due = [self.next_compaction(), self.discard_at].into_iter().flatten().min()?;
+        Some(due.max(self.throttle.step_at()?))
     }
 
-    pub(super) fn upkeep_turn(&mut self, now: Instant) {
-        let is_due = self.upkeep_at().is_some_and(|at| at <= now);
-        let upkeep = &mut self.upkeep;
-        let Some(config) = upkeep.config.filter(|_| is_due) else { return };
-        if upkeep.discard_at.is_some_and(|at| upkeep.next_compaction().is_none_or(|other| at <= other)) {
-            match self.store.begin_discard() {
+    pub(super) fn turn(
+        &mut self,
+        storage: &mut Storage,
+        admission: &Admission,
+        health: &Health,
+        traffic: &Traffic,
+        rebuilds: &Rebuilds,
+        now: Instant,
+    ) {
+        let is_due = self.wake_at(admission, health).is_some_and(|at| at <= now);
+        let Some(config) = self.config.filter(|_| is_due) else { return };
+        if self.discard_at.is_some_and(|at| self.next_compaction().is_none_or(|other| at <= other)) {
+            match storage.store_mut().begin_discard() {
                 DiscardStep::Range(range) => {
-                    upkeep.throttle.begin(now);
-                    upkeep.discard = Some(range);
+                    self.throttle.begin(now);
+                    self.discard = Some(range);
                 }
-                DiscardStep::Searching => upkeep.discard_at = Some(now + DISCARD_PAUSE),
-                DiscardStep::PassEnded => upkeep.discard_at = Some(now + config.pass_pause),
+                DiscardStep::Searching => self.discard_at = Some(now + DISCARD_PAUSE),
+                DiscardStep::PassEnded => self.discard_at = Some(now + config.pass_pause),
             }
-        } else if self.repairs_out > 0 || self.rebuilds.is_running() {
-            upkeep.compact_at = now + REBUILD_PAUSE;
+        } else if traffic.repair_blocks() > 0 || rebuilds.is_running() {
+            self.compact_at = now + REBUILD_PAUSE;
         } else {
-            upkeep.throttle.begin(now);
-            upkeep.is_compacting = true;
-            self.submit(Pending::Compact, StoreRequest::Compact);
+            self.throttle.begin(now);
+            self.is_compacting = true;
+            storage.submit(Pending::Compact, StoreRequest::Compact);
         }
     }
 
-    pub(super) fn on_compacted(&mut self, now: Instant, result: &Result<StoreReply, StoreError>) {
-        self.upkeep.is_compacting = false;
-        self.upkeep.throttle.end(now);
+    pub(super) fn on_compacted(&mut self, store: &Store, now: Instant, result: &Result<StoreReply, StoreError>) {
+        self.is_compacting = false;
+        self.throttle.end(now);
         // It fails only with the whole store.
         let Ok(StoreReply::Compacted { moved_bytes, is_idle }) = *result else { return };
-        self.upkeep.throttle.charge(moved_bytes, self.compaction_budget());
-        if let Some(config) = self.upkeep.config.filter(|_| is_idle) {
-            self.upkeep.compact_at = now + config.pass_pause;
+        self.throttle.charge(moved_bytes, self.budget(store));
+        if let Some(config) = self.config.filter(|_| is_idle) {
+            self.compact_at = now + config.pass_pause;
         }
     }
 
-    /// The bytes that the store keeps unused until [`Self::end_discard`].
-    pub(crate) fn wanted_discard(&self) -> Option<Range<u64>> {
-        self.upkeep.discard.clone()
+    pub(super) fn set_has_journal(&mut self, has_journal: bool) {
+        self.has_journal = has_journal;
     }
 
-    pub(crate) fn end_discard(&mut self, now: Instant, has_succeeded: bool) {
-        self.upkeep.discard.take().expect("a discard ends once");
-        self.upkeep.throttle.end(now);
-        self.upkeep.discard_at = has_succeeded.then(|| now + DISCARD_PAUSE);
-        self.store.end_discard(has_succeeded);
+    pub(super) fn configure(&mut self, storage: &mut Storage, now: Instant, config: UpkeepConfig) {
+        if self.config.replace(config).is_none() {
+            self.compact_at = now + config.pass_pause;
+            self.discard_at = config.discards.then_some(now);
+        }
+        if config.compaction_budget_bytes == Some(0) {
+            storage.store_mut().cancel_compaction();
+        }
+        // A higher budget must not wait for the pause of the lower one.
+        self.throttle.charge(0, 0);
+    }
+
+    pub(super) fn budget(&self, store: &Store) -> u64 {
+        let default =
+            || default_compaction_budget(store.stats().size_bytes, store.options().is_rotational, self.has_journal);
+        self.config.map_or(0, |config| config.compaction_budget_bytes.unwrap_or_else(default))
+    }
+
+    pub(super) fn wanted_discard(&self) -> Option<Range<u64>> {
+        self.discard.clone()
+    }
+
+    pub(super) fn end_discard(&mut self, storage: &mut Storage, now: Instant, has_succeeded: bool) {
+        self.discard.take().expect("a discard ends once");
+        self.throttle.end(now);
+        self.discard_at = has_succeeded.then(|| now + DISCARD_PAUSE);
+        storage.store_mut().end_discard(has_succeeded);
     }
 }
 

@@ -281,6 +281,7 @@ impl World {
         let Some(core) = &mut self.nodes[node].core else { return };
         let mut out = Effects::default();
         core.step(now, event, &mut out);
+        core.check_invariants();
         self.carry_out(node, out);
     }
 

@@ -1,13 +1,14 @@
 //! What the link to the metadata servers does when it stalls, and the reports on the network that go over it.
 
-use super::{MdsLink, Phase};
-use crate::core::CsCore;
+use super::{MdsContext, MdsLink, Phase};
+use crate::core::CsConfig;
+use crate::links::LinkIds;
 use cairn_types::{ClientId, Duration, Instant, Level, NodeId};
 use cairn_wire::flow::Transfer;
 use cairn_wire::mds::network::{self, Report};
 use cairn_wire::mds::{Call, MdsError, MdsReply};
 use cairn_wire::reach::{LOOK_EVERY, RELAY_ID, RedialStep};
-use cairn_wire::{Effects, FrameKind, LinkId, NetEffect, Now};
+use cairn_wire::{Effects, FrameKind, LinkId, NetEffect, NetEvent, Now};
 use std::net::SocketAddr;
 
 /// The counters are read from this silence on. An idle server is then woken for its next heartbeat anyway.
@@ -52,29 +53,46 @@ impl MdsLink {
             self.detour.note_refused(now, addr);
         }
     }
-}
 
-impl CsCore {
+    /// True for a link that only tests the path to another server.
+    pub(in crate::core) fn is_probe(&self, link: LinkId) -> bool {
+        self.reporter.has(link)
+    }
+
+    pub(in crate::core) fn on_probe_event(&mut self, now: Instant, event: &NetEvent, out: &mut Effects) {
+        self.reporter.on_event(now, event, out);
+    }
+
+    pub(in crate::core) fn network_report_at(&self) -> Option<Instant> {
+        self.reporter.wake_at(self.can_report())
+    }
+
     /// Opens a second connection if one is due. The link has its own pings.
-    pub(super) fn redial_mds(&mut self, now: Now, out: &mut Effects) {
-        if let (Some(RedialStep::Dial), Some(addr)) = (self.mds.redial.next_step(now.mono), self.mds.addr) {
+    pub(super) fn redial_if_due(&mut self, config: &CsConfig, link_ids: &mut LinkIds, now: Now, out: &mut Effects) {
+        if let (Some(RedialStep::Dial), Some(addr)) = (self.redial.next_step(now.mono), self.addr) {
             // A follower on this host has the same path to the leader.
-            let remote = self.mds.servers.iter().copied().filter(|other| other.ip() != self.config.addr.ip());
-            let addr = self.mds.redial.choose(addr, remote);
-            let link = self.new_link();
-            self.mds.redial.dialed(link, addr);
+            let remote = self.servers.iter().copied().filter(|other| other.ip() != config.addr.ip());
+            let addr = self.redial.choose(addr, remote);
+            let link = link_ids.allocate();
+            self.redial.dialed(link, addr);
             out.net.push(NetEffect::Connect { link, addr });
         }
     }
 
-    pub(super) fn stop_mds_redial(&mut self, out: &mut Effects) {
-        out.net.extend(self.mds.redial.reset().into_iter().map(|link| NetEffect::Close { link }));
+    pub(in crate::core) fn stop_redial(&mut self, out: &mut Effects) {
+        out.net.extend(self.redial.reset().into_iter().map(|link| NetEffect::Close { link }));
     }
 
     /// A second connection is up. True if it replaces the link, and false if that has moved again.
-    pub(super) fn switch_mds_link(&mut self, now: Now, second: LinkId, addr: SocketAddr, out: &mut Effects) -> bool {
-        let first = match self.mds.phase {
-            Phase::Up { link } if self.mds.redial.should_switch(now.mono) => link,
+    pub(in crate::core) fn switch_link(
+        &mut self,
+        now: Now,
+        second: LinkId,
+        addr: SocketAddr,
+        out: &mut Effects,
+    ) -> bool {
+        let first = match self.phase {
+            Phase::Up { link } if self.redial.should_switch(now.mono) => link,
             _ => {
                 out.net.push(NetEffect::Close { link: second });
                 return false;
@@ -82,54 +100,59 @@ impl CsCore {
         };
         out.log.push("the link to the metadata servers has stalled, and a new connection replaces it".to_owned());
         out.net.push(NetEffect::Close { link: first });
-        self.forget_mds_link(now, out);
-        if self.mds.addr != Some(addr) {
-            self.mds.note_unreachable(now.mono);
-            self.mds.addr = Some(addr);
+        self.forget_link(now, out);
+        if self.addr != Some(addr) {
+            self.note_unreachable(now.mono);
+            self.addr = Some(addr);
         }
-        self.mds.phase = Phase::Connecting { link: second, since: now.mono };
+        self.phase = Phase::Connecting { link: second, since: now.mono };
         true
     }
 
     /// Comes before all calls on a new link.
     pub(super) fn ask_for_relay(&mut self, now: Now, link: LinkId, peer_level: Level, out: &mut Effects) {
-        let request = self.mds.addr.and_then(|addr| self.mds.detour.first_request(now.mono, addr, peer_level));
+        let request = self.addr.and_then(|addr| self.detour.first_request(now.mono, addr, peer_level));
         if let Some(request) = request {
             let call = Call { session: ClientId(0), sequence: 0, acknowledged: 0, wall_ns: now.wall_ns, request };
             out.send(link, FrameKind::MdsCall, RELAY_ID, cairn_wire::encode(&call));
         }
     }
 
-    pub(in crate::core) fn can_report(&self) -> bool {
-        self.mds.registered && self.may_say(network::LEVEL)
+    fn can_report(&self) -> bool {
+        self.registered && self.cluster_supports(network::LEVEL)
     }
 
     pub(super) fn report_network(&mut self, now: Now, link: LinkId, out: &mut Effects) {
-        let Some(cs) = self.mds.cs.filter(|_| self.can_report() && self.reporter.is_due(now.mono)) else { return };
+        let Some(cs) = self.cs.filter(|_| self.can_report() && self.reporter.is_due(now.mono)) else { return };
         let report = Report {
             reporter: NodeId::Cs(cs),
             probes: Vec::new(),
             suspects: Vec::new(),
             waiting: None,
-            is_relayed: self.mds.detour.is_relayed(),
+            is_relayed: self.detour.is_relayed(),
             wants_witnesses: false,
         };
         let request = self.reporter.begin(now.mono, report);
-        self.mds.network_report = Some(self.mds_send(now, link, request, out));
+        self.network_report = Some(self.send(now, link, request, out));
     }
 
-    pub(super) fn on_network_answer(&mut self, now: Now, answer: Result<MdsReply, MdsError>, out: &mut Effects) {
-        self.mds.network_report = None;
+    pub(super) fn on_network_answer(
+        &mut self,
+        context: &mut MdsContext<'_>,
+        now: Now,
+        answer: Result<MdsReply, MdsError>,
+        out: &mut Effects,
+    ) {
+        self.network_report = None;
         if answer.is_err() {
             // Unlike a client, a server reports also while it has no trouble.
             self.reporter.report_soon(now.mono);
         }
-        let next_link = &mut self.next_link;
-        let mut new_link = || LinkId(std::mem::replace(next_link, *next_link + 1));
+        let mut new_link = || context.link_ids.allocate();
         let reaches_leader = self.reporter.answered(now.mono, answer, &mut new_link, out);
-        if reaches_leader && self.mds.detour.is_relayed() {
-            self.mds_follow(now, self.mds.addr, out);
-            self.mds.detour.forget();
+        if reaches_leader && self.detour.is_relayed() {
+            self.follow_redirect(context, now, self.addr, out);
+            self.detour.forget();
         }
     }
 }

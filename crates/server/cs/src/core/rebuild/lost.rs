@@ -7,9 +7,11 @@
 //! copy that comes back may still have it. Where they have lost the checksum too, nobody knows whether its block is
 //! outdated. It is then neither used nor destroyed until an operator decides: the rebuild fails.
 
-use super::{Copied, CsCore, Job, Rebuilds, RepairWrite};
+use super::{Copied, Job, RebuildContext, Rebuilds, RepairWrite};
 use crate::blocks::{has_block, merge_runs, run_outside};
-use crate::core::Pending;
+use crate::core::incomplete::IncompleteReplicas;
+use crate::core::mds::MdsLink;
+use crate::core::storage::Pending;
 use cairn_stdx::planted;
 use cairn_store::{REQUEST_BLOCKS_MAX, StoreError, StoreReply, StoreRequest};
 use cairn_types::{ChunkId, CsId, Epoch, Level, Sequence};
@@ -36,6 +38,15 @@ pub(super) struct Bad {
     write: (Epoch, Sequence),
     /// Checksum of what that wrote; zero when nobody knows it.
     checksum: u64,
+}
+
+/// A read of the replica's own blocks, where no source knows their content.
+#[derive(Debug)]
+pub(in crate::core) struct OwnRead {
+    chunk: ChunkId,
+    attempt: u64,
+    first: u32,
+    count: u32,
 }
 
 /// What a copy that comes back has in the blocks of which no source knows anything.
@@ -85,7 +96,9 @@ impl Job {
 impl Rebuilds {
     /// See [`cairn_wire::mds::CsOrder::KeepOwn`].
     pub(in crate::core) fn keep_own(&mut self, chunk: ChunkId) {
-        self.jobs.get_mut(&chunk).into_iter().for_each(|job| job.own.is_accepted = true);
+        if let Some(job) = self.jobs.get_mut(&chunk) {
+            job.own.is_accepted = true;
+        }
     }
 
     /// Remembers the sources of a copy that lacks blocks; none when it lacks nothing.
@@ -100,12 +113,10 @@ impl Rebuilds {
     pub(in crate::core) fn sources_of(&self, chunk: ChunkId) -> Vec<CsId> {
         self.sources_of.get(&chunk).cloned().unwrap_or_default()
     }
-}
 
-impl CsCore {
     /// The source cannot read one of these blocks, and does not know which: each half is asked for by itself.
     pub(super) fn ask_halves(&mut self, now: Now, chunk: ChunkId, blocks: (u32, u32)) {
-        let Some(job) = self.rebuilds.jobs.get_mut(&chunk) else { return };
+        let Some(job) = self.jobs.get_mut(&chunk) else { return };
         let (first, count) = blocks;
         let half = count / 2;
         job.ask_first([(first, half), (first + half, count - half)]);
@@ -113,10 +124,10 @@ impl CsCore {
     }
 
     /// Blocks of the source are damaged: all around them is still asked for there.
-    pub(super) fn leave_blocks(&mut self, now: Now, chunk: ChunkId, bad: Range<u32>, blocks: (u32, u32)) {
+    pub(super) fn skip_damaged(&mut self, now: Now, chunk: ChunkId, bad: Range<u32>, blocks: (u32, u32)) {
         let (first, count) = blocks;
         let Range { start: bad, end } = bad;
-        let Some(job) = self.rebuilds.jobs.get_mut(&chunk) else { return };
+        let Some(job) = self.jobs.get_mut(&chunk) else { return };
         job.ask_first([(first, bad - first), (end, first + count - end)]);
         job.left += u32::from(!planted!("cs_repair_passes_damaged_over"));
         job.progress = now.mono;
@@ -124,20 +135,17 @@ impl CsCore {
         job.reason = format!("{}: block {bad} is damaged there", name.unwrap_or_default());
     }
 
-    /// The store has dealt with a block. If that was given up, and what was here is the very content, it is not lost.
-    pub(super) fn note_kept(&mut self, chunk: ChunkId, block: u32) {
-        let Some(copy) = self.copies.get_mut(&chunk).filter(|copy| copy.lost.contains(&block)) else { return };
-        // It was just changed, so that part of the index is in memory.
-        if !self.store.is_given_up(chunk, block) {
-            copy.lost.remove(&block);
-        }
-    }
-
     /// No source has given anything for long. Where that is because each of them has the same blocks damaged, and gave
     /// all others, these are given up. False when it is for another reason.
-    pub(super) fn give_up_blocks(&mut self, now: Now, chunk: ChunkId, out: &mut Effects) -> bool {
-        let Some(job) = self.rebuilds.jobs.get_mut(&chunk) else { return false };
-        let Some(copy) = self.copies.get(&chunk) else { return false };
+    pub(super) fn declare_blocks_lost(
+        &mut self,
+        context: &mut RebuildContext<'_>,
+        now: Now,
+        chunk: ChunkId,
+        out: &mut Effects,
+    ) -> bool {
+        let Some(job) = self.jobs.get_mut(&chunk) else { return false };
+        let Some(copy) = context.incomplete.get(chunk) else { return false };
         let sources = job.order.sources.len();
         if sources == 0 || job.spared < sources {
             return false;
@@ -151,19 +159,19 @@ impl CsCore {
         if missing.is_empty() {
             // All is here, or given up: once more from the beginning, in case something changed meanwhile.
             job.given = now.mono;
-            self.turn_to(now, chunk, 0, None, out);
+            self.switch_source(context, now, chunk, 0, None, out);
             return true;
         }
         if missing.iter().any(|(_, bad)| bad.sources < sources) {
             // Found damaged only after others had their turn, which may have it.
-            self.turn_to(now, chunk, 0, Some(now.mono + super::ROUND_AFTER), out);
+            self.switch_source(context, now, chunk, 0, Some(now.mono + super::ROUND_AFTER), out);
             return true;
         }
         let unknown: Vec<u32> = missing.iter().filter(|(_, bad)| bad.checksum == 0).map(|(block, _)| *block).collect();
-        if copy.base.is_some() && self.spare_own(now, chunk, &unknown, out) {
+        if copy.base.is_some() && self.preserve_own_blocks(context, now, chunk, &unknown, out) {
             return true;
         }
-        let Some(job) = self.rebuilds.jobs.get_mut(&chunk) else { return false };
+        let Some(job) = self.jobs.get_mut(&chunk) else { return false };
         let count = missing.len();
         let named = missing.iter().map(|(block, _)| block).take(LOGGED_MAX);
         let blocks: Vec<String> = named.map(u32::to_string).collect();
@@ -174,38 +182,49 @@ impl CsCore {
         for (first_block, bad) in missing {
             let tail = Some(bad.write);
             let content = Copied::Lost { checksum: bad.checksum };
-            self.repair(now, RepairWrite { volume, chunk, attempt, first_block, block_count: 1, tail, content });
+            self.store_copied(
+                context,
+                now,
+                RepairWrite { volume, chunk, attempt, first_block, block_count: 1, tail, content },
+            );
         }
         true
     }
 
     /// Looks what this copy has in the `unknown` blocks, and keeps it. False when they may be given up.
-    fn spare_own(&mut self, now: Now, chunk: ChunkId, unknown: &[u32], out: &mut Effects) -> bool {
-        let may_spare = self.may_say(Level::DAMAGE) && !planted!("cs_gives_up_its_own_blocks");
-        let Some(job) = self.rebuilds.jobs.get_mut(&chunk).filter(|_| may_spare) else { return false };
+    fn preserve_own_blocks(
+        &mut self,
+        context: &mut RebuildContext<'_>,
+        now: Now,
+        chunk: ChunkId,
+        unknown: &[u32],
+        out: &mut Effects,
+    ) -> bool {
+        let may_spare = context.mds.cluster_supports(Level::DAMAGE) && !planted!("cs_gives_up_its_own_blocks");
+        let Some(job) = self.jobs.get_mut(&chunk).filter(|_| may_spare) else { return false };
         let runs = |wanted: &dyn Fn(Option<Held>) -> bool| {
             let blocks = unknown.iter().filter(|block| wanted(job.own.blocks.get(block).copied()));
             merge_runs(blocks.map(|block| (*block, 1)).collect())
         };
-        let data = runs(&|it| it == Some(Held::Data));
-        let readable = runs(&|it| it != Some(Held::Nothing));
-        if let Some(&(first_block, count)) = runs(&|it| it.is_none()).first() {
+        let data = runs(&|held| held == Some(Held::Data));
+        let readable = runs(&|held| held != Some(Held::Nothing));
+        if let Some(&(first_block, count)) = runs(&|held| held.is_none()).first() {
             let block_count = count.min(REQUEST_BLOCKS_MAX);
             let attempt = job.attempt;
             job.writes += 1;
-            let pending = Pending::Own { chunk, attempt, blocks: (first_block, block_count) };
-            self.submit(pending, StoreRequest::Read { chunk, first_block, block_count });
+            let pending = Pending::Own(OwnRead { chunk, attempt, first: first_block, count: block_count });
+            context.storage.submit(pending, StoreRequest::Read { chunk, first_block, block_count });
         } else if job.own.is_accepted && !readable.is_empty() {
             out.log.push(format!("{chunk}: keeping blocks that may be outdated, as an operator has decided"));
-            let copy = self.copies.get_mut(&chunk).expect("the caller has found it");
+            let copy = context.incomplete.get_mut(chunk).expect("the caller has found it");
             readable.into_iter().for_each(|(first, count)| copy.take(first, count));
-            self.advance(now, chunk, out);
+            self.advance(context, now, chunk, out);
         } else if let Some(&(block, _)) = data.first() {
             let sources = job.order.sources.iter().map(|source| source.0).collect();
             let runs = merge_runs(unknown.iter().map(|block| (*block, 1)).collect());
-            self.mds.note_unreadable(UnreadableBlocks { chunk, runs, sources, has_older: true });
+            context.mds.note_unreadable(UnreadableBlocks { chunk, runs, sources, has_older: true });
             let why = format!("no source knows what block {block} held, and what it holds here may be outdated");
-            self.rebuild_failed(chunk, why, out);
+            self.fail(context.mds, chunk, why, out);
         } else {
             return false;
         }
@@ -214,54 +233,65 @@ impl CsCore {
 
     pub(in crate::core) fn on_own_read(
         &mut self,
+        context: &mut RebuildContext<'_>,
         now: Now,
-        (chunk, attempt): (ChunkId, u64),
-        (first, count): (u32, u32),
+        read: OwnRead,
         result: Result<StoreReply, StoreError>,
         out: &mut Effects,
     ) {
-        let Some(job) = self.rebuilds.job(chunk, attempt) else { return };
+        let OwnRead { chunk, attempt, first, count } = read;
+        let Some(job) = self.job(chunk, attempt) else { return };
         job.writes -= 1;
         let bad = match result {
             Ok(_) => Vec::new(),
             Err(StoreError::Corrupt { blocks, .. }) => blocks,
-            Err(error) => return self.rebuild_failed(chunk, error.to_string(), out),
+            Err(error) => return self.fail(context.mds, chunk, error.to_string(), out),
         };
-        let held = |block: u32| match self.store.checksum(chunk, block) {
+        let held = |block: u32| match context.storage.store().checksum(chunk, block) {
             _ if bad.contains(&block) => Held::Nothing,
             Some(_) => Held::Data,
             None => Held::Hole,
         };
         job.own.blocks.extend((first..first + count).map(|block| (block, held(block))));
-        self.advance(now, chunk, out);
+        self.advance(context, now, chunk, out);
     }
 
     /// All current replicas were removed, and an operator accepts the older one here as it is.
-    pub(super) fn accept_own_copy(&mut self, now: Now, chunk: ChunkId, out: &mut Effects) {
-        if self.copies.get(&chunk).is_some_and(|copy| copy.base.is_some()) {
+    pub(super) fn accept_own_replica(
+        &mut self,
+        incomplete: &IncompleteReplicas,
+        mds: &mut MdsLink,
+        chunk: ChunkId,
+        out: &mut Effects,
+    ) {
+        if incomplete.get(chunk).is_some_and(|copy| copy.base.is_some()) {
             out.log.push(format!("{chunk}: keeping a replica that may be outdated, as an operator has decided"));
-            self.end_rebuild(now, chunk, out);
+            self.finish(chunk);
         } else {
-            self.rebuild_failed(chunk, "the older replica here was never complete".to_owned(), out);
+            self.fail(mds, chunk, "the older replica here was never complete".to_owned(), out);
         }
     }
 
     /// The chunk replaces one whose servers were all removed: each block is given up that no client has written.
-    pub(super) fn refill(&mut self, now: Now, chunk: ChunkId, out: &mut Effects) {
-        let (Some(job), Some(copy)) = (self.rebuilds.jobs.get_mut(&chunk), self.copies.get(&chunk)) else { return };
+    pub(super) fn refill(&mut self, context: &mut RebuildContext<'_>, now: Now, chunk: ChunkId) {
+        let (Some(job), Some(copy)) = (self.jobs.get_mut(&chunk), context.incomplete.get(chunk)) else { return };
         if job.writes > 0 {
             return;
         }
         let missing = run_outside(&copy.fresh, 0, job.order.block_count, 4 * REQUEST_BLOCKS_MAX);
         let Some((first, count)) = missing.filter(|_| !planted!("cs_refills_with_zeros")) else {
-            return self.end_rebuild(now, chunk, out);
+            return self.finish(chunk);
         };
         job.writes += count;
         let volume = job.order.volume;
         let attempt = job.attempt;
         for first_block in first..first + count {
             let content = Copied::Lost { checksum: 0 };
-            self.repair(now, RepairWrite { volume, chunk, attempt, first_block, block_count: 1, tail: None, content });
+            self.store_copied(
+                context,
+                now,
+                RepairWrite { volume, chunk, attempt, first_block, block_count: 1, tail: None, content },
+            );
         }
     }
 }

@@ -9,9 +9,9 @@
 //! of a source that does not tell its tail within `SOURCE_PATIENCE`, does not give the block in the first round, or
 //! joins the order after the copying began.
 
-use super::{CsCore, Job};
+use super::{Job, RebuildContext, Rebuilds};
 use crate::blocks::{merge_runs, run_outside};
-use cairn_stdx::planted;
+use cairn_stdx::{ColdSort, planted};
 use cairn_types::{ChunkId, CsId, Epoch, Sequence};
 use cairn_wire::cs::BlockRange;
 use cairn_wire::{Effects, Now};
@@ -107,10 +107,17 @@ impl Job {
     }
 }
 
-impl CsCore {
+impl Rebuilds {
     /// A page of the tail of the present source.
-    pub(super) fn on_unsettled(&mut self, now: Now, chunk: ChunkId, ranges: &[BlockRange], out: &mut Effects) {
-        let Some(job) = self.rebuilds.jobs.get_mut(&chunk) else { return };
+    pub(super) fn on_unsettled(
+        &mut self,
+        context: &mut RebuildContext<'_>,
+        now: Now,
+        chunk: ChunkId,
+        ranges: &[BlockRange],
+        out: &mut Effects,
+    ) {
+        let Some(job) = self.jobs.get_mut(&chunk) else { return };
         let Some((source, _)) = job.order.sources.get(job.source) else { return };
         let Told { runs, is_all } = job.tails.told.entry(*source).or_default();
         for range in ranges {
@@ -121,18 +128,24 @@ impl CsCore {
         }
         *is_all |= job.list_from.is_none();
         match job.list_from {
-            Some(_) => self.advance(now, chunk, out),
-            None => self.next_source(now, chunk, None, out),
+            Some(_) => self.advance(context, now, chunk, out),
+            None => self.next_source(context, now, chunk, None, out),
         }
     }
 
     /// All sources had their turn to tell: the copying begins, with those that did.
-    pub(super) fn begin_copying(&mut self, now: Now, chunk: ChunkId, out: &mut Effects) {
-        let Some(job) = self.rebuilds.jobs.get_mut(&chunk) else { return };
+    pub(super) fn begin_copying(
+        &mut self,
+        context: &mut RebuildContext<'_>,
+        now: Now,
+        chunk: ChunkId,
+        out: &mut Effects,
+    ) {
+        let Some(job) = self.jobs.get_mut(&chunk) else { return };
         job.tails.is_comparing = false;
-        job.order.sources.sort_by_key(|source| job.tails.whole_tail(source.0).is_none());
+        job.order.sources.cold_sort_by_key(|source| job.tails.whole_tail(source.0).is_none());
         job.given = now.mono;
-        self.turn_to(now, chunk, 0, None, out);
+        self.switch_source(context, now, chunk, 0, None, out);
     }
 }
 

@@ -1,7 +1,7 @@
 //! A discard goes past the journal, so it must wait for it.
 
 use super::*;
-use crate::{CsConfig, CsServer};
+use crate::{CsConfig, CsCore, CsServer};
 use cairn_env::{Buf, DiskOp, DiskRequest, IoId};
 use cairn_env_sim::SimDisk;
 use cairn_stdx::Rng;
@@ -85,7 +85,7 @@ impl Rig {
     }
 
     fn submit(&mut self, request: StoreRequest) {
-        self.server.with_core(self.now, &mut self.out, |core, _| core.submit(Pending::Nothing, request));
+        self.server.with_core(self.now, &mut self.out, |core, _| core.tamper(request));
         self.run();
     }
 }
@@ -122,7 +122,7 @@ fn main_disk_stays_intact() -> bool {
     rig.submit(StoreRequest::DeleteChunk { chunk });
     let config = UpkeepConfig { compaction_budget_bytes: None, discards: true, pass_pause: Duration::from_secs(1) };
     rig.server.with_core(rig.now, &mut rig.out, |core, _| {
-        core.admitted = true;
+        core.admission.admit_without_cluster();
         core.set_upkeep(rig.now.mono, config);
     });
     rig.submit(StoreRequest::Checkpoint);

@@ -4,16 +4,22 @@
 //! whatever clients do meanwhile. If the checksum is lost too, the source must be at the same version and have the
 //! block's latest unsettled write, and the block must still be damaged.
 
-use super::CsCore;
-use super::control::{Control, Done};
-use super::peers::Asked;
+use super::Checks;
+use crate::core::control::Done;
+use crate::core::incomplete::IncompleteReplicas;
+use crate::core::mds::MdsLink;
+use crate::core::peers::{Asked, Peers, repair_read};
+use crate::core::storage::Storage;
+use crate::core::volumes::Volumes;
+use crate::links::LinkIds;
 use cairn_env::Buf;
 use cairn_stdx::checksum::crc64;
-use cairn_store::{StoreRequest, ZERO_BLOCK_CHECKSUM};
-use cairn_types::{BLOCK_SIZE, ChunkId, ChunkVersion, Duration, Epoch, Instant, Sequence, VolumeId};
-use cairn_wire::data::{BLOCK_UNKNOWN, DataOp, DataReply, DataRequest, DataStatus, FLAG_REPAIR, FLAG_ZERO};
+use cairn_store::{Store, StoreRequest, ZERO_BLOCK_CHECKSUM};
+use cairn_types::{BLOCK_SIZE, ChunkId, ChunkVersion, Duration, Instant, Sequence, VolumeId};
+use cairn_wire::data::{BLOCK_UNKNOWN, DataReply, DataStatus, FLAG_ZERO};
 use cairn_wire::{Effects, Now};
 use std::collections::VecDeque;
+use std::net::SocketAddr;
 
 /// How long a source may take. A disk can need seconds to say that it cannot read.
 const SOURCE_PATIENCE: Duration = Duration::from_secs(15);
@@ -51,7 +57,7 @@ impl Fetch {
 
 /// Blocks as a source had them.
 #[derive(Debug)]
-pub(super) struct Fetched {
+pub(in crate::core) struct Fetched {
     chunk: ChunkId,
     version: ChunkVersion,
     first_block: u32,
@@ -59,20 +65,39 @@ pub(super) struct Fetched {
     data: Buf,
 }
 
-impl CsCore {
-    /// Asks for the next run, or reads the piece again when all sources have had their turn.
-    pub(super) fn fetch_next(&mut self, now: Now, out: &mut Effects) {
-        let pass = &mut self.checks.pass;
-        let check = self.checks.queue.front();
-        let (Some(fetch), Some((chunk, Some(sources)))) = (&mut pass.fetch, check) else { return };
+/// What follows the answer of a source.
+pub(in crate::core) enum AfterFetch {
+    /// The request was abandoned meanwhile.
+    Nothing,
+    FetchNext,
+    /// Queue the blocks as a control operation of the volume, then fetch the next.
+    Store(VolumeId, Box<Fetched>),
+}
+
+impl Checks {
+    /// Asks for the next run, or reads the piece again when all sources have had their turn. Returns a source whose
+    /// answer has timed out: the caller closes its link, then calls [`Self::skip_source`].
+    pub(in crate::core) fn fetch_next(
+        &mut self,
+        storage: &mut Storage,
+        mds: &mut MdsLink,
+        peers: &mut Peers,
+        link_ids: &mut LinkIds,
+        now: Now,
+        out: &mut Effects,
+    ) -> Option<SocketAddr> {
+        let pass = &mut self.pass;
+        let check = self.queue.front();
+        let (Some(fetch), Some((chunk, Some(sources)))) = (&mut pass.fetch, check) else { return None };
         let is_over = |fetch: &Fetch, cs| fetch.wanted.is_empty() || pass.silent.contains(cs);
         while fetch.storing == 0 && sources.get(fetch.source).is_some_and(|source| is_over(fetch, &source.0)) {
             fetch.next_source(now.mono);
         }
-        let (chunk, info) = (*chunk, self.store.chunk(*chunk));
+        let chunk = *chunk;
+        let info = storage.store().chunk(chunk);
         if fetch.storing > 0 {
             fetch.since = now.mono;
-            return;
+            return None;
         }
         let (Some(&(_, addr)), Some(info)) = (sources.get(fetch.source), info) else {
             // Reading the piece again brings its checksums back into memory.
@@ -80,31 +105,34 @@ impl CsCore {
             pass.retries += u32::from(is_retried);
             pass.fetch = None;
             pass.is_repaired = !is_retried;
-            return self.check_piece(chunk);
+            self.read_piece(storage, mds, chunk);
+            return None;
         };
         let waited = now.mono.saturating_since(fetch.since);
-        if waited >= if fetch.asked.is_some() { SOURCE_PATIENCE } else { LINK_PATIENCE } {
+        let timeout = if fetch.asked.is_some() { SOURCE_PATIENCE } else { LINK_PATIENCE };
+        if waited >= timeout {
             if fetch.asked.is_some() {
-                self.drop_peer(now, addr, out);
-                self.source_down(now, addr, "it is unreachable", false, out);
+                return Some(addr);
             }
-            return self.pass_source_over(now, "it does not answer");
+            self.skip_source(now, "it does not answer");
+            return None;
         }
         let volume = info.volume;
         let version = fetch.version.unwrap_or(info.version);
-        let Some(&(first_block, block_count)) = fetch.wanted.front().filter(|_| fetch.asked.is_none()) else { return };
-        let Some(link) = self.peer_link(now, addr, out).filter(|_| self.peers.has_room(addr)) else { return };
-        self.checks.asked += 1;
-        if let Some(fetch) = &mut self.checks.pass.fetch {
-            (fetch.asked, fetch.since) = (Some((self.checks.asked, version)), now.mono);
+        let &(first_block, block_count) = fetch.wanted.front().filter(|_| fetch.asked.is_none())?;
+        let link = peers.link_to(link_ids, now, addr, out).filter(|_| peers.has_room(addr))?;
+        self.asked += 1;
+        if let Some(fetch) = &mut self.pass.fetch {
+            (fetch.asked, fetch.since) = (Some((self.asked, version)), now.mono);
         }
         let request = repair_read(volume, chunk, version, (first_block, block_count));
-        self.ask_blocks(now, link, (self.checks.asked, Asked::Repair), &request, out);
+        peers.ask_blocks(now, link, self.asked, Asked::Repair, &request, out);
+        None
     }
 
-    fn pass_source_over(&mut self, now: Now, why: &str) {
-        let pass = &mut self.checks.pass;
-        let check = self.checks.queue.front();
+    pub(in crate::core) fn skip_source(&mut self, now: Now, why: &str) {
+        let pass = &mut self.pass;
+        let check = self.queue.front();
         let (Some(fetch), Some((_, Some(sources)))) = (&mut pass.fetch, check) else { return };
         let cs = sources[fetch.source].0;
         pass.silent.push(cs);
@@ -112,9 +140,18 @@ impl CsCore {
         fetch.next_source(now.mono);
     }
 
-    pub(super) fn on_fetched(&mut self, now: Now, number: u64, reply: DataReply, data: Buf, out: &mut Effects) {
-        let (Some(fetch), Some(&(chunk, _))) = (&mut self.checks.pass.fetch, self.checks.queue.front()) else { return };
-        let Some((_, version)) = fetch.asked.take_if(|asked| asked.0 == number) else { return };
+    pub(in crate::core) fn on_fetched(
+        &mut self,
+        store: &Store,
+        now: Now,
+        number: u64,
+        reply: DataReply,
+        data: Buf,
+    ) -> AfterFetch {
+        let (Some(fetch), Some(&(chunk, _))) = (&mut self.pass.fetch, self.queue.front()) else {
+            return AfterFetch::Nothing;
+        };
+        let Some((_, version)) = fetch.asked.take_if(|asked| asked.0 == number) else { return AfterFetch::Nothing };
         let (first, count) = fetch.wanted.pop_front().expect("what is asked for is wanted");
         let end = first + count;
         let bad = u32::try_from(reply.detail).unwrap_or(u32::MAX);
@@ -125,10 +162,10 @@ impl CsCore {
         };
         match reply.status {
             DataStatus::Ok if reply.block_count == count && is_intact => {
-                if let Some(volume) = self.store.chunk(chunk).map(|info| info.volume) {
+                if let Some(volume) = store.chunk(chunk).map(|info| info.volume) {
                     fetch.storing += 1;
                     let fetched = Fetched { chunk, version, first_block: first, reply, data };
-                    self.control(now, volume, Control::Repair(Box::new(fetched)), out);
+                    return AfterFetch::Store(volume, Box::new(fetched));
                 }
             }
             DataStatus::Corrupt if reply.detail == BLOCK_UNKNOWN && count > 1 => {
@@ -146,27 +183,34 @@ impl CsCore {
             }
             status => {
                 ask_first(&[(first, count)]);
-                self.pass_source_over(now, &format!("it answered {status:?}"));
+                self.skip_source(now, &format!("it answered {status:?}"));
             }
         }
-        self.fetch_next(now, out);
+        AfterFetch::FetchNext
     }
 
     /// Stores those of the fetched blocks that are what this replica should have. Its volume has no write under way.
-    pub(super) fn store_fetched(&mut self, id: VolumeId, fetched: &Fetched) {
+    pub(in crate::core) fn store_fetched(
+        &mut self,
+        storage: &mut Storage,
+        volumes: &mut Volumes,
+        incomplete: &IncompleteReplicas,
+        id: VolumeId,
+        fetched: &Fetched,
+    ) {
         let Fetched { chunk, first_block, ref reply, ref data, .. } = *fetched;
-        let version = self.store.chunk(chunk).map(|info| info.version).filter(|_| !self.copies.contains_key(&chunk));
-        let settled = self.settled_mark(id);
+        let version = storage.store().chunk(chunk).map(|info| info.version).filter(|_| !incomplete.contains(chunk));
+        let settled = volumes.settled_mark(storage.store(), id);
         let mut refused = Vec::new();
         let mut writes = 0;
         let mut is_evicted = false;
         for (at, block) in (first_block..first_block + reply.block_count).enumerate() {
             let Some(version) = version else { break };
             let checksum = if reply.flags & FLAG_ZERO == 0 { reply.checksums[at] } else { ZERO_BLOCK_CHECKSUM };
-            let own = self.store.tail_latest(chunk, block).filter(|write| *write > settled);
+            let own = storage.store().tail_latest(chunk, block).filter(|write| *write > settled);
             let theirs = reply.labels.get(at).copied().filter(|write| *write > settled);
-            let is_unknown = self.store.is_unknown(chunk, block);
-            let label = match self.store.checksum(chunk, block) {
+            let is_unknown = storage.store().is_unknown(chunk, block);
+            let label = match storage.store().checksum(chunk, block) {
                 Some(wanted) if wanted == checksum => own,
                 None if is_unknown && version == fetched.version && theirs >= own => theirs,
                 known => {
@@ -175,7 +219,7 @@ impl CsCore {
                     continue;
                 }
             };
-            let volume = self.volumes.get_mut(&id).expect("its line is moving");
+            let volume = volumes.get_mut(id).expect("its line is moving");
             let (epoch, sequence) = label.unwrap_or((volume.fenced, Sequence(0)));
             if epoch == volume.fenced {
                 volume.marks.copied(sequence);
@@ -191,7 +235,7 @@ impl CsCore {
                 StoreRequest::Write { chunk, version, epoch, sequence, first_block, checksums, data, durable, copied }
             };
             writes += 1;
-            self.submit_control(id, Done::Repaired, request);
+            volumes.submit_control(storage, id, Done::Repaired, request);
         }
         if !refused.is_empty() {
             let why = if is_evicted {
@@ -199,35 +243,18 @@ impl CsCore {
             } else {
                 "another replica has other content in a damaged block"
             };
-            self.checks.pass.trouble = Some(why.to_owned());
-            self.checks.pass.was_evicted |= is_evicted;
+            self.pass.trouble = Some(why.to_owned());
+            self.pass.was_evicted |= is_evicted;
         }
-        if let Some(fetch) = &mut self.checks.pass.fetch {
+        if let Some(fetch) = &mut self.pass.fetch {
             fetch.storing = fetch.storing + writes - 1;
             fetch.left.extend(crate::blocks::merge_runs(refused));
         }
     }
 
-    pub(super) fn on_fetched_stored(&mut self, error: Option<String>) {
-        let pass = &mut self.checks.pass;
+    pub(in crate::core) fn on_fetched_stored(&mut self, error: Option<String>) {
+        let pass = &mut self.pass;
         pass.trouble = error.or(pass.trouble.take());
         pass.fetch.iter_mut().for_each(|fetch| fetch.storing -= 1);
-    }
-}
-
-/// A read by another chunk server: it needs no lease.
-pub(super) fn repair_read(volume: VolumeId, chunk: ChunkId, version: ChunkVersion, blocks: (u32, u32)) -> DataRequest {
-    DataRequest {
-        op: DataOp::Read,
-        flags: FLAG_REPAIR,
-        volume,
-        chunk,
-        version,
-        epoch: Epoch(0),
-        sequence: Sequence(0),
-        settled: Sequence(0),
-        first_block: blocks.0,
-        block_count: blocks.1,
-        checksums: Vec::new(),
     }
 }

@@ -1,7 +1,9 @@
-//! What the disk answers, and what becomes of a server whose disk did not answer in time.
+//! Whether the disk is usable, its fault flags, and the exit of the process after a stall or a fatal error.
 
-use super::CsCore;
+use super::CsConfig;
+use super::storage::Storage;
 use cairn_env::{DiskDone, DiskErrorKind, DiskOp, DiskRequest, IoId};
+use cairn_store::Store;
 use cairn_types::{Duration, Instant};
 use cairn_wire::mds::CsFlags;
 use cairn_wire::{DiskIndex, Effects, Now};
@@ -13,7 +15,7 @@ const PROBE_ID_MAX: u64 = u64::MAX;
 
 /// A disk that did not answer a write or a flush in time, and has reported no error.
 #[derive(Debug)]
-pub(super) enum Stall {
+enum Stall {
     /// The flush with this id is under way to see whether it answers again.
     Asking(u64),
     /// It does. This process ends then: only that puts an end to all it had sent to the disk, and the store may be
@@ -23,7 +25,7 @@ pub(super) enum Stall {
 
 impl Stall {
     /// When the process ends for it.
-    pub(super) fn ends_at(&self) -> Option<Instant> {
+    fn ends_at(&self) -> Option<Instant> {
         match self {
             Self::Asking(_) => None,
             Self::Over { ends_at } => Some(*ends_at),
@@ -31,25 +33,80 @@ impl Stall {
     }
 }
 
-impl CsCore {
-    /// True once the store has opened.
-    pub(crate) fn is_store_open(&self) -> bool {
-        self.opened.is_some()
+#[derive(Default)]
+pub(super) struct Health {
+    /// Why the disk is out of use.
+    failure: Option<String>,
+    /// Set if it is out of use only because it timed out.
+    stall: Option<Stall>,
+    /// The shell was told to end the process.
+    is_exiting: bool,
+    /// The journal has failed and has set the flags. Failed requests then say nothing about the disk.
+    failed_below: bool,
+    disk_answers: u64,
+    flags: CsFlags,
+    corruptions: u64,
+}
+
+impl Health {
+    pub(super) fn failure(&self) -> Option<&str> {
+        self.failure.as_deref()
     }
 
-    /// How many disk requests have completed.
-    pub(crate) fn disk_answers(&self) -> u64 {
+    pub(super) fn is_failed(&self) -> bool {
+        self.failure.is_some()
+    }
+
+    pub(super) fn flags(&self) -> CsFlags {
+        self.flags
+    }
+
+    pub(super) fn raise_flags(&mut self, flags: CsFlags) {
+        self.flags = self.flags.with(flags);
+    }
+
+    pub(super) fn corruptions(&self) -> u64 {
+        self.corruptions
+    }
+
+    pub(super) fn count_corruption(&mut self) {
+        self.corruptions += 1;
+    }
+
+    pub(super) fn disk_answers(&self) -> u64 {
         self.disk_answers
     }
 
-    /// Takes the server out of use because the journal below its store has stopped.
-    pub(crate) fn fail(&mut self, now: Now, flags: CsFlags, what: String, out: &mut Effects) {
-        self.counters.flags = self.counters.flags.with(flags);
+    pub(super) fn on_journal_failed(&mut self, flags: CsFlags) {
+        self.raise_flags(flags);
         self.failed_below = true;
-        self.note_failed(now, what, out);
     }
 
-    pub(super) fn on_disk(&mut self, now: Now, done: DiskDone, out: &mut Effects) {
+    pub(super) fn set_failed(&mut self, what: String, out: &mut Effects) {
+        let then = match self.stall {
+            Some(_) => "this server will exit when the disk responds again, so that it can be restarted",
+            None => "it serves nothing until it is repaired and restarted",
+        };
+        out.log.push(format!("the disk of this chunk server failed: {what}; {then}"));
+        self.failure = Some(what);
+    }
+
+    pub(super) fn wake_at(&self) -> Option<Instant> {
+        self.stall.as_ref().and_then(Stall::ends_at).filter(|_| !self.is_exiting)
+    }
+
+    pub(super) fn check(&self, store: &Store) {
+        assert!(!self.failed_below || self.is_failed(), "the server works on although its journal has failed");
+        assert!(self.stall.is_none() || store.failure().is_some(), "the store works on although its disk has stalled");
+    }
+
+    pub(super) fn exit(&mut self, reason: String, out: &mut Effects) {
+        if !std::mem::replace(&mut self.is_exiting, true) {
+            out.fatal = Some(reason);
+        }
+    }
+
+    pub(super) fn on_disk(&mut self, storage: &mut Storage, now: Now, done: DiskDone, out: &mut Effects) {
         self.disk_answers += 1;
         let error = done.result.as_ref().err().map(|error| error.kind);
         if let Some(kind) = error.filter(|_| !self.failed_below) {
@@ -60,39 +117,39 @@ impl CsCore {
         {
             match error {
                 None => self.stall = Some(Stall::Over { ends_at: now.mono + STALL_TOLD_AFTER }),
-                Some(DiskErrorKind::Timeout) => self.ask_stalled(probe - 1, out),
+                Some(DiskErrorKind::Timeout) => self.probe_stalled_disk(probe - 1, out),
                 Some(_) => self.stall = None,
             }
             return;
         }
-        let worked = self.store.failure().is_none();
-        self.store.disk_done(done, &mut self.store_out);
+        let worked = storage.store().failure().is_none();
+        storage.disk_done(done);
         match error {
             // What else was under way may end with errors when a controller is reset: the answer to the question tells.
-            Some(DiskErrorKind::Timeout) if worked && self.store.failure().is_some() => {
-                self.ask_stalled(PROBE_ID_MAX, out);
+            Some(DiskErrorKind::Timeout) if worked && storage.store().failure().is_some() => {
+                self.probe_stalled_disk(PROBE_ID_MAX, out);
             }
             _ => {}
         }
     }
 
     /// Asks a disk that did not answer in time for a flush: once that is done, it works again.
-    fn ask_stalled(&mut self, probe: u64, out: &mut Effects) {
+    fn probe_stalled_disk(&mut self, probe: u64, out: &mut Effects) {
         self.stall = Some(Stall::Asking(probe));
         out.disk.push((DiskIndex(0), DiskRequest { io: IoId(probe), op: DiskOp::Flush }));
     }
 
     /// Ends the process when its disk stalled and works again: it is started anew, and finds its store as it is.
-    pub(super) fn end_after_stall(&mut self, now: Now, out: &mut Effects) {
+    pub(super) fn exit_after_stall(&mut self, config: &CsConfig, now: Now, out: &mut Effects) {
         if let Some(Stall::Over { ends_at }) = self.stall
             && now.mono >= ends_at
         {
-            self.stop(
+            self.exit(
                 format!(
                     "the disk of {} stalled and is responding again: this server is exiting so that it can be \
                      restarted and reopen its store. Nothing is lost; if this recurs, check the disk or the \
                      hypervisor",
-                    self.config.repository
+                    config.repository
                 ),
                 out,
             );
@@ -107,6 +164,6 @@ impl CsCore {
             // The file system is full, not the disk at fault.
             DiskErrorKind::NoSpace => return,
         };
-        self.counters.flags = self.counters.flags.with(flag);
+        self.raise_flags(flag);
     }
 }

@@ -1,0 +1,165 @@
+//! Finds the leader of the metadata servers: connects, follows redirects, and backs off after a failure.
+
+use super::{Asked, BACKOFF, HOPS_MAX, MISSED_ROUNDS, MdsContext, MdsLink, Phase, STRANGER_MAX};
+use crate::core::CsConfig;
+use crate::links::LinkIds;
+use cairn_stdx::Rng;
+use cairn_types::{Duration, Instant, Level};
+use cairn_wire::auth::AuthError;
+use cairn_wire::{Effects, LinkError, LinkId, NetEffect, Now};
+use std::net::SocketAddr;
+
+impl MdsLink {
+    pub(super) fn connect(&mut self, config: &CsConfig, link_ids: &mut LinkIds, now: Now, out: &mut Effects) {
+        let leader = self.leader.take();
+        let Some(addr) = leader.or_else(|| self.next_address(&config.mds)) else {
+            self.phase = Phase::Pause { until: now.mono + BACKOFF[1] };
+            return;
+        };
+        let link = link_ids.allocate();
+        self.addr = Some(addr);
+        self.phase = Phase::Connecting { link, since: now.mono };
+        out.net.push(NetEffect::Connect { link, addr });
+    }
+
+    /// True when the link is the one to the metadata servers.
+    pub(in crate::core) fn on_link_up(&mut self, now: Now, link: LinkId, level: Level, out: &mut Effects) -> bool {
+        if let Some(addr) = self.redial.take(link)
+            && !self.switch_link(now, link, addr, out)
+        {
+            return true;
+        }
+        if !self.is_link(link) {
+            return false;
+        }
+        self.ask_for_relay(now, link, level, out);
+        self.phase = Phase::Up { link };
+        self.missed = 0;
+        self.registered = false;
+        self.outstanding = None;
+        self.heartbeat_at = now.mono;
+        true
+    }
+
+    /// True when the link was the one to the metadata servers.
+    pub(in crate::core) fn on_link_down(
+        &mut self,
+        context: &mut MdsContext<'_>,
+        now: Now,
+        link: LinkId,
+        reason: &LinkError,
+        out: &mut Effects,
+    ) -> bool {
+        if !self.is_link(link) {
+            return self.redial.take(link).is_some();
+        }
+        self.note_link_failed(now.mono);
+        // A link that was reset says nothing against its leader, unlike one that fell silent.
+        self.leader = self.addr.filter(|_| self.registered);
+        self.back_off(context.config, context.rng, now, &reason.to_string(), out);
+        if self.leader.is_some() {
+            self.phase = Phase::Pause { until: now.mono };
+            self.backoff = BACKOFF[0];
+        }
+        let is_stranger =
+            matches!(reason, LinkError::Auth(AuthError::ClusterId { .. } | AuthError::ClusterName { .. }));
+        if is_stranger && !self.ever_registered {
+            self.strangers += 1;
+            if self.strangers >= STRANGER_MAX {
+                let reason = format!(
+                    "this chunk server belongs to cluster {}, and no metadata server of it was found: {reason} If \
+                     the old cluster is gone, create a new chunk server in a new directory; otherwise correct the \
+                     addresses in bs.list",
+                    context.config.cluster
+                );
+                context.health.exit(reason, out);
+            }
+        }
+        true
+    }
+
+    pub(super) fn disconnect(&mut self, context: &mut MdsContext<'_>, now: Now, reason: &str, out: &mut Effects) {
+        if let Phase::Connecting { link, .. } | Phase::Up { link } = self.phase {
+            out.net.push(NetEffect::Close { link });
+        }
+        self.back_off(context.config, context.rng, now, reason, out);
+    }
+
+    fn back_off(&mut self, config: &CsConfig, rng: &mut Rng, now: Now, reason: &str, out: &mut Effects) {
+        if self.last_trouble != reason {
+            self.last_trouble = reason.to_owned();
+            out.log.push(format!("the link to the metadata servers: {reason}"));
+        }
+        self.missed = self.missed.saturating_add(1);
+        if self.missed == MISSED_ROUNDS * self.known(&config.mds).len().max(1) as u32 {
+            let known: Vec<String> = self.known(&config.mds).iter().map(SocketAddr::to_string).collect();
+            out.log.push(format!(
+                "none of the known metadata servers is reachable ({}); if all were replaced while this server was \
+                 down, add a current one to bs.list (cairn node auth -b ADDRESS) and restart this server",
+                known.join(", ")
+            ));
+        }
+        let jitter = Duration::from_nanos(rng.below(self.backoff.as_nanos() as u64 / 4 + 1));
+        // An attempt that hung was pause enough.
+        let since = match self.phase {
+            Phase::Connecting { since, .. } => since,
+            Phase::Up { .. } if self.outstanding.is_some() => self.heard,
+            _ => now.mono,
+        };
+        self.phase = Phase::Pause { until: now.mono.max(since + self.backoff + jitter) };
+        self.hops = 0;
+        self.backoff = (self.backoff * 2).min(BACKOFF[1]);
+        self.forget_link(now, out);
+    }
+
+    /// Nothing that was asked over the link will be answered.
+    pub(super) fn forget_link(&mut self, now: Now, out: &mut Effects) {
+        self.stop_redial(out);
+        self.detour.link_ended(now.mono);
+        self.network_report = None;
+        self.reporter.link_ended(now.mono);
+        self.registered = false;
+        self.outstanding = None;
+        (self.put_off, self.ask_at) = (0, Instant(0));
+        self.last_mark = None;
+        self.periodic_mark = None;
+        self.report = None;
+    }
+
+    /// The leader is busy. Closing the link would cost it a handshake, and this server its grace.
+    pub(super) fn retry_later(&mut self, rng: &mut Rng, now: Now, asked: &Asked, pause: Duration, put_off: u32) {
+        let jitter = Duration::from_nanos(rng.below(pause.as_nanos() as u64 / 2));
+        (self.put_off, self.ask_at) = (put_off, now.mono + pause / 2 + jitter);
+        self.urgent = true;
+        if matches!(asked, Asked::Report { .. }) {
+            (self.report, self.report_at) = (None, now.mono);
+        }
+    }
+
+    /// Leaves for the leader a follower named, at once unless the servers send us round in circles.
+    pub(super) fn follow_redirect(
+        &mut self,
+        context: &mut MdsContext<'_>,
+        now: Now,
+        leader: Option<SocketAddr>,
+        out: &mut Effects,
+    ) {
+        if let Phase::Up { link } = self.phase {
+            out.net.push(NetEffect::Close { link });
+        }
+        // Being sent on to the leader is no trouble, so it gets no line in the log.
+        const REASON: &str = "asked a follower";
+        REASON.clone_into(&mut self.last_trouble);
+        let hops = self.hops + 1;
+        self.back_off(context.config, context.rng, now, REASON, out);
+        self.leader = leader;
+        if let Some(leader) = leader {
+            self.detour.note_leader(leader);
+        }
+        if leader.is_some() && hops <= HOPS_MAX {
+            self.hops = hops;
+            self.phase = Phase::Pause { until: now.mono };
+            self.connect(context.config, context.link_ids, now, out);
+        }
+    }
+}

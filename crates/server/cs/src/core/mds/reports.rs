@@ -1,0 +1,150 @@
+//! Tells the metadata servers which replicas are here, and asks them which volumes were deleted.
+
+use super::{Asked, CREATED_WAIT, HEARTBEAT_EVERY, MdsContext, MdsLink, SWEEP_EVERY, report_page, sweep_page};
+use crate::core::health::Health;
+use crate::core::incomplete::IncompleteReplicas;
+use cairn_store::Store;
+use cairn_types::{ChunkId, CsId, Instant, Level, VolumeId};
+use cairn_wire::Now;
+use cairn_wire::mds::replicas::{RANGE_REPLICAS_MAX, ReplicaRequest};
+use cairn_wire::mds::{ChunkReport, MdsRequest};
+use std::collections::{BTreeMap, BTreeSet};
+
+impl MdsLink {
+    /// The next piece of the chunk report, when one is due.
+    pub(super) fn next_report(
+        &mut self,
+        context: &mut MdsContext<'_>,
+        now: Now,
+        cs: CsId,
+    ) -> Option<(Asked, MdsRequest)> {
+        if self.cluster_supports(Level::COMPARISON) {
+            self.report = None;
+            return self.comparison_step(context, now, cs);
+        }
+        if self.report.is_none() {
+            if context.health.is_failed() {
+                return None;
+            }
+            if now.mono < self.report_at {
+                return self.created_page(context.storage.store(), context.incomplete, now, cs);
+            }
+            self.created.clear();
+            let mut ids: Vec<ChunkId> = context.storage.store().chunks().map(|(chunk, _)| chunk).collect();
+            ids.sort_unstable();
+            self.report = Some((ids.into(), ChunkId(0)));
+        }
+        let (ids, after) = self.report.as_mut().expect("made above");
+        let page: Vec<ChunkId> = ids.drain(..ids.len().min(report_page())).collect();
+        let from = *after;
+        let last = ids.is_empty();
+        *after = page.last().copied().unwrap_or(from);
+        // Chunks made or deleted meanwhile: what is gone is left out, what is new is left for the next report.
+        let chunks: Vec<ChunkReport> =
+            page.iter().filter_map(|chunk| context.incomplete.chunk_report(context.storage.store(), *chunk)).collect();
+        Some((Asked::Report { last }, MdsRequest::CsReport { cs, after: from, chunks, last }))
+    }
+
+    /// The copies just made, or else the next step of the comparison.
+    fn comparison_step(&mut self, context: &mut MdsContext<'_>, now: Now, cs: CsId) -> Option<(Asked, MdsRequest)> {
+        if context.health.is_failed() {
+            self.comparison.abandon();
+            return None;
+        }
+        let listed = self.settled_created(context.storage.store(), now, RANGE_REPLICAS_MAX);
+        if !listed.is_empty() {
+            self.created_due = now.mono + CREATED_WAIT;
+            let present = listed
+                .iter()
+                .filter_map(|chunk| context.incomplete.chunk_report(context.storage.store(), *chunk))
+                .collect();
+            let request = ReplicaRequest::Differences {
+                cs,
+                boot: context.admission.boot(),
+                upto: ChunkId(0),
+                present,
+                missing: vec![],
+            };
+            return Some((Asked::Created { listed }, MdsRequest::Replicas(request)));
+        }
+        self.comparison.begin_if_due(now.mono, || context.storage.store().chunks().map(|(chunk, _)| chunk).collect());
+        let request = self.comparison.request(now.mono, cs, context.admission.boot(), &self.created, |chunk| {
+            context.incomplete.chunk_report(context.storage.store(), chunk)
+        });
+        let listed = match request.as_ref()? {
+            ReplicaRequest::List { chunks, .. } | ReplicaRequest::Differences { present: chunks, .. } => {
+                chunks.iter().map(|report| report.chunk).collect()
+            }
+            _ => Vec::new(),
+        };
+        Some((Asked::Comparison { listed }, MdsRequest::Replicas(request?)))
+    }
+
+    /// The first of the copies just made that may be told, when that is due.
+    ///
+    /// A copy is told only when all writes to it are settled: then every replica of the chunk has it, and a chunk that
+    /// is known to have been created is missed by nobody.
+    fn settled_created(&mut self, store: &Store, now: Now, limit: usize) -> Vec<ChunkId> {
+        if self.created.is_empty() || now.mono < self.created_due {
+            return Vec::new();
+        }
+        self.created.retain(|chunk| store.chunk(*chunk).is_some());
+        let mut tails = BTreeMap::new();
+        let is_settled = |chunk: &ChunkId| {
+            store.chunk(*chunk).is_some_and(|info| {
+                let unsettled: &BTreeSet<ChunkId> = tails
+                    .entry(info.volume)
+                    .or_insert_with(|| store.tail(info.volume).map(|entry| entry.chunk).collect());
+                info.mapped_blocks > 0 && !unsettled.contains(chunk)
+            })
+        };
+        let settled: Vec<ChunkId> = self.created.iter().copied().filter(is_settled).take(limit).collect();
+        if settled.is_empty() {
+            self.created_due = now.mono + CREATED_WAIT;
+        }
+        settled
+    }
+
+    /// A piece of a report with neighbours among the copies just made. Its range holds nothing else, so it says of no
+    /// other copy that it is missing.
+    fn created_page(
+        &mut self,
+        store: &Store,
+        incomplete: &IncompleteReplicas,
+        now: Now,
+        cs: CsId,
+    ) -> Option<(Asked, MdsRequest)> {
+        let settled = self.settled_created(store, now, report_page());
+        let page = settled.chunk_by(|last, next| last.0 + 1 == next.0).next()?;
+        for chunk in page {
+            self.created.remove(chunk);
+        }
+        let after = ChunkId(page.first()?.0.saturating_sub(1));
+        let chunks = page.iter().filter_map(|chunk| incomplete.chunk_report(store, *chunk)).collect();
+        Some((Asked::Report { last: false }, MdsRequest::CsReport { cs, after, chunks, last: false }))
+    }
+
+    /// Asks which volumes without chunks here were deleted. Their fences outlive their last chunk, since a volume may
+    /// come back to this server; only the metadata servers know when nobody will ask for them again.
+    pub(super) fn sweep(&mut self, store: &Store, health: &Health, now: Now) -> Option<(Asked, MdsRequest)> {
+        if !self.cluster_supports(Level::BUSY) || now.mono < self.sweep_at || health.is_failed() {
+            return None;
+        }
+        let page: Vec<VolumeId> = store.volumes(self.swept).take(sweep_page()).collect();
+        let is_end = page.len() < sweep_page();
+        self.swept = page.last().copied().filter(|_| !is_end).unwrap_or_default();
+        self.sweep_at = now.mono + if is_end { SWEEP_EVERY } else { HEARTBEAT_EVERY };
+        let volumes: Vec<VolumeId> =
+            page.into_iter().filter(|volume| store.chunks_of(*volume).next().is_none()).collect();
+        (!volumes.is_empty()).then_some((Asked::Gone, MdsRequest::VolumesGone { volumes }))
+    }
+
+    pub(in crate::core) fn compare_soon(&mut self, listed: bool) {
+        if listed {
+            self.comparison.lists_soon()
+        } else {
+            self.comparison.digests_soon()
+        }
+        self.report_at = Instant(0);
+    }
+}
