@@ -15,8 +15,8 @@ pub const LOG_SIZE_MAX: u64 = 1 << 30;
 pub struct Config {
     /// This node. Never reused in a cluster, never zero.
     pub id: MdsId,
-    /// Drawn at random for the log of this node, not zero, and told to metadata servers only: it tells the groups of
-    /// the log from what users had written into its entries.
+    /// A random, nonzero id of this node's log that only metadata servers know. It distinguishes group headers from
+    /// user data that imitates them.
     pub instance: u64,
     /// The cluster; a log or a message of another one is refused.
     pub cluster: ClusterId,
@@ -24,7 +24,6 @@ pub struct Config {
     pub log_size_bytes: u64,
     /// True when a completed write is already durable (the shell opened the log with `O_DSYNC`); no flush is issued.
     pub write_through: bool,
-    /// Length of one tick.
     pub tick: Duration,
     /// Ticks between two heartbeats of a leader.
     pub heartbeat_ticks: u32,
@@ -72,7 +71,7 @@ impl Config {
         assert!(!self.tick.is_zero(), "a tick of no length");
     }
 
-    /// Ticks for which a peer may be silent and still count as there.
+    /// Ticks without a message for which a peer still counts as reachable.
     pub fn patience_ticks(&self) -> u32 {
         2 * self.election_ticks
     }
@@ -98,7 +97,7 @@ impl Config {
 /// Indexes, terms and ids stay below this, so that sums of them never overflow.
 pub const NUMBER_MAX: u64 = 1 << 62;
 
-/// What a new log starts as.
+/// The initial contents of a new log.
 #[derive(Clone, Debug)]
 pub enum Initial {
     /// The first nodes of a cluster. Each of them must be formatted with the same list.
@@ -108,7 +107,7 @@ pub enum Initial {
     },
     /// Empty and voting for nobody until a leader adds this node.
     Join,
-    /// Begins after a state image that was made from nothing but what survived a disaster: the state machine starts
-    /// with that image, and whoever joins later receives it.
+    /// The log starts after a state image from a disaster recovery. The state machine starts with that image, and later
+    /// members receive it.
     Image(SnapshotMeta),
 }

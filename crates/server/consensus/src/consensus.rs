@@ -1,4 +1,4 @@
-//! The public face of the core: opening, and the calls of the shell.
+//! The public interface of the core: opening the log, and the calls of the shell.
 
 use crate::config::{Config, Initial};
 use crate::entry;
@@ -22,12 +22,12 @@ pub struct Consensus {
     state: State,
 }
 
-/// Where the state machine stands when the log opens.
+/// The position of the state machine when the log opens.
 pub(crate) enum Applied {
     At(u64),
-    /// Its image says more: what the log must hold at that index.
+    /// Its image also gives the term and the members at that index.
     Image(SnapshotMeta),
-    /// It has nothing: where the log does not begin with the first entry, it must get an image before anything else.
+    /// It is empty. If the log was compacted, it needs an image before any entry.
     Nothing,
 }
 
@@ -70,15 +70,15 @@ impl Consensus {
         self.begin(Applied::At(applied), rng, out);
     }
 
-    /// As [`start`](Self::start), with the place of the durable image. A log that does not hold that place went back;
-    /// where others vote it goes on after the image, and they give what it lacks (`Output::went_back`).
+    /// As [`start`](Self::start), with the position of the durable image. A log without that position was rolled back.
+    /// If there are other voters, it restarts after the image and they supply the rest (`Output::went_back`).
     pub fn start_at(&mut self, image: SnapshotMeta, rng: &mut Rng, out: &mut Output) {
         self.begin(Applied::Image(image), rng, out);
     }
 
-    /// As [`start`](Self::start) with a state machine that has nothing, which is well for a new log. A log that was
-    /// compacted lacks what made its state: the node then votes and acknowledges with its log as ever, which is whole,
-    /// but emits nothing and stands for no election until an image was installed (`Status::state_lost`).
+    /// As [`start`](Self::start) with an empty state machine, which is normal for a new log. If the log was compacted,
+    /// the node still votes and acknowledges, but emits nothing and does not campaign until an image is installed
+    /// (`Status::state_lost`).
     pub fn start_without_state(&mut self, rng: &mut Rng, out: &mut Output) {
         self.begin(Applied::Nothing, rng, out);
     }
@@ -104,7 +104,8 @@ impl Consensus {
                             // flush of the newest group may have failed: then only writing it again makes it durable.
                             let newest = std::mem::take(&mut found.newest);
                             let flushing = planted!("raft_recovered_not_rewritten");
-                            let request = if flushing { wal.barrier() } else { wal.again(newest) };
+                            let (offset, group) = newest;
+                            let request = if flushing { wal.barrier() } else { wal.rewrite_group(offset, group) };
                             let io = request.io;
                             out.disk.push(request);
                             State::Settling { found: Box::new(found), wal, flushing, io, applied, nonce }
@@ -163,7 +164,8 @@ impl Consensus {
         self.node().map(|node| node.next_tick)
     }
 
-    /// Lets time pass. One tick at most per call: a node that slept hears its messages before it suspects its leader.
+    /// Advances by at most one tick, so that a node that was suspended receives its messages before it suspects its
+    /// leader.
     pub fn tick(&mut self, now: Instant, rng: &mut Rng, out: &mut Output) {
         let State::Open(node) = &mut self.state else { return };
         if now >= node.next_tick {
@@ -189,8 +191,8 @@ impl Consensus {
         }
     }
 
-    /// Heartbeats, or the answer to one, that say nothing but the term. Whoever cannot step this node for a moment may
-    /// send them, at any time and any number of times: to Raft they are late duplicates.
+    /// Heartbeats, or a heartbeat response, that carry only the term. A caller that cannot step this node for a moment
+    /// may send them any number of times; Raft treats them as late duplicates.
     pub fn signs_of_life(&self) -> Vec<(MdsId, Vec<u8>)> {
         self.node().map(Node::signs_of_life).unwrap_or_default()
     }
@@ -288,7 +290,7 @@ impl Consensus {
         }
     }
 
-    /// A picture of the node; empty unless it is open.
+    /// The status is empty unless the log is open.
     pub fn status(&self) -> Status {
         self.node().map_or_else(Status::default, Node::status)
     }

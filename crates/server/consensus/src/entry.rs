@@ -1,4 +1,4 @@
-//! Entries as bytes, the same on disk and between nodes, and what an entry says.
+//! The encoding of log entries, which is the same on disk and on the wire.
 
 use crate::config::NUMBER_MAX;
 use crate::members::Change;
@@ -26,8 +26,8 @@ const KIND_NOOP: u8 = 0;
 const KIND_COMMAND: u8 = 1;
 const KIND_CHANGE: u8 = 2;
 
-/// What an entry says. Commands travel in `data`; configuration changes in `context`, with empty `data`, because the
-/// library insists on reading the data of a change as protobuf when it is proposed, and empty data is valid protobuf.
+/// The payload of an entry. Commands travel in `data`; configuration changes in `context`, with empty `data`, because
+/// raft-rs insists on reading the data of a change as protobuf when it is proposed, and empty data is valid protobuf.
 pub(crate) enum Content {
     Noop,
     Command(Vec<u8>),

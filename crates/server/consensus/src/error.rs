@@ -1,4 +1,4 @@
-//! What can be refused, and why.
+//! The errors of this crate.
 
 use crate::members::ChangeError;
 use cairn_env::DiskError;
@@ -7,7 +7,6 @@ use cairn_types::{ClusterId, MdsId};
 /// Why a log does not open. None of these is repaired silently.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum OpenError {
-    /// The log cannot be read.
     #[error("read the consensus log")]
     Read(#[source] DiskError),
     /// No group of records anywhere: never formatted, or wiped.
@@ -19,29 +18,17 @@ pub enum OpenError {
         /// Where the group lies.
         offset: u64,
         found: u16,
-        /// Ours.
         supported: u16,
     },
-    /// The log belongs to another cluster.
     #[error("the log belongs to cluster {found}, not to {expected}")]
-    OtherCluster {
-        /// Cluster in the log.
-        found: ClusterId,
-        /// Cluster asked for.
-        expected: ClusterId,
-    },
-    /// The log belongs to another node.
+    OtherCluster { found: ClusterId, expected: ClusterId },
     #[error("the log belongs to {found}, not to {expected}")]
-    OtherNode {
-        /// Node in the log.
-        found: MdsId,
-        /// Node asked for.
-        expected: MdsId,
-    },
-    /// The log was formatted another time than this node was made.
+    OtherNode { found: MdsId, expected: MdsId },
+    /// The log was formatted again after this node was created.
     #[error("the log and the identity of {node} were created at different times: one of the two was copied here")]
     OtherInstance { node: MdsId },
-    /// A record is bad though later ones are good: rot, not a torn tail. The node must be replaced, not truncated.
+    /// A damaged record precedes valid ones, so this is corruption and not a torn tail. The node must be replaced,
+    /// since truncation would lose entries.
     #[error("the log is corrupt at offset {offset} (group {sequence}; later groups are intact): {what}")]
     Corrupt {
         /// Where the bad group lies or should lie.
@@ -54,9 +41,8 @@ pub enum OpenError {
     StateBehindLog {
         /// Index the state machine holds.
         applied: u64,
-        /// Base of the log.
         base: u64,
-        /// By the log other nodes vote: they have the state.
+        /// The log lists other voters, which have the state.
         others_vote: bool,
     },
     /// The state machine is newer than the end of the log: the log lost acknowledged entries.
@@ -69,7 +55,6 @@ pub enum OpenError {
     },
 }
 
-/// This node does not lead.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("not the leader (leader: {leader:?})")]
 pub struct NotLeader {
@@ -86,17 +71,12 @@ pub enum ProposeError {
     /// Too many proposals wait for the next turn.
     #[error("the proposal queue is full")]
     QueueFull,
-    /// The log has no room until the state machine is durable further on and `compact` says so.
+    /// The log is full until `compact` is called with a later index.
     #[error("the log is full until it is compacted")]
     LogFull,
     /// Empty, or larger than one entry may be.
     #[error("a command has 1 to {max} bytes, this one has {size}")]
-    Size {
-        /// Bytes of the command.
-        size: u64,
-        /// Bytes allowed.
-        max: u64,
-    },
+    Size { size: u64, max: u64 },
     /// Leadership is being handed over.
     #[error("leadership is being transferred")]
     Transferring,
@@ -106,7 +86,7 @@ pub enum ProposeError {
     /// The leader cannot remove itself: transfer leadership first.
     #[error("the leader cannot remove itself; transfer leadership first")]
     RemoveLeader,
-    /// The change makes no sense in the current configuration.
+    /// The change is invalid in the current configuration.
     #[error(transparent)]
     Change(#[from] ChangeError),
     /// The log is not open or its disk failed.
@@ -114,7 +94,7 @@ pub enum ProposeError {
     Closed,
 }
 
-/// Why a read index is not even asked for.
+/// Why a request for a read index is refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ReadIndexError {
     /// Too many reads wait.
@@ -125,7 +105,7 @@ pub enum ReadIndexError {
     Closed,
 }
 
-/// Why a message is refused. The connection may go on; the sender's problem is named.
+/// Why a message is refused. The connection can stay open.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ReceiveError {
     /// The bytes are no message of ours.
@@ -137,45 +117,24 @@ pub enum ReceiveError {
     /// Meant for another cluster.
     #[error("message of cluster {0}")]
     OtherCluster(ClusterId),
-    /// Sent by or to somebody else than the connection says.
+    /// The sender or the recipient does not match the connection.
     #[error("message from {from} to {to} on a connection from {expected}")]
     Misdirected {
-        /// Sender in the message.
         from: MdsId,
-        /// Addressee in the message.
         to: MdsId,
         /// Peer of the connection.
         expected: MdsId,
     },
-    /// The sender lost its log: its vote or acknowledgement must not count.
-    /// The message names no instance: logs are read by more people than those who may know it.
+    /// The sender has lost its log, so its vote or acknowledgement must not count. The text omits the instances, which
+    /// are secret.
     #[error("{from} has another instance than the group knows: its log was wiped, it needs a new id")]
-    OtherInstance {
-        /// Sender.
-        from: MdsId,
-        /// Instance in the message.
-        found: u64,
-        /// Instance in the configuration.
-        expected: u64,
-    },
-    /// A leader says that entries are committed which this node acknowledged and no longer has: its log went back.
+    OtherInstance { from: MdsId, found: u64, expected: u64 },
+    /// The leader has committed entries that this node acknowledged and no longer has: its log was rolled back.
     #[error("index {committed} is committed and was acknowledged by this node, but its log ends at {last}")]
-    LogWentBack {
-        /// Committed index.
-        committed: u64,
-        /// Last index here.
-        last: u64,
-    },
+    LogWentBack { committed: u64, last: u64 },
     /// A follower claims entries that its leader never had.
     #[error("{from} acknowledges index {index}, the leader's log ends at {last}")]
-    BeyondLog {
-        /// Follower.
-        from: MdsId,
-        /// Index it acknowledges.
-        index: u64,
-        /// Last index here.
-        last: u64,
-    },
+    BeyondLog { from: MdsId, index: u64, last: u64 },
     /// No room for the entries until this node compacts; the leader sends them again.
     #[error("the log is full until it is compacted")]
     LogFull,
@@ -187,7 +146,7 @@ pub enum ReceiveError {
 /// Why a state image cannot be taken.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SnapshotError {
-    /// The state machine has as much already.
+    /// The state machine has already reached the image's index.
     #[error("the image is at {index}, this node has emitted {emitted}")]
     Old {
         /// Index of the image.
@@ -198,10 +157,9 @@ pub enum SnapshotError {
     /// This node is not in the image's configuration.
     #[error("this node is not a member in the image's configuration")]
     NotMember,
-    /// This node leads.
     #[error("this node is the leader: its log has everything that its state lacks")]
     Leads,
-    /// The installation of an image that is as new is under way.
+    /// An image that is at least as new is being installed.
     #[error("an image that is at least as new is being installed")]
     Busy,
     /// `install_snapshot` without `snapshot_prepared`, or for another image.

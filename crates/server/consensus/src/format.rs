@@ -15,7 +15,6 @@ use std::ops::RangeInclusive;
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
-/// Version of the layout.
 pub const LOG_VERSION: u16 = 1;
 /// Versions that are read. The lower bound never moves.
 pub(crate) const LOG_VERSIONS_READ: RangeInclusive<u16> = 1..=LOG_VERSION;
@@ -29,21 +28,18 @@ const PAGE: usize = DISK_ALIGNMENT as usize;
 pub struct GroupHeader {
     /// Covers bytes 4..128, so that the header is trusted before the body is read.
     pub header_crc32c: U32,
-    /// Covers the records.
     pub body_crc32c: U32,
     /// Bytes of the records, without padding.
     pub body_size_bytes: U32,
-    /// [`LOG_VERSION`].
     pub version: U16,
-    /// Zero.
+    /// Reserved, and written as zero.
     pub flags: U16,
-    /// [`MAGIC`].
     pub magic: [u8; 8],
     /// A log of another cluster is refused.
     pub cluster_id: [u8; 16],
     /// A log of another node is refused.
     pub node_id: U64,
-    /// Drawn when the log was formatted.
+    /// Generated when the log was formatted.
     pub instance: U64,
     /// Number of the group: 1, 2, 3, …
     pub sequence: U64,
@@ -58,7 +54,6 @@ pub struct GroupHeader {
     /// Written as zero, checked as zero.
     pub reserved: [u8; 36],
 }
-/// Bytes of a [`GroupHeader`].
 pub const GROUP_HEADER_SIZE: usize = size_of::<GroupHeader>();
 const _: () = assert!(GROUP_HEADER_SIZE == 128);
 

@@ -5,13 +5,17 @@ use cairn_types::MdsId;
 use raft::eraftpb::{ConfChange, ConfChangeType, ConfState};
 use std::collections::BTreeMap;
 
-/// Voters at most: a majority of more buys nothing.
+/// More voters than this add cost and no useful fault tolerance.
 pub const VOTERS_MAX: usize = 7;
 /// Voters and learners at most.
 pub const MEMBERS_MAX: usize = 16;
 
-/// A node together with the random number drawn when its log was formatted. A wiped node that comes back under its id
-/// has another instance, and its votes and acknowledgements do not count.
+const KIND_ADD_VOTER: u8 = 1;
+const KIND_ADD_LEARNER: u8 = 2;
+const KIND_REMOVE: u8 = 3;
+
+/// A node together with the random number generated when its log was formatted. A wiped node that comes back under its
+/// id has another instance, and its votes and acknowledgements do not count.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Member {
     pub id: MdsId,
@@ -35,23 +39,20 @@ pub enum Change {
     AddVoter(Member),
     /// Adds a node that receives the log without a vote.
     AddLearner(Member),
-    /// Removes a node.
     Remove(MdsId),
 }
 
 /// Why a configuration change is refused.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum ChangeError {
-    /// The node already has that place.
     #[error("{0} is already a member in that role")]
     AlreadyMember(MdsId),
-    /// A voter cannot be turned into a learner; remove it and add it anew.
+    /// A voter cannot be turned into a learner; remove it and add it again.
     #[error("{0} is a voter; remove it before adding it as a learner")]
     IsVoter(MdsId),
     /// The learner to promote has another instance.
     #[error("{0} is a member with another instance: its log was wiped; add it under a new id")]
     OtherInstance(MdsId),
-    /// The node to remove is not a member.
     #[error("{0} is not a member")]
     NotMember(MdsId),
     /// The group would have no voter.
@@ -79,7 +80,7 @@ impl Members {
     /// The configuration after `change`.
     ///
     /// # Errors
-    /// [`ChangeError`] when the change makes no sense here; the same on every node, since all see the same sequence.
+    /// [`ChangeError`] when the change is invalid here; the same on every node, since all see the same sequence.
     pub fn after(&self, change: Change) -> Result<Members, ChangeError> {
         let mut next = self.clone();
         match change {
@@ -136,7 +137,6 @@ impl Members {
         same(&self.voters, &conf.voters) && same(&self.learners, &conf.learners) && conf.voters_outgoing.is_empty()
     }
 
-    /// Bytes of the encoding.
     pub(crate) fn encoded_len(&self) -> usize {
         8 + 16 * (self.voters.len() + self.learners.len())
     }
@@ -176,7 +176,6 @@ impl Members {
 }
 
 impl Change {
-    /// The node it is about.
     pub fn id(&self) -> MdsId {
         match self {
             Change::AddVoter(member) | Change::AddLearner(member) => member.id,
@@ -203,9 +202,9 @@ impl Change {
     /// 24 bytes: kind, seven zero bytes, id, instance (zero for a removal).
     pub(crate) fn encode(&self) -> [u8; 24] {
         let (kind, id, instance) = match self {
-            Change::AddVoter(member) => (1, member.id, member.instance),
-            Change::AddLearner(member) => (2, member.id, member.instance),
-            Change::Remove(id) => (3, *id, 0),
+            Change::AddVoter(member) => (KIND_ADD_VOTER, member.id, member.instance),
+            Change::AddLearner(member) => (KIND_ADD_LEARNER, member.id, member.instance),
+            Change::Remove(id) => (KIND_REMOVE, *id, 0),
         };
         let mut bytes = [0; 24];
         bytes[0] = kind;
@@ -222,9 +221,9 @@ impl Change {
             return None;
         }
         match (bytes[0], instance) {
-            (1, 1..) => Some(Change::AddVoter(Member { id, instance })),
-            (2, 1..) => Some(Change::AddLearner(Member { id, instance })),
-            (3, 0) => Some(Change::Remove(id)),
+            (KIND_ADD_VOTER, 1..) => Some(Change::AddVoter(Member { id, instance })),
+            (KIND_ADD_LEARNER, 1..) => Some(Change::AddLearner(Member { id, instance })),
+            (KIND_REMOVE, 0) => Some(Change::Remove(id)),
             _ => None,
         }
     }
@@ -244,8 +243,8 @@ mod tests {
         assert_eq!(one.after(Change::Remove(MdsId(1))), Err(ChangeError::LastVoter(MdsId(1))));
         assert_eq!(one.after(Change::AddLearner(member(1))), Err(ChangeError::IsVoter(MdsId(1))));
         let two = one.after(Change::AddLearner(member(2))).unwrap();
-        let stranger = Member { id: MdsId(2), instance: 7 };
-        assert_eq!(two.after(Change::AddVoter(stranger)), Err(ChangeError::OtherInstance(MdsId(2))));
+        let foreign = Member { id: MdsId(2), instance: 7 };
+        assert_eq!(two.after(Change::AddVoter(foreign)), Err(ChangeError::OtherInstance(MdsId(2))));
         let promoted = two.after(Change::AddVoter(member(2))).unwrap();
         assert_eq!((promoted.voters.len(), promoted.learners.len()), (2, 0));
         let mut bytes = Vec::new();

@@ -1,13 +1,13 @@
-//! The open node: events in, effects out.
+//! The open node.
 //!
-//! Flow of one turn: proposals and reads enter the library; its changes (entries, term, vote) go into the log in memory
-//! and, as one group, to the disk; messages that promise something wait until that group is durable, a leader's
-//! appends only for its term; committed entries leave for the state machine.
+//! In each turn, proposals and reads enter raft-rs. Its changes (entries, term, vote) go into the log in memory and, as
+//! one group, to the disk. Votes and acknowledgements wait until that group is durable; a leader's appends wait only
+//! for its term. Committed entries go to the state machine.
 
 use crate::config::Config;
 use crate::entry::{self, Content};
 use crate::error::{NotLeader, ProposeError, ReceiveError};
-use crate::hang::Hang;
+use crate::hang::HangDetector;
 use crate::members::{Change, Members};
 use crate::output::{Committed, CommittedKind, Output, RoleChange, SnapshotMeta, SnapshotWanted};
 use crate::reads::Reads;
@@ -27,17 +27,18 @@ use std::collections::{BTreeMap, VecDeque};
 /// A node with more entries to apply leaves the election to the others, since it could serve nobody yet.
 const UNAPPLIED_MAX: u64 = 64;
 
-/// Everything of an open node.
+/// The state of a node whose log is open.
 pub(crate) struct Node {
     pub identity: Identity,
     pub raw: RawNode<LogStore>,
     pub wal: Wal,
     pub install: Option<Install>,
-    /// Configuration of an image the library has accepted and not handed back yet.
+    /// Configuration of an image raft-rs has accepted and not handed back yet.
     pub install_pending: Option<Members>,
     /// Messages that must not leave before the batch of changes they promise is durable.
     pub held: VecDeque<(u64, MdsId, Vec<u8>)>,
-    /// Numbers of batches of changes ("readies"): taken, needing the disk, in a group, durable.
+    /// The number of the last batch of changes (`Ready`) taken from raft-rs. The next three are the last that needs the
+    /// disk, is written, and is durable.
     pub ready_taken: u64,
     pub sync_needed: u64,
     pub sync_written: u64,
@@ -53,8 +54,8 @@ pub(crate) struct Node {
     pub streams: Streams,
     pub ticks: u64,
     pub next_tick: Instant,
-    /// Who answered this node as its leader within the last election timeout, and in which tick. The library's own
-    /// `recent_active` is cleared for all at each check of the quorum, and is wrong until their next answers.
+    /// The tick of each follower's last answer within the election timeout. `recent_active` of raft-rs cannot replace
+    /// it, since each quorum check clears that.
     pub answered: BTreeMap<MdsId, u64>,
     pub commit_lag_ticks: u32,
     pub commit_due: bool,
@@ -64,14 +65,14 @@ pub(crate) struct Node {
     pub lost_link_to: Option<MdsId>,
     /// Last entry given to the state machine.
     pub emitted: u64,
-    /// What the shell reported as applied; the library is told when its own bounds allow.
+    /// What the shell reported as applied; raft-rs is told when its own bounds allow.
     pub applied_goal: u64,
     /// Committed entries that wait for the end of an installation, or for one to begin.
     pub waiting: VecDeque<Entry>,
     /// The state machine has nothing, and the log does not begin with the first entry.
     pub state_lost: bool,
-    pub inquiry: StartupCheck,
-    pub hang: Hang,
+    pub startup_check: StartupCheck,
+    pub hang: HangDetector,
     pub role: RoleChange,
 }
 
@@ -108,15 +109,15 @@ impl Node {
         known.is_some_and(|instance| instance != self.identity.instance) && !planted!("raft_vote_after_amnesia")
     }
 
-    /// True when this node may stand for election: all it holds is durable, on a disk that answers, its log is the one
-    /// the group admitted and lacks nothing it acknowledged, and it can apply what it would commit.
+    /// True if this node may campaign: its log is durable, is the instance that the group admitted, and has all that it
+    /// acknowledged; its disk responds; and it can apply what it would commit.
     pub fn may_campaign(&self, config: &Config) -> bool {
         let log = &self.raw.raft.raft_log;
         log.persisted == log.last_index()
             && log.applied >= log.store.base().0
             && !self.impostor()
-            && self.inquiry.is_sound()
-            && self.hang.may_stand(config, self.ticks)
+            && self.startup_check.is_sound()
+            && self.hang.allows_campaign(config, self.ticks)
             && (self.emitted <= self.applied_goal + UNAPPLIED_MAX || self.hang.is_needed(config, self.ticks))
             && (!self.state_lost || planted!("raft_campaign_without_state"))
     }
@@ -135,7 +136,7 @@ impl Node {
         if raft.state != StateRole::Leader && is_gone {
             raft.election_elapsed += 1;
         }
-        // The library draws its timeout from a random generator of its own; ours replaces it before it is looked at.
+        // raft-rs uses its own random generator. Overriding its timeout keeps the node deterministic.
         raft.set_randomized_election_timeout(self.election_timeout);
         if raft.state == StateRole::Leader || self.may_campaign(config) {
             let campaigned = self.raw.tick() && self.raw.raft.state != StateRole::Leader;
@@ -143,11 +144,11 @@ impl Node {
                 self.election_key.0 = u64::MAX;
             }
         } else {
-            // Who may not stand still notices that its leader is gone: it would refuse its vote for ever.
+            // A node that may not campaign must still forget a dead leader, or it would refuse votes forever.
             let raft = &mut self.raw.raft;
             raft.election_elapsed = (raft.election_elapsed + 1).min(config.patience_ticks() as usize);
         }
-        self.tick_inquiry(out);
+        self.tick_startup_check(out);
         self.tick_hang(config, out);
         self.answered.retain(|_, tick| *tick + u64::from(config.patience_ticks()) >= self.ticks);
         let patience = u64::from(config.election_ticks);
@@ -170,7 +171,7 @@ impl Node {
         let (received, instance) = wire::decode(&self.identity, from, bytes)?;
         let counts = match &received {
             Received::Raft(message) => wire::counts(message.get_msg_type()),
-            Received::PeerLogState(testimony) => testimony.is_answer,
+            Received::PeerLogState(log_state) => log_state.is_answer,
         };
         if counts && !planted!("raft_vote_after_amnesia") {
             let known = self.raw.store().members().instance_of(from);
@@ -180,12 +181,12 @@ impl Node {
         }
         let mut message = match received {
             Received::Raft(message) => message,
-            Received::PeerLogState(testimony) => {
-                self.hear_testimony(from, instance, testimony, out);
+            Received::PeerLogState(log_state) => {
+                self.on_log_state(from, instance, log_state, out);
                 return Ok(());
             }
         };
-        if !self.may_hear(from, instance, &message, out) {
+        if !self.admit_message(from, instance, &message, out) {
             return Ok(());
         }
         let kind = message.get_msg_type();
@@ -195,12 +196,12 @@ impl Node {
         let last = log.last_index();
         match kind {
             MessageType::MsgHeartbeat if message.term >= term && message.commit > last => {
-                // Asked again, the leader notices that it has to send again what is missing.
-                self.begin_inquiry(out);
+                // A new startup check makes the leader resend the missing entries.
+                self.begin_startup_check(out);
                 return Err(ReceiveError::LogWentBack { committed: message.commit, last });
             }
-            // The leader may go by an acknowledgement that this log has lost, and it may have other entries there. Only
-            // a log that ends in the leader's term is known to be a part of the leader's.
+            // The leader may rely on an acknowledgement that this log has lost, and the entries here may differ. Only a
+            // log that ends in the leader's term is known to be a prefix of the leader's.
             MessageType::MsgHeartbeat if log.last_term() != message.term => {
                 message.commit = message.commit.min(log.committed);
             }
@@ -210,7 +211,8 @@ impl Node {
                     return Err(ReceiveError::LogFull);
                 }
             }
-            // Only a leader knows what its followers can have: one that crashed has forgotten what it sent undurable.
+            // Only a current leader can check this: after a crash it has forgotten entries that it sent before they
+            // were durable.
             MessageType::MsgAppendResponse
                 if self.raw.raft.state == StateRole::Leader
                     && message.term == term
@@ -225,17 +227,16 @@ impl Node {
         if matches!(kind, MessageType::MsgAppendResponse | MessageType::MsgHeartbeatResponse) && message.term == term {
             self.answered.insert(from, self.ticks);
         }
-        // What the library refuses (an answer of a node that is no member any more) is no error of the connection.
+        // What raft-rs refuses (an answer of a node that is no member any more) is no error of the connection.
         let _ = self.raw.step(message);
         Ok(())
     }
 
-    /// See [`crate::Consensus::signs_of_life`].
     pub fn signs_of_life(&self) -> Vec<(MdsId, Vec<u8>)> {
         let raft = &self.raw.raft;
         let own = self.identity.id;
         let (kind, peers): (MessageType, Vec<MdsId>) = match raft.state {
-            _ if self.term_needed > self.sync_durable || !self.inquiry.is_sound() => return Vec::new(),
+            _ if self.term_needed > self.sync_durable || !self.startup_check.is_sound() => return Vec::new(),
             StateRole::Leader => {
                 let members = self.raw.store().members();
                 (MessageType::MsgHeartbeat, members.voters.keys().copied().filter(|id| *id != own).collect())
@@ -266,7 +267,7 @@ impl Node {
         Ok(())
     }
 
-    /// Tells the library what is applied, as far as its own bounds allow.
+    /// Tells raft-rs what is applied, as far as its own bounds allow.
     pub fn sync_applied(&mut self) {
         let log = &self.raw.raft.raft_log;
         let index = self.applied_goal.min(log.committed).min(log.persisted);
@@ -297,11 +298,11 @@ impl Node {
         }
         self.sync_applied();
         if self.sync_durable >= self.sync_needed {
-            // Nothing since the last durable group needs the disk: these batches are as durable as they will be.
+            // No batch since the last durable group needs the disk, so all count as persisted.
             self.raw.on_persist_ready(self.ready_taken);
         }
         self.release(out);
-        self.turn_inquiry();
+        self.turn_startup_check();
         self.notice_role(out);
         let dirty = self.sync_needed > self.sync_written || self.wal.base_dirty || self.wal.intent_dirty;
         if !self.wal.is_busy() && (dirty || self.commit_due) {
@@ -314,7 +315,8 @@ impl Node {
         if let Some(install) = &mut self.install {
             install.written(self.ready_taken);
         }
-        (self.commit_due, self.commit_lag_ticks) = (false, 0);
+        self.commit_due = false;
+        self.commit_lag_ticks = 0;
         let intent = self.install.as_ref().map(Install::meta);
         self.wal.write_group(self.raw.mut_store(), intent, self.ready_taken)
     }
@@ -325,7 +327,8 @@ impl Node {
         }
         self.raw.skip_bcast_commit(self.streams.count());
         let (tokens, entries): (Vec<u64>, Vec<Entry>) = self.proposals.drain(..).unzip();
-        (self.proposal_bytes, self.change_queued) = (0, false);
+        self.proposal_bytes = 0;
+        self.change_queued = false;
         let first = self.raw.raft.raft_log.last_index() + 1;
         let mut message = Message { from: self.identity.id.0, entries: entries.into(), ..Message::default() };
         message.set_msg_type(MessageType::MsgPropose);
@@ -370,8 +373,8 @@ impl Node {
         let early = if planted!("raft_apply_before_commit") { entries.clone() } else { Vec::new() };
         self.raw.mut_store().append(entries, UNWRITTEN);
         self.raw.advance_append_async(ready);
-        // Who was elected by others made its term durable before it asked them. The only voter of a group leads at
-        // once: after a crash it would lead in that term again, with other entries than its learners were sent.
+        // A candidate's term is durable before it requests votes, but a sole voter leads at once. Its appends must
+        // wait, or after a crash it could lead in the same term with other entries than its learners have.
         let needs = Some(self.term_needed).filter(|needs| *needs > self.sync_durable);
         for message in messages {
             self.send(message, needs, out);
@@ -399,7 +402,7 @@ impl Node {
             out.snapshot_wanted.push(SnapshotWanted { to, index_min });
             return;
         }
-        // The library forwards reads of others to a leader it has just heard of; the asker asks again instead.
+        // raft-rs forwards other nodes' reads to a new leader. They are dropped, and the requester retries.
         if message.from != self.identity.id.0 || to == self.identity.id {
             return;
         }
@@ -445,11 +448,11 @@ impl Node {
         out.committed.push(Committed { index, term, token, kind });
     }
 
-    /// Brings a committed change into force. A change that makes no sense has no effect, on every node alike.
+    /// Brings a committed change into force. A change that is invalid has no effect, on every node alike.
     fn apply_change(&mut self, index: u64, change: Change) {
         let Ok(members) = self.raw.store().members().after(change) else { return };
         if self.raw.raft.state == StateRole::Leader && change.takes_vote_of(self.identity.id) {
-            // The library cannot lead a group it is no voter of; the others elect a leader among themselves.
+            // raft-rs cannot lead a group it is no voter of; the others elect a leader among themselves.
             let term = self.raw.raft.term;
             self.raw.raft.become_follower(term, INVALID_ID);
         }

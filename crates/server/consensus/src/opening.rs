@@ -1,9 +1,9 @@
-//! From a recovered log to an open node, and the picture of an open node.
+//! Builds an open node from a recovered log, and reports its status.
 
 use crate::config::Config;
 use crate::consensus::Applied;
 use crate::error::OpenError;
-use crate::hang::Hang;
+use crate::hang::HangDetector;
 use crate::members::{Change, Members};
 use crate::node::Node;
 use crate::output::{Opened, Output, PeerStatus, Role, RoleChange, SnapshotMeta, Status, WentBack};
@@ -13,6 +13,7 @@ use crate::startup_check::StartupCheck;
 use crate::store::LogStore;
 use crate::wal::Wal;
 use crate::wire::Identity;
+use cairn_stdx::ColdSort;
 use cairn_types::{Instant, MdsId};
 use raft::{ProgressState, RawNode, StateRole};
 use std::collections::{BTreeMap, VecDeque};
@@ -58,7 +59,7 @@ impl Node {
         let last = store.last();
         let state_lost = has_nothing && base > 0;
         if state_lost {
-            // Up to its base a log is committed. What comes after waits for the image.
+            // The log is committed up to its base. Later entries wait for the image.
             applied = base;
         }
         if applied < base {
@@ -123,11 +124,11 @@ impl Node {
             applied_goal: applied,
             waiting: VecDeque::new(),
             state_lost,
-            hang: Hang::default(),
-            inquiry: StartupCheck::new(nonce, config.election_ticks),
+            hang: HangDetector::default(),
+            startup_check: StartupCheck::new(nonce, config.election_ticks),
             role,
         };
-        node.begin_inquiry(out);
+        node.begin_startup_check(out);
         Ok(node)
     }
 
@@ -149,7 +150,7 @@ impl Node {
                         in_snapshot: progress.state == ProgressState::Snapshot,
                     })
                     .collect();
-                peers.sort_by_key(|peer| peer.id);
+                peers.cold_sort_by_key(|peer| peer.id);
                 peers
             }
             _ => Vec::new(),
@@ -174,7 +175,7 @@ impl Node {
             used_bytes: self.wal.used(),
             members: store.members().clone(),
             impostor: self.impostor(),
-            sound: self.inquiry.is_sound(),
+            sound: self.startup_check.is_sound(),
             state_lost: self.state_lost,
             peers,
         }
@@ -185,16 +186,15 @@ fn others_vote(members: &Members, identity: &Identity) -> bool {
     members.voters.keys().any(|id| *id != identity.id)
 }
 
-/// True when the log is older than the state it made, or ends with entries that were replaced, and others have the
-/// rest: then it may begin anew after the image. A log that begins after the image is another matter, and so is a group
-/// of one.
+/// True if the log ends before the image or conflicts with it, and other voters have the rest. The log may then restart
+/// after the image. False for a log that starts after the image, and for a sole voter.
 fn lacks_image(store: &LogStore, identity: &Identity, image: &SnapshotMeta) -> bool {
     others_vote(&image.members, identity)
         && image.index >= store.base().0
         && store.term_at(image.index) != Some(image.term)
 }
 
-/// Brings the configuration from the base of the log to `applied`, where the library starts.
+/// Brings the configuration from the base of the log to `applied`, where raft-rs starts.
 fn replay_members(store: &mut LogStore, applied: u64) {
     let base = store.base().0;
     let changes: Vec<(u64, Change)> = store

@@ -26,11 +26,12 @@ pub struct Output {
     pub snapshot_wanted: Vec<SnapshotWanted>,
     /// The installation asked for by `prepare_snapshot` may begin.
     pub snapshot_prepared: Option<SnapshotMeta>,
-    /// Opening is over.
+    /// Set once, when opening has ended.
     pub opened: Option<Result<Opened, OpenError>>,
-    /// The log lacks what this node promised: its disk lost it. The node goes on without harm; the disk should go.
+    /// The disk has lost votes or entries that this node promised. The node continues safely, but the disk should be
+    /// replaced.
     pub went_back: Option<WentBack>,
-    /// The log's disk has not answered for seconds while this node led: it hands over to this one.
+    /// The leader's disk has hung for seconds, so it transfers leadership to this node.
     pub hangs: Option<MdsId>,
     /// The log's disk failed. The core does nothing any more; the process should end or the node be replaced.
     pub failed: Option<DiskError>,
@@ -53,18 +54,17 @@ pub struct WentBack {
 /// What was found when the log opened.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Opened {
-    /// Instance drawn when the log was formatted; goes into `Member` when this node joins a group.
+    /// Instance generated when the log was formatted; goes into `Member` when this node joins a group.
     pub instance: u64,
     pub term: u64,
     /// Index before the first entry held.
     pub base: u64,
-    /// Last entry held.
+    /// The index of the last entry.
     pub last: u64,
     /// Bytes of a torn last group that were cut, zero when the log ended cleanly.
     pub cut_bytes: u64,
 }
 
-/// One entry for the state machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Committed {
     /// Its index; indexes are consecutive.
@@ -75,7 +75,6 @@ pub struct Committed {
     pub kind: CommittedKind,
 }
 
-/// What a committed entry says.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CommittedKind {
     Command(Vec<u8>),
@@ -85,7 +84,7 @@ pub enum CommittedKind {
         /// The configuration now in force.
         members: Members,
     },
-    /// The first entry of a new leader. It moves the index on and says nothing.
+    /// The empty first entry of a new leader.
     Noop,
 }
 
@@ -94,7 +93,6 @@ pub struct RoleChange {
     /// The leader, as far as this node knows.
     pub leader: Option<MdsId>,
     pub term: u64,
-    /// True when this node leads.
     pub we_are_leader: bool,
 }
 
@@ -117,7 +115,6 @@ pub struct SnapshotWanted {
     pub index_min: u64,
 }
 
-/// Role of a node.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub enum Role {
     /// Follows a leader or waits for one.
@@ -125,15 +122,13 @@ pub enum Role {
     Follower,
     /// Asks whether an election could succeed.
     PreCandidate,
-    /// Asks for votes.
     Candidate,
     Leader,
 }
 
-/// A picture of the node for people and policies.
+/// The state of a node, for operators and policies.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct Status {
-    /// This node.
     pub id: MdsId,
     /// Instance of its log.
     pub instance: u64,
@@ -143,14 +138,14 @@ pub struct Status {
     pub leader: Option<MdsId>,
     /// Index before the first entry held.
     pub base: u64,
-    /// Last entry held.
+    /// The index of the last entry.
     pub last: u64,
     /// Last entry durable here.
     pub persisted: u64,
     /// Last entry known to be committed.
     pub committed: u64,
-    /// Last entry the library was told to be applied. It is told only what is committed and durable here, which may be
-    /// less than the shell reported.
+    /// Last entry raft-rs was told to be applied. It is told only what is committed and durable here, which may be less
+    /// than the shell reported.
     pub applied: u64,
     /// Bytes of uncompacted entries.
     pub live_bytes: u64,
@@ -160,10 +155,10 @@ pub struct Status {
     pub members: Members,
     /// True when the group knows this id under another instance: this log was wiped and must never vote.
     pub impostor: bool,
-    /// False while this node does not know whether its log contains all it ever acknowledged, and neither stands for
-    /// election nor elects a log that may lack it.
+    /// False until the startup check has shown that the log has all that the node ever acknowledged. Until then it
+    /// neither campaigns nor votes for a log that may lack those entries.
     pub sound: bool,
-    /// True when the state machine lacks what made its state: it needs an image, which must contain more than `base`.
+    /// True if the state machine is lost and the log is compacted. It needs an image with more than `base`.
     pub state_lost: bool,
     /// Progress of the others; only a leader knows it.
     pub peers: Vec<PeerStatus>,
@@ -175,7 +170,7 @@ pub struct PeerStatus {
     pub id: MdsId,
     /// Last entry known to be durable there.
     pub matched: u64,
-    /// Entries it lacks.
+    /// The number of entries that it lacks.
     pub lag: u64,
     /// True when it answered within the last election timeout.
     pub active: bool,

@@ -1,4 +1,4 @@
-//! Linearizable reads: tokens wait in rounds, each round is one question to a majority.
+//! Linearizable reads. They are batched in rounds, and a majority confirms each round's read index.
 
 use std::collections::VecDeque;
 
@@ -21,7 +21,7 @@ struct Round {
 pub(crate) struct Reads {
     queued: Vec<Read>,
     rounds: VecDeque<Round>,
-    /// Drawn when the log opens: an answer to a question of an earlier life never fits a question of this one.
+    /// Random for each opening, so that an answer from before a restart matches no round.
     nonce: u64,
     counter: u64,
     waiting: usize,
@@ -54,7 +54,7 @@ impl Reads {
         Some(context)
     }
 
-    /// The tokens of an answered round; none when it was given up.
+    /// The tokens of an answered round; empty if it was abandoned.
     pub fn answered(&mut self, context: &[u8]) -> Vec<u64> {
         let Some(at) = self.rounds.iter().position(|round| round.context == context) else { return Vec::new() };
         let round = self.rounds.remove(at).expect("found above");
@@ -62,7 +62,7 @@ impl Reads {
         round.reads.into_iter().map(|read| read.token).collect()
     }
 
-    /// Asks again all rounds that began before `tick`: their question or its answer was lost.
+    /// Repeats the rounds that began before `tick`, whose request or answer was lost.
     pub fn retry_before(&mut self, tick: u64) {
         let mut kept = VecDeque::with_capacity(self.rounds.len());
         for round in self.rounds.drain(..) {
@@ -75,7 +75,7 @@ impl Reads {
         self.rounds = kept;
     }
 
-    /// Gives up queued reads asked for before `tick`.
+    /// Drops the queued reads that were requested before `tick`.
     pub fn expire_before(&mut self, tick: u64, dropped: &mut Vec<u64>) {
         let before = self.queued.len();
         self.queued.retain(|read| {

@@ -1,8 +1,8 @@
 //! Opening: reads the whole ring, finds the newest group, replays from the head it names.
 //!
-//! A bad tail is not a bad middle. Only the last group can be torn by a crash, because each is durable before the next
-//! is issued. So a bad group with a valid later one is rot, and the log refuses to open: cutting there would forget
-//! acknowledged entries and votes.
+//! Only the last group can be torn by a crash, because each is durable before the next is issued. So a bad group with a
+//! valid later one is corruption, and the log refuses to open: truncating there would forget acknowledged entries and
+//! votes.
 
 use crate::config::{Config, Initial, NUMBER_MAX};
 use crate::entry;
@@ -125,7 +125,7 @@ impl Reader {
     }
 }
 
-/// What the ring says.
+/// The state that replaying the ring gives.
 pub(crate) struct Recovered {
     pub identity: Identity,
     pub store: LogStore,
@@ -142,7 +142,7 @@ struct Scan {
     torn: BTreeMap<u64, (u64, u64)>,
 }
 
-/// Whose group this is, and of which release.
+/// Checks the group's format version and identity.
 fn check_owner(config: &Config, header: &GroupHeader) -> Result<(), OpenError> {
     let offset = header.offset.get();
     let found = header.version.get();
@@ -161,21 +161,20 @@ fn check_owner(config: &Config, header: &GroupHeader) -> Result<(), OpenError> {
     Ok(())
 }
 
-/// Finds all groups of the ring, of this lap and of earlier ones.
+/// Finds all groups in the ring, also those from before it wrapped.
 ///
-/// Between them lie pieces of old groups, and in these what users gave to be kept: bytes that may be made to look like
-/// a group. Only the instance, which no user knows, tells that a header is one. Strangers are reported where nothing
-/// is of this log.
+/// Fragments of old groups lie between them, with user data that may imitate a header. Only the secret instance
+/// identifies a real header. A foreign header is reported only if no group of this log is found.
 fn scan(config: &Config, RingBytes { bytes, used }: &RingBytes) -> Result<Scan, OpenError> {
     let mut found = Scan { groups: BTreeMap::new(), torn: BTreeMap::new() };
-    let mut stranger = None;
+    let mut foreign = None;
     let mut offset = 0;
     while offset < *used {
         let at = offset as u64;
         let header = match read_header(&bytes[offset..], at) {
             Some(header) if header.instance.get() == config.instance => header,
             other => {
-                stranger = stranger.or_else(|| check_owner(config, &other?).err());
+                foreign = foreign.or_else(|| check_owner(config, &other?).err());
                 offset += DISK_ALIGNMENT as usize;
                 continue;
             }
@@ -194,7 +193,7 @@ fn scan(config: &Config, RingBytes { bytes, used }: &RingBytes) -> Result<Scan, 
             offset += DISK_ALIGNMENT as usize;
         }
     }
-    match stranger {
+    match foreign {
         Some(error) if found.groups.is_empty() && found.torn.is_empty() => Err(error),
         _ => Ok(found),
     }
@@ -224,7 +223,7 @@ fn chain(scan: &Scan) -> Result<Vec<GroupHeader>, OpenError> {
             _ => None,
         };
         match fault {
-            // The mistake of treating rot as a torn tail: everything after it is silently forgotten.
+            // The planted bug treats corruption as a torn tail, and drops all later groups.
             Some(_) if planted!("raft_truncate_bad_middle") && !chain.is_empty() => break,
             Some(what) => return Err(corrupt(what)),
             None => chain.push(scan.groups[&sequence]),
@@ -258,8 +257,8 @@ pub(crate) fn recover(config: &Config, ring: &RingBytes, next_io: u64) -> Result
                 Record::Intent(meta) => intent = meta,
                 Record::Entries(entries) => {
                     let first = entries.first().map_or(0, |entry| entry.index);
-                    // The head is kept for its entries; those between its base and them lie before it and are compacted
-                    // by a base that a later group records.
+                    // The head group is kept only for its entries. Those between its base and its first entry are
+                    // covered by the base in a later group.
                     if !started || (group.sequence == chain[0].sequence && first > store.last() + 1) {
                         store.install(&SnapshotMeta { index: first - 1, term: 0, members: Members::default() });
                         started = true;

@@ -15,7 +15,7 @@ use cairn_types::MdsId;
 use raft::eraftpb::{Message, MessageType, Snapshot};
 use raft::{INVALID_ID, ProgressState, SnapshotStatus, StateRole};
 
-/// An installation under way.
+/// An installation in progress.
 pub(crate) struct Install {
     meta: SnapshotMeta,
     phase: Phase,
@@ -40,7 +40,7 @@ impl Install {
         }
     }
 
-    /// A group is durable. Returns the image when its intent is among it.
+    /// Returns the image if the group that has become durable contains its intent.
     pub fn durable(&mut self, covers: u64) -> Option<SnapshotMeta> {
         if matches!(self.phase, Phase::Written(written) if written <= covers) {
             self.phase = Phase::Prepared;
@@ -68,8 +68,8 @@ impl Consensus {
         let Some(node) = self.node_mut() else { return };
         let progress = node.raw.raft.mut_prs().get_mut(to.0).filter(|pr| pr.state == ProgressState::Snapshot);
         if let (Some(progress), Some(index)) = (progress, index) {
-            // The library knows the least index asked for. The entries behind that may be gone meanwhile, and it would
-            // want another image.
+            // raft-rs knows only the minimum index that it requested. If the entries after that are compacted by now,
+            // it would request another image.
             progress.pending_snapshot = progress.pending_snapshot.max(index);
         }
         let status = if index.is_some() { SnapshotStatus::Finish } else { SnapshotStatus::Failure };
@@ -91,8 +91,7 @@ impl Consensus {
             return Err(SnapshotError::Busy);
         }
         if meta.index <= node.emitted {
-            // The leader does not know how far this node is, or it would not offer: without an answer it offers for
-            // ever.
+            // The leader has an outdated view of this node, and repeats its offer until it gets an answer.
             let emitted = node.emitted;
             node.answer_leader(emitted);
             return Err(SnapshotError::Old { index: meta.index, emitted: node.emitted });
@@ -100,7 +99,7 @@ impl Consensus {
         if !meta.members.contains(node.identity.id) {
             return Err(SnapshotError::NotMember);
         }
-        // Nothing is emitted meanwhile: a leader would answer nobody, and what it proposed may be in the image.
+        // A leader must not install: it would answer nobody meanwhile, and its proposals may be in the image.
         if node.raw.raft.state == StateRole::Leader {
             return Err(SnapshotError::Leads);
         }
@@ -122,7 +121,7 @@ impl Consensus {
         Ok(())
     }
 
-    /// Gives an announced installation up. The state machine must stand where it stood before.
+    /// Cancels an announced installation. The state machine must be unchanged.
     pub fn abandon_snapshot(&mut self, out: &mut Output) {
         if let Some(node) = self.node_mut()
             && node.install.take().is_some()
@@ -149,7 +148,8 @@ impl Node {
         let leads = self.raw.raft.state == StateRole::Leader;
         let mut snapshot = Snapshot::default();
         let metadata = snapshot.mut_metadata();
-        (metadata.index, metadata.term) = (meta.index, meta.term);
+        metadata.index = meta.index;
+        metadata.term = meta.term;
         metadata.set_conf_state(meta.members.conf_state());
         // A leader's log contains everything committed, so the image only moves its state machine on.
         let replaced = !leads && self.raw.raft.restore(snapshot);
@@ -166,13 +166,14 @@ impl Node {
                 self.raw.raft.raft_log.match_term(meta.index, meta.term) || meta.index <= self.raw.store().base().0;
             assert!(held, "I11: the image at {} is not in a log that should contain it", meta.index);
         }
-        (self.install, self.state_lost) = (None, false);
+        self.install = None;
+        self.state_lost = false;
         for entry in std::mem::take(&mut self.waiting) {
             self.emit(entry, out);
         }
     }
 
-    /// Configuration of the image whose installation the library has just accepted.
+    /// Configuration of the image whose installation raft-rs has just accepted.
     pub(crate) fn installed_members(&mut self) -> Members {
         self.install_pending.take().expect("only install_snapshot gives images to the library")
     }
@@ -180,7 +181,7 @@ impl Node {
     /// Tells the leader how far this node is now; waits for the disk like any acknowledgement.
     fn answer_leader(&mut self, index: u64) {
         let raft = &mut self.raw.raft;
-        if raft.leader_id == INVALID_ID || raft.leader_id == raft.id || self.inquiry.is_asking() {
+        if raft.leader_id == INVALID_ID || raft.leader_id == raft.id || self.startup_check.is_asking() {
             return;
         }
         let mut message = Message {

@@ -8,7 +8,7 @@
 //! - Until enough of them have answered, it ignores Raft messages, casts no vote and acknowledges nothing.
 //! - It then enters the highest term that any of them knows, and does not vote in that term.
 //! - Until its log reaches the most advanced of their logs, it votes only for a candidate whose log does, and does not
-//!   stand for election.
+//!   campaign.
 //!
 //! For the safety argument and the timeouts, see docs/design/consensus.md, "A log that went back".
 
@@ -29,27 +29,28 @@ pub(crate) struct Position {
     pub index: u64,
 }
 
-/// A question at a start, or its answer.
+/// A query of the startup check, or its answer.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct PeerLogState {
     pub is_answer: bool,
-    /// Drawn when the asker opened its log: answers to an earlier life say nothing about this one.
+    /// Random for each opening of the requester's log, so that answers from before a restart are ignored.
     pub opening: u64,
-    /// The asker's tick when it asked.
+    /// The requester's tick when it sent the query.
     pub asked: u64,
     pub term: u64,
-    /// The last entry of the speaker's log.
+    /// The last entry of the sender's log.
     pub last: Position,
-    /// In an answer: the highest term in which the asker promised something, and what it acknowledged in it.
+    /// In an answer: the highest term in which the requester promised anything, and the index that it acknowledged
+    /// then.
     pub heard: Position,
-    /// In an answer: the newest configuration that the speaker has applied.
+    /// In an answer: the index of the newest configuration that the sender has applied.
     pub members_index: u64,
     pub voters: Vec<MdsId>,
 }
 
-/// How far a node may be trusted, by itself.
+/// How far a node trusts its own log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Standing {
+enum LogTrust {
     /// It does not know what it may have promised.
     Asking,
     /// It may have acknowledged everything up to here.
@@ -65,10 +66,10 @@ struct Answer {
 
 /// What was asked and answered since the log opened.
 pub(crate) struct StartupCheck {
-    standing: Standing,
+    trust: LogTrust,
     opening: u64,
     election_ticks: u64,
-    /// When the asking began, and what the log said then.
+    /// The tick at which the check began.
     since: u64,
     found: Position,
     /// Ticks since a leader was heard, while this log is behind.
@@ -76,11 +77,11 @@ pub(crate) struct StartupCheck {
     answers: BTreeMap<MdsId, Answer>,
     /// The highest term that anybody answered.
     term: u64,
-    /// The newest configuration that anybody named.
+    /// The index and the voters of the newest configuration in any answer.
     named: (u64, BTreeSet<MdsId>),
-    /// Who spoke to this node: it may be the only one left that it can find.
-    speakers: BTreeSet<MdsId>,
-    /// What others promised this node, with the instance that did.
+    /// Peers that have contacted this node. They may be the only members that it can still find.
+    contacts: BTreeSet<MdsId>,
+    /// The instance of each peer, and the highest position that it has promised this node.
     heard: BTreeMap<MdsId, (u64, Position)>,
 }
 
@@ -92,7 +93,7 @@ const HEARD_MAX: usize = 2 * MEMBERS_MAX;
 impl StartupCheck {
     pub fn new(opening: u64, election_ticks: u32) -> Self {
         Self {
-            standing: Standing::Asking,
+            trust: LogTrust::Asking,
             opening,
             election_ticks: u64::from(election_ticks),
             since: 0,
@@ -101,47 +102,47 @@ impl StartupCheck {
             answers: BTreeMap::new(),
             term: 0,
             named: (0, BTreeSet::new()),
-            speakers: BTreeSet::new(),
+            contacts: BTreeSet::new(),
             heard: BTreeMap::new(),
         }
     }
 
-    /// Whoever asks this long has been answered by all that can answer: an election is over, and what was under way to
-    /// the others has arrived or is lost.
+    /// After this time every reachable peer has answered, any election is over, and earlier messages have arrived or
+    /// are lost.
     fn settled_ticks(&self) -> u64 {
         2 * self.election_ticks
     }
 
-    /// After this long a majority is enough. An answer is worth as much as it is old.
-    fn patience_ticks(&self) -> u64 {
+    /// After this time a majority of answers is enough. Answers also expire after it.
+    fn timeout_ticks(&self) -> u64 {
         6 * self.election_ticks
     }
 
-    /// Whoever has the furthest log answers, and is not elected for this long: it cannot lead, as it lost its state.
-    /// Then two things failed at once, and the rest goes on without what only that one may have.
+    /// If the peer with the longest log answers but is not elected within this time, it has lost its state. That is a
+    /// double fault, and the others continue without the entries that only it may have.
     fn leaderless_ticks_max(&self) -> u64 {
-        3 * self.patience_ticks()
+        3 * self.timeout_ticks()
     }
 
     pub fn is_sound(&self) -> bool {
-        self.standing == Standing::Sound
+        self.trust == LogTrust::Sound
     }
 
     pub fn is_asking(&self) -> bool {
-        self.standing == Standing::Asking
+        self.trust == LogTrust::Asking
     }
 
     /// True when a log that ends at `candidate` contains whatever this node may have acknowledged.
     fn reaches(&self, candidate: Position) -> bool {
-        match self.standing {
-            Standing::Asking => false,
-            Standing::Behind(bar) => candidate >= bar,
-            Standing::Sound => true,
+        match self.trust {
+            LogTrust::Asking => false,
+            LogTrust::Behind(bar) => candidate >= bar,
+            LogTrust::Sound => true,
         }
     }
 }
 
-/// Planted bugs that forget what was promised show only in a node that asks nobody.
+/// Some planted bugs skip the check, which would otherwise hide them.
 fn trusts_its_disk() -> bool {
     planted!("raft_start_without_testimony")
         || planted!("raft_forget_vote")
@@ -149,7 +150,7 @@ fn trusts_its_disk() -> bool {
         || planted!("raft_vote_after_amnesia")
 }
 
-/// A majority of these and one more.
+/// The size of a majority of `others` plus this node.
 fn quorum_of(others: &BTreeSet<MdsId>) -> usize {
     others.len().div_ceil(2) + 1
 }
@@ -160,10 +161,10 @@ impl Node {
         Position { term: log.last_term(), index: log.last_index() }
     }
 
-    /// The voters besides this node, of the newest configuration anybody told. None when it never heard of a group.
+    /// The other voters of the newest known configuration; none if the node has never belonged to a group.
     fn other_voters(&self) -> Option<BTreeSet<MdsId>> {
         let store = self.raw.store();
-        let (named_index, named) = &self.inquiry.named;
+        let (named_index, named) = &self.startup_check.named;
         let mut voters = if *named_index > store.members_index() {
             named.clone()
         } else {
@@ -174,14 +175,14 @@ impl Node {
         is_known.then_some(voters)
     }
 
-    /// Begins to ask; a group of one has nobody to ask.
-    pub fn begin_inquiry(&mut self, out: &mut Output) {
-        self.inquiry.since = self.ticks;
-        self.inquiry.found = Position { term: self.raw.raft.term, index: self.position().index };
-        self.inquiry.answers.clear();
-        self.inquiry.standing = Standing::Asking;
+    /// Sends the first queries. A sole voter passes at once.
+    pub fn begin_startup_check(&mut self, out: &mut Output) {
+        self.startup_check.since = self.ticks;
+        self.startup_check.found = Position { term: self.raw.raft.term, index: self.position().index };
+        self.startup_check.answers.clear();
+        self.startup_check.trust = LogTrust::Asking;
         if self.other_voters().is_some_and(|others| others.is_empty()) || trusts_its_disk() {
-            self.inquiry.standing = Standing::Sound;
+            self.startup_check.trust = LogTrust::Sound;
             return;
         }
         self.ask(out);
@@ -189,7 +190,7 @@ impl Node {
 
     fn ask(&mut self, out: &mut Output) {
         let mut asked = self.other_voters().unwrap_or_default();
-        asked.extend(&self.inquiry.speakers);
+        asked.extend(&self.startup_check.contacts);
         for to in asked {
             self.ask_one(to, out);
         }
@@ -198,7 +199,7 @@ impl Node {
     pub fn question(&self) -> PeerLogState {
         PeerLogState {
             is_answer: false,
-            opening: self.inquiry.opening,
+            opening: self.startup_check.opening,
             asked: self.ticks,
             term: self.raw.raft.term,
             last: self.position(),
@@ -209,41 +210,43 @@ impl Node {
     }
 
     fn ask_one(&self, to: MdsId, out: &mut Output) {
-        out.send.push((to, wire::encode_testimony(&self.identity, to, &self.question())));
+        out.send.push((to, wire::encode_log_state(&self.identity, to, &self.question())));
     }
 
     /// The configuration may have come from the log only now.
-    pub fn turn_inquiry(&mut self) {
-        if self.inquiry.is_asking() {
-            self.judge();
+    pub fn turn_startup_check(&mut self) {
+        if self.startup_check.is_asking() {
+            self.evaluate_answers();
         }
     }
 
-    /// Time passes for a node that is not sound yet.
-    pub fn tick_inquiry(&mut self, out: &mut Output) {
-        if self.inquiry.is_sound() {
+    /// Advances the timeouts of a check that has not passed yet.
+    pub fn tick_startup_check(&mut self, out: &mut Output) {
+        if self.startup_check.is_sound() {
             return;
         }
-        self.judge();
+        self.evaluate_answers();
         let hears_a_leader = self.raw.raft.election_elapsed < self.raw.raft.election_timeout();
         let could_elect = self.other_voters().is_some_and(|others| {
             let answers = self.answers_of(&others).count();
             answers + 1 >= quorum_of(&others)
         });
-        self.inquiry.leaderless = if hears_a_leader || !could_elect { 0 } else { self.inquiry.leaderless + 1 };
-        if !self.inquiry.is_asking() && self.inquiry.leaderless > self.inquiry.leaderless_ticks_max() {
-            self.inquiry.standing = Standing::Sound;
+        self.startup_check.leaderless =
+            if hears_a_leader || !could_elect { 0 } else { self.startup_check.leaderless + 1 };
+        if !self.startup_check.is_asking() && self.startup_check.leaderless > self.startup_check.leaderless_ticks_max()
+        {
+            self.startup_check.trust = LogTrust::Sound;
         }
-        let every = if self.inquiry.is_asking() { 1 } else { ASK_AGAIN_TICKS };
-        if !self.inquiry.is_sound() && self.ticks.is_multiple_of(every) {
+        let every = if self.startup_check.is_asking() { 1 } else { ASK_AGAIN_TICKS };
+        if !self.startup_check.is_sound() && self.ticks.is_multiple_of(every) {
             self.ask(out);
         }
     }
 
-    /// Remembers what a peer promised, and says whether the message may be heard at all.
-    pub fn may_hear(&mut self, from: MdsId, instance: u64, message: &Message, out: &mut Output) -> bool {
+    /// Records what a peer promises in a message. Returns false if the message must be ignored.
+    pub fn admit_message(&mut self, from: MdsId, instance: u64, message: &Message, out: &mut Output) -> bool {
         let kind = message.get_msg_type();
-        // These speak of terms that nobody has promised anything in yet, or of none.
+        // These kinds carry no term, or one in which nothing was promised yet.
         let promises = !matches!(
             kind,
             MessageType::MsgRequestPreVote | MessageType::MsgRequestPreVoteResponse | MessageType::MsgReadIndex
@@ -251,34 +254,34 @@ impl Node {
         if promises {
             let acknowledges = kind == MessageType::MsgAppendResponse && !message.reject;
             let position = Position { term: message.term, index: if acknowledges { message.index } else { 0 } };
-            let known = self.inquiry.heard.entry(from).or_insert((instance, position));
+            let known = self.startup_check.heard.entry(from).or_insert((instance, position));
             *known = if known.0 == instance { (instance, known.1.max(position)) } else { (instance, position) };
-            if self.inquiry.heard.len() > HEARD_MAX {
-                self.inquiry.heard.pop_first();
+            if self.startup_check.heard.len() > HEARD_MAX {
+                self.startup_check.heard.pop_first();
             }
         }
-        if self.inquiry.is_asking() {
+        if self.startup_check.is_asking() {
             // A node that was away while all others were replaced finds them only because they speak to it.
-            if self.inquiry.speakers.len() < MEMBERS_MAX && self.inquiry.speakers.insert(from) {
+            if self.startup_check.contacts.len() < MEMBERS_MAX && self.startup_check.contacts.insert(from) {
                 self.ask_one(from, out);
             }
             return false;
         }
         let asks_for_a_vote = matches!(kind, MessageType::MsgRequestVote | MessageType::MsgRequestPreVote);
-        !asks_for_a_vote || self.inquiry.reaches(Position { term: message.log_term, index: message.index })
+        !asks_for_a_vote || self.startup_check.reaches(Position { term: message.log_term, index: message.index })
     }
 
-    /// A peer asks, or answers.
-    pub fn hear_testimony(&mut self, from: MdsId, instance: u64, testimony: PeerLogState, out: &mut Output) {
-        if testimony.is_answer {
-            self.answered(from, testimony, out)
+    /// Handles a peer's query or answer.
+    pub fn on_log_state(&mut self, from: MdsId, instance: u64, log_state: PeerLogState, out: &mut Output) {
+        if log_state.is_answer {
+            self.answered(from, log_state, out)
         } else {
-            self.answer(from, instance, &testimony, out)
+            self.answer(from, instance, &log_state, out)
         }
     }
 
     fn answer(&mut self, from: MdsId, instance: u64, question: &PeerLogState, out: &mut Output) {
-        let heard = self.inquiry.heard.get(&from).filter(|(known, _)| *known == instance);
+        let heard = self.startup_check.heard.get(&from).filter(|(known, _)| *known == instance);
         let store = self.raw.store();
         let answer = PeerLogState {
             is_answer: true,
@@ -289,13 +292,13 @@ impl Node {
             voters: store.members().voters.keys().copied().collect(),
             ..question.clone()
         };
-        out.send.push((from, wire::encode_testimony(&self.identity, from, &answer)));
+        out.send.push((from, wire::encode_log_state(&self.identity, from, &answer)));
         if self.raw.raft.state == StateRole::Leader {
             self.forget_progress(from, question.last);
         }
     }
 
-    /// The library trusts for ever what a follower acknowledged, and would never send again what it lost.
+    /// raft-rs never lowers a follower's acknowledged index, so it would not resend the lost entries.
     fn forget_progress(&mut self, follower: MdsId, last: Position) {
         let log = &self.raw.raft.raft_log;
         let is_ours = log.match_term(last.index, last.term);
@@ -311,46 +314,49 @@ impl Node {
     }
 
     fn answered(&mut self, from: MdsId, answer: PeerLogState, out: &mut Output) {
-        if answer.opening != self.inquiry.opening || answer.asked < self.inquiry.since || self.inquiry.is_sound() {
+        if answer.opening != self.startup_check.opening
+            || answer.asked < self.startup_check.since
+            || self.startup_check.is_sound()
+        {
             return;
         }
-        let found = self.inquiry.found;
-        if self.inquiry.is_asking() && answer.heard > found && out.went_back.is_none() {
+        let found = self.startup_check.found;
+        if self.startup_check.is_asking() && answer.heard > found && out.went_back.is_none() {
             let term = found.term;
             let last = found.index;
             let promised_term = answer.heard.term;
             let promised = answer.heard.index;
             out.went_back = Some(WentBack { term, last, promised_term, promised, known_by: from });
         }
-        self.inquiry.term = self.inquiry.term.max(answer.term);
-        if answer.members_index > self.inquiry.named.0 {
-            self.inquiry.named = (answer.members_index, answer.voters.into_iter().collect());
+        self.startup_check.term = self.startup_check.term.max(answer.term);
+        if answer.members_index > self.startup_check.named.0 {
+            self.startup_check.named = (answer.members_index, answer.voters.into_iter().collect());
         }
-        let known = self.inquiry.answers.get(&from).map_or(0, |known| known.asked);
+        let known = self.startup_check.answers.get(&from).map_or(0, |known| known.asked);
         if answer.asked >= known {
-            self.inquiry.answers.insert(from, Answer { asked: answer.asked, last: answer.last });
+            self.startup_check.answers.insert(from, Answer { asked: answer.asked, last: answer.last });
         }
-        self.judge();
+        self.evaluate_answers();
     }
 
-    /// What these answered not too long ago.
+    /// The recent answers of these peers.
     fn answers_of<'a>(&'a self, others: &'a BTreeSet<MdsId>) -> impl Iterator<Item = &'a Answer> {
-        let answers = &self.inquiry.answers;
-        let oldest = self.ticks.saturating_sub(self.inquiry.patience_ticks());
+        let answers = &self.startup_check.answers;
+        let oldest = self.ticks.saturating_sub(self.startup_check.timeout_ticks());
         others.iter().filter_map(move |id| answers.get(id)).filter(move |answer| answer.asked >= oldest)
     }
 
-    /// Looks whether enough have answered, and how far this log is behind theirs.
-    fn judge(&mut self) {
+    /// Decides whether enough peers have answered, and how far this log is behind theirs.
+    fn evaluate_answers(&mut self) {
         let Some(others) = self.other_voters() else { return };
-        let patience = self.inquiry.patience_ticks();
-        let settled = self.inquiry.settled_ticks();
+        let patience = self.startup_check.timeout_ticks();
+        let settled = self.startup_check.settled_ticks();
         let now = self.ticks;
-        let since = self.inquiry.since;
+        let since = self.startup_check.since;
         let answers: Vec<&Answer> = self.answers_of(&others).collect();
         let late = answers.iter().filter(|answer| answer.asked >= since + settled).count();
         let quorum = quorum_of(&others);
-        // One of so many belongs to each majority this node was ever part of.
+        // This many peers intersect every majority that included this node.
         let enough = others.len() + 1 - quorum + 1;
         let all = answers.len() == others.len();
         let in_time = late >= enough || (now >= since + patience && late + 1 >= quorum);
@@ -358,17 +364,17 @@ impl Node {
             return;
         }
         let bar = answers.iter().map(|answer| answer.last).max().unwrap_or_default();
-        if self.inquiry.is_asking() {
-            self.enter_term(self.inquiry.term);
+        if self.startup_check.is_asking() {
+            self.enter_term(self.startup_check.term);
         }
-        self.inquiry.standing = if self.position() >= bar { Standing::Sound } else { Standing::Behind(bar) };
+        self.startup_check.trust = if self.position() >= bar { LogTrust::Sound } else { LogTrust::Behind(bar) };
     }
 
-    /// Goes on in the highest term anybody knows, in which this node may have voted already.
+    /// Enters the highest known term without a vote, since this node may have voted in it already.
     fn enter_term(&mut self, term: u64) {
         let raft = &mut self.raw.raft;
         if term > raft.term {
-            // The others' leader is as silent as before.
+            // A change of term must not reset the election timer.
             let elapsed = raft.election_elapsed;
             raft.become_follower(term, INVALID_ID);
             raft.election_elapsed = elapsed;

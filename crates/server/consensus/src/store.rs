@@ -1,4 +1,4 @@
-//! The uncompacted log in memory: what the consensus library reads, synchronously.
+//! The uncompacted log in memory: what raft-rs reads, synchronously.
 
 use crate::entry;
 use crate::members::Members;
@@ -27,7 +27,7 @@ pub(crate) struct LogStore {
     /// First index that is in no group yet; one past the last entry when all are written.
     unwritten_from: u64,
     pub hard: HardState,
-    /// Configuration at the index where the library starts.
+    /// Configuration at the index where raft-rs starts.
     pub start_conf: ConfState,
     /// Configuration at the base and after each applied change since.
     configs: BTreeMap<u64, Members>,
@@ -67,7 +67,7 @@ impl LogStore {
         self.slots.front().map(|slot| slot.group).filter(|group| *group != UNWRITTEN)
     }
 
-    /// Entries `from..=last`.
+    /// The entries from index `from` to the end.
     pub fn entries_from(&self, from: u64) -> impl Iterator<Item = &Entry> {
         assert!(from > self.base_index && from <= self.last() + 1, "entry {from} is not held");
         self.slots.range((from - self.base_index - 1) as usize..).map(|slot| &slot.entry)
@@ -121,7 +121,8 @@ impl LogStore {
     pub fn install(&mut self, meta: &SnapshotMeta) {
         self.slots.clear();
         self.live_bytes = 0;
-        (self.base_index, self.base_term) = (meta.index, meta.term);
+        self.base_index = meta.index;
+        self.base_term = meta.term;
         self.unwritten_from = meta.index + 1;
         self.configs = [(meta.index, meta.members.clone())].into();
     }
@@ -222,7 +223,7 @@ impl Storage for LogStore {
         Ok(self.last())
     }
 
-    /// Only metadata: the earliest place from which `to` can go on, at or after the base and its own admission.
+    /// Only metadata: the earliest place from which `to` can continue, at or after the base and its own admission.
     fn snapshot(&self, _request_index: u64, to: u64) -> raft::Result<Snapshot> {
         let index = self.base_index.max(self.member_since(MdsId(to)));
         let mut snapshot = Snapshot::default();

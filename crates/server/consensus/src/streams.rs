@@ -1,9 +1,9 @@
-//! Tells when a leader handles a stream of proposals.
+//! Detects a steady stream of proposals at a leader.
 //!
 //! In a stream, the next append carries the commit index, so it is not announced by itself. The last one goes with the
 //! next heartbeat. To Raft, that is a lost message.
 
-/// So many batches of proposals within one tick make a stream.
+/// This many batches of proposals within one tick make a stream.
 const STREAM_MIN: u32 = 8;
 
 /// Batches in this tick and in the last.

@@ -31,7 +31,6 @@ struct InFlight {
     covers: u64,
 }
 
-/// What a completion led to.
 pub(crate) enum Progress {
     /// Another request is needed before the group is durable.
     Next(DiskRequest),
@@ -94,7 +93,7 @@ impl Wal {
     }
 
     /// Number of the group that is not known to be durable yet.
-    pub fn group_under_way(&self) -> Option<u64> {
+    pub fn group_in_flight(&self) -> Option<u64> {
         self.is_busy().then_some(self.next_sequence - 1)
     }
 
@@ -103,8 +102,8 @@ impl Wal {
         IoId(self.next_io)
     }
 
-    /// Writes a group again where it lies.
-    pub fn again(&mut self, (offset, group): (u64, Buf)) -> DiskRequest {
+    /// Rewrites a group in place.
+    pub fn rewrite_group(&mut self, offset: u64, group: Buf) -> DiskRequest {
         DiskRequest { io: self.io(), op: DiskOp::Write { offset, bufs: vec![group] } }
     }
 
@@ -175,7 +174,8 @@ impl Wal {
         self.tail = offset + size;
         self.next_sequence += 1;
         self.previous_crc32c = crc;
-        (self.base_dirty, self.intent_dirty) = (false, false);
+        self.base_dirty = false;
+        self.intent_dirty = false;
         self.commit_written = store.hard.commit;
         let io = self.io();
         self.in_flight = Some(InFlight { io, flushing: false, head, covers });

@@ -1,7 +1,7 @@
 //! Messages between nodes: our own layout, version 1. Table: docs/formats/raft-log.md, second part.
 //!
 //! Decoding never panics, allocates at most five times the input, and lets only those combinations of fields through
-//! that the consensus library accepts without panicking.
+//! that raft-rs accepts without panicking.
 
 use crate::config::NUMBER_MAX;
 use crate::entry;
@@ -15,23 +15,22 @@ use std::ops::RangeInclusive;
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
-/// Version of the layout.
 pub const WIRE_VERSION: u16 = 1;
 /// Versions accepted from a peer. The range must include the version of the previous release.
 const WIRE_VERSIONS_READ: RangeInclusive<u16> = 1..=WIRE_VERSION;
 /// Bytes of context a message may carry: the id of a round of reads.
 pub const CONTEXT_SIZE_MAX: usize = 32;
-/// Bytes of context of a question at a start, and those of its answer, which names the voters.
+/// The size of the context of a startup query. An answer also lists the voters.
 const QUESTION_SIZE: usize = 16;
 const ANSWER_SIZE_MAX: usize = QUESTION_SIZE + 8 * VOTERS_MAX;
 
-/// Kinds that the library never sees.
+/// Kinds that raft-rs never sees.
 const KIND_QUESTION: u8 = 12;
 const KIND_ANSWER: u8 = 13;
 
 const FLAG_REJECT: u8 = 1;
 const FLAG_TRANSFER: u8 = 2;
-/// The library marks elections asked for by a leader with this context; on the wire it is a flag.
+/// raft-rs marks elections asked for by a leader with this context; on the wire it is a flag.
 const CAMPAIGN_TRANSFER: &[u8] = b"CampaignTransfer";
 
 /// Before each message: 112 bytes, little-endian, no padding.
@@ -59,7 +58,7 @@ pub struct MessageHeader {
 const HEADER_SIZE: usize = size_of::<MessageHeader>();
 const _: () = assert!(HEADER_SIZE == 112);
 
-/// Who sends: goes into each header.
+/// The sender, as each header names it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Identity {
     pub cluster: ClusterId,
@@ -99,7 +98,7 @@ pub(crate) fn encode(identity: &Identity, message: &Message) -> Option<Vec<u8>> 
     let kind_of = message.get_msg_type();
     let kind = KINDS.iter().find(|(_, kind)| *kind == kind_of)?.0;
     let is_read = matches!(kind_of, MessageType::MsgReadIndex | MessageType::MsgReadIndexResp);
-    // Rounds of reads travel in the data of one entry inside the library, in the context on the wire.
+    // Rounds of reads travel in the data of one entry inside raft-rs, in the context on the wire.
     let (context, entries): (&[u8], &[Entry]) = match (is_read, &message.context[..]) {
         (true, _) => (&message.entries.first()?.data, &[]),
         (false, CAMPAIGN_TRANSFER) => (&[], &message.entries),
@@ -140,9 +139,9 @@ pub(crate) fn encode(identity: &Identity, message: &Message) -> Option<Vec<u8>> 
     Some(bytes)
 }
 
-/// The bytes of a question at a start, or of its answer.
-pub(crate) fn encode_testimony(identity: &Identity, to: MdsId, testimony: &PeerLogState) -> Vec<u8> {
-    let PeerLogState { is_answer, opening, asked, term, last, heard, members_index, voters } = testimony;
+/// Encodes a query of the startup check, or its answer.
+pub(crate) fn encode_log_state(identity: &Identity, to: MdsId, log_state: &PeerLogState) -> Vec<u8> {
+    let PeerLogState { is_answer, opening, asked, term, last, heard, members_index, voters } = log_state;
     assert!(voters.len() <= VOTERS_MAX, "{} voters", voters.len());
     let mut context: Vec<u8> = [*opening, *asked].iter().flat_map(|number| number.to_le_bytes()).collect();
     context.extend(voters.iter().flat_map(|id| id.0.to_le_bytes()));
@@ -172,7 +171,7 @@ pub(crate) fn encode_testimony(identity: &Identity, to: MdsId, testimony: &PeerL
     bytes
 }
 
-fn decode_testimony(header: &MessageHeader, context: &[u8]) -> Result<PeerLogState, ReceiveError> {
+fn decode_log_state(header: &MessageHeader, context: &[u8]) -> Result<PeerLogState, ReceiveError> {
     let is_answer = header.kind == KIND_ANSWER;
     let (round, ids) = context.split_at_checked(QUESTION_SIZE).ok_or(ReceiveError::Malformed("round of a question"))?;
     let number = |bytes: &[u8]| u64::from_le_bytes(bytes.try_into().expect("eight bytes"));
@@ -193,12 +192,10 @@ fn decode_testimony(header: &MessageHeader, context: &[u8]) -> Result<PeerLogSta
     })
 }
 
-/// What a peer said.
 #[derive(Clone, PartialEq, Debug)]
 pub(crate) enum Received {
-    /// Something for the library.
     Raft(Message),
-    /// A question at a start, or its answer.
+    /// A query of the startup check, or its answer.
     PeerLogState(PeerLogState),
 }
 
@@ -237,8 +234,8 @@ pub(crate) fn decode(me: &Identity, expected: MdsId, bytes: &[u8]) -> Result<(Re
         if header.entry_count.get() != 0 || !rest.is_empty() {
             return Err(malformed("entries in a message without"));
         }
-        let testimony = decode_testimony(&header, context)?;
-        return Ok((Received::PeerLogState(testimony), header.instance.get()));
+        let log_state = decode_log_state(&header, context)?;
+        return Ok((Received::PeerLogState(log_state), header.instance.get()));
     }
     let kind = KINDS.iter().find(|(number, _)| *number == header.kind);
     let kind = kind.ok_or(malformed("kind"))?.1;
@@ -258,7 +255,7 @@ pub(crate) fn decode(me: &Identity, expected: MdsId, bytes: &[u8]) -> Result<(Re
     let count = header.entry_count.get() as usize;
     if kind == MessageType::MsgAppend {
         message.entries = entry::decode_all(rest, count, message.index + 1).map_err(malformed)?.into();
-        // A position of term zero exists only before the first entry; elsewhere the library would take it for a match.
+        // A position of term zero exists only before the first entry; elsewhere raft-rs would take it for a match.
         if (message.log_term == 0) != (message.index == 0) || message.log_term > message.term {
             return Err(malformed("term of the previous entry"));
         }

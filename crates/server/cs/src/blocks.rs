@@ -1,7 +1,8 @@
 //! Sets and runs of the blocks of a chunk.
 
-/// An empty set of blocks.
-pub(crate) fn no_blocks(block_count: u32) -> Vec<u64> {
+use cairn_stdx::ColdSort;
+
+pub(crate) fn empty_block_set(block_count: u32) -> Vec<u64> {
     vec![0; block_count.div_ceil(64) as usize]
 }
 
@@ -37,20 +38,20 @@ pub(crate) fn merge_runs(mut runs: Vec<(u32, u32)>) -> Vec<(u32, u32)> {
     merged
 }
 
-/// True when a block is in one of these runs, which are in order and apart.
+/// True if a block is in one of these sorted, disjoint runs.
 pub(crate) fn is_in_runs(runs: &[(u32, u32)], block: u32) -> bool {
     let before = &runs[..runs.partition_point(|(first, _)| *first <= block)];
     before.last().is_some_and(|(first, count)| block.wrapping_sub(*first) < *count)
 }
 
-/// At most `count_max` runs that hold all of these: the smallest gaps are closed. The runs are in order and apart.
+/// Covers sorted, disjoint runs with at most `count_max` runs, by closing the smallest gaps.
 pub(crate) fn widen_runs(runs: &[(u32, u32)], count_max: usize) -> Vec<(u32, u32)> {
     if runs.len() <= count_max {
         return runs.to_vec();
     }
     let mut gaps: Vec<(u32, usize)> =
         runs.windows(2).enumerate().map(|(at, pair)| (pair[1].0 - pair[0].0 - pair[0].1, at)).collect();
-    gaps.sort_unstable_by(|a, b| b.cmp(a));
+    gaps.cold_sort_by(|a, b| b.cmp(a));
     gaps.truncate(count_max - 1);
     let mut kept: Vec<usize> = gaps.into_iter().map(|(_, at)| at).collect();
     kept.sort_unstable();
@@ -80,7 +81,7 @@ mod tests {
 
     #[test]
     fn runs_outside_a_set_are_found_and_bounded() {
-        let mut set = no_blocks(200);
+        let mut set = empty_block_set(200);
         set_blocks(&mut set, 10, 5);
         set_blocks(&mut set, 100, 64);
         assert_eq!(run_outside(&set, 0, 200, 128), Some((0, 10)));

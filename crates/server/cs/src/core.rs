@@ -77,21 +77,17 @@ use volumes::Volumes;
 
 /// The disk with the copy of the index, for a store that has one.
 pub(crate) const INDEX_DISK: DiskIndex = DiskIndex(2);
-/// Clients have more requests than this in flight: background work steps back.
+/// With more client requests in flight than this, background work yields.
 pub const BUSY_DEPTH: u32 = 16;
 /// Entries of one collection that a `check()` looks at, since the simulator calls it after every step.
 pub(crate) const CHECKED_MAX: usize = 8;
 
-/// What a chunk server is told at its start.
 #[derive(Clone, Debug)]
 pub struct CsConfig {
     /// Its id; none before it first registered.
     pub cs: Option<CsId>,
-    /// The release level it runs at.
     pub level: Level,
-    /// The cluster it belongs to.
     pub cluster: ClusterId,
-    /// Uuid of its store.
     pub store: [u8; 16],
     /// Where clients reach it.
     pub addr: SocketAddr,
@@ -100,9 +96,9 @@ pub struct CsConfig {
     pub tier: u8,
     /// Repository directory, for listings.
     pub repository: String,
-    /// Addresses of metadata servers, as people told them.
+    /// The configured addresses of metadata servers.
     pub mds: Vec<SocketAddr>,
-    /// Addresses of all metadata servers, as they told them last ([`CsCore::mds_servers`]): tried before the others.
+    /// The last list of metadata servers from the cluster ([`CsCore::mds_servers`]). They are tried before `mds`.
     pub mds_known: Vec<SocketAddr>,
     /// Make every write durable before its answer.
     pub durable_always: bool,
@@ -110,14 +106,14 @@ pub struct CsConfig {
     pub scrub_chunks_per_minute: u32,
 }
 
-/// What the store said when it opened.
+/// The state in which the store was found at the start.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StartReport {
-    /// Drawn for this start; tells clients that the server restarted.
+    /// Random for each start, so that clients notice a restart.
     pub boot: u64,
-    /// Copies held.
+    /// The number of replicas in the store.
     pub chunks: u64,
-    /// Copies that were being rebuilt.
+    /// Replicas that were being rebuilt.
     pub rebuilding: u64,
     /// Groups of the store's log replayed since its last checkpoint.
     pub groups_replayed: u64,
@@ -234,26 +230,26 @@ impl CsCore {
         match (acknowledged, result) {
             (false, Ok(_)) => self.mds.begin(now),
             (false, Err(error)) => {
-                // It is not known whether the nonce is on the disk, so nobody may hear of it.
+                // The nonce may not be durable, so the server must not register with it.
                 self.health.exit(format!("the chunk store cannot be written: {error}"), out);
             }
             (true, Ok(_)) => {
                 self.admission.on_acknowledged(self.mds.disk());
                 self.mds.label_written();
             }
-            // The disk has failed: the cluster hears so, and the pending nonce or the new one is on the disk.
+            // The disk has failed, which the next heartbeat reports. The old label and the new one are both valid.
             (true, Err(_)) => self.mds.label_written(),
         }
     }
 
-    /// True when requests are judged, if only to say that the disk failed. Until the metadata servers have admitted
-    /// this start the store may be an older copy of itself.
+    /// True once requests are answered, if only with a disk error. Until the metadata servers have admitted this start,
+    /// the store may be an older copy of itself.
     fn is_open(&self) -> bool {
         self.opened.is_some() && (self.admission.is_admitted() || self.health.is_failed())
     }
 
-    /// Requests that came before this server was open.
-    fn take_early(&mut self, now: Now, out: &mut Effects) {
+    /// Processes the requests that arrived before the server was ready.
+    fn process_held_frames(&mut self, now: Now, out: &mut Effects) {
         for (link, frames) in self.links.take_held_frames() {
             for frame in frames {
                 self.on_frame(now, link, frame, out);
@@ -265,8 +261,8 @@ impl CsCore {
         match notice {
             Notice::Corrupt { chunk, blocks } => {
                 self.health.raise_flags(CsFlags::DAMAGED);
-                let news = blocks.iter().find(|block| !self.checks.knows(chunk, **block));
-                self.note_damaged(chunk, news.or(blocks.first()).copied().unwrap_or(0), out);
+                let unreported = blocks.iter().find(|block| !self.checks.knows(chunk, **block));
+                self.note_damaged(chunk, unreported.or(blocks.first()).copied().unwrap_or(0), out);
             }
             Notice::Stopped { what } => self.note_failed(now, what, out),
             Notice::IndexCopyFailed(error) => {
@@ -278,7 +274,7 @@ impl CsCore {
 
     fn note_damaged(&mut self, chunk: ChunkId, block: u32, out: &mut Effects) {
         self.health.count_corruption();
-        if self.checks.is_news(chunk, block) && self.mds.note_damaged(chunk, block) {
+        if self.checks.record_damage(chunk, block) && self.mds.note_damaged(chunk, block) {
             out.log.push(format!("{chunk}: block {block} is damaged here"));
         }
     }
@@ -394,7 +390,7 @@ impl CsCore {
 
     fn turn(&mut self, now: Now, out: &mut Effects) {
         if self.is_open() && self.links.has_held_frames() {
-            self.take_early(now, out);
+            self.process_held_frames(now, out);
         }
         if self.opened.is_some() {
             let (mds, mut context) = self.mds_with_context();
@@ -503,7 +499,7 @@ impl Process for CsCore {
 fn why_not_opened(dir: &str, error: &OpenError) -> String {
     let dir = cairn_types::text::shell_quote(dir);
     match error {
-        // The store may well be whole: removing the server would throw good copies away.
+        // The store may be intact, and removing the server would discard good replicas.
         OpenError::WrongCluster { .. } | OpenError::WrongStore { .. } => format!(
             "`cs.conf` in {dir} does not belong to the store beside it: {error}; was another disk mounted, or was \
              one of the two copied there? `cairn doctor cs {dir}` identifies the store. Restore the right file; \

@@ -3,6 +3,7 @@
 
 use crate::repository::{CsIdentity, RepositoryError, system};
 use crate::signature::SUPERBLOCK_SLOTS;
+use cairn_stdx::ColdSort;
 use cairn_store::SuperblockError;
 use cairn_types::{BLOCK_SIZE, BLOCK_SIZE_U64, ClusterId};
 use std::fs::File;
@@ -10,14 +11,12 @@ use std::io::{self, ErrorKind};
 use std::os::unix::fs::{FileExt, FileTypeExt};
 use std::path::{Path, PathBuf};
 
-/// Devices that are never searched: removable media, memory, and what may be a volume of this very cluster.
+/// Devices that are never searched: removable media, memory, and what may be a volume of this cluster.
 const SKIPPED: [&str; 6] = ["sr", "fd", "ram", "zram", "nbd", "ublk"];
 
-/// What a superblock says of its store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StoreLabel {
     pub cluster: ClusterId,
-    /// The uuid of the store.
     pub store: [u8; 16],
 }
 
@@ -101,18 +100,18 @@ fn is_block_device(path: &Path) -> bool {
     path.metadata().is_ok_and(|found| found.file_type().is_block_device())
 }
 
-/// The block devices of this host, but for the members of arrays and multipath devices, which show the same data.
+/// The block devices of this host, except for the members of arrays and multipath devices, which show the same data.
 fn block_devices() -> Vec<PathBuf> {
     let is_member = |name: &str| {
-        std::fs::read_dir(format!("/sys/class/block/{name}/holders")).is_ok_and(|mut it| it.next().is_some())
+        std::fs::read_dir(format!("/sys/class/block/{name}/holders")).is_ok_and(|mut holders| holders.next().is_some())
     };
     let is_wanted = |name: &str| !SKIPPED.iter().any(|prefix| name.starts_with(prefix)) && !is_member(name);
     let entries = std::fs::read_dir("/dev").into_iter().flatten().flatten();
     // Not the type in the directory entry: in a container, a device is mounted over a plain file.
-    let devices = entries.filter(|entry| entry.metadata().is_ok_and(|it| it.file_type().is_block_device()));
+    let devices = entries.filter(|entry| entry.metadata().is_ok_and(|metadata| metadata.file_type().is_block_device()));
     let mut devices: Vec<_> =
         devices.filter(|entry| is_wanted(&entry.file_name().to_string_lossy())).map(|entry| entry.path()).collect();
-    devices.sort();
+    devices.cold_sort();
     devices
 }
 

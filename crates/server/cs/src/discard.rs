@@ -8,7 +8,7 @@ use std::io::{self, ErrorKind};
 use std::rc::Rc;
 use std::sync::Arc;
 
-/// A signal ends the process only between two calls.
+/// Bytes in one discard call, which a signal cannot interrupt.
 const CALL_BYTES_MAX: u64 = 2 << 30;
 
 /// None for a file, and with `CAIRN_DISCARD=off`, which is for drives that handle discards badly.

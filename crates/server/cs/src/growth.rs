@@ -1,4 +1,4 @@
-//! The size of a store's file or device. A running server takes whatever that gains.
+//! Enlarges a store's file, and detects a file or device that has grown. A running server then extends its store.
 
 use crate::repository::{FREE_SHARE_PERCENT, RepositoryError, system};
 use cairn_store::{GROWTH_BYTES_MIN, SLOTS_MAX};
@@ -10,7 +10,6 @@ use std::path::Path;
 /// Why the file of a store cannot be enlarged.
 #[derive(Debug, thiserror::Error)]
 pub enum GrowError {
-    /// The directory or the file.
     #[error(transparent)]
     Repository(#[from] RepositoryError),
     /// The store is on a block device.

@@ -11,7 +11,7 @@ use std::path::Path;
 
 /// The name of the link, and the extension of the file.
 pub(crate) const LINK: &str = "index";
-/// It takes at most one of so many parts of the free space, because other servers' journals may follow.
+/// The file takes at most the free space divided by this, which leaves space for the journals of other servers.
 const FREE_PARTS: u64 = 4;
 const SIZE_UNIT: u64 = 1 << 20;
 

@@ -26,10 +26,8 @@ const BLOCK: usize = DISK_ALIGNMENT as usize;
 /// Why a journal cannot be created, changed or read.
 #[derive(Debug, thiserror::Error)]
 pub enum JournalFileError {
-    /// The directory of the server, or a file operation.
     #[error(transparent)]
     Repository(#[from] RepositoryError),
-    /// The size is out of range.
     #[error("a journal needs at least {}, not {}", format_size(SIZE_MIN), format_size(*.0))]
     TooSmall(u64),
     /// The journal's file system lacks space.
@@ -39,12 +37,7 @@ pub enum JournalFileError {
         .dir.display(),
         format_size(*.free)
     )]
-    NoSpace {
-        /// The journal's directory.
-        dir: PathBuf,
-        /// Its free bytes.
-        free: u64,
-    },
+    NoSpace { dir: PathBuf, free: u64 },
     /// The journal is missing or damaged.
     #[error(
         "the journal {} is lost (flag S): {reason}. The store is incomplete without it. If its device is only \
@@ -228,29 +221,29 @@ impl OfflineStore {
     /// # Errors
     /// When the store cannot be read, or the journal is another server's.
     pub fn open_salvaged(dir: &Path, identity: &CsIdentity) -> Result<Self, JournalFileError> {
-        let mut trial = Self::with_remains(dir, identity, true)?;
+        let mut trial = Self::with_salvaged_blocks(dir, identity, true)?;
         let passes_damage = crate::salvage::opens(trial.size, |request| trial.run(request)).is_ok();
-        Self::with_remains(dir, identity, passes_damage)
+        Self::with_salvaged_blocks(dir, identity, passes_damage)
     }
 
-    fn with_remains(dir: &Path, identity: &CsIdentity, passes_damage: bool) -> Result<Self, JournalFileError> {
+    fn with_salvaged_blocks(dir: &Path, identity: &CsIdentity, passes_damage: bool) -> Result<Self, JournalFileError> {
         let mut main = OfflineDisk::open(&dir.join("store")).map_err(system("open the store in", dir))?;
         let size = main.size();
-        let mut remains = BTreeMap::new();
+        let mut salvaged_blocks = BTreeMap::new();
         let mut log = OfflineDisk::open(&dir.join(LINK)).ok();
         let mut read = move |op| log.as_mut()?.run(DiskRequest { io: cairn_env::IoId(0), op }).result.ok();
         if let (Some(id), Ok(log)) = (identity.journal, OfflineDisk::open(&dir.join(LINK))) {
             let found = cairn_journal::salvage(&config(id, log.size(), size), passes_damage, &mut read);
-            remains = found.map_err(|error| JournalFileError::of(dir, error))?;
+            salvaged_blocks = found.map_err(|error| JournalFileError::of(dir, error))?;
         }
-        let journaled: Vec<u64> = remains.keys().map(|block| block * DISK_ALIGNMENT).collect();
+        let journaled: Vec<u64> = salvaged_blocks.keys().map(|block| block * DISK_ALIGNMENT).collect();
         let run = move |request: DiskRequest| {
             let DiskOp::Read { offset, len } = request.op else { return main.run(request) };
             let mut done = main.run(request);
             if let Ok(bytes) = &mut done.result {
                 let first = offset / DISK_ALIGNMENT;
                 let mut merged = BufMut::copy_from(bytes);
-                for (block, at) in remains.range(first..first + u64::from(len) / DISK_ALIGNMENT) {
+                for (block, at) in salvaged_blocks.range(first..first + u64::from(len) / DISK_ALIGNMENT) {
                     let content = read(DiskOp::Read { offset: *at, len: BLOCK as u32 }).unwrap_or(Buf::zeroed(BLOCK));
                     merged[(block - first) as usize * BLOCK..][..BLOCK].copy_from_slice(&content);
                 }
@@ -271,7 +264,6 @@ impl OfflineStore {
         self.size
     }
 
-    /// Carries out a request.
     pub fn run(&mut self, request: DiskRequest) -> DiskDone {
         let io = request.io;
         let mut result = Ok(Buf::default());

@@ -1,9 +1,9 @@
-//! The chunk server: one disk, one process, all copies of chunks on it.
+//! The chunk server: one disk, one process, and the replicas on that disk.
 //!
 //! [`CsCore`] is the sans-IO process around the chunk store of `cairn-store`: fencing, versions, durable marks,
 //! rebuilds, scrub, and the link to the metadata servers. Invariants it guards: I5 (no lower epoch becomes visible once
-//! fenced), I7 (only the current version serves or is a source), the exactness of durable marks (rule 3), and that a
-//! copy under rebuild is never taken for a complete one. Start reading at [`core`]; why it is as it is:
+//! fenced), I7 (only the current version serves or is a source), the exactness of durable marks, and that a replica
+//! under rebuild is never taken for a complete one. Start reading at [`core`]; the design is in
 //! `docs/design/chunk-server.md`.
 
 mod blocks;

@@ -1,14 +1,14 @@
-//! Which of all states of a store this is: what the store keeps of it in its label.
+//! The history of a store's starts, kept in its label. With it, the cluster detects a store that was cloned or rolled
+//! back.
 //!
-//! Each start of a server has a nonce. It is drawn and durable before the metadata servers hear of it (*pending*), and
-//! becomes the nonce of the store when they have acknowledged it and that is durable too (*acknowledged*). Between the
-//! two the server serves nothing, so whatever was copied of the store then is equal to it. What is found by this and
-//! what is not: `docs/design/chunk-server.md`.
+//! Each start has a random nonce. It is *pending* once it is durable, and only then sent to the metadata servers. It is
+//! *acknowledged* once they have accepted it and that is durable too. The server serves nothing in between, so a clone
+//! from that time equals the store. For the limits, see `docs/design/chunk-server.md`.
 
 use cairn_store::LABEL_BYTES;
 use cairn_wire::mds;
 
-/// Stands in `recovered` from the drop of a log's end until the next nonce is drawn.
+/// The value of `recovered` after the end of the log was dropped, until the next nonce is generated.
 const DROPPED: u64 = u64::MAX;
 
 /// The label of a chunk server's store. Layout: `docs/formats/store.md`.
@@ -16,13 +16,13 @@ const DROPPED: u64 = u64::MAX;
 pub(crate) struct Lineage {
     /// Starts acknowledged so far.
     generation: u32,
-    /// Number of this disk among those its server had, as told with the last of them.
+    /// Counts the server's disk replacements, as of the last acknowledged start.
     disk: u32,
-    /// Nonce of the last of them; zero before the first.
+    /// The nonce of the last acknowledged start; zero before the first.
     acknowledged: u64,
-    /// Nonce of the start under way; zero when it is acknowledged.
+    /// Nonce of the start in progress; zero when it is acknowledged.
     pending: u64,
-    /// The highest log sequence number the store held when the pending nonce was drawn.
+    /// The highest log sequence number the store held when the pending nonce was generated.
     recovered: u64,
 }
 
@@ -44,14 +44,14 @@ impl Lineage {
         label
     }
 
-    /// A start begins. True when the label changed and must be durable before anybody hears of it.
+    /// Begins a start. Returns true if the label has changed, and must be durable before the server registers.
     ///
     /// A pending nonce is kept: nothing was served under it, and the metadata servers may know it already.
     pub(crate) fn begin(&mut self, nonce: u64, recovered: u64) -> bool {
         let is_new = self.pending == 0;
         if is_new {
-            (self.pending, self.recovered) =
-                (if self.recovered == DROPPED { nonce << 1 | 2 } else { nonce }, recovered);
+            self.pending = if self.recovered == DROPPED { nonce << 1 | 2 } else { nonce };
+            self.recovered = recovered;
         }
         is_new
     }
@@ -79,8 +79,8 @@ impl Lineage {
         (self.acknowledged != 0).then_some(self.disk)
     }
 
-    /// What is told at registration.
-    pub(crate) fn told(&self, boot: u64) -> mds::Lineage {
+    /// The form that the registration carries.
+    pub(crate) fn to_message(&self, boot: u64) -> mds::Lineage {
         let (generation, nonce) = match self.pending {
             0 => (u64::from(self.generation), self.acknowledged),
             pending => (u64::from(self.generation) + 1, pending),
@@ -101,17 +101,23 @@ mod tests {
         assert_eq!(again, lineage);
         // A second attempt of the same start keeps nonce and mark.
         assert!(!again.begin(8, 101));
-        let told = again.told(5);
-        assert_eq!((told.generation, told.previous, told.nonce, told.recovered), (1, 0, 7, 100));
+        let to_message = again.to_message(5);
+        assert_eq!(
+            (to_message.generation, to_message.previous, to_message.nonce, to_message.recovered),
+            (1, 0, 7, 100)
+        );
         assert_eq!(again.disk(), None);
         let done = again.acknowledge(1_700_000_000);
         assert!(done.is_acknowledged());
-        let told = done.told(5);
-        assert_eq!((told.generation, told.previous, told.nonce), (1, 7, 7));
+        let to_message = done.to_message(5);
+        assert_eq!((to_message.generation, to_message.previous, to_message.nonce), (1, 7, 7));
         let mut next = Lineage::decode(&done.encode());
         assert!(next.begin(9, 140));
         assert_eq!(next.disk(), Some(1_700_000_000));
-        let told = next.told(6);
-        assert_eq!((told.generation, told.previous, told.nonce, told.recovered), (2, 7, 9, 140));
+        let to_message = next.to_message(6);
+        assert_eq!(
+            (to_message.generation, to_message.previous, to_message.nonce, to_message.recovered),
+            (2, 7, 9, 140)
+        );
     }
 }

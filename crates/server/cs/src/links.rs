@@ -29,11 +29,11 @@ struct Link {
     peer: NodeId,
     /// Requests not answered yet.
     outstanding: usize,
-    /// Said hello as this session.
+    /// The session named in the link's hello.
     session: Option<u64>,
 }
 
-/// Who waits for an answer.
+/// Where the reply to a request goes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Caller {
     pub link: LinkId,
@@ -48,7 +48,6 @@ struct Session {
     stamp: u64,
 }
 
-/// All accepted links.
 #[derive(Default)]
 pub(crate) struct Links {
     links: FixedMap<u64, Link>,
@@ -71,10 +70,9 @@ impl LinkIds {
     }
 }
 
-/// What a hello means.
 #[derive(PartialEq, Eq, Debug)]
 enum Hello {
-    /// Welcome; the older link of the session, if any, is to be closed.
+    /// The link is accepted. An older link of the session must be closed.
     Newest { superseded: Option<LinkId> },
     /// A newer link of this session exists.
     Stale,
@@ -85,9 +83,10 @@ impl Links {
         self.links.insert(link.0, Link { peer, outstanding: 0, session: None });
     }
 
-    /// The present link of each client that has said hello.
+    /// The current link of each client that has said hello.
     pub(crate) fn of_clients(&self) -> impl Iterator<Item = LinkId> {
-        let is_client = |link: &LinkId| self.links.get(&link.0).is_some_and(|it| matches!(it.peer, NodeId::Client(_)));
+        let is_client =
+            |link: &LinkId| self.links.get(&link.0).is_some_and(|state| matches!(state.peer, NodeId::Client(_)));
         self.sessions.values().filter_map(|session| session.link).filter(is_client)
     }
 
@@ -123,7 +122,7 @@ impl Links {
         true
     }
 
-    /// Judges a hello on an open link.
+    /// Registers the link with its session, unless the session has a newer one.
     fn hello(&mut self, link: LinkId, session: u64, generation: u64) -> Hello {
         self.stamp += 1;
         let stamp = self.stamp;
@@ -177,10 +176,10 @@ impl Links {
     /// Counts a request against its link's window; false when the link had to be closed.
     pub(crate) fn admit(&mut self, caller: Caller, out: &mut Effects) -> bool {
         let Some(link) = self.get_mut(caller.link) else { return false };
-        let spoke = link.session.is_some() || matches!(link.peer, cairn_types::NodeId::Cs(_));
+        let is_identified = link.session.is_some() || matches!(link.peer, cairn_types::NodeId::Cs(_));
         link.outstanding += 1;
         let outstanding = link.outstanding;
-        if !spoke {
+        if !is_identified {
             self.close(caller.link, "a request before the hello of its session", out);
             return false;
         }
@@ -199,7 +198,7 @@ impl Links {
         out.net.push(NetEffect::Close { link });
     }
 
-    /// The answer waits neither for the store nor for the metadata servers, since it speaks only for the path.
+    /// Answers a probe or ping. It tests only the network, so it waits neither for the store nor for admission.
     pub(crate) fn echo(&mut self, link: LinkId, frame: &Frame, out: &mut Effects) {
         let Ok(CsRequest::Echo { padding }) = cairn_wire::decode("echo", &frame.prefix) else {
             return self.close(link, "a frame with the id of an echo is something else", out);
@@ -242,7 +241,7 @@ impl Links {
         }
     }
 
-    /// Refuses without naming a volume.
+    /// Sends an error without a volume's epoch and durable mark.
     pub(crate) fn refuse(&mut self, caller: Caller, status: DataStatus, detail: u64, out: &mut Effects) {
         self.reply(caller, DataReply { detail, ..DataReply::of(status) }, Vec::new(), out);
     }

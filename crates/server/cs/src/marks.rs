@@ -1,9 +1,8 @@
-//! Durable marks: for one epoch of one volume, up to which sequence everything received here is durable.
+//! Durable marks: the sequence up to which the received writes of one epoch of a volume are durable here.
 //!
-//! The mark D promises: every write of the epoch that this server took with a sequence up to D is durable. Writes
-//! arrive nearly in order of sequence, so the undurable ones stand in a deque sorted by sequence: appending, finding
-//! and dropping cost next to nothing. A write refused and sent again may come with a sequence at or below a mark
-//! already given out; it must be durable before it is answered, which [`Marks::must_be_durable`] tells.
+//! A mark D promises that every write with a sequence up to D that this server accepted is durable. Writes arrive
+//! nearly in order, so a sorted deque tracks the others cheaply. A refused write may be resent with a sequence at or
+//! below a published mark. It must then be durable before it is answered; see [`Marks::must_be_durable`].
 
 use cairn_types::Sequence;
 use std::collections::VecDeque;
@@ -14,7 +13,7 @@ const IN_FLIGHT: u64 = u64::MAX;
 #[derive(Clone, Copy, Debug)]
 struct Entry {
     sequence: u64,
-    /// Number of store writes under way for this sequence.
+    /// Number of store writes in flight for this sequence.
     in_flight: u32,
     /// Highest log sequence number of its answered parts; [`IN_FLIGHT`] until the first answer.
     lsn: u64,
@@ -32,8 +31,8 @@ pub struct Marks {
 }
 
 impl Marks {
-    /// Marks of an epoch whose tail here ends at `seen_max` already. What an earlier process took does not count for
-    /// the mark: a power cut may have taken it again, which the lease holder learns from the new boot number.
+    /// `seen_max` is the end of the epoch's tail in the store. Writes that an earlier process accepted do not count
+    /// toward the mark, since a power cut may have lost them. The holder learns that from the new boot number.
     pub fn new(seen_max: Sequence) -> Self {
         Self { entries: VecDeque::new(), received_max: 0, seen_max: seen_max.0, published: 0 }
     }
@@ -58,8 +57,7 @@ impl Marks {
         }
     }
 
-    /// A rebuild copies what this write wrote, under its mark: it can come again, and is a duplicate then, although
-    /// nothing of it was taken here.
+    /// A rebuild has copied blocks of this write. If the holder resends it, it is a duplicate.
     pub fn copied(&mut self, sequence: Sequence) {
         self.seen_max = self.seen_max.max(sequence.0);
     }
@@ -79,8 +77,8 @@ impl Marks {
         }
     }
 
-    /// A write came again that was done here before: what is not tracked of it is durable, perhaps since an earlier
-    /// process, and the mark may pass it. Without this a write resent after a restart would never settle.
+    /// Lets the mark pass a duplicate whose blocks are durable. Otherwise a write that is resent after a restart would
+    /// never settle.
     pub fn repeated(&mut self, sequence: Sequence) {
         self.received_max = self.received_max.max(sequence.0);
     }
@@ -114,12 +112,12 @@ impl Marks {
             self.entries.pop_front();
         }
         let mark = self.entries.front().map_or(self.received_max, |first| first.sequence - 1);
-        // An older sequence under way was forced to be durable, so what is out stays true.
+        // The mark never falls. A write below it is made durable before it is answered.
         self.published = self.published.max(mark);
         Sequence(self.published)
     }
 
-    /// True when the write of this sequence, answered or under way, is not known to be durable.
+    /// True when the write of this sequence, answered or in progress, is not known to be durable.
     pub fn is_undurable(&self, sequence: Sequence, durable_lsn: u64) -> bool {
         self.find(sequence.0).is_ok_and(|at| self.entries[at].in_flight > 0 || self.entries[at].lsn > durable_lsn)
     }

@@ -32,33 +32,30 @@ const FORMAT_WITH_JOURNAL: u32 = 2;
 const FORMATS_READ: RangeInclusive<u32> = 1..=FORMAT_WITH_JOURNAL;
 /// Share of the free space a store takes unless told otherwise.
 pub const FREE_SHARE_PERCENT: u64 = 90;
-/// Name of the file with the addresses of the metadata servers, and how many are read.
+/// The file with the addresses of the metadata servers.
 const MDS_LIST: &str = "mds.list";
 const MDS_LIST_MAX: usize = 64;
-/// Name of the file with the numbers of replaced disks, and the longest one read.
+/// The file with the numbers of replaced disks.
 const DISKS_LIST: &str = "disks.list";
 const DISKS_BYTES_MAX: u64 = 4 << 20;
 /// How the server is to run: [`MakeCs::options`].
 pub const OPTIONS_FILE: &str = "options.json";
-/// Highest tier.
 const TIER_MAX: u8 = 3;
-/// The smallest store there is.
+/// The minimum size of a store.
 const STORE_BYTES_MIN: u64 = cairn_store::SLOTS_MIN * BLOCK_SIZE_U64;
-/// Longest `cs.conf` read.
 const CONF_BYTES_MAX: u64 = 64 << 10;
 
-/// Who a chunk server is.
+/// The contents of `cs.conf`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CsIdentity {
     pub cluster: ClusterId,
     pub cluster_name: String,
     /// Its id; none before it first registered.
     pub cs: Option<CsId>,
-    /// Uuid of the store.
     pub store: [u8; 16],
-    /// The host it counts as.
+    /// The host that placement uses as its failure domain.
     pub host: HostId,
-    /// An operator chose that host. Else it is the machine that ran the server last.
+    /// An operator chose that host. Otherwise it is the machine that ran the server last.
     pub host_is_given: bool,
     /// Tier, 0 to 3.
     pub tier: u8,
@@ -66,27 +63,25 @@ pub struct CsIdentity {
     pub journal: Option<[u8; 16]>,
 }
 
-/// What `cs create` is told.
 #[derive(Clone, Debug)]
 pub struct MakeCs {
     /// The directory; made if missing.
     pub dir: PathBuf,
-    /// The cluster to join.
     pub cluster: ClusterId,
     pub cluster_name: String,
     /// The removed server whose place it takes, with its id; none for a new one.
     pub replaces: Option<CsId>,
-    /// The host it counts as.
+    /// The host that placement uses as its failure domain.
     pub host: HostId,
     /// An operator chose that host: it stays the same on every machine.
     pub host_is_given: bool,
     /// Tier, 0 to 3.
     pub tier: u8,
-    /// Size of the store; never more than 90 % of the free space, which is also what none means.
+    /// The size of the store. The default and the maximum are 90 % of the free space.
     pub size: Option<u64>,
     /// A raw block device to use instead of a file; everything on it is lost.
     pub device: Option<PathBuf>,
-    /// Takes the device even if it holds something. One that is in use is refused all the same.
+    /// Overwrite a device that holds data. A device in use is still refused.
     pub force: bool,
     /// Write the whole store file now instead of ahead of use.
     pub fill: bool,
@@ -99,32 +94,21 @@ pub struct MakeCs {
 pub enum RepositoryError {
     /// Not made by `cs create`.
     #[error("{} is not the directory of a chunk server: {missing} is missing; check the path and whether the disk is mounted", .dir.display())]
-    NotACs {
-        dir: PathBuf,
-        /// What is not there.
-        missing: &'static str,
-    },
-    /// Made already.
+    NotACs { dir: PathBuf, missing: &'static str },
     #[error("{} is the directory of a chunk server already; choose another. If its cluster lost all metadata servers, \
          its data is still there: `cairn metadata recover` recovers it. Otherwise remove that server with `cairn \
          cs delete`, if the cluster still lists it, and then delete this directory",
             .dir.display())]
     Exists { dir: PathBuf },
-    /// It holds something else.
+    /// The directory has other files.
     #[error("{} is not empty ({found}); a chunk server needs a directory of its own", .dir.display())]
     NotEmpty {
         dir: PathBuf,
-        /// The first thing in it.
+        /// The name of the first such file.
         found: String,
     },
-    /// Of another cluster.
     #[error("{} belongs to cluster {theirs}, not to {ours}; check the path and `-c`", .dir.display())]
-    OtherCluster {
-        dir: PathBuf,
-        theirs: String,
-        /// The cluster wanted.
-        ours: String,
-    },
+    OtherCluster { dir: PathBuf, theirs: String, ours: String },
     /// Another process uses it.
     #[error("{} is in use by another process", .dir.display())]
     InUse { dir: PathBuf },
@@ -139,23 +123,17 @@ pub enum RepositoryError {
         line: usize,
         what: String,
     },
-    /// Too little space.
     #[error("{} has {} free, of which a store may use {FREE_SHARE_PERCENT} %: too little", .dir.display(), format_size(*.free))]
     TooSmall {
         dir: PathBuf,
-        /// Bytes free.
         free: u64,
-        /// What the store said.
         #[source]
         source: FormatError,
     },
-    /// A smaller store was asked for than there is.
+    /// The requested size is below the minimum.
     #[error("a store of {} is too small; use {} or more", format_size(*.size), format_size(STORE_BYTES_MIN))]
-    SizeTooSmall {
-        /// The size asked for.
-        size: u64,
-    },
-    /// The device holds something.
+    SizeTooSmall { size: u64 },
+    /// The device has a known signature, such as that of a file system.
     #[error("{} holds {what}; check the device name. If nothing on it is needed, `--force` uses it and destroys its \
          contents",
             .device.display())]
@@ -176,21 +154,19 @@ pub enum RepositoryError {
     },
     /// A raw store was copied to another disk.
     #[error("{} all hold the store of {}; detach the copies",
-            .devices.iter().map(|it| it.display().to_string()).collect::<Vec<_>>().join(", "), .dir.display())]
+            .devices.iter().map(|path| path.display().to_string()).collect::<Vec<_>>().join(", "), .dir.display())]
     SeveralDevices { dir: PathBuf, devices: Vec<PathBuf> },
-    /// A tier there is not.
+    /// The tier is out of range.
     #[error("there is no tier {0}; tiers are 0 to 3")]
     Tier(u8),
-    /// The operating system refused.
+    /// A system call has failed.
     #[error("{action} {}", .path.display())]
     System {
         action: &'static str,
-        /// On what.
         path: PathBuf,
         #[source]
         source: io::Error,
     },
-    /// The store file.
     #[error("store file")]
     Disk(#[from] cairn_env_real::OpenDiskError),
 }
@@ -306,7 +282,6 @@ impl Repository {
         Ok(Self { dir: dir.to_owned(), identity, _lock: lock })
     }
 
-    /// Who the server is.
     pub fn identity(&self) -> &CsIdentity {
         &self.identity
     }
@@ -320,8 +295,8 @@ impl Repository {
         self.dir.join("store")
     }
 
-    /// Counts the server as on the machine that runs it now, unless an operator chose its host. That holds for this
-    /// start even if it cannot be written down.
+    /// Sets the server's host to this machine, unless an operator chose one. It applies to this start even if it cannot
+    /// be saved.
     ///
     /// # Errors
     /// When the directory cannot be written.
@@ -333,18 +308,18 @@ impl Repository {
         write_identity(&self.dir, &self.identity)
     }
 
-    /// Addresses of the metadata servers as [`Repository::set_mds_list`] left them; a file that is missing or holds
-    /// something else names none, as `bs.list` of the host still does.
+    /// The addresses that [`Repository::set_mds_list`] has saved. A missing or invalid file gives none, and the host's
+    /// `bs.list` still applies.
     ///
     /// # Errors
     /// When the file cannot be read.
     pub fn mds_list(&self) -> Result<Vec<SocketAddr>, RepositoryError> {
-        let text = self.kept(MDS_LIST, CONF_BYTES_MAX)?;
+        let text = self.read_list(MDS_LIST, CONF_BYTES_MAX)?;
         Ok(text.lines().filter_map(|line| line.trim().parse().ok()).take(MDS_LIST_MAX).collect())
     }
 
-    /// What is in a file of lists, up to a length; nothing when it is missing.
-    fn kept(&self, name: &str, bytes_max: u64) -> Result<String, RepositoryError> {
+    /// Reads at most `bytes_max` of a list file. A missing file is empty.
+    fn read_list(&self, name: &str, bytes_max: u64) -> Result<String, RepositoryError> {
         let path = self.dir.join(name);
         let mut text = Vec::new();
         match File::open(&path).and_then(|file| file.take(bytes_max).read_to_end(&mut text)) {
@@ -363,10 +338,10 @@ impl Repository {
             let (cs, disk) = line.trim().split_once(' ')?;
             Some((CsId(cs.parse().ok()?), disk.parse().ok()?))
         };
-        Ok(self.kept(DISKS_LIST, DISKS_BYTES_MAX)?.lines().filter_map(pair).collect())
+        Ok(self.read_list(DISKS_LIST, DISKS_BYTES_MAX)?.lines().filter_map(pair).collect())
     }
 
-    /// Writes them down, durably.
+    /// Saves the numbers of replaced disks durably.
     ///
     /// # Errors
     /// When the directory cannot be written.
@@ -376,7 +351,7 @@ impl Repository {
         cairn_env_real::replace_file(&path, text.as_bytes(), 0o644).map_err(system("write", &path))
     }
 
-    /// Writes down the addresses of all metadata servers, durably.
+    /// Saves the addresses of all metadata servers, durably.
     ///
     /// # Errors
     /// When the directory cannot be written.
@@ -394,7 +369,7 @@ impl Repository {
         Ok(())
     }
 
-    /// Writes down the id the cluster gave, durably.
+    /// Saves the id the cluster gave, durably.
     ///
     /// # Errors
     /// When the directory cannot be written.
@@ -451,12 +426,12 @@ pub fn lock(dir: &Path) -> Result<File, RepositoryError> {
     }
 }
 
-/// Makes the directory of a new chunk server and formats its store. The server registers when it first runs.
-/// `progress` hears of the bytes written while the store file is filled.
+/// Makes the directory of a new chunk server and formats its store. The server registers when it first runs. `progress`
+/// is called with the bytes written while the store file is filled.
 ///
 /// # Errors
-/// [`RepositoryError`] saying what is wrong and what to do; what was made until then is taken away. A directory that
-/// was half made when the process ended holds no `cs.conf` and can be made again.
+/// [`RepositoryError`] saying what is wrong and what to do; partial results are removed. A directory that was half made
+/// when the process ended holds no `cs.conf` and can be made again.
 pub fn make_cs(make: &MakeCs, progress: impl FnMut(u64)) -> Result<CsIdentity, RepositoryError> {
     let dir = &make.dir;
     if make.tier > TIER_MAX {
@@ -474,7 +449,7 @@ pub fn make_cs(make: &MakeCs, progress: impl FnMut(u64)) -> Result<CsIdentity, R
     let mut unfinished = Vec::new();
     for entry in std::fs::read_dir(dir).map_err(system("list", dir))? {
         let name = entry.map_err(system("list", dir))?.file_name().to_string_lossy().into_owned();
-        // `.new.`: what was to become `cs.conf` or the options.
+        // Names with `.new.` are temporary files of `cs.conf` or the options.
         let left_over = ["store.unfinished", OPTIONS_FILE].contains(&name.as_str())
             || name.starts_with("cs.new.")
             || name.starts_with("options.new.");
@@ -488,7 +463,7 @@ pub fn make_cs(make: &MakeCs, progress: impl FnMut(u64)) -> Result<CsIdentity, R
     unfinished.iter().try_for_each(|path| std::fs::remove_file(path).map_err(system("remove", path)))?;
     let made = make_store(make, progress);
     if made.is_err() {
-        // Only what this makes: the directory held nothing else, and is still locked.
+        // Remove only the files that this call creates. The directory is still locked.
         for name in ["cs.conf", OPTIONS_FILE, "store", "store.unfinished", "lock"] {
             let _ = std::fs::remove_file(dir.join(name));
         }
@@ -501,7 +476,7 @@ pub fn make_cs(make: &MakeCs, progress: impl FnMut(u64)) -> Result<CsIdentity, R
 
 /// The space that an interrupted [`make_cs`] has taken in a directory, and that the next one frees.
 pub fn unfinished_bytes(dir: &Path) -> u64 {
-    let allocated = |name: &str| dir.join(name).symlink_metadata().map_or(0, |it| it.blocks() * 512);
+    let allocated = |name: &str| dir.join(name).symlink_metadata().map_or(0, |metadata| metadata.blocks() * 512);
     if dir.join("cs.conf").exists() { 0 } else { allocated("store") + allocated("store.unfinished") }
 }
 
@@ -538,7 +513,7 @@ fn new_identity(make: &MakeCs, store: [u8; 16]) -> CsIdentity {
     }
 }
 
-/// Makes all that belongs into the directory of a chunk server, which is locked and holds none.
+/// Creates the files of a chunk server in its locked, empty directory.
 fn make_store(make: &MakeCs, progress: impl FnMut(u64)) -> Result<CsIdentity, RepositoryError> {
     let dir = &make.dir;
     let store = make.dir.join("store");
@@ -579,13 +554,13 @@ fn make_store(make: &MakeCs, progress: impl FnMut(u64)) -> Result<CsIdentity, Re
         let path = dir.join(OPTIONS_FILE);
         cairn_env_real::replace_file(&path, make.options.as_bytes(), 0o644).map_err(system("write", &path))?;
     }
-    // Last of all: only now is the directory one of a chunk server.
+    // `cs.conf` is the commit point, so it is written last.
     write_identity(dir, &identity)?;
     cairn_env_real::sync_parent(dir).map_err(system("sync the parent of", dir))?;
     Ok(identity)
 }
 
-/// Makes the store file; gives the bytes that were free before.
+/// Creates the store file, and returns the free bytes before that.
 fn make_store_file(make: &MakeCs, store: &Path, progress: impl FnMut(u64)) -> Result<u64, RepositoryError> {
     // A file system may free the space of a deleted file only when it commits.
     cairn_env_real::sync_parent(store).map_err(system("sync", &make.dir))?;
@@ -626,7 +601,6 @@ pub(crate) fn write_format(file: &File, ops: Vec<cairn_env::DiskOp>) -> io::Resu
 mod tests {
     use super::*;
 
-    /// What to make in a directory.
     pub(crate) fn make(dir: &Path) -> MakeCs {
         MakeCs {
             replaces: None,

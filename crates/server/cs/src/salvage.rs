@@ -16,10 +16,9 @@ const BATCH: usize = 512;
 /// Why a store was not salvaged.
 #[derive(Debug, thiserror::Error)]
 pub enum SalvageError {
-    /// Its files cannot be used.
     #[error(transparent)]
     Files(#[from] JournalFileError),
-    /// Too little is left of it.
+    /// The store is too damaged to open.
     #[error(transparent)]
     Store(#[from] ScanError),
 }
@@ -45,8 +44,8 @@ pub fn opens(size: u64, run: impl FnMut(DiskRequest) -> DiskDone) -> Result<(), 
     opened(size, run).map(drop)
 }
 
-/// Opens the store on a device for good, and marks every block as one that the next rebuild must fetch: versions do not
-/// show what it has lost. Returns the number of replicas.
+/// Opens the store for writing, and marks every block as one that the next rebuild must fetch: versions do not show
+/// what it has lost. Returns the number of replicas.
 ///
 /// # Errors
 /// When it does not open, or cannot be written.
@@ -64,7 +63,7 @@ pub fn distrust_replicas(size: u64, run: impl FnMut(DiskRequest) -> DiskDone) ->
     stopped.ask_all([StoreRequest::Checkpoint]).map(|()| requests.len())
 }
 
-/// Copies what is left of the journal to the store, goes on without a journal, and does [`distrust_replicas`]. It can
+/// Copies what is left of the journal to the store, continues without a journal, and does [`distrust_replicas`]. It can
 /// be repeated after an interruption.
 ///
 /// # Errors

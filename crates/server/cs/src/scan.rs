@@ -1,10 +1,11 @@
-//! What a stopped chunk server holds, for a recovery of metadata (I21): its store is opened as its server would open
-//! it, log and all, over a disk that the caller brings.
+//! Lists the contents of a stopped chunk server for a metadata recovery (I21). The store is opened normally, with a
+//! replay of its log, on a disk that the caller provides.
 
 use crate::lineage::Lineage;
 use crate::tag::{ChunkTag, CopyState};
 use cairn_env::{DiskDone, DiskRequest};
 use cairn_meta::recover::{FoundCopy, FoundHeader, is_header_chunk};
+use cairn_stdx::ColdSort;
 use cairn_store::{OpenError, Store, StoreError, StoreOptions, StoreOutput, StoreReply, StoreRequest};
 use cairn_types::{ChunkId, ChunkVersion, CsId, Epoch, VolumeId};
 use cairn_wire::layer_header::{LayerHeader, StripeHeader};
@@ -13,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// Packs of each kind that are read. That is up to 16 GiB of a store.
 const PACKS_READ_MAX: usize = 256;
-/// A pack of 32 MiB with so many blocks has no space for the largest record.
+/// A pack of 32 MiB with this many blocks has no space for the largest record.
 const FULL_PACK_BLOCKS: u32 = 8176;
 
 /// Takes the id and the bytes of a pack.
@@ -28,7 +29,7 @@ pub enum ScanError {
     /// It opens, and something in it cannot be read.
     #[error("the store cannot be read")]
     Read(#[source] StoreError),
-    /// It waits for something that no disk request brings.
+    /// The store neither answers nor issues a disk request.
     #[error("the store does not respond")]
     Silent,
 }
@@ -40,12 +41,12 @@ pub struct Held {
     pub disk: Option<u32>,
     /// Bytes it can store.
     pub capacity: u64,
-    /// Bytes taken.
+    /// Bytes that data and index occupy.
     pub used: u64,
     /// Highest epoch seen of each volume: fenced, settled or in the tail.
     pub epochs: Vec<(VolumeId, Epoch)>,
     pub copies: Vec<FoundCopy>,
-    /// Other chunk servers that its copies mention.
+    /// Other chunk servers that its replicas mention.
     pub mentioned: Vec<CsId>,
 }
 
@@ -69,8 +70,8 @@ pub fn scan_with_layers(
     scan_store(Store::new(size, options), run, None)
 }
 
-/// The same of a store that has not been started. `on_pack` gets the bytes of the packs that small files may have moved
-/// to lately: the newest, and the newest of those that are not full.
+/// Scans a store that has not been started. `on_pack` gets the bytes of the packs that small files may have moved to
+/// lately: the newest, and the newest of those that are not full.
 ///
 /// # Errors
 /// As [`scan`].
@@ -115,7 +116,7 @@ impl<F: FnMut(DiskRequest) -> DiskDone> Stopped<F> {
         self.out.done.drain(..).try_for_each(|(_, result)| result.map(drop)).map_err(ScanError::Read)
     }
 
-    /// Carries out what the store wants of the disk until it wants nothing more.
+    /// Runs the store's disk requests until it is idle.
     fn drain(&mut self) {
         loop {
             self.store.turn(&mut self.out);
@@ -197,12 +198,12 @@ impl<F: FnMut(DiskRequest) -> DiskDone> Stopped<F> {
         };
         for copy in copies.iter_mut().filter(is_last) {
             copy.end_block = match self.end_block(copy.chunk) {
-                // It only makes the size of the volume more exact; the copy counts all the same.
+                // The end only refines the size of the volume, so the replica is listed without it.
                 Err(ScanError::Read(StoreError::Io(_))) => None,
                 found => Some(found?),
             };
         }
-        copies.sort_by_key(|copy| (copy.volume, copy.index, copy.chunk));
+        copies.cold_sort_by_key(|copy| (copy.volume, copy.index, copy.chunk));
         Ok((copies, mentioned.into_iter().collect()))
     }
 
@@ -224,7 +225,7 @@ impl<F: FnMut(DiskRequest) -> DiskDone> Stopped<F> {
         })
     }
 
-    /// The bytes of a copy, up to the first that cannot be read.
+    /// The bytes of a replica, up to the first that cannot be read.
     fn content(&mut self, copy: &FoundCopy) -> Vec<u8> {
         let end = copy.end_block.unwrap_or(0);
         let mut bytes = Vec::new();

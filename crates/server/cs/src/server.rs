@@ -22,7 +22,7 @@ pub struct CsServer {
     write_back_at: Option<Instant>,
     exit_at: Option<Instant>,
     has_failed: bool,
-    /// Where the journal stood when the store asked for its present discard.
+    /// Where the journal stood when the store asked for its current discard.
     discard_after: Option<u64>,
 }
 
@@ -54,9 +54,11 @@ impl CsServer {
         }
     }
 
-    /// Has the store take the rest of the main disk, which has this size now, durably.
+    /// Extends the store to `size`, which the main disk must have durably.
     pub fn grow(&mut self, now: Now, size: u64, out: &mut Effects) {
-        self.journal.iter_mut().for_each(|journal| journal.grow_main(size));
+        if let Some(journal) = &mut self.journal {
+            journal.grow_main(size);
+        }
         self.with_core(now, out, |core, out| core.grow(now, size, out));
     }
 
@@ -111,7 +113,7 @@ impl CsServer {
         }
     }
 
-    fn keep_time(&mut self, now: Instant, out: &mut Effects) {
+    fn run_timers(&mut self, now: Instant, out: &mut Effects) {
         let Some(journal) = &mut self.journal else { return };
         if self.write_back_at.take_if(|at| *at <= now).is_some() {
             journal.write_back(&mut self.journal_out);
@@ -150,7 +152,7 @@ impl Process for CsServer {
             (Event::Turn, Some(_)) => {
                 // The journal answers some requests at once, and the core batches what follows in another turn.
                 loop {
-                    self.keep_time(now.mono, out);
+                    self.run_timers(now.mono, out);
                     let answered = self.core.disk_answers();
                     self.with_core(now, out, |core, out| core.step(now, Event::Turn, out));
                     if self.core.disk_answers() == answered {

@@ -12,17 +12,16 @@ const FILE_BYTES_MAX: u64 = 4096;
 pub const PROGRAM_BYTES: u64 = 64 << 20;
 /// The least memory that can be set.
 pub const MEMORY_BYTES_MIN: u64 = 128 << 20;
-/// By default a server takes one of so many parts of the host's memory. Twelve servers leave five eighths.
+/// By default a server takes the host's memory divided by this. Twelve servers leave five eighths.
 pub const HOST_SHARES: u64 = 32;
 /// The default period of the scrub.
 pub const SCRUB_DAYS_DEFAULT: u32 = 30;
-/// The longest one.
 pub const SCRUB_DAYS_MAX: u32 = 365;
 
 /// The settings of one server; none stands for the default.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Settings {
-    /// The memory that the process keeps to.
+    /// The memory limit of the process.
     pub memory_bytes: Option<u64>,
     /// Days within which all replicas are to be scrubbed.
     pub scrub_days: Option<u32>,
@@ -35,10 +34,8 @@ pub struct Settings {
 pub enum SettingsError {
     #[error(transparent)]
     File(#[from] RepositoryError),
-    /// Too little memory.
     #[error("a chunk server needs at least {} of memory, not {}", format_size(MEMORY_BYTES_MIN), format_size(*.0))]
     Memory(u64),
-    /// The period is out of range.
     #[error("the scrub period is 1 to {SCRUB_DAYS_MAX} days, not {0}")]
     Period(u32),
     /// A line cannot be understood.
@@ -116,7 +113,6 @@ impl Settings {
         limit.map_or(memory, |limit| memory.min(limit / 4 * 3).max(MEMORY_BYTES_MIN))
     }
 
-    /// The period of the scrub.
     pub fn scrub_period(self) -> Duration {
         Duration::from_secs(u64::from(self.scrub_days.unwrap_or(SCRUB_DAYS_DEFAULT)) * 86_400)
     }

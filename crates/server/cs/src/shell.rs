@@ -29,37 +29,33 @@ use std::sync::{Arc, Mutex, PoisonError};
 /// How long a planned stop may take to leave a fresh checkpoint behind. That of a large SSD has gigabytes.
 const LAST_CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long it may take to drain the journal.
-const STOP_PATIENCE: Duration = Duration::from_secs(5);
-/// How long the store file of a locked directory may stay locked, and how often to look.
-const RING_PATIENCE: Duration = Duration::from_secs(10);
+const STOP_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long to wait for the lock on the store file, once the directory is locked.
+const RING_TIMEOUT: Duration = Duration::from_secs(10);
 const RING_POLL: Duration = Duration::from_millis(5);
-/// How long a killed server may keep its directory locked, and how often to look.
-const LOCK_PATIENCE: Duration = Duration::from_secs(30);
+/// How long a killed server may keep its directory locked.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(30);
 const LOCK_POLL: Duration = Duration::from_millis(50);
-/// How often to look whether `cs set-journal` asks for a pause, and whether it has ended.
+/// How often to check whether `cs set-journal` asks for a pause, and whether it has ended.
 const PAUSE_POLL: Duration = Duration::from_millis(500);
 const RESUME_POLL: Duration = Duration::from_millis(20);
-/// How long the server goes on serving while it empties its journal before a pause.
-const DRAIN_PATIENCE: Duration = Duration::from_secs(60);
-/// How often to look whether the settings have changed or the disk has grown.
+/// How long the server continues serving while it empties its journal before a pause.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
+/// How often to check whether the settings have changed or the disk has grown.
 const SETTINGS_POLL: Duration = Duration::from_secs(2);
 const UPKEEP_PASS_PAUSE: Duration = Duration::from_secs(60);
 
-/// What the daemon is told.
 #[derive(Clone, Debug)]
 pub struct CsRunConfig {
-    /// The repository directory.
     pub dir: PathBuf,
-    /// Name of the cluster.
     pub cluster_name: String,
     pub key: ClusterKey,
-    /// Addresses of metadata servers.
     pub mds: Vec<SocketAddr>,
     /// Address to listen on; port 0 takes a free one and keeps it, none any address.
     pub listen: Option<SocketAddr>,
     /// Name of this host, for people.
     pub host_name: String,
-    /// Identity of this machine; without it the server counts as on the one that ran it last.
+    /// The id of this machine. Without it, the server keeps the host of its last run.
     pub machine: Option<HostId>,
     /// Rack, row, room, site; empty where none is given.
     pub place: [String; 4],
@@ -92,15 +88,12 @@ impl CsRunConfig {
 pub enum CsRunError {
     #[error(transparent)]
     Repository(#[from] RepositoryError),
-    /// The store file or device.
     #[error(transparent)]
     Disk(#[from] OpenDiskError),
     #[error(transparent)]
     Journal(#[from] JournalFileError),
-    /// No metadata server is known.
     #[error("no metadata server of cluster {0} is known on this host; run `cairn -c {0} node auth` first")]
     NoMds(String),
-    /// The address cannot be listened on.
     #[error("listen on {addr}{}", if .source.kind() == io::ErrorKind::AddrInUse { " (another process uses this address: choose another port with -a)" } else if .source.kind() == io::ErrorKind::AddrNotAvailable { " (if this host has a new address, run `cairn node address NEW_ADDRESS`)" } else { "" })]
     Listen {
         addr: SocketAddr,
@@ -109,20 +102,19 @@ pub enum CsRunError {
     },
     #[error("start the reactor")]
     Reactor(#[source] io::Error),
-    /// The server cannot go on.
+    /// The server cannot continue.
     #[error("{0}")]
     Fatal(String),
 }
 
 /// A chunk server running on this thread.
 pub struct RunningCs {
-    /// Drives it.
     pub reactor: Reactor<CsServer>,
     /// Where it listens, as told to the cluster.
     pub addr: SocketAddr,
     /// The file or device of the store, whatever it is called later.
     store: Arc<File>,
-    /// The memory that the process keeps to.
+    /// The memory limit of the process.
     memory_bytes: Rc<Cell<u64>>,
     discards: bool,
 }
@@ -134,7 +126,7 @@ pub struct RunningCs {
 pub async fn start(config: &CsRunConfig) -> Result<RunningCs, CsRunError> {
     let mut repository = open_repository(config).await?;
     if let Some(machine) = config.machine {
-        follow_machine(&mut repository, machine);
+        update_host(&mut repository, machine);
     }
     let identity = repository.identity().clone();
     let mds_known = repository.mds_list()?;
@@ -195,7 +187,7 @@ pub async fn start(config: &CsRunConfig) -> Result<RunningCs, CsRunError> {
         options: ReactorOptions { output_max: crate::OUTPUT_MAX, ..ReactorOptions::default() },
     };
     let reactor = Reactor::start(reactor_config, core).map_err(CsRunError::Reactor)?;
-    keep_what_is_told(&reactor, repository);
+    save_cluster_state(&reactor, repository);
     let running =
         RunningCs { reactor, addr, store: store_file, memory_bytes: Rc::default(), discards: discard.is_some() };
     if let Some(handle) = discard {
@@ -241,14 +233,16 @@ fn report_metrics(reactor: &Reactor<CsServer>, is_direct: bool, memory_bytes: Rc
             }
             let source = Source::Cs(cs).to_string();
             let body = report.encode();
-            reactor.with(|it, now, out| it.with_core(now, out, |core, out| core.send_metrics(now, source, body, out)));
+            reactor.with(|server, now, out| {
+                server.with_core(now, out, |core, out| core.send_metrics(now, source, body, out))
+            });
         }
     });
 }
 
-/// The disk may have been moved here from another machine, or this one got a new identity with its system disk. Copies
-/// are kept apart by where their servers are now.
-fn follow_machine(repository: &mut Repository, machine: HostId) {
+/// Updates the server's host, since placement separates replicas by host. The disk may have been moved, or the machine
+/// reinstalled.
+fn update_host(repository: &mut Repository, machine: HostId) {
     let before = repository.identity().host;
     let kept = repository.set_machine(machine);
     if repository.identity().host != before {
@@ -267,7 +261,7 @@ async fn open_repository(config: &CsRunConfig) -> Result<Repository, RepositoryE
     loop {
         match Repository::open(&config.dir, &config.cluster_name) {
             Err(RepositoryError::InUse { .. })
-                if cairn_env_real::clock::monotonic().saturating_since(began) < LOCK_PATIENCE
+                if cairn_env_real::clock::monotonic().saturating_since(began) < LOCK_TIMEOUT
                     && !cairn_env_real::is_locked_by_live_process(&config.dir.join("lock")) =>
             {
                 tokio::time::sleep(LOCK_POLL).await;
@@ -277,14 +271,14 @@ async fn open_repository(config: &CsRunConfig) -> Result<Repository, RepositoryE
     }
 }
 
-/// Opens the store file or device. The directory is locked already, so a lock on the file is the kernel's, which is
-/// still taking apart the disk ring of the process before. A device may be somebody else's.
+/// Opens the store file or device. The directory is locked already, so a lock on the file means that the kernel is
+/// still closing the io_uring of the previous process. A device may also be in use by another program.
 async fn open_disk(path: &Path) -> Result<Disk, OpenDiskError> {
     let began = cairn_env_real::clock::monotonic();
     loop {
         match Disk::open_file(path, DiskOptions::from_environment()) {
             Err(OpenDiskError::InUse { .. } | OpenDiskError::DeviceInUse { .. })
-                if cairn_env_real::clock::monotonic().saturating_since(began) < RING_PATIENCE =>
+                if cairn_env_real::clock::monotonic().saturating_since(began) < RING_TIMEOUT =>
             {
                 tokio::time::sleep(RING_POLL).await;
             }
@@ -294,26 +288,26 @@ async fn open_disk(path: &Path) -> Result<Disk, OpenDiskError> {
 }
 
 /// Writes something into the directory.
-type Keep = Box<dyn FnOnce(&mut Repository) -> Result<(), RepositoryError> + Send>;
+type Save = Box<dyn FnOnce(&mut Repository) -> Result<(), RepositoryError> + Send>;
 
-/// Keeps what the cluster tells for the next start, and the directory locked for as long as the reactor lives. Each is
-/// told once, whether the directory could keep it or not: a full disk is no reason to write at every turn, and what is
-/// not kept is told again after the next start.
-fn keep_what_is_told(reactor: &Reactor<CsServer>, repository: Repository) {
+/// Saves the id and the lists that the cluster sends, and keeps the directory locked while the reactor lives. A failed
+/// write is not retried, so that a full disk is not written in every turn. The cluster sends the values again after a
+/// restart.
+fn save_cluster_state(reactor: &Reactor<CsServer>, repository: Repository) {
     let mut servers = reactor.peek(|core| core.mds_servers().to_vec());
-    // What cannot be read is written anew.
+    // What cannot be read is written again.
     let mut disks = repository.disks().unwrap_or_default();
     let mut id = repository.identity().cs;
     let repository = Arc::new(Mutex::new(repository));
     let mut background = InBackground::default();
-    let mut keep = move |what: &'static str, keep: Keep| {
+    let mut save = move |what: &'static str, save: Save| {
         let repository = Arc::clone(&repository);
         let log = move |error: &dyn std::fmt::Display| {
             cairn_env_real::log::write_line(&format!("save {what}: {error}"));
         };
         let write = move || {
             let mut repository = repository.lock().unwrap_or_else(PoisonError::into_inner);
-            keep(&mut repository).unwrap_or_else(|error| log(&error));
+            save(&mut repository).unwrap_or_else(|error| log(&error));
         };
         background.run(write).unwrap_or_else(|error| log(&error));
     };
@@ -322,18 +316,18 @@ fn keep_what_is_told(reactor: &Reactor<CsServer>, repository: Repository) {
         if reactor.peek(|core| core.mds_servers() != servers) {
             servers = reactor.peek(|core| core.mds_servers().to_vec());
             let servers = servers.clone();
-            keep("the addresses of the metadata servers", Box::new(move |kept| kept.set_mds_list(&servers)));
+            save("the addresses of the metadata servers", Box::new(move |kept| kept.set_mds_list(&servers)));
         }
         let told = |core: &CsServer| core.replaced_disks().filter(|told| *told != disks).map(<[_]>::to_vec);
         if let Some(told) = reactor.peek(told) {
             disks.clone_from(&told);
-            keep("the numbers of replaced disks", Box::new(move |kept| kept.set_disks(&told)));
+            save("the numbers of replaced disks", Box::new(move |kept| kept.set_disks(&told)));
         }
         let Some(cs) = reactor.peek(|core| core.id()).filter(|cs| id != Some(*cs)) else { return };
         id = Some(cs);
         reactor.set_identity_node(NodeId::Cs(cs));
         // The cluster knows the store by its uuid, so not to know the id after a restart is harmless.
-        keep("the id", Box::new(move |kept| kept.set_cs(cs)));
+        save("the id", Box::new(move |kept| kept.set_cs(cs)));
     });
 }
 
@@ -356,8 +350,8 @@ impl RunningCs {
     pub async fn stop(&self) {
         let stopped = Rc::new(tokio::sync::Notify::new());
         let signal = Rc::new(RefCell::new(Some(Rc::clone(&stopped))));
-        self.reactor.with(|it, now, out| it.with_core(now, out, |core, out| core.say_goodbye(out)));
-        self.reactor.with(|it, now, out| it.with_core(now, out, |core, out| core.prepare_stop(now, out)));
+        self.reactor.with(|server, now, out| server.with_core(now, out, |core, out| core.say_goodbye(out)));
+        self.reactor.with(|server, now, out| server.with_core(now, out, |core, out| core.prepare_stop(now, out)));
         self.reactor.after_turn(move |reactor| {
             if signal.borrow().is_some() && reactor.peek(|core| core.is_ready_to_stop()) {
                 signal.borrow_mut().take().expect("looked at above").notify_one();
@@ -366,7 +360,7 @@ impl RunningCs {
         if tokio::time::timeout(LAST_CHECKPOINT_TIMEOUT, stopped.notified()).await.is_err() {
             cairn_env_real::log::write_line("stopping without a last checkpoint; the next start replays the log");
         }
-        self.drain_journal(STOP_PATIENCE).await;
+        self.drain_journal(STOP_TIMEOUT).await;
         self.reactor.stop();
     }
 
@@ -387,7 +381,7 @@ impl RunningCs {
         });
     }
 
-    /// Follows the settings in `dir`, and has the store grow with its disk. It never ends.
+    /// Applies changes of the settings in `dir`, and grows the store with its disk. It never returns.
     async fn follow(&self, dir: &Path) -> std::convert::Infallible {
         let mut applied = None;
         let mut asked_size = 0;
@@ -395,7 +389,7 @@ impl RunningCs {
         loop {
             cairn_env_real::runtime::poll_pause(SETTINGS_POLL).await;
             let (stats, serves) =
-                self.reactor.peek(|it| (it.store().stats(), it.is_admitted() && it.failed().is_none()));
+                self.reactor.peek(|server| (server.store().stats(), server.is_admitted() && server.failed().is_none()));
             let dir = dir.to_owned();
             let file = Arc::clone(&self.store);
             let size = stats.size_bytes.max(asked_size);
@@ -430,13 +424,13 @@ impl RunningCs {
         }
     }
 
-    /// Copies what the journal holds now to the main disk, for at most `patience`.
-    async fn drain_journal(&self, patience: Duration) {
+    /// Writes the journal back to the main disk, for at most `timeout`.
+    async fn drain_journal(&self, timeout: Duration) {
         self.reactor.with(|server, _, _| server.write_back());
         let began = cairn_env_real::clock::monotonic();
         let goal = self.reactor.peek(|server| server.journal().map_or(0, Journal::written_position));
         while self.reactor.peek(|server| server.journal().is_some_and(|journal| journal.holds_data_before(goal)))
-            && cairn_env_real::clock::monotonic().saturating_since(began) < patience
+            && cairn_env_real::clock::monotonic().saturating_since(began) < timeout
         {
             tokio::time::sleep(RING_POLL).await;
         }
@@ -445,7 +439,7 @@ impl RunningCs {
     /// Ends when `cs set-journal` asks for a pause and little is left for it to copy.
     async fn asked_to_pause(&self, dir: &Path) {
         wait_for_pause(dir, true, PAUSE_POLL).await;
-        self.drain_journal(DRAIN_PATIENCE).await;
+        self.drain_journal(DRAIN_TIMEOUT).await;
     }
 
     /// The error for a reactor that has stopped by itself.
@@ -455,7 +449,8 @@ impl RunningCs {
     }
 }
 
-/// Starts again after a pause. A sandbox admits a new journal only when the process starts, so that is no loss yet.
+/// Restarts after a pause. A sandbox grants access to a new journal only at the start of the process, so one that
+/// cannot be opened here is not lost yet.
 async fn resume(config: &CsRunConfig) -> Result<RunningCs, CsRunError> {
     start(config).await.map_err(|error| match error {
         CsRunError::Journal(JournalFileError::Lost { reason, .. }) => {
@@ -476,7 +471,7 @@ async fn wait_for_pause(dir: &Path, wanted: bool, period: Duration) {
     }
 }
 
-/// Runs the daemon until it is asked to stop (SIGTERM, SIGINT) or cannot go on.
+/// Runs the daemon until it is asked to stop (SIGTERM, SIGINT) or cannot continue.
 ///
 /// # Errors
 /// [`CsRunError`] saying what is wrong and what to do.

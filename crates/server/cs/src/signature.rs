@@ -1,7 +1,7 @@
-//! What a device holds before it becomes a store, told by the signatures of what is common on disks.
+//! Recognizes the existing contents of a device by their signatures, before it is formatted as a store.
 //!
-//! Each lies at a fixed distance from the beginning or the end of the device, as the documents of its format say; they
-//! are the ones `blkid` and `wipefs` go by. All lie within [`EDGE_BYTES`] of either end, so [`wipe`] takes them away.
+//! Each signature has a fixed offset from the start or the end of the device; `blkid` and `wipefs` use the same ones.
+//! All lie within [`EDGE_BYTES`] of an end, so [`wipe`] erases them.
 
 use cairn_store::SuperblockError;
 use std::fs::File;
@@ -14,10 +14,10 @@ const SLOT: usize = cairn_types::BLOCK_SIZE;
 /// Slots where copies of a store's superblock lie (`docs/formats/store.md`).
 pub(crate) const SUPERBLOCK_SLOTS: [usize; 4] = [0, 1, 256, 257];
 
-/// `MD_SB_MAGIC` of `md(4)`.
+/// The magic of a Linux RAID member, `MD_SB_MAGIC` in `md(4)`.
 const MD: &[u8] = &0xa92b_4efc_u32.to_le_bytes();
-/// What stands at a distance from the beginning. The first one found is named, so partition tables come last: boot
-/// sectors of file systems look like one.
+/// Offset, magic and description. The first match wins, so partition tables come last: the boot sectors of file systems
+/// look like one.
 const FROM_START: [(u64, &[u8], &str); 23] = [
     (0x438, &[0x53, 0xef], "an ext2, ext3 or ext4 file system"),
     (0, b"XFSB", "an XFS file system"),
@@ -44,7 +44,7 @@ const FROM_START: [(u64, &[u8], &str); 23] = [
     (0x1fe, &[0x55, 0xaa], "a partition table (MBR)"),
 ];
 
-/// What stands so far before the end, counted from the size rounded down to a multiple.
+/// Signatures at a fixed distance from the end, after the size is rounded down to an alignment.
 const FROM_END: [(u64, u64, &[u8], &str); 4] = [
     (0x1_0000, 0x1_0000, MD, "a member of an md array"),
     (0x1000, 0x2000, MD, "a member of an md array"),
@@ -129,8 +129,8 @@ pub fn find_store(device: &File) -> io::Result<Option<String>> {
     Ok(Edges::read(device)?.cairn_store())
 }
 
-/// Takes the signatures away. What is left of one at the end or behind a store's superblock would have the system take
-/// the device at its next start, as a member of an array say.
+/// Erases all signatures. A leftover could make the system claim the device at the next boot, for example as a RAID
+/// member.
 ///
 /// # Errors
 /// When the device cannot be written.

@@ -1,5 +1,5 @@
-//! The bytes a chunk server keeps with each copy in the store's `tag`: what state the copy is in, and a map fragment
-//! from which the metadata can be found again when every metadata server is lost (I21).
+//! The bytes a chunk server keeps with each replica in the store's `tag`: what state the replica is in, and a map
+//! fragment from which the metadata can be found again when every metadata server is lost (I21).
 //!
 //! Layout, version 1, little-endian:
 //!
@@ -20,32 +20,36 @@ use cairn_types::{ChunkVersion, CsId};
 use cairn_wire::mds::{Replica, ReplicaRole};
 use std::ops::RangeInclusive;
 
-/// Version of the layout.
 const TAG_VERSION: u8 = 1;
 /// Versions that are read. The lower bound never moves.
 const TAG_VERSIONS_READ: RangeInclusive<u8> = 1..=TAG_VERSION;
 /// Fixed bytes before the lists.
-const FIXED: usize = 28;
+const FIXED_BYTES: usize = 28;
 /// Bytes of one replica.
-const REPLICA: usize = 16;
+const REPLICA_BYTES: usize = 16;
 /// Bytes of one suspect run.
-const SUSPECT: usize = 8;
+const SUSPECT_BYTES: usize = 8;
 /// Most replicas kept; the redundancy scheme has no more.
 pub const TAG_REPLICAS_MAX: usize = 15;
 /// Most suspect runs a tag has room for; of more, the smallest gaps are closed.
 pub const TAG_SUSPECTS_MAX: usize = 30;
-/// Longest tag.
-pub const TAG_MAX: usize = FIXED + TAG_REPLICAS_MAX * REPLICA + TAG_SUSPECTS_MAX * SUSPECT;
+pub const TAG_MAX: usize = FIXED_BYTES + TAG_REPLICAS_MAX * REPLICA_BYTES + TAG_SUSPECTS_MAX * SUSPECT_BYTES;
 const _: () = assert!(TAG_MAX <= 512, "the store keeps tags of 512 bytes at most");
 
-/// What a copy may be used for.
+const STATE_WHOLE: u8 = 0;
+const STATE_REBUILDING: u8 = 1;
+const STATE_REBUILT: u8 = 2;
+const ROLE_CURRENT: u8 = 0;
+const ROLE_REBUILDING: u8 = 1;
+
+/// What a replica may be used for.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CopyState {
     /// Complete at its version.
     Whole,
     /// Being rebuilt: takes writes of its version, serves nothing, is no source. Survives restarts.
     Rebuilding {
-        /// The version at which the copy was whole; none when it began empty.
+        /// The version at which the replica was whole; none when it began empty.
         base: Option<ChunkVersion>,
         /// The version with which this server joined the replica set: names the rebuild. Client writes taken since
         /// then are good only as long as the server stayed in the set.
@@ -53,25 +57,22 @@ pub enum CopyState {
     },
     /// Complete since the rebuild that began with `joined`, so that a repeated order is answered at once.
     Rebuilt {
-        /// See [`CopyState::Rebuilding`].
         joined: ChunkVersion,
-        /// The first block that no source could give; there may be others.
+        /// The first block that no source could supply; there may be others.
         lost: Option<u32>,
     },
 }
 
-/// A decoded tag.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ChunkTag {
-    /// State of the copy.
     pub state: CopyState,
-    /// The version of the chunk with these replicas. The copy may be at another one: the tag is written before its
-    /// version changes, and one that a lease holder creates is told of no set.
+    /// The chunk version to which `replicas` applies. The replica may have another: the tag is written before the
+    /// version changes, and a holder creates replicas without a set.
     pub set_version: ChunkVersion,
     /// Replica set as this server last heard of it; empty when it never did.
     pub replicas: Vec<Replica>,
-    /// Runs of blocks, in order and apart, with writes that other copies may never have got: the next rebuild fetches
-    /// them whatever their version says.
+    /// Sorted, disjoint runs with writes that other replicas may lack. The next rebuild fetches them regardless of
+    /// their version.
     pub suspects: Vec<(u32, u32)>,
 }
 
@@ -81,20 +82,24 @@ pub struct ChunkTag {
 pub struct TagError(&'static str);
 
 impl ChunkTag {
-    /// The tag of a copy made by a lease holder.
+    /// The tag of a replica made by a lease holder.
     pub fn whole() -> Self {
         Self { state: CopyState::Whole, set_version: ChunkVersion(0), replicas: Vec::new(), suspects: Vec::new() }
     }
 
     pub fn encode(&self) -> Vec<u8> {
         let (state, base, joined) = match &self.state {
-            CopyState::Whole => (0, 0, 0),
-            CopyState::Rebuilding { base, joined } => (1, base.map_or(0, |version| version.0 + 1), joined.0),
-            CopyState::Rebuilt { joined, lost } => (2, lost.map_or(0, |block| u64::from(block) + 1), joined.0),
+            CopyState::Whole => (STATE_WHOLE, 0, 0),
+            CopyState::Rebuilding { base, joined } => {
+                (STATE_REBUILDING, base.map_or(0, |version| version.0 + 1), joined.0)
+            }
+            CopyState::Rebuilt { joined, lost } => {
+                (STATE_REBUILT, lost.map_or(0, |block| u64::from(block) + 1), joined.0)
+            }
         };
         let replicas = &self.replicas[..self.replicas.len().min(TAG_REPLICAS_MAX)];
         let suspects = widen_runs(&self.suspects, TAG_SUSPECTS_MAX);
-        let mut out = Vec::with_capacity(FIXED + replicas.len() * REPLICA + suspects.len() * SUSPECT);
+        let mut out = Vec::with_capacity(FIXED_BYTES + replicas.len() * REPLICA_BYTES + suspects.len() * SUSPECT_BYTES);
         out.extend_from_slice(&[TAG_VERSION, state, replicas.len() as u8, suspects.len() as u8]);
         out.extend_from_slice(&u64::to_le_bytes(base));
         out.extend_from_slice(&u64::to_le_bytes(joined));
@@ -111,12 +116,12 @@ impl ChunkTag {
         out
     }
 
-    /// True when these bytes are the tag of a copy that is being rebuilt.
+    /// True when these bytes are the tag of a replica that is being rebuilt.
     pub(crate) fn is_rebuilding(bytes: &[u8]) -> bool {
-        bytes.get(1) == Some(&1)
+        bytes.get(1) == Some(&STATE_REBUILDING)
     }
 
-    /// Reads a tag; no bytes at all mean a whole copy.
+    /// Reads a tag; no bytes at all mean a whole replica.
     ///
     /// # Errors
     /// [`TagError`] when the bytes are no tag of a known version.
@@ -126,7 +131,7 @@ impl ChunkTag {
         }
         let word = |at: usize| u64::from_le_bytes(bytes[at..at + 8].try_into().expect("eight bytes"));
         let half = |at: usize| u32::from_le_bytes(bytes[at..at + 4].try_into().expect("four bytes"));
-        if bytes.len() < FIXED || !TAG_VERSIONS_READ.contains(&bytes[0]) {
+        if bytes.len() < FIXED_BYTES || !TAG_VERSIONS_READ.contains(&bytes[0]) {
             return Err(TagError("unknown layout version"));
         }
         let replica_count = usize::from(bytes[2]);
@@ -134,27 +139,27 @@ impl ChunkTag {
         if replica_count > TAG_REPLICAS_MAX || suspect_count > TAG_SUSPECTS_MAX {
             return Err(TagError("a list longer than its maximum"));
         }
-        if bytes.len() != FIXED + replica_count * REPLICA + suspect_count * SUSPECT {
+        if bytes.len() != FIXED_BYTES + replica_count * REPLICA_BYTES + suspect_count * SUSPECT_BYTES {
             return Err(TagError("length"));
         }
         let mut replicas = Vec::with_capacity(replica_count);
-        for at in (0..replica_count).map(|i| FIXED + i * REPLICA) {
+        for at in (0..replica_count).map(|i| FIXED_BYTES + i * REPLICA_BYTES) {
             let role = match bytes[at + 4] {
-                0 => ReplicaRole::Current,
-                1 => ReplicaRole::Rebuilding,
+                ROLE_CURRENT => ReplicaRole::Current,
+                ROLE_REBUILDING => ReplicaRole::Rebuilding,
                 _ => return Err(TagError("role")),
             };
             replicas.push(Replica { cs: CsId(half(at)), role, since: ChunkVersion(word(at + 8)) });
         }
-        let suspects_at = FIXED + replica_count * REPLICA;
+        let suspects_at = FIXED_BYTES + replica_count * REPLICA_BYTES;
         let suspects: Vec<(u32, u32)> =
-            (0..suspect_count).map(|i| suspects_at + i * SUSPECT).map(|at| (half(at), half(at + 4))).collect();
+            (0..suspect_count).map(|i| suspects_at + i * SUSPECT_BYTES).map(|at| (half(at), half(at + 4))).collect();
         let base = word(4);
         let joined = ChunkVersion(word(12));
         let state = match bytes[1] {
-            0 => CopyState::Whole,
-            1 => CopyState::Rebuilding { base: base.checked_sub(1).map(ChunkVersion), joined },
-            2 => {
+            STATE_WHOLE => CopyState::Whole,
+            STATE_REBUILDING => CopyState::Rebuilding { base: base.checked_sub(1).map(ChunkVersion), joined },
+            STATE_REBUILT => {
                 let lost = base.checked_sub(1).map(u32::try_from).transpose();
                 CopyState::Rebuilt { joined, lost: lost.map_err(|_| TagError("lost block"))? }
             }

@@ -22,7 +22,6 @@ pub enum Device {
     Log,
 }
 
-/// What a journal is opened with.
 #[derive(Clone, Copy, Debug)]
 pub struct Config {
     /// The id that the log must have.
@@ -46,11 +45,10 @@ pub struct Output {
     pub done: Vec<DiskDone>,
 }
 
-/// What a request to a device is for.
 enum Purpose {
     Open(Recovery),
     Append,
-    /// With the position that it makes durable.
+    /// It makes the log durable up to this position.
     Flush(u64),
     Read(Piece),
     WriteBack,
@@ -127,7 +125,7 @@ impl Journal {
             back: WriteBack::default(),
         };
         match Recovery::start(&config) {
-            Ok(step) => journal.go_on_opening(step, out),
+            Ok(step) => journal.continue_opening(step, out),
             Err(error) => journal.stop(error, out),
         }
         journal
@@ -195,7 +193,7 @@ impl Journal {
             (_, Device::Log, Err(error)) => Err(JournalError::Log(error)),
             (Purpose::Read(piece), Device::Log, result) => self.piece_read(piece, result, out),
             (Purpose::Open(recovery), _, Ok(bytes)) => {
-                recovery.feed(&self.config, &bytes).map(|step| self.go_on_opening(step, out))
+                recovery.feed(&self.config, &bytes).map(|step| self.continue_opening(step, out))
             }
             (Purpose::WriteBack, _, Ok(bytes)) => self.write_back_step_done(&bytes, out),
             (Purpose::Append, _, Ok(_)) => {
@@ -231,15 +229,19 @@ impl Journal {
         out.done.extend(std::mem::take(&mut self.unanswered).into_iter().map(refusal));
     }
 
-    fn go_on_opening(&mut self, step: Step, out: &mut Output) {
+    fn continue_opening(&mut self, step: Step, out: &mut Output) {
         match step {
             Step::Run(recovery, op) => {
                 self.issue(Device::Log, op, Purpose::Open(recovery), out);
             }
             Step::Done(Recovered { header, older_copy, head, index, has_dropped, .. }) => {
                 self.has_dropped = has_dropped;
-                (self.head, self.written, self.durable) = (head, head.position, head.position);
-                (self.index, self.back, self.is_open) = (index, WriteBack::new(&header, older_copy), true);
+                self.head = head;
+                self.written = head.position;
+                self.durable = head.position;
+                self.index = index;
+                self.back = WriteBack::new(&header, older_copy);
+                self.is_open = true;
                 std::mem::take(&mut self.early).into_iter().for_each(|request| self.begin(request, out));
             }
         }
@@ -324,7 +326,8 @@ impl Journal {
     }
 
     fn flushed(&mut self, position: u64, out: &mut Output) {
-        (self.is_flushing, self.durable) = (false, position);
+        self.is_flushing = false;
+        self.durable = position;
         self.write_back_log_flushed(out);
     }
 }

@@ -33,9 +33,9 @@ pub(crate) enum Step {
 pub(crate) enum Recovery {
     Headers,
     Chain(Recovered),
-    /// With whether the chain may go on.
+    /// The flag is true if the chain may continue.
     Rewrite(Recovered, bool),
-    /// With the position that is being read.
+    /// Holds the position that is being read.
     Search(Recovered, u64),
     Erase(Recovered),
     Flush(Recovered),
@@ -55,14 +55,14 @@ impl Recovery {
             Self::Headers => {
                 let state = newest_header(config, bytes)?;
                 let newest = 1 - state.older_copy;
-                rewrite(config, (state, true), newest * BLOCK_U64, &bytes[newest as usize * BLOCK..][..BLOCK])
+                rewrite(config, state, true, newest * BLOCK_U64, &bytes[newest as usize * BLOCK..][..BLOCK])
             }
             Self::Chain(mut state) => {
                 let start = state.head.position;
-                let goes_on = follow(config, &mut state, bytes)?;
+                let may_continue = follow(config, &mut state, bytes)?;
                 let from = state.durable.clamp(start, state.head.position);
-                let unsure = (from - start) as usize * BLOCK..(state.head.position - start) as usize * BLOCK;
-                rewrite(config, (state, goes_on), ring.offset(from), &bytes[unsure])
+                let unflushed = (from - start) as usize * BLOCK..(state.head.position - start) as usize * BLOCK;
+                rewrite(config, state, may_continue, ring.offset(from), &bytes[unflushed])
             }
             Self::Rewrite(state, true) => Ok(read_chain(ring, state)),
             Self::Rewrite(state, false) => {
@@ -74,7 +74,9 @@ impl Recovery {
             }
             Self::Search(state, from) => {
                 let mut records = bytes.chunks_exact(BLOCK).filter_map(|block| Record::decode(block, &config.id));
-                if records.any(|it| it.durable > state.head.position) && !planted!("journal_damage_is_a_torn_end") {
+                if records.any(|record| record.durable > state.head.position)
+                    && !planted!("journal_damage_is_a_torn_end")
+                {
                     return Err(ring.damaged(state.head.position));
                 }
                 Ok(search(ring, state, from + (bytes.len() / BLOCK) as u64))
@@ -91,11 +93,12 @@ impl Recovery {
 /// later flush covers what it had covered.
 fn rewrite(
     config: &Config,
-    (state, goes_on): (Recovered, bool),
+    state: Recovered,
+    may_continue: bool,
     offset: u64,
     bytes: &[u8],
 ) -> Result<Step, JournalError> {
-    let next = Recovery::Rewrite(state, goes_on);
+    let next = Recovery::Rewrite(state, may_continue);
     if bytes.is_empty() || planted!("journal_recovered_not_rewritten") {
         return next.feed(config, &[]);
     }
@@ -127,7 +130,7 @@ fn read_chain(ring: Ring, state: Recovered) -> Step {
     Step::Run(Recovery::Chain(state), read)
 }
 
-/// Indexes the records in `bytes`. Returns true if the chain may go on behind them.
+/// Indexes the records in `bytes`. Returns true if the chain may continue behind them.
 fn follow(config: &Config, state: &mut Recovered, bytes: &[u8]) -> Result<bool, JournalError> {
     let ring = Ring::of(config.log_size);
     let start = state.head.position;
@@ -148,7 +151,8 @@ fn follow(config: &Config, state: &mut Recovered, bytes: &[u8]) -> Result<bool, 
             return Err(ring.damaged(state.head.position));
         }
         state.index.extend(record.blocks());
-        (state.head, state.durable) = (next, state.durable.max(record.durable));
+        state.head = next;
+        state.durable = state.durable.max(record.durable);
     }
 }
 

@@ -1,4 +1,4 @@
-//! Requests, replies, errors, notices and settings of the store.
+//! Requests, replies, errors, notices and options of the store.
 
 use crate::index_page::IndexRequest;
 use crate::layout::SLOT_U64;
@@ -13,21 +13,20 @@ const LONG_CHAIN_BLOCKS_MAX: u64 = 262_144;
 /// Deltas on an SSD. Opening reads them all.
 const SOLID_STATE_DELTAS_MAX: u64 = 1 << 26;
 
-/// What a new store is told once.
 #[derive(Clone, Debug)]
 pub struct StoreConfig {
-    /// The cluster the store belongs to.
     pub cluster: ClusterId,
-    /// Identity of the store. Draw a new one for every format: old group headers on the device carry the old one.
+    /// The identity of the store. Generate a new one for each format, so that old group headers on the device do not
+    /// match.
     pub store_uuid: [u8; 16],
 }
 
-/// What a store is told each time it is opened.
+/// Options that apply to one opening of the store.
 #[derive(Clone, Debug)]
 pub struct StoreOptions {
     /// Refuse the store of another cluster.
     pub cluster: Option<ClusterId>,
-    /// Refuse another store.
+    /// Refuse a store with another uuid.
     pub store_uuid: Option<[u8; 16]>,
     /// The least memory for index leaves, changed ones and those of a running checkpoint included. Changes wait for a
     /// checkpoint when the leaves' memory is full of what is not on the disk yet.
@@ -101,7 +100,7 @@ impl Default for StoreOptions {
 pub enum StoreRequest {
     /// Makes an empty chunk. Durable when answered.
     CreateChunk {
-        /// New, never used before.
+        /// The id must never have been used.
         chunk: ChunkId,
         volume: VolumeId,
         layer: LayerId,
@@ -116,19 +115,11 @@ pub enum StoreRequest {
     /// Removes a chunk and everything in it. Durable when answered.
     DeleteChunk { chunk: ChunkId },
     /// Sets the version of a chunk and of the blocks of its unsettled tail. Durable when answered.
-    SetVersion {
-        chunk: ChunkId,
-        /// The new version.
-        version: ChunkVersion,
-    },
+    SetVersion { chunk: ChunkId, version: ChunkVersion },
     /// Replaces the tag of a chunk. Durable when answered.
-    SetTag {
-        chunk: ChunkId,
-        /// The new tag.
-        tag: Vec<u8>,
-    },
-    /// Takes all blocks of a chunk out of the unsettled tail, and leaves them as they are: a copy that is about to be
-    /// brought up to date from another one no longer answers for them. Durable when answered.
+    SetTag { chunk: ChunkId, tag: Vec<u8> },
+    /// Removes a chunk's blocks from the unsettled tail without changing them, before the replica is rebuilt. Durable
+    /// when answered.
     ForgetTail { chunk: ChunkId },
     /// Raises the lowest epoch that may write to a volume. Writes of a lower epoch that are not in the log yet fail
     /// from now on. Durable when answered.
@@ -141,11 +132,8 @@ pub enum StoreRequest {
     /// Writes whole blocks. Sequence zero marks a repair: it does not enter the unsettled tail.
     Write {
         chunk: ChunkId,
-        /// Version the blocks get.
         version: ChunkVersion,
-        /// Epoch of the writer.
         epoch: Epoch,
-        /// Sequence of the write.
         sequence: Sequence,
         first_block: u32,
         /// CRC-64 of each block; the caller has verified them.
@@ -154,39 +142,35 @@ pub enum StoreRequest {
         data: Buf,
         /// Durable before the answer.
         durable: bool,
-        /// Taken from another copy, as it is there: its epoch may be below the fence.
+        /// The write comes from another replica, so its epoch may be below the fence.
         copied: bool,
     },
-    /// Gives up blocks: they read as zeros, their space returns, their version stays known.
+    /// Frees blocks. They read as zeros, and their version stays known.
     Unmap {
         chunk: ChunkId,
-        /// Version the blocks get.
         version: ChunkVersion,
-        /// Epoch of the writer.
         epoch: Epoch,
-        /// Sequence of the write.
         sequence: Sequence,
         first_block: u32,
         /// Blocks, any number within the chunk.
         block_count: u32,
         /// Durable before the answer.
         durable: bool,
-        /// Taken from another copy, as it is there: its epoch may be below the fence.
+        /// The unmap comes from another replica, so its epoch may be below the fence.
         copied: bool,
     },
-    /// Gives up a block that is to be copied, and whose content no other copy can give: it is
-    /// [`StoreError::Corrupt`] until it is written. What is here stays if it has the checksum of that content.
+    /// Declares a block lost, because no replica can supply it. Reads give [`StoreError::Corrupt`] until it is written.
+    /// If the block here has the given checksum, it is kept instead.
     GiveUp {
         chunk: ChunkId,
-        /// Version the block gets.
         version: ChunkVersion,
         /// Epoch of the unsettled write that is lost.
         epoch: Epoch,
-        /// Its sequence; zero when it is settled. The block enters the unsettled tail under the one before, so that no
-        /// earlier write passes for the lost one, and that is taken should it come again.
+        /// The sequence of that write, or zero if it is settled. The tail records one less, so that earlier writes are
+        /// ignored and the lost one is accepted if it is resent.
         sequence: Sequence,
         block: u32,
-        /// CRC-64 of the content; zero when nobody knows it.
+        /// CRC-64 of the content; zero if it is unknown.
         checksum: u64,
     },
     /// Reads blocks and verifies their checksums.
@@ -196,8 +180,7 @@ pub enum StoreRequest {
         /// Blocks, at most [`REQUEST_BLOCKS_MAX`].
         block_count: u32,
     },
-    /// As [`StoreRequest::Read`], for another copy: the answer also names the unsettled writes that the blocks come
-    /// from.
+    /// As [`StoreRequest::Read`], for a rebuild: the answer also names the unsettled write of each block.
     ReadLabelled {
         chunk: ChunkId,
         first_block: u32,
@@ -208,19 +191,12 @@ pub enum StoreRequest {
     Flush,
     /// Writes of `volume` up to this mark are durable on all replicas: they leave the tail. Answered at once, though a
     /// long tail takes some turns to shrink. After a crash it may be longer again.
-    Settle {
-        volume: VolumeId,
-        /// Epoch of the mark.
-        epoch: Epoch,
-        /// Sequence of the mark.
-        sequence: Sequence,
-    },
+    Settle { volume: VolumeId, epoch: Epoch, sequence: Sequence },
     /// Lists blocks whose version is higher than `version`, mapped or not.
     ChangedSince {
         chunk: ChunkId,
         /// Versions up to this one are not listed.
         version: ChunkVersion,
-        /// First block to look at.
         from_block: u32,
         /// Most ranges to return.
         limit: u32,
@@ -228,16 +204,15 @@ pub enum StoreRequest {
     /// Reads the mapped blocks of a range and compares checksums (scrub).
     Verify {
         chunk: ChunkId,
-        /// First block to look at.
         from_block: u32,
         /// Blocks to look at, at most [`REQUEST_BLOCKS_MAX`].
         limit: u32,
     },
-    /// Keeps a few bytes for the owner of the store, in place of those before. Durable when answered.
+    /// Replaces the label, a few bytes that belong to the owner of the store. Durable when answered.
     SetLabel { label: [u8; crate::LABEL_BYTES] },
     /// Writes a checkpoint now: before a planned stop, so that the next start has nothing to replay.
     Checkpoint,
-    /// Takes the rest of a device that has grown into use. Durable when answered.
+    /// Extends the store on a device that has grown. Durable when answered.
     Grow {
         /// The size that the device has durably, at least [`GROWTH_BYTES_MIN`](crate::GROWTH_BYTES_MIN) above the
         /// store's.
@@ -249,16 +224,15 @@ pub enum StoreRequest {
     Placed(Placement, Box<StoreRequest>),
     /// Lists where the mapped blocks of one leaf are.
     Locate {
-        /// The chunk to which the leaf belongs.
         chunk: ChunkId,
         /// The first block of the leaf.
         first_block: u32,
     },
-    /// Takes one step of compaction, which moves at most 1 MiB, or joins the step under way. Durable when answered.
+    /// Takes one step of compaction, which moves at most 1 MiB, or joins the step in progress. Durable when answered.
     Compact,
 }
 
-/// Where data should go. If there is no such space, it takes any.
+/// The preferred location of data. Without such space, any free slots are used.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Placement {
     /// Behind its group's header. This is the default for small writes.
@@ -283,7 +257,6 @@ pub struct BlockLocation {
 }
 
 impl StoreRequest {
-    /// The chunk that it concerns.
     pub(crate) fn chunk(&self) -> Option<ChunkId> {
         match self {
             Self::CreateChunk { chunk, .. }
@@ -311,13 +284,12 @@ impl StoreRequest {
         }
     }
 
-    /// False for the changes that need no leaf. Their callers count on it that they fail only with the whole store.
+    /// False for changes that need no leaf. Their callers rely on them to fail only if the whole store does.
     pub(crate) fn may_fail_alone(&self) -> bool {
         !matches!(self, Self::CreateChunk { .. } | Self::SetTag { .. } | Self::ForgetTail { .. })
     }
 }
 
-/// Answer to a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StoreReply {
     /// A write or unmap is in the log.
@@ -327,30 +299,26 @@ pub enum StoreReply {
     },
     /// A change of metadata is done and durable (a settle: done).
     Done,
-    /// Data read.
     Data(ReadData),
     /// Everything up to `lsn` is durable.
     Flushed {
         /// The highest durable log sequence number.
         lsn: u64,
     },
-    /// Answer to [`StoreRequest::ChangedSince`].
     Changed {
         /// In order, not overlapping.
         ranges: Vec<ChangedRange>,
-        /// Where to go on; none at the end of the chunk.
+        /// The first block of the next request; none at the end of the chunk.
         next: Option<u32>,
     },
-    /// Answer to [`StoreRequest::Verify`].
     Verified {
-        /// Blocks whose data or index entry is damaged, but for those that were given up.
+        /// Blocks whose data or index entry is damaged, except those that were declared lost.
         bad: Vec<u32>,
-        /// Where to go on; none at the end of the chunk.
+        /// The first block of the next request; none at the end of the chunk.
         next: Option<u32>,
     },
     /// Answer to [`StoreRequest::Locate`], in the order of the blocks.
     Located(Vec<BlockLocation>),
-    /// Answer to [`StoreRequest::Compact`].
     Compacted {
         /// Bytes of data that this step has moved.
         moved_bytes: u64,
@@ -359,7 +327,6 @@ pub enum StoreReply {
     },
 }
 
-/// Blocks read.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReadData {
     /// The bytes in order, in one or more pieces of whole blocks.
@@ -368,8 +335,8 @@ pub struct ReadData {
     pub checksums: Vec<u64>,
     /// For each block whether it holds data.
     pub mapped: Vec<bool>,
-    /// For each block the unsettled write that this very content comes from, zeros where it is settled. Empty where all
-    /// are, and when nobody asked.
+    /// The unsettled write of each block, or zeros for a settled one. Empty if all are settled, or labels were not
+    /// requested.
     pub labels: Vec<(Epoch, Sequence)>,
 }
 
@@ -385,46 +352,27 @@ pub struct ChangedRange {
 /// Why a request failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StoreError {
-    /// No such chunk here.
     #[error("{chunk} is not on this store")]
-    NoChunk {
-        /// The chunk asked for.
-        chunk: ChunkId,
-    },
-    /// The chunk exists already.
+    NoChunk { chunk: ChunkId },
     #[error("{chunk} exists already")]
     Exists { chunk: ChunkId },
-    /// The request makes no sense.
+    /// The request is invalid.
     #[error("invalid request: {what}")]
-    Invalid {
-        /// What is wrong with it.
-        what: &'static str,
-    },
-    /// No space left for data. Deletes, unmaps of data, fences and version changes go on.
+    Invalid { what: &'static str },
+    /// No space left for data. Deletes, unmaps of data, fences and version changes still work.
     #[error("no space left on the store")]
     NoSpace,
     /// The volume is fenced above the epoch of the request.
     #[error("{volume} is fenced at {current}, the request carries {requested}")]
-    StaleEpoch {
-        volume: VolumeId,
-        /// Epoch of the request.
-        requested: Epoch,
-        current: Epoch,
-    },
+    StaleEpoch { volume: VolumeId, requested: Epoch, current: Epoch },
     /// Blocks are damaged here; another replica has them. Writing a block repairs it.
     #[error("{chunk} has {} damaged blocks, the first is {}", .blocks.len(), .blocks.first().copied().unwrap_or(0))]
-    Corrupt {
-        chunk: ChunkId,
-        /// The damaged blocks.
-        blocks: Vec<u32>,
-    },
-    /// The device failed to read.
+    Corrupt { chunk: ChunkId, blocks: Vec<u32> },
     #[error("read from the device")]
     Io(#[source] DiskError),
-    /// The store stopped after a failed write or flush and must be opened anew (I12).
+    /// The store stopped after a failed write or flush and must be reopened (I12).
     #[error("the store has stopped: {what}")]
     Failed { what: String },
-    /// The store is not open yet.
     #[error("the store is not open")]
     NotOpen,
 }
@@ -435,15 +383,15 @@ pub enum Notice {
     /// Blocks were found damaged: fetch them from another replica and write them.
     Corrupt {
         chunk: ChunkId,
-        /// The damaged blocks.
         blocks: Vec<u32>,
     },
-    /// The device failed to read.
     ReadFailed(DiskError),
     /// The copy of the index is out of use until the store is opened again. Nothing is lost.
     IndexCopyFailed(DiskError),
     /// The store has stopped and answers everything with [`StoreError::Failed`].
-    Stopped { what: String },
+    Stopped {
+        what: String,
+    },
 }
 
 /// What the store wants done. The caller empties it after every call.
@@ -455,19 +403,16 @@ pub struct StoreOutput {
     pub(crate) index: Vec<IndexRequest>,
     /// For the device with the copy of the index. Completions go to [`crate::Store::index_copy_done`].
     pub index_copy: Vec<DiskRequest>,
-    /// Answers.
+    /// The result of each finished request, with its token.
     pub done: Vec<(u64, Result<StoreReply, StoreError>)>,
     /// Set once, when opening has ended.
     pub opened: Option<Result<OpenReport, OpenError>>,
-    /// See [`Notice`].
     pub notices: Vec<Notice>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OpenReport {
-    /// The cluster of the store.
     pub cluster: ClusterId,
-    /// Identity of the store.
     pub store_uuid: [u8; 16],
     /// Checkpoint the store was opened from.
     pub generation: u64,
@@ -477,7 +422,6 @@ pub struct OpenReport {
     pub lsn: u64,
     /// The highest log sequence number found: everything ever reported durable is at or below it.
     pub recovered_lsn: u64,
-    /// Chunks on the store.
     pub chunks: u64,
     /// A group at the end of the log was incomplete and dropped: no flush had covered it.
     pub torn_tail: bool,
@@ -489,7 +433,7 @@ pub enum OpenError {
     /// No superblock: never formatted, or the wrong device.
     #[error("{}", not_a_store(.reason))]
     NotAStore {
-        /// What the first copy looks like.
+        /// Why the first copy is invalid.
         #[source]
         reason: SuperblockError,
     },
@@ -506,35 +450,18 @@ pub enum OpenError {
         "a superblock of generation {needed} is missing, the newest is {found}; the device loses writes: replace it"
     )]
     SuperblockLost {
-        /// Newest generation found.
         found: u64,
         /// Generation a group refers to.
         needed: u64,
     },
-    /// The store belongs to another cluster.
     #[error("the store belongs to cluster {found}, not {expected}")]
-    WrongCluster {
-        /// Cluster in the superblock.
-        found: ClusterId,
-        /// Cluster asked for.
-        expected: ClusterId,
-    },
+    WrongCluster { found: ClusterId, expected: ClusterId },
     /// Another store than the one asked for.
     #[error("another store is on this device (uuid {}, expected {})", HostId(*.found), HostId(*.expected))]
-    WrongStore {
-        /// Uuid in the superblock.
-        found: [u8; 16],
-        /// Uuid asked for.
-        expected: [u8; 16],
-    },
+    WrongStore { found: [u8; 16], expected: [u8; 16] },
     /// The device is smaller than the store.
     #[error("the device has {device_bytes} bytes, the store needs {store_bytes}: it is another device, or truncated")]
-    Truncated {
-        /// Size of the device.
-        device_bytes: u64,
-        /// Size of the store.
-        store_bytes: u64,
-    },
+    Truncated { device_bytes: u64, store_bytes: u64 },
     /// A metadata structure is damaged.
     #[error("{structure} at byte {offset} is damaged: {detail}; remove this server and let its data be rebuilt")]
     Damaged {
@@ -552,7 +479,6 @@ pub enum OpenError {
         /// Where its header is.
         offset: u64,
     },
-    /// The device failed to read.
     #[error("device error while opening")]
     Io(#[source] DiskError),
     /// The device failed to write the first group of the session.
@@ -567,22 +493,15 @@ fn not_a_store(reason: &SuperblockError) -> String {
     format!("no store on this device: {reason}; check the path, or format it")
 }
 
-/// Why a device cannot be formatted.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FormatError {
     #[error("{bytes} bytes are too few for a store, the minimum is 16 MiB")]
-    TooSmall {
-        /// Bytes available.
-        bytes: u64,
-    },
+    TooSmall { bytes: u64 },
     #[error("{bytes} bytes are too many for a store, the maximum is 4 PiB")]
-    TooLarge {
-        /// Bytes available.
-        bytes: u64,
-    },
+    TooLarge { bytes: u64 },
 }
 
-/// Sizes and counts, for screens and placement.
+/// Sizes and counts, for metrics and placement.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StoreStats {
     /// Bytes that data and index may occupy.
@@ -593,12 +512,11 @@ pub struct StoreStats {
     /// Bytes of mapped blocks.
     pub data_bytes: u64,
     pub chunks: u64,
-    /// Unsettled tail entries.
     pub tail_entries: u64,
     /// Index leaves in memory.
     pub cached_leaves: u64,
     pub leaf_bytes: u64,
-    /// What [`leaf_bytes`](Self::leaf_bytes) keeps to, but for what one turn loads and changes.
+    /// The limit of [`leaf_bytes`](Self::leaf_bytes). The loads and changes of one turn may exceed it.
     pub leaf_bytes_max: u64,
     /// Times that a request has found a leaf in memory.
     pub leaf_hits: u64,
@@ -612,17 +530,17 @@ pub struct StoreStats {
     pub sweep_rounds: u64,
     /// Format of the newest durable checkpoint.
     pub format_version: u16,
-    /// Newest durable checkpoint.
+    /// The number of the newest durable checkpoint.
     pub generation: u64,
     /// Bytes of the device that the store spans.
     pub size_bytes: u64,
     /// Chunks whose leaf pointers are in memory.
     pub open_chunks: u64,
-    /// The least [`StoreOptions::memory_bytes_max`] that it can keep to.
+    /// The lowest [`StoreOptions::memory_bytes_max`] that the store can meet.
     pub memory_bytes_min: u64,
     /// Bytes that compaction has moved since the store was opened.
     pub compacted_bytes: u64,
-    /// How far the present pass of compaction has come; none between passes.
+    /// How far the current pass of compaction has come; none between passes.
     pub compaction_percent: Option<u8>,
     /// The share of the free space that large writes cannot use as long runs.
     pub free_fragmented_percent: u8,

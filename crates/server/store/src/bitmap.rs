@@ -88,7 +88,6 @@ impl LiveMap {
         self.slot_count = slot_count;
     }
 
-    /// Slots set.
     pub(crate) fn ones(&self) -> u64 {
         self.ones
     }

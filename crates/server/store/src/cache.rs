@@ -1,22 +1,21 @@
-//! Leaves in memory and their bytes: one bound for clean leaves, changed ones and what a checkpoint holds beside them.
+//! The cache of index leaves. One memory limit covers clean leaves, dirty ones, and the copies that a checkpoint holds.
 //!
-//! Clean leaves are evicted by the clock algorithm. *Held* leaves stay: those changed since the last snapshot, and
-//! those of the snapshot that are not on the disk yet. When held leaves fill the bound a checkpoint begins, and
-//! changes wait for it to let some go.
+//! Clean leaves are evicted by the clock algorithm. *Held* leaves cannot be: those changed since the last snapshot, and
+//! those of the snapshot that are not written yet. When they fill the cache, a checkpoint starts, and changes wait
+//! until it releases some.
 
 use crate::layout::SLOT_U64;
 use crate::leaf::{Leaf, LeafEdit};
 use crate::segments::Segments;
 use cairn_types::ChunkId;
 
-/// However small the bound, so many bytes may be held: a change touches several leaves.
+/// Held leaves may always take this many bytes, since one change touches several.
 const HELD_BYTES_MIN: u64 = 16 * SLOT_U64;
 
 /// Leaves that the clock hand passes in one turn of the store, and how many of them it evicts.
 const CLOCK_STEPS_MAX: usize = 8192;
 const EVICTIONS_MAX: usize = 1024;
 
-/// One leaf in memory.
 pub(crate) struct Cached {
     pub leaf: Leaf,
     pub chunk: ChunkId,
@@ -43,15 +42,14 @@ impl Cached {
     }
 }
 
-/// Leaves in memory.
 pub(crate) struct Cache {
     slab: Segments<Option<Cached>>,
     vacant: Vec<u32>,
     hand: usize,
     base_bytes: u64,
-    /// What the rest of the store leaves of its memory.
+    /// The store's memory limit minus its other uses.
     pub(crate) available_bytes: u64,
-    /// What deltas take of the bound.
+    /// The part of the limit that deltas use.
     pub(crate) lent_bytes: u64,
     len: usize,
     bytes: u64,
@@ -82,7 +80,6 @@ impl Cache {
         }
     }
 
-    /// Leaves in memory.
     pub(crate) fn len(&self) -> usize {
         self.len
     }
@@ -103,8 +100,8 @@ impl Cache {
         self.base_bytes.max(self.available_bytes).max(HELD_BYTES_MIN) / 4 * 3
     }
 
-    /// True when a checkpoint should begin, so that changes need not wait for it. As late as that, because each leaf
-    /// is then written for more changes; an index that fits in memory never gets here.
+    /// True if a checkpoint should start now, before changes have to wait. Starting late lets each leaf write cover
+    /// more changes. An index that fits in memory never gets here.
     pub(crate) fn is_nearly_held(&self) -> bool {
         self.held_bytes >= self.bytes_max().max(HELD_BYTES_MIN) / 8 * 7
     }
@@ -167,7 +164,7 @@ impl Cache {
         }
     }
 
-    /// The leaf is changed from here on; false when it was before.
+    /// Returns false if the leaf was dirty already.
     pub(crate) fn mark_dirty(&mut self, handle: u32) -> bool {
         let fresh = !self.get(handle).dirty;
         if fresh {
@@ -200,8 +197,8 @@ impl Cache {
         self.get(handle).leaf.clone()
     }
 
-    /// The checkpoint needs this leaf no more.
-    pub(crate) fn let_go(&mut self, leaf: Leaf) {
+    /// Called when the checkpoint no longer needs this leaf.
+    pub(crate) fn release_snapshot(&mut self, leaf: Leaf) {
         if !leaf.is_shared() {
             self.copied_bytes -= leaf.bytes();
         }

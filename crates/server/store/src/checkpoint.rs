@@ -1,7 +1,7 @@
-//! Checkpoints: the state as of one group, written to new places beside the old one, then made the root.
+//! Checkpoints: the state as of one group is written to free slots, and then a new superblock points to it.
 //!
 //! The [`Snapshot`] is taken at one instant, but serialized a slice in each turn, a bounded number of writes at a time,
-//! while groups go on. Then: flush, first superblock copy, flush, second copy. Only after the second flush may the
+//! while groups continue. Then: flush, first superblock copy, flush, second copy. Only after the second flush may the
 //! slots of the previous checkpoint be used again.
 //!
 //! A store grows with a checkpoint whose superblock names more slots. They are used only when that has ended, so no
@@ -61,7 +61,7 @@ impl Checkpoint {
 }
 
 impl Engine {
-    /// Upper bound of the slots a checkpoint of the present state takes.
+    /// Upper bound of the slots a checkpoint of the current state takes.
     pub(crate) fn checkpoint_cost(&self) -> u64 {
         let state = &self.state;
         let volumes = state.volumes.page_count();
@@ -164,7 +164,7 @@ impl Engine {
             checkpoint.superblock.delta_directory = self.trees[DIRECTORY_TREE].root();
             checkpoint.step = Step::PagesFlush;
         } else {
-            // This slice had nothing to write, and an idle store gets a turn only from its disk.
+            // This slice had nothing to write. An idle store gets a turn only from a completion, so issue a dummy read.
             checkpoint.in_flight = 1;
             self.issue(Io::Resume, DiskOp::Read { offset: 0, len: SLOT as u32 }, out);
         }

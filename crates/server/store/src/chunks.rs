@@ -33,18 +33,15 @@ const _: () = assert!(
     "the largest record fits one page"
 );
 
-/// What a chunk is. Everything here survives restarts and is enough to rebuild the cluster's metadata (I21).
+/// The persistent metadata of a chunk. It is enough to recover the cluster's metadata (I21).
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ChunkInfo {
-    /// The volume it belongs to.
     pub volume: VolumeId,
-    /// The layer it belongs to.
     pub layer: LayerId,
     /// Its place in the layer, in chunks.
     pub index: u64,
     /// Version of the chunk as last set.
     pub version: ChunkVersion,
-    /// Blocks it spans.
     pub block_count: u32,
     /// Blocks that hold data. After a leaf of the index was lost this is an estimate. While the chunk has deltas
     /// it is a lower bound, but not zero.
@@ -68,7 +65,7 @@ pub(crate) struct Chunk {
     /// Version of every block in a leaf that was never changed: that of the last unmap there, zero without one.
     pub blank_version: ChunkVersion,
     open: Option<Box<OpenChunk>>,
-    /// None while its record is as the last checkpoint has taken it.
+    /// None if its record is unchanged since the last checkpoint.
     changed_in: Option<Interval>,
     home: u32,
     home_bytes: u16,
@@ -82,9 +79,9 @@ pub(crate) struct OpenChunk {
     pub tail: TailMap,
     /// Entries of this chunk in the tail of its volume.
     pub tail_entries: u32,
-    /// Changes queued or under way that touch this chunk.
+    /// Changes queued or in flight that touch this chunk.
     pub inflight: u32,
-    /// A change that must be alone (delete, new version) is queued or under way.
+    /// An exclusive change (a deletion or a new version) is queued or in flight.
     pub exclusive: bool,
     /// Its tail may name a lost block, which a deferred write cannot see in the leaf.
     pub had_lost_tail_entry: bool,
@@ -135,7 +132,7 @@ impl Chunk {
 struct HomePage {
     members: Vec<ChunkId>,
     bytes: u32,
-    /// It has a turn in [`ChunkTable::clock`].
+    /// The page is in [`ChunkTable::clock`].
     is_listed: bool,
     recently_used: bool,
     /// The running checkpoint writes it: its slot cannot be read yet.
@@ -314,8 +311,7 @@ impl ChunkTable {
         }
     }
 
-    /// Gives the next open page its turn. Returns it if it was not used since its last one, and is on the disk as it is
-    /// here.
+    /// Advances the clock hand by one open page. Returns the page if it is clean and was not used since the last visit.
     pub(crate) fn next_unused(&mut self) -> Option<u32> {
         let number = self.clock.pop_front()?;
         let page = &mut self.pages[number as usize];
@@ -434,7 +430,6 @@ pub(crate) fn put_record(
     }
 }
 
-/// A record as it was read.
 struct Parsed {
     id: ChunkId,
     info: ChunkInfo,
@@ -481,7 +476,8 @@ fn parse_record(take: &mut Take<'_>, slot_count: u64) -> Option<Parsed> {
         if slot >= slot_count {
             return None;
         }
-        (leaf.slot, leaf.checksum) = (slot, checksum);
+        leaf.slot = slot;
+        leaf.checksum = checksum;
     }
     Some(Parsed { id, info, blank_version, open })
 }

@@ -19,7 +19,7 @@ pub(crate) const ZONES_PER_STEP_MAX: usize = 16_384;
 const OWN_TOKENS: u64 = u64::MAX - 511;
 /// Reads in flight on a drive that does not seek. A hard disk gets one, so that a client waits for one seek at most.
 const READS_IN_FLIGHT_MAX: usize = 8;
-/// After so many idle steps any change starts a pass. A server asks once a minute, so that is a day.
+/// After this many idle steps any change starts a pass. A server asks once a minute, so that is a day.
 const IDLE_STEPS_MAX: u64 = 1440;
 
 #[derive(Default)]
@@ -28,7 +28,7 @@ pub(crate) struct Compactor {
     /// Blocks changed since the last pass began; none before the first.
     changed_blocks: Option<u64>,
     idle_steps: u64,
-    /// Who waits for the step under way.
+    /// The tokens of the requests that wait for the current step.
     waiters: Vec<u64>,
     relocation: Option<Box<Relocation>>,
     in_flight: usize,
@@ -37,7 +37,7 @@ pub(crate) struct Compactor {
 }
 
 impl Compactor {
-    /// Takes note of a request of the store's owner, before the engine gets it.
+    /// Records a request of the store's owner, before the engine gets it.
     pub(crate) fn observe(&mut self, token: u64, request: &StoreRequest, engine: &Engine) {
         assert!(token < OWN_TOKENS, "token {token} is reserved");
         let Some(changed) = &mut self.changed_blocks else { return };
@@ -103,7 +103,7 @@ impl Compactor {
         engine.submit(OWN_TOKENS + number as u64, request, out);
     }
 
-    /// Takes its own answers out of `out`, and goes on; true if there were any.
+    /// Takes its own answers out of `out`, and continues; true if there were any.
     pub(crate) fn take_answers(&mut self, engine: &mut Engine, out: &mut StoreOutput) -> bool {
         let mut has_taken = false;
         while self.in_flight > 0
@@ -122,7 +122,7 @@ impl Compactor {
                 (Ok(StoreReply::Data(data)), Some(relocation)) => relocation.take_data(number as usize, &data),
                 (Ok(StoreReply::Written { .. }), _) => self.step_bytes += number * SLOT_U64,
                 (Ok(_), _) => {}
-                // The leaf stays as it is. The engine has given notice of damage and of errors of the disk.
+                // Skip the leaf. The engine has already sent notices for damage and disk errors.
                 (Err(_), _) => self.relocation = None,
             }
             self.advance(engine, out);

@@ -7,15 +7,15 @@ use crate::stage::Mutation;
 use cairn_types::ChunkId;
 use std::collections::{BTreeMap, VecDeque};
 
-/// Blocks that the deletions under way free together: a full chunk of 64 MiB. A larger chunk goes alone.
+/// Blocks that the deletions in flight free together: a full chunk of 64 MiB. A larger chunk goes alone.
 const BLOCKS_MAX: u32 = 16_384;
 
 #[derive(Default)]
 pub(crate) struct Deletions {
     /// With the mapped blocks of each chunk.
     waiting: VecDeque<(Mutation, u32)>,
-    under_way: BTreeMap<ChunkId, u32>,
-    blocks_under_way: u32,
+    in_flight: BTreeMap<ChunkId, u32>,
+    blocks_in_flight: u32,
 }
 
 impl Deletions {
@@ -27,7 +27,7 @@ impl Deletions {
 
     pub(crate) fn end(&mut self, chunk: ChunkId, queue: &mut VecDeque<Mutation>) {
         // One whose leaves could not be read was never added.
-        self.blocks_under_way -= self.under_way.remove(&chunk).unwrap_or(0);
+        self.blocks_in_flight -= self.in_flight.remove(&chunk).unwrap_or(0);
         self.release(queue);
     }
 
@@ -37,13 +37,13 @@ impl Deletions {
 
     fn release(&mut self, queue: &mut VecDeque<Mutation>) {
         while let Some((_, blocks)) = self.waiting.front() {
-            if self.blocks_under_way > 0 && self.blocks_under_way + blocks > BLOCKS_MAX {
+            if self.blocks_in_flight > 0 && self.blocks_in_flight + blocks > BLOCKS_MAX {
                 return;
             }
             let (deletion, blocks) = self.waiting.pop_front().expect("looked at above");
-            let earlier = self.under_way.insert(deletion.chunk, blocks);
+            let earlier = self.in_flight.insert(deletion.chunk, blocks);
             assert!(earlier.is_none(), "a deletion has its chunk to itself");
-            self.blocks_under_way += blocks;
+            self.blocks_in_flight += blocks;
             queue.push_back(deletion);
         }
     }

@@ -173,7 +173,7 @@ impl Deltas {
         taken
     }
 
-    /// Replaces a log by one that has only the present deltas.
+    /// Replaces a log by one that has only the current deltas.
     fn restart_log(&mut self, log: usize) {
         self.logs.clear(log);
         if planted!("store_log_restart_drops_deltas") {

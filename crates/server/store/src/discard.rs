@@ -16,7 +16,7 @@ pub enum DiscardStep {
     /// These bytes are not used until [`Store::end_discard`](crate::Store::end_discard). Their content may then be
     /// anything. The store must not be opened again while the device may still act on them.
     Range(Range<u64>),
-    /// Nothing yet.
+    /// No zone was found in this step; call again.
     Searching,
     /// All zones were visited. The pause before the next call is how long a zone must stay empty.
     PassEnded,

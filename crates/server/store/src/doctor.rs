@@ -13,6 +13,7 @@ use crate::recovery::{choose_superblock, data_matches, load_tree_page, tree_load
 use crate::state::State;
 use crate::tree::{FIRST_LOG_TREE, load_order, tree_name};
 use cairn_env::{Buf, DiskError};
+use cairn_stdx::ColdSort;
 use cairn_stdx::checksum::crc64;
 use cairn_types::{ChunkId, ClusterId, format_size};
 use std::fmt;
@@ -24,7 +25,6 @@ pub type ReadFn<'a> = dyn FnMut(u64, u32) -> Result<Buf, DiskError> + 'a;
 const FINDINGS_MAX: usize = 1000;
 const READ_SLOTS_MAX: u64 = 64;
 
-/// How bad a finding is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Severity {
     /// Normal after a crash; nothing to do.
@@ -35,12 +35,9 @@ pub enum Severity {
     Fatal,
 }
 
-/// One thing found.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Finding {
-    /// How bad it is.
     pub severity: Severity,
-    /// The structure concerned.
     pub structure: &'static str,
     /// Its byte offset on the device; zero when it has no single place.
     pub offset: u64,
@@ -52,17 +49,15 @@ pub struct Finding {
 pub struct Report {
     /// Cluster of the store; zero when there is no store.
     pub cluster: ClusterId,
-    /// Identity of the store.
     pub store_uuid: [u8; 16],
     /// Bytes of the store.
     pub size_bytes: u64,
     /// Version of its format.
     pub format_version: u16,
-    /// Newest checkpoint.
+    /// The number of the newest checkpoint.
     pub generation: u64,
     /// Chunks of the checkpoint.
     pub chunks: u64,
-    /// Index leaves checked.
     pub leaves: u64,
     /// Index entries that are not merged into their leaves yet.
     pub deltas: u64,
@@ -355,7 +350,7 @@ impl Doctor<'_, '_> {
         if !self.deep {
             return;
         }
-        mapped.sort_unstable();
+        mapped.cold_sort();
         let mut rest = &mapped[..];
         while let Some((first, ..)) = rest.first() {
             let run = rest.iter().zip(*first..first + READ_SLOTS_MAX).take_while(|((slot, ..), at)| slot == at).count();

@@ -1,5 +1,5 @@
-//! The running store: one engine holds the state, the queues and everything in flight. This file has the frame: device
-//! requests, flushes, leaf loads, failing for good. The pipelines are in `stage`, `write`, `read` and `checkpoint`.
+//! The open store. The engine holds the state, the queues and everything in flight. This file has device requests,
+//! flushes, leaf loads and fatal errors. The pipelines are in `stage`, `write`, `read` and `checkpoint`.
 
 use crate::api::{Notice, OpenReport, StoreError, StoreOptions, StoreOutput, StoreReply, StoreRequest};
 use crate::checkpoint::Checkpoint;
@@ -32,8 +32,8 @@ pub(crate) enum Io {
         chunk: ChunkId,
         number: u32,
     },
-    /// Whether the disk reads anything, when it does not read this leaf.
-    Witness {
+    /// A read of a superblock that tests whether the disk works, after a leaf could not be read.
+    Probe {
         chunk: ChunkId,
         number: u32,
     },
@@ -50,11 +50,11 @@ pub(crate) enum Io {
         slots: usize,
         leaves: Vec<(ChunkId, u32)>,
     },
-    /// A read whose only purpose is to bring the checkpoint another turn.
+    /// A dummy read whose completion gives the checkpoint another turn.
     Resume,
 }
 
-/// Who waits for a leaf.
+/// The operation that waits for a leaf.
 pub(crate) enum Waiter {
     Mutation(u64),
     Read(u64),
@@ -75,7 +75,7 @@ pub(crate) struct AwaitingFlush {
     pub reply: Option<StoreReply>,
 }
 
-/// Where a new engine starts.
+/// The recovered state from which an engine starts.
 pub(crate) struct EngineSeed {
     pub options: StoreOptions,
     pub cluster: ClusterId,
@@ -90,9 +90,9 @@ pub(crate) struct EngineSeed {
     pub superblocks_bad: u32,
 }
 
-/// Leaves read at a time on behalf of deletes alone.
-const UNHURRIED_MAX: usize = 64;
-/// Leaves that a scrub reads together on a hard disk, if they lie within so many slots.
+/// Concurrent leaf reads that only deletions wait for.
+const BACKGROUND_LOADS_MAX: usize = 64;
+/// Leaves that a scrub reads together on a hard disk, if they lie within this many slots.
 const READ_AHEAD_LEAVES_MAX: u32 = 32;
 const READ_AHEAD_SLOTS_MAX: u64 = 1024;
 
@@ -100,14 +100,14 @@ const READ_AHEAD_SLOTS_MAX: u64 = 1024;
 #[derive(Default)]
 struct Load {
     waiters: Vec<Waiter>,
-    /// The disk was asked for it.
-    asked: bool,
-    /// ... for a delete.
-    unhurried: bool,
+    /// The read has been issued.
+    is_issued: bool,
+    /// The read has low priority, because it is for a deletion.
+    background: bool,
     /// The disk failed to read it.
     failed: Option<DiskError>,
-    /// Something else arrived once.
-    doubted: bool,
+    /// One read has already returned a wrong checksum.
+    had_bad_checksum: bool,
     is_for_scrub: bool,
 }
 
@@ -117,11 +117,11 @@ pub(crate) struct Engine {
     pub(crate) store_uuid: [u8; 16],
     pub(crate) state: State,
     pub(crate) trees: Vec<Tree>,
-    /// Newest durable checkpoint.
+    /// The number of the newest durable checkpoint.
     pub(crate) generation: u64,
     next_io: u64,
     pub(crate) ios: FixedMap<u64, Io>,
-    /// Set when the store has stopped for good.
+    /// Set when the store has stopped permanently.
     pub(crate) failed: Option<String>,
     /// The report to give once the first group of this session is durable.
     opening: Option<OpenReport>,
@@ -133,9 +133,9 @@ pub(crate) struct Engine {
     pub(crate) next_mutation: u64,
     pub(crate) settling: Settling,
     pub(crate) groups: VecDeque<Group>,
-    /// After the last group formed.
+    /// The end of the log after the last group that was formed.
     pub(crate) formed: ChainPosition,
-    /// After the last group applied.
+    /// The end of the log after the last group that was applied.
     pub(crate) applied: ChainPosition,
     pub(crate) header_pool: Vec<BufMut>,
     pub(crate) record_pool: RecordWriter,
@@ -170,12 +170,12 @@ pub(crate) struct Engine {
     pub(crate) leaf_hits: u64,
     pub(crate) leaf_misses: u64,
     pub(crate) page_misses: u64,
-    /// Loads for deletes that the disk was not asked for yet.
-    put_off: VecDeque<(ChunkId, u32)>,
-    /// Loads for deletes under way.
-    unhurried: usize,
-    /// Reads of a superblock under way; none may be written meanwhile.
-    witnesses: u32,
+    /// Loads for deletions that have not been issued yet.
+    background_queue: VecDeque<(ChunkId, u32)>,
+    /// Loads for deletes in flight.
+    background: usize,
+    /// Reads of a superblock in progress; none may be written meanwhile.
+    probes_in_flight: u32,
     pub(crate) reads: BTreeMap<u64, ReadOp>,
     pub(crate) next_read: u64,
     pub(crate) zeros: Buf,
@@ -228,9 +228,9 @@ impl Engine {
             leaf_hits: 0,
             leaf_misses: 0,
             page_misses: 0,
-            put_off: VecDeque::new(),
-            unhurried: 0,
-            witnesses: 0,
+            background_queue: VecDeque::new(),
+            background: 0,
+            probes_in_flight: 0,
             reads: BTreeMap::new(),
             next_read: 1,
             zeros: Buf::zeroed(SLOT * crate::api::REQUEST_BLOCKS_MAX as usize),
@@ -306,17 +306,17 @@ impl Engine {
         self.step_sweep(out);
         self.form_groups(out);
         if self.step_checkpoint(out) {
-            // What waited for its end goes on, or asks for the next one. That begins with the next turn: while a slow
-            // read keeps slots from being used again, checkpoints bring nothing back.
+            // Resume what waited for the checkpoint. Another one starts only in the next turn, because checkpoints free
+            // nothing while a slow read keeps slots in quarantine.
             self.step_sweep(out);
             self.form_groups(out);
-            // Without a request in flight there is no such read, and nothing would bring that turn.
+            // With no request in flight there is no such read, and no completion would trigger that turn.
             if self.ios.is_empty() {
                 self.step_checkpoint(out);
             }
         }
         self.issue_flush(out);
-        self.keep_to_memory();
+        self.enforce_memory_limit();
         self.state.trim_cache();
         self.close_pages();
     }
@@ -363,7 +363,7 @@ impl Engine {
         }
     }
 
-    /// A flush request: durable is what was answered before it.
+    /// Answers once all writes that were answered before it are durable.
     pub(crate) fn request_flush(&mut self, token: u64, out: &mut StoreOutput) {
         let lsn = self.applied.group;
         self.awaiting_flush.push_back(AwaitingFlush { lsn, token, reply: None });
@@ -387,13 +387,13 @@ impl Engine {
             (Io::Group { .. } | Io::Flush | Io::Checkpoint { .. }, Err(error)) => self.stop(error.to_string(), out),
             (Io::Leaf { chunk, number }, result) => self.leaf_loaded(chunk, number, result, out),
             (Io::Page { number }, result) => self.page_read(number, result, out),
-            (Io::Witness { chunk, number }, result) => self.witness_read(chunk, number, result, out),
+            (Io::Probe { chunk, number }, result) => self.probe_read(chunk, number, result, out),
             (Io::Read { read, piece }, result) => self.read_done(read, piece, result, out),
         }
     }
 
-    /// Stops for good: a write or flush failed, so what the device holds is unknown (I12). Everything waiting fails,
-    /// and everything later too, until the store is opened anew and the log has been verified.
+    /// Stops permanently: a write or flush failed, so what the device holds is unknown (I12). Everything waiting fails,
+    /// and everything later too, until the store is reopened and the log has been verified.
     pub(crate) fn stop(&mut self, what: String, out: &mut StoreOutput) {
         if self.failed.is_some() {
             return;
@@ -418,22 +418,21 @@ impl Engine {
         }
         self.ios.clear();
         self.loads.clear();
-        self.put_off.clear();
-        self.unhurried = 0;
-        self.witnesses = 0;
+        self.background_queue.clear();
+        self.background = 0;
+        self.probes_in_flight = 0;
         self.flush = None;
         self.failed = Some(what);
     }
 
-    /// Asks for leaf `number` of `chunk` on behalf of `waiter`; true when it must wait. Otherwise the leaf is pinned,
-    /// or does not exist. Deletes are in no hurry: a large volume that goes needs tens of thousands of leaves, and
-    /// whatever came behind those reads would be late.
+    /// Requests leaf `number` of `chunk` for `waiter`. Returns true if it must wait; otherwise the leaf is pinned or
+    /// does not exist. Deletions have low priority, since deleting a large volume reads tens of thousands of leaves.
     pub(crate) fn acquire_leaf(
         &mut self,
         chunk: ChunkId,
         number: u32,
         waiter: Waiter,
-        hurried: bool,
+        is_foreground: bool,
         out: &mut StoreOutput,
     ) -> bool {
         let reference = self.state.chunks.get(chunk).expect("caller checked").open().leaves[number as usize];
@@ -448,25 +447,26 @@ impl Engine {
         self.leaf_misses += u64::from(!matches!(waiter, Waiter::Sweep));
         let load = self.loads.entry((chunk, number)).or_default();
         load.waiters.push(waiter);
-        if hurried {
-            self.ask_leaf(chunk, number, false, out);
+        if is_foreground {
+            self.issue_leaf_load(chunk, number, false, out);
         } else if load.waiters.len() == 1 {
-            self.put_off.push_back((chunk, number));
-            self.ask_put_off(out);
+            self.background_queue.push_back((chunk, number));
+            self.issue_background_loads(out);
         }
         true
     }
 
-    /// Reads a leaf that is waited for, unless that is under way.
-    fn ask_leaf(&mut self, chunk: ChunkId, number: u32, unhurried: bool, out: &mut StoreOutput) {
-        let Some(load) = self.loads.get_mut(&(chunk, number)).filter(|load| !load.asked) else { return };
-        (load.asked, load.unhurried) = (true, unhurried);
-        self.unhurried += usize::from(unhurried);
+    /// Reads a leaf that is waited for, unless that is in progress.
+    fn issue_leaf_load(&mut self, chunk: ChunkId, number: u32, background: bool, out: &mut StoreOutput) {
+        let Some(load) = self.loads.get_mut(&(chunk, number)).filter(|load| !load.is_issued) else { return };
+        load.is_issued = true;
+        load.background = background;
+        self.background += usize::from(background);
         self.read_leaf(chunk, number, out);
     }
 
     fn read_leaf(&mut self, chunk: ChunkId, number: u32, out: &mut StoreOutput) {
-        // It stays where it is on the disk until it was changed, and for that it has to be read.
+        // The slot is stable: a leaf moves only after a change, which needs this read first.
         let leaf = self.state.chunks.get(chunk).expect("a load keeps its chunk").open().leaves[number as usize];
         self.issue(Io::Leaf { chunk, number }, DiskOp::Read { offset: leaf.slot * SLOT_U64, len: SLOT as u32 }, out);
         let is_for_scrub = self.loads[&(chunk, number)].is_for_scrub;
@@ -484,15 +484,15 @@ impl Engine {
                 return;
             }
             self.loads.entry((chunk, number)).or_default().is_for_scrub = true;
-            self.ask_leaf(chunk, number, false, out);
+            self.issue_leaf_load(chunk, number, false, out);
         }
     }
 
-    fn ask_put_off(&mut self, out: &mut StoreOutput) {
-        while self.unhurried < UNHURRIED_MAX
-            && let Some((chunk, number)) = self.put_off.pop_front()
+    fn issue_background_loads(&mut self, out: &mut StoreOutput) {
+        while self.background < BACKGROUND_LOADS_MAX
+            && let Some((chunk, number)) = self.background_queue.pop_front()
         {
-            self.ask_leaf(chunk, number, true, out);
+            self.issue_leaf_load(chunk, number, true, out);
         }
     }
 
@@ -509,8 +509,8 @@ impl Engine {
         let error = match result {
             Ok(bytes) => {
                 let load = self.loads.get_mut(&(chunk, number)).expect("a load has waiters");
-                // What arrived wrong may be whole on the disk, and the next change would make its loss last.
-                if !self.state.is_leaf(chunk, number, &bytes) && !std::mem::replace(&mut load.doubted, true) {
+                // Read it once more. It may be intact on the disk, and the next change would make the loss permanent.
+                if !self.state.is_leaf(chunk, number, &bytes) && !std::mem::replace(&mut load.had_bad_checksum, true) {
                     return self.read_leaf(chunk, number, out);
                 }
                 return self.end_load(chunk, number, Ok(Some(bytes)), out);
@@ -521,48 +521,47 @@ impl Engine {
         let load = self.loads.get_mut(&(chunk, number)).expect("a load has waiters");
         let is_needed = load.waiters.iter().any(|waiter| match waiter {
             Waiter::Mutation(_) | Waiter::Sweep => true,
-            // Without it nothing at all could be copied from here.
+            // Without a listing, a rebuild could copy nothing from this replica.
             Waiter::Read(read) => self.reads.get(read).is_some_and(ReadOp::is_list),
         });
         // A deferred write has changed the leaf already, and its blocks must be readable.
         let is_needed = is_needed || self.state.deltas.has_leaf(chunk, number);
-        // A device that does not answer in time has lost nothing, and reads can be had from another copy.
+        // A timeout is not data loss, and a reader can use another replica.
         if error.kind != DiskErrorKind::Io || !is_needed {
             return self.end_load(chunk, number, Err(error), out);
         }
-        // A chunk whose leaf cannot be read must still be deletable: what the leaf referred to is lost, not in the way.
+        // A chunk with an unreadable leaf must still be deletable. The slots of that leaf are leaked.
         if self.staged.get(&chunk).and_then(|queue| queue.front()).is_some_and(Mutation::is_delete) {
             return self.end_load(chunk, number, Ok(None), out);
         }
-        // Any other change makes the loss of the leaf last, so it has to be certain.
+        // Any other change makes the loss permanent, so it is confirmed first.
         if load.failed.replace(error).is_none() {
             return self.read_leaf(chunk, number, out);
         }
-        self.witnesses += 1;
+        self.probes_in_flight += 1;
         let slot = SUPERBLOCK_SLOTS[(self.generation % 2) as usize][0];
-        self.issue(Io::Witness { chunk, number }, DiskOp::Read { offset: slot * SLOT_U64, len: SLOT as u32 }, out);
+        self.issue(Io::Probe { chunk, number }, DiskOp::Read { offset: slot * SLOT_U64, len: SLOT as u32 }, out);
     }
 
     /// True while a superblock is being read and must not be written.
     pub(crate) fn reads_superblock(&self) -> bool {
-        self.witnesses > 0
+        self.probes_in_flight > 0
     }
 
-    /// A leaf was unreadable twice. A disk that reads other things has lost that leaf; one that reads nothing may be
-    /// well again later.
-    fn witness_read(&mut self, chunk: ChunkId, number: u32, result: Result<Buf, DiskError>, out: &mut StoreOutput) {
-        self.witnesses -= 1;
+    /// Ends the probe after a leaf was unreadable twice. If the disk reads other slots, the leaf is lost. If not, the
+    /// disk may recover.
+    fn probe_read(&mut self, chunk: ChunkId, number: u32, result: Result<Buf, DiskError>, out: &mut StoreOutput) {
+        self.probes_in_flight -= 1;
         let load = self.loads.get_mut(&(chunk, number)).expect("a load has waiters");
         let error = load.failed.take().expect("that is why the superblock was read");
         self.end_load(chunk, number, result.map(|_| None).map_err(|_| error), out);
     }
 
-    /// Ends the wait for a leaf: with its bytes, with none when it is lost, or with the error that keeps it out of
-    /// reach.
+    /// Ends a load with the leaf's bytes, with none if it is lost, or with a temporary error.
     fn end_load(&mut self, chunk: ChunkId, number: u32, found: Result<Option<Buf>, DiskError>, out: &mut StoreOutput) {
-        let Load { waiters, unhurried, .. } = self.loads.remove(&(chunk, number)).expect("a load has waiters");
-        self.unhurried -= usize::from(unhurried);
-        self.ask_put_off(out);
+        let Load { waiters, background, .. } = self.loads.remove(&(chunk, number)).expect("a load has waiters");
+        self.background -= usize::from(background);
+        self.issue_background_loads(out);
         if let Ok(bytes) = &found {
             out.notices.extend(self.state.install_leaf(chunk, number, bytes.as_deref()));
             let handle = self.state.chunks.get(chunk).expect("installed above").open().leaves[number as usize].cached;

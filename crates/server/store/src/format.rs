@@ -11,7 +11,7 @@ use cairn_types::ClusterId;
 const FIRST_CURRENT: Run = Run { start: FIRST_SLOT, end: SUPERBLOCK_SLOTS[0][1] };
 const FIRST_AFTER: Run = Run { start: SUPERBLOCK_SLOTS[1][1] + 1, end: SUPERBLOCK_SLOTS[1][1] + 1 + 64 };
 
-/// The cluster whose store has this slot as a copy of its superblock.
+/// The cluster id in a superblock.
 ///
 /// # Errors
 /// [`SuperblockError::Magic`] when it is of no store, another one when it is of a damaged or newer store.
@@ -24,11 +24,12 @@ pub fn cluster_of(slot: &[u8]) -> Result<ClusterId, SuperblockError> {
 /// # Errors
 /// [`SuperblockError`] when the slot is none.
 pub fn identity_of(slot: &[u8]) -> Result<StoreConfig, SuperblockError> {
-    Superblock::decode(slot).map(|it| StoreConfig { cluster: it.cluster, store_uuid: it.store_uuid })
+    Superblock::decode(slot)
+        .map(|superblock| StoreConfig { cluster: superblock.cluster, store_uuid: superblock.store_uuid })
 }
 
-/// What to write to turn a device of so many bytes into an empty store. The caller executes the operations in
-/// order, each completed before the next is issued; the last one is a flush.
+/// The operations that format a device of `bytes` bytes as an empty store. Run them one after the other; the last is a
+/// flush.
 ///
 /// # Errors
 /// [`FormatError`] when the device is too small or too large.
@@ -41,7 +42,7 @@ pub fn format(config: &StoreConfig, bytes: u64) -> Result<Vec<DiskOp>, FormatErr
         return Err(FormatError::TooLarge { bytes });
     }
     let write = |slot: u64, bytes: &[u8]| DiskOp::Write { offset: slot * SLOT_U64, bufs: vec![Buf::copy_from(bytes)] };
-    // Old superblocks go first, so that a half-formatted device is no store rather than the old one.
+    // Erase the old superblocks first, so that a half-formatted device does not open as the old store.
     let zeros = [0; SLOT_U64 as usize];
     let mut ops: Vec<DiskOp> = SUPERBLOCK_SLOTS.iter().flatten().map(|slot| write(*slot, &zeros)).collect();
     ops.push(write(FIRST_SLOT, &zeros));

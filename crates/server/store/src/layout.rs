@@ -12,9 +12,7 @@ use cairn_types::{BLOCK_SIZE, Level};
 use std::ops::Range;
 use std::ops::RangeInclusive;
 
-/// Bytes a slot.
 pub(crate) const SLOT: usize = BLOCK_SIZE;
-/// Bytes a slot.
 pub(crate) const SLOT_U64: u64 = SLOT as u64;
 /// The format of a new store, which every release reads.
 pub(crate) const FORMAT_FIRST: u16 = 1;
@@ -103,7 +101,7 @@ pub(crate) enum PageKind {
     Tree = 2,
 }
 
-/// Binds a content checksum to the place the content belongs to, so that a good page in the wrong place is a bad page.
+/// Mixes a page's identity into its checksum, so that a misdirected write is detected.
 pub(crate) fn bound_checksum(content: &[u8], kind: PageKind, owner: u64, number: u64) -> u64 {
     let mut x = (kind as u64) ^ owner.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ number.rotate_left(32);
     x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);

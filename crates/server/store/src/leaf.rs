@@ -1,5 +1,5 @@
-//! Leaves of the index in memory. One with few entries is a short list, any other an array. Both are shared with the
-//! checkpoint that writes them out: whoever changes one meanwhile copies it first.
+//! Index leaves in memory: a short list for few entries, otherwise an array. Both are shared copy-on-write with the
+//! running checkpoint.
 
 use crate::layout::{LEAF_BLOCKS, SLOT};
 use cairn_types::ChunkVersion;
@@ -19,7 +19,7 @@ pub(crate) struct Entry {
 impl Entry {
     /// The leaf that described this block was lost, or its content is: it is unreadable until it is written again.
     const DAMAGED: u64 = SLOT_MASK;
-    /// In place of the checksum of a block that was given up, when nobody knows it.
+    /// Replaces the checksum of a lost block if that is unknown.
     const UNKNOWN: u64 = 1;
 
     pub(crate) fn mapped(slot: u64, version: ChunkVersion, checksum: u64) -> Self {
@@ -34,13 +34,13 @@ impl Entry {
         Self { checksum: 0, word: Self::DAMAGED | (version.0 << SLOT_BITS) }
     }
 
-    /// A block whose content no copy can give. Its checksum stays known, if it ever was.
+    /// A block that was declared lost. It keeps its checksum, if that is known.
     pub(crate) fn given_up(version: ChunkVersion, checksum: u64) -> Self {
-        // Zero is left to lost leaves.
+        // A zero checksum marks the blocks of a lost leaf.
         Self { checksum: checksum.max(Self::UNKNOWN), ..Self::damaged(version) }
     }
 
-    /// Checksum of the content that it has, or had before no copy could give it; none when nobody knows it.
+    /// The checksum of the block's content, also of a lost block; none if unknown.
     pub(crate) fn known_checksum(self) -> Option<u64> {
         let is_known = self.slot().is_some() || (self.is_given_up() && self.checksum != Self::UNKNOWN);
         is_known.then_some(self.checksum)
@@ -65,7 +65,7 @@ impl Entry {
         self.word & SLOT_MASK == Self::DAMAGED
     }
 
-    /// Damaged because no copy could give its content, and not by this disk.
+    /// True if the block was declared lost by a rebuild, and not damaged by this disk.
     pub(crate) fn is_given_up(self) -> bool {
         self.is_damaged() && self.checksum != 0
     }
@@ -79,7 +79,6 @@ impl Entry {
     }
 }
 
-/// All entries of a leaf.
 pub(crate) type Entries = [Entry; LEAF_ENTRIES];
 
 /// Most entries kept as a list: 1.5 KiB, at most 3 with room to grow, where the array takes 4.
@@ -114,7 +113,7 @@ impl Leaf {
         Self::List(Arc::new(list))
     }
 
-    /// Memory it takes.
+    /// The memory that the leaf takes.
     pub(crate) fn bytes(&self) -> u64 {
         let entries = match self {
             Self::List(list) => list.capacity() * size_of::<(u8, Entry)>(),
@@ -198,7 +197,6 @@ impl Leaf {
     }
 }
 
-/// A leaf being changed.
 pub(crate) enum LeafEdit<'a> {
     List(&'a mut Vec<(u8, Entry)>),
     Array(&'a mut Entries),

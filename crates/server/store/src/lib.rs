@@ -7,7 +7,7 @@
 //!
 //! Invariants: a flush makes everything answered before it durable (I1). What survives a crash is a prefix of the log
 //! (I4). A block read is one that was written there, or an error, never something else (I2, I10). After a failed write
-//! or flush nothing is answered until the store was opened anew (I12). A full store goes on deleting and fencing (I16).
+//! or flush nothing is answered until the store was reopened (I12). A full store continues deleting and fencing (I16).
 //! No bytes on the disk can make it panic (I19).
 //!
 //! How to drive it: [`format()`] once; [`Store::new`], [`Store::start`]; then hand [`StoreOutput::disk`] to the disk

@@ -10,7 +10,7 @@ use crate::layout::{SLOT, SLOT_U64};
 use crate::tree::CHUNK_TREE;
 use cairn_env::{Buf, DiskError, DiskErrorKind, DiskOp};
 
-/// Pages that get their turn in one turn of the store.
+/// Pages that the clock hand visits in one turn.
 const CLOSE_STEPS_MAX: usize = 32;
 /// Memory for 128 MiB of the disk: a page of each bitmap, and what leads to them.
 const MAP_PAGE_BYTES: u64 = 2 * SLOT_U64 + 96;
@@ -21,7 +21,7 @@ const VOLUME_BYTES: u64 = 160;
 #[derive(Default)]
 pub(crate) struct PageLoad {
     pub waiting: Vec<(u64, StoreRequest)>,
-    /// It could not be read once.
+    /// The first read has failed.
     is_repeated: bool,
 }
 
@@ -41,11 +41,11 @@ impl Engine {
         self.load_page(number, Some((token, request)), out);
     }
 
-    /// Reads a closed page, unless that is under way.
+    /// Reads a closed page, unless that is in progress.
     pub(crate) fn load_page(&mut self, number: u32, waiter: Option<(u64, StoreRequest)>, out: &mut StoreOutput) {
-        let is_under_way = self.page_loads.contains_key(&number);
+        let is_in_flight = self.page_loads.contains_key(&number);
         self.page_loads.entry(number).or_default().waiting.extend(waiter);
-        if !is_under_way {
+        if !is_in_flight {
             self.read_page(number, out);
         }
     }
@@ -98,7 +98,7 @@ impl Engine {
         }
     }
 
-    /// Memory that no eviction gives back: the bitmaps of the whole disk, and all chunks and volumes while idle.
+    /// Memory that cannot be evicted: the bitmaps, and the records of all chunks and volumes.
     pub(crate) fn fixed_bytes(&self) -> u64 {
         let state = &self.state;
         state.live.page_count() * MAP_PAGE_BYTES
@@ -109,7 +109,7 @@ impl Engine {
     }
 
     /// Leaves get the memory that nothing else takes.
-    pub(crate) fn keep_to_memory(&mut self) {
+    pub(crate) fn enforce_memory_limit(&mut self) {
         let taken = self.fixed_bytes() + self.state.chunks.open_count() * OPEN_CHUNK_BYTES;
         self.state.cache.available_bytes = self.options.memory_bytes_max.saturating_sub(taken);
         self.state.cache.lent_bytes = self.state.deltas.memory_bytes();

@@ -13,12 +13,11 @@ use cairn_stdx::checksum::crc64;
 use cairn_stdx::planted;
 use cairn_types::{ChunkId, ChunkVersion};
 
-/// Blocks one change list looks at before it returns with a place to go on.
+/// Blocks that one page of a change list scans.
 const CHANGED_BLOCKS_MAX: u32 = 16 * LEAF_BLOCKS;
 /// CRC-64/NVME of 4096 zero bytes.
 pub const ZERO_BLOCK_CHECKSUM: u64 = 0x6482_d367_eb22_b64e;
 
-/// What is wanted of the blocks.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ReadKind {
     Data { labelled: bool },
@@ -27,7 +26,6 @@ pub(crate) enum ReadKind {
     Changed { since: ChunkVersion, limit: u32 },
 }
 
-/// A read under way.
 pub(crate) struct ReadOp {
     pub token: u64,
     chunk: ChunkId,
@@ -108,7 +106,7 @@ impl Engine {
             } else if self.state.chunks.get(chunk).expect("looked up above").open().leaves[number as usize].cached
                 == NOT_CACHED
             {
-                // Nothing was pinned: a write may make this leaf before the others are here, and that one is its own.
+                // Nothing was pinned. If a write creates this leaf meanwhile, the read must not unpin it.
                 read.unpinned.push(number);
             }
         }
@@ -132,7 +130,7 @@ impl Engine {
         }
     }
 
-    /// No leaf is waited for any more: copies the entries, lets the leaves go, issues the device reads.
+    /// Called when all leaves are loaded: copies their entries, unpins them, and issues the device reads.
     fn start_read(&mut self, id: u64, mut read: ReadOp, out: &mut StoreOutput) {
         if read.error.is_none() {
             self.acquire_late_leaves(id, &mut read, out);
@@ -178,9 +176,9 @@ impl Engine {
         self.reads.insert(id, read);
     }
 
-    /// Asks for leaves that did not exist when the read began, were made while it waited for others, and have left the
-    /// memory again. They are not blank: the tail names their writes already, and whoever copies a hole under the mark
-    /// of a write never takes that write.
+    /// Loads leaves that were created and evicted while the read waited for others. They must not be read as blank: the
+    /// tail already names their writes, and a rebuild that copies a hole with a write's label would later ignore that
+    /// write.
     fn acquire_late_leaves(&mut self, id: u64, read: &mut ReadOp, out: &mut StoreOutput) {
         let owner = self.state.chunks.get(read.chunk).expect("a chunk is not deleted while its leaves load");
         let is_late = |number: &mut u32| {
@@ -243,16 +241,16 @@ impl Engine {
     /// Everything has arrived: verifies and answers.
     fn finish_read(&mut self, mut read: ReadOp, out: &mut StoreOutput) {
         let bad = read.verify();
-        let mut news = bad.clone();
-        news.retain(|block| !read.entries[(block - read.first) as usize].is_given_up());
-        if !news.is_empty() {
-            out.notices.push(Notice::Corrupt { chunk: read.chunk, blocks: news.clone() });
+        let mut unreported = bad.clone();
+        unreported.retain(|block| !read.entries[(block - read.first) as usize].is_given_up());
+        if !unreported.is_empty() {
+            out.notices.push(Notice::Corrupt { chunk: read.chunk, blocks: unreported.clone() });
         }
         let result = if let Some(error) = read.error.take() {
             Err(error)
         } else if read.kind == ReadKind::Verify {
             let end = read.first + read.count;
-            Ok(StoreReply::Verified { bad: news, next: (end < read.block_count).then_some(end) })
+            Ok(StoreReply::Verified { bad: unreported, next: (end < read.block_count).then_some(end) })
         } else if let Some(first) = bad.first() {
             self.state.cache.damaged = Some((read.chunk, first / LEAF_BLOCKS));
             Err(StoreError::Corrupt { chunk: read.chunk, blocks: bad })
@@ -301,8 +299,8 @@ impl ReadOp {
         DiskOp::Read { offset: slot * SLOT_U64, len: (self.mapped(first, blocks).count() * SLOT) as u32 }
     }
 
-    /// The disk cannot read a run and does not say which block of it: it becomes two, each read by itself. Returns the
-    /// piece of the second; none when it is a single block.
+    /// Splits an unreadable run in two, to find the bad block. Returns the index of the second half, or none for a
+    /// single block.
     fn halve(&mut self, piece: u32) -> Option<u32> {
         let (first, blocks) = self.runs[piece as usize];
         let half = self.mapped(first, blocks).nth(self.mapped(first, blocks).count() / 2)? - first;
@@ -325,7 +323,8 @@ impl ReadOp {
                 let good = piece.as_ref().is_some_and(|buf| {
                     crc64(&buf[i * SLOT..(i + 1) * SLOT]) == expected || planted!("store_read_unverified")
                 });
-                // What a scrub could not read alone is damaged. Otherwise it is an error of the whole read.
+                // For a scrub, a single unreadable block is damaged. For any other read, the error fails the whole
+                // request.
                 if !good && (piece.is_some() || (self.kind == ReadKind::Verify && self.error.is_none())) {
                     bad.push(self.first + index);
                 }

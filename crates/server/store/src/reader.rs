@@ -1,4 +1,4 @@
-//! Reads a list of slots with few device requests: neighbours are joined, a bounded number is in flight.
+//! Reads a list of slots with few device requests: neighbors are joined, a bounded number is in flight.
 
 use crate::api::StoreOutput;
 use crate::index_page::{IndexPage, IndexRequest};
@@ -29,7 +29,7 @@ pub(crate) struct Reader {
     joining: Joining,
     /// What each slot holds, if they are pages of the index and that has a copy.
     pub names: Vec<IndexPage>,
-    /// The first device error, if any, or one that may pass; the slots concerned are missing from the result.
+    /// The first device error, or a transient one if there is any. The affected slots are missing from the result.
     pub error: Option<DiskError>,
 }
 
@@ -40,7 +40,7 @@ impl Reader {
         Self { slots, pages, ..Self::default() }
     }
 
-    /// Reads each slot alone, so that one that cannot be read takes no other with it.
+    /// Reads each slot separately, so that an error affects only that slot.
     pub(crate) fn one_by_one(slots: Vec<u64>) -> Self {
         Self { joining: Joining::Never, ..Self::new(slots) }
     }

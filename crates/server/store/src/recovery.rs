@@ -10,17 +10,15 @@
 //! covered by a flush that failed, and then no later flush makes them durable although they can be read: only writing
 //! them again does.
 //!
-//! A slot of the log that the disk cannot read is read once more, alone. If it is no better then, it counts as one that
-//! was never written, as power cuts leave such spots where they stop a write; unless the disk reads nothing else
-//! either: opening stops.
+//! A slot of the log that the disk cannot read is read once more, alone. If that fails too, it counts as never written,
+//! since a power cut during a write leaves such slots. If the disk reads nothing at all, opening fails.
 //!
 //! The trees are loaded in batches, and most pages of the chunk table are closed at once. Those that the tails or the
 //! chain touch are read a second time.
 //!
-//! Then the touched leaves are read. One that the disk cannot read, or reads wrong, is read once more, alone. If it is
-//! no better then, it costs the blocks it describes, unless the disk reads nothing else either: opening stops. Then the
-//! groups are replayed through `State::apply`, and an empty group of a new session is written and flushed. Only then is
-//! the store open.
+//! Then the touched leaves are read. One that the disk cannot read, or reads wrong, is read once more, alone. If that
+//! fails too, its blocks are lost. Again, opening fails if the disk reads nothing at all. Then the groups are replayed
+//! through `State::apply`, and an empty group of a new session is written and flushed. Only then is the store open.
 
 use crate::api::{Notice, OpenError, OpenReport, StoreOptions, StoreOutput};
 use crate::engine::{Engine, EngineSeed};
@@ -56,11 +54,11 @@ pub(crate) const OPEN_AT_START_MAX: u64 = 1024;
 
 enum Phase {
     Superblocks,
-    /// Reading the present level of a tree from this page on.
+    /// Reading the current level of a tree from this page on.
     Tree(TreeLoad, usize),
     Walk,
     Scan,
-    /// Verifying the data of the groups from this index on, up to the second one.
+    /// Verifying the data of the groups between these two indexes.
     Verify(usize, usize),
     /// Writing verified groups again; the next to verify begin at this index.
     Rewrite(usize),
@@ -68,10 +66,10 @@ enum Phase {
     ChunkPages(VecDeque<u32>),
     /// Reading the touched leaves from this one on.
     Leaves(usize),
-    /// The same again, one by one, for those that are missing here.
-    LeavesAlone(usize, Vec<Option<Buf>>),
-    /// The same for slots of the log, on behalf of a phase that reads them.
-    LogAlone(Box<Phase>, Vec<Page>),
+    /// Retrying the missing leaves one by one.
+    RetryLeaves(usize, Vec<Option<Buf>>),
+    /// Retrying the missing slots of the log one by one, before this phase continues.
+    RetryLog(Box<Phase>, Vec<Page>),
 }
 
 /// A slot and what was read of it.
@@ -118,7 +116,6 @@ pub(crate) struct Losses {
     pub is_salvage: bool,
 }
 
-/// What a completion led to.
 pub(crate) enum Progress {
     Going,
     Open(Box<Engine>),
@@ -159,7 +156,7 @@ impl Recovery {
 
     fn read(&mut self, slots: Vec<u64>, out: &mut StoreOutput) {
         self.reader = match self.phase {
-            Phase::LeavesAlone(..) | Phase::LogAlone(..) => Reader::one_by_one(slots),
+            Phase::RetryLeaves(..) | Phase::RetryLog(..) => Reader::one_by_one(slots),
             Phase::Scan if self.options.is_rotational => Reader::across_gaps(slots),
             _ => Reader::new(slots),
         };
@@ -188,31 +185,31 @@ impl Recovery {
                     let pages: Vec<Page> = reader.finish().collect();
                     match error {
                         Some(error) if error.kind != DiskErrorKind::Io => return Err(OpenError::Io(error)),
-                        Some(_) => self.phase = Phase::LogAlone(Box::new(phase), pages),
+                        Some(_) => self.phase = Phase::RetryLog(Box::new(phase), pages),
                         None => self.log_read(&phase, pages)?,
                     }
                 }
-                Phase::LogAlone(phase, pages) => {
+                Phase::RetryLog(phase, pages) => {
                     let (slots, pages): (Vec<u64>, Vec<Option<Buf>>) = pages.into_iter().unzip();
-                    let pages = read_alone(pages, reader)?;
+                    let pages = merge_retries(pages, reader)?;
                     self.log_read(&phase, slots.into_iter().zip(pages).collect())?;
                 }
                 Phase::Rewrite(next) => self.next_verify(next),
                 Phase::Leaves(from) => {
                     match reader.error.clone() {
-                        // It may be there later: going on would lose it with the next checkpoint.
+                        // The error may be transient, and continuing would lose the data at the next checkpoint.
                         Some(error) if error.kind != DiskErrorKind::Io => return Err(OpenError::Io(error)),
                         error => out.notices.extend(error.map(Notice::ReadFailed)),
                     }
-                    let pages = self.whole_leaves(from, reader);
+                    let pages = self.intact_leaves(from, reader);
                     if pages.iter().any(Option::is_none) {
-                        self.phase = Phase::LeavesAlone(from, pages);
+                        self.phase = Phase::RetryLeaves(from, pages);
                     } else if self.install_leaves(from, pages, out) {
                         return Ok(Progress::Open(Box::new(self.replay(out)?)));
                     }
                 }
-                Phase::LeavesAlone(from, pages) => {
-                    let pages = read_alone(pages, reader)?;
+                Phase::RetryLeaves(from, pages) => {
+                    let pages = merge_retries(pages, reader)?;
                     if self.install_leaves(from, pages, out) {
                         return Ok(Progress::Open(Box::new(self.replay(out)?)));
                     }
@@ -230,7 +227,7 @@ impl Recovery {
         let copies: Vec<(u64, Option<Buf>)> = reader.finish().collect();
         let pages: Vec<Option<Buf>> = copies.iter().map(|(_, page)| page.clone()).collect();
         let root = choose_superblock(&pages, error)?;
-        self.superblocks_bad = checkpoints_to_mend(&pages, &root);
+        self.superblocks_bad = checkpoints_to_repair(&pages, &root);
         if let Some(expected) = self.options.cluster
             && expected != root.cluster
         {
@@ -415,7 +412,7 @@ impl Recovery {
                 };
                 self.leaves[*from..].iter().take(LEAVES_AT_ONCE_MAX).map(slot).collect()
             }
-            Phase::LeavesAlone(from, pages) => {
+            Phase::RetryLeaves(from, pages) => {
                 let missing = self.leaves[*from..].iter().zip(pages).filter(|(_, page)| page.is_none());
                 let slot = |(chunk, number): &(ChunkId, u32)| {
                     self.state.chunks.get(*chunk).expect("touched chunks exist").open().leaves[*number as usize].slot
@@ -423,7 +420,7 @@ impl Recovery {
                 // The superblocks last: they show whether the disk reads anything.
                 missing.map(|(leaf, _)| slot(leaf)).chain(SUPERBLOCK_SLOTS.into_iter().flatten()).collect()
             }
-            Phase::LogAlone(_, pages) => {
+            Phase::RetryLog(_, pages) => {
                 let missing = pages.iter().filter(|(_, page)| page.is_none());
                 missing.map(|(slot, _)| *slot).chain(SUPERBLOCK_SLOTS.into_iter().flatten()).collect()
             }
@@ -473,7 +470,8 @@ impl Recovery {
             let group = page.as_ref().map_or(Ok(None), |page| self.continues(*slot, page))?;
             let Some(group) = group else {
                 let uuid = self.root().store_uuid;
-                self.torn_tail |= page.as_ref().is_some_and(|it| GroupHeader::is_remnant(it, &uuid, &self.position));
+                self.torn_tail |=
+                    page.as_ref().is_some_and(|bytes| GroupHeader::is_remnant(bytes, &uuid, &self.position));
                 self.phase = Phase::Scan;
                 return Ok(());
             };
@@ -522,10 +520,11 @@ impl Recovery {
         Ok(())
     }
 
-    /// Goes on verifying with the first group at or after `from` that no flush mark covers.
+    /// Continues verifying with the first group at or after `from` that no flush mark covers.
     fn next_verify(&mut self, from: usize) {
         let unflushed = self.groups.partition_point(|group| group.header.group <= self.flushed_through);
-        let doubtful = if self.losses.is_salvage { crate::relocation::first_doubtful(&self.groups) } else { unflushed };
+        let doubtful =
+            if self.losses.is_salvage { crate::relocation::first_to_verify(&self.groups) } else { unflushed };
         let from = from.max(unflushed.min(doubtful));
         if from >= self.groups.len() || planted!("store_trust_tail") {
             self.phase = Phase::ChunkPages(self.touched_pages());
@@ -606,8 +605,8 @@ impl Recovery {
         touched.into_iter().collect()
     }
 
-    /// The leaves from `from` on as they were read, without those that are not what they should be.
-    fn whole_leaves(&self, from: usize, reader: Reader) -> Vec<Option<Buf>> {
+    /// The leaves from `from` on, with none for each that fails its checksum.
+    fn intact_leaves(&self, from: usize, reader: Reader) -> Vec<Option<Buf>> {
         let read = self.leaves[from..].iter().zip(reader.finish());
         read.map(|((chunk, number), (_, page))| page.filter(|page| self.state.is_leaf(*chunk, *number, page))).collect()
     }
@@ -754,14 +753,14 @@ pub(crate) fn choose_superblock(
             return Err(OpenError::Io(error));
         }
         let reasons = decoded.iter().filter_map(|copy| copy.as_ref().err());
-        let telling = reasons.clone().find(|reason| **reason != SuperblockError::Magic);
-        let reason = telling.or_else(|| reasons.clone().next()).expect("every copy is an error").clone();
+        let specific = reasons.clone().find(|reason| **reason != SuperblockError::Magic);
+        let reason = specific.or_else(|| reasons.clone().next()).expect("every copy is an error").clone();
         return Err(OpenError::NotAStore { reason });
     };
     // Copies are numbered pair by pair. Writing a checkpoint puts at most one copy of a pair at risk.
     for (pair, slots) in decoded.chunks(2).zip(SUPERBLOCK_SLOTS) {
         if pair.iter().all(Result::is_err) {
-            // What cannot be read now may be whole.
+            // A copy that is unreadable now may be intact.
             if let Some(error) = error {
                 return Err(OpenError::Io(error));
             }
@@ -771,9 +770,9 @@ pub(crate) fn choose_superblock(
     Ok(newest.clone())
 }
 
-/// How many checkpoints it takes until every copy of the superblock is good, each writing a pair in turn. A copy may
-/// have rotted, or the machine stopped between the two of a checkpoint, or during a change of format.
-fn checkpoints_to_mend(copies: &[Option<Buf>], newest: &Superblock) -> u32 {
+/// The checkpoints needed to repair all superblock copies; each writes one pair. A copy may be corrupt, or a crash may
+/// have interrupted a checkpoint or a change of format.
+fn checkpoints_to_repair(copies: &[Option<Buf>], newest: &Superblock) -> u32 {
     let is_whole = |generation: u64| {
         let pair = (generation % 2) as usize * 2;
         let good = copies[pair..pair + 2].iter().flatten().filter_map(|copy| Superblock::decode(copy).ok());
@@ -786,11 +785,11 @@ fn checkpoints_to_mend(copies: &[Option<Buf>], newest: &Superblock) -> u32 {
     }
 }
 
-/// Fills in what could be read alone; what is missing then is lost.
+/// Adds the pages that the retries have read. Those still missing are lost.
 ///
 /// # Errors
 /// When the disk read nothing at all, or gave no answer: it may read everything later.
-fn read_alone(pages: Vec<Option<Buf>>, reader: Reader) -> Result<Vec<Option<Buf>>, OpenError> {
+fn merge_retries(pages: Vec<Option<Buf>>, reader: Reader) -> Result<Vec<Option<Buf>>, OpenError> {
     let error = reader.error.clone();
     let mut again: Vec<Option<Buf>> = reader.finish().map(|(_, page)| page).collect();
     let superblocks = again.split_off(again.len() - SUPERBLOCK_SLOTS.as_flattened().len());

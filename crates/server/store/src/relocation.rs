@@ -1,8 +1,8 @@
 //! Moves blocks of one leaf: reads them, and writes them again with their checksums and versions.
 //!
 //! The writes are ordinary ones with sequence zero, so they leave the tails alone, and the old slots go through the
-//! quarantine. No other request waits for a relocation. Instead, a block stays where it is if any change of it was
-//! under way between the start of the relocation and the submission of its writes. Later changes follow those.
+//! quarantine. No other request waits for a relocation. Instead, a block stays where it is if any change of it was in
+//! progress between the start of the relocation and the submission of its writes. Later changes follow those.
 
 use crate::api::{BlockLocation, Placement, ReadData, StoreRequest};
 use crate::engine::Engine;
@@ -53,7 +53,7 @@ pub(crate) fn changed_blocks(request: &StoreRequest) -> Range<u32> {
 
 /// The first group that a salvage must verify despite its flush mark. A lost journal may have left the header of a
 /// relocation without its data, and replaying that would lose blocks that nobody has changed.
-pub(crate) fn first_doubtful(groups: &[WalkedGroup]) -> usize {
+pub(crate) fn first_to_verify(groups: &[WalkedGroup]) -> usize {
     let mut first = groups.len();
     let mut later_slots = 0;
     for (index, group) in groups.iter().enumerate().rev() {
@@ -103,7 +103,7 @@ impl Relocation {
         }
     }
 
-    /// Takes note of somebody else's request.
+    /// Records somebody else's request.
     pub(crate) fn observe(&mut self, request: &StoreRequest) {
         if request.chunk() == Some(self.chunk) && !planted!("store_relocation_ignores_later_write") {
             self.mark_changed(changed_blocks(request));

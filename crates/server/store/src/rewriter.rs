@@ -1,4 +1,4 @@
-//! Writes slots again as they were read: neighbours are joined, a bounded number is in flight.
+//! Writes slots again as they were read: neighbors are joined, a bounded number is in flight.
 
 use crate::layout::SLOT_U64;
 use cairn_env::{Buf, DiskDone, DiskError, DiskOp, DiskRequest, IoId};

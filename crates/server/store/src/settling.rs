@@ -1,7 +1,6 @@
 //! Takes settled writes out of the tails, a bounded number in each turn.
 //!
-//! One mark can settle thousands of writes, each in another chunk. The store then goes by way of lower marks, as if
-//! it had been told those first.
+//! One mark can settle thousands of writes, each in another chunk. The store then advances through intermediate marks.
 
 use crate::api::StoreRequest;
 use crate::state::State;
@@ -13,7 +12,7 @@ const ENTRIES_PER_TURN_MAX: usize = 256;
 
 #[derive(Default)]
 pub(crate) struct Settling {
-    /// Marks that were told, and are not reached yet.
+    /// Requested marks that are not reached yet.
     goals: BTreeMap<VolumeId, Mark>,
     entries_this_turn: usize,
     /// Volumes whose settled mark goes into the next group.
@@ -39,7 +38,7 @@ impl Settling {
         self.entries_this_turn = 0;
     }
 
-    /// Reaches all marks, unless the request is one of a plain load. Any other may depend on the tails.
+    /// Applies all pending marks before a request that may depend on the tails. Ordinary I/O does not.
     pub(crate) fn finish_before(&mut self, request: &StoreRequest, state: &mut State) {
         use StoreRequest::{CreateChunk, Flush, Locate, Placed, Read, Settle, Verify, Write};
         let is_write = matches!(request, Write { copied: false, .. } | CreateChunk { .. } | Placed(..));

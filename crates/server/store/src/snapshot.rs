@@ -200,7 +200,7 @@ impl State {
     fn serialize(&mut self, SnapshotLeaf { chunk, number, leaf }: SnapshotLeaf) -> PageWrite {
         let mut bytes = BufMut::recycled(SLOT);
         leaf.encode(&mut bytes);
-        self.cache.let_go(leaf);
+        self.cache.release_snapshot(leaf);
         let reference = self.chunks.snapshot_leaf(chunk, number);
         reference.checksum = bound_checksum(&bytes, PageKind::Leaf, chunk.0, u64::from(number));
         let name = IndexPage::leaf(chunk, number, reference.checksum);

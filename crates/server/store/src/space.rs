@@ -1,9 +1,9 @@
-//! Where free slots come from and when used ones may be used again.
+//! The allocator of slots, and the quarantine of freed ones.
 //!
 //! Groups take slots from a stream of two reserved runs, so that a header can name the place of the next header and,
 //! one run ahead, where to look for it if that header is damaged. A slot that loses its last reference is
 //! *quarantined*: it returns to the allocator only when a checkpoint that no longer refers to it is durable, and when
-//! every read that might still be under way to it has ended. So recovery finds every block of the chain intact, and a
+//! every read that might still be in flight to it has ended. So recovery finds every block of the chain intact, and a
 //! read never sees the next owner's bytes.
 //!
 //! Only headers have to follow the stream. Data goes elsewhere if its [`Placement`] or a closed zone asks for that.
@@ -102,8 +102,8 @@ impl Space {
         slots + 2 * self.run_target()
     }
 
-    /// Marks a run as reserved when it is taken over from a header; false when a slot of it is in
-    /// use or nothing could follow the next header.
+    /// Reserves the runs that a recovered header names. Returns false if one of their slots is in use, or nothing could
+    /// follow the next header.
     #[must_use]
     pub(crate) fn adopt(&mut self, current: Run, after: Run) -> bool {
         let fresh = [current, after].iter().all(|run| (run.start..run.end).all(|slot| self.busy.set(slot)));
@@ -129,12 +129,12 @@ impl Space {
         };
     }
 
-    /// Takes the slots of a group: its header, and then so many for each part of its data.
+    /// Takes the slots of a group: its header, and then the given number for each part of its data.
     pub(crate) fn take_group(&mut self, parts: &[(Placement, u64)]) -> Vec<Run> {
         let mut runs = vec![self.take_from_stream(1)];
         for &(placement, mut count) in parts {
             while count > 0 {
-                let run = self.take_aside(placement, count).unwrap_or_else(|| self.take_from_stream(count));
+                let run = self.take_outside_stream(placement, count).unwrap_or_else(|| self.take_from_stream(count));
                 count -= run.len();
                 match runs.last_mut() {
                     Some(last) if last.end == run.start => last.end = run.end,
@@ -156,8 +156,8 @@ impl Space {
         run
     }
 
-    /// None if the stream suits this data, or nothing else does.
-    fn take_aside(&mut self, placement: Placement, count_max: u64) -> Option<Run> {
+    /// Allocates outside the stream. Returns none if the stream suits this data, or no other space does.
+    fn take_outside_stream(&mut self, placement: Placement, count_max: u64) -> Option<Run> {
         let is_open = !self.busy.is_closed(self.current.start);
         let is_long = self.current.len() >= count_max || self.after.len() >= LONG_RUN;
         match placement {
@@ -191,7 +191,7 @@ impl Space {
         self.quarantined += run.len();
     }
 
-    /// Undoes [`withhold`](Self::withhold).
+    /// Returns a [withheld](Self::withhold) run to the allocator.
     pub(crate) fn give_back(&mut self, run: Run) {
         (run.start..run.end).for_each(|slot| self.busy.clear(slot));
         self.quarantined -= run.len();
@@ -238,7 +238,7 @@ impl Space {
         if planted!("store_free_before_checkpoint") {
             self.checkpoint_durable();
         }
-        // Only data is read without holding what points to it, so this batch waits for no read.
+        // Only data slots are read without a pin, so this batch of metadata slots waits for no read.
         self.batches.push_back(Batch { slots: Segments::default(), reads_before: 0, durable: false });
     }
 
@@ -255,7 +255,7 @@ impl Space {
         self.promised = 0;
     }
 
-    /// The checkpoint is durable: its batch returns as soon as no old read is under way.
+    /// The checkpoint is durable: its batch returns as soon as no old read is in flight.
     pub(crate) fn checkpoint_durable(&mut self) {
         self.batches.iter_mut().for_each(|batch| batch.durable = true);
         self.recycle();
@@ -305,7 +305,6 @@ impl Space {
         ordinal
     }
 
-    /// The read ended.
     pub(crate) fn read_ends(&mut self, ordinal: u64) {
         assert!(self.reads.remove(&ordinal), "read {ordinal} ended twice");
         if !self.batches.is_empty() {

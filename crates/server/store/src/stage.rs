@@ -1,8 +1,8 @@
-//! Changes on their way into groups.
+//! Stages changes before they enter a group.
 //!
-//! A change is *staged* until the index leaves it touches are in memory, then *queued*; groups are formed from the
-//! queue, see `write`. Changes of one chunk keep their order; a change that must be alone (delete, new version) waits
-//! for those before it and holds back those after it.
+//! A change is *staged* until its index leaves are in memory, and then *queued*; `write` forms groups from the queue.
+//! Changes of one chunk keep their order. An exclusive change (a deletion or a new version) waits for earlier ones and
+//! blocks later ones.
 
 use crate::api::{Placement, REQUEST_BLOCKS_MAX, StoreError, StoreOutput, StoreReply, StoreRequest};
 use crate::chunks::{ChunkInfo, NOT_CACHED};
@@ -16,7 +16,6 @@ use cairn_types::{ChunkId, ChunkVersion, Epoch, Reserve, VolumeId};
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::Range;
 
-/// What a mutation does.
 pub(crate) enum Change {
     Write { stamp: Stamp, checksums: Vec<u64>, data: Buf },
     Unmap { stamp: Stamp },
@@ -73,7 +72,7 @@ impl Mutation {
     /// Leaves that change with `blocks` blocks from `first` on, or with a new version.
     pub(crate) fn leaves_changed(&self, first: u32, blocks: u32) -> u64 {
         if matches!(self.change, Change::SetVersion(_)) {
-            // Each missing one is one of `leaves`, and named once.
+            // `missing` is a subset of `leaves`, without duplicates.
             return (self.leaves.len() - self.missing.len()) as u64;
         }
         leaves_of(first, blocks).filter(|number| !self.missing.contains(number)).count() as u64
@@ -127,7 +126,7 @@ impl Engine {
         }
     }
 
-    /// The common case: the chunk is free and needs no read of a leaf. Gives the mutation back otherwise.
+    /// The fast path, for a chunk that is not blocked and needs no leaf read. Otherwise it returns the mutation.
     fn queue_at_once(&mut self, mut mutation: Mutation) -> Option<Mutation> {
         let may_defer = self.defers_to_cached_leaves();
         let Some(mut owner) = self.state.chunks.get_mut(mutation.chunk) else { return Some(mutation) };
@@ -198,23 +197,31 @@ impl Engine {
                     mutation.placement = Placement::LongRuns;
                 }
                 let data = if data.is_aligned() { data } else { Buf::copy_from(&data) };
-                (mutation.chunk, mutation.first, mutation.count) = (chunk, first_block, count as u32);
+                mutation.chunk = chunk;
+                mutation.first = first_block;
+                mutation.count = count as u32;
                 mutation.change = Change::Write { stamp: Stamp { version, epoch, sequence }, checksums, data };
-                (mutation.durable, mutation.copied) = (durable, copied);
+                mutation.durable = durable;
+                mutation.copied = copied;
             }
             StoreRequest::Unmap { chunk, version, epoch, sequence, first_block, block_count, durable, copied } => {
                 if block_count == 0 || version.0 > VERSION_MAX {
                     return invalid("an unmap has at least one block and a version of 24 bits");
                 }
-                (mutation.chunk, mutation.first, mutation.count) = (chunk, first_block, block_count);
+                mutation.chunk = chunk;
+                mutation.first = first_block;
+                mutation.count = block_count;
                 mutation.change = Change::Unmap { stamp: Stamp { version, epoch, sequence } };
-                (mutation.durable, mutation.copied) = (durable, copied);
+                mutation.durable = durable;
+                mutation.copied = copied;
             }
             StoreRequest::GiveUp { chunk, version, epoch, sequence, block, checksum } => {
                 if version.0 > VERSION_MAX {
                     return invalid("version beyond 24 bits");
                 }
-                (mutation.chunk, mutation.first, mutation.count) = (chunk, block, 1);
+                mutation.chunk = chunk;
+                mutation.first = block;
+                mutation.count = 1;
                 mutation.change = Change::GiveUp { stamp: Stamp { version, epoch, sequence }, checksum };
                 mutation.durable = false;
             }
@@ -358,17 +365,17 @@ impl Engine {
     fn acquire_leaves(&mut self, mutation: &mut Mutation, wanted: Option<&BTreeSet<u32>>, out: &mut StoreOutput) {
         let chunk = mutation.chunk;
         let makes = matches!(mutation.change, Change::Write { .. } | Change::GiveUp { .. });
-        let hurried = !mutation.is_delete();
+        let is_foreground = !mutation.is_delete();
         for number in mutation.leaves.clone() {
             if makes {
                 self.state.ensure_new_leaf(chunk, number);
             }
-            // Nothing but a write makes a leaf. One that comes later pins it for itself.
+            // Only a write creates a leaf, and a later write pins it itself.
             if wanted.is_some_and(|wanted| !wanted.contains(&number)) || !self.state.has_leaf(chunk, number) {
                 mutation.missing.push(number);
                 continue;
             }
-            let waits = self.acquire_leaf(chunk, number, Waiter::Mutation(mutation.id), hurried, out);
+            let waits = self.acquire_leaf(chunk, number, Waiter::Mutation(mutation.id), is_foreground, out);
             mutation.waiting += u32::from(waits);
         }
     }
@@ -383,7 +390,7 @@ impl Engine {
         }
     }
 
-    /// Ends a mutation: unpins, answers, lets the next one of its chunk go on.
+    /// Ends a mutation: unpins, answers, lets the next one of its chunk continue.
     pub(crate) fn finish(&mut self, mutation: Mutation, lsn: u64, out: &mut StoreOutput) {
         let chunk = mutation.chunk;
         if mutation.is_deferred {

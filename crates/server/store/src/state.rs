@@ -17,7 +17,7 @@ use cairn_types::{ChunkId, ChunkVersion, Sequence, VolumeId};
 use std::collections::VecDeque;
 
 pub(crate) struct State {
-    /// Of the newest durable checkpoint.
+    /// The format of the newest durable checkpoint.
     pub format_version: u16,
     pub slot_count: u64,
     pub chunks: ChunkTable,
@@ -38,7 +38,7 @@ pub(crate) struct State {
     pub replay_leaves: u64,
     /// Blocks mapped in all chunks.
     pub mapped_blocks: u64,
-    /// What the owner keeps here.
+    /// Opaque bytes of the store's owner.
     pub label: [u8; LABEL_BYTES],
 }
 
@@ -71,14 +71,14 @@ impl State {
         }
     }
 
-    /// True when these bytes are the leaf as the index knows it.
+    /// True if these bytes have the checksum that the index has for the leaf.
     pub(crate) fn is_leaf(&self, chunk: ChunkId, number: u32, bytes: &[u8]) -> bool {
         let wanted = self.chunks.get(chunk).map(|owner| owner.open().leaves[number as usize].checksum);
         wanted == Some(bound_checksum(bytes, PageKind::Leaf, chunk.0, u64::from(number)))
     }
 
-    /// Checks a leaf read from disk and puts it into the cache. When it was damaged every block of it is marked so,
-    /// until written again, and named.
+    /// Verifies a leaf and puts it into the cache. If it is damaged, all its blocks are reported, and marked as damaged
+    /// until they are written.
     #[must_use]
     pub(crate) fn install_leaf(&mut self, chunk: ChunkId, number: u32, bytes: Option<&[u8]>) -> Option<Notice> {
         let whole = bytes.filter(|bytes| self.is_leaf(chunk, number, bytes));
@@ -95,8 +95,8 @@ impl State {
         (!lost.is_empty()).then_some(Notice::Corrupt { chunk, blocks: lost })
     }
 
-    /// True when a leaf was never changed: there is nothing to keep of it but the version of its blocks, and that is
-    /// kept with the chunk. So unmapping where nothing was written takes no slot.
+    /// True if a leaf was never changed. The chunk's record has the version of its blocks, so unmapping an unwritten
+    /// range takes no slot.
     pub(crate) fn is_blank(&self, leaf: &LeafRef) -> bool {
         leaf.slot == 0 && (leaf.cached == NOT_CACHED || !self.cache.get(leaf.cached).is_dirty())
     }
@@ -158,7 +158,7 @@ impl State {
             self.unplaced_leaves += u64::from(reference.slot == 0);
             self.chunks.mark_dirty(chunk);
             if reference.slot == 0 && blank_version > ChunkVersion(0) {
-                // It was blank until now. From here on it says itself what was unmapped.
+                // The leaf was blank, so its entries now take over the version of the last unmap.
                 let mut leaf = self.cache.edit(reference.cached, LEAF_ENTRIES);
                 for place in 0..LEAF_ENTRIES {
                     leaf.update(place, |_| Entry::unmapped(blank_version));
@@ -168,8 +168,8 @@ impl State {
         Some(reference.cached)
     }
 
-    /// Gives all blocks of a leaf a version when it is blank; false when it is not. Other blank leaves of the chunk
-    /// get it, too, so a copy that is brought up to date hears of more holes than are new: holes they are all the same.
+    /// Sets the version of a blank leaf; returns false if it is not blank. All blank leaves of the chunk share that
+    /// version, so a rebuild may be sent holes that are not new, which is harmless.
     fn stamp_if_blank(&mut self, chunk: ChunkId, number: u32, version: ChunkVersion) -> bool {
         let leaf = self.chunks.get(chunk).and_then(|owner| owner.open().leaves.get(number as usize));
         let is_blank = leaf.is_some_and(|leaf| self.is_blank(leaf));
@@ -211,7 +211,8 @@ impl State {
                 }
                 Record::GiveUp { chunk, block, stamp, checksum } => {
                     let is_here = self.give_up(chunk, block, stamp.version, checksum)?;
-                    // No write before the lost one may pass for it. If it comes itself it is to be taken.
+                    // With the preceding sequence, earlier writes are ignored and the lost one is accepted if it is
+                    // resent.
                     let sequence = Sequence(stamp.sequence.0.saturating_sub(u64::from(!is_here)));
                     let entry = TailEntry::of(chunk, block, 1, (stamp.epoch, sequence));
                     self.add_tail(&TailEntry { given_up: !is_here, ..entry });
@@ -292,7 +293,7 @@ impl State {
         }
         self.count_mapped(chunk, mapped_change);
         if was_damaged {
-            // What was copied may have no entry of its own in the tail, or one before that of the block given up.
+            // A copied block may have no tail entry, or an older one than the entry that marks it as lost.
             self.volumes.tail_recovered(volume, chunk, first..first + count);
         }
         Ok(())
@@ -309,8 +310,8 @@ impl State {
         self.mapped_blocks = (self.mapped_blocks + u64::from(info.mapped_blocks)).saturating_sub(u64::from(before));
     }
 
-    /// Nobody can give the content of a block, of which the checksum is known. What is here stays if it is that very
-    /// content, and then this returns true; anything else is older, and goes.
+    /// Declares a block lost. If the block here has the given checksum, it is kept and this returns true. Other content
+    /// is outdated, and is freed.
     fn give_up(
         &mut self,
         chunk: ChunkId,
@@ -323,15 +324,17 @@ impl State {
             return Err("a block declared lost beyond the end of its chunk");
         }
         let leaf = self.merged_leaf(chunk, block / LEAF_BLOCKS)?;
-        let is_it = |old: Entry| old.slot().is_some() && old.checksum == checksum;
-        let new = |old: Entry| if is_it(old) { old.with_version(version) } else { Entry::given_up(version, checksum) };
+        let has_same_content = |old: Entry| old.slot().is_some() && old.checksum == checksum;
+        let new = |old: Entry| {
+            if has_same_content(old) { old.with_version(version) } else { Entry::given_up(version, checksum) }
+        };
         let old = self.cache.edit(leaf, 1).update((block % LEAF_BLOCKS) as usize, new);
         match old.slot() {
-            Some(_) if is_it(old) => return Ok(true),
+            Some(_) if has_same_content(old) => return Ok(true),
             Some(slot) if self.live.clear(slot) => self.space.release(slot),
             Some(_) => return Err("a slot declared lost was not in use"),
             None if old.is_damaged() => {}
-            // It held something elsewhere.
+            // The block was mapped in the other replicas.
             None => self.count_mapped(chunk, 1),
         }
         Ok(false)
@@ -411,8 +414,8 @@ impl State {
         self.drop_deltas(chunk)
     }
 
-    /// Sets the version of a chunk and of every block of its unsettled tail (rule 3: a version change counts the tail
-    /// as written in the new version, so that a server that lost it gets it back by resync).
+    /// Sets the version of a chunk and of its unsettled blocks. They count as written in the new version, so that a
+    /// server that lost them gets them from its rebuild.
     fn set_version(&mut self, chunk: ChunkId, version: ChunkVersion) -> Result<(), &'static str> {
         let owner = self.chunks.mark_dirty(chunk).ok_or("a version for a chunk that does not exist")?;
         owner.info.version = version;
@@ -436,9 +439,9 @@ impl State {
     }
 }
 
-/// What a range of blocks gets.
+/// The new content of a range of blocks.
 enum Content<'a> {
-    /// Nothing, as of this version.
+    /// The blocks are unmapped at this version.
     Hole(ChunkVersion),
     /// Data: the entry of each block in order, none when there are too few.
     Data(&'a mut dyn FnMut() -> Option<Entry>),

@@ -1,4 +1,4 @@
-//! The public face of the store: opening, requests, completions, and getters that answer from memory.
+//! The public interface of the store: opening, requests, completions, and getters that answer from memory.
 
 use crate::api::{OpenError, StoreError, StoreOptions, StoreOutput, StoreRequest, StoreStats};
 use crate::chunks::{ChunkInfo, OPEN_CHUNK_BYTES};
@@ -66,7 +66,7 @@ impl Store {
         }
     }
 
-    /// Opening is to cut off a damaged log instead of failing. The store may then lack flushed writes.
+    /// Makes opening truncate a damaged log instead of failing. The store may then lack flushed writes.
     pub fn accept_losses(&mut self) {
         self.losses.is_salvage = true;
     }
@@ -142,7 +142,7 @@ impl Store {
         self.index_copy.as_ref().is_none_or(|copy| copy.is_idle())
     }
 
-    /// Ends the present pass of compaction, and opens the zones that it was emptying.
+    /// Ends the current pass of compaction, and opens the zones that it was emptying.
     pub fn cancel_compaction(&mut self) {
         if let Phase::Running(engine) = &mut self.phase {
             self.compactor.cancel(&mut engine.state.space.busy);
@@ -164,7 +164,7 @@ impl Store {
         }
     }
 
-    /// What it was told, with later changes.
+    /// The options, including later changes.
     pub fn options(&self) -> &StoreOptions {
         &self.options
     }
@@ -208,7 +208,7 @@ impl Store {
         self.route_index(out);
     }
 
-    /// True when [`Store::turn`] has work left that no completion of the disk will bring it back to.
+    /// True if [`Store::turn`] has work that no disk completion will trigger.
     pub fn wants_turn(&self) -> bool {
         let Some(engine) = self.engine() else { return false };
         engine.failed.is_none() && (engine.settling.is_pending() || engine.sweep.wants_turn)
@@ -239,7 +239,6 @@ impl Store {
         self.engine().and_then(|engine| engine.failed.as_deref())
     }
 
-    /// What the store knows of a chunk.
     pub fn chunk(&self, chunk: ChunkId) -> Option<&ChunkInfo> {
         Some(&self.engine()?.state.chunks.get(chunk)?.info)
     }
@@ -287,19 +286,19 @@ impl Store {
         self.engine()?.state.chunks.get(chunk)?.if_open()?.tail.latest(block)
     }
 
-    /// CRC-64 that the content of a block has, or had before it was damaged. None when nobody knows it, and while that
-    /// part of the index is not in memory: there it is after a read.
+    /// The CRC-64 of a block, even a damaged one. None if it is unknown, or its leaf is not in memory; a read loads the
+    /// leaf.
     pub fn checksum(&self, chunk: ChunkId, block: u32) -> Option<u64> {
         self.entry(chunk, block)?.known_checksum()
     }
 
-    /// True when a block was [given up](StoreRequest::GiveUp) and not written since; also while that part of the index
-    /// is not in memory.
+    /// True if a block was [declared lost](StoreRequest::GiveUp) and not written since, or if its leaf is not in
+    /// memory.
     pub fn is_given_up(&self, chunk: ChunkId, block: u32) -> bool {
         self.entry(chunk, block).is_none_or(Entry::is_given_up)
     }
 
-    /// The same, and false while that part of the index is not in memory.
+    /// As [`Self::is_given_up`], but false if the leaf is not in memory.
     pub fn is_known_given_up(&self, chunk: ChunkId, block: u32) -> bool {
         self.entry(chunk, block).is_some_and(Entry::is_given_up)
     }
@@ -318,7 +317,7 @@ impl Store {
         self.engine().and_then(|engine| engine.state.volumes.get(volume)).map_or_else(Default::default, |v| v.settled)
     }
 
-    /// What the owner last kept here with [`StoreRequest::SetLabel`] and is in the log; zeros in a new store.
+    /// The last label from [`StoreRequest::SetLabel`] that is in the log; zeros in a new store.
     pub fn label(&self) -> [u8; crate::LABEL_BYTES] {
         self.engine().map_or([0; crate::LABEL_BYTES], |engine| engine.state.label)
     }
@@ -328,7 +327,6 @@ impl Store {
         self.engine().map_or(0, |engine| engine.durable)
     }
 
-    /// Sizes and counts.
     pub fn stats(&self) -> StoreStats {
         let Some(engine) = self.engine() else { return StoreStats::default() };
         let state = &engine.state;

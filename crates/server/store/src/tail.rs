@@ -53,7 +53,7 @@ impl TailMap {
 
     /// Blocks `first..end` were written by `mark`; a block keeps the higher mark.
     pub(crate) fn cover(&mut self, first: u32, end: u32, mark: Mark) {
-        // Nearly always the blocks are not in the tail yet, or were written alike.
+        // Fast path: the blocks are not in the tail, or form exactly one span.
         match self.0.range_mut(..end).next_back() {
             Some((start, span)) if *start == first && span.end == end => {
                 span.mark = span.mark.max(mark);

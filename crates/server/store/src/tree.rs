@@ -13,13 +13,9 @@ use std::collections::BTreeSet;
 
 /// Pointers a pointer page holds.
 pub(crate) const FANOUT: usize = 256;
-/// Number of the tree of the bitmap.
 pub(crate) const BITMAP_TREE: usize = 0;
-/// Number of the tree of chunks.
 pub(crate) const CHUNK_TREE: usize = 1;
-/// Number of the tree of volumes.
 pub(crate) const VOLUME_TREE: usize = 2;
-/// Number of the tree of tails.
 pub(crate) const TAIL_TREE: usize = 3;
 /// Number of the tree of the bitmap's patches.
 pub(crate) const PATCH_TREE: usize = 4;
@@ -71,7 +67,7 @@ impl Tree {
         dirty + pages / FANOUT as u64 + pages / (FANOUT * FANOUT) as u64 + 4
     }
 
-    /// True when these bytes are page `index` as the tree knows it.
+    /// True if these bytes have the checksum that the tree has for page `index`.
     pub(crate) fn is_page(&self, index: usize, bytes: &[u8]) -> bool {
         bound_checksum(bytes, PageKind::Tree, self.number, page_number(0, index)) == self.levels[0][index].checksum
     }
@@ -141,7 +137,7 @@ impl Tree {
     }
 }
 
-/// Number that binds the page at `index` of `depth`: pages of different depth never pass for one another.
+/// The page's number in its checksum. It includes the depth, so that pages of different levels cannot be confused.
 pub(crate) fn page_number(depth: usize, index: usize) -> u64 {
     ((depth as u64) << 56) | index as u64
 }

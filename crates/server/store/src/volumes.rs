@@ -15,7 +15,7 @@ const CELL_BYTES: usize = 40;
 const CELLS_PER_PAGE: usize = SLOT / CELL_BYTES;
 const TAIL_BYTES: usize = 32;
 const TAILS_PER_PAGE: usize = SLOT / TAIL_BYTES;
-/// Marks beside the number of blocks of a tail entry.
+/// Flags in the high bits of a tail entry's block count.
 const UNMAPPED: u32 = 1 << 31;
 const GIVEN_UP: u32 = 1 << 30;
 
@@ -23,24 +23,20 @@ const GIVEN_UP: u32 = 1 << 30;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct TailEntry {
     pub chunk: ChunkId,
-    /// First block written.
     pub first_block: u32,
-    /// Blocks written.
     pub block_count: u32,
-    /// Epoch of the write.
     pub epoch: Epoch,
-    /// Sequence of the write.
     pub sequence: Sequence,
     /// True when the blocks were unmapped rather than written.
     pub unmap: bool,
-    /// True when the first block was [given up](crate::StoreRequest::GiveUp) and not written since: what it had is not
-    /// here.
+    /// True if the first block was [declared lost](crate::StoreRequest::GiveUp) and not written since.
     pub given_up: bool,
 }
 
 impl TailEntry {
     /// A write of `block_count` blocks.
-    pub(crate) fn of(chunk: ChunkId, first_block: u32, block_count: u32, (epoch, sequence): Mark) -> Self {
+    pub(crate) fn of(chunk: ChunkId, first_block: u32, block_count: u32, mark: Mark) -> Self {
+        let (epoch, sequence) = mark;
         Self { chunk, first_block, block_count, epoch, sequence, unmap: false, given_up: false }
     }
 
@@ -54,7 +50,7 @@ impl TailEntry {
         (self.epoch, self.sequence, self.chunk, self.first_block)
     }
 
-    /// The number of blocks and the marks.
+    /// The block count and the flags, packed.
     fn word(&self) -> u32 {
         self.block_count | (u32::from(self.unmap) * UNMAPPED) | (u32::from(self.given_up) * GIVEN_UP)
     }
@@ -67,7 +63,7 @@ pub(crate) struct Volume {
     pub fence: Epoch,
     pub settled: Mark,
     cell: u32,
-    /// See [`TailEntry::word`].
+    /// Each value is a packed [`TailEntry::word`].
     pub tail: BTreeMap<TailKey, u32>,
 }
 
@@ -189,7 +185,7 @@ impl Volumes {
         fresh
     }
 
-    /// These blocks are here now, whichever write they come from: none of them counts as given up any more.
+    /// Clears the lost flag of these blocks, which have been written again.
     pub(crate) fn tail_recovered(&mut self, volume: VolumeId, chunk: ChunkId, blocks: Range<u32>) {
         let Some(volume) = self.map.get_mut(&volume) else { return };
         for (key, word) in &mut volume.tail {
@@ -291,7 +287,7 @@ impl Volumes {
     }
 }
 
-/// The entries of one page of the tail tree; an error when they make no sense.
+/// The entries of one page of the tail tree; an error when they are invalid.
 pub(crate) fn parse_tail_page(bytes: &[u8]) -> Result<Vec<TailEntry>, &'static str> {
     let mut take = Take::new(bytes);
     let mut entries = Vec::new();

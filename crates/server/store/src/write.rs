@@ -19,15 +19,15 @@ use cairn_types::reserve;
 const PIECE_BLOCKS_MAX: u32 = 128;
 /// Most blocks of one unmap record, and most that a group unmaps in leaves that exist. Applying a group is one step.
 const UNMAP_BLOCKS_MAX: u32 = 4096;
-/// A write with so many blocks left is large.
+/// A write with this many blocks left is large.
 pub(crate) const LARGE_BLOCKS: u32 = 64;
 /// Groups in flight, beyond what the options say, while the next write is large.
 const LARGE_GROUPS_MORE: usize = 3;
 /// Pages of the chunk tree one change may make dirty: where its record is, and where it moves to.
 const PAGES_PER_CHANGE: u64 = 2;
-/// The reserve for freeing has at least so many slots, unless the store is tiny.
+/// The reserve for freeing has at least this many slots, unless the store is tiny.
 const FREEING_SLOTS_MIN: u64 = reserve::SIZE_MIN / SLOT_U64;
-/// The working space is one in so many slots. The reserve for freeing takes half of it.
+/// The working space is the store's size divided by this. The reserve for freeing takes half of it.
 const WORKING_FRACTION: u64 = reserve::FRACTION / 2;
 /// Settled marks logged with one group.
 const SETTLES_PER_GROUP: usize = 16;
@@ -37,7 +37,6 @@ const SETTLE_RECORD_BYTES: usize = 32;
 /// Bytes a record of metadata takes besides its tag, rounded up.
 const META_RECORD_BYTES: usize = 32;
 
-/// A group in flight.
 pub(crate) struct Group {
     number: u64,
     header: Buf,
@@ -61,8 +60,8 @@ enum Admission {
 impl Engine {
     pub(crate) fn form_groups(&mut self, out: &mut StoreOutput) {
         while let Some(next) = self.fifo.front() {
-            // Small writes are better off waiting for one another; large ones fill a group alone, and the disk wants
-            // more of them than that.
+            // Small writes gain from batching. A large write fills a group alone, and the disk needs more of those in
+            // flight.
             let more = if next.count - next.formed >= LARGE_BLOCKS { LARGE_GROUPS_MORE } else { 0 };
             if self.groups.len() >= self.options.groups_in_flight_max.max(1) + more {
                 return;
@@ -80,7 +79,9 @@ impl Engine {
             self.formed.session += 1;
         }
         let mut writer = RecordWriter::default();
-        label.iter().for_each(|label| writer.set_label(label));
+        if let Some(label) = &label {
+            writer.set_label(label);
+        }
         self.emit_group(writer, Vec::new(), GroupSums::default(), out);
     }
 
@@ -117,7 +118,7 @@ impl Engine {
             let leaves = PAGES_PER_CHANGE + leaves_changed;
             let begun = writer.count > 0;
             let mut admission = if mutation.formed == 0 && mutation.count > blocks && self.is_too_large(mutation) {
-                // All of it or nothing: a write of which a part is in the log cannot be refused any more.
+                // Check the whole write first: once a part is in the log, it cannot be refused.
                 Admission::Full
             } else {
                 let slots = 1 + sums.blocks + data_slots;
@@ -129,7 +130,7 @@ impl Engine {
             match admission {
                 Admission::Yes => {}
                 Admission::Wait => {
-                    // A running one may be enough; it is asked again when that has ended.
+                    // A running checkpoint may free enough. Admission is repeated when it ends.
                     self.checkpoint_requested |= self.checkpoint.is_none();
                     break;
                 }
@@ -211,7 +212,7 @@ impl Engine {
         let count = mutation.count;
         let leaves = PAGES_PER_CHANGE + leaves_of(first, count).len() as u64;
         let new_slots = self.new_slots(mutation, first, count);
-        // What its first pieces replace comes back with a checkpoint before the last ones are written.
+        // A checkpoint frees the slots that the first pieces replace, before the last pieces are written.
         let slots = 1 + u64::from(count.min(PIECE_BLOCKS_MAX)) + new_slots;
         let admission = self.admit(mutation, false, slots, new_slots, leaves);
         matches!(admission, Admission::Full)
@@ -222,7 +223,7 @@ impl Engine {
         match &mutation.change {
             // A page, or a leaf.
             Change::Create(_) | Change::GiveUp { .. } => 1,
-            // It has reserved them.
+            // A deferred write has reserved its slots already.
             Change::Write { .. } if mutation.is_deferred => 0,
             Change::Write { .. } => {
                 let worst = u64::from(blocks) + u64::from(blocks / LEAF_BLOCKS + 2);
@@ -244,16 +245,16 @@ impl Engine {
         }
     }
 
-    /// Decides whether the group being formed may take in `mutation` and so grow to `slots` slots, `new_slots` more
+    /// Decides whether the current group may take `mutation`, which brings it to `slots` slots, `new_slots` newly
     /// occupied ones and `leaves` more dirty leaves.
     ///
-    /// Two limits. Occupied slots stay below the capacity and a write's share of the reserve. And always there are
-    /// enough free slots for a checkpoint of everything dirty: when they run short, writes wait for the checkpoint
-    /// that brings back quarantined slots. Not all may use the last free slots, see [`Self::left_free`].
+    /// There are two limits. Occupied slots stay below the capacity plus the write's share of the reserve. Free slots
+    /// must always suffice for a checkpoint of everything dirty; otherwise writes wait for a checkpoint to release
+    /// quarantined slots. The last free slots are restricted; see [`Self::slots_to_leave`].
     ///
-    /// `begun`: the group holds changes already. What they replace comes back with a checkpoint too, so a change that
-    /// finds too few free slots beside them waits for the next group: an overwrite must never be refused for what
-    /// other overwrites take for a while.
+    /// `begun` means that the group already has changes. A checkpoint will free what they replace, so a change that
+    /// lacks slots waits for the next group. An overwrite must never fail for space that other overwrites use
+    /// temporarily.
     fn admit(&self, mutation: &Mutation, begun: bool, slots: u64, new_slots: u64, leaves: u64) -> Admission {
         let trims_too = planted!("store_trim_needs_room") && self.state.occupied() + 8 > self.capacity();
         if trims_too {
@@ -274,18 +275,18 @@ impl Engine {
         let changes = self.cost_of_changes(self.inflight_leaves + leaves);
         let needed = self.state.space.group_cost(slots) + self.checkpoint_cost() + changes + 8;
         let free = self.state.space.free();
-        // With room for the most that anything leaves free, nobody looks for data in the blocks of an unmap.
-        if free >= needed + self.privileged_reserve() || free >= needed + self.left_free(mutation) {
+        // The first test avoids scanning an unmap's blocks while there is ample space.
+        if free >= needed + self.privileged_reserve() || free >= needed + self.slots_to_leave(mutation) {
             return Admission::Yes;
         }
-        if self.more_slots_come() || begun {
+        if self.checkpoint_frees_slots() || begun {
             return Admission::Wait;
         }
         Admission::Full
     }
 
     /// True when a checkpoint will bring back slots.
-    fn more_slots_come(&self) -> bool {
+    fn checkpoint_frees_slots(&self) -> bool {
         self.state.space.quarantined() > 0
             || self.checkpoint.is_some()
             || !self.groups.is_empty()
@@ -294,7 +295,7 @@ impl Engine {
 
     /// Deferred writes count as new data until they are merged, so a store with deltas may only seem to be full.
     fn admit_when_full(&self, begun: bool) -> Admission {
-        if self.can_drain(self.more_slots_come()) {
+        if self.can_drain(self.checkpoint_frees_slots()) {
             Admission::Drain
         } else if self.deferred_blocks > 0 && (begun || !self.groups.is_empty()) {
             Admission::Wait
@@ -303,12 +304,12 @@ impl Engine {
         }
     }
 
-    /// Free slots that a change leaves to others. Writes leave some to unmaps, and unmaps of holes half of these to
-    /// deletes, fences and version changes: the unsettled tail takes room, and unmaps make it longer. Unmaps of data
-    /// leave nothing: they give back more than they take, and may be what a full store waits for. An unmap of which a
-    /// part is in the log leaves nothing either, as it must not be refused any more. Never more than
-    /// [`Self::privileged_reserve`].
-    fn left_free(&self, mutation: &Mutation) -> u64 {
+    /// The free slots that a change must leave, at most [`Self::privileged_reserve`].
+    ///
+    /// Writes leave a reserve for unmaps. Unmaps of holes lengthen the tail, so they leave half of it for deletions,
+    /// fences and version changes. Unmaps of data leave nothing, since they free more than they take. Neither does a
+    /// partly logged unmap, which cannot be refused any more.
+    fn slots_to_leave(&self, mutation: &Mutation) -> u64 {
         match mutation.change {
             Change::Write { .. } | Change::GiveUp { .. } | Change::Create(_) => self.privileged_reserve(),
             Change::Unmap { .. } if mutation.formed == 0 && !self.has_data(mutation) => self.privileged_reserve() / 2,
@@ -333,7 +334,7 @@ impl Engine {
         self.state.deltas.get(mutation.chunk, leaf * LEAF_BLOCKS + place as u32).is_some()
     }
 
-    /// Slots writes may not use, so that changes that free space or take none always go on.
+    /// Slots writes may not use, so that changes that free space or take none always proceed.
     pub(crate) fn privileged_reserve(&self) -> u64 {
         32 + (self.state.slot_count / 64).min(512)
     }
@@ -366,8 +367,8 @@ impl Engine {
             session: self.formed.session,
             previous: self.formed.header_checksum,
             flushed_through: self.durable,
-            // What an earlier session left may be in a cache that a failed flush gave up: the first group claims
-            // nothing.
+            // A failed flush may have left an earlier session's checkpoint volatile, so the first group claims no
+            // generation.
             generation: if self.is_opening() { 0 } else { self.generation },
             next: self.state.space.current,
             after: self.state.space.after,
@@ -392,7 +393,7 @@ impl Engine {
                 slots -= 1;
             }
             slices.take(slots, &mut bufs);
-            // The bug to plant: the group counts as written when its header is.
+            // The planted bug counts a group as written once its header is.
             pending += u32::from(i == 0 || !planted!("store_ack_before_data"));
             let op = DiskOp::Write { offset: run.start * SLOT_U64, bufs };
             let number = if i > 0 && planted!("store_ack_before_data") { 0 } else { number };

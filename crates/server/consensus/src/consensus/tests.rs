@@ -32,7 +32,7 @@ impl Lone {
         }
         let mut lone = Self { core: Consensus::new(config()), bytes, now: Instant(0), rng: Rng::new(seed), emitted: 0 };
         lone.open();
-        [2, 3].into_iter().for_each(|from| lone.testify(from, 1, Position { term: 1, index: 3 }));
+        [2, 3].into_iter().for_each(|from| lone.answer_startup_check(from, 1, Position { term: 1, index: 3 }));
         lone
     }
 
@@ -43,14 +43,14 @@ impl Lone {
         self.settle(out, true);
     }
 
-    /// A peer answers what a start asks, in this term and with a log that ends here.
-    fn testify(&mut self, from: u64, term: u64, last: Position) {
+    /// A peer answers the startup check with its term and its last entry.
+    fn answer_startup_check(&mut self, from: u64, term: u64, last: Position) {
         let node = self.core.node().expect("open");
         let mut out = Output::default();
         let peer = Identity { cluster: config().cluster, id: MdsId(from), instance: 100 + from };
         let question = node.question();
         let answer = PeerLogState { is_answer: true, term, last, members_index: 3, voters: Vec::new(), ..question };
-        let bytes = wire::encode_testimony(&peer, MdsId(1), &answer);
+        let bytes = wire::encode_log_state(&peer, MdsId(1), &answer);
         self.core.receive(MdsId(from), &bytes, &mut out).unwrap();
         self.settle(out, true);
     }
@@ -161,8 +161,8 @@ fn random_message(rng: &mut Rng, status: &Status) -> Message {
     message
 }
 
-/// Valid frames in mad order (I19): peers that lie, forget and contradict themselves do not bring a node down. What
-/// they say may be wrong only within what the protocol cannot check, so commit indexes of appends stay honest here.
+/// Valid messages in random order do not crash a node (I19). The protocol cannot check the commit index of an append,
+/// so that stays correct here.
 #[test]
 fn messages_in_mad_order_never_panic() {
     for seed in 0..1000 {
@@ -198,7 +198,7 @@ fn response(kind: MessageType, term: u64) -> Message {
     message
 }
 
-/// Ticks until the node asks for votes in earnest, and answers its question before.
+/// Ticks until the node requests votes, and grants its pre-vote on the way.
 fn campaign(lone: &mut Lone) -> u64 {
     for _ in 0..100 {
         lone.tick();
@@ -241,9 +241,9 @@ fn a_start_votes_for_nobody_until_the_others_said_what_it_may_have_promised() {
     assert!(votes(&mut lone, 2, at(1, 3)));
     lone.open();
     assert!(!votes(&mut lone, 3, at(2, 4)), "nobody has answered");
-    lone.testify(2, 7, at(5, 20));
+    lone.answer_startup_check(2, 7, at(5, 20));
     assert!(!votes(&mut lone, 8, at(9, 90)), "one of two has answered");
-    lone.testify(3, 6, at(5, 21));
+    lone.answer_startup_check(3, 6, at(5, 21));
     assert_eq!(lone.core.status().term, 7);
     assert!(!votes(&mut lone, 7, at(5, 21)), "it may have voted in this term");
     assert!(!votes(&mut lone, 8, at(5, 20)), "this candidate may lack what it acknowledged");
@@ -260,7 +260,7 @@ fn a_start_waits_a_bounded_time_for_a_server_that_is_away() {
     let patience = 6 * config().election_ticks;
     for tick in 1..=patience {
         lone.tick();
-        lone.testify(2, 1, Position { term: 1, index: 3 });
+        lone.answer_startup_check(2, 1, Position { term: 1, index: 3 });
         assert_eq!(lone.core.status().sound, tick == patience, "after {tick} ticks");
     }
     lone.open();
@@ -274,9 +274,9 @@ fn a_start_does_not_wait_for_ever_for_a_log_that_nobody_can_lead_with() {
     lone.open();
     let mut ticks = 0;
     while !lone.core.status().sound {
-        // One has a longer log, lost its state, and will not stand for election.
-        lone.testify(2, 1, Position { term: 1, index: 9 });
-        lone.testify(3, 1, Position { term: 1, index: 3 });
+        // One has a longer log, lost its state, and will not campaign.
+        lone.answer_startup_check(2, 1, Position { term: 1, index: 9 });
+        lone.answer_startup_check(3, 1, Position { term: 1, index: 3 });
         lone.tick();
         ticks += 1;
     }
@@ -300,7 +300,8 @@ fn a_vote_of_a_wiped_log_does_not_count() {
 fn a_vote_leaves_only_after_it_is_durable_and_an_append_at_once() {
     let mut lone = Lone::new(2);
     let mut vote = response(MessageType::MsgRequestVote, 7);
-    (vote.index, vote.log_term) = (9, 6);
+    vote.index = 9;
+    vote.log_term = 6;
     let identity = Identity { cluster: config().cluster, id: MdsId(2), instance: 102 };
     let bytes = wire::encode(&identity, &Message { from: 2, to: 1, ..vote }).unwrap();
     let mut out = Output::default();
@@ -389,6 +390,6 @@ fn in_a_stream_of_proposals_a_commit_costs_no_message_and_the_heartbeat_tells_th
     let announcements: Vec<usize> = (0..10).map(&mut commit).collect();
     assert_eq!((announcements[0], announcements[9]), (2, 0));
     let sent: Vec<_> = (0..config().heartbeat_ticks).flat_map(|_| leader.tick()).collect();
-    let told: Vec<u64> = messages(&sent).iter().map(|it| it.commit).collect();
+    let told: Vec<u64> = messages(&sent).iter().map(|message| message.commit).collect();
     assert_eq!(told, [leader.core.status().last; 2]);
 }

@@ -108,7 +108,7 @@ fn answer() -> PeerLogState {
 
 #[test]
 fn golden_bytes_of_an_answer_at_a_start() {
-    let bytes = encode_testimony(&identity(1), MdsId(2), &answer());
+    let bytes = encode_log_state(&identity(1), MdsId(2), &answer());
     let hex: String = bytes[4..].iter().map(|byte| format!("{byte:02x}")).collect();
     let golden = concat!(
         "0100",
@@ -135,7 +135,7 @@ fn golden_bytes_of_an_answer_at_a_start() {
     assert_eq!(hex, golden);
     assert_eq!(decode(&identity(2), MdsId(1), &bytes), Ok((Received::PeerLogState(answer()), 101)));
     let question = PeerLogState { is_answer: false, voters: Vec::new(), ..answer() };
-    let bytes = encode_testimony(&identity(1), MdsId(2), &question);
+    let bytes = encode_log_state(&identity(1), MdsId(2), &question);
     assert_eq!(decode(&identity(2), MdsId(1), &bytes), Ok((Received::PeerLogState(question), 101)));
 }
 

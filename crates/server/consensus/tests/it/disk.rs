@@ -8,7 +8,7 @@ const SECTOR: usize = 512;
 /// What a disk does wrong.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Wrong {
-    /// Flushes cover nothing.
+    /// Flushes succeed, but make nothing durable.
     Lies,
     /// A write is acknowledged and never happens.
     Loses,
@@ -41,7 +41,8 @@ impl SimDisk {
     /// From now on the disk does this wrong, now and then.
     pub fn go_wrong(&mut self, wrong: Option<Wrong>) {
         self.wrong = wrong;
-        (self.stray, self.old) = (None, None);
+        self.stray = None;
+        self.old = None;
     }
 
     /// Time for another wrong.

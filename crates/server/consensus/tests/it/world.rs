@@ -567,7 +567,8 @@ impl World {
             && let Some(core) = &node.core
             && let Some(place) = core.snapshot_meta(node.state.index)
         {
-            (node.saved, node.saved_at) = (node.state, Some(place));
+            node.saved = node.state;
+            node.saved_at = Some(place);
             let upto = node.saved.index.saturating_sub(keep);
             self.feed(id, |core, _, _, _| core.compact(upto));
         }

@@ -12,44 +12,44 @@ use std::net::SocketAddr;
 use std::ops::Range;
 
 impl CsCore {
-    /// What the store said when it opened; none before.
+    /// None until the store has opened.
     pub fn start_report(&self) -> Option<&StartReport> {
         self.opened.as_ref()
     }
 
-    /// Id given by the metadata servers; the shell writes it down when it changes.
+    /// The id that the metadata servers have assigned. The shell saves it when it changes.
     pub fn id(&self) -> Option<CsId> {
         self.mds.cs()
     }
 
-    /// Addresses of all metadata servers, as they told them last; the shell writes them down when they change, for the
-    /// next start.
+    /// The last list of metadata servers from the cluster. The shell saves it for the next start.
     pub fn mds_servers(&self) -> &[SocketAddr] {
         self.mds.servers()
     }
 
-    /// Numbers of the disks of all chunk servers that do not have their first one; none until the metadata servers told
-    /// them. The shell writes them down, for a recovery after all metadata were lost.
+    /// The current disk number of each chunk server whose disk was replaced; none until the cluster has sent the list.
+    /// The shell saves it for a metadata recovery.
     pub fn replaced_disks(&self) -> Option<&[(CsId, u32)]> {
         self.mds.disks()
     }
 
-    /// True once the metadata servers know this start as the one that follows the last: nothing is served before.
+    /// True once the metadata servers have accepted this start as the successor of the last. Nothing is served before.
     pub fn is_admitted(&self) -> bool {
         self.admission.is_admitted()
     }
 
-    /// True when the metadata servers know how much of the store is durable: an older copy would be found out.
+    /// True if the metadata servers know the durable length of the log, so that they would detect an older image of the
+    /// store.
     pub fn is_durable_told(&self) -> bool {
-        self.admission.is_admitted() && self.mds.marked() >= self.storage.store().durable_lsn()
+        self.admission.is_admitted() && self.mds.reported_lsn() >= self.storage.store().durable_lsn()
     }
 
-    /// How much of its log the metadata servers have heard of from this process.
+    /// The highest durable log sequence number that this process has reported to the metadata servers.
     pub fn told_lsn(&self) -> u64 {
-        self.mds.marked()
+        self.mds.reported_lsn()
     }
 
-    /// Number drawn at this start.
+    /// The random number that identifies this start.
     pub fn boot(&self) -> u64 {
         self.admission.boot()
     }
@@ -59,17 +59,17 @@ impl CsCore {
         self.health.failure()
     }
 
-    /// The store, for checkers and screens.
+    /// Read access for checkers and metrics.
     pub fn store(&self) -> &Store {
         self.storage.store()
     }
 
-    /// True while a copy is being rebuilt and serves nothing.
+    /// True while a replica is being rebuilt and serves nothing.
     pub fn is_rebuilding(&self, chunk: ChunkId) -> bool {
         self.incomplete.contains(chunk)
     }
 
-    /// Figures as told to the metadata servers.
+    /// The statistics that heartbeats carry.
     pub fn stats(&self) -> CsStats {
         self.traffic.stats(self.storage.store(), &self.health)
     }
@@ -79,17 +79,16 @@ impl CsCore {
         self.traffic.repair_bytes()
     }
 
-    /// See [`Store::note_dropped_below`].
+    /// Tells the store that the journal dropped a torn record while it opened.
     pub(crate) fn note_dropped_below(&mut self) {
         self.storage.store_mut().note_dropped_below();
     }
 
-    /// Sets the memory of the store.
     pub fn set_store_memory(&mut self, bytes: u64) {
         self.storage.store_mut().set_memory(bytes);
     }
 
-    /// Has the store take the rest of a disk that has this size now, durably. Only an admitted server may.
+    /// Extends the store to `device_size`, which the disk must have durably. The server must be admitted.
     pub fn grow(&mut self, now: Now, device_size: u64, out: &mut Effects) {
         assert!(self.admission.is_admitted(), "nothing is written before the start is admitted");
         self.storage.submit(Pending::Grow, StoreRequest::Grow { device_size });
@@ -111,7 +110,7 @@ impl CsCore {
     /// True when a planned stop has nothing more to wait for.
     pub fn is_ready_to_stop(&self) -> bool {
         let is_at_rest = !self.upkeep.is_compacting() && self.storage.store().is_index_copy_idle();
-        self.health.is_failed() || (self.stop_ready && is_at_rest && !self.mds.is_telling())
+        self.health.is_failed() || (self.stop_ready && is_at_rest && !self.mds.is_sending_last_mark())
     }
 
     /// Tells the clients of a planned stop, so that they do not wait for this server once its links have ended.
@@ -127,17 +126,17 @@ impl CsCore {
         self.scrub.rounds()
     }
 
-    /// Sets the time within which all copies are to be verified.
+    /// Sets the time within which all replicas are to be verified.
     pub fn set_scrub_period(&mut self, period: Option<Duration>) {
         self.scrub.set_period(period);
     }
 
-    /// The time within which all copies are to be verified.
+    /// The time within which all replicas are to be verified.
     pub fn scrub_period(&self) -> Option<Duration> {
         self.scrub.period()
     }
 
-    /// How long the present round will have taken if it goes on at full rate; none while the scrub is off.
+    /// How long the current round will have taken if it continues at full rate; none while the scrub is off.
     pub fn scrub_pass(&self, now: Instant) -> Option<Duration> {
         self.scrub.pass_duration(self.storage.store(), now)
     }
@@ -147,7 +146,7 @@ impl CsCore {
         self.mds.compare_soon(listed);
     }
 
-    /// Changes the store, and tells nobody. For checkers.
+    /// Changes the store without informing the rest of the server. Checkers inject faults with it.
     pub fn tamper(&mut self, request: cairn_store::StoreRequest) {
         self.storage.submit(super::Pending::Nothing, request);
     }
@@ -180,7 +179,6 @@ impl CsCore {
         self.upkeep.end_discard(&mut self.storage, now, has_succeeded);
     }
 
-    /// True once the store has opened.
     pub(crate) fn is_store_open(&self) -> bool {
         self.opened.is_some()
     }

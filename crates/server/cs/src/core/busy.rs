@@ -1,30 +1,29 @@
-//! How busy this server is: the share of time with requests of clients under way, smoothed; and which chunks do it.
+//! The utilization of this server (the smoothed share of time with client requests in flight), and its hottest chunks.
 
-use cairn_stdx::FixedMap;
+use cairn_stdx::{ColdSort, FixedMap};
 use cairn_types::{ChunkId, Duration, Instant};
 
-/// One reading is taken over this time.
-const READING: Duration = Duration::from_secs(1);
-/// Readings that make up most of the figure.
-const SMOOTH: u32 = 8;
-/// A figure that has moved by less is not worth a command in the log of the metadata servers, in thousandths.
-const NEWS: u32 = 20;
+/// The length of one sample.
+const SAMPLE_PERIOD: Duration = Duration::from_secs(1);
+/// The moving average gives each new sample a weight of one in this many.
+const SMOOTHING: u32 = 8;
+/// The smallest change that is reported, in thousandths. Each report costs an entry in the metadata log.
+const CHANGE_MIN: u32 = 20;
 
-/// The figure, and what it is made of.
 #[derive(Debug, Default)]
-pub(super) struct Busy {
-    /// Up to when time was counted, and since when it counts for the present reading.
+pub(super) struct Utilization {
+    /// The time of the last update.
     until: Option<Instant>,
     since: Instant,
     worked: Duration,
-    /// Thousandths, smoothed, with the fraction that whole numbers would lose.
-    figure: Option<u32>,
-    told: Option<u32>,
+    /// The moving average in thousandths, multiplied by `SMOOTHING` to keep its fraction.
+    average: Option<u32>,
+    reported: Option<u32>,
 }
 
-impl Busy {
-    /// Time has passed, with something to do or without.
-    pub(super) fn pass(&mut self, now: Instant, busy: bool) {
+impl Utilization {
+    /// Accounts the time since the last call as busy or idle.
+    pub(super) fn advance(&mut self, now: Instant, busy: bool) {
         let Some(until) = self.until.replace(now) else {
             self.since = now;
             return;
@@ -33,34 +32,35 @@ impl Busy {
             self.worked += now.saturating_since(until);
         }
         let passed = now.saturating_since(self.since);
-        if passed >= READING {
-            let reading =
+        if passed >= SAMPLE_PERIOD {
+            let sample =
                 (u128::from(self.worked.as_nanos() as u64) * 1000 / u128::from(passed.as_nanos() as u64)) as u32;
-            let scaled = reading.min(1000) * SMOOTH;
-            self.figure = Some(self.figure.map_or(scaled, |old| old - old / SMOOTH + scaled / SMOOTH));
-            (self.since, self.worked) = (now, Duration::ZERO);
+            let scaled = sample.min(1000) * SMOOTHING;
+            self.average = Some(self.average.map_or(scaled, |old| old - old / SMOOTHING + scaled / SMOOTHING));
+            self.since = now;
+            self.worked = Duration::ZERO;
         }
     }
 
-    /// True when the figure was not told yet, or has moved since.
-    pub(super) fn is_news(&self) -> bool {
-        let now = self.figure.map(|figure| figure / SMOOTH);
-        now.is_some_and(|now| self.told.is_none_or(|told| now.abs_diff(told) >= NEWS))
+    /// True if the utilization was never reported, or has changed enough since.
+    pub(super) fn has_changed(&self) -> bool {
+        let now = self.average.map(|average| average / SMOOTHING);
+        now.is_some_and(|now| self.reported.is_none_or(|reported| now.abs_diff(reported) >= CHANGE_MIN))
     }
 
-    /// The figure in thousandths, which is told now.
-    pub(super) fn tell(&mut self) -> u16 {
-        let figure = self.figure.unwrap_or_default() / SMOOTH;
-        self.told = Some(figure);
-        figure as u16
+    /// The utilization in thousandths, which counts as reported from now on.
+    pub(super) fn report(&mut self) -> u16 {
+        let average = self.average.unwrap_or_default() / SMOOTHING;
+        self.reported = Some(average);
+        average as u16
     }
 }
 
 /// Chunks that are counted.
 const COUNTED_MAX: usize = 64;
-/// Chunks that are told of.
-const TOLD_MAX: usize = 4;
-/// Thousandths of the time from which on it is told what keeps the server busy.
+/// Hot chunks in one report.
+const REPORTED_MAX: usize = 4;
+/// Hot chunks are reported only from this utilization on, in thousandths.
 const BUSY_MIN: u32 = 500;
 
 /// Which chunks clients ask for most.
@@ -68,13 +68,12 @@ const BUSY_MIN: u32 = 500;
 /// Source: Misra and Gries, "Finding repeated elements" (1982): whatever takes more than one part in 64 of all requests
 /// is among those counted.
 #[derive(Debug, Default)]
-pub(super) struct Hot {
+pub(super) struct HotChunks {
     counts: FixedMap<ChunkId, u32>,
     total: u32,
 }
 
-impl Hot {
-    /// A client asks for something of a chunk.
+impl HotChunks {
     pub(super) fn note(&mut self, chunk: ChunkId) {
         self.total = self.total.saturating_add(1);
         if let Some(count) = self.counts.get_mut(&chunk) {
@@ -89,16 +88,16 @@ impl Hot {
 
     /// The busiest chunks since the last call, with their share of the server's time in thousandths; none while it is
     /// not busy.
-    pub(super) fn take(&mut self, busy: &Busy) -> Vec<(ChunkId, u16)> {
+    pub(super) fn take(&mut self, busy: &Utilization) -> Vec<(ChunkId, u16)> {
         let Self { counts, total } = std::mem::take(self);
-        let figure = busy.figure.unwrap_or_default() / SMOOTH;
-        if figure < BUSY_MIN {
+        let average = busy.average.unwrap_or_default() / SMOOTHING;
+        if average < BUSY_MIN {
             return Vec::new();
         }
-        let share = |count: u32| (u64::from(figure) * u64::from(count) / u64::from(total.max(1))) as u16;
+        let share = |count: u32| (u64::from(average) * u64::from(count) / u64::from(total.max(1))) as u16;
         let mut chunks: Vec<(ChunkId, u16)> = counts.into_iter().map(|(chunk, count)| (chunk, share(count))).collect();
-        chunks.sort_unstable_by_key(|(chunk, share)| (std::cmp::Reverse(*share), *chunk));
-        chunks.truncate(TOLD_MAX);
+        chunks.cold_sort_by_key(|(chunk, share)| (std::cmp::Reverse(*share), *chunk));
+        chunks.truncate(REPORTED_MAX);
         chunks
     }
 }
@@ -109,36 +108,36 @@ mod tests {
 
     #[test]
     fn it_follows_the_load_and_small_moves_are_no_news() {
-        let mut busy = Busy::default();
+        let mut busy = Utilization::default();
         let mut now = 0;
-        let mut run = |busy: &mut Busy, seconds: u64, share: u64| {
+        let mut run = |busy: &mut Utilization, seconds: u64, share: u64| {
             for _ in 0..seconds {
-                busy.pass(Instant(now + 1_000_000 * share), true);
+                busy.advance(Instant(now + 1_000_000 * share), true);
                 now += 1_000_000_000;
-                busy.pass(Instant(now), false);
+                busy.advance(Instant(now), false);
             }
         };
-        busy.pass(Instant(0), false);
-        assert!(!busy.is_news());
+        busy.advance(Instant(0), false);
+        assert!(!busy.has_changed());
         run(&mut busy, 2, 300);
-        assert!(busy.is_news());
-        let first = busy.tell();
+        assert!(busy.has_changed());
+        let first = busy.report();
         assert!((295..=300).contains(&first), "{first}");
         run(&mut busy, 30, 310);
-        assert!(!busy.is_news());
+        assert!(!busy.has_changed());
         run(&mut busy, 60, 1000);
-        assert!(busy.is_news());
-        let last = busy.tell();
+        assert!(busy.has_changed());
+        let last = busy.report();
         assert!((980..=1000).contains(&last), "{last}");
         run(&mut busy, 90, 0);
-        assert!(busy.tell() < 10);
+        assert!(busy.report() < 10);
     }
 
     #[test]
     fn the_busiest_chunks_are_found_among_many() {
-        let mut hot = Hot::default();
-        let mut busy = Busy::default();
-        let ask = |hot: &mut Hot| {
+        let mut hot = HotChunks::default();
+        let mut busy = Utilization::default();
+        let ask = |hot: &mut HotChunks| {
             for round in 0..1000 {
                 hot.note(ChunkId(7));
                 hot.note(ChunkId(1000 + round));
@@ -147,11 +146,14 @@ mod tests {
         };
         ask(&mut hot);
         assert!(hot.take(&busy).is_empty(), "nobody is busy");
-        busy.figure = Some(900 * SMOOTH);
+        busy.average = Some(900 * SMOOTHING);
         ask(&mut hot);
-        let told = hot.take(&busy);
-        assert_eq!((told[0].0, told[1].0, told.len()), (ChunkId(7), ChunkId(8), TOLD_MAX));
-        assert!((250..=300).contains(&told[0].1), "a third of 900 thousandths, less what was not counted: {told:?}");
+        let reported = hot.take(&busy);
+        assert_eq!((reported[0].0, reported[1].0, reported.len()), (ChunkId(7), ChunkId(8), REPORTED_MAX));
+        assert!(
+            (250..=300).contains(&reported[0].1),
+            "a third of 900 thousandths, less what was not counted: {reported:?}"
+        );
         assert!(hot.take(&busy).is_empty(), "it begins anew");
     }
 }

@@ -1,7 +1,8 @@
-//! The rare calls: hello, fence, tails, chunks, versions, extents, settled marks, changed blocks.
+//! Requests outside the data path: hello, fences, creations, version changes, settled marks, and listings of tails,
+//! extents and changed blocks.
 
 use super::CsCore;
-use super::control::{Audience, Control};
+use super::control::{Control, ReplyTo};
 use super::storage::{Pending, Storage};
 use crate::links::Caller;
 use cairn_stdx::{limit, planted};
@@ -15,7 +16,6 @@ fn tail_page_max() -> usize {
     limit!(CS_LIST_MAX, 16)
 }
 
-/// A listing at the store.
 #[derive(Debug)]
 pub(super) struct Listing {
     caller: Caller,
@@ -51,24 +51,24 @@ impl CsCore {
                 self.links.answer_call(caller, result, out);
             }
             CsRequest::Create { chunk, volume, layer, index, block_count, version, epoch } => {
-                let sensible = block_count > 0
+                let is_valid = block_count > 0
                     && block_count <= cairn_store::CHUNK_BLOCKS_MAX
                     && (1..=cairn_store::VERSION_MAX).contains(&version.0);
-                // Another chunk server asks for a chunk that was never created, at the version the cluster gave.
-                // A holder may ask right behind its fence: that is ahead in the line, and both share a flush.
+                // Two callers skip the epoch check. A rebuilding server has no lease. A holder may send this right
+                // after its fence, which is ahead in the queue, so that both share a flush.
                 let is_behind_fence = self
                     .volumes
                     .load_if_fenced(self.storage.store(), now, volume)
-                    .is_some_and(|it| it.floor == epoch && it.fenced < epoch);
+                    .is_some_and(|state| state.floor == epoch && state.fenced < epoch);
                 let is_exempt = is_behind_fence || self.links.is_from_server(caller);
-                let judged = if is_exempt {
+                let validated = if is_exempt {
                     Ok(())
                 } else {
                     self.volumes.validate_epoch(self.storage.store(), now, volume, epoch)
                 };
-                if let Err(error) = judged {
+                if let Err(error) = validated {
                     self.links.answer_call(caller, Err(error), out);
-                } else if !sensible {
+                } else if !is_valid {
                     let error = CsError::Invalid(format!("a chunk of {block_count} blocks at {version}"));
                     self.links.answer_call(caller, Err(error), out);
                 } else {
@@ -82,17 +82,17 @@ impl CsCore {
                 } else if version.0 > cairn_store::VERSION_MAX {
                     self.links.answer_call(caller, Err(CsError::Invalid(format!("no chunk can be at {version}"))), out);
                 } else {
-                    let audience = Audience::Caller(caller);
-                    self.control(now, volume, Control::Raise { chunk, since, version, replicas, audience }, out);
+                    let reply_to = ReplyTo::Caller(caller);
+                    self.control(now, volume, Control::Raise { chunk, since, version, replicas, reply_to }, out);
                 }
             }
             CsRequest::Extents { chunk, volume, epoch, version, first_block, block_count } => {
-                let judged = self
+                let validated = self
                     .volumes
                     .validate_chunk(self.storage.store(), now, chunk, volume, epoch)
                     .and_then(|()| self.incomplete.validate_version(self.storage.store(), chunk, version))
                     .and_then(|()| validate_range(self.storage.store(), chunk, first_block, block_count));
-                match judged {
+                match validated {
                     Ok(end) => {
                         let listing = Listing { caller, chunk, mapped_below: Some(end), frozen: None };
                         submit_listing(&mut self.storage, listing, chunk, ChunkVersion(0), first_block);
@@ -101,7 +101,7 @@ impl CsCore {
                 }
             }
             CsRequest::FrozenExtents { chunk, volume, epoch, since, version, first_block, block_count } => {
-                let judged = self.volumes.validate_frozen(
+                let validated = self.volumes.validate_frozen(
                     self.storage.store(),
                     &self.incomplete,
                     volume,
@@ -109,7 +109,7 @@ impl CsCore {
                     chunk,
                     since..=version,
                 );
-                match judged.and_then(|_| validate_range(self.storage.store(), chunk, first_block, block_count)) {
+                match validated.and_then(|_| validate_range(self.storage.store(), chunk, first_block, block_count)) {
                     Ok(end) => {
                         let listing = Listing { caller, chunk, mapped_below: Some(end), frozen: Some((volume, epoch)) };
                         submit_listing(&mut self.storage, listing, chunk, ChunkVersion(0), first_block);
@@ -118,17 +118,17 @@ impl CsCore {
                 }
             }
             CsRequest::Settle { volume, epoch, settled } => {
-                let judged = self.volumes.validate_epoch(self.storage.store(), now, volume, epoch);
-                if judged.is_ok() {
+                let validated = self.volumes.validate_epoch(self.storage.store(), now, volume, epoch);
+                if validated.is_ok() {
                     if self.volumes.note_settled(now, volume, settled, true) {
                         self.volumes.settle(&mut self.storage, &mut self.incomplete, &self.health, volume);
                     }
                     self.volumes.confirm_complete(self.storage.store(), &self.incomplete, volume);
                 }
-                self.links.answer_call(caller, judged.map(|()| CsReply::Done), out);
+                self.links.answer_call(caller, validated.map(|()| CsReply::Done), out);
             }
             CsRequest::Changed { chunk, version, after, from_block } => {
-                match self.judge_source(caller, chunk, version) {
+                match self.validate_source(caller, chunk, version) {
                     Ok(()) => {
                         let listing = Listing { caller, chunk, mapped_below: None, frozen: None };
                         submit_listing(&mut self.storage, listing, chunk, after.unwrap_or(ChunkVersion(0)), from_block);
@@ -138,15 +138,15 @@ impl CsCore {
             }
             CsRequest::Unsettled { chunk, version, from_block } => {
                 let result = self
-                    .judge_source(caller, chunk, version)
+                    .validate_source(caller, chunk, version)
                     .map(|()| unsettled_page(self.storage.store(), chunk, from_block));
                 self.links.answer_call(caller, result, out);
             }
         }
     }
 
-    /// Whether the caller may make a copy of this one.
-    fn judge_source(&self, caller: Caller, chunk: ChunkId, version: ChunkVersion) -> Result<(), CsError> {
+    /// Checks that the caller may use this replica as the source of a rebuild.
+    fn validate_source(&self, caller: Caller, chunk: ChunkId, version: ChunkVersion) -> Result<(), CsError> {
         match self.storage.store().chunk(chunk) {
             _ if !self.links.is_from_server(caller) => Err(CsError::Invalid("only chunk servers repair".to_owned())),
             None => Err(CsError::NoSuchChunk(chunk)),
@@ -252,8 +252,8 @@ fn submit_listing(storage: &mut Storage, listing: Listing, chunk: ChunkId, after
     storage.submit(Pending::List(listing), request);
 }
 
-/// Cuts runs of holes where the unsettled write changes that they come from: they are not read. Of blocks with data
-/// the answer to the read says it, as another write may come first.
+/// Splits runs of holes by the unsettled write that unmapped them, and labels each part with it. Mapped blocks get
+/// their label when they are read, since another write may come first.
 fn label_holes(store: &Store, chunk: ChunkId, ranges: Vec<BlockRange>) -> Vec<BlockRange> {
     let Some(volume) = store.chunk(chunk).map(|info| info.volume) else { return ranges };
     let tail: Vec<_> = store.tail(volume).filter(|entry| entry.chunk == chunk).collect();

@@ -1,6 +1,6 @@
-//! Reads a replica through that the metadata servers know as damaged, one replica at a time. A plain check ends at the
-//! first damaged block. One with sources has each damaged piece [repaired](repair), reads it again, and reports
-//! what is still unreadable.
+//! Reads all of a replica that the metadata servers know to be damaged, one replica at a time, in pieces of up to 1
+//! MiB. A plain check ends at the first damaged block. A check with sources [repairs](repair) each damaged piece, reads
+//! it again, and reports what is still unreadable.
 
 pub(super) mod repair;
 
@@ -20,35 +20,37 @@ use repair::Fetch;
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 
-/// Replicas that wait to be read through; the metadata servers repeat what does not fit.
+/// Queued checks. The metadata servers repeat orders that do not fit.
 const CHECKS_MAX: usize = 1024;
 /// From one piece to the next: a little faster than the scrub, as repair may wait for the answer.
 const PAUSE: Duration = Duration::from_millis(20);
-/// Replicas whose unreadable blocks are remembered, and runs of each.
-const KNOWN_MAX: (usize, usize) = (65_536, 256);
+/// Replicas whose unreadable blocks are remembered.
+const KNOWN_REPLICAS_MAX: usize = 65_536;
+/// Runs that are remembered for each of them.
+const KNOWN_RUNS_MAX: usize = 256;
 
 pub(super) type Sources = Vec<(CsId, SocketAddr)>;
 
-/// The check that is under way.
+/// The check that is in progress.
 #[derive(Debug, Default)]
 struct Pass {
-    /// The first block of the present piece.
+    /// The first block of the current piece.
     from: u32,
-    /// How often it is halved, in search of the block that the disk cannot read.
+    /// How often the piece size was halved to isolate a block that the disk cannot read.
     halved: u32,
     is_reading: bool,
     fetch: Option<Fetch>,
-    /// The present piece has had its turn to be repaired.
+    /// A repair of the current piece has been attempted.
     is_repaired: bool,
-    /// A fetched block could not be verified, and how often a fetch was repeated for that.
+    /// A fetched block could not be verified, because its checksum was evicted from the cache.
     was_evicted: bool,
     retries: u32,
-    /// Runs before the present piece that nobody could give.
+    /// Runs before the current piece that no source could supply.
     lost: Vec<(u32, u32)>,
-    /// Sources that did not answer, and why the last of them did not.
-    silent: Vec<CsId>,
-    trouble: Option<String>,
-    /// Something before the present piece has changed since it was read.
+    /// Sources that are skipped for the rest of the pass, because they failed or timed out.
+    failed_sources: Vec<CsId>,
+    last_error: Option<String>,
+    /// Something before the current piece has changed since it was read.
     is_outdated: bool,
 }
 
@@ -60,14 +62,14 @@ impl Pass {
 
 #[derive(Debug, Default)]
 pub(super) struct Checks {
-    /// The first is under way.
+    /// The first is in progress.
     queue: VecDeque<(ChunkId, Option<Sources>)>,
     pass: Pass,
-    /// Numbers the requests to sources.
+    /// The number of the last request to a source.
     asked: u64,
     next_at: Option<Instant>,
     yields: u32,
-    /// What was reported as unreadable. Reading it again is no news, and writing it is.
+    /// Runs that were reported as unreadable. They are reported again only after a write to them.
     known: BTreeMap<ChunkId, Vec<(u32, u32)>>,
 }
 
@@ -92,7 +94,7 @@ impl Checks {
         self.queue.front().is_some_and(|(first, sources)| *first == chunk && sources.is_some())
     }
 
-    /// True for a damaged block that was reported, or that the check under way is about to report.
+    /// True for a damaged block that was reported, or that the check in progress is about to report.
     pub fn knows(&self, chunk: ChunkId, block: u32) -> bool {
         let Pass { from, lost, .. } = &self.pass;
         if self.is_repairing(chunk) {
@@ -102,14 +104,15 @@ impl Checks {
         }
     }
 
-    /// A block was found damaged. False when the metadata servers need not hear of it.
-    pub fn is_news(&mut self, chunk: ChunkId, block: u32) -> bool {
-        let is_news = !self.knows(chunk, block);
-        self.pass.is_outdated |= is_news && self.is_repairing(chunk);
-        is_news
+    /// Records a damaged block. Returns false if the metadata servers need no report of it.
+    pub fn record_damage(&mut self, chunk: ChunkId, block: u32) -> bool {
+        let is_new = !self.knows(chunk, block);
+        self.pass.is_outdated |= is_new && self.is_repairing(chunk);
+        is_new
     }
 
-    /// Blocks were written. Returns one of them if that may have ended a loss.
+    /// Records a write. If it covers lost blocks, returns the chunk's first lost block, whose report triggers a new
+    /// check.
     pub fn written(&mut self, chunk: ChunkId, first: u32, count: u32) -> Option<u32> {
         if self.is_repairing(chunk) {
             let is_being_read = self.pass.is_reading && overlaps(&[(self.pass.from, REQUEST_BLOCKS_MAX)], first, count);
@@ -165,7 +168,7 @@ impl Checks {
         false
     }
 
-    /// Reads the present piece: unlike verifying, that fails for blocks that were given up, too.
+    /// Uses a read, because a verification skips blocks that were declared lost.
     fn read_piece(&mut self, storage: &mut Storage, mds: &mut MdsLink, chunk: ChunkId) {
         let Some(info) = storage.store().chunk(chunk) else { return self.report_missing(mds, chunk) };
         let first_block = self.pass.from;
@@ -189,7 +192,7 @@ impl Checks {
         first: u32,
         result: Result<StoreReply, StoreError>,
     ) {
-        // Otherwise the disk was out of use meanwhile.
+        // The queue is cleared when the disk fails.
         let Some((_, sources)) = self.queue.front().filter(|check| check.0 == chunk) else { return };
         let repairs = sources.is_some();
         let pass = &mut self.pass;
@@ -199,7 +202,7 @@ impl Checks {
         };
         let bad = match result {
             Ok(_) => Vec::new(),
-            // The very block counts: it tells whether this copy has one that another lacks.
+            // Bisect to the exact block: this replica may have neighboring blocks that the others lack.
             Err(StoreError::Io(error)) if error.kind == DiskErrorKind::Io && pass.piece_blocks() > 1 => {
                 pass.halved += 1;
                 return;
@@ -218,28 +221,29 @@ impl Checks {
             return;
         }
         pass.lost = merge_runs([&pass.lost[..], &runs].concat());
-        (pass.from, pass.halved) = (first + pass.piece_blocks(), pass.halved.saturating_sub(1));
+        pass.from = first + pass.piece_blocks();
+        pass.halved = pass.halved.saturating_sub(1);
         if pass.from >= end {
             self.end_pass(mds, chunk, version);
         }
     }
 
     fn end_pass(&mut self, mds: &mut MdsLink, chunk: ChunkId, version: ChunkVersion) {
-        let Pass { lost, trouble, is_outdated, .. } = std::mem::take(&mut self.pass);
+        let Pass { lost, last_error, is_outdated, .. } = std::mem::take(&mut self.pass);
         // A source that did not answer may have the rest.
         let first = lost.first().map(|run| run.0);
-        let error = trouble.filter(|_| !lost.is_empty());
+        let error = last_error.filter(|_| !lost.is_empty());
         self.known.remove(&chunk);
         if let Some((_, Some(sources))) = self.queue.front().filter(|_| first.is_some()) {
             let sources = sources.iter().map(|source| source.0).collect();
-            if self.known.len() < KNOWN_MAX.0 {
-                self.known.insert(chunk, widen_runs(&lost, KNOWN_MAX.1));
+            if self.known.len() < KNOWN_REPLICAS_MAX {
+                self.known.insert(chunk, widen_runs(&lost, KNOWN_RUNS_MAX));
             }
             if error.is_none() {
                 mds.note_unreadable(UnreadableBlocks { chunk, runs: lost, sources, has_older: false });
             }
         }
-        assert!(self.known.len() <= KNOWN_MAX.0, "the damage of {} replicas is kept", self.known.len());
+        assert!(self.known.len() <= KNOWN_REPLICAS_MAX, "the damage of {} replicas is kept", self.known.len());
         if !is_outdated {
             self.end_check(mds, chunk, version, first, error);
         }

@@ -1,7 +1,7 @@
 //! The chunk server's side of the comparison of its replicas with the metadata, one range of ids after the other.
 //!
 //! A round of digests finds replicas that are lost or orphaned. A round of lists also finds those that are outdated or
-//! were never reported. A round goes on where it was after a reconnect. See `docs/design/replica-reports.md`.
+//! were never reported. A round continues where it was after a reconnect. See `docs/design/replica-reports.md`.
 
 use cairn_stdx::limit;
 use cairn_types::{ChunkId, CsId, Duration, Instant};
@@ -31,9 +31,9 @@ struct Round {
     is_of_lists: bool,
     /// The next range is to be listed.
     listed: bool,
-    /// When the leader takes it; none until that is booked.
+    /// When the leader accepts the next range; none until a time is booked.
     booked: Option<Instant>,
-    /// What the leader has found in it, and up to which id.
+    /// The end of the compared range, and the chunks in it that differ from the leader's view.
     suspects: Option<(ChunkId, Vec<ChunkId>)>,
 }
 
@@ -60,7 +60,7 @@ impl Comparison {
         self.round = None;
     }
 
-    /// A replica came into being. The round was begun without it, and would find a difference.
+    /// Adds a new replica to the running round, which would otherwise find a difference.
     pub(super) fn add(&mut self, chunk: ChunkId) {
         if let Some(round) = self.round.as_mut().filter(|round| chunk > round.after)
             && let Err(at) = round.ids.binary_search(&chunk)
@@ -73,7 +73,7 @@ impl Comparison {
         self.round.as_ref()?.booked
     }
 
-    /// Begins a round over `all` replicas, if one is due and none is under way.
+    /// Begins a round over `all` replicas, if one is due and none is in progress.
     pub(super) fn begin_if_due(&mut self, now: Instant, all: impl FnOnce() -> Vec<ChunkId>) {
         if self.round.is_some() || now < self.digests_at.min(self.lists_at) {
             return;
@@ -136,7 +136,8 @@ impl Comparison {
             ReplicaReply::Compared { upto: END } => self.round = None,
             ReplicaReply::Compared { upto } => {
                 round.ids.drain(..round.ids.partition_point(|chunk| *chunk <= upto));
-                (round.after, round.listed) = (upto, round.is_of_lists);
+                round.after = upto;
+                round.listed = round.is_of_lists;
             }
         }
     }

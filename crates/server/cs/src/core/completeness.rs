@@ -11,46 +11,46 @@ use cairn_stdx::planted;
 use cairn_types::ChunkId;
 use std::collections::BTreeMap;
 
-/// Of one volume. Kept in memory only: a process that starts vouches for nothing.
+/// The state for one volume. It is not stored, so a restarted process vouches for nothing.
 #[derive(Default, Debug)]
 pub(super) struct Completeness {
-    /// This process took every write of the epoch in force that was answered here.
-    unbroken: bool,
-    /// Nothing acknowledged is missing, but in copies made since.
-    given: bool,
-    /// Copies made from another server's, which may have lost something, and whether a later epoch was fenced since.
+    /// This process fenced the current epoch, so no restart can have lost writes of it.
+    has_whole_epoch: bool,
+    /// No acknowledged write is missing, except perhaps in the replicas in `copied`.
+    is_complete: bool,
+    /// Replicas rebuilt from a source that may have lost writes. The value is true once a later epoch was fenced.
     copied: BTreeMap<ChunkId, bool>,
 }
 
 impl Completeness {
     /// A new epoch is fenced by this process. What was true of earlier epochs stays true.
     pub(super) fn fenced(&mut self) {
-        self.unbroken = true;
+        self.has_whole_epoch = true;
         self.copied.values_mut().for_each(|is_earlier| *is_earlier = true);
     }
 
-    /// A request carried a settled mark, so the opening has ended: what earlier epochs acknowledged is on every
-    /// replica.
+    /// A request carried a settled mark, so the holder has finished its take-over: every replica has the acknowledged
+    /// writes of earlier epochs.
     pub(super) fn opened(&mut self) {
-        if self.unbroken {
-            self.given = true;
+        if self.has_whole_epoch {
+            self.is_complete = true;
             self.copied.retain(|_, is_earlier| !*is_earlier);
         }
     }
 
-    /// The holder says so: it has sent this process whatever earlier ones may have lost.
-    pub(super) fn told(&mut self) {
-        self.given = true;
+    /// The holder confirms that it has resent whatever earlier processes may have lost.
+    pub(super) fn confirmed(&mut self) {
+        self.is_complete = true;
         self.copied.clear();
     }
 
-    /// A copy of this chunk begins or ends to be made.
+    /// A rebuild of this chunk starts or ends.
     pub(super) fn copied(&mut self, chunk: ChunkId) {
         self.copied.insert(chunk, false);
     }
 
-    pub(super) fn is_given(&self, chunk: ChunkId) -> bool {
-        (self.given && !self.copied.contains_key(&chunk)) || planted!("cs_vouches_for_what_it_lost")
+    pub(super) fn vouches_for(&self, chunk: ChunkId) -> bool {
+        (self.is_complete && !self.copied.contains_key(&chunk)) || planted!("cs_vouches_for_what_it_lost")
     }
 }
 
@@ -61,26 +61,29 @@ mod tests {
 
     #[test]
     fn only_an_unbroken_epoch_or_the_holder_gives_it() {
-        let mut vouch = Completeness::default();
+        let mut completeness = Completeness::default();
         let chunk = ChunkId(1);
         let other = ChunkId(2);
-        vouch.opened();
-        assert!(!vouch.is_given(chunk), "an earlier process may have answered writes of this epoch");
-        vouch.fenced();
-        assert!(!vouch.is_given(chunk), "earlier epochs are not reconciled yet");
-        vouch.opened();
-        assert!(vouch.is_given(chunk));
-        vouch.fenced();
-        assert!(vouch.is_given(chunk), "the next holder is to rely on it");
-        vouch.copied(chunk);
-        vouch.opened();
-        assert!(!vouch.is_given(chunk) && vouch.is_given(other), "a copy says nothing of other chunks");
-        vouch.fenced();
-        assert!(!vouch.is_given(chunk));
-        vouch.opened();
-        assert!(vouch.is_given(chunk), "the opening gave it what it lacked");
-        vouch.copied(chunk);
-        vouch.told();
-        assert!(vouch.is_given(chunk));
+        completeness.opened();
+        assert!(!completeness.vouches_for(chunk), "an earlier process may have answered writes of this epoch");
+        completeness.fenced();
+        assert!(!completeness.vouches_for(chunk), "earlier epochs are not reconciled yet");
+        completeness.opened();
+        assert!(completeness.vouches_for(chunk));
+        completeness.fenced();
+        assert!(completeness.vouches_for(chunk), "the next holder is to rely on it");
+        completeness.copied(chunk);
+        completeness.opened();
+        assert!(
+            !completeness.vouches_for(chunk) && completeness.vouches_for(other),
+            "a copy says nothing of other chunks"
+        );
+        completeness.fenced();
+        assert!(!completeness.vouches_for(chunk));
+        completeness.opened();
+        assert!(completeness.vouches_for(chunk), "the opening gave it what it lacked");
+        completeness.copied(chunk);
+        completeness.confirmed();
+        assert!(completeness.vouches_for(chunk));
     }
 }

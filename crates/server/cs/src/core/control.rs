@@ -1,8 +1,8 @@
-//! Control operations: fences, creations, version changes, deletions, beginnings of rebuilds.
+//! Control operations: fences, creations, version changes, deletions, and the start and end of rebuilds.
 //!
-//! They change what the writes of a volume are judged by, so each waits until the volume's writes at the store are
-//! answered, and writes that come later stand in line behind it. Operations next to each other in the line run together
-//! and share the store's group write. Every one is durable before it is answered.
+//! They change the rules by which a volume's writes are validated. So each waits until the store has answered the
+//! volume's writes, and later writes queue behind it. Adjacent operations in the queue run together and share a group
+//! write. Each is durable before it is answered.
 
 use super::CsCore;
 use super::check::repair::Fetched;
@@ -10,7 +10,7 @@ use super::data::DataCall;
 use super::incomplete::IncompleteReplica;
 use super::rebuild::RebuildOrder;
 use super::volume::Waiting;
-use crate::blocks::{is_in_runs, merge_runs, no_blocks, set_blocks};
+use crate::blocks::{empty_block_set, is_in_runs, merge_runs, set_blocks};
 use crate::links::Caller;
 use crate::tag::{ChunkTag, CopyState, TAG_SUSPECTS_MAX};
 use cairn_stdx::planted;
@@ -22,18 +22,15 @@ use cairn_wire::mds::{OrderDone, OrderKind, Replica};
 use cairn_wire::{Effects, Now};
 use std::collections::BTreeSet;
 
-/// Who hears how it ended.
+/// The recipient of an operation's result.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Audience {
-    /// A lease holder.
+pub(super) enum ReplyTo {
     Caller(Caller),
-    /// The metadata servers, as an order of this kind and version; of a copy also the first block that it lacks.
+    /// The metadata servers, with the kind and version of their order and, for a rebuild, the first lost block.
     Order(OrderKind, ChunkVersion, Option<u32>),
-    /// Nobody.
     None,
 }
 
-/// An operation in line.
 #[derive(Debug)]
 pub(super) enum Control {
     Fence {
@@ -54,14 +51,14 @@ pub(super) enum Control {
         since: ChunkVersion,
         version: ChunkVersion,
         replicas: Vec<Replica>,
-        audience: Audience,
+        reply_to: ReplyTo,
     },
     Delete {
         chunk: ChunkId,
         version: ChunkVersion,
     },
     Rebuild(Box<RebuildOrder>),
-    /// Every block was copied: say so in the tag, if it is still true when all writes before are answered.
+    /// Marks the replica as rebuilt in its tag, unless one of the preceding writes has failed.
     EndRebuild {
         chunk: ChunkId,
         attempt: u64,
@@ -85,17 +82,17 @@ pub(super) enum Done {
     },
     Raise {
         chunk: ChunkId,
-        audience: Audience,
+        reply_to: ReplyTo,
     },
     Delete {
         chunk: ChunkId,
         version: ChunkVersion,
     },
-    /// One of several steps; the last one carries on.
+    /// An intermediate step, which needs no follow-up.
     Step,
     Rebuild {
         chunk: ChunkId,
-        copy: Box<IncompleteReplica>,
+        replica: Box<IncompleteReplica>,
     },
     EndRebuild {
         chunk: ChunkId,
@@ -106,14 +103,14 @@ pub(super) enum Done {
 }
 
 impl CsCore {
-    /// Puts an operation in its volume's line.
+    /// Appends an operation to its volume's queue.
     pub(super) fn control(&mut self, now: Now, id: VolumeId, control: Control, out: &mut Effects) {
         let volume = self.volumes.load(self.storage.store(), now, id);
         volume.waiting.push_back(Waiting::Control(control));
         self.drain(now, id, out);
     }
 
-    /// Lets the line of a volume move as far as it can.
+    /// Starts the entries of a volume's queue in order, until one has to wait.
     pub(super) fn drain(&mut self, now: Now, id: VolumeId, out: &mut Effects) {
         loop {
             let Some(volume) = self.volumes.get_mut(id) else { return };
@@ -139,23 +136,23 @@ impl CsCore {
                 ),
                 Waiting::Data(call) | Waiting::Late(call) => {
                     self.traffic.dequeued();
-                    // A closed link takes its queued requests along: they must not run after a newer link's.
+                    // The requests of a closed link are dropped: they must not run after those of a newer link.
                     if !self.links.is_up(call.caller.link) && !planted!("cs_old_link_still_served") {
                         continue;
                     }
-                    self.data_call_in_turn(call, out);
+                    self.start_queued_write(call, out);
                 }
             }
         }
     }
 
-    /// A data request that stood in line: everything is judged anew, except that it need not stand in line again.
-    fn data_call_in_turn(&mut self, call: DataCall, out: &mut Effects) {
+    /// Validates a queued write again, and starts it.
+    fn start_queued_write(&mut self, call: DataCall, out: &mut Effects) {
         assert!(self.links.is_up(call.caller.link), "a request runs after its link was closed");
         if self.health.is_failed() {
             return self.links.refuse(call.caller, DataStatus::DiskFailed, 0, out);
         }
-        let volume = self.volumes.get(call.request.volume).expect("it stood in its line");
+        let volume = self.volumes.get(call.request.volume).expect("a volume with queued writes is kept");
         let floor = volume.floor;
         if call.request.epoch < floor {
             return self.refuse_in(call.caller, call.request.volume, DataStatus::StaleEpoch, 0, out);
@@ -169,7 +166,7 @@ impl CsCore {
         }
         match control {
             Control::Fence { epoch, caller } => {
-                let volume = self.volumes.get(id).expect("its line is moving");
+                let volume = self.volumes.get(id).expect("a volume with queued operations is kept");
                 if epoch < volume.floor {
                     let error = CsError::StaleEpoch { volume: id, current: volume.floor };
                     self.links.refuse_fence(caller, error, out);
@@ -201,34 +198,34 @@ impl CsCore {
                     }
                 }
             }
-            Control::Raise { chunk, since, version, replicas, audience } => {
+            Control::Raise { chunk, since, version, replicas, reply_to } => {
                 let Some(current) = self.storage.store().chunk(chunk).map(|info| info.version) else {
-                    return self.tell(audience, chunk, Err(CsError::NoSuchChunk(chunk)), out);
+                    return self.report_result(reply_to, chunk, Err(CsError::NoSuchChunk(chunk)), out);
                 };
-                // A copy under rebuild may follow the versions of its own membership only.
-                let member = self.incomplete.get(chunk).is_none_or(|copy| since >= copy.joined);
-                // An operation beside this one may be giving it a later version: it must not be taken back.
+                // A rebuilding replica accepts only version changes of its current membership in the replica set.
+                let member = self.incomplete.get(chunk).is_none_or(|replica| since >= replica.joined);
+                // A concurrent operation may be setting a later version, which must not be undone.
                 let current = self.volumes.later_version(id, chunk, version).unwrap_or(current);
                 if !member || current < since || current > version {
                     let current = self.incomplete.trusted_version(self.storage.store(), chunk, current);
-                    return self.tell(audience, chunk, Err(CsError::VersionMismatch { chunk, current }), out);
+                    return self.report_result(reply_to, chunk, Err(CsError::VersionMismatch { chunk, current }), out);
                 }
                 self.volumes.store_replica_set(&mut self.storage, id, chunk, version, replicas);
                 if current == version {
-                    return self.tell(audience, chunk, Ok(CsReply::Done), out);
+                    return self.report_result(reply_to, chunk, Ok(CsReply::Done), out);
                 }
                 let request = StoreRequest::SetVersion { chunk, version };
-                self.volumes.submit_control(&mut self.storage, id, Done::Raise { chunk, audience }, request);
+                self.volumes.submit_control(&mut self.storage, id, Done::Raise { chunk, reply_to }, request);
             }
             Control::Delete { chunk, version } => {
-                // The metadata servers know of an incomplete copy what it is worth, and name that.
+                // For an incomplete replica, the order names the base version that this server has reported.
                 let trusted =
                     |info: &ChunkInfo| self.incomplete.trusted_version(self.storage.store(), chunk, info.version);
                 let error = match self.storage.store().chunk(chunk).map(trusted) {
                     None if self.rebuilds.volume_of(chunk).is_none() => None,
                     _ if planted!("cs_deletes_nothing") => None,
                     Some(current) if current > version => Some(format!("{chunk} is at {current} here")),
-                    // Or it is just being made: the store deletes it then.
+                    // This includes a replica that is still being created; the store deletes it afterwards.
                     _ => {
                         self.rebuilds.cancel(chunk);
                         let request = StoreRequest::DeleteChunk { chunk };
@@ -255,7 +252,7 @@ impl CsCore {
                     self.volumes.submit_control(&mut self.storage, id, done, StoreRequest::SetTag { chunk, tag });
                 }
             }
-            // A chunk that came meanwhile is deleted by an order of its own first.
+            // A chunk that was created meanwhile must first be deleted by its own order.
             Control::Forget if self.storage.store().chunks_of(id).next().is_some() => {}
             Control::Forget => self.volumes.submit_control(
                 &mut self.storage,
@@ -271,7 +268,7 @@ impl CsCore {
         match control {
             Control::Fence { caller, .. } => self.links.refuse_fence(caller, error(), out),
             Control::Create { caller, .. } => self.links.answer_call(caller, Err(error()), out),
-            Control::Raise { chunk, audience, .. } => self.tell(audience, chunk, Err(error()), out),
+            Control::Raise { chunk, reply_to, .. } => self.report_result(reply_to, chunk, Err(error()), out),
             // The metadata servers learn of the disk by the heartbeat.
             Control::Delete { .. }
             | Control::Rebuild(_)
@@ -281,30 +278,30 @@ impl CsCore {
         }
     }
 
-    /// Makes a copy ready for being rebuilt, or tells that it needs none. The volume has no writes under way here.
+    /// Prepares a replica for its rebuild, or reports that it is rebuilt already. The volume has no writes in flight.
     fn begin_rebuild(&mut self, id: VolumeId, order: RebuildOrder, out: &mut Effects) {
         let chunk = order.entry.chunk;
         let version = order.entry.version;
         let joined = order.joined;
-        self.volumes.get_mut(id).expect("its line is moving").completeness.copied(chunk);
-        let none = |base| {
-            let fresh = no_blocks(order.block_count);
-            IncompleteReplica { base, joined, suspects: Vec::new(), doubts: Vec::new(), fresh, lost: BTreeSet::new() }
+        self.volumes.get_mut(id).expect("a volume with queued operations is kept").completeness.copied(chunk);
+        let new_replica = |base| {
+            let fresh = empty_block_set(order.block_count);
+            IncompleteReplica { base, joined, suspects: Vec::new(), in_doubt: Vec::new(), fresh, lost: BTreeSet::new() }
         };
-        let tag_of = |copy: &IncompleteReplica| copy.tag(&order.entry);
-        let create = |copy: &IncompleteReplica| StoreRequest::CreateChunk {
+        let tag_of = |replica: &IncompleteReplica| replica.tag(&order.entry);
+        let create = |replica: &IncompleteReplica| StoreRequest::CreateChunk {
             chunk,
             volume: id,
             layer: order.entry.layer,
             index: order.entry.index,
             block_count: order.block_count,
             version,
-            tag: tag_of(copy),
+            tag: tag_of(replica),
         };
         let Some(info) = self.storage.store().chunk(chunk) else {
-            let copy = Box::new(none(None));
-            let request = create(&copy);
-            return self.volumes.submit_control(&mut self.storage, id, Done::Rebuild { chunk, copy }, request);
+            let replica = Box::new(new_replica(None));
+            let request = create(&replica);
+            return self.volumes.submit_control(&mut self.storage, id, Done::Rebuild { chunk, replica }, request);
         };
         let current = info.version;
         if info.volume != id || info.block_count != order.block_count {
@@ -312,87 +309,92 @@ impl CsCore {
             return self.rebuilds.fail(&mut self.mds, chunk, error, out);
         }
         if current > version || self.volumes.later_version(id, chunk, version).is_some() {
-            // An order from before the version we have: the metadata servers give a newer one if it is still wanted.
+            // The order is outdated. The metadata servers send a newer one if the rebuild is still needed.
             return self.rebuilds.cancel(chunk);
         }
         let tag = ChunkTag::decode(&info.tag).ok();
         let tail: Vec<(u32, u32)> = self.storage.tail_runs(id, chunk);
         let set_version = StoreRequest::SetVersion { chunk, version };
-        // Is what the copy took since it joined still good, and does it know from which version on it needs blocks?
+        // An earlier attempt knows the base version, and which blocks are up to date.
         let known = self.incomplete.get(chunk);
-        // Blocks it wrote that the others may never have got.
-        let mut doubts = match (known, &tag) {
-            (Some(copy), _) => copy.doubts.clone(),
+        // Blocks with writes that the other replicas may never have received.
+        let mut in_doubt = match (known, &tag) {
+            (Some(replica), _) => replica.in_doubt.clone(),
             (None, tag) => tag.as_ref().map(|tag| tag.suspects.clone()).unwrap_or_default(),
         };
-        doubts.extend(&tail);
-        let gave_up = match tag.as_ref().map(|tag| &tag.state) {
+        in_doubt.extend(&tail);
+        let first_lost = match tag.as_ref().map(|tag| &tag.state) {
             Some(CopyState::Rebuilt { lost, .. }) => *lost,
             _ => None,
         };
         let kept = match (known, tag.map(|tag| tag.state)) {
-            (Some(copy), _) if copy.joined == joined => Some(copy.clone()),
-            (Some(copy), _) if copy.joined > joined => return self.rebuilds.cancel(chunk),
+            (Some(replica), _) if replica.joined == joined => Some(replica.clone()),
+            (Some(replica), _) if replica.joined > joined => return self.rebuilds.cancel(chunk),
             (None, Some(CopyState::Rebuilt { joined: done, lost })) if done == joined => {
-                let audience = Audience::Order(OrderKind::Rebuild, version, lost);
+                let reply_to = ReplyTo::Order(OrderKind::Rebuild, version, lost);
                 self.rebuilds.cancel(chunk);
                 if current == version {
-                    return self.tell(audience, chunk, Ok(CsReply::Done), out);
+                    return self.report_result(reply_to, chunk, Ok(CsReply::Done), out);
                 }
                 return self.volumes.submit_control(
                     &mut self.storage,
                     id,
-                    Done::Raise { chunk, audience },
+                    Done::Raise { chunk, reply_to },
                     set_version,
                 );
             }
-            // Made by the holder at this membership before the order came: all it has, it took as a member.
+            // The holder created it before the order arrived, so all its writes belong to this membership.
             (None, _) if current >= joined => {
-                let mut copy = IncompleteReplica { doubts: merge_runs(doubts.clone()), ..none(None) };
-                tail.iter().for_each(|(first, count)| set_blocks(&mut copy.fresh, *first, *count));
-                Some(copy)
+                let mut replica = IncompleteReplica { in_doubt: merge_runs(in_doubt.clone()), ..new_replica(None) };
+                tail.iter().for_each(|(first, count)| set_blocks(&mut replica.fresh, *first, *count));
+                Some(replica)
             }
             _ => None,
         };
-        if let Some(copy) = kept {
-            let request = StoreRequest::SetTag { chunk, tag: tag_of(&copy) };
+        if let Some(replica) = kept {
+            let request = StoreRequest::SetTag { chunk, tag: tag_of(&replica) };
             self.volumes.submit_control(&mut self.storage, id, Done::Step, request);
-            let done = Done::Rebuild { chunk, copy: Box::new(copy) };
+            let done = Done::Rebuild { chunk, replica: Box::new(replica) };
             return self.volumes.submit_control(&mut self.storage, id, done, set_version);
         }
-        // A copy from an earlier membership: what is in doubt is fetched as well.
-        let base = known.map_or(Some(current), |copy| copy.base);
-        let mut suspects = known.map(|copy| copy.suspects.clone()).unwrap_or_default();
+        // The replica is from an earlier membership, so its in-doubt blocks are fetched too.
+        let base = known.map_or(Some(current), |replica| replica.base);
+        let mut suspects = known.map(|replica| replica.suspects.clone()).unwrap_or_default();
         if !planted!("cs_tail_forgotten_not_fetched") {
-            suspects.extend(&doubts);
+            suspects.extend(&in_doubt);
         }
         if base.is_some_and(|base| cairn_meta::recover::may_have_parted(base, version)) {
             suspects.push((0, order.block_count));
         }
         let mut suspects = merge_runs(suspects);
-        if let Some(first) = gave_up {
-            // Nobody could give these when the copy was made, and they did not change since: one may have them by now.
-            // Only what is certain: a good block that is asked for is given up if its source does not know it any more.
+        if let Some(first) = first_lost {
+            // Retry the blocks that the last rebuild declared lost, since a source may have them now. Take only those
+            // that are certainly lost: a good block that is requested is declared lost if its source has lost it.
             let lost = (first..order.block_count).filter(|block| self.storage.store().is_known_given_up(chunk, *block));
             let with_lost = merge_runs(suspects.iter().copied().chain(lost.map(|block| (block, 1))).collect());
-            // More than the tag has room for would take in good blocks between them.
+            // With more runs than fit into the tag, merging them would include good blocks.
             if with_lost.len() <= TAG_SUSPECTS_MAX {
                 suspects = with_lost;
             }
             if !is_in_runs(&suspects, first) && self.storage.store().is_given_up(chunk, first) {
-                // The tag is about to forget it, and neither reads nor the scrub tell of blocks that were given up.
+                // The new tag drops this record, and neither reads nor the scrub report blocks that were declared lost.
                 self.mds.note_damaged(chunk, first);
             }
         }
-        let copy = IncompleteReplica { suspects, ..none(base) };
+        let replica = IncompleteReplica { suspects, ..new_replica(base) };
         self.volumes.submit_control(
             &mut self.storage,
             id,
             Done::Step,
-            StoreRequest::SetTag { chunk, tag: tag_of(&copy) },
+            StoreRequest::SetTag { chunk, tag: tag_of(&replica) },
         );
         self.volumes.submit_control(&mut self.storage, id, Done::Step, StoreRequest::ForgetTail { chunk });
-        self.volumes.submit_control(&mut self.storage, id, Done::Rebuild { chunk, copy: Box::new(copy) }, set_version);
+        self.volumes.submit_control(
+            &mut self.storage,
+            id,
+            Done::Rebuild { chunk, replica: Box::new(replica) },
+            set_version,
+        );
     }
 
     pub(super) fn on_control_done(
@@ -407,7 +409,7 @@ impl CsCore {
         volume.controls -= 1;
         let is_last = volume.controls == 0;
         if is_last {
-            // Whatever became of them, the store tells now.
+            // The store now has the final versions and tags.
             volume.raising.clear();
             volume.tagging.clear();
         }
@@ -434,9 +436,9 @@ impl CsCore {
                 }
                 self.links.answer_call(caller, result.map(|()| CsReply::Done), out);
             }
-            Done::Raise { chunk, audience } => self.tell(audience, chunk, result.map(|()| CsReply::Done), out),
+            Done::Raise { chunk, reply_to } => self.report_result(reply_to, chunk, result.map(|()| CsReply::Done), out),
             Done::Delete { chunk, version } => {
-                // One that could not be made is as good as deleted.
+                // A replica whose creation failed counts as deleted.
                 let error = result.err().filter(|error| *error != CsError::NoSuchChunk(chunk));
                 if error.is_none() {
                     self.incomplete.remove(chunk);
@@ -445,9 +447,9 @@ impl CsCore {
                 let error = error.map(|error| error.to_string());
                 self.mds.order_done(OrderDone::new(chunk, version, OrderKind::Delete, error));
             }
-            Done::Rebuild { chunk, copy } => match result {
+            Done::Rebuild { chunk, replica } => match result {
                 Ok(()) => {
-                    self.incomplete.insert(chunk, *copy);
+                    self.incomplete.insert(chunk, *replica);
                     self.checks.forget(chunk);
                     self.mds.add_to_report(chunk);
                     if let Some((volume, raise)) = self.rebuilds.on_prepared(self.storage.store(), now, chunk) {
@@ -480,22 +482,22 @@ impl CsCore {
         self.links.answer_call(caller, Ok(reply), out);
     }
 
-    /// Tells whoever asked how a version change ended.
-    pub(super) fn tell(
+    /// Reports the result of a version change.
+    pub(super) fn report_result(
         &mut self,
-        audience: Audience,
+        reply_to: ReplyTo,
         chunk: ChunkId,
         result: Result<CsReply, CsError>,
         out: &mut Effects,
     ) {
-        match audience {
-            Audience::Caller(caller) => self.links.answer_call(caller, result, out),
-            Audience::Order(kind, version, lost) => {
+        match reply_to {
+            ReplyTo::Caller(caller) => self.links.answer_call(caller, result, out),
+            ReplyTo::Order(kind, version, lost) => {
                 let error = result.err().map(|error| error.to_string());
                 let sources = if lost.is_some() { self.rebuilds.sources_of(chunk) } else { Vec::new() };
                 self.mds.order_done(OrderDone { chunk, version, kind, error, lost, sources });
             }
-            Audience::None => {}
+            ReplyTo::None => {}
         }
     }
 }

@@ -1,7 +1,7 @@
-//! The request path: reads, writes, unmaps, flushes, confirmations.
+//! The data path: reads, writes, unmaps, flushes and confirmations of an epoch.
 //!
-//! A request is judged in this order: disk, epoch, chunk, range, version, duplicate, checksums. Only then the store
-//! sees it.
+//! Before the store gets a request, these are checked in order: disk, epoch, chunk, range, version, duplicates,
+//! checksums.
 
 use super::CsCore;
 use super::flush::FlushWaiter;
@@ -20,7 +20,7 @@ use cairn_wire::data::{
 };
 use cairn_wire::{Effects, Now};
 
-/// What a piece of a rebuild counts at least, in blocks.
+/// The minimum [`weight`], in blocks.
 const WEIGHT_MIN: u32 = 8;
 
 /// An admitted data request.
@@ -44,7 +44,7 @@ pub(super) struct WriteInFlight {
     pub block_count: u32,
     /// The store answers only when it is durable.
     durable: bool,
-    /// Only a part of this request: when it is done the rest goes its way.
+    /// Set if only a part of the request is being written. The request is processed again afterwards.
     rest: Option<Box<DataCall>>,
 }
 
@@ -57,32 +57,14 @@ pub(super) struct ReadInFlight {
     chunk: ChunkId,
     first_block: u32,
     pub block_count: u32,
-    /// Asked by a server that rebuilds a copy.
+    /// Asked by a server that rebuilds a replica.
     pub repair: bool,
     /// The epoch of a reader without a lease.
     frozen: Option<Epoch>,
 }
 
 impl CsCore {
-    pub(super) fn on_flushed(
-        &mut self,
-        waiters: Vec<FlushWaiter>,
-        issued: Instant,
-        result: Result<StoreReply, StoreError>,
-        out: &mut Effects,
-    ) {
-        let joined = self.flushes.finish(issued, result);
-        let ok = !self.health.is_failed();
-        for waiter in waiters.into_iter().chain(joined) {
-            if ok {
-                self.answer_ok(waiter.caller, waiter.volume, out)
-            } else {
-                self.links.refuse(waiter.caller, DataStatus::DiskFailed, 0, out)
-            }
-        }
-    }
-
-    /// Judges an admitted request and gives it to the store or refuses it.
+    /// Validates an admitted request, and submits or refuses it.
     pub(super) fn data_call(&mut self, now: Now, call: DataCall, out: &mut Effects) {
         if self.health.is_failed() {
             return self.links.refuse(call.caller, DataStatus::DiskFailed, 0, out);
@@ -99,7 +81,7 @@ impl CsCore {
         let Some(volume) = self.volumes.load_if_fenced(self.storage.store(), now, request.volume) else {
             return self.links.refuse(call.caller, DataStatus::NotFenced, 0, out);
         };
-        if let Some((status, epoch)) = judge_epoch(volume, request) {
+        if let Some((status, epoch)) = epoch_error(volume, request) {
             return self.links.reply(call.caller, DataReply { epoch, ..DataReply::of(status) }, Vec::new(), out);
         }
         volume.touched = now.mono;
@@ -117,7 +99,7 @@ impl CsCore {
             DataOp::Read => self.read(call, out),
             DataOp::Write | DataOp::Unmap => {
                 let volume = self.volumes.get_mut(call.request.volume).expect("found above");
-                if volume.is_held() {
+                if volume.is_blocked() {
                     self.traffic.enqueued();
                     volume.waiting.push_back(Waiting::Data(call));
                 } else {
@@ -143,14 +125,10 @@ impl CsCore {
 
     fn frozen_read(&mut self, mut call: DataCall, out: &mut Effects) {
         let DataRequest { op, volume, epoch, chunk, sequence, version, .. } = call.request;
-        let status = match self.volumes.validate_frozen(
-            self.storage.store(),
-            &self.incomplete,
-            volume,
-            epoch,
-            chunk,
-            ChunkVersion(sequence.0)..=version,
-        ) {
+        // A read without a lease carries the lowest acceptable version in place of a sequence.
+        let versions = ChunkVersion(sequence.0)..=version;
+        let store = self.storage.store();
+        let status = match self.volumes.validate_frozen(store, &self.incomplete, volume, epoch, chunk, versions) {
             _ if op != DataOp::Read => DataStatus::BadRequest,
             Ok(version) => {
                 call.request.version = version;
@@ -163,16 +141,16 @@ impl CsCore {
         self.links.refuse(call.caller, status, 0, out);
     }
 
-    /// A read by a server that rebuilds a copy: no lease, but exactly the version, and never from a copy that is itself
-    /// incomplete (I7).
-    pub(super) fn repair_read(&mut self, now: Now, call: DataCall, out: &mut Effects) {
+    /// A read by a server that rebuilds a replica: no lease, but exactly the version, and never from a replica that is
+    /// itself incomplete (I7).
+    fn repair_read(&mut self, now: Now, call: DataCall, out: &mut Effects) {
         let request = &call.request;
         let from_server = self.links.is_from_server(call.caller);
         if request.op != DataOp::Read || !from_server {
             return self.links.refuse(call.caller, DataStatus::BadRequest, 0, out);
         }
         if !self.traffic.has_room_for_repair(now, &self.rebuilds) {
-            // Clients come first. What is under way takes the next along.
+            // Clients have priority. The next read that completes starts this one.
             return self.traffic.defer_repair_read(call);
         }
         let stale_allowed = planted!("cs_source_may_be_stale");
@@ -191,7 +169,7 @@ impl CsCore {
         self.traffic.on_answered(now.mono, arrived, self.rebuilds.is_running());
     }
 
-    /// A write or unmap whose turn has come.
+    /// Starts a write or unmap that no control operation blocks.
     pub(super) fn write(&mut self, call: DataCall, out: &mut Effects) {
         let request = &call.request;
         let id = request.volume;
@@ -200,12 +178,11 @@ impl CsCore {
         if let Err((status, detail)) = self.incomplete.validate_request(self.storage.store(), request) {
             return self.refuse_in(call.caller, id, status, detail, out);
         }
-        let store_version_max = cairn_store::VERSION_MAX;
-        if sequence.0 == 0 || request.version.0 > store_version_max {
+        if sequence.0 == 0 || request.version.0 > cairn_store::VERSION_MAX {
             return self.refuse_in(call.caller, id, DataStatus::BadRequest, 0, out);
         }
         let asks_durable = request.flags & FLAG_DURABLE != 0 || self.config.durable_always;
-        let volume = self.volumes.get_mut(id).expect("judged by the caller");
+        let volume = self.volumes.get_mut(id).expect("validated by the caller");
         if sequence <= volume.settled {
             // Settled means applied and durable on every replica: this is an old packet.
             return self.answer_ok(call.caller, id, out);
@@ -213,13 +190,14 @@ impl CsCore {
         let durable = asks_durable || volume.marks.must_be_durable(sequence);
         let mut run = (request.first_block, request.block_count);
         if sequence <= volume.marks.seen_max() {
-            // What is under way is judged anew when the store is done with it.
-            let is_under_way = volume.marks.in_flight(sequence);
+            // This may be a duplicate, or out of order. Conflicting writes in flight must finish before that is
+            // decided.
+            let is_in_flight = volume.marks.in_flight(sequence);
             let may_cover =
                 || self.storage.is_overtaken(request.chunk, run, sequence) && !planted!("cs_late_write_overtakes");
-            if is_under_way || may_cover() {
+            if is_in_flight || may_cover() {
                 self.traffic.enqueued();
-                let volume = self.volumes.get_mut(id).expect("judged by the caller");
+                let volume = self.volumes.get_mut(id).expect("validated by the caller");
                 volume.waiting.push_front(Waiting::Late(call));
                 return;
             }
@@ -273,26 +251,26 @@ impl CsCore {
             reserve => StoreRequest::Reserved(reserve, Box::new(store_request)),
         };
         let rest = (!whole).then(|| Box::new(DataCall { caller, request, payload, arrived }));
-        if let Some(copy) = self.incomplete.get_mut(chunk)
+        if let Some(replica) = self.incomplete.get_mut(chunk)
             && !planted!("cs_rebuild_loses_new_writes")
         {
-            copy.take(first_block, block_count);
+            replica.mark_fresh(first_block, block_count);
         }
-        let volume = self.volumes.get_mut(id).expect("judged by the caller");
+        let volume = self.volumes.get_mut(id).expect("validated by the caller");
         volume.marks.submitted(sequence);
         volume.writes += 1;
         self.traffic.enqueued();
-        let is_doubtful = !volume.doubtful.is_empty();
+        let is_in_doubt = !volume.chunks_in_doubt.is_empty();
         let write =
             WriteInFlight { caller, arrived, volume: id, chunk, sequence, first_block, block_count, durable, rest };
         self.storage.submit(Pending::Write(write), store_request);
-        if is_doubtful {
-            self.volumes.forget_doubts(&mut self.storage, &self.incomplete, id, chunk);
+        if is_in_doubt {
+            self.volumes.clear_in_doubt(&mut self.storage, &self.incomplete, id, chunk);
         }
     }
 
     fn answer_duplicate(&mut self, caller: Caller, id: VolumeId, sequence: Sequence, durable: bool, out: &mut Effects) {
-        let volume = self.volumes.get_mut(id).expect("judged by the caller");
+        let volume = self.volumes.get_mut(id).expect("validated by the caller");
         self.flushes.count_duplicate(&mut volume.marks, sequence);
         if durable && volume.marks.is_undurable(sequence, self.flushes.durable_lsn()) {
             self.flushes.wait_for_next(FlushWaiter { caller, volume: id });
@@ -304,10 +282,28 @@ impl CsCore {
     fn flush(&mut self, call: DataCall, out: &mut Effects) {
         let caller = call.caller;
         let id = call.request.volume;
-        let volume = self.volumes.get_mut(id).expect("judged by the caller");
-        volume.habit.flushed();
+        let volume = self.volumes.get_mut(id).expect("validated by the caller");
+        volume.flush_predictor.flushed();
         if !self.flushes.wait_for_marks(FlushWaiter { caller, volume: id }, &mut volume.marks) {
             self.answer_ok(caller, id, out);
+        }
+    }
+
+    pub(super) fn on_flushed(
+        &mut self,
+        waiters: Vec<FlushWaiter>,
+        issued: Instant,
+        result: Result<StoreReply, StoreError>,
+        out: &mut Effects,
+    ) {
+        let joined = self.flushes.finish(issued, result);
+        let ok = !self.health.is_failed();
+        for waiter in waiters.into_iter().chain(joined) {
+            if ok {
+                self.answer_ok(waiter.caller, waiter.volume, out)
+            } else {
+                self.links.refuse(waiter.caller, DataStatus::DiskFailed, 0, out)
+            }
         }
     }
 
@@ -325,13 +321,14 @@ impl CsCore {
         let outcome = match result {
             Ok(StoreReply::Written { lsn }) => {
                 volume.marks.done(sequence, if durable { 0 } else { lsn });
-                if let Some(copy) = self.incomplete.get_mut(chunk).filter(|_| !planted!("cs_rebuild_loses_new_writes"))
+                if let Some(replica) =
+                    self.incomplete.get_mut(chunk).filter(|_| !planted!("cs_rebuild_loses_new_writes"))
                 {
-                    // A copied piece before it may have failed, and taken these blocks for missed.
-                    copy.take(first_block, block_count);
+                    // An earlier write of copied blocks may have failed, and marked these as stale.
+                    replica.mark_fresh(first_block, block_count);
                 }
                 if !durable && lsn > self.flushes.durable_lsn() {
-                    let expects_flush = rest.is_none() && volume.habit.written();
+                    let expects_flush = rest.is_none() && volume.flush_predictor.written();
                     self.flushes.on_client_write(now.mono, lsn, expects_flush);
                 }
                 if let Some(block) = self.checks.written(chunk, first_block, block_count) {
@@ -343,8 +340,8 @@ impl CsCore {
             Ok(other) => panic!("the store answers a write with {other:?}"),
             Err(error) => {
                 volume.marks.refused(sequence);
-                if let Some(copy) = self.incomplete.get_mut(chunk) {
-                    copy.miss(first_block, block_count);
+                if let Some(replica) = self.incomplete.get_mut(chunk) {
+                    replica.mark_stale(first_block, block_count);
                     self.rebuilds.recheck(chunk);
                 }
                 Err(status_of(&error))
@@ -353,13 +350,13 @@ impl CsCore {
         match (outcome, rest) {
             (Ok(()), Some(rest)) => {
                 // The part just written is a duplicate now; the call finds what is left.
-                self.write_again(*rest, out);
+                self.continue_write(*rest, out);
             }
             (Ok(()), None) => self.answer_ok(caller, id, out),
             (Err(status), _) => {
-                // What a holder that takes over has to know of a write that others took.
-                let vouch = &self.volumes.get(id).expect("a volume with writes is kept").completeness;
-                let vouches = status == DataStatus::NoSpace && vouch.is_given(chunk);
+                // If this replica has lost nothing, a holder that takes over may roll the write back on the others.
+                let completeness = &self.volumes.get(id).expect("a volume with writes is kept").completeness;
+                let vouches = status == DataStatus::NoSpace && completeness.vouches_for(chunk);
                 self.refuse_in(caller, id, status, u64::from(vouches), out);
             }
         }
@@ -368,13 +365,13 @@ impl CsCore {
         }
     }
 
-    /// Goes on with a request of which a part is done; behind a control operation if one came in between.
-    fn write_again(&mut self, call: DataCall, out: &mut Effects) {
+    /// Continues a partly written request, behind any control operation that has arrived meanwhile.
+    fn continue_write(&mut self, call: DataCall, out: &mut Effects) {
         if self.health.is_failed() {
             return self.links.refuse(call.caller, DataStatus::DiskFailed, 0, out);
         }
         let volume = self.volumes.get_mut(call.request.volume).expect("a volume with writes is kept");
-        if volume.is_held() {
+        if volume.is_blocked() {
             self.traffic.enqueued();
             volume.waiting.push_back(Waiting::Data(call));
         } else {
@@ -428,7 +425,7 @@ impl CsCore {
                 let first = blocks.first().copied().unwrap_or(first_block);
                 if repair {
                     let count = blocks.iter().zip(first..).take_while(|(block, at)| *block == at).count();
-                    self.tell_of_damaged(caller, chunk, first..first + count.max(1) as u32, out);
+                    self.reply_damaged(caller, chunk, first..first + count.max(1) as u32, out);
                 } else if self.storage.store().is_known_given_up(chunk, first)
                     && self.storage.store().checksum(chunk, first).is_none()
                 {
@@ -447,18 +444,19 @@ impl CsCore {
                 }
             }
             Err(StoreError::Io(error)) if error.kind != DiskErrorKind::Io => {
-                // It has lost nothing by not answering in time. A copy is not made without what may be there later.
+                // A timeout is not data loss, so a rebuild must not declare these blocks lost.
                 let status = if repair { DataStatus::DiskFailed } else { DataStatus::Corrupt };
                 self.refuse_in(caller, volume, status, BLOCK_UNKNOWN, out);
             }
             Err(StoreError::Io(_)) if block_count > 1 => {
-                // Another server goes on with less at a time. A client asks another copy, and writes over this one.
+                // A rebuilding server retries with smaller reads. A client reads another replica and overwrites this
+                // one.
                 if !repair {
                     self.scrub.search(&mut self.storage, chunk, first_block, block_count);
                 }
                 self.refuse_in(caller, volume, DataStatus::Corrupt, BLOCK_UNKNOWN, out);
             }
-            Err(StoreError::Io(_)) if repair => self.tell_of_damaged(caller, chunk, first_block..first_block + 1, out),
+            Err(StoreError::Io(_)) if repair => self.reply_damaged(caller, chunk, first_block..first_block + 1, out),
             Err(error) => {
                 let status = status_of(&error);
                 if status == DataStatus::Corrupt {
@@ -469,10 +467,10 @@ impl CsCore {
         }
     }
 
-    /// Whoever makes a copy asked for blocks that are damaged here, and hears what is known of their content.
-    fn tell_of_damaged(&mut self, caller: Caller, chunk: ChunkId, blocks: std::ops::Range<u32>, out: &mut Effects) {
+    /// Answers a repair read of damaged blocks with what is known of them: their checksums and unsettled writes.
+    fn reply_damaged(&mut self, caller: Caller, chunk: ChunkId, blocks: std::ops::Range<u32>, out: &mut Effects) {
         let block = blocks.start;
-        // That it was given up when the copy was made was told then.
+        // A block that a rebuild declared lost was reported at that time.
         let is_known = self.storage.store().checksum(chunk, block).is_some();
         if !is_known || !self.storage.store().is_given_up(chunk, block) {
             self.note_damaged(chunk, block, out);
@@ -506,13 +504,13 @@ impl CsCore {
     }
 }
 
-/// What a piece of a rebuild counts against a window: small ones cost more than their blocks.
+/// The cost of a rebuild's read or write in a window, in blocks. Small requests have a fixed overhead.
 pub(super) fn weight(block_count: u32) -> u32 {
     block_count.max(WEIGHT_MIN)
 }
 
-/// Rule 1: lower epochs are refused, reads and writes alike; unknown higher ones have to be fenced first.
-fn judge_epoch(volume: &Volume, request: &DataRequest) -> Option<(DataStatus, Epoch)> {
+/// Refuses reads and writes below the fence, and those of a higher epoch that has not been fenced yet.
+fn epoch_error(volume: &Volume, request: &DataRequest) -> Option<(DataStatus, Epoch)> {
     if planted!("cs_skip_epoch_check_on_unmap") && request.op == DataOp::Unmap {
         return None;
     }

@@ -1,4 +1,4 @@
-//! Making answered writes durable: one flush of the device at a time, and who waits for it.
+//! Makes answered writes durable. One device flush runs at a time, and clients share it.
 
 use super::health::Health;
 use super::storage::{Pending, Storage};
@@ -9,20 +9,19 @@ use cairn_store::{StoreError, StoreReply, StoreRequest};
 use cairn_types::{Duration, Instant, Sequence, VolumeId};
 use cairn_wire::Now;
 
-/// Writes answered and not durable are flushed after this time at the latest; with the flush itself it stays within the
-/// second that rule 3 of the design allows.
+/// Answered writes are flushed after this time at the latest, so that they are durable within a second.
 const SELF_FLUSH_AFTER: Duration = Duration::from_millis(750);
-/// So many answered and undurable writes are flushed at once.
+/// This many answered, unflushed writes trigger a flush.
 const UNDURABLE_MAX: u32 = 8192;
 
-/// Who waits for the store to be durable: a client's flush, or a duplicate of a write that asked for durability.
+/// A client's flush, or a duplicate of a durable write, that waits for a device flush.
 #[derive(Debug)]
 pub(super) struct FlushWaiter {
     pub caller: Caller,
     pub volume: VolumeId,
 }
 
-/// How far the store's log was answered, how far it is durable, and the flush that brings them together.
+/// The answered and the durable position of the store's log, and the flush in flight.
 #[derive(Default)]
 pub(super) struct Flushes {
     durable_lsn: u64,
@@ -31,11 +30,11 @@ pub(super) struct Flushes {
     undurable: u32,
     undurable_since: Option<Instant>,
     is_running: bool,
-    /// Writes answered with a number up to this one were complete when the flush under way began.
+    /// The running flush covers writes up to this log sequence number.
     covers: u64,
-    /// They came while that flush was under way, and it covers what they ask for.
+    /// Waiters that arrived during the running flush and are covered by it.
     joined: Vec<FlushWaiter>,
-    /// Somebody is about to ask for a flush.
+    /// A client is predicted to request a flush.
     expected: bool,
     waiters: Vec<FlushWaiter>,
 }
@@ -47,12 +46,12 @@ impl Flushes {
         self.undurable_since.get_or_insert(now);
     }
 
-    /// At the end of a turn.
+    /// Holds at the end of each turn.
     pub(super) fn assert_bound(&self) {
         assert!(self.is_running || self.undurable < UNDURABLE_MAX, "{} writes wait for no flush", self.undurable);
     }
 
-    /// When answered writes are flushed though nobody asks for it.
+    /// The deadline for flushing answered writes without a client's request.
     pub(super) fn wake_at(&self) -> Option<Instant> {
         self.undurable_since.filter(|_| !self.is_running).map(|since| since + SELF_FLUSH_AFTER)
     }
@@ -105,7 +104,7 @@ impl Flushes {
     /// Lets the durable mark pass a write that was sent again, once its blocks are durable.
     pub(super) fn count_duplicate(&self, marks: &mut Marks, sequence: Sequence) {
         if planted!("cs_duplicate_uncounted") {
-            // The mistake: what is there already counts for nothing.
+            // The planted bug: the mark never passes a duplicate.
         } else if marks.is_clean(self.durable_lsn) && self.answered_lsn <= self.durable_lsn {
             marks.repeated(sequence);
         } else {
@@ -133,9 +132,8 @@ impl Flushes {
         assert!(is_durable || self.undurable_since.is_some(), "no timer will flush the answered writes");
     }
 
-    /// Starts a device flush when somebody waits for one or is about to, or answered writes have been undurable for
-    /// long enough. One runs at a time, so everybody who comes while it runs, and is not covered by it, shares the
-    /// next.
+    /// Starts a device flush if a client waits or is predicted to, or if unflushed writes are too old or too many.
+    /// Requests that the running flush does not cover share the next.
     pub(super) fn start_if_due(&mut self, storage: &mut Storage, health: &Health, now: Now) {
         if self.is_running || health.is_failed() {
             return;

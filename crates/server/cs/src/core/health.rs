@@ -8,27 +8,27 @@ use cairn_types::{Duration, Instant};
 use cairn_wire::mds::CsFlags;
 use cairn_wire::{DiskIndex, Effects, Now};
 
-/// A server whose disk stalled and answers again ends after this time: the cluster has heard by then what happened.
-const STALL_TOLD_AFTER: Duration = Duration::from_secs(2);
-/// Requests that ask whether a stalled disk answers again have ids from here downwards; those of the store begin at 0.
+/// The delay between the end of a stall and the exit, in which a heartbeat reports the stall.
+const EXIT_DELAY: Duration = Duration::from_secs(2);
+/// The ids of probes count down from here. Those of the store's requests count up from 0.
 const PROBE_ID_MAX: u64 = u64::MAX;
 
 /// A disk that did not answer a write or a flush in time, and has reported no error.
 #[derive(Debug)]
 enum Stall {
-    /// The flush with this id is under way to see whether it answers again.
-    Asking(u64),
-    /// It does. This process ends then: only that puts an end to all it had sent to the disk, and the store may be
-    /// opened anew only after that.
-    Over { ends_at: Instant },
+    /// The flush with this id tests whether the disk answers again.
+    Probing(u64),
+    /// The disk answers again. The process must exit before the store is reopened, because only that cancels its old
+    /// requests.
+    Recovered { ends_at: Instant },
 }
 
 impl Stall {
-    /// When the process ends for it.
+    /// When the process exits because of this stall.
     fn ends_at(&self) -> Option<Instant> {
         match self {
-            Self::Asking(_) => None,
-            Self::Over { ends_at } => Some(*ends_at),
+            Self::Probing(_) => None,
+            Self::Recovered { ends_at } => Some(*ends_at),
         }
     }
 }
@@ -112,11 +112,11 @@ impl Health {
         if let Some(kind) = error.filter(|_| !self.failed_below) {
             self.note_fault(kind);
         }
-        if let Some(Stall::Asking(probe)) = self.stall
+        if let Some(Stall::Probing(probe)) = self.stall
             && done.io == IoId(probe)
         {
             match error {
-                None => self.stall = Some(Stall::Over { ends_at: now.mono + STALL_TOLD_AFTER }),
+                None => self.stall = Some(Stall::Recovered { ends_at: now.mono + EXIT_DELAY }),
                 Some(DiskErrorKind::Timeout) => self.probe_stalled_disk(probe - 1, out),
                 Some(_) => self.stall = None,
             }
@@ -125,7 +125,7 @@ impl Health {
         let worked = storage.store().failure().is_none();
         storage.disk_done(done);
         match error {
-            // What else was under way may end with errors when a controller is reset: the answer to the question tells.
+            // Other requests may fail while a controller is reset, so only the result of the probe counts.
             Some(DiskErrorKind::Timeout) if worked && storage.store().failure().is_some() => {
                 self.probe_stalled_disk(PROBE_ID_MAX, out);
             }
@@ -133,15 +133,15 @@ impl Health {
         }
     }
 
-    /// Asks a disk that did not answer in time for a flush: once that is done, it works again.
+    /// Sends a flush, whose completion shows that the disk works again.
     fn probe_stalled_disk(&mut self, probe: u64, out: &mut Effects) {
-        self.stall = Some(Stall::Asking(probe));
+        self.stall = Some(Stall::Probing(probe));
         out.disk.push((DiskIndex(0), DiskRequest { io: IoId(probe), op: DiskOp::Flush }));
     }
 
-    /// Ends the process when its disk stalled and works again: it is started anew, and finds its store as it is.
+    /// Exits once a stalled disk works again, so that the server is restarted and reopens its store.
     pub(super) fn exit_after_stall(&mut self, config: &CsConfig, now: Now, out: &mut Effects) {
-        if let Some(Stall::Over { ends_at }) = self.stall
+        if let Some(Stall::Recovered { ends_at }) = self.stall
             && now.mono >= ends_at
         {
             self.exit(
@@ -156,7 +156,7 @@ impl Health {
         }
     }
 
-    /// Remembers what the disk did wrong, as a flag that the next heartbeat tells.
+    /// Raises the fault flag that the next heartbeat reports.
     fn note_fault(&mut self, kind: DiskErrorKind) {
         let flag = match kind {
             DiskErrorKind::Timeout => CsFlags::TIMEOUT,

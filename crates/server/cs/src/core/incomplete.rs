@@ -1,7 +1,7 @@
 //! The replicas that are being rebuilt, and the checks that keep them from serving reads (I7).
 
 use super::CHECKED_MAX;
-use crate::blocks::{clear_blocks, has_block, merge_runs, no_blocks, set_blocks};
+use crate::blocks::{clear_blocks, empty_block_set, has_block, merge_runs, set_blocks};
 use crate::tag::{ChunkTag, CopyState};
 use cairn_stdx::planted;
 use cairn_store::{ChunkInfo, Store};
@@ -12,44 +12,45 @@ use cairn_wire::data::{DataOp, DataRequest, DataStatus};
 use cairn_wire::mds::{ChunkEntry, ChunkReport};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A copy that is being rebuilt; see [`CopyState::Rebuilding`].
+/// A replica that is being rebuilt; see [`CopyState::Rebuilding`].
 #[derive(Clone, Debug)]
 pub(super) struct IncompleteReplica {
+    /// The version at which it was last complete; none if it began empty.
     pub base: Option<cairn_types::ChunkVersion>,
+    /// The version at which this server joined the replica set.
     pub joined: cairn_types::ChunkVersion,
-    /// Runs of blocks to fetch whatever their version says.
+    /// Runs of blocks to fetch even if the source does not list them as changed.
     pub suspects: Vec<(u32, u32)>,
-    /// Those that clients wrote since it joined, in epochs that have ended. The holder that took over has compared
-    /// them, unless this server was left out: the next rebuild fetches them.
-    pub doubts: Vec<(u32, u32)>,
-    /// One bit a block: a client wrote it, or it was copied, since this server joined the replica set.
+    /// Runs with unsettled writes of ended epochs. The next holder has reconciled them, unless it left this server out,
+    /// so the next rebuild fetches them.
+    pub in_doubt: Vec<(u32, u32)>,
+    /// A bitmap of the blocks that were written or copied since this server joined the replica set.
     pub fresh: Vec<u64>,
-    /// Those of them that no source could give, and that nobody wrote since.
+    /// The fresh blocks that were declared lost and not written since.
     pub lost: BTreeSet<u32>,
 }
 
 impl IncompleteReplica {
-    /// These blocks are on their way to the store.
-    pub(super) fn take(&mut self, first: u32, count: u32) {
+    /// Called when a write of these blocks is submitted.
+    pub(super) fn mark_fresh(&mut self, first: u32, count: u32) {
         set_blocks(&mut self.fresh, first, count);
         self.lost.extract_if(first..first + count, |_| true).for_each(drop);
     }
 
-    /// They did not get there.
-    pub(super) fn miss(&mut self, first: u32, count: u32) {
-        self.take(first, count);
+    /// Called when a write of these blocks has failed.
+    pub(super) fn mark_stale(&mut self, first: u32, count: u32) {
+        self.mark_fresh(first, count);
         clear_blocks(&mut self.fresh, first, count);
     }
 
-    /// Nobody has this block: there is no more to be done for it than for one that is here.
-    pub(super) fn give_up(&mut self, block: u32) {
-        self.take(block, 1);
+    /// No source has this block. It counts as fresh, so that the rebuild can end.
+    pub(super) fn mark_lost(&mut self, block: u32) {
+        self.mark_fresh(block, 1);
         self.lost.insert(block);
     }
 
-    /// Blocks that were given up are to be fetched after all, whether a source lists them as changed or not. False when
-    /// there are none.
-    pub(super) fn ask_again(&mut self) -> bool {
+    /// Turns the lost blocks into suspects, so that they are fetched again. Returns false if there are none.
+    pub(super) fn retry_lost(&mut self) -> bool {
         let lost = std::mem::take(&mut self.lost);
         let mut suspects = std::mem::take(&mut self.suspects);
         lost.iter().for_each(|block| clear_blocks(&mut self.fresh, *block, 1));
@@ -61,7 +62,7 @@ impl IncompleteReplica {
     /// Its tag as a member of the replica set of this entry.
     pub(super) fn tag(&self, entry: &ChunkEntry) -> Vec<u8> {
         let state = CopyState::Rebuilding { base: self.base, joined: self.joined };
-        let suspects = merge_runs([self.suspects.as_slice(), &self.doubts].concat());
+        let suspects = merge_runs([self.suspects.as_slice(), &self.in_doubt].concat());
         ChunkTag { state, set_version: entry.version, replicas: entry.replicas.clone(), suspects }.encode()
     }
 }
@@ -78,31 +79,31 @@ impl IncompleteReplicas {
         for (chunk, info) in store.chunks() {
             chunks += 1;
             let tag = ChunkTag::decode(&info.tag).unwrap_or_else(|error| {
-                // Whatever the copy was, it is not trusted: it serves nothing until the metadata servers rebuild it.
+                // A replica with an unreadable tag serves nothing until it is rebuilt.
                 out.log.push(format!("{chunk}: {error}; the replica is waiting to be rebuilt"));
                 let state = CopyState::Rebuilding { base: None, joined: cairn_types::ChunkVersion(0) };
                 ChunkTag { state, ..ChunkTag::whole() }
             });
             if let CopyState::Rebuilding { base, mut joined } = tag.state {
                 if info.version < joined && !planted!("cs_half_begun_rebuild_goes_on") {
-                    // A crash cut its beginning short: what is unsettled here may be from before. The order that comes
-                    // again begins it anew.
+                    // A crash interrupted the preparation, so the tail may predate the rebuild. The repeated order
+                    // starts it over.
                     joined = cairn_types::ChunkVersion(0);
                 }
-                // The tag does not tell one from the other.
+                // The tag stores suspects and in-doubt blocks in one list.
                 let suspects = tag.suspects.clone();
-                let doubts = tag.suspects;
-                let fresh = no_blocks(info.block_count);
+                let in_doubt = tag.suspects;
+                let fresh = empty_block_set(info.block_count);
                 let lost = BTreeSet::new();
-                let mut copy = IncompleteReplica { base, joined, suspects, doubts, fresh, lost };
-                // Unsettled writes were taken after the rebuild began: older ones were forgotten then.
+                let mut replica = IncompleteReplica { base, joined, suspects, in_doubt, fresh, lost };
+                // These writes arrived after the rebuild began, since its start clears the tail.
                 for entry in store.tail(info.volume).filter(|entry| entry.chunk == chunk) {
-                    copy.take(entry.first_block, entry.block_count);
+                    replica.mark_fresh(entry.first_block, entry.block_count);
                     if entry.given_up {
-                        copy.give_up(entry.first_block);
+                        replica.mark_lost(entry.first_block);
                     }
                 }
-                self.replicas.insert(chunk, copy);
+                self.replicas.insert(chunk, replica);
             }
         }
         chunks
@@ -144,17 +145,17 @@ impl IncompleteReplicas {
         }
     }
 
-    /// True while a copy is being rebuilt. When that begins its tag says so at once, and this map once that is durable.
+    /// True during a rebuild. The tag shows its start at once, and this map only when the tag is durable.
     pub(super) fn is_incomplete(&self, chunk: ChunkId, info: &ChunkInfo) -> bool {
         self.replicas.contains_key(&chunk)
             || (ChunkTag::is_rebuilding(&info.tag) && !planted!("cs_rebuild_begins_when_durable"))
     }
 
-    /// Version of a copy as other servers may rely on it: the base while it is being rebuilt.
+    /// Version of a replica as other servers may rely on it: the base while it is being rebuilt.
     pub(super) fn trusted_version(&self, store: &Store, chunk: ChunkId, version: ChunkVersion) -> ChunkVersion {
         let is_incomplete = |info: &ChunkInfo| self.is_incomplete(chunk, info);
         match self.replicas.get(&chunk) {
-            Some(copy) => copy.base.unwrap_or(ChunkVersion(0)),
+            Some(replica) => replica.base.unwrap_or(ChunkVersion(0)),
             None if store.chunk(chunk).is_some_and(is_incomplete) => ChunkVersion(0),
             None => version,
         }
@@ -169,7 +170,7 @@ impl IncompleteReplicas {
         Ok(())
     }
 
-    /// Chunk, range and version; the refusal if one of them is wrong.
+    /// Checks chunk, range and version. The error has the status and the detail of the reply.
     pub(super) fn validate_request(&self, store: &Store, request: &DataRequest) -> Result<(), (DataStatus, u64)> {
         let Some(info) = store.chunk(request.chunk) else { return Err((DataStatus::NoSuchChunk, 0)) };
         let end = request.first_block + request.block_count;
@@ -182,7 +183,7 @@ impl IncompleteReplicas {
             return Err((DataStatus::VersionMismatch, known));
         }
         if request.op == DataOp::Read && self.is_incomplete(request.chunk, info) {
-            // A copy that is being rebuilt has the right version and not yet the right blocks.
+            // A replica that is being rebuilt has the right version and not yet the right blocks.
             return Err((DataStatus::VersionMismatch, 0));
         }
         Ok(())
@@ -194,12 +195,14 @@ impl IncompleteReplicas {
         Some(ChunkReport { chunk, version })
     }
 
-    /// The store has dealt with a block. If that was given up, and what was here is the very content, it is not lost.
+    /// Unmarks a lost block if the store has kept its content, which it does when the checksum matches.
     pub(super) fn note_kept(&mut self, store: &Store, chunk: ChunkId, block: u32) {
-        let Some(copy) = self.replicas.get_mut(&chunk).filter(|copy| copy.lost.contains(&block)) else { return };
+        let Some(replica) = self.replicas.get_mut(&chunk).filter(|replica| replica.lost.contains(&block)) else {
+            return;
+        };
         // It was just changed, so that part of the index is in memory.
         if !store.is_given_up(chunk, block) {
-            copy.lost.remove(&block);
+            replica.lost.remove(&block);
         }
     }
 }

@@ -1,11 +1,12 @@
-//! The link to the metadata servers: registration, heartbeats, chunk reports, orders.
+//! The link to the metadata servers: registration, heartbeats, chunk reports and orders.
 //!
-//! Copies just made are reported within seconds, and all copies are compared hourly ([`super::comparison`]), or below
-//! level 4 reported in full. One call is outstanding at a time, beside the periodic mark. A follower
-//! names the leader; when nobody answers, the addresses that the metadata servers told last are tried in turn, and
-//! after each round of them one of those configured, with a bounded, growing pause. So a server finds the group however
-//! often its members were replaced, as long as it heard of some of the present ones.
-//! Data requests never wait for any of this.
+//! New replicas are reported within seconds. All replicas are compared hourly ([`super::comparison`]), or below level 4
+//! reported in full. One call is outstanding at a time, besides the periodic *mark*: the durable length of the store's
+//! log.
+//!
+//! A follower redirects to the leader. Without an answer, the last known members are tried in turn, and one configured
+//! address after each round, with exponential backoff. So the server finds the group as long as it knows one current
+//! member. Data requests never wait for any of this.
 
 mod connection;
 mod link_watch;
@@ -32,70 +33,66 @@ use cairn_wire::{Effects, Frame, FrameKind, LinkId, Now};
 use std::collections::{BTreeSet, VecDeque};
 use std::net::SocketAddr;
 
-/// Time between heartbeats.
 pub const HEARTBEAT_EVERY: Duration = Duration::from_secs(1);
-/// What is durable is told this often at most, when it moved: a copy of the store with less is an older one.
+/// The minimum interval between marks. With them, the cluster detects a store that was rolled back.
 pub const MARK_EVERY: Duration = Duration::from_secs(1);
-/// Time between full chunk reports.
 pub const REPORT_EVERY: Duration = Duration::from_secs(3600);
 
-/// Copies in one piece of a report.
 fn report_page() -> usize {
     limit!(4096, 3)
 }
 
-/// How busy this server is is told this often at most.
+/// The minimum interval between reports of the utilization.
 pub const BUSY_EVERY: Duration = Duration::from_secs(20);
-/// Pause after all volumes were looked at for those that were deleted.
+/// The pause between two sweeps for deleted volumes.
 const SWEEP_EVERY: Duration = Duration::from_secs(600);
 
-/// Volumes looked at in one step of that.
+/// Volumes in one step of a sweep.
 fn sweep_page() -> usize {
     limit!(4096, 1)
 }
 
-/// What keeps a busy server busy is told this often.
+/// The interval between reports of hot chunks.
 const HOT_EVERY: Duration = Duration::from_secs(60);
 /// The addresses of all metadata servers are asked for this often at most.
 pub const TOPOLOGY_EVERY: Duration = Duration::from_millis(500);
 /// Addresses of metadata servers that are kept; a cluster has at most seven.
 const SERVERS_MAX: usize = 64;
-/// A link that is not up after this long is given up.
-const CONNECT_MAX: Duration = Duration::from_secs(6);
-/// A metadata server that owes an answer and sends nothing for this long is left for another.
-const ANSWER_PATIENCE: Duration = Duration::from_secs(3);
-/// Meanwhile it is asked this often for its status, which needs neither its log nor its state.
+/// The timeout for opening a link.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(6);
+/// With a call outstanding, this long without any frame makes the server try another metadata server.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
+/// With a call outstanding, a status request serves as a ping. It needs neither the log nor the state.
 const PING_EVERY: Duration = Duration::from_secs(1);
-/// A single call may take so long while it answers those.
-const CALL_MAX: Duration = Duration::from_secs(30);
-/// So many calls in a row may be put off before the link is given up.
-const PUT_OFF_MAX: u32 = 8;
-const _: () = assert!(2 * PING_EVERY.as_millis() < ANSWER_PATIENCE.as_millis());
-/// First and longest pause between attempts.
-const BACKOFF: [Duration; 2] = [Duration::from_millis(100), Duration::from_secs(2)];
-/// How long copies just made are collected before they are reported, so that many make one call, and how often those
-/// with unsettled writes are looked at.
+/// The timeout of a call while pings are answered.
+const CALL_TIMEOUT: Duration = Duration::from_secs(30);
+/// Consecutive retries of calls before the link is closed.
+const RETRIES_MAX: u32 = 8;
+const _: () = assert!(2 * PING_EVERY.as_millis() < ANSWER_TIMEOUT.as_millis());
+const BACKOFF_MIN: Duration = Duration::from_millis(100);
+const BACKOFF_MAX: Duration = Duration::from_secs(2);
+/// New replicas are batched for this long. Those with unsettled writes are checked again at this interval.
 const CREATED_WAIT: Duration = Duration::from_secs(1);
-/// Copies just made and not reported yet; what is beyond it waits for a report of all.
+/// Unreported new replicas. Any more wait for the next full listing.
 const CREATED_MAX: usize = 8192;
-/// Finished orders kept until a heartbeat has told them; the metadata servers repeat orders that are forgotten.
+/// Finished orders that wait for a heartbeat. The metadata servers repeat those that are dropped.
 const DONE_MAX: usize = 16_384;
 /// Damaged blocks remembered for the next heartbeats.
 const DAMAGED_MAX: usize = 1024;
 /// Finished orders and damaged blocks in one heartbeat.
 const HEARTBEAT_LIST_MAX: usize = 1024;
 const _: () = assert!(HEARTBEAT_LIST_MAX <= DONE_MAX);
-/// Before it first registered, a server that is turned away this often as one of another cluster gives up. More than
-/// once, because lists of metadata servers are sometimes wrong for a moment while a cluster is moved.
-const STRANGER_MAX: u32 = 10;
-/// After so many rounds without an answer the operator is told what may have happened.
-const MISSED_ROUNDS: u32 = 4;
-/// A server that points to a leader is believed this often in a row before the next pause.
-const HOPS_MAX: u32 = 3;
+/// A server that has not registered yet exits after this many answers from another cluster. One is not enough, because
+/// address lists can be briefly wrong while a cluster is moved.
+const FOREIGN_ANSWERS_MAX: u32 = 10;
+/// After this many rounds without an answer, a hint for the operator is logged.
+const ROUNDS_BEFORE_HINT: u32 = 4;
+/// Consecutive redirects that are followed without backoff.
+const REDIRECTS_MAX: u32 = 3;
 
 #[derive(Debug)]
 enum Phase {
-    /// Which start of the store this is has yet to become durable: nobody may hear of it.
+    /// The nonce of this start is not durable yet, so the server must not register.
     Starting,
     Pause {
         until: Instant,
@@ -110,7 +107,7 @@ enum Phase {
 }
 
 #[derive(Debug)]
-enum Asked {
+enum CallKind {
     Register,
     Heartbeat {
         done: usize,
@@ -119,7 +116,7 @@ enum Asked {
     Report {
         last: bool,
     },
-    /// A step of the comparison, and the copies that it lists.
+    /// A step of the comparison, and the replicas that it lists.
     Comparison {
         listed: Vec<ChunkId>,
     },
@@ -159,79 +156,78 @@ pub(super) struct MdsLink {
     disk: u32,
     phase: Phase,
     redial: Redial,
-    /// When the link was last looked at for being stuck.
-    looked: Instant,
+    /// When the link was last checked for a stall.
+    observed_at: Instant,
     detour: Detour,
     reporter: Reporter,
     /// The call of a report on the network, until it is answered.
     network_report: Option<u64>,
-    /// Addresses of all metadata servers, as they told them last.
+    /// The last list of metadata servers from the cluster.
     servers: Vec<SocketAddr>,
-    /// Numbers of replaced disks, as they told them since this start.
+    /// The numbers of replaced disks; none until the cluster has sent them.
     disks: Option<Vec<(CsId, u32)>>,
-    /// They may have changed; and when they may be asked for.
+    /// `servers` and `disks` may be outdated. They are requested from `topology_at` on.
     topology_wanted: bool,
     topology_at: Instant,
-    /// Attempts without a leader to turn to.
+    /// The position in the rotation through all known addresses.
     target: usize,
-    /// Named by a follower.
+    /// The address to try next, usually from a redirect.
     leader: Option<SocketAddr>,
-    hops: u32,
+    redirects: u32,
     /// Times a metadata server of another cluster answered.
-    strangers: u32,
+    foreign_answers: u32,
     /// Attempts since a metadata server of this cluster was last reached.
-    missed: u32,
+    failed_attempts: u32,
     backoff: Duration,
     registered: bool,
     ever_registered: bool,
-    /// The label that says so is being written: nothing is asked meanwhile.
+    /// The acknowledgement of this start is being written to the label. No call is sent meanwhile.
     labelling: bool,
-    /// The highest log sequence number told to be durable, and when the next may be told.
-    marked: u64,
+    /// The highest log sequence number that was reported as durable.
+    reported_lsn: u64,
     mark_at: Instant,
-    /// What finished orders rest on: it is told before them.
-    relied_on: u64,
-    /// The call that tells it before a planned stop, until it is answered.
+    /// The log sequence number on which finished orders depend. It is reported before them.
+    required_lsn: u64,
+    /// The id of the unanswered call with the last mark before a planned stop.
     last_mark: Option<u64>,
-    /// The periodic mark that the leader has yet to log: its call, and what it tells.
+    /// The call id and the log sequence number of the unanswered periodic mark.
     periodic_mark: Option<(u64, u64)>,
-    /// The level of the cluster, as told with heartbeats; and when it may be told next how busy this server is.
+    /// The level of the cluster, from the last heartbeat.
     level: Level,
     /// The level of this release.
     own_level: Level,
     busy_at: Instant,
     hot_at: Instant,
-    /// Volumes up to this one were looked at for those that were deleted; and when to go on.
+    /// The last volume that the sweep for deleted volumes has checked.
     swept: VolumeId,
     sweep_at: Instant,
     next_id: u64,
-    /// The call that is waited for, and when it was sent.
-    outstanding: Option<(u64, Asked, Instant)>,
-    /// When the last frame came, or that call was sent; and when the last ping was.
-    heard: Instant,
-    pinged: Instant,
-    /// Calls in a row that could not be served for now, and when the next may be sent.
-    put_off: u32,
-    /// The leader is too busy for finished orders. One heartbeat goes without them, and fetches the new ones.
+    /// The id, kind and send time of the unanswered call.
+    outstanding: Option<(u64, CallKind, Instant)>,
+    /// When the last frame arrived or the outstanding call was sent, whichever is later.
+    heard_at: Instant,
+    pinged_at: Instant,
+    /// Consecutive calls that failed temporarily. The next is sent at `ask_at`.
+    retries: u32,
+    /// The leader is overloaded, so the next heartbeat omits the finished orders and only fetches new ones.
     withholds_done: bool,
     ask_at: Instant,
-    /// Where the link goes.
     addr: Option<SocketAddr>,
     heartbeat_at: Instant,
     report_at: Instant,
-    /// Copies still to be reported, ascending; and the highest id reported so far.
+    /// Replicas still to be reported, ascending; and the highest id reported so far.
     report: Option<(VecDeque<ChunkId>, ChunkId)>,
     comparison: Comparison,
-    /// Copies made since the last report began, and when to tell of them.
+    /// New replicas, which are reported at `created_due`.
     created: BTreeSet<ChunkId>,
     created_due: Instant,
     done: VecDeque<OrderDone>,
     damaged: VecDeque<(ChunkId, u32)>,
-    /// Told before the end of the order that found them.
+    /// These are reported before the result of the order that found them.
     unreadable: VecDeque<UnreadableBlocks>,
-    /// Something changed that a heartbeat should tell now.
+    /// The next heartbeat is sent without waiting for its interval.
     urgent: bool,
-    last_trouble: String,
+    last_error: String,
 }
 
 impl MdsLink {
@@ -243,7 +239,7 @@ impl MdsLink {
             disk: 0,
             phase: Phase::Starting,
             redial: Redial::default(),
-            looked: Instant(0),
+            observed_at: Instant(0),
             detour: Detour::default(),
             network_report: None,
             servers: config.mds_known.clone(),
@@ -252,16 +248,16 @@ impl MdsLink {
             topology_at: Instant(0),
             target: 0,
             leader: None,
-            hops: 0,
-            strangers: 0,
-            missed: 0,
-            backoff: BACKOFF[0],
+            redirects: 0,
+            foreign_answers: 0,
+            failed_attempts: 0,
+            backoff: BACKOFF_MIN,
             registered: false,
             ever_registered: false,
             labelling: false,
-            marked: 0,
+            reported_lsn: 0,
             mark_at: Instant(0),
-            relied_on: 0,
+            required_lsn: 0,
             last_mark: None,
             periodic_mark: None,
             level: Level::FIRST,
@@ -271,9 +267,9 @@ impl MdsLink {
             sweep_at: Instant(0),
             next_id: 1,
             outstanding: None,
-            heard: Instant(0),
-            pinged: Instant(0),
-            put_off: 0,
+            heard_at: Instant(0),
+            pinged_at: Instant(0),
+            retries: 0,
             withholds_done: false,
             ask_at: Instant(0),
             addr: None,
@@ -287,7 +283,7 @@ impl MdsLink {
             damaged: VecDeque::new(),
             unreadable: VecDeque::new(),
             urgent: false,
-            last_trouble: String::new(),
+            last_error: String::new(),
         }
     }
 
@@ -308,14 +304,14 @@ impl MdsLink {
         self.servers.iter().chain(configured).copied().collect()
     }
 
-    /// The address to try next: those the metadata servers told in turn, and one of the others after each round.
-    /// The one that has just failed loses its turn: two timeouts in a row outlast the patience of a new leader.
+    /// Rotates through the known members, and one other configured address after each round. The address that has just
+    /// failed is skipped, because two timeouts in a row exceed the grace period of a new leader.
     fn next_address(&mut self, configured: &[SocketAddr]) -> Option<SocketAddr> {
-        let next = self.take_turn(configured);
-        if next == self.addr { self.take_turn(configured) } else { next }
+        let next = self.rotate_address(configured);
+        if next == self.addr { self.rotate_address(configured) } else { next }
     }
 
-    fn take_turn(&mut self, configured: &[SocketAddr]) -> Option<SocketAddr> {
+    fn rotate_address(&mut self, configured: &[SocketAddr]) -> Option<SocketAddr> {
         let others: Vec<SocketAddr> = configured.iter().copied().filter(|addr| !self.servers.contains(addr)).collect();
         let round = self.servers.len() + usize::from(!others.is_empty());
         let nth = self.target;
@@ -325,24 +321,25 @@ impl MdsLink {
         Some(self.servers.get(place).copied().unwrap_or_else(|| others[rounds % others.len()]))
     }
 
-    /// The nonce of this start is durable.
+    /// Starts connecting. The nonce of this start must be durable.
     pub(super) fn begin(&mut self, now: Now) {
         self.phase = Phase::Pause { until: now.mono };
     }
 
     /// True until the call before a planned stop is answered.
-    pub(super) fn is_telling(&self) -> bool {
+    pub(super) fn is_sending_last_mark(&self) -> bool {
         self.last_mark.is_some()
     }
 
-    /// The highest log sequence number told to be durable.
-    pub(super) fn marked(&self) -> u64 {
-        self.marked
+    /// The highest log sequence number that was reported as durable.
+    pub(super) fn reported_lsn(&self) -> u64 {
+        self.reported_lsn
     }
 
-    /// A copy is complete with this much of the log. Others may be deleted for it: a store with less must be found out.
-    pub(super) fn rely_on(&mut self, lsn: u64) {
-        self.relied_on = self.relied_on.max(lsn);
+    /// A rebuilt replica needs the log up to `lsn`. Other replicas may be deleted in its favor, so the cluster must
+    /// detect a store with a shorter log.
+    pub(super) fn require_lsn(&mut self, lsn: u64) {
+        self.required_lsn = self.required_lsn.max(lsn);
     }
 
     /// The label of the store is written, or cannot be.
@@ -354,7 +351,7 @@ impl MdsLink {
         self.urgent = true;
     }
 
-    /// Remembers a copy that was made and is durable, for a report soon.
+    /// Remembers a replica that was made and is durable, for a report soon.
     pub(super) fn note_created(&mut self, now: Now, chunk: ChunkId) {
         if self.created.is_empty() {
             self.created_due = now.mono + CREATED_WAIT;
@@ -367,7 +364,7 @@ impl MdsLink {
         }
     }
 
-    /// A copy came into being. A report that is under way was begun without it, and would call it missing.
+    /// Adds a new replica to the running report, which would otherwise imply that it is missing.
     pub(super) fn add_to_report(&mut self, chunk: ChunkId) {
         self.comparison.add(chunk);
         if let Some((ids, after)) = &mut self.report
@@ -397,7 +394,7 @@ impl MdsLink {
         true
     }
 
-    /// Remembers blocks that no replica could give. What does not fit is found again by the next check.
+    /// Remembers blocks that no replica could supply. What does not fit is found again by the next check.
     pub(super) fn note_unreadable(&mut self, mut blocks: UnreadableBlocks) {
         blocks.runs = crate::blocks::widen_runs(&blocks.runs, LOST_RUNS_MAX);
         if self.unreadable.len() < DAMAGED_MAX {
@@ -409,15 +406,15 @@ impl MdsLink {
 
     pub(super) fn wake_at(&self) -> Option<Instant> {
         match &self.phase {
-            // The answer of the store comes with a turn of its own.
+            // The store's completion triggers the next turn.
             Phase::Starting => None,
             Phase::Pause { until } => Some(*until),
-            Phase::Connecting { since, .. } => Some(*since + CONNECT_MAX),
+            Phase::Connecting { since, .. } => Some(*since + CONNECT_TIMEOUT),
             Phase::Up { .. } => Some(match &self.outstanding {
-                Some(_) => self.ping_at().min(self.heard + ANSWER_PATIENCE).min(self.look_at()),
-                // Here too.
+                Some(_) => self.ping_at().min(self.heard_at + ANSWER_TIMEOUT).min(self.next_observation()),
+                // The completion of the label triggers a turn too.
                 None if self.labelling => self.heartbeat_at,
-                None if self.put_off > 0 => self.ask_at,
+                None if self.retries > 0 => self.ask_at,
                 None if self.urgent => Instant(0),
                 None => self.comparison.wake_at().map_or(self.heartbeat_at, |at| at.min(self.heartbeat_at)),
             }),
@@ -425,7 +422,7 @@ impl MdsLink {
     }
 
     fn ping_at(&self) -> Instant {
-        self.heard.max(self.pinged) + PING_EVERY
+        self.heard_at.max(self.pinged_at) + PING_EVERY
     }
 
     pub(super) fn is_link(&self, link: LinkId) -> bool {
@@ -445,7 +442,7 @@ impl MdsLink {
         assert!(is_up || !self.registered, "a registration outlived its link");
         assert!(is_up || self.outstanding.is_none(), "a call outlived its link");
         assert!(!self.registered || self.cs.is_some(), "the server is registered without an id");
-        if let Some((_, Asked::Heartbeat { done, damaged }, _)) = self.outstanding {
+        if let Some((_, CallKind::Heartbeat { done, damaged }, _)) = self.outstanding {
             assert!(done <= self.done.len(), "finished orders were dropped before their heartbeat was answered");
             assert!(damaged <= self.damaged.len(), "damage was dropped before its heartbeat was answered");
         }
@@ -456,7 +453,7 @@ impl MdsLink {
         self.reporter.expire(now.mono, false, out);
         match self.phase {
             Phase::Pause { until } if now.mono >= until => self.connect(context.config, context.link_ids, now, out),
-            Phase::Connecting { since, .. } if now.mono >= since + CONNECT_MAX => {
+            Phase::Connecting { since, .. } if now.mono >= since + CONNECT_TIMEOUT => {
                 self.note_unreachable(now.mono);
                 self.disconnect(context, now, "no connection in time", out)
             }
@@ -471,12 +468,12 @@ impl MdsLink {
 
     fn send_next_call(&mut self, context: &mut MdsContext<'_>, now: Now, link: LinkId, out: &mut Effects) {
         if let Some((_, _, sent)) = self.outstanding {
-            let call_max = if planted!("cs_leaves_a_busy_leader") { ANSWER_PATIENCE } else { CALL_MAX };
-            if now.mono >= self.heard + ANSWER_PATIENCE || now.mono >= sent + call_max {
+            let call_timeout = if planted!("cs_leaves_a_busy_leader") { ANSWER_TIMEOUT } else { CALL_TIMEOUT };
+            if now.mono >= self.heard_at + ANSWER_TIMEOUT || now.mono >= sent + call_timeout {
                 self.note_silent(now.mono);
                 self.disconnect(context, now, "no answer in time", out);
             } else if now.mono >= self.ping_at() {
-                self.pinged = now.mono;
+                self.pinged_at = now.mono;
                 self.send(now, link, MdsRequest::MdsStatus, out);
             }
             return;
@@ -493,12 +490,12 @@ impl MdsLink {
             self.send_periodic_mark(context.storage.store(), context.admission, now, link, out);
         }
         let (asked, request) = match self.cs.filter(|_| self.registered) {
-            None => (Asked::Register, self.registration(context)),
-            Some(cs) if self.marked < self.relied_on => {
+            None => (CallKind::Register, self.registration(context)),
+            Some(cs) if self.reported_lsn < self.required_lsn => {
                 mark_request(context.storage.store(), context.admission, cs, false)
             }
             Some(cs) if let Some(blocks) = self.unreadable.front().cloned() => (
-                Asked::Unreadable,
+                CallKind::Unreadable,
                 MdsRequest::Damage(DamageRequest::Unreadable { cs, boot: context.admission.boot(), blocks }),
             ),
             Some(cs) if self.urgent || now.mono >= self.heartbeat_at => {
@@ -510,7 +507,7 @@ impl MdsLink {
                 self.topology_wanted = false;
                 self.topology_at = now.mono + TOPOLOGY_EVERY;
                 (
-                    Asked::Topology,
+                    CallKind::Topology,
                     if self.cluster_supports(Level::COMPARISON) {
                         MdsRequest::MdsTopology
                     } else {
@@ -528,13 +525,13 @@ impl MdsLink {
                     && context.traffic.has_utilization_changed() =>
             {
                 self.busy_at = now.mono + BUSY_EVERY;
-                (Asked::Busy, MdsRequest::CsBusy { cs, busy: context.traffic.report_utilization() })
+                (CallKind::Busy, MdsRequest::CsBusy { cs, busy: context.traffic.report_utilization() })
             }
             Some(cs) if self.cluster_supports(Level::BUSY) && now.mono >= self.hot_at => {
                 self.hot_at = now.mono + HOT_EVERY;
                 match context.traffic.take_hot_chunks() {
                     chunks if chunks.is_empty() => return,
-                    chunks => (Asked::Busy, MdsRequest::CsHot { cs, chunks }),
+                    chunks => (CallKind::Busy, MdsRequest::CsHot { cs, chunks }),
                 }
             }
             Some(cs) => match self
@@ -546,10 +543,11 @@ impl MdsLink {
             },
         };
         let id = self.send(now, link, request, out);
-        (self.outstanding, self.heard) = (Some((id, asked, now.mono)), now.mono);
+        self.outstanding = Some((id, asked, now.mono));
+        self.heard_at = now.mono;
     }
 
-    /// What came with a level is said only to a cluster at that level (I15).
+    /// A message may be sent only if the cluster has reached the level that introduced it (I15).
     pub(super) fn cluster_supports(&self, what: Level) -> bool {
         let level = if planted!("used_before_finalize") { self.own_level } else { self.level };
         level >= what
@@ -564,10 +562,10 @@ impl MdsLink {
     }
 
     fn is_mark_due(&self, store: &Store, now: Now) -> bool {
-        store.durable_lsn() > self.marked && now.mono >= self.mark_at
+        store.durable_lsn() > self.reported_lsn && now.mono >= self.mark_at
     }
 
-    /// The leader collects these for a while, so other calls do not wait for the answer.
+    /// The leader batches these marks, so other calls do not wait for the answer.
     fn send_periodic_mark(&mut self, store: &Store, admission: &Admission, now: Now, link: LinkId, out: &mut Effects) {
         if let Some(cs) = self.cs.filter(|_| self.registered && self.periodic_mark.is_none())
             && self.is_mark_due(store, now)
@@ -579,7 +577,7 @@ impl MdsLink {
         }
     }
 
-    /// Before a planned stop: what is durable by now.
+    /// Reports the durable length of the log before a planned stop.
     pub(super) fn send_last_mark(&mut self, store: &Store, admission: &Admission, now: Now, out: &mut Effects) {
         if let Phase::Up { link } = self.phase
             && let Some(cs) = self.cs
@@ -607,15 +605,15 @@ impl MdsLink {
                 capacity: context.traffic.stats(context.storage.store(), context.health).capacity,
                 repository: context.config.repository.clone(),
             },
-            lineage: context.admission.lineage().told(context.admission.boot()),
+            lineage: context.admission.lineage().to_message(context.admission.boot()),
         }
     }
 
-    fn heartbeat(&mut self, context: &mut MdsContext<'_>, cs: CsId) -> (Asked, MdsRequest) {
+    fn heartbeat(&mut self, context: &mut MdsContext<'_>, cs: CsId) -> (CallKind, MdsRequest) {
         let done_max = if std::mem::take(&mut self.withholds_done) { 0 } else { HEARTBEAT_LIST_MAX };
         let done: Vec<OrderDone> = self.done.iter().take(done_max).cloned().collect();
         let damaged: Vec<(ChunkId, u32)> = self.damaged.iter().take(HEARTBEAT_LIST_MAX).copied().collect();
-        let asked = Asked::Heartbeat { done: done.len(), damaged: damaged.len() };
+        let asked = CallKind::Heartbeat { done: done.len(), damaged: damaged.len() };
         let failed = context.health.failure().map(str::to_owned);
         (
             asked,
@@ -638,7 +636,7 @@ impl MdsLink {
         out: &mut Effects,
     ) -> Option<MdsWork> {
         let mut work = None;
-        self.heard = now.mono;
+        self.heard_at = now.mono;
         self.stop_redial(out);
         let problem = match frame.kind {
             FrameKind::MdsReply if frame.id == RELAY_ID => {
@@ -667,7 +665,7 @@ impl MdsLink {
                     if let Some((_, durable)) = self.periodic_mark.take_if(|(id, _)| *id == frame.id)
                         && reply == Ok(MdsReply::Done)
                     {
-                        self.marked = self.marked.max(durable);
+                        self.reported_lsn = self.reported_lsn.max(durable);
                     }
                     match self.outstanding.take() {
                         Some((id, asked, _)) if id == frame.id => work = self.on_reply(context, now, asked, reply, out),
@@ -690,13 +688,13 @@ impl MdsLink {
         &mut self,
         context: &mut MdsContext<'_>,
         now: Now,
-        asked: Asked,
+        asked: CallKind,
         reply: Result<MdsReply, MdsError>,
         out: &mut Effects,
     ) -> Option<MdsWork> {
-        let put_off = std::mem::take(&mut self.put_off);
+        let retries = std::mem::take(&mut self.retries);
         match (asked, reply) {
-            (Asked::Register, Ok(MdsReply::CsRegistered { cs, cluster, disk })) => {
+            (CallKind::Register, Ok(MdsReply::CsRegistered { cs, cluster, disk })) => {
                 if cluster != context.config.cluster || self.cs.is_some_and(|own| own != cs) {
                     let own = context.config.cluster;
                     let reason = format!(
@@ -707,7 +705,8 @@ impl MdsLink {
                     context.health.exit(reason, out);
                     return None;
                 }
-                (self.cs, self.disk) = (Some(cs), disk);
+                self.cs = Some(cs);
+                self.disk = disk;
                 if !context.admission.lineage().is_acknowledged() && !context.health.is_failed() {
                     self.labelling = true;
                     context.storage.write_label(context.admission.lineage().acknowledge(disk), true);
@@ -720,46 +719,46 @@ impl MdsLink {
                 self.registered = true;
                 self.reporter.report_soon(now.mono);
                 self.ever_registered = true;
-                self.hops = 0;
-                self.backoff = BACKOFF[0];
-                self.last_trouble.clear();
+                self.redirects = 0;
+                self.backoff = BACKOFF_MIN;
+                self.last_error.clear();
                 self.urgent = true;
                 self.topology_wanted = true;
                 self.report_at = now.mono;
                 self.report = None;
             }
-            (Asked::Heartbeat { done, damaged }, Ok(MdsReply::Orders(orders))) => {
+            (CallKind::Heartbeat { done, damaged }, Ok(MdsReply::Orders(orders))) => {
                 self.done.drain(..done);
                 self.damaged.drain(..damaged);
                 self.urgent |= !self.done.is_empty();
                 return Some(MdsWork::Orders(orders));
             }
-            (Asked::Report { last }, Ok(MdsReply::Orders(orders))) => {
+            (CallKind::Report { last }, Ok(MdsReply::Orders(orders))) => {
                 if last {
                     self.report = None;
                     self.report_at = now.mono + REPORT_EVERY;
                 }
                 return Some(MdsWork::Orders(orders));
             }
-            (Asked::Created { listed }, Ok(MdsReply::Replicas(_))) => {
+            (CallKind::Created { listed }, Ok(MdsReply::Replicas(_))) => {
                 self.created.retain(|chunk| listed.binary_search(chunk).is_err());
             }
-            (Asked::Comparison { listed }, Ok(MdsReply::Replicas(reply))) => {
+            (CallKind::Comparison { listed }, Ok(MdsReply::Replicas(reply))) => {
                 if let ReplicaReply::Compared { upto } = reply {
                     self.created.retain(|chunk| *chunk > upto || listed.binary_search(chunk).is_err());
                 }
                 self.comparison.answered(now.mono, &reply);
             }
-            (Asked::Unreadable, Ok(MdsReply::Done) | Err(MdsError::Refused(_))) => drop(self.unreadable.pop_front()),
-            (Asked::Mark { durable }, Ok(MdsReply::Done)) => self.marked = self.marked.max(durable),
-            (Asked::Topology, Ok(MdsReply::Topology { mds, disks, .. })) if !mds.is_empty() => {
+            (CallKind::Unreadable, Ok(MdsReply::Done) | Err(MdsError::Refused(_))) => drop(self.unreadable.pop_front()),
+            (CallKind::Mark { durable }, Ok(MdsReply::Done)) => self.reported_lsn = self.reported_lsn.max(durable),
+            (CallKind::Topology, Ok(MdsReply::Topology { mds, disks, .. })) if !mds.is_empty() => {
                 self.disks = Some(disks);
                 if planted!("servers_of_the_start_only") {
                     return None;
                 }
                 self.servers = mds.iter().map(|info| info.addr).take(SERVERS_MAX).collect();
             }
-            (Asked::Gone, Ok(MdsReply::VolumesGone { volumes })) => {
+            (CallKind::Gone, Ok(MdsReply::VolumesGone { volumes })) => {
                 return Some(MdsWork::DeletedVolumes(volumes));
             }
             (_, Ok(MdsReply::CsTurnedAway { reason })) => {
@@ -768,20 +767,20 @@ impl MdsLink {
             }
             (_, Err(MdsError::NotLeader { leader })) => self.follow_redirect(context, now, leader, out),
             (asked, Err(MdsError::Busy { retry_after_ms })) => {
-                self.withholds_done = matches!(asked, Asked::Heartbeat { .. });
-                let pause = Duration::from_millis(retry_after_ms.into()).clamp(BACKOFF[0], PING_EVERY);
-                self.retry_later(context.rng, now, &asked, pause, put_off.max(1));
+                self.withholds_done = matches!(asked, CallKind::Heartbeat { .. });
+                let pause = Duration::from_millis(retry_after_ms.into()).clamp(BACKOFF_MIN, PING_EVERY);
+                self.retry_later(context.rng, now, &asked, pause, retries.max(1));
             }
-            // It is told again when it has changed, and they are asked again.
-            (Asked::Busy, Ok(MdsReply::Done) | Err(_)) | (Asked::Gone, Err(_)) => {}
-            // They are asked again; the link is good for everything else.
-            (Asked::Topology, Err(_)) => self.topology_wanted = true,
-            (Asked::Register, Err(MdsError::Refused(reason))) if !self.ever_registered => {
+            // These calls are periodic, so a failure needs no retry.
+            (CallKind::Busy, Ok(MdsReply::Done) | Err(_)) | (CallKind::Gone, Err(_)) => {}
+            // Retry, and keep the link for the other calls.
+            (CallKind::Topology, Err(_)) => self.topology_wanted = true,
+            (CallKind::Register, Err(MdsError::Refused(reason))) if !self.ever_registered => {
                 let reason = format!("the metadata servers refuse this chunk server: {reason}");
                 context.health.exit(reason, out);
             }
-            (asked, Err(MdsError::Unavailable(_) | MdsError::Unknown)) if put_off < PUT_OFF_MAX => {
-                self.retry_later(context.rng, now, &asked, (BACKOFF[0] * (1 << put_off)).min(PING_EVERY), put_off + 1);
+            (asked, Err(MdsError::Unavailable(_) | MdsError::Unknown)) if retries < RETRIES_MAX => {
+                self.retry_later(context.rng, now, &asked, (BACKOFF_MIN * (1 << retries)).min(PING_EVERY), retries + 1);
             }
             (_, Err(error)) => self.disconnect(context, now, &error.to_string(), out),
             (asked, Ok(other)) => {
@@ -803,7 +802,7 @@ impl MdsLink {
     }
 }
 
-fn mark_request(store: &Store, admission: &Admission, cs: CsId, stopping: bool) -> (Asked, MdsRequest) {
+fn mark_request(store: &Store, admission: &Admission, cs: CsId, stopping: bool) -> (CallKind, MdsRequest) {
     let durable = store.durable_lsn();
-    (Asked::Mark { durable }, MdsRequest::CsMark { cs, boot: admission.boot(), durable, stopping })
+    (CallKind::Mark { durable }, MdsRequest::CsMark { cs, boot: admission.boot(), durable, stopping })
 }

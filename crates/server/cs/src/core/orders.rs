@@ -1,7 +1,7 @@
 //! Carries out the orders of the metadata servers.
 
 use super::CsCore;
-use super::control::{Audience, Control};
+use super::control::{Control, ReplyTo};
 use super::mds::{MdsContext, MdsLink, MdsWork};
 use super::rebuild::{AfterOrder, RebuildOrder};
 use cairn_types::{ChunkId, ChunkVersion, VolumeId};
@@ -17,8 +17,8 @@ impl CsCore {
             }
             match order {
                 CsOrder::Raise { chunk, since, version, replicas } => {
-                    let audience = Audience::Order(OrderKind::Raise, version, None);
-                    let raise = Control::Raise { chunk, since, version, replicas, audience };
+                    let reply_to = ReplyTo::Order(OrderKind::Raise, version, None);
+                    let raise = Control::Raise { chunk, since, version, replicas, reply_to };
                     self.order_control(now, chunk, version, OrderKind::Raise, raise, out);
                 }
                 CsOrder::Delete { chunk, version } => {
@@ -48,15 +48,15 @@ impl CsCore {
                 }
                 CsOrder::Fence(volumes) => {
                     volumes.into_iter().for_each(|(volume, epoch)| self.fence_by_order(now, volume, epoch, out));
-                    // It says that they are refused from now on.
+                    // The heartbeat confirms that the old epochs are refused.
                     self.mds.heartbeat_now();
                 }
                 CsOrder::Rebuild { entry, volume, block_count, sources, created, priority } => {
                     let chunk = entry.chunk;
                     let version = entry.version;
-                    let sane = (1..=cairn_store::CHUNK_BLOCKS_MAX).contains(&block_count)
+                    let is_valid = (1..=cairn_store::CHUNK_BLOCKS_MAX).contains(&block_count)
                         && (1..=cairn_store::VERSION_MAX).contains(&version.0);
-                    if !sane {
+                    if !is_valid {
                         let error = Some(format!("a chunk of {block_count} blocks at {version} is invalid"));
                         self.mds.order_done(OrderDone::new(chunk, version, OrderKind::Rebuild, error));
                         continue;
@@ -91,7 +91,7 @@ impl CsCore {
         match volume.or_else(|| self.rebuilds.volume_of(chunk)) {
             Some(volume) => self.control(now, volume, control, out),
             None => {
-                // Nothing to delete is as good as deleted; nothing to raise is not.
+                // Deleting an absent replica succeeds, and raising it fails.
                 let error = (kind == OrderKind::Raise).then(|| format!("{chunk} is not on this chunk server"));
                 self.mds.order_done(OrderDone::new(chunk, version, kind, error));
             }

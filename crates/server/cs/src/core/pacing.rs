@@ -22,10 +22,10 @@ const _: () = assert!(WINDOW_MIN <= WINDOW_START && WINDOW_START <= WINDOW_MAX &
 /// Without a request for this long, there are no clients. It outlasts their wait for a flush on another server.
 const CLIENTS_GONE: Duration = Duration::from_millis(250);
 
-/// A period lasts at least this long and has at least this many requests,
+/// A period ends after this time if it has `PERIOD_REQUESTS_MIN` requests.
 const PERIOD_MIN: Duration = Duration::from_millis(50);
 const PERIOD_REQUESTS_MIN: u32 = 200;
-/// unless it has lasted this long.
+/// A period with fewer requests ends after this time.
 const PERIOD_MAX: Duration = Duration::from_secs(1);
 /// After this many periods the baseline is measured again, because the clients' load may have fallen.
 const PROBE_EVERY: u32 = 32;
@@ -95,7 +95,7 @@ pub(super) struct Pacer {
     client_seen: Option<Instant>,
     period: Period,
     baseline: Histogram,
-    /// The previous period was calm too, so nothing of a larger window is still in flight.
+    /// The previous period had no rebuild or the smallest window, so no larger window is still in flight.
     was_calm: bool,
     /// Periods until the window drops to its minimum to measure the baseline.
     probe_in: u32,

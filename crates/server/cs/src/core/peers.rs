@@ -15,10 +15,10 @@ use std::net::SocketAddr;
 /// A link without traffic for this long is closed.
 const IDLE: Duration = Duration::from_secs(60);
 
-/// A link that has not come up after this time was not refused: nothing answers there.
-const OPENS_WITHIN: Duration = Duration::from_secs(2);
+/// A server that neither accepts nor refuses a connection within this time is unreachable.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Bytes that may be asked of a source: at least, and at first.
+/// The lower limit of the bytes in flight from one source.
 const WINDOW_MIN: usize = 256 << 10;
 const WINDOW_START: usize = 2 << 20;
 /// How often the counters of a link that owes answers are read, at most.
@@ -27,14 +27,13 @@ const LOOK_EVERY: Duration = Duration::from_millis(250);
 /// The unsettled write that blocks come from, if any.
 pub(super) type Tail = Option<(Epoch, Sequence)>;
 
-/// What was asked of a peer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Asked {
-    /// Which blocks changed, which are unsettled, or to create the chunk.
+pub(super) enum PeerCall {
+    /// A listing of changed or unsettled blocks, or the creation of the chunk.
     Call,
-    /// These blocks.
+    /// A read for a rebuild.
     Blocks { first_block: u32, block_count: u32 },
-    /// Blocks to repair a replica with.
+    /// A read for a repair in place.
     Repair,
 }
 
@@ -58,7 +57,7 @@ pub(super) enum Incoming {
     Answer {
         chunk: ChunkId,
         attempt: u64,
-        asked: Asked,
+        asked: PeerCall,
     },
 }
 
@@ -67,30 +66,29 @@ struct Peer {
     begun: Instant,
     up: bool,
     next_id: u64,
-    /// Chunk, attempt of its rebuild, what was asked.
-    calls: BTreeMap<u64, (ChunkId, u64, Asked)>,
+    /// The chunk, the attempt and the kind of each unanswered call, by its id.
+    calls: BTreeMap<u64, (ChunkId, u64, PeerCall)>,
     window: Window,
-    /// Of the calls that ask for blocks.
+    /// The share of the window that each unanswered read holds.
     tickets: BTreeMap<u64, Ticket>,
-    /// The bytes received at the last look, and `heard` then.
+    /// The bytes received and the value of `heard` at the last observation.
     seen: Option<(u64, Option<Instant>)>,
     used: Instant,
     /// When it last answered anything.
     heard: Option<Instant>,
     redial: Redial,
     /// Its release answers pings.
-    knows_echo: bool,
+    supports_echo: bool,
 }
 
-/// All such links.
 #[derive(Default)]
 pub(super) struct Peers {
     by_addr: BTreeMap<SocketAddr, LinkId>,
     links: BTreeMap<LinkId, Peer>,
-    /// Servers that were waited for in vain, and when; until a link to them comes up.
-    silent: BTreeMap<SocketAddr, Instant>,
-    looked: Instant,
-    watched: Instant,
+    /// When each server timed out. An entry is removed when a link to it comes up.
+    unreachable: BTreeMap<SocketAddr, Instant>,
+    observed_at: Instant,
+    watched_at: Instant,
 }
 
 impl Peers {
@@ -100,12 +98,12 @@ impl Peers {
         peer.is_none_or(|peer| peer.window.is_open() && peer.calls.len() < LINK_WINDOW / 2)
     }
 
-    /// The sources from which a part of an answer has arrived since the last look: they are slow, not silent.
+    /// Returns the sources that have sent a part of an answer since the last call: they are slow, but reachable.
     pub(super) fn observe(&mut self, now: Instant, transfer: &dyn Fn(LinkId) -> Option<Transfer>) -> Vec<SocketAddr> {
-        if now < self.looked + LOOK_EVERY || planted!("rebuild_ignores_progress") {
+        if now < self.observed_at + LOOK_EVERY || planted!("rebuild_ignores_progress") {
             return Vec::new();
         }
-        self.looked = now;
+        self.observed_at = now;
         let is_receiving = |(link, peer): (&LinkId, &mut Peer)| {
             let before = peer.seen.take();
             let counters = (!peer.calls.is_empty()).then(|| transfer(*link)).flatten();
@@ -121,18 +119,18 @@ impl Peers {
     /// When the links that owe answers are looked at next.
     pub(super) fn wake_at(&self) -> Option<Instant> {
         let is_owed = self.links.values().any(|peer| !peer.calls.is_empty());
-        is_owed.then_some(self.watched + LOOK_EVERY)
+        is_owed.then_some(self.watched_at + LOOK_EVERY)
     }
 
-    /// When the server last answered anything over its present link.
+    /// When the server last answered anything over its current link.
     pub(super) fn heard(&self, addr: SocketAddr) -> Option<Instant> {
         self.links[self.by_addr.get(&addr)?].heard
     }
 
-    /// True when no link to the server has come up since it was last waited for in vain, which is not long ago.
-    pub(super) fn is_silent(&self, now: Now, addr: SocketAddr) -> bool {
-        let since = self.silent.get(&addr).is_some_and(|at| now.mono.saturating_since(*at) < IDLE);
-        since || self.by_addr.get(&addr).is_some_and(|link| self.links[link].does_not_open(now))
+    /// True if the server has timed out recently, or its link does not come up.
+    pub(super) fn is_unreachable(&self, now: Now, addr: SocketAddr) -> bool {
+        let since = self.unreachable.get(&addr).is_some_and(|at| now.mono.saturating_since(*at) < IDLE);
+        since || self.by_addr.get(&addr).is_some_and(|link| self.links[link].has_connect_timed_out(now))
     }
 
     pub(super) fn check(&self) {
@@ -163,7 +161,7 @@ impl Peers {
         None
     }
 
-    fn register_call(&mut self, link: LinkId, chunk: ChunkId, attempt: u64, asked: Asked) -> u64 {
+    fn register_call(&mut self, link: LinkId, chunk: ChunkId, attempt: u64, asked: PeerCall) -> u64 {
         let peer = self.links.get_mut(&link).expect("the caller asked for the link just now");
         let id = peer.next_id;
         peer.next_id += 1;
@@ -179,7 +177,7 @@ impl Peers {
         request: &CsRequest,
         out: &mut Effects,
     ) {
-        let id = self.register_call(link, chunk, attempt, Asked::Call);
+        let id = self.register_call(link, chunk, attempt, PeerCall::Call);
         out.send(link, FrameKind::CsCall, id, cairn_wire::encode(request));
     }
 
@@ -188,7 +186,7 @@ impl Peers {
         now: Now,
         link: LinkId,
         attempt: u64,
-        asked: Asked,
+        asked: PeerCall,
         request: &DataRequest,
         out: &mut Effects,
     ) {
@@ -203,13 +201,13 @@ impl Peers {
 
     /// Pings the links that owe answers, and opens second connections beside those that are stuck.
     pub(super) fn watch(&mut self, link_ids: &mut LinkIds, now: Now, out: &mut Effects) {
-        if now.mono < self.watched + LOOK_EVERY {
+        if now.mono < self.watched_at + LOOK_EVERY {
             return;
         }
-        self.watched = now.mono;
+        self.watched_at = now.mono;
         for (link, peer) in self.links.iter_mut().filter(|(_, peer)| !peer.calls.is_empty()) {
             match peer.redial.next_step(now.mono) {
-                Some(RedialStep::Ping) if peer.knows_echo => {
+                Some(RedialStep::Ping) if peer.supports_echo => {
                     let ping = CsRequest::Echo { padding: String::new() };
                     out.send(*link, FrameKind::CsCall, ECHO_ID, cairn_wire::encode(&ping));
                 }
@@ -228,14 +226,8 @@ impl Peers {
         self.links.iter_mut().find_map(|(link, peer)| peer.redial.take(second).map(|_| *link))
     }
 
-    /// A second connection is up. It replaces the first, unless that has moved again.
-    pub(super) fn switch_link(
-        &mut self,
-        now: Now,
-        first: LinkId,
-        second: LinkId,
-        out: &mut Effects,
-    ) -> Option<Connected> {
+    /// A second connection is up. It replaces the first, unless that has recovered.
+    fn switch_link(&mut self, now: Now, first: LinkId, second: LinkId, out: &mut Effects) -> Option<Connected> {
         let peer = self.links.get_mut(&first).expect("the second connection is this link's");
         if !peer.redial.should_switch(now.mono) {
             out.net.push(NetEffect::Close { link: second });
@@ -243,9 +235,9 @@ impl Peers {
         }
         peer.stop_redial(out);
         out.net.push(NetEffect::Close { link: first });
-        let Peer { addr, redial, knows_echo, .. } = self.links.remove(&first).expect("found above");
+        let Peer { addr, redial, supports_echo, .. } = self.links.remove(&first).expect("found above");
         self.by_addr.insert(addr, second);
-        self.links.insert(second, Peer { up: true, redial, knows_echo, ..Peer::new(now.mono, addr) });
+        self.links.insert(second, Peer { up: true, redial, supports_echo, ..Peer::new(now.mono, addr) });
         Some(Connected::Replacement(addr))
     }
 
@@ -255,10 +247,10 @@ impl Peers {
         }
         let peer = self.links.get_mut(&link)?;
         peer.up = true;
-        peer.knows_echo = level >= cairn_wire::mds::network::LEVEL;
+        peer.supports_echo = level >= cairn_wire::mds::network::LEVEL;
         peer.used = now.mono;
         let addr = peer.addr;
-        self.silent.remove(&addr);
+        self.unreachable.remove(&addr);
         Some(Connected::First(addr))
     }
 
@@ -267,8 +259,8 @@ impl Peers {
         let mut peer = self.links.remove(&link)?;
         peer.stop_redial(out);
         self.by_addr.remove(&peer.addr);
-        if peer.does_not_open(now) {
-            self.silent.insert(peer.addr, now.mono);
+        if peer.has_connect_timed_out(now) {
+            self.unreachable.insert(peer.addr, now.mono);
         }
         Some(ClosedLink { addr: peer.addr, was_up: peer.up })
     }
@@ -277,7 +269,7 @@ impl Peers {
     pub(super) fn on_frame(&mut self, now: Now, link: LinkId, frame: &Frame, out: &mut Effects) -> Incoming {
         let Some(peer) = self.links.get_mut(&link) else { return Incoming::Ignored };
         if frame.id == ECHO_ID {
-            // Its bytes are no part of an answer.
+            // The bytes of a ping must not count as progress.
             peer.seen = None;
             return Incoming::Ignored;
         }
@@ -295,14 +287,14 @@ impl Peers {
 
     /// Forgets old timeouts, and returns the links that have had no traffic for [`IDLE`].
     pub(super) fn expire_idle(&mut self, now: Now) -> Vec<LinkId> {
-        self.silent.retain(|_, at| now.mono.saturating_since(*at) < IDLE);
+        self.unreachable.retain(|_, at| now.mono.saturating_since(*at) < IDLE);
         let quiet = |peer: &Peer| now.mono.saturating_since(peer.used) >= IDLE;
         self.links.iter().filter(|(_, peer)| quiet(peer)).map(|(id, _)| *id).collect()
     }
 
     /// Ends the link to a server that does not answer.
     pub(super) fn drop_unreachable(&mut self, now: Now, addr: SocketAddr, out: &mut Effects) {
-        self.silent.insert(addr, now.mono);
+        self.unreachable.insert(addr, now.mono);
         if let Some(link) = self.by_addr.remove(&addr) {
             self.links.remove(&link).expect("both maps name the same links").stop_redial(out);
             out.net.push(NetEffect::Close { link });
@@ -324,7 +316,7 @@ impl Peer {
             used: now,
             heard: None,
             redial: Redial::default(),
-            knows_echo: false,
+            supports_echo: false,
         }
     }
 
@@ -332,8 +324,8 @@ impl Peer {
         out.net.extend(self.redial.reset().into_iter().map(|link| NetEffect::Close { link }));
     }
 
-    fn does_not_open(&self, now: Now) -> bool {
-        !self.up && now.mono.saturating_since(self.begun) >= OPENS_WITHIN
+    fn has_connect_timed_out(&self, now: Now) -> bool {
+        !self.up && now.mono.saturating_since(self.begun) >= CONNECT_TIMEOUT
     }
 }
 

@@ -1,4 +1,4 @@
-//! The scrub: verifies every copy in the background, slowly, and steps back while clients are busy.
+//! The scrub: verifies every replica in the background, and yields while clients are busy.
 
 use super::health::Health;
 use super::storage::{Pending, Storage};
@@ -12,36 +12,34 @@ use cairn_wire::{Effects, Now};
 
 /// Pause after a step that was due while clients were busy.
 pub(super) const YIELD: Duration = Duration::from_millis(100);
-/// A step is put off at most so often, then done whatever the load: a busy server is scrubbed too.
+/// How often a step yields before it runs anyway, so that a busy server is scrubbed too.
 pub(super) const YIELDS_MAX: u32 = 20;
 /// Pause when there is nothing to verify.
 const IDLE: Duration = Duration::from_secs(60);
-/// The default of `mds.wd.verify_chunks`. With it the period sets the rate, and this is the least. Any other value is
-/// the rate itself.
+/// The default of `mds.wd.verify_chunks`. With this value the period sets the rate, and this is its minimum. Any other
+/// value is the rate itself.
 pub const SCRUB_RATE_DEFAULT: u32 = 2;
 /// Most chunks a minute.
 const RATE_MAX: u64 = 10_000;
-/// A pass is planned for this share of the period. The rest is for the steps that clients put off.
+/// A pass is planned for this share of the period. The rest allows for yielding to clients.
 const PLANNED_PERCENT: u64 = 80;
 
-/// Where the scrub stands.
 #[derive(Debug, Default)]
 pub(super) struct Scrub {
     /// Chunks a minute, as the cluster has set it; zero switches the scrub off.
     ordered_rate: u32,
     next_at: Option<Instant>,
-    /// The copy under the scrub and the next block of it.
+    /// The replica under the scrub and the next block of it.
     at: Option<(ChunkId, u32)>,
-    /// Copies left in this round, in reverse.
+    /// Replicas left in this round, in reverse.
     round: Vec<ChunkId>,
     running: bool,
-    /// Damage that a client met is being looked for.
+    /// A [search](Self::search) is in flight.
     searching: bool,
     yields: u32,
-    /// Rounds completed since start.
     rounds: u64,
     round_began: Option<Instant>,
-    /// Within this time all copies are to be verified.
+    /// Within this time all replicas are to be verified.
     period: Option<Duration>,
 }
 
@@ -54,7 +52,7 @@ impl Scrub {
         self.next_at = Some(now.mono + IDLE);
     }
 
-    /// Chunks a minute, on a server with `chunks` copies that was told `ordered`.
+    /// Chunks a minute for a server with `chunks` replicas, if the cluster has set the rate `ordered`.
     fn rate(&self, ordered: u32, chunks: u64) -> u32 {
         let Some(period) = self.period.filter(|_| ordered == SCRUB_RATE_DEFAULT) else { return ordered };
         let minutes = (period.as_secs() / 60 * PLANNED_PERCENT / 100).max(1);
@@ -108,7 +106,7 @@ impl Scrub {
         storage.submit(Pending::Verify { chunk }, request);
     }
 
-    /// The next blocks to verify, on a copy that still exists.
+    /// The next blocks to verify, on a replica that still exists.
     fn next_position(&mut self, store: &Store, rng: &mut Rng, now: Instant) -> Option<(ChunkId, u32)> {
         if let Some((chunk, block)) = self.at.filter(|(chunk, _)| store.chunk(*chunk).is_some()) {
             return Some((chunk, block));
@@ -126,7 +124,7 @@ impl Scrub {
             self.round.shrink_to_fit();
             self.round.sort_unstable_by(|a, b| b.cmp(a));
             if self.rounds == 0 {
-                // A round over a large disk may take longer than its server runs: it must not always begin at one end.
+                // A server may restart before a round ends, so the first round starts at a random replica.
                 let first = rng.below(self.round.len().max(1) as u64);
                 self.round.rotate_left(first as usize);
             }
@@ -136,8 +134,8 @@ impl Scrub {
         None
     }
 
-    /// The disk could not read these blocks for a client and does not say which of them is bad: the store finds out and
-    /// gives notice. One such range at a time; what is passed over the scrub finds later.
+    /// Locates the bad blocks in a range that a client could not read; the store sends a notice for them. One search
+    /// runs at a time, and the scrub later finds what is skipped.
     pub(super) fn search(&mut self, storage: &mut Storage, chunk: ChunkId, from_block: u32, limit: u32) {
         if !std::mem::replace(&mut self.searching, true) {
             storage.submit(Pending::Search, StoreRequest::Verify { chunk, from_block, limit });
@@ -169,7 +167,7 @@ impl Scrub {
             Ok(other) => panic!("the store answers a verification with {other:?}"),
             Err(StoreError::Io(error)) => {
                 out.log.push(format!("the scrub cannot read {chunk}: {error}"));
-                // A part of its index. A disk that does not answer in time has lost nothing.
+                // An I/O error here means a damaged index. A timeout is not damage.
                 if error.kind == DiskErrorKind::Io {
                     damaged = Some(self.at.map_or(0, |at| at.1));
                 }

@@ -18,35 +18,43 @@ use cairn_types::{ChunkId, Epoch, Instant, Sequence, VolumeId};
 /// What to do when the store answers a token.
 #[derive(Debug)]
 pub(super) enum Pending {
-    /// Nothing beyond noticing a failed disk.
+    /// Only a failure of the disk matters.
     Nothing,
-    /// A client's write or unmap.
     Write(WriteInFlight),
-    /// A client's or another server's read.
     Read(ReadInFlight),
-    /// A flush; these wait for it.
-    Flush { waiters: Vec<FlushWaiter>, issued: Instant },
-    /// A control operation of a volume.
-    Control { volume: VolumeId, done: Done },
+    /// The waiters are answered when the flush completes.
+    Flush {
+        waiters: Vec<FlushWaiter>,
+        issued: Instant,
+    },
+    Control {
+        volume: VolumeId,
+        done: Done,
+    },
     /// Blocks copied by a rebuild.
     Repair(CopyInFlight),
-    /// A listing of blocks.
     List(Listing),
     /// The checkpoint before a planned stop.
     Stop,
     /// The store takes the rest of a disk that has grown.
     Grow,
     /// The label of the store: a start begins, or was acknowledged.
-    Label { acknowledged: bool },
-    /// A step of compaction.
+    Label {
+        acknowledged: bool,
+    },
     Compact,
     /// A step of the scrub.
-    Verify { chunk: ChunkId },
-    /// What a client could not read is looked at closely.
+    Verify {
+        chunk: ChunkId,
+    },
+    /// The search for the bad blocks in a range that a client could not read.
     Search,
-    /// A piece of a copy that the metadata servers want to know readable.
-    Check { chunk: ChunkId, first_block: u32 },
-    /// Blocks of a copy under rebuild that no source knows: are they here?
+    /// A read for an ordered check or repair.
+    Check {
+        chunk: ChunkId,
+        first_block: u32,
+    },
+    /// A rebuild's read of blocks whose content no source knows.
     Own(OwnRead),
 }
 
@@ -129,14 +137,14 @@ impl Storage {
         self.store.submit(token, request, &mut self.output);
     }
 
-    /// Makes a label durable; what it says counts once it is.
+    /// The new lineage takes effect only when the label is durable.
     pub(super) fn write_label(&mut self, lineage: Lineage, acknowledged: bool) {
         let request = StoreRequest::SetLabel { label: lineage.encode() };
         self.submit(Pending::Label { acknowledged }, request);
     }
 
-    /// True while the store works on a later write of some of these blocks: only when that is done can be said what of
-    /// this one is still new.
+    /// True while a later write to any of these blocks is in flight. Only afterwards is it known which of them this
+    /// write may still change.
     pub(super) fn is_overtaken(&self, chunk: ChunkId, run: (u32, u32), sequence: Sequence) -> bool {
         self.pending.iter().any(|(_, pending)| match pending {
             Pending::Write(write) => {
@@ -145,7 +153,7 @@ impl Storage {
                     && write.first_block < run.0 + run.1
                     && run.0 < write.first_block + write.block_count
             }
-            // What a rebuild copies may carry the mark of a later write.
+            // Blocks that a rebuild copies may carry the mark of a later write.
             Pending::Repair(CopyInFlight { chunk: copied, first_block, block_count, .. }) => {
                 *copied == chunk && *first_block < run.0 + run.1 && run.0 < first_block + block_count
             }

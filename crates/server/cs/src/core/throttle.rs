@@ -19,9 +19,9 @@ const REQUESTS_PER_DELAYED: u64 = 200;
 /// A request is delayed if it ends more buckets than this above the usual p99, which is at about 1.5 times that.
 const DELAY_BUCKETS: usize = 2;
 const BASELINE_REQUESTS: u32 = 256;
-/// After this long without a request, clients are owed nothing.
+/// After this long without a request, steps no longer wait for `requests_owed`.
 const CLIENTS_GONE: Duration = Duration::from_secs(10);
-/// On an SSD, clients that write `BUSY_BYTES` within `BUSY_TIME` write at least so many bytes for each moved one.
+/// On an SSD, clients that write `BUSY_BYTES` within `BUSY_TIME` write at least this many bytes for each moved one.
 const WRITTEN_PER_MOVED: u64 = 16;
 const BUSY_BYTES: u64 = 1 << 20;
 const BUSY_TIME: Duration = Duration::from_secs(1);
@@ -44,9 +44,9 @@ pub struct Throttle {
     began: Instant,
     /// None during a step.
     ended: Option<Instant>,
-    /// When the budget has paid for the last step that moved data.
+    /// When the budget has recovered from the last step that moved data.
     paid_at: Instant,
-    /// Latencies of requests that met no step.
+    /// Latencies of requests that overlapped no step.
     baseline: Histogram,
     recent: Histogram,
     recent_count: u32,
@@ -60,7 +60,7 @@ pub struct Throttle {
 }
 
 impl Throttle {
-    /// For a drive that seeks, or one that wears.
+    /// On an SSD, steps are also limited by what clients write, to bound the wear.
     pub fn new(is_rotational: bool) -> Self {
         Self {
             is_rotational,
@@ -90,14 +90,12 @@ impl Throttle {
         if self.bytes_owed > 0 { self.paid_at.max(self.counted_since + BUSY_TIME) } else { self.paid_at }
     }
 
-    /// A step begins.
     pub fn begin(&mut self, now: Instant) {
         self.began = now;
         self.ended = None;
         self.requests_owed = 0;
     }
 
-    /// The step has ended.
     pub fn end(&mut self, now: Instant) {
         self.ended = Some(now);
     }
@@ -109,7 +107,7 @@ impl Throttle {
         self.bytes_owed = if self.is_rotational { 0 } else { moved_bytes * WRITTEN_PER_MOVED };
     }
 
-    /// A client writes.
+    /// Counts the payload of a client's request.
     pub fn written(&mut self, now: Instant, bytes: u64) {
         self.bytes_owed = self.bytes_owed.saturating_sub(bytes);
         self.counted_bytes += bytes;

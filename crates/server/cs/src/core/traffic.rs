@@ -1,7 +1,7 @@
 //! The load on this server: requests in flight, their counters, and the share that rebuilds may take.
 
 use super::BUSY_DEPTH;
-use super::busy::{Busy, Hot};
+use super::busy::{HotChunks, Utilization};
 use super::data::{DataCall, weight};
 use super::health::Health;
 use super::pacing::{Load, Pacer};
@@ -22,8 +22,8 @@ pub(super) struct Traffic {
     repair_blocks: u32,
     /// Such reads that do not fit into the window.
     repairs_waiting: VecDeque<DataCall>,
-    busy: Busy,
-    hot: Hot,
+    busy: Utilization,
+    hot: HotChunks,
     counters: CsStats,
     repair_read_bytes: u64,
     repair_written_bytes: u64,
@@ -40,7 +40,7 @@ impl Traffic {
     }
 
     pub(super) fn advance_clock(&mut self, now: Instant) {
-        self.busy.pass(now, self.client_depth > 0);
+        self.busy.advance(now, self.client_depth > 0);
     }
 
     pub(super) fn on_request(&mut self, now: Instant, request: &DataRequest) {
@@ -119,12 +119,12 @@ impl Traffic {
     }
 
     pub(super) fn has_utilization_changed(&self) -> bool {
-        self.busy.is_news()
+        self.busy.has_changed()
     }
 
     /// The utilization in thousandths, which counts as reported from now on.
     pub(super) fn report_utilization(&mut self) -> u16 {
-        self.busy.tell()
+        self.busy.report()
     }
 
     pub(super) fn take_hot_chunks(&mut self) -> Vec<(ChunkId, u16)> {

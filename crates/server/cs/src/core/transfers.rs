@@ -3,7 +3,7 @@
 use super::CsCore;
 use super::check::repair::AfterFetch;
 use super::control::Control;
-use super::peers::{Asked, ClosedLink, Connected, Incoming};
+use super::peers::{ClosedLink, Connected, Incoming, PeerCall};
 use super::rebuild::storing::CopyInFlight;
 use super::rebuild::{RebuildContext, Rebuilds};
 use cairn_env::Buf;
@@ -122,7 +122,7 @@ impl CsCore {
     pub(super) fn on_peer_frame(&mut self, now: Now, link: LinkId, frame: Frame, out: &mut Effects) {
         let result = match (self.peers.on_frame(now, link, &frame, out), frame.kind) {
             (Incoming::Ignored, _) => return,
-            (Incoming::Answer { chunk, attempt, asked: Asked::Call }, FrameKind::CsReply) => {
+            (Incoming::Answer { chunk, attempt, asked: PeerCall::Call }, FrameKind::CsReply) => {
                 let reply = cairn_wire::decode("chunk server reply", &frame.prefix).map_err(|error| error.to_string());
                 reply.map(|reply| {
                     self.step_rebuild(now, out, |rebuilds, context, out| {
@@ -131,7 +131,7 @@ impl CsCore {
                 })
             }
             (
-                Incoming::Answer { chunk, attempt, asked: Asked::Blocks { first_block, block_count } },
+                Incoming::Answer { chunk, attempt, asked: PeerCall::Blocks { first_block, block_count } },
                 FrameKind::DataReply,
             ) => {
                 let blocks = (first_block, block_count);
@@ -142,7 +142,7 @@ impl CsCore {
                     })
                 })
             }
-            (Incoming::Answer { attempt, asked: Asked::Repair, .. }, FrameKind::DataReply) => {
+            (Incoming::Answer { attempt, asked: PeerCall::Repair, .. }, FrameKind::DataReply) => {
                 let reply = DataReply::decode(&frame.prefix, frame.payload.len()).map_err(|error| error.to_string());
                 reply.map(|reply| self.on_repair_blocks(now, attempt, reply, frame.payload, out))
             }

@@ -12,10 +12,10 @@ use std::ops::Range;
 
 /// Some drives serve nothing else during a discard.
 const DISCARD_PAUSE: Duration = Duration::from_millis(50);
-/// Rebuilds come first. This is how often to look whether they have ended.
+/// Rebuilds come first. This is how often to check whether they have ended.
 const REBUILD_PAUSE: Duration = Duration::from_secs(1);
 
-/// How a server keeps its disk in order.
+/// The settings of compaction and discards.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct UpkeepConfig {
     /// Bytes a day that compaction may move. None suits the kind of drive, and zero switches it off.

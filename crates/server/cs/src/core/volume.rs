@@ -9,31 +9,30 @@ use cairn_store::Store;
 use cairn_types::{ChunkId, ChunkVersion, Duration, Epoch, Instant, Sequence, VolumeId};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-/// What stands in line behind a control operation.
+/// An entry in a volume's queue.
 #[derive(Debug)]
 pub(super) enum Waiting {
     /// A write or unmap of a client, already admitted.
     Data(DataCall),
-    /// One that came after a later write of the same blocks: waits until the store has answered every write.
+    /// A resent or reordered write that conflicts with one in flight. It waits until the store has answered all writes.
     Late(DataCall),
     /// Blocks a rebuild copied.
     Repair(RepairWrite),
-    /// Another control operation.
     Control(Control),
 }
 
-/// Whether the holder flushes after each write, as databases do with their logs. Then the device flush begins when the
-/// write is answered and is under way, or over, when the request for it arrives: a round trip less to wait for.
+/// Detects a holder that flushes after each write, as databases do with their logs. The device flush then starts when
+/// the write is answered, which saves the holder a round trip.
 #[derive(Clone, Copy, Default, Debug)]
-pub(super) struct Habit {
+pub(super) struct FlushPredictor {
     /// Writes answered since the last flush was asked for.
     writes: u32,
-    /// How often in a row there was exactly one.
+    /// Consecutive flushes that followed exactly one write.
     rounds: u32,
 }
 
-impl Habit {
-    /// So many rounds make a habit. A wrong guess costs one flush and ends it.
+impl FlushPredictor {
+    /// Rounds before flushes are predicted. A wrong prediction costs one flush and resets the count.
     const ROUNDS_MIN: u32 = 4;
 
     /// A write is answered; true when a flush is to be expected.
@@ -42,47 +41,43 @@ impl Habit {
         self.writes == 1 && self.rounds >= Self::ROUNDS_MIN
     }
 
-    /// A flush is asked for.
     pub(super) fn flushed(&mut self) {
         self.rounds = if self.writes == 1 { self.rounds.saturating_add(1) } else { 0 };
         self.writes = 0;
     }
 }
 
-/// State of one volume.
 #[derive(Debug)]
 pub(super) struct Volume {
     /// The highest epoch known durably; zero when none was ever fenced here.
     pub fenced: Epoch,
-    /// The highest epoch asked for: everything below is refused already while the fence is on its way to the disk.
+    /// The highest requested epoch. Lower ones are refused even before the fence is durable.
     pub floor: Epoch,
     /// Writes at the store.
     pub writes: u32,
     /// Control operations at the store.
     pub controls: u32,
-    /// Versions that control operations under way give to chunks.
+    /// Versions that control operations in flight give to chunks.
     pub raising: BTreeMap<ChunkId, ChunkVersion>,
-    /// The same of tags.
+    /// Tags that control operations in flight are setting.
     pub tagging: BTreeMap<ChunkId, Vec<u8>>,
     /// First in, first out; bounded by the windows of the links.
     pub waiting: VecDeque<Waiting>,
     /// Durable marks of `fenced`.
     pub marks: Marks,
-    /// Settled mark of `fenced`, as the holder tells it.
+    /// The settled mark of epoch `fenced`, from the holder.
     pub settled: Sequence,
-    /// The part of it the store knows.
+    /// The last settled mark that was passed to the store.
     pub settle_sent: Sequence,
-    /// On the list of volumes with a mark to tell.
+    /// Its settled mark waits for the timer of `Volumes`.
     pub settle_queued: bool,
-    /// What the tail had of ended epochs stands with the copies.
-    pub doubts_noted: bool,
-    /// Copies with such blocks that no write of the present holder has reached yet.
-    pub doubtful: BTreeSet<ChunkId>,
-    /// Does a flush follow each write?
-    pub habit: Habit,
-    /// Is everything acknowledged here?
+    /// The unsettled writes of ended epochs have been recorded in the tags of their replicas.
+    pub is_in_doubt_recorded: bool,
+    /// Replicas with such writes that the current holder has not written to yet.
+    pub chunks_in_doubt: BTreeSet<ChunkId>,
+    pub flush_predictor: FlushPredictor,
     pub completeness: Completeness,
-    /// Last time something was asked of it.
+    /// When the volume was last used.
     pub touched: Instant,
 }
 
@@ -104,23 +99,23 @@ impl Volume {
             settled,
             settle_sent: settled,
             settle_queued: false,
-            doubts_noted: false,
-            doubtful: BTreeSet::new(),
-            habit: Habit::default(),
+            is_in_doubt_recorded: false,
+            chunks_in_doubt: BTreeSet::new(),
+            flush_predictor: FlushPredictor::default(),
             completeness: Completeness::default(),
             touched: now,
         }
     }
 
-    /// True while writes have to stand in line.
-    pub(super) fn is_held(&self) -> bool {
+    /// True while writes must queue.
+    pub(super) fn is_blocked(&self) -> bool {
         self.controls > 0 || !self.waiting.is_empty()
     }
 
-    /// True when the state can be dropped and loaded again later without anybody noticing.
+    /// True if the state can be evicted and reloaded without any effect.
     pub(super) fn is_idle(&self, now: Instant, after: Duration, durable_lsn: u64) -> bool {
         self.writes == 0
-            && !self.is_held()
+            && !self.is_blocked()
             && !self.settle_queued
             && self.marks_clean(durable_lsn)
             && now.saturating_since(self.touched) >= after
@@ -140,18 +135,18 @@ pub(super) fn marks_of(store: &Store, id: VolumeId, epoch: Epoch) -> Marks {
 
 #[cfg(test)]
 mod tests {
-    use super::Habit;
+    use super::FlushPredictor;
 
     #[test]
     fn a_habit_takes_four_rounds_and_the_first_exception_ends_it() {
-        let mut habit = Habit::default();
+        let mut flush_predictor = FlushPredictor::default();
         for _ in 0..4 {
-            assert!(!habit.written(), "too early to tell");
-            habit.flushed();
+            assert!(!flush_predictor.written(), "too early to tell");
+            flush_predictor.flushed();
         }
-        assert!(habit.written());
-        assert!(!habit.written(), "a second write: the guess was wrong");
-        habit.flushed();
-        assert!(!habit.written());
+        assert!(flush_predictor.written());
+        assert!(!flush_predictor.written(), "a second write: the guess was wrong");
+        flush_predictor.flushed();
+        assert!(!flush_predictor.written());
     }
 }

@@ -19,15 +19,15 @@ use cairn_wire::mds::Replica;
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
-/// Settled marks that only crept forward are told to the store this often.
+/// Small advances of settled marks are passed to the store at this interval.
 const SETTLE_EVERY: Duration = Duration::from_millis(100);
-/// A settled mark that leapt this far is told at once.
-const SETTLE_LEAP: u64 = 1024;
+/// A settled mark that has advanced this far is passed on at once.
+const SETTLE_ADVANCE_MAX: u64 = 1024;
 /// Volume states kept; beyond it idle ones are dropped and looked up again when needed.
 const VOLUMES_MAX: usize = 65_536;
 /// How long a volume must be idle before its state may be dropped.
 const VOLUME_IDLE: Duration = Duration::from_secs(600);
-/// All of them are looked at, so not in every turn.
+/// The minimum interval between evictions, since each scans all volumes.
 const VOLUMES_SWEEP: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
@@ -99,16 +99,16 @@ impl Volumes {
     ) {
         let Some(volume) = self.states.get_mut(&id) else { return };
         volume.settle_queued = false;
-        // Operations of the line change tags, and so may this; `on_control_done` goes on.
+        // Both control operations and this may change tags, so it waits for them. `on_control_done` calls it again.
         if volume.settled <= volume.settle_sent || volume.controls > 0 || health.is_failed() {
             return;
         }
-        if !std::mem::replace(&mut volume.doubts_noted, true) {
-            self.note_doubts(storage, incomplete, id);
+        if !std::mem::replace(&mut volume.is_in_doubt_recorded, true) {
+            self.record_in_doubt(storage, incomplete, id);
         }
         let volume = self.states.get_mut(&id).expect("looked up above");
         if volume.controls > 0 && !planted!("cs_settles_before_doubts_are_durable") {
-            // The store takes a mark into its next checkpoint at once: it must not be there before the tags are.
+            // A mark may enter the next checkpoint at once, and must not become durable before the tags.
             return;
         }
         volume.settle_sent = volume.settled;
@@ -118,9 +118,9 @@ impl Volumes {
 
     /// Writes of a volume up to this mark are settled.
     pub(super) fn settled_mark(&self, store: &Store, id: VolumeId) -> (Epoch, Sequence) {
-        let told = self.states.get(&id).map(|volume| (volume.fenced, volume.settled));
-        // Of an epoch without a mark nothing follows for those before.
-        told.filter(|mark| mark.1.0 > 0).unwrap_or_default().max(store.settled(id))
+        let in_memory = self.states.get(&id).map(|volume| (volume.fenced, volume.settled));
+        // A new epoch without a mark does not imply that earlier epochs are settled.
+        in_memory.filter(|mark| mark.1.0 > 0).unwrap_or_default().max(store.settled(id))
     }
 
     /// Takes a settled mark of the volume's current epoch. Returns true if [`Self::settle`] is due now.
@@ -131,7 +131,7 @@ impl Volumes {
         if volume.settled <= volume.settle_sent {
             return false;
         }
-        if at_once || volume.settled.0 - volume.settle_sent.0 >= SETTLE_LEAP {
+        if at_once || volume.settled.0 - volume.settle_sent.0 >= SETTLE_ADVANCE_MAX {
             return true;
         }
         if !volume.settle_queued {
@@ -151,18 +151,17 @@ impl Volumes {
         self.states.retain(|_, volume| !volume.is_idle(now.mono, VOLUME_IDLE, durable));
     }
 
-    /// The holder told the settled mark by itself: nothing it acknowledged is missing here, but what copies under way
-    /// may still bring.
+    /// An explicit settle call confirms that no acknowledged write is missing here, except in rebuilding replicas.
     pub(super) fn confirm_complete(&mut self, store: &Store, incomplete: &IncompleteReplicas, id: VolumeId) {
         let is_of_volume = |chunk: &&ChunkId| store.chunk(**chunk).is_some_and(|info| info.volume == id);
         let copying: Vec<ChunkId> = incomplete.chunks().filter(is_of_volume).copied().collect();
         if let Some(volume) = self.states.get_mut(&id) {
-            volume.completeness.told();
+            volume.completeness.confirmed();
             copying.into_iter().for_each(|chunk| volume.completeness.copied(chunk));
         }
     }
 
-    /// Rule 1 for calls.
+    /// Refuses a call below the fence, or with an epoch that has not been fenced yet.
     pub(super) fn validate_epoch(
         &mut self,
         store: &Store,
@@ -215,7 +214,7 @@ impl Volumes {
         status: DataStatus,
         detail: u64,
     ) -> DataReply {
-        // Whoever relies on the mark knows how long the log was that it rests on.
+        // The holder needs the length of the log on which the durable mark depends.
         let detail = if status == DataStatus::Ok { store.durable_lsn() } else { detail };
         let mut reply = DataReply { detail, ..DataReply::of(status) };
         if let Some(volume) = self.states.get_mut(&id) {
@@ -237,12 +236,12 @@ impl Volumes {
     }
 
     pub(super) fn submit_control(&mut self, storage: &mut Storage, id: VolumeId, done: Done, request: StoreRequest) {
-        let volume = self.states.get_mut(&id).expect("its line is moving");
+        let volume = self.states.get_mut(&id).expect("a volume with queued operations is kept");
         volume.controls += 1;
         match &request {
             StoreRequest::SetVersion { chunk, version } => drop(volume.raising.insert(*chunk, *version)),
             StoreRequest::SetTag { chunk, tag } => drop(volume.tagging.insert(*chunk, tag.clone())),
-            // Of a copy that was deleted. Once this one is there, the store tells its tag.
+            // A pending tag belongs to a deleted replica of the same chunk.
             StoreRequest::CreateChunk { chunk, .. } => drop(volume.tagging.remove(chunk)),
             _ => {}
         }
@@ -254,33 +253,34 @@ impl Volumes {
         storage.submit(Pending::Control { volume: id, done }, request);
     }
 
-    /// Keeps with each copy which blocks it has unsettled writes of ended epochs in, before anything of the present one
-    /// is settled: then they leave the tail. The holder has compared them with the other copies, but a copy that was
-    /// left out of that may have writes that nobody else got.
-    fn note_doubts(&mut self, storage: &mut Storage, incomplete: &mut IncompleteReplicas, id: VolumeId) {
+    /// Records in each replica's tag the blocks with unsettled writes of ended epochs, before the first settled mark of
+    /// the current epoch removes them from the tail. They are *in doubt*: if the holder left this replica out of its
+    /// take-over, no other replica may have them.
+    fn record_in_doubt(&mut self, storage: &mut Storage, incomplete: &mut IncompleteReplicas, id: VolumeId) {
         let settled = storage.store().settled(id);
         let fenced = self.states.get(&id).expect("it has a mark").fenced;
-        let is_doubtful = |entry: &TailEntry| entry.epoch < fenced && (entry.epoch, entry.sequence) > settled;
-        let mut doubts: BTreeMap<ChunkId, Vec<(u32, u32)>> = BTreeMap::new();
-        for entry in storage.store().tail(id).filter(is_doubtful) {
-            doubts.entry(entry.chunk).or_default().push((entry.first_block, entry.block_count));
+        let is_in_doubt = |entry: &TailEntry| entry.epoch < fenced && (entry.epoch, entry.sequence) > settled;
+        let mut in_doubt: BTreeMap<ChunkId, Vec<(u32, u32)>> = BTreeMap::new();
+        for entry in storage.store().tail(id).filter(is_in_doubt) {
+            in_doubt.entry(entry.chunk).or_default().push((entry.first_block, entry.block_count));
         }
-        for (chunk, runs) in doubts {
-            if let Some(copy) = incomplete.get_mut(chunk) {
-                copy.doubts = merge_runs([copy.doubts.as_slice(), &runs].concat());
+        for (chunk, runs) in in_doubt {
+            if let Some(replica) = incomplete.get_mut(chunk) {
+                replica.in_doubt = merge_runs([replica.in_doubt.as_slice(), &runs].concat());
             }
             let Some(Ok(tag)) = storage.store().chunk(chunk).map(|info| ChunkTag::decode(&info.tag)) else { continue };
             let suspects = merge_runs([tag.suspects.as_slice(), &runs].concat());
             if suspects != tag.suspects && !planted!("cs_settle_forgets_doubts") {
-                self.states.get_mut(&id).expect("it has a mark").doubtful.insert(chunk);
+                self.states.get_mut(&id).expect("it has a mark").chunks_in_doubt.insert(chunk);
                 let tag = ChunkTag { suspects, ..tag }.encode();
                 self.submit_control(storage, id, Done::Step, StoreRequest::SetTag { chunk, tag });
             }
         }
     }
 
-    /// A holder that has settled something has compared all copies in its set, and this one is in it: it writes to it.
-    pub(super) fn forget_doubts(
+    /// Clears the in-doubt blocks of a replica that the holder writes to. A holder with a settled mark has reconciled
+    /// all replicas in its set.
+    pub(super) fn clear_in_doubt(
         &mut self,
         storage: &mut Storage,
         incomplete: &IncompleteReplicas,
@@ -288,7 +288,7 @@ impl Volumes {
         chunk: ChunkId,
     ) {
         let volume = self.states.get_mut(&id).expect("it has a write");
-        if volume.settled.0 == 0 || volume.controls > 0 || !volume.doubtful.remove(&chunk) {
+        if volume.settled.0 == 0 || volume.controls > 0 || !volume.chunks_in_doubt.remove(&chunk) {
             return;
         }
         let tag = storage.store().chunk(chunk).map(|info| ChunkTag::decode(&info.tag));
@@ -298,8 +298,8 @@ impl Volumes {
         }
     }
 
-    /// A copy keeps the replica set of its version: when all metadata are lost, that tells which of the others are
-    /// current though they have not adopted it yet, and whether the chunk went on without those that are found.
+    /// Records the replica set of a version in the tag. A metadata recovery learns from it which other replicas are
+    /// current without having that version yet, and whether the chunk moved on without those that it finds.
     pub(super) fn store_replica_set(
         &mut self,
         storage: &mut Storage,
@@ -308,9 +308,9 @@ impl Volumes {
         set_version: ChunkVersion,
         replicas: Vec<Replica>,
     ) {
-        // An operation beside this one may be giving it another state: that must not be taken back.
-        let coming = self.states.get(&id).and_then(|volume| volume.tagging.get(&chunk));
-        let latest = coming.map(Vec::as_slice).or(storage.store().chunk(chunk).map(|info| &info.tag[..]));
+        // A concurrent operation may be changing the tag, which must not be undone.
+        let pending_tag = self.states.get(&id).and_then(|volume| volume.tagging.get(&chunk));
+        let latest = pending_tag.map(Vec::as_slice).or(storage.store().chunk(chunk).map(|info| &info.tag[..]));
         let Some(Ok(tag)) = latest.map(ChunkTag::decode) else { return };
         if tag.set_version < set_version {
             let tag = ChunkTag { set_version, replicas, ..tag }.encode();
@@ -318,13 +318,12 @@ impl Volumes {
         }
     }
 
-    /// A version later than this one that the store is being given.
+    /// The version that an operation in flight is setting, if it is above `version`.
     pub(super) fn later_version(&self, id: VolumeId, chunk: ChunkId, version: ChunkVersion) -> Option<ChunkVersion> {
         self.states.get(&id)?.raising.get(&chunk).copied().filter(|ahead| *ahead > version)
     }
 
-    /// Whatever is asked of the volume from now on is judged as of one that was never here. What was asked before may
-    /// still be under way.
+    /// Resets the state to that of an unknown volume, and keeps the operations that are queued or in flight.
     pub(super) fn on_forgotten(&mut self, store: &Store, flushes: &Flushes, now: Now, id: VolumeId) {
         let volume = self.states.get_mut(&id).expect("a volume with operations is kept");
         let waiting = std::mem::take(&mut volume.waiting);
@@ -332,8 +331,8 @@ impl Volumes {
         let tagging = std::mem::take(&mut volume.tagging);
         let controls = volume.controls;
         let settle_queued = volume.settle_queued;
-        let anew = Volume::load(store, id, now.mono);
-        *volume = Volume { waiting, raising, tagging, controls, settle_queued, ..anew };
+        let reloaded = Volume::load(store, id, now.mono);
+        *volume = Volume { waiting, raising, tagging, controls, settle_queued, ..reloaded };
         if volume.is_idle(now.mono, Duration::ZERO, flushes.durable_lsn()) {
             self.states.remove(&id);
         }
@@ -350,7 +349,7 @@ impl Volumes {
         volume.marks = super::volume::marks_of(store, id, epoch);
         volume.settled = Sequence(0);
         volume.settle_sent = Sequence(0);
-        volume.doubts_noted = false;
+        volume.is_in_doubt_recorded = false;
         volume.completeness.fenced();
     }
 

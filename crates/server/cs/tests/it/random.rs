@@ -23,7 +23,7 @@ struct Op {
     sequence: u64,
     first: u32,
     count: u32,
-    /// Zero: an unmap.
+    /// Zero stands for an unmap.
     value: u64,
     sent: [Option<u64>; 2],
     ok: [bool; 2],
@@ -139,7 +139,6 @@ impl Holder {
         connected && self.pending.is_empty() && !self.reconcile && world.nodes[1].orders.is_empty()
     }
 
-    /// Rule 5.
     fn settle(&mut self) {
         if self.reconcile {
             return;

@@ -617,7 +617,7 @@ impl World {
         client
     }
 
-    /// A greeted link.
+    /// Opens a link and sends the hello.
     pub fn client(&mut self, node: usize, session: u64, generation: u64) -> usize {
         let client = self.dial(node);
         let reply = self.call(client, CsRequest::Hello { session, generation });

@@ -23,7 +23,6 @@ struct Read {
     error: Option<DiskError>,
 }
 
-/// The reads in flight.
 #[derive(Default)]
 pub(super) struct Reads {
     requests: BTreeMap<IoId, Read>,

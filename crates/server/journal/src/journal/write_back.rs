@@ -29,12 +29,11 @@ enum Phase {
     FlushHeader,
 }
 
-/// The state of write-back.
 #[derive(Default)]
 pub(super) struct WriteBack {
     /// Space before this is free.
     pub tail: Cursor,
-    /// Write-back goes on until the tail has reached this position.
+    /// Write-back continues until the tail has reached this position.
     pub goal: u64,
     phase: Phase,
     generation: u64,
@@ -134,7 +133,9 @@ impl Journal {
                 _ => self.back.writes.push_back(DiskOp::Write { offset: target, bufs: vec![data] }),
             }
         }
-        (self.back.end, self.back.blocks, self.back.phase) = (at, newest.into_iter().collect(), Phase::WriteMain);
+        self.back.end = at;
+        self.back.blocks = newest.into_iter().collect();
+        self.back.phase = Phase::WriteMain;
         Ok(())
     }
 
@@ -180,8 +181,9 @@ impl Journal {
             durable: self.durable,
         };
         let write = DiskOp::Write { offset: back.older_copy * BLOCK_U64, bufs: vec![header.encode()] };
-        (back.older_copy, back.copies_left, back.phase) =
-            (1 - back.older_copy, back.copies_left - 1, Phase::WriteHeader);
+        back.older_copy = 1 - back.older_copy;
+        back.copies_left = back.copies_left - 1;
+        back.phase = Phase::WriteHeader;
         self.issue(Device::Log, write, Purpose::WriteBack, out);
     }
 

@@ -103,7 +103,8 @@ impl World {
             self.rig.crash(true);
             power_cut = true;
         }
-        (self.in_flight, self.has_fault) = (BTreeMap::new(), false);
+        self.in_flight = BTreeMap::new();
+        self.has_fault = false;
         let all = self.rig.read(0, BLOCKS as u32).result;
         let all = all.unwrap_or_else(|_| panic!("it does not open: {:?}", self.rig.journal.failure()));
         for ((at, block), bytes) in (0..).zip(&mut self.blocks).zip(all.chunks(BLOCK)) {

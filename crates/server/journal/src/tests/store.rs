@@ -54,7 +54,8 @@ impl Stack {
     }
 
     fn open(&mut self) {
-        (self.store, self.out) = (Store::new(self.rig.main.size(), StoreOptions::default()), StoreOutput::default());
+        self.store = Store::new(self.rig.main.size(), StoreOptions::default());
+        self.out = StoreOutput::default();
         self.store.start(&mut self.out);
         while self.step() {}
         self.out.opened.take().expect("the opening ends").expect("the store opens");

@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Interval(bool);
 
-/// What a dirty chunk's record said before its first change in the present interval.
+/// The values of a dirty chunk's record before its first change in the current interval.
 #[derive(Default)]
 pub(super) struct Unchanged {
     version: ChunkVersion,

@@ -24,12 +24,11 @@ const GAP_SLOTS_MAX: u64 = 256;
 const HOLE_PERCENTS: [u64; 8] = [75, 50, 35, 25, 18, 12, 6, 3];
 /// Gathering leaves extents of this share of the free space to large writes.
 const KEPT_PERCENT: u64 = 10;
-/// An evacuation that ends with less was not worth its sweep, and ends the pass.
+/// An evacuation that leaves a smaller share of free space in extents ends the pass.
 const WORTHWHILE_PERCENT: u64 = 25;
-/// With less, a pass ends with an evacuation.
+/// With a smaller share of free space in extents, a pass ends with an evacuation.
 const WANTED_PERCENT: u64 = 50;
 
-/// What a step has to do.
 pub(super) enum Work {
     Leaf { chunk: ChunkId, first_block: u32 },
     Checkpoint,
@@ -37,7 +36,7 @@ pub(super) enum Work {
     End,
 }
 
-/// A place among all leaves.
+/// A cursor over all leaves.
 #[derive(Clone, Copy, Default)]
 struct Sweep {
     /// It begins behind this chunk, wraps around, and ends with it.
@@ -49,7 +48,7 @@ struct Sweep {
 }
 
 impl Sweep {
-    /// A pass may last longer than its server runs, so it must not always begin at one end.
+    /// A server may restart before a pass ends, so a pass starts at a varying chunk.
     fn from_anywhere(chunks: &ChunkTable, seed: u64) -> Self {
         let page = Rng::new(seed).next_u64().checked_rem(chunks.page_count());
         let chunk = page.and_then(|page| chunks.members(page as u32).first());
@@ -187,13 +186,13 @@ impl Pass {
         if self.has_gathered_all || !has_extents(busy, WORTHWHILE_PERCENT) { Work::End } else { Work::Nothing }
     }
 
-    /// Keeps those blocks of the present leaf that are to move, and says where.
+    /// Keeps those blocks of the current leaf that are to move, and says where.
     pub(super) fn select(&mut self, locations: &mut Vec<BlockLocation>, busy: &BusyMap) -> Placement {
         let is_fragmented = self.is_fragmented(locations);
         if matches!(self.phase, Phase::Evacuating(_)) {
             locations.retain(|location| busy.is_closed(location.slot));
             if is_fragmented || !has_extents(busy, 0) {
-                // Holes would cut a long run into pieces, and it is in nobody's way.
+                // Long runs stay: moving them into holes would fragment them.
                 *locations = runs(locations).filter(|run| (run.len() as u64) < LONG_RUN).flatten().copied().collect();
                 return Placement::Holes;
             }

@@ -1,4 +1,4 @@
-//! How deltas come and go in the state: a deferred write, a merge, a deletion, and the checks of opening.
+//! Applies deltas to the state: deferred writes, merges, deletions, and the checks at opening.
 
 use crate::chunks::NOT_CACHED;
 use crate::layout::{FORMAT_DELTAS, LEAF_BLOCKS, leaves_of};

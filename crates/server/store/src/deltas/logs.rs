@@ -46,7 +46,7 @@ impl LogRecord {
         chunk
     }
 
-    /// `out` holds zeros.
+    /// The caller must have zeroed `out`.
     fn encode(self, out: &mut [u8]) {
         let mut put = Put::new(out);
         put.u64(self.chunk().0);

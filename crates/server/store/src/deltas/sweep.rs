@@ -24,7 +24,7 @@ const IDLE_WRITES_MAX: u64 = 100;
 
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 enum Mode {
-    /// Until the next write or idle period. A scan writes nothing, and a failed read is not repeated in a loop.
+    /// Paused until the next write or idle period, so that a scan writes nothing and a failed read does not loop.
     #[default]
     Paused,
     Running,
@@ -40,7 +40,7 @@ pub(crate) struct Sweep {
     chunks: BTreeSet<ChunkId>,
     leaves: Vec<(ChunkId, u32)>,
     leaves_loading: usize,
-    /// When the present period ends, and its deferred writes.
+    /// When the current period ends, and its deferred writes.
     idle_at: Option<Instant>,
     pub period_writes: u64,
     /// It has used up the steps of the last turn.
@@ -116,19 +116,19 @@ impl Engine {
         self.sweep.chunks = self.state.deltas.chunks_of(log);
     }
 
-    /// True when the sweep can still free slots. `more_comes`: a checkpoint will free some for it.
-    pub(crate) fn can_drain(&self, more_comes: bool) -> bool {
+    /// True when the sweep can still free slots. `expects_free_slots`: a checkpoint will free some for it.
+    pub(crate) fn can_drain(&self, expects_free_slots: bool) -> bool {
         self.state.deltas.logs.record_count() > 0
             && self.state.deltas.count() <= DRAIN_DELTAS_MAX
             && self.sweep.mode != Mode::Paused
-            && (more_comes || self.has_slots_to_merge(0))
+            && (expects_free_slots || self.has_slots_to_merge(0))
             && !planted!("store_full_ignores_deltas")
     }
 
-    /// Has all deltas merged, for a change that waits.
+    /// Starts merging all deltas, because a change waits for space.
     pub(crate) fn drain_deltas(&mut self) {
         self.sweep.mode = Mode::Draining;
-        // A checkpoint frees slots for the merges, and brings the turns that no read does.
+        // A checkpoint frees slots for the merges. It also triggers turns while no read is in flight.
         let is_reading = self.sweep.leaves_loading > 0 || !self.page_loads.is_empty();
         self.checkpoint_requested |= self.checkpoint.is_none() && !is_reading;
     }
@@ -152,7 +152,7 @@ impl Engine {
 
     /// Merges the next leaf, or asks for it. False when it has to wait.
     fn sweep_leaf(&mut self, chunk: ChunkId, number: u32, out: &mut StoreOutput) -> bool {
-        // Either starts a checkpoint. What is left beyond them is for the writes.
+        // Reaching either limit starts a checkpoint. The headroom above them is for writes.
         let is_full = self.state.cache.is_nearly_held() || self.state.dirty_leaf_count >= self.options.dirty_leaves_max;
         if is_full || !self.has_slots_to_merge(0) {
             return false;

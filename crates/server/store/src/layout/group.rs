@@ -11,6 +11,19 @@ use cairn_stdx::planted;
 use cairn_types::{ChunkId, ChunkVersion, Epoch, LayerId, Sequence, VolumeId};
 
 const MAGIC: [u8; 8] = *b"CAIRNGRP";
+const KIND_WRITE: u8 = 1;
+const KIND_UNMAP: u8 = 2;
+const KIND_CREATE: u8 = 3;
+const KIND_DELETE: u8 = 4;
+const KIND_SET_VERSION: u8 = 5;
+const KIND_SET_TAG: u8 = 6;
+const KIND_FENCE: u8 = 7;
+const KIND_SETTLE: u8 = 8;
+const KIND_FORGET: u8 = 9;
+const KIND_FORGET_TAIL: u8 = 10;
+const KIND_SET_LABEL: u8 = 11;
+const KIND_GIVE_UP: u8 = 12;
+
 /// Flag of a write record.
 const DEFERRED: u8 = 1;
 /// Bytes before the runs.
@@ -21,7 +34,7 @@ pub(crate) const GROUP_BODY_BYTES: usize = SLOT - FIXED_BYTES;
 pub(crate) const RUN_BYTES: usize = 8;
 /// Bytes of a write record before its checksums.
 pub(crate) const WRITE_RECORD_BYTES: usize = 40;
-/// Bytes of a record that gives up a block.
+/// Bytes of a record that declares a block lost.
 pub(crate) const GIVE_UP_RECORD_BYTES: usize = 48;
 /// Bytes of a create record before its tag.
 pub(crate) const CREATE_RECORD_BYTES: usize = 48;
@@ -64,7 +77,7 @@ pub(crate) enum Record<'a> {
         count: u32,
         stamp: Stamp,
     },
-    /// The content of a block, known by its checksum, is lost where it was to be copied from.
+    /// The block is declared lost, because the sources of a rebuild have only its checksum.
     GiveUp {
         chunk: ChunkId,
         block: u32,
@@ -112,7 +125,6 @@ pub(crate) enum Record<'a> {
 }
 
 impl Record<'_> {
-    /// The chunk that it concerns.
     pub(crate) fn chunk(&self) -> Option<ChunkId> {
         match self {
             Self::Write { chunk, .. }
@@ -170,7 +182,7 @@ impl RecordWriter {
     }
 
     pub(crate) fn write(&mut self, chunk: ChunkId, first: u32, stamp: &Stamp, checksums: &[u64]) {
-        self.begin(1, checksums.len() as u16, first);
+        self.begin(KIND_WRITE, checksums.len() as u16, first);
         self.words(&[chunk.0, stamp.version.0, stamp.epoch.0, stamp.sequence.0]);
         self.words(checksums);
     }
@@ -182,59 +194,59 @@ impl RecordWriter {
     }
 
     pub(crate) fn unmap(&mut self, chunk: ChunkId, first: u32, count: u32, stamp: &Stamp) {
-        self.begin(2, count as u16, first);
+        self.begin(KIND_UNMAP, count as u16, first);
         self.words(&[chunk.0, stamp.version.0, stamp.epoch.0, stamp.sequence.0]);
     }
 
     pub(crate) fn create(&mut self, chunk: ChunkId, info: &crate::chunks::ChunkInfo) {
-        self.begin(3, info.tag.len() as u16, info.block_count);
+        self.begin(KIND_CREATE, info.tag.len() as u16, info.block_count);
         self.words(&[chunk.0, info.volume.0, info.layer.0, info.index, info.version.0]);
         self.bytes.extend_from_slice(&info.tag);
     }
 
     pub(crate) fn delete(&mut self, chunk: ChunkId) {
-        self.begin(4, 0, 0);
+        self.begin(KIND_DELETE, 0, 0);
         self.words(&[chunk.0]);
     }
 
     pub(crate) fn set_version(&mut self, chunk: ChunkId, version: ChunkVersion) {
-        self.begin(5, 0, 0);
+        self.begin(KIND_SET_VERSION, 0, 0);
         self.words(&[chunk.0, version.0]);
     }
 
     pub(crate) fn set_tag(&mut self, chunk: ChunkId, tag: &[u8]) {
-        self.begin(6, tag.len() as u16, 0);
+        self.begin(KIND_SET_TAG, tag.len() as u16, 0);
         self.words(&[chunk.0]);
         self.bytes.extend_from_slice(tag);
     }
 
     pub(crate) fn fence(&mut self, volume: VolumeId, epoch: Epoch) {
-        self.begin(7, 0, 0);
+        self.begin(KIND_FENCE, 0, 0);
         self.words(&[volume.0, epoch.0]);
     }
 
     pub(crate) fn settle(&mut self, volume: VolumeId, epoch: Epoch, sequence: Sequence) {
-        self.begin(8, 0, 0);
+        self.begin(KIND_SETTLE, 0, 0);
         self.words(&[volume.0, epoch.0, sequence.0]);
     }
 
     pub(crate) fn forget_tail(&mut self, chunk: ChunkId) {
-        self.begin(10, 0, 0);
+        self.begin(KIND_FORGET_TAIL, 0, 0);
         self.words(&[chunk.0]);
     }
 
     pub(crate) fn set_label(&mut self, label: &[u8; LABEL_BYTES]) {
-        self.begin(11, 0, 0);
+        self.begin(KIND_SET_LABEL, 0, 0);
         self.bytes.extend_from_slice(label);
     }
 
     pub(crate) fn give_up(&mut self, chunk: ChunkId, block: u32, stamp: &Stamp, checksum: u64) {
-        self.begin(12, 0, block);
+        self.begin(KIND_GIVE_UP, 0, block);
         self.words(&[chunk.0, stamp.version.0, stamp.epoch.0, stamp.sequence.0, checksum]);
     }
 
     pub(crate) fn forget(&mut self, volume: VolumeId) {
-        self.begin(9, 0, 0);
+        self.begin(KIND_FORGET, 0, 0);
         self.words(&[volume.0]);
     }
 }
@@ -358,7 +370,7 @@ impl GroupHeader {
         Some(Ok((header, checksum)))
     }
 
-    /// Where the chain goes on after this header.
+    /// Where the chain continues after this header.
     pub(crate) fn position(&self, header_checksum: u64) -> ChainPosition {
         ChainPosition {
             group: self.group,
@@ -388,7 +400,7 @@ pub(crate) fn records(slot: &[u8]) -> Records<'_> {
     Records { take: Take::new(&slot[start..records_end(slot)]), left: field(106) }
 }
 
-/// Iterates records; an item is an error when the bytes make no sense.
+/// Iterates records; an item is an error when the bytes are invalid.
 pub(crate) struct Records<'a> {
     take: Take<'a>,
     left: usize,
@@ -423,23 +435,23 @@ fn decode_record<'a>(take: &mut Take<'a>) -> Option<Record<'a>> {
         (count > 0 && first.checked_add(count).is_some_and(|end| end <= CHUNK_BLOCKS_MAX)).then_some(())
     };
     Some(match kind {
-        1 | 2 | 12 => {
+        KIND_WRITE | KIND_UNMAP | KIND_GIVE_UP => {
             let chunk = ChunkId(take.u64()?);
             let stamp =
                 Stamp { version: version(take.u64()?)?, epoch: Epoch(take.u64()?), sequence: Sequence(take.u64()?) };
-            if kind == 12 {
+            if kind == KIND_GIVE_UP {
                 range(word, 1)?;
                 return Some(Record::GiveUp { chunk, block: word, stamp, checksum: take.u64()? });
             }
             range(word, u32::from(small))?;
-            if kind == 1 {
+            if kind == KIND_WRITE {
                 let checksums = Checksums(take.bytes(usize::from(small) * 8)?);
                 Record::Write { chunk, first: word, stamp, checksums, is_deferred: flags & DEFERRED != 0 }
             } else {
                 Record::Unmap { chunk, first: word, count: u32::from(small), stamp }
             }
         }
-        3 => {
+        KIND_CREATE => {
             let chunk = ChunkId(take.u64()?);
             let volume = VolumeId(take.u64()?);
             let layer = LayerId(take.u64()?);
@@ -450,21 +462,21 @@ fn decode_record<'a>(take: &mut Take<'a>) -> Option<Record<'a>> {
             (tag.len() <= TAG_BYTES_MAX).then_some(())?;
             Record::Create { chunk, volume, layer, index, block_count: word, version, tag }
         }
-        4 => Record::Delete { chunk: ChunkId(take.u64()?) },
-        5 => Record::SetVersion { chunk: ChunkId(take.u64()?), version: version(take.u64()?)? },
-        6 => {
+        KIND_DELETE => Record::Delete { chunk: ChunkId(take.u64()?) },
+        KIND_SET_VERSION => Record::SetVersion { chunk: ChunkId(take.u64()?), version: version(take.u64()?)? },
+        KIND_SET_TAG => {
             let chunk = ChunkId(take.u64()?);
             let tag = take.bytes(usize::from(small))?;
             (tag.len() <= TAG_BYTES_MAX).then_some(())?;
             Record::SetTag { chunk, tag }
         }
-        7 => Record::Fence { volume: VolumeId(take.u64()?), epoch: Epoch(take.u64()?) },
-        8 => {
+        KIND_FENCE => Record::Fence { volume: VolumeId(take.u64()?), epoch: Epoch(take.u64()?) },
+        KIND_SETTLE => {
             Record::Settle { volume: VolumeId(take.u64()?), epoch: Epoch(take.u64()?), sequence: Sequence(take.u64()?) }
         }
-        9 => Record::Forget { volume: VolumeId(take.u64()?) },
-        10 => Record::ForgetTail { chunk: ChunkId(take.u64()?) },
-        11 => Record::SetLabel { label: take.array()? },
+        KIND_FORGET => Record::Forget { volume: VolumeId(take.u64()?) },
+        KIND_FORGET_TAIL => Record::ForgetTail { chunk: ChunkId(take.u64()?) },
+        KIND_SET_LABEL => Record::SetLabel { label: take.array()? },
         _ => return None,
     })
 }

@@ -1,4 +1,4 @@
-//! The superblock: who the store is, and the root of one checkpoint.
+//! The superblock: the store's identity, and the root of one checkpoint.
 
 use super::bytes::{Put, Take};
 use super::{FORMAT_DELTAS, FORMAT_VERSION, FORMAT_VERSIONS_READ, Pointer, Run, SLOT, SLOTS_MAX, SLOTS_MIN};
@@ -13,7 +13,7 @@ pub const LABEL_BYTES: usize = 32;
 /// Metadata trees of every format, in the order of their roots: bitmap, chunks, volumes, tails.
 pub(crate) const TREES: usize = 4;
 
-/// Where the chain of groups goes on after a given group.
+/// Where the chain of groups continues after a given group.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct ChainPosition {
     /// Number of the group before.
@@ -33,13 +33,13 @@ const LATER_HEADERS_MAX: usize = 2048;
 const LATER_HEADERS_SPAN: usize = 1 << 20;
 
 impl ChainPosition {
-    /// What is reserved, but for the place of the next header.
+    /// The reserved slots, except that of the next header.
     pub(crate) fn reserved(&self) -> impl Iterator<Item = u64> + use<> {
         (self.current.start + 1..self.current.end).chain(self.after.start..self.after.end)
     }
 
-    /// Where headers of groups after the next one may be, if that cannot be read: in what is reserved and, on a disk
-    /// whose free space is in pieces, in the free slots that come next.
+    /// The slots that may hold later headers if the next one is unreadable: the reserved runs and, on a fragmented
+    /// disk, the free slots after them.
     pub(crate) fn later_headers(&self, slot_count: u64, is_free: impl Fn(u64) -> bool) -> Vec<u64> {
         let from = if self.after.is_empty() { self.current.end } else { self.after.end };
         let behind = (from..slot_count).chain(0..from).take(LATER_HEADERS_SPAN).filter(|slot| is_free(*slot));
@@ -90,15 +90,11 @@ pub enum SuperblockError {
     /// The first eight bytes are something else.
     #[error("no Cairn store begins here")]
     Magic,
-    /// The checksum does not match.
     #[error("checksum mismatch: torn write or corruption")]
     Checksum,
     /// Written by a newer program.
     #[error("format version {found}, this program reads up to {FORMAT_VERSION}")]
-    Version {
-        /// The version found.
-        found: u16,
-    },
+    Version { found: u16 },
     /// Checksum good, content impossible.
     #[error("field {field} is out of range")]
     Field { field: &'static str },

@@ -8,7 +8,7 @@ use super::Checks;
 use crate::core::control::Done;
 use crate::core::incomplete::IncompleteReplicas;
 use crate::core::mds::MdsLink;
-use crate::core::peers::{Asked, Peers, repair_read};
+use crate::core::peers::{PeerCall, Peers, repair_read};
 use crate::core::storage::Storage;
 use crate::core::volumes::Volumes;
 use crate::links::LinkIds;
@@ -22,17 +22,17 @@ use std::collections::VecDeque;
 use std::net::SocketAddr;
 
 /// How long a source may take. A disk can need seconds to say that it cannot read.
-const SOURCE_PATIENCE: Duration = Duration::from_secs(15);
+const SOURCE_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long a source may be without a link.
-const LINK_PATIENCE: Duration = Duration::from_secs(3);
-/// Fetches of one pass that are repeated because a checksum had left the memory.
+const LINK_TIMEOUT: Duration = Duration::from_secs(3);
+/// How often a pass repeats a fetch because a checksum was evicted from the cache.
 const RETRIES_MAX: u32 = 8;
 
-/// The damaged blocks of one piece, on their way.
+/// The progress of fetching the damaged blocks of one piece.
 #[derive(Debug)]
 pub(super) struct Fetch {
     source: usize,
-    /// Runs to ask the present source for, and those left for the next.
+    /// Runs to ask the current source for, and those left for the next.
     wanted: VecDeque<(u32, u32)>,
     left: Vec<(u32, u32)>,
     /// The version that the source has named, if that is not this replica's.
@@ -40,7 +40,7 @@ pub(super) struct Fetch {
     /// The number of the unanswered request, and the version that it names.
     asked: Option<(u64, ChunkVersion)>,
     since: Instant,
-    /// Fetched runs that wait in the volume's line, and writes at the store.
+    /// Fetched runs that wait in the volume's queue, and writes at the store.
     storing: u32,
 }
 
@@ -75,8 +75,8 @@ pub(in crate::core) enum AfterFetch {
 }
 
 impl Checks {
-    /// Asks for the next run, or reads the piece again when all sources have had their turn. Returns a source whose
-    /// answer has timed out: the caller closes its link, then calls [`Self::skip_source`].
+    /// Asks for the next run, or reads the piece again when all sources were tried. Returns a source whose answer has
+    /// timed out: the caller closes its link, then calls [`Self::skip_source`].
     pub(in crate::core) fn fetch_next(
         &mut self,
         storage: &mut Storage,
@@ -89,7 +89,7 @@ impl Checks {
         let pass = &mut self.pass;
         let check = self.queue.front();
         let (Some(fetch), Some((chunk, Some(sources)))) = (&mut pass.fetch, check) else { return None };
-        let is_over = |fetch: &Fetch, cs| fetch.wanted.is_empty() || pass.silent.contains(cs);
+        let is_over = |fetch: &Fetch, cs| fetch.wanted.is_empty() || pass.failed_sources.contains(cs);
         while fetch.storing == 0 && sources.get(fetch.source).is_some_and(|source| is_over(fetch, &source.0)) {
             fetch.next_source(now.mono);
         }
@@ -109,7 +109,7 @@ impl Checks {
             return None;
         };
         let waited = now.mono.saturating_since(fetch.since);
-        let timeout = if fetch.asked.is_some() { SOURCE_PATIENCE } else { LINK_PATIENCE };
+        let timeout = if fetch.asked.is_some() { SOURCE_TIMEOUT } else { LINK_TIMEOUT };
         if waited >= timeout {
             if fetch.asked.is_some() {
                 return Some(addr);
@@ -123,20 +123,21 @@ impl Checks {
         let link = peers.link_to(link_ids, now, addr, out).filter(|_| peers.has_room(addr))?;
         self.asked += 1;
         if let Some(fetch) = &mut self.pass.fetch {
-            (fetch.asked, fetch.since) = (Some((self.asked, version)), now.mono);
+            fetch.asked = Some((self.asked, version));
+            fetch.since = now.mono;
         }
         let request = repair_read(volume, chunk, version, (first_block, block_count));
-        peers.ask_blocks(now, link, self.asked, Asked::Repair, &request, out);
+        peers.ask_blocks(now, link, self.asked, PeerCall::Repair, &request, out);
         None
     }
 
-    pub(in crate::core) fn skip_source(&mut self, now: Now, why: &str) {
+    pub(in crate::core) fn skip_source(&mut self, now: Now, reason: &str) {
         let pass = &mut self.pass;
         let check = self.queue.front();
         let (Some(fetch), Some((_, Some(sources)))) = (&mut pass.fetch, check) else { return };
         let cs = sources[fetch.source].0;
-        pass.silent.push(cs);
-        pass.trouble = Some(format!("{cs} could not be asked for its blocks: {why}"));
+        pass.failed_sources.push(cs);
+        pass.last_error = Some(format!("{cs} could not be asked for its blocks: {reason}"));
         fetch.next_source(now.mono);
     }
 
@@ -189,7 +190,7 @@ impl Checks {
         AfterFetch::FetchNext
     }
 
-    /// Stores those of the fetched blocks that are what this replica should have. Its volume has no write under way.
+    /// Stores those of the fetched blocks that are what this replica should have. Its volume has no write in flight.
     pub(in crate::core) fn store_fetched(
         &mut self,
         storage: &mut Storage,
@@ -219,7 +220,7 @@ impl Checks {
                     continue;
                 }
             };
-            let volume = volumes.get_mut(id).expect("its line is moving");
+            let volume = volumes.get_mut(id).expect("a volume with queued operations is kept");
             let (epoch, sequence) = label.unwrap_or((volume.fenced, Sequence(0)));
             if epoch == volume.fenced {
                 volume.marks.copied(sequence);
@@ -238,12 +239,12 @@ impl Checks {
             volumes.submit_control(storage, id, Done::Repaired, request);
         }
         if !refused.is_empty() {
-            let why = if is_evicted {
+            let reason = if is_evicted {
                 "the checksum of a damaged block has left the memory"
             } else {
                 "another replica has other content in a damaged block"
             };
-            self.pass.trouble = Some(why.to_owned());
+            self.pass.last_error = Some(reason.to_owned());
             self.pass.was_evicted |= is_evicted;
         }
         if let Some(fetch) = &mut self.pass.fetch {
@@ -254,7 +255,9 @@ impl Checks {
 
     pub(in crate::core) fn on_fetched_stored(&mut self, error: Option<String>) {
         let pass = &mut self.pass;
-        pass.trouble = error.or(pass.trouble.take());
-        pass.fetch.iter_mut().for_each(|fetch| fetch.storing -= 1);
+        pass.last_error = error.or(pass.last_error.take());
+        if let Some(fetch) = &mut pass.fetch {
+            fetch.storing -= 1;
+        }
     }
 }

@@ -1,6 +1,9 @@
 //! Finds the leader of the metadata servers: connects, follows redirects, and backs off after a failure.
 
-use super::{Asked, BACKOFF, HOPS_MAX, MISSED_ROUNDS, MdsContext, MdsLink, Phase, STRANGER_MAX};
+use super::{
+    BACKOFF_MAX, BACKOFF_MIN, CallKind, FOREIGN_ANSWERS_MAX, MdsContext, MdsLink, Phase, REDIRECTS_MAX,
+    ROUNDS_BEFORE_HINT,
+};
 use crate::core::CsConfig;
 use crate::links::LinkIds;
 use cairn_stdx::Rng;
@@ -13,7 +16,7 @@ impl MdsLink {
     pub(super) fn connect(&mut self, config: &CsConfig, link_ids: &mut LinkIds, now: Now, out: &mut Effects) {
         let leader = self.leader.take();
         let Some(addr) = leader.or_else(|| self.next_address(&config.mds)) else {
-            self.phase = Phase::Pause { until: now.mono + BACKOFF[1] };
+            self.phase = Phase::Pause { until: now.mono + BACKOFF_MAX };
             return;
         };
         let link = link_ids.allocate();
@@ -34,7 +37,7 @@ impl MdsLink {
         }
         self.ask_for_relay(now, link, level, out);
         self.phase = Phase::Up { link };
-        self.missed = 0;
+        self.failed_attempts = 0;
         self.registered = false;
         self.outstanding = None;
         self.heartbeat_at = now.mono;
@@ -54,18 +57,17 @@ impl MdsLink {
             return self.redial.take(link).is_some();
         }
         self.note_link_failed(now.mono);
-        // A link that was reset says nothing against its leader, unlike one that fell silent.
+        // Unlike a timeout, a reset does not suggest that the leader is gone, so it is tried first.
         self.leader = self.addr.filter(|_| self.registered);
         self.back_off(context.config, context.rng, now, &reason.to_string(), out);
         if self.leader.is_some() {
             self.phase = Phase::Pause { until: now.mono };
-            self.backoff = BACKOFF[0];
+            self.backoff = BACKOFF_MIN;
         }
-        let is_stranger =
-            matches!(reason, LinkError::Auth(AuthError::ClusterId { .. } | AuthError::ClusterName { .. }));
-        if is_stranger && !self.ever_registered {
-            self.strangers += 1;
-            if self.strangers >= STRANGER_MAX {
+        let is_foreign = matches!(reason, LinkError::Auth(AuthError::ClusterId { .. } | AuthError::ClusterName { .. }));
+        if is_foreign && !self.ever_registered {
+            self.foreign_answers += 1;
+            if self.foreign_answers >= FOREIGN_ANSWERS_MAX {
                 let reason = format!(
                     "this chunk server belongs to cluster {}, and no metadata server of it was found: {reason} If \
                      the old cluster is gone, create a new chunk server in a new directory; otherwise correct the \
@@ -86,12 +88,12 @@ impl MdsLink {
     }
 
     fn back_off(&mut self, config: &CsConfig, rng: &mut Rng, now: Now, reason: &str, out: &mut Effects) {
-        if self.last_trouble != reason {
-            self.last_trouble = reason.to_owned();
+        if self.last_error != reason {
+            self.last_error = reason.to_owned();
             out.log.push(format!("the link to the metadata servers: {reason}"));
         }
-        self.missed = self.missed.saturating_add(1);
-        if self.missed == MISSED_ROUNDS * self.known(&config.mds).len().max(1) as u32 {
+        self.failed_attempts = self.failed_attempts.saturating_add(1);
+        if self.failed_attempts == ROUNDS_BEFORE_HINT * self.known(&config.mds).len().max(1) as u32 {
             let known: Vec<String> = self.known(&config.mds).iter().map(SocketAddr::to_string).collect();
             out.log.push(format!(
                 "none of the known metadata servers is reachable ({}); if all were replaced while this server was \
@@ -100,19 +102,19 @@ impl MdsLink {
             ));
         }
         let jitter = Duration::from_nanos(rng.below(self.backoff.as_nanos() as u64 / 4 + 1));
-        // An attempt that hung was pause enough.
+        // The time that the failed attempt took counts toward the backoff.
         let since = match self.phase {
             Phase::Connecting { since, .. } => since,
-            Phase::Up { .. } if self.outstanding.is_some() => self.heard,
+            Phase::Up { .. } if self.outstanding.is_some() => self.heard_at,
             _ => now.mono,
         };
         self.phase = Phase::Pause { until: now.mono.max(since + self.backoff + jitter) };
-        self.hops = 0;
-        self.backoff = (self.backoff * 2).min(BACKOFF[1]);
+        self.redirects = 0;
+        self.backoff = (self.backoff * 2).min(BACKOFF_MAX);
         self.forget_link(now, out);
     }
 
-    /// Nothing that was asked over the link will be answered.
+    /// Drops the state of all calls on the old link.
     pub(super) fn forget_link(&mut self, now: Now, out: &mut Effects) {
         self.stop_redial(out);
         self.detour.link_ended(now.mono);
@@ -120,23 +122,27 @@ impl MdsLink {
         self.reporter.link_ended(now.mono);
         self.registered = false;
         self.outstanding = None;
-        (self.put_off, self.ask_at) = (0, Instant(0));
+        self.retries = 0;
+        self.ask_at = Instant(0);
         self.last_mark = None;
         self.periodic_mark = None;
         self.report = None;
     }
 
-    /// The leader is busy. Closing the link would cost it a handshake, and this server its grace.
-    pub(super) fn retry_later(&mut self, rng: &mut Rng, now: Now, asked: &Asked, pause: Duration, put_off: u32) {
+    /// The leader is busy. The link stays open: reconnecting would cost the leader a handshake, and this server its
+    /// grace period.
+    pub(super) fn retry_later(&mut self, rng: &mut Rng, now: Now, asked: &CallKind, pause: Duration, retries: u32) {
         let jitter = Duration::from_nanos(rng.below(pause.as_nanos() as u64 / 2));
-        (self.put_off, self.ask_at) = (put_off, now.mono + pause / 2 + jitter);
+        self.retries = retries;
+        self.ask_at = now.mono + pause / 2 + jitter;
         self.urgent = true;
-        if matches!(asked, Asked::Report { .. }) {
-            (self.report, self.report_at) = (None, now.mono);
+        if matches!(asked, CallKind::Report { .. }) {
+            self.report = None;
+            self.report_at = now.mono;
         }
     }
 
-    /// Leaves for the leader a follower named, at once unless the servers send us round in circles.
+    /// Connects to the leader that a follower has named. After `REDIRECTS_MAX` redirects it backs off first.
     pub(super) fn follow_redirect(
         &mut self,
         context: &mut MdsContext<'_>,
@@ -147,17 +153,17 @@ impl MdsLink {
         if let Phase::Up { link } = self.phase {
             out.net.push(NetEffect::Close { link });
         }
-        // Being sent on to the leader is no trouble, so it gets no line in the log.
+        // A redirect is normal. Setting it as the last error keeps it out of the log.
         const REASON: &str = "asked a follower";
-        REASON.clone_into(&mut self.last_trouble);
-        let hops = self.hops + 1;
+        REASON.clone_into(&mut self.last_error);
+        let redirects = self.redirects + 1;
         self.back_off(context.config, context.rng, now, REASON, out);
         self.leader = leader;
         if let Some(leader) = leader {
             self.detour.note_leader(leader);
         }
-        if leader.is_some() && hops <= HOPS_MAX {
-            self.hops = hops;
+        if leader.is_some() && redirects <= REDIRECTS_MAX {
+            self.redirects = redirects;
             self.phase = Phase::Pause { until: now.mono };
             self.connect(context.config, context.link_ids, now, out);
         }

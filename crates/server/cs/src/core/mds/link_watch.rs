@@ -1,4 +1,4 @@
-//! What the link to the metadata servers does when it stalls, and the reports on the network that go over it.
+//! Detects and replaces a stalled link to the metadata servers, and sends the network reports.
 
 use super::{MdsContext, MdsLink, Phase};
 use crate::core::CsConfig;
@@ -11,24 +11,25 @@ use cairn_wire::reach::{LOOK_EVERY, RELAY_ID, RedialStep};
 use cairn_wire::{Effects, FrameKind, LinkId, NetEffect, NetEvent, Now};
 use std::net::SocketAddr;
 
-/// The counters are read from this silence on. An idle server is then woken for its next heartbeat anyway.
+/// The link's byte counters are read after this long without a frame. An idle server then wakes for its heartbeat
+/// anyway.
 const WATCH_AFTER: Duration = Duration::from_millis(900);
 
 impl MdsLink {
     pub(in crate::core) fn observe(&mut self, now: Instant, transfer: &dyn Fn(LinkId) -> Option<Transfer>) {
         if let Phase::Up { link } = self.phase
             && self.outstanding.is_some()
-            && now >= self.heard + WATCH_AFTER
+            && now >= self.heard_at + WATCH_AFTER
         {
-            self.looked = now;
+            self.observed_at = now;
             self.redial.observe(now, transfer(link));
         }
     }
 
     /// When a link that seems stuck is looked at again.
-    pub(super) fn look_at(&self) -> Instant {
-        match self.redial.stuck_for(self.looked) {
-            Some(_) => self.looked + LOOK_EVERY,
+    pub(super) fn next_observation(&self) -> Instant {
+        match self.redial.stuck_for(self.observed_at) {
+            Some(_) => self.observed_at + LOOK_EVERY,
             None => Instant(u64::MAX),
         }
     }
@@ -79,18 +80,12 @@ impl MdsLink {
         }
     }
 
-    pub(in crate::core) fn stop_redial(&mut self, out: &mut Effects) {
+    pub(super) fn stop_redial(&mut self, out: &mut Effects) {
         out.net.extend(self.redial.reset().into_iter().map(|link| NetEffect::Close { link }));
     }
 
-    /// A second connection is up. True if it replaces the link, and false if that has moved again.
-    pub(in crate::core) fn switch_link(
-        &mut self,
-        now: Now,
-        second: LinkId,
-        addr: SocketAddr,
-        out: &mut Effects,
-    ) -> bool {
+    /// A second connection is up. Returns true if it replaces the link, and false if the link has recovered.
+    pub(super) fn switch_link(&mut self, now: Now, second: LinkId, addr: SocketAddr, out: &mut Effects) -> bool {
         let first = match self.phase {
             Phase::Up { link } if self.redial.should_switch(now.mono) => link,
             _ => {
@@ -109,7 +104,7 @@ impl MdsLink {
         true
     }
 
-    /// Comes before all calls on a new link.
+    /// Asks the peer to relay calls to the leader, if that is needed. It precedes all other calls on a link.
     pub(super) fn ask_for_relay(&mut self, now: Now, link: LinkId, peer_level: Level, out: &mut Effects) {
         let request = self.addr.and_then(|addr| self.detour.first_request(now.mono, addr, peer_level));
         if let Some(request) = request {

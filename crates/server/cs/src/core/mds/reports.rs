@@ -1,6 +1,6 @@
 //! Tells the metadata servers which replicas are here, and asks them which volumes were deleted.
 
-use super::{Asked, CREATED_WAIT, HEARTBEAT_EVERY, MdsContext, MdsLink, SWEEP_EVERY, report_page, sweep_page};
+use super::{CREATED_WAIT, CallKind, HEARTBEAT_EVERY, MdsContext, MdsLink, SWEEP_EVERY, report_page, sweep_page};
 use crate::core::health::Health;
 use crate::core::incomplete::IncompleteReplicas;
 use cairn_store::Store;
@@ -17,7 +17,7 @@ impl MdsLink {
         context: &mut MdsContext<'_>,
         now: Now,
         cs: CsId,
-    ) -> Option<(Asked, MdsRequest)> {
+    ) -> Option<(CallKind, MdsRequest)> {
         if self.cluster_supports(Level::COMPARISON) {
             self.report = None;
             return self.comparison_step(context, now, cs);
@@ -39,14 +39,14 @@ impl MdsLink {
         let from = *after;
         let last = ids.is_empty();
         *after = page.last().copied().unwrap_or(from);
-        // Chunks made or deleted meanwhile: what is gone is left out, what is new is left for the next report.
+        // Chunks that were deleted since the report began are left out.
         let chunks: Vec<ChunkReport> =
             page.iter().filter_map(|chunk| context.incomplete.chunk_report(context.storage.store(), *chunk)).collect();
-        Some((Asked::Report { last }, MdsRequest::CsReport { cs, after: from, chunks, last }))
+        Some((CallKind::Report { last }, MdsRequest::CsReport { cs, after: from, chunks, last }))
     }
 
-    /// The copies just made, or else the next step of the comparison.
-    fn comparison_step(&mut self, context: &mut MdsContext<'_>, now: Now, cs: CsId) -> Option<(Asked, MdsRequest)> {
+    /// The replicas just made, or else the next step of the comparison.
+    fn comparison_step(&mut self, context: &mut MdsContext<'_>, now: Now, cs: CsId) -> Option<(CallKind, MdsRequest)> {
         if context.health.is_failed() {
             self.comparison.abandon();
             return None;
@@ -65,7 +65,7 @@ impl MdsLink {
                 present,
                 missing: vec![],
             };
-            return Some((Asked::Created { listed }, MdsRequest::Replicas(request)));
+            return Some((CallKind::Created { listed }, MdsRequest::Replicas(request)));
         }
         self.comparison.begin_if_due(now.mono, || context.storage.store().chunks().map(|(chunk, _)| chunk).collect());
         let request = self.comparison.request(now.mono, cs, context.admission.boot(), &self.created, |chunk| {
@@ -77,13 +77,13 @@ impl MdsLink {
             }
             _ => Vec::new(),
         };
-        Some((Asked::Comparison { listed }, MdsRequest::Replicas(request?)))
+        Some((CallKind::Comparison { listed }, MdsRequest::Replicas(request?)))
     }
 
-    /// The first of the copies just made that may be told, when that is due.
+    /// Up to `limit` new replicas that are due to be reported.
     ///
-    /// A copy is told only when all writes to it are settled: then every replica of the chunk has it, and a chunk that
-    /// is known to have been created is missed by nobody.
+    /// A replica is reported only when all its writes are settled. All replicas of the chunk then exist, so none is
+    /// wrongly taken for missing.
     fn settled_created(&mut self, store: &Store, now: Now, limit: usize) -> Vec<ChunkId> {
         if self.created.is_empty() || now.mono < self.created_due {
             return Vec::new();
@@ -105,15 +105,15 @@ impl MdsLink {
         settled
     }
 
-    /// A piece of a report with neighbours among the copies just made. Its range holds nothing else, so it says of no
-    /// other copy that it is missing.
+    /// A report of new replicas with consecutive ids. Its range has no gaps, so it implies that no other replica is
+    /// missing.
     fn created_page(
         &mut self,
         store: &Store,
         incomplete: &IncompleteReplicas,
         now: Now,
         cs: CsId,
-    ) -> Option<(Asked, MdsRequest)> {
+    ) -> Option<(CallKind, MdsRequest)> {
         let settled = self.settled_created(store, now, report_page());
         let page = settled.chunk_by(|last, next| last.0 + 1 == next.0).next()?;
         for chunk in page {
@@ -121,12 +121,12 @@ impl MdsLink {
         }
         let after = ChunkId(page.first()?.0.saturating_sub(1));
         let chunks = page.iter().filter_map(|chunk| incomplete.chunk_report(store, *chunk)).collect();
-        Some((Asked::Report { last: false }, MdsRequest::CsReport { cs, after, chunks, last: false }))
+        Some((CallKind::Report { last: false }, MdsRequest::CsReport { cs, after, chunks, last: false }))
     }
 
     /// Asks which volumes without chunks here were deleted. Their fences outlive their last chunk, since a volume may
     /// come back to this server; only the metadata servers know when nobody will ask for them again.
-    pub(super) fn sweep(&mut self, store: &Store, health: &Health, now: Now) -> Option<(Asked, MdsRequest)> {
+    pub(super) fn sweep(&mut self, store: &Store, health: &Health, now: Now) -> Option<(CallKind, MdsRequest)> {
         if !self.cluster_supports(Level::BUSY) || now.mono < self.sweep_at || health.is_failed() {
             return None;
         }
@@ -136,7 +136,7 @@ impl MdsLink {
         self.sweep_at = now.mono + if is_end { SWEEP_EVERY } else { HEARTBEAT_EVERY };
         let volumes: Vec<VolumeId> =
             page.into_iter().filter(|volume| store.chunks_of(*volume).next().is_none()).collect();
-        (!volumes.is_empty()).then_some((Asked::Gone, MdsRequest::VolumesGone { volumes }))
+        (!volumes.is_empty()).then_some((CallKind::Gone, MdsRequest::VolumesGone { volumes }))
     }
 
     pub(in crate::core) fn compare_soon(&mut self, listed: bool) {

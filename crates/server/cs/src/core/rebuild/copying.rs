@@ -1,14 +1,14 @@
 //! The steps of one rebuild: list the changed blocks at a source, read them, and move on to the next source.
 
 use super::{
-    BUSY_TIMES, Copied, Job, LEFT_MAX, ORDER_PATIENCE, Phase, READ_BLOCKS, READS_MAX, RETRY_AFTER, ROUND_AFTER,
-    RebuildContext, Rebuilds, RepairWrite, has_block_in, is_zero,
+    Copied, DAMAGED_RUNS_MAX, EXTENSIONS_MAX, Job, ORDER_TIMEOUT, Phase, READ_BLOCKS, READS_MAX, RETRY_AFTER,
+    ROUND_AFTER, RebuildContext, Rebuilds, RepairWrite, has_block_in, is_zero,
 };
 use crate::blocks::{is_in_runs, merge_runs, run_outside};
 use crate::core::data::weight;
 use crate::core::incomplete::IncompleteReplicas;
 use crate::core::pacing::WINDOW_MIN;
-use crate::core::peers::{Asked, repair_read};
+use crate::core::peers::{PeerCall, repair_read};
 use cairn_env::Buf;
 use cairn_stdx::checksum::crc64;
 use cairn_stdx::planted;
@@ -19,18 +19,18 @@ use cairn_wire::data::{BLOCK_UNKNOWN, DataReply, DataStatus, FLAG_ZERO};
 use cairn_wire::{Effects, Now};
 
 impl Rebuilds {
-    /// Begins at the first block, from the present source.
+    /// Restarts the listing at the current source.
     pub(in crate::core) fn relist(&mut self, incomplete: &IncompleteReplicas, chunk: ChunkId) {
-        let (Some(job), Some(copy)) = (self.jobs.get_mut(&chunk), incomplete.get(chunk)) else { return };
+        let (Some(job), Some(replica)) = (self.jobs.get_mut(&chunk), incomplete.get(chunk)) else { return };
         job.work.clear();
-        job.suspects = copy.suspects.clone();
+        job.suspects = replica.suspects.clone();
         job.suspects.extend(merge_runs(job.bad.keys().map(|block| (*block, 1)).collect()));
-        job.plan_passing_over();
+        job.plan_skips();
         job.list_from = Some(0);
         job.listing = false;
     }
 
-    /// Asks for as much as may be under way now.
+    /// Sends as many requests as the windows allow.
     pub(in crate::core) fn advance(
         &mut self,
         context: &mut RebuildContext<'_>,
@@ -53,13 +53,13 @@ impl Rebuilds {
         let Some(version) = context.storage.store().chunk(chunk).map(|info| info.version) else {
             return self.cancel(chunk);
         };
-        let Some(base) = context.incomplete.get(chunk).map(|copy| copy.base) else { return self.cancel(chunk) };
+        let Some(base) = context.incomplete.get(chunk).map(|replica| replica.base) else { return self.cancel(chunk) };
         if self.finish_copying(context.incomplete, chunk) {
             return self.source_done(context, now, chunk, out);
         }
         let Some(link) = context.peers.link_to(context.link_ids, now, addr, out) else {
-            // Else one server that is out of reach would hold up every copy that it is a source of.
-            if is_comparing && context.peers.is_silent(now, addr) {
+            // Otherwise one unreachable server would delay every rebuild that has it as a source.
+            if is_comparing && context.peers.is_unreachable(now, addr) {
                 self.next_source(context, now, chunk, None, out);
             }
             return;
@@ -77,36 +77,36 @@ impl Rebuilds {
         }
         while let Some((first_block, block_count)) = self.next_read(context, now, chunk) {
             let request = repair_read(self.jobs[&chunk].order.volume, chunk, version, (first_block, block_count));
-            context.peers.ask_blocks(now, link, attempt, Asked::Blocks { first_block, block_count }, &request, out);
+            context.peers.ask_blocks(now, link, attempt, PeerCall::Blocks { first_block, block_count }, &request, out);
         }
         // Holes cost no read; they may have been the last of the work.
         if self.finish_copying(context.incomplete, chunk) {
             self.source_done(context, now, chunk, out);
-        } else if self.jobs.get(&chunk).is_some_and(Job::awaits_nothing) {
+        } else if self.jobs.get(&chunk).is_some_and(Job::needs_next_page) {
             // Every block of this page was here already, so no answer would lead to the next page.
             self.advance(context, now, chunk, out);
         }
     }
 
-    /// Everything the source has was copied: that is all, or the next source is asked for what is damaged there, or
-    /// older.
+    /// The source has supplied all that it can. Ends the rebuild, or asks the next source for blocks that were damaged
+    /// or outdated there.
     fn source_done(&mut self, context: &mut RebuildContext<'_>, now: Now, chunk: ChunkId, out: &mut Effects) {
-        let fresh = context.incomplete.get(chunk).map(|copy| &copy.fresh);
-        let lacks = |job: &Job| job.left > 0 || fresh.is_some_and(|fresh| job.tails.lacks_any(fresh));
+        let fresh = context.incomplete.get(chunk).map(|replica| &replica.fresh);
+        let lacks = |job: &Job| job.damaged_runs > 0 || fresh.is_some_and(|fresh| job.tails.lacks_any(fresh));
         match self.jobs.get_mut(&chunk).filter(|job| lacks(job)) {
             Some(job) => {
-                job.spared += 1;
+                job.partial_sources += 1;
                 self.next_source(context, now, chunk, None, out);
             }
             None => self.finish(chunk),
         }
     }
 
-    /// No source could give what was asked. If that is because none of them has the chunk, and neither had this server,
-    /// it was allocated and no write to it was ever acknowledged: then the first source creates it, empty and at the
-    /// present version, and from there on it is a source like any other. Taking the absence itself for emptiness
-    /// would not do: a holder with an older map could still create the chunk there and write to it without this
-    /// copy.
+    /// Handles a round in which no source completed the replica: retries, declares blocks lost, or fails.
+    ///
+    /// If no server has the chunk, it was allocated and no write to it was ever acknowledged. The first source then
+    /// creates it empty at the current version, and serves as a normal source. Treating the absent chunk as empty would
+    /// be unsafe: a holder with an older map could still create it there, and write to it without this replica.
     fn sources_exhausted(&mut self, context: &mut RebuildContext<'_>, now: Now, chunk: ChunkId, out: &mut Effects) {
         match self.jobs.get(&chunk).filter(|job| job.order.sources.is_empty()) {
             Some(job) if job.order.created => return self.refill(context, now, chunk),
@@ -114,13 +114,13 @@ impl Rebuilds {
             None => {}
         }
         let version = context.storage.store().chunk(chunk).map(|info| info.version);
-        let is_new = context.incomplete.get(chunk).is_some_and(|copy| copy.base.is_none());
+        let is_new = context.incomplete.get(chunk).is_some_and(|replica| replica.base.is_none());
         let Some(job) = self.jobs.get_mut(&chunk) else { return };
         let nowhere = job.absent > 0 && job.absent == job.order.sources.len();
         let Some(version) = version.filter(|_| nowhere && is_new && !job.order.created) else {
             // The first round may take long, and skips sources that are slow or badly damaged.
-            if now.mono < job.given + ORDER_PATIENCE || !job.again {
-                job.again = true;
+            if now.mono < job.last_block_at + ORDER_TIMEOUT || !job.is_retry {
+                job.is_retry = true;
                 return self.switch_source(context, now, chunk, 0, Some(now.mono + ROUND_AFTER), out);
             }
             let reason = job.reason.clone();
@@ -129,12 +129,14 @@ impl Rebuilds {
             }
             return;
         };
-        (job.source, job.absent, job.listing) = (0, 0, true);
+        job.source = 0;
+        job.absent = 0;
+        job.listing = true;
         let attempt = job.attempt;
         let addr = job.order.sources[0].1;
         let order = job.order.clone();
         let Some(link) = context.peers.link_to(context.link_ids, now, addr, out) else {
-            // The round begins anew when the link is up.
+            // The round begins again when the link is up.
             self.jobs.get_mut(&chunk).expect("found above").listing = false;
             return;
         };
@@ -151,7 +153,7 @@ impl Rebuilds {
         context.peers.call_source(link, chunk, attempt, &request, out);
     }
 
-    /// True when all work is done. Lists the blocks once more if that is needed, and then it is not.
+    /// True if all work at the current source is done. If a write has failed, it restarts the listing instead.
     fn finish_copying(&mut self, incomplete: &IncompleteReplicas, chunk: ChunkId) -> bool {
         let Some(job) = self.jobs.get_mut(&chunk) else { return false };
         if job.list_from.is_some() || job.listing || !job.work.is_empty() {
@@ -173,13 +175,14 @@ impl Rebuilds {
     /// The next blocks to read, if another read may begin now. Holes on the way are unmapped.
     fn next_read(&mut self, context: &mut RebuildContext<'_>, now: Now, chunk: ChunkId) -> Option<(u32, u32)> {
         loop {
-            let under_way = self.under_way();
+            let in_flight = self.in_flight();
             let window = context.traffic.repair_window(now, self.is_urgent());
-            let full = under_way >= window || self.is_outranked(chunk);
+            let full = in_flight >= window || self.is_outranked(chunk);
             let job = self.jobs.get(&chunk)?;
             let is_link_full = !context.peers.has_room(job.source_addr()?) || self.is_queued_behind(job);
             let job = self.jobs.get_mut(&chunk)?;
-            (job.starved, job.queued) = (false, false);
+            job.awaits_window = false;
+            job.awaits_link = false;
             if job.phase != Phase::Copying || job.reads >= READS_MAX || job.writes >= 2 * READS_MAX {
                 return None;
             }
@@ -196,9 +199,9 @@ impl Rebuilds {
             if range.mapped && first < job.asked_end && job.reads + job.writes > 0 {
                 return None;
             }
-            job.starved = range.mapped && full && under_way > 0;
-            job.queued = range.mapped && is_link_full && !job.starved;
-            if job.starved || job.queued {
+            job.awaits_window = range.mapped && full && in_flight > 0;
+            job.awaits_link = range.mapped && is_link_full && !job.awaits_window;
+            if job.awaits_window || job.awaits_link {
                 return None;
             }
             job.asked_end = first + count;
@@ -213,19 +216,20 @@ impl Rebuilds {
                 let volume = job.order.volume;
                 let attempt = job.attempt;
                 job.writes += 1;
-                let tail = range.tail;
-                let first_block = first;
-                let block_count = count;
-                let content = Copied::Holes;
-                self.store_copied(
-                    context,
-                    now,
-                    RepairWrite { volume, chunk, attempt, first_block, block_count, tail, content },
-                );
+                let write = RepairWrite {
+                    volume,
+                    chunk,
+                    attempt,
+                    first_block: first,
+                    block_count: count,
+                    tail: range.tail,
+                    content: Copied::Holes,
+                };
+                self.store_copied(context, now, write);
                 continue;
             }
             job.reads += 1;
-            job.asked += weight(count);
+            job.read_weight += weight(count);
             self.reads += 1;
             return Some((first, count));
         }
@@ -245,10 +249,11 @@ impl Rebuilds {
         job.listing = false;
         match reply {
             Ok(CsReply::Ranges { ranges, next }) => {
-                (job.progress, job.busy) = (now.mono, 0);
-                let sane = next.is_none_or(|next| Some(next) > job.list_from)
+                job.progress_at = now.mono;
+                job.extensions = 0;
+                let is_valid = next.is_none_or(|next| Some(next) > job.list_from)
                     && ranges.iter().all(|range| range.first_block.checked_add(range.block_count).is_some());
-                if !sane {
+                if !is_valid {
                     return self.next_source(context, now, chunk, Some("its list of blocks is invalid".into()), out);
                 }
                 job.list_from = next;
@@ -259,12 +264,12 @@ impl Rebuilds {
                 let suspect =
                     |(first_block, block_count)| BlockRange { first_block, block_count, mapped: true, tail: None };
                 let ranges = ranges.into_iter().chain(suspects.into_iter().map(suspect));
-                job.work.extend(ranges.flat_map(|range| job.tails.not_passed_over(range)));
+                job.work.extend(ranges.flat_map(|range| job.tails.without_skipped(range)));
                 self.advance(context, now, chunk, out);
             }
             // The chunk was created there.
             Ok(CsReply::Done) => {
-                job.progress = now.mono;
+                job.progress_at = now.mono;
                 self.advance(context, now, chunk, out);
             }
             Ok(other) => self.next_source(context, now, chunk, Some(format!("it answered {other:?}")), out),
@@ -289,15 +294,15 @@ impl Rebuilds {
         payload: Buf,
         out: &mut Effects,
     ) {
-        self.moved = true;
+        self.has_freed_window = true;
         let Some(job) = self.job(chunk, attempt) else { return };
         job.reads -= 1;
-        job.asked -= weight(blocks.1);
+        job.read_weight -= weight(blocks.1);
         if job.phase != Phase::Copying {
             return;
         }
         let (first_block, block_count) = blocks;
-        let again = BlockRange { first_block, block_count, mapped: true, tail: None };
+        let range = BlockRange { first_block, block_count, mapped: true, tail: None };
         let problem = match reply.status {
             DataStatus::Ok if reply.block_count != block_count => Some("it answered with other blocks".to_owned()),
             DataStatus::Ok => {
@@ -306,7 +311,7 @@ impl Rebuilds {
                 (!good).then(|| format!("blocks {first_block}+{block_count} arrived damaged"))
             }
             DataStatus::VersionMismatch => {
-                job.work.push_front(again);
+                job.work.push_front(range);
                 return self.retry_source(now, chunk, "it is at another version");
             }
             DataStatus::Corrupt if reply.detail == BLOCK_UNKNOWN && block_count > 1 => {
@@ -314,7 +319,8 @@ impl Rebuilds {
                 return self.advance(context, now, chunk, out);
             }
             DataStatus::Corrupt
-                if has_block_in(reply.detail, first_block, block_count) && (job.left < LEFT_MAX || job.again) =>
+                if has_block_in(reply.detail, first_block, block_count)
+                    && (job.damaged_runs < DAMAGED_RUNS_MAX || job.is_retry) =>
             {
                 let bad = reply.detail as u32;
                 let bad = bad..(bad + reply.block_count.max(1)).min(first_block + block_count);
@@ -327,19 +333,21 @@ impl Rebuilds {
         if problem.is_some() {
             return self.next_source(context, now, chunk, problem, out);
         }
-        (job.progress, job.given, job.busy) = (now.mono, now.mono, 0);
+        job.progress_at = now.mono;
+        job.last_block_at = now.mono;
+        job.extensions = 0;
         let volume = job.order.volume;
         let mut at = 0usize;
         let holes = reply.flags & FLAG_ZERO != 0;
-        // Zeros that were written keep their room. Suspects are asked for though they may be holes, and must need none.
-        let suspects = context.incomplete.get(chunk).map_or(&[][..], |copy| &copy.suspects);
+        // Written zeros keep their space. Suspects are read even where they are holes, and those must take no space.
+        let suspects = context.incomplete.get(chunk).map_or(&[][..], |replica| &replica.suspects);
         let is_hole = |index: usize| {
             reply.checksums[index] == ZERO_BLOCK_CHECKSUM
                 && is_in_runs(suspects, first_block + index as u32)
                 && is_zero(&payload[index * BLOCK_SIZE..][..BLOCK_SIZE])
         };
         let is_hole: Vec<bool> = (0..block_count as usize).map(|index| holes || is_hole(index)).collect();
-        // The unsettled write that this very content comes from.
+        // The unsettled write that this content comes from.
         let tail_of = |index: usize| reply.labels.get(index).copied().filter(|label| *label != Default::default());
         // Runs of equal kind and origin become one write each.
         while at < block_count as usize {
@@ -372,14 +380,14 @@ impl Rebuilds {
     fn retry_source(&mut self, now: Now, chunk: ChunkId, reason: &str) {
         if let Some(job) = self.jobs.get_mut(&chunk) {
             job.retry_at = Some(now.mono + RETRY_AFTER);
-            // Its answer is not what is waited for.
-            job.busy = BUSY_TIMES;
+            // The source has answered, so it gets no extension for being busy.
+            job.extensions = EXTENSIONS_MAX;
             job.reason = format!("source {}: {reason}", job.source);
         }
     }
 
-    /// Goes on with the next source; without one, see [`Self::sources_exhausted`].
-    pub(in crate::core) fn next_source(
+    /// Continues with the next source; without one, see [`Self::sources_exhausted`].
+    pub(super) fn next_source(
         &mut self,
         context: &mut RebuildContext<'_>,
         now: Now,
@@ -399,7 +407,7 @@ impl Rebuilds {
         self.switch_source(context, now, chunk, next, None, out);
     }
 
-    /// Begins anew with a source; what was copied stays.
+    /// Starts over with another source. Copied blocks are kept.
     pub(super) fn switch_source(
         &mut self,
         context: &mut RebuildContext<'_>,
@@ -421,13 +429,15 @@ impl Rebuilds {
         }
         // Writes of the old attempt still come back; a new attempt must not count them.
         job.attempt = attempt;
-        job.left = 0;
+        job.damaged_runs = 0;
         job.reads = 0;
-        job.asked = 0;
+        job.read_weight = 0;
         job.writes = 0;
         job.retry_at = retry_at;
-        (job.starved, job.queued) = (false, false);
-        (job.progress, job.busy) = (now.mono, 0);
+        job.awaits_window = false;
+        job.awaits_link = false;
+        job.progress_at = now.mono;
+        job.extensions = 0;
         self.relist(context.incomplete, chunk);
         self.advance(context, now, chunk, out);
     }

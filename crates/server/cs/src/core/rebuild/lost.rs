@@ -1,11 +1,12 @@
-//! Blocks that a source cannot give, because they are damaged there: the next one is asked for them. And those that
-//! none can give.
+//! Blocks that are damaged at a source, or at all of them.
 //!
-//! The copy ends without these: to wait for such a block would leave the chunk with too few copies, and all of it would
-//! go with the next disk. It is an error in the copy, too, until it is written (I10). Before that every source is asked
-//! for it again and again, for as long as any of them is given. And the sources know the checksum of what they lost: a
-//! copy that comes back may still have it. Where they have lost the checksum too, nobody knows whether its block is
-//! outdated. It is then neither used nor destroyed until an operator decides: the rebuild fails.
+//! Every source is asked for such a block until the order times out. Then the block is declared lost and the rebuild
+//! completes, since waiting would leave the whole chunk with too few replicas. Reads of a lost block fail until it is
+//! written (I10).
+//!
+//! Sources usually still know the checksum, so a stale replica keeps its own block if that matches. Without the
+//! checksum, it is unknown whether that block is outdated. The rebuild then fails, and the block is neither used nor
+//! destroyed until an operator decides.
 
 use super::{Copied, Job, RebuildContext, Rebuilds, RepairWrite};
 use crate::blocks::{has_block, merge_runs, run_outside};
@@ -22,21 +23,21 @@ use cairn_wire::{Effects, Now};
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-/// Blocks given up that are named in the log.
+/// Lost blocks that a log line lists.
 const LOGGED_MAX: usize = 16;
 
-/// Copies with lost blocks of which the sources are remembered. Of others the metadata servers have a copy more made.
+/// Replicas with lost blocks whose sources are remembered. For any others, the metadata servers order one more rebuild.
 const SOURCES_KEPT_MAX: usize = 4096;
 
-/// A block that a source could not give.
+/// A block that a source could not supply.
 #[derive(Clone, Copy, Default, Debug)]
-pub(super) struct Bad {
-    /// How many sources of this round said so, and the attempt with the last of them.
+pub(super) struct DamagedBlock {
+    /// How many sources of this round have reported it. `attempt` keeps one from counting twice.
     sources: usize,
     attempt: u64,
-    /// The unsettled write it comes from where it is the latest; zeros: it is settled.
+    /// The latest unsettled write of the block at any source; zeros if it is settled.
     write: (Epoch, Sequence),
-    /// Checksum of what that wrote; zero when nobody knows it.
+    /// The checksum of that write, or zero if unknown.
     checksum: u64,
 }
 
@@ -49,29 +50,30 @@ pub(in crate::core) struct OwnRead {
     count: u32,
 }
 
-/// What a copy that comes back has in the blocks of which no source knows anything.
+/// What the stale replica holds in the blocks whose checksum no source knows.
 #[derive(Default)]
 pub(super) struct Own {
-    blocks: BTreeMap<u32, Held>,
+    blocks: BTreeMap<u32, OwnContent>,
     /// An operator accepts them, although they may be outdated.
     is_accepted: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Held {
+enum OwnContent {
     Data,
     Hole,
     Nothing,
 }
 
 impl Job {
-    /// All sources are asked from the first one on.
+    /// Resets the counts of the last round.
     pub(super) fn begin_round(&mut self) {
-        (self.absent, self.spared) = (0, 0);
+        self.absent = 0;
+        self.partial_sources = 0;
         self.bad.values_mut().for_each(|bad| bad.sources = 0);
     }
 
-    /// The present source cannot give a block, and says what it knows of it.
+    /// Records a damaged block of the current source, with its checksum and its unsettled write.
     pub(super) fn note_bad(&mut self, block: u32, reply: &DataReply) {
         let bad = self.bad.entry(block).or_default();
         if std::mem::replace(&mut bad.attempt, self.attempt) != self.attempt {
@@ -81,7 +83,8 @@ impl Job {
         let write = reply.labels.get(at).copied().unwrap_or_default();
         let checksum = reply.checksums.get(at).copied().unwrap_or_default();
         if write > bad.write || (write == bad.write && checksum != 0) {
-            (bad.write, bad.checksum) = (write, checksum);
+            bad.write = write;
+            bad.checksum = checksum;
         }
     }
 
@@ -94,14 +97,14 @@ impl Job {
 }
 
 impl Rebuilds {
-    /// See [`cairn_wire::mds::CsOrder::KeepOwn`].
+    /// An operator accepts the blocks that only this replica has, although they may be outdated.
     pub(in crate::core) fn keep_own(&mut self, chunk: ChunkId) {
         if let Some(job) = self.jobs.get_mut(&chunk) {
             job.own.is_accepted = true;
         }
     }
 
-    /// Remembers the sources of a copy that lacks blocks; none when it lacks nothing.
+    /// Remembers the sources of a replica that lacks blocks; none when it lacks nothing.
     pub(super) fn note_sources(&mut self, chunk: ChunkId, sources: Option<Vec<CsId>>) {
         match sources {
             Some(sources) if self.sources_of.len() < SOURCES_KEPT_MAX => drop(self.sources_of.insert(chunk, sources)),
@@ -109,34 +112,34 @@ impl Rebuilds {
         }
     }
 
-    /// The sources of a copy that was completed with lost blocks since this server was started.
+    /// The sources of a replica that was completed with lost blocks since this server was started.
     pub(in crate::core) fn sources_of(&self, chunk: ChunkId) -> Vec<CsId> {
         self.sources_of.get(&chunk).cloned().unwrap_or_default()
     }
 
-    /// The source cannot read one of these blocks, and does not know which: each half is asked for by itself.
+    /// Bisects a read, because the source does not know which of its blocks is unreadable.
     pub(super) fn ask_halves(&mut self, now: Now, chunk: ChunkId, blocks: (u32, u32)) {
         let Some(job) = self.jobs.get_mut(&chunk) else { return };
         let (first, count) = blocks;
         let half = count / 2;
         job.ask_first([(first, half), (first + half, count - half)]);
-        job.progress = now.mono;
+        job.progress_at = now.mono;
     }
 
-    /// Blocks of the source are damaged: all around them is still asked for there.
+    /// Repeats a read without the damaged blocks, which are left for the next source.
     pub(super) fn skip_damaged(&mut self, now: Now, chunk: ChunkId, bad: Range<u32>, blocks: (u32, u32)) {
         let (first, count) = blocks;
         let Range { start: bad, end } = bad;
         let Some(job) = self.jobs.get_mut(&chunk) else { return };
         job.ask_first([(first, bad - first), (end, first + count - end)]);
-        job.left += u32::from(!planted!("cs_repair_passes_damaged_over"));
-        job.progress = now.mono;
+        job.damaged_runs += u32::from(!planted!("cs_repair_passes_damaged_over"));
+        job.progress_at = now.mono;
         let name = job.order.sources.get(job.source).map(|source| source.0);
         job.reason = format!("{}: block {bad} is damaged there", name.unwrap_or_default());
     }
 
-    /// No source has given anything for long. Where that is because each of them has the same blocks damaged, and gave
-    /// all others, these are given up. False when it is for another reason.
+    /// Called when the order has timed out. If all sources lack only the same damaged blocks, declares those lost.
+    /// Returns false if the timeout has another cause.
     pub(super) fn declare_blocks_lost(
         &mut self,
         context: &mut RebuildContext<'_>,
@@ -145,30 +148,30 @@ impl Rebuilds {
         out: &mut Effects,
     ) -> bool {
         let Some(job) = self.jobs.get_mut(&chunk) else { return false };
-        let Some(copy) = context.incomplete.get(chunk) else { return false };
+        let Some(replica) = context.incomplete.get(chunk) else { return false };
         let sources = job.order.sources.len();
-        if sources == 0 || job.spared < sources {
+        if sources == 0 || job.partial_sources < sources {
             return false;
         }
         if job.writes > 0 {
-            // They are being given up.
+            // The writes that mark them are in flight.
             return true;
         }
-        let missing = job.bad.iter().filter(|(block, _)| !has_block(&copy.fresh, **block));
-        let missing: Vec<(u32, Bad)> = missing.map(|(block, bad)| (*block, *bad)).collect();
+        let missing = job.bad.iter().filter(|(block, _)| !has_block(&replica.fresh, **block));
+        let missing: Vec<(u32, DamagedBlock)> = missing.map(|(block, bad)| (*block, *bad)).collect();
         if missing.is_empty() {
-            // All is here, or given up: once more from the beginning, in case something changed meanwhile.
-            job.given = now.mono;
+            // Every block is copied or lost. One more round finds any changes since.
+            job.last_block_at = now.mono;
             self.switch_source(context, now, chunk, 0, None, out);
             return true;
         }
         if missing.iter().any(|(_, bad)| bad.sources < sources) {
-            // Found damaged only after others had their turn, which may have it.
+            // Some sources were not asked for a block since it was found damaged, and may have it.
             self.switch_source(context, now, chunk, 0, Some(now.mono + super::ROUND_AFTER), out);
             return true;
         }
         let unknown: Vec<u32> = missing.iter().filter(|(_, bad)| bad.checksum == 0).map(|(block, _)| *block).collect();
-        if copy.base.is_some() && self.preserve_own_blocks(context, now, chunk, &unknown, out) {
+        if replica.base.is_some() && self.preserve_own_blocks(context, now, chunk, &unknown, out) {
             return true;
         }
         let Some(job) = self.jobs.get_mut(&chunk) else { return false };
@@ -191,7 +194,8 @@ impl Rebuilds {
         true
     }
 
-    /// Looks what this copy has in the `unknown` blocks, and keeps it. False when they may be given up.
+    /// Reads what this replica has in the `unknown` blocks, and protects it. Returns false if they may be declared
+    /// lost.
     fn preserve_own_blocks(
         &mut self,
         context: &mut RebuildContext<'_>,
@@ -200,14 +204,14 @@ impl Rebuilds {
         unknown: &[u32],
         out: &mut Effects,
     ) -> bool {
-        let may_spare = context.mds.cluster_supports(Level::DAMAGE) && !planted!("cs_gives_up_its_own_blocks");
-        let Some(job) = self.jobs.get_mut(&chunk).filter(|_| may_spare) else { return false };
-        let runs = |wanted: &dyn Fn(Option<Held>) -> bool| {
+        let may_preserve = context.mds.cluster_supports(Level::DAMAGE) && !planted!("cs_gives_up_its_own_blocks");
+        let Some(job) = self.jobs.get_mut(&chunk).filter(|_| may_preserve) else { return false };
+        let runs = |wanted: &dyn Fn(Option<OwnContent>) -> bool| {
             let blocks = unknown.iter().filter(|block| wanted(job.own.blocks.get(block).copied()));
             merge_runs(blocks.map(|block| (*block, 1)).collect())
         };
-        let data = runs(&|held| held == Some(Held::Data));
-        let readable = runs(&|held| held != Some(Held::Nothing));
+        let data = runs(&|held| held == Some(OwnContent::Data));
+        let readable = runs(&|held| held != Some(OwnContent::Nothing));
         if let Some(&(first_block, count)) = runs(&|held| held.is_none()).first() {
             let block_count = count.min(REQUEST_BLOCKS_MAX);
             let attempt = job.attempt;
@@ -216,8 +220,8 @@ impl Rebuilds {
             context.storage.submit(pending, StoreRequest::Read { chunk, first_block, block_count });
         } else if job.own.is_accepted && !readable.is_empty() {
             out.log.push(format!("{chunk}: keeping blocks that may be outdated, as an operator has decided"));
-            let copy = context.incomplete.get_mut(chunk).expect("the caller has found it");
-            readable.into_iter().for_each(|(first, count)| copy.take(first, count));
+            let replica = context.incomplete.get_mut(chunk).expect("the caller has found it");
+            readable.into_iter().for_each(|(first, count)| replica.mark_fresh(first, count));
             self.advance(context, now, chunk, out);
         } else if let Some(&(block, _)) = data.first() {
             let sources = job.order.sources.iter().map(|source| source.0).collect();
@@ -248,9 +252,9 @@ impl Rebuilds {
             Err(error) => return self.fail(context.mds, chunk, error.to_string(), out),
         };
         let held = |block: u32| match context.storage.store().checksum(chunk, block) {
-            _ if bad.contains(&block) => Held::Nothing,
-            Some(_) => Held::Data,
-            None => Held::Hole,
+            _ if bad.contains(&block) => OwnContent::Nothing,
+            Some(_) => OwnContent::Data,
+            None => OwnContent::Hole,
         };
         job.own.blocks.extend((first..first + count).map(|block| (block, held(block))));
         self.advance(context, now, chunk, out);
@@ -264,7 +268,7 @@ impl Rebuilds {
         chunk: ChunkId,
         out: &mut Effects,
     ) {
-        if incomplete.get(chunk).is_some_and(|copy| copy.base.is_some()) {
+        if incomplete.get(chunk).is_some_and(|replica| replica.base.is_some()) {
             out.log.push(format!("{chunk}: keeping a replica that may be outdated, as an operator has decided"));
             self.finish(chunk);
         } else {
@@ -272,13 +276,13 @@ impl Rebuilds {
         }
     }
 
-    /// The chunk replaces one whose servers were all removed: each block is given up that no client has written.
+    /// The chunk replaces one whose servers were all removed. Declares each block lost that no client has written.
     pub(super) fn refill(&mut self, context: &mut RebuildContext<'_>, now: Now, chunk: ChunkId) {
-        let (Some(job), Some(copy)) = (self.jobs.get_mut(&chunk), context.incomplete.get(chunk)) else { return };
+        let (Some(job), Some(replica)) = (self.jobs.get_mut(&chunk), context.incomplete.get(chunk)) else { return };
         if job.writes > 0 {
             return;
         }
-        let missing = run_outside(&copy.fresh, 0, job.order.block_count, 4 * REQUEST_BLOCKS_MAX);
+        let missing = run_outside(&replica.fresh, 0, job.order.block_count, 4 * REQUEST_BLOCKS_MAX);
         let Some((first, count)) = missing.filter(|_| !planted!("cs_refills_with_zeros")) else {
             return self.finish(chunk);
         };

@@ -1,4 +1,4 @@
-//! Copied blocks on their way into the store: behind control operations, and never over what a client wrote since.
+//! Stores copied blocks. They queue behind control operations, and never overwrite a client's newer write.
 
 use super::{Copied, RebuildContext, Rebuilds, RepairWrite};
 use crate::blocks::run_outside;
@@ -26,14 +26,14 @@ impl Rebuilds {
     /// Stores copied blocks, behind control operations if there are any.
     pub(super) fn store_copied(&mut self, context: &mut RebuildContext<'_>, now: Now, repair: RepairWrite) {
         let volume = context.volumes.load(context.storage.store(), now, repair.volume);
-        if volume.is_held() {
+        if volume.is_blocked() {
             volume.waiting.push_back(Waiting::Repair(repair));
         } else {
             self.submit_copied(context.storage, context.volumes, context.incomplete, context.health, now, repair);
         }
     }
 
-    /// Gives the blocks that are not fresh by now to the store, under the version the copy has by now.
+    /// Submits the blocks that are still not fresh, at the replica's current version.
     pub(in crate::core) fn submit_copied(
         &mut self,
         storage: &mut Storage,
@@ -53,23 +53,23 @@ impl Rebuilds {
         let settled = volumes.settled_mark(storage.store(), id);
         let mut parts = 0;
         while let Some((first, count)) =
-            incomplete.get(chunk).and_then(|copy| run_outside(&copy.fresh, at, end, u32::MAX / 2))
+            incomplete.get(chunk).and_then(|replica| run_outside(&replica.fresh, at, end, u32::MAX / 2))
         {
             at = first + count;
             // Later client writes reach the store later, so from here on the block is as good as copied.
-            let copy = incomplete.get_mut(chunk).expect("found above");
+            let replica = incomplete.get_mut(chunk).expect("found above");
             match &content {
-                Copied::Lost { .. } => copy.give_up(first),
-                Copied::Data(..) | Copied::Holes => copy.take(first, count),
+                Copied::Lost { .. } => replica.mark_lost(first),
+                Copied::Data(..) | Copied::Holes => replica.mark_fresh(first, count),
             }
             let volume = volumes.get_mut(id).expect("a volume under rebuild is kept");
             volume.writes += 1;
-            // What is unsettled at the source is so here, also of an epoch that has ended: the next holder compares it.
-            // All the rest has sequence zero, which is no write of a holder and never part of the unsettled tail.
+            // A write that is unsettled at the source stays so here, even from an ended epoch, so that the next holder
+            // reconciles it. All other blocks get sequence zero, which never enters the tail.
             let (epoch, sequence) = tail.filter(|tail| *tail > settled).unwrap_or((volume.fenced, Sequence(0)));
             if epoch == volume.fenced {
-                // Its holder may send it again, or an earlier write of these blocks. One of an epoch not fenced here
-                // yet is looked up in the tail when it is.
+                // The holder may resend this write or an earlier one. Writes of a later epoch are found in the tail
+                // when that is fenced.
                 volume.marks.copied(sequence);
             }
             let request = match &content {
@@ -117,10 +117,10 @@ impl Rebuilds {
     }
 
     fn end_write(&mut self, now: Now, chunk: ChunkId, attempt: u64) {
-        self.moved = true;
+        self.has_freed_window = true;
         if let Some(job) = self.job(chunk, attempt) {
             job.writes -= 1;
-            job.progress = now.mono;
+            job.progress_at = now.mono;
         }
     }
 
@@ -134,7 +134,7 @@ impl Rebuilds {
     ) {
         let CopyInFlight { chunk, attempt, first_block, block_count, .. } = write;
         self.storing -= weight(block_count);
-        self.moved = true;
+        self.has_freed_window = true;
         match result {
             Ok(StoreReply::Written { .. }) => {
                 context.incomplete.note_kept(context.storage.store(), chunk, first_block);
@@ -143,8 +143,8 @@ impl Rebuilds {
             }
             Ok(other) => panic!("the store answers a write with {other:?}"),
             Err(error) => {
-                if let Some(copy) = context.incomplete.get_mut(chunk) {
-                    copy.miss(first_block, block_count);
+                if let Some(replica) = context.incomplete.get_mut(chunk) {
+                    replica.mark_stale(first_block, block_count);
                 }
                 self.recheck(chunk);
                 if self.job(chunk, attempt).is_some() {

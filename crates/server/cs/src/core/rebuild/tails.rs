@@ -1,13 +1,13 @@
-//! Sources that differ: each block comes from one that has its highest unsettled write.
+//! Copies each block from a source that has its latest unsettled write.
 //!
-//! A source that lost power may lack writes that the others have. While their writer lives it sends them again; when it
-//! is gone, only the next holder of the volume makes the copies equal, and that may be months away. A copy of the
-//! poorer source alone would lack them, too, and they would go with the last of the others, in a mere drain. So all
-//! sources are asked for their tails of the chunk first, as a take-over does.
+//! A source that lost power may lack writes that the others have. A live writer resends them. Otherwise only the
+//! volume's next holder reconciles the replicas, perhaps months later. A replica rebuilt from that source alone would
+//! lack the writes too, and draining the others would lose them. So all sources are first asked for their tails, as in
+//! a take-over.
 //!
-//! Every source is a current copy, so the rebuild does not wait for the best one. It goes on without the higher writes
-//! of a source that does not tell its tail within `SOURCE_PATIENCE`, does not give the block in the first round, or
-//! joins the order after the copying began.
+//! Every source is a current replica, so the rebuild does not wait for the best one. It proceeds without the writes of
+//! a source that does not list its tail within `SOURCE_TIMEOUT`, does not supply the block in the first round, or joins
+//! the order after the copying began.
 
 use super::{Job, RebuildContext, Rebuilds};
 use crate::blocks::{merge_runs, run_outside};
@@ -26,25 +26,25 @@ struct Run {
     write: (Epoch, Sequence),
 }
 
-/// What a source has told of its tail.
+/// The part of a source's tail that has arrived.
 #[derive(Default)]
-struct Told {
-    /// Ascending and apart.
+struct SourceTail {
+    /// The runs are sorted and disjoint.
     runs: Vec<Run>,
-    is_all: bool,
+    is_complete: bool,
 }
 
 pub(super) struct Tails {
     is_comparing: bool,
-    told: BTreeMap<CsId, Told>,
-    /// Runs of blocks that the present source is not asked for, ascending and apart: first block, count.
-    passed_over: Vec<(u32, u32)>,
+    by_source: BTreeMap<CsId, SourceTail>,
+    /// Sorted, disjoint runs (first block, count) that are not read from the current source.
+    skipped: Vec<(u32, u32)>,
 }
 
 impl Tails {
     pub(super) fn new(sources: usize) -> Self {
         let is_comparing = sources > 1 && !planted!("cs_copy_of_one_source");
-        Self { is_comparing, told: BTreeMap::new(), passed_over: Vec::new() }
+        Self { is_comparing, by_source: BTreeMap::new(), skipped: Vec::new() }
     }
 
     /// True while sources are asked for their tails, and not for blocks.
@@ -52,26 +52,26 @@ impl Tails {
         self.is_comparing
     }
 
-    /// True when something was passed over that no client has written since.
+    /// True if a skipped block is still not fresh.
     pub(super) fn lacks_any(&self, fresh: &[u64]) -> bool {
-        self.passed_over.iter().any(|(first, count)| run_outside(fresh, *first, first + count, 1).is_some())
+        self.skipped.iter().any(|(first, count)| run_outside(fresh, *first, first + count, 1).is_some())
     }
 
-    /// The parts of a range that the present source is asked for.
-    pub(super) fn not_passed_over(&self, range: BlockRange) -> impl Iterator<Item = BlockRange> {
-        let from = self.passed_over.partition_point(|(first, count)| first + count <= range.first_block);
-        let covered = self.passed_over[from..].iter().map(|(first, count)| *first..first + count);
+    /// The parts of a range that the current source is asked for.
+    pub(super) fn without_skipped(&self, range: BlockRange) -> impl Iterator<Item = BlockRange> {
+        let from = self.skipped.partition_point(|(first, count)| first + count <= range.first_block);
+        let covered = self.skipped[from..].iter().map(|(first, count)| *first..first + count);
         let parts = gaps(range.first_block..range.first_block + range.block_count, covered);
         parts.into_iter().map(move |(first_block, block_count)| BlockRange { first_block, block_count, ..range })
     }
 
-    /// The tail of a source, if it has told all of it.
+    /// The tail of a source, if all of it has arrived.
     fn whole_tail(&self, source: CsId) -> Option<&[Run]> {
-        self.told.get(&source).filter(|told| told.is_all).map(|told| &told.runs[..])
+        self.by_source.get(&source).filter(|by_source| by_source.is_complete).map(|by_source| &by_source.runs[..])
     }
 }
 
-/// What ranges, ascending and apart, leave uncovered of some blocks: first block and count.
+/// The runs (first block, count) of `blocks` outside the sorted, disjoint ranges `covered`.
 fn gaps(blocks: Range<u32>, covered: impl Iterator<Item = Range<u32>>) -> Vec<(u32, u32)> {
     let mut at = blocks.start;
     let mut gaps = Vec::new();
@@ -98,17 +98,17 @@ fn ahead(other: &[Run], own: &[Run]) -> Vec<(u32, u32)> {
 }
 
 impl Job {
-    /// A source has its turn: what a later one has in a higher write is left for that.
-    pub(super) fn plan_passing_over(&mut self) {
-        self.tails.passed_over.clear();
+    /// Skips the blocks for which a later source has a newer write than the current one.
+    pub(super) fn plan_skips(&mut self) {
+        self.tails.skipped.clear();
         let mut sources = self.order.sources.iter().skip(self.source).map(|source| self.tails.whole_tail(source.0));
-        let Some(Some(own)) = sources.next().filter(|_| !self.again && !self.tails.is_comparing) else { return };
-        self.tails.passed_over = merge_runs(sources.flatten().flat_map(|other| ahead(other, own)).collect());
+        let Some(Some(own)) = sources.next().filter(|_| !self.is_retry && !self.tails.is_comparing) else { return };
+        self.tails.skipped = merge_runs(sources.flatten().flat_map(|other| ahead(other, own)).collect());
     }
 }
 
 impl Rebuilds {
-    /// A page of the tail of the present source.
+    /// A page of the tail of the current source.
     pub(super) fn on_unsettled(
         &mut self,
         context: &mut RebuildContext<'_>,
@@ -119,21 +119,21 @@ impl Rebuilds {
     ) {
         let Some(job) = self.jobs.get_mut(&chunk) else { return };
         let Some((source, _)) = job.order.sources.get(job.source) else { return };
-        let Told { runs, is_all } = job.tails.told.entry(*source).or_default();
+        let SourceTail { runs, is_complete } = job.tails.by_source.entry(*source).or_default();
         for range in ranges {
-            // It may be asked from the beginning once more, and what it says need not make sense.
+            // Clamp the range, since a listing may be repeated or invalid.
             let first = range.first_block.max(runs.last().map_or(0, |run| run.end));
             let end = (range.first_block + range.block_count).min(job.order.block_count);
             runs.extend(range.tail.filter(|_| first < end).map(|write| Run { first, end, write }));
         }
-        *is_all |= job.list_from.is_none();
+        *is_complete |= job.list_from.is_none();
         match job.list_from {
             Some(_) => self.advance(context, now, chunk, out),
             None => self.next_source(context, now, chunk, None, out),
         }
     }
 
-    /// All sources had their turn to tell: the copying begins, with those that did.
+    /// Ends the comparison. Sources that have listed their tails are read first.
     pub(super) fn begin_copying(
         &mut self,
         context: &mut RebuildContext<'_>,
@@ -144,7 +144,7 @@ impl Rebuilds {
         let Some(job) = self.jobs.get_mut(&chunk) else { return };
         job.tails.is_comparing = false;
         job.order.sources.cold_sort_by_key(|source| job.tails.whole_tail(source.0).is_none());
-        job.given = now.mono;
+        job.last_block_at = now.mono;
         self.switch_source(context, now, chunk, 0, None, out);
     }
 }
@@ -178,10 +178,10 @@ mod tests {
         for _ in 0..2_000 {
             let own = draw(&mut rng);
             let other = draw(&mut rng);
-            let tails = Tails { passed_over: merge_runs(ahead(&other, &own)), ..Tails::new(2) };
+            let tails = Tails { skipped: merge_runs(ahead(&other, &own)), ..Tails::new(2) };
             let first_block = rng.below(30) as u32;
             let block_count = rng.below(30) as u32;
-            let parts = tails.not_passed_over(BlockRange { first_block, block_count, mapped: true, tail: None });
+            let parts = tails.without_skipped(BlockRange { first_block, block_count, mapped: true, tail: None });
             let asked: Vec<(u32, u32)> = parts.map(|part| (part.first_block, part.block_count)).collect();
             for block in 0..BLOCKS {
                 let is_listed = (first_block..first_block + block_count).contains(&block);
