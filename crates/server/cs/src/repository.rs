@@ -432,7 +432,11 @@ pub fn lock(dir: &Path) -> Result<File, RepositoryError> {
 /// # Errors
 /// [`RepositoryError`] saying what is wrong and what to do; partial results are removed. A directory that was half made
 /// when the process ended holds no `cs.conf` and can be made again.
-pub fn make_cs(make: &MakeCs, progress: impl FnMut(u64)) -> Result<CsIdentity, RepositoryError> {
+pub fn make_cs(make: &MakeCs, mut progress: impl FnMut(u64)) -> Result<CsIdentity, RepositoryError> {
+    make_directory(make, &mut progress)
+}
+
+fn make_directory(make: &MakeCs, progress: &mut dyn FnMut(u64)) -> Result<CsIdentity, RepositoryError> {
     let dir = &make.dir;
     if make.tier > TIER_MAX {
         return Err(RepositoryError::Tier(make.tier));
@@ -514,7 +518,7 @@ fn new_identity(make: &MakeCs, store: [u8; 16]) -> CsIdentity {
 }
 
 /// Creates the files of a chunk server in its locked, empty directory.
-fn make_store(make: &MakeCs, progress: impl FnMut(u64)) -> Result<CsIdentity, RepositoryError> {
+fn make_store(make: &MakeCs, progress: &mut dyn FnMut(u64)) -> Result<CsIdentity, RepositoryError> {
     let dir = &make.dir;
     let store = make.dir.join("store");
     let identity = new_identity(make, cairn_env_real::random_bytes());
@@ -561,7 +565,7 @@ fn make_store(make: &MakeCs, progress: impl FnMut(u64)) -> Result<CsIdentity, Re
 }
 
 /// Creates the store file, and returns the free bytes before that.
-fn make_store_file(make: &MakeCs, store: &Path, progress: impl FnMut(u64)) -> Result<u64, RepositoryError> {
+fn make_store_file(make: &MakeCs, store: &Path, progress: &mut dyn FnMut(u64)) -> Result<u64, RepositoryError> {
     // A file system may free the space of a deleted file only when it commits.
     cairn_env_real::sync_parent(store).map_err(system("sync", &make.dir))?;
     let free = cairn_env_real::free_bytes(&make.dir).map_err(system("measure", &make.dir))?;

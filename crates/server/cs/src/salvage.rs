@@ -2,7 +2,7 @@
 
 use crate::journal::{self, JournalFileError, OfflineStore};
 use crate::repository::{Repository, RepositoryError, system};
-use crate::scan::{ScanError, Stopped};
+use crate::scan::{RunRequest, ScanError, Stopped};
 use crate::tag::ChunkTag;
 use cairn_env::{DiskDone, DiskOp, DiskRequest, IoId};
 use cairn_env_real::{Disk, DiskOptions};
@@ -29,7 +29,7 @@ impl From<RepositoryError> for SalvageError {
     }
 }
 
-fn opened<F: FnMut(DiskRequest) -> DiskDone>(size: u64, run: F) -> Result<Stopped<F>, ScanError> {
+fn opened(size: u64, run: RunRequest<'_>) -> Result<Stopped<'_>, ScanError> {
     let mut store = Store::new(size, StoreOptions::default());
     store.accept_losses();
     let mut stopped = Stopped::new(store, run);
@@ -40,8 +40,8 @@ fn opened<F: FnMut(DiskRequest) -> DiskDone>(size: u64, run: F) -> Result<Stoppe
 ///
 /// # Errors
 /// Why it does not.
-pub fn opens(size: u64, run: impl FnMut(DiskRequest) -> DiskDone) -> Result<(), ScanError> {
-    opened(size, run).map(drop)
+pub fn opens(size: u64, mut run: impl FnMut(DiskRequest) -> DiskDone) -> Result<(), ScanError> {
+    opened(size, &mut run).map(drop)
 }
 
 /// Opens the store for writing, and marks every block as one that the next rebuild must fetch: versions do not show
@@ -49,8 +49,11 @@ pub fn opens(size: u64, run: impl FnMut(DiskRequest) -> DiskDone) -> Result<(), 
 ///
 /// # Errors
 /// When it does not open, or cannot be written.
-pub fn distrust_replicas(size: u64, run: impl FnMut(DiskRequest) -> DiskDone) -> Result<usize, ScanError> {
-    let mut stopped = opened(size, run)?;
+pub fn distrust_replicas(size: u64, mut run: impl FnMut(DiskRequest) -> DiskDone) -> Result<usize, ScanError> {
+    mark_all_suspect(opened(size, &mut run)?)
+}
+
+fn mark_all_suspect(mut stopped: Stopped<'_>) -> Result<usize, ScanError> {
     let retag = |(chunk, info): (_, &cairn_store::ChunkInfo)| {
         let tag = ChunkTag { suspects: vec![(0, info.block_count)], ..ChunkTag::decode(&info.tag).ok()? };
         Some(StoreRequest::SetTag { chunk, tag: tag.encode() })

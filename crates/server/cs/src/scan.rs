@@ -77,10 +77,13 @@ pub fn scan_with_layers(
 /// As [`scan`].
 pub fn scan_store(
     store: Store,
-    run: impl FnMut(DiskRequest) -> DiskDone,
+    mut run: impl FnMut(DiskRequest) -> DiskDone,
     on_pack: Option<OnPack<'_>>,
 ) -> Result<(Held, Vec<FoundHeader>), ScanError> {
-    let mut stopped = Stopped::new(store, run);
+    list_contents(Stopped::new(store, &mut run), on_pack)
+}
+
+fn list_contents(mut stopped: Stopped<'_>, on_pack: Option<OnPack<'_>>) -> Result<(Held, Vec<FoundHeader>), ScanError> {
     stopped.open()?;
     let (copies, mentioned) = stopped.copies()?;
     let stats = stopped.store.stats();
@@ -97,15 +100,18 @@ pub fn scan_store(
     Ok((Held { disk, capacity: stats.capacity_bytes, used: stats.used_bytes, epochs, copies, mentioned }, headers))
 }
 
-pub(crate) struct Stopped<F> {
+pub(crate) type RunRequest<'a> = &'a mut dyn FnMut(DiskRequest) -> DiskDone;
+
+/// The store of a stopped server, on a disk that completes each request at once.
+pub(crate) struct Stopped<'a> {
     pub store: Store,
-    run: F,
+    run: RunRequest<'a>,
     out: StoreOutput,
     token: u64,
 }
 
-impl<F: FnMut(DiskRequest) -> DiskDone> Stopped<F> {
-    pub fn new(store: Store, run: F) -> Self {
+impl<'a> Stopped<'a> {
+    pub fn new(store: Store, run: RunRequest<'a>) -> Self {
         Self { store, run, out: StoreOutput::default(), token: 0 }
     }
 

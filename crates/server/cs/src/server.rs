@@ -79,8 +79,13 @@ impl CsServer {
 
     /// Calls the core, and carries on with the disk requests that it makes.
     pub fn with_core(&mut self, now: Now, out: &mut Effects, call: impl FnOnce(&mut CsCore, &mut Effects)) {
-        let mut routed = out.disk.len();
+        let routed = out.disk.len();
         call(&mut self.core, out);
+        self.route_through_journal(now, routed, out);
+    }
+
+    /// Passes the disk requests from index `routed` on to the journal, and its completions back to the core.
+    fn route_through_journal(&mut self, now: Now, mut routed: usize, out: &mut Effects) {
         let Some(journal) = &mut self.journal else { return };
         if self.core.wanted_discard().is_some() {
             self.discard_after.get_or_insert(journal.written_position());
