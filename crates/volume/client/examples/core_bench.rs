@@ -76,7 +76,9 @@ impl Bench {
                 reply.durable = Sequence(u64::MAX >> 1);
                 reply.epoch = request.epoch;
                 if request.op == DataOp::Read {
-                    (reply.block_count, reply.checksums, data) = (1, vec![self.sum], self.block.clone());
+                    reply.block_count = 1;
+                    reply.checksums = vec![self.sum];
+                    data = self.block.clone();
                 }
                 let mut bytes = Vec::new();
                 reply.encode(&mut bytes);

@@ -6,7 +6,7 @@ use cairn_stdx::checksum::crc64;
 use cairn_types::BLOCK_SIZE;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// Blocks that one thread takes at a time. Fewer are summed faster than a worker is woken.
+/// Blocks per work item. Checksumming fewer takes less time than waking a worker.
 const PIECE_BLOCKS: usize = 64;
 
 /// One checksum for each block of `data`, whose buffers are whole blocks.

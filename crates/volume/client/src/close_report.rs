@@ -8,32 +8,32 @@ use cairn_wire::mds::MdsError;
 /// Volumes named one by one in the log; the others are counted.
 const NAMED_MAX: usize = 16;
 
-/// A volume that could not be brought to rest.
+/// A volume that still had work outstanding when the client shut down.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct LeftVolume {
-    /// The volume.
+    /// The id of the data volume that the lease covered.
     pub volume: VolumeId,
     /// Writes that were acknowledged and are not known to be durable on all their servers.
     pub unflushed: u64,
-    /// And their bytes.
+    /// The total size of the unflushed writes.
     pub unflushed_bytes: u64,
     /// Operations that were never answered.
     pub unanswered: usize,
 }
 
-/// See the module.
+/// The work that was unfinished when a client shut down.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 pub struct Left {
     /// Volumes whose lease was not given back.
     pub volumes: Vec<LeftVolume>,
-    /// Volumes that lost their lease, or a chunk that was given up, before all that was acknowledged was flushed, and
-    /// which were not flushed since.
+    /// Volumes with unflushed writes that may be lost, because their lease or one of their chunks was lost. No flush
+    /// has reported that yet.
     pub lost: Vec<VolumeId>,
-    /// The session that an operator revoked, if that was the end of it.
+    /// The session, if an operator revoked it.
     pub revoked: Option<ClientId>,
 }
 
-/// Why the end of a client is a failure.
+/// Why a client did not shut down cleanly.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum CloseError {
     /// Acknowledged writes were not flushed in time.
@@ -42,10 +42,10 @@ pub enum CloseError {
          that received them lost power or were declared lost"
     )]
     Unflushed {
-        /// How many volumes.
+        /// The number of volumes with unflushed writes.
         volumes: usize,
     },
-    /// Nobody can say what was flushed.
+    /// The shutdown was interrupted, so it is unknown what was flushed.
     #[error("the client was aborted; its unflushed writes are safe unless all servers that received them lost power")]
     BrokeOff,
     /// An operator revoked the client before.
@@ -55,11 +55,11 @@ pub enum CloseError {
 
 impl Left {
     pub(crate) fn of<'a>(volumes: impl Iterator<Item = &'a Volume>) -> Self {
-        // Of a dead one everybody has been told; one still being opened has nothing.
-        let ours = volumes.filter(|volume| volume.death().is_none() && !volume.is_acquiring());
+        // A dead volume has already failed its operations, and one without a lease has none.
+        let ours = volumes.filter(|volume| volume.lease.death().is_none() && !volume.lease.is_acquiring());
         let left = ours.map(|volume| {
             let ((unflushed, unflushed_bytes), unanswered) = volume.left();
-            LeftVolume { volume: volume.id, unflushed, unflushed_bytes, unanswered }
+            LeftVolume { volume: volume.lease.id(), unflushed, unflushed_bytes, unanswered }
         });
         Self { volumes: left.collect(), ..Self::default() }
     }
@@ -98,7 +98,7 @@ impl Left {
         lines
     }
 
-    /// Whether it was a good end.
+    /// Checks that the shutdown was clean.
     ///
     /// # Errors
     /// [`CloseError::Unflushed`] when something acknowledged was not flushed, [`CloseError::Revoked`].

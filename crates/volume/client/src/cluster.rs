@@ -13,6 +13,7 @@
 //!
 //! The environment variable `CAIRN_CONFIG_DIR` replaces `/etc/cairn`.
 
+use cairn_stdx::ColdSort;
 use cairn_types::HostId;
 use cairn_wire::auth::{ClusterKey, is_cluster_name};
 use std::io::{self, Read, Write};
@@ -34,7 +35,7 @@ pub enum ClusterFileError {
     /// Nothing known of this cluster on this host.
     #[error("cluster {name} is not known on this host: {path} does not exist; run `cairn -c {name} node auth`")]
     Unknown {
-        /// The cluster.
+        /// The cluster name that was looked up.
         name: String,
         /// The file looked for.
         path: PathBuf,
@@ -42,23 +43,23 @@ pub enum ClusterFileError {
     /// A line that cannot be read.
     #[error("{path} line {line}: {reason}")]
     Line {
-        /// The file.
+        /// The list of servers that holds the line.
         path: PathBuf,
         /// Number of the line, from 1.
         line: usize,
-        /// What is wrong.
+        /// Why the line is not a valid address.
         reason: String,
     },
     /// No server in the list.
     #[error("{path} lists no metadata server")]
     Empty {
-        /// The file.
+        /// The list of servers that was read.
         path: PathBuf,
     },
-    /// A key or id that is none.
+    /// A file holds a malformed key or id.
     #[error("{path} does not hold {what}")]
     Content {
-        /// The file.
+        /// The file with the malformed content.
         path: PathBuf,
         /// What it should hold.
         what: &'static str,
@@ -66,11 +67,11 @@ pub enum ClusterFileError {
     /// The file system refused.
     #[error("{action} {path}")]
     Io {
-        /// What was tried.
+        /// The operation that failed, as a verb for the message.
         action: &'static str,
-        /// With what.
+        /// The file or directory that it failed on.
         path: PathBuf,
-        /// Why not.
+        /// The error of the operating system.
         #[source]
         source: io::Error,
     },
@@ -100,7 +101,7 @@ pub fn known_clusters(root: &Path) -> Vec<String> {
     let has = |path: PathBuf| path.try_exists().unwrap_or_else(|error| error.kind() == io::ErrorKind::PermissionDenied);
     let known = clusters.filter(|files| has(files.key_path()) || has(files.bs_list_path()));
     let mut names: Vec<String> = known.map(|files| files.name).collect();
-    names.sort();
+    names.cold_sort();
     names
 }
 
@@ -136,7 +137,7 @@ impl ClusterFiles {
         &self.name
     }
 
-    /// Their directory.
+    /// The directory that holds this cluster's files.
     pub fn dir(&self) -> &Path {
         &self.dir
     }
@@ -167,8 +168,8 @@ impl ClusterFiles {
         parse_servers(&path, &self.read(&path)?)
     }
 
-    /// Those of `bs.list`, then those that the cluster told last and people did not write down. A host name that nobody
-    /// knows any more keeps no one from the others.
+    /// The servers of `bs.list`, followed by the others that the cluster last reported. Host names that no longer
+    /// resolve are skipped.
     ///
     /// # Errors
     /// [`ClusterFileError`], of `bs.list`; for a name that is not known only when there is no other server.
@@ -182,11 +183,11 @@ impl ClusterFiles {
         };
         let more: Vec<SocketAddr> = self.kept_servers().into_iter().filter(|addr| !servers.contains(addr)).collect();
         servers.extend(more);
-        // Nobody: this says what is wrong with the list.
+        // With no server at all, the strict parser explains what is wrong with the list.
         if servers.is_empty() { parse_servers(&path, &text) } else { Ok(servers) }
     }
 
-    /// Adds to `bs.list` those that it does not name yet. What people wrote there stays.
+    /// Appends the servers that `bs.list` does not name yet. Existing lines are preserved.
     ///
     /// # Errors
     /// [`ClusterFileError::Io`].
@@ -215,13 +216,13 @@ impl ClusterFiles {
         self.dir.join("mds.list")
     }
 
-    /// What [`ClusterFiles::keep_servers`] kept; a file that is missing or damaged names nobody.
+    /// The addresses that [`ClusterFiles::keep_servers`] saved; empty if the file is missing or damaged.
     fn kept_servers(&self) -> Vec<SocketAddr> {
         let text = read_text(&self.kept_path()).unwrap_or_default();
         text.lines().filter_map(|line| line.trim().parse().ok()).take(BS_LIST_MAX).collect()
     }
 
-    /// Keeps the addresses of all metadata servers as the cluster told them, unless they stand there already.
+    /// Saves the addresses of all metadata servers as the cluster reported them, if they have changed.
     ///
     /// # Errors
     /// [`ClusterFileError::Io`].
@@ -237,7 +238,7 @@ impl ClusterFiles {
         self.dir.join("bs.list.before-recovery")
     }
 
-    /// Keeps both lists, which are about to give way to that of a cluster made anew, with what was kept so before.
+    /// Adds both lists of servers to a backup file, before a recovery of the metadata replaces them.
     ///
     /// # Errors
     /// [`ClusterFileError::Io`].
@@ -261,13 +262,12 @@ impl ClusterFiles {
         write_atomically(&path, format!("{}\n", lines.join("\n")).as_bytes(), 0o644)
     }
 
-    /// The metadata servers of [`ClusterFiles::keep_lists_of_before`]; a line that names nobody any more counts for
-    /// nothing.
+    /// The metadata servers that [`ClusterFiles::keep_lists_of_before`] saved. Entries that do not resolve are skipped.
     pub fn servers_of_before(&self) -> Vec<SocketAddr> {
         servers_named(&read_text(&self.before_recovery_path()).unwrap_or_default())
     }
 
-    /// Forgets what the cluster told: it was made anew elsewhere.
+    /// Deletes the saved addresses, after the cluster was recreated elsewhere.
     ///
     /// # Errors
     /// [`ClusterFileError::Io`].
@@ -309,7 +309,7 @@ impl ClusterFiles {
     }
 }
 
-/// All that a list names; a line that names nobody counts for nothing.
+/// All addresses in a list. Entries that do not resolve are skipped.
 fn servers_named(text: &str) -> Vec<SocketAddr> {
     text.lines().flat_map(entries).filter_map(|entry| addresses(entry, MDS_PORT_DEFAULT).ok()).flatten().collect()
 }
@@ -399,7 +399,7 @@ fn write_atomically(path: &Path, bytes: &[u8], mode: u32) -> Result<(), ClusterF
     cairn_env_real::replace_file(path, bytes, mode).map_err(io_error("write", path))
 }
 
-/// The identity of this host; drawn and stored at the first call.
+/// The identity of this host. The first call generates and stores it.
 ///
 /// # Errors
 /// [`ClusterFileError`].
@@ -423,9 +423,9 @@ pub fn host_id_under(root: &Path) -> Result<HostId, ClusterFileError> {
             std::fs::File::open(random).and_then(|mut f| f.read_exact(&mut id)).map_err(io_error("read", random))?;
             let drawn = HostId(id);
             std::fs::create_dir_all(root).map_err(io_error("create directory", root))?;
-            // Two daemons may start at once: whoever links first decides, both read what stands there.
+            // Two daemons may start at once. The first hard link wins, and both then read that file.
             let temporary = root.join(format!("host_id.new.{}", std::process::id()));
-            // Durable before it has its name: after a power cut an empty one would stop every verb and server here.
+            // Sync before linking: an empty file after a power cut would stop every command and server on this host.
             let written = std::fs::File::create(&temporary).and_then(|mut file| {
                 file.write_all(format!("{drawn}\n").as_bytes())?;
                 file.sync_all()
@@ -443,7 +443,7 @@ pub fn host_id_under(root: &Path) -> Result<HostId, ClusterFileError> {
     }
 }
 
-/// The name of this host, for people.
+/// The name of this host, for display.
 pub fn host_name() -> String {
     let name = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
     if name.trim().is_empty() { "localhost".to_owned() } else { name.trim().to_owned() }

@@ -1,4 +1,4 @@
-//! What the client is told, what it promises, and its bounds.
+//! The client's configuration, errors and limits.
 
 use crate::cluster::ClusterFiles;
 use cairn_types::{ClientId, ClusterId, Duration, HostId, VolumeId};
@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 
 /// A session is renewed this often.
 pub(crate) const RENEW_EVERY: Duration = Duration::from_secs(2);
-/// One part in so many of each term is given away to the drift of clocks.
+/// The lease term divided by this is the safety margin for clock drift.
 pub(crate) const DRIFT_SHARE: u32 = 10;
 /// Calls that may wait in all; beyond it a call is refused at once.
 pub(crate) const CALLS_MAX: usize = 16_384;
@@ -16,15 +16,15 @@ pub(crate) const CALLS_MAX: usize = 16_384;
 pub(crate) const RECONNECT_WITHIN: Duration = Duration::from_millis(500);
 /// An attempt to connect may take so long before it counts as failed.
 pub(crate) const CONNECT_WITHIN: Duration = Duration::from_millis(1000);
-/// A server that owes answers and says nothing for this long has failed.
+/// A server that has outstanding requests and sends nothing for this long has failed.
 pub(crate) const SILENCE_MAX: Duration = Duration::from_secs(3);
-/// Both of these, while another link of the client is backlogged.
-pub(crate) const CONGESTED_PATIENCE: Duration = Duration::from_secs(8);
-/// The oldest request may take so long, once it has arrived, while its server answers others.
+/// Replaces [`CONNECT_WITHIN`] and [`SILENCE_MAX`] while another link of the client is backlogged.
+pub(crate) const CONGESTED_TIMEOUT: Duration = Duration::from_secs(8);
+/// The timeout of the oldest request, from its arrival, while its server still answers others.
 pub(crate) const REQUEST_MAX: Duration = Duration::from_secs(15);
 const _: () = assert!(RECONNECT_WITHIN.as_millis() < CONNECT_WITHIN.as_millis());
-const _: () = assert!(SILENCE_MAX.as_millis() < CONGESTED_PATIENCE.as_millis());
-const _: () = assert!(CONGESTED_PATIENCE.as_millis() < REQUEST_MAX.as_millis());
+const _: () = assert!(SILENCE_MAX.as_millis() < CONGESTED_TIMEOUT.as_millis());
+const _: () = assert!(CONGESTED_TIMEOUT.as_millis() < REQUEST_MAX.as_millis());
 /// Unsettled writes of one volume; beyond it writes wait for a flush.
 pub(crate) const UNSETTLED_MAX: usize = 16_384;
 /// Settled writes of one volume that stay in the tails until they are reported. Beyond it the oldest leave all the
@@ -38,7 +38,7 @@ pub(crate) const UNSETTLED_TOTAL_MAX: u64 = 256 << 20;
 // A flush starts at half, and a link's window stays full meanwhile.
 const _: () = assert!(cairn_wire::flow::WINDOW_MAX as u64 <= UNSETTLED_BYTES_MAX / 2);
 const _: () = assert!(UNSETTLED_BYTES_MAX <= UNSETTLED_TOTAL_MAX);
-/// So much a volume may have unsettled whatever the others have.
+/// The unsettled bytes that a volume may always have, even when the client's total is at its limit.
 pub(crate) const UNSETTLED_OWN: u64 = 1 << 20;
 /// Chunk map entries cached for one volume.
 pub(crate) const MAP_CACHE_MAX: usize = 65_536;
@@ -61,8 +61,8 @@ pub const PATIENCE_MAX: Duration = Duration::from_secs(15);
 pub enum OnNoSpace {
     /// Waits until there is space.
     Wait,
-    /// Fails with [`cairn_env::block::BlockError::NoSpace`] when no server has room for a chunk or a copy of it. What
-    /// some replicas took is taken back first, so copies stay equal and hold what they held before.
+    /// Fails with [`cairn_env::block::BlockError::NoSpace`] when no server has free space for a chunk or replica. The
+    /// write is first rolled back on the replicas that accepted it, so that all keep their old content.
     Fail,
 }
 
@@ -75,14 +75,14 @@ pub enum SizeRule {
     File,
 }
 
-/// All that a front end says to become a client.
+/// The settings with which a front end connects to a cluster.
 #[derive(Clone, Debug)]
 pub struct ClientConfig {
     /// Name of the cluster.
     pub cluster_name: String,
-    /// Its key.
+    /// The shared key that authenticates this client to the cluster.
     pub key: ClusterKey,
-    /// Its identity, when known; another one is then refused.
+    /// The id of the cluster, if known. A cluster with another id is then refused.
     pub cluster: Option<ClusterId>,
     /// Metadata servers to try first; the rest is learnt.
     pub mds: Vec<SocketAddr>,
@@ -90,9 +90,9 @@ pub struct ClientConfig {
     pub host: HostId,
     /// Name of this host.
     pub host_name: String,
-    /// What this client is, for people: `mount /mnt/stor1`.
+    /// A description for operators, such as `mount /mnt/stor1`.
     pub purpose: String,
-    /// Holder of leases or mere caller.
+    /// Whether the session holds leases or only makes calls.
     pub kind: SessionKind,
     /// What writes do when the cluster is full.
     pub on_no_space: OnNoSpace,
@@ -116,7 +116,7 @@ impl ClientConfig {
     }
 }
 
-/// What [`crate::ClientCore`] is told.
+/// The settings of a [`crate::ClientCore`].
 #[derive(Clone, Debug)]
 pub struct CoreConfig {
     /// Metadata servers to try first.
@@ -125,9 +125,9 @@ pub struct CoreConfig {
     pub host: HostId,
     /// Name of this host.
     pub host_name: String,
-    /// What this client is, for people.
+    /// A description of this client for operators.
     pub purpose: String,
-    /// Holder of leases or mere caller.
+    /// Whether the session holds leases or only makes calls.
     pub kind: SessionKind,
     /// What writes do when the cluster is full.
     pub on_no_space: OnNoSpace,
@@ -139,9 +139,9 @@ pub enum OpenError {
     /// Another client holds the lease and did not give it back in time.
     #[error("{volume} is in use by {holder}")]
     Held {
-        /// The volume.
+        /// The volume whose lease was requested.
         volume: VolumeId,
-        /// Its holder.
+        /// The session that holds the lease.
         holder: ClientId,
     },
     /// This client has it open for reading and cannot write at the same time.
@@ -158,20 +158,20 @@ pub enum OpenError {
     Closed,
 }
 
-/// Why no client came to be.
+/// Why a client could not connect.
 #[derive(Debug, thiserror::Error)]
 pub enum ConnectError {
     /// No address to try.
     #[error("no metadata server is known; see `bs.list`")]
     NoServers,
-    /// Nobody answered as wanted.
+    /// No metadata server accepted the client in time.
     #[error("no metadata server of cluster {cluster} serves this client: {reason}")]
     Unreachable {
-        /// The cluster.
+        /// The name of the cluster, from the configuration.
         cluster: String,
         /// What the last attempt at each server ended with.
         reason: String,
-        /// The refusal that no further attempt will change, if that was it.
+        /// The authentication error, if that was the cause and a retry cannot help.
         refused: Option<AuthError>,
     },
     /// The session was refused.

@@ -19,7 +19,7 @@ use crate::slow_reports::SlowReports;
 use crate::snapshots::{self, Snapshots};
 use crate::timers::{Timer, Timers};
 use crate::unflushed::UnflushedWrites;
-use crate::volume::Volume;
+use crate::volume::{Volume, VolumeTimer};
 use cairn_env::Buf;
 use cairn_env::block::{BlockDone, BlockError, BlockOp, BlockResult};
 use cairn_stdx::{Rng, Slab};
@@ -40,18 +40,20 @@ pub type OpenDone = Box<dyn FnOnce(Result<VolumeHandle, OpenError>)>;
 
 /// How long a call is retried before it fails. Calls the data path makes for itself are retried for ever.
 const CALL_DEADLINE: Duration = Duration::from_secs(60);
-/// How long a lease is asked for while another client holds it. That of a client that died lasts 14 s, counted anew by
-/// each new leader of the metadata servers.
+/// How long a lease is requested while another client holds it. A dead client's lease lasts 14 s, and each new metadata
+/// leader restarts that time.
 const OPEN_DEADLINE: Duration = Duration::from_secs(60);
 const TOPOLOGY_EVERY: Duration = Duration::from_millis(500);
-/// Shutting down gives up when nothing came nearer to its end for so long: whoever told a process to stop waits for it.
-const SHUTDOWN_PATIENCE: Duration = Duration::from_secs(5);
-/// And at the latest after this time.
+/// A shutdown is aborted after this long without progress, because an operator or a service manager waits for it.
+const SHUTDOWN_STALL_MAX: Duration = Duration::from_secs(5);
+/// The time limit of a shutdown, even one that makes progress.
 const SHUTDOWN_MAX: Duration = Duration::from_secs(10);
+/// Bounds the cost of checking invariants in a client that has many files open.
+const CHECKED_VOLUMES_MAX: usize = 8;
 /// A timer this late means that this process was not running.
-const SLEPT: Duration = Duration::from_secs(1);
+const PAUSE_THRESHOLD: Duration = Duration::from_secs(1);
 
-/// An open volume of a core. Dead after the close that was called for it.
+/// An open volume of a core. It is invalid once it has been closed.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct VolumeHandle(pub(crate) u64);
 
@@ -64,7 +66,7 @@ pub(crate) struct OpenAs {
     is_quiet: bool,
 }
 
-/// News that belong to no call.
+/// An event that is not the answer to a call.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Notice {
     /// Another client wants the lease of an open volume in this mode.
@@ -73,17 +75,17 @@ pub enum Notice {
     Fenced(VolumeHandle),
     /// The size of an open volume changed.
     Resized(VolumeHandle, u64),
-    /// As the metadata servers sent it.
+    /// A notification from the metadata servers, unchanged.
     Push(Push),
-    /// The session has ended, and with it every lease and every [`MdsRequest::OpenHandle`]. What is asked from here on
-    /// goes to the next one. Until this was heard a call that is right only in the old one ends with
-    /// [`MdsError::SessionEnded`], and one that may take the last name of a file with [`MdsError::NotSent`].
+    /// The session has ended, and with it every lease and every [`MdsRequest::OpenHandle`]. Later calls use the next
+    /// session. Until the user has received this notice, a call that depends on the old session fails with
+    /// [`MdsError::SessionEnded`], and one that may unlink the last name of a file with [`MdsError::NotSent`].
     SessionEnded,
     /// The session is open, or open again under another id.
     Session(ClientId, ClusterId),
     /// The session could not be opened, says a metadata server.
     Refused(MdsError),
-    /// A link to a metadata server stands.
+    /// A link to a metadata server is established.
     Linked,
     /// An attempt to reach a metadata server failed, see [`ClientCore::failures`].
     Unlinked,
@@ -95,16 +97,16 @@ pub enum Completion {
     Block(BlockDone, BlockResult),
     /// A call to the metadata servers.
     Call(CallDone, Result<MdsReply, MdsError>),
-    /// An open.
+    /// The opening of a volume.
     Open(OpenDone, Result<VolumeHandle, OpenError>),
     /// A close or release.
     Closed(Box<dyn FnOnce()>),
-    /// News; [`Completion::run`] ignores it.
+    /// A notice has no callback, so [`Completion::run`] ignores it.
     Notice(Notice),
 }
 
 impl Completion {
-    /// Calls the callback.
+    /// Passes the result to its callback. Call it outside any borrow of the core, which the callback may use.
     pub fn run(self) {
         match self {
             Self::Block(done, result) => done(result),
@@ -116,7 +118,7 @@ impl Completion {
     }
 }
 
-/// See the module.
+/// The client as a state machine without I/O: one session, its links to chunk servers, and its open volumes.
 pub struct ClientCore {
     config: CoreConfig,
     rng: Rng,
@@ -135,7 +137,7 @@ pub struct ClientCore {
     by_id: BTreeMap<VolumeId, u64>,
     done: Vec<Completion>,
     zeros: Buf,
-    /// None, unless the shell lends some.
+    /// Threads for checksums. There are none unless the shell provides them.
     pub(crate) workers: crate::Workers,
     /// Bytes of unsettled writes of all volumes.
     unsettled: Rc<Cell<u64>>,
@@ -160,8 +162,8 @@ struct Closing {
     done: Box<dyn FnOnce()>,
     /// When it ends whatever happens.
     until: Instant,
-    /// Volumes, writes and bytes that were left when it was last looked.
-    rest: (usize, u64, u64),
+    /// The volumes, unflushed writes and unflushed bytes that remained at the last check.
+    remaining_work: (usize, u64, u64),
 }
 
 impl ClientCore {
@@ -203,13 +205,13 @@ impl ClientCore {
         }
     }
 
-    /// Work finished since the last call, in order. Whoever takes it has run all that he took before.
+    /// The work that has finished since the last call, in order. The caller must have run all earlier completions.
     pub fn take_completions(&mut self) -> Vec<Completion> {
         self.session.tell();
         std::mem::take(&mut self.done)
     }
 
-    /// The metadata servers as they told them last, empty before; the shell writes them down for the next start.
+    /// The last reported addresses of the metadata servers, or none yet. The shell saves them for the next start.
     pub fn mds_servers(&self) -> &[SocketAddr] {
         self.session.servers()
     }
@@ -240,16 +242,16 @@ impl ClientCore {
         self.session.cluster()
     }
 
-    /// True when an authenticated link to a metadata server stands.
+    /// True while an authenticated link to a metadata server is up.
     pub fn is_linked(&self) -> bool {
         self.session.is_linked()
     }
 
-    /// Failed attempts to reach a metadata server since the last success, how the last one at each server ended, and
-    /// the refusal among them that no further attempt will change.
+    /// The number of failed attempts to reach a metadata server since the last success, the last error at each server,
+    /// and the permanent authentication error among them, if any.
     pub fn failures(&self) -> (u64, String, Option<AuthError>) {
-        let words = self.session.why_not().trim_start_matches("; ").to_owned();
-        (self.session.failed_attempts, words, self.session.refused_for_good().cloned())
+        let words = self.session.describe_failures().trim_start_matches("; ").to_owned();
+        (self.session.failed_attempts, words, self.session.permanent_refusal().cloned())
     }
 
     pub(crate) fn is_password_refused(&self) -> bool {
@@ -271,12 +273,12 @@ impl ClientCore {
         self.session.servers_after_timeout().to_vec()
     }
 
-    /// True after [`ClientCore::shutdown`] has run its course.
+    /// True after [`ClientCore::shutdown`] has finished.
     pub fn is_stopped(&self) -> bool {
         self.stopped
     }
 
-    /// What a shutdown could not bring to its end; nothing before it has run its course.
+    /// The work that a shutdown left unfinished. It is empty until the shutdown has ended.
     pub fn left(&self) -> &Left {
         &self.left
     }
@@ -286,7 +288,7 @@ impl ClientCore {
         self.locality.reads
     }
 
-    /// What every volume waits for, in words; nothing of those at rest.
+    /// Describes what each busy volume waits for.
     pub fn explain(&self) -> Vec<String> {
         self.volumes.iter().flat_map(|(_, volume)| volume.explain(&self.servers)).collect()
     }
@@ -304,11 +306,11 @@ impl ClientCore {
 
     /// Volume, epoch and size of an open volume.
     pub fn volume(&self, handle: VolumeHandle) -> Option<(VolumeId, Epoch, u64)> {
-        self.volumes.get(handle.0).map(|volume| (volume.id, volume.epoch, volume.size))
+        self.volumes.get(handle.0).map(|volume| (volume.lease.id(), volume.lease.epoch(), volume.lease.size()))
     }
 
-    /// How long the log of a chunk server was when it last said so, and whether the metadata servers have heard it from
-    /// here; for checkers.
+    /// The last known log position of a chunk server, and whether this client has reported it to the metadata servers.
+    /// The simulator's checkers use it.
     pub fn heard_log(&self, cs: CsId) -> Option<(HeardLog, bool)> {
         let number = self.servers.known(cs)?;
         let log = self.servers.heard(number);
@@ -317,23 +319,23 @@ impl ClientCore {
 
     /// True when the volume of this handle takes no writes.
     pub fn is_read_only(&self, handle: VolumeHandle) -> bool {
-        self.volumes.get(handle.0).is_none_or(|volume| volume.mode != LeaseMode::Exclusive)
+        self.volumes.get(handle.0).is_none_or(|volume| volume.lease.mode() != LeaseMode::Exclusive)
     }
 
     /// True when the file of this handle may have content past its end: see [`LeaseGrant::remains`].
     pub fn has_remains(&self, handle: VolumeHandle) -> bool {
-        self.volumes.get(handle.0).is_some_and(|volume| volume.remains)
+        self.volumes.get(handle.0).is_some_and(|volume| volume.lease.has_data_past_eof())
     }
 
     /// True when the lease of this handle is lost; also when the volume was closed and its lease given back.
     pub fn is_fenced(&self, handle: VolumeHandle) -> bool {
-        self.volumes.get(handle.0).is_none_or(|volume| volume.death().is_some())
+        self.volumes.get(handle.0).is_none_or(|volume| volume.lease.death().is_some())
     }
 
     fn ctx<'a>(&'a mut self, now: Now, out: &'a mut Effects) -> (Ctx<'a>, &'a mut Slab<Box<Volume>>) {
         let io = Io {
             now: now.mono,
-            wall_ns: now.wall_ns,
+            wall: now.wall(),
             out,
             timers: &mut self.timers,
             links: &mut self.links,
@@ -359,38 +361,36 @@ impl ClientCore {
         if let Some(volume) = volumes.get_mut(key) {
             f(volume, &mut ctx);
         }
-        self.look_after(now, out, key);
+        self.after_volume_event(now, out, key);
     }
 
-    /// After anything happened to a volume: is it at rest, is it gone?
-    fn look_after(&mut self, now: Now, out: &mut Effects, key: u64) {
+    /// Runs after each event of a volume. Removes it if it is dead, schedules its log report, or releases its lease.
+    fn after_volume_event(&mut self, now: Now, out: &mut Effects, key: u64) {
         let Some(volume) = self.volumes.get_mut(key) else { return };
-        if volume.death().is_some() {
-            let id = volume.id;
-            let refs = volume.refs;
+        if volume.lease.death().is_some() {
+            let id = volume.lease.id();
+            let refs = volume.handles.count();
             if self.by_id.get(&id) == Some(&key) {
                 self.by_id.remove(&id);
             }
-            if refs == 0 && !volume.is_releasing() {
+            if refs == 0 && !volume.lease.is_releasing() {
                 self.remove_volume(now, out, key);
             }
-        } else if volume.unreported().is_some() {
-            self.log_reports.want(now.mono, &mut self.timers, key, volume.is_in_a_hurry());
-        } else if volume.check_idle(now.mono) && volume.release_wanted {
+        } else if let Some(report) = volume.pending_report() {
+            self.log_reports.want(now.mono, &mut self.timers, key, report.is_urgent);
+        } else if volume.check_idle(now.mono) && volume.handles.is_release_wanted() {
             self.start_release(now, out, key);
         }
     }
 
     fn remove_volume(&mut self, now: Now, out: &mut Effects, key: u64) {
-        let Some(volume) = self.volumes.remove(key) else { return };
-        if self.by_id.get(&volume.id) == Some(&key) {
-            self.by_id.remove(&volume.id);
+        let Some(mut volume) = self.volumes.remove(key) else { return };
+        if self.by_id.get(&volume.lease.id()) == Some(&key) {
+            self.by_id.remove(&volume.lease.id());
         }
-        for done in volume.released {
-            self.done.push(Completion::Closed(done));
-        }
-        for (how, done) in volume.successors {
-            self.open_now(now, volume.id, how, done, out);
+        volume.handles.notify_released(&mut self.done);
+        for (how, done) in volume.handles.take_successors() {
+            self.open_now(now, volume.lease.id(), how, done, out);
         }
     }
 
@@ -401,7 +401,7 @@ impl ClientCore {
         self.release.push_back(key);
     }
 
-    // What users ask.
+    // The requests of users.
 
     /// From now on, a change of a name or an attribute that was not sent in its session fails with
     /// [`MdsError::NotSent`]. This is for a server whose successor may have served the same request since.
@@ -455,7 +455,7 @@ impl ClientCore {
     /// Changes how the ranges of an open volume are checked.
     pub fn set_rule(&mut self, handle: VolumeHandle, rule: SizeRule) {
         if let Some(volume) = self.volumes.get_mut(handle.0) {
-            volume.rule = rule;
+            volume.lease.set_rule(rule);
         }
     }
 
@@ -480,20 +480,20 @@ impl ClientCore {
         if let Some(&key) = self.by_id.get(&id) {
             let volume = self.volumes.get_mut(key).expect("the table names living volumes");
             // Only the metadata servers can tell a plain open whether the volume has got layers meanwhile.
-            let is_alike = is_layer || !volume.is_layer;
-            let enough = is_alike && (volume.mode == mode || volume.mode == LeaseMode::Exclusive);
+            let is_alike = is_layer || !volume.lease.is_layer();
+            let enough = is_alike && (volume.lease.mode() == mode || volume.lease.mode() == LeaseMode::Exclusive);
             // A mount goes on with an open file through its layers, and closes the plain open only afterwards.
-            let takes_over = is_layer && !volume.is_layer && volume.refs > 0;
-            let going = volume.is_releasing() || (volume.release_wanted && !takes_over);
+            let takes_over = is_layer && !volume.lease.is_layer() && volume.handles.count() > 0;
+            let going = volume.lease.is_releasing() || (volume.handles.is_release_wanted() && !takes_over);
             if !going && enough {
                 let (mut ctx, volumes) = self.ctx(now, out);
                 let volume = volumes.get_mut(key).expect("just seen");
-                volume.is_layer = is_layer;
+                volume.lease.set_layer(is_layer);
                 volume.add_opener(&mut ctx, rule, done);
-            } else if going || volume.refs == 0 {
-                volume.release_wanted = true;
-                volume.successors.push((how, done));
-                self.look_after(now, out, key);
+            } else if going || volume.handles.count() == 0 {
+                volume.handles.request_release();
+                volume.handles.open_after_release(how, done);
+                self.after_volume_event(now, out, key);
             } else {
                 self.done.push(Completion::Open(done, Err(OpenError::InUse(id))));
             }
@@ -503,10 +503,11 @@ impl ClientCore {
         let key = self.volumes.insert(Box::new(Volume::new(id, mode, rule, deadline, self.unsettled.clone())));
         self.by_id.insert(id, key);
         self.with_volume(now, out, key, |volume, ctx| {
-            volume.set_key(key);
-            (volume.is_layer, volume.is_quiet) = (is_layer, is_quiet);
+            volume.lease.set_key(key);
+            volume.lease.set_layer(is_layer);
+            volume.lease.set_quiet(is_quiet);
             volume.add_opener(ctx, rule, done);
-            volume.acquire(ctx);
+            volume.lease.acquire(ctx);
         });
         self.arm_idle(now);
     }
@@ -514,15 +515,15 @@ impl ClientCore {
     /// Takes over a lease that came along with another call (a file just created). Operations may be submitted at once.
     pub fn adopt(&mut self, now: Now, grant: LeaseGrant, rule: SizeRule, out: &mut Effects) -> VolumeHandle {
         if let Some(old) = self.by_id.get(&grant.volume).copied() {
-            // A fresh grant of the same volume: the older epoch is history.
+            // A new grant for the same volume supersedes the older epoch.
             self.with_volume(now, out, old, |volume, ctx| volume.die(ctx, BlockError::Fenced));
         }
         let id = grant.volume;
         let key = self.volumes.insert(Box::new(Volume::new(id, grant.mode, rule, now.mono, self.unsettled.clone())));
         self.by_id.insert(id, key);
         self.with_volume(now, out, key, |volume, ctx| {
-            volume.set_key(key);
-            volume.refs = 1;
+            volume.lease.set_key(key);
+            volume.handles.open_one();
             volume.begin(ctx, grant);
         });
         self.arm_idle(now);
@@ -540,16 +541,17 @@ impl ClientCore {
         &mut self,
         now: Now,
         handle: VolumeHandle,
-        (op, reserve): (BlockOp, Reserve),
+        request: (BlockOp, Reserve),
         done: BlockDone,
         out: &mut Effects,
     ) {
+        let (op, reserve) = request;
         let (mut ctx, volumes) = self.ctx(now, out);
         match volumes.get_mut(handle.0) {
-            Some(volume) => volume.submit(&mut ctx, (op, reserve), done),
+            Some(volume) => volume.submit(&mut ctx, op, reserve, done),
             None => ctx.done.push(Completion::Block(done, Err(BlockError::Closed))),
         }
-        self.look_after(now, out, handle.0);
+        self.after_volume_event(now, out, handle.0);
         self.settle(now, out);
     }
 
@@ -573,12 +575,12 @@ impl ClientCore {
             return;
         }
         self.with_volume(now, out, handle.0, |volume, ctx| {
-            if volume.death().is_some() {
+            if volume.lease.death().is_some() {
                 volume.close(ctx, done);
                 return;
             }
-            volume.release_wanted = true;
-            volume.released.push(done);
+            volume.handles.request_release();
+            volume.handles.call_after_release(done);
             volume.close(ctx, Box::new(|| ()));
         });
         self.settle(now, out);
@@ -600,16 +602,16 @@ impl ClientCore {
     /// Closes everything: flushes, settles, gives leases back, ends the session. What cannot be reached within ten
     /// seconds is left as it is; the next holder reconciles it.
     pub fn shutdown(&mut self, now: Now, done: Box<dyn FnOnce()>, out: &mut Effects) {
-        self.shutdown = Some(Closing { done, until: now.mono + SHUTDOWN_MAX, rest: self.rest() });
-        self.timers.after(now.mono, SHUTDOWN_PATIENCE, Timer::Shutdown);
+        self.shutdown = Some(Closing { done, until: now.mono + SHUTDOWN_MAX, remaining_work: self.remaining_work() });
+        self.timers.after(now.mono, SHUTDOWN_STALL_MAX, Timer::Shutdown);
         for key in self.volumes.keys() {
             self.with_volume(now, out, key, |volume, ctx| {
-                volume.refs = 0;
-                volume.release_wanted = true;
-                if volume.is_open() {
+                volume.handles.close_all();
+                volume.handles.request_release();
+                if volume.lease.is_open() {
                     volume.close(ctx, Box::new(|| ()));
-                } else if !volume.is_releasing() {
-                    volume.give_up_opening(ctx);
+                } else if !volume.lease.is_releasing() {
+                    volume.abort_opening(ctx);
                 }
             });
         }
@@ -620,27 +622,27 @@ impl ClientCore {
         self.stopped || self.shutdown.is_some()
     }
 
-    /// What a shutdown still has to bring to its end.
-    fn rest(&self) -> (usize, u64, u64) {
+    /// The number of volumes, of unflushed writes and of unflushed bytes.
+    fn remaining_work(&self) -> (usize, u64, u64) {
         let unflushed = self.volumes.iter().map(|(_, volume)| volume.left().0);
         let (count, bytes) = unflushed.fold((0, 0), |sum, one| (sum.0 + one.0, sum.1 + one.1));
         (self.volumes.len(), count, bytes)
     }
 
-    /// Looks whether a shutdown got on since the last look; if not, it ends with what is left.
+    /// Aborts the shutdown unless it has made progress since the last check.
     fn on_shutdown_timer(&mut self, now: Now, out: &mut Effects) {
-        let rest = self.rest();
+        let remaining_work = self.remaining_work();
         let Some(closing) = &mut self.shutdown else { return };
-        if rest < std::mem::replace(&mut closing.rest, rest) && now.mono < closing.until {
-            let again = SHUTDOWN_PATIENCE.min(closing.until.saturating_since(now.mono));
+        if remaining_work < std::mem::replace(&mut closing.remaining_work, remaining_work) && now.mono < closing.until {
+            let again = SHUTDOWN_STALL_MAX.min(closing.until.saturating_since(now.mono));
             self.timers.after(now.mono, again, Timer::Shutdown);
             return;
         }
-        self.break_off(now, out);
+        self.abort_shutdown(now, out);
     }
 
-    /// Ends a shutdown with what is left.
-    fn break_off(&mut self, now: Now, out: &mut Effects) {
+    /// Ends a shutdown now, and records the unfinished work.
+    fn abort_shutdown(&mut self, now: Now, out: &mut Effects) {
         self.left = Left::of(self.volumes.iter().map(|(_, volume)| &**volume));
         for key in self.volumes.keys() {
             self.with_volume(now, out, key, |volume, ctx| volume.die(ctx, BlockError::Closed));
@@ -649,7 +651,7 @@ impl ClientCore {
     }
 
     /// Goes on with a shutdown, if there is one: the session is closed after the last volume.
-    fn go_on_closing(&mut self, now: Now, out: &mut Effects) {
+    fn continue_shutdown(&mut self, now: Now, out: &mut Effects) {
         if self.stopped || self.shutdown.is_none() || !self.volumes.is_empty() {
             return;
         }
@@ -688,7 +690,11 @@ impl ClientCore {
             let count = self.release.len().min(RELEASE_BATCH);
             let keys: Vec<u64> = self.release.drain(..count).collect();
             let (mut ctx, volumes) = self.ctx(now, out);
-            let leases = keys.iter().filter_map(|key| volumes.get(*key)).map(|v| (v.id, v.epoch)).collect();
+            let leases = keys
+                .iter()
+                .filter_map(|key| volumes.get(*key))
+                .map(|volume| (volume.lease.id(), volume.lease.epoch()))
+                .collect();
             ctx.call(MdsRequest::LeaseRelease { leases }, Waiter::Released(keys));
         }
     }
@@ -698,9 +704,9 @@ impl ClientCore {
             Push::LeaseRecall { volume, wanted } => {
                 if let Some(&key) = self.by_id.get(volume) {
                     let held = self.volumes.get_mut(key).expect("the table names living volumes");
-                    if held.refs == 0 {
-                        held.release_wanted = true;
-                        self.look_after(now, out, key);
+                    if held.handles.count() == 0 {
+                        held.handles.request_release();
+                        self.after_volume_event(now, out, key);
                     } else {
                         self.done.push(Completion::Notice(Notice::Recall(VolumeHandle(key), *wanted)));
                     }
@@ -770,12 +776,12 @@ impl ClientCore {
         }
     }
 
-    /// Carries on until nothing is left to do at this moment, then says when to be woken.
+    /// Processes queued answers and events until none is left, then requests the next wake-up.
     fn settle(&mut self, now: Now, out: &mut Effects) {
         loop {
             // The leader hears of a suspect before it is asked to remove it.
             self.report_network(now, out);
-            // First, so that whatever it ended is not taken for a take-over.
+            // This comes first, so that the calls that failed with the session are not mistaken for a take-over.
             if let Some(client) = self.session.ended.take() {
                 self.session_ended(now, client, out);
             } else if let Some((waiter, result)) = self.session.answers.pop_front() {
@@ -785,7 +791,9 @@ impl ClientCore {
             } else if let Some(event) = self.servers.events.pop_front() {
                 self.on_server_event(now, event, out);
             } else if let Some(HeldUp { write, cs, lag }) = self.servers.held_up.pop_front() {
-                let write = write.and_then(|(key, index)| self.volumes.get(key).map(|it| (it.id, it.epoch, index)));
+                let write = write.and_then(|(key, index)| {
+                    self.volumes.get(key).map(|volume| (volume.lease.id(), volume.lease.epoch(), index))
+                });
                 self.slow_reports.add(now.mono, cs, lag, write);
             } else if let Some(request) = self.slow_reports.next_request() {
                 self.ctx(now, out).0.call(request, Waiter::Slow);
@@ -803,14 +811,14 @@ impl ClientCore {
         }
         self.note_session();
         self.ask_topology(now, out);
-        self.go_on_closing(now, out);
-        if let Some(at) = self.timers.wish() {
+        self.continue_shutdown(now, out);
+        if let Some(at) = self.timers.next_wake_request() {
             self.next_wake = Some(at);
             out.wake_at(at);
         }
     }
 
-    /// Nobody says that any lease was taken over: whether one was shows when it is asked for again.
+    /// Fences every volume of the session. Only a new lease request shows whether another client has taken one over.
     fn session_ended(&mut self, now: Now, client: ClientId, out: &mut Effects) {
         self.done.push(Completion::Notice(Notice::SessionEnded));
         let held: Vec<u64> = self.volumes.keys().into_iter().filter(|key| self.is_held(*key)).collect();
@@ -832,15 +840,15 @@ impl ClientCore {
     }
 
     fn is_held(&self, key: u64) -> bool {
-        self.volumes.get(key).is_some_and(|volume| volume.death().is_none() && !volume.is_acquiring())
+        self.volumes.get(key).is_some_and(|volume| volume.lease.death().is_none() && !volume.lease.is_acquiring())
     }
 
     fn note_session(&mut self) {
         let linked = self.session.is_linked();
         let failures = self.session.failed_attempts;
         if linked != std::mem::replace(&mut self.known_linked, linked) && linked {
-            // News may have been missed meanwhile.
-            self.servers.doubt_states();
+            // Notifications may have been missed while the link was down.
+            self.servers.recheck_down_servers();
             self.done.push(Completion::Notice(Notice::Linked));
         }
         if failures != std::mem::replace(&mut self.known_failures, failures) && failures > 0 {
@@ -865,7 +873,8 @@ impl ClientCore {
         let due = self.topology_at.is_none_or(|at| now.mono.saturating_since(at) >= TOPOLOGY_EVERY);
         let is_wanted = self.servers.wants_topology || self.servers.lacks_address;
         if is_wanted && !self.topology_asked && due && !self.is_shutting_down() {
-            (self.servers.wants_topology, self.servers.lacks_address) = (false, false);
+            self.servers.wants_topology = false;
+            self.servers.lacks_address = false;
             self.topology_asked = true;
             self.topology_at = Some(now.mono);
             let request = self.topology.request();
@@ -874,11 +883,11 @@ impl ClientCore {
         }
     }
 
-    /// The metadata servers hear how long the logs of all chunk servers are by now: these hold what is settled.
+    /// Reports the current log positions of all chunk servers, which cover the settled writes, to the metadata servers.
     fn report_logs(&mut self, now: Now, keys: BTreeSet<u64>, out: &mut Effects) {
-        let marks = keys.into_iter().filter_map(|key| Some((key, self.volumes.get(key)?.unreported()?)));
+        let marks = keys.into_iter().filter_map(|key| Some((key, self.volumes.get(key)?.pending_report()?.mark)));
         let marks: Vec<(u64, u64)> = marks.collect();
-        let logs = self.servers.all_news();
+        let logs = self.servers.unreported_logs();
         if marks.is_empty() || logs.is_empty() {
             return self.on_reported(now, marks, true, out);
         }
@@ -914,23 +923,21 @@ impl ClientCore {
     }
 
     fn on_timer(&mut self, now: Now, out: &mut Effects) {
-        let slept = self.next_wake.take().is_some_and(|at| now.mono.saturating_since(at) > SLEPT);
+        let slept = self.next_wake.take().is_some_and(|at| now.mono.saturating_since(at) > PAUSE_THRESHOLD);
         self.timers.woken();
         while let Some(timer) = self.timers.due(now.mono) {
             let (mut ctx, _) = self.ctx(now, out);
             match timer {
                 Timer::Session => ctx.session.tick(&mut ctx.io, slept, ctx.servers.is_congested(now.mono)),
                 Timer::Server(number) => ctx.servers.tick(&mut ctx.io, number, slept),
-                Timer::Volume(key) => self.with_volume(now, out, key, |v, ctx| v.on_tick(ctx)),
-                Timer::Acquire(key) => self.with_volume(now, out, key, |v, ctx| v.on_acquire_timer(ctx)),
-                Timer::Chunk(key, index) => self.with_volume(now, out, key, |v, ctx| v.on_chunk_timer(ctx, index)),
-                Timer::Part(key, part) => self.with_volume(now, out, key, |v, ctx| v.on_part_timer(ctx, part)),
-                Timer::Minimum(key, index) => self.with_volume(now, out, key, |v, ctx| v.on_minimum_timer(ctx, index)),
-                Timer::Flush(key, op, slot) => {
-                    self.with_volume(now, out, key, |v, ctx| v.on_flush_timer(ctx, op, slot))
-                }
-                Timer::Reconcile(key) => self.with_volume(now, out, key, |v, ctx| v.on_reconcile_timer(ctx)),
-                Timer::RollCall(key) => self.with_volume(now, out, key, |v, ctx| v.on_roll_call_timer(ctx)),
+                Timer::Volume(key) => self.on_volume_timer(now, key, VolumeTimer::Tick, out),
+                Timer::Acquire(key) => self.on_volume_timer(now, key, VolumeTimer::Acquire, out),
+                Timer::Chunk(key, index) => self.on_volume_timer(now, key, VolumeTimer::Chunk(index), out),
+                Timer::Part(key, part) => self.on_volume_timer(now, key, VolumeTimer::Part(part), out),
+                Timer::Minimum(key, index) => self.on_volume_timer(now, key, VolumeTimer::Minimum(index), out),
+                Timer::Flush(key, op, slot) => self.on_volume_timer(now, key, VolumeTimer::Flush { op, slot }, out),
+                Timer::Reconcile(key) => self.on_volume_timer(now, key, VolumeTimer::Reconcile, out),
+                Timer::Probe(key) => self.on_volume_timer(now, key, VolumeTimer::Probe, out),
                 Timer::LogReport => self.log_reports.on_timer(),
                 Timer::Removed => ctx.session.recall_removed(),
                 Timer::LateReads => self.move_late_reads(now, out),
@@ -941,9 +948,13 @@ impl ClientCore {
         }
     }
 
+    fn on_volume_timer(&mut self, now: Now, key: u64, timer: VolumeTimer, out: &mut Effects) {
+        self.with_volume(now, out, key, |volume, ctx| volume.on_timer(ctx, timer));
+    }
+
     fn move_late_reads(&mut self, now: Now, out: &mut Effects) {
         let (mut ctx, _) = self.ctx(now, out);
-        for late in ctx.servers.look_at_reads(&mut ctx.io) {
+        for late in ctx.servers.find_late_reads(&mut ctx.io) {
             match late.owner.volume {
                 frozen::OWNER => self.with_frozen(now, out, |frozen, ctx| frozen.on_late_read(ctx, late)),
                 key => self.with_volume(now, out, key, |volume, ctx| volume.on_late_read(ctx, late)),
@@ -967,6 +978,12 @@ impl Process for ClientCore {
             Event::Disk(..) | Event::Turn => {}
         }
         self.settle(now, out);
+    }
+
+    fn check_invariants(&self) {
+        for (_, volume) in self.volumes.iter().take(CHECKED_VOLUMES_MAX) {
+            volume.check();
+        }
     }
 
     fn observe_links(&mut self, now: Now, transfer: &dyn Fn(LinkId) -> Option<Transfer>) {

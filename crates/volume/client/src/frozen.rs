@@ -28,7 +28,7 @@ pub struct FrozenRead {
     pub volume: VolumeId,
     /// A server that was fenced above this epoch refuses.
     pub epoch: Epoch,
-    /// The chunk.
+    /// The chunk's map entry, which lists the replicas to ask.
     pub entry: Rc<ChunkEntry>,
     /// Blocks within the chunk; at most [`cairn_wire::data::DATA_BLOCKS_MAX`] when data are read.
     pub blocks: Range<u32>,
@@ -81,7 +81,7 @@ pub(crate) struct FrozenReads {
     unserved: Option<Unserved>,
 }
 
-/// A chunk whose reads find no replica. Its reader tries again and again, so they are one request to its user.
+/// A chunk whose reads reach no replica. Its reader keeps retrying, so they count as one waiting request.
 struct Unserved {
     volume: VolumeId,
     index: u64,
@@ -128,7 +128,7 @@ impl FrozenReads {
                 continue;
             }
             let number = ctx.servers.number(replica.cs);
-            ctx.servers.means_disk(&mut ctx.io, number, entry.disks.get(position).copied().unwrap_or(0));
+            ctx.servers.expect_disk(&mut ctx.io, number, entry.disks.get(position).copied().unwrap_or(0));
             if ctx.servers.is_removed(number) {
                 pending.failed.push((slot, Failure::Removed));
                 continue;
@@ -148,7 +148,7 @@ impl FrozenReads {
         pending.asked = slot;
         let owner = Owner { volume: OWNER, slot, ask: Ask::Read { part: id } };
         ctx.servers.send(&mut ctx.io, number, Rc::new(pending.packet()), owner);
-        local.into_iter().for_each(|number| ctx.servers.approach(&mut ctx.io, number));
+        local.into_iter().for_each(|number| ctx.servers.preconnect(&mut ctx.io, number));
     }
 
     fn finish(&mut self, ctx: &mut Ctx<'_>, id: u64, reply: FrozenReply) {
@@ -204,10 +204,12 @@ impl FrozenReads {
             return;
         };
         let replicas = pending.read.entry.replicas.iter().filter(|replica| replica.role == ReplicaRole::Current);
-        let others = replicas.filter_map(|replica| ctx.servers.known(replica.cs)).filter(|it| *it != late.server);
-        let rank = |it: &u32| (ctx.servers.distance(*it), ctx.servers.read_cost(*it, ctx.config.host, ctx.io.now));
+        let others =
+            replicas.filter_map(|replica| ctx.servers.known(replica.cs)).filter(|server| *server != late.server);
+        let rank =
+            |server: &u32| (ctx.servers.distance(*server), ctx.servers.read_cost(*server, ctx.config.host, ctx.io.now));
         if let Some(other) = others.min_by_key(rank).filter(|_| pending.failed.is_empty() && !pending.read.extents)
-            && ctx.servers.give_up_read(ctx.io.now, late, other)
+            && ctx.servers.cancel_late_read(ctx.io.now, late, other)
         {
             self.fail(ctx, id, Failure::Unavailable);
         }

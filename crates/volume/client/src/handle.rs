@@ -9,7 +9,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, mpsc};
 use std::thread::{JoinHandle, ThreadId};
 use tokio::sync::Notify;
 
-/// Jobs that may wait for the thread; further callers wait for room.
+/// The capacity of the job queue. Further callers block.
 const JOBS_MAX: usize = 16_384;
 
 type Job = Box<dyn FnOnce(&LocalClient) + Send>;
@@ -30,7 +30,7 @@ struct Shared {
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // A job that panicked has ended its thread; what the mutex guards is still whole.
+    // A job that panicked has ended its thread, but the guarded state is still consistent.
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -62,7 +62,7 @@ impl Client {
                 let _ = told.send(Err(ConnectError::Io(error)));
                 Ok(())
             });
-            // Whoever waits for room now waits for nothing.
+            // Callers that are blocked on a full queue must not wait for a thread that has ended.
             lock(&theirs.jobs).stop = true;
             theirs.room.notify_all();
             closed

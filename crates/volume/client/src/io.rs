@@ -1,4 +1,4 @@
-//! What every part of the core is handed along: the time, the effects, the timers, the table of links.
+//! The context that every part of the core receives: the time, the effects, the timers and the table of links.
 
 use crate::Workers;
 use crate::config::CoreConfig;
@@ -11,12 +11,11 @@ use crate::timers::Timers;
 use crate::unflushed::UnflushedWrites;
 use cairn_env::Buf;
 use cairn_stdx::{FixedMap, Rng};
-use cairn_types::Instant;
+use cairn_types::{Instant, Timestamp};
 use cairn_wire::mds::MdsRequest;
 use cairn_wire::{Effects, LinkId, NetEffect};
 use std::net::SocketAddr;
 
-/// What a link is for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum LinkUse {
     /// To a metadata server.
@@ -25,7 +24,6 @@ pub(crate) enum LinkUse {
     Server(u32),
 }
 
-/// Links of this process.
 #[derive(Default)]
 pub(crate) struct Links {
     next: u64,
@@ -34,22 +32,15 @@ pub(crate) struct Links {
 
 /// Time, effects, timers and links.
 pub(crate) struct Io<'a> {
-    /// Monotonic time.
     pub now: Instant,
-    /// Wall clock.
-    pub wall_ns: u64,
-    /// Where consequences go.
+    pub wall: Timestamp,
     pub out: &'a mut Effects,
-    /// Deadlines.
     pub timers: &'a mut Timers,
-    /// Links.
     pub links: &'a mut Links,
-    /// Randomness.
     pub rng: &'a mut Rng,
 }
 
 impl Io<'_> {
-    /// Opens a link.
     pub(crate) fn connect(&mut self, addr: SocketAddr, usage: LinkUse) -> LinkId {
         let link = self.links.new_id();
         self.links.uses.insert(link.0, usage);
@@ -57,7 +48,6 @@ impl Io<'_> {
         link
     }
 
-    /// Closes a link.
     pub(crate) fn close(&mut self, link: LinkId) {
         if self.links.uses.remove(&link.0).is_some() {
             self.out.net.push(NetEffect::Close { link });
@@ -77,19 +67,16 @@ impl Links {
         self.uses.get(&link.0).copied()
     }
 
-    /// A link ended by itself.
+    /// Forgets a link that the transport has closed.
     pub(crate) fn gone(&mut self, link: LinkId) -> Option<LinkUse> {
         self.uses.remove(&link.0)
     }
 }
 
-/// What a volume works with.
+/// The parts of the client that all volumes share.
 pub(crate) struct Ctx<'a> {
-    /// Time, effects, timers and links.
     pub io: Io<'a>,
-    /// The metadata servers.
     pub session: &'a mut Session,
-    /// The chunk servers.
     pub servers: &'a mut Servers,
     /// Writes that may be lost.
     pub unflushed_writes: &'a mut UnflushedWrites,
@@ -99,11 +86,10 @@ pub(crate) struct Ctx<'a> {
     pub snapshots: &'a mut Snapshots,
     /// Finished work of the users.
     pub done: &'a mut Vec<Completion>,
-    /// Settings.
     pub config: &'a CoreConfig,
     /// One MiB of zeros, shared by every hole read.
     pub zeros: &'a Buf,
-    /// They share the checksums of large transfers.
+    /// Threads that compute the checksums of large transfers.
     pub workers: Workers,
 }
 
@@ -113,7 +99,6 @@ impl Ctx<'_> {
         self.session.call(&mut self.io, request, waiter, None);
     }
 
-    /// A line for the log.
     pub(crate) fn log(&mut self, line: String) {
         self.io.out.log.push(line);
     }

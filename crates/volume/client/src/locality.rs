@@ -12,9 +12,10 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-/// The reads of a chunk are counted for so long, and then from zero again.
+/// The period after which a chunk's read count is reset.
 const WINDOW: Duration = Duration::from_secs(600);
-/// After a call that was declined whole, only new chunks are named for so long. After an error, none are.
+/// After a call in which every chunk was declined, only new chunks are requested for this long. After an error, none
+/// are.
 const REST: Duration = Duration::from_secs(120);
 /// Chunks whose reads are counted at a time.
 const CHUNKS_MAX: usize = 16_384;
@@ -37,7 +38,7 @@ fn period() -> Duration {
 /// Reads that chunk servers have served for a client.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ReplicaReads {
-    /// All of them.
+    /// The total, local and remote.
     pub all: u64,
     /// Those that a server on the client's host served.
     pub local: u64,
@@ -66,7 +67,6 @@ impl Heat {
     }
 }
 
-/// See the module.
 #[derive(Default)]
 pub(crate) struct Locality {
     pub reads: ReplicaReads,
@@ -128,7 +128,7 @@ impl Locality {
         self.chunks.len() < CHUNKS_MAX
     }
 
-    /// The call to make now, if any; [`Locality::answered`] has to follow.
+    /// The call to make now, if any. The caller must pass its result to [`Locality::answered`].
     pub fn next_request(&mut self, now: Instant) -> Option<MdsRequest> {
         if self.due.is_empty() || self.is_asking || self.next_call.is_some_and(|at| now < at) {
             return None;
@@ -151,7 +151,10 @@ impl Locality {
             Ok(MdsReply::Following(following)) => {
                 self.next_call = Some(now + period());
                 for place in &following.declined {
-                    self.chunks.get_mut(place).into_iter().for_each(|it| it.declines = it.declines.saturating_add(1));
+                    self.chunks
+                        .get_mut(place)
+                        .into_iter()
+                        .for_each(|heat| heat.declines = heat.declines.saturating_add(1));
                 }
                 if following.declined.len() >= self.named_count {
                     self.next_retry = Some(now + REST);
@@ -160,7 +163,8 @@ impl Locality {
             }
             // A recovery of the metadata may lower the level.
             _ => {
-                (self.has_level, self.next_call) = (false, Some(now + REST));
+                self.has_level = false;
+                self.next_call = Some(now + REST);
                 self.due.clear();
             }
         }

@@ -16,11 +16,9 @@ use crate::timers::{Timer, Timers};
 use cairn_types::{Duration, Instant};
 use std::collections::BTreeSet;
 
-/// What is settled is reported so much later, unless a volume is in a hurry. Each time is a command in the metadata
-/// servers' log.
+/// The delay of a report that is not urgent. It batches reports, because each is an entry in the metadata log.
 const REPORT_AFTER: Duration = Duration::from_millis(500);
 
-/// See the module.
 #[derive(Default)]
 pub(crate) struct LogReports {
     /// Volumes with settled writes that are not reported, by key.

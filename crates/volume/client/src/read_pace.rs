@@ -2,13 +2,13 @@
 
 use cairn_types::{Duration, Instant};
 
-/// It gets all reads that it can serve while its answers take no longer.
+/// A local server is preferred while its latency is at most this.
 const PROMPT: Duration = Duration::from_millis(2);
 /// A request may wait this much longer for each MiB that the server delivers meanwhile.
 const PER_MIB: Duration = Duration::from_millis(1);
-/// After a read that took so long, other hosts are preferred for [`SHUNNED_FOR`].
-const SLUGGISH: Duration = Duration::from_millis(100);
-const SHUNNED_FOR: Duration = Duration::from_secs(5);
+/// After a read this slow, other hosts are preferred for [`AVOID_FOR`].
+const SLOW_READ: Duration = Duration::from_millis(100);
+const AVOID_FOR: Duration = Duration::from_secs(5);
 
 /// When a request was sent, and how many bytes its server had delivered by then.
 #[derive(Clone, Copy)]
@@ -34,11 +34,11 @@ impl ReadPace {
     }
 
     pub fn is_sluggish(&self, now: Instant) -> bool {
-        self.last_delay(now) > SLUGGISH
+        self.last_delay(now) > SLOW_READ
     }
 
     fn last_delay(&self, now: Instant) -> Duration {
-        self.last.filter(|(at, _)| now < *at + SHUNNED_FOR).map_or(Duration::ZERO, |(_, delay)| delay)
+        self.last.filter(|(at, _)| now < *at + AVOID_FOR).map_or(Duration::ZERO, |(_, delay)| delay)
     }
 
     /// The part of a request's wait that the transfers meanwhile do not explain.

@@ -16,7 +16,7 @@ const REVISION: &str = "security/revision";
 pub const PERIOD: Duration = Duration::from_secs(2);
 /// How often it asks a cluster that has no roster yet for its level.
 const LEVEL_PERIOD: Duration = Duration::from_secs(5);
-/// The shortest time between two looks, however many strangers connect.
+/// The shortest time between two polls, however many unknown hosts connect.
 const PAUSE_MIN: Duration = Duration::from_millis(20);
 /// How long the first connection of a host waits for its key to be registered.
 const REGISTER_DEADLINE: Duration = Duration::from_secs(3);
@@ -67,7 +67,7 @@ pub async fn read(client: &LocalClient) -> Result<Roster, MdsError> {
     Ok(stored.merged_with(&client.trust().roster()))
 }
 
-/// Makes a roster count in this process, and in those that start on this host later.
+/// Applies a roster to this process, and saves it for those that start on this host later.
 async fn learn(client: &LocalClient, roster: &Roster) {
     let trust = client.trust();
     if trust.learn(roster)
@@ -153,7 +153,7 @@ pub(crate) struct Follower {
     /// Whether it registers this host, and stores what only this host's copy knows.
     pub may_write: bool,
     has_roster: bool,
-    /// The revision with which nothing is left to do.
+    /// The last revision that was fully processed.
     revision: Option<u64>,
     _registration: tokio::sync::watch::Receiver<()>,
 }
@@ -166,7 +166,7 @@ impl Follower {
         Self { trust: Arc::clone(trust), node, may_write, has_roster, revision: None, _registration }
     }
 
-    /// Registers a host that has never been, before its first command can end.
+    /// Registers a new host before its first command can end.
     pub async fn register_once(&mut self, client: &LocalClient) {
         if self.may_write && self.trust.host_key().is_some_and(|key| !self.trust.roster().nodes.contains_key(key)) {
             let _ = tokio::time::timeout(REGISTER_DEADLINE, self.look(client)).await;
@@ -179,7 +179,7 @@ impl Follower {
 
     async fn synchronize(&mut self, client: &LocalClient) -> Result<(), MdsError> {
         self.has_roster = self.has_roster || has_roster(client).await?;
-        if !self.has_roster || self.revision == Some(get(client, REVISION).await?.map_or(0, |it| it.revision)) {
+        if !self.has_roster || self.revision == Some(get(client, REVISION).await?.map_or(0, |entry| entry.revision)) {
             return Ok(());
         }
         let (stored, revision) = read_stored(client).await?;
@@ -195,7 +195,7 @@ impl Follower {
         Ok(())
     }
 
-    /// Waits until the next look is due.
+    /// Waits until the next poll is due.
     pub async fn pause(&self) {
         tokio::time::sleep(PAUSE_MIN).await;
         let period = if self.has_roster { PERIOD } else { LEVEL_PERIOD };
@@ -223,7 +223,8 @@ pub fn follow_for_server(config: impl Fn() -> ClientConfig + Send + 'static) -> 
                 let mut follower = Follower::new(&client.trust(), node, may_write);
                 while follower.look(&client).await.is_ok() && client.session().is_none() {
                     follower.pause().await;
-                    (may_write, follower.may_write) = (true, true);
+                    may_write = true;
+                    follower.may_write = true;
                 }
                 let has_written = client.session().is_some();
                 let _ = client.close().await;

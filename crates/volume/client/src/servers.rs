@@ -1,20 +1,21 @@
-//! Links to chunk servers: pipelined requests, resending after a broken link, failure detection.
+//! Links to chunk servers: pipelined requests, resending after a broken link, and failure detection.
 //!
-//! Requests wait for room in their server's window, which counts requests and bytes; no clock runs while they do. A
-//! request stays there until it is answered or cancelled, and is sent again, with the same bytes and in the same order,
-//! when the link was lost and came back. A new link begins with `Hello` and a higher generation,
-//! which ends the older link at the server: no packet of the old one can be executed after one of the new.
+//! Each server has a window, which limits requests and bytes. No timeout runs while a request waits to enter it. A
+//! request stays in the window until it is answered or cancelled. After a reconnect it is resent with the same bytes,
+//! in the same order. A new link starts with a `Hello` of a higher generation, which closes the old link at the server,
+//! so no old packet is executed after a new one.
 //!
-//! A server is *unreachable* when its link has been down for [`RECONNECT_WITHIN`] (an attempt under way may take
-//! [`CONNECT_WITHIN`]), or it owes answers and was silent for [`SILENCE_MAX`] without [`progress`]. It is reported
-//! again every second while somebody waits for it, and within a moment when somebody else begins to. Who waits decides
-//! what to do; the link is tried on as long as the window holds anything.
+//! A server is *unreachable* when its link has been down for [`RECONNECT_WITHIN`] (an attempt in progress may take
+//! [`CONNECT_WITHIN`]), or when it has outstanding requests and makes no [`progress`] for [`SILENCE_MAX`]. The event
+//! repeats every second while a request waits, and soon after a new one arrives. The owners of the requests decide what
+//! to do. Reconnects continue while the window is not empty.
 //!
-//! Every answer says how long the log of the server is that its durable mark rests on. The metadata servers hear it
-//! when the link is lost, and a process that comes in its place is used only when they have said that it lacks nothing
-//! of it: what is settled is not kept here any more, and could not be sent again. A process other than the one a lease
-//! names is judged, too: it may lack what earlier holders have settled, and not have heard yet that it is turned away.
+//! Every answer carries the log position behind the server's durable mark. When the link is lost, that position is
+//! reported to the metadata servers. A restarted server is used only after they confirm that its log is no shorter,
+//! because the client no longer has the settled writes. A process other than the one that a lease names is verified
+//! too: it may lack writes of earlier holders, and not know yet that it was rejected.
 
+mod event;
 mod goodbye;
 mod lag;
 mod late_reads;
@@ -23,10 +24,11 @@ mod read_lag;
 mod request;
 mod second_link;
 
+pub(crate) use event::{HeldUp, ServerEvent};
 pub(crate) use late_reads::LateRead;
 pub(crate) use request::{Answer, Ask, CallFor, Owner, Packet};
 
-use crate::config::{CONGESTED_PATIENCE, CONNECT_WITHIN, RECONNECT_WITHIN, REQUEST_MAX, SILENCE_MAX};
+use crate::config::{CONGESTED_TIMEOUT, CONNECT_WITHIN, RECONNECT_WITHIN, REQUEST_MAX, SILENCE_MAX};
 use crate::io::{Io, LinkUse};
 use crate::read_pace::{Asked, ReadPace};
 use crate::timers::Timer;
@@ -41,7 +43,7 @@ use cairn_wire::reach::{ECHO_ID, Redial};
 use cairn_wire::{Frame, FrameKind, LinkId, NetEffect};
 use lag::Lag;
 use late_reads::{LateReads, ReadLatency};
-use progress::{Congestion, Look};
+use progress::{Congestion, LinkSample};
 use read_lag::ReadCost;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
@@ -49,66 +51,41 @@ use std::rc::Rc;
 
 const TICK: Duration = Duration::from_millis(100);
 const REPORT_EVERY: Duration = Duration::from_secs(1);
-/// A server that was out of reach so long ago is given as much time as any other.
+/// A server that was last unreachable this long ago gets the full timeout again.
 const KNOWN_FOR: Duration = Duration::from_secs(60);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
-/// How often a link is tried that nobody waits for.
-const APPROACH_EVERY: Duration = Duration::from_secs(5);
+/// How often a link is tried that no request needs yet.
+const PRECONNECT_EVERY: Duration = Duration::from_secs(5);
 /// Ids between the oldest unanswered request and the newest.
 const SPAN_MAX: usize = 8 * LINK_WINDOW;
 /// Frame id of the hello; requests count from 1.
 const HELLO: u64 = 0;
 
-/// The window in bytes of a new server: at first, and at least.
+/// The initial window of a server, in bytes, which is also its minimum.
 fn new_window() -> Window {
     Window::new(limit!(256 << 10, 8 << 10), limit!(2 << 20, 8 << 10))
 }
 
-/// News of a server for the volumes.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum ServerEvent {
-    /// The link broke: reads go elsewhere at once.
-    Lost(u32),
-    /// The link stands; resending follows the volumes' look at `boot`.
-    Up(u32, u64),
-    /// See the module.
-    Unreachable(u32),
-    /// The metadata servers call it down, and a first attempt has found it so.
-    Down(u32),
-    /// The metadata servers are to hear how long the log was, and are asked whether this process may be used, if any.
-    Heard(u32, Option<u64>),
-    /// It was removed from the cluster, and never comes back with what it had.
-    Removed(u32),
-}
-
-/// A request that a slow server has held up.
-pub(crate) struct HeldUp {
-    /// For a write, the key of the volume and the index of the chunk.
-    pub write: Option<(u64, u64)>,
-    pub cs: CsId,
-    pub lag: Duration,
-}
-
 struct Sent {
     packet: Rc<Packet>,
-    /// None when whoever waited does not any more.
+    /// `None` once the request is cancelled.
     owner: Option<Owner>,
     at: Instant,
     /// [`ReadPace::delivered`] when it was sent.
     delivered: u64,
-    /// `Server::sent_bytes` with its last byte.
+    /// The value of `Server::sent_bytes` after this request.
     end: u64,
     /// Its place in the window of bytes, once it is sent.
     ticket: Option<Ticket>,
     /// When it was queued, and the server's load with it.
     queued: (Instant, u32),
-    /// How often it was seen unanswered by the look for late reads.
+    /// How many scans for late reads have found it unanswered.
     looks: u8,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum State {
-    /// Nobody needs it.
+    /// There is no link, and no request needs one.
     Idle,
     Waiting {
         retry_at: Instant,
@@ -121,13 +98,13 @@ enum State {
         link: LinkId,
         since: Instant,
     },
-    /// Another process has greeted than the one that said how long its log is, or that a lease named: the metadata
-    /// servers judge it.
+    /// The boot id differs from the last known one, or from the one that a lease named. The metadata servers are
+    /// verifying the new process.
     Judged {
         link: LinkId,
         boot: u64,
     },
-    /// The server has greeted; the volumes look at its boot number before anything is sent.
+    /// The server has answered `Hello`. The volumes check its boot id before anything is sent.
     Greeted {
         link: LinkId,
     },
@@ -161,28 +138,28 @@ struct Server {
     in_flight: usize,
     bytes: Window,
     waiting: VecDeque<Sent>,
-    /// Of all frames to it.
+    /// The total size of the frames that were sent to it.
     sent_bytes: u64,
-    look: Option<Look>,
+    look: Option<LinkSample>,
     redial: Redial,
-    /// See [`Server::silent_since`].
+    /// Carries [`Server::silent_since`] over a switch to a second link.
     silent_before_switch: Option<Instant>,
-    /// Its release answers pings.
+    /// It runs a release that answers pings.
     knows_echo: bool,
-    /// Since when the oldest request has been the oldest, and was not seen on its way.
+    /// When the oldest request became the oldest, or was last seen in transit.
     oldest_since: Instant,
     heard: Instant,
-    /// When its last frame came; `heard` is also moved by pauses of our own.
+    /// When its last frame arrived. Unlike `heard`, a pause of this process does not move it.
     last_frame: Instant,
     down_since: Option<Instant>,
     attempts: u32,
     reported: Option<Instant>,
-    /// When a link to it could not be opened, the last time.
+    /// When a connection to it last failed.
     refused: Option<Instant>,
-    /// When it said that it stops, unless it has greeted since.
+    /// When it announced its shutdown, unless it has reconnected since.
     goodbye: Option<Instant>,
     /// When a link was last opened ahead of need.
-    approached: Option<Instant>,
+    preconnected_at: Option<Instant>,
     reads: ReadPace,
     read_latency: ReadLatency,
     read_cost: ReadCost,
@@ -190,47 +167,47 @@ struct Server {
     read_lag: Lag,
     /// It is on probation for being slow.
     is_slow: bool,
-    /// The metadata servers call it down, and nothing has been heard of it or of a change since.
+    /// The metadata servers list it as down, and neither a frame nor a topology change has arrived since.
     is_down: bool,
-    /// [`ServerEvent::Down`] was told since the link was last idle.
+    /// [`ServerEvent::Down`] was emitted since the link was last idle.
     is_found_down: bool,
     armed: bool,
-    /// The process that answered last; zero before the first.
+    /// The boot id of the process that answered last; zero before the first.
     boot: u64,
-    /// The process that the metadata servers have let in, as far as they have said; else zero.
-    boot_meant: u64,
-    /// Number of the disk that the one that answered has, and of the one that map entries mean.
+    /// The boot id that the metadata servers have admitted; zero if unknown.
+    expected_boot: u64,
+    /// The disk number of the process that answered. `expected_disk` is the one that map entries refer to.
     disk: u32,
-    disk_meant: u32,
+    expected_disk: u32,
     /// The metadata servers say that it was removed from the cluster.
     removed: bool,
-    /// The highest durable number of its log that it has said, and that the metadata servers have heard from here.
+    /// The highest durable log position that it has sent. `reported_lsn` is the highest that was reported.
     heard_lsn: u64,
-    told_lsn: u64,
-    /// It has taken writes from here.
+    reported_lsn: u64,
+    /// This client has written to it.
     written: bool,
 }
 
 impl Server {
     /// True when the metadata servers have named another process than this.
     fn is_other(&self, boot: u64) -> bool {
-        self.boot_meant != 0 && self.boot_meant != boot
+        self.expected_boot != 0 && self.expected_boot != boot
     }
 
-    /// Somebody waits for an answer.
+    /// True while any request waits for an answer.
     fn is_wanted(&self) -> bool {
         self.in_flight > 0 || !self.waiting.is_empty()
     }
 
-    /// It has had its time to come back, and those who wait for it have not been told lately.
+    /// True when its timeout has expired, and no [`ServerEvent::Unreachable`] was emitted recently.
     fn is_overdue(&self, now: Instant) -> bool {
         let is_due = self.reported.is_none_or(|at| now.saturating_since(at) >= REPORT_EVERY);
         is_due && self.is_wanted() && self.down_since.is_some_and(|since| now >= since + RECONNECT_WITHIN)
     }
 
-    /// Found out of reach lately, and no link to it could be opened again since a write asked for one: that does not
-    /// wait as long as the first one did.
-    fn is_gone_still(&self, now: Instant) -> bool {
+    /// True when it was unreachable recently, and a connection for a new write has failed too. That write then gets a
+    /// shorter timeout.
+    fn is_still_unreachable(&self, now: Instant) -> bool {
         let (Some(reported), Some(refused)) = (self.reported, self.refused) else { return false };
         let is_new = |sent: &Sent| {
             let is_write = sent.owner.is_some_and(|owner| owner.ask.read_part().is_none());
@@ -239,8 +216,8 @@ impl Server {
         now.saturating_since(reported) < KNOWN_FOR && self.window.iter().flatten().chain(&self.waiting).any(is_new)
     }
 
-    /// Takes what nobody waits for out of the window.
-    fn bury(&mut self) {
+    /// Removes cancelled requests from the window.
+    fn remove_cancelled(&mut self) {
         for place in &mut self.window {
             if let Some(sent) = place.take_if(|sent| sent.owner.is_none()) {
                 sent.ticket.into_iter().for_each(|ticket| self.bytes.cancel(ticket));
@@ -254,7 +231,7 @@ impl Server {
         self.window.front()?.as_ref()
     }
 
-    /// Puts what is unanswered back in front of what waits.
+    /// Moves unanswered requests back to the front of the queue.
     fn requeue(&mut self) {
         self.base += self.window.len() as u64;
         for mut sent in self.window.drain(..).rev().flatten() {
@@ -288,11 +265,12 @@ pub(crate) struct Servers {
     pub(crate) held_up: VecDeque<HeldUp>,
     /// Servers that have kept this client waiting, until the leader is told.
     pub(crate) suspects: BTreeSet<CsId>,
-    /// News for the volumes, drained by the core.
+    /// Events for the volumes, drained by the core.
     pub(crate) events: VecDeque<ServerEvent>,
     /// The topology is to be fetched. An answer that is under way may be out of date too.
     pub(crate) wants_topology: bool,
-    /// It is to be fetched because a needed server has no known address, which says nothing against such an answer.
+    /// The topology is to be fetched because a needed server has no known address. An answer in flight may still supply
+    /// it.
     pub(crate) lacks_address: bool,
 }
 
@@ -301,7 +279,7 @@ impl Servers {
         Self { host: Some(host), ..Self::default() }
     }
 
-    /// The number of a server.
+    /// The index of a server in this table. An unknown one is added.
     pub(crate) fn number(&mut self, cs: CsId) -> u32 {
         if let Some(number) = self.numbers.get(&cs) {
             return *number;
@@ -332,7 +310,7 @@ impl Servers {
             reported: None,
             refused: None,
             goodbye: None,
-            approached: None,
+            preconnected_at: None,
             reads: ReadPace::default(),
             read_latency: ReadLatency::default(),
             read_cost: ReadCost::default(),
@@ -343,12 +321,12 @@ impl Servers {
             is_found_down: false,
             armed: false,
             boot: 0,
-            boot_meant: 0,
+            expected_boot: 0,
             disk: 0,
-            disk_meant: 0,
+            expected_disk: 0,
             removed: false,
             heard_lsn: 0,
-            told_lsn: 0,
+            reported_lsn: 0,
             written: false,
         });
         self.numbers.insert(cs, number);
@@ -359,7 +337,7 @@ impl Servers {
         &mut self.servers[number as usize]
     }
 
-    /// The state of the link and what is asked on it, for people.
+    /// Describes the link and its outstanding requests.
     pub(crate) fn explain(&self, number: u32) -> String {
         let server = &self.servers[number as usize];
         let asked: Vec<String> = server.window.iter().flatten().map(|sent| format!("{:?}", sent.owner)).collect();
@@ -374,52 +352,52 @@ impl Servers {
         matches!(self.servers[number as usize].state, State::Up { .. })
     }
 
-    /// True when the server has sent anything since then, and its link stands.
+    /// True when the link is up and the server has sent a frame since that time.
     pub(crate) fn was_heard_since(&self, number: u32, since: Instant) -> bool {
         self.is_up(number) && self.servers[number as usize].last_frame >= since
     }
 
-    /// True while the server is needed and its link does not stand.
+    /// True while the server is needed and its link is not up.
     pub(crate) fn is_connecting(&self, number: u32) -> bool {
         self.servers[number as usize].down_since.is_some()
     }
 
-    /// To choose one of several servers: the least is the one to ask. That is whoever has a link. The others get a turn
-    /// each, as the one that was found out of reach last comes last; and one that nobody needed comes before one whose
-    /// link just broke. Among equals, one that is called down comes last.
+    /// A sort key for choosing a server; the lowest wins. Connected servers come first. The others take turns, because
+    /// the most recently unreachable comes last, and an idle one precedes one whose link just broke. Among equals, one
+    /// that is listed as down comes last.
     pub(crate) fn distance(&self, number: u32) -> (bool, Option<Instant>, bool, bool) {
         let server = &self.servers[number as usize];
         (!self.is_up(number), server.reported, self.is_connecting(number), server.is_down)
     }
 
-    /// True while a server that [`ServerEvent::Down`] named has not been heard.
+    /// True from [`ServerEvent::Down`] until the server answers.
     pub(crate) fn is_found_down(&self, number: u32) -> bool {
         let server = &self.servers[number as usize];
         server.is_down && server.is_found_down
     }
 
-    /// The topology is out of date, so a server that it calls down may be back.
+    /// The topology is out of date, so a server that it lists as down may be back.
     pub(crate) fn topology_changed(&mut self) {
         self.wants_topology = true;
-        self.doubt_states();
+        self.recheck_down_servers();
     }
 
-    /// Asks again about the servers that are called down, and waits for them as usual meanwhile.
-    pub(crate) fn doubt_states(&mut self) {
+    /// Refetches the state of the servers that are listed as down, and applies the normal timeouts to them meanwhile.
+    pub(crate) fn recheck_down_servers(&mut self) {
         for server in &mut self.servers {
             self.wants_topology |= std::mem::take(&mut server.is_down);
         }
     }
 
-    /// A first attempt has failed. Nobody waits any longer for a server that the metadata servers call down.
-    fn tell_if_down(&mut self, number: u32) {
+    /// After a failed first attempt, emits [`ServerEvent::Down`] if the metadata servers list the server as down.
+    fn report_if_down(&mut self, number: u32) {
         let server = self.at(number);
         if server.is_down && server.is_wanted() && !std::mem::replace(&mut server.is_found_down, true) {
             self.events.push_back(ServerEvent::Down(number));
         }
     }
 
-    /// True when this is under way, or waits for its turn.
+    /// True when this request is in flight or queued.
     pub(crate) fn is_asked(&self, number: u32, owner: Owner) -> bool {
         let server = &self.servers[number as usize];
         server.window.iter().flatten().chain(&server.waiting).any(|sent| sent.owner == Some(owner))
@@ -446,9 +424,9 @@ impl Servers {
         self.hosts.contains(&host)
     }
 
-    /// To choose among servers at the same [`Servers::distance`] for a read on `host`: the least is the one to ask.
-    /// That is a local one while it answers promptly, and otherwise the one with the least to do. One that
-    /// has let a read be late, or is known to be slow, comes last.
+    /// A sort key among servers at the same [`Servers::distance`] for a read on `host`; the lowest wins. That is a
+    /// local server while it answers promptly, and otherwise the least loaded. One that was late or is known to be slow
+    /// comes last.
     pub(crate) fn read_cost(&self, number: u32, host: HostId, now: Instant) -> (bool, bool, usize) {
         let server = &self.servers[number as usize];
         let is_avoided = server.is_slow || server.read_latency.is_avoided(now);
@@ -461,25 +439,27 @@ impl Servers {
     }
 
     /// Opens the link to a server that nobody needs yet. Reads go to servers that have one.
-    pub(crate) fn approach(&mut self, io: &mut Io<'_>, number: u32) {
+    pub(crate) fn preconnect(&mut self, io: &mut Io<'_>, number: u32) {
         let server = self.at(number);
-        if server.state == State::Idle && server.approached.is_none_or(|at| io.now >= at + APPROACH_EVERY) {
-            server.approached = Some(io.now);
+        if server.state == State::Idle && server.preconnected_at.is_none_or(|at| io.now >= at + PRECONNECT_EVERY) {
+            server.preconnected_at = Some(io.now);
             self.connect(io, number);
             self.arm(io, number);
         }
     }
 
-    /// New links say hello as this session.
+    /// Sets the session that new links send in `Hello`.
     pub(crate) fn set_session(&mut self, session: ClientId) {
         self.session = Some(session);
         // Numbers of disks may go back when metadata are recovered, and no map entry outlives its session.
         for server in &mut self.servers {
-            (server.disk, server.disk_meant, server.removed) = (0, 0, false);
+            server.disk = 0;
+            server.expected_disk = 0;
+            server.removed = false;
         }
     }
 
-    /// What the metadata servers know.
+    /// Applies the topology from the metadata servers.
     pub(crate) fn learn(&mut self, io: &mut Io<'_>, infos: &[CsInfo]) {
         self.hosts =
             infos.iter().filter(|info| info.state != CsState::Dropped).map(|info| info.location.host).collect();
@@ -491,7 +471,8 @@ impl Servers {
             let moved = server.addr != Some(info.addr);
             server.addr = Some(info.addr);
             server.host = Some(info.location.host);
-            (server.tier, server.is_slow) = (info.tier, info.stats.flags.has(CsFlags::SLOW));
+            server.tier = info.tier;
+            server.is_slow = info.stats.flags.has(CsFlags::SLOW);
             let is_removed = info.state == CsState::Dropped;
             let is_news = is_removed && !server.removed;
             server.removed = is_removed;
@@ -505,16 +486,17 @@ impl Servers {
         }
     }
 
-    /// A map entry means a copy on this disk of the server: the process of an earlier one is not listened to any more.
-    pub(crate) fn means_disk(&mut self, io: &mut Io<'_>, number: u32, disk: u32) {
+    /// Notes the disk number in a map entry. A process with an earlier disk is no longer used.
+    pub(crate) fn expect_disk(&mut self, io: &mut Io<'_>, number: u32, disk: u32) {
         let server = self.at(number);
-        if server.removed && disk > server.disk_meant {
-            // What is known may be of its earlier disk: it is asked for anew before anybody gives this one up.
+        if server.removed && disk > server.expected_disk {
+            // The flag may refer to the earlier disk, so the topology is fetched again before this one is declared
+            // lost.
             server.removed = false;
             self.wants_topology = true;
         }
         let server = self.at(number);
-        server.disk_meant = server.disk_meant.max(disk);
+        server.expected_disk = server.expected_disk.max(disk);
         let greeted = matches!(server.state, State::Judged { .. } | State::Greeted { .. } | State::Up { .. });
         if greeted && server.disk < disk && !planted!("client_writes_to_old_disk") {
             self.wants_topology = true;
@@ -522,14 +504,14 @@ impl Servers {
         }
     }
 
-    /// A lease names the process that was let in. A link to any other is cut, also while that is being judged, as the
-    /// verdict may be older than the lease. It is judged anew when it greets again.
-    pub(crate) fn means_process(&mut self, io: &mut Io<'_>, number: u32, boot: u64) {
+    /// Notes the boot id that a lease names. A link to any other process is closed, even during its verification, whose
+    /// result may predate the lease. That process is verified again when it reconnects.
+    pub(crate) fn expect_boot(&mut self, io: &mut Io<'_>, number: u32, boot: u64) {
         if planted!("client_trusts_any_process") {
             return;
         }
         let server = self.at(number);
-        server.boot_meant = boot;
+        server.expected_boot = boot;
         let greeted = match server.state {
             State::Judged { boot, .. } => boot,
             State::Greeted { .. } | State::Up { .. } => server.boot,
@@ -547,7 +529,7 @@ impl Servers {
         if matches!(owner.ask, Ask::Read { .. }) {
             self.late_reads.arm(io);
         }
-        packet.race.enter();
+        packet.timings.enter();
         let owner = Some(owner);
         let queued = (now, self.load(number) as u32 + 1);
         let server = self.at(number);
@@ -561,7 +543,7 @@ impl Servers {
         self.arm(io, number);
     }
 
-    /// Sends a rare call.
+    /// Sends a control request, as opposed to a read, write or flush.
     pub(crate) fn call(&mut self, io: &mut Io<'_>, number: u32, request: &CsRequest, owner: Owner) {
         self.send(io, number, Rc::new(Packet::call(request)), owner);
     }
@@ -575,7 +557,9 @@ impl Servers {
             let payload_size = sent.packet.payload_size();
             server.sent_bytes += (FRAME_HEADER_SIZE + prefix.len() + payload_size) as u64;
             let size = if planted!("window_counts_requests") { 0 } else { payload_size + reply_size };
-            (sent.at, sent.delivered, sent.end) = (io.now, server.reads.delivered, server.sent_bytes);
+            sent.at = io.now;
+            sent.delivered = server.reads.delivered;
+            sent.end = server.sent_bytes;
             sent.ticket = Some(server.bytes.take(io.now, size));
             let id = server.base + server.window.len() as u64;
             transmit(io, link, id, &sent.packet);
@@ -586,11 +570,11 @@ impl Servers {
         assert!(server.window.len() <= SPAN_MAX, "the unanswered requests span {}", server.window.len());
     }
 
-    /// Forgets the requests of a volume that `doomed` names: an answer, if one comes, is for nobody. One that was sent
-    /// keeps its place in the window until the server has answered it or the link is gone, because the server counts it
-    /// too.
-    pub(crate) fn cancel(&mut self, number: u32, volume: u64, doomed: impl Fn(&Ask) -> bool) {
-        let is_doomed = |sent: &Sent| sent.owner.is_some_and(|owner| owner.volume == volume && doomed(&owner.ask));
+    /// Cancels the matching requests of a volume, so that their answers are ignored. One that was sent keeps its place
+    /// in the window until it is answered or the link closes, because the server counts it too.
+    pub(crate) fn cancel(&mut self, number: u32, volume: u64, should_cancel: impl Fn(&Ask) -> bool) {
+        let is_doomed =
+            |sent: &Sent| sent.owner.is_some_and(|owner| owner.volume == volume && should_cancel(&owner.ask));
         let server = self.at(number);
         server.waiting.retain(|sent| !is_doomed(sent));
         for sent in server.window.iter_mut().flatten() {
@@ -599,7 +583,7 @@ impl Servers {
             }
         }
         if !matches!(server.state, State::Up { .. }) {
-            server.bury();
+            server.remove_cancelled();
         }
     }
 
@@ -611,7 +595,7 @@ impl Servers {
         asked
     }
 
-    /// All that a volume waits for from this server, in order of sending.
+    /// The outstanding requests of a volume at this server, in order of sending.
     pub(crate) fn asked(&self, number: u32, volume: u64) -> Vec<Ask> {
         let server = &self.servers[number as usize];
         let owners = server.window.iter().flatten().chain(&server.waiting).filter_map(|sent| sent.owner);
@@ -672,22 +656,21 @@ impl Servers {
         let is_refused = matches!(self.at(number).state, State::Connecting { .. });
         self.lost(io, number, reason);
         if is_refused {
-            self.tell_if_stopped(io.now, number);
+            self.report_if_stopped(io.now, number);
             if self.at(number).is_overdue(io.now) {
-                self.tell_unreachable(io.now, number);
+                self.report_unreachable(io.now, number);
             }
         }
         self.arm(io, number);
     }
 
-    fn tell_unreachable(&mut self, now: Instant, number: u32) {
+    fn report_unreachable(&mut self, now: Instant, number: u32) {
         self.at(number).reported = Some(now);
         self.suspects.insert(self.servers[number as usize].cs);
         self.wants_topology = true;
         self.events.push_back(ServerEvent::Unreachable(number));
     }
 
-    /// Ends the link.
     fn cut(&mut self, io: &mut Io<'_>, number: u32, reason: &str) {
         self.at(number).state.link().into_iter().for_each(|link| io.close(link));
         self.on_down(io, number, reason);
@@ -705,9 +688,9 @@ impl Servers {
         if was_up && server.in_flight > 0 {
             server.bytes.collapse();
         }
-        server.bury();
+        server.remove_cancelled();
         let wanted = server.is_wanted();
-        // Whoever begins to need a server that was found out of reach hears soon whether it is so still.
+        // A short back-off lets a new request learn soon whether the server is still unreachable.
         let backoff_max = if server.reported.is_some() { TICK * 2 } else { BACKOFF_MAX };
         let backoff = Duration::from_millis(20).saturating_mul(1 << server.attempts.min(6)).min(backoff_max);
         server.attempts += 1;
@@ -723,7 +706,7 @@ impl Servers {
         }
         if was_up {
             io.out.log.push(format!("link to {} lost: {reason}", server.cs));
-            let is_news = server.heard_lsn > server.told_lsn;
+            let is_news = server.heard_lsn > server.reported_lsn;
             self.events.push_back(ServerEvent::Lost(number));
             if is_news {
                 self.events.push_back(ServerEvent::Heard(number, None));
@@ -732,17 +715,20 @@ impl Servers {
         if wanted && first {
             self.connect(io, number);
         } else {
-            self.tell_if_down(number);
+            self.report_if_down(number);
         }
     }
 
-    /// Time passed. `slept`: nobody looked for a while, so the silence is ours.
+    /// Checks the timeouts of a server. With `slept`, this process was paused, so the server is not blamed for the
+    /// delay.
     pub(crate) fn tick(&mut self, io: &mut Io<'_>, number: u32, slept: bool) {
         let now = io.now;
-        let (silence_max, connect_max) = match self.is_congested(now) {
-            _ if self.at(number).is_down => (TICK, CONNECT_WITHIN),
-            true => (CONGESTED_PATIENCE, CONGESTED_PATIENCE),
-            false => (SILENCE_MAX, CONNECT_WITHIN),
+        let (silence_max, connect_max) = if self.at(number).is_down {
+            (TICK, CONNECT_WITHIN)
+        } else if self.is_congested(now) {
+            (CONGESTED_TIMEOUT, CONGESTED_TIMEOUT)
+        } else {
+            (SILENCE_MAX, CONNECT_WITHIN)
         };
         let server = self.at(number);
         server.armed = false;
@@ -781,7 +767,7 @@ impl Servers {
         }
         self.watch_link(io, number);
         if self.at(number).down_since.is_some_and(|since| now >= since + TICK) {
-            self.tell_if_down(number);
+            self.report_if_down(number);
         }
         let server = self.at(number);
         let wanted = server.is_wanted();
@@ -791,8 +777,8 @@ impl Servers {
             let hoping =
                 matches!(server.state, State::Connecting { .. } | State::Greeting { .. } | State::Judged { .. })
                     && now.saturating_since(since) < connect_max;
-            if (server.is_overdue(now) || server.is_gone_still(now)) && !hoping {
-                self.tell_unreachable(now, number);
+            if (server.is_overdue(now) || server.is_still_unreachable(now)) && !hoping {
+                self.report_unreachable(now, number);
             }
         }
         if wanted || !matches!(self.at(number).state, State::Idle | State::Up { .. }) {
@@ -800,7 +786,8 @@ impl Servers {
         }
     }
 
-    /// A frame of the server's present link. Answers the owner and what came, if somebody waits for it.
+    /// Handles a frame on the server's current link. Returns the answer and its owner, unless the request was
+    /// cancelled.
     pub(crate) fn on_frame(
         &mut self,
         io: &mut Io<'_>,
@@ -808,13 +795,15 @@ impl Servers {
         link: LinkId,
         frame: Frame,
     ) -> Option<(Owner, Answer)> {
-        // A server that answers only pings is as good as silent.
+        // Answers to pings do not count as progress.
         if frame.id == ECHO_ID {
             self.at(number).last_frame = io.now;
             return None;
         }
         let server = self.at(number);
-        (server.heard, server.last_frame, server.is_down) = (io.now, io.now, false);
+        server.heard = io.now;
+        server.last_frame = io.now;
+        server.is_down = false;
         match server.state {
             _ if frame.id == GOODBYE_ID && server.state.link() == Some(link) => {
                 server.goodbye = Some(io.now);
@@ -852,7 +841,7 @@ impl Servers {
         let place = usize::try_from(frame.id.checked_sub(server.base)?).ok()?;
         let mut sent = server.window.get_mut(place)?.take()?;
         server.bytes.answered(io.now, sent.ticket.take().expect("what is in the window was sent"));
-        // A link that only greets must back off, and be reported.
+        // Only a real answer resets the back-off: a server that answers nothing but `Hello` must still be reported.
         server.attempts = 0;
         server.silent_before_switch = None;
         server.stop_redial(io);
@@ -878,7 +867,7 @@ impl Servers {
         let server = self.at(number);
         match reply {
             Ok(Ok(CsReply::Hello { disk, .. }))
-                if disk < server.disk_meant && !planted!("client_writes_to_old_disk") =>
+                if disk < server.expected_disk && !planted!("client_writes_to_old_disk") =>
             {
                 self.wants_topology = true;
                 self.cut(io, number, "its disk was replaced, and this is the process of the old one");
@@ -901,10 +890,15 @@ impl Servers {
     fn greeted(&mut self, number: u32, link: LinkId, boot: u64) {
         let server = self.at(number);
         if server.boot != boot {
-            (server.boot, server.heard_lsn, server.told_lsn, server.written) = (boot, 0, 0, false);
+            server.boot = boot;
+            server.heard_lsn = 0;
+            server.reported_lsn = 0;
+            server.written = false;
         }
         server.state = State::Greeted { link };
-        (server.down_since, server.reported, server.goodbye) = (None, None, None);
+        server.down_since = None;
+        server.reported = None;
+        server.goodbye = None;
         self.events.push_back(ServerEvent::Up(number, boot));
     }
 
@@ -913,28 +907,28 @@ impl Servers {
         self.numbers.get(&cs).copied()
     }
 
-    /// How long the log of a server was when it last said so; zero when it never did.
+    /// The last log position that a server has sent; zero if none.
     pub(crate) fn heard(&self, number: u32) -> HeardLog {
         let Server { cs, boot, heard_lsn: durable, written, .. } = self.servers[number as usize];
         HeardLog { cs, boot, durable, written, now: 0 }
     }
 
-    /// As [`Servers::heard`], if the metadata servers have not heard it from here.
+    /// As [`Servers::heard`], if this client has not reported it to the metadata servers yet.
     pub(crate) fn news(&self, number: u32) -> Option<HeardLog> {
-        Some(self.heard(number)).filter(|log| log.durable > self.servers[number as usize].told_lsn)
+        Some(self.heard(number)).filter(|log| log.durable > self.servers[number as usize].reported_lsn)
     }
 
     /// As [`Servers::news`], of all servers.
-    pub(crate) fn all_news(&self) -> Vec<HeardLog> {
+    pub(crate) fn unreported_logs(&self) -> Vec<HeardLog> {
         (0..self.servers.len() as u32).filter_map(|number| self.news(number)).collect()
     }
 
-    /// The metadata servers have heard how long the log of a server was, and judged the process that answers there now.
+    /// Handles the answer to a log report, which also admits or rejects the server's current process.
     pub(crate) fn on_heard(&mut self, io: &mut Io<'_>, log: &HeardLog, result: &Result<MdsReply, MdsError>) {
         let number = self.number(log.cs);
         let server = self.at(number);
         if log.boot == server.boot && result.is_ok() {
-            server.told_lsn = server.told_lsn.max(log.durable);
+            server.reported_lsn = server.reported_lsn.max(log.durable);
         }
         let State::Judged { link, boot } = server.state else { return };
         if log.now != boot {
@@ -942,21 +936,23 @@ impl Servers {
         }
         match result {
             Ok(MdsReply::Done) => {
-                server.boot_meant = boot;
+                server.expected_boot = boot;
                 self.greeted(number, link, boot);
             }
             other => self.cut(io, number, &format!("it must not be used: {other:?}")),
         }
     }
 
-    /// The volumes have looked at the boot number: send what is unanswered, and what waits.
+    /// Sends the unanswered and the queued requests, after the volumes have checked the boot id.
     pub(crate) fn resume(&mut self, io: &mut Io<'_>, number: u32) {
         let server = self.at(number);
         let State::Greeted { link } = server.state else { return };
-        server.bury();
+        server.remove_cancelled();
         server.requeue();
         server.silent_before_switch.take_if(|_| server.waiting.is_empty());
-        (server.state, server.look, server.is_found_down) = (State::Up { link }, None, false);
+        server.state = State::Up { link };
+        server.look = None;
+        server.is_found_down = false;
         if server.is_wanted() {
             self.late_reads.arm(io);
         }
@@ -964,7 +960,7 @@ impl Servers {
         self.arm(io, number);
     }
 
-    /// Says goodbye to everybody.
+    /// Closes the links to all servers.
     pub(crate) fn hang_up(&mut self, io: &mut Io<'_>) {
         for server in &mut self.servers {
             server.state.link().into_iter().for_each(|link| io.close(link));

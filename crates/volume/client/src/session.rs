@@ -1,11 +1,11 @@
-//! The session with the metadata servers: one link to the leader, calls that take effect once, renewal.
+//! The session with the metadata servers: one link to the leader, exactly-once calls, and renewal.
 //!
-//! A changing call gets its number when it is first sent and keeps it through every retry, so a metadata server that
-//! already carried it out answers from memory (I18). Numbers unanswered never span more than [`CALL_WINDOW`]. Reading
-//! calls are numbered zero and simply asked again. A call ends with an answer that decides, or at its deadline.
+//! A mutating call gets its sequence number when it is first sent, and keeps it through every retry. A metadata server
+//! that has already executed it returns the cached reply (I18). Unanswered numbers never span more than
+//! [`CALL_WINDOW`]. Read-only calls have the number zero and are simply repeated. A call ends with a final answer, or
+//! at its deadline.
 //!
-//! [`Session::renewed_at`] is the moment the last answered renewal was *sent*: the lease lasts at least the term from
-//! then.
+//! [`Session::renewed_at`] is when the last answered renewal was *sent*. The lease lasts at least one term from then.
 
 mod link_watch;
 
@@ -14,7 +14,7 @@ use crate::io::{Io, LinkUse};
 use crate::timers::Timer;
 use crate::volume::VolumeCall;
 use cairn_stdx::planted;
-use cairn_types::{ClientId, ClusterId, Duration, Instant, Level, NodeId};
+use cairn_types::{ClientId, ClusterId, Duration, Instant, Level, NodeId, Timestamp};
 use cairn_wire::auth::AuthError;
 use cairn_wire::mds::{
     CALL_WINDOW, Call, HeardLog, LEASE_TERM, LeaseMode, MdsError, MdsReply, MdsRequest, Push, SESSION_TERM, SessionKind,
@@ -25,17 +25,17 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
 
 const BACKOFF_FIRST: Duration = Duration::from_millis(50);
-/// The first pauses of a call that was put off. A change of the leader in order is over within them.
+/// The first retry delays of a deferred call. A planned change of the leader ends within them.
 const RETRY_SOON: [Duration; 2] = [Duration::from_millis(10), Duration::from_millis(30)];
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 const CONNECT_MAX: Duration = Duration::from_secs(3);
 const TICK_BUSY: Duration = Duration::from_millis(100);
-/// With only so many calls, all sent, the session is woken when one of them is overdue. The change feed is such a call.
+/// With at most this many calls, all sent, the session wakes only when one is overdue. The change feed is such a call.
 const QUIET_CALLS_MAX: usize = 4;
-/// ... and at least this often, so that it notices when its own process was paused.
+/// The longest sleep of such a quiet session, so that it notices when its own process was paused.
 const TICK_QUIET: Duration = Duration::from_secs(1);
-/// The leases of files that this client removes are recalled so much later. Nobody waits for them, and those of many
-/// files then go back in one call.
+/// The delay before acting on the lease recalls of files that this client has removed. It batches their release, which
+/// nobody waits for.
 const REMOVED_RECALL_DELAY: Duration = Duration::from_millis(50);
 const ADDRESSES_MAX: usize = 64;
 /// Calls on the link without an answer, reads included.
@@ -51,31 +51,29 @@ pub(crate) type Deferred = (MdsRequest, Waiter, Option<Instant>);
 
 /// Who waits for an answer.
 pub(crate) enum Waiter {
-    /// A user.
     User(CallDone),
     /// A volume, by key.
     Volume(u64, VolumeCall),
     /// The table of chunk servers.
     Topology,
-    /// They hear how long the log of a chunk server was.
+    /// A report of one chunk server's log position.
     Heard(HeardLog),
-    /// The same of all servers, which covers these settled marks of volumes, by key.
+    /// A report of the log positions of all servers, with the key and settled mark of each volume that it covers.
     Reported(Vec<HeardLog>, Vec<(u64, u64)>),
     /// Leases were given back; the volumes by key.
     Released(Vec<u64>),
     /// Hot chunks were named, or the cluster's level was asked for before that.
     Locality,
-    /// The same for a server that is slow.
+    /// A report of a slow server, or the query of the cluster's level before it.
     Slow,
     /// A report on the network.
     Network,
-    /// Nobody.
     Nobody,
-    /// A call that needs a level of which it is not known whether the cluster has it.
+    /// A query of the cluster's level, with the call that depends on it.
     AtLevel(Box<Deferred>),
-    /// This module: the session itself.
+    /// The call that opens the session.
     Open,
-    /// This module: a renewal.
+    /// The call that renews the session.
     Renew,
 }
 
@@ -89,7 +87,7 @@ struct Pending {
     /// On the present link, unanswered.
     sent_at: Option<Instant>,
     ever_sent: bool,
-    wall_ns: u64,
+    created_at: Timestamp,
     last_error: Option<MdsError>,
 }
 
@@ -100,7 +98,7 @@ enum Link {
     Up { link: LinkId, peer: NodeId, heard: Instant },
 }
 
-/// Why a metadata server did not serve this client when it was last tried, for people.
+/// Why the last attempt at a metadata server failed, for messages.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub(crate) enum Failure {
     /// It was not reached, or did not let this client in.
@@ -109,7 +107,7 @@ pub(crate) enum Failure {
     /// It knows no leader.
     #[error("{0} responds, but has no quorum")]
     Leaderless(NodeId),
-    /// Another one leads, it says.
+    /// It names another server as the leader.
     #[error("{0} responds and names {1} as the leader")]
     Follows(NodeId, SocketAddr),
     /// It opens no session now.
@@ -117,17 +115,17 @@ pub(crate) enum Failure {
     Unable(NodeId, MdsError),
 }
 
-/// What opens or renews the session goes before all else, which cannot be answered without it, and has no number.
+/// True for a call that opens or renews the session. It has no sequence number, and precedes the calls that depend on
+/// it.
 fn is_of_session(request: &MdsRequest) -> bool {
     matches!(request, MdsRequest::SessionOpen { .. } | MdsRequest::SessionRenew)
 }
 
-/// See the module.
 pub(crate) struct Session {
     /// All that are tried in turn: those in `servers`, those configured, and leaders that were named.
     addrs: Vec<SocketAddr>,
     configured: Vec<SocketAddr>,
-    /// The metadata servers as they told them last.
+    /// The last reported addresses of the metadata servers.
     servers: Vec<SocketAddr>,
     next_addr: usize,
     link: Link,
@@ -140,10 +138,11 @@ pub(crate) struct Session {
     next_id: u64,
     ready: VecDeque<u64>,
     delayed: BTreeSet<(Instant, u64)>,
-    /// Numbers of calls.
+    /// The sequence numbers of the calls in progress.
     unanswered: BTreeSet<u64>,
     next_sequence: u64,
-    /// Requests up to this level are sent unasked. For those of level 4 and below, the caller has looked.
+    /// Requests up to this level are sent without querying the cluster's level. For level 4 and below, the caller has
+    /// checked it.
     level: Level,
     client: Option<ClientId>,
     cluster: Option<ClusterId>,
@@ -160,7 +159,7 @@ pub(crate) struct Session {
     open: MdsRequest,
     /// Answers to hand on, drained by the core.
     pub(crate) answers: VecDeque<(Waiter, Result<MdsReply, MdsError>)>,
-    /// News to hand on, drained by the core.
+    /// Notifications from the metadata servers, drained by the core.
     pub(crate) pushes: VecDeque<Push>,
     /// The last frame answered a removal: a recall that follows at once is of the removed file.
     follows_removal: bool,
@@ -168,7 +167,7 @@ pub(crate) struct Session {
     removed_recalls: Vec<Push>,
     /// The session that ended: every lease is lost. Taken by the core.
     pub(crate) ended: Option<ClientId>,
-    /// The same one until whoever makes calls has heard of its end; and whether he is just being told.
+    /// The ended session until the user has processed its notice, and whether that notice is being delivered.
     unheard: Option<(ClientId, bool)>,
     /// The session that an operator revoked: there is no other after it.
     revoked: Option<ClientId>,
@@ -180,7 +179,7 @@ pub(crate) struct Session {
     has_timed_out: bool,
     /// Why the session could not be opened, when a server said so.
     pub(crate) refused: Option<MdsError>,
-    /// See [`crate::ClientCore::bind_changes_to_session`].
+    /// Unsent changes fail when their session ends; see [`crate::ClientCore::bind_changes_to_session`].
     pub(crate) binds_changes: bool,
 }
 
@@ -256,7 +255,7 @@ impl Session {
         self.cluster
     }
 
-    /// True when an authenticated link to a metadata server stands.
+    /// True while an authenticated link to a metadata server is up.
     pub(crate) fn is_linked(&self) -> bool {
         matches!(self.link, Link::Up { .. })
     }
@@ -272,20 +271,19 @@ impl Session {
         self.renewed_at.is_some_and(|at| now.saturating_since(at) < term - term / DRIFT_SHARE)
     }
 
-    /// Begins: links up and opens the session.
+    /// Connects and opens the session.
     pub(crate) fn start(&mut self, io: &mut Io<'_>) {
         self.nonce = if planted!("nonce_not_of_the_seed") { planted::unseeded() } else { io.rng.next_u64() };
         self.next_addr = io.rng.below(self.addrs.len().max(1) as u64) as usize;
         self.pump(io);
     }
 
-    /// The metadata servers as they told them last; empty before.
+    /// The last reported addresses of the metadata servers, or none yet.
     pub(crate) fn servers(&self) -> &[SocketAddr] {
         &self.servers
     }
 
-    /// The metadata servers are these: they are tried first, and those configured remain for bad days. Others are
-    /// forgotten, however many there were while this client ran.
+    /// Replaces the known addresses. The reported ones are tried first, and the configured ones remain as a fallback.
     pub(crate) fn learn_servers(&mut self, servers: Vec<SocketAddr>) {
         if servers.is_empty() || servers == self.servers {
             return;
@@ -298,12 +296,12 @@ impl Session {
             }
         }
         self.servers = servers;
-        // The link in use stays the one counted from; one that is no longer listed is followed by the first.
+        // The rotation continues from the server in use, or from the first if that is no longer listed.
         let at = present.and_then(|present| self.addrs.iter().position(|addr| *addr == present));
         self.next_addr = at.unwrap_or(self.addrs.len() - 1);
     }
 
-    /// Place of a leader that was named among the addresses; the last place is given up for it when there are too many.
+    /// The index of a leader's address. An unknown one is added, and replaces the last if the list is full.
     fn place_of(&mut self, addr: SocketAddr) -> usize {
         if let Some(at) = self.addrs.iter().position(|known| *known == addr) {
             return at;
@@ -323,7 +321,7 @@ impl Session {
             self.answers.push_back((waiter, Err(MdsError::Unavailable(why.to_owned()))));
             return;
         }
-        // Whoever asks believes that the session stands.
+        // The caller does not know yet that the session has ended.
         if let Some(error) = self.unheard.and_then(|(client, _)| request.end_if_unsent(client, self.binds_changes)) {
             return self.answers.push_back((waiter, Err(error)));
         }
@@ -353,7 +351,7 @@ impl Session {
         self.answers.push_back((waiter, Err(answer.err().unwrap_or(MdsError::Refused(why)))));
     }
 
-    /// Whoever makes calls is being told what has happened, and has heard all that he was told before.
+    /// Notes that the user is taking completions, and so has processed all earlier ones.
     pub(crate) fn tell(&mut self) {
         self.unheard = self.unheard.filter(|(_, told)| !told).map(|(client, _)| (client, true));
     }
@@ -369,7 +367,7 @@ impl Session {
             attempts: 0,
             sent_at: None,
             ever_sent: false,
-            wall_ns: io.wall_ns,
+            created_at: io.wall,
             last_error: None,
         };
         let count = self.calls.len();
@@ -399,12 +397,11 @@ impl Session {
         }
     }
 
-    /// True after [`Session::close`].
     pub(crate) fn is_closing(&self) -> bool {
         self.closing
     }
 
-    /// True when nothing is left to be said after [`Session::close`].
+    /// True when [`Session::close`] has completed.
     pub(crate) fn is_closed(&self) -> bool {
         self.closing && !self.calls.values().any(|call| matches!(call.request, MdsRequest::SessionClose))
     }
@@ -438,7 +435,7 @@ impl Session {
         !request.is_read() && !is_of_session(request)
     }
 
-    /// Opens what must be open, sends what can be sent, and sees to it that it is woken.
+    /// Opens the link and the session if needed, sends the calls that are ready, and arms the timer.
     fn pump(&mut self, io: &mut Io<'_>) {
         if let Link::Down { retry_at } = self.link
             && retry_at <= io.now
@@ -493,7 +490,7 @@ impl Session {
                 session,
                 sequence: call.sequence,
                 acknowledged: oldest - 1,
-                wall_ns: call.wall_ns,
+                wall_ns: call.created_at.as_nanos(),
                 request: std::mem::replace(&mut call.request, MdsRequest::SessionRenew),
             };
             io.out.send(link, FrameKind::MdsCall, id, cairn_wire::encode(&envelope));
@@ -529,16 +526,16 @@ impl Session {
             _ => None,
         };
         let retries = self.delayed.first().map(|(at, _)| *at).into_iter().chain(reconnect).filter(|at| *at > io.now);
-        let wish = retries.fold(self.next_due(io.now).max(io.now + TICK_BUSY), Instant::min);
+        let next_wake_request = retries.fold(self.next_due(io.now).max(io.now + TICK_BUSY), Instant::min);
         let idle = !busy && self.client.is_none();
-        if !idle && self.tick_at.is_none_or(|at| at > wish || at <= io.now) {
-            self.tick_at = Some(wish);
-            io.timers.after(io.now, wish.saturating_since(io.now), Timer::Session);
+        if !idle && self.tick_at.is_none_or(|at| at > next_wake_request || at <= io.now) {
+            self.tick_at = Some(next_wake_request);
+            io.timers.after(io.now, next_wake_request.saturating_since(io.now), Timer::Session);
         }
     }
 
-    /// Time passed. `slept`: nobody looked for a while, and a pause of our own is not the server's silence. Nor
-    /// is a queue on this host's port, which `is_congested`.
+    /// Checks the timeouts. The server is not blamed if this process has `slept`, or if this host's port
+    /// `is_congested`.
     pub(crate) fn tick(&mut self, io: &mut Io<'_>, slept: bool, is_congested: bool) {
         let patience = if is_congested { 2 } else { 1 };
         match self.link {
@@ -584,21 +581,20 @@ impl Session {
         for id in late {
             let call = self.calls.get(&id).expect("just seen");
             let error = call.last_error.clone().unwrap_or_else(|| {
-                MdsError::Unavailable(format!("none of them served this call in time{}", self.why_not()))
+                MdsError::Unavailable(format!("none of them served this call in time{}", self.describe_failures()))
             });
             self.finish(id, Err(error));
         }
         self.pump(io);
     }
 
-    /// The last failures, for people.
-    pub(crate) fn why_not(&self) -> String {
+    /// Describes the last failure at each server.
+    pub(crate) fn describe_failures(&self) -> String {
         self.failures.iter().map(|(addr, why)| format!("; {addr}: {why}")).collect()
     }
 
-    /// Of the last failures the refusal that no further attempt will change; none while other servers let this client
-    /// in.
-    pub(crate) fn refused_for_good(&self) -> Option<&AuthError> {
+    /// The permanent authentication error among the last failures; `None` while other servers accept this client.
+    pub(crate) fn permanent_refusal(&self) -> Option<&AuthError> {
         if self.answering() > 0 {
             return None;
         }
@@ -639,7 +635,7 @@ impl Session {
         }
         self.link = Link::Up { link, peer, heard: io.now };
         self.failed_attempts = 0;
-        // A server knows where to push to from the calls on a link: say hello at once.
+        // A server learns from the calls on a link where to send notifications, so renew at once.
         self.next_renew = io.now;
         self.ask_for_relay(io, link, level);
         self.pump(io);
@@ -696,7 +692,7 @@ impl Session {
     /// A frame from the metadata server. Garbage closes the link.
     pub(crate) fn on_frame(&mut self, io: &mut Io<'_>, link: LinkId, frame: &Frame) {
         let Link::Up { link: current, peer, .. } = self.link else { return };
-        // A server that answers only pings is as good as silent.
+        // Answers to pings do not count as progress.
         if current != link || frame.id == ECHO_ID {
             return;
         }
@@ -776,14 +772,14 @@ impl Session {
                     self.finish(id, Err(MdsError::SessionEnded(client)));
                 }
             }
-            Err(MdsError::SessionRevoked(client)) if self.client == Some(client) => self.stay_out(io, client),
+            Err(MdsError::SessionRevoked(client)) if self.client == Some(client) => self.on_revoked(io, client),
             result => self.finish(id, result),
         }
     }
 
-    /// An operator revoked the session, and with it this client: it asks the metadata servers nothing any more. Another
-    /// session could take the same leases again, before those for whom they were freed.
-    fn stay_out(&mut self, io: &mut Io<'_>, client: ClientId) {
+    /// Stops all calls for good after an operator has revoked the session. A new session could take the same leases
+    /// again, before the clients that they were freed for.
+    fn on_revoked(&mut self, io: &mut Io<'_>, client: ClientId) {
         self.revoked = Some(client);
         self.wanted = false;
         let all: Vec<u64> = self.calls.keys().copied().collect();
@@ -815,7 +811,6 @@ impl Session {
         }
     }
 
-    /// Ends a call.
     fn finish(&mut self, id: u64, result: Result<MdsReply, MdsError>) {
         let Some(call) = self.calls.remove(&id) else { return };
         if call.sent_at.is_some() {
@@ -854,8 +849,8 @@ impl Session {
         }
     }
 
-    /// The session is over: leases are lost; calls of unknown outcome end, and those that count on what it kept; the
-    /// others go on in a new session.
+    /// Handles the end of the session. Its leases are lost. Calls with an unknown outcome fail, as do those that depend
+    /// on its state. The others continue in a new session.
     fn lost_session(&mut self, io: &mut Io<'_>) {
         let client = self.client.take().expect("only an open session ends");
         self.ended = Some(client);

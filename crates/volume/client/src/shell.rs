@@ -30,16 +30,16 @@ use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use tokio::sync::oneshot;
 
-/// How often it is looked whether it is of any use to go on trying to connect.
+/// How often a connecting client checks whether it should give up.
 const CONNECT_LOOK_EVERY: Duration = Duration::from_millis(500);
 /// Shutting down takes at most this long; the core itself gives up sooner, and much sooner when nobody answers.
 const CLOSE_DEADLINE: Duration = Duration::from_secs(12);
 
-/// What to do where too few of the metadata servers answer for one to lead.
+/// The advice when the metadata servers have no quorum.
 const MAJORITY_HINT: &str = "; a majority of them must be running: start those that are unreachable, or, if they \
      are permanently lost, see disaster.md in the guide";
 
-/// And where none of those that this node knows may be left.
+/// The advice when all metadata servers that this host knows may have been replaced.
 fn replaced_hint(cluster: &str) -> String {
     format!(
         "; if all metadata servers were replaced while this host was down, name a current one: cairn -c {cluster} \
@@ -63,8 +63,8 @@ struct Inner {
     serves_roster: bool,
     reporting: Option<Rc<Reporting>>,
     session_lock: take_over::SessionLock,
-    /// Handles of opens that were dropped, and whether they were closed before: looked after at the next turn, because
-    /// a drop may happen anywhere.
+    /// The handles of dropped opens, and whether each was closed first. They are cleaned up in the next turn, because a
+    /// drop can happen anywhere.
     dropped: RefCell<Vec<(VolumeHandle, bool)>>,
 }
 
@@ -97,7 +97,7 @@ impl<T> Opens<T> {
     }
 }
 
-/// Where addresses of metadata servers are kept, and what was kept last.
+/// The file that saves the addresses of the metadata servers, and the last saved list.
 struct Keep {
     files: ClusterFiles,
     kept: RefCell<Vec<SocketAddr>>,
@@ -158,7 +158,7 @@ impl Drop for VolumeInner {
 pub struct LocalVolume(Rc<VolumeInner>);
 
 impl LocalClient {
-    /// Connects to the cluster: holders of leases return with a session, mere callers with a link.
+    /// Connects to the cluster. A client that holds leases returns with a session, and any other with a link.
     ///
     /// # Errors
     /// [`ConnectError`]; a wrong password or another cluster is told at once, that too few metadata servers answer
@@ -197,7 +197,7 @@ impl LocalClient {
         let reactor = self.0.reactor.clone();
         let follow = async move {
             while let Some(client) = weak.upgrade().map(Self) {
-                // What fails is tried again at the next look.
+                // A failure is retried at the next poll.
                 let _ = follower.look(&client).await;
                 drop(client);
                 follower.pause().await;
@@ -212,7 +212,7 @@ impl LocalClient {
         });
     }
 
-    /// Whom this client lets in, and its host's key.
+    /// The hosts that this client trusts, and its own host's key.
     pub fn trust(&self) -> Arc<Trust> {
         self.0.reactor.trust()
     }
@@ -279,10 +279,9 @@ impl LocalClient {
             return Err(Unconnected { error, is_password_refused });
         }
         if let Some(reporting) = client.0.reporting.as_ref().map(Rc::downgrade) {
-            client
-                .0
-                .reactor
-                .report_each_second(move |reactor| reporting.upgrade().iter().for_each(|it| it.tick(reactor)));
+            client.0.reactor.report_each_second(move |reactor| {
+                reporting.upgrade().iter().for_each(|reporting| reporting.tick(reactor))
+            });
         }
         Ok(client)
     }
@@ -297,12 +296,12 @@ impl LocalClient {
         let begun = cairn_env_real::clock::monotonic();
         let mut is_stall = false;
         let mut waited = Duration::ZERO;
-        let mut look_after = CONNECT_LOOK_EVERY;
+        let mut check_after = CONNECT_LOOK_EVERY;
         loop {
-            if let Ok(outcome) = runtime::timeout(look_after, &mut connected).await {
+            if let Ok(outcome) = runtime::timeout(check_after, &mut connected).await {
                 return outcome.unwrap_or_else(|_| Err(self.unreachable(cluster)));
             }
-            waited += look_after;
+            waited += check_after;
             if waited < PATIENCE_MAX && (waited < patience || !self.0.reactor.peek(ClientCore::lacks_majority)) {
                 continue;
             }
@@ -318,7 +317,7 @@ impl LocalClient {
                 cairn_env_real::log::write_line(&stall::notice());
             }
             // Each probe is a connection that a stalled server will have to accept, so they are rare.
-            look_after = stall::PROBE_EVERY;
+            check_after = stall::PROBE_EVERY;
         }
     }
 
@@ -345,7 +344,7 @@ impl LocalClient {
             }
         }
         self.keep_servers();
-        // Looking costs no turn when nothing has ended.
+        // Peeking does not schedule a turn of the reactor if nothing has completed.
         let completions = self.0.reactor.peek_mut(ClientCore::take_completions);
         for completion in completions {
             match completion {
@@ -363,7 +362,7 @@ impl LocalClient {
             return;
         }
         *kept = self.0.reactor.peek(|core| core.mds_servers().to_vec());
-        // Where it fails the list people wrote still counts.
+        // If this fails, the operator's `bs.list` still applies.
         let log = |error: &dyn std::fmt::Display| {
             cairn_env_real::log::write_line(&format!("could not save the addresses of the metadata servers: {error}"));
         };
@@ -440,7 +439,7 @@ impl LocalClient {
         self.0.volumes.borrow().of(handle)
     }
 
-    /// The cluster's identity.
+    /// The id of the cluster that this client is connected to.
     pub fn cluster(&self) -> Option<ClusterId> {
         self.0.reactor.cluster()
     }
@@ -485,17 +484,17 @@ impl LocalClient {
         self.0.reactor.with(|core, _, _| core.take_doubt(volume))
     }
 
-    /// See [`ClientCore::bind_changes_to_session`].
+    /// Makes unsent changes fail when their session ends; see [`ClientCore::bind_changes_to_session`].
     pub fn bind_changes_to_session(&self) {
         self.0.reactor.peek_mut(ClientCore::bind_changes_to_session);
     }
 
-    /// See [`ClientCore::promise_to_preserve_files`].
+    /// Allows exclusive opens of files that a snapshot borrows; see [`ClientCore::promise_to_preserve_files`].
     pub fn promise_to_preserve_files(&self) {
         self.0.reactor.peek_mut(ClientCore::promise_to_preserve_files);
     }
 
-    /// See [`ClientCore::has_met_snapshots`].
+    /// False as long as no snapshot of a directory can have borrowed a file that this client holds exclusively.
     pub fn has_met_snapshots(&self) -> bool {
         self.0.reactor.peek(ClientCore::has_met_snapshots)
     }
@@ -546,7 +545,7 @@ impl LocalClient {
         self.0.reactor.with(|core, now, out| core.open(now, volume, mode, rule, done, out));
     }
 
-    /// See [`ClientCore::open_layer`].
+    /// Opens the data volume of one layer, and passes it to `done`; see [`ClientCore::open_layer`].
     pub fn open_layer_with(
         &self,
         data: VolumeId,
@@ -557,7 +556,7 @@ impl LocalClient {
         self.0.reactor.with(|core, now, out| core.open_layer(now, data, mode, done, out));
     }
 
-    /// See [`ClientCore::open_layer_quietly`].
+    /// As [`LocalClient::open_layer_with`], without raising the continuity of the layer's volume.
     pub fn open_layer_quietly_with(
         &self,
         data: VolumeId,
@@ -568,7 +567,7 @@ impl LocalClient {
         self.0.reactor.with(|core, now, out| core.open_layer_quietly(now, data, mode, done, out));
     }
 
-    /// See [`ClientCore::read_frozen`].
+    /// Reads from a frozen layer, without a lease.
     pub fn read_frozen(&self, read: FrozenRead, done: FrozenDone) {
         self.0.reactor.with(|core, now, out| core.read_frozen(now, read, done, out));
     }
@@ -665,7 +664,7 @@ impl LocalClient {
 }
 
 impl LocalVolume {
-    /// See [`ClientCore::has_remains`].
+    /// True when the file may have stale data past EOF.
     pub fn has_remains(&self) -> bool {
         self.0.has_remains
     }
@@ -677,7 +676,7 @@ impl LocalVolume {
         self
     }
 
-    /// The volume's id.
+    /// The id of the data volume that the lease covers.
     pub fn id(&self) -> VolumeId {
         self.0.id
     }
@@ -693,7 +692,7 @@ impl LocalVolume {
         self.0.client.0.reactor.with(|core, now, out| core.set_size(now, self.0.handle, size, out));
     }
 
-    /// See [`ClientCore::submit_reserved`].
+    /// Starts an operation that may use the reserve of full chunk servers.
     pub fn submit_reserved(&self, op: BlockOp, reserve: Reserve, done: BlockDone) {
         if self.0.closed.get() {
             done(Err(BlockError::Closed));
@@ -711,7 +710,7 @@ impl LocalVolume {
             .with(|core, now, out| core.submit_reserved(now, self.0.handle, (op, reserve), done, out));
     }
 
-    /// See [`ClientCore::set_rule`].
+    /// Changes how the ranges of operations are checked, for all opens of this volume.
     pub fn set_rule(&self, rule: SizeRule) {
         self.0.client.0.reactor.peek_mut(|core| core.set_rule(self.0.handle, rule));
     }

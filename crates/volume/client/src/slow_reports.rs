@@ -26,7 +26,7 @@ impl SlowReports {
                 Some((volume, epoch, index)) => MdsRequest::ReplicaSlow { volume, epoch, cs, index, lag_ms },
                 None => MdsRequest::ReadsSlow { cs, lag_ms },
             };
-            self.reports.entry((write.map(|it| it.0), cs)).or_insert((now, Some(request)));
+            self.reports.entry((write.map(|write| write.0), cs)).or_insert((now, Some(request)));
         }
         assert!(self.reports.len() <= REPORTS_MAX, "{} reports are kept", self.reports.len());
     }

@@ -4,7 +4,7 @@ use cairn_types::{Duration, Instant};
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
-/// What to look at when its time has come. Every timer is a hint: who is woken looks at its own state first.
+/// What to check when a deadline passes. Timers are never cancelled, so each handler checks its own state first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Timer {
     /// The session with the metadata servers.
@@ -25,9 +25,9 @@ pub(crate) enum Timer {
     Flush(u64, u64, u16),
     /// Begin a reconciliation again.
     Reconcile(u64),
-    /// Servers were asked whether they are there.
-    RollCall(u64),
-    /// Have what is settled reported.
+    /// End the wait for the answers to a liveness probe.
+    Probe(u64),
+    /// Report the log positions that cover the settled writes.
     LogReport,
     /// Look for leases to give back.
     Idle,
@@ -41,7 +41,6 @@ pub(crate) enum Timer {
     Network,
 }
 
-/// The heap.
 #[derive(Default)]
 pub(crate) struct Timers {
     heap: BinaryHeap<Reverse<(Instant, u64, Timer)>>,
@@ -64,13 +63,13 @@ impl Timers {
         self.heap.pop().map(|Reverse((_, _, timer))| timer)
     }
 
-    /// The shell has woken us: whatever was asked for has been given.
+    /// Notes that the requested wake-up has happened.
     pub(crate) fn woken(&mut self) {
         self.asked = None;
     }
 
-    /// When to be woken, if that is news to the shell.
-    pub(crate) fn wish(&mut self) -> Option<Instant> {
+    /// The next wake-up, unless the shell has been asked for it already.
+    pub(crate) fn next_wake_request(&mut self) -> Option<Instant> {
         let at = self.heap.peek()?.0.0;
         if self.asked.is_some_and(|asked| asked <= at) {
             return None;

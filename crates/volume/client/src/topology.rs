@@ -3,7 +3,7 @@
 use cairn_stdx::limit;
 use cairn_wire::mds::{CsInfo, MdsRequest};
 
-/// Up to so many servers, the whole list costs no more than asking whether the cluster can tell changes.
+/// Up to this many servers, fetching the whole list costs no more than checking whether the cluster supports deltas.
 fn whole_max() -> usize {
     limit!(64, 4)
 }
@@ -52,7 +52,8 @@ impl Topology {
 
     /// The metadata may have been recovered since the last session, with other revisions.
     pub fn begin_session(&mut self) {
-        (self.revision, self.wants_whole) = (0, false);
+        self.revision = 0;
+        self.wants_whole = false;
     }
 }
 

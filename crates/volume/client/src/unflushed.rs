@@ -10,22 +10,22 @@
 use cairn_types::{CsId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Volumes remembered; the lowest are forgotten beyond it.
-const DOUBTS_MAX: usize = 65_536;
+/// The most volumes that are tracked. Beyond it, those with the lowest ids are forgotten.
+const VOLUMES_MAX: usize = 65_536;
 
-/// Who has what was written to a chunk.
+/// The replicas that accepted unflushed writes to one chunk.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) struct Unflushed {
-    /// Index of the chunk.
     pub index: u64,
-    /// Its version when this was sent: a copy that joined the set later may come from one without it.
+    /// The chunk's version at the time of the write. A replica that joined later may have been copied from one that
+    /// lacks it.
     pub version: u64,
     /// The servers, each with the boot number of the process that took it; without one where it is durable.
     pub copies: Vec<(CsId, Option<u64>)>,
 }
 
 enum PossibleLoss {
-    /// A copy of each of these has to be left when the volume is opened again.
+    /// Each of these writes must survive on some replica when the volume is reopened.
     Open(BTreeSet<Unflushed>),
     /// Something may be missing.
     Lost,
@@ -36,7 +36,7 @@ enum PossibleLoss {
 pub(crate) struct UnflushedWrites(BTreeMap<VolumeId, PossibleLoss>);
 
 impl UnflushedWrites {
-    /// The client does not have the data of these writes any more: only these copies do.
+    /// Records writes whose data now exists only on the given replicas.
     pub(crate) fn add(&mut self, volume: VolumeId, writes: BTreeSet<Unflushed>) {
         if writes.is_empty() {
             return;
@@ -47,21 +47,22 @@ impl UnflushedWrites {
         self.forget_surplus();
     }
 
-    /// Nobody has some write to this volume any more.
+    /// Records that a write to this volume is lost.
     pub(crate) fn lost(&mut self, volume: VolumeId) {
         self.0.insert(volume, PossibleLoss::Lost);
         self.forget_surplus();
     }
 
     fn forget_surplus(&mut self) {
-        if self.0.len() > DOUBTS_MAX {
+        if self.0.len() > VOLUMES_MAX {
             self.0.pop_first();
         }
-        assert!(self.0.len() <= DOUBTS_MAX, "{} volumes are in doubt", self.0.len());
+        assert!(self.0.len() <= VOLUMES_MAX, "{} volumes are in doubt", self.0.len());
     }
 
-    /// The volume is open again, and `is_there` tells whether a copy is left. True when writes may be missing.
-    pub(crate) fn judge(&mut self, volume: VolumeId, is_there: impl Fn(&Unflushed) -> bool) -> bool {
+    /// Checks the writes of a reopened volume; `is_there` tells whether one has survived. True when some may be
+    /// missing.
+    pub(crate) fn check_survival(&mut self, volume: VolumeId, is_there: impl Fn(&Unflushed) -> bool) -> bool {
         let missing = match self.0.get(&volume) {
             None => return false,
             Some(PossibleLoss::Open(writes)) => !writes.iter().all(is_there),
@@ -85,7 +86,7 @@ impl UnflushedWrites {
         self.0.keys().copied()
     }
 
-    /// A flush of an open volume begins. True when it has to fail; the next one has not.
+    /// True when the flush that is starting must fail. It reports a loss only once.
     pub(crate) fn take(&mut self, volume: VolumeId) -> bool {
         self.0.remove(&volume).is_some()
     }

@@ -81,7 +81,10 @@ async fn read(client: &LocalClient, file: InodeId, pointer: Pointer) -> Result<B
     let blocks = (start / BLOCK_SIZE_U64) as u32..pointer.end().div_ceil(BLOCK_SIZE_U64) as u32;
     let entry = Rc::new(entries.pop().ok_or_else(changed)?);
     let (done, reply) = oneshot::channel();
-    client.read_frozen(FrozenRead { volume, epoch, entry, blocks, extents: false }, Box::new(|it| drop(done.send(it))));
+    client.read_frozen(
+        FrozenRead { volume, epoch, entry, blocks, extents: false },
+        Box::new(|reply| drop(done.send(reply))),
+    );
     match reply.await {
         Ok(FrozenReply::Data(data)) => Some(data.slice(start as usize % BLOCK_SIZE, pointer.len as usize))
             .filter(|content| crc32c(content) == pointer.checksum)

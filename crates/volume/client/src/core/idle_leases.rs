@@ -23,7 +23,7 @@ impl ClientCore {
         for key in self.volumes.keys() {
             let volume = self.volumes.get_mut(key).expect("just listed");
             if volume.check_idle(now.mono) {
-                idle.push((volume.idle_since.unwrap_or(now.mono), key));
+                idle.push((volume.handles.idle_since().unwrap_or(now.mono), key));
             }
         }
         idle.sort_unstable();
@@ -31,10 +31,10 @@ impl ClientCore {
         let mut kept = 0;
         for (at, (since, key)) in idle.into_iter().enumerate() {
             let volume = self.volumes.get_mut(key).expect("just seen");
-            // Only a new lease says whether there are still remains.
-            if at < surplus || volume.remains || now.mono.saturating_since(since) >= IDLE_LEASE_TIME {
-                volume.release_wanted = true;
-                self.look_after(now, out, key);
+            // Only a new lease tells whether the file still has stale data past EOF.
+            if at < surplus || volume.lease.has_data_past_eof() || now.mono.saturating_since(since) >= IDLE_LEASE_TIME {
+                volume.handles.request_release();
+                self.after_volume_event(now, out, key);
             } else {
                 kept += 1;
             }

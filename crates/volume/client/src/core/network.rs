@@ -16,7 +16,7 @@ use cairn_wire::{Effects, Frame, LinkId, NetEvent, Now};
 
 /// A request is reported from this age on.
 const WAITING_AFTER: Duration = Duration::from_secs(5);
-/// New suspects are reported at once, and those that stay silent this often.
+/// New suspects are reported at once, and those that stay unresponsive at this interval.
 const SUSPECTS_EVERY: Duration = Duration::from_millis(500);
 
 #[derive(Default)]
@@ -52,12 +52,12 @@ impl ClientCore {
                 ctx.servers.on_link_down(&mut ctx.io, number, link, &reason.to_string());
             }
             (NetEvent::Frame { link, frame }, LinkUse::Server(number)) => {
-                self.on_server_frame(now, (number, link), frame, out);
+                self.on_server_frame(now, number, link, frame, out);
             }
         }
     }
 
-    fn on_server_frame(&mut self, now: Now, (number, link): (u32, LinkId), frame: Frame, out: &mut Effects) {
+    fn on_server_frame(&mut self, now: Now, number: u32, link: LinkId, frame: Frame, out: &mut Effects) {
         let (mut ctx, _) = self.ctx(now, out);
         let Some((owner, answer)) = ctx.servers.on_frame(&mut ctx.io, number, link, frame) else { return };
         if owner.volume == frozen::OWNER {
@@ -68,7 +68,8 @@ impl ClientCore {
     }
 
     fn oldest_request(&self, now: Instant) -> Option<Waiting> {
-        let of_volumes = self.volumes.iter().filter_map(|(_, volume)| Some((volume.waiting_since()?, volume.id)));
+        let of_volumes =
+            self.volumes.iter().filter_map(|(_, volume)| Some((volume.ops.waiting_since()?, volume.lease.id())));
         let own = of_volumes.chain(self.frozen.unserved_since(now));
         let (since, volume) = own.chain(self.network.forwarding.oldest(now)).min()?;
         let age = now.saturating_since(since);
@@ -92,12 +93,13 @@ impl ClientCore {
         self.network.forwarding.end(volume);
     }
 
-    /// See [`crate::LocalClient::is_isolated`].
+    /// True while the leader finds that this client reaches no running chunk server on another host.
     pub fn is_isolated(&self) -> bool {
         self.network.is_isolated
     }
 
-    /// See [`crate::LocalClient::abandon_session`].
+    /// Gives up all leases as if the session had expired, and opens another; see
+    /// [`crate::LocalClient::abandon_session`].
     pub fn abandon_session(&mut self, now: Now, out: &mut Effects) {
         let (mut ctx, _) = self.ctx(now, out);
         ctx.session.abandon(&mut ctx.io);

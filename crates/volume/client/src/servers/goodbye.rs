@@ -1,4 +1,4 @@
-//! A server that has stopped in order is not waited for. Design: `docs/design/take-over.md`, "Planned stops".
+//! Skips the timeout for a server that has shut down cleanly. Design: `docs/design/take-over.md`, "Planned stops".
 
 use super::{Server, ServerEvent, Servers, State};
 use cairn_stdx::planted;
@@ -27,7 +27,7 @@ impl Server {
 impl Servers {
     /// A connection was refused. The usual wait shows whether the others outlive this server, so it is skipped only
     /// while none of them is in doubt.
-    pub(super) fn tell_if_stopped(&mut self, now: Instant, number: u32) {
+    pub(super) fn report_if_stopped(&mut self, now: Instant, number: u32) {
         let server = &self.servers[number as usize];
         let is_alone = || self.servers.iter().all(|other| other.cs == server.cs || !other.may_be_leaving(now));
         if server.goodbye.is_some()

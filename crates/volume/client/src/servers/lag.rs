@@ -1,66 +1,77 @@
-//! Finds the server that keeps holding up writes, by comparing it with the other replicas of the same writes.
+//! Finds the server that keeps delaying writes, by comparing it with the other replicas of the same writes.
 //!
-//! Under a deep queue, all of it stands at the slowest server, however little slower that is. So servers are compared
-//! by their time for each request that they owed, and not by latency.
+//! A deep queue builds up entirely at the slowest server, however small the difference. So servers are compared by
+//! their time per outstanding request, and not by latency.
 
 use super::{HeldUp, Packet, Sent, Servers};
 use cairn_stdx::planted;
 use cairn_types::{Duration, Instant};
 use std::cell::Cell;
 
-/// A server holds a write up when it answers so much later than all others, and needs so many times their time.
+/// A server delays a write when it answers at least this much later than all others, and takes `COST_RATIO_MIN` times
+/// as long per request.
 pub(super) const LAG_MIN: Duration = Duration::from_millis(100);
-pub(super) const COST_TIMES: u32 = 10;
-/// It is slow when it did so in most writes of this time, or for a third of this time,
+pub(super) const COST_RATIO_MIN: u32 = 10;
+/// A server is slow when it delays most writes of a period this long, or delays writes for a third of it.
 const PERIOD: Duration = Duration::from_secs(15);
-/// and on so many separate occasions.
+/// It must also have stalled on this many separate occasions.
 const STALLS_MIN: u32 = 4;
-/// Reads avoid a server that held one up, so it need do so only for one part in so many of the time.
+/// Reads avoid a server that has delayed one, so delays for the period divided by this are enough.
 const READ_SHARE: u32 = 20;
 
-/// How one server answered a request.
+/// The timing of one server's answer.
 #[derive(Clone, Copy)]
-pub(super) struct Finish {
+pub(super) struct ReplyTiming {
     pub at: Instant,
-    /// Its latency, divided by the requests that it owed with this one.
+    /// The latency, divided by the number of requests that were outstanding there.
     pub cost: Duration,
     pub is_remote: bool,
 }
 
 /// The answers of the replicas to one write or flush.
 #[derive(Default)]
-pub(crate) struct Race {
+pub(crate) struct ReplicaTimings {
     /// The chunk, for a write.
     pub index: u64,
-    owed: Cell<u32>,
-    /// The worst of those that have answered.
-    field: Cell<Option<Finish>>,
+    replies_pending: Cell<u32>,
+    /// The worst timing among the replicas that have answered.
+    slowest_other: Cell<Option<ReplyTiming>>,
 }
 
-impl Race {
+impl ReplicaTimings {
     pub(super) fn enter(&self) {
-        self.owed.set(self.owed.get() + 1);
+        self.replies_pending.set(self.replies_pending.get() + 1);
     }
 
     /// False for a request that went to one server only.
-    pub(super) fn is_contested(&self) -> bool {
-        self.owed.get() > 1 || self.field.get().is_some()
+    pub(super) fn has_several_replicas(&self) -> bool {
+        self.replies_pending.get() > 1 || self.slowest_other.get().is_some()
     }
 
     /// Notes an answer, and returns by how much it has held the request up. While the client `is_congested`, a remote
     /// server is not compared with local ones only: the slow port may be the client's own.
-    pub(super) fn finish(&self, own: Finish, is_congested: bool) -> Option<Duration> {
-        self.owed.set(self.owed.get() - 1);
-        let field = self.field.get();
-        let worst =
-            |it: Finish| Finish { cost: it.cost.max(own.cost), is_remote: it.is_remote || own.is_remote, ..own };
-        self.field.set((self.owed.get() > 0).then(|| field.map_or(own, worst)));
-        let field = field.filter(|it| self.owed.get() == 0 && !(is_congested && own.is_remote && !it.is_remote))?;
-        Some(own.at.saturating_since(field.at)).filter(|lag| *lag > LAG_MIN && own.cost > field.cost * COST_TIMES)
+    pub(super) fn finish(&self, own: ReplyTiming, is_congested: bool) -> Option<Duration> {
+        self.replies_pending.set(self.replies_pending.get() - 1);
+        let others = self.slowest_other.take();
+        if self.replies_pending.get() > 0 {
+            let mut slowest = own;
+            if let Some(others) = others {
+                slowest.cost = own.cost.max(others.cost);
+                slowest.is_remote |= others.is_remote;
+            }
+            self.slowest_other.set(Some(slowest));
+            return None;
+        }
+        let others = others?;
+        if is_congested && own.is_remote && !others.is_remote {
+            return None;
+        }
+        let lag = own.at.saturating_since(others.at);
+        (lag > LAG_MIN && own.cost > others.cost * COST_RATIO_MIN).then_some(lag)
     }
 }
 
-/// What one server did since it began to hold up writes, or reads.
+/// The statistics of one server since it began to delay writes, or reads.
 #[derive(Default)]
 pub(super) struct Lag {
     period: Option<Period>,
@@ -73,7 +84,7 @@ struct Period {
     answers: u64,
     held: u64,
     stalls: u32,
-    /// The time for which it owed reads.
+    /// The time during which it had outstanding reads.
     busy_for: Duration,
     /// The time for which it held up any request, and when it last did.
     held_for: Duration,
@@ -88,18 +99,18 @@ impl Lag {
 
     /// The same for a read, which has kept the server busy for `cost`.
     pub fn note_read(&mut self, now: Instant, lag: Option<Duration>, cost: Duration) -> bool {
-        let is_much =
+        let is_excessive =
             |period: &Period, length| 2 * period.held_for >= period.busy_for && READ_SHARE * period.held_for >= length;
-        self.count(now, lag, cost, is_much)
+        self.count(now, lag, cost, is_excessive)
     }
 
-    /// `is_much` judges the time for which it held requests up, in a period of the given length.
+    /// `is_excessive` decides whether the total delay is excessive for a period of the given length.
     fn count(
         &mut self,
         now: Instant,
         lag: Option<Duration>,
         cost: Duration,
-        is_much: impl FnOnce(&Period, Duration) -> bool,
+        is_excessive: impl FnOnce(&Period, Duration) -> bool,
     ) -> bool {
         if let Some(lag) = lag {
             self.period.get_or_insert(Period { begun: now - lag, ..Period::default() });
@@ -113,7 +124,7 @@ impl Lag {
         period.held_for += now.saturating_since(begun.max(period.held_until));
         period.held_until = now;
         let length = now.saturating_since(period.begun);
-        let is_mostly_late = 2 * period.held > period.answers || is_much(period, length);
+        let is_mostly_late = 2 * period.held > period.answers || is_excessive(period, length);
         // With a deep queue the writes overlap, and are one long stall. No single request takes that long.
         let is_repeated = period.stalls >= STALLS_MIN || 2 * period.held_for >= PERIOD;
         if length >= PERIOD && (is_repeated || !is_mostly_late) {
@@ -126,7 +137,7 @@ impl Lag {
 
 impl Servers {
     pub(super) fn note_latency(&mut self, now: Instant, number: u32, sent: &Sent) {
-        let Packet { reply_size, race, .. } = &*sent.packet;
+        let Packet { reply_size, timings, .. } = &*sent.packet;
         let (queued, load) = sent.queued;
         let server = &self.servers[number as usize];
         let cost = now.saturating_since(queued) / load;
@@ -140,11 +151,12 @@ impl Servers {
             if let (true, Some(lag)) = (server.read_lag.note_read(now, lag, cost), lag) {
                 self.held_up.push_back(HeldUp { write: None, cs, lag });
             }
-        } else if race.is_contested() {
-            let own = Finish { at: now, cost, is_remote: server.host != self.host };
-            let lag = race.finish(own, self.is_congested(now)).filter(|_| !planted!("slow_server_holds_every_write"));
+        } else if timings.has_several_replicas() {
+            let own = ReplyTiming { at: now, cost, is_remote: server.host != self.host };
+            let lag =
+                timings.finish(own, self.is_congested(now)).filter(|_| !planted!("slow_server_holds_every_write"));
             if let (true, Some(lag), Some(owner)) = (self.at(number).write_lag.note(now, lag), lag, sent.owner) {
-                self.held_up.push_back(HeldUp { write: Some((owner.volume, race.index)), cs, lag });
+                self.held_up.push_back(HeldUp { write: Some((owner.volume, timings.index)), cs, lag });
             }
         }
     }
@@ -198,11 +210,11 @@ mod tests {
     #[test]
     fn only_the_last_replica_is_blamed_and_not_for_its_queue_or_the_port_of_the_client() {
         let last = |cost_ms: u64, others_are_remote: bool, is_congested: bool| {
-            let race = Race::default();
-            (0..3).for_each(|_| race.enter());
-            let early = Finish { at: Instant(0) + ms(5), cost: ms(5), is_remote: others_are_remote };
-            (0..2).for_each(|_| assert_eq!(race.finish(early, is_congested), None));
-            race.finish(Finish { at: Instant(0) + ms(400), cost: ms(cost_ms), is_remote: true }, is_congested)
+            let timings = ReplicaTimings::default();
+            (0..3).for_each(|_| timings.enter());
+            let early = ReplyTiming { at: Instant(0) + ms(5), cost: ms(5), is_remote: others_are_remote };
+            (0..2).for_each(|_| assert_eq!(timings.finish(early, is_congested), None));
+            timings.finish(ReplyTiming { at: Instant(0) + ms(400), cost: ms(cost_ms), is_remote: true }, is_congested)
         };
         assert_eq!([last(400, true, true), last(400, false, false)], [Some(ms(395)); 2]);
         assert_eq!([last(6, true, false), last(400, false, true)], [None; 2]);

@@ -6,18 +6,19 @@ use crate::timers::Timer;
 use cairn_stdx::planted;
 use cairn_types::{Duration, Instant};
 
-/// While reads are unanswered they are looked at this often.
+/// The interval between scans while reads are outstanding.
 const LOOK_EVERY: Duration = Duration::from_millis(25);
-/// A read is late at so many looks at the earliest. Looks are counted, and not time, since this process may stall too.
+/// A read is late after this many scans at the earliest. Scans are counted instead of time, because this process may
+/// stall too.
 pub(super) const LOOKS_MIN: u8 = 3;
-/// And when it has taken so many times as long as the slowest recent reads of the other replica.
-const PEAK_TIMES: u32 = 3;
-/// A server is avoided for [`AVOID_FOR`] if it is silent, or if it usually takes so many times as long as the other.
-const MEAN_TIMES: u32 = 10;
+/// It must also have taken this many times the peak latency of the other replica.
+const PEAK_RATIO_MIN: u32 = 3;
+/// A server is avoided for [`AVOID_FOR`] if it is unresponsive, or if its mean latency is this many times the other's.
+const MEAN_RATIO_MIN: u32 = 10;
 const AVOID_FOR: Duration = Duration::from_secs(5);
 /// While the client is congested, only a replica that answered within this time before the read tells what is usual.
 const FRESH_FOR: Duration = Duration::from_millis(100);
-/// One byte in so many may be read twice; and so many bytes in a row.
+/// One in this many bytes may be read twice, in bursts of up to `BUDGET_MAX`.
 const BUDGET_SHARE: usize = 20;
 const BUDGET_MAX: usize = 8 << 20;
 
@@ -25,7 +26,7 @@ const BUDGET_MAX: usize = 8 << 20;
 #[derive(Default)]
 pub(super) struct ReadLatency {
     mean: Duration,
-    /// The highest, which fades by a thirty-second with each read.
+    /// The highest latency, which decays by 1/32 with each read.
     peak: Duration,
     answered: Instant,
     avoided_until: Instant,
@@ -83,8 +84,8 @@ impl Server {
 }
 
 impl Servers {
-    /// The reads that have been unanswered for some looks.
-    pub(crate) fn look_at_reads(&mut self, io: &mut Io<'_>) -> Vec<LateRead> {
+    /// Returns the reads that have been outstanding for several scans.
+    pub(crate) fn find_late_reads(&mut self, io: &mut Io<'_>) -> Vec<LateRead> {
         self.late_reads.is_armed = false;
         let mut late = Vec::new();
         for (server, number) in self.servers.iter_mut().zip(0..) {
@@ -104,19 +105,19 @@ impl Servers {
         late
     }
 
-    /// Takes a read back if `other` would have answered long since. The caller then asks there.
-    pub(crate) fn give_up_read(&mut self, now: Instant, read: LateRead, other: u32) -> bool {
+    /// Cancels a read if `other` would have answered long ago. The caller then sends it there.
+    pub(crate) fn cancel_late_read(&mut self, now: Instant, read: LateRead, other: u32) -> bool {
         let own = &self.servers[read.server as usize];
         let other = &self.servers[other as usize];
         let age = now.saturating_since(read.sent);
         let usual = &other.read_latency;
-        let is_behind_too = other.oldest().is_some_and(|sent| now.saturating_since(sent.at) > age / PEAK_TIMES);
+        let is_behind_too = other.oldest().is_some_and(|sent| now.saturating_since(sent.at) > age / PEAK_RATIO_MIN);
         let is_in_doubt = self.is_congested(now) && usual.answered + FRESH_FOR < read.sent;
         let is_unfit = usual.is_avoided(now) || other.down_since.is_some() || other.is_down || is_behind_too;
-        if is_unfit || is_in_doubt || age <= usual.peak * PEAK_TIMES {
+        if is_unfit || is_in_doubt || age <= usual.peak * PEAK_RATIO_MIN {
             return false;
         }
-        let is_slow = own.read_latency.mean > (usual.mean * MEAN_TIMES).max(2 * LOOK_EVERY);
+        let is_slow = own.read_latency.mean > (usual.mean * MEAN_RATIO_MIN).max(2 * LOOK_EVERY);
         if is_slow || own.last_frame <= read.sent + 2 * LOOK_EVERY {
             self.at(read.server).read_latency.avoided_until = now + AVOID_FOR;
         }

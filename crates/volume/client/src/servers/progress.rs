@@ -9,21 +9,21 @@ use cairn_types::{Duration, Instant};
 use cairn_wire::LinkId;
 use cairn_wire::flow::Transfer;
 
-/// A link is looked at when it has owed an answer for so long, and at most this often.
+/// A link's counters are sampled once a request has been outstanding for this long, and at most this often.
 const LOOK_AFTER: Duration = Duration::from_millis(20);
-/// The client counts as congested for so long after a look at which a link was backlogged.
+/// The client counts as congested for this long after a sample showed a backlog.
 const CONGESTED_FOR: Duration = Duration::from_secs(2);
 
-/// What was seen of a link at the last look.
+/// The last sample of a link's counters.
 #[derive(Clone, Copy)]
-pub(super) struct Look {
+pub(super) struct LinkSample {
     transfer: Transfer,
-    /// `Server::sent_bytes` and `Server::last_frame`.
+    /// The value of `Server::sent_bytes` at the time of the sample.
     sent_bytes: u64,
     last_frame: Instant,
 }
 
-impl Look {
+impl LinkSample {
     /// How many of the bytes that were sent have reached the server's host.
     fn delivered(&self) -> u64 {
         self.sent_bytes.saturating_sub(self.transfer.unacknowledged)
@@ -55,13 +55,14 @@ impl Servers {
             let is_due = now >= oldest.at + LOOK_AFTER;
             let Some(transfer) = is_due.then(|| transfer(link)).flatten() else { continue };
             server.redial.observe(now, Some(transfer).filter(|_| server.is_watched(now)));
-            let look = Look { transfer, sent_bytes: server.sent_bytes, last_frame: server.last_frame };
+            let look = LinkSample { transfer, sent_bytes: server.sent_bytes, last_frame: server.last_frame };
             server.look = Some(look);
             let Some(before) = before else { continue };
             let has_sent = transfer.acknowledged > before.transfer.acknowledged;
             let is_receiving = transfer.received > before.transfer.received && look.last_frame == before.last_frame;
             if is_receiving || (has_sent && end > before.delivered()) {
-                (server.heard, server.oldest_since) = (now, now);
+                server.heard = now;
+                server.oldest_since = now;
                 server.silent_before_switch = None;
             }
             if is_receiving || (has_sent && look.delivered() < before.sent_bytes) {

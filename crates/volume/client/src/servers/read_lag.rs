@@ -1,15 +1,15 @@
 //! Finds the server that keeps holding up reads. A read asks one server, so it is compared with the recent reads from
 //! the other servers of its tier.
 
-use super::lag::{COST_TIMES, LAG_MIN};
+use super::lag::{COST_RATIO_MIN, LAG_MIN};
 use super::late_reads::LOOKS_MIN;
 use super::{Sent, Server, Servers};
 use cairn_types::{Duration, Instant};
 
-/// A server that has answered no read for so long says nothing about what is usual.
+/// A server that has answered no read for this long is left out of the comparison.
 const RECENT: Duration = Duration::from_secs(5);
 
-/// The mean size of the recent reads from one server, and its time for each request that it owed.
+/// The mean size of the recent reads from one server, and its time per outstanding request.
 #[derive(Default)]
 pub(super) struct ReadCost {
     time: Duration,
@@ -47,8 +47,8 @@ impl Servers {
                 && (shares_port || !self.is_congested(now))
         };
         let others = self.servers.iter().filter(is_comparable);
-        let mut times: Vec<Duration> = others.map(|it| it.read_cost.time_for(sent.packet.reply_size)).collect();
+        let mut times: Vec<Duration> = others.map(|other| other.read_cost.time_for(sent.packet.reply_size)).collect();
         times.sort_unstable();
-        times.get(times.len() / 2).filter(|usual| cost > **usual * COST_TIMES).map(|usual| latency - *usual)
+        times.get(times.len() / 2).filter(|usual| cost > **usual * COST_RATIO_MIN).map(|usual| latency - *usual)
     }
 }

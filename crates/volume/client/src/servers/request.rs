@@ -1,31 +1,30 @@
 //! Requests to chunk servers, and who waits for them.
 
-use super::lag::Race;
+use super::lag::ReplicaTimings;
 use cairn_env::Buf;
 use cairn_types::BLOCK_SIZE;
 use cairn_wire::FrameKind;
 use cairn_wire::cs::{CsError, CsReply, CsRequest};
 use cairn_wire::data::{DATA_HEADER_SIZE, DataOp, DataReply, DataRequest};
 
-/// A request as it travels; shared by all replicas it goes to.
+/// An encoded request, shared by all replicas that it goes to.
 pub(crate) struct Packet {
     pub kind: FrameKind,
     pub prefix: Vec<u8>,
     pub payload: Vec<Buf>,
     /// Bytes of data that the answer may have.
     pub reply_size: usize,
-    pub race: Race,
+    pub timings: ReplicaTimings,
 }
 
 impl Packet {
-    /// A rare call.
     pub(crate) fn call(request: &CsRequest) -> Self {
         Self {
             kind: FrameKind::CsCall,
             prefix: cairn_wire::encode(request),
             payload: Vec::new(),
             reply_size: 0,
-            race: Race::default(),
+            timings: ReplicaTimings::default(),
         }
     }
 
@@ -33,7 +32,7 @@ impl Packet {
         let mut prefix = Vec::with_capacity(DATA_HEADER_SIZE + 8 * request.checksums.len());
         request.encode(&mut prefix);
         let reply_size = if request.op == DataOp::Read { request.block_count as usize * BLOCK_SIZE } else { 0 };
-        Self { kind: FrameKind::Data, prefix, payload, reply_size, race: Race::default() }
+        Self { kind: FrameKind::Data, prefix, payload, reply_size, timings: ReplicaTimings::default() }
     }
 
     pub(super) fn payload_size(&self) -> usize {
@@ -41,7 +40,7 @@ impl Packet {
     }
 }
 
-/// What a rare call was for.
+/// The purpose of a control request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum CallFor {
     Fence,
@@ -52,7 +51,7 @@ pub(crate) enum CallFor {
     },
     Tail,
     Settle,
-    /// Whether it is still there.
+    /// A probe of whether the server still answers.
     RollCall,
     Extents {
         part: u64,
@@ -95,7 +94,7 @@ pub(crate) struct Owner {
     pub ask: Ask,
 }
 
-/// An answer to hand on.
+/// A decoded answer, for the owner of the request.
 pub(crate) enum Answer {
     Data(DataReply, Buf),
     Call(Result<CsReply, CsError>),

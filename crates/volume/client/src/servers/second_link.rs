@@ -7,21 +7,22 @@ use cairn_wire::cs::CsRequest;
 use cairn_wire::reach::{ECHO_ID, LOOK_EVERY, RedialStep};
 use cairn_wire::{FrameKind, LinkId};
 
-/// The leader hears of a server that has owed an answer for this long, and has probes run before the verdict is due.
+/// A server that leaves a request unanswered for this long is reported to the leader, which has it probed before the
+/// timeout.
 const SUSPECT_AFTER: Duration = Duration::from_secs(1);
-/// A little less than the time between two looks, so that a timer that is early by a moment still finds it due.
+/// Slightly less than the interval between checks, so that a timer that fires early still finds the check due.
 const WATCH_AFTER: Duration = Duration::from_millis(100);
 /// At least the bytes of a ping with TLS. Counted as sent, they do not look like a request that is on its way.
 const PING_SIZE: u64 = 128;
 
 impl Server {
-    /// Since when it has owed an answer and has shown no progress. A new link does not start that time again.
+    /// Since when it has had an outstanding request without progress. A new link does not reset that time.
     pub(super) fn silent_since(&self) -> Option<Instant> {
         let oldest = self.oldest()?;
         Some(self.silent_before_switch.unwrap_or(oldest.at.max(self.heard)))
     }
 
-    /// True when its link is looked at for being stuck.
+    /// True when its link is being checked for a stall.
     pub(super) fn is_watched(&self, now: Instant) -> bool {
         self.silent_since().is_some_and(|since| now >= since + WATCH_AFTER)
     }
@@ -76,7 +77,7 @@ impl Servers {
         server.silent_before_switch = server.silent_since();
         server.down_since = Some(io.now);
         server.state = State::Connecting { link: second, since: io.now };
-        server.bury();
+        server.remove_cancelled();
         self.events.push_back(ServerEvent::Lost(number));
     }
 }

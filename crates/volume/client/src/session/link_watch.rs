@@ -10,7 +10,7 @@ use cairn_wire::reach::{ECHO_ID, LOOK_EVERY, RELAY_ID, RedialStep};
 use cairn_wire::{FrameKind, LinkId};
 use std::net::SocketAddr;
 
-/// A little less than the time between two looks.
+/// Slightly less than the interval between checks.
 const WATCH_AFTER: Duration = Duration::from_millis(100);
 /// The leader holds a call of the change feed for a second.
 const FEED_WATCH_AFTER: Duration = Duration::from_millis(1500);
@@ -51,7 +51,7 @@ impl Session {
         now >= heard + WATCH_AFTER && self.calls.values().any(is_late)
     }
 
-    /// When the link is looked at for this call. An idle client is not woken for its feed or for a renewal.
+    /// When this call triggers a check of the link. An idle client is not woken for its feed or for a renewal.
     pub(super) fn look_at(&self, call: &Pending, now: Instant) -> Option<Instant> {
         let is_routine = call.is_feed() || call.request == MdsRequest::SessionRenew;
         (!is_routine || self.redial.stuck_for(now).is_some()).then_some(now + LOOK_EVERY)
@@ -141,6 +141,6 @@ impl Session {
 }
 
 fn send_unnumbered(io: &mut Io<'_>, link: LinkId, id: u64, request: MdsRequest) {
-    let call = Call { session: ClientId(0), sequence: 0, acknowledged: 0, wall_ns: io.wall_ns, request };
+    let call = Call { session: ClientId(0), sequence: 0, acknowledged: 0, wall_ns: io.wall.as_nanos(), request };
     io.out.send(link, FrameKind::MdsCall, id, cairn_wire::encode(&call));
 }

@@ -8,7 +8,7 @@ use cairn_types::{ClientId, ClusterId, Duration};
 use cairn_wire::mds::MdsRequest;
 use std::cell::RefCell;
 
-/// Whoever waits repeats its contest, so an old one is worth nothing.
+/// A waiting client repeats its contest, so an old one can be dropped.
 const CONTEST_DEADLINE: Duration = Duration::from_secs(1);
 
 /// The lock by which the end of this process can be proven.

@@ -1,274 +1,112 @@
-//! Servers without room.
+//! Handles chunk servers that have no free space.
 //!
-//! A write that a server has no room for is held until every replica has answered. Then the metadata servers are asked
-//! for another place for the copy. Is there one, the write ends in the new set. Is there none, the write waits, or
-//! fails where the client was told so. A write that fails after some replicas took it is *undone* first: what a replica
-//! that refused it still holds is written to all of them, zeros as holes; that needs no room where the blocks were
-//! refused, since it only overwrites what is mapped there. So a failed write leaves equal copies and the old content;
-//! where a block is damaged on all who refused, the new one, as nobody has the old one any more. The same is true of
-//! blocks that were not given back yet when the last one who refused was lost: the others are only made equal.
+//! A write that a full server refuses is held until every replica has answered. The metadata servers are then asked to
+//! move the replica. If they can, the write completes in the new replica set. Otherwise it waits or fails, as
+//! configured.
 //!
-//! The failed write keeps its place among the unsettled ones until then: were it settled before, a holder that takes
-//! over in the middle would not see that the replicas differ.
+//! A write that fails after some replicas accepted it is *rolled back* first. The old content is read from a replica
+//! that refused it, and written to all, with zeros as holes. That needs no space on the full server, because it only
+//! overwrites mapped blocks. So a failed write leaves identical replicas with the old content. A block keeps the new
+//! content if it is corrupt on all that refused, or if the last of those is lost during the rollback.
+//!
+//! The failed write stays unsettled until then. Otherwise a client that takes over meanwhile would not see that the
+//! replicas differ.
 
-use super::ops::{Done, Kind};
-use super::write::{At, Body, Part, Target};
-use super::{State, Volume};
+use super::map::{EndWaiting, RETRY_LATER};
+use super::next::Next;
+use super::state::operations::{Done, Kind};
+use super::state::part::{Body, Delivery, Part};
+use super::write::Writer;
+use super::{Volume, VolumeCall};
 use crate::config::OnNoSpace;
 use crate::io::Ctx;
-use cairn_env::Buf;
 use cairn_env::block::BlockError;
 use cairn_stdx::planted;
-use cairn_types::{BLOCK_SIZE, Duration, Reserve};
-use cairn_wire::mds::layers::LayerRequest;
 use cairn_wire::mds::{MdsError, MdsReply, MdsRequest};
 
-const LATER: Duration = Duration::from_secs(1);
-
 impl Volume {
-    /// Goes on with a write that a server did not take, once all replicas have answered.
-    pub(super) fn on_refused(&mut self, ctx: &mut Ctx<'_>, id: u64) {
-        let Some(Part { index, body: Body::Write(write), .. }) = self.parts.get(id) else { return };
-        if !write.is_refused() {
-            return;
-        }
-        let index = *index;
-        let is_damaged = write.is_damaged();
-        let is_full = write.targets.iter().any(|target| target.at == At::Refused);
-        let kind = match is_damaged {
-            true => At::Damaged,
-            false if is_full => At::Refused,
-            false => At::Unread,
-        };
-        let refused = || write.targets.iter().filter(|target| target.at == kind).map(|target| target.slot);
-        // Copies being made first: those simply go elsewhere.
-        let Some(slot) = refused().find(|slot| !self.is_current(index, *slot)).or(refused().next()) else { return };
-        if self.state == State::Fencing && self.is_current(index, slot) {
-            self.on_refused_at_opening(ctx, id);
-        } else if kind == At::Unread {
-            self.retry_soon(ctx, id, LATER);
-        } else if is_damaged {
-            self.on_undeliverable(ctx, id, slot);
-        } else {
-            self.ask_for_room(ctx, slot, index);
-        }
-    }
-
-    /// The same while a volume is taken over. A current copy may leave the set as soon as there is room elsewhere, and
-    /// may have something that no other copy has: so everything else is copied before.
+    /// Handles a refused write during a take-over. The full replica may leave the set, and may have data that no other
+    /// has, so everything else is copied first.
     pub(super) fn on_refused_at_opening(&mut self, ctx: &mut Ctx<'_>, id: u64) {
-        let Some(Part { index, revived, body: Body::Write(write), .. }) = self.parts.get(id) else { return };
+        let Some(Part { index, resending, body: Body::Write(write), .. }) = self.parts.get(id) else { return };
         let index = *index;
-        let revived = *revived;
+        let resending = *resending;
         let is_damaged = write.is_damaged();
-        let is_spoiled = is_damaged && !write.is_whole();
-        if revived {
-            // The server lost it with its power and does not take it any more. New tails say so.
-            self.drop_revived(|other, _| other == id);
+        let is_corrupt_in_memory = is_damaged && !write.is_intact();
+        if resending {
+            // The server lost the write in a power cut and now refuses it. The next attempt sees that in the tails.
+            self.parts.drop_resent(&mut self.chunks, &mut self.tracker, |other, _| other == id);
             self.drive(ctx, index);
             self.recheck_flushes(ctx, None);
             self.abort_reconcile(ctx);
-        } else if self.is_plan_void() || is_spoiled {
-            // What it left is seen in the tails when all begins anew.
+        } else if self.reconciler.is_plan_void() || is_corrupt_in_memory {
+            // The next attempt finds any partial effect in the tails.
             self.end_write(ctx, id, BlockError::Other("it must be planned again".to_owned()));
-        } else if !self.vouching(id).is_empty() {
-            // Somebody who lost nothing lacks it, so it was never acknowledged.
-            self.undo(ctx, id);
+        } else if !self.parts.complete_refusers(&self.chunks, id).is_empty() {
+            // A replica that has lost nothing lacks the write, so it was never acknowledged.
+            self.roll_back(ctx, id);
         } else {
             self.start_copies(ctx);
-            if let Some(slot) = self.unreadable(index) {
-                return self.fail_copy(ctx, slot, index);
+            if let Some(slot) = self.parts.unreadable(&self.chunks, &self.reconciler, index) {
+                return self.chunks.fail_replica(ctx, &self.lease, &self.servers, slot, index);
             }
             if is_damaged {
-                return self.leave_out_full(ctx, index);
+                return self.parts.remove_full_replica(
+                    ctx,
+                    &self.lease,
+                    &mut self.chunks,
+                    &self.servers,
+                    &self.reconciler,
+                    index,
+                );
             }
-            match self.replaceable(index) {
-                Some(slot) => self.ask_for_room(ctx, slot, index),
-                None => self.retry_refused(ctx, index),
-            }
-        }
-    }
-
-    /// Current replicas that refused a write and have all that was ever acknowledged.
-    fn vouching(&self, id: u64) -> Vec<u16> {
-        let Some(Part { index, body: Body::Write(write), .. }) = self.parts.get(id) else { return Vec::new() };
-        let vouches =
-            |target: &&Target| target.at == At::Refused && target.vouches && !planted!("take_over_needs_room");
-        let slots = write.targets.iter().filter(vouches).map(|target| target.slot);
-        slots.filter(|slot| self.is_current(*index, *slot)).collect()
-    }
-
-    pub(super) fn is_current(&self, index: u64, slot: u16) -> bool {
-        let entry = self.chunks.get(&index).and_then(|chunk| chunk.entry.as_ref());
-        entry.and_then(|entry| entry.rep(slot)).is_some_and(|rep| rep.current)
-    }
-
-    /// No server takes a new chunk. Asks again if a write that may use the reserve waits for it. True if it did.
-    pub(super) fn ask_for_reserve(&mut self, ctx: &mut Ctx<'_>, index: u64) -> bool {
-        let may_use = |part: &Part| matches!(&part.body, Body::Write(write) if write.reserve > Reserve::None);
-        let waiting = self.chunks.get(&index).map_or(&[][..], |chunk| &chunk.waiting);
-        let is_wanted = waiting.iter().any(|id| self.parts.get(*id).is_some_and(may_use));
-        if is_wanted {
-            let request = LayerRequest::AllocateReserved { data: self.id, epoch: self.epoch, index };
-            ctx.call(MdsRequest::Layer(request), self.waiter(super::VolumeCall::AllocateReserved { index }));
-        }
-        is_wanted
-    }
-
-    pub(super) fn on_allocated_reserved(&mut self, ctx: &mut Ctx<'_>, index: u64, result: Result<MdsReply, MdsError>) {
-        // A cluster that is not upgraded yet refuses the request.
-        let as_full = |error| if let MdsError::Refused(why) = error { MdsError::NoSpace(why) } else { error };
-        self.end_allocation(ctx, vec![index], result.map_err(as_full));
-    }
-
-    /// Asks for another place for the copy in `slot`.
-    pub(super) fn ask_for_room(&mut self, ctx: &mut Ctx<'_>, slot: u16, index: u64) {
-        if self.is_current(index, slot) && self.no_room_until.is_some_and(|until| ctx.io.now < until) {
-            return self.no_room(ctx, index);
-        }
-        let cs = self.server(slot).cs;
-        let chunk = self.chunk(index);
-        let Some(entry) = &chunk.entry else { return };
-        let name = entry.chunk;
-        if std::mem::replace(&mut chunk.room_asked, true) {
-            return;
-        }
-        ctx.log(format!("{cs} has no free space for {name}: asking for another server"));
-        let request = MdsRequest::ReplicaFull { volume: self.id, epoch: self.epoch, cs, chunk: name };
-        ctx.call(request, self.waiter(super::VolumeCall::Full { index }));
-    }
-
-    /// The metadata servers decided.
-    pub(super) fn on_room(&mut self, ctx: &mut Ctx<'_>, index: u64, result: Result<MdsReply, MdsError>) {
-        let Some(chunk) = self.chunks.get_mut(&index) else { return };
-        chunk.room_asked = false;
-        let before = chunk.entry.as_ref().map(|entry| entry.version);
-        match result {
-            Ok(MdsReply::Chunks(entries)) => {
-                entries.into_iter().for_each(|entry| self.adopt_entry(ctx, entry, false));
-                if self.chunk(index).entry.as_ref().map(|entry| entry.version) == before {
-                    // A copy is being made, or will be soon.
-                    self.retry_refused(ctx, index);
-                } else {
-                    self.drive(ctx, index);
-                }
-            }
-            Err(MdsError::NoSpace(why)) => {
-                ctx.log(format!("no free space for {}: {why}", self.id));
-                self.no_room_until = Some(ctx.io.now + LATER);
-                self.no_room(ctx, index);
-            }
-            other => {
-                ctx.log(format!("no other server for chunk {index} of {}: {other:?}", self.id));
-                self.retry_refused(ctx, index);
+            match self.parts.replaceable(&self.chunks, &self.reconciler, index) {
+                Some(slot) => self.writer().request_relocation(ctx, slot, index).run(self, ctx),
+                None => self.parts.retry_refused(ctx, &self.lease, index),
             }
         }
     }
 
-    /// Writes that every replica has answered and some did not take: part, chunk, targets.
-    fn refused_writes(&self) -> impl Iterator<Item = (u64, u64, &[Target])> {
-        self.parts.iter().filter_map(|(id, part)| match &part.body {
-            Body::Write(write) if write.is_refused() => Some((id, part.index, &write.targets[..])),
-            _ => None,
-        })
-    }
-
-    pub(super) fn count_refused(&self) -> usize {
-        self.refused_writes().count()
-    }
-
-    fn refused(&self, index: u64) -> Vec<u64> {
-        self.refused_writes().filter(|(_, of, _)| *of == index).map(|(id, ..)| id).collect()
-    }
-
-    /// True when the minimum of copies is there without one of them.
-    fn has_spare(&self, index: u64) -> bool {
-        let entry = self.chunks.get(&index).and_then(|chunk| chunk.entry.as_ref());
-        entry.is_some_and(|entry| entry.current().count() > entry.minimum)
-    }
-
-    /// A take-over that waits for nothing else goes on without a copy that has no room and cannot vouch for itself, or
-    /// gets damaged what it lacks: it lacks what may have been acknowledged, so it is stale. For lack of room that may
-    /// leave the chunk below its minimum, because the volume must open to be read or emptied.
-    fn leave_out_full(&mut self, ctx: &mut Ctx<'_>, index: u64) {
-        let spare = self.replaceable(index).filter(|_| self.has_spare(index));
-        match spare.or_else(|| self.find_leaver(index, |at| at == At::Refused, false)) {
-            Some(slot) => self.fail_copy(ctx, slot, index),
-            None => self.retry_refused(ctx, index),
-        }
-    }
-
-    /// A current copy without room that may leave its set in a take-over: everything else of the chunk is copied, and
-    /// others have all that it has. Without a spare copy it stays until another is complete.
-    fn replaceable(&self, index: u64) -> Option<u16> {
-        let is_full = |at: At| matches!(at, At::Refused | At::Damaged);
-        self.find_leaver(index, is_full, !self.has_spare(index))
-    }
-
-    /// A current copy whose server cannot read its index, once others have all that it has. Its disk may only have been
-    /// slow for a moment, so until then it is asked again.
-    fn unreadable(&self, index: u64) -> Option<u16> {
-        self.find_leaver(index, |at| at == At::Unread, false)
-    }
-
-    /// A current copy that answered so, once all of the chunk is copied. `always`: also where others lack something.
-    fn find_leaver(&self, index: u64, answered: impl Fn(At) -> bool, always: bool) -> Option<u16> {
-        let rests = |part: &Part| matches!(&part.body, Body::Write(write) if write.undoing || write.is_refused());
-        if !self.is_copied(index) || !self.parts.iter().all(|(_, part)| part.index != index || rests(part)) {
-            return None;
-        }
-        let writes = || self.refused_writes().filter(|(_, of, _)| *of == index).map(|(.., targets)| targets);
-        let is_meant = |slot: &u16| writes().flatten().any(|target| target.slot == *slot && answered(target.at));
-        let others_have_all = |slot: &u16| {
-            let has = |target: &Target| target.slot != *slot && target.at == At::Ok;
-            writes().all(|targets| targets.iter().any(|target| has(target) && self.is_current(index, target.slot)))
-        };
-        let entry = self.chunks.get(&index)?.entry.as_ref()?;
-        entry.current().find(|slot| is_meant(slot) && (always || others_have_all(slot)))
-    }
-
-    fn retry_refused(&mut self, ctx: &mut Ctx<'_>, index: u64) {
-        // While a volume is taken over all are tried at the same whole second. Between two rounds every write is
-        // refused, which is when `replaceable` can judge.
-        let since = if self.state == State::Fencing { ctx.io.now.0 % LATER.as_nanos() as u64 } else { 0 };
-        for id in self.refused(index) {
-            self.retry_soon(ctx, id, LATER - Duration::from_nanos(since));
-        }
-    }
-
-    /// Nobody has room: writes to the chunk fail or wait.
-    fn no_room(&mut self, ctx: &mut Ctx<'_>, index: u64) {
-        if self.state == State::Fencing {
-            return self.leave_out_full(ctx, index);
+    /// No server has free space, so the writes to this chunk fail or wait.
+    pub(super) fn on_cluster_full(&mut self, ctx: &mut Ctx<'_>, index: u64) {
+        if self.lease.is_fencing() {
+            return self.parts.remove_full_replica(
+                ctx,
+                &self.lease,
+                &mut self.chunks,
+                &self.servers,
+                &self.reconciler,
+                index,
+            );
         }
         if ctx.config.on_no_space == OnNoSpace::Wait {
-            return self.retry_refused(ctx, index);
+            return self.parts.retry_refused(ctx, &self.lease, index);
         }
-        if self.chunk(index).create {
-            // It cannot even be made; whoever waits for that has sent nothing yet.
-            self.fail_waiting_writes(ctx, index, &BlockError::NoSpace);
+        if self.chunks.chunk(index).create {
+            // The chunk cannot be created, so the writes that wait for it have sent nothing yet.
+            self.end_waiting(ctx, index, EndWaiting::Writes(&BlockError::NoSpace));
         }
-        for id in self.refused(index) {
+        for id in self.parts.refused(index) {
             let Some(part) = self.parts.get_mut(id) else { continue };
             let Body::Write(write) = &mut part.body else { continue };
             if write.is_damaged() {
-                // Room would not help it.
+                // Free space would not fix a checksum error.
                 continue;
             }
-            let refused = write.targets.iter().find(|target| target.at == At::Refused).map(|target| target.slot);
-            let taken = write.targets.iter().any(|target| target.at == At::Ok);
-            if let Some(slot) = refused.filter(|_| part.revived && taken) {
-                // It was acknowledged, so the copy without it is stale.
-                self.fail_copy(ctx, slot, index);
-            } else if part.internal || part.revived {
-                self.retry_soon(ctx, id, LATER);
+            let refused = write.targets.iter().find(|target| target.at == Delivery::Refused).map(|target| target.slot);
+            let taken = write.targets.iter().any(|target| target.at == Delivery::Ok);
+            if let Some(slot) = refused.filter(|_| part.resending && taken) {
+                // The write was acknowledged, so the replica without it is stale.
+                self.chunks.fail_replica(ctx, &self.lease, &self.servers, slot, index);
+            } else if part.internal || part.resending {
+                self.parts.retry_soon(ctx, &self.lease, id, RETRY_LATER);
             } else if planted!("refused_write_not_taken_back")
-                || write.targets.iter().all(|target| target.at == At::Refused)
+                || write.targets.iter().all(|target| target.at == Delivery::Refused)
             {
-                // Nobody took it, so all still hold what they held.
+                // No replica accepted the write, so there is nothing to roll back.
                 self.end_refused(ctx, id);
             } else {
-                self.undo(ctx, id);
+                self.roll_back(ctx, id);
             }
         }
     }
@@ -280,90 +118,141 @@ impl Volume {
         self.advance(ctx);
     }
 
-    fn end_write(&mut self, ctx: &mut Ctx<'_>, id: u64, error: BlockError) {
+    pub(super) fn end_write(&mut self, ctx: &mut Ctx<'_>, id: u64, error: BlockError) {
         let Some(Body::Write(write)) = self.parts.get(id).map(|part| &part.body) else { return };
         let sequence = write.sequence;
         self.tracker.void(sequence);
         self.finish_part(ctx, id, Err(error));
     }
 
-    /// Gives those who took a write back what the others still hold. The range lock of the failed write covers it.
-    pub(super) fn undo(&mut self, ctx: &mut Ctx<'_>, id: u64) {
-        let chunk_blocks = self.chunk_blocks;
-        let sources = self.undo_sources(id);
+    /// Restores the old content on the replicas that accepted a failed write, under that write's range lock.
+    pub(super) fn roll_back(&mut self, ctx: &mut Ctx<'_>, id: u64) {
+        let chunk_blocks = self.lease.chunk_blocks();
+        let sources = self.parts.rollback_sources(&self.lease, &self.chunks, id);
         let Some(part) = self.parts.get_mut(id) else { return };
         let block = part.index * chunk_blocks + u64::from(part.first);
         let count = part.count;
         let Body::Write(write) = &mut part.body else { return };
-        write.undoing = true;
-        let why = match write.is_damaged() {
-            _ if sources.is_empty() => {
-                "as far as possible: the server with the remaining old data is gone, and the other replicas are made \
+        write.is_rolling_back = true;
+        let why = if sources.is_empty() {
+            "as far as possible: the server with the remaining old data is gone, and the other replicas are made \
                  identical"
-            }
-            true => "because its data is damaged",
-            false => "for lack of free space",
+        } else if write.is_damaged() {
+            "because its data is damaged"
+        } else {
+            "for lack of free space"
         };
-        ctx.log(format!("{}: rolling back write {} {why}", self.id, write.sequence));
+        ctx.log(format!("{}: rolling back write {} {why}", self.lease.id(), write.sequence));
         let kind = Kind::Copy { block, count, unmap: false, zeros_as_holes: true, sources };
-        self.add_op(ctx, kind, Done::Undo(id), true);
-    }
-
-    /// Who holds what was there before a write: those who refused it. Nobody in particular once they are gone and some
-    /// of it was given back.
-    fn undo_sources(&self, id: u64) -> Vec<u16> {
-        if self.state == State::Fencing {
-            return self.vouching(id);
-        }
-        let Some(Part { index, body: Body::Write(write), .. }) = self.parts.get(id) else { return Vec::new() };
-        let refused = write.targets.iter().filter(|target| target.at.is_refusal()).map(|target| target.slot);
-        let mut sources: Vec<u16> = refused.collect();
-        if write.given_back && !sources.iter().any(|slot| self.is_current(*index, *slot)) {
-            sources.clear();
-        }
-        sources
-    }
-
-    /// A write was taken back, unless there is an `error`. `acted`: something was written for it.
-    pub(super) fn on_undone(&mut self, ctx: &mut Ctx<'_>, id: u64, acted: bool, error: Option<BlockError>) {
-        let Some(part) = self.parts.get_mut(id) else { return };
-        let index = part.index;
-        let Body::Write(write) = &mut part.body else { return };
-        write.given_back |= acted;
-        match error {
-            None => self.end_refused(ctx, id),
-            // Who held the old content may have lost some of it by now. All is judged anew from the tails.
-            Some(_) if self.state == State::Fencing => {
-                self.end_write(ctx, id, BlockError::Other("a write could not be rolled back".to_owned()));
-            }
-            Some(_) if !write.given_back => {
-                // Who held the old content is out of reach. As nothing was taken back yet, the write may still succeed.
-                write.undoing = false;
-                self.chunk(index).ready = false;
-                self.drive(ctx, index);
-            }
-            // The chunk was given up, or nobody can read it: it would be the same each time.
-            Some(error @ BlockError::Damaged { .. }) => self.end_write(ctx, id, error),
-            Some(_) => self.undo(ctx, id),
-        }
+        self.add_op(ctx, kind, Done::Rollback(id), true);
     }
 }
 
-/// Cuts blocks into runs of zeros and runs of data: first block and the data, none for zeros.
-pub(super) fn runs(first: u64, pieces: &[Buf]) -> Vec<(u64, u64, Option<Vec<Buf>>)> {
-    let mut runs: Vec<(u64, u64, Option<Vec<Buf>>)> = Vec::new();
-    let blocks = pieces.iter().flat_map(|piece| (0..piece.len() / BLOCK_SIZE).map(move |at| (piece, at * BLOCK_SIZE)));
-    for (number, (piece, at)) in blocks.enumerate() {
-        let block = piece.slice(at, BLOCK_SIZE);
-        let zero = block.iter().all(|byte| *byte == 0);
-        match runs.last_mut() {
-            Some((_, count, None)) if zero => *count += 1,
-            Some((_, count, Some(data))) if !zero => {
-                *count += 1;
-                data.push(block);
-            }
-            _ => runs.push((first + number as u64, 1, (!zero).then(|| vec![block]))),
+impl Writer<'_> {
+    /// Decides about a write that a server has refused, once all replicas have answered.
+    pub(super) fn on_refused(&mut self, ctx: &mut Ctx<'_>, id: u64) -> Next {
+        let Some(Part { index, body: Body::Write(write), .. }) = self.parts.get(id) else { return Next::Wait };
+        if !write.is_refused() {
+            return Next::Wait;
+        }
+        let index = *index;
+        let is_damaged = write.is_damaged();
+        let is_full = write.targets.iter().any(|target| target.at == Delivery::Refused);
+        let kind = if is_damaged {
+            Delivery::Damaged
+        } else if is_full {
+            Delivery::Refused
+        } else {
+            Delivery::Unread
+        };
+        let refused = || write.targets.iter().filter(|target| target.at == kind).map(|target| target.slot);
+        // Rebuilding replicas come first, because they can simply be placed elsewhere.
+        let Some(slot) = refused().find(|slot| !self.chunks.is_current(index, *slot)).or(refused().next()) else {
+            return Next::Wait;
+        };
+        if self.lease.is_fencing() && self.chunks.is_current(index, slot) {
+            Next::RefusedAtOpening(id)
+        } else if kind == Delivery::Unread {
+            self.parts.retry_soon(ctx, self.lease, id, RETRY_LATER);
+            Next::Wait
+        } else if is_damaged {
+            self.on_undeliverable(ctx, id, slot)
+        } else {
+            self.request_relocation(ctx, slot, index)
         }
     }
-    runs
+
+    /// Asks the metadata servers to move the replica in `slot` to a server with free space.
+    pub(super) fn request_relocation(&mut self, ctx: &mut Ctx<'_>, slot: u16, index: u64) -> Next {
+        if self.chunks.is_current(index, slot) && self.allocator.is_cluster_full(ctx.io.now) {
+            return Next::ClusterFull(index);
+        }
+        let cs = self.servers.server(slot).cs;
+        let chunk = self.chunks.chunk(index);
+        let Some(entry) = &chunk.entry else { return Next::Wait };
+        let name = entry.chunk;
+        if std::mem::replace(&mut chunk.is_relocating, true) {
+            return Next::Wait;
+        }
+        ctx.log(format!("{cs} has no free space for {name}: asking for another server"));
+        let request = MdsRequest::ReplicaFull { volume: self.lease.id(), epoch: self.lease.epoch(), cs, chunk: name };
+        ctx.call(request, self.lease.waiter(VolumeCall::Full { index }));
+        Next::Wait
+    }
+
+    /// Handles the answer to the request to move a replica off a full server.
+    pub(super) fn on_relocated(&mut self, ctx: &mut Ctx<'_>, index: u64, result: Result<MdsReply, MdsError>) -> Next {
+        let Some(chunk) = self.chunks.get_mut(&index) else { return Next::Wait };
+        chunk.is_relocating = false;
+        let before = chunk.entry.as_ref().map(|entry| entry.version);
+        match result {
+            Ok(MdsReply::Chunks(entries)) => {
+                entries.into_iter().for_each(|entry| {
+                    self.chunks.adopt_entry(ctx, self.parts, self.servers, self.tracker, entry, false)
+                });
+                if self.chunks.chunk(index).entry.as_ref().map(|entry| entry.version) == before {
+                    // A new replica is being built, or will be soon.
+                    self.parts.retry_refused(ctx, self.lease, index);
+                    Next::Wait
+                } else {
+                    Next::Drive(index)
+                }
+            }
+            Err(MdsError::NoSpace(why)) => {
+                ctx.log(format!("no free space for {}: {why}", self.lease.id()));
+                self.allocator.note_cluster_full(ctx.io.now);
+                Next::ClusterFull(index)
+            }
+            other => {
+                ctx.log(format!("no other server for chunk {index} of {}: {other:?}", self.lease.id()));
+                self.parts.retry_refused(ctx, self.lease, index);
+                Next::Wait
+            }
+        }
+    }
+
+    /// Handles the end of a rollback. `acted` is true if it had started to write.
+    pub(super) fn on_rolled_back(&mut self, id: u64, acted: bool, error: Option<BlockError>) -> Next {
+        let Some(part) = self.parts.get_mut(id) else { return Next::Wait };
+        let index = part.index;
+        let Body::Write(write) = &mut part.body else { return Next::Wait };
+        write.is_partly_rolled_back |= acted;
+        match error {
+            None => Next::EndRefused(id),
+            // The source may have lost some of the old content. The reconciliation restarts from the tails.
+            Some(_) if self.lease.is_fencing() => {
+                Next::FailWrite(id, BlockError::Other("a write could not be rolled back".to_owned()))
+            }
+            Some(_) if !write.is_partly_rolled_back => {
+                // The source of the old content is unreachable. Nothing was rolled back yet, so the write may still
+                // succeed.
+                write.is_rolling_back = false;
+                self.chunks.chunk(index).ready = false;
+                Next::Drive(index)
+            }
+            // The chunk is lost or unreadable, so a retry would fail the same way.
+            Some(error @ BlockError::Damaged { .. }) => Next::FailWrite(id, error),
+            Some(_) => Next::RollBack(id),
+        }
+    }
 }

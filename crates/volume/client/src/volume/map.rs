@@ -1,326 +1,44 @@
-//! The chunk map cache, and what a chunk needs before it may be used.
+//! Prepares chunks for use.
 //!
-//! [`Volume::drive`] takes a chunk one step further: fetch its entry, allocate it, fence its servers, create it, raise
-//! it. When nothing is left it is *ready*: writes under way are matched with the replica set in force, and waiting
-//! parts start. A version change of a chunk with writes under way or unsettled always raises every replica before any
-//! of those writes may be acknowledged or settled without a server that left the set: only then do they stand in the
-//! new version, and a resync of that server will copy them (rule 2).
+//! [`Volume::drive`] takes a chunk one step further: it fetches the map entry, allocates the chunk, fences its servers,
+//! creates its replicas, or *raises* them to the entry's version. Then the chunk is *ready*: writes in progress are
+//! matched with the current replica set, and waiting parts start.
+//!
+//! After a version change, every replica is raised before a pending write is acknowledged or settled without a server
+//! that left the set. Only then is the write part of the new version, so that a resync of that server copies it (rule
+//! 2).
 
-use super::unwritten::Unwritten;
-use super::write::Body;
-use super::{Fence, State, Volume, VolumeCall};
-use crate::config::{MAP_CACHE_MAX, MAP_RUN, OnNoSpace, SizeRule};
+use super::Volume;
+use super::state::part::{Body, Part};
+use super::state::server_slots::Fence;
+use crate::config::OnNoSpace;
 use crate::io::Ctx;
-use crate::servers::CallFor;
-use crate::timers::Timer;
+use crate::servers::Ask;
 use cairn_env::block::BlockError;
-use cairn_stdx::planted;
-use cairn_types::{BLOCK_SIZE_U64, ChunkId, ChunkVersion, Duration, LayerId};
-use cairn_wire::cs::{CsError, CsReply, CsRequest};
-use cairn_wire::mds::{ALLOCATE_MAX, ChunkEntry, LeaseMode, MdsError, MdsReply, MdsRequest, Replica, ReplicaRole};
-use std::rc::Rc;
+use cairn_types::Duration;
+use cairn_wire::cs::{CsError, CsReply};
+use cairn_wire::mds::{ChunkEntry, MdsError, MdsReply};
 
-/// Before a chunk whose state cannot change by our doing is looked at again.
-const LATER: Duration = Duration::from_secs(1);
-/// Before a chunk whose map entry lags behind its servers is looked at again.
-const SOON: Duration = Duration::from_millis(50);
+/// The retry delay for a condition that this client cannot change.
+pub(super) const RETRY_LATER: Duration = Duration::from_secs(1);
+/// The retry delay for a brief condition, such as a map entry that lags behind its servers.
+pub(super) const RETRY_SOON: Duration = Duration::from_millis(50);
 /// The first pause when the map and a server disagree. One of them usually catches up within a commit.
-pub(super) const AGAIN_FIRST: Duration = Duration::from_millis(2);
+pub(super) const RETRY_FIRST: Duration = Duration::from_millis(2);
 
-/// A replica of a chunk, by slot of its server.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Rep {
-    pub slot: u16,
-    pub current: bool,
-    pub since: ChunkVersion,
-}
-
-/// The map entry of an allocated chunk.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) struct Entry {
-    pub chunk: ChunkId,
-    pub layer: LayerId,
-    pub version: ChunkVersion,
-    pub minimum: usize,
-    pub reps: Vec<Rep>,
-}
-
-impl Entry {
-    pub(super) fn rep(&self, slot: u16) -> Option<&Rep> {
-        self.reps.iter().find(|rep| rep.slot == slot)
-    }
-
-    pub(super) fn current(&self) -> impl Iterator<Item = u16> + '_ {
-        self.reps.iter().filter(|rep| rep.current).map(|rep| rep.slot)
-    }
-
-    pub(super) fn is_below_minimum(&self) -> bool {
-        self.current().count() < self.minimum
-    }
-}
-
-/// Every current replica of a version has no such chunk. Either nobody ever created it, or it has moved to other
-/// servers and was deleted where it was: only the map tells, asked after the servers.
 #[derive(Clone, Copy)]
-struct Absent {
-    version: ChunkVersion,
-    /// The last look at the map before the servers had answered.
-    after: u64,
-    /// A later one found this version in force: the chunk was never created, and what it would hold are zeros, until
-    /// it is created from here.
-    sure: bool,
-}
-
-/// One place of the cache.
-#[derive(Default)]
-pub(super) struct Chunk {
-    /// The entry, or none for a hole, is known.
-    pub known: bool,
-    pub entry: Option<Rc<Entry>>,
-    /// The entry is to be fetched (again).
-    pub fetch: bool,
-    fetching: bool,
-    /// The entry is being looked up again while it is used as it stands.
-    refreshing: bool,
-    /// The map is said to have changed: look the entry up at its next use.
-    pub hint: bool,
-    /// A hole that is to be allocated.
-    pub want: bool,
-    pub allocating: bool,
-    /// It was trimmed or cut off since it was asked for: the answer may name the chunk that is gone.
-    dropped: bool,
-    /// Allocated by us and not created everywhere yet.
-    pub create: bool,
-    /// Replicas may be below the entry's version.
-    pub raise: bool,
-    pub unwritten: Unwritten,
-    /// The metadata servers are being told that it is written.
-    pub announcing: bool,
-    /// A failed copy is being reported.
-    pub failing: bool,
-    /// Such reports that brought no newer entry.
-    pub vain_reports: u8,
-    /// The pause after the last look at the map that brought none.
-    fetch_pause: Duration,
-    /// A new place is being asked for, because a server has no room.
-    pub room_asked: bool,
-    calls: u32,
-    round: u32,
-    /// Current replicas that have no such chunk, says the present round of preparation.
-    missing: Vec<u16>,
-    /// All current replicas said that they have no such chunk.
-    absent: Option<Absent>,
-    /// It has seemed to be lost since this look at the map was begun: only the answer to a later one tells for certain.
-    pub seems_lost_since: Option<u64>,
-    /// The log says that it is lost by this entry.
-    pub loss_logged: bool,
-    /// It is lost, and the metadata servers would not replace it for the writes that wait.
-    pub is_refill_refused: bool,
-    /// The last look at the map for it that was answered.
-    pub last_look: u64,
-    delayed: bool,
-    /// Usable as it stands.
-    pub ready: bool,
-    pub waiting: Vec<u64>,
-    /// Parts in memory.
-    pub active: u32,
-    /// Unsettled writes.
-    pub unsettled: u32,
-    /// Acknowledged writes that are being sent again: reads wait for them.
-    pub revived: u32,
-    used: bool,
-}
-
-impl Chunk {
-    fn is_in_use(&self) -> bool {
-        let is_asked = self.fetching || self.allocating || self.announcing || self.calls > 0;
-        self.active > 0 || self.unsettled > 0 || is_asked || !self.waiting.is_empty()
-    }
-
-    /// What it waits for, for people.
-    pub(super) fn explain(&self) -> String {
-        let flags = [
-            (self.ready, "ready"),
-            (!self.known, "unknown"),
-            (self.fetch, "to be fetched"),
-            (self.fetching, "being fetched"),
-            (self.refreshing, "being refreshed"),
-            (self.want, "to be allocated"),
-            (self.allocating, "being allocated"),
-            (self.create, "to be created"),
-            (self.raise, "to be raised"),
-            (self.announcing, "a write being announced"),
-            (self.failing, "a replica being reported as failed"),
-            (self.seems_lost_since.is_some(), "lost unless the map says otherwise"),
-            (self.calls > 0, "being prepared"),
-            (self.delayed, "retried soon"),
-        ];
-        let words: Vec<&str> = flags.iter().filter(|(is, _)| *is).map(|(_, word)| *word).collect();
-        let entry = self.entry.as_ref().map_or("a hole".to_owned(), |entry| {
-            let reps: Vec<String> = entry
-                .reps
-                .iter()
-                .map(|rep| {
-                    format!("slot {}{} since {}", rep.slot, if rep.current { "" } else { " rebuilding" }, rep.since)
-                })
-                .collect();
-            format!("{} {} min {} [{}]", entry.chunk, entry.version, entry.minimum, reps.join(", "))
-        });
-        let waiting = self.waiting.len();
-        let active = self.active;
-        let unsettled = self.unsettled;
-        let revived = self.revived;
-        format!(
-            "{entry}: {}; {waiting} parts wait, {active} pins, {unsettled} unsettled, {revived} sent again",
-            words.join(", ")
-        )
-    }
+pub(super) enum EndWaiting<'a> {
+    /// Trims succeed, because a hole has nothing to unmap.
+    Trims,
+    /// Writes of data fail with this error.
+    Writes(&'a BlockError),
 }
 
 impl Volume {
-    /// The cache place of an index, made if absent.
-    pub(super) fn chunk(&mut self, index: u64) -> &mut Chunk {
-        if !self.chunks.contains_key(&index) {
-            while self.chunk_order.len() >= MAP_CACHE_MAX && self.evict() {}
-            let chunk = Chunk { known: self.virgin, ..Chunk::default() };
-            self.chunks.insert(index, chunk);
-            self.chunk_order.push_back(index);
-        }
-        let chunk = self.chunks.get_mut(&index).expect("just made");
-        chunk.used = true;
-        chunk
-    }
-
-    /// Second chance, first in first out; what is in use stays. False when all is.
-    fn evict(&mut self) -> bool {
-        for _ in 0..2 * self.chunk_order.len() {
-            let Some(index) = self.chunk_order.pop_front() else { break };
-            let Some(chunk) = self.chunks.get_mut(&index) else { continue };
-            if !chunk.is_in_use() && !chunk.used {
-                self.chunks.remove(&index);
-                self.virgin = false;
-                return true;
-            }
-            chunk.used = false;
-            self.chunk_order.push_back(index);
-        }
-        let idle_count = self.chunks.values().filter(|chunk| !chunk.is_in_use()).count();
-        assert_eq!(idle_count, 0, "only entries in use may exceed the bound of the cache");
-        false
-    }
-
     /// The chunks `first..end` do not exist any more. `holes`: they are known to be holes now.
     pub(super) fn forget_chunks(&mut self, ctx: &mut Ctx<'_>, first: u64, end: u64, holes: bool) {
         self.forget_writes(ctx, first, end);
-        let mut order = std::mem::take(&mut self.chunk_order);
-        for index in order.iter().filter(|index| (first..end).contains(*index)) {
-            let chunk = self.chunks.get_mut(index).expect("the order names what is cached");
-            chunk.entry = None;
-            chunk.ready = false;
-            chunk.dropped = chunk.allocating;
-            chunk.known = holes || self.virgin;
-            chunk.fetch = false;
-            // Preparations under way were for a chunk that is gone: their answers mean nothing, and nobody else would
-            // ever count them down.
-            chunk.want = false;
-            chunk.create = false;
-            chunk.raise = false;
-            chunk.calls = 0;
-            chunk.round = chunk.round.wrapping_add(1);
-            // Parts wait for it, or a take-over that prepares it.
-            if chunk.active > 0 {
-                self.forgotten.push(*index);
-            }
-        }
-        order.retain(|index| {
-            let chunk = &self.chunks[index];
-            let keep =
-                chunk.active > 0 || chunk.unsettled > 0 || !chunk.waiting.is_empty() || chunk.known || chunk.calls > 0;
-            if !keep && (first..end).contains(index) && !chunk.fetching && !chunk.allocating {
-                self.chunks.remove(index);
-                return false;
-            }
-            true
-        });
-        self.chunk_order = order;
-    }
-
-    /// Takes over a map entry if it is news.
-    pub(super) fn adopt_entry(&mut self, ctx: &mut Ctx<'_>, entry: ChunkEntry, ours: bool) {
-        let mut reps = Vec::with_capacity(entry.replicas.len());
-        for replica in entry.replicas.iter().take(super::tracker::SET_MAX) {
-            let slot = self.slot_of(ctx, replica.cs);
-            let number = ctx.servers.number(replica.cs);
-            let disk = entry.disks.get(reps.len()).copied().unwrap_or(0);
-            ctx.servers.means_disk(&mut ctx.io, number, disk);
-            // Whatever it failed at before: it is in a set again.
-            let server = self.server_mut(slot);
-            server.excused = false;
-            server.doubts = true;
-            reps.push(Rep { slot, current: replica.role == ReplicaRole::Current, since: replica.since });
-        }
-        let news = Entry {
-            chunk: entry.chunk,
-            layer: entry.layer,
-            version: entry.version,
-            minimum: usize::from(entry.minimum),
-            reps,
-        };
-        let index = entry.index;
-        let chunk = self.chunk(index);
-        let same_chunk = chunk.entry.as_ref().is_none_or(|old| old.chunk == news.chunk);
-        if same_chunk && chunk.entry.as_ref().is_some_and(|old| old.version >= news.version) {
-            return;
-        }
-        let first = chunk.entry.is_none();
-        chunk.unwritten = if entry.has_unwritten_copies() { Unwritten::Some } else { Unwritten::None };
-        chunk.absent = None;
-        chunk.seems_lost_since = None;
-        chunk.loss_logged = false;
-        chunk.vain_reports = 0;
-        chunk.fetch_pause = Duration::ZERO;
-        chunk.known = true;
-        chunk.ready = false;
-        chunk.want = false;
-        chunk.create |= ours && first;
-        // A preparation for the old entry proves nothing for the new one.
-        chunk.round = chunk.round.wrapping_add(1);
-        chunk.calls = 0;
-        chunk.raise |= !first && (chunk.active > 0 || chunk.unsettled > 0);
-        let since = news.reps.iter().filter(|rep| rep.current).map(|rep| rep.since.0).max();
-        let unsettled = chunk.unsettled > 0 && !first;
-        chunk.entry = Some(Rc::new(news));
-        if let Some(since) = since.filter(|_| unsettled) {
-            let kept = self.tracker.kept_before(index, since);
-            self.revive(kept, None);
-        }
-    }
-
-    /// A part needs the chunk: it starts when the chunk is ready.
-    pub(super) fn wait_for_chunk(&mut self, ctx: &mut Ctx<'_>, index: u64, part: u64) {
-        self.chunk(index).waiting.push(part);
-        self.drive(ctx, index);
-    }
-
-    /// Looks at a chunk again after a while.
-    pub(super) fn delay_chunk(&mut self, ctx: &mut Ctx<'_>, index: u64, after: Duration) {
-        let chunk = self.chunk(index);
-        if !chunk.delayed {
-            chunk.delayed = true;
-            ctx.io.timers.after(ctx.io.now, after, Timer::Chunk(self.key, index));
-        }
-    }
-
-    /// The while has passed.
-    pub(crate) fn on_chunk_timer(&mut self, ctx: &mut Ctx<'_>, index: u64) {
-        if self.death().is_some() {
-            return;
-        }
-        if let Some(chunk) = self.chunks.get_mut(&index) {
-            chunk.delayed = false;
-            self.drive(ctx, index);
-            self.pump(ctx);
-        }
+        self.chunks.forget(first, end, holes);
     }
 
     /// Takes a chunk one step towards being ready.
@@ -332,108 +50,53 @@ impl Volume {
         }
         if !chunk.known || chunk.fetch {
             chunk.ready = false;
-            self.fetch(ctx, index);
+            self.chunks.fetch(ctx, &self.lease, index);
             return;
         }
         let Some(entry) = &chunk.entry else {
-            if chunk.want {
-                (chunk.allocating, chunk.dropped) = (true, false);
-                self.allocate.push(index);
+            if chunk.needs_allocation {
+                chunk.allocating = true;
+                chunk.dropped = false;
+                self.allocator.enqueue(index);
             } else {
                 chunk.ready = true;
                 self.run_waiting(ctx, index);
-                self.leave_out(ctx, index);
+                self.reconciler.skip_chunk(ctx, &self.lease, &mut self.chunks, &mut self.servers, index).run(self, ctx);
             }
             return;
         };
         let entry = entry.clone();
         let create = chunk.create;
         let raise = chunk.raise;
-        if self.is_lost(ctx, &entry) {
-            self.judge_lost(ctx, index, &entry);
+        if self.servers.is_lost(ctx, &entry) {
+            self.chunks.confirm_lost(index, entry).run(self, ctx);
             return;
         }
-        if self.is_being_refilled(ctx, &entry) {
-            let chunk = self.chunk(index);
-            (chunk.ready, chunk.fetch) = (false, true);
+        if self.servers.is_being_refilled(ctx, &entry) {
+            let chunk = self.chunks.chunk(index);
+            chunk.ready = false;
+            chunk.fetch = true;
             if chunk.active > 0 || chunk.unsettled > 0 {
-                self.delay_chunk(ctx, index, SOON);
+                self.chunks.delay_chunk(ctx, &self.lease, index, RETRY_SOON);
             }
             return;
         }
-        let mut blocked = false;
-        for rep in &entry.reps {
-            if self.server(rep.slot).fence != Fence::Yes {
-                blocked = true;
-                self.server_mut(rep.slot).chunks.push(index);
-                self.ask_fence(ctx, rep.slot);
-            }
-        }
-        let goes_ahead = if create {
-            std::mem::take(&mut self.creates_with_fence)
-        } else {
-            !raise && self.needs_one_fence && entry.current().any(|at| self.server(at).fence == Fence::Yes)
-        };
-        if blocked && !goes_ahead {
-            self.chunk(index).ready = false;
+        if self.servers.fence_replicas(ctx, &self.lease, index, &entry, create, raise) {
+            self.chunks.chunk(index).ready = false;
             return;
         }
         if create || raise {
-            self.prepare(ctx, index, &entry, create);
+            self.chunks.prepare(ctx, &self.lease, &self.servers, index, &entry, create).run(self, ctx);
             return;
         }
-        if self.announce_writes(ctx, index) {
+        if self.chunks.announce_writes(ctx, &self.lease, index) {
             return;
         }
-        self.chunk(index).ready = true;
+        self.chunks.chunk(index).ready = true;
         self.retarget(ctx, index);
         self.run_waiting(ctx, index);
-        self.on_chunk_ready(ctx, index);
-    }
-
-    fn prepare(&mut self, ctx: &mut Ctx<'_>, index: u64, entry: &Entry, create: bool) {
-        let volume = self.id;
-        let epoch = self.epoch;
-        let version = entry.version;
-        let blocks = self.chunk_blocks as u32;
-        let slots: Vec<Rep> = entry.reps.iter().filter(|rep| create || rep.since < version).copied().collect();
-        let chunk = self.chunk(index);
-        chunk.ready = false;
-        chunk.round = chunk.round.wrapping_add(1);
-        chunk.calls = slots.len() as u32;
-        chunk.missing.clear();
-        if create {
-            chunk.absent = None;
-        }
-        let round = chunk.round;
-        if slots.is_empty() {
-            chunk.raise = false;
-            self.drive(ctx, index);
-            return;
-        }
-        for rep in slots {
-            let request = if create {
-                CsRequest::Create {
-                    chunk: entry.chunk,
-                    volume,
-                    layer: entry.layer,
-                    index,
-                    block_count: blocks,
-                    version,
-                    epoch,
-                }
-            } else {
-                let replicas = entry.reps.iter().map(|rep| self.replica(rep)).collect();
-                CsRequest::Raise { chunk: entry.chunk, volume, epoch, since: rep.since, version, replicas }
-            };
-            self.cs_call(ctx, rep.slot, &request, CallFor::Prepare { index, round });
-        }
-    }
-
-    /// As the map has it.
-    fn replica(&self, rep: &Rep) -> Replica {
-        let role = if rep.current { ReplicaRole::Current } else { ReplicaRole::Rebuilding };
-        Replica { cs: self.server(rep.slot).cs, role, since: rep.since }
+        self.recheck_flushes(ctx, None);
+        self.reconciler.on_chunk_ready(ctx, &self.lease, &mut self.chunks, &mut self.servers, index).run(self, ctx);
     }
 
     /// A server answered a create or a raise.
@@ -454,152 +117,69 @@ impl Volume {
         let rep = entry.rep(slot).copied();
         let create = chunk.create;
         match result {
-            Ok(_) => self.count_prepared(ctx, index),
-            // A copy being rebuilt may not have begun: its writes are tried and judged on their own.
+            Ok(_) => self.chunks.count_prepared(ctx, &self.lease, &self.servers, index).run(self, ctx),
+            // A rebuild may not have started yet. Writes to that replica handle this themselves.
             Err(CsError::VersionMismatch { current, .. })
                 if current <= version && rep.is_some_and(|rep| !rep.current) =>
             {
-                self.count_prepared(ctx, index)
+                self.chunks.count_prepared(ctx, &self.lease, &self.servers, index).run(self, ctx)
             }
-            Err(CsError::NoSuchChunk(_)) if rep.is_some_and(|rep| !rep.current) => self.count_prepared(ctx, index),
-            // An earlier round created it, in the version of then: the raise that follows brings it up.
+            Err(CsError::NoSuchChunk(_)) if rep.is_some_and(|rep| !rep.current) => {
+                self.chunks.count_prepared(ctx, &self.lease, &self.servers, index).run(self, ctx)
+            }
+            // An earlier round created it at an older version. The raise that follows updates it.
             Err(CsError::VersionMismatch { current, .. })
                 if create && current < version && rep.is_some_and(|rep| current >= rep.since) =>
             {
                 chunk.raise = true;
-                self.count_prepared(ctx, index);
+                self.chunks.count_prepared(ctx, &self.lease, &self.servers, index).run(self, ctx);
             }
             Err(CsError::NoSuchChunk(_)) if !create => {
                 chunk.missing.push(slot);
-                self.count_prepared(ctx, index);
+                self.chunks.count_prepared(ctx, &self.lease, &self.servers, index).run(self, ctx);
             }
             Err(CsError::StaleEpoch { .. }) => {
                 self.taken_over(ctx);
             }
             Err(error) => {
-                // Whatever went wrong, this round is over; the next begins with a fresh look.
+                // Any other error ends this round. Its remaining answers are ignored.
                 chunk.calls = 0;
                 chunk.round = chunk.round.wrapping_add(1);
                 match error {
                     CsError::NotFenced(_) => {
-                        self.server_mut(slot).fence = Fence::No;
+                        self.servers.server_mut(slot).fence = Fence::No;
                         self.drive(ctx, index);
                     }
                     CsError::VersionMismatch { current, .. } if current > version => {
                         chunk.fetch = true;
                         self.drive(ctx, index);
                     }
-                    CsError::VersionMismatch { .. } | CsError::NoSuchChunk(_) => self.fail_copy(ctx, slot, index),
+                    CsError::VersionMismatch { .. } | CsError::NoSuchChunk(_) => {
+                        self.chunks.fail_replica(ctx, &self.lease, &self.servers, slot, index)
+                    }
                     CsError::NoSpace => {
-                        self.delay_chunk(ctx, index, LATER);
-                        self.ask_for_room(ctx, slot, index);
+                        self.chunks.delay_chunk(ctx, &self.lease, index, RETRY_LATER);
+                        self.writer().request_relocation(ctx, slot, index).run(self, ctx);
                     }
                     CsError::DiskFailed(_) => {
                         self.fail_server(ctx, slot);
-                        self.delay_chunk(ctx, index, LATER);
+                        self.chunks.delay_chunk(ctx, &self.lease, index, RETRY_LATER);
                     }
                     error => {
-                        let cs = self.server(slot).cs;
-                        ctx.log(format!("{cs} refused to prepare chunk {index} of {}: {error}", self.id));
-                        self.delay_chunk(ctx, index, LATER);
+                        let cs = self.servers.server(slot).cs;
+                        ctx.log(format!("{cs} refused to prepare chunk {index} of {}: {error}", self.lease.id()));
+                        self.chunks.delay_chunk(ctx, &self.lease, index, RETRY_LATER);
                     }
                 }
             }
         }
     }
 
-    /// One server fewer to wait for. Where all answered and some current ones have no such chunk: if none has it, it
-    /// was allocated and never created, so it is created now; otherwise those without it have lost it.
-    fn count_prepared(&mut self, ctx: &mut Ctx<'_>, index: u64) {
-        let chunk = self.chunk(index);
-        chunk.calls -= 1;
-        if chunk.calls > 0 {
-            return;
-        }
-        let missing = std::mem::take(&mut chunk.missing);
-        let entry = chunk.entry.as_ref().expect("what is prepared has an entry");
-        match missing.first() {
-            None => {
-                // A raise may follow a create that began in an earlier version.
-                chunk.raise &= chunk.create;
-                chunk.create = false;
-            }
-            Some(_) if entry.current().all(|slot| missing.contains(&slot)) => {
-                let never = self.was_never_created(index);
-                self.chunk(index).create |= never;
-            }
-            Some(slot) => return self.fail_copy(ctx, *slot, index),
-        }
-        self.drive(ctx, index);
-    }
-
-    /// Every current replica has no such chunk: true when it is known that it was never created. Otherwise the map is
-    /// looked at again, and the servers are asked again after that.
-    pub(super) fn was_never_created(&mut self, index: u64) -> bool {
-        let after = self.fetches;
-        let chunk = self.chunk(index);
-        let Some(version) = chunk.entry.as_ref().map(|entry| entry.version) else { return false };
-        match chunk.absent.filter(|absent| absent.version == version) {
-            Some(absent) if absent.sure => return true,
-            Some(_) => {}
-            None => chunk.absent = Some(Absent { version, after, sure: false }),
-        }
-        if planted!("absence_not_confirmed") {
-            return true;
-        }
-        chunk.fetch = true;
-        chunk.ready = false;
-        false
-    }
-
-    /// Preparations under way may have lost an answer: they begin anew. Answers the chunks concerned.
-    pub(super) fn restart_preparations(&mut self) -> Vec<u64> {
-        let mut touched = Vec::new();
-        for (index, chunk) in self.chunks.iter_mut().filter(|(_, chunk)| chunk.calls > 0) {
-            chunk.calls = 0;
-            chunk.round = chunk.round.wrapping_add(1);
-            touched.push(*index);
-        }
-        touched.sort_unstable();
-        touched
-    }
-
-    /// Looks the entry up again without waiting for the answer: what is known stays in use, and goes on to be used when
-    /// no metadata server can be reached.
-    pub(super) fn refresh(&mut self, ctx: &mut Ctx<'_>, index: u64) {
-        let Some(chunk) = self.chunks.get_mut(&index) else { return };
-        chunk.hint = false;
-        if chunk.refreshing || chunk.fetching || !chunk.known {
-            return;
-        }
-        chunk.refreshing = true;
-        self.ask_map(ctx, index);
-    }
-
-    /// The map changed somewhere: chunks in use are looked up now, the others when they are used. A client that
-    /// waits for the lease is told so when a contested holder loses it.
+    /// Handles the notice that the map has changed. A client that waits for the lease also gets it when a contested
+    /// holder loses the lease.
     pub(crate) fn on_map_changed(&mut self, ctx: &mut Ctx<'_>) {
-        self.acquire_again(ctx);
-        let mut busy: Vec<u64> = Vec::new();
-        for (index, chunk) in self.chunks.iter_mut().filter(|(_, chunk)| chunk.entry.is_some()) {
-            chunk.hint = true;
-            if chunk.active > 0 {
-                busy.push(*index);
-            }
-        }
-        busy.sort_unstable();
-        busy.into_iter().for_each(|index| self.refresh(ctx, index));
-    }
-
-    fn fetch(&mut self, ctx: &mut Ctx<'_>, index: u64) {
-        self.chunk(index).fetching = true;
-        self.ask_map(ctx, index);
-    }
-
-    fn ask_map(&mut self, ctx: &mut Ctx<'_>, index: u64) {
-        let request = MdsRequest::ChunkMap { volume: self.id, index, limit: MAP_RUN as u32 };
-        self.fetches += 1;
-        ctx.call(request, self.waiter(VolumeCall::Fetch { index, nth: self.fetches }));
+        self.lease.acquire_again(ctx);
+        self.chunks.refresh_all(ctx, &self.lease);
     }
 
     pub(super) fn on_fetched(&mut self, ctx: &mut Ctx<'_>, index: u64, nth: u64, result: Result<MdsReply, MdsError>) {
@@ -616,14 +196,14 @@ impl Volume {
         let entries = match result {
             Ok(MdsReply::Chunks(entries)) => entries,
             other => {
-                ctx.log(format!("the map of {} could not be read: {other:?}", self.id));
-                self.delay_chunk(ctx, index, LATER);
+                ctx.log(format!("the map of {} could not be read: {other:?}", self.lease.id()));
+                self.chunks.delay_chunk(ctx, &self.lease, index, RETRY_LATER);
                 return;
             }
         };
         chunk.fetch = false;
         chunk.known = true;
-        chunk.last_look = chunk.last_look.max(nth);
+        chunk.last_lookup = chunk.last_lookup.max(nth);
         let mut found = false;
         let mut others = Vec::new();
         for entry in entries {
@@ -631,31 +211,30 @@ impl Volume {
             if entry.index != index {
                 others.push(entry.index);
             }
-            // What lies past the index asked for is taken as it comes; an index nobody knew cannot have writes under
-            // way.
-            self.adopt_entry(ctx, entry, false);
+            // The entries after the requested index are adopted too. An uncached one has no writes in progress.
+            self.chunks.adopt_entry(ctx, &mut self.parts, &mut self.servers, &mut self.tracker, entry, false);
         }
-        let chunk = self.chunk(index);
+        let chunk = self.chunks.chunk(index);
         if !found && chunk.entry.is_some() {
-            // Dropped behind our back: a truncation we have not been told of yet.
+            // A truncation has dropped the chunk, and its notice has not arrived yet.
             chunk.entry = None;
             chunk.ready = false;
             self.forget_writes(ctx, index, index + 1);
         }
-        let version = self.chunk(index).entry.as_ref().map(|entry| entry.version);
+        let version = self.chunks.chunk(index).entry.as_ref().map(|entry| entry.version);
         let unchanged = again && found && version == before;
-        let chunk = self.chunk(index);
+        let chunk = self.chunks.chunk(index);
         let absent =
             chunk.absent.as_mut().filter(|absent| found && Some(absent.version) == version && nth > absent.after);
-        let answered = absent.map(|absent| absent.sure = true).is_some();
+        let answered = absent.map(|absent| absent.is_confirmed = true).is_some();
         let judged = chunk.seems_lost_since.is_some_and(|since| nth > since);
         let urgent = chunk.raise || !unchanged || answered || judged;
         if urgent {
             self.drive(ctx, index);
         } else {
-            let pause = (2 * chunk.fetch_pause).clamp(AGAIN_FIRST, SOON);
+            let pause = (2 * chunk.fetch_pause).clamp(RETRY_FIRST, RETRY_SOON);
             chunk.fetch_pause = pause;
-            self.delay_chunk(ctx, index, pause);
+            self.chunks.delay_chunk(ctx, &self.lease, index, pause);
         }
         self.drive_busy(ctx, others);
     }
@@ -673,73 +252,62 @@ impl Volume {
         for entry in entries {
             let index = entry.index;
             let Some(chunk) = self.chunks.get_mut(&index) else { continue };
-            chunk.hint = false;
+            chunk.may_be_stale = false;
             if chunk.entry.as_ref().is_some_and(|known| known.version < entry.version) {
-                self.adopt_entry(ctx, entry, false);
-                let chunk = self.chunk(index);
+                self.chunks.adopt_entry(ctx, &mut self.parts, &mut self.servers, &mut self.tracker, entry, false);
+                let chunk = self.chunks.chunk(index);
                 if chunk.active > 0 || chunk.unsettled > 0 {
-                    // Reads that wait for a server that left are asked again where the copies are now.
-                    self.restart_reads(ctx, index);
+                    // Reads that wait for a disconnected server are sent to the new replica set.
+                    for (id, slot) in self.parts.reads_in_flight(index) {
+                        let number = self.servers.server(slot).number;
+                        if ctx.servers.is_up(number) {
+                            continue;
+                        }
+                        ctx.servers.cancel(number, self.lease.key(), |ask| *ask == Ask::Read { part: id });
+                        self.start_part(ctx, id);
+                    }
                     self.drive(ctx, index);
                 }
             }
         }
     }
 
-    /// Sends the allocations asked for, one call at a time: what comes meanwhile goes together in the next.
-    pub(super) fn send_allocations(&mut self, ctx: &mut Ctx<'_>) {
-        if self.allocating || self.allocate.is_empty() || self.state != State::Open {
-            return;
-        }
-        self.allocating = true;
-        let count = self.allocate.len().min(ALLOCATE_MAX);
-        let indexes: Vec<u64> = self.allocate.drain(..count).collect();
-        let request = MdsRequest::ChunkAllocate { volume: self.id, epoch: self.epoch, indexes: indexes.clone() };
-        ctx.call(request, self.waiter(VolumeCall::Allocate { indexes }));
-    }
-
-    pub(super) fn on_allocated(
-        &mut self,
-        ctx: &mut Ctx<'_>,
-        mut indexes: Vec<u64>,
-        result: Result<MdsReply, MdsError>,
-    ) {
-        self.allocating = false;
-        if matches!(result, Err(MdsError::NoSpace(_))) {
-            indexes.retain(|index| !self.ask_for_reserve(ctx, *index));
-        }
-        if !indexes.is_empty() {
-            self.end_allocation(ctx, indexes, result);
-        }
-    }
-
     pub(super) fn end_allocation(&mut self, ctx: &mut Ctx<'_>, indexes: Vec<u64>, result: Result<MdsReply, MdsError>) {
         for index in &indexes {
-            self.chunk(*index).allocating = false;
+            self.chunks.chunk(*index).allocating = false;
         }
         match result {
             Ok(MdsReply::Chunks(entries)) => {
                 for entry in entries {
-                    let chunk = self.chunk(entry.index);
+                    let chunk = self.chunks.chunk(entry.index);
                     if std::mem::take(&mut chunk.dropped) {
                         chunk.known = false;
                     } else {
-                        self.adopt_entry(ctx, entry, true);
+                        self.chunks.adopt_entry(
+                            ctx,
+                            &mut self.parts,
+                            &mut self.servers,
+                            &mut self.tracker,
+                            entry,
+                            true,
+                        );
                     }
                 }
-                indexes.into_iter().for_each(|index| self.drive(ctx, index));
+                for index in indexes {
+                    self.drive(ctx, index);
+                }
             }
             Err(MdsError::NoSpace(why)) => {
-                ctx.log(format!("cannot allocate a chunk for {}: {why}", self.id));
+                ctx.log(format!("cannot allocate a chunk for {}: {why}", self.lease.id()));
                 let fail = ctx.config.on_no_space == OnNoSpace::Fail;
                 for index in indexes {
                     if fail {
-                        self.chunk(index).want = false;
-                        self.fail_waiting_writes(ctx, index, &BlockError::NoSpace);
+                        self.chunks.chunk(index).needs_allocation = false;
+                        self.end_waiting(ctx, index, EndWaiting::Writes(&BlockError::NoSpace));
                         self.drive(ctx, index);
                     } else {
-                        self.end_waiting_trims(ctx, index);
-                        self.delay_chunk(ctx, index, LATER);
+                        self.end_waiting(ctx, index, EndWaiting::Trims);
+                        self.chunks.delay_chunk(ctx, &self.lease, index, RETRY_LATER);
                     }
                 }
             }
@@ -749,101 +317,38 @@ impl Volume {
                     Ok(other) => format!("unexpected answer {other:?}"),
                 };
                 for index in indexes {
-                    self.chunk(index).want = false;
-                    self.fail_waiting_writes(ctx, index, &BlockError::Other(format!("allocate a chunk: {why}")));
+                    self.chunks.chunk(index).needs_allocation = false;
+                    self.end_waiting(
+                        ctx,
+                        index,
+                        EndWaiting::Writes(&BlockError::Other(format!("allocate a chunk: {why}"))),
+                    );
                     self.drive(ctx, index);
                 }
             }
         }
     }
 
-    /// Gives up chunks that were to be created on lost servers alone: nobody ever wrote to them, since a write starts
-    /// only when every server has created the chunk. So they are holes, and what waits for them gets them elsewhere.
-    /// They would bind lost servers to the cluster, too. A server that comes back with an empty copy has it deleted.
-    pub(super) fn give_up_uncreated(&mut self, ctx: &mut Ctx<'_>, slot: u16) {
-        // The others had to stay in a set as well, and have not answered since. Copies being made have no source.
-        let is_silent = |other: u16| other == slot || !self.server(other).needed.is_empty();
-        let is_lost = |chunk: &Chunk| {
-            let alone = chunk.entry.as_ref().is_some_and(|entry| entry.current().all(is_silent));
-            chunk.create && alone && chunk.unsettled == 0 && !chunk.allocating && !chunk.fetching
-        };
-        let mut lost: Vec<u64> = self.chunks.iter().filter(|(_, chunk)| is_lost(chunk)).map(|(at, _)| *at).collect();
-        lost.sort_unstable();
-        if planted!("uncreated_chunks_stay") {
-            return;
-        }
-        for index in lost {
-            // Nothing else is done with it meanwhile: a second call could take the chunk that comes in its place.
-            self.chunk(index).allocating = true;
-            let request = MdsRequest::ChunkDrop { volume: self.id, epoch: self.epoch, index, count: 1 };
-            ctx.call(request, self.waiter(VolumeCall::GiveUp { index }));
-        }
-    }
-
-    pub(super) fn on_given_up(&mut self, ctx: &mut Ctx<'_>, index: u64, result: Result<MdsReply, MdsError>) {
-        self.chunk(index).allocating = false;
-        match result {
-            Ok(_) => {
-                ctx.log(format!(
-                    "chunk {index} of {} was never created on a lost server: placing it elsewhere",
-                    self.id
-                ));
-                self.forget_chunks(ctx, index, index + 1, true);
-            }
-            Err(_) => self.delay_chunk(ctx, index, LATER),
-        }
-    }
-
-    /// Allocates and creates the next chunk of a sequential writer before it gets there.
-    pub(super) fn allocate_ahead(&mut self, ctx: &mut Ctx<'_>, index: u64) {
-        let next = index + 1;
-        let inside = self.rule == SizeRule::File
-            || next.saturating_mul(self.chunk_blocks).saturating_mul(BLOCK_SIZE_U64) < self.size;
-        if !inside || self.mode != LeaseMode::Exclusive {
-            return;
-        }
-        let chunk = self.chunk(next);
-        if chunk.known && chunk.entry.is_none() && !chunk.want {
-            chunk.want = true;
-            chunk.ready = false;
-            self.drive(ctx, next);
-        } else if !chunk.known {
-            self.drive(ctx, next);
-        }
-    }
-
-    /// Starts what waited for the chunk. Who cannot start queues again by itself.
+    /// Starts the parts that waited for the chunk. One that still cannot start queues itself again.
     fn run_waiting(&mut self, ctx: &mut Ctx<'_>, index: u64) {
-        for part in std::mem::take(&mut self.chunk(index).waiting) {
+        for part in std::mem::take(&mut self.chunks.chunk(index).waiting) {
             self.start_part(ctx, part);
         }
     }
 
-    /// Trims do not wait for room: where there is no chunk they find nothing to do.
-    fn end_waiting_trims(&mut self, ctx: &mut Ctx<'_>, index: u64) {
-        let is_trim = |volume: &Self, part| {
-            volume.parts.get(part).is_some_and(|p| matches!(&p.body, Body::Write(w) if w.sequence == 0 && w.unmap))
-        };
-        for part in std::mem::take(&mut self.chunk(index).waiting) {
-            if is_trim(self, part) {
-                self.finish_part(ctx, part, Ok(None))
-            } else {
-                self.chunk(index).waiting.push(part)
-            }
-        }
-    }
-
-    /// Ends the writes that wait for a chunk there will not be. Trims go on: where there is no chunk they find nothing
-    /// to do.
-    pub(super) fn fail_waiting_writes(&mut self, ctx: &mut Ctx<'_>, index: u64, error: &BlockError) {
-        let waiting = std::mem::take(&mut self.chunk(index).waiting);
-        for part in waiting {
-            let fresh =
-                self.parts.get(part).is_some_and(|p| matches!(&p.body, Body::Write(w) if w.sequence == 0 && !w.unmap));
-            if fresh {
-                self.finish_part(ctx, part, Err(error.clone()));
-            } else {
-                self.chunk(index).waiting.push(part);
+    /// Ends the unsent parts that wait for a chunk that cannot be allocated.
+    pub(super) fn end_waiting(&mut self, ctx: &mut Ctx<'_>, index: u64, which: EndWaiting<'_>) {
+        for id in std::mem::take(&mut self.chunks.chunk(index).waiting) {
+            let unsent = match self.parts.get(id) {
+                Some(Part { body: Body::Write(write), .. }) if write.sequence == 0 => Some(write),
+                _ => None,
+            };
+            match (unsent, which) {
+                (Some(write), EndWaiting::Trims) if write.unmap => self.finish_part(ctx, id, Ok(None)),
+                (Some(write), EndWaiting::Writes(error)) if !write.unmap => {
+                    self.finish_part(ctx, id, Err(error.clone()))
+                }
+                _ => self.chunks.chunk(index).waiting.push(id),
             }
         }
     }

@@ -9,9 +9,11 @@ mod faults;
 mod full;
 mod given_up;
 mod lost_lease;
+mod moved_chunks;
 mod pauses;
 #[cfg(feature = "planted")]
 mod plants;
+mod random_faults;
 mod short_logs;
 mod small_files;
 mod unserved;

@@ -9,7 +9,9 @@ const CHUNK_COUNT: u64 = 16;
 
 fn servers_of(world: &mut World, client: usize, volume: VolumeId) -> Vec<CsId> {
     match world.call(client, MdsRequest::ChunkMap { volume, index: 0, limit: CHUNK_COUNT as u32 }) {
-        Ok(MdsReply::Chunks(entries)) => entries.iter().flat_map(|it| &it.replicas).map(|it| it.cs).collect(),
+        Ok(MdsReply::Chunks(entries)) => {
+            entries.iter().flat_map(|entry| &entry.replicas).map(|replica| replica.cs).collect()
+        }
         other => panic!("{other:?}"),
     }
 }

@@ -1,12 +1,15 @@
 //! Every planted bug of the client is seen by a test that passes without it.
 
 use crate::faults::{
-    earlier_holder_beside_all_copies, moved_chunks_are_found, one_never_returns,
-    process_of_a_replaced_disk_is_left_alone, release_makes_durable, reopening_goes_on, silent_server_is_given_up,
-    stale_replica_is_not_read, storm, uncreated_chunks_find_another_place,
+    earlier_holder_beside_all_copies, one_never_returns, release_makes_durable, reopening_goes_on,
+    silent_server_is_given_up, stale_replica_is_not_read,
 };
 use crate::full::{volumes_open_while_servers_are_full, what_a_full_server_lost_comes_back};
 use crate::lost_lease::flush_after_a_lost_lease;
+use crate::moved_chunks::{
+    moved_chunks_are_found, process_of_a_replaced_disk_is_left_alone, uncreated_chunks_find_another_place,
+};
+use crate::random_faults::storm;
 use crate::short_logs::{
     neither_of_two_written_stores_is_let_in, shorter_log_is_found_out, undone_start_is_not_used_by_the_next,
     writer_dies_with_a_disk_that_lied,

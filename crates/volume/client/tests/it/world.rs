@@ -183,7 +183,7 @@ enum Happening {
 }
 
 struct Conn {
-    /// Initiator and acceptor.
+    /// The initiator comes first, then the acceptor.
     ends: [(usize, LinkId); 2],
     queues: [VecDeque<NetEvent>; 2],
     alive: [bool; 2],
@@ -415,6 +415,7 @@ impl World {
         let mut out = Effects::default();
         process.step(now, event, &mut out);
         process.step(now, Event::Turn, &mut out);
+        process.check_invariants();
         self.carry_out(place, out);
     }
 

@@ -6,7 +6,7 @@
 //! is true of what has been received until now.
 //!
 //! An acknowledged write is *kept*, with its data, until it is settled: when one of its servers restarts, or a copy
-//! joins that may lack it, the write is sent again under its old sequence ([`Tracker::revive`]). So nothing
+//! joins that may lack it, the write is sent again under its old sequence ([`Tracker::resend`]). So nothing
 //! acknowledged is lost while its client lives, even when every server loses power at once, and a flush keeps its
 //! promise.
 //!
@@ -14,7 +14,7 @@
 //! on all others): dropping it earlier would let `S` pass a write that a stale copy lacks and a later resync would not
 //! copy.
 
-use super::write::Part;
+use super::part::Part;
 use crate::unflushed::Unflushed;
 use cairn_types::CsId;
 use std::collections::{BTreeSet, VecDeque};
@@ -43,17 +43,14 @@ impl SlotSet {
         }
     }
 
-    /// The slots.
     pub(crate) fn as_slice(&self) -> &[u16] {
         &self.slots[..self.len as usize]
     }
 
-    /// True when `slot` is among them.
     pub(crate) fn contains(&self, slot: u16) -> bool {
         self.as_slice().contains(&slot)
     }
 
-    /// Keeps what `keep` wants.
     pub(crate) fn retain(&mut self, keep: impl Fn(u16) -> bool) {
         let before = *self;
         self.len = 0;
@@ -67,7 +64,7 @@ struct Entry {
     bytes: u32,
     acknowledged: bool,
     /// It was acknowledged before, and is being sent again.
-    revived: bool,
+    resending: bool,
     /// What to send again, while it is acknowledged.
     kept: Option<Box<Part>>,
     /// Version of the chunk in which it was last sent.
@@ -95,6 +92,20 @@ impl Tracker {
         Self { base: first, entries: VecDeque::new(), marks: Vec::new(), bytes: 0 }
     }
 
+    /// Forgets every write and mark. The next sequence is `first`.
+    pub(crate) fn reset(&mut self, first: u64) {
+        *self = Self::new(first);
+    }
+
+    pub(crate) fn check(&self) {
+        assert!(!self.entries.is_empty() || self.bytes == 0, "{} bytes belong to no write", self.bytes);
+        assert!(self.marks.iter().all(|mark| mark.sent <= self.last()), "a sequence was sent before it was issued");
+        for entry in self.entries.front().into_iter().chain(self.entries.back()) {
+            assert!(!(entry.acknowledged && entry.resending), "a write that is being resent counts as acknowledged");
+            assert!(entry.acknowledged || entry.kept.is_none(), "an unacknowledged write is kept for resending");
+        }
+    }
+
     fn mark(&mut self, slot: u16) -> &mut Mark {
         let slot = slot as usize;
         if slot >= self.marks.len() {
@@ -106,7 +117,7 @@ impl Tracker {
     /// Numbers a new write to chunk `index`.
     pub(crate) fn issue(&mut self, index: u64, bytes: u32) -> u64 {
         let servers = SlotSet::default();
-        let entry = Entry { servers, index, bytes, acknowledged: false, revived: false, kept: None, version: 0 };
+        let entry = Entry { servers, index, bytes, acknowledged: false, resending: false, kept: None, version: 0 };
         self.entries.push_back(entry);
         self.bytes += u64::from(bytes);
         self.last()
@@ -130,18 +141,18 @@ impl Tracker {
         self.entries.iter().rposition(|entry| entry.kept.is_some()).map(|at| self.base + at as u64)
     }
 
-    /// The last number given.
+    /// The last sequence that was issued.
     pub(crate) fn last(&self) -> u64 {
         self.base + self.entries.len() as u64 - 1
     }
 
     /// The last number before the first write that nobody has acknowledged yet.
     pub(crate) fn all_acknowledged(&self) -> u64 {
-        let open = self.entries.iter().position(|entry| !entry.acknowledged && !entry.revived);
+        let open = self.entries.iter().position(|entry| !entry.acknowledged && !entry.resending);
         self.base + open.unwrap_or(self.entries.len()) as u64 - 1
     }
 
-    /// The settled mark.
+    /// The settled mark: every write up to this sequence is durable on all its servers.
     pub(crate) fn settled(&self) -> u64 {
         self.base - 1
     }
@@ -168,16 +179,16 @@ impl Tracker {
     pub(crate) fn acknowledge(&mut self, sequence: u64, kept: Option<Box<Part>>) {
         let entry = self.entry(sequence).expect("an unacknowledged write is not settled");
         entry.acknowledged = true;
-        entry.revived = false;
+        entry.resending = false;
         entry.kept = kept;
     }
 
     /// Takes a write out that is to be sent again; it is unacknowledged from here on, but still counts for flushes.
-    pub(crate) fn revive(&mut self, sequence: u64) -> Option<Box<Part>> {
+    pub(crate) fn resend(&mut self, sequence: u64) -> Option<Box<Part>> {
         let entry = self.entry(sequence)?;
         let kept = entry.kept.take()?;
         entry.acknowledged = false;
-        entry.revived = true;
+        entry.resending = true;
         Some(kept)
     }
 
@@ -215,21 +226,21 @@ impl Tracker {
     pub(crate) fn undurable(&self, sequence: u64) -> (BTreeSet<u16>, bool) {
         let count = usize::try_from((sequence + 1).saturating_sub(self.base)).unwrap_or(usize::MAX);
         let mut slots = BTreeSet::new();
-        let mut revived = false;
+        let mut resending = false;
         for (entry, at) in self.entries.iter().zip(self.base..).take(count) {
-            revived |= entry.revived;
+            resending |= entry.resending;
             if entry.acknowledged {
                 let low = |slot: &&u16| self.marks[**slot as usize].durable < at;
                 slots.extend(entry.servers.as_slice().iter().filter(low));
             }
         }
-        (slots, revived)
+        (slots, resending)
     }
 
     /// True when write `at` was acknowledged and is not known to be durable on all its servers.
     fn is_unflushed(&self, entry: &Entry, at: u64) -> bool {
         let low = |slot: &u16| self.marks[*slot as usize].durable < at;
-        entry.revived || (entry.acknowledged && entry.servers.as_slice().iter().any(low))
+        entry.resending || (entry.acknowledged && entry.servers.as_slice().iter().any(low))
     }
 
     /// Number and bytes of the writes that were acknowledged and are not known to be durable on all their servers.
@@ -253,8 +264,8 @@ impl Tracker {
         Some((first, found.last().unwrap_or(first)))
     }
 
-    /// Who has the writes that were acknowledged and are not known to be durable on all their servers; nobody for those
-    /// that were being sent again. `process` names the server in a slot and what runs there.
+    /// The replicas of each unflushed write; none for one that was being resent. `process` returns the server and boot
+    /// id of a slot.
     pub(crate) fn at_risk(&self, process: impl Fn(u16) -> (CsId, u64)) -> BTreeSet<Unflushed> {
         let mut found = BTreeSet::new();
         for (entry, at) in self.entries.iter().zip(self.base..) {
@@ -266,27 +277,27 @@ impl Tracker {
                 let (cs, boot) = process(*slot);
                 (cs, (self.marks[*slot as usize].durable < at).then_some(boot))
             };
-            let copies = if entry.revived { Vec::new() } else { servers.iter().map(copy).collect() };
+            let copies = if entry.resending { Vec::new() } else { servers.iter().map(copy).collect() };
             found.insert(Unflushed { index: entry.index, version: entry.version, copies });
         }
         found
     }
 
-    /// Write `sequence` was refused everywhere: it needs nobody.
+    /// Lets a failed or dropped write settle without waiting for any server.
     pub(crate) fn void(&mut self, sequence: u64) {
         let entry = self.entry(sequence).expect("a refused write is not settled");
         entry.servers = SlotSet::default();
         entry.acknowledged = true;
-        entry.revived = false;
+        entry.resending = false;
     }
 
-    /// The server in `slot` reported its durable mark.
+    /// Records a server's durable mark. True if it has changed.
     pub(crate) fn durable(&mut self, slot: u16, durable: u64) -> bool {
         let mark = self.mark(slot);
         std::mem::replace(&mut mark.durable, durable) != durable
     }
 
-    /// A few lines about the oldest unsettled write and the marks of the servers, for people.
+    /// Describes the oldest unsettled write and the marks of the servers.
     pub(crate) fn explain(&self) -> impl Iterator<Item = String> {
         let oldest = self.entries.front().map(|entry| {
             format!(
@@ -316,7 +327,7 @@ impl Tracker {
         }
     }
 
-    /// The chunks `first..end` are gone; their writes need nobody.
+    /// Lets the writes to the dropped chunks `first..end` settle without any server.
     pub(crate) fn drop_chunks(&mut self, first: u64, end: u64) {
         for entry in self.entries.iter_mut().filter(|entry| (first..end).contains(&entry.index)) {
             entry.servers = SlotSet::default();
@@ -346,7 +357,7 @@ impl Tracker {
 
 #[cfg(test)]
 mod tests {
-    use super::super::write::{Body, Part, WritePart};
+    use super::super::part::{Body, Part, WritePart};
     use super::{Tracker, Unflushed};
     use cairn_types::CsId;
     use proptest::prelude::*;
@@ -359,7 +370,7 @@ mod tests {
         for (index, first, count) in [(0, 0, 8), (0, 4, 4), (0, 7, 2), (1, 4, 4), (0, 8, 1), (0, 9, 1), (0, 0, 4)] {
             let sequence = tracker.issue(index, 0);
             let body = Body::Write(Box::new(WritePart::unmap(false)));
-            let part = Part { op: 0, index, first, count, internal: false, revived: false, body };
+            let part = Part { op: 0, index, first, count, internal: false, resending: false, body };
             if sequence != 2 {
                 tracker.acknowledge(sequence, Some(Box::new(part)));
             }

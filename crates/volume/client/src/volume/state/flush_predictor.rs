@@ -1,25 +1,26 @@
-//! Foresees the flush that follows a write. The write then carries it, and the flush finds nobody to ask (rule 6).
+//! Predicts that a flush will follow a write. The write is then sent with FUA, and the flush needs no round trip (rule
+//! 6).
 //!
-//! A *round* is what lies between two flushes. Only a round of one write gains: earlier ones are at other servers. A
-//! database's log has only such rounds, and a file system's journal has one, the commit record, after each longer one.
-//! So a round is judged by every second one before it. A guess decides nothing but when a server flushes.
+//! A *round* lies between two flushes. Only a round of one write gains, because earlier writes may be on other servers.
+//! A database's log has only such rounds. A file system's journal has one, the commit record, after each longer one. So
+//! a round is predicted from every second one before it. A wrong prediction only makes a server flush early.
 
-use super::ops::Kind;
+use super::operations::Kind;
 
 /// The rounds that must have had one write: the second, fourth and sixth before this one.
 const EVIDENCE: u8 = 0b10_1010;
 
 #[derive(Default)]
-pub(super) struct Rhythm {
+pub(crate) struct FlushPredictor {
     /// Changes in this round that need a flush.
     changes: u32,
     /// A bit for each round that had exactly one. The latest is the lowest.
     singles: u8,
 }
 
-impl Rhythm {
+impl FlushPredictor {
     /// Notes an operation of the user, and makes it durable if it is a write that a flush will follow.
-    pub(super) fn note(&mut self, kind: &mut Kind) {
+    pub(crate) fn note(&mut self, kind: &mut Kind) {
         match kind {
             Kind::Write { fua: fua @ false, .. } => *fua = self.changed(),
             Kind::Zero { fua: false, .. } | Kind::Compare { fua: false, .. } => _ = self.changed(),
@@ -31,11 +32,11 @@ impl Rhythm {
     /// True when a flush is expected next. One wrong guess ends all guessing.
     fn changed(&mut self) -> bool {
         self.changes = self.changes.saturating_add(1);
-        let is_foreseen = self.singles & EVIDENCE == EVIDENCE;
-        if is_foreseen && self.changes > 1 {
+        let is_predicted = self.singles & EVIDENCE == EVIDENCE;
+        if is_predicted && self.changes > 1 {
             self.singles = 0;
         }
-        is_foreseen && self.changes == 1
+        is_predicted && self.changes == 1
     }
 
     fn flushed(&mut self) {
@@ -53,14 +54,14 @@ mod tests {
 
     /// Runs writes (`w`), durable writes (`d`), reads (`r`) and flushes. A write that carries a flush becomes `W`.
     fn run(operations: &str) -> String {
-        let mut rhythm = Rhythm::default();
+        let mut flush_predictor = FlushPredictor::default();
         let step = |letter: char| {
             let mut kind = match letter {
                 'w' | 'd' => Kind::Write { offset: 0, data: Buf::default(), fua: letter == 'd' },
                 'r' => Kind::Read { offset: 0, len: 1 },
                 _ => Kind::flush(0, 0),
             };
-            rhythm.note(&mut kind);
+            flush_predictor.note(&mut kind);
             let is_durable = matches!(kind, Kind::Write { fua: true, .. });
             assert!(is_durable || letter != 'd');
             if is_durable && letter == 'w' { 'W' } else { letter }
