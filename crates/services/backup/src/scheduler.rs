@@ -15,6 +15,7 @@ use cairn_env_real::clock::wall_ns;
 use cairn_policy::Policy;
 use cairn_service::schedule::{self, Entry};
 use cairn_service::{AgreedClock, Backoff, Batch, Duty, Handle, Record, Store, Stored};
+use cairn_types::Timestamp;
 use futures::StreamExt;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -135,7 +136,7 @@ impl Entry for Scheduled {
     }
 
     /// By their own clocks, two agents that disagree would undo each other's status without end.
-    fn is_due(&self, _: u64) -> bool {
+    fn is_due(&self, _: Timestamp) -> bool {
         self.0.is_due(&self.1.value, self.2.present_ns())
     }
 }

@@ -6,6 +6,7 @@ use crate::{PREFIX, Policy, PolicyInfo, list};
 use cairn_admin::{Local, Result};
 use cairn_service::schedule::{self, Entry};
 use cairn_service::{Backoff, Duty, Handle, Store};
+use cairn_types::Timestamp;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -88,7 +89,8 @@ impl Entry for Scheduled {
         }
     }
 
-    fn is_due(&self, now_ns: u64) -> bool {
+    fn is_due(&self, now: Timestamp) -> bool {
+        let now_ns = now.as_nanos();
         self.run_ns.is_none_or(|run_ns| {
             self.policy.period_of(run_ns) != self.policy.period_of(now_ns)
                 || (self.has_failed && now_ns.abs_diff(run_ns) > RETRY_AFTER_NS)

@@ -30,7 +30,7 @@ pub enum OnLoss {
     Resume,
 }
 
-/// When a [`Guard`] is asked.
+/// When a [`Guard`] is called.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stage {
     /// Before the lease is asked for.
@@ -39,19 +39,18 @@ pub enum Stage {
     After,
 }
 
-/// A further condition for opening a volume again. [`Error::Forbidden`] is final, and other errors are tried again.
+/// An extra condition for reopening a volume. [`Error::Forbidden`] is final, and other errors are retried.
 pub type Guard = Rc<dyn Fn(Stage) -> LocalBoxFuture<'static, Result<()>>>;
 
 /// How a volume is attached.
 #[derive(Clone, Default)]
 pub struct Options {
-    /// Its name in the log.
+    /// The volume's name in log messages.
     pub name: String,
     /// Refuses writes. A snapshot always does.
     pub read_only: bool,
     /// If the volume is in a peer, the gateways there may write to it too. Every write must then be durable.
     pub shares: bool,
-    /// What happens when the lease is lost.
     pub on_loss: OnLoss,
     /// The front end's own condition.
     pub guard: Option<Guard>,
@@ -74,12 +73,12 @@ pub(crate) struct Inner {
     pub options: Options,
     pub phase: RefCell<Phase>,
     pub route: RefCell<Option<Route>>,
-    /// Routes that it has had before this one.
+    /// The number of routes that were closed before the current one.
     pub closed_count: Cell<u64>,
     pub baseline: Cell<Option<Baseline>>,
     /// In bytes, as it was when the last route ended.
     pub size: Cell<u64>,
-    /// By the order of their arrival.
+    /// Operations that wait for a route, keyed by their order of arrival.
     waiting: RefCell<BTreeMap<u64, (BlockOp, BlockDone)>>,
     last_number: Cell<u64>,
     pub in_flight: Cell<usize>,
@@ -91,7 +90,7 @@ pub(crate) struct Inner {
     lost_hooks: RefCell<Vec<Box<dyn FnOnce()>>>,
     /// Tells the keeper of a new phase, and that the last operation in flight has ended.
     pub wake: Notify,
-    /// The keeper's result: that of the last flush, or why it has given the volume up.
+    /// The result of the last flush, or the reason why the keeper task gave up.
     pub outcome: RefCell<Option<Result<()>>>,
     pub is_finished: Cell<bool>,
     pub finished: Notify,
@@ -119,14 +118,14 @@ pub fn open(site: &Site, of: ChainOf, options: Options) -> LocalBoxFuture<'stati
     Box::pin(async move { attachment.inner().open().await.map(|()| attachment.start()) })
 }
 
-/// As [`open`] for what a user has named. A holder is named in the log at once, because the wait may be long.
+/// As [`open`], for a volume that a user has named. The current holder is logged at once, because the wait may be long.
 ///
 /// # Errors
 /// As [`open`].
 pub async fn open_target(site: &Site, target: &Target, options: Options) -> Result<Attachment> {
     match target {
         Target::Volume(info) => {
-            clients::describe_wait(&site.local.client, info).await.iter().for_each(|it| tracing::info!("{it}"))
+            clients::describe_wait(&site.local.client, info).await.iter().for_each(|notice| tracing::info!("{notice}"))
         }
         Target::Snapshot(snapshot) => site.cluster.finish_closing(snapshot.volume).await?,
     }
@@ -139,8 +138,8 @@ pub fn open_when_free(site: &Site, of: ChainOf, options: Options) -> Attachment 
     Attachment::new(site, of, options).start()
 }
 
-/// As [`open_when_free`], in place of an attachment of another process. Operations fail if anybody else has opened the
-/// volume for writing since that had this baseline.
+/// As [`open_when_free`], but replaces an attachment of another process. Operations fail if another client has opened
+/// the volume for writing since that process recorded the baseline.
 pub fn resume_when_free(site: &Site, of: ChainOf, options: Options, baseline: Option<Baseline>) -> Attachment {
     let attachment = Attachment::new(site, of, options);
     attachment.inner().baseline.set(baseline);
@@ -183,7 +182,7 @@ impl Attachment {
         self
     }
 
-    /// Goes on where an earlier process had the volume at `baseline`, and waits out outages.
+    /// Resumes the attachment of an earlier process from its `baseline`, and waits out outages.
     ///
     /// # Errors
     /// When anybody else may have written since, the volume is gone or the session was revoked.
@@ -198,8 +197,8 @@ impl Attachment {
         Box::pin(async move { this.inner().reopen_after_loss(&|_| ()).await.map(|_| this.start()) })
     }
 
-    /// Opens a lost volume again, however long that takes, and tells `waiting` why it waits. With the new attachment
-    /// comes whether nobody else has written in between.
+    /// Reopens a lost volume without a time limit, and passes the reason for each delay to `waiting`. Returns the new
+    /// attachment, and true if no other client has written in between.
     ///
     /// # Errors
     /// When the session was revoked.
@@ -223,21 +222,21 @@ impl Attachment {
         })
     }
 
-    /// Goes on after [`Attachment::close`], as [`open_when_free`] does. With [`OnLoss::Resume`], operations fail if
-    /// anybody else has written in between.
+    /// Reopens the volume after [`Attachment::close`], as [`open_when_free`] does. With [`OnLoss::Resume`], operations
+    /// fail if another client has written in between.
     pub fn take_back(&self) -> Self {
         assert!(self.inner().is_finished.get(), "A1: a volume is taken back before it is closed");
-        let next = self.heir();
+        let next = self.new_successor();
         next.inner().closed_count.set(self.inner().closed_count.get());
         next.start()
     }
 
     async fn next(&self) -> Self {
         let _ = self.finished().await;
-        self.heir()
+        self.new_successor()
     }
 
-    fn heir(&self) -> Self {
+    fn new_successor(&self) -> Self {
         let old = self.inner();
         let next = Self::new(&old.site, old.of, old.options.clone());
         next.inner().baseline.set(old.baseline.get());
@@ -356,7 +355,7 @@ impl Inner {
         !self.is_suspended.get() && matches!(*self.phase.borrow(), Phase::Serving | Phase::Ended(_))
     }
 
-    /// Enters a phase, and passes on what has waited for it. What a callback submits meanwhile does not overtake that.
+    /// Enters a phase, and dispatches the waiting operations. Those that callbacks submit meanwhile queue behind them.
     pub fn enter(self: &Rc<Self>, phase: Phase) {
         if matches!(*self.phase.borrow(), Phase::Ended(_)) {
             return;
@@ -399,15 +398,15 @@ impl Inner {
                     this.wake.notify_one();
                 }
                 match kept {
-                    Some(kept) => this.complete(number, kept, result, done),
+                    Some((op, end)) => this.complete(number, op, end, result, done),
                     None => done(result),
                 }
             }),
         );
     }
 
-    /// The end of an operation that may have to be repeated.
-    fn complete(self: &Rc<Self>, number: u64, (op, end): (BlockOp, u64), result: BlockResult, done: BlockDone) {
+    /// Completes an operation, or queues it for a retry. `end` is the position of the unflushed log when it started.
+    fn complete(self: &Rc<Self>, number: u64, op: BlockOp, end: u64, result: BlockResult, done: BlockDone) {
         let is_interrupted = result.is_err() && *self.phase.borrow() == Phase::Lost;
         // A compare-and-write may have taken effect, and would then fail the second time.
         if self.is_suspended.get() || (is_interrupted && !matches!(op, BlockOp::CompareAndWrite { .. })) {

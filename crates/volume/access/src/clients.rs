@@ -16,7 +16,7 @@ pub async fn describe(client: &LocalClient, who: ClientId) -> String {
     }
 }
 
-/// Says for whom an open of a volume will wait, if for anybody.
+/// Describes the lease holder that an open of this volume would wait for, if any.
 pub async fn describe_wait(client: &LocalClient, info: &cairn_wire::mds::VolumeInfo) -> Option<String> {
     let (holder, _) = info.holder.filter(|(holder, _)| client.session() != Some(*holder))?;
     let name = &info.name;

@@ -25,18 +25,18 @@ use std::rc::Rc;
 /// How long a first open waits for a switch, and how long operations wait for the volume after one.
 const OPEN_WAIT: Duration = Duration::from_secs(10);
 const FOLLOW_WAIT: Duration = Duration::from_secs(300);
-/// The pause between two attempts grows from the first to the second.
+/// The retry back-off grows from `PAUSE_MIN` to `PAUSE_MAX`.
 const PAUSE_MIN: Duration = Duration::from_millis(5);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 /// How often a volume whose cluster is not upgraded yet asks for its continuity.
 const UPGRADE_POLL: Duration = Duration::from_secs(60);
-/// Unflushed writes that are repeated at a time.
+/// How many unflushed writes are replayed concurrently.
 const REPLAY_DEPTH: usize = 32;
 
 /// Why a volume cannot be opened again yet.
 #[derive(Debug)]
 pub enum Obstacle {
-    /// It should pass by itself: a cluster does not answer, or the earlier lease has yet to run out.
+    /// A transient cause: a cluster does not answer, or the earlier lease has yet to expire.
     Passing(String),
     /// Another client has the volume, or it is refused.
     Lasting(String),
@@ -62,12 +62,12 @@ pub async fn revoked(client: &LocalClient) -> ClientId {
     }
 }
 
-fn may_pass(error: &Error, cause: Cause) -> bool {
+fn is_transient(error: &Error, cause: Cause) -> bool {
     use cairn_layers::Error::{Failed, Open, Stale};
     match error {
         Error::Service(cairn_service::Error::Cluster(error @ (Failed(_) | Open(_) | Stale))) => match error {
             Failed(_) => true,
-            // The lock of a switch that has just begun. A first open is refused at once, as that of a replica is.
+            // A switch that has just begun has locked the volume. A first open fails at once, as it does for a replica.
             Open(OpenError::Mds(MdsError::Refused(_))) => matches!(cause, Cause::Switch | Cause::Arrival),
             _ => cause != Cause::First && !error.is_not_found(),
         },
@@ -96,7 +96,7 @@ impl Inner {
         }
     }
 
-    /// The task of an attachment.
+    /// The background task of an attachment, which reopens the volume until the attachment ends.
     pub(crate) async fn keep(self: Rc<Self>) {
         let mut mark = None;
         let mut is_new = true;
@@ -145,7 +145,7 @@ impl Inner {
         let recalled = async {
             let Some(volume) = self.volume() else { return std::future::pending().await };
             if matches!(route, Route::Peer(..)) && mark.is_none() {
-                // It keeps the volume that stands for the peer's from being deleted by mistake.
+                // The key protects the local placeholder of the peer's volume from being deleted by mistake.
                 let key = mark.insert(locks::forwarder_key(volume, &cairn_records::new_id()));
                 let _ = self.site.store.commit(Batch::new().put_ephemeral(key.as_str(), &Mark {})).await;
             }
@@ -167,7 +167,7 @@ impl Inner {
         self.switch(volume, is_local).await
     }
 
-    /// Takes the continuity in place of epochs as soon as the cluster has it.
+    /// Switches the baseline from lease epochs to the recorded continuity once the cluster is upgraded.
     async fn await_upgrade(&self, route: &Route) -> std::convert::Infallible {
         while let (Some(Baseline::Epoch(..)), Some(id), Some(volume)) =
             (self.baseline.get(), self.volume(), route.volume())
@@ -177,7 +177,7 @@ impl Inner {
             // Queries need no session. If ours has ended unnoticed, the answer may name the next writer.
             let client = &self.site.local.client;
             let Ok(stat) = hosts::stat(client).await else { continue };
-            if !volume.is_lost() && stat.clients.iter().any(|it| Some(it.client) == client.session()) {
+            if !volume.is_lost() && stat.clients.iter().any(|listed| Some(listed.client) == client.session()) {
                 self.baseline.set(Some(baseline));
             }
         }
@@ -252,7 +252,7 @@ impl Inner {
         self.reopen(Cause::Loss, waiting).await
     }
 
-    /// Opens the volume, and serves. Returns whether nobody else has written since the last route.
+    /// Reopens the volume and resumes I/O. Returns true if no other client has written since the last route.
     fn reopen<'a>(
         self: &'a Rc<Self>,
         cause: Cause,
@@ -272,7 +272,7 @@ impl Inner {
                         Err(Error::Forbidden(_)) if !is_strict && self.baseline.take().is_some() => continue,
                         Err(error) if cause != Cause::Loss => {
                             let limit = if cause == Cause::First { OPEN_WAIT } else { FOLLOW_WAIT };
-                            if !may_pass(&error, cause) || (cause != Cause::Arrival && since(begun) > limit) {
+                            if !is_transient(&error, cause) || (cause != Cause::Arrival && since(begun) > limit) {
                                 return Err(error);
                             }
                             Obstacle::Passing(error.to_string())
@@ -280,7 +280,7 @@ impl Inner {
                         Err(error) if is_strict && (matches!(error, Error::Forbidden(_)) || error.is_not_found()) => {
                             return Err(error);
                         }
-                        Err(error) if may_pass(&error, cause) => Obstacle::Passing(error.to_string()),
+                        Err(error) if is_transient(&error, cause) => Obstacle::Passing(error.to_string()),
                         Err(error) => Obstacle::Lasting(format!("the volume cannot be opened ({error})")),
                     },
                 };
@@ -306,13 +306,13 @@ impl Inner {
         })
     }
 
-    /// Looks before the lease is asked for, which would cost a command and a recall each time.
+    /// Checks for another holder first, because each lease request costs a log entry and a recall.
     async fn other_holder(&self) -> Option<Obstacle> {
         let client = &self.site.local.client;
         let holder = self.site.info(self.volume()?).await.ok()?.holder?.0;
         let stat = hosts::stat(client).await.ok().filter(|_| client.session() != Some(holder))?;
-        match stat.clients.iter().find(|it| it.client == holder) {
-            // It holds an idle mirror, and gives its primary up to whoever opens it.
+        match stat.clients.iter().find(|listed| listed.client == holder) {
+            // The bridge holds idle mirrors, and yields the primary to any client that opens it.
             Some(other) if other.purpose == BRIDGE_PURPOSE => None,
             Some(other) => Some(Obstacle::Lasting(format!(
                 "the volume is in use by {holder} ({} on {})",
@@ -358,7 +358,7 @@ impl Inner {
         let this = Rc::downgrade(self);
         let count = self.closed_count.get();
         route.on_lost(Box::new(move || {
-            this.upgrade().filter(|it| it.closed_count.get() == count).iter().for_each(Inner::lose)
+            this.upgrade().filter(|inner| inner.closed_count.get() == count).iter().for_each(Inner::lose)
         }));
         if self.is(Phase::Paused) {
             self.enter(Phase::Serving);
@@ -366,13 +366,13 @@ impl Inner {
         Ok(is_continuous)
     }
 
-    /// Writes again what no flush has covered (A3).
+    /// Replays the writes that no flush has covered (A3).
     async fn replay(&self, route: &Route) -> Result<(), BlockError> {
         let mut operations = self.unflushed.borrow().operations();
         if operations.is_empty() || planted!("resume_forgets_unflushed_writes") {
             return Ok(());
         }
-        // The client may know that some of them are missing, which is no longer news for the user.
+        // The client may report some of these writes as lost. They are replayed, so the user need not see that error.
         match completion(|done| route.submit(BlockOp::Flush, done)).await {
             Ok(_) | Err(BlockError::LostWrites) => {}
             Err(error) => return Err(error),

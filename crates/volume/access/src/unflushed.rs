@@ -6,11 +6,11 @@ use cairn_env::block::BlockOp;
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 
-/// A flush starts in the background when the kept writes take so many bytes.
+/// A background flush starts when the retained writes reach this many bytes.
 const SIZE_MAX: usize = 32 << 20;
 /// Bytes of data that are written again between two flushes.
 const BATCH_SIZE: usize = 4 << 20;
-/// What a kept operation is taken to cost besides its data, in bytes.
+/// The estimated overhead of a retained operation, in bytes.
 const OPERATION_SIZE: usize = 1024;
 
 /// The changes that no flush has covered, in the order of their completion.
@@ -172,7 +172,7 @@ mod tests {
         let mut batches = Vec::new();
         while kept.size > 0 {
             let mut parts = kept.operations();
-            batches.push(take_batch(&mut parts).iter().map(|it| range_of(it).start >> 20).collect::<Vec<_>>());
+            batches.push(take_batch(&mut parts).iter().map(|op| range_of(op).start >> 20).collect::<Vec<_>>());
             kept.keep_only(&parts);
         }
         assert_eq!(batches, [vec![5, 20], vec![1], vec![0]]);

@@ -3,6 +3,7 @@
 use crate::{Result, table};
 use cairn_export::Cluster;
 use cairn_service::duty::{DutyState, DutyStatus, PREFIX, Report};
+use cairn_types::Timestamp;
 use serde::Serialize;
 use utoipa::ToSchema;
 
@@ -54,11 +55,11 @@ pub async fn list(cluster: &Cluster) -> Result<Vec<Duty>> {
                 client,
                 name,
                 state,
-                since_ns,
+                since_ns: since_ns.map(Timestamp::as_nanos),
                 reason,
                 failures_total,
                 last_error,
-                last_error_ns,
+                last_error_ns: last_error_ns.map(Timestamp::as_nanos),
             });
         }
     }

@@ -40,7 +40,7 @@ fn refused(text: String) -> Error {
 /// A master key as it is stored and exported.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WrappedKey {
-    /// See [`KeyId`].
+    /// The [`KeyId`] as hexadecimal digits.
     pub id: String,
     /// Its name in this cluster.
     pub name: String,
@@ -52,10 +52,10 @@ pub struct WrappedKey {
     pub rotated_ns: Option<u64>,
 }
 
-/// Names a key.
+/// A record that refers to a master key, such as [`S3_KEY`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeyReference {
-    /// See [`KeyId`].
+    /// The [`KeyId`] as hexadecimal digits.
     pub id: String,
 }
 

@@ -4,7 +4,7 @@ use crate::{Abort, Nexus, Unit, UnitError};
 use cairn_env::block::{BlockDevice, BlockDone, BlockError, BlockOp};
 use std::rc::Rc;
 
-/// See the module. A reservation of another initiator makes its operations fail.
+/// A reservation of another initiator makes the operations of this device fail.
 pub struct UnitDevice {
     unit: Rc<dyn Unit>,
     nexus: Rc<Nexus>,
@@ -12,7 +12,6 @@ pub struct UnitDevice {
 }
 
 impl UnitDevice {
-    /// Wraps a unit.
     pub fn new(unit: Rc<dyn Unit>) -> Self {
         Self { unit, nexus: Rc::new(Nexus { initiator: String::new(), port: 0 }), never: Abort::default() }
     }

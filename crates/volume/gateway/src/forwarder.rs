@@ -21,11 +21,26 @@ use std::rc::Rc;
 const WINDOW_MIN: usize = 64 << 10;
 /// The largest piece of a write. One that arrives too late has crossed the link in vain.
 const WRITE_PIECE_MAX: usize = 256 << 10;
-/// While it waits for an answer, a forwarder pings a holder that has been quiet for this long, and then gives it up.
+/// A forwarder with outstanding commands pings a holder that has sent nothing for this long.
 const PING_AFTER: Duration = Duration::from_secs(1);
 /// By then a ping has had time to return.
 const OVERDUE_AFTER: Duration = Duration::from_millis(1600);
 const SILENCE_MAX: Duration = Duration::from_secs(8);
+
+/// Why the link to a holder is closed.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum LinkFailure {
+    #[error("another process answers at its address")]
+    WrongPeer,
+    #[error(transparent)]
+    Down(cairn_wire::LinkError),
+    #[error(transparent)]
+    Malformed(#[from] cairn_wire::MessageError),
+    #[error("its answer arrived damaged")]
+    Damaged,
+    #[error("it answered an unknown command")]
+    UnknownCommand,
+}
 
 struct Sent {
     pending: Pending,
@@ -42,15 +57,15 @@ pub(crate) struct Forwarder {
     is_attached: Cell<bool>,
     was_answered: Cell<bool>,
     sent: RefCell<BTreeMap<u64, Sent>>,
-    /// Of the commands that may still be on the link.
+    /// Limits the bytes of the commands that may still be in transit.
     window: RefCell<Window>,
     /// Bytes of all unanswered commands, in both directions.
     unanswered: Cell<usize>,
     /// When the oldest unanswered ping was sent.
     pinged: Cell<Option<Instant>>,
-    /// When the holder was last heard, and its clock then.
+    /// When the holder's last frame arrived, and the holder's clock in that frame.
     heard: Cell<(Instant, u64)>,
-    /// When it was last heard or owed nothing.
+    /// When the holder last sent a frame or had no outstanding command.
     quiet_since: Cell<Instant>,
 }
 
@@ -116,21 +131,21 @@ impl Forwarder {
         self.sent.borrow_mut().insert(pending.id, Sent { pending, at, ticket });
     }
 
-    /// Handles an event of the link, and returns news for an initiator, or why the link is of no more use.
-    pub fn handle(&self, event: NetEvent) -> Result<Option<(Nexus, Attention)>, String> {
+    /// Handles an event of the link. Returns a unit attention for an initiator, if any. An error ends the link.
+    pub fn handle(&self, event: NetEvent) -> Result<Option<(Nexus, Attention)>, LinkFailure> {
         match event {
             NetEvent::Up { peer, .. } if peer == node_of(self.holder) => {
                 self.gateway.links.send(self.link, 0, &self.attach, Buf::default());
                 Ok(None)
             }
-            NetEvent::Up { .. } => Err("another process answers at its address".to_owned()),
-            NetEvent::Down { reason, .. } => Err(reason.to_string()),
+            NetEvent::Up { .. } => Err(LinkFailure::WrongPeer),
+            NetEvent::Down { reason, .. } => Err(LinkFailure::Down(reason)),
             NetEvent::Frame { frame, .. } => self.receive(frame),
         }
     }
 
-    fn receive(&self, frame: Frame) -> Result<Option<(Nexus, Attention)>, String> {
-        let reply: ForwardReply = cairn_wire::decode("reply", &frame.prefix).map_err(|error| error.to_string())?;
+    fn receive(&self, frame: Frame) -> Result<Option<(Nexus, Attention)>, LinkFailure> {
+        let reply: ForwardReply = cairn_wire::decode("reply", &frame.prefix)?;
         let now = monotonic();
         self.heard.set((now, reply.now_ns));
         self.quiet_since.set(now);
@@ -138,11 +153,13 @@ impl Forwarder {
             ForwardAnswer::Attached => self.is_attached.set(true),
             ForwardAnswer::Pong => self.release_arrived(),
             ForwardAnswer::Attention(nexus, attention) => return Ok(Some((nexus, attention))),
-            answer if !answer.is_intact(&frame.payload) => return Err("its answer arrived damaged".to_owned()),
+            answer if !answer.is_intact(&frame.payload) => return Err(LinkFailure::Damaged),
             answer => {
                 let sent = self.sent.borrow_mut().remove(&frame.id);
-                let Sent { pending, ticket, .. } = sent.ok_or("it answered an unknown command")?;
-                ticket.into_iter().for_each(|ticket| self.window.borrow_mut().answered(now, ticket));
+                let Sent { pending, ticket, .. } = sent.ok_or(LinkFailure::UnknownCommand)?;
+                if let Some(ticket) = ticket {
+                    self.window.borrow_mut().answered(now, ticket);
+                }
                 self.unanswered.set(self.unanswered.get() - pending.action.size());
                 let outcome = answer.decode(pending.action.encode().0, frame.payload);
                 self.was_answered.set(true);
@@ -156,11 +173,13 @@ impl Forwarder {
     fn release_arrived(&self) {
         let Some(pinged) = self.pinged.take() else { return };
         for sent in self.sent.borrow_mut().values_mut().filter(|sent| sent.at < pinged) {
-            sent.ticket.take().into_iter().for_each(|ticket| self.window.borrow_mut().cancel(ticket));
+            if let Some(ticket) = sent.ticket.take() {
+                self.window.borrow_mut().cancel(ticket);
+            }
         }
     }
 
-    /// False when the holder has owed an answer for too long without a sign of life.
+    /// False when the holder has outstanding commands and has sent nothing for too long.
     pub fn is_alive(&self, now: Instant) -> bool {
         if self.is_attached.get() && self.sent.borrow().is_empty() {
             self.quiet_since.set(now);

@@ -35,7 +35,6 @@ const WAIT_MAX: Duration = Duration::from_secs(25);
 const NBD_WAIT_MAX: Duration = Duration::from_secs(300);
 const STOP_MAX: Duration = Duration::from_secs(5);
 
-/// What a gateway is.
 #[derive(Clone, Debug)]
 pub struct GatewayOptions {
     /// `iscsi`, `nvme` or `nbd`.
@@ -102,20 +101,20 @@ impl Shared {
 
     /// Whether this cluster has the primary; none for a volume without a mirror.
     pub async fn is_primary(&self, volume: VolumeId) -> Result<Option<bool>, Error> {
-        Ok(self.store.get::<Mirrored>(&Keys::of(volume).mirrored).await?.map(|it| it.value.is_primary))
+        Ok(self.store.get::<Mirrored>(&Keys::of(volume).mirrored).await?.map(|stored| stored.value.is_primary))
     }
 
     /// See [`Unit::identity`]. Both sides of a mirror have that of the original volume.
     pub async fn identity(&self, volume: VolumeId) -> Result<[u8; 16], Error> {
         let stored = self.store.get::<LunIdentity>(&Keys::of(volume).identity).await?;
         let own = GlobalId { cluster: self.cluster, id: volume.0 };
-        let origin = stored.and_then(|it| GlobalId::parse(&it.value.global_id)).unwrap_or(own);
+        let origin = stored.and_then(|stored| GlobalId::parse(&stored.value.global_id)).unwrap_or(own);
         let mut identity = origin.cluster.0;
         identity[8..].copy_from_slice(&origin.id.to_be_bytes());
         Ok(identity)
     }
 
-    /// The time. Asking for it also notices a pause of this process.
+    /// Reads the clock, and detects a pause of this process.
     pub fn now(&self) -> Instant {
         let now = monotonic();
         let pause = now.saturating_since(self.last_run.replace(now));

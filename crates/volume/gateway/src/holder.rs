@@ -30,7 +30,11 @@ struct StoredReservations(Reservations);
 impl Record for StoredReservations {}
 
 pub(crate) async fn read_reservations(store: &Store, volume: VolumeId) -> Result<Reservations, cairn_service::Error> {
-    Ok(store.get::<StoredReservations>(&reservations_key(volume)).await?.map(|it| it.value.0).unwrap_or_default())
+    Ok(store
+        .get::<StoredReservations>(&reservations_key(volume))
+        .await?
+        .map(|stored| stored.value.0)
+        .unwrap_or_default())
 }
 
 pub(crate) fn holder_key(volume: VolumeId) -> String {
@@ -75,7 +79,8 @@ impl Holder {
     pub fn new(
         gateway: Rc<Shared>,
         events: Rc<dyn HolderEvents>,
-        (id, term): (VolumeId, u64),
+        id: VolumeId,
+        term: u64,
         volume: Attachment,
         reservations: Reservations,
     ) -> Rc<Self> {

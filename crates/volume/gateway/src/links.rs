@@ -92,7 +92,6 @@ impl Links {
         link
     }
 
-    /// Sends one frame.
     pub fn send(&self, link: LinkId, id: u64, message: &impl Serialize, payload: Buf) {
         let payload = if payload.is_empty() { Vec::new() } else { vec![payload] };
         self.effect(NetEffect::Send {
@@ -104,7 +103,6 @@ impl Links {
         });
     }
 
-    /// Closes a link.
     pub fn close(&self, link: LinkId) {
         self.effect(NetEffect::Close { link });
     }

@@ -38,12 +38,12 @@ pub(crate) struct Path {
     pub obstacle: RefCell<String>,
     /// Wakes the task that finds the route.
     pub wake: Notify,
-    /// What it had when it last held the volume, with the writes that were not flushed then.
+    /// The attachment from when this gateway last held the volume, with its unflushed writes.
     pub previous: RefCell<Option<cairn_access::Attachment>>,
     prober: Prober,
     size: Cell<u64>,
     optimized_port: Cell<Option<u16>>,
-    /// Open units.
+    /// The number of open units on this path.
     users: Cell<usize>,
     waiting: RefCell<BTreeMap<u64, Pending>>,
     last_id: Cell<u64>,
@@ -104,7 +104,7 @@ impl Path {
         let nexus = Rc::clone(nexus);
         let arrived = self.gateway.now();
         let pending = Pending { id, nexus, action, abort, arrived, interrupted: None, waiter };
-        // Flushes and reservations need no room on the link, and depend on no command that has not been answered.
+        // Flushes and reservations need no space in the window, and depend on no unanswered command.
         let may_overtake = !matches!(&pending.action, Action::Block(op) if !matches!(op, BlockOp::Flush));
         let overtaking = self.forwarder().filter(|forwarder| may_overtake && forwarder.is_attached());
         match overtaking.map(Route::Remote).or_else(|| self.open_route().filter(|_| self.waiting.borrow().is_empty())) {
@@ -178,7 +178,7 @@ impl Path {
         match forwarder.handle(event) {
             Ok(Some((nexus, attention))) => self.attention(nexus, attention),
             Ok(None) => self.start_waiting(),
-            Err(why) => self.stop_forwarding(&why),
+            Err(failure) => self.stop_forwarding(&failure.to_string()),
         }
     }
 
@@ -193,14 +193,14 @@ impl Path {
         self.wake.notify_one();
     }
 
-    /// Gives up a silent holder, and fails the commands that were aborted or have waited too long.
+    /// Drops the link to an unresponsive holder, and fails the commands that were aborted or have timed out.
     pub fn tick(self: &Rc<Self>, now: Instant) {
         if self.forwarder().is_some_and(|forwarder| !forwarder.is_alive(now)) {
             self.stop_forwarding("it does not answer");
         } else if self.forwarder().is_some_and(|forwarder| forwarder.is_overdue(now)) {
             self.wake.notify_one();
         }
-        // Other initiators give a command up by themselves, and must hear of it before that.
+        // Other initiators time a command out by themselves, and must get its error before that.
         if self.gateway.protocol == "nbd" && self.forwarder().is_some_and(|forwarder| forwarder.is_attached()) {
             self.forwarded.set(now);
         }

@@ -126,14 +126,14 @@ mod tests {
         for failing in [None, Some(1)] {
             let outcome = Rc::new(Cell::new(None));
             let noted = Rc::clone(&outcome);
-            let mut rest = Some(read(20_000, Box::new(move |it| noted.set(Some(it)))));
+            let mut rest = Some(read(20_000, Box::new(move |result| noted.set(Some(result)))));
             let mut pieces = Vec::new();
             while let Some(pending) = rest {
                 let piece;
                 (piece, rest) = pending.split(9000);
                 pieces.push(piece);
             }
-            let sizes: Vec<_> = pieces.iter().map(|it| (it.id - ID_STEP, it.action.size())).collect();
+            let sizes: Vec<_> = pieces.iter().map(|piece| (piece.id - ID_STEP, piece.action.size())).collect();
             assert_eq!(sizes, [(0, 7680), (2, 8192), (4, 4128)]);
             for (index, piece) in pieces.into_iter().enumerate().rev() {
                 assert!(outcome.take().is_none());
@@ -141,7 +141,7 @@ mod tests {
                 piece.finish(if failing == Some(index) { Err(UnitError::Aborted) } else { data });
             }
             let bytes = outcome.take().unwrap().ok().map(|reply| match reply {
-                BlockReply::Data(pieces) => pieces.iter().map(|it| it[0]).collect(),
+                BlockReply::Data(pieces) => pieces.iter().map(|piece| piece[0]).collect(),
                 _ => Vec::new(),
             });
             assert_eq!(bytes, failing.is_none().then(|| vec![0, 1, 2]));

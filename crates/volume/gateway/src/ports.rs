@@ -28,7 +28,7 @@ pub struct Port {
     pub is_up: bool,
 }
 
-/// The lasting record of a port.
+/// The persistent record of a port.
 #[derive(Clone)]
 struct KnownPort {
     record: PortRecord,

@@ -23,7 +23,7 @@ pub(crate) enum Reach {
 #[derive(Default)]
 pub(crate) struct Prober {
     pub reach: Cell<Reach>,
-    /// A place that was in use, so that reading it needs no metadata.
+    /// A recently used offset, so that reading it needs no metadata.
     offset: Cell<u64>,
     succeeded: Cell<Instant>,
     is_probing: Cell<bool>,

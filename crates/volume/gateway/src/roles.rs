@@ -17,11 +17,11 @@ use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
 use std::rc::Rc;
 
-/// The pause after a failure doubles from the first to the second. A holder that stops in order is gone in a moment.
+/// The back-off doubles from this to `RETRY_MAX`. It starts low, because a clean hand-over is quick.
 const RETRY_FIRST: Duration = Duration::from_millis(5);
 const RETRY_MAX: Duration = Duration::from_millis(250);
 
-/// Stored at `holders/VOLUME`.
+/// Names the gateway that holds a volume. Its key is `holders/VOLUME`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct HolderRecord {
     /// Random for each process.
@@ -140,7 +140,7 @@ async fn take_role(path: &Rc<Path>) -> Result<Turn, Error> {
     outcome.map(|()| Turn::Over)
 }
 
-/// The holder does not answer this gateway.
+/// Contests the session of a holder that does not answer this gateway.
 fn contest(path: &Path, info: &VolumeInfo) {
     if let Some((holder, _)) = info.holder {
         path.gateway.site.local.client.contest(holder, true);
@@ -154,7 +154,7 @@ async fn stand_by(path: &Path) -> Result<(), Error> {
     path.set_optimized_port(None);
     path.obstacle.replace(why.to_owned());
     let progress = gateway.store.get::<Progress>(&Keys::of(path.volume).progress).await?;
-    if gateway.protocol != "nbd" && progress.is_some_and(|it| it.value.is_linked) {
+    if gateway.protocol != "nbd" && progress.is_some_and(|progress| progress.value.is_linked) {
         path.expire(gateway.now(), Duration::ZERO);
     }
     Err(failed(why.to_owned()))
@@ -191,9 +191,8 @@ async fn serve(path: &Rc<Path>, term: u64, volume: cairn_access::Attachment) -> 
     let reservations = read_reservations(&gateway.store, path.volume).await?;
     let woken = Rc::downgrade(path);
     volume.on_lost(move || woken.upgrade().iter().for_each(|path| path.wake.notify_one()));
-    let role = (path.volume, term);
     let events = Rc::clone(path);
-    let holder = Holder::new(Rc::clone(gateway), events, role, volume, reservations);
+    let holder = Holder::new(Rc::clone(gateway), events, path.volume, term, volume, reservations);
     path.route.replace(Some(Route::Local(Rc::clone(&holder))));
     path.set_optimized_port(Some(gateway.port()));
     path.start_waiting();

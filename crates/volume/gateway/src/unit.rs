@@ -15,7 +15,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 pub struct Abort(Arc<AtomicBool>);
 
 impl Abort {
-    /// Sets the flag.
     pub fn abort(&self) {
         self.0.store(true, Ordering::Release);
     }
@@ -29,10 +28,10 @@ impl Abort {
 /// Receives the outcome of an operation, perhaps before [`Unit::submit`] returns.
 pub type UnitDone = Box<dyn FnOnce(Result<BlockReply, UnitError>)>;
 
-/// News that a target passes on as a unit attention or an asynchronous event.
+/// An event that a target passes on as a unit attention or an asynchronous event.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Notice {
-    /// [`Unit::size`] has changed.
+    /// The value of [`Unit::size`] has changed.
     Resized,
     /// [`Unit::optimized_port`] or [`Unit::is_reachable`] has changed.
     PathsChanged,
@@ -72,7 +71,6 @@ pub trait Unit {
     /// The current registrations and reservation.
     fn reservations(&self) -> LocalBoxFuture<'static, Result<Reservations, UnitError>>;
 
-    /// Adds a watcher.
     fn watch(&self, watcher: Watcher);
 }
 

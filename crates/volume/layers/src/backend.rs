@@ -18,7 +18,7 @@ pub type LeaseDone = Box<dyn FnOnce(Result<Box<dyn Lease>, OpenError>)>;
 
 /// A client and the single thread that drives it. Requests reach the client in the order in which they are made.
 pub trait Backend {
-    /// See [`cairn_client::ClientCore::call`].
+    /// Calls the metadata servers, as [`cairn_client::ClientCore::call`] does.
     fn call(&self, request: MdsRequest, done: CallDone);
     /// Opens a data volume with [`SizeRule::Fixed`]: by [`cairn_client::ClientCore::open_layer`] if `as_layer`, else by
     /// [`cairn_client::ClientCore::open`].
@@ -27,17 +27,15 @@ pub trait Backend {
     fn open_quietly(&self, data: VolumeId, mode: LeaseMode, done: LeaseDone) {
         self.open(data, mode, true, done);
     }
-    /// See [`cairn_client::ClientCore::read_frozen`].
+    /// Reads from a frozen layer, without a lease.
     fn read_frozen(&self, read: FrozenRead, done: FrozenDone);
-    /// See [`cairn_client::ClientCore::is_served`].
+    /// False while no majority of the metadata servers has answered for the term of a lease.
     fn is_served(&self) -> bool;
-    /// See [`cairn_client::ClientCore::take_doubt`].
+    /// True if unflushed writes to the volume may be lost. The caller must then report that.
     fn take_doubt(&self, _volume: VolumeId) -> bool {
         false
     }
-    /// The monotonic clock.
     fn now(&self) -> Instant;
-    /// Ends after `duration`.
     fn sleep(&self, duration: Duration) -> LocalBoxFuture<'static, ()>;
     /// Runs a task on this thread. It is not polled before this returns.
     fn spawn(&self, task: LocalBoxFuture<'static, ()>);
@@ -61,15 +59,14 @@ pub trait Backend {
 
 /// An open data volume.
 pub trait Lease: BlockDevice {
-    /// See [`cairn_client::ClientCore::submit_reserved`].
+    /// Starts an operation that may use the reserve of full chunk servers.
     fn submit_reserved(&self, op: BlockOp, _reserve: Reserve, done: BlockDone) {
         self.submit(op, done);
     }
-    /// The epoch of the lease.
     fn epoch(&self) -> Epoch;
     /// True when the lease is lost or was given back.
     fn is_fenced(&self) -> bool;
-    /// See [`cairn_client::ClientCore::set_rule`].
+    /// Changes how the ranges of operations are checked.
     fn set_rule(&self, rule: SizeRule);
     /// Calls `hook` whenever the metadata servers recall the lease.
     fn on_recall(&self, hook: Box<dyn FnMut()>);

@@ -24,7 +24,7 @@ pub(crate) const GRANULE: u64 = 16;
 pub(crate) const WINDOW: u64 = GRANULE * 8 * BLOCK_SIZE_U64;
 /// Blocks in one read or write. The smallest chunk has as many, so an aligned piece never spans two chunks.
 pub(crate) const PIECE: u64 = DATA_BLOCKS_MAX as u64;
-/// Blocks whose whereabouts are looked up and cached together: 16 MiB.
+/// Blocks whose locations are looked up and cached together: 16 MiB.
 pub(crate) const REGION: u64 = 4096;
 
 static ZEROS: [u8; BLOCK_SIZE] = [0; BLOCK_SIZE];
@@ -115,7 +115,7 @@ pub(crate) fn runs<'a>(
     })
 }
 
-/// The runs of `blocks` on which `is_set` agrees, looked at once every `unit` blocks.
+/// Splits `blocks` into runs with the same value of `is_set`, which is sampled once every `unit` blocks.
 pub(crate) fn runs_by(blocks: Blocks, unit: u64, is_set: impl Fn(u64) -> bool) -> impl Iterator<Item = (bool, Blocks)> {
     let mut steps = split(blocks, unit).map(move |step| (is_set(step.start), step)).peekable();
     std::iter::from_fn(move || {

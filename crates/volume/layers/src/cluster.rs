@@ -20,7 +20,7 @@ const LEVEL_AGE_MAX: Duration = Duration::from_secs(300);
 
 struct Inner {
     backend: Box<dyn Backend>,
-    /// The level of a cluster never falls, so it is asked for only until it is high enough. With it, when that was.
+    /// The cluster's level, and when it was fetched. It never falls, so it is fetched only until it is high enough.
     level: Cell<(Level, Instant)>,
     open: OpenVolumes,
     unreachable: Unreachable,
@@ -92,7 +92,6 @@ impl CallOnDrop {
 }
 
 impl Cluster {
-    /// Wraps a client.
     pub fn new(backend: impl Backend + 'static) -> Self {
         Self(Rc::new(Inner {
             backend: Box::new(backend),
@@ -169,7 +168,7 @@ impl Cluster {
         self.reaches(Level::RESERVE, Duration::ZERO).await
     }
 
-    /// As [`Cluster::has_reserve`], but it may deny that for some minutes after an upgrade.
+    /// As [`Cluster::has_reserve`], but cached: it may be false for some minutes after an upgrade.
     pub(crate) async fn had_reserve(&self) -> Result<bool, Error> {
         self.reaches(Level::RESERVE, LEVEL_AGE_MAX).await
     }

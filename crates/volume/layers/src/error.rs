@@ -1,5 +1,3 @@
-//! Errors of this crate.
-
 use cairn_client::OpenError;
 use cairn_env::block::BlockError;
 use cairn_wire::mds::stripes::StripeReply;

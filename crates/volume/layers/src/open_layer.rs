@@ -60,7 +60,7 @@ impl Presence {
     }
 }
 
-/// See the module. Dropping it gives the lease back.
+/// Dropping it releases the lease.
 pub(crate) struct OpenLayer {
     pub data: VolumeId,
     pub lease: Box<dyn Lease>,
@@ -140,7 +140,7 @@ impl OpenLayer {
         let _ = callback(|done| self.lease.release(Box::new(move || done(())))).await;
     }
 
-    /// The stored blocks.
+    /// Reads blocks as they are stored, without interpreting markers or whiteouts.
     pub(crate) async fn read(&self, blocks: Blocks) -> Result<Buf, Error> {
         let op = BlockOp::Read { offset: blocks.start * BLOCK_SIZE_U64, len: blocks::bytes(&blocks) as u32 };
         match self.run(op).await? {
@@ -226,13 +226,13 @@ impl OpenLayer {
         Ok(())
     }
 
-    /// A lost page is replaced if nothing that it said matters any more.
+    /// A lost page of the bitmap is replaced if none of its bits matters any more.
     async fn white_out(&self, blocks: Blocks, end: u64) -> Result<(), Error> {
         let _guard = self.whiteout_lock.lock().await;
         let number = blocks.start / WINDOW;
         let is_all = blocks.start == number * WINDOW && blocks.end >= end.min((number + 1) * WINDOW);
         let (old, blocks) = match self.load_page(number).await {
-            // What a shrink has cut off stays hidden too.
+            // Blocks that a shrink has truncated stay hidden too.
             Err(error) if error.is_damaged() && is_all => {
                 (WhiteoutPage::default(), blocks.start..blocks.start + WINDOW)
             }

@@ -71,7 +71,7 @@ impl DirtyMap {
         let ranges = self.ranges(size).chain(std::iter::once(start..size));
         Self::of(
             region_size,
-            &Vec::from_iter(ranges.flat_map(|it| it.start / region_size..it.end.div_ceil(region_size))),
+            &Vec::from_iter(ranges.flat_map(|range| range.start / region_size..range.end.div_ceil(region_size))),
         )
     }
 
@@ -85,7 +85,7 @@ impl DirtyMap {
         let digits = self.bits.chars().map(|digit| digit.to_digit(16).unwrap_or(15));
         let set = (0u64..).zip(digits.flat_map(|digit| (0..4u32).map(move |bit| (digit >> bit) & 1 == 1)));
         let at = move |region: u64| region.saturating_mul(self.region_size).min(size);
-        set.filter(|it| it.1).map(move |(region, _)| at(region)..at(region + 1)).filter(|range| !range.is_empty())
+        set.filter(|bit| bit.1).map(move |(region, _)| at(region)..at(region + 1)).filter(|range| !range.is_empty())
     }
 }
 
@@ -95,7 +95,7 @@ mod tests {
 
     #[test]
     fn a_map_covers_its_regions_at_any_size() {
-        let ranges = |map: &DirtyMap, size| map.ranges(size).map(|it| (it.start, it.end)).collect::<Vec<_>>();
+        let ranges = |map: &DirtyMap, size| map.ranges(size).map(|range| (range.start, range.end)).collect::<Vec<_>>();
         assert_eq!(ranges(&DirtyMap::of(10, &[0, 5]), 55), [(0, 10), (50, 55)]);
         assert_eq!(ranges(&DirtyMap::everything(), 55), [(0, 55)]);
         let merged = DirtyMap::of(10, &[1, REGIONS_MAX]);

@@ -8,13 +8,15 @@ pub(crate) const PIECE_SIZE_MAX: u64 = 512 << 10;
 /// Pieces are multiples of this.
 const PIECE_SIZE_MIN: u64 = 32 << 10;
 const WINDOW_MIN: usize = 2 * PIECE_SIZE_MIN as usize;
-/// A [`Window`] queues a second of data. That of a catch-up runs on a clock that is so many times as fast.
+/// A [`Window`] queues one second of data. A catch-up runs its window on a clock this many times as fast, to queue
+/// less.
 const CLOCK_FACTOR: u64 = 4;
 /// From this round trip on, one piece at a time leaves the link idle, and its window does not grow.
 const LONG_ROUND_TRIP: Duration = Duration::from_millis(100);
 /// How much of a pause a limited transfer makes up for.
 const BURST: Duration = Duration::from_millis(200);
-const SECOND_NS: i128 = 1_000_000_000;
+/// The unit of a balance, chosen so that nanoseconds times bytes per second needs no division.
+const NANOBYTES_PER_BYTE: i128 = 1_000_000_000;
 
 /// Keeps a transfer to a rate. A new rate also applies to the bytes that are still being waited for.
 #[derive(Debug, Default)]
@@ -36,7 +38,7 @@ impl Throttle {
     /// Counts bytes that were sent.
     pub fn charge(&mut self, now: Instant, size: u64) {
         self.refill(now);
-        self.balance -= i128::from(size) * SECOND_NS;
+        self.balance -= i128::from(size) * NANOBYTES_PER_BYTE;
     }
 
     /// How long the next bytes must wait at the present rate.

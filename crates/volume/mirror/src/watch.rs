@@ -1,4 +1,4 @@
-//! The watch of a group of secondaries over their primaries.
+//! Decides when a group of secondaries takes over from their primaries.
 
 use crate::{Report, SILENCE, Side, Stance, Token, Verdict};
 use cairn_stdx::planted;
@@ -7,7 +7,6 @@ use cairn_types::Instant;
 /// What a secondary does after a verdict of the witness.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// Nothing.
     Wait,
     /// Write the [`Side`] again before the next report, or drop the watch. That keeps an earlier process from acting on
     /// a promotion which the witness has forgotten.
@@ -64,7 +63,8 @@ impl Watch {
     #[must_use]
     pub fn heard(&mut self, now: Instant) -> bool {
         if !self.is_promoting {
-            (self.heard, self.claim) = (now, self.claim.filter(|it| *it == Claim::Stalled));
+            self.heard = now;
+            self.claim = self.claim.filter(|claim| *claim == Claim::Stalled);
         }
         !self.is_promoting
     }
@@ -88,11 +88,14 @@ impl Watch {
     ) -> Vec<Report> {
         assert!(group.iter().all(|(_, side)| !side.is_primary()), "only secondaries watch");
         let round = |side: &Side| side.round.filter(|_| witness.is_some() && side.witness.as_deref() == witness);
-        let claim = match () {
-            () if group.iter().any(|(watch, side)| round(side).is_none() || watch.must_decline) => None,
-            () if own.can_write && group.iter().any(|it| it.0.is_primary_stalled) => Some(Claim::Stalled),
-            () if !own.has_undecided_primary && group.iter().all(|it| it.0.is_silent(now)) => Some(Claim::Silent),
-            () => None,
+        let claim = if group.iter().any(|(watch, side)| round(side).is_none() || watch.must_decline) {
+            None
+        } else if own.can_write && group.iter().any(|member| member.0.is_primary_stalled) {
+            Some(Claim::Stalled)
+        } else if !own.has_undecided_primary && group.iter().all(|member| member.0.is_silent(now)) {
+            Some(Claim::Silent)
+        } else {
+            None
         };
         let report = |(watch, side): &mut (&mut Self, &Side)| {
             watch.claim = claim;
@@ -106,7 +109,8 @@ impl Watch {
     pub fn judged(group: &mut [(&mut Self, &Side)], verdicts: &[Verdict]) -> Vec<Step> {
         assert_eq!(group.len(), verdicts.len(), "each report has a verdict");
         // A witness of release 0.2 judges each disk on its own.
-        let is_whole = group.iter().zip(verdicts).all(|(it, verdict)| verdict.is_granted && it.0.claim.is_some());
+        let is_whole =
+            group.iter().zip(verdicts).all(|(member, verdict)| verdict.is_granted && member.0.claim.is_some());
         let is_taken = is_whole || planted!("group_takes_a_partial_grant");
         group.iter_mut().zip(verdicts).map(|((watch, side), verdict)| watch.step(side, verdict, is_taken)).collect()
     }
@@ -119,7 +123,8 @@ impl Watch {
         if verdict.generation > side.generation {
             return Step::Adopt(verdict.generation);
         }
-        (self.must_decline, self.is_primary_stalled) = (verdict.is_granted, verdict.is_primary_stalled);
+        self.must_decline = verdict.is_granted;
+        self.is_primary_stalled = verdict.is_primary_stalled;
         if self.token.replace(verdict.token) == Some(verdict.token) { Step::Wait } else { Step::Fence }
     }
 }

@@ -23,7 +23,7 @@ pub struct Token {
     revision: u64,
 }
 
-/// What a side is, and what it asks for.
+/// The role of a side, and its request to the witness.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Stance {
@@ -81,7 +81,7 @@ pub struct Verdict {
     pub is_confirmed: bool,
     /// The primary has reported recently.
     pub is_primary_alive: bool,
-    /// The secondary would be promoted if the primary fell silent now.
+    /// The secondary would be promoted if the primary became unreachable now.
     pub is_armed: bool,
     /// The primary has recently reported that it cannot write.
     #[serde(default)]
@@ -91,7 +91,7 @@ pub struct Verdict {
 #[derive(Debug)]
 struct Entry {
     token: Token,
-    /// Of the other side and of the home side.
+    /// Whether each side has confirmed its state. Index 1 is the home side.
     confirmed: [bool; 2],
     generation: u64,
     revoked: u64,
@@ -134,22 +134,22 @@ impl Witness {
         let news: Vec<_> = group.iter().map(|(pair, report)| self.entry(now, pair).note(now, report)).collect();
         let entries = || group.iter().map(|(pair, report)| (&self.pairs[*pair], report));
         let is_whole = entries().all(|(entry, report)| entry.is_whole(report));
-        let is_claimed = group.iter().all(|it| matches!(it.1.stance, Stance::Secondary { is_claiming: true, .. }));
-        let promotion = match () {
-            () if !is_whole || !is_claimed => None,
-            () if entries().all(|(entry, _)| entry.is_promoted || entry.is_silent(now)) => {
-                Some("the primary is silent, so the secondary may take over")
-            }
-            () if entries().any(|(entry, _)| entry.is_stalled(now)) => {
-                Some("the primary's cluster cannot write, so the secondary may take over")
-            }
-            () => None,
+        let is_claimed =
+            group.iter().all(|member| matches!(member.1.stance, Stance::Secondary { is_claiming: true, .. }));
+        let promotion = if !is_whole || !is_claimed {
+            None
+        } else if entries().all(|(entry, _)| entry.is_promoted || entry.is_silent(now)) {
+            Some("the primary is silent, so the secondary may take over")
+        } else if entries().any(|(entry, _)| entry.is_stalled(now)) {
+            Some("the primary's cluster cannot write, so the secondary may take over")
+        } else {
+            None
         };
         let mut verdicts = Vec::new();
         for ((pair, report), mut news) in group.iter().zip(news) {
             let entry = self.entry(now, pair);
             let is_granted =
-                report.generation == entry.generation && entry.decide(now, report, (is_whole, promotion), &mut news);
+                report.generation == entry.generation && entry.decide(now, report, is_whole, promotion, &mut news);
             verdicts.push((entry.verdict(now, is_granted), news));
         }
         verdicts
@@ -200,8 +200,13 @@ impl Entry {
         self.touched = now;
         if report.generation > self.generation {
             news = (self.generation > 0).then_some("the primary has changed sides");
-            (self.generation, self.revoked, self.is_promoted) = (report.generation, 0, false);
-            (self.primary_heard, self.stall_heard, self.secondary, self.since) = (None, None, None, now);
+            self.generation = report.generation;
+            self.revoked = 0;
+            self.is_promoted = false;
+            self.primary_heard = None;
+            self.stall_heard = None;
+            self.secondary = None;
+            self.since = now;
         }
         if report.token.is_some_and(|token| token.incarnation == self.token.incarnation) {
             self.confirmed[usize::from(report.is_home())] = true;
@@ -228,7 +233,8 @@ impl Entry {
         &mut self,
         now: Instant,
         report: &Report,
-        (is_group_whole, promotion): (bool, Option<&'static str>),
+        is_group_whole: bool,
+        promotion: Option<&'static str>,
         news: &mut Option<&'static str>,
     ) -> bool {
         match report.stance {
@@ -247,7 +253,8 @@ impl Entry {
                 is_granted
             }
             Stance::Secondary { round, .. } => {
-                (self.secondary, self.is_group_whole) = (round.map(|round| (now, round)), is_group_whole);
+                self.secondary = round.map(|round| (now, round));
+                self.is_group_whole = is_group_whole;
                 if promotion.is_some() {
                     if !std::mem::replace(&mut self.is_promoted, true) {
                         *news = promotion;
@@ -257,7 +264,8 @@ impl Entry {
                 }
                 // The secondary has seen the promotion and has not taken it.
                 if self.is_promoted && report.token == Some(self.token) {
-                    (self.is_promoted, *news) = (false, Some("the secondary has declined to take over"));
+                    self.is_promoted = false;
+                    *news = Some("the secondary has declined to take over");
                 }
                 false
             }

@@ -7,6 +7,7 @@ use crate::site::{Site, unavailable};
 pub use cairn_records::peers::{PEERS, Peer, peer_key};
 use cairn_service::operation::{Error, Result};
 use cairn_service::{Record, Store};
+use cairn_stdx::ColdSort;
 use serde::{Deserialize, Serialize};
 
 pub const IDENTITY: &str = "bridge/identity";
@@ -17,7 +18,7 @@ const TEXT_SIZE_MAX: usize = 255;
 #[derive(Serialize, Deserialize)]
 pub struct Identity {
     private_key: String,
-    /// The newest first.
+    /// The addresses of its bridges, newest first.
     pub addresses: Vec<String>,
     location: Option<String>,
 }
@@ -73,7 +74,7 @@ impl Introduction {
 
 pub async fn all(store: &Store) -> Result<Vec<Peer>> {
     let mut peers: Vec<Peer> = store.list(PEERS).await?.into_iter().map(|stored| stored.value).collect();
-    peers.sort_by(|a, b| a.name.cmp(&b.name));
+    peers.cold_sort_by(|a, b| a.name.cmp(&b.name));
     Ok(peers)
 }
 

@@ -26,7 +26,6 @@ impl Site {
         Self { local: local.clone(), cluster: local.cluster.clone(), store: handle.store(), handle }
     }
 
-    /// The services' table.
     pub fn store(&self) -> &Store {
         &self.store
     }

@@ -62,7 +62,7 @@ impl Site {
         details.tags.remove(GLOBAL_ID_TAG);
         // An export of release 0.2.0 has left no tag.
         if !details.tags.contains_key(sectors::TAG)
-            && let Some(size) = sectors::of(&self.cluster, info.volume).await?.filter(|it| *it != sectors::DEFAULT)
+            && let Some(size) = sectors::of(&self.cluster, info.volume).await?.filter(|size| *size != sectors::DEFAULT)
         {
             details.tags.insert(sectors::TAG.to_owned(), size.to_owned());
         }

@@ -28,14 +28,15 @@ pub struct Changes {
 impl Changes {
     /// True when a key of the services' table with this prefix may have changed.
     pub fn touches(&self, prefix: &str) -> bool {
-        self.missed || self.changes.iter().any(|(_, it)| matches!(it, Change::Key(key) if key.starts_with(prefix)))
+        self.missed
+            || self.changes.iter().any(|(_, change)| matches!(change, Change::Key(key) if key.starts_with(prefix)))
     }
 }
 
 pub(crate) struct Hub {
     /// The sender belongs to the task on the client's thread, so that subscriptions end with that thread.
     changes: OnceCell<broadcast::WeakSender<Arc<Changes>>>,
-    /// None: everything.
+    /// The union of the subscribers' filters. `None` passes every change.
     wanted: watch::Sender<Option<Filter>>,
 }
 

@@ -103,7 +103,7 @@ impl<Request: Record, Reply: Record> Inbox<Request, Reply> {
     pub async fn open(&mut self, store: &Store) -> Result<Vec<Stored<Request>>, Error> {
         let mut requests = store.list::<Request>(self.mailbox.requests).await?;
         for (request, reply) in self.answered.clone() {
-            if requests.iter().all(|it| it.key != request) {
+            if requests.iter().all(|stored| stored.key != request) {
                 store.commit(Batch::new().delete(reply)).await?;
                 self.answered.remove(&request);
             }

@@ -4,7 +4,6 @@ use cairn_types::ClientId;
 use cairn_wire::mds::{MdsError, MdsReply};
 use serde::{Deserialize, Serialize};
 
-/// The result of an operation.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
 /// Why an operation failed.

@@ -40,7 +40,6 @@ pub trait Queued: Record {
 /// A process runs this job.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Claim {
-    /// Id of the job.
     pub job: u64,
 }
 
@@ -57,7 +56,7 @@ pub async fn submit<T: Queued>(store: &Store, jobs: &mut [T], also: fn(Batch, &T
     for jobs in jobs.chunks_mut(BATCH_MAX) {
         for attempt in 1.. {
             let counter = store.get::<Counter>(T::COUNTER).await?;
-            let (mut next, revision) = counter.map_or((T::FIRST_ID, 0), |it| (it.value.next, it.revision));
+            let (mut next, revision) = counter.map_or((T::FIRST_ID, 0), |stored| (stored.value.next, stored.revision));
             let mut batch = Batch::new().expect(T::COUNTER, revision);
             for job in jobs.iter_mut() {
                 job.set_id(next);

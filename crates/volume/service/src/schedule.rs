@@ -3,7 +3,8 @@
 use crate::duty::Failure;
 use crate::{Duty, Error};
 use cairn_env_real::{clock, runtime};
-use cairn_types::Instant;
+use cairn_stdx::ColdSort;
+use cairn_types::{Instant, Timestamp};
 use cairn_wire::process::Now;
 use futures::stream::{BoxStream, FuturesUnordered};
 use futures::{FutureExt, StreamExt};
@@ -29,8 +30,8 @@ impl Scheduler {
 
     /// The entries that start now, the longest waiting first. Each counts as running until [`Scheduler::end`].
     pub fn start_due<'a, T: Entry>(&mut self, entries: &'a [T], now: Now) -> Vec<&'a T> {
-        let mut due = Vec::from_iter(entries.iter().filter(|entry| entry.is_due(now.wall_ns)));
-        due.sort_by_key(|entry| entry.waits_since_ns());
+        let mut due = Vec::from_iter(entries.iter().filter(|entry| entry.is_due(now.wall())));
+        due.cold_sort_by_key(|entry| entry.waits_since_ns());
         let mut room = self.runs_max.saturating_sub(self.running.values().filter(|is_limited| **is_limited).count());
         due.retain(|entry| {
             let name = entry.name();
@@ -60,11 +61,11 @@ pub trait Entry: Clone {
     /// Tells it from the others, and names it in the log, as in `policy daily`.
     fn name(&self) -> String;
 
-    /// True when it should run at this time, in nanoseconds since 1970.
-    fn is_due(&self, now_ns: u64) -> bool;
+    /// True when it should run at this time.
+    fn is_due(&self, now: Timestamp) -> bool;
 
     /// The earliest goes first, so that none waits for ever when there is too much to do. None precedes all times.
-    fn waits_since_ns(&self) -> Option<u64> {
+    fn waits_since_ns(&self) -> Option<Timestamp> {
         None
     }
 
@@ -146,7 +147,7 @@ mod tests {
             self.0.to_owned()
         }
 
-        fn is_due(&self, _: u64) -> bool {
+        fn is_due(&self, _: Timestamp) -> bool {
             self.1
         }
     }
@@ -157,12 +158,12 @@ mod tests {
             self.0.to_string()
         }
 
-        fn is_due(&self, _: u64) -> bool {
+        fn is_due(&self, _: Timestamp) -> bool {
             true
         }
 
-        fn waits_since_ns(&self) -> Option<u64> {
-            self.1
+        fn waits_since_ns(&self) -> Option<Timestamp> {
+            self.1.map(Timestamp::from_nanos)
         }
 
         fn is_limited(&self) -> bool {

@@ -27,7 +27,7 @@ const VERSION: u32 = 1;
 /// Names the master key that wraps secrets.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Wrapping {
-    /// See [`KeyId`].
+    /// The [`KeyId`] as hexadecimal digits.
     pub id: String,
 }
 
@@ -54,8 +54,8 @@ pub(crate) fn has_secrets(transaction: &Transaction) -> bool {
 
 pub(crate) async fn wrap(store: &Store, handle: &Handle, mut transaction: Transaction) -> Result<Transaction, Error> {
     let wrapping = store.get::<Wrapping>(WRAPPING).await?;
-    transaction.conditions.push((WRAPPING.to_owned(), wrapping.as_ref().map_or(0, |it| it.revision)));
-    let Some(Wrapping { id }) = wrapping.map(|it| it.value) else { return Ok(transaction) };
+    transaction.conditions.push((WRAPPING.to_owned(), wrapping.as_ref().map_or(0, |stored| stored.revision)));
+    let Some(Wrapping { id }) = wrapping.map(|stored| stored.value) else { return Ok(transaction) };
     let master = handle.master_key(KeyId::parse(&id).ok_or_else(|| damaged(WRAPPING))?).await?;
     for write in &mut transaction.writes {
         if let Write::Put { key, value, .. } = write

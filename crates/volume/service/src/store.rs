@@ -27,7 +27,7 @@ pub trait Record: Serialize + DeserializeOwned {
 pub struct Stored<T> {
     pub key: String,
     pub value: T,
-    /// For [`Batch::expect`].
+    /// Pass it to [`Batch::expect`] for a compare-and-set.
     pub revision: u64,
     /// The session with which an ephemeral record disappears.
     pub owner: Option<ClientId>,
@@ -59,7 +59,6 @@ pub struct Batch(Transaction, Audits);
 type Audits = Vec<(u32, Audit)>;
 
 impl Batch {
-    /// An empty batch.
     pub fn new() -> Self {
         Self::default()
     }
@@ -70,7 +69,6 @@ impl Batch {
         self
     }
 
-    /// Writes a record.
     pub fn put<T: Record>(self, key: impl Into<String>, record: &T) -> Self {
         self.write(key.into(), record, false)
     }
@@ -128,7 +126,6 @@ impl Store {
         })
     }
 
-    /// One record.
     pub async fn get<T: Record>(&self, key: &str) -> Result<Option<Stored<T>>, Error> {
         let (mut entries, _) = self.entries(ServiceRequest::Get { key: key.to_owned() }).await?;
         entries.pop().map(decode).transpose()

@@ -6,7 +6,7 @@ use cairn_types::VolumeId;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
-/// See the module. Without threads, the gateway's own serves the volumes. Clones share the threads.
+/// Without threads, the gateway's own thread serves the volumes. Clones share the threads.
 #[derive(Clone, Default)]
 pub struct VolumeThreads {
     handles: Arc<[Handle]>,

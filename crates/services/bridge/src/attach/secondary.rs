@@ -401,7 +401,8 @@ fn differences(range: (u64, u32), read: BlockResult, theirs: &[u8]) -> BlockRepl
         Ok(BlockReply::Data(parts)) => Some(Vec::from_iter(parts.iter().map(|part| &part[..])).concat()),
         _ => None,
     };
-    BlockReply::Extents(checksums::differences(range, own.as_deref(), theirs))
+    let (offset, len) = range;
+    BlockReply::Extents(checksums::differences(offset, len, own.as_deref(), theirs))
 }
 
 /// Ends when the peer is removed or the witness changes.

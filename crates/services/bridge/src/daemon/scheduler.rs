@@ -12,7 +12,7 @@ use cairn_env_real::clock::{self, monotonic};
 use cairn_env_real::runtime::{Tasks, sleep, until};
 use cairn_service::schedule::{self, Entry};
 use cairn_service::{Batch, Change};
-use cairn_types::VolumeId;
+use cairn_types::{Timestamp, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
@@ -72,12 +72,12 @@ impl Entry for Planned {
         self.work.subject()
     }
 
-    fn is_due(&self, _: u64) -> bool {
+    fn is_due(&self, _: Timestamp) -> bool {
         self.is_wanted
     }
 
-    fn waits_since_ns(&self) -> Option<u64> {
-        self.newest_ns
+    fn waits_since_ns(&self) -> Option<Timestamp> {
+        self.newest_ns.map(Timestamp::from_nanos)
     }
 
     fn is_limited(&self) -> bool {

@@ -64,10 +64,10 @@ struct Session {
     is_pumping: Cell<bool>,
     log: RefCell<Option<Log>>,
     has_log: Notify,
-    /// Its place in the queue of the link, and whether it waits there.
+    /// This mirror's entry in the queue for the link to the peer.
     place: Place,
     is_queued: Cell<bool>,
-    /// Told when the record of its verifications has changed.
+    /// Notified when the verification record changes.
     has_verification: Notify,
     /// The witness that this cluster has enabled.
     witness: RefCell<Option<String>>,
@@ -84,7 +84,7 @@ struct Session {
     lost_hook: RefCell<Option<Box<dyn FnOnce()>>>,
 }
 
-/// Becomes the one client that may open the volume. Returns the record and the term.
+/// Registers this client as the only holder of the primary. Returns the record and the term.
 async fn enter(site: &Site, volume: VolumeId, is_bridge: bool, changes: &mut Subscription) -> Result<(Pair, u64)> {
     let keys = Keys::of(volume);
     let deadline = monotonic() + HOLDER_WAIT;
@@ -108,7 +108,7 @@ async fn enter(site: &Site, volume: VolumeId, is_bridge: bool, changes: &mut Sub
             return Err(unavailable("the volume is switching between the clusters"));
         }
         let held = site.store.get::<Holder>(&keys.holder).await?;
-        match held.as_ref().filter(|it| it.owner != site.local.client.session()) {
+        match held.as_ref().filter(|holder| holder.owner != site.local.client.session()) {
             Some(other) if other.value.is_bridge && !is_bridge => {
                 site.store.commit(Batch::new().put_ephemeral(&keys.wanted, &Mark {})).await?;
                 changes.key_changed(&keys.holder).await?;
@@ -124,7 +124,7 @@ async fn enter(site: &Site, volume: VolumeId, is_bridge: bool, changes: &mut Sub
             }
             None => {}
         }
-        let batch = Batch::new().expect(&keys.holder, held.map_or(0, |it| it.revision));
+        let batch = Batch::new().expect(&keys.holder, held.map_or(0, |holder| holder.revision));
         let batch = batch.expect(&keys.pair, pair.revision).put_ephemeral(&keys.holder, &Holder { is_bridge });
         match site.store.commit(if is_bridge { batch } else { batch.delete(&keys.wanted) }).await {
             Err(cairn_service::Error::Conflict { .. }) => {}
@@ -133,9 +133,9 @@ async fn enter(site: &Site, volume: VolumeId, is_bridge: bool, changes: &mut Sub
     }
 }
 
-/// A new holder would revoke the round, which a stalled primary cannot begin again. The secondary needs it to take
-/// over.
-async fn outwait_stall(site: &Site, volume: VolumeId, is_bridge: bool) -> Result<()> {
+/// Waits for a stalled primary to fail over. A new holder would revoke the round, which the secondary needs to take
+/// over and which a stalled primary cannot restart.
+async fn await_stall_failover(site: &Site, volume: VolumeId, is_bridge: bool) -> Result<()> {
     let deadline = monotonic() + STALL_WAIT;
     while let Some(pair) = Pair::read(&site.store, volume).await?
         && pair.log(&site.store).await?.0.standing == Standing::Mirrored
@@ -158,7 +158,7 @@ impl Primary {
     /// Takes the volume from the bridge if that has it. The bridge itself comes with [`Claim::HOLD`].
     pub async fn open(site: &Site, id: VolumeId, claim: &Claim) -> Result<Opened<Self>> {
         let is_bridge = claim.intent == Intent::Hold;
-        outwait_stall(site, id, is_bridge).await?;
+        await_stall_failover(site, id, is_bridge).await?;
         let mut changes = site.handle.subscribe().await?;
         let keys = Keys::of(id);
         let entered = timeout(HOLDER_WAIT + YIELD_WAIT, enter(site, id, is_bridge, &mut changes)).await;
@@ -207,7 +207,7 @@ impl Primary {
         });
         let weak = Rc::downgrade(&session);
         let primary = Self(Rc::clone(&session));
-        session.volume.on_lost(move || weak.upgrade().iter().for_each(|it| it.finish(BlockError::Fenced)));
+        session.volume.on_lost(move || weak.upgrade().iter().for_each(|session| session.finish(BlockError::Fenced)));
         runtime::spawn(Rc::clone(&session).run(changes));
         // Writes before the first link would have to be copied, and would cost the secondary a snapshot.
         if !is_bridge {
@@ -241,12 +241,12 @@ impl Primary {
 
     /// Ends when the holder should close the volume: for a switchover, or because the mirror was deleted.
     pub async fn recalled(&self) {
-        let _ = self.0.is_recalled.subscribe().wait_for(|it| *it).await;
+        let _ = self.0.is_recalled.subscribe().wait_for(|is_recalled| *is_recalled).await;
     }
 
     /// Ends when the volume is lost or closed.
     pub async fn closed(&self) {
-        let _ = self.0.is_closed.subscribe().wait_for(|it| *it).await;
+        let _ = self.0.is_closed.subscribe().wait_for(|is_closed| *is_closed).await;
     }
 
     /// Waits until both sides durably have the same data. Returns false if that takes longer than `limit`.
@@ -256,7 +256,7 @@ impl Primary {
         self.0.wait_until(limit, Mirror::is_settled).await
     }
 
-    /// Gives the volume up. The caller has no operation in progress.
+    /// Releases the volume. The caller has no operation in progress.
     pub async fn stop(&self) {
         if self.0.core.borrow().is_in_sync() {
             self.settle(SETTLE_WAIT).await;
@@ -265,7 +265,7 @@ impl Primary {
         self.closed().await;
     }
 
-    /// The same after a flush.
+    /// Flushes, and then releases the volume.
     pub async fn close(&self) -> Result<(), BlockError> {
         let flushed = completion(|done| self.submit(BlockOp::Flush, done)).await;
         self.stop().await;
@@ -298,25 +298,25 @@ impl Session {
     }
 
     fn carry_out(self: &Rc<Self>, effect: Effect) {
-        let it = Rc::clone(self);
+        let session = Rc::clone(self);
         match effect {
             // The secondary's write takes longer, so the link's task sends it first.
             Effect::Local(id, op @ BlockOp::Write { .. }) if self.remote.borrow().is_some() => {
                 runtime::spawn(async move {
-                    if it.end.borrow().is_none() {
-                        it.submit_locally(id, op);
+                    if session.end.borrow().is_none() {
+                        session.submit_locally(id, op);
                     }
                 });
             }
             Effect::Local(id, op) => self.submit_locally(id, op),
             Effect::Remote(id, op) => {
                 let Some(remote) = self.remote.borrow().clone() else { return };
-                remote.submit(op, Box::new(move |result| it.apply(|core, now| core.remote_done(now, id, result))));
+                remote.submit(op, Box::new(move |result| session.apply(|core, now| core.remote_done(now, id, result))));
             }
             Effect::Compare(id, offset, data) => {
                 let Some(remote) = self.remote.borrow().clone() else { return };
                 let ask = Ask::Mirror(Control::Compare { offset, len: data.len() as u32 });
-                let done = move |result| it.apply(|core, now| core.remote_done(now, id, result));
+                let done = move |result| session.apply(|core, now| core.remote_done(now, id, result));
                 remote.send(ask, vec![checksums::of(&data)], Box::new(done));
             }
             Effect::Done(id, result) => {
@@ -343,15 +343,16 @@ impl Session {
     }
 
     fn submit_locally(self: &Rc<Self>, id: IoId, op: BlockOp) {
-        let it = Rc::clone(self);
-        self.volume.submit(op, Box::new(move |result| it.apply(|core, now| core.local_done(now, id, result))));
+        let session = Rc::clone(self);
+        self.volume.submit(op, Box::new(move |result| session.apply(|core, now| core.local_done(now, id, result))));
     }
 
     fn control(self: &Rc<Self>, control: Control, then: impl FnOnce(&mut Mirror, Instant) + 'static) {
-        let (it, Some(remote)) = (Rc::clone(self), self.remote.borrow().clone()) else { return };
+        let Some(remote) = self.remote.borrow().clone() else { return };
+        let session = Rc::clone(self);
         let done: BlockDone = Box::new(move |result| {
             if result.is_ok() {
-                it.apply(then);
+                session.apply(then);
             }
         });
         remote.send(Ask::Mirror(control), Vec::new(), done);
@@ -414,7 +415,7 @@ impl Session {
                 Batch::new().expect(&self.keys.holder, self.term).put(&self.keys.yielded, &Yielded { revision });
             let _ = self.site.store.commit(batch).await;
         }
-        // So does its turn on the link, but the next holder does not wait for that.
+        // The entry in the link's queue is removed in the background, so the next holder does not wait for it.
         runtime::spawn(Rc::clone(&self).leave_link());
         let _ = self.volume.clone().close().await;
         while leave(&self.site, &self.keys, self.term).await.is_err_and(|error| error.is_unavailable()) {
@@ -427,7 +428,7 @@ impl Session {
     async fn keep_time(self: &Rc<Self>) {
         loop {
             self.follow_size();
-            let has_progressed = self.remote.borrow().as_ref().is_some_and(|it| it.state.has_progressed.take());
+            let has_progressed = self.remote.borrow().as_ref().is_some_and(|remote| remote.state.has_progressed.take());
             if has_progressed {
                 self.apply(Mirror::progressed);
             }
@@ -459,7 +460,8 @@ impl Session {
         let store = &self.site.store;
         let begun = monotonic();
         let read = async {
-            let is_held = store.get::<Holder>(&self.keys.holder).await?.is_some_and(|it| it.revision == self.term);
+            let is_held =
+                store.get::<Holder>(&self.keys.holder).await?.is_some_and(|holder| holder.revision == self.term);
             if is_held && !is_changed {
                 return Ok(None);
             }
@@ -552,8 +554,9 @@ impl Session {
             return Ok(());
         }
         let weak = Rc::downgrade(self);
-        let lost =
-            move || weak.upgrade().iter().for_each(|it| it.apply(|core, now| core.unlink(now, "the link failed")));
+        let lost = move || {
+            weak.upgrade().iter().for_each(|session| session.apply(|core, now| core.unlink(now, "the link failed")))
+        };
         let remote = Remote::over(link, peer.name, size);
         remote.on_lost(Box::new(lost));
         self.remote.replace(Some(Rc::new(remote)));
@@ -564,7 +567,7 @@ impl Session {
         Ok(())
     }
 
-    /// Has the round revoked when the link is down. A new link usually does that first.
+    /// Asks the witness to revoke the round while the link is down. A new link usually revokes it first.
     async fn ask_witness(self: &Rc<Self>) {
         let mut link = WitnessLink::default();
         loop {

@@ -20,7 +20,7 @@ use peer::Remote;
 use std::rc::Rc;
 
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
-/// An open that takes longer than the first contests the holder, at intervals that grow to the second.
+/// An open that takes this long contests the holder's session, at intervals that grow to `CONTEST_EVERY`.
 const CONTEST_AFTER: Duration = Duration::from_millis(20);
 const CONTEST_EVERY: Duration = Duration::from_millis(500);
 /// How often a client looks whether its cluster has been upgraded to a release with bridges.
@@ -32,16 +32,16 @@ const CONFIRMATION_WAIT: Duration = Duration::from_secs(15);
 #[derive(Clone)]
 pub(crate) enum Route {
     Local(Volume),
-    /// With the volume that stands for the peer's.
+    /// The id is that of the local placeholder for the peer's volume.
     Peer(Rc<Remote>, Site, VolumeId),
     Mirror(Rc<Primary>),
 }
 
 /// A volume under a new lease.
 pub struct Opened<T> {
-    /// Takes its operations.
     pub route: T,
-    /// Its state now; none for a snapshot, for a volume that a peer shares, and from a peer of release 0.2.
+    /// The baseline for the next reopen. `None` for a snapshot, for a volume that a peer shares, and from a peer of
+    /// release 0.2.
     pub baseline: Option<Baseline>,
     /// It is known that nobody else has written since the baseline that was given.
     pub is_continuous: bool,
@@ -61,10 +61,10 @@ async fn record(site: &Site, volume: VolumeId) -> Result<Option<Tracked>> {
     if site.cluster.has_layers().await? { tracked::get(&site.store, volume).await } else { Ok(None) }
 }
 
-/// How a holder that had the volume at `previous` opens it here.
+/// The parameters for opening a local volume, given the holder's previous baseline.
 pub struct Claim {
     intent: Intent,
-    /// In the terms of this cluster.
+    /// The previous baseline, translated to this cluster.
     previous: Option<Baseline>,
     is_exclusive: bool,
 }
@@ -73,7 +73,7 @@ impl Claim {
     /// The claim of the bridge on an idle mirror, whose content it never changes.
     pub const HOLD: Self = Self { intent: Intent::Hold, previous: None, is_exclusive: true };
 
-    /// Fails if somebody else has written since `previous`. So a successor is not even asked for the lease.
+    /// Fails if another client has written since `previous`, so that client's lease is not recalled.
     pub async fn new(site: &Site, volume: VolumeId, read_only: bool, mut previous: Option<Baseline>) -> Result<Self> {
         let check = |old: Baseline, new| match old.is_continued_by(new, read_only) {
             Some(false) => Err(broken_continuity()),
@@ -81,7 +81,7 @@ impl Claim {
         };
         let mut writer = None;
         if let Some(old) = &mut previous {
-            if let Some((left, arrived)) = record(site, volume).await?.and_then(|it| it.arrived)
+            if let Some((left, arrived)) = record(site, volume).await?.and_then(|tracked| tracked.arrived)
                 && check(*old, left)?
             {
                 *old = arrived;
@@ -111,7 +111,7 @@ impl Claim {
             Err(error) => return Err(self.explain(site, volume, error).await),
         };
         let epoch = route.lease().map(|(data, epoch)| Baseline::Epoch(site.id(), data.0, epoch.0));
-        let baseline = continuity.map(|it| Baseline::Recorded(site.id(), it)).or(epoch);
+        let baseline = continuity.map(|continuity| Baseline::Recorded(site.id(), continuity)).or(epoch);
         let judge = |now: Option<Baseline>| self.previous?.is_continued_by(now?, self.intent == Intent::Read);
         match judge(baseline).or_else(|| judge(epoch)) {
             Some(false) => {
@@ -155,7 +155,7 @@ pub(crate) async fn open(
         let confirmed = timeout(CONFIRMATION_WAIT, Box::pin(role_confirmed(site, volume))).await;
         confirmed.map_err(|_| unavailable(tracked::RECOVERED))??;
     }
-    match tracked.map(|it| (it.role, it.global_id)) {
+    match tracked.map(|tracked| (tracked.role, tracked.global_id)) {
         Some((Role::Switching { is_move: true }, _)) => Err(unavailable("the volume is moving to another cluster")),
         Some((Role::Mirrored, _)) => {
             // Only a writer can hold a primary, so a reader takes the lease of one.
@@ -168,10 +168,10 @@ pub(crate) async fn open(
             Ok(opened.map(|primary| Route::Mirror(Rc::new(primary))))
         }
         Some((Role::Remote { peer, .. }, global_id)) => {
-            let attached = Remote::attach(site, (&peer, global_id), (read_only, options.shares), previous).await;
+            let attached = Remote::attach(site, &peer, global_id, read_only, options.shares, previous).await;
             // The peer no longer knows a volume whose move here has ended since its role was read.
             if attached.is_err()
-                && record(site, volume).await?.is_some_and(|it| !matches!(it.role, Role::Remote { .. }))
+                && record(site, volume).await?.is_some_and(|tracked| !matches!(tracked.role, Role::Remote { .. }))
             {
                 return Err(unavailable("the volume has just moved here"));
             }
@@ -183,7 +183,7 @@ pub(crate) async fn open(
     }
 }
 
-/// Runs beside an open, so that it does not wait for the whole session of a holder that is dead.
+/// Contests the holder's session during an open, so that the open need not wait for a dead holder's session to expire.
 async fn contest(site: &Site, volume: VolumeId) -> std::convert::Infallible {
     let mut pause = CONTEST_AFTER;
     loop {
@@ -195,7 +195,7 @@ async fn contest(site: &Site, volume: VolumeId) -> std::convert::Infallible {
     }
 }
 
-/// Gives the volume that stands for a peer's its size, for listings and for targets that read it there.
+/// Copies the size of a peer's volume to its local placeholder, for listings and for targets that read it there.
 async fn follow_size(site: &Site, volume: VolumeId, size: u64) {
     if site.info(volume).await.is_ok_and(|info| info.size < size) {
         let _ = site.cluster.call(MdsRequest::VolumeResize { volume, size, shrink: false }).await;
@@ -204,7 +204,7 @@ async fn follow_size(site: &Site, volume: VolumeId, size: u64) {
 
 async fn role_confirmed(site: &Site, volume: VolumeId) -> Result<()> {
     let mut changes = site.handle.subscribe_keys(&[tracked::PREFIX]).await?;
-    while record(site, volume).await?.is_some_and(|it| it.is_unconfirmed_primary()) {
+    while record(site, volume).await?.is_some_and(|tracked| tracked.is_unconfirmed_primary()) {
         changes.key_changed(&tracked::key(volume)).await?;
     }
     Ok(())
@@ -213,7 +213,7 @@ async fn role_confirmed(site: &Site, volume: VolumeId) -> Result<()> {
 /// Ends when the record of a volume of this cluster asks for another route.
 async fn role_changed(site: &Site, volume: VolumeId) -> Result<()> {
     let mut changes = site.handle.subscribe_keys(&[tracked::PREFIX]).await?;
-    let is_switch = |it: Tracked| matches!(it.role, Role::Switching { is_move: true } | Role::Mirrored);
+    let is_switch = |tracked: Tracked| matches!(tracked.role, Role::Switching { is_move: true } | Role::Mirrored);
     while !record(site, volume).await?.is_some_and(is_switch) {
         changes.key_changed(&tracked::key(volume)).await?;
     }

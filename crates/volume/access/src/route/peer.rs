@@ -25,7 +25,7 @@ pub(crate) struct State {
     pub is_recalled: Cell<bool>,
     /// A heartbeat has arrived that answers no request.
     pub has_progressed: Cell<bool>,
-    /// Told of a recall and of a new size.
+    /// Notified on a lease recall and on a resize.
     pub news: Notify,
     pending: RefCell<BTreeMap<u64, (Ask, BlockDone)>>,
     last_id: Cell<u64>,
@@ -44,8 +44,10 @@ pub(crate) struct Remote {
 impl Remote {
     pub(crate) async fn attach(
         site: &Site,
-        (peer, global_id): (&str, String),
-        (read_only, shares): (bool, bool),
+        peer: &str,
+        global_id: String,
+        read_only: bool,
+        shares: bool,
         resumes: Option<Baseline>,
     ) -> Result<Opened<Self>> {
         let peer = site.peer(peer).await?;
@@ -88,7 +90,9 @@ impl Remote {
             shared.is_lost.set(true);
             if let (Err(error), false) = (ended, shared.is_detached.get()) {
                 tracing::warn!("a volume of cluster {peer} is no longer attached: {error}");
-                shared.lost_hook.take().into_iter().for_each(|hook| hook());
+                if let Some(hook) = shared.lost_hook.take() {
+                    hook();
+                }
             }
             shared.pending.take().into_values().for_each(|(_, done)| done(Err(BlockError::Fenced)));
         });

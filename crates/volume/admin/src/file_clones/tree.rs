@@ -47,7 +47,7 @@ impl Original {
     ) -> Result<InodeId, cairn_export::Error> {
         let clone = match self {
             Self::Live(attr) => local.cluster.clone_inode(attr, parent, name).await?,
-            Self::InSnapshot(id, node) => local.cluster.clone_from_snapshot(*id, node, (parent, name)).await?,
+            Self::InSnapshot(id, node) => local.cluster.clone_from_snapshot(*id, node, parent, name).await?,
         };
         Ok(clone.inode)
     }

@@ -1,6 +1,7 @@
 //! Finding and listing volumes, snapshots, templates and jobs.
 
 use crate::{Cluster, Error};
+use cairn_stdx::ColdSort;
 use cairn_types::{Duration, Level, VolumeId};
 use cairn_wire::mds::catalog::{CatalogReply, CatalogRequest, Settings, VolumeDetails};
 use cairn_wire::mds::jobs::{JobInfo, JobReply, JobRequest, MoveInfo};
@@ -39,7 +40,7 @@ impl Cluster {
         }
     }
 
-    /// The snapshot `VOLUME@NAME`.
+    /// Looks up a snapshot by a name of the form `VOLUME@NAME`.
     pub async fn snapshot(&self, name: &str) -> Result<SnapshotInfo, Error> {
         let malformed = || MdsError::Invalid(format!("`{name}` does not name a snapshot; write VOLUME@NAME"));
         let (volume, name) = name.rsplit_once('@').ok_or_else(malformed)?;
@@ -81,7 +82,7 @@ impl Cluster {
             all.extend(page.0);
             end = page.1;
         }
-        all.sort_by(|a, b| (&a.volume_name, a.layer).cmp(&(&b.volume_name, b.layer)));
+        all.cold_sort_by(|a, b| (&a.volume_name, a.layer).cmp(&(&b.volume_name, b.layer)));
         Ok(all)
     }
 
@@ -116,7 +117,7 @@ impl Cluster {
         Ok(all)
     }
 
-    /// The same, each with the bytes that the volume uses. Those are unknown below [`Level::USED_SPACE`].
+    /// As [`Cluster::details`], with the bytes that each volume uses. Those are unknown below [`Level::USED_SPACE`].
     pub async fn details_and_use(&self, volumes: &[VolumeId]) -> Result<Vec<(VolumeDetails, Option<u64>)>, Error> {
         if !self.reaches(Level::USED_SPACE, Duration::ZERO).await? {
             return Ok(self.details(volumes).await?.into_iter().map(|details| (details, None)).collect());

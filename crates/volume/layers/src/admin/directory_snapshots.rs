@@ -172,7 +172,8 @@ impl Cluster {
         &self,
         snapshot: SnapshotId,
         node: &SnapshotNode,
-        (parent, name): (InodeId, &[u8]),
+        parent: InodeId,
+        name: &[u8],
     ) -> Result<Attr, Error> {
         let source = node.attr.inode;
         let mut content = node.source;
@@ -270,7 +271,8 @@ impl Cluster {
                 other => Err(other),
             };
             let (inodes, bytes, next) = self.ask_snapshots(Request::Kept { snapshot, after }, pick).await?;
-            (sums, from) = ((sums.0 + inodes, sums.1.saturating_add(bytes)), next);
+            sums = (sums.0 + inodes, sums.1.saturating_add(bytes));
+            from = next;
         }
         Ok(sums)
     }

@@ -62,7 +62,8 @@ impl Cluster {
 
     /// Gives the clone of a packed file a record with its own number, by which a recovery of the metadata finds it.
     async fn copy_record(&self, inode: InodeId) -> Result<(), Error> {
-        let pick = |reply| if let SmallFileReply::Described(it) = reply { Ok(it) } else { Err(reply.into()) };
+        let pick =
+            |reply| if let SmallFileReply::Described(described) = reply { Ok(described) } else { Err(reply.into()) };
         let Description { own, class, .. } = *ask(self, SmallFileRequest::Describe { inode }, pick).await?;
         let (Some(Content::Packed(pointer)), Some(class)) = (own.map(|own| own.content), class) else { return Ok(()) };
         let body = PackReader::new(self).read_body(inode, pointer).await?;

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 
 /// How long a cut may take. It outlasts the lease of a holder that died.
 const CUT_DEADLINE: Duration = Duration::from_secs(45);
-/// A cut that a holder aborted is tried so often.
+/// The most attempts at a cut that holders abort.
 const CUT_ATTEMPTS_MAX: usize = 4;
 /// How long a change waits for a client that has closed the volume to give its lease back.
 const RELEASE_WAIT: Duration = Duration::from_secs(1);

@@ -27,7 +27,7 @@ pub fn run_observed_agent(cluster: Cluster, observe: Observer) -> LocalBoxFuture
         let agent = Rc::new(Agent {
             cluster,
             running: RefCell::default(),
-            rests_until: Cell::new(Instant(0)),
+            space_retry_at: Cell::new(Instant(0)),
             is_unsure: Cell::new(false),
             wake_up: RefCell::new(sender),
         });
@@ -38,8 +38,8 @@ pub fn run_observed_agent(cluster: Cluster, observe: Observer) -> LocalBoxFuture
 struct Agent {
     cluster: Cluster,
     running: RefCell<BTreeSet<u64>>,
-    /// Until then it leaves the jobs alone that wait for space.
-    rests_until: Cell<Instant>,
+    /// Until then, the agent skips the jobs that wait for space.
+    space_retry_at: Cell<Instant>,
     /// Set while this session may own a job that it does not run.
     is_unsure: Cell<bool>,
     wake_up: RefCell<mpsc::Sender<()>>,
@@ -71,7 +71,7 @@ impl Agent {
         }
         let agent = Rc::clone(self);
         self.cluster.backend().spawn(Box::pin(async move {
-            run_job(&agent.cluster, &job, &agent.rests_until).await;
+            run_job(&agent.cluster, &job, &agent.space_retry_at).await;
             agent.running.borrow_mut().remove(&job.id);
             agent.wake();
         }));
@@ -116,7 +116,7 @@ impl Agent {
     async fn claim(&self) -> Result<Option<JobInfo>, Error> {
         // Asked first without a commit, so that an idle agent writes nothing to the log.
         let Some(next) = self.cluster.job_call(JobRequest::Peek).await?.pop() else { return Ok(None) };
-        let is_resting = next.error.is_some() && self.cluster.backend().now() < self.rests_until.get();
+        let is_resting = next.error.is_some() && self.cluster.backend().now() < self.space_retry_at.get();
         let is_busy = self.running.borrow().len() >= JOBS_MAX;
         let is_repair = matches!(next.kind, JobKind::Repair { .. });
         // Another agent may get that repair first, and a routine job must not take its place then.

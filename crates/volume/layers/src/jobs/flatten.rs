@@ -33,7 +33,7 @@ pub(super) async fn run(cluster: &Cluster, job: u64, volume: VolumeId, progress:
                     let is_top = |info: &LayerInfo| plan.runs.iter().any(|run| run.top == info.layer);
                     top = chain.layers[..origin].iter().rposition(is_top).unwrap_or(top);
                 }
-                let rewrite = super::rewrite::run(cluster, job, (&chain, plan.form), &chain.layers[top..], progress);
+                let rewrite = super::rewrite::run(cluster, job, &chain, plan.form, &chain.layers[top..], progress);
                 Box::pin(rewrite).await.inspect_err(|error| was_stale |= matches!(error, Error::Stale))
             }
             LayerState::Frozen => flatten(cluster, job, &chain, origin - 1, progress).await,

@@ -49,7 +49,7 @@ pub(super) async fn run(
         }
         let is_head = child.state == LayerState::Head;
         let is_closing = [&chain.layers[0], child].iter().any(|info| info.state == LayerState::Closing);
-        let merge = Merge::new(cluster, &chain, (&chain.layers[0], child), progress)?;
+        let merge = Merge::new(cluster, &chain, &chain.layers[0], child, progress)?;
         let step = async {
             if is_closing || (is_head && !child.held && !child.clean) {
                 cluster.settle(child.volume).await.map(|()| Step::Again)
@@ -90,7 +90,7 @@ struct Overlap {
     runs: u64,
 }
 
-/// The two layers.
+/// A child layer and the parent that it is merged into.
 struct Merge<'a> {
     cluster: &'a Cluster,
     parent: LayerInfo,
@@ -104,7 +104,8 @@ impl<'a> Merge<'a> {
     fn new(
         cluster: &'a Cluster,
         chain: &Chain,
-        (parent, child): (&LayerInfo, &LayerInfo),
+        parent: &LayerInfo,
+        child: &LayerInfo,
         progress: &'a Progress,
     ) -> Result<Self, Error> {
         let marker = chain.marker.ok_or(Error::Stale)?;

@@ -89,7 +89,7 @@ pub enum Round<'a> {
 /// Is told of each [`Round`].
 pub type Observer = Box<dyn FnMut(Round<'_>)>;
 
-async fn run_job(cluster: &Cluster, job: &JobInfo, rests_until: &Cell<Instant>) {
+async fn run_job(cluster: &Cluster, job: &JobInfo, space_retry_at: &Cell<Instant>) {
     let id = job.id;
     let progress = Progress::default();
     let title = format!("job {id} ({} of {})", job.kind.name(), job.subject);
@@ -152,7 +152,7 @@ async fn run_job(cluster: &Cluster, job: &JobInfo, rests_until: &Cell<Instant>) 
     let (line, request) = match outcome {
         Ok(()) => (Some("finished".to_owned()), JobRequest::Finish { id, error: None }),
         Err(error) if error.lacks_space() && cluster.has_reserve().await.unwrap_or(false) => {
-            rests_until.set(cluster.backend().now() + SPACE_PAUSE);
+            space_retry_at.set(cluster.backend().now() + SPACE_PAUSE);
             let line = job.error.is_none().then(|| format!("waits: {error}"));
             (line, JobRequest::Wait { id, reason: error.to_string() })
         }

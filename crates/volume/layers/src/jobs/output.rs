@@ -18,7 +18,7 @@ const DEADLINE: Duration = Duration::from_secs(20);
 /// Few, so that the requests of users do not queue behind them.
 const WRITES_IN_FLIGHT_MAX: usize = 2;
 
-/// See the module. Dropping it before [`Output::finish`] forgets what was written.
+/// Dropping it before [`Output::finish`] discards what was written.
 pub(super) struct Output {
     cluster: Cluster,
     layer: OpenLayer,
@@ -84,7 +84,6 @@ impl Output {
 /// A shard that is being written.
 pub(super) struct ShardOutput {
     output: Output,
-    /// Its header block.
     pub header: Vec<u8>,
 }
 
@@ -92,7 +91,8 @@ impl ShardOutput {
     /// Opens new shards of a group of the layer with the data volume `data`.
     pub(super) async fn open_all(
         cluster: &Cluster,
-        (data, group): (VolumeId, u64),
+        data: VolumeId,
+        group: u64,
         shards: &[(u8, VolumeId)],
         reserve: Reserve,
     ) -> Result<Vec<Self>, Error> {

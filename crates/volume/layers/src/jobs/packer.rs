@@ -44,12 +44,13 @@ impl Packer {
         self.info.blocks + (self.filled / BLOCK_SIZE) as u64
     }
 
-    /// Appends whole blocks.
+    /// Appends data, which must be whole blocks.
     pub(super) async fn push(&mut self, mut data: &[u8]) -> Result<(), Error> {
         while !data.is_empty() {
             let (part, rest) = data.split_at(data.len().min(self.stripe.len() - self.filled));
             self.stripe[self.filled..][..part.len()].copy_from_slice(part);
-            (self.filled, data) = (self.filled + part.len(), rest);
+            self.filled += part.len();
+            data = rest;
             if self.filled == self.stripe.len() {
                 self.write_stripe().await?;
             }
@@ -86,7 +87,7 @@ impl Packer {
         ShardOutput::finish_all(std::mem::take(&mut self.shards)).await?;
         match self.cluster.stripe_call(StripeRequest::DraftGroup { data: self.data }).await? {
             StripeReply::Shards { group, shards, .. } if group == self.info.groups => {
-                self.shards = ShardOutput::open_all(&self.cluster, (self.data, group), &shards, Reserve::Move).await?;
+                self.shards = ShardOutput::open_all(&self.cluster, self.data, group, &shards, Reserve::Move).await?;
                 self.info.groups += 1;
                 Ok(())
             }

@@ -49,7 +49,7 @@ pub(super) async fn run(cluster: &Cluster, layers: &[LayerInfo], progress: &Prog
     }
     let mut pruner = Pruner { cluster, layers, space: FreeSpace::read(cluster).await?, progress, obstacle: None };
     progress.begin(0);
-    // What needs no space comes first, and makes some for the rest.
+    // The pass that needs no space comes first, and frees some for the other.
     for wanted in [Wanted::Hidden, Wanted::Wasteful] {
         for (position, layer) in layers.iter().enumerate().skip(1) {
             match layer.sealed {

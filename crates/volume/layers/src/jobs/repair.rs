@@ -38,10 +38,10 @@ pub(super) async fn run(cluster: &Cluster, job: u64, data: VolumeId, progress: &
         let used = reader.geometry.used(group, sealed.blocks);
         progress.total.set(progress.total.get() + shards.len() as u64 * blocks::bytes(&used));
         let repaired = async {
-            let mut outputs = ShardOutput::open_all(cluster, (data, group), &shards, Reserve::None).await?;
+            let mut outputs = ShardOutput::open_all(cluster, data, group, &shards, Reserve::None).await?;
             for ((position, _), output) in shards.iter().zip(&mut outputs) {
                 let position = if planted!("repair_decodes_first_shard") { 0 } else { usize::from(*position) };
-                copy(cluster, &reader, (group, position), used.clone(), output, progress).await?;
+                copy(cluster, &reader, group, position, used.clone(), output, progress).await?;
                 reader.geometry.mark(group, &mut output.header, &reader.pruned());
             }
             ShardOutput::finish_all(outputs).await?;
@@ -55,7 +55,8 @@ pub(super) async fn run(cluster: &Cluster, job: u64, data: VolumeId, progress: &
 async fn copy(
     cluster: &Cluster,
     reader: &ShardReader,
-    (group, position): (u64, usize),
+    group: u64,
+    position: usize,
     used: Blocks,
     output: &mut ShardOutput,
     progress: &Progress,

@@ -163,7 +163,8 @@ impl Draft {
 pub(super) async fn run(
     cluster: &Cluster,
     job: u64,
-    (chain, form): (&Chain, Option<SealedForm>),
+    chain: &Chain,
+    form: Option<SealedForm>,
     infos: &[LayerInfo],
     progress: &Progress,
 ) -> Result<(), Error> {
@@ -172,7 +173,7 @@ pub(super) async fn run(
     let sources = Sources::new(cluster, infos, chain.chunk_size);
     let weights = sources.weigh().await?;
     progress.begin(weights.iter().map(|weight| weight.live).sum());
-    check_space(cluster, (infos, &weights), form).await?;
+    check_space(cluster, infos, &weights, form).await?;
     let named = infos.iter().map(|info| (info.layer, info.data, info.epoch)).collect();
     let (data, form) = match cluster.stripe_call(StripeRequest::DraftBegin { job, sources: named }).await? {
         StripeReply::Draft(data, form) => (data, form),
@@ -187,7 +188,7 @@ pub(super) async fn run(
     };
     let mut windows = sources.windows();
     while let Some(window) = windows.next(&sources.0).await? {
-        copy(&sources, window, (&blocks::marker_block(&marker), parent.is_some()), &mut draft, progress).await?;
+        copy(&sources, window, &blocks::marker_block(&marker), parent.is_some(), &mut draft, progress).await?;
     }
     let blocks = draft.finish(&LayerHeader { parent, ..LayerHeader::of(&infos[0], marker) }).await?;
     cluster.call(MdsRequest::Stripe(StripeRequest::DraftCommit { data, blocks })).await.map(drop)
@@ -196,12 +197,13 @@ pub(super) async fn run(
 /// Refuses to rewrite these layers if the draft cannot fit. The layers of another volume are not freed by it.
 pub(super) async fn check_space(
     cluster: &Cluster,
-    (infos, weights): (&[LayerInfo], &[Weight]),
+    infos: &[LayerInfo],
+    weights: &[Weight],
     form: Option<SealedForm>,
 ) -> Result<(), Error> {
     let mut freed = 0;
     for (info, weight) in infos.iter().zip(weights).filter(|(info, _)| info.volume == infos[0].volume) {
-        freed += Demand::of(cluster, info.data, info.sealed.map(|it| it.form), weight.stored).await?.raw_size;
+        freed += Demand::of(cluster, info.data, info.sealed.map(|sealed| sealed.form), weight.stored).await?.raw_size;
     }
     let demand = Demand::of(cluster, infos[0].data, form, weights.iter().map(|weight| weight.live).sum()).await?;
     FreeSpace::read(cluster).await?.require(demand, freed)
@@ -211,7 +213,8 @@ pub(super) async fn check_space(
 async fn copy(
     sources: &Sources,
     window: Blocks,
-    (marker, has_parent): (&Buf, bool),
+    marker: &Buf,
+    has_parent: bool,
     draft: &mut Draft,
     progress: &Progress,
 ) -> Result<(), Error> {

@@ -90,7 +90,7 @@ async fn freeze_head(cluster: &Cluster, volume: VolumeId, plan: &SealPlan) -> Re
     let mut refusal = Ok(());
     if plan.form.is_some() {
         let weights = Sources::new(cluster, head, chain.chunk_size).weigh().await?;
-        match rewrite::check_space(cluster, (head, &weights), plan.form).await {
+        match rewrite::check_space(cluster, head, &weights, plan.form).await {
             Ok(()) => return cluster.cut(vec![(volume, None)]).await,
             Err(error) if error.lacks_space() => refusal = Err(error),
             Err(error) => return Err(error),
@@ -113,7 +113,7 @@ async fn may_prune(cluster: &Cluster) -> Result<bool, Error> {
 struct Run {
     chain: Chain,
     weights: Vec<Weight>,
-    /// The layers from the top down to the deepest that lacks the volume's form.
+    /// The number of layers from the top down to the deepest that is not in the volume's form.
     unfit: usize,
 }
 
@@ -127,7 +127,8 @@ impl Run {
         let mut chain = cluster.chain(ChainOf::Layer(run.top)).await?;
         chain.layers = chain.layers.get(..run.count as usize).ok_or(Error::Stale)?.to_vec();
         let layers = &chain.layers;
-        let unfit = layers.iter().rposition(|layer| layer.sealed.map(|it| it.form) != form).map_or(0, |last| last + 1);
+        let unfit =
+            layers.iter().rposition(|layer| layer.sealed.map(|sealed| sealed.form) != form).map_or(0, |last| last + 1);
         let weights = if must_weigh || (unfit < layers.len() && form.is_some()) {
             Sources::new(cluster, layers, chain.chunk_size).weigh().await?
         } else {
@@ -214,10 +215,10 @@ async fn seal_run(
         return Ok(());
     }
     let Run { chain, unfit, .. } = run;
-    let outcome = rewrite::run(cluster, job, (&chain, form), &chain.layers[..count], progress).await;
+    let outcome = rewrite::run(cluster, job, &chain, form, &chain.layers[..count], progress).await;
     if matches!(outcome, Err(Error::Mds(MdsError::NoSpace(_)))) && form.is_some() && (1..count).contains(&unfit) {
         // Sealing without the merge needs less space, and frees some. The job still reports that it could not merge.
-        Box::pin(rewrite::run(cluster, job, (&chain, form), &chain.layers[..unfit], progress)).await?;
+        Box::pin(rewrite::run(cluster, job, &chain, form, &chain.layers[..unfit], progress)).await?;
     }
     outcome
 }
@@ -229,7 +230,10 @@ fn choose(weights: &[Weight], unfit: usize, live_percent_min: u64, depth_max: us
     if weights.len() + 1 - count.max(1) > depth_max {
         // Going on until a larger layer is met keeps a block from being rewritten by every later merge.
         count = weights.len() + 1 - depth_max;
-        while weights.get(count).is_some_and(|next| next.live <= weights[..count].iter().map(|it| it.live).sum()) {
+        while weights
+            .get(count)
+            .is_some_and(|next| next.live <= weights[..count].iter().map(|weight| weight.live).sum())
+        {
             count += 1;
         }
     }

@@ -27,7 +27,7 @@ const PAUSE_FACTOR: u32 = 4;
 /// When heads are sealed.
 #[derive(Clone, Copy, Debug)]
 pub struct SealPolicy {
-    /// The shortest time between two looks at a volume.
+    /// The shortest time between two checks of a volume.
     pub look_every: Duration,
     /// A head that has not grown for this long is sealed. A failed or cancelled job is queued again after this time.
     pub idle: Duration,
@@ -52,7 +52,7 @@ struct Seen {
     job: Option<(u64, Instant)>,
 }
 
-/// When a volume is to be looked at again.
+/// When a volume is to be checked again.
 enum Next {
     At(Instant),
     /// When it changes, or in its turn.
@@ -63,14 +63,14 @@ enum Next {
     Never,
 }
 
-/// Volumes that take turns.
+/// Volumes that are checked in round-robin order.
 #[derive(Default)]
-struct Rota {
+struct RoundRobin {
     volumes: BTreeSet<VolumeId>,
     last: VolumeId,
 }
 
-impl Rota {
+impl RoundRobin {
     fn take_turn(&mut self) -> Option<VolumeId> {
         let later = self.volumes.range(VolumeId(self.last.0 + 1)..).next();
         self.last = *later.or(self.volumes.first())?;
@@ -91,8 +91,8 @@ struct Sealer {
     policy: SealPolicy,
     seen: BTreeMap<VolumeId, Seen>,
     due: BTreeMap<VolumeId, Instant>,
-    held: Rota,
-    quiet: Rota,
+    held: RoundRobin,
+    quiet: RoundRobin,
     /// Changes up to here are in `due`; none while all volumes have to be listed.
     position: Option<u64>,
 }
@@ -150,7 +150,7 @@ pub fn run_sealer(cluster: Cluster, policy: SealPolicy) -> LocalBoxFuture<'stati
     run_observed_sealer(cluster, policy, Box::new(|_| ()))
 }
 
-/// As [`run_sealer`].
+/// As [`run_sealer`], and reports each round to an observer.
 pub fn run_observed_sealer(cluster: Cluster, policy: SealPolicy, mut observe: Observer) -> LocalBoxFuture<'static, ()> {
     Box::pin(async move {
         let (seen, due, held, quiet) = Default::default();
@@ -202,14 +202,22 @@ async fn look(cluster: &Cluster, volume: VolumeId, policy: SealPolicy, seen: &mu
         _ => Sources::new(cluster, &chain.layers[..1], chain.chunk_size).touched().await?,
     };
     let since = before.filter(|(_, old, _)| *old == bytes).map_or(now, |(.., since)| since);
-    (seen.head, seen.closed_at) = (Some((head.data, bytes, since)), closed_at);
+    seen.head = Some((head.data, bytes, since));
+    seen.closed_at = closed_at;
     let is_large = bytes >= (head.size / HEAD_FRACTION).min(HEAD_SIZE_MAX);
-    let effort = match bytes >= policy.head_size_min && (is_large || now.saturating_since(since) >= policy.idle) {
-        true => SealEffort::Head,
-        false if plan.runs.iter().any(|run| !run.is_in_form) => SealEffort::Frozen,
-        false if closed_at.is_none() && (since == now || bytes >= policy.head_size_min) => return Ok(Next::At(now)),
-        false if bytes >= policy.head_size_min => return Ok(Next::At(since + policy.idle)),
-        false => return Ok(Next::Quiet { is_held: closed_at.is_none() }),
+    let is_sealable = bytes >= policy.head_size_min;
+    let is_idle = now.saturating_since(since) >= policy.idle;
+    let is_held = closed_at.is_none();
+    let effort = if is_sealable && (is_large || is_idle) {
+        SealEffort::Head
+    } else if plan.runs.iter().any(|run| !run.is_in_form) {
+        SealEffort::Frozen
+    } else if is_held && (since == now || is_sealable) {
+        return Ok(Next::At(now));
+    } else if is_sealable {
+        return Ok(Next::At(since + policy.idle));
+    } else {
+        return Ok(Next::Quiet { is_held });
     };
     seen.job = Some((cluster.seal(volume, effort).await?, now));
     Ok(Next::At(now))

@@ -50,7 +50,6 @@ fn body_range(pointer: &Pointer) -> Range<u64> {
 }
 
 impl PackReader {
-    /// A reader with empty caches.
     pub fn new(cluster: &Cluster) -> Self {
         Self::with_cache(cluster, CACHE_SIZE_MAX)
     }

@@ -21,7 +21,8 @@ use std::rc::Rc;
 
 /// A pack is given back after this time without a record, so that it can be compacted.
 const IDLE_TIME: Duration = Duration::from_secs(3);
-/// And after so many writes, so that garbage and files of another class do not wait for a writer that is never idle.
+/// A pack is also released after this many writes, so that garbage and files of another class do not wait for a writer
+/// that is never idle.
 const WRITES_MAX: u32 = 1024;
 /// A pack whose write takes this long is left for another, which may be on servers that answer.
 const STALL_TIME: Duration = Duration::from_secs(20);
@@ -64,7 +65,7 @@ impl NewRecord {
         Self { file, pointer, body }
     }
 
-    /// Bytes of content.
+    /// The size of the file's content, in bytes.
     pub fn size(&self) -> u64 {
         self.pointer.len.into()
     }
@@ -103,7 +104,7 @@ struct OpenPack {
 
 type Request = (NewRecord, oneshot::Sender<Result<Placed, BlockError>>);
 
-/// See the module. Its packs are given back when it is dropped.
+/// Its packs are released when it is dropped.
 pub struct PackWriter {
     cluster: Cluster,
     reserve: Reserve,
@@ -111,7 +112,6 @@ pub struct PackWriter {
 }
 
 impl PackWriter {
-    /// A writer without packs.
     pub fn new(cluster: &Cluster) -> Self {
         Self::with_reserve(cluster, Reserve::None)
     }

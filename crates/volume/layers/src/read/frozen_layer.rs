@@ -55,9 +55,9 @@ pub(crate) struct FrozenLayer {
 impl FrozenLayer {
     pub(crate) fn new(cluster: &Cluster, info: LayerInfo, chunk_size: u64, cancel: &Cancel) -> Self {
         Self {
-            sealed: info
-                .sealed
-                .map(|it| Sealed::new(ShardReader::new(cluster, info.data, it, chunk_size, cancel), it.blocks)),
+            sealed: info.sealed.map(|sealed| {
+                Sealed::new(ShardReader::new(cluster, info.data, sealed, chunk_size, cancel), sealed.blocks)
+            }),
             cluster: cluster.clone(),
             info,
             chunk_blocks: chunk_size / BLOCK_SIZE_U64,
@@ -151,7 +151,8 @@ impl FrozenLayer {
                 }
                 failure => failure,
             };
-            // The chunk may have moved or been freed. Only a look at the map after the servers answered tells.
+            // The chunk may have moved or been freed. Only a map lookup that starts after the servers' answers can
+            // tell.
             let now = Box::pin(self.fetch(index, 1)).await?.pop();
             if now.is_none_or(|now| (now.chunk, now.version) != (entry.chunk, entry.version)) {
                 page = Box::pin(self.fetch_page(index, Some(&page))).await?;

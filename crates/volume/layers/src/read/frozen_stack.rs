@@ -22,7 +22,7 @@ const FOOTPRINTS_IN_FLIGHT_MAX: usize = 128;
 type Plan = Vec<(u16, u16)>;
 
 pub(crate) struct FrozenStack {
-    /// Newest first.
+    /// Ordered from the newest layer to the oldest.
     layers: Vec<Rc<FrozenLayer>>,
     plans: Cache<Plan>,
 }

@@ -72,7 +72,7 @@ impl Sealed {
             _ if packed.start / geometry.strip == (packed.end - 1) / geometry.strip => read(packed).await,
             _ => try_join_all(blocks::split(packed, geometry.strip).map(read))
                 .await
-                .map(|it| blocks::concat(&it).freeze()),
+                .map(|pieces| blocks::concat(&pieces).freeze()),
         };
         let stored = stored.map_err(|error| match error {
             Error::Block(BlockError::Damaged { detail, .. }) => {

@@ -33,19 +33,19 @@ const REFRESH_EVERY: Duration = Duration::from_secs(5);
 const PROBE_EVERY: Duration = Duration::from_secs(2);
 const RETRY_MAX: Duration = Duration::from_secs(1);
 
-/// A read is late after this time, and after so many times the peak of the recent ones.
+/// A read is late once it exceeds both this time and `PEAK_RATIO_MIN` times the recent peak latency.
 const LATE_AFTER: Duration = Duration::from_millis(75);
-const PEAK_TIMES: u32 = 3;
+const PEAK_RATIO_MIN: u32 = 3;
 
 /// What is known of the servers of shards.
 #[derive(Default)]
 pub(crate) struct Unreachable {
     /// Those that did not answer, or too late, with the time of the next probe. Reads avoid them, or each would wait.
     next_probes: RefCell<BTreeMap<CsId, Instant>>,
-    /// The highest latency of a read, which fades by a thirty-second with each.
+    /// The highest read latency, which decays by 1/32 with each read.
     peak: Cell<Duration>,
     /// No late read is decoded before then. On a busy link all are late, and each would cost M more.
-    next_race: Cell<Instant>,
+    next_hedge: Cell<Instant>,
 }
 
 impl Unreachable {
@@ -53,15 +53,15 @@ impl Unreachable {
         self.next_probes.borrow_mut().entry(cs).or_insert(now + PROBE_EVERY);
     }
 
-    fn patience(&self) -> Duration {
-        LATE_AFTER.max(self.peak.get() * PEAK_TIMES)
+    fn hedge_delay(&self) -> Duration {
+        LATE_AFTER.max(self.peak.get() * PEAK_RATIO_MIN)
     }
 
     /// True when a late read of this server may be decoded now.
-    fn may_race(&self, cs: CsId, now: Instant) -> bool {
-        let is_due = now >= self.next_race.get();
+    fn may_hedge(&self, cs: CsId, now: Instant) -> bool {
+        let is_due = now >= self.next_hedge.get();
         if is_due {
-            self.next_race.set(now + self.patience());
+            self.next_hedge.set(now + self.hedge_delay());
         }
         is_due || self.next_probes.borrow().contains_key(&cs)
     }
@@ -143,7 +143,7 @@ impl ShardReader {
         let group = self.groups.get(at.group, async || self.load(at.group).await).await?;
         let shards = Rc::clone(&group.shards.borrow());
         let mut own = None;
-        if self.is_promising(shards[at.position].as_ref()) {
+        if self.is_likely_to_answer(shards[at.position].as_ref()) {
             match self.ask_or_decode(&shards, at, count).await {
                 Ok(data) => return Ok(data),
                 Err(Erasure::Pruned) => return Err(Error::Stale),
@@ -209,7 +209,7 @@ impl ShardReader {
     }
 
     /// False for a shard that is unlikely to answer. Its server is probed from time to time.
-    fn is_promising(&self, shard: Option<&Shard>) -> bool {
+    fn is_likely_to_answer(&self, shard: Option<&Shard>) -> bool {
         let Some(shard) = shard.filter(|shard| shard.is_reachable) else { return false };
         let cs = shard.server();
         let mut unreachable = self.cluster.unreachable().next_probes.borrow_mut();
@@ -249,9 +249,9 @@ impl ShardReader {
             Ok(data)
         };
         let decoded = async {
-            backend.sleep(servers.patience()).await;
-            while !servers.may_race(cs, backend.now()) {
-                backend.sleep(servers.patience() / 3).await;
+            backend.sleep(servers.hedge_delay()).await;
+            while !servers.may_hedge(cs, backend.now()) {
+                backend.sleep(servers.hedge_delay() / 3).await;
             }
             let outcome = Box::pin(self.decode(shards, at, count, Some(Erasure::Unavailable))).await;
             let Ok(data) = outcome else { return std::future::pending().await };
@@ -309,7 +309,8 @@ impl ShardReader {
                 Err(Erasure::Pruned) => return Err(Error::Stale),
                 Err(erasure) => erasure,
             };
-            // The layer may have been replaced, or shards moved. Only a look after the servers have answered tells.
+            // The layer may have been replaced, or shards moved. Only a lookup that starts after the servers' answers
+            // can tell.
             match self.cluster.within(5 * RETRY_MAX, fetch(&self.cluster, self.data, at.group)).await {
                 Some(Ok(now)) if erasure == Erasure::Lost && now == shards => {
                     let encoding = self.geometry.encoding;
@@ -343,8 +344,11 @@ impl ShardReader {
     /// Asks M shards, and one more for each that fails. The wanted one is among them unless it has failed already.
     async fn decode(&self, shards: &Shards, at: Address, count: u64, own: Option<Erasure>) -> Result<Buf, Erasure> {
         let needed = usize::from(self.geometry.encoding.data);
-        let mut order: Vec<usize> = (0..shards.len()).filter(|it| own.is_none() || *it != at.position).collect();
-        order.sort_by_cached_key(|position| (!self.is_promising(shards[*position].as_ref()), *position != at.position));
+        let mut order: Vec<usize> =
+            (0..shards.len()).filter(|position| own.is_none() || *position != at.position).collect();
+        order.sort_by_cached_key(|position| {
+            (!self.is_likely_to_answer(shards[*position].as_ref()), *position != at.position)
+        });
         let ask = |position| async move { (position, self.ask(shards, Address { position, ..at }, count).await) };
         let mut rest = order.into_iter();
         let mut asked: FuturesUnordered<_> = rest.by_ref().take(needed).map(ask).collect();

@@ -104,7 +104,7 @@ impl View {
     /// The parts of `blocks` in which the head needs whiteouts to hide the layers below it.
     pub(crate) async fn used_below(&self, blocks: Blocks) -> Result<BlockSet, Error> {
         let is_known = self.open.len() == 1 && self.frozen.is_settled();
-        // A small range is not worth the look.
+        // A small range is not worth the lookup.
         if blocks.end - blocks.start < if is_known { REGION } else { WINDOW } {
             return Ok([blocks].into());
         }

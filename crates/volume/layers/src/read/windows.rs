@@ -36,7 +36,7 @@ impl Windows {
         if self.rest.is_empty() {
             return Ok(None);
         }
-        // All that a walk asks may be cached, and it shares its thread.
+        // A walk over cached layers would never yield otherwise, and it shares its thread.
         yield_now().await;
         let firsts = futures::stream::iter(layers).map(|layer| layer.first_used(self.rest.clone()));
         let firsts: Vec<Option<u64>> = firsts.buffered(LAYERS_IN_FLIGHT_MAX).try_collect().await?;

@@ -51,7 +51,6 @@ fn refused(why: impl Into<String>) -> Error {
     Error::Stream(why.into())
 }
 
-/// Writes a stream.
 pub struct Writer<W> {
     out: W,
     checksum: u64,
@@ -75,7 +74,6 @@ impl<W: AsyncWrite + Unpin> Writer<W> {
         Ok(writer)
     }
 
-    /// Writes one record.
     pub async fn record(&mut self, record: &Record) -> Result<(), Error> {
         match record {
             Record::Data(offset, data) => self.put(DATA, *offset, data.len() as u64, data).await,

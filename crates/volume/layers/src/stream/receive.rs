@@ -45,7 +45,8 @@ impl Cluster {
         let destination = self.destination(name, &begin, options).await?;
         let base = destination.as_ref().map(|destination| destination.base);
         let size = begin.size;
-        let marker = reader.encryption().map_or_else(|| self.backend().random_marker(), |it| it.marker());
+        let marker =
+            reader.encryption().map_or_else(|| self.backend().random_marker(), |encryption| encryption.marker());
         let request = LayerRequest::ReceiveBegin { base, size, marker };
         // It has no effect after the commit.
         let abort = |reply: &LayerReply| match reply {

@@ -94,7 +94,7 @@ impl Shared {
     }
 }
 
-/// [`Xts::encrypt`] or [`Xts::decrypt`].
+/// Either [`Xts::encrypt`] or [`Xts::decrypt`].
 type Direction = fn(&Xts, u64, &[u8], &mut [u8]);
 
 /// Applies the cipher to whole blocks, from block `first` on.

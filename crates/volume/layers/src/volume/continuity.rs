@@ -17,7 +17,7 @@ pub enum Intent {
     Write,
     /// To go on as this [`Continuity::writer`]. The caller must not write unless the continuity still names it.
     Resume(u64),
-    /// To keep others from it. The caller must not change its content.
+    /// To keep other clients out. The caller must not change the content.
     Hold,
 }
 

@@ -8,7 +8,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::rc::Rc;
 
-/// A bucket holds the tokens of so much time. It makes up for timers that fire late.
+/// The capacity of a bucket, as time at its rate. It compensates for timers that fire late.
 const BURST: Duration = Duration::from_millis(50);
 /// The longest sleep, so that a changed limit takes effect soon.
 const SLEEP_MAX: Duration = Duration::from_millis(100);
@@ -39,7 +39,7 @@ impl Bucket {
 
 #[derive(Default)]
 pub(super) struct Limiter {
-    /// Operations, then bytes.
+    /// The first bucket counts operations, and the second bytes.
     buckets: RefCell<[Bucket; 2]>,
     refilled: Cell<Option<Instant>>,
     /// Present while a task works on it.
@@ -49,7 +49,8 @@ pub(super) struct Limiter {
 impl Limiter {
     pub(super) fn set(&self, limits: Limits) {
         let [operations, bytes] = &mut *self.buckets.borrow_mut();
-        (operations.rate, bytes.rate) = (limits.iops, limits.bandwidth);
+        operations.rate = limits.iops;
+        bytes.rate = limits.bandwidth;
     }
 
     /// Charges for `op`, or says how long it has to wait.

@@ -35,7 +35,7 @@ pub(super) struct LiveMerger {
     /// Set while the merge holds [`Shared::reloading`], for which operations then wait.
     is_paused: Cell<bool>,
     wanted_at: Cell<Option<Instant>>,
-    /// When the last look began that found no merge possible.
+    /// The start of the last check that found no merge possible.
     refused_at: Cell<Option<Instant>>,
     /// The head that was too large or could not be copied, and when.
     failed: Cell<Option<(VolumeId, Instant)>>,
@@ -236,7 +236,7 @@ impl Shared {
             match self.cluster.change(LayerRequest::LiveMergeCommit { volume, head, parent }).await {
                 Ok(()) => return Ok(true),
                 Err(error) if error.is_unavailable() => {}
-                // After one without an answer, that one could still succeed.
+                // An earlier attempt that got no answer could still succeed.
                 Err(Error::Mds(MdsError::Refused(_))) if !is_repeated => return Ok(false),
                 Err(error) => return Err(error),
             }

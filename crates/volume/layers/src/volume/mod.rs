@@ -54,7 +54,7 @@ pub(crate) struct Shared {
     /// Held during a round of upkeep.
     working: Mutex<()>,
     wake: RefCell<mpsc::Sender<()>>,
-    /// Set with `end`.
+    /// Stops the reads of frozen layers. It is set together with `end`.
     cancel: Cancel,
     /// Why every operation fails from now on.
     end: RefCell<Option<BlockError>>,
@@ -80,7 +80,7 @@ impl Shared {
         self.end.borrow().clone().map_or(Ok(()), |error| Err(error.into()))
     }
 
-    /// Fails whatever waits and whatever comes.
+    /// Fails all waiting and future operations.
     fn finish(self: &Rc<Self>, why: BlockError) {
         if self.cancel.replace(true) {
             return;

@@ -34,9 +34,9 @@ impl OpenVolumes {
         self.lost_heads.borrow_mut().entry(volume).or_default().extend(view.open.iter().map(|head| head.data));
     }
 
-    /// The client judges unflushed writes when it opens their head again. It never opens one that a snapshot has frozen
-    /// meanwhile, so those writes count as lost.
-    fn inherit_doubts(&self, volume: VolumeId, shared: &Shared) {
+    /// The client checks for lost unflushed writes when it reopens their head. It never reopens one that a snapshot has
+    /// frozen meanwhile, so those writes count as lost.
+    fn inherit_lost_writes(&self, volume: VolumeId, shared: &Shared) {
         let heads = self.lost_heads.borrow_mut().remove(&volume).unwrap_or_default();
         for head in heads {
             if shared.view().open.iter().all(|open| open.data != head) && shared.cluster.backend().take_doubt(head) {
@@ -67,7 +67,7 @@ impl Cluster {
             None => self.start(of, Some(if read_only { LeaseMode::Shared } else { LeaseMode::Exclusive })).await?,
         };
         if !read_only {
-            self.open_volumes().inherit_doubts(volume, &shared);
+            self.open_volumes().inherit_lost_writes(volume, &shared);
         }
         *open = Rc::downgrade(&shared);
         Ok(Volume::new(shared, read_only))

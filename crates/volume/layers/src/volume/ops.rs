@@ -58,7 +58,7 @@ impl Shared {
             BlockOp::Read { .. } if len == 0 => Ok(BlockReply::Data(Vec::new())),
             BlockOp::Extents { .. } if len == 0 => Ok(BlockReply::Extents(Vec::new())),
             _ if len == 0 => Ok(BlockReply::Done),
-            // An answer of a moment: it neither waits for writes nor holds them up.
+            // The result is only a point-in-time view, so it takes no range lock.
             BlockOp::Extents { .. } => return self.spawn(None, op, done),
             _ => return self.lock(cover(&(offset..offset + len)), op, done),
         };
@@ -87,7 +87,9 @@ impl Shared {
                 shared.want_reclaim();
             }
             let mut ready = Vec::new();
-            ticket.into_iter().for_each(|ticket| shared.locks.borrow_mut().locks.release(ticket, &mut ready));
+            if let Some(ticket) = ticket {
+                shared.locks.borrow_mut().locks.release(ticket, &mut ready);
+            }
             for ticket in ready {
                 let (op, done) = shared.locks.borrow_mut().parked.remove(&ticket).expect("a waiting ticket is parked");
                 shared.spawn(Some(ticket), op, done);
@@ -164,8 +166,8 @@ impl Shared {
     async fn read(&self, view: &View, blocks: Blocks) -> Result<Vec<Buf>, Error> {
         let mut data = view.read(blocks.clone()).await?;
         self.decrypt(blocks.start, &mut data);
-        // The read may have gone past the head by what is cached of it. That is right only while the lease is ours,
-        // and when the clock cannot tell, a read of the head has its servers confirm it.
+        // The read may have skipped the head, based on cached presence. That is valid only under the lease. If the
+        // lease may have expired, a read of the head makes its servers confirm it.
         let is_in_doubt = |head: &&Rc<_>| {
             let head: &crate::open_layer::OpenLayer = head;
             !self.cluster.backend().is_served() || head.lease.is_fenced()

@@ -17,7 +17,7 @@ async fn commit(cluster: &Cluster, write: Write) -> Result<(), Error> {
 }
 
 impl Place {
-    /// None where the metadata servers would not heed it.
+    /// Returns `None` if the metadata servers would ignore the key.
     pub(super) async fn keep(cluster: &Cluster, of: ChainOf) -> Result<Option<Self>, Error> {
         let (ChainOf::Volume(volume), true) = (of, cluster.has_continuity().await?) else { return Ok(None) };
         let key = format!(
@@ -36,7 +36,8 @@ impl Drop for Place {
         let cluster = self.0.clone();
         let key = std::mem::take(&mut self.1);
         self.0.backend().spawn(Box::pin(async move {
-            while commit(&cluster, Write::Delete { key: key.clone() }).await.is_err_and(|it| it.is_unavailable()) {
+            while commit(&cluster, Write::Delete { key: key.clone() }).await.is_err_and(|error| error.is_unavailable())
+            {
                 cluster.backend().sleep(RETRY_AFTER).await;
             }
         }));

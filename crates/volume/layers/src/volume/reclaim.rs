@@ -10,7 +10,7 @@ use std::cell::Cell;
 
 /// Least time between two requests of one holder.
 const PAUSE: Duration = Duration::from_secs(5);
-/// How long the holder looks whether its head is empty. A cut may be waiting.
+/// The time limit for checking whether the head is empty. A cut may be waiting.
 const LOOK_DEADLINE: Duration = Duration::from_secs(1);
 
 #[derive(Default)]

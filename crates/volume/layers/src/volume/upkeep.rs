@@ -155,7 +155,7 @@ impl Shared {
             if self.is_closing.get() {
                 return Err(Error::Failed(format!("{volume} was closed")));
             }
-            // The others pause for as long as this one takes to notice, so it looks often at first.
+            // The other holders stay paused until this one notices, so it polls often at first.
             let waited = self.cluster.backend().now().saturating_since(begun);
             self.cluster
                 .backend()

@@ -26,7 +26,7 @@ pub(super) struct Checkpoints {
 
 impl Checkpoints {
     pub(super) fn contains(&self, id: IoId) -> bool {
-        self.running.as_ref().is_some_and(|it| it.id == id)
+        self.running.as_ref().is_some_and(|running| running.id == id)
     }
 }
 
@@ -84,14 +84,15 @@ impl Mirror {
     }
 
     pub(super) fn checkpoint_side_done(&mut self, id: IoId) {
-        let Some(checkpoint) = self.checkpoints.running.as_mut().filter(|it| it.id == id) else { return };
+        let Some(checkpoint) = self.checkpoints.running.as_mut().filter(|running| running.id == id) else { return };
         checkpoint.sides_left -= 1;
-        let Some(checkpoint) = self.checkpoints.running.take_if(|it| it.sides_left == 0) else { return };
+        let Some(checkpoint) = self.checkpoints.running.take_if(|running| running.sides_left == 0) else { return };
         self.regions.retain(|_, region| !region.is_flushing);
         self.needs_save = true;
         if checkpoint.begins_round {
             self.witness = self.link.as_ref().and_then(|link| link.witness.clone());
-            (self.round, self.standing) = (self.round + 1, Standing::Mirrored);
+            self.round += 1;
+            self.standing = Standing::Mirrored;
         }
     }
 }

@@ -23,7 +23,7 @@ use std::ops::Range;
 const HEARTBEAT_EVERY: Duration = Duration::from_millis(500);
 /// A link on which nothing arrives for this long has failed.
 const LINK_SILENCE_MAX: Duration = Duration::from_secs(4);
-/// So has a secondary that answers heartbeats, but no operation for this long.
+/// A secondary that answers heartbeats, but no operation for this long, has failed too.
 const STALL_MAX: Duration = Duration::from_secs(15);
 
 /// Names an operation. It is never used twice by one mirror.
@@ -64,7 +64,7 @@ struct Region {
     is_stale: bool,
     /// It is clean if the flush in progress succeeds.
     is_flushing: bool,
-    /// Writes in progress.
+    /// The number of writes in progress.
     writers: u32,
     last_write: Option<Instant>,
 }
@@ -130,7 +130,6 @@ impl Mirror {
         mirror
     }
 
-    /// The next thing to do.
     pub fn next_effect(&mut self) -> Option<Effect> {
         self.effects.pop_front()
     }
@@ -229,7 +228,8 @@ impl Mirror {
     /// The secondary has answered the heartbeat that was sent at `sent`.
     pub fn heartbeat_answered(&mut self, now: Instant, sent: Instant) {
         if let Some(link) = &mut self.link {
-            (link.heard, link.lease_end) = (now, link.lease_end.max(sent + LEASE));
+            link.heard = now;
+            link.lease_end = link.lease_end.max(sent + LEASE);
             self.pace.note_round_trip(now.saturating_since(sent));
             self.advance(now);
         }
@@ -238,7 +238,8 @@ impl Mirror {
     /// The secondary is receiving a request that takes long on this link. That extends no lease.
     pub fn progressed(&mut self, now: Instant) {
         if let Some(link) = &mut self.link {
-            (link.heard, link.pending.1) = (now, now);
+            link.heard = now;
+            link.pending.1 = now;
         }
     }
 
@@ -275,7 +276,8 @@ impl Mirror {
     pub fn remote_done(&mut self, now: Instant, id: IoId, result: BlockResult) {
         let is_awaited = self.ops.awaits_secondary(id) || self.resync.contains(id) || self.checkpoints.contains(id);
         let Some(link) = self.link.as_mut().filter(|_| is_awaited) else { return };
-        (link.heard, link.pending) = (now, (link.pending.0 - 1, now));
+        link.heard = now;
+        link.pending = (link.pending.0 - 1, now);
         match result {
             Err(error) => self.drop_link(&format!("the secondary has failed: {error}")),
             Ok(_) if self.ops.contains(id) => self.op_done_remotely(id),
@@ -336,18 +338,19 @@ impl Mirror {
     fn leave_round(&mut self) {
         if self.standing == Standing::Mirrored {
             let is_guarded = self.witness.is_some() && !planted!("mirror_goes_alone_unasked");
-            (self.standing, self.needs_save) = (if is_guarded { Standing::Leaving } else { Standing::Alone }, true);
+            self.standing = if is_guarded { Standing::Leaving } else { Standing::Alone };
+            self.needs_save = true;
         }
     }
 
     fn go_alone(&mut self) {
         if std::mem::replace(&mut self.standing, Standing::Alone) != Standing::Alone {
             self.needs_save = true;
-            self.excuse_ops();
+            self.answer_missed_ops();
         }
     }
 
-    /// Starts whatever has become possible.
+    /// Starts the operations, copies and log writes that are no longer blocked.
     fn advance(&mut self, now: Instant) {
         self.continue_resync(now);
         while !self.ops.granted.is_empty() {
@@ -357,7 +360,8 @@ impl Mirror {
         }
         self.start_waiting(now);
         if self.needs_save && self.saving.is_none() {
-            (self.needs_save, self.saving) = (false, Some((self.round, self.standing)));
+            self.needs_save = false;
+            self.saving = Some((self.round, self.standing));
             self.regions.values_mut().for_each(|region| region.is_saving = true);
             let dirty = DirtyMap::of(self.region_size, &self.regions.keys().copied().collect::<Vec<_>>());
             let log = Log { round: self.round, standing: self.standing, witness: self.witness.clone(), dirty };

@@ -24,7 +24,7 @@ enum Secondary {
 }
 
 struct Op {
-    /// Until it starts. Of a compare-and-write, then the write for the secondary.
+    /// The operation until it starts. For a compare-and-write, it then holds the write for the secondary.
     op: Option<BlockOp>,
     /// None for a flush.
     bytes: Option<Range<u64>>,
@@ -117,7 +117,9 @@ impl Mirror {
     pub(super) fn admit(&mut self, now: Instant, id: IoId) {
         for index in self.written_regions(id) {
             let region = self.regions.entry(index).or_default();
-            (region.writers, region.is_flushing, region.last_write) = (region.writers + 1, false, Some(now));
+            region.writers += 1;
+            region.is_flushing = false;
+            region.last_write = Some(now);
             self.needs_save |= !region.is_durable && !region.is_saving;
         }
         self.ops.waiting.push(id);
@@ -199,12 +201,12 @@ impl Mirror {
         let pending = self.ops.all.values_mut().filter(|op| op.secondary == Secondary::Pending);
         pending.for_each(|op| op.secondary = Secondary::Missed);
         if self.standing == Standing::Alone {
-            self.excuse_ops();
+            self.answer_missed_ops();
         }
     }
 
     /// The round is revoked, so what the secondary has missed can be answered.
-    pub(super) fn excuse_ops(&mut self) {
+    pub(super) fn answer_missed_ops(&mut self) {
         let missed = self.ops.all.iter().filter(|(_, op)| op.secondary == Secondary::Missed);
         for id in missed.map(|(id, _)| *id).collect::<Vec<_>>() {
             self.op_done_remotely(id);

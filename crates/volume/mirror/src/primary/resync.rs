@@ -67,7 +67,7 @@ enum Phase {
 struct Piece {
     task: Task,
     phase: Phase,
-    /// A copy has one.
+    /// Its place in the link's window. Only a copy has one.
     permit: Option<Permit>,
 }
 
@@ -117,7 +117,7 @@ impl Mirror {
     pub fn remaining_size(&self) -> u64 {
         let begun: u64 = self.resync.begun().map(|task| task.rest.end - task.rest.start).sum();
         let verification = self.resync.verification.filter(|_| self.standing == Standing::Mirrored);
-        let unverified = verification.map_or(0, |it| self.size.saturating_sub(it.offset));
+        let unverified = verification.map_or(0, |progress| self.size.saturating_sub(progress.offset));
         (begun + self.resync.queue.len() as u64 * self.region_size + unverified).min(self.size)
     }
 
@@ -152,18 +152,20 @@ impl Mirror {
     /// How far the verification has come. It is complete at the size of the volume.
     pub fn verified(&self) -> Option<Verified> {
         let begun = self.resync.begun().filter(|_| self.standing == Standing::Mirrored).map(|task| task.rest.start);
-        self.resync.verification.map(|it| Verified { offset: begun.fold(it.offset, u64::min), ..it })
+        self.resync.verification.map(|progress| Verified { offset: begun.fold(progress.offset, u64::min), ..progress })
     }
 
     pub(super) fn begin_resync(&mut self) {
         self.regions.values_mut().for_each(|region| region.is_stale = region.is_written);
-        self.resync.queue = self.regions.iter().rev().filter(|it| it.1.is_stale).map(|it| *it.0).collect();
+        self.resync.queue =
+            self.regions.iter().rev().filter(|region| region.1.is_stale).map(|region| *region.0).collect();
     }
 
     /// The standing is still that of the link which has ended.
     pub(super) fn abort_resync(&mut self) {
         self.resync.verification = self.verified();
-        (self.resync.queue, self.resync.tasks) = (Vec::new(), VecDeque::new());
+        self.resync.queue = Vec::new();
+        self.resync.tasks = VecDeque::new();
         // A lock that was not granted yet is released when it is.
         for (id, piece) in std::mem::take(&mut self.resync.pieces) {
             piece.permit.into_iter().for_each(|permit| self.pace.cancel(permit));
@@ -211,7 +213,7 @@ impl Mirror {
             ));
         }
         let may_verify = self.standing == Standing::Mirrored && checksums != Checksums::Unsupported;
-        let verification = self.resync.verification.as_mut().filter(|it| may_verify && it.offset < size)?;
+        let verification = self.resync.verification.as_mut().filter(|progress| may_verify && progress.offset < size)?;
         let task = from(verification.offset, Kind::Survey);
         verification.offset = task.rest.end;
         Some(task)
@@ -228,12 +230,14 @@ impl Mirror {
     pub(super) fn resync_done_locally(&mut self, now: Instant, id: IoId, result: BlockResult) {
         let has_lost_writes = matches!(result, Err(BlockError::LostWrites));
         self.ops.has_lost_writes |= has_lost_writes;
-        let piece = self.resync.pieces.get(&id).map(|it| (it.phase, it.task.kind, it.task.rest.start));
+        let piece = self.resync.pieces.get(&id).map(|piece| (piece.phase, piece.task.kind, piece.task.rest.start));
         let is_verifying = self.standing == Standing::Mirrored && !has_lost_writes;
         match (result, piece) {
             // The secondary may have the only good copy, and the round is worth more than this piece.
             (Err(_), Some((Phase::Data(end), Kind::Survey | Kind::Compare, offset))) if is_verifying => {
-                self.resync.verification.iter_mut().for_each(|it| it.unreadable_size += end - offset);
+                if let Some(progress) = &mut self.resync.verification {
+                    progress.unreadable_size += end - offset;
+                }
                 self.end_piece(id, end, Vec::new());
             }
             (Err(error), _) if piece.is_some() || self.checkpoints.contains(id) || has_lost_writes => {
@@ -256,8 +260,8 @@ impl Mirror {
         let piece = self.resync.pieces.get_mut(&id).expect("the caller has seen it");
         let Range { start: offset, end } = piece.task.rest.clone();
         let kind = piece.task.kind;
-        let is_leading_hole = |it: &&Extent| !it.data && it.offset == offset && kind != Kind::Compare;
-        let hole = extents.first().filter(is_leading_hole).map_or(0, |it| it.len.min(end - offset));
+        let is_leading_hole = |extent: &&Extent| !extent.data && extent.offset == offset && kind != Kind::Compare;
+        let hole = extents.first().filter(is_leading_hole).map_or(0, |extent| extent.len.min(end - offset));
         let len = piece.permit.as_ref().map_or(PIECE_SIZE_MAX, |permit| permit.size).min(end - offset).max(hole);
         piece.phase = if len == hole { Phase::Hole(offset + len) } else { Phase::Data(offset + len) };
         // The rest of the region does not wait for this piece's answer.
@@ -290,7 +294,9 @@ impl Mirror {
         match (piece.task.kind, piece.phase, reply) {
             (Kind::Copy, Phase::Hole(end), _) => self.end_piece(id, end, Vec::new()),
             (Kind::Copy, Phase::Data(end), _) => {
-                piece.permit.take().into_iter().for_each(|permit| self.pace.answered(now, permit));
+                if let Some(permit) = piece.permit.take() {
+                    self.pace.answered(now, permit);
+                }
                 self.end_piece(id, end, Vec::new());
             }
             // What the secondary has allocated there may still be zeros.
@@ -323,10 +329,14 @@ impl Mirror {
         }
         if next == Kind::Copy && !found.is_empty() && self.standing == Standing::Mirrored {
             let size: u64 = found.iter().map(|task| task.rest.end - task.rest.start).sum();
-            self.resync.verification.iter_mut().for_each(|it| it.differing_size += size);
+            if let Some(progress) = &mut self.resync.verification {
+                progress.differing_size += size;
+            }
             // The log keeps the region until its repair is flushed, and no switchover happens before that.
             let region = self.regions.entry(region).or_default();
-            (region.is_written, region.is_stale, region.is_flushing) = (true, true, false);
+            region.is_written = true;
+            region.is_stale = true;
+            region.is_flushing = false;
             self.needs_save = true;
         }
         self.end_piece(id, end, found);

@@ -20,7 +20,7 @@ const CALL_TIME_MAX: Duration = Duration::from_secs(10);
 /// The manager of this cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Registration {
-    /// `HOST:PORT`.
+    /// Has the form `HOST:PORT`.
     pub address: String,
     /// The SHA-256 of its public key.
     pub fingerprint: String,
@@ -49,7 +49,10 @@ impl Registration {
 
     /// The fingerprint of the witness, if it is enabled.
     pub async fn witness(store: &Store) -> Result<Option<String>> {
-        Ok(Self::read(store).await?.filter(|it| it.is_witness_enabled).map(|it| it.fingerprint))
+        Ok(Self::read(store)
+            .await?
+            .filter(|registration| registration.is_witness_enabled)
+            .map(|registration| registration.fingerprint))
     }
 
     /// Connects with the key of this cluster.

@@ -44,7 +44,7 @@ impl ManagerToken {
         Self { fingerprint: fingerprint.to_owned(), secret: hex(&cairn_env_real::random_bytes::<32>()) }
     }
 
-    /// Reads the written form.
+    /// Parses the output of [`ManagerToken::text`].
     pub fn parse(text: &str) -> Result<Self> {
         let is_whole = |part: &str| part.len() == 64 && part.bytes().all(|byte| byte.is_ascii_hexdigit());
         match text.trim().strip_prefix(TOKEN_PREFIX).and_then(|rest| rest.split_once('-')) {
@@ -55,7 +55,7 @@ impl ManagerToken {
         }
     }
 
-    /// The written form.
+    /// The token as users copy it.
     pub fn text(&self) -> String {
         format!("{TOKEN_PREFIX}{}-{}", self.fingerprint, self.secret)
     }
@@ -113,7 +113,7 @@ pub struct PairReport {
 pub enum ManagerRequest {
     /// Registers the cluster whose key the connection has proven.
     Register { secret: String, name: String, cluster_id: String },
-    /// Ends its registration.
+    /// Ends the registration of the calling cluster.
     Unregister,
     /// Reports to the witness. Only the bridge does so regularly, and it measures the round trip.
     Witness { reports: Vec<PairReport>, is_bridge: bool, round_trip_us: Option<u64> },
@@ -299,13 +299,11 @@ impl Receiver {
 pub struct Sender(Writer);
 
 impl Sender {
-    /// Sends a frame.
     pub async fn send(&mut self, header: &impl Serialize, payload: &[Buf]) -> Result<()> {
         self.0.write(header, payload).await?;
         self.0.flush().await
     }
 
-    /// Answers a request.
     pub async fn answer(&mut self, outcome: Result<ManagerReply>) -> Result<()> {
         self.0.send(&outcome.map_err(|error| Failure::of(&error))).await
     }
@@ -315,9 +313,7 @@ pub const WRONG_TOKEN: &str = "the token is of another manager";
 
 /// A connection to a manager. It is a link as between bridges.
 pub struct Connection {
-    /// Its receiving half.
     pub receiver: Receiver,
-    /// Its sending half.
     pub sender: Sender,
 }
 

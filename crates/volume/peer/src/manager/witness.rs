@@ -68,8 +68,8 @@ pub struct WitnessQueue {
 impl WitnessQueue {
     /// The verdicts of the witness with this fingerprint on the reports of one group.
     pub async fn ask(&self, witness: &str, mut reports: Vec<PairReport>) -> Result<Vec<Verdict>> {
-        let group = reports.get(1).map(|it| it.pair.clone());
-        reports.iter_mut().for_each(|it| it.group.clone_from(&group));
+        let group = reports.get(1).map(|report| report.pair.clone());
+        reports.iter_mut().for_each(|report| report.group.clone_from(&group));
         let (sender, answer) = oneshot::channel();
         self.queued.borrow_mut().push_back((reports, sender));
         self.wake.notify_one();
@@ -79,7 +79,7 @@ impl WitnessQueue {
         }
     }
 
-    /// It never returns.
+    /// Sends the queued reports in batches. It never returns.
     pub async fn run(&self, site: &Site) {
         let mut link = WitnessLink::default();
         loop {
@@ -88,7 +88,7 @@ impl WitnessQueue {
                 if !is_idle {
                     continue;
                 }
-                if !Registration::witness(&site.store).await.is_ok_and(|it| it.is_some()) {
+                if !Registration::witness(&site.store).await.is_ok_and(|witness| witness.is_some()) {
                     link = WitnessLink::default();
                     continue;
                 }

@@ -15,7 +15,7 @@ pub fn of(data: &[u8]) -> Buf {
 }
 
 /// One extent for each block of a range, marked as data if it differs. Without `own` data, all differ.
-pub fn differences((offset, len): (u64, u32), own: Option<&[u8]>, theirs: &[u8]) -> Vec<Extent> {
+pub fn differences(offset: u64, len: u32, own: Option<&[u8]>, theirs: &[u8]) -> Vec<Extent> {
     let own = own.map(of).unwrap_or_default();
     let extent = |(index, start): (usize, u64)| {
         let at = index * SHA256_OUTPUT_LEN..(index + 1) * SHA256_OUTPUT_LEN;
@@ -37,9 +37,9 @@ mod tests {
     fn a_block_differs_unless_both_sides_have_the_same_checksum_of_it() {
         let primary = vec![1; 2 * BLOCK_SIZE + 512];
         let check = |own: Option<&[u8]>, theirs: &[u8]| {
-            let all = differences((4096, primary.len() as u32), own, theirs);
+            let all = differences(4096, primary.len() as u32, own, theirs);
             assert_eq!((all[2].offset, all[2].len), (4096 + 2 * BLOCK_SIZE as u64, 512));
-            Vec::from_iter(all.iter().map(|it| it.data))
+            Vec::from_iter(all.iter().map(|extent| extent.data))
         };
         let mut secondary = primary.clone();
         let sums = of(&primary);

@@ -37,7 +37,7 @@ pub trait PairRequests: Sized {
 
 impl PairRequests for Pair {
     fn request_with(&self, action: Action, others: &[Self]) -> Request {
-        let with = others.iter().map(|it| it.id.clone()).collect();
+        let with = others.iter().map(|other| other.id.clone()).collect();
         let global_id = self.global_id.clone();
         let pair = self.id.clone();
         let generation = self.side.generation;

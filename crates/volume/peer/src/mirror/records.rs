@@ -8,6 +8,7 @@ pub use cairn_records::mirrors::*;
 use cairn_records::recovery::TransferProgress;
 use cairn_service::operation::{Error, Result};
 use cairn_service::{Batch, Record, Store};
+use cairn_stdx::ColdSort;
 use cairn_types::VolumeId;
 use cairn_wire::mds::Severity;
 use serde::Serialize;
@@ -62,7 +63,8 @@ impl Site {
         };
         let (code, role) = if side.is_primary() { ("BRG-4002", "primary") } else { ("BRG-4003", "secondary") };
         let new = Pair { side, content, is_switching: false, is_urgent: false, released: None, ..old.clone() };
-        let [has_common_point, is_apart] = [old.has_common_point, old.is_apart].map(|it| it && !new.side.is_primary());
+        let [has_common_point, is_apart] =
+            [old.has_common_point, old.is_apart].map(|flag| flag && !new.side.is_primary());
         let batch = Pair { unmirrored: Vec::new(), has_common_point, is_apart, ..new }.write(batch);
         let batch =
             batch.expect(&keys.log, revision).put(keys.log, &StoredLog(Log { dirty: log.dirty, ..Log::default() }));
@@ -158,7 +160,7 @@ pub struct Mirror {
 
 pub(super) async fn by_volume<T: Record>(store: &Store, prefix: &str) -> Result<BTreeMap<u64, T>> {
     let all = store.list::<T>(prefix).await?;
-    Ok(all.into_iter().filter_map(|it| Some((it.key[prefix.len()..].parse().ok()?, it.value))).collect())
+    Ok(all.into_iter().filter_map(|stored| Some((stored.key[prefix.len()..].parse().ok()?, stored.value))).collect())
 }
 
 /// All mirrors by volume name. It reads only records.
@@ -184,13 +186,18 @@ pub async fn list(store: &Store) -> Result<Vec<Mirror>> {
         let verification = verifications.remove(&pair.volume).unwrap_or_default();
         let is_in_sync = progress.is_linked && (progress.is_in_sync || pair.side.round.is_some());
         let cover = covers.remove(&pair.volume);
-        let state = match () {
-            () if pair.is_switching => "switching",
-            () if cover.as_ref().is_some_and(|it| it.is_stalled) => "stalled",
-            () if is_in_sync => "in-sync",
-            () if progress.is_linked => "copying",
-            () if progress.is_blocked => "blocked",
-            () => "disconnected",
+        let state = if pair.is_switching {
+            "switching"
+        } else if cover.as_ref().is_some_and(|cover| cover.is_stalled) {
+            "stalled"
+        } else if is_in_sync {
+            "in-sync"
+        } else if progress.is_linked {
+            "copying"
+        } else if progress.is_blocked {
+            "blocked"
+        } else {
+            "disconnected"
         };
         let failover_obstacle = match cover {
             None => Some("the bridge of this cluster has not reported on it".to_owned()),
@@ -221,14 +228,17 @@ pub async fn list(store: &Store) -> Result<Vec<Mirror>> {
             is_in_sync,
         }
     };
-    let mut all: Vec<Mirror> = pairs.into_iter().map(|it| it.value).map(show).collect();
-    all.sort_by(|a, b| a.volume.cmp(&b.volume));
-    let behind: Vec<Mirror> = all.iter().filter(|it| it.group.is_some() && !it.is_in_sync).cloned().collect();
-    for it in all.iter_mut().filter(|it| it.is_in_sync) {
-        let is_mate = |other: &&Mirror| (&other.group, &other.peer, other.role) == (&it.group, &it.peer, it.role);
+    let mut all: Vec<Mirror> = pairs.into_iter().map(|stored| stored.value).map(show).collect();
+    all.cold_sort_by(|a, b| a.volume.cmp(&b.volume));
+    let behind: Vec<Mirror> =
+        all.iter().filter(|mirror| mirror.group.is_some() && !mirror.is_in_sync).cloned().collect();
+    for mirror in all.iter_mut().filter(|mirror| mirror.is_in_sync) {
+        let is_mate =
+            |other: &&Mirror| (&other.group, &other.peer, other.role) == (&mirror.group, &mirror.peer, mirror.role);
         if let Some(other) = behind.iter().find(is_mate) {
             let obstacle = format!("volume {} of the same machine is not in sync", other.volume);
-            (it.automatic_failover, it.failover_obstacle) = (false, Some(obstacle));
+            mirror.automatic_failover = false;
+            mirror.failover_obstacle = Some(obstacle);
         }
     }
     Ok(all)

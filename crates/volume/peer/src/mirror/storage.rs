@@ -15,16 +15,16 @@ impl Site {
     pub async fn stalled(&self, pairs: &[Pair]) -> Result<Vec<u64>> {
         let stat = cairn_records::hosts::stat(&self.local.client).await?;
         let mut stalled = Vec::new();
-        let has_lost_servers = stat.cs.iter().any(|it| !it.state.serves() && it.state != CsState::Dropped);
+        let has_lost_servers = stat.cs.iter().any(|server| !server.state.serves() && server.state != CsState::Dropped);
         if !has_lost_servers || stat.health == ClusterHealth::Unknown {
             return Ok(stalled);
         }
-        let serving = stat.cs.iter().filter(|it| it.state.serves()).count();
+        let serving = stat.cs.iter().filter(|server| server.state.serves()).count();
         let has_blocked_chunks = stat.chunks.blocked + stat.chunks.pending + stat.chunks.offline > 0;
         let progress = by_volume::<Progress>(&self.store, PROGRESS).await?;
         for pair in pairs {
             let Some(info) = optional(self.info(pair.volume()).await)? else { continue };
-            let is_stuck = progress.get(&pair.volume).is_some_and(|it| it.is_stuck);
+            let is_stuck = progress.get(&pair.volume).is_some_and(|progress| progress.is_stuck);
             if serving < usize::from(info.redundancy.minimum()) || (is_stuck && has_blocked_chunks) {
                 stalled.push(pair.volume);
             }

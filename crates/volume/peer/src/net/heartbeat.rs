@@ -5,7 +5,7 @@ use std::time::Duration;
 
 /// The number of a heartbeat, in both directions. No operation has it.
 pub const ID: u64 = u64::MAX;
-/// A side that has sent a heartbeat is given up after this silence, as a client of the cluster is.
+/// A side that has sent a heartbeat times out after this long without another, as a client of the cluster does.
 pub const SILENCE_MAX: Duration = cairn_wire::mds::SESSION_TERM;
 const PERIOD: Duration = Duration::from_secs(1);
 

@@ -189,7 +189,7 @@ impl Link {
         Ok(Self { origin, ..link })
     }
 
-    /// The same, but it fails with only the reason. That is `mismatch` if the other side has another key.
+    /// As [`Self::connect`], but the error is only the reason. That is `mismatch` if the other side has another key.
     pub(crate) async fn dial(
         key: &Key,
         fingerprint: &str,

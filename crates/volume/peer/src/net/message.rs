@@ -60,7 +60,7 @@ pub enum Purpose {
 /// The other cluster's side of a volume.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct VolumeState {
-    /// Oldest first.
+    /// Ordered from the oldest to the newest.
     pub snapshots: Vec<Label>,
     pub is_primary: bool,
     pub is_in_use: bool,
@@ -121,11 +121,9 @@ pub struct RouteRequest {
     pub user: String,
     /// The role of that user in the cluster that asks.
     pub role: Role,
-    /// The HTTP method.
     pub method: String,
     /// The path and the query.
     pub target: String,
-    /// The `Content-Type` header.
     pub content_type: Option<String>,
     pub body: String,
 }
@@ -133,7 +131,6 @@ pub struct RouteRequest {
 /// The response to a [`RouteRequest`].
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct RouteResponse {
-    /// The HTTP status.
     pub status: u16,
     /// JSON: the result, or a problem. It may be empty.
     pub body: String,
@@ -142,7 +139,7 @@ pub struct RouteResponse {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Request {
-    /// The only request that a stranger may send.
+    /// The only request that an unknown cluster may send.
     Join {
         secret: String,
         cluster: Introduction,
@@ -205,15 +202,15 @@ pub enum Request {
         shares: bool,
     },
     Mirror(crate::mirror::message::MirrorRequest),
-    /// For members.
+    /// Resolves the name of a volume. Only members may send it.
     Locate {
         name: String,
     },
-    /// For members.
+    /// Runs a command. Only members may send it.
     Command {
         words: Vec<String>,
     },
-    /// For members.
+    /// Calls the REST API. Only members may send it.
     Route(RouteRequest),
     /// From the bridge's own cluster.
     Order(Order),

@@ -4,7 +4,7 @@ use cairn_records::recovery::TransferProgress;
 use cairn_types::{Duration, Instant};
 use std::collections::VecDeque;
 
-/// The rate is that of this time.
+/// The rate is averaged over this time.
 const HORIZON: Duration = Duration::from_secs(10);
 
 /// The recent samples of one transfer: the time, the bytes sent and the bytes that remained.

@@ -5,6 +5,7 @@ use cairn_env_real::clock::monotonic;
 use cairn_env_real::runtime::since;
 use cairn_service::operation::Result;
 use cairn_service::{Batch, Record, Store};
+use cairn_stdx::ColdSort;
 use cairn_types::{Duration, Instant, VolumeId};
 use serde::{Deserialize, Serialize};
 use std::cell::Cell;
@@ -15,7 +16,7 @@ pub const USES: &str = "link-use/";
 const TURNS_MAX: usize = 4;
 /// A catch-up that has had the link for this long goes to the end of the queue.
 const TURN_TIME_MAX: Duration = Duration::from_secs(10);
-/// How often those that send or are next look at the list. The others do that less often.
+/// How often the transfers that are sending, or are next, poll the queue. The others poll less often.
 const POLL: Duration = Duration::from_millis(400);
 const POLL_PAUSE_MAX: Duration = Duration::from_secs(4);
 
@@ -34,7 +35,7 @@ impl LinkSettings {
     }
 
     pub async fn read(store: &Store, peer: &str) -> Result<Self> {
-        Ok(store.get::<Self>(&Self::key(peer)).await?.map(|it| it.value).unwrap_or_default())
+        Ok(store.get::<Self>(&Self::key(peer)).await?.map(|stored| stored.value).unwrap_or_default())
     }
 }
 
@@ -58,7 +59,7 @@ pub struct Share {
 
 /// The share of the transfer at `own` in the order of the revisions.
 fn share_of(all: &[LinkUse], own: usize, limit: u64) -> Share {
-    let count = |uses: &[LinkUse]| uses.iter().filter(|it| it.takes_turns).count();
+    let count = |uses: &[LinkUse]| uses.iter().filter(|transfer| transfer.takes_turns).count();
     let senders = all.len() - count(all).saturating_sub(TURNS_MAX);
     let turns_ahead = if all[own].takes_turns { count(&all[..own]) / TURNS_MAX } else { 0 };
     let pause = (POLL * turns_ahead.max(1) as u32).min(POLL_PAUSE_MAX);
@@ -99,13 +100,13 @@ impl Place {
             self.enqueue().await?;
         }
         let mut all = self.store.list::<LinkUse>(&format!("{USES}{}/", self.peer)).await?;
-        all.sort_by_key(|it| it.revision);
+        all.cold_sort_by_key(|stored| stored.revision);
         // It has ended with a session, or an earlier holder of the volume has deleted it.
-        let Some(own) = all.iter().position(|it| it.key == self.key) else {
+        let Some(own) = all.iter().position(|stored| stored.key == self.key) else {
             return self.enqueue().await.map(|()| Share { rate: None, pause: POLL });
         };
         let limit = LinkSettings::read(&self.store, &self.peer).await?.bandwidth_limit;
-        let share = share_of(&Vec::from_iter(all.iter().map(|it| it.value)), own, limit);
+        let share = share_of(&Vec::from_iter(all.iter().map(|stored| stored.value)), own, limit);
         if share.rate.is_some() && self.own.takes_turns && self.turn_begun.get().is_none() {
             self.turn_begun.set(Some(monotonic()));
         }
@@ -117,7 +118,7 @@ impl Place {
         Ok(self.store.commit(Batch::new().put_ephemeral(&self.key, &self.own)).await.map(drop)?)
     }
 
-    /// Makes way for the others.
+    /// Removes the transfer from the queue.
     pub async fn leave(&self) -> Result<(), cairn_service::Error> {
         if self.is_listed.get() {
             self.store.commit(Batch::new().delete(&self.key)).await?;

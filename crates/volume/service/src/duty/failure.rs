@@ -16,7 +16,6 @@ pub enum Cause {
 
 /// The error of a step.
 pub trait Failure: Display {
-    /// Why the step has failed.
     fn cause(&self) -> Cause {
         Cause::Fault
     }

@@ -1,6 +1,7 @@
 //! The failures and the running steps of one duty. Time arrives as an argument.
 
 use super::{Cause, DutyState, DutyStatus};
+use cairn_types::Timestamp;
 use cairn_wire::process::Now;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,7 +19,7 @@ const ERROR_LENGTH_MAX: usize = 500;
 struct Streak {
     count: u32,
     /// When the faults began. None if the last failure was no fault.
-    faulty_since_ns: Option<u64>,
+    faulty_since: Option<Timestamp>,
     latest: Now,
     error: String,
 }
@@ -33,23 +34,22 @@ pub(super) struct Health {
     steps: BTreeMap<u64, Now>,
     last_step_id: u64,
     failures_total: u64,
-    last_error: Option<(String, u64)>,
+    last_error: Option<(String, Timestamp)>,
     last_logged: Option<(String, Now)>,
 }
 
 impl Health {
     pub fn new(name: &'static str, step_time_max: Duration) -> Self {
-        let (attempt, streaks, steps, last_error, last_logged) = Default::default();
         Self {
             name,
             step_time_max,
-            attempt,
-            streaks,
-            steps,
+            attempt: None,
+            streaks: BTreeMap::new(),
+            steps: BTreeMap::new(),
             last_step_id: 0,
             failures_total: 0,
-            last_error,
-            last_logged,
+            last_error: None,
+            last_logged: None,
         }
     }
 
@@ -70,29 +70,29 @@ impl Health {
     /// Returns the consecutive failures of the subject, and whether this one is to be logged.
     pub fn fail(&mut self, subject: &str, cause: Cause, error: &str, now: Now) -> (u32, bool) {
         let error: String = error.chars().take(ERROR_LENGTH_MAX).collect();
-        if self.streaks.len() >= SUBJECTS_MAX || self.streaks.get(subject).is_some_and(|it| is_old(it, now)) {
+        if self.streaks.len() >= SUBJECTS_MAX || self.streaks.get(subject).is_some_and(|streak| is_old(streak, now)) {
             self.forget_old_subjects(now);
         }
         let before = self.streaks.remove(subject);
         let is_recent = |(text, at): &(String, Now)| *text == error && age(*at, now) < LOG_AGAIN_AFTER;
-        let has_room = subject.is_empty() || self.streaks.len() < SUBJECTS_MAX;
-        let is_news = has_room
+        let can_track = subject.is_empty() || self.streaks.len() < SUBJECTS_MAX;
+        let should_log = can_track
             && before.as_ref().is_none_or(|streak| streak.error != error)
             && !self.last_logged.as_ref().is_some_and(is_recent);
-        if is_news {
+        if should_log {
             self.last_logged = Some((error.clone(), now));
         }
         if cause != Cause::Expected {
             self.failures_total += 1;
-            self.last_error = Some((error.clone(), now.wall_ns));
+            self.last_error = Some((error.clone(), now.wall()));
         }
         let count = before.as_ref().map_or(0, |streak| streak.count).saturating_add(1);
-        let since_ns = before.and_then(|streak| streak.faulty_since_ns).unwrap_or(now.wall_ns);
-        if has_room {
-            let faulty_since_ns = (cause == Cause::Fault).then_some(since_ns);
-            self.streaks.insert(subject.to_owned(), Streak { count, faulty_since_ns, latest: now, error });
+        let since = before.and_then(|streak| streak.faulty_since).unwrap_or(now.wall());
+        if can_track {
+            let faulty_since = (cause == Cause::Fault).then_some(since);
+            self.streaks.insert(subject.to_owned(), Streak { count, faulty_since, latest: now, error });
         }
-        (count, is_news)
+        (count, should_log)
     }
 
     pub fn status(&mut self, now: Now) -> DutyStatus {
@@ -102,22 +102,22 @@ impl Health {
         }
         let limit = self.step_time_max;
         let stalled = self.steps.values().next().filter(|begun| age(**begun, now) > limit);
-        let worst = self.streaks.values().min_by_key(|streak| streak.faulty_since_ns.unwrap_or(u64::MAX));
-        let (state, since_ns, reason) = match (stalled, worst) {
+        let worst = self.streaks.values().min_by_key(|streak| streak.faulty_since.unwrap_or(Timestamp::MAX));
+        let (state, since, reason) = match (stalled, worst) {
             (Some(begun), _) => {
                 let reason = format!("a step has run for more than {} s", limit.as_secs());
-                (DutyState::Stalled, Some(begun.wall_ns + limit.as_nanos() as u64), Some(reason))
+                (DutyState::Stalled, Some(begun.wall() + limit), Some(reason))
             }
-            (None, Some(Streak { faulty_since_ns: since_ns @ Some(_), error, .. })) => {
-                (DutyState::Failing, *since_ns, Some(error.clone()))
+            (None, Some(Streak { faulty_since: since @ Some(_), error, .. })) => {
+                (DutyState::Failing, *since, Some(error.clone()))
             }
             (None, Some(streak)) => (DutyState::Waiting, None, Some(streak.error.clone())),
             (None, None) => (DutyState::Ok, None, None),
         };
-        let (last_error, last_error_ns) = self.last_error.clone().unzip();
+        let (last_error, last_error_at) = self.last_error.clone().unzip();
         let name = self.name.to_owned();
         let failures_total = self.failures_total;
-        DutyStatus { name, state, since_ns, reason, failures_total, last_error, last_error_ns }
+        DutyStatus { name, state, since_ns: since, reason, failures_total, last_error, last_error_ns: last_error_at }
     }
 
     fn forget_old_subjects(&mut self, now: Now) {

@@ -12,6 +12,8 @@ pub use report::{DutyState, DutyStatus, PREFIX, Report, publish};
 
 use crate::Error;
 use cairn_env_real::{clock, runtime};
+use cairn_stdx::ColdSort;
+use cairn_types::Timestamp;
 use health::Health;
 use std::convert::Infallible;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -86,7 +88,7 @@ impl Duty {
         Self { is_interruptible: false, ..self }
     }
 
-    /// Repeats [`Duty::attempt`].
+    /// Repeats [`Duty::attempt`] for as long as it is polled.
     pub async fn run<T, E: Failure, F>(&self, mut work: impl FnMut() -> F) -> Infallible
     where
         F: Future<Output = Result<T, E>>,
@@ -168,7 +170,6 @@ impl Duty {
         self.backoff.pause(failures)
     }
 
-    /// Its present state.
     pub fn status(&self) -> DutyStatus {
         lock(&self.health).status(clock::now())
     }
@@ -184,14 +185,17 @@ impl Drop for Step {
 fn statuses() -> Vec<DutyStatus> {
     let duties: Vec<_> = lock(&DUTIES).iter().filter_map(Weak::upgrade).collect();
     let mut all: Vec<_> = duties.iter().map(|duty| lock(duty).status(clock::now())).collect();
-    all.sort_by_key(|duty| (duty.name.clone(), duty.since_ns.unwrap_or(u64::MAX), duty.state == DutyState::Ok));
+    all.cold_sort_by_key(|duty| {
+        (duty.name.clone(), duty.since_ns.unwrap_or(Timestamp::MAX), duty.state == DutyState::Ok)
+    });
     all.dedup_by(|other, worst| {
         if other.name != worst.name {
             return false;
         }
         worst.failures_total += other.failures_total;
         if other.last_error_ns > worst.last_error_ns {
-            (worst.last_error, worst.last_error_ns) = (other.last_error.take(), other.last_error_ns);
+            worst.last_error = other.last_error.take();
+            worst.last_error_ns = other.last_error_ns;
         }
         true
     });

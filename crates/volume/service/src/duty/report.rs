@@ -3,7 +3,7 @@
 use super::{Backoff, Duty, statuses};
 use crate::{Batch, Error, Record, Store};
 use cairn_env_real::{clock, runtime};
-use cairn_types::Instant;
+use cairn_types::{Instant, Timestamp};
 use serde::{Deserialize, Serialize};
 use std::convert::Infallible;
 use std::time::Duration;
@@ -28,7 +28,7 @@ pub enum DutyState {
     Failing,
     /// A step has passed its time limit, and still runs.
     Stalled,
-    /// That of a later release.
+    /// A state that a later release has added.
     #[serde(other)]
     Unknown,
 }
@@ -46,15 +46,13 @@ impl DutyState {
     }
 }
 
-/// One duty at one moment. Times are in nanoseconds since 1970.
+/// The state of one duty at one moment.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DutyStatus {
-    /// The name of the duty.
     pub name: String,
-    /// How it is doing.
     pub state: DutyState,
     /// Since when it has been failing or stalled.
-    pub since_ns: Option<u64>,
+    pub since_ns: Option<Timestamp>,
     /// Why it waits, fails or has stalled.
     pub reason: Option<String>,
     /// Failed steps since the duty started.
@@ -62,7 +60,7 @@ pub struct DutyStatus {
     /// The error of the last of them.
     pub last_error: Option<String>,
     /// When that one failed.
-    pub last_error_ns: Option<u64>,
+    pub last_error_ns: Option<Timestamp>,
 }
 
 /// The duties of one process. The record is ephemeral.
@@ -129,7 +127,7 @@ impl Publisher {
 impl Report {
     /// True when this is worth a commit in place of a report that was stored `age` ago.
     pub(super) fn replaces(&self, stored: &Self, age: Duration) -> bool {
-        let states = |report: &Self| Vec::from_iter(report.duties.iter().map(|it| (it.name.clone(), it.state)));
+        let states = |report: &Self| Vec::from_iter(report.duties.iter().map(|duty| (duty.name.clone(), duty.state)));
         self != stored && (age >= DETAILS_PERIOD || states(self) != states(stored))
     }
 }

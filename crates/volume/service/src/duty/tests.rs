@@ -65,7 +65,7 @@ fn a_duty_is_stalled_while_a_step_is_past_its_limit() {
     let step = health.begin_step(at(0));
     assert_eq!(health.status(at(10)).state, DutyState::Ok);
     let late = health.status(at(11));
-    assert_eq!((late.state, late.since_ns), (DutyState::Stalled, Some(at(10).wall_ns)));
+    assert_eq!((late.state, late.since_ns), (DutyState::Stalled, Some(at(10).wall())));
     health.end_step(step);
     assert_eq!(health.status(at(12)).state, DutyState::Ok);
 }
@@ -77,7 +77,7 @@ fn subjects_fail_separately_and_one_that_is_gone_is_forgotten() {
     assert_eq!(health.fail("b", Cause::Outage, "y", at(2)), (1, true));
     assert_eq!(health.fail("a", Cause::Fault, "x", at(3)), (2, false));
     health.succeed("c");
-    assert_eq!(health.status(at(4)).since_ns, Some(at(1).wall_ns));
+    assert_eq!(health.status(at(4)).since_ns, Some(at(1).wall()));
     health.succeed("a");
     assert_eq!([4, 200].map(|second| health.status(at(second)).state), [DutyState::Waiting, DutyState::Ok]);
 }
@@ -121,8 +121,8 @@ fn duties_of_one_name_are_listed_once_in_the_state_of_the_worst() {
     healthy.note_success("");
     waiting.note_failure("", &Outage("it is down"));
     let listed = || {
-        let all = statuses().into_iter().filter(|it| it.name == "several");
-        Vec::from_iter(all.map(|it| (it.state, it.failures_total, it.reason)))
+        let all = statuses().into_iter().filter(|duty| duty.name == "several");
+        Vec::from_iter(all.map(|duty| (duty.state, duty.failures_total, duty.reason)))
     };
     assert_eq!(listed(), [(DutyState::Waiting, 1, Some("it is down".to_owned()))]);
     failing.note_failure("", &fault());

@@ -90,7 +90,7 @@ async fn restore(cluster: &Cluster, truth: &Truth, listed: &DirectorySnapshot) -
     let name = (if below(2) == 0 { truth.root } else { truth.outside }, format!("restored{}", truth.tick()));
     let source = format!("{path} of {}", listed.name);
     tracing::info!("restore {source} as {name:?}");
-    cluster.clone_from_snapshot(listed.id, &node, (name.0, name.1.as_bytes())).await?;
+    cluster.clone_from_snapshot(listed.id, &node, name.0, name.1.as_bytes()).await?;
     truth.restored.borrow_mut().push(Rc::new(Restored { name, source, node: entry.node.clone() }));
     Ok(())
 }

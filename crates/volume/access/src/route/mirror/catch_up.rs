@@ -1,4 +1,4 @@
-//! A holder's turns on the link to its secondary, and its report of how far it has come.
+//! Queues a mirror's catch-up for the shared link to its secondary, and publishes its progress.
 
 use super::{CHECK_EVERY, RETRY_PAUSE, Session, TICK};
 use cairn_env_real::clock::monotonic;

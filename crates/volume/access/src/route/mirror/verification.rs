@@ -12,7 +12,7 @@ use cairn_wire::mds::Severity;
 use std::rc::Rc;
 use std::time::Duration;
 
-/// How often a running verification is stored, and an idle one's time is looked at.
+/// How often the progress of a running verification is stored.
 const STORE_EVERY: Duration = Duration::from_secs(1);
 const IDLE_TIME_MAX: Duration = Duration::from_secs(30);
 
@@ -50,14 +50,14 @@ impl Session {
         }
     }
 
-    /// Returns true while one is running.
+    /// Returns true while a verification is running.
     async fn advance_verification(self: &Rc<Self>) -> Result<bool> {
         let stored = self.site.store.get::<Verification>(&self.keys.verification).await?;
         let (verified, can_verify, size) = {
             let core = self.core.borrow();
             (core.verified(), core.can_verify(), core.size())
         };
-        let Some(stored) = stored.filter(|it| it.value.is_due(wall_ns())) else {
+        let Some(stored) = stored.filter(|stored| stored.value.is_due(wall_ns())) else {
             self.apply(|core, now| core.verify(now, None));
             return Ok(false);
         };
@@ -80,7 +80,8 @@ impl Session {
             let error = (offset < size).then(|| "the other cluster must run release 0.4 or later".to_owned());
             let outcome = MirrorVerification { finished_ns: wall_ns(), repaired_bytes, unreadable_bytes, error };
             let (severity, text) = event(&self.pair.name, &outcome);
-            (batch, new) = (batch.event(severity, "BRG-4005", text), new.finished(outcome));
+            batch = batch.event(severity, "BRG-4005", text);
+            new = new.finished(outcome);
         }
         if new != old {
             match self.site.store.commit(batch.put(&stored.key, &new)).await {

@@ -39,13 +39,15 @@ impl Merge<'_> {
                 batch.insert(piece);
                 if size >= batch_size.max(OVERLAP_BATCH_SIZE_MIN) || batch.len() >= RUNS_MAX {
                     self.copy(&target, &batch).await?;
-                    (target, size) = (self.remove(target, &std::mem::take(&mut batch)).await?, 0);
+                    target = self.remove(target, &std::mem::take(&mut batch)).await?;
+                    size = 0;
                 }
             }
         }
         if !batch.is_empty() {
             self.copy(&target, &batch).await?;
-            (target, size) = (self.remove(target, &std::mem::take(&mut batch)).await?, 0);
+            target = self.remove(target, &std::mem::take(&mut batch)).await?;
+            size = 0;
         }
         let chunk_blocks = self.chunk_size / BLOCK_SIZE_U64;
         let mut start = 0;
@@ -60,7 +62,8 @@ impl Merge<'_> {
                 if size >= batch_size || batch.len() >= RUNS_MAX {
                     self.copy(&target, &std::mem::take(&mut batch)).await?;
                     // From the start of a chunk, so that whole ones are dropped.
-                    (target, size) = (self.remove(target, &std::iter::once(start..piece.end).collect()).await?, 0);
+                    target = self.remove(target, &std::iter::once(start..piece.end).collect()).await?;
+                    size = 0;
                     start = piece.end / chunk_blocks * chunk_blocks;
                 }
             }

@@ -8,7 +8,7 @@ use cairn_types::{Reserve, reserve};
 use cairn_wire::layer_header::LayerHeader;
 use cairn_wire::mds::layers::Chain;
 
-/// Most bytes that are copied during the pause, where each run counts as so many more.
+/// The most bytes that are copied during the pause. Each run counts as `RUN_SIZE` more.
 const COPY_SIZE_MAX: u64 = 64 << 20;
 const RUN_SIZE: u64 = 64 << 10;
 /// Most bytes that the parent may lack. They fit into the smallest reserve.
@@ -31,7 +31,7 @@ pub(crate) struct HeadMerge {
 
 fn merge<'a>(cluster: &'a Cluster, chain: &Chain, progress: &'a Progress) -> Result<Merge<'a>, Error> {
     let [head, parent, ..] = &chain.layers[..] else { return Err(Error::Stale) };
-    Merge::new(cluster, chain, (parent, head), progress)
+    Merge::new(cluster, chain, parent, head, progress)
 }
 
 impl HeadMerge {

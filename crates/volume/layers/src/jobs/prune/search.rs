@@ -42,14 +42,14 @@ impl Stripe {
 
 /// A layer and those above it in its run.
 pub(super) struct Search {
-    /// Newest first.
+    /// Ordered from the newest layer to the oldest.
     pub layers: Vec<FrozenLayer>,
     pub chunk_size: u64,
     /// The replicas of the top layer.
     replicas: u64,
 }
 
-/// A copy must save an eighth.
+/// True if copying the live blocks would save at least an eighth of the space.
 fn is_wasteful(size: u64, live_size: u64, encoding: Encoding, replicas: u64) -> bool {
     8 * live_size * replicas * u64::from(encoding.data) <= 7 * size * encoding.shards() as u64
 }
@@ -171,7 +171,8 @@ impl Search {
             let (by_top, by_all) = if runs.is_empty() { Default::default() } else { self.hidden(&window).await? };
             for (number, run) in runs {
                 if number != stripe.number {
-                    (stripe, count) = (Stripe { number, ..Stripe::default() }, 0);
+                    stripe = Stripe { number, ..Stripe::default() };
+                    count = 0;
                 }
                 count += run.end - run.start;
                 stripe.is_hit |= by_top.overlaps(&run);

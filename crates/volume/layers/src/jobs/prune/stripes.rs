@@ -65,7 +65,8 @@ impl Pruner<'_> {
     async fn keep_reachable(&mut self, search: &Search, stripes: &mut Vec<Stripe>) -> Result<Groups, Error> {
         let mut groups = Groups::new();
         let per_group = search.layout().0.stripes;
-        let is_gone = |shard: &ShardEntry| shard.chunk.replicas.iter().all(|it| self.space.gone.contains(&it.cs));
+        let is_gone =
+            |shard: &ShardEntry| shard.chunk.replicas.iter().all(|replica| self.space.gone.contains(&replica.cs));
         for group in stripes.iter().map(|stripe| stripe.number / per_group) {
             if let Entry::Vacant(entry) = groups.entry(group) {
                 let shards = self.cluster.stripe_group(search.target().info.data, group).await?;
@@ -113,7 +114,7 @@ impl Pruner<'_> {
         for (group, shards) in groups {
             let own = &numbers & &RangeSet::from_iter(Some(group * geometry.stripes..(group + 1) * geometry.stripes));
             let shards = shards.iter().flatten().filter(|_| !own.is_empty());
-            let prune = |shard: &VolumeId| prune_shard(self.cluster, *shard, (geometry, *group), &own);
+            let prune = |shard: &VolumeId| prune_shard(self.cluster, *shard, geometry, *group, &own);
             futures::future::try_join_all(shards.map(prune)).await?;
         }
         let freed: BlockSet = stripes.iter().flat_map(|stripe| stripe.blocks.iter().cloned()).collect();
@@ -147,7 +148,8 @@ async fn copy(search: &Search, live: &BlockSet, target: &OpenLayer) -> Result<()
 async fn prune_shard(
     cluster: &Cluster,
     shard: VolumeId,
-    (geometry, group): (Geometry, u64),
+    geometry: Geometry,
+    group: u64,
     stripes: &RangeSet<u64>,
 ) -> Result<(), Error> {
     let shard = in_time(cluster, OpenLayer::open(cluster, shard, LeaseMode::Exclusive)).await?;

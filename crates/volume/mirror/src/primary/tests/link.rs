@@ -29,7 +29,7 @@ enum Answer {
 struct World {
     now: Instant,
     pairs: Vec<Pair>,
-    /// Bytes per second.
+    /// The bandwidth in bytes per second.
     rate: u64,
     round_trip: Duration,
     busy_until: Instant,
@@ -126,7 +126,7 @@ impl World {
         while !self.pairs.iter().all(|pair| is_done(&pair.core)) {
             self.now = self.now + STEP;
             assert!(self.now.saturating_since(begun) < Duration::from_secs(300), "it does not end");
-            while self.answers.front().is_some_and(|it| it.0 <= self.now) {
+            while self.answers.front().is_some_and(|answer| answer.0 <= self.now) {
                 let (_, index, answer) = self.answers.pop_front().unwrap();
                 let core = &mut self.pairs[index].core;
                 match answer {
@@ -161,7 +161,7 @@ impl World {
 
     fn verify(&mut self) -> Verified {
         self.pairs[0].core.verify(self.now, Some(Verified::default()));
-        self.run(0, |core| core.is_settled() && core.verified().is_some_and(|it| it.offset == core.size()));
+        self.run(0, |core| core.is_settled() && core.verified().is_some_and(|progress| progress.offset == core.size()));
         self.pairs[0].core.verified().unwrap()
     }
 }
@@ -210,7 +210,8 @@ fn a_catch_up_keeps_to_its_limit() {
 fn a_comparison_sends_only_the_blocks_that_differ() {
     let primary = vec![1; 4 << 20];
     let mut secondary = vec![1; 4 << 20];
-    (secondary[5], secondary[3 << 20]) = (2, 0);
+    secondary[5] = 2;
+    secondary[3 << 20] = 0;
     let mut world = World::new(vec![(primary, secondary)], Checksums::Always, 10 << 20, STEP);
     world.run(0, Mirror::is_in_sync);
     assert!(world.are_equal());
@@ -221,7 +222,8 @@ fn a_comparison_sends_only_the_blocks_that_differ() {
 fn a_verification_repairs_data_and_holes_without_ending_the_round() {
     let mut world = World::settled();
     assert_eq!(world.verify().differing_size, 0);
-    (world.pairs[0].secondary[BLOCK], world.pairs[0].secondary[5 << 19]) = (9, 9);
+    world.pairs[0].secondary[BLOCK] = 9;
+    world.pairs[0].secondary[5 << 19] = 9;
     assert_eq!(world.verify().differing_size, 2 * BLOCK as u64);
     assert!(world.are_equal());
     assert_eq!(world.pairs[0].core.round, 1);
@@ -230,7 +232,8 @@ fn a_verification_repairs_data_and_holes_without_ending_the_round() {
 #[test]
 fn a_verification_leaves_the_secondary_alone_where_the_primary_is_damaged() {
     let mut world = World::settled();
-    (world.pairs[0].damage, world.pairs[0].primary[0]) = (Some(0), 9);
+    world.pairs[0].damage = Some(0);
+    world.pairs[0].primary[0] = 9;
     let verified = world.verify();
     assert_eq!((verified.differing_size, verified.unreadable_size), (0, 512 << 10));
     assert_eq!(world.pairs[0].secondary[0], 1);
