@@ -42,6 +42,8 @@ struct Shared {
     news: RefCell<Vec<News>>,
     on_session_end: RefCell<Option<Box<dyn Fn()>>>,
     wall_ns: Cell<u64>,
+    /// A call or a data operation has completed since the invariants were last checked.
+    has_completed: Cell<bool>,
 }
 
 /// An open volume.
@@ -65,6 +67,13 @@ pub(crate) struct Mount {
 }
 
 impl Shared {
+    fn noting_completion<T: 'static>(self: Rc<Self>, done: Box<dyn FnOnce(T)>) -> Box<dyn FnOnce(T)> {
+        Box::new(move |result| {
+            self.has_completed.set(true);
+            done(result);
+        })
+    }
+
     fn ask(&self, ask: Ask) {
         self.asks.borrow_mut().push_back(ask);
     }
@@ -253,6 +262,9 @@ impl Mount {
                 busy = true;
                 self.carry_out(world, node, ask);
             }
+            if self.shared.has_completed.take() || busy {
+                self.files.check_invariants();
+            }
             if !busy {
                 return any;
             }
@@ -296,6 +308,7 @@ impl Mount {
         let shared = Rc::clone(&self.shared);
         match ask {
             Ask::Call(request, done) => {
+                let done = shared.noting_completion(done);
                 world.with::<ClientCore, _>(node, |core, now, out| core.call(now, request, done, out));
             }
             Ask::Open(id, mode, done) => {
@@ -314,6 +327,7 @@ impl Mount {
                 }
             }
             Ask::Submit(volume, op, done) => {
+                let done = shared.noting_completion(done);
                 let Some(handle) = volume.handle.get() else { return done(Err(BlockError::Closed)) };
                 world.with::<ClientCore, _>(node, |core, now, out| core.submit(now, handle, op, done, out));
             }

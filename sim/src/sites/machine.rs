@@ -5,13 +5,14 @@ use crate::world::{NodeIndex, World};
 use cairn_env_real::simulated::{self, Driven, Host};
 use cairn_stdx::Rng;
 use cairn_types::{ClientId, Duration, Level, NodeId};
+use cairn_vfs::core::Core;
 use cairn_wire::{Effects, Event, Now, Process};
 use futures::future::LocalBoxFuture;
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
 use std::net::SocketAddr;
-use std::rc::Rc;
+use std::rc::{Rc, Weak};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Wake, Waker};
 use tokio::io::DuplexStream;
@@ -56,6 +57,8 @@ pub(super) struct Machine {
     starting: RefCell<Vec<Starting>>,
     /// One of its nodes was stepped, so tasks may be ready.
     is_stirred: Cell<bool>,
+    /// The mounts of the running process, including those of NFS servers and backups.
+    mounts: RefCell<Vec<Weak<Core>>>,
 }
 
 /// A process of the world that belongs to a machine.
@@ -137,6 +140,7 @@ impl Machine {
             is_busy: Default::default(),
             starting: RefCell::default(),
             is_stirred: Cell::new(false),
+            mounts: RefCell::default(),
         })
     }
 
@@ -174,6 +178,7 @@ impl Machine {
             self.streams.reset();
         });
         self.timers.take();
+        self.mounts.take();
         self.is_busy.iter().for_each(|it| it.set(false));
         self.paused_since.set(None);
     }
@@ -193,6 +198,7 @@ impl Machine {
         self.now.set(world.local_now(self.nodes[0]));
         self.time.set(time);
         simulated::enter(Rc::clone(self) as _, || self.poll_tasks());
+        self.check_mounts();
         for (slot, identity, process) in self.starting.take() {
             world.nodes[self.nodes[slot].0].identity = identity;
             world.start(self.nodes[slot], Box::new(Hosted(Rc::clone(self), process)));
@@ -211,6 +217,16 @@ impl Machine {
             world.wake_driver(next - time, 0);
         }
         true
+    }
+
+    /// Every step of a node is followed by [`Self::run`], so this sees the effects of both messages and tasks.
+    fn check_mounts(&self) {
+        let mut mounts = self.mounts.borrow_mut();
+        mounts.extend(cairn_vfs::invariants::take_new_mounts());
+        mounts.retain(|mount| mount.strong_count() > 0);
+        for mount in mounts.iter().filter_map(Weak::upgrade) {
+            mount.check_invariants();
+        }
     }
 
     fn poll_tasks(&self) {

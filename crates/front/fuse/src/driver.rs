@@ -151,6 +151,11 @@ impl Files {
         self.core.release(handle);
     }
 
+    /// Panics if an invariant of the mount is broken.
+    pub fn check_invariants(&self) {
+        self.core.check_invariants();
+    }
+
     /// A second has passed.
     pub fn tick(&self) {
         self.core.tick();

@@ -425,7 +425,7 @@ impl Mounted {
     /// Waits for the last file to be closed, as long as some are, and for deferred changes while the metadata servers
     /// answer: those end within a minute.
     fn wait_until_closed(&self, all_closed: &mpsc::Receiver<bool>) -> Result<(), EndError> {
-        let rest = || ask(&*self.runner, self.id, |core| (core.files.borrow().len(), core.dirty.borrow().len()));
+        let rest = || ask(&*self.runner, self.id, |core| (core.files.all().len(), core.dirty.count()));
         let is_committing = |core: &Rc<Core>| core.backend.uncommitted() > 0 && core.backend.is_served();
         let mut before = rest();
         for round in 1..=COMMIT_ROUNDS_MAX {
@@ -449,7 +449,7 @@ impl Mounted {
 
 /// What is lost if the mount ends now.
 fn left_behind(core: &Rc<Core>) -> Result<(), EndError> {
-    match core.dirty.borrow().len() {
+    match core.dirty.count() {
         0 if core.backend.uncommitted() > 0 => Err(EndError::Uncommitted),
         0 => Ok(()),
         files => Err(EndError::Untold { files }),
@@ -485,7 +485,7 @@ impl Ender {
     pub fn is_stuck(&self) -> bool {
         let (tell, told) = mpsc::channel();
         let question = move |core: &Rc<Core>| {
-            core.call(MdsRequest::Topology, move |_, answer| {
+            core.call(MdsRequest::Topology, move |answer| {
                 let _ = tell.send(matches!(answer, Err(MdsError::SessionRevoked(_))));
             });
             core.longest_wait()

@@ -40,8 +40,8 @@ impl Fence {
     pub fn raise(&self) {
         self.count.set(self.count.get() + 1);
         // A call that fails while this changes is answered with "try again".
-        self.files.write_losses.set(self.files.write_losses.get() + 1);
-        for handle in self.files.handles.borrow().values() {
+        self.files.count_write_loss();
+        for handle in self.files.handles.all().values() {
             handle.has_lost_locks.set(true);
         }
     }

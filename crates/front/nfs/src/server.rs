@@ -125,7 +125,7 @@ impl State {
 
     /// A client that sees this change sends its uncommitted writes again.
     pub fn verifier(&self) -> writeverf3 {
-        writeverf3(self.boot.wrapping_add(self.files.write_losses.get()).to_be_bytes())
+        writeverf3(self.boot.wrapping_add(self.files.write_losses()).to_be_bytes())
     }
 
     /// The reply to a call.

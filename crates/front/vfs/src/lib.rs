@@ -3,19 +3,34 @@
 //! [`core::Core`] holds the state of one mount on the client's thread, and [`ops`] has its operations. Start at
 //! [`file::table`], whose invariants F1 to F6 govern the leases of open files.
 //!
+//! The core consists of parts with private state. Each holds only the parts that it uses, and those are below it:
+//!
+//! | Layer | Parts |
+//! |---|---|
+//! | Operations | `Writer`, `AttrChanges`, `Unlinks`, `Directories`, `Locks` |
+//! | What a change waits for | `EofGuard` (truncations), `SpaceWaiters` (free space), `Admission` (snapshots) |
+//! | Callers | `Waits` (killed processes), `Retries` (path walks after `ESTALE`) |
+//! | Content and attributes | `FileIo`, `BlockCounter`, `AttrCache`, `Xattrs`, `GuestPages`, `LockFileOpens` |
+//! | Leases | `Leases`, `DirtyFiles` |
+//! | The outside | `MetadataCalls`, `Snapshots`, `QuotaRetries`, `Notifier` (the kernel), `Forwarder` (other mounts) |
+//! | Tables | `FileTable`, `HandleTable`, `KernelInodes`, `Context` |
+//!
 //! Invariants: nothing blocks; no `RefCell` is borrowed across a call into the backend; each operation calls its
 //! completion exactly once. Front ends check permissions.
 
 pub mod acl;
 pub mod backend;
 pub mod client;
+mod context;
 pub mod convert;
 pub mod core;
 pub mod file;
+pub mod invariants;
 pub mod kernel;
 mod layered;
 pub mod locks;
 pub mod log;
+mod metadata;
 pub mod ops;
 mod quotas;
 pub mod sharing;
@@ -32,4 +47,14 @@ pub async fn completion<T: 'static>(start: impl FnOnce(core::Done<T>)) -> Result
     let (sender, outcome) = tokio::sync::oneshot::channel();
     start(Box::new(move |result| drop(sender.send(result))));
     outcome.await.unwrap_or(Err(Errno::EIO))
+}
+
+/// Runs `work` on `part` in a new task, and completes `done` with its outcome.
+fn spawn_operation<P: 'static, T: 'static>(
+    part: &std::rc::Rc<P>,
+    done: core::Done<T>,
+    work: impl AsyncFnOnce(std::rc::Rc<P>) -> Result<T, Errno> + 'static,
+) {
+    let part = std::rc::Rc::clone(part);
+    cairn_env_real::runtime::spawn(async move { done(work(part).await) });
 }

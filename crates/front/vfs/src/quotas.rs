@@ -4,6 +4,7 @@
 //! below the ceiling costs nothing more. No write is refused by an old ceiling or by an estimate of its size.
 
 use crate::backend::CallDone;
+use crate::context::Context;
 use crate::core::{Core, Done, Stat};
 use crate::file::blocks::CLOSE_ROUNDS_MAX;
 use crate::file::table::File;
@@ -37,9 +38,7 @@ const IDLE_TICKS_MAX: u32 = 45;
 pub(crate) struct Quotas {
     ceilings: RefCell<FixedMap<InodeId, Ceiling>>,
     /// The cluster has quotas, or had some since the mount began.
-    pub is_in_use: Cell<bool>,
-    /// The tick at which this mount last removed a name.
-    pub removed_at: Cell<Option<u64>>,
+    is_in_use: Cell<bool>,
 }
 
 struct Ceiling {
@@ -84,7 +83,7 @@ pub(crate) fn hear(core: &Core, news: QuotaNews) {
         QuotaNews::Ceiling { file, allocated_max } => core.quotas.set(file, allocated_max, Some(monotonic())),
         // A quota may have been set above files that are in use.
         _ => {
-            for file in core.files.borrow().values().filter(|file| file.is_exclusive()) {
+            for file in core.files.all().values().filter(|file| file.is_exclusive()) {
                 core.quotas.set(file.inode, core.quotas.allocated_max(file.inode).unwrap_or(u64::MAX), None);
             }
         }
@@ -92,6 +91,17 @@ pub(crate) fn hear(core: &Core, news: QuotaNews) {
 }
 
 impl Quotas {
+    pub fn check(&self) {
+        assert!(
+            self.is_in_use() || self.ceilings.borrow().is_empty(),
+            "a file has a ceiling in a cluster without quotas"
+        );
+    }
+
+    pub fn is_in_use(&self) -> bool {
+        self.is_in_use.get()
+    }
+
     fn set(&self, file: InodeId, allocated_max: u64, heard_at: Option<Instant>) {
         let admitted = self.admitted(file).unwrap_or_default();
         self.ceilings.borrow_mut().insert(file, Ceiling { allocated_max, heard_at, idle_ticks: 0, admitted });
@@ -124,43 +134,61 @@ impl Quotas {
     }
 }
 
-fn retries(core: &Core) -> u32 {
-    if core.quotas.removed_at.get().is_some_and(|tick| core.now_tick.get() <= tick + 1) { RETRIES_MAX } else { 0 }
+/// Repeats requests that a quota refuses only because a removed file is still charged.
+pub(crate) struct QuotaRetries {
+    /// The tick at which this mount last removed a name.
+    removed_at: Cell<Option<u64>>,
+
+    context: Rc<Context>,
 }
 
-/// Sends a call, and repeats it if a quota refuses it right after a removal.
-pub(crate) fn send(core: &Rc<Core>, request: MdsRequest, done: CallDone) {
-    let retries = if request.adds_to_directory() { retries(core) } else { 0 };
-    send_again(core, request, retries, done);
-}
-
-fn send_again(core: &Rc<Core>, request: MdsRequest, retries: u32, done: CallDone) {
-    if retries == 0 {
-        return core.backend.call(request, done);
+impl QuotaRetries {
+    pub(crate) fn new(context: &Rc<Context>) -> Rc<Self> {
+        Rc::new(Self { removed_at: Cell::default(), context: Rc::clone(context) })
     }
-    let owner = Rc::clone(core);
-    let again = request.clone();
-    let losses = core.write_losses.get();
-    let then = move |answer| match answer {
-        Err(MdsError::Posix(libc::EDQUOT)) => cairn_env_real::runtime::spawn(async move {
-            cairn_env_real::runtime::sleep(RETRY_PAUSE).await;
-            if owner.may_be_superseded(losses) {
-                return done(Err(MdsError::Posix(libc::EBUSY)));
-            }
-            send_again(&owner, again, retries - 1, done);
-        }),
-        answer => done(answer),
-    };
-    core.backend.call(request, Box::new(then));
+
+    pub fn note_removal(&self) {
+        self.removed_at.set(Some(self.context.now_tick()));
+    }
+
+    fn retry_count(&self) -> u32 {
+        if self.removed_at.get().is_some_and(|tick| self.context.now_tick() <= tick + 1) { RETRIES_MAX } else { 0 }
+    }
+
+    /// Sends a call, and repeats it if a quota refuses it right after a removal.
+    pub fn send(self: &Rc<Self>, request: MdsRequest, done: CallDone) {
+        let retries = if request.adds_to_directory() { self.retry_count() } else { 0 };
+        self.send_again(request, retries, done);
+    }
+
+    fn send_again(self: &Rc<Self>, request: MdsRequest, retries: u32, done: CallDone) {
+        if retries == 0 {
+            return self.context.backend.call(request, done);
+        }
+        let owner = Rc::clone(self);
+        let again = request.clone();
+        let losses = self.context.write_losses();
+        let then = move |answer| match answer {
+            Err(MdsError::Posix(libc::EDQUOT)) => cairn_env_real::runtime::spawn(async move {
+                cairn_env_real::runtime::sleep(RETRY_PAUSE).await;
+                if owner.context.may_be_superseded(losses) {
+                    return done(Err(MdsError::Posix(libc::EBUSY)));
+                }
+                owner.send_again(again, retries - 1, done);
+            }),
+            answer => done(answer),
+        };
+        self.context.backend.call(request, Box::new(then));
+    }
 }
 
 /// Asks for the quotas of an inode.
 pub(crate) async fn covering(core: &Rc<Core>, inode: InodeId) -> Result<Covering, Errno> {
     let request = MdsRequest::Quota(QuotaRequest::Get { inode });
-    match completion(|done| core.call(request, |_, answer| done(Ok(answer)))).await? {
+    match completion(|done| core.mds.call(request, |answer| done(Ok(answer)))).await? {
         Ok(MdsReply::Quota(QuotaReply::Covering(covering))) => Ok(covering),
-        Ok(other) => Err(core.unexpected(&other)),
-        Err(error) => Err(core.refused(&error)),
+        Ok(other) => Err(core.context.unexpected(&other)),
+        Err(error) => Err(core.context.errno_of(&error)),
     }
 }
 
@@ -187,10 +215,10 @@ pub(crate) fn admit<T: 'static>(
     file: &Rc<File>,
     range: (u64, u64),
     done: Done<T>,
-    write: impl FnOnce(&Rc<Core>, Done<T>) + 'static,
+    write: impl FnOnce(Done<T>) + 'static,
 ) {
     let is_counted = file.attributes.is_owned() || file.size() == 0 || file.sharing.is_guest();
-    if !is_counted && core.quotas.is_in_use.get() && core.quotas.allocated_max(file.inode).is_none() {
+    if !is_counted && core.quotas.is_in_use() && core.quotas.allocated_max(file.inode).is_none() {
         // Its lease may be older than its quota.
         core.quotas.set(file.inode, u64::MAX, None);
     }
@@ -208,7 +236,7 @@ pub(crate) fn admit<T: 'static>(
         }
         Err(errno) => done(Err(errno)),
     };
-    core.getattr(inode, Box::new(then));
+    core.attrs.getattr(inode, Box::new(then));
 }
 
 fn admit_counted<T: 'static>(
@@ -216,16 +244,16 @@ fn admit_counted<T: 'static>(
     file: &Rc<File>,
     range: (u64, u64),
     done: Done<T>,
-    write: impl FnOnce(&Rc<Core>, Done<T>) + 'static,
+    write: impl FnOnce(Done<T>) + 'static,
 ) {
     let ((_, inside), beyond) = split(file, range);
     let added_max = beyond + if file.attributes.is_sparse() { inside } else { 0 };
     // A write that is forwarded is checked by the holder.
     let Some(admitted) = core.quotas.admitted(file.inode).filter(|_| range.1 > 0 && !file.sharing.is_guest()) else {
-        return write(core, done);
+        return write(done);
     };
     if core.quotas.allows(file, added_max, core.backend.is_served()) {
-        return write(core, admitted.until(added_max, done));
+        return write(admitted.until(added_max, done));
     }
     let core = Rc::clone(core);
     let file = Rc::clone(file);
@@ -244,7 +272,7 @@ fn admit_counted<T: 'static>(
             outcome = fits(&core, &file, range) => outcome,
             () = outage(&core), if is_below => Ok(true),
         };
-        for _ in 0..retries(&core) {
+        for _ in 0..core.quota_retries.retry_count() {
             if outcome == Ok(false) {
                 cairn_env_real::runtime::sleep(RETRY_PAUSE).await;
                 outcome = fits(&core, &file, range).await;
@@ -252,7 +280,7 @@ fn admit_counted<T: 'static>(
         }
         admitted.is_checking.set(false);
         match outcome {
-            Ok(true) => write(&core, admitted.until(added_max, done)),
+            Ok(true) => write(admitted.until(added_max, done)),
             Ok(false) => {
                 core.quotas.ceilings.borrow_mut().values_mut().for_each(|ceiling| ceiling.heard_at = None);
                 done(Err(Errno::EDQUOT));
@@ -276,15 +304,15 @@ async fn fits(core: &Rc<Core>, file: &Rc<File>, range: (u64, u64)) -> Result<boo
         return Ok(true);
     }
     if file.attributes.is_estimated() {
-        core.count_blocks(file, CLOSE_ROUNDS_MAX).await?;
+        core.blocks.count_blocks(file, CLOSE_ROUNDS_MAX).await?;
     }
-    completion(|done| core.report(file, done)).await?;
+    completion(|done| core.leases.report(file, done)).await?;
     let Some(allocated_max) = covering(core, file.inode).await?.allocated_max else {
         core.quotas.ceilings.borrow_mut().remove(&file.inode);
         return Ok(true);
     };
     hear(core, QuotaNews::Ceiling { file: file.inode, allocated_max });
-    let stored = completion(|done| core.getattr(file.inode, done)).await?.attr.allocated;
+    let stored = completion(|done| core.attrs.getattr(file.inode, done)).await?.attr.allocated;
     Ok(stored.min(blocks_end(file)).saturating_add(added) <= allocated_max)
 }
 
@@ -294,7 +322,7 @@ async fn holes(core: &Rc<Core>, file: &Rc<File>, (offset, len): (u64, u64)) -> R
         return Ok(0);
     }
     let op = BlockOp::Extents { offset, len: len.min(file.size().saturating_sub(offset)) };
-    let listed = completion(|done| core.io(file, LeaseMode::Exclusive, op, |_, result| done(result))).await?;
+    let listed = completion(|done| core.io.run(file, LeaseMode::Exclusive, op, done)).await?;
     let BlockReply::Extents(extents) = listed else { return Err(Errno::EIO) };
     Ok(extents.iter().filter(|it| !it.data).map(|it| it.len.next_multiple_of(BLOCK_SIZE_U64)).sum())
 }

@@ -923,7 +923,7 @@ impl Filesystem for Kernel {
         let bits = SetIdBits::AsAllowed(credentials_of(request));
         self.run(move |core| {
             let change = move |core: &Rc<Core>, done| core.fallocate(handle.0, offset, len, mode, done);
-            core.without_privileges(handle.0, (bits, true), core.answer_to(caller, empty_reply(reply)), change);
+            core.without_privileges(handle.0, bits, core.answer_to(caller, empty_reply(reply)), change);
         });
     }
 
@@ -975,7 +975,7 @@ impl Filesystem for Kernel {
                 Err(errno) => reply.error(code(errno)),
             };
             let change = move |core: &Rc<Core>, done| core.copy_range(from, to, len, caller, done);
-            core.without_privileges(handle_out.0, (bits, true), core.answer_to(caller, Box::new(reply)), change);
+            core.without_privileges(handle_out.0, bits, core.answer_to(caller, Box::new(reply)), change);
         });
     }
 }

@@ -72,10 +72,10 @@ fn succeeded(result: impl Pack) -> Outcome {
 
 pub(crate) async fn run(state: &State, client: SocketAddr, call: Call<'_>) -> Outcome {
     let procedure = NFS_PROGRAM::try_from(call.procedure).map_err(|_| Failure::Procedure)?;
-    let losses = state.files.write_losses.get();
+    let losses = state.files.write_losses();
     match dispatch(state, client, procedure, call).await {
         // The lease was lost during the call. It can succeed under the next one.
-        Err(Failure::Status(nfsstat3::NFS3ERR_IO)) if state.files.write_losses.get() != losses => {
+        Err(Failure::Status(nfsstat3::NFS3ERR_IO)) if state.files.write_losses() != losses => {
             Ok(failed(procedure, nfsstat3::NFS3ERR_JUKEBOX))
         }
         Err(Failure::Status(status)) => Ok(failed(procedure, status)),

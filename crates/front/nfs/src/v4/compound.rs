@@ -104,14 +104,14 @@ impl<'a> Compound<'a> {
         let read = self.arguments.u32();
         let code = read.ok().filter(|code| opcode::is_legal(*code, self.minor)).unwrap_or(opcode::ILLEGAL);
         let gap = self.out.u32(code).gap();
-        let losses = self.server.files.write_losses.get();
+        let losses = self.server.files.write_losses();
         let outcome = match read.and_then(|_| self.check_position(code)) {
             Ok(()) => self.run(code).await,
             refused => refused,
         };
         let status = match outcome {
             // The lease was lost during the operation. It can succeed under the next one.
-            Err(Status::IO) if self.server.files.write_losses.get() != losses => Status::DELAY,
+            Err(Status::IO) if self.server.files.write_losses() != losses => Status::DELAY,
             Err(status) => status,
             Ok(()) if self.out.size() - 4 > self.reply_limit.0 => self.reply_limit.1,
             Ok(()) => Status::OK,

@@ -2,86 +2,130 @@
 //! [`crate::file::table`]).
 
 use crate::Errno;
-use crate::backend::Commit;
+use crate::context::Context;
 use crate::convert::FILE_SIZE_MAX;
-use crate::core::{Core, Done, Later};
-use crate::file::change_time::{self, Update};
-use crate::file::table::{AttrAge, File};
-use cairn_wire::mds::{Attr, LeaseMode, MdsError, MdsReply, SetAttr};
+use crate::core::{Core, Done};
+use crate::file::change_time::Update;
+use crate::file::table::{AttrAge, File, FileTable};
+use crate::invariants::CHECKED_MAX;
+use crate::kernel::writeback::KernelInodes;
+use crate::metadata::MetadataCalls;
+use cairn_types::InodeId;
+use cairn_wire::mds::{Attr, LeaseMode, MdsError, MdsReply, MdsRequest, SetAttr};
+use std::cell::RefCell;
+use std::collections::BTreeSet;
 use std::rc::Rc;
 
-impl Core {
-    /// Runs `job` alone among the changes of this file's attributes; `job` ends with [`Core::leave_attr`].
-    pub fn enter_attr(self: &Rc<Self>, file: &Rc<File>, job: Later) {
-        if let Some(job) = file.attributes.begin_update(job) {
-            job(self);
+/// The files whose stored attributes lag behind this mount.
+pub struct DirtyFiles {
+    /// Files with a size or times that the metadata servers do not know yet.
+    unreported: RefCell<BTreeSet<InodeId>>,
+    /// Files whose allocated blocks have to be counted.
+    estimated: RefCell<BTreeSet<InodeId>>,
+
+    context: Rc<Context>,
+    files: Rc<FileTable>,
+    kernel_inodes: Rc<KernelInodes>,
+    mds: Rc<MetadataCalls>,
+}
+
+impl DirtyFiles {
+    pub(crate) fn new(
+        context: &Rc<Context>,
+        files: &Rc<FileTable>,
+        kernel_inodes: &Rc<KernelInodes>,
+        mds: &Rc<MetadataCalls>,
+    ) -> Rc<Self> {
+        Rc::new(Self {
+            unreported: RefCell::default(),
+            estimated: RefCell::default(),
+            context: Rc::clone(context),
+            files: Rc::clone(files),
+            kernel_inodes: Rc::clone(kernel_inodes),
+            mds: Rc::clone(mds),
+        })
+    }
+
+    pub(crate) fn check(&self) {
+        for file in self.files.all().values().take(CHECKED_MAX).filter(|file| file.attributes.is_estimated()) {
+            assert!(
+                self.estimated.borrow().contains(&file.inode),
+                "the blocks of {} would never be counted",
+                file.inode
+            );
         }
     }
 
-    /// Lets the next change of this file's attributes go.
-    pub fn leave_attr(self: &Rc<Self>, file: &Rc<File>) {
-        match file.attributes.end_update(file.inode) {
-            Some(job) => job(self),
-            None => self.drop_if_unused(file),
+    pub fn count(&self) -> usize {
+        self.unreported.borrow().len()
+    }
+
+    pub(crate) fn inodes(&self) -> Vec<InodeId> {
+        self.unreported.borrow().iter().copied().collect()
+    }
+
+    pub(crate) fn insert(&self, inode: InodeId) {
+        self.unreported.borrow_mut().insert(inode);
+    }
+
+    pub(crate) fn remove(&self, inode: InodeId) {
+        self.unreported.borrow_mut().remove(&inode);
+    }
+
+    /// Returns the files whose blocks still have to be counted, and forgets the others.
+    pub(crate) fn estimated_files(&self) -> Vec<Rc<File>> {
+        let mut files = Vec::new();
+        for inode in self.estimated.take() {
+            if let Some(file) = self.files.get(inode).filter(|file| file.attributes.is_estimated()) {
+                self.estimated.borrow_mut().insert(inode);
+                files.push(file);
+            }
         }
+        files
     }
 
-    /// Tells the metadata servers size and times, if they do not know them. Fails when the lease under which they were
-    /// changed was lost before they knew.
-    pub fn report(self: &Rc<Self>, file: &Rc<File>, done: Done<()>) {
-        let done = self.then_commit(file, Commit::Report, done);
-        if !file.attributes.is_dirty() && !file.attributes.is_updating() {
-            self.dirty.borrow_mut().remove(&file.inode);
-            done(Ok(()));
-            return;
-        }
-        let reported = Rc::clone(file);
-        let fences = file.fences.get();
-        self.enter_attr(
-            file,
-            Box::new(move |core| {
-                if reported.fences.get() != fences {
-                    done(Err(Errno::EIO));
-                    core.leave_attr(&reported);
-                    return;
-                }
-                let set = core.take_dirty(&reported);
-                if set == SetAttr::default() {
-                    done(Ok(()));
-                    core.leave_attr(&reported);
-                    return;
-                }
-                let age = core.attr_age();
-                change_time::send(core, &Rc::clone(&reported), (Update::Report, set.clone()), move |core, result| {
-                    done(core.reported(&reported, fences, age, &set, result));
-                    core.leave_attr(&reported);
-                });
-            }),
-        );
-    }
-
-    /// As [`Core::report`], as far as the data cannot be read back without it when `data_only` (`fdatasync(2)`): so
-    /// overwriting goes on while no metadata server answers.
-    pub fn report_for_sync(self: &Rc<Self>, file: &Rc<File>, data_only: bool, done: Done<()>) {
-        let done = self.then_commit(file, if data_only { Commit::Data } else { Commit::All }, done);
-        let is_size_known = file.attributes.is_size_stored();
-        // Nobody sends a durable write again, so its change time must outlast a stateless front end.
-        if data_only && is_size_known && !self.settings.is_stateless { done(Ok(())) } else { self.report(file, done) }
-    }
-
-    fn then_commit(&self, file: &File, what: Commit, done: Done<()>) -> Done<()> {
-        let backend = Rc::clone(&self.backend);
+    /// Sends an update of attributes, with the change time that the file has been shown with. Call it inside
+    /// `Leases::begin_attr_update`.
+    pub(crate) fn send_update(
+        self: &Rc<Self>,
+        file: &Rc<File>,
+        update: Update,
+        mut set: SetAttr,
+        then: impl FnOnce(Result<MdsReply, MdsError>) + 'static,
+    ) {
         let inode = file.inode;
-        Box::new(move |result| backend.commit(inode, what, Box::new(move |committed| done(result.and(committed)))))
+        let file = Rc::clone(file);
+        if !self.context.settings.is_stateless {
+            return self.mds.call(MdsRequest::SetAttr { inode, set }, then);
+        }
+        if file.change_time.is_unreported() {
+            let changed_ns = (update == Update::Change).then(|| self.context.backend.wall_ns());
+            self.context.backend.date_updates(inode, Some(file.change_time.send(changed_ns)));
+        } else if update == Update::Report && set.grow_to.is_none() {
+            // Only the blocks were counted again.
+            set.mtime_ns = None;
+        }
+        let this = Rc::clone(self);
+        self.mds.call(MdsRequest::SetAttr { inode, set }, move |result| {
+            this.context.backend.date_updates(inode, None);
+            if let Ok(MdsReply::Attr(attr)) = &result {
+                file.change_time.confirm(attr.ctime_ns);
+                if file.change_time.is_unreported() && file.attributes.is_owned() {
+                    file.attributes.mark_mtime_dirty();
+                    this.insert(inode);
+                }
+            }
+            then(result);
+        });
     }
 
-    /// What is to be reported; from here on it counts as reported. Call inside [`Core::enter_attr`].
-    pub fn take_dirty(&self, file: &File) -> SetAttr {
-        self.dirty.borrow_mut().remove(&file.inode);
+    /// What is to be reported; from here on it counts as reported. Call inside `Leases::begin_attr_update`.
+    pub(crate) fn take_update(&self, file: &File) -> SetAttr {
+        self.remove(file.inode);
         file.attributes.take_dirty(file.inode)
     }
 
-    fn reported(
+    pub(crate) fn finish_report(
         &self,
         file: &File,
         fences: u64,
@@ -94,37 +138,37 @@ impl Core {
                 file.learn(&attr, age);
                 Ok(())
             }
-            Ok(other) => Err(self.unexpected(&other)),
+            Ok(other) => Err(self.context.unexpected(&other)),
             // The file is gone: there is nothing left to report to.
             Err(MdsError::Posix(libc::ENOENT | libc::ESTALE) | MdsError::NotFound(_)) => Ok(()),
             Err(error) => {
-                self.restore_dirty(file, fences, set);
-                Err(self.refused(&error))
+                self.restore_update(file, fences, set);
+                Err(self.context.errno_of(&error))
             }
         }
     }
 
-    /// Takes back [`Core::take_dirty`] after the call failed. What was taken under a lease that is lost since, `fences`
-    /// ago, is void: others may have changed the file.
-    pub fn restore_dirty(&self, file: &File, fences: u64, set: &SetAttr) {
+    /// Takes back `DirtyFiles::take_update` after the call failed. What was taken under a lease that is lost since,
+    /// `fences` ago, is void: others may have changed the file.
+    pub(crate) fn restore_update(&self, file: &File, fences: u64, set: &SetAttr) {
         if file.fences.get() != fences {
             return;
         }
         file.attributes.restore_dirty(set);
-        self.dirty.borrow_mut().insert(file.inode);
+        self.insert(file.inode);
     }
 
     /// Takes over a size that a truncation has set at the metadata servers.
-    pub fn truncated(&self, file: &File, size: u64, attr: &Attr) {
+    pub(crate) fn note_truncated(&self, file: &File, size: u64, attr: &Attr) {
         if size > 0 && size < file.size() && attr.allocated > 0 && file.attributes.is_sparse() {
             self.note_estimate(file);
         }
         file.attributes.note_truncated(size, attr);
         file.writes.reset_appends(size);
-        if self.settings.counts_blocks && file.attributes.allocated() != attr.allocated {
+        if self.context.settings.counts_blocks && file.attributes.allocated() != attr.allocated {
             // The metadata servers still have the old count. The next report carries the new one.
             file.attributes.mark_mtime_dirty();
-            self.dirty.borrow_mut().insert(file.inode);
+            self.insert(file.inode);
         }
         if let Some(volume) = file.held(LeaseMode::Shared) {
             // A volume forgets its map past the end when it shrinks. The metadata servers have dropped every chunk
@@ -136,10 +180,25 @@ impl Core {
     }
 
     /// Grows a file whose content beyond the old end reads as zeros: `fallocate` and writes of zeros past the end.
-    pub fn grown(&self, file: &File, size: u64) {
+    pub(crate) fn note_grown(&self, file: &File, size: u64) {
         file.attributes.grow_to(size);
         self.kernel_inodes.extended(file.inode, size);
-        file.touch(self.backend.wall_ns());
-        self.dirty.borrow_mut().insert(file.inode);
+        file.touch(self.context.backend.wall_ns());
+        self.insert(file.inode);
+    }
+
+    /// Notes that the number of allocated blocks is no longer exact.
+    pub(crate) fn note_estimate(&self, file: &File) {
+        if self.context.settings.counts_blocks && file.attributes.mark_estimated() {
+            self.estimated.borrow_mut().insert(file.inode);
+        }
+    }
+}
+
+impl Core {
+    /// Tells the metadata servers size and times, if they do not know them. Fails when the lease under which they were
+    /// changed was lost before they knew.
+    pub fn report(&self, file: &Rc<File>, done: Done<()>) {
+        self.leases.report(file, done);
     }
 }

@@ -3,9 +3,12 @@
 //! A write inside such a file may fill a hole or replace data, and only the chunk servers know which. The mount keeps
 //! an estimate, and replaces it by a count at `close`, or in the background if the file is large or stays open.
 
-use crate::core::Core;
+use crate::context::Context;
+use crate::file::attr_updates::DirtyFiles;
+use crate::file::io::FileIo;
 use crate::file::state::attributes::Accuracy;
 use crate::file::table::File;
+use crate::kernel::notifier::Notifier;
 use crate::{Errno, completion};
 use cairn_env::block::{BlockOp, BlockReply};
 use cairn_wire::mds::LeaseMode;
@@ -18,45 +21,58 @@ const CLOSE_WAIT_MAX: Duration = Duration::from_secs(2);
 /// Seconds between two counts in the background, plus one for each listing that the last one took.
 const PAUSE_TICKS: u64 = 5;
 
-impl Core {
+/// Replaces estimates of allocated blocks by counts from the chunk servers.
+pub(crate) struct BlockCounter {
+    context: Rc<Context>,
+    notifier: Rc<Notifier>,
+    dirty: Rc<DirtyFiles>,
+    io: Rc<FileIo>,
+}
+
+impl BlockCounter {
+    pub(crate) fn new(
+        context: &Rc<Context>,
+        notifier: &Rc<Notifier>,
+        dirty: &Rc<DirtyFiles>,
+        io: &Rc<FileIo>,
+    ) -> Rc<Self> {
+        Rc::new(Self {
+            context: Rc::clone(context),
+            notifier: Rc::clone(notifier),
+            dirty: Rc::clone(dirty),
+            io: Rc::clone(io),
+        })
+    }
+
     /// Runs `then` after the file has been counted, if that is needed and does not take long.
-    pub(crate) fn count_at_close(self: &Rc<Self>, file: &Rc<File>, then: impl FnOnce(&Rc<Self>) + 'static) {
-        if !self.settings.counts_blocks || !file.attributes.is_estimated() {
-            return then(self);
+    pub fn count_at_close(self: &Rc<Self>, file: &Rc<File>, then: impl FnOnce() + 'static) {
+        if !self.context.settings.counts_blocks || !file.attributes.is_estimated() {
+            return then();
         }
-        let core = Rc::clone(self);
+        let this = Rc::clone(self);
         let file = Rc::clone(file);
         cairn_env_real::runtime::spawn(async move {
-            let _ = cairn_env_real::runtime::timeout(CLOSE_WAIT_MAX, core.count_blocks(&file, CLOSE_ROUNDS_MAX)).await;
-            then(&core);
+            let _ = cairn_env_real::runtime::timeout(CLOSE_WAIT_MAX, this.count_blocks(&file, CLOSE_ROUNDS_MAX)).await;
+            then();
         });
     }
 
-    /// Notes that the number of allocated blocks is no longer exact.
-    pub(crate) fn note_estimate(&self, file: &File) {
-        if self.settings.counts_blocks && file.attributes.mark_estimated() {
-            self.estimated.borrow_mut().insert(file.inode);
-        }
-    }
-
     /// Once a second.
-    pub(crate) fn count_in_background(self: &Rc<Self>, now: u64) {
-        for inode in self.estimated.take() {
-            let Some(file) = self.file_if_known(inode).filter(|file| file.attributes.is_estimated()) else { continue };
-            self.estimated.borrow_mut().insert(inode);
+    pub fn count_in_background(self: &Rc<Self>, now: u64) {
+        for file in self.dirty.estimated_files() {
             if file.attributes.is_count_due(now) {
                 file.attributes.defer_count_until(u64::MAX);
-                let core = Rc::clone(self);
+                let this = Rc::clone(self);
                 cairn_env_real::runtime::spawn(async move {
-                    let rounds = core.count_blocks(&file, u64::MAX).await.unwrap_or(0);
-                    file.attributes.defer_count_until(core.now_tick.get() + PAUSE_TICKS + rounds);
+                    let rounds = this.count_blocks(&file, u64::MAX).await.unwrap_or(0);
+                    file.attributes.defer_count_until(this.context.now_tick() + PAUSE_TICKS + rounds);
                 });
             }
         }
     }
 
     /// Returns how many listings it took.
-    pub(crate) async fn count_blocks(self: &Rc<Self>, file: &Rc<File>, rounds_max: u64) -> Result<u64, Errno> {
+    pub async fn count_blocks(&self, file: &Rc<File>, rounds_max: u64) -> Result<u64, Errno> {
         let version = || (file.writes.answered(), file.size());
         let before = version();
         let size = file.size();
@@ -70,7 +86,7 @@ impl Core {
                 return Ok(rounds);
             }
             let op = BlockOp::Extents { offset, len: size - offset };
-            let listed = completion(|done| self.io(file, LeaseMode::Exclusive, op, |_, result| done(result))).await?;
+            let listed = completion(|done| self.io.run(file, LeaseMode::Exclusive, op, done)).await?;
             let BlockReply::Extents(extents) = listed else { return Err(Errno::EIO) };
             allocated += extents.iter().filter(|it| it.data).map(|it| it.len.next_multiple_of(4096)).sum::<u64>();
             offset = extents.last().map_or(size, |last| last.offset + last.len);
@@ -87,8 +103,8 @@ impl Core {
             if file.attributes.note_counted(allocated, accuracy) {
                 // This waits for no `fdatasync`: the report carries the count along with the unchanged time.
                 file.attributes.mark_mtime_dirty();
-                self.dirty.borrow_mut().insert(file.inode);
-                self.notify(file.inode, false, Box::new(|_| ()));
+                self.dirty.insert(file.inode);
+                self.notifier.invalidate(file.inode, false, Box::new(|| ()));
             }
         }
         Ok(rounds)

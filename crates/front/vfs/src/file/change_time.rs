@@ -3,11 +3,7 @@
 //! A write gets its change time when it is answered, and its report stores that very time. So the time rises with each
 //! change, whatever the clocks say, and does not move otherwise.
 
-use crate::core::Core;
-use crate::file::table::File;
-use cairn_wire::mds::{MdsError, MdsReply, MdsRequest, SetAttr};
 use std::cell::Cell;
-use std::rc::Rc;
 
 #[derive(Default)]
 pub(crate) struct ChangeTime {
@@ -32,6 +28,10 @@ impl ChangeTime {
         now_ns.max(self.get().max(self.sent_ns.get()).saturating_add(1))
     }
 
+    pub fn forget_local_change(&self) {
+        self.local_ns.set(0);
+    }
+
     pub fn note_change(&self, now_ns: u64) {
         self.local_ns.set(self.next(now_ns));
     }
@@ -48,13 +48,13 @@ impl ChangeTime {
     }
 
     /// The time for an update to store. With `changed_ns`, the update is a change itself.
-    fn send(&self, changed_ns: Option<u64>) -> u64 {
+    pub fn send(&self, changed_ns: Option<u64>) -> u64 {
         self.sent_ns.set(changed_ns.map_or(self.get(), |now_ns| self.next(now_ns)));
         self.sent_ns.get()
     }
 
     /// Takes in the answer to that update.
-    fn confirm(&self, stored_ns: u64) {
+    pub fn confirm(&self, stored_ns: u64) {
         if self.local_ns.get() <= self.sent_ns.get() {
             self.stored_ns.set(self.stored_ns.get().max(stored_ns));
         }
@@ -68,63 +68,6 @@ pub(crate) enum Update {
     /// It tells of earlier changes.
     Report,
     Change,
-}
-
-/// Sends an update of attributes, with the change time that the file has been shown with. Call it inside
-/// [`Core::enter_attr`].
-pub(crate) fn send(
-    core: &Rc<Core>,
-    file: &Rc<File>,
-    (update, mut set): (Update, SetAttr),
-    then: impl FnOnce(&Rc<Core>, Result<MdsReply, MdsError>) + 'static,
-) {
-    let inode = file.inode;
-    let file = Rc::clone(file);
-    if !core.settings.is_stateless {
-        return core.call(MdsRequest::SetAttr { inode, set }, then);
-    }
-    if file.change_time.is_unreported() {
-        let changed_ns = (update == Update::Change).then(|| core.backend.wall_ns());
-        core.backend.date_updates(inode, Some(file.change_time.send(changed_ns)));
-    } else if update == Update::Report && set.grow_to.is_none() {
-        // Only the blocks were counted again.
-        set.mtime_ns = None;
-    }
-    core.call(MdsRequest::SetAttr { inode, set }, move |core, result| {
-        core.backend.date_updates(inode, None);
-        if let Ok(MdsReply::Attr(attr)) = &result {
-            file.change_time.confirm(attr.ctime_ns);
-            if file.change_time.is_unreported() && file.attributes.is_owned() {
-                file.attributes.mark_mtime_dirty();
-                core.dirty.borrow_mut().insert(inode);
-            }
-        }
-        then(core, result);
-    });
-}
-
-/// The lease has gone. Writes that were never reported may have reached the file, so its stored time must rise.
-pub(crate) fn settle(core: &Rc<Core>, file: &Rc<File>) {
-    if !core.settings.is_stateless || !file.change_time.is_unreported() {
-        return;
-    }
-    let settled = Rc::clone(file);
-    core.enter_attr(file, Box::new(move |core| raise(core, settled)));
-}
-
-fn raise(core: &Rc<Core>, file: Rc<File>) {
-    core.call(MdsRequest::SetAttr { inode: file.inode, set: SetAttr::default() }, move |core, result| {
-        // It undoes nothing that a successor did, so it goes on in the next session.
-        if matches!(result, Err(MdsError::NotSent(_))) {
-            return raise(core, file);
-        }
-        // After any other failure, the file is gone or the next change raises the time.
-        if !file.attributes.is_owned() {
-            file.change_time.local_ns.set(0);
-        }
-        file.attr_changing();
-        core.leave_attr(&file);
-    });
 }
 
 #[cfg(test)]

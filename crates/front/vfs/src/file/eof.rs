@@ -3,15 +3,44 @@
 
 use crate::Errno;
 use crate::convert::FILE_SIZE_MAX;
-use crate::core::{Core, Done};
+use crate::core::Done;
+use crate::file::io::FileIo;
+use crate::file::leases::Leases;
+use crate::file::out_of_space::SpaceWaiters;
 use crate::file::table::File;
 use crate::kernel::interrupts::Caller;
-use crate::snapshots::gate;
+use crate::metadata::MetadataCalls;
+use crate::snapshots::gate::Admission;
 use cairn_env::block::BlockOp;
 use cairn_wire::mds::{LeaseMode, MdsRequest, SetAttr};
 use std::rc::Rc;
 
-impl Core {
+/// Orders changes of content after truncations, and keeps the bytes past EOF zero.
+pub(crate) struct EofGuard {
+    mds: Rc<MetadataCalls>,
+    leases: Rc<Leases>,
+    io: Rc<FileIo>,
+    admission: Rc<Admission>,
+    space_waiters: Rc<SpaceWaiters>,
+}
+
+impl EofGuard {
+    pub(crate) fn new(
+        mds: &Rc<MetadataCalls>,
+        leases: &Rc<Leases>,
+        io: &Rc<FileIo>,
+        admission: &Rc<Admission>,
+        space_waiters: &Rc<SpaceWaiters>,
+    ) -> Rc<Self> {
+        Rc::new(Self {
+            mds: Rc::clone(mds),
+            leases: Rc::clone(leases),
+            io: Rc::clone(io),
+            admission: Rc::clone(admission),
+            space_waiters: Rc::clone(space_waiters),
+        })
+    }
+
     /// Runs `change` as soon as content may change: the lease is exclusive, no truncation is under way, no snapshot
     /// stands in the way, and F6 holds. Meanwhile a lease may be lost, so `change` has to look at its handle again.
     /// Otherwise `done` is told why. With a `writer`, it waits for the space of a snapshot's cut as a write does.
@@ -20,75 +49,84 @@ impl Core {
         file: &Rc<File>,
         writer: Option<Caller>,
         done: Done<T>,
-        change: impl FnOnce(&Rc<Self>, Done<T>) + 'static,
+        change: impl FnOnce(Done<T>) + 'static,
     ) {
         let changed = Rc::clone(file);
         if file.writes.is_truncating() {
             // One whose lease is lost meanwhile is refused anyway: it must not wait for the next lease first.
             let fences = file.fences.get();
-            let later = move |core: &Rc<Self>| {
+            let this = Rc::clone(self);
+            let later = move || {
                 if changed.fences.get() == fences {
-                    core.begin_change(&changed, writer, done, change)
+                    this.begin_change(&changed, writer, done, change)
                 } else {
                     done(Err(Errno::EIO))
                 }
             };
             file.writes.wait_for_truncations(Box::new(later));
         } else if file.held(LeaseMode::Exclusive).is_none() {
-            self.with_volume(file, LeaseMode::Exclusive, move |core, volume| match volume {
-                Ok(_) => core.begin_change(&changed, writer, done, change),
+            let this = Rc::clone(self);
+            self.leases.with_volume(file, LeaseMode::Exclusive, move |volume| match volume {
+                Ok(_) => this.begin_change(&changed, writer, done, change),
                 Err(errno) => done(Err(errno)),
             });
-        } else if !gate::may_change(self, file) {
-            let resume = move |core: &Rc<Self>, outcome: Result<(), Errno>| match outcome {
-                Ok(()) => core.begin_change(&changed, writer, done, change),
+        } else if !self.admission.may_change(file) {
+            let this = Rc::clone(self);
+            let resume = move |outcome: Result<(), Errno>| match outcome {
+                Ok(()) => this.begin_change(&changed, writer, done, change),
                 Err(errno) => done(Err(errno)),
             };
             let waited = Rc::clone(file);
             let fences = file.fences.get();
-            gate::wait(self, file, move |core, cleared| match writer.filter(|_| cleared == Err(Errno::ENOSPC)) {
-                Some(caller) => core.wait_for_room(&waited, (fences, caller), Box::new(resume)),
-                None => resume(core, cleared),
+            let this = Rc::clone(self);
+            self.admission.wait_until_cleared(file, move |cleared| {
+                match writer.filter(|_| cleared == Err(Errno::ENOSPC)) {
+                    Some(caller) => this.space_waiters.wait(&waited, fences, caller, Box::new(resume)),
+                    None => resume(cleared),
+                }
             });
         } else if file.writes.has_stale_tail() {
             // Zeroing counts as a truncation, so this call only queues the change behind it, like all that follow.
             file.writes.begin_truncation();
             self.begin_change(file, writer, done, change);
-            let zeroed = |core: &Rc<Self>, file: Rc<File>| {
-                core.truncation_ended(&file);
-                core.leave_attr(&file);
+            let this = Rc::clone(self);
+            let zeroed = move |file: Rc<File>| {
+                this.truncation_ended(&file);
+                this.leases.end_attr_update(&file);
             };
-            self.enter_attr(file, Box::new(move |core| core.zero_remains(changed, zeroed)));
+            let this = Rc::clone(self);
+            self.leases.begin_attr_update(file, Box::new(move || this.zero_stale_tail(changed, zeroed)));
         } else {
-            change(self, done);
+            change(done);
         }
     }
 
     /// Lets the changes go on that have waited for truncations, if this was the last.
-    pub fn truncation_ended(self: &Rc<Self>, file: &File) {
+    pub fn truncation_ended(&self, file: &File) {
         for then in file.writes.end_truncation() {
-            then(self);
+            then();
         }
     }
 
     /// Zeroes the remains, durably, once per lease. `then` runs also when that fails: the next lease tries again (F6).
-    /// Call inside [`Core::enter_attr`], so that no greater size is told meanwhile.
-    pub fn zero_remains(self: &Rc<Self>, file: Rc<File>, then: impl FnOnce(&Rc<Self>, Rc<File>) + 'static) {
+    /// Call inside `Leases::begin_attr_update`, so that no greater size is told meanwhile.
+    pub fn zero_stale_tail(self: &Rc<Self>, file: Rc<File>, then: impl FnOnce(Rc<File>) + 'static) {
         assert!(file.attributes.is_updating(), "F6: {} could grow while its end is zeroed", file.inode);
         // Under another lease the file may end elsewhere, so this never waits for one.
         if file.held(LeaseMode::Exclusive).is_none() || !file.writes.take_stale_tail() {
-            return then(self, file);
+            return then(file);
         }
         let offset = file.coming_end();
         let op = BlockOp::WriteZeroes { offset, len: FILE_SIZE_MAX - offset, fua: true };
         let fences = file.fences.get();
-        self.io(&Rc::clone(&file), LeaseMode::Exclusive, op, move |core, result| {
+        let this = Rc::clone(self);
+        self.io.run(&Rc::clone(&file), LeaseMode::Exclusive, op, move |result| {
             if result.is_ok() && file.fences.get() == fences {
                 let set = SetAttr { remains_zeroed: true, ..SetAttr::default() };
                 // If this fails, it is only done once more.
-                core.call(MdsRequest::SetAttr { inode: file.inode, set }, |_, _| ());
+                this.mds.call(MdsRequest::SetAttr { inode: file.inode, set }, |_| ());
             }
-            then(core, file);
+            then(file);
         });
     }
 }

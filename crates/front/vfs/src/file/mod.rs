@@ -5,6 +5,7 @@ pub(crate) mod blocks;
 pub(crate) mod change_time;
 pub mod concat;
 pub mod eof;
+pub mod handles;
 pub mod io;
 pub mod leases;
 pub mod out_of_space;

@@ -5,15 +5,16 @@
 //! between attempts. The write fails with `EINTR` if its caller is being killed (see [`crate::kernel::interrupts`]).
 
 use crate::Errno;
-use crate::core::Core;
-use crate::file::table::{File, Kept};
-use crate::kernel::interrupts::Caller;
-use crate::snapshots::gate;
+use crate::context::Context;
+use crate::file::table::{File, FileTable, Kept};
+use crate::kernel::interrupts::{Caller, Waits};
+use crate::snapshots::gate::Admission;
 use cairn_env::block::{BlockOp, BlockReply};
+use std::cell::RefCell;
 use std::rc::Rc;
 
 /// Called with the outcome of a data operation.
-type IoDone = Box<dyn FnOnce(&Rc<Core>, Result<BlockReply, Errno>)>;
+type IoDone = Box<dyn FnOnce(Result<BlockReply, Errno>)>;
 
 /// A write for which there was no room.
 pub struct Waiting {
@@ -24,45 +25,79 @@ pub struct Waiting {
     resume: Kept,
 }
 
-impl Core {
-    /// As [`Core::io`] for writes, but waits while the cluster is full, unless the mount is to fail then.
-    pub fn io_with_room(
+/// The writes that wait for free space.
+pub(crate) struct SpaceWaiters {
+    waiting: RefCell<Vec<Waiting>>,
+
+    context: Rc<Context>,
+    files: Rc<FileTable>,
+    waits: Rc<Waits>,
+    admission: Rc<Admission>,
+}
+
+impl SpaceWaiters {
+    pub(crate) fn new(
+        context: &Rc<Context>,
+        files: &Rc<FileTable>,
+        waits: &Rc<Waits>,
+        admission: &Rc<Admission>,
+    ) -> Rc<Self> {
+        Rc::new(Self {
+            waiting: RefCell::default(),
+            context: Rc::clone(context),
+            files: Rc::clone(files),
+            waits: Rc::clone(waits),
+            admission: Rc::clone(admission),
+        })
+    }
+
+    pub fn check(&self) {
+        let may_wait = !self.context.settings.fail_on_no_space && !self.files.is_closing();
+        assert!(may_wait || self.waiting.borrow().is_empty(), "a write waits for space although it should have failed");
+    }
+
+    /// As `FileIo::run` for writes, but waits while the cluster is full, unless the mount is to fail then.
+    pub fn run_io(
         self: &Rc<Self>,
         file: &Rc<File>,
         op: BlockOp,
         caller: Caller,
-        done: impl FnOnce(&Rc<Self>, Result<BlockReply, Errno>) + 'static,
+        done: impl FnOnce(Result<BlockReply, Errno>) + 'static,
     ) {
-        if self.fail_on_no_space {
-            return gate::io(self, file, op, done);
+        if self.context.settings.fail_on_no_space {
+            return self.admission.run_io(file, op, done);
         }
-        self.try_io(file, (file.fences.get(), caller), op, Box::new(done));
+        self.try_io(file, file.fences.get(), caller, op, Box::new(done));
     }
 
-    fn try_io(self: &Rc<Self>, file: &Rc<File>, (fences, caller): (u64, Caller), op: BlockOp, done: IoDone) {
+    fn try_io(self: &Rc<Self>, file: &Rc<File>, fences: u64, caller: Caller, op: BlockOp, done: IoDone) {
         let written = Rc::clone(file);
-        gate::io(self, file, op.clone(), move |core, result| match result {
+        let this = Rc::clone(self);
+        self.admission.run_io(file, op.clone(), move |result| match result {
             Err(Errno::ENOSPC) => {
                 let file = Rc::clone(&written);
-                let resume = move |core: &Rc<Self>, outcome: Result<(), Errno>| match outcome {
-                    Ok(()) => core.try_io(&file, (fences, caller), op, done),
-                    Err(errno) => done(core, Err(errno)),
+                let resume = {
+                    let this = Rc::clone(&this);
+                    move |outcome: Result<(), Errno>| match outcome {
+                        Ok(()) => this.try_io(&file, fences, caller, op, done),
+                        Err(errno) => done(Err(errno)),
+                    }
                 };
-                core.wait_for_room(&written, (fences, caller), Box::new(resume));
+                this.wait(&written, fences, caller, Box::new(resume));
             }
-            result => done(core, result),
+            result => done(result),
         });
     }
 
     /// Keeps a write that has found no room, and began after so many `fences`, for its next attempt. It fails at once
     /// if the mount does not wait.
-    pub fn wait_for_room(self: &Rc<Self>, file: &Rc<File>, (fences, caller): (u64, Caller), resume: Kept) {
-        if self.fail_on_no_space || self.is_closing() {
-            return resume(self, Err(Errno::ENOSPC));
+    pub fn wait(&self, file: &Rc<File>, fences: u64, caller: Caller, resume: Kept) {
+        if self.context.settings.fail_on_no_space || self.files.is_closing() {
+            return resume(Err(Errno::ENOSPC));
         }
-        let mut all = self.no_room.borrow_mut();
+        let mut all = self.waiting.borrow_mut();
         if all.is_empty() {
-            self.log.line(format_args!(
+            self.context.log.line(format_args!(
                 "writes are waiting: there is no free space, or there are too few failure domains, for their \
                  replicas; `cairn stat` shows which"
             ));
@@ -71,22 +106,22 @@ impl Core {
     }
 
     /// Tries the writes again that found no room, except those nobody waits for any more.
-    pub fn try_for_room(self: &Rc<Self>) {
-        let all = std::mem::take(&mut *self.no_room.borrow_mut());
+    pub fn retry_all(&self) {
+        let all = std::mem::take(&mut *self.waiting.borrow_mut());
         for waiting in all {
-            if self.has_left(waiting.caller) {
-                (waiting.resume)(self, Err(Errno::EINTR));
+            if self.waits.is_abandoned_by(waiting.caller) {
+                (waiting.resume)(Err(Errno::EINTR));
             } else if waiting.fences != waiting.file.fences.get() {
-                (waiting.resume)(self, Err(Errno::EIO));
+                (waiting.resume)(Err(Errno::EIO));
             } else {
-                (waiting.resume)(self, Ok(()));
+                (waiting.resume)(Ok(()));
             }
         }
     }
 
     /// The mount ends: nobody waits any more.
-    pub fn give_up_on_room(self: &Rc<Self>) {
-        let all = std::mem::take(&mut *self.no_room.borrow_mut());
-        all.into_iter().for_each(|waiting| (waiting.resume)(self, Err(Errno::ENOSPC)));
+    pub fn fail_all(&self) {
+        let all = std::mem::take(&mut *self.waiting.borrow_mut());
+        all.into_iter().for_each(|waiting| (waiting.resume)(Err(Errno::ENOSPC)));
     }
 }

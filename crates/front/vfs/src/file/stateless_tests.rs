@@ -17,12 +17,12 @@ fn a_new_writer_does_not_keep_a_recalled_lease() {
     run(async {
         let core = server();
         let first = open(&core, FILE, libc::O_WRONLY).await;
-        core.file(FILE).lease.note_recall();
+        core.files.get_or_insert(FILE).lease.note_recall();
         let second = begin(|done| core.open(FILE, libc::O_WRONLY, done));
         assert_eq!(second.get(), None);
         core.release(first);
         assert_eq!(second.get(), Some(Ok(())));
-        assert!(!core.file(FILE).lease.is_recalled(), "it has the next lease");
+        assert!(!core.files.get_or_insert(FILE).lease.is_recalled(), "it has the next lease");
     });
 }
 
@@ -30,13 +30,13 @@ fn a_new_writer_does_not_keep_a_recalled_lease() {
 fn a_guest_counts_its_writes_in_doubt_as_one_loss_and_can_then_commit() {
     run(async {
         let core = server();
-        let file = core.file(FILE);
-        core.add_handle(&file, false);
+        let file = core.files.get_or_insert(FILE);
+        core.leases.add_handle(&file, false);
         file.sharing.become_guest(Holder { mount: 1, addr: ([127, 0, 0, 1], 1).into(), accepts_writes: true });
-        core.doubtful.borrow_mut().insert(FILE);
+        core.leases.add_doubt(FILE);
         for _ in 0..2 {
             assert_eq!(completion(|done| core.sync(FILE, done)).await, Ok(()));
-            assert_eq!(core.write_losses.get(), 1);
+            assert_eq!(core.context.write_losses(), 1);
         }
     });
 }
@@ -45,12 +45,12 @@ fn a_guest_counts_its_writes_in_doubt_as_one_loss_and_can_then_commit() {
 fn a_truncation_that_waits_for_the_lease_ends_with_the_session() {
     run(async {
         let core = server();
-        let file = core.file(FILE);
+        let file = core.files.get_or_insert(FILE);
         file.lease.begin_open();
         let outcome = truncate(&core, 0);
-        core.count_write_loss();
+        core.context.count_write_loss();
         file.lease.clear();
-        core.start_open(&file);
+        core.leases.acquire(&file);
         assert_eq!(outcome.get(), Some(Err(Errno::EBUSY)));
     });
 }
@@ -59,11 +59,11 @@ fn a_truncation_that_waits_for_the_lease_ends_with_the_session() {
 fn unreported_writes_raise_the_change_time_in_the_next_session() {
     run(async {
         let (world, core) = mount_with(Settings { is_stateless: true, ..Settings::default() });
-        let file = core.file(FILE);
-        core.add_handle(&file, false);
+        let file = core.files.get_or_insert(FILE);
+        core.leases.add_handle(&file, false);
         file.change_time.note_change(5);
         *world.refusal.borrow_mut() = Some(MdsError::NotSent(ClientId(1)));
-        core.disown(&file);
+        core.leases.drop_local_attributes(&file);
         assert_eq!(world.steps.take(), ["report"]);
         assert!(!file.attributes.is_updating());
     });

@@ -36,34 +36,31 @@
 
 use crate::Errno;
 use crate::backend::{Overwrites, Volume};
-use crate::core::Core;
+use crate::core::{Core, Later};
 use crate::file::change_time::ChangeTime;
 use crate::file::state::attributes::Attributes;
 use crate::file::state::handles::Handles;
-use crate::file::state::lease::{Lease, Phase};
+use crate::file::state::lease::Lease;
 use crate::file::state::pages::PageCache;
 use crate::file::state::protection::Protection;
 use crate::file::state::sharing::Sharing;
 use crate::file::state::writes::Writes;
-use crate::file::turns;
+use crate::invariants::CHECKED_MAX;
 use crate::snapshots::content::SharedCut;
 use crate::snapshots::gate::Clearance;
+use cairn_stdx::FixedMap;
 use cairn_types::InodeId;
-use cairn_wire::mds::{Attr, LeaseMode, MdsRequest};
-use std::cell::Cell;
+use cairn_wire::mds::{Attr, InodeKind, LeaseMode};
+use std::cell::{Cell, Ref, RefCell};
 use std::rc::Rc;
 
-/// Seconds a lease is kept after the last close.
-const IDLE_TICKS: u64 = 10;
-/// Most files that keep a lease without being open.
-const IDLE_MAX: usize = 4096;
 /// Seconds for which attributes learnt under an exclusive lease answer for themselves.
 const ATTR_TICKS: u64 = 30;
 
 /// Called with the volume once the lease suffices.
-pub type WithVolume = Box<dyn FnOnce(&Rc<Core>, Result<Rc<dyn Volume>, Errno>)>;
+pub type WithVolume = Box<dyn FnOnce(Result<Rc<dyn Volume>, Errno>)>;
 /// Called once the metadata servers keep a file, or refused to.
-pub type Kept = Box<dyn FnOnce(&Rc<Core>, Result<(), Errno>)>;
+pub type Kept = Box<dyn FnOnce(Result<(), Errno>)>;
 /// What waits for a lease.
 pub struct Waiter {
     /// The weakest lease that suffices.
@@ -88,9 +85,9 @@ pub(crate) enum Departure {
 /// When attributes were requested from the metadata servers.
 #[derive(Clone, Copy)]
 pub struct AttrAge {
-    /// Value of [`Core::now_tick`].
+    /// Seconds since the mount started.
     pub tick: u64,
-    /// Value of [`Core::renames`].
+    /// How many renames the mount had completed.
     pub renames: u64,
 }
 
@@ -242,126 +239,92 @@ impl File {
     }
 }
 
+/// Every file that has a handle, a lease or an operation in progress.
+pub struct FileTable {
+    by_inode: RefCell<FixedMap<InodeId, Rc<File>>>,
+    /// Set while the mount shuts down. It runs when the last file has left the table.
+    closing: RefCell<Option<Later>>,
+}
+
+impl FileTable {
+    pub(crate) fn new() -> Rc<Self> {
+        Rc::new(Self { by_inode: RefCell::default(), closing: RefCell::default() })
+    }
+
+    pub(crate) fn check(&self) {
+        for (inode, file) in self.all().iter().take(CHECKED_MAX) {
+            assert_eq!(*inode, file.inode, "a file is listed under another inode");
+            file.check();
+        }
+    }
+
+    pub fn all(&self) -> Ref<'_, FixedMap<InodeId, Rc<File>>> {
+        self.by_inode.borrow()
+    }
+
+    /// Leaves a newer entry of the same inode alone.
+    pub(crate) fn remove(&self, file: &Rc<File>) {
+        let mut files = self.by_inode.borrow_mut();
+        if files.get(&file.inode).is_some_and(|known| Rc::ptr_eq(known, file)) {
+            files.remove(&file.inode);
+        }
+        drop(files);
+        if self.is_closing() {
+            self.finish_close_if_empty();
+        }
+    }
+
+    pub(crate) fn begin_close(&self, done: Later) {
+        *self.closing.borrow_mut() = Some(done);
+    }
+
+    /// True once [`Core::close_all`] began.
+    pub(crate) fn is_closing(&self) -> bool {
+        self.closing.borrow().is_some()
+    }
+
+    /// Ends [`Core::close_all`] when the last file has gone.
+    pub(crate) fn finish_close_if_empty(&self) {
+        // A guest's request for the lease can outlast its use of the file. It ends with the client.
+        let only_asks = |file: &Rc<File>| file.sharing.is_guest() && !file.is_open();
+        if self.all().values().all(only_asks) {
+            let done = self.closing.borrow_mut().take();
+            if let Some(done) = done {
+                done();
+            }
+        }
+    }
+
+    /// The file of an inode, entered if new.
+    pub(crate) fn get_or_insert(&self, inode: InodeId) -> Rc<File> {
+        Rc::clone(self.by_inode.borrow_mut().entry(inode).or_insert_with(|| Rc::new(File::new(inode))))
+    }
+
+    /// The file of an inode in use.
+    pub(crate) fn get(&self, inode: InodeId) -> Option<Rc<File>> {
+        self.by_inode.borrow().get(&inode).cloned()
+    }
+
+    /// A file without a name exists only for those who have it open, also while a snapshot keeps it.
+    pub(crate) fn unless_removed(&self, attr: Attr) -> Result<Attr, Errno> {
+        let is_open = || self.get(attr.inode).is_some_and(|file| file.is_open());
+        if attr.kind == InodeKind::File && attr.nlink == 0 && !is_open() { Err(Errno::ENOENT) } else { Ok(attr) }
+    }
+}
+
 impl Core {
     /// The file of an inode, entered if new.
     pub fn file(&self, inode: InodeId) -> Rc<File> {
-        Rc::clone(self.files.borrow_mut().entry(inode).or_insert_with(|| Rc::new(File::new(inode))))
+        self.files.get_or_insert(inode)
     }
 
     /// The file of an inode in use.
     pub fn file_if_known(&self, inode: InodeId) -> Option<Rc<File>> {
-        self.files.borrow().get(&inode).cloned()
-    }
-
-    /// Drops the cached attributes if `attr`, from the metadata servers, shows that the inode has changed since.
-    pub fn observe(self: &Rc<Self>, file: &File, attr: &Attr) {
-        file.attributes.observe(attr);
-        let cached_ctime_ns = file.attributes.cached().as_ref().map(|(cached, _)| cached.ctime_ns);
-        if cached_ctime_ns != Some(attr.ctime_ns) {
-            file.capabilities.set(None);
-            file.protection.expire_flags();
-            if cached_ctime_ns.is_some() {
-                file.attr_changing();
-            }
-            self.prefetch_capabilities(file);
-        }
+        self.files.get(inode)
     }
 
     /// Counts a handle that is being opened; from here on the right kind of lease is asked for (F3).
     pub fn add_handle(&self, file: &File, writer: bool) {
-        file.handles.add(writer);
-        self.open_count.set(self.open_count.get() + 1);
-    }
-
-    /// Counts a handle that is gone, and lets the lease rest, or go.
-    pub fn drop_handle(self: &Rc<Self>, file: &Rc<File>, writer: bool) {
-        file.handles.remove(writer);
-        self.open_count.set(self.open_count.get() - 1);
-        file.check();
-        if file.handles.count() == 0 && file.orphan.get() {
-            self.depart(file, Departure::Orphan);
-        } else if file.lease.is_recalled() && file.handles.writers() == 0 {
-            self.depart(file, Departure::Wanted);
-        } else {
-            self.rest(file);
-        }
-        turns::resume(self, file);
-    }
-
-    /// Puts an unused file on the idle list, or drops it when it holds nothing.
-    pub fn rest(self: &Rc<Self>, file: &Rc<File>) {
-        if file.handles.count() > 0 {
-            return;
-        }
-        if !file.is_held() {
-            self.drop_if_unused(file);
-            return;
-        }
-        if self.is_closing() || file.held(LeaseMode::Shared).is_some_and(|volume| volume.is_unleased()) {
-            self.depart(file, Departure::Idle);
-            return;
-        }
-        let now = self.now_tick.get();
-        if !file.handles.begin_idle(now) {
-            return;
-        }
-        self.idle.borrow_mut().push_back((file.inode, now));
-        if self.idle.borrow().len() > IDLE_MAX {
-            self.expire_oldest();
-        }
-    }
-
-    /// Gives up the lease of a file nobody has open.
-    pub fn let_go(self: &Rc<Self>, file: &Rc<File>) {
-        if file.handles.count() == 0 {
-            self.depart(file, if file.orphan.get() { Departure::Orphan } else { Departure::Idle });
-        }
-    }
-
-    /// Lets go of leases that rested long enough.
-    pub fn expire_idle(self: &Rc<Self>, now: u64) {
-        while self.idle.borrow().front().is_some_and(|(_, since)| since + IDLE_TICKS <= now) {
-            self.expire_oldest();
-        }
-    }
-
-    fn expire_oldest(self: &Rc<Self>) {
-        let oldest = self.idle.borrow_mut().pop_front();
-        let Some((inode, since)) = oldest else { return };
-        let Some(file) = self.file_if_known(inode) else { return };
-        let last = file.handles.idle_since().unwrap_or(since);
-        if file.handles.count() == 0 && last > since {
-            // Used since it was listed: it rests from then.
-            self.idle.borrow_mut().push_back((inode, last));
-            return;
-        }
-        file.handles.end_idle();
-        self.let_go(&file);
-    }
-
-    /// Forgets a file that nothing here uses any more. If the metadata servers keep it for this mount they are told.
-    pub(crate) fn drop_if_unused(self: &Rc<Self>, file: &Rc<File>) {
-        let unused = file.handles.count() == 0
-            && !file.lease.is_awaited()
-            && !file.attributes.is_updating()
-            && !file.handles.is_keep_pending()
-            && file.lease.in_flight() == 0
-            && file.lease.phase() == Phase::None;
-        if unused && file.orphan.replace(false) {
-            let gone = Rc::clone(file);
-            self.call(MdsRequest::CloseHandle { inode: file.inode }, move |core, _| core.drop_if_unused(&gone));
-        } else if unused && !file.pages.is_valid() {
-            self.clean_pages(file);
-        } else if unused {
-            self.dirty.borrow_mut().remove(&file.inode);
-            let mut files = self.files.borrow_mut();
-            if files.get(&file.inode).is_some_and(|known| Rc::ptr_eq(known, file)) {
-                files.remove(&file.inode);
-            }
-            drop(files);
-            if self.is_closing() {
-                self.check_closed();
-            }
-        }
+        self.leases.add_handle(file, writer);
     }
 }

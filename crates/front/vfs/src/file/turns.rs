@@ -3,23 +3,22 @@
 //! Its calls overlap, so the file would never be closed. And the metadata servers keep no queue for a lease, so the
 //! next call would take it back before the client that has recalled it asks again.
 
-use crate::core::Core;
+use crate::context::Context;
 use crate::file::table::File;
-use std::rc::Rc;
 use std::time::Duration;
 
 /// How long a recalled lease is left to others. A client that waits for it asks more often than that.
 pub(super) const YIELD_TIME: Duration = Duration::from_millis(250);
 
 /// True while new writers wait, so that a recalled lease can go when the present ones are done.
-pub(crate) fn is_draining(core: &Core, file: &File) -> bool {
+pub(crate) fn is_draining(context: &Context, file: &File) -> bool {
     let is_kept = file.is_exclusive() && !file.lease.is_departing() && file.handles.writers() > 0;
-    core.settings.is_stateless && file.lease.is_recalled() && is_kept
+    context.settings.is_stateless && file.lease.is_recalled() && is_kept
 }
 
 /// Lets those writers go on, if that is over.
-pub(super) fn resume(core: &Rc<Core>, file: &File) {
-    if !is_draining(core, file) {
-        file.lease.take_next_writers().into_iter().for_each(|open| open(core));
+pub(super) fn resume(context: &Context, file: &File) {
+    if !is_draining(context, file) {
+        file.lease.take_next_writers().into_iter().for_each(|open| open());
     }
 }

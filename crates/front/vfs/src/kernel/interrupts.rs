@@ -7,8 +7,12 @@
 //! The order of other operations does not change.
 
 use crate::Errno;
+use crate::context::Context;
 use crate::convert::of_inode;
 use crate::core::{Core, Done};
+use crate::file::handles::HandleTable;
+use crate::invariants::CHECKED_MAX;
+use crate::ops::stale_lookup::Retries;
 use cairn_stdx::FixedMap;
 use cairn_types::InodeId;
 use std::cell::{Cell, RefCell};
@@ -40,13 +44,6 @@ struct Ending {
 
 /// A request without an answer: who waits, since which tick, and how to answer.
 type Waiting = (Caller, u64, Rc<dyn GiveUp>);
-
-/// Ends of waits.
-#[derive(Default)]
-pub struct Waits {
-    waiting: RefCell<FixedMap<u64, Waiting>>,
-    next: Cell<u64>,
-}
 
 trait GiveUp {
     fn give_up(&self);
@@ -129,37 +126,123 @@ pub fn process_of(thread: u32) -> u32 {
     line.and_then(|number| number.trim().parse().ok()).unwrap_or(0)
 }
 
-impl Core {
+/// The requests that have no reply yet, with their callers.
+pub struct Waits {
+    waiting: RefCell<FixedMap<u64, Waiting>>,
+    next: Cell<u64>,
+
+    context: Rc<Context>,
+    handles: Rc<HandleTable>,
+    retries: Rc<Retries>,
+}
+
+impl Waits {
+    pub(crate) fn new(context: &Rc<Context>, handles: &Rc<HandleTable>, retries: &Rc<Retries>) -> Rc<Self> {
+        Rc::new(Self {
+            waiting: RefCell::default(),
+            next: Cell::default(),
+            context: Rc::clone(context),
+            handles: Rc::clone(handles),
+            retries: Rc::clone(retries),
+        })
+    }
+
+    pub(crate) fn check(&self) {
+        for number in self.waiting.borrow().keys().take(CHECKED_MAX) {
+            assert!(*number < self.next.get(), "a new request would replace request {number}");
+        }
+    }
+
     /// The same answer, or `EINTR` when the caller is being killed after it has waited for a second. `late` undoes what
     /// only the caller could have: an answer that comes after that.
+    pub(crate) fn until_killed<T: 'static>(
+        self: &Rc<Self>,
+        caller: Caller,
+        done: Done<T>,
+        late: impl FnOnce(T) + 'static,
+    ) -> Done<T> {
+        let wait = Rc::new(Wait(Cell::new(Some(done))));
+        let number = self.next.get();
+        self.next.set(number + 1);
+        let entry = (caller, self.context.now_tick(), Rc::clone(&wait) as Rc<dyn GiveUp>);
+        self.waiting.borrow_mut().insert(number, entry);
+        let this = Rc::clone(self);
+        Box::new(move |result| {
+            this.waiting.borrow_mut().remove(&number);
+            if result.as_ref().is_err_and(|errno| *errno == Errno::ESTALE) {
+                this.retries.expect_retry(caller);
+            }
+            match (wait.0.take(), result) {
+                (Some(done), result) => done(result),
+                (None, Ok(answer)) => late(answer),
+                (None, Err(_)) => {}
+            }
+        })
+    }
+
+    /// Seconds since the oldest request without an answer came.
+    pub(crate) fn longest_wait(&self) -> u64 {
+        let oldest = self.waiting.borrow().values().map(|(_, since, _)| *since).min();
+        oldest.map_or(0, |since| self.context.now_tick().saturating_sub(since))
+    }
+
+    /// Answers those who are being killed.
+    pub(crate) fn interrupt_killed(&self) {
+        let now = self.context.now_tick();
+        let waiting = self.waiting.borrow();
+        let long = waiting.iter().filter(|(_, (_, since, _))| since + 1 < now);
+        let long: Vec<(u64, Caller)> = long.map(|(number, (caller, ..))| (*number, *caller)).collect();
+        drop(waiting);
+        let mut known = BTreeMap::new();
+        for (number, caller) in long {
+            let ending: &mut Ending = known.entry(caller).or_insert_with(|| self.exit_state(caller));
+            // Who waits in the kernel is there, also where the process table does not show it to us.
+            if ending.killed || ending.exiting {
+                let entry = self.waiting.borrow_mut().remove(&number);
+                if let Some((.., wait)) = entry {
+                    wait.give_up();
+                }
+            }
+        }
+    }
+
+    /// True when nobody waits any more, or whoever does is about to die as soon as it is let go.
+    pub(crate) fn is_abandoned_by(&self, caller: Caller) -> bool {
+        let Ending { killed, exiting, gone } = self.exit_state(caller);
+        killed || exiting || gone
+    }
+
+    fn exit_state(&self, caller: Caller) -> Ending {
+        match caller {
+            Caller::Thread(0) => Ending::default(),
+            Caller::Thread(thread) => Ending::of(thread),
+            Caller::Cache(inode) => {
+                // A process that ends by itself wants its data kept. One that is gone has left the file to another.
+                let handles = self.handles.all();
+                let mut writers = handles.values().filter(|h| h.writer && h.file.inode == inode).peekable();
+                let killed = writers.peek().is_some()
+                    && writers.all(|h| h.opener.get() != 0 && Ending::of(h.opener.get()).killed);
+                Ending { killed, ..Ending::default() }
+            }
+        }
+    }
+}
+
+impl Core {
+    /// Wraps `done`, so that a caller that is being killed gets `EINTR`. A result that arrives later goes to `late`.
     pub fn until_killed<T: 'static>(
         self: &Rc<Self>,
         caller: Caller,
         done: Done<T>,
         late: impl FnOnce(&Rc<Self>, T) + 'static,
     ) -> Done<T> {
-        let wait = Rc::new(Wait(Cell::new(Some(done))));
-        let number = self.waits.next.get();
-        self.waits.next.set(number + 1);
-        let entry = (caller, self.now_tick.get(), Rc::clone(&wait) as Rc<dyn GiveUp>);
-        self.waits.waiting.borrow_mut().insert(number, entry);
         let core = Rc::clone(self);
-        Box::new(move |result| {
-            core.waits.waiting.borrow_mut().remove(&number);
-            if result.as_ref().is_err_and(|errno| *errno == Errno::ESTALE) {
-                core.expect_retry(caller);
-            }
-            match (wait.0.take(), result) {
-                (Some(done), result) => done(result),
-                (None, Ok(answer)) => late(&core, answer),
-                (None, Err(_)) => {}
-            }
-        })
+        self.waits.until_killed(caller, done, move |answer| late(&core, answer))
     }
 
-    /// As [`Core::until_killed`] where an answer nobody hears leaves nothing behind.
+    /// As `Waits::until_killed` where an answer nobody hears leaves nothing behind.
     pub fn answer_to<T: 'static>(self: &Rc<Self>, caller: Caller, done: Done<T>) -> Done<T> {
-        self.until_killed(caller, done, |_, _| ())
+        self.waits.until_killed(caller, done, |_| ())
     }
 
     /// As [`Core::answer_to`] for a request that names an inode and nothing else: one that is gone is stale.
@@ -170,58 +253,12 @@ impl Core {
 
     /// Notes who opened a file, where that counts.
     pub fn opened_by(&self, handle: u64, process: u32) {
-        if process != 0
-            && let Ok(handle) = self.handle(handle)
-        {
-            handle.opener.set(process);
-        }
+        self.handles.set_opener(handle, process);
     }
 
     /// Seconds since the oldest request without an answer came.
     pub fn longest_wait(&self) -> u64 {
-        let oldest = self.waits.waiting.borrow().values().map(|(_, since, _)| *since).min();
-        oldest.map_or(0, |since| self.now_tick.get().saturating_sub(since))
-    }
-
-    /// Answers those who are being killed.
-    pub fn end_waits_of_killed(self: &Rc<Self>) {
-        let now = self.now_tick.get();
-        let waiting = self.waits.waiting.borrow();
-        let long = waiting.iter().filter(|(_, (_, since, _))| since + 1 < now);
-        let long: Vec<(u64, Caller)> = long.map(|(number, (caller, ..))| (*number, *caller)).collect();
-        drop(waiting);
-        let mut known = BTreeMap::new();
-        for (number, caller) in long {
-            let ending: &mut Ending = known.entry(caller).or_insert_with(|| self.ending(caller));
-            // Who waits in the kernel is there, also where the process table does not show it to us.
-            if ending.killed || ending.exiting {
-                let entry = self.waits.waiting.borrow_mut().remove(&number);
-                if let Some((.., wait)) = entry {
-                    wait.give_up();
-                }
-            }
-        }
-    }
-
-    /// True when nobody waits any more, or whoever does is about to die as soon as it is let go.
-    pub fn has_left(&self, caller: Caller) -> bool {
-        let Ending { killed, exiting, gone } = self.ending(caller);
-        killed || exiting || gone
-    }
-
-    fn ending(&self, caller: Caller) -> Ending {
-        match caller {
-            Caller::Thread(0) => Ending::default(),
-            Caller::Thread(thread) => Ending::of(thread),
-            Caller::Cache(inode) => {
-                // A process that ends by itself wants its data kept. One that is gone has left the file to another.
-                let handles = self.handles.borrow();
-                let mut writers = handles.values().filter(|h| h.writer && h.file.inode == inode).peekable();
-                let killed = writers.peek().is_some()
-                    && writers.all(|h| h.opener.get() != 0 && Ending::of(h.opener.get()).killed);
-                Ending { killed, ..Ending::default() }
-            }
-        }
+        self.waits.longest_wait()
     }
 }
 

@@ -3,4 +3,5 @@
 pub mod credentials;
 pub mod dirty_pages;
 pub mod interrupts;
+pub(crate) mod notifier;
 pub mod writeback;

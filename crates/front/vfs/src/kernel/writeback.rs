@@ -13,9 +13,11 @@
 //! and its lease is unbroken, the kernel's size is the authority and nothing is corrected.
 
 use crate::Errno;
+use crate::context::Context;
 use crate::core::{Core, Done, Later, Stat};
 use crate::file::concat::join;
-use crate::file::table::File;
+use crate::file::table::{File, FileTable};
+use crate::invariants::CHECKED_MAX;
 use cairn_env::Buf;
 use cairn_stdx::FixedMap;
 use cairn_types::InodeId;
@@ -57,14 +59,6 @@ struct KernelInode {
     replacing_until: u64,
 }
 
-/// The regular files that the kernel has an inode for. Empty unless the mount has `writeback`.
-#[derive(Default)]
-pub struct KernelInodes {
-    inodes: RefCell<FixedMap<InodeId, KernelInode>>,
-    /// Replies to `FUSE_GETATTR` that wait for an extension, with the tick at which they are sent regardless.
-    delayed: RefCell<Vec<(u64, DelayedReply)>>,
-}
-
 type DelayedReply = Rc<Cell<Option<Box<dyn FnOnce()>>>>;
 
 /// An entry reply. Pass it to [`Core::entry_sent`] if the kernel receives it.
@@ -75,7 +69,33 @@ pub struct Entry {
     pub generation: u64,
 }
 
+/// The regular files that the kernel has an inode for. Empty unless the mount has `writeback`.
+pub struct KernelInodes {
+    inodes: RefCell<FixedMap<InodeId, KernelInode>>,
+    /// Replies to `FUSE_GETATTR` that wait for an extension, with the tick at which they are sent regardless.
+    delayed: RefCell<Vec<(u64, DelayedReply)>>,
+
+    context: Rc<Context>,
+    files: Rc<FileTable>,
+}
+
 impl KernelInodes {
+    pub(crate) fn new(context: &Rc<Context>, files: &Rc<FileTable>) -> Rc<Self> {
+        Rc::new(Self {
+            inodes: RefCell::default(),
+            delayed: RefCell::default(),
+            context: Rc::clone(context),
+            files: Rc::clone(files),
+        })
+    }
+
+    pub(crate) fn check(&self) {
+        for (inode, known) in self.inodes.borrow().iter().take(CHECKED_MAX) {
+            assert!(self.context.settings.writeback, "{inode} is tracked although the kernel caches no writes");
+            assert!(known.lookups > 0, "{inode} is tracked although the kernel has forgotten it");
+        }
+    }
+
     fn get(&self, inode: InodeId) -> Option<KernelInode> {
         self.inodes.borrow().get(&inode).copied()
     }
@@ -138,13 +158,11 @@ impl KernelInodes {
             }
         });
     }
-}
 
-impl Core {
     /// The entry reply for `stat`. It replaces the kernel's inode if that is outdated and `may_replace` is set.
-    pub fn entry(&self, mut stat: Stat, may_replace: bool) -> Entry {
-        let Some(known) = self.kernel_inodes.get(stat.attr.inode) else { return Entry { stat, generation: 0 } };
-        let file = self.file_if_known(stat.attr.inode);
+    pub(crate) fn entry(&self, mut stat: Stat, may_replace: bool) -> Entry {
+        let Some(known) = self.get(stat.attr.inode) else { return Entry { stat, generation: 0 } };
+        let file = self.files.get(stat.attr.inode);
         let is_open = file.as_ref().is_some_and(|file| file.is_open());
         let has_writer = file.as_ref().is_some_and(|file| file.handles.new_writers() > 0);
         let differs = (stat.attr.size, stat.attr.mtime_ns) != (known.size, known.mtime_ns);
@@ -164,14 +182,15 @@ impl Core {
     }
 
     /// Counts a reference that the kernel has received.
-    pub fn entry_sent(&self, Entry { stat: Stat { attr, .. }, generation }: &Entry) {
-        if !self.writeback || attr.kind != InodeKind::File {
+    pub(crate) fn entry_sent(&self, entry: &Entry) {
+        let Entry { stat: Stat { attr, .. }, generation } = entry;
+        if !self.context.settings.writeback || attr.kind != InodeKind::File {
             return;
         }
-        let mut inodes = self.kernel_inodes.inodes.borrow_mut();
+        let mut inodes = self.inodes.borrow_mut();
         let known = inodes.entry(attr.inode).or_default();
         let replaces = known.lookups > 0 && known.generation != *generation;
-        known.replacing_until = if replaces { self.now_tick.get() + REPLACE_WAIT_TICKS } else { 0 };
+        known.replacing_until = if replaces { self.context.now_tick() + REPLACE_WAIT_TICKS } else { 0 };
         if known.lookups == 0 || replaces {
             // An extension in flight may reach the new inode.
             known.size = if known.extensions > 0 { known.size.max(attr.size) } else { attr.size };
@@ -182,45 +201,75 @@ impl Core {
         known.lookups += 1;
     }
 
-    fn is_replacing(&self, known: &KernelInode) -> bool {
-        self.now_tick.get() < known.replacing_until
+    pub(crate) fn is_replacing(&self, known: &KernelInode) -> bool {
+        self.context.now_tick() < known.replacing_until
     }
 
     /// True when a difference between `attr` and the kernel's view cannot come from this mount's own changes.
     fn is_current(&self, known: &KernelInode, attr: &Attr) -> bool {
         let is_ours =
-            self.file_if_known(attr.inode).is_some_and(|file| file.attributes.is_owned() || file.handles.writers() > 0);
+            self.files.get(attr.inode).is_some_and(|file| file.attributes.is_owned() || file.handles.writers() > 0);
         !is_ours && known.updates == 0 && attr.ctime_ns >= known.ctime_ns
+    }
+
+    /// The file, if it is open here and longer than the kernel believes. Otherwise a lookup replaces it.
+    pub(crate) fn extended_elsewhere(&self, attr: &Attr) -> Option<Rc<File>> {
+        let known = self.get(attr.inode)?;
+        let is_longer = attr.size > known.size && !known.is_refreshing && self.is_current(&known, attr);
+        self.files.get(attr.inode).filter(|file| is_longer && file.is_open())
+    }
+
+    /// True when the kernel would fill the page cache with zeros between the end of the file and `end`.
+    pub(crate) fn would_pad_with_zeros(&self, file: &File, end: u64) -> bool {
+        let kernel_size = self.get(file.inode).map_or(0, |known| known.size);
+        file.handles.new_writers() == 0 && end.min(kernel_size) > file.size()
+    }
+
+    /// True when `set` only repeats the kernel's cached modification time. The kernel writes it back after a rename or
+    /// a link, which would undo the time of a newer write on another mount.
+    pub(crate) fn repeats_cached_mtime(&self, inode: InodeId, set: &SetAttr) -> bool {
+        let Some(known) = self.get(inode).filter(|known| known.updates == 0) else { return false };
+        let is_ours = self.files.get(inode).is_some_and(|file| file.attributes.is_owned());
+        !is_ours && *set == SetAttr { mtime_ns: Some(known.mtime_ns), ..SetAttr::default() }
+    }
+}
+
+impl Core {
+    /// The entry reply for `stat`. It replaces the kernel's inode if that is outdated and `may_replace` is set.
+    pub fn entry(&self, stat: Stat, may_replace: bool) -> Entry {
+        self.kernel_inodes.entry(stat, may_replace)
+    }
+
+    /// Counts a reference that the kernel has received.
+    pub fn entry_sent(&self, entry: &Entry) {
+        self.kernel_inodes.entry_sent(entry);
     }
 
     /// Wraps the reply to `FUSE_GETATTR`, so that the kernel first learns that another mount has extended the file.
     pub fn with_size_extended(self: &Rc<Self>, done: Done<Stat>) -> Done<Stat> {
-        if !self.writeback {
+        if !self.context.settings.writeback {
             return done;
         }
         let core = Rc::clone(self);
         Box::new(move |result| {
-            let Some(file) = result.as_ref().ok().and_then(|stat| core.extended_elsewhere(&stat.attr)) else {
+            let Some(file) = result.as_ref().ok().and_then(|stat| core.kernel_inodes.extended_elsewhere(&stat.attr))
+            else {
                 return done(result);
             };
             let reply: DelayedReply = Rc::new(Cell::new(Some(Box::new(move || done(result)))));
             let inode = file.inode;
-            let due = core.now_tick.get() + GETATTR_WAIT_TICKS;
+            let due = core.context.now_tick() + GETATTR_WAIT_TICKS;
             core.kernel_inodes.delayed.borrow_mut().push((due, Rc::clone(&reply)));
             core.kernel_inodes.update(inode, |known| known.is_refreshing = true);
-            let extended = move |core: &Rc<Self>| {
-                core.kernel_inodes.update(inode, |known| known.is_refreshing = false);
-                reply.take().into_iter().for_each(|send| send());
+            let extended = {
+                let core = Rc::clone(&core);
+                move || {
+                    core.kernel_inodes.update(inode, |known| known.is_refreshing = false);
+                    reply.take().into_iter().for_each(|send| send());
+                }
             };
             core.extend(file, Box::new(extended));
         })
-    }
-
-    /// The file, if it is open here and longer than the kernel believes. Otherwise a lookup replaces it.
-    fn extended_elsewhere(&self, attr: &Attr) -> Option<Rc<File>> {
-        let known = self.kernel_inodes.get(attr.inode)?;
-        let is_longer = attr.size > known.size && !known.is_refreshing && self.is_current(&known, attr);
-        self.file_if_known(attr.inode).filter(|file| is_longer && file.is_open())
     }
 
     /// Establishes W1 for an open that has its lease. On `ESTALE` the kernel looks the name up and opens it again.
@@ -228,43 +277,46 @@ impl Core {
         self: &Rc<Self>,
         file: Rc<File>,
         writer: bool,
-        then: impl FnOnce(&Rc<Self>, Result<(), Errno>) + 'static,
+        then: impl FnOnce(Result<(), Errno>) + 'static,
     ) {
         let Some(known) = self.kernel_inodes.get(file.inode).filter(|_| file.handles.new_writers() == 0) else {
-            return then(self, Ok(()));
+            return then(Ok(()));
         };
         let inode = file.inode;
         let checked = Rc::clone(&file);
         if writer && !file.is_exclusive() {
             // The lease was lost while the open waited, so the size is not known.
-            then(self, Err(Errno::ESTALE))
-        } else if self.is_replacing(&known) {
+            then(Err(Errno::ESTALE))
+        } else if self.kernel_inodes.is_replacing(&known) {
             // This may be an open of the old inode, which has the old size. The retry's lookup ends the replacement.
-            then(self, Err(Errno::ESTALE))
+            then(Err(Errno::ESTALE))
         } else if known.must_replace || known.size > file.size() {
             self.kernel_inodes.invalidate(inode);
-            then(self, Err(Errno::ESTALE))
+            then(Err(Errno::ESTALE))
         } else if known.size < file.size() {
-            self.extend(file, Box::new(move |core| core.with_kernel_size(checked, writer, then)));
+            let core = Rc::clone(self);
+            self.extend(file, Box::new(move || core.with_kernel_size(checked, writer, then)));
         } else if known.extensions > 0 {
+            let core = Rc::clone(self);
             // Notifications of one inode are ordered, so this one ends after the extensions.
-            self.notify(inode, false, Box::new(move |core| core.with_kernel_size(checked, writer, then)));
+            self.notifier.invalidate(inode, false, Box::new(move || core.with_kernel_size(checked, writer, then)));
         } else {
             assert_eq!(known.size, file.size(), "W1: the kernel has another size of {inode}");
-            then(self, Ok(()))
+            then(Ok(()))
         }
     }
 
     /// Raises the kernel's size to that under the lease. An empty store would do on older kernels, but newer ones
     /// ignore it. The byte enters the page cache, so it is read like any other page (F1).
     fn extend(self: &Rc<Self>, file: Rc<File>, then: Later) {
-        self.with_volume(&Rc::clone(&file), LeaseMode::Shared, move |core, volume| {
+        let core = Rc::clone(self);
+        self.leases.with_volume(&Rc::clone(&file), LeaseMode::Shared, move |volume| {
             let size = file.size();
             if volume.is_err() || size == 0 {
                 core.kernel_inodes.invalidate(file.inode);
-                return then(core);
+                return then();
             }
-            let reader = Rc::clone(core);
+            let reader = Rc::clone(&core);
             let read = Rc::clone(&file);
             let store =
                 move |result: Result<Vec<Buf>, Errno>| reader.store_last_byte(&read, size, result.map(join), then);
@@ -276,37 +328,30 @@ impl Core {
         let inode = file.inode;
         let is_behind = self.kernel_inodes.get(inode).is_some_and(|known| known.size < size);
         if !is_behind || file.size() != size || file.handles.new_writers() > 0 {
-            return then(self);
+            return then();
         }
         let Some(byte) = read.ok().and_then(|data| data.first().copied()) else {
             self.kernel_inodes.invalidate(inode);
-            return then(self);
+            return then();
         };
         self.kernel_inodes.update(inode, |known| (known.size, known.extensions) = (size, known.extensions + 1));
-        let stored = move |core: &Rc<Self>| {
+        let core = Rc::clone(self);
+        let stored = move || {
             core.kernel_inodes.update(inode, |known| known.extensions = known.extensions.saturating_sub(1));
-            then(core);
+            then();
         };
         if size % PAGE_SIZE_MIN != 1 {
-            return self.store_byte(inode, size - 1, byte, Box::new(stored));
+            return self.notifier.store_byte(inode, size - 1, byte, Box::new(stored));
         }
         // The byte starts a page. Kernels without the fix for CVE-2024-44947 mark that page up to date without zeroing
         // the rest, so it is dropped at once. Writers wait for the extension, so F4 holds.
-        self.store_byte(inode, size - 1, byte, Box::new(|_| ()));
-        self.forget(inode, Some((size - 1, 1)), Box::new(stored));
-    }
-
-    /// True when the kernel would fill the page cache with zeros between the end of the file and `end`.
-    pub fn would_pad_with_zeros(&self, file: &File, end: u64) -> bool {
-        let kernel_size = self.kernel_inodes.get(file.inode).map_or(0, |known| known.size);
-        file.handles.new_writers() == 0 && end.min(kernel_size) > file.size()
+        self.notifier.store_byte(inode, size - 1, byte, Box::new(|| ()));
+        self.notifier.invalidate_range(inode, Some((size - 1, 1)), Box::new(stored));
     }
 
     /// True when `set` only repeats the kernel's cached modification time. The kernel writes it back after a rename or
     /// a link, which would undo the time of a newer write on another mount.
     pub fn repeats_cached_mtime(&self, inode: InodeId, set: &SetAttr) -> bool {
-        let Some(known) = self.kernel_inodes.get(inode).filter(|known| known.updates == 0) else { return false };
-        let is_ours = self.file_if_known(inode).is_some_and(|file| file.attributes.is_owned());
-        !is_ours && *set == SetAttr { mtime_ns: Some(known.mtime_ns), ..SetAttr::default() }
+        self.kernel_inodes.repeats_cached_mtime(inode, set)
     }
 }

@@ -6,7 +6,7 @@
 use super::recall::{ForeignLocks, Obstacle, Recall, StoredLocks};
 use super::table::Table;
 use crate::Errno;
-use crate::core::Core;
+use crate::locks::Locks;
 use cairn_service::{Batch, Error, Record, Store};
 use cairn_types::InodeId;
 use serde::{Deserialize, Serialize};
@@ -32,9 +32,9 @@ fn is_old_cluster(error: &Error) -> bool {
     matches!(error, Error::Cluster(cairn_export::Error::NeedsUpgrade))
 }
 
-impl Core {
+impl Locks {
     fn lock_key(&self, inode: InodeId) -> String {
-        format!("{}{:016x}", prefix(inode), self.id)
+        format!("{}{:016x}", prefix(inode), self.context.id)
     }
 
     /// Returns after a pause if the request that failed is worth repeating.
@@ -43,13 +43,13 @@ impl Core {
             cairn_env_real::runtime::sleep(RETRY_PAUSE).await;
             return Ok(());
         }
-        self.log.line(format_args!("cannot read or change file locks: {error}"));
+        self.context.log.line(format_args!("cannot read or change file locks: {error}"));
         Err(Errno::ENOLCK)
     }
 
     /// The locks of other mounts. There are none in a cluster that is not upgraded.
     pub(super) async fn foreign_locks(&self, inode: InodeId) -> Result<ForeignLocks, Errno> {
-        let Some(store) = self.backend.store() else { return Ok(ForeignLocks::default()) };
+        let Some(store) = self.context.backend.store() else { return Ok(ForeignLocks::default()) };
         let own = self.lock_key(inode);
         loop {
             match ForeignLocks::list(&store, inode, &own).await {
@@ -62,7 +62,7 @@ impl Core {
 
     /// Asks once. Do not repeat it during the file's turn: the other mount may be recalling from this one.
     pub(super) async fn recall_locks(&self, recall: &Recall) -> Result<(), Errno> {
-        let Some(store) = self.backend.store() else { return Ok(()) };
+        let Some(store) = self.context.backend.store() else { return Ok(()) };
         match recall.send(&store).await {
             Ok(_) => Ok(()),
             Err(error) => self.pause_after(&error).await,
@@ -76,7 +76,7 @@ impl Core {
 
     /// Stores a table that has no lock that the stored one lacks.
     pub(super) async fn store_fewer_locks(&self, inode: InodeId, table: &Table) -> Result<(), Errno> {
-        let Some(store) = self.backend.store() else { return Ok(()) };
+        let Some(store) = self.context.backend.store() else { return Ok(()) };
         loop {
             match store.commit(self.lock_batch(inode, &StoredLocks::exact(table))).await {
                 Err(error) if !is_old_cluster(&error) => self.pause_after(&error).await?,
@@ -92,20 +92,20 @@ impl Core {
         held: &Table,
         choose: &dyn Fn(&ForeignLocks) -> Result<StoredLocks, Obstacle>,
     ) -> Result<Result<StoredLocks, Obstacle>, Errno> {
-        let Some(store) = self.backend.store() else { return Ok(choose(&ForeignLocks::default())) };
+        let Some(store) = self.context.backend.store() else { return Ok(choose(&ForeignLocks::default())) };
         let guard = inode.0 % GUARD_COUNT;
         loop {
-            let revision = self.locks.guards.borrow().get(&guard).copied().unwrap_or(0);
+            let revision = self.guards.borrow().get(&guard).copied().unwrap_or(0);
             let record = match choose(&self.foreign_locks(inode).await?) {
                 Ok(record) => record,
                 Err(obstacle) => return Ok(Err(obstacle)),
             };
             match commit_guarded(&store, self.lock_batch(inode, &record), guard, revision).await {
                 Ok(revision) => {
-                    self.locks.guards.borrow_mut().insert(guard, revision);
+                    self.guards.borrow_mut().insert(guard, revision);
                     return Ok(Ok(record));
                 }
-                Err(Error::Conflict { revision, .. }) => _ = self.locks.guards.borrow_mut().insert(guard, revision),
+                Err(Error::Conflict { revision, .. }) => _ = self.guards.borrow_mut().insert(guard, revision),
                 Err(error) if is_old_cluster(&error) => return Ok(Ok(record)),
                 // It may have taken effect.
                 Err(error) => {

@@ -5,7 +5,7 @@
 
 use super::cluster::{PREFIX, prefix};
 use super::table::{Span, Table};
-use crate::core::Core;
+use crate::locks::Locks;
 use cairn_env_real::{clock, runtime};
 use cairn_service::{Batch, Change, Error, Handle, Record, Store, Stored, Subscription};
 use cairn_types::{InodeId, Level};
@@ -136,24 +136,24 @@ pub(super) enum Listener {
 }
 
 /// Passes the recalls for a mount on, until the mount or its client ends.
-pub(super) async fn listen(core: Weak<Core>, handle: Handle, mount: u64) -> Option<()> {
+pub(super) async fn listen(locks: Weak<Locks>, handle: Handle, mount: u64) -> Option<()> {
     let own_prefix = format!("{RECALLS}{mount:016x}/");
     let mut subscription = loop {
         match subscribe(&handle, &own_prefix).await {
             Ok(Some(subscription)) => break subscription,
             Ok(None) => {}
-            Err(error) => core.upgrade()?.log.line(format_args!("file locks are not cached for now: {error}")),
+            Err(error) => locks.upgrade()?.context.log.line(format_args!("file locks are not cached for now: {error}")),
         }
         runtime::sleep(SUBSCRIBE_PAUSE).await;
-        core.upgrade()?;
+        locks.upgrade()?;
     };
-    core.upgrade()?.locks.listener.set(Listener::Listening);
+    locks.upgrade()?.listener.set(Listener::Listening);
     loop {
         for (_, change) in &subscription.next().await.ok()?.changes {
             if let Change::Key(key) = change
                 && let Some(Ok(inode)) = key.strip_prefix(&own_prefix).map(str::parse)
             {
-                core.upgrade()?.answer_lock_recall(InodeId(inode));
+                locks.upgrade()?.answer_lock_recall(InodeId(inode));
             }
         }
     }

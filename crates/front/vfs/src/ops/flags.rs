@@ -8,7 +8,7 @@ use crate::file::table::File;
 use crate::ops::attr::ChangedBy;
 use crate::ops::file::Opened;
 use crate::ops::privileges::CAPABILITY;
-use crate::{Errno, completion};
+use crate::{Errno, completion, spawn_operation};
 use cairn_types::InodeId;
 use cairn_wire::mds::{MdsRequest, SetAttr};
 use std::rc::Rc;
@@ -23,7 +23,7 @@ pub(crate) const FLAGS_ATTRIBUTE: &[u8] = cairn_wire::mds::FLAGS_XATTR;
 impl Core {
     /// The flags of an inode. A file keeps them under its exclusive lease, until another mount opens it.
     pub fn flags(self: &Rc<Self>, inode: InodeId, done: Done<u32>) {
-        let file = self.file_if_known(inode);
+        let file = self.files.get(inode);
         let is_alone = |file: &File| file.is_exclusive() && !file.lease.is_recalled();
         if let Some(file) = file.as_ref().filter(|file| file.protection.are_flags_current() && is_alone(file)) {
             return done(Ok(file.protection.flags()));
@@ -47,7 +47,7 @@ impl Core {
             done(flags);
         };
         let request = MdsRequest::GetXattr { inode, name: FLAGS_ATTRIBUTE.to_vec() };
-        let Some(file) = listed else { return self.call_bytes(request, Box::new(learn)) };
+        let Some(file) = listed else { return self.mds.call_bytes(request, Box::new(learn)) };
         // The kernel asks for the capabilities before the first write. Most files have neither: one call tells both.
         let core = Rc::clone(self);
         let look = move |result: Result<Vec<u8>, Errno>| {
@@ -56,26 +56,30 @@ impl Core {
             if Some(file.attr_changes()) == asked_at {
                 file.capabilities.set(Some(has(CAPABILITY)));
             }
-            if has(FLAGS_ATTRIBUTE) { core.call_bytes(request, Box::new(learn)) } else { learn(Err(Errno::ENODATA)) }
+            if has(FLAGS_ATTRIBUTE) {
+                core.mds.call_bytes(request, Box::new(learn))
+            } else {
+                learn(Err(Errno::ENODATA))
+            }
         };
-        self.call_bytes(MdsRequest::ListXattr { inode }, Box::new(look));
+        self.mds.call_bytes(MdsRequest::ListXattr { inode }, Box::new(look));
     }
 
     /// Replaces the flags of an inode. The kernel has checked that the caller may.
     pub fn set_flags(self: &Rc<Self>, inode: InodeId, flags: u32, done: Done<()>) {
-        self.spawn(done, async move |core: Rc<Self>| {
+        spawn_operation(self, done, async move |core: Rc<Self>| {
             let name = FLAGS_ATTRIBUTE.to_vec();
             let request = match flags {
                 0 => MdsRequest::RemoveXattr { inode, name },
                 _ if flags & !(IMMUTABLE | APPEND_ONLY) != 0 => return Err(Errno::EOPNOTSUPP),
                 _ => {
-                    core.require_upgraded().await?;
+                    core.mds.require_upgraded().await?;
                     MdsRequest::SetXattr { inode, name, value: flags.to_le_bytes().to_vec(), exists: None }
                 }
             };
-            match completion(|done| core.change_xattr(inode, request, done)).await {
+            match completion(|done| core.xattrs.change(inode, request, done)).await {
                 Ok(()) | Err(Errno::ENODATA) => {
-                    core.file_if_known(inode).iter().for_each(|file| file.protection.set_flags(flags))
+                    core.files.get(inode).iter().for_each(|file| file.protection.set_flags(flags))
                 }
                 Err(errno) => return Err(errno),
             }
@@ -108,11 +112,11 @@ impl Core {
     /// As [`Core::setattr`]. A truncation discards data before the metadata servers could refuse it, so it is checked.
     pub fn setattr_unless_protected(self: &Rc<Self>, inode: InodeId, set: SetAttr, by: ChangedBy, done: Done<Stat>) {
         if set.size.is_none() {
-            return self.setattr(inode, set, by, done);
+            return self.attr_changes.setattr(inode, set, by, done);
         }
         let core = Rc::clone(self);
         let decide = move |flags: Result<u32, Errno>| match flags {
-            Ok(0) => core.setattr(inode, set, by, done),
+            Ok(0) => core.attr_changes.setattr(inode, set, by, done),
             _ => done(Err(flags.err().unwrap_or(Errno::EPERM))),
         };
         self.flags(inode, Box::new(decide));

@@ -2,14 +2,18 @@
 
 pub mod acl;
 pub mod attr;
+pub(crate) mod attr_cache;
 pub mod dir;
 pub mod file;
 pub mod flags;
 pub mod name;
 pub mod privileges;
 pub mod range;
+pub(crate) mod setattr;
 pub mod space;
 pub mod stale_lookup;
 pub mod subdirectory;
-pub(crate) mod times;
+pub(crate) mod unlink;
 pub mod unnamed;
+pub(crate) mod write;
+pub(crate) mod xattr;

@@ -1,15 +1,13 @@
 //! Operations on byte ranges: `fallocate`, seeking data and holes, and `copy_file_range`.
 
-use crate::Errno;
 use crate::convert::FILE_SIZE_MAX;
 use crate::core::{Core, Done};
 use crate::file::concat::join;
 use crate::file::table::File;
 use crate::kernel::interrupts::Caller;
-use crate::quotas;
 use crate::sharing::FORWARD;
 use crate::sharing::message::FileAction;
-use crate::snapshots::{self, gate};
+use crate::{Errno, quotas, snapshots};
 use cairn_env::Buf;
 use cairn_env::block::{BlockOp, BlockReply, Extent};
 use cairn_wire::mds::LeaseMode;
@@ -42,19 +40,29 @@ struct Copy {
 impl Core {
     /// `fallocate(2)`. Volumes are thin, so mode 0 only grows the file: it does not reserve space.
     pub fn fallocate(self: &Rc<Self>, number: u64, offset: u64, len: u64, mode: i32, done: Done<()>) {
-        match self.live_handle(number) {
+        match self.handles.get_for_io(number) {
             Ok(handle) if handle.file.protection.flags() != 0 => done(Err(Errno::EPERM)),
             Ok(handle) => {
-                let request = (FileAction::Allocate { offset, len, mode }, Buf::default());
-                let again = move |core: &Rc<Self>, done| core.fallocate(number, offset, len, mode, done);
-                let done = self.or_forward(&handle.file, request, done, |_, _, done| done(Ok(())), again);
-                let then = move |core: &Rc<Self>, done| core.fallocate_now(number, offset, len, mode, done);
+                let action = FileAction::Allocate { offset, len, mode };
+                let core = Rc::clone(self);
+                let again = move |done| core.fallocate(number, offset, len, mode, done);
+                let done = self.attr_changes.or_forward(
+                    &handle.file,
+                    action,
+                    Buf::default(),
+                    done,
+                    |_, done| done(Ok(())),
+                    again,
+                );
+                let core = Rc::clone(self);
+                let then = move |done| core.fallocate_now(number, offset, len, mode, done);
                 // It reserves nothing, but a range that could not be filled is refused.
                 let range = (offset, if mode & !libc::FALLOC_FL_KEEP_SIZE == 0 { len } else { 0 });
                 let file = Rc::clone(&handle.file);
                 let done = handle.unless_locks_are_lost(done);
-                quotas::admit(self, &handle.file, range, done, move |core, done| {
-                    core.begin_change(&file, None, done, then)
+                let core = Rc::clone(self);
+                quotas::admit(self, &handle.file, range, done, move |done| {
+                    core.eof.begin_change(&file, None, done, then)
                 });
             }
             Err(errno) => done(Err(errno)),
@@ -62,7 +70,7 @@ impl Core {
     }
 
     fn fallocate_now(self: &Rc<Self>, number: u64, offset: u64, len: u64, mode: i32, done: Done<()>) {
-        let file = match self.live_handle(number) {
+        let file = match self.handles.get_for_io(number) {
             Ok(handle) => Rc::clone(&handle.file),
             Err(errno) => return done(Err(errno)),
         };
@@ -79,14 +87,15 @@ impl Core {
             _ => return done(Err(Errno::EOPNOTSUPP)),
         };
         let changed = Rc::clone(&file);
-        self.with_volume(&file, LeaseMode::Exclusive, move |core, volume| {
+        let core = Rc::clone(self);
+        self.leases.with_volume(&file, LeaseMode::Exclusive, move |volume| {
             if let Err(errno) = volume {
                 return done(Err(errno));
             }
             let grow_to = if keep_size { 0 } else { end };
             let inside = end.min(changed.size()).saturating_sub(offset);
             if kind == 0 || inside == 0 {
-                core.grown(&changed, grow_to);
+                core.dirty.note_grown(&changed, grow_to);
                 return done(Ok(()));
             }
             // Not a trim: that reports success and leaves a given-up chunk lost. Up to the end of the file, `ZeroRest`
@@ -96,41 +105,54 @@ impl Core {
             } else {
                 BlockOp::WriteZeroes { offset, len, fua: false }
             };
-            core.io(&Rc::clone(&changed), LeaseMode::Exclusive, op, move |core, result| {
-                if result.is_ok() {
-                    core.note_estimate(&changed);
-                    changed.range_punched(if punch { inside } else { 0 }, core.backend.wall_ns());
-                    core.grown(&changed, grow_to);
+            core.io.run(&Rc::clone(&changed), LeaseMode::Exclusive, op, {
+                let core = Rc::clone(&core);
+                move |result| {
+                    if result.is_ok() {
+                        core.dirty.note_estimate(&changed);
+                        changed.range_punched(if punch { inside } else { 0 }, core.backend.wall_ns());
+                        core.dirty.note_grown(&changed, grow_to);
+                    }
+                    done(result.map(|_| ()));
                 }
-                done(result.map(|_| ()));
             });
         });
     }
 
     /// The next data or hole at or after `offset`.
     pub fn seek(self: &Rc<Self>, number: u64, offset: u64, data: bool, caller: Caller, done: Done<u64>) {
-        let file = match self.handle(number) {
+        let file = match self.handles.get(number) {
             Ok(handle) => Rc::clone(&handle.file),
             Err(errno) => return done(Err(errno)),
         };
         if snapshots::is_in_snapshot(file.inode) {
             return snapshots::content::seek(self, &file, offset, data, caller, done);
         }
-        let request = (FileAction::Seek { offset, data }, Buf::default());
-        let again = move |core: &Rc<Self>, done| core.seek(number, offset, data, caller, done);
-        let done = self.or_forward(&file, request, done, |_, (found, _), done| done(Ok(found)), again);
+        let action = FileAction::Seek { offset, data };
+        let core = Rc::clone(self);
+        let again = move |done| core.seek(number, offset, data, caller, done);
+        let done = self.attr_changes.or_forward(
+            &file,
+            action,
+            Buf::default(),
+            done,
+            |(found, _), done| done(Ok(found)),
+            again,
+        );
         if file.handles.writers() == 0 {
             return self.seek_step(&file, offset, data, caller, done);
         }
         // What was written and lies in the page cache is no hole: the kernel writes it back before it forgets it.
         let written = Rc::clone(&file);
-        let seek = move |core: &Rc<Self>| core.seek_step(&written, offset, data, caller, done);
-        self.notify(file.inode, true, Box::new(seek));
+        let core = Rc::clone(self);
+        let seek = move || core.seek_step(&written, offset, data, caller, done);
+        self.notifier.invalidate(file.inode, true, Box::new(seek));
     }
 
     fn seek_step(self: &Rc<Self>, file: &Rc<File>, offset: u64, data: bool, caller: Caller, done: Done<u64>) {
         let sought = Rc::clone(file);
-        self.with_volume(file, LeaseMode::Shared, move |core, volume| {
+        let core = Rc::clone(self);
+        self.leases.with_volume(file, LeaseMode::Shared, move |volume| {
             if let Err(errno) = volume {
                 return done(Err(errno));
             }
@@ -140,20 +162,23 @@ impl Core {
                 return done(Err(Errno::ENXIO));
             }
             let op = BlockOp::Extents { offset, len: size - offset };
-            core.io(&Rc::clone(&sought), LeaseMode::Shared, op, move |core, result| match result {
-                Ok(BlockReply::Extents(extents)) => {
-                    let end = extents.last().map_or(size, |last| last.offset + last.len);
-                    match find(&extents, offset, data) {
-                        Some(found) => done(Ok(found)),
-                        // There may be terabytes of data before a hole: only as long as somebody wants to know.
-                        None if end < size && core.has_left(caller) => done(Err(Errno::EINTR)),
-                        None if end < size => core.seek_step(&sought, end, data, caller, done),
-                        None if data => done(Err(Errno::ENXIO)),
-                        None => done(Ok(size)),
+            core.io.run(&Rc::clone(&sought), LeaseMode::Shared, op, {
+                let core = Rc::clone(&core);
+                move |result| match result {
+                    Ok(BlockReply::Extents(extents)) => {
+                        let end = extents.last().map_or(size, |last| last.offset + last.len);
+                        match find(&extents, offset, data) {
+                            Some(found) => done(Ok(found)),
+                            // There may be terabytes of data before a hole: only as long as somebody wants to know.
+                            None if end < size && core.waits.is_abandoned_by(caller) => done(Err(Errno::EINTR)),
+                            None if end < size => core.seek_step(&sought, end, data, caller, done),
+                            None if data => done(Err(Errno::ENXIO)),
+                            None => done(Ok(size)),
+                        }
                     }
+                    Ok(_) => done(Err(Errno::EIO)),
+                    Err(errno) => done(Err(errno)),
                 }
-                Ok(_) => done(Err(Errno::EIO)),
-                Err(errno) => done(Err(errno)),
             });
         });
     }
@@ -163,15 +188,17 @@ impl Core {
         // On `EXDEV` the kernel copies by reading and writing, which can be forwarded.
         let done: Done<u32> =
             Box::new(|result| done(result.map_err(|it| if it == FORWARD { Errno::EXDEV } else { it })));
-        match (self.live_handle(from.handle), self.live_handle(to.handle)) {
+        match (self.handles.get_for_io(from.handle), self.handles.get_for_io(to.handle)) {
             (Ok(_), Ok(target)) if target.file.protection.flags() != 0 => done(Err(Errno::EPERM)),
             (Ok(source), Ok(target)) => {
                 // Callers ask for more than there is.
                 let range = (to.offset, len.min(COPY_MAX).min(source.file.size().saturating_sub(from.offset)));
-                let then = move |core: &Rc<Self>, done| core.copy_range_now(from, to, len, caller, done);
+                let core = Rc::clone(self);
+                let then = move |done| core.copy_range_now(from, to, len, caller, done);
                 let file = Rc::clone(&target.file);
-                quotas::admit(self, &target.file, range, done, move |core, done| {
-                    core.begin_change(&file, Some(caller), done, then)
+                let core = Rc::clone(self);
+                quotas::admit(self, &target.file, range, done, move |done| {
+                    core.eof.begin_change(&file, Some(caller), done, then)
                 });
             }
             (Err(errno), _) | (_, Err(errno)) => done(Err(errno)),
@@ -179,7 +206,7 @@ impl Core {
     }
 
     fn copy_range_now(self: &Rc<Self>, from: CopyEnd, to: CopyEnd, len: u64, caller: Caller, done: Done<u32>) {
-        let (source, target) = match (self.live_handle(from.handle), self.live_handle(to.handle)) {
+        let (source, target) = match (self.handles.get_for_io(from.handle), self.handles.get_for_io(to.handle)) {
             (Ok(source), Ok(target)) => (Rc::clone(&source.file), Rc::clone(&target.file)),
             (Err(errno), _) | (_, Err(errno)) => return done(Err(errno)),
         };
@@ -203,7 +230,7 @@ impl Core {
     fn copy_step(self: &Rc<Self>, mut copy: Copy, done: Done<u32>) {
         let left = (copy.len - copy.copied).min(COPY_STEP);
         // Where nobody waits for the rest others may have the file by now.
-        if left == 0 || (copy.copied > 0 && self.has_left(copy.caller)) {
+        if left == 0 || (copy.copied > 0 && self.waits.is_abandoned_by(copy.caller)) {
             return done(Ok(copy.copied as u32));
         }
         let core = Rc::clone(self);
@@ -226,13 +253,16 @@ impl Core {
             let to = Rc::clone(&copy.to);
             let op = BlockOp::Write { offset, data, fua: false };
             let fails_at_once = copy.copied > 0;
-            core.copy_write(&to, op, copy.caller, fails_at_once, move |core, result| match result {
-                Ok(_) => {
-                    copy.copied += len;
-                    core.copy_step(copy, done);
+            core.copy_write(&to, op, copy.caller, fails_at_once, {
+                let core = Rc::clone(&core);
+                move |result| match result {
+                    Ok(_) => {
+                        copy.copied += len;
+                        core.copy_step(copy, done);
+                    }
+                    Err(_) if copy.copied > 0 => done(Ok(copy.copied as u32)),
+                    Err(errno) => done(Err(errno)),
                 }
-                Err(_) if copy.copied > 0 => done(Ok(copy.copied as u32)),
-                Err(errno) => done(Err(errno)),
             });
         };
         self.read_file(&from, offset, left as u32, Box::new(write));
@@ -247,12 +277,12 @@ impl Core {
         op: BlockOp,
         caller: Caller,
         fails_at_once: bool,
-        then: impl FnOnce(&Rc<Self>, Result<BlockReply, Errno>) + 'static,
+        then: impl FnOnce(Result<BlockReply, Errno>) + 'static,
     ) {
         if fails_at_once {
-            gate::io(self, to, op, then);
+            self.admission.run_io(to, op, then);
         } else {
-            self.io_with_room(to, op, caller, then);
+            self.space_waiters.run_io(to, op, caller, then);
         }
     }
 }

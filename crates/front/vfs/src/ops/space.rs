@@ -1,7 +1,7 @@
 //! `statfs`: the space of the cluster, or of the quota that an inode is under.
 
 use crate::core::{Core, Done};
-use crate::{Errno, quotas};
+use crate::{Errno, quotas, spawn_operation};
 use cairn_types::{BLOCK_SIZE_U64, InodeId};
 use cairn_wire::mds::quotas::{QuotaAmount, QuotaInfo};
 use cairn_wire::mds::{MdsReply, MdsRequest};
@@ -48,19 +48,22 @@ impl Space {
 
 /// The space that is open to `inode`.
 pub fn statfs(core: &Rc<Core>, inode: InodeId, done: Done<Space>) {
-    core.call(MdsRequest::StatFs, move |core, result| {
-        let space = match result {
-            Ok(MdsReply::StatFs { capacity, free, inodes }) => Space::of_cluster(capacity, free, inodes),
-            Ok(other) => return done(Err(core.unexpected(&other))),
-            Err(error) => return done(Err(core.refused(&error))),
-        };
-        if !core.quotas.is_in_use.get() {
-            return done(Ok(space));
+    core.mds.call(MdsRequest::StatFs, {
+        let core = Rc::clone(core);
+        move |result| {
+            let space = match result {
+                Ok(MdsReply::StatFs { capacity, free, inodes }) => Space::of_cluster(capacity, free, inodes),
+                Ok(other) => return done(Err(core.context.unexpected(&other))),
+                Err(error) => return done(Err(core.context.errno_of(&error))),
+            };
+            if !core.quotas.is_in_use() {
+                return done(Ok(space));
+            }
+            spawn_operation(&core, done, async move |core| match quotas::covering(&core, inode).await {
+                Err(Errno::ENOENT) => Ok(space),
+                covering => Ok(space.under(&covering?.quotas)),
+            });
         }
-        core.spawn(done, async move |core| match quotas::covering(&core, inode).await {
-            Err(Errno::ENOENT) => Ok(space),
-            covering => Ok(space.under(&covering?.quotas)),
-        });
     });
 }
 

@@ -7,9 +7,14 @@
 //! the file that the thread last found under that name, with a handle, for a few seconds. Threads outside the mount's
 //! PID namespace cannot be told apart and may displace each other's pinned file.
 
-use crate::core::{Core, Done, Stat};
-use crate::file::table::File;
+use crate::context::Context;
+use crate::core::{Done, Stat};
+use crate::file::leases::Leases;
+use crate::file::table::{File, FileTable};
+use crate::invariants::CHECKED_MAX;
 use crate::kernel::interrupts::Caller;
+use crate::metadata::MetadataCalls;
+use crate::ops::attr_cache::AttrCache;
 use cairn_types::InodeId;
 use cairn_wire::mds::{Attr, InodeKind, MdsRequest};
 use std::cell::RefCell;
@@ -35,79 +40,110 @@ struct Retry {
     age: u64,
 }
 
-/// The threads that were told `ESTALE` lately.
-#[derive(Default)]
-pub struct Retries(RefCell<BTreeMap<Caller, Retry>>);
+/// The threads that got `ESTALE` recently, and are expected to walk their path again.
+pub struct Retries {
+    by_caller: RefCell<BTreeMap<Caller, Retry>>,
+
+    context: Rc<Context>,
+    files: Rc<FileTable>,
+    mds: Rc<MetadataCalls>,
+    leases: Rc<Leases>,
+    attrs: Rc<AttrCache>,
+}
 
 impl Retries {
+    pub(crate) fn new(
+        context: &Rc<Context>,
+        files: &Rc<FileTable>,
+        mds: &Rc<MetadataCalls>,
+        leases: &Rc<Leases>,
+        attrs: &Rc<AttrCache>,
+    ) -> Rc<Self> {
+        Rc::new(Self {
+            by_caller: RefCell::default(),
+            context: Rc::clone(context),
+            files: Rc::clone(files),
+            mds: Rc::clone(mds),
+            leases: Rc::clone(leases),
+            attrs: Rc::clone(attrs),
+        })
+    }
+
+    pub(crate) fn check(&self) {
+        for retry in self.by_caller.borrow().values().take(CHECKED_MAX) {
+            assert!(retry.age <= WALK_TICKS, "a file stays pinned after its walk");
+            assert!(retry.kept.as_ref().is_none_or(|file| file.is_open()), "a file is pinned without a handle");
+        }
+    }
+
     /// Whether a file that `caller` finds under this name is to be kept.
     fn is_for(&self, caller: Caller, name: &Name) -> bool {
-        self.0.borrow().get(&caller).is_some_and(|retry| retry.name.as_ref().is_none_or(|own| own == name))
+        self.by_caller.borrow().get(&caller).is_some_and(|retry| retry.name.as_ref().is_none_or(|own| own == name))
     }
 
     /// Notes what `caller` has found; gives the file that is not needed any more.
-    fn hold(&self, caller: Caller, name: Name, file: Rc<File>) -> Option<Rc<File>> {
-        let mut retries = self.0.borrow_mut();
+    fn note_found(&self, caller: Caller, name: Name, file: Rc<File>) -> Option<Rc<File>> {
+        let mut retries = self.by_caller.borrow_mut();
         let Some(retry) = retries.get_mut(&caller) else { return Some(file) };
         retry.name = Some(name);
         retry.kept.replace(file)
     }
-}
 
-impl Core {
     /// `caller` is being told `ESTALE`.
-    pub fn expect_retry(&self, caller: Caller) {
-        let mut retries = self.retries.0.borrow_mut();
+    pub(crate) fn expect_retry(&self, caller: Caller) {
+        let mut retries = self.by_caller.borrow_mut();
         let retry = retries.entry(caller).or_default();
         (retry.name, retry.age) = (None, 0);
     }
 
     /// Looks a name up for `caller`; on its second walk, a file is kept before it is told of.
-    pub fn find(self: &Rc<Self>, caller: Caller, name: Name, done: Done<Stat>) {
-        self.find_within(caller, name, REPLACED_MAX, done);
+    pub(crate) fn lookup(self: &Rc<Self>, caller: Caller, name: Name, done: Done<Stat>) {
+        self.lookup_with_tries(caller, name, REPLACED_MAX, done);
     }
 
-    fn find_within(self: &Rc<Self>, caller: Caller, name: Name, tries: u32, done: Done<Stat>) {
-        self.call_attr(MdsRequest::Lookup { parent: name.0, name: name.1.clone() }, move |core, result| match result {
-            Ok(attr) if attr.kind == InodeKind::File && tries > 0 && core.retries.is_for(caller, &name) => {
-                core.keep_found(caller, name, attr, tries, done);
+    fn lookup_with_tries(self: &Rc<Self>, caller: Caller, name: Name, tries: u32, done: Done<Stat>) {
+        let this = Rc::clone(self);
+        self.mds.call_attr(MdsRequest::Lookup { parent: name.0, name: name.1.clone() }, move |result| match result {
+            Ok(attr) if attr.kind == InodeKind::File && tries > 0 && this.is_for(caller, &name) => {
+                this.pin_found(caller, name, attr, tries, done);
             }
-            result => done(result.map(|attr| core.stat(attr))),
+            result => done(result.map(|attr| this.attrs.stat(attr))),
         });
     }
 
-    fn keep_found(self: &Rc<Self>, caller: Caller, name: Name, attr: Attr, tries: u32, done: Done<Stat>) {
-        let file = self.file(attr.inode);
-        self.add_handle(&file, false);
-        self.keep(&Rc::clone(&file), move |core, result| {
+    fn pin_found(self: &Rc<Self>, caller: Caller, name: Name, attr: Attr, tries: u32, done: Done<Stat>) {
+        let file = self.files.get_or_insert(attr.inode);
+        self.leases.add_handle(&file, false);
+        let this = Rc::clone(self);
+        self.leases.pin(&Rc::clone(&file), move |result| {
             if result.is_err() {
-                core.drop_handle(&file, false);
-                return core.find_within(caller, name, tries - 1, done);
+                this.leases.drop_handle(&file, false);
+                return this.lookup_with_tries(caller, name, tries - 1, done);
             }
             // Where the walk is over meanwhile, or the mount, nothing is kept.
-            let unneeded = core.retries.hold(caller, name, file);
-            unneeded.iter().for_each(|file| core.drop_handle(file, false));
-            done(Ok(core.stat(attr)));
+            let unneeded = this.note_found(caller, name, file);
+            unneeded.iter().for_each(|file| this.leases.drop_handle(file, false));
+            done(Ok(this.attrs.stat(attr)));
         });
     }
 
     /// Once a second: what was kept has been used, or nobody wanted it.
-    pub fn expire_retries(self: &Rc<Self>) {
-        let passed = u64::from(self.backend.is_served());
+    pub(crate) fn expire(&self) {
+        let passed = u64::from(self.context.backend.is_served());
         let is_over = |_: &Caller, retry: &mut Retry| {
             retry.age += passed;
             retry.age > WALK_TICKS
         };
-        let over: Vec<_> = self.retries.0.borrow_mut().extract_if(.., is_over).collect();
+        let over: Vec<_> = self.by_caller.borrow_mut().extract_if(.., is_over).collect();
         self.end_retries(over.into_iter().map(|(_, retry)| retry));
     }
 
     /// The kernel is gone: nobody walks any more.
-    pub fn end_all_retries(self: &Rc<Self>) {
-        self.end_retries(self.retries.0.take().into_values());
+    pub(crate) fn end_all(&self) {
+        self.end_retries(self.by_caller.take().into_values());
     }
 
-    fn end_retries(self: &Rc<Self>, retries: impl IntoIterator<Item = Retry>) {
-        retries.into_iter().filter_map(|retry| retry.kept).for_each(|file| self.drop_handle(&file, false));
+    fn end_retries(&self, retries: impl IntoIterator<Item = Retry>) {
+        retries.into_iter().filter_map(|retry| retry.kept).for_each(|file| self.leases.drop_handle(&file, false));
     }
 }

@@ -35,7 +35,7 @@ async fn find(core: &Rc<Core>, path: &str) -> Result<InodeId, SubdirectoryError>
     for name in path.split('/').filter(|name| !name.is_empty()) {
         walked = format!("{walked}/{name}");
         let request = MdsRequest::Lookup { parent, name: name.into() };
-        parent = match completion(|done| core.call_attr(request, |_, attr| done(attr))).await {
+        parent = match completion(|done| core.mds.call_attr(request, done)).await {
             Ok(attr) if attr.kind == InodeKind::Directory => attr.inode,
             Ok(attr) if attr.kind == InodeKind::Symlink => return Err(SubdirectoryError::Symlink(walked)),
             Ok(_) => return Err(SubdirectoryError::NotDirectory(walked)),

@@ -6,7 +6,7 @@
 use crate::core::{Core, Done, Stat};
 use crate::ops::file::Opened;
 use crate::ops::name::NewNode;
-use crate::{Errno, completion};
+use crate::{Errno, completion, spawn_operation};
 use cairn_types::{InodeId, Level};
 use cairn_wire::mds::{MdsReply, MdsRequest, UnnamedFile};
 use std::rc::Rc;
@@ -20,12 +20,12 @@ pub fn create(
     flags: i32,
     done: Done<(Stat, Opened)>,
 ) {
-    core.spawn(done, async move |core: Rc<Core>| {
+    spawn_operation(core, done, async move |core: Rc<Core>| {
         // Older servers cannot decode the request.
-        match completion(|done| core.call(MdsRequest::Levels, |_, answer| done(Ok(answer)))).await? {
+        match completion(|done| core.mds.call(MdsRequest::Levels, |answer| done(Ok(answer)))).await? {
             Ok(MdsReply::Levels { cluster, .. }) if cluster >= Level::UNNAMED_FILES => {}
             Ok(_) => return Err(Errno::EOPNOTSUPP),
-            Err(error) => return Err(core.refused(&error)),
+            Err(error) => return Err(core.context.errno_of(&error)),
         }
         let inherited = core.prepare(parent, &mut node, umask).await?;
         let NewNode { mode, uid, gid, .. } = node;
@@ -37,15 +37,18 @@ pub fn create(
 }
 
 fn create_and_open(core: &Rc<Core>, file: UnnamedFile, flags: i32, done: Done<(Stat, Opened)>) {
-    core.call_attr(MdsRequest::CreateUnnamed(file), move |core, result| {
-        let attr = match result {
-            Ok(attr) => attr,
-            Err(errno) => return done(Err(errno)),
-        };
-        let inode = attr.inode;
-        let stat = core.stat(attr);
-        // The reply comes with a handle, which is closed with the file or when the open fails.
-        core.file(inode).orphan.set(true);
-        core.open(inode, flags, Box::new(move |result| done(result.map(|opened| (stat, opened)))));
+    core.mds.call_attr(MdsRequest::CreateUnnamed(file), {
+        let core = Rc::clone(core);
+        move |result| {
+            let attr = match result {
+                Ok(attr) => attr,
+                Err(errno) => return done(Err(errno)),
+            };
+            let inode = attr.inode;
+            let stat = core.attrs.stat(attr);
+            // The reply comes with a handle, which is closed with the file or when the open fails.
+            core.files.get_or_insert(inode).orphan.set(true);
+            core.open(inode, flags, Box::new(move |result| done(result.map(|opened| (stat, opened)))));
+        }
     });
 }

@@ -1,20 +1,16 @@
 //! The holder's side: announcing a file, and carrying out the requests of guests.
 
+use super::Peers;
 use super::message::{FileAction, FileAnswer, FileRequest};
-use super::record::key;
-use super::{Holder, Peers};
 use crate::core::Core;
 use crate::file::concat::join;
 use crate::file::table::File;
 use crate::kernel::credentials::Credentials;
-use crate::kernel::dirty_pages;
 use crate::kernel::interrupts::Caller;
 use crate::ops::attr::ChangedBy;
 use crate::ops::file::WriteArgs;
-use crate::ops::times;
 use crate::{Errno, completion};
 use cairn_env::Buf;
-use cairn_service::Batch;
 use cairn_stdx::checksum::crc32c;
 use cairn_wire::frame::FRAME_PAYLOAD_MAX;
 use cairn_wire::mds::SetAttr;
@@ -22,47 +18,7 @@ use cairn_wire::{Frame, LinkId};
 use std::rc::Rc;
 
 impl Core {
-    /// Tells whoever wants the lease where to forward instead.
-    pub(crate) fn announce(self: &Rc<Self>, file: &Rc<File>) {
-        let Some(store) = self.backend.store().filter(|_| self.backend.can_listen()) else { return };
-        if !file.sharing.announce() {
-            return;
-        }
-        let core = Rc::clone(self);
-        let file = Rc::clone(file);
-        cairn_env_real::runtime::spawn(async move {
-            let key = key(file.inode, core.id);
-            // No port is opened in a cluster that is not upgraded.
-            let peers = match store.get::<Holder>(&key).await {
-                Ok(_) => Ok(core.listen().await),
-                Err(error) => Err(error),
-            };
-            let has_no_port = matches!(peers, Ok(None));
-            let outcome = match peers {
-                Ok(Some(peers)) if file.sharing.is_announced() => {
-                    let holder = Holder { mount: core.id, addr: peers.links.addr, accepts_writes: !core.writeback };
-                    store.commit(Batch::new().put_ephemeral(key, &holder)).await.map(drop)
-                }
-                outcome => outcome.map(drop),
-            };
-            if has_no_port || outcome.is_err_and(|error| error.is_unavailable()) {
-                // The next recall tries again.
-                file.sharing.withdraw();
-            }
-        });
-    }
-
-    /// Deletes the record after the lease has gone. One that stays behind only costs a guest a request.
-    pub(crate) fn withdraw(&self, file: &File) {
-        if file.sharing.withdraw()
-            && let Some(store) = self.backend.store()
-        {
-            let batch = Batch::new().delete(key(file.inode, self.id));
-            cairn_env_real::runtime::spawn(async move { drop(store.commit(batch).await) });
-        }
-    }
-
-    pub(super) fn serve_guest(self: &Rc<Self>, peers: Rc<Peers>, link: LinkId, frame: Frame) {
+    pub(crate) fn serve_guest(self: &Rc<Self>, peers: Rc<Peers>, link: LinkId, frame: Frame) {
         let core = Rc::clone(self);
         cairn_env_real::runtime::spawn(async move {
             let (answer, data) = match cairn_wire::decode::<FileRequest>("request", &frame.prefix) {
@@ -86,19 +42,19 @@ impl Core {
         let is_served = |file: &Rc<File>| {
             file.is_exclusive() && !file.lease.is_departing() && file.handles.writers() > file.sharing.guest_requests()
         };
-        let Some(file) = self.file_if_known(request.inode).filter(is_served) else {
+        let Some(file) = self.files.get(request.inode).filter(is_served) else {
             return (FileAnswer::NotHolder, Buf::default());
         };
         let action = request.action;
         let fences = file.fences.get();
-        if action.changes_content() && self.writeback {
+        if action.changes_content() && self.context.settings.writeback {
             return (FileAnswer::Failed(libc::EBUSY), Buf::default());
         }
         // The guest has removed the file's privileges, which a direct handle would do again.
-        self.add_handle(&file, true);
-        let handle = self.enter_handle(&file, libc::O_RDWR | if action.changes() { 0 } else { libc::O_DIRECT });
+        self.leases.add_handle(&file, true);
+        let handle = self.handles.insert(&file, libc::O_RDWR | if action.changes() { 0 } else { libc::O_DIRECT });
         file.sharing.begin_guest_request();
-        dirty_pages::before_guest(self, &file, action).await;
+        self.notifier.write_back_before_guest(&file, action).await;
         let has_same_lease = file.fences.get() == fences && file.is_exclusive();
         let outcome = if has_same_lease { self.carry_out(&file, handle, action, data).await } else { Err(Errno::EIO) };
         file.sharing.end_guest_request();
@@ -121,7 +77,7 @@ impl Core {
     ) -> Result<(u64, Buf), Errno> {
         assert!(file.is_exclusive(), "S1: {} serves a guest without the exclusive lease", file.inode);
         assert!(
-            !self.writeback || !action.changes_content(),
+            !self.context.settings.writeback || !action.changes_content(),
             "S2: the kernel could keep a dirty page of {}",
             file.inode
         );
@@ -141,10 +97,14 @@ impl Core {
         let (changed, outcome) = match action {
             FileAction::Size => return Ok((file.size(), Buf::default())),
             FileAction::Report => {
-                return completion(|done| self.report(file, done)).await.map(|()| (0, Buf::default()));
+                return completion(|done| self.leases.report(file, done)).await.map(|()| (0, Buf::default()));
             }
             FileAction::SetTimes { atime_ns, mtime_ns } => {
-                return times::set_for_guest(self, file, atime_ns, mtime_ns).await.map(|()| (0, Buf::default()));
+                return self
+                    .attr_changes
+                    .set_times_for_guest(file, atime_ns, mtime_ns)
+                    .await
+                    .map(|()| (0, Buf::default()));
             }
             FileAction::Read { len, .. } if len as usize > FRAME_PAYLOAD_MAX => return Err(Errno::EINVAL),
             FileAction::Read { offset, len } => {
@@ -161,13 +121,13 @@ impl Core {
             FileAction::Truncate { size } => {
                 let set = SetAttr { size: Some(size), ..SetAttr::default() };
                 let by = ChangedBy { handle: Some(handle), credentials: Credentials::ROOT };
-                ((size, 0), completion(|done| self.setattr(inode, set, by, done)).await.map(drop))
+                ((size, 0), completion(|done| self.attr_changes.setattr(inode, set, by, done)).await.map(drop))
             }
             FileAction::Allocate { offset, len, mode } => {
                 ((offset, len), completion(|done| self.fallocate(handle, offset, len, mode, done)).await)
             }
         };
-        completion(|done| self.forget(inode, Some(changed), Box::new(|_| done(Ok(()))))).await?;
+        completion(|done| self.notifier.invalidate_range(inode, Some(changed), Box::new(|| done(Ok(()))))).await?;
         outcome?;
         if matches!(action, FileAction::Truncate { .. } | FileAction::Allocate { .. }) {
             completion(|done| self.fsync(handle, true, done)).await?;

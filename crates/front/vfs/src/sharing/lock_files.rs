@@ -5,9 +5,14 @@
 
 use super::FORWARD;
 use super::message::FileAction;
-use crate::core::{Core, Done};
+use crate::context::Context;
+use crate::core::Done;
+use crate::file::handles::HandleTable;
+use crate::file::leases::Leases;
 use crate::file::table::{File, Waiter};
-use crate::{Errno, completion};
+use crate::invariants::CHECKED_MAX;
+use crate::sharing::Forwarder;
+use crate::{Errno, completion, spawn_operation};
 use cairn_env::Buf;
 use cairn_env_real::runtime;
 use cairn_types::InodeId;
@@ -25,6 +30,13 @@ const HOLDER_POLL: Duration = Duration::from_millis(50);
 pub(crate) struct LockFiles(RefCell<BTreeSet<(InodeId, u64)>>);
 
 impl LockFiles {
+    pub fn check(&self, handles: &HandleTable) {
+        for (inode, number) in self.0.borrow().iter().take(CHECKED_MAX) {
+            let is_open = handles.all().get(number).is_some_and(|handle| handle.writer && handle.file.inode == *inode);
+            assert!(is_open, "{inode} counts as a lock file without a writable handle");
+        }
+    }
+
     pub fn contains(&self, inode: InodeId) -> bool {
         self.0.borrow().range((inode, 0)..=(inode, u64::MAX)).next().is_some()
     }
@@ -46,75 +58,104 @@ fn is_writable(file: &File) -> bool {
     file.is_exclusive() && !file.lease.is_departing()
 }
 
-impl Core {
-    /// As [`Core::begin_use`]. The wait of a writer also ends with [`FORWARD`] if the file is empty at its holder.
-    pub(crate) fn begin_open(self: &Rc<Self>, file: &Rc<File>, waiter: Waiter) {
-        if waiter.need == LeaseMode::Shared || self.settings.shared || !self.can_forward() || is_writable(file) {
-            return self.begin_use(file, waiter);
+/// Decides whether a file is opened as a lock file, and when such a file may be mapped.
+pub(crate) struct LockFileOpens {
+    context: Rc<Context>,
+    forwarder: Rc<Forwarder>,
+    leases: Rc<Leases>,
+    lock_files: Rc<LockFiles>,
+}
+
+impl LockFileOpens {
+    pub(crate) fn new(
+        context: &Rc<Context>,
+        forwarder: &Rc<Forwarder>,
+        leases: &Rc<Leases>,
+        lock_files: &Rc<LockFiles>,
+    ) -> Rc<Self> {
+        Rc::new(Self {
+            context: Rc::clone(context),
+            forwarder: Rc::clone(forwarder),
+            leases: Rc::clone(leases),
+            lock_files: Rc::clone(lock_files),
+        })
+    }
+
+    /// As `Leases::begin_use`. The wait of a writer also ends with [`FORWARD`] if the file is empty at its holder.
+    pub fn begin_open(self: &Rc<Self>, file: &Rc<File>, waiter: Waiter) {
+        if waiter.need == LeaseMode::Shared
+            || self.context.settings.shared
+            || !self.context.can_forward()
+            || is_writable(file)
+        {
+            return self.leases.begin_use(file, waiter);
         }
-        let core = Rc::clone(self);
+        let this = Rc::clone(self);
         let opened = Rc::clone(file);
         let then = move |is_empty| match is_empty {
-            Ok(true) => (waiter.then)(&core, Err(FORWARD)),
-            Ok(false) => core.begin_use(&opened, waiter),
-            Err(errno) => (waiter.then)(&core, Err(errno)),
+            Ok(true) => (waiter.then)(Err(FORWARD)),
+            Ok(false) => this.leases.begin_use(&opened, waiter),
+            Err(errno) => (waiter.then)(Err(errno)),
         };
         self.is_empty_elsewhere(Rc::clone(file), Box::new(then));
     }
 
     /// True when a page that is read through `handle` could be changed through the map of a lock file. All descriptors
     /// of a file share its pages.
-    pub(crate) fn could_lose_stores(&self, file: &File, handle: u64) -> bool {
+    pub fn could_lose_stores(&self, file: &File, handle: u64) -> bool {
         let has_mappable_guest = self.lock_files.contains(file.inode) && file.pages.may_be_dirty();
         self.lock_files.has_handle(file.inode, handle) || (has_mappable_guest && !file.is_exclusive())
     }
 
     /// Holds a page fault back until the page could be written back. The kernel does not tell of `mmap` itself, and few
     /// programs notice a write-back that fails.
-    pub(crate) async fn wait_until_mappable(self: &Rc<Self>, file: &Rc<File>) -> Result<(), Errno> {
+    pub async fn wait_until_mappable(&self, file: &Rc<File>) -> Result<(), Errno> {
         let acquire = async {
             loop {
                 let wait = |done: Done<()>| {
-                    self.with_volume(file, LeaseMode::Exclusive, move |_, volume| done(volume.map(drop)));
+                    self.leases.with_volume(file, LeaseMode::Exclusive, move |volume| done(volume.map(drop)));
                 };
                 match completion(wait).await {
                     // This forgets a holder that has gone, so that the lease is requested.
-                    Err(FORWARD) => _ = self.forward(file, FileAction::Size, Buf::default()).await,
+                    Err(FORWARD) => _ = self.forwarder.forward(file, FileAction::Size, Buf::default()).await,
                     Err(Errno::EBUSY) => {}
                     outcome => return outcome,
                 }
                 runtime::sleep(HOLDER_POLL).await;
             }
         };
-        let limit = Duration::from_secs(self.lease_wait + 1);
+        let limit = Duration::from_secs(self.context.settings.lease_wait_seconds + 1);
         // An invalidation cannot be awaited, because it needs the page that this fault has locked.
         if matches!(runtime::timeout(limit, acquire).await, Ok(Ok(()))) && file.pages.is_valid() {
             return Ok(());
         }
-        self.log.line(format_args!("{}: cannot be mapped while another mount has it open for writing", file.inode));
+        self.context
+            .log
+            .line(format_args!("{}: cannot be mapped while another mount has it open for writing", file.inode));
         Err(Errno::EBUSY)
     }
 
     /// Waits until the file has a holder, and tells whether that is another mount, at which the file is empty.
-    pub(crate) fn is_empty_elsewhere(self: &Rc<Self>, file: Rc<File>, done: Done<bool>) {
-        let deadline = self.now_tick.get() + 1 + self.lease_wait;
-        self.spawn(done, async move |core: Rc<Self>| {
+    pub fn is_empty_elsewhere(self: &Rc<Self>, file: Rc<File>, done: Done<bool>) {
+        let deadline = self.context.now_tick() + 1 + self.context.settings.lease_wait_seconds;
+        spawn_operation(self, done, async move |this: Rc<Self>| {
             // A writable handle has the exclusive lease requested (F3). A reader's wait also ends at any holder.
             while !is_writable(&file) && file.handles.writers() > 0 {
                 let wait = |done: Done<()>| {
-                    let then = move |_: &Rc<Self>, volume: Result<_, Errno>| done(volume.map(drop));
-                    core.wait_for_lease(&file, Waiter { need: LeaseMode::Shared, opens: true, then: Box::new(then) });
+                    let then = move |volume: Result<_, Errno>| done(volume.map(drop));
+                    this.leases
+                        .wait_for_lease(&file, Waiter { need: LeaseMode::Shared, opens: true, then: Box::new(then) });
                 };
                 match completion(wait).await {
                     // The kernel of that mount may have content that the mount does not know of.
                     Err(FORWARD) if file.sharing.holder().is_some_and(|holder| !holder.accepts_writes) => break,
                     Err(FORWARD) => {
-                        if let Some(answer) = core.forward(&file, FileAction::Size, Buf::default()).await {
+                        if let Some(answer) = this.forwarder.forward(&file, FileAction::Size, Buf::default()).await {
                             return answer.map(|(size, _)| size == 0);
                         }
                     }
                     // An earlier request for the lease has run out.
-                    Err(Errno::EBUSY) if core.now_tick.get() < deadline => {}
+                    Err(Errno::EBUSY) if this.context.now_tick() < deadline => {}
                     outcome => outcome?,
                 }
             }

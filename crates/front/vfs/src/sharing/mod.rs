@@ -8,6 +8,7 @@
 //! - S3: an append of unknown outcome fails. Any other request is sent again.
 //! - S4: a change that arrives late is not carried out, since another mount may have had its lock meanwhile.
 
+mod forwarder;
 mod guest;
 mod holder;
 mod lock_files;
@@ -15,8 +16,9 @@ pub mod message;
 mod peers;
 mod record;
 
-pub(crate) use guest::FORWARD;
+pub(crate) use forwarder::Forwarder;
 pub use guest::refresh_attributes;
-pub(crate) use lock_files::LockFiles;
+pub(crate) use guest::{FORWARD, GuestPages};
+pub(crate) use lock_files::{LockFileOpens, LockFiles};
 pub(crate) use peers::Peers;
 pub(crate) use record::Holder;

@@ -2,7 +2,7 @@
 
 use super::Holder;
 use super::message::{FileAction, FileAnswer, FileRequest};
-use crate::core::Core;
+use crate::invariants::CHECKED_MAX;
 use cairn_env::Buf;
 use cairn_env_real::clock::monotonic;
 use cairn_env_real::runtime::since;
@@ -77,25 +77,31 @@ pub(crate) struct Peers {
     last_id: Cell<u32>,
 }
 
-impl Core {
-    /// The links of this mount. It begins to listen only when a file is first shared, and tries again after a failure.
-    pub(super) async fn listen(self: &Rc<Self>) -> Option<Rc<Peers>> {
-        let failed = |error: &std::io::Error| self.log.line(format_args!("cannot share open files: {error}"));
-        let start = async || {
-            let links = self.backend.listen(self.id).await?;
-            let core = Rc::downgrade(self);
-            links.on_event(move |event| core.upgrade().map_or((), |core| core.link_event(event)));
-            let (holders, guests, late_appends, last_id) = Default::default();
-            Ok(Rc::new(Peers { links, holders, guests, late_appends, last_id }))
-        };
-        self.peers.get_or_try_init(start).await.inspect_err(failed).ok().cloned()
+/// Carries out a request of another mount, and sends the reply.
+pub(crate) type ServeGuest = Box<dyn Fn(Rc<Peers>, LinkId, Frame)>;
+
+impl Peers {
+    pub(super) fn new(links: Links) -> Self {
+        Self {
+            links,
+            holders: RefCell::default(),
+            guests: RefCell::default(),
+            late_appends: RefCell::default(),
+            last_id: Cell::new(0),
+        }
     }
 
-    fn link_event(self: &Rc<Self>, event: NetEvent) {
-        let (Some(peers), link) = (self.peers.get().cloned(), event.link()) else { return };
-        let holder = peers.holders.borrow().iter().find(|peer| peer.link == link).cloned();
+    pub(super) fn check(&self) {
+        for link in self.late_appends.borrow().keys().take(CHECKED_MAX) {
+            assert!(self.guests.borrow().contains_key(link), "S1: an append is kept for a guest that has disconnected");
+        }
+    }
+
+    pub(super) fn handle_event(self: &Rc<Self>, event: NetEvent, serve_guest: &ServeGuest) {
+        let link = event.link();
+        let holder = self.holders.borrow().iter().find(|peer| peer.link == link).cloned();
         match (event, holder) {
-            (NetEvent::Frame { frame, .. }, None) if link.is_accepted() => self.serve_guest(peers, link, frame),
+            (NetEvent::Frame { frame, .. }, None) if link.is_accepted() => serve_guest(Rc::clone(self), link, frame),
             (NetEvent::Frame { frame, .. }, Some(holder)) => {
                 if let Some((waiter, ticket)) = holder.sent.borrow_mut().remove(&frame.id) {
                     ticket.into_iter().for_each(|ticket| holder.window.borrow_mut().answered(monotonic(), ticket));
@@ -109,19 +115,17 @@ impl Core {
                 holder.is_up.set(Some(true));
                 holder.changed.notify_waiters();
             }
-            (_, Some(holder)) => peers.disconnect(holder.mount),
+            (_, Some(holder)) => self.disconnect(holder.mount),
             (NetEvent::Up { level, .. }, None) if level > Level::SERVICES => {
-                peers.guests.borrow_mut().insert(link, monotonic());
+                self.guests.borrow_mut().insert(link, monotonic());
             }
             (_, None) => {
-                peers.guests.borrow_mut().remove(&link);
-                peers.late_appends.borrow_mut().remove(&link);
+                self.guests.borrow_mut().remove(&link);
+                self.late_appends.borrow_mut().remove(&link);
             }
         }
     }
-}
 
-impl Peers {
     fn connect(&self, holder: Holder) -> Rc<Peer> {
         let is_old = |peer: &Peer| since(peer.since.get()) > LINK_AGE_MAX;
         let earlier =

@@ -12,7 +12,7 @@ use crate::kernel::interrupts::Caller;
 use crate::ops::file::Opened;
 use crate::ops::range::find;
 use crate::sharing::FORWARD;
-use crate::{Errno, completion};
+use crate::{Errno, completion, spawn_operation};
 use cairn_env::Buf;
 use cairn_env::block::{BlockOp, BlockReply, Extent};
 use cairn_env_real::runtime;
@@ -50,15 +50,15 @@ pub(crate) fn open(core: &Rc<Core>, inode: InodeId, flags: i32, done: Done<Opene
     if flags & libc::O_ACCMODE != libc::O_RDONLY {
         return done(Err(Errno::EROFS));
     }
-    core.spawn(done, async move |core: Rc<Core>| {
-        let attr = completion(|done| core.getattr(inode, done)).await?.attr;
+    spawn_operation(core, done, async move |core: Rc<Core>| {
+        let attr = completion(|done| core.attrs.getattr(inode, done)).await?.attr;
         if attr.kind != InodeKind::File {
             return Err(if attr.kind == InodeKind::Directory { Errno::EISDIR } else { Errno::EINVAL });
         }
-        let file = core.file(inode);
+        let file = core.files.get_or_insert(inode);
         file.attributes.set_frozen_size(attr.size);
-        core.add_handle(&file, false);
-        Ok(Opened { handle: core.enter_handle(&file, flags), flags })
+        core.leases.add_handle(&file, false);
+        Ok(Opened { handle: core.handles.insert(&file, flags), flags })
     });
 }
 
@@ -69,9 +69,11 @@ pub(crate) fn read(core: &Rc<Core>, file: &File, offset: u64, len: u32, done: Do
     if len == 0 {
         return done(Ok(Vec::new()));
     }
-    core.spawn(done, async move |core: Rc<Core>| match run(&core, inode, Query::Data { offset, len }).await? {
-        BlockReply::Data(pieces) => Ok(pieces),
-        _ => Err(Errno::EIO),
+    spawn_operation(core, done, async move |core: Rc<Core>| {
+        match run(&core, inode, Query::Data { offset, len }).await? {
+            BlockReply::Data(pieces) => Ok(pieces),
+            _ => Err(Errno::EIO),
+        }
     });
 }
 
@@ -79,10 +81,10 @@ pub(crate) fn read(core: &Rc<Core>, file: &File, offset: u64, len: u32, done: Do
 pub(crate) fn seek(core: &Rc<Core>, file: &File, start: u64, data: bool, caller: Caller, done: Done<u64>) {
     let inode = file.inode;
     let size = file.size();
-    core.spawn(done, async move |core: Rc<Core>| {
+    spawn_operation(core, done, async move |core: Rc<Core>| {
         let mut offset = start;
         while offset < size {
-            if offset > start && core.has_left(caller) {
+            if offset > start && core.waits.is_abandoned_by(caller) {
                 return Err(Errno::EINTR);
             }
             let listed = run(&core, inode, Query::Extents { offset, len: size - offset }).await?;
@@ -100,7 +102,7 @@ pub(crate) fn seek(core: &Rc<Core>, file: &File, start: u64, data: bool, caller:
 async fn run(core: &Rc<Core>, inode: InodeId, query: Query) -> Result<BlockReply, Errno> {
     let is_live = |source: Source| matches!(source, Source::Live { .. });
     let place = place_of(core, inode).ok_or(Errno::ESTALE)?;
-    let mut source = nodes::get(core, place).await.map_err(|error| core.refused(&error))?.source;
+    let mut source = nodes::get(&core.snapshots, place).await.map_err(|error| core.context.errno_of(&error))?.source;
     for _ in 0..ATTEMPTS_MAX {
         let outcome = match (source, query) {
             (Source::None, Query::Data { len, .. }) => Ok(BlockReply::Data(vec![Buf::zeroed(len as usize)])),
@@ -128,7 +130,7 @@ async fn run(core: &Rc<Core>, inode: InodeId, query: Query) -> Result<BlockReply
 }
 
 async fn current_source(core: &Core, place: Place) -> Result<Source, Errno> {
-    nodes::fetch(core, place).await.map(|node| node.source).map_err(|error| core.refused(&error))
+    nodes::fetch(&core.snapshots, place).await.map(|node| node.source).map_err(|error| core.context.errno_of(&error))
 }
 
 fn one_extent(offset: u64, len: u64, data: bool) -> BlockReply {
@@ -162,9 +164,9 @@ async fn with_open(
     borrower: Option<Place>,
     query: Query,
 ) -> Result<BlockReply, Errno> {
-    let file = core.file(inode);
-    core.add_handle(&file, false);
-    let handle = core.enter_handle(&file, libc::O_RDONLY | libc::O_DIRECT);
+    let file = core.files.get_or_insert(inode);
+    core.leases.add_handle(&file, false);
+    let handle = core.handles.insert(&file, libc::O_RDONLY | libc::O_DIRECT);
     let outcome = match borrower {
         Some(place) => read_live(core, place, (&file, handle), query).await,
         None => read_open(core, (&file, handle), query).await,
@@ -218,7 +220,7 @@ async fn preserve_once(core: &Core, file: &File) {
     if cut.ended.get() != before {
         return;
     }
-    if let Err(error) = preserve(core, file.inode).await {
+    if let Err(error) = preserve(&core.snapshots, file.inode).await {
         core.log.line(format_args!("{}: cannot be preserved for a reader of a snapshot: {error}", file.inode));
     }
     cut.ended.set(before + 1);
@@ -226,8 +228,8 @@ async fn preserve_once(core: &Core, file: &File) {
 
 async fn read_open(core: &Rc<Core>, (file, handle): (&Rc<File>, u64), query: Query) -> Result<BlockReply, Errno> {
     let lease = |done: Done<()>| {
-        let then = move |_: &Rc<Core>, volume: Result<Rc<dyn Volume>, Errno>| done(volume.map(drop));
-        core.begin_use(file, Waiter { need: LeaseMode::Shared, opens: true, then: Box::new(then) });
+        let then = move |volume: Result<Rc<dyn Volume>, Errno>| done(volume.map(drop));
+        core.leases.begin_use(file, Waiter { need: LeaseMode::Shared, opens: true, then: Box::new(then) });
     };
     match completion(lease).await {
         Ok(()) | Err(FORWARD) => {}
@@ -239,7 +241,7 @@ async fn read_open(core: &Rc<Core>, (file, handle): (&Rc<File>, u64), query: Que
         }
         Query::Extents { offset, len } => {
             let op = BlockOp::Extents { offset, len };
-            let list = |done: Done<BlockReply>| core.io(file, LeaseMode::Shared, op, move |_, result| done(result));
+            let list = |done: Done<BlockReply>| core.io.run(file, LeaseMode::Shared, op, done);
             match completion(list).await {
                 // A hole may always be taken for data.
                 Err(FORWARD) => Ok(one_extent(offset, len, true)),

@@ -1,12 +1,16 @@
 //! Holds a change of content back during a pause, and until its file is preserved (M1).
 //!
 //! A change waits here before it takes anything that a cut or a pause would wait for (M3). That includes
-//! [`Core::enter_attr`], since both report the size.
+//! `Leases::begin_attr_update`, since both report the size.
 
 use super::{ask_whether, preserve};
 use crate::Errno;
-use crate::core::{Core, Done};
-use crate::file::table::{File, Kept};
+use crate::context::Context;
+use crate::core::Done;
+use crate::file::io::FileIo;
+use crate::file::leases::Leases;
+use crate::file::table::{File, FileTable, Kept};
+use crate::snapshots::Snapshots;
 use cairn_env::block::{BlockOp, BlockReply};
 use cairn_env_real::runtime;
 use cairn_export::Error;
@@ -46,6 +50,10 @@ impl Gate {
         }
     }
 
+    pub(super) fn pause_count(&self) -> usize {
+        self.pauses.get() as usize
+    }
+
     pub(super) fn close(&self) {
         self.pauses.set(self.pauses.get() + 1);
     }
@@ -83,8 +91,8 @@ struct Period {
 }
 
 impl Period {
-    fn now(core: &Core, file: &File) -> Self {
-        Self { lease: file.clearance.leases.get(), generation: core.snapshots.gate.generation.get() }
+    fn now(gate: &Gate, file: &File) -> Self {
+        Self { lease: file.clearance.leases.get(), generation: gate.generation.get() }
     }
 }
 
@@ -113,124 +121,156 @@ impl Clearance {
     }
 }
 
-/// True when a change of a file under its exclusive lease may begin now.
-pub(crate) fn may_change(core: &Core, file: &File) -> bool {
-    core.snapshots.gate.is_open() && !file.clearance.is_awaited() && is_cleared(core, file)
+/// Lets changes pass the [`Gate`], after preserving the content that a snapshot still shares with their file.
+pub(crate) struct Admission {
+    context: Rc<Context>,
+    files: Rc<FileTable>,
+    snapshots: Rc<Snapshots>,
+    leases: Rc<Leases>,
+    io: Rc<FileIo>,
 }
 
-/// Runs `then` when [`may_change`] holds or the lease has gone. It fails if the lease was lost meanwhile.
-pub(crate) fn wait(core: &Rc<Core>, file: &Rc<File>, then: impl FnOnce(&Rc<Core>, Result<(), Errno>) + 'static) {
-    let is_first = !file.clearance.is_awaited();
-    let fences = file.fences.get();
-    let waited = Rc::clone(file);
-    let then = move |core: &Rc<Core>, outcome: Result<(), Errno>| {
-        then(core, if waited.fences.get() == fences { outcome } else { Err(Errno::EIO) });
-    };
-    file.clearance.waiting.borrow_mut().push(Box::new(then));
-    if !is_first {
-        return;
+impl Admission {
+    pub(crate) fn new(
+        context: &Rc<Context>,
+        files: &Rc<FileTable>,
+        snapshots: &Rc<Snapshots>,
+        leases: &Rc<Leases>,
+        io: &Rc<FileIo>,
+    ) -> Rc<Self> {
+        Rc::new(Self {
+            context: Rc::clone(context),
+            files: Rc::clone(files),
+            snapshots: Rc::clone(snapshots),
+            leases: Rc::clone(leases),
+            io: Rc::clone(io),
+        })
     }
-    // It counts as a writer, so that the lease stays for the cut even if the caller is killed.
-    core.add_handle(file, true);
-    let core = Rc::clone(core);
-    let file = Rc::clone(file);
-    runtime::spawn(async move {
-        let outcome = clear(&core, &file).await;
-        let waiting = file.clearance.waiting.take();
-        waiting.into_iter().for_each(|then| then(&core, outcome));
-        core.drop_handle(&file, true);
-    });
-}
 
-/// Runs `then` as soon as the lease is exclusive and [`may_change`] holds.
-pub(crate) fn admit(core: &Rc<Core>, file: &Rc<File>, then: impl FnOnce(&Rc<Core>, Result<(), Errno>) + 'static) {
-    if file.is_exclusive() && may_change(core, file) {
-        return then(core, Ok(()));
+    /// True when a change of a file under its exclusive lease may begin now.
+    pub fn may_change(&self, file: &File) -> bool {
+        self.snapshots.gate.is_open() && !file.clearance.is_awaited() && self.is_cleared(file)
     }
-    let admitted = Rc::clone(file);
-    let again = move |core: &Rc<Core>, outcome: Result<(), Errno>| match outcome {
-        Ok(()) => admit(core, &admitted, then),
-        Err(errno) => then(core, Err(errno)),
-    };
-    if file.is_exclusive() {
-        wait(core, file, again);
-    } else {
-        core.with_volume(file, LeaseMode::Exclusive, move |core, volume| again(core, volume.map(drop)));
-    }
-}
 
-/// As [`Core::io`], for a change that may have waited since it was admitted.
-pub(crate) fn io(
-    core: &Rc<Core>,
-    file: &Rc<File>,
-    op: BlockOp,
-    done: impl FnOnce(&Rc<Core>, Result<BlockReply, Errno>) + 'static,
-) {
-    let changed = Rc::clone(file);
-    admit(core, file, move |core, admitted| match admitted {
-        Ok(()) => core.io(&changed, LeaseMode::Exclusive, op, done),
-        Err(errno) => done(core, Err(errno)),
-    });
-}
-
-/// Counts a change of several steps as in flight until it is done.
-pub(crate) fn in_flight<T: 'static>(core: &Rc<Core>, file: &Rc<File>, done: Done<T>) -> Done<T> {
-    core.snapshots.gate.enter(file);
-    let file = Rc::clone(file);
-    let core = Rc::clone(core);
-    Box::new(move |result| {
-        core.snapshots.gate.leave(&file);
-        done(result);
-    })
-}
-
-/// True when it takes no question to know that the file is not borrowed.
-fn is_cleared(core: &Core, file: &File) -> bool {
-    let now = Some(Period::now(core, file));
-    // The metadata servers save a pointer when it is removed.
-    let has_no_chunks =
-        || file.size() == 0 || file.held(LeaseMode::Exclusive).is_some_and(|it| it.is_emptied_by_size());
-    if file.clearance.given_in.get() != now && core.backend.has_met_snapshots() && !has_no_chunks() {
-        return planted!("write_skips_its_cut");
-    }
-    file.clearance.given_in.set(now);
-    true
-}
-
-async fn clear(core: &Core, file: &File) -> Result<(), Errno> {
-    let mut failures: u32 = 0;
-    loop {
-        core.snapshots.gate.opened().await;
-        if !file.is_exclusive() || is_cleared(core, file) {
-            return Ok(());
-        }
-        // Taken before the question, so that an answer from before a snapshot does not count after it.
-        let asked_in = Period::now(core, file);
-        let Err(error) = preserve_if_borrowed(core, file).await else {
-            file.clearance.given_in.set(Some(asked_in));
-            continue;
+    /// Runs `then` when `may_change` holds or the lease has gone. It fails if the lease was lost meanwhile.
+    pub fn wait_until_cleared(self: &Rc<Self>, file: &Rc<File>, then: impl FnOnce(Result<(), Errno>) + 'static) {
+        let is_first = !file.clearance.is_awaited();
+        let fences = file.fences.get();
+        let waited = Rc::clone(file);
+        let then = move |outcome: Result<(), Errno>| {
+            then(if waited.fences.get() == fences { outcome } else { Err(Errno::EIO) });
         };
-        let has_same_lease = file.is_exclusive() && file.clearance.leases.get() == asked_in.lease;
-        let is_outage = matches!(error, Error::Mds(MdsError::Unavailable(_) | MdsError::Unknown));
-        if has_same_lease && !is_outage && core.backend.is_served() {
-            core.log.line(format_args!("{}: cannot be preserved for a snapshot: {error}", file.inode));
-            if error.lacks_space() {
-                return Err(Errno::ENOSPC);
-            }
-            failures += 1;
-            if !matches!(error, Error::Failed(_) | Error::Stale) || failures > CUT_FAILURES_MAX || core.is_closing() {
-                return Err(Errno::EIO);
-            }
+        file.clearance.waiting.borrow_mut().push(Box::new(then));
+        if !is_first {
+            return;
         }
-        runtime::sleep(RETRY_PAUSE * failures.max(1)).await;
+        // It counts as a writer, so that the lease stays for the cut even if the caller is killed.
+        self.leases.add_handle(file, true);
+        let this = Rc::clone(self);
+        let file = Rc::clone(file);
+        runtime::spawn(async move {
+            let outcome = this.obtain_clearance(&file).await;
+            let waiting = file.clearance.waiting.take();
+            waiting.into_iter().for_each(|then| then(outcome));
+            this.leases.drop_handle(&file, true);
+        });
     }
-}
 
-async fn preserve_if_borrowed(core: &Core, file: &File) -> Result<(), Error> {
-    match ask_whether(core, DirectorySnapshotRequest::IsBorrowed { file: file.inode }).await {
-        Ok(true) => preserve(core, file.inode).await,
-        // Its creation may be deferred still.
-        Ok(false) | Err(MdsError::NotFound(_) | MdsError::Posix(libc::ENOENT)) => Ok(()),
-        Err(error) => Err(error.into()),
+    /// Runs `then` as soon as the lease is exclusive and `may_change` holds.
+    pub fn admit(self: &Rc<Self>, file: &Rc<File>, then: impl FnOnce(Result<(), Errno>) + 'static) {
+        if file.is_exclusive() && self.may_change(file) {
+            return then(Ok(()));
+        }
+        let admitted = Rc::clone(file);
+        let this = Rc::clone(self);
+        let again = move |outcome: Result<(), Errno>| match outcome {
+            Ok(()) => this.admit(&admitted, then),
+            Err(errno) => then(Err(errno)),
+        };
+        if file.is_exclusive() {
+            self.wait_until_cleared(file, again);
+        } else {
+            self.leases.with_volume(file, LeaseMode::Exclusive, move |volume| again(volume.map(drop)));
+        }
+    }
+
+    /// As `FileIo::run`, for a change that may have waited since it was admitted.
+    pub fn run_io(
+        self: &Rc<Self>,
+        file: &Rc<File>,
+        op: BlockOp,
+        done: impl FnOnce(Result<BlockReply, Errno>) + 'static,
+    ) {
+        let changed = Rc::clone(file);
+        let this = Rc::clone(self);
+        self.admit(file, move |admitted| match admitted {
+            Ok(()) => this.io.run(&changed, LeaseMode::Exclusive, op, done),
+            Err(errno) => done(Err(errno)),
+        });
+    }
+
+    /// Counts a change of several steps as in flight until it is done.
+    pub fn track_change<T: 'static>(self: &Rc<Self>, file: &Rc<File>, done: Done<T>) -> Done<T> {
+        self.snapshots.gate.enter(file);
+        let file = Rc::clone(file);
+        let this = Rc::clone(self);
+        Box::new(move |result| {
+            this.snapshots.gate.leave(&file);
+            done(result);
+        })
+    }
+
+    /// True when it takes no question to know that the file is not borrowed.
+    fn is_cleared(&self, file: &File) -> bool {
+        let now = Some(Period::now(&self.snapshots.gate, file));
+        // The metadata servers save a pointer when it is removed.
+        let has_no_chunks =
+            || file.size() == 0 || file.held(LeaseMode::Exclusive).is_some_and(|it| it.is_emptied_by_size());
+        if file.clearance.given_in.get() != now && self.context.backend.has_met_snapshots() && !has_no_chunks() {
+            return planted!("write_skips_its_cut");
+        }
+        file.clearance.given_in.set(now);
+        true
+    }
+
+    async fn obtain_clearance(&self, file: &File) -> Result<(), Errno> {
+        let mut failures: u32 = 0;
+        loop {
+            self.snapshots.gate.opened().await;
+            if !file.is_exclusive() || self.is_cleared(file) {
+                return Ok(());
+            }
+            // Taken before the question, so that an answer from before a snapshot does not count after it.
+            let asked_in = Period::now(&self.snapshots.gate, file);
+            let Err(error) = self.preserve_if_borrowed(file).await else {
+                file.clearance.given_in.set(Some(asked_in));
+                continue;
+            };
+            let has_same_lease = file.is_exclusive() && file.clearance.leases.get() == asked_in.lease;
+            let is_outage = matches!(error, Error::Mds(MdsError::Unavailable(_) | MdsError::Unknown));
+            if has_same_lease && !is_outage && self.context.backend.is_served() {
+                self.context.log.line(format_args!("{}: cannot be preserved for a snapshot: {error}", file.inode));
+                if error.lacks_space() {
+                    return Err(Errno::ENOSPC);
+                }
+                failures += 1;
+                if !matches!(error, Error::Failed(_) | Error::Stale)
+                    || failures > CUT_FAILURES_MAX
+                    || self.files.is_closing()
+                {
+                    return Err(Errno::EIO);
+                }
+            }
+            runtime::sleep(RETRY_PAUSE * failures.max(1)).await;
+        }
+    }
+
+    async fn preserve_if_borrowed(&self, file: &File) -> Result<(), Error> {
+        match ask_whether(&self.snapshots, DirectorySnapshotRequest::IsBorrowed { file: file.inode }).await {
+            Ok(true) => preserve(&self.snapshots, file.inode).await,
+            // Its creation may be deferred still.
+            Ok(false) | Err(MdsError::NotFound(_) | MdsError::Posix(libc::ENOENT)) => Ok(()),
+            Err(error) => Err(error.into()),
+        }
     }
 }

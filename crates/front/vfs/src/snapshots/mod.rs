@@ -25,26 +25,50 @@ pub(crate) mod tree;
 pub use appearance::{is_shown_in_snapshot, shown_attr, shown_number};
 pub use numbers::{Place, is_in_snapshot};
 
+use crate::completion;
+use crate::context::Context;
 use crate::convert::TTL_SHARED;
 use crate::core::{Core, Done};
-use crate::{Errno, completion};
+use crate::quotas::QuotaRetries;
 use cairn_types::InodeId;
 use cairn_wire::mds::directory_snapshots::{DirectorySnapshotReply, DirectorySnapshotRequest, SNAPSHOTS_DIRECTORY};
-use cairn_wire::mds::{Attr, InodeKind, MdsError, MdsReply, MdsRequest};
+use cairn_wire::mds::{MdsError, MdsReply, MdsRequest};
+use std::rc::Rc;
 use std::time::Duration;
 
 /// What one mount knows of snapshots.
-#[derive(Default)]
 pub(crate) struct Snapshots {
     pub gate: gate::Gate,
     pub attempts: pause::Attempts,
     numbers: numbers::Numbers,
     nodes: nodes::Nodes,
     flushes: settling::Flushes,
+
+    context: Rc<Context>,
+    quota_retries: Rc<QuotaRetries>,
 }
 
 impl Snapshots {
-    /// Once a second, so that a deleted snapshot is not served for longer.
+    pub(crate) fn new(context: &Rc<Context>, quota_retries: &Rc<QuotaRetries>) -> Rc<Self> {
+        Rc::new(Self {
+            gate: gate::Gate::default(),
+            attempts: pause::Attempts::default(),
+            numbers: numbers::Numbers::default(),
+            nodes: nodes::Nodes::default(),
+            flushes: settling::Flushes::default(),
+            context: Rc::clone(context),
+            quota_retries: Rc::clone(quota_retries),
+        })
+    }
+
+    pub fn check(&self) {
+        assert!(
+            self.gate.pause_count() <= self.attempts.pausing_count(),
+            "M2: the mount stays paused after an attempt"
+        );
+    }
+
+    /// Call it once a second, so that a deleted snapshot is not served for longer.
     pub fn expire(&self) {
         self.nodes.clear();
     }
@@ -69,16 +93,10 @@ pub(crate) fn name_ttl(core: &Core, parent: InodeId, name: &[u8]) -> Option<Dura
     }
 }
 
-/// A file without a name exists only for those who have it open, also while a snapshot keeps it.
-pub(crate) fn unless_removed(core: &Core, attr: Attr) -> Result<Attr, Errno> {
-    let is_open = || core.file_if_known(attr.inode).is_some_and(|file| file.is_open());
-    if attr.kind == InodeKind::File && attr.nlink == 0 && !is_open() { Err(Errno::ENOENT) } else { Ok(attr) }
-}
-
 /// Calls the metadata servers, past [`tree`].
-async fn call(core: &Core, request: MdsRequest) -> Result<MdsReply, MdsError> {
+async fn call(snapshots: &Snapshots, request: MdsRequest) -> Result<MdsReply, MdsError> {
     let start = |done: Done<Result<MdsReply, MdsError>>| {
-        core.backend.call(request, Box::new(move |answer| done(Ok(answer))));
+        snapshots.context.backend.call(request, Box::new(move |answer| done(Ok(answer))));
     };
     completion(start).await.unwrap_or(Err(MdsError::Unknown))
 }
@@ -88,17 +106,17 @@ fn unexpected(reply: &MdsReply) -> MdsError {
 }
 
 /// Makes a request that is answered by yes or no.
-async fn ask_whether(core: &Core, request: DirectorySnapshotRequest) -> Result<bool, MdsError> {
-    match call(core, MdsRequest::DirectorySnapshot(request)).await? {
+async fn ask_whether(snapshots: &Snapshots, request: DirectorySnapshotRequest) -> Result<bool, MdsError> {
+    match call(snapshots, MdsRequest::DirectorySnapshot(request)).await? {
         MdsReply::DirectorySnapshot(DirectorySnapshotReply::Is(answer)) => Ok(answer),
         other => Err(unexpected(&other)),
     }
 }
 
 /// Waits for [`crate::backend::Backend::preserve`].
-async fn preserve(core: &Core, file: InodeId) -> Result<(), cairn_export::Error> {
+async fn preserve(snapshots: &Snapshots, file: InodeId) -> Result<(), cairn_export::Error> {
     let start = |done: Done<Result<(), cairn_export::Error>>| {
-        core.backend.preserve(file, Box::new(move |outcome| done(Ok(outcome))));
+        snapshots.context.backend.preserve(file, Box::new(move |outcome| done(Ok(outcome))));
     };
     completion(start).await.unwrap_or(Err(cairn_export::Error::Mds(MdsError::Unknown)))
 }

@@ -3,7 +3,7 @@
 //! Of a node only the source changes, and an old one either has the same content or shows that it is old.
 
 use super::{Place, call, unexpected};
-use crate::core::Core;
+use crate::snapshots::Snapshots;
 use cairn_types::InodeId;
 use cairn_wire::mds::directory_snapshots::{
     DirectorySnapshot, DirectorySnapshotReply as Reply, DirectorySnapshotRequest as Request, SnapshotId, SnapshotNode,
@@ -35,10 +35,10 @@ impl Nodes {
 }
 
 /// Makes a request about one snapshot. It fails with `ESTALE` if that was deleted.
-pub(super) async fn ask(core: &Core, request: Request) -> Result<MdsReply, MdsError> {
-    match call(core, MdsRequest::DirectorySnapshot(request)).await {
+pub(super) async fn ask(snapshots: &Snapshots, request: Request) -> Result<MdsReply, MdsError> {
+    match call(snapshots, MdsRequest::DirectorySnapshot(request)).await {
         Err(MdsError::NotFound(_)) => {
-            core.snapshots.nodes.clear();
+            snapshots.nodes.clear();
             Err(MdsError::Posix(libc::ESTALE))
         }
         answer => answer,
@@ -46,10 +46,14 @@ pub(super) async fn ask(core: &Core, request: Request) -> Result<MdsReply, MdsEr
 }
 
 /// Makes a request that a node of `snapshot` answers.
-pub(super) async fn ask_node(core: &Core, snapshot: SnapshotId, request: Request) -> Result<SnapshotNode, MdsError> {
-    match ask(core, request).await? {
+pub(super) async fn ask_node(
+    snapshots: &Snapshots,
+    snapshot: SnapshotId,
+    request: Request,
+) -> Result<SnapshotNode, MdsError> {
+    match ask(snapshots, request).await? {
         MdsReply::DirectorySnapshot(Reply::Node(node)) => {
-            core.snapshots.nodes.put(snapshot, &node);
+            snapshots.nodes.put(snapshot, &node);
             Ok(*node)
         }
         other => Err(unexpected(&other)),
@@ -57,27 +61,27 @@ pub(super) async fn ask_node(core: &Core, snapshot: SnapshotId, request: Request
 }
 
 /// A node as it is after this call has begun.
-pub(super) async fn fetch(core: &Core, Place { snapshot, inode }: Place) -> Result<SnapshotNode, MdsError> {
-    ask_node(core, snapshot, Request::Node { snapshot, inode }).await
+pub(super) async fn fetch(snapshots: &Snapshots, Place { snapshot, inode }: Place) -> Result<SnapshotNode, MdsError> {
+    ask_node(snapshots, snapshot, Request::Node { snapshot, inode }).await
 }
 
-pub(super) async fn get(core: &Core, place: Place) -> Result<SnapshotNode, MdsError> {
-    let known = core.snapshots.nodes.known.borrow().get(&place).cloned();
+pub(super) async fn get(snapshots: &Snapshots, place: Place) -> Result<SnapshotNode, MdsError> {
+    let known = snapshots.nodes.known.borrow().get(&place).cloned();
     match known {
         Some(node) => Ok(node),
-        None => fetch(core, place).await,
+        None => fetch(snapshots, place).await,
     }
 }
 
 /// The live directory under which a place is shown.
-pub(super) async fn root(core: &Core, place: Place) -> Result<InodeId, MdsError> {
-    let known = core.snapshots.nodes.roots.borrow().get(&place.snapshot).copied();
+pub(super) async fn root(snapshots: &Snapshots, place: Place) -> Result<InodeId, MdsError> {
+    let known = snapshots.nodes.roots.borrow().get(&place.snapshot).copied();
     if let Some(root) = known.or(place.is_listing().then_some(place.inode)) {
         return Ok(root);
     }
-    match ask(core, Request::Get { snapshot: place.snapshot }).await? {
+    match ask(snapshots, Request::Get { snapshot: place.snapshot }).await? {
         MdsReply::DirectorySnapshot(Reply::Snapshots(found)) if found.len() == 1 => {
-            core.snapshots.nodes.roots.borrow_mut().insert(place.snapshot, found[0].directory);
+            snapshots.nodes.roots.borrow_mut().insert(place.snapshot, found[0].directory);
             Ok(found[0].directory)
         }
         other => Err(unexpected(&other)),
@@ -85,8 +89,8 @@ pub(super) async fn root(core: &Core, place: Place) -> Result<InodeId, MdsError>
 }
 
 /// The snapshots of a directory, the oldest first, as they are after this call has begun.
-pub(super) async fn fetch_list(core: &Core, directory: InodeId) -> Result<Rc<[DirectorySnapshot]>, MdsError> {
-    let all = match call(core, MdsRequest::DirectorySnapshot(Request::List { directory })).await {
+pub(super) async fn fetch_list(snapshots: &Snapshots, directory: InodeId) -> Result<Rc<[DirectorySnapshot]>, MdsError> {
+    let all = match call(snapshots, MdsRequest::DirectorySnapshot(Request::List { directory })).await {
         Ok(MdsReply::DirectorySnapshot(Reply::Snapshots(all))) => all,
         // The cluster is not upgraded, or the directory is gone.
         Err(MdsError::Refused(_) | MdsError::NotFound(_) | MdsError::Posix(_)) => Vec::new(),
@@ -94,7 +98,7 @@ pub(super) async fn fetch_list(core: &Core, directory: InodeId) -> Result<Rc<[Di
         Err(error) => return Err(error),
     };
     let all: Rc<[DirectorySnapshot]> = Rc::from(all);
-    let mut lists = core.snapshots.nodes.lists.borrow_mut();
+    let mut lists = snapshots.nodes.lists.borrow_mut();
     if all.is_empty() {
         lists.remove(&directory);
     } else {
@@ -103,10 +107,10 @@ pub(super) async fn fetch_list(core: &Core, directory: InodeId) -> Result<Rc<[Di
     Ok(all)
 }
 
-pub(super) async fn list(core: &Core, directory: InodeId) -> Result<Rc<[DirectorySnapshot]>, MdsError> {
-    let known = core.snapshots.nodes.lists.borrow().get(&directory).cloned();
+pub(super) async fn list(snapshots: &Snapshots, directory: InodeId) -> Result<Rc<[DirectorySnapshot]>, MdsError> {
+    let known = snapshots.nodes.lists.borrow().get(&directory).cloned();
     match known {
         Some(all) => Ok(all),
-        None => fetch_list(core, directory).await,
+        None => fetch_list(snapshots, directory).await,
     }
 }

@@ -39,6 +39,10 @@ impl Attempts {
         self.failures.borrow_mut().remove(&file)
     }
 
+    pub(super) fn pausing_count(&self) -> usize {
+        self.pausing.borrow().len()
+    }
+
     pub(super) fn note_failure(&self, file: InodeId, errno: Errno) {
         let mut failures = self.failures.borrow_mut();
         failures.insert(file, errno);
@@ -80,7 +84,7 @@ async fn pause(core: Rc<Core>, attempt: SnapshotId) {
         let mut is_pending = settle_and_report(&core, attempt, Readiness::Paused, &may_be_reported).await?;
         while is_pending {
             runtime::sleep(POLL_EVERY).await;
-            is_pending = ask_whether(&core, Request::IsPending { attempt }).await.map_err(Failure::Call)?;
+            is_pending = ask_whether(&core.snapshots, Request::IsPending { attempt }).await.map_err(Failure::Call)?;
         }
         Ok(())
     };
@@ -119,7 +123,7 @@ async fn settle_and_report(
     readiness: Readiness,
     may_be_reported: &Cell<bool>,
 ) -> Result<bool, Failure> {
-    let losses = core.write_losses.get();
+    let losses = core.context.write_losses();
     let settling = Settling::begin(core, readiness);
     let mut finished = std::pin::pin!(settling.finished(core));
     loop {
@@ -127,7 +131,7 @@ async fn settle_and_report(
         let is_settled = outcome == Some(Ok(()));
         let unsettled = if is_settled { BTreeSet::new() } else { settling.unsettled(core) };
         if readiness == Readiness::Paused {
-            if core.write_losses.get() != losses {
+            if core.context.write_losses() != losses {
                 let reason = outcome.and_then(Result::err).unwrap_or_else(|| "a writer lost a lease".to_owned());
                 return Err(Failure::Unsettled(reason));
             }
@@ -147,7 +151,7 @@ async fn settle_and_report(
 }
 
 fn check_paused(core: &Core, unsettled: &BTreeSet<InodeId>) {
-    for file in core.files.borrow().values().filter(|file| file.clearance.is_changing()) {
+    for file in core.files.all().values().filter(|file| file.clearance.is_changing()) {
         assert!(unsettled.contains(&file.inode), "M2: {} is changed during a pause", file.inode);
     }
 }
@@ -160,11 +164,11 @@ async fn report(
     unsettled: BTreeSet<InodeId>,
 ) -> Result<Option<bool>, MdsError> {
     if unsettled.is_empty() {
-        return ask_whether(core, Request::Report { attempt, readiness }).await.map(Some);
+        return ask_whether(&core.snapshots, Request::Report { attempt, readiness }).await.map(Some);
     }
     if unsettled.len() <= UNSETTLED_MAX {
         let request = Request::ReportExcept { attempt, readiness, unsettled: unsettled.into_iter().collect() };
-        match call(core, MdsRequest::DirectorySnapshot(request)).await {
+        match call(&core.snapshots, MdsRequest::DirectorySnapshot(request)).await {
             Ok(MdsReply::DirectorySnapshot(Reply::Is(is_pending))) => return Ok(Some(is_pending)),
             Ok(MdsReply::DirectorySnapshot(Reply::Busy)) => return Ok(None),
             Ok(other) => return Err(super::unexpected(&other)),
@@ -173,7 +177,7 @@ async fn report(
             Err(error) => return Err(error),
         }
     }
-    let is_pending = ask_whether(core, Request::IsPending { attempt }).await?;
+    let is_pending = ask_whether(&core.snapshots, Request::IsPending { attempt }).await?;
     Ok(if is_pending { None } else { Some(false) })
 }
 
@@ -182,9 +186,9 @@ async fn report(
 async fn abort(core: &Core, attempt: SnapshotId, reason: String) {
     let request = MdsRequest::DirectorySnapshot(Request::Abort { attempt, reason });
     loop {
-        let answer = call(core, request.clone()).await;
+        let answer = call(&core.snapshots, request.clone()).await;
         if matches!(answer, Ok(_) | Err(MdsError::NotFound(_) | MdsError::SessionRevoked(_)))
-            || ask_whether(core, Request::IsPending { attempt }).await == Ok(false)
+            || ask_whether(&core.snapshots, Request::IsPending { attempt }).await == Ok(false)
         {
             return;
         }

@@ -42,7 +42,7 @@ impl Settling {
     /// For [`Readiness::Paused`] the gate is closed, and the changes in flight are awaited first.
     pub fn begin(core: &Rc<Core>, goal: Readiness) -> Self {
         let progress = Rc::new(Progress::default());
-        let files: Vec<Rc<File>> = core.files.borrow().values().filter(|file| is_unsettled(file)).cloned().collect();
+        let files: Vec<Rc<File>> = core.files.all().values().filter(|file| is_unsettled(file)).cloned().collect();
         for file in files {
             progress.running.borrow_mut().insert(file.inode);
             runtime::spawn(settle_file(Rc::clone(core), file, goal, Rc::clone(&progress)));
@@ -111,7 +111,10 @@ fn flush_file(core: &Rc<Core>, file: &Rc<File>, done: Done<()>) {
     if file.lease.is_leaving() {
         // That reports and flushes.
         let volume = VolumeId::of_inode(file.inode);
-        let left = move |core: &Rc<Core>| done(if core.backend.is_doubtful(volume) { Err(Errno::EIO) } else { Ok(()) });
+        let left = {
+            let core = Rc::clone(core);
+            move || done(if core.backend.is_doubtful(volume) { Err(Errno::EIO) } else { Ok(()) })
+        };
         return file.lease.wait_for_release(Box::new(left));
     }
     if !file.is_exclusive() {
@@ -130,8 +133,8 @@ fn flush_file(core: &Rc<Core>, file: &Rc<File>, done: Done<()>) {
     let owner = Rc::clone(core);
     let flushed = Rc::clone(file);
     let report = move |result: Result<(), Errno>| match result {
-        Ok(()) => owner.report(&flushed, done),
+        Ok(()) => owner.leases.report(&flushed, done),
         Err(errno) => done(Err(errno)),
     };
-    core.flush_data(file, Box::new(report));
+    core.io.flush_data(file, Box::new(report));
 }

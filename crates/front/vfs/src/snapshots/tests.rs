@@ -278,7 +278,7 @@ fn write(core: &Rc<Core>, handle: u64) -> Outcome {
 }
 
 pub(crate) fn truncate(core: &Rc<Core>, size: u64) -> Outcome {
-    begin(|done| core.set_attributes(FILE, SetAttr { size: Some(size), ..SetAttr::default() }, done))
+    begin(|done| core.attr_changes.set_attributes(FILE, SetAttr { size: Some(size), ..SetAttr::default() }, done))
 }
 
 #[test]
@@ -292,7 +292,7 @@ fn a_borrowed_file_is_preserved_once_under_each_lease_and_before_any_kind_of_cha
         let changes: [&[Step]; 5] = [&["write", "write"], &["zero", "resize"], &["resize"], &["zero"], &[]];
         for (kind, steps) in changes.into_iter().enumerate() {
             core.release(handle);
-            core.let_go(&core.file(FILE));
+            core.leases.release_if_closed(&core.files.get_or_insert(FILE));
             world.steps.take();
             world.is_borrowed.set(true);
             handle = open(&core, FILE, libc::O_RDWR).await;
@@ -326,7 +326,7 @@ fn a_change_fails_and_changes_nothing_if_its_file_cannot_be_preserved() {
             world.failing.set("preserve");
             let outcome = if is_write { write(&core, handle) } else { truncate(&core, 0) };
             world.expect(&["ask", "preserve"]).await;
-            assert_eq!((outcome.get(), core.file(FILE).size()), (Some(Err(Errno::ENOSPC)), SIZE));
+            assert_eq!((outcome.get(), core.files.get_or_insert(FILE).size()), (Some(Err(Errno::ENOSPC)), SIZE));
         }
         write(&core, handle);
         world.expect(&["ask", "preserve", "write"]).await;
@@ -344,7 +344,7 @@ fn a_write_waits_for_the_space_of_its_cut_and_holds_up_no_pause() {
         let outcome = write(&core, handle);
         world.expect(&["ask", "preserve"]).await;
         world.push(SnapshotNews::Pause(FIRST));
-        core.try_for_room();
+        core.space_waiters.retry_all();
         world.expect(&["paused"]).await;
         assert_eq!(outcome.get(), None);
         world.commit(FIRST);
@@ -419,9 +419,9 @@ fn the_size_includes_an_answered_write_while_the_lease_is_leaving() {
         write(&core, handle);
         world.held.set("report");
         core.release(handle);
-        core.let_go(&core.file(EMPTY));
-        assert!(core.file(EMPTY).lease.is_leaving());
-        assert_eq!(completion(|done| core.getattr(EMPTY, done)).await.unwrap().attr.size, 3);
+        core.leases.release_if_closed(&core.files.get_or_insert(EMPTY));
+        assert!(core.files.get_or_insert(EMPTY).lease.is_leaving());
+        assert_eq!(completion(|done| core.attrs.getattr(EMPTY, done)).await.unwrap().attr.size, 3);
     });
 }
 
@@ -429,7 +429,7 @@ fn the_size_includes_an_answered_write_while_the_lease_is_leaving() {
 fn a_closed_file_shows_the_changes_of_others_after_one_tick() {
     run(async {
         let (world, core) = mount();
-        let stat = async || completion(|done| core.getattr(FILE, done)).await.unwrap();
+        let stat = async || completion(|done| core.attrs.getattr(FILE, done)).await.unwrap();
         let handle = open(&core, FILE, libc::O_RDWR).await;
         assert!(stat().await.ttl <= Duration::from_secs(1));
         core.release(handle);
@@ -466,7 +466,7 @@ fn a_write_that_waits_for_space_passes_the_gate_again() {
         world.failing.set("write");
         let outcome = write(&core, open(&core, FILE, libc::O_RDWR).await);
         world.push(SnapshotNews::Pause(FIRST));
-        core.try_for_room();
+        core.space_waiters.retry_all();
         world.expect(&["write", "paused"]).await;
         world.commit(FIRST);
         world.expect(&["ask", "preserve", "write"]).await;
@@ -537,7 +537,7 @@ fn what_was_read_from_a_live_file_counts_only_if_it_is_still_borrowed() {
             world.let_go();
         });
         assert_eq!(join(found.unwrap())[..], [SAVED.0 as u8; 2]);
-        assert!(!core.file(FILE).is_open());
+        assert!(!core.files.get_or_insert(FILE).is_open());
         assert_eq!(begin(|done| core.open(inode, libc::O_RDWR, done)).get(), Some(Err(Errno::EROFS)));
     });
 }

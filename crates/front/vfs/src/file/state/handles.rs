@@ -14,7 +14,7 @@ pub(crate) struct Handles {
     direct_writers: Cell<u32>,
     /// The tick of the last close, while the file is on the idle list.
     idle_since: Cell<Option<u64>>,
-    /// Callers of [`crate::core::Core::keep`], who share one request.
+    /// Callers of `Leases::pin`, who share one request.
     keepers: RefCell<Vec<Kept>>,
 }
 

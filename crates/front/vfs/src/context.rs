@@ -1,0 +1,106 @@
+//! What every part of a mount needs: the client, the log, the settings and the clock.
+
+use crate::Errno;
+use crate::backend::Backend;
+use crate::convert::mds_errno;
+use crate::core::Settings;
+use crate::log::Log;
+use cairn_wire::mds::{Attr, MdsError, MdsReply};
+use std::cell::Cell;
+use std::rc::Rc;
+
+/// Shared by all parts of one mount.
+pub(crate) struct Context {
+    pub backend: Rc<dyn Backend>,
+    pub log: Log,
+    pub settings: Settings,
+    /// A random number that names this mount in the records that other mounts read.
+    pub id: u64,
+    now_tick: Cell<u64>,
+    write_losses: Cell<u64>,
+    is_read_only: Cell<bool>,
+}
+
+impl Context {
+    pub(crate) fn new(backend: Rc<dyn Backend>, log: Log, settings: Settings) -> Rc<Self> {
+        Rc::new(Self {
+            backend,
+            log,
+            settings,
+            id: u64::from_le_bytes(cairn_env_real::random_bytes()),
+            now_tick: Cell::default(),
+            write_losses: Cell::default(),
+            is_read_only: Cell::default(),
+        })
+    }
+
+    pub fn check(&self) {
+        assert!(!self.is_read_only() || self.settings.read_only_on_lost_lock, "the mount became read-only unasked");
+    }
+
+    /// Seconds since the mount started.
+    pub fn now_tick(&self) -> u64 {
+        self.now_tick.get()
+    }
+
+    pub fn advance_tick(&self) -> u64 {
+        self.now_tick.update(|tick| tick + 1);
+        self.now_tick()
+    }
+
+    /// Rises whenever writes that were acknowledged but not flushed may have been lost.
+    pub fn write_losses(&self) -> u64 {
+        self.write_losses.get()
+    }
+
+    /// True after a lock was lost, with [`Settings::read_only_on_lost_lock`].
+    pub fn is_read_only(&self) -> bool {
+        self.is_read_only.get()
+    }
+
+    /// Returns true if the mount was writable until now.
+    pub fn make_read_only(&self) -> bool {
+        !self.is_read_only.replace(true)
+    }
+
+    /// Raises [`Self::write_losses`].
+    pub fn count_write_loss(&self) {
+        self.write_losses.set(self.write_losses.get() + 1);
+    }
+
+    /// True when the successor of a stateless front end may have served a call that began at these `losses`.
+    pub fn may_be_superseded(&self, losses: u64) -> bool {
+        self.settings.is_stateless && self.write_losses.get() != losses
+    }
+
+    pub fn attr_of(&self, answer: Result<MdsReply, MdsError>) -> Result<Attr, Errno> {
+        match answer {
+            Ok(MdsReply::Attr(attr) | MdsReply::CreatedIn { attr, .. }) => Ok(attr),
+            Ok(other) => Err(self.unexpected(&other)),
+            Err(error) => Err(self.errno_of(&error)),
+        }
+    }
+
+    /// Errno of a refused call; what no program can explain from its errno goes to the log.
+    pub fn errno_of(&self, error: &MdsError) -> Errno {
+        if self.settings.is_stateless && matches!(error, MdsError::NotSent(_)) {
+            return Errno::EBUSY;
+        }
+        let errno = mds_errno(error);
+        if errno == Errno::EIO || matches!(error, MdsError::NoSpace(_) | MdsError::Refused(_)) {
+            self.log.line(format_args!("the metadata servers refused a request: {error}"));
+        }
+        errno
+    }
+
+    /// Errno for an answer of the wrong kind.
+    pub fn unexpected(&self, reply: &MdsReply) -> Errno {
+        self.log.line(format_args!("unexpected reply from the metadata servers: {reply:?}"));
+        Errno::EIO
+    }
+
+    /// A kernel that caches writes trusts its own file sizes, so such a mount is never a guest.
+    pub fn can_forward(&self) -> bool {
+        !self.settings.writeback && self.backend.can_listen()
+    }
+}

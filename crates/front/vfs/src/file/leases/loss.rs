@@ -1,0 +1,95 @@
+//! Handles a lease that was lost instead of released.
+
+use crate::backend::Volume;
+use crate::file::leases::Leases;
+use crate::file::table::File;
+use cairn_types::InodeId;
+use cairn_wire::mds::{MdsError, MdsRequest, SetAttr};
+use std::rc::Rc;
+
+/// Files remembered whose lease was lost before all was flushed.
+const DOUBTFUL_MAX: usize = 65_536;
+
+impl Leases {
+    /// The lease has gone. Writes that were never reported may have reached the file, so its stored time must rise.
+    fn settle_change_time(self: &Rc<Self>, file: &Rc<File>) {
+        if !self.context.settings.is_stateless || !file.change_time.is_unreported() {
+            return;
+        }
+        let settled = Rc::clone(file);
+        let this = Rc::clone(self);
+        self.begin_attr_update(file, Box::new(move || this.raise_change_time(settled)));
+    }
+
+    fn raise_change_time(self: &Rc<Self>, file: Rc<File>) {
+        let this = Rc::clone(self);
+        self.mds.call(MdsRequest::SetAttr { inode: file.inode, set: SetAttr::default() }, move |result| {
+            // It undoes nothing that a successor did, so it goes on in the next session.
+            if matches!(result, Err(MdsError::NotSent(_))) {
+                return this.raise_change_time(file);
+            }
+            // After any other failure, the file is gone or the next change raises the time.
+            if !file.attributes.is_owned() {
+                file.change_time.forget_local_change();
+            }
+            file.attr_changing();
+            this.end_attr_update(&file);
+        });
+    }
+
+    /// The lease was lost. What this mount knew of the file is void; writers learn it by `EIO`. The next use of the
+    /// file asks for the lease anew.
+    pub fn on_lost(self: &Rc<Self>, file: &Rc<File>, lost: &Rc<dyn Volume>) {
+        self.context.count_write_loss();
+        if !file.lease.is_of(lost) {
+            return;
+        }
+        if file.lease.is_leaving() {
+            // It ends as it would have; what it had yet to flush may be gone.
+            return self.doubt_unflushed_writes(file);
+        }
+        file.lease.clear();
+        file.fences.set(file.fences.get() + 1);
+        file.handles.note_lease_lost();
+        file.pages.mark_stale();
+        self.doubt_unflushed_writes(file);
+        self.drop_local_attributes(file);
+        self.notifier.invalidate(file.inode, true, Box::new(|| ()));
+        if file.lease.is_awaited() {
+            self.acquire(file);
+        } else {
+            self.drop_if_unused(file);
+        }
+    }
+
+    /// Without the lease this mount's word of size and times counts no more (F2).
+    pub fn drop_local_attributes(self: &Rc<Self>, file: &Rc<File>) {
+        self.forwarder.withdraw(file);
+        file.attributes.note_lease_gone();
+        self.dirty.remove(file.inode);
+        self.settle_change_time(file);
+    }
+
+    /// Remembers, where something was not flushed, that its lease is lost: the next flush asks what became of it.
+    fn doubt_unflushed_writes(&self, file: &File) {
+        if file.writes.needs_flush() {
+            self.add_doubt(file.inode);
+        }
+    }
+
+    pub fn add_doubt(&self, inode: InodeId) {
+        let mut doubtful = self.doubtful.borrow_mut();
+        doubtful.insert(inode);
+        if doubtful.len() > DOUBTFUL_MAX {
+            doubtful.pop_first();
+        }
+    }
+
+    pub fn is_in_doubt(&self, inode: InodeId) -> bool {
+        self.doubtful.borrow().contains(&inode)
+    }
+
+    pub fn clear_doubt(&self, inode: InodeId) {
+        self.doubtful.borrow_mut().remove(&inode);
+    }
+}

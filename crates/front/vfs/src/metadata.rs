@@ -1,0 +1,174 @@
+//! Sends requests to the metadata servers, and tracks which cached attributes they make stale.
+
+use crate::context::Context;
+use crate::core::Done;
+use crate::file::table::AttrAge;
+use crate::invariants::CHECKED_MAX;
+use crate::kernel::writeback::KernelInodes;
+use crate::snapshots::Snapshots;
+use crate::{Errno, completion, snapshots};
+use cairn_stdx::FixedMap;
+use cairn_types::{InodeId, Level};
+use cairn_wire::mds::{Attr, MdsError, MdsReply, MdsRequest};
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+
+/// The mount's way to the metadata servers.
+pub(crate) struct MetadataCalls {
+    /// The attributes of directories in which a file was created or removed in this second. The kernel drops its own
+    /// copy after such a change, and asks for it with the next name that it uses there.
+    parents: RefCell<FixedMap<InodeId, Attr>>,
+    /// Rises when a change is sent and when it is answered, unless its reply goes into `parents`.
+    changes: Cell<u64>,
+    /// Rises when an [`MdsRequest::UnlinkIn`] is sent and when it is answered.
+    unlink_events: Cell<u64>,
+    /// Completed renames. Each moves the change time of an inode that the request does not name.
+    renames: Cell<u64>,
+    /// The cluster is known to be at [`Level::PRESETS`].
+    has_presets: Cell<bool>,
+
+    context: Rc<Context>,
+    kernel_inodes: Rc<KernelInodes>,
+    snapshots: Rc<Snapshots>,
+}
+
+impl MetadataCalls {
+    pub(crate) fn new(context: &Rc<Context>, kernel_inodes: &Rc<KernelInodes>, snapshots: &Rc<Snapshots>) -> Rc<Self> {
+        Rc::new(Self {
+            parents: RefCell::default(),
+            changes: Cell::default(),
+            unlink_events: Cell::default(),
+            renames: Cell::default(),
+            has_presets: Cell::default(),
+            context: Rc::clone(context),
+            kernel_inodes: Rc::clone(kernel_inodes),
+            snapshots: Rc::clone(snapshots),
+        })
+    }
+
+    pub fn check(&self) {
+        for (inode, attr) in self.parents.borrow().iter().take(CHECKED_MAX) {
+            assert_eq!(attr.inode, *inode, "a directory is cached with the attributes of another inode");
+        }
+    }
+
+    /// A reply may be passed to [`Self::cache_parent`] only if this has not changed since its request.
+    pub fn change_count(&self) -> u64 {
+        self.changes.get()
+    }
+
+    pub fn cached_parent(&self, directory: InodeId) -> Option<Attr> {
+        self.parents.borrow().get(&directory).cloned()
+    }
+
+    pub fn cache_parent(&self, directory: InodeId, attr: Attr) {
+        self.parents.borrow_mut().insert(directory, attr);
+    }
+
+    pub fn forget_parent(&self, directory: InodeId) {
+        self.parents.borrow_mut().remove(&directory);
+    }
+
+    pub fn expire_parents(&self) {
+        self.parents.borrow_mut().clear();
+    }
+
+    /// Calls the metadata servers.
+    pub fn call(self: &Rc<Self>, request: MdsRequest, then: impl FnOnce(Result<MdsReply, MdsError>) + 'static) {
+        if self.context.is_read_only() && request.changes_files() {
+            return then(Err(MdsError::Posix(libc::EROFS)));
+        }
+        let this = Rc::clone(self);
+        // Creating and removing files tells what became of the directory; any other change may make that untrue.
+        let is_unlink = matches!(request, MdsRequest::UnlinkIn { .. });
+        let opens =
+            matches!(request, MdsRequest::Create { lease: true, .. } | MdsRequest::CreateWith { lease: true, .. });
+        // Only files have a count of blocks. A `shared` mount asks again anyway, to see other writers sooner.
+        let reports_writes = matches!(&request, MdsRequest::SetAttr { set, .. } if set.allocated.is_some());
+        let keeps_directories = reports_writes && !self.context.settings.shared;
+        let changes = !request.is_read() && !is_unlink && !opens && !keeps_directories;
+        self.unlink_events.set(self.unlink_events.get() + u64::from(is_unlink));
+        if changes {
+            self.forget_parents();
+        }
+        let is_rename = matches!(request, MdsRequest::Rename { .. });
+        let update = match &request {
+            MdsRequest::SetAttr { inode, set } => Some((*inode, set.mtime_ns.is_some())),
+            _ => None,
+        };
+        if let Some((inode, _)) = update {
+            self.kernel_inodes.update_started(inode);
+        }
+        let then = move |result: Result<MdsReply, MdsError>| {
+            this.renames.set(this.renames.get() + u64::from(is_rename));
+            this.unlink_events.set(this.unlink_events.get() + u64::from(is_unlink));
+            if let Some((inode, sets_mtime)) = update {
+                let attr = if let Ok(MdsReply::Attr(attr)) = &result { Some(attr) } else { None };
+                this.kernel_inodes.update_ended(inode, sets_mtime, attr);
+            }
+            if changes {
+                this.forget_parents();
+            }
+            then(result);
+        };
+        snapshots::tree::send(&self.snapshots, request, Box::new(then));
+    }
+
+    /// The age to record for attributes that are requested now.
+    pub fn attr_age(&self) -> AttrAge {
+        AttrAge { tick: self.context.now_tick(), renames: self.renames.get() }
+    }
+
+    pub fn forget_parents(&self) {
+        self.changes.set(self.changes.get() + 1);
+        self.parents.borrow_mut().clear();
+    }
+
+    /// Makes a call whose answer carries attributes.
+    pub fn call_attr(self: &Rc<Self>, request: MdsRequest, then: impl FnOnce(Result<Attr, Errno>) + 'static) {
+        let this = Rc::clone(self);
+        self.call(request, move |result| then(this.context.attr_of(result)));
+    }
+
+    /// Makes a call whose answer says nothing but yes.
+    pub fn call_done(self: &Rc<Self>, request: MdsRequest, done: Done<()>) {
+        let this = Rc::clone(self);
+        self.call(request, move |result| {
+            done(result.map(|_| ()).map_err(|error| this.context.errno_of(&error)));
+        });
+    }
+
+    /// Fails in a cluster whose older mounts would ignore ACLs and flags.
+    pub async fn require_upgraded(self: &Rc<Self>) -> Result<(), Errno> {
+        match completion(|done| self.call(MdsRequest::Levels, |answer| done(Ok(answer)))).await? {
+            Ok(MdsReply::Levels { cluster, .. }) if cluster >= Level::SERVICES => Ok(()),
+            _ => Err(Errno::EOPNOTSUPP),
+        }
+    }
+
+    pub async fn takes_presets(self: &Rc<Self>) -> Result<bool, Errno> {
+        if !self.has_presets.get() {
+            let levels = completion(|done| self.call(MdsRequest::Levels, |answer| done(Ok(answer)))).await?;
+            let levels = levels.map_err(|error| self.context.errno_of(&error))?;
+            self.has_presets.set(matches!(levels, MdsReply::Levels { cluster, .. } if cluster >= Level::PRESETS));
+        }
+        Ok(self.has_presets.get())
+    }
+
+    /// Rises with every call that may outdate a listing.
+    pub fn listing_changes(&self) -> u64 {
+        self.changes.get() + self.unlink_events.get()
+    }
+
+    /// Makes a call whose answer is bytes.
+    pub fn call_bytes(self: &Rc<Self>, request: MdsRequest, done: Done<Vec<u8>>) {
+        let this = Rc::clone(self);
+        self.call(request, move |result| {
+            done(match result {
+                Ok(MdsReply::Bytes(bytes)) => Ok(bytes),
+                Ok(other) => Err(this.context.unexpected(&other)),
+                Err(error) => Err(this.context.errno_of(&error)),
+            });
+        });
+    }
+}

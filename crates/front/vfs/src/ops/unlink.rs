@@ -1,0 +1,121 @@
+//! Removes names. A file that is open here is pinned first, so that it survives until it is closed.
+
+use crate::Errno;
+use crate::context::Context;
+use crate::core::Done;
+use crate::file::leases::Leases;
+use crate::file::table::{File, FileTable};
+use crate::metadata::MetadataCalls;
+use crate::quotas::QuotaRetries;
+use cairn_types::InodeId;
+use cairn_wire::mds::{InodeKind, MdsError, MdsReply, MdsRequest};
+use std::cell::Cell;
+use std::rc::Rc;
+
+/// Sends the requests that take a name away from a file.
+pub(crate) struct Unlinks {
+    /// The cluster has refused [`MdsRequest::UnlinkIn`], because it is not upgraded.
+    lacks_unlink_in: Cell<bool>,
+
+    context: Rc<Context>,
+    files: Rc<FileTable>,
+    quota_retries: Rc<QuotaRetries>,
+    mds: Rc<MetadataCalls>,
+    leases: Rc<Leases>,
+}
+
+impl Unlinks {
+    pub(crate) fn new(
+        context: &Rc<Context>,
+        files: &Rc<FileTable>,
+        quota_retries: &Rc<QuotaRetries>,
+        mds: &Rc<MetadataCalls>,
+        leases: &Rc<Leases>,
+    ) -> Rc<Self> {
+        Rc::new(Self {
+            lacks_unlink_in: Cell::default(),
+            context: Rc::clone(context),
+            files: Rc::clone(files),
+            quota_retries: Rc::clone(quota_retries),
+            mds: Rc::clone(mds),
+            leases: Rc::clone(leases),
+        })
+    }
+
+    /// Removes a name. If it is the last one of a file this mount has open, the metadata servers are asked to keep the
+    /// file until it is closed.
+    pub fn unlink(self: &Rc<Self>, parent: InodeId, name: Vec<u8>, done: Done<()>) {
+        let removed = name.clone();
+        let request = if self.lacks_unlink_in.get() {
+            MdsRequest::Unlink { parent, name }
+        } else {
+            MdsRequest::UnlinkIn { parent, name }
+        };
+        self.remove(parent, removed, request, done);
+    }
+
+    /// Before a name goes: if it leads to a file open here and is its last, tells the metadata servers so. The kernel
+    /// names only the directory entry, hence the lookup; with nothing open there is nothing to ask.
+    fn pin_if_last_name(
+        self: &Rc<Self>,
+        parent: InodeId,
+        name: Vec<u8>,
+        then: impl FnOnce(Option<Rc<File>>) + 'static,
+    ) {
+        if !self.leases.has_open_files() {
+            return then(None);
+        }
+        let this = Rc::clone(self);
+        self.mds.call_attr(MdsRequest::Lookup { parent, name }, move |result| {
+            let open = result
+                .ok()
+                .filter(|attr| attr.kind == InodeKind::File && attr.nlink <= 1)
+                .and_then(|attr| this.files.get(attr.inode))
+                .filter(|file| file.is_open());
+            let Some(file) = open else { return then(None) };
+            this.leases.pin(&Rc::clone(&file), move |result| then(result.is_ok().then_some(file)));
+        });
+    }
+
+    /// Makes a call that takes this name from whatever has it.
+    pub fn remove(self: &Rc<Self>, parent: InodeId, name: Vec<u8>, request: MdsRequest, done: Done<()>) {
+        let losses = self.context.write_losses();
+        let this = Rc::clone(self);
+        self.pin_if_last_name(parent, name.clone(), move |guarded| {
+            // By now the name may belong to another file.
+            if this.context.may_be_superseded(losses) {
+                return done(Err(Errno::EBUSY));
+            }
+            let changes = this.mds.change_count();
+            let tells_parent = matches!(request, MdsRequest::UnlinkIn { .. });
+            this.mds.call(request.clone(), {
+                let this = Rc::clone(&this);
+                move |result| {
+                    this.quota_retries.note_removal();
+                    // Where that failed it is kept all the same, until it is closed.
+                    if let Some(file) = guarded {
+                        file.attr_changing();
+                    }
+                    match &result {
+                        Ok(MdsReply::Attr(directory)) if tells_parent && this.mds.change_count() == changes => {
+                            this.mds.cache_parent(parent, directory.clone());
+                        }
+                        Ok(_) => this.mds.forget_parent(parent),
+                        Err(_) => this.mds.forget_parents(),
+                    }
+                    match result {
+                        Err(MdsError::Refused(_) | MdsError::Invalid(_)) if tells_parent => {
+                            this.lacks_unlink_in.set(true);
+                            this.unlink(parent, name, done);
+                        }
+                        // The session that keeps the file has ended: the next one is to keep it first.
+                        Err(MdsError::NotSent(_)) if !this.context.settings.is_stateless => {
+                            this.remove(parent, name, request, done)
+                        }
+                        result => done(result.map(|_| ()).map_err(|error| this.context.errno_of(&error))),
+                    }
+                }
+            });
+        });
+    }
+}
