@@ -46,7 +46,6 @@ struct Shared {
     has_completed: Cell<bool>,
 }
 
-/// An open volume.
 struct Open {
     shared: Rc<Shared>,
     id: VolumeId,

@@ -12,7 +12,7 @@ use std::sync::{Once, mpsc};
 
 /// Signals for the whole process group are the mount's to handle.
 const SCRIPT: &str = "trap 'echo 1; exit' USR1; trap '' HUP INT TERM; read line; echo 1";
-/// From `linux/mount.h`.
+/// The value comes from `linux/mount.h`.
 const CLOEXEC: libc::c_uint = 1;
 const FSCONFIG_CMD_CREATE: libc::c_uint = 6;
 

@@ -15,7 +15,7 @@ use cairn_vfs::kernel::interrupts::Caller;
 use cairn_vfs::log::Log;
 use cairn_vfs::ops::attr::ChangedBy;
 use cairn_vfs::ops::file::{Opened, WriteArgs};
-use cairn_vfs::ops::name::NewNode;
+use cairn_vfs::ops::name::{EntryName, NewNode};
 use cairn_wire::mds::{Attr, InodeKind, RenameMode, SetAttr};
 use std::rc::Rc;
 use std::sync::mpsc;
@@ -84,8 +84,9 @@ impl Files {
 
     /// Renames within the root; whatever had the new name is gone.
     pub fn rename(&self, from: Vec<u8>, to: Vec<u8>, done: Outcome<()>) {
-        let root = InodeId::ROOT;
-        self.core.rename((root, from), (root, to), RenameMode::Replace, then(done, |()| ()));
+        let from = EntryName { parent: InodeId::ROOT, name: from };
+        let to = EntryName { parent: InodeId::ROOT, name: to };
+        self.core.rename(from, to, RenameMode::Replace, then(done, |()| ()));
     }
 
     /// Attributes of an inode.
@@ -131,7 +132,6 @@ impl Files {
         self.core.setattr(inode, set, by, then(done, |stat: cairn_vfs::core::Stat| stat.attr));
     }
 
-    /// `fallocate(2)`.
     pub fn fallocate(&self, handle: u64, offset: u64, len: u64, range: Range, done: Outcome<()>) {
         self.core.fallocate(handle, offset, len, range.mode(), then(done, |()| ()));
     }

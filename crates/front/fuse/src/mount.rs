@@ -49,7 +49,6 @@ pub enum MountError {
         #[source]
         source: io::Error,
     },
-    /// The kernel refused.
     #[error("mount {mountpoint}")]
     Mount {
         mountpoint: PathBuf,
@@ -59,7 +58,6 @@ pub enum MountError {
     /// The directory that was to be the root cannot be.
     #[error("mount a subdirectory")]
     Subdirectory(#[source] SubdirectoryError),
-    /// Somebody uses it.
     #[error("{mountpoint} is in use{}", holders_text(.holders))]
     Busy {
         mountpoint: PathBuf,
@@ -144,7 +142,7 @@ pub fn mount_with(runner: Arc<dyn Runner>, options: &MountOptions) -> Result<Mou
     let device = kernel.device();
     let started = Session::new(kernel, &options.mountpoint, &session_config(options)).and_then(|session| {
         device.attach(session.as_fd())?;
-        start_notifier((id, root), Arc::clone(&runner), session.notifier(), notices_received)?;
+        start_notifier(id, root, Arc::clone(&runner), session.notifier(), notices_received)?;
         session.spawn()
     });
     let session = match started {
@@ -213,7 +211,8 @@ fn session_config(options: &MountOptions) -> Config {
 /// Sends invalidations to the kernel. A notice may wait until reads under way are answered, and those answers come from
 /// the client's thread, so that thread must not wait here.
 fn start_notifier(
-    (id, root): (u64, InodeId),
+    id: u64,
+    root: InodeId,
     runner: Arc<dyn Runner>,
     notifier: Notifier,
     notices: mpsc::Receiver<Notice>,

@@ -49,7 +49,7 @@ impl MountEntry {
         table.split(|byte| *byte == b'\n').filter_map(Self::parse).collect()
     }
 
-    /// Source: proc_pid_mountinfo(5).
+    /// The format is described in proc_pid_mountinfo(5).
     fn parse(line: &[u8]) -> Option<Self> {
         let fields: Vec<&[u8]> = line.split(|byte| *byte == b' ').collect();
         let [_, _, device, _, mountpoint, options, rest @ ..] = &fields[..] else { return None };

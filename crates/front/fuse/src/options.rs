@@ -16,7 +16,6 @@ pub struct MountOptions {
     pub mountpoint: PathBuf,
     /// The directory of the cluster that is the root of the mount: `/`, or such as `/a/b`. See [`Self::set_subdir`].
     pub subdir: String,
-    /// No changes.
     pub read_only: bool,
     /// Writes fail with `ENOSPC` when the cluster is full instead of waiting.
     pub fail_on_no_space: bool,
@@ -40,11 +39,11 @@ pub struct MountOptions {
     pub read_only_on_lost_lock: bool,
     /// How long an open waits for another client to give its lease back before it fails with `EBUSY`.
     pub lease_wait_seconds: u64,
-    /// Device nodes work.
+    /// Device nodes on the mount can be opened.
     pub dev: bool,
-    /// Set-user-id bits work.
+    /// Set-user-id and set-group-id bits take effect.
     pub suid: bool,
-    /// Programs run.
+    /// Programs on the mount can be executed.
     pub exec: bool,
     /// Every write is synchronous.
     pub sync: bool,
@@ -78,10 +77,8 @@ pub struct MountArgs {
 /// Arguments that make no sense.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum MountArgsError {
-    /// No source.
     #[error("nothing to mount: expected cairn://NAME DIRECTORY")]
     SourceMissing,
-    /// No mount point.
     #[error("no directory to mount {source_name} on")]
     DirectoryMissing {
         /// What was to be mounted.
@@ -419,7 +416,8 @@ mod tests {
 
     #[test]
     fn a_subdirectory_has_one_spelling_and_shows_in_the_source() {
-        let parsed = |list: &str| parse(&format!("a /m -o {list}")).map(|it| (it.options.subdir, it.options.fsname));
+        let parsed =
+            |list: &str| parse(&format!("a /m -o {list}")).map(|rest| (rest.options.subdir, rest.options.fsname));
         let pair = |subdir: &str, source: &str| Ok((subdir.to_owned(), source.to_owned()));
         assert_eq!(parsed("subdir=x//./y/"), pair("/x/y", "cairn://a/x/y"));
         assert_eq!(parsed("subdir=/x,subdir=/"), pair("/", "cairn://a"));

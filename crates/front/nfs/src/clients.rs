@@ -11,6 +11,7 @@ use cairn_service::{Batch, Error, Handle, Store};
 use cairn_types::{InodeId, Instant};
 use cairn_wire::mds::services::TRANSACTION_ITEMS_MAX;
 use cairn_wire::mds::{MdsError, MdsReply, MdsRequest};
+use futures::future::BoxFuture;
 use futures::{StreamExt, TryStreamExt};
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
@@ -82,49 +83,64 @@ pub struct HeldLock {
 ///
 /// # Errors
 /// See the module.
-pub async fn list(handle: &Handle) -> Result<Vec<Client>, Error> {
-    let store = handle.store();
-    let records = store.list::<ClientRecord>(CLIENTS).await?;
-    if records.is_empty() {
-        return Ok(Vec::new());
-    }
-    let takeovers = revisions(&store, SERVERS).await?;
-    let leaders = revisions(&store, &Keys(String::new()).leader()).await?;
-    let evictions = revisions(&store, EVICTIONS).await?;
-    let mut locks = held_locks(handle).await?;
-    let described = records.into_iter().filter_map(|record| {
-        let (keys, key) = client_of(&record.key)?;
-        let state = match takeovers.get(&keys.server()) {
-            _ if evictions.contains_key(&keys.eviction(key)) => ClientState::Evicting,
-            _ if !leaders.contains_key(&keys.leader()) => ClientState::ServerDown,
-            Some(takeover) if *takeover > record.revision => ClientState::Reclaiming,
-            _ => ClientState::Active,
-        };
-        let ClientRecord { name, address, since } = record.value;
-        let locks = locks.remove(&key).unwrap_or_default();
-        Some(Client { id: key.to_string(), server: keys.0, address: address.to_string(), name, since, state, locks })
-    });
-    Ok(described.collect())
+pub fn list(handle: &Handle) -> BoxFuture<'_, Result<Vec<Client>, Error>> {
+    Box::pin(async move {
+        let store = handle.store();
+        let records = store.list::<ClientRecord>(CLIENTS).await?;
+        if records.is_empty() {
+            return Ok(Vec::new());
+        }
+        let takeovers = revisions(&store, SERVERS).await?;
+        let leaders = revisions(&store, &Keys(String::new()).leader()).await?;
+        let evictions = revisions(&store, EVICTIONS).await?;
+        let mut locks = held_locks(handle).await?;
+        let described = records.into_iter().filter_map(|record| {
+            let (keys, key) = client_of(&record.key)?;
+            let state = match takeovers.get(&keys.server()) {
+                _ if evictions.contains_key(&keys.eviction(key)) => ClientState::Evicting,
+                _ if !leaders.contains_key(&keys.leader()) => ClientState::ServerDown,
+                Some(takeover) if *takeover > record.revision => ClientState::Reclaiming,
+                _ => ClientState::Active,
+            };
+            let ClientRecord { name, address, since } = record.value;
+            let locks = locks.remove(&key).unwrap_or_default();
+            Some(Client {
+                id: key.to_string(),
+                server: keys.0,
+                address: address.to_string(),
+                name,
+                since,
+                state,
+                locks,
+            })
+        });
+        Ok(described.collect())
+    })
 }
 
 /// The number of clients, and of their locks.
 ///
 /// # Errors
 /// See the module.
-pub async fn count(handle: &Handle) -> Result<(usize, usize), Error> {
-    let clients = revisions(&handle.store(), CLIENTS).await?.len();
-    let held = if clients == 0 { Vec::new() } else { StoredHoldings::list(&handle.store()).await? };
-    Ok((clients, held.iter().flat_map(|it| &it.holdings.locks).filter(|span| !span.flock).count()))
+pub fn count(handle: &Handle) -> BoxFuture<'_, Result<(usize, usize), Error>> {
+    Box::pin(async move {
+        let clients = revisions(&handle.store(), CLIENTS).await?.len();
+        let held = if clients == 0 { Vec::new() } else { StoredHoldings::list(&handle.store()).await? };
+        Ok((clients, held.iter().flat_map(|entry| &entry.holdings.locks).filter(|span| !span.flock).count()))
+    })
 }
 
 async fn revisions(store: &Store, prefix: &str) -> Result<BTreeMap<String, u64>, Error> {
-    Ok(store.list::<Mark>(prefix).await?.into_iter().map(|it| (it.key, it.revision)).collect())
+    Ok(store.list::<Mark>(prefix).await?.into_iter().map(|mark| (mark.key, mark.revision)).collect())
 }
 
 async fn held_locks(handle: &Handle) -> Result<BTreeMap<ClientKey, Vec<HeldLock>>, Error> {
     let stored = StoredHoldings::list(&handle.store()).await?;
-    let checks: Vec<_> =
-        stored.iter().take(PATHS_MAX).map(|it| current_path(handle, it.inode, it.holdings.path.clone())).collect();
+    let checks: Vec<_> = stored
+        .iter()
+        .take(PATHS_MAX)
+        .map(|entry| current_path(handle, entry.inode, entry.holdings.path.clone()))
+        .collect();
     let paths: Vec<_> = futures::stream::iter(checks).buffered(LOOKUPS_MAX).try_collect().await?;
     let mut all = BTreeMap::<ClientKey, Vec<HeldLock>>::new();
     for (file, path) in stored.into_iter().zip(paths.into_iter().chain(std::iter::repeat(None))) {
@@ -153,27 +169,29 @@ async fn current_path(handle: &Handle, inode: InodeId, path: Option<String>) -> 
 ///
 /// # Errors
 /// See the module; `MdsError::Refused` when its server has not done it in time.
-pub async fn evict(handle: &Handle, id: &str) -> Result<(), Error> {
-    let store = handle.store();
-    let wanted = ClientKey::parse(id);
-    let known = revisions(&store, CLIENTS).await?;
-    let found = known.keys().filter_map(|key| client_of(key)).find(|(_, client)| Some(*client) == wanted);
-    let (keys, client) = found.ok_or_else(|| MdsError::NotFound(format!("the NFS client {id:?}")))?;
-    store.commit(Batch::new().put(keys.eviction(client), &Mark {})).await?;
-    let begun = clock::monotonic();
-    while store.get::<Mark>(&keys.eviction(client)).await?.is_some() {
-        if runtime::since(begun) > EVICTION_TIME_MAX {
-            let why = "it does so when the client's calls in progress have ended";
-            return Err(
-                MdsError::Refused(format!("the server {} has not released the locks yet: {why}", keys.0)).into()
-            );
+pub fn evict<'a>(handle: &'a Handle, id: &'a str) -> BoxFuture<'a, Result<(), Error>> {
+    Box::pin(async move {
+        let store = handle.store();
+        let wanted = ClientKey::parse(id);
+        let known = revisions(&store, CLIENTS).await?;
+        let found = known.keys().filter_map(|key| client_of(key)).find(|(_, client)| Some(*client) == wanted);
+        let (keys, client) = found.ok_or_else(|| MdsError::NotFound(format!("the NFS client {id:?}")))?;
+        store.commit(Batch::new().put(keys.eviction(client), &Mark {})).await?;
+        let begun = clock::monotonic();
+        while store.get::<Mark>(&keys.eviction(client)).await?.is_some() {
+            if runtime::since(begun) > EVICTION_TIME_MAX {
+                let why = "it does so when the client's calls in progress have ended";
+                return Err(
+                    MdsError::Refused(format!("the server {} has not released the locks yet: {why}", keys.0)).into()
+                );
+            }
+            if store.get::<Mark>(&keys.leader()).await?.is_none() {
+                unless_overtaken(remove(&store, &keys, Some(client)).await)?;
+            }
+            runtime::sleep(EVICTION_POLL).await;
         }
-        if store.get::<Mark>(&keys.leader()).await?.is_none() {
-            unless_overtaken(remove(&store, &keys, Some(client)).await)?;
-        }
-        runtime::sleep(EVICTION_POLL).await;
-    }
-    Ok(())
+        Ok(())
+    })
 }
 
 /// A conflict means that the server is back, or that another process does the same.
@@ -185,8 +203,8 @@ fn unless_overtaken(outcome: Result<(), Error>) -> Result<(), Error> {
 /// that was only cut off does not go on with what it remembers.
 async fn remove(store: &Store, keys: &Keys, only: Option<ClientKey>) -> Result<(), Error> {
     let server = store.get::<ServerRecord>(&keys.server()).await?;
-    let mut revision = server.as_ref().map_or(0, |it| it.revision);
-    let record = server.map_or(ServerRecord { identity: 0 }, |it| it.value);
+    let mut revision = server.as_ref().map_or(0, |stored| stored.revision);
+    let record = server.map_or(ServerRecord { identity: 0 }, |stored| stored.value);
     let unless_back = |revision| Batch::new().expect(keys.leader(), 0).expect(keys.server(), revision);
     let step = |revision| unless_back(revision).put(keys.server(), &record);
     // A server that returns for a moment must not change what is listed below unnoticed.
@@ -194,12 +212,13 @@ async fn remove(store: &Store, keys: &Keys, only: Option<ClientKey>) -> Result<(
 
     let is_meant = |client: ClientKey| only.is_none_or(|only| only == client);
     let mut held = StoredHoldings::list(store).await?;
-    held.retain(|it| it.server == *keys && is_meant(it.client));
+    held.retain(|entry| entry.server == *keys && is_meant(entry.client));
     for part in held.chunks(TRANSACTION_ITEMS_MAX / 2) {
-        let batch = part.iter().fold(step(revision), |batch, it| batch.delete(keys.holdings(it.inode, it.client)));
+        let batch =
+            part.iter().fold(step(revision), |batch, entry| batch.delete(keys.holdings(entry.inode, entry.client)));
         revision = store.commit(batch).await?;
     }
-    let holders: BTreeSet<ClientKey> = held.iter().map(|it| it.client).collect();
+    let holders: BTreeSet<ClientKey> = held.iter().map(|entry| entry.client).collect();
     for stored in store.list::<ClientRecord>(&keys.clients()).await? {
         let Some((_, client)) = client_of(&stored.key).filter(|(_, client)| is_meant(*client)) else { continue };
         let batch = step(revision).delete(stored.key);
@@ -239,7 +258,8 @@ impl Reaper {
             if store.get::<Mark>(&keys.leader()).await?.is_some() {
                 continue;
             }
-            let since = earlier.get(&keys).filter(|it| it.0 == revision).map_or_else(clock::monotonic, |it| it.1);
+            let since =
+                earlier.get(&keys).filter(|seen| seen.0 == revision).map_or_else(clock::monotonic, |seen| seen.1);
             if runtime::since(since) >= ABSENCE_MAX {
                 unless_overtaken(remove(&store, &keys, None).await)?;
             }

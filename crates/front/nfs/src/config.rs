@@ -8,6 +8,7 @@ use crate::location;
 use cairn_service::{Batch, Error, Handle, Stored};
 use cairn_types::Network;
 use cairn_wire::mds::{InodeKind, MdsError, MdsReply, MdsRequest};
+use futures::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -79,7 +80,8 @@ fn normalize(path: &str) -> Result<String, Error> {
     if path.len() > PATH_SIZE_MAX {
         return Err(invalid(format!("the path of an export has at most {PATH_SIZE_MAX} bytes")));
     }
-    if !path.starts_with('/') || path.contains(char::is_control) || names.iter().any(|it| matches!(*it, "." | "..")) {
+    if !path.starts_with('/') || path.contains(char::is_control) || names.iter().any(|name| matches!(*name, "." | ".."))
+    {
         return Err(invalid(format!("{path:?} is not an absolute path without `.`, `..` and control characters")));
     }
     Ok(format!("/{}", names.join("/")))
@@ -89,65 +91,66 @@ fn normalize(path: &str) -> Result<String, Error> {
 ///
 /// # Errors
 /// See the module.
-pub async fn add(handle: &Handle, new: &NewExport) -> Result<Export, Error> {
-    let path = normalize(&new.path)?;
-    if new.networks.len() > NETWORKS_MAX {
-        return Err(invalid(format!("an export has at most {NETWORKS_MAX} networks")));
-    }
-    let networks: Result<Vec<Network>, String> = new.networks.iter().cloned().map(Network::try_from).collect();
-    let networks = networks.map_err(invalid)?;
-    let root = match handle.call(MdsRequest::Resolve { path: path.clone().into_bytes() }).await {
-        Ok(MdsReply::Attr(attr)) if attr.kind == InodeKind::Directory => attr.inode.0,
-        Ok(_) => return Err(invalid(format!("{path} is not a directory"))),
-        Err(error) if matches!(error.mds(), Some(MdsError::Posix(_))) => {
-            return Err(MdsError::NotFound(format!("the directory {path} of the cluster")).into());
+pub fn add<'a>(handle: &'a Handle, new: &'a NewExport) -> BoxFuture<'a, Result<Export, Error>> {
+    Box::pin(async move {
+        let path = normalize(&new.path)?;
+        if new.networks.len() > NETWORKS_MAX {
+            return Err(invalid(format!("an export has at most {NETWORKS_MAX} networks")));
         }
-        Err(error) => return Err(error),
-    };
-    let store = handle.store();
-    let all = store.list::<ExportRecord>(PREFIX).await?;
-    if !new.replace && all.iter().any(|stored| stored.value.root == root) {
-        return Err(MdsError::Exists(format!("an export of {path}")).into());
-    }
-    let mut record = ExportRecord {
-        id: u64::from_le_bytes(cairn_env_real::random_bytes()),
-        path,
-        root,
-        secret: cairn_env_real::random_bytes(),
-        networks,
-        read_only: new.read_only,
-        root_squash: new.root_squash.unwrap_or(true),
-        privileged_ports: new.privileged_ports.unwrap_or(true),
-        numbering: Numbering::Stable,
-    };
-    let key = format!("{PREFIX}{}", record.path);
-    let occupant = all.iter().find(|stored| stored.key == key);
-    let mut batch = Batch::new().expect(&key, occupant.map_or(0, |stored| stored.revision));
-    // The export of a directory that had this path before moves aside, unless that directory was deleted.
-    if let Some(Stored { value: other, .. }) = occupant.filter(|stored| stored.value.root != root)
-        && let Some(path) = location::paths_of(handle, vec![other.clone()]).await?.remove(0)
-    {
-        batch = batch.put(format!("{PREFIX}{}", id_text(other.id)), &ExportRecord { path, ..other.clone() });
-    }
-    let mut existing: Vec<_> = all.iter().filter(|stored| stored.value.root == root).collect();
-    if !existing.is_empty() {
-        let kept = existing.remove(existing.iter().position(|stored| stored.key == key).unwrap_or(0));
-        record.id = kept.value.id;
-        record.secret = kept.value.secret;
-        if kept.key != key {
-            batch = batch.expect(&kept.key, kept.revision).delete(&kept.key);
+        let parse = |text: &String| Network::try_from(text.clone()).map_err(invalid);
+        let networks = new.networks.iter().map(parse).collect::<Result<Vec<Network>, Error>>()?;
+        let root = match handle.call(MdsRequest::Resolve { path: path.clone().into_bytes() }).await {
+            Ok(MdsReply::Attr(attr)) if attr.kind == InodeKind::Directory => attr.inode.0,
+            Ok(_) => return Err(invalid(format!("{path} is not a directory"))),
+            Err(error) if matches!(error.mds(), Some(MdsError::Posix(_))) => {
+                return Err(MdsError::NotFound(format!("the directory {path} of the cluster")).into());
+            }
+            Err(error) => return Err(error),
+        };
+        let store = handle.store();
+        let all = store.list::<ExportRecord>(PREFIX).await?;
+        if !new.replace && all.iter().any(|stored| stored.value.root == root) {
+            return Err(MdsError::Exists(format!("an export of {path}")).into());
         }
-    }
-    // Release 0.4 could export a renamed directory twice. The clients of both get the new settings.
-    for twin in existing {
-        let changed = ExportRecord { id: twin.value.id, secret: twin.value.secret, ..record.clone() };
-        batch = batch.expect(&twin.key, twin.revision).put(&twin.key, &changed);
-    }
-    store.commit(batch.put(key, &record)).await?;
-    Ok(record.into())
+        let mut record = ExportRecord {
+            id: u64::from_le_bytes(cairn_env_real::random_bytes()),
+            path,
+            root,
+            secret: cairn_env_real::random_bytes(),
+            networks,
+            read_only: new.read_only,
+            root_squash: new.root_squash.unwrap_or(true),
+            privileged_ports: new.privileged_ports.unwrap_or(true),
+            numbering: Numbering::Stable,
+        };
+        let key = format!("{PREFIX}{}", record.path);
+        let occupant = all.iter().find(|stored| stored.key == key);
+        let mut batch = Batch::new().expect(&key, occupant.map_or(0, |stored| stored.revision));
+        // The export of a directory that had this path before moves aside, unless that directory was deleted.
+        if let Some(Stored { value: other, .. }) = occupant.filter(|stored| stored.value.root != root)
+            && let Some(path) = location::paths_of(handle, vec![other.clone()]).await?.remove(0)
+        {
+            batch = batch.put(format!("{PREFIX}{}", id_text(other.id)), &ExportRecord { path, ..other.clone() });
+        }
+        let mut existing: Vec<_> = all.iter().filter(|stored| stored.value.root == root).collect();
+        if !existing.is_empty() {
+            let kept = existing.remove(existing.iter().position(|stored| stored.key == key).unwrap_or(0));
+            record.id = kept.value.id;
+            record.secret = kept.value.secret;
+            if kept.key != key {
+                batch = batch.expect(&kept.key, kept.revision).delete(&kept.key);
+            }
+        }
+        // Release 0.4 could export a renamed directory twice. The clients of both get the new settings.
+        for twin in existing {
+            let changed = ExportRecord { id: twin.value.id, secret: twin.value.secret, ..record.clone() };
+            batch = batch.expect(&twin.key, twin.revision).put(&twin.key, &changed);
+        }
+        store.commit(batch.put(key, &record)).await?;
+        Ok(record.into())
+    })
 }
 
-/// The stored exports.
 #[derive(Default)]
 struct Located {
     /// With their present paths, and in that order.
@@ -176,41 +179,45 @@ async fn locate(handle: &Handle) -> Result<Located, Error> {
 ///
 /// # Errors
 /// See the module.
-pub async fn list(handle: &Handle) -> Result<Vec<Export>, Error> {
-    Ok(locate(handle).await?.live.into_iter().map(|stored| stored.value.into()).collect())
+pub fn list(handle: &Handle) -> BoxFuture<'_, Result<Vec<Export>, Error>> {
+    Box::pin(async move { Ok(locate(handle).await?.live.into_iter().map(|stored| stored.value.into()).collect()) })
 }
 
 /// The exports whose directories were deleted. They serve nothing, and [`remove`] still takes them.
 ///
 /// # Errors
 /// See the module.
-pub async fn list_orphaned(handle: &Handle) -> Result<Vec<Export>, Error> {
-    Ok(locate(handle).await?.orphaned.into_iter().map(|stored| stored.value.into()).collect())
+pub fn list_orphaned(handle: &Handle) -> BoxFuture<'_, Result<Vec<Export>, Error>> {
+    Box::pin(async move { Ok(locate(handle).await?.orphaned.into_iter().map(|stored| stored.value.into()).collect()) })
 }
 
 /// The key of the record of each export whose directory exists, and the present path of that directory.
 ///
 /// # Errors
 /// See the module.
-pub async fn paths_by_key(handle: &Handle) -> Result<Vec<(String, String)>, Error> {
-    Ok(locate(handle).await?.live.into_iter().map(|stored| (stored.key, stored.value.path)).collect())
+pub fn paths_by_key(handle: &Handle) -> BoxFuture<'_, Result<Vec<(String, String)>, Error>> {
+    Box::pin(async move {
+        Ok(locate(handle).await?.live.into_iter().map(|stored| (stored.key, stored.value.path)).collect())
+    })
 }
 
 /// Removes the export with this path or id. Its files are kept, and its file handles become stale.
 ///
 /// # Errors
 /// See the module.
-pub async fn remove(handle: &Handle, name: &str) -> Result<(), Error> {
-    let path = normalize(name).ok();
-    let Located { live: mut named, mut orphaned } = locate(handle).await?;
-    named.append(&mut orphaned);
-    named.retain(|stored| path.as_ref() == Some(&stored.value.path) || id_text(stored.value.id) == name);
-    if named.is_empty() {
-        return Err(MdsError::NotFound(format!("the export {name:?}")).into());
-    }
-    let mut batch = Batch::new();
-    for Stored { key, revision, .. } in named {
-        batch = batch.expect(&key, revision).delete(key);
-    }
-    handle.store().commit(batch).await.map(drop)
+pub fn remove<'a>(handle: &'a Handle, name: &'a str) -> BoxFuture<'a, Result<(), Error>> {
+    Box::pin(async move {
+        let path = normalize(name).ok();
+        let Located { live: mut named, mut orphaned } = locate(handle).await?;
+        named.append(&mut orphaned);
+        named.retain(|stored| path.as_ref() == Some(&stored.value.path) || id_text(stored.value.id) == name);
+        if named.is_empty() {
+            return Err(MdsError::NotFound(format!("the export {name:?}")).into());
+        }
+        let mut batch = Batch::new();
+        for Stored { key, revision, .. } in named {
+            batch = batch.expect(&key, revision).delete(key);
+        }
+        handle.store().commit(batch).await.map(drop)
+    })
 }

@@ -11,10 +11,16 @@ use nfs3_types::xdr_codec::{List, Opaque};
 use std::net::SocketAddr;
 use std::rc::Rc;
 
+// The numbers of the procedures.
+const MOUNTPROC3_MNT: u32 = 1;
+const MOUNTPROC3_DUMP: u32 = 2;
+const MOUNTPROC3_UMNT: u32 = 3;
+const MOUNTPROC3_UMNTALL: u32 = 4;
+const MOUNTPROC3_EXPORT: u32 = 5;
+
 pub(crate) async fn run(state: &State, client: SocketAddr, mut call: Call<'_>) -> Outcome {
     match call.procedure {
-        // MNT
-        1 => Ok(pack(&match mount(state, client, &call.user, call.arguments.opaque()?).await {
+        MOUNTPROC3_MNT => Ok(pack(&match mount(state, client, &call.user, call.arguments.opaque()?).await {
             Ok(handle) => {
                 mountres3::Ok(mountres3_ok { fhandle: fhandle3(Opaque::owned(handle)), auth_flavors: vec![AUTH_SYS] })
             }
@@ -26,12 +32,9 @@ pub(crate) async fn run(state: &State, client: SocketAddr, mut call: Call<'_>) -
                 _ => mountstat3::MNT3ERR_IO,
             }),
         })),
-        // DUMP
-        2 => Ok(pack(&false)),
-        // UMNT, UMNTALL
-        3 | 4 => Ok(Vec::new()),
-        // EXPORT
-        5 => {
+        MOUNTPROC3_DUMP => Ok(pack(&false)),
+        MOUNTPROC3_UMNT | MOUNTPROC3_UMNTALL => Ok(Vec::new()),
+        MOUNTPROC3_EXPORT => {
             let text = |text: String| Opaque::owned(text.into_bytes());
             if let Err(error) = state.reload_with_paths(client).await {
                 tracing::warn!("listing the NFS exports as they were last seen: {error}");
@@ -48,7 +51,7 @@ pub(crate) async fn run(state: &State, client: SocketAddr, mut call: Call<'_>) -
 }
 
 fn names(path: &[u8]) -> Vec<&[u8]> {
-    path.split(|byte| *byte == b'/').filter(|it| !it.is_empty()).collect()
+    path.split(|byte| *byte == b'/').filter(|part| !part.is_empty()).collect()
 }
 
 /// The handle of a directory in the innermost export that contains it and admits the client.
@@ -59,8 +62,10 @@ async fn mount(state: &State, client: SocketAddr, user: &User, path: &[u8]) -> O
     state.reload_with_paths(client).await.map_err(|_| nfsstat3::NFS3ERR_IO)?;
     let wanted = names(path);
     let exports: Vec<_> = state.exports.borrow().values().map(Rc::clone).collect();
-    let fitting = exports.into_iter().filter(|it| it.admits(client) && wanted.starts_with(&names(it.path.as_bytes())));
-    let export = fitting.max_by_key(|it| it.path.len()).ok_or(nfsstat3::NFS3ERR_ACCES)?;
+    let fitting = exports
+        .into_iter()
+        .filter(|export| export.admits(client) && wanted.starts_with(&names(export.path.as_bytes())));
+    let export = fitting.max_by_key(|export| export.path.len()).ok_or(nfsstat3::NFS3ERR_ACCES)?;
     let session = Session::new(state, export, user);
     let mut directory = session.attr(InodeId(session.export.root)).await?;
     for step in &wanted[names(session.export.path.as_bytes()).len()..] {

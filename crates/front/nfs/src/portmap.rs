@@ -10,30 +10,32 @@ pub const PORT: u16 = 111;
 /// Programs and their versions.
 const SERVED: [(u32, u32); 3] =
     [(nfs3_types::nfs3::PROGRAM, 3), (nfs3_types::mount::PROGRAM, 3), (nfs3_types::nfs3::PROGRAM, 4)];
-const TCP: u32 = 6;
-const NULL: u32 = 0;
-const GETPORT: u32 = 3;
-const DUMP: u32 = 4;
+const PMAP_VERS: u32 = 2;
+const IPPROTO_TCP: u32 = 6;
+const PMAPPROC_NULL: u32 = 0;
+const PMAPPROC_GETPORT: u32 = 3;
+const PMAPPROC_DUMP: u32 = 4;
 const DATAGRAM_SIZE_MAX: usize = 1024;
 
 /// Answers a call. NFS and MOUNT are at `port`.
 pub(crate) fn run(mut call: Call<'_>, port: u16) -> Outcome {
     match (call.version, call.procedure) {
-        (2, NULL) => Ok(Vec::new()),
-        (2, GETPORT) => {
+        (PMAP_VERS, PMAPPROC_NULL) => Ok(Vec::new()),
+        (PMAP_VERS, PMAPPROC_GETPORT) => {
             let arguments = &mut call.arguments;
             let program: u32 = arguments.fixed()?;
             let version: u32 = arguments.fixed()?;
             let protocol: u32 = arguments.fixed()?;
-            let is_served = SERVED.contains(&(program, version)) && protocol == TCP;
+            let is_served = SERVED.contains(&(program, version)) && protocol == IPPROTO_TCP;
             Ok(rpc::pack(&if is_served { u32::from(port) } else { 0 }))
         }
-        (2, DUMP) => {
-            let entries = SERVED.into_iter().flat_map(|(program, version)| [1, program, version, TCP, port.into()]);
+        (PMAP_VERS, PMAPPROC_DUMP) => {
+            let entries =
+                SERVED.into_iter().flat_map(|(program, version)| [1, program, version, IPPROTO_TCP, port.into()]);
             Ok(entries.chain([0]).flat_map(u32::to_be_bytes).collect())
         }
-        (2, _) => Err(Failure::Procedure),
-        _ => Err(Failure::Version(2, 2)),
+        (PMAP_VERS, _) => Err(Failure::Procedure),
+        _ => Err(Failure::Version(PMAP_VERS, PMAP_VERS)),
     }
 }
 
@@ -71,8 +73,8 @@ mod tests {
         let ask = |procedure, arguments: &[u32]| {
             answer_datagram(&[bytes(&[9, 0, 2, PROGRAM, 2, procedure, 0, 0, 0, 0]), bytes(arguments)].concat(), 2049)
         };
-        assert_eq!(ask(GETPORT, &[100_005, 3, TCP, 0]), Some(bytes(&[9, 1, 0, 0, 0, 0, 2049])));
-        assert_eq!(ask(GETPORT, &[100_005, 3, 17, 0]), Some(bytes(&[9, 1, 0, 0, 0, 0, 0])));
-        assert_eq!(ask(DUMP, &[]), None);
+        assert_eq!(ask(PMAPPROC_GETPORT, &[100_005, 3, IPPROTO_TCP, 0]), Some(bytes(&[9, 1, 0, 0, 0, 0, 2049])));
+        assert_eq!(ask(PMAPPROC_GETPORT, &[100_005, 3, 17, 0]), Some(bytes(&[9, 1, 0, 0, 0, 0, 0])));
+        assert_eq!(ask(PMAPPROC_DUMP, &[]), None);
     }
 }

@@ -4,26 +4,32 @@ use crate::clients::Reaper;
 use crate::records::{CLIENTS, EVICTIONS, file_of};
 use cairn_env_real::runtime;
 use cairn_service::{Backoff, Duty, Handle};
+use futures::future::BoxFuture;
 use std::convert::Infallible;
 use std::time::Duration;
 
 const PERIOD: Duration = Duration::from_secs(30);
 
 /// Runs a [`Reaper`] for as long as it is polled. Any number of processes may do so at once.
-pub async fn run_reaper(handle: Handle) -> Infallible {
-    let duty = Duty::new("nfs-reaper", "could not release the locks of stopped NFS servers", Backoff::fixed(PERIOD));
-    let mut reaper = Reaper::default();
-    loop {
-        if let Err(error) = duty.step(reaper.step(&handle)).await {
-            duty.note_failure("", &error);
+pub fn run_reaper(handle: Handle) -> BoxFuture<'static, Infallible> {
+    Box::pin(async move {
+        let duty =
+            Duty::new("nfs-reaper", "could not release the locks of stopped NFS servers", Backoff::fixed(PERIOD));
+        let mut reaper = Reaper::default();
+        loop {
+            if let Err(error) = duty.step(reaper.step(&handle)).await {
+                duty.note_failure("", &error);
+            }
+            runtime::sleep(PERIOD).await;
         }
-        runtime::sleep(PERIOD).await;
-    }
+    })
 }
 
 /// True for the key of a record about a client or its locks.
 pub fn is_client_state(key: &str) -> bool {
-    key.starts_with(CLIENTS) || key.starts_with(EVICTIONS) || file_of(key).is_some_and(|(_, it)| it.starts_with("nfs-"))
+    key.starts_with(CLIENTS)
+        || key.starts_with(EVICTIONS)
+        || file_of(key).is_some_and(|(_, holder)| holder.starts_with("nfs-"))
 }
 
 #[cfg(test)]

@@ -40,7 +40,7 @@ pub(crate) struct ClientRecord {
     /// What the client calls itself, with escapes for all but printable ASCII.
     pub name: String,
     pub address: IpAddr,
-    /// Unix seconds.
+    /// When it connected, in Unix seconds.
     pub since: u64,
 }
 
@@ -150,7 +150,7 @@ impl StoredHoldings {
     /// Those of all NFS clients.
     pub async fn list(store: &Store) -> Result<Vec<Self>, Error> {
         let all = store.list::<Holdings>(locks::PREFIX).await?;
-        Ok(all.into_iter().filter_map(|it| Self::new(&it.key, it.value)).collect())
+        Ok(all.into_iter().filter_map(|stored| Self::new(&stored.key, stored.value)).collect())
     }
 }
 

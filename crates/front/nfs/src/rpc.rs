@@ -14,6 +14,26 @@ const GROUPS_MAX: u32 = 16;
 /// Marks the last fragment of a record.
 pub(crate) const LAST_FRAGMENT: u32 = 1 << 31;
 
+// The version, and the values of `msg_type` and `reply_stat`.
+pub(crate) const RPC_VERSION: u32 = 2;
+pub(crate) const CALL: u32 = 0;
+const REPLY: u32 = 1;
+pub(crate) const MSG_ACCEPTED: u32 = 0;
+const MSG_DENIED: u32 = 1;
+
+// Values of `accept_stat`.
+pub(crate) const SUCCESS: u32 = 0;
+const PROG_UNAVAIL: u32 = 1;
+const PROG_MISMATCH: u32 = 2;
+const PROC_UNAVAIL: u32 = 3;
+const GARBAGE_ARGS: u32 = 4;
+const SYSTEM_ERR: u32 = 5;
+
+// Values of `reject_stat` and `auth_stat`.
+const RPC_MISMATCH: u32 = 0;
+const AUTH_ERROR: u32 = 1;
+const AUTH_BADCRED: u32 = 1;
+
 /// Why a call has no successful result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Failure {
@@ -129,13 +149,13 @@ pub(crate) fn xid(record: &[u8]) -> Option<u32> {
     let mut reader = Reader(record);
     let xid: u32 = reader.fixed().ok()?;
     let kind: u32 = reader.fixed().ok()?;
-    (kind == 0).then_some(xid)
+    (kind == CALL).then_some(xid)
 }
 
 impl<'a> Call<'a> {
     pub fn read(record: &'a [u8]) -> Outcome<Self> {
         let mut reader = Reader(record.get(8..).ok_or(Failure::Garbage)?);
-        if reader.fixed::<u32>()? != 2 {
+        if reader.fixed::<u32>()? != RPC_VERSION {
             return Err(Failure::RpcVersion);
         }
         let program = reader.fixed()?;
@@ -155,20 +175,20 @@ pub(crate) fn pack(value: &impl Pack) -> Vec<u8> {
 
 /// The record of a reply. `outcome` is the complete result of the procedure.
 pub(crate) fn reply(xid: u32, outcome: Outcome) -> Vec<u8> {
-    let accepted = |status: &[u32]| [&[0, AUTH_NONE, 0][..], status].concat();
+    let accepted = |status: &[u32]| [&[MSG_ACCEPTED, AUTH_NONE, 0][..], status].concat();
     let (words, result) = match outcome {
-        Ok(result) => (accepted(&[0]), result),
-        Err(Failure::Program) => (accepted(&[1]), Vec::new()),
-        Err(Failure::Version(low, high)) => (accepted(&[2, low, high]), Vec::new()),
-        Err(Failure::Procedure) => (accepted(&[3]), Vec::new()),
-        Err(Failure::Garbage) => (accepted(&[4]), Vec::new()),
-        Err(Failure::Status(_)) => (accepted(&[5]), Vec::new()),
-        Err(Failure::RpcVersion) => (vec![1, 0, 2, 2], Vec::new()),
-        Err(Failure::Credentials) => (vec![1, 1, 1], Vec::new()),
+        Ok(result) => (accepted(&[SUCCESS]), result),
+        Err(Failure::Program) => (accepted(&[PROG_UNAVAIL]), Vec::new()),
+        Err(Failure::Version(low, high)) => (accepted(&[PROG_MISMATCH, low, high]), Vec::new()),
+        Err(Failure::Procedure) => (accepted(&[PROC_UNAVAIL]), Vec::new()),
+        Err(Failure::Garbage) => (accepted(&[GARBAGE_ARGS]), Vec::new()),
+        Err(Failure::Status(_)) => (accepted(&[SYSTEM_ERR]), Vec::new()),
+        Err(Failure::RpcVersion) => (vec![MSG_DENIED, RPC_MISMATCH, RPC_VERSION, RPC_VERSION], Vec::new()),
+        Err(Failure::Credentials) => (vec![MSG_DENIED, AUTH_ERROR, AUTH_BADCRED], Vec::new()),
     };
     let size = 8 + 4 * words.len() + result.len();
     let mut record = Vec::with_capacity(4 + size);
-    record.extend([LAST_FRAGMENT | size as u32, xid, 1].into_iter().chain(words).flat_map(u32::to_be_bytes));
+    record.extend([LAST_FRAGMENT | size as u32, xid, REPLY].into_iter().chain(words).flat_map(u32::to_be_bytes));
     record.extend_from_slice(&result);
     record
 }

@@ -75,7 +75,7 @@ impl State {
         let Some(handle) = &self.handle else { return Ok(()) };
         let _alone = self.reloading.lock().await;
         let all = handle.store().list::<ExportRecord>(PREFIX).await?;
-        self.exports.replace(all.into_iter().map(|it| (it.value.id, Rc::new(it.value))).collect());
+        self.exports.replace(all.into_iter().map(|stored| (stored.value.id, Rc::new(stored.value))).collect());
         self.paths.borrow_mut().retain(|id, _| self.exports.borrow().contains_key(id));
         self.apply_paths();
         Ok(())
@@ -181,7 +181,8 @@ impl Server {
     /// # Errors
     /// When the cluster cannot be reached or is not upgraded.
     pub async fn start(handle: &Handle, backend: Rc<dyn Backend>, port: u16) -> Result<Self, Error> {
-        let host = cairn_client::cluster::host_name().replace(|it: char| !it.is_ascii_alphanumeric(), "-");
+        let host =
+            cairn_client::cluster::host_name().replace(|character: char| !character.is_ascii_alphanumeric(), "-");
         Self::start_named(handle, backend, port, &format!("{host}:{port}")).await
     }
 
@@ -190,33 +191,40 @@ impl Server {
     ///
     /// # Errors
     /// When the name is invalid, or the cluster cannot be reached or is not upgraded.
-    pub async fn start_named(handle: &Handle, backend: Rc<dyn Backend>, port: u16, name: &str) -> Result<Self, Error> {
-        NAME_RULE.check("server", name).map_err(MdsError::Invalid)?;
-        let changes = handle.subscribe().await?;
-        let settings = Settings {
-            fail_on_no_space: true,
-            lease_wait_seconds: LEASE_WAIT_SECONDS,
-            checks_permissions: true,
-            counts_blocks: true,
-            // A write under a lock must not wait for a mount that merely has the file open.
-            shared: true,
-            is_stateless: true,
-            ..Settings::default()
-        };
-        let log = Log::named("cairn-nfs");
-        let small = cairn_vfs::small::Options {
-            is_stateless: true,
-            fail_on_no_space: true,
-            log: log.clone(),
-            ..Default::default()
-        };
-        let backend = Rc::clone(&backend).with_small_files(small).unwrap_or(backend);
-        let files = Core::new(backend, log, settings, std::sync::mpsc::channel().0);
-        files.start_clock();
-        let state = State::new(files, Some(handle.clone()), port);
-        state.reload().await?;
-        let upkeep = v4::Upkeep::start(handle, name, &state.v4).await?;
-        Ok(Self { state: Rc::new(state), changes, upkeep })
+    pub fn start_named<'a>(
+        handle: &'a Handle,
+        backend: Rc<dyn Backend>,
+        port: u16,
+        name: &'a str,
+    ) -> LocalBoxFuture<'a, Result<Self, Error>> {
+        Box::pin(async move {
+            NAME_RULE.check("server", name).map_err(MdsError::Invalid)?;
+            let changes = handle.subscribe().await?;
+            let settings = Settings {
+                fail_on_no_space: true,
+                lease_wait_seconds: LEASE_WAIT_SECONDS,
+                checks_permissions: true,
+                counts_blocks: true,
+                // A write under a lock must not wait for a mount that merely has the file open.
+                shared: true,
+                is_stateless: true,
+                ..Settings::default()
+            };
+            let log = Log::named("cairn-nfs");
+            let small = cairn_vfs::small::Options {
+                is_stateless: true,
+                fail_on_no_space: true,
+                log: log.clone(),
+                ..Default::default()
+            };
+            let backend = Rc::clone(&backend).with_small_files(small).unwrap_or(backend);
+            let files = Core::new(backend, log, settings, std::sync::mpsc::channel().0);
+            files.start_clock();
+            let state = State::new(files, Some(handle.clone()), port);
+            state.reload().await?;
+            let upkeep = v4::Upkeep::start(handle, name, &state.v4).await?;
+            Ok(Self { state: Rc::new(state), changes, upkeep })
+        })
     }
 
     /// Reaches this server without a socket.
@@ -230,7 +238,7 @@ impl Server {
             let mut tasks = tokio::task::JoinSet::new();
             let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
             for listener in listeners {
-                if let Some(address) = listener.local_addr().ok().filter(|it| it.port() == portmap::PORT) {
+                if let Some(address) = listener.local_addr().ok().filter(|bound| bound.port() == portmap::PORT) {
                     tasks.spawn_local(portmap::serve_udp(address, self.state.port));
                 }
                 tasks.spawn_local(accept(Rc::clone(&self.state), listener, Arc::clone(&permits)));

@@ -5,13 +5,13 @@
 
 use cairn_wire::mds::Attr;
 
-const VERSION: [u8; 4] = 2u32.to_le_bytes();
-const OWNER: u16 = 1;
-const USER: u16 = 2;
-const OWNING_GROUP: u16 = 4;
-const GROUP: u16 = 8;
-const MASK: u16 = 16;
-const OTHER: u16 = 32;
+const POSIX_ACL_XATTR_VERSION: [u8; 4] = 2u32.to_le_bytes();
+const ACL_USER_OBJ: u16 = 1;
+const ACL_USER: u16 = 2;
+const ACL_GROUP_OBJ: u16 = 4;
+const ACL_GROUP: u16 = 8;
+const ACL_MASK: u16 = 16;
+const ACL_OTHER: u16 = 32;
 
 /// Which of the two ACLs of an inode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -43,13 +43,13 @@ struct Entry {
     id: u32,
 }
 
-/// A well-formed ACL.
+/// An ACL whose entries have been validated.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Acl(Vec<Entry>);
 
 impl Acl {
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
-        let (entries, rest) = bytes.strip_prefix(&VERSION)?.as_chunks::<8>();
+        let (entries, rest) = bytes.strip_prefix(&POSIX_ACL_XATTR_VERSION)?.as_chunks::<8>();
         let entry = |bytes: &[u8; 8]| {
             let word = u64::from_le_bytes(*bytes);
             Entry { tag: word as u16, rights: (word >> 16) as u16, id: (word >> 32) as u32 }
@@ -57,33 +57,33 @@ impl Acl {
         let acl = Self(entries.iter().map(entry).collect());
         let count = |tag| acl.tagged(tag).count();
         let is_valid = rest.is_empty()
-            && acl.0.iter().all(|entry| entry.tag.is_power_of_two() && entry.tag <= OTHER && entry.rights <= 7)
-            && [OWNER, OWNING_GROUP, OTHER].map(count) == [1; 3]
-            && (count(MASK) == 1 || acl.is_plain());
+            && acl.0.iter().all(|entry| entry.tag.is_power_of_two() && entry.tag <= ACL_OTHER && entry.rights <= 7)
+            && [ACL_USER_OBJ, ACL_GROUP_OBJ, ACL_OTHER].map(count) == [1; 3]
+            && (count(ACL_MASK) == 1 || acl.is_minimal());
         is_valid.then_some(acl)
     }
 
     pub(crate) fn encode(&self) -> Vec<u8> {
         let word = |entry: &Entry| u64::from(entry.tag) | (u64::from(entry.rights) << 16) | (u64::from(entry.id) << 32);
-        VERSION.into_iter().chain(self.0.iter().map(word).flat_map(u64::to_le_bytes)).collect()
+        POSIX_ACL_XATTR_VERSION.into_iter().chain(self.0.iter().map(word).flat_map(u64::to_le_bytes)).collect()
     }
 
     fn tagged(&self, tag: u16) -> impl Iterator<Item = &Entry> {
         self.0.iter().filter(move |entry| entry.tag == tag)
     }
 
-    /// True when a mode says the same.
-    pub(crate) fn is_plain(&self) -> bool {
+    /// True when the permission bits alone express this ACL.
+    pub(crate) fn is_minimal(&self) -> bool {
         self.0.len() == 3
     }
 
-    /// Where the rights of an entry lie in the mode.
+    /// The bit position in the mode of the permissions of the entry with this tag.
     fn shift(&self, tag: u16) -> Option<u32> {
         match tag {
-            OWNER => Some(6),
-            MASK => Some(3),
-            OWNING_GROUP if self.is_plain() => Some(3),
-            OTHER => Some(0),
+            ACL_USER_OBJ => Some(6),
+            ACL_MASK => Some(3),
+            ACL_GROUP_OBJ if self.is_minimal() => Some(3),
+            ACL_OTHER => Some(0),
             _ => None,
         }
     }
@@ -100,11 +100,11 @@ impl Acl {
     /// The access check of acl(5) for a user who does not own the inode. `wanted` has the bits of `rwx`.
     pub fn permits(&self, attr: &Attr, uid: u32, is_in: impl Fn(u32) -> bool, wanted: u32) -> bool {
         let grants = |entry: &Entry| u32::from(entry.rights) & (attr.mode >> 3) & wanted == wanted;
-        if let Some(entry) = self.tagged(USER).find(|entry| entry.id == uid) {
+        if let Some(entry) = self.tagged(ACL_USER).find(|entry| entry.id == uid) {
             return grants(entry);
         }
-        let owning = self.tagged(OWNING_GROUP).filter(|_| is_in(attr.gid));
-        let mut groups = owning.chain(self.tagged(GROUP).filter(|entry| is_in(entry.id))).peekable();
+        let owning = self.tagged(ACL_GROUP_OBJ).filter(|_| is_in(attr.gid));
+        let mut groups = owning.chain(self.tagged(ACL_GROUP).filter(|entry| is_in(entry.id))).peekable();
         if groups.peek().is_some() { groups.any(grants) } else { attr.mode & wanted == wanted }
     }
 }
@@ -113,7 +113,7 @@ impl Acl {
 mod tests {
     use super::*;
 
-    /// `user::rw-,user:4242:rw-,group::---,mask::rw-,other::---`
+    /// As getfacl(1) prints it: `user::rw-,user:4242:rw-,group::---,mask::rw-,other::---`.
     const STORED: &[u8] = b"\x02\0\0\0\x01\0\x06\0\xff\xff\xff\xff\x02\0\x06\0\x92\x10\0\0\x04\0\0\0\xff\xff\xff\xff\
         \x10\0\x06\0\xff\xff\xff\xff\x20\0\0\0\xff\xff\xff\xff";
 

@@ -1,5 +1,4 @@
-//! What the mount needs of the client library, as traits: the real client is one implementation, the tests bring
-//! another.
+//! The client library as the mount sees it. The real client implements these traits, and so do the tests.
 //!
 //! A [`Runner`] is reachable from every kernel session thread and starts jobs on the client's own thread. The other two
 //! traits live on that thread only. Completions may come before the call that asked for them returns.
@@ -9,7 +8,7 @@ use cairn_client::CloseError;
 use cairn_env::Buf;
 use cairn_env::block::{BlockDone, BlockOp};
 use cairn_service::{Handle, Store};
-use cairn_types::{ClientId, InodeId, Reserve, VolumeId};
+use cairn_types::{ClientId, InodeId, Reserve, Timestamp, VolumeId};
 use cairn_wire::mds::directory_snapshots::SnapshotNews;
 use cairn_wire::mds::quotas::QuotaNews;
 use cairn_wire::mds::small_files::Pointer;
@@ -41,7 +40,7 @@ pub enum OpenFailure {
     /// The file is encrypted, and this host cannot get its key.
     #[error("it is encrypted, and {0}")]
     NoKey(String),
-    /// Anything else, in words.
+    /// Any other failure, with its message.
     #[error("{0}")]
     Other(String),
 }
@@ -53,22 +52,22 @@ pub enum Overwrites {
     AfterSync,
     /// It was opened for reading and writing, or for synchronous writes.
     AfterOpen,
-    /// It is open for writing. This is said once a second.
+    /// It is open for writing. This hint is repeated once a second.
     WhileOpen,
 }
 
 /// What [`Backend::commit`] is asked for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Commit {
-    /// Other mounts are to see the file as it is now.
+    /// Make the current state of the file visible to other mounts.
     Report,
-    /// The file is to be durable.
+    /// Make the file durable.
     Data,
-    /// The inode is to be durable, with all that was changed before it.
+    /// Make the inode durable, and all earlier changes.
     All,
-    /// All that `async-metadata` has deferred is to be durable.
+    /// Make all changes durable that `async-metadata` has deferred.
     Deferred,
-    /// The same, but a failure is also left for the next to report.
+    /// As `Deferred`, but an error is not consumed, so the next commit reports it again.
     Barrier,
 }
 
@@ -77,7 +76,7 @@ pub trait Volume {
     /// Size of the file when the lease was granted, or what [`Volume::set_size`] said since.
     fn size(&self) -> u64;
 
-    /// Tells the volume that the file now ends here, so that it forgets what it knew of chunks past the end.
+    /// Sets EOF. The volume drops its map of the chunks past it.
     fn set_size(&self, size: u64);
 
     /// The mode of the lease, which may be more than was asked for.
@@ -89,7 +88,7 @@ pub trait Volume {
     /// Starts an operation; `done` is called exactly once, perhaps before this returns.
     fn submit(&self, op: BlockOp, done: BlockDone);
 
-    /// Lets the writes from now on use the reserve of full chunk servers, or not.
+    /// Sets how much of the reserved space of full chunk servers later writes may use.
     fn set_reserve(&self, _reserve: Reserve) {}
 
     /// Calls `notify` whenever somebody else asks for the lease.
@@ -104,7 +103,7 @@ pub trait Volume {
     /// The lease was recalled, and stays for a writer. The recall may be a request to freeze the content.
     fn keep_despite_recall(&self) {}
 
-    /// A packed file moves to its own volume in time.
+    /// Hints that the file will be overwritten, so that a packed file moves to its own volume beforehand.
     fn expect_overwrites(&self, _when: Overwrites) {}
 
     /// True for a file that is read without a lease. It is not kept beyond its last close.
@@ -122,10 +121,10 @@ pub trait Volume {
         done(false);
     }
 
-    /// Flushes and settles; the lease goes back when convenient, together with others.
+    /// Flushes the volume and marks it clean. The lease is released later, in a batch.
     fn close(&self, done: CloseDone);
 
-    /// Flushes, settles and gives the lease back at once.
+    /// Flushes the volume, marks it clean and releases the lease at once.
     fn release(&self, done: CloseDone);
 }
 
@@ -134,8 +133,9 @@ pub trait Backend {
     /// Calls the metadata servers; repeats until they answered.
     fn call(&self, request: MdsRequest, done: CallDone);
 
-    /// Has [`MdsRequest::SetAttr`] on this inode store `at_ns` as its change time, or with none the time of the call.
-    fn date_updates(&self, _inode: InodeId, _at_ns: Option<u64>) {}
+    /// Sets the change time that [`MdsRequest::SetAttr`] stores for this inode. With `None`, it stores the time of the
+    /// call.
+    fn date_updates(&self, _inode: InodeId, _ctime: Option<Timestamp>) {}
 
     /// Acquires a lease, waiting for a recall when somebody else holds it.
     fn open(&self, volume: VolumeId, mode: LeaseMode, done: OpenDone);
@@ -158,7 +158,7 @@ pub trait Backend {
         Vec::new()
     }
 
-    /// How long it is certain that a name leads to `inode`. None for a backend that can never tell.
+    /// How long a name is guaranteed to resolve to `inode`. `None` for a backend without directory leases.
     fn name_ttl(&self, _parent: InodeId, _name: &[u8], _inode: Option<InodeId>) -> Option<std::time::Duration> {
         None
     }
@@ -173,17 +173,17 @@ pub trait Backend {
         true
     }
 
-    /// True when writes to this volume that were answered and not flushed may be lost, although all that was done with
-    /// it ended well: the next flush tells.
+    /// True when acknowledged but unflushed writes to this volume may be lost, although no operation has failed. The
+    /// next flush reports whether they are.
     fn is_doubtful(&self, _volume: VolumeId) -> bool {
         false
     }
 
-    /// Calls `notify` each time the session with the metadata servers has ended, and with it every lease and every
-    /// [`MdsRequest::OpenHandle`]; before the calls are answered that ended with it.
+    /// Calls `notify` whenever the session with the metadata servers ends, before the calls that end with it are
+    /// answered. All leases and each [`MdsRequest::OpenHandle`] end with the session.
     fn on_session_end(&self, notify: Box<dyn Fn()>);
 
-    /// See [`cairn_client::ClientCore::bind_changes_to_session`].
+    /// Makes a change fail with its session instead of being sent in the next one.
     fn bind_changes_to_session(&self) {}
 
     /// Calls `notify` with what the metadata servers say about quotas.
@@ -193,17 +193,17 @@ pub trait Backend {
     /// [`cairn_client::ClientCore::promise_to_preserve_files`] says.
     fn on_snapshot_news(&self, _notify: Box<dyn Fn(SnapshotNews)>) {}
 
-    /// See [`cairn_client::ClientCore::has_met_snapshots`].
+    /// False as long as no snapshot of a directory can share content with this client's files.
     fn has_met_snapshots(&self) -> bool {
         false
     }
 
-    /// See [`cairn_export::Cluster::preserve_file`].
+    /// Saves the current content of a file for the snapshots that still share it.
     fn preserve(&self, _file: InodeId, done: LayersDone<()>) {
         done(Err(cairn_export::Error::NeedsUpgrade));
     }
 
-    /// See [`cairn_export::packs::PackReader::read`].
+    /// Reads the content of a small file from its pack.
     fn read_record(&self, _file: InodeId, _pointer: Pointer, done: LayersDone<Buf>) {
         done(Err(cairn_export::Error::NeedsUpgrade));
     }
@@ -245,6 +245,11 @@ pub trait Backend {
     fn wall_ns(&self) -> u64 {
         crate::convert::wall_ns()
     }
+
+    /// [`Self::wall_ns`] as a point in time.
+    fn wall(&self) -> Timestamp {
+        Timestamp::from_nanos(self.wall_ns())
+    }
 }
 
 /// Starts jobs on the client's thread. Jobs run in the order in which one thread submits them.
@@ -255,7 +260,7 @@ pub trait Runner: Send + Sync {
     /// Runs `job` on the client's thread.
     fn run(&self, job: Job);
 
-    /// Ends the client, after the mount is gone or when it cannot come to its end.
+    /// Stops the client, after the mount has shut down or has failed to.
     ///
     /// # Errors
     /// [`CloseError`] when something acknowledged could not be flushed.

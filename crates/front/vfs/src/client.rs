@@ -37,7 +37,6 @@ impl Runner for ClientRunner {
 
 /// As [`ClientRunner`], for a mount that shares open files with others.
 pub struct SharingRunner {
-    /// The client's thread.
     pub runner: ClientRunner,
     /// The configuration of that client.
     pub config: ClientConfig,

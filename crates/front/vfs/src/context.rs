@@ -63,12 +63,13 @@ impl Context {
         !self.is_read_only.replace(true)
     }
 
-    /// Raises [`Self::write_losses`].
+    /// Records that unflushed writes may have been lost.
     pub fn count_write_loss(&self) {
         self.write_losses.set(self.write_losses.get() + 1);
     }
 
-    /// True when the successor of a stateless front end may have served a call that began at these `losses`.
+    /// True if a stateless front end has lost a lease or its session since [`Self::write_losses`] was `losses`. The
+    /// client may then have repeated its call at another server, so the call must not take effect here.
     pub fn may_be_superseded(&self, losses: u64) -> bool {
         self.settings.is_stateless && self.write_losses.get() != losses
     }
@@ -81,7 +82,7 @@ impl Context {
         }
     }
 
-    /// Errno of a refused call; what no program can explain from its errno goes to the log.
+    /// The errno of a failed call. The error is logged if the errno alone would not explain it.
     pub fn errno_of(&self, error: &MdsError) -> Errno {
         if self.settings.is_stateless && matches!(error, MdsError::NotSent(_)) {
             return Errno::EBUSY;

@@ -6,13 +6,13 @@ use cairn_env::block::BlockError;
 use cairn_wire::mds::MdsError;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-/// How long the kernel may believe names and attributes that another mount can change.
+/// How long the kernel may cache names and attributes that another mount can change.
 pub const TTL_SHARED: Duration = Duration::from_secs(1);
-/// And attributes that are up to a second old when it asks for them.
+/// How long the kernel may cache attributes that this mount has already cached for up to a second.
 pub const TTL_CREATED_IN: Duration = Duration::from_millis(50);
-/// How long it may believe attributes that no other mount can change.
+/// How long the kernel may cache attributes that no other mount can change.
 pub const TTL_EXCLUSIVE: Duration = Duration::from_secs(30);
-/// A file ends below this offset: the range in which client volumes keep files.
+/// The largest file size that the client's volumes support.
 pub const FILE_SIZE_MAX: u64 = 1 << 62;
 
 /// The wall clock, nanoseconds since 1970.
@@ -20,8 +20,7 @@ pub fn wall_ns() -> u64 {
     cairn_env_real::clock::wall_ns()
 }
 
-/// Nanoseconds since 1970. Times before it are below zero, in two's complement as everywhere behind here; what does not
-/// fit becomes the earliest (1677) or the latest (2262) that does.
+/// Nanoseconds since 1970, with earlier times in two's complement. Times before 1677 or after 2262 are clamped.
 pub fn time_to_ns(time: SystemTime) -> u64 {
     let bounded = |span: Duration| i64::try_from(span.as_nanos()).unwrap_or(i64::MAX);
     let ns = match time.duration_since(UNIX_EPOCH) {
@@ -31,8 +30,15 @@ pub fn time_to_ns(time: SystemTime) -> u64 {
     ns as u64
 }
 
-/// The permission bits left after somebody without privilege changed the content, or anyone the owner: set-user-id
-/// goes, and set-group-id where the group may execute (elsewhere it is not a privilege).
+/// Splits a result of [`time_to_ns`] into the seconds and nanoseconds of a `struct timespec`.
+#[inline]
+pub fn split_time(ns: u64) -> (i64, u32) {
+    let ns = ns.cast_signed();
+    (ns.div_euclid(1_000_000_000), ns.rem_euclid(1_000_000_000) as u32)
+}
+
+/// The mode after an unprivileged write or a change of owner. Set-user-id is cleared. Set-group-id is cleared only if
+/// the group may execute, because otherwise it grants nothing.
 pub fn mode_without_privileges(mode: u32) -> u32 {
     let mut mode = mode & !libc::S_ISUID;
     if mode & libc::S_IXGRP != 0 {
@@ -58,13 +64,13 @@ pub fn mds_errno(error: &MdsError) -> Errno {
         | MdsError::Unknown
         | MdsError::SessionEnded(_)
         | MdsError::NotSent(_) => Errno::EIO,
-        // By this `cairn mount` knows a mount that is of no more use.
+        // `cairn mount` recognizes a revoked mount by this errno.
         MdsError::SessionRevoked(_) => Errno::ESHUTDOWN,
     }
 }
 
-/// Errno of a call that names an inode: one that is gone is *stale*. On that answer the kernel looks the name up again,
-/// which is what a program expects that opens a file another mount has just replaced by renaming.
+/// Turns `ENOENT` into `ESTALE`, for a request that names an inode. The kernel then looks the name up again, so an open
+/// succeeds although another mount has just replaced the file.
 pub fn of_inode(errno: Errno) -> Errno {
     if errno == Errno::ENOENT { Errno::ESTALE } else { errno }
 }

@@ -1,9 +1,8 @@
 //! The state of one mount, on the client's thread.
 //!
-//! Kernel session threads send closures here through [`with_core`]; every operation is a method that calls `done`
-//! exactly once, with the answer or an errno. Nothing here blocks and nothing waits its turn: what must be ordered is
-//! ordered per file (see [`crate::file::table`]). No `RefCell` stays borrowed across a call into the backend or into a
-//! completion, because both may come straight back.
+//! The threads of the front end send closures here through [`with_core`]. Every operation calls `done` exactly once,
+//! with a result or an errno. Nothing blocks, and operations are ordered only per file (see [`crate::file::table`]). No
+//! `RefCell` stays borrowed across a call into the backend or a completion, because both may call back at once.
 
 use crate::backend::{Backend, Commit, Overwrites};
 use crate::context::Context;
@@ -47,53 +46,49 @@ pub type Done<T> = Box<dyn FnOnce(Result<T, Errno>)>;
 /// The rest of an operation, which runs when what it waits for has happened.
 pub type Later = Box<dyn FnOnce()>;
 
-/// An inode's attributes and how long the kernel may believe them.
+/// An inode's attributes and how long the kernel may cache them.
 #[derive(Clone, Debug)]
 pub struct Stat {
     pub attr: Attr,
-    /// How long they hold.
     pub ttl: Duration,
 }
 
-/// News for the kernel, sent by a thread of its own: the kernel may wait for pages of the inode to be unlocked, which
-/// takes answers from the client's thread.
+/// A cache invalidation for the kernel. Another thread sends it, because the kernel may wait for locked pages, and
+/// those wait for replies from the client's thread.
 pub struct Notice {
-    /// The inode whose attributes are to be forgotten.
+    /// The inode whose cached attributes are invalidated.
     pub inode: InodeId,
-    /// Its cached content too: offset and length, zero for all that follows.
+    /// The offset and length of pages to invalidate as well. A length of zero reaches to EOF.
     pub content: Option<(u64, u64)>,
-    /// Instead of forgetting anything, stores a byte at this offset in the page cache.
+    /// Instead of invalidating anything, stores a byte at this offset in the page cache.
     pub store: Option<(u64, u8)>,
     /// Reported back to [`Core::noticed`] when the kernel has done it.
     pub token: u64,
 }
 
-/// What the kernel was last told of an inode, kept for at least [`TTL_SHARED`].
+/// The attributes that were last sent to the kernel, kept for at least [`TTL_SHARED`].
 #[derive(Clone, Copy, Debug)]
 pub struct Told {
-    /// Size in bytes.
     pub size: u64,
-    /// Permission bits.
     pub mode: u32,
 }
 
 /// An open file description of the kernel.
 pub struct Handle {
     pub file: Rc<File>,
-    /// Opened for writing.
+    /// True if it was opened for writing.
     pub writer: bool,
-    /// What goes through it passes the page cache by.
+    /// Its I/O bypasses the page cache.
     pub direct: bool,
-    /// Value of [`File::fences`] at open, or later while it was not used: a writer whose lease was lost since must not
-    /// go on as if nothing had happened.
+    /// The value of [`File::fences`] at its first I/O. A writer whose lease was lost after that gets `EIO`.
     pub fences: Cell<u64>,
-    /// Value of [`File::fences`] at open, whatever was done since.
+    /// The value of [`File::fences`] when it was opened.
     pub opened_after: u64,
-    /// The file's count of lost writes at open, or later when it was told of them.
+    /// How many of the file's losses of writes predate this handle, or were reported through it.
     pub losses: Cell<u64>,
     /// Something was read or written through it.
     pub used: Cell<bool>,
-    /// The process that opened it, where the kernel gathers writes; zero otherwise.
+    /// The process that opened it, if the kernel caches writes; zero otherwise.
     pub opener: Cell<u32>,
     /// Generation of the kernel's inode that it belongs to.
     pub generation: u64,
@@ -132,8 +127,7 @@ pub struct Core {
     /// The directory that the front end shows as its root.
     pub root: Rc<Cell<InodeId>>,
     pub(crate) lock_files: Rc<LockFiles>,
-    pub(crate) context: Rc<Context>,
-    pub files: Rc<FileTable>,
+
     pub kernel_inodes: Rc<KernelInodes>,
     pub handles: Rc<HandleTable>,
     pub(crate) notifier: Rc<Notifier>,
@@ -160,6 +154,9 @@ pub struct Core {
     pub(crate) unlinks: Rc<Unlinks>,
     pub(crate) writer: Rc<Writer>,
     pub(crate) quotas: Quotas,
+    // These are last, so that the backend and then the files are dropped after all parts that use them.
+    pub(crate) context: Rc<Context>,
+    pub files: Rc<FileTable>,
 }
 
 thread_local! {
@@ -174,13 +171,13 @@ pub fn with_core(id: u64, f: impl FnOnce(&Rc<Core>)) {
     }
 }
 
-/// Makes a mount known on this thread and starts its clock; the thread must run a tokio `LocalSet`.
+/// Registers a mount for [`with_core`] and starts its clock. The thread must run a tokio `LocalSet`.
 pub fn install(id: u64, core: Rc<Core>) {
     core.start_clock();
     CORES.with(|cores| cores.borrow_mut().insert(id, core));
 }
 
-/// Forgets a mount.
+/// Unregisters a mount that [`install`] has registered.
 pub fn remove(id: u64) {
     let core = CORES.with(|cores| cores.borrow_mut().remove(&id));
     drop(core);
@@ -193,13 +190,13 @@ impl Core {
         let weak = Rc::downgrade(&core);
         core.backend.on_quota_news(Box::new(move |news| {
             if let Some(core) = weak.upgrade() {
-                quotas::hear(&core, news);
+                quotas::on_news(&core, news);
             }
         }));
         let weak = Rc::downgrade(&core);
         core.backend.on_snapshot_news(Box::new(move |news| {
             if let Some(core) = weak.upgrade() {
-                snapshots::pause::hear(&core, news);
+                snapshots::pause::on_news(&core, news);
             }
         }));
         let weak = Rc::downgrade(&core);
@@ -358,7 +355,7 @@ impl Core {
         });
     }
 
-    /// Raises [`Self::write_losses`].
+    /// Records that unflushed writes may have been lost.
     pub fn count_write_loss(&self) {
         self.context.count_write_loss();
     }
@@ -396,7 +393,7 @@ impl Core {
         self.notifier.complete(token);
     }
 
-    /// Once a second: reports sizes, lets go of idle leases, ends waits that took too long.
+    /// Call it once a second. It reports sizes, releases idle leases, and expires caches and waits.
     pub fn tick(self: &Rc<Self>) {
         let now = self.context.advance_tick();
         self.mds.expire_parents();
@@ -404,12 +401,12 @@ impl Core {
         self.kernel_inodes.send_due_replies(now);
         self.attrs.expire();
         for inode in self.dirty.inodes() {
-            // One after the other: while no metadata server answers they would only pile up.
+            // One report at a time, or they would pile up during an outage of the metadata servers.
             if let Some(file) = self.files.get(inode).filter(|file| !file.attributes.is_updating()) {
                 self.leases.report(&file, Box::new(|_| ()));
             }
         }
-        let written: Vec<Rc<Handle>> = self.handles.all().values().filter(|it| it.writer).cloned().collect();
+        let written: Vec<Rc<Handle>> = self.handles.all().values().filter(|handle| handle.writer).cloned().collect();
         written.iter().for_each(|handle| handle.file.expect_overwrites(Overwrites::WhileOpen));
         self.xattrs.forget_acls();
         self.snapshots.expire();
@@ -423,8 +420,8 @@ impl Core {
         self.locks.expire_cached(now);
     }
 
-    /// Closes everything; `done` runs when nothing is left, with the error of a deferred change that nobody was told.
-    /// The kernel's side must be gone already.
+    /// Closes all files and releases their leases. `done` gets the error of any deferred change that was not reported
+    /// yet. The kernel must have disconnected already.
     pub fn close_all(self: &Rc<Self>, done: Done<()>) {
         let backend = Rc::clone(&self.backend);
         let commit = move || backend.commit(InodeId::ROOT, Commit::All, done);

@@ -39,6 +39,9 @@ pub mod snapshots;
 
 pub use nix::errno::Errno;
 
+/// A future that is boxed here, so that the crates that await it do not compile it again.
+pub type BoxedFuture<'a, T> = std::pin::Pin<Box<dyn Future<Output = T> + 'a>>;
+
 /// Starts an operation and waits for its completion.
 ///
 /// # Errors

@@ -14,7 +14,7 @@ pub struct Log {
     file: Option<Arc<Lines>>,
     repeats: Arc<Mutex<Repeats>>,
     silent: bool,
-    /// Who writes, if it is not a mount.
+    /// The name of the front end, if it is not a FUSE mount.
     name: Option<&'static str>,
 }
 
@@ -34,7 +34,7 @@ impl Log {
         Self { name: Some(name), ..Self::default() }
     }
 
-    /// Says nothing.
+    /// A log that discards every line.
     pub fn silent() -> Self {
         Self { silent: true, ..Self::default() }
     }

@@ -32,6 +32,16 @@ pub(crate) struct MetadataCalls {
     snapshots: Rc<Snapshots>,
 }
 
+/// Which cached attributes a request makes stale.
+#[derive(Clone, Copy)]
+struct CacheEffects {
+    is_rename: bool,
+    is_unlink: bool,
+    invalidates_parents: bool,
+    /// The inode whose attributes it sets, and whether those include the modification time.
+    update: Option<(InodeId, bool)>,
+}
+
 impl MetadataCalls {
     pub(crate) fn new(context: &Rc<Context>, kernel_inodes: &Rc<KernelInodes>, snapshots: &Rc<Snapshots>) -> Rc<Self> {
         Rc::new(Self {
@@ -78,13 +88,23 @@ impl MetadataCalls {
         if self.context.is_read_only() && request.changes_files() {
             return then(Err(MdsError::Posix(libc::EROFS)));
         }
+        let effects = self.note_request(&request);
         let this = Rc::clone(self);
-        // Creating and removing files tells what became of the directory; any other change may make that untrue.
+        let done = move |result: Result<MdsReply, MdsError>| {
+            this.note_reply(effects, &result);
+            then(result);
+        };
+        snapshots::tree::send(&self.snapshots, request, Box::new(done));
+    }
+
+    fn note_request(&self, request: &MdsRequest) -> CacheEffects {
+        // The reply to a create or an unlink has the new attributes of the directory. Any other change may make those
+        // stale.
         let is_unlink = matches!(request, MdsRequest::UnlinkIn { .. });
         let opens =
             matches!(request, MdsRequest::Create { lease: true, .. } | MdsRequest::CreateWith { lease: true, .. });
         // Only files have a count of blocks. A `shared` mount asks again anyway, to see other writers sooner.
-        let reports_writes = matches!(&request, MdsRequest::SetAttr { set, .. } if set.allocated.is_some());
+        let reports_writes = matches!(request, MdsRequest::SetAttr { set, .. } if set.allocated.is_some());
         let keeps_directories = reports_writes && !self.context.settings.shared;
         let changes = !request.is_read() && !is_unlink && !opens && !keeps_directories;
         self.unlink_events.set(self.unlink_events.get() + u64::from(is_unlink));
@@ -92,26 +112,26 @@ impl MetadataCalls {
             self.forget_parents();
         }
         let is_rename = matches!(request, MdsRequest::Rename { .. });
-        let update = match &request {
+        let update = match request {
             MdsRequest::SetAttr { inode, set } => Some((*inode, set.mtime_ns.is_some())),
             _ => None,
         };
         if let Some((inode, _)) = update {
             self.kernel_inodes.update_started(inode);
         }
-        let then = move |result: Result<MdsReply, MdsError>| {
-            this.renames.set(this.renames.get() + u64::from(is_rename));
-            this.unlink_events.set(this.unlink_events.get() + u64::from(is_unlink));
-            if let Some((inode, sets_mtime)) = update {
-                let attr = if let Ok(MdsReply::Attr(attr)) = &result { Some(attr) } else { None };
-                this.kernel_inodes.update_ended(inode, sets_mtime, attr);
-            }
-            if changes {
-                this.forget_parents();
-            }
-            then(result);
-        };
-        snapshots::tree::send(&self.snapshots, request, Box::new(then));
+        CacheEffects { is_rename, is_unlink, invalidates_parents: changes, update }
+    }
+
+    fn note_reply(&self, effects: CacheEffects, result: &Result<MdsReply, MdsError>) {
+        self.renames.update(|count| count + u64::from(effects.is_rename));
+        self.unlink_events.update(|count| count + u64::from(effects.is_unlink));
+        if let Some((inode, sets_mtime)) = effects.update {
+            let attr = if let Ok(MdsReply::Attr(attr)) = result { Some(attr) } else { None };
+            self.kernel_inodes.update_ended(inode, sets_mtime, attr);
+        }
+        if effects.invalidates_parents {
+            self.forget_parents();
+        }
     }
 
     /// The age to record for attributes that are requested now.
@@ -130,7 +150,7 @@ impl MetadataCalls {
         self.call(request, move |result| then(this.context.attr_of(result)));
     }
 
-    /// Makes a call whose answer says nothing but yes.
+    /// Makes a call whose reply carries no data.
     pub fn call_done(self: &Rc<Self>, request: MdsRequest, done: Done<()>) {
         let this = Rc::clone(self);
         self.call(request, move |result| {

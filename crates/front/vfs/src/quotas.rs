@@ -20,8 +20,8 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
 
-/// A removed file is charged until its lease has gone back, which takes a moment. So a refusal right after a removal is
-/// checked again, so often and after this pause.
+/// A removed file counts against its quota until its lease is released, which takes a moment. So a request that is
+/// refused right after a removal is retried.
 const RETRIES_MAX: u32 = 10;
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// How often a write near the ceiling looks whether the earlier ones have ended.
@@ -43,9 +43,9 @@ pub(crate) struct Quotas {
 
 struct Ceiling {
     allocated_max: u64,
-    /// Absent if it is in doubt.
-    heard_at: Option<Instant>,
-    /// Seconds since it was heard, or its file was last in use.
+    /// `None` if the ceiling has to be fetched again.
+    received_at: Option<Instant>,
+    /// Seconds since it was received, or its file was last in use.
     idle_ticks: u32,
     admitted: Rc<Admitted>,
 }
@@ -61,23 +61,23 @@ struct Admitted {
 impl Admitted {
     /// Counts `bytes` until `done` is called or dropped.
     fn until<T: 'static>(self: &Rc<Self>, bytes: u64, done: Done<T>) -> Done<T> {
-        struct Share(Rc<Admitted>, u64);
-        impl Drop for Share {
+        struct Reservation(Rc<Admitted>, u64);
+        impl Drop for Reservation {
             fn drop(&mut self) {
                 self.0.bytes.set(self.0.bytes.get().wrapping_sub(self.1));
             }
         }
         self.bytes.set(self.bytes.get().wrapping_add(bytes));
-        let share = Share(Rc::clone(self), bytes);
+        let reservation = Reservation(Rc::clone(self), bytes);
         Box::new(move |result| {
-            drop(share);
+            drop(reservation);
             done(result);
         })
     }
 }
 
-/// Takes in what the metadata servers say.
-pub(crate) fn hear(core: &Core, news: QuotaNews) {
+/// Handles a push about quotas from the metadata servers.
+pub(crate) fn on_news(core: &Core, news: QuotaNews) {
     core.quotas.is_in_use.set(true);
     match news {
         QuotaNews::Ceiling { file, allocated_max } => core.quotas.set(file, allocated_max, Some(monotonic())),
@@ -102,9 +102,9 @@ impl Quotas {
         self.is_in_use.get()
     }
 
-    fn set(&self, file: InodeId, allocated_max: u64, heard_at: Option<Instant>) {
+    fn set(&self, file: InodeId, allocated_max: u64, received_at: Option<Instant>) {
         let admitted = self.admitted(file).unwrap_or_default();
-        self.ceilings.borrow_mut().insert(file, Ceiling { allocated_max, heard_at, idle_ticks: 0, admitted });
+        self.ceilings.borrow_mut().insert(file, Ceiling { allocated_max, received_at, idle_ticks: 0, admitted });
     }
 
     fn allocated_max(&self, file: InodeId) -> Option<u64> {
@@ -125,8 +125,8 @@ impl Quotas {
 
     /// An old ceiling counts only while the metadata servers do not answer.
     fn allows(&self, file: &File, added: u64, is_served: bool) -> bool {
-        let fits = |Ceiling { allocated_max, heard_at, admitted, .. }: &Ceiling| {
-            let is_current = heard_at.is_some_and(|at| since(at) < CEILING_AGE_MAX) || !is_served;
+        let fits = |Ceiling { allocated_max, received_at, admitted, .. }: &Ceiling| {
+            let is_current = received_at.is_some_and(|at| since(at) < CEILING_AGE_MAX) || !is_served;
             let expected = allocated(file).saturating_add(admitted.bytes.get()).saturating_add(added);
             expected <= *allocated_max && is_current && !admitted.is_checking.get()
         };
@@ -201,19 +201,26 @@ fn allocated(file: &File) -> u64 {
     if file.attributes.is_owned() { file.attributes.allocated() } else { blocks_end(file) }
 }
 
-/// The blocks of a range that lie within the file, as offset and length, and the bytes of those beyond its end.
-fn split(file: &File, (offset, len): (u64, u64)) -> ((u64, u64), u64) {
-    let start = offset - offset % BLOCK_SIZE_U64;
-    let end = offset.saturating_add(len).checked_next_multiple_of(BLOCK_SIZE_U64).unwrap_or(u64::MAX);
-    let middle = blocks_end(file).clamp(start, end);
-    ((start, middle - start), end - middle)
+/// A range of bytes that a change is about to fill.
+#[derive(Clone, Copy)]
+pub(crate) struct ByteRange {
+    pub offset: u64,
+    pub len: u64,
 }
 
-/// Runs `write`, unless filling `range` (offset and length) would exceed a quota.
+/// Rounds `range` out to whole blocks. Returns its part before EOF, and the size of its part past EOF.
+fn split_at_eof(file: &File, range: ByteRange) -> (ByteRange, u64) {
+    let start = range.offset - range.offset % BLOCK_SIZE_U64;
+    let end = range.offset.saturating_add(range.len).checked_next_multiple_of(BLOCK_SIZE_U64).unwrap_or(u64::MAX);
+    let middle = blocks_end(file).clamp(start, end);
+    (ByteRange { offset: start, len: middle - start }, end - middle)
+}
+
+/// Runs `write`, unless filling `range` would exceed a quota.
 pub(crate) fn admit<T: 'static>(
     core: &Rc<Core>,
     file: &Rc<File>,
-    range: (u64, u64),
+    range: ByteRange,
     done: Done<T>,
     write: impl FnOnce(Done<T>) + 'static,
 ) {
@@ -242,14 +249,14 @@ pub(crate) fn admit<T: 'static>(
 fn admit_counted<T: 'static>(
     core: &Rc<Core>,
     file: &Rc<File>,
-    range: (u64, u64),
+    range: ByteRange,
     done: Done<T>,
     write: impl FnOnce(Done<T>) + 'static,
 ) {
-    let ((_, inside), beyond) = split(file, range);
-    let added_max = beyond + if file.attributes.is_sparse() { inside } else { 0 };
+    let (inside, beyond) = split_at_eof(file, range);
+    let added_max = beyond + if file.attributes.is_sparse() { inside.len } else { 0 };
     // A write that is forwarded is checked by the holder.
-    let Some(admitted) = core.quotas.admitted(file.inode).filter(|_| range.1 > 0 && !file.sharing.is_guest()) else {
+    let Some(admitted) = core.quotas.admitted(file.inode).filter(|_| range.len > 0 && !file.sharing.is_guest()) else {
         return write(done);
     };
     if core.quotas.allows(file, added_max, core.backend.is_served()) {
@@ -270,7 +277,7 @@ fn admit_counted<T: 'static>(
         let mut outcome = tokio::select! {
             biased;
             outcome = fits(&core, &file, range) => outcome,
-            () = outage(&core), if is_below => Ok(true),
+            () = until_outage(&core), if is_below => Ok(true),
         };
         for _ in 0..core.quota_retries.retry_count() {
             if outcome == Ok(false) {
@@ -282,7 +289,7 @@ fn admit_counted<T: 'static>(
         match outcome {
             Ok(true) => write(admitted.until(added_max, done)),
             Ok(false) => {
-                core.quotas.ceilings.borrow_mut().values_mut().for_each(|ceiling| ceiling.heard_at = None);
+                core.quotas.ceilings.borrow_mut().values_mut().for_each(|ceiling| ceiling.received_at = None);
                 done(Err(Errno::EDQUOT));
             }
             Err(errno) => done(Err(errno)),
@@ -290,16 +297,16 @@ fn admit_counted<T: 'static>(
     });
 }
 
-async fn outage(core: &Core) {
+async fn until_outage(core: &Core) {
     while core.backend.is_served() {
         cairn_env_real::runtime::sleep(RETRY_PAUSE).await;
     }
 }
 
-/// Decides from exact figures.
-async fn fits(core: &Rc<Core>, file: &Rc<File>, range: (u64, u64)) -> Result<bool, Errno> {
-    let (inside, beyond) = split(file, range);
-    let added = beyond + holes(core, file, inside).await?;
+/// Whether filling `range` stays within the quotas, judged by the actual holes and a fresh ceiling.
+async fn fits(core: &Rc<Core>, file: &Rc<File>, range: ByteRange) -> Result<bool, Errno> {
+    let (inside, beyond) = split_at_eof(file, range);
+    let added = beyond + hole_bytes(core, file, inside).await?;
     if added == 0 {
         return Ok(true);
     }
@@ -311,20 +318,21 @@ async fn fits(core: &Rc<Core>, file: &Rc<File>, range: (u64, u64)) -> Result<boo
         core.quotas.ceilings.borrow_mut().remove(&file.inode);
         return Ok(true);
     };
-    hear(core, QuotaNews::Ceiling { file: file.inode, allocated_max });
+    on_news(core, QuotaNews::Ceiling { file: file.inode, allocated_max });
     let stored = completion(|done| core.attrs.getattr(file.inode, done)).await?.attr.allocated;
     Ok(stored.min(blocks_end(file)).saturating_add(added) <= allocated_max)
 }
 
 /// The bytes of holes in whole blocks of a file.
-async fn holes(core: &Rc<Core>, file: &Rc<File>, (offset, len): (u64, u64)) -> Result<u64, Errno> {
+async fn hole_bytes(core: &Rc<Core>, file: &Rc<File>, range: ByteRange) -> Result<u64, Errno> {
+    let ByteRange { offset, len } = range;
     if len == 0 || !file.attributes.is_sparse() || !file.is_exclusive() {
         return Ok(0);
     }
     let op = BlockOp::Extents { offset, len: len.min(file.size().saturating_sub(offset)) };
     let listed = completion(|done| core.io.run(file, LeaseMode::Exclusive, op, done)).await?;
     let BlockReply::Extents(extents) = listed else { return Err(Errno::EIO) };
-    Ok(extents.iter().filter(|it| !it.data).map(|it| it.len.next_multiple_of(BLOCK_SIZE_U64)).sum())
+    Ok(extents.iter().filter(|extent| !extent.data).map(|extent| extent.len.next_multiple_of(BLOCK_SIZE_U64)).sum())
 }
 
 #[cfg(test)]

@@ -41,10 +41,10 @@ pub(super) async fn run(counters: &Counters, process: usize, core: Rc<Core>) {
         pause(2 * counters.shared.think_ms).await;
         let counter = counters.any();
         let rounds = async {
-            let file = open(&core, counter.place.file_name()).await?;
-            kept = Some(file.1);
+            let (inode, handle) = open(&core, counter.place.file_name()).await?;
+            kept = Some(handle);
             for _ in 0..=below(6) {
-                round(counters, (process, &core), counter, file).await?;
+                round(counters, process, &core, counter, inode, handle).await?;
                 pause(counters.shared.think_ms).await;
             }
             Ok::<_, Errno>(())
@@ -55,15 +55,19 @@ pub(super) async fn run(counters: &Counters, process: usize, core: Rc<Core>) {
             }
             ended => tracing::info!("the file is closed after {ended:?}"),
         }
-        kept.take().into_iter().for_each(|handle| core.release(handle));
+        if let Some(handle) = kept.take() {
+            core.release(handle);
+        }
     }
 }
 
 async fn round(
     counters: &Counters,
-    (process, core): (usize, &Rc<Core>),
+    process: usize,
+    core: &Rc<Core>,
     counter: &Counter,
-    (inode, handle): (InodeId, u64),
+    inode: InodeId,
+    handle: u64,
 ) -> Result<(), Errno> {
     let place = counter.place;
     let request = counters.request(process);

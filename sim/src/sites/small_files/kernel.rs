@@ -1,6 +1,6 @@
 //! The kernel's caches of names and attributes, above a mount. Source: `fs/fuse/dir.c` and `fs/namei.c` of Linux.
 
-use super::mount::{CALLER, Mount, OpenFile, bytes, new_node};
+use super::mount::{CALLER, Mount, OpenFile, entry_name, new_node};
 use crate::checkers::tree::Name;
 use cairn_env_real::clock::monotonic;
 use cairn_env_real::runtime::sleep;
@@ -53,7 +53,7 @@ impl Kernel {
         if let Some((inode, _)) = self.names.borrow().get(name).filter(|(_, until)| monotonic() < *until) {
             return Ok(*inode);
         }
-        let found = completion(|done| self.mount.core.lookup(name.0, bytes(name).1, CALLER, done)).await?;
+        let found = completion(|done| self.mount.core.lookup(name.0, entry_name(name).name, CALLER, done)).await?;
         Ok(self.note_name(name, found.as_ref()))
     }
 
@@ -91,10 +91,13 @@ impl Kernel {
         let core = &self.mount.core;
         let node = new_node(kind);
         let made = match (link_to, kind) {
-            (Some(inode), _) => completion(|done| core.link(inode, name.0, bytes(name).1, done)).await,
-            (None, InodeKind::Directory) => completion(|done| core.make_node_inheriting(bytes(name), node, done)).await,
+            (Some(inode), _) => completion(|done| core.link(inode, name.0, entry_name(name).name, done)).await,
+            (None, InodeKind::Directory) => {
+                completion(|done| core.make_node_inheriting(entry_name(name), node, 0, done)).await
+            }
             (None, _) => {
-                let created = completion(|done| core.create_inheriting(bytes(name), node, libc::O_EXCL, done)).await;
+                let created =
+                    completion(|done| core.create_inheriting(entry_name(name), node, 0, libc::O_EXCL, done)).await;
                 created.map(|(stat, opened)| (core.release(opened.handle), stat).1)
             }
         };

@@ -15,7 +15,7 @@ use cairn_vfs::kernel::interrupts::Caller;
 use cairn_vfs::log::Log;
 use cairn_vfs::ops::attr::ChangedBy;
 use cairn_vfs::ops::file::WriteArgs;
-use cairn_vfs::ops::name::NewNode;
+use cairn_vfs::ops::name::{EntryName, NewNode};
 use cairn_vfs::small::{Options, SmallFiles};
 use cairn_vfs::{Errno, completion};
 use cairn_wire::mds::{Attr, InodeKind, RenameMode, SetAttr};
@@ -50,12 +50,12 @@ pub(super) struct OpenFile<'a> {
     opened: u64,
 }
 
-pub(super) fn new_node(kind: InodeKind) -> (NewNode, u32) {
-    (NewNode { kind, mode: NEW_MODE, uid: 0, gid: 0, rdev: 0 }, 0)
+pub(super) fn new_node(kind: InodeKind) -> NewNode {
+    NewNode { kind, mode: NEW_MODE, uid: 0, gid: 0, rdev: 0 }
 }
 
-pub(super) fn bytes((parent, name): &Name) -> (InodeId, Vec<u8>) {
-    (*parent, name.clone().into_bytes())
+pub(super) fn entry_name(name: &Name) -> EntryName {
+    EntryName { parent: name.0, name: name.1.clone().into_bytes() }
 }
 
 impl Mount {
@@ -129,7 +129,8 @@ impl Mount {
     async fn call<T: 'static>(
         &self,
         what: Arguments<'_>,
-        (since, expected): (u64, &[Errno]),
+        since: u64,
+        expected: &[Errno],
         start: impl FnOnce(Done<T>),
     ) -> Result<T, Errno> {
         // Faults prefer a process that has just begun or ended a call.
@@ -148,14 +149,14 @@ impl Mount {
     }
 
     pub async fn lookup(&self, name: &Name) -> Result<Option<Attr>, Errno> {
-        let lookup = |done| self.core.lookup(name.0, bytes(name).1, CALLER, done);
-        Ok(self.call(format_args!("lookup {name:?}"), (self.now(), &[]), lookup).await?.map(|stat| stat.attr))
+        let lookup = |done| self.core.lookup(name.0, entry_name(name).name, CALLER, done);
+        Ok(self.call(format_args!("lookup {name:?}"), self.now(), &[], lookup).await?.map(|stat| stat.attr))
     }
 
     /// Fails with `ESTALE` if the inode is gone.
     pub async fn stat(&self, inode: InodeId) -> Result<Attr, Errno> {
         let stat = |done| self.core.getattr(inode, done);
-        Ok(self.call(format_args!("stat {inode}"), (self.now(), &[Errno::ESTALE]), stat).await?.attr)
+        Ok(self.call(format_args!("stat {inode}"), self.now(), &[Errno::ESTALE], stat).await?.attr)
     }
 
     /// The names of a directory with their inodes, and with `attributes` their sizes.
@@ -169,7 +170,7 @@ impl Mount {
         let mut entries = Vec::new();
         loop {
             let read = |done| self.core.read_directory(directory, handle, position, attributes, done);
-            let lines = self.call(format_args!("list {directory}"), (self.now(), &[]), read).await?;
+            let lines = self.call(format_args!("list {directory}"), self.now(), &[], read).await?;
             let Some(last) = lines.last() else { break };
             position = last.position;
             self.core.taken(handle, position);
@@ -186,58 +187,58 @@ impl Mount {
     pub async fn open(&self, inode: InodeId, flags: i32) -> Result<OpenFile<'_>, Errno> {
         let opened = self.now();
         let open = |done| self.core.open_unless_protected(inode, flags, done);
-        let handle = self.call(format_args!("open {inode}, {flags}"), (opened, &[Errno::ESTALE]), open).await?.handle;
+        let handle = self.call(format_args!("open {inode}, {flags}"), opened, &[Errno::ESTALE], open).await?.handle;
         Ok(OpenFile { mount: self, inode, handle, opened })
     }
 
     pub async fn create(&self, name: &Name) -> Result<OpenFile<'_>, Errno> {
         let opened = self.now();
         let flags = libc::O_WRONLY | libc::O_EXCL;
-        let create = |done| self.core.create_inheriting(bytes(name), new_node(InodeKind::File), flags, done);
-        let (stat, file) = self.call(format_args!("create {name:?}"), (opened, &[]), create).await?;
+        let create = |done| self.core.create_inheriting(entry_name(name), new_node(InodeKind::File), 0, flags, done);
+        let (stat, file) = self.call(format_args!("create {name:?}"), opened, &[], create).await?;
         Ok(OpenFile { mount: self, inode: stat.attr.inode, handle: file.handle, opened })
     }
 
     pub async fn mkdir(&self, name: &Name) -> Result<InodeId, Errno> {
-        let make = |done| self.core.make_node_inheriting(bytes(name), new_node(InodeKind::Directory), done);
-        Ok(self.call(format_args!("mkdir {name:?}"), (self.now(), &[]), make).await?.attr.inode)
+        let make = |done| self.core.make_node_inheriting(entry_name(name), new_node(InodeKind::Directory), 0, done);
+        Ok(self.call(format_args!("mkdir {name:?}"), self.now(), &[], make).await?.attr.inode)
     }
 
     pub async fn unlink(&self, name: &Name) -> Result<(), Errno> {
-        let unlink = |done| self.core.unlink(name.0, bytes(name).1, done);
-        self.call(format_args!("unlink {name:?}"), (self.now(), &[]), unlink).await
+        let unlink = |done| self.core.unlink(name.0, entry_name(name).name, done);
+        self.call(format_args!("unlink {name:?}"), self.now(), &[], unlink).await
     }
 
     pub async fn rmdir(&self, name: &Name) -> Result<(), Errno> {
-        let rmdir = |done| self.core.rmdir(name.0, bytes(name).1, done);
-        self.call(format_args!("rmdir {name:?}"), (self.now(), &[]), rmdir).await.map(drop)
+        let rmdir = |done| self.core.rmdir(name.0, entry_name(name).name, done);
+        self.call(format_args!("rmdir {name:?}"), self.now(), &[], rmdir).await.map(drop)
     }
 
     pub async fn rename(&self, from: &Name, to: &Name) -> Result<(), Errno> {
-        let rename = |done| self.core.rename(bytes(from), bytes(to), RenameMode::Replace, done);
-        self.call(format_args!("rename {from:?} to {to:?}"), (self.now(), &[]), rename).await
+        let rename = |done| self.core.rename(entry_name(from), entry_name(to), RenameMode::Replace, done);
+        self.call(format_args!("rename {from:?} to {to:?}"), self.now(), &[], rename).await
     }
 
     pub async fn link(&self, inode: InodeId, name: &Name) -> Result<(), Errno> {
-        let link = |done| self.core.link(inode, name.0, bytes(name).1, done);
-        self.call(format_args!("link {inode} as {name:?}"), (self.now(), &[]), link).await.map(drop)
+        let link = |done| self.core.link(inode, name.0, entry_name(name).name, done);
+        self.call(format_args!("link {inode} as {name:?}"), self.now(), &[], link).await.map(drop)
     }
 
     pub async fn chmod(&self, inode: InodeId, mode: u32) -> Result<(), Errno> {
         let set = SetAttr { mode: Some(mode), ..SetAttr::default() };
         let by = ChangedBy { handle: None, credentials: Credentials::ROOT };
         let change = |done| self.core.setattr_unless_protected(inode, set, by, done);
-        self.call(format_args!("chmod {inode}"), (self.now(), &[]), change).await.map(drop)
+        self.call(format_args!("chmod {inode}"), self.now(), &[], change).await.map(drop)
     }
 
     pub async fn set_xattr(&self, inode: InodeId, value: &[u8]) -> Result<(), Errno> {
         let set = |done| self.core.setxattr(inode, XATTR.to_vec(), value.to_vec(), 0, done);
-        self.call(format_args!("setxattr {inode}"), (self.now(), &[]), set).await
+        self.call(format_args!("setxattr {inode}"), self.now(), &[], set).await
     }
 
     pub async fn xattr(&self, inode: InodeId) -> Result<Option<Vec<u8>>, Errno> {
         let get = |done| self.core.getxattr(inode, XATTR.to_vec(), done);
-        match self.call(format_args!("getxattr {inode}"), (self.now(), &[Errno::ENODATA]), get).await {
+        match self.call(format_args!("getxattr {inode}"), self.now(), &[Errno::ENODATA], get).await {
             Err(Errno::ENODATA) => Ok(None),
             value => value.map(Some),
         }
@@ -245,14 +246,14 @@ impl Mount {
 
     /// It may report a loss from any time since the mount. It syncs a file just as well.
     pub async fn sync_directory(&self, inode: InodeId) -> Result<(), Errno> {
-        self.call(format_args!("fsync {inode}"), (self.started, &[]), |done| self.core.sync(inode, done)).await
+        self.call(format_args!("fsync {inode}"), self.started, &[], |done| self.core.sync(inode, done)).await
     }
 }
 
 impl OpenFile<'_> {
     async fn call<T: 'static>(&self, what: Arguments<'_>, start: impl FnOnce(&Rc<Core>, Done<T>)) -> Result<T, Errno> {
         let what = format_args!("{what} of {}", self.inode);
-        self.mount.call(what, (self.opened, &[]), |done| start(&self.mount.core, done)).await
+        self.mount.call(what, self.opened, &[], |done| start(&self.mount.core, done)).await
     }
 
     pub async fn read_all(&self) -> Result<Vec<u8>, Errno> {
@@ -282,7 +283,7 @@ impl OpenFile<'_> {
     /// It may report a loss from any time since the mount.
     pub async fn sync(&self) -> Result<(), Errno> {
         let sync = |done| self.mount.core.fsync(self.handle, false, done);
-        self.mount.call(format_args!("fsync of {}", self.inode), (self.mount.started, &[]), sync).await
+        self.mount.call(format_args!("fsync of {}", self.inode), self.mount.started, &[], sync).await
     }
 
     pub async fn close(self) -> Result<(), Errno> {

@@ -44,7 +44,8 @@ fn check_entry(
     tree: &Tree,
     begun: &Begun,
     name: &Name,
-    (inode, attr): (Option<InodeId>, Option<&Attr>),
+    inode: Option<InodeId>,
+    attr: Option<&Attr>,
 ) -> Result<Option<NodeIndex>, Errno> {
     let history = tree.history.borrow();
     let node = mount.require(tree, history.check_name(begun, name, inode))?;
@@ -57,7 +58,7 @@ fn check_entry(
 pub(super) async fn lookup(mount: &Mount, tree: &Tree, name: &Name) -> Result<Option<(NodeIndex, Attr)>, Errno> {
     let begun = tree.history.borrow_mut().begin();
     let attr = mount.lookup(name).await?;
-    let node = check_entry(mount, tree, &begun, name, (attr.as_ref().map(|attr| attr.inode), attr.as_ref()))?;
+    let node = check_entry(mount, tree, &begun, name, attr.as_ref().map(|attr| attr.inode), attr.as_ref())?;
     Ok(node.zip(attr))
 }
 
@@ -66,8 +67,9 @@ async fn list(mount: &Mount, tree: &Tree, directory: InodeId) -> Result<(), Errn
     let entries = mount.list(directory, below(2) == 0).await?;
     for name in (0..NAMES).map(|index| (directory, tree.name(index))) {
         let entry = entries.iter().find(|(listed, ..)| *listed == name);
-        let found = entry.map_or((None, None), |(_, inode, attr)| (Some(*inode), attr.as_ref()));
-        check_entry(mount, tree, &begun, &name, found)?;
+        let inode = entry.map(|(_, inode, _)| *inode);
+        let attr = entry.and_then(|(.., attr)| attr.as_ref());
+        check_entry(mount, tree, &begun, &name, inode, attr)?;
     }
     Ok(())
 }
@@ -75,7 +77,9 @@ async fn list(mount: &Mount, tree: &Tree, directory: InodeId) -> Result<(), Errn
 /// Passes on the outcome of a call on an inode, which may be gone only if it has lost its name.
 pub(super) fn unless_removed<T>(
     mount: &Mount,
-    (tree, begun, file): (&Tree, &Begun, NodeIndex),
+    tree: &Tree,
+    begun: &Begun,
+    file: NodeIndex,
     outcome: Result<T, Errno>,
 ) -> Result<T, Errno> {
     let history = tree.history.borrow();
@@ -92,10 +96,10 @@ async fn use_file(mount: &Mount, tree: &Tree, file: NodeIndex, inode: InodeId) -
     }
     let begun = tree.history.borrow_mut().begin();
     if below(4) == 0 {
-        let attr = unless_removed(mount, (tree, &begun, file), mount.stat(inode).await)?;
+        let attr = unless_removed(mount, tree, &begun, file, mount.stat(inode).await)?;
         return mount.require(tree, tree.history.borrow().check_size(&begun, file, attr.size));
     }
-    let open = unless_removed(mount, (tree, &begun, file), mount.open(inode, libc::O_RDONLY).await)?;
+    let open = unless_removed(mount, tree, &begun, file, mount.open(inode, libc::O_RDONLY).await)?;
     // Meanwhile the file may be replaced, or its pack compacted.
     if below(3) == 0 {
         pause(3_000).await;

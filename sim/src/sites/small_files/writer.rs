@@ -143,7 +143,7 @@ impl Turn<'_> {
                 let was_synced = self.history().is_synced(file);
                 let begun = self.history().begin();
                 let opened = self.mount.open(attr.inode, any(&[libc::O_RDWR, libc::O_WRONLY])).await;
-                let open = reader::unless_removed(self.mount, (&self.tree, &begun, file), opened)?;
+                let open = reader::unless_removed(self.mount, &self.tree, &begun, file, opened)?;
                 self.write(file, open, was_synced).await?;
             }
         }

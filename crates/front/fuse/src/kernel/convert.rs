@@ -5,6 +5,11 @@ use cairn_wire::mds::{Attr, InodeKind};
 use fuser::{FileAttr, FileType, FopenFlags, INodeNo, TimeOrNow};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+/// The `st_blksize` of files, and the block size of `statfs`.
+pub(crate) const BLOCK_SIZE: u32 = 4096;
+/// The unit of `st_blocks`, in bytes.
+pub(crate) const S_BLKSIZE: u64 = 512;
+
 /// An error as `fuser` takes it.
 pub(crate) fn code(errno: cairn_vfs::Errno) -> fuser::Errno {
     fuser::Errno::from_i32(errno as i32)
@@ -31,7 +36,7 @@ fn ns_to_time(ns: u64) -> SystemTime {
     if ns < 0 { UNIX_EPOCH - span } else { UNIX_EPOCH + span }
 }
 
-/// What `utimensat` meant.
+/// The time that utimensat(2) sets, in nanoseconds since 1970.
 pub(crate) fn time_or_now(time: TimeOrNow) -> u64 {
     match time {
         TimeOrNow::SpecificTime(time) => time_to_ns(time),
@@ -69,7 +74,7 @@ pub(crate) fn file_attr(attr: &Attr) -> FileAttr {
     FileAttr {
         ino: INodeNo(attr.inode.0),
         size: attr.size,
-        blocks: attr.allocated.div_ceil(512),
+        blocks: attr.allocated.div_ceil(S_BLKSIZE),
         atime: ns_to_time(attr.atime_ns),
         mtime: ns_to_time(attr.mtime_ns),
         ctime: ns_to_time(attr.ctime_ns),
@@ -80,7 +85,7 @@ pub(crate) fn file_attr(attr: &Attr) -> FileAttr {
         uid: attr.uid,
         gid: attr.gid,
         rdev: attr.rdev,
-        blksize: 4096,
+        blksize: BLOCK_SIZE,
         flags: 0,
     }
 }
@@ -101,7 +106,7 @@ pub(crate) fn absent_attr() -> FileAttr {
         uid: 0,
         gid: 0,
         rdev: 0,
-        blksize: 4096,
+        blksize: BLOCK_SIZE,
         flags: 0,
     }
 }

@@ -3,7 +3,9 @@
 //! This module holds no file system logic. Requests from all session threads run concurrently, and none waits for
 //! another.
 
-use crate::kernel::convert::{absent_attr, code, file_attr, file_type, kind_of_mode, open_flags, time_or_now};
+use crate::kernel::convert::{
+    BLOCK_SIZE, absent_attr, code, file_attr, file_type, kind_of_mode, open_flags, time_or_now,
+};
 use crate::kernel::lock_bursts::LockBursts;
 use crate::kernel::lock_requests::{lock_of, recognizes_flock};
 use crate::kernel::removed_dirs::Removed;
@@ -26,12 +28,12 @@ use cairn_vfs::log::Log;
 use cairn_vfs::ops::attr::ChangedBy;
 use cairn_vfs::ops::dir::Line;
 use cairn_vfs::ops::file::{Opened, WriteArgs};
-use cairn_vfs::ops::name::NewNode;
+use cairn_vfs::ops::name::{EntryName, NewNode};
 use cairn_vfs::ops::privileges::SetIdBits;
 use cairn_vfs::ops::range::CopyEnd;
 use cairn_vfs::ops::{space, unnamed};
 use cairn_vfs::snapshots::{is_in_snapshot, shown_attr, shown_number};
-use cairn_wire::mds::{Attr, InodeKind, RenameMode, SetAttr};
+use cairn_wire::mds::{Attr, InodeKind, NAME_MAX, RenameMode, SetAttr};
 use fuser::{
     BsdFileFlags, CopyFileRangeFlags, FileHandle, Filesystem, FopenFlags, Generation, INodeNo, InitFlags, IoctlFlags,
     KernelConfig, LockOwner, OpenFlags, Owner, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory,
@@ -115,7 +117,7 @@ impl Kernel {
 
     /// Flags of an open file as the mount is to understand them. Where direct I/O past the page cache would leave old
     /// pages there, the kernel does it in its own way. Not for appends: it would send their pieces in any order.
-    fn understood(&self, flags: i32) -> i32 {
+    fn effective_flags(&self, flags: i32) -> i32 {
         if self.coherent
             && !self.writeback
             && flags & (libc::O_ACCMODE | libc::O_APPEND) == libc::O_WRONLY | libc::O_APPEND
@@ -127,11 +129,13 @@ impl Kernel {
         if ours { flags } else { flags & !libc::O_DIRECT }
     }
 
-    fn set_acl(&self, request: &Request, (inode, kind): (INodeNo, AclKind), value: Option<Vec<u8>>, reply: ReplyEmpty) {
+    fn set_acl(&self, request: &Request, inode: INodeNo, kind: AclKind, value: Option<Vec<u8>>, reply: ReplyEmpty) {
         let caller = caller_of(request);
-        let by = (credentials_of(request), request.gid().unwrap_or(NO_ID));
+        let credentials = credentials_of(request);
+        let group = request.gid().unwrap_or(NO_ID);
         self.run(move |core| {
-            core.set_acl((id(core, inode), kind), value, by, core.answer_about_inode(caller, empty_reply(reply)))
+            let done = core.answer_about_inode(caller, empty_reply(reply));
+            core.set_acl(id(core, inode), kind, value, credentials, group, done);
         });
     }
 
@@ -139,14 +143,15 @@ impl Kernel {
     fn create_with(
         &self,
         request: &Request,
-        (parent, name): (INodeNo, Vec<u8>),
+        parent: INodeNo,
+        name: Vec<u8>,
         flags: i32,
         reply: ReplyCreate,
         create: impl FnOnce(&Rc<Core>, i32, Done<(Stat, Opened)>) + Send + 'static,
     ) {
         let caller = caller_of(request);
         let opener = self.opener(request, flags);
-        let flags = self.understood(flags);
+        let flags = self.effective_flags(flags);
         let reports_close = self.has_record_locks.load(Ordering::Relaxed);
         self.run(move |core| {
             let owner = Rc::clone(core);
@@ -176,8 +181,8 @@ impl Kernel {
 
     /// The process that may have to wait for what the page cache writes to a file it opens.
     fn opener(&self, request: &Request, flags: i32) -> u32 {
-        let gathers = self.writeback && flags & libc::O_ACCMODE != libc::O_RDONLY;
-        if gathers { process_of(request.pid()) } else { 0 }
+        let caches_writes = self.writeback && flags & libc::O_ACCMODE != libc::O_RDONLY;
+        if caches_writes { process_of(request.pid()) } else { 0 }
     }
 }
 
@@ -209,7 +214,7 @@ fn empty_reply(reply: ReplyEmpty) -> Done<()> {
     })
 }
 
-fn send_entry(core: &Core, reply: ReplyEntry, (parent, name): (INodeNo, &[u8]), stat: Stat, may_replace: bool) {
+fn send_entry(core: &Core, reply: ReplyEntry, parent: INodeNo, name: &[u8], stat: Stat, may_replace: bool) {
     let entry = core.entry(stat, may_replace);
     core.entry_sent(&entry);
     let names = core.name_ttl(id(core, parent), name, Some((entry.stat.attr.inode, entry.stat.attr.kind)));
@@ -221,7 +226,7 @@ fn entry_reply(core: &Rc<Core>, reply: ReplyEntry, parent: INodeNo, name: &[u8])
     let core = Rc::clone(core);
     let name = name.to_vec();
     Box::new(move |result| match result {
-        Ok(stat) => send_entry(&core, reply, (parent, &name), stat, false),
+        Ok(stat) => send_entry(&core, reply, parent, &name, stat, false),
         Err(errno) => reply.error(code(errno)),
     })
 }
@@ -256,10 +261,10 @@ fn attr_reply(core: &Rc<Core>, reply: ReplyAttr) -> Done<Stat> {
 }
 
 /// Extended attributes are asked for twice: for the size with room for nothing, then for the value.
-fn xattr_reply(reply: ReplyXattr, room: u32) -> Done<Vec<u8>> {
+fn xattr_reply(reply: ReplyXattr, buffer_size: u32) -> Done<Vec<u8>> {
     Box::new(move |result| match result {
-        Ok(value) if room == 0 => reply.size(value.len() as u32),
-        Ok(value) if value.len() > room as usize => reply.error(code(Errno::ERANGE)),
+        Ok(value) if buffer_size == 0 => reply.size(value.len() as u32),
+        Ok(value) if value.len() > buffer_size as usize => reply.error(code(Errno::ERANGE)),
         Ok(value) => reply.data(&value),
         Err(errno) => reply.error(code(errno)),
     })
@@ -318,7 +323,7 @@ impl Filesystem for Kernel {
                 Ok(Some(stat)) if is_in_snapshot(stat.attr.inode) => {
                     direct_reply.send_entry(&owner, id(&owner, parent), &asked, stat, reply);
                 }
-                Ok(Some(stat)) => send_entry(&owner, reply, (parent, &asked), stat, true),
+                Ok(Some(stat)) => send_entry(&owner, reply, parent, &asked, stat, true),
                 Ok(None) => reply.entry(&owner.name_ttl(id(&owner, parent), &asked, None), &absent_attr(), GENERATION),
                 Err(errno) => reply.error(code(errno)),
             };
@@ -414,7 +419,7 @@ impl Filesystem for Kernel {
         let caller = caller_of(request);
         self.run(move |core| {
             let done = core.answer_to(caller, entry_reply(core, reply, parent, &name));
-            core.make_node_inheriting((id(core, parent), name), (node, umask), done);
+            core.make_node_inheriting(EntryName { parent: id(core, parent), name }, node, umask, done);
         });
     }
 
@@ -435,7 +440,7 @@ impl Filesystem for Kernel {
         let caller = caller_of(request);
         self.run(move |core| {
             let done = core.answer_to(caller, entry_reply(core, reply, parent, &name));
-            core.make_node_inheriting((id(core, parent), name), (node, umask), done);
+            core.make_node_inheriting(EntryName { parent: id(core, parent), name }, node, umask, done);
         });
     }
 
@@ -498,13 +503,14 @@ impl Filesystem for Kernel {
         let name = bytes(name);
         let new_name = bytes(new_name);
         let caller = caller_of(request);
-        let whiteout = whiteout_owner.map(|owner| (owner.uid, owner.gid));
+
         self.run(move |core| {
-            let old = (id(core, parent), name);
-            let new = (id(core, new_parent), new_name);
-            match (whiteout, core.answer_to(caller, empty_reply(reply))) {
-                (Some(owner), done) => core.rename_leaving_whiteout((old, new), mode, owner, done),
-                (None, done) => core.rename(old, new, mode, done),
+            let old = EntryName { parent: id(core, parent), name };
+            let new = EntryName { parent: id(core, new_parent), name: new_name };
+            let done = core.answer_to(caller, empty_reply(reply));
+            match whiteout_owner {
+                Some(owner) => core.rename_leaving_whiteout(old, new, mode, owner.uid, owner.gid, done),
+                None => core.rename(old, new, mode, done),
             }
         });
     }
@@ -521,7 +527,7 @@ impl Filesystem for Kernel {
     fn open(&self, request: &Request, inode: INodeNo, flags: OpenFlags, _kill_suid_gid: bool, reply: ReplyOpen) {
         let caller = caller_of(request);
         let opener = self.opener(request, flags.0);
-        let flags = self.understood(flags.0);
+        let flags = self.effective_flags(flags.0);
         let reports_close = self.has_record_locks.load(Ordering::Relaxed);
         self.run(move |core| {
             let owner = Rc::clone(core);
@@ -552,8 +558,8 @@ impl Filesystem for Kernel {
     ) {
         let name = bytes(name);
         let node = new_file(mode, owner);
-        self.create_with(request, (parent, name.clone()), flags, reply, move |core, flags, done| {
-            core.create_inheriting((id(core, parent), name), (node, umask), flags, done);
+        self.create_with(request, parent, name.clone(), flags, reply, move |core, flags, done| {
+            core.create_inheriting(EntryName { parent: id(core, parent), name }, node, umask, flags, done);
         });
     }
 
@@ -568,8 +574,8 @@ impl Filesystem for Kernel {
         owner: Owner,
         reply: ReplyCreate,
     ) {
-        self.create_with(request, (parent, Vec::new()), flags, reply, move |core, flags, done| {
-            unnamed::create(core, id(core, parent), (new_file(mode, owner), umask), flags, done);
+        self.create_with(request, parent, Vec::new(), flags, reply, move |core, flags, done| {
+            unnamed::create(core, id(core, parent), new_file(mode, owner), umask, flags, done);
         });
     }
 
@@ -649,7 +655,7 @@ impl Filesystem for Kernel {
         reply: ReplyLock,
     ) {
         let caller = caller_of(request);
-        let wanted = lock_of(request, (handle, owner, pid), (start, end), kind);
+        let wanted = lock_of(request, handle, owner, pid, start, end, kind);
         let reply = move |result: Result<Option<Lock>, Errno>| match result {
             Ok(Some(Lock { span, pid, .. })) => {
                 reply.locked(span.start, span.end, if span.exclusive { libc::F_WRLCK } else { libc::F_RDLCK }, pid);
@@ -674,7 +680,7 @@ impl Filesystem for Kernel {
         reply: ReplyEmpty,
     ) {
         let caller = caller_of(request);
-        let wanted = lock_of(request, (handle, owner, pid), (start, end), kind);
+        let wanted = lock_of(request, handle, owner, pid, start, end, kind);
         self.has_record_locks.fetch_or(!wanted.span.flock, Ordering::Relaxed);
         let attempt = if kind == libc::F_UNLCK { ReadLocks::try_unlock } else { ReadLocks::try_lock };
         if attempt(&self.read_locks, InodeId(inode.0), wanted) {
@@ -715,27 +721,19 @@ impl Filesystem for Kernel {
     fn readdir(&self, request: &Request, inode: INodeNo, handle: FileHandle, position: u64, mut reply: ReplyDirectory) {
         let caller = caller_of(request);
         self.run(move |core| {
-            let taker = Rc::clone(core);
-            core.read_directory(
-                id(core, inode),
-                handle.0,
-                position,
-                false,
-                core.answer_to(
-                    caller,
-                    Box::new(move |result| match result {
-                        Ok(lines) => {
-                            taker.pass(handle.0, &lines, |line| {
-                                let name = OsStr::from_bytes(&line.name);
-                                let number = INodeNo(shown_number(&taker, line).0);
-                                reply.add(number, line.position, file_type(line.kind), name)
-                            });
-                            reply.ok();
-                        }
-                        Err(errno) => reply.error(code(errno)),
-                    }),
-                ),
-            );
+            let owner = Rc::clone(core);
+            let reply = move |result: Result<Vec<Line>, Errno>| match result {
+                Ok(lines) => {
+                    owner.pass(handle.0, &lines, |line| {
+                        let name = OsStr::from_bytes(&line.name);
+                        let number = INodeNo(shown_number(&owner, line).0);
+                        reply.add(number, line.position, file_type(line.kind), name)
+                    });
+                    reply.ok();
+                }
+                Err(errno) => reply.error(code(errno)),
+            };
+            core.read_directory(id(core, inode), handle.0, position, false, core.answer_to(caller, Box::new(reply)));
         });
     }
 
@@ -750,28 +748,20 @@ impl Filesystem for Kernel {
         let direct_reply = self.device.reply_to(request);
         let caller = caller_of(request);
         self.run(move |core| {
-            let taker = Rc::clone(core);
-            core.read_directory(
-                id(core, inode),
-                handle.0,
-                position,
-                true,
-                core.answer_to(
-                    caller,
-                    Box::new(move |result| match result {
-                        Ok(lines) if is_in_snapshot(id(&taker, inode)) => {
-                            direct_reply.send_listing(&taker, id(&taker, inode), handle.0, &lines, reply);
-                        }
-                        Ok(lines) => {
-                            taker.pass(handle.0, &lines, |line| {
-                                add_with_attributes(&taker, id(&taker, inode), &mut reply, line)
-                            });
-                            reply.ok();
-                        }
-                        Err(errno) => reply.error(code(errno)),
-                    }),
-                ),
-            );
+            let owner = Rc::clone(core);
+            let reply = move |result: Result<Vec<Line>, Errno>| match result {
+                Ok(lines) if is_in_snapshot(id(&owner, inode)) => {
+                    direct_reply.send_listing(&owner, id(&owner, inode), handle.0, &lines, reply);
+                }
+                Ok(lines) => {
+                    owner.pass(handle.0, &lines, |line| {
+                        add_with_attributes(&owner, id(&owner, inode), &mut reply, line)
+                    });
+                    reply.ok();
+                }
+                Err(errno) => reply.error(code(errno)),
+            };
+            core.read_directory(id(core, inode), handle.0, position, true, core.answer_to(caller, Box::new(reply)));
         });
     }
 
@@ -796,8 +786,18 @@ impl Filesystem for Kernel {
         let caller = caller_of(request);
         let reply = move |result: Result<space::Space, Errno>| match result {
             Ok(space) => {
-                let [blocks, free, available] = [space.capacity, space.free, space.available].map(|it| it / 4096);
-                reply.statfs(blocks, free, available, space.files, space.free_files, 4096, 255, 4096);
+                let [blocks, free, available] =
+                    [space.capacity, space.free, space.available].map(|size| size / u64::from(BLOCK_SIZE));
+                reply.statfs(
+                    blocks,
+                    free,
+                    available,
+                    space.files,
+                    space.free_files,
+                    BLOCK_SIZE,
+                    NAME_MAX as u32,
+                    BLOCK_SIZE,
+                );
             }
             Err(errno) => reply.error(code(errno)),
         };
@@ -830,7 +830,7 @@ impl Filesystem for Kernel {
         let name = bytes(name);
         let value = value.to_vec();
         if let Some(kind) = AclKind::named(&name) {
-            return self.set_acl(request, (inode, kind), Some(value), reply);
+            return self.set_acl(request, inode, kind, Some(value), reply);
         }
         let caller = caller_of(request);
         self.run(move |core| {
@@ -874,7 +874,7 @@ impl Filesystem for Kernel {
     fn removexattr(&self, request: &Request, inode: INodeNo, name: &OsStr, reply: ReplyEmpty) {
         let name = bytes(name);
         if let Some(kind) = AclKind::named(&name) {
-            return self.set_acl(request, (inode, kind), None, reply);
+            return self.set_acl(request, inode, kind, None, reply);
         }
         let caller = caller_of(request);
         self.run(move |core| {
@@ -900,12 +900,7 @@ impl Filesystem for Kernel {
             Err(errno) => reply.error(code(errno)),
         };
         self.run(move |core| {
-            super::ioctl::run(
-                core,
-                id(core, inode),
-                (command, &input[..], size),
-                core.answer_to(caller, Box::new(reply)),
-            )
+            super::ioctl::run(core, id(core, inode), command, &input, size, core.answer_to(caller, Box::new(reply)))
         });
     }
 

@@ -13,20 +13,20 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, mpsc};
 /// Most threads. When each of them is held up, further files wait.
 const THREADS_MAX: usize = 256;
 
-/// What is to be sent, and by how many.
+/// The notices to send, and the threads that send them.
 #[derive(Default)]
-struct Lines {
-    /// By inode; one has a line here while a notice of it waits or is being sent.
+struct Queues {
+    /// An inode has a queue while one of its notices waits or is being sent.
     waiting: BTreeMap<InodeId, VecDeque<Notice>>,
     /// Those whose next notice may be sent.
     ready: VecDeque<InodeId>,
     idle: usize,
     threads: usize,
-    over: bool,
+    is_closed: bool,
 }
 
-struct Desk {
-    lines: Mutex<Lines>,
+struct Pool {
+    queues: Mutex<Queues>,
     changed: Condvar,
     send: Box<dyn Fn(Notice) + Send + Sync>,
 }
@@ -36,63 +36,63 @@ struct Desk {
 /// # Errors
 /// When not even one thread can be started.
 pub(crate) fn serve(notices: mpsc::Receiver<Notice>, send: impl Fn(Notice) + Send + Sync + 'static) -> io::Result<()> {
-    let desk = Arc::new(Desk { lines: Mutex::default(), changed: Condvar::new(), send: Box::new(send) });
-    desk.hire()?;
+    let pool = Arc::new(Pool { queues: Mutex::default(), changed: Condvar::new(), send: Box::new(send) });
+    pool.spawn_worker()?;
     let work = move || {
-        notices.into_iter().for_each(|notice| desk.take(notice));
-        desk.lines().over = true;
-        desk.changed.notify_all();
+        notices.into_iter().for_each(|notice| pool.enqueue(notice));
+        pool.queues().is_closed = true;
+        pool.changed.notify_all();
     };
     std::thread::Builder::new().name("cairn-fuse-note".to_owned()).spawn(work).map(|_| ())
 }
 
-impl Desk {
-    fn lines(&self) -> MutexGuard<'_, Lines> {
-        self.lines.lock().unwrap_or_else(PoisonError::into_inner)
+impl Pool {
+    fn queues(&self) -> MutexGuard<'_, Queues> {
+        self.queues.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn take(self: &Arc<Self>, notice: Notice) {
-        let mut lines = self.lines();
+    fn enqueue(self: &Arc<Self>, notice: Notice) {
+        let mut queues = self.queues();
         let inode = notice.inode;
-        if let Some(line) = lines.waiting.get_mut(&inode) {
-            return line.push_back(notice);
+        if let Some(queue) = queues.waiting.get_mut(&inode) {
+            return queue.push_back(notice);
         }
-        lines.waiting.insert(inode, VecDeque::from([notice]));
-        lines.ready.push_back(inode);
-        let short = lines.idle < lines.ready.len() && lines.threads < THREADS_MAX;
-        drop(lines);
+        queues.waiting.insert(inode, VecDeque::from([notice]));
+        queues.ready.push_back(inode);
+        let needs_worker = queues.idle < queues.ready.len() && queues.threads < THREADS_MAX;
+        drop(queues);
         self.changed.notify_one();
-        if short {
+        if needs_worker {
             // Without another thread it waits for one of the others.
-            let _ = self.hire();
+            let _ = self.spawn_worker();
         }
     }
 
-    fn hire(self: &Arc<Self>) -> io::Result<()> {
-        let desk = Arc::clone(self);
-        std::thread::Builder::new().name("cairn-fuse-tell".to_owned()).spawn(move || desk.work())?;
-        self.lines().threads += 1;
+    fn spawn_worker(self: &Arc<Self>) -> io::Result<()> {
+        let pool = Arc::clone(self);
+        std::thread::Builder::new().name("cairn-fuse-tell".to_owned()).spawn(move || pool.work())?;
+        self.queues().threads += 1;
         Ok(())
     }
 
     fn work(&self) {
-        let mut lines = self.lines();
-        while !(lines.over && lines.ready.is_empty()) {
-            let Some(inode) = lines.ready.pop_front() else {
-                lines.idle += 1;
-                lines = self.changed.wait(lines).unwrap_or_else(PoisonError::into_inner);
-                lines.idle -= 1;
+        let mut queues = self.queues();
+        while !(queues.is_closed && queues.ready.is_empty()) {
+            let Some(inode) = queues.ready.pop_front() else {
+                queues.idle += 1;
+                queues = self.changed.wait(queues).unwrap_or_else(PoisonError::into_inner);
+                queues.idle -= 1;
                 continue;
             };
             let notice =
-                lines.waiting.get_mut(&inode).and_then(VecDeque::pop_front).expect("what is ready has a notice");
-            drop(lines);
+                queues.waiting.get_mut(&inode).and_then(VecDeque::pop_front).expect("what is ready has a notice");
+            drop(queues);
             (self.send)(notice);
-            lines = self.lines();
-            if lines.waiting[&inode].is_empty() {
-                lines.waiting.remove(&inode);
+            queues = self.queues();
+            if queues.waiting[&inode].is_empty() {
+                queues.waiting.remove(&inode);
             } else {
-                lines.ready.push_back(inode);
+                queues.ready.push_back(inode);
             }
         }
     }

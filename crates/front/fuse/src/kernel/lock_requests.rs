@@ -34,8 +34,11 @@ fn is_flock(request: &Request, fields: [u64; 4]) -> bool {
 /// The lock that a request names. `kind` is `F_RDLCK`, `F_WRLCK` or `F_UNLCK`.
 pub(crate) fn lock_of(
     request: &Request,
-    (handle, owner, pid): (FileHandle, LockOwner, u32),
-    (start, end): (u64, u64),
+    handle: FileHandle,
+    owner: LockOwner,
+    pid: u32,
+    start: u64,
+    end: u64,
     kind: i32,
 ) -> Lock {
     let flock = start == 0 && is_flock(request, [handle.0, owner.0, start, end]);

@@ -4,8 +4,9 @@
 //! replies are written to the device directly. The reply of `fuser` then follows with `EIO`, which the kernel rejects
 //! unless the first write has failed. Layouts: `linux/fuse.h`.
 
-use crate::kernel::convert::absent_attr;
+use crate::kernel::convert::{BLOCK_SIZE, S_BLKSIZE, absent_attr};
 use cairn_types::InodeId;
+use cairn_vfs::convert::split_time;
 use cairn_vfs::core::{Core, Stat};
 use cairn_vfs::ops::dir::Line;
 use cairn_vfs::snapshots::{shown_attr, shown_number};
@@ -23,8 +24,8 @@ use std::time::Duration;
 /// Sizes of `fuse_out_header` and `fuse_entry_out`.
 const HEADER_SIZE: usize = 16;
 const ENTRY_SIZE: usize = 128;
-const BLOCK_SIZE: u32 = 4096;
-const SECOND_NS: i64 = 1_000_000_000;
+/// Turns the type bits of a mode into a `d_type`.
+const S_DT_SHIFT: u32 = 12;
 
 /// The connection to the kernel. Clones share it.
 #[derive(Clone, Default)]
@@ -85,19 +86,19 @@ impl EntryReply {
         reply.error(self.send());
     }
 
-    /// Adds a `fuse_entry_out`.
+    /// Appends a `struct fuse_entry_out` to the reply.
     fn add_entry(&mut self, core: &Core, parent: InodeId, name: &[u8], stat: Stat) {
         let node = stat.attr.inode;
         let name_ttl = core.name_ttl(parent, name, Some((node, stat.attr.kind)));
         let entry = core.entry(stat, true);
         core.entry_sent(&entry);
         let attr = shown_attr(core, &entry.stat.attr);
-        let times = [attr.atime_ns, attr.mtime_ns, attr.ctime_ns].map(u64::cast_signed);
+        let times = [attr.atime_ns, attr.mtime_ns, attr.ctime_ns].map(split_time);
         self.add_u64s(&[node.0, entry.generation, name_ttl.as_secs(), entry.stat.ttl.as_secs()]);
         self.add_u32s(&[name_ttl.subsec_nanos(), entry.stat.ttl.subsec_nanos()]);
-        self.add_u64s(&[attr.inode.0, attr.size, attr.allocated.div_ceil(512)]);
-        self.add_u64s(&times.map(|time| time.div_euclid(SECOND_NS).cast_unsigned()));
-        self.add_u32s(&times.map(|time| time.rem_euclid(SECOND_NS) as u32));
+        self.add_u64s(&[attr.inode.0, attr.size, attr.allocated.div_ceil(S_BLKSIZE)]);
+        self.add_u64s(&times.map(|(seconds, _)| seconds.cast_unsigned()));
+        self.add_u32s(&times.map(|(_, nanos)| nanos));
         let mode = type_bits(attr.kind) | (attr.mode & 0o7777);
         self.add_u32s(&[mode, attr.nlink, attr.uid, attr.gid, attr.rdev, BLOCK_SIZE, 0]);
     }
@@ -105,7 +106,7 @@ impl EntryReply {
     /// Adds the `fuse_dirent` that follows each entry of a listing.
     fn add_name(&mut self, number: InodeId, line: &Line) {
         self.add_u64s(&[number.0, line.position]);
-        self.add_u32s(&[line.name.len() as u32, type_bits(line.kind) >> 12]);
+        self.add_u32s(&[line.name.len() as u32, type_bits(line.kind) >> S_DT_SHIFT]);
         self.body.extend(&line.name);
         self.body.resize(self.body.len().next_multiple_of(8), 0);
     }

@@ -11,7 +11,25 @@ pub type Verifier = [u8; 8];
 const INODE_BITMAP: [u32; 3] = [2, 0x0010_011a, 0x00b0_a23a];
 /// Those with which it checks its cache: `change`, `size`, `time_metadata` and `time_modify`.
 const CACHE_BITMAP: [u32; 3] = [2, 0x18, 0x0030_0000];
-const WANT_NO_DELEGATION: u32 = 0x400;
+const OPEN4_SHARE_ACCESS_WANT_NO_DELEG: u32 = 0x400;
+
+// From RFC 8881.
+const OPEN4_SHARE_ACCESS_READ: u32 = 1;
+const OPEN4_SHARE_ACCESS_WRITE: u32 = 2;
+const OPEN4_SHARE_ACCESS_BOTH: u32 = 3;
+const CLAIM_NULL: u32 = 0;
+const CLAIM_PREVIOUS: u32 = 1;
+const OPEN_DELEGATE_NONE: u32 = 0;
+const OPEN_DELEGATE_NONE_EXT: u32 = 3;
+const WND4_CONTENTION: u32 = 1;
+const WND4_RESOURCE: u32 = 2;
+const UNSTABLE4: u32 = 0;
+const FILE_SYNC4: u32 = 2;
+const ACCESS4_READ: u32 = 0x01;
+const ACCESS4_MODIFY: u32 = 0x04;
+const ACCESS4_EXTEND: u32 = 0x08;
+const ACCESS4_EXECUTE: u32 = 0x20;
+const FATTR4_MODE: u32 = 33;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Attributes {
@@ -59,12 +77,11 @@ pub struct Open {
 }
 
 impl Open {
-    pub const READ: Self = Self { access: 1, deny: 0, create: None, is_guarded: false, owner: 0 };
-    pub const WRITE: Self = Self { access: 3, ..Self::READ };
+    pub const READ: Self = Self { access: OPEN4_SHARE_ACCESS_READ, deny: 0, create: None, is_guarded: false, owner: 0 };
+    pub const WRITE: Self = Self { access: OPEN4_SHARE_ACCESS_BOTH, ..Self::READ };
     pub const CREATE: Self = Self { create: Some(0o644), ..Self::WRITE };
 }
 
-/// An open file.
 #[derive(Clone, Debug)]
 pub struct File {
     pub handle: Handle,
@@ -120,14 +137,13 @@ impl<T: Transport> Client<T> {
     }
 
     pub async fn open(&self, dir: &Handle, name: &str, how: Open) -> Result<File> {
-        let claim_null = 0u32;
-        self.finish_open(self.begin_open(dir, how).with(&[&claim_null, &name]), how).await
+        self.finish_open(self.begin_open(dir, how).with(&[&CLAIM_NULL, &name]), how).await
     }
 
     /// Opens the file again after the server has restarted. Its locks are reclaimed separately.
     pub async fn reclaim_open(&self, file: &File) -> Result<()> {
         let how = Open { create: None, ..file.how };
-        let claim_previous = [1u32, 0];
+        let claim_previous = [CLAIM_PREVIOUS, OPEN_DELEGATE_NONE];
         let opened = self.finish_open(self.begin_open(&file.handle, how).with(&[&claim_previous]), how).await?;
         file.state.set(opened.state.get());
         file.lock_state.set(None);
@@ -136,7 +152,7 @@ impl<T: Transport> Client<T> {
 
     pub async fn close(&self, file: &File) -> Result<()> {
         let mut call = self.at(&file.handle, true);
-        let was_writable = file.how.access & 2 != 0;
+        let was_writable = file.how.access & OPEN4_SHARE_ACCESS_WRITE != 0;
         if was_writable {
             call = call.op(op::GETATTR, &[&CACHE_BITMAP]);
         }
@@ -159,7 +175,7 @@ impl<T: Transport> Client<T> {
 
     /// Writes all of `data`. Unless `is_stable`, it is durable once [`Self::commit`] returns the same verifier.
     pub async fn write(&self, file: &File, offset: u64, data: &[u8], is_stable: bool) -> Result<Verifier> {
-        let stability = 2 * u32::from(is_stable);
+        let stability = if is_stable { FILE_SYNC4 } else { UNSTABLE4 };
         let call = self.at(&file.handle, true).op(op::WRITE, &[&file.io_state(), &offset, &stability, &data]);
         let mut reply = self.send_at(call.op(op::GETATTR, &[&CACHE_BITMAP])).await?;
         let [size, committed] = reply.op(op::WRITE)?.words()?;
@@ -194,25 +210,26 @@ impl<T: Transport> Client<T> {
 
     /// OPEN, up to its claim.
     fn begin_open(&self, object: &Handle, how: Open) -> Compound {
-        let shares = [how.access | WANT_NO_DELEGATION, how.deny];
+        let shares = [how.access | OPEN4_SHARE_ACCESS_WANT_NO_DELEG, how.deny];
         let call = self.at(object, true).op(op::OPEN, &[&0u32, &shares, &self.id(), &[4, how.owner]]);
         match how.create {
-            Some(mode) => call.with(&[&true, &how.is_guarded, &[2, 0, 1 << 1, 4, mode]]),
+            Some(mode) => call.with(&[&true, &how.is_guarded, &[2, 0, 1 << (FATTR4_MODE - 32), 4, mode]]),
             None => call.with(&[&false]),
         }
     }
 
     async fn finish_open(&self, call: Compound, how: Open) -> Result<File> {
-        let call = call.op(op::GETFH, &[]).op(op::ACCESS, &[&0x2du32]).op(op::GETATTR, &[&INODE_BITMAP]);
+        let rights = ACCESS4_READ | ACCESS4_MODIFY | ACCESS4_EXTEND | ACCESS4_EXECUTE;
+        let call = call.op(op::GETFH, &[]).op(op::ACCESS, &[&rights]).op(op::GETATTR, &[&INODE_BITMAP]);
         let mut reply = self.send_at(call).await?;
         let state = Cell::new(reply.op(op::OPEN)?.bytes()?);
         let _change_info_and_flags = reply.words::<6>()?;
         let _attributes_set = reply.list()?;
         match reply.u32()? {
-            0 => {}
-            // OPEN_DELEGATE_NONE_EXT. Two of its reasons are followed by a flag.
-            3 => {
-                if matches!(reply.u32()?, 1 | 2) {
+            OPEN_DELEGATE_NONE => {}
+            // Two of its reasons are followed by a flag.
+            OPEN_DELEGATE_NONE_EXT => {
+                if matches!(reply.u32()?, WND4_CONTENTION | WND4_RESOURCE) {
                     reply.u32()?;
                 }
             }

@@ -1,9 +1,19 @@
 //! Byte-range locks, and the callback that wakes a waiter.
 
+use super::xdr::{AUTH_NONE, CALL, MSG_ACCEPTED, REPLY, RPC_VERSION, SUCCESS};
 use super::{CALLBACK_PROGRAM, Call, Client, Error, File, Handle, Reply, Result, Transport, op, status};
 
 const CB_SEQUENCE: u32 = 11;
 const CB_NOTIFY_LOCK: u32 = 13;
+
+// From RFC 8881.
+const NFS4_OK: u32 = 0;
+const NFS_CB: u32 = 1;
+const CB_COMPOUND: u32 = 1;
+const READ_LT: u32 = 1;
+const WRITE_LT: u32 = 2;
+const READW_LT: u32 = 3;
+const WRITEW_LT: u32 = 4;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Lock {
@@ -18,14 +28,16 @@ impl Lock {
     pub const WHOLE: Self = Self { is_exclusive: true, offset: 0, length: u64::MAX };
 
     fn kind(self) -> u32 {
-        1 + u32::from(self.is_exclusive)
+        if self.is_exclusive { WRITE_LT } else { READ_LT }
     }
 }
 
 impl<T: Transport> Client<T> {
     /// Fails with `DENIED` on a conflict. If it `is_waiting`, a [`Notification`] then says when to try again.
     pub async fn lock(&self, file: &File, lock: Lock, is_waiting: bool) -> Result<()> {
-        self.take_lock(file, lock, lock.kind() + 2 * u32::from(is_waiting), false).await
+        let blocking = if lock.is_exclusive { WRITEW_LT } else { READW_LT };
+        let kind = if is_waiting { blocking } else { lock.kind() };
+        self.take_lock(file, lock, kind, false).await
     }
 
     pub async fn reclaim_lock(&self, file: &File, lock: Lock) -> Result<()> {
@@ -82,7 +94,7 @@ impl Notification {
     pub fn read(record: Vec<u8>) -> Result<(Self, Vec<u8>)> {
         const OTHER: Error = Error::Malformed("a callback other than CB_NOTIFY_LOCK");
         let mut call = Reply::new(record);
-        let [xid, 0, 2, CALLBACK_PROGRAM, 1, 1] = call.words()? else { return Err(OTHER) };
+        let [xid, CALL, RPC_VERSION, CALLBACK_PROGRAM, NFS_CB, CB_COMPOUND] = call.words()? else { return Err(OTHER) };
         let _credentials = (call.u32()?, call.opaque()?);
         let _verifier = (call.u32()?, call.opaque()?);
         let tag = call.opaque()?.to_vec();
@@ -92,7 +104,8 @@ impl Notification {
         let handle = call.opaque()?.to_vec();
         let client_id = call.u64()?;
         let [4, owner] = call.words()? else { return Err(OTHER) };
-        let reply = Call(Vec::new()).with(&[&[xid, 1, 0, 0, 0, 0, 0], &tag, &[2, CB_SEQUENCE, 0], &session]);
-        call.end((Self { handle, client_id, owner }, reply.with(&[&[sequence, 0, 0, 0, CB_NOTIFY_LOCK, 0]]).0))
+        let header = [xid, REPLY, MSG_ACCEPTED, AUTH_NONE, 0, SUCCESS];
+        let reply = Call(Vec::new()).with(&[&header, &NFS4_OK, &tag, &[2, CB_SEQUENCE, NFS4_OK], &session]);
+        call.end((Self { handle, client_id, owner }, reply.with(&[&[sequence, 0, 0, 0, CB_NOTIFY_LOCK, NFS4_OK]]).0))
     }
 }

@@ -25,6 +25,11 @@ const CALLBACK_PROGRAM: u32 = 0x4000_0000;
 /// The session, sequence number and slot in SEQUENCE.
 const SLOT_ARGUMENTS_SIZE: usize = 24;
 
+// From RFC 8881.
+const EXCHGID4_FLAG_CONFIRMED_R: u32 = 0x8000_0000;
+const CREATE_SESSION4_FLAG_CONN_BACK_CHAN: u32 = 2;
+const CDFC4_FORE_OR_BOTH: u32 = 3;
+
 /// Carries records, without their record marks.
 pub trait Transport {
     /// The reply to a call, or none if either was lost.
@@ -33,7 +38,7 @@ pub trait Transport {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Error {
-    /// One of [`status`].
+    /// The operation failed with this code of [`status`].
     Status(u32),
     /// No reply came. The call may have run.
     Lost,
@@ -41,7 +46,7 @@ pub enum Error {
     NoSlot,
     /// RPC's `reject_stat`, and the word that follows it.
     Denied { reason: u32, detail: u32 },
-    /// RPC's `accept_stat`.
+    /// The call failed with this `accept_stat` of RPC.
     NotAccepted(u32),
     /// The reply violates the protocol.
     Malformed(&'static str),
@@ -95,21 +100,20 @@ impl<T: Transport> Client<T> {
         let [sequence, flags] = reply.words()?;
         let fore = [0, RECORD_SIZE_MAX, RECORD_SIZE_MAX, 4096, 16, SLOTS_MAX, 0];
         let back = [0u32, 4096, 4096, 0, 2, 1, 0];
-        let with_back_channel = 2u32;
-        let auth_none = [1u32, 0];
-        let call = self.sessionless().op(op::CREATE_SESSION, &[&id, &sequence, &with_back_channel, &fore, &back]);
+        let session_flags = CREATE_SESSION4_FLAG_CONN_BACK_CHAN;
+        let auth_none = [1, xdr::AUTH_NONE];
+        let call = self.sessionless().op(op::CREATE_SESSION, &[&id, &sequence, &session_flags, &fore, &back]);
         let mut reply = self.exchange(&call.with(&[&CALLBACK_PROGRAM, &auth_none])).await?;
         self.session.set(reply.op(op::CREATE_SESSION)?.bytes()?);
         self.id.set(id);
         let [.., slot_count] = reply.words::<8>()?;
         self.slots.replace((0..slot_count.min(SLOTS_MAX)).rev().map(|slot| (slot, 1)).collect());
-        // EXCHGID4_FLAG_CONFIRMED_R.
-        Ok(flags & (1 << 31) != 0)
+        Ok(flags & EXCHGID4_FLAG_CONFIRMED_R != 0)
     }
 
     /// Makes the transport's present connection carry both channels.
     pub async fn bind(&self) -> Result<()> {
-        let call = self.sessionless().op(op::BIND_CONN_TO_SESSION, &[&self.session.get(), &3u32, &false]);
+        let call = self.sessionless().op(op::BIND_CONN_TO_SESSION, &[&self.session.get(), &CDFC4_FORE_OR_BOTH, &false]);
         self.exchange(&call).await?.op(op::BIND_CONN_TO_SESSION).map(drop)
     }
 

@@ -1,6 +1,6 @@
 //! The numbers of RFC 8881 that the client and its users need.
 
-/// Operations (section 16.2.1).
+/// The numbers of the operations (section 16.2.1).
 pub mod op {
     pub const ACCESS: u32 = 3;
     pub const CLOSE: u32 = 4;

@@ -2,6 +2,20 @@
 
 use super::{Error, Result};
 
+// From RFC 5531.
+pub(super) const RPC_VERSION: u32 = 2;
+pub(super) const CALL: u32 = 0;
+pub(super) const REPLY: u32 = 1;
+pub(super) const MSG_ACCEPTED: u32 = 0;
+pub(super) const SUCCESS: u32 = 0;
+pub(super) const AUTH_NONE: u32 = 0;
+pub(super) const AUTH_SYS: u32 = 1;
+
+// From RFC 8881.
+const NFS4_PROGRAM: u32 = 100_003;
+const NFS_V4: u32 = 4;
+const NFSPROC4_COMPOUND: u32 = 1;
+
 /// A value with an XDR encoding. A byte array has a fixed length; a byte slice or a string is sent with its length.
 pub trait Encode {
     fn encode(&self, bytes: &mut Vec<u8>);
@@ -66,7 +80,11 @@ pub struct Call(pub Vec<u8>);
 impl Call {
     /// The caller's group has the number of the user.
     pub fn new(xid: u32, [program, version, procedure]: [u32; 3], uid: u32) -> Self {
-        Self(Vec::new()).with(&[&[xid, 0, 2, program, version, procedure], &[1, 20, 0, 0, uid, uid, 0], &[0u32; 2]])
+        let header = [xid, CALL, RPC_VERSION, program, version, procedure];
+        // The size of the body, the stamp, an empty host name, the user, the group, and no further groups.
+        let credential = [AUTH_SYS, 20, 0, 0, uid, uid, 0];
+        let verifier = [AUTH_NONE, 0];
+        Self(Vec::new()).with(&[&header, &credential, &verifier])
     }
 
     pub fn with(mut self, values: &[&dyn Encode]) -> Self {
@@ -86,11 +104,10 @@ pub struct Compound {
 
 impl Compound {
     pub fn new(xid: u32, uid: u32, minor_version: u32) -> Self {
-        let call = Call::new(xid, [100_003, 4, 1], uid).with(&[&"", &minor_version, &0u32]);
+        let call = Call::new(xid, [NFS4_PROGRAM, NFS_V4, NFSPROC4_COMPOUND], uid).with(&[&"", &minor_version, &0u32]);
         Self { count_offset: call.0.len() - 4, call, count: 0 }
     }
 
-    /// Appends an operation.
     pub fn op(mut self, code: u32, arguments: &[&dyn Encode]) -> Self {
         self.count += 1;
         self.call.0[self.count_offset..][..4].copy_from_slice(&self.count.to_be_bytes());
@@ -120,13 +137,15 @@ impl Reply {
     /// Reads the RPC header.
     pub fn accepted(record: Vec<u8>) -> Result<Self> {
         let mut reply = Self::new(record);
-        let [_xid, 1, denied, reason] = reply.words()? else { return Err(Error::Malformed("the type of message")) };
-        if denied != 0 {
+        let [_xid, REPLY, reply_stat, reason] = reply.words()? else {
+            return Err(Error::Malformed("the type of message"));
+        };
+        if reply_stat != MSG_ACCEPTED {
             return Err(Error::Denied { reason, detail: reply.u32()? });
         }
         reply.opaque()?;
         match reply.u32()? {
-            0 => Ok(reply),
+            SUCCESS => Ok(reply),
             status => Err(Error::NotAccepted(status)),
         }
     }

@@ -3,19 +3,19 @@
 use super::permissions::WRITE;
 use super::{IO_SIZE_MAX, Session, succeeded};
 use crate::rpc::{Outcome, Reader};
-use cairn_types::InodeId;
-use cairn_vfs::convert::{FILE_SIZE_MAX, of_inode, wall_ns};
+use cairn_types::{InodeId, Timestamp};
+use cairn_vfs::convert::{FILE_SIZE_MAX, of_inode, split_time, wall_ns};
 use cairn_vfs::kernel::credentials::Credentials;
 use cairn_vfs::ops::attr::ChangedBy;
 use cairn_vfs::{Errno, completion};
 use cairn_wire::mds::{Attr, InodeKind, NAME_MAX, SetAttr};
+use nfs3_types::nfs3;
 use nfs3_types::nfs3::{
-    self, FSINFO3resok, FSSTAT3resok, Nfs3Option, PATHCONF3resok, fattr3, ftype3, nfsstat3, nfstime3, post_op_attr,
-    sattr3, sattrguard3, set_atime, set_mtime, specdata3, wcc_data,
+    FSINFO3resok, FSSTAT3resok, Nfs3Option, PATHCONF3resok, fattr3, ftype3, nfsstat3, nfstime3, post_op_attr, sattr3,
+    sattrguard3, set_atime, set_mtime, specdata3, wcc_data,
 };
 use nfs3_types::xdr_codec::{Pack, Unpack};
 
-pub(crate) const NS_PER_SECOND: u64 = 1_000_000_000;
 pub(crate) const LINKS_MAX: u32 = 1 << 30;
 
 /// A time that a caller sets.
@@ -60,12 +60,12 @@ impl From<sattr3> for Wanted {
 
 /// NFSv3 has no times before 1970 or after 2106.
 fn time(ns: u64) -> nfstime3 {
-    let ns = (ns as i64).max(0) as u64;
-    nfstime3 { seconds: u32::try_from(ns / NS_PER_SECOND).unwrap_or(u32::MAX), nseconds: (ns % NS_PER_SECOND) as u32 }
+    let (seconds, nseconds) = split_time(ns.cast_signed().max(0).cast_unsigned());
+    nfstime3 { seconds: u32::try_from(seconds).unwrap_or(u32::MAX), nseconds }
 }
 
 fn time_ns(time: nfstime3) -> u64 {
-    u64::from(time.seconds) * NS_PER_SECOND + u64::from(time.nseconds)
+    Timestamp::from_secs(time.seconds.into()).as_nanos() + u64::from(time.nseconds)
 }
 
 fn option<T: Pack + Unpack>(value: Nfs3Option<T>) -> Option<T> {

@@ -48,7 +48,8 @@ impl Session<'_> {
     async fn list<T: Pack>(
         &self,
         directory: &Attr,
-        (cookie, size): (u64, u32),
+        cookie: u64,
+        size: u32,
         attributes: bool,
         entry: impl Fn(Line) -> T,
     ) -> Outcome<(List<T>, bool)> {
@@ -68,7 +69,7 @@ impl Session<'_> {
             name: line.name.into(),
             cookie: line.position,
         };
-        let (entries, eof) = self.list(directory, (cookie, size), false, entry).await?;
+        let (entries, eof) = self.list(directory, cookie, size, false, entry).await?;
         let dir_attributes = self.known(directory);
         let cookieverf = cookieverf3::default();
         succeeded(READDIR3resok { dir_attributes, cookieverf, reply: dirlist3 { entries, eof } })
@@ -91,7 +92,7 @@ impl Session<'_> {
                 name: line.name.into(),
             }
         };
-        let (entries, eof) = self.list(directory, (cookie, size), attributes, entry).await?;
+        let (entries, eof) = self.list(directory, cookie, size, attributes, entry).await?;
         let dir_attributes = self.known(directory);
         let cookieverf = cookieverf3::default();
         succeeded(READDIRPLUS3resok { dir_attributes, cookieverf, reply: dirlistplus3 { entries, eof } })

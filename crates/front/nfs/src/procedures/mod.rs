@@ -10,7 +10,7 @@ mod listing;
 mod names;
 mod permissions;
 
-pub(crate) use attributes::{LINKS_MAX, NS_PER_SECOND, Time, Wanted, device_number, device_parts, file_type};
+pub(crate) use attributes::{LINKS_MAX, Time, Wanted, device_number, device_parts, file_type};
 pub(crate) use permissions::{EXECUTE, READ, WRITE};
 
 use crate::export::{ExportRecord, Object, export_of};
@@ -44,7 +44,7 @@ pub(crate) struct Session<'a> {
 /// True for the procedures whose repetition would fail or undo a later change.
 pub(crate) fn runs_once(procedure: u32) -> bool {
     use NFS_PROGRAM::*;
-    NFS_PROGRAM::try_from(procedure).is_ok_and(|it| changes(it) && !matches!(it, NFSPROC3_WRITE))
+    NFS_PROGRAM::try_from(procedure).is_ok_and(|known| changes(known) && !matches!(known, NFSPROC3_WRITE))
 }
 
 fn changes(procedure: NFS_PROGRAM) -> bool {

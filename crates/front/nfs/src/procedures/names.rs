@@ -1,13 +1,13 @@
 //! The procedures that look up, create, link, rename and remove names.
 
-use super::attributes::{NS_PER_SECOND, Time, Wanted, device_number};
+use super::attributes::{Time, Wanted, device_number};
 use super::permissions::{EXECUTE, WRITE};
 use super::{Session, succeeded};
 use crate::rpc::{Failure, Outcome, Reader};
-use cairn_types::InodeId;
+use cairn_types::{InodeId, Timestamp};
 use cairn_vfs::kernel::interrupts::Caller;
 use cairn_vfs::ops::acl::create_dated;
-use cairn_vfs::ops::name::NewNode;
+use cairn_vfs::ops::name::{EntryName, NewNode};
 use cairn_vfs::{Errno, completion};
 use cairn_wire::mds::{Attr, InodeKind, RenameMode};
 use nfs3_types::nfs3::{
@@ -54,8 +54,15 @@ impl Session<'_> {
     }
 
     /// Creates an inode other than a symbolic link, with the mode of `wanted`.
-    pub async fn make(&self, directory: &Attr, name: &[u8], kind: (InodeKind, u32), wanted: &Wanted) -> Outcome<Attr> {
-        self.make_dated(directory, name, kind, (wanted, None)).await
+    pub async fn make(
+        &self,
+        directory: &Attr,
+        name: &[u8],
+        kind: InodeKind,
+        rdev: u32,
+        wanted: &Wanted,
+    ) -> Outcome<Attr> {
+        self.make_dated(directory, name, kind, rdev, wanted, None).await
     }
 
     /// A file gets `times_ns` with its name, if the cluster can do that.
@@ -63,37 +70,39 @@ impl Session<'_> {
         &self,
         directory: &Attr,
         name: &[u8],
-        (kind, rdev): (InodeKind, u32),
-        (wanted, times_ns): (&Wanted, Option<(u64, u64)>),
+        kind: InodeKind,
+        rdev: u32,
+        wanted: &Wanted,
+        times_ns: Option<(u64, u64)>,
     ) -> Outcome<Attr> {
         self.require_in_directory(directory, WRITE | EXECUTE).await?;
         let group = if directory.mode & libc::S_ISGID != 0 { directory.gid } else { self.user.gid };
         let mode = wanted.mode.unwrap_or(if kind == InodeKind::Directory { 0o700 } else { 0o600 });
         let node =
             NewNode { kind, mode: self.permitted_mode(mode, group), uid: self.user.uid, gid: self.user.gid, rdev };
-        let parent = directory.inode;
-        let name = name.to_vec();
-        let node = (node, wanted.umask);
+        let entry = EntryName { parent: directory.inode, name: name.to_vec() };
         let files = self.changing()?;
         if kind != InodeKind::File {
-            return Ok(completion(|done| files.make_node_inheriting((parent, name), node, done)).await?.attr);
+            return Ok(completion(|done| files.make_node_inheriting(entry, node, wanted.umask, done)).await?.attr);
         }
         // The lease comes with the new file, and stays for the writes that follow.
         let flags = libc::O_RDWR | libc::O_EXCL;
         let (stat, opened) =
-            completion(|done| create_dated(files, (parent, name), (node, times_ns), flags, done)).await?;
+            completion(|done| create_dated(files, entry, node, wanted.umask, times_ns, flags, done)).await?;
         self.files.release(opened.handle);
         Ok(stat.attr)
     }
 
     /// Applies what is left of `wanted` to a new inode.
     pub async fn initialize(&self, new: Attr, mut wanted: Wanted) -> Outcome<Attr> {
-        (wanted.mode, wanted.umask) = (None, 0);
+        wanted.mode = None;
+        wanted.umask = 0;
         if wanted.size == Some(new.size) || new.kind != InodeKind::File {
             wanted.size = None;
         }
         if !self.is_root() {
-            (wanted.uid, wanted.gid) = (None, None);
+            wanted.uid = None;
+            wanted.gid = None;
         }
         if wanted == Wanted::default() { Ok(new) } else { self.change(&new, wanted).await }
     }
@@ -113,10 +122,12 @@ impl Session<'_> {
     /// Creates a file, or finds the one that an earlier attempt with this verifier made. The verifier is kept in the
     /// times, where any server finds it. The client then sets the real ones.
     pub async fn make_once(&self, directory: &Attr, name: &[u8], verifier: u64, wanted: &Wanted) -> Outcome<Attr> {
-        let times_ns = ((verifier >> 32) * NS_PER_SECOND, (verifier & 0xffff_ffff) * NS_PER_SECOND);
+        let high = Timestamp::from_secs(verifier >> 32);
+        let low = Timestamp::from_secs(verifier & 0xffff_ffff);
+        let times_ns = (high.as_nanos(), low.as_nanos());
         let has_verifier = |file: &Attr| (file.atime_ns, file.mtime_ns) == times_ns;
         let size = wanted.size.unwrap_or(0);
-        let file = match self.make_dated(directory, name, (InodeKind::File, 0), (wanted, Some(times_ns))).await {
+        let file = match self.make_dated(directory, name, InodeKind::File, 0, wanted, Some(times_ns)).await {
             Err(EXISTS) => {
                 // The earlier attempt may have ended before it set the size.
                 let is_own = |file: &Attr| has_verifier(file) && [0, size].contains(&file.size) && self.owns(file);
@@ -138,7 +149,7 @@ impl Session<'_> {
         let (file, wanted) = match how {
             createhow3::GUARDED(wanted) | createhow3::UNCHECKED(wanted) => {
                 let wanted = Wanted::from(wanted);
-                match self.make(directory, name, (InodeKind::File, 0), &wanted).await {
+                match self.make(directory, name, InodeKind::File, 0, &wanted).await {
                     // As with open(2), an existing file is only truncated.
                     Err(EXISTS) if may_exist => {
                         (self.existing_file(directory, name).await?, Wanted { size: wanted.size, ..nothing })
@@ -156,7 +167,7 @@ impl Session<'_> {
     pub(super) async fn mkdir(&self, directory: &Attr, arguments: &mut Reader<'_>) -> Outcome {
         let name = arguments.opaque()?;
         let wanted = arguments.fixed::<sattr3>()?.into();
-        let new = self.make(directory, name, (InodeKind::Directory, 0), &wanted).await?;
+        let new = self.make(directory, name, InodeKind::Directory, 0, &wanted).await?;
         self.created(directory, new, wanted).await
     }
 
@@ -192,7 +203,7 @@ impl Session<'_> {
             mknoddata3::default => return Err(nfsstat3::NFS3ERR_BADTYPE.into()),
         };
         let wanted = wanted.into();
-        let new = self.make(directory, name, (kind, rdev.ok_or(Errno::EINVAL)?), &wanted).await?;
+        let new = self.make(directory, name, kind, rdev.ok_or(Errno::EINVAL)?, &wanted).await?;
         self.created(directory, new, wanted).await
     }
 
@@ -225,20 +236,20 @@ impl Session<'_> {
         let name = arguments.opaque()?;
         let to = self.other_object(arguments).await?;
         let new_name = arguments.opaque()?;
-        self.move_entry((from, name), (&to, new_name)).await?;
+        self.move_entry(from, name, &to, new_name).await?;
         let (fromdir_wcc, todir_wcc) = futures::join!(self.changed(from.inode), self.changed(to.inode));
         succeeded(RENAME3resok { fromdir_wcc, todir_wcc })
     }
 
     /// Renames an entry, and returns its inode.
-    pub async fn move_entry(&self, (from, name): (&Attr, &[u8]), (to, new_name): (&Attr, &[u8])) -> Outcome<InodeId> {
+    pub async fn move_entry(&self, from: &Attr, name: &[u8], to: &Attr, new_name: &[u8]) -> Outcome<InodeId> {
         let moved = self.removable(from, name).await?.ok_or(Errno::ENOENT)?;
         self.removable(to, new_name).await?;
         if moved.kind == InodeKind::Directory && from.inode != to.inode {
             self.require(&moved, WRITE).await?;
         }
-        let old = (from.inode, name.to_vec());
-        let new = (to.inode, new_name.to_vec());
+        let old = EntryName { parent: from.inode, name: name.to_vec() };
+        let new = EntryName { parent: to.inode, name: new_name.to_vec() };
         let files = self.changing()?;
         completion(|done| files.rename(old, new, RenameMode::Replace, done)).await?;
         Ok(moved.inode)

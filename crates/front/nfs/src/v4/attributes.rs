@@ -3,9 +3,9 @@
 use super::state::LEASE_SECONDS;
 use super::status::{Outcome, Status, require};
 use super::xdr::{Bitmap, Writer};
-use crate::procedures::{IO_SIZE_MAX, LINKS_MAX, NS_PER_SECOND, Time, Wanted, device_parts, file_type};
+use crate::procedures::{IO_SIZE_MAX, LINKS_MAX, Time, Wanted, device_parts, file_type};
 use crate::rpc::Reader;
-use cairn_vfs::convert::FILE_SIZE_MAX;
+use cairn_vfs::convert::{FILE_SIZE_MAX, split_time};
 use cairn_vfs::ops::space::Space;
 use cairn_wire::mds::{Attr, NAME_MAX};
 
@@ -33,6 +33,9 @@ pub(super) const OF_SPACE: Bitmap = FILES_AVAIL | FILES_FREE | FILES_TOTAL | SPA
 /// Those that an exclusive create can set. The times hold its verifier.
 pub(super) const OF_EXCLUSIVE_CREATE: Bitmap = SIZE | MODE | OWNER | OWNER_GROUP | MODE_UMASK;
 const WRITE_ONLY: Bitmap = TIME_ACCESS_SET | TIME_MODIFY_SET | MODE_UMASK;
+
+// File handles never expire.
+const FH4_PERSISTENT: u32 = 0;
 
 pub(super) fn supported(minor: u32) -> Bitmap {
     if minor == 1 { ALL & !(MODE_UMASK | XATTR_SUPPORT) } else { ALL }
@@ -73,7 +76,9 @@ impl Subject<'_> {
             SUPPORTED_ATTRS => out.bitmap(supported(self.minor)),
             SUPPATTR_EXCLCREAT => out.bitmap(supported(self.minor) & OF_EXCLUSIVE_CREATE),
             TYPE => out.u32(file_type(attr.kind) as u32),
-            FH_EXPIRE_TYPE | RDATTR_ERROR | ACLSUPPORT => out.u32(0),
+            FH_EXPIRE_TYPE => out.u32(FH4_PERSISTENT),
+            RDATTR_ERROR => out.u32(Status::OK.0),
+            ACLSUPPORT => out.u32(0),
             NAMED_ATTR | UNIQUE_HANDLES | CASE_INSENSITIVE => out.bool(false),
             LINK_SUPPORT | SYMLINK_SUPPORT | CANSETTIME | CASE_PRESERVING => out.bool(true),
             CHOWN_RESTRICTED | HOMOGENEOUS | NO_TRUNC | XATTR_SUPPORT => out.bool(true),
@@ -83,8 +88,8 @@ impl Subject<'_> {
             LEASE_TIME => out.u32(LEASE_SECONDS),
             FILEHANDLE => out.opaque(self.handle),
             FILEID | MOUNTED_ON_FILEID => out.u64(attr.inode.0),
-            FILES_AVAIL | FILES_FREE => out.u64(space(|it| it.free_files)),
-            FILES_TOTAL => out.u64(space(|it| it.files)),
+            FILES_AVAIL | FILES_FREE => out.u64(space(|figures| figures.free_files)),
+            FILES_TOTAL => out.u64(space(|figures| figures.files)),
             MAXFILESIZE => out.u64(FILE_SIZE_MAX),
             MAXLINK => out.u32(LINKS_MAX),
             MAXNAME => out.u32(NAME_MAX as u32),
@@ -94,9 +99,9 @@ impl Subject<'_> {
             OWNER => out.opaque(attr.uid.to_string().as_bytes()),
             OWNER_GROUP => out.opaque(attr.gid.to_string().as_bytes()),
             RAWDEV => out.u32(device_parts(attr.rdev).specdata1).u32(device_parts(attr.rdev).specdata2),
-            SPACE_AVAIL => out.u64(space(|it| it.available)),
-            SPACE_FREE => out.u64(space(|it| it.free)),
-            SPACE_TOTAL => out.u64(space(|it| it.capacity)),
+            SPACE_AVAIL => out.u64(space(|figures| figures.available)),
+            SPACE_FREE => out.u64(space(|figures| figures.free)),
+            SPACE_TOTAL => out.u64(space(|figures| figures.capacity)),
             SPACE_USED => out.u64(attr.allocated),
             TIME_ACCESS => write_time(out, attr.atime_ns),
             TIME_DELTA => write_time(out, 1),
@@ -109,9 +114,8 @@ impl Subject<'_> {
 
 /// Stored times are signed.
 fn write_time(out: &mut Writer, ns: u64) -> &mut Writer {
-    let ns = ns as i64;
-    let unit = NS_PER_SECOND as i64;
-    out.u64(ns.div_euclid(unit) as u64).u32(ns.rem_euclid(unit) as u32)
+    let (seconds, nseconds) = split_time(ns);
+    out.u64(seconds.cast_unsigned()).u32(nseconds)
 }
 
 fn read_time(values: &mut Reader<'_>) -> Outcome<Time> {
@@ -120,8 +124,10 @@ fn read_time(values: &mut Reader<'_>) -> Outcome<Time> {
     }
     let seconds = values.u64()? as i64;
     let ns = values.u32()?;
-    require(u64::from(ns) < NS_PER_SECOND, Status::INVAL)?;
-    Ok(Time::At(seconds.saturating_mul(NS_PER_SECOND as i64).saturating_add(ns.into()) as u64))
+    // The time can be before 1970, so it is no `Timestamp`.
+    let unit: i64 = 1_000_000_000;
+    require(i64::from(ns) < unit, Status::INVAL)?;
+    Ok(Time::At(seconds.saturating_mul(unit).saturating_add(ns.into()) as u64))
 }
 
 fn read_id(values: &mut Reader<'_>) -> Outcome<u32> {
@@ -143,7 +149,10 @@ pub(super) fn read_wanted(arguments: &mut Reader<'_>, minor: u32) -> Outcome<(Wa
             OWNER_GROUP => wanted.gid = Some(read_id(values)?),
             TIME_ACCESS_SET => wanted.atime = Some(read_time(values)?),
             TIME_MODIFY_SET => wanted.mtime = Some(read_time(values)?),
-            MODE_UMASK if wanted.mode.is_none() => (wanted.mode, wanted.umask) = (Some(values.u32()?), values.u32()?),
+            MODE_UMASK if wanted.mode.is_none() => {
+                wanted.mode = Some(values.u32()?);
+                wanted.umask = values.u32()?;
+            }
             _ => return Err(Status::INVAL),
         }
     }

@@ -6,7 +6,7 @@ use super::state::{LEASE_SECONDS, SessionId};
 use super::status::{Outcome, Status, require};
 use super::xdr::Writer;
 use crate::link::Peer;
-use crate::rpc::{AUTH_NONE, Reader};
+use crate::rpc::{AUTH_NONE, CALL, MSG_ACCEPTED, RPC_VERSION, Reader, SUCCESS};
 use cairn_types::InodeId;
 use std::collections::{BTreeMap, VecDeque};
 
@@ -17,6 +17,10 @@ const WAITERS_MAX: usize = 16_384;
 const QUEUE_MAX: usize = 256;
 /// A waiter that does not ask again within this time has given up.
 const WAIT_SECONDS_MAX: u32 = 2 * LEASE_SECONDS;
+
+// The version of the callback program, and its procedure.
+const NFS_CB: u32 = 1;
+const CB_COMPOUND: u32 = 1;
 
 /// How a client wants to be called.
 #[derive(Clone)]
@@ -57,21 +61,25 @@ pub(super) struct Callbacks {
 
 impl Callbacks {
     pub fn set_target(&mut self, session: SessionId, minor: u32, target: Target) {
-        let (peer, sequence, queue, sent) = Default::default();
-        let new = BackChannel { target: target.clone(), minor, peer, sequence, queue, sent };
+        let new =
+            BackChannel { target: target.clone(), minor, peer: None, sequence: 0, queue: VecDeque::new(), sent: None };
         self.channels.entry(session).or_insert(new).target = target;
     }
 
     /// Calls through this connection from now on.
     pub fn bind(&mut self, session: SessionId, peer: &Peer) {
         if let Some(channel) = self.channels.get_mut(&session) {
-            (channel.peer, channel.sent) = (Some(peer.clone()), None);
+            channel.peer = Some(peer.clone());
+            channel.sent = None;
         }
     }
 
     /// True when the connection of the back channel has closed.
     pub fn is_down(&self, session: &SessionId) -> bool {
-        self.channels.get(session).and_then(|it| it.peer.as_ref()).is_some_and(|peer| peer.callbacks.is_closed())
+        self.channels
+            .get(session)
+            .and_then(|channel| channel.peer.as_ref())
+            .is_some_and(|peer| peer.callbacks.is_closed())
     }
 
     pub fn wait(&mut self, inode: InodeId, waiter: Waiter) {
@@ -91,7 +99,7 @@ impl Callbacks {
         for waiter in self.waiters.remove(&inode).unwrap_or_default().into_keys() {
             self.waiter_count -= 1;
             let session = waiter.session;
-            if let Some(channel) = self.channels.get_mut(&session).filter(|it| it.queue.len() < QUEUE_MAX) {
+            if let Some(channel) = self.channels.get_mut(&session).filter(|channel| channel.queue.len() < QUEUE_MAX) {
                 channel.queue.push_back(waiter);
                 channel.send(&mut self.last_xid);
             }
@@ -108,8 +116,13 @@ impl Callbacks {
     pub fn answered(&mut self, peer: &Peer, record: &[u8]) {
         let mut reply = Reader(record);
         let Ok(xid) = reply.u32() else { return };
-        let is_bound = |it: &BackChannel| it.peer.as_ref().is_some_and(|it| it.callbacks.same_channel(&peer.callbacks));
-        let Some(channel) = self.channels.values_mut().find(|it| it.sent == Some(xid) && is_bound(it)) else { return };
+        let is_bound = |channel: &BackChannel| {
+            channel.peer.as_ref().is_some_and(|bound| bound.callbacks.same_channel(&peer.callbacks))
+        };
+        let Some(channel) = self.channels.values_mut().find(|channel| channel.sent == Some(xid) && is_bound(channel))
+        else {
+            return;
+        };
         channel.sent = None;
         match sequence_status(reply) {
             // The next tick repeats it.
@@ -143,8 +156,7 @@ impl BackChannel {
         let mut call = Writer::default();
         let (flavor, credential) = &self.target.credential;
         call.gap();
-        // A call of RPC version 2 to CB_COMPOUND of the program's version 1.
-        call.u32(*last_xid).u32(0).u32(2).u32(self.target.program).u32(1).u32(1);
+        call.u32(*last_xid).u32(CALL).u32(RPC_VERSION).u32(self.target.program).u32(NFS_CB).u32(CB_COMPOUND);
         call.u32(*flavor).opaque(credential).u32(AUTH_NONE).opaque(&[]);
         // No tag, no callback id, two operations.
         call.opaque(&[]).u32(self.minor).u32(0).u32(2);
@@ -158,13 +170,13 @@ impl BackChannel {
 /// The status of CB_SEQUENCE in a reply, after its transaction id.
 fn sequence_status(mut reply: Reader<'_>) -> Outcome<Status> {
     let _kind = reply.u32()?;
-    let denied = reply.u32()?;
+    let reply_stat = reply.u32()?;
     let _verifier = (reply.u32()?, reply.opaque()?);
-    let failed = reply.u32()?;
+    let accept_stat = reply.u32()?;
     let _status = reply.u32()?;
     let _tag = reply.opaque()?;
     let _count = reply.u32()?;
     let operation = reply.u32()?;
-    require((denied, failed, operation) == (0, 0, CB_SEQUENCE), Status::BADXDR)?;
+    require((reply_stat, accept_stat, operation) == (MSG_ACCEPTED, SUCCESS, CB_SEQUENCE), Status::BADXDR)?;
     reply.u32().map(Status)
 }

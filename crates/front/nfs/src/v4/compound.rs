@@ -174,20 +174,22 @@ impl<'a> Compound<'a> {
 
     /// Forgets the attributes that were read, because something changes.
     pub fn forget_attributes(&mut self) {
-        self.current.iter_mut().chain(&mut self.saved).for_each(|it| it.attr = None);
+        self.current.iter_mut().chain(&mut self.saved).for_each(|file| file.attr = None);
     }
 
     /// Reads a state id from the arguments.
     pub fn state_id(&mut self) -> Outcome<StateId> {
         match self.arguments.state_id()? {
-            StateId::CURRENT => Ok(self.current.as_ref().map_or(StateId::INVALID, |it| it.state_id)),
+            StateId::CURRENT => Ok(self.current.as_ref().map_or(StateId::INVALID, |file| file.state_id)),
             id => Ok(id),
         }
     }
 
     /// Writes a state id, which later operations can refer to.
     pub fn return_state_id(&mut self, id: StateId) {
-        self.current.iter_mut().for_each(|it| it.state_id = id);
+        if let Some(file) = &mut self.current {
+            file.state_id = id;
+        }
         self.out.state_id(id);
     }
 
@@ -221,7 +223,9 @@ impl<'a> Compound<'a> {
             Current { attr: Some(attr), .. } => return Ok(attr.clone()),
             Current { node, .. } => self.attr_of(node).await?,
         };
-        self.current.iter_mut().for_each(|it| it.attr = Some(attr.clone()));
+        if let Some(file) = &mut self.current {
+            file.attr = Some(attr.clone());
+        }
         Ok(attr)
     }
 

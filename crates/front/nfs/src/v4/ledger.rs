@@ -178,8 +178,8 @@ impl Ledger {
             let batch = term.leadership.batch();
             let key = term.keys.client(client);
             let mut batch = if let Some(record) = &record { batch.put(key, record) } else { batch.delete(key) };
-            if let Some(it) = &departure {
-                batch = it.end.report(batch, &term.keys, &it.record, it.had_locks);
+            if let Some(record) = &departure {
+                batch = record.end.report(batch, &term.keys, &record.record, record.had_locks);
             }
             term.store.commit(batch).await.inspect_err(|error| self.note(&term, error))?;
         }
@@ -210,7 +210,7 @@ impl FileTurn<'_> {
         let Some(term) = &self.term else { return Ok(Vec::new()) };
         let own = term.keys.holdings(self.inode, client);
         let records = term.store.list::<Holdings>(&locks::prefix(self.inode)).await?;
-        Ok(records.into_iter().filter(|it| it.key != own).map(|it| it.value).collect())
+        Ok(records.into_iter().filter(|record| record.key != own).map(|record| record.value).collect())
     }
 
     /// A stored lock of a mount or of another client that excludes one of `wanted`.

@@ -54,7 +54,8 @@ impl Namespace {
     }
 
     pub fn pseudo_directory(&self, handle: &[u8]) -> Option<Node> {
-        let mut ancestors = self.0.iter().flat_map(|it| it.path.match_indices('/').map(|(end, _)| &it.path[..end]));
+        let mut ancestors =
+            self.0.iter().flat_map(|export| export.path.match_indices('/').map(|(end, _)| &export.path[..end]));
         ancestors.find(|path| pseudo_handle(path) == handle).map(|path| Node::Pseudo(path.to_owned()))
     }
 

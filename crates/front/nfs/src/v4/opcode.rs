@@ -1,4 +1,4 @@
-//! The numbers of the operations that are served (RFC 8881, 7862 and 8276).
+//! The numbers of the operations that are served (RFC 8881, 7862 and 8276). The RFCs prefix each name with `OP_`.
 
 pub(super) const ACCESS: u32 = 3;
 pub(super) const CLOSE: u32 = 4;

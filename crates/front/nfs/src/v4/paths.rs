@@ -35,7 +35,8 @@ impl Paths {
         while inode.0 != export.root {
             let entry = self.recent.get(&inode).or(self.older.get(&inode));
             let (directory, name) = entry.filter(|_| path.len() < PATH_SIZE_MAX)?;
-            (path, inode) = (format!("/{}{path}", str::from_utf8(name).ok()?), *directory);
+            path = format!("/{}{path}", str::from_utf8(name).ok()?);
+            inode = *directory;
         }
         Some(format!("{}{path}", export.path.trim_end_matches('/')))
     }

@@ -1,4 +1,5 @@
 //! The status of an operation (RFC 8881, section 15.1). Those that version 3 has too have the same numbers.
+//! The RFC prefixes the name of each error with `NFS4ERR_`.
 
 use crate::rpc::Failure;
 use cairn_vfs::Errno;

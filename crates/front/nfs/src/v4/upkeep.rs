@@ -83,7 +83,7 @@ impl Role {
 
     async fn count_seconds(&self, server: &State) -> Infallible {
         let service = &server.v4;
-        let admits = |export, address| server.exports.borrow().get(&export).is_some_and(|it| it.admits(address));
+        let admits = |export, address| server.exports.borrow().get(&export).is_some_and(|known| known.admits(address));
         loop {
             runtime::sleep(SECOND).await;
             let mut registry = service.registry.borrow_mut();
@@ -134,9 +134,10 @@ impl Role {
             let record = server.map_or_else(new, |server| server.value);
             let revision = store.commit(leadership.batch().put(keys.server(), &record)).await?;
             let clients = store.list::<ClientRecord>(&keys.clients()).await?;
-            let expected = clients.into_iter().filter_map(|it| Some((client_of(&it.key)?.1, it.value))).collect();
+            let expected =
+                clients.into_iter().filter_map(|stored| Some((client_of(&stored.key)?.1, stored.value))).collect();
             let mut held = StoredHoldings::list(&store).await?;
-            held.retain(|it| it.server == keys);
+            held.retain(|entry| entry.server == keys);
             service.registry.replace(Registry::succeeding(record.identity, random_bytes(), expected, held));
             self.takeover.set(Some(revision));
         }
@@ -160,7 +161,7 @@ impl Role {
     async fn evict(&self, service: &Service, term: &Term) -> Result<bool, Error> {
         let asked = term.store.list::<Mark>(&self.keys.evictions()).await?;
         let is_out = |key: &str| client_of(key).is_none_or(|(_, client)| service.registry.borrow_mut().evict(client));
-        let (done, delayed): (Vec<_>, Vec<_>) = asked.into_iter().partition(|it| is_out(&it.key));
+        let (done, delayed): (Vec<_>, Vec<_>) = asked.into_iter().partition(|request| is_out(&request.key));
         service.ledger.save_all().await?;
         for request in done {
             term.store.commit(term.leadership.batch().delete(request.key)).await?;

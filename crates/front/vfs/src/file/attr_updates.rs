@@ -1,4 +1,4 @@
-//! Sends file sizes and timestamps to the metadata servers, one update per file at a time (F2 in
+//! Tracks the sizes and times that the metadata servers do not know yet, and builds their updates (F2 in
 //! [`crate::file::table`]).
 
 use crate::Errno;
@@ -10,7 +10,7 @@ use crate::file::table::{AttrAge, File, FileTable};
 use crate::invariants::CHECKED_MAX;
 use crate::kernel::writeback::KernelInodes;
 use crate::metadata::MetadataCalls;
-use cairn_types::InodeId;
+use cairn_types::{InodeId, Timestamp};
 use cairn_wire::mds::{Attr, LeaseMode, MdsError, MdsReply, MdsRequest, SetAttr};
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -99,8 +99,8 @@ impl DirtyFiles {
             return self.mds.call(MdsRequest::SetAttr { inode, set }, then);
         }
         if file.change_time.is_unreported() {
-            let changed_ns = (update == Update::Change).then(|| self.context.backend.wall_ns());
-            self.context.backend.date_updates(inode, Some(file.change_time.send(changed_ns)));
+            let changed_at = (update == Update::Change).then(|| self.context.backend.wall());
+            self.context.backend.date_updates(inode, Some(file.change_time.send(changed_at)));
         } else if update == Update::Report && set.grow_to.is_none() {
             // Only the blocks were counted again.
             set.mtime_ns = None;
@@ -109,7 +109,7 @@ impl DirtyFiles {
         self.mds.call(MdsRequest::SetAttr { inode, set }, move |result| {
             this.context.backend.date_updates(inode, None);
             if let Ok(MdsReply::Attr(attr)) = &result {
-                file.change_time.confirm(attr.ctime_ns);
+                file.change_time.confirm(Timestamp::from_nanos(attr.ctime_ns));
                 if file.change_time.is_unreported() && file.attributes.is_owned() {
                     file.attributes.mark_mtime_dirty();
                     this.insert(inode);
@@ -119,7 +119,7 @@ impl DirtyFiles {
         });
     }
 
-    /// What is to be reported; from here on it counts as reported. Call inside `Leases::begin_attr_update`.
+    /// Returns the changed attributes and marks them clean. Call it inside `Leases::begin_attr_update`.
     pub(crate) fn take_update(&self, file: &File) -> SetAttr {
         self.remove(file.inode);
         file.attributes.take_dirty(file.inode)
@@ -148,8 +148,8 @@ impl DirtyFiles {
         }
     }
 
-    /// Takes back `DirtyFiles::take_update` after the call failed. What was taken under a lease that is lost since,
-    /// `fences` ago, is void: others may have changed the file.
+    /// Undoes [`Self::take_update`] after a failed call. It does nothing if the lease was lost since [`File::fences`]
+    /// was `fences`, because others may have changed the file.
     pub(crate) fn restore_update(&self, file: &File, fences: u64, set: &SetAttr) {
         if file.fences.get() != fences {
             return;
@@ -158,7 +158,7 @@ impl DirtyFiles {
         self.insert(file.inode);
     }
 
-    /// Takes over a size that a truncation has set at the metadata servers.
+    /// Records the size after the metadata servers have committed a truncation.
     pub(crate) fn note_truncated(&self, file: &File, size: u64, attr: &Attr) {
         if size > 0 && size < file.size() && attr.allocated > 0 && file.attributes.is_sparse() {
             self.note_estimate(file);
@@ -171,9 +171,8 @@ impl DirtyFiles {
             self.insert(file.inode);
         }
         if let Some(volume) = file.held(LeaseMode::Shared) {
-            // A volume forgets its map past the end when it shrinks. The metadata servers have dropped every chunk
-            // there, also those allocated ahead of writes, so it has to shrink whatever it thought its size
-            // was.
+            // The metadata servers have dropped all chunks past EOF, including preallocated ones. The volume drops them
+            // from its map only when it shrinks, so it is grown first.
             volume.set_size(FILE_SIZE_MAX);
             volume.set_size(size);
         }
@@ -183,7 +182,7 @@ impl DirtyFiles {
     pub(crate) fn note_grown(&self, file: &File, size: u64) {
         file.attributes.grow_to(size);
         self.kernel_inodes.extended(file.inode, size);
-        file.touch(self.context.backend.wall_ns());
+        file.touch(self.context.backend.wall());
         self.insert(file.inode);
     }
 
@@ -196,8 +195,7 @@ impl DirtyFiles {
 }
 
 impl Core {
-    /// Tells the metadata servers size and times, if they do not know them. Fails when the lease under which they were
-    /// changed was lost before they knew.
+    /// Sends a changed size and times to the metadata servers. Fails if the lease is lost before they are stored.
     pub fn report(&self, file: &Rc<File>, done: Done<()>) {
         self.leases.report(file, done);
     }

@@ -15,7 +15,7 @@ use cairn_wire::mds::LeaseMode;
 use std::rc::Rc;
 use std::time::Duration;
 
-/// `close` waits for so many listings of extents, each of at least 32 chunks, and for so long.
+/// The most listings of extents that `close` waits for. Each covers at least 32 chunks.
 pub(crate) const CLOSE_ROUNDS_MAX: u64 = 8;
 const CLOSE_WAIT_MAX: Duration = Duration::from_secs(2);
 /// Seconds between two counts in the background, plus one for each listing that the last one took.
@@ -57,7 +57,7 @@ impl BlockCounter {
         });
     }
 
-    /// Once a second.
+    /// Starts the counts that are due. Call it once a second.
     pub fn count_in_background(self: &Rc<Self>, now: u64) {
         for file in self.dirty.estimated_files() {
             if file.attributes.is_count_due(now) {
@@ -88,20 +88,24 @@ impl BlockCounter {
             let op = BlockOp::Extents { offset, len: size - offset };
             let listed = completion(|done| self.io.run(file, LeaseMode::Exclusive, op, done)).await?;
             let BlockReply::Extents(extents) = listed else { return Err(Errno::EIO) };
-            allocated += extents.iter().filter(|it| it.data).map(|it| it.len.next_multiple_of(4096)).sum::<u64>();
+            allocated += extents
+                .iter()
+                .filter(|extent| extent.data)
+                .map(|extent| extent.len.next_multiple_of(4096))
+                .sum::<u64>();
             offset = extents.last().map_or(size, |last| last.offset + last.len);
             rounds += 1;
         }
         if file.is_exclusive() && file.attributes.is_estimated() {
             let is_exact = was_quiet && version() == before;
             let accuracy = if is_exact { Accuracy::Exact } else { Accuracy::Estimated };
-            // The listings may have missed what was written meanwhile, which a quota must not.
+            // The listings may have missed concurrent writes, which must still count against a quota.
             let missed = file.attributes.allocated().saturating_sub(estimate_before);
             let estimate = (allocated + missed).min(file.size().next_multiple_of(4096));
-            // Programs take "no blocks" for "all zeros".
+            // Programs assume that a file without blocks is all zeros.
             let allocated = if is_exact { allocated } else { estimate.max(4096) };
             if file.attributes.note_counted(allocated, accuracy) {
-                // This waits for no `fdatasync`: the report carries the count along with the unchanged time.
+                // Unlike a dirty size, a dirty time does not delay `fdatasync`. Its report carries the count too.
                 file.attributes.mark_mtime_dirty();
                 self.dirty.insert(file.inode);
                 self.notifier.invalidate(file.inode, false, Box::new(|| ()));

@@ -3,69 +3,77 @@
 //! A write gets its change time when it is answered, and its report stores that very time. So the time rises with each
 //! change, whatever the clocks say, and does not move otherwise.
 
+use cairn_types::Timestamp;
 use std::cell::Cell;
+use std::time::Duration;
+
+/// The smallest difference between two change times.
+const STEP: Duration = Duration::from_nanos(1);
 
 #[derive(Default)]
 pub(crate) struct ChangeTime {
-    /// The highest that the metadata servers were seen to have.
-    stored_ns: Cell<u64>,
-    /// That of the last change made here.
-    local_ns: Cell<u64>,
-    /// That of the last update sent from here.
-    sent_ns: Cell<u64>,
+    /// The latest change time seen from the metadata servers.
+    stored: Cell<Timestamp>,
+    /// The time of this mount's last change.
+    local: Cell<Timestamp>,
+    /// The time in this mount's last update.
+    sent: Cell<Timestamp>,
 }
 
 impl ChangeTime {
-    pub fn get(&self) -> u64 {
-        self.stored_ns.get().max(self.local_ns.get())
+    pub fn get(&self) -> Timestamp {
+        self.stored.get().max(self.local.get())
     }
 
     pub fn is_unreported(&self) -> bool {
-        self.local_ns.get() > self.stored_ns.get()
+        self.local.get() > self.stored.get()
     }
 
-    fn next(&self, now_ns: u64) -> u64 {
-        now_ns.max(self.get().max(self.sent_ns.get()).saturating_add(1))
+    fn next(&self, now: Timestamp) -> Timestamp {
+        let latest = self.get().max(self.sent.get());
+        now.max(latest + STEP)
     }
 
     pub fn forget_local_change(&self) {
-        self.local_ns.set(0);
+        self.local.set(Timestamp::EPOCH);
     }
 
-    pub fn note_change(&self, now_ns: u64) {
-        self.local_ns.set(self.next(now_ns));
+    pub fn note_change(&self, now: Timestamp) {
+        self.local.set(self.next(now));
     }
 
-    /// Takes in a time from the metadata servers. Another's change must neither hide one made here nor hide behind it.
-    pub fn observe(&self, stored_ns: u64) {
-        let before_ns = self.stored_ns.get();
-        let local_ns = self.local_ns.get();
-        if stored_ns > before_ns && self.is_unreported() && stored_ns != self.sent_ns.get() {
-            let is_first_look = before_ns == 0;
-            self.local_ns.set(local_ns.saturating_add((!is_first_look).into()).max(stored_ns.saturating_add(1)));
+    /// Records a time from the metadata servers. If another client has changed the file while a local change is
+    /// unreported, the result rises above both.
+    pub fn observe(&self, stored: Timestamp) {
+        let before = self.stored.get();
+        let local = self.local.get();
+        if stored > before && self.is_unreported() && stored != self.sent.get() {
+            let is_first_observation = before == Timestamp::EPOCH;
+            let raised = if is_first_observation { local } else { local + STEP };
+            self.local.set(raised.max(stored + STEP));
         }
-        self.stored_ns.set(before_ns.max(stored_ns));
+        self.stored.set(before.max(stored));
     }
 
-    /// The time for an update to store. With `changed_ns`, the update is a change itself.
-    pub fn send(&self, changed_ns: Option<u64>) -> u64 {
-        self.sent_ns.set(changed_ns.map_or(self.get(), |now_ns| self.next(now_ns)));
-        self.sent_ns.get()
+    /// The time for an update to store. With `changed_at`, the update is a change itself.
+    pub fn send(&self, changed_at: Option<Timestamp>) -> Timestamp {
+        self.sent.set(changed_at.map_or(self.get(), |now| self.next(now)));
+        self.sent.get()
     }
 
-    /// Takes in the answer to that update.
-    pub fn confirm(&self, stored_ns: u64) {
-        if self.local_ns.get() <= self.sent_ns.get() {
-            self.stored_ns.set(self.stored_ns.get().max(stored_ns));
+    /// Records the reply to the last update.
+    pub fn confirm(&self, stored: Timestamp) {
+        if self.local.get() <= self.sent.get() {
+            self.stored.set(self.stored.get().max(stored));
         }
-        self.observe(stored_ns);
+        self.observe(stored);
     }
 }
 
 /// What an update of attributes is for.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Update {
-    /// It tells of earlier changes.
+    /// It reports earlier changes, and is not a change itself.
     Report,
     Change,
 }
@@ -74,42 +82,46 @@ pub(crate) enum Update {
 mod tests {
     use super::*;
 
-    fn stored_at(stored_ns: u64) -> ChangeTime {
+    fn at(nanos: u64) -> Timestamp {
+        Timestamp::from_nanos(nanos)
+    }
+
+    fn stored_at(stored: Timestamp) -> ChangeTime {
         let time = ChangeTime::default();
-        time.observe(stored_ns);
+        time.observe(stored);
         time
     }
 
     #[test]
     fn it_rises_with_each_write_and_not_with_a_report_whether_the_clock_is_behind_or_ahead() {
-        for (now_ns, first) in [(5, 101), (500, 500)] {
-            let time = stored_at(100);
-            time.note_change(now_ns);
+        for (now, first) in [(at(5), at(101)), (at(500), at(500))] {
+            let time = stored_at(at(100));
+            time.note_change(now);
             assert_eq!((time.get(), time.send(None)), (first, first));
-            time.note_change(now_ns);
+            time.note_change(now);
             time.observe(first);
             time.confirm(first);
-            assert_eq!((time.get(), time.is_unreported()), (first + 1, true));
+            assert_eq!((time.get(), time.is_unreported()), (first + STEP, true));
             time.confirm(time.send(None));
-            assert_eq!((time.get(), time.is_unreported()), (first + 1, false));
+            assert_eq!((time.get(), time.is_unreported()), (first + STEP, false));
         }
     }
 
     #[test]
     fn a_write_shows_although_the_stored_time_was_unknown_and_is_ahead() {
         let time = ChangeTime::default();
-        time.note_change(5);
-        time.observe(100);
-        assert_eq!((time.get(), time.is_unreported()), (101, true));
+        time.note_change(at(5));
+        time.observe(at(100));
+        assert_eq!((time.get(), time.is_unreported()), (at(101), true));
     }
 
     #[test]
     fn a_change_of_attributes_shows_beside_an_unreported_write() {
-        let time = stored_at(100);
-        time.note_change(500);
-        time.observe(101);
-        assert_eq!(time.get(), 501, "by a host whose clock is behind");
-        time.confirm(time.send(Some(500)));
-        assert_eq!((time.get(), time.is_unreported()), (502, false), "from here");
+        let time = stored_at(at(100));
+        time.note_change(at(500));
+        time.observe(at(101));
+        assert_eq!(time.get(), at(501), "by a host whose clock is behind");
+        time.confirm(time.send(Some(at(500))));
+        assert_eq!((time.get(), time.is_unreported()), (at(502), false), "from here");
     }
 }

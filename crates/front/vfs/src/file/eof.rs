@@ -41,9 +41,9 @@ impl EofGuard {
         })
     }
 
-    /// Runs `change` as soon as content may change: the lease is exclusive, no truncation is under way, no snapshot
-    /// stands in the way, and F6 holds. Meanwhile a lease may be lost, so `change` has to look at its handle again.
-    /// Otherwise `done` is told why. With a `writer`, it waits for the space of a snapshot's cut as a write does.
+    /// Runs `change` once the lease is exclusive, no truncation or snapshot is in progress, and everything past EOF is
+    /// zero (F6). The lease may be lost meanwhile, so `change` must check its handle again. On failure, `done` gets the
+    /// error. With a `writer`, it waits for free space if a snapshot needs some.
     pub fn begin_change<T: 'static>(
         self: &Rc<Self>,
         file: &Rc<File>,
@@ -53,7 +53,7 @@ impl EofGuard {
     ) {
         let changed = Rc::clone(file);
         if file.writes.is_truncating() {
-            // One whose lease is lost meanwhile is refused anyway: it must not wait for the next lease first.
+            // If the lease is lost meanwhile, the change fails at once instead of waiting for the next lease.
             let fences = file.fences.get();
             let this = Rc::clone(self);
             let later = move || {
@@ -101,15 +101,15 @@ impl EofGuard {
         }
     }
 
-    /// Lets the changes go on that have waited for truncations, if this was the last.
+    /// Ends a truncation. After the last one, the changes that waited resume.
     pub fn truncation_ended(&self, file: &File) {
         for then in file.writes.end_truncation() {
             then();
         }
     }
 
-    /// Zeroes the remains, durably, once per lease. `then` runs also when that fails: the next lease tries again (F6).
-    /// Call inside `Leases::begin_attr_update`, so that no greater size is told meanwhile.
+    /// Durably zeroes stale data past EOF, once per lease. `then` also runs after a failure, and the next lease tries
+    /// again (F6). Call it inside `Leases::begin_attr_update`, so that no larger size is reported meanwhile.
     pub fn zero_stale_tail(self: &Rc<Self>, file: Rc<File>, then: impl FnOnce(Rc<File>) + 'static) {
         assert!(file.attributes.is_updating(), "F6: {} could grow while its end is zeroed", file.inode);
         // Under another lease the file may end elsewhere, so this never waits for one.
@@ -123,7 +123,7 @@ impl EofGuard {
         self.io.run(&Rc::clone(&file), LeaseMode::Exclusive, op, move |result| {
             if result.is_ok() && file.fences.get() == fences {
                 let set = SetAttr { remains_zeroed: true, ..SetAttr::default() };
-                // If this fails, it is only done once more.
+                // If this fails, the next lease merely zeroes the range again.
                 this.mds.call(MdsRequest::SetAttr { inode: file.inode, set }, |_| ());
             }
             then(file);

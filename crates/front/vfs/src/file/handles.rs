@@ -58,8 +58,8 @@ impl HandleTable {
         if is_replaced { Err(Errno::ESTALE) } else { Ok(handle) }
     }
 
-    /// The handle of an operation, unless the lease it was used under as a writer was lost since. One that nothing was
-    /// done with has nothing to lose: it may have been opened before it was known here that the lease was lost.
+    /// Looks a handle up and marks it as used. A writer that was used under a lease that is lost gets `EIO`. An unused
+    /// one continues, because it may have been opened before the loss was noticed.
     pub(crate) fn get_for_io(&self, number: u64) -> Result<Rc<Handle>, Errno> {
         let handle = self.get_unfenced(number)?;
         handle.fences.set(handle.file.fences.get());
@@ -67,14 +67,14 @@ impl HandleTable {
         Ok(handle)
     }
 
-    /// As `HandleTable::get_for_io` for what comes before an operation: the handle does not count as used by it.
+    /// As [`Self::get_for_io`], without marking the handle as used.
     pub(crate) fn get_unfenced(&self, number: u64) -> Result<Rc<Handle>, Errno> {
         let handle = self.get(number)?;
         let is_lost = handle.writer && handle.used.get() && handle.fences.get() != handle.file.fences.get();
         if is_lost || (handle.writer && handle.has_lost_locks.get()) { Err(Errno::EIO) } else { Ok(handle) }
     }
 
-    /// Enters a handle of a file whose handle count already includes it.
+    /// Creates a handle and returns its number. `Leases::add_handle` must have counted it.
     pub(crate) fn insert(&self, file: &Rc<File>, flags: i32) -> u64 {
         let number = self.next_number();
         let writer = flags & libc::O_ACCMODE != libc::O_RDONLY;
@@ -102,7 +102,7 @@ impl HandleTable {
         number
     }
 
-    /// Notes who opened a file, where that counts.
+    /// Records the process that opened a handle. Zero stands for an unknown one.
     pub(crate) fn set_opener(&self, handle: u64, process: u32) {
         if process != 0
             && let Ok(handle) = self.get(handle)

@@ -42,8 +42,8 @@ impl FileIo {
         })
     }
 
-    /// One data operation. `done` gets the answer before the operation counts as ended, so a lease never goes with an
-    /// answer outstanding.
+    /// Runs one data operation, after acquiring the lease if necessary. `done` runs before the operation counts as
+    /// finished, so no lease is released with a reply outstanding.
     pub fn run(
         self: &Rc<Self>,
         file: &Rc<File>,
@@ -100,12 +100,12 @@ impl FileIo {
             let result = match result {
                 Ok(reply) => {
                     if let Some((offset, len)) = written {
-                        // Before the first write under a lease, the stored number may not have been read.
+                        // Before the first write under a lease, the stored count of blocks may not have been read.
                         if (offset < file.size() || !file.attributes.is_owned()) && file.attributes.is_sparse() {
                             this.dirty.note_estimate(&file);
                         }
                         file.attributes.note_written(offset, len);
-                        file.touch(this.context.backend.wall_ns());
+                        file.touch(this.context.backend.wall());
                         this.kernel_inodes.extended(file.inode, offset + len);
                         this.dirty.insert(file.inode);
                     }
@@ -150,18 +150,17 @@ impl FileIo {
         }
         if matches!(error, BlockError::Fenced | BlockError::Closed) {
             self.leases.on_lost(file, volume);
-        } else if let Some(write) = written {
-            // Part of it may have arrived: past the end nothing but zeros may lie, or a later growth would show it.
-            for (offset, len) in file.writes.left_past_end(file.size(), write) {
+        } else if let Some((offset, len)) = written {
+            // Part of the write may be stored. Past EOF it is discarded, or it would appear when the file grows.
+            for (offset, len) in file.writes.stale_ranges_past_eof(file.size(), offset, len) {
                 volume.submit(BlockOp::Discard { offset, len }, Box::new(|_| ()));
             }
         }
         block_errno(error)
     }
 
-    /// Makes every answered write durable; costs nothing when nothing was written since the last time. What was written
-    /// through any handle counts, also one that is closed by now and whose lease was lost, or went back after its chunk
-    /// was given up.
+    /// Makes all acknowledged writes durable, and does nothing for a clean file. That includes writes through closed
+    /// handles, and those under earlier leases.
     pub fn flush_data(self: &Rc<Self>, file: &Rc<File>, done: Done<()>) {
         let upto = file.writes.answered();
         let inode = file.inode;
@@ -169,7 +168,7 @@ impl FileIo {
         let doubtful = self.context.backend.is_doubtful(volume) || self.leases.is_in_doubt(inode);
         let flushed = Rc::clone(file);
         if !doubtful && file.writes.needs_flush() && file.lease.is_leaving() {
-            // That flushes; how it went is known when the lease is gone.
+            // The release flushes, and its outcome is known when it has finished.
             file.lease.wait_for_release(Box::new({
                 let this = Rc::clone(self);
                 move || this.flush_data(&flushed, done)
@@ -187,7 +186,7 @@ impl FileIo {
                 this.leases.clear_doubt(flushed.inode);
                 flushed.writes.note_flushed(upto);
             }
-            // Only the lease would tell what became of the writes in doubt.
+            // Without the lease, there is no way to check whether the writes have survived.
             match result {
                 Err(FORWARD) if this.context.settings.is_stateless => {
                     // Its clients then send them again, and forwarded writes are durable.

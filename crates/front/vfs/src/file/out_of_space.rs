@@ -16,7 +16,7 @@ use std::rc::Rc;
 /// Called with the outcome of a data operation.
 type IoDone = Box<dyn FnOnce(Result<BlockReply, Errno>)>;
 
-/// A write for which there was no room.
+/// A write that failed with `ENOSPC` and will be retried.
 pub struct Waiting {
     file: Rc<File>,
     fences: u64,
@@ -56,7 +56,7 @@ impl SpaceWaiters {
         assert!(may_wait || self.waiting.borrow().is_empty(), "a write waits for space although it should have failed");
     }
 
-    /// As `FileIo::run` for writes, but waits while the cluster is full, unless the mount is to fail then.
+    /// Runs a write, and retries it while the cluster is full, unless `fail_on_no_space` is set.
     pub fn run_io(
         self: &Rc<Self>,
         file: &Rc<File>,
@@ -89,8 +89,8 @@ impl SpaceWaiters {
         });
     }
 
-    /// Keeps a write that has found no room, and began after so many `fences`, for its next attempt. It fails at once
-    /// if the mount does not wait.
+    /// Queues a write for the next retry, or fails it if the mount does not wait. `fences` is the value of
+    /// [`File::fences`] when the write began.
     pub fn wait(&self, file: &Rc<File>, fences: u64, caller: Caller, resume: Kept) {
         if self.context.settings.fail_on_no_space || self.files.is_closing() {
             return resume(Err(Errno::ENOSPC));
@@ -105,7 +105,7 @@ impl SpaceWaiters {
         all.push(Waiting { file: Rc::clone(file), fences, caller, resume });
     }
 
-    /// Tries the writes again that found no room, except those nobody waits for any more.
+    /// Retries the queued writes, except those whose caller has exited or whose lease was lost.
     pub fn retry_all(&self) {
         let all = std::mem::take(&mut *self.waiting.borrow_mut());
         for waiting in all {
@@ -119,9 +119,11 @@ impl SpaceWaiters {
         }
     }
 
-    /// The mount ends: nobody waits any more.
+    /// Fails the queued writes, because the mount shuts down.
     pub fn fail_all(&self) {
         let all = std::mem::take(&mut *self.waiting.borrow_mut());
-        all.into_iter().for_each(|waiting| (waiting.resume)(Err(Errno::ENOSPC)));
+        for waiting in all {
+            (waiting.resume)(Err(Errno::ENOSPC));
+        }
     }
 }

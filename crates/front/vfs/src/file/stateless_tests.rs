@@ -61,7 +61,7 @@ fn unreported_writes_raise_the_change_time_in_the_next_session() {
         let (world, core) = mount_with(Settings { is_stateless: true, ..Settings::default() });
         let file = core.files.get_or_insert(FILE);
         core.leases.add_handle(&file, false);
-        file.change_time.note_change(5);
+        file.change_time.note_change(cairn_types::Timestamp::from_nanos(5));
         *world.refusal.borrow_mut() = Some(MdsError::NotSent(ClientId(1)));
         core.leases.drop_local_attributes(&file);
         assert_eq!(world.steps.take(), ["report"]);

@@ -5,7 +5,7 @@
 //! and the kernel's cached pages stay valid. A lease moves through these states:
 //!
 //! ```text
-//! None --open--> Opening --granted--> Held --recalled, upgraded, idle--> Departing --> Draining --> Releasing --> None
+//! None --open--> Opening --granted--> Held --recall, upgrade, idle--> Invalidating --> Draining --> Releasing --> None
 //! ```
 //!
 //! Invariants:
@@ -49,34 +49,33 @@ use crate::invariants::CHECKED_MAX;
 use crate::snapshots::content::SharedCut;
 use crate::snapshots::gate::Clearance;
 use cairn_stdx::FixedMap;
-use cairn_types::InodeId;
+use cairn_types::{InodeId, Timestamp};
 use cairn_wire::mds::{Attr, InodeKind, LeaseMode};
 use std::cell::{Cell, Ref, RefCell};
 use std::rc::Rc;
 
-/// Seconds for which attributes learnt under an exclusive lease answer for themselves.
+/// Seconds for which attributes are cached under an exclusive lease.
 const ATTR_TICKS: u64 = 30;
 
 /// Called with the volume once the lease suffices.
 pub type WithVolume = Box<dyn FnOnce(Result<Rc<dyn Volume>, Errno>)>;
-/// Called once the metadata servers keep a file, or refused to.
+/// Resumes an operation with the outcome of its wait, such as that for a pin.
 pub type Kept = Box<dyn FnOnce(Result<(), Errno>)>;
 /// What waits for a lease.
 pub struct Waiter {
     /// The weakest lease that suffices.
     pub need: LeaseMode,
-    /// An open, which fails when another client keeps the file too long. Whoever has it open already waits on.
+    /// True for an open, which times out if another client keeps the lease. Other operations wait indefinitely.
     pub opens: bool,
-    /// Continues the operation.
     pub then: WithVolume,
 }
 
-/// Why a lease is given away, and so how.
+/// Why a lease is released, which decides how.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Departure {
-    /// Another client asked, or a stronger mode is needed here: pages are dropped, the lease goes at once.
-    Wanted,
-    /// Nobody used the file for a while: pages are dropped, the lease goes when convenient.
+pub(crate) enum ReleaseReason {
+    /// It was recalled, or has to be upgraded. Pages are invalidated, and it is released at once.
+    Contended,
+    /// The file has been closed for a while. Pages are invalidated, and the client releases the lease in a batch.
     Idle,
     /// The file lost its last name and its last handle.
     Orphan,
@@ -96,8 +95,8 @@ pub struct File {
     pub inode: InodeId,
     /// How often a lease of this file was lost to a fence.
     pub fences: Cell<u64>,
-    /// The metadata servers keep it for this mount although its last name may go: that went, or the lease did, or the
-    /// session, while it was open here. Already true while they are being asked to.
+    /// The file is pinned at the metadata servers, or the pin is in flight. An open file is pinned before it loses its
+    /// last name or its lease, and after the session ends.
     pub orphan: Cell<bool>,
     /// `Some(false)` once it is known that the file has no `security.capability`.
     pub capabilities: Cell<Option<bool>>,
@@ -148,7 +147,9 @@ impl File {
     }
 
     pub(crate) fn expect_overwrites(&self, when: Overwrites) {
-        self.held(LeaseMode::Exclusive).iter().for_each(|volume| volume.expect_overwrites(when));
+        if let Some(volume) = self.held(LeaseMode::Exclusive) {
+            volume.expect_overwrites(when);
+        }
     }
 
     pub(crate) fn is_held(&self) -> bool {
@@ -170,7 +171,7 @@ impl File {
         self.attributes.size()
     }
 
-    /// Number of attribute changes begun or ended from here; an answer asked for before a change may be older than it.
+    /// Rises when a local change of attributes begins or ends. A reply is stale if this has risen since its request.
     pub fn attr_changes(&self) -> u64 {
         self.attributes.invalidations()
     }
@@ -180,12 +181,12 @@ impl File {
         self.attributes.invalidate();
     }
 
-    /// Takes over what the metadata servers say, except for what this mount knows better.
+    /// Caches attributes from the metadata servers, without overwriting local changes.
     pub fn learn(&self, attr: &Attr, age: AttrAge) {
         self.attributes.learn(attr, age);
     }
 
-    /// Puts what this mount knows better over `attr` (F2).
+    /// Replaces the size, times and allocation in `attr` if this mount owns them (F2).
     pub fn overlay(&self, attr: &mut Attr) {
         // A lease that is leaving may not have reported its size yet.
         if self.is_held() || self.attributes.is_owned() {
@@ -194,16 +195,16 @@ impl File {
         self.attributes.overlay(attr);
     }
 
-    /// Attributes that need no call, under an exclusive lease. Of a file with several names not: one of them may go by
-    /// a path that says nothing of this inode, and the count with it. Nor after a rename, which may have been of
-    /// this file. With `briefly`, only those of the current second.
-    pub fn known_attr(&self, now: AttrAge, briefly: bool) -> Option<Attr> {
+    /// The cached attributes, if the lease is exclusive. An unlink or a rename changes an inode without naming it, so
+    /// there are none for a file with several links, or after any rename. With `must_be_fresh`, they must be from the
+    /// current second.
+    pub fn known_attr(&self, now: AttrAge, must_be_fresh: bool) -> Option<Attr> {
         if !self.is_exclusive() {
             return None;
         }
         let known = self.attributes.cached();
         let (attr, since) = known.as_ref()?;
-        let ticks = if briefly { 0 } else { ATTR_TICKS };
+        let ticks = if must_be_fresh { 0 } else { ATTR_TICKS };
         (now.tick - since.tick <= ticks && now.renames == since.renames && attr.nlink == 1).then(|| attr.clone())
     }
 
@@ -222,20 +223,20 @@ impl File {
         self.writes.reserve_append(self.size(), len)
     }
 
-    pub(crate) fn touch(&self, now_ns: u64) {
-        self.attributes.touch(now_ns);
-        self.change_time.note_change(now_ns);
+    pub(crate) fn touch(&self, now: Timestamp) {
+        self.attributes.touch(now);
+        self.change_time.note_change(now);
     }
 
-    /// The modification time was set by hand: nothing older is to be reported.
+    /// Records a modification time that a program has set, so that no older one is reported.
     pub fn mtime_set(&self, mtime_ns: u64) {
         self.attributes.set_mtime(mtime_ns);
     }
 
-    /// Notes that a range was given up: the estimate of what is allocated shrinks.
-    pub fn range_punched(&self, len: u64, now_ns: u64) {
+    /// Lowers the estimate of allocated blocks after a hole was punched.
+    pub fn range_punched(&self, len: u64, now: Timestamp) {
         self.attributes.note_punched(len);
-        self.touch(now_ns);
+        self.touch(now);
     }
 }
 
@@ -295,7 +296,7 @@ impl FileTable {
         }
     }
 
-    /// The file of an inode, entered if new.
+    /// The file of an inode, which is added to the table if necessary.
     pub(crate) fn get_or_insert(&self, inode: InodeId) -> Rc<File> {
         Rc::clone(self.by_inode.borrow_mut().entry(inode).or_insert_with(|| Rc::new(File::new(inode))))
     }
@@ -313,7 +314,7 @@ impl FileTable {
 }
 
 impl Core {
-    /// The file of an inode, entered if new.
+    /// The file of an inode, which is added to the table if necessary.
     pub fn file(&self, inode: InodeId) -> Rc<File> {
         self.files.get_or_insert(inode)
     }
@@ -323,7 +324,7 @@ impl Core {
         self.files.get(inode)
     }
 
-    /// Counts a handle that is being opened; from here on the right kind of lease is asked for (F3).
+    /// Counts a handle that is being opened, so that a sufficient lease is requested (F3).
     pub fn add_handle(&self, file: &File, writer: bool) {
         self.leases.add_handle(file, writer);
     }

@@ -12,13 +12,15 @@ pub(super) const YIELD_TIME: Duration = Duration::from_millis(250);
 
 /// True while new writers wait, so that a recalled lease can go when the present ones are done.
 pub(crate) fn is_draining(context: &Context, file: &File) -> bool {
-    let is_kept = file.is_exclusive() && !file.lease.is_departing() && file.handles.writers() > 0;
+    let is_kept = file.is_exclusive() && !file.lease.is_invalidating() && file.handles.writers() > 0;
     context.settings.is_stateless && file.lease.is_recalled() && is_kept
 }
 
-/// Lets those writers go on, if that is over.
+/// Resumes the waiting writers, unless the lease is still draining.
 pub(super) fn resume(context: &Context, file: &File) {
     if !is_draining(context, file) {
-        file.lease.take_next_writers().into_iter().for_each(|open| open());
+        for open in file.lease.take_next_writers() {
+            open();
+        }
     }
 }

@@ -19,8 +19,11 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-/// Flag of a task that is on its way out.
+/// The flag of an exiting task, from `linux/sched.handle`.
 const PF_EXITING: u64 = 4;
+// Field numbers in proc_pid_stat(5).
+const STAT_FLAGS: usize = 9;
+const STAT_EXIT_CODE: usize = 52;
 
 /// Who waits for an operation.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -32,34 +35,37 @@ pub enum Caller {
     Cache(InodeId),
 }
 
-/// How far a process is from its end.
+/// Whether a process is terminating, according to `/proc`.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
-struct Ending {
-    /// A signal ends it, now or as soon as it is let go.
+struct ExitState {
+    /// A fatal signal is pending or has been delivered.
     killed: bool,
-    /// It closes what it has.
+    /// It is in exit(2), which closes its files.
     exiting: bool,
     gone: bool,
 }
 
-/// A request without an answer: who waits, since which tick, and how to answer.
-type Waiting = (Caller, u64, Rc<dyn GiveUp>);
-
-trait GiveUp {
-    fn give_up(&self);
+struct PendingRequest {
+    caller: Caller,
+    since_tick: u64,
+    reply: Rc<dyn Interruptible>,
 }
 
-struct Wait<T>(Cell<Option<Done<T>>>);
+trait Interruptible {
+    fn interrupt(&self);
+}
 
-impl<T> GiveUp for Wait<T> {
-    fn give_up(&self) {
+struct PendingReply<T>(Cell<Option<Done<T>>>);
+
+impl<T> Interruptible for PendingReply<T> {
+    fn interrupt(&self) {
         if let Some(done) = self.0.take() {
             done(Err(Errno::EINTR));
         }
     }
 }
 
-impl Ending {
+impl ExitState {
     fn of(pid: u32) -> Self {
         let read = |name| std::fs::read_to_string(format!("/proc/{pid}/{name}"));
         match (read("status"), read("stat")) {
@@ -71,8 +77,8 @@ impl Ending {
         }
     }
 
-    /// From the pending signals in `status`, among which one that ends a process shows as SIGKILL in each thread, and
-    /// from flags and exit code in `stat`, where it stands when the signal was taken.
+    /// A pending fatal signal shows as SIGKILL in the `status` of each thread. A delivered one shows in the flags and
+    /// the exit code in `stat`.
     fn parse(status: &str, stat: &str) -> Self {
         let masks = status.lines().filter_map(|line| line.strip_prefix("SigPnd:").or(line.strip_prefix("ShdPnd:")));
         let kill = 1u64 << (libc::SIGKILL - 1);
@@ -80,8 +86,8 @@ impl Ending {
         // The name, in parentheses, may hold anything; the third field follows it.
         let fields: Vec<&str> = stat.rsplit_once(')').map_or(Vec::new(), |(_, rest)| rest.split_whitespace().collect());
         let field = |number: usize| fields.get(number - 3).and_then(|text| text.parse::<u64>().ok()).unwrap_or(0);
-        let exiting = field(9) & PF_EXITING != 0;
-        let signal = field(52) & 0x7f;
+        let exiting = field(STAT_FLAGS) & PF_EXITING != 0;
+        let signal = field(STAT_EXIT_CODE) & 0x7f;
         Self { killed: pending || (exiting && signal != 0), exiting, gone: false }
     }
 }
@@ -110,12 +116,12 @@ impl Signals {
         let accepted = !mask(&own, "SigBlk:");
         let pending = mask(&own, "ShdPnd:");
         // A thread that is not waiting takes a signal for the process at once. The main thread is offered it first.
-        let lasting = std::mem::replace(&mut self.shared, pending) & pending & accepted;
+        let still_pending = std::mem::replace(&mut self.shared, pending) & pending & accepted;
         let is_ours = || {
             let process = process_of(self.thread);
-            process == self.thread || lasting & mask(&status(process), "SigBlk:") != 0
+            process == self.thread || still_pending & mask(&status(process), "SigBlk:") != 0
         };
-        mask(&own, "SigPnd:") & accepted != 0 || (lasting != 0 && is_ours())
+        mask(&own, "SigPnd:") & accepted != 0 || (still_pending != 0 && is_ours())
     }
 }
 
@@ -128,7 +134,7 @@ pub fn process_of(thread: u32) -> u32 {
 
 /// The requests that have no reply yet, with their callers.
 pub struct Waits {
-    waiting: RefCell<FixedMap<u64, Waiting>>,
+    waiting: RefCell<FixedMap<u64, PendingRequest>>,
     next: Cell<u64>,
 
     context: Rc<Context>,
@@ -153,18 +159,22 @@ impl Waits {
         }
     }
 
-    /// The same answer, or `EINTR` when the caller is being killed after it has waited for a second. `late` undoes what
-    /// only the caller could have: an answer that comes after that.
+    /// Wraps `done`, so that a caller that is being killed gets `EINTR` after a second. A result that arrives later
+    /// goes to `late`, which frees what the caller would have freed.
     pub(crate) fn until_killed<T: 'static>(
         self: &Rc<Self>,
         caller: Caller,
         done: Done<T>,
         late: impl FnOnce(T) + 'static,
     ) -> Done<T> {
-        let wait = Rc::new(Wait(Cell::new(Some(done))));
+        let wait = Rc::new(PendingReply(Cell::new(Some(done))));
         let number = self.next.get();
         self.next.set(number + 1);
-        let entry = (caller, self.context.now_tick(), Rc::clone(&wait) as Rc<dyn GiveUp>);
+        let entry = PendingRequest {
+            caller,
+            since_tick: self.context.now_tick(),
+            reply: Rc::clone(&wait) as Rc<dyn Interruptible>,
+        };
         self.waiting.borrow_mut().insert(number, entry);
         let this = Rc::clone(self);
         Box::new(move |result| {
@@ -182,47 +192,49 @@ impl Waits {
 
     /// Seconds since the oldest request without an answer came.
     pub(crate) fn longest_wait(&self) -> u64 {
-        let oldest = self.waiting.borrow().values().map(|(_, since, _)| *since).min();
+        let oldest = self.waiting.borrow().values().map(|request| request.since_tick).min();
         oldest.map_or(0, |since| self.context.now_tick().saturating_sub(since))
     }
 
-    /// Answers those who are being killed.
+    /// Fails the requests of callers that are being killed with `EINTR`.
     pub(crate) fn interrupt_killed(&self) {
         let now = self.context.now_tick();
         let waiting = self.waiting.borrow();
-        let long = waiting.iter().filter(|(_, (_, since, _))| since + 1 < now);
-        let long: Vec<(u64, Caller)> = long.map(|(number, (caller, ..))| (*number, *caller)).collect();
+        let overdue = waiting.iter().filter(|(_, request)| request.since_tick + 1 < now);
+        let overdue: Vec<(u64, Caller)> = overdue.map(|(number, request)| (*number, request.caller)).collect();
         drop(waiting);
         let mut known = BTreeMap::new();
-        for (number, caller) in long {
-            let ending: &mut Ending = known.entry(caller).or_insert_with(|| self.exit_state(caller));
-            // Who waits in the kernel is there, also where the process table does not show it to us.
-            if ending.killed || ending.exiting {
+        for (number, caller) in overdue {
+            let state: &mut ExitState = known.entry(caller).or_insert_with(|| self.exit_state(caller));
+            // A caller with a pending request exists, even if `/proc` does not show it.
+            if state.killed || state.exiting {
                 let entry = self.waiting.borrow_mut().remove(&number);
-                if let Some((.., wait)) = entry {
-                    wait.give_up();
+                if let Some(request) = entry {
+                    request.reply.interrupt();
                 }
             }
         }
     }
 
-    /// True when nobody waits any more, or whoever does is about to die as soon as it is let go.
+    /// True when the caller has exited, or will as soon as it gets its reply.
     pub(crate) fn is_abandoned_by(&self, caller: Caller) -> bool {
-        let Ending { killed, exiting, gone } = self.exit_state(caller);
+        let ExitState { killed, exiting, gone } = self.exit_state(caller);
         killed || exiting || gone
     }
 
-    fn exit_state(&self, caller: Caller) -> Ending {
+    fn exit_state(&self, caller: Caller) -> ExitState {
         match caller {
-            Caller::Thread(0) => Ending::default(),
-            Caller::Thread(thread) => Ending::of(thread),
+            Caller::Thread(0) => ExitState::default(),
+            Caller::Thread(thread) => ExitState::of(thread),
             Caller::Cache(inode) => {
-                // A process that ends by itself wants its data kept. One that is gone has left the file to another.
+                // Only a kill counts. A process that exits normally wants its data stored, and one that is gone has
+                // passed its descriptor on.
                 let handles = self.handles.all();
-                let mut writers = handles.values().filter(|h| h.writer && h.file.inode == inode).peekable();
+                let mut writers =
+                    handles.values().filter(|handle| handle.writer && handle.file.inode == inode).peekable();
                 let killed = writers.peek().is_some()
-                    && writers.all(|h| h.opener.get() != 0 && Ending::of(h.opener.get()).killed);
-                Ending { killed, ..Ending::default() }
+                    && writers.all(|handle| handle.opener.get() != 0 && ExitState::of(handle.opener.get()).killed);
+                ExitState { killed, ..ExitState::default() }
             }
         }
     }
@@ -240,18 +252,18 @@ impl Core {
         self.waits.until_killed(caller, done, move |answer| late(&core, answer))
     }
 
-    /// As `Waits::until_killed` where an answer nobody hears leaves nothing behind.
+    /// As [`Core::until_killed`], for a result that needs no cleanup.
     pub fn answer_to<T: 'static>(self: &Rc<Self>, caller: Caller, done: Done<T>) -> Done<T> {
         self.waits.until_killed(caller, done, |_| ())
     }
 
-    /// As [`Core::answer_to`] for a request that names an inode and nothing else: one that is gone is stale.
+    /// As [`Core::answer_to`], for a request that names only an inode. `ENOENT` becomes `ESTALE`.
     pub fn answer_about_inode<T: 'static>(self: &Rc<Self>, caller: Caller, done: Done<T>) -> Done<T> {
         let done = self.answer_to(caller, done);
         Box::new(|result| done(result.map_err(of_inode)))
     }
 
-    /// Notes who opened a file, where that counts.
+    /// Records the process that opened a handle. Zero stands for an unknown one.
     pub fn opened_by(&self, handle: u64, process: u32) {
         self.handles.set_opener(handle, process);
     }
@@ -264,28 +276,28 @@ impl Core {
 
 #[cfg(test)]
 mod tests {
-    use super::{Ending, process_of};
+    use super::{ExitState, process_of};
 
     #[test]
     fn a_kill_is_seen_before_and_after_it_is_taken() {
         let status = |own: &str, shared: &str| format!("Name:\tdd\nSigPnd:\t{own}\nShdPnd:\t{shared}\nSigBlk:\tffff\n");
         let stat = |flags: u32, code: u32| format!("7 (a ) b) D 1 7 7 0 -1 {flags} {}{code}\n", "0 ".repeat(42));
-        let of = |own, shared, flags, code| Ending::parse(&status(own, shared), &stat(flags, code));
+        let of = |own, shared, flags, code| ExitState::parse(&status(own, shared), &stat(flags, code));
         let none = "0000000000000000";
         let other = "0000000000000002";
         let kill = "0000000000000100";
-        assert_eq!(of(none, other, 0x40_0000, 0), Ending::default());
+        assert_eq!(of(none, other, 0x40_0000, 0), ExitState::default());
         assert!(of(kill, other, 0x40_0000, 0).killed);
         assert!(of(none, kill, 0x40_0000, 0).killed);
-        assert_eq!(of(none, none, 0x40_0004, 9), Ending { killed: true, exiting: true, gone: false });
-        assert_eq!(of(none, none, 0x40_0004, 1 << 8), Ending { killed: false, exiting: true, gone: false });
-        assert_eq!(Ending::parse("SigBlk:\t0000000000000100\n", ""), Ending::default());
+        assert_eq!(of(none, none, 0x40_0004, 9), ExitState { killed: true, exiting: true, gone: false });
+        assert_eq!(of(none, none, 0x40_0004, 1 << 8), ExitState { killed: false, exiting: true, gone: false });
+        assert_eq!(ExitState::parse("SigBlk:\t0000000000000100\n", ""), ExitState::default());
     }
 
     #[test]
     fn this_process_is_not_ending() {
         let me = std::process::id();
-        assert_eq!((Ending::of(me), process_of(me)), (Ending::default(), me));
-        assert!(Ending::of(u32::MAX).gone);
+        assert_eq!((ExitState::of(me), process_of(me)), (ExitState::default(), me));
+        assert!(ExitState::of(u32::MAX).gone);
     }
 }

@@ -14,7 +14,8 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::mpsc;
 
-/// How far past EOF a guest's question for the size looks. A writer can append faster than pages are invalidated.
+/// How many bytes past EOF are written back when a guest asks for the size. It is bounded, because a writer can append
+/// faster than pages are invalidated.
 const TAIL_SIZE_MAX: u64 = 256 << 10;
 
 /// The notices that the kernel has not yet acted on.
@@ -52,12 +53,12 @@ impl Notifier {
         self.has_local_locks.set(true);
     }
 
-    /// Tells the kernel to forget attributes, and content with `content`; `then` runs when it has.
+    /// Invalidates the kernel's cached attributes, and with `content` all pages. `then` runs when that is done.
     pub fn invalidate(&self, inode: InodeId, content: bool, then: Later) {
         self.invalidate_range(inode, content.then_some((0, 0)), then);
     }
 
-    /// As `Notifier::invalidate`, of the content only this range: offset and length.
+    /// As [`Self::invalidate`], for the pages in `content`: an offset and a length. A length of zero reaches to EOF.
     pub fn invalidate_range(&self, inode: InodeId, content: Option<(u64, u64)>, then: Later) {
         let is_written_through =
             |file: &Rc<File>| content.is_some() && !self.context.settings.writeback && file.handles.new_writers() > 0;
@@ -82,7 +83,7 @@ impl Notifier {
         self.next_token.set(token + 1);
         self.pending.borrow_mut().insert(token, then);
         if self.notices.send(Notice { inode, content, store, token }).is_err() {
-            // No notifier any more: the kernel's side of the mount is gone, and its caches with it.
+            // Without a receiver there is no kernel, and so no cache.
             self.complete(token);
         }
     }

@@ -20,7 +20,7 @@ use crate::file::table::{File, FileTable};
 use crate::invariants::CHECKED_MAX;
 use cairn_env::Buf;
 use cairn_stdx::FixedMap;
-use cairn_types::InodeId;
+use cairn_types::{InodeId, Timestamp};
 use cairn_wire::mds::{Attr, InodeKind, LeaseMode, SetAttr};
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -43,7 +43,7 @@ struct KernelInode {
     /// The modification time that the metadata servers have unless another mount changed the file.
     mtime_ns: u64,
     /// Attributes with an earlier change time predate this view.
-    ctime_ns: u64,
+    ctime: Timestamp,
     /// Attribute changes of this mount that are in flight.
     updates: u32,
     /// Notifications in flight that extend the size.
@@ -153,7 +153,7 @@ impl KernelInodes {
         self.update(inode, |known| {
             known.updates = known.updates.saturating_sub(1);
             if let Some(attr) = attr {
-                known.ctime_ns = attr.ctime_ns;
+                known.ctime = Timestamp::from_nanos(attr.ctime_ns);
                 known.mtime_ns = if sets_mtime { attr.mtime_ns } else { known.mtime_ns };
             }
         });
@@ -194,14 +194,16 @@ impl KernelInodes {
         if known.lookups == 0 || replaces {
             // An extension in flight may reach the new inode.
             known.size = if known.extensions > 0 { known.size.max(attr.size) } else { attr.size };
-            (known.mtime_ns, known.ctime_ns) = (attr.mtime_ns, attr.ctime_ns);
-            (known.generation, known.must_replace) = (*generation, false);
+            known.mtime_ns = attr.mtime_ns;
+            known.ctime = Timestamp::from_nanos(attr.ctime_ns);
+            known.generation = *generation;
+            known.must_replace = false;
             known.has_old_mtime = false;
         }
         known.lookups += 1;
     }
 
-    pub(crate) fn is_replacing(&self, known: &KernelInode) -> bool {
+    fn is_replacing(&self, known: &KernelInode) -> bool {
         self.context.now_tick() < known.replacing_until
     }
 
@@ -209,11 +211,11 @@ impl KernelInodes {
     fn is_current(&self, known: &KernelInode, attr: &Attr) -> bool {
         let is_ours =
             self.files.get(attr.inode).is_some_and(|file| file.attributes.is_owned() || file.handles.writers() > 0);
-        !is_ours && known.updates == 0 && attr.ctime_ns >= known.ctime_ns
+        !is_ours && known.updates == 0 && attr.ctime_ns >= known.ctime.as_nanos()
     }
 
     /// The file, if it is open here and longer than the kernel believes. Otherwise a lookup replaces it.
-    pub(crate) fn extended_elsewhere(&self, attr: &Attr) -> Option<Rc<File>> {
+    fn extended_elsewhere(&self, attr: &Attr) -> Option<Rc<File>> {
         let known = self.get(attr.inode)?;
         let is_longer = attr.size > known.size && !known.is_refreshing && self.is_current(&known, attr);
         self.files.get(attr.inode).filter(|file| is_longer && file.is_open())
@@ -265,7 +267,9 @@ impl Core {
                 let core = Rc::clone(&core);
                 move || {
                     core.kernel_inodes.update(inode, |known| known.is_refreshing = false);
-                    reply.take().into_iter().for_each(|send| send());
+                    if let Some(send) = reply.take() {
+                        send();
+                    }
                 }
             };
             core.extend(file, Box::new(extended));
@@ -334,7 +338,10 @@ impl Core {
             self.kernel_inodes.invalidate(inode);
             return then();
         };
-        self.kernel_inodes.update(inode, |known| (known.size, known.extensions) = (size, known.extensions + 1));
+        self.kernel_inodes.update(inode, |known| {
+            known.size = size;
+            known.extensions += 1;
+        });
         let core = Rc::clone(self);
         let stored = move || {
             core.kernel_inodes.update(inode, |known| known.extensions = known.extensions.saturating_sub(1));

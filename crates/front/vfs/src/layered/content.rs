@@ -31,7 +31,7 @@ struct HookCells {
     is_lost: Cell<bool>,
 }
 
-/// What the mount wants to be told, whichever volume holds the lease.
+/// The mount's callbacks. They stay the same when a plain file gets layers.
 #[derive(Clone, Default)]
 pub(super) struct Hooks(Rc<HookCells>);
 
@@ -104,8 +104,9 @@ impl FileContent {
         volume.on_recall(move |wanted| recalled.recall(wanted));
         volume.on_lost(move || lost.lose());
         let file = volume.id();
-        let eof = (volume.size(), volume.has_remains());
-        Rc::new(Self(Shared::new(files, file, Stored::Plain(volume), eof, hooks)))
+        let size = volume.size();
+        let has_remains = volume.has_remains();
+        Rc::new(Self(Shared::new(files, file, Stored::Plain(volume), size, has_remains, hooks)))
     }
 
     pub(super) fn layered(
@@ -115,20 +116,14 @@ impl FileContent {
         layers: &FileLayers,
         hooks: Hooks,
     ) -> Rc<dyn Volume> {
-        let shared = Shared::new(files, file, Stored::Layered(volume.clone()), (layers.size, layers.remains), hooks);
+        let shared = Shared::new(files, file, Stored::Layered(volume.clone()), layers.size, layers.remains, hooks);
         shared.watch(&volume);
         Rc::new(Self(shared))
     }
 }
 
 impl Shared {
-    fn new(
-        files: &Rc<Files>,
-        file: VolumeId,
-        stored: Stored,
-        (size, has_remains): (u64, bool),
-        hooks: Hooks,
-    ) -> Rc<Self> {
+    fn new(files: &Rc<Files>, file: VolumeId, stored: Stored, size: u64, has_remains: bool, hooks: Hooks) -> Rc<Self> {
         let read_only = match &stored {
             Stored::Plain(volume) => volume.read_only(),
             Stored::Layered(volume) => volume.read_only(),
@@ -176,7 +171,7 @@ impl Shared {
     }
 
     /// Runs `step` now, or after those that are held back.
-    fn in_turn(self: &Rc<Self>, step: impl FnOnce(&Rc<Self>) + 'static) {
+    fn run_or_queue(self: &Rc<Self>, step: impl FnOnce(&Rc<Self>) + 'static) {
         if let Some(waiting) = &mut *self.waiting.borrow_mut() {
             return waiting.push_back(Box::new(step));
         }
@@ -191,7 +186,7 @@ impl Shared {
             let first = work.await;
             let waiting = shared.waiting.take().unwrap_or_default();
             // One of them may begin another pause, which the rest then join.
-            first.into_iter().chain(waiting).for_each(|step| shared.in_turn(step));
+            first.into_iter().chain(waiting).for_each(|step| shared.run_or_queue(step));
         });
     }
 
@@ -208,7 +203,8 @@ impl Shared {
                 self.in_flight.set(self.in_flight.get() + 1);
                 let shared = Rc::clone(self);
                 let ended = move |result: BlockResult| {
-                    if shared.in_flight.replace(shared.in_flight.get() - 1) == 1 {
+                    shared.in_flight.update(|count| count - 1);
+                    if shared.in_flight.get() == 0 {
                         shared.drained.take();
                     }
                     done(result);
@@ -219,7 +215,8 @@ impl Shared {
         }
     }
 
-    /// Says once that writes under an earlier lease may be lost. For the present head, the client itself says so.
+    /// Returns true once if writes under an earlier lease may be lost. The client reports those to the current head
+    /// itself.
     fn has_lost_writes(&self) -> bool {
         let doubt = self.files.doubts.borrow_mut().remove(&self.file);
         let is_lost = |head: VolumeId| (self.read_only || head != self.head()) && self.files.client.is_doubtful(head);
@@ -284,7 +281,8 @@ impl Shared {
         None
     }
 
-    /// Goes on through the layers, under the same lease. They then make the cut that is pending.
+    /// Switches from the plain volume to layers, under the same lease. The layers then freeze the content for the
+    /// pending clone or snapshot.
     async fn take_layers(self: Rc<Self>, plain: LocalVolume) -> Option<Waiting> {
         if self.in_flight.get() > 0 {
             let (sender, drained) = oneshot::channel();
@@ -313,7 +311,7 @@ impl Shared {
 
     fn end(self: &Rc<Self>, keeps_lease: bool, done: CloseDone) {
         self.is_closed.set(true);
-        self.in_turn(move |shared| match shared.stored() {
+        self.run_or_queue(move |shared| match shared.stored() {
             Stored::Plain(volume) if keeps_lease => volume.close_with(done),
             Stored::Plain(volume) => volume.release_with(done),
             Stored::Layered(volume) => {
@@ -357,7 +355,7 @@ impl Volume for FileContent {
     }
 
     fn submit(&self, op: BlockOp, done: BlockDone) {
-        self.0.in_turn(move |shared| shared.submit(op, done));
+        self.0.run_or_queue(move |shared| shared.submit(op, done));
     }
 
     fn set_reserve(&self, reserve: Reserve) {
@@ -395,11 +393,11 @@ impl Volume for FileContent {
     }
 
     fn take_layers(&self, done: Box<dyn FnOnce(bool)>) {
-        self.0.in_turn(|shared| {
+        self.0.run_or_queue(|shared| {
             if let Stored::Plain(plain) = shared.stored() {
                 shared.pause_for(Rc::clone(shared).take_layers(plain));
             }
-            shared.in_turn(|shared| done(matches!(shared.stored(), Stored::Layered(_))));
+            shared.run_or_queue(|shared| done(matches!(shared.stored(), Stored::Layered(_))));
         });
     }
 

@@ -26,8 +26,8 @@ const RETRY_PAUSE: Duration = Duration::from_millis(20);
 pub(crate) struct Files {
     client: LocalClient,
     cluster: OnceCell<Cluster>,
-    /// Files with layers whose next flush must tell of earlier writes: the head that the client doubts, or none if
-    /// writes are known to be lost.
+    /// Layered files whose next flush must report on earlier writes. The value is the head layer whose writes may be
+    /// lost, or `None` if they are known to be lost.
     doubts: RefCell<BTreeMap<VolumeId, Option<VolumeId>>>,
 }
 
@@ -100,7 +100,7 @@ impl Files {
             Ok(volume) => done(Ok(FileContent::plain(&files, volume))),
             // It is in use while this client still has its inode as a layer.
             Err(refusal @ (OpenError::Mds(MdsError::Refused(_)) | OpenError::InUse(_))) => {
-                cairn_env_real::runtime::spawn(files.after_refusal(file, mode, (attempts, refusal), done));
+                cairn_env_real::runtime::spawn(files.after_refusal(file, mode, attempts, refusal, done));
             }
             Err(error) => done(Err(failure(error.into()))),
         });
@@ -110,14 +110,15 @@ impl Files {
         self: Rc<Self>,
         file: VolumeId,
         mode: LeaseMode,
-        (attempts, refusal): (usize, OpenError),
+        attempts: usize,
+        refusal: OpenError,
         done: OpenDone,
     ) {
         let opened = match self.layers(file).await {
             Ok(layers) if layers.head.is_none() && !layers.has_cut => Err(Error::Stale),
             Ok(layers) => match self.missing_key(&layers).await {
                 Some(reason) => return done(Err(OpenFailure::NoKey(reason))),
-                // Only a writer can make a cut, or find out what became of earlier writes.
+                // Only a writer can freeze the content, or check whether earlier writes have survived.
                 None => {
                     self.open_layers(file, mode == LeaseMode::Shared && !layers.has_cut && !self.is_doubtful(file))
                         .await

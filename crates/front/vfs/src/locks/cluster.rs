@@ -5,14 +5,14 @@
 
 use super::recall::{ForeignLocks, Obstacle, Recall, StoredLocks};
 use super::table::Table;
-use crate::Errno;
 use crate::locks::Locks;
+use crate::{BoxedFuture, Errno};
 use cairn_service::{Batch, Error, Record, Store};
 use cairn_types::InodeId;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
-/// Files share so many guards. A guard is never deleted, so its revision never repeats.
+/// The number of guard records that all files share. A guard is never deleted, so its revision never repeats.
 pub const GUARD_COUNT: u64 = 256;
 /// The keys of all lock records begin with this.
 pub const PREFIX: &str = "files/locks/";
@@ -60,7 +60,8 @@ impl Locks {
         }
     }
 
-    /// Asks once. Do not repeat it during the file's turn: the other mount may be recalling from this one.
+    /// Sends one recall. Do not repeat it while the file's table is locked: the other mount may be recalling from this
+    /// one.
     pub(super) async fn recall_locks(&self, recall: &Recall) -> Result<(), Errno> {
         let Some(store) = self.context.backend.store() else { return Ok(()) };
         match recall.send(&store).await {
@@ -74,7 +75,7 @@ impl Locks {
         if record.locks.is_empty() { Batch::new().delete(key) } else { Batch::new().put_ephemeral(key, record) }
     }
 
-    /// Stores a table that has no lock that the stored one lacks.
+    /// Stores a subset of the stored locks. That cannot conflict, so it needs no guard.
     pub(super) async fn store_fewer_locks(&self, inode: InodeId, table: &Table) -> Result<(), Errno> {
         let Some(store) = self.context.backend.store() else { return Ok(()) };
         loop {
@@ -126,8 +127,10 @@ pub fn guard_key(guard: u64) -> String {
 ///
 /// # Errors
 /// As [`Store::commit`].
-pub async fn commit_guarded(store: &Store, batch: Batch, guard: u64, revision: u64) -> Result<u64, Error> {
-    let key = guard_key(guard);
-    let batch = if cairn_stdx::planted!("lock_ignores_its_guard") { batch } else { batch.expect(&key, revision) };
-    store.commit(batch.put(key, &Guard {})).await
+pub fn commit_guarded(store: &Store, batch: Batch, guard: u64, revision: u64) -> BoxedFuture<'_, Result<u64, Error>> {
+    Box::pin(async move {
+        let key = guard_key(guard);
+        let batch = if cairn_stdx::planted!("lock_ignores_its_guard") { batch } else { batch.expect(&key, revision) };
+        store.commit(batch.put(key, &Guard {})).await
+    })
 }

@@ -42,7 +42,8 @@ const PAUSE_MIN: Duration = Duration::from_millis(10);
 const PAUSE_MAX: Duration = Duration::from_millis(160);
 /// Longest chain of waiting processes that is searched for a deadlock, as in Linux.
 const CHAIN_MAX: usize = 10;
-/// After so many recalls without an answer, a cached lock counts as held. They outlast the session of a dead mount.
+/// After this many unanswered recalls, a cached lock counts as held. They take longer than the session of a dead mount
+/// lasts.
 const RECALLS_MAX: u32 = 60;
 /// The last byte that Linux can lock. NFS clients can name higher ones.
 const OFFSET_MAX: u64 = i64::MAX as u64;
@@ -212,9 +213,9 @@ impl Locks {
                 continue;
             }
             // close(2) returns before its flock(2) lock is released here, so such a conflict is checked twice.
-            let is_patient = wanted.span.flock && pause == PAUSE_MIN;
+            let checks_again = wanted.span.flock && pause == PAUSE_MIN;
             match (&mut signals, conflict) {
-                (None, _) if !is_patient => return Err(Errno::EAGAIN),
+                (None, _) if !checks_again => return Err(Errno::EAGAIN),
                 (Some(_), Conflict::Owner(holder)) if !wanted.span.flock => self.note_wait(wanted.owner, holder)?,
                 _ => _ = self.waits_for.borrow_mut().remove(&wanted.owner),
             }
@@ -396,7 +397,7 @@ struct FileLocks {
     used_at: Cell<u64>,
     /// A task is about to make the record exact.
     is_dropping_cache: Cell<bool>,
-    /// A copy of the table for those who cannot wait for their turn.
+    /// A copy of `table` for code that cannot wait for the mutex.
     granted: RefCell<Table>,
 }
 

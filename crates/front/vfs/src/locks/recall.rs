@@ -5,6 +5,7 @@
 
 use super::cluster::{PREFIX, prefix};
 use super::table::{Span, Table};
+use crate::BoxedFuture;
 use crate::locks::Locks;
 use cairn_env_real::{clock, runtime};
 use cairn_service::{Batch, Change, Error, Handle, Record, Store, Stored, Subscription};
@@ -60,10 +61,12 @@ impl ForeignLocks {
     ///
     /// # Errors
     /// As [`Store::list`].
-    pub async fn list(store: &Store, inode: InodeId, own_key: &str) -> Result<Self, Error> {
-        let mut records = store.list::<StoredLocks>(&prefix(inode)).await?;
-        records.retain(|record| record.key != own_key);
-        Ok(Self(records))
+    pub fn list<'a>(store: &'a Store, inode: InodeId, own_key: &'a str) -> BoxedFuture<'a, Result<Self, Error>> {
+        Box::pin(async move {
+            let mut records = store.list::<StoredLocks>(&prefix(inode)).await?;
+            records.retain(|record| record.key != own_key);
+            Ok(Self(records))
+        })
     }
 
     /// What excludes one of `wanted`. A lock that is known to be held comes first.
@@ -97,27 +100,29 @@ impl Recall {
     ///
     /// # Errors
     /// As [`Store::commit`].
-    pub async fn send(&self, store: &Store) -> Result<bool, Error> {
-        let mut requests = Batch::new();
-        let mut cleanup = Batch::new();
-        for key in self.keys.iter().filter_map(|key| request_key(key)) {
-            requests = requests.put_ephemeral(&key, &Request {});
-            cleanup = cleanup.delete(key);
-        }
-        store.commit(requests).await?;
-        store.commit(cleanup).await?;
-        let begun = clock::monotonic();
-        let mut pause = ANSWER_PAUSE_MIN;
-        for key in &self.keys {
-            while store.get::<StoredLocks>(key).await?.is_some_and(|record| record.value.cached) {
-                if runtime::since(begun) >= ANSWER_WAIT_MAX {
-                    return Ok(false);
-                }
-                runtime::sleep(pause).await;
-                pause *= 2;
+    pub fn send<'a>(&'a self, store: &'a Store) -> BoxedFuture<'a, Result<bool, Error>> {
+        Box::pin(async move {
+            let mut requests = Batch::new();
+            let mut cleanup = Batch::new();
+            for key in self.keys.iter().filter_map(|key| request_key(key)) {
+                requests = requests.put_ephemeral(&key, &Request {});
+                cleanup = cleanup.delete(key);
             }
-        }
-        Ok(true)
+            store.commit(requests).await?;
+            store.commit(cleanup).await?;
+            let begun = clock::monotonic();
+            let mut pause = ANSWER_PAUSE_MIN;
+            for key in &self.keys {
+                while store.get::<StoredLocks>(key).await?.is_some_and(|record| record.value.cached) {
+                    if runtime::since(begun) >= ANSWER_WAIT_MAX {
+                        return Ok(false);
+                    }
+                    runtime::sleep(pause).await;
+                    pause *= 2;
+                }
+            }
+            Ok(true)
+        })
     }
 }
 

@@ -10,9 +10,9 @@ pub struct Span {
     pub flock: bool,
     /// A write lock, not a read lock.
     pub exclusive: bool,
-    /// Its first byte.
+    /// The offset of the first locked byte.
     pub start: u64,
-    /// Its last byte.
+    /// The offset of the last locked byte, which is included.
     pub end: u64,
 }
 
@@ -81,7 +81,8 @@ impl Table {
             held.owner == owner && held.span.exclusive == span.exclusive && held.span.overlaps(&around)
         };
         for held in self.0.extract_if(.., joins) {
-            (new.span.start, new.span.end) = (new.span.start.min(held.span.start), new.span.end.max(held.span.end));
+            new.span.start = new.span.start.min(held.span.start);
+            new.span.end = new.span.end.max(held.span.end);
         }
         self.0.push(new);
     }

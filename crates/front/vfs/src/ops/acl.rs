@@ -4,7 +4,7 @@ use crate::acl::{Acl, AclKind};
 use crate::core::{Core, Done, Stat};
 use crate::kernel::credentials::{Capability, Credentials};
 use crate::ops::file::Opened;
-use crate::ops::name::NewNode;
+use crate::ops::name::{EntryName, NewNode};
 use crate::{Errno, completion, spawn_operation};
 use cairn_types::InodeId;
 use cairn_wire::mds::{InodeKind, MdsRequest, Presets};
@@ -22,15 +22,17 @@ impl Core {
     /// Sets an ACL from the value of its extended attribute, or removes it. `group` is the caller's own.
     pub fn set_acl(
         self: &Rc<Self>,
-        (inode, kind): (InodeId, AclKind),
+        inode: InodeId,
+        kind: AclKind,
         value: Option<Vec<u8>>,
-        (caller, group): (Credentials, u32),
+        caller: Credentials,
+        group: u32,
         done: Done<()>,
     ) {
         spawn_operation(self, done, async move |core: Rc<Self>| {
             let Some(value) = value else { return core.xattrs.store_acl(inode, kind, None).await };
             let acl = Acl::decode(&value).ok_or(Errno::EINVAL)?;
-            let stored = Some(&acl).filter(|acl| kind == AclKind::Default || !acl.is_plain());
+            let stored = Some(&acl).filter(|acl| kind == AclKind::Default || !acl.is_minimal());
             if stored.is_some() {
                 core.mds.require_upgraded().await?;
             }
@@ -54,7 +56,7 @@ impl Core {
     }
 
     /// Gives `node` the mode with which it is to be created, and returns the ACL and the mode that it then gets.
-    pub(super) async fn prepare(
+    pub(super) async fn apply_default_acl(
         self: &Rc<Self>,
         parent: InodeId,
         node: &mut NewNode,
@@ -67,18 +69,22 @@ impl Core {
         };
         let rights = node.mode & acl.mode();
         // Only the owner has access until the entries are stored.
-        node.mode = (node.mode & 0o7000) | if acl.is_plain() { rights } else { rights & 0o700 };
+        node.mode = (node.mode & 0o7000) | if acl.is_minimal() { rights } else { rights & 0o700 };
         Ok(Some((acl, rights)))
     }
 
-    pub(super) async fn inherit(self: &Rc<Self>, new: Stat, inherited: Option<(Acl, u32)>) -> Result<Stat, Errno> {
+    pub(super) async fn store_inherited_acl(
+        self: &Rc<Self>,
+        new: Stat,
+        inherited: Option<(Acl, u32)>,
+    ) -> Result<Stat, Errno> {
         let inode = new.attr.inode;
         let is_directory = new.attr.kind == InodeKind::Directory;
         let Some((acl, rights)) = inherited else { return Ok(new) };
         if is_directory {
             self.xattrs.store_acl(inode, AclKind::Default, Some(&acl)).await?;
         }
-        if acl.is_plain() {
+        if acl.is_minimal() {
             return completion(|done| self.attrs.getattr(inode, done)).await;
         }
         self.xattrs.store_acl(inode, AclKind::Access, Some(&acl)).await?;
@@ -86,32 +92,28 @@ impl Core {
     }
 
     /// As [`Core::make_node`]. The default ACL of the directory applies, or else `umask`.
-    pub fn make_node_inheriting(
-        self: &Rc<Self>,
-        (parent, name): (InodeId, Vec<u8>),
-        node: (NewNode, u32),
-        done: Done<Stat>,
-    ) {
+    pub fn make_node_inheriting(self: &Rc<Self>, entry: EntryName, node: NewNode, umask: u32, done: Done<Stat>) {
         let losses = self.context.write_losses();
         spawn_operation(self, done, async move |core: Rc<Self>| {
-            let Creation { node, presets, inherited } = Creation::plan(&core, parent, node, None).await?;
+            let Creation { node, presets, inherited } = Creation::plan(&core, entry.parent, node, umask, None).await?;
             if core.context.may_be_superseded(losses) {
                 return Err(Errno::EBUSY);
             }
-            let new = completion(|done| core.make_node_with(parent, name, (node, presets), done)).await?;
-            core.inherit(new, inherited).await
+            let new = completion(|done| core.make_node_with(entry.parent, entry.name, node, presets, done)).await?;
+            core.store_inherited_acl(new, inherited).await
         });
     }
 
     /// As [`Core::create`]. The default ACL of the directory applies, or else `umask`.
     pub fn create_inheriting(
         self: &Rc<Self>,
-        entry: (InodeId, Vec<u8>),
-        node: (NewNode, u32),
+        entry: EntryName,
+        node: NewNode,
+        umask: u32,
         flags: i32,
         done: Done<(Stat, Opened)>,
     ) {
-        create_dated(self, entry, (node, None), flags, done);
+        create_dated(self, entry, node, umask, None, flags, done);
     }
 }
 
@@ -119,19 +121,22 @@ impl Core {
 /// unless the cluster is below `Level::PRESETS`.
 pub fn create_dated(
     core: &Rc<Core>,
-    (parent, name): (InodeId, Vec<u8>),
-    (node, times_ns): ((NewNode, u32), Option<(u64, u64)>),
+    entry: EntryName,
+    node: NewNode,
+    umask: u32,
+    times_ns: Option<(u64, u64)>,
     flags: i32,
     done: Done<(Stat, Opened)>,
 ) {
     let losses = core.context.write_losses();
     spawn_operation(core, done, async move |core: Rc<Core>| {
-        let Creation { node, presets, inherited } = Creation::plan(&core, parent, node, times_ns).await?;
+        let Creation { node, presets, inherited } = Creation::plan(&core, entry.parent, node, umask, times_ns).await?;
         if core.context.may_be_superseded(losses) {
             return Err(Errno::EBUSY);
         }
-        let (new, opened) = completion(|done| core.create_with(parent, name, (node, presets), flags, done)).await?;
-        let stat = core.inherit(new, inherited).await.inspect_err(|_| core.release(opened.handle))?;
+        let (new, opened) =
+            completion(|done| core.create_with(entry.parent, entry.name, node, presets, flags, done)).await?;
+        let stat = core.store_inherited_acl(new, inherited).await.inspect_err(|_| core.release(opened.handle))?;
         Ok((stat, opened))
     });
 }
@@ -148,17 +153,18 @@ impl Creation {
     async fn plan(
         core: &Rc<Core>,
         parent: InodeId,
-        (mut node, umask): (NewNode, u32),
+        mut node: NewNode,
+        umask: u32,
         times_ns: Option<(u64, u64)>,
     ) -> Result<Self, Errno> {
-        let inherited = core.prepare(parent, &mut node, umask).await?;
+        let inherited = core.apply_default_acl(parent, &mut node, umask).await?;
         if (inherited.is_none() && times_ns.is_none()) || !core.mds.takes_presets().await? {
             return Ok(Self { node, presets: Presets::default(), inherited });
         }
         let mut presets = Presets { xattrs: Vec::new(), times_ns };
         if let Some((acl, rights)) = inherited {
             node.mode = (node.mode & 0o7000) | rights;
-            let kinds = [(AclKind::Default, node.kind == InodeKind::Directory), (AclKind::Access, !acl.is_plain())];
+            let kinds = [(AclKind::Default, node.kind == InodeKind::Directory), (AclKind::Access, !acl.is_minimal())];
             let stored = kinds.into_iter().filter(|(_, is_stored)| *is_stored);
             presets.xattrs = stored.map(|(kind, _)| (kind.name().to_vec(), acl.encode())).collect();
         }

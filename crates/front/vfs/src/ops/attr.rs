@@ -22,7 +22,9 @@ impl Core {
 
     /// Drops the cached attributes of a file after a change that did not name its inode.
     pub fn forget_attributes(&self, inode: InodeId) {
-        self.files.get(inode).iter().for_each(|file| file.attr_changing());
+        if let Some(file) = self.files.get(inode) {
+            file.attr_changing();
+        }
     }
 
     /// Changes attributes on behalf of a caller.
@@ -30,7 +32,7 @@ impl Core {
         self.attr_changes.setattr(inode, set, by, done);
     }
 
-    /// Changes attributes as told, in step with reports of the same file (F2).
+    /// Sets exactly these attributes, in order with the reports of the same file (F2).
     pub fn set_attributes(&self, inode: InodeId, set: SetAttr, done: Done<Stat>) {
         self.attr_changes.set_attributes(inode, set, done);
     }

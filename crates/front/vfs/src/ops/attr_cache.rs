@@ -10,7 +10,7 @@ use crate::sharing::Forwarder;
 use crate::sharing::message::FileAction;
 use cairn_env::Buf;
 use cairn_stdx::FixedMap;
-use cairn_types::InodeId;
+use cairn_types::{InodeId, Timestamp};
 use cairn_wire::mds::{Attr, InodeKind, MdsRequest};
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -52,7 +52,8 @@ impl AttrCache {
         self.sent_last_tick.replace(self.sent_this_tick.take());
     }
 
-    /// Puts what this mount knows better over `attr`, remembers it as told, and says how long it holds.
+    /// Applies this mount's unreported changes to `attr`, records it as sent to the kernel, and chooses its time to
+    /// live.
     pub fn stat(&self, mut attr: Attr) -> Stat {
         let file = if attr.kind == InodeKind::File { self.files.all().get(&attr.inode).cloned() } else { None };
         let mut ttl = TTL_SHARED;
@@ -61,9 +62,9 @@ impl AttrCache {
             let stored_ctime_ns = attr.ctime_ns;
             file.overlay(&mut attr);
             if self.context.settings.is_stateless {
-                file.change_time.observe(stored_ctime_ns);
+                file.change_time.observe(Timestamp::from_nanos(stored_ctime_ns));
                 if file.attributes.is_owned() || file.change_time.is_unreported() {
-                    attr.ctime_ns = file.change_time.get();
+                    attr.ctime_ns = file.change_time.get().as_nanos();
                 }
             }
             if attr.ctime_ns != stored_ctime_ns && !self.context.settings.writeback {
@@ -83,7 +84,7 @@ impl AttrCache {
         self.sent_this_tick.borrow_mut().insert(attr.inode, told);
     }
 
-    /// What the kernel may still believe of an inode that no file here knows better.
+    /// The attributes that the kernel may still have cached.
     pub fn last_sent(&self, inode: InodeId) -> Option<Told> {
         self.sent_this_tick.borrow().get(&inode).or(self.sent_last_tick.borrow().get(&inode)).copied()
     }
@@ -104,7 +105,7 @@ impl AttrCache {
 
     /// Attributes of an inode.
     pub fn getattr(self: &Rc<Self>, inode: InodeId, done: Done<Stat>) {
-        // What is kept of a parent lacks the changes of other clients.
+        // The cached attributes of a parent lack the changes of other clients.
         let created_in = self.mds.cached_parent(inode).filter(|_| !self.context.settings.is_stateless);
         if let Some(attr) = created_in {
             return done(Ok(Stat { ttl: TTL_CREATED_IN, ..self.stat(attr) }));
@@ -113,16 +114,16 @@ impl AttrCache {
         let now = self.mds.attr_age();
         // Writers go on during an outage of the metadata servers. Everyone else must see changes within a second.
         let has_writer = file.as_ref().is_some_and(|file| file.handles.writers() > 0);
-        let briefly = self.context.settings.checks_permissions || !has_writer;
-        if let Some(attr) = file.as_ref().and_then(|file| file.known_attr(now, briefly)) {
+        let must_be_fresh = self.context.settings.checks_permissions || !has_writer;
+        if let Some(attr) = file.as_ref().and_then(|file| file.known_attr(now, must_be_fresh)) {
             let mut stat = self.stat(attr);
-            if briefly {
+            if must_be_fresh {
                 stat.ttl = stat.ttl.min(TTL_CREATED_IN);
             }
             return done(Ok(stat));
         }
         let was_owned = file.as_ref().is_some_and(|file| file.attributes.is_owned());
-        let asked_at = file.as_ref().map(|file| file.attr_changes());
+        let changes_before = file.as_ref().map(|file| file.attr_changes());
         let done = self.with_holders_size(file.clone(), done);
         let this = Rc::clone(self);
         self.mds.call_attr(MdsRequest::GetAttr { inode }, move |result| {
@@ -132,7 +133,7 @@ impl AttrCache {
             }
             let result = result.and_then(|attr| this.files.unless_removed(attr));
             done(result.map_err(of_inode).map(|attr| {
-                if let Some(file) = file.filter(|file| Some(file.attr_changes()) == asked_at) {
+                if let Some(file) = file.filter(|file| Some(file.attr_changes()) == changes_before) {
                     this.observe(&file, &attr);
                     file.learn(&attr, now);
                 }

@@ -21,7 +21,7 @@ use std::collections::VecDeque;
 use std::rc::Rc;
 
 /// Entries asked for at once.
-const LIMIT: u32 = 512;
+const PAGE_ENTRIES_MAX: u32 = 512;
 /// Entries offered to the kernel at once. Those that it has no room for are prepared again.
 const OFFERED_MAX: usize = 128;
 /// Added to a cookie to make a position.
@@ -35,13 +35,14 @@ pub struct Directory {
     position: u64,
     /// Nothing follows the last of them.
     end: bool,
-    /// They carry attributes.
+    /// The entries include their attributes.
     attributes: bool,
-    /// `MetadataCalls::listing_changes` and the time when they were asked for.
-    listed: (u64, Instant),
+    /// The value of `MetadataCalls::listing_changes` when they were requested.
+    changes: u64,
+    requested_at: Instant,
 }
 
-/// One line of a directory for the kernel.
+/// One directory entry for the kernel.
 pub struct Line {
     pub inode: InodeId,
     pub kind: InodeKind,
@@ -52,7 +53,7 @@ pub struct Line {
     pub stat: Option<Stat>,
 }
 
-/// A number of lines; the kernel takes as many as fit and asks again from there.
+/// A batch of entries. The kernel takes as many as fit, and continues from there.
 pub type Lines = Vec<Line>;
 
 fn dot(inode: InodeId, name: &[u8], position: u64) -> Line {
@@ -90,7 +91,7 @@ impl Directories {
         for (handle, directory) in self.by_handle.borrow().iter().take(CHECKED_MAX) {
             assert!(directory.position >= DOTS, "the listing of handle {handle} overlaps `.` and `..`");
             assert!(
-                directory.listed.0 <= self.mds.listing_changes(),
+                directory.changes <= self.mds.listing_changes(),
                 "the listing of handle {handle} would miss a change"
             );
         }
@@ -107,7 +108,7 @@ impl Directories {
     }
 
     fn read_dots(self: &Rc<Self>, inode: InodeId, handle: u64, position: u64, attributes: bool, done: Done<Lines>) {
-        // Whoever starts over wants to see what is there now.
+        // After rewinddir(3), the listing must be current.
         self.by_handle.borrow_mut().remove(&handle);
         let this = Rc::clone(self);
         let proceed = move |parent: InodeId| {
@@ -137,22 +138,24 @@ impl Directories {
         {
             let directories = self.by_handle.borrow();
             // Attributes of an older listing would bring back to the kernel's cache what was removed or changed since.
-            let is_fresh = |kept: &Directory| {
-                let (changes, at) = kept.listed;
-                kept.attributes && self.mds.listing_changes() == changes && since(at) < TTL_SHARED
+            let is_fresh = |listing: &Directory| {
+                listing.attributes
+                    && self.mds.listing_changes() == listing.changes
+                    && since(listing.requested_at) < TTL_SHARED
             };
-            let serves = |kept: &&Directory| kept.position == position && (!attributes || is_fresh(kept));
-            let kept = directories.get(&handle).filter(serves);
-            if let Some(kept) = kept
-                && (kept.end || !kept.entries.is_empty())
+            let serves = |listing: &&Directory| listing.position == position && (!attributes || is_fresh(listing));
+            let listing = directories.get(&handle).filter(serves);
+            if let Some(listing) = listing
+                && (listing.end || !listing.entries.is_empty())
             {
-                let lines = self.lines(kept);
+                let lines = self.lines(listing);
                 drop(directories);
                 return done(Ok(lines));
             }
         }
-        let request = MdsRequest::ReadDir { inode, cookie: position - DOTS, limit: LIMIT, attributes };
-        let listed = (self.mds.listing_changes(), monotonic());
+        let request = MdsRequest::ReadDir { inode, cookie: position - DOTS, limit: PAGE_ENTRIES_MAX, attributes };
+        let changes = self.mds.listing_changes();
+        let requested_at = monotonic();
         let this = Rc::clone(self);
         self.mds.call(request, move |result| {
             let (entries, end) = match result {
@@ -163,15 +166,15 @@ impl Directories {
                 Err(error) => return done(Err(this.context.errno_of(&error))),
             };
             let end = end || entries.is_empty();
-            let kept = Directory { entries: entries.into(), position, end, attributes, listed };
-            let lines = this.lines(&kept);
-            this.by_handle.borrow_mut().insert(handle, kept);
+            let listing = Directory { entries: entries.into(), position, end, attributes, changes, requested_at };
+            let lines = this.lines(&listing);
+            this.by_handle.borrow_mut().insert(handle, listing);
             done(Ok(lines));
         });
     }
 
-    fn lines(&self, kept: &Directory) -> Lines {
-        let left = TTL_SHARED.saturating_sub(since(kept.listed.1));
+    fn lines(&self, listing: &Directory) -> Lines {
+        let left = TTL_SHARED.saturating_sub(since(listing.requested_at));
         let aged = |stat: Stat| Stat { ttl: stat.ttl.min(left), ..stat };
         let line = |entry: &DirEntry| Line {
             inode: entry.inode,
@@ -180,17 +183,17 @@ impl Directories {
             position: entry.cookie.saturating_add(DOTS),
             stat: entry.attr.clone().map(|attr| aged(self.attrs.stat(attr))),
         };
-        kept.entries.iter().take(OFFERED_MAX).map(line).collect()
+        listing.entries.iter().take(OFFERED_MAX).map(line).collect()
     }
 
     /// The kernel took every line up to `position`.
     pub fn advance(&self, handle: u64, position: u64) {
         let mut directories = self.by_handle.borrow_mut();
-        let Some(kept) = directories.get_mut(&handle) else { return };
-        let count = kept.entries.iter().position(|entry| entry.cookie.saturating_add(DOTS) == position);
+        let Some(listing) = directories.get_mut(&handle) else { return };
+        let count = listing.entries.iter().position(|entry| entry.cookie.saturating_add(DOTS) == position);
         if let Some(last) = count {
-            kept.entries.drain(..=last);
-            kept.position = position;
+            listing.entries.drain(..=last);
+            listing.position = position;
         }
     }
 
@@ -206,7 +209,7 @@ impl Core {
         self.directories.read(inode, handle, position, attributes, done);
     }
 
-    /// Passes lines on to the kernel until `add` says that there is no room for one.
+    /// Passes entries to `add` until it returns true, which means that the reply is full.
     pub fn pass(&self, handle: u64, lines: &[Line], mut add: impl FnMut(&Line) -> bool) {
         if let Some(last) = lines.iter().take_while(|line| !add(line)).last() {
             self.directories.advance(handle, last.position);

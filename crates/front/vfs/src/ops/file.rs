@@ -16,7 +16,7 @@ use cairn_types::InodeId;
 use cairn_wire::mds::{LeaseMode, MdsRequest};
 use std::rc::Rc;
 
-/// What the kernel is told of a file just opened.
+/// The reply to an open.
 pub struct Opened {
     pub handle: u64,
     /// Flags as for open(2). With `O_DIRECT`, nothing that passes through the handle may be cached.
@@ -26,14 +26,13 @@ pub struct Opened {
 /// One write as the kernel sends it.
 #[derive(Clone)]
 pub struct WriteArgs {
-    /// Where, as the kernel thinks.
+    /// The offset that the kernel chose. For an append it may be stale.
     pub offset: u64,
     pub data: Buf,
     /// Flags of the open file.
     pub flags: i32,
     /// The page cache writes back: the offset is right even for a file opened to append.
     pub from_cache: bool,
-    /// Who waits for it.
     pub caller: Caller,
     /// The caller has no right to keep set-user-id and set-group-id bits on files it changes.
     pub kill_privileges: bool,
@@ -53,8 +52,8 @@ impl Core {
         let is_held = || self.files.get(inode).is_some_and(|file| file.is_held());
         if writer && !self.backend.is_served() && is_held() {
             let core = Rc::clone(self);
-            // Perhaps this process was stopped and the lease is lost. That is heard before any call is answered, and
-            // what is written here then has the next lease.
+            // This process may have been stopped and have lost the lease. A loss is reported before any call is
+            // answered, so after this call the writer gets a valid lease.
             return self.mds.call(MdsRequest::GetAttr { inode }, move |_| core.open_now(inode, flags, done));
         }
         self.open_now(inode, flags, done);
@@ -72,27 +71,7 @@ impl Core {
         let opened = Rc::clone(&file);
         let core = Rc::clone(self);
         let then = move |volume: Result<_, Errno>| match volume {
-            Ok(_) => {
-                let file = Rc::clone(&opened);
-                let checked = {
-                    let core = Rc::clone(&core);
-                    move |size: Result<(), Errno>| match size {
-                        Ok(()) => core.opened_file(&file, flags, done),
-                        Err(errno) => {
-                            core.leases.drop_handle(&file, writer);
-                            done(Err(errno));
-                        }
-                    }
-                };
-                let file = Rc::clone(&opened);
-                core.leases.with_valid_pages(
-                    &opened,
-                    Box::new({
-                        let core = Rc::clone(&core);
-                        move || core.with_kernel_size(file, writer, checked)
-                    }),
-                );
-            }
+            Ok(_) => core.open_under_lease(opened, flags, done),
             Err(FORWARD) => core.open_as_guest(opened, flags, done),
             Err(errno) => {
                 core.leases.drop_handle(&opened, writer);
@@ -102,10 +81,26 @@ impl Core {
         self.lock_file_opens.begin_open(&file, Waiter { need, opens: true, then: Box::new(then) });
     }
 
+    /// Finishes an open once the kernel has neither stale pages nor a stale size.
+    fn open_under_lease(self: &Rc<Self>, file: Rc<File>, flags: i32, done: Done<Opened>) {
+        let writer = flags & libc::O_ACCMODE != libc::O_RDONLY;
+        let core = Rc::clone(self);
+        let opened = Rc::clone(&file);
+        let finish = move |checked: Result<(), Errno>| match checked {
+            Ok(()) => core.opened_file(&opened, flags, done),
+            Err(errno) => {
+                core.leases.drop_handle(&opened, writer);
+                done(Err(errno));
+            }
+        };
+        let core = Rc::clone(self);
+        self.leases.with_valid_pages(&Rc::clone(&file), Box::new(move || core.with_kernel_size(file, writer, finish)));
+    }
+
     /// Without a lease, only a handle at the metadata servers keeps the file, and the kernel may cache none of it.
     fn open_as_guest(self: &Rc<Self>, file: Rc<File>, flags: i32, done: Done<Opened>) {
         let core = Rc::clone(self);
-        self.leases.pin(&Rc::clone(&file), move |kept| match kept {
+        self.leases.pin(&Rc::clone(&file), move |pinned| match pinned {
             Ok(()) => {
                 let flags = flags | libc::O_DIRECT;
                 let opened = Opened { handle: core.handles.insert(&file, flags), flags };
@@ -129,7 +124,7 @@ impl Core {
             file.expect_overwrites(Overwrites::AfterOpen);
         }
         // Another mount may have changed the size since the kernel asked; then it must ask again before it reads.
-        let outdated = self.attrs.last_sent(file.inode).is_some_and(|told| told.size != file.size());
+        let outdated = self.attrs.last_sent(file.inode).is_some_and(|sent| sent.size != file.size());
         if outdated {
             self.notifier.invalidate(file.inode, false, Box::new(move || done(Ok(answer))));
         } else {
@@ -245,11 +240,14 @@ impl Core {
             self.kernel_inodes.extended(handle.file.inode, write.offset.saturating_add(write.data.len() as u64));
         }
         let appends = write.flags & libc::O_APPEND != 0 && !write.from_cache;
-        let range = (if appends { handle.file.coming_end() } else { write.offset }, write.data.len() as u64);
+        let offset = if appends { handle.file.coming_end() } else { write.offset };
+        let range = quotas::ByteRange { offset, len: write.data.len() as u64 };
         let is_direct = handle.direct && !write.from_cache;
         // Linux reports every error of a write-back as EIO, except for ENOSPC.
         let done: Done<u32> = if write.from_cache {
-            Box::new(move |result| done(result.map_err(|it| if it == Errno::EDQUOT { Errno::ENOSPC } else { it })))
+            Box::new(move |result| {
+                done(result.map_err(|errno| if errno == Errno::EDQUOT { Errno::ENOSPC } else { errno }))
+            })
         } else {
             done
         };
@@ -259,8 +257,8 @@ impl Core {
         });
     }
 
-    /// A descriptor was closed: other mounts see size and time from here on. That is no use of its handle: each child
-    /// process closes what it inherited.
+    /// Makes the size and times visible to other mounts when a descriptor is closed. It does not mark the handle as
+    /// used, because child processes close every descriptor that they inherit.
     pub fn flush(self: &Rc<Self>, number: u64, done: Done<()>) {
         match self.handles.get_unfenced(number) {
             Ok(handle) => self.blocks.count_at_close(&Rc::clone(&handle.file), {
@@ -281,8 +279,8 @@ impl Core {
         if is_reader { unlock(Ok(())) } else { self.flush(number, Box::new(unlock)) }
     }
 
-    /// Makes content and size durable, and times unless `data_only`. That writes were lost is told once through each
-    /// handle that was open then, whichever the flush was for that heard of it.
+    /// Makes the content and size durable, and the times unless `data_only`. Lost writes are reported once through each
+    /// handle that was open at the time, whichever flush detected them.
     pub fn fsync(self: &Rc<Self>, number: u64, data_only: bool, done: Done<()>) {
         let handle = match self.handles.get_for_io(number) {
             Ok(handle) => handle,
@@ -292,12 +290,12 @@ impl Core {
         if handle.writer {
             file.expect_overwrites(Overwrites::AfterSync);
         }
-        let told = move |result: Result<(), Errno>| {
+        let reply = move |result: Result<(), Errno>| {
             let losses = handle.file.writes.losses();
-            let is_news = handle.losses.replace(losses) != losses;
-            done(if is_news { Err(Errno::EIO) } else { result });
+            let has_new_loss = handle.losses.replace(losses) != losses;
+            done(if has_new_loss { Err(Errno::EIO) } else { result });
         };
-        self.sync_file(&file, data_only, Box::new(told));
+        self.sync_file(&file, data_only, Box::new(reply));
     }
 
     /// Makes all writes to an inode durable, whether or not it is open. It takes no lease for a clean file.

@@ -13,9 +13,9 @@ use cairn_types::InodeId;
 use cairn_wire::mds::{MdsRequest, SetAttr};
 use std::rc::Rc;
 
-/// `FS_IMMUTABLE_FL`.
+/// Linux calls this flag `FS_IMMUTABLE_FL`.
 pub const IMMUTABLE: u32 = 0x10;
-/// `FS_APPEND_FL`.
+/// Linux calls this flag `FS_APPEND_FL`.
 pub const APPEND_ONLY: u32 = 0x20;
 /// The extended attribute that holds the flags. Format: `docs/formats/shared-files.md`.
 pub(crate) const FLAGS_ATTRIBUTE: &[u8] = cairn_wire::mds::FLAGS_XATTR;
@@ -28,7 +28,7 @@ impl Core {
         if let Some(file) = file.as_ref().filter(|file| file.protection.are_flags_current() && is_alone(file)) {
             return done(Ok(file.protection.flags()));
         }
-        let asked_at = file.as_ref().map(|file| file.attr_changes());
+        let changes_before = file.as_ref().map(|file| file.attr_changes());
         let listed = file.clone().filter(|file| file.is_exclusive() && file.capabilities.get().is_none());
         let learn = move |result: Result<Vec<u8>, Errno>| {
             let flags = match result {
@@ -38,7 +38,7 @@ impl Core {
             };
             if let (Some(file), Ok(flags)) = (file, flags) {
                 file.protection.set_flags(flags);
-                if Some(file.attr_changes()) == asked_at {
+                if Some(file.attr_changes()) == changes_before {
                     file.protection.confirm_flags();
                 } else {
                     file.protection.expire_flags();
@@ -50,10 +50,10 @@ impl Core {
         let Some(file) = listed else { return self.mds.call_bytes(request, Box::new(learn)) };
         // The kernel asks for the capabilities before the first write. Most files have neither: one call tells both.
         let core = Rc::clone(self);
-        let look = move |result: Result<Vec<u8>, Errno>| {
+        let on_listed = move |result: Result<Vec<u8>, Errno>| {
             let Ok(names) = result else { return learn(result) };
             let has = |wanted: &[u8]| names.split(|byte| *byte == 0).any(|name| name == wanted);
-            if Some(file.attr_changes()) == asked_at {
+            if Some(file.attr_changes()) == changes_before {
                 file.capabilities.set(Some(has(CAPABILITY)));
             }
             if has(FLAGS_ATTRIBUTE) {
@@ -62,7 +62,7 @@ impl Core {
                 learn(Err(Errno::ENODATA))
             }
         };
-        self.mds.call_bytes(MdsRequest::ListXattr { inode }, Box::new(look));
+        self.mds.call_bytes(MdsRequest::ListXattr { inode }, Box::new(on_listed));
     }
 
     /// Replaces the flags of an inode. The kernel has checked that the caller may.
@@ -79,7 +79,9 @@ impl Core {
             };
             match completion(|done| core.xattrs.change(inode, request, done)).await {
                 Ok(()) | Err(Errno::ENODATA) => {
-                    core.files.get(inode).iter().for_each(|file| file.protection.set_flags(flags))
+                    if let Some(file) = core.files.get(inode) {
+                        file.protection.set_flags(flags);
+                    }
                 }
                 Err(errno) => return Err(errno),
             }
@@ -88,11 +90,11 @@ impl Core {
     }
 
     /// As [`Core::open`], unless the file's flags forbid writing in that way.
-    pub fn open_unless_protected(self: &Rc<Self>, inode: InodeId, how: i32, done: Done<Opened>) {
-        if how & libc::O_ACCMODE == libc::O_RDONLY {
-            return self.open(inode, how, done);
+    pub fn open_unless_protected(self: &Rc<Self>, inode: InodeId, open_flags: i32, done: Done<Opened>) {
+        if open_flags & libc::O_ACCMODE == libc::O_RDONLY {
+            return self.open(inode, open_flags, done);
         }
-        let forbidden = if how & libc::O_APPEND == 0 { IMMUTABLE | APPEND_ONLY } else { IMMUTABLE };
+        let forbidden = if open_flags & libc::O_APPEND == 0 { IMMUTABLE | APPEND_ONLY } else { IMMUTABLE };
         let core = Rc::clone(self);
         let check = move |result: Result<Opened, Errno>| {
             let Ok(opened) = result else { return done(result) };
@@ -106,7 +108,7 @@ impl Core {
             };
             core.flags(inode, Box::new(decide));
         };
-        self.open(inode, how, Box::new(check));
+        self.open(inode, open_flags, Box::new(check));
     }
 
     /// As [`Core::setattr`]. A truncation discards data before the metadata servers could refuse it, so it is checked.

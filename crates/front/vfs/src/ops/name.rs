@@ -8,16 +8,21 @@ use cairn_types::InodeId;
 use cairn_wire::mds::{Attr, InodeKind, MdsError, MdsReply, MdsRequest, NAME_MAX, Presets, RenameMode, SYMLINK_MAX};
 use std::rc::Rc;
 
-/// What a new inode is to be.
+/// A name in a directory.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct EntryName {
+    pub parent: InodeId,
+    pub name: Vec<u8>,
+}
+
+/// The attributes with which an inode is created.
 pub struct NewNode {
     pub kind: InodeKind,
     /// Permission bits, the umask already applied.
     pub mode: u32,
-    /// Owner.
     pub uid: u32,
     /// Group of the caller; the metadata servers override it in a set-group-id directory.
     pub gid: u32,
-    /// Device number.
     pub rdev: u32,
 }
 
@@ -38,7 +43,7 @@ impl Core {
         let request = match name.as_slice() {
             b"." => MdsRequest::GetAttr { inode: parent },
             b".." => MdsRequest::Parent { inode: parent },
-            _ => return self.retries.lookup(caller, (parent, name), found),
+            _ => return self.retries.lookup(caller, EntryName { parent, name }, found),
         };
         let core = Rc::clone(self);
         self.mds.call_attr(request, move |result| {
@@ -48,21 +53,22 @@ impl Core {
 
     /// Makes a directory, a node, or an empty file nobody opens.
     pub fn make_node(self: &Rc<Self>, parent: InodeId, name: Vec<u8>, node: NewNode, done: Done<Stat>) {
-        self.make_node_with(parent, name, (node, Presets::default()), done);
+        self.make_node_with(parent, name, node, Presets::default(), done);
     }
 
     pub(super) fn make_node_with(
         self: &Rc<Self>,
         parent: InodeId,
         name: Vec<u8>,
-        node: (NewNode, Presets),
+        node: NewNode,
+        presets: Presets,
         done: Done<Stat>,
     ) {
         if let Err(errno) = check_name(&name) {
             return done(Err(errno));
         }
         let core = Rc::clone(self);
-        self.mds.call_attr(create_request(parent, name, node, false), move |result| {
+        self.mds.call_attr(create_request(parent, name, node, presets, false), move |result| {
             done(result.map(|attr| core.attrs.stat(attr)));
         });
     }
@@ -76,21 +82,22 @@ impl Core {
         flags: i32,
         done: Done<(Stat, Opened)>,
     ) {
-        self.create_with(parent, name, (node, Presets::default()), flags, done);
+        self.create_with(parent, name, node, Presets::default(), flags, done);
     }
 
     pub(super) fn create_with(
         self: &Rc<Self>,
         parent: InodeId,
         name: Vec<u8>,
-        node: (NewNode, Presets),
+        node: NewNode,
+        presets: Presets,
         flags: i32,
         done: Done<(Stat, Opened)>,
     ) {
         if let Err(errno) = check_name(&name) {
             return done(Err(errno));
         }
-        let request = create_request(parent, name, node, true);
+        let request = create_request(parent, name, node, presets, true);
         let changes = self.mds.change_count();
         let age = self.mds.attr_age();
         let core = Rc::clone(self);
@@ -99,7 +106,8 @@ impl Core {
             Ok(MdsReply::CreatedIn { attr, lease: None, .. }) => {
                 let inode = attr.inode;
                 let stat = core.attrs.stat(attr);
-                let opened = move |result: Result<Opened, Errno>| done(result.map(|it| (stat, Opened { flags, ..it })));
+                let opened =
+                    move |result: Result<Opened, Errno>| done(result.map(|file| (stat, Opened { flags, ..file })));
                 core.open(inode, flags & !libc::O_ACCMODE | libc::O_RDWR, Box::new(opened));
             }
             Ok(MdsReply::CreatedIn { attr, lease, parent: directory }) => {
@@ -117,8 +125,8 @@ impl Core {
                 done(Ok((core.attrs.stat(attr), Opened { handle, flags })));
             }
             Ok(other) => done(Err(core.context.unexpected(&other))),
-            // Somebody else created it since the kernel looked. It looks again, and opens it as what it is: checked,
-            // and cut off where that is asked for.
+            // Another client has created it since the lookup. On `ESTALE` the kernel looks it up again and opens it as
+            // an existing file, with the permission check and `O_TRUNC`.
             Err(MdsError::Posix(libc::EEXIST)) if flags & libc::O_EXCL == 0 => done(Err(Errno::ESTALE)),
             Err(error) => done(Err(core.context.errno_of(&error))),
         });
@@ -147,7 +155,7 @@ impl Core {
         self.mds.call_bytes(MdsRequest::Readlink { inode }, done);
     }
 
-    /// Gives an inode a further name.
+    /// Creates a hard link.
     pub fn link(self: &Rc<Self>, inode: InodeId, parent: InodeId, name: Vec<u8>, done: Done<Stat>) {
         if let Err(errno) = check_name(&name) {
             return done(Err(errno));
@@ -155,7 +163,7 @@ impl Core {
         let Some(file) = self.files.get(inode).filter(|file| file.orphan.get()) else {
             return self.link_now(inode, parent, name, done);
         };
-        // A file is written without a name so that nobody sees a part of it. Its size must not come after its name.
+        // `O_TMPFILE` is used so that nobody sees a partial file. So its size is stored before it gets its name.
         let core = Rc::clone(self);
         let link = move |reported| match reported {
             Ok(()) => core.link_now(inode, parent, name, done),
@@ -182,18 +190,14 @@ impl Core {
         self.unlinks.unlink(parent, name, done);
     }
 
-    /// Removes an empty directory; tells what it was.
+    /// Removes an empty directory and returns its last attributes.
     pub fn rmdir(self: &Rc<Self>, parent: InodeId, name: Vec<u8>, done: Done<Attr>) {
         self.mds.call_attr(MdsRequest::Rmdir { parent, name }, done);
     }
 
-    pub fn rename(
-        self: &Rc<Self>,
-        (parent, name): (InodeId, Vec<u8>),
-        (new_parent, new_name): (InodeId, Vec<u8>),
-        mode: RenameMode,
-        done: Done<()>,
-    ) {
+    pub fn rename(self: &Rc<Self>, old: EntryName, new: EntryName, mode: RenameMode, done: Done<()>) {
+        let EntryName { parent, name } = old;
+        let EntryName { parent: new_parent, name: new_name } = new;
         if let Err(errno) = check_name(&new_name) {
             return done(Err(errno));
         }
@@ -209,20 +213,22 @@ impl Core {
     /// Renames, and then leaves a whiteout of overlayfs under the old name. The two steps are not atomic.
     pub fn rename_leaving_whiteout(
         self: &Rc<Self>,
-        (old, new): ((InodeId, Vec<u8>), (InodeId, Vec<u8>)),
+        old: EntryName,
+        new: EntryName,
         mode: RenameMode,
-        (uid, gid): (u32, u32),
+        uid: u32,
+        gid: u32,
         done: Done<()>,
     ) {
         spawn_operation(self, done, async move |core: Rc<Self>| {
             crate::completion(|done| core.rename(old.clone(), new, mode, done)).await?;
             let whiteout = NewNode { kind: InodeKind::CharDevice, mode: 0, uid, gid, rdev: 0 };
-            crate::completion(|done| core.make_node(old.0, old.1, whiteout, done)).await.map(drop)
+            crate::completion(|done| core.make_node(old.parent, old.name, whiteout, done)).await.map(drop)
         });
     }
 }
 
-fn create_request(parent: InodeId, name: Vec<u8>, (node, presets): (NewNode, Presets), lease: bool) -> MdsRequest {
+fn create_request(parent: InodeId, name: Vec<u8>, node: NewNode, presets: Presets, lease: bool) -> MdsRequest {
     let NewNode { kind, mode, uid, gid, rdev } = node;
     if presets == Presets::default() {
         return MdsRequest::Create { parent, name, kind, mode, uid, gid, rdev, lease };

@@ -13,9 +13,7 @@ pub const CAPABILITY: &[u8] = b"security.capability";
 /// Whether a change clears the set-user-id and set-group-id bits.
 #[derive(Clone, Copy)]
 pub enum SetIdBits {
-    /// Leave them.
     Keep,
-    /// Clear them.
     Clear,
     /// Clear them unless this caller has `CAP_FSETID`.
     AsAllowed(Credentials),

@@ -21,7 +21,6 @@ const COPY_MAX: u64 = 16 << 20;
 /// A range of a file to copy from or to.
 pub struct CopyEnd {
     pub handle: u64,
-    /// Byte offset.
     pub offset: u64,
 }
 
@@ -57,7 +56,8 @@ impl Core {
                 let core = Rc::clone(self);
                 let then = move |done| core.fallocate_now(number, offset, len, mode, done);
                 // It reserves nothing, but a range that could not be filled is refused.
-                let range = (offset, if mode & !libc::FALLOC_FL_KEEP_SIZE == 0 { len } else { 0 });
+                let allocates = mode & !libc::FALLOC_FL_KEEP_SIZE == 0;
+                let range = quotas::ByteRange { offset, len: if allocates { len } else { 0 } };
                 let file = Rc::clone(&handle.file);
                 let done = handle.unless_locks_are_lost(done);
                 let core = Rc::clone(self);
@@ -98,7 +98,7 @@ impl Core {
                 core.dirty.note_grown(&changed, grow_to);
                 return done(Ok(()));
             }
-            // Not a trim: that reports success and leaves a given-up chunk lost. Up to the end of the file, `ZeroRest`
+            // A discard would report success and leave a lost chunk unreadable. If the range reaches EOF, `ZeroRest`
             // lets the client drop such a chunk.
             let op = if changed.coming_end() <= end {
                 BlockOp::ZeroRest { offset, len }
@@ -110,7 +110,7 @@ impl Core {
                 move |result| {
                     if result.is_ok() {
                         core.dirty.note_estimate(&changed);
-                        changed.range_punched(if punch { inside } else { 0 }, core.backend.wall_ns());
+                        changed.range_punched(if punch { inside } else { 0 }, core.backend.wall());
                         core.dirty.note_grown(&changed, grow_to);
                     }
                     done(result.map(|_| ()));
@@ -142,7 +142,7 @@ impl Core {
         if file.handles.writers() == 0 {
             return self.seek_step(&file, offset, data, caller, done);
         }
-        // What was written and lies in the page cache is no hole: the kernel writes it back before it forgets it.
+        // Dirty pages must not be taken for holes. An invalidation makes the kernel write them back.
         let written = Rc::clone(&file);
         let core = Rc::clone(self);
         let seek = move || core.seek_step(&written, offset, data, caller, done);
@@ -169,7 +169,7 @@ impl Core {
                         let end = extents.last().map_or(size, |last| last.offset + last.len);
                         match find(&extents, offset, data) {
                             Some(found) => done(Ok(found)),
-                            // There may be terabytes of data before a hole: only as long as somebody wants to know.
+                            // There may be terabytes of data before a hole, so the search stops when its caller exits.
                             None if end < size && core.waits.is_abandoned_by(caller) => done(Err(Errno::EINTR)),
                             None if end < size => core.seek_step(&sought, end, data, caller, done),
                             None if data => done(Err(Errno::ENXIO)),
@@ -187,12 +187,13 @@ impl Core {
     pub fn copy_range(self: &Rc<Self>, from: CopyEnd, to: CopyEnd, len: u64, caller: Caller, done: Done<u32>) {
         // On `EXDEV` the kernel copies by reading and writing, which can be forwarded.
         let done: Done<u32> =
-            Box::new(|result| done(result.map_err(|it| if it == FORWARD { Errno::EXDEV } else { it })));
+            Box::new(|result| done(result.map_err(|errno| if errno == FORWARD { Errno::EXDEV } else { errno })));
         match (self.handles.get_for_io(from.handle), self.handles.get_for_io(to.handle)) {
             (Ok(_), Ok(target)) if target.file.protection.flags() != 0 => done(Err(Errno::EPERM)),
             (Ok(source), Ok(target)) => {
-                // Callers ask for more than there is.
-                let range = (to.offset, len.min(COPY_MAX).min(source.file.size().saturating_sub(from.offset)));
+                // Callers often ask for more bytes than the source has.
+                let available = source.file.size().saturating_sub(from.offset);
+                let range = quotas::ByteRange { offset: to.offset, len: len.min(COPY_MAX).min(available) };
                 let core = Rc::clone(self);
                 let then = move |done| core.copy_range_now(from, to, len, caller, done);
                 let file = Rc::clone(&target.file);
@@ -229,7 +230,7 @@ impl Core {
 
     fn copy_step(self: &Rc<Self>, mut copy: Copy, done: Done<u32>) {
         let left = (copy.len - copy.copied).min(COPY_STEP);
-        // Where nobody waits for the rest others may have the file by now.
+        // If the caller has exited, others may be using the file by now.
         if left == 0 || (copy.copied > 0 && self.waits.is_abandoned_by(copy.caller)) {
             return done(Ok(copy.copied as u32));
         }
@@ -241,7 +242,7 @@ impl Core {
                 Ok(_) if copy.to.fences.get() != copy.fences && copy.copied == 0 => return done(Err(Errno::EIO)),
                 Ok(_) if copy.to.fences.get() != copy.fences => return done(Ok(copy.copied as u32)),
                 Ok(pieces) => join(pieces),
-                // What was copied before counts; the caller meets the error when it goes on.
+                // This is a short copy. The caller gets the error when it asks for the rest.
                 Err(_) if copy.copied > 0 => return done(Ok(copy.copied as u32)),
                 Err(errno) => return done(Err(errno)),
             };
@@ -267,10 +268,8 @@ impl Core {
         };
         self.read_file(&from, offset, left as u32, Box::new(write));
     }
-}
 
-impl Core {
-    /// Writes what was copied. Only the first piece of a copy waits for room: what was copied before counts.
+    /// Writes one piece of a copy. Only the first piece waits for free space; later ones end in a short copy.
     fn copy_write(
         self: &Rc<Self>,
         to: &Rc<File>,

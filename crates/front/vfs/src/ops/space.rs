@@ -10,13 +10,12 @@ use std::rc::Rc;
 /// Figures of the file system, in bytes and inodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Space {
-    /// Bytes in all.
     pub capacity: u64,
     /// Bytes that are not used.
     pub free: u64,
-    /// Those of them that the cluster and all quotas leave.
+    /// Bytes that can be written within the cluster's space and all quotas.
     pub available: u64,
-    /// Inodes in all.
+    /// The total number of inodes, used and free.
     pub files: u64,
     /// Inodes that can be created.
     pub free_files: u64,
@@ -33,11 +32,11 @@ impl Space {
     fn under(mut self, quotas: &[QuotaInfo]) -> Self {
         let Some(innermost) = quotas.first() else { return self };
         let limited = |of: fn(QuotaAmount) -> u64| {
-            let all = quotas.iter().map(move |it| (of(it.limit), of(it.limit).saturating_sub(of(it.used))));
+            let all = quotas.iter().map(move |quota| (of(quota.limit), of(quota.limit).saturating_sub(of(quota.used))));
             all.filter(|(limit, _)| *limit > 0)
         };
-        let bytes = limited(|it| it.bytes);
-        let files = limited(|it| it.files);
+        let bytes = limited(|amount| amount.bytes);
+        let files = limited(|amount| amount.files);
         (self.capacity, self.free) = bytes.clone().next().unwrap_or((self.capacity, self.free));
         self.available = bytes.map(|(_, left)| left).fold(self.available, u64::min);
         self.free_files = files.clone().map(|(_, left)| left).min().unwrap_or(self.available / BLOCK_SIZE_U64);
@@ -46,7 +45,7 @@ impl Space {
     }
 }
 
-/// The space that is open to `inode`.
+/// The space of the file system as seen from `inode`, with its quotas applied.
 pub fn statfs(core: &Rc<Core>, inode: InodeId, done: Done<Space>) {
     core.mds.call(MdsRequest::StatFs, {
         let core = Rc::clone(core);
@@ -79,7 +78,8 @@ mod tests {
     /// Blocks in all, free and available, and inodes in all and free, in a cluster with 500 of 1000 blocks free.
     fn shown(quotas: &[QuotaInfo]) -> [u64; 5] {
         let space = Space::of_cluster(1000 * BLOCK_SIZE_U64, 500 * BLOCK_SIZE_U64, 70).under(quotas);
-        let [capacity, free, available] = [space.capacity, space.free, space.available].map(|it| it / BLOCK_SIZE_U64);
+        let [capacity, free, available] =
+            [space.capacity, space.free, space.available].map(|size| size / BLOCK_SIZE_U64);
         [capacity, free, available, space.files, space.free_files]
     }
 

@@ -15,7 +15,8 @@ use crate::invariants::CHECKED_MAX;
 use crate::kernel::interrupts::Caller;
 use crate::metadata::MetadataCalls;
 use crate::ops::attr_cache::AttrCache;
-use cairn_types::InodeId;
+use crate::ops::name::EntryName;
+
 use cairn_wire::mds::{Attr, InodeKind, MdsRequest};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -23,19 +24,16 @@ use std::rc::Rc;
 
 /// How often in a row a name may be replaced between finding its file and keeping it.
 const REPLACED_MAX: u32 = 100;
-/// Seconds a second walk may take. So much later the room of a file that it found may be given back.
+/// Seconds that the second walk may take. Freeing a file that it has pinned can be delayed by as much.
 const WALK_TICKS: u64 = 5;
-
-/// A name in a directory.
-type Name = (InodeId, Vec<u8>);
 
 /// The second walk of one thread.
 #[derive(Default)]
 struct Retry {
-    /// Where it first found a file: a path has one, at its end.
-    name: Option<Name>,
-    /// What it last found there.
-    kept: Option<Rc<File>>,
+    /// The name under which it first found a regular file, which is the last component of its path.
+    name: Option<EntryName>,
+    /// The file that it last found under that name.
+    pinned: Option<Rc<File>>,
     /// Seconds since it began, without those in which no metadata server answered.
     age: u64,
 }
@@ -72,46 +70,49 @@ impl Retries {
     pub(crate) fn check(&self) {
         for retry in self.by_caller.borrow().values().take(CHECKED_MAX) {
             assert!(retry.age <= WALK_TICKS, "a file stays pinned after its walk");
-            assert!(retry.kept.as_ref().is_none_or(|file| file.is_open()), "a file is pinned without a handle");
+            assert!(retry.pinned.as_ref().is_none_or(|file| file.is_open()), "a file is pinned without a handle");
         }
     }
 
-    /// Whether a file that `caller` finds under this name is to be kept.
-    fn is_for(&self, caller: Caller, name: &Name) -> bool {
+    /// Whether to pin a file that `caller` finds under this name.
+    fn is_for(&self, caller: Caller, name: &EntryName) -> bool {
         self.by_caller.borrow().get(&caller).is_some_and(|retry| retry.name.as_ref().is_none_or(|own| own == name))
     }
 
-    /// Notes what `caller` has found; gives the file that is not needed any more.
-    fn note_found(&self, caller: Caller, name: Name, file: Rc<File>) -> Option<Rc<File>> {
+    /// Records the file that `caller` has found. Returns the one that no longer needs its pin.
+    fn note_found(&self, caller: Caller, name: EntryName, file: Rc<File>) -> Option<Rc<File>> {
         let mut retries = self.by_caller.borrow_mut();
         let Some(retry) = retries.get_mut(&caller) else { return Some(file) };
         retry.name = Some(name);
-        retry.kept.replace(file)
+        retry.pinned.replace(file)
     }
 
-    /// `caller` is being told `ESTALE`.
+    /// Call it when `caller` gets `ESTALE`.
     pub(crate) fn expect_retry(&self, caller: Caller) {
         let mut retries = self.by_caller.borrow_mut();
         let retry = retries.entry(caller).or_default();
-        (retry.name, retry.age) = (None, 0);
+        retry.name = None;
+        retry.age = 0;
     }
 
-    /// Looks a name up for `caller`; on its second walk, a file is kept before it is told of.
-    pub(crate) fn lookup(self: &Rc<Self>, caller: Caller, name: Name, done: Done<Stat>) {
+    /// Looks a name up. On the caller's second walk, a file is pinned before the reply.
+    pub(crate) fn lookup(self: &Rc<Self>, caller: Caller, name: EntryName, done: Done<Stat>) {
         self.lookup_with_tries(caller, name, REPLACED_MAX, done);
     }
 
-    fn lookup_with_tries(self: &Rc<Self>, caller: Caller, name: Name, tries: u32, done: Done<Stat>) {
+    fn lookup_with_tries(self: &Rc<Self>, caller: Caller, name: EntryName, tries: u32, done: Done<Stat>) {
         let this = Rc::clone(self);
-        self.mds.call_attr(MdsRequest::Lookup { parent: name.0, name: name.1.clone() }, move |result| match result {
-            Ok(attr) if attr.kind == InodeKind::File && tries > 0 && this.is_for(caller, &name) => {
-                this.pin_found(caller, name, attr, tries, done);
+        self.mds.call_attr(MdsRequest::Lookup { parent: name.parent, name: name.name.clone() }, move |result| {
+            match result {
+                Ok(attr) if attr.kind == InodeKind::File && tries > 0 && this.is_for(caller, &name) => {
+                    this.pin_found(caller, name, attr, tries, done);
+                }
+                result => done(result.map(|attr| this.attrs.stat(attr))),
             }
-            result => done(result.map(|attr| this.attrs.stat(attr))),
         });
     }
 
-    fn pin_found(self: &Rc<Self>, caller: Caller, name: Name, attr: Attr, tries: u32, done: Done<Stat>) {
+    fn pin_found(self: &Rc<Self>, caller: Caller, name: EntryName, attr: Attr, tries: u32, done: Done<Stat>) {
         let file = self.files.get_or_insert(attr.inode);
         self.leases.add_handle(&file, false);
         let this = Rc::clone(self);
@@ -120,30 +121,32 @@ impl Retries {
                 this.leases.drop_handle(&file, false);
                 return this.lookup_with_tries(caller, name, tries - 1, done);
             }
-            // Where the walk is over meanwhile, or the mount, nothing is kept.
+            // If the walk or the mount has ended meanwhile, the file is unpinned at once.
             let unneeded = this.note_found(caller, name, file);
-            unneeded.iter().for_each(|file| this.leases.drop_handle(file, false));
+            if let Some(file) = unneeded {
+                this.leases.drop_handle(&file, false);
+            }
             done(Ok(this.attrs.stat(attr)));
         });
     }
 
-    /// Once a second: what was kept has been used, or nobody wanted it.
+    /// Unpins the files of walks that have had their time. Call it once a second.
     pub(crate) fn expire(&self) {
         let passed = u64::from(self.context.backend.is_served());
-        let is_over = |_: &Caller, retry: &mut Retry| {
+        let has_expired = |_: &Caller, retry: &mut Retry| {
             retry.age += passed;
             retry.age > WALK_TICKS
         };
-        let over: Vec<_> = self.by_caller.borrow_mut().extract_if(.., is_over).collect();
-        self.end_retries(over.into_iter().map(|(_, retry)| retry));
+        let expired: Vec<_> = self.by_caller.borrow_mut().extract_if(.., has_expired).collect();
+        self.end_retries(expired.into_iter().map(|(_, retry)| retry));
     }
 
-    /// The kernel is gone: nobody walks any more.
+    /// Unpins all files, because the mount shuts down.
     pub(crate) fn end_all(&self) {
         self.end_retries(self.by_caller.take().into_values());
     }
 
     fn end_retries(&self, retries: impl IntoIterator<Item = Retry>) {
-        retries.into_iter().filter_map(|retry| retry.kept).for_each(|file| self.leases.drop_handle(&file, false));
+        retries.into_iter().filter_map(|retry| retry.pinned).for_each(|file| self.leases.drop_handle(&file, false));
     }
 }

@@ -15,10 +15,8 @@ pub enum SubdirectoryError {
     /// Links are not followed, because whoever may write to their directory could point them anywhere.
     #[error("{0:?} is a symbolic link; give the path of the directory itself")]
     Symlink(String),
-    /// It is of another kind.
     #[error("{0:?} is not a directory")]
     NotDirectory(String),
-    /// The lookup failed.
     #[error("look up {0:?}")]
     Lookup(String, #[source] Errno),
 }

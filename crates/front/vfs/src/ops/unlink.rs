@@ -54,8 +54,8 @@ impl Unlinks {
         self.remove(parent, removed, request, done);
     }
 
-    /// Before a name goes: if it leads to a file open here and is its last, tells the metadata servers so. The kernel
-    /// names only the directory entry, hence the lookup; with nothing open there is nothing to ask.
+    /// Pins the file with this name if it is open here and has no other link. The kernel names only the directory
+    /// entry, so that takes a lookup, unless no file is open.
     fn pin_if_last_name(
         self: &Rc<Self>,
         parent: InodeId,
@@ -77,38 +77,38 @@ impl Unlinks {
         });
     }
 
-    /// Makes a call that takes this name from whatever has it.
+    /// Sends `request`, an unlink or a rename that removes this name.
     pub fn remove(self: &Rc<Self>, parent: InodeId, name: Vec<u8>, request: MdsRequest, done: Done<()>) {
         let losses = self.context.write_losses();
         let this = Rc::clone(self);
-        self.pin_if_last_name(parent, name.clone(), move |guarded| {
+        self.pin_if_last_name(parent, name.clone(), move |pinned| {
             // By now the name may belong to another file.
             if this.context.may_be_superseded(losses) {
                 return done(Err(Errno::EBUSY));
             }
             let changes = this.mds.change_count();
-            let tells_parent = matches!(request, MdsRequest::UnlinkIn { .. });
+            let returns_parent = matches!(request, MdsRequest::UnlinkIn { .. });
             this.mds.call(request.clone(), {
                 let this = Rc::clone(&this);
                 move |result| {
                     this.quota_retries.note_removal();
-                    // Where that failed it is kept all the same, until it is closed.
-                    if let Some(file) = guarded {
+                    // The file stays pinned until it is closed, even if the request has failed.
+                    if let Some(file) = pinned {
                         file.attr_changing();
                     }
                     match &result {
-                        Ok(MdsReply::Attr(directory)) if tells_parent && this.mds.change_count() == changes => {
+                        Ok(MdsReply::Attr(directory)) if returns_parent && this.mds.change_count() == changes => {
                             this.mds.cache_parent(parent, directory.clone());
                         }
                         Ok(_) => this.mds.forget_parent(parent),
                         Err(_) => this.mds.forget_parents(),
                     }
                     match result {
-                        Err(MdsError::Refused(_) | MdsError::Invalid(_)) if tells_parent => {
+                        Err(MdsError::Refused(_) | MdsError::Invalid(_)) if returns_parent => {
                             this.lacks_unlink_in.set(true);
                             this.unlink(parent, name, done);
                         }
-                        // The session that keeps the file has ended: the next one is to keep it first.
+                        // The pin has ended with the session, so the file is pinned again first.
                         Err(MdsError::NotSent(_)) if !this.context.settings.is_stateless => {
                             this.remove(parent, name, request, done)
                         }

@@ -13,13 +13,7 @@ use std::rc::Rc;
 
 /// Creates and opens a file that has no name. It inherits from `parent` what a named file would: the default ACL, or
 /// else `umask`, the group, the redundancy and the key. Unless `flags` has `O_EXCL`, [`Core::link`] can name it.
-pub fn create(
-    core: &Rc<Core>,
-    parent: InodeId,
-    (mut node, umask): (NewNode, u32),
-    flags: i32,
-    done: Done<(Stat, Opened)>,
-) {
+pub fn create(core: &Rc<Core>, parent: InodeId, mut node: NewNode, umask: u32, flags: i32, done: Done<(Stat, Opened)>) {
     spawn_operation(core, done, async move |core: Rc<Core>| {
         // Older servers cannot decode the request.
         match completion(|done| core.mds.call(MdsRequest::Levels, |answer| done(Ok(answer)))).await? {
@@ -27,11 +21,11 @@ pub fn create(
             Ok(_) => return Err(Errno::EOPNOTSUPP),
             Err(error) => return Err(core.context.errno_of(&error)),
         }
-        let inherited = core.prepare(parent, &mut node, umask).await?;
+        let inherited = core.apply_default_acl(parent, &mut node, umask).await?;
         let NewNode { mode, uid, gid, .. } = node;
         let file = UnnamedFile { parent, mode, uid, gid, is_linkable: flags & libc::O_EXCL == 0 };
         let (new, opened) = completion(|done| create_and_open(&core, file, flags, done)).await?;
-        let stat = core.inherit(new, inherited).await.inspect_err(|_| core.release(opened.handle))?;
+        let stat = core.store_inherited_acl(new, inherited).await.inspect_err(|_| core.release(opened.handle))?;
         Ok((stat, opened))
     });
 }

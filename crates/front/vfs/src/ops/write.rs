@@ -64,8 +64,8 @@ impl Writer {
         })
     }
 
-    /// The handle through which the page cache writes back, unless what it writes may be from before the lease was lost
-    /// (F5). The kernel takes any handle open for writing, so an old one says nothing of who wrote.
+    /// The handle for a writeback, unless the pages may predate the loss of a lease (F5). The kernel picks any writable
+    /// handle, so the handle does not identify the writer.
     fn writeback_handle(&self, number: u64) -> Result<Rc<Handle>, Errno> {
         let handle = self.handles.get(number)?;
         let file = &handle.file;
@@ -77,7 +77,7 @@ impl Writer {
             return self.handles.get_for_io(number);
         }
         let is_accepted = self.context.settings.writes_before_it_forgets && handle.file.handles.new_writers() > 0;
-        // The next `fsync` tells of a refusal.
+        // The kernel reports a refusal at the next `fsync`.
         if is_accepted { Ok(handle) } else { Err(Errno::EIO) }
     }
 
@@ -153,12 +153,13 @@ impl Writer {
         self.write_file(file, write, done);
     }
 
-    /// Linux forgets the pages under a direct write before it sends it, not after: one that was read meanwhile would
-    /// keep what was there before. A write of many MiB comes in pieces, so reads of a while ago count as well.
+    /// Linux invalidates the pages of a direct write before it sends the write, but not afterwards, so a page that is
+    /// read in between keeps the old data. A large write arrives in pieces, so recent reads count too.
     fn invalidate_after_direct_write(
         self: &Rc<Self>,
         file: &Rc<File>,
-        (offset, len): (u64, u64),
+        offset: u64,
+        len: u64,
         done: Done<u32>,
     ) -> Done<u32> {
         let this = Rc::clone(self);
@@ -178,7 +179,7 @@ impl Writer {
             let offset = write.offset;
             return self.write_at(file, offset, write, done);
         }
-        // Where the end is, only the holder of the exclusive lease knows.
+        // Only the holder of the exclusive lease knows where EOF is.
         let appended = Rc::clone(file);
         let this = Rc::clone(self);
         self.leases.with_volume(file, LeaseMode::Exclusive, move |volume| match volume {
@@ -199,11 +200,11 @@ impl Writer {
             return done(Ok(0));
         }
         if offset != write.offset {
-            // The kernel appended at an end it knew wrongly: what it cached there is not what lies there.
+            // The kernel appended at a stale EOF, so it has cached the data at the wrong offset.
             self.notifier.invalidate(file.inode, true, Box::new(|| ()));
         }
         let is_direct = write.flags & libc::O_DIRECT != 0;
-        let done = if is_direct { self.invalidate_after_direct_write(file, (offset, len), done) } else { done };
+        let done = if is_direct { self.invalidate_after_direct_write(file, offset, len, done) } else { done };
         let durable = write.flags & libc::O_DSYNC != 0;
         let data_only = write.flags & libc::O_SYNC != libc::O_SYNC;
         if durable {

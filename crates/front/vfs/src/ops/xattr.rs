@@ -48,7 +48,7 @@ impl Xattrs {
         if let Some(kind) = AclKind::named(&name) {
             return self.acl_xattr(inode, kind, done);
         }
-        if !is_kept(&name) {
+        if !has_supported_namespace(&name) {
             return done(Err(Errno::EOPNOTSUPP));
         }
         let file = if name == CAPABILITY { self.files.get(inode) } else { None };
@@ -58,9 +58,9 @@ impl Xattrs {
         {
             return done(Err(Errno::ENODATA));
         }
-        let asked_at = file.as_ref().map(|file| file.attr_changes());
+        let changes_before = file.as_ref().map(|file| file.attr_changes());
         let learn = Box::new(move |result: Result<Vec<u8>, Errno>| {
-            if let Some(file) = file.filter(|file| Some(file.attr_changes()) == asked_at) {
+            if let Some(file) = file.filter(|file| Some(file.attr_changes()) == changes_before) {
                 let known = match &result {
                     Ok(_) => Some(true),
                     Err(errno) if *errno == Errno::ENODATA => Some(false),
@@ -75,7 +75,7 @@ impl Xattrs {
 
     /// Sets an extended attribute; `flags` as `setxattr(2)`.
     pub fn set(self: &Rc<Self>, inode: InodeId, name: Vec<u8>, value: Vec<u8>, flags: i32, done: Done<()>) {
-        if !is_kept(&name) {
+        if !has_supported_namespace(&name) {
             return done(Err(Errno::EOPNOTSUPP));
         }
         if value.len() > XATTR_VALUE_MAX {
@@ -119,7 +119,7 @@ impl Xattrs {
 
     /// Removes an extended attribute.
     pub fn remove(self: &Rc<Self>, inode: InodeId, name: Vec<u8>, done: Done<()>) {
-        if !is_kept(&name) {
+        if !has_supported_namespace(&name) {
             return done(Err(Errno::EOPNOTSUPP));
         }
         self.change(inode, MdsRequest::RemoveXattr { inode, name }, done);
@@ -147,7 +147,9 @@ impl Xattrs {
         let waiting = Rc::clone(file);
         let removed: Done<()> = Box::new(move |result| {
             let result = result.or_else(|errno| if errno == Errno::ENODATA { Ok(()) } else { Err(errno) });
-            waiting.protection.end_removal().into_iter().for_each(|then| then(result));
+            for then in waiting.protection.end_removal() {
+                then(result);
+            }
         });
         let this = Rc::clone(self);
         let found = move |result: Result<Vec<u8>, Errno>| match result {
@@ -177,11 +179,16 @@ impl Xattrs {
         if let Some(acl) = known {
             return Ok(acl);
         }
-        let acl = self.stored_acl(inode, kind).await?;
+        // Only a miss is boxed, because NFS checks the ACL with each read and write.
+        let acl = self.boxed_stored_acl(inode, kind).await?;
         if self.acl_generation.get() == round {
             self.acls.borrow_mut().insert((inode, kind), acl.clone());
         }
         Ok(acl)
+    }
+
+    fn boxed_stored_acl(&self, inode: InodeId, kind: AclKind) -> crate::BoxedFuture<'_, Result<Option<Acl>, Errno>> {
+        Box::pin(self.stored_acl(inode, kind))
     }
 
     /// An ACL as the value of its extended attribute.
@@ -209,7 +216,9 @@ impl Xattrs {
     }
 }
 
-/// Attributes that are kept have one of these before their name, as on other file systems.
-fn is_kept(name: &[u8]) -> bool {
-    [&b"user."[..], b"trusted.", b"security."].iter().any(|space| name.len() > space.len() && name.starts_with(space))
+/// True for a name in one of the namespaces that are stored, as on other file systems.
+fn has_supported_namespace(name: &[u8]) -> bool {
+    [&b"user."[..], b"trusted.", b"security."]
+        .iter()
+        .any(|namespace| name.len() > namespace.len() && name.starts_with(namespace))
 }

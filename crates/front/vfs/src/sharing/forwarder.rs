@@ -6,7 +6,7 @@ use crate::file::table::File;
 use crate::metadata::MetadataCalls;
 use crate::sharing::Holder;
 use crate::sharing::message::{FileAction, FileAnswer, FileRequest};
-use crate::sharing::peers::{Lost, Peers, ServeGuest, TRANSIT_MAX};
+use crate::sharing::peers::{NoReply, Peers, ServeGuest, TRANSIT_MAX};
 use crate::sharing::record::{key, prefix};
 use crate::{Errno, completion};
 use cairn_env::Buf;
@@ -129,13 +129,14 @@ impl Forwarder {
         let holder = file.sharing.holder()?;
         let peers = self.peers.get()?;
         let store = self.context.backend.store()?;
-        // The holder cannot see how long a change waits here. Its writer keeps its locks for as long as the session is
-        // seen to stand, without a pause in which another could have taken its place.
+        // The holder cannot see how long a change was queued here. So it is sent only if the session was seen alive all
+        // that time, which shows that the writer still has its locks.
         let served = Cell::new(Some(monotonic()));
         let may_send = || {
-            let stands = served.get().is_some_and(|at| since(at) <= TRANSIT_MAX) && self.context.backend.is_served();
-            served.set(stands.then(monotonic));
-            stands || !action.changes()
+            let is_session_alive =
+                served.get().is_some_and(|at| since(at) <= TRANSIT_MAX) && self.context.backend.is_served();
+            served.set(is_session_alive.then(monotonic));
+            is_session_alive || !action.changes()
         };
         let watched = async {
             while may_send() {
@@ -149,7 +150,7 @@ impl Forwarder {
             never = watched => never,
             () = until_withdrawn(&store, key(inode, holder.mount)) => {
                 peers.disconnect(holder.mount);
-                Err(Lost::Unknown)
+                Err(NoReply::Unknown)
             }
         };
         if !matches!(answer, Ok((FileAnswer::Done { .. } | FileAnswer::Failed(_), _))) {
@@ -159,7 +160,7 @@ impl Forwarder {
             Ok((FileAnswer::Done { number, checksum }, data)) if checksum == crc32c(&data) => Some(Ok((number, data))),
             Ok((FileAnswer::Done { .. }, _)) => Some(Err(Errno::EIO)),
             Ok((FileAnswer::Failed(errno), _)) => Some(Err(Errno::from_raw(errno))),
-            Err(Lost::Unknown) if action == FileAction::Append => Some(Err(Errno::EIO)),
+            Err(NoReply::Unknown) if action == FileAction::Append => Some(Err(Errno::EIO)),
             Ok((FileAnswer::NotHolder, _)) | Err(_) => None,
         }
     }
@@ -204,7 +205,7 @@ async fn ask_in_pieces(
     whole: FileAction,
     data: Buf,
     may_send: &dyn Fn() -> bool,
-) -> Result<(FileAnswer, Buf), Lost> {
+) -> Result<(FileAnswer, Buf), NoReply> {
     let written = |count: usize| Ok((FileAnswer::Done { number: count as u64, checksum: crc32c(&[]) }, Buf::default()));
     let FileAction::Write { offset } = whole else {
         return peers.ask(holder, FileRequest { inode, action: whole, checksum: crc32c(&data) }, data, may_send).await;

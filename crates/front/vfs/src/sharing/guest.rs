@@ -9,7 +9,7 @@ use crate::core::{Core, Done, Handle};
 use crate::file::leases::Leases;
 use crate::file::table::{File, FileTable};
 use crate::kernel::notifier::Notifier;
-use crate::{Errno, completion};
+use crate::{BoxedFuture, Errno, completion};
 use cairn_env::Buf;
 use cairn_types::InodeId;
 use std::cell::RefCell;
@@ -113,9 +113,11 @@ impl GuestPages {
 /// front end whose clients trust change times calls this when it has granted a lock.
 ///
 /// A holder that does not answer reports within a second, or loses its lease.
-pub async fn refresh_attributes(core: &Rc<Core>, inode: InodeId) {
-    let is_held = core.files.get(inode).is_some_and(|file| file.is_held());
-    if core.context.can_forward() && !is_held {
-        core.forwarder.ask_holders(inode, FileAction::Report).await;
-    }
+pub fn refresh_attributes(core: &Rc<Core>, inode: InodeId) -> BoxedFuture<'_, ()> {
+    Box::pin(async move {
+        let is_held = core.files.get(inode).is_some_and(|file| file.is_held());
+        if core.context.can_forward() && !is_held {
+            core.forwarder.ask_holders(inode, FileAction::Report).await;
+        }
+    })
 }

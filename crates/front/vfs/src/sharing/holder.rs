@@ -40,7 +40,9 @@ impl Core {
     async fn answer(self: &Rc<Self>, request: FileRequest, data: Buf) -> (FileAnswer, Buf) {
         // Guests alone do not keep the lease here.
         let is_served = |file: &Rc<File>| {
-            file.is_exclusive() && !file.lease.is_departing() && file.handles.writers() > file.sharing.guest_requests()
+            file.is_exclusive()
+                && !file.lease.is_invalidating()
+                && file.handles.writers() > file.sharing.guest_requests()
         };
         let Some(file) = self.files.get(request.inode).filter(is_served) else {
             return (FileAnswer::NotHolder, Buf::default());

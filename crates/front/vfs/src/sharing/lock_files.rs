@@ -55,7 +55,7 @@ impl LockFiles {
 }
 
 fn is_writable(file: &File) -> bool {
-    file.is_exclusive() && !file.lease.is_departing()
+    file.is_exclusive() && !file.lease.is_invalidating()
 }
 
 /// Decides whether a file is opened as a lock file, and when such a file may be mapped.

@@ -12,27 +12,39 @@ pub struct FileRequest {
     pub checksum: u32,
 }
 
-/// A forwarded operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FileAction {
     /// Asks for the size.
     Size,
-    /// pread(2).
-    Read { offset: u64, len: u32 },
+    Read {
+        offset: u64,
+        len: u32,
+    },
     /// lseek(2) to the next data or hole.
-    Seek { offset: u64, data: bool },
-    /// pwrite(2).
-    Write { offset: u64 },
-    /// write(2) with `O_APPEND`.
+    Seek {
+        offset: u64,
+        data: bool,
+    },
+    Write {
+        offset: u64,
+    },
     Append,
-    /// ftruncate(2).
-    Truncate { size: u64 },
-    /// fallocate(2).
-    Allocate { offset: u64, len: u64, mode: i32 },
+    Truncate {
+        size: u64,
+    },
+    /// The fields are the arguments of fallocate(2).
+    Allocate {
+        offset: u64,
+        len: u64,
+        mode: i32,
+    },
     /// Has the holder send the size and the times to the metadata servers.
     Report,
     /// utimensat(2), after all writes that the holder has answered or cached.
-    SetTimes { atime_ns: Option<u64>, mtime_ns: u64 },
+    SetTimes {
+        atime_ns: Option<u64>,
+        mtime_ns: u64,
+    },
 }
 
 impl FileAction {
@@ -48,7 +60,6 @@ impl FileAction {
 /// From the holder to a guest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FileAnswer {
-    /// It succeeded.
     Done {
         /// The size, the offset that was found, or the number of bytes written.
         number: u64,

@@ -29,7 +29,7 @@ const COUNTER_BITS: u32 = 32;
 const KEPT_APPENDS: Level = Level(5);
 
 /// Why a request has no answer.
-pub(super) enum Lost {
+pub(super) enum NoReply {
     NotSent,
     Unknown,
 }
@@ -56,10 +56,10 @@ type Unanswered = (oneshot::Sender<Frame>, Option<Ticket>);
 
 impl Peer {
     /// Waits until the link is up and `is_ready`.
-    async fn until(&self, is_ready: impl Fn() -> bool) -> Result<(), Lost> {
+    async fn until(&self, is_ready: impl Fn() -> bool) -> Result<(), NoReply> {
         loop {
             match self.is_up.get() {
-                Some(false) => return Err(Lost::NotSent),
+                Some(false) => return Err(NoReply::NotSent),
                 Some(true) if is_ready() => return Ok(()),
                 _ => self.changed.notified().await,
             }
@@ -104,7 +104,9 @@ impl Peers {
             (NetEvent::Frame { frame, .. }, None) if link.is_accepted() => serve_guest(Rc::clone(self), link, frame),
             (NetEvent::Frame { frame, .. }, Some(holder)) => {
                 if let Some((waiter, ticket)) = holder.sent.borrow_mut().remove(&frame.id) {
-                    ticket.into_iter().for_each(|ticket| holder.window.borrow_mut().answered(monotonic(), ticket));
+                    if let Some(ticket) = ticket {
+                        holder.window.borrow_mut().answered(monotonic(), ticket);
+                    }
                     holder.changed.notify_waiters();
                     let _ = waiter.send(frame);
                 }
@@ -128,10 +130,14 @@ impl Peers {
 
     fn connect(&self, holder: Holder) -> Rc<Peer> {
         let is_old = |peer: &Peer| since(peer.since.get()) > LINK_AGE_MAX;
-        let earlier =
-            self.holders.borrow().iter().rfind(|it| it.mount == holder.mount).map(|it| it.window.borrow().size());
-        let is_spent = |peer: &mut Rc<Peer>| is_old(peer) && Rc::strong_count(peer) == 1;
-        let spent: Vec<Rc<Peer>> = self.holders.borrow_mut().extract_if(.., is_spent).collect();
+        let earlier = self
+            .holders
+            .borrow()
+            .iter()
+            .rfind(|peer| peer.mount == holder.mount)
+            .map(|peer| peer.window.borrow().size());
+        let is_expired = |peer: &mut Rc<Peer>| is_old(peer) && Rc::strong_count(peer) == 1;
+        let spent: Vec<Rc<Peer>> = self.holders.borrow_mut().extract_if(.., is_expired).collect();
         spent.iter().for_each(|peer| self.links.close(peer.link));
         if let Some(peer) = self.holders.borrow().iter().find(|peer| peer.mount == holder.mount && !is_old(peer)) {
             return Rc::clone(peer);
@@ -197,20 +203,22 @@ impl Peers {
         request: FileRequest,
         data: Buf,
         may_send: &dyn Fn() -> bool,
-    ) -> Result<(FileAnswer, Buf), Lost> {
+    ) -> Result<(FileAnswer, Buf), NoReply> {
         let peer = self.connect(holder);
         let size = if let FileAction::Read { len, .. } = request.action { len as usize } else { data.len() };
         let mut turn = if size > 0 { Some(peer.turn.lock().await) } else { None };
         peer.until(|| size == 0 || peer.window.borrow().is_open()).await?;
         // An append is never divided. One that fills the window keeps its turn, so that it can be repeated at once.
         let is_large_append = request.action == FileAction::Append && size >= peer.window.borrow().size();
-        drop(turn.take_if(|_| !is_large_append));
+        if !is_large_append {
+            drop(turn.take());
+        }
         let begun = monotonic();
-        let answer = self.exchange(&peer, &request, (data, size), may_send).await?;
+        let answer = self.exchange(&peer, &request, data, size, may_send).await?;
         let was_late =
             request.action == FileAction::Append && answer.0 == FileAnswer::NotHolder && since(begun) > TRANSIT_MAX;
         if was_late && peer.keeps_appends.get() && request.checksum != crc32c(&[]) {
-            return self.exchange(&peer, &request, (Buf::default(), 0), may_send).await;
+            return self.exchange(&peer, &request, Buf::default(), 0, may_send).await;
         }
         Ok(answer)
     }
@@ -220,11 +228,12 @@ impl Peers {
         &self,
         peer: &Peer,
         request: &FileRequest,
-        (data, size): (Buf, usize),
+        data: Buf,
+        size: usize,
         may_send: &dyn Fn() -> bool,
-    ) -> Result<(FileAnswer, Buf), Lost> {
+    ) -> Result<(FileAnswer, Buf), NoReply> {
         if peer.is_up.get() != Some(true) || !may_send() {
-            return Err(Lost::NotSent);
+            return Err(NoReply::NotSent);
         }
         let size = size.min(cairn_wire::flow::REQUEST_MAX);
         let ticket = (size > 0).then(|| peer.window.borrow_mut().take(monotonic(), size));
@@ -234,7 +243,7 @@ impl Peers {
         let (waiter, answer) = oneshot::channel();
         peer.sent.borrow_mut().insert(id, (waiter, ticket));
         self.links.send(peer.link, id, request, data);
-        let frame = answer.await.map_err(|_| Lost::Unknown)?;
-        Ok((cairn_wire::decode("answer", &frame.prefix).map_err(|_| Lost::Unknown)?, frame.payload))
+        let frame = answer.await.map_err(|_| NoReply::Unknown)?;
+        Ok((cairn_wire::decode("answer", &frame.prefix).map_err(|_| NoReply::Unknown)?, frame.payload))
     }
 }

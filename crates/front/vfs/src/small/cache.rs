@@ -18,14 +18,14 @@ const PREFETCHED_MAX: u64 = 16_384;
 const _: () = assert!(USE_TIME.as_millis() + NAME_LINGER_TIME.as_millis() < DIRECTORY_LEASE_TERM.as_millis());
 
 /// A directory lease, and what is known under it.
-pub(super) struct Held {
+pub(super) struct HeldLease {
     pub id: u64,
     pub is_exclusive: bool,
     pub granted_at: Instant,
     /// When the last request was sent that the leader answered with this lease.
-    pub asked_at: Instant,
+    pub requested_at: Instant,
     pub is_renewing: bool,
-    /// It answers nothing any more, and waits for deferred changes and readers.
+    /// The lease serves no more lookups, and is released when its deferred changes and readers are done.
     pub is_leaving: bool,
     pub is_recalled: bool,
     pub class: Option<StorageClass>,
@@ -44,13 +44,13 @@ pub(super) struct Held {
     nodes: Vec<InodeId>,
 }
 
-impl Held {
-    pub fn new(lease: DirectoryLease, asked_at: Instant) -> Self {
+impl HeldLease {
+    pub fn new(lease: DirectoryLease, requested_at: Instant) -> Self {
         Self {
             id: lease.id,
             is_exclusive: lease.is_exclusive,
-            granted_at: asked_at,
-            asked_at,
+            granted_at: requested_at,
+            requested_at,
             is_renewing: false,
             is_leaving: false,
             is_recalled: false,
@@ -86,7 +86,7 @@ impl Held {
         self.is_complete = true;
     }
 
-    /// Takes in the names of an answer. Those that are known already may have deferred changes, and stay.
+    /// Caches the names in a reply. Names that are cached already stay, because they may have deferred changes.
     fn learn_names(&mut self, question: &Question, description: &Description) {
         let is_empty = description.own.as_ref().is_some_and(|own| own.attr.size == 0);
         for (entry, _) in &description.entries {
@@ -106,23 +106,23 @@ impl Held {
 
 #[derive(Default)]
 pub(super) struct Cache {
-    pub leases: BTreeMap<InodeId, Held>,
+    pub leases: BTreeMap<InodeId, HeldLease>,
     /// Leases that were given back lately. An answer that was on its way may still name one.
     pub released: BTreeMap<u64, Instant>,
-    pub is_swept: bool,
-    /// Each inode with that of the lease that covers it.
+    pub has_sweeper: bool,
+    /// For each cached inode, the inode whose lease covers it, and its description.
     nodes: FixedMap<InodeId, (InodeId, Node)>,
 }
 
 impl Cache {
-    pub fn usable(&self, inode: InodeId, now: Instant) -> Option<&Held> {
-        self.leases.get(&inode).filter(|held| !held.is_leaving && now.saturating_since(held.asked_at) < USE_TIME)
+    pub fn usable(&self, inode: InodeId, now: Instant) -> Option<&HeldLease> {
+        self.leases.get(&inode).filter(|held| !held.is_leaving && now.saturating_since(held.requested_at) < USE_TIME)
     }
 
-    /// An inode, with that of the lease that covers it.
+    /// Returns the inode whose lease covers `inode`, and the cached description of `inode`.
     pub fn node(&self, inode: InodeId, now: Instant) -> Option<(InodeId, &Node)> {
-        let (under, node) = self.nodes.get(&inode)?;
-        self.usable(*under, now).map(|_| (*under, node))
+        let (lease_inode, node) = self.nodes.get(&inode)?;
+        self.usable(*lease_inode, now).map(|_| (*lease_inode, node))
     }
 
     /// An inode that has deferred changes, whether or not its lease is still usable.
@@ -131,14 +131,17 @@ impl Cache {
     }
 
     /// A directory stays under its own lease, which changes in it need anyway.
-    pub fn put_node(&mut self, under: InodeId, node: Node) {
+    pub fn put_node(&mut self, lease_inode: InodeId, node: Node) {
         let inode = node.attr.inode;
-        let known = self.nodes.get(&inode).map(|(under, _)| *under);
-        let Some(held) = self.leases.get_mut(&under).filter(|_| under == inode || known != Some(inode)) else { return };
-        if known != Some(under) {
+        let known = self.nodes.get(&inode).map(|(lease_inode, _)| *lease_inode);
+        let Some(held) = self.leases.get_mut(&lease_inode).filter(|_| lease_inode == inode || known != Some(inode))
+        else {
+            return;
+        };
+        if known != Some(lease_inode) {
             held.nodes.push(inode);
         }
-        self.nodes.insert(inode, (under, node));
+        self.nodes.insert(inode, (lease_inode, node));
     }
 
     /// Takes over the attributes from the reply to a change, which is old if the call was repeated.
@@ -153,9 +156,14 @@ impl Cache {
         self.nodes.remove(&inode);
     }
 
-    /// Takes in an answer that came with the lease on `inode`, except for inodes with deferred changes.
-    pub fn learn(&mut self, inode: InodeId, asked: (&Question, &Description), is_deferred: impl Fn(InodeId) -> bool) {
-        let (question, description) = asked;
+    /// Caches a reply that came with the lease on `inode`, except for inodes with deferred changes.
+    pub fn learn(
+        &mut self,
+        inode: InodeId,
+        question: &Question,
+        description: &Description,
+        is_deferred: impl Fn(InodeId) -> bool,
+    ) {
         let Some(held) = self.leases.get_mut(&inode) else { return };
         held.learn_names(question, description);
         let nodes = description.own.iter().chain(description.entries.iter().map(|(_, node)| node));
@@ -164,10 +172,10 @@ impl Cache {
         }
     }
 
-    pub fn remove(&mut self, inode: InodeId) -> Option<Held> {
+    pub fn remove(&mut self, inode: InodeId) -> Option<HeldLease> {
         let held = self.leases.remove(&inode)?;
         for covered in &held.nodes {
-            if self.nodes.get(covered).is_some_and(|(under, _)| *under == inode) {
+            if self.nodes.get(covered).is_some_and(|(lease_inode, _)| *lease_inode == inode) {
                 self.nodes.remove(covered);
             }
         }

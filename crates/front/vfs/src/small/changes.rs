@@ -1,18 +1,16 @@
-//! Changes of names and attributes: each is deferred if its outcome is certain, and otherwise sent and followed in the
-//! cache.
+//! Changes names and attributes. A change that is certain to succeed is acknowledged at once and committed later. Any
+//! other is sent first, and its reply updates the cache.
 
 use super::content::Content;
-use super::queries::{self, is_plain_name};
-use super::queue::{self, Change, Record, SessionTie, StepEnd};
-use super::{Shared, leases, unexpected};
+use super::queries::is_plain_name;
+use super::queue::{Change, Record, SessionBinding, StepEnd};
+use super::{Shared, leases, queries, queue, unexpected};
 use crate::backend::{Backend, CallDone};
 use cairn_env_real::clock::monotonic;
-use cairn_types::{CHUNK_SIZE_DEFAULT, Epoch, InodeId, Redundancy, VolumeId};
+use cairn_types::{CHUNK_SIZE_DEFAULT, Epoch, InodeId, Redundancy, Timestamp, VolumeId};
 use cairn_wire::mds::directory_snapshots::SNAPSHOTS_DIRECTORY;
-use cairn_wire::mds::small_files::{
-    self, Node, Question, RESERVED_INODES, SmallFileReply, SmallFileRequest, Step, StepDone,
-};
-use cairn_wire::mds::{Attr, InodeKind, LeaseGrant, LeaseMode, MdsError, MdsReply, MdsRequest, SetAttr};
+use cairn_wire::mds::small_files::{Node, Question, RESERVED_INODES, SmallFileReply, SmallFileRequest, Step, StepDone};
+use cairn_wire::mds::{Attr, InodeKind, LeaseGrant, LeaseMode, MdsError, MdsReply, MdsRequest, SetAttr, small_files};
 use std::ops::Range;
 use std::rc::Rc;
 
@@ -23,7 +21,7 @@ pub(super) const DEFERRED_EPOCH: Epoch = Epoch(0);
 #[derive(Default)]
 pub(super) struct Reserved {
     numbers: Range<u64>,
-    is_asked_for: bool,
+    is_requested: bool,
 }
 
 pub(super) fn make(shared: &Rc<Shared>, request: MdsRequest, done: CallDone) {
@@ -40,7 +38,7 @@ pub(super) fn make(shared: &Rc<Shared>, request: MdsRequest, done: CallDone) {
         // The end of a pause must not wait for changes that are stuck.
         MdsRequest::DirectorySnapshot(_) => shared.inner.call(request, done),
         _ if shared.options.async_metadata => defer_or_send(shared, request, done),
-        // Only changes to files that are still open can be deferred here, and a new name has no bearing on those.
+        // Only changes to open files can be deferred in this mode, and a new name does not depend on them.
         MdsRequest::Create { .. } | MdsRequest::CreateWith { .. } => send(shared, request, done),
         _ => send_in_order(shared, request, done),
     }
@@ -50,7 +48,7 @@ fn send_in_order(shared: &Rc<Shared>, request: MdsRequest, done: CallDone) {
     let losses = shared.queue.borrow().losses;
     let tie = shared.queue.borrow().tie(&request);
     let written_file = reported_file(&request);
-    let in_turn = Box::new(move |shared: &Rc<Shared>| {
+    let send_now = Box::new(move |shared: &Rc<Shared>| {
         // The name may be another client's by now, or its file may lack its content.
         let uses_name = request.takes_name() || matches!(request, MdsRequest::Rename { .. } | MdsRequest::Link { .. });
         if uses_name && shared.options.async_metadata && shared.queue.borrow().losses != losses {
@@ -66,18 +64,18 @@ fn send_in_order(shared: &Rc<Shared>, request: MdsRequest, done: CallDone) {
                 let owner = Rc::clone(shared);
                 let lookup = MdsRequest::Lookup { parent, name: name.clone() };
                 let check = move |found| match found {
-                    Ok(MdsReply::Attr(attr)) if attr.kind == InodeKind::File && lacks_change(&owner, attr.inode) => {
+                    Ok(MdsReply::Attr(attr)) if attr.kind == InodeKind::File && has_lost_change(&owner, attr.inode) => {
                         done(Err(MdsError::Posix(libc::EIO)));
                     }
                     _ => send(&owner, request, done),
                 };
                 shared.inner.call(lookup, Box::new(check));
             }
-            MdsRequest::Link { inode, .. } if lacks_change(shared, inode) => done(Err(MdsError::Posix(libc::EIO))),
+            MdsRequest::Link { inode, .. } if has_lost_change(shared, inode) => done(Err(MdsError::Posix(libc::EIO))),
             _ => send(shared, request, done),
         }
     });
-    queue::after_commit_or_stall(shared, written_file, in_turn);
+    queue::after_commit_or_stall(shared, written_file, send_now);
 }
 
 /// The file whose writes a request reports, if it does nothing else.
@@ -87,7 +85,7 @@ fn reported_file(request: &MdsRequest) -> Option<InodeId> {
     (set.allocated.is_some() && rest == SetAttr::default()).then_some(*inode)
 }
 
-fn lacks_change(shared: &Shared, inode: InodeId) -> bool {
+fn has_lost_change(shared: &Shared, inode: InodeId) -> bool {
     shared.options.async_metadata && shared.queue.borrow().has_failed(inode)
 }
 
@@ -114,7 +112,8 @@ fn name_of(request: &MdsRequest) -> Option<(InodeId, &Vec<u8>)> {
     }
 }
 
-/// Sends a change. The leader recalls this client's leases for any that is not followed here.
+/// Sends a change and applies its reply to the cache. For changes that cannot be applied, the leader recalls this
+/// client's leases.
 fn send(shared: &Rc<Shared>, request: MdsRequest, done: CallDone) {
     let lease_of = |shared: &Shared, parent| shared.cache.borrow().leases.get(&parent).map(|held| held.id);
     let name = name_of(&request).map(|(parent, name)| (parent, name.clone(), lease_of(shared, parent)));
@@ -124,25 +123,25 @@ fn send(shared: &Rc<Shared>, request: MdsRequest, done: CallDone) {
     let sets_attributes = matches!(request, MdsRequest::SetAttr { .. });
     let recalls_own = u32::from(name.is_none() && !sets_attributes);
     shared.names.borrow_mut().own_changes += recalls_own;
-    let follow = move |answer: Result<MdsReply, MdsError>| {
+    let update_cache = move |answer: Result<MdsReply, MdsError>| {
         owner.names.borrow_mut().own_changes -= recalls_own;
         match (&answer, name) {
             (Ok(reply), Some((parent, name, lease))) => {
-                follow_name(&owner, (parent, name), (creates, has_xattrs), reply);
+                cache_name_change(&owner, parent, name, creates, has_xattrs, reply);
                 // A lease from after the call may have seen later changes than the reply.
                 if lease != lease_of(&owner, parent) {
-                    leases::surrender(&owner, parent);
+                    leases::give_up(&owner, parent);
                 }
             }
-            (Ok(MdsReply::Attr(attr)), None) if sets_attributes => follow_attr(&owner, attr),
+            (Ok(MdsReply::Attr(attr)), None) if sets_attributes => cache_attr(&owner, attr),
             _ => {}
         }
         done(answer);
     };
-    shared.inner.call(request, Box::new(follow));
+    shared.inner.call(request, Box::new(update_cache));
 }
 
-fn follow_attr(shared: &Shared, attr: &Attr) {
+fn cache_attr(shared: &Shared, attr: &Attr) {
     if shared.queue.borrow().changes(attr.inode) {
         shared.cache.borrow_mut().forget_node(attr.inode)
     } else {
@@ -154,10 +153,12 @@ fn new_node(attr: Attr, parent: InodeId) -> Node {
     Node { attr, parent, content: small_files::Content::Leased, has_xattrs: false, is_covered: true }
 }
 
-fn follow_name(
+fn cache_name_change(
     shared: &Rc<Shared>,
-    (parent, name): (InodeId, Vec<u8>),
-    (creates, has_xattrs): (bool, bool),
+    parent: InodeId,
+    name: Vec<u8>,
+    creates: bool,
+    has_xattrs: bool,
     reply: &MdsReply,
 ) {
     let (new, directory) = match reply {
@@ -167,7 +168,7 @@ fn follow_name(
         _ => (None, None),
     };
     match directory {
-        Some(attr) => follow_attr(shared, attr),
+        Some(attr) => cache_attr(shared, attr),
         None => shared.cache.borrow_mut().forget_node(parent),
     }
     let mut cache = shared.cache.borrow_mut();
@@ -175,7 +176,9 @@ fn follow_name(
     let old = held.entry(&name).flatten();
     let class = held.class;
     held.set_entry(name, new.map(|attr| attr.inode));
-    old.into_iter().for_each(|inode| cache.forget_node(inode));
+    if let Some(inode) = old {
+        cache.forget_node(inode);
+    }
     if let MdsReply::CreatedIn { attr, lease, .. } = reply {
         cache.put_node(parent, Node { has_xattrs, ..new_node(attr.clone(), parent) });
         drop(cache);
@@ -185,13 +188,13 @@ fn follow_name(
     }
 }
 
-/// An inode whose changes may be deferred, with that of the lease that allows it.
+/// If changes of `inode` may be deferred, returns the inode whose lease allows that, and the description of `inode`.
 fn deferrable(shared: &Rc<Shared>, inode: InodeId) -> Option<(InodeId, Node)> {
-    let (under, node) = queries::node(shared, inode)?;
-    let is_exclusive = shared.cache.borrow().leases[&under].is_exclusive;
+    let (lease_inode, node) = queries::node(shared, inode)?;
+    let is_exclusive = shared.cache.borrow().leases[&lease_inode].is_exclusive;
     // Flags and ACLs are extended attributes.
-    let is_plain = is_exclusive && !queries::may_have_xattrs(shared, under, &node);
-    (is_plain && node.attr.nlink > 0 && shared.queue.borrow().takes_more()).then_some((under, node))
+    let is_plain = is_exclusive && !queries::may_have_xattrs(shared, lease_inode, &node);
+    (is_plain && node.attr.nlink > 0 && shared.queue.borrow().has_capacity()).then_some((lease_inode, node))
 }
 
 /// True when the change may be answered before it commits. By default that holds only for a file that was just created
@@ -216,17 +219,17 @@ pub(super) fn set_attributes(
     let is_simple = |(_, node): &(InodeId, Node)| {
         set.size.is_none() && !set.remains_zeroed && set.grow_to <= size.or(Some(node.attr.size))
     };
-    let date = shared.dates.borrow().get(&inode).copied();
-    let at_ns = date.unwrap_or_else(|| shared.inner.wall_ns());
+    let ctime_override = shared.ctime_overrides.borrow().get(&inode).copied();
+    let changed_at = ctime_override.unwrap_or_else(|| shared.inner.wall());
     let deferred = may_defer(shared, inode).then(|| deferrable(shared, inode)).flatten().filter(is_simple);
-    let Some((under, Node { attr: old, .. })) = deferred.filter(|_| set != SetAttr::default()) else {
+    let Some((lease_inode, Node { attr: old, .. })) = deferred.filter(|_| set != SetAttr::default()) else {
         let done = updating(shared, inode, done);
-        if record.is_none() && date.is_none() {
+        if record.is_none() && ctime_override.is_none() {
             return send_in_order(shared, MdsRequest::SetAttr { inode, set }, done);
         }
         let end = Box::new(move |shared: &Rc<Shared>, outcome| match outcome {
             Ok(StepDone::Changed(attr)) => {
-                follow_attr(shared, &attr);
+                cache_attr(shared, &attr);
                 done(Ok(MdsReply::Attr(attr)));
             }
             other => done(other.and_then(|other| Err(unexpected(other)))),
@@ -234,8 +237,8 @@ pub(super) fn set_attributes(
         let tie = shared.queue.borrow().tie(&MdsRequest::SetAttr { inode, set: set.clone() });
         let step = Step::SetAttr { inode, set, record: None };
         return match record {
-            Some(_) => queue::push(shared, Change { at_ns, step, record, lease: None, end }),
-            None => queue::after_commit(shared, move |shared| send_step(shared, (at_ns, step), tie, end)),
+            Some(_) => queue::push(shared, Change { changed_at, step, record, lease: None, end }),
+            None => queue::after_commit(shared, move |shared| send_step(shared, changed_at, step, tie, end)),
         };
     };
     let attr = Attr {
@@ -246,26 +249,26 @@ pub(super) fn set_attributes(
         allocated: set.allocated.unwrap_or(old.allocated),
         atime_ns: set.atime_ns.unwrap_or(old.atime_ns),
         mtime_ns: set.mtime_ns.unwrap_or(old.mtime_ns),
-        ctime_ns: next_ctime(shared, &old, at_ns),
+        ctime_ns: next_ctime(shared, &old, changed_at),
         ..old
     };
     shared.cache.borrow_mut().node_mut(inode).expect("just found").attr = attr.clone();
     let end = if record.is_some() { lose_on_error(inode) } else { Box::new(|_: &Rc<Shared>, _| ()) };
     queue::push(
         shared,
-        Change { at_ns, step: Step::SetAttr { inode, set, record: None }, record, lease: Some(under), end },
+        Change { changed_at, step: Step::SetAttr { inode, set, record: None }, record, lease: Some(lease_inode), end },
     );
     done(Ok(MdsReply::Attr(attr)));
 }
 
 /// Sends a step in a batch of its own, for which the next one need not wait.
-fn send_step(shared: &Rc<Shared>, step: (u64, Step), tie: SessionTie, end: StepEnd) {
+fn send_step(shared: &Rc<Shared>, changed_at: Timestamp, step: Step, tie: SessionBinding, end: StepEnd) {
     let refusal = shared.queue.borrow().refusal(tie);
     if let Some(error) = refusal {
         return end(shared, Err(error));
     }
     let owner = Rc::clone(shared);
-    shared.send(SmallFileRequest::Batch(vec![step]), move |answer| {
+    shared.send(SmallFileRequest::Batch(vec![(changed_at.as_nanos(), step)]), move |answer| {
         let outcome = answer.and_then(|reply| match reply {
             SmallFileReply::Batch(mut outcomes) => match outcomes.pop() {
                 Some(StepDone::Refused(error)) => Err(error),
@@ -278,8 +281,12 @@ fn send_step(shared: &Rc<Shared>, step: (u64, Step), tie: SessionTie, end: StepE
 }
 
 /// The change time that the metadata servers will give an inode for a deferred change.
-fn next_ctime(shared: &Shared, old: &Attr, at_ns: u64) -> u64 {
-    if shared.has_current_names.get() { at_ns.max(old.ctime_ns.saturating_add(1)) } else { at_ns }
+fn next_ctime(shared: &Shared, old: &Attr, changed_at: Timestamp) -> u64 {
+    if shared.has_current_names.get() {
+        changed_at.as_nanos().max(old.ctime_ns.saturating_add(1))
+    } else {
+        changed_at.as_nanos()
+    }
 }
 
 /// Gives a new file its lease. A file whose creation or content has failed is lost to those who have it open.
@@ -318,7 +325,7 @@ fn defer(shared: &Rc<Shared>, request: MdsRequest, done: CallDone) {
     match request {
         MdsRequest::Create { kind: InodeKind::File, lease: true, .. }
         | MdsRequest::Create { kind: InodeKind::Directory, .. } => {
-            with_number(shared, request, done);
+            create_with_reserved_inode(shared, request, done);
         }
         MdsRequest::UnlinkIn { .. } | MdsRequest::Rmdir { .. } => match remove(shared, &request) {
             Some(attr) => done(Ok(MdsReply::Attr(attr))),
@@ -329,26 +336,26 @@ fn defer(shared: &Rc<Shared>, request: MdsRequest, done: CallDone) {
 }
 
 /// Takes a reserved number, and for a directory the lease on it, and then defers the creation if that is possible.
-fn with_number(shared: &Rc<Shared>, request: MdsRequest, done: CallDone) {
+fn create_with_reserved_inode(shared: &Rc<Shared>, request: MdsRequest, done: CallDone) {
     let finish = |shared: &Rc<Shared>, request, inode, done: CallDone| match create(shared, &request, inode) {
         Some(reply) => done(Ok(reply)),
         None => send_in_order(shared, request, done),
     };
     let mut reserved = shared.reserved.borrow_mut();
     let Some(inode) = reserved.numbers.next().map(InodeId) else {
-        let is_asked_for = std::mem::replace(&mut reserved.is_asked_for, true);
+        let is_requested = std::mem::replace(&mut reserved.is_requested, true);
         drop(reserved);
-        if is_asked_for {
+        if is_requested {
             return send_in_order(shared, request, done);
         }
         let owner = Rc::clone(shared);
         return shared.send(SmallFileRequest::ReserveInodes, move |answer| {
             let Ok(SmallFileReply::Reserved(first)) = answer else {
-                owner.reserved.borrow_mut().is_asked_for = false;
+                owner.reserved.borrow_mut().is_requested = false;
                 return send_in_order(&owner, request, done);
             };
-            owner.reserved.replace(Reserved { numbers: first.0..first.0 + RESERVED_INODES, is_asked_for: false });
-            with_number(&owner, request, done);
+            owner.reserved.replace(Reserved { numbers: first.0..first.0 + RESERVED_INODES, is_requested: false });
+            create_with_reserved_inode(&owner, request, done);
         });
     };
     drop(reserved);
@@ -363,10 +370,11 @@ fn with_number(shared: &Rc<Shared>, request: MdsRequest, done: CallDone) {
 /// Applies a change of the entries of a directory to its cached attributes, and returns them.
 fn change_directory(
     shared: &Shared,
-    (parent, name): (InodeId, &[u8]),
+    parent: InodeId,
+    name: &[u8],
     entry: Option<InodeId>,
     kind: InodeKind,
-    at_ns: u64,
+    changed_at: Timestamp,
 ) -> Attr {
     let mut cache = shared.cache.borrow_mut();
     let step = if entry.is_some() { 1 } else { -1 };
@@ -374,20 +382,21 @@ fn change_directory(
     let attr = &mut cache.node_mut(parent).expect("the caller has found it").attr;
     attr.size = attr.size.saturating_add_signed(step.into());
     attr.nlink = attr.nlink.saturating_add_signed(if kind == InodeKind::Directory { step } else { 0 });
-    (attr.mtime_ns, attr.ctime_ns) = (at_ns, next_ctime(shared, attr, at_ns));
+    attr.mtime_ns = changed_at.as_nanos();
+    attr.ctime_ns = next_ctime(shared, attr, changed_at);
     attr.clone()
 }
 
 fn create(shared: &Rc<Shared>, request: &MdsRequest, inode: InodeId) -> Option<MdsReply> {
     let MdsRequest::Create { parent, ref name, kind, mode, uid, gid, .. } = *request else { return None };
-    let (_, directory) = deferrable(shared, parent).filter(|(under, _)| *under == parent)?;
+    let (_, directory) = deferrable(shared, parent).filter(|(lease_inode, _)| *lease_inode == parent)?;
     let class = shared.cache.borrow().leases[&parent].class?;
     let is_directory = kind == InodeKind::Directory;
     let has_lease = || shared.cache.borrow().usable(inode, monotonic()).is_some_and(|held| held.is_exclusive);
     if queries::entry(shared, parent, name) != Some(None) || (is_directory && !has_lease()) {
         return None;
     }
-    let at_ns = shared.inner.wall_ns();
+    let changed_at = shared.inner.wall();
     let inherits = directory.attr.mode & libc::S_ISGID != 0;
     let attr = Attr {
         inode,
@@ -399,11 +408,11 @@ fn create(shared: &Rc<Shared>, request: &MdsRequest, inode: InodeId) -> Option<M
         size: 0,
         allocated: 0,
         rdev: 0,
-        atime_ns: at_ns,
-        mtime_ns: at_ns,
-        ctime_ns: at_ns,
+        atime_ns: changed_at.as_nanos(),
+        mtime_ns: changed_at.as_nanos(),
+        ctime_ns: changed_at.as_nanos(),
     };
-    let directory = change_directory(shared, (parent, name), Some(inode), kind, at_ns);
+    let directory = change_directory(shared, parent, name, Some(inode), kind, changed_at);
     let mut cache = shared.cache.borrow_mut();
     cache.put_node(if is_directory { inode } else { parent }, new_node(attr.clone(), parent));
     if let Some(held) = cache.leases.get_mut(&inode) {
@@ -412,7 +421,7 @@ fn create(shared: &Rc<Shared>, request: &MdsRequest, inode: InodeId) -> Option<M
     }
     drop(cache);
     let step = Step::Create { parent, name: name.clone(), inode, kind, mode, uid, gid };
-    queue::push(shared, Change { at_ns, step, record: None, lease: Some(parent), end: lose_on_error(inode) });
+    queue::push(shared, Change { changed_at, step, record: None, lease: Some(parent), end: lose_on_error(inode) });
     shared.created.replace((!is_directory).then(|| Content::created(shared, inode, Some(class))));
     Some(MdsReply::CreatedIn { attr, lease: (!is_directory).then(|| deferred_grant(inode)), parent: directory })
 }
@@ -435,27 +444,31 @@ fn deferred_grant(inode: InodeId) -> LeaseGrant {
 /// Defers an unlink or an rmdir, and returns the attributes that answer it.
 fn remove(shared: &Rc<Shared>, request: &MdsRequest) -> Option<Attr> {
     let (parent, name) = name_of(request)?;
-    deferrable(shared, parent).filter(|(under, _)| *under == parent)?;
+    deferrable(shared, parent).filter(|(lease_inode, _)| *lease_inode == parent)?;
     let inode = queries::entry(shared, parent, name)??;
-    let (under, Node { attr, has_xattrs, .. }) = deferrable(shared, inode)?;
+    let (lease_inode, Node { attr, has_xattrs, .. }) = deferrable(shared, inode)?;
     let is_certain = match request {
         // It is a root of snapshots.
         _ if has_xattrs => false,
         // Only its own lease keeps others from creating in a directory.
-        MdsRequest::Rmdir { .. } => attr.kind == InodeKind::Directory && attr.size == 0 && under == inode,
-        _ => attr.kind != InodeKind::Directory && under == parent,
+        MdsRequest::Rmdir { .. } => attr.kind == InodeKind::Directory && attr.size == 0 && lease_inode == inode,
+        _ => attr.kind != InodeKind::Directory && lease_inode == parent,
     };
     if !is_certain || shared.updating.borrow().contains(&inode) {
         return None;
     }
-    let at_ns = shared.inner.wall_ns();
-    let directory = change_directory(shared, (parent, name), None, attr.kind, at_ns);
+    let changed_at = shared.inner.wall();
+    let directory = change_directory(shared, parent, name, None, attr.kind, changed_at);
     shared.cache.borrow_mut().forget_node(inode);
     let step = if attr.kind == InodeKind::File && shared.has_current_names.get() {
         Step::RemoveUnchanged { parent, name: name.clone(), inode, ctime_ns: attr.ctime_ns }
     } else {
         Step::Remove { parent, name: name.clone(), inode }
     };
-    queue::push(shared, Change { at_ns, step, record: None, lease: Some(parent), end: Box::new(|_, _| ()) });
-    Some(if attr.kind == InodeKind::Directory { Attr { nlink: 0, ctime_ns: at_ns, ..attr } } else { directory })
+    queue::push(shared, Change { changed_at, step, record: None, lease: Some(parent), end: Box::new(|_, _| ()) });
+    Some(if attr.kind == InodeKind::Directory {
+        Attr { nlink: 0, ctime_ns: changed_at.as_nanos(), ..attr }
+    } else {
+        directory
+    })
 }

@@ -1,6 +1,6 @@
 //! Asks for directory leases, renews those in use, and gives them up.
 
-use super::cache::{Held, USE_TIME};
+use super::cache::{HeldLease, USE_TIME};
 use super::{Shared, queue, unexpected};
 use crate::backend::Backend;
 use cairn_env_real::clock::monotonic;
@@ -21,20 +21,20 @@ const SHARED_AGE_MAX: Duration = Duration::from_secs(3);
 /// Names and inodes in the cache. Beyond it, all leases are given up.
 const CACHED_MAX: usize = 1 << 19;
 
-/// Asks a question about an inode together with a lease on it, and caches what that covers.
+/// Sends a query that also requests or renews the lease on the inode, and caches the reply.
 pub(super) fn ask(
     shared: &Rc<Shared>,
     inode: InodeId,
     question: Question,
     done: impl FnOnce(&Rc<Shared>, Result<Description, MdsError>) + 'static,
 ) {
-    let asked_at = monotonic();
+    let requested_at = monotonic();
     let owner = Rc::clone(shared);
     let is_renewal = question == Question::Nothing && shared.cache.borrow().leases.contains_key(&inode);
     shared.send(SmallFileRequest::Lease { inode, question: question.clone() }, move |answer| match answer {
         Ok(SmallFileReply::Described(description)) => {
             if !is_renewal || owner.cache.borrow().leases.contains_key(&inode) {
-                learn(&owner, inode, (&question, &description), asked_at);
+                learn(&owner, inode, &question, &description, requested_at);
             }
             done(&owner, Ok(*description));
         }
@@ -43,10 +43,10 @@ pub(super) fn ask(
     });
 }
 
-fn learn(shared: &Rc<Shared>, inode: InodeId, (question, description): (&Question, &Description), asked_at: Instant) {
+fn learn(shared: &Rc<Shared>, inode: InodeId, question: &Question, description: &Description, requested_at: Instant) {
     let known = shared.cache.borrow().leases.get(&inode).map(|held| held.id);
     if known.is_some() && known != description.lease.map(|lease| lease.id) {
-        surrender(shared, inode);
+        give_up(shared, inode);
     }
     let Some(lease) = description.lease else {
         return shared.names.borrow_mut().note_change(inode, monotonic());
@@ -54,20 +54,20 @@ fn learn(shared: &Rc<Shared>, inode: InodeId, (question, description): (&Questio
     let mut cache = shared.cache.borrow_mut();
     let queue = shared.queue.borrow();
     if !cache.leases.contains_key(&inode) && !cache.released.contains_key(&lease.id) && !queue.changes(inode) {
-        cache.leases.insert(inode, Held::new(lease, asked_at));
-        if !std::mem::replace(&mut cache.is_swept, true) {
+        cache.leases.insert(inode, HeldLease::new(lease, requested_at));
+        if !std::mem::replace(&mut cache.has_sweeper, true) {
             runtime::spawn(sweep(Rc::downgrade(shared)));
         }
     }
     if let Some(held) = cache.leases.get_mut(&inode).filter(|held| held.id == lease.id) {
-        held.asked_at = held.asked_at.max(asked_at);
+        held.requested_at = held.requested_at.max(requested_at);
         held.is_exclusive |= lease.is_exclusive;
         // A directory that is not committed yet has the class of its parent.
         if description.own.is_some() {
             held.class = description.class;
         }
         if !held.is_leaving && !lease.is_recalled {
-            cache.learn(inode, (question, description), |inode| queue.changes(inode));
+            cache.learn(inode, question, description, |inode| queue.changes(inode));
         }
     }
     drop((cache, queue));
@@ -76,13 +76,13 @@ fn learn(shared: &Rc<Shared>, inode: InodeId, (question, description): (&Questio
     }
 }
 
-/// Notes that the lease on an inode has answered something.
-pub(super) fn used(shared: &Rc<Shared>, inode: InodeId) {
+/// Call it when the lease on `inode` has served a lookup, so that only leases in use are renewed.
+pub(super) fn renew_if_due(shared: &Rc<Shared>, inode: InodeId) {
     let now = monotonic();
     let mut cache = shared.cache.borrow_mut();
     let Some(held) = cache.leases.get_mut(&inode) else { return };
-    let is_due = now.saturating_since(held.asked_at) >= RENEW_AGE && !held.is_renewing;
-    if !is_due || (wants_better(shared, held) && now.saturating_since(held.granted_at) >= SHARED_AGE_MAX) {
+    let is_due = now.saturating_since(held.requested_at) >= RENEW_AGE && !held.is_renewing;
+    if !is_due || (wants_exclusive(shared, held) && now.saturating_since(held.granted_at) >= SHARED_AGE_MAX) {
         return;
     }
     held.is_renewing = true;
@@ -92,7 +92,7 @@ pub(super) fn used(shared: &Rc<Shared>, inode: InodeId) {
     });
 }
 
-fn wants_better(shared: &Shared, held: &Held) -> bool {
+fn wants_exclusive(shared: &Shared, held: &HeldLease) -> bool {
     shared.options.async_metadata && !held.is_exclusive
 }
 
@@ -105,21 +105,21 @@ async fn sweep(shared: Weak<Shared>) {
         cache.released.retain(|_, at| now.saturating_since(*at) < DIRECTORY_LEASE_TERM);
         shared.names.borrow_mut().sweep(now);
         if cache.leases.is_empty() {
-            cache.is_swept = false;
+            cache.has_sweeper = false;
             return;
         }
         let is_full = cache.count() > CACHED_MAX;
-        let is_over = |held: &Held| {
-            is_full || now.saturating_since(held.asked_at) >= USE_TIME + RENEW_WAIT * u32::from(held.is_renewing)
+        let has_expired = |held: &HeldLease| {
+            is_full || now.saturating_since(held.requested_at) >= USE_TIME + RENEW_WAIT * u32::from(held.is_renewing)
         };
-        let all: Vec<(InodeId, bool)> = cache.leases.iter().map(|(inode, held)| (*inode, is_over(held))).collect();
+        let all: Vec<(InodeId, bool)> = cache.leases.iter().map(|(inode, held)| (*inode, has_expired(held))).collect();
         drop(cache);
-        for (inode, is_over) in all {
-            if shared.queue.borrow().rests_on(inode) {
-                used(&shared, inode);
+        for (inode, has_expired) in all {
+            if shared.queue.borrow().has_changes_under(inode) {
+                renew_if_due(&shared, inode);
             }
-            if is_over {
-                surrender(&shared, inode);
+            if has_expired {
+                give_up(&shared, inode);
             }
         }
     }
@@ -137,7 +137,7 @@ pub(super) fn recalled(shared: &Rc<Shared>, inode: InodeId, lease: u64) {
         shared.names.borrow_mut().note_change(inode, monotonic());
     }
     drop(cache);
-    surrender(shared, inode);
+    give_up(shared, inode);
 }
 
 fn release(shared: &Shared, inode: InodeId, lease: u64) {
@@ -150,19 +150,21 @@ fn release(shared: &Shared, inode: InodeId, lease: u64) {
     shared.inner.call(MdsRequest::SmallFile(request), Box::new(|_| ()));
 }
 
-pub(super) fn surrender_all(shared: &Rc<Shared>) {
+pub(super) fn give_up_all(shared: &Rc<Shared>) {
     let all: Vec<InodeId> = shared.cache.borrow().leases.keys().copied().collect();
-    all.into_iter().for_each(|inode| surrender(shared, inode));
+    for inode in all {
+        give_up(shared, inode);
+    }
 }
 
 /// Stops using a lease. It ends once its deferred changes have committed (S2) and its readers have their own (S4).
-pub(super) fn surrender(shared: &Rc<Shared>, inode: InodeId) {
+pub(super) fn give_up(shared: &Rc<Shared>, inode: InodeId) {
     let mut cache = shared.cache.borrow_mut();
     let Some(held) = cache.leases.get_mut(&inode).filter(|held| !held.is_leaving) else { return };
     held.is_leaving = true;
     let readers: Vec<_> = held.readers.drain(..).filter_map(|reader| reader.upgrade()).collect();
     drop(cache);
-    let has_changes = shared.queue.borrow().rests_on(inode);
+    let has_changes = shared.queue.borrow().has_changes_under(inode);
     if readers.is_empty() && !has_changes {
         return end(shared, inode);
     }
@@ -181,7 +183,7 @@ pub(super) fn surrender(shared: &Rc<Shared>, inode: InodeId) {
 
 fn end(shared: &Shared, inode: InodeId) {
     let held = shared.cache.borrow_mut().remove(inode).expect("only this removes a lease that is leaving");
-    if held.is_recalled || wants_better(shared, &held) {
+    if held.is_recalled || wants_exclusive(shared, &held) {
         release(shared, inode, held.id);
     }
 }

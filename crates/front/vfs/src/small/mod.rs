@@ -31,7 +31,7 @@ use cairn_export::Cluster;
 use cairn_export::packs::{PackReader, PackWriter, index_packs};
 use cairn_service::Store;
 use cairn_stdx::FixedMap;
-use cairn_types::{ClientId, InodeId, Level, VolumeId};
+use cairn_types::{ClientId, InodeId, Level, Timestamp, VolumeId};
 use cairn_wire::mds::directory_snapshots::SnapshotNews;
 use cairn_wire::mds::quotas::QuotaNews;
 use cairn_wire::mds::small_files::{Pointer, SmallFileReply, SmallFileRequest};
@@ -69,11 +69,11 @@ struct Shared {
     inner: Rc<ClientBackend>,
     options: Options,
     /// The cluster is at the level that has packs.
-    is_on: Cell<bool>,
-    /// And at [`Level::CURRENT_NAMES`].
+    has_packs: Cell<bool>,
+    /// The cluster is at [`Level::CURRENT_NAMES`] or later.
     has_current_names: Cell<bool>,
     names: RefCell<names::KernelNames>,
-    /// Present until that is known for the first time.
+    /// Calls that wait until the cluster's level is known. `None` afterwards.
     early_calls: RefCell<Option<Vec<Later>>>,
     cache: RefCell<Cache>,
     queue: RefCell<Queue>,
@@ -82,8 +82,8 @@ struct Shared {
     writer: PackWriter,
     /// An entry for each change of attributes that is not deferred and has no answer yet.
     updating: RefCell<Vec<InodeId>>,
-    /// See [`Backend::date_updates`].
-    dates: RefCell<FixedMap<InodeId, u64>>,
+    /// The change times that were set with [`Backend::date_updates`].
+    ctime_overrides: RefCell<FixedMap<InodeId, Timestamp>>,
     contents: RefCell<FixedMap<InodeId, Weak<Content>>>,
     /// The file whose creation is being answered, until the file logic adopts it.
     created: RefCell<Option<Rc<Content>>>,
@@ -109,11 +109,11 @@ impl SmallFiles {
             writer: PackWriter::new(inner.cluster()),
             inner,
             options,
-            is_on: Cell::new(false),
+            has_packs: Cell::new(false),
             has_current_names: Cell::new(false),
             names: RefCell::default(),
             updating: RefCell::default(),
-            dates: RefCell::default(),
+            ctime_overrides: RefCell::default(),
             early_calls: RefCell::new(Some(Vec::new())),
             cache: RefCell::default(),
             queue: RefCell::default(),
@@ -134,16 +134,16 @@ impl SmallFiles {
     }
 }
 
-/// Waits for the cluster to have packs, and all that came after them.
+/// Polls the cluster's level, and enables each feature as the level allows it.
 async fn start(shared: Weak<Shared>, cluster: Cluster) {
-    let mut was_on = false;
+    let mut had_packs = false;
     while let Some(inner) = shared.upgrade().map(|shared| Rc::clone(&shared.inner)) {
         let levels = callback(|done| inner.call(MdsRequest::Levels, done)).await;
         drop(inner);
         let has = |level| matches!(levels, Some(Ok(MdsReply::Levels { cluster, .. })) if cluster >= level);
-        let is_on = has(Level::PACKS);
+        let has_packs = has(Level::PACKS);
         let is_current = has(Level::CURRENT_NAMES);
-        if is_on && !std::mem::replace(&mut was_on, true) {
+        if has_packs && !std::mem::replace(&mut had_packs, true) {
             let cluster = cluster.clone();
             let (indexing, indexed) = tokio::sync::oneshot::channel();
             // An agent tries again, and reports what fails.
@@ -151,7 +151,7 @@ async fn start(shared: Weak<Shared>, cluster: Cluster) {
             let _ = runtime::timeout(INDEX_WAIT_MAX, indexed).await;
         }
         if let Some(shared) = shared.upgrade() {
-            shared.is_on.set(shared.is_on.get() || is_on);
+            shared.has_packs.set(shared.has_packs.get() || has_packs);
             shared.has_current_names.set(is_current);
             shared.early_calls.take().into_iter().flatten().for_each(|call| call());
         }
@@ -191,23 +191,27 @@ impl Shared {
     fn session_ended(self: &Rc<Self>) {
         *self.reserved.borrow_mut() = Reserved::default();
         queue::discard(self);
-        leases::surrender_all(self);
+        leases::give_up_all(self);
     }
 }
 
 impl Backend for SmallFiles {
     fn call(&self, request: MdsRequest, done: CallDone) {
-        self.0.when_started(move |shared| match shared.is_on.get() {
-            false => shared.inner.call(request, done),
-            true if request.is_read() => queries::answer(shared, request, done),
-            true => changes::make(shared, request, done),
+        self.0.when_started(move |shared| {
+            if !shared.has_packs.get() {
+                shared.inner.call(request, done);
+            } else if request.is_read() {
+                queries::answer(shared, request, done);
+            } else {
+                changes::make(shared, request, done);
+            }
         });
     }
 
-    fn date_updates(&self, inode: InodeId, at_ns: Option<u64>) {
-        match at_ns {
-            Some(at_ns) => self.0.dates.borrow_mut().insert(inode, at_ns),
-            None => self.0.dates.borrow_mut().remove(&inode),
+    fn date_updates(&self, inode: InodeId, changed_at: Option<Timestamp>) {
+        match changed_at {
+            Some(changed_at) => self.0.ctime_overrides.borrow_mut().insert(inode, changed_at),
+            None => self.0.ctime_overrides.borrow_mut().remove(&inode),
         };
     }
 
@@ -220,7 +224,7 @@ impl Backend for SmallFiles {
         let inode = InodeId(grant.volume.0);
         let content = match shared.created.take().filter(|content| content.inode == inode) {
             Some(content) => content,
-            None if shared.is_on.get() => Content::empty(shared, inode, None),
+            None if shared.has_packs.get() => Content::empty(shared, inode, None),
             None => return shared.inner.adopt(grant),
         };
         if grant.epoch != changes::DEFERRED_EPOCH {
@@ -246,7 +250,7 @@ impl Backend for SmallFiles {
         let now = cairn_env_real::clock::monotonic();
         shared.has_current_names.get().then(|| {
             let is_covered = shared.cache.borrow().usable(parent, now).and_then(|held| held.entry(name)) == Some(inode);
-            if is_covered { shared.names.borrow_mut().give(parent, now) } else { Duration::ZERO }
+            if is_covered { shared.names.borrow_mut().grant_ttl(parent, now) } else { Duration::ZERO }
         })
     }
 
@@ -271,7 +275,7 @@ impl Backend for SmallFiles {
         let shared = Rc::downgrade(&self.0);
         self.0.inner.on_quota_news(Box::new(move |news| match news {
             // The next lease of a directory whose quota is used up allows no deferred creates.
-            QuotaNews::Overrun => shared.upgrade().iter().for_each(leases::surrender_all),
+            QuotaNews::Overrun => shared.upgrade().iter().for_each(leases::give_up_all),
             _ => notify(news),
         }));
     }

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 
 /// The names of a directory that another client has changed are not cached for this long, so that it need not wait.
 const CONTENTION_TIME: Duration = Duration::from_secs(10);
-/// Directories of which that is remembered.
+/// The most directories that are remembered as contended.
 const CONTENDED_MAX: usize = 4096;
 
 /// What the kernel was told of directories lately.
@@ -22,8 +22,8 @@ pub(super) struct KernelNames {
 }
 
 impl KernelNames {
-    /// The time for a name that a lease on `parent` covers.
-    pub fn give(&mut self, parent: InodeId, now: Instant) -> Duration {
+    /// The time to live of a name that a lease on `parent` covers.
+    pub fn grant_ttl(&mut self, parent: InodeId, now: Instant) -> Duration {
         if self.contended_at.get(&parent).is_some_and(|at| now.saturating_since(*at) < CONTENTION_TIME) {
             return Duration::ZERO;
         }

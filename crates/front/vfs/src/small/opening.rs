@@ -25,10 +25,11 @@ pub(super) fn open(shared: &Rc<Shared>, inode: InodeId, mode: LeaseMode, done: O
         if shared.queue.borrow().changes(inode) || (shared.options.async_metadata && mode == LeaseMode::Exclusive) {
             queue::committed(&shared).await;
         }
-        // Only a lease tells what became of writes that are in doubt.
+        // Only under a lease can a flush check whether earlier writes have survived.
         let unleased =
-            mode == LeaseMode::Shared && shared.is_on.get() && !shared.inner.is_doubtful(VolumeId::of_inode(inode));
-        match if unleased { without_lease(&shared, inode).await } else { None } {
+            mode == LeaseMode::Shared && shared.has_packs.get() && !shared.inner.is_doubtful(VolumeId::of_inode(inode));
+        let volume = if unleased { without_lease(&shared, inode).await } else { None };
+        match volume {
             Some(volume) => done(Ok(volume)),
             None => done(with_lease(&shared, inode, mode).await),
         }
@@ -50,10 +51,10 @@ async fn without_lease(shared: &Rc<Shared>, inode: InodeId) -> Option<Rc<dyn Vol
     if queries::node(shared, inode).is_none() {
         callback(|done| leases::ask(shared, inode, Question::Attributes, |_, _| done(()))).await;
     }
-    let (under, node) = queries::node(shared, inode).filter(|(_, node)| node.content == content)?;
+    let (lease_inode, node) = queries::node(shared, inode).filter(|(_, node)| node.content == content)?;
     let reader = Content::unleased(shared, node.attr, pointer, data);
     let mut cache = shared.cache.borrow_mut();
-    let readers = &mut cache.leases.get_mut(&under).expect("just found").readers;
+    let readers = &mut cache.leases.get_mut(&lease_inode).expect("just found").readers;
     readers.retain(|reader| reader.strong_count() > 0);
     readers.push(Rc::downgrade(&reader));
     Some(reader.into_volume())
@@ -98,7 +99,7 @@ async fn with_lease(shared: &Rc<Shared>, inode: InodeId, mode: LeaseMode) -> Res
             Ok(Some(acquired)) => return Ok(wrap(shared, inode, unless_key_is_missing(shared, acquired).await?)),
             Ok(None) => is_packed = false,
             Err(OpenFailure::Mds(MdsError::Packed(_))) => {
-                shared.is_on.set(true);
+                shared.has_packs.set(true);
                 is_packed = true;
                 continue;
             }
@@ -129,7 +130,7 @@ fn wrap(shared: &Rc<Shared>, inode: InodeId, acquired: Acquired) -> Rc<dyn Volum
     if is_exclusive {
         shared.cache.borrow_mut().forget_node(inode);
     }
-    if pointer.is_none() && !(is_exclusive && volume.size() == 0 && shared.is_on.get()) {
+    if pointer.is_none() && !(is_exclusive && volume.size() == 0 && shared.has_packs.get()) {
         return acquired.volume;
     }
     let content = Content::empty(shared, inode, Some(&acquired));

@@ -12,28 +12,29 @@ use std::rc::Rc;
 /// Entries that are fetched ahead at a time.
 const PREFETCH_PAGE: u32 = 512;
 
-/// An inode as a usable lease covers it.
+/// If a usable lease covers `inode`, returns the inode of that lease and the cached description.
 pub(super) fn node(shared: &Rc<Shared>, inode: InodeId) -> Option<(InodeId, Node)> {
-    let (under, node) = shared.cache.borrow().node(inode, monotonic()).map(|(under, node)| (under, node.clone()))?;
-    leases::used(shared, under);
-    Some((under, node))
+    let (lease_inode, node) =
+        shared.cache.borrow().node(inode, monotonic()).map(|(lease_inode, node)| (lease_inode, node.clone()))?;
+    leases::renew_if_due(shared, lease_inode);
+    Some((lease_inode, node))
 }
 
 /// What a name leads to, if a usable lease knows.
 pub(super) fn entry(shared: &Rc<Shared>, parent: InodeId, name: &[u8]) -> Option<Option<InodeId>> {
     let entry = shared.cache.borrow().usable(parent, monotonic())?.entry(name)?;
-    leases::used(shared, parent);
+    leases::renew_if_due(shared, parent);
     Some(entry)
 }
 
 /// A root of snapshots is described as having extended attributes, so that no client defers its removal. So those of
 /// a directory are listed once under each of its leases, which any change of them would recall.
-pub(super) fn may_have_xattrs(shared: &Rc<Shared>, under: InodeId, node: &Node) -> bool {
-    if !node.has_xattrs || under != node.attr.inode || node.attr.kind != InodeKind::Directory {
+pub(super) fn may_have_xattrs(shared: &Rc<Shared>, lease_inode: InodeId, node: &Node) -> bool {
+    if !node.has_xattrs || lease_inode != node.attr.inode || node.attr.kind != InodeKind::Directory {
         return node.has_xattrs;
     }
     let mut cache = shared.cache.borrow_mut();
-    let Some(held) = cache.leases.get_mut(&under) else { return true };
+    let Some(held) = cache.leases.get_mut(&lease_inode) else { return true };
     if let Some(known) = held.has_xattrs {
         return known;
     }
@@ -42,17 +43,18 @@ pub(super) fn may_have_xattrs(shared: &Rc<Shared>, under: InodeId, node: &Node) 
     let owner = Rc::clone(shared);
     drop(cache);
     let learn = move |answer: Result<MdsReply, MdsError>| {
-        if let Some(held) = owner.cache.borrow_mut().leases.get_mut(&under).filter(|held| held.id == lease) {
+        if let Some(held) = owner.cache.borrow_mut().leases.get_mut(&lease_inode).filter(|held| held.id == lease) {
             held.has_xattrs = Some(!matches!(answer, Ok(MdsReply::Bytes(names)) if names.is_empty()));
         }
     };
-    shared.inner.call(MdsRequest::ListXattr { inode: under }, Box::new(learn));
+    shared.inner.call(MdsRequest::ListXattr { inode: lease_inode }, Box::new(learn));
     true
 }
 
 fn cached(shared: &Rc<Shared>, request: &MdsRequest) -> Option<Result<MdsReply, MdsError>> {
     let attr = |inode| node(shared, inode).map(|(_, node)| Ok(MdsReply::Attr(node.attr)));
-    let without_xattrs = |inode| node(shared, inode).filter(|(under, node)| !may_have_xattrs(shared, *under, node));
+    let without_xattrs =
+        |inode| node(shared, inode).filter(|(lease_inode, node)| !may_have_xattrs(shared, *lease_inode, node));
     match *request {
         MdsRequest::Lookup { parent, ref name } => {
             entry(shared, parent, name)?.map_or(Some(Err(MdsError::Posix(libc::ENOENT))), attr)
@@ -74,9 +76,9 @@ fn is_behind(shared: &Shared, request: &MdsRequest) -> bool {
         // Every name with a deferred change is in the cache.
         MdsRequest::Lookup { parent, ref name } => match shared.cache.borrow().usable(parent, monotonic()) {
             Some(held) => held.entry(name).flatten().is_some_and(|inode| queue.changes(inode)),
-            None => queue.changes(parent) || queue.rests_on(parent),
+            None => queue.changes(parent) || queue.has_changes_under(parent),
         },
-        MdsRequest::ReadDir { inode, .. } => queue.changes(inode) || queue.rests_on(inode),
+        MdsRequest::ReadDir { inode, .. } => queue.changes(inode) || queue.has_changes_under(inode),
         MdsRequest::Parent { .. } | MdsRequest::Quota(_) => !queue.is_empty(),
         MdsRequest::GetAttr { inode } | MdsRequest::GetXattr { inode, .. } | MdsRequest::ListXattr { inode } => {
             queue.changes(inode)
@@ -118,7 +120,10 @@ fn current(shared: &Shared, node: Node) -> Attr {
 /// Fetches entries ahead in a directory whose names are asked for one by one.
 fn note_miss(shared: &Rc<Shared>, parent: InodeId) {
     let mut cache = shared.cache.borrow_mut();
-    let size = cache.node(parent, monotonic()).filter(|(under, _)| *under == parent).map(|(_, node)| node.attr.size);
+    let size = cache
+        .node(parent, monotonic())
+        .filter(|(lease_inode, _)| *lease_inode == parent)
+        .map(|(_, node)| node.attr.size);
     let cookie = size.and_then(|size| cache.leases.get_mut(&parent)?.note_miss(size));
     drop(cache);
     if let Some(cookie) = cookie {

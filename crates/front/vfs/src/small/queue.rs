@@ -10,7 +10,7 @@ use cairn_env_real::clock::monotonic;
 use cairn_env_real::runtime;
 use cairn_export::packs::{NewRecord, Placed};
 use cairn_stdx::FixedMap;
-use cairn_types::{ClientId, Duration, InodeId, Instant};
+use cairn_types::{ClientId, Duration, InodeId, Instant, Timestamp};
 use cairn_wire::mds::small_files::{BATCH_MAX, SmallFileReply, SmallFileRequest, Step, StepDone, StorageClass};
 use cairn_wire::mds::{MdsError, MdsRequest};
 use std::cell::RefCell;
@@ -40,7 +40,7 @@ pub(super) enum Record {
 pub(super) type StepEnd = Box<dyn FnOnce(&Rc<Shared>, Result<StepDone, MdsError>)>;
 
 pub(super) struct Change {
-    pub at_ns: u64,
+    pub changed_at: Timestamp,
     pub step: Step,
     pub record: Option<Record>,
     /// The lease under which it was answered. Without one, its caller waits.
@@ -56,7 +56,7 @@ struct Sent {
 }
 
 /// The session in which a call was made, and its error if it must not go on in another.
-pub(super) struct SessionTie {
+pub(super) struct SessionBinding {
     session_ends: u64,
     refusal: Option<MdsError>,
 }
@@ -82,12 +82,12 @@ pub(super) struct Queue {
     of_inode: FixedMap<InodeId, u32>,
     of_lease: FixedMap<InodeId, u32>,
     errors: BTreeMap<InodeId, Errno>,
-    /// The last error of any change. An `fsync` vouches for all changes before it.
+    /// The last error of any change. An `fsync` reports it, because it covers all earlier changes.
     unreported: Option<Errno>,
     /// How many deferred changes have failed.
     pub losses: u64,
     /// The changes up to this number were made in a session that has ended.
-    void_to: u64,
+    cancelled_to: u64,
     /// How many sessions have ended.
     session_ends: u64,
     /// No change of a name or an attribute goes on in another session.
@@ -96,7 +96,7 @@ pub(super) struct Queue {
     failing_since: Option<Instant>,
     is_sending: bool,
     is_stalled: bool,
-    is_timed: bool,
+    has_timer: bool,
 }
 
 fn inodes_of(step: &Step) -> Vec<InodeId> {
@@ -143,7 +143,7 @@ impl Queue {
     }
 
     /// A change that was answered behind a stuck one would hold up the snapshots of its own directory.
-    pub fn takes_more(&self) -> bool {
+    pub fn has_capacity(&self) -> bool {
         !self.is_full() && !self.is_stalled
     }
 
@@ -153,26 +153,29 @@ impl Queue {
     }
 
     /// True while a change that was deferred under the lease on this inode has not committed.
-    pub fn rests_on(&self, inode: InodeId) -> bool {
+    pub fn has_changes_under(&self, inode: InodeId) -> bool {
         self.of_lease.contains_key(&inode)
     }
 
     /// Ties a call that begins to wait here to the present session.
-    pub fn tie(&self, request: &MdsRequest) -> SessionTie {
-        SessionTie { session_ends: self.session_ends, refusal: request.end_if_unsent(ClientId(0), self.binds_changes) }
+    pub fn tie(&self, request: &MdsRequest) -> SessionBinding {
+        SessionBinding {
+            session_ends: self.session_ends,
+            refusal: request.end_if_unsent(ClientId(0), self.binds_changes),
+        }
     }
 
     /// The error of a call whose session has ended while it waited, as if it had waited in the client.
-    pub fn refusal(&self, tie: SessionTie) -> Option<MdsError> {
+    pub fn refusal(&self, tie: SessionBinding) -> Option<MdsError> {
         tie.refusal.filter(|_| tie.session_ends != self.session_ends)
     }
 
     fn end_session(&mut self) {
-        self.void_to = self.queued;
+        self.cancelled_to = self.queued;
         self.session_ends += 1;
     }
 
-    pub fn lets_pass(&self, written_file: Option<InodeId>) -> bool {
+    pub fn may_bypass(&self, written_file: Option<InodeId>) -> bool {
         self.is_stalled && written_file.is_some_and(|file| !self.changes(file))
     }
 
@@ -183,13 +186,17 @@ impl Queue {
 
 pub(super) fn push(shared: &Rc<Shared>, change: Change) {
     let mut queue = shared.queue.borrow_mut();
-    inodes_of(&change.step).into_iter().for_each(|inode| *queue.of_inode.entry(inode).or_default() += 1);
-    change.lease.into_iter().for_each(|inode| *queue.of_lease.entry(inode).or_default() += 1);
+    for inode in inodes_of(&change.step) {
+        *queue.of_inode.entry(inode).or_default() += 1;
+    }
+    if let Some(inode) = change.lease {
+        *queue.of_lease.entry(inode).or_default() += 1;
+    }
     let is_awaited = change.lease.is_none();
     queue.waiting.push_back(change);
     queue.queued += 1;
     drop(queue);
-    if is_awaited { after_commit(shared, |_| ()) } else { go_on(shared) }
+    if is_awaited { after_commit(shared, |_| ()) } else { schedule_batch(shared) }
 }
 
 /// Runs `then` when all changes that are queued now have ended.
@@ -201,21 +208,21 @@ pub(super) fn after_commit(shared: &Rc<Shared>, then: impl FnOnce(&Rc<Shared>) +
 /// Those writes are ahead of the queue anyway (S3).
 pub(super) fn after_commit_or_stall(shared: &Rc<Shared>, written_file: Option<InodeId>, then: Continuation) {
     let mut queue = shared.queue.borrow_mut();
-    if queue.is_empty() || queue.lets_pass(written_file) {
+    if queue.is_empty() || queue.may_bypass(written_file) {
         drop(queue);
         return then(shared);
     }
     let change_count = queue.queued;
     queue.waiters.push_back(Waiter { change_count, written_file, then });
     drop(queue);
-    go_on(shared);
+    schedule_batch(shared);
 }
 
 pub(super) async fn committed(shared: &Rc<Shared>) {
     callback(|done| after_commit(shared, |_| done(()))).await;
 }
 
-/// See [`crate::backend::Backend::commit`].
+/// Waits for the deferred changes that `what` covers, and reports their errors.
 pub(super) fn commit(shared: &Rc<Shared>, inode: InodeId, what: Commit, done: Done<()>) {
     let is_async = shared.options.async_metadata;
     if what == Commit::Barrier {
@@ -227,12 +234,14 @@ pub(super) fn commit(shared: &Rc<Shared>, inode: InodeId, what: Commit, done: Do
     }
     let is_whole = is_async && matches!(what, Commit::All | Commit::Deferred);
     if what == Commit::Report {
-        shared.content(inode).iter().for_each(|content| content.is_new.set(false));
+        if let Some(content) = shared.content(inode) {
+            content.is_new.set(false);
+        }
         if is_async {
             return done(Ok(()));
         }
     }
-    let tell = move |shared: &Rc<Shared>| {
+    let report_errors = move |shared: &Rc<Shared>| {
         let mut queue = shared.queue.borrow_mut();
         let earlier = queue.unreported.take_if(|_| is_whole);
         let error = queue.errors.remove(&inode).or(earlier);
@@ -240,7 +249,7 @@ pub(super) fn commit(shared: &Rc<Shared>, inode: InodeId, what: Commit, done: Do
         done(error.map_or(Ok(()), Err));
     };
     let waits = shared.queue.borrow().changes(inode) || is_whole;
-    if waits { after_commit(shared, tell) } else { tell(shared) }
+    if waits { after_commit(shared, report_errors) } else { report_errors(shared) }
 }
 
 /// The session has ended, and with it the leases under which changes were deferred.
@@ -249,8 +258,8 @@ pub(super) fn discard(shared: &Rc<Shared>) {
     after_commit(shared, |_| ());
 }
 
-/// Sends a batch if one is due, and otherwise sees to it that one is in time.
-fn go_on(shared: &Rc<Shared>) {
+/// Sends a batch if one is due, and otherwise starts the timer for it.
+fn schedule_batch(shared: &Rc<Shared>) {
     let mut queue = shared.queue.borrow_mut();
     let owner = Rc::clone(shared);
     if queue.is_sending || queue.waiting.is_empty() {
@@ -261,12 +270,12 @@ fn go_on(shared: &Rc<Shared>) {
         runtime::spawn(async move {
             send_batch(&owner).await;
             owner.queue.borrow_mut().is_sending = false;
-            go_on(&owner);
+            schedule_batch(&owner);
         });
-    } else if !std::mem::replace(&mut queue.is_timed, true) {
+    } else if !std::mem::replace(&mut queue.has_timer, true) {
         runtime::spawn(async move {
             runtime::sleep(DELAY).await;
-            owner.queue.borrow_mut().is_timed = false;
+            owner.queue.borrow_mut().has_timer = false;
             after_commit(&owner, |_| ());
         });
     }
@@ -283,7 +292,8 @@ async fn place(shared: &Shared, records: &RefCell<Vec<Option<Record>>>) -> Optio
         let appends: Vec<_> = records.borrow().iter().map(append).collect();
         let mut failure = None;
         for (index, append) in appends.into_iter().enumerate() {
-            match if let Some(append) = append { append.await } else { continue } {
+            let Some(append) = append else { continue };
+            match append.await {
                 Ok(placed) => records.borrow_mut()[index] = Some(Record::Placed(placed)),
                 Err(error) => failure = Some(error),
             }
@@ -292,8 +302,8 @@ async fn place(shared: &Shared, records: &RefCell<Vec<Option<Record>>>) -> Optio
         let failing_since = shared.queue.borrow().failing_since.filter(|_| shared.inner.is_served());
         let failing_since = failing_since.unwrap_or_else(monotonic);
         shared.queue.borrow_mut().failing_since = failure.is_some().then_some(failing_since);
-        let is_void = shared.queue.borrow().void_to > shared.queue.borrow().ended;
-        let fails_now = is_void || (shared.options.fail_on_no_space && failure == Some(BlockError::NoSpace));
+        let is_cancelled = shared.queue.borrow().cancelled_to > shared.queue.borrow().ended;
+        let fails_now = is_cancelled || (shared.options.fail_on_no_space && failure == Some(BlockError::NoSpace));
         if failure.is_none() || fails_now || runtime::since(failing_since) >= FAILURE_WAIT_MAX {
             return failure;
         }
@@ -337,7 +347,7 @@ fn stall(shared: &Rc<Shared>) {
     let mut queue = shared.queue.borrow_mut();
     queue.is_stalled = true;
     let waiters = std::mem::take(&mut queue.waiters);
-    let (passing, staying) = waiters.into_iter().partition(|waiter| queue.lets_pass(waiter.written_file));
+    let (passing, staying) = waiters.into_iter().partition(|waiter| queue.may_bypass(waiter.written_file));
     queue.waiters = staying;
     drop(queue);
     for waiter in passing {
@@ -358,19 +368,25 @@ async fn send_changes(
     };
     let records: Vec<_> = records.into_iter().map(|record| record.map(outcome)).collect();
     let first = shared.queue.borrow().ended;
-    let void = shared.queue.borrow().void_to.saturating_sub(first);
+    let cancelled_count = shared.queue.borrow().cancelled_to.saturating_sub(first);
     let mut steps = Vec::new();
     let mut sent = Vec::new();
-    for (at, (Change { at_ns, mut step, lease, end, .. }, placed)) in changes.into_iter().zip(&records).enumerate() {
+    for (at, (Change { changed_at, mut step, lease, end, .. }, placed)) in changes.into_iter().zip(&records).enumerate()
+    {
         let refusal = match (placed, &mut step) {
-            _ if (at as u64) < void => Some(MdsError::SessionEnded(ClientId(0))),
+            _ if (at as u64) < cancelled_count => Some(MdsError::SessionEnded(ClientId(0))),
             (Some(Err(BlockError::NoSpace)), _) => Some(MdsError::NoSpace("for a pack".into())),
             (Some(Err(error)), _) => Some(MdsError::Unavailable(format!("a pack cannot be written: {error}"))),
-            (Some(Ok(placed)), Step::SetAttr { record, .. }) => record.replace(placed.written).and(None),
+            (Some(Ok(placed)), Step::SetAttr { record, .. }) => {
+                *record = Some(placed.written);
+                None
+            }
             _ => None,
         };
         sent.push((Sent { inodes: inodes_of(&step), lease, end }, refusal.clone()));
-        steps.extend(refusal.is_none().then_some((at_ns, step)));
+        if refusal.is_none() {
+            steps.push((changed_at.as_nanos(), step));
+        }
     }
     if steps.is_empty() {
         return finish(shared, sent, Ok(SmallFileReply::Batch(Vec::new())));
@@ -399,18 +415,21 @@ fn finish(shared: &Rc<Shared>, sent: Vec<(Sent, Option<MdsError>)>, answer: Resu
         };
         let mut queue = shared.queue.borrow_mut();
         inodes.iter().for_each(|inode| count_down(&mut queue.of_inode, *inode));
-        lease.into_iter().for_each(|inode| count_down(&mut queue.of_lease, inode));
+        if let Some(inode) = lease {
+            count_down(&mut queue.of_lease, inode);
+        }
         queue.ended += 1;
         if let (Err(error), Some(lease)) = (&outcome, lease) {
             shared.options.log.line(format_args!("{}: a deferred change is lost: {error}", inodes[0]));
             let errno = if mds_errno(error) == Errno::ENOSPC { Errno::ENOSPC } else { Errno::EIO };
-            (queue.unreported, queue.losses) = (Some(errno), queue.losses + 1);
+            queue.unreported = Some(errno);
+            queue.losses += 1;
             queue.errors.extend(inodes.iter().chain([&lease]).map(|inode| (*inode, errno)));
             while queue.errors.len() > ERRORS_MAX {
                 queue.errors.pop_first();
             }
             drop(queue);
-            super::leases::surrender_all(shared);
+            super::leases::give_up_all(shared);
         } else {
             drop(queue);
         }

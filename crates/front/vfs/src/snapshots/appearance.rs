@@ -13,14 +13,13 @@ use super::{Place, place_of};
 use crate::core::Core;
 use crate::ops::dir::Line;
 use cairn_stdx::checksum::crc32c;
-use cairn_types::InodeId;
+use cairn_types::{Duration, InodeId, saturating_nanos};
 use cairn_wire::mds::{Attr, InodeKind};
 
 const IN_SNAPSHOT: u64 = 1 << 52;
 const WIDE: u64 = 1 << 51;
 /// A prime, so that snapshots with evenly spaced ids get different shifts.
 const SHIFT_SECONDS_MAX: u64 = 65_521;
-const SECOND_NS: u64 = 1_000_000_000;
 
 /// True for the `st_ino` of a `.snapshots` and of all below it, on a mount of any release.
 pub fn is_shown_in_snapshot(number: u64) -> bool {
@@ -37,7 +36,8 @@ pub fn shown_attr(core: &Core, attr: &Attr) -> Attr {
     }
     // diff(1) does not enter two directories whose numbers and attributes are equal to the second. No archive
     // restores a change time, so that one is made to differ.
-    let ctime_ns = attr.ctime_ns.wrapping_sub(place.snapshot.0 % SHIFT_SECONDS_MAX * SECOND_NS);
+    let shift = Duration::from_secs(place.snapshot.0 % SHIFT_SECONDS_MAX);
+    let ctime_ns = attr.ctime_ns.wrapping_sub(saturating_nanos(shift));
     Attr { inode: directory_number(place), ctime_ns, ..attr.clone() }
 }
 

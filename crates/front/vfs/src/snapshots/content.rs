@@ -29,9 +29,9 @@ use tokio::sync::Mutex;
 /// How often a request starts over because its content has moved.
 const ATTEMPTS_MAX: usize = 16;
 /// How often a request that waits for a live file looks whether it still has to.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const POLL_PERIOD: Duration = Duration::from_secs(1);
 
-/// Lets the concurrent readers of a live file share one cut.
+/// Lets concurrent readers share one attempt to preserve a live file for its snapshots.
 #[derive(Default)]
 pub(crate) struct SharedCut {
     turn: Mutex<()>,
@@ -45,7 +45,6 @@ enum Query {
     Extents { offset: u64, len: u64 },
 }
 
-/// As [`Core::open`].
 pub(crate) fn open(core: &Rc<Core>, inode: InodeId, flags: i32, done: Done<Opened>) {
     if flags & libc::O_ACCMODE != libc::O_RDONLY {
         return done(Err(Errno::EROFS));
@@ -62,7 +61,6 @@ pub(crate) fn open(core: &Rc<Core>, inode: InodeId, flags: i32, done: Done<Opene
     });
 }
 
-/// As [`Core::read_file`].
 pub(crate) fn read(core: &Rc<Core>, file: &File, offset: u64, len: u32, done: Done<Vec<Buf>>) {
     let inode = file.inode;
     let len = file.size().saturating_sub(offset).min(len.into()) as u32;
@@ -77,7 +75,7 @@ pub(crate) fn read(core: &Rc<Core>, file: &File, offset: u64, len: u32, done: Do
     });
 }
 
-/// As [`Core::seek`].
+/// Finds the next data, or without `data` the next hole, at or after `start`.
 pub(crate) fn seek(core: &Rc<Core>, file: &File, start: u64, data: bool, caller: Caller, done: Done<u64>) {
     let inode = file.inode;
     let size = file.size();
@@ -117,7 +115,7 @@ async fn run(core: &Rc<Core>, inode: InodeId, query: Query) -> Result<BlockReply
         if outcome.is_ok() && !is_live(source) {
             return outcome;
         }
-        // M4.
+        // The live file may have changed during the read, unless the snapshot still shares it (M4).
         let now = current_source(core, place).await?;
         let has_stayed = now == source || (is_live(now) && is_live(source));
         if has_stayed && !matches!(outcome, Err(Errno::ESTALE)) {
@@ -168,8 +166,8 @@ async fn with_open(
     core.leases.add_handle(&file, false);
     let handle = core.handles.insert(&file, libc::O_RDONLY | libc::O_DIRECT);
     let outcome = match borrower {
-        Some(place) => read_live(core, place, (&file, handle), query).await,
-        None => read_open(core, (&file, handle), query).await,
+        Some(place) => read_live(core, place, &file, handle, query).await,
+        None => read_open(core, &file, handle, query).await,
     };
     core.release(handle);
     outcome
@@ -178,11 +176,12 @@ async fn with_open(
 async fn read_live(
     core: &Rc<Core>,
     place: Place,
-    (file, handle): (&Rc<File>, u64),
+    file: &Rc<File>,
+    handle: u64,
     query: Query,
 ) -> Result<BlockReply, Errno> {
-    let is_at_hand = || file.is_held() || file.sharing.is_guest();
-    let writer = if is_at_hand() { None } else { other_writer(core, place).await? };
+    let is_readable_here = || file.is_held() || file.sharing.is_guest();
+    let writer = if is_readable_here() { None } else { other_writer(core, place).await? };
     if writer.is_some() {
         preserve_once(core, file).await;
         // If that has failed, the lease or its holder may still serve.
@@ -191,16 +190,16 @@ async fn read_live(
     // A writer that has come since would keep this request waiting until it closes the file.
     let outdated = async {
         loop {
-            runtime::sleep(LOOK_EVERY).await;
+            runtime::sleep(POLL_PERIOD).await;
             let now = other_writer(core, place).await;
-            if !now.is_ok_and(|now| now.is_none() || now == writer || is_at_hand()) {
+            if !now.is_ok_and(|now| now.is_none() || now == writer || is_readable_here()) {
                 break;
             }
         }
     };
     tokio::select! {
         biased;
-        outcome = read_open(core, (file, handle), query) => outcome,
+        outcome = read_open(core, file, handle, query) => outcome,
         () = outdated => Err(Errno::ESTALE),
     }
 }
@@ -226,7 +225,7 @@ async fn preserve_once(core: &Core, file: &File) {
     cut.ended.set(before + 1);
 }
 
-async fn read_open(core: &Rc<Core>, (file, handle): (&Rc<File>, u64), query: Query) -> Result<BlockReply, Errno> {
+async fn read_open(core: &Rc<Core>, file: &Rc<File>, handle: u64, query: Query) -> Result<BlockReply, Errno> {
     let lease = |done: Done<()>| {
         let then = move |volume: Result<Rc<dyn Volume>, Errno>| done(volume.map(drop));
         core.leases.begin_use(file, Waiter { need: LeaseMode::Shared, opens: true, then: Box::new(then) });

@@ -1,7 +1,8 @@
 //! Holds a change of content back during a pause, and until its file is preserved (M1).
 //!
-//! A change waits here before it takes anything that a cut or a pause would wait for (M3). That includes
-//! `Leases::begin_attr_update`, since both report the size.
+//! A snapshot *borrows* a file while it shares the file's live content. To *preserve* the file, a *cut* freezes that
+//! content in a layer. A change waits here before it takes anything that a cut or a pause would wait for (M3). That
+//! includes `Leases::begin_attr_update`, since both report the size.
 
 use super::{ask_whether, preserve};
 use crate::Errno;
@@ -58,7 +59,7 @@ impl Gate {
         self.pauses.set(self.pauses.get() + 1);
     }
 
-    /// Ends one pause.
+    /// Ends one pause. Changes resume when the last one has ended.
     pub(super) fn open(&self) {
         self.pauses.set(self.pauses.get() - 1);
         self.generation.set(self.generation.get() + 1);
@@ -102,7 +103,7 @@ pub(crate) struct Clearance {
     leases: Cell<u64>,
     in_flight: Cell<u64>,
     /// When it was last known not to be borrowed.
-    given_in: Cell<Option<Period>>,
+    cleared_in: Cell<Option<Period>>,
     /// In the order of their arrival. One task works for them all.
     waiting: RefCell<Vec<Kept>>,
 }
@@ -171,7 +172,9 @@ impl Admission {
         runtime::spawn(async move {
             let outcome = this.obtain_clearance(&file).await;
             let waiting = file.clearance.waiting.take();
-            waiting.into_iter().for_each(|then| then(outcome));
+            for then in waiting {
+                then(outcome);
+            }
             this.leases.drop_handle(&file, true);
         });
     }
@@ -220,16 +223,16 @@ impl Admission {
         })
     }
 
-    /// True when it takes no question to know that the file is not borrowed.
+    /// True when the file is known not to be borrowed, without asking the metadata servers.
     fn is_cleared(&self, file: &File) -> bool {
         let now = Some(Period::now(&self.snapshots.gate, file));
         // The metadata servers save a pointer when it is removed.
         let has_no_chunks =
-            || file.size() == 0 || file.held(LeaseMode::Exclusive).is_some_and(|it| it.is_emptied_by_size());
-        if file.clearance.given_in.get() != now && self.context.backend.has_met_snapshots() && !has_no_chunks() {
+            || file.size() == 0 || file.held(LeaseMode::Exclusive).is_some_and(|volume| volume.is_emptied_by_size());
+        if file.clearance.cleared_in.get() != now && self.context.backend.has_met_snapshots() && !has_no_chunks() {
             return planted!("write_skips_its_cut");
         }
-        file.clearance.given_in.set(now);
+        file.clearance.cleared_in.set(now);
         true
     }
 
@@ -243,7 +246,7 @@ impl Admission {
             // Taken before the question, so that an answer from before a snapshot does not count after it.
             let asked_in = Period::now(&self.snapshots.gate, file);
             let Err(error) = self.preserve_if_borrowed(file).await else {
-                file.clearance.given_in.set(Some(asked_in));
+                file.clearance.cleared_in.set(Some(asked_in));
                 continue;
             };
             let has_same_lease = file.is_exclusive() && file.clearance.leases.get() == asked_in.lease;

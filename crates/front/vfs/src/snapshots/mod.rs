@@ -93,7 +93,7 @@ pub(crate) fn name_ttl(core: &Core, parent: InodeId, name: &[u8]) -> Option<Dura
     }
 }
 
-/// Calls the metadata servers, past [`tree`].
+/// Calls the metadata servers directly, bypassing [`tree`].
 async fn call(snapshots: &Snapshots, request: MdsRequest) -> Result<MdsReply, MdsError> {
     let start = |done: Done<Result<MdsReply, MdsError>>| {
         snapshots.context.backend.call(request, Box::new(move |answer| done(Ok(answer))));
@@ -113,7 +113,7 @@ async fn ask_whether(snapshots: &Snapshots, request: DirectorySnapshotRequest) -
     }
 }
 
-/// Waits for [`crate::backend::Backend::preserve`].
+/// Saves the current content of a file for the snapshots that borrow it.
 async fn preserve(snapshots: &Snapshots, file: InodeId) -> Result<(), cairn_export::Error> {
     let start = |done: Done<Result<(), cairn_export::Error>>| {
         snapshots.context.backend.preserve(file, Box::new(move |outcome| done(Ok(outcome))));

@@ -1,6 +1,6 @@
 //! Asks the metadata servers about snapshots, and keeps the answers for the rest of the second.
 //!
-//! Of a node only the source changes, and an old one either has the same content or shows that it is old.
+//! Only the location of a node's content can change. A stale location either has the same content or fails.
 
 use super::{Place, call, unexpected};
 use crate::snapshots::Snapshots;

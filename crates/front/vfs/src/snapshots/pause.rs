@@ -29,7 +29,8 @@ pub(crate) struct Attempts {
     preparing: RefCell<BTreeSet<SnapshotId>>,
     /// One that was given up stays until it has ended, so that it does not pause the mount again.
     pausing: RefCell<BTreeSet<SnapshotId>>,
-    /// A loss of writes is told once, and no program has asked for these flushes.
+    /// Errors of flushes for snapshots. The client reports lost writes only once, so they are kept for the next
+    /// `fsync`.
     failures: RefCell<BTreeMap<InodeId, Errno>>,
 }
 
@@ -52,8 +53,8 @@ impl Attempts {
     }
 }
 
-/// Takes in what the metadata servers ask for.
-pub(crate) fn hear(core: &Rc<Core>, news: SnapshotNews) {
+/// Handles a push that asks this mount to flush or pause for a snapshot.
+pub(crate) fn on_news(core: &Rc<Core>, news: SnapshotNews) {
     let attempts = &core.snapshots.attempts;
     match news {
         SnapshotNews::Prepare(attempt) if attempts.preparing.borrow_mut().insert(attempt) => {
@@ -132,7 +133,10 @@ async fn settle_and_report(
         let unsettled = if is_settled { BTreeSet::new() } else { settling.unsettled(core) };
         if readiness == Readiness::Paused {
             if core.context.write_losses() != losses {
-                let reason = outcome.and_then(Result::err).unwrap_or_else(|| "a writer lost a lease".to_owned());
+                let reason = match outcome {
+                    Some(Err(error)) => error.to_string(),
+                    _ => "a writer lost a lease".to_owned(),
+                };
                 return Err(Failure::Unsettled(reason));
             }
             check_paused(core, &unsettled);
@@ -144,8 +148,8 @@ async fn settle_and_report(
             return Ok(is_pending);
         }
         may_be_reported.set(false);
-        if let Some(Err(reason)) = outcome {
-            return Err(Failure::Unsettled(reason));
+        if let Some(Err(error)) = outcome {
+            return Err(Failure::Unsettled(error.to_string()));
         }
     }
 }

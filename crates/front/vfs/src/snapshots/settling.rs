@@ -19,6 +19,13 @@ pub(super) struct Flushes {
     ended: Notify,
 }
 
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("a writer could not flush {inode}: {}", errno.desc())]
+pub(super) struct FlushError {
+    inode: InodeId,
+    errno: Errno,
+}
+
 #[derive(Default)]
 struct Progress {
     running: RefCell<BTreeSet<InodeId>>,
@@ -51,14 +58,14 @@ impl Settling {
     }
 
     /// Returns when nothing is left to wait for. The error is a reason to abort.
-    pub async fn finished(&self, core: &Core) -> Result<(), String> {
+    pub async fn finished(&self, core: &Core) -> Result<(), FlushError> {
         while !self.0.running.borrow().is_empty() {
             self.0.all_ended.notified().await;
         }
         if let Some((inode, errno)) = self.0.failed.borrow().first_key_value() {
-            return Err(format!("a writer could not flush {inode}: {}", errno.desc()));
+            return Err(FlushError { inode: *inode, errno: *errno });
         }
-        // Its error may be of long ago. Content that is lost now loses its lease.
+        // Its error may belong to a much earlier change. A file whose content is lost now also loses its lease.
         let _ = completion(|done| core.backend.commit(InodeId::ROOT, Commit::Barrier, done)).await;
         Ok(())
     }
@@ -109,7 +116,7 @@ async fn settle_file(core: Rc<Core>, file: Rc<File>, goal: Readiness, progress: 
 /// It never asks for a lease, which a paused mount might hold (M3).
 fn flush_file(core: &Rc<Core>, file: &Rc<File>, done: Done<()>) {
     if file.lease.is_leaving() {
-        // That reports and flushes.
+        // The release reports the size and flushes.
         let volume = VolumeId::of_inode(file.inode);
         let left = {
             let core = Rc::clone(core);
@@ -124,7 +131,7 @@ fn flush_file(core: &Rc<Core>, file: &Rc<File>, done: Done<()>) {
     let failed = Rc::clone(file);
     let fences = file.fences.get();
     let done: Done<()> = Box::new(move |result: Result<(), Errno>| {
-        // The loss of the lease tells of itself.
+        // Writers learn of a lost lease through their handles.
         if let Some(errno) = result.err().filter(|_| failed.fences.get() == fences) {
             owner.snapshots.attempts.note_failure(failed.inode, errno);
         }

@@ -72,7 +72,9 @@ impl World {
 
     fn let_go(&self) {
         self.held.set("");
-        self.parked.take().into_iter().for_each(|end| end());
+        for end in self.parked.take() {
+            end();
+        }
     }
 
     fn push(&self, news: SnapshotNews) {

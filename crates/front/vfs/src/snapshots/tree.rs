@@ -136,7 +136,7 @@ async fn answer_in_snapshot(snapshots: &Snapshots, place: Place, request: MdsReq
             nodes::get(snapshots, Place { snapshot, inode: parent }).await?
         }
         MdsRequest::ReadDir { cookie, limit, attributes, .. } => {
-            return list_entries(snapshots, place, (cookie, limit), attributes).await;
+            return list_entries(snapshots, place, cookie, limit, attributes).await;
         }
         MdsRequest::Readlink { .. } => return nodes::ask(snapshots, Request::Readlink { snapshot, inode }).await,
         MdsRequest::GetXattr { name, .. } => {
@@ -226,12 +226,7 @@ async fn list_snapshots(snapshots: &Snapshots, root: InodeId, cookie: u64, attri
     Ok(MdsReply::Entries { entries, end: true })
 }
 
-async fn list_entries(
-    snapshots: &Snapshots,
-    place: Place,
-    (mut cookie, limit): (u64, u32),
-    attributes: bool,
-) -> Answer {
+async fn list_entries(snapshots: &Snapshots, place: Place, mut cookie: u64, limit: u32, attributes: bool) -> Answer {
     let Place { snapshot, inode } = place;
     loop {
         let (page, next) = match nodes::ask(snapshots, Request::ReadDir { snapshot, inode, cookie, limit }).await? {

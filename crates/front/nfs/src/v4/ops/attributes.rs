@@ -19,22 +19,22 @@ use nfs3_types::nfs3::{ACCESS3_LOOKUP, ACCESS3_READ};
 
 /// The bits of ACCESS that version 3 has too.
 const BASIC_RIGHTS: u32 = 0x3f;
-const XATTR_READ: u32 = 0x40;
-const XATTR_WRITE: u32 = 0x80;
-const XATTR_LIST: u32 = 0x100;
+const ACCESS4_XAREAD: u32 = 0x40;
+const ACCESS4_XAWRITE: u32 = 0x80;
+const ACCESS4_XALIST: u32 = 0x100;
 
 pub(super) async fn access(call: &mut Compound<'_>) -> Outcome {
-    let known = BASIC_RIGHTS | if call.minor == 1 { 0 } else { XATTR_READ | XATTR_WRITE | XATTR_LIST };
+    let known = BASIC_RIGHTS | if call.minor == 1 { 0 } else { ACCESS4_XAREAD | ACCESS4_XAWRITE | ACCESS4_XALIST };
     let asked = call.arguments.u32()? & known;
     let attr = call.attr().await?;
     let mut granted = ACCESS3_READ | ACCESS3_LOOKUP;
     if let Some((session, _)) = call.enter(&call.current()?.node) {
         granted = session.rights(&attr, asked).await?;
-        if asked & (XATTR_READ | XATTR_LIST) != 0 && session.may(&attr, READ).await? {
-            granted |= XATTR_READ | XATTR_LIST;
+        if asked & (ACCESS4_XAREAD | ACCESS4_XALIST) != 0 && session.may(&attr, READ).await? {
+            granted |= ACCESS4_XAREAD | ACCESS4_XALIST;
         }
-        if asked & XATTR_WRITE != 0 && !session.is_read_only(&attr) && xattrs::may_change(&session, &attr).await? {
-            granted |= XATTR_WRITE;
+        if asked & ACCESS4_XAWRITE != 0 && !session.is_read_only(&attr) && xattrs::may_change(&session, &attr).await? {
+            granted |= ACCESS4_XAWRITE;
         }
     }
     call.out.u32(asked).u32(granted & asked);
@@ -53,7 +53,8 @@ pub(super) async fn space(call: &Compound<'_>, node: &Node, bitmap: Bitmap) -> O
 
 pub(super) fn describe(
     call: &Compound<'_>,
-    (node, attr): (&Node, &Attr),
+    node: &Node,
+    attr: &Attr,
     space: Option<&Space>,
     bitmap: Bitmap,
     out: &mut Writer,
@@ -73,7 +74,7 @@ async fn write_current(call: &mut Compound<'_>, asked: Bitmap) -> Outcome {
     let node = call.current()?.node.clone();
     let space = space(call, &node, bitmap).await?;
     let mut out = std::mem::take(&mut call.out);
-    describe(call, (&node, &attr), space.as_ref(), bitmap, &mut out);
+    describe(call, &node, &attr, space.as_ref(), bitmap, &mut out);
     call.out = out;
     Ok(())
 }
@@ -112,7 +113,9 @@ pub(super) async fn set(call: &mut Compound<'_>) -> Outcome {
         None => call.object_to_change().await?,
     };
     let changed = session.change(&attr, wanted).await?;
-    call.current.iter_mut().for_each(|it| it.attr = Some(changed.clone()));
+    if let Some(current) = &mut call.current {
+        current.attr = Some(changed.clone());
+    }
     call.out.bitmap(bitmap);
     Ok(())
 }

@@ -16,8 +16,8 @@ use nfs3_types::nfs3::stable_how;
 const CALLER: Caller = Caller::Thread(0);
 /// What a result of READ has besides its data.
 const READ_OVERHEAD_SIZE: usize = 12;
-const SEEK_DATA: u32 = 0;
-const SEEK_HOLE: u32 = 1;
+const NFS4_CONTENT_DATA: u32 = 0;
+const NFS4_CONTENT_HOLE: u32 = 1;
 
 /// The current file, for reading or writing under a state id.
 pub(super) async fn contents<'a>(call: &mut Compound<'a>, id: StateId, access: u32) -> Outcome<(Session<'a>, Attr)> {
@@ -76,13 +76,13 @@ pub(super) async fn seek(call: &mut Compound<'_>) -> Outcome {
     let id = call.state_id()?;
     let offset = call.arguments.u64()?;
     let what = call.arguments.u32()?;
-    require(matches!(what, SEEK_DATA | SEEK_HOLE), Status::UNION_NOTSUPP)?;
+    require(matches!(what, NFS4_CONTENT_DATA | NFS4_CONTENT_HOLE), Status::UNION_NOTSUPP)?;
     let (session, file) = contents(call, id, SHARE_READ).await?;
     session.require_for_contents(&file, READ).await?;
     let opened = session.open(file.inode, libc::O_RDONLY).await?;
-    let seek = |done| call.server.files.seek(opened.handle, offset, what == SEEK_DATA, CALLER, done);
+    let seek = |done| call.server.files.seek(opened.handle, offset, what == NFS4_CONTENT_DATA, CALLER, done);
     let found = completion(seek).await?;
-    let is_end = what == SEEK_HOLE && found >= session.attr(file.inode).await?.size;
+    let is_end = what == NFS4_CONTENT_HOLE && found >= session.attr(file.inode).await?.size;
     call.out.bool(is_end).u64(found);
     Ok(())
 }
@@ -136,8 +136,10 @@ pub(super) async fn copy(call: &mut Compound<'_>) -> Outcome {
     let size = if asked == 0 { left } else { asked.min(left) };
     require(source.inode != target.inode || from.abs_diff(to) >= size, Status::INVAL)?;
     let output = writer.open(target.inode, libc::O_WRONLY).await?;
-    let ends = (CopyEnd { handle: input.handle, offset: from }, CopyEnd { handle: output.handle, offset: to });
-    let count = match completion(|done| call.server.files.copy_range(ends.0, ends.1, size, CALLER, done)).await {
+    let source_end = CopyEnd { handle: input.handle, offset: from };
+    let target_end = CopyEnd { handle: output.handle, offset: to };
+    let count = match completion(|done| call.server.files.copy_range(source_end, target_end, size, CALLER, done)).await
+    {
         // A mount holds one of the files. Reads and writes can be forwarded to it.
         Err(Errno::EXDEV) => {
             let data = join(reader.read_data(&source, from, size.min(IO_SIZE_MAX.into()) as u32).await?);

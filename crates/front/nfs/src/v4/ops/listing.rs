@@ -7,6 +7,7 @@ use crate::v4::compound::Compound;
 use crate::v4::namespace::{Node, pseudo_id};
 use crate::v4::status::{Outcome, Status, require};
 use crate::v4::xdr::{Bitmap, Writer};
+use cairn_stdx::ColdSort;
 use cairn_vfs::ops::dir::Line;
 use cairn_wire::mds::Attr;
 
@@ -73,7 +74,7 @@ async fn list_real(call: &mut Compound<'_>, page: &mut Page) -> Outcome<bool> {
             call.service.paths.borrow_mut().note(directory.inode, &line.name, line.inode);
         }
         let node = namespace.enter(&session.export, line.inode);
-        page.add(line.position, &line.name, |out| describe(call, (&node, &attr), space.as_ref(), bitmap, out))
+        page.add(line.position, &line.name, |out| describe(call, &node, &attr, space.as_ref(), bitmap, out))
     };
     Ok(session.each_entry(&directory, cookie, has_attributes, &mut take).await?)
 }
@@ -81,9 +82,10 @@ async fn list_real(call: &mut Compound<'_>, page: &mut Page) -> Outcome<bool> {
 async fn list_pseudo(call: &Compound<'_>, path: &str, page: &mut Page) -> Outcome<bool> {
     let namespace = call.namespace();
     let bitmap = page.bitmap;
-    let mut names: Vec<(u64, &str)> = namespace.children(path).into_iter().map(|it| (pseudo_id(it), it)).collect();
+    let mut names: Vec<(u64, &str)> =
+        namespace.children(path).into_iter().map(|name| (pseudo_id(name), name)).collect();
     names.retain(|(cookie, _)| *cookie > page.cookie);
-    names.sort_unstable();
+    names.cold_sort();
     for (cookie, name) in names {
         let Some(node) = namespace.at(&format!("{path}/{name}")) else { continue };
         let attr = match call.attr_of(&node).await {
@@ -92,7 +94,7 @@ async fn list_pseudo(call: &Compound<'_>, path: &str, page: &mut Page) -> Outcom
             attr => attr?,
         };
         let space = space(call, &node, bitmap).await?;
-        if !page.add(cookie, name.as_bytes(), |out| describe(call, (&node, &attr), space.as_ref(), bitmap, out)) {
+        if !page.add(cookie, name.as_bytes(), |out| describe(call, &node, &attr, space.as_ref(), bitmap, out)) {
             return Ok(false);
         }
     }

@@ -11,30 +11,31 @@ use cairn_types::InodeId;
 use cairn_vfs::locks::Span;
 use cairn_vfs::snapshots::is_in_snapshot;
 
-const READ_LOCK: u32 = 1;
-const WRITE_LOCK: u32 = 2;
-const READ_LOCK_WAITING: u32 = 3;
-const WRITE_LOCK_WAITING: u32 = 4;
+const READ_LT: u32 = 1;
+const WRITE_LT: u32 = 2;
+const READW_LT: u32 = 3;
+const WRITEW_LT: u32 = 4;
 /// The length of a lock that has no end.
-const ENDLESS: u64 = u64::MAX;
+const NFS4_UINT64_MAX: u64 = u64::MAX;
 
 fn read_span(kind: u32, arguments: &mut Reader<'_>) -> Outcome<Span> {
-    require((READ_LOCK..=WRITE_LOCK_WAITING).contains(&kind), Status::BADXDR)?;
+    require((READ_LT..=WRITEW_LT).contains(&kind), Status::BADXDR)?;
     let start = arguments.u64()?;
     let length = arguments.u64()?;
     let end = match length {
         0 => return Err(Status::INVAL),
-        ENDLESS => u64::MAX,
+        NFS4_UINT64_MAX => u64::MAX,
         _ => start.checked_add(length).ok_or(Status::INVAL)? - 1,
     };
-    Ok(Span { flock: false, exclusive: matches!(kind, WRITE_LOCK | WRITE_LOCK_WAITING), start, end })
+    Ok(Span { flock: false, exclusive: matches!(kind, WRITE_LT | WRITEW_LT), start, end })
 }
 
 fn deny(call: &mut Compound<'_>, Denial { span, owner }: Denial) -> Outcome {
     // The locks of mounts end at the largest signed offset.
-    let length = if [i64::MAX as u64, u64::MAX].contains(&span.end) { ENDLESS } else { span.end - span.start + 1 };
+    let length =
+        if [i64::MAX as u64, u64::MAX].contains(&span.end) { NFS4_UINT64_MAX } else { span.end - span.start + 1 };
     let client = if owner.is_some() { call.holder()?.id } else { 0 };
-    call.out.u64(span.start).u64(length).u32(if span.exclusive { WRITE_LOCK } else { READ_LOCK });
+    call.out.u64(span.start).u64(length).u32(if span.exclusive { WRITE_LT } else { READ_LT });
     call.out.u64(client).opaque(&owner.unwrap_or_default());
     Err(Status::DENIED)
 }
@@ -58,7 +59,7 @@ pub(super) async fn lock(call: &mut Compound<'_>) -> Outcome {
     {
         call.registry().files.set_path(*inode, path);
     }
-    match try_lock(call, locker, span, is_reclaim, kind >= READ_LOCK_WAITING).await? {
+    match try_lock(call, locker, span, is_reclaim, kind >= READW_LT).await? {
         Ok(id) => call.return_state_id(id),
         Err(_) if is_reclaim => return Err(Status::RECLAIM_CONFLICT),
         Err(denial) => return deny(call, denial),

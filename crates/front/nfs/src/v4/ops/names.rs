@@ -9,6 +9,14 @@ use crate::v4::xdr::{Bitmap, Writer};
 use cairn_vfs::completion;
 use cairn_wire::mds::{Attr, InodeKind};
 
+// Values of `nfs_ftype4`.
+const NF4DIR: u32 = 2;
+const NF4BLK: u32 = 3;
+const NF4CHR: u32 = 4;
+const NF4LNK: u32 = 5;
+const NF4SOCK: u32 = 6;
+const NF4FIFO: u32 = 7;
+
 /// The attribute `change` before and after an operation.
 #[derive(Clone, Copy, Default)]
 pub(super) struct ChangeInfo(u64, u64);
@@ -46,12 +54,12 @@ pub(super) async fn read_link(call: &mut Compound<'_>) -> Outcome {
 pub(super) async fn create(call: &mut Compound<'_>) -> Outcome {
     let arguments = &mut call.arguments;
     let kind = match arguments.u32()? {
-        2 => InodeKind::Directory,
-        3 => InodeKind::BlockDevice,
-        4 => InodeKind::CharDevice,
-        5 => InodeKind::Symlink,
-        6 => InodeKind::Socket,
-        7 => InodeKind::Fifo,
+        NF4DIR => InodeKind::Directory,
+        NF4BLK => InodeKind::BlockDevice,
+        NF4CHR => InodeKind::CharDevice,
+        NF4LNK => InodeKind::Symlink,
+        NF4SOCK => InodeKind::Socket,
+        NF4FIFO => InodeKind::Fifo,
         _ => return Err(Status::BADTYPE),
     };
     let is_device = matches!(kind, InodeKind::BlockDevice | InodeKind::CharDevice);
@@ -64,7 +72,7 @@ pub(super) async fn create(call: &mut Compound<'_>) -> Outcome {
     let new = match target {
         Some([]) => return Err(Status::INVAL),
         Some(target) => session.make_symlink(&directory, name, target).await?,
-        None => session.make(&directory, name, (kind, rdev), &wanted).await?,
+        None => session.make(&directory, name, kind, rdev, &wanted).await?,
     };
     let new = session.initialize(new, wanted).await?;
     ChangeInfo::since(&session, &directory).await.write(&mut call.out).bitmap(initialized(&session, bitmap) & !SIZE);
@@ -117,7 +125,7 @@ pub(super) async fn rename(call: &mut Compound<'_>) -> Outcome {
     let (session, to) = call.object_to_change().await?;
     let from = saved(call, &session, &to).await?;
     require(to.kind == InodeKind::Directory, Status::NOTDIR)?;
-    let moved = session.move_entry((&from, name), (&to, new_name)).await?;
+    let moved = session.move_entry(&from, name, &to, new_name).await?;
     call.service.paths.borrow_mut().note(to.inode, new_name, moved);
     let source = ChangeInfo::since(&session, &from).await;
     let target = if from.inode == to.inode { source } else { ChangeInfo::since(&session, &to).await };

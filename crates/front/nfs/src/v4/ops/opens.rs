@@ -15,17 +15,34 @@ use cairn_vfs::completion;
 use cairn_vfs::snapshots::is_in_snapshot;
 use cairn_wire::mds::{Attr, InodeKind};
 
-/// The flags LOCKTYPE_POSIX and MAY_NOTIFY_LOCK.
-const RESULT_FLAGS: u32 = 0x4 | 0x20;
+const OPEN4_RESULT_LOCKTYPE_POSIX: u32 = 0x4;
+const OPEN4_RESULT_MAY_NOTIFY_LOCK: u32 = 0x20;
+const RESULT_FLAGS: u32 = OPEN4_RESULT_LOCKTYPE_POSIX | OPEN4_RESULT_MAY_NOTIFY_LOCK;
 /// The part of the access that says which delegation the client wants.
-const WANT_MASK: u32 = 0xff00;
-const WANT_NONE: u32 = 0x400;
-const WANT_CANCEL: u32 = 0x500;
-const DELEGATE_NONE: u32 = 0;
-const DELEGATE_NONE_BECAUSE: u32 = 3;
-const NOT_WANTED: u32 = 0;
-const NOT_SUPPORTED_FOR_TYPE: u32 = 3;
-const CANCELLED: u32 = 7;
+const OPEN4_SHARE_ACCESS_WANT_DELEG_MASK: u32 = 0xff00;
+const OPEN4_SHARE_ACCESS_WANT_NO_PREFERENCE: u32 = 0;
+const OPEN4_SHARE_ACCESS_WANT_NO_DELEG: u32 = 0x400;
+const OPEN4_SHARE_ACCESS_WANT_CANCEL: u32 = 0x500;
+const OPEN_DELEGATE_NONE: u32 = 0;
+const OPEN_DELEGATE_NONE_EXT: u32 = 3;
+const WND4_NOT_WANTED: u32 = 0;
+const WND4_NOT_SUPP_FTYPE: u32 = 3;
+const WND4_CANCELLED: u32 = 7;
+
+// Values of `createmode4`.
+const UNCHECKED4: u32 = 0;
+const GUARDED4: u32 = 1;
+const EXCLUSIVE4: u32 = 2;
+const EXCLUSIVE4_1: u32 = 3;
+
+// Values of `open_claim_type4`.
+const CLAIM_NULL: u32 = 0;
+const CLAIM_PREVIOUS: u32 = 1;
+const CLAIM_DELEGATE_CUR: u32 = 2;
+const CLAIM_DELEGATE_PREV: u32 = 3;
+const CLAIM_FH: u32 = 4;
+const CLAIM_DELEG_CUR_FH: u32 = 5;
+const CLAIM_DELEG_PREV_FH: u32 = 6;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum CreateMode {
@@ -55,14 +72,16 @@ fn read_share(arguments: &mut Reader<'_>) -> Outcome<(Share, u32)> {
     let share = Share { access: access & 0xff, deny };
     let both = SHARE_READ | SHARE_WRITE;
     require((1..=both).contains(&share.access) && deny <= both, Status::INVAL)?;
-    Ok((share, access & WANT_MASK))
+    Ok((share, access & OPEN4_SHARE_ACCESS_WANT_DELEG_MASK))
 }
 
 fn read_create(arguments: &mut Reader<'_>, minor: u32) -> Outcome<Create> {
     let (mode, has_attributes) = match arguments.u32()? {
-        0 => (CreateMode::Unchecked, true),
-        1 => (CreateMode::Guarded, true),
-        mode @ (2 | 3) => (CreateMode::Exclusive { verifier: arguments.u64()? }, mode == 3),
+        UNCHECKED4 => (CreateMode::Unchecked, true),
+        GUARDED4 => (CreateMode::Guarded, true),
+        mode @ (EXCLUSIVE4 | EXCLUSIVE4_1) => {
+            (CreateMode::Exclusive { verifier: arguments.u64()? }, mode == EXCLUSIVE4_1)
+        }
         _ => return Err(Status::BADXDR),
     };
     let (wanted, bitmap) = if has_attributes { read_wanted(arguments, minor)? } else { Default::default() };
@@ -72,12 +91,12 @@ fn read_create(arguments: &mut Reader<'_>, minor: u32) -> Outcome<Create> {
 
 fn read_claim<'a>(arguments: &mut Reader<'a>) -> Outcome<Claim<'a>> {
     match arguments.u32()? {
-        0 => arguments.name().map(Claim::Name),
-        1 => arguments.u32().map(|_delegation| Claim::Reclaim),
-        4 => Ok(Claim::Handle),
-        // These name a delegation, present or past.
-        2 | 5 => Err(Status::BAD_STATEID),
-        3 | 6 => Err(Status::NOTSUPP),
+        CLAIM_NULL => arguments.name().map(Claim::Name),
+        CLAIM_PREVIOUS => arguments.u32().map(|_delegation| Claim::Reclaim),
+        CLAIM_FH => Ok(Claim::Handle),
+        // The server grants no delegations.
+        CLAIM_DELEGATE_CUR | CLAIM_DELEG_CUR_FH => Err(Status::BAD_STATEID),
+        CLAIM_DELEGATE_PREV | CLAIM_DELEG_PREV_FH => Err(Status::NOTSUPP),
         _ => Err(Status::BADXDR),
     }
 }
@@ -101,19 +120,19 @@ pub(super) async fn open(call: &mut Compound<'_>) -> Outcome {
     let (session, file) = call.object(Status::ISDIR).await?;
     // This makes Linux look a pipe or a device up, and open it itself.
     require_regular(&file).map_err(|status| if status == Status::WRONG_TYPE { Status::SYMLINK } else { status })?;
-    let truncates = created.is_none() && !is_reclaim && create.is_some_and(|it| it.wanted.size == Some(0));
+    let truncates = created.is_none() && !is_reclaim && create.is_some_and(|how| how.wanted.size == Some(0));
     if created.is_none() {
-        require_access(call, (&session, &file), share.access | if truncates { SHARE_WRITE } else { 0 }, is_reclaim)
+        require_access(call, &session, &file, share.access | if truncates { SHARE_WRITE } else { 0 }, is_reclaim)
             .await?;
     }
-    let id = grant(call, (&session, &file), (owner, share), is_reclaim, truncates).await?;
+    let id = grant(call, &session, &file, owner, share, is_reclaim, truncates).await?;
     call.return_state_id(id);
     let out = change.write(&mut call.out).u32(RESULT_FLAGS).bitmap(if truncates { SIZE } else { created.unwrap_or(0) });
     match want {
-        0 => out.u32(DELEGATE_NONE),
-        WANT_NONE => out.u32(DELEGATE_NONE_BECAUSE).u32(NOT_WANTED),
-        WANT_CANCEL => out.u32(DELEGATE_NONE_BECAUSE).u32(CANCELLED),
-        _ => out.u32(DELEGATE_NONE_BECAUSE).u32(NOT_SUPPORTED_FOR_TYPE),
+        OPEN4_SHARE_ACCESS_WANT_NO_PREFERENCE => out.u32(OPEN_DELEGATE_NONE),
+        OPEN4_SHARE_ACCESS_WANT_NO_DELEG => out.u32(OPEN_DELEGATE_NONE_EXT).u32(WND4_NOT_WANTED),
+        OPEN4_SHARE_ACCESS_WANT_CANCEL => out.u32(OPEN_DELEGATE_NONE_EXT).u32(WND4_CANCELLED),
+        _ => out.u32(OPEN_DELEGATE_NONE_EXT).u32(WND4_NOT_SUPP_FTYPE),
     };
     Ok(())
 }
@@ -157,7 +176,7 @@ async fn make(call: &mut Compound<'_>, name: &[u8], create: &Create) -> Outcome<
         set |= TIME_ACCESS | TIME_MODIFY;
         session.make_once(&directory, name, verifier, &create.wanted).await?
     } else {
-        let new = session.make(&directory, name, (InodeKind::File, 0), &create.wanted).await?;
+        let new = session.make(&directory, name, InodeKind::File, 0, &create.wanted).await?;
         session.initialize(new, create.wanted).await?
     };
     let change = ChangeInfo::since(&session, &directory).await;
@@ -168,7 +187,8 @@ async fn make(call: &mut Compound<'_>, name: &[u8], create: &Create) -> Outcome<
 
 async fn require_access(
     call: &Compound<'_>,
-    (session, file): (&Session<'_>, &Attr),
+    session: &Session<'_>,
+    file: &Attr,
     access: u32,
     is_reclaim: bool,
 ) -> Outcome {
@@ -192,8 +212,10 @@ async fn require_access(
 
 async fn grant(
     call: &mut Compound<'_>,
-    (session, file): (&Session<'_>, &Attr),
-    (owner, share): (&[u8], Share),
+    session: &Session<'_>,
+    file: &Attr,
+    owner: &[u8],
+    share: Share,
     is_reclaim: bool,
     truncates: bool,
 ) -> Outcome<StateId> {
@@ -213,7 +235,7 @@ async fn grant(
         // Each server stores before it looks, so at least one of two sees the other.
         if share.deny != 0 && !is_reclaim {
             let others = call.service.ledger.turn(inode).await?.others(holder.key).await?;
-            require(!others.iter().any(|it| it.share.conflicts(share)), Status::SHARE_DENIED)?;
+            require(!others.iter().any(|other| other.share.conflicts(share)), Status::SHARE_DENIED)?;
         }
         if truncates {
             call.forget_attributes();

@@ -1,6 +1,5 @@
 //! The operations that make, use and end clients and sessions.
 
-use crate::procedures::NS_PER_SECOND;
 use crate::records::ClientRecord;
 use crate::rpc::{AUTH_NONE, AUTH_SYS, Reader};
 use crate::v4::callback::Target;
@@ -9,21 +8,30 @@ use crate::v4::state::{Channel, Identity, Request, Turn};
 use crate::v4::status::{Outcome, Status, require};
 use crate::v4::xdr::Writer;
 
-/// Flags of EXCHANGE_ID.
+/// All flags that a client may set in EXCHANGE_ID.
 const CLIENT_FLAGS: u32 = 0x4007_0103;
-const USE_NON_PNFS: u32 = 0x1_0000;
-const UPDATE: u32 = 0x4000_0000;
-const CONFIRMED: u32 = 0x8000_0000;
-/// Flags of CREATE_SESSION.
+const EXCHGID4_FLAG_USE_NON_PNFS: u32 = 0x1_0000;
+const EXCHGID4_FLAG_UPD_CONFIRMED_REC_A: u32 = 0x4000_0000;
+const EXCHGID4_FLAG_CONFIRMED_R: u32 = 0x8000_0000;
+/// All flags that CREATE_SESSION defines.
 const SESSION_FLAGS: u32 = 7;
-const BACK_CHANNEL: u32 = 2;
+const CREATE_SESSION4_FLAG_CONN_BACK_CHAN: u32 = 2;
 /// The flag of SEQUENCE that asks the client to bind another connection to the back channel.
-const CB_PATH_DOWN_SESSION: u32 = 0x200;
-/// Directions of a connection.
-const FORE: u32 = 1;
-const BOTH: u32 = 3;
+const SEQ4_STATUS_CB_PATH_DOWN_SESSION: u32 = 0x200;
+
 const RPCSEC_GSS: u32 = 6;
 const CREDENTIAL_SIZE_MAX: usize = 400;
+
+// Values of `state_protect_how4`.
+const SP4_NONE: u32 = 0;
+const SP4_MACH_CRED: u32 = 1;
+
+// The channels of a connection, as the client requests and the server grants them.
+const CDFC4_FORE: u32 = 1;
+const CDFC4_BACK: u32 = 2;
+const CDFC4_FORE_OR_BOTH: u32 = 3;
+const CDFC4_BACK_OR_BOTH: u32 = 7;
+const CDFS4_BOTH: u32 = 3;
 
 pub(super) async fn sequence(call: &mut Compound<'_>) -> Outcome {
     let arguments = &mut call.arguments;
@@ -46,7 +54,7 @@ pub(super) async fn sequence(call: &mut Compound<'_>) -> Outcome {
     } else {
         (channel.reply_size as usize, Status::REP_TOO_BIG)
     };
-    let flags = if call.service.callbacks.borrow().is_down(&session) { CB_PATH_DOWN_SESSION } else { 0 };
+    let flags = if call.service.callbacks.borrow().is_down(&session) { SEQ4_STATUS_CB_PATH_DOWN_SESSION } else { 0 };
     call.out.raw(&session).u32(sequence).u32(slot).u32(channel.slots - 1).u32(channel.slots - 1).u32(flags);
     Ok(())
 }
@@ -58,8 +66,8 @@ pub(super) async fn exchange_id(call: &mut Compound<'_>) -> Outcome {
     let flags = arguments.u32()?;
     // Both kinds of state protection need Kerberos.
     match arguments.u32()? {
-        0 => {}
-        1 => return Err(Status::INVAL),
+        SP4_NONE => {}
+        SP4_MACH_CRED => return Err(Status::INVAL),
         _ => return Err(Status::ENCR_ALG_UNSUPP),
     }
     if arguments.bool()? {
@@ -74,14 +82,18 @@ pub(super) async fn exchange_id(call: &mut Compound<'_>) -> Outcome {
     let record = ClientRecord {
         name: name.escape_ascii().to_string(),
         address: call.peer.address.ip().to_canonical(),
-        since: call.server.files.backend.wall_ns() / NS_PER_SECOND,
+        since: call.server.files.backend.wall().as_secs(),
     };
     let identity = Identity { record, verifier, uid: call.user.uid };
-    let (id, sequence, is_confirmed) = call.registry().exchange_id(identity, flags & UPDATE != 0)?;
+    let (id, sequence, is_confirmed) =
+        call.registry().exchange_id(identity, flags & EXCHGID4_FLAG_UPD_CONFIRMED_REC_A != 0)?;
     let server = format!("cairn-{:016x}", call.registry().identity);
-    call.out.u64(id).u32(sequence).u32(USE_NON_PNFS | if is_confirmed { CONFIRMED } else { 0 });
+    call.out
+        .u64(id)
+        .u32(sequence)
+        .u32(EXCHGID4_FLAG_USE_NON_PNFS | if is_confirmed { EXCHGID4_FLAG_CONFIRMED_R } else { 0 });
     // No state protection; the server's owner and scope; no implementation id.
-    call.out.u32(0).u64(0).opaque(server.as_bytes()).opaque(server.as_bytes()).u32(0);
+    call.out.u32(SP4_NONE).u64(0).opaque(server.as_bytes()).opaque(server.as_bytes()).u32(0);
     Ok(())
 }
 
@@ -98,8 +110,14 @@ fn read_channel(arguments: &mut Reader<'_>) -> Outcome<Channel> {
     Ok(Channel { request_size, reply_size, cached_size, operations, slots })
 }
 
-fn write_channel(out: &mut Writer, it: Channel) {
-    out.u32(0).u32(it.request_size).u32(it.reply_size).u32(it.cached_size).u32(it.operations).u32(it.slots).u32(0);
+fn write_channel(out: &mut Writer, channel: Channel) {
+    out.u32(0)
+        .u32(channel.request_size)
+        .u32(channel.reply_size)
+        .u32(channel.cached_size)
+        .u32(channel.operations)
+        .u32(channel.slots)
+        .u32(0);
 }
 
 /// The program of callbacks, with the first credential that the server can use.
@@ -149,10 +167,10 @@ pub(super) async fn create_session(call: &mut Compound<'_>) -> Outcome {
     back.granted()?;
     let grant = call.registry().create_session(id, sequence, call.user.uid, fore)?;
     call.service.callbacks.borrow_mut().set_target(grant.session, call.minor, target);
-    if flags & BACK_CHANNEL != 0 {
+    if flags & CREATE_SESSION4_FLAG_CONN_BACK_CHAN != 0 {
         call.service.callbacks.borrow_mut().bind(grant.session, call.peer);
     }
-    call.out.raw(&grant.session).u32(sequence).u32(flags & BACK_CHANNEL);
+    call.out.raw(&grant.session).u32(sequence).u32(flags & CREATE_SESSION4_FLAG_CONN_BACK_CHAN);
     write_channel(&mut call.out, grant.channel);
     write_channel(&mut call.out, back);
     Ok(())
@@ -162,12 +180,12 @@ pub(super) fn bind_connection(call: &mut Compound<'_>) -> Outcome {
     let session = call.arguments.array()?;
     let asked = call.arguments.u32()?;
     let _rdma = call.arguments.bool()?;
-    require(matches!(asked, 1 | 2 | 3 | 7), Status::INVAL)?;
+    require(matches!(asked, CDFC4_FORE | CDFC4_BACK | CDFC4_FORE_OR_BOTH | CDFC4_BACK_OR_BOTH), Status::INVAL)?;
     require(call.registry().has_session(&session), Status::BADSESSION)?;
-    if asked != FORE {
+    if asked != CDFC4_FORE {
         call.service.callbacks.borrow_mut().bind(session, call.peer);
     }
-    call.out.raw(&session).u32(asked & BOTH).bool(false);
+    call.out.raw(&session).u32(asked & CDFS4_BOTH).bool(false);
     Ok(())
 }
 

@@ -14,6 +14,11 @@ const NAMESPACE: &[u8] = b"user.";
 /// The cookie, the number of names, and the flag for the end.
 const LIST_OVERHEAD_SIZE: usize = 16;
 
+// Values of `setxattr_option4`.
+const SETXATTR4_EITHER: u32 = 0;
+const SETXATTR4_CREATE: u32 = 1;
+const SETXATTR4_REPLACE: u32 = 2;
+
 fn read_name(arguments: &mut Reader<'_>) -> Outcome<Vec<u8>> {
     let name = arguments.opaque()?;
     require(!name.is_empty() && !name.contains(&0), Status::INVAL)?;
@@ -41,8 +46,12 @@ pub(super) async fn get(call: &mut Compound<'_>) -> Outcome {
 }
 
 pub(super) async fn set(call: &mut Compound<'_>) -> Outcome {
-    let flags =
-        *[0, libc::XATTR_CREATE, libc::XATTR_REPLACE].get(call.arguments.u32()? as usize).ok_or(Status::INVAL)?;
+    let flags = match call.arguments.u32()? {
+        SETXATTR4_EITHER => 0,
+        SETXATTR4_CREATE => libc::XATTR_CREATE,
+        SETXATTR4_REPLACE => libc::XATTR_REPLACE,
+        _ => return Err(Status::INVAL),
+    };
     let name = read_name(&mut call.arguments)?;
     let value = call.arguments.opaque()?.to_vec();
     let (session, object) = call.object_to_change().await?;

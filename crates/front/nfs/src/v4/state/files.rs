@@ -78,30 +78,34 @@ pub(super) struct File {
 impl File {
     /// The number of an owner's open through an export, or without one that of its locks.
     pub fn find(&self, holder: Holder, owner: &[u8], export: Option<u64>) -> Option<u64> {
-        let is_it = |it: &State| it.holder == holder && it.owner == owner && it.share().map(|_| it.export.0) == export;
-        self.states.iter().find(|(_, it)| is_it(it)).map(|(number, _)| *number)
+        let is_match = |state: &State| {
+            state.holder == holder && state.owner == owner && state.share().map(|_| state.export.0) == export
+        };
+        self.states.iter().find(|(_, state)| is_match(state)).map(|(number, _)| *number)
     }
 
     /// What a client would hold with this table. An owner without a state is one that it is about to add.
     pub fn holdings(&self, key: ClientKey, table: &Table) -> Holdings {
         let Holdings { mut locks, share, access, .. } = self.inherited.get(&key).cloned().unwrap_or_default();
-        let own = table.0.iter().filter(|lock| self.states.get(&lock.owner).is_none_or(|it| it.holder.key == key));
+        let own =
+            table.0.iter().filter(|lock| self.states.get(&lock.owner).is_none_or(|state| state.holder.key == key));
         locks.extend(own.flat_map(|lock| stored_spans(lock.span)));
         locks.sort_unstable();
         locks.dedup();
-        let opens = self.states.values().filter(|it| it.holder.key == key).filter_map(State::share);
-        let access = opens.clone().fold(access, |all, it| all | it.access);
+        let opens = self.states.values().filter(|state| state.holder.key == key).filter_map(State::share);
+        let access = opens.clone().fold(access, |all, open| all | open.access);
         Holdings {
             locks,
             access,
-            share: opens.filter(|it| it.deny != 0).fold(share, Share::union),
+            share: opens.filter(|open| open.deny != 0).fold(share, Share::union),
             path: self.path.clone(),
         }
     }
 
     fn excludes(&self, wanted: Share, own: Option<u64>, key: ClientKey) -> bool {
-        let opens = self.states.iter().filter(|(number, _)| Some(**number) != own).filter_map(|(_, it)| it.share());
-        let inherited = self.inherited.iter().filter(|(other, _)| **other != key).map(|(_, it)| it.share);
+        let opens =
+            self.states.iter().filter(|(number, _)| Some(**number) != own).filter_map(|(_, state)| state.share());
+        let inherited = self.inherited.iter().filter(|(other, _)| **other != key).map(|(_, holdings)| holdings.share);
         opens.chain(inherited).any(|held| held.conflicts(wanted))
     }
 }
@@ -201,7 +205,8 @@ impl Files {
     }
 
     pub(super) fn add(&mut self, holder: Holder, inode: InodeId, owner: &[u8], export: Route, kind: Kind) -> u64 {
-        (self.last_number, self.state_count) = (self.last_number + 1, self.state_count + 1);
+        self.last_number += 1;
+        self.state_count += 1;
         let state = State { holder, owner: owner.to_vec(), export, sequence: 0, kind };
         self.files.entry(inode).or_default().states.insert(self.last_number, state);
         let own = self.by_client.entry(holder.id).or_default();
@@ -227,7 +232,8 @@ impl Files {
         let file = self.files.get_mut(&inode).expect("it has a state");
         let state = file.states.remove(&number).expect("it was just found");
         let released = file.table.0.extract_if(.., |lock| lock.owner == number).count();
-        (self.state_count, self.lock_count) = (self.state_count - 1, self.lock_count - released);
+        self.state_count -= 1;
+        self.lock_count -= released;
         if file.states.is_empty() && file.inherited.is_empty() {
             self.files.remove(&inode);
         }
@@ -243,7 +249,7 @@ impl Files {
 
     /// Removes the states of a client, except those in the exports that it `keeps`. True when they had locks.
     pub(super) fn release_outside(&mut self, client: u64, keeps: impl Fn(Route) -> bool) -> bool {
-        let own = self.by_client.get_mut(&client).filter(|own| !own.exports.iter().all(|it| keeps(*it)));
+        let own = self.by_client.get_mut(&client).filter(|own| !own.exports.iter().all(|route| keeps(*route)));
         let Some(own) = own else { return false };
         own.exports.retain(|export| keeps(*export));
         let mut all = own.files.clone();
@@ -291,12 +297,12 @@ impl Files {
     /// True when the predecessor's record has these denials.
     pub fn has_inherited_share(&self, key: ClientKey, inode: InodeId, share: Share) -> bool {
         let inherited = self.files.get(&inode).and_then(|file| file.inherited.get(&key));
-        share.deny & !inherited.map_or(0, |it| it.share.deny) == 0
+        share.deny & !inherited.map_or(0, |holdings| holdings.share.deny) == 0
     }
 
     /// What the predecessor had let a client with locks do.
     pub fn inherited_access(&self, key: ClientKey, inode: InodeId) -> u32 {
-        self.files.get(&inode).and_then(|file| file.inherited.get(&key)).map_or(0, |it| it.access)
+        self.files.get(&inode).and_then(|file| file.inherited.get(&key)).map_or(0, |holdings| holdings.access)
     }
 
     /// Opens a file, or widens the open that the owner has.
@@ -308,7 +314,7 @@ impl Files {
         let before = own.map(|number| self.state_mut(inode, number).kind);
         let kind = match before {
             Some(Kind::Open { share, uid }) => {
-                Kind::Open { share: share.union(wanted), uid: uid.filter(|it| *it == user) }
+                Kind::Open { share: share.union(wanted), uid: uid.filter(|opener| *opener == user) }
             }
             _ => self.require_room(holder).map(|()| Kind::Open { share: wanted, uid: Some(user) })?,
         };
@@ -321,7 +327,7 @@ impl Files {
         let state = self.state_mut(inode, number);
         let old = std::mem::replace(&mut state.kind, kind);
         let key = state.holder.key;
-        if [old, kind].iter().any(|it| matches!(it, Kind::Open { share, .. } if share.deny != 0)) {
+        if [old, kind].iter().any(|state_kind| matches!(state_kind, Kind::Open { share, .. } if share.deny != 0)) {
             self.unsaved.insert((inode, key));
         }
     }
@@ -348,7 +354,8 @@ impl Files {
     /// Ends an open, and the locks that were taken through it.
     pub fn close(&mut self, holder: Holder, inode: InodeId, id: StateId) -> Outcome {
         self.state(holder, inode, id)?.share().ok_or(Status::BAD_STATEID)?;
-        let lockers = self.files[&inode].states.iter().filter(|(_, it)| it.kind == Kind::Locks { open: id.number });
+        let lockers =
+            self.files[&inode].states.iter().filter(|(_, state)| state.kind == Kind::Locks { open: id.number });
         for number in lockers.map(|(number, _)| *number).chain([id.number]).collect::<Vec<_>>() {
             self.remove(inode, number);
         }

@@ -25,13 +25,15 @@ fn lock(owner: u64, span: Span) -> Lock {
 /// True when `held` excludes all that `span` does.
 fn covers(held: &[Span], span: Span) -> bool {
     let mut missing = Table(vec![lock(NEW_OWNER, span)]);
-    held.iter().filter(|it| it.exclusive || !span.exclusive).for_each(|it| missing.remove(&lock(NEW_OWNER, *it)));
+    held.iter()
+        .filter(|other| other.exclusive || !span.exclusive)
+        .for_each(|other| missing.remove(&lock(NEW_OWNER, *other)));
     missing.0.is_empty()
 }
 
 /// Those of `spans` that `held` does not cover. Both are sorted.
 pub(super) fn beyond(held: &[Span], spans: &[Span]) -> Vec<Span> {
-    spans.iter().filter(|it| held.binary_search(it).is_err() && !covers(held, **it)).copied().collect()
+    spans.iter().filter(|span| held.binary_search(span).is_err() && !covers(held, **span)).copied().collect()
 }
 
 /// Who asks for a lock.
@@ -120,7 +122,8 @@ impl Files {
 
     /// Grants a lock that the cluster has stored. No other was granted on the file since [`Files::conflict`].
     pub fn grant(&mut self, Claim { holder, inode, open, owner, span }: &Claim) -> Outcome<StateId> {
-        let file = self.files.get(inode).filter(|file| file.states.get(open).is_some_and(|it| it.holder == *holder));
+        let file =
+            self.files.get(inode).filter(|file| file.states.get(open).is_some_and(|state| state.holder == *holder));
         let file = file.ok_or(Status::BAD_STATEID)?;
         let mut table = file.table.clone();
         let known = file.find(*holder, owner, None);

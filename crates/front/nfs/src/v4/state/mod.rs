@@ -104,7 +104,7 @@ pub(crate) fn digest<const N: usize>(parts: &[&[u8]]) -> [u8; N] {
 /// All that a server knows of its clients.
 #[derive(Default)]
 pub(crate) struct Registry {
-    /// That of [`crate::records::ServerRecord`].
+    /// The identity that is stored in [`crate::records::ServerRecord`].
     pub identity: u64,
     /// Keeps a client from guessing the ids of another.
     secret: [u8; 16],
@@ -148,16 +148,16 @@ impl Registry {
     }
 
     fn ids(&self, matches: impl Fn(&Client) -> bool) -> Vec<u64> {
-        self.clients.iter().filter(|(_, it)| it.end.is_none() && matches(it)).map(|(id, _)| *id).collect()
+        self.clients.iter().filter(|(_, client)| client.end.is_none() && matches(client)).map(|(id, _)| *id).collect()
     }
 
     /// Returns the client's id, the sequence of its next CREATE_SESSION, and whether it is confirmed.
     pub fn exchange_id(&mut self, new: Identity, is_update: bool) -> Outcome<(u64, u32, bool)> {
         let parts = [&self.identity.to_be_bytes(), &new.verifier.to_be_bytes(), new.record.name.as_bytes()];
         let key = ClientKey(u64::from_be_bytes(digest(&parts)));
-        let is_same = |it: &Client| it.key == key || is_same_host(&it.identity.record, &new.record);
-        let confirmed = self.clients.iter().filter(|(_, it)| it.is_active() && is_same(it));
-        match confirmed.max_by_key(|(_, it)| it.key == key) {
+        let is_same = |client: &Client| client.key == key || is_same_host(&client.identity.record, &new.record);
+        let confirmed = self.clients.iter().filter(|(_, client)| client.is_active() && is_same(client));
+        match confirmed.max_by_key(|(_, other)| other.key == key) {
             Some((&id, old)) if old.identity.uid != new.uid => {
                 require(!is_update, Status::PERM)?;
                 require(old.sessions.is_empty() && !self.files.has_state(id), Status::CLID_INUSE)?;
@@ -167,7 +167,7 @@ impl Registry {
             Some(_) => require(!is_update, Status::NOT_SAME)?,
             None => require(!is_update, Status::NOENT)?,
         }
-        self.clients.retain(|_, it| it.grant.is_some() || !is_same(it));
+        self.clients.retain(|_, client| client.grant.is_some() || !is_same(client));
         require(self.clients.len() < CLIENTS_MAX, Status::DELAY)?;
         let id = u64::from_be_bytes(self.issue());
         let (sequence, grant, sessions, has_reclaimed, idle_seconds, requests, end) = Default::default();
@@ -188,7 +188,8 @@ impl Registry {
         require(has_room && client.sessions.len() < CLIENT_SESSIONS_MAX, Status::NOSPC)?;
         let grant = Grant { session, channel };
         let holder = Holder { id, key: client.key };
-        (client.sequence, client.idle_seconds) = (sequence, 0);
+        client.sequence = sequence;
+        client.idle_seconds = 0;
         client.sessions.push(session);
         if client.grant.replace(grant).is_none() {
             self.confirm(holder);
@@ -202,10 +203,12 @@ impl Registry {
         let record = &mut self.clients.get_mut(&id).expect("it has a session").identity.record;
         record.since = self.expected.get(&key).map_or(record.since, |earlier| earlier.since);
         let record = record.clone();
-        for old in self.ids(|it| it.key != key && it.is_active() && is_same_host(&it.identity.record, &record)) {
+        for old in
+            self.ids(|client| client.key != key && client.is_active() && is_same_host(&client.identity.record, &record))
+        {
             self.end(old, End::Left);
         }
-        let earlier = self.expected.iter().filter(|(old, it)| **old != key && is_same_host(it, &record));
+        let earlier = self.expected.iter().filter(|(old, client)| **old != key && is_same_host(client, &record));
         for old in earlier.map(|(old, _)| *old).collect::<Vec<_>>() {
             self.stop_expecting(old, End::Left);
         }
@@ -218,7 +221,7 @@ impl Registry {
 
     pub fn destroy_session(&mut self, session: &SessionId) -> Outcome {
         let id = self.sessions.remove(session).ok_or(Status::BADSESSION)?.holder.id;
-        self.client(id)?.sessions.retain(|it| it != session);
+        self.client(id)?.sessions.retain(|other| other != session);
         Ok(())
     }
 
@@ -243,7 +246,8 @@ impl Registry {
             session.finish(request.slot, reply);
         }
         let Some(client) = self.clients.get_mut(&holder.id) else { return };
-        (client.requests, client.idle_seconds) = (client.requests - 1, 0);
+        client.requests -= 1;
+        client.idle_seconds = 0;
         if let Some(end) = client.end {
             self.end(holder.id, end);
         }
@@ -272,12 +276,12 @@ impl Registry {
 
     /// A second has passed in which nobody could renew a lease.
     pub fn renew_all(&mut self) {
-        self.clients.values_mut().for_each(|it| it.idle_seconds = 0);
+        self.clients.values_mut().for_each(|client| client.idle_seconds = 0);
     }
 
     /// Ends the opens and locks in exports that no longer admit their client, since it cannot close them.
     pub fn close_unreachable(&mut self, admits: impl Fn(u64, SocketAddr) -> bool) {
-        for (&id, client) in self.clients.iter().filter(|(_, it)| it.requests == 0) {
+        for (&id, client) in self.clients.iter().filter(|(_, client)| client.requests == 0) {
             let Client { key, identity: Identity { record, .. }, .. } = client;
             if self.files.release_outside(id, |Route(export, address)| admits(export, address)) {
                 self.unsaved
@@ -288,8 +292,9 @@ impl Registry {
 
     /// A second of service has passed.
     pub fn tick(&mut self) {
-        self.clients.values_mut().filter(|it| it.requests == 0).for_each(|it| it.idle_seconds += 1);
-        for id in self.ids(|it| it.idle_seconds > LEASE_SECONDS + it.grant.map_or(0, |_| LATE_SECONDS_MAX)) {
+        self.clients.values_mut().filter(|client| client.requests == 0).for_each(|client| client.idle_seconds += 1);
+        for id in self.ids(|client| client.idle_seconds > LEASE_SECONDS + client.grant.map_or(0, |_| LATE_SECONDS_MAX))
+        {
             self.end(id, End::Expired);
         }
         self.age_seconds = self.age_seconds.saturating_add(1);
@@ -300,9 +305,9 @@ impl Registry {
 
     /// Ends the state of a client. False while requests in progress delay that.
     pub fn evict(&mut self, key: ClientKey) -> bool {
-        let is_leaving = |all: &Self| all.clients.values().any(|it| it.key == key && it.end.is_some());
+        let is_leaving = |all: &Self| all.clients.values().any(|client| client.key == key && client.end.is_some());
         if !is_leaving(self) {
-            self.ids(|it| it.key == key).into_iter().for_each(|id| self.end(id, End::Evicted));
+            self.ids(|client| client.key == key).into_iter().for_each(|id| self.end(id, End::Evicted));
             self.stop_expecting(key, End::Evicted);
         }
         !is_leaving(self)
@@ -330,7 +335,7 @@ impl Registry {
 
     /// What the cluster should have of a client.
     pub fn record(&self, key: ClientKey) -> Option<ClientRecord> {
-        let client = self.clients.values().find(|it| it.key == key && it.grant.is_some());
-        client.map(|it| &it.identity.record).or(self.expected.get(&key)).cloned()
+        let client = self.clients.values().find(|client| client.key == key && client.grant.is_some());
+        client.map(|known| &known.identity.record).or(self.expected.get(&key)).cloned()
     }
 }

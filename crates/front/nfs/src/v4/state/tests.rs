@@ -59,7 +59,7 @@ fn successor(old: &Registry, Holder { key, .. }: Holder) -> Registry {
 fn a_request_runs_once_and_only_its_user_gets_the_reply_again() {
     let mut registry = Registry::default();
     let (holder, first) = connect(&mut registry, 1, 1);
-    let turn = |registry: &mut Registry, request| registry.begin(&request).map(|it| it.2);
+    let turn = |registry: &mut Registry, request| registry.begin(&request).map(|begun| begun.2);
     assert_eq!(turn(&mut registry, Request { sequence: 0, ..first }), Err(Status::SEQ_MISORDERED));
     assert_eq!(turn(&mut registry, Request { slot: 2, ..first }), Err(Status::BADSLOT));
     assert_eq!(turn(&mut registry, Request { operations: 5, ..first }), Err(Status::TOO_MANY_OPS));
@@ -121,16 +121,16 @@ fn a_successor_keeps_what_was_held_until_it_is_reclaimed_or_grace_ends() {
     let (stranger, _) = connect(&mut registry, 2, 2);
     assert_eq!(registry.admit(stranger, true), Err(Status::NO_GRACE));
     assert_eq!(registry.files.open(stranger, FILE, OPENER, BOTH), Err(Status::SHARE_DENIED));
-    assert_eq!([true, false].map(|it| registry.admit(holder, it)), [Ok(()), Err(Status::GRACE)]);
+    assert_eq!([true, false].map(|is_reclaim| registry.admit(holder, is_reclaim)), [Ok(()), Err(Status::GRACE)]);
     assert_eq!(
         [9, 10].map(|end| registry.files.has_inherited_lock(holder.key, FILE, span(true, 0, end))),
         [true, false]
     );
     lock(&mut registry, holder, span(true, 0, 4));
     assert_eq!(registry.files.locate(holder, old_id), Err(Status::BAD_STATEID));
-    assert_eq!([holder, stranger].map(|it| registry.files.inherited_access(it.key, FILE)), [BOTH.access, 0]);
+    assert_eq!([holder, stranger].map(|client| registry.files.inherited_access(client.key, FILE)), [BOTH.access, 0]);
     registry.reclaim_complete(holder).unwrap();
-    assert!(registry.unsaved[&holder.key].as_ref().is_some_and(|it| it.had_locks));
+    assert!(registry.unsaved[&holder.key].as_ref().is_some_and(|entry| entry.had_locks));
     assert_eq!(held(&registry, holder), [span(true, 0, 4)]);
     assert_eq!(registry.admit(holder, true), Err(Status::NO_GRACE));
 
@@ -179,5 +179,5 @@ fn a_client_loses_only_what_it_has_in_an_export_that_shuts_it_out() {
     registry.close_unreachable(|export, _| export == 8);
     assert_eq!([locked, other].map(|id| registry.files.locate(holder, id)), [Err(Status::BAD_STATEID), Ok(FILE)]);
     assert!(held(&registry, holder).is_empty());
-    assert_eq!(registry.unsaved[&holder.key].as_ref().map(|it| it.end), Some(End::ShutOut));
+    assert_eq!(registry.unsaved[&holder.key].as_ref().map(|entry| entry.end), Some(End::ShutOut));
 }

@@ -54,7 +54,9 @@ impl Leases {
     fn found_holder(self: &Rc<Self>, file: &Rc<File>, holder: Holder) {
         file.sharing.become_guest(holder);
         let forwarded = file.lease.take_waiters(&|waiter| self.is_forwarded(file, waiter.need));
-        forwarded.into_iter().for_each(|waiter| (waiter.then)(Err(FORWARD)));
+        for waiter in forwarded {
+            (waiter.then)(Err(FORWARD));
+        }
         self.invalidate_stale_pages(file);
     }
 }

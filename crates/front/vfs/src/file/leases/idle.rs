@@ -2,7 +2,7 @@
 
 use crate::file::leases::Leases;
 use crate::file::state::lease::Phase;
-use crate::file::table::{Departure, File};
+use crate::file::table::{File, ReleaseReason};
 use crate::file::turns;
 use cairn_wire::mds::{LeaseMode, MdsRequest};
 use std::rc::Rc;
@@ -13,21 +13,21 @@ const IDLE_TICKS: u64 = 10;
 const IDLE_MAX: usize = 4096;
 
 impl Leases {
-    /// Counts a handle that is being opened; from here on the right kind of lease is asked for (F3).
+    /// Counts a handle that is being opened, so that a sufficient lease is requested (F3).
     pub fn add_handle(&self, file: &File, writer: bool) {
         file.handles.add(writer);
         self.open_count.set(self.open_count.get() + 1);
     }
 
-    /// Counts a handle that is gone, and lets the lease rest, or go.
+    /// Uncounts a closed handle, and releases the lease or marks it idle if it is no longer needed.
     pub fn drop_handle(self: &Rc<Self>, file: &Rc<File>, writer: bool) {
         file.handles.remove(writer);
         self.open_count.set(self.open_count.get() - 1);
         file.check();
         if file.handles.count() == 0 && file.orphan.get() {
-            self.begin_release(file, Departure::Orphan);
+            self.begin_release(file, ReleaseReason::Orphan);
         } else if file.lease.is_recalled() && file.handles.writers() == 0 {
-            self.begin_release(file, Departure::Wanted);
+            self.begin_release(file, ReleaseReason::Contended);
         } else {
             self.idle_if_closed(file);
         }
@@ -44,7 +44,7 @@ impl Leases {
             return;
         }
         if self.files.is_closing() || file.held(LeaseMode::Shared).is_some_and(|volume| volume.is_unleased()) {
-            self.begin_release(file, Departure::Idle);
+            self.begin_release(file, ReleaseReason::Idle);
             return;
         }
         let now = self.context.now_tick();
@@ -60,11 +60,11 @@ impl Leases {
     /// Gives up the lease of a file nobody has open.
     pub fn release_if_closed(self: &Rc<Self>, file: &Rc<File>) {
         if file.handles.count() == 0 {
-            self.begin_release(file, if file.orphan.get() { Departure::Orphan } else { Departure::Idle });
+            self.begin_release(file, if file.orphan.get() { ReleaseReason::Orphan } else { ReleaseReason::Idle });
         }
     }
 
-    /// Lets go of leases that rested long enough.
+    /// Releases the leases that have been idle for [`IDLE_TICKS`].
     pub fn expire_idle(self: &Rc<Self>, now: u64) {
         while self.idle.borrow().front().is_some_and(|(_, since)| since + IDLE_TICKS <= now) {
             self.expire_oldest();
@@ -77,7 +77,7 @@ impl Leases {
         let Some(file) = self.files.get(inode) else { return };
         let last = file.handles.idle_since().unwrap_or(since);
         if file.handles.count() == 0 && last > since {
-            // Used since it was listed: it rests from then.
+            // It was used again after it was listed, so its idle time starts from the later close.
             self.idle.borrow_mut().push_back((inode, last));
             return;
         }
@@ -85,12 +85,12 @@ impl Leases {
         self.release_if_closed(&file);
     }
 
-    /// Forgets a file that nothing here uses any more. If the metadata servers keep it for this mount they are told.
+    /// Removes an unused file from the table, after unpinning it and invalidating its stale pages.
     pub fn drop_if_unused(self: &Rc<Self>, file: &Rc<File>) {
         let unused = file.handles.count() == 0
             && !file.lease.is_awaited()
             && !file.attributes.is_updating()
-            && !file.handles.is_keep_pending()
+            && !file.handles.is_pin_pending()
             && file.lease.in_flight() == 0
             && file.lease.phase() == Phase::None;
         if unused && file.orphan.replace(false) {

@@ -7,7 +7,7 @@ use cairn_types::InodeId;
 use cairn_wire::mds::{MdsError, MdsRequest, SetAttr};
 use std::rc::Rc;
 
-/// Files remembered whose lease was lost before all was flushed.
+/// The most files for which a lease loss with unflushed writes is remembered.
 const DOUBTFUL_MAX: usize = 65_536;
 
 impl Leases {
@@ -24,7 +24,7 @@ impl Leases {
     fn raise_change_time(self: &Rc<Self>, file: Rc<File>) {
         let this = Rc::clone(self);
         self.mds.call(MdsRequest::SetAttr { inode: file.inode, set: SetAttr::default() }, move |result| {
-            // It undoes nothing that a successor did, so it goes on in the next session.
+            // Raising the time cannot undo the work of another server, so it is retried in the next session.
             if matches!(result, Err(MdsError::NotSent(_))) {
                 return this.raise_change_time(file);
             }
@@ -37,15 +37,14 @@ impl Leases {
         });
     }
 
-    /// The lease was lost. What this mount knew of the file is void; writers learn it by `EIO`. The next use of the
-    /// file asks for the lease anew.
+    /// Discards what this mount has cached of the file. Its writers get `EIO`, and the next use acquires a new lease.
     pub fn on_lost(self: &Rc<Self>, file: &Rc<File>, lost: &Rc<dyn Volume>) {
         self.context.count_write_loss();
         if !file.lease.is_of(lost) {
             return;
         }
         if file.lease.is_leaving() {
-            // It ends as it would have; what it had yet to flush may be gone.
+            // The release continues, but unflushed writes may be lost.
             return self.doubt_unflushed_writes(file);
         }
         file.lease.clear();
@@ -62,7 +61,7 @@ impl Leases {
         }
     }
 
-    /// Without the lease this mount's word of size and times counts no more (F2).
+    /// Without the lease, this mount no longer owns the size and times (F2).
     pub fn drop_local_attributes(self: &Rc<Self>, file: &Rc<File>) {
         self.forwarder.withdraw(file);
         file.attributes.note_lease_gone();
@@ -70,7 +69,7 @@ impl Leases {
         self.settle_change_time(file);
     }
 
-    /// Remembers, where something was not flushed, that its lease is lost: the next flush asks what became of it.
+    /// If the file has unflushed writes, makes the next flush check whether they have survived.
     fn doubt_unflushed_writes(&self, file: &File) {
         if file.writes.needs_flush() {
             self.add_doubt(file.inode);

@@ -15,7 +15,7 @@ use crate::core::Later;
 use crate::file::attr_updates::DirtyFiles;
 use crate::file::state::lease::Phase;
 use crate::file::state::writes::Tail;
-use crate::file::table::{Departure, File, FileTable, Waiter};
+use crate::file::table::{File, FileTable, ReleaseReason, Waiter};
 use crate::file::turns::YIELD_TIME;
 use crate::invariants::CHECKED_MAX;
 use crate::kernel::notifier::Notifier;
@@ -31,8 +31,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
 use std::time::Duration;
 
-/// How often pages are dropped again because reads were answered meanwhile, before the lease goes regardless.
-const FORGET_ROUNDS_MAX: u32 = 16;
+/// How often an invalidation is repeated because of concurrent reads. After that, the lease is released anyway.
+const INVALIDATION_ROUNDS_MAX: u32 = 16;
 
 /// Takes each file through the states of its lease.
 pub(crate) struct Leases {
@@ -107,8 +107,8 @@ impl Leases {
         self.open_count.get() > 0
     }
 
-    /// Ends opens that waited too long for another client. While no metadata server answers it is not that client that
-    /// keeps them waiting.
+    /// Fails the opens that have waited too long for another client's lease. An outage of the metadata servers restarts
+    /// their timeouts.
     pub fn expire_opens(&self, now: u64) {
         if !self.context.backend.is_served() {
             let until = now + 1 + self.context.settings.lease_wait_seconds;
@@ -164,7 +164,7 @@ impl Leases {
         let this = Rc::downgrade(self);
         let lost = Rc::downgrade(file);
         let held = Rc::downgrade(&volume);
-        // At once when it is lost already, so it has to be the present one by now.
+        // The hook runs at once if the lease is already lost, so it is set after the lease is installed.
         volume.on_lost(Box::new(move || {
             if let (Some(this), Some(file), Some(volume)) = (this.upgrade(), lost.upgrade(), held.upgrade()) {
                 this.on_lost(&file, &volume);
@@ -181,17 +181,18 @@ impl Leases {
         // Under a shared lease the only writers are former guests, which cache nothing.
         let has_guests = self.context.settings.shared || self.lock_files.contains(file.inode);
         if file.handles.writers() == 0 || (mode == LeaseMode::Shared && has_guests) {
-            self.begin_release(file, Departure::Wanted);
+            self.begin_release(file, ReleaseReason::Contended);
         } else if mode == LeaseMode::Exclusive {
             recalled.keep_despite_recall();
-            // This may be the mount's own cut, for which nobody forwards. The recalls of others repeat.
+            // The recall may come from this mount's own preparation for a snapshot, which needs no forwarding. Other
+            // clients repeat their recalls.
             if !file.clearance.is_awaited() && !self.context.settings.is_stateless {
                 self.forwarder.announce(file);
             }
         }
     }
 
-    /// Runs `then` as soon as F1 holds for the pages the kernel has.
+    /// Runs `then` once the kernel has no stale pages of the file (F1).
     pub fn with_valid_pages(self: &Rc<Self>, file: &Rc<File>, then: Later) {
         if file.pages.is_valid() {
             return then();
@@ -200,8 +201,7 @@ impl Leases {
         self.invalidate_stale_pages(file);
     }
 
-    /// Makes the kernel forget pages for which F1 does not hold. Reads under way end under the present lease; where
-    /// there is none, nobody has the file open.
+    /// Invalidates pages that may be older than the lease (F1). Reads in flight finish under the current lease.
     pub fn invalidate_stale_pages(self: &Rc<Self>, file: &Rc<File>) {
         if !file.pages.begin_invalidation() {
             return;
@@ -210,7 +210,9 @@ impl Leases {
         let this = Rc::clone(self);
         let then = move || {
             let Some(waiters) = cleaned.pages.end_invalidation() else { return this.invalidate_stale_pages(&cleaned) };
-            waiters.into_iter().for_each(|then| then());
+            for then in waiters {
+                then();
+            }
             this.drop_if_unused(&cleaned);
         };
         self.notifier.invalidate(file.inode, true, Box::new(then));
@@ -230,25 +232,25 @@ impl Leases {
         self.wait_for_lease(file, Waiter { need, opens: false, then: Box::new(then) });
     }
 
-    /// As `Leases::with_volume`, for who begins to use a file. While pages are being forgotten nobody may begin to
-    /// write (F4): that one has the next lease.
+    /// As [`Self::with_volume`], for an open or a truncation. A new writer must not start while pages are being
+    /// invalidated (F4), so it waits for the next lease.
     pub fn begin_use(self: &Rc<Self>, file: &Rc<File>, waiter: Waiter) {
-        let has_to_wait = waiter.need == LeaseMode::Exclusive && file.lease.is_departing();
+        let has_to_wait = waiter.need == LeaseMode::Exclusive && file.lease.is_invalidating();
         match file.held(waiter.need).filter(|_| !has_to_wait) {
             Some(volume) => (waiter.then)(Ok(volume)),
             None => self.wait_for_lease(file, waiter),
         }
     }
 
-    /// As `Leases::with_volume`, under the next lease when the present one is on its way out or does not suffice.
+    /// Queues `waiter` for the next lease, and releases the current one if there is any.
     pub fn wait_for_lease(self: &Rc<Self>, file: &Rc<File>, mut waiter: Waiter) {
         if self.is_forwarded(file, waiter.need) {
             return (waiter.then)(Err(FORWARD));
         }
-        // A write to a lock file has the time limit that its open was spared.
+        // The open of a lock file did not wait for the lease, so its write gets the timeout of an open.
         waiter.opens |= waiter.need == LeaseMode::Exclusive && self.lock_files.contains(file.inode);
         if !file.lease.is_awaited() {
-            // A guest's request can be long under way, and the time limit is that of this waiter.
+            // A guest's request for the lease may be old, so the timeout restarts for this waiter.
             self.open_deadlines.borrow_mut().remove(&file.inode);
         }
         file.lease.wait(waiter);
@@ -260,8 +262,8 @@ impl Leases {
         if file.lease.phase() == Phase::None {
             self.acquire(file);
         } else if file.is_held() {
-            // Shared, and exclusive is wanted: there is no upgrade in place, others may have to give theirs back first.
-            self.begin_release(file, Departure::Wanted);
+            // A shared lease cannot be upgraded in place, because other clients may have to release theirs first.
+            self.begin_release(file, ReleaseReason::Contended);
         }
     }
 
@@ -302,7 +304,7 @@ impl Leases {
                 file.lease.clear();
                 let errno = open_errno(&error);
                 let is_guest = errno == Errno::EBUSY && file.sharing.is_guest() && !file.lease.is_awaited();
-                // That this mount was revoked is in the log already.
+                // A revocation of this mount has been logged already.
                 if errno != Errno::ENOENT && errno != Errno::ESHUTDOWN && !is_guest {
                     self.context.log.line(format_args!("{}: cannot be opened: {error}", file.inode));
                 }
@@ -312,7 +314,7 @@ impl Leases {
         let waiters = file.lease.take_waiters(&|_| true);
         for waiter in waiters {
             match failed {
-                // Another client still has it, and this one had it open before: it goes on waiting.
+                // Another client still has the lease. Only opens time out, so this operation keeps waiting.
                 Some(Errno::EBUSY) if !waiter.opens => self.wait_for_lease(file, waiter),
                 Some(errno) => (waiter.then)(Err(errno)),
                 None if file.held(waiter.need).is_none() => self.wait_for_lease(file, waiter),
@@ -322,71 +324,69 @@ impl Leases {
         self.idle_if_closed(file);
     }
 
-    /// Starts giving the lease away.
-    fn begin_release(self: &Rc<Self>, file: &Rc<File>, why: Departure) {
+    fn begin_release(self: &Rc<Self>, file: &Rc<File>, reason: ReleaseReason) {
         if !file.is_held() {
             return self.drop_if_unused(file);
         }
-        if file.lease.is_departing() {
+        if file.lease.is_invalidating() {
             return;
         }
-        file.lease.begin_departure();
+        file.lease.begin_invalidation();
         file.check();
-        match why {
-            Departure::Wanted | Departure::Idle => self.invalidate_before_release(file, why, 0),
-            Departure::Orphan => self.begin_drain(file, Departure::Orphan),
+        match reason {
+            ReleaseReason::Contended | ReleaseReason::Idle => self.invalidate_before_release(file, reason, 0),
+            ReleaseReason::Orphan => self.begin_drain(file, ReleaseReason::Orphan),
         }
     }
 
-    /// Drops the kernel's pages. Reads go on under the old lease meanwhile, because the kernel waits for pages locked
-    /// by reads under way. A read answered meanwhile, or still under way now, may fill a page where the kernel has
-    /// already been: so once more. When readers never pause the lease goes regardless, see
-    /// `Leases::release_if_drained`.
-    fn invalidate_before_release(self: &Rc<Self>, file: &Rc<File>, why: Departure, round: u32) {
+    /// Invalidates the kernel's pages. Reads continue under the old lease, because the kernel waits for the pages that
+    /// they have locked. Such a read may refill a page, so the invalidation is repeated. If readers never pause, the
+    /// lease is released anyway; see [`Self::release_if_drained`].
+    fn invalidate_before_release(self: &Rc<Self>, file: &Rc<File>, reason: ReleaseReason, round: u32) {
         let before = file.pages.fills();
         let leaving = Rc::clone(file);
         let this = Rc::clone(self);
         let then = move || {
             leaving.pages.note_dropped(before);
             let late = leaving.pages.may_remain() || leaving.pages.is_being_read();
-            if late && round < FORGET_ROUNDS_MAX {
-                this.invalidate_before_release(&leaving, why, round + 1);
+            if late && round < INVALIDATION_ROUNDS_MAX {
+                this.invalidate_before_release(&leaving, reason, round + 1);
             } else {
-                this.begin_drain(&leaving, why);
+                this.begin_drain(&leaving, reason);
             }
         };
         self.notifier.invalidate(file.inode, true, Box::new(then));
     }
 
-    fn begin_drain(self: &Rc<Self>, file: &Rc<File>, why: Departure) {
+    fn begin_drain(self: &Rc<Self>, file: &Rc<File>, reason: ReleaseReason) {
         if !file.is_held() {
             return;
         }
         let waiting = file.lease.is_awaited();
         let recalled = file.lease.is_recalled();
-        if why == Departure::Idle && (file.handles.count() > 0 || waiting || recalled) {
-            // Things changed while the kernel was told: the lease stays, or goes the way that drops pages.
-            file.lease.cancel_departure();
+        if reason == ReleaseReason::Idle && (file.handles.count() > 0 || waiting || recalled) {
+            // The file was opened or recalled during the invalidation, so it is no longer idle.
+            file.lease.cancel_invalidation();
             if waiting || (recalled && file.handles.writers() == 0) {
-                self.begin_release(file, Departure::Wanted);
+                self.begin_release(file, ReleaseReason::Contended);
             } else {
                 self.idle_if_closed(file);
             }
             return;
         }
-        file.lease.begin_drain(why);
+        file.lease.begin_drain(reason);
         self.release_if_drained(file);
     }
 
     pub fn release_if_drained(self: &Rc<Self>, file: &Rc<File>) {
-        let Some((volume, why)) = file.lease.begin_release() else { return };
+        let Some((volume, reason)) = file.lease.begin_release() else { return };
         file.check();
         if file.pages.may_remain() {
-            // From here on they may be older than the file (F1). They are forgotten under the next lease: now, the
-            // kernel would wait for reads that themselves wait for that lease.
+            // The remaining pages may become stale (F1). They are invalidated under the next lease, because the kernel
+            // would now wait for reads that need that lease.
             file.pages.mark_stale();
         }
-        // Whoever opens the volume next from this client may get it without a question to the metadata servers.
+        // The client may reuse the lease for the next open, without asking the metadata servers for the size.
         volume.set_size(file.size());
         let leaving = Rc::clone(file);
         let this = Rc::clone(self);
@@ -396,10 +396,10 @@ impl Leases {
         let open = Rc::clone(file);
         self.report(
             file,
-            Box::new(move |_| match why {
-                Departure::Idle => volume.close(gone),
-                Departure::Wanted => this.pin_if_open(&open, Box::new(move || volume.release(gone))),
-                Departure::Orphan => volume.release(gone),
+            Box::new(move |_| match reason {
+                ReleaseReason::Idle => volume.close(gone),
+                ReleaseReason::Contended => this.pin_if_open(&open, Box::new(move || volume.release(gone))),
+                ReleaseReason::Orphan => volume.release(gone),
             }),
         );
     }
@@ -411,7 +411,9 @@ impl Leases {
         self.drop_local_attributes(file);
         // Giving a lease back flushes.
         file.writes.note_flushed(file.writes.answered());
-        flushers.into_iter().for_each(|then| then());
+        for then in flushers {
+            then();
+        }
         let readers_see_old_pages = file.handles.count() > 0 && !file.pages.is_valid();
         // A flush may have asked for the next lease already.
         let has_no_lease = file.lease.phase() == Phase::None;

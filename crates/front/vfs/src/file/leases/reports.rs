@@ -10,14 +10,15 @@ use cairn_wire::mds::SetAttr;
 use std::rc::Rc;
 
 impl Leases {
-    /// Runs `job` alone among the changes of this file's attributes; `job` ends with `Leases::end_attr_update`.
+    /// Runs `job` when no other update of this file's attributes is in progress. It must call
+    /// [`Self::end_attr_update`].
     pub fn begin_attr_update(&self, file: &Rc<File>, job: Later) {
         if let Some(job) = file.attributes.begin_update(job) {
             job();
         }
     }
 
-    /// Lets the next change of this file's attributes go.
+    /// Starts the next queued update of this file's attributes.
     pub fn end_attr_update(self: &Rc<Self>, file: &Rc<File>) {
         match file.attributes.end_update(file.inode) {
             Some(job) => job(),
@@ -25,8 +26,7 @@ impl Leases {
         }
     }
 
-    /// Tells the metadata servers size and times, if they do not know them. Fails when the lease under which they were
-    /// changed was lost before they knew.
+    /// Sends a changed size and times to the metadata servers. Fails if the lease is lost before they are stored.
     pub fn report(self: &Rc<Self>, file: &Rc<File>, done: Done<()>) {
         let done = self.then_commit(file, Commit::Report, done);
         if !file.attributes.is_dirty() && !file.attributes.is_updating() {
@@ -65,8 +65,8 @@ impl Leases {
         );
     }
 
-    /// As `Core::report`, as far as the data cannot be read back without it when `data_only` (`fdatasync(2)`): so
-    /// overwriting goes on while no metadata server answers.
+    /// As [`Self::report`]. With `data_only`, as for fdatasync(2), only a new size needs a report, so overwrites
+    /// continue during an outage of the metadata servers.
     pub fn report_for_sync(self: &Rc<Self>, file: &Rc<File>, data_only: bool, done: Done<()>) {
         let done = self.then_commit(file, if data_only { Commit::Data } else { Commit::All }, done);
         let is_size_known = file.attributes.is_size_stored();

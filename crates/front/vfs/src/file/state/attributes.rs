@@ -2,7 +2,7 @@
 
 use crate::core::Later;
 use crate::file::table::AttrAge;
-use cairn_types::{BLOCK_SIZE_U64, InodeId};
+use cairn_types::{BLOCK_SIZE_U64, InodeId, Timestamp};
 use cairn_wire::mds::{Attr, SetAttr};
 use std::cell::{Cell, Ref, RefCell};
 use std::collections::VecDeque;
@@ -42,13 +42,14 @@ struct Dirty {
 pub(crate) struct Attributes {
     authority: Cell<Authority>,
     size: Cell<u64>,
+    /// Programs can set a time before 1970, which is held in two's complement.
     mtime_ns: Cell<u64>,
     /// When this mount last changed the content: a lower bound of the change time.
-    modified_ns: Cell<u64>,
+    modified_at: Cell<Timestamp>,
     /// The highest change time that the metadata servers were seen to have.
-    stored_ctime_ns: Cell<u64>,
+    stored_ctime: Cell<Timestamp>,
     /// When another mount last set the times through this one, by this host's clock.
-    times_set_at_ns: Cell<Option<u64>>,
+    times_set_at: Cell<Option<Timestamp>>,
     allocated: Cell<u64>,
     accuracy: Cell<Accuracy>,
     next_count_tick: Cell<u64>,
@@ -114,22 +115,23 @@ impl Attributes {
 
     /// Takes over a modification time that was stored after the last report.
     pub fn observe(&self, attr: &Attr) {
-        if attr.ctime_ns > self.stored_ctime_ns.get() && !self.is_dirty() && !self.is_updating() {
-            self.stored_ctime_ns.set(attr.ctime_ns);
+        let ctime = Timestamp::from_nanos(attr.ctime_ns);
+        if ctime > self.stored_ctime.get() && !self.is_dirty() && !self.is_updating() {
+            self.stored_ctime.set(ctime);
             self.mtime_ns.set(attr.mtime_ns);
         }
     }
 
-    pub fn note_times_set(&self, now_ns: u64) {
-        self.times_set_at_ns.set(Some(now_ns));
+    pub fn note_times_set(&self, now: Timestamp) {
+        self.times_set_at.set(Some(now));
     }
 
-    pub fn were_times_set_since(&self, time_ns: u64) -> bool {
-        self.times_set_at_ns.get().is_some_and(|set_at_ns| time_ns <= set_at_ns)
+    pub fn were_times_set_since(&self, time: Timestamp) -> bool {
+        self.times_set_at.get().is_some_and(|set_at| time <= set_at)
     }
 
     pub fn learn(&self, attr: &Attr, age: AttrAge) {
-        self.stored_ctime_ns.update(|stored_ns| stored_ns.max(attr.ctime_ns));
+        self.stored_ctime.update(|stored| stored.max(Timestamp::from_nanos(attr.ctime_ns)));
         if !self.is_owned() {
             self.allocated.set(attr.allocated);
             self.mtime_ns.set(attr.mtime_ns);
@@ -147,14 +149,14 @@ impl Attributes {
         if self.is_owned() {
             attr.allocated = self.allocated();
             attr.mtime_ns = self.mtime_ns.get();
-            attr.ctime_ns = attr.ctime_ns.max(self.modified_ns.get());
+            attr.ctime_ns = attr.ctime_ns.max(self.modified_at.get().as_nanos());
         }
     }
 
-    pub fn touch(&self, now_ns: u64) {
+    pub fn touch(&self, now: Timestamp) {
         self.authority.set(Authority::Mount);
-        self.mtime_ns.set(now_ns);
-        self.modified_ns.set(now_ns);
+        self.mtime_ns.set(now.as_nanos());
+        self.modified_at.set(now);
         self.mark_mtime_dirty();
     }
 
@@ -176,7 +178,7 @@ impl Attributes {
         let first_new_block = whole_blocks(self.size()).max(offset - offset % BLOCK_SIZE_U64);
         let beyond = whole_blocks(end).saturating_sub(first_new_block);
         let filled = if self.is_sparse() { whole_blocks(inside) } else { 0 };
-        // The first block is as urgent as the size, because programs take "no blocks" for "all zeros".
+        // The first block is reported like a new size, because programs assume that a file without blocks is all zeros.
         if self.allocated() == 0 {
             self.mark_size_dirty();
         }
@@ -185,7 +187,7 @@ impl Attributes {
     }
 
     pub fn note_punched(&self, len: u64) {
-        // A file that may hold data keeps one block, because programs take "no blocks" for "all zeros".
+        // A file that may hold data keeps one block, because programs assume that a file without blocks is all zeros.
         let left = self.allocated().saturating_sub(len).max(BLOCK_SIZE_U64);
         self.allocated.set(if self.size() > 0 { left } else { 0 });
         self.mark_size_dirty();

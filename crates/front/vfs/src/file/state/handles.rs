@@ -15,7 +15,7 @@ pub(crate) struct Handles {
     /// The tick of the last close, while the file is on the idle list.
     idle_since: Cell<Option<u64>>,
     /// Callers of `Leases::pin`, who share one request.
-    keepers: RefCell<Vec<Kept>>,
+    pin_waiters: RefCell<Vec<Kept>>,
 }
 
 impl Handles {
@@ -84,19 +84,19 @@ impl Handles {
         self.idle_since.set(None);
     }
 
-    pub fn is_keep_pending(&self) -> bool {
-        !self.keepers.borrow().is_empty()
+    pub fn is_pin_pending(&self) -> bool {
+        !self.pin_waiters.borrow().is_empty()
     }
 
     /// Returns true for the first caller, who sends the request.
-    pub fn wait_until_kept(&self, then: Kept) -> bool {
-        let mut keepers = self.keepers.borrow_mut();
-        keepers.push(then);
-        keepers.len() == 1
+    pub fn wait_until_pinned(&self, then: Kept) -> bool {
+        let mut pin_waiters = self.pin_waiters.borrow_mut();
+        pin_waiters.push(then);
+        pin_waiters.len() == 1
     }
 
     #[must_use]
-    pub fn take_keepers(&self) -> Vec<Kept> {
-        self.keepers.take()
+    pub fn take_pin_waiters(&self) -> Vec<Kept> {
+        self.pin_waiters.take()
     }
 }

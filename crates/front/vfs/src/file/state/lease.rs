@@ -3,7 +3,7 @@
 use super::handles::Handles;
 use crate::backend::Volume;
 use crate::core::Later;
-use crate::file::table::{Departure, Waiter};
+use crate::file::table::{ReleaseReason, Waiter};
 use cairn_types::InodeId;
 use cairn_wire::mds::LeaseMode;
 use std::cell::{Cell, RefCell};
@@ -16,9 +16,9 @@ pub(crate) enum Phase {
     Opening,
     Held,
     /// The kernel is invalidating its pages. Reads still use the lease.
-    Departing,
+    Invalidating,
     /// The operations in flight are ending. New ones wait for the next lease.
-    Draining(Departure),
+    Draining(ReleaseReason),
     /// The size is being reported, and the lease returned.
     Releasing,
 }
@@ -49,7 +49,7 @@ impl Lease {
         if phase == Phase::Releasing {
             assert_eq!(self.in_flight(), 0, "F1: {inode} is used while its lease is given back");
         }
-        if phase == Phase::Departing && self.mode() == Some(LeaseMode::Exclusive) {
+        if phase == Phase::Invalidating && self.mode() == Some(LeaseMode::Exclusive) {
             assert_eq!(handles.new_writers(), 0, "F4: {inode} is open for writing");
         }
         assert!(self.is_leaving() || self.after_release.borrow().is_empty(), "a flush of {inode} waits for nothing");
@@ -60,11 +60,11 @@ impl Lease {
     }
 
     pub fn is_held(&self) -> bool {
-        matches!(self.phase(), Phase::Held | Phase::Departing)
+        matches!(self.phase(), Phase::Held | Phase::Invalidating)
     }
 
-    pub fn is_departing(&self) -> bool {
-        self.phase() == Phase::Departing
+    pub fn is_invalidating(&self) -> bool {
+        self.phase() == Phase::Invalidating
     }
 
     pub fn is_leaving(&self) -> bool {
@@ -111,28 +111,28 @@ impl Lease {
         self.grant.borrow_mut().as_mut().expect("only a granted lease is recalled").is_recalled = true;
     }
 
-    pub fn begin_departure(&self) {
-        self.advance(Phase::Held, Phase::Departing);
+    pub fn begin_invalidation(&self) {
+        self.advance(Phase::Held, Phase::Invalidating);
     }
 
-    pub fn cancel_departure(&self) {
+    pub fn cancel_invalidation(&self) {
         assert!(self.is_held());
         self.phase.set(Phase::Held);
     }
 
-    pub fn begin_drain(&self, why: Departure) {
+    pub fn begin_drain(&self, reason: ReleaseReason) {
         assert!(self.is_held());
-        self.phase.set(Phase::Draining(why));
+        self.phase.set(Phase::Draining(reason));
     }
 
     /// Returns the volume to release, once, when the lease has drained.
-    pub fn begin_release(&self) -> Option<(Rc<dyn Volume>, Departure)> {
-        let Phase::Draining(why) = self.phase() else { return None };
+    pub fn begin_release(&self) -> Option<(Rc<dyn Volume>, ReleaseReason)> {
+        let Phase::Draining(reason) = self.phase() else { return None };
         if self.in_flight() > 0 {
             return None;
         }
         self.phase.set(Phase::Releasing);
-        Some((self.volume()?, why))
+        Some((self.volume()?, reason))
     }
 
     pub fn wait_for_release(&self, then: Later) {

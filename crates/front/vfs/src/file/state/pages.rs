@@ -15,12 +15,12 @@ enum Validity {
     Stale,
     Invalidating,
     /// Pages became stale during the invalidation, so it has to be repeated.
-    Overtaken,
+    StaleAgain,
 }
 
 /// Whether the next write through the cache may have lost its page to an invalidation (F4).
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
-enum Exposure {
+enum RefillState {
     #[default]
     None,
     Dropped,
@@ -48,7 +48,7 @@ pub(crate) struct PageCache {
     last_cached_read_tick: Cell<Option<u64>>,
     /// Invalidations in progress that began while the file was open for writing.
     live_invalidations: Cell<u32>,
-    exposure: Cell<Exposure>,
+    refill: Cell<RefillState>,
     /// Handles through which the kernel can make pages dirty, by a map or by its writeback cache.
     dirtying_handles: RefCell<BTreeSet<u64>>,
     /// Unlocks that have left pages for the next guest to write back, and how many of them are settled.
@@ -61,7 +61,7 @@ impl PageCache {
         assert!(self.reads_in_flight.get() <= lease.in_flight(), "F1: a read of {inode} could outlast its lease");
         assert!(self.fills_dropped.get() <= self.fills(), "F1: {inode} counts pages as dropped before they are read");
         assert!(!self.is_valid() || self.waiters.borrow().is_empty(), "F1: an open of {inode} waits for valid pages");
-        let is_watched = self.exposure.get() != Exposure::None;
+        let is_watched = self.refill.get() != RefillState::None;
         assert!(is_watched || self.live_invalidations.get() == 0, "F4: {inode} could keep a page from before a write");
     }
 
@@ -85,7 +85,7 @@ impl PageCache {
     pub fn mark_stale(&self) {
         self.validity.update(|validity| match validity {
             Validity::Valid | Validity::Stale => Validity::Stale,
-            Validity::Invalidating | Validity::Overtaken => Validity::Overtaken,
+            Validity::Invalidating | Validity::StaleAgain => Validity::StaleAgain,
         });
     }
 
@@ -109,7 +109,7 @@ impl PageCache {
                 self.validity.set(Validity::Valid);
                 Some(self.waiters.take())
             }
-            Validity::Overtaken => {
+            Validity::StaleAgain => {
                 self.validity.set(Validity::Stale);
                 None
             }
@@ -126,7 +126,7 @@ impl PageCache {
         self.fills.get()
     }
 
-    /// An invalidation that began at so many `fills` has ended.
+    /// Records the end of an invalidation. `fills` is the value of [`Self::fills`] when it began.
     pub fn note_dropped(&self, fills: u64) {
         self.fills_dropped.set(fills);
     }
@@ -171,8 +171,8 @@ impl PageCache {
 
     pub fn begin_live_invalidation(&self) {
         self.live_invalidations.update(|count| count + 1);
-        if self.exposure.get() == Exposure::None {
-            self.exposure.set(Exposure::Dropped);
+        if self.refill.get() == RefillState::None {
+            self.refill.set(RefillState::Dropped);
         }
     }
 
@@ -182,19 +182,19 @@ impl PageCache {
 
     /// Returns true if the cache may hold what the write has replaced. The kernel sends such writes one at a time.
     pub fn end_cached_write(&self, written: Range<u64>) -> bool {
-        let next = if self.live_invalidations.get() > 0 { Exposure::Dropped } else { Exposure::None };
-        match self.exposure.replace(next) {
-            Exposure::Refilled { start, end } => start < written.end && written.start < end,
-            Exposure::None | Exposure::Dropped => false,
+        let next = if self.live_invalidations.get() > 0 { RefillState::Dropped } else { RefillState::None };
+        match self.refill.replace(next) {
+            RefillState::Refilled { start, end } => start < written.end && written.start < end,
+            RefillState::None | RefillState::Dropped => false,
         }
     }
 
     pub fn begin_cached_read(&self, read: Range<u64>) {
-        self.exposure.update(|exposure| match exposure {
-            Exposure::None => Exposure::None,
-            Exposure::Dropped => Exposure::Refilled { start: read.start, end: read.end },
-            Exposure::Refilled { start, end } => {
-                Exposure::Refilled { start: start.min(read.start), end: end.max(read.end) }
+        self.refill.update(|refill| match refill {
+            RefillState::None => RefillState::None,
+            RefillState::Dropped => RefillState::Refilled { start: read.start, end: read.end },
+            RefillState::Refilled { start, end } => {
+                RefillState::Refilled { start: start.min(read.start), end: end.max(read.end) }
             }
         });
         self.cached_reads.update(|count| count + 1);

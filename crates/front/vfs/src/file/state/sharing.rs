@@ -28,7 +28,7 @@ pub(crate) struct Sharing {
     role: Cell<Role>,
     /// A task looks for the holder. It notices a change of role only when it wakes.
     is_searching: Cell<bool>,
-    /// The writes in doubt were counted as lost, for want of the lease.
+    /// Unflushed writes were counted as lost, because they cannot be checked without the lease.
     is_doubt_counted: Cell<bool>,
     guest_requests: Cell<u32>,
     guest_writes: RefCell<Vec<Weak<GuestWrite>>>,

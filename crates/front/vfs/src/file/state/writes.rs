@@ -8,7 +8,7 @@ use std::cell::{Cell, RefCell};
 /// What lies past EOF (F6).
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) enum Tail {
-    /// Zeros, or this lease has had its attempt to zero it.
+    /// It is zero, or zeroing it has been tried under this lease.
     #[default]
     Settled,
     Stale,
@@ -16,7 +16,7 @@ pub(crate) enum Tail {
 
 #[derive(Default)]
 pub(crate) struct Writes {
-    /// Offsets and lengths.
+    /// The offset and length of each write in flight.
     in_flight: RefCell<Vec<(u64, u64)>>,
     append_end: Cell<u64>,
     tail: Cell<Tail>,
@@ -78,7 +78,7 @@ impl Writes {
 
     /// The ranges past `size` in which a failed write may have left data that no other write replaces. Writes overlap
     /// when a caller was killed, because the kernel then does not wait for its write.
-    pub fn left_past_end(&self, size: u64, (offset, len): (u64, u64)) -> Vec<(u64, u64)> {
+    pub fn stale_ranges_past_eof(&self, size: u64, offset: u64, len: u64) -> Vec<(u64, u64)> {
         let end = offset + len;
         let mut others = self.in_flight.borrow().clone();
         others.sort_unstable();
@@ -139,7 +139,7 @@ impl Writes {
         self.flushed.get() < self.answered()
     }
 
-    /// A flush that began after so many `answered` changes has succeeded.
+    /// Records a successful flush. `answered` is the value of [`Self::answered`] when it began.
     pub fn note_flushed(&self, answered: u64) {
         self.flushed.update(|flushed| flushed.max(answered));
     }
@@ -164,7 +164,7 @@ mod tests {
         let left = |size: u64, others: &[(u64, u64)]| {
             let writes = Writes::default();
             others.iter().for_each(|write| writes.begin(*write));
-            writes.left_past_end(size, (50, 150))
+            writes.stale_ranges_past_eof(size, 50, 150)
         };
         assert_eq!(left(100, &[]), [(100, 100)]);
         assert_eq!(left(100, &[(300, 10), (0, 80)]), [(100, 100)]);

@@ -148,7 +148,7 @@ impl AttrChanges {
         self.files.get(inode).map_or(0, |file| file.fences.get())
     }
 
-    /// What is changed by name begins anew when the lease, and with it what was on its way, was lost meanwhile.
+    /// Wraps `done`, so that a change without a handle starts over if it failed because the lease was lost.
     fn retry_after_lease_loss(
         self: &Rc<Self>,
         inode: InodeId,
@@ -165,12 +165,12 @@ impl AttrChanges {
         })
     }
 
-    /// Changes attributes as told, in step with reports of the same file (F2).
+    /// Sets exactly these attributes, in order with the reports of the same file (F2).
     pub fn set_attributes(self: &Rc<Self>, inode: InodeId, set: SetAttr, done: Done<Stat>) {
         self.set_unless_fenced(self.fences(inode), inode, set, done);
     }
 
-    /// As `Core::set_attributes`; the size only as long as no lease is lost beyond so many `fences`.
+    /// As [`Self::set_attributes`]. A truncation fails once [`File::fences`] differs from `fences`.
     fn set_unless_fenced(self: &Rc<Self>, fences: u64, inode: InodeId, set: SetAttr, done: Done<Stat>) {
         if set == SetAttr::default() {
             return self.attrs.getattr(inode, done);
@@ -206,7 +206,8 @@ impl AttrChanges {
                         done(Err(Errno::EBUSY));
                         return this.leases.end_attr_update(&changed);
                     }
-                    // What is dirty goes along, so that no later report overwrites a time set by hand.
+                    // Unreported changes are sent along, so that no later report overwrites a time that a program has
+                    // set.
                     let dirty = this.dirty.take_update(&changed);
                     let set = SetAttr {
                         grow_to: dirty.grow_to,
@@ -263,15 +264,19 @@ impl AttrChanges {
         let repeated = set.clone();
         let this = Rc::clone(self);
         let finish = move |_, done| this.set_attributes(inode, rest, done);
-        // The successor of a stateless front end may have carried it out, and later writes too.
+        // After a failover, another server may have carried out this truncation, and later writes too.
         let losses = self.context.write_losses();
-        let is_late = move |this: &Self| this.context.may_be_superseded(losses);
+        let is_superseded = move |this: &Self| this.context.may_be_superseded(losses);
         let this = Rc::clone(self);
         let again = move |done: Done<Stat>| {
-            if is_late(&this) { done(Err(Errno::EBUSY)) } else { this.set_unless_fenced(fences, inode, repeated, done) }
+            if is_superseded(&this) {
+                done(Err(Errno::EBUSY))
+            } else {
+                this.set_unless_fenced(fences, inode, repeated, done)
+            }
         };
         let done = self.or_forward(&file, FileAction::Truncate { size }, Buf::default(), done, finish, again);
-        // It counts as a writer, so that the lease, and with it the size, stays until the new one is told.
+        // It counts as a writer, so that the lease is kept until the new size is stored.
         self.leases.add_handle(&file, true);
         file.writes.begin_truncation();
         let this = Rc::clone(self);
@@ -281,45 +286,38 @@ impl AttrChanges {
             this.eof.truncation_ended(&used);
             this.leases.drop_handle(&used, true);
         });
-        let cut = Rc::clone(&file);
-        let then = {
-            let this = Rc::clone(self);
-            move |volume: Result<_, Errno>| {
-                if let Err(errno) = if is_late(&this) { Err(Errno::EBUSY) } else { volume } {
-                    return done(Err(errno));
-                }
-                this.admission.admit(&Rc::clone(&cut), {
-                    let this = Rc::clone(&this);
-                    move |admitted| {
-                        if let Err(errno) = admitted {
-                            return done(Err(errno));
-                        }
-                        let inside = Rc::clone(&cut);
-                        let done = this.admission.track_change(&cut, done);
-                        let zeroed = {
-                            let this = Rc::clone(&this);
-                            move |file| this.discard_tail(fences, file, size, set, done)
-                        };
-                        this.leases.begin_attr_update(
-                            &cut,
-                            Box::new({
-                                let this = Rc::clone(&this);
-                                move || this.eof.zero_stale_tail(inside, zeroed)
-                            }),
-                        );
-                    }
-                });
-            }
+        let this = Rc::clone(self);
+        let truncated = Rc::clone(&file);
+        let then = move |volume: Result<_, Errno>| match volume.map(drop) {
+            _ if is_superseded(&this) => done(Err(Errno::EBUSY)),
+            Ok(()) => this.truncate_under_lease(fences, truncated, size, set, done),
+            Err(errno) => done(Err(errno)),
         };
         self.leases.begin_use(&file, Waiter { need: LeaseMode::Exclusive, opens: true, then: Box::new(then) });
     }
 
-    /// Zeroes what lies between a smaller size and the end, then tells the size. Call inside
+    /// Waits for snapshots, for earlier attribute updates and for the zeroing of stale data past EOF, in that order.
+    fn truncate_under_lease(self: &Rc<Self>, fences: u64, file: Rc<File>, size: u64, set: SetAttr, done: Done<Stat>) {
+        let this = Rc::clone(self);
+        self.admission.admit(&Rc::clone(&file), move |admitted| {
+            if let Err(errno) = admitted {
+                return done(Err(errno));
+            }
+            let done = this.admission.track_change(&file, done);
+            let leases = Rc::clone(&this.leases);
+            let eof = Rc::clone(&this.eof);
+            let discard = move |file| this.discard_tail(fences, file, size, set, done);
+            leases.begin_attr_update(&Rc::clone(&file), Box::new(move || eof.zero_stale_tail(file, discard)));
+        });
+    }
+
+    /// Discards the data between a smaller size and EOF, then stores the size. Call it inside
     /// `Leases::begin_attr_update`.
     fn discard_tail(self: &Rc<Self>, fences: u64, file: Rc<File>, size: u64, set: SetAttr, done: Done<Stat>) {
-        // Zeroing waits for the writes under way there. Else they would end after the truncation.
+        // The range covers the writes in flight, so the discard waits for them. Otherwise they could land after the
+        // truncation.
         let old = file.coming_end();
-        let is_emptied = size == 0 && file.held(LeaseMode::Exclusive).is_some_and(|it| it.is_emptied_by_size());
+        let is_emptied = size == 0 && file.held(LeaseMode::Exclusive).is_some_and(|volume| volume.is_emptied_by_size());
         if file.fences.get() != fences || size >= old || is_emptied || planted!("truncate_leaves_the_tail") {
             return self.set_size(fences, file, size, set, done);
         }
@@ -334,10 +332,10 @@ impl AttrChanges {
         });
     }
 
-    /// Tells a new size, unless a lease was lost beyond so many `fences`.
+    /// Stores a new size, unless the lease was lost since [`File::fences`] was `fences`.
     fn set_size(self: &Rc<Self>, fences: u64, file: Rc<File>, size: u64, set: SetAttr, done: Done<Stat>) {
         if file.fences.get() != fences {
-            // What was waited for may have been another client, which has written it since.
+            // Another client may have written to the file meanwhile.
             done(Err(Errno::EIO));
             return self.leases.end_attr_update(&file);
         }

@@ -11,7 +11,7 @@ use crate::ops::setattr::AttrChanges;
 use crate::sharing::message::FileAction;
 use crate::{Errno, completion, spawn_operation};
 use cairn_env_real::runtime;
-use cairn_types::{InodeId, VolumeId};
+use cairn_types::{InodeId, Timestamp, VolumeId};
 use cairn_wire::mds::layers::{ChainOf, LayerReply, LayerRequest};
 use cairn_wire::mds::{LeaseMode, MdsReply, MdsRequest, SetAttr};
 use std::rc::Rc;
@@ -30,7 +30,7 @@ impl AttrChanges {
         if let Some(file) = self.files.get(inode).filter(|file| file.is_held()) {
             // Unlike utimensat(2), a kernel that sends the time of its cached writes names a handle.
             let is_cached_time = self.context.settings.writeback && by.handle.is_some();
-            if is_cached_time && file.attributes.were_times_set_since(mtime_ns) {
+            if is_cached_time && file.attributes.were_times_set_since(Timestamp::from_nanos(mtime_ns)) {
                 return self.setattr_now(inode, SetAttr { mtime_ns: None, ..set }, by, done);
             }
             // With `writeback`, the kernel has written its pages already.
@@ -91,7 +91,7 @@ impl AttrChanges {
         atime_ns: Option<u64>,
         mtime_ns: u64,
     ) -> Result<(), Errno> {
-        file.attributes.note_times_set(self.context.backend.wall_ns());
+        file.attributes.note_times_set(self.context.backend.wall());
         let set = SetAttr { atime_ns, mtime_ns: Some(mtime_ns), ..SetAttr::default() };
         completion(|done| self.set_attributes(file.inode, set, done)).await?;
         self.kernel_inodes.note_foreign_mtime(file.inode);

@@ -39,7 +39,7 @@ enum Form {
     Plain,
 }
 
-/// What the file logic wants to be told.
+/// The callbacks that the mount has registered.
 #[derive(Default)]
 struct Hooks {
     recall: Cell<Option<OnRecall>>,
@@ -63,7 +63,7 @@ pub(super) struct Content {
     volume: RefCell<Option<Rc<dyn Volume>>>,
     /// Absent until it is asked for. The inner value is absent for a file that is not to be packed.
     class: Cell<Option<Option<StorageClass>>>,
-    /// Present while a task runs: those that follow it.
+    /// `Some` while a task runs, with the tasks that are queued behind it.
     tasks: RefCell<Option<VecDeque<Task>>>,
     hooks: Hooks,
     /// The attributes at an open without a lease, and whether the file was deleted before it got one.
@@ -122,7 +122,8 @@ impl Content {
             return Self::new(shared, inode, LeaseMode::Exclusive, None).register();
         };
         let mut content = Self::new(shared, inode, volume.mode(), *pointer);
-        (content.has_remains, content.key) = (volume.has_remains(), *key);
+        content.has_remains = volume.has_remains();
+        content.key = *key;
         content.register()
     }
 
@@ -155,7 +156,9 @@ impl Content {
         let is_stronger = volume.mode() != self.mode;
         volume.on_recall(Box::new(move |wanted| {
             let wanted = if is_stronger { LeaseMode::Exclusive } else { wanted };
-            recalled.upgrade().iter().for_each(|content| content.recall(wanted));
+            if let Some(content) = recalled.upgrade() {
+                content.recall(wanted);
+            }
         }));
         volume.on_cut(Rc::new(move |done| {
             match cut.upgrade().and_then(|content| content.hooks.cut.borrow().clone()) {
@@ -173,14 +176,18 @@ impl Content {
         self.hooks.recall.set(Some(hook));
     }
 
-    /// The lease is lost, or data that were acknowledged. What is buffered is void.
+    /// Discards the buffer and tells the mount, after the lease or acknowledged data were lost.
     pub fn lose(&self) {
         if self.is_lost.replace(true) {
             return;
         }
         self.unregister();
-        self.volume.take().into_iter().for_each(|volume| volume.release(Box::new(|| ())));
-        self.hooks.lost.take().into_iter().for_each(|hook| hook());
+        if let Some(volume) = self.volume.take() {
+            volume.release(Box::new(|| ()));
+        }
+        if let Some(hook) = self.hooks.lost.take() {
+            hook();
+        }
     }
 
     fn unregister(&self) {
@@ -212,7 +219,7 @@ impl Content {
     }
 
     /// Runs a task after those before it. Operations that come meanwhile wait behind it.
-    fn in_turn(self: &Rc<Self>, task: impl AsyncFnOnce(Rc<Self>) + 'static) {
+    fn enqueue(self: &Rc<Self>, task: impl AsyncFnOnce(Rc<Self>) + 'static) {
         let content = Rc::clone(self);
         let task: Task = Box::pin(async move { task(content).await });
         if let Some(tasks) = &mut *self.tasks.borrow_mut() {
@@ -230,7 +237,6 @@ impl Content {
         });
     }
 
-    /// What the file logic holds.
     pub fn into_volume(self: Rc<Self>) -> Rc<dyn Volume> {
         Rc::new(volume::SmallFile(self))
     }

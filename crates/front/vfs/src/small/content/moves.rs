@@ -21,7 +21,7 @@ use tokio::sync::oneshot;
 /// How a buffer waits for space when the cluster has filled up since it was written.
 const SPACE_RETRY: Duration = Duration::from_secs(1);
 const SPACE_RETRIES_MAX: u32 = 60;
-/// How long an idle file's way back into a pack may delay its next open.
+/// How long repacking an idle file may delay its next open.
 const REPACK_TIME_MAX: Duration = Duration::from_secs(2);
 
 async fn run(volume: &dyn Volume, op: BlockOp) -> BlockResult {
@@ -45,7 +45,7 @@ impl Content {
     }
 
     /// Waits until the metadata servers know all that was answered here, and returns the file's own volume.
-    async fn settled(&self) -> Result<Rc<dyn Volume>, BlockError> {
+    async fn volume_after_commit(&self) -> Result<Rc<dyn Volume>, BlockError> {
         if self.shared.queue.borrow().changes(self.inode) {
             queue::committed(&self.shared).await;
         }
@@ -60,7 +60,7 @@ impl Content {
             Form::Packed { pointer, .. } => *pointer,
             Form::Plain => unreachable!("a plain file is read from its volume"),
         };
-        self.settled().await?;
+        self.volume_after_commit().await?;
         let pointer = match known {
             Some(pointer) => pointer,
             None => match self.describe().await.and_then(|description| description.own).map(|own| own.content) {
@@ -69,7 +69,7 @@ impl Content {
             },
         };
         let data = self.shared.reader.read(self.inode, pointer).await.map_err(|error| match error {
-            // Under a lease that stands, the content does not change.
+            // The content cannot change under a valid lease.
             cairn_export::Error::Stale => BlockError::Fenced,
             other => other.into(),
         })?;
@@ -82,12 +82,12 @@ impl Content {
         self.unpack_with(Reserve::Overwrite).await
     }
 
-    /// The same. Content that is in a pack may use this much of the reserve.
+    /// As [`Self::unpack`]. Content that comes from a pack may use `reserve` on full chunk servers.
     pub(super) async fn unpack_with(&self, reserve: Reserve) -> Result<(), BlockError> {
         if self.is_plain() {
             return Ok(());
         }
-        let volume = self.settled().await?;
+        let volume = self.volume_after_commit().await?;
         let data = self.load().await?;
         let is_packed = matches!(*self.form.borrow(), Form::Packed { .. });
         if is_packed {
@@ -108,7 +108,8 @@ impl Content {
             written?;
         }
         if is_packed {
-            // The lease that is checked there may be a later one.
+            // The metadata servers would also accept a later lease of this client, so the loss of this one is checked
+            // here.
             self.own_volume().ok_or(BlockError::Fenced)?;
             let request = MdsRequest::SmallFile(SmallFileRequest::Unpack { file: self.inode });
             let answer = callback(|done| self.shared.inner.call(request, done)).await;
@@ -125,7 +126,7 @@ impl Content {
             return changes::set_attributes(&self.shared, self.inode, set, None, done);
         }
         let tie = self.shared.queue.borrow().tie(&MdsRequest::SetAttr { inode: self.inode, set: set.clone() });
-        self.in_turn(async move |content| {
+        self.enqueue(async move |content| {
             let refusal = content.shared.queue.borrow().refusal(tie);
             match refusal {
                 Some(error) => done(Err(error)),
@@ -191,7 +192,7 @@ impl Content {
     /// None when no pack takes the buffer.
     async fn pack(&self, set: SetAttr) -> Option<Result<MdsReply, MdsError>> {
         // Its pointer would wait in the queue, but the size of a plain file does not.
-        if self.shared.queue.borrow().lets_pass(Some(self.inode)) {
+        if self.shared.queue.borrow().may_bypass(Some(self.inode)) {
             return None;
         }
         let class = self.class.get().flatten()?;
@@ -240,8 +241,8 @@ impl Content {
             self.unregister();
             return done();
         }
-        self.in_turn(async move |content| {
-            let volume = content.settled().await.ok();
+        self.enqueue(async move |content| {
+            let volume = content.volume_after_commit().await.ok();
             // Only a flush may report that writes are lost.
             let is_certain = !content.shared.inner.is_doubtful(cairn_types::VolumeId::of_inode(content.inode));
             let is_finished = is_idle || content.is_wanted_by_reader.get();
@@ -270,7 +271,7 @@ impl Content {
     pub fn take_lease(self: &Rc<Self>) -> oneshot::Receiver<()> {
         let (waiter, done) = oneshot::channel();
         // In turn, so that the next open of the file does not begin before this grant has arrived.
-        self.in_turn(async move |content| {
+        self.enqueue(async move |content| {
             let known = if let Form::Packed { pointer, .. } = *content.form.borrow() { pointer } else { None };
             let is_same = |now: Option<small_files::Pointer>| match known.zip(now) {
                 Some((known, now)) => known.has_content_of(&now),

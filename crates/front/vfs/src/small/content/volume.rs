@@ -11,7 +11,7 @@ use std::rc::Rc;
 
 pub(super) struct SmallFile(pub Rc<Content>);
 
-/// What `data` has of a range, with zeros for the rest.
+/// Reads a range of `data`, padded with zeros.
 fn read(data: &[u8], offset: u64, len: u32) -> BlockReply {
     let inside = data.get(offset.try_into().unwrap_or(usize::MAX)..).unwrap_or_default();
     let inside = &inside[..inside.len().min(len as usize)];
@@ -36,7 +36,7 @@ fn fits(buffer: &[u8], op: &BlockOp) -> bool {
 
 impl Content {
     /// Carries an operation out if the present form allows it, and otherwise gives it back.
-    fn at_once(&self, op: BlockOp, done: BlockDone) -> Option<(BlockOp, BlockDone)> {
+    fn try_submit(&self, op: BlockOp, done: BlockDone) -> Option<(BlockOp, BlockDone)> {
         let outcome = match (&mut *self.form.borrow_mut(), &op) {
             _ if self.is_lost.get() => Some(Err(BlockError::Fenced)),
             (Form::Plain, _) => None,
@@ -79,10 +79,10 @@ impl Content {
         }
     }
 
-    fn unpack_in_turn(self: &Rc<Self>) {
+    fn enqueue_unpack(self: &Rc<Self>) {
         if self.mode == LeaseMode::Exclusive && !self.is_plain() {
             // What fails here is tried again by the operation that needs it.
-            self.in_turn(async |content| drop(content.unpack().await));
+            self.enqueue(async |content| drop(content.unpack().await));
         }
     }
 }
@@ -96,7 +96,9 @@ impl Volume for SmallFile {
         if self.0.is_plain() {
             self.0.size.set(size);
         }
-        self.0.own_volume().iter().for_each(|volume| volume.set_size(size));
+        if let Some(volume) = self.0.own_volume() {
+            volume.set_size(size);
+        }
     }
 
     fn mode(&self) -> LeaseMode {
@@ -109,11 +111,13 @@ impl Volume for SmallFile {
 
     fn submit(&self, op: BlockOp, done: BlockDone) {
         let may_overtake = self.0.is_idle() || self.0.mode == LeaseMode::Shared;
-        let Some((op, done)) = (if may_overtake { self.0.at_once(op, done) } else { Some((op, done)) }) else { return };
-        self.0.in_turn(async move |content| {
-            let Some((op, done)) = content.at_once(op, done) else { return };
+        let Some((op, done)) = (if may_overtake { self.0.try_submit(op, done) } else { Some((op, done)) }) else {
+            return;
+        };
+        self.0.enqueue(async move |content| {
+            let Some((op, done)) = content.try_submit(op, done) else { return };
             match content.prepare(&op).await {
-                Ok(()) => assert!(content.at_once(op, done).is_none(), "{} was prepared", content.inode),
+                Ok(()) => assert!(content.try_submit(op, done).is_none(), "{} was prepared", content.inode),
                 Err(error) => done(Err(error)),
             }
         });
@@ -122,7 +126,7 @@ impl Volume for SmallFile {
     fn on_recall(&self, notify: Box<dyn FnMut(LeaseMode)>) {
         self.0.hooks.recall.set(Some(notify));
         if let Some(wanted) = self.0.hooks.recalled.take() {
-            self.0.in_turn(async move |content| content.recall(wanted));
+            self.0.enqueue(async move |content| content.recall(wanted));
         }
     }
 
@@ -135,9 +139,11 @@ impl Volume for SmallFile {
     }
 
     fn keep_despite_recall(&self) {
-        self.0.in_turn(async |content| {
+        self.0.enqueue(async |content| {
             if content.unpack().await.is_ok() {
-                content.own_volume().iter().for_each(|volume| volume.keep_despite_recall());
+                if let Some(volume) = content.own_volume() {
+                    volume.keep_despite_recall();
+                }
             }
         });
     }
@@ -153,7 +159,7 @@ impl Volume for SmallFile {
             Overwrites::WhileOpen => is_packed && content.is_lingering.replace(true),
         };
         if is_due {
-            content.unpack_in_turn();
+            content.enqueue_unpack();
         }
     }
 
