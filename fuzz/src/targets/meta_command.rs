@@ -28,7 +28,7 @@ thread_local! {
 }
 
 struct World {
-    meta: Meta<MemKv>,
+    meta: Meta,
     index: u64,
     sequence: u64,
 }

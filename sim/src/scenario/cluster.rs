@@ -35,7 +35,7 @@ pub(super) struct Recovered<'a> {
 }
 
 /// The metadata server of the simulator: the production core over an image in memory.
-pub(super) type SimMds = MdsCore<MemBase>;
+pub(super) type SimMds = MdsCore;
 
 /// A metadata server's machine.
 pub(super) struct MdsNode {

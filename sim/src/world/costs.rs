@@ -3,7 +3,7 @@
 use super::wires::Pipe;
 use super::{Happening, NodeIndex, SECOND, SimProcess, World};
 use cairn_env::DiskOp;
-use cairn_mds::{MdsCore, MemBase};
+use cairn_mds::MdsCore;
 use cairn_wire::reach::ECHO_ID;
 use cairn_wire::{DiskIndex, Event, LinkId, NetEffect, NetEvent};
 use std::collections::{BTreeMap, BTreeSet};
@@ -90,7 +90,7 @@ impl Costs {
     /// Occupies the CPU for an event, and for what the process has applied and sent in return.
     pub(super) fn charge(&mut self, now: u64, node: NodeIndex, cost: u64, by: &mut dyn SimProcess, net: &[NetEffect]) {
         let host = self.host(node);
-        let effort = by.as_any().downcast_ref::<MdsCore<MemBase>>().map_or(0, MdsCore::effort);
+        let effort = by.as_any().downcast_ref::<MdsCore>().map_or(0, MdsCore::effort);
         let work = effort.saturating_sub(std::mem::replace(&mut host.effort, effort));
         let of_effect = |effect: &NetEffect| match effect {
             NetEffect::Send { payload, .. } => {

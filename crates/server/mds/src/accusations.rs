@@ -4,7 +4,6 @@
 //! chunk below its minimum. The leader decides that before the log, so all members of a mixed group apply the same.
 //! The report counts for nothing if the client does not reach the servers of other hosts either.
 
-use crate::base::Base;
 use crate::core::MdsCore;
 use crate::network::Credibility;
 use cairn_meta::{Command, MinimumCheck};
@@ -90,7 +89,7 @@ impl Accusations {
     }
 }
 
-impl<B: Base> MdsCore<B> {
+impl MdsCore {
     /// The answer to a report that must not enter the log.
     pub(crate) fn hold_accusation(
         &mut self,

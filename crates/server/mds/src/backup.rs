@@ -4,7 +4,7 @@
 //! flushes do not move, gives the pages. One backup at a time, on the leader; it is volatile and simply begun again
 //! when the leader changes.
 
-use crate::base::{Base, ImageReader, Pairs};
+use crate::base::{ImageReader, Pairs, store};
 use crate::core::MdsCore;
 use cairn_types::{Duration, Instant};
 use cairn_wire::Now;
@@ -44,7 +44,7 @@ impl Backups {
     }
 }
 
-impl<B: Base> MdsCore<B> {
+impl MdsCore {
     /// A page of the state. The first one, 0, begins; until the image is there the answer is not ready.
     pub(crate) fn state_page(&mut self, now: Now, token: u64, page: u64) -> Result<MdsReply, MdsError> {
         if !self.leading {
@@ -62,7 +62,7 @@ impl<B: Base> MdsCore<B> {
                 return Err(MdsError::Refused("the metadata servers have a new leader; start the backup again".into()));
             }
         }
-        let base = self.meta.kv().base();
+        let base = store(&self.meta).base();
         let backup = self.backups.0.as_mut().expect("begun above");
         if backup.reader.is_none() && base.mark().index >= backup.wanted {
             backup.reader = Some(base.reader());

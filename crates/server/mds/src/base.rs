@@ -6,7 +6,7 @@
 //! to the mark may go. In production the image is a redb file written by a thread of its own; the simulator keeps it in
 //! memory.
 
-use cairn_meta::BaseKv;
+use cairn_meta::{BaseKv, Meta, Overlay};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -82,6 +82,15 @@ pub trait Base: BaseKv {
 
     /// A reader of the durable image as it is now, unmoved by later flushes.
     fn reader(&self) -> Box<dyn ImageReader>;
+}
+
+/// The store of a server's state: memtables over the durable image.
+pub(crate) fn store(meta: &Meta) -> &Overlay<Box<dyn Base>> {
+    meta.kv_as()
+}
+
+pub(crate) fn store_mut(meta: &mut Meta) -> &mut Overlay<Box<dyn Base>> {
+    meta.kv_mut()
 }
 
 /// Reads an image from the first key to the last.

@@ -1,7 +1,7 @@
 //! What happens to a call: decoded, answered at once, proposed, or kept until its read index is applied.
 
 use crate::accusations::Accusation;
-use crate::base::Base;
+use crate::base::store;
 use crate::core::MdsCore;
 use crate::directory_leases;
 use cairn_consensus::ProposeError;
@@ -184,7 +184,7 @@ pub(crate) fn send_answer(asked: Asked, answer: &Answer, effects: &mut Effects) 
     effects.send(asked.link, FrameKind::MdsReply, asked.id, cairn_wire::encode(answer));
 }
 
-impl<B: Base> MdsCore<B> {
+impl MdsCore {
     /// A call arrived.
     pub(crate) fn call(&mut self, now: Now, link: LinkId, id: u64, bytes: &[u8], effects: &mut Effects) {
         let asked = Asked { link, id };
@@ -536,14 +536,14 @@ impl<B: Base> MdsCore<B> {
                     ref request if let Some(why) = self.needs_finalize(request) => Err(MdsError::Refused(why)),
                     ref request => {
                         self.work.reads += 1;
-                        let before = self.meta.kv().operations();
+                        let before = store(&self.meta).operations();
                         let mut answer = self.meta.query(request);
                         let listed = match &answer {
                             Ok(MdsReply::Stat(stat)) => stat.cs.len() + stat.clients.len(),
                             Ok(MdsReply::Topology { cs, .. }) => cs.len(),
                             _ => 0,
                         };
-                        self.applying.count_read(self.meta.kv().operations() - before + listed as u64);
+                        self.applying.count_read(store(&self.meta).operations() - before + listed as u64);
                         directory_leases::grant(self, now, asked, &call, &mut answer);
                         self.add_volatile(now, &mut answer);
                         if *request == MdsRequest::StatFs && self.meta.may_have_quota_limits() {

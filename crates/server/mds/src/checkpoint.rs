@@ -1,6 +1,6 @@
 //! Checkpoints: the memtable moves into the durable image, then the log before it may go.
 
-use crate::base::{Base, Changes, ImageMark};
+use crate::base::{Base, Changes, ImageMark, store, store_mut};
 use crate::core::MdsCore;
 use cairn_consensus::{Members, PeerStatus, SnapshotMeta, Status};
 use cairn_types::MdsId;
@@ -62,11 +62,11 @@ impl ImageMark {
     }
 }
 
-impl<B: Base> MdsCore<B> {
+impl MdsCore {
     /// Ends a checkpoint that has become durable; begins one when the memtable or the log has grown enough.
     pub(crate) fn look_at_checkpoint(&mut self, effects: &mut Effects) {
         if self.checkpoint.flushing.is_some() {
-            match self.meta.kv_mut().base_mut().poll() {
+            match store_mut(&mut self.meta).base_mut().poll() {
                 None => return,
                 Some(Ok(())) => self.checkpoint_ended(),
                 Some(Err(error)) if error.damaged => crate::base::give_up(error),
@@ -80,7 +80,7 @@ impl<B: Base> MdsCore<B> {
             return;
         }
         let status = self.consensus.status();
-        let index = self.meta.kv().base().mark().index;
+        let index = store(&self.meta).base().mark().index;
         let share = if self.needed_after(&status).is_some_and(|needed| needed < index) {
             // What is kept for a server that catches up is not given up before it has to be.
             CATCH_UP_SHARE
@@ -96,29 +96,29 @@ impl<B: Base> MdsCore<B> {
             self.consensus.compact(index);
         }
         let wanted = self.backups.wants_checkpoint(index) || self.images.wants_checkpoint(index);
-        let short = self.meta.kv().base().room().short;
+        let short = store(&self.meta).base().room().short;
         let bytes_max = self.config.checkpoint_bytes.min(if short { SHORT_OF_ROOM_BYTES } else { usize::MAX });
         // Calls that were refused, and more that changes nothing in the memtable, take room in the log like any other.
         let log_full = log_full && self.applied > index;
         // All servers apply the same entries, and should not all write their images at the same moment.
         let eighths = 8 - self.config.id.0 % 3;
-        let is_due = self.meta.kv().active_bytes() as u64 > bytes_max as u64 / 8 * eighths
+        let is_due = store(&self.meta).active_bytes() as u64 > bytes_max as u64 / 8 * eighths
             || self.applying.effort_to_replay > REPLAY_EFFORT_MAX / 8 * eighths;
         if !(wanted || log_full || is_due) {
             return;
         }
         let Some(meta) = self.consensus.snapshot_meta(self.applied) else { return };
         self.applying.effort_to_replay = 0;
-        let (_, changes) = self.meta.freeze();
-        self.meta.kv_mut().base_mut().begin_flush(ImageMark::of(&meta), Arc::clone(&changes));
+        let (_, changes) = self.meta.freeze::<Box<dyn Base>>();
+        store_mut(&mut self.meta).base_mut().begin_flush(ImageMark::of(&meta), Arc::clone(&changes));
         self.checkpoint.flushing = Some(Flushing { from: index, to: meta.index, changes });
     }
 
     /// The image stands further on: so do those that are on their way to others, and the log before may go.
     fn checkpoint_ended(&mut self) {
         let Some(flushed) = self.checkpoint.flushing.take() else { return };
-        self.meta.kv_mut().flushed();
-        self.images.move_on(&flushed, || self.meta.kv().base().reader());
+        store_mut(&mut self.meta).flushed();
+        self.images.move_on(&flushed, || store(&self.meta).base().reader());
         let status = self.consensus.status();
         let live = (status.live_bytes, self.config.log.leader_live_max());
         self.consensus.compact(kept_after(flushed.to, self.needed_after(&status), live));

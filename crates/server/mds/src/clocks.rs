@@ -1,7 +1,6 @@
 //! The metadata servers compare their clocks, and each uses the time of the majority.
 //! Design: `docs/design/clocks.md`.
 
-use crate::base::Base;
 use crate::core::MdsCore;
 use cairn_stdx::planted;
 use cairn_types::{ClientId, Duration, Instant, MdsId, NodeId};
@@ -101,7 +100,7 @@ impl Clocks {
     }
 }
 
-impl<B: Base> MdsCore<B> {
+impl MdsCore {
     /// Tells the other metadata servers this host's clock.
     pub(crate) fn look_at_clocks(&mut self, now: Instant, effects: &mut Effects) {
         if self.meta.level() < LEVEL {

@@ -1,7 +1,6 @@
 //! The leader's side of the comparison of replicas: it sets the pace, compares outside the log, and logs what differs.
 //! See `docs/design/replica-reports.md`.
 
-use crate::base::Base;
 use crate::calls::{Asked, send_answer};
 use crate::core::MdsCore;
 use cairn_types::{Duration, Instant};
@@ -51,7 +50,7 @@ impl Pace {
     }
 }
 
-impl<B: Base> MdsCore<B> {
+impl MdsCore {
     /// Compares with the state as it is applied. A state that lags only delays a finding until the next round, and
     /// what is found is checked again when it is applied.
     pub(crate) fn compare(&mut self, now: Now, asked: Asked, call: Call, effects: &mut Effects) {

@@ -4,7 +4,7 @@ use crate::accusations::Accusations;
 use crate::admission::Admission;
 use crate::applying::Applying;
 use crate::backup::Backups;
-use crate::base::{Base, BaseError};
+use crate::base::{Base, BaseError, store};
 use crate::calls::{Calls, send_answer};
 use crate::checkpoint::{Checkpoint, decode_members};
 use crate::clocks::Clocks;
@@ -74,10 +74,10 @@ pub struct Work {
 }
 
 /// The metadata server as a pure state machine.
-pub struct MdsCore<B: Base> {
+pub struct MdsCore {
     pub(crate) config: MdsConfig,
     pub(crate) consensus: Consensus,
-    pub(crate) meta: Meta<Overlay<B>>,
+    pub(crate) meta: Meta,
     pub(crate) calls: Calls,
     pub(crate) leader_tasks: LeaderTasks,
     pub(crate) liveness: Liveness,
@@ -114,13 +114,17 @@ pub struct MdsCore<B: Base> {
     cannot_read: bool,
 }
 
-impl<B: Base> MdsCore<B> {
+impl MdsCore {
     /// A server that has not started. `rng` is seeded by the shell or the simulator.
-    pub fn new(config: MdsConfig, base: B, rng: Rng) -> Self {
+    pub fn new(config: MdsConfig, base: impl Base, rng: Rng) -> Self {
+        Self::with_base(config, Box::new(base), rng)
+    }
+
+    fn with_base(config: MdsConfig, base: Box<dyn Base>, rng: Rng) -> Self {
         let applied = base.mark().index;
         Self {
             consensus: Consensus::new(config.log.clone()),
-            meta: Meta::open_at(Overlay::new(base), config.level),
+            meta: Meta::open_at(Box::new(Overlay::new(base)), config.level),
             calls: Calls::default(),
             leader_tasks: LeaderTasks::default(),
             liveness: Liveness::default(),
@@ -156,12 +160,12 @@ impl<B: Base> MdsCore<B> {
     }
 
     /// The state, for checkers and screens.
-    pub fn meta(&self) -> &Meta<Overlay<B>> {
+    pub fn meta(&self) -> &Meta {
         &self.meta
     }
 
     /// The state, of a server that ends.
-    pub fn into_meta(self) -> Meta<Overlay<B>> {
+    pub fn into_meta(self) -> Meta {
         self.meta
     }
 
@@ -298,10 +302,10 @@ impl<B: Base> MdsCore<B> {
         while !self.cannot_read
             && let Some(committed) = self.applying.next()
         {
-            let before = self.meta.kv().operations();
+            let before = store(&self.meta).operations();
             self.applying.term = committed.term;
             self.apply(now, committed, effects);
-            self.applying.count_entry(self.meta.kv().operations() - before);
+            self.applying.count_entry(store(&self.meta).operations() - before);
         }
     }
 
@@ -313,7 +317,7 @@ impl<B: Base> MdsCore<B> {
 
     /// Opens the log, which is held against the place of the image.
     fn start_log(&mut self) {
-        let mark = self.meta.kv().base().mark();
+        let mark = store(&self.meta).base().mark();
         let rng = &mut self.rng;
         let out = &mut self.out;
         match decode_members(&mark.members) {
@@ -572,7 +576,7 @@ impl<B: Base> MdsCore<B> {
         directory_leases::look(self, now, effects);
         self.expire_own_probes(now.mono, effects);
         if let Some(passed) = self.leader_tasks.due(now.mono, self.period(now)) {
-            if self.applying.last().is_none() && self.meta.collect_census() || self.meta.kv().is_flushing() {
+            if self.applying.last().is_none() && self.meta.collect_census() || store(&self.meta).is_flushing() {
                 self.stay_alert(now);
             }
             self.directory_leases.expire(now.mono);
@@ -592,7 +596,7 @@ impl<B: Base> MdsCore<B> {
     }
 }
 
-impl<B: Base> Process for MdsCore<B> {
+impl Process for MdsCore {
     fn step(&mut self, now: Now, event: Event, effects: &mut Effects) {
         if self.cannot_read {
             return;

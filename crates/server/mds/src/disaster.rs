@@ -54,8 +54,8 @@ pub fn create(dir: &Path, identity: &Identity, index: u64, term: u64, pairs: &Pa
 ///
 /// # Errors
 /// [`BaseError`] when the image cannot be written.
-pub fn fill<B: Base>(
-    base: &mut B,
+pub fn fill(
+    base: &mut dyn Base,
     only: (MdsId, u64),
     index: u64,
     term: u64,
@@ -69,8 +69,8 @@ pub fn fill<B: Base>(
 ///
 /// # Errors
 /// [`BaseError`] when the image cannot be written.
-pub fn fill_group<B: Base>(
-    base: &mut B,
+pub fn fill_group(
+    base: &mut dyn Base,
     members: Members,
     index: u64,
     term: u64,
@@ -87,7 +87,7 @@ pub fn fill_group<B: Base>(
     Ok(Initial::Image(SnapshotMeta { index, term, members }))
 }
 
-fn written<B: Base>(base: &mut B) -> Result<(), BaseError> {
+fn written(base: &mut dyn Base) -> Result<(), BaseError> {
     loop {
         if let Some(outcome) = base.poll() {
             return outcome;

@@ -4,7 +4,7 @@
 //! server that has some. The leader also records each server's condition in the replicated state, which logs an event
 //! and refuses metadata growth while too few servers have free space (`cairn-meta`, `nodes/mds_health.rs`).
 
-use crate::base::{Base, Room};
+use crate::base::{Room, store};
 use crate::core::MdsCore;
 use cairn_consensus::{PeerStatus, SnapshotWanted, Status};
 use cairn_meta::Command;
@@ -93,7 +93,7 @@ impl FreeSpace {
     }
 }
 
-impl<B: Base> MdsCore<B> {
+impl MdsCore {
     /// Looks at the own disk, and as leader at the others.
     pub(crate) fn look_at_room(&mut self, now: Now, effects: &mut Effects) {
         if self.rooms.looked.is_some_and(|at| now.mono < at + LOOK_PERIOD) {
@@ -102,7 +102,7 @@ impl<B: Base> MdsCore<B> {
         self.rooms.looked = Some(now.mono);
         self.follow_moves(effects);
         self.report_lost_writes(now, effects);
-        let room = self.meta.kv().base().room();
+        let room = store(&self.meta).base().room();
         let before = std::mem::replace(&mut self.rooms.own, room);
         let free = format_size(room.free);
         let dir = &self.config.repository;

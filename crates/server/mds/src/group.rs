@@ -5,7 +5,6 @@
 //! addresses, and could not tell a new leader what it lacks. A message for a peer that cannot be reached is dropped:
 //! Raft repeats what matters.
 
-use crate::base::Base;
 use crate::core::MdsCore;
 use cairn_consensus::{Change, Members};
 use cairn_stdx::planted;
@@ -186,7 +185,7 @@ pub(crate) fn send_report(link: LinkId, source: &str, body: Vec<u8>, effects: &m
     effects.send(link, FrameKind::MdsCall, 0, cairn_wire::encode(&call));
 }
 
-impl<B: Base> MdsCore<B> {
+impl MdsCore {
     /// Learns the addresses the state knows.
     pub(crate) fn refresh_group(&mut self) {
         let registry: Vec<_> = self.meta.members().collect();

@@ -6,7 +6,7 @@
 //! whole. The image moves on while it is sent (`image_sender.rs`); the last piece says where it stands then, which is
 //! announced, too.
 
-use crate::base::{Base, ImageMark, ImageReader, Records};
+use crate::base::{Base, ImageMark, ImageReader, Records, store, store_mut};
 use crate::checkpoint::{Flushing, decode_members};
 use crate::core::MdsCore;
 use crate::image_sender::{Sending, WINDOW};
@@ -97,7 +97,7 @@ impl Images {
     }
 }
 
-impl<B: Base> MdsCore<B> {
+impl MdsCore {
     /// A follower lacks entries that are gone from the log.
     pub(crate) fn image_wanted(&mut self, wanted: &SnapshotWanted, effects: &mut Effects) {
         let link = self.group.link(wanted.to);
@@ -107,7 +107,7 @@ impl<B: Base> MdsCore<B> {
             // The end of the image that is on its way, or its failure, is the answer.
             return;
         }
-        let reader = self.meta.kv_mut().base_mut().reader();
+        let reader = store(&self.meta).base().reader();
         let mark = reader.mark();
         // A new server finds itself only in an image that is younger than its admission; without a checkpoint made for
         // it, it would wait until the next one.
@@ -251,7 +251,7 @@ impl<B: Base> MdsCore<B> {
         let Some(receiving) = self.images.receiving.as_mut().filter(|r| r.meta.index == meta.index) else { return };
         receiving.prepared = true;
         if !std::mem::replace(&mut receiving.begun, true) {
-            self.meta.kv_mut().base_mut().begin_install();
+            store_mut(&mut self.meta).base_mut().begin_install();
             effects.log.push(format!("installing the metadata image at index {}", meta.index));
         }
         self.write_piece();
@@ -273,11 +273,11 @@ impl<B: Base> MdsCore<B> {
         }
         let Some((_, last)) = receiving.writing else { return receiving.waiting.clear() };
         let mark = last.then(|| ImageMark::of(&receiving.meta));
-        self.meta.kv_mut().base_mut().install(records, mark);
+        store_mut(&mut self.meta).base_mut().install(records, mark);
     }
 
     fn base_is_busy(&self) -> bool {
-        self.images.writing() || self.meta.kv().is_flushing()
+        self.images.writing() || store(&self.meta).is_flushing()
     }
 
     /// Goes on with images under way: pieces written, senders gone.
@@ -306,7 +306,7 @@ impl<B: Base> MdsCore<B> {
             let Some(receiving) = self.images.receiving.as_mut() else { return };
             let Some((piece, last)) = receiving.writing else { return };
             let link = receiving.link;
-            match self.meta.kv_mut().base_mut().poll() {
+            match store_mut(&mut self.meta).base_mut().poll() {
                 None => return,
                 Some(Err(error)) if error.damaged => crate::base::give_up(error),
                 Some(Err(error)) => {
@@ -327,7 +327,7 @@ impl<B: Base> MdsCore<B> {
         let receiving = self.images.receiving.take().expect("an installation ends once");
         match self.consensus.install_snapshot(&receiving.meta, &mut self.out) {
             Ok(()) => {
-                self.meta.reload();
+                self.meta.reload::<Box<dyn Base>>();
                 if let Some(level) = self.meta.too_new() {
                     effects.fatal = Some(self.too_new("the received metadata image", level));
                     return self.cannot_go_on();

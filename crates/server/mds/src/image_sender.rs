@@ -122,7 +122,7 @@ fn size(key: &[u8], value: Option<&Vec<u8>>) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::base::{Base, Changes, MemBase};
+    use crate::base::{Changes, MemBase};
     use cairn_meta::BaseKv;
     use cairn_stdx::Rng;
     use std::sync::Arc;

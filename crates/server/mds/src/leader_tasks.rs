@@ -4,7 +4,6 @@
 //! The state of these tasks is volatile. A new leader starts as if it had just heard from every session.
 
 use crate::accusations::Accusations;
-use crate::base::Base;
 use crate::contests::Contests;
 use crate::core::MdsCore;
 use crate::ticks::{Demand, Ticks};
@@ -109,7 +108,7 @@ impl LeaderTasks {
     }
 }
 
-impl<B: Base> MdsCore<B> {
+impl MdsCore {
     /// True when the state counts a chunk server as active or being drained.
     pub(crate) fn is_active(&self, cs: CsId) -> bool {
         self.meta.cs_state(cs).is_some_and(CsState::serves)

@@ -3,7 +3,6 @@
 //! What is known of others is volatile, from the handshakes of links that stand. It helps operators; the state and the
 //! stamps of the log keep out what is too old or too new.
 
-use crate::base::Base;
 use crate::core::MdsCore;
 use cairn_types::{ClientId, Level, NodeId};
 use cairn_wire::LinkId;
@@ -12,7 +11,7 @@ use cairn_wire::mds::{CsState, MdsError, MdsReply, MdsRequest, MemberLevel};
 /// Names in a refusal; the rest is counted.
 const NAMES_MAX: usize = 8;
 
-impl<B: Base> MdsCore<B> {
+impl MdsCore {
     /// The level this server runs at.
     pub fn level(&self) -> Level {
         self.config.level

@@ -4,7 +4,6 @@
 
 mod brake;
 
-use crate::base::Base;
 use crate::core::MdsCore;
 pub(crate) use brake::{Brake, CALLERS_REPORT};
 use cairn_meta::Command;
@@ -233,7 +232,7 @@ impl Liveness {
 }
 
 /// Proposes the verdicts that are due. True when one waits for the log to show that it flows.
-pub(crate) fn look<B: Base>(core: &mut MdsCore<B>, now: Now, effects: &mut Effects) -> bool {
+pub(crate) fn look(core: &mut MdsCore, now: Now, effects: &mut Effects) -> bool {
     let offline_after = Duration::from_secs(core.meta.config("mds.wd.offline_tout"));
     if core.meta.servers().any(|(cs, _)| !core.liveness.servers.contains_key(&cs)) {
         // Registered under this leader and not heard since: begin to count now.

@@ -1,6 +1,5 @@
 //! Tells the cluster that the disk of this server has lost acknowledged writes.
 
-use crate::base::Base;
 use crate::core::MdsCore;
 use crate::group::send_report;
 use cairn_meta::{Command, LostWrites};
@@ -11,7 +10,7 @@ use cairn_wire::{Effects, LinkId, Now};
 /// The source of the report in which a follower tells the leader.
 pub(crate) const REPORT: &str = "lost-writes";
 
-impl<B: Base> MdsCore<B> {
+impl MdsCore {
     /// Reports what this process has found, until the replicated state has it.
     pub(crate) fn report_lost_writes(&mut self, now: Now, effects: &mut Effects) {
         let own = self.config.id;

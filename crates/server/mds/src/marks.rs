@@ -1,7 +1,6 @@
 //! Logs the periodic marks of chunk servers in batches: one command for all that arrived in a period of the leader's
 //! tasks, however many servers there are.
 
-use crate::base::Base;
 use crate::calls::{Asked, send_answer};
 use crate::core::MdsCore;
 use cairn_meta::Command;
@@ -25,7 +24,7 @@ pub(crate) struct Marks {
     proposed: BTreeMap<u64, Vec<(Asked, Mark)>>,
 }
 
-impl<B: Base> MdsCore<B> {
+impl MdsCore {
     pub(crate) fn queue_mark(&mut self, asked: Asked, mark: Mark, effects: &mut Effects) {
         match self.meta.cs_state(mark.0) {
             Some(_) => drop(self.marks.waiting.insert(mark.0, (asked, mark))),

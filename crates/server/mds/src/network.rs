@@ -12,7 +12,6 @@ mod own_paths;
 mod relay;
 mod status;
 
-use crate::base::Base;
 use crate::calls::{Asked, send_answer};
 use crate::core::MdsCore;
 use assignment::{Planner, ProbeBudget};
@@ -71,7 +70,7 @@ impl Network {
     }
 }
 
-impl<B: Base> MdsCore<B> {
+impl MdsCore {
     /// Takes the events of relayed links and of probes, and returns all others.
     pub(crate) fn network_event(&mut self, now: Now, event: NetEvent, effects: &mut Effects) -> Option<NetEvent> {
         let link = event.link();

@@ -4,7 +4,6 @@
 //! Whoever asks answers there with the handshake of the cluster, as its server will: what is tried is all that a client
 //! needs. A link that comes up has served its purpose and is closed.
 
-use crate::base::Base;
 use crate::calls::{Asked, send_answer};
 use crate::core::MdsCore;
 use cairn_types::{Duration, Instant};
@@ -60,7 +59,7 @@ impl Probes {
     }
 }
 
-impl<B: Base> MdsCore<B> {
+impl MdsCore {
     /// Tries to reach an address; the answer follows.
     pub(crate) fn probe(&mut self, now: Now, asked: Asked, addr: SocketAddr, effects: &mut Effects) {
         if self.probes.0.len() >= PROBES_MAX {

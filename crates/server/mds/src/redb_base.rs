@@ -399,10 +399,12 @@ fn clear_aside(txn: &WriteTransaction) -> Result<(), BaseError> {
 
 impl BaseKv for RedbBase {
     fn get(&self, key: &[u8]) -> Option<Vec<u8>> {
-        self.view(key, |value| value.map(<[u8]>::to_vec))
+        let mut found = None;
+        self.view(key, &mut |value| found = value.map(<[u8]>::to_vec));
+        found
     }
 
-    fn view<R>(&self, key: &[u8], read: impl FnOnce(Option<&[u8]>) -> R) -> R {
+    fn view(&self, key: &[u8], read: &mut dyn FnMut(Option<&[u8]>)) {
         let found = guarded(|| self.table.get(key).map_err(failed)).unwrap_or_else(|error| give_up(error));
         let Some(stored) = found else { return read(None) };
         let value = guarded(|| unseal(key, stored.value()));

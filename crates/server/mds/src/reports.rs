@@ -1,6 +1,5 @@
 //! The latest metric report of each process, in the leader's memory. Reports never enter the log.
 
-use crate::base::Base;
 use crate::core::MdsCore;
 use cairn_types::{ClientId, Duration, Instant, Level};
 use cairn_wire::mds::services::{KEY_SIZE_MAX, REPORT_SIZE_MAX, Report, ServiceReply, ServiceRequest};
@@ -78,7 +77,7 @@ impl Reports {
     }
 }
 
-impl<B: Base> MdsCore<B> {
+impl MdsCore {
     /// Keeps the report of a metadata server. It is never answered.
     pub(crate) fn member_metrics(&mut self, now: Now, source: String, body: Vec<u8>) {
         if self.leading {

@@ -239,7 +239,7 @@ fn run_core(
 /// The core, watched for an image that turns out to be damaged.
 struct Watched {
     /// None once it is: nothing of it is touched any more, not even to free it.
-    core: Option<MdsCore<RedbBase>>,
+    core: Option<MdsCore>,
     damage: Rc<RefCell<Option<String>>>,
     repository: Rc<RefCell<Repository>>,
     looked: Instant,
@@ -342,7 +342,7 @@ async fn hand_over(reactor: &Reactor<CoroutineProcess<Watched>>) {
         });
     });
     // Its vote may be needed, so it stays until the successor is elected.
-    let is_led = |core: &MdsCore<RedbBase>| core.consensus().status().leader.is_some_and(|id| id != core.config.id);
+    let is_led = |core: &MdsCore| core.consensus().status().leader.is_some_and(|id| id != core.config.id);
     let is_over = |watched: &Watched| watched.core.as_ref().is_none_or(is_led);
     for _ in 0..STOP_LOOKS_MAX {
         if !is_awaited.get() || reactor.peek(|process| process.look(is_over)) == Some(true) {

@@ -1,7 +1,6 @@
 //! Speaks for a server while one of its steps waits for a page of the image. It decides nothing: it repeats Raft's
 //! signs of life, and answers pings with the status that the server had last.
 
-use crate::base::Base;
 use crate::calls::{Asked, send_answer};
 use crate::core::MdsCore;
 use cairn_env_real::coroutine::Standby;
@@ -35,7 +34,7 @@ pub(crate) struct Pulse(Rc<RefCell<Known>>);
 
 impl Pulse {
     /// Follows each timer of the core, and each step that has closed a link.
-    pub fn refresh<B: Base>(&self, now: Instant, core: &MdsCore<B>) {
+    pub fn refresh(&self, now: Instant, core: &MdsCore) {
         let signs = core.consensus.signs_of_life().into_iter();
         let signs = signs.filter_map(|(mds, bytes)| Some((core.group.link(mds)?, bytes))).collect();
         self.0.replace(Known { signs, status: Some(core.own_status()), spoke: now, waits_since: now, refreshed: now });

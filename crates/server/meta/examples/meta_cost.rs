@@ -27,7 +27,7 @@ const DIRECTORIES: u64 = 500;
 const CHUNKS: u64 = 200_000;
 
 struct Bench {
-    meta: Meta<MemKv>,
+    meta: Meta,
     index: u64,
     session: ClientId,
     sequence: u64,
@@ -100,7 +100,7 @@ fn main() {
 
     let directories = (0..DIRECTORIES).map(|n| create(1, format!("d{n}"), InodeKind::Directory, false)).collect();
     bench.measure("mkdir", directories);
-    let before = bench.meta.kv().size_bytes();
+    let before = bench.meta.kv_as::<MemKv>().size_bytes();
     let name = |n: u64| (2 + n % DIRECTORIES, format!("file-{n:08}"));
     let files = |from: u64, lease: bool| -> Vec<MdsRequest> {
         (from..from + FILES)
@@ -111,7 +111,7 @@ fn main() {
             .collect()
     };
     bench.measure("create", files(0, false));
-    let bytes = bench.meta.kv().size_bytes() - before;
+    let bytes = bench.meta.kv_as::<MemKv>().size_bytes() - before;
     println!("{:<28} {:>7} B (keys and values, entry included)", "  per inode", bytes as u64 / FILES);
     bench.measure("create with lease", files(FILES, true));
 
@@ -167,10 +167,10 @@ fn main() {
 }
 
 fn allocate(bench: &mut Bench, volume: VolumeId, epoch: Epoch) {
-    let before = bench.meta.kv().size_bytes();
+    let before = bench.meta.kv_as::<MemKv>().size_bytes();
     let one = |index: u64| MdsRequest::ChunkAllocate { volume, epoch, indexes: vec![index] };
     bench.measure("allocate, 3 replicas of 12", (0..CHUNKS).map(one).collect());
-    let bytes = bench.meta.kv().size_bytes() - before;
+    let bytes = bench.meta.kv_as::<MemKv>().size_bytes() - before;
     println!("{:<28} {:>7} B", "  per chunk", bytes as u64 / CHUNKS);
     let mut answering: Vec<_> = bench.meta.servers().map(|(cs, _)| cs).collect();
     let cs = answering.remove(0);

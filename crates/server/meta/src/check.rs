@@ -9,7 +9,6 @@ use crate::redundancy::repair;
 use crate::redundancy::upkeep::Upkeep;
 use crate::state::{Meta, decode_record};
 use crate::storage::keys;
-use crate::storage::kv::Kv;
 use crate::storage::record::{Chunk, Dentry, Inode, Order, OrderKindRecord, SessionState};
 use crate::stripes;
 use crate::tx::Tx;
@@ -18,7 +17,7 @@ use cairn_types::{ChunkId, ClientId, CsId, InodeId, VolumeId};
 use cairn_wire::mds::{ChunkCounts, InodeKind, ReplicaRole};
 use std::collections::{BTreeMap, BTreeSet};
 
-impl<K: Kv> Meta<K> {
+impl Meta {
     /// Counts everything again and compares. Reads the whole state.
     ///
     /// # Panics
@@ -42,11 +41,11 @@ impl<K: Kv> Meta<K> {
     }
 }
 
-pub(crate) fn table<K: Kv>(tx: &Tx<K>, table: u8) -> Vec<(Vec<u8>, Vec<u8>)> {
-    tx.kv().scan(&[table], &[table + 1], usize::MAX)
+pub(crate) fn table(tx: &Tx, table: u8) -> Vec<(Vec<u8>, Vec<u8>)> {
+    tx.kv().scan_table(table, usize::MAX)
 }
 
-fn check_tree<K: Kv>(tx: &Tx<K>, inodes: &BTreeMap<InodeId, Inode>) {
+fn check_tree(tx: &Tx, inodes: &BTreeMap<InodeId, Inode>) {
     let mut names: BTreeMap<InodeId, u32> = BTreeMap::from([(InodeId::ROOT, 1)]);
     let mut entries: BTreeMap<InodeId, (u64, u32)> = BTreeMap::new();
     for (key, value) in table(tx, keys::DENTRY) {
@@ -65,7 +64,7 @@ fn check_tree<K: Kv>(tx: &Tx<K>, inodes: &BTreeMap<InodeId, Inode>) {
     let mut in_tree = 0;
     let mut volumes = 0;
     for (id, inode) in inodes {
-        let garbage = tx.kv().get(&keys::one(keys::GARBAGE, id.0)).is_some();
+        let garbage = tx.kv().contains(&keys::one(keys::GARBAGE, id.0));
         match inode.kind {
             InodeKind::Volume => volumes += u64::from(!garbage && !inode.is_hidden()),
             _ => in_tree += u64::from(!garbage),
@@ -100,7 +99,7 @@ fn check_tree<K: Kv>(tx: &Tx<K>, inodes: &BTreeMap<InodeId, Inode>) {
     assert_eq!(named, with_names as u64, "names of volumes");
 }
 
-fn check_leases<K: Kv>(tx: &Tx<K>, sessions: &Sessions, inodes: &BTreeMap<InodeId, Inode>) {
+fn check_leases(tx: &Tx, sessions: &Sessions, inodes: &BTreeMap<InodeId, Inode>) {
     let mut held: BTreeSet<(ClientId, VolumeId)> = BTreeSet::new();
     for (key, _) in table(tx, keys::LEASE) {
         held.insert((ClientId(keys::number(&key, 1)), VolumeId(keys::number(&key, 9))));
@@ -110,7 +109,7 @@ fn check_leases<K: Kv>(tx: &Tx<K>, sessions: &Sessions, inodes: &BTreeMap<InodeI
         let inode = InodeId(keys::number(&key, 1));
         let client = keys::number(&key, 9);
         *handles.entry(inode).or_default() += decode_record::<u32>(&value);
-        assert!(tx.kv().get(&keys::two(keys::HANDLE_OF, client, inode.0)).is_some(), "handle of {inode}");
+        assert!(tx.kv().contains(&keys::two(keys::HANDLE_OF, client, inode.0)), "handle of {inode}");
     }
     let mut leases: BTreeMap<ClientId, u64> = BTreeMap::new();
     for (id, inode) in inodes {
@@ -133,7 +132,7 @@ fn check_leases<K: Kv>(tx: &Tx<K>, sessions: &Sessions, inodes: &BTreeMap<InodeI
     }
 }
 
-fn check_chunks<K: Kv>(tx: &Tx<K>, fleet: &Fleet, upkeep: &Upkeep, inodes: &BTreeMap<InodeId, Inode>) {
+fn check_chunks(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep, inodes: &BTreeMap<InodeId, Inode>) {
     let sweeping = !self::table(tx, keys::SWEEP).is_empty();
     let mut counts = ChunkCounts::default();
     let mut true_counts = ChunkCounts::default();

@@ -4,7 +4,6 @@
 use crate::command::Answer;
 use crate::state::Meta;
 use crate::storage::keys;
-use crate::storage::kv::Kv;
 use crate::tx::Tx;
 use cairn_types::Duration;
 use cairn_wire::mds::clocks::{ClockStep, HOLD_MAX, LEVEL, STEP_MAX, TOLERANCE, offset_seconds};
@@ -38,22 +37,22 @@ impl ClockAnchor {
     }
 }
 
-fn store<K: Kv>(tx: &mut Tx<K>, anchor: ClockAnchor) {
+fn store(tx: &mut Tx, anchor: ClockAnchor) {
     tx.put_row(&[keys::CLOCK_ANCHOR], &anchor);
 }
 
-fn accept_present_time<K: Kv>(tx: &mut Tx<K>) {
+fn accept_present_time(tx: &mut Tx) {
     store(tx, ClockAnchor { wall_ns: tx.globals.wall_ns, clock_ns: tx.globals.clock_ns, stepped_ns: None });
 }
 
-fn end_hold<K: Kv>(tx: &mut Tx<K>, why: &str) {
+fn end_hold(tx: &mut Tx, why: &str) {
     accept_present_time(tx);
     tx.event(Severity::Info, "MDS-1071", format!("expiry goes on, because {why}"));
     tx.note(Change::Config);
 }
 
 /// Begins or ends the hold. `tx.globals` has the times of this tick.
-pub(crate) fn tick<K: Kv>(tx: &mut Tx<K>) {
+pub(crate) fn tick(tx: &mut Tx) {
     if tx.level() < LEVEL {
         return;
     }
@@ -84,7 +83,7 @@ pub(crate) fn tick<K: Kv>(tx: &mut Tx<K>) {
 }
 
 /// See [`cairn_wire::mds::clocks::ClockRequest::Confirm`].
-pub(crate) fn confirm<K: Kv>(tx: &mut Tx<K>) -> Answer {
+pub(crate) fn confirm(tx: &mut Tx) -> Answer {
     let anchor = tx.row::<ClockAnchor>(&[keys::CLOCK_ANCHOR]);
     if anchor.is_some_and(|anchor| anchor.step(tx.globals.wall_ns, tx.globals.clock_ns).is_some()) {
         end_hold(tx, "an operator has confirmed the time");
@@ -92,7 +91,7 @@ pub(crate) fn confirm<K: Kv>(tx: &mut Tx<K>) -> Answer {
     Ok(MdsReply::Done)
 }
 
-impl<K: Kv> Meta<K> {
+impl Meta {
     /// The step for which expiry is held, if the time is `wall_ns`.
     pub fn clock_step(&self, wall_ns: u64) -> Option<ClockStep> {
         self.tx.row::<ClockAnchor>(&[keys::CLOCK_ANCHOR])?.step(wall_ns, self.tx.globals.clock_ns)

@@ -7,7 +7,6 @@ use crate::nodes::sessions::Sessions;
 use crate::redundancy::background;
 use crate::safeguards;
 use crate::state::{Meta, short};
-use crate::storage::kv::Kv;
 use crate::tx::Tx;
 use cairn_stdx::planted;
 use cairn_types::{ClientId, Level};
@@ -77,7 +76,7 @@ fn check(level: Level, key: &str, value: &str) -> Result<(&'static str, u64), Md
     })
 }
 
-impl<K: Kv> Meta<K> {
+impl Meta {
     /// Value of a parameter, `mds.wd.offline_tout` for instance.
     ///
     /// # Panics
@@ -87,7 +86,7 @@ impl<K: Kv> Meta<K> {
     }
 }
 
-impl<K: Kv> Tx<K> {
+impl Tx {
     pub(crate) fn config(&self, key: &str) -> u64 {
         let parameter = PARAMETERS.iter().find(|parameter| parameter.key == key).expect("a known parameter");
         self.globals.config.get(key).copied().unwrap_or(parameter.default)
@@ -96,20 +95,20 @@ impl<K: Kv> Tx<K> {
 
 /// True while no copy is to be deleted or overwritten: the metadata were recovered, and an operator is to look
 /// first.
-pub(crate) fn on_hold<K: Kv>(tx: &Tx<K>) -> bool {
+pub(crate) fn on_hold(tx: &Tx) -> bool {
     let held = tx.globals.config.get(crate::recover::HOLD).is_some_and(|value| *value != 0);
     held && !planted!("recover_hold_ignored")
 }
 
 /// What waited for the operator goes on: every chunk is looked at again.
-fn hold_changed<K: Kv>(tx: &mut Tx<K>, fleet: &Fleet) {
+fn hold_changed(tx: &mut Tx, fleet: &Fleet) {
     let servers: Vec<_> = fleet.servers.keys().copied().collect();
     servers.into_iter().for_each(|cs| background::sweep_start(tx, cs));
 }
 
 /// Sets all of the parameters, or none when one is wrong.
-pub(crate) fn config_set<K: Kv>(
-    tx: &mut Tx<K>,
+pub(crate) fn config_set(
+    tx: &mut Tx,
     sessions: &Sessions,
     fleet: &mut Fleet,
     client: ClientId,

@@ -68,7 +68,7 @@ macro_rules! accessor {
     (sweeps) => { accessor!(sweeps -> SweepHandler: passes sessions, passes fleet, passes upkeep); };
     (job_calls) => { accessor!(job_calls -> JobCallHandler: passes sessions, passes fleet, passes upkeep); };
     ($name:ident -> $handler:ident: $($access:ident $part:ident),+) => {
-        pub(crate) fn $name(&mut self) -> $handler<'_, K> {
+        pub(crate) fn $name(&mut self) -> $handler<'_> {
             $handler { tx: Lend::lend(&mut self.tx), $($part: accessor!(@$access self.$part)),+ }
         }
     };
@@ -80,160 +80,160 @@ macro_rules! accessor {
 /// Lets a type call these handlers.
 macro_rules! calls {
     ($caller:ty => $($name:ident),+) => {
-        impl<K> $caller {
+        impl $caller {
             $(accessor!($name);)+
         }
     };
 }
 
 /// Replaces the records of chunks, with the counters, indexes, orders and stripe groups that follow from them.
-pub(crate) struct ChunkHandler<'a, K> {
-    pub tx: &'a mut Tx<K>,
+pub(crate) struct ChunkHandler<'a> {
+    pub tx: &'a mut Tx,
     pub fleet: &'a mut Fleet,
     pub upkeep: &'a mut Upkeep,
 }
 
 /// Queues jobs, and keeps their records.
-pub(crate) struct JobHandler<'a, K> {
-    pub tx: &'a mut Tx<K>,
+pub(crate) struct JobHandler<'a> {
+    pub tx: &'a mut Tx,
     pub sessions: &'a Sessions,
 }
 
 /// The metadata servers: who they are, and their health.
-pub(crate) struct MembershipHandler<'a, K> {
-    pub tx: &'a mut Tx<K>,
+pub(crate) struct MembershipHandler<'a> {
+    pub tx: &'a mut Tx,
     pub fleet: &'a mut Fleet,
     pub unhealthy: &'a mut UnhealthyMds,
 }
 
 /// Damaged replicas and lost blocks.
-pub(crate) struct DamageHandler<'a, K> {
-    pub tx: &'a mut Tx<K>,
+pub(crate) struct DamageHandler<'a> {
+    pub tx: &'a mut Tx,
     pub fleet: &'a mut Fleet,
     pub upkeep: &'a mut Upkeep,
 }
 
-calls!(DamageHandler<'_, K> => chunks);
+calls!(DamageHandler<'_> => chunks);
 
 /// Plans repairs and moves of replicas.
-pub(crate) struct RedundancyHandler<'a, K> {
-    pub tx: &'a mut Tx<K>,
+pub(crate) struct RedundancyHandler<'a> {
+    pub tx: &'a mut Tx,
     pub sessions: &'a Sessions,
     pub fleet: &'a mut Fleet,
     pub upkeep: ReadOnly<'a, Upkeep>,
 }
 
-calls!(RedundancyHandler<'_, K> => chunks, damage);
+calls!(RedundancyHandler<'_> => chunks, damage);
 
 /// Chunk servers that flap or are slow.
-pub(crate) struct ProbationHandler<'a, K> {
-    pub tx: &'a mut Tx<K>,
+pub(crate) struct ProbationHandler<'a> {
+    pub tx: &'a mut Tx,
     pub sessions: &'a Sessions,
     pub fleet: &'a mut Fleet,
     pub upkeep: ReadOnly<'a, Upkeep>,
 }
 
-calls!(ProbationHandler<'_, K> => chunks, redundancy);
+calls!(ProbationHandler<'_> => chunks, redundancy);
 
 /// The chunk servers: joins, heartbeats, reports and removal.
-pub(crate) struct NodeHandler<'a, K> {
-    pub tx: &'a mut Tx<K>,
+pub(crate) struct NodeHandler<'a> {
+    pub tx: &'a mut Tx,
     pub sessions: &'a Sessions,
     pub fleet: &'a mut Fleet,
     pub upkeep: ReadOnly<'a, Upkeep>,
 }
 
-calls!(NodeHandler<'_, K> => chunks, damage, redundancy, probation);
+calls!(NodeHandler<'_> => chunks, damage, redundancy, probation);
 
 /// Grants and releases leases.
-pub(crate) struct LeaseHandler<'a, K> {
-    pub tx: &'a mut Tx<K>,
+pub(crate) struct LeaseHandler<'a> {
+    pub tx: &'a mut Tx,
     pub sessions: &'a mut Sessions,
     pub fleet: ReadOnly<'a, Fleet>,
     pub upkeep: ReadOnly<'a, Upkeep>,
 }
 
-calls!(LeaseHandler<'_, K> => layers, namespace);
+calls!(LeaseHandler<'_> => layers, namespace);
 
 /// The catalogue of volumes, and the calls with which their holders change chunks.
-pub(crate) struct VolumeHandler<'a, K> {
-    pub tx: &'a mut Tx<K>,
+pub(crate) struct VolumeHandler<'a> {
+    pub tx: &'a mut Tx,
     pub sessions: ReadOnly<'a, Sessions>,
     pub fleet: ReadOnly<'a, Fleet>,
     pub upkeep: ReadOnly<'a, Upkeep>,
 }
 
-calls!(VolumeHandler<'_, K> => chunks, redundancy, probation, layers, stripes, namespace);
+calls!(VolumeHandler<'_> => chunks, redundancy, probation, layers, stripes, namespace);
 
 /// Layers: snapshots, clones, cuts and merges.
-pub(crate) struct LayerHandler<'a, K> {
-    pub tx: &'a mut Tx<K>,
+pub(crate) struct LayerHandler<'a> {
+    pub tx: &'a mut Tx,
     pub sessions: ReadOnly<'a, Sessions>,
     pub fleet: ReadOnly<'a, Fleet>,
     pub upkeep: ReadOnly<'a, Upkeep>,
 }
 
-calls!(LayerHandler<'_, K> => jobs, leases, volumes, stripes, namespace);
+calls!(LayerHandler<'_> => jobs, leases, volumes, stripes, namespace);
 
 /// Erasure coding: drafts, sealed layers and the repair of shards.
-pub(crate) struct StripeHandler<'a, K> {
-    pub tx: &'a mut Tx<K>,
+pub(crate) struct StripeHandler<'a> {
+    pub tx: &'a mut Tx,
     pub sessions: ReadOnly<'a, Sessions>,
     pub fleet: ReadOnly<'a, Fleet>,
     pub upkeep: ReadOnly<'a, Upkeep>,
 }
 
-calls!(StripeHandler<'_, K> => chunks, jobs, leases, volumes, layers, packs);
+calls!(StripeHandler<'_> => chunks, jobs, leases, volumes, layers, packs);
 
 /// Directories, names and inodes.
-pub(crate) struct NamespaceHandler<'a, K> {
-    pub tx: &'a mut Tx<K>,
+pub(crate) struct NamespaceHandler<'a> {
+    pub tx: &'a mut Tx,
     pub sessions: ReadOnly<'a, Sessions>,
     pub fleet: ReadOnly<'a, Fleet>,
     pub upkeep: ReadOnly<'a, Upkeep>,
 }
 
-calls!(NamespaceHandler<'_, K> => chunks, leases, layers, stripes, packs);
+calls!(NamespaceHandler<'_> => chunks, leases, layers, stripes, packs);
 
 /// Small files in packs.
-pub(crate) struct PackHandler<'a, K> {
-    pub tx: &'a mut Tx<K>,
+pub(crate) struct PackHandler<'a> {
+    pub tx: &'a mut Tx,
     pub sessions: ReadOnly<'a, Sessions>,
     pub fleet: ReadOnly<'a, Fleet>,
     pub upkeep: ReadOnly<'a, Upkeep>,
 }
 
-calls!(PackHandler<'_, K> => chunks, jobs, leases, volumes, layers, stripes, namespace);
+calls!(PackHandler<'_> => chunks, jobs, leases, volumes, layers, stripes, namespace);
 
 /// Opens and ends sessions, and frees what they held.
-pub(crate) struct SessionHandler<'a, K> {
-    pub tx: &'a mut Tx<K>,
+pub(crate) struct SessionHandler<'a> {
+    pub tx: &'a mut Tx,
     pub sessions: &'a mut Sessions,
     pub fleet: ReadOnly<'a, Fleet>,
     pub upkeep: ReadOnly<'a, Upkeep>,
 }
 
-calls!(SessionHandler<'_, K> => namespace);
+calls!(SessionHandler<'_> => namespace);
 
 /// Looks again at all chunks of a server whose state has changed.
-pub(crate) struct SweepHandler<'a, K> {
-    pub tx: &'a mut Tx<K>,
+pub(crate) struct SweepHandler<'a> {
+    pub tx: &'a mut Tx,
     pub sessions: ReadOnly<'a, Sessions>,
     pub fleet: ReadOnly<'a, Fleet>,
     pub upkeep: ReadOnly<'a, Upkeep>,
 }
 
-calls!(SweepHandler<'_, K> => chunks, stripes);
+calls!(SweepHandler<'_> => chunks, stripes);
 
 /// The calls about jobs. A retry goes to the concern that queued the job.
-pub(crate) struct JobCallHandler<'a, K> {
-    pub tx: &'a mut Tx<K>,
+pub(crate) struct JobCallHandler<'a> {
+    pub tx: &'a mut Tx,
     pub sessions: ReadOnly<'a, Sessions>,
     pub fleet: ReadOnly<'a, Fleet>,
     pub upkeep: ReadOnly<'a, Upkeep>,
 }
 
-calls!(JobCallHandler<'_, K> => jobs, layers, stripes, packs);
+calls!(JobCallHandler<'_> => jobs, layers, stripes, packs);
 
-calls!(Meta<K> => chunks, membership, damage, redundancy, probation, nodes, leases, volumes);
-calls!(Meta<K> => layers, stripes, namespace, packs, session_handler, sweeps, job_calls);
+calls!(Meta => chunks, membership, damage, redundancy, probation, nodes, leases, volumes);
+calls!(Meta => layers, stripes, namespace, packs, session_handler, sweeps, job_calls);

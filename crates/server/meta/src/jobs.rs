@@ -15,7 +15,6 @@ use crate::nodes::fleet::Fleet;
 use crate::nodes::sessions::{self, Sessions};
 use crate::state::short;
 use crate::storage::keys;
-use crate::storage::kv::Kv;
 use crate::storage::versioned::{Job, decode_row};
 use crate::stripes;
 use crate::tx::Tx;
@@ -40,7 +39,7 @@ const WINDOW_MAX: usize = 1024;
 /// So many jobs that wait for space stay out of that window.
 const WAITING_MAX: usize = 32 * WINDOW_MAX;
 
-fn is_indexed<K: Kv>(tx: &Tx<K>) -> bool {
+fn is_indexed(tx: &Tx) -> bool {
     tx.level() >= LEVEL
 }
 
@@ -49,8 +48,8 @@ fn turn_key(id: u64) -> [u8; 17] {
     Index::WaitingForSpace.key(id)
 }
 
-fn end_wait<K: Kv>(tx: &mut Tx<K>, id: u64) -> bool {
-    let has_waited = tx.kv().get(&turn_key(id)).is_some();
+fn end_wait(tx: &mut Tx, id: u64) -> bool {
+    let has_waited = tx.kv().contains(&turn_key(id));
     if has_waited {
         tx.delete(&turn_key(id));
     }
@@ -58,7 +57,7 @@ fn end_wait<K: Kv>(tx: &mut Tx<K>, id: u64) -> bool {
 }
 
 /// The oldest unfinished jobs that have not lacked space, and of those that have, the ones whose turn is next.
-fn window<K: Kv>(tx: &Tx<K>) -> Vec<u64> {
+fn window(tx: &Tx) -> Vec<u64> {
     let mut waiting = tx.index_of(keys::UNFINISHED_JOB, 2, 0, WAITING_MAX);
     let mut ids = tx.index_of(keys::UNFINISHED_JOB, 0, 0, WINDOW_MAX + waiting.len());
     if waiting.len() > WINDOW_MAX {
@@ -75,7 +74,7 @@ fn reply(jobs: impl IntoIterator<Item = JobInfo>) -> Answer {
     Ok(MdsReply::Job(JobReply::Jobs(jobs.into_iter().collect())))
 }
 
-impl<K: Kv> JobHandler<'_, K> {
+impl JobHandler<'_> {
     pub(crate) fn put_job(&mut self, job: &Job) {
         let id = job.info.id;
         self.tx.put_row(&keys::one(keys::JOB, id), job);
@@ -164,7 +163,7 @@ impl<K: Kv> JobHandler<'_, K> {
     }
 }
 
-impl<K: Kv> JobCallHandler<'_, K> {
+impl JobCallHandler<'_> {
     pub(crate) fn job_call(&mut self, client: ClientId, request: JobRequest) -> Answer {
         let job = match request {
             JobRequest::Claim | JobRequest::ClaimRepair => {
@@ -246,7 +245,7 @@ impl<K: Kv> JobCallHandler<'_, K> {
 }
 
 /// A job, as it stands now that its owner may be gone.
-pub(crate) fn job<K: Kv>(tx: &Tx<K>, sessions: &Sessions, id: u64) -> Result<Job, MdsError> {
+pub(crate) fn job(tx: &Tx, sessions: &Sessions, id: u64) -> Result<Job, MdsError> {
     let job: Option<Job> = (id > 0).then(|| tx.row(&keys::one(keys::JOB, id))).flatten();
     let mut job = job.ok_or_else(|| MdsError::NotFound(format!("job {id}")))?;
     if job.info.owner.take_if(|owner| !sessions::session_alive(sessions, *owner)).is_some()
@@ -257,33 +256,33 @@ pub(crate) fn job<K: Kv>(tx: &Tx<K>, sessions: &Sessions, id: u64) -> Result<Job
     Ok(job)
 }
 
-fn unfinished_after<K: Kv>(tx: &Tx<K>, sessions: &Sessions, after: u64, limit: usize) -> impl Iterator<Item = Job> {
+fn unfinished_after(tx: &Tx, sessions: &Sessions, after: u64, limit: usize) -> impl Iterator<Item = Job> {
     let ids = tx.index_of(keys::UNFINISHED_JOB, 0, after, limit);
     ids.into_iter().map(move |id| job(tx, sessions, id).expect("the index names jobs that exist"))
 }
 
-fn unfinished_jobs<K: Kv>(tx: &Tx<K>, sessions: &Sessions) -> impl Iterator<Item = Job> {
+fn unfinished_jobs(tx: &Tx, sessions: &Sessions) -> impl Iterator<Item = Job> {
     window(tx).into_iter().map(move |id| job(tx, sessions, id).expect("the index names jobs that exist"))
 }
 
 /// The jobs that have an owner.
-pub(crate) fn running_jobs<K: Kv>(tx: &Tx<K>, sessions: &Sessions) -> impl Iterator<Item = Job> {
+pub(crate) fn running_jobs(tx: &Tx, sessions: &Sessions) -> impl Iterator<Item = Job> {
     let ids = if is_indexed(tx) { Index::Claimed.numbers(tx).collect() } else { window(tx) };
     let jobs = ids.into_iter().map(move |id| job(tx, sessions, id).expect("the index names jobs that exist"));
     jobs.filter(|job| job.info.owner.is_some())
 }
 
 /// The unfinished jobs among which the seal or flatten of the volume in `kind` is, if it has one.
-pub(crate) fn candidates<K: Kv>(tx: &Tx<K>, sessions: &Sessions, kind: JobKind) -> impl Iterator<Item = Job> {
+pub(crate) fn candidates(tx: &Tx, sessions: &Sessions, kind: JobKind) -> impl Iterator<Item = Job> {
     let ids = if is_indexed(tx) { Vec::from_iter(index::of_volume(tx, kind)) } else { window(tx) };
     ids.into_iter().map(move |id| job(tx, sessions, id).expect("the index names jobs that exist"))
 }
 
-fn has_lost_subject<K: Kv>(tx: &Tx<K>, job: &Job) -> bool {
+fn has_lost_subject(tx: &Tx, job: &Job) -> bool {
     is_indexed(tx) && job.info.state == JobState::Running && !has_subject(tx, job.info.kind)
 }
 
-fn has_subject<K: Kv>(tx: &Tx<K>, kind: JobKind) -> bool {
+fn has_subject(tx: &Tx, kind: JobKind) -> bool {
     match kind {
         JobKind::Merge { layer, .. } => layers::layer(tx, layer).is_ok(),
         JobKind::Flatten { volume } | JobKind::Seal { volume, .. } => files::layer_owner(tx, volume).is_ok(),
@@ -293,21 +292,21 @@ fn has_subject<K: Kv>(tx: &Tx<K>, kind: JobKind) -> bool {
     }
 }
 
-pub(crate) fn is_unfinished<K: Kv>(tx: &Tx<K>, sessions: &Sessions, id: u64) -> bool {
+pub(crate) fn is_unfinished(tx: &Tx, sessions: &Sessions, id: u64) -> bool {
     self::job(tx, sessions, id).is_ok_and(|job| !job.info.state.is_final())
 }
 
-pub(crate) fn owned_job<K: Kv>(tx: &Tx<K>, sessions: &Sessions, client: ClientId, id: u64) -> Result<Job, MdsError> {
+pub(crate) fn owned_job(tx: &Tx, sessions: &Sessions, client: ClientId, id: u64) -> Result<Job, MdsError> {
     let job = Some(self::job(tx, sessions, id)?).filter(|job| job.info.owner == Some(client));
     job.ok_or_else(|| MdsError::Refused(format!("job {id} does not belong to this session")))
 }
 
-pub(crate) fn last_job<K: Kv>(tx: &Tx<K>) -> u64 {
+pub(crate) fn last_job(tx: &Tx) -> u64 {
     tx.row(&keys::one(keys::JOB, 0)).unwrap_or(0)
 }
 
 /// Gives out an id, and forgets the job that leaves the history with it.
-pub(crate) fn next_job<K: Kv>(tx: &mut Tx<K>, sessions: &Sessions) -> u64 {
+pub(crate) fn next_job(tx: &mut Tx, sessions: &Sessions) -> u64 {
     let id = last_job(tx) + 1;
     tx.put_row(&keys::one(keys::JOB, 0), &id);
     if id > HISTORY_MAX && !is_unfinished(tx, sessions, id - HISTORY_MAX) {
@@ -319,7 +318,7 @@ pub(crate) fn next_job<K: Kv>(tx: &mut Tx<K>, sessions: &Sessions) -> u64 {
     id
 }
 
-pub(crate) fn job_query<K: Kv>(tx: &Tx<K>, sessions: &Sessions, fleet: &Fleet, request: &JobRequest) -> Answer {
+pub(crate) fn job_query(tx: &Tx, sessions: &Sessions, fleet: &Fleet, request: &JobRequest) -> Answer {
     match *request {
         JobRequest::Get { id } => reply([self::job(tx, sessions, id)?.info]),
         JobRequest::List { after, unfinished: true } => {

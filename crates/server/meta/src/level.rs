@@ -8,7 +8,6 @@ use crate::jobs;
 use crate::monitor::audit_log;
 use crate::nodes::sessions::Sessions;
 use crate::state::Meta;
-use crate::storage::kv::Kv;
 use crate::storage::record::{Globals, Server};
 use crate::tx::Tx;
 use cairn_types::Level;
@@ -47,7 +46,7 @@ impl Server {
     }
 }
 
-impl<K: Kv> Meta<K> {
+impl Meta {
     /// The level of the cluster.
     pub fn level(&self) -> Level {
         self.tx.level()
@@ -59,14 +58,14 @@ impl<K: Kv> Meta<K> {
     }
 }
 
-impl<K: Kv> Tx<K> {
+impl Tx {
     pub(crate) fn level(&self) -> Level {
         Level(self.globals.version)
     }
 }
 
 /// Raises the cluster, and adds the records that the new level expects.
-pub(crate) fn raise_and_migrate<K: Kv>(tx: &mut Tx<K>, sessions: &Sessions, level: Level) -> Answer {
+pub(crate) fn raise_and_migrate(tx: &mut Tx, sessions: &Sessions, level: Level) -> Answer {
     let is_new = level > tx.level();
     let reply = level_raise(tx, level)?;
     directory_snapshots::note_earlier_writers(tx, sessions);
@@ -81,7 +80,7 @@ pub(crate) fn raise_and_migrate<K: Kv>(tx: &mut Tx<K>, sessions: &Sessions, leve
 }
 
 /// Raises the cluster. That everybody is at the new level the leader has made sure of, as far as it can be known.
-pub(crate) fn level_raise<K: Kv>(tx: &mut Tx<K>, level: Level) -> Answer {
+pub(crate) fn level_raise(tx: &mut Tx, level: Level) -> Answer {
     if level == tx.level() {
         return Ok(MdsReply::Done);
     }
@@ -176,13 +175,13 @@ mod tests {
         Server::decode(&server().encode(Level(2)), Level(1));
     }
 
-    fn apply(meta: &mut Meta<MemKv>, index: u64, bytes: &[u8]) -> Answer {
+    fn apply(meta: &mut Meta, index: u64, bytes: &[u8]) -> Answer {
         let (level, command) = Command::decode(bytes, Level::CURRENT).unwrap();
         meta.apply(index, level, command).reply
     }
 
     /// A state at level 1 with one chunk server.
-    fn state() -> Meta<MemKv> {
+    fn state() -> Meta {
         let mut meta = Meta::open(MemKv::new());
         let first =
             MdsInfo { mds: MdsId(1), addr: "10.0.0.1:1".parse().unwrap(), voter: true, repository: String::new() };
@@ -192,7 +191,7 @@ mod tests {
         meta
     }
 
-    fn raise(meta: &mut Meta<MemKv>) {
+    fn raise(meta: &mut Meta) {
         super::level_raise(&mut meta.tx, Level(2)).unwrap();
     }
 
@@ -200,16 +199,16 @@ mod tests {
     fn a_state_is_of_one_level_and_below_it_nobody_reads_it() {
         let mut meta = state();
         assert_eq!(meta.level(), Level(1));
-        let old = Meta::open_at(meta.into_kv(), Level(1));
+        let old = Meta::open_at(Box::new(meta.into_kv()), Level(1));
         assert_eq!((old.level(), old.too_new()), (Level(1), None));
         meta = Meta::open(old.into_kv());
         raise(&mut meta);
         apply(&mut meta, 2, &call(MdsRequest::CsBusy { cs: CsId(1025), busy: 5000 })).unwrap();
         let hash = meta.full_hash();
         let kv = meta.into_kv();
-        let old = Meta::open_at(kv, Level(1));
+        let old = Meta::open_at(Box::new(kv), Level(1));
         assert_eq!(old.too_new(), Some(Level(2)));
-        let new = Meta::open(old.tx.into_kv());
+        let new = Meta::open_at(old.tx.into_kv(), Level::CURRENT);
         assert_eq!((new.level(), new.fleet.servers[&CsId(1025)].busy, new.too_new()), (Level(2), 1000, None));
         assert_eq!(new.full_hash(), hash);
     }

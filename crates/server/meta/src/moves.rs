@@ -11,7 +11,6 @@ use crate::nodes::sessions::Sessions;
 use crate::redundancy::placement::domain_of;
 use crate::redundancy::{rebalance, relocate};
 use crate::storage::keys;
-use crate::storage::kv::Kv;
 use crate::storage::record::{Balance, Inode, Server, Standing};
 use crate::storage::versioned::{DataRole, decode_row};
 use crate::tx::Tx;
@@ -50,13 +49,13 @@ pub(crate) struct Move {
     pass: (VolumeId, u64, u64),
 }
 
-fn unfinished<K: Kv>(tx: &Tx<K>) -> Vec<(u64, Move)> {
+fn unfinished(tx: &Tx) -> Vec<(u64, Move)> {
     let read = |id: u64| (id, tx.row(&keys::one(keys::MOVE, id)).expect("the index names jobs that exist"));
     tx.index_of(keys::UNFINISHED_JOB, INDEX, 0, JOBS_MAX).into_iter().map(read).collect()
 }
 
-pub(crate) fn list<K: Kv>(tx: &Tx<K>, fleet: &Fleet, only_unfinished: bool) -> Vec<MoveInfo> {
-    let all = || tx.kv().scan(&[keys::MOVE], &[keys::MOVE + 1], JOBS_MAX).into_iter();
+pub(crate) fn list(tx: &Tx, fleet: &Fleet, only_unfinished: bool) -> Vec<MoveInfo> {
+    let all = || tx.kv().scan_table(keys::MOVE, JOBS_MAX).into_iter();
     let jobs = if only_unfinished {
         unfinished(tx)
     } else {
@@ -74,14 +73,14 @@ pub(crate) fn list<K: Kv>(tx: &Tx<K>, fleet: &Fleet, only_unfinished: bool) -> V
     jobs.into_iter().map(describe).collect()
 }
 
-pub(crate) fn forget_if_finished<K: Kv>(tx: &mut Tx<K>, id: u64) {
+pub(crate) fn forget_if_finished(tx: &mut Tx, id: u64) {
     if tx.row::<Move>(&keys::one(keys::MOVE, id)).is_some_and(|job| job.state.is_final()) {
         tx.delete(&keys::one(keys::MOVE, id));
     }
 }
 
 /// Begins and ends jobs as the cluster does, and counts on.
-pub(crate) fn follow<K: Kv>(tx: &mut Tx<K>, sessions: &Sessions, fleet: &Fleet) {
+pub(crate) fn follow(tx: &mut Tx, sessions: &Sessions, fleet: &Fleet) {
     if tx.level() < Level::MOVE_JOBS {
         return;
     }
@@ -115,7 +114,7 @@ pub(crate) fn follow<K: Kv>(tx: &mut Tx<K>, sessions: &Sessions, fleet: &Fleet) 
     }
 }
 
-fn under_way<K: Kv>(tx: &Tx<K>, fleet: &Fleet) -> Vec<MoveKind> {
+fn under_way(tx: &Tx, fleet: &Fleet) -> Vec<MoveKind> {
     let draining = fleet.servers.iter().filter(|(_, server)| server.draining && !server.dropped);
     let scans = tx.kv().scan(&keys::one(keys::RELOCATE, 1), &[keys::RELOCATE + 1], RELOCATIONS_MAX);
     let owner = |data: VolumeId| match layers::role(tx, data) {
@@ -127,7 +126,7 @@ fn under_way<K: Kv>(tx: &Tx<K>, fleet: &Fleet) -> Vec<MoveKind> {
     all.filter(|kind| state_of(tx, fleet, *kind) == JobState::Running).collect()
 }
 
-fn state_of<K: Kv>(tx: &Tx<K>, fleet: &Fleet, kind: MoveKind) -> JobState {
+fn state_of(tx: &Tx, fleet: &Fleet, kind: MoveKind) -> JobState {
     let runs = match kind {
         MoveKind::Drain(cs) => match fleet.servers.get(&cs).filter(|server| !server.dropped) {
             Some(server) if !server.draining => return JobState::Cancelled,
@@ -139,7 +138,7 @@ fn state_of<K: Kv>(tx: &Tx<K>, fleet: &Fleet, kind: MoveKind) -> JobState {
     if runs { JobState::Running } else { JobState::Done }
 }
 
-fn begin<K: Kv>(tx: &mut Tx<K>, sessions: &Sessions, fleet: &Fleet, kind: MoveKind) -> (u64, Move) {
+fn begin(tx: &mut Tx, sessions: &Sessions, fleet: &Fleet, kind: MoveKind) -> (u64, Move) {
     let subject = match kind {
         MoveKind::Drain(cs) => format!("{cs} on {}", fleet.servers[&cs].location.host_name),
         MoveKind::Rebalance => "the cluster".to_owned(),
@@ -157,7 +156,7 @@ fn begin<K: Kv>(tx: &mut Tx<K>, sessions: &Sessions, fleet: &Fleet, kind: MoveKi
     (id, job)
 }
 
-fn bytes_left<K: Kv>(tx: &Tx<K>, fleet: &Fleet, job: &Move) -> u64 {
+fn bytes_left(tx: &Tx, fleet: &Fleet, job: &Move) -> u64 {
     match job.kind {
         MoveKind::Drain(cs) => fleet.servers.get(&cs).map_or(0, |server| bytes_on(tx, cs, server)),
         MoveKind::Rebalance => {
@@ -172,13 +171,13 @@ fn bytes_left<K: Kv>(tx: &Tx<K>, fleet: &Fleet, job: &Move) -> u64 {
 }
 
 /// A server that is down reports no figures, so its replicas are counted, each at their last mean size.
-fn bytes_on<K: Kv>(tx: &Tx<K>, cs: CsId, server: &Server) -> u64 {
+fn bytes_on(tx: &Tx, cs: CsId, server: &Server) -> u64 {
     let CsStats { used, chunks, .. } = server.stats;
     if server.standing() == Standing::Leaving || chunks == 0 {
         return used;
     }
     let prefix = keys::server(keys::REPLICA, cs);
-    used / chunks * tx.kv().scan(&prefix, &keys::after(&prefix), chunks as usize).len() as u64
+    used / chunks * tx.kv().scan_prefix(&prefix, chunks as usize).len() as u64
 }
 
 /// The fewest bytes that must move until the fills of all servers lie within `slack` basis points.
@@ -197,13 +196,13 @@ fn imbalance(servers: &[&CsStats], slack: u64) -> u64 {
 }
 
 /// The data volumes of a volume that have misplaced replicas.
-fn relocating<K: Kv>(tx: &Tx<K>, volume: VolumeId) -> BTreeSet<VolumeId> {
+fn relocating(tx: &Tx, volume: VolumeId) -> BTreeSet<VolumeId> {
     let all = layers::layers_of(tx, volume).map(|(_, layer)| layer.data).chain([volume]);
-    all.filter(|data| tx.kv().get(&keys::one(keys::RELOCATE, data.0)).is_some()).collect()
+    all.filter(|data| tx.kv().contains(&keys::one(keys::RELOCATE, data.0))).collect()
 }
 
 /// Counts the misplaced replicas of the next `step` chunks, each with the whole size of a chunk.
-fn count_on<K: Kv>(tx: &Tx<K>, fleet: &Fleet, volume: VolumeId, job: &mut Move, mut step: usize) {
+fn count_on(tx: &Tx, fleet: &Fleet, volume: VolumeId, job: &mut Move, mut step: usize) {
     let (from_volume, from_index, mut found) = job.pass;
     for data in relocating(tx, volume).range(from_volume..).copied() {
         let Some(Inode { policy, .. }) = tx.record(&keys::inode(InodeId(data.0))) else { continue };

@@ -32,11 +32,11 @@ use crate::namespace::tree;
 use crate::redundancy::orders;
 use crate::state::{Meta, decode_record};
 use crate::storage::keys;
-use crate::storage::kv::{BaseKv, Kv, MemKv};
+use crate::storage::kv::{BaseKv, MemKv};
 use crate::storage::record::{Chunk, ChunkState, Dentry, Inode, Member, Presence, Server, StaleCopy};
 use crate::tx::Tx;
 use crate::volume::chunks::{self, chunks_end};
-use cairn_stdx::planted;
+use cairn_stdx::{ColdSort, planted};
 use cairn_types::{
     BLOCK_SIZE_U64, ChunkId, ChunkVersion, ClusterId, CsId, Epoch, InodeId, LayerId, Level, MdsId, Redundancy, VolumeId,
 };
@@ -179,7 +179,7 @@ fn make(
     recovery.follow_records();
     recovery.finish();
     let Recovery { meta, mut report, .. } = recovery;
-    report.problems.sort();
+    report.problems.cold_sort();
     Ok((meta.into_kv(), report))
 }
 
@@ -200,7 +200,7 @@ fn check_listings(listings: &[Listing]) -> Result<ClusterId, RecoverError> {
 }
 
 /// A free name in the root, for the directory of what has no name.
-pub(crate) fn directory_name<K: Kv>(tx: &Tx<K>) -> String {
+pub(crate) fn directory_name(tx: &Tx) -> String {
     let mut names = std::iter::once("recovered".to_owned()).chain((2u64..).map(|n| format!("recovered-{n}")));
     names.find(|name| tree::entry(tx, InodeId::ROOT, name.as_bytes()).is_none()).expect("names do not end")
 }
@@ -211,7 +211,7 @@ fn named(listing: &Listing) -> impl Iterator<Item = CsId> {
 }
 
 struct Recovery<'a> {
-    meta: Meta<MemKv>,
+    meta: Meta,
     options: &'a Options,
     report: Report,
     /// Servers whose listing is at hand.
@@ -273,7 +273,7 @@ impl Recovery<'_> {
     }
 
     fn scan(&self, table: u8) -> Vec<(Vec<u8>, Vec<u8>)> {
-        self.meta.tx.kv().scan(&[table], &[table + 1], usize::MAX)
+        self.meta.tx.kv().scan_table(table, usize::MAX)
     }
 
     fn clear(&mut self, table: u8) {
@@ -511,7 +511,7 @@ impl Recovery<'_> {
         for ((volume, index), claims) in places {
             let id = InodeId(volume.0);
             // Ids are shared with directories and the like: a chunk that claims such a volume is odd.
-            if !self.inodes.contains_key(&id) && self.meta.tx.kv().get(&keys::inode(id)).is_none() && volume.0 > 1 {
+            if !self.inodes.contains_key(&id) && !self.meta.tx.kv().contains(&keys::inode(id)) && volume.0 > 1 {
                 volumes.entry(*volume).or_default().push((index, claims));
             }
         }
@@ -568,7 +568,7 @@ impl Recovery<'_> {
         let names = std::iter::once(format!("recovered-{}", volume.0))
             .chain((2u64..).map(|n| format!("recovered-{}-{n}", volume.0)));
         let key = |name: &str| keys::bytes(keys::NAME, name.as_bytes());
-        let mut free = names.filter(|name| self.meta.tx.kv().get(&key(name)).is_none());
+        let mut free = names.filter(|name| !self.meta.tx.kv().contains(&key(name)));
         let name = free.next().expect("names do not end");
         self.meta.tx.put_record(&key(&name), &volume);
         inode.text = name.clone().into_bytes();
@@ -799,7 +799,7 @@ impl Recovery<'_> {
         }
         for (id, inode) in std::mem::take(&mut self.inodes) {
             self.meta.tx.put_inode(id, &inode);
-            let going = self.meta.tx.kv().get(&keys::one(keys::GARBAGE, id.0)).is_some();
+            let going = self.meta.tx.kv().contains(&keys::one(keys::GARBAGE, id.0));
             if !going && inode.is_gone() && !self.heads.contains_key(&VolumeId::of_inode(id)) {
                 self.meta.namespace().free_if_orphan(id, inode);
             }

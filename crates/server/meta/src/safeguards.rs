@@ -5,7 +5,6 @@
 
 use crate::handlers::VolumeHandler;
 use crate::nodes::sessions::Sessions;
-use crate::storage::kv::Kv;
 use crate::tx::Tx;
 use crate::volume::{catalog, locks};
 use cairn_types::{LayerId, Level, VolumeId};
@@ -13,33 +12,29 @@ use cairn_wire::mds::MdsError;
 pub use cairn_wire::mds::safeguards::*;
 use cairn_wire::mds::services::ServiceRequest;
 
-fn has_key<K: Kv>(tx: &Tx<K>, sessions: &Sessions, key: String) -> bool {
+fn has_key(tx: &Tx, sessions: &Sessions, key: String) -> bool {
     tx.level() >= LEVEL && !locks::service_entries(tx, sessions, ServiceRequest::Get { key }).is_empty()
 }
 
-fn is_trashed<K: Kv>(tx: &Tx<K>, volume: VolumeId) -> bool {
+fn is_trashed(tx: &Tx, volume: VolumeId) -> bool {
     let has_name = |text: &[u8]| text.starts_with(TRASH_PREFIX.as_bytes()) && text == trash_name(volume).as_bytes();
     tx.level() >= LEVEL && catalog::block_volume(tx, volume).is_ok_and(|inode| has_name(&inode.text))
 }
 
 /// What a refusal calls a volume. Below [`Level::FACTS`] it is the id, as servers of release 0.3.0 have it.
-pub(crate) fn label<K: Kv>(tx: &Tx<K>, volume: VolumeId) -> String {
+pub(crate) fn label(tx: &Tx, volume: VolumeId) -> String {
     match catalog::block_volume(tx, volume) {
         Ok(inode) if tx.level() >= Level::FACTS => format!("volume {}", String::from_utf8_lossy(&inode.text)),
         _ => volume.to_string(),
     }
 }
 
-pub(crate) fn refuse_if_trashed<K: Kv>(tx: &Tx<K>, volume: VolumeId) -> Result<(), MdsError> {
+pub(crate) fn refuse_if_trashed(tx: &Tx, volume: VolumeId) -> Result<(), MdsError> {
     if is_trashed(tx, volume) { Err(MdsError::Refused(in_trash_text(volume))) } else { Ok(()) }
 }
 
 /// A volume enters the trash only while nobody uses it, and does not leave it after its purge has begun.
-pub(crate) fn check_rename<K: Kv>(
-    volumes: &mut VolumeHandler<'_, K>,
-    volume: VolumeId,
-    name: &str,
-) -> Result<(), MdsError> {
+pub(crate) fn check_rename(volumes: &mut VolumeHandler<'_>, volume: VolumeId, name: &str) -> Result<(), MdsError> {
     if volumes.tx.level() >= LEVEL && name == trash_name(volume) {
         return volumes.layers().refuse_if_in_use(volume);
     }
@@ -49,6 +44,6 @@ pub(crate) fn check_rename<K: Kv>(
     Ok(())
 }
 
-pub(crate) fn is_protected<K: Kv>(tx: &Tx<K>, sessions: &Sessions, volume: VolumeId, layer: LayerId) -> bool {
+pub(crate) fn is_protected(tx: &Tx, sessions: &Sessions, volume: VolumeId, layer: LayerId) -> bool {
     has_key(tx, sessions, protection_key(volume, layer))
 }

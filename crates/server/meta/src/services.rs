@@ -36,7 +36,7 @@ pub fn service_key(row: &[u8]) -> Option<&str> {
 }
 
 /// The keys of the services' table that begin with `prefix`, with their values, in a state that no server has open.
-pub fn service_values(state: &impl Kv, prefix: &str) -> Vec<(String, Vec<u8>)> {
+pub fn service_values(state: &dyn Kv, prefix: &str) -> Vec<(String, Vec<u8>)> {
     let rows = state.scan(&row_key(prefix), &keys::after(&row_key(prefix)), usize::MAX);
     let entry =
         |(key, row): &(Vec<u8>, Vec<u8>)| Some((service_key(key)?.to_owned(), decode_row::<ServiceValue>(row).value));
@@ -44,7 +44,7 @@ pub fn service_values(state: &impl Kv, prefix: &str) -> Vec<(String, Vec<u8>)> {
 }
 
 /// Writes a key of the services' table into such a state, as of this log index.
-pub fn put_service_value(state: &mut impl Kv, key: &str, value: Vec<u8>, revision: u64) {
+pub fn put_service_value(state: &mut dyn Kv, key: &str, value: Vec<u8>, revision: u64) {
     let row = postcard::to_extend(&ServiceValue { value, revision, owner: None }, vec![VERSION]);
     state.put(&row_key(key), row.expect("every record can be encoded"));
 }
@@ -81,7 +81,7 @@ fn check(transaction: &Transaction, audits: &[(u32, Audit)]) -> Result<(), MdsEr
     Ok(())
 }
 
-pub(crate) fn service_query<K: Kv>(tx: &Tx<K>, sessions: &Sessions, request: &ServiceRequest) -> Answer {
+pub(crate) fn service_query(tx: &Tx, sessions: &Sessions, request: &ServiceRequest) -> Answer {
     match request {
         ServiceRequest::Get { key } => {
             let entry = tx.row(&row_key(key)).and_then(|row| service_entry(sessions, key.clone(), row));
@@ -100,12 +100,12 @@ fn service_entry(sessions: &Sessions, key: String, row: ServiceValue) -> Option<
     owner.is_none_or(holds).then_some(Entry { key, value, revision, owner })
 }
 
-fn service_revision<K: Kv>(tx: &Tx<K>, sessions: &Sessions, key: &str) -> u64 {
+fn service_revision(tx: &Tx, sessions: &Sessions, key: &str) -> u64 {
     let entry = tx.row(&row_key(key)).and_then(|row| service_entry(sessions, String::new(), row));
     entry.map_or(0, |entry| entry.revision)
 }
 
-fn service_list<K: Kv>(tx: &Tx<K>, sessions: &Sessions, prefix: &str, after: &str, limit: u32) -> ServiceReply {
+fn service_list(tx: &Tx, sessions: &Sessions, prefix: &str, after: &str, limit: u32) -> ServiceReply {
     let first = row_key(prefix);
     let end = keys::after(&row_key(prefix));
     let mut from = [row_key(after), vec![0]].concat().max(first);
@@ -128,8 +128,8 @@ fn service_list<K: Kv>(tx: &Tx<K>, sessions: &Sessions, prefix: &str, after: &st
 }
 
 /// A shortage of metadata space does not refuse it: logins, audit records and alerts are needed to end one.
-pub(crate) fn service_commit<K: Kv>(
-    tx: &mut Tx<K>,
+pub(crate) fn service_commit(
+    tx: &mut Tx,
     sessions: &Sessions,
     client: ClientId,
     transaction: Transaction,
@@ -166,7 +166,7 @@ pub(crate) fn service_commit<K: Kv>(
     reply(ServiceReply::Committed { revision })
 }
 
-fn service_delete<K: Kv>(tx: &mut Tx<K>, key: &str) {
+fn service_delete(tx: &mut Tx, key: &str) {
     if let Some(ServiceValue { owner, .. }) = tx.row(&row_key(key)) {
         tx.delete(&row_key(key));
         owner.into_iter().for_each(|owner| tx.delete(&owner_key(owner, key)));
@@ -174,9 +174,9 @@ fn service_delete<K: Kv>(tx: &mut Tx<K>, key: &str) {
 }
 
 /// Deletes at most `limit` ephemeral keys of a session, and returns how many.
-pub(crate) fn clear_ephemeral_keys<K: Kv>(tx: &mut Tx<K>, client: ClientId, limit: usize) -> usize {
+pub(crate) fn clear_ephemeral_keys(tx: &mut Tx, client: ClientId, limit: usize) -> usize {
     let prefix = keys::one(keys::EPHEMERAL, client.0);
-    let rows = tx.kv().scan(&prefix, &keys::after(&prefix), limit);
+    let rows = tx.kv().scan_prefix(&prefix, limit);
     for (key, _) in &rows {
         service_delete(tx, &String::from_utf8_lossy(&key[prefix.len()..]));
     }

@@ -23,7 +23,7 @@ use crate::redundancy::queue::QueueHeads;
 use crate::redundancy::upkeep::Upkeep;
 use crate::services;
 use crate::storage::keys;
-use crate::storage::kv::{BaseKv, Kv, Memtable, Overlay, Pairs};
+use crate::storage::kv::{BaseKv, Kv, MemKv, Memtable, Overlay, Pairs};
 use crate::storage::record::{Globals, Server};
 use crate::stripes;
 use crate::tx::{Tx, mix};
@@ -38,7 +38,10 @@ use cairn_wire::mds::services::{Change, ServiceRequest};
 use cairn_wire::mds::{Call, CsState, MdsError, MdsReply, MdsRequest};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use std::any::Any;
 use std::sync::Arc;
+
+const WRONG_STORE: &str = "the state was opened with a store of another type";
 
 /// Errno values used in answers.
 pub(crate) mod errno {
@@ -72,8 +75,8 @@ pub(crate) fn posix(errno: i32) -> MdsError {
 
 /// The deterministic metadata state machine. See the crate documentation.
 #[derive(Debug)]
-pub struct Meta<K> {
-    pub(crate) tx: Tx<K>,
+pub struct Meta {
+    pub(crate) tx: Tx,
     /// The highest level that is read here.
     reads: Level,
     /// The store is above it, and was not read.
@@ -90,20 +93,20 @@ fn sweep_inline() -> usize {
     limit!(1024, 2)
 }
 
-impl<K: Kv> Meta<K> {
+impl Meta {
     /// Opens the state in `kv`; an empty store is an empty cluster.
     ///
     /// # Panics
     /// When the records are of a later level or damaged: the base store checks its own pages, so this is a bug.
-    pub fn open(kv: K) -> Self {
-        let meta = Self::open_at(kv, Level::CURRENT);
+    pub fn open(kv: impl Kv) -> Self {
+        let meta = Self::open_at(Box::new(kv), Level::CURRENT);
         assert_eq!(meta.too_new, None, "the metadata state is of a later release");
         meta
     }
 
     /// Opens the state for a server that knows the levels up to `reads`. A state above is not read:
     /// [`Meta::too_new`] tells, and nothing else may be done with it.
-    pub fn open_at(kv: K, reads: Level) -> Self {
+    pub fn open_at(kv: Box<dyn Kv>, reads: Level) -> Self {
         let mut meta = Self {
             tx: Tx::new(kv),
             reads,
@@ -120,12 +123,12 @@ impl<K: Kv> Meta<K> {
 
     /// Reads the resident records from the store.
     fn load(&mut self) {
-        let level = self.tx.kv().view(&[keys::GLOBALS], |bytes| bytes.map(Globals::level_in));
+        let level = self.tx.kv().map_value(&[keys::GLOBALS], Globals::level_in);
         self.too_new = level.filter(|level| *level > self.reads && !planted!("newer_state_read_as_old"));
         if self.too_new.is_some() {
             return;
         }
-        self.tx.globals = self.tx.kv().view(&[keys::GLOBALS], |bytes| bytes.map(decode_record)).unwrap_or_default();
+        self.tx.globals = self.tx.record(&[keys::GLOBALS]).unwrap_or_default();
         self.fleet.servers.clear();
         self.sessions.clear();
         self.upkeep.damaged.clear();
@@ -141,7 +144,7 @@ impl<K: Kv> Meta<K> {
         self.fleet.reach = crate::redundancy::reach::Reach::load(self.tx.kv());
         self.fleet.colocation = Colocation::load(self.tx.kv());
         self.upkeep.damage = DamageIndex::load(self.tx.kv());
-        for (key, value) in self.tx.kv().scan(&[keys::SERVER], &[keys::SERVER + 1], usize::MAX) {
+        for (key, value) in self.tx.kv().scan_table(keys::SERVER, usize::MAX) {
             let cs = CsId(u32::from_be_bytes(key[1..5].try_into().expect("four bytes")));
             let server = if planted!("newer_state_read_as_old") && self.level() > self.reads {
                 // A reader that takes what it finds and leaves what it does not know.
@@ -151,18 +154,18 @@ impl<K: Kv> Meta<K> {
             };
             self.fleet.servers.insert(cs, server);
         }
-        for (key, _) in self.tx.kv().scan(&[keys::DAMAGED], &[keys::DAMAGED + 1], usize::MAX) {
+        for (key, _) in self.tx.kv().scan_table(keys::DAMAGED, usize::MAX) {
             let cs = CsId(u32::from_be_bytes(key[1..5].try_into().expect("four bytes")));
             self.upkeep.damaged.insert((ChunkId(keys::number(&key, 5)), cs));
         }
-        for (key, value) in self.tx.kv().scan(&[keys::DISK], &[keys::DISK + 1], usize::MAX) {
+        for (key, value) in self.tx.kv().scan_table(keys::DISK, usize::MAX) {
             let cs = CsId(u32::from_be_bytes(key[1..5].try_into().expect("four bytes")));
             self.fleet.disks.insert(cs, decode_record(&value));
         }
         for (key, value) in self.tx.kv().scan(&keys::one(keys::MDS_HEALTH, 1), &[keys::MDS_HEALTH + 1], usize::MAX) {
             self.unhealthy.insert(MdsId(keys::number(&key, 1)), decode_record(&value));
         }
-        for (key, value) in self.tx.kv().scan(&[keys::SESSION], &[keys::SESSION + 1], usize::MAX) {
+        for (key, value) in self.tx.kv().scan_table(keys::SESSION, usize::MAX) {
             self.sessions.insert(ClientId(keys::number(&key, 1)), decode_record(&value));
         }
         (self.upkeep.census, self.topology_changes) = Default::default();
@@ -559,39 +562,49 @@ impl<K: Kv> Meta<K> {
         self.tx.kv().scan(&from, &[u8::MAX], limit)
     }
 
-    pub fn kv(&self) -> &K {
+    pub fn kv(&self) -> &dyn Kv {
         self.tx.kv()
     }
 
-    /// The store, for its upkeep (flush, base). Keys are not to be changed.
-    pub fn kv_mut(&mut self) -> &mut K {
-        self.tx.kv_mut()
+    /// The store as its own type. Panics unless the state was opened with an `S`.
+    pub fn kv_as<S: Kv>(&self) -> &S {
+        let kv: &dyn Any = self.tx.kv();
+        kv.downcast_ref().expect(WRONG_STORE)
+    }
+
+    /// As [`Meta::kv_as`], to flush the store or replace its base. The caller must not change keys.
+    pub fn kv_mut<S: Kv>(&mut self) -> &mut S {
+        let kv: &mut dyn Any = self.tx.kv_mut();
+        kv.downcast_mut().expect(WRONG_STORE)
     }
 
     /// Gives the store back, after a checkpoint. Not to be called on a state that is [`Meta::too_new`]: nothing was
     /// read of it, and the checkpoint would put the defaults in the place of what the later release wrote.
-    pub fn into_kv(mut self) -> K {
+    ///
+    /// # Panics
+    /// Unless the state was opened with a [`MemKv`].
+    pub fn into_kv(mut self) -> MemKv {
         self.checkpoint();
-        self.tx.into_kv()
+        let kv: Box<dyn Any> = self.tx.into_kv();
+        *kv.downcast().expect(WRONG_STORE)
     }
-}
 
-impl<B: BaseKv> Meta<Overlay<B>> {
     /// Reads the state anew from its base, which was replaced by another image; the memtables are dropped.
-    pub fn reload(&mut self) {
-        self.tx.kv_mut().discard();
+    pub fn reload<B: BaseKv>(&mut self) {
+        self.kv_mut::<Overlay<B>>().discard();
         self.load();
     }
 
     /// Checkpoints and freezes the memtable: what is returned, written to the base, makes it the whole state at the
     /// returned log index. When it is durable, call [`Overlay::flushed`] through [`Meta::kv_mut`].
-    pub fn freeze(&mut self) -> (u64, Arc<Memtable>) {
+    pub fn freeze<B: BaseKv>(&mut self) -> (u64, Arc<Memtable>) {
         self.checkpoint();
-        (self.tx.globals.applied, self.tx.kv_mut().freeze())
+        (self.tx.globals.applied, self.kv_mut::<Overlay<B>>().freeze())
     }
 }
 
-/// Decodes a record this state machine wrote.
+/// Decodes a record this state machine wrote. It is not inlined, so each type has one decoder.
+#[inline(never)]
 pub(crate) fn decode_record<T: DeserializeOwned>(bytes: &[u8]) -> T {
     postcard::from_bytes(bytes).expect("a record of the metadata state is damaged")
 }

@@ -19,8 +19,8 @@ use std::collections::BTreeSet;
 /// The store and the counters, with what the command being applied has changed and has to tell. Writes take effect at
 /// once: there is no rollback, so a call checks before it changes anything.
 #[derive(Debug)]
-pub(crate) struct Tx<K> {
-    kv: K,
+pub(crate) struct Tx {
+    kv: Box<dyn Kv>,
     pub globals: Globals,
     /// Here because each write of an entry or an inode is noted in its journal.
     pub quotas: DirectoryQuotas,
@@ -40,8 +40,8 @@ pub(crate) struct Tx<K> {
     pub swept: bool,
 }
 
-impl<K: Kv> Tx<K> {
-    pub(crate) fn new(kv: K) -> Self {
+impl Tx {
+    pub(crate) fn new(kv: Box<dyn Kv>) -> Self {
         Self {
             kv,
             globals: Globals::default(),
@@ -58,16 +58,16 @@ impl<K: Kv> Tx<K> {
         }
     }
 
-    pub(crate) fn kv(&self) -> &K {
-        &self.kv
+    pub(crate) fn kv(&self) -> &dyn Kv {
+        &*self.kv
     }
 
     /// Bypasses the digest and the notes. It is for the copies of resident records, and for a recovery.
-    pub(crate) fn kv_mut(&mut self) -> &mut K {
-        &mut self.kv
+    pub(crate) fn kv_mut(&mut self) -> &mut dyn Kv {
+        &mut *self.kv
     }
 
-    pub(crate) fn into_kv(self) -> K {
+    pub(crate) fn into_kv(self) -> Box<dyn Kv> {
         self.kv
     }
 
@@ -133,14 +133,22 @@ impl<K: Kv> Tx<K> {
         self.writes += 1;
     }
 
+    #[inline(never)]
     pub(crate) fn record<T: DeserializeOwned>(&self, key: &[u8]) -> Option<T> {
-        self.kv.view(key, |bytes| bytes.map(decode_record))
+        self.kv.map_value(key, decode_record)
     }
 
+    #[inline(never)]
     pub(crate) fn encode_record<T: Record>(&mut self, record: &T) -> Vec<u8> {
         let mut scratch = std::mem::take(&mut self.scratch);
         scratch.clear();
         let scratch = postcard::to_extend(record, scratch).expect("every record can be encoded");
+        self.finish_encoding(scratch)
+    }
+
+    /// Returns a copy without spare capacity, and keeps the buffer for the next record.
+    #[inline(never)]
+    fn finish_encoding(&mut self, scratch: Vec<u8>) -> Vec<u8> {
         let exact = scratch.as_slice().to_vec();
         self.scratch = scratch;
         exact

@@ -3,7 +3,6 @@
 use crate::command::Answer;
 use crate::state::decode_record;
 use crate::storage::keys;
-use crate::storage::kv::Kv;
 use crate::tx::Tx;
 use cairn_wire::mds::{KV_VALUE_MAX, LIST_MAX, MdsError, MdsReply};
 
@@ -16,7 +15,7 @@ const LIST_PAGE: usize = 4;
 
 type Value = (u64, Vec<u8>);
 
-fn check_revision<K: Kv>(tx: &Tx<K>, key: &[u8], expected: Option<u64>) -> Result<(), MdsError> {
+fn check_revision(tx: &Tx, key: &[u8], expected: Option<u64>) -> Result<(), MdsError> {
     if key.is_empty() || key.len() > KV_KEY_MAX {
         return Err(MdsError::Invalid(format!("a key has 1 to {KV_KEY_MAX} bytes")));
     }
@@ -28,13 +27,13 @@ fn check_revision<K: Kv>(tx: &Tx<K>, key: &[u8], expected: Option<u64>) -> Resul
     Ok(())
 }
 
-pub(crate) fn user_get<K: Kv>(tx: &Tx<K>, key: &[u8]) -> MdsReply {
+pub(crate) fn user_get(tx: &Tx, key: &[u8]) -> MdsReply {
     let value = tx.record::<Value>(&keys::bytes(keys::USER, key));
     MdsReply::Kv { value: value.map(|(revision, value)| (value, revision)) }
 }
 
 /// Answers with the new revision and an empty value.
-pub(crate) fn user_put<K: Kv>(tx: &mut Tx<K>, key: &[u8], value: Vec<u8>, expected: Option<u64>) -> Answer {
+pub(crate) fn user_put(tx: &mut Tx, key: &[u8], value: Vec<u8>, expected: Option<u64>) -> Answer {
     check_revision(tx, key, expected)?;
     if value.len() > KV_VALUE_MAX {
         return Err(MdsError::Invalid(format!("a value has at most {KV_VALUE_MAX} bytes")));
@@ -45,13 +44,13 @@ pub(crate) fn user_put<K: Kv>(tx: &mut Tx<K>, key: &[u8], value: Vec<u8>, expect
     Ok(MdsReply::Kv { value: Some((Vec::new(), revision)) })
 }
 
-pub(crate) fn user_delete<K: Kv>(tx: &mut Tx<K>, key: &[u8], expected: Option<u64>) -> Answer {
+pub(crate) fn user_delete(tx: &mut Tx, key: &[u8], expected: Option<u64>) -> Answer {
     check_revision(tx, key, expected)?;
     tx.delete(&keys::bytes(keys::USER, key));
     Ok(MdsReply::Done)
 }
 
-pub(crate) fn user_list<K: Kv>(tx: &Tx<K>, prefix: &[u8], after: &[u8], limit: u32) -> MdsReply {
+pub(crate) fn user_list(tx: &Tx, prefix: &[u8], after: &[u8], limit: u32) -> MdsReply {
     let prefix = keys::bytes(keys::USER, prefix);
     let end = keys::after(&prefix);
     let mut from = keys::bytes(keys::USER, after);

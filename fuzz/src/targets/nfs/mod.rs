@@ -38,7 +38,7 @@ const PORT_MAPPER: u32 = 100_000;
 
 /// A cluster that answers at once. Its files read as zeros.
 struct Cluster {
-    meta: RefCell<Meta<MemKv>>,
+    meta: RefCell<Meta>,
     session: ClientId,
 }
 

@@ -16,7 +16,7 @@ use super::{Role, STEP_MAX, Shared, Sites, Verdict, below, connect};
 use crate::checkers::shadow::Invariant;
 use crate::checkers::tree::{Doubt, History};
 use crate::world::{MS, SECOND};
-use cairn_mds::{MdsCore, MemBase};
+use cairn_mds::MdsCore;
 use cairn_stdx::planted;
 use cairn_types::InodeId;
 use cairn_wire::mds::{InodeKind, MdsReply, MdsRequest};
@@ -198,7 +198,7 @@ impl Sites {
     }
 
     fn check_metadata(&mut self) {
-        self.world.inspect(self.servers[0].nodes[0], |core: &mut MdsCore<MemBase>| core.meta().check());
+        self.world.inspect(self.servers[0].nodes[0], |core: &mut MdsCore| core.meta().check());
     }
 
     /// Kills the mounts, and audits every tree on a new one.

@@ -6,7 +6,7 @@ use cairn_command::context::Context;
 use cairn_consensus::Members;
 use cairn_mds::redb_base::RedbBase;
 use cairn_mds::repository::{self, Identity};
-use cairn_meta::{MemKv, Meta};
+use cairn_meta::Meta;
 use cairn_types::{ClusterId, MdsId};
 use cairn_wire::auth::ClusterKey;
 use std::fs::File;
@@ -47,7 +47,7 @@ impl Group {
     }
 
     /// Makes the directories, each with this state as its image.
-    pub fn create(&self, meta: &Meta<MemKv>) -> Result<()> {
+    pub fn create(&self, meta: &Meta) -> Result<()> {
         let members = Members { voters: SERVERS.map(|mds| (mds, mds.0)).into(), learners: Default::default() };
         let pages = std::iter::successors(Some(meta.image_page(None, IMAGE_PAGE)), |page| {
             page.last().map(|(key, _)| meta.image_page(Some(key), IMAGE_PAGE))

@@ -36,7 +36,7 @@ pub struct Server {
 
 /// The metadata, and who is to run against it.
 pub struct Population {
-    pub meta: Meta<MemKv>,
+    pub meta: Meta,
     pub servers: Vec<Server>,
     /// One for each writer.
     pub volumes: Vec<VolumeId>,
@@ -46,7 +46,7 @@ pub struct Population {
 type Placed = (ChunkId, VolumeId, u64);
 
 struct Builder {
-    meta: Meta<MemKv>,
+    meta: Meta,
     session: ClientId,
     sequence: u64,
 }

@@ -48,7 +48,7 @@ struct Content {
 type Later = Box<dyn FnOnce()>;
 
 struct World {
-    meta: RefCell<Meta<MemKv>>,
+    meta: RefCell<Meta>,
     index: Cell<u64>,
     contents: RefCell<BTreeMap<VolumeId, Content>>,
     sessions: RefCell<BTreeMap<ClientId, Rc<Session>>>,

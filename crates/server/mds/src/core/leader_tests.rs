@@ -15,7 +15,7 @@ pub(super) const HOLDER: LinkId = LinkId(LinkId::ACCEPTED | 2);
 pub(super) const SERVER: LinkId = LinkId(LinkId::ACCEPTED | 3);
 
 pub(super) struct Lone {
-    pub core: MdsCore<MemBase>,
+    pub core: MdsCore,
     log: Vec<u8>,
     pub ms: u64,
     next: u64,
@@ -37,7 +37,7 @@ impl Lone {
     }
 
     /// A server that was not started yet.
-    pub fn new((core, log): (MdsCore<MemBase>, Vec<u8>)) -> Self {
+    pub fn new((core, log): (MdsCore, Vec<u8>)) -> Self {
         let answers = BTreeMap::new();
         let pushes = Vec::new();
         let other = Vec::new();
@@ -627,11 +627,12 @@ fn a_log_full_of_what_the_image_contains_is_shortened_though_nothing_changes() {
         lone.call(ADMIN, admin, put).unwrap();
     }
     let mut log = Vec::new();
-    while lone.core.meta().kv().base().mark().index == 0 {
+    while store(lone.core.meta()).base().mark().index == 0 {
         log.clone_from(&lone.log);
         lone.run(50);
     }
-    let base = lone.core.meta().kv().base().reopen();
+    let base: &dyn std::any::Any = &**store(lone.core.meta()).base();
+    let base = base.downcast_ref::<MemBase>().unwrap().reopen();
     let mut again = Lone::new((MdsCore::new(lone.core.config.clone(), base, Rng::new(1)), log));
     again.step(Event::Start);
     let logged = |lone: &Lone| lone.core.consensus().status().live_bytes;

@@ -22,7 +22,7 @@ pub(super) fn carry_out(bytes: &mut [u8], op: &DiskOp) -> Buf {
 }
 
 /// Server 1, not started yet, and its log.
-pub(super) fn server(bootstrap: bool, initial: &Initial) -> (MdsCore<MemBase>, Vec<u8>) {
+pub(super) fn server(bootstrap: bool, initial: &Initial) -> (MdsCore, Vec<u8>) {
     server_of(1, 1 << 20, bootstrap, initial)
 }
 
@@ -32,12 +32,7 @@ pub(super) fn addr_of(id: u64) -> SocketAddr {
 }
 
 /// A server that knows those before it, not started yet, and its log of this size.
-pub(super) fn server_of(
-    id: u64,
-    log_size_bytes: u64,
-    bootstrap: bool,
-    initial: &Initial,
-) -> (MdsCore<MemBase>, Vec<u8>) {
+pub(super) fn server_of(id: u64, log_size_bytes: u64, bootstrap: bool, initial: &Initial) -> (MdsCore, Vec<u8>) {
     let node = cairn_consensus::Member { id: MdsId(id), instance: 100 + id };
     let mut log = cairn_consensus::Config::new(node, ClusterId([7; 16]));
     log.log_size_bytes = log_size_bytes;

@@ -1,6 +1,6 @@
 //! Which inodes a call reads and changes.
 
-use cairn_meta::{Kv, Meta};
+use cairn_meta::Meta;
 use cairn_types::{ClientId, InodeId};
 use cairn_wire::mds::directory_snapshots::{DirectorySnapshotReply, DirectorySnapshotRequest};
 use cairn_wire::mds::file_layers::FileLayerRequest;
@@ -29,7 +29,7 @@ pub(crate) struct Access {
 }
 
 impl Access {
-    pub fn of<K: Kv>(call: &Call, meta: &Meta<K>) -> Self {
+    pub fn of(call: &Call, meta: &Meta) -> Self {
         use MdsRequest::*;
         let find = |request: MdsRequest| match meta.query(&request) {
             Ok(MdsReply::Attr(attr)) => Some(attr.inode),
@@ -97,7 +97,7 @@ impl Access {
     }
 
     /// Readers without a lease must hear of a writer. Block volumes are none of their business.
-    fn acquire<K: Kv>(&mut self, inode: InodeId, mode: LeaseMode, meta: &Meta<K>) {
+    fn acquire(&mut self, inode: InodeId, mode: LeaseMode, meta: &Meta) {
         match mode {
             _ if !meta.is_file(inode) => {}
             LeaseMode::Shared => self.reads.push(inode),
@@ -106,7 +106,7 @@ impl Access {
     }
 
     /// The first snapshot of a directory changes it, and so does the deletion of the last.
-    fn snapshots<K: Kv>(&mut self, request: &DirectorySnapshotRequest, meta: &Meta<K>) {
+    fn snapshots(&mut self, request: &DirectorySnapshotRequest, meta: &Meta) {
         use DirectorySnapshotRequest::*;
         let ask = |request: DirectorySnapshotRequest| match meta.query(&MdsRequest::DirectorySnapshot(request)) {
             Ok(MdsReply::DirectorySnapshot(DirectorySnapshotReply::Snapshots(all))) => all,

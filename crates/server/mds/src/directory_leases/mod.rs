@@ -12,7 +12,6 @@ mod table;
 
 pub(crate) use table::DirectoryLeases;
 
-use crate::base::Base;
 use crate::calls::{Asked, send_answer};
 use crate::core::MdsCore;
 use access::Access;
@@ -23,7 +22,7 @@ use cairn_wire::mds::{Call, MdsReply, MdsRequest};
 use cairn_wire::{Effects, Now};
 
 /// Takes a call that may start now, or keeps it until the leases in its way are gone.
-pub(crate) fn admit<B: Base>(core: &mut MdsCore<B>, now: Now, asked: Asked, call: Call, effects: &mut Effects) {
+pub(crate) fn admit(core: &mut MdsCore, now: Now, asked: Asked, call: Call, effects: &mut Effects) {
     use SmallFileRequest::{Lease, Release, ReleaseLingering};
     match call.request {
         MdsRequest::SmallFile(Lease { .. } | Release { .. } | ReleaseLingering { .. }) if !core.leading => {
@@ -60,14 +59,14 @@ pub(crate) fn admit<B: Base>(core: &mut MdsCore<B>, now: Now, asked: Asked, call
 }
 
 /// Ends the leases whose term is over, and looks at the calls that wait.
-pub(crate) fn look<B: Base>(core: &mut MdsCore<B>, now: Now, effects: &mut Effects) {
+pub(crate) fn look(core: &mut MdsCore, now: Now, effects: &mut Effects) {
     for (asked, call) in core.directory_leases.unpark(now.mono) {
         admit(core, now, asked, call, effects);
     }
 }
 
 /// Adds a lease to the answer of a call that asked for one.
-pub(crate) fn grant<B: Base>(core: &mut MdsCore<B>, now: Now, asked: Asked, call: &Call, answer: &mut Answer) {
+pub(crate) fn grant(core: &mut MdsCore, now: Now, asked: Asked, call: &Call, answer: &mut Answer) {
     if let MdsRequest::SmallFile(SmallFileRequest::Lease { inode, .. }) = call.request
         && let Ok(MdsReply::SmallFile(SmallFileReply::Described(description))) = answer
         && core.leading

@@ -3,7 +3,6 @@
 //! Servers that do not reach the leader go round the other metadata servers, and those tell the leader whom they heard.
 
 use super::{QUIET, SERVER_SILENT};
-use crate::base::Base;
 use crate::core::MdsCore;
 use cairn_meta::Command;
 use cairn_stdx::planted;
@@ -76,7 +75,7 @@ pub(super) fn domain_of(place: &Location) -> ([&str; 4], Option<HostId>) {
 }
 
 /// Engages or releases the brake. `has_suspects`: a verdict is due for silence alone. True while it is on.
-pub(super) fn look<B: Base>(core: &mut MdsCore<B>, now: Now, has_suspects: bool, effects: &mut Effects) -> bool {
+pub(super) fn look(core: &mut MdsCore, now: Now, has_suspects: bool, effects: &mut Effects) -> bool {
     let liveness = &mut core.liveness;
     if (matches!(liveness.brake.phase, Phase::Off) && !has_suspects) || planted!("mass_silence_convicts") {
         return false;
@@ -116,7 +115,7 @@ pub(super) fn look<B: Base>(core: &mut MdsCore<B>, now: Now, has_suspects: bool,
 }
 
 /// Leaves leading to a voter that most of the `quiet` servers reach, if there is one.
-fn hand_over<B: Base>(core: &mut MdsCore<B>, now: Instant, quiet: &[&CsInfo], effects: &mut Effects) {
+fn hand_over(core: &mut MdsCore, now: Instant, quiet: &[&CsInfo], effects: &mut Effects) {
     let brake = &mut core.liveness.brake;
     let status = core.consensus.status();
     let reached_by = |mds: MdsId| {

@@ -1,6 +1,6 @@
 //! The host and the address of each server.
 
-use cairn_meta::{Kv, Meta};
+use cairn_meta::Meta;
 use cairn_types::{Duration, HostId, Instant, NodeId};
 use cairn_wire::mds::CsState;
 use std::collections::BTreeMap;
@@ -40,7 +40,7 @@ pub(super) struct Directory {
 }
 
 impl Directory {
-    pub fn refresh<K: Kv>(&mut self, now: Instant, meta: &Meta<K>) {
+    pub fn refresh(&mut self, now: Instant, meta: &Meta) {
         let revision = Some(meta.topology_revision());
         if revision == self.revision || now < self.next_refresh {
             return;

@@ -1,7 +1,6 @@
 //! The leader judges its own network, and hands over to a follower that its users reach.
 
 use super::directory::HostKey;
-use crate::base::Base;
 use crate::core::MdsCore;
 use cairn_stdx::planted;
 use cairn_types::{ClientId, CsId, Duration, Instant, MdsId, NodeId};
@@ -49,7 +48,7 @@ impl OwnPaths {
     }
 }
 
-impl<B: Base> MdsCore<B> {
+impl MdsCore {
     fn own_node(&self) -> NodeId {
         NodeId::Mds(self.config.id)
     }

@@ -3,7 +3,6 @@
 //! Each caller gets a link of its own to the leader, which then treats that link like any other. So pushes, the order
 //! of calls and the end of a link need no special case.
 
-use crate::base::Base;
 use crate::calls::{Asked, send_answer};
 use crate::core::MdsCore;
 use cairn_stdx::planted;
@@ -56,7 +55,7 @@ fn forward(link: LinkId, frame: Frame, effects: &mut Effects) {
     effects.send(link, frame.kind, frame.id, frame.prefix);
 }
 
-impl<B: Base> MdsCore<B> {
+impl MdsCore {
     pub(super) fn begin_relay(&mut self, now: Now, link: LinkId, unreachable: &[SocketAddr], effects: &mut Effects) {
         let leader = self.consensus.status().leader.filter(|leader| *leader != self.config.id);
         let Some((leader, addr)) = leader.zip(self.leader_addr()) else { return };

@@ -1,8 +1,8 @@
 //! The answer to [`cairn_wire::mds::network::NetworkRequest::Status`].
 
 use super::directory::HostKey;
-use crate::base::Base;
 use crate::core::MdsCore;
+use cairn_stdx::ColdSort;
 use cairn_types::{Instant, NodeId};
 use cairn_wire::mds::network::{Fault, Host, NetworkStatus, Path, ProbeOutcome, Stall};
 use std::cmp::Reverse;
@@ -15,10 +15,10 @@ const STALLS_MAX: usize = 256;
 /// The positions of the hosts in the status.
 type Positions = BTreeMap<HostKey, u32>;
 
-impl<B: Base> MdsCore<B> {
+impl MdsCore {
     pub(super) fn network_status(&self, now: Instant) -> NetworkStatus {
         let mut hosts: Vec<(HostKey, Host)> = self.known_hosts(now).into_iter().collect();
-        hosts.sort_by(|(_, one), (_, other)| one.name.cmp(&other.name));
+        hosts.cold_sort_by(|(_, one), (_, other)| one.name.cmp(&other.name));
         let positions: Positions = hosts.iter().map(|(key, _)| *key).zip(0..).collect();
         let mut paths = self.host_paths(now, &positions);
         let is_truncated = paths.len() > PATHS_MAX;
@@ -64,7 +64,7 @@ impl<B: Base> MdsCore<B> {
             }
         }
         let mut paths: Vec<Path> = latest.into_values().collect();
-        paths.sort_by_key(|path| path.outcome == ProbeOutcome::Passed);
+        paths.cold_sort_by_key(|path| path.outcome == ProbeOutcome::Passed);
         paths
     }
 
@@ -84,7 +84,7 @@ impl<B: Base> MdsCore<B> {
 
     fn stalls(&self, now: Instant, positions: &Positions) -> Vec<Stall> {
         let mut waiting: Vec<_> = self.network.matrix.stalls(now).collect();
-        waiting.sort_by_key(|(_, request)| Reverse(request.seconds));
+        waiting.cold_sort_by_key(|(_, request)| Reverse(request.seconds));
         let stalls = waiting.into_iter().take(STALLS_MAX).filter_map(|(client, request)| {
             Some(Stall {
                 host: *positions.get(&self.host_of(NodeId::Client(client))?)?,

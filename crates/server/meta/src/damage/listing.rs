@@ -7,7 +7,6 @@ use crate::nodes::fleet::Fleet;
 use crate::redundancy::repair;
 use crate::redundancy::upkeep::Upkeep;
 use crate::storage::keys;
-use crate::storage::kv::Kv;
 use crate::storage::versioned::DataRole;
 use crate::stripes;
 use crate::tx::Tx;
@@ -25,7 +24,7 @@ const LAYERS_MAX: usize = 1024;
 const PAGE_ITEMS_MAX: usize = 16_384;
 
 /// See [`cairn_wire::mds::damage::DamageRequest::List`].
-pub(crate) fn list<K: Kv>(tx: &Tx<K>, fleet: &Fleet, upkeep: &Upkeep, from: Place) -> Answer {
+pub(crate) fn list(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep, from: Place) -> Answer {
     let page = limit!(1024, 2);
     let mut places = BTreeSet::new();
     let mut last = None::<Place>;
@@ -58,7 +57,7 @@ pub(crate) fn list<K: Kv>(tx: &Tx<K>, fleet: &Fleet, upkeep: &Upkeep, from: Plac
 }
 
 /// True when a part of the header or the whiteout bitmap of a layer is lost.
-pub(crate) fn lacks_header<K: Kv>(tx: &Tx<K>, fleet: &Fleet, upkeep: &Upkeep, data: VolumeId) -> bool {
+pub(crate) fn lacks_header(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep, data: VolumeId) -> bool {
     let Some(inode) = tx.inode(InodeId(data.0)).ok().filter(|_| super::is_enabled(tx)) else { return false };
     let first = keys::chunk(data, LAYER_HEADER_OFFSET / inode.policy.chunk_size());
     let chunks = tx.kv().scan(&first, &keys::after(&keys::one(keys::CHUNK, data.0)), 64);
@@ -66,7 +65,7 @@ pub(crate) fn lacks_header<K: Kv>(tx: &Tx<K>, fleet: &Fleet, upkeep: &Upkeep, da
 }
 
 /// The other volumes that have a layer above this one.
-fn clones<K: Kv>(tx: &Tx<K>, layer: LayerId, owner: VolumeId) -> Vec<VolumeId> {
+fn clones(tx: &Tx, layer: LayerId, owner: VolumeId) -> Vec<VolumeId> {
     let mut above = layers::children(tx, layer, LAYERS_MAX);
     let mut at = 0;
     let mut found = BTreeSet::new();
@@ -79,7 +78,7 @@ fn clones<K: Kv>(tx: &Tx<K>, layer: LayerId, owner: VolumeId) -> Vec<VolumeId> {
 }
 
 /// It has no clones yet.
-fn loss_at<K: Kv>(tx: &Tx<K>, fleet: &Fleet, upkeep: &Upkeep, place: Place) -> Option<Loss> {
+fn loss_at(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep, place: Place) -> Option<Loss> {
     let (volume, index) = place;
     let inode = tx.inode(InodeId(volume.0)).ok().filter(|_| !chunks::dropping(tx, volume).contains(&index))?;
     let size = inode.policy.chunk_size();

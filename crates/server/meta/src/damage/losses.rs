@@ -11,7 +11,6 @@ use crate::redundancy::placement::PlacementRequest;
 use crate::redundancy::upkeep::Upkeep;
 use crate::redundancy::{damaged, probation, repair, unwritten};
 use crate::storage::keys;
-use crate::storage::kv::Kv;
 use crate::storage::record::{Chunk, ChunkState, Order, OrderKindRecord};
 use crate::stripes;
 use crate::tx::Tx;
@@ -42,11 +41,11 @@ fn key((volume, index): Place) -> Vec<u8> {
     keys::two(keys::LOSS, volume.0, index).to_vec()
 }
 
-pub(crate) fn of<K: Kv>(tx: &Tx<K>, upkeep: &Upkeep, place: Place, chunk: ChunkId) -> Option<LostBlocks> {
+pub(crate) fn of(tx: &Tx, upkeep: &Upkeep, place: Place, chunk: ChunkId) -> Option<LostBlocks> {
     upkeep.damage.losses.contains(&chunk).then(|| tx.row(&key(place))).flatten()
 }
 
-impl<K: Kv> DamageHandler<'_, K> {
+impl DamageHandler<'_> {
     fn store(&mut self, place: Place, lost: &LostBlocks) {
         self.upkeep.damage.losses.insert(lost.chunk);
         self.tx.put_row(&key(place), lost);
@@ -249,7 +248,7 @@ pub(super) fn holds(fleet: &Fleet, upkeep: &Upkeep, chunk: &Chunk) -> bool {
 }
 
 /// Forgets the loss of a chunk that is gone, or has an intact replica again.
-pub(crate) fn chunk_changed<K: Kv>(chunks: &mut ChunkHandler<'_, K>, place: Place, id: ChunkId, new: Option<&Chunk>) {
+pub(crate) fn chunk_changed(chunks: &mut ChunkHandler<'_>, place: Place, id: ChunkId, new: Option<&Chunk>) {
     if chunks.upkeep.damage.losses.contains(&id) && new.is_none_or(|chunk| !holds(chunks.fleet, chunks.upkeep, chunk)) {
         chunks.upkeep.damage.losses.remove(&id);
         chunks.tx.delete(&key(place));
@@ -257,18 +256,18 @@ pub(crate) fn chunk_changed<K: Kv>(chunks: &mut ChunkHandler<'_, K>, place: Plac
 }
 
 /// True for a chunk whose replicas repair each other. A shard has none, and is decoded instead.
-pub(crate) fn is_repaired_in_place<K: Kv>(tx: &Tx<K>, place: Place, chunk: &Chunk) -> bool {
+pub(crate) fn is_repaired_in_place(tx: &Tx, place: Place, chunk: &Chunk) -> bool {
     is_enabled(tx) && stripes::health::group_of(tx, place.0, chunk).is_none()
 }
 
 /// True when the replica on `cs` is to be built with every block lost, from no source.
-pub(crate) fn is_refilling<K: Kv>(tx: &Tx<K>, upkeep: &Upkeep, place: Place, chunk: &Chunk, cs: CsId) -> bool {
+pub(crate) fn is_refilling(tx: &Tx, upkeep: &Upkeep, place: Place, chunk: &Chunk, cs: CsId) -> bool {
     chunk.replica(cs).is_some_and(|replica| replica.since == REFILLED)
         && of(tx, upkeep, place, chunk.id).is_some_and(|lost| lost.is_refilled)
 }
 
 /// The server with the newest stale replica that can be reached, of a chunk whose current ones were all removed.
-pub(super) fn older_replica<K: Kv>(tx: &Tx<K>, fleet: &Fleet, upkeep: &Upkeep, chunk: &Chunk) -> Option<CsId> {
+pub(super) fn older_replica(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep, chunk: &Chunk) -> Option<CsId> {
     let is_lost = repair::is_given_up(fleet, chunk) && unwritten::successors(tx, fleet, upkeep, chunk).is_empty();
     if tx.level() < cairn_wire::mds::network::LEVEL || !is_lost {
         return None;
@@ -279,26 +278,12 @@ pub(super) fn older_replica<K: Kv>(tx: &Tx<K>, fleet: &Fleet, upkeep: &Upkeep, c
 }
 
 /// True when an operator has accepted the replica on `cs` in place of current ones that were all removed.
-pub(crate) fn is_accepted<K: Kv>(
-    tx: &Tx<K>,
-    fleet: &Fleet,
-    upkeep: &Upkeep,
-    place: Place,
-    chunk: &Chunk,
-    cs: CsId,
-) -> bool {
+pub(crate) fn is_accepted(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep, place: Place, chunk: &Chunk, cs: CsId) -> bool {
     let is_named = |lost: LostBlocks| lost.is_older_accepted && lost.older == Some(cs) && lost.runs.is_empty();
     repair::is_given_up(fleet, chunk) && of(tx, upkeep, place, chunk.id).is_some_and(is_named)
 }
 
 /// True when the replica that is being made on `cs` is copied from no other.
-pub(crate) fn needs_no_source<K: Kv>(
-    tx: &Tx<K>,
-    fleet: &Fleet,
-    upkeep: &Upkeep,
-    place: Place,
-    chunk: &Chunk,
-    cs: CsId,
-) -> bool {
+pub(crate) fn needs_no_source(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep, place: Place, chunk: &Chunk, cs: CsId) -> bool {
     is_refilling(tx, upkeep, place, chunk, cs) || is_accepted(tx, fleet, upkeep, place, chunk, cs)
 }

@@ -27,8 +27,8 @@ pub(crate) struct DamageIndex {
 }
 
 impl DamageIndex {
-    pub fn load(kv: &impl Kv) -> Self {
-        let table = |table: u8| kv.scan(&[table], &[table + 1], usize::MAX).into_iter();
+    pub fn load(kv: &dyn Kv) -> Self {
+        let table = |table: u8| kv.scan_table(table, usize::MAX).into_iter();
         let dropped = |(key, value): (Vec<u8>, Vec<u8>)| (CsId(keys::number(&key, 1) as u32), decode_row(&value));
         Self {
             dropped_logs: table(keys::DROPPED_LOG).map(dropped).collect(),
@@ -42,11 +42,11 @@ impl DamageIndex {
     }
 }
 
-pub(crate) fn is_enabled<K: Kv>(tx: &Tx<K>) -> bool {
+pub(crate) fn is_enabled(tx: &Tx) -> bool {
     tx.level() >= Level::DAMAGE
 }
 
-impl<K: Kv> DamageHandler<'_, K> {
+impl DamageHandler<'_> {
     pub(crate) fn call(&mut self, client: ClientId, request: DamageRequest) -> Answer {
         match request {
             DamageRequest::Unreadable { cs, boot, blocks } => self.unreadable(cs, boot, blocks),

@@ -5,7 +5,6 @@ use crate::handlers::DamageHandler;
 use crate::monitor::health_events;
 use crate::nodes::{lineage, servers};
 use crate::storage::keys;
-use crate::storage::kv::Kv;
 use crate::stripes;
 use crate::volume::chunks;
 use cairn_stdx::limit;
@@ -13,7 +12,7 @@ use cairn_types::{CsId, VolumeId};
 use cairn_wire::mds::damage::{DamageReply, Place};
 use cairn_wire::mds::{MdsError, MdsReply, Severity};
 
-impl<K: Kv> DamageHandler<'_, K> {
+impl DamageHandler<'_> {
     /// See [`cairn_wire::mds::damage::DamageRequest::Salvage`].
     pub(super) fn salvage(&mut self, cs: CsId, from: Place) -> Answer {
         if servers::known_server(self.fleet, cs)?.state().serves() {

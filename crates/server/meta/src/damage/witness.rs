@@ -14,7 +14,6 @@ use crate::redundancy::repair::{self, SECOND_NS};
 use crate::redundancy::upkeep::Upkeep;
 use crate::redundancy::{background, damaged};
 use crate::storage::keys;
-use crate::storage::kv::Kv;
 use crate::storage::record::{Chunk, Standing};
 use crate::tx::Tx;
 use crate::volume::{chunks, leases};
@@ -35,7 +34,7 @@ pub(crate) enum Testimony {
     Lacking,
 }
 
-impl<K: Kv> DamageHandler<'_, K> {
+impl DamageHandler<'_> {
     /// A server was admitted that has dropped the end of its log.
     pub(crate) fn note_dropped_log(&mut self, cs: CsId) {
         if is_enabled(self.tx) {
@@ -48,9 +47,9 @@ impl<K: Kv> DamageHandler<'_, K> {
 }
 
 /// The writer of a volume is gone, and has not given its lease back.
-pub(crate) fn note_writer_gone<K: Kv>(tx: &mut Tx<K>, fleet: &Fleet, upkeep: &Upkeep, volume: VolumeId) {
+pub(crate) fn note_writer_gone(tx: &mut Tx, fleet: &Fleet, upkeep: &Upkeep, volume: VolumeId) {
     let key = keys::one(keys::UNCOMPARED, volume.0);
-    if is_enabled(tx) && tx.kv().get(&key).is_none() {
+    if is_enabled(tx) && !tx.kv().contains(&key) {
         let now_ns = tx.globals.clock_ns;
         tx.put_row(&key, &now_ns);
         reevaluate(tx, fleet, upkeep, volume, now_ns);
@@ -58,12 +57,12 @@ pub(crate) fn note_writer_gone<K: Kv>(tx: &mut Tx<K>, fleet: &Fleet, upkeep: &Up
 }
 
 /// True from then until a holder has compared the replicas.
-pub(crate) fn is_uncompared<K: Kv>(tx: &Tx<K>, volume: VolumeId) -> bool {
-    tx.kv().get(&keys::one(keys::UNCOMPARED, volume.0)).is_some()
+pub(crate) fn is_uncompared(tx: &Tx, volume: VolumeId) -> bool {
+    tx.kv().contains(&keys::one(keys::UNCOMPARED, volume.0))
 }
 
 /// The replicas of a volume were compared, or it is gone.
-pub(crate) fn note_compared<K: Kv>(tx: &mut Tx<K>, fleet: &Fleet, upkeep: &Upkeep, volume: VolumeId) {
+pub(crate) fn note_compared(tx: &mut Tx, fleet: &Fleet, upkeep: &Upkeep, volume: VolumeId) {
     let key = keys::one(keys::UNCOMPARED, volume.0);
     if let Some(since_ns) = is_enabled(tx).then(|| tx.row(&key)).flatten() {
         tx.delete(&key);
@@ -72,8 +71,8 @@ pub(crate) fn note_compared<K: Kv>(tx: &mut Tx<K>, fleet: &Fleet, upkeep: &Upkee
 }
 
 /// See [`cairn_wire::mds::damage::DamageRequest::Reconciled`].
-pub(super) fn reconciled<K: Kv>(
-    tx: &mut Tx<K>,
+pub(super) fn reconciled(
+    tx: &mut Tx,
     fleet: &Fleet,
     upkeep: &Upkeep,
     client: ClientId,
@@ -86,7 +85,7 @@ pub(super) fn reconciled<K: Kv>(
 }
 
 /// Looks at the chunks again whose state may depend on whether a volume was compared.
-fn reevaluate<K: Kv>(tx: &mut Tx<K>, fleet: &Fleet, upkeep: &Upkeep, volume: VolumeId, since_ns: u64) {
+fn reevaluate(tx: &mut Tx, fleet: &Fleet, upkeep: &Upkeep, volume: VolumeId, since_ns: u64) {
     if upkeep.damage.dropped_logs.keys().any(|cs| is_unsure_since(upkeep, *cs, since_ns)) {
         let is_absent = |cs: &CsId| !repair::standing(fleet, *cs).answers() && leases::has_replica(tx, *cs, volume);
         let absent: Vec<CsId> = fleet.servers.keys().copied().filter(is_absent).collect();
@@ -99,14 +98,14 @@ fn is_unsure_since(upkeep: &Upkeep, cs: CsId, since_ns: u64) -> bool {
 }
 
 /// False when no replica at all is unsure.
-pub(crate) fn is_any_unsure<K: Kv>(tx: &Tx<K>, upkeep: &Upkeep) -> bool {
+pub(crate) fn is_any_unsure(tx: &Tx, upkeep: &Upkeep) -> bool {
     let is_unsure = |since_ns: u64| upkeep.damage.dropped_logs.keys().any(|cs| is_unsure_since(upkeep, *cs, since_ns));
     !upkeep.damage.dropped_logs.is_empty()
         && crate::check::table(tx, keys::UNCOMPARED).iter().filter_map(|(key, _)| tx.row(key)).any(is_unsure)
 }
 
 /// True when the replica on `cs` may lack flushed writes.
-pub(crate) fn is_unsure<K: Kv>(tx: &Tx<K>, upkeep: &Upkeep, chunk: &Chunk, cs: CsId) -> bool {
+pub(crate) fn is_unsure(tx: &Tx, upkeep: &Upkeep, chunk: &Chunk, cs: CsId) -> bool {
     let since_ns = || tx.row(&keys::one(keys::UNCOMPARED, chunks::place(tx, cs, chunk.id)?.0.0));
     upkeep.damage.dropped_logs.contains_key(&cs)
         && !planted!("unsure_replica_is_a_witness")
@@ -114,8 +113,8 @@ pub(crate) fn is_unsure<K: Kv>(tx: &Tx<K>, upkeep: &Upkeep, chunk: &Chunk, cs: C
 }
 
 /// What the current replicas on the servers that `answer` are worth.
-pub(crate) fn testimony<K: Kv>(
-    tx: &Tx<K>,
+pub(crate) fn testimony(
+    tx: &Tx,
     fleet: &Fleet,
     upkeep: &Upkeep,
     chunk: &Chunk,
@@ -135,12 +134,12 @@ pub(crate) fn testimony<K: Kv>(
 }
 
 /// True when a chunk must wait for a server that the cluster does not reach.
-pub(crate) fn is_lacking<K: Kv>(tx: &Tx<K>, fleet: &Fleet, upkeep: &Upkeep, chunk: &Chunk) -> bool {
+pub(crate) fn is_lacking(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep, chunk: &Chunk) -> bool {
     testimony(tx, fleet, upkeep, chunk, |cs| repair::standing(fleet, cs).answers()) == Testimony::Lacking
 }
 
 /// Says why a volume waits for `cs`, or what it risks by going on without it.
-pub(crate) fn tell<K: Kv>(tx: &mut Tx<K>, volume: VolumeId, cs: CsId, testimony: Testimony) {
+pub(crate) fn tell(tx: &mut Tx, volume: VolumeId, cs: CsId, testimony: Testimony) {
     let what = health_events::what_is(tx, volume);
     let why = "its writer died, and the servers that can be reached have dropped the end of their logs";
     let (code, text) = match testimony {
@@ -152,14 +151,14 @@ pub(crate) fn tell<K: Kv>(tx: &mut Tx<K>, volume: VolumeId, cs: CsId, testimony:
 }
 
 /// A replica was built from unsure ones alone.
-pub(crate) fn tell_of_rebuild<K: Kv>(tx: &mut Tx<K>, fleet: &Fleet, upkeep: &Upkeep, volume: VolumeId, chunk: &Chunk) {
+pub(crate) fn tell_of_rebuild(tx: &mut Tx, fleet: &Fleet, upkeep: &Upkeep, volume: VolumeId, chunk: &Chunk) {
     let testimony = testimony(tx, fleet, upkeep, chunk, |cs| repair::standing(fleet, cs).answers());
     let absent = chunk.currents().find(|cs| !repair::standing(fleet, *cs).answers());
     absent.into_iter().for_each(|cs| tell(tx, volume, cs, testimony));
 }
 
 /// A take-over replaces a damaged block with what the others have, which is outdated if they have dropped its write.
-pub(crate) fn tell_of_damaged_witness<K: Kv>(tx: &mut Tx<K>, upkeep: &Upkeep, chunk: &Chunk, cs: CsId) {
+pub(crate) fn tell_of_damaged_witness(tx: &mut Tx, upkeep: &Upkeep, chunk: &Chunk, cs: CsId) {
     let mut others =
         chunk.currents().filter(|other| *other != cs && !damaged::is_marked(upkeep, chunk, *other)).peekable();
     let is_alone = others.peek().is_some() && others.all(|other| is_unsure(tx, upkeep, chunk, other));

@@ -6,7 +6,6 @@
 use super::{QuotaId, counting, enclosing, ledger, quota};
 use crate::namespace::tree;
 use crate::state::{errno, posix};
-use crate::storage::kv::Kv;
 use crate::storage::record::Dentry;
 use crate::tx::Tx;
 use cairn_types::{ClientId, InodeId};
@@ -14,7 +13,7 @@ use cairn_wire::mds::file_layers::FileLayerRequest;
 use cairn_wire::mds::layers::LayerRequest;
 use cairn_wire::mds::{InodeKind, MdsError, MdsRequest, RenameMode};
 
-pub(crate) fn admit<K: Kv>(tx: &Tx<K>, request: &MdsRequest) -> Result<(), MdsError> {
+pub(crate) fn admit(tx: &Tx, request: &MdsRequest) -> Result<(), MdsError> {
     use MdsRequest::*;
     if tx.quotas.is_empty() {
         return Ok(());
@@ -51,19 +50,19 @@ pub(crate) fn admit<K: Kv>(tx: &Tx<K>, request: &MdsRequest) -> Result<(), MdsEr
     }
 }
 
-fn cost_of<K: Kv>(tx: &Tx<K>, inode: InodeId) -> u64 {
+fn cost_of(tx: &Tx, inode: InodeId) -> u64 {
     tx.inode(inode).as_ref().map_or(0, ledger::cost)
 }
 
-fn create<K: Kv>(tx: &Tx<K>, directory: InodeId, bytes: u64) -> Result<(), MdsError> {
+fn create(tx: &Tx, directory: InodeId, bytes: u64) -> Result<(), MdsError> {
     let mut quotas = counting(tx, directory).into_iter().map(|id| quota(tx, id));
     let is_refused = quotas.any(|quota| quota.is_used_up() || quota.bytes_left().is_some_and(|left| left < bytes));
     if is_refused { Err(posix(errno::EDQUOT)) } else { Ok(()) }
 }
 
 /// On `EXDEV`, mv(1) copies the directory.
-fn cross<K: Kv>(
-    tx: &Tx<K>,
+fn cross(
+    tx: &Tx,
     moved: Dentry,
     (from, to): (&[QuotaId], &[QuotaId]),
     replaced: Option<Dentry>,
@@ -76,7 +75,7 @@ fn cross<K: Kv>(
 }
 
 /// Checks that an existing inode fits into those of `quotas` that it is not in, in the place of `replaced`.
-fn enter<K: Kv>(tx: &Tx<K>, inode: InodeId, quotas: Vec<QuotaId>, replaced: Option<InodeId>) -> Result<(), MdsError> {
+fn enter(tx: &Tx, inode: InodeId, quotas: Vec<QuotaId>, replaced: Option<InodeId>) -> Result<(), MdsError> {
     let own = ledger::charge(tx, inode);
     let bytes = cost_of(tx, inode);
     let leaving = replaced.map(|inode| ledger::charge(tx, inode)).unwrap_or_default();
@@ -91,12 +90,12 @@ fn enter<K: Kv>(tx: &Tx<K>, inode: InodeId, quotas: Vec<QuotaId>, replaced: Opti
 }
 
 /// False for a directory in which a create would be refused, so that no client may answer one before it commits.
-pub(crate) fn allows_deferral<K: Kv>(tx: &Tx<K>, inode: InodeId) -> bool {
+pub(crate) fn allows_deferral(tx: &Tx, inode: InodeId) -> bool {
     tx.quotas.is_empty() || tree::directory(tx, inode).is_err() || create(tx, inode, 0).is_ok()
 }
 
 /// A batch of `client` is about to create an inode in `directory`.
-pub(crate) fn note_deferred_create<K: Kv>(tx: &mut Tx<K>, client: ClientId, directory: InodeId) {
+pub(crate) fn note_deferred_create(tx: &mut Tx, client: ClientId, directory: InodeId) {
     ledger::settle(tx);
     if !allows_deferral(tx, directory) {
         tx.quotas.overruns.insert(client);

@@ -5,7 +5,6 @@ use super::{DirectoryQuotas, QuotaId, count, quota};
 use crate::namespace::tree;
 use crate::state::decode_record;
 use crate::storage::keys;
-use crate::storage::kv::Kv;
 use crate::storage::record::Dentry;
 use crate::storage::versioned::decode_row;
 use crate::tx::Tx;
@@ -14,7 +13,7 @@ use cairn_wire::mds::InodeKind;
 use cairn_wire::mds::quotas::QuotaAmount;
 use std::collections::BTreeMap;
 
-pub(crate) fn check<K: Kv>(tx: &Tx<K>) {
+pub(crate) fn check(tx: &Tx) {
     assert_eq!(tx.quotas.generations, DirectoryQuotas::load(tx.kv()).generations, "directories with quotas");
     let mut charges = BTreeMap::new();
     for (key, value) in tx.kv().scan(&keys::one(keys::CHARGE, 1), &[keys::CHARGE + 1], usize::MAX) {
@@ -29,7 +28,7 @@ pub(crate) fn check<K: Kv>(tx: &Tx<K>) {
     }
 }
 
-fn check_quota<K: Kv>(tx: &Tx<K>, id: QuotaId, charges: &BTreeMap<InodeId, Charge>) {
+fn check_quota(tx: &Tx, id: QuotaId, charges: &BTreeMap<InodeId, Charge>) {
     let mut used = QuotaAmount::default();
     let mut named = BTreeMap::new();
     for (inode, charge) in charges {
@@ -47,12 +46,12 @@ fn check_quota<K: Kv>(tx: &Tx<K>, id: QuotaId, charges: &BTreeMap<InodeId, Charg
     }
 }
 
-fn names_below<K: Kv>(tx: &Tx<K>, top: InodeId) -> BTreeMap<InodeId, u32> {
+fn names_below(tx: &Tx, top: InodeId) -> BTreeMap<InodeId, u32> {
     let mut names = BTreeMap::new();
     let mut directories = vec![top];
     while let Some(directory) = directories.pop() {
         let prefix = keys::one(keys::DENTRY, directory.0);
-        for (_, value) in tx.kv().scan(&prefix, &keys::after(&prefix), usize::MAX) {
+        for (_, value) in tx.kv().scan_prefix(&prefix, usize::MAX) {
             let entry: Dentry = decode_record(&value);
             *names.entry(entry.inode).or_default() += 1;
             directories.extend((entry.kind == InodeKind::Directory).then_some(entry.inode));

@@ -7,7 +7,6 @@ use super::QuotaId;
 use super::ledger::{self, Charge};
 use crate::state::decode_record;
 use crate::storage::keys;
-use crate::storage::kv::Kv;
 use crate::storage::versioned::decode_row;
 use crate::tx::Tx;
 use cairn_types::InodeId;
@@ -27,48 +26,48 @@ fn sweep_key() -> [u8; 9] {
     keys::one(keys::CHARGE, 0)
 }
 
-fn first_cursor<K: Kv>(tx: &Tx<K>, prefix: &[u8]) -> Option<(InodeId, Cursor)> {
-    let (key, value) = tx.kv().scan(prefix, &keys::after(prefix), 1).pop()?;
+fn first_cursor(tx: &Tx, prefix: &[u8]) -> Option<(InodeId, Cursor)> {
+    let (key, value) = tx.kv().scan_prefix(prefix, 1).pop()?;
     Some((InodeId(keys::number(&key, 9)), decode_row(&value)))
 }
 
-pub(super) fn is_counting<K: Kv>(tx: &Tx<K>, id: QuotaId) -> bool {
+pub(super) fn is_counting(tx: &Tx, id: QuotaId) -> bool {
     first_cursor(tx, &keys::one(keys::QUOTA_COUNT, id.generation)).is_some()
 }
 
 /// True when the count is past the entry with this key, in a directory that it has reached.
-pub(super) fn has_passed<K: Kv>(tx: &Tx<K>, id: QuotaId, entry: &[u8]) -> bool {
+pub(super) fn has_passed(tx: &Tx, id: QuotaId, entry: &[u8]) -> bool {
     let cursor: Option<Cursor> = tx.row(&cursor_key(id, InodeId(keys::number(entry, 1))));
     cursor.is_none_or(|(_, last)| entry <= &last[..])
 }
 
 /// Has the entries of a directory counted.
-pub(super) fn queue<K: Kv>(tx: &mut Tx<K>, id: QuotaId, directory: InodeId) {
+pub(super) fn queue(tx: &mut Tx, id: QuotaId, directory: InodeId) {
     tx.put_row(&cursor_key(id, directory), &(id, keys::one(keys::DENTRY, directory.0).to_vec()));
 }
 
 /// Starts the count of a new quota. That of a small tree ends at once.
-pub(super) fn begin<K: Kv>(tx: &mut Tx<K>, id: QuotaId) {
+pub(super) fn begin(tx: &mut Tx, id: QuotaId) {
     queue(tx, id, id.directory);
     count(tx, &keys::one(keys::QUOTA_COUNT, id.generation), INLINE_NAMES_MAX);
 }
 
-pub(super) fn begin_sweep<K: Kv>(tx: &mut Tx<K>) {
+pub(super) fn begin_sweep(tx: &mut Tx) {
     tx.put_row(&sweep_key(), &1u64);
 }
 
-pub(crate) fn has_work<K: Kv>(tx: &Tx<K>) -> bool {
-    first_cursor(tx, &[keys::QUOTA_COUNT]).is_some() || tx.kv().view(&sweep_key(), |row| row.is_some())
+pub(crate) fn has_work(tx: &Tx) -> bool {
+    first_cursor(tx, &[keys::QUOTA_COUNT]).is_some() || tx.kv().contains(&sweep_key())
 }
 
 /// Counts at most `limit` names, and sweeps as many charges.
-pub(crate) fn run<K: Kv>(tx: &mut Tx<K>, limit: usize) {
+pub(crate) fn run(tx: &mut Tx, limit: usize) {
     ledger::settle(tx);
     count(tx, &[keys::QUOTA_COUNT], limit);
     sweep(tx, limit);
 }
 
-fn count<K: Kv>(tx: &mut Tx<K>, prefix: &[u8], mut left: usize) {
+fn count(tx: &mut Tx, prefix: &[u8], mut left: usize) {
     while left > 0
         && let Some((directory, (id, last))) = first_cursor(tx, prefix)
     {
@@ -85,7 +84,7 @@ fn count<K: Kv>(tx: &mut Tx<K>, prefix: &[u8], mut left: usize) {
     }
 }
 
-fn sweep<K: Kv>(tx: &mut Tx<K>, limit: usize) {
+fn sweep(tx: &mut Tx, limit: usize) {
     let Some(from) = tx.row::<u64>(&sweep_key()) else { return };
     let page = tx.kv().scan(&keys::one(keys::CHARGE, from), &[keys::CHARGE + 1], limit);
     for (key, value) in &page {

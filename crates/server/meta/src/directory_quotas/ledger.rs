@@ -8,7 +8,6 @@ use crate::directory_snapshots;
 use crate::namespace::{inodes, tree};
 use crate::state::decode_record;
 use crate::storage::keys;
-use crate::storage::kv::Kv;
 use crate::storage::record::{Dentry, Inode};
 use crate::tx::Tx;
 use cairn_types::{BLOCK_SIZE_U64, InodeId};
@@ -38,27 +37,27 @@ pub(crate) fn cost(inode: &Inode) -> u64 {
 }
 
 /// The charge of an inode, without the shares of quotas that were removed.
-pub(super) fn charge<K: Kv>(tx: &Tx<K>, inode: InodeId) -> Charge {
+pub(super) fn charge(tx: &Tx, inode: InodeId) -> Charge {
     let mut charge: Charge = tx.row(&keys::one(keys::CHARGE, inode.0)).unwrap_or_default();
     charge.shares.retain(|id, _| tx.quotas.is_live(*id));
     charge
 }
 
 /// The record of an inode that has not been freed, and is not kept for snapshots alone.
-pub(super) fn living<K: Kv>(tx: &Tx<K>, id: InodeId) -> Option<Inode> {
+pub(super) fn living(tx: &Tx, id: InodeId) -> Option<Inode> {
     let is_only_borrowed = |it: &Inode| it.nlink == 0 && it.handles == 0 && directory_snapshots::has_borrowers(tx, id);
     tx.inode(id)
         .ok()
         .filter(|it| it.kind != InodeKind::Volume && !inodes::is_garbage(tx, id, it) && !is_only_borrowed(it))
 }
 
-pub(super) fn put_charge<K: Kv>(tx: &mut Tx<K>, inode: InodeId, charge: &Charge) {
+pub(super) fn put_charge(tx: &mut Tx, inode: InodeId, charge: &Charge) {
     let key = keys::one(keys::CHARGE, inode.0);
     if charge.shares.is_empty() { tx.delete(&key) } else { tx.put_row(&key, charge) }
 }
 
 /// Changes the charge of an inode, and the usage of its quotas with it (Q1).
-fn change<K: Kv>(tx: &mut Tx<K>, inode: InodeId, edit: impl FnOnce(&Tx<K>, &mut Charge)) {
+fn change(tx: &mut Tx, inode: InodeId, edit: impl FnOnce(&Tx, &mut Charge)) {
     let old = charge(tx, inode);
     let mut new = old.clone();
     edit(tx, &mut new);
@@ -86,7 +85,7 @@ fn change<K: Kv>(tx: &mut Tx<K>, inode: InodeId, edit: impl FnOnce(&Tx<K>, &mut 
 }
 
 /// Counts one name of an inode in these quotas.
-pub(super) fn add_name<K: Kv>(tx: &mut Tx<K>, quotas: &[QuotaId], entry: Dentry) {
+pub(super) fn add_name(tx: &mut Tx, quotas: &[QuotaId], entry: Dentry) {
     let inode = living(tx, entry.inode);
     let mut joined = Vec::new();
     change(tx, entry.inode, |_, charge| {
@@ -106,7 +105,7 @@ pub(super) fn add_name<K: Kv>(tx: &mut Tx<K>, quotas: &[QuotaId], entry: Dentry)
 }
 
 /// A directory keeps its shares until it is freed (Q3).
-fn remove_name<K: Kv>(tx: &mut Tx<K>, quotas: &[QuotaId], entry: Dentry) {
+fn remove_name(tx: &mut Tx, quotas: &[QuotaId], entry: Dentry) {
     if entry.kind != InodeKind::Directory {
         change(tx, entry.inode, |_, charge| {
             let counted = charge.shares.iter_mut().filter(|(id, _)| quotas.contains(id));
@@ -116,7 +115,7 @@ fn remove_name<K: Kv>(tx: &mut Tx<K>, quotas: &[QuotaId], entry: Dentry) {
 }
 
 /// Charges a file that is created without a name to the quotas of its directory.
-pub(crate) fn add_unnamed<K: Kv>(tx: &mut Tx<K>, directory: InodeId, file: InodeId) {
+pub(crate) fn add_unnamed(tx: &mut Tx, directory: InodeId, file: InodeId) {
     if !tx.quotas.is_empty() {
         let quotas = counting(tx, directory);
         change(tx, file, |_, charge| charge.shares.extend(quotas.into_iter().map(|id| (id, 0))));
@@ -124,14 +123,14 @@ pub(crate) fn add_unnamed<K: Kv>(tx: &mut Tx<K>, directory: InodeId, file: Inode
 }
 
 /// A truncation may come without a new count of blocks. The old one would be charged again when the file is extended.
-pub(crate) fn clamp_allocated<K: Kv>(tx: &Tx<K>, file: InodeId, inode: &mut Inode) {
+pub(crate) fn clamp_allocated(tx: &Tx, file: InodeId, inode: &mut Inode) {
     if !tx.quotas.is_empty() && !charge(tx, file).shares.is_empty() {
         inode.allocated = cost(inode);
     }
 }
 
 /// Notes a row that is about to be written or deleted.
-pub(crate) fn note_row<K: Kv>(tx: &mut Tx<K>, key: &[u8], value: Option<&[u8]>) {
+pub(crate) fn note_row(tx: &mut Tx, key: &[u8], value: Option<&[u8]>) {
     match key[0] {
         _ if tx.quotas.is_empty() => {}
         keys::INODE => drop(tx.quotas.journal.inodes.insert(InodeId(keys::number(key, 1)))),
@@ -144,7 +143,7 @@ pub(crate) fn note_row<K: Kv>(tx: &mut Tx<K>, key: &[u8], value: Option<&[u8]>) 
 }
 
 /// Accounts for all that was noted.
-pub(crate) fn settle<K: Kv>(tx: &mut Tx<K>) {
+pub(crate) fn settle(tx: &mut Tx) {
     let Journal { entries, mut inodes } = std::mem::take(&mut tx.quotas.journal);
     for (key, old, new) in entries {
         let mut quotas = counting(tx, InodeId(keys::number(&key, 1)));

@@ -82,8 +82,8 @@ pub(crate) struct DirectoryQuotas {
 }
 
 impl DirectoryQuotas {
-    pub fn load(kv: &impl Kv) -> Self {
-        let rows = kv.scan(&[keys::QUOTA], &[keys::QUOTA + 1], usize::MAX);
+    pub fn load(kv: &dyn Kv) -> Self {
+        let rows = kv.scan_table(keys::QUOTA, usize::MAX);
         let generation =
             |(key, value): &(Vec<u8>, Vec<u8>)| (InodeId(keys::number(key, 1)), decode_row::<Quota>(value).generation);
         Self { generations: rows.iter().map(generation).collect(), ..Self::default() }
@@ -109,7 +109,7 @@ impl DirectoryQuotas {
     }
 }
 
-impl<K: Kv> Meta<K> {
+impl Meta {
     /// True when a directory has a quota.
     pub fn has_directory_quotas(&self) -> bool {
         !self.tx.quotas.is_empty()
@@ -128,41 +128,41 @@ fn key(directory: InodeId) -> [u8; 9] {
     keys::one(keys::QUOTA, directory.0)
 }
 
-fn quota<K: Kv>(tx: &Tx<K>, id: QuotaId) -> Quota {
+fn quota(tx: &Tx, id: QuotaId) -> Quota {
     tx.row(&key(id.directory)).expect("a live quota has a record")
 }
 
 /// The quotas that count an inode, and that of a directory itself.
-fn counting<K: Kv>(tx: &Tx<K>, inode: InodeId) -> Vec<QuotaId> {
+fn counting(tx: &Tx, inode: InodeId) -> Vec<QuotaId> {
     ledger::charge(tx, inode).shares.into_keys().chain(tx.quotas.of(inode)).collect()
 }
 
 /// The directories with quotas below which an inode has a name, and the inode itself if it is one.
-pub(crate) fn named_in<K: Kv>(tx: &Tx<K>, inode: InodeId) -> impl Iterator<Item = InodeId> + use<K> {
+pub(crate) fn named_in(tx: &Tx, inode: InodeId) -> impl Iterator<Item = InodeId> + use<> {
     let named = ledger::charge(tx, inode).shares.into_iter().filter(|(_, names)| *names > 0).map(|(id, _)| id);
     named.chain(tx.quotas.of(inode)).map(|id| id.directory)
 }
 
 /// A directory and its ancestors, from it upward.
-pub(crate) fn ancestry<K: Kv>(tx: &Tx<K>, directory: InodeId) -> impl Iterator<Item = InodeId> {
+pub(crate) fn ancestry(tx: &Tx, directory: InodeId) -> impl Iterator<Item = InodeId> {
     let parent =
         move |at: &InodeId| tree::named_directory(tx, *at).ok().map(|it| it.parent).filter(|parent| parent != at);
     std::iter::successors(Some(directory), parent)
 }
 
 /// The quotas at and above a directory, innermost first, whether or not their first count has reached it.
-fn enclosing<K: Kv>(tx: &Tx<K>, directory: InodeId) -> Vec<QuotaId> {
+fn enclosing(tx: &Tx, directory: InodeId) -> Vec<QuotaId> {
     ancestry(tx, directory).filter_map(|at| tx.quotas.of(at)).collect()
 }
 
-fn allocated_max<K: Kv>(tx: &Tx<K>, file: InodeId) -> Option<u64> {
+fn allocated_max(tx: &Tx, file: InodeId) -> Option<u64> {
     let charge = ledger::charge(tx, file);
     let left = charge.shares.keys().filter_map(|id| quota(tx, *id).bytes_left()).min()?;
     Some(charge.bytes.saturating_add(left))
 }
 
 /// Accounts for the command that ends, and tells writers what they may add.
-pub(crate) fn end_command<K: Kv>(tx: &mut Tx<K>) {
+pub(crate) fn end_command(tx: &mut Tx) {
     settle(tx);
     for (client, volume) in std::mem::take(&mut tx.quotas.writers) {
         let owner = match layers::role(tx, volume) {
@@ -181,18 +181,18 @@ pub(crate) fn end_command<K: Kv>(tx: &mut Tx<K>) {
 }
 
 /// The stored path of a directory with a quota, if it still leads there.
-pub(crate) fn current_path<K: Kv>(tx: &Tx<K>, directory: InodeId) -> Option<Vec<u8>> {
+pub(crate) fn current_path(tx: &Tx, directory: InodeId) -> Option<Vec<u8>> {
     let path = quota(tx, tx.quotas.of(directory)?).path;
     matches!(tree::resolve(tx, &path), Ok(MdsReply::Attr(attr)) if attr.inode == directory).then_some(path)
 }
 
 /// The inodes that the first count has found, until it ends.
-pub(crate) fn counted_so_far<K: Kv>(tx: &Tx<K>, directory: InodeId) -> Option<u64> {
+pub(crate) fn counted_so_far(tx: &Tx, directory: InodeId) -> Option<u64> {
     tx.quotas.of(directory).filter(|id| count::is_counting(tx, *id)).map(|id| quota(tx, id).used.files)
 }
 
 /// None for the quota of a root of snapshots that has no limits.
-fn info<K: Kv>(tx: &Tx<K>, id: QuotaId) -> Option<QuotaInfo> {
+fn info(tx: &Tx, id: QuotaId) -> Option<QuotaInfo> {
     let Quota { limit, used, .. } = quota(tx, id);
     let directory = id.directory;
     (limit != QuotaAmount::default()).then(|| QuotaInfo {
@@ -204,7 +204,7 @@ fn info<K: Kv>(tx: &Tx<K>, id: QuotaId) -> Option<QuotaInfo> {
     })
 }
 
-fn covering<K: Kv>(tx: &Tx<K>, inode: InodeId) -> Answer {
+fn covering(tx: &Tx, inode: InodeId) -> Answer {
     let ids = if tx.inode(inode)?.kind == InodeKind::Directory {
         enclosing(tx, inode)
     } else {
@@ -216,7 +216,7 @@ fn covering<K: Kv>(tx: &Tx<K>, inode: InodeId) -> Answer {
     Ok(MdsReply::Quota(QuotaReply::Covering(Covering { quotas, allocated_max: allocated_max(tx, inode) })))
 }
 
-pub(crate) fn query<K: Kv>(tx: &Tx<K>, request: &QuotaRequest) -> Answer {
+pub(crate) fn query(tx: &Tx, request: &QuotaRequest) -> Answer {
     match *request {
         QuotaRequest::Get { inode } => covering(tx, inode),
         QuotaRequest::List { after } => {
@@ -228,7 +228,7 @@ pub(crate) fn query<K: Kv>(tx: &Tx<K>, request: &QuotaRequest) -> Answer {
     }
 }
 
-pub(crate) fn call<K: Kv>(tx: &mut Tx<K>, sessions: &Sessions, request: QuotaRequest) -> Answer {
+pub(crate) fn call(tx: &mut Tx, sessions: &Sessions, request: QuotaRequest) -> Answer {
     let QuotaRequest::Set { directory, path, bytes, files } = request else { return query(tx, &request) };
     tree::named_directory(tx, directory)?;
     check_path(&path)?;
@@ -257,7 +257,7 @@ fn check_path(path: &[u8]) -> Result<(), MdsError> {
 }
 
 /// Writes the quota of a directory. Without `limit` it keeps the limits that it has.
-fn put<K: Kv>(tx: &mut Tx<K>, directory: InodeId, path: Vec<u8>, limit: Option<QuotaAmount>) -> Result<(), MdsError> {
+fn put(tx: &mut Tx, directory: InodeId, path: Vec<u8>, limit: Option<QuotaAmount>) -> Result<(), MdsError> {
     match tx.quotas.of(directory).map(|id| quota(tx, id)) {
         Some(old) => tx.put_row(&key(directory), &Quota { limit: limit.unwrap_or(old.limit), path, ..old }),
         None if tx.quotas.generations.len() >= QUOTAS_MAX && limit.is_none() => {
@@ -279,13 +279,13 @@ fn put<K: Kv>(tx: &mut Tx<K>, directory: InodeId, path: Vec<u8>, limit: Option<Q
 }
 
 /// Gives a root of snapshots a quota without limits, unless it has one.
-pub(crate) fn ensure<K: Kv>(tx: &mut Tx<K>, directory: InodeId, path: Vec<u8>) -> Result<(), MdsError> {
+pub(crate) fn ensure(tx: &mut Tx, directory: InodeId, path: Vec<u8>) -> Result<(), MdsError> {
     check_path(&path)?;
     put(tx, directory, path, None)
 }
 
 /// Removes a quota that has no limits, and that no snapshot needs.
-pub(crate) fn remove_if_unused<K: Kv>(tx: &mut Tx<K>, directory: InodeId) {
+pub(crate) fn remove_if_unused(tx: &mut Tx, directory: InodeId) {
     let has_no_limits = tx.quotas.of(directory).is_some_and(|id| quota(tx, id).limit == QuotaAmount::default());
     if has_no_limits && !directory_snapshots::is_root(tx, directory) {
         remove(tx, directory);
@@ -293,7 +293,7 @@ pub(crate) fn remove_if_unused<K: Kv>(tx: &mut Tx<K>, directory: InodeId) {
 }
 
 /// Removes the quota of a directory, if it has one. Its shares are void at once, and are cleared away later.
-fn remove<K: Kv>(tx: &mut Tx<K>, directory: InodeId) {
+fn remove(tx: &mut Tx, directory: InodeId) {
     let Some(id) = tx.quotas.of(directory) else { return };
     if quota(tx, id).used.files > 0 {
         count::begin_sweep(tx);

@@ -8,7 +8,6 @@ use crate::namespace::tree;
 use crate::nodes::sessions::{Sessions, session_alive};
 use crate::state::short;
 use crate::storage::keys;
-use crate::storage::kv::Kv;
 use crate::storage::record::SessionState;
 use crate::storage::versioned::{AttemptStage, decode_row};
 use crate::tx::Tx;
@@ -49,33 +48,27 @@ fn key(id: SnapshotId) -> [u8; 9] {
     keys::one(keys::SNAPSHOT_ATTEMPT, id.0)
 }
 
-pub(super) fn pending<K: Kv>(tx: &Tx<K>, id: SnapshotId) -> Option<Attempt> {
+pub(super) fn pending(tx: &Tx, id: SnapshotId) -> Option<Attempt> {
     tx.row(&key(id)).filter(Attempt::is_pending)
 }
 
-pub(super) fn all<K: Kv>(tx: &Tx<K>) -> impl Iterator<Item = (SnapshotId, Attempt)> + use<K> {
+pub(super) fn all(tx: &Tx) -> impl Iterator<Item = (SnapshotId, Attempt)> + use<> {
     let rows = crate::check::table(tx, keys::SNAPSHOT_ATTEMPT).into_iter();
     rows.map(|(key, value)| (SnapshotId(keys::number(&key, 1)), decode_row(&value)))
 }
 
 /// The root of an attempt that the next [`take`] may finish.
-pub(super) fn counted_root<K: Kv>(tx: &Tx<K>, id: SnapshotId) -> Option<InodeId> {
+pub(super) fn counted_root(tx: &Tx, id: SnapshotId) -> Option<InodeId> {
     pending(tx, id).filter(|it| it.stage != AttemptStage::Counting).map(|it| it.directory)
 }
 
-pub(super) fn begin<K: Kv>(
-    tx: &mut Tx<K>,
-    requester: ClientId,
-    directory: InodeId,
-    path: Vec<u8>,
-    name: String,
-) -> Answer {
+pub(super) fn begin(tx: &mut Tx, requester: ClientId, directory: InodeId, path: Vec<u8>, name: String) -> Answer {
     tree::named_directory(tx, directory)?;
     check_name_syntax(&name)?;
     if name == "." || name == ".." {
         return Err(MdsError::Invalid("a snapshot of a directory cannot be named `.` or `..`".into()));
     }
-    if tx.kv().get(&name_key(directory, &name)).is_some() {
+    if tx.kv().contains(&name_key(directory, &name)) {
         return Err(MdsError::Exists(format!("snapshot `{name}` of {}", root_name(tx, directory))));
     }
     if tx.snapshots.of(directory).count() >= SNAPSHOTS_MAX {
@@ -101,7 +94,7 @@ pub(super) fn begin<K: Kv>(
 }
 
 /// `pending` are about to become roots.
-fn refuse_if_nested<K: Kv>(tx: &Tx<K>, directory: InodeId, pending: &[InodeId]) -> Result<(), MdsError> {
+fn refuse_if_nested(tx: &Tx, directory: InodeId, pending: &[InodeId]) -> Result<(), MdsError> {
     let above: Vec<InodeId> = directory_quotas::ancestry(tx, directory).collect();
     for root in tx.snapshots.live.keys().chain(pending) {
         let place = match above.contains(root) {
@@ -117,7 +110,7 @@ fn refuse_if_nested<K: Kv>(tx: &Tx<K>, directory: InodeId, pending: &[InodeId]) 
     Ok(())
 }
 
-pub(super) fn take<K: Kv>(tx: &mut Tx<K>, sessions: &Sessions, id: SnapshotId) -> Progress {
+pub(super) fn take(tx: &mut Tx, sessions: &Sessions, id: SnapshotId) -> Progress {
     let Some(mut attempt) = tx.row::<Attempt>(&key(id)) else {
         return snapshot(tx, id).map_or_else(|_| Progress::Aborted("the attempt has ended".into()), Progress::Taken);
     };
@@ -145,7 +138,7 @@ pub(super) fn take<K: Kv>(tx: &mut Tx<K>, sessions: &Sessions, id: SnapshotId) -
 }
 
 /// None when all writers have paused.
-fn ask_writers<K: Kv>(tx: &mut Tx<K>, sessions: &Sessions, id: SnapshotId, attempt: &mut Attempt) -> Option<Progress> {
+fn ask_writers(tx: &mut Tx, sessions: &Sessions, id: SnapshotId, attempt: &mut Attempt) -> Option<Progress> {
     loop {
         let mut waiting = late_writers(tx, sessions, attempt);
         let is_pausing = attempt.stage == AttemptStage::Pausing;
@@ -164,7 +157,7 @@ fn ask_writers<K: Kv>(tx: &mut Tx<K>, sessions: &Sessions, id: SnapshotId, attem
 }
 
 /// The writers that have not reported what the present stage needs.
-fn late_writers<K: Kv>(tx: &Tx<K>, sessions: &Sessions, attempt: &Attempt) -> Vec<Writer> {
+fn late_writers(tx: &Tx, sessions: &Sessions, attempt: &Attempt) -> Vec<Writer> {
     let mut late = Vec::new();
     for (client, session) in sessions.iter().filter(|(_, it)| it.leases > 0 && it.state != SessionState::Freeing) {
         // One that has ended may write again, until its leases are void.
@@ -179,7 +172,7 @@ fn late_writers<K: Kv>(tx: &Tx<K>, sessions: &Sessions, attempt: &Attempt) -> Ve
     late
 }
 
-fn commit<K: Kv>(tx: &mut Tx<K>, id: SnapshotId, Attempt { directory, name, .. }: Attempt) -> DirectorySnapshot {
+fn commit(tx: &mut Tx, id: SnapshotId, Attempt { directory, name, .. }: Attempt) -> DirectorySnapshot {
     assert!(tx.snapshots.newest(directory) < Some(id), "N1: the snapshots of {directory} are out of order");
     if !tx.snapshots.has_snapshots(directory) {
         super::touch_root(tx, directory);
@@ -194,14 +187,14 @@ fn commit<K: Kv>(tx: &mut Tx<K>, id: SnapshotId, Attempt { directory, name, .. }
     taken
 }
 
-pub(super) fn abort<K: Kv>(tx: &mut Tx<K>, id: SnapshotId, reason: &str) {
+pub(super) fn abort(tx: &mut Tx, id: SnapshotId, reason: &str) {
     if let Some(attempt) = pending(tx, id) {
         tx.put_row(&key(id), &Attempt { stage: AttemptStage::Aborted(short(reason)), ..attempt });
     }
 }
 
 /// True while the attempt goes on.
-pub(super) fn report<K: Kv>(tx: &mut Tx<K>, id: SnapshotId, client: ClientId, readiness: Readiness) -> bool {
+pub(super) fn report(tx: &mut Tx, id: SnapshotId, client: ClientId, readiness: Readiness) -> bool {
     let Some(mut attempt) = pending(tx, id) else { return false };
     // An earlier report may come later.
     if !matches!(attempt.reports.insert(client, readiness), Some(Readiness::Paused | Readiness::PausedInRoot)) {
@@ -210,8 +203,8 @@ pub(super) fn report<K: Kv>(tx: &mut Tx<K>, id: SnapshotId, client: ClientId, re
     true
 }
 
-pub(super) fn report_except<K: Kv>(
-    tx: &mut Tx<K>,
+pub(super) fn report_except(
+    tx: &mut Tx,
     id: SnapshotId,
     client: ClientId,
     readiness: Readiness,
@@ -229,7 +222,7 @@ pub(super) fn report_except<K: Kv>(
 }
 
 /// A file of this holder has come into a root. It may be one that the holder has excepted from its pause (N3).
-pub(super) fn note_arrival<K: Kv>(tx: &mut Tx<K>, root: InodeId, holder: ClientId) {
+pub(super) fn note_arrival(tx: &mut Tx, root: InodeId, holder: ClientId) {
     for (id, attempt) in all(tx) {
         if attempt.directory == root && attempt.reports.get(&holder) == Some(&Readiness::PausedInRoot) {
             abort(tx, id, "a file that is being written was moved into the directory");
@@ -237,7 +230,7 @@ pub(super) fn note_arrival<K: Kv>(tx: &mut Tx<K>, root: InodeId, holder: ClientI
     }
 }
 
-pub(super) fn clear_abandoned<K: Kv>(tx: &mut Tx<K>, sessions: &Sessions) {
+pub(super) fn clear_abandoned(tx: &mut Tx, sessions: &Sessions) {
     for (id, attempt) in all(tx) {
         if !session_alive(sessions, attempt.requester) || tx.globals.clock_ns > attempt.polled_ns + UNPOLLED_MAX_NS {
             tx.delete(&key(id));

@@ -6,7 +6,6 @@ use crate::check::table;
 use crate::layers;
 use crate::packs;
 use crate::storage::keys;
-use crate::storage::kv::Kv;
 use crate::storage::versioned::decode_row;
 use crate::tx::Tx;
 use cairn_types::{InodeId, VolumeId};
@@ -14,7 +13,7 @@ use cairn_wire::mds::InodeKind;
 use cairn_wire::mds::directory_snapshots::DirectorySnapshot;
 use std::collections::{BTreeMap, BTreeSet};
 
-pub(crate) fn check<K: Kv>(tx: &Tx<K>) {
+pub(crate) fn check(tx: &Tx) {
     assert_eq!(tx.snapshots, DirectorySnapshots::load(tx.kv()), "snapshots of directories");
     let keys_of = |letter: u8| -> BTreeSet<Vec<u8>> { table(tx, letter).into_iter().map(|(key, _)| key).collect() };
     let mut index = BTreeSet::new();
@@ -50,7 +49,7 @@ pub(crate) fn check<K: Kv>(tx: &Tx<K>) {
     assert_eq!(names.len(), table(tx, keys::DIRECTORY_SNAPSHOT).len(), "snapshots by root");
 }
 
-fn check_tree<K: Kv>(tx: &Tx<K>, of: &DirectorySnapshot) {
+fn check_tree(tx: &Tx, of: &DirectorySnapshot) {
     let find = |id: InodeId| {
         reading::find(tx, of, id).unwrap_or_else(|_| panic!("N1: snapshot {} has lost {id}", of.name)).inode
     };

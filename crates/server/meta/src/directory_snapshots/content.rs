@@ -8,7 +8,6 @@ use crate::namespace::{self, clone};
 use crate::packs;
 use crate::state::{errno, posix};
 use crate::storage::keys;
-use crate::storage::kv::Kv;
 use crate::storage::record::Inode;
 use crate::storage::versioned::{DataRole, VolumeExtras};
 use crate::tx::Tx;
@@ -26,7 +25,7 @@ pub(super) fn borrow_key(file: InodeId, copy: InodeId) -> [u8; 17] {
 }
 
 /// The saved inodes that read the chunks of this file.
-pub(crate) fn borrowers<K: Kv>(tx: &Tx<K>, file: InodeId, limit: usize) -> Vec<InodeId> {
+pub(crate) fn borrowers(tx: &Tx, file: InodeId, limit: usize) -> Vec<InodeId> {
     if !tx.snapshots.is_in_use() {
         return Vec::new();
     }
@@ -34,20 +33,20 @@ pub(crate) fn borrowers<K: Kv>(tx: &Tx<K>, file: InodeId, limit: usize) -> Vec<I
 }
 
 /// True when a saved inode reads the chunks of this file, which is then not freed.
-pub(crate) fn has_borrowers<K: Kv>(tx: &Tx<K>, file: InodeId) -> bool {
+pub(crate) fn has_borrowers(tx: &Tx, file: InodeId) -> bool {
     !borrowers(tx, file, 1).is_empty()
 }
 
 /// Ends the claim of a saved inode on the chunks of its original. Other inodes have none.
-pub(crate) fn stop_borrowing<K: Kv>(tx: &mut Tx<K>, copy: InodeId) {
+pub(crate) fn stop_borrowing(tx: &mut Tx, copy: InodeId) {
     let key = saved::original_of(tx, copy).map(|(_, file)| borrow_key(file, copy));
-    if let Some(key) = key.filter(|key| tx.kv().get(key).is_some()) {
+    if let Some(key) = key.filter(|key| tx.kv().contains(key)) {
         tx.delete(&key);
     }
 }
 
 /// True when a snapshot reads the chunks of this file, or its holes.
-pub(super) fn is_borrowed<K: Kv>(tx: &Tx<K>, file: InodeId) -> bool {
+pub(super) fn is_borrowed(tx: &Tx, file: InodeId) -> bool {
     let is_read_live = || {
         !saved::unsaved_roots(tx, file).is_empty()
             && tx.inode(file).is_ok_and(|it| it.kind == InodeKind::File && it.size > 0 && it.nlink > 0)
@@ -57,7 +56,7 @@ pub(super) fn is_borrowed<K: Kv>(tx: &Tx<K>, file: InodeId) -> bool {
 }
 
 /// Gives a new saved inode the content of its file, and returns the extras that it needs.
-pub(super) fn share<K: Kv>(tx: &mut Tx<K>, (file, inode): (InodeId, &Inode), copy: InodeId) -> VolumeExtras {
+pub(super) fn share(tx: &mut Tx, (file, inode): (InodeId, &Inode), copy: InodeId) -> VolumeExtras {
     let mut extras = VolumeExtras::default();
     extras.tags.extend(namespace::storage::key_of(tx, file).map(|key| (KEY_TAG.to_owned(), key.to_string())));
     if let Some(pointer) = packs::pointer(tx, file) {
@@ -75,7 +74,7 @@ pub(super) fn share<K: Kv>(tx: &mut Tx<K>, (file, inode): (InodeId, &Inode), cop
 }
 
 /// The pointer of a file is about to change.
-pub(crate) fn note_pointer<K: Kv>(tx: &mut Tx<K>, file: InodeId, old: Option<Pointer>, new: Option<Pointer>) {
+pub(crate) fn note_pointer(tx: &mut Tx, file: InodeId, old: Option<Pointer>, new: Option<Pointer>) {
     match (old, new) {
         (Some(old), new) if new.is_none_or(|new| !old.has_content_of(&new)) => saved::save_inode(tx, file),
         // It is packed again, and its chunks go. Nobody has written to it, or it would have no borrowers.
@@ -90,8 +89,8 @@ pub(crate) fn note_pointer<K: Kv>(tx: &mut Tx<K>, file: InodeId, old: Option<Poi
 }
 
 /// See [`cairn_wire::mds::directory_snapshots::DirectorySnapshotRequest::Preserve`].
-pub(super) fn preserve<K: Kv>(
-    namespace: &mut NamespaceHandler<'_, K>,
+pub(super) fn preserve(
+    namespace: &mut NamespaceHandler<'_>,
     file: InodeId,
     cut: Option<(InodeId, CloneBasis)>,
 ) -> Answer {
@@ -112,12 +111,7 @@ pub(super) fn preserve<K: Kv>(
 }
 
 /// Makes each borrower of a file a clone over a frozen layer. With `remains`, that may have data past their end.
-pub(crate) fn preserve_in<K: Kv>(
-    namespace: &mut NamespaceHandler<'_, K>,
-    file: InodeId,
-    layer: Option<LayerId>,
-    remains: bool,
-) {
+pub(crate) fn preserve_in(namespace: &mut NamespaceHandler<'_>, file: InodeId, layer: Option<LayerId>, remains: bool) {
     let encoding = layers::extras(namespace.tx, VolumeId::of_inode(file)).encoding;
     for copy in borrowers(namespace.tx, file, usize::MAX) {
         let inode = namespace.tx.inode(file).expect("a borrowed file is not freed");
@@ -131,9 +125,9 @@ pub(crate) fn preserve_in<K: Kv>(
 }
 
 /// Frees a saved inode, and the file that only it has kept.
-pub(super) fn free<K: Kv>(namespace: &mut NamespaceHandler<'_, K>, file: InodeId, copy: InodeId) {
+pub(super) fn free(namespace: &mut NamespaceHandler<'_>, file: InodeId, copy: InodeId) {
     namespace.tx.delete(&keys::one(keys::SAVED_INODE, copy.0));
-    if namespace.tx.kv().get(&borrow_key(file, copy)).is_some() {
+    if namespace.tx.kv().contains(&borrow_key(file, copy)) {
         let inode = namespace.tx.inode(file).expect("a borrowed file is not freed");
         namespace.tx.delete(&borrow_key(file, copy));
         namespace.free_if_orphan(file, inode);
@@ -148,7 +142,7 @@ pub(super) fn free<K: Kv>(namespace: &mut NamespaceHandler<'_, K>, file: InodeId
 }
 
 /// The holder of a saved inode may report on it, but changes nothing that a snapshot shows.
-pub(crate) fn set_attr_of_saved<K: Kv>(tx: &Tx<K>, id: InodeId, set: &SetAttr) -> Answer {
+pub(crate) fn set_attr_of_saved(tx: &Tx, id: InodeId, set: &SetAttr) -> Answer {
     let inode = tx.inode(id)?;
     let is_resized = set.size.is_some_and(|size| size != inode.size) || set.grow_to > Some(inode.size);
     if is_resized || set.mode.or(set.uid).or(set.gid).is_some() {
@@ -158,7 +152,7 @@ pub(crate) fn set_attr_of_saved<K: Kv>(tx: &Tx<K>, id: InodeId, set: &SetAttr) -
 }
 
 /// The inode whose content can be changed under the lease of this volume.
-pub(super) fn owner_of<K: Kv>(tx: &Tx<K>, volume: VolumeId) -> Option<InodeId> {
+pub(super) fn owner_of(tx: &Tx, volume: VolumeId) -> Option<InodeId> {
     match layers::role(tx, volume) {
         None => Some(InodeId(volume.0)),
         Some(DataRole::Layer(id)) => {
@@ -172,13 +166,13 @@ fn join_key(client: ClientId) -> [u8; 9] {
     keys::one(keys::JOINED, client.0)
 }
 
-pub(super) fn join<K: Kv>(tx: &mut Tx<K>, client: ClientId) {
+pub(super) fn join(tx: &mut Tx, client: ClientId) {
     tx.put(&join_key(client), Vec::new());
 }
 
 /// Refuses the exclusive lease of a borrowed file to a session that would write without a cut.
-pub(crate) fn refuse_unless_joined<K: Kv>(tx: &Tx<K>, client: ClientId, volume: VolumeId) -> Result<(), MdsError> {
-    if !tx.snapshots.is_in_use() || tx.kv().get(&join_key(client)).is_some() {
+pub(crate) fn refuse_unless_joined(tx: &Tx, client: ClientId, volume: VolumeId) -> Result<(), MdsError> {
+    if !tx.snapshots.is_in_use() || tx.kv().contains(&join_key(client)) {
         return Ok(());
     }
     owner_of(tx, volume).filter(|file| is_borrowed(tx, *file)).map_or(Ok(()), |file| Err(MdsError::Borrowed(file)))

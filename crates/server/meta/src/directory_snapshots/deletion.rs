@@ -7,7 +7,6 @@ use crate::directory_quotas;
 use crate::handlers::NamespaceHandler;
 use crate::layers;
 use crate::storage::keys;
-use crate::storage::kv::Kv;
 use crate::tx::Tx;
 use cairn_types::{InodeId, VolumeId};
 use cairn_wire::mds::directory_snapshots::{DirectorySnapshot, SnapshotId};
@@ -16,7 +15,7 @@ use cairn_wire::mds::{MdsReply, Severity};
 /// Freeing a file with layers counts as so many rows. It may queue a sealing job, which reads a thousand others.
 const LAYERED_FILE_ROWS: usize = 64;
 
-pub(super) fn delete<K: Kv>(tx: &mut Tx<K>, id: SnapshotId) -> Answer {
+pub(super) fn delete(tx: &mut Tx, id: SnapshotId) -> Answer {
     let DirectorySnapshot { directory, name, .. } = snapshot(tx, id)?;
     tx.event(Severity::Info, "MDS-6006", format!("snapshot {name} of {} was deleted", root_name(tx, directory)));
     tx.delete(&key(id));
@@ -34,13 +33,13 @@ pub(super) fn delete<K: Kv>(tx: &mut Tx<K>, id: SnapshotId) -> Answer {
     Ok(MdsReply::Done)
 }
 
-pub(super) fn sweep<K: Kv>(namespace: &mut NamespaceHandler<'_, K>, mut left: usize) {
+pub(super) fn sweep(namespace: &mut NamespaceHandler<'_>, mut left: usize) {
     while left > 0
         && let Some((&id, &root)) = namespace.tx.snapshots.deleted.first_key_value()
     {
         let prefix = keys::one(keys::SAVED_BY, id.0);
         let limit = left;
-        let page = namespace.tx.kv().scan(&prefix, &keys::after(&prefix), limit);
+        let page = namespace.tx.kv().scan_prefix(&prefix, limit);
         for (key, _) in &page {
             if left == 0 {
                 return;
@@ -56,7 +55,7 @@ pub(super) fn sweep<K: Kv>(namespace: &mut NamespaceHandler<'_, K>, mut left: us
 }
 
 /// Returns as how many rows that counts.
-fn pass_on<K: Kv>(namespace: &mut NamespaceHandler<'_, K>, history: History<'_>, id: SnapshotId) -> usize {
+fn pass_on(namespace: &mut NamespaceHandler<'_>, history: History<'_>, id: SnapshotId) -> usize {
     let tx = &mut *namespace.tx;
     let root = history.root;
     let inode = InodeId(keys::number(history.live, 1));
@@ -70,7 +69,7 @@ fn pass_on<K: Kv>(namespace: &mut NamespaceHandler<'_, K>, history: History<'_>,
     });
     history.delete(tx, id);
     heir.into_iter().for_each(|heir| history.put(tx, heir, saved));
-    let is_absent = if is_entry { tx.kv().get(history.live).is_none() } else { !saved::is_member(tx, root, inode) };
+    let is_absent = if is_entry { !tx.kv().contains(history.live) } else { !saved::is_member(tx, root, inode) };
     previous.filter(|_| is_absent).into_iter().for_each(|previous| history.forget_absence(tx, previous));
     let (Saved::Inode(copy), None) = (saved, heir) else { return 1 };
     let has_layers = [inode, copy].iter().any(|file| layers::extras(tx, VolumeId::of_inode(*file)).head.is_some());

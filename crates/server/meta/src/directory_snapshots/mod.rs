@@ -50,12 +50,12 @@ pub(crate) struct DirectorySnapshots {
 }
 
 impl DirectorySnapshots {
-    pub fn load(kv: &impl Kv) -> Self {
+    pub fn load(kv: &dyn Kv) -> Self {
         let mut all = Self::default();
-        for (key, _) in kv.scan(&[keys::ROOT_SNAPSHOT], &[keys::ROOT_SNAPSHOT + 1], usize::MAX) {
+        for (key, _) in kv.scan_table(keys::ROOT_SNAPSHOT, usize::MAX) {
             all.live.entry(InodeId(keys::number(&key, 1))).or_default().insert(SnapshotId(keys::number(&key, 9)));
         }
-        for (key, value) in kv.scan(&[keys::DELETED_SNAPSHOT], &[keys::DELETED_SNAPSHOT + 1], usize::MAX) {
+        for (key, value) in kv.scan_table(keys::DELETED_SNAPSHOT, usize::MAX) {
             all.deleted.insert(SnapshotId(keys::number(&key, 1)), InodeId(decode_row(&value)));
         }
         all
@@ -88,7 +88,7 @@ impl DirectorySnapshots {
     }
 }
 
-impl<K: Kv> Meta<K> {
+impl Meta {
     /// The root of an attempt, unless the next `Take` cannot finish it anyway.
     pub fn root_of_attempt(&self, attempt: SnapshotId) -> Option<InodeId> {
         attempt::counted_root(&self.tx, attempt)
@@ -112,19 +112,19 @@ fn name_key(root: InodeId, name: &str) -> Vec<u8> {
     [&keys::one(keys::ROOT_SNAPSHOT_NAME, root.0), name.as_bytes()].concat()
 }
 
-fn snapshot<K: Kv>(tx: &Tx<K>, id: SnapshotId) -> Result<DirectorySnapshot, MdsError> {
+fn snapshot(tx: &Tx, id: SnapshotId) -> Result<DirectorySnapshot, MdsError> {
     tx.row(&key(id)).ok_or_else(|| MdsError::NotFound("the snapshot".into()))
 }
 
 /// `.snapshots` comes or goes. NFS clients cache a miss until the change time of its directory is another.
-fn touch_root<K: Kv>(tx: &mut Tx<K>, root: InodeId) {
+fn touch_root(tx: &mut Tx, root: InodeId) {
     let mut inode = tx.inode(root).expect("a root is not removed");
     crate::namespace::times::note_change(tx, &mut inode, tx.globals.wall_ns);
     tx.put_inode(root, &inode);
 }
 
 /// A root in events and refusals.
-pub(crate) fn root_name<K: Kv>(tx: &Tx<K>, root: InodeId) -> String {
+pub(crate) fn root_name(tx: &Tx, root: InodeId) -> String {
     let path = crate::directory_quotas::current_path(tx, root);
     path.map_or(format!("directory {root}"), |path| {
         format!("{:?}", crate::state::short(&String::from_utf8_lossy(&path)))
@@ -132,12 +132,12 @@ pub(crate) fn root_name<K: Kv>(tx: &Tx<K>, root: InodeId) -> String {
 }
 
 /// True for a directory that needs its quota, with or without limits.
-pub(crate) fn is_root<K: Kv>(tx: &Tx<K>, directory: InodeId) -> bool {
+pub(crate) fn is_root(tx: &Tx, directory: InodeId) -> bool {
     tx.snapshots.has_snapshots(directory) || attempt::all(tx).any(|(_, it)| it.directory == directory)
 }
 
 /// Refuses to remove a root, to change a saved inode, and to resize a borrowed file (N2).
-pub(crate) fn admit<K: Kv>(tx: &Tx<K>, request: &MdsRequest) -> Result<(), MdsError> {
+pub(crate) fn admit(tx: &Tx, request: &MdsRequest) -> Result<(), MdsError> {
     use MdsRequest::*;
     let is_root = |parent: &InodeId, name: &[u8]| {
         tree::entry(tx, *parent, name).is_some_and(|entry| tx.snapshots.has_snapshots(entry.inode))
@@ -165,7 +165,7 @@ pub(crate) fn admit<K: Kv>(tx: &Tx<K>, request: &MdsRequest) -> Result<(), MdsEr
     }
 }
 
-pub(crate) fn call<K: Kv>(meta: &mut Meta<K>, client: ClientId, request: Request) -> Answer {
+pub(crate) fn call(meta: &mut Meta, client: ClientId, request: Request) -> Answer {
     match request {
         Request::Begin { directory, path, name } => attempt::begin(&mut meta.tx, client, directory, path, name),
         Request::Take { attempt } => reply(Reply::Progress(attempt::take(&mut meta.tx, &meta.sessions, attempt))),
@@ -204,13 +204,13 @@ pub(crate) fn call<K: Kv>(meta: &mut Meta<K>, client: ClientId, request: Request
 }
 
 /// Ends abandoned attempts, and works off at most `limit` rows of deleted snapshots.
-pub(crate) fn run<K: Kv>(namespace: &mut NamespaceHandler<'_, K>, limit: usize) {
+pub(crate) fn run(namespace: &mut NamespaceHandler<'_>, limit: usize) {
     attempt::clear_abandoned(namespace.tx, &namespace.sessions);
     deletion::sweep(namespace, limit);
 }
 
 /// The metadata are being recovered: borrowed files may have been written since. Returns the number of snapshots.
-pub(crate) fn mark_inexact<K: Kv>(tx: &mut Tx<K>) -> u64 {
+pub(crate) fn mark_inexact(tx: &mut Tx) -> u64 {
     let all: Vec<SnapshotId> = tx.snapshots.live.values().flatten().copied().collect();
     for id in &all {
         let known = snapshot(tx, *id).expect("the index names snapshots that exist");

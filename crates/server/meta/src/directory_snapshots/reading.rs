@@ -10,11 +10,12 @@ use crate::nodes::sessions::Sessions;
 use crate::packs;
 use crate::state::{decode_record, errno, posix};
 use crate::storage::keys;
-use crate::storage::kv::{Kv, Pairs};
+use crate::storage::kv::Pairs;
 use crate::storage::record::{Dentry, Inode};
 use crate::storage::versioned::decode_row;
 use crate::tx::Tx;
 use crate::volume::used;
+use cairn_stdx::ColdSort;
 use cairn_types::{InodeId, VolumeId};
 use cairn_wire::mds::directory_snapshots::{
     Changed, DirectorySnapshot, DirectorySnapshotReply as Reply, DirectorySnapshotRequest as Request, ENTRIES_MAX,
@@ -38,13 +39,13 @@ pub(super) struct Found {
 }
 
 impl Found {
-    pub fn source<K: Kv>(&self, tx: &Tx<K>, sessions: &Sessions) -> Source {
+    pub fn source(&self, tx: &Tx, sessions: &Sessions) -> Source {
         let Self { original, holder, ref inode } = *self;
         if inode.kind != InodeKind::File || inode.size == 0 {
             Source::None
         } else if let Some(pointer) = packs::pointer(tx, holder) {
             Source::Packed { file: holder, pointer }
-        } else if holder == original || tx.kv().get(&content::borrow_key(original, holder)).is_some() {
+        } else if holder == original || tx.kv().contains(&content::borrow_key(original, holder)) {
             let head = layers::head_data(tx, VolumeId::of_inode(original));
             Source::Live { holder: layers::data_inode(tx, sessions, head).lease.exclusive }
         } else {
@@ -52,7 +53,7 @@ impl Found {
         }
     }
 
-    fn node<K: Kv>(&self, tx: &Tx<K>, sessions: &Sessions) -> SnapshotNode {
+    fn node(&self, tx: &Tx, sessions: &Sessions) -> SnapshotNode {
         SnapshotNode {
             attr: self.inode.attr(self.original),
             parent: self.inode.parent,
@@ -64,7 +65,7 @@ impl Found {
 }
 
 /// The inode that stands for `original` in a snapshot (N1).
-pub(super) fn holder<K: Kv>(tx: &Tx<K>, root: InodeId, id: SnapshotId, original: InodeId) -> Option<InodeId> {
+pub(super) fn holder(tx: &Tx, root: InodeId, id: SnapshotId, original: InodeId) -> Option<InodeId> {
     match (History { root, live: &keys::inode(original) }).at(tx, id) {
         Some(Saved::Inode(copy)) => Some(copy),
         Some(_) => None,
@@ -72,17 +73,17 @@ pub(super) fn holder<K: Kv>(tx: &Tx<K>, root: InodeId, id: SnapshotId, original:
     }
 }
 
-pub(super) fn find<K: Kv>(tx: &Tx<K>, of: &DirectorySnapshot, original: InodeId) -> Result<Found, MdsError> {
+pub(super) fn find(tx: &Tx, of: &DirectorySnapshot, original: InodeId) -> Result<Found, MdsError> {
     let holder = holder(tx, of.directory, of.id, original).ok_or(posix(errno::ENOENT))?;
     let inode = tx.inode(holder).ok().filter(|inode| inode.nlink > 0).ok_or(posix(errno::ENOENT))?;
     Ok(Found { original, holder, inode })
 }
 
-fn check_directory<K: Kv>(tx: &Tx<K>, of: &DirectorySnapshot, id: InodeId) -> Result<(), MdsError> {
+fn check_directory(tx: &Tx, of: &DirectorySnapshot, id: InodeId) -> Result<(), MdsError> {
     if find(tx, of, id)?.inode.kind == InodeKind::Directory { Ok(()) } else { Err(posix(errno::ENOTDIR)) }
 }
 
-fn lookup<K: Kv>(tx: &Tx<K>, of: &DirectorySnapshot, parent: InodeId, name: &[u8]) -> Result<Found, MdsError> {
+fn lookup(tx: &Tx, of: &DirectorySnapshot, parent: InodeId, name: &[u8]) -> Result<Found, MdsError> {
     check_directory(tx, of, parent)?;
     if name.len() > NAME_MAX {
         return Err(posix(errno::ENAMETOOLONG));
@@ -104,8 +105,8 @@ fn hash_of(entry_key: &[u8]) -> u64 {
 
 /// The entries after a cookie, in the order of [`tree::read_dir`], and the cookie up to which they are complete if
 /// more may follow.
-pub(super) fn entries<K: Kv>(
-    tx: &Tx<K>,
+pub(super) fn entries(
+    tx: &Tx,
     of: &DirectorySnapshot,
     directory: InodeId,
     cookie: u64,
@@ -141,12 +142,12 @@ pub(super) fn entries<K: Kv>(
     let next = end.map(|hash| (hash << 8) - 1);
     let is_in_page = |entry: &DirEntry| entry.cookie > cookie && next.is_none_or(|next| entry.cookie <= next);
     let mut entries: Vec<DirEntry> = rows.into_iter().filter_map(entry).filter(is_in_page).collect();
-    entries.sort_by_key(|entry| entry.cookie);
+    entries.cold_sort_by_key(|entry| entry.cookie);
     (entries, next)
 }
 
-fn read_dir<K: Kv>(
-    tx: &Tx<K>,
+fn read_dir(
+    tx: &Tx,
     sessions: &Sessions,
     of: &DirectorySnapshot,
     (directory, cookie): (InodeId, u64),
@@ -164,7 +165,7 @@ fn read_dir<K: Kv>(
 }
 
 /// At most how many bytes of content a saved inode has that its original has not.
-fn kept_bytes<K: Kv>(tx: &Tx<K>, sessions: &Sessions, of: &DirectorySnapshot, found: &Found) -> u64 {
+fn kept_bytes(tx: &Tx, sessions: &Sessions, of: &DirectorySnapshot, found: &Found) -> u64 {
     let whole = directory_quotas::cost(&found.inode);
     match found.source(tx, sessions) {
         Source::Packed { pointer, .. } => match packs::pointer(tx, found.original) {
@@ -179,7 +180,7 @@ fn kept_bytes<K: Kv>(tx: &Tx<K>, sessions: &Sessions, of: &DirectorySnapshot, fo
 
 /// At most how much of a preserved file was overwritten or discarded until the next snapshot, or now. None if the file
 /// does not read its layers any more then.
-fn replaced_bytes<K: Kv>(tx: &Tx<K>, sessions: &Sessions, of: &DirectorySnapshot, found: &Found) -> Option<u64> {
+fn replaced_bytes(tx: &Tx, sessions: &Sessions, of: &DirectorySnapshot, found: &Found) -> Option<u64> {
     let shared = layers::head(tx, VolumeId::of_inode(found.holder))?.1.parent?;
     let next = tx.snapshots.of(of.directory).find(|id| *id > of.id).unwrap_or(SnapshotId(u64::MAX));
     let holder = holder(tx, of.directory, next, found.original)?;
@@ -200,7 +201,7 @@ fn replaced_bytes<K: Kv>(tx: &Tx<K>, sessions: &Sessions, of: &DirectorySnapshot
     None
 }
 
-fn kept<K: Kv>(tx: &Tx<K>, sessions: &Sessions, of: &DirectorySnapshot, after: InodeId) -> Reply {
+fn kept(tx: &Tx, sessions: &Sessions, of: &DirectorySnapshot, after: InodeId) -> Reply {
     let key = |live: &[u8]| History { root: of.directory, live }.index_key(of.id);
     let from = key(&keys::inode(InodeId(after.0.saturating_add(1))));
     let to = key(&[keys::INODE + 1]);
@@ -212,7 +213,7 @@ fn kept<K: Kv>(tx: &Tx<K>, sessions: &Sessions, of: &DirectorySnapshot, after: I
 }
 
 /// It reads the rows of the whole root, since those of one snapshot move when a later one is deleted.
-fn changes<K: Kv>(tx: &Tx<K>, from: SnapshotId, to: SnapshotId, after: &[u8]) -> Answer {
+fn changes(tx: &Tx, from: SnapshotId, to: SnapshotId, after: &[u8]) -> Answer {
     let root = snapshot(tx, from)?.directory;
     if snapshot(tx, to)?.directory != root || to < from {
         return Err(MdsError::Invalid("the second snapshot must be a later one of the same directory".into()));
@@ -229,7 +230,7 @@ fn changes<K: Kv>(tx: &Tx<K>, from: SnapshotId, to: SnapshotId, after: &[u8]) ->
     reply(Reply::Changes { changes, next: page.get(page_rows() - 1).map(|(key, _)| key[prefix.len()..].to_vec()) })
 }
 
-fn key_user<K: Kv>(tx: &Tx<K>, key: KeyId, after: InodeId) -> Reply {
+fn key_user(tx: &Tx, key: KeyId, after: InodeId) -> Reply {
     let page =
         tx.kv().scan(&keys::one(keys::SAVED_INODE, after.0.saturating_add(1)), &[keys::SAVED_INODE + 1], page_rows());
     let mut copies = page.iter().map(|(key, _)| InodeId(keys::number(key, 1)));
@@ -240,7 +241,7 @@ fn key_user<K: Kv>(tx: &Tx<K>, key: KeyId, after: InodeId) -> Reply {
     Reply::KeyUser { directory, next: next.filter(|_| directory.is_none()) }
 }
 
-fn roots<K: Kv>(tx: &Tx<K>, after: InodeId) -> Reply {
+fn roots(tx: &Tx, after: InodeId) -> Reply {
     let page = tx.snapshots.live.range(InodeId(after.0.saturating_add(1))..).take(ROOTS_PAGE_MAX);
     let info = |directory: InodeId, count: usize| RootInfo {
         directory,
@@ -250,7 +251,7 @@ fn roots<K: Kv>(tx: &Tx<K>, after: InodeId) -> Reply {
     Reply::Roots(page.map(|(directory, all)| info(*directory, all.len())).collect())
 }
 
-pub(crate) fn query<K: Kv>(tx: &Tx<K>, sessions: &Sessions, request: &Request) -> Answer {
+pub(crate) fn query(tx: &Tx, sessions: &Sessions, request: &Request) -> Answer {
     let found = |id: SnapshotId, inode: InodeId| find(tx, &snapshot(tx, id)?, inode);
     let node = |found: Found| reply(Reply::Node(Box::new(found.node(tx, sessions))));
     match *request {

@@ -7,7 +7,6 @@ use crate::handlers::NamespaceHandler;
 use crate::layers::{self, files};
 use crate::state::short;
 use crate::storage::keys;
-use crate::storage::kv::Kv;
 use crate::storage::record::Policy;
 use crate::storage::versioned::decode_row;
 use cairn_types::{InodeId, VolumeId};
@@ -18,8 +17,8 @@ use cairn_wire::mds::{InodeKind, MdsError};
 const PAGE_ROWS_MAX: usize = 32;
 
 /// See [`cairn_wire::mds::directory_snapshots::DirectorySnapshotRequest::SetRedundancy`].
-pub(super) fn set<K: Kv>(
-    namespace: &mut NamespaceHandler<'_, K>,
+pub(super) fn set(
+    namespace: &mut NamespaceHandler<'_>,
     root: InodeId,
     pairs: &[(String, String)],
     after: &[u8],
@@ -41,14 +40,14 @@ pub(super) fn set<K: Kv>(
     reply(Reply::RedundancySet { refusal: None, next })
 }
 
-fn set_saved<K: Kv>(
-    namespace: &mut NamespaceHandler<'_, K>,
+fn set_saved(
+    namespace: &mut NamespaceHandler<'_>,
     original: InodeId,
     copy: InodeId,
     pairs: &[(String, String)],
 ) -> Result<(), MdsError> {
     set_inode(namespace, copy, pairs)?;
-    if namespace.tx.kv().get(&content::borrow_key(original, copy)).is_none() {
+    if !namespace.tx.kv().contains(&content::borrow_key(original, copy)) {
         return Ok(());
     }
     // A file that only borrows has nothing to seal.
@@ -58,11 +57,7 @@ fn set_saved<K: Kv>(
 }
 
 /// It keeps the change time, which a snapshot shows.
-fn set_inode<K: Kv>(
-    namespace: &mut NamespaceHandler<'_, K>,
-    id: InodeId,
-    pairs: &[(String, String)],
-) -> Result<(), MdsError> {
+fn set_inode(namespace: &mut NamespaceHandler<'_>, id: InodeId, pairs: &[(String, String)]) -> Result<(), MdsError> {
     let inode = namespace.tx.inode(id)?;
     if !matches!(inode.kind, InodeKind::File | InodeKind::Directory) {
         return Ok(());

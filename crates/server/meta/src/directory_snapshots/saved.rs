@@ -5,7 +5,6 @@ use crate::directory_quotas;
 use crate::layers;
 use crate::state::decode_record;
 use crate::storage::keys;
-use crate::storage::kv::Kv;
 use crate::storage::record::{Dentry, Inode, Lease};
 use crate::storage::versioned::{VolumeExtras, decode_row};
 use crate::tx::Tx;
@@ -52,13 +51,13 @@ impl<'a> History<'a> {
     }
 
     /// The first rows at or after a snapshot.
-    pub fn since<K: Kv>(self, tx: &Tx<K>, id: SnapshotId, limit: usize) -> Vec<(SnapshotId, Saved)> {
+    pub fn since(self, tx: &Tx, id: SnapshotId, limit: usize) -> Vec<(SnapshotId, Saved)> {
         let rows = tx.kv().scan(&self.key(id), &keys::after(&self.prefix()), limit);
         rows.iter().map(|(key, value)| (History::of_key(key).1, decode_row(value))).collect()
     }
 
     /// What a snapshot reads in the place of the live row.
-    pub fn at<K: Kv>(self, tx: &Tx<K>, id: SnapshotId) -> Option<Saved> {
+    pub fn at(self, tx: &Tx, id: SnapshotId) -> Option<Saved> {
         // Every change below a root asks this several times, and a scan costs much more than a lookup.
         if !tx.snapshots.has_rows_after(self.root, id) {
             return tx.row(&self.key(id));
@@ -66,19 +65,19 @@ impl<'a> History<'a> {
         self.since(tx, id, 1).pop().map(|(_, saved)| saved)
     }
 
-    pub fn put<K: Kv>(self, tx: &mut Tx<K>, id: SnapshotId, saved: Saved) {
+    pub fn put(self, tx: &mut Tx, id: SnapshotId, saved: Saved) {
         tx.put_row(&self.key(id), &saved);
         tx.put(&self.index_key(id), Vec::new());
     }
 
-    pub fn delete<K: Kv>(self, tx: &mut Tx<K>, id: SnapshotId) {
+    pub fn delete(self, tx: &mut Tx, id: SnapshotId) {
         tx.delete(&self.key(id));
         tx.delete(&self.index_key(id));
     }
 
     /// The live row is absent. If the last saved one says the same from `id` on, it is not needed: files that come and
     /// go between two snapshots leave nothing behind.
-    pub fn forget_absence<K: Kv>(self, tx: &mut Tx<K>, id: SnapshotId) {
+    pub fn forget_absence(self, tx: &mut Tx, id: SnapshotId) {
         if self.at(tx, id) == Some(Saved::Absent)
             && let [(last, _)] = self.since(tx, id, 2)[..]
         {
@@ -88,12 +87,12 @@ impl<'a> History<'a> {
 }
 
 /// True for a root, and for an inode that has a name below it.
-pub(super) fn is_member<K: Kv>(tx: &Tx<K>, root: InodeId, id: InodeId) -> bool {
+pub(super) fn is_member(tx: &Tx, root: InodeId, id: InodeId) -> bool {
     directory_quotas::named_in(tx, id).any(|directory| directory == root)
 }
 
 /// The roots of an inode, each with its newest snapshot.
-fn roots_of<K: Kv>(tx: &Tx<K>, id: InodeId) -> Vec<(InodeId, SnapshotId)> {
+fn roots_of(tx: &Tx, id: InodeId) -> Vec<(InodeId, SnapshotId)> {
     if tx.snapshots.live.is_empty() {
         return Vec::new();
     }
@@ -101,19 +100,19 @@ fn roots_of<K: Kv>(tx: &Tx<K>, id: InodeId) -> Vec<(InodeId, SnapshotId)> {
 }
 
 /// Those of them whose newest snapshot reads the live inode.
-pub(super) fn unsaved_roots<K: Kv>(tx: &Tx<K>, id: InodeId) -> Vec<(InodeId, SnapshotId)> {
+pub(super) fn unsaved_roots(tx: &Tx, id: InodeId) -> Vec<(InodeId, SnapshotId)> {
     let mut roots = roots_of(tx, id);
     roots.retain(|&(root, newest)| History { root, live: &keys::inode(id) }.at(tx, newest).is_none());
     roots
 }
 
 /// The root and the original of a saved inode.
-pub(crate) fn original_of<K: Kv>(tx: &Tx<K>, id: InodeId) -> Option<(InodeId, InodeId)> {
+pub(crate) fn original_of(tx: &Tx, id: InodeId) -> Option<(InodeId, InodeId)> {
     tx.snapshots.is_in_use().then(|| tx.row(&keys::one(keys::SAVED_INODE, id.0))).flatten()
 }
 
 /// A row is about to be written or deleted.
-pub(crate) fn note_row<K: Kv>(tx: &mut Tx<K>, key: &[u8], value: Option<&[u8]>) {
+pub(crate) fn note_row(tx: &mut Tx, key: &[u8], value: Option<&[u8]>) {
     match key[0] {
         _ if tx.snapshots.live.is_empty() => {}
         keys::INODE => {
@@ -134,7 +133,7 @@ pub(crate) fn note_row<K: Kv>(tx: &mut Tx<K>, key: &[u8], value: Option<&[u8]>) 
     }
 }
 
-fn save_entry<K: Kv>(tx: &mut Tx<K>, key: &[u8], is_removed: bool) {
+fn save_entry(tx: &mut Tx, key: &[u8], is_removed: bool) {
     let parent = InodeId(keys::number(key, 1));
     for (root, newest) in roots_of(tx, parent) {
         let history = History { root, live: key };
@@ -157,12 +156,12 @@ fn attributes(mut inode: Inode) -> Inode {
 }
 
 /// Saves an inode in each root that still reads the live one.
-pub(crate) fn save_inode<K: Kv>(tx: &mut Tx<K>, id: InodeId) {
+pub(crate) fn save_inode(tx: &mut Tx, id: InodeId) {
     unsaved_roots(tx, id).into_iter().for_each(|(root, newest)| save_in(tx, root, newest, id));
 }
 
 /// It must not write the original, of which its caller may have a copy.
-fn save_in<K: Kv>(tx: &mut Tx<K>, root: InodeId, newest: SnapshotId, id: InodeId) {
+fn save_in(tx: &mut Tx, root: InodeId, newest: SnapshotId, id: InodeId) {
     let Some(inode) = tx.record::<Inode>(&keys::inode(id)).filter(|inode| inode.nlink > 0) else { return };
     let copy = InodeId(tx.globals.next_inode);
     tx.globals.next_inode += 1;
@@ -172,7 +171,7 @@ fn save_in<K: Kv>(tx: &mut Tx<K>, root: InodeId, newest: SnapshotId, id: InodeId
     tx.put_saved_inode(copy, &attributes(inode.clone()));
     if inode.xattr_bytes > 0 {
         let prefix = keys::one(keys::XATTR, id.0);
-        for (key, value) in tx.kv().scan(&prefix, &keys::after(&prefix), usize::MAX) {
+        for (key, value) in tx.kv().scan_prefix(&prefix, usize::MAX) {
             tx.put(&keys::xattr(copy, &key[prefix.len()..]), value);
         }
     }
@@ -187,7 +186,7 @@ fn save_in<K: Kv>(tx: &mut Tx<K>, root: InodeId, newest: SnapshotId, id: InodeId
 }
 
 /// An inode has got its first name below a directory with a quota.
-pub(crate) fn entered<K: Kv>(tx: &mut Tx<K>, root: InodeId, id: InodeId) {
+pub(crate) fn entered(tx: &mut Tx, root: InodeId, id: InodeId) {
     super::writers::note_holders(tx, root, id);
     let history = History { root, live: &keys::inode(id) };
     if let Some(newest) = tx.snapshots.newest(root).filter(|newest| history.at(tx, *newest).is_none()) {
@@ -196,7 +195,7 @@ pub(crate) fn entered<K: Kv>(tx: &mut Tx<K>, root: InodeId, id: InodeId) {
 }
 
 /// An inode has lost its last name there. No hook will see its further changes.
-pub(crate) fn left<K: Kv>(tx: &mut Tx<K>, root: InodeId, id: InodeId) {
+pub(crate) fn left(tx: &mut Tx, root: InodeId, id: InodeId) {
     let history = History { root, live: &keys::inode(id) };
     match tx.snapshots.newest(root) {
         Some(newest) if history.at(tx, newest).is_none() => save_in(tx, root, newest, id),

@@ -7,7 +7,6 @@ use super::{attempt, content, saved};
 use crate::layers;
 use crate::nodes::sessions::Sessions;
 use crate::storage::keys;
-use crate::storage::kv::Kv;
 use crate::storage::record::Session;
 use crate::tx::Tx;
 use cairn_types::{ClientId, InodeId, Level, VolumeId};
@@ -23,14 +22,14 @@ fn key(client: ClientId, directory: InodeId) -> [u8; 17] {
 }
 
 /// A session has the exclusive lease of a file below a directory with a quota.
-pub(crate) fn note_writer<K: Kv>(tx: &mut Tx<K>, client: ClientId, directory: InodeId) {
-    if tx.level() >= Level::DIRECTORY_SNAPSHOTS && tx.kv().get(&key(client, directory)).is_none() {
+pub(crate) fn note_writer(tx: &mut Tx, client: ClientId, directory: InodeId) {
+    if tx.level() >= Level::DIRECTORY_SNAPSHOTS && !tx.kv().contains(&key(client, directory)) {
         tx.put(&key(client, directory), Vec::new());
     }
 }
 
 /// A file has come below such a directory, perhaps while it is held.
-pub(super) fn note_holders<K: Kv>(tx: &mut Tx<K>, directory: InodeId, file: InodeId) {
+pub(super) fn note_holders(tx: &mut Tx, directory: InodeId, file: InodeId) {
     let head = layers::extras(tx, VolumeId::of_inode(file)).head.and_then(|head| layers::layer(tx, head).ok());
     for data in [file].into_iter().chain(head.map(|head| InodeId(head.data.0))) {
         let holder = tx.inode(data).ok().and_then(|inode| inode.lease.exclusive);
@@ -45,25 +44,25 @@ pub(super) fn note_holders<K: Kv>(tx: &mut Tx<K>, directory: InodeId, file: Inod
 }
 
 /// The level was raised. Leases from before it were not noted.
-pub(crate) fn note_earlier_writers<K: Kv>(tx: &mut Tx<K>, sessions: &Sessions) {
+pub(crate) fn note_earlier_writers(tx: &mut Tx, sessions: &Sessions) {
     if tx.level() == Level::DIRECTORY_SNAPSHOTS && !tx.quotas.is_empty() {
         sessions.iter().filter(|(_, it)| it.leases > 0).for_each(|(client, _)| note_writer(tx, *client, ANYWHERE));
     }
 }
 
 /// Removes at most `limit` rows of a session that is over. Returns how many.
-pub(crate) fn forget_session<K: Kv>(tx: &mut Tx<K>, client: ClientId, limit: usize) -> usize {
+pub(crate) fn forget_session(tx: &mut Tx, client: ClientId, limit: usize) -> usize {
     let mut rows = Vec::new();
     for prefix in [keys::WRITER, keys::JOINED].map(|table| keys::one(table, client.0)) {
-        rows.extend(tx.kv().scan(&prefix, &keys::after(&prefix), limit - rows.len()));
+        rows.extend(tx.kv().scan_prefix(&prefix, limit - rows.len()));
     }
     rows.iter().for_each(|(key, _)| tx.delete(key));
     rows.len()
 }
 
 /// The session, if it may be writing below the root. The layers that a bystander holds do not count.
-pub(super) fn writer<K: Kv>(
-    tx: &Tx<K>,
+pub(super) fn writer(
+    tx: &Tx,
     root: InodeId,
     (client, session): (ClientId, &Session),
     is_bystander: bool,

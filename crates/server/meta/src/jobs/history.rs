@@ -6,14 +6,13 @@
 use super::index::Index;
 use super::{HISTORY_MAX, has_subject};
 use crate::storage::keys;
-use crate::storage::kv::Kv;
 use crate::storage::versioned::{Job, decode_row};
 use crate::tx::Tx;
 use cairn_wire::mds::jobs::{JobInfo, JobKind, JobState};
 
 const FAILURES_KEPT_MAX: usize = 100;
 
-pub(super) fn note_end<K: Kv>(tx: &mut Tx<K>, id: u64) {
+pub(super) fn note_end(tx: &mut Tx, id: u64) {
     let sequence = tx.row::<u64>(&Index::Ended.key(0)).unwrap_or(0) + 1;
     tx.put_row(&Index::Ended.key(0), &sequence);
     tx.put_row(&Index::Ended.key(sequence), &id);
@@ -32,7 +31,7 @@ pub(super) fn note_end<K: Kv>(tx: &mut Tx<K>, id: u64) {
 }
 
 /// Without the job that is `leaving`, an earlier failure of the same work would look open again.
-fn forget_failures<K: Kv>(tx: &mut Tx<K>, leaving: &JobInfo) {
+fn forget_failures(tx: &mut Tx, leaving: &JobInfo) {
     let ids = Vec::from_iter(Index::Failed.numbers(tx));
     for (newer_count, id) in ids.into_iter().rev().enumerate() {
         let kind = info(tx, id).kind;
@@ -45,7 +44,7 @@ fn forget_failures<K: Kv>(tx: &mut Tx<K>, leaving: &JobInfo) {
 }
 
 /// Adds the jobs that have ended at an earlier level.
-pub(super) fn adopt<K: Kv>(tx: &mut Tx<K>) {
+pub(super) fn adopt(tx: &mut Tx) {
     for (_, row) in tx.kv().scan(&keys::one(keys::JOB, 1), &[keys::JOB + 1], usize::MAX) {
         let job: Job = decode_row(&row);
         if job.info.state.is_final() {
@@ -54,7 +53,7 @@ pub(super) fn adopt<K: Kv>(tx: &mut Tx<K>) {
     }
 }
 
-fn info<K: Kv>(tx: &Tx<K>, id: u64) -> JobInfo {
+fn info(tx: &Tx, id: u64) -> JobInfo {
     tx.row::<Job>(&keys::one(keys::JOB, id)).expect("the history names jobs that exist").info
 }
 

@@ -4,7 +4,6 @@ use super::locks::{self, JobLocks};
 use super::{is_indexed, job};
 use crate::nodes::sessions::Sessions;
 use crate::storage::keys;
-use crate::storage::kv::Kv;
 use crate::storage::versioned::Job;
 use crate::tx::Tx;
 use cairn_wire::mds::jobs::JobKind;
@@ -32,7 +31,7 @@ impl Index {
     }
 
     /// The numbers in this index, ascending. They are read as they are needed.
-    pub(super) fn numbers<K: Kv>(self, tx: &Tx<K>) -> impl Iterator<Item = u64> {
+    pub(super) fn numbers(self, tx: &Tx) -> impl Iterator<Item = u64> {
         let page_after = move |number| tx.index_of(keys::UNFINISHED_JOB, self as u64, number, PAGE_SIZE);
         let next = move |page: &Vec<u64>| page.get(PAGE_SIZE - 1).copied().map(page_after);
         std::iter::successors(Some(page_after(0)), next).flatten()
@@ -55,20 +54,20 @@ fn kind_key(job: &Job) -> Option<[u8; 17]> {
 }
 
 /// The newest seal or flatten of the volume in `kind`, if it is unfinished.
-pub(super) fn of_volume<K: Kv>(tx: &Tx<K>, kind: JobKind) -> Option<u64> {
+pub(super) fn of_volume(tx: &Tx, kind: JobKind) -> Option<u64> {
     tx.row(&volume_key(kind)?)
 }
 
-pub(super) fn insert<K: Kv>(tx: &mut Tx<K>, job: &Job) {
+pub(super) fn insert(tx: &mut Tx, job: &Job) {
     if let Some(key) = kind_key(job).filter(|_| is_indexed(tx)) {
         tx.put_row(&key, &job.info.id);
     }
 }
 
 /// Removes a job from the indexes that it has left.
-pub(super) fn update<K: Kv>(tx: &mut Tx<K>, job: &Job) {
+pub(super) fn update(tx: &mut Tx, job: &Job) {
     let claim = Index::Claimed.key(job.info.id);
-    if job.info.owner.is_none() && tx.kv().get(&claim).is_some() {
+    if job.info.owner.is_none() && tx.kv().contains(&claim) {
         tx.delete(&claim);
     }
     if let Some(key) = kind_key(job)
@@ -79,16 +78,16 @@ pub(super) fn update<K: Kv>(tx: &mut Tx<K>, job: &Job) {
     }
 }
 
-pub(super) fn locks<K: Kv>(tx: &Tx<K>, id: u64) -> JobLocks {
+pub(super) fn locks(tx: &Tx, id: u64) -> JobLocks {
     tx.row(&Index::Claimed.key(id)).expect("a running job has locks")
 }
 
-pub(super) fn set_locks<K: Kv>(tx: &mut Tx<K>, id: u64, locks: &JobLocks) {
+pub(super) fn set_locks(tx: &mut Tx, id: u64, locks: &JobLocks) {
     tx.put_row(&Index::Claimed.key(id), locks);
 }
 
 /// Indexes the jobs that were queued at an earlier level.
-pub(crate) fn build<K: Kv>(tx: &mut Tx<K>, sessions: &Sessions) {
+pub(crate) fn build(tx: &mut Tx, sessions: &Sessions) {
     let mut running = Vec::new();
     for id in Vec::from_iter(Index::All.numbers(tx)) {
         let job = job(tx, sessions, id).expect("the index names jobs that exist");
@@ -102,11 +101,11 @@ pub(crate) fn build<K: Kv>(tx: &mut Tx<K>, sessions: &Sessions) {
 }
 
 /// For [`crate::Meta::check`].
-pub(crate) fn check<K: Kv>(tx: &Tx<K>, sessions: &Sessions) {
+pub(crate) fn check(tx: &Tx, sessions: &Sessions) {
     if !is_indexed(tx) {
         return;
     }
-    let has = |index: Index, id| tx.kv().get(&index.key(id)).is_some();
+    let has = |index: Index, id| tx.kv().contains(&index.key(id));
     for id in Index::All.numbers(tx) {
         let info = job(tx, sessions, id).expect("the index names jobs that exist").info;
         assert!(info.owner.is_none() || has(Index::Claimed, id), "job {id} runs without locks");

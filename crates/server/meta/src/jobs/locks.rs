@@ -6,7 +6,6 @@
 use super::{index, is_indexed, running_jobs};
 use crate::layers::{self, merge};
 use crate::nodes::sessions::Sessions;
-use crate::storage::kv::Kv;
 use crate::storage::versioned::Layer;
 use crate::stripes::sealing;
 use crate::tx::Tx;
@@ -27,7 +26,7 @@ pub(crate) struct JobLocks {
 }
 
 impl JobLocks {
-    pub(super) fn needed_by<K: Kv>(tx: &Tx<K>, kind: JobKind) -> Self {
+    pub(super) fn needed_by(tx: &Tx, kind: JobKind) -> Self {
         let mut locks = Self::default();
         locks.volumes.extend(kind.volume());
         match kind {
@@ -59,7 +58,7 @@ impl JobLocks {
     }
 
     /// The locks of all running jobs together.
-    pub(super) fn held<K: Kv>(tx: &Tx<K>, sessions: &Sessions) -> Self {
+    pub(super) fn held(tx: &Tx, sessions: &Sessions) -> Self {
         let mut held = Self::default();
         for job in running_jobs(tx, sessions) {
             let locks = index::locks(tx, job.info.id);
@@ -71,7 +70,7 @@ impl JobLocks {
     }
 
     /// Whether a job can start beside these locks.
-    pub(super) fn admit<K: Kv>(&mut self, tx: &Tx<K>, kind: JobKind) -> bool {
+    pub(super) fn admit(&mut self, tx: &Tx, kind: JobKind) -> bool {
         // Most jobs that wait do so for their own volume, which takes no walk along a chain to find.
         let volume = match kind {
             JobKind::Merge { layer, .. } => layers::layer(tx, layer).ok().map(|layer| layer.volume),
@@ -100,7 +99,7 @@ impl JobLocks {
 /// Whether no job but `job` has locked one of these volumes.
 ///
 /// The deletion of a snapshot or of a sibling can hand a running job layers that it did not lock.
-pub(crate) fn are_free<K: Kv>(tx: &Tx<K>, sessions: &Sessions, job: u64, volumes: &[VolumeId]) -> bool {
+pub(crate) fn are_free(tx: &Tx, sessions: &Sessions, job: u64, volumes: &[VolumeId]) -> bool {
     if !is_indexed(tx) {
         return true;
     }
@@ -111,11 +110,11 @@ pub(crate) fn are_free<K: Kv>(tx: &Tx<K>, sessions: &Sessions, job: u64, volumes
 }
 
 /// As [`are_free`], for a layer of a run: the job of any volume on the way up may have begun to work on it.
-pub(crate) fn is_run_free<K: Kv>(tx: &Tx<K>, sessions: &Sessions, job: u64, id: LayerId, layer: &Layer) -> bool {
+pub(crate) fn is_run_free(tx: &Tx, sessions: &Sessions, job: u64, id: LayerId, layer: &Layer) -> bool {
     are_free(tx, sessions, job, &Vec::from_iter(sealing::reading_volumes(tx, id, layer)))
 }
 
-pub(super) fn check<K: Kv>(tx: &Tx<K>, sessions: &Sessions) {
+pub(super) fn check(tx: &Tx, sessions: &Sessions) {
     let mut locked = BTreeSet::new();
     for job in running_jobs(tx, sessions) {
         for volume in index::locks(tx, job.info.id).volumes {
@@ -125,7 +124,7 @@ pub(super) fn check<K: Kv>(tx: &Tx<K>, sessions: &Sessions) {
 }
 
 /// Gives locks to the jobs that run when the cluster reaches the level of locks.
-pub(super) fn lock_running<K: Kv>(tx: &mut Tx<K>, running: &[(u64, JobKind)]) {
+pub(super) fn lock_running(tx: &mut Tx, running: &[(u64, JobKind)]) {
     let mut locked = BTreeSet::new();
     for (id, kind) in running {
         let mut locks = JobLocks::needed_by(tx, *kind);

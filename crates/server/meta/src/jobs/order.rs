@@ -5,7 +5,6 @@ use super::locks::JobLocks;
 use super::{WAITING_MAX, is_indexed, job, turn_key, unfinished_jobs};
 use crate::layers;
 use crate::nodes::sessions::Sessions;
-use crate::storage::kv::Kv;
 use crate::storage::versioned::Job;
 use crate::tx::Tx;
 use cairn_wire::mds::jobs::{JobKind, JobState};
@@ -18,7 +17,7 @@ const REPAIR_TURN_NS: u64 = 30_000_000_000;
 const PASSED_MAX: usize = 8192;
 
 /// Repairs come first, then the oldest job whose locks are free. Jobs that wait for space take turns behind all others.
-pub(super) fn next_job<K: Kv>(tx: &Tx<K>, sessions: &Sessions) -> Option<Job> {
+pub(super) fn next_job(tx: &Tx, sessions: &Sessions) -> Option<Job> {
     if !is_indexed(tx) {
         return next_by_family(tx, sessions);
     }
@@ -37,21 +36,21 @@ pub(super) fn next_job<K: Kv>(tx: &Tx<K>, sessions: &Sessions) -> Option<Job> {
     waiting.into_iter().take(PASSED_MAX).find_map(startable)
 }
 
-pub(super) fn next_repair<K: Kv>(tx: &Tx<K>, sessions: &Sessions) -> Option<Job> {
+pub(super) fn next_repair(tx: &Tx, sessions: &Sessions) -> Option<Job> {
     let is_due = |id: &u64| last_turn(tx, *id).is_none_or(|at| tx.globals.wall_ns.abs_diff(at) >= REPAIR_TURN_NS);
     Index::Repairs.numbers(tx).take(WAITING_MAX).filter(is_due).find_map(|id| unowned(tx, sessions, id))
 }
 
-fn unowned<K: Kv>(tx: &Tx<K>, sessions: &Sessions, id: u64) -> Option<Job> {
+fn unowned(tx: &Tx, sessions: &Sessions, id: u64) -> Option<Job> {
     job(tx, sessions, id).ok().filter(|job| job.info.owner.is_none())
 }
 
-fn last_turn<K: Kv>(tx: &Tx<K>, id: u64) -> Option<u64> {
+fn last_turn(tx: &Tx, id: u64) -> Option<u64> {
     tx.row(&turn_key(id))
 }
 
 /// A merge copies the upper layer down. From the top of a series, each would copy again what the one before has copied.
-fn waits_for_parent<K: Kv>(tx: &Tx<K>, sessions: &Sessions, merge: &Job) -> bool {
+fn waits_for_parent(tx: &Tx, sessions: &Sessions, merge: &Job) -> bool {
     let JobKind::Merge { layer, .. } = merge.info.kind else { return false };
     let parent = layers::layer(tx, layer).ok().and_then(|layer| layer.parent);
     let lower = parent.and_then(|parent| layers::layer(tx, parent).ok()?.job);
@@ -62,7 +61,7 @@ fn waits_for_parent<K: Kv>(tx: &Tx<K>, sessions: &Sessions, merge: &Job) -> bool
 }
 
 /// The choice of release 0.4.0, which all metadata servers must share until the upgrade is finalized.
-fn next_by_family<K: Kv>(tx: &Tx<K>, sessions: &Sessions) -> Option<Job> {
+fn next_by_family(tx: &Tx, sessions: &Sessions) -> Option<Job> {
     let (running, free): (Vec<Job>, Vec<Job>) = unfinished_jobs(tx, sessions).partition(|job| job.info.owner.is_some());
     let busy: BTreeSet<Marker> = running.iter().map(|job| job.family).collect();
     let free = free.into_iter().filter(|job| !busy.contains(&job.family));

@@ -2,7 +2,6 @@
 
 use crate::layers::{self, files, receive};
 use crate::storage::keys;
-use crate::storage::kv::Kv;
 use crate::storage::record::Inode;
 use crate::storage::versioned::{Layer, decode_row};
 use crate::tx::Tx;
@@ -10,8 +9,8 @@ use cairn_types::{InodeId, LayerId, VolumeId};
 use cairn_wire::mds::layers::LayerState;
 use std::collections::BTreeMap;
 
-pub(crate) fn check_layers<K: Kv>(tx: &Tx<K>, inodes: &BTreeMap<InodeId, Inode>) {
-    let table = |table: u8| tx.kv().scan(&[table], &[table + 1], usize::MAX);
+pub(crate) fn check_layers(tx: &Tx, inodes: &BTreeMap<InodeId, Inode>) {
+    let table = |table: u8| tx.kv().scan_table(table, usize::MAX);
     let mut layers = 0;
     let mut children = 0;
     let mut snapshots = 0;

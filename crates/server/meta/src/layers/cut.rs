@@ -10,7 +10,6 @@ use crate::layers::{self, files, snapshots};
 use crate::nodes::sessions::{self, Sessions};
 use crate::state::short;
 use crate::storage::keys;
-use crate::storage::kv::Kv;
 use crate::storage::versioned::{Cut, CutMember, CutStage, DataRole, Layer, decode_row};
 use crate::tx::Tx;
 use crate::volume::{catalog, details, leases, locks};
@@ -24,7 +23,7 @@ use cairn_wire::mds::{InodeKind, MdsError, MdsReply, Severity};
 /// Cuts looked at by one tick.
 const STEP_CUTS: usize = 256;
 
-impl<K: Kv> LayerHandler<'_, K> {
+impl LayerHandler<'_> {
     pub(super) fn cut_begin(
         &mut self,
         requester: ClientId,
@@ -208,7 +207,7 @@ impl<K: Kv> LayerHandler<'_, K> {
     }
 
     pub(super) fn clear_abandoned_cuts(&mut self) {
-        for (key, value) in self.tx.kv().scan(&[keys::CUT], &[keys::CUT + 1], STEP_CUTS) {
+        for (key, value) in self.tx.kv().scan_table(keys::CUT, STEP_CUTS) {
             if !sessions::session_alive(&self.sessions, decode_row::<Cut>(&value).requester) {
                 self.cut_end(keys::number(&key, 1)).expect("ending a cut is never refused");
             }
@@ -216,22 +215,22 @@ impl<K: Kv> LayerHandler<'_, K> {
     }
 }
 
-fn cut<K: Kv>(tx: &Tx<K>, id: u64) -> Option<Cut> {
+fn cut(tx: &Tx, id: u64) -> Option<Cut> {
     tx.row(&keys::one(keys::CUT, id))
 }
 
 /// Who has asked for the pending cut of a volume.
-pub(crate) fn cut_requester<K: Kv>(tx: &Tx<K>, volume: VolumeId) -> Option<ClientId> {
+pub(crate) fn cut_requester(tx: &Tx, volume: VolumeId) -> Option<ClientId> {
     Some(cut(tx, layers::extras(tx, volume).cut?)?.requester)
 }
 
 /// The pending cut of a volume and its part in it.
-pub(super) fn cut_member<K: Kv>(tx: &Tx<K>, volume: VolumeId) -> Option<(u64, CutMember)> {
+pub(super) fn cut_member(tx: &Tx, volume: VolumeId) -> Option<(u64, CutMember)> {
     let id = layers::extras(tx, volume).cut?;
     Some((id, cut(tx, id)?.members.into_iter().find(|member| member.volume == volume)?))
 }
 
-pub(super) fn pending_cut<K: Kv>(tx: &Tx<K>, volume: VolumeId) -> Option<PendingCut> {
+pub(super) fn pending_cut(tx: &Tx, volume: VolumeId) -> Option<PendingCut> {
     let (cut, CutMember { layer, next, marker, .. }) = cut_member(tx, volume)?;
     let members = self::cut(tx, cut)?.members;
     let is_preparing = members.len() > 1 && members.iter().any(|member| !member.prepared);
@@ -239,16 +238,16 @@ pub(super) fn pending_cut<K: Kv>(tx: &Tx<K>, volume: VolumeId) -> Option<Pending
 }
 
 /// A member counts as ready only while nobody has opened the volume since.
-fn is_ready<K: Kv>(tx: &Tx<K>, sessions: &Sessions, member: &CutMember) -> bool {
+fn is_ready(tx: &Tx, sessions: &Sessions, member: &CutMember) -> bool {
     member.ready == Some(layers::data_inode(tx, sessions, layers::head_data(tx, member.volume)).lease.epoch)
 }
 
-fn exclusive_holder<K: Kv>(tx: &Tx<K>, sessions: &Sessions, volume: VolumeId) -> Option<ClientId> {
+fn exclusive_holder(tx: &Tx, sessions: &Sessions, volume: VolumeId) -> Option<ClientId> {
     layers::data_inode(tx, sessions, layers::head_data(tx, volume)).lease.exclusive
 }
 
 /// The old head of a volume, until it is frozen.
-pub(super) fn closing_layer<K: Kv>(tx: &Tx<K>, volume: VolumeId) -> Option<LayerId> {
+pub(super) fn closing_layer(tx: &Tx, volume: VolumeId) -> Option<LayerId> {
     let parent = layers::head(tx, volume)?.1.parent?;
     layers::layer(tx, parent).is_ok_and(|layer| layer.state == LayerState::Closing).then_some(parent)
 }

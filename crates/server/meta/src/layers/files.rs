@@ -11,7 +11,6 @@ use crate::nodes::fleet::Fleet;
 use crate::nodes::sessions::Sessions;
 use crate::state::Meta;
 use crate::storage::keys;
-use crate::storage::kv::Kv;
 use crate::storage::record::{Inode, Policy};
 use crate::storage::versioned::{CutMember, DataRole, Layer, VolumeExtras};
 use crate::stripes;
@@ -31,7 +30,7 @@ const FILE_TAG: [u8; 8] = *b"CAIRNFL\x01";
 const FILE_TAG_BYTES: std::ops::Range<usize> = 16..24;
 
 /// The marker for the first layer of a volume or a file.
-pub(super) fn tag_marker<K: Kv>(tx: &Tx<K>, owner: VolumeId, mut marker: Marker) -> Marker {
+pub(super) fn tag_marker(tx: &Tx, owner: VolumeId, mut marker: Marker) -> Marker {
     if tx.level() >= crate::recover::FILES_LEVEL && is_file(tx, InodeId(owner.0)) {
         marker[FILE_TAG_BYTES].copy_from_slice(&FILE_TAG);
     }
@@ -39,7 +38,7 @@ pub(super) fn tag_marker<K: Kv>(tx: &Tx<K>, owner: VolumeId, mut marker: Marker)
 }
 
 /// True for a marker that only the chain of a file can have.
-pub(crate) fn is_file_marker<K: Kv>(tx: &Tx<K>, marker: &Marker) -> bool {
+pub(crate) fn is_file_marker(tx: &Tx, marker: &Marker) -> bool {
     let Some(Encryption { key, salt }) = Encryption::of_marker(marker) else {
         return marker[FILE_TAG_BYTES] == FILE_TAG;
     };
@@ -62,14 +61,14 @@ fn too_large(file: VolumeId) -> MdsError {
     MdsError::Refused(format!("{} extends beyond 1 PiB, the limit for clones and encoding", InodeId(file.0)))
 }
 
-impl<K: Kv> Meta<K> {
+impl Meta {
     /// True for a regular file that can be opened.
     pub fn is_file(&self, id: InodeId) -> bool {
         is_file(&self.tx, id)
     }
 }
 
-impl<K: Kv> LayerHandler<'_, K> {
+impl LayerHandler<'_> {
     pub(super) fn file_layer_call(&mut self, client: ClientId, request: FileLayerRequest) -> Answer {
         match request {
             FileLayerRequest::Get { file } => file_layers(self.tx, file),
@@ -186,22 +185,22 @@ impl<K: Kv> LayerHandler<'_, K> {
 }
 
 /// The inode of a regular file.
-pub(crate) fn file_inode<K: Kv>(tx: &Tx<K>, file: VolumeId) -> Result<Inode, MdsError> {
+pub(crate) fn file_inode(tx: &Tx, file: VolumeId) -> Result<Inode, MdsError> {
     let inode = leases::volume_inode(tx, file).ok().filter(|inode| inode.kind == InodeKind::File);
     inode.ok_or_else(|| MdsError::NotFound(InodeId(file.0).to_string()))
 }
 
-pub(crate) fn is_file<K: Kv>(tx: &Tx<K>, id: InodeId) -> bool {
+pub(crate) fn is_file(tx: &Tx, id: InodeId) -> bool {
     !is_pack(VolumeId::of_inode(id)) && file_inode(tx, VolumeId::of_inode(id)).is_ok()
 }
 
 /// The inode of something that may have layers: a block volume or a file.
-pub(crate) fn layer_owner<K: Kv>(tx: &Tx<K>, volume: VolumeId) -> Result<Inode, MdsError> {
+pub(crate) fn layer_owner(tx: &Tx, volume: VolumeId) -> Result<Inode, MdsError> {
     catalog::block_volume(tx, volume).or_else(|error| file_inode(tx, volume).map_err(|_| error))
 }
 
 /// The name of a block volume or file in jobs and events.
-pub(crate) fn owner_name<K: Kv>(tx: &Tx<K>, volume: VolumeId) -> String {
+pub(crate) fn owner_name(tx: &Tx, volume: VolumeId) -> String {
     match layer_owner(tx, volume) {
         _ if is_pack(volume) => crate::packs::name(volume),
         Ok(inode) if inode.kind == InodeKind::File => format!("file {}", InodeId(volume.0)),
@@ -211,18 +210,18 @@ pub(crate) fn owner_name<K: Kv>(tx: &Tx<K>, volume: VolumeId) -> String {
 }
 
 /// True for a file whose content is not simply the volume with its id.
-pub(crate) fn is_layered_file<K: Kv>(tx: &Tx<K>, id: InodeId, inode: &Inode) -> bool {
+pub(crate) fn is_layered_file(tx: &Tx, id: InodeId, inode: &Inode) -> bool {
     let file = VolumeId::of_inode(id);
     inode.kind == InodeKind::File && (layers::extras(tx, file).head.is_some() || layers::role(tx, file).is_some())
 }
 
 /// True for a file that stays replicated whatever its encoding. One that was sealed before stays so.
-pub(crate) fn is_small_file<K: Kv>(tx: &Tx<K>, volume: VolumeId) -> bool {
+pub(crate) fn is_small_file(tx: &Tx, volume: VolumeId) -> bool {
     file_inode(tx, volume).is_ok_and(|inode| inode.size < SEALED_FILE_SIZE_MIN)
         && layers::layers_of(tx, volume).all(|(_, layer)| stripes::sealed(tx, layer.data).is_none())
 }
 
-pub(super) fn file_layers<K: Kv>(tx: &Tx<K>, file: VolumeId) -> Answer {
+pub(super) fn file_layers(tx: &Tx, file: VolumeId) -> Answer {
     let inode = file_inode(tx, file)?;
     let head = layers::head(tx, file).map(|(_, head)| head);
     if head.is_none() && layers::role(tx, file).is_some() {
@@ -244,7 +243,7 @@ pub(super) fn file_layers<K: Kv>(tx: &Tx<K>, file: VolumeId) -> Answer {
 }
 
 /// Refuses a caller that would take the first layer of a file for its content.
-pub(super) fn refuse_if_layered_file<K: Kv>(tx: &Tx<K>, file: VolumeId, inode: &Inode) -> Result<(), MdsError> {
+pub(super) fn refuse_if_layered_file(tx: &Tx, file: VolumeId, inode: &Inode) -> Result<(), MdsError> {
     let id = InodeId(file.0);
     if is_layered_file(tx, id, inode) || (inode.kind == InodeKind::File && layers::extras(tx, file).cut.is_some()) {
         return Err(MdsError::Refused(format!(
@@ -256,7 +255,7 @@ pub(super) fn refuse_if_layered_file<K: Kv>(tx: &Tx<K>, file: VolumeId, inode: &
 }
 
 /// The end of a plain file or of its last chunk, whichever is higher. Its holder may not have reported its size.
-pub(super) fn plain_file_end<K: Kv>(tx: &Tx<K>, fleet: &Fleet, file: VolumeId, inode: &Inode) -> Result<u64, MdsError> {
+pub(super) fn plain_file_end(tx: &Tx, fleet: &Fleet, file: VolumeId, inode: &Inode) -> Result<u64, MdsError> {
     let mut end = inode.size;
     while end <= LAYERED_SIZE_MAX {
         let next = end.div_ceil(inode.policy.chunk_size());
@@ -268,21 +267,21 @@ pub(super) fn plain_file_end<K: Kv>(tx: &Tx<K>, fleet: &Fleet, file: VolumeId, i
 }
 
 /// The first layer of a plain file with a pending cut. It stays in the file's own inode.
-pub(super) fn first_layer<K: Kv>(tx: &Tx<K>, fleet: &Fleet, file: VolumeId) -> Result<(LayerId, Layer), MdsError> {
+pub(super) fn first_layer(tx: &Tx, fleet: &Fleet, file: VolumeId) -> Result<(LayerId, Layer), MdsError> {
     let ended = || MdsError::NotFound(format!("a cut of {}", InodeId(file.0)));
     let (_, CutMember { layer, marker, .. }) = cut::cut_member(tx, file).ok_or_else(ended)?;
     let size = capacity_for(plain_file_end(tx, fleet, file, &file_inode(tx, file)?)?);
     Ok((layer, root(file, file, marker, size)))
 }
 
-pub(crate) fn holds_head<K: Kv>(tx: &Tx<K>, sessions: &Sessions, client: ClientId, volume: VolumeId) -> bool {
+pub(crate) fn holds_head(tx: &Tx, sessions: &Sessions, client: ClientId, volume: VolumeId) -> bool {
     layers::data_inode(tx, sessions, layers::head_data(tx, volume)).lease.exclusive == Some(client)
 }
 
 /// Whether a file that is being truncated has layers. Its holder has then discarded what lies past the new end,
 /// and no chunks are dropped.
-pub(crate) fn shrinks_in_layers<K: Kv>(
-    tx: &Tx<K>,
+pub(crate) fn shrinks_in_layers(
+    tx: &Tx,
     sessions: &Sessions,
     client: ClientId,
     id: InodeId,
@@ -296,13 +295,13 @@ pub(crate) fn shrinks_in_layers<K: Kv>(
 }
 
 /// The file whose head has this data volume.
-pub(super) fn file_of_head<K: Kv>(tx: &Tx<K>, data: VolumeId) -> Option<(InodeId, Inode)> {
+pub(super) fn file_of_head(tx: &Tx, data: VolumeId) -> Option<(InodeId, Inode)> {
     let DataRole::Layer(id) = layers::role(tx, data)? else { return None };
     let head = layers::layer(tx, id).ok().filter(|layer| layer.state == LayerState::Head && layer.volume != data)?;
     Some((InodeId(head.volume.0), file_inode(tx, head.volume).ok()?))
 }
 
-pub(crate) fn pinned_size<K: Kv>(tx: &Tx<K>, layer: LayerId) -> Option<u64> {
+pub(crate) fn pinned_size(tx: &Tx, layer: LayerId) -> Option<u64> {
     tx.row(&keys::one(keys::PIN, layer.0))
 }
 

@@ -4,7 +4,6 @@ use crate::command::{Answer, Recipient};
 use crate::handlers::LayerHandler;
 use crate::layers::{self, files, merge, receive};
 use crate::nodes::sessions::Sessions;
-use crate::storage::kv::Kv;
 use crate::storage::record::Inode;
 use crate::storage::versioned::DataRole;
 use crate::stripes::{self, pruning};
@@ -15,7 +14,7 @@ use cairn_wire::mds::encryption::Encryption;
 use cairn_wire::mds::layers::LayerState;
 use cairn_wire::mds::{InodeKind, LeaseMode, MdsError, MdsReply, Push};
 
-impl<K: Kv> LayerHandler<'_, K> {
+impl LayerHandler<'_> {
     pub(super) fn layer_acquire(&mut self, client: ClientId, data: VolumeId, mode: LeaseMode) -> Answer {
         let holds_head = |volume| has_lease_of_head(self.tx, &self.sessions, client, volume);
         let is_plain_file = layers::role(self.tx, data).is_none()
@@ -127,7 +126,7 @@ impl<K: Kv> LayerHandler<'_, K> {
 }
 
 /// Refuses a caller that would see only one layer of a volume.
-pub(crate) fn refuse_if_layered<K: Kv>(tx: &Tx<K>, volume: VolumeId) -> Result<(), MdsError> {
+pub(crate) fn refuse_if_layered(tx: &Tx, volume: VolumeId) -> Result<(), MdsError> {
     let inode = leases::volume_inode(tx, volume)?;
     files::refuse_if_layered_file(tx, volume, &inode)?;
     if inode.kind == InodeKind::Volume && layers::extras(tx, volume).encoding.is_some() {
@@ -153,7 +152,7 @@ pub(crate) fn refuse_if_layered<K: Kv>(tx: &Tx<K>, volume: VolumeId) -> Result<(
     Ok(())
 }
 
-fn has_lease_of_head<K: Kv>(tx: &Tx<K>, sessions: &Sessions, client: ClientId, volume: VolumeId) -> bool {
+fn has_lease_of_head(tx: &Tx, sessions: &Sessions, client: ClientId, volume: VolumeId) -> bool {
     let is_held = || {
         layers::data_inode(tx, sessions, layers::head_data(tx, volume)).lease.holders().any(|holder| holder == client)
     };

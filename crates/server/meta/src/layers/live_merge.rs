@@ -9,7 +9,6 @@ use crate::jobs;
 use crate::layers::{self, files, merge};
 use crate::nodes::sessions::Sessions;
 use crate::redundancy::reserve;
-use crate::storage::kv::Kv;
 use crate::storage::versioned::Layer;
 use crate::stripes;
 use crate::tx::Tx;
@@ -23,7 +22,7 @@ use cairn_wire::mds::layers::LiveMerge;
 const FILES_LEVEL: Level = Level(6);
 
 /// The unnamed, replicated layer that only the head of a volume reads.
-fn parent_of<K: Kv>(tx: &Tx<K>, volume: VolumeId) -> Option<(LayerId, Layer)> {
+fn parent_of(tx: &Tx, volume: VolumeId) -> Option<(LayerId, Layer)> {
     let (head_id, head) = layers::head(tx, volume)?;
     let id = head.parent?;
     let parent = layers::layer(tx, head.parent?).ok()?;
@@ -33,7 +32,7 @@ fn parent_of<K: Kv>(tx: &Tx<K>, volume: VolumeId) -> Option<(LayerId, Layer)> {
 }
 
 /// See [`cairn_wire::mds::layers::LayerRequest::LiveMergeGet`].
-pub(super) fn state<K: Kv>(tx: &Tx<K>, sessions: &Sessions, volume: VolumeId) -> LiveMerge {
+pub(super) fn state(tx: &Tx, sessions: &Sessions, volume: VolumeId) -> LiveMerge {
     let has_writer = || layers::data_inode(tx, sessions, layers::head_data(tx, volume)).lease.exclusive.is_some();
     let owner =
         if tx.level() >= FILES_LEVEL { files::layer_owner(tx, volume) } else { catalog::block_volume(tx, volume) };
@@ -57,12 +56,12 @@ pub(super) fn state<K: Kv>(tx: &Tx<K>, sessions: &Sessions, volume: VolumeId) ->
     }
 }
 
-fn is_allowed<K: Kv>(tx: &Tx<K>, sessions: &Sessions, volume: VolumeId) -> bool {
+fn is_allowed(tx: &Tx, sessions: &Sessions, volume: VolumeId) -> bool {
     matches!(state(tx, sessions, volume), LiveMerge::Allowed | LiveMerge::Wanted)
 }
 
 /// True when `client` holds the head above this frozen layer, and may merge the two.
-pub(super) fn may_write<K: Kv>(tx: &Tx<K>, sessions: &Sessions, client: ClientId, id: LayerId) -> bool {
+pub(super) fn may_write(tx: &Tx, sessions: &Sessions, client: ClientId, id: LayerId) -> bool {
     let child = layers::children(tx, id, 1).first().and_then(|child| layers::layer(tx, *child).ok());
     child.is_some_and(|Layer { volume, .. }| {
         parent_of(tx, volume).is_some_and(|(parent, _)| parent == id)
@@ -72,8 +71,8 @@ pub(super) fn may_write<K: Kv>(tx: &Tx<K>, sessions: &Sessions, client: ClientId
 }
 
 /// See [`cairn_wire::mds::layers::LayerRequest::LiveMergeCommit`].
-pub(super) fn commit<K: Kv>(
-    layers: &mut LayerHandler<'_, K>,
+pub(super) fn commit(
+    layers: &mut LayerHandler<'_>,
     client: ClientId,
     volume: VolumeId,
     (source, source_epoch): (VolumeId, Epoch),

@@ -4,9 +4,9 @@
 
 use crate::layers::{self, files};
 use crate::storage::keys;
-use crate::storage::kv::Kv;
 use crate::storage::versioned::Layer;
 use crate::tx::Tx;
+use cairn_stdx::ColdSort;
 use cairn_types::VolumeId;
 use cairn_wire::mds::jobs::LEVEL;
 use cairn_wire::mds::layers::{CHAIN_DEPTH_LONG, LongChain};
@@ -19,7 +19,7 @@ fn key(volume: VolumeId) -> [u8; 9] {
     keys::one(keys::LONG_CHAIN, volume.0)
 }
 
-pub(super) fn note_new_head<K: Kv>(tx: &mut Tx<K>, head: &Layer) {
+pub(super) fn note_new_head(tx: &mut Tx, head: &Layer) {
     if tx.level() < LEVEL {
         return;
     }
@@ -32,24 +32,24 @@ pub(super) fn note_new_head<K: Kv>(tx: &mut Tx<K>, head: &Layer) {
 }
 
 /// Marks the block volumes whose chains have grown long at an earlier level. A full one never gets another head.
-pub(crate) fn adopt<K: Kv>(tx: &mut Tx<K>) {
-    for (_, volume) in tx.kv().scan(&[keys::NAME], &[keys::NAME + 1], usize::MAX) {
+pub(crate) fn adopt(tx: &mut Tx) {
+    for (_, volume) in tx.kv().scan_table(keys::NAME, usize::MAX) {
         if let Some((_, head)) = layers::head(tx, crate::state::decode_record(&volume)) {
             note_new_head(tx, &head);
         }
     }
 }
 
-pub(super) fn forget<K: Kv>(tx: &mut Tx<K>, volume: VolumeId) {
-    if tx.kv().get(&key(volume)).is_some() {
+pub(super) fn forget(tx: &mut Tx, volume: VolumeId) {
+    if tx.kv().contains(&key(volume)) {
         tx.delete(&key(volume));
     }
 }
 
-pub(super) fn list<K: Kv>(tx: &Tx<K>) -> Vec<LongChain> {
+pub(super) fn list(tx: &Tx) -> Vec<LongChain> {
     let mut chains = Vec::new();
     let mut layer_count = 0;
-    for (key, _) in tx.kv().scan(&[keys::LONG_CHAIN], &[keys::LONG_CHAIN + 1], LAYERS_MAX) {
+    for (key, _) in tx.kv().scan_table(keys::LONG_CHAIN, LAYERS_MAX) {
         let volume = VolumeId(keys::number(&key, 1));
         let depth = layers::extras(tx, volume).head.map_or(0, |head| layers::ancestry(tx, head).count());
         if depth >= CHAIN_DEPTH_LONG {
@@ -60,7 +60,7 @@ pub(super) fn list<K: Kv>(tx: &Tx<K>) -> Vec<LongChain> {
             break;
         }
     }
-    chains.sort_by_key(|chain| std::cmp::Reverse(chain.depth));
+    chains.cold_sort_by_key(|chain| std::cmp::Reverse(chain.depth));
     chains.truncate(LISTED_MAX);
     chains
 }

@@ -7,7 +7,6 @@ use crate::layers::{self, files};
 use crate::nodes::sessions::Sessions;
 use crate::redundancy::reserve;
 use crate::storage::keys;
-use crate::storage::kv::Kv;
 use crate::storage::record::Inode;
 use crate::storage::versioned::Layer;
 use crate::stripes::{self, sealing};
@@ -25,7 +24,7 @@ pub(crate) fn changed() -> MdsError {
 }
 
 /// See [`cairn_wire::mds::layers::LayerRequest::Reclaim`].
-pub(super) fn reclaim<K: Kv>(layers: &mut LayerHandler<'_, K>, volume: VolumeId) -> Answer {
+pub(super) fn reclaim(layers: &mut LayerHandler<'_>, volume: VolumeId) -> Answer {
     let policy = files::layer_owner(layers.tx, volume)?.policy;
     let width = sealing::form_of(layers.tx, volume).map_or(policy.replicas.into(), |form| form.encoding.shards());
     let is_tight = reserve::is_tight(layers.tx, &layers.fleet, &policy, width);
@@ -46,31 +45,26 @@ pub(super) fn reclaim<K: Kv>(layers: &mut LayerHandler<'_, K>, volume: VolumeId)
 }
 
 /// True when a running job copies this layer into its parent.
-fn is_being_merged<K: Kv>(tx: &Tx<K>, sessions: &Sessions, layer: &Layer) -> bool {
+fn is_being_merged(tx: &Tx, sessions: &Sessions, layer: &Layer) -> bool {
     let job = layer.parent.and_then(|parent| jobs::job(tx, sessions, layers::layer(tx, parent).ok()?.job?).ok());
     reserve::is_enabled(tx) && job.is_some_and(|job| job.info.state == JobState::Running)
 }
 
 /// The parent of a frozen layer that `client` is merging. It may then free the blocks that it has copied there.
-pub(super) fn merge_target<K: Kv>(
-    tx: &Tx<K>,
-    sessions: &Sessions,
-    client: ClientId,
-    child: &Layer,
-) -> Option<(LayerId, Layer)> {
+pub(super) fn merge_target(tx: &Tx, sessions: &Sessions, client: ClientId, child: &Layer) -> Option<(LayerId, Layer)> {
     let id = child.parent.filter(|_| reserve::is_enabled(tx) && stripes::sealed(tx, child.data).is_none())?;
     let parent = layers::layer(tx, id).ok()?;
     let job = jobs::owned_job(tx, sessions, client, parent.job?).ok()?;
     may_merge(tx, sessions, job.info.id, id, &parent).then_some((id, parent))
 }
 
-fn may_merge<K: Kv>(tx: &Tx<K>, sessions: &Sessions, job: u64, id: LayerId, parent: &Layer) -> bool {
+fn may_merge(tx: &Tx, sessions: &Sessions, job: u64, id: LayerId, parent: &Layer) -> bool {
     let child = merge_source(tx, id, parent).and_then(|child| layers::layer(tx, child).ok());
     child.is_some_and(|child| jobs::locks::are_free(tx, sessions, job, &[parent.volume, child.volume]))
 }
 
 /// From now on the parent may have the only copy of a block of its child, wherever that lies.
-pub(super) fn adopt_blocks<K: Kv>(layers: &mut LayerHandler<'_, K>, (id, parent): (LayerId, Layer), child: &Layer) {
+pub(super) fn adopt_blocks(layers: &mut LayerHandler<'_>, (id, parent): (LayerId, Layer), child: &Layer) {
     let policy = layers::data_inode(layers.tx, &layers.sessions, child.data).policy;
     layers.volumes().set_data_policy(parent.data, policy);
     if parent.span < child.span {
@@ -78,7 +72,7 @@ pub(super) fn adopt_blocks<K: Kv>(layers: &mut LayerHandler<'_, K>, (id, parent)
     }
 }
 
-impl<K: Kv> LayerHandler<'_, K> {
+impl LayerHandler<'_> {
     pub(super) fn queue_merge(&mut self, id: LayerId, child_id: LayerId, may_freeze: bool) {
         let mut layer = layers::layer(self.tx, id).expect("found by the caller");
         let child = layers::layer(self.tx, child_id).expect("indexed");
@@ -209,13 +203,13 @@ impl<K: Kv> LayerHandler<'_, K> {
 }
 
 /// The lowest layer of a clone, whose parent belongs to another volume.
-pub(crate) fn clone_root<K: Kv>(tx: &Tx<K>, volume: VolumeId) -> Option<(LayerId, Layer)> {
+pub(crate) fn clone_root(tx: &Tx, volume: VolumeId) -> Option<(LayerId, Layer)> {
     let own = layers::ancestry(tx, layers::extras(tx, volume).head?).take_while(|(_, layer)| layer.volume == volume);
     own.last().filter(|(_, layer)| layer.parent.is_some())
 }
 
 /// The only child of an unnamed frozen layer.
-pub(super) fn merge_source<K: Kv>(tx: &Tx<K>, id: LayerId, layer: &Layer) -> Option<LayerId> {
+pub(super) fn merge_source(tx: &Tx, id: LayerId, layer: &Layer) -> Option<LayerId> {
     let children = layers::children(tx, id, 2);
     let is_only = children.len() == 1 || planted!("merge_ignores_second_child");
     let is_only = is_only && files::pinned_size(tx, id).is_none();
@@ -223,13 +217,7 @@ pub(super) fn merge_source<K: Kv>(tx: &Tx<K>, id: LayerId, layer: &Layer) -> Opt
 }
 
 /// True when `client` runs the job that writes into this frozen layer.
-pub(super) fn may_rewrite<K: Kv>(
-    tx: &Tx<K>,
-    sessions: &Sessions,
-    client: ClientId,
-    id: LayerId,
-    layer: &Layer,
-) -> bool {
+pub(super) fn may_rewrite(tx: &Tx, sessions: &Sessions, client: ClientId, id: LayerId, layer: &Layer) -> bool {
     if stripes::sealed(tx, layer.data).is_some() {
         return false;
     }
@@ -241,12 +229,7 @@ pub(super) fn may_rewrite<K: Kv>(
 }
 
 /// Refuses unless the last lease of `data` had this epoch and came back cleanly.
-pub(crate) fn check_released<K: Kv>(
-    tx: &Tx<K>,
-    sessions: &Sessions,
-    data: VolumeId,
-    epoch: Epoch,
-) -> Result<(), MdsError> {
+pub(crate) fn check_released(tx: &Tx, sessions: &Sessions, data: VolumeId, epoch: Epoch) -> Result<(), MdsError> {
     let lease = layers::data_inode(tx, sessions, data).lease;
     if lease.epoch == epoch && lease.is_free() && !lease.unclean { Ok(()) } else { Err(changed()) }
 }

@@ -22,7 +22,6 @@ use crate::command::Answer;
 use crate::handlers::LayerHandler;
 use crate::nodes::sessions::Sessions;
 use crate::storage::keys;
-use crate::storage::kv::Kv;
 use crate::storage::record::{Inode, Policy};
 use crate::storage::versioned::{DataRole, Layer, VolumeExtras};
 use crate::tx::Tx;
@@ -50,7 +49,7 @@ impl Layer {
     }
 }
 
-impl<K: Kv> LayerHandler<'_, K> {
+impl LayerHandler<'_> {
     pub(crate) fn layer_call(&mut self, client: ClientId, request: LayerRequest) -> Answer {
         use LayerRequest::*;
         match request {
@@ -202,58 +201,58 @@ impl<K: Kv> LayerHandler<'_, K> {
     }
 }
 
-pub(crate) fn layer<K: Kv>(tx: &Tx<K>, id: LayerId) -> Result<Layer, MdsError> {
+pub(crate) fn layer(tx: &Tx, id: LayerId) -> Result<Layer, MdsError> {
     tx.row(&keys::one(keys::LAYER, id.0)).ok_or_else(|| MdsError::NotFound(id.to_string()))
 }
 
 /// A layer and its ancestors. The chain ends early where a recovery could not find a parent.
-pub(crate) fn ancestry<K: Kv>(tx: &Tx<K>, id: LayerId) -> impl Iterator<Item = (LayerId, Layer)> {
+pub(crate) fn ancestry(tx: &Tx, id: LayerId) -> impl Iterator<Item = (LayerId, Layer)> {
     let load = move |id: LayerId| Some((id, self::layer(tx, id).ok()?));
     std::iter::successors(load(id), move |(_, layer)| load(layer.parent?))
 }
 
-pub(crate) fn children<K: Kv>(tx: &Tx<K>, id: LayerId, limit: usize) -> Vec<LayerId> {
+pub(crate) fn children(tx: &Tx, id: LayerId, limit: usize) -> Vec<LayerId> {
     tx.index_of(keys::CHILD, id.0, 0, limit).into_iter().map(LayerId).collect()
 }
 
-pub(crate) fn layers_of<K: Kv>(tx: &Tx<K>, volume: VolumeId) -> impl Iterator<Item = (LayerId, Layer)> {
+pub(crate) fn layers_of(tx: &Tx, volume: VolumeId) -> impl Iterator<Item = (LayerId, Layer)> {
     let ids = tx.index_of(keys::VOLUME_LAYER, volume.0, 0, usize::MAX).into_iter().map(LayerId);
     ids.map(move |id| (id, layer(tx, id).expect("the index names layers that exist")))
 }
 
-pub(crate) fn role<K: Kv>(tx: &Tx<K>, data: VolumeId) -> Option<DataRole> {
+pub(crate) fn role(tx: &Tx, data: VolumeId) -> Option<DataRole> {
     tx.row(&keys::one(keys::DATA_ROLE, data.0))
 }
 
-pub(crate) fn extras<K: Kv>(tx: &Tx<K>, volume: VolumeId) -> VolumeExtras {
+pub(crate) fn extras(tx: &Tx, volume: VolumeId) -> VolumeExtras {
     tx.row(&keys::one(keys::EXTRAS, volume.0)).unwrap_or_default()
 }
 
-pub(crate) fn head<K: Kv>(tx: &Tx<K>, volume: VolumeId) -> Option<(LayerId, Layer)> {
+pub(crate) fn head(tx: &Tx, volume: VolumeId) -> Option<(LayerId, Layer)> {
     let id = extras(tx, volume).head?;
     Some((id, layer(tx, id).expect("the head of a volume exists")))
 }
 
 /// The data volume whose lease is the lease of a block volume.
-pub(crate) fn head_data<K: Kv>(tx: &Tx<K>, volume: VolumeId) -> VolumeId {
+pub(crate) fn head_data(tx: &Tx, volume: VolumeId) -> VolumeId {
     self::head(tx, volume).map_or(volume, |(_, head)| head.data)
 }
 
 /// The inode of a data volume that is in use, without void holders.
-pub(crate) fn data_inode<K: Kv>(tx: &Tx<K>, sessions: &Sessions, data: VolumeId) -> Inode {
+pub(crate) fn data_inode(tx: &Tx, sessions: &Sessions, data: VolumeId) -> Inode {
     let mut inode = tx.inode(InodeId(data.0)).expect("a layer has its data volume");
     leases::lease_settle(sessions, &mut inode.lease);
     inode
 }
 
 /// `VOLUME@NAME` for a snapshot, otherwise the name of the layer's volume.
-pub(crate) fn layer_name<K: Kv>(tx: &Tx<K>, layer: &Layer) -> String {
+pub(crate) fn layer_name(tx: &Tx, layer: &Layer) -> String {
     let volume = files::owner_name(tx, layer.volume);
     layer.snapshot.as_ref().map_or(volume.clone(), |label| format!("{volume}@{}", label.name))
 }
 
 /// The name under which users know a volume, also when it is the data volume of a layer.
-pub(crate) fn shown_name<K: Kv>(tx: &Tx<K>, volume: VolumeId, inode: &Inode) -> String {
+pub(crate) fn shown_name(tx: &Tx, volume: VolumeId, inode: &Inode) -> String {
     match role(tx, volume) {
         Some(DataRole::Layer(id)) => self::layer(tx, id).map_or(id.to_string(), |layer| layer_name(tx, &layer)),
         Some(DataRole::Shard(data, _)) => match tx.inode(InodeId(data.0)) {

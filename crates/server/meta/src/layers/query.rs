@@ -6,7 +6,6 @@ use crate::layers::{self, cut, files};
 use crate::nodes::fleet::Fleet;
 use crate::nodes::sessions::Sessions;
 use crate::storage::keys;
-use crate::storage::kv::Kv;
 use crate::storage::versioned::{Layer, decode_row};
 use crate::stripes;
 use crate::tx::Tx;
@@ -21,7 +20,7 @@ const CHILDREN_MAX: usize = 256;
 /// Snapshots in one answer: with the longest names they still fit a frame.
 const SNAPSHOTS_MAX: usize = LIST_MAX / 2;
 
-pub(crate) fn layer_query<K: Kv>(tx: &Tx<K>, sessions: &Sessions, fleet: &Fleet, request: &LayerRequest) -> Answer {
+pub(crate) fn layer_query(tx: &Tx, sessions: &Sessions, fleet: &Fleet, request: &LayerRequest) -> Answer {
     match request {
         LayerRequest::Chain(of) => reply(LayerReply::Chain(Box::new(chain(tx, sessions, fleet, *of)?))),
         LayerRequest::Children { layer, after } => {
@@ -47,13 +46,13 @@ pub(crate) fn layer_query<K: Kv>(tx: &Tx<K>, sessions: &Sessions, fleet: &Fleet,
     }
 }
 
-pub(super) fn full_name<K: Kv>(tx: &Tx<K>, volume: VolumeId, name: &str) -> String {
+pub(super) fn full_name(tx: &Tx, volume: VolumeId, name: &str) -> String {
     let inode = catalog::block_volume(tx, volume);
     let volume = inode.map_or(volume.to_string(), |inode| String::from_utf8_lossy(&inode.text).into_owned());
     format!("{volume}@{}", crate::state::short(name))
 }
 
-pub(super) fn layer_info<K: Kv>(tx: &Tx<K>, sessions: &Sessions, id: LayerId, layer: Layer) -> LayerInfo {
+pub(super) fn layer_info(tx: &Tx, sessions: &Sessions, id: LayerId, layer: Layer) -> LayerInfo {
     let lease = layers::data_inode(tx, sessions, layer.data).lease;
     let Layer { data, volume, parent, state, size, span, snapshot, .. } = layer;
     let epoch = lease.epoch;
@@ -64,7 +63,7 @@ pub(super) fn layer_info<K: Kv>(tx: &Tx<K>, sessions: &Sessions, id: LayerId, la
 }
 
 /// The one layer of a plain volume.
-fn implicit_layer<K: Kv>(tx: &Tx<K>, sessions: &Sessions, volume: VolumeId, size: u64) -> LayerInfo {
+fn implicit_layer(tx: &Tx, sessions: &Sessions, volume: VolumeId, size: u64) -> LayerInfo {
     let data = volume;
     let state = LayerState::Head;
     let marker = [0; 32];
@@ -72,7 +71,7 @@ fn implicit_layer<K: Kv>(tx: &Tx<K>, sessions: &Sessions, volume: VolumeId, size
     layer_info(tx, sessions, LayerId(0), layer)
 }
 
-fn chain<K: Kv>(tx: &Tx<K>, sessions: &Sessions, fleet: &Fleet, of: ChainOf) -> Result<Chain, MdsError> {
+fn chain(tx: &Tx, sessions: &Sessions, fleet: &Fleet, of: ChainOf) -> Result<Chain, MdsError> {
     let (top, limits, cut, encoding) = match of {
         ChainOf::Layer(id) => (id, Default::default(), None, None),
         ChainOf::Volume(volume) => {
@@ -107,7 +106,7 @@ fn chain<K: Kv>(tx: &Tx<K>, sessions: &Sessions, fleet: &Fleet, of: ChainOf) -> 
     Ok(Chain { layers, marker: Some(first.marker), chunk_size, limits, cut, encoding })
 }
 
-fn frozen_map<K: Kv>(tx: &Tx<K>, fleet: &Fleet, data: VolumeId, epoch: Epoch, index: u64, limit: u32) -> Answer {
+fn frozen_map(tx: &Tx, fleet: &Fleet, data: VolumeId, epoch: Epoch, index: u64, limit: u32) -> Answer {
     if !leases::volume_inode(tx, data)
         .is_ok_and(|inode| (inode.nlink > 0 || inode.kind == InodeKind::File) && inode.lease.epoch == epoch)
     {
@@ -120,11 +119,11 @@ fn frozen_map<K: Kv>(tx: &Tx<K>, fleet: &Fleet, data: VolumeId, epoch: Epoch, in
 }
 
 /// The nearest snapshot at or below a layer.
-pub(crate) fn nearest_snapshot<K: Kv>(tx: &Tx<K>, from: Option<LayerId>) -> Option<(LayerId, Layer)> {
+pub(crate) fn nearest_snapshot(tx: &Tx, from: Option<LayerId>) -> Option<(LayerId, Layer)> {
     layers::ancestry(tx, from?).find(|(_, layer)| layer.snapshot.is_some())
 }
 
-fn snapshot_info<K: Kv>(tx: &Tx<K>, id: LayerId) -> SnapshotInfo {
+fn snapshot_info(tx: &Tx, id: LayerId) -> SnapshotInfo {
     let layer = layers::layer(tx, id).expect("a snapshot name leads to a layer");
     let volume = catalog::block_volume(tx, layer.volume).expect("a volume with snapshots cannot be deleted");
     SnapshotInfo {
@@ -138,12 +137,7 @@ fn snapshot_info<K: Kv>(tx: &Tx<K>, id: LayerId) -> SnapshotInfo {
     }
 }
 
-fn snapshot_list<K: Kv>(
-    tx: &Tx<K>,
-    volume: Option<VolumeId>,
-    after: Option<&(VolumeId, String)>,
-    limit: u32,
-) -> Answer {
+fn snapshot_list(tx: &Tx, volume: Option<VolumeId>, after: Option<&(VolumeId, String)>, limit: u32) -> Answer {
     let limit = (limit as usize).clamp(1, SNAPSHOTS_MAX);
     let prefix = volume.map_or(vec![keys::SNAPSHOT], |volume| keys::snapshot(volume, ""));
     let next = after.map(|(volume, name)| [keys::snapshot(*volume, name), vec![0]].concat());

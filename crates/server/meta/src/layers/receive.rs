@@ -6,7 +6,6 @@ use crate::handlers::LayerHandler;
 use crate::layers::{self, snapshots};
 use crate::nodes::sessions;
 use crate::storage::keys;
-use crate::storage::kv::Kv;
 use crate::storage::versioned::{Layer, decode_row};
 use crate::tx::Tx;
 use crate::volume::catalog::{self, check_size};
@@ -25,7 +24,7 @@ pub(super) fn check_marker(marker: &Marker) -> Result<(), MdsError> {
     }
 }
 
-impl<K: Kv> LayerHandler<'_, K> {
+impl LayerHandler<'_> {
     pub(super) fn receive_begin(
         &mut self,
         client: ClientId,
@@ -115,7 +114,7 @@ impl<K: Kv> LayerHandler<'_, K> {
     }
 
     pub(super) fn clear_abandoned_receives(&mut self) {
-        for (key, value) in self.tx.kv().scan(&[keys::RECEIVE], &[keys::RECEIVE + 1], STEP_RECEIVES) {
+        for (key, value) in self.tx.kv().scan_table(keys::RECEIVE, STEP_RECEIVES) {
             let client: ClientId = decode_row(&value);
             if !sessions::session_alive(&self.sessions, client) {
                 self.receive_abort(client, LayerId(keys::number(&key, 1))).expect("an abort is never refused");
@@ -124,6 +123,6 @@ impl<K: Kv> LayerHandler<'_, K> {
     }
 }
 
-pub(super) fn receiver<K: Kv>(tx: &Tx<K>, id: LayerId) -> Option<ClientId> {
+pub(super) fn receiver(tx: &Tx, id: LayerId) -> Option<ClientId> {
     tx.row(&keys::one(keys::RECEIVE, id.0))
 }

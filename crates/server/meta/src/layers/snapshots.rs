@@ -5,7 +5,6 @@ use crate::handlers::LayerHandler;
 use crate::layers::{self, cut, files};
 use crate::safeguards;
 use crate::storage::keys;
-use crate::storage::kv::Kv;
 use crate::storage::record::Inode;
 use crate::storage::versioned::Layer;
 use crate::tx::Tx;
@@ -18,7 +17,7 @@ use cairn_wire::mds::{MdsError, MdsReply, Severity};
 /// Longest name of a snapshot, in bytes.
 const SNAPSHOT_NAME_MAX: usize = 200;
 
-impl<K: Kv> LayerHandler<'_, K> {
+impl LayerHandler<'_> {
     pub(super) fn snapshot_rename(&mut self, id: LayerId, name: String) -> Answer {
         let mut layer = snapshot(self.tx, id)?;
         if let Some(label) = layer.snapshot.as_mut().filter(|label| label.name != name) {
@@ -161,17 +160,17 @@ pub(crate) fn check_name_syntax(name: &str) -> Result<(), MdsError> {
 }
 
 /// Refuses a name that is malformed or taken.
-pub(super) fn check_snapshot_name<K: Kv>(tx: &Tx<K>, volume: VolumeId, name: &str) -> Result<(), MdsError> {
+pub(super) fn check_snapshot_name(tx: &Tx, volume: VolumeId, name: &str) -> Result<(), MdsError> {
     check_name_syntax(name)?;
     let is_reserved = cut::cut_member(tx, volume).is_some_and(|(_, member)| member.name.as_deref() == Some(name));
-    if is_reserved || tx.kv().get(&keys::snapshot(volume, name)).is_some() {
+    if is_reserved || tx.kv().contains(&keys::snapshot(volume, name)) {
         return Err(MdsError::Exists(format!("snapshot `{}`", super::query::full_name(tx, volume, name))));
     }
     Ok(())
 }
 
 /// Refuses another layer over `parent` when the chain is too long.
-pub(crate) fn check_depth<K: Kv>(tx: &Tx<K>, parent: Option<LayerId>) -> Result<(), MdsError> {
+pub(crate) fn check_depth(tx: &Tx, parent: Option<LayerId>) -> Result<(), MdsError> {
     match parent.map_or(0, |parent| layers::ancestry(tx, parent).count()) {
         CHAIN_DEPTH_MAX.. => Err(MdsError::Refused(format!(
             "a chain has at most {CHAIN_DEPTH_MAX} layers; delete snapshots or flatten the volume first"
@@ -180,13 +179,13 @@ pub(crate) fn check_depth<K: Kv>(tx: &Tx<K>, parent: Option<LayerId>) -> Result<
     }
 }
 
-fn snapshot<K: Kv>(tx: &Tx<K>, id: LayerId) -> Result<Layer, MdsError> {
+fn snapshot(tx: &Tx, id: LayerId) -> Result<Layer, MdsError> {
     let layer = layers::layer(tx, id).ok().filter(|layer| layer.snapshot.is_some());
     layer.ok_or_else(|| MdsError::NotFound("the snapshot".into()))
 }
 
 /// A snapshot that new layers may be built on.
-pub(crate) fn frozen_snapshot<K: Kv>(tx: &Tx<K>, id: LayerId) -> Result<Layer, MdsError> {
+pub(crate) fn frozen_snapshot(tx: &Tx, id: LayerId) -> Result<Layer, MdsError> {
     let layer = snapshot(tx, id)?;
     if layer.state != LayerState::Frozen {
         return Err(MdsError::Refused(format!("{} is still being created; try again", layers::layer_name(tx, &layer))));

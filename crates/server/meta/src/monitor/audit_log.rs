@@ -6,7 +6,6 @@ use super::events;
 use crate::redundancy::repair::SECOND_NS;
 use crate::state::decode_record;
 use crate::storage::keys;
-use crate::storage::kv::Kv;
 use crate::storage::versioned::decode_row;
 use crate::tx::Tx;
 use cairn_types::Level;
@@ -46,11 +45,11 @@ impl Class {
         keys::two(keys::AUDIT, 0, self as u64)
     }
 
-    fn count<K: Kv>(self, tx: &Tx<K>) -> u64 {
+    fn count(self, tx: &Tx) -> u64 {
         tx.row(&self.count_key()).unwrap_or(0)
     }
 
-    fn count_max<K: Kv>(self, tx: &Tx<K>) -> u64 {
+    fn count_max(self, tx: &Tx) -> u64 {
         match self {
             Self::Changes => tx.config(KEPT),
             Self::Refusals => tx.config(KEPT) / 10,
@@ -58,32 +57,32 @@ impl Class {
     }
 
     /// The number of the oldest event, and when it was added.
-    fn oldest<K: Kv>(self, tx: &Tx<K>) -> Option<(u64, u64)> {
+    fn oldest(self, tx: &Tx) -> Option<(u64, u64)> {
         let (key, added_ns) = tx.kv().scan(&self.event_key(0), &self.event_key(u64::MAX), 1).pop()?;
         Some((keys::number(&key, 9), decode_row(&added_ns)))
     }
 }
 
 /// Keeps a new event if it is an audit event.
-pub(super) fn note<K: Kv>(tx: &mut Tx<K>, event: &ClusterEvent) {
+pub(super) fn note(tx: &mut Tx, event: &ClusterEvent) {
     let Some(class) = Class::of(&event.code).filter(|_| tx.level() >= LEVEL) else { return };
     let now_ns = tx.globals.clock_ns;
     tx.put_row(&class.event_key(event.number), &now_ns);
     tx.put_row(&class.count_key(), &(class.count(tx) + 1));
 }
 
-pub(super) fn keeps<K: Kv>(tx: &Tx<K>, number: u64) -> bool {
-    Class::ALL.iter().any(|class| tx.kv().get(&class.event_key(number)).is_some())
+pub(super) fn keeps(tx: &Tx, number: u64) -> bool {
+    Class::ALL.iter().any(|class| tx.kv().contains(&class.event_key(number)))
 }
 
 /// Keeps the audit events that were added at an earlier level.
-pub(crate) fn adopt<K: Kv>(tx: &mut Tx<K>) {
-    for (_, event) in tx.kv().scan(&[keys::EVENT], &[keys::EVENT + 1], usize::MAX) {
+pub(crate) fn adopt(tx: &mut Tx) {
+    for (_, event) in tx.kv().scan_table(keys::EVENT, usize::MAX) {
         note(tx, &decode_record(&event));
     }
 }
 
-pub(crate) fn tick<K: Kv>(tx: &mut Tx<K>) {
+pub(crate) fn tick(tx: &mut Tx) {
     for class in Class::ALL {
         for _ in 0..DROPPED_MAX {
             let Some((number, added_ns)) = class.oldest(tx) else { break };
@@ -104,7 +103,7 @@ pub(crate) fn tick<K: Kv>(tx: &mut Tx<K>) {
     }
 }
 
-fn warn_of_overflow<K: Kv>(tx: &mut Tx<K>, age_seconds: u64) {
+fn warn_of_overflow(tx: &mut Tx, age_seconds: u64) {
     let key = keys::two(keys::AUDIT, 0, 0);
     let now_ns = tx.globals.clock_ns;
     if tx.row(&key).is_some_and(|warned_ns: u64| now_ns < warned_ns + WARN_EVERY_NS) {

@@ -10,7 +10,6 @@ use crate::redundancy::repair::{self, state_of};
 use crate::redundancy::upkeep::Upkeep;
 use crate::state::{Meta, decode_record};
 use crate::storage::keys;
-use crate::storage::kv::Kv;
 use crate::storage::record::{Chunk, ChunkState, Standing};
 use crate::stripes::GroupId;
 use crate::stripes::census::{self as groups, Correction, GroupCensus};
@@ -169,7 +168,7 @@ impl Census {
     }
 }
 
-impl<K: Kv> Meta<K> {
+impl Meta {
     /// Reads the next records into the census. True while there are more.
     pub fn collect_census(&mut self) -> bool {
         let (volume, index) = match self.upkeep.census.progress {
@@ -196,7 +195,7 @@ impl<K: Kv> Meta<K> {
 }
 
 /// The chunks by state, and whether that is exact. It is not while a sweep is needed to tell.
-pub(crate) fn counts<K: Kv>(tx: &Tx<K>, fleet: &Fleet, upkeep: &Upkeep) -> (ChunkCounts, bool) {
+pub(crate) fn counts(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep) -> (ChunkCounts, bool) {
     let census = &upkeep.census;
     let recorded = tx.globals.counts;
     let swept = swept(tx);
@@ -236,22 +235,22 @@ pub(crate) fn counts<K: Kv>(tx: &Tx<K>, fleet: &Fleet, upkeep: &Upkeep) -> (Chun
 }
 
 /// What the sweeps will change in the records of stripe groups, as far as that is known.
-pub(crate) fn group_correction<K: Kv>(tx: &Tx<K>, fleet: &Fleet, upkeep: &Upkeep) -> Correction {
+pub(crate) fn group_correction(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep) -> Correction {
     let swept = swept(tx);
     let known = (!swept.is_empty() && can_tell(tx, upkeep))
         .then(|| groups::correction(tx, fleet, upkeep, &weights(fleet), &swept));
     known.flatten().map(|(correction, _)| correction).unwrap_or_default()
 }
 
-fn can_tell<K: Kv>(tx: &Tx<K>, upkeep: &Upkeep) -> bool {
+fn can_tell(tx: &Tx, upkeep: &Upkeep) -> bool {
     upkeep.census.progress == Progress::Complete
         && upkeep.damaged.len() <= DAMAGED_MAX
         && !witness::is_any_unsure(tx, upkeep)
 }
 
 /// The servers whose chunks are being swept.
-fn swept<K: Kv>(tx: &Tx<K>) -> Vec<CsId> {
-    let sweeps = tx.kv().scan(&[keys::SWEEP], &[keys::SWEEP + 1], usize::MAX);
+fn swept(tx: &Tx) -> Vec<CsId> {
+    let sweeps = tx.kv().scan_table(keys::SWEEP, usize::MAX);
     sweeps.iter().map(|(key, _)| CsId(u32::from_be_bytes(key[1..5].try_into().expect("four bytes")))).collect()
 }
 

@@ -3,7 +3,6 @@
 use crate::layers;
 use crate::state::Meta;
 use crate::storage::keys;
-use crate::storage::kv::Kv;
 use crate::storage::record::Inode;
 use crate::storage::versioned::DataRole;
 use crate::tx::Tx;
@@ -13,7 +12,7 @@ use cairn_wire::mds::file_layers::SEALED_FILE_SIZE_MIN;
 use cairn_wire::mds::services::Change;
 use std::collections::BTreeSet;
 
-impl<K: Kv> Meta<K> {
+impl Meta {
     /// What the last command changed.
     pub fn take_changes(&mut self) -> BTreeSet<Change> {
         let mut changes = std::mem::take(&mut self.tx.changes);
@@ -25,7 +24,7 @@ impl<K: Kv> Meta<K> {
     }
 }
 
-impl<K: Kv> Tx<K> {
+impl Tx {
     pub(crate) fn note(&mut self, change: Change) {
         if let Change::Volume(volume) | Change::Snapshots(volume) = change {
             self.changes.insert(Change::Encoded(volume));

@@ -5,7 +5,6 @@ use super::audit_log;
 use crate::command::MetaEffect;
 use crate::state::decode_record;
 use crate::storage::keys;
-use crate::storage::kv::Kv;
 use crate::storage::versioned::decode_row;
 use crate::tx::Tx;
 use cairn_types::Level;
@@ -16,7 +15,7 @@ use cairn_wire::mds::{ClusterEvent, LIST_MAX, MdsReply, Severity};
 /// Most facts in one reply. That of an audit event may have 8 KiB.
 const FACTS_MAX: usize = 256;
 
-impl<K: Kv> Tx<K> {
+impl Tx {
     /// Adds an event. Events may come with a refusal, so they do not count as a change.
     pub(crate) fn event(&mut self, severity: Severity, code: &str, text: String) {
         let number = self.globals.last_event + 1;
@@ -50,7 +49,7 @@ impl<K: Kv> Tx<K> {
     }
 }
 
-pub(super) fn delete<K: Kv>(tx: &mut Tx<K>, number: u64) {
+pub(super) fn delete(tx: &mut Tx, number: u64) {
     tx.delete(&keys::one(keys::EVENT, number));
     let fact = keys::one(keys::EVENT_FACT, number);
     if tx.row::<EventFact>(&fact).is_some() {
@@ -58,14 +57,14 @@ pub(super) fn delete<K: Kv>(tx: &mut Tx<K>, number: u64) {
     }
 }
 
-pub(crate) fn event_facts<K: Kv>(tx: &Tx<K>, after: u64) -> ServiceReply {
+pub(crate) fn event_facts(tx: &Tx, after: u64) -> ServiceReply {
     let from = keys::one(keys::EVENT_FACT, after.saturating_add(1));
     let rows = tx.kv().scan(&from, &[keys::EVENT_FACT + 1], FACTS_MAX);
     let facts = rows.iter().map(|(key, value)| (keys::number(key, 1), decode_row(value))).collect();
     ServiceReply::EventFacts { facts, end: rows.len() < FACTS_MAX }
 }
 
-pub(crate) fn events<K: Kv>(tx: &Tx<K>, after: u64, limit: u32) -> MdsReply {
+pub(crate) fn events(tx: &Tx, after: u64, limit: u32) -> MdsReply {
     let limit = (limit as usize).clamp(1, LIST_MAX);
     let events = tx.kv().scan(&keys::one(keys::EVENT, after.saturating_add(1)), &[keys::EVENT + 1], limit);
     MdsReply::Events(events.iter().map(|(_, value)| decode_record(value)).collect())

@@ -12,7 +12,6 @@ use crate::nodes::mds_health::UnhealthyMds;
 use crate::nodes::sessions::Sessions;
 use crate::redundancy::upkeep::Upkeep;
 use crate::storage::keys;
-use crate::storage::kv::Kv;
 use crate::storage::record::Chunk;
 use crate::tx::Tx;
 use cairn_types::{ClientId, CsId, HostId, InodeId, VolumeId};
@@ -76,13 +75,7 @@ fn names(servers: &[CsId]) -> String {
 
 /// Says how the cluster is when that changed, with the servers that are active. While the leader has not
 /// heard many of them (`is_in_doubt`), it does not call the cluster healthy.
-pub(crate) fn tell_health<K: Kv>(
-    tx: &mut Tx<K>,
-    fleet: &Fleet,
-    upkeep: &Upkeep,
-    unhealthy: &UnhealthyMds,
-    is_in_doubt: bool,
-) {
+pub(crate) fn tell_health(tx: &mut Tx, fleet: &Fleet, upkeep: &Upkeep, unhealthy: &UnhealthyMds, is_in_doubt: bool) {
     let key = keys::server(keys::HEALTH, CsId(0));
     let told: Option<Told> = tx.record(&key);
     let count = |state: CsState| fleet.servers.values().filter(|server| server.state() == state).count() as u32;
@@ -131,9 +124,9 @@ pub(crate) fn tell_health<K: Kv>(
 }
 
 /// A chunk went offline: the first one is remembered, to be told with those that follow.
-pub(crate) fn note_offline<K: Kv>(tx: &mut Tx<K>, volume: VolumeId, chunk: &Chunk) {
+pub(crate) fn note_offline(tx: &mut Tx, volume: VolumeId, chunk: &Chunk) {
     let key = [keys::OFFLINE];
-    if tx.kv().get(&key).is_some() {
+    if tx.kv().contains(&key) {
         return;
     }
     let cs = chunk.currents().next().expect("rule 13: each chunk has a current replica");
@@ -142,7 +135,7 @@ pub(crate) fn note_offline<K: Kv>(tx: &mut Tx<K>, volume: VolumeId, chunk: &Chun
 }
 
 /// Says once that chunks are offline, and once that none is any more.
-pub(crate) fn tell_offline<K: Kv>(tx: &mut Tx<K>) {
+pub(crate) fn tell_offline(tx: &mut Tx) {
     let key = [keys::OFFLINE];
     let Some(first) = tx.record::<OutOfReach>(&key) else { return };
     let count = tx.globals.counts.offline;
@@ -175,7 +168,7 @@ pub(crate) fn tell_offline<K: Kv>(tx: &mut Tx<K>) {
 }
 
 /// A new leader says how the cluster is, even if nothing changed.
-pub(crate) fn tell_health_again<K: Kv>(tx: &mut Tx<K>) {
+pub(crate) fn tell_health_again(tx: &mut Tx) {
     let key = keys::server(keys::HEALTH, CsId(0));
     if let Some(told) = tx.record::<Told>(&key) {
         tx.put_record(&key, &Told { health: ClusterHealth::Unknown, ..told });
@@ -184,7 +177,7 @@ pub(crate) fn tell_health_again<K: Kv>(tx: &mut Tx<K>) {
 
 /// Counts that a server is unreachable or back. If that is worth an event, completes its text and returns whether
 /// the server is flapping.
-pub(crate) fn may_tell_presence<K: Kv>(tx: &mut Tx<K>, cs: CsId, text: &mut String) -> Option<bool> {
+pub(crate) fn may_tell_presence(tx: &mut Tx, cs: CsId, text: &mut String) -> Option<bool> {
     let (nth, unsaid) = count_sway(tx, &keys::server(keys::HEALTH, cs));
     if unsaid > 0 {
         text.push_str(&format!("; {unsaid} earlier state changes were not logged"));
@@ -199,7 +192,7 @@ pub(crate) fn may_tell_presence<K: Kv>(tx: &mut Tx<K>, cs: CsId, text: &mut Stri
 
 /// Says what is wrong with one copy on a server. All its copies may fail for one reason, and then a few stand for
 /// the others.
-pub(crate) fn tell_of_copy<K: Kv>(tx: &mut Tx<K>, severity: Severity, code: &str, cs: CsId, mut text: String) {
+pub(crate) fn tell_of_copy(tx: &mut Tx, severity: Severity, code: &str, cs: CsId, mut text: String) {
     let (nth, unsaid) = count_sway(tx, &keys::server(keys::HEALTH, CsId(cs.0 | COPIES_OF)));
     if unsaid > 0 {
         text.push_str(&format!("; {unsaid} more replica failures on {cs} were not logged"));
@@ -215,7 +208,7 @@ pub(crate) fn tell_of_copy<K: Kv>(tx: &mut Tx<K>, severity: Severity, code: &str
 /// A refused call had changed something, which is a mistake of this program. Every server makes it alike, and again
 /// whenever it reads its log: to stop for it would end the cluster for good and protect nothing. So it is told, and
 /// [`crate::Meta::check`] does not let it pass.
-pub(crate) fn tell_half_done<K: Kv>(tx: &mut Tx<K>, refusal: &MdsError) {
+pub(crate) fn tell_half_done(tx: &mut Tx, refusal: &MdsError) {
     let (nth, _) = count_sway(tx, &keys::server(keys::HEALTH, HALF_DONE));
     if nth <= SWAYS_MAX {
         let text = format!("a call was refused after it had changed something; please report this: {refusal}");
@@ -224,13 +217,13 @@ pub(crate) fn tell_half_done<K: Kv>(tx: &mut Tx<K>, refusal: &MdsError) {
 }
 
 /// True when a refused call has ever changed something.
-pub(crate) fn is_half_done<K: Kv>(tx: &Tx<K>) -> bool {
-    tx.kv().get(&keys::server(keys::HEALTH, HALF_DONE)).is_some()
+pub(crate) fn is_half_done(tx: &Tx) -> bool {
+    tx.kv().contains(&keys::server(keys::HEALTH, HALF_DONE))
 }
 
 /// Counts something that may happen over and over. Returns how often it did lately, and how many times before that
 /// were too many to be told.
-fn count_sway<K: Kv>(tx: &mut Tx<K>, key: &[u8]) -> (u32, u32) {
+fn count_sway(tx: &mut Tx, key: &[u8]) -> (u32, u32) {
     let now = tx.globals.clock_ns;
     let old: FlapCounter = tx.record(key).unwrap_or_default();
     let is_over = now >= old.since_ns.saturating_add(SWAY_NS);
@@ -245,7 +238,7 @@ fn count_sway<K: Kv>(tx: &mut Tx<K>, key: &[u8]) -> (u32, u32) {
 
 /// Says what a disk did wrong for the first time since its server started. Of damaged blocks there are events of
 /// their own.
-pub(crate) fn tell_flags<K: Kv>(tx: &mut Tx<K>, fleet: &Fleet, cs: CsId, new: CsFlags) {
+pub(crate) fn tell_flags(tx: &mut Tx, fleet: &Fleet, cs: CsId, new: CsFlags) {
     for (flag, letter, what) in CsFlags::ALL {
         if new.has(flag) && flag != CsFlags::DAMAGED {
             let text = hard_error(fleet, cs, &format!("{what} (flag {letter})"));
@@ -261,7 +254,7 @@ pub(crate) fn hard_error(fleet: &Fleet, cs: CsId, what: &str) -> String {
 }
 
 /// The directory of a chunk server was not there when it was to start: its disk is not mounted, most likely.
-pub(crate) fn cs_missing<K: Kv>(tx: &mut Tx<K>, fleet: &mut Fleet, host: HostId, repository: &str) -> Answer {
+pub(crate) fn cs_missing(tx: &mut Tx, fleet: &mut Fleet, host: HostId, repository: &str) -> Answer {
     // From level 3 on, the path may also be that of the journal in a server's directory.
     let is_server = fleet.servers.values().any(|it| it.location.host == host && it.repository == repository);
     let (repository, flag) = match repository.strip_suffix("/journal") {
@@ -300,7 +293,7 @@ pub(crate) fn requester(sessions: &Sessions, client: ClientId) -> String {
 }
 
 /// A volume by its name; a file has only its number here.
-pub(crate) fn what_is<K: Kv>(tx: &Tx<K>, volume: VolumeId) -> String {
+pub(crate) fn what_is(tx: &Tx, volume: VolumeId) -> String {
     match tx.inode(InodeId(volume.0)) {
         Ok(inode) if !inode.text.is_empty() || inode.is_hidden() => {
             format!("volume {}", layers::shown_name(tx, volume, &inode))

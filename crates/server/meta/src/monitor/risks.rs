@@ -5,7 +5,6 @@ use crate::nodes::fleet::Fleet;
 use crate::nodes::lost_writes;
 use crate::redundancy::upkeep::Upkeep;
 use crate::redundancy::{colocation, damaged, repair};
-use crate::storage::kv::Kv;
 use crate::storage::record::Chunk;
 use crate::stripes;
 use crate::tx::Tx;
@@ -19,7 +18,7 @@ use std::collections::BTreeSet;
 const CHUNKS_MAX: usize = 4096;
 const NAMED_MAX: usize = 5;
 
-pub(crate) fn query<K: Kv>(tx: &Tx<K>, fleet: &Fleet, upkeep: &Upkeep, request: &RiskRequest) -> RiskReply {
+pub(crate) fn query(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep, request: &RiskRequest) -> RiskReply {
     let colocated_chunks = colocation::fault_count(tx, fleet);
     match request {
         RiskRequest::Status => {
@@ -48,7 +47,7 @@ pub(crate) fn query<K: Kv>(tx: &Tx<K>, fleet: &Fleet, upkeep: &Upkeep, request: 
 }
 
 /// True when the chunk keeps its minimum and an intact replica, or its stripe group enough shards.
-fn survives<K: Kv>(tx: &Tx<K>, fleet: &Fleet, upkeep: &Upkeep, chunk: &Chunk, stopped: &BTreeSet<CsId>) -> bool {
+fn survives(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep, chunk: &Chunk, stopped: &BTreeSet<CsId>) -> bool {
     let is_left = |cs: &CsId| !stopped.contains(cs) && repair::standing(fleet, *cs).answers();
     let is_readable = |chunk: &Chunk| chunk.currents().filter(is_left).any(|cs| !damaged::is_marked(upkeep, chunk, cs));
     stripes::health::has_enough_shards(tx, chunk, &is_readable).unwrap_or_else(|| {

@@ -9,7 +9,6 @@ use crate::redundancy::upkeep::Upkeep;
 use crate::redundancy::{colocation, placement, queue};
 use crate::state::Meta;
 use crate::storage::keys;
-use crate::storage::kv::Kv;
 use crate::storage::record::{SessionState, Standing};
 use crate::stripes;
 use crate::tx::Tx;
@@ -17,7 +16,7 @@ use cairn_types::{ClientId, ClusterId, CsId, HostId, InodeId, VolumeId};
 use cairn_wire::mds::{ChunkCounts, ClusterHealth, ClusterStat, CsInfo, CsState, MdsReply, SessionInfo};
 use std::collections::BTreeMap;
 
-impl<K: Kv> Meta<K> {
+impl Meta {
     /// The chunk servers as callers see them, removed ones included.
     pub fn cs_infos(&self) -> Vec<CsInfo> {
         self.fleet.servers.keys().map(|cs| cs_info(&self.fleet, *cs)).collect()
@@ -118,19 +117,19 @@ pub(crate) fn cs_info(fleet: &Fleet, cs: CsId) -> CsInfo {
     info
 }
 
-pub(crate) fn topology<K: Kv>(tx: &Tx<K>, fleet: &Fleet, cs: Vec<CsInfo>) -> MdsReply {
+pub(crate) fn topology(tx: &Tx, fleet: &Fleet, cs: Vec<CsInfo>) -> MdsReply {
     let mds = members::members(tx).collect();
     let is_member = |cs: &CsId| fleet.servers.get(cs).is_some_and(|server| !server.dropped);
     let disks = fleet.disks.iter().filter(|(cs, _)| is_member(cs)).map(|(cs, disk)| (*cs, *disk)).collect();
     MdsReply::Topology { revision: tx.globals.topology_revision, mds, cs, disks }
 }
 
-pub(crate) fn health<K: Kv>(tx: &Tx<K>, fleet: &Fleet, upkeep: &Upkeep, unhealthy: &UnhealthyMds) -> ClusterHealth {
+pub(crate) fn health(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep, unhealthy: &UnhealthyMds) -> ClusterHealth {
     health_with(tx, fleet, upkeep, unhealthy, &tx.globals.counts)
 }
 
-fn health_with<K: Kv>(
-    tx: &Tx<K>,
+fn health_with(
+    tx: &Tx,
     fleet: &Fleet,
     upkeep: &Upkeep,
     unhealthy: &UnhealthyMds,
@@ -144,7 +143,7 @@ fn health_with<K: Kv>(
         || upkeep.damage.has_losses()
         || colocation::fault_count(tx, fleet) > 0
         || fleet.probation.is_any_unhealthy(tx.globals.clock_ns)
-        || !tx.kv().scan(&[keys::UNHEALTHY], &[keys::UNHEALTHY + 1], 1).is_empty()
+        || !tx.kv().scan_table(keys::UNHEALTHY, 1).is_empty()
         || counts.offline + counts.blocked + counts.urgent + counts.degraded + counts.standby > 0
     {
         ClusterHealth::Degraded
@@ -155,7 +154,7 @@ fn health_with<K: Kv>(
 
 /// Space as seen by a user of the root directory's redundancy: copies need different failure domains, so the
 /// largest domain may not count in full.
-pub(crate) fn stat_fs<K: Kv>(tx: &Tx<K>, fleet: &Fleet) -> MdsReply {
+pub(crate) fn stat_fs(tx: &Tx, fleet: &Fleet) -> MdsReply {
     let policy = tx.inode(InodeId::ROOT).map(|root| root.policy).unwrap_or_default();
     let mut domains: BTreeMap<u32, (u64, u64)> = BTreeMap::new();
     let margin = tx.config("mds.alloc.fill_margin").min(100);

@@ -9,7 +9,6 @@ use crate::namespace::tree;
 use crate::nodes::sessions::Sessions;
 use crate::state::{errno, posix};
 use crate::storage::keys;
-use crate::storage::kv::Kv;
 use crate::storage::record::Inode;
 use crate::tx::Tx;
 use cairn_types::{ClientId, InodeId, LayerId, VolumeId};
@@ -26,7 +25,7 @@ pub(crate) struct Content {
     pub remains: bool,
 }
 
-impl<K: Kv> NamespaceHandler<'_, K> {
+impl NamespaceHandler<'_> {
     /// The clone has the owner, mode, times and extended attributes of its source, but not the flags of chattr(1).
     /// Without a `basis`, that of a file is empty, whatever a holder of the source has written.
     pub(crate) fn clone_inode(
@@ -117,7 +116,7 @@ impl<K: Kv> NamespaceHandler<'_, K> {
     fn copy_xattrs(&mut self, from: InodeId, to: InodeId) -> u32 {
         let prefix = keys::one(keys::XATTR, from.0);
         let mut bytes = 0;
-        for (key, value) in self.tx.kv().scan(&prefix, &keys::after(&prefix), usize::MAX) {
+        for (key, value) in self.tx.kv().scan_prefix(&prefix, usize::MAX) {
             let name = &key[prefix.len()..];
             if name != super::flags::ATTRIBUTE {
                 bytes += (name.len() + value.len()) as u32;
@@ -129,8 +128,8 @@ impl<K: Kv> NamespaceHandler<'_, K> {
 }
 
 /// The content that a basis stands for, if it still does.
-pub(crate) fn content_of<K: Kv>(
-    tx: &Tx<K>,
+pub(crate) fn content_of(
+    tx: &Tx,
     sessions: &Sessions,
     file: VolumeId,
     inode: &Inode,

@@ -4,7 +4,6 @@
 use crate::namespace::tree;
 use crate::state::{errno, posix};
 use crate::storage::keys;
-use crate::storage::kv::Kv;
 use crate::tx::Tx;
 use cairn_types::{InodeId, Level};
 use cairn_wire::mds::file_layers::FileLayerRequest;
@@ -15,19 +14,20 @@ pub(super) const ATTRIBUTE: &[u8] = cairn_wire::mds::FLAGS_XATTR;
 const IMMUTABLE: u8 = 0x10;
 const APPEND_ONLY: u8 = 0x20;
 
-fn has_flag<K: Kv>(tx: &Tx<K>, inode: InodeId, flags: u8) -> bool {
-    let is_set = |value: Option<&[u8]>| value.and_then(<[u8]>::first).is_some_and(|set| set & flags != 0);
-    tx.inode(inode).is_ok_and(|record| record.xattr_bytes > 0) && tx.kv().view(&keys::xattr(inode, ATTRIBUTE), is_set)
+fn has_flag(tx: &Tx, inode: InodeId, flags: u8) -> bool {
+    let is_set = |value: &[u8]| value.first().is_some_and(|set| set & flags != 0);
+    tx.inode(inode).is_ok_and(|record| record.xattr_bytes > 0)
+        && tx.kv().map_value(&keys::xattr(inode, ATTRIBUTE), is_set) == Some(true)
 }
 
 /// True when a name exists and must not be removed or replaced.
-fn is_pinned<K: Kv>(tx: &Tx<K>, parent: InodeId, name: &[u8]) -> bool {
+fn is_pinned(tx: &Tx, parent: InodeId, name: &[u8]) -> bool {
     let is_protected = |inode| has_flag(tx, inode, IMMUTABLE | APPEND_ONLY);
     tree::entry(tx, parent, name).is_some_and(|entry| is_protected(parent) || is_protected(entry.inode))
 }
 
 /// Refuses what the flags of an inode forbid.
-pub(crate) fn refuse_if_protected<K: Kv>(tx: &Tx<K>, request: &MdsRequest) -> Result<(), MdsError> {
+pub(crate) fn refuse_if_protected(tx: &Tx, request: &MdsRequest) -> Result<(), MdsError> {
     use MdsRequest::*;
     let any = IMMUTABLE | APPEND_ONLY;
     let is_refused = match request {

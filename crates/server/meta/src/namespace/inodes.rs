@@ -13,7 +13,6 @@ use crate::namespace::times;
 use crate::packs;
 use crate::state::{errno, posix};
 use crate::storage::keys;
-use crate::storage::kv::Kv;
 use crate::storage::record::Inode;
 use crate::tx::Tx;
 use crate::volume::leases;
@@ -28,7 +27,7 @@ const XATTR_BYTES_MAX: u32 = 1 << 20;
 /// Most bytes of names of extended attributes (as Linux).
 const XATTR_LIST_MAX: usize = 65536;
 
-impl<K: Kv> NamespaceHandler<'_, K> {
+impl NamespaceHandler<'_> {
     pub(crate) fn set_attr(&mut self, client: ClientId, inode: InodeId, set: &SetAttr, now_ns: u64) -> Answer {
         let mut record = self.tx.inode(inode)?;
         if record.kind == InodeKind::Volume {
@@ -142,7 +141,7 @@ impl<K: Kv> NamespaceHandler<'_, K> {
         }
         let mut record = self.tx.inode(inode)?;
         let key = keys::xattr(inode, name);
-        let old = self.tx.kv().view(&key, |value| value.map(<[u8]>::len));
+        let old = self.tx.kv().map_value(&key, <[u8]>::len);
         match (exists, old) {
             (Some(true), None) => return Err(posix(errno::ENODATA)),
             (Some(false), Some(_)) => return Err(posix(errno::EEXIST)),
@@ -163,7 +162,7 @@ impl<K: Kv> NamespaceHandler<'_, K> {
     pub(crate) fn remove_xattr(&mut self, inode: InodeId, name: &[u8], now_ns: u64) -> Answer {
         let mut record = self.tx.inode(inode)?;
         let key = keys::xattr(inode, name);
-        let Some(old) = self.tx.kv().view(&key, |value| value.map(<[u8]>::len)) else {
+        let Some(old) = self.tx.kv().map_value(&key, <[u8]>::len) else {
             return Err(posix(errno::ENODATA));
         };
         record.xattr_bytes -= (name.len() + old) as u32;
@@ -260,7 +259,7 @@ impl<K: Kv> NamespaceHandler<'_, K> {
         let mut done = self.chunks().free_chunks(volume, 0, u64::MAX, limit);
         record.chunks -= done as u64;
         let prefix = keys::one(keys::XATTR, inode.0);
-        let xattrs = self.tx.kv().scan(&prefix, &keys::after(&prefix), limit - done);
+        let xattrs = self.tx.kv().scan_prefix(&prefix, limit - done);
         for (key, _) in &xattrs {
             self.tx.delete(key);
         }
@@ -303,7 +302,7 @@ fn check_first_xattrs(xattrs: &[(Vec<u8>, Vec<u8>)]) -> Result<(), MdsError> {
     if bytes > XATTR_BYTES_MAX as usize || list_bytes > XATTR_LIST_MAX { Err(posix(errno::ENOSPC)) } else { Ok(()) }
 }
 
-pub(crate) fn get_xattr<K: Kv>(tx: &Tx<K>, inode: InodeId, name: &[u8]) -> Answer {
+pub(crate) fn get_xattr(tx: &Tx, inode: InodeId, name: &[u8]) -> Answer {
     // The kernel asks for `security.capability` before every write: most inodes have none at all.
     if tx.inode(inode)?.xattr_bytes == 0 {
         return Err(posix(errno::ENODATA));
@@ -311,23 +310,23 @@ pub(crate) fn get_xattr<K: Kv>(tx: &Tx<K>, inode: InodeId, name: &[u8]) -> Answe
     tx.kv().get(&keys::xattr(inode, name)).map(MdsReply::Bytes).ok_or(posix(errno::ENODATA))
 }
 
-fn xattr_list<K: Kv>(tx: &Tx<K>, inode: InodeId) -> Vec<u8> {
+fn xattr_list(tx: &Tx, inode: InodeId) -> Vec<u8> {
     let prefix = keys::one(keys::XATTR, inode.0);
     let mut list = Vec::new();
-    for (key, _) in tx.kv().scan(&prefix, &keys::after(&prefix), usize::MAX) {
+    for (key, _) in tx.kv().scan_prefix(&prefix, usize::MAX) {
         list.extend_from_slice(&key[9..]);
         list.push(0);
     }
     list
 }
 
-pub(crate) fn list_xattr<K: Kv>(tx: &Tx<K>, inode: InodeId) -> Answer {
+pub(crate) fn list_xattr(tx: &Tx, inode: InodeId) -> Answer {
     let record = tx.inode(inode)?;
     Ok(MdsReply::Bytes(if record.xattr_bytes == 0 { Vec::new() } else { xattr_list(tx, inode) }))
 }
 
 /// True when an inode was freed and its content is being taken apart: nobody may open it any more.
-pub(crate) fn is_garbage<K: Kv>(tx: &Tx<K>, inode: InodeId, record: &Inode) -> bool {
+pub(crate) fn is_garbage(tx: &Tx, inode: InodeId, record: &Inode) -> bool {
     let unused = record.nlink == 0 && record.handles == 0;
-    unused && tx.kv().view(&keys::one(keys::GARBAGE, inode.0), |value| value.is_some())
+    unused && tx.kv().contains(&keys::one(keys::GARBAGE, inode.0))
 }

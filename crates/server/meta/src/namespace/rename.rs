@@ -6,7 +6,6 @@ use crate::namespace::times;
 use crate::namespace::tree::{self, check_name};
 use crate::state::{errno, posix};
 use crate::storage::keys;
-use crate::storage::kv::Kv;
 use crate::storage::record::{Dentry, Inode};
 use crate::tx::Tx;
 use cairn_types::InodeId;
@@ -14,7 +13,7 @@ use cairn_wire::mds::{InodeKind, MdsError, MdsReply, RenameMode};
 
 type Place<'a> = (InodeId, &'a [u8]);
 
-impl<K: Kv> NamespaceHandler<'_, K> {
+impl NamespaceHandler<'_> {
     pub(crate) fn rename(&mut self, old: Place<'_>, new: Place<'_>, mode: RenameMode, now_ns: u64) -> Answer {
         check_name(old.1)?;
         check_name(new.1)?;
@@ -130,7 +129,7 @@ impl<K: Kv> NamespaceHandler<'_, K> {
 }
 
 /// True when `inode` is `ancestor` or lies below it.
-fn is_within<K: Kv>(tx: &Tx<K>, mut inode: InodeId, ancestor: InodeId) -> Result<bool, MdsError> {
+fn is_within(tx: &Tx, mut inode: InodeId, ancestor: InodeId) -> Result<bool, MdsError> {
     loop {
         if inode == ancestor {
             return Ok(true);
@@ -142,7 +141,7 @@ fn is_within<K: Kv>(tx: &Tx<K>, mut inode: InodeId, ancestor: InodeId) -> Result
     }
 }
 
-fn check_replace<K: Kv>(tx: &Tx<K>, source: Dentry, target: Dentry) -> Result<(), MdsError> {
+fn check_replace(tx: &Tx, source: Dentry, target: Dentry) -> Result<(), MdsError> {
     match (source.kind == InodeKind::Directory, target.kind == InodeKind::Directory) {
         (true, false) => Err(posix(errno::ENOTDIR)),
         (false, true) => Err(posix(errno::EISDIR)),

@@ -9,7 +9,6 @@ use crate::layers;
 use crate::namespace::tree;
 use crate::packs;
 use crate::state::{errno, posix, short};
-use crate::storage::kv::Kv;
 use crate::storage::record::{Inode, Policy};
 use crate::tx::Tx;
 use crate::volume::details;
@@ -18,7 +17,7 @@ use cairn_wire::mds::encryption::{Encryption, KEY_TAG, KeyId};
 use cairn_wire::mds::stripes::Encoding;
 use cairn_wire::mds::{InodeKind, MdsError, MdsReply, MdsRequest, RenameMode};
 
-impl<K: Kv> NamespaceHandler<'_, K> {
+impl NamespaceHandler<'_> {
     pub(crate) fn encrypt_new_file(&mut self, file: VolumeId, policy: Policy, key: KeyId) {
         let marker = encryption_for(self.tx, file, key).marker();
         self.layers().new_file_root(file, policy, marker);
@@ -85,7 +84,7 @@ impl<K: Kv> NamespaceHandler<'_, K> {
 }
 
 /// The master key of an encrypted file or directory.
-pub(crate) fn key_of<K: Kv>(tx: &Tx<K>, id: InodeId) -> Option<KeyId> {
+pub(crate) fn key_of(tx: &Tx, id: InodeId) -> Option<KeyId> {
     let extras = layers::extras(tx, VolumeId::of_inode(id));
     match extras.head {
         Some(head) => Some(Encryption::of_marker(&layers::layer(tx, head).ok()?.marker)?.key),
@@ -94,20 +93,20 @@ pub(crate) fn key_of<K: Kv>(tx: &Tx<K>, id: InodeId) -> Option<KeyId> {
 }
 
 /// The salt needs only to be unique, and no inode number is used twice.
-pub(crate) fn encryption_for<K: Kv>(tx: &Tx<K>, file: VolumeId, key: KeyId) -> Encryption {
+pub(crate) fn encryption_for(tx: &Tx, file: VolumeId, key: KeyId) -> Encryption {
     let mut salt = details::global_id(tx, file.0).cluster.0;
     salt[8..].copy_from_slice(&file.0.to_le_bytes());
     Encryption { key, salt }
 }
 
 /// False when an inode would bring plaintext, or another key, into an encrypted directory.
-pub(super) fn may_enter<K: Kv>(tx: &Tx<K>, id: InodeId, directory: InodeId) -> bool {
+pub(super) fn may_enter(tx: &Tx, id: InodeId, directory: InodeId) -> bool {
     let has_key = || tx.inode(id).is_ok_and(|it| matches!(it.kind, InodeKind::File | InodeKind::Directory));
     key_of(tx, directory).is_none_or(|key| key_of(tx, id) == Some(key) || !has_key())
 }
 
 /// Refuses to link or move such an inode there. On `EXDEV`, mv(1) copies it.
-pub(crate) fn refuse_if_unencrypted<K: Kv>(tx: &Tx<K>, request: &MdsRequest) -> Result<(), MdsError> {
+pub(crate) fn refuse_if_unencrypted(tx: &Tx, request: &MdsRequest) -> Result<(), MdsError> {
     let may_move = |from: InodeId, name: &[u8], to: InodeId| {
         from == to
             || key_of(tx, to).is_none()
@@ -125,7 +124,7 @@ pub(crate) fn refuse_if_unencrypted<K: Kv>(tx: &Tx<K>, request: &MdsRequest) -> 
 }
 
 /// The attributes that an inode has beside its policy.
-pub(crate) fn storage_pairs<K: Kv>(tx: &Tx<K>, id: InodeId, inode: &Inode) -> Vec<(String, String)> {
+pub(crate) fn storage_pairs(tx: &Tx, id: InodeId, inode: &Inode) -> Vec<(String, String)> {
     if inode.kind == InodeKind::Volume {
         return Vec::new();
     }
@@ -135,7 +134,7 @@ pub(crate) fn storage_pairs<K: Kv>(tx: &Tx<K>, id: InodeId, inode: &Inode) -> Ve
 }
 
 /// The key that `value` names, if the inode may have it.
-fn wanted_key<K: Kv>(tx: &Tx<K>, id: InodeId, inode: &Inode, value: &str) -> Result<Option<KeyId>, MdsError> {
+fn wanted_key(tx: &Tx, id: InodeId, inode: &Inode, value: &str) -> Result<Option<KeyId>, MdsError> {
     let malformed = || MdsError::Invalid(format!("`{}` is neither the id of a key nor `none`", short(value)));
     let key = (value != "none").then(|| KeyId::parse(value).ok_or_else(malformed)).transpose()?;
     let refusal = match inode.kind {

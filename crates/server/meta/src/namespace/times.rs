@@ -1,7 +1,6 @@
 //! Change times. They come from the clocks of the callers, and yet must rise with each change of an inode, because NFS
 //! clients validate their caches by them.
 
-use crate::storage::kv::Kv;
 use crate::storage::record::Inode;
 use crate::tx::Tx;
 use cairn_types::Level;
@@ -10,29 +9,29 @@ use cairn_wire::mds::{InodeKind, SetAttr};
 /// From this level on, change times only rise.
 const RISING: Level = Level(5);
 
-fn advance<K: Kv>(tx: &Tx<K>, record: &mut Inode, now_ns: u64, step_ns: u64) {
+fn advance(tx: &Tx, record: &mut Inode, now_ns: u64, step_ns: u64) {
     let must_rise = tx.level() >= RISING && record.kind != InodeKind::Volume;
     record.set_ctime(if must_rise { now_ns.max(record.ctime_ns().saturating_add(step_ns)) } else { now_ns });
 }
 
 /// The inode has changed.
-pub(crate) fn note_change<K: Kv>(tx: &Tx<K>, record: &mut Inode, now_ns: u64) {
+pub(crate) fn note_change(tx: &Tx, record: &mut Inode, now_ns: u64) {
     advance(tx, record, now_ns, 1);
 }
 
 /// Its content or its entries have changed.
-pub(crate) fn touch<K: Kv>(tx: &Tx<K>, record: &mut Inode, now_ns: u64) {
+pub(crate) fn touch(tx: &Tx, record: &mut Inode, now_ns: u64) {
     record.set_mtime(now_ns);
     note_change(tx, record, now_ns);
 }
 
 /// It is stored in another way. No client caches that, so the time may stay.
-pub(crate) fn note_new_policy<K: Kv>(tx: &Tx<K>, record: &mut Inode, now_ns: u64) {
+pub(crate) fn note_new_policy(tx: &Tx, record: &mut Inode, now_ns: u64) {
     advance(tx, record, now_ns, 0);
 }
 
 /// True for an update that only corrects the number of allocated bytes, and so is no change.
-pub(super) fn is_recount<K: Kv>(tx: &Tx<K>, set: &SetAttr) -> bool {
+pub(super) fn is_recount(tx: &Tx, set: &SetAttr) -> bool {
     tx.level() >= RISING
         && set.allocated.is_some()
         && *set == SetAttr { allocated: set.allocated, ..SetAttr::default() }

@@ -8,7 +8,6 @@ use crate::handlers::NamespaceHandler;
 use crate::namespace::times;
 use crate::state::{Meta, decode_record, errno, posix};
 use crate::storage::keys;
-use crate::storage::kv::Kv;
 use crate::storage::record::{Dentry, Inode, Policy};
 use crate::tx::Tx;
 use cairn_types::{ClientId, ClusterId, InodeId, VolumeId};
@@ -48,7 +47,7 @@ pub(crate) fn check_name(name: &[u8]) -> Result<(), MdsError> {
     Ok(())
 }
 
-impl<K: Kv> Meta<K> {
+impl Meta {
     pub(crate) fn bootstrap(&mut self, cluster: ClusterId, name: String, first: MdsInfo) -> Answer {
         if let Some(identity) = &self.tx.globals.identity {
             return Err(MdsError::Exists(format!("cluster {}", identity.name)));
@@ -68,7 +67,7 @@ impl<K: Kv> Meta<K> {
     }
 }
 
-impl<K: Kv> NamespaceHandler<'_, K> {
+impl NamespaceHandler<'_> {
     /// Adds an entry that does not exist; the caller has checked that, and updates the directory.
     pub(crate) fn add_entry(
         &mut self,
@@ -249,7 +248,7 @@ impl<K: Kv> NamespaceHandler<'_, K> {
 }
 
 /// A directory; also one that was removed and is still open somewhere.
-pub(crate) fn directory<K: Kv>(tx: &Tx<K>, inode: InodeId) -> Result<Inode, MdsError> {
+pub(crate) fn directory(tx: &Tx, inode: InodeId) -> Result<Inode, MdsError> {
     let record = tx.inode(inode)?;
     if record.kind != InodeKind::Directory {
         return Err(posix(errno::ENOTDIR));
@@ -258,7 +257,7 @@ pub(crate) fn directory<K: Kv>(tx: &Tx<K>, inode: InodeId) -> Result<Inode, MdsE
 }
 
 /// A directory that still has its name: only there new entries are made.
-pub(crate) fn named_directory<K: Kv>(tx: &Tx<K>, inode: InodeId) -> Result<Inode, MdsError> {
+pub(crate) fn named_directory(tx: &Tx, inode: InodeId) -> Result<Inode, MdsError> {
     let record = directory(tx, inode)?;
     if record.nlink == 0 {
         return Err(posix(errno::ENOENT));
@@ -271,24 +270,24 @@ pub(crate) fn named_directory<K: Kv>(tx: &Tx<K>, inode: InodeId) -> Result<Inode
 }
 
 /// The entry of a name.
-pub(crate) fn entry<K: Kv>(tx: &Tx<K>, parent: InodeId, name: &[u8]) -> Option<Dentry> {
+pub(crate) fn entry(tx: &Tx, parent: InodeId, name: &[u8]) -> Option<Dentry> {
     tx.record(&keys::dentry(parent, name))
 }
 
 /// The entry of a name that must exist.
-pub(crate) fn entry_or_enoent<K: Kv>(tx: &Tx<K>, parent: InodeId, name: &[u8]) -> Result<Dentry, MdsError> {
+pub(crate) fn entry_or_enoent(tx: &Tx, parent: InodeId, name: &[u8]) -> Result<Dentry, MdsError> {
     entry(tx, parent, name).ok_or(posix(errno::ENOENT))
 }
 
 /// Where a new entry goes: the key, and the slot among names of the same hash.
-fn free_slot<K: Kv>(tx: &Tx<K>, parent: InodeId, name: &[u8]) -> Result<(Vec<u8>, u8), MdsError> {
+fn free_slot(tx: &Tx, parent: InodeId, name: &[u8]) -> Result<(Vec<u8>, u8), MdsError> {
     // A real entry of this name would hide the snapshots, or pass for them.
     if name == SNAPSHOTS_DIRECTORY && tx.snapshots.has_snapshots(parent) {
         return Err(posix(errno::EEXIST));
     }
     let key = keys::dentry(parent, name);
     let prefix = &key[..keys::DENTRY_PREFIX];
-    let same = tx.kv().scan(prefix, &keys::after(prefix), SLOTS_MAX);
+    let same = tx.kv().scan_prefix(prefix, SLOTS_MAX);
     if same.is_empty() {
         return Ok((key, 0));
     }
@@ -300,13 +299,13 @@ fn free_slot<K: Kv>(tx: &Tx<K>, parent: InodeId, name: &[u8]) -> Result<(Vec<u8>
     Ok((key, slot))
 }
 
-pub(crate) fn lookup<K: Kv>(tx: &Tx<K>, parent: InodeId, name: &[u8]) -> Answer {
+pub(crate) fn lookup(tx: &Tx, parent: InodeId, name: &[u8]) -> Answer {
     let inode = step(tx, parent, name)?;
     Ok(MdsReply::Attr(tx.inode(inode)?.attr(inode)))
 }
 
 /// One step of a walk; `.` and `..` are understood.
-fn step<K: Kv>(tx: &Tx<K>, parent: InodeId, name: &[u8]) -> Result<InodeId, MdsError> {
+fn step(tx: &Tx, parent: InodeId, name: &[u8]) -> Result<InodeId, MdsError> {
     if name.len() > NAME_MAX {
         return Err(posix(errno::ENAMETOOLONG));
     }
@@ -323,7 +322,7 @@ fn step<K: Kv>(tx: &Tx<K>, parent: InodeId, name: &[u8]) -> Result<InodeId, MdsE
 }
 
 /// Walks a path. Symbolic links on the way are followed, a final one is not.
-pub(crate) fn resolve<K: Kv>(tx: &Tx<K>, path: &[u8]) -> Answer {
+pub(crate) fn resolve(tx: &Tx, path: &[u8]) -> Answer {
     if path.len() > PATH_MAX {
         return Err(posix(errno::ENAMETOOLONG));
     }
@@ -353,12 +352,12 @@ pub(crate) fn resolve<K: Kv>(tx: &Tx<K>, path: &[u8]) -> Answer {
     Ok(MdsReply::Attr(tx.inode(at)?.attr(at)))
 }
 
-pub(crate) fn parent<K: Kv>(tx: &Tx<K>, inode: InodeId) -> Answer {
+pub(crate) fn parent(tx: &Tx, inode: InodeId) -> Answer {
     let parent = directory(tx, inode)?.parent;
     Ok(MdsReply::Attr(tx.inode(parent)?.attr(parent)))
 }
 
-pub(crate) fn readlink<K: Kv>(tx: &Tx<K>, inode: InodeId) -> Answer {
+pub(crate) fn readlink(tx: &Tx, inode: InodeId) -> Answer {
     let record = tx.inode(inode)?;
     if record.kind != InodeKind::Symlink {
         return Err(posix(errno::EINVAL));
@@ -368,7 +367,7 @@ pub(crate) fn readlink<K: Kv>(tx: &Tx<K>, inode: InodeId) -> Answer {
 
 /// Entries after a cookie: `hash << 8 | slot`, ascending. An entry that exists during the whole listing is listed
 /// exactly once, whatever else happens in the directory.
-pub(crate) fn read_dir<K: Kv>(tx: &Tx<K>, inode: InodeId, cookie: u64, limit: u32, attributes: bool) -> Answer {
+pub(crate) fn read_dir(tx: &Tx, inode: InodeId, cookie: u64, limit: u32, attributes: bool) -> Answer {
     directory(tx, inode)?;
     let limit = (limit as usize).clamp(1, LIST_MAX);
     let end = keys::after(&keys::one(keys::DENTRY, inode.0));

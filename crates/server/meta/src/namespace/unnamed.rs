@@ -7,7 +7,6 @@ use crate::command::Answer;
 use crate::handlers::NamespaceHandler;
 use crate::namespace::tree::{self, S_ISGID};
 use crate::storage::keys;
-use crate::storage::kv::Kv;
 use crate::storage::record::Inode;
 use crate::tx::Tx;
 use cairn_types::{ClientId, InodeId};
@@ -17,12 +16,7 @@ use cairn_wire::mds::{InodeKind, MdsReply, UnnamedFile};
 const LINKABLE: &[u8] = &[1];
 
 /// Creates a file with the policy and the key of its directory, and opens a handle of `client` on it.
-pub(crate) fn create<K: Kv>(
-    namespace: &mut NamespaceHandler<'_, K>,
-    client: ClientId,
-    new: &UnnamedFile,
-    now_ns: u64,
-) -> Answer {
+pub(crate) fn create(namespace: &mut NamespaceHandler<'_>, client: ClientId, new: &UnnamedFile, now_ns: u64) -> Answer {
     let directory = tree::named_directory(namespace.tx, new.parent)?;
     let gid = if directory.mode & S_ISGID == 0 { new.gid } else { directory.gid };
     let inode = InodeId(namespace.tx.globals.next_inode);
@@ -40,20 +34,20 @@ pub(crate) fn create<K: Kv>(
 }
 
 /// The key of the mark of a file that may get its first name.
-fn mark_of<K: Kv>(tx: &Tx<K>, inode: InodeId) -> Option<Vec<u8>> {
+fn mark_of(tx: &Tx, inode: InodeId) -> Option<Vec<u8>> {
     let prefix = keys::one(keys::HANDLE, inode.0);
-    let handles = tx.kv().scan(&prefix, &keys::after(&prefix), usize::MAX);
+    let handles = tx.kv().scan_prefix(&prefix, usize::MAX);
     let mut keys = handles.iter().map(|(key, _)| keys::two(keys::HANDLE_OF, keys::number(key, 9), inode.0).to_vec());
-    keys.find(|key| tx.kv().view(key, |value| value == Some(LINKABLE)))
+    keys.find(|key| tx.kv().map_value(key, |value| value == LINKABLE) == Some(true))
 }
 
 /// True when a file without names has never had one, and may be linked.
-pub(super) fn is_linkable<K: Kv>(tx: &Tx<K>, inode: InodeId) -> bool {
+pub(super) fn is_linkable(tx: &Tx, inode: InodeId) -> bool {
     mark_of(tx, inode).is_some()
 }
 
 /// The file got its first name. If it loses that, it cannot get another.
-pub(super) fn clear_mark<K: Kv>(tx: &mut Tx<K>, inode: InodeId) {
+pub(super) fn clear_mark(tx: &mut Tx, inode: InodeId) {
     if let Some(key) = mark_of(tx, inode) {
         tx.put(&key, Vec::new());
     }

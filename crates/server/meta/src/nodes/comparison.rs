@@ -8,7 +8,7 @@ use crate::nodes::fleet::Fleet;
 use crate::redundancy::damaged;
 use crate::state::{Meta, decode_record};
 use crate::storage::keys;
-use crate::storage::kv::{Kv, Pairs};
+use crate::storage::kv::Pairs;
 use crate::storage::record::{Chunk, Order, OrderKindRecord};
 use crate::stripes;
 use crate::tx::Tx;
@@ -27,8 +27,8 @@ fn expected_max() -> usize {
 const DIFFERENCES_MAX: usize = 3 * RANGE_REPLICAS_MAX;
 
 /// A view of what the metadata expect on one chunk server.
-pub struct Expected<'a, K> {
-    meta: &'a Meta<K>,
+pub struct Expected<'a> {
+    meta: &'a Meta,
     cs: CsId,
 }
 
@@ -36,7 +36,7 @@ fn id_of(key: &[u8]) -> ChunkId {
     ChunkId(keys::number(key, 5))
 }
 
-impl<K: Kv> Expected<'_, K> {
+impl Expected<'_> {
     fn range(&self, after: ChunkId, upto: ChunkId, limit: usize) -> Pairs {
         let from = keys::copy(self.cs, ChunkId(after.0.saturating_add(1)));
         self.meta.tx.kv().scan(&from, &[&keys::copy(self.cs, upto)[..], &[0]].concat(), limit)
@@ -110,18 +110,18 @@ impl<K: Kv> Expected<'_, K> {
     }
 }
 
-impl<K: Kv> Meta<K> {
+impl Meta {
     /// What is expected on a chunk server.
     ///
     /// # Errors
     /// When the server is unknown or was removed.
-    pub fn expected(&self, cs: CsId) -> Result<Expected<'_, K>, MdsError> {
+    pub fn expected(&self, cs: CsId) -> Result<Expected<'_>, MdsError> {
         check_known(&self.fleet, cs)?;
         Ok(Expected { meta: self, cs })
     }
 }
 
-impl<K: Kv> NodeHandler<'_, K> {
+impl NodeHandler<'_> {
     pub(crate) fn cs_differences(
         &mut self,
         cs: CsId,
@@ -160,6 +160,6 @@ fn check_known(fleet: &Fleet, cs: CsId) -> Result<(), MdsError> {
     }
 }
 
-fn find_copy<K: Kv>(tx: &Tx<K>, cs: CsId, id: ChunkId) -> Option<((VolumeId, u64), Chunk)> {
+fn find_copy(tx: &Tx, cs: CsId, id: ChunkId) -> Option<((VolumeId, u64), Chunk)> {
     chunks::place(tx, cs, id).and_then(|at| Some((at, chunks::chunk(tx, at.0, at.1)?)))
 }

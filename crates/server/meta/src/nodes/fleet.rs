@@ -5,7 +5,6 @@ use crate::redundancy::colocation::Colocation;
 use crate::redundancy::placement::{Domains, Slot};
 use crate::redundancy::probation::Probation;
 use crate::redundancy::reach::Reach;
-use crate::storage::kv::Kv;
 use crate::storage::record::Server;
 use crate::tx::Tx;
 use cairn_types::CsId;
@@ -41,7 +40,7 @@ impl Fleet {
 }
 
 /// The topology changed: everyone may want to know.
-pub(crate) fn topology_changed<K: Kv>(tx: &mut Tx<K>, fleet: &mut Fleet) {
+pub(crate) fn topology_changed(tx: &mut Tx, fleet: &mut Fleet) {
     fleet.domains.take();
     fleet.slots.take();
     tx.globals.topology_revision += 1;

@@ -8,7 +8,6 @@ use crate::command::Answer;
 use crate::handlers::NodeHandler;
 use crate::state::Meta;
 use crate::storage::keys;
-use crate::storage::kv::Kv;
 use crate::tx::Tx;
 use cairn_stdx::planted;
 use cairn_types::CsId;
@@ -164,14 +163,14 @@ impl Known {
     }
 }
 
-impl<K: Kv> Meta<K> {
+impl Meta {
     /// True when a process is of the start of its server that was let in last.
     pub fn is_of_last_start(&self, cs: CsId, boot: u64) -> bool {
         is_of_last_start(&self.tx, cs, boot)
     }
 }
 
-impl<K: Kv> NodeHandler<'_, K> {
+impl NodeHandler<'_> {
     /// Judges a registration: none when it is let in, else the answer that turns it away.
     pub(crate) fn judge_lineage(&mut self, cs: CsId, told: &Lineage) -> Option<MdsReply> {
         let known = lineage(self.tx, cs);
@@ -269,27 +268,27 @@ impl<K: Kv> NodeHandler<'_, K> {
     }
 }
 
-fn lineage<K: Kv>(tx: &Tx<K>, cs: CsId) -> Option<Known> {
+fn lineage(tx: &Tx, cs: CsId) -> Option<Known> {
     tx.record(&keys::server(keys::LINEAGE, cs))
 }
 
 /// True when this very registration has been let in and confirmed.
-pub(crate) fn is_admitted<K: Kv>(tx: &Tx<K>, cs: CsId, told: &Lineage) -> bool {
+pub(crate) fn is_admitted(tx: &Tx, cs: CsId, told: &Lineage) -> bool {
     lineage(tx, cs).is_some_and(|known| known.confirmed && known.next(told) == Ok(known))
 }
 
 /// A server begins anew with an empty store: a process that still runs with the old one is turned away, in silence.
-pub(crate) fn forget_starts<K: Kv>(tx: &mut Tx<K>, cs: CsId) {
+pub(crate) fn forget_starts(tx: &mut Tx, cs: CsId) {
     let none = Known { reported: true, ..Known::of_nobody() };
     tx.put_record(&keys::server(keys::LINEAGE, cs), &none);
 }
 
-pub(crate) fn is_of_last_start<K: Kv>(tx: &Tx<K>, cs: CsId, boot: u64) -> bool {
+pub(crate) fn is_of_last_start(tx: &Tx, cs: CsId, boot: u64) -> bool {
     lineage(tx, cs).is_none_or(|known| known.boot == boot)
 }
 
 /// The process of a server that was let in last; zero when none is known.
-pub(crate) fn last_boot<K: Kv>(tx: &Tx<K>, cs: CsId) -> u64 {
+pub(crate) fn last_boot(tx: &Tx, cs: CsId) -> u64 {
     lineage(tx, cs).map_or(0, |known| known.boot)
 }
 

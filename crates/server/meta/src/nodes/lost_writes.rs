@@ -2,7 +2,6 @@
 
 use crate::state::Meta;
 use crate::storage::keys;
-use crate::storage::kv::Kv;
 use crate::tx::Tx;
 use cairn_types::MdsId;
 use cairn_wire::mds::Severity;
@@ -18,11 +17,11 @@ pub struct LostWrites {
 }
 
 /// The last loss of a server, and when it was recorded.
-fn last<K: Kv>(tx: &Tx<K>, mds: MdsId) -> Option<(LostWrites, u64)> {
+fn last(tx: &Tx, mds: MdsId) -> Option<(LostWrites, u64)> {
     tx.row(&keys::one(keys::LOST_WRITES, mds.0))
 }
 
-impl<K: Kv> Meta<K> {
+impl Meta {
     /// The last loss that is recorded for a metadata server.
     pub fn lost_writes(&self, mds: MdsId) -> Option<LostWrites> {
         last(&self.tx, mds).map(|(loss, _)| loss)
@@ -30,7 +29,7 @@ impl<K: Kv> Meta<K> {
 }
 
 /// A server repeats its report until it sees the record, so a repetition changes nothing.
-pub(crate) fn record<K: Kv>(tx: &mut Tx<K>, mds: MdsId, loss: LostWrites) {
+pub(crate) fn record(tx: &mut Tx, mds: MdsId, loss: LostWrites) {
     let Some(member) = tx.globals.members.get(&mds) else { return };
     if last(tx, mds).is_some_and(|(known, _)| known == loss) {
         return;
@@ -46,7 +45,7 @@ pub(crate) fn record<K: Kv>(tx: &mut Tx<K>, mds: MdsId, loss: LostWrites) {
 }
 
 /// The present members with a loss, and its time.
-pub(crate) fn list<K: Kv>(tx: &Tx<K>) -> Vec<(MdsId, u64)> {
+pub(crate) fn list(tx: &Tx) -> Vec<(MdsId, u64)> {
     tx.globals.members.keys().filter_map(|mds| Some((*mds, last(tx, *mds)?.1))).collect()
 }
 

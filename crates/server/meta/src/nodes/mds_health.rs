@@ -11,7 +11,6 @@ use crate::namespace::tree;
 use crate::nodes::sessions::Sessions;
 use crate::state::Meta;
 use crate::storage::keys;
-use crate::storage::kv::Kv;
 use crate::tx::Tx;
 use crate::userkv;
 use crate::volume::{catalog, chunks};
@@ -37,7 +36,7 @@ pub(crate) struct Figures {
 /// Metadata servers that something ails.
 pub(crate) type UnhealthyMds = BTreeMap<MdsId, MdsCondition>;
 
-impl<K: Kv> Meta<K> {
+impl Meta {
     /// What ails a metadata server, as the cluster knows.
     pub fn mds_condition(&self, mds: MdsId) -> MdsCondition {
         mds_condition(&self.unhealthy, mds)
@@ -54,7 +53,7 @@ impl<K: Kv> Meta<K> {
     }
 }
 
-impl<K: Kv> MembershipHandler<'_, K> {
+impl MembershipHandler<'_> {
     pub(crate) fn mds_condition_changed(&mut self, mds: MdsId, new: MdsCondition, figures: &Figures) {
         let Some(info) = self.tx.globals.members.get(&mds).map(|member| member.info.clone()) else { return };
         let old = mds_condition(self.unhealthy, mds);
@@ -160,19 +159,19 @@ pub(crate) fn mds_condition(unhealthy: &UnhealthyMds, mds: MdsId) -> MdsConditio
     unhealthy.get(&mds).copied().unwrap_or_default()
 }
 
-pub(crate) fn leader_told<K: Kv>(tx: &Tx<K>) -> Option<(MdsId, u64)> {
+pub(crate) fn leader_told(tx: &Tx) -> Option<(MdsId, u64)> {
     tx.record(&keys::one(keys::MDS_HEALTH, 0))
 }
 
 /// Those that vote, how many of them have room, and how many must.
-fn voters_with_room<K: Kv>(tx: &Tx<K>, unhealthy: &UnhealthyMds) -> (usize, usize, usize) {
+fn voters_with_room(tx: &Tx, unhealthy: &UnhealthyMds) -> (usize, usize, usize) {
     let voters = || tx.globals.members.values().filter(|member| member.info.voter);
     let all = voters().count();
     let with_room = voters().filter(|member| !mds_condition(unhealthy, member.info.mds).no_room).count();
     (all, with_room, all / 2 + 1)
 }
 
-pub(crate) fn lacks_room<K: Kv>(tx: &Tx<K>, unhealthy: &UnhealthyMds) -> bool {
+pub(crate) fn lacks_room(tx: &Tx, unhealthy: &UnhealthyMds) -> bool {
     // With all in order, as nearly always, nothing is counted.
     !unhealthy.is_empty() && {
         let (_, with_room, needed) = voters_with_room(tx, unhealthy);
@@ -182,7 +181,7 @@ pub(crate) fn lacks_room<K: Kv>(tx: &Tx<K>, unhealthy: &UnhealthyMds) -> bool {
 
 /// True when carrying the request out makes the metadata larger, lastingly and without bound. What exists already
 /// is answered as ever.
-fn grows<K: Kv>(tx: &Tx<K>, sessions: &Sessions, request: &MdsRequest) -> bool {
+fn grows(tx: &Tx, sessions: &Sessions, request: &MdsRequest) -> bool {
     use MdsRequest::*;
     match request {
         Create { parent, name, .. }
@@ -197,7 +196,7 @@ fn grows<K: Kv>(tx: &Tx<K>, sessions: &Sessions, request: &MdsRequest) -> bool {
         KvPut { key, .. } => userkv::user_get(tx, key) == MdsReply::Kv { value: None },
         CreateUnnamed(_) | DirectorySnapshot(DirectorySnapshotRequest::Begin { .. }) => true,
         Quota(QuotaRequest::Set { directory, bytes, files, .. }) => {
-            *bytes.max(files) > Some(0) && tx.kv().get(&keys::one(keys::QUOTA, directory.0)).is_none()
+            *bytes.max(files) > Some(0) && !tx.kv().contains(&keys::one(keys::QUOTA, directory.0))
         }
         SetXattr { .. } | Layer(LayerRequest::File(FileLayerRequest::Clone { .. })) => true,
         Catalog(CatalogRequest::Create { .. } | CatalogRequest::TemplateSet { .. }) => true,
@@ -208,8 +207,8 @@ fn grows<K: Kv>(tx: &Tx<K>, sessions: &Sessions, request: &MdsRequest) -> bool {
 }
 
 /// The refusal of a request that needs room there is not.
-pub(crate) fn refuse_without_room<K: Kv>(
-    tx: &Tx<K>,
+pub(crate) fn refuse_without_room(
+    tx: &Tx,
     sessions: &Sessions,
     unhealthy: &UnhealthyMds,
     request: &MdsRequest,

@@ -5,7 +5,6 @@ use crate::handlers::MembershipHandler;
 use crate::nodes::fleet;
 use crate::nodes::mds_health::UnhealthyMds;
 use crate::state::{Meta, short};
-use crate::storage::kv::Kv;
 use crate::storage::record::Member;
 use crate::tx::Tx;
 use cairn_types::MdsId;
@@ -15,7 +14,7 @@ use std::net::SocketAddr;
 /// Most metadata servers of a cluster: as many as may vote (`cairn_consensus::members::VOTERS_MAX`).
 pub const MEMBERS_MAX: usize = 7;
 
-impl<K: Kv> Meta<K> {
+impl Meta {
     /// True when a metadata server has another address or directory here.
     pub fn has_moved(&self, mds: MdsId, addr: SocketAddr, repository: &str) -> bool {
         has_moved(&self.tx, mds, addr, repository)
@@ -37,7 +36,7 @@ impl<K: Kv> Meta<K> {
     }
 }
 
-impl<K: Kv> MembershipHandler<'_, K> {
+impl MembershipHandler<'_> {
     pub(crate) fn mds_bootstrap(&mut self, first: MdsInfo) {
         let member = Member { info: MdsInfo { voter: true, ..first }, nonce: 0, leaving: false };
         self.tx.globals.members.insert(member.info.mds, member);
@@ -150,7 +149,7 @@ impl<K: Kv> MembershipHandler<'_, K> {
 }
 
 /// One more beside a silent one tolerates no more failures than before, and needs a larger majority (R0058).
-fn refuse_beside_silent<K: Kv>(tx: &Tx<K>, unhealthy: &UnhealthyMds) -> Result<(), MdsError> {
+fn refuse_beside_silent(tx: &Tx, unhealthy: &UnhealthyMds) -> Result<(), MdsError> {
     let votes = |mds: &MdsId| tx.globals.members.get(mds).is_some_and(|member| member.info.voter);
     let away = |lag| matches!(lag, MdsLag::Silent | MdsLag::Stopped);
     let silent = unhealthy.iter().find(|(mds, condition)| away(condition.lag) && votes(mds));
@@ -163,11 +162,11 @@ fn refuse_beside_silent<K: Kv>(tx: &Tx<K>, unhealthy: &UnhealthyMds) -> Result<(
     })
 }
 
-pub(crate) fn has_moved<K: Kv>(tx: &Tx<K>, mds: MdsId, addr: SocketAddr, repository: &str) -> bool {
+pub(crate) fn has_moved(tx: &Tx, mds: MdsId, addr: SocketAddr, repository: &str) -> bool {
     let known = tx.globals.members.get(&mds).map(|member| &member.info);
     known.is_some_and(|info| info.addr != addr || info.repository != short(repository))
 }
 
-pub(crate) fn members<K: Kv>(tx: &Tx<K>) -> impl Iterator<Item = MdsInfo> {
+pub(crate) fn members(tx: &Tx) -> impl Iterator<Item = MdsInfo> {
     tx.globals.members.values().map(|member| member.info.clone())
 }

@@ -11,7 +11,6 @@ use crate::redundancy::upkeep::Upkeep;
 use crate::redundancy::{background, damaged, repair, unwritten};
 use crate::state::decode_record;
 use crate::storage::keys;
-use crate::storage::kv::Kv;
 use crate::storage::record::{Chunk, Inode, Presence, Standing};
 use crate::storage::versioned::DataRole;
 use crate::stripes;
@@ -93,7 +92,7 @@ impl Survey {
     }
 }
 
-impl<K: Kv> NodeHandler<'_, K> {
+impl NodeHandler<'_> {
     pub(crate) fn cs_remove(&mut self, cs: CsId, force: bool, cancel: bool) -> Answer {
         let server = servers::known_server(self.fleet, cs)?;
         if cancel {
@@ -175,9 +174,9 @@ impl<K: Kv> NodeHandler<'_, K> {
             return Err(MdsError::Refused(format!("this store belongs to {other}; create a new one")));
         }
         let prefix = keys::server(keys::COPY, cs);
-        let left = self.tx.kv().scan(&prefix, &keys::after(&prefix), EXAMINE_MAX).len() as u64;
+        let left = self.tx.kv().scan_prefix(&prefix, EXAMINE_MAX).len() as u64;
         if left > 0 && !planted!("replaced_store_keeps_copies") {
-            if self.tx.kv().get(&keys::server(keys::SWEEP, cs)).is_some() {
+            if self.tx.kv().contains(&keys::server(keys::SWEEP, cs)) {
                 return Ok(MdsReply::CsReplaced { left });
             }
             // What was given up with `--lose-data`: an empty store must not be taken for these copies.
@@ -237,7 +236,7 @@ impl<K: Kv> NodeHandler<'_, K> {
 
     /// Goes on for those who were told to come again.
     pub(crate) fn run_surveys(&mut self) {
-        let surveys = self.tx.kv().scan(&[keys::SURVEY], &[keys::SURVEY + 1], usize::MAX);
+        let surveys = self.tx.kv().scan_table(keys::SURVEY, usize::MAX);
         let share = (tick_copies() / surveys.len().max(1)).max(1);
         for (key, value) in surveys {
             let survey: Survey = decode_record(&value);
@@ -254,20 +253,13 @@ impl<K: Kv> NodeHandler<'_, K> {
 
 /// The number of the next disk of a server: higher than any it had, also before the metadata were recovered, if
 /// they ever were.
-pub(crate) fn next_disk<K: Kv>(tx: &Tx<K>, fleet: &Fleet, cs: CsId) -> u32 {
+pub(crate) fn next_disk(tx: &Tx, fleet: &Fleet, cs: CsId) -> u32 {
     let seconds = u32::try_from(tx.globals.wall_ns / 1_000_000_000).unwrap_or(u32::MAX);
     seconds.max(chunks::disk(fleet, cs).saturating_add(1))
 }
 
 /// A piece of what removing a server would mean.
-pub(crate) fn cs_examine<K: Kv>(
-    tx: &Tx<K>,
-    fleet: &Fleet,
-    upkeep: &Upkeep,
-    cs: CsId,
-    volume: VolumeId,
-    index: u64,
-) -> Answer {
+pub(crate) fn cs_examine(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep, cs: CsId, volume: VolumeId, index: u64) -> Answer {
     let server = fleet.servers.get(&cs).ok_or_else(|| MdsError::NotFound(cs.to_string()))?;
     if server.dropped {
         return Err(MdsError::Refused(format!("{cs} was removed from the cluster")));
@@ -312,7 +304,7 @@ pub(crate) fn cs_examine<K: Kv>(
 }
 
 /// Looks at up to `limit` copies more.
-fn go_on<K: Kv>(tx: &Tx<K>, fleet: &Fleet, upkeep: &Upkeep, cs: CsId, mut survey: Survey, limit: usize) -> Survey {
+fn go_on(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep, cs: CsId, mut survey: Survey, limit: usize) -> Survey {
     if let Some(from) = survey.next {
         // What is found beside a server that has returned holds no longer when it goes again.
         survey.away.retain(|cs| !repair::standing(fleet, *cs).answers());
@@ -325,18 +317,18 @@ fn go_on<K: Kv>(tx: &Tx<K>, fleet: &Fleet, upkeep: &Upkeep, cs: CsId, mut survey
 
 /// A chunk has a current copy less, or one more that is damaged: what is known so far of a server that is needed
 /// for it now no longer holds.
-pub(crate) fn forget_surveys<K: Kv>(tx: &mut Tx<K>, fleet: &Fleet, upkeep: &Upkeep, chunk: &Chunk) {
+pub(crate) fn forget_surveys(tx: &mut Tx, fleet: &Fleet, upkeep: &Upkeep, chunk: &Chunk) {
     for cs in chunk.servers() {
         let key = keys::server(keys::SURVEY, cs);
-        if !matches!(fate_without(tx, fleet, upkeep, chunk, cs), Fate::Kept) && tx.kv().get(&key).is_some() {
+        if !matches!(fate_without(tx, fleet, upkeep, chunk, cs), Fate::Kept) && tx.kv().contains(&key) {
             tx.delete(&key);
         }
     }
 }
 
 /// Looks at copies of a server: what would be lost with it, and with `moving` whether they may go elsewhere.
-fn examine<K: Kv>(
-    tx: &Tx<K>,
+fn examine(
+    tx: &Tx,
     fleet: &Fleet,
     upkeep: &Upkeep,
     cs: CsId,
@@ -386,7 +378,7 @@ fn examine<K: Kv>(
 }
 
 /// True when the copy on this server could be made elsewhere, or is one more than wanted.
-fn can_move<K: Kv>(tx: &Tx<K>, fleet: &Fleet, upkeep: &Upkeep, chunk: &Chunk, volume: VolumeId, cs: CsId) -> bool {
+fn can_move(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep, chunk: &Chunk, volume: VolumeId, cs: CsId) -> bool {
     let stays = |other: &CsId| {
         *other != cs
             && repair::standing(fleet, *other) == Standing::Good
@@ -409,7 +401,7 @@ fn can_move<K: Kv>(tx: &Tx<K>, fleet: &Fleet, upkeep: &Upkeep, chunk: &Chunk, vo
     !placement::choose(&wish, servers::slots(tx, fleet)).is_empty()
 }
 
-fn fate_without<K: Kv>(tx: &Tx<K>, fleet: &Fleet, upkeep: &Upkeep, chunk: &Chunk, cs: CsId) -> Fate {
+fn fate_without(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep, chunk: &Chunk, cs: CsId) -> Fate {
     let answers = |cs: CsId| repair::standing(fleet, cs).answers();
     let is_source = |cs: CsId| answers(cs) && !damaged::is_marked(upkeep, chunk, cs);
     if damaged::is_covered(tx, fleet, chunk, cs) || stripes::health::is_decodable_without(tx, fleet, upkeep, chunk, cs)
@@ -433,7 +425,7 @@ fn fate_without<K: Kv>(tx: &Tx<K>, fleet: &Fleet, upkeep: &Upkeep, chunk: &Chunk
     if others.filter(|cs| is_source(*cs)).map(worth).sum::<usize>() >= 2 { Fate::Kept } else { Fate::Unreachable }
 }
 
-fn volume_name<K: Kv>(tx: &Tx<K>, volume: VolumeId) -> String {
+fn volume_name(tx: &Tx, volume: VolumeId) -> String {
     let inode: Option<Inode> = tx.record(&keys::inode(InodeId(volume.0)));
     let is_volume = |inode: &Inode| inode.kind == cairn_wire::mds::InodeKind::Volume;
     inode.filter(is_volume).map_or_else(String::new, |inode| layers::shown_name(tx, volume, &inode))
@@ -450,7 +442,7 @@ fn check_drop(fleet: &Fleet, cs: CsId) -> Result<(), MdsError> {
 }
 
 /// Refuses a drain that cannot end.
-fn check_drain<K: Kv>(tx: &Tx<K>, fleet: &Fleet, cs: CsId) -> Result<(), MdsError> {
+fn check_drain(tx: &Tx, fleet: &Fleet, cs: CsId) -> Result<(), MdsError> {
     let leaving = &fleet.servers[&cs];
     let others = fleet.servers.iter().filter(|(other, server)| **other != cs && server.state() == CsState::Active);
     let (count, free) = others.fold((0u64, 0u64), |(count, free), (_, server)| {

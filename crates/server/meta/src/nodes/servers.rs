@@ -12,7 +12,6 @@ use crate::redundancy::placement::{self, Domains, Slot, TIER_MAX};
 use crate::redundancy::{background, colocation, damaged, orders, repair};
 use crate::state::{Meta, short};
 use crate::storage::keys;
-use crate::storage::kv::Kv;
 use crate::storage::record::{Chunk, OrderKindRecord, Presence, Server, Standing};
 use crate::stripes;
 use crate::tx::Tx;
@@ -41,7 +40,7 @@ pub(crate) struct Heartbeat {
     pub failed: Option<String>,
 }
 
-impl<K: Kv> Meta<K> {
+impl Meta {
     /// The answer to a registration that would change nothing, as that of a server that has only reconnected.
     pub fn repeated_join(&self, new: &CsProfile, lineage: &Lineage) -> Option<MdsReply> {
         let cs = new.cs?;
@@ -68,7 +67,7 @@ impl<K: Kv> Meta<K> {
     }
 }
 
-impl<K: Kv> NodeHandler<'_, K> {
+impl NodeHandler<'_> {
     /// A chunk server joins or comes back.
     pub(crate) fn cs_join(&mut self, new: CsProfile, lineage: Lineage) -> Answer {
         if new.tier > TIER_MAX {
@@ -460,7 +459,7 @@ impl<K: Kv> NodeHandler<'_, K> {
 }
 
 /// What placement sees, from the cache.
-pub(crate) fn slots<'a, K: Kv>(tx: &Tx<K>, fleet: &'a Fleet) -> &'a [Slot] {
+pub(crate) fn slots<'a>(tx: &Tx, fleet: &'a Fleet) -> &'a [Slot] {
     fleet.slots.get_or_init(|| placement::slots(&fleet.servers, domains(fleet), tx.config("mds.alloc.fill_margin")))
 }
 
@@ -508,7 +507,7 @@ mod tests {
         let first = MdsInfo { mds: MdsId(1), addr, voter: true, repository: String::new() };
         let bootstrap = Command::Bootstrap { cluster: ClusterId([7; 16]), name: "c".into(), first, wall_ns: 1 };
         let mut index = 0;
-        let mut apply = |meta: &mut Meta<MemKv>, command: Command| {
+        let mut apply = |meta: &mut Meta, command: Command| {
             index += 1;
             meta.apply(index, command.level(), command).reply.unwrap()
         };

@@ -9,7 +9,6 @@ use crate::handlers::SessionHandler;
 use crate::services;
 use crate::state::{Meta, short};
 use crate::storage::keys;
-use crate::storage::kv::Kv;
 use crate::storage::record::{Session, SessionState};
 use crate::volume::leases;
 use cairn_stdx::{limit, planted};
@@ -33,7 +32,7 @@ const REPLIES_BYTES_MAX: usize = 1 << 20;
 /// The sessions, which stay in memory.
 pub(crate) type Sessions = BTreeMap<ClientId, Session>;
 
-impl<K: Kv> Meta<K> {
+impl Meta {
     /// A call of a session: executed once, however often it arrives.
     pub(crate) fn session_call(&mut self, call: Call) -> Answer {
         let client = call.session;
@@ -112,7 +111,7 @@ impl<K: Kv> Meta<K> {
     }
 }
 
-impl<K: Kv> SessionHandler<'_, K> {
+impl SessionHandler<'_> {
     pub(crate) fn session_open(
         &mut self,
         kind: SessionKind,
@@ -195,10 +194,10 @@ impl<K: Kv> SessionHandler<'_, K> {
 
     fn remember_revoked(&mut self, client: ClientId) {
         let key = keys::one(keys::REVOKED, client.0);
-        if self.tx.kv().get(&key).is_some() {
+        if self.tx.kv().contains(&key) {
             return;
         }
-        let all = self.tx.kv().scan(&[keys::REVOKED], &[keys::REVOKED + 1], REVOKED_MAX);
+        let all = self.tx.kv().scan_table(keys::REVOKED, REVOKED_MAX);
         // The value is the log index of the revocation, so the least one is the oldest.
         if let Some((oldest, _)) = all.iter().min_by(|a, b| a.1.cmp(&b.1)).filter(|_| all.len() == REVOKED_MAX) {
             self.tx.delete(oldest);
@@ -228,7 +227,7 @@ impl<K: Kv> SessionHandler<'_, K> {
     /// session itself when nothing is left. Returns how many.
     pub(crate) fn session_clear(&mut self, client: ClientId, limit: usize) -> usize {
         let prefix = keys::one(keys::LEASE, client.0);
-        let leases = self.tx.kv().scan(&prefix, &keys::after(&prefix), limit);
+        let leases = self.tx.kv().scan_prefix(&prefix, limit);
         for (key, _) in &leases {
             self.tx.delete(key);
             let volume = VolumeId(keys::number(key, 9));
@@ -244,7 +243,7 @@ impl<K: Kv> SessionHandler<'_, K> {
             }
         }
         let prefix = keys::one(keys::HANDLE_OF, client.0);
-        let handles = self.tx.kv().scan(&prefix, &keys::after(&prefix), limit - leases.len());
+        let handles = self.tx.kv().scan_prefix(&prefix, limit - leases.len());
         for (key, _) in &handles {
             self.namespace().drop_handles(client, InodeId(keys::number(key, 9)));
         }

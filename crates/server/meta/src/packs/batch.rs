@@ -9,7 +9,6 @@ use crate::nodes::mds_health;
 use crate::nodes::sessions::Sessions;
 use crate::state::{Meta, errno, posix};
 use crate::storage::keys;
-use crate::storage::kv::Kv;
 use crate::storage::record::Inode;
 use crate::tx::Tx;
 use crate::volume::leases;
@@ -17,10 +16,10 @@ use cairn_types::{ClientId, InodeId, VolumeId};
 use cairn_wire::mds::small_files::{Step, StepDone, Written};
 use cairn_wire::mds::{InodeKind, MdsError, MdsReply, MdsRequest, SetAttr};
 
-pub(super) fn run<K: Kv>(meta: &mut Meta<K>, client: ClientId, now_ns: u64, step: Step) -> Result<StepDone, MdsError> {
+pub(super) fn run(meta: &mut Meta, client: ClientId, now_ns: u64, step: Step) -> Result<StepDone, MdsError> {
     let reply = match step {
         Step::Create { parent, name, inode, kind, mode, uid, gid } => {
-            let is_new = inode.0 > InodeId::ROOT.0 && meta.tx.kv().get(&keys::inode(inode)).is_none();
+            let is_new = inode.0 > InodeId::ROOT.0 && !meta.tx.kv().contains(&keys::inode(inode));
             if !is_new || inode.0 >= meta.tx.globals.next_inode {
                 return Err(MdsError::Invalid(format!("{inode} is not reserved")));
             }
@@ -63,7 +62,7 @@ pub(super) fn run<K: Kv>(meta: &mut Meta<K>, client: ClientId, now_ns: u64, step
 }
 
 /// Another session may keep the lease of a packed file, but takes the file out of its pack before it writes.
-fn has_changed<K: Kv>(tx: &Tx<K>, sessions: &Sessions, client: ClientId, file: InodeId, ctime_ns: u64) -> bool {
+fn has_changed(tx: &Tx, sessions: &Sessions, client: ClientId, file: InodeId, ctime_ns: u64) -> bool {
     let volume = VolumeId::of_inode(file);
     let Ok(inode) = files::file_inode(tx, volume) else { return false };
     let writer = inode
@@ -75,12 +74,12 @@ fn has_changed<K: Kv>(tx: &Tx<K>, sessions: &Sessions, client: ClientId, file: I
 }
 
 /// The inode of a file whose exclusive lease the caller holds.
-pub(super) fn check_holder<K: Kv>(tx: &Tx<K>, client: ClientId, file: InodeId) -> Result<Inode, MdsError> {
+pub(super) fn check_holder(tx: &Tx, client: ClientId, file: InodeId) -> Result<Inode, MdsError> {
     let volume = VolumeId::of_inode(file);
     leases::held_inode(tx, client, volume, files::file_inode(tx, volume)?.lease.epoch, true)
 }
 
-impl<K: Kv> PackHandler<'_, K> {
+impl PackHandler<'_> {
     /// Makes a record the content of a file. Whatever the file has in its own volume is dropped.
     fn store(
         &mut self,

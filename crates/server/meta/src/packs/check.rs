@@ -4,7 +4,6 @@ use super::lifecycle::spare_key;
 use super::{Pack, sums};
 use crate::namespace;
 use crate::storage::keys;
-use crate::storage::kv::Kv;
 use crate::storage::record::Inode;
 use crate::storage::versioned::decode_row;
 use crate::tx::Tx;
@@ -12,7 +11,7 @@ use cairn_types::{InodeId, VolumeId};
 use cairn_wire::mds::small_files::{Pointer, is_pack};
 use std::collections::{BTreeMap, BTreeSet};
 
-pub(crate) fn check<K: Kv>(tx: &Tx<K>, inodes: &BTreeMap<InodeId, Inode>) {
+pub(crate) fn check(tx: &Tx, inodes: &BTreeMap<InodeId, Inode>) {
     let keys_of =
         |table: u8| -> BTreeSet<Vec<u8>> { crate::check::table(tx, table).into_iter().map(|(key, _)| key).collect() };
     let mut live = BTreeMap::<VolumeId, (u64, u64)>::new();

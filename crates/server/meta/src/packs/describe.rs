@@ -10,7 +10,6 @@ use crate::nodes::sessions::Sessions;
 use crate::quota;
 use crate::state::{errno, posix};
 use crate::storage::keys;
-use crate::storage::kv::Kv;
 use crate::storage::record::{Inode, Policy};
 use crate::tx::Tx;
 use cairn_types::{InodeId, VolumeId};
@@ -26,7 +25,7 @@ const USED_PERCENT_MAX: u64 = 80;
 const QUOTA_LEFT_MIN: u64 = 64 << 20;
 
 /// The class in which a file, or the new files of a directory, are to be stored.
-pub(super) fn class_of<K: Kv>(tx: &Tx<K>, id: InodeId) -> Option<StorageClass> {
+pub(super) fn class_of(tx: &Tx, id: InodeId) -> Option<StorageClass> {
     let Policy { replicas, minimum, domain, tier, .. } = tx.inode(id).ok()?.policy;
     Some(StorageClass {
         replicas,
@@ -39,7 +38,7 @@ pub(super) fn class_of<K: Kv>(tx: &Tx<K>, id: InodeId) -> Option<StorageClass> {
 
 /// A client holds the writes to a file that it will pack until the file is closed. So files are packed only while space
 /// is plentiful, and a lack of it shows at the write.
-fn has_space<K: Kv>(tx: &Tx<K>, fleet: &Fleet, class: StorageClass) -> bool {
+fn has_space(tx: &Tx, fleet: &Fleet, class: StorageClass) -> bool {
     let is_strict = tx.config("mds.alloc.strict_tier") != 0;
     let mut domains = BTreeSet::new();
     let has_domains = servers::slots(tx, fleet).iter().zip(fleet.servers.values()).any(|(slot, server)| {
@@ -52,7 +51,7 @@ fn has_space<K: Kv>(tx: &Tx<K>, fleet: &Fleet, class: StorageClass) -> bool {
     has_domains && quota::quota(tx, fleet).is_none_or(|(_, left)| left >= QUOTA_LEFT_MIN)
 }
 
-fn packing_class<K: Kv>(tx: &Tx<K>, fleet: &Fleet, id: InodeId, inode: &Inode) -> Option<StorageClass> {
+fn packing_class(tx: &Tx, fleet: &Fleet, id: InodeId, inode: &Inode) -> Option<StorageClass> {
     let is_plain = match inode.kind {
         InodeKind::Directory => namespace::storage::key_of(tx, id).is_none(),
         InodeKind::File => lease::refuse_if_layered(tx, VolumeId::of_inode(id)).is_ok(),
@@ -62,7 +61,7 @@ fn packing_class<K: Kv>(tx: &Tx<K>, fleet: &Fleet, id: InodeId, inode: &Inode) -
 }
 
 /// The leader decides whether a lease covers the node. Here it is only ruled out for a file that is being written.
-fn node<K: Kv>(tx: &Tx<K>, sessions: &Sessions, id: InodeId, inode: &Inode) -> Node {
+fn node(tx: &Tx, sessions: &Sessions, id: InodeId, inode: &Inode) -> Node {
     let is_empty = || inode.size == 0 && inode.lease.is_free() && !files::is_layered_file(tx, id, inode);
     let content = match (inode.kind == InodeKind::File).then(|| pointer(tx, id)) {
         Some(Some(pointer)) => Content::Packed(pointer),
@@ -79,7 +78,7 @@ fn node<K: Kv>(tx: &Tx<K>, sessions: &Sessions, id: InodeId, inode: &Inode) -> N
     Node { attr: inode.attr(id), parent: inode.parent, content, has_xattrs, is_covered }
 }
 
-fn entries<K: Kv>(tx: &Tx<K>, id: InodeId, question: &Question) -> Result<(Vec<DirEntry>, bool), MdsError> {
+fn entries(tx: &Tx, id: InodeId, question: &Question) -> Result<(Vec<DirEntry>, bool), MdsError> {
     let listing = match *question {
         Question::Nothing | Question::Attributes => return Ok((Vec::new(), false)),
         Question::Name(ref name) => tree::lookup(tx, id, name),
@@ -96,13 +95,7 @@ fn entries<K: Kv>(tx: &Tx<K>, id: InodeId, question: &Question) -> Result<(Vec<D
     }
 }
 
-pub(super) fn describe<K: Kv>(
-    tx: &Tx<K>,
-    sessions: &Sessions,
-    fleet: &Fleet,
-    id: InodeId,
-    question: &Question,
-) -> Answer {
+pub(super) fn describe(tx: &Tx, sessions: &Sessions, fleet: &Fleet, id: InodeId, question: &Question) -> Answer {
     let inode = tx.inode(id).ok().filter(|inode| !inode.is_hidden() && !is_pack(VolumeId::of_inode(id)));
     let mut description = Description {
         class: inode.as_ref().and_then(|inode| packing_class(tx, fleet, id, inode)),
@@ -121,7 +114,7 @@ pub(super) fn describe<K: Kv>(
     reply(SmallFileReply::Described(Box::new(Description { end, ..description })))
 }
 
-pub(super) fn members<K: Kv>(tx: &Tx<K>, id: VolumeId, after: InodeId) -> Answer {
+pub(super) fn members(tx: &Tx, id: VolumeId, after: InodeId) -> Answer {
     let files = tx.index_of(keys::MEMBER, id.0, after.0, BATCH_MAX).into_iter().map(InodeId);
     let files = files.filter_map(|file| Some((file, pointer(tx, file)?, class_of(tx, file)?))).collect();
     reply(SmallFileReply::Members { files, live_size: pack(tx, id).map_or(0, |pack| pack.live_size) })

@@ -6,22 +6,21 @@
 use super::ENABLED;
 use crate::handlers::PackHandler;
 use crate::layers::{self, files};
-use crate::storage::kv::Kv;
 use crate::tx::Tx;
 use cairn_types::{InodeId, Level, VolumeId};
 use cairn_wire::mds::encryption::{KEY_TAG, KeyId};
 
 /// True when new encrypted files start bare.
-pub(crate) fn may_be_bare<K: Kv>(tx: &Tx<K>) -> bool {
+pub(crate) fn may_be_bare(tx: &Tx) -> bool {
     tx.level() >= Level::PACKS && tx.config(ENABLED) != 0
 }
 
-pub(crate) fn is_bare<K: Kv>(tx: &Tx<K>, file: InodeId) -> bool {
+pub(crate) fn is_bare(tx: &Tx, file: InodeId) -> bool {
     let extras = layers::extras(tx, VolumeId::of_inode(file));
     extras.head.is_none() && extras.tags.contains_key(KEY_TAG) && files::is_file(tx, file)
 }
 
-impl<K: Kv> PackHandler<'_, K> {
+impl PackHandler<'_> {
     /// Gives a file its key, and drops its head if it has one. That head must have no parent and no holder.
     pub(crate) fn make_bare(&mut self, file: InodeId, key: KeyId) {
         let head = layers::extras(self.tx, VolumeId::of_inode(file)).head;

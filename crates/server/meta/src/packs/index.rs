@@ -8,7 +8,6 @@ use crate::layers::{self, files, lease, whole_blocks};
 use crate::namespace;
 use crate::namespace::tree::{self, NewInode};
 use crate::storage::keys;
-use crate::storage::kv::Kv;
 use crate::storage::record::Inode;
 use crate::storage::versioned::decode_row;
 use crate::stripes::own_family;
@@ -21,7 +20,7 @@ use cairn_wire::mds::{InodeKind, MdsError, MdsReply};
 /// Packs that one step of the search reads.
 const PAGE_MAX: usize = 1024;
 
-impl<K: Kv> PackHandler<'_, K> {
+impl PackHandler<'_> {
     pub(crate) fn queue_index(&mut self) -> u64 {
         self.jobs().queue_job(JobKind::Index, "the packs".to_owned(), own_family(VolumeId(PACK_BIT)))
     }
@@ -114,8 +113,7 @@ impl<K: Kv> PackHandler<'_, K> {
             return Some(entry.inode);
         }
         self.tx.globals.next_inode = self.tx.globals.next_inode.max(file.0 + 1);
-        let file =
-            if self.tx.kv().get(&keys::inode(file)).is_none() { file } else { InodeId(self.layers().fresh_id()) };
+        let file = if !self.tx.kv().contains(&keys::inode(file)) { file } else { InodeId(self.layers().fresh_id()) };
         self.namespace().add_entry(directory, name.as_bytes(), file, InodeKind::File).ok()?;
         let mut parent = self.tx.inode(directory).expect("just found");
         parent.size += 1;
@@ -154,7 +152,7 @@ impl<K: Kv> PackHandler<'_, K> {
 }
 
 /// The first pack above `after` that is not indexed, and the offset from which it is not.
-pub(super) fn next<K: Kv>(tx: &Tx<K>, mut after: VolumeId) -> Option<(VolumeId, u64)> {
+pub(super) fn next(tx: &Tx, mut after: VolumeId) -> Option<(VolumeId, u64)> {
     while sums(tx).recovered_ns > 0 {
         let page = tx.kv().scan(&keys::one(keys::PACK, after.0.saturating_add(1)), &[keys::PACK + 1], PAGE_MAX);
         let mut packs = page.iter().map(|(key, row)| (VolumeId(keys::number(key, 1)), decode_row::<super::Pack>(row)));
@@ -166,7 +164,7 @@ pub(super) fn next<K: Kv>(tx: &Tx<K>, mut after: VolumeId) -> Option<(VolumeId, 
     None
 }
 
-fn is_changed<K: Kv>(tx: &Tx<K>, file: InodeId, recovered_ns: u64) -> bool {
+fn is_changed(tx: &Tx, file: InodeId, recovered_ns: u64) -> bool {
     let Ok(inode) = files::file_inode(tx, VolumeId::of_inode(file)) else { return true };
     let attr = inode.attr(file);
     inode.lease.exclusive.is_some() || attr.mtime_ns.min(attr.ctime_ns) > recovered_ns

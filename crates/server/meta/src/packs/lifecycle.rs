@@ -9,7 +9,6 @@ use crate::handlers::PackHandler;
 use crate::jobs;
 use crate::layers::{self, lease};
 use crate::storage::keys;
-use crate::storage::kv::Kv;
 use crate::storage::record::{ChunkState, Inode, Policy};
 use crate::storage::versioned::DataRole;
 use crate::stripes::own_family;
@@ -50,7 +49,7 @@ pub(super) fn spare_key(id: VolumeId, pack: &Pack) -> [u8; 17] {
     keys::two(keys::SPARE_PACK, pack.class.key(), id.0)
 }
 
-impl<K: Kv> PackHandler<'_, K> {
+impl PackHandler<'_> {
     pub(super) fn take(&mut self, client: ClientId, class: StorageClass) -> Answer {
         let is_encoding = |encoding: Encoding| encoding.to_string().parse::<Encoding>().is_ok();
         if Redundancy::new(class.replicas, class.minimum).is_err() || !class.encoding.is_none_or(is_encoding) {
@@ -136,7 +135,7 @@ impl<K: Kv> PackHandler<'_, K> {
             return;
         }
         let spare = spare_key(id, &row);
-        let was_spare = self.tx.kv().get(&spare).is_some();
+        let was_spare = self.tx.kv().contains(&spare);
         if row.live_size == 0 {
             self.tx.delete(&spare);
             self.tx.delete(&keys::one(keys::PACK, id.0));
@@ -173,7 +172,7 @@ impl<K: Kv> PackHandler<'_, K> {
 }
 
 /// The pack from which a file is moving into this volume. That takes little space, and must work in a full cluster.
-pub(crate) fn source_of<K: Kv>(tx: &Tx<K>, volume: VolumeId) -> Option<VolumeId> {
+pub(crate) fn source_of(tx: &Tx, volume: VolumeId) -> Option<VolumeId> {
     let file = match layers::role(tx, volume) {
         Some(DataRole::Layer(layer)) => layers::layer(tx, layer).ok()?.volume,
         _ => volume,

@@ -27,7 +27,6 @@ use crate::nodes::fleet::Fleet;
 use crate::nodes::sessions::Sessions;
 use crate::state::Meta;
 use crate::storage::keys;
-use crate::storage::kv::Kv;
 use crate::storage::versioned::DataRole;
 use crate::tx::Tx;
 use crate::volume::leases;
@@ -77,36 +76,36 @@ pub(crate) fn name(pack: VolumeId) -> String {
     format!("pack {}", pack.0 % PACK_BIT)
 }
 
-pub(crate) fn sums<K: Kv>(tx: &Tx<K>) -> PackSums {
+pub(crate) fn sums(tx: &Tx) -> PackSums {
     tx.row(&keys::one(keys::PACK, 0)).unwrap_or_default()
 }
 
-pub(crate) fn change_sums<K: Kv>(tx: &mut Tx<K>, change: impl FnOnce(&mut PackSums)) {
+pub(crate) fn change_sums(tx: &mut Tx, change: impl FnOnce(&mut PackSums)) {
     let mut sums = sums(tx);
     change(&mut sums);
     tx.put_row(&keys::one(keys::PACK, 0), &sums);
 }
 
-pub(crate) fn pack<K: Kv>(tx: &Tx<K>, id: VolumeId) -> Option<Pack> {
+pub(crate) fn pack(tx: &Tx, id: VolumeId) -> Option<Pack> {
     (id.0 != 0).then(|| tx.row(&keys::one(keys::PACK, id.0))).flatten()
 }
 
 /// The sealed pack that has a layer in this data volume.
-pub(crate) fn pack_of_layer<K: Kv>(tx: &Tx<K>, data: VolumeId) -> Option<VolumeId> {
+pub(crate) fn pack_of_layer(tx: &Tx, data: VolumeId) -> Option<VolumeId> {
     let DataRole::Layer(layer) = layers::role(tx, data)? else { return None };
     Some(layers::layer(tx, layer).ok()?.volume).filter(|volume| is_pack(*volume))
 }
 
-pub(crate) fn put_pack<K: Kv>(tx: &mut Tx<K>, id: VolumeId, pack: &Pack) {
+pub(crate) fn put_pack(tx: &mut Tx, id: VolumeId, pack: &Pack) {
     tx.put_row(&keys::one(keys::PACK, id.0), pack);
 }
 
-pub(crate) fn pointer<K: Kv>(tx: &Tx<K>, file: InodeId) -> Option<Pointer> {
+pub(crate) fn pointer(tx: &Tx, file: InodeId) -> Option<Pointer> {
     tx.row(&keys::one(keys::POINTER, file.0))
 }
 
 /// Points a file without a pointer to a record.
-pub(crate) fn add_pointer<K: Kv>(tx: &mut Tx<K>, file: InodeId, new: Pointer) {
+pub(crate) fn add_pointer(tx: &mut Tx, file: InodeId, new: Pointer) {
     let mut row = pack(tx, new.pack).expect("P3: a pointer leads into a pack");
     (row.live_size, row.end) = (row.live_size + new.record_size(), row.end.max(new.end()));
     put_pack(tx, new.pack, &row);
@@ -115,12 +114,12 @@ pub(crate) fn add_pointer<K: Kv>(tx: &mut Tx<K>, file: InodeId, new: Pointer) {
 }
 
 /// Refuses a caller that would take the volume of a packed file for its content, or write plaintext there (P7).
-pub(crate) fn refuse_if_packed<K: Kv>(tx: &Tx<K>, file: InodeId) -> Result<(), MdsError> {
+pub(crate) fn refuse_if_packed(tx: &Tx, file: InodeId) -> Result<(), MdsError> {
     if pointer(tx, file).is_some() || is_bare(tx, file) { Err(MdsError::Packed(file)) } else { Ok(()) }
 }
 
 /// Refuses the lease of a pack to all but the session that has taken it.
-pub(crate) fn refuse_unless_writer<K: Kv>(tx: &Tx<K>, client: ClientId, id: VolumeId) -> Result<(), MdsError> {
+pub(crate) fn refuse_unless_writer(tx: &Tx, client: ClientId, id: VolumeId) -> Result<(), MdsError> {
     if is_pack(id) && pack(tx, id).is_none_or(|pack| pack.writer != Some(client)) {
         Err(MdsError::StaleEpoch { volume: id, current: leases::volume_inode(tx, id)?.lease.epoch })
     } else {
@@ -128,7 +127,7 @@ pub(crate) fn refuse_unless_writer<K: Kv>(tx: &Tx<K>, client: ClientId, id: Volu
     }
 }
 
-impl<K: Kv> PackHandler<'_, K> {
+impl PackHandler<'_> {
     /// Replaces or removes the pointer of a file, and updates the packs on both sides.
     pub(crate) fn set_pointer(&mut self, file: InodeId, new: Option<Pointer>) {
         let old = pointer(self.tx, file);
@@ -173,7 +172,7 @@ impl<K: Kv> PackHandler<'_, K> {
 }
 
 /// Refuses a record that was not written under the caller's present lease of its pack (P2).
-fn check_written<K: Kv>(tx: &Tx<K>, client: ClientId, written: &Written) -> Result<(), MdsError> {
+fn check_written(tx: &Tx, client: ClientId, written: &Written) -> Result<(), MdsError> {
     let inode = leases::held_inode(tx, client, written.pointer.pack, written.epoch, true)?;
     let is_writer = pack(tx, written.pointer.pack).is_some_and(|pack| pack.writer == Some(client));
     if !is_writer || written.pointer.len == 0 || written.pointer.end() > inode.size {
@@ -186,7 +185,7 @@ fn check_count(count: usize) -> Result<(), MdsError> {
     if count > BATCH_MAX { Err(MdsError::Invalid(format!("a batch has at most {BATCH_MAX} steps"))) } else { Ok(()) }
 }
 
-pub(crate) fn query<K: Kv>(tx: &Tx<K>, sessions: &Sessions, fleet: &Fleet, request: &SmallFileRequest) -> Answer {
+pub(crate) fn query(tx: &Tx, sessions: &Sessions, fleet: &Fleet, request: &SmallFileRequest) -> Answer {
     match *request {
         SmallFileRequest::Lease { inode, ref question } => describe::describe(tx, sessions, fleet, inode, question),
         SmallFileRequest::Describe { inode } => describe::describe(tx, sessions, fleet, inode, &Question::Attributes),
@@ -196,7 +195,7 @@ pub(crate) fn query<K: Kv>(tx: &Tx<K>, sessions: &Sessions, fleet: &Fleet, reque
     }
 }
 
-pub(crate) fn call<K: Kv>(meta: &mut Meta<K>, client: ClientId, request: SmallFileRequest) -> Answer {
+pub(crate) fn call(meta: &mut Meta, client: ClientId, request: SmallFileRequest) -> Answer {
     match request {
         SmallFileRequest::Acquire { file, mode } => meta.packs().acquire(client, file, mode),
         SmallFileRequest::Unpack { file } => {

@@ -10,7 +10,7 @@
 use super::{Claims, Listing, NO_STORE, Place, Problem, Recovery, Seen, version_after};
 use crate::state::{Meta, decode_record};
 use crate::storage::keys;
-use crate::storage::kv::{BaseKv, Kv, MemKv};
+use crate::storage::kv::BaseKv;
 use crate::storage::record::{Chunk, Damage};
 use crate::tx::Tx;
 use cairn_types::{ChunkId, ChunkVersion, CsId};
@@ -35,9 +35,9 @@ pub(super) struct Past {
 }
 
 impl Past {
-    pub(super) fn of(old: &Meta<MemKv>) -> Self {
-        let unseen = old.tx.kv().scan(&[keys::UNSEEN], &[keys::UNSEEN + 1], usize::MAX);
-        let chunks = old.tx.kv().scan(&[keys::CHUNK], &[keys::CHUNK + 1], usize::MAX);
+    pub(super) fn of(old: &Meta) -> Self {
+        let unseen = old.tx.kv().scan_table(keys::UNSEEN, usize::MAX);
+        let chunks = old.tx.kv().scan_table(keys::CHUNK, usize::MAX);
         let versions = chunks.iter().map(|(_, chunk)| decode_record::<Chunk>(chunk).version);
         let block_of =
             |copy: &(ChunkId, CsId)| Some((*copy, old.tx.record::<Damage>(&keys::damaged(copy.1, copy.0))?.block));
@@ -104,8 +104,8 @@ impl Past {
 }
 
 /// True when the metadata were ever made anew: the cluster may have chunk servers that they do not know.
-pub(crate) fn was_recovered<K: Kv>(tx: &Tx<K>) -> bool {
-    !tx.kv().scan(&[keys::UNSEEN], &[keys::UNSEEN + 1], 1).is_empty()
+pub(crate) fn was_recovered(tx: &Tx) -> bool {
+    !tx.kv().scan_table(keys::UNSEEN, 1).is_empty()
 }
 
 impl Recovery<'_> {

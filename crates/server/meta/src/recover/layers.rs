@@ -10,6 +10,7 @@ use crate::storage::keys;
 use crate::storage::record::Inode;
 use crate::storage::versioned::{Layer, decode_row};
 use crate::volume::details;
+use cairn_stdx::ColdSort;
 use cairn_types::{BLOCK_SIZE_U64, Epoch, InodeId, LayerId, Level, VolumeId};
 use cairn_wire::layer_header::{LayerHeader, StripeHeader};
 use cairn_wire::mds::InodeKind;
@@ -39,7 +40,7 @@ pub(super) fn newest_headers(found: &[FoundHeader]) -> BTreeMap<VolumeId, LayerH
         has_size && volume.0 > 1 && layer.0.max(volume.0) < 1 << 62 && parent.is_none_or(|parent| parent < layer)
     };
     let mut found: Vec<&FoundHeader> = found.iter().filter(is_plausible).collect();
-    found.sort_by_key(|found| found.version);
+    found.cold_sort_by_key(|found| found.version);
     found.into_iter().filter_map(|found| Some((found.data, found.header.clone()?))).collect()
 }
 
@@ -233,7 +234,7 @@ impl Recovery<'_> {
         // merge has copied, and an incomplete rewrite, come last.
         let merged: BTreeSet<VolumeId> = self.headers.values().filter_map(|it| Some(it.merged_from?.0)).collect();
         let mut claims: Vec<_> = self.headers.iter().collect();
-        claims.sort_by_key(|(data, header)| match self.stripes.is_complete(**data) {
+        claims.cold_sort_by_key(|(data, header)| match self.stripes.is_complete(**data) {
             Some(false) => (3, None, !data.0),
             _ if merged.contains(*data) => (2, None, data.0),
             Some(true) => (0, None, !data.0),

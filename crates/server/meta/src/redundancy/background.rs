@@ -14,7 +14,6 @@ use crate::redundancy::placement::Domains;
 use crate::redundancy::{colocation, queue, reach, repair, unwritten};
 use crate::state::{Meta, decode_record};
 use crate::storage::keys;
-use crate::storage::kv::Kv;
 use crate::storage::record::{Chunk, Inode, Presence, Server, SessionState, Standing};
 use crate::stripes;
 use crate::tx::Tx;
@@ -82,7 +81,7 @@ fn levels_that_count_once(location: &Location, most_are_there: bool) -> impl Ite
     named.map(|(level, _)| level).chain([FailureDomain::Host])
 }
 
-impl<K: Kv> Meta<K> {
+impl Meta {
     pub(crate) fn tick(&mut self, wall_ns: u64, budget: Budget) {
         let [chunks, plans] = [step_chunks(), step_plans()].map(|step| budget.share(step));
         let passed = wall_ns.saturating_sub(self.tx.globals.tick_wall_ns).min(CLOCK_STEP_MAX_NS);
@@ -126,7 +125,7 @@ impl<K: Kv> Meta<K> {
 
     /// True while a tick has something to do at once; otherwise one a second is enough.
     pub fn has_work(&self) -> bool {
-        let any = |table: u8| !self.tx.kv().scan(&[table], &[table + 1], 1).is_empty();
+        let any = |table: u8| !self.tx.kv().scan_table(table, 1).is_empty();
         queue::is_queue_due(&self.tx, &self.upkeep)
             || any(keys::SWEEP)
             || (any(keys::GARBAGE) && !config::on_hold(&self.tx))
@@ -142,7 +141,7 @@ impl<K: Kv> Meta<K> {
     }
 }
 
-impl<K: Kv> SessionHandler<'_, K> {
+impl SessionHandler<'_> {
     fn clear_sessions(&mut self) {
         let freeing = |(client, session): (&ClientId, &crate::storage::record::Session)| {
             matches!(session.state, SessionState::Freeing).then_some(*client)
@@ -158,12 +157,12 @@ impl<K: Kv> SessionHandler<'_, K> {
     }
 }
 
-impl<K: Kv> SweepHandler<'_, K> {
+impl SweepHandler<'_> {
     /// Looks again at up to `budget` chunks of servers that changed. All of these servers get equal shares: one that
     /// comes and goes begins anew each time, and with many copies would never let the others have their turn.
     pub(crate) fn run_sweeps(&mut self, mut budget: usize) {
         while budget > 0 {
-            let sweeps = self.tx.kv().scan(&[keys::SWEEP], &[keys::SWEEP + 1], usize::MAX);
+            let sweeps = self.tx.kv().scan_table(keys::SWEEP, usize::MAX);
             if sweeps.is_empty() {
                 return;
             }
@@ -231,13 +230,13 @@ impl<K: Kv> SweepHandler<'_, K> {
     }
 }
 
-impl<K: Kv> NamespaceHandler<'_, K> {
+impl NamespaceHandler<'_> {
     fn run_garbage(&mut self, mut budget: usize) {
         if config::on_hold(self.tx) {
             return;
         }
         // Looked for once: a store passes over what was removed one by one until it is flushed.
-        for (key, _) in self.tx.kv().scan(&[keys::GARBAGE], &[keys::GARBAGE + 1], budget) {
+        for (key, _) in self.tx.kv().scan_table(keys::GARBAGE, budget) {
             if budget == 0 {
                 return;
             }
@@ -246,10 +245,10 @@ impl<K: Kv> NamespaceHandler<'_, K> {
     }
 }
 
-impl<K: Kv> RedundancyHandler<'_, K> {
+impl RedundancyHandler<'_> {
     /// Goes on with dropping chunks that were too many for one command.
     fn run_drops(&mut self, mut budget: usize) {
-        for (key, value) in self.tx.kv().scan(&[keys::DROP], &[keys::DROP + 1], budget) {
+        for (key, value) in self.tx.kv().scan_table(keys::DROP, budget) {
             if budget == 0 {
                 return;
             }
@@ -278,7 +277,7 @@ impl<K: Kv> RedundancyHandler<'_, K> {
     }
 
     fn run_retarget(&mut self, mut budget: usize) {
-        for (key, value) in self.tx.kv().scan(&[keys::RETARGET], &[keys::RETARGET + 1], budget) {
+        for (key, value) in self.tx.kv().scan_table(keys::RETARGET, budget) {
             if budget == 0 {
                 return;
             }
@@ -313,7 +312,7 @@ impl<K: Kv> RedundancyHandler<'_, K> {
         let draining: Vec<CsId> = self.fleet.servers.iter().filter_map(draining).collect();
         for cs in draining {
             let prefix = keys::server(keys::COPY, cs);
-            if self.tx.kv().scan(&prefix, &keys::after(&prefix), 1).is_empty() {
+            if self.tx.kv().scan_prefix(&prefix, 1).is_empty() {
                 self.fleet.servers.get_mut(&cs).expect("listed above").dropped = true;
                 let host = self.fleet.servers[&cs].location.host_name.clone();
                 self.drop_orders(cs);
@@ -322,7 +321,7 @@ impl<K: Kv> RedundancyHandler<'_, K> {
             }
         }
         // Servers dropped by force keep no orders either, once their copies are out of the sets.
-        let swept = |cs: &CsId| self.tx.kv().get(&keys::server(keys::SWEEP, *cs)).is_none();
+        let swept = |cs: &CsId| !self.tx.kv().contains(&keys::server(keys::SWEEP, *cs));
         let dropped = self.fleet.servers.iter().filter(|(_, server)| server.dropped).map(|(cs, _)| *cs);
         let dropped: Vec<CsId> = dropped.filter(swept).collect();
         for cs in dropped {
@@ -332,7 +331,7 @@ impl<K: Kv> RedundancyHandler<'_, K> {
 
     pub(crate) fn drop_orders(&mut self, cs: CsId) {
         let prefix = keys::server(keys::ORDER, cs);
-        for (key, value) in self.tx.kv().scan(&prefix, &keys::after(&prefix), step_chunks()) {
+        for (key, value) in self.tx.kv().scan_prefix(&prefix, step_chunks()) {
             self.chunks().set_order(cs, ChunkId(keys::number(&key, 5)), Some(decode_record(&value)), None);
         }
     }
@@ -371,7 +370,7 @@ impl<K: Kv> RedundancyHandler<'_, K> {
 
 /// True when the sweep that this command may start is left to ticks, because others are unfinished. A rack of a
 /// hundred servers would otherwise hold up all calls for a hundred steps.
-pub(crate) fn has_sweep_backlog<K: Kv>(tx: &Tx<K>, fleet: &Fleet, command: &Command) -> bool {
+pub(crate) fn has_sweep_backlog(tx: &Tx, fleet: &Fleet, command: &Command) -> bool {
     let is_of_presence = match command {
         Command::Call { call, .. } => match call.request {
             MdsRequest::CsHeartbeat { cs, .. } => tx.level() >= Level::BRAKES && !repair::standing(fleet, cs).answers(),
@@ -379,17 +378,17 @@ pub(crate) fn has_sweep_backlog<K: Kv>(tx: &Tx<K>, fleet: &Fleet, command: &Comm
         },
         command => matches!(command, Command::CsSilent { .. }),
     };
-    is_of_presence && tx.level() >= Level::COMPARISON && !tx.kv().scan(&[keys::SWEEP], &[keys::SWEEP + 1], 1).is_empty()
+    is_of_presence && tx.level() >= Level::COMPARISON && !tx.kv().scan_table(keys::SWEEP, 1).is_empty()
 }
 
 /// All chunks of a server are to be looked at again, from the first on.
-pub(crate) fn sweep_start<K: Kv>(tx: &mut Tx<K>, cs: CsId) {
+pub(crate) fn sweep_start(tx: &mut Tx, cs: CsId) {
     tx.put_record(&keys::server(keys::SWEEP, cs), &ChunkId(0));
     tx.swept = true;
 }
 
 /// True when a server may be ordered to make another copy of this priority.
-pub(crate) fn any_takes_copies<K: Kv>(tx: &Tx<K>, fleet: &Fleet, priority: u8) -> bool {
+pub(crate) fn any_takes_copies(tx: &Tx, fleet: &Fleet, priority: u8) -> bool {
     let limit = repair::copies_max(tx, priority);
     let takes = |server: &Server| server.standing() == Standing::Good && server.rebuilding < limit;
     fleet.servers.values().any(takes)
@@ -398,7 +397,7 @@ pub(crate) fn any_takes_copies<K: Kv>(tx: &Tx<K>, fleet: &Fleet, priority: u8) -
 /// Which limit the servers that are offline exceed. What is gone as a whole counts once
 /// ([`levels_that_count_once`]), other servers count one by one. Both limits grow with the cluster: 2 % of the
 /// servers, 5 % of the hosts. Zero turns a limit off.
-fn outage<K: Kv>(tx: &Tx<K>, fleet: &Fleet) -> Option<String> {
+fn outage(tx: &Tx, fleet: &Fleet) -> Option<String> {
     let in_use = fleet.servers.values().zip(servers::domains(fleet)).filter(|(server, _)| !server.dropped);
     let (offline, there): (Vec<_>, Vec<_>) = in_use.partition(|(server, _)| server.presence == Presence::Offline);
     if offline.is_empty() {

@@ -37,7 +37,7 @@ pub(crate) struct Colocation {
 }
 
 impl Colocation {
-    pub fn load(kv: &impl Kv) -> Self {
+    pub fn load(kv: &dyn Kv) -> Self {
         kv.get(&[keys::COLOCATED]).map(|row| decode_row(&row)).unwrap_or_default()
     }
 
@@ -45,7 +45,7 @@ impl Colocation {
         !self.unexamined.is_empty()
     }
 
-    fn store<K: Kv>(&self, tx: &mut Tx<K>) {
+    fn store(&self, tx: &mut Tx) {
         tx.put_row(&[keys::COLOCATED], self);
     }
 }
@@ -54,23 +54,23 @@ fn key((volume, index): Place) -> [u8; 17] {
     keys::two(keys::COLOCATED, volume.0, index)
 }
 
-pub(crate) fn is_strict<K: Kv>(tx: &Tx<K>) -> bool {
+pub(crate) fn is_strict(tx: &Tx) -> bool {
     tx.config(STRICT_DOMAINS) != 0
 }
 
 /// The colocated chunks that count against the health. Where domains are advisory, none does.
-pub(crate) fn fault_count<K: Kv>(tx: &Tx<K>, fleet: &Fleet) -> u64 {
+pub(crate) fn fault_count(tx: &Tx, fleet: &Fleet) -> u64 {
     if is_strict(tx) { fleet.colocation.chunk_count } else { 0 }
 }
 
 /// Up to `limit` colocated chunks, from `from` on and before the volume `end`.
-pub(crate) fn list<K: Kv>(tx: &Tx<K>, from: Place, end: VolumeId, limit: usize) -> Vec<Place> {
+pub(crate) fn list(tx: &Tx, from: Place, end: VolumeId, limit: usize) -> Vec<Place> {
     let rows = tx.kv().scan(&key(from), &key((end, 0)), limit);
     rows.iter().map(|(key, _)| (VolumeId(keys::number(key, 1)), keys::number(key, 9))).collect()
 }
 
 /// Schedules the examination of one server, or else of all.
-pub(crate) fn schedule<K: Kv>(tx: &mut Tx<K>, fleet: &mut Fleet, only: Option<CsId>) {
+pub(crate) fn schedule(tx: &mut Tx, fleet: &mut Fleet, only: Option<CsId>) {
     if tx.level() < LEVEL || tx.globals.counts.total == 0 {
         return;
     }
@@ -82,14 +82,14 @@ pub(crate) fn schedule<K: Kv>(tx: &mut Tx<K>, fleet: &mut Fleet, only: Option<Cs
 }
 
 /// Domains may have become strict, or a recovery may have found the disks on other hosts.
-pub(crate) fn config_changed<K: Kv>(tx: &mut Tx<K>, fleet: &mut Fleet, pairs: &[(String, String)]) {
+pub(crate) fn config_changed(tx: &mut Tx, fleet: &mut Fleet, pairs: &[(String, String)]) {
     if pairs.iter().any(|(key, _)| key == STRICT_DOMAINS || key == RECOVERY_HOLD) {
         schedule(tx, fleet, None);
     }
 }
 
 /// Examines up to `budget` replicas, of the server that moved last first.
-pub(crate) fn examine<K: Kv>(tx: &mut Tx<K>, fleet: &mut Fleet, mut budget: usize) {
+pub(crate) fn examine(tx: &mut Tx, fleet: &mut Fleet, mut budget: usize) {
     if !fleet.colocation.is_examining() {
         return;
     }
@@ -108,7 +108,7 @@ pub(crate) fn examine<K: Kv>(tx: &mut Tx<K>, fleet: &mut Fleet, mut budget: usiz
 }
 
 /// Up to `limit` chunks with a replica on a server, and the one that follows them.
-pub(crate) fn replicas_of<K: Kv>(tx: &Tx<K>, cs: CsId, from: Place, limit: usize) -> (Vec<Place>, Option<Place>) {
+pub(crate) fn replicas_of(tx: &Tx, cs: CsId, from: Place, limit: usize) -> (Vec<Place>, Option<Place>) {
     let end = keys::after(&keys::server(keys::REPLICA, cs));
     let rows = tx.kv().scan(&keys::replica(cs, from.0, from.1), &end, limit + 1);
     let mut places = rows.iter().map(|(key, _)| (VolumeId(keys::number(key, 5)), keys::number(key, 13)));
@@ -117,14 +117,14 @@ pub(crate) fn replicas_of<K: Kv>(tx: &Tx<K>, cs: CsId, from: Place, limit: usize
 }
 
 /// Follows each change of a chunk's record. Such a change can only end a colocation.
-pub(crate) fn chunk_changed<K: Kv>(tx: &mut Tx<K>, fleet: &mut Fleet, place: Place, chunk: Option<&Chunk>) {
-    if fleet.colocation.chunk_count > 0 && tx.kv().get(&key(place)).is_some() {
+pub(crate) fn chunk_changed(tx: &mut Tx, fleet: &mut Fleet, place: Place, chunk: Option<&Chunk>) {
+    if fleet.colocation.chunk_count > 0 && tx.kv().contains(&key(place)) {
         review(tx, fleet, place, chunk);
     }
 }
 
 /// Adds or removes the row of a chunk, and returns whether it has one.
-pub(crate) fn review<K: Kv>(tx: &mut Tx<K>, fleet: &mut Fleet, place: Place, chunk: Option<&Chunk>) -> bool {
+pub(crate) fn review(tx: &mut Tx, fleet: &mut Fleet, place: Place, chunk: Option<&Chunk>) -> bool {
     if tx.level() < LEVEL {
         return false;
     }
@@ -133,8 +133,8 @@ pub(crate) fn review<K: Kv>(tx: &mut Tx<K>, fleet: &mut Fleet, place: Place, chu
     is_colocated
 }
 
-fn set_row<K: Kv>(tx: &mut Tx<K>, fleet: &mut Fleet, place: Place, is_wanted: bool) {
-    if tx.kv().get(&key(place)).is_some() == is_wanted {
+fn set_row(tx: &mut Tx, fleet: &mut Fleet, place: Place, is_wanted: bool) {
+    if tx.kv().contains(&key(place)) == is_wanted {
         return;
     }
     if is_wanted {
@@ -147,7 +147,7 @@ fn set_row<K: Kv>(tx: &mut Tx<K>, fleet: &mut Fleet, place: Place, is_wanted: bo
     fleet.colocation.store(tx);
 }
 
-fn is_colocated<K: Kv>(tx: &Tx<K>, fleet: &Fleet, volume: VolumeId, chunk: &Chunk) -> bool {
+fn is_colocated(tx: &Tx, fleet: &Fleet, volume: VolumeId, chunk: &Chunk) -> bool {
     let Ok(inode) = tx.inode(InodeId(volume.0)) else { return false };
     let slots = servers::slots(tx, fleet);
     let lacks_domains = |servers: Vec<CsId>| {
@@ -161,12 +161,12 @@ fn is_colocated<K: Kv>(tx: &Tx<K>, fleet: &Fleet, volume: VolumeId, chunk: &Chun
 }
 
 /// Compares the stored count with the rows.
-pub(crate) fn check<K: Kv>(tx: &Tx<K>, fleet: &Fleet) {
+pub(crate) fn check(tx: &Tx, fleet: &Fleet) {
     let rows = list(tx, Place::default(), VolumeId(u64::MAX), usize::MAX);
     assert_eq!(rows.len() as u64, fleet.colocation.chunk_count, "I8: colocated chunks");
 }
 
-impl<K: Kv> RedundancyHandler<'_, K> {
+impl RedundancyHandler<'_> {
     /// Begins the moves of the next colocated chunks. Missing replicas are repaired first.
     pub(crate) fn run_separation(&mut self) {
         if self.fleet.colocation.chunk_count == 0 {

@@ -24,7 +24,6 @@ use crate::nodes::removal;
 use crate::redundancy::repair::{self, RETRY_WAIT_NS, SECOND_NS};
 use crate::redundancy::upkeep::Upkeep;
 use crate::storage::keys;
-use crate::storage::kv::Kv;
 use crate::storage::record::{Chunk, Damage, Order, OrderKindRecord, Standing};
 use crate::tx::Tx;
 use crate::volume::chunks;
@@ -46,7 +45,7 @@ impl Chunk {
     }
 }
 
-impl<K: Kv> DamageHandler<'_, K> {
+impl DamageHandler<'_> {
     /// A block of a copy is damaged. `is_old`: it was found long ago, and may be repaired since.
     pub(crate) fn mark(&mut self, chunk: &Chunk, cs: CsId, block: u32, is_old: bool) {
         let is_new = self.upkeep.damaged.insert((chunk.id, cs));
@@ -181,7 +180,7 @@ pub(crate) fn is_marked(upkeep: &Upkeep, chunk: &Chunk, cs: CsId) -> bool {
     !upkeep.damaged.is_empty() && upkeep.damaged.contains(&(chunk.id, cs))
 }
 
-fn damage<K: Kv>(tx: &Tx<K>, chunk: &Chunk, cs: CsId) -> Option<Damage> {
+fn damage(tx: &Tx, chunk: &Chunk, cs: CsId) -> Option<Damage> {
     tx.record(&keys::damaged(cs, chunk.id))
 }
 
@@ -196,7 +195,7 @@ pub(crate) fn is_torn(fleet: &Fleet, upkeep: &Upkeep, chunk: &Chunk) -> bool {
 }
 
 /// True when a current copy in reach was made of the one on `cs`, and has all it has.
-pub(crate) fn is_covered<K: Kv>(tx: &Tx<K>, fleet: &Fleet, chunk: &Chunk, cs: CsId) -> bool {
+pub(crate) fn is_covered(tx: &Tx, fleet: &Fleet, chunk: &Chunk, cs: CsId) -> bool {
     let Some((holder, others)) = chunk.gathered.split_first() else { return false };
     // The first damaged one is known of each. It has a block that the other lacks if its own is a later one.
     let first_bad = |cs| self::damage(tx, chunk, cs).map(|damage| damage.block);
@@ -204,12 +203,12 @@ pub(crate) fn is_covered<K: Kv>(tx: &Tx<K>, fleet: &Fleet, chunk: &Chunk, cs: Cs
 }
 
 /// True when the copy on `cs` may be deleted: what it has is elsewhere.
-pub(crate) fn may_go<K: Kv>(tx: &Tx<K>, fleet: &Fleet, upkeep: &Upkeep, chunk: &Chunk, cs: CsId) -> bool {
+pub(crate) fn may_go(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep, chunk: &Chunk, cs: CsId) -> bool {
     !is_torn(fleet, upkeep, chunk) || chunk.anew.contains(&cs) || is_covered(tx, fleet, chunk, cs)
 }
 
 /// True when a torn chunk has copies in reach that are not gathered in one.
-pub(crate) fn is_scattered<K: Kv>(tx: &Tx<K>, fleet: &Fleet, upkeep: &Upkeep, chunk: &Chunk) -> bool {
+pub(crate) fn is_scattered(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep, chunk: &Chunk) -> bool {
     // One that has just become silent may have it all.
     let is_silent = |cs| matches!(repair::standing(fleet, cs), Standing::Silent | Standing::SilentLeaving);
     if !is_torn(fleet, upkeep, chunk) || chunk.currents().any(is_silent) {
@@ -222,7 +221,7 @@ pub(crate) fn is_scattered<K: Kv>(tx: &Tx<K>, fleet: &Fleet, upkeep: &Upkeep, ch
 }
 
 /// Servers in reach with an old copy of a torn chunk, which may have what is missing.
-pub(crate) fn returning<K: Kv>(tx: &Tx<K>, fleet: &Fleet, upkeep: &Upkeep, chunk: &Chunk) -> Vec<CsId> {
+pub(crate) fn returning(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep, chunk: &Chunk) -> Vec<CsId> {
     if chunk.stale.is_empty() || config::on_hold(tx) || !is_torn(fleet, upkeep, chunk) {
         return Vec::new();
     }
@@ -231,13 +230,7 @@ pub(crate) fn returning<K: Kv>(tx: &Tx<K>, fleet: &Fleet, upkeep: &Upkeep, chunk
 }
 
 /// The next copy of a torn chunk that goes, if one does: `spare` may stay beside those that are wanted.
-pub(crate) fn next_covered<K: Kv>(
-    tx: &Tx<K>,
-    fleet: &Fleet,
-    upkeep: &Upkeep,
-    chunk: &Chunk,
-    spare: usize,
-) -> Option<CsId> {
+pub(crate) fn next_covered(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep, chunk: &Chunk, spare: usize) -> Option<CsId> {
     if chunk.gathered.is_empty() || config::on_hold(tx) || !is_torn(fleet, upkeep, chunk) {
         return None;
     }
@@ -255,20 +248,20 @@ pub(crate) fn next_covered<K: Kv>(
 }
 
 /// How long ago the mark of a copy was set or confirmed, and whether it is time to look again.
-fn age_of_mark<K: Kv>(tx: &Tx<K>, chunk: &Chunk, cs: CsId) -> (u64, bool) {
+fn age_of_mark(tx: &Tx, chunk: &Chunk, cs: CsId) -> (u64, bool) {
     let seen_ns = self::damage(tx, chunk, cs).map_or(0, |damage| damage.seen_ns);
     let age_ns = tx.globals.clock_ns.saturating_sub(seen_ns);
     (age_ns, seen_ns == 0 || age_ns >= CHECK_NS)
 }
 
 /// False for a mark from before the copy was brought up to date: beside a whole copy that is replaced at once.
-fn was_seen<K: Kv>(tx: &Tx<K>, chunk: &Chunk, cs: CsId) -> bool {
+fn was_seen(tx: &Tx, chunk: &Chunk, cs: CsId) -> bool {
     self::damage(tx, chunk, cs).is_some_and(|damage| damage.seen_ns > 0)
 }
 
 /// True for a copy in reach whose mark may be out of date: it is being read through, or will be next. Not for ever:
 /// one of which nothing is heard for long counts as damaged.
-pub(crate) fn is_in_doubt<K: Kv>(tx: &Tx<K>, fleet: &Fleet, upkeep: &Upkeep, chunk: &Chunk, cs: CsId) -> bool {
+pub(crate) fn is_in_doubt(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep, chunk: &Chunk, cs: CsId) -> bool {
     if !is_marked(upkeep, chunk, cs) || !repair::standing(fleet, cs).answers() || !was_seen(tx, chunk, cs) {
         return false;
     }

@@ -12,16 +12,16 @@ use crate::nodes::servers;
 use crate::redundancy::rebalance::{self, GAP};
 use crate::state::decode_record;
 use crate::storage::keys;
-use crate::storage::kv::Kv;
 use crate::storage::record::{Balance, ChunkState, Inode, Standing};
 use crate::volume::chunks;
+use cairn_stdx::ColdSort;
 use cairn_types::{ChunkId, CsId, InodeId, VolumeId};
 use cairn_wire::mds::{MdsReply, Severity};
 
 /// Thousandths of the time from which on a server is too busy.
 const BUSY_MIN: u16 = 500;
 
-impl<K: Kv> RedundancyHandler<'_, K> {
+impl RedundancyHandler<'_> {
     /// A chunk server says how busy it is.
     pub(crate) fn cs_busy(&mut self, cs: CsId, busy: u16) -> Answer {
         servers::known_server(self.fleet, cs)?.busy = busy.min(1000);
@@ -60,7 +60,7 @@ impl<K: Kv> RedundancyHandler<'_, K> {
             **cs != source && server.tier == tier && server.standing() == Standing::Good && is_idle(server.busy)
         });
         let mut idle: Vec<(u64, CsId)> = others.map(|(cs, server)| (u64::from(server.busy), *cs)).collect();
-        idle.sort_unstable();
+        idle.cold_sort();
         // Space stays balanced, too: what moved for load must not move back for space.
         let slack = rebalance::balance_slack(self.tx);
         let Some(target) =

@@ -13,7 +13,6 @@ use crate::nodes::sessions::Sessions;
 use crate::redundancy::placement::{self, PlacementRequest};
 use crate::redundancy::rebalance::{self, GAP, MOVES, WHOLE, fill, filled};
 use crate::storage::keys;
-use crate::storage::kv::Kv;
 use crate::storage::record::{Chunk, ChunkState, Inode, Policy, SessionState, Standing};
 use crate::storage::versioned::DataRole;
 use crate::tx::Tx;
@@ -47,29 +46,29 @@ enum Step {
     Declined,
 }
 
-pub(crate) fn is_enabled<K: Kv>(tx: &Tx<K>) -> bool {
+pub(crate) fn is_enabled(tx: &Tx) -> bool {
     tx.level() >= LEVEL && tx.config(ENABLED) != 0
 }
 
 /// True for a disk that is too full to keep replicas for their locality.
-pub(crate) fn is_overfull<K: Kv>(tx: &Tx<K>, fleet: &Fleet, cs: CsId) -> bool {
+pub(crate) fn is_overfull(tx: &Tx, fleet: &Fleet, cs: CsId) -> bool {
     let server = &fleet.servers[&cs];
     filled(&server.stats) > Ceiling::of(tx, fleet, server.tier).keeps
 }
 
 /// True for a disk that is halfway from there to full. Its local replicas cannot wait for other moves.
-pub(crate) fn is_filling_up<K: Kv>(tx: &Tx<K>, fleet: &Fleet, cs: CsId) -> bool {
+pub(crate) fn is_filling_up(tx: &Tx, fleet: &Fleet, cs: CsId) -> bool {
     let server = &fleet.servers[&cs];
     filled(&server.stats) > Ceiling::of(tx, fleet, server.tier).keeps.midpoint(usable(tx))
 }
 
 /// The fill, in basis points, at which the margin for repair begins.
-fn usable<K: Kv>(tx: &Tx<K>) -> u64 {
+fn usable(tx: &Tx) -> u64 {
     WHOLE - tx.config("mds.alloc.fill_margin") * WHOLE / 100
 }
 
 /// The volume whose lease counts for a data volume. Shards and drafts have none.
-fn owner_of<K: Kv>(tx: &Tx<K>, data: VolumeId) -> Option<VolumeId> {
+fn owner_of(tx: &Tx, data: VolumeId) -> Option<VolumeId> {
     match layers::role(tx, data) {
         None => Some(data),
         Some(DataRole::Layer(layer)) => layers::layer(tx, layer).ok().map(|layer| layer.volume),
@@ -80,7 +79,7 @@ fn owner_of<K: Kv>(tx: &Tx<K>, data: VolumeId) -> Option<VolumeId> {
 
 impl Home {
     /// The home of a data volume; none while locality is off, or nobody holds the volume for writing.
-    pub fn of<K: Kv>(tx: &Tx<K>, sessions: &Sessions, data: VolumeId) -> Option<Self> {
+    pub fn of(tx: &Tx, sessions: &Sessions, data: VolumeId) -> Option<Self> {
         if !is_enabled(tx) {
             return None;
         }
@@ -90,7 +89,7 @@ impl Home {
         Some(Self(session.host))
     }
 
-    pub fn of_chunk<K: Kv>(tx: &Tx<K>, sessions: &Sessions, chunk: &Chunk) -> Option<Self> {
+    pub fn of_chunk(tx: &Tx, sessions: &Sessions, chunk: &Chunk) -> Option<Self> {
         if !is_enabled(tx) {
             return None;
         }
@@ -104,7 +103,7 @@ impl Home {
 
     /// The one of `servers` whose replica is to stay here: the only local one, unless its disk is too full and clearly
     /// fuller than the others. New disks lower the mean, and so make all old ones too full.
-    pub fn kept<K: Kv>(self, tx: &Tx<K>, fleet: &Fleet, servers: &[CsId]) -> Option<CsId> {
+    pub fn kept(self, tx: &Tx, fleet: &Fleet, servers: &[CsId]) -> Option<CsId> {
         let mut local = servers.iter().copied().filter(|cs| self.has(fleet, *cs));
         let cs = local.next().filter(|_| local.next().is_none())?;
         let filled = |cs: &CsId| filled(&fleet.servers[cs].stats);
@@ -114,9 +113,9 @@ impl Home {
 
     /// A disk here that may take a replica. `coming` gives the number of further replicas that a server's figures do
     /// not show yet, or none to pass it over.
-    pub fn choose<K: Kv>(
+    pub fn choose(
         self,
-        tx: &Tx<K>,
+        tx: &Tx,
         fleet: &Fleet,
         request: &PlacementRequest<'_>,
         policy: &Policy,
@@ -146,7 +145,7 @@ impl Home {
 
 impl Ceiling {
     /// Half of the rebalancer's gap above the mean of a tier, and never within the margin for repair.
-    fn of<K: Kv>(tx: &Tx<K>, fleet: &Fleet, tier: u8) -> Self {
+    fn of(tx: &Tx, fleet: &Fleet, tier: u8) -> Self {
         let servers =
             fleet.servers.values().filter(|server| server.tier == tier && server.standing() == Standing::Good);
         let [used, capacity, replicas] = servers.fold([0u64; 3], |sums, server| {
@@ -160,11 +159,7 @@ impl Ceiling {
 }
 
 /// A client names chunks that it reads often from other hosts, the hottest first.
-pub(crate) fn follow<K: Kv>(
-    redundancy: &mut RedundancyHandler<'_, K>,
-    client: ClientId,
-    chunks: &[(VolumeId, u64)],
-) -> Answer {
+pub(crate) fn follow(redundancy: &mut RedundancyHandler<'_>, client: ClientId, chunks: &[(VolumeId, u64)]) -> Answer {
     if chunks.len() > FOLLOW_MAX {
         return Err(MdsError::Invalid(format!("at most {FOLLOW_MAX} chunks follow in one call")));
     }
@@ -190,7 +185,7 @@ pub(crate) fn follow<K: Kv>(
 }
 
 /// The data volumes that no other volume reads: the head, and the layers below it down to the first that has a clone.
-fn unshared_data<K: Kv>(tx: &Tx<K>, volume: VolumeId) -> BTreeSet<VolumeId> {
+fn unshared_data(tx: &Tx, volume: VolumeId) -> BTreeSet<VolumeId> {
     let Some((head, _)) = layers::head(tx, volume) else { return BTreeSet::from([volume]) };
     let own = layers::ancestry(tx, head)
         .take_while(|(id, layer)| layer.volume == volume && layers::children(tx, *id, 2).len() < 2);
@@ -198,7 +193,7 @@ fn unshared_data<K: Kv>(tx: &Tx<K>, volume: VolumeId) -> BTreeSet<VolumeId> {
 }
 
 /// Adds a replica at home. Repair drops another one when it is current.
-fn bring<K: Kv>(redundancy: &mut RedundancyHandler<'_, K>, home: Home, data: VolumeId, index: u64) -> Step {
+fn bring(redundancy: &mut RedundancyHandler<'_>, home: Home, data: VolumeId, index: u64) -> Step {
     let Some(chunk) = chunks::chunk(redundancy.tx, data, index) else { return Step::Declined };
     if chunk.currents().any(|cs| home.has(redundancy.fleet, cs)) {
         return Step::Declined;

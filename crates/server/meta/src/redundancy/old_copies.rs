@@ -6,7 +6,6 @@
 use crate::monitor::health_events;
 use crate::redundancy::damaged;
 use crate::redundancy::upkeep::Upkeep;
-use crate::storage::kv::Kv;
 use crate::storage::record::Chunk;
 use crate::tx::Tx;
 use cairn_stdx::planted;
@@ -17,13 +16,13 @@ use cairn_wire::mds::Severity;
 pub(crate) const LEVEL: Level = Level(6);
 
 /// True when the unfinished replica on `cs` began with data of its own, in which no damage is known.
-pub(crate) fn is_kept<K: Kv>(tx: &Tx<K>, upkeep: &Upkeep, chunk: &Chunk, cs: CsId) -> bool {
+pub(crate) fn is_kept(tx: &Tx, upkeep: &Upkeep, chunk: &Chunk, cs: CsId) -> bool {
     let has_own_data = !chunk.anew.contains(&cs) && !damaged::is_marked(upkeep, chunk, cs);
     tx.level() >= LEVEL && has_own_data && !planted!("failed_resync_deletes_the_copy")
 }
 
 /// The stale replica on `cs` was never complete, so `damage accept-older` offers any other first.
-pub(crate) fn offer_last<K: Kv>(tx: &Tx<K>, chunk: &mut Chunk, cs: CsId) {
+pub(crate) fn offer_last(tx: &Tx, chunk: &mut Chunk, cs: CsId) {
     let position = chunk.stale.iter().position(|stale| stale.cs == cs);
     if let Some(position) = position.filter(|position| *position > 0 && tx.level() >= LEVEL) {
         chunk.stale[position].failed = true;
@@ -39,7 +38,7 @@ pub(crate) fn try_others_first(chunk: &mut Chunk, cs: CsId) {
 }
 
 /// Logs an event if the step from `old` to `new` deletes an old replica that would be kept but for its space.
-pub(crate) fn tell_if_deleted<K: Kv>(tx: &mut Tx<K>, upkeep: &Upkeep, old: &Chunk, new: &Chunk, cs: CsId) {
+pub(crate) fn tell_if_deleted(tx: &mut Tx, upkeep: &Upkeep, old: &Chunk, new: &Chunk, cs: CsId) {
     if is_kept(tx, upkeep, old, cs) && !new.has_stale(cs) {
         let text = format!("{cs} has no space to bring its old replica of {} up to date, so it deletes it", old.id);
         health_events::tell_of_copy(tx, Severity::Warning, "MDS-5010", cs, text);

@@ -11,10 +11,10 @@ use crate::redundancy::repair::{self, priority_of};
 use crate::redundancy::upkeep::Upkeep;
 use crate::state::{Meta, decode_record};
 use crate::storage::keys;
-use crate::storage::kv::Kv;
 use crate::storage::record::{Chunk, Inode, Order, OrderKindRecord};
 use crate::tx::Tx;
 use crate::volume::chunks;
+use cairn_stdx::ColdSort;
 use cairn_types::{ChunkId, CsId, InodeId};
 use cairn_wire::mds::CsOrder;
 use std::cell::Cell;
@@ -73,7 +73,7 @@ impl OrderIndex {
     }
 }
 
-impl<K: Kv> Meta<K> {
+impl Meta {
     /// What a server is to do now, at most `max` orders. They are repeated until their effect is reported.
     pub fn orders_for(&self, cs: CsId, max: usize) -> Vec<CsOrder> {
         orders_for(&self.tx, &self.fleet, &self.upkeep, cs, max)
@@ -81,7 +81,7 @@ impl<K: Kv> Meta<K> {
 }
 
 /// Reads the index anew.
-pub(crate) fn load_orders<K: Kv>(tx: &mut Tx<K>, upkeep: &mut Upkeep) {
+pub(crate) fn load_orders(tx: &mut Tx, upkeep: &mut Upkeep) {
     upkeep.orders = OrderIndex::default();
     let mut from = vec![keys::ORDER];
     loop {
@@ -97,10 +97,10 @@ pub(crate) fn load_orders<K: Kv>(tx: &mut Tx<K>, upkeep: &mut Upkeep) {
     }
 }
 
-pub(crate) fn orders_for<K: Kv>(tx: &Tx<K>, fleet: &Fleet, upkeep: &Upkeep, cs: CsId, max: usize) -> Vec<CsOrder> {
+pub(crate) fn orders_for(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep, cs: CsId, max: usize) -> Vec<CsOrder> {
     // All of these are looked at: a server makes only so many copies at a time.
     let mut orders: Vec<CsOrder> = urgent_orders(tx, fleet, upkeep, cs, Urgent::Rebuild).collect();
-    orders.sort_by_key(|order| match order {
+    orders.cold_sort_by_key(|order| match order {
         CsOrder::Rebuild { priority, .. } => *priority,
         _ => u8::MAX,
     });
@@ -118,20 +118,14 @@ pub(crate) fn orders_for<K: Kv>(tx: &Tx<K>, fleet: &Fleet, upkeep: &Upkeep, cs: 
 }
 
 /// What follows an order to rebuild, if an operator accepts older data there.
-fn keep_own<K: Kv>(tx: &Tx<K>, upkeep: &Upkeep, cs: CsId, order: &CsOrder) -> Option<CsOrder> {
+fn keep_own(tx: &Tx, upkeep: &Upkeep, cs: CsId, order: &CsOrder) -> Option<CsOrder> {
     let CsOrder::Rebuild { entry, volume, .. } = order else { return None };
     let lost = losses::of(tx, upkeep, (*volume, entry.index), entry.chunk)?;
     (lost.is_older_accepted && lost.older == Some(cs)).then_some(CsOrder::KeepOwn { chunk: entry.chunk })
 }
 
 /// The orders of one kind for a server, by chunk.
-fn urgent_orders<K: Kv>(
-    tx: &Tx<K>,
-    fleet: &Fleet,
-    upkeep: &Upkeep,
-    cs: CsId,
-    kind: Urgent,
-) -> impl Iterator<Item = CsOrder> {
+fn urgent_orders(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep, cs: CsId, kind: Urgent) -> impl Iterator<Item = CsOrder> {
     chunks_with(upkeep, cs, kind).filter_map(move |chunk| urgent_order(tx, fleet, upkeep, cs, chunk))
 }
 
@@ -141,7 +135,7 @@ fn chunks_with(upkeep: &Upkeep, cs: CsId, kind: Urgent) -> impl Iterator<Item = 
 }
 
 /// Copies to delete, among the first `looks` orders of a server that are no checks: these may stand for long.
-fn deletes<K: Kv>(tx: &Tx<K>, upkeep: &Upkeep, cs: CsId, looks: usize) -> Vec<CsOrder> {
+fn deletes(tx: &Tx, upkeep: &Upkeep, cs: CsId, looks: usize) -> Vec<CsOrder> {
     let Some(head) = upkeep.orders.heads.get(&cs).filter(|_| upkeep.orders.deletes[&cs] > 0) else { return Vec::new() };
     let looks = looks + chunks_with(upkeep, cs, Urgent::Check).count();
     let orders = tx.kv().scan(&keys::order(cs, head.get()), &keys::after(&keys::server(keys::ORDER, cs)), looks);
@@ -151,7 +145,7 @@ fn deletes<K: Kv>(tx: &Tx<K>, upkeep: &Upkeep, cs: CsId, looks: usize) -> Vec<Cs
     deletes.map(|(chunk, order)| CsOrder::Delete { chunk, version: order.version }).collect()
 }
 
-fn urgent_order<K: Kv>(tx: &Tx<K>, fleet: &Fleet, upkeep: &Upkeep, cs: CsId, id: ChunkId) -> Option<CsOrder> {
+fn urgent_order(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep, cs: CsId, id: ChunkId) -> Option<CsOrder> {
     let order: Order = tx.record(&keys::order(cs, id))?;
     let chunk = chunks::chunk(tx, order.volume, order.index)?;
     match order.kind {
@@ -168,14 +162,7 @@ fn urgent_order<K: Kv>(tx: &Tx<K>, fleet: &Fleet, upkeep: &Upkeep, cs: CsId, id:
     }
 }
 
-fn rebuild_order<K: Kv>(
-    tx: &Tx<K>,
-    fleet: &Fleet,
-    upkeep: &Upkeep,
-    cs: CsId,
-    order: Order,
-    chunk: &Chunk,
-) -> Option<CsOrder> {
+fn rebuild_order(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep, cs: CsId, order: Order, chunk: &Chunk) -> Option<CsOrder> {
     let inode: Inode = tx.record(&keys::inode(InodeId(order.volume.0)))?;
     let home = &fleet.servers.get(&cs)?.location;
     let mut sources: Vec<_> = chunk
@@ -183,7 +170,7 @@ fn rebuild_order<K: Kv>(
         .filter_map(|cs| Some((cs, fleet.servers.get(&cs)?)))
         .filter(|(_, server)| server.standing().answers())
         .collect();
-    sources.sort_by_key(|(cs, server)| {
+    sources.cold_sort_by_key(|(cs, server)| {
         let place = &server.location;
         let near = [place.host == home.host, place.rack == home.rack, place.room == home.room, place.site == home.site];
         let is_doubtful = (damaged::is_marked(upkeep, chunk, *cs), fleet.reach.has(*cs));

@@ -13,7 +13,6 @@ use crate::redundancy::placement::{self, PlacementRequest, REPAIR_FILL_PER_CENT}
 use crate::redundancy::repair::{self, PRIORITY_MOVE};
 use crate::redundancy::reserve;
 use crate::storage::keys;
-use crate::storage::kv::Kv;
 use crate::storage::record::{Chunk, Inode, Policy};
 use crate::stripes;
 use crate::volume::{chunks, leases};
@@ -66,7 +65,7 @@ fn free_space(used: u64, capacity: u64) -> String {
     format!("physical free space {} ({share} %) of {}", format_size(free), format_size(capacity))
 }
 
-impl<K: Kv> RedundancyHandler<'_, K> {
+impl RedundancyHandler<'_> {
     /// A server has no room for what the holder writes to a chunk.
     pub(crate) fn replica_full(
         &mut self,

@@ -71,8 +71,8 @@ impl Conduct {
 pub(crate) struct Probation(BTreeMap<CsId, Conduct>);
 
 impl Probation {
-    pub fn load(kv: &impl Kv) -> Self {
-        let rows = kv.scan(&[keys::CONDUCT], &[keys::CONDUCT + 1], usize::MAX);
+    pub fn load(kv: &dyn Kv) -> Self {
+        let rows = kv.scan_table(keys::CONDUCT, usize::MAX);
         Self(rows.iter().map(|(key, value)| (CsId(keys::number(key, 1) as u32), decode_row(value))).collect())
     }
 
@@ -99,11 +99,11 @@ impl Probation {
     }
 }
 
-fn term_max_ns<K: Kv>(tx: &Tx<K>) -> u64 {
+fn term_max_ns(tx: &Tx) -> u64 {
     if tx.level() < Level::PROBATION { 0 } else { tx.config(TERM_MAX) * SECOND_NS }
 }
 
-impl<K: Kv> ProbationHandler<'_, K> {
+impl ProbationHandler<'_> {
     fn store(&mut self, cs: CsId, conduct: Option<Conduct>) {
         let key = keys::one(keys::CONDUCT, cs.0.into());
         let before = self.fleet.probation.flags(cs);
@@ -264,8 +264,8 @@ impl<K: Kv> ProbationHandler<'_, K> {
 }
 
 /// A server in the tier of `slow` that could take its replica.
-pub(crate) fn spare_for<K: Kv>(
-    tx: &Tx<K>,
+pub(crate) fn spare_for(
+    tx: &Tx,
     fleet: &Fleet,
     chunk: &Chunk,
     slow: CsId,
@@ -280,7 +280,7 @@ pub(crate) fn spare_for<K: Kv>(
 }
 
 /// As [`placement::choose`]. A server on probation is chosen only if no other keeps the tier and the failure domains.
-pub(crate) fn choose<K: Kv>(tx: &Tx<K>, fleet: &Fleet, request: &PlacementRequest<'_>) -> Vec<CsId> {
+pub(crate) fn choose(tx: &Tx, fleet: &Fleet, request: &PlacementRequest<'_>) -> Vec<CsId> {
     if fleet.avoided().next().is_none() {
         return placement::choose(request, servers::slots(tx, fleet));
     }

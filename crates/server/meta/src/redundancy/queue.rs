@@ -12,7 +12,6 @@ use crate::redundancy::repair::{
 use crate::redundancy::upkeep::Upkeep;
 use crate::redundancy::{background, placement, repair};
 use crate::storage::keys;
-use crate::storage::kv::Kv;
 use crate::storage::record::{Server, Standing};
 use crate::tx::Tx;
 use crate::volume::chunks;
@@ -52,7 +51,7 @@ impl QueueHeads {
     }
 }
 
-impl<K: Kv> RedundancyHandler<'_, K> {
+impl RedundancyHandler<'_> {
     /// Looks at up to `budget` chunks that are due.
     pub(crate) fn run_queue(&mut self, mut budget: usize) {
         if !is_queue_due(self.tx, &self.upkeep) {
@@ -120,7 +119,7 @@ impl<K: Kv> RedundancyHandler<'_, K> {
 }
 
 /// The first `limit` chunks of a line that are due before `until_ns`.
-fn line<K: Kv>(tx: &Tx<K>, upkeep: &Upkeep, priority: u8, until_ns: u64, limit: usize) -> Vec<(VolumeId, u64)> {
+fn line(tx: &Tx, upkeep: &Upkeep, priority: u8, until_ns: u64, limit: usize) -> Vec<(VolumeId, u64)> {
     let head = &upkeep.queue_heads.0[usize::from(priority)];
     let (due_ns, volume, index) = head.get();
     let from = keys::queue(priority, due_ns, VolumeId(volume), index);
@@ -135,13 +134,13 @@ fn line<K: Kv>(tx: &Tx<K>, upkeep: &Upkeep, priority: u8, until_ns: u64, limit: 
 }
 
 /// True when a chunk is to be looked at now.
-pub(crate) fn is_queue_due<K: Kv>(tx: &Tx<K>, upkeep: &Upkeep) -> bool {
+pub(crate) fn is_queue_due(tx: &Tx, upkeep: &Upkeep) -> bool {
     let until_ns = tx.globals.clock_ns.saturating_add(1);
     (PRIORITY_BLOCKED..=PRIORITY_TIDY).any(|priority| !line(tx, upkeep, priority, until_ns, 1).is_empty())
 }
 
 /// The first chunks of a line that wait for longer than one for which there is no server.
-fn long_waiting<K: Kv>(tx: &Tx<K>, priority: u8) -> Vec<(VolumeId, u64)> {
+fn long_waiting(tx: &Tx, priority: u8) -> Vec<(VolumeId, u64)> {
     let usual_ns = tx.globals.clock_ns.saturating_add(RETRY_NO_TARGET_NS + 1);
     let [from, to] = [usual_ns, u64::MAX].map(|due_ns| keys::queue(priority, due_ns, VolumeId(0), 0));
     let waiting = tx.kv().scan(&from, &to, EARLY_LOOKS);
@@ -150,7 +149,7 @@ fn long_waiting<K: Kv>(tx: &Tx<K>, priority: u8) -> Vec<(VolumeId, u64)> {
 
 /// Why chunks that lack copies get none, if only an operator can change that. The first ones of each line speak for
 /// the others.
-pub(crate) fn stuck<K: Kv>(tx: &Tx<K>, fleet: &Fleet, upkeep: &Upkeep) -> Option<String> {
+pub(crate) fn stuck(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep) -> Option<String> {
     let counts = &tx.globals.counts;
     if counts.blocked + counts.urgent + counts.degraded == 0 {
         return None;
@@ -171,7 +170,7 @@ pub(crate) fn stuck<K: Kv>(tx: &Tx<K>, fleet: &Fleet, upkeep: &Upkeep) -> Option
 
 /// By how much longer than usual a chunk waits for its next look because so many have to. Drawn anew each time, so
 /// that those that were looked at together do not come back together.
-pub(crate) fn backlog_delay_ns<K: Kv>(tx: &Tx<K>, priority: u8, chunk: ChunkId) -> u64 {
+pub(crate) fn backlog_delay_ns(tx: &Tx, priority: u8, chunk: ChunkId) -> u64 {
     let counts = tx.globals.counts;
     let waiting = match priority {
         PRIORITY_BLOCKED => counts.blocked,
@@ -187,13 +186,13 @@ mod tests {
     use super::*;
     use crate::MemKv;
     use crate::state::Meta;
-    use crate::storage::kv::{BaseKv, Pairs};
+    use crate::storage::kv::{BaseKv, Kv, Pairs};
     use std::cell::RefCell;
 
     #[test]
     fn the_more_chunks_wait_the_later_each_is_looked_at_again() {
         let mut meta = Meta::open(MemKv::new());
-        let mean = |meta: &Meta<MemKv>, priority| {
+        let mean = |meta: &Meta, priority| {
             (0..1000).map(|chunk| super::backlog_delay_ns(&meta.tx, priority, ChunkId(chunk))).sum::<u64>()
                 / 1000
                 / SECOND_NS
@@ -253,13 +252,13 @@ mod tests {
         let key = |index| keys::queue(PRIORITY_URGENT, 7, VolumeId(1), index);
         (0..100).for_each(|index| kv.put(&key(index), Vec::new()));
         let mut meta = Meta::open(kv);
-        let line = |meta: &Meta<Watched>| super::line(&meta.tx, &meta.upkeep, PRIORITY_URGENT, 8, 2);
+        let line = |meta: &Meta| super::line(&meta.tx, &meta.upkeep, PRIORITY_URGENT, 8, 2);
         assert_eq!(line(&meta), [(VolumeId(1), 0), (VolumeId(1), 1)]);
         (0..50).for_each(|index| meta.tx.kv_mut().delete(&key(index)));
         for _ in 0..2 {
             assert_eq!(line(&meta), [(VolumeId(1), 50), (VolumeId(1), 51)]);
         }
-        assert_eq!(*meta.tx.kv().from.borrow(), key(50));
+        assert_eq!(*meta.kv_as::<Watched>().from.borrow(), key(50));
         // Whoever joins in front of them is found.
         meta.tx.kv_mut().put(&keys::queue(PRIORITY_URGENT, 6, VolumeId(9), 3), Vec::new());
         meta.upkeep.queue_heads.joined(PRIORITY_URGENT, (6, 9, 3));

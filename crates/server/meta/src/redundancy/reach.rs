@@ -65,10 +65,10 @@ pub(crate) struct Reach {
 }
 
 impl Reach {
-    pub fn load(kv: &impl Kv) -> Self {
-        let rows = kv.scan(&[keys::BACKOFF], &[keys::BACKOFF + 1], usize::MAX);
+    pub fn load(kv: &dyn Kv) -> Self {
+        let rows = kv.scan_table(keys::BACKOFF, usize::MAX);
         let backoffs = rows.iter().map(|(key, value)| (CsId(keys::number(key, 1) as u32), decode_row(value))).collect();
-        let paths: FailingPaths = kv.view(&[keys::FAILING_PATHS], |bytes| bytes.map(decode_row)).unwrap_or_default();
+        let paths: FailingPaths = kv.map_value(&[keys::FAILING_PATHS], decode_row).unwrap_or_default();
         Self { backoffs, named: paths.servers().collect(), paths }
     }
 
@@ -114,7 +114,7 @@ pub(crate) fn barred_for_holder(fleet: &Fleet, holder: Option<ClientId>) -> Vec<
 }
 
 /// The servers that get no replica of `chunk`.
-pub(crate) fn barred<K: Kv>(tx: &Tx<K>, fleet: &Fleet, chunk: &Chunk) -> Vec<CsId> {
+pub(crate) fn barred(tx: &Tx, fleet: &Fleet, chunk: &Chunk) -> Vec<CsId> {
     let holder = || {
         let (volume, _) = chunk.servers().find_map(|cs| chunks::place(tx, cs, chunk.id))?;
         leases::volume_inode(tx, volume).ok()?.lease.exclusive
@@ -129,7 +129,7 @@ pub(crate) fn barred<K: Kv>(tx: &Tx<K>, fleet: &Fleet, chunk: &Chunk) -> Vec<CsI
 }
 
 /// The same while writes wait anyway: only the servers that could not copy the chunk.
-pub(crate) fn barred_when_blocked<K: Kv>(tx: &Tx<K>, fleet: &Fleet, chunk: &Chunk) -> Vec<CsId> {
+pub(crate) fn barred_when_blocked(tx: &Tx, fleet: &Fleet, chunk: &Chunk) -> Vec<CsId> {
     let mut barred = barred(tx, fleet, chunk);
     barred.retain(|cs| fleet.reach.is_faulty(*cs));
     barred.extend(without_source(fleet, chunk));
@@ -158,7 +158,7 @@ fn servers_on(fleet: &Fleet, hosts: &BTreeSet<HostId>) -> Vec<CsId> {
 }
 
 /// A running server has failed a client, or has failed to copy a chunk.
-pub(crate) fn note_failure<K: Kv>(tx: &mut Tx<K>, fleet: &mut Fleet, cs: CsId) {
+pub(crate) fn note_failure(tx: &mut Tx, fleet: &mut Fleet, cs: CsId) {
     let is_planted = planted!("flapping_server_gets_its_chunks_back");
     let Some(server) = fleet.servers.get(&cs).filter(|server| server.state().serves() && !server.stopped) else {
         return;
@@ -178,7 +178,7 @@ pub(crate) fn note_failure<K: Kv>(tx: &mut Tx<K>, fleet: &mut Fleet, cs: CsId) {
     }
 }
 
-fn store_backoff<K: Kv>(tx: &mut Tx<K>, fleet: &mut Fleet, cs: CsId, backoff: Option<Backoff>) {
+fn store_backoff(tx: &mut Tx, fleet: &mut Fleet, cs: CsId, backoff: Option<Backoff>) {
     let key = keys::one(keys::BACKOFF, cs.0.into());
     if let Some(backoff) = backoff {
         tx.put_row(&key, &backoff);
@@ -190,7 +190,7 @@ fn store_backoff<K: Kv>(tx: &mut Tx<K>, fleet: &mut Fleet, cs: CsId, backoff: Op
 }
 
 /// Ends the waits that are over, and forgets old failures and those of earlier processes.
-pub(crate) fn tick<K: Kv>(tx: &mut Tx<K>, fleet: &mut Fleet) {
+pub(crate) fn tick(tx: &mut Tx, fleet: &mut Fleet) {
     let now_ns = tx.globals.clock_ns;
     for (cs, backoff) in fleet.reach.backoffs.clone() {
         let server = &fleet.servers[&cs];
@@ -207,7 +207,7 @@ pub(crate) fn tick<K: Kv>(tx: &mut Tx<K>, fleet: &mut Fleet) {
     }
 }
 
-impl<K: Kv> ProbationHandler<'_, K> {
+impl ProbationHandler<'_> {
     /// See [`crate::Command::FailingPaths`].
     pub(crate) fn set_failing_paths(&mut self, mut paths: FailingPaths) {
         paths.faulty.retain(|cs| self.fleet.servers.contains_key(cs));
@@ -232,7 +232,7 @@ impl<K: Kv> ProbationHandler<'_, K> {
     }
 }
 
-impl<K: Kv> Meta<K> {
+impl Meta {
     /// What the leader has last recorded with [`crate::Command::FailingPaths`].
     pub fn failing_paths(&self) -> &FailingPaths {
         &self.fleet.reach.paths

@@ -13,11 +13,11 @@ use crate::redundancy::locality::{self, Home};
 use crate::redundancy::{placement, repair, reserve};
 use crate::state::decode_record;
 use crate::storage::keys;
-use crate::storage::kv::Kv;
 use crate::storage::record::{Balance, Chunk, ChunkState, Inode, Policy, Server, Standing};
 use crate::stripes;
 use crate::tx::Tx;
 use crate::volume::chunks;
+use cairn_stdx::ColdSort;
 use cairn_types::{CsId, InodeId, VolumeId};
 pub(crate) use cairn_wire::mds::parameters::{REBALANCE_GAP as GAP, REBALANCE_MOVES as MOVES};
 use cairn_wire::mds::{CsStats, Replica, ReplicaRole, Severity};
@@ -70,7 +70,7 @@ struct Round {
     has_source: bool,
 }
 
-impl<K: Kv> RedundancyHandler<'_, K> {
+impl RedundancyHandler<'_> {
     /// Begins, goes on with or ends the moving of copies for balance.
     pub(crate) fn run_balance(&mut self) {
         if !may_balance(self.tx, self.fleet) {
@@ -146,7 +146,7 @@ impl<K: Kv> RedundancyHandler<'_, K> {
         for spread in spreads(self.fleet).into_iter().filter(|spread| spread.gap() > limit) {
             let in_tier = filled_servers(self.fleet).filter(|(_, _, tier)| *tier == spread.tier);
             let mut by_fill: Vec<(u64, CsId)> = in_tier.map(|(fill, cs, _)| (fill, cs)).collect();
-            by_fill.sort_unstable();
+            by_fill.cold_sort();
             let full = by_fill.iter().rev().take_while(|(fill, _)| fill - spread.emptiest.0 > limit);
             for &(source_fill, source) in full {
                 if copies_left == 0 {
@@ -218,7 +218,7 @@ impl<K: Kv> RedundancyHandler<'_, K> {
 }
 
 /// True while no chunk needs repair and nothing holds it up.
-pub(crate) fn may_balance<K: Kv>(tx: &Tx<K>, fleet: &Fleet) -> bool {
+pub(crate) fn may_balance(tx: &Tx, fleet: &Fleet) -> bool {
     let counts = tx.globals.counts;
     let needed = counts.blocked + counts.urgent + counts.degraded + counts.pending;
     // With all servers there, what has no copy in reach was given up with one that was removed.
@@ -228,7 +228,7 @@ pub(crate) fn may_balance<K: Kv>(tx: &Tx<K>, fleet: &Fleet) -> bool {
 }
 
 /// By how much, in basis points, one server may be fuller than another without anything moving.
-pub(crate) fn balance_slack<K: Kv>(tx: &Tx<K>) -> u64 {
+pub(crate) fn balance_slack(tx: &Tx) -> u64 {
     tx.config(GAP) * WHOLE / 200
 }
 
@@ -255,7 +255,7 @@ fn spreads(fleet: &Fleet) -> Vec<Spread> {
 }
 
 /// Places of copies on a server, from one on that differs with each tick.
-fn some_copies<K: Kv>(tx: &Tx<K>, cs: CsId, left: &mut usize) -> Vec<(VolumeId, u64)> {
+fn some_copies(tx: &Tx, cs: CsId, left: &mut usize) -> Vec<(VolumeId, u64)> {
     let chance = placement::scramble(tx.globals.clock_ns ^ u64::from(cs.0));
     let start = cairn_types::ChunkId(chance % tx.globals.next_chunk.max(1));
     let from = keys::copy(cs, start);
@@ -270,8 +270,8 @@ fn some_copies<K: Kv>(tx: &Tx<K>, cs: CsId, left: &mut usize) -> Vec<(VolumeId, 
 
 /// True when the copy on `source` is the one that goes once `target` has its own, and is as full as it is then.
 /// Else the new copy would go, and all begin anew.
-fn goes_for<K: Kv>(
-    tx: &Tx<K>,
+fn goes_for(
+    tx: &Tx,
     sessions: &Sessions,
     fleet: &Fleet,
     chunk: &Chunk,
@@ -288,8 +288,8 @@ fn goes_for<K: Kv>(
 /// fuller by no more than `slack` basis points. Copies that are under way count as full ones, away from the source
 /// and onto the target: so nothing moves back and forth. A replica that stays at its volume's home moves only
 /// between the disks there.
-pub(crate) fn other_place<K: Kv>(
-    tx: &Tx<K>,
+pub(crate) fn other_place(
+    tx: &Tx,
     sessions: &Sessions,
     fleet: &Fleet,
     (chunk, source): (&Chunk, CsId),

@@ -11,7 +11,6 @@ use crate::redundancy::colocation;
 use crate::redundancy::placement::{self, PlacementRequest};
 use crate::redundancy::rebalance::{self, MOVES};
 use crate::storage::keys;
-use crate::storage::kv::Kv;
 use crate::storage::record::{Chunk, ChunkState, Inode, Policy};
 use crate::storage::versioned::decode_row;
 use crate::stripes;
@@ -39,7 +38,7 @@ pub(super) enum Step {
     Busy,
 }
 
-impl<K: Kv> RedundancyHandler<'_, K> {
+impl RedundancyHandler<'_> {
     pub(crate) fn relocate_start(&mut self, volume: VolumeId) {
         if self.tx.level() >= Level::SERVICES {
             self.tx.put_row(&keys::one(keys::RELOCATE, volume.0), &(volume, 0u64, false));
@@ -150,11 +149,11 @@ impl<K: Kv> RedundancyHandler<'_, K> {
 }
 
 /// True for deleted data, which is not worth a move.
-pub(super) fn is_going<K: Kv>(tx: &Tx<K>, volume: VolumeId, inode: &Inode) -> bool {
+pub(super) fn is_going(tx: &Tx, volume: VolumeId, inode: &Inode) -> bool {
     inode.nlink == 0 && !crate::directory_snapshots::has_borrowers(tx, InodeId(volume.0))
 }
 
 /// True for a replica that is dropped before those on the tier of the policy.
-pub(crate) fn is_off_tier<K: Kv>(tx: &Tx<K>, fleet: &Fleet, cs: CsId, policy: &Policy) -> bool {
+pub(crate) fn is_off_tier(tx: &Tx, fleet: &Fleet, cs: CsId, policy: &Policy) -> bool {
     tx.level() >= Level::SERVICES && fleet.servers[&cs].tier != policy.tier
 }

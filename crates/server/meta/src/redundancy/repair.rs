@@ -20,7 +20,6 @@ use crate::redundancy::{damaged, old_copies, out_of_space, probation, queue, rea
 use crate::redundancy::{reserve, unwritten};
 use crate::state::short;
 use crate::storage::keys;
-use crate::storage::kv::Kv;
 use crate::storage::record::{Chunk, ChunkState, Inode, Order, Policy, Standing};
 use crate::stripes;
 use crate::tx::Tx;
@@ -100,7 +99,7 @@ struct Census {
     rebuilding_lost: usize,
 }
 
-impl<K: Kv> RedundancyHandler<'_, K> {
+impl RedundancyHandler<'_> {
     /// Looks at a chunk of the queue and does the next thing for it.
     pub(crate) fn plan(&mut self, volume: VolumeId, index: u64) {
         let old = chunks::chunk(self.tx, volume, index).expect("the queue names chunks that exist");
@@ -331,18 +330,18 @@ pub(crate) fn is_damaged(fleet: &Fleet, upkeep: &Upkeep, chunk: &Chunk, cs: CsId
 }
 
 /// True when a torn chunk has more copies in reach than it should.
-pub(crate) fn has_extra<K: Kv>(tx: &Tx<K>, fleet: &Fleet, upkeep: &Upkeep, chunk: &Chunk) -> bool {
+pub(crate) fn has_extra(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep, chunk: &Chunk) -> bool {
     damaged::is_torn(fleet, upkeep, chunk)
         && census(tx, fleet, upkeep, chunk).online > usize::from(chunk.replicas_normal)
 }
 
 /// True for a copy that is being made and will not be needed, or never come.
-fn is_lost<K: Kv>(tx: &Tx<K>, fleet: &Fleet, upkeep: &Upkeep, chunk: &Chunk, cs: CsId) -> bool {
+fn is_lost(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep, chunk: &Chunk, cs: CsId) -> bool {
     let standing = self::standing(fleet, cs);
     !standing.stays() && (standing == Standing::Gone || damaged::may_go(tx, fleet, upkeep, chunk, cs))
 }
 
-fn census<K: Kv>(tx: &Tx<K>, fleet: &Fleet, upkeep: &Upkeep, chunk: &Chunk) -> Census {
+fn census(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep, chunk: &Chunk) -> Census {
     let mut census = Census::default();
     for replica in &chunk.replicas {
         let standing = self::standing(fleet, replica.cs);
@@ -368,7 +367,7 @@ fn census<K: Kv>(tx: &Tx<K>, fleet: &Fleet, upkeep: &Upkeep, chunk: &Chunk) -> C
 ///
 /// A chunk below its minimum only because servers have just become silent is blocked, but nothing is copied for it:
 /// as long as nobody writes, they are expected back; who writes takes them out of the set, and then it is.
-pub(crate) fn evaluate<K: Kv>(tx: &Tx<K>, fleet: &Fleet, upkeep: &Upkeep, chunk: &Chunk) -> (ChunkState, Option<u8>) {
+pub(crate) fn evaluate(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep, chunk: &Chunk) -> (ChunkState, Option<u8>) {
     if witness::is_lacking(tx, fleet, upkeep, chunk) {
         return (ChunkState::Offline, None);
     }
@@ -409,7 +408,7 @@ pub(crate) fn evaluate<K: Kv>(tx: &Tx<K>, fleet: &Fleet, upkeep: &Upkeep, chunk:
 }
 
 /// How many copies are to be begun.
-fn missing<K: Kv>(tx: &Tx<K>, fleet: &Fleet, upkeep: &Upkeep, chunk: &Chunk, census: &Census) -> usize {
+fn missing(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep, chunk: &Chunk, census: &Census) -> usize {
     let below = usize::from(chunk.replicas_normal).saturating_sub(census.staying + census.rebuilding);
     let returning = damaged::returning(tx, fleet, upkeep, chunk).len();
     let gathers = returning == 0 && !chunk.is_replicating() && damaged::is_scattered(tx, fleet, upkeep, chunk);
@@ -417,7 +416,7 @@ fn missing<K: Kv>(tx: &Tx<K>, fleet: &Fleet, upkeep: &Upkeep, chunk: &Chunk, cen
 }
 
 /// How many copies are to be begun even if all is well with those that are in doubt.
-fn missing_for_certain<K: Kv>(tx: &Tx<K>, fleet: &Fleet, upkeep: &Upkeep, chunk: &Chunk, census: &Census) -> usize {
+fn missing_for_certain(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep, chunk: &Chunk, census: &Census) -> usize {
     let is_good =
         |cs: &CsId| !is_damaged(fleet, upkeep, chunk, *cs) || damaged::is_in_doubt(tx, fleet, upkeep, chunk, *cs);
     let staying = chunk.currents().filter(|cs| standing(fleet, *cs).stays() && is_good(cs)).count();
@@ -444,21 +443,21 @@ fn tidy(fleet: &Fleet, chunk: &mut Chunk) {
 
 /// A copy that makes room for another one on its own server, because no other server can take it: a damaged one
 /// beside a whole one, which has all its blocks, or one that is covered.
-fn replaceable_in_place<K: Kv>(tx: &Tx<K>, fleet: &Fleet, upkeep: &Upkeep, chunk: &Chunk) -> Option<CsId> {
+fn replaceable_in_place(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep, chunk: &Chunk) -> Option<CsId> {
     let damaged = |cs: &CsId| standing(fleet, *cs) == Standing::Good && is_damaged(fleet, upkeep, chunk, *cs);
     chunk.currents().find(damaged).or_else(|| damaged::next_covered(tx, fleet, upkeep, chunk, 0))
 }
 
 /// How many copies a server makes at a time. One for which writes wait does not wait itself until one of the others
 /// is done.
-pub(crate) fn copies_max<K: Kv>(tx: &Tx<K>, priority: u8) -> u32 {
+pub(crate) fn copies_max(tx: &Tx, priority: u8) -> u32 {
     let extra = if priority == PRIORITY_BLOCKED { BLOCKED_COPIES_EXTRA } else { 0 };
     tx.config("mds.wd.rebuilds_per_cs") as u32 + extra
 }
 
 /// Where to make `missing` copies.
-pub(crate) fn targets<K: Kv>(
-    tx: &Tx<K>,
+pub(crate) fn targets(
+    tx: &Tx,
     fleet: &Fleet,
     upkeep: &Upkeep,
     chunk: &Chunk,
@@ -565,13 +564,7 @@ pub(crate) fn targets<K: Kv>(
 }
 
 /// Why a chunk gets no further copy, if it lacks one and no server can take it.
-pub(crate) fn why_no_copy<K: Kv>(
-    tx: &Tx<K>,
-    fleet: &Fleet,
-    upkeep: &Upkeep,
-    volume: VolumeId,
-    index: u64,
-) -> Option<String> {
+pub(crate) fn why_no_copy(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep, volume: VolumeId, index: u64) -> Option<String> {
     let chunk = chunks::chunk(tx, volume, index)?;
     let Inode { policy, .. } = tx.record(&keys::inode(InodeId(volume.0)))?;
     let census = self::census(tx, fleet, upkeep, &chunk);
@@ -594,8 +587,8 @@ pub(crate) fn why_no_copy<K: Kv>(
 }
 
 /// Names the replicas that are in the way of a new one, if no amount of free space would give it a place.
-fn unusable_replicas<K: Kv>(
-    tx: &Tx<K>,
+fn unusable_replicas(
+    tx: &Tx,
     fleet: &Fleet,
     upkeep: &Upkeep,
     chunk: &Chunk,
@@ -627,14 +620,7 @@ fn unusable_replicas<K: Kv>(
 /// Takes out the current replicas beyond the normal number: those on departing servers first, then those that share
 /// a domain, then those on another tier, on silent or unreachable servers, on those on probation and on the fullest.
 /// Does nothing until enough others are current.
-fn drop_surplus<K: Kv>(
-    tx: &Tx<K>,
-    sessions: &Sessions,
-    fleet: &Fleet,
-    upkeep: &Upkeep,
-    chunk: &mut Chunk,
-    policy: &Policy,
-) {
+fn drop_surplus(tx: &Tx, sessions: &Sessions, fleet: &Fleet, upkeep: &Upkeep, chunk: &mut Chunk, policy: &Policy) {
     if damaged::is_torn(fleet, upkeep, chunk) {
         return drop_covered(tx, fleet, upkeep, chunk);
     }
@@ -665,7 +651,7 @@ fn drop_surplus<K: Kv>(
     }
 }
 
-fn drop_covered<K: Kv>(tx: &Tx<K>, fleet: &Fleet, upkeep: &Upkeep, chunk: &mut Chunk) {
+fn drop_covered(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep, chunk: &mut Chunk) {
     let Some(first) = damaged::next_covered(tx, fleet, upkeep, chunk, 1) else { return };
     chunk.bump();
     chunk.take_out(first, true);
@@ -677,8 +663,8 @@ fn drop_covered<K: Kv>(tx: &Tx<K>, fleet: &Fleet, upkeep: &Upkeep, chunk: &mut C
 /// The server whose copy goes first of those on `kept`. Differences in fill that balance of space allows do not
 /// count before load does. `coming`: bytes of copies that one of them does not have yet. The replica at the
 /// volume's home goes only for its failure domain, its tier or its server's state.
-pub(crate) fn least_wanted<K: Kv>(
-    tx: &Tx<K>,
+pub(crate) fn least_wanted(
+    tx: &Tx,
     sessions: &Sessions,
     fleet: &Fleet,
     chunk: &Chunk,
@@ -715,8 +701,8 @@ pub(crate) fn least_wanted<K: Kv>(
 
 /// Takes out a copy that could not be completed. It is deleted, unless it may have what no copy in reach has: then
 /// it is tried again, but after a pause and after other servers.
-pub(crate) fn take_out_unfinished<K: Kv>(
-    tx: &Tx<K>,
+pub(crate) fn take_out_unfinished(
+    tx: &Tx,
     fleet: &Fleet,
     upkeep: &Upkeep,
     chunk: &mut Chunk,
@@ -736,7 +722,7 @@ pub(crate) fn take_out_unfinished<K: Kv>(
 }
 
 /// True for a server that answers and takes copies.
-fn has_room<K: Kv>(tx: &Tx<K>, fleet: &Fleet, cs: CsId) -> bool {
+fn has_room(tx: &Tx, fleet: &Fleet, cs: CsId) -> bool {
     let slots = servers::slots(tx, fleet);
     slots.binary_search_by_key(&cs, |slot| slot.cs).is_ok_and(|at| slots[at].repair_weight > 0)
 }

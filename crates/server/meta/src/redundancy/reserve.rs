@@ -8,7 +8,6 @@ use crate::nodes::sessions::Sessions;
 use crate::redundancy::placement::{self, PlacementRequest, REPAIR_FILL_PER_CENT, Slot};
 use crate::redundancy::upkeep::Upkeep;
 use crate::redundancy::{damaged, repair};
-use crate::storage::kv::Kv;
 use crate::storage::record::{Chunk, Policy, Standing};
 use crate::storage::versioned::DataRole;
 use crate::tx::Tx;
@@ -17,18 +16,18 @@ use cairn_types::reserve::upkeep_fill_percent;
 use cairn_types::{ChunkId, CsId, Level, VolumeId};
 use cairn_wire::mds::layers::{LAYER_HEADER_OFFSET, LayerState};
 
-pub(crate) fn is_enabled<K: Kv>(tx: &Tx<K>) -> bool {
+pub(crate) fn is_enabled(tx: &Tx) -> bool {
     tx.level() >= Level::RESERVE
 }
 
 /// The percentage of a server that moves may fill, and repair unless it is urgent.
-pub(crate) fn upkeep_percent<K: Kv>(tx: &Tx<K>) -> u64 {
+pub(crate) fn upkeep_percent(tx: &Tx) -> u64 {
     if is_enabled(tx) { upkeep_fill_percent(tx.config("mds.alloc.fill_margin")) } else { REPAIR_FILL_PER_CENT }
 }
 
 /// The servers that a further replica of `size` bytes would fill beyond that. `with_coming`: together with the replicas
 /// that they are making.
-pub(crate) fn too_full<K: Kv>(tx: &Tx<K>, fleet: &Fleet, size: u64, with_coming: bool) -> impl Iterator<Item = CsId> {
+pub(crate) fn too_full(tx: &Tx, fleet: &Fleet, size: u64, with_coming: bool) -> impl Iterator<Item = CsId> {
     let percent = upkeep_percent(tx);
     let is_enabled = is_enabled(tx);
     fleet.servers.iter().filter(move |_| is_enabled).filter_map(move |(cs, server)| {
@@ -39,7 +38,7 @@ pub(crate) fn too_full<K: Kv>(tx: &Tx<K>, fleet: &Fleet, size: u64, with_coming:
 }
 
 /// True when servers that are too full keep `count` replicas or shards from being placed.
-pub(crate) fn is_tight<K: Kv>(tx: &Tx<K>, fleet: &Fleet, policy: &Policy, count: usize) -> bool {
+pub(crate) fn is_tight(tx: &Tx, fleet: &Fleet, policy: &Policy, count: usize) -> bool {
     let full: Vec<CsId> = too_full(tx, fleet, 0, false).filter(|cs| repair::standing(fleet, *cs).answers()).collect();
     let request = PlacementRequest { count, excluded: &full, ..chunks::wish(tx, ChunkId(0), policy, false) };
     !full.is_empty() && placement::choose(&request, servers::slots(tx, fleet)).len() < count
@@ -53,24 +52,18 @@ pub(crate) fn replica_size(fleet: &Fleet, chunk: &Chunk, policy: &Policy) -> u64
 }
 
 /// True for a chunk that is placed on full servers unasked, because deleting data needs it.
-pub(crate) fn is_entitled<K: Kv>(
-    tx: &Tx<K>,
-    sessions: &Sessions,
-    volume: VolumeId,
-    index: u64,
-    policy: &Policy,
-) -> bool {
+pub(crate) fn is_entitled(tx: &Tx, sessions: &Sessions, volume: VolumeId, index: u64, policy: &Policy) -> bool {
     let is_header = index >= LAYER_HEADER_OFFSET >> policy.chunk_shift;
     let is_unpacked = || index == 0 && crate::packs::source_of(tx, volume).is_some();
     is_enabled(tx) && (is_header || is_written_by_job(tx, sessions, volume) || is_unpacked())
 }
 
-fn is_written_by_job<K: Kv>(tx: &Tx<K>, sessions: &Sessions, volume: VolumeId) -> bool {
+fn is_written_by_job(tx: &Tx, sessions: &Sessions, volume: VolumeId) -> bool {
     layers::role(tx, volume) == Some(DataRole::Draft) || merged_into(tx, sessions, volume).is_some()
 }
 
 /// The data volume of the layer that is being merged into this one.
-fn merged_into<K: Kv>(tx: &Tx<K>, sessions: &Sessions, data: VolumeId) -> Option<VolumeId> {
+fn merged_into(tx: &Tx, sessions: &Sessions, data: VolumeId) -> Option<VolumeId> {
     let DataRole::Layer(id) = layers::role(tx, data)? else { return None };
     let layer = layers::layer(tx, id).ok().filter(|layer| layer.state == LayerState::Frozen)?;
     layer.job.filter(|job| jobs::is_unfinished(tx, sessions, *job))?;
@@ -78,8 +71,8 @@ fn merged_into<K: Kv>(tx: &Tx<K>, sessions: &Sessions, data: VolumeId) -> Option
 }
 
 /// Places a chunk on servers that may be full. A merge gets those on which it is about to free as much.
-pub(crate) fn place<K: Kv>(
-    tx: &Tx<K>,
+pub(crate) fn place(
+    tx: &Tx,
     sessions: &Sessions,
     fleet: &Fleet,
     request: &PlacementRequest<'_>,
@@ -96,7 +89,7 @@ pub(crate) fn place<K: Kv>(
 }
 
 /// As [`placement::choose`], also among servers that are full.
-pub(crate) fn choose<K: Kv>(tx: &Tx<K>, fleet: &Fleet, request: &PlacementRequest<'_>) -> Vec<CsId> {
+pub(crate) fn choose(tx: &Tx, fleet: &Fleet, request: &PlacementRequest<'_>) -> Vec<CsId> {
     let open = |slot: &Slot| {
         let weight = slot.repair_weight.max(u64::from(repair::standing(fleet, slot.cs) == Standing::Good));
         Slot { weight, repair_weight: weight, ..*slot }
@@ -105,13 +98,7 @@ pub(crate) fn choose<K: Kv>(tx: &Tx<K>, fleet: &Fleet, request: &PlacementReques
 }
 
 /// Says why only `found` of `needed` replicas were placed, and what helps.
-pub(crate) fn explain<K: Kv>(
-    tx: &Tx<K>,
-    fleet: &Fleet,
-    request: &PlacementRequest<'_>,
-    needed: usize,
-    found: usize,
-) -> String {
+pub(crate) fn explain(tx: &Tx, fleet: &Fleet, request: &PlacementRequest<'_>, needed: usize, found: usize) -> String {
     let anywhere = PlacementRequest { count: needed, members: &[], excluded: &[], ..*request };
     if !is_enabled(tx) || choose(tx, fleet, &anywhere).len() < needed {
         return placement::explain(request, needed, found, servers::slots(tx, fleet));
@@ -125,8 +112,8 @@ pub(crate) fn explain<K: Kv>(
 
 /// True when the chunk keeps its minimum without the replica on `full`, on servers that take new data. A job can wait,
 /// so it costs no replica.
-pub(crate) fn may_leave_behind<K: Kv>(
-    tx: &Tx<K>,
+pub(crate) fn may_leave_behind(
+    tx: &Tx,
     sessions: &Sessions,
     fleet: &Fleet,
     upkeep: &Upkeep,

@@ -13,7 +13,6 @@ use crate::nodes::sessions::{self, Sessions};
 use crate::redundancy::upkeep::Upkeep;
 use crate::redundancy::{background, damaged, repair};
 use crate::storage::keys;
-use crate::storage::kv::Kv;
 use crate::storage::record::{Chunk, Inode};
 use crate::tx::Tx;
 use crate::volume::{chunks, leases};
@@ -37,7 +36,7 @@ impl Chunk {
 }
 
 /// Follows the removal of `cs` from the set of `old`, for not answering the holder of `volume`.
-pub(crate) fn note_left<K: Kv>(tx: &Tx<K>, volume: VolumeId, old: &Chunk, new: &mut Chunk, cs: CsId) {
+pub(crate) fn note_left(tx: &Tx, volume: VolumeId, old: &Chunk, new: &mut Chunk, cs: CsId) {
     let was_whole = old.currents().any(|own| own == cs) && old.holders.contains(&cs);
     // After the death of a writer, the server may have a write that no other has.
     if tx.level() >= LEVEL && was_whole && !witness::is_uncompared(tx, volume) {
@@ -46,7 +45,7 @@ pub(crate) fn note_left<K: Kv>(tx: &Tx<K>, volume: VolumeId, old: &Chunk, new: &
 }
 
 /// The store of `cs` has lost writes. None of its replicas counts as unwritten, and a sweep records that.
-pub(crate) fn note_salvaged<K: Kv>(tx: &mut Tx<K>, cs: CsId) {
+pub(crate) fn note_salvaged(tx: &mut Tx, cs: CsId) {
     if tx.level() >= LEVEL {
         let now_ns = tx.globals.clock_ns;
         tx.put_row(&keys::server(keys::SALVAGED, cs), &now_ns);
@@ -54,26 +53,26 @@ pub(crate) fn note_salvaged<K: Kv>(tx: &mut Tx<K>, cs: CsId) {
     }
 }
 
-fn is_salvaged<K: Kv>(tx: &Tx<K>, cs: CsId) -> bool {
-    tx.kv().get(&keys::server(keys::SALVAGED, cs)).is_some()
+fn is_salvaged(tx: &Tx, cs: CsId) -> bool {
+    tx.kv().contains(&keys::server(keys::SALVAGED, cs))
 }
 
 /// The step of the sweep over `cs` for one chunk.
-pub(crate) fn sweep<K: Kv>(tx: &Tx<K>, chunk: &mut Chunk, cs: CsId) {
+pub(crate) fn sweep(tx: &Tx, chunk: &mut Chunk, cs: CsId) {
     if chunk.unwritten().any(|own| own == cs) && is_salvaged(tx, cs) {
         chunk.holders.retain(|holder| *holder != cs);
     }
 }
 
 /// The sweep over `cs` has seen all its chunks.
-pub(crate) fn end_sweep<K: Kv>(tx: &mut Tx<K>, cs: CsId) {
+pub(crate) fn end_sweep(tx: &mut Tx, cs: CsId) {
     if is_salvaged(tx, cs) {
         tx.delete(&keys::server(keys::SALVAGED, cs));
     }
 }
 
 /// The unwritten replicas that can take over a chunk, because none of its current ones answers.
-pub(crate) fn successors<K: Kv>(tx: &Tx<K>, fleet: &Fleet, upkeep: &Upkeep, chunk: &Chunk) -> Vec<CsId> {
+pub(crate) fn successors(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep, chunk: &Chunk) -> Vec<CsId> {
     let answers = |cs: &CsId| repair::standing(fleet, *cs).answers();
     if chunk.currents().any(|cs| answers(&cs)) || planted!("unwritten_replica_stays_stale") {
         return Vec::new();
@@ -83,14 +82,14 @@ pub(crate) fn successors<K: Kv>(tx: &Tx<K>, fleet: &Fleet, upkeep: &Upkeep, chun
 }
 
 /// False while a writer that was not fenced may still read the present replicas, behind a partition.
-fn has_no_earlier_writer<K: Kv>(tx: &Tx<K>, sessions: &Sessions, volume: VolumeId, inode: &Inode) -> bool {
+fn has_no_earlier_writer(tx: &Tx, sessions: &Sessions, volume: VolumeId, inode: &Inode) -> bool {
     let is_held = inode.lease.exclusive.is_some_and(|holder| sessions::session_alive(sessions, holder));
     (is_held || !inode.lease.unclean) && !witness::is_uncompared(tx, volume)
 }
 
 /// Makes the [`successors`] the set of a chunk. False if there is none, or if they have to wait.
-pub(crate) fn take_over<K: Kv>(
-    tx: &mut Tx<K>,
+pub(crate) fn take_over(
+    tx: &mut Tx,
     sessions: &Sessions,
     fleet: &Fleet,
     upkeep: &Upkeep,
@@ -125,7 +124,7 @@ pub(crate) fn take_over<K: Kv>(
     true
 }
 
-impl<K: Kv> VolumeHandler<'_, K> {
+impl VolumeHandler<'_> {
     /// See [`cairn_wire::mds::MdsRequest::ChunkWrite`].
     pub(crate) fn chunk_write(&mut self, client: ClientId, volume: VolumeId, epoch: Epoch, index: u64) -> Answer {
         leases::held_inode(self.tx, client, volume, epoch, true)?;

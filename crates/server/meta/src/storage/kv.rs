@@ -5,6 +5,7 @@
 //! memtable and flushes it to the base in the background, while a new memtable takes writes. A crash loses the
 //! memtables, and the log is replayed from the base's index.
 
+use std::any::Any;
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::collections::VecDeque;
@@ -16,18 +17,15 @@ pub type Pairs = Vec<(Vec<u8>, Vec<u8>)>;
 
 /// An ordered store that can be read. An implementation over a disk stops the process when the disk fails: the state
 /// machine has no way to go on without its state.
-pub trait BaseKv {
+pub trait BaseKv: Any {
     /// Value of a key.
     fn get(&self, key: &[u8]) -> Option<Vec<u8>>;
 
     /// At most `limit` pairs with `from <= key < to`, ascending.
     fn scan(&self, from: &[u8], to: &[u8], limit: usize) -> Pairs;
 
-    /// Shows the value of a key to `read` without copying it, where the store can.
-    fn view<R>(&self, key: &[u8], read: impl FnOnce(Option<&[u8]>) -> R) -> R
-    where
-        Self: Sized,
-    {
+    /// Calls `read` once with the value of a key, without copying it where the store can.
+    fn view(&self, key: &[u8], read: &mut dyn FnMut(Option<&[u8]>)) {
         read(self.get(key).as_deref())
     }
 }
@@ -38,6 +36,49 @@ pub trait Kv: BaseKv {
     fn put(&mut self, key: &[u8], value: Vec<u8>);
     /// Removes a key.
     fn delete(&mut self, key: &[u8]);
+}
+
+impl dyn Kv {
+    /// Applies `read` to the value of a key, in place.
+    pub(crate) fn map_value<R>(&self, key: &[u8], read: impl Fn(&[u8]) -> R) -> Option<R> {
+        let mut result = None;
+        self.view(key, &mut |value| result = value.map(&read));
+        result
+    }
+
+    pub(crate) fn contains(&self, key: &[u8]) -> bool {
+        self.map_value(key, |_| ()).is_some()
+    }
+
+    /// The first `limit` rows of a table.
+    pub(crate) fn scan_table(&self, table: u8, limit: usize) -> Pairs {
+        self.scan(&[table], &[table + 1], limit)
+    }
+
+    /// The first `limit` rows whose keys begin with `prefix`.
+    pub(crate) fn scan_prefix(&self, prefix: &[u8], limit: usize) -> Pairs {
+        self.scan(prefix, &super::keys::after(prefix), limit)
+    }
+}
+
+impl std::fmt::Debug for dyn Kv {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Kv").finish_non_exhaustive()
+    }
+}
+
+impl<B: BaseKv + ?Sized> BaseKv for Box<B> {
+    fn get(&self, key: &[u8]) -> Option<Vec<u8>> {
+        B::get(self, key)
+    }
+
+    fn scan(&self, from: &[u8], to: &[u8], limit: usize) -> Pairs {
+        B::scan(self, from, to, limit)
+    }
+
+    fn view(&self, key: &[u8], read: &mut dyn FnMut(Option<&[u8]>)) {
+        B::view(self, key, read);
+    }
 }
 
 /// Longest key kept inside [`Key`].
@@ -166,7 +207,7 @@ impl BaseKv for MemKv {
         pairs.map(|(key, value)| (key.as_slice().to_vec(), value.clone())).collect()
     }
 
-    fn view<R>(&self, key: &[u8], read: impl FnOnce(Option<&[u8]>) -> R) -> R {
+    fn view(&self, key: &[u8], read: &mut dyn FnMut(Option<&[u8]>)) {
         read(self.map.get(&Key::from(key)).map(Vec::as_slice))
     }
 }
@@ -310,7 +351,7 @@ impl<B: BaseKv> BaseKv for Overlay<B> {
         }
     }
 
-    fn view<R>(&self, key: &[u8], read: impl FnOnce(Option<&[u8]>) -> R) -> R {
+    fn view(&self, key: &[u8], read: &mut dyn FnMut(Option<&[u8]>)) {
         match self.cached(key) {
             Some(value) => read(value),
             None => self.base.view(key, read),

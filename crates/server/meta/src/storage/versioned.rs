@@ -2,7 +2,6 @@
 
 use crate::state::decode_record;
 use crate::storage::keys;
-use crate::storage::kv::Kv;
 use crate::storage::schema::Record;
 use crate::tx::Tx;
 use cairn_types::{ClientId, LayerId, VolumeId};
@@ -187,19 +186,30 @@ pub struct ServiceValue {
 
 /// Decodes a record that [`Tx::put_row`] wrote.
 pub(crate) fn decode_row<T: DeserializeOwned>(bytes: &[u8]) -> T {
-    let (version, body) = bytes.split_first().expect("a record of the metadata state is damaged");
-    assert_eq!(*version, VERSION, "I15: a record of an unknown version");
-    decode_record(body)
+    decode_record(strip_version(bytes))
 }
 
-impl<K: Kv> Tx<K> {
+#[inline(never)]
+fn strip_version(bytes: &[u8]) -> &[u8] {
+    let (version, body) = bytes.split_first().expect("a record of the metadata state is damaged");
+    assert_eq!(*version, VERSION, "I15: a record of an unknown version");
+    body
+}
+
+impl Tx {
+    #[inline(never)]
     pub(crate) fn row<T: DeserializeOwned>(&self, key: &[u8]) -> Option<T> {
-        self.kv().view(key, |bytes| bytes.map(decode_row))
+        self.kv().map_value(key, decode_row)
     }
 
     pub(crate) fn put_row<T: Record>(&mut self, key: &[u8], row: &T) {
         let body = self.encode_record(row);
-        self.put(key, [&[VERSION], &body[..]].concat());
+        self.put_versioned(key, &body);
+    }
+
+    #[inline(never)]
+    fn put_versioned(&mut self, key: &[u8], body: &[u8]) {
+        self.put(key, [&[VERSION], body].concat());
     }
 
     /// The second numbers above `after` of the keys `table, owner, number`.

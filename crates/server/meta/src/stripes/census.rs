@@ -11,7 +11,6 @@ use crate::nodes::servers;
 use crate::redundancy::upkeep::Upkeep;
 use crate::redundancy::{damaged, placement, repair};
 use crate::storage::keys;
-use crate::storage::kv::Kv;
 use crate::storage::record::ChunkState;
 use crate::storage::versioned::GroupHealth;
 use crate::tx::Tx;
@@ -172,7 +171,7 @@ impl GroupCensus {
 }
 
 /// Lists a step of groups, beginning at `from`, to be read by [`read_changed`]. Returns the next group.
-pub(crate) fn list_from<K: Kv>(tx: &mut Tx<K>, upkeep: &mut Upkeep, from: GroupId) -> Option<GroupId> {
+pub(crate) fn list_from(tx: &mut Tx, upkeep: &mut Upkeep, from: GroupId) -> Option<GroupId> {
     let mut page = tx.kv().scan(&group_key(keys::GROUP, from), &[keys::GROUP + 1], step_groups() + 1);
     let next = (page.len() > step_groups()).then(|| page.pop()).flatten();
     page.iter().for_each(|(key, _)| upkeep.census.groups.forget(group_id(key)));
@@ -180,7 +179,7 @@ pub(crate) fn list_from<K: Kv>(tx: &mut Tx<K>, upkeep: &mut Upkeep, from: GroupI
 }
 
 /// Reads a step of the groups that have changed. True while there are more.
-pub(crate) fn read_changed<K: Kv>(tx: &mut Tx<K>, fleet: &Fleet, upkeep: &mut Upkeep) -> bool {
+pub(crate) fn read_changed(tx: &mut Tx, fleet: &Fleet, upkeep: &mut Upkeep) -> bool {
     for _ in 0..step_groups() {
         let Some(id) = upkeep.census.groups.changed.pop_first() else { break };
         if let Some(group) = super::health::load_group(tx, id) {
@@ -195,8 +194,8 @@ pub(crate) fn read_changed<K: Kv>(tx: &mut Tx<K>, fleet: &Fleet, upkeep: &mut Up
 }
 
 /// The correction for servers of these weights, and how many shards on the `swept` ones it covers.
-pub(crate) fn correction<K: Kv>(
-    tx: &Tx<K>,
+pub(crate) fn correction(
+    tx: &Tx,
     fleet: &Fleet,
     upkeep: &Upkeep,
     weights: &[u32],
@@ -230,7 +229,7 @@ fn step_groups() -> usize {
 }
 
 /// The server of each shard, if the group is plain.
-fn plain_servers<K: Kv>(tx: &Tx<K>, fleet: &Fleet, upkeep: &Upkeep, group: &LoadedGroup) -> Option<Vec<u16>> {
+fn plain_servers(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep, group: &LoadedGroup) -> Option<Vec<u16>> {
     if !group.record.spares.is_empty() || group.record.shards.contains(&None) {
         return None;
     }

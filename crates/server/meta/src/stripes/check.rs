@@ -7,18 +7,17 @@ use crate::nodes::fleet::Fleet;
 use crate::redundancy::upkeep::Upkeep;
 use crate::state::Meta;
 use crate::storage::keys;
-use crate::storage::kv::Kv;
 use crate::storage::versioned::{DataRole, Sealed, decode_row};
 use crate::stripes;
 use crate::tx::Tx;
 use cairn_types::VolumeId;
 use cairn_wire::mds::stripes::StripeCounts;
 
-impl<K: Kv> Meta<K> {
+impl Meta {
     /// Describes two shards of one group that share a failure domain, if there are any. That can be only after the
     /// location of a server was changed. It reads all groups.
     pub fn shards_in_one_domain(&self) -> Option<String> {
-        self.tx.kv().scan(&[keys::GROUP], &[keys::GROUP + 1], usize::MAX).iter().find_map(|(key, _)| {
+        self.tx.kv().scan_table(keys::GROUP, usize::MAX).iter().find_map(|(key, _)| {
             let group = super::health::load_group(&self.tx, group_id(key))?;
             let pairs = group.members.iter().flat_map(|a| group.members.iter().map(move |b| (a, b)));
             pairs.filter(|(a, b)| a.position < b.position).find_map(|(a, b)| {
@@ -35,8 +34,8 @@ impl<K: Kv> Meta<K> {
     }
 }
 
-pub(crate) fn check_stripes<K: Kv>(tx: &Tx<K>, fleet: &Fleet, upkeep: &Upkeep) {
-    let table = |table: u8| tx.kv().scan(&[table], &[table + 1], usize::MAX);
+pub(crate) fn check_stripes(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep) {
+    let table = |table: u8| tx.kv().scan_table(table, usize::MAX);
     let mut counts = StripeCounts::default();
     let mut members = 0;
     let mut unhealthy = Vec::new();
@@ -47,7 +46,7 @@ pub(crate) fn check_stripes<K: Kv>(tx: &Tx<K>, fleet: &Fleet, upkeep: &Upkeep) {
         let counted = super::pruning::counted(tx, data, &sealed);
         counts.data_size += counted.data_size();
         counts.raw_size += counted.raw_size();
-        let is_retired = tx.kv().get(&keys::one(keys::RETIRED, data.0)).is_some();
+        let is_retired = tx.kv().contains(&keys::one(keys::RETIRED, data.0));
         assert_eq!(layers::role(tx, data).is_none(), is_retired, "the groups of {data} are freed when it has no use");
         assert!(
             is_retired || (0..info.groups).all(|it| stripes::group(tx, (data, it)).is_some()),

@@ -13,7 +13,6 @@ use crate::redundancy::placement::PlacementRequest;
 use crate::redundancy::upkeep::Upkeep;
 use crate::redundancy::{probation, reserve};
 use crate::storage::keys;
-use crate::storage::kv::Kv;
 use crate::storage::versioned::{DataRole, Draft, Layer, Sealed, StripeGroup, decode_row};
 use crate::stripes::{self, sealing};
 use crate::tx::Tx;
@@ -26,7 +25,7 @@ use cairn_wire::mds::{MdsError, MdsReply};
 /// Drafts that one command looks at. An agent has a few.
 const STEP_DRAFTS: usize = 1024;
 
-impl<K: Kv> StripeHandler<'_, K> {
+impl StripeHandler<'_> {
     fn drop_draft(&mut self, data: VolumeId) {
         self.tx.delete(&keys::one(keys::DRAFT, data.0));
         self.discard(data);
@@ -93,7 +92,7 @@ impl<K: Kv> StripeHandler<'_, K> {
         if let Some(mut sealed) = stripes::sealed(self.tx, data) {
             let written = last_written(self.tx, &self.sessions, &self.fleet, &self.upkeep, data, &sealed)?;
             let prefix = keys::one(keys::UNHEALTHY, data.0);
-            if !self.tx.kv().scan(&prefix, &keys::after(&prefix), 1).is_empty() {
+            if !self.tx.kv().scan_prefix(&prefix, 1).is_empty() {
                 return Err(server_failed());
             }
             let capacity = sealed.info.groups * u64::from(sealed.info.form.encoding.data) * policy.chunk_size();
@@ -135,28 +134,19 @@ impl<K: Kv> StripeHandler<'_, K> {
     }
 }
 
-fn drafts<K: Kv>(tx: &Tx<K>) -> Vec<(VolumeId, Draft)> {
-    let rows = tx.kv().scan(&[keys::DRAFT], &[keys::DRAFT + 1], STEP_DRAFTS);
+fn drafts(tx: &Tx) -> Vec<(VolumeId, Draft)> {
+    let rows = tx.kv().scan_table(keys::DRAFT, STEP_DRAFTS);
     rows.iter().map(|(key, value)| (VolumeId(keys::number(key, 1)), decode_row(value))).collect()
 }
 
-pub(super) fn owned_draft<K: Kv>(
-    tx: &Tx<K>,
-    sessions: &Sessions,
-    client: ClientId,
-    data: VolumeId,
-) -> Result<Draft, MdsError> {
+pub(super) fn owned_draft(tx: &Tx, sessions: &Sessions, client: ClientId, data: VolumeId) -> Result<Draft, MdsError> {
     let draft: Draft = tx.row(&keys::one(keys::DRAFT, data.0)).ok_or_else(changed)?;
     jobs::owned_job(tx, sessions, client, draft.job)?;
     if draft.owner == client { Ok(draft) } else { Err(changed()) }
 }
 
 /// The records of `sources`, if they are still adjacent and frozen, and nobody has opened them.
-fn unchanged<K: Kv>(
-    tx: &Tx<K>,
-    sessions: &Sessions,
-    sources: &[(LayerId, VolumeId, Epoch)],
-) -> Result<Vec<Layer>, MdsError> {
+fn unchanged(tx: &Tx, sessions: &Sessions, sources: &[(LayerId, VolumeId, Epoch)]) -> Result<Vec<Layer>, MdsError> {
     let (top, ..) = sources.first().ok_or_else(changed)?;
     let same = layers::ancestry(tx, *top).zip(sources).take_while(|((id, layer), source)| {
         let lease = layers::data_inode(tx, sessions, layer.data).lease;
@@ -167,7 +157,7 @@ fn unchanged<K: Kv>(
 }
 
 /// Servers for the shards of a new group, each in a failure domain of its own whatever the parameters allow.
-pub(super) fn place_group<K: Kv>(tx: &Tx<K>, fleet: &Fleet, form: SealedForm) -> Result<Vec<CsId>, String> {
+pub(super) fn place_group(tx: &Tx, fleet: &Fleet, form: SealedForm) -> Result<Vec<CsId>, String> {
     let policy = crate::record::Policy { domain: form.domain, tier: form.tier, ..Default::default() };
     let usual = chunks::wish(tx, ChunkId(tx.globals.next_chunk), &policy, false);
     let count = form.encoding.shards();
@@ -189,8 +179,8 @@ pub(super) fn place_group<K: Kv>(tx: &Tx<K>, fleet: &Fleet, form: SealedForm) ->
 }
 
 /// The shards of the last group of a draft, if they are complete.
-fn last_written<K: Kv>(
-    tx: &Tx<K>,
+fn last_written(
+    tx: &Tx,
     sessions: &Sessions,
     fleet: &Fleet,
     upkeep: &Upkeep,
@@ -204,7 +194,7 @@ fn last_written<K: Kv>(
 }
 
 /// A draft that still has the form of its volume. A weaker one must not replace the layers that it was made from.
-fn wanted_draft<K: Kv>(tx: &Tx<K>, sessions: &Sessions, client: ClientId, data: VolumeId) -> Result<Draft, MdsError> {
+fn wanted_draft(tx: &Tx, sessions: &Sessions, client: ClientId, data: VolumeId) -> Result<Draft, MdsError> {
     let draft = owned_draft(tx, sessions, client, data)?;
     if stripes::sealed(tx, data).map(|it| it.info.form) == sealing::form_of(tx, draft.volume) {
         Ok(draft)

@@ -8,7 +8,6 @@ use crate::nodes::fleet::Fleet;
 use crate::nodes::{removal, servers};
 use crate::redundancy::upkeep::Upkeep;
 use crate::redundancy::{damaged, placement, repair};
-use crate::storage::kv::Kv;
 use crate::storage::record::{Chunk, ChunkState, Standing};
 use crate::storage::versioned::{DataRole, GroupHealth, Sealed, StripeGroup};
 use crate::stripes;
@@ -48,7 +47,7 @@ pub(super) fn occupied(chunk: &Chunk) -> impl Iterator<Item = CsId> + '_ {
     chunk.servers().filter(|cs| chunk.replica(*cs).is_some() || chunk.has_stale(*cs))
 }
 
-impl<K: Kv> ChunkHandler<'_, K> {
+impl ChunkHandler<'_> {
     /// Evaluates a group and its shards again, after one of them or its server has changed.
     pub(crate) fn refresh_group(&mut self, id: GroupId) {
         let Some(group) = load_group(self.tx, id) else { return };
@@ -68,7 +67,7 @@ impl<K: Kv> ChunkHandler<'_, K> {
     }
 }
 
-impl<K: Kv> StripeHandler<'_, K> {
+impl StripeHandler<'_> {
     /// Takes a shard out of its group if it exists only on a server that was removed, so that the server can get a new
     /// disk: there may be no other place for the replacement. Returns whether it did.
     pub(crate) fn forget_removed_shard(&mut self, volume: VolumeId, chunk: &Chunk) -> bool {
@@ -84,7 +83,7 @@ impl<K: Kv> StripeHandler<'_, K> {
     }
 }
 
-pub(super) fn load_group<K: Kv>(tx: &Tx<K>, id: GroupId) -> Option<LoadedGroup> {
+pub(super) fn load_group(tx: &Tx, id: GroupId) -> Option<LoadedGroup> {
     let sealed = stripes::sealed(tx, id.0)?;
     let record = stripes::group(tx, id)?;
     let member = |(position, volume)| Member { position, volume, chunk: stripes::shard_chunk(tx, &sealed, volume) };
@@ -93,7 +92,7 @@ pub(super) fn load_group<K: Kv>(tx: &Tx<K>, id: GroupId) -> Option<LoadedGroup> 
 }
 
 /// The group of a volume that is a shard.
-pub(crate) fn group_of<K: Kv>(tx: &Tx<K>, volume: VolumeId, chunk: &Chunk) -> Option<GroupId> {
+pub(crate) fn group_of(tx: &Tx, volume: VolumeId, chunk: &Chunk) -> Option<GroupId> {
     match (chunk.replicas_normal == 1).then(|| layers::role(tx, volume))?? {
         DataRole::Shard(data, group) => Some((data, group)),
         _ => None,
@@ -101,7 +100,7 @@ pub(crate) fn group_of<K: Kv>(tx: &Tx<K>, volume: VolumeId, chunk: &Chunk) -> Op
 }
 
 /// The group of a chunk that is a shard, and its position there.
-fn group_around<K: Kv>(tx: &Tx<K>, chunk: &Chunk) -> Option<(LoadedGroup, u8)> {
+fn group_around(tx: &Tx, chunk: &Chunk) -> Option<(LoadedGroup, u8)> {
     let place = || chunk.servers().find_map(|cs| chunks::place(tx, cs, chunk.id));
     let (volume, _) = (chunk.replicas_normal == 1).then(place)??;
     let group = load_group(tx, group_of(tx, volume, chunk)?)?;
@@ -118,7 +117,7 @@ pub(super) fn is_intact(fleet: &Fleet, upkeep: &Upkeep, chunk: &Chunk) -> bool {
 }
 
 /// True when too few shards of a group are intact, also with the servers that may return.
-pub(crate) fn is_group_lost<K: Kv>(tx: &Tx<K>, fleet: &Fleet, upkeep: &Upkeep, id: GroupId) -> bool {
+pub(crate) fn is_group_lost(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep, id: GroupId) -> bool {
     let is_left = |chunk: &Chunk| {
         !repair::is_given_up(fleet, chunk) && chunk.currents().any(|cs| !damaged::is_marked(upkeep, chunk, cs))
     };
@@ -131,12 +130,7 @@ fn is_beyond_waiting(fleet: &Fleet, upkeep: &Upkeep, chunk: &Chunk) -> bool {
 }
 
 /// All servers that share a failure domain with one of `taken`.
-pub(super) fn neighbors<K: Kv>(
-    tx: &Tx<K>,
-    fleet: &Fleet,
-    sealed: &Sealed,
-    taken: impl Iterator<Item = CsId>,
-) -> Vec<CsId> {
+pub(super) fn neighbors(tx: &Tx, fleet: &Fleet, sealed: &Sealed, taken: impl Iterator<Item = CsId>) -> Vec<CsId> {
     let slots = servers::slots(tx, fleet);
     let level = sealed.info.form.domain as usize;
     let taken = taken.filter(|cs| fleet.servers.get(cs).is_some_and(|server| !server.dropped));
@@ -145,20 +139,20 @@ pub(super) fn neighbors<K: Kv>(
 }
 
 /// The servers that must not get the shard at `position`.
-pub(super) fn barred_in<K: Kv>(tx: &Tx<K>, fleet: &Fleet, group: &LoadedGroup, position: u8) -> Vec<CsId> {
+pub(super) fn barred_in(tx: &Tx, fleet: &Fleet, group: &LoadedGroup, position: u8) -> Vec<CsId> {
     let others = group.members.iter().filter(|member| member.position != position);
     let others = others.filter(|_| !planted!("shard_ignores_its_siblings"));
     neighbors(tx, fleet, &group.sealed, others.flat_map(|member| occupied(&member.chunk)))
 }
 
 /// The servers that must not get a replica of a chunk, because it is a shard. Every placement asks this.
-pub(crate) fn barred_for<K: Kv>(tx: &Tx<K>, fleet: &Fleet, chunk: &Chunk) -> Vec<CsId> {
+pub(crate) fn barred_for(tx: &Tx, fleet: &Fleet, chunk: &Chunk) -> Vec<CsId> {
     group_around(tx, chunk).map_or(Vec::new(), |(group, position)| barred_in(tx, fleet, &group, position))
 }
 
 /// The positions that need a new shard: it is missing, lost or damaged, or its server was moved into the failure
 /// domain of an earlier one.
-pub(super) fn bad_positions<K: Kv>(tx: &Tx<K>, fleet: &Fleet, upkeep: &Upkeep, group: &LoadedGroup) -> Vec<u8> {
+pub(super) fn bad_positions(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep, group: &LoadedGroup) -> Vec<u8> {
     let mut good = Vec::new();
     let mut domains = Vec::new();
     let level = group.sealed.info.form.domain as usize;
@@ -173,7 +167,7 @@ pub(super) fn bad_positions<K: Kv>(tx: &Tx<K>, fleet: &Fleet, upkeep: &Upkeep, g
     (0..group.record.shards.len() as u8).filter(|position| !good.contains(position)).collect()
 }
 
-pub(super) fn health_of<K: Kv>(tx: &Tx<K>, fleet: &Fleet, upkeep: &Upkeep, group: &LoadedGroup) -> GroupHealth {
+pub(super) fn health_of(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep, group: &LoadedGroup) -> GroupHealth {
     let chunks = || group.shards().iter().map(|shard| &shard.chunk);
     if chunks().filter(|chunk| is_reachable(fleet, chunk)).count() < group.needed() {
         GroupHealth::Unreadable
@@ -188,13 +182,7 @@ pub(super) fn health_of<K: Kv>(tx: &Tx<K>, fleet: &Fleet, upkeep: &Upkeep, group
 
 /// The state of a chunk that has the state `alone` by its own replicas. A shard is offline only when its data
 /// cannot be decoded. Shards that are missing altogether show in the state of the others.
-pub(crate) fn state_in_group<K: Kv>(
-    tx: &Tx<K>,
-    fleet: &Fleet,
-    upkeep: &Upkeep,
-    chunk: &Chunk,
-    alone: ChunkState,
-) -> ChunkState {
+pub(crate) fn state_in_group(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep, chunk: &Chunk, alone: ChunkState) -> ChunkState {
     let Some((group, position)) = group_around(tx, chunk) else { return alone };
     let others = group.shards().iter().filter(|shard| shard.position != position);
     let can_decode = others.filter(|shard| is_reachable(fleet, &shard.chunk)).count() >= group.needed();
@@ -208,7 +196,7 @@ pub(crate) fn state_in_group<K: Kv>(
 }
 
 /// True for a shard that M intact shards on other servers than `cs` can replace.
-pub(crate) fn is_decodable_without<K: Kv>(tx: &Tx<K>, fleet: &Fleet, upkeep: &Upkeep, chunk: &Chunk, cs: CsId) -> bool {
+pub(crate) fn is_decodable_without(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep, chunk: &Chunk, cs: CsId) -> bool {
     group_around(tx, chunk).is_some_and(|(group, position)| {
         let is_source = |chunk: &Chunk| {
             chunk
@@ -221,7 +209,7 @@ pub(crate) fn is_decodable_without<K: Kv>(tx: &Tx<K>, fleet: &Fleet, upkeep: &Up
 }
 
 /// Whether M shards of a chunk's group are usable. None for a chunk that is no shard.
-pub(crate) fn has_enough_shards<K: Kv>(tx: &Tx<K>, chunk: &Chunk, is_usable: &dyn Fn(&Chunk) -> bool) -> Option<bool> {
+pub(crate) fn has_enough_shards(tx: &Tx, chunk: &Chunk, is_usable: &dyn Fn(&Chunk) -> bool) -> Option<bool> {
     let (group, _) = group_around(tx, chunk)?;
     Some(group.shards().iter().filter(|shard| is_usable(&shard.chunk)).count() >= group.needed())
 }

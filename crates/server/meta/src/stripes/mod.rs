@@ -22,7 +22,6 @@ use crate::nodes::sessions::Sessions;
 use crate::redundancy::upkeep::Upkeep;
 use crate::state::Meta;
 use crate::storage::keys;
-use crate::storage::kv::Kv;
 use crate::storage::record::{Chunk, ChunkState, Policy};
 use crate::storage::versioned::{DataRole, GroupHealth, Sealed, StripeGroup, decode_row};
 use crate::tx::Tx;
@@ -97,14 +96,14 @@ impl StripeGroup {
     }
 }
 
-impl<K: Kv> Meta<K> {
+impl Meta {
     /// Sums over all sealed layers, including those that are being written or freed.
     pub fn stripe_counts(&self) -> StripeCounts {
         stripe_counts(&self.tx)
     }
 }
 
-impl<K: Kv> StripeHandler<'_, K> {
+impl StripeHandler<'_> {
     pub(crate) fn stripe_call(&mut self, client: ClientId, request: StripeRequest) -> Answer {
         use StripeRequest::*;
         match request {
@@ -227,10 +226,10 @@ impl<K: Kv> StripeHandler<'_, K> {
 
     fn free_retired_groups(&mut self) {
         let mut budget = step_groups();
-        for (key, _) in self.tx.kv().scan(&[keys::RETIRED], &[keys::RETIRED + 1], budget) {
+        for (key, _) in self.tx.kv().scan_table(keys::RETIRED, budget) {
             let data = VolumeId(keys::number(&key, 1));
             let prefix = keys::one(keys::GROUP, data.0);
-            let groups = self.tx.kv().scan(&prefix, &keys::after(&prefix), budget);
+            let groups = self.tx.kv().scan_prefix(&prefix, budget);
             for (key, value) in &groups {
                 self.chunks().set_group(group_id(key), None);
                 decode_row::<StripeGroup>(value).members().for_each(|(_, shard)| self.discard(shard));
@@ -245,7 +244,7 @@ impl<K: Kv> StripeHandler<'_, K> {
     }
 }
 
-impl<K: Kv> ChunkHandler<'_, K> {
+impl ChunkHandler<'_> {
     /// Replaces the record of a group, or removes it. The caller sees to the roles of its shards.
     pub(crate) fn set_group(&mut self, id: GroupId, new: Option<&StripeGroup>) {
         let old = self::group(self.tx, id);
@@ -266,8 +265,8 @@ impl<K: Kv> ChunkHandler<'_, K> {
     }
 }
 
-pub(crate) fn stripe_query<K: Kv>(
-    tx: &Tx<K>,
+pub(crate) fn stripe_query(
+    tx: &Tx,
     sessions: &Sessions,
     fleet: &Fleet,
     upkeep: &Upkeep,
@@ -290,11 +289,11 @@ pub(crate) fn stripe_query<K: Kv>(
     }
 }
 
-pub(crate) fn stripe_counts<K: Kv>(tx: &Tx<K>) -> StripeCounts {
+pub(crate) fn stripe_counts(tx: &Tx) -> StripeCounts {
     tx.row(&[keys::STRIPE_COUNTS]).unwrap_or_default()
 }
 
-fn change_stripe_counts<K: Kv>(tx: &mut Tx<K>, change: impl FnOnce(&mut StripeCounts)) {
+fn change_stripe_counts(tx: &mut Tx, change: impl FnOnce(&mut StripeCounts)) {
     let old = stripe_counts(tx);
     let mut new = old;
     change(&mut new);
@@ -303,29 +302,24 @@ fn change_stripe_counts<K: Kv>(tx: &mut Tx<K>, change: impl FnOnce(&mut StripeCo
     }
 }
 
-pub(crate) fn sealed<K: Kv>(tx: &Tx<K>, data: VolumeId) -> Option<Sealed> {
+pub(crate) fn sealed(tx: &Tx, data: VolumeId) -> Option<Sealed> {
     tx.row(&keys::one(keys::SEALED, data.0))
 }
 
 /// The record of a sealed layer that readers may use: it is neither a draft nor dropped.
-pub(crate) fn sealed_in_use<K: Kv>(tx: &Tx<K>, data: VolumeId) -> Option<Sealed> {
+pub(crate) fn sealed_in_use(tx: &Tx, data: VolumeId) -> Option<Sealed> {
     sealed(tx, data).filter(|_| matches!(layers::role(tx, data), Some(DataRole::Layer(_))))
 }
 
-fn group<K: Kv>(tx: &Tx<K>, id: GroupId) -> Option<StripeGroup> {
+fn group(tx: &Tx, id: GroupId) -> Option<StripeGroup> {
     tx.row(&group_key(keys::GROUP, id))
 }
 
-fn shard_chunk<K: Kv>(tx: &Tx<K>, sealed: &Sealed, shard: VolumeId) -> Chunk {
+fn shard_chunk(tx: &Tx, sealed: &Sealed, shard: VolumeId) -> Chunk {
     chunks::chunk(tx, shard, sealed.shard_index()).expect("a shard has its chunk")
 }
 
-fn shard_entries<K: Kv>(
-    tx: &Tx<K>,
-    sessions: &Sessions,
-    fleet: &Fleet,
-    id: GroupId,
-) -> Option<Vec<Option<ShardEntry>>> {
+fn shard_entries(tx: &Tx, sessions: &Sessions, fleet: &Fleet, id: GroupId) -> Option<Vec<Option<ShardEntry>>> {
     let sealed = sealed_in_use(tx, id.0)?;
     let entry = |volume: VolumeId| {
         let chunk = shard_chunk(tx, &sealed, volume);
@@ -340,8 +334,8 @@ fn shard_entries<K: Kv>(
 }
 
 /// Refuses unless each of these shards was released by its writer and is intact.
-fn check_written<K: Kv>(
-    tx: &Tx<K>,
+fn check_written(
+    tx: &Tx,
     sessions: &Sessions,
     fleet: &Fleet,
     upkeep: &Upkeep,

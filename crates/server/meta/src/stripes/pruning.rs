@@ -8,7 +8,6 @@ use crate::layers::{self, changed};
 use crate::nodes::sessions::Sessions;
 use crate::redundancy::reserve;
 use crate::storage::keys;
-use crate::storage::kv::Kv;
 use crate::storage::versioned::{DataRole, Layer, Sealed};
 use crate::stripes::{self, sealing};
 use crate::tx::Tx;
@@ -18,7 +17,7 @@ use cairn_wire::mds::jobs::JobKind;
 use cairn_wire::mds::stripes::SealedInfo;
 
 /// True when `client` runs the sealing job of the volume whose run has this frozen layer.
-pub(crate) fn may_write<K: Kv>(tx: &Tx<K>, sessions: &Sessions, client: ClientId, id: LayerId, layer: &Layer) -> bool {
+pub(crate) fn may_write(tx: &Tx, sessions: &Sessions, client: ClientId, id: LayerId, layer: &Layer) -> bool {
     let is_its_job =
         |kind| matches!(kind, JobKind::Seal { volume, .. } if volume == sealing::reading_volume(tx, id, layer));
     reserve::is_enabled(tx)
@@ -29,7 +28,7 @@ pub(crate) fn may_write<K: Kv>(tx: &Tx<K>, sessions: &Sessions, client: ClientId
 }
 
 /// The same for the shards of a sealed layer, which nobody may read by itself.
-pub(crate) fn may_prune<K: Kv>(tx: &Tx<K>, sessions: &Sessions, client: ClientId, data: VolumeId) -> bool {
+pub(crate) fn may_prune(tx: &Tx, sessions: &Sessions, client: ClientId, data: VolumeId) -> bool {
     let Some(DataRole::Layer(id)) = layers::role(tx, data) else { return false };
     layers::layer(tx, id).is_ok_and(|layer| {
         sealing::sole_reader(tx, id, &layer).is_some() && may_write(tx, sessions, client, id, &layer)
@@ -37,7 +36,7 @@ pub(crate) fn may_prune<K: Kv>(tx: &Tx<K>, sessions: &Sessions, client: ClientId
 }
 
 /// What a sealed layer counts as in sums: the blocks that it still stores, and the groups that they would fill.
-pub(crate) fn counted<K: Kv>(tx: &Tx<K>, data: VolumeId, sealed: &Sealed) -> SealedInfo {
+pub(crate) fn counted(tx: &Tx, data: VolumeId, sealed: &Sealed) -> SealedInfo {
     let Some(blocks) = tx.row(&keys::one(keys::PRUNED, data.0)) else { return sealed.info };
     let info = SealedInfo { blocks, ..sealed.info };
     let group_size = u64::from(info.form.encoding.data) << sealed.chunk_shift;
@@ -45,13 +44,7 @@ pub(crate) fn counted<K: Kv>(tx: &Tx<K>, data: VolumeId, sealed: &Sealed) -> Sea
 }
 
 /// See [`cairn_wire::mds::stripes::StripeRequest::Pruned`].
-pub(super) fn note<K: Kv>(
-    tx: &mut Tx<K>,
-    sessions: &Sessions,
-    client: ClientId,
-    data: VolumeId,
-    blocks: u64,
-) -> Answer {
+pub(super) fn note(tx: &mut Tx, sessions: &Sessions, client: ClientId, data: VolumeId, blocks: u64) -> Answer {
     let sealed = stripes::sealed(tx, data).filter(|_| may_prune(tx, sessions, client, data)).ok_or_else(changed)?;
     let before = counted(tx, data, &sealed);
     if blocks < before.blocks {
@@ -66,8 +59,8 @@ pub(super) fn note<K: Kv>(
 }
 
 /// The record of a sealed layer has been removed.
-pub(super) fn forget<K: Kv>(tx: &mut Tx<K>, data: VolumeId) {
-    if tx.kv().get(&keys::one(keys::PRUNED, data.0)).is_some() {
+pub(super) fn forget(tx: &mut Tx, data: VolumeId) {
+    if tx.kv().contains(&keys::one(keys::PRUNED, data.0)) {
         tx.delete(&keys::one(keys::PRUNED, data.0));
     }
 }

@@ -15,7 +15,6 @@ use crate::redundancy::repair::SECOND_NS;
 use crate::redundancy::reserve;
 use crate::redundancy::upkeep::Upkeep;
 use crate::storage::keys;
-use crate::storage::kv::Kv;
 use crate::storage::versioned::{DataRole, Sealed};
 use crate::stripes::{self, draft};
 use crate::tx::Tx;
@@ -32,7 +31,7 @@ fn step_looks() -> usize {
 /// Time between two repair jobs of a layer if the first one failed or was cancelled.
 const RETRY_FAILED_NS: u64 = 300 * SECOND_NS;
 
-impl<K: Kv> StripeHandler<'_, K> {
+impl StripeHandler<'_> {
     /// Looks at the next unhealthy groups, and queues a job for those that can be repaired.
     pub(super) fn run_shard_repair(&mut self) {
         let from: GroupId = self.tx.row(&[keys::UNHEALTHY_CURSOR]).unwrap_or_default();
@@ -125,12 +124,7 @@ impl<K: Kv> StripeHandler<'_, K> {
 }
 
 /// Chooses servers for as many of the bad shards of a group as possible. The error says why there are none.
-fn replacements<K: Kv>(
-    tx: &Tx<K>,
-    fleet: &Fleet,
-    upkeep: &Upkeep,
-    group: &LoadedGroup,
-) -> Result<Vec<(u8, CsId)>, String> {
+fn replacements(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep, group: &LoadedGroup) -> Result<Vec<(u8, CsId)>, String> {
     let bad = super::health::bad_positions(tx, fleet, upkeep, group);
     let form = group.sealed.info.form;
     if bad.is_empty() || config::on_hold(tx) || tx.globals.brake.is_some() {
@@ -167,12 +161,12 @@ fn replacements<K: Kv>(
     Ok(chosen)
 }
 
-fn unhealthy<K: Kv>(tx: &Tx<K>, from: GroupId, end: &[u8]) -> Vec<GroupId> {
+fn unhealthy(tx: &Tx, from: GroupId, end: &[u8]) -> Vec<GroupId> {
     tx.kv().scan(&group_key(keys::UNHEALTHY, from), end, step_looks()).iter().map(|(key, _)| group_id(key)).collect()
 }
 
 /// The unhealthy groups for one tick, and where the next tick goes on.
-fn next_to_examine<K: Kv>(tx: &Tx<K>, sessions: &Sessions, mut from: GroupId) -> (Vec<GroupId>, GroupId) {
+fn next_to_examine(tx: &Tx, sessions: &Sessions, mut from: GroupId) -> (Vec<GroupId>, GroupId) {
     let mut groups = Vec::new();
     while groups.len() < step_looks() {
         let Some((key, _)) = tx.kv().scan(&group_key(keys::UNHEALTHY, from), &[keys::UNHEALTHY + 1], 1).pop() else {
@@ -189,7 +183,7 @@ fn next_to_examine<K: Kv>(tx: &Tx<K>, sessions: &Sessions, mut from: GroupId) ->
 }
 
 /// Why a group is not repaired, if only an operator can change that. The first groups speak for the others.
-pub(crate) fn why_no_repair<K: Kv>(tx: &Tx<K>, fleet: &Fleet, upkeep: &Upkeep) -> Option<String> {
+pub(crate) fn why_no_repair(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep) -> Option<String> {
     let groups = unhealthy(tx, (VolumeId(0), 0), &[keys::UNHEALTHY + 1]).into_iter();
     groups.filter(|id| stripes::sealed_in_use(tx, id.0).is_some()).find_map(|id| {
         let why = replacements(tx, fleet, upkeep, &super::health::load_group(tx, id)?).err()?;
@@ -197,7 +191,7 @@ pub(crate) fn why_no_repair<K: Kv>(tx: &Tx<K>, fleet: &Fleet, upkeep: &Upkeep) -
     })
 }
 
-fn may_queue_repair<K: Kv>(tx: &Tx<K>, sessions: &Sessions, sealed: &Sealed) -> bool {
+fn may_queue_repair(tx: &Tx, sessions: &Sessions, sealed: &Sealed) -> bool {
     sealed.repair.is_none_or(|(job, queued_ns)| match jobs::job(tx, sessions, job).map(|job| job.info.state) {
         Ok(JobState::Failed | JobState::Cancelled) => tx.globals.clock_ns >= queued_ns + RETRY_FAILED_NS,
         Ok(state) => state.is_final(),
@@ -205,12 +199,7 @@ fn may_queue_repair<K: Kv>(tx: &Tx<K>, sessions: &Sessions, sealed: &Sealed) -> 
     })
 }
 
-fn repaired_layer<K: Kv>(
-    tx: &Tx<K>,
-    sessions: &Sessions,
-    client: ClientId,
-    job: u64,
-) -> Result<(VolumeId, Sealed), MdsError> {
+fn repaired_layer(tx: &Tx, sessions: &Sessions, client: ClientId, job: u64) -> Result<(VolumeId, Sealed), MdsError> {
     let JobKind::Repair { data } = jobs::owned_job(tx, sessions, client, job)?.info.kind else {
         return Err(MdsError::Invalid(format!("job {job} is not a repair")));
     };
@@ -218,13 +207,7 @@ fn repaired_layer<K: Kv>(
 }
 
 /// True when `client` may open this shard or draft, which is written only once.
-pub(crate) fn may_fill<K: Kv>(
-    tx: &Tx<K>,
-    sessions: &Sessions,
-    client: ClientId,
-    volume: VolumeId,
-    role: DataRole,
-) -> bool {
+pub(crate) fn may_fill(tx: &Tx, sessions: &Sessions, client: ClientId, volume: VolumeId, role: DataRole) -> bool {
     let is_writer = match role {
         DataRole::Shard(data, group) => {
             let repairer = stripes::group(tx, (data, group)).and_then(|group| group.repairer);

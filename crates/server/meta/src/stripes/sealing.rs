@@ -10,7 +10,6 @@ use crate::layers::{self, files};
 use crate::nodes::fleet::Fleet;
 use crate::nodes::servers;
 use crate::storage::keys;
-use crate::storage::kv::Kv;
 use crate::storage::record::{Inode, Policy};
 use crate::storage::versioned::{Layer, VolumeExtras, decode_row};
 use crate::stripes::{self, draft};
@@ -31,7 +30,7 @@ impl Policy {
     }
 }
 
-impl<K: Kv> StripeHandler<'_, K> {
+impl StripeHandler<'_> {
     /// Gives a block volume another policy and other extras, and starts to convert its layers if their form changes.
     pub(crate) fn change_volume(
         &mut self,
@@ -120,7 +119,7 @@ impl<K: Kv> StripeHandler<'_, K> {
 }
 
 /// The form that a volume wants for its frozen layers; none for replicas.
-pub(crate) fn form_of<K: Kv>(tx: &Tx<K>, volume: VolumeId) -> Option<SealedForm> {
+pub(crate) fn form_of(tx: &Tx, volume: VolumeId) -> Option<SealedForm> {
     files::layer_owner(tx, volume)
         .ok()?
         .policy
@@ -128,17 +127,12 @@ pub(crate) fn form_of<K: Kv>(tx: &Tx<K>, volume: VolumeId) -> Option<SealedForm>
         .filter(|_| !files::is_small_file(tx, volume))
 }
 
-fn is_in_form<K: Kv>(tx: &Tx<K>, layer: &Layer, form: Option<SealedForm>) -> bool {
+fn is_in_form(tx: &Tx, layer: &Layer, form: Option<SealedForm>) -> bool {
     stripes::sealed(tx, layer.data).map(|sealed| sealed.info.form) == form
 }
 
 /// Refuses a form for which the cluster has too few failure domains. A server that is down or full still counts.
-pub(crate) fn check_form<K: Kv>(
-    tx: &Tx<K>,
-    fleet: &Fleet,
-    form: Option<SealedForm>,
-    size: u64,
-) -> Result<(), MdsError> {
+pub(crate) fn check_form(tx: &Tx, fleet: &Fleet, form: Option<SealedForm>, size: u64) -> Result<(), MdsError> {
     let Some(SealedForm { encoding, domain, tier }) = form else { return Ok(()) };
     if size > LAYERED_SIZE_MAX {
         return Err(MdsError::Refused("a volume with an encoding has at most 1 PiB".into()));
@@ -159,7 +153,7 @@ pub(crate) fn check_form<K: Kv>(
 }
 
 /// Why no layer can be written in this form at present.
-pub(super) fn obstacle<K: Kv>(tx: &Tx<K>, fleet: &Fleet, form: Option<SealedForm>) -> Option<String> {
+pub(super) fn obstacle(tx: &Tx, fleet: &Fleet, form: Option<SealedForm>) -> Option<String> {
     if config::on_hold(tx) {
         return Some(format!("nothing is sealed or merged while {} is set", crate::recover::HOLD));
     }
@@ -167,13 +161,13 @@ pub(super) fn obstacle<K: Kv>(tx: &Tx<K>, fleet: &Fleet, form: Option<SealedForm
 }
 
 /// True for a volume that has an encoding, or sealed layers from an earlier one.
-pub(crate) fn needs_sealing_job<K: Kv>(tx: &Tx<K>, volume: VolumeId) -> bool {
+pub(crate) fn needs_sealing_job(tx: &Tx, volume: VolumeId) -> bool {
     layers::extras(tx, volume).encoding.is_some()
         || layers::layers_of(tx, volume).any(|(_, it)| stripes::sealed(tx, it.data).is_some())
 }
 
 /// The only child of an unnamed frozen layer, through which alone that layer is read.
-pub(super) fn sole_reader<K: Kv>(tx: &Tx<K>, id: LayerId, layer: &Layer) -> Option<(LayerId, Layer)> {
+pub(super) fn sole_reader(tx: &Tx, id: LayerId, layer: &Layer) -> Option<(LayerId, Layer)> {
     let is_unnamed =
         layer.snapshot.is_none() && layer.state == LayerState::Frozen && files::pinned_size(tx, id).is_none();
     let [child] = layers::children(tx, id, 2)[..] else { return None };
@@ -181,24 +175,24 @@ pub(super) fn sole_reader<K: Kv>(tx: &Tx<K>, id: LayerId, layer: &Layer) -> Opti
 }
 
 /// The volume whose sealing job has this layer in a run.
-pub(super) fn reading_volume<K: Kv>(tx: &Tx<K>, id: LayerId, layer: &Layer) -> VolumeId {
+pub(super) fn reading_volume(tx: &Tx, id: LayerId, layer: &Layer) -> VolumeId {
     reading_volumes(tx, id, layer).last().unwrap_or(layer.volume)
 }
 
 /// The volumes of the layers from this one to the top of its run.
-pub(crate) fn reading_volumes<K: Kv>(tx: &Tx<K>, id: LayerId, layer: &Layer) -> impl Iterator<Item = VolumeId> {
+pub(crate) fn reading_volumes(tx: &Tx, id: LayerId, layer: &Layer) -> impl Iterator<Item = VolumeId> {
     let readers = std::iter::successors(Some((id, layer.clone())), |(id, layer)| sole_reader(tx, *id, layer));
     readers.map(|(_, layer)| layer.volume)
 }
 
-pub(super) fn seal_plan<K: Kv>(tx: &Tx<K>, fleet: &Fleet, volume: VolumeId) -> Result<SealPlan, MdsError> {
+pub(super) fn seal_plan(tx: &Tx, fleet: &Fleet, volume: VolumeId) -> Result<SealPlan, MdsError> {
     files::layer_owner(tx, volume)?;
     let form = form_of(tx, volume);
     Ok(SealPlan { form, obstacle: obstacle(tx, fleet, form), runs: runs(tx, volume) })
 }
 
 /// The runs of a volume, newest first.
-pub(crate) fn runs<K: Kv>(tx: &Tx<K>, volume: VolumeId) -> Vec<LayerRun> {
+pub(crate) fn runs(tx: &Tx, volume: VolumeId) -> Vec<LayerRun> {
     let form = form_of(tx, volume);
     let mut runs = Vec::new();
     for (id, layer) in layers::layers_of(tx, volume).filter(|(id, layer)| sole_reader(tx, *id, layer).is_none()) {
@@ -217,7 +211,7 @@ pub(crate) fn runs<K: Kv>(tx: &Tx<K>, volume: VolumeId) -> Vec<LayerRun> {
     runs
 }
 
-pub(super) fn encoded_volumes<K: Kv>(tx: &Tx<K>, after: VolumeId) -> StripeReply {
+pub(super) fn encoded_volumes(tx: &Tx, after: VolumeId) -> StripeReply {
     let rows = tx.kv().scan(&keys::one(keys::EXTRAS, after.0.saturating_add(1)), &[keys::EXTRAS + 1], LIST_MAX);
     let id = |(key, _): &(Vec<u8>, Vec<u8>)| VolumeId(keys::number(key, 1));
     let encoded = rows.iter().filter(|(_, value)| decode_row::<VolumeExtras>(value).encoding.is_some());

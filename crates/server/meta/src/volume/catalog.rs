@@ -11,12 +11,12 @@ use crate::namespace::times;
 use crate::nodes::sessions::Sessions;
 use crate::state::{decode_record, short};
 use crate::storage::keys;
-use crate::storage::kv::Kv;
 use crate::storage::record::{Inode, Policy};
 use crate::storage::versioned::{DataRole, VolumeExtras};
 use crate::stripes::{self, sealing};
 use crate::tx::Tx;
 use crate::volume::{details, leases};
+use cairn_stdx::ColdSort;
 use cairn_types::{BLOCK_SIZE_U64, ClientId, GlobalId, InodeId, Level, Redundancy, VolumeId, parse_size};
 use cairn_wire::mds::catalog::check_name;
 use cairn_wire::mds::layers::LAYERED_SIZE_MAX;
@@ -91,7 +91,7 @@ impl Policy {
     }
 }
 
-impl<K: Kv> VolumeHandler<'_, K> {
+impl VolumeHandler<'_> {
     pub(crate) fn attributes_set(&mut self, inode: InodeId, pairs: &[(String, String)], now_ns: u64) -> Answer {
         let record = self.tx.inode(inode)?;
         if matches!(record.kind, InodeKind::File | InodeKind::Directory) && self.tx.level() >= Level::SERVICES {
@@ -283,7 +283,7 @@ impl<K: Kv> VolumeHandler<'_, K> {
             return Ok(MdsReply::Done);
         }
         let key = keys::bytes(keys::NAME, name.as_bytes());
-        if self.tx.kv().get(&key).is_some() {
+        if self.tx.kv().contains(&key) {
             return Err(MdsError::Exists(format!("volume `{name}`")));
         }
         crate::safeguards::check_rename(self, volume, &name)?;
@@ -296,20 +296,20 @@ impl<K: Kv> VolumeHandler<'_, K> {
     }
 }
 
-pub(crate) fn attributes_get<K: Kv>(tx: &Tx<K>, inode: InodeId) -> Answer {
+pub(crate) fn attributes_get(tx: &Tx, inode: InodeId) -> Answer {
     let record = tx.inode(inode)?;
     let mut pairs = [record.policy.pairs(), namespace::storage::storage_pairs(tx, inode, &record)].concat();
-    pairs.sort();
+    pairs.cold_sort();
     Ok(MdsReply::Pairs(pairs))
 }
 
-fn volume_id<K: Kv>(tx: &Tx<K>, name: &str) -> Option<VolumeId> {
+fn volume_id(tx: &Tx, name: &str) -> Option<VolumeId> {
     let by_name = tx.record(&keys::bytes(keys::NAME, name.as_bytes()));
     by_name.or_else(|| name.parse().ok().map(VolumeId))
 }
 
 /// A block volume; files are volumes too, but not these.
-pub(crate) fn block_volume<K: Kv>(tx: &Tx<K>, volume: VolumeId) -> Result<Inode, MdsError> {
+pub(crate) fn block_volume(tx: &Tx, volume: VolumeId) -> Result<Inode, MdsError> {
     let inode = leases::volume_inode(tx, volume)?;
     if inode.kind == InodeKind::Volume && !inode.is_hidden() {
         Ok(inode)
@@ -318,7 +318,7 @@ pub(crate) fn block_volume<K: Kv>(tx: &Tx<K>, volume: VolumeId) -> Result<Inode,
     }
 }
 
-pub(super) fn volume_info<K: Kv>(tx: &Tx<K>, sessions: &Sessions, volume: VolumeId, inode: &Inode) -> VolumeInfo {
+pub(super) fn volume_info(tx: &Tx, sessions: &Sessions, volume: VolumeId, inode: &Inode) -> VolumeInfo {
     let head = layers::head(tx, volume).map(|(_, head)| layers::data_inode(tx, sessions, head.data));
     let chunks = match head {
         Some(_) => {
@@ -346,18 +346,18 @@ pub(super) fn volume_info<K: Kv>(tx: &Tx<K>, sessions: &Sessions, volume: Volume
     }
 }
 
-pub(crate) fn volume_get<K: Kv>(tx: &Tx<K>, sessions: &Sessions, name: &str) -> Answer {
+pub(crate) fn volume_get(tx: &Tx, sessions: &Sessions, name: &str) -> Answer {
     let volume = volume_id(tx, name).ok_or_else(|| MdsError::NotFound(format!("volume `{name}`")))?;
     let inode = block_volume(tx, volume).map_err(|_| MdsError::NotFound(format!("volume `{name}`")))?;
     Ok(MdsReply::Volume(volume_info(tx, sessions, volume, &inode)))
 }
 
-pub(crate) fn volume_by_global_id<K: Kv>(tx: &Tx<K>, sessions: &Sessions, text: &str) -> Option<MdsReply> {
+pub(crate) fn volume_by_global_id(tx: &Tx, sessions: &Sessions, text: &str) -> Option<MdsReply> {
     let volume = VolumeId(GlobalId::parse(text).filter(|global| *global == details::global_id(tx, global.id))?.id);
     Some(MdsReply::Volume(volume_info(tx, sessions, volume, &block_volume(tx, volume).ok()?)))
 }
 
-pub(crate) fn volume_list<K: Kv>(tx: &Tx<K>, sessions: &Sessions, after: &str, limit: u32) -> MdsReply {
+pub(crate) fn volume_list(tx: &Tx, sessions: &Sessions, after: &str, limit: u32) -> MdsReply {
     let limit = (limit as usize).clamp(1, LIST_MAX);
     let mut from = keys::bytes(keys::NAME, after.as_bytes());
     if !after.is_empty() {
@@ -375,7 +375,7 @@ pub(crate) fn volume_list<K: Kv>(tx: &Tx<K>, sessions: &Sessions, after: &str, l
 }
 
 /// Refuses a name that is malformed or taken.
-pub(crate) fn check_volume_name<K: Kv>(tx: &Tx<K>, name: &str) -> Result<(), MdsError> {
+pub(crate) fn check_volume_name(tx: &Tx, name: &str) -> Result<(), MdsError> {
     check_name(name)?;
     match tx.kv().get(&keys::bytes(keys::NAME, name.as_bytes())) {
         Some(_) => Err(MdsError::Exists(format!("volume `{name}`"))),

@@ -20,7 +20,6 @@ use crate::redundancy::repair::{self, RETRY_WAIT_NS};
 use crate::redundancy::{reach, reserve, unwritten};
 use crate::state::decode_record;
 use crate::storage::keys;
-use crate::storage::kv::Kv;
 use crate::storage::record::{Chunk, ChunkState, Inode, Order, OrderKindRecord, Policy, StaleCopy};
 use crate::stripes;
 use crate::tx::Tx;
@@ -123,7 +122,7 @@ fn still_dropping(volume: VolumeId) -> MdsError {
     MdsError::Unavailable(format!("{volume} was just truncated, and its chunks are still being deleted"))
 }
 
-impl<K: Kv> ChunkHandler<'_, K> {
+impl ChunkHandler<'_> {
     /// Replaces a chunk's record (none: it did not or does not exist), with all that follows. `raise` orders the
     /// current replicas to adopt the version, for changes that no lease holder carries out.
     pub(crate) fn set_chunk(
@@ -344,7 +343,7 @@ impl<K: Kv> ChunkHandler<'_, K> {
     }
 }
 
-impl<K: Kv> VolumeHandler<'_, K> {
+impl VolumeHandler<'_> {
     pub(crate) fn chunk_allocate(
         &mut self,
         client: ClientId,
@@ -498,12 +497,12 @@ pub(crate) fn disk(fleet: &Fleet, cs: CsId) -> u32 {
     fleet.disks.get(&cs).copied().unwrap_or(0)
 }
 
-pub(crate) fn chunk<K: Kv>(tx: &Tx<K>, volume: VolumeId, index: u64) -> Option<Chunk> {
+pub(crate) fn chunk(tx: &Tx, volume: VolumeId, index: u64) -> Option<Chunk> {
     tx.record(&keys::chunk(volume, index))
 }
 
 /// Where a chunk is of which `cs` has a copy.
-pub(crate) fn place<K: Kv>(tx: &Tx<K>, cs: CsId, chunk: ChunkId) -> Option<(VolumeId, u64)> {
+pub(crate) fn place(tx: &Tx, cs: CsId, chunk: ChunkId) -> Option<(VolumeId, u64)> {
     tx.record(&keys::copy(cs, chunk))
 }
 
@@ -522,7 +521,7 @@ fn check_change(old: Option<&Chunk>, new: &Chunk) {
     }
 }
 
-pub(crate) fn chunk_map<K: Kv>(tx: &Tx<K>, fleet: &Fleet, volume: VolumeId, index: u64, limit: u32) -> Answer {
+pub(crate) fn chunk_map(tx: &Tx, fleet: &Fleet, volume: VolumeId, index: u64, limit: u32) -> Answer {
     leases::volume_inode(tx, volume)?;
     let end = keys::after(&keys::one(keys::CHUNK, volume.0));
     let limit = (limit as usize).clamp(1, LIST_MAX);
@@ -537,12 +536,7 @@ pub(crate) fn chunk_map<K: Kv>(tx: &Tx<K>, fleet: &Fleet, volume: VolumeId, inde
 }
 
 /// Refuses indexes at which a volume can have no chunk now. Returns the index of its header.
-fn check_allocation<K: Kv>(
-    tx: &Tx<K>,
-    volume: VolumeId,
-    inode: &Inode,
-    indexes: &[u64],
-) -> Result<Option<u64>, MdsError> {
+fn check_allocation(tx: &Tx, volume: VolumeId, inode: &Inode, indexes: &[u64]) -> Result<Option<u64>, MdsError> {
     if inode.kind == InodeKind::File
         && layers::role(tx, volume).is_none()
         && namespace::storage::key_of(tx, InodeId(volume.0)).is_some()
@@ -568,7 +562,7 @@ fn check_allocation<K: Kv>(
 }
 
 /// A place wanted for a copy of a chunk with this policy, whatever else is on the servers.
-pub(crate) fn wish<K: Kv>(tx: &Tx<K>, chunk: ChunkId, policy: &Policy, repair: bool) -> PlacementRequest<'static> {
+pub(crate) fn wish(tx: &Tx, chunk: ChunkId, policy: &Policy, repair: bool) -> PlacementRequest<'static> {
     PlacementRequest {
         chunk,
         count: 1,
@@ -583,8 +577,8 @@ pub(crate) fn wish<K: Kv>(tx: &Tx<K>, chunk: ChunkId, policy: &Policy, repair: b
 }
 
 /// Says once a while what could not be placed, for whom, and why.
-pub(crate) fn report_no_space<K: Kv>(
-    tx: &mut Tx<K>,
+pub(crate) fn report_no_space(
+    tx: &mut Tx,
     sessions: &Sessions,
     fleet: &Fleet,
     needed: usize,
@@ -610,12 +604,12 @@ pub(crate) fn report_no_space<K: Kv>(
 }
 
 /// What a drop has yet to free, if anything: what lies before it may be used again.
-pub(crate) fn rest_of_drop<K: Kv>(tx: &Tx<K>, volume: VolumeId, indexes: Range<u64>) -> Option<Range<u64>> {
+pub(crate) fn rest_of_drop(tx: &Tx, volume: VolumeId, indexes: Range<u64>) -> Option<Range<u64>> {
     let (next, _) = tx.kv().scan(&keys::chunk(volume, indexes.start), &chunks_end(volume, indexes.end), 1).pop()?;
     Some(keys::number(&next, 9)..indexes.end)
 }
 
 /// Indexes whose chunks are being dropped.
-pub(crate) fn dropping<K: Kv>(tx: &Tx<K>, volume: VolumeId) -> Range<u64> {
+pub(crate) fn dropping(tx: &Tx, volume: VolumeId) -> Range<u64> {
     tx.record(&keys::one(keys::DROP, volume.0)).unwrap_or_default()
 }

@@ -4,7 +4,6 @@ use crate::command::Answer;
 use crate::layers;
 use crate::nodes::sessions::Sessions;
 use crate::storage::keys;
-use crate::storage::kv::Kv;
 use crate::tx::Tx;
 use crate::volume::catalog;
 use cairn_stdx::planted;
@@ -16,18 +15,18 @@ fn key(volume: VolumeId) -> [u8; 9] {
     keys::one(keys::CONTINUITY, volume.0)
 }
 
-fn of<K: Kv>(tx: &Tx<K>, volume: VolumeId) -> Continuity {
+fn of(tx: &Tx, volume: VolumeId) -> Continuity {
     tx.row(&key(volume)).unwrap_or_default()
 }
 
 /// The answer to the query.
-pub(crate) fn read<K: Kv>(tx: &Tx<K>, volume: VolumeId) -> Answer {
+pub(crate) fn read(tx: &Tx, volume: VolumeId) -> Answer {
     catalog::block_volume(tx, volume)?;
     Ok(MdsReply::Layer(LayerReply::Continuity(of(tx, volume))))
 }
 
 /// Notes that the content of a volume may change. No earlier holder can resume after it.
-pub(crate) fn raise<K: Kv>(tx: &mut Tx<K>, volume: VolumeId) {
+pub(crate) fn raise(tx: &mut Tx, volume: VolumeId) {
     if tx.level() >= Level::CONTINUITY && catalog::block_volume(tx, volume).is_ok() {
         let index = tx.globals.applied;
         tx.put_row(&key(volume), &Continuity { writer: index, content: index });
@@ -35,8 +34,8 @@ pub(crate) fn raise<K: Kv>(tx: &mut Tx<K>, volume: VolumeId) {
 }
 
 /// See [`cairn_wire::mds::layers::LayerRequest::BeginWrites`].
-pub(crate) fn begin_writes<K: Kv>(
-    tx: &mut Tx<K>,
+pub(crate) fn begin_writes(
+    tx: &mut Tx,
     sessions: &Sessions,
     client: ClientId,
     volume: VolumeId,
@@ -60,8 +59,8 @@ pub(crate) fn begin_writes<K: Kv>(
 }
 
 /// Removes the row of a volume that is deleted.
-pub(crate) fn forget<K: Kv>(tx: &mut Tx<K>, volume: VolumeId) {
-    if tx.kv().get(&key(volume)).is_some() {
+pub(crate) fn forget(tx: &mut Tx, volume: VolumeId) {
+    if tx.kv().contains(&key(volume)) {
         tx.delete(&key(volume));
     }
 }

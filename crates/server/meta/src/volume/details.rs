@@ -8,7 +8,6 @@ use crate::layers::{self, snapshots};
 use crate::nodes::sessions::Sessions;
 use crate::state::short;
 use crate::storage::keys;
-use crate::storage::kv::Kv;
 use crate::storage::record::Policy;
 use crate::storage::versioned::{VolumeExtras, decode_row};
 use crate::stripes::{self, sealing};
@@ -66,7 +65,7 @@ impl Policy {
     }
 }
 
-impl<K: Kv> VolumeHandler<'_, K> {
+impl VolumeHandler<'_> {
     pub(crate) fn catalog_call(&mut self, request: CatalogRequest, now_ns: u64) -> Answer {
         match request {
             CatalogRequest::Create { name, source, change } => self.create_with(name, source, &change, now_ns),
@@ -149,11 +148,11 @@ impl<K: Kv> VolumeHandler<'_, K> {
     }
 }
 
-pub(crate) fn global_id<K: Kv>(tx: &Tx<K>, id: u64) -> GlobalId {
+pub(crate) fn global_id(tx: &Tx, id: u64) -> GlobalId {
     GlobalId { cluster: tx.globals.identity.as_ref().expect("checked before dispatch").cluster, id }
 }
 
-pub(crate) fn catalog_query<K: Kv>(tx: &Tx<K>, sessions: &Sessions, request: &CatalogRequest) -> Answer {
+pub(crate) fn catalog_query(tx: &Tx, sessions: &Sessions, request: &CatalogRequest) -> Answer {
     let reply = match request {
         CatalogRequest::Details { volumes } => {
             CatalogReply::Details(page(volumes, |volume| (volume, details(tx, volume))))
@@ -167,7 +166,7 @@ pub(crate) fn catalog_query<K: Kv>(tx: &Tx<K>, sessions: &Sessions, request: &Ca
     Ok(MdsReply::Catalog(reply))
 }
 
-fn details<K: Kv>(tx: &Tx<K>, volume: VolumeId) -> VolumeDetails {
+fn details(tx: &Tx, volume: VolumeId) -> VolumeDetails {
     let VolumeExtras { head, mut tags, limits, template, encoding, .. } = layers::extras(tx, volume);
     let encryption = head.and_then(|head| Encryption::of_marker(&layers::layer(tx, head).ok()?.marker));
     tags.extend(encryption.map(|encryption| (KEY_TAG.to_owned(), encryption.key.to_string())));
@@ -179,19 +178,19 @@ fn details<K: Kv>(tx: &Tx<K>, volume: VolumeId) -> VolumeDetails {
     VolumeDetails { tags, limits, template, parent, parent_name, encoding, sealed_size }
 }
 
-fn templates<K: Kv>(tx: &Tx<K>) -> Vec<(String, Settings)> {
-    let rows = tx.kv().scan(&[keys::TEMPLATE], &[keys::TEMPLATE + 1], TEMPLATES_MAX);
+fn templates(tx: &Tx) -> Vec<(String, Settings)> {
+    let rows = tx.kv().scan_table(keys::TEMPLATE, TEMPLATES_MAX);
     rows.iter().map(|(key, value)| (String::from_utf8_lossy(&key[1..]).into_owned(), decode_row(value))).collect()
 }
 
-fn template<K: Kv>(tx: &Tx<K>, name: &str) -> Result<Settings, MdsError> {
+fn template(tx: &Tx, name: &str) -> Result<Settings, MdsError> {
     let row = tx.row(&keys::bytes(keys::TEMPLATE, name.as_bytes()));
     row.ok_or_else(|| MdsError::NotFound(format!("template `{}`", short(name))))
 }
 
 /// What a change makes of a policy and of the extras; nothing is written.
-fn changed_by<K: Kv>(
-    tx: &Tx<K>,
+fn changed_by(
+    tx: &Tx,
     change: &VolumeChange,
     policy: Policy,
     mut extras: VolumeExtras,

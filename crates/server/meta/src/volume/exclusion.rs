@@ -17,7 +17,6 @@ use crate::redundancy::upkeep::Upkeep;
 use crate::redundancy::{repair, unwritten};
 use crate::state::decode_record;
 use crate::storage::keys;
-use crate::storage::kv::Kv;
 use crate::storage::record::{Chunk, ChunkState, Inode};
 use crate::tx::Tx;
 use crate::volume::{chunks, leases};
@@ -67,7 +66,7 @@ struct Step {
     needed: BTreeSet<CsId>,
 }
 
-impl<K: Kv> VolumeHandler<'_, K> {
+impl VolumeHandler<'_> {
     pub(crate) fn replica_failed(
         &mut self,
         client: ClientId,
@@ -140,7 +139,7 @@ impl<K: Kv> VolumeHandler<'_, K> {
     /// A server beside which others leave sets does not answer any more.
     fn forget_answering(&mut self, volume: VolumeId, cs: CsId) {
         let prefix = keys::one(keys::EXCLUSION, volume.0);
-        for (key, value) in self.tx.kv().scan(&prefix, &keys::after(&prefix), usize::MAX) {
+        for (key, value) in self.tx.kv().scan_prefix(&prefix, usize::MAX) {
             let mut exclusion: Exclusion = decode_record(&value);
             if exclusion.answering.contains(&cs) {
                 exclusion.answering.retain(|other| *other != cs);
@@ -151,7 +150,7 @@ impl<K: Kv> VolumeHandler<'_, K> {
 
     /// Goes on for holders that were told to come again; all get equal shares of a tick.
     pub(crate) fn run_exclusions(&mut self, budget: crate::redundancy::background::Budget) {
-        let all = self.tx.kv().scan(&[keys::EXCLUSION], &[keys::EXCLUSION + 1], usize::MAX);
+        let all = self.tx.kv().scan_table(keys::EXCLUSION, usize::MAX);
         let share = (budget.share_of_exclusions(tick_chunks()) / all.len().max(1)).max(1);
         for (key, value) in all {
             let volume = VolumeId(keys::number(&key, 1));
@@ -238,15 +237,15 @@ impl<K: Kv> VolumeHandler<'_, K> {
 }
 
 /// True while a tick has something to do for them.
-pub(crate) fn is_excluding<K: Kv>(tx: &Tx<K>) -> bool {
-    let all = tx.kv().scan(&[keys::EXCLUSION], &[keys::EXCLUSION + 1], usize::MAX);
+pub(crate) fn is_excluding(tx: &Tx) -> bool {
+    let all = tx.kv().scan_table(keys::EXCLUSION, usize::MAX);
     all.iter().any(|(_, value)| decode_record::<Exclusion>(value).next.is_some())
 }
 
 /// When to plan for a chunk that lost the copy of a server that does not answer its client. Such a server may count
 /// as active a little longer; if it were given the chunk back meanwhile, every write would wait for it until the
 /// client has reported it once more.
-fn queued_after_failure<K: Kv>(tx: &Tx<K>, fleet: &Fleet, upkeep: &Upkeep, chunk: &Chunk) -> Option<(u8, u64)> {
+fn queued_after_failure(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep, chunk: &Chunk) -> Option<(u8, u64)> {
     let (state, work) = repair::evaluate(tx, fleet, upkeep, chunk);
     let wait_ns = if state == ChunkState::Blocked { 0 } else { SILENCE_NOTICED_NS };
     work.map(|priority| (priority, tx.globals.clock_ns + wait_ns))

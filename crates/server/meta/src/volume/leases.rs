@@ -13,7 +13,6 @@ use crate::nodes::lineage;
 use crate::nodes::sessions::{self, Sessions};
 use crate::state::{Meta, decode_record, errno, posix};
 use crate::storage::keys;
-use crate::storage::kv::Kv;
 use crate::storage::record::{Chunk, Inode, Lease, SessionState};
 use crate::tx::Tx;
 use crate::volume::locks;
@@ -23,7 +22,7 @@ use cairn_wire::mds::small_files::is_pack;
 use cairn_wire::mds::{InodeKind, LeaseGrant, LeaseMode, MdsError, MdsReply, Push, SessionKind};
 use std::collections::BTreeSet;
 
-impl<K: Kv> Meta<K> {
+impl Meta {
     /// What a chunk server has to fence so that nothing more is taken from a client whose session has ended: volumes
     /// with replicas there, ascending, and the epoch that the next holder gets at the lowest; `limit` volumes after
     /// `after` are looked at. Who only reads is left out: the readers of a volume share an epoch. With them comes the
@@ -54,7 +53,7 @@ impl<K: Kv> Meta<K> {
     }
 }
 
-impl<K: Kv> LeaseHandler<'_, K> {
+impl LeaseHandler<'_> {
     pub(crate) fn lease_acquire(&mut self, client: ClientId, volume: VolumeId, mode: LeaseMode) -> Answer {
         let mut inode = volume_inode(self.tx, volume)?;
         if self.sessions.get(&client).is_none_or(|session| session.kind != SessionKind::Client) {
@@ -162,7 +161,7 @@ impl<K: Kv> LeaseHandler<'_, K> {
 }
 
 /// The inode behind a volume.
-pub(crate) fn volume_inode<K: Kv>(tx: &Tx<K>, volume: VolumeId) -> Result<Inode, MdsError> {
+pub(crate) fn volume_inode(tx: &Tx, volume: VolumeId) -> Result<Inode, MdsError> {
     let inode = tx.inode(InodeId(volume.0)).ok().filter(Inode::has_content);
     let inode = inode.filter(|inode| !inodes::is_garbage(tx, InodeId(volume.0), inode));
     inode.ok_or_else(|| MdsError::NotFound(volume.to_string()))
@@ -181,20 +180,20 @@ pub(crate) fn lease_settle(sessions: &Sessions, lease: &mut Lease) -> bool {
 }
 
 /// Whether a chunk server has a replica of a volume.
-pub(crate) fn has_replica<K: Kv>(tx: &Tx<K>, cs: CsId, volume: VolumeId) -> bool {
+pub(crate) fn has_replica(tx: &Tx, cs: CsId, volume: VolumeId) -> bool {
     let from = keys::replica(cs, volume, 0);
     let to = keys::replica(cs, VolumeId(volume.0 + 1), 0);
     !tx.kv().scan(&from, &to, 1).is_empty()
 }
 
 /// Servers with replicas of a volume: from its map when that is short, else by asking for each server.
-fn volume_servers<K: Kv>(tx: &Tx<K>, fleet: &Fleet, volume: VolumeId, inode: &Inode) -> Vec<CsId> {
+fn volume_servers(tx: &Tx, fleet: &Fleet, volume: VolumeId, inode: &Inode) -> Vec<CsId> {
     if inode.chunks == 0 {
         return Vec::new();
     }
     if inode.chunks <= 4 * fleet.servers.len() as u64 {
         let prefix = keys::one(keys::CHUNK, volume.0);
-        let chunks = tx.kv().scan(&prefix, &keys::after(&prefix), usize::MAX);
+        let chunks = tx.kv().scan_prefix(&prefix, usize::MAX);
         let servers: BTreeSet<CsId> = chunks
             .iter()
             .flat_map(|(_, value)| decode_record::<Chunk>(value).replicas)
@@ -209,8 +208,8 @@ fn volume_servers<K: Kv>(tx: &Tx<K>, fleet: &Fleet, volume: VolumeId, inode: &In
 ///
 /// # Errors
 /// [`MdsError::StaleEpoch`] when it does not.
-pub(crate) fn held_inode<K: Kv>(
-    tx: &Tx<K>,
+pub(crate) fn held_inode(
+    tx: &Tx,
     client: ClientId,
     volume: VolumeId,
     epoch: Epoch,
@@ -226,8 +225,8 @@ pub(crate) fn held_inode<K: Kv>(
 }
 
 /// Refuses with [`MdsError::Held`] while somebody else than `client` holds any lease, and asks for it back.
-pub(crate) fn refuse_if_held<K: Kv>(
-    tx: &mut Tx<K>,
+pub(crate) fn refuse_if_held(
+    tx: &mut Tx,
     sessions: &Sessions,
     client: Option<ClientId>,
     volume: VolumeId,

@@ -7,7 +7,6 @@ use crate::jobs;
 use crate::layers::{self, cut};
 use crate::nodes::sessions::{self, Sessions};
 use crate::services;
-use crate::storage::kv::Kv;
 use crate::storage::versioned::DataRole;
 use crate::tx::Tx;
 use crate::volume::catalog;
@@ -20,7 +19,7 @@ use cairn_wire::mds::{LeaseMode, MdsError, MdsReply};
 /// Aliases of one global id that are looked at. All but one name deleted volumes.
 const ALIASES_MAX: u32 = 64;
 
-impl<K: Kv> VolumeHandler<'_, K> {
+impl VolumeHandler<'_> {
     /// A lease was granted to a client that does not say whether it will write.
     pub(crate) fn may_write(&mut self, data: VolumeId, mode: LeaseMode) {
         if let Some(volume) = head_of(self.tx, data).filter(|_| mode == LeaseMode::Exclusive) {
@@ -29,7 +28,7 @@ impl<K: Kv> VolumeHandler<'_, K> {
     }
 }
 
-pub(crate) fn service_entries<K: Kv>(tx: &Tx<K>, sessions: &Sessions, request: ServiceRequest) -> Vec<Entry> {
+pub(crate) fn service_entries(tx: &Tx, sessions: &Sessions, request: ServiceRequest) -> Vec<Entry> {
     match services::service_query(tx, sessions, &request) {
         Ok(MdsReply::Service(ServiceReply::Entries { entries, .. })) => entries,
         _ => Vec::new(),
@@ -38,8 +37,8 @@ pub(crate) fn service_entries<K: Kv>(tx: &Tx<K>, sessions: &Sessions, request: S
 
 /// Refuses a locked volume to all but the client that maintains it and agents that run a job. Only the latter get
 /// one in the trash.
-pub(crate) fn refuse_if_locked<K: Kv>(
-    tx: &Tx<K>,
+pub(crate) fn refuse_if_locked(
+    tx: &Tx,
     sessions: &Sessions,
     client: ClientId,
     volume: VolumeId,
@@ -63,12 +62,12 @@ pub(crate) fn refuse_if_locked<K: Kv>(
 }
 
 /// True for a side of a mirror. It is locked so that nobody writes to one side only, but it takes snapshots.
-pub(crate) fn is_mirrored<K: Kv>(tx: &Tx<K>, sessions: &Sessions, volume: VolumeId) -> bool {
+pub(crate) fn is_mirrored(tx: &Tx, sessions: &Sessions, volume: VolumeId) -> bool {
     !service_entries(tx, sessions, ServiceRequest::Get { key: mirror_key(volume) }).is_empty()
 }
 
 /// The volume whose head has this data volume.
-fn head_of<K: Kv>(tx: &Tx<K>, data: VolumeId) -> Option<VolumeId> {
+fn head_of(tx: &Tx, data: VolumeId) -> Option<VolumeId> {
     match layers::role(tx, data) {
         None => Some(data),
         Some(DataRole::Layer(id)) => {
@@ -80,8 +79,8 @@ fn head_of<K: Kv>(tx: &Tx<K>, data: VolumeId) -> Option<VolumeId> {
 
 /// Refuses the lease of a head while its volume is locked. Readers that step aside for a snapshot also keep writers
 /// out, except the one that takes the snapshot.
-pub(crate) fn refuse_if_head_is_locked<K: Kv>(
-    tx: &Tx<K>,
+pub(crate) fn refuse_if_head_is_locked(
+    tx: &Tx,
     sessions: &Sessions,
     client: ClientId,
     data: VolumeId,
@@ -100,7 +99,7 @@ pub(crate) fn refuse_if_head_is_locked<K: Kv>(
 }
 
 /// The volume that came from another cluster with this global id.
-pub(crate) fn volume_by_alias<K: Kv>(tx: &Tx<K>, sessions: &Sessions, text: &str) -> Option<MdsReply> {
+pub(crate) fn volume_by_alias(tx: &Tx, sessions: &Sessions, text: &str) -> Option<MdsReply> {
     let prefix = alias_prefix(&GlobalId::parse(text)?.to_string());
     let request = ServiceRequest::List { prefix: prefix.clone(), after: String::new(), limit: ALIASES_MAX };
     service_entries(tx, sessions, request).iter().find_map(|entry| {

@@ -3,7 +3,6 @@
 use crate::Meta;
 use crate::redundancy::repair;
 use crate::storage::keys;
-use crate::storage::kv::Kv;
 use crate::volume::chunks;
 use cairn_stdx::limit;
 use cairn_types::{CsId, VolumeId};
@@ -19,10 +18,10 @@ pub enum MinimumCheck {
     KeptBefore(u64),
 }
 
-impl<K: Kv> Meta<K> {
+impl Meta {
     /// True while a server is being removed from the replica sets of a volume, until its holder is told.
     pub fn is_excluding(&self, volume: VolumeId, cs: CsId) -> bool {
-        self.tx.kv().get(&keys::exclusion(volume, cs)).is_some()
+        self.tx.kv().contains(&keys::exclusion(volume, cs))
     }
 
     /// Looks at the chunks of `volume` on `cs` from the index `from` on. The replicas on `leaving` do not count, nor do
@@ -31,7 +30,7 @@ impl<K: Kv> Meta<K> {
         let chunks_max = limit!(16_384, 3);
         let kv = self.tx.kv();
         let prefix = keys::one(keys::EXCLUSION, volume.0);
-        let exclusions = kv.scan(&prefix, &keys::after(&prefix), usize::MAX);
+        let exclusions = kv.scan_prefix(&prefix, usize::MAX);
         let excluded: Vec<CsId> = exclusions.iter().map(|(key, _)| CsId(keys::number(key, 9) as u32)).collect();
         let remains = |other: &CsId| {
             let is_leaving = *other == cs || leaving.contains(other) || excluded.contains(other);

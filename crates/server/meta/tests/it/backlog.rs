@@ -1,7 +1,7 @@
 //! What happens when there is more to do than one command does: who gets his turn.
 
 use crate::support::{SECOND, World};
-use cairn_meta::{BaseKv, Command};
+use cairn_meta::Command;
 use cairn_types::{ChunkId, ClientId, CsId, Epoch, InodeId, Redundancy, VolumeId};
 use cairn_wire::mds::*;
 

@@ -1,7 +1,7 @@
 //! Quotas of directories. `Meta::check` compares every counter with a walk of the tree.
 
 use crate::support::{World, posix};
-use cairn_meta::{Answer, Command, MemKv, Recipient};
+use cairn_meta::{Answer, Command, Recipient};
 use cairn_stdx::Rng;
 use cairn_types::{ClientId, InodeId, Level, VolumeId};
 use cairn_wire::mds::quotas::{QuotaInfo, QuotaNews, QuotaReply, QuotaRequest};
@@ -14,7 +14,7 @@ const BLOCK: u64 = 4096;
 const ROOT: InodeId = InodeId::ROOT;
 
 pub struct Tree {
-    pub world: World<MemKv>,
+    pub world: World,
     session: ClientId,
 }
 
@@ -28,7 +28,7 @@ impl Tree {
         tree
     }
 
-    pub fn over(mut world: World<MemKv>) -> Self {
+    pub fn over(mut world: World) -> Self {
         Self { session: world.session(), world }
     }
 
@@ -219,7 +219,7 @@ fn a_removed_quota_leaves_no_rows() {
     let quota = tree.directory(ROOT, "q");
     (0..3000).for_each(|number| _ = tree.file(quota, &number.to_string(), 1));
     assert_eq!(tree.news(), []);
-    let rows = tree.world.meta.kv().len();
+    let rows = tree.world.meta.kv_as::<cairn_meta::MemKv>().len();
     tree.limit(quota, 10, 0);
     assert!(tree.covering(quota)[0].is_counting);
     // Set again before the shares of the first are cleared away.

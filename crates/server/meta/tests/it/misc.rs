@@ -1,7 +1,7 @@
 //! Determinism, reload, malformed input, and the small services.
 
 use crate::support::{SECOND, World, addr};
-use cairn_meta::{BaseKv, Command, Kv, MemKv, Meta, MetaEffect, Overlay};
+use cairn_meta::{Command, Kv, MemKv, Meta, MetaEffect, Overlay};
 use cairn_stdx::Rng;
 use cairn_types::{ChunkId, ChunkVersion, ClientId, CsId, Epoch, HostId, InodeId, Level, MdsId, VolumeId};
 use cairn_wire::mds::*;
@@ -83,7 +83,7 @@ fn any_request(rng: &mut Rng) -> MdsRequest {
     }
 }
 
-fn random_world<K: Kv>(seed: u64, kv: K, mut between: impl FnMut(&mut Rng, &mut World<K>)) -> World<K> {
+fn random_world(seed: u64, kv: MemKv, mut between: impl FnMut(&mut Rng, &mut World)) -> World {
     let mut rng = Rng::new(seed);
     let mut world = World::over(kv);
     for host in 0..4 {
@@ -135,7 +135,7 @@ fn mad_calls_keep_every_sum_and_index() {
     }
 }
 
-fn replay<K: Kv>(meta: &mut Meta<K>, index: u64, bytes: &[u8]) {
+fn replay(meta: &mut Meta, index: u64, bytes: &[u8]) {
     let (level, command) = Command::decode(bytes, Level::CURRENT).unwrap();
     meta.apply(index, level, command);
 }
@@ -161,22 +161,22 @@ fn one_log_one_state() {
             assert_eq!(second.state_hash(), third.state_hash(), "seed {seed} index {index}");
             at += 1;
             if flushing.is_none() && rng.chance(1, 60) {
-                flushing = Some(third.freeze().1);
+                flushing = Some(third.freeze::<MemKv>().1);
             } else if rng.chance(1, 30) {
                 if let Some(frozen) = flushing.take() {
-                    let base = third.kv_mut().base_mut();
+                    let base = third.kv_mut::<Overlay<MemKv>>().base_mut();
                     for (key, value) in frozen.iter() {
                         match value {
                             Some(value) => base.put(key, value.clone()),
                             None => base.delete(key),
                         }
                     }
-                    third.kv_mut().flushed();
+                    third.kv_mut::<Overlay<MemKv>>().flushed();
                 }
             } else if rng.chance(1, 100) {
                 // A crash: what was not flushed is gone, and the log is replayed from the base's index.
                 flushing = None;
-                third = Meta::open(Overlay::new(third.kv().base().clone()));
+                third = Meta::open(Overlay::new(third.kv_as::<Overlay<MemKv>>().base().clone()));
                 for (replayed, command) in first.log[..at].iter().enumerate().skip(third.applied_index() as usize) {
                     replay(&mut third, replayed as u64 + 1, command);
                 }

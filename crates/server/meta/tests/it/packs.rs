@@ -2,8 +2,8 @@
 
 use crate::recover::{listing, options};
 use crate::support::{World, posix};
+use cairn_meta::Command;
 use cairn_meta::recover::{FoundRecord, Options, recover};
-use cairn_meta::{Command, MemKv};
 use cairn_types::{ClientId, CsId, FailureDomain, InodeId, Level, VolumeId};
 use cairn_wire::mds::jobs::{JobKind, JobReply, JobRequest};
 use cairn_wire::mds::small_files::{
@@ -15,7 +15,7 @@ const CLASS: StorageClass =
     StorageClass { replicas: 3, minimum: 2, domain: FailureDomain::Host, tier: 0, encoding: None };
 const LEN: u32 = 40_000;
 
-fn world() -> (World<MemKv>, ClientId) {
+fn world() -> (World, ClientId) {
     let mut world = World::new();
     let session = world.session();
     (1..=3).for_each(|host| _ = world.server(host, 1 << 40));
@@ -25,7 +25,7 @@ fn world() -> (World<MemKv>, ClientId) {
     (world, session)
 }
 
-fn ask(world: &mut World<MemKv>, session: ClientId, request: SmallFileRequest) -> SmallFileReply {
+fn ask(world: &mut World, session: ClientId, request: SmallFileRequest) -> SmallFileReply {
     let reply = world.call(session, MdsRequest::SmallFile(request));
     world.meta.check();
     match reply {
@@ -34,7 +34,7 @@ fn ask(world: &mut World<MemKv>, session: ClientId, request: SmallFileRequest) -
     }
 }
 
-fn step(world: &mut World<MemKv>, session: ClientId, step: Step) -> StepDone {
+fn step(world: &mut World, session: ClientId, step: Step) -> StepDone {
     match ask(world, session, SmallFileRequest::Batch(vec![(7, step)])) {
         SmallFileReply::Batch(mut done) => done.remove(0),
         other => panic!("{other:?}"),
@@ -42,7 +42,7 @@ fn step(world: &mut World<MemKv>, session: ClientId, step: Step) -> StepDone {
 }
 
 /// The first record of a pack that the session takes.
-fn take(world: &mut World<MemKv>, session: ClientId) -> Written {
+fn take(world: &mut World, session: ClientId) -> Written {
     let SmallFileReply::Pack { pack, epoch, end, .. } =
         ask(world, session, SmallFileRequest::TakePack { class: CLASS })
     else {
@@ -56,12 +56,12 @@ fn next(written: Written) -> Written {
     Written { pointer: Pointer { offset: written.pointer.end() as u32, ..written.pointer }, ..written }
 }
 
-fn store(world: &mut World<MemKv>, session: ClientId, inode: InodeId, record: Written) -> StepDone {
+fn store(world: &mut World, session: ClientId, inode: InodeId, record: Written) -> StepDone {
     step(world, session, Step::SetAttr { inode, set: SetAttr::default(), record: Some(record) })
 }
 
 /// A packed file that nobody holds.
-fn packed(world: &mut World<MemKv>, session: ClientId, name: &str, record: Written) -> InodeId {
+fn packed(world: &mut World, session: ClientId, name: &str, record: Written) -> InodeId {
     let inode = world.make(session, InodeId::ROOT, name, InodeKind::File).unwrap().inode;
     let grant = world.acquire(session, VolumeId::of_inode(inode), LeaseMode::Exclusive).unwrap();
     assert!(matches!(store(world, session, inode, record), StepDone::Changed(attr) if attr.size == u64::from(LEN)));
@@ -69,19 +69,19 @@ fn packed(world: &mut World<MemKv>, session: ClientId, name: &str, record: Writt
     inode
 }
 
-fn release(world: &mut World<MemKv>, session: ClientId, written: Written) {
+fn release(world: &mut World, session: ClientId, written: Written) {
     world.call(session, MdsRequest::LeaseRelease { leases: vec![(written.pointer.pack, written.epoch)] }).unwrap();
     world.meta.check();
 }
 
-fn content(world: &mut World<MemKv>, session: ClientId, inode: InodeId) -> Content {
+fn content(world: &mut World, session: ClientId, inode: InodeId) -> Content {
     match ask(world, session, SmallFileRequest::Describe { inode }) {
         SmallFileReply::Described(description) => description.own.unwrap().content,
         other => panic!("{other:?}"),
     }
 }
 
-fn unlink(world: &mut World<MemKv>, session: ClientId, name: &str) {
+fn unlink(world: &mut World, session: ClientId, name: &str) {
     world.call(session, MdsRequest::Unlink { parent: InodeId::ROOT, name: name.into() }).unwrap();
     world.meta.check();
 }
@@ -128,7 +128,7 @@ fn a_pack_outlives_its_writer_and_is_compacted_and_freed_as_its_files_go() {
     let emptied = packed(&mut world, writer, "emptied", next(record));
     packed(&mut world, writer, "deleted", next(next(record)));
     unlink(&mut world, agent, "deleted");
-    let peek = |world: &World<MemKv>| match world.meta.query(&MdsRequest::Job(JobRequest::Peek)) {
+    let peek = |world: &World| match world.meta.query(&MdsRequest::Job(JobRequest::Peek)) {
         Ok(MdsReply::Job(JobReply::Jobs(mut jobs))) => jobs.pop().map(|job| job.kind),
         other => panic!("{other:?}"),
     };
@@ -168,7 +168,7 @@ fn a_batch_creates_only_under_unused_numbers_and_removes_only_the_inode_that_it_
     assert_eq!(step(&mut world, session, Step::Remove { parent, name: "a".into(), inode }), StepDone::Removed);
 }
 
-fn current_world() -> (World<MemKv>, ClientId) {
+fn current_world() -> (World, ClientId) {
     let (mut world, session) = world();
     world.call(session, MdsRequest::LevelRaise { level: Level::CURRENT_NAMES }).unwrap();
     (world, session)

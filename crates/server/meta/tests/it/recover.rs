@@ -4,8 +4,8 @@
 use crate::misc::with_small_chunks;
 use crate::repair::{Cluster, filled};
 use crate::support::{SECOND, World, addr};
+use cairn_meta::MemKv;
 use cairn_meta::recover::{FoundCopy, Listing, Options, Problem, RecoverError, Report, recover};
-use cairn_meta::{Kv, MemKv};
 use cairn_stdx::Rng;
 use cairn_types::{ChunkId, ChunkVersion, ClientId, ClusterId, CsId, Epoch, HostId, InodeId, MdsId, VolumeId};
 use cairn_wire::mds::*;
@@ -85,7 +85,7 @@ fn listings(cluster: &Cluster) -> Vec<Listing> {
     cluster.servers.iter().map(found).collect()
 }
 
-fn state<K: Kv>(world: &mut World<K>) -> MemKv {
+fn state(world: &mut World) -> MemKv {
     world.meta.checkpoint();
     world.meta.image_page(None, usize::MAX).into_iter().collect()
 }

@@ -1,6 +1,6 @@
 //! A cluster's log in a test: numbers commands, keeps the time, opens sessions.
 
-use cairn_meta::{Answer, Applied, Command, Kv, MemKv, Meta, MetaEffect, Recipient};
+use cairn_meta::{Answer, Applied, Command, MemKv, Meta, MetaEffect, Recipient};
 use cairn_types::{ClientId, ClusterId, CsId, HostId, InodeId, Level, MdsId};
 use cairn_wire::mds::*;
 use std::collections::BTreeMap;
@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 pub const SECOND: u64 = 1_000_000_000;
 
 /// A state machine with a log that only grows.
-pub struct World<K = MemKv> {
-    pub meta: Meta<K>,
+pub struct World {
+    pub meta: Meta,
     pub log: Vec<Vec<u8>>,
     pub wall_ns: u64,
     pub effects: Vec<MetaEffect>,
@@ -19,14 +19,14 @@ pub struct World<K = MemKv> {
     base: u64,
 }
 
-impl World<MemKv> {
+impl World {
     pub fn new() -> Self {
         World::over(MemKv::new())
     }
 }
 
-impl<K: Kv> World<K> {
-    pub fn over(kv: K) -> Self {
+impl World {
+    pub fn over(kv: MemKv) -> Self {
         let meta = Meta::open(kv);
         let mut world = World {
             meta,
@@ -46,7 +46,7 @@ impl<K: Kv> World<K> {
     }
 
     /// A state that a log goes on from.
-    pub fn resume(kv: K, wall_ns: u64) -> Self {
+    pub fn resume(kv: MemKv, wall_ns: u64) -> Self {
         let meta = Meta::open(kv);
         let base = meta.applied_index();
         let log = Vec::new();

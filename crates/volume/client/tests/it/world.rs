@@ -36,7 +36,7 @@ impl<P: Process + 'static> Node for P {
 
 /// The metadata servers as one: no log, no leader, only the state machine and the clocks of sessions and servers.
 pub struct Mds {
-    meta: Meta<MemKv>,
+    meta: Meta,
     index: u64,
     sessions: BTreeMap<ClientId, (LinkId, Instant)>,
     ended: BTreeMap<ClientId, Instant>,

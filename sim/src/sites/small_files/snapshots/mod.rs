@@ -15,8 +15,7 @@ use crate::sites::{Role, STEP_MAX, Shared, Sites, Verdict, below, connect};
 use crate::world::{MS, SECOND};
 use cairn_admin::Error;
 use cairn_env_real::runtime::{sleep, spawn, timeout};
-use cairn_mds::{MdsCore, MemBase};
-use cairn_meta::BaseKv;
+use cairn_mds::MdsCore;
 use cairn_stdx::planted;
 use cairn_types::{Duration, InodeId};
 use cairn_vfs::Errno;
@@ -268,7 +267,7 @@ impl Sites {
 
     /// The keys of a table of the metadata, without its letter.
     fn rows(&mut self, table: u8) -> Vec<Vec<u8>> {
-        let scan = |core: &mut MdsCore<MemBase>| core.meta().kv().scan(&[table], &[table + 1], usize::MAX);
+        let scan = |core: &mut MdsCore| core.meta().kv().scan(&[table], &[table + 1], usize::MAX);
         let pairs = self.world.inspect(self.servers[0].nodes[0], scan).unwrap_or_default();
         pairs.into_iter().map(|(key, _)| key[1..].to_vec()).collect()
     }
@@ -321,7 +320,7 @@ impl Sites {
                 return Ok(());
             }
             if self.world.now() >= end {
-                let scan = |core: &mut MdsCore<MemBase>| core.meta().kv().scan(b"I", b"J", usize::MAX);
+                let scan = |core: &mut MdsCore| core.meta().kv().scan(b"I", b"J", usize::MAX);
                 let rows = self.world.inspect(self.servers[0].nodes[0], scan).unwrap_or_default();
                 let decode =
                     |(_, row): &(Vec<u8>, Vec<u8>)| cairn_wire::decode::<cairn_meta::record::Inode>("inode", row);
