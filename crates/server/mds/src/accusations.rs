@@ -4,8 +4,10 @@
 //! chunk below its minimum. The leader decides that before the log, so all members of a mixed group apply the same.
 //! The report counts for nothing if the client does not reach the servers of other hosts either.
 
-use crate::core::MdsCore;
-use crate::network::Credibility;
+use crate::calls::Calls;
+use crate::context::Context;
+use crate::liveness::Liveness;
+use crate::network::{Credibility, Network};
 use cairn_meta::{Command, MinimumCheck};
 use cairn_stdx::planted;
 use cairn_types::{CsId, Duration, Instant, VolumeId};
@@ -87,59 +89,66 @@ impl Accusations {
     fn restart_checks(&mut self, volume: VolumeId) {
         self.checks.retain(|other, _| other.volume != volume);
     }
-}
 
-impl MdsCore {
     /// The answer to a report that must not enter the log.
-    pub(crate) fn hold_accusation(
+    pub fn hold_accusation(
         &mut self,
+        context: &mut Context<'_>,
+        liveness: &Liveness,
+        network: &mut Network,
         now: Instant,
         call: &Call,
         effects: &mut Effects,
     ) -> Option<Result<MdsReply, MdsError>> {
         let request = &call.request;
-        let accusation = Accusation::of(request).filter(|_| self.leading)?;
+        let accusation = Accusation::of(request).filter(|_| context.leading)?;
         let Accusation { volume, cs } = accusation;
-        let is_alive = self.is_active(cs) && self.liveness.is_heard(cs, now);
-        let may_be_alive = is_alive || self.is_isolated_with(call.session, cs, now);
+        let is_alive = context.is_active(cs) && liveness.is_heard(cs, now);
+        let may_be_alive = is_alive || network.is_isolated_with(context, liveness, call.session, cs, now);
         if !may_be_alive || planted!("report_goes_below_minimum") {
             return None;
         }
         // A long removal is asked for again until it is done.
-        if self.meta.is_excluding(volume, cs) {
+        if context.meta.is_excluding(volume, cs) {
             return None;
         }
-        let credibility = self.credibility(now, call.session, cs);
+        let credibility = network.credibility(context, liveness, now, call.session, cs);
         match credibility {
             _ if planted!("report_of_faulty_host_counts") => {}
             Credibility::Doubtful => return Some(Ok(stays(request))),
             Credibility::Pending => return Some(Err(MdsError::Busy { retry_after_ms: PROBES_WAIT_MS })),
             Credibility::Proven | Credibility::Unknown => {}
         }
-        let from = self.accusations.resume(accusation, now);
-        match self.meta.check_minimum(volume, cs, &self.accusations.leaving(volume), from) {
+        let from = self.resume(accusation, now);
+        match context.meta.check_minimum(volume, cs, &self.leaving(volume), from) {
             MinimumCheck::Kept => {
-                self.accusations.restart_checks(volume);
+                self.restart_checks(volume);
                 None
             }
             MinimumCheck::KeptBefore(next) => {
-                self.accusations.checks.insert(accusation, Progress { next, expires: now + CHECK_PAUSE_MAX });
+                self.checks.insert(accusation, Progress { next, expires: now + CHECK_PAUSE_MAX });
                 Some(Err(MdsError::Unavailable(format!("the replica sets of {volume} on {cs} are being checked"))))
             }
             MinimumCheck::Broken => {
-                if now >= self.accusations.next_log_line {
-                    self.accusations.next_log_line = now + LOG_PAUSE;
+                if now >= self.next_log_line {
+                    self.next_log_line = now + LOG_PAUSE;
                     effects.log.push(format!(
                         "a client of {volume} does not reach {cs}, which may be running; its writes wait, because a \
                          chunk would fall below its minimum without {cs}; check the network between them"
                     ));
                 }
-                let is_path_at_fault = credibility == Credibility::Proven && self.is_cut(call.session, cs);
-                if is_path_at_fault && self.accusations.may_replace(accusation, now) {
-                    self.propose_own(&Command::ReplaceReplicas { volume, cs });
+                let is_path_at_fault = credibility == Credibility::Proven && network.is_cut(call.session, cs);
+                if is_path_at_fault && self.may_replace(accusation, now) {
+                    context.propose_own(&Command::ReplaceReplicas { volume, cs });
                 }
                 Some(Ok(stays(request)))
             }
+        }
+    }
+
+    pub fn check(&self, calls: &Calls) {
+        if let Some((token, _)) = self.proposed.last_key_value() {
+            assert!(calls.has_issued(*token), "a proposed report has an unknown token");
         }
     }
 }

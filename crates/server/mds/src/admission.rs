@@ -65,6 +65,12 @@ impl Admission {
         let is_refused = refused_from(request).is_some_and(|from| backlog > from);
         is_refused.then(|| MdsError::Busy { retry_after_ms: (backlog / 2).min(RETRY_MAX).as_millis() as u32 })
     }
+
+    pub fn check(&self) {
+        if let Some(((oldest, _), (newest, _))) = self.pending.front().zip(self.pending.back()) {
+            assert!(oldest <= newest, "proposals are kept in the order of their tokens");
+        }
+    }
 }
 
 #[cfg(test)]

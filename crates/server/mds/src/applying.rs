@@ -18,15 +18,15 @@ fn slice() -> u64 {
 pub(crate) struct Applying {
     backlog: VecDeque<Committed>,
     /// This server was elected, and begins to lead once it has applied this entry.
-    pub leads_after: Option<u64>,
+    leads_after: Option<u64>,
     /// The term of the last applied entry.
-    pub term: u64,
+    term: u64,
     /// Work of this turn.
     applied_in_turn: u64,
     read_in_turn: u64,
     /// Work since the start, and that of applying since the last checkpoint.
-    pub effort: u64,
-    pub effort_to_replay: u64,
+    effort: u64,
+    effort_to_replay: u64,
 }
 
 impl Applying {
@@ -36,7 +36,9 @@ impl Applying {
 
     /// The next entry, unless this turn has done enough.
     pub fn next(&mut self) -> Option<Committed> {
-        self.backlog.pop_front_if(|_| self.applied_in_turn < slice())
+        let entry = self.backlog.pop_front_if(|_| self.applied_in_turn < slice())?;
+        self.term = entry.term;
+        Some(entry)
     }
 
     pub fn may_read(&self) -> bool {
@@ -67,5 +69,46 @@ impl Applying {
     /// An image that contains all waiting entries was installed. Returns their tokens.
     pub fn skip(&mut self) -> Vec<u64> {
         self.backlog.drain(..).filter_map(|committed| committed.token).collect()
+    }
+
+    /// A newly elected server leads only after it has applied all entries that are committed now.
+    pub fn role_changed(&mut self, is_elected: bool, applied: u64) {
+        self.leads_after = is_elected.then(|| self.last().unwrap_or(applied));
+    }
+
+    pub fn is_catching_up(&self) -> bool {
+        self.leads_after.is_some()
+    }
+
+    /// Returns true once, when a newly elected server has applied enough to lead.
+    pub fn finish_catching_up(&mut self, applied: u64) -> bool {
+        self.leads_after.take_if(|index| *index <= applied).is_some()
+    }
+
+    pub fn term(&self) -> u64 {
+        self.term
+    }
+
+    pub fn effort(&self) -> u64 {
+        self.effort
+    }
+
+    pub fn effort_to_replay(&self) -> u64 {
+        self.effort_to_replay
+    }
+
+    pub fn checkpoint_begun(&mut self) {
+        self.effort_to_replay = 0;
+    }
+
+    pub fn check(&self, applied: u64) {
+        assert!(self.effort_to_replay <= self.effort, "more work is to be replayed than was done");
+        if let Some(last) = self.last() {
+            assert_eq!(
+                last,
+                applied + self.backlog.len() as u64,
+                "the backlog continues the applied log without a gap"
+            );
+        }
     }
 }

@@ -5,7 +5,7 @@
 //! when the leader changes.
 
 use crate::base::{ImageReader, Pairs, store};
-use crate::core::MdsCore;
+use crate::context::Context;
 use cairn_types::{Duration, Instant};
 use cairn_wire::Now;
 use cairn_wire::mds::{MdsError, MdsReply};
@@ -42,28 +42,26 @@ impl Backups {
     pub fn look(&mut self, now: Instant) {
         self.0.take_if(|backup| now > backup.heard + IDLE_MAX);
     }
-}
 
-impl MdsCore {
     /// A page of the state. The first one, 0, begins; until the image is there the answer is not ready.
-    pub(crate) fn state_page(&mut self, now: Now, token: u64, page: u64) -> Result<MdsReply, MdsError> {
-        if !self.leading {
-            return Err(self.not_leader());
+    pub fn state_page(&mut self, context: &Context<'_>, now: Now, token: u64, page: u64) -> Result<MdsReply, MdsError> {
+        if !context.leading {
+            return Err(context.not_leader());
         }
-        match &mut self.backups.0 {
+        match &mut self.0 {
             Some(backup) if backup.token == token => backup.heard = now.mono,
             // It waits its turn: the other may be a scheduled one, of which the caller knows nothing.
             Some(_) if page == 0 => return Ok(NOT_READY),
             None if page == 0 => {
-                let wanted = self.applied;
-                self.backups.0 = Some(Backup { token, wanted, heard: now.mono, reader: None, last: None });
+                let wanted = context.applied;
+                self.0 = Some(Backup { token, wanted, heard: now.mono, reader: None, last: None });
             }
             _ => {
                 return Err(MdsError::Refused("the metadata servers have a new leader; start the backup again".into()));
             }
         }
-        let base = store(&self.meta).base();
-        let backup = self.backups.0.as_mut().expect("begun above");
+        let base = store(context.meta).base();
+        let backup = self.0.as_mut().expect("begun above");
         if backup.reader.is_none() && base.mark().index >= backup.wanted {
             backup.reader = Some(base.reader());
         }
@@ -85,8 +83,13 @@ impl MdsCore {
             None => return Err(MdsError::Invalid(format!("page {next} is next, not {page}"))),
         };
         if pairs.is_empty() {
-            self.backups.0 = None;
+            self.0 = None;
         }
         Ok(MdsReply::StatePage { index: mark.index, term: mark.term, pairs, ready: true })
+    }
+
+    pub fn check(&self) {
+        let Some(backup) = &self.0 else { return };
+        assert!(backup.last.is_none() || backup.reader.is_some(), "a page was sent before the image was ready");
     }
 }

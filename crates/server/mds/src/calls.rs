@@ -2,8 +2,10 @@
 
 use crate::accusations::Accusation;
 use crate::base::store;
+use crate::context::context;
 use crate::core::MdsCore;
-use crate::directory_leases;
+use crate::feed::LogBounds;
+use crate::lost_writes;
 use cairn_consensus::ProposeError;
 use cairn_meta::{Command, Recipient};
 use cairn_stdx::{FixedMap, planted};
@@ -35,7 +37,7 @@ pub(crate) struct Calls {
     writes: FixedMap<u64, Asked>,
     reads: FixedMap<u64, (Asked, Call)>,
     /// Metadata servers that spoke and are not in the state, with their links: whether that is so is a read, too.
-    pub strangers: BTreeMap<u64, (MdsId, LinkId)>,
+    strangers: BTreeMap<u64, (MdsId, LinkId)>,
     /// Reads whose index is known, until it is applied.
     ready: VecDeque<(u64, u64)>,
     /// Removals of metadata servers that are about to be refused, each with the log index that must be applied first.
@@ -178,6 +180,27 @@ impl Calls {
             }
         }
     }
+
+    pub fn strangers(&self) -> impl Iterator<Item = MdsId> {
+        self.strangers.values().map(|(mds, _)| *mds)
+    }
+
+    pub fn add_stranger(&mut self, token: u64, mds: MdsId, link: LinkId) {
+        self.strangers.insert(token, (mds, link));
+    }
+
+    pub fn take_stranger(&mut self, token: u64) -> Option<(MdsId, LinkId)> {
+        self.strangers.remove(&token)
+    }
+
+    pub fn has_issued(&self, token: u64) -> bool {
+        token <= self.token
+    }
+
+    pub fn check(&self) {
+        assert_eq!(self.servers.len(), self.server_links.len(), "each chunk server has one link");
+        assert!(self.ready.back().is_none_or(|(token, _)| self.has_issued(*token)), "a read has an unknown token");
+    }
 }
 
 pub(crate) fn send_answer(asked: Asked, answer: &Answer, effects: &mut Effects) {
@@ -200,7 +223,7 @@ impl MdsCore {
         // Before all that refuses: whoever reports expects no answer, and would close its only link to this server.
         if let MdsRequest::MdsReport { mds, short, free, state_wanted, stopping, repository } = call.request {
             let report = crate::free_space::Report { heard: now.mono, short, free, state_wanted, stopping, repository };
-            return self.room_reported(link, mds, report, effects);
+            return self.free_space.room_reported(&mut context!(self), &mut self.images, link, mds, report, effects);
         }
         if let (Some(NodeId::Mds(mds)), MdsRequest::Clock(ClockRequest::Tell)) = (self.calls.peer(link), &call.request)
         {
@@ -217,13 +240,13 @@ impl MdsCore {
             if source == crate::group::ADDRESS_REPORT {
                 return self.address_reported(link, &body);
             }
-            if source == crate::lost_writes::REPORT {
-                return self.lost_writes_reported(now, link, &body);
+            if source == lost_writes::REPORT {
+                return lost_writes::lost_writes_reported(&mut context!(self), now, link, &body);
             }
             if source == crate::liveness::CALLERS_REPORT {
-                return self.callers_reported(now, link, &body);
+                return self.liveness.callers_reported(&context!(self), now, link, &body);
             }
-            return self.member_metrics(now, source, body);
+            return self.reports.member_metrics(&context!(self), now, source, body);
         }
         let waiting = self.calls.removals.len() + self.directory_leases.parked();
         let call_count = self.calls.writes.len() + self.calls.reads.len();
@@ -232,7 +255,7 @@ impl MdsCore {
             let error = MdsError::Unavailable("too many calls are in progress".to_owned());
             return send_answer(asked, &Err(error), effects);
         }
-        if let Some(refused) = self.refuse_level(link, &call.request) {
+        if let Some(refused) = self.level_gate().refuse_level(link, &call.request) {
             return send_answer(asked, &Err(refused), effects);
         }
         // Earlier releases do not know the answer.
@@ -242,14 +265,14 @@ impl MdsCore {
             self.refused += 1;
             return send_answer(asked, &Err(busy), effects);
         }
-        directory_leases::admit(self, now, asked, call, effects);
+        self.admit_call(now, asked, call, effects);
     }
 
     /// A call is a sign of life as soon as it arrives, however long its answer takes.
     fn note_caller(&mut self, now: Now, link: LinkId, call: &Call) {
         if !self.leading {
             if let MdsRequest::CsJoin { server: CsProfile { cs: Some(cs), .. }, .. } = call.request {
-                self.liveness.brake.note_caller(cs);
+                self.liveness.note_caller(cs);
             }
             return;
         }
@@ -276,9 +299,9 @@ impl MdsCore {
         match &call.request {
             MdsRequest::Levels => send_answer(asked, &self.levels(call.session), effects),
             MdsRequest::MdsStatus => send_answer(asked, &Ok(self.own_status()), effects),
-            &MdsRequest::Probe { addr } => self.probe(now, asked, addr, effects),
+            &MdsRequest::Probe { addr } => self.probes.probe(&mut self.group, now, asked, addr, effects),
             &MdsRequest::StatePage { token, page } => {
-                let answer = self.state_page(now, token, page);
+                let answer = self.backups.state_page(&context!(self), now, token, page);
                 send_answer(asked, &answer, effects);
             }
             MdsRequest::Service(
@@ -291,7 +314,7 @@ impl MdsCore {
             | MdsRequest::SessionContest { .. }
             | MdsRequest::Clock(ClockRequest::Status | ClockRequest::Tell)
             | MdsRequest::CsDurable { .. } => self.leader_call(now, asked, call, effects),
-            MdsRequest::SessionRenew if !self.leading => send_answer(asked, &Err(self.not_leader()), effects),
+            MdsRequest::SessionRenew if !self.leading => send_answer(asked, &Err(context!(self).not_leader()), effects),
             MdsRequest::CsHeartbeat { .. } if self.leading => self.heartbeat(now, asked, call, effects),
             request if request.is_read() && self.state_lost => {
                 let error =
@@ -327,26 +350,27 @@ impl MdsCore {
 
     /// The leader takes these in its memory. They need no read index: a stale answer is only a late one.
     fn leader_call(&mut self, now: Now, asked: Asked, call: Call, effects: &mut Effects) {
-        let at = || (self.applied, self.consensus.status().last);
         let answer = match call.request {
-            _ if !self.leading => Err(self.not_leader()),
-            ref request if let Some(why) = self.needs_finalize(request) => Err(MdsError::Refused(why)),
+            _ if !self.leading => Err(context!(self).not_leader()),
+            ref request if let Some(why) = self.level_gate().needs_finalize(request) => Err(MdsError::Refused(why)),
             MdsRequest::SessionContest { client, is_unresponsive } => {
                 if self.meta.session_alive(client) {
-                    self.leader_tasks.contests.contest(client, is_unresponsive, now.mono);
+                    self.contests.contest(client, is_unresponsive, now.mono);
                     self.ask_to_check_network(now.mono, client, effects);
-                    self.stay_alert(now);
+                    self.idle.note_activity(now);
                 }
                 Ok(MdsReply::Done)
             }
-            MdsRequest::Clock(_) => Ok(MdsReply::Clocks(self.clock_status(now))),
+            MdsRequest::Clock(_) => Ok(MdsReply::Clocks(self.clocks.clock_status(&context!(self), &self.network, now))),
             MdsRequest::Replicas(_) => return self.compare(now, asked, call, effects),
-            MdsRequest::CsDurable { cs, boot, durable } => return self.queue_mark(asked, (cs, boot, durable), effects),
+            MdsRequest::CsDurable { cs, boot, durable } => {
+                return self.marks.queue_mark(&self.meta, asked, (cs, boot, durable), effects);
+            }
             MdsRequest::Service(ServiceRequest::Changes { after }) => {
-                return self.feed.subscribe(now.mono, asked, (after, None), at(), effects);
+                return self.feed.subscribe(now.mono, asked, after, None, self.log_bounds(), effects);
             }
             MdsRequest::Service(ServiceRequest::Watch { after, filter }) => {
-                return self.feed.subscribe(now.mono, asked, (Some(after), Some(filter)), at(), effects);
+                return self.feed.subscribe(now.mono, asked, Some(after), Some(filter), self.log_bounds(), effects);
             }
             MdsRequest::Service(ServiceRequest::Report { source, body }) => {
                 self.reports.put(now.mono, self.consensus.status().term, source, body).map(|()| MdsReply::Done)
@@ -401,7 +425,7 @@ impl MdsCore {
     }
 
     pub(crate) fn propose_call(&mut self, now: Now, asked: Asked, call: Call, effects: &mut Effects) {
-        if self.applying.leads_after.is_some() {
+        if self.applying.is_catching_up() {
             return send_answer(
                 asked,
                 &Err(MdsError::Unavailable("the new leader is catching up".to_owned())),
@@ -410,14 +434,21 @@ impl MdsCore {
         }
         let session = call.session;
         self.calls.bind_session(session, asked.link);
-        let refusal = || self.refuse_to_log(&call.request).or_else(|| self.calls.disproof(&call.request));
+        let refusal = || self.level_gate().refuse_to_log(&call.request).or_else(|| self.calls.disproof(&call.request));
         if let Some(why) = self.leading.then(refusal).flatten() {
             let refusal = Err(MdsError::Refused(why));
             self.directory_leases.end(now.mono, asked, &refusal);
             return send_answer(asked, &refusal, effects);
         }
         let accusation = Accusation::of(&call.request);
-        if let Some(answer) = self.hold_accusation(now.mono, &call, effects) {
+        if let Some(answer) = self.accusations.hold_accusation(
+            &mut context!(self),
+            &self.liveness,
+            &mut self.network,
+            now.mono,
+            &call,
+            effects,
+        ) {
             accusation.iter().for_each(|accusation| self.liveness.missed_server(accusation.cs));
             self.directory_leases.end(now.mono, asked, &answer);
             return send_answer(asked, &answer, effects);
@@ -435,7 +466,7 @@ impl MdsCore {
                 }
                 return self.leader_tasks.heard_session(session, now.mono);
             }
-            Err(ProposeError::NotLeader(_)) => self.not_leader(),
+            Err(ProposeError::NotLeader(_)) => context!(self).not_leader(),
             Err(ProposeError::Size { size, max }) => {
                 MdsError::Invalid(format!("the call takes {size} bytes, at most {max} are allowed"))
             }
@@ -446,7 +477,7 @@ impl MdsCore {
 
     /// Answers a call that was proposed.
     pub(crate) fn answer_call(&mut self, now: Now, token: u64, answer: &Answer, effects: &mut Effects) {
-        self.liveness.verdicts.retain(|_, proposal| *proposal != token);
+        self.liveness.proposal_ended(token);
         self.accusations.answered(token);
         if let Some(asked) = self.calls.answer(token, answer, effects) {
             // Its silence counts from now: it could not send a heartbeat while it waited.
@@ -465,7 +496,7 @@ impl MdsCore {
         };
         if index > self.applied
             && self.calls.reads.get(&token).is_some_and(is_renewal)
-            && self.applying.term == self.consensus.status().term
+            && self.applying.term() == self.consensus.status().term
             && let Some((asked, call)) = self.calls.reads.remove(&token)
         {
             return send_answer(asked, &self.renew(now, asked.link, call.session), effects);
@@ -475,7 +506,7 @@ impl MdsCore {
 
     fn renew(&mut self, now: Now, link: LinkId, client: ClientId) -> Answer {
         if !self.leading {
-            return Err(self.not_leader());
+            return Err(context!(self).not_leader());
         }
         if !self.meta.session_alive(client) {
             return Err(self.meta.why_ended(client));
@@ -494,7 +525,7 @@ impl MdsCore {
         if let Some(logged) = self.meta.logged_stats(*cs, *boot).filter(|_| self.meta.level() >= Level::COMPARISON) {
             self.liveness.resume_server(*cs, *boot, logged, now.mono);
         }
-        let lasting = !done.is_empty() || !damaged.is_empty() || failed.is_some() || !self.is_active(*cs);
+        let lasting = !done.is_empty() || !damaged.is_empty() || failed.is_some() || !context!(self).is_active(*cs);
         // One that was started from another copy of its store meanwhile is told so by the state.
         let lasting = lasting || !self.meta.is_of_last_start(*cs, *boot);
         if self.liveness.heard_server(*cs, *boot, stats, lasting, now.mono) {
@@ -507,7 +538,7 @@ impl MdsCore {
         if self.meta.level() > Level::FIRST {
             orders.push(CsOrder::Level(self.meta.level()));
         }
-        orders.extend(self.fence_orders(asked.link, *cs));
+        orders.extend(self.leader_tasks.fence_orders(&self.meta, asked.link, *cs));
         send_answer(asked, &Ok(MdsReply::Orders(orders)), effects);
     }
 
@@ -533,7 +564,9 @@ impl MdsCore {
                             continue;
                         }
                     },
-                    ref request if let Some(why) = self.needs_finalize(request) => Err(MdsError::Refused(why)),
+                    ref request if let Some(why) = self.level_gate().needs_finalize(request) => {
+                        Err(MdsError::Refused(why))
+                    }
                     ref request => {
                         self.work.reads += 1;
                         let before = store(&self.meta).operations();
@@ -544,7 +577,7 @@ impl MdsCore {
                             _ => 0,
                         };
                         self.applying.count_read(store(&self.meta).operations() - before + listed as u64);
-                        directory_leases::grant(self, now, asked, &call, &mut answer);
+                        self.directory_leases.add_lease_to_answer(&mut context!(self), now, asked, &call, &mut answer);
                         self.add_volatile(now, &mut answer);
                         if *request == MdsRequest::StatFs && self.meta.may_have_quota_limits() {
                             let news = cairn_wire::encode(&Push::Quota(QuotaNews::InUse));
@@ -566,7 +599,8 @@ impl MdsCore {
             Ok(MdsReply::Stat(stat)) => {
                 stat.leader = leader;
                 stat.mds_silent = self.silent_peers();
-                let has_trouble = !stat.mds_silent.is_empty() || self.has_network_trouble(now.mono);
+                let has_trouble =
+                    !stat.mds_silent.is_empty() || (self.leading && self.network.has_network_trouble(now.mono));
                 if has_trouble && stat.health == ClusterHealth::Healthy {
                     stat.health = ClusterHealth::Degraded;
                 }
@@ -605,20 +639,24 @@ impl MdsCore {
 
     /// A link went down, whoever had opened it.
     pub(crate) fn link_down(&mut self, now: Now, link: LinkId) {
-        self.stay_alert(now);
+        self.idle.note_activity(now);
         if let Some(NodeId::Mds(peer)) = self.calls.peer(link).filter(|_| self.group.has_link(link)) {
             self.consensus.link_lost(peer);
         }
         if self.group.forget_wrong_move(link) {
-            self.refresh_group();
+            self.group.refresh_group(&self.meta);
         }
         self.group.link_down(link, now.mono);
         for (client, _) in self.calls.sessions.iter().filter(|(_, other)| self.leading && **other == link) {
-            self.leader_tasks.contests.link_lost(*client, now.mono);
+            self.contests.link_lost(*client, now.mono);
         }
         if let Some(cs) = self.calls.forget_link(link) {
             self.liveness.lost_server(cs, now.mono);
         }
         self.images.link_down(link);
+    }
+
+    fn log_bounds(&self) -> LogBounds {
+        LogBounds { applied: self.applied, last: self.consensus.status().last }
     }
 }

@@ -2,7 +2,9 @@
 
 use crate::base::{Base, Changes, ImageMark, store, store_mut};
 use crate::core::MdsCore;
+use crate::image::Images;
 use cairn_consensus::{Members, PeerStatus, SnapshotMeta, Status};
+use cairn_meta::Meta;
 use cairn_types::MdsId;
 use cairn_wire::Effects;
 use std::sync::Arc;
@@ -62,6 +64,23 @@ impl ImageMark {
     }
 }
 
+/// The entry after which a server needs the log: it is sent a state image, or has just got one, or it answers and
+/// lags behind. Entries the log no longer has are not counted.
+fn needed_after(images: &Images, status: &Status) -> Option<u64> {
+    let needed = |peer: &PeerStatus| match images.sent_to(peer.id) {
+        Some(image) if image > peer.matched => Some(image),
+        _ if peer.active && !peer.in_snapshot => Some(peer.matched),
+        _ => None,
+    };
+    status.peers.iter().filter_map(needed).filter(|index| *index >= status.base).min()
+}
+
+impl Checkpoint {
+    pub fn check(&self, meta: &Meta) {
+        assert_eq!(self.flushing.is_some(), store(meta).is_flushing(), "a memtable is frozen only for a checkpoint");
+    }
+}
+
 impl MdsCore {
     /// Ends a checkpoint that has become durable; begins one when the memtable or the log has grown enough.
     pub(crate) fn look_at_checkpoint(&mut self, effects: &mut Effects) {
@@ -81,7 +100,7 @@ impl MdsCore {
         }
         let status = self.consensus.status();
         let index = store(&self.meta).base().mark().index;
-        let share = if self.needed_after(&status).is_some_and(|needed| needed < index) {
+        let share = if needed_after(&self.images, &status).is_some_and(|needed| needed < index) {
             // What is kept for a server that catches up is not given up before it has to be.
             CATCH_UP_SHARE
         } else if self.images.sends() {
@@ -103,12 +122,12 @@ impl MdsCore {
         // All servers apply the same entries, and should not all write their images at the same moment.
         let eighths = 8 - self.config.id.0 % 3;
         let is_due = store(&self.meta).active_bytes() as u64 > bytes_max as u64 / 8 * eighths
-            || self.applying.effort_to_replay > REPLAY_EFFORT_MAX / 8 * eighths;
+            || self.applying.effort_to_replay() > REPLAY_EFFORT_MAX / 8 * eighths;
         if !(wanted || log_full || is_due) {
             return;
         }
         let Some(meta) = self.consensus.snapshot_meta(self.applied) else { return };
-        self.applying.effort_to_replay = 0;
+        self.applying.checkpoint_begun();
         let (_, changes) = self.meta.freeze::<Box<dyn Base>>();
         store_mut(&mut self.meta).base_mut().begin_flush(ImageMark::of(&meta), Arc::clone(&changes));
         self.checkpoint.flushing = Some(Flushing { from: index, to: meta.index, changes });
@@ -121,18 +140,7 @@ impl MdsCore {
         self.images.move_on(&flushed, || store(&self.meta).base().reader());
         let status = self.consensus.status();
         let live = (status.live_bytes, self.config.log.leader_live_max());
-        self.consensus.compact(kept_after(flushed.to, self.needed_after(&status), live));
-    }
-
-    /// The entry after which a server needs the log: it is sent a state image, or has just got one, or it answers and
-    /// lags behind. Entries the log no longer has are not counted.
-    fn needed_after(&self, status: &Status) -> Option<u64> {
-        let needed = |peer: &PeerStatus| match self.images.sent_to(peer.id) {
-            Some(image) if image > peer.matched => Some(image),
-            _ if peer.active && !peer.in_snapshot => Some(peer.matched),
-            _ => None,
-        };
-        status.peers.iter().filter_map(needed).filter(|index| *index >= status.base).min()
+        self.consensus.compact(kept_after(flushed.to, needed_after(&self.images, &status), live));
     }
 }
 

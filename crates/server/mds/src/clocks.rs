@@ -1,7 +1,8 @@
 //! The metadata servers compare their clocks, and each uses the time of the majority.
 //! Design: `docs/design/clocks.md`.
 
-use crate::core::MdsCore;
+use crate::context::Context;
+use crate::network::Network;
 use cairn_stdx::planted;
 use cairn_types::{ClientId, Duration, Instant, MdsId, NodeId};
 use cairn_wire::mds::clocks::{ClockRequest, ClockStatus, LEVEL, WrongClock, agree, offset_seconds};
@@ -98,43 +99,42 @@ impl Clocks {
             self.wrong.insert(node, Reading { wall_ns, at: now.mono });
         }
     }
-}
 
-impl MdsCore {
     /// Tells the other metadata servers this host's clock.
-    pub(crate) fn look_at_clocks(&mut self, now: Instant, effects: &mut Effects) {
-        if self.meta.level() < LEVEL {
+    pub fn look_at_clocks(&mut self, context: &Context<'_>, now: Instant, effects: &mut Effects) {
+        if context.meta.level() < LEVEL {
             return;
         }
-        let is_due = now >= self.clocks.next_tell;
-        if !is_due && !self.clocks.voters.is_empty() {
+        let is_due = now >= self.next_tell;
+        if !is_due && !self.voters.is_empty() {
             return;
         }
-        self.clocks.next_tell = now + TELL_PERIOD;
-        let members = self.consensus.status().members;
-        self.clocks.voters = members.voters.keys().copied().collect();
-        self.clocks.members.retain(|_, reading| reading.is_fresh(now));
-        self.clocks.wrong.retain(|_, reading| reading.is_fresh(now));
+        self.next_tell = now + TELL_PERIOD;
+        let members = context.consensus.status().members;
+        self.voters = members.voters.keys().copied().collect();
+        self.members.retain(|_, reading| reading.is_fresh(now));
+        self.wrong.retain(|_, reading| reading.is_fresh(now));
         let request = MdsRequest::Clock(ClockRequest::Tell);
-        let call = Call { session: ClientId(0), sequence: 0, acknowledged: 0, wall_ns: self.clocks.own_ns, request };
+        let call = Call { session: ClientId(0), sequence: 0, acknowledged: 0, wall_ns: self.own_ns, request };
         for mds in members.voters.keys().chain(members.learners.keys()) {
-            if let Some(link) = self.group.link(*mds).filter(|link| self.calls.level(*link) >= Some(LEVEL)) {
+            if let Some(link) = context.group.link(*mds).filter(|link| context.calls.level(*link) >= Some(LEVEL)) {
                 effects.send(link, FrameKind::MdsCall, 0, cairn_wire::encode(&call));
             }
         }
     }
 
-    pub(crate) fn clock_status(&self, now: Now) -> ClockStatus {
-        let agreed_ns = self.clocks.agreed_ns(self.config.id, now.mono);
-        let reference_ns = agreed_ns.unwrap_or_else(|| self.clocks.best_guess_ns(now.mono));
-        let own = (NodeId::Mds(self.config.id), Reading { wall_ns: self.clocks.own_ns, ..Reading::of(now) });
-        let members = self.clocks.members.iter().map(|(mds, reading)| (NodeId::Mds(*mds), *reading));
-        let others = self.clocks.wrong.iter().map(|(node, reading)| (*node, *reading));
+    pub fn clock_status(&self, context: &Context<'_>, network: &Network, now: Now) -> ClockStatus {
+        let agreed_ns = self.agreed_ns(context.config.id, now.mono);
+        let reference_ns = agreed_ns.unwrap_or_else(|| self.best_guess_ns(now.mono));
+        let own = (NodeId::Mds(context.config.id), Reading { wall_ns: self.own_ns, ..Reading::of(now) });
+        let members = self.members.iter().map(|(mds, reading)| (NodeId::Mds(*mds), *reading));
+        let others = self.wrong.iter().map(|(node, reading)| (*node, *reading));
         let mut wrong: BTreeMap<String, WrongClock> = BTreeMap::new();
         for (node, reading) in others.chain(members).chain([own]) {
             let time_ns = reading.time_ns(now.mono);
-            if let Some(host) =
-                self.host_name(node).filter(|_| reading.is_fresh(now.mono) && !agree(time_ns, reference_ns))
+            if let Some(host) = network
+                .host_name(context.meta, node)
+                .filter(|_| reading.is_fresh(now.mono) && !agree(time_ns, reference_ns))
             {
                 let offset_seconds = offset_seconds(time_ns, reference_ns);
                 wrong.entry(host.clone()).or_insert(WrongClock { host, node, offset_seconds });
@@ -143,10 +143,15 @@ impl MdsCore {
         ClockStatus {
             agreed_ns,
             believed_ns: reference_ns,
-            step: self.meta.clock_step(reference_ns),
+            step: context.meta.clock_step(reference_ns),
             wrong: wrong.into_values().collect(),
-            is_recovery_hold: self.meta.is_on_hold(),
+            is_recovery_hold: context.meta.is_on_hold(),
         }
+    }
+
+    pub fn check(&self) {
+        assert!(self.wrong.len() <= WRONG_MAX, "{} wrong clocks are kept", self.wrong.len());
+        assert!(self.voters.is_sorted_by(|left, right| left < right), "a voter's clock counts twice");
     }
 }
 

@@ -43,7 +43,7 @@ struct Doubts {
 pub(crate) struct Contests {
     doubts: BTreeMap<ClientId, Doubts>,
     /// Sessions whose early end is proposed.
-    pub lost: BTreeSet<ClientId>,
+    lost: BTreeSet<ClientId>,
 }
 
 impl Contests {
@@ -97,6 +97,22 @@ impl Contests {
     pub fn retain(&mut self, live: &[ClientId]) {
         self.doubts.retain(|client, _| live.binary_search(client).is_ok());
         self.lost.retain(|client| live.binary_search(client).is_ok());
+    }
+
+    /// Notes that the early end of a session is proposed. True the first time.
+    pub fn mark_lost(&mut self, client: ClientId) -> bool {
+        self.lost.insert(client)
+    }
+
+    /// True if a session that has now ended was ended early.
+    pub fn take_lost(&mut self, client: ClientId) -> bool {
+        self.lost.remove(&client)
+    }
+
+    pub fn check(&self, leader_tasks: &LeaderTasks) {
+        for client in &self.lost {
+            assert!(leader_tasks.is_expiring(*client), "session {client} has lost a contest but does not expire");
+        }
     }
 }
 

@@ -9,34 +9,34 @@ use crate::calls::{Calls, send_answer};
 use crate::checkpoint::{Checkpoint, decode_members};
 use crate::clocks::Clocks;
 use crate::comparison::Pace;
-use crate::contests::{self, said_dead};
-use crate::directory_leases::{self, DirectoryLeases};
+use crate::contests::{self, Contests, said_dead};
+use crate::context::context;
+use crate::directory_leases::DirectoryLeases;
 use crate::feed::Feed;
 use crate::free_space::FreeSpace;
 use crate::group::Group;
+use crate::idle::{IDLE_PERIOD, IdleTimer};
 use crate::image::Images;
 use crate::leader_tasks::LeaderTasks;
 use crate::liveness::Liveness;
+use crate::lost_writes::LostWritesReporter;
 use crate::marks::Marks;
-use crate::network::Network;
+use crate::membership::Membership;
+use crate::network::{Network, Relays};
 use crate::probe::Probes;
 use crate::reports::Reports;
+use crate::ticks::Ticks;
 use cairn_consensus::{Change, Committed, CommittedKind, Consensus, OpenError, Opened, Output, SnapshotMeta, WentBack};
 use cairn_meta::Overlay;
 use cairn_meta::{Command, CommandError, Meta, MetaEffect, Recipient};
 use cairn_stdx::Rng;
-use cairn_types::{ClusterId, Duration, Instant, Level, MdsId};
+use cairn_types::{ClusterId, Duration, Instant, Level, MdsId, NodeId};
 use cairn_wire::mds::{CsOrder, MdsError, MdsInfo, MdsReply, Push};
 use cairn_wire::{DiskIndex, Effects, Event, FrameKind, LinkId, NetEvent, Now, Process};
 use std::net::SocketAddr;
 
 /// The one disk of a metadata server: its log.
 const LOG_DISK: DiskIndex = DiskIndex(0);
-/// How often the leader looks at what it has to do by itself, and everyone at the checkpoint.
-const DUTY_PERIOD: Duration = Duration::from_millis(100);
-/// ... and how often once nothing has happened for a while: wake-ups are most of what an idle server costs.
-const IDLE_PERIOD: Duration = Duration::from_millis(200);
-const IDLE_AFTER: Duration = Duration::from_secs(3);
 /// While a state image is written: the time between two looks whether a piece of it is.
 const IMAGE_PERIOD: Duration = Duration::from_millis(2);
 
@@ -63,6 +63,12 @@ pub struct MdsConfig {
     pub checkpoint_bytes: usize,
 }
 
+impl MdsConfig {
+    pub(crate) fn node(&self) -> NodeId {
+        NodeId::Mds(self.id)
+    }
+}
+
 /// What a metadata server has done since it started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Work {
@@ -80,6 +86,8 @@ pub struct MdsCore {
     pub(crate) meta: Meta,
     pub(crate) calls: Calls,
     pub(crate) leader_tasks: LeaderTasks,
+    pub(crate) contests: Contests,
+    pub(crate) ticks: Ticks,
     pub(crate) liveness: Liveness,
     pub(crate) accusations: Accusations,
     pub(crate) admission: Admission,
@@ -88,9 +96,10 @@ pub struct MdsCore {
     pub(crate) checkpoint: Checkpoint,
     pub(crate) images: Images,
     pub(crate) backups: Backups,
-    pub(crate) rooms: FreeSpace,
+    pub(crate) free_space: FreeSpace,
     pub(crate) probes: Probes,
     pub(crate) network: Network,
+    pub(crate) relays: Relays,
     pub(crate) clocks: Clocks,
     pub(crate) feed: Feed,
     pub(crate) directory_leases: DirectoryLeases,
@@ -99,12 +108,12 @@ pub struct MdsCore {
     pub(crate) marks: Marks,
     pub(crate) work: Work,
     pub(crate) refused: u64,
-    idle_from: Instant,
+    pub(crate) idle: IdleTimer,
+    pub(crate) membership: Membership,
     pub(crate) leading: bool,
     /// The log goes on after what the lost state contained: another server must give the state.
     pub(crate) state_lost: bool,
-    /// What this process found missing from its log.
-    pub(crate) lost_writes: Option<cairn_meta::LostWrites>,
+    pub(crate) lost_writes: LostWritesReporter,
     /// Last log index applied here, whatever kind of entry it was.
     pub(crate) applied: u64,
     rng: Rng,
@@ -127,6 +136,8 @@ impl MdsCore {
             meta: Meta::open_at(Box::new(Overlay::new(base)), config.level),
             calls: Calls::default(),
             leader_tasks: LeaderTasks::default(),
+            contests: Contests::default(),
+            ticks: Ticks::default(),
             liveness: Liveness::default(),
             accusations: Accusations::default(),
             admission: Admission::default(),
@@ -135,9 +146,10 @@ impl MdsCore {
             checkpoint: Checkpoint::default(),
             images: Images::default(),
             backups: Backups::default(),
-            rooms: FreeSpace::default(),
+            free_space: FreeSpace::default(),
             probes: Probes::default(),
             network: Network::default(),
+            relays: Relays::default(),
             clocks: Clocks::default(),
             feed: Feed::starting_at(applied),
             directory_leases: DirectoryLeases::default(),
@@ -146,10 +158,11 @@ impl MdsCore {
             marks: Marks::default(),
             work: Work::default(),
             refused: 0,
-            idle_from: Instant(0),
+            idle: IdleTimer::default(),
+            membership: Membership::default(),
             leading: false,
             state_lost: false,
-            lost_writes: None,
+            lost_writes: LostWritesReporter::default(),
             applied,
             rng,
             out: Output::default(),
@@ -191,38 +204,12 @@ impl MdsCore {
 
     /// The counted work of applying and reading since it started, in about microseconds.
     pub fn effort(&self) -> u64 {
-        self.applying.effort
+        self.applying.effort()
     }
 
     /// Last log index applied here.
     pub fn applied(&self) -> u64 {
         self.applied
-    }
-
-    /// Address of the leader, as far as known.
-    pub(crate) fn leader_addr(&self) -> Option<SocketAddr> {
-        let leader = self.consensus.status().leader?;
-        self.group.addr(leader)
-    }
-
-    pub(crate) fn not_leader(&self) -> MdsError {
-        MdsError::NotLeader { leader: self.leader_addr().filter(|addr| *addr != self.config.addr) }
-    }
-
-    /// Proposes a command of the server's own; it is repeated by the next look at the duties if it is lost.
-    pub(crate) fn propose_own(&mut self, command: &Command) {
-        let token = self.calls.next_token();
-        // A full queue or lost leadership: the duty is still there at the next look.
-        let _ = self.consensus.propose(token, command.encode());
-    }
-
-    /// Something has happened, and more may follow.
-    pub(crate) fn stay_alert(&mut self, now: Now) {
-        self.idle_from = now.mono + IDLE_AFTER;
-    }
-
-    fn period(&self, now: Now) -> Duration {
-        if now.mono < self.idle_from { DUTY_PERIOD } else { IDLE_PERIOD }
     }
 
     /// Carries out what consensus wants, and applies a slice of what it has committed.
@@ -259,9 +246,9 @@ impl MdsCore {
         }
         self.applying.extend(out.committed.drain(..));
         if let Some(role) = out.role.take() {
-            self.stay_alert(now);
+            self.idle.note_activity(now);
             let begins = role.we_are_leader && !self.leading;
-            self.applying.leads_after = begins.then(|| self.applying.last().unwrap_or(self.applied));
+            self.applying.role_changed(begins, self.applied);
             if !role.we_are_leader {
                 self.admission = Admission::default();
             }
@@ -269,7 +256,7 @@ impl MdsCore {
             self.role_changed(now, role.we_are_leader && self.leading, effects);
         }
         self.apply_slice(now, effects);
-        if self.applying.leads_after.take_if(|index| *index <= self.applied).is_some() {
+        if self.applying.finish_catching_up(self.applied) {
             self.role_changed(now, true, effects);
         }
         self.consensus.applied(self.applied);
@@ -277,7 +264,7 @@ impl MdsCore {
         self.send_raft(&mut out, effects);
         for token in out.dropped.drain(..) {
             self.answer_call(now, token, &Err(MdsError::Unknown), effects);
-            self.answer_marks(token, false, effects);
+            self.marks.answer_marks(&self.meta, token, false, effects);
         }
         for (token, index) in out.read_ready.drain(..) {
             self.read_ready(now, token, index, effects);
@@ -288,10 +275,10 @@ impl MdsCore {
             self.calls.drop_read(token, &error, effects);
         }
         for wanted in out.snapshot_wanted.drain(..) {
-            self.image_wanted(&wanted, effects);
+            self.images.image_wanted(&mut context!(self), &wanted, effects);
         }
         if let Some(meta) = out.snapshot_prepared.take() {
-            self.image_prepared(&meta, effects);
+            self.images.image_prepared(&mut self.meta, &meta, effects);
         }
         self.answer_reads(now, effects);
         self.feed.wake(now.mono, self.applied, effects);
@@ -303,7 +290,7 @@ impl MdsCore {
             && let Some(committed) = self.applying.next()
         {
             let before = store(&self.meta).operations();
-            self.applying.term = committed.term;
+
             self.apply(now, committed, effects);
             self.applying.count_entry(store(&self.meta).operations() - before);
         }
@@ -333,7 +320,7 @@ impl MdsCore {
     /// The disk lost what this server promised. Nothing is lost with it, and it does no harm: it asks the others first.
     fn log_went_back(&mut self, back: &WentBack, effects: &mut Effects) {
         let WentBack { term, last, promised_term, promised, known_by } = back;
-        self.lost_writes.get_or_insert(cairn_meta::LostWrites { found_index: *last, acknowledged_index: *promised });
+        self.lost_writes.note(cairn_meta::LostWrites { found_index: *last, acknowledged_index: *promised });
         effects.log.push(format!(
             "THE DISK OF THIS METADATA SERVER LOST WHAT IT HAD WRITTEN: its log ends at entry {last} of term {term}, \
              but {known_by} knows of entry {promised} of term {promised_term}. The other servers will send the \
@@ -422,12 +409,12 @@ impl MdsCore {
                 let dead = said_dead(&command);
                 let caller = contests::caller(&command);
                 if !matches!(command, Command::Tick { .. }) {
-                    self.stay_alert(now);
+                    self.idle.note_activity(now);
                 }
                 let mut applied = match committed.token {
                     Some(token) => {
                         self.admission.applied(token);
-                        if self.leader_tasks.ticks.apply(now.mono, token) {
+                        if self.ticks.apply(now.mono, token) {
                             effects.wake_at(now.mono);
                         }
                         self.meta.apply(committed.index, level, command)
@@ -437,7 +424,7 @@ impl MdsCore {
                 self.feed.record(committed.index, self.meta.take_changes());
                 if moves {
                     // After a restart, the image and the earlier entries have told the old address.
-                    self.refresh_group();
+                    self.group.refresh_group(&self.meta);
                 }
                 if let Some(token) = committed.token {
                     // A server has to know the level before it reports its replicas.
@@ -447,14 +434,16 @@ impl MdsCore {
                         orders.push(CsOrder::Level(self.meta.level()));
                     }
                     if let (Err(MdsError::Held { volume, holder, .. }), Some(caller)) = (&applied.reply, caller) {
-                        self.leader_tasks.contests.note_refusal(*holder, (caller, *volume), now.mono);
+                        self.contests.note_refusal(*holder, (caller, *volume), now.mono);
                     }
                     self.answer_call(now, token, &applied.reply, effects);
-                    self.answer_marks(token, true, effects);
+                    self.marks.answer_marks(&self.meta, token, true, effects);
                 }
                 for effect in applied.effects {
                     let is_take_over = matches!(effect, MetaEffect::SessionEnded(client) if dead == Some(client));
-                    self.leader_tasks.take_overs += u64::from(is_take_over && self.leading);
+                    if is_take_over && self.leading {
+                        self.leader_tasks.count_take_over();
+                    }
                     self.meta_effect(now, effect, effects);
                 }
             }
@@ -472,7 +461,7 @@ impl MdsCore {
         self.cannot_go_on();
         let what = format!("entry {index} of the metadata log");
         effects.fatal = Some(match error {
-            CommandError::Level { found, .. } => self.too_new(&what, *found),
+            CommandError::Level { found, .. } => self.level_gate().too_new(&what, *found),
             CommandError::Malformed(error) => format!(
                 "{what} in {} cannot be read: {error}. This server is stopping before it diverges from the others; \
                  they continue",
@@ -488,10 +477,12 @@ impl MdsCore {
             }
             MetaEffect::Push { to: Recipient::Everyone, push: Push::TopologyChanged } if self.leading => {
                 self.leader_tasks.topology_changed();
-                self.push_topology(now, effects);
+                self.leader_tasks.push_topology(&self.calls, now, effects);
             }
             MetaEffect::Push { to, push } if self.leading => self.calls.push(to, &push, effects),
-            MetaEffect::SessionEnded(client) if self.leading => self.session_ended(now, client, effects),
+            MetaEffect::SessionEnded(client) if self.leading => {
+                self.leader_tasks.session_ended(&mut context!(self), &mut self.contests, now, client, effects)
+            }
             MetaEffect::MdsAdmitted(info) => self.group.know(&info),
             // For a leader only: whoever becomes one finds the sessions in the state.
             MetaEffect::Event(_) | MetaEffect::Push { .. } | MetaEffect::SessionEnded(_) => {}
@@ -512,12 +503,12 @@ impl MdsCore {
             // What is not applied yet may open a session.
             let has_holders = self.meta.sessions().next().is_some() || status.last > self.applied + 1;
             self.directory_leases = DirectoryLeases::new(now.mono, status.term, has_holders);
-            self.rooms.begin_to_lead();
+            self.free_space.begin_to_lead();
             self.stop_receiving(effects);
         } else {
             effects.log.push("no longer the leader of the metadata servers".to_owned());
             for asked in self.directory_leases.abandon() {
-                send_answer(asked, &Err(self.not_leader()), effects);
+                send_answer(asked, &Err(context!(self).not_leader()), effects);
             }
             self.calls.lost_leadership(effects);
         }
@@ -559,7 +550,7 @@ impl MdsCore {
     }
 
     fn timer(&mut self, now: Now, effects: &mut Effects) {
-        self.leader_tasks.ticks.woken(now.mono);
+        self.ticks.woken(now.mono);
         // One wake-up serves several ticks and the duties.
         let tick = self.config.log.tick.as_nanos() as u64;
         for before in (0..(IDLE_PERIOD.as_nanos() as u64).div_ceil(tick)).rev() {
@@ -573,22 +564,22 @@ impl MdsCore {
         if self.images.writing() {
             self.look_at_images(effects);
         }
-        directory_leases::look(self, now, effects);
-        self.expire_own_probes(now.mono, effects);
-        if let Some(passed) = self.leader_tasks.due(now.mono, self.period(now)) {
+        self.retry_parked_calls(now, effects);
+        self.network.expire_own_probes(now.mono, effects);
+        if let Some(passed) = self.leader_tasks.due(now.mono, self.idle.period(now)) {
             if self.applying.last().is_none() && self.meta.collect_census() || store(&self.meta).is_flushing() {
-                self.stay_alert(now);
+                self.idle.note_activity(now);
             }
             self.directory_leases.expire(now.mono);
             self.backups.look(now.mono);
             self.reports.expire(now.mono);
             self.probes.look(now.mono, effects);
             self.look_at_relays(now, effects);
-            self.look_at_clocks(now.mono, effects);
+            self.clocks.look_at_clocks(&context!(self), now.mono, effects);
             self.look_at_checkpoint(effects);
             self.look_at_images(effects);
             self.look_at_room(now, effects);
-            self.propose_marks(effects);
+            self.marks.propose_marks(&mut context!(self), effects);
             if self.leading {
                 self.look_at_duties(now, passed, effects);
             }
@@ -605,14 +596,14 @@ impl Process for MdsCore {
         let ends_turn = matches!(event, Event::Turn);
         match event {
             Event::Start => {
-                self.stay_alert(now);
+                self.idle.note_activity(now);
                 if let Some(level) = self.meta.too_new() {
                     self.cannot_read = true;
-                    effects.fatal = Some(self.too_new("the metadata image", level));
+                    effects.fatal = Some(self.level_gate().too_new("the metadata image", level));
                     return;
                 }
                 self.start_log();
-                self.refresh_group();
+                self.group.refresh_group(&self.meta);
             }
             Event::Disk(_, done) => self.consensus.disk_done(now.mono, done, &mut self.out),
             Event::Net(event) => self.net(now, event, effects),
@@ -634,10 +625,39 @@ impl Process for MdsCore {
             // spin.
             return;
         }
-        let duty = self.leader_tasks.next(self.period(now)).max(now.mono);
+        let duty = self.leader_tasks.next(self.idle.period(now)).max(now.mono);
         let duty = if self.images.writing() { duty.min(now.mono + IMAGE_PERIOD) } else { duty };
         let duty = self.directory_leases.next_look(now.mono).map_or(duty, |look| look.min(duty));
-        effects.wake_at(self.consensus.next_tick().map_or(duty, |tick| duty.min(tick + self.period(now))));
+        effects.wake_at(self.consensus.next_tick().map_or(duty, |tick| duty.min(tick + self.idle.period(now))));
+    }
+
+    fn check_invariants(&self) {
+        if self.cannot_read {
+            // The server has stopped in the middle of a step.
+            return;
+        }
+        self.applying.check(self.applied);
+        self.calls.check();
+        self.marks.check();
+        self.reports.check();
+        self.relays.check();
+        self.group.check();
+        self.images.check();
+        self.checkpoint.check(&self.meta);
+        self.backups.check();
+        self.clocks.check();
+        self.liveness.check();
+        self.accusations.check(&self.calls);
+        self.leader_tasks.check();
+        self.contests.check(&self.leader_tasks);
+        self.membership.check(self.applied);
+        self.free_space.check();
+        self.probes.check();
+        self.feed.check(self.applied);
+        self.admission.check();
+        self.ticks.check();
+        self.directory_leases.check();
+        self.network.check();
     }
 }
 

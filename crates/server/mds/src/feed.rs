@@ -21,6 +21,13 @@ const WAIT_MAX: Duration = Duration::from_secs(1);
 /// Changes that pass no filter are looked at for one request at most; then it is answered with the position reached.
 const SKIPPED_MAX: usize = PAGE_MAX;
 
+/// The indexes of the last applied entry and of the last entry in this server's log.
+#[derive(Clone, Copy)]
+pub(crate) struct LogBounds {
+    pub applied: u64,
+    pub last: u64,
+}
+
 struct Subscriber {
     deadline: Instant,
     asked: Asked,
@@ -61,15 +68,17 @@ impl Feed {
         assert!(self.waiting.len() <= WAITING_MAX, "{} subscribers wait", self.waiting.len());
     }
 
-    /// Answers a subscriber or lets it wait. `last` is the end of this server's log.
+    /// Answers a subscriber or lets it wait.
     pub fn subscribe(
         &mut self,
         now: Instant,
         asked: Asked,
-        (after, filter): (Option<u64>, Option<Filter>),
-        (applied, last): (u64, u64),
+        after: Option<u64>,
+        filter: Option<Filter>,
+        log: LogBounds,
         effects: &mut Effects,
     ) {
+        let LogBounds { applied, last } = log;
         let prefixes = filter.as_ref().map_or(&[][..], |filter| &filter.prefixes);
         if prefixes.len() > FILTER_PREFIXES_MAX || prefixes.iter().any(|prefix| prefix.len() > KEY_SIZE_MAX) {
             let text = format!("a filter has at most {FILTER_PREFIXES_MAX} prefixes of {KEY_SIZE_MAX} bytes");
@@ -125,6 +134,11 @@ impl Feed {
         let changes = self.changes.range(first..).take_while(|(index, _)| *index <= position);
         let changes = changes.filter(|(_, change)| passes(filter, change)).cloned().collect();
         ServiceReply::Changes { position, changes, missed: false }
+    }
+
+    pub fn check(&self, applied: u64) {
+        assert!(self.changes.front().is_none_or(|(index, _)| *index >= self.floor), "a change is below the floor");
+        assert!(self.changes.back().is_none_or(|(index, _)| *index <= applied), "a change is not applied yet");
     }
 }
 

@@ -5,7 +5,9 @@
 //! and refuses metadata growth while too few servers have free space (`cairn-meta`, `nodes/mds_health.rs`).
 
 use crate::base::{Room, store};
-use crate::core::MdsCore;
+use crate::context::{Context, context};
+use crate::core::{MdsConfig, MdsCore};
+use crate::image::Images;
 use cairn_consensus::{PeerStatus, SnapshotWanted, Status};
 use cairn_meta::Command;
 use cairn_types::{ClientId, Duration, Instant, MdsId, NodeId, format_size};
@@ -91,21 +93,12 @@ impl FreeSpace {
         };
         (lag, silent)
     }
-}
 
-impl MdsCore {
-    /// Looks at the own disk, and as leader at the others.
-    pub(crate) fn look_at_room(&mut self, now: Now, effects: &mut Effects) {
-        if self.rooms.looked.is_some_and(|at| now.mono < at + LOOK_PERIOD) {
-            return;
-        }
-        self.rooms.looked = Some(now.mono);
-        self.follow_moves(effects);
-        self.report_lost_writes(now, effects);
-        let room = store(&self.meta).base().room();
-        let before = std::mem::replace(&mut self.rooms.own, room);
+    fn measure_disk(&mut self, context: &Context<'_>, effects: &mut Effects) {
+        let room = store(context.meta).base().room();
+        let before = std::mem::replace(&mut self.own, room);
         let free = format_size(room.free);
-        let dir = &self.config.repository;
+        let dir = &context.config.repository;
         match (before.short, room.short) {
             (false, true) => effects
                 .log
@@ -118,18 +111,161 @@ impl MdsCore {
                 "the image in {dir} cannot be updated until there is free space; the log keeps the new changes"
             ));
         }
+    }
+
+    /// The most advanced voter that is up to date, and whose last report is suitable.
+    fn successor(
+        &self,
+        config: &MdsConfig,
+        status: &Status,
+        now: Now,
+        is_suitable: impl Fn(Option<Report>) -> bool,
+    ) -> Option<MdsId> {
+        let fits = |peer: &&PeerStatus| {
+            let votes = peer.id != config.id && status.members.voters.contains_key(&peer.id);
+            let is_current = peer.active && !peer.in_snapshot && peer.lag <= CAUGHT_UP;
+            votes && is_current && is_suitable(self.report(peer.id, now.mono))
+        };
+        status.peers.iter().filter(fits).max_by_key(|peer| peer.matched).map(|peer| peer.id)
+    }
+
+    fn report_room(&self, context: &Context<'_>, is_state_lost: bool, effects: &mut Effects) {
+        let Some(link) = context.leader_link() else { return };
+        let Room { short, free, .. } = self.own;
+        let state_wanted = if is_state_lost { context.consensus.status().base + 1 } else { 0 };
+        let mds = context.config.id;
+        let stopping = self.stopping;
+        let repository = context.config.repository.clone();
+        let request = MdsRequest::MdsReport { mds, short, free, state_wanted, stopping, repository };
+        let call = Call { session: ClientId(0), sequence: 0, acknowledged: 0, wall_ns: 0, request };
+        effects.send(link, FrameKind::MdsCall, 0, cairn_wire::encode(&call));
+    }
+
+    /// A server told how it is, which is never answered.
+    pub fn room_reported(
+        &mut self,
+        context: &mut Context<'_>,
+        images: &mut Images,
+        link: LinkId,
+        mds: MdsId,
+        report: Report,
+        effects: &mut Effects,
+    ) {
+        if context.calls.peer(link) != Some(NodeId::Mds(mds)) {
+            return effects.log.push(format!("link {link:?} sent a report for {mds} but is not that server"));
+        }
+        let Report { stopping, state_wanted, .. } = report;
+        let wanted_before = self.reports.insert(mds, report).is_some_and(|old| old.state_wanted > 0);
+        // A small image is sent between two periodic looks, and its loss would leave no event.
+        if stopping || (state_wanted > 0 && !wanted_before) {
+            self.looked = None;
+        }
+        // Consensus does not know of it: its log is whole.
+        if context.leading && state_wanted > 0 && !images.is_sending(mds) {
+            images.image_wanted(context, &SnapshotWanted { to: mds, index_min: state_wanted }, effects);
+        }
+    }
+
+    /// The directory a metadata server runs in, if this leader has heard it lately.
+    pub fn repository_of(&self, config: &MdsConfig, mds: MdsId, now: Instant) -> Option<String> {
+        if mds == config.id {
+            return Some(config.repository.clone());
+        }
+        self.report(mds, now).map(|report| report.repository)
+    }
+
+    fn judge_members(&mut self, context: &mut Context<'_>, now: Now, effects: &mut Effects) {
+        if context.meta.identity().is_none() {
+            return;
+        }
+        let status = context.consensus.status();
+        if context.meta.leader_told().is_none_or(|(_, term)| term < status.term) {
+            context.propose_own(&Command::MdsLeads { mds: context.config.id, term: status.term, wall_ns: now.wall_ns });
+        }
+        let voters: Vec<MdsId> =
+            context.meta.registry().filter(|member| member.info.voter).map(|member| member.info.mds).collect();
+        self.reports.retain(|mds, _| voters.contains(mds));
+        for mds in voters {
+            let known = context.meta.mds_condition(mds);
+            let mut condition = known;
+            let mut free = 0;
+            let mut lacks = 0;
+            let mut silent = Duration::ZERO;
+            if mds == context.config.id {
+                let lag = if self.stopping { MdsLag::Stopped } else { MdsLag::None };
+                condition = MdsCondition { no_room: self.own.short, lag };
+                free = self.own.free;
+            }
+            if let Some(report) = self.report(mds, now.mono) {
+                (condition.no_room, free) = (report.short, report.free);
+            }
+            if let Some(peer) = status.peers.iter().find(|peer| peer.id == mds) {
+                (condition.lag, silent) = self.lag(peer, now.mono, known.lag);
+                lacks = peer.lag;
+            }
+            if self.report(mds, now.mono).is_some_and(|report| report.state_wanted > 0) {
+                condition.lag = MdsLag::Resync;
+            }
+            // Until it reports that it goes on: for a while the others still take it for alive.
+            let report = self.report(mds, now.mono);
+            if mds != context.config.id && report.map_or(known.lag == MdsLag::Stopped, |report| report.stopping) {
+                condition.lag = MdsLag::Stopped;
+                // For how long it accepts nothing counts from its return.
+                self.following.remove(&mds);
+            }
+            if condition != known {
+                let silent_s = silent.as_secs();
+                let wall_ns = now.wall_ns;
+                context.propose_own(&Command::MdsCondition { mds, condition, free, lacks, silent_s, wall_ns });
+            }
+        }
+        self.leave_leading(context, now, &status, effects);
+    }
+
+    /// A leader without room leaves leading to a server that has some and everything else.
+    fn leave_leading(&mut self, context: &mut Context<'_>, now: Now, status: &Status, effects: &mut Effects) {
+        let paused = self.handed_over.is_some_and(|at| now.mono < at + HAND_OVER_PAUSE);
+        if !self.own.short || paused {
+            return;
+        }
+        let Some(next) = self.successor(context.config, status, now, |report| report.is_some_and(|it| !it.short))
+        else {
+            return;
+        };
+        self.handed_over = Some(now.mono);
+        effects.log.push(format!("transferring leadership to {next}, which has free space on its disk"));
+        let _ = context.consensus.transfer_leader(next);
+    }
+
+    pub fn check(&self) {
+        if let Some((transferred, polled)) = self.handed_over.zip(self.looked) {
+            assert!(transferred <= polled, "leadership is transferred only on a measurement of the disk");
+        }
+    }
+}
+
+impl MdsCore {
+    /// Looks at the own disk, and as leader at the others.
+    pub(crate) fn look_at_room(&mut self, now: Now, effects: &mut Effects) {
+        if self.free_space.looked.is_some_and(|at| now.mono < at + LOOK_PERIOD) {
+            return;
+        }
+        self.free_space.looked = Some(now.mono);
+        self.follow_moves(effects);
+        self.lost_writes.report_lost_writes(&mut context!(self), now, effects);
+        self.free_space.measure_disk(&context!(self), effects);
         if self.leading {
-            self.judge_members(now, effects);
+            self.free_space.judge_members(&mut context!(self), now, effects);
         } else {
-            self.report_room(effects);
-            self.report_callers(effects);
+            self.free_space.report_room(&context!(self), self.state_lost, effects);
+            self.liveness.report_callers(&context!(self), effects);
         }
     }
 
     /// Begins a planned stop: the cluster hears of it, so that nobody looks for a fault.
     pub fn prepare_stop(&mut self, now: Now, effects: &mut Effects) {
-        self.rooms.stopping = true;
-        self.rooms.looked = None;
+        self.free_space.stopping = true;
+        self.free_space.looked = None;
         self.look_at_room(now, effects);
     }
 
@@ -141,118 +277,12 @@ impl MdsCore {
     /// Before a planned stop, so that the others need no election. False when there is nothing to wait for: this server
     /// does not lead, or nobody could follow it.
     pub fn hand_over(&mut self, now: Now, effects: &mut Effects) -> bool {
-        let next = self.successor(&self.consensus.status(), now, |report| report.is_none_or(|it| !it.stopping));
+        let next = self
+            .free_space
+            .successor(&self.config, &self.consensus.status(), now, |report| report.is_none_or(|it| !it.stopping));
         let Some(next) = next.filter(|_| self.leading) else { return false };
         effects.log.push(format!("transferring leadership to {next} before stopping"));
         self.consensus.transfer_leader(next).is_ok()
-    }
-
-    /// The most advanced voter that is up to date, and whose last report is suitable.
-    fn successor(&self, status: &Status, now: Now, is_suitable: impl Fn(Option<Report>) -> bool) -> Option<MdsId> {
-        let fits = |peer: &&PeerStatus| {
-            let votes = peer.id != self.config.id && status.members.voters.contains_key(&peer.id);
-            let is_current = peer.active && !peer.in_snapshot && peer.lag <= CAUGHT_UP;
-            votes && is_current && is_suitable(self.rooms.report(peer.id, now.mono))
-        };
-        status.peers.iter().filter(fits).max_by_key(|peer| peer.matched).map(|peer| peer.id)
-    }
-
-    fn report_room(&mut self, effects: &mut Effects) {
-        let leader = self.consensus.status().leader;
-        let Some(link) = leader.and_then(|leader| self.group.link(leader)) else { return };
-        let Room { short, free, .. } = self.rooms.own;
-        let state_wanted = if self.state_lost { self.consensus.status().base + 1 } else { 0 };
-        let mds = self.config.id;
-        let stopping = self.rooms.stopping;
-        let repository = self.config.repository.clone();
-        let request = MdsRequest::MdsReport { mds, short, free, state_wanted, stopping, repository };
-        let call = Call { session: ClientId(0), sequence: 0, acknowledged: 0, wall_ns: 0, request };
-        effects.send(link, FrameKind::MdsCall, 0, cairn_wire::encode(&call));
-    }
-
-    /// A server told how it is, which is never answered.
-    pub(crate) fn room_reported(&mut self, link: LinkId, mds: MdsId, report: Report, effects: &mut Effects) {
-        if self.calls.peer(link) != Some(NodeId::Mds(mds)) {
-            return effects.log.push(format!("link {link:?} sent a report for {mds} but is not that server"));
-        }
-        let Report { stopping, state_wanted, .. } = report;
-        let wanted_before = self.rooms.reports.insert(mds, report).is_some_and(|old| old.state_wanted > 0);
-        // A small image is sent between two periodic looks, and its loss would leave no event.
-        if stopping || (state_wanted > 0 && !wanted_before) {
-            self.rooms.looked = None;
-        }
-        // Consensus does not know of it: its log is whole.
-        if self.leading && state_wanted > 0 && !self.images.is_sending(mds) {
-            self.image_wanted(&SnapshotWanted { to: mds, index_min: state_wanted }, effects);
-        }
-    }
-
-    /// The directory a metadata server runs in, if this leader has heard it lately.
-    pub(crate) fn repository_of(&self, mds: MdsId, now: Instant) -> Option<String> {
-        if mds == self.config.id {
-            return Some(self.config.repository.clone());
-        }
-        self.rooms.report(mds, now).map(|report| report.repository)
-    }
-
-    fn judge_members(&mut self, now: Now, effects: &mut Effects) {
-        if self.meta.identity().is_none() {
-            return;
-        }
-        let status = self.consensus.status();
-        if self.meta.leader_told().is_none_or(|(_, term)| term < status.term) {
-            self.propose_own(&Command::MdsLeads { mds: self.config.id, term: status.term, wall_ns: now.wall_ns });
-        }
-        let voters: Vec<MdsId> =
-            self.meta.registry().filter(|member| member.info.voter).map(|member| member.info.mds).collect();
-        self.rooms.reports.retain(|mds, _| voters.contains(mds));
-        for mds in voters {
-            let known = self.meta.mds_condition(mds);
-            let mut condition = known;
-            let mut free = 0;
-            let mut lacks = 0;
-            let mut silent = Duration::ZERO;
-            if mds == self.config.id {
-                let lag = if self.rooms.stopping { MdsLag::Stopped } else { MdsLag::None };
-                condition = MdsCondition { no_room: self.rooms.own.short, lag };
-                free = self.rooms.own.free;
-            }
-            if let Some(report) = self.rooms.report(mds, now.mono) {
-                (condition.no_room, free) = (report.short, report.free);
-            }
-            if let Some(peer) = status.peers.iter().find(|peer| peer.id == mds) {
-                (condition.lag, silent) = self.rooms.lag(peer, now.mono, known.lag);
-                lacks = peer.lag;
-            }
-            if self.rooms.report(mds, now.mono).is_some_and(|report| report.state_wanted > 0) {
-                condition.lag = MdsLag::Resync;
-            }
-            // Until it reports that it goes on: for a while the others still take it for alive.
-            let report = self.rooms.report(mds, now.mono);
-            if mds != self.config.id && report.map_or(known.lag == MdsLag::Stopped, |report| report.stopping) {
-                condition.lag = MdsLag::Stopped;
-                // For how long it accepts nothing counts from its return.
-                self.rooms.following.remove(&mds);
-            }
-            if condition != known {
-                let silent_s = silent.as_secs();
-                let wall_ns = now.wall_ns;
-                self.propose_own(&Command::MdsCondition { mds, condition, free, lacks, silent_s, wall_ns });
-            }
-        }
-        self.leave_leading(now, &status, effects);
-    }
-
-    /// A leader without room leaves leading to a server that has some and everything else.
-    fn leave_leading(&mut self, now: Now, status: &Status, effects: &mut Effects) {
-        let paused = self.rooms.handed_over.is_some_and(|at| now.mono < at + HAND_OVER_PAUSE);
-        if !self.rooms.own.short || paused {
-            return;
-        }
-        let Some(next) = self.successor(status, now, |report| report.is_some_and(|it| !it.short)) else { return };
-        self.rooms.handed_over = Some(now.mono);
-        effects.log.push(format!("transferring leadership to {next}, which has free space on its disk"));
-        let _ = self.consensus.transfer_leader(next);
     }
 }
 
@@ -262,11 +292,11 @@ mod tests {
 
     /// Looks at a follower every second and gives what is said of it.
     fn judged(looks: &[(u64, u64, bool, bool)]) -> Vec<MdsLag> {
-        let mut rooms = FreeSpace::default();
+        let mut free_space = FreeSpace::default();
         let mut lag = MdsLag::None;
         let mut judge = |(second, &(matched, lacks, active, in_snapshot)): (usize, &(u64, u64, bool, bool))| {
             let peer = PeerStatus { id: MdsId(2), matched, lag: lacks, active, in_snapshot };
-            (lag, _) = rooms.lag(&peer, Instant(second as u64 * 1_000_000_000), lag);
+            (lag, _) = free_space.lag(&peer, Instant(second as u64 * 1_000_000_000), lag);
             lag
         };
         looks.iter().enumerate().map(&mut judge).collect()

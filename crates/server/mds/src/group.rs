@@ -5,13 +5,15 @@
 //! addresses, and could not tell a new leader what it lacks. A message for a peer that cannot be reached is dropped:
 //! Raft repeats what matters.
 
+use crate::context::context;
 use crate::core::MdsCore;
 use cairn_consensus::{Change, Members};
+use cairn_meta::Meta;
 use cairn_stdx::planted;
-use cairn_types::{ClientId, CsId, Duration, Instant, Level, MdsId, NodeId};
+use cairn_types::{ClientId, Duration, Instant, Level, MdsId, NodeId};
 use cairn_wire::mds::services::ServiceRequest;
 use cairn_wire::mds::{Call, MdsError, MdsInfo, MdsReply, MdsRequest};
-use cairn_wire::{Effects, FrameKind, LinkId, NetEffect, Now};
+use cairn_wire::{Effects, FrameKind, LinkId, NetEffect};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
@@ -176,6 +178,21 @@ impl Group {
             kept
         });
     }
+
+    /// Learns the addresses the state knows.
+    pub fn refresh_group(&mut self, meta: &Meta) {
+        let registry: Vec<_> = meta.members().collect();
+        for info in registry {
+            self.know(&info);
+        }
+    }
+
+    pub fn check(&self) {
+        for (mds, peer) in &self.peers {
+            assert_ne!(*mds, self.own, "a server is not its own peer");
+            assert!(!peer.up || peer.link.is_some(), "{mds} is connected without a link");
+        }
+    }
 }
 
 /// Sends a report to another metadata server, which does not answer it.
@@ -186,14 +203,6 @@ pub(crate) fn send_report(link: LinkId, source: &str, body: Vec<u8>, effects: &m
 }
 
 impl MdsCore {
-    /// Learns the addresses the state knows.
-    pub(crate) fn refresh_group(&mut self) {
-        let registry: Vec<_> = self.meta.members().collect();
-        for info in registry {
-            self.group.know(&info);
-        }
-    }
-
     /// True when a leader is known, and all that is known to be committed is applied.
     pub fn is_caught_up(&self) -> bool {
         let status = self.consensus.status();
@@ -210,7 +219,7 @@ impl MdsCore {
         // A leader may record a wrong address for this server at any time.
         self.group.moved.insert(self.config.id, self.config.addr);
         self.group.moved.retain(|id, addr| members.iter().any(|info| info.mds == *id && info.addr != *addr));
-        let link = self.consensus.status().leader.and_then(|leader| self.group.link(leader));
+        let link = context!(self).leader_link();
         // Release 0.2.0 would take the report for metrics.
         let link = link.filter(|link| self.calls.level(*link) > Some(Level::SERVICES));
         if let Some((link, addr)) = link.zip(self.group.moved.get(&self.config.id)) {
@@ -218,33 +227,16 @@ impl MdsCore {
         }
     }
 
-    /// Tells the leader which chunk servers have asked here. It needs that when they do not reach it.
-    pub(crate) fn report_callers(&mut self, effects: &mut Effects) {
-        let callers = self.liveness.brake.take_callers();
-        let link = self.consensus.status().leader.and_then(|leader| self.group.link(leader));
-        if let Some(link) = link.filter(|link| !callers.is_empty() && self.calls.level(*link) >= Some(Level::BRAKES)) {
-            send_report(link, crate::liveness::CALLERS_REPORT, cairn_wire::encode(&callers), effects);
-        }
-    }
-
-    pub(crate) fn callers_reported(&mut self, now: Now, link: LinkId, body: &[u8]) {
-        let callers = cairn_wire::decode::<Vec<CsId>>("callers", body);
-        if let (Some(NodeId::Mds(mds)), Ok(callers)) = (self.calls.peer(link), callers) {
-            let known = callers.into_iter().filter(|cs| self.meta.cs_state(*cs).is_some());
-            self.liveness.brake.witnessed(now.mono, mds, known);
-        }
-    }
-
     /// A server has told its new address, which the leader then records.
     pub(crate) fn address_reported(&mut self, link: LinkId, body: &[u8]) {
         if let (Some(NodeId::Mds(mds)), Ok(addr)) = (self.calls.peer(link), cairn_wire::decode("address", body)) {
             self.group.moved.insert(mds, addr);
-            self.refresh_group();
+            self.group.refresh_group(&self.meta);
         }
     }
 
     pub(crate) fn members_changed(&mut self, change: Change, members: &Members, effects: &mut Effects) {
-        self.refresh_group();
+        self.group.refresh_group(&self.meta);
         if change == Change::Remove(self.config.id) {
             self.was_removed(effects);
         }
@@ -299,19 +291,19 @@ impl MdsCore {
     /// A server spoke that is not in the state of this leader. It was away when it was removed, and would ask for votes
     /// for ever. Or this leader was frozen, and a successor has admitted it: only a majority can tell.
     fn doubt_stranger(&mut self, mds: MdsId, link: LinkId) {
-        if self.calls.strangers.values().any(|(other, _)| *other == mds) {
+        if self.calls.strangers().any(|other| other == mds) {
             return;
         }
         let token = self.calls.next_token();
         // With too many reads waiting, it is asked when that server speaks again.
         if self.consensus.read_index(token, &mut self.out).is_ok() {
-            self.calls.strangers.insert(token, (mds, link));
+            self.calls.add_stranger(token, mds, link);
         }
     }
 
     /// A read is ready: if it was about a server that is not in the state, that is the last word.
     pub(crate) fn answer_stranger(&mut self, token: u64, effects: &mut Effects) {
-        let stranger = self.calls.strangers.remove(&token);
+        let stranger = self.calls.take_stranger(token);
         if let Some((mds, link)) = stranger.filter(|(mds, _)| !self.is_admitted(*mds)) {
             let gone: Result<MdsReply, MdsError> = Ok(MdsReply::MdsRemoved { mds });
             effects.send(link, FrameKind::MdsReply, 0, cairn_wire::encode(&gone));

@@ -8,9 +8,11 @@
 
 use crate::base::{Base, ImageMark, ImageReader, Records, store, store_mut};
 use crate::checkpoint::{Flushing, decode_members};
+use crate::context::Context;
 use crate::core::MdsCore;
 use crate::image_sender::{Sending, WINDOW};
-use cairn_consensus::{SnapshotError, SnapshotMeta, SnapshotWanted};
+use cairn_consensus::{Consensus, SnapshotError, SnapshotMeta, SnapshotWanted};
+use cairn_meta::Meta;
 use cairn_types::{MdsId, NodeId};
 use cairn_wire::mds::ImagePiece;
 use cairn_wire::{Effects, FrameKind, LinkId};
@@ -95,33 +97,31 @@ impl Images {
             receiving.cut = true;
         }
     }
-}
 
-impl MdsCore {
     /// A follower lacks entries that are gone from the log.
-    pub(crate) fn image_wanted(&mut self, wanted: &SnapshotWanted, effects: &mut Effects) {
-        let link = self.group.link(wanted.to);
+    pub fn image_wanted(&mut self, context: &mut Context<'_>, wanted: &SnapshotWanted, effects: &mut Effects) {
+        let link = context.group.link(wanted.to);
         let will_do = |sending: &Sending| Some(sending.link) == link && sending.mark.index >= wanted.index_min;
-        if self.images.sending.get(&wanted.to).is_some_and(will_do) {
+        if self.sending.get(&wanted.to).is_some_and(will_do) {
             // The follower's log got full meanwhile, or this server was elected anew and does not know what it began.
             // The end of the image that is on its way, or its failure, is the answer.
             return;
         }
-        let reader = store(&self.meta).base().reader();
+        let reader = store(context.meta).base().reader();
         let mark = reader.mark();
         // A new server finds itself only in an image that is younger than its admission; without a checkpoint made for
         // it, it would wait until the next one.
-        self.images.wanted = self.images.wanted.max(wanted.index_min);
+        self.wanted = self.wanted.max(wanted.index_min);
         let Some(link) = link.filter(|_| mark.index >= wanted.index_min) else {
-            return self.consensus.snapshot_sent(wanted.to, None);
+            return context.consensus.snapshot_sent(wanted.to, None);
         };
         effects.log.push(format!("sending the metadata image at index {} to {}", mark.index, wanted.to));
-        self.images.sending.insert(wanted.to, Sending::new(link, reader));
+        self.sending.insert(wanted.to, Sending::new(link, reader));
         self.send_pieces(wanted.to, effects);
     }
 
     fn send_pieces(&mut self, to: MdsId, effects: &mut Effects) {
-        let Some(sending) = self.images.sending.get_mut(&to) else { return };
+        let Some(sending) = self.sending.get_mut(&to) else { return };
         loop {
             match sending.next_piece() {
                 Ok(Some(piece)) => {
@@ -131,13 +131,87 @@ impl MdsCore {
                 Err(error) if error.damaged => crate::base::give_up(error),
                 Err(error) => {
                     effects.log.push(format!("sending the metadata image to {to} failed: {error}"));
-                    self.images.broken.push(to);
+                    self.broken.push(to);
                     return;
                 }
             }
         }
     }
 
+    fn piece_acknowledged(&mut self, consensus: &mut Consensus, link: LinkId, piece: u64, effects: &mut Effects) {
+        let Some((&to, sending)) = self.sending.iter_mut().find(|(_, s)| s.link == link) else { return };
+        if sending.acknowledge(piece) {
+            let index = sending.mark.index;
+            self.sending.remove(&to);
+            self.arrived.insert(to, index);
+            consensus.snapshot_sent(to, Some(index));
+        } else {
+            self.send_pieces(to, effects);
+        }
+    }
+
+    /// The last piece says where the image stands now. The log is to know that before it takes the place of the state.
+    fn image_moved_on(&mut self, consensus: &mut Consensus, link: LinkId, piece: &ImagePiece, effects: &mut Effects) {
+        let moved = |r: &&mut Receiving| r.link == link && !r.cut && r.meta.index != piece.index;
+        let Some(receiving) = self.receiving.as_mut().filter(moved) else { return };
+        let announced = match place_of(piece) {
+            Some(meta) => consensus.prepare_snapshot(meta.clone()).map(|()| meta),
+            None => Err(SnapshotError::Invalid),
+        };
+        match announced {
+            Ok(meta) => (receiving.meta, receiving.prepared) = (meta, false),
+            Err(error) => {
+                effects.log.push(format!("the received metadata image is unusable: {error}"));
+                receiving.cut = true;
+            }
+        }
+    }
+
+    /// The intent is durable: the installation may begin, or end.
+    pub fn image_prepared(&mut self, meta: &mut Meta, meta: &SnapshotMeta, effects: &mut Effects) {
+        let Some(receiving) = self.receiving.as_mut().filter(|r| r.meta.index == meta.index) else { return };
+        receiving.prepared = true;
+        if !std::mem::replace(&mut receiving.begun, true) {
+            store_mut(meta).base_mut().begin_install();
+            effects.log.push(format!("installing the metadata image at index {}", meta.index));
+        }
+        self.write_piece(meta);
+    }
+
+    fn write_piece(&mut self, meta: &mut Meta) {
+        let Some(receiving) = self.receiving.as_mut() else { return };
+        if !receiving.prepared || receiving.writing.is_some() {
+            return;
+        }
+        let mut records = Records::new();
+        while let Some(piece) = receiving.waiting.pop_front_if(|piece| piece.piece == receiving.next) {
+            receiving.next += 1;
+            receiving.writing = Some((piece.piece, piece.last));
+            records.extend(piece.pairs);
+        }
+        if cairn_stdx::planted!("image_misses_a_record") {
+            records.pop();
+        }
+        let Some((_, last)) = receiving.writing else { return receiving.waiting.clear() };
+        let mark = last.then(|| ImageMark::of(&receiving.meta));
+        store_mut(meta).base_mut().install(records, mark);
+    }
+
+    fn base_is_busy(&self, meta: &Meta) -> bool {
+        self.writing() || store(meta).is_flushing()
+    }
+
+    pub fn check(&self) {
+        let Some(receiving) = &self.receiving else { return };
+        assert!(receiving.waiting.len() <= 2 * WINDOW as usize, "too many pieces are buffered");
+        if let Some((piece, _)) = receiving.writing {
+            assert!(receiving.begun, "a piece is written before the installation has begun");
+            assert_eq!(piece + 1, receiving.next, "pieces are written in order");
+        }
+    }
+}
+
+impl MdsCore {
     /// A piece for us, or the acknowledgement of one of ours.
     pub(crate) fn image_frame(&mut self, link: LinkId, id: u64, bytes: &[u8], effects: &mut Effects) {
         if !matches!(self.calls.peer(link), Some(NodeId::Mds(_))) {
@@ -145,7 +219,7 @@ impl MdsCore {
             return self.close(link, effects);
         }
         if bytes.is_empty() {
-            return self.piece_acknowledged(link, id, effects);
+            return self.images.piece_acknowledged(&mut self.consensus, link, id, effects);
         }
         let piece: ImagePiece = match cairn_wire::decode("image piece", bytes) {
             Ok(piece) => piece,
@@ -158,7 +232,7 @@ impl MdsCore {
             self.images.cut(link);
             self.image_offered(link, &piece, effects);
         } else if piece.last {
-            self.image_moved_on(link, &piece, effects);
+            self.images.image_moved_on(&mut self.consensus, link, &piece, effects);
         }
         let wanted = |r: &&mut Receiving| r.link == link && !r.cut;
         match self.images.receiving.as_mut().filter(wanted) {
@@ -169,19 +243,7 @@ impl MdsCore {
             // on to it.
             _ => return self.close(link, effects),
         }
-        self.write_piece();
-    }
-
-    fn piece_acknowledged(&mut self, link: LinkId, piece: u64, effects: &mut Effects) {
-        let Some((&to, sending)) = self.images.sending.iter_mut().find(|(_, s)| s.link == link) else { return };
-        if sending.acknowledge(piece) {
-            let index = sending.mark.index;
-            self.images.sending.remove(&to);
-            self.images.arrived.insert(to, index);
-            self.consensus.snapshot_sent(to, Some(index));
-        } else {
-            self.send_pieces(to, effects);
-        }
+        self.images.write_piece(&mut self.meta);
     }
 
     fn image_offered(&mut self, link: LinkId, piece: &ImagePiece, effects: &mut Effects) {
@@ -191,7 +253,7 @@ impl MdsCore {
         };
         // What is being written to the base cannot be taken back, and without room it takes as long as that lasts: the
         // offer is repeated when the link is closed, afterwards.
-        if self.base_is_busy() {
+        if self.images.base_is_busy(&self.meta) {
             self.images.declined = Some(link);
             return;
         }
@@ -221,63 +283,12 @@ impl MdsCore {
         }
     }
 
-    /// The last piece says where the image stands now. The log is to know that before it takes the place of the state.
-    fn image_moved_on(&mut self, link: LinkId, piece: &ImagePiece, effects: &mut Effects) {
-        let moved = |r: &&mut Receiving| r.link == link && !r.cut && r.meta.index != piece.index;
-        let Some(receiving) = self.images.receiving.as_mut().filter(moved) else { return };
-        let announced = match place_of(piece) {
-            Some(meta) => self.consensus.prepare_snapshot(meta.clone()).map(|()| meta),
-            None => Err(SnapshotError::Invalid),
-        };
-        match announced {
-            Ok(meta) => (receiving.meta, receiving.prepared) = (meta, false),
-            Err(error) => {
-                effects.log.push(format!("the received metadata image is unusable: {error}"));
-                receiving.cut = true;
-            }
-        }
-    }
-
     /// Who leads has all in its log that its state lacks, and answers nobody while it receives another.
     pub(crate) fn stop_receiving(&mut self, effects: &mut Effects) {
         if let Some(link) = self.images.receiving.as_ref().map(|receiving| receiving.link) {
             // The sender must not hold on to what it sends.
             self.close(link, effects);
         }
-    }
-
-    /// The intent is durable: the installation may begin, or end.
-    pub(crate) fn image_prepared(&mut self, meta: &SnapshotMeta, effects: &mut Effects) {
-        let Some(receiving) = self.images.receiving.as_mut().filter(|r| r.meta.index == meta.index) else { return };
-        receiving.prepared = true;
-        if !std::mem::replace(&mut receiving.begun, true) {
-            store_mut(&mut self.meta).base_mut().begin_install();
-            effects.log.push(format!("installing the metadata image at index {}", meta.index));
-        }
-        self.write_piece();
-    }
-
-    fn write_piece(&mut self) {
-        let Some(receiving) = self.images.receiving.as_mut() else { return };
-        if !receiving.prepared || receiving.writing.is_some() {
-            return;
-        }
-        let mut records = Records::new();
-        while let Some(piece) = receiving.waiting.pop_front_if(|piece| piece.piece == receiving.next) {
-            receiving.next += 1;
-            receiving.writing = Some((piece.piece, piece.last));
-            records.extend(piece.pairs);
-        }
-        if cairn_stdx::planted!("image_misses_a_record") {
-            records.pop();
-        }
-        let Some((_, last)) = receiving.writing else { return receiving.waiting.clear() };
-        let mark = last.then(|| ImageMark::of(&receiving.meta));
-        store_mut(&mut self.meta).base_mut().install(records, mark);
-    }
-
-    fn base_is_busy(&self) -> bool {
-        self.images.writing() || store(&self.meta).is_flushing()
     }
 
     /// Goes on with images under way: pieces written, senders gone.
@@ -287,14 +298,14 @@ impl MdsCore {
                 self.consensus.snapshot_sent(to, None);
             }
         }
-        if !self.base_is_busy()
+        if !self.images.base_is_busy(&self.meta)
             && !cairn_stdx::planted!("mds_declined_image_never_asked_again")
             && let Some(link) = self.images.declined.take()
         {
             effects.log.push("ready for a metadata image: requesting it again".to_owned());
             self.close(link, effects);
         }
-        if !self.base_is_busy() && self.images.receiving.take_if(|receiving| receiving.cut).is_some() {
+        if !self.images.base_is_busy(&self.meta) && self.images.receiving.take_if(|receiving| receiving.cut).is_some() {
             // The state is as it was, and whoever leads now may have the entries that it lacks in the log.
             effects
                 .log
@@ -302,7 +313,7 @@ impl MdsCore {
             self.consensus.abandon_snapshot(&mut self.out);
         }
         loop {
-            self.write_piece();
+            self.images.write_piece(&mut self.meta);
             let Some(receiving) = self.images.receiving.as_mut() else { return };
             let Some((piece, last)) = receiving.writing else { return };
             let link = receiving.link;
@@ -329,7 +340,7 @@ impl MdsCore {
             Ok(()) => {
                 self.meta.reload::<Box<dyn Base>>();
                 if let Some(level) = self.meta.too_new() {
-                    effects.fatal = Some(self.too_new("the received metadata image", level));
+                    effects.fatal = Some(self.level_gate().too_new("the received metadata image", level));
                     return self.cannot_go_on();
                 }
                 self.out.dropped.extend(self.applying.skip());
@@ -337,7 +348,7 @@ impl MdsCore {
                 self.feed.skip_to(self.applied);
                 self.state_lost = false;
                 effects.log.push(format!("the metadata image at index {} is installed", receiving.meta.index));
-                self.refresh_group();
+                self.group.refresh_group(&self.meta);
             }
             Err(error) => effects.fatal = Some(format!("installing the metadata image failed: {error}")),
         }

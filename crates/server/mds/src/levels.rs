@@ -3,7 +3,11 @@
 //! What is known of others is volatile, from the handshakes of links that stand. It helps operators; the state and the
 //! stamps of the log keep out what is too old or too new.
 
-use crate::core::MdsCore;
+use crate::calls::Calls;
+use crate::context::context;
+use crate::core::{MdsConfig, MdsCore};
+use crate::group::Group;
+use cairn_meta::Meta;
 use cairn_types::{ClientId, Level, NodeId};
 use cairn_wire::LinkId;
 use cairn_wire::mds::{CsState, MdsError, MdsReply, MdsRequest, MemberLevel};
@@ -11,12 +15,15 @@ use cairn_wire::mds::{CsState, MdsError, MdsReply, MdsRequest, MemberLevel};
 /// Names in a refusal; the rest is counted.
 const NAMES_MAX: usize = 8;
 
-impl MdsCore {
-    /// The level this server runs at.
-    pub fn level(&self) -> Level {
-        self.config.level
-    }
+/// Decides what the release levels of the cluster, this server and its callers allow. It has no state of its own.
+pub(crate) struct LevelGate<'a> {
+    config: &'a MdsConfig,
+    meta: &'a Meta,
+    calls: &'a Calls,
+    group: &'a Group,
+}
 
+impl LevelGate<'_> {
     /// Why a call that came over a link is not taken, whatever it asks, if so.
     pub(crate) fn refuse_level(&self, link: LinkId, request: &MdsRequest) -> Option<MdsError> {
         if request.level() > self.config.level {
@@ -109,16 +116,6 @@ impl MdsCore {
         mds.chain(cs).chain(clients).collect()
     }
 
-    /// Answers [`MdsRequest::Levels`].
-    pub(crate) fn levels(&self, asks: ClientId) -> Result<MdsReply, MdsError> {
-        if !self.leading {
-            return Err(self.not_leader());
-        }
-        let mut members = self.member_levels();
-        members.retain(|member| member.node != NodeId::Client(asks));
-        Ok(MdsReply::Levels { cluster: self.meta.level(), leader: self.config.level, members })
-    }
-
     /// What the operator reads when the state or the log is above this release.
     pub(crate) fn too_new(&self, what: &str, level: Level) -> String {
         format!(
@@ -126,6 +123,27 @@ impl MdsCore {
              {level}, which cannot be undone. Start the newer release; nothing is lost",
             self.config.repository, self.config.level
         )
+    }
+}
+
+impl MdsCore {
+    /// The level this server runs at.
+    pub fn level(&self) -> Level {
+        self.config.level
+    }
+
+    /// Answers [`MdsRequest::Levels`].
+    pub(crate) fn levels(&mut self, asks: ClientId) -> Result<MdsReply, MdsError> {
+        if !self.leading {
+            return Err(context!(self).not_leader());
+        }
+        let mut members = self.level_gate().member_levels();
+        members.retain(|member| member.node != NodeId::Client(asks));
+        Ok(MdsReply::Levels { cluster: self.meta.level(), leader: self.config.level, members })
+    }
+
+    pub(crate) fn level_gate(&self) -> LevelGate<'_> {
+        LevelGate { config: &self.config, meta: &self.meta, calls: &self.calls, group: &self.group }
     }
 }
 

@@ -5,10 +5,18 @@
 //! to know (who renewed when, figures of the last heartbeats) never enters the log. The state is an overlay over a
 //! durable [`base`] image; the log before the image is compacted away.
 //!
-//! Start at [`core::MdsCore`]; then [`calls`] for what happens to a call, [`duty`] for what a leader does by itself,
-//! [`group`] for the other servers, [`checkpoint`] and [`image`] for the durable state, [`room`] for full disks and
-//! servers that lag, [`backup`] and [`disaster`] for when it is lost, [`probe`] for firewalls, [`network`] for
-//! paths that fail, and [`clocks`] for the agreed time.
+//! Start at [`MdsCore`] in `core.rs`. It dispatches events, applies the log, and runs the sequences that span several
+//! concerns. Each concern is a type with private state, and borrows a `Context` or single parts of it.
+//!
+//! | Concern | Types |
+//! |---|---|
+//! | Requests in progress, and which are refused | `Calls`, `Admission`, `LevelGate`, `DirectoryLeases` |
+//! | The log and the durable state | `Applying`, `Ticks`, `Checkpoint`, `Images`, `Backups`, `LostWritesReporter` |
+//! | The other metadata servers | `Group`, `Membership`, `FreeSpace`, `Clocks` |
+//! | Expiry and fencing of sessions | `LeaderTasks`, `Contests` |
+//! | Failure detection of chunk servers | `Liveness`, `Accusations`, `Marks` |
+//! | Partial network failures | `Network`, `Relays`, `Probes` |
+//! | Changes and metrics for the services | `Feed`, `Reports` |
 
 mod accusations;
 mod admission;
@@ -21,12 +29,14 @@ mod checkpoint;
 mod clocks;
 mod comparison;
 mod contests;
+mod context;
 pub mod core;
 mod directory_leases;
 pub mod disaster;
 mod feed;
 mod free_space;
 mod group;
+mod idle;
 mod image;
 pub mod image_file;
 mod image_sender;
@@ -35,6 +45,7 @@ mod levels;
 mod liveness;
 mod lost_writes;
 mod marks;
+mod membership;
 mod network;
 mod probe;
 pub mod redb_base;

@@ -4,8 +4,10 @@
 
 mod brake;
 
-use crate::core::MdsCore;
-pub(crate) use brake::{Brake, CALLERS_REPORT};
+use crate::admission::Admission;
+use crate::context::Context;
+use brake::Brake;
+pub(crate) use brake::CALLERS_REPORT;
 use cairn_meta::Command;
 use cairn_stdx::planted;
 use cairn_types::{CsId, Duration, Instant};
@@ -65,7 +67,7 @@ impl Server {
 pub(crate) struct Liveness {
     servers: BTreeMap<CsId, Server>,
     /// The tokens of verdicts that are proposed and not yet applied. A second one could outlast the server's return.
-    pub verdicts: BTreeMap<CsId, u64>,
+    verdicts: BTreeMap<CsId, u64>,
     begun: Instant,
     /// When a server last spoke for the first time.
     last_arrival: Instant,
@@ -74,7 +76,7 @@ pub(crate) struct Liveness {
     links_excused_until: Instant,
     /// More than a tenth of the servers have yet to find this leader.
     is_gathering: bool,
-    pub brake: Brake,
+    brake: Brake,
 }
 
 impl Liveness {
@@ -229,72 +231,98 @@ impl Liveness {
             }
         }
     }
-}
 
-/// Proposes the verdicts that are due. True when one waits for the log to show that it flows.
-pub(crate) fn look(core: &mut MdsCore, now: Now, effects: &mut Effects) -> bool {
-    let offline_after = Duration::from_secs(core.meta.config("mds.wd.offline_tout"));
-    if core.meta.servers().any(|(cs, _)| !core.liveness.servers.contains_key(&cs)) {
-        // Registered under this leader and not heard since: begin to count now.
-        core.liveness.admit(now.mono, &core.meta.cs_infos());
+    /// The proposal with this token was applied or dropped.
+    pub fn proposal_ended(&mut self, token: u64) {
+        self.verdicts.retain(|_, proposal| *proposal != token);
     }
-    let mut serving = 0;
-    let mut unheard = 0;
-    let mut silent = 0;
-    let mut due = Vec::new();
-    let mut next_offline = Instant(u64::MAX);
-    for (cs, state) in core.meta.servers() {
-        let server = &core.liveness.servers[&cs];
-        let (deadline, verdict) = match state {
-            CsState::Active | CsState::Draining => (core.liveness.deadline(server), CsState::Inactive),
-            CsState::Inactive => (server.heard + offline_after, CsState::Offline),
-            _ => continue,
+
+    /// On a follower: a chunk server has tried to register here.
+    pub fn note_caller(&mut self, cs: CsId) {
+        self.brake.note_caller(cs);
+    }
+
+    pub fn is_brake_on(&self) -> bool {
+        self.brake.is_on()
+    }
+
+    /// Proposes the verdicts that are due. True when one waits for the log to show that it flows.
+    pub fn propose_verdicts(
+        &mut self,
+        context: &mut Context<'_>,
+        admission: &Admission,
+        now: Now,
+        effects: &mut Effects,
+    ) -> bool {
+        let offline_after = Duration::from_secs(context.meta.config("mds.wd.offline_tout"));
+        if context.meta.servers().any(|(cs, _)| !self.servers.contains_key(&cs)) {
+            // Registered under this leader and not heard since: begin to count now.
+            self.admit(now.mono, &context.meta.cs_infos());
+        }
+        let mut serving = 0;
+        let mut unheard = 0;
+        let mut silent = 0;
+        let mut due = Vec::new();
+        let mut next_offline = Instant(u64::MAX);
+        for (cs, state) in context.meta.servers() {
+            let server = &self.servers[&cs];
+            let (deadline, verdict) = match state {
+                CsState::Active | CsState::Draining => (self.deadline(server), CsState::Inactive),
+                CsState::Inactive => (server.heard + offline_after, CsState::Offline),
+                _ => continue,
+            };
+            if verdict == CsState::Offline && now.mono <= deadline {
+                next_offline = next_offline.min(deadline);
+            }
+            serving += usize::from(state.serves());
+            unheard += usize::from(state.serves() && server.is_awaited());
+            silent += usize::from(state.serves() && server.boot == 0);
+            if now.mono > deadline && !self.verdicts.contains_key(&cs) {
+                due.push((cs, deadline, verdict));
+            }
+        }
+        // The disks of a host go offline together. Some of them alone would look like too many single failures.
+        due.retain(|(_, deadline, verdict)| *verdict != CsState::Offline || next_offline > *deadline + QUIET);
+        self.is_gathering = unheard >= brake::MASS_MIN && 10 * unheard > serving;
+        if !due.is_empty() && self.awaits_many(&context.meta.cs_infos(), now.mono) {
+            due.retain(|(cs, _, verdict)| *verdict != CsState::Inactive || !self.servers[cs].is_awaited());
+        }
+        if silent >= brake::MASS_MIN && 2 * silent > serving && now.mono <= self.begun + FIRST_WORDS {
+            // Clients miss every server of a cluster that starts.
+            due.retain(|(cs, _, verdict)| *verdict != CsState::Inactive || self.servers[cs].boot != 0);
+        }
+        if !due.is_empty() && !planted!("only_heartbeats_are_heard") {
+            let waiting = context.calls.waiting_servers();
+            due.retain(|(cs, ..)| !waiting.contains(cs));
+        }
+        let is_unreported = |(cs, _, verdict): &(CsId, Instant, CsState)| {
+            *verdict == CsState::Inactive && !self.servers[cs].is_reported()
         };
-        if verdict == CsState::Offline && now.mono <= deadline {
-            next_offline = next_offline.min(deadline);
+        let has_suspects = due.iter().any(is_unreported);
+        if self.update_brake(context, now, has_suspects, effects) {
+            due.retain(|(cs, _, verdict)| *verdict == CsState::Inactive && self.servers[cs].is_reported());
         }
-        serving += usize::from(state.serves());
-        unheard += usize::from(state.serves() && server.is_awaited());
-        silent += usize::from(state.serves() && server.boot == 0);
-        if now.mono > deadline && !core.liveness.verdicts.contains_key(&cs) {
-            due.push((cs, deadline, verdict));
+        let mut is_waiting = false;
+        for (cs, deadline, state) in due {
+            // A verdict that stuck in the log would take effect however often its server was heard meanwhile.
+            if !admission.has_flowed_since(deadline) && !planted!("verdict_waits_in_the_log") {
+                is_waiting = true;
+                continue;
+            }
+            let token = context.calls.next_token();
+            let verdict = Command::CsSilent { cs, state, wall_ns: now.wall_ns };
+            if context.consensus.propose(token, verdict.encode()).is_ok() {
+                self.verdicts.insert(cs, token);
+            }
         }
+        is_waiting
     }
-    // The disks of a host go offline together. Some of them alone would look like too many single failures.
-    due.retain(|(_, deadline, verdict)| *verdict != CsState::Offline || next_offline > *deadline + QUIET);
-    core.liveness.is_gathering = unheard >= brake::MASS_MIN && 10 * unheard > serving;
-    if !due.is_empty() && core.liveness.awaits_many(&core.meta.cs_infos(), now.mono) {
-        due.retain(|(cs, _, verdict)| *verdict != CsState::Inactive || !core.liveness.servers[cs].is_awaited());
-    }
-    if silent >= brake::MASS_MIN && 2 * silent > serving && now.mono <= core.liveness.begun + FIRST_WORDS {
-        // Clients miss every server of a cluster that starts.
-        due.retain(|(cs, _, verdict)| *verdict != CsState::Inactive || core.liveness.servers[cs].boot != 0);
-    }
-    if !due.is_empty() && !planted!("only_heartbeats_are_heard") {
-        let waiting = core.calls.waiting_servers();
-        due.retain(|(cs, ..)| !waiting.contains(cs));
-    }
-    let is_unreported = |(cs, _, verdict): &(CsId, Instant, CsState)| {
-        *verdict == CsState::Inactive && !core.liveness.servers[cs].is_reported()
-    };
-    let has_suspects = due.iter().any(is_unreported);
-    if brake::look(core, now, has_suspects, effects) {
-        due.retain(|(cs, _, verdict)| *verdict == CsState::Inactive && core.liveness.servers[cs].is_reported());
-    }
-    let mut is_waiting = false;
-    for (cs, deadline, state) in due {
-        // A verdict that stuck in the log would take effect however often its server was heard meanwhile.
-        if !core.admission.has_flowed_since(deadline) && !planted!("verdict_waits_in_the_log") {
-            is_waiting = true;
-            continue;
-        }
-        let token = core.calls.next_token();
-        let verdict = Command::CsSilent { cs, state, wall_ns: now.wall_ns };
-        if core.consensus.propose(token, verdict.encode()).is_ok() {
-            core.liveness.verdicts.insert(cs, token);
+
+    pub fn check(&self) {
+        if let Some((cs, _)) = self.verdicts.first_key_value() {
+            assert!(self.servers.contains_key(cs), "{cs} is being marked down but is not watched");
         }
     }
-    is_waiting
 }
 
 #[cfg(test)]

@@ -1,8 +1,8 @@
 //! Tells the cluster that the disk of this server has lost acknowledged writes.
 
-use crate::core::MdsCore;
+use crate::context::Context;
 use crate::group::send_report;
-use cairn_meta::{Command, LostWrites};
+use cairn_meta::{Command, LostWrites, Meta};
 use cairn_types::{MdsId, NodeId};
 use cairn_wire::mds::risks::LEVEL;
 use cairn_wire::{Effects, LinkId, Now};
@@ -10,29 +10,39 @@ use cairn_wire::{Effects, LinkId, Now};
 /// The source of the report in which a follower tells the leader.
 pub(crate) const REPORT: &str = "lost-writes";
 
-impl MdsCore {
+#[derive(Default)]
+pub(crate) struct LostWritesReporter {
+    /// The first loss that this process has found in its log.
+    found: Option<LostWrites>,
+}
+
+impl LostWritesReporter {
+    pub fn note(&mut self, loss: LostWrites) {
+        self.found.get_or_insert(loss);
+    }
+
     /// Reports what this process has found, until the replicated state has it.
-    pub(crate) fn report_lost_writes(&mut self, now: Now, effects: &mut Effects) {
-        let own = self.config.id;
-        let Some(loss) = self.lost_writes.filter(|loss| self.is_unrecorded(own, *loss)) else { return };
-        if self.leading {
-            self.propose_own(&Command::MdsLostWrites { mds: own, loss, wall_ns: now.wall_ns });
-        } else if let Some(link) = self.consensus.status().leader.and_then(|leader| self.group.link(leader)) {
+    pub fn report_lost_writes(&mut self, context: &mut Context<'_>, now: Now, effects: &mut Effects) {
+        let own = context.config.id;
+        let Some(loss) = self.found.filter(|loss| is_unrecorded(context.meta, own, *loss)) else { return };
+        if context.leading {
+            context.propose_own(&Command::MdsLostWrites { mds: own, loss, wall_ns: now.wall_ns });
+        } else if let Some(link) = context.leader_link() {
             send_report(link, REPORT, cairn_wire::encode(&loss), effects);
         }
     }
+}
 
-    pub(crate) fn lost_writes_reported(&mut self, now: Now, link: LinkId, body: &[u8]) {
-        if let Some(NodeId::Mds(mds)) = self.calls.peer(link)
-            && let Ok(loss) = cairn_wire::decode(REPORT, body)
-            && self.leading
-            && self.is_unrecorded(mds, loss)
-        {
-            self.propose_own(&Command::MdsLostWrites { mds, loss, wall_ns: now.wall_ns });
-        }
+pub(crate) fn lost_writes_reported(context: &mut Context<'_>, now: Now, link: LinkId, body: &[u8]) {
+    if let Some(NodeId::Mds(mds)) = context.calls.peer(link)
+        && let Ok(loss) = cairn_wire::decode(REPORT, body)
+        && context.leading
+        && is_unrecorded(context.meta, mds, loss)
+    {
+        context.propose_own(&Command::MdsLostWrites { mds, loss, wall_ns: now.wall_ns });
     }
+}
 
-    fn is_unrecorded(&self, mds: MdsId, loss: LostWrites) -> bool {
-        self.meta.level() >= LEVEL && self.meta.lost_writes(mds) != Some(loss)
-    }
+fn is_unrecorded(meta: &Meta, mds: MdsId, loss: LostWrites) -> bool {
+    meta.level() >= LEVEL && meta.lost_writes(mds) != Some(loss)
 }

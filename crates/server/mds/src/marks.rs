@@ -2,8 +2,8 @@
 //! tasks, however many servers there are.
 
 use crate::calls::{Asked, send_answer};
-use crate::core::MdsCore;
-use cairn_meta::Command;
+use crate::context::Context;
+use cairn_meta::{Command, Meta};
 use cairn_types::CsId;
 use cairn_wire::Effects;
 use cairn_wire::mds::{MdsError, MdsReply};
@@ -24,34 +24,40 @@ pub(crate) struct Marks {
     proposed: BTreeMap<u64, Vec<(Asked, Mark)>>,
 }
 
-impl MdsCore {
-    pub(crate) fn queue_mark(&mut self, asked: Asked, mark: Mark, effects: &mut Effects) {
-        match self.meta.cs_state(mark.0) {
-            Some(_) => drop(self.marks.waiting.insert(mark.0, (asked, mark))),
+impl Marks {
+    pub fn queue_mark(&mut self, meta: &Meta, asked: Asked, mark: Mark, effects: &mut Effects) {
+        match meta.cs_state(mark.0) {
+            Some(_) => drop(self.waiting.insert(mark.0, (asked, mark))),
             None => send_answer(asked, &Err(MdsError::NotFound(mark.0.to_string())), effects),
         }
     }
 
-    pub(crate) fn propose_marks(&mut self, effects: &mut Effects) {
-        let waiting = std::iter::from_fn(|| self.marks.waiting.pop_first());
+    pub fn propose_marks(&mut self, context: &mut Context<'_>, effects: &mut Effects) {
+        let waiting = std::iter::from_fn(|| self.waiting.pop_first());
         let batch: Vec<(Asked, Mark)> = waiting.take(BATCH_MAX).map(|(_, waiting)| waiting).collect();
         if batch.is_empty() {
             return;
         }
         assert!(batch.len() <= BATCH_MAX, "{} marks are in one command", batch.len());
         let command = Command::CsMarks { marks: batch.iter().map(|(_, mark)| *mark).collect() };
-        let token = self.calls.next_token();
-        self.marks.proposed.insert(token, batch);
-        if self.consensus.propose(token, command.encode()).is_err() {
-            self.answer_marks(token, false, effects);
+        let token = context.calls.next_token();
+        self.proposed.insert(token, batch);
+        if context.consensus.propose(token, command.encode()).is_err() {
+            self.answer_marks(context.meta, token, false, effects);
         }
     }
 
     /// The command with this token was applied, or dropped. The mark of a process that was replaced does not count.
-    pub(crate) fn answer_marks(&mut self, token: u64, is_applied: bool, effects: &mut Effects) {
-        for (asked, (cs, boot, _)) in self.marks.proposed.remove(&token).unwrap_or_default() {
-            let is_recorded = is_applied && self.meta.is_of_last_start(cs, boot);
+    pub fn answer_marks(&mut self, meta: &Meta, token: u64, is_applied: bool, effects: &mut Effects) {
+        for (asked, (cs, boot, _)) in self.proposed.remove(&token).unwrap_or_default() {
+            let is_recorded = is_applied && meta.is_of_last_start(cs, boot);
             send_answer(asked, &if is_recorded { Ok(MdsReply::Done) } else { Err(MdsError::Unknown) }, effects);
+        }
+    }
+
+    pub fn check(&self) {
+        if let Some((_, batch)) = self.proposed.last_key_value() {
+            assert!((1..=BATCH_MAX).contains(&batch.len()), "a proposed batch has {} marks", batch.len());
         }
     }
 }

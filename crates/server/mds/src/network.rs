@@ -12,10 +12,13 @@ mod own_paths;
 mod relay;
 mod status;
 
+use crate::admission::Admission;
 use crate::calls::{Asked, send_answer};
+use crate::context::{Context, context};
 use crate::core::MdsCore;
+use crate::liveness::Liveness;
 use assignment::{Planner, ProbeBudget};
-use cairn_meta::{Command, FailingPaths, Recipient};
+use cairn_meta::{Command, FailingPaths, Meta, Recipient};
 use cairn_types::{ClientId, CsId, Duration, Instant, Level, NodeId};
 use cairn_wire::mds::network::{LEVEL, NetworkReply, NetworkRequest, PROBES_MAX, ProbeOutcome, Report};
 use cairn_wire::mds::{MdsError, MdsReply, Push};
@@ -25,7 +28,7 @@ use faults::Fault;
 pub(crate) use matrix::Credibility;
 use matrix::Matrix;
 use own_paths::OwnPaths;
-use relay::Relays;
+pub(crate) use relay::Relays;
 use std::collections::BTreeSet;
 
 const LOOK_PERIOD: Duration = Duration::from_millis(500);
@@ -39,7 +42,6 @@ const CUTS_MAX: usize = 4096;
 
 #[derive(Default)]
 pub(crate) struct Network {
-    relays: Relays,
     /// Links that others have opened for a probe. Their end means nothing.
     probed_links: BTreeSet<LinkId>,
     own_paths: OwnPaths,
@@ -68,6 +70,179 @@ impl Network {
         let pairs = self.faults.iter().filter_map(Fault::storage_pair).collect();
         FailingPaths { faulty, cut: self.matrix.cut_clients().take(CUTS_MAX).collect(), pairs }
     }
+
+    fn host_of(&self, meta: &Meta, node: NodeId) -> Option<HostKey> {
+        match node {
+            NodeId::Client(client) => meta.session_host(client).map(|(host, _)| HostKey::Id(host)),
+            NodeId::Cs(_) | NodeId::Mds(_) => self.directory.get(node).map(|server| server.host),
+        }
+    }
+
+    /// The name of the host of a server or a session.
+    pub fn host_name(&self, meta: &Meta, node: NodeId) -> Option<String> {
+        if let NodeId::Client(client) = node {
+            return meta.session_host(client).map(|(_, name)| name.to_owned());
+        }
+        self.directory.host(self.host_of(meta, node)?).map(|host| host.name.clone())
+    }
+
+    /// True for a server that this leader hears, directly or through a relay.
+    fn hears(&self, context: &Context<'_>, liveness: &Liveness, node: NodeId, now: Instant) -> bool {
+        match node {
+            NodeId::Cs(cs) => context.is_active(cs) && liveness.is_heard(cs, now),
+            NodeId::Mds(mds) => mds == context.config.id || self.own_paths.active.contains(&mds),
+            NodeId::Client(_) => false,
+        }
+    }
+
+    fn take_report(
+        &mut self,
+        context: &mut Context<'_>,
+        admission: &Admission,
+        liveness: &Liveness,
+        now: Now,
+        report: Report,
+    ) -> Result<NetworkReply, MdsError> {
+        if report.probes.len() > PROBES_MAX || report.suspects.len() > PROBES_MAX {
+            return Err(MdsError::Invalid(format!("a report has at most {PROBES_MAX} probes and suspects")));
+        }
+        self.directory.refresh(now.mono, context.meta);
+        let Some(host) = self.host_of(context.meta, report.reporter) else {
+            return Ok(NetworkReply::Assignment(assignment::for_unknown(report.reporter)));
+        };
+        self.matrix.hear(now.mono, host, &report);
+        for (target, outcome) in &report.probes {
+            self.record_probe(context, liveness, now.mono, report.reporter, *target, *outcome);
+        }
+        let has_failure = report.probes.iter().any(|(_, outcome)| *outcome != ProbeOutcome::Passed);
+        if has_failure && matches!(report.reporter, NodeId::Client(_)) {
+            // The client is about to have the server removed, and this leader may be about to hand over.
+            self.propose_failing_paths(context, admission, now.mono);
+        }
+        if !report.suspects.is_empty() {
+            self.own_paths.probe_soon();
+            context.idle.note_activity(now);
+        }
+        let mut budget = self.budget;
+        let suspects = self.suspects_of(context.meta, &report);
+        let planner = Planner {
+            now: now.mono,
+            reporter: report.reporter,
+            host,
+            leader: NodeId::Mds(context.config.id),
+            wants_witnesses: report.wants_witnesses,
+            directory: &self.directory,
+            matrix: &self.matrix,
+            hears: &|node| self.hears(context, liveness, node, now.mono),
+        };
+        let (mut assignment, turn) = planner.plan(&suspects, &mut budget);
+        self.budget = budget;
+        self.matrix.note_assigned(now.mono, report.reporter, &assignment.targets, &self.directory);
+        self.matrix.set_turn(report.reporter, turn);
+        assignment.is_isolated =
+            self.matrix.isolation(now.mono, report.reporter, &|node| self.hears(context, liveness, node, now.mono));
+        Ok(NetworkReply::Assignment(assignment))
+    }
+
+    fn record_probe(
+        &mut self,
+        context: &Context<'_>,
+        liveness: &Liveness,
+        now: Instant,
+        reporter: NodeId,
+        target: NodeId,
+        outcome: ProbeOutcome,
+    ) {
+        let is_heard = self.hears(context, liveness, target, now);
+        let Some(server) = self.directory.get(target) else { return };
+        if self.matrix.path(reporter, target).is_none() {
+            // An earlier leader has assigned it.
+            self.matrix.note_assigned(now, reporter, &[(target, server.addr)], &self.directory);
+        }
+        self.matrix.record(now, (reporter, target), outcome, is_heard);
+    }
+
+    /// A client's own suspects, and the servers that an earlier leader has found it cut off from.
+    fn suspects_of(&self, meta: &Meta, report: &Report) -> Vec<CsId> {
+        let NodeId::Client(client) = report.reporter else { return Vec::new() };
+        let recorded = meta.failing_paths().cut.range((client, CsId(0))..=(client, CsId(u32::MAX)));
+        let is_unknown = |cs: &CsId| self.matrix.path(report.reporter, NodeId::Cs(*cs)).is_none();
+        let inherited = recorded.map(|(_, cs)| *cs).filter(is_unknown);
+        report.suspects.iter().copied().chain(inherited).collect()
+    }
+
+    /// What the probes of a client say of its report that `cs` has failed.
+    pub fn credibility(
+        &self,
+        context: &Context<'_>,
+        liveness: &Liveness,
+        now: Instant,
+        client: ClientId,
+        cs: CsId,
+    ) -> Credibility {
+        let Some(accused) = self.host_of(context.meta, NodeId::Cs(cs)) else { return Credibility::Unknown };
+        let reporter = NodeId::Client(client);
+        let has_taken_over = self.directory.metadata_servers().nth(1).is_some();
+        let is_new = has_taken_over && now < self.leads_since + FIRST_REPORT_TIME;
+        if is_new && self.matrix.reporter(reporter).is_none() {
+            return Credibility::Pending;
+        }
+        self.matrix.credibility(now, reporter, accused, &|node| self.hears(context, liveness, node, now))
+    }
+
+    /// True when a probe of the client has found that it does not reach `cs`.
+    pub fn is_cut(&self, client: ClientId, cs: CsId) -> bool {
+        self.matrix.path(NodeId::Client(client), NodeId::Cs(cs)).is_some_and(|path| path.failures > 0)
+    }
+
+    /// The leader's periodic work.
+    pub fn look_at_network(
+        &mut self,
+        context: &mut Context<'_>,
+        admission: &Admission,
+        liveness: &Liveness,
+        now: Now,
+        effects: &mut Effects,
+    ) {
+        if context.meta.level() < LEVEL {
+            return;
+        }
+        self.directory.refresh(now.mono, context.meta);
+        self.look_at_own_paths(context, liveness, now, effects);
+        if now.mono < self.next_look {
+            return;
+        }
+        self.next_look = now.mono + LOOK_PERIOD;
+        self.matrix.expire(now.mono, |client| context.meta.session_alive(client));
+        self.faults = faults::find(&self.matrix, now.mono);
+        self.propose_failing_paths(context, admission, now.mono);
+    }
+
+    fn propose_failing_paths(&mut self, context: &mut Context<'_>, admission: &Admission, now: Instant) {
+        let mut paths = self.failing_paths();
+        let recorded = context.meta.failing_paths();
+        if now < self.leads_since + LEARNING_TIME {
+            paths.faulty.extend(&recorded.faulty);
+            paths.pairs.extend(&recorded.pairs);
+            paths.cut.extend(recorded.cut.iter().take(CUTS_MAX - paths.cut.len()));
+        }
+        // A thousand clients may report the same server at once.
+        let is_too_soon = now < self.proposed + PROPOSAL_PAUSE;
+        if paths != *recorded && !is_too_soon && admission.backlog(now) < LOOK_PERIOD {
+            self.proposed = now;
+            context.propose_own(&Command::FailingPaths(paths));
+        }
+    }
+
+    /// True when a fault of the network or a waiting request rules out a healthy cluster.
+    pub fn has_network_trouble(&self, now: Instant) -> bool {
+        !self.faults.is_empty() || self.matrix.stalls(now).next().is_some()
+    }
+
+    pub fn check(&self) {
+        let OwnPaths { closed_since, active, .. } = &self.own_paths;
+        assert!(closed_since.is_none() || active.len() > 1, "one follower is no evidence of a closed port");
+    }
 }
 
 impl MdsCore {
@@ -76,7 +251,7 @@ impl MdsCore {
         let link = event.link();
         if self.network.own_paths.prober.has(link) {
             self.network.own_paths.prober.on_event(now.mono, &event, effects);
-            self.record_own_probes(now);
+            self.network.record_own_probes(&context!(self), &self.liveness, now);
             return None;
         }
         if self.network.probed_links.remove(&link) && matches!(event, NetEvent::Down { .. }) {
@@ -95,14 +270,18 @@ impl MdsCore {
                 }
                 Ok(NetworkReply::Echo { padding })
             }
-            NetworkRequest::Relay { unreachable } => return self.begin_relay(now, asked.link, &unreachable, effects),
+            NetworkRequest::Relay { unreachable } => {
+                return self.relays.begin_relay(&mut context!(self), now, asked.link, &unreachable, effects);
+            }
             NetworkRequest::Relayed { caller, level } => {
                 return self.accept_relayed(asked.link, caller, level, effects);
             }
-            _ if !self.leading => Err(self.not_leader()),
-            _ if let Some(why) = self.needs_level(LEVEL) => Err(MdsError::Refused(why)),
-            NetworkRequest::Report(report) => self.take_report(now, report),
-            NetworkRequest::Status => Ok(NetworkReply::Status(self.network_status(now.mono))),
+            _ if !self.leading => Err(context!(self).not_leader()),
+            _ if let Some(why) = self.level_gate().needs_level(LEVEL) => Err(MdsError::Refused(why)),
+            NetworkRequest::Report(report) => {
+                self.network.take_report(&mut context!(self), &self.admission, &self.liveness, now, report)
+            }
+            NetworkRequest::Status => Ok(NetworkReply::Status(self.network.network_status(&self.meta, now.mono))),
         };
         send_answer(asked, &answer.map(MdsReply::Network), effects);
     }
@@ -115,152 +294,11 @@ impl MdsCore {
         self.calls.link_up(link, caller, level);
     }
 
-    fn host_of(&self, node: NodeId) -> Option<HostKey> {
-        match node {
-            NodeId::Client(client) => self.meta.session_host(client).map(|(host, _)| HostKey::Id(host)),
-            NodeId::Cs(_) | NodeId::Mds(_) => self.network.directory.get(node).map(|server| server.host),
-        }
-    }
-
-    /// The name of the host of a server or a session.
-    pub(crate) fn host_name(&self, node: NodeId) -> Option<String> {
-        if let NodeId::Client(client) = node {
-            return self.meta.session_host(client).map(|(_, name)| name.to_owned());
-        }
-        self.network.directory.host(self.host_of(node)?).map(|host| host.name.clone())
-    }
-
-    /// True for a server that this leader hears, directly or through a relay.
-    fn hears(&self, node: NodeId, now: Instant) -> bool {
-        match node {
-            NodeId::Cs(cs) => self.is_active(cs) && self.liveness.is_heard(cs, now),
-            NodeId::Mds(mds) => mds == self.config.id || self.network.own_paths.active.contains(&mds),
-            NodeId::Client(_) => false,
-        }
-    }
-
-    fn take_report(&mut self, now: Now, report: Report) -> Result<NetworkReply, MdsError> {
-        if report.probes.len() > PROBES_MAX || report.suspects.len() > PROBES_MAX {
-            return Err(MdsError::Invalid(format!("a report has at most {PROBES_MAX} probes and suspects")));
-        }
-        self.network.directory.refresh(now.mono, &self.meta);
-        let Some(host) = self.host_of(report.reporter) else {
-            return Ok(NetworkReply::Assignment(assignment::for_unknown(report.reporter)));
-        };
-        self.network.matrix.hear(now.mono, host, &report);
-        for (target, outcome) in &report.probes {
-            self.record_probe(now.mono, report.reporter, *target, *outcome);
-        }
-        let has_failure = report.probes.iter().any(|(_, outcome)| *outcome != ProbeOutcome::Passed);
-        if has_failure && matches!(report.reporter, NodeId::Client(_)) {
-            // The client is about to have the server removed, and this leader may be about to hand over.
-            self.propose_failing_paths(now.mono);
-        }
-        if !report.suspects.is_empty() {
-            self.network.own_paths.probe_soon();
-            self.stay_alert(now);
-        }
-        let mut budget = self.network.budget;
-        let suspects = self.suspects_of(&report);
-        let planner = Planner {
-            now: now.mono,
-            reporter: report.reporter,
-            host,
-            leader: NodeId::Mds(self.config.id),
-            wants_witnesses: report.wants_witnesses,
-            directory: &self.network.directory,
-            matrix: &self.network.matrix,
-            hears: &|node| self.hears(node, now.mono),
-        };
-        let (mut assignment, turn) = planner.plan(&suspects, &mut budget);
-        self.network.budget = budget;
-        self.network.matrix.note_assigned(now.mono, report.reporter, &assignment.targets, &self.network.directory);
-        self.network.matrix.set_turn(report.reporter, turn);
-        assignment.is_isolated =
-            self.network.matrix.isolation(now.mono, report.reporter, &|node| self.hears(node, now.mono));
-        Ok(NetworkReply::Assignment(assignment))
-    }
-
     /// A gateway whose forwarded requests never arrive has no trouble of its own that would make it probe.
     pub(crate) fn ask_to_check_network(&mut self, now: Instant, client: ClientId, effects: &mut Effects) {
         let level = self.calls.session_link(client).and_then(|link| self.calls.level(link));
-        if self.meta.level() >= LEVEL && level >= Some(LEVEL) && self.leader_tasks.contests.may_check(client, now) {
+        if self.meta.level() >= LEVEL && level >= Some(LEVEL) && self.contests.may_check(client, now) {
             self.calls.push(Recipient::Session(client), &Push::CheckNetwork, effects);
         }
-    }
-
-    fn record_probe(&mut self, now: Instant, reporter: NodeId, target: NodeId, outcome: ProbeOutcome) {
-        let is_heard = self.hears(target, now);
-        let network = &mut self.network;
-        let Some(server) = network.directory.get(target) else { return };
-        if network.matrix.path(reporter, target).is_none() {
-            // An earlier leader has assigned it.
-            network.matrix.note_assigned(now, reporter, &[(target, server.addr)], &network.directory);
-        }
-        network.matrix.record(now, (reporter, target), outcome, is_heard);
-    }
-
-    /// A client's own suspects, and the servers that an earlier leader has found it cut off from.
-    fn suspects_of(&self, report: &Report) -> Vec<CsId> {
-        let NodeId::Client(client) = report.reporter else { return Vec::new() };
-        let recorded = self.meta.failing_paths().cut.range((client, CsId(0))..=(client, CsId(u32::MAX)));
-        let is_unknown = |cs: &CsId| self.network.matrix.path(report.reporter, NodeId::Cs(*cs)).is_none();
-        let inherited = recorded.map(|(_, cs)| *cs).filter(is_unknown);
-        report.suspects.iter().copied().chain(inherited).collect()
-    }
-
-    /// What the probes of a client say of its report that `cs` has failed.
-    pub(crate) fn credibility(&self, now: Instant, client: ClientId, cs: CsId) -> Credibility {
-        let Some(accused) = self.host_of(NodeId::Cs(cs)) else { return Credibility::Unknown };
-        let reporter = NodeId::Client(client);
-        let has_taken_over = self.network.directory.metadata_servers().nth(1).is_some();
-        let is_new = has_taken_over && now < self.network.leads_since + FIRST_REPORT_TIME;
-        if is_new && self.network.matrix.reporter(reporter).is_none() {
-            return Credibility::Pending;
-        }
-        self.network.matrix.credibility(now, reporter, accused, &|node| self.hears(node, now))
-    }
-
-    /// True when a probe of the client has found that it does not reach `cs`.
-    pub(crate) fn is_cut(&self, client: ClientId, cs: CsId) -> bool {
-        self.network.matrix.path(NodeId::Client(client), NodeId::Cs(cs)).is_some_and(|path| path.failures > 0)
-    }
-
-    /// The leader's periodic work.
-    pub(crate) fn look_at_network(&mut self, now: Now, effects: &mut Effects) {
-        if self.meta.level() < LEVEL {
-            return;
-        }
-        self.network.directory.refresh(now.mono, &self.meta);
-        self.look_at_own_paths(now, effects);
-        if now.mono < self.network.next_look {
-            return;
-        }
-        self.network.next_look = now.mono + LOOK_PERIOD;
-        let meta = &self.meta;
-        self.network.matrix.expire(now.mono, |client| meta.session_alive(client));
-        self.network.faults = faults::find(&self.network.matrix, now.mono);
-        self.propose_failing_paths(now.mono);
-    }
-
-    fn propose_failing_paths(&mut self, now: Instant) {
-        let mut paths = self.network.failing_paths();
-        let recorded = self.meta.failing_paths();
-        if now < self.network.leads_since + LEARNING_TIME {
-            paths.faulty.extend(&recorded.faulty);
-            paths.pairs.extend(&recorded.pairs);
-            paths.cut.extend(recorded.cut.iter().take(CUTS_MAX - paths.cut.len()));
-        }
-        // A thousand clients may report the same server at once.
-        let is_too_soon = now < self.network.proposed + PROPOSAL_PAUSE;
-        if paths != *recorded && !is_too_soon && self.admission.backlog(now) < LOOK_PERIOD {
-            self.network.proposed = now;
-            self.propose_own(&Command::FailingPaths(paths));
-        }
-    }
-
-    /// True when a fault of the network or a waiting request rules out a healthy cluster.
-    pub(crate) fn has_network_trouble(&self, now: Instant) -> bool {
-        self.leading && (!self.network.faults.is_empty() || self.network.matrix.stalls(now).next().is_some())
     }
 }

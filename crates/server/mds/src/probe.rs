@@ -5,7 +5,7 @@
 //! needs. A link that comes up has served its purpose and is closed.
 
 use crate::calls::{Asked, send_answer};
-use crate::core::MdsCore;
+use crate::group::Group;
 use cairn_types::{Duration, Instant};
 use cairn_wire::mds::{MdsError, MdsReply};
 use cairn_wire::{Effects, LinkId, NetEffect, Now};
@@ -57,18 +57,20 @@ impl Probes {
             send_answer(probe.asked, &Ok(MdsReply::Probed { failure }), effects);
         }
     }
-}
 
-impl MdsCore {
     /// Tries to reach an address; the answer follows.
-    pub(crate) fn probe(&mut self, now: Now, asked: Asked, addr: SocketAddr, effects: &mut Effects) {
-        if self.probes.0.len() >= PROBES_MAX {
+    pub fn probe(&mut self, group: &mut Group, now: Now, asked: Asked, addr: SocketAddr, effects: &mut Effects) {
+        if self.0.len() >= PROBES_MAX {
             let error = MdsError::Unavailable("too many addresses are being tried".to_owned());
             return send_answer(asked, &Err(error), effects);
         }
-        let link = self.group.new_link();
-        self.probes.0.insert(link, Probe { asked, until: now.mono + PATIENCE });
-        assert!(self.probes.0.len() <= PROBES_MAX, "{} addresses are being tried", self.probes.0.len());
+        let link = group.new_link();
+        self.0.insert(link, Probe { asked, until: now.mono + PATIENCE });
+        assert!(self.0.len() <= PROBES_MAX, "{} addresses are being tried", self.0.len());
         effects.net.push(NetEffect::Connect { link, addr });
+    }
+
+    pub fn check(&self) {
+        assert!(self.0.keys().all(|link| !link.is_accepted()), "a probe uses a link that another host opened");
     }
 }

@@ -1,6 +1,6 @@
 //! The latest metric report of each process, in the leader's memory. Reports never enter the log.
 
-use crate::core::MdsCore;
+use crate::context::Context;
 use cairn_types::{ClientId, Duration, Instant, Level};
 use cairn_wire::mds::services::{KEY_SIZE_MAX, REPORT_SIZE_MAX, Report, ServiceReply, ServiceRequest};
 use cairn_wire::mds::{Call, MdsError, MdsRequest};
@@ -75,28 +75,38 @@ impl Reports {
             self.cursors.remove(&source);
         }
     }
-}
 
-impl MdsCore {
     /// Keeps the report of a metadata server. It is never answered.
-    pub(crate) fn member_metrics(&mut self, now: Now, source: String, body: Vec<u8>) {
-        if self.leading {
-            let _ = self.reports.put(now.mono, self.consensus.status().term, source, body);
+    pub fn member_metrics(&mut self, context: &Context<'_>, now: Now, source: String, body: Vec<u8>) {
+        if context.leading {
+            let _ = self.put(now.mono, context.consensus.status().term, source, body);
         }
     }
 
     /// Hands this server's own report to the leader, if the cluster takes reports.
-    pub(crate) fn send_metrics(&mut self, now: Now, source: String, body: Vec<u8>, effects: &mut Effects) {
-        if self.meta.level() < Level::SERVICES {
+    pub fn send_metrics(
+        &mut self,
+        context: &Context<'_>,
+        now: Now,
+        source: String,
+        body: Vec<u8>,
+        effects: &mut Effects,
+    ) {
+        if context.meta.level() < Level::SERVICES {
             return;
         }
-        if self.leading {
-            self.member_metrics(now, source, body);
-        } else if let Some(link) = self.consensus.status().leader.and_then(|leader| self.group.link(leader)) {
+        if context.leading {
+            self.member_metrics(context, now, source, body);
+        } else if let Some(link) = context.leader_link() {
             let request = MdsRequest::Service(ServiceRequest::Report { source, body });
             let call = Call { session: ClientId(0), sequence: 0, acknowledged: 0, wall_ns: 0, request };
             effects.send(link, FrameKind::MdsCall, 0, cairn_wire::encode(&call));
         }
+    }
+
+    pub fn check(&self) {
+        assert_eq!(self.reports.len(), self.cursors.len(), "each source has one report");
+        assert_eq!(self.size == 0, self.reports.is_empty(), "only the reports that are kept are charged");
     }
 }
 

@@ -1,6 +1,7 @@
 //! The daemon: opens the repository and lets the reactor drive [`MdsCore`] until it is asked to stop.
 
 use crate::base::BaseError;
+use crate::context::context;
 use crate::core::{MdsConfig, MdsCore, Work};
 use crate::redb_base::{RedbBase, contain};
 use crate::repository::{Repository, RepositoryError, log_config};
@@ -247,6 +248,12 @@ struct Watched {
 }
 
 impl Process for Watched {
+    fn check_invariants(&self) {
+        if let Some(core) = &self.core {
+            core.check_invariants();
+        }
+    }
+
     fn step(&mut self, now: Now, event: Event, effects: &mut Effects) {
         let Some(core) = &mut self.core else { return };
         let is_timer = matches!(event, Event::Timer);
@@ -305,9 +312,9 @@ fn report_metrics(reactor: &Reactor<CoroutineProcess<Watched>>, id: MdsId) {
                 let backlog_ms = core.admission.backlog(now.mono).as_millis() as u64;
                 let load = [(gauge::BACKLOG_MS, backlog_ms), (gauge::REFUSED_CALLS, core.refused)];
                 report.gauges.extend(load.map(|(name, value)| (name.to_owned(), value)));
-                report.gauges.insert(gauge::TAKE_OVERS.to_owned(), core.leader_tasks.take_overs);
+                report.gauges.insert(gauge::TAKE_OVERS.to_owned(), core.leader_tasks.take_overs());
                 report.gauges.extend(work.map(|(name, value)| (name.to_owned(), value)));
-                core.send_metrics(now, Source::Mds(id).to_string(), report.encode(), effects);
+                core.reports.send_metrics(&context!(core), now, Source::Mds(id).to_string(), report.encode(), effects);
             }
         };
         reactor.with(|process, now, effects| process.call(now, effects, send));

@@ -93,6 +93,10 @@ impl Ticks {
             self.halvings = self.halvings.saturating_sub(1);
         }
     }
+
+    pub fn check(&self) {
+        assert!(self.pending.is_none() || self.proposed.is_some(), "a pending tick has no time of proposal");
+    }
 }
 
 #[cfg(test)]

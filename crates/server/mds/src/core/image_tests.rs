@@ -161,7 +161,7 @@ fn a_state_that_is_asked_for_again_while_it_is_sent_is_not_begun_anew() {
             // As one does that was elected anew.
             let wanted = SnapshotWanted { to: MdsId(2), index_min: 1 };
             let mut effects = Effects::default();
-            pair.servers[0].core.image_wanted(&wanted, &mut effects);
+            pair.servers[0].core.images.image_wanted(&mut context!(pair.servers[0].core), &wanted, &mut effects);
             assert!(effects.net.is_empty());
             asked += 1;
         }

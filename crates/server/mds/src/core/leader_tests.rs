@@ -335,7 +335,7 @@ fn metadata_servers_are_listed_in_the_directories_they_run_in() {
     let link = LinkId(LinkId::ACCEPTED | 4);
     let addr = SocketAddr::from(([127, 0, 0, 1], 3));
     lone.call(ADMIN, admin, MdsRequest::MdsAdd { addr, repository: "/old".to_owned(), nonce: 9 }).unwrap();
-    lone.core.propose_own(&Command::MdsVoter { mds, voter: true, wall_ns: 0 });
+    context!(lone.core).propose_own(&Command::MdsVoter { mds, voter: true, wall_ns: 0 });
     lone.step(Event::Net(NetEvent::Up { link, peer: NodeId::Mds(mds), level: Level::CURRENT }));
     lone.report(link, mds, "/new");
     lone.run(200);
@@ -375,7 +375,11 @@ fn the_report_of_a_metadata_server_is_not_answered_however_old_its_release_is() 
     lone.report(HOLDER, mds, "/forged");
     assert!(lone.answers.is_empty(), "{:?}", lone.answers);
     let now = Instant(lone.ms * 1_000_000);
-    assert_eq!(lone.core.repository_of(mds, now).as_deref(), Some("/new"), "only its own word counts");
+    assert_eq!(
+        lone.core.free_space.repository_of(&lone.core.config, mds, now).as_deref(),
+        Some("/new"),
+        "only its own word counts"
+    );
 }
 
 #[test]
@@ -473,7 +477,7 @@ fn a_leader_tells_another_server_that_it_was_removed_only_when_a_majority_confir
     assert!(lone.core.is_leader() && lone.answers.is_empty(), "{:?}", lone.answers);
     lone.run(5_000);
     assert!(!lone.core.is_leader() && lone.answers.is_empty(), "{:?}", lone.answers);
-    assert!(lone.core.calls.strangers.is_empty(), "it asks anew if it leads again");
+    assert!(lone.core.calls.strangers().next().is_none(), "it asks anew if it leads again");
 }
 
 #[test]
@@ -655,7 +659,7 @@ fn the_lease_of_a_dead_holder_passes_on_at_once_with_its_own_proof_only() {
     lone.call(ADMIN, admin, dead(HOLDER.0 + 1)).unwrap();
     assert!(matches!(lone.acquire(ADMIN, admin, volume), Err(MdsError::Held { alive: true, .. })));
     lone.call(ADMIN, admin, dead(HOLDER.0)).unwrap();
-    assert_eq!(lone.core.leader_tasks.take_overs, 1);
+    assert_eq!(lone.core.leader_tasks.take_overs(), 1);
     assert_eq!(lone.acquire(ADMIN, admin, volume), Ok(Epoch(epoch.0 + 1)));
 }
 
@@ -682,7 +686,7 @@ fn a_contested_lease_passes_on_when_its_term_is_over() {
         lone.run(100);
         assert!(lone.pushes.contains(&wake), "the waiter is woken");
         assert_eq!(lone.acquire(ADMIN, admin, volume), Ok(Epoch(epoch.0 + 1)));
-        assert_eq!(lone.core.leader_tasks.take_overs, 1);
+        assert_eq!(lone.core.leader_tasks.take_overs(), 1);
     }
 }
 

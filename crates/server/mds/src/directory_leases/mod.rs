@@ -13,6 +13,7 @@ mod table;
 pub(crate) use table::DirectoryLeases;
 
 use crate::calls::{Asked, send_answer};
+use crate::context::{Context, context};
 use crate::core::MdsCore;
 use access::Access;
 use cairn_meta::{Answer, Recipient};
@@ -21,58 +22,71 @@ use cairn_wire::mds::small_files::{SmallFileReply, SmallFileRequest};
 use cairn_wire::mds::{Call, MdsReply, MdsRequest};
 use cairn_wire::{Effects, Now};
 
-/// Takes a call that may start now, or keeps it until the leases in its way are gone.
-pub(crate) fn admit(core: &mut MdsCore, now: Now, asked: Asked, call: Call, effects: &mut Effects) {
-    use SmallFileRequest::{Lease, Release, ReleaseLingering};
-    match call.request {
-        MdsRequest::SmallFile(Lease { .. } | Release { .. } | ReleaseLingering { .. }) if !core.leading => {
-            return send_answer(asked, &Err(core.not_leader()), effects);
-        }
-        MdsRequest::SmallFile(Release { inode, lease } | ReleaseLingering { inode, lease }) => {
-            if matches!(call.request, MdsRequest::SmallFile(ReleaseLingering { .. })) {
-                core.directory_leases.linger(now.mono, call.session, inode);
-            }
-            core.directory_leases.release(call.session, lease);
-            send_answer(asked, &Ok(MdsReply::Done), effects);
-            return look(core, now, effects);
-        }
-        _ if !core.leading || core.meta.level() < Level::PACKS => return core.start_call(now, asked, call, effects),
-        _ => {}
-    }
-    let mut access = Access::of(&call, &core.meta);
-    if let Some(root) = access.snapshot_of {
-        access.reads.extend(core.directory_leases.exclusive(now.mono).filter(|it| core.meta.is_in_root(root, *it)));
-    }
-    match core.directory_leases.obstacles(now.mono, &access) {
-        None => {
-            // The answer may come before `start_call` returns.
-            core.directory_leases.begin(asked, access);
-            core.start_call(now, asked, call, effects);
-        }
-        Some(recalls) => {
-            for (session, push) in recalls {
-                core.calls.push(Recipient::Session(session), &push, effects);
-            }
-            core.directory_leases.park(asked, call, access);
+impl DirectoryLeases {
+    /// Adds a lease to the answer of a call that asked for one.
+    pub fn add_lease_to_answer(
+        &mut self,
+        context: &mut Context<'_>,
+        now: Now,
+        asked: Asked,
+        call: &Call,
+        answer: &mut Answer,
+    ) {
+        if let MdsRequest::SmallFile(SmallFileRequest::Lease { inode, .. }) = call.request
+            && let Ok(MdsReply::SmallFile(SmallFileReply::Described(description))) = answer
+            && context.leading
+            && context.meta.session_alive(call.session)
+        {
+            context.calls.bind_session(call.session, asked.link);
+            self.grant(now.mono, call.session, inode, description);
         }
     }
 }
 
-/// Ends the leases whose term is over, and looks at the calls that wait.
-pub(crate) fn look(core: &mut MdsCore, now: Now, effects: &mut Effects) {
-    for (asked, call) in core.directory_leases.unpark(now.mono) {
-        admit(core, now, asked, call, effects);
+impl MdsCore {
+    /// Takes a call that may start now, or keeps it until the leases in its way are gone.
+    pub(crate) fn admit_call(&mut self, now: Now, asked: Asked, call: Call, effects: &mut Effects) {
+        use SmallFileRequest::{Lease, Release, ReleaseLingering};
+        match call.request {
+            MdsRequest::SmallFile(Lease { .. } | Release { .. } | ReleaseLingering { .. }) if !self.leading => {
+                return send_answer(asked, &Err(context!(self).not_leader()), effects);
+            }
+            MdsRequest::SmallFile(Release { inode, lease } | ReleaseLingering { inode, lease }) => {
+                if matches!(call.request, MdsRequest::SmallFile(ReleaseLingering { .. })) {
+                    self.directory_leases.linger(now.mono, call.session, inode);
+                }
+                self.directory_leases.release(call.session, lease);
+                send_answer(asked, &Ok(MdsReply::Done), effects);
+                return self.retry_parked_calls(now, effects);
+            }
+            _ if !self.leading || self.meta.level() < Level::PACKS => {
+                return self.start_call(now, asked, call, effects);
+            }
+            _ => {}
+        }
+        let mut access = Access::of(&call, &self.meta);
+        if let Some(root) = access.snapshot_of {
+            access.reads.extend(self.directory_leases.exclusive(now.mono).filter(|it| self.meta.is_in_root(root, *it)));
+        }
+        match self.directory_leases.obstacles(now.mono, &access) {
+            None => {
+                // The answer may come before `start_call` returns.
+                self.directory_leases.begin(asked, access);
+                self.start_call(now, asked, call, effects);
+            }
+            Some(recalls) => {
+                for (session, push) in recalls {
+                    self.calls.push(Recipient::Session(session), &push, effects);
+                }
+                self.directory_leases.park(asked, call, access);
+            }
+        }
     }
-}
 
-/// Adds a lease to the answer of a call that asked for one.
-pub(crate) fn grant(core: &mut MdsCore, now: Now, asked: Asked, call: &Call, answer: &mut Answer) {
-    if let MdsRequest::SmallFile(SmallFileRequest::Lease { inode, .. }) = call.request
-        && let Ok(MdsReply::SmallFile(SmallFileReply::Described(description))) = answer
-        && core.leading
-        && core.meta.session_alive(call.session)
-    {
-        core.calls.bind_session(call.session, asked.link);
-        core.directory_leases.grant(now.mono, call.session, inode, description);
+    /// Ends the leases whose term is over, and looks at the calls that wait.
+    pub(crate) fn retry_parked_calls(&mut self, now: Now, effects: &mut Effects) {
+        for (asked, call) in self.directory_leases.unpark(now.mono) {
+            self.admit_call(now, asked, call, effects);
+        }
     }
 }

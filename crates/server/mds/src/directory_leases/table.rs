@@ -320,6 +320,11 @@ impl DirectoryLeases {
     pub fn abandon(&mut self) -> Vec<Asked> {
         std::mem::take(self).parked.into_iter().map(|(asked, ..)| asked).collect()
     }
+
+    pub fn check(&self) {
+        assert!(self.under_way.is_empty() || !self.changing.is_empty(), "D1: a running call has marked no inode");
+        assert!(self.covers.is_empty() || !self.leases.is_empty(), "an inode is covered without a lease");
+    }
 }
 
 impl Access {

@@ -3,12 +3,15 @@
 //! Servers that do not reach the leader go round the other metadata servers, and those tell the leader whom they heard.
 
 use super::{QUIET, SERVER_SILENT};
-use crate::core::MdsCore;
+use crate::context::Context;
+use crate::group::send_report;
+use crate::liveness::Liveness;
+use cairn_consensus::Consensus;
 use cairn_meta::Command;
 use cairn_stdx::planted;
-use cairn_types::{CsId, Duration, HostId, Instant, Level, MdsId};
+use cairn_types::{CsId, Duration, HostId, Instant, Level, MdsId, NodeId};
 use cairn_wire::mds::{CsInfo, CsState, LIST_MAX, Location};
-use cairn_wire::{Effects, Now};
+use cairn_wire::{Effects, LinkId, Now};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The source of the report in which a follower names the chunk servers that have asked it.
@@ -74,64 +77,99 @@ pub(super) fn domain_of(place: &Location) -> ([&str; 4], Option<HostId>) {
     ([&place.site, &place.room, &place.row, &place.rack], place.rack.is_empty().then_some(place.host))
 }
 
-/// Engages or releases the brake. `has_suspects`: a verdict is due for silence alone. True while it is on.
-pub(super) fn look(core: &mut MdsCore, now: Now, has_suspects: bool, effects: &mut Effects) -> bool {
-    let liveness = &mut core.liveness;
-    if (matches!(liveness.brake.phase, Phase::Off) && !has_suspects) || planted!("mass_silence_convicts") {
-        return false;
-    }
-    let mut infos = core.meta.cs_infos();
-    infos.retain(|info| {
-        let is_recent = now.mono <= liveness.servers[&info.cs].heard + TOGETHER;
-        info.state.serves() || (info.state == CsState::Inactive && is_recent)
-    });
-    let is_quiet = |info: &&CsInfo| {
-        let server = &liveness.servers[&info.cs];
-        now.mono > server.heard + QUIET && !server.is_reported()
-    };
-    let quiet: Vec<&CsInfo> = infos.iter().filter(is_quiet).collect();
-    let domains: BTreeSet<_> = quiet.iter().map(|info| domain_of(&info.location)).collect();
-    let is_mass = quiet.len() >= MASS_MIN && 3 * quiet.len() > infos.len() && domains.len() > 1;
-    let are_returning = now.mono <= liveness.last_arrival + SERVER_SILENT;
-    match liveness.brake.phase {
-        Phase::Off if is_mass => {
-            liveness.brake.phase = Phase::Until(now.mono + TERM);
-            liveness.brake.witnessed.clear();
-            let silent = quiet.len() as u32;
-            let servers = infos.len() as u32;
-            let seconds = TERM.as_secs() as u32;
-            if core.meta.level() >= Level::BRAKES {
-                core.propose_own(&Command::MassSilence { silent, servers, seconds, wall_ns: now.wall_ns });
-            } else {
-                effects.log.push(format!("{silent} of {servers} chunk servers are silent: waiting up to {seconds} s"));
-            }
+impl Liveness {
+    /// Engages or releases the brake. `has_suspects`: a verdict is due for silence alone. True while it is on.
+    pub(super) fn update_brake(
+        &mut self,
+        context: &mut Context<'_>,
+        now: Now,
+        has_suspects: bool,
+        effects: &mut Effects,
+    ) -> bool {
+        if (matches!(self.brake.phase, Phase::Off) && !has_suspects) || planted!("mass_silence_convicts") {
+            return false;
         }
-        Phase::Until(end) if now.mono >= end || !(is_mass || are_returning) => liveness.brake.phase = Phase::Spent,
-        Phase::Until(_) if !are_returning => hand_over(core, now.mono, &quiet, effects),
-        Phase::Spent if quiet.iter().all(|info| !info.state.serves()) => liveness.brake.phase = Phase::Off,
-        _ => {}
+        let mut infos = context.meta.cs_infos();
+        infos.retain(|info| {
+            let is_recent = now.mono <= self.servers[&info.cs].heard + TOGETHER;
+            info.state.serves() || (info.state == CsState::Inactive && is_recent)
+        });
+        let is_quiet = |info: &&CsInfo| {
+            let server = &self.servers[&info.cs];
+            now.mono > server.heard + QUIET && !server.is_reported()
+        };
+        let quiet: Vec<&CsInfo> = infos.iter().filter(is_quiet).collect();
+        let domains: BTreeSet<_> = quiet.iter().map(|info| domain_of(&info.location)).collect();
+        let is_mass = quiet.len() >= MASS_MIN && 3 * quiet.len() > infos.len() && domains.len() > 1;
+        let are_returning = now.mono <= self.last_arrival + SERVER_SILENT;
+        match self.brake.phase {
+            Phase::Off if is_mass => {
+                self.brake.phase = Phase::Until(now.mono + TERM);
+                self.brake.witnessed.clear();
+                let silent = quiet.len() as u32;
+                let servers = infos.len() as u32;
+                let seconds = TERM.as_secs() as u32;
+                if context.meta.level() >= Level::BRAKES {
+                    context.propose_own(&Command::MassSilence { silent, servers, seconds, wall_ns: now.wall_ns });
+                } else {
+                    effects
+                        .log
+                        .push(format!("{silent} of {servers} chunk servers are silent: waiting up to {seconds} s"));
+                }
+            }
+            Phase::Until(end) if now.mono >= end || !(is_mass || are_returning) => self.brake.phase = Phase::Spent,
+            Phase::Until(_) if !are_returning => {
+                self.transfer_to_reachable(context.consensus, now.mono, &quiet, effects)
+            }
+            Phase::Spent if quiet.iter().all(|info| !info.state.serves()) => self.brake.phase = Phase::Off,
+            _ => {}
+        }
+        self.brake.is_on()
     }
-    core.liveness.brake.is_on()
-}
 
-/// Leaves leading to a voter that most of the `quiet` servers reach, if there is one.
-fn hand_over(core: &mut MdsCore, now: Instant, quiet: &[&CsInfo], effects: &mut Effects) {
-    let brake = &mut core.liveness.brake;
-    let status = core.consensus.status();
-    let reached_by = |mds: MdsId| {
-        let since = quiet.iter().filter_map(|info| brake.witnessed.get(&(mds, info.cs)));
-        since.filter(|at| now >= **at + LOST_AFTER).count()
-    };
-    let voters = status.peers.iter().filter(|peer| peer.active && status.members.voters.contains_key(&peer.id));
-    let best = voters.map(|peer| (reached_by(peer.id), peer.id)).max();
-    if let Some((count, next)) = best.filter(|(count, _)| 2 * count > quiet.len())
-        && brake.handed_over.is_none_or(|at| now >= at + HAND_OVER_PAUSE)
-        && core.consensus.transfer_leader(next).is_ok()
-    {
-        brake.handed_over = Some(now);
-        effects.log.push(format!(
-            "{count} chunk servers reach {next} but not this server: transferring leadership; check the network of \
-             this host"
-        ));
+    /// Leaves leading to a voter that most of the `quiet` servers reach, if there is one.
+    fn transfer_to_reachable(
+        &mut self,
+        consensus: &mut Consensus,
+        now: Instant,
+        quiet: &[&CsInfo],
+        effects: &mut Effects,
+    ) {
+        let brake = &mut self.brake;
+        let status = consensus.status();
+        let reached_by = |mds: MdsId| {
+            let since = quiet.iter().filter_map(|info| brake.witnessed.get(&(mds, info.cs)));
+            since.filter(|at| now >= **at + LOST_AFTER).count()
+        };
+        let voters = status.peers.iter().filter(|peer| peer.active && status.members.voters.contains_key(&peer.id));
+        let best = voters.map(|peer| (reached_by(peer.id), peer.id)).max();
+        if let Some((count, next)) = best.filter(|(count, _)| 2 * count > quiet.len())
+            && brake.handed_over.is_none_or(|at| now >= at + HAND_OVER_PAUSE)
+            && consensus.transfer_leader(next).is_ok()
+        {
+            brake.handed_over = Some(now);
+            effects.log.push(format!(
+                "{count} chunk servers reach {next} but not this server: transferring leadership; check the network of \
+                 this host"
+            ));
+        }
+    }
+
+    /// Tells the leader which chunk servers have asked here. It needs that when they do not reach it.
+    pub fn report_callers(&mut self, context: &Context<'_>, effects: &mut Effects) {
+        let callers = self.brake.take_callers();
+        let link = context.leader_link();
+        if let Some(link) = link.filter(|link| !callers.is_empty() && context.calls.level(*link) >= Some(Level::BRAKES))
+        {
+            send_report(link, CALLERS_REPORT, cairn_wire::encode(&callers), effects);
+        }
+    }
+
+    pub fn callers_reported(&mut self, context: &Context<'_>, now: Now, link: LinkId, body: &[u8]) {
+        let callers = cairn_wire::decode::<Vec<CsId>>("callers", body);
+        if let (Some(NodeId::Mds(mds)), Ok(callers)) = (context.calls.peer(link), callers) {
+            let known = callers.into_iter().filter(|cs| context.meta.cs_state(*cs).is_some());
+            self.brake.witnessed(now.mono, mds, known);
+        }
     }
 }

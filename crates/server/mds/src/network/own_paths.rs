@@ -1,7 +1,12 @@
 //! The leader judges its own network, and hands over to a follower that its users reach.
 
 use super::directory::HostKey;
-use crate::core::MdsCore;
+use crate::context::Context;
+use crate::core::MdsConfig;
+use crate::group::Group;
+use crate::liveness::Liveness;
+use crate::network::Network;
+use cairn_meta::Meta;
 use cairn_stdx::planted;
 use cairn_types::{ClientId, CsId, Duration, Instant, MdsId, NodeId};
 use cairn_wire::mds::network::{ProbeOutcome, Report};
@@ -48,65 +53,66 @@ impl OwnPaths {
     }
 }
 
-impl MdsCore {
-    fn own_node(&self) -> NodeId {
-        NodeId::Mds(self.config.id)
-    }
-
-    pub(super) fn look_at_own_paths(&mut self, now: Now, effects: &mut Effects) {
-        let peers = self.consensus.status().peers;
-        let active = peers.iter().filter(|peer| peer.active && peer.id != self.config.id);
-        self.network.own_paths.active = active.map(|peer| peer.id).collect();
-        self.look_at_listener(now.mono);
-        self.record_own_probes(now);
-        self.probe_followers(now.mono, effects);
-        let own_paths = &self.network.own_paths;
+impl Network {
+    pub(super) fn look_at_own_paths(
+        &mut self,
+        context: &mut Context<'_>,
+        liveness: &Liveness,
+        now: Now,
+        effects: &mut Effects,
+    ) {
+        let peers = context.consensus.status().peers;
+        let active = peers.iter().filter(|peer| peer.active && peer.id != context.config.id);
+        self.own_paths.active = active.map(|peer| peer.id).collect();
+        self.look_at_listener(context.group, now.mono);
+        self.record_own_probes(context, liveness, now);
+        self.probe_followers(context, now.mono, effects);
+        let own_paths = &self.own_paths;
         if now.mono < own_paths.handed_over + own_paths.pause || planted!("unreachable_leader_stays") {
             return;
         }
-        let Some((next, why)) = self.better_leader(now.mono) else { return };
-        if self.consensus.transfer_leader(next).is_ok() {
-            self.network.own_paths.note_hand_over(now.mono);
+        let Some((next, why)) = self.better_leader(context, now.mono) else { return };
+        if context.consensus.transfer_leader(next).is_ok() {
+            self.own_paths.note_hand_over(now.mono);
             effects.log.push(format!("{why}: transferring leadership to {next}; check the network of this host"));
         }
     }
 
     /// Behind a closed port no report and no relay arrives, and Raft goes on over the links that the leader opened.
-    fn look_at_listener(&mut self, now: Instant) {
-        let own_paths = &mut self.network.own_paths;
+    fn look_at_listener(&mut self, group: &Group, now: Instant) {
+        let own_paths = &mut self.own_paths;
         let followers = &own_paths.active;
-        let is_closed = followers.len() > 1 && followers.iter().all(|mds| self.group.fails_to_connect(*mds));
+        let is_closed = followers.len() > 1 && followers.iter().all(|mds| group.fails_to_connect(*mds));
         own_paths.closed_since = is_closed.then(|| own_paths.closed_since.unwrap_or(now));
     }
 
     /// Runs on a follower too, which may have probes left from its time as the leader.
-    pub(crate) fn expire_own_probes(&mut self, now: Instant, effects: &mut Effects) {
-        let prober = &mut self.network.own_paths.prober;
+    pub fn expire_own_probes(&mut self, now: Instant, effects: &mut Effects) {
+        let prober = &mut self.own_paths.prober;
         prober.expire(now, false, effects);
         if let Some(deadline) = prober.wake_at() {
             effects.wake_at(deadline);
         }
     }
 
-    pub(super) fn record_own_probes(&mut self, now: Now) {
-        for (target, outcome) in self.network.own_paths.prober.take_results() {
-            let is_heard = self.hears(target, now.mono);
-            self.network.matrix.record(now.mono, (self.own_node(), target), outcome, is_heard);
+    pub(super) fn record_own_probes(&mut self, context: &Context<'_>, liveness: &Liveness, now: Now) {
+        for (target, outcome) in self.own_paths.prober.take_results() {
+            let is_heard = self.hears(context, liveness, target, now.mono);
+            self.matrix.record(now.mono, (context.config.node(), target), outcome, is_heard);
         }
     }
 
-    fn probe_followers(&mut self, now: Instant, effects: &mut Effects) {
-        let own = self.own_node();
-        let network = &mut self.network;
-        let period = if network.own_paths.is_urgent { PERIOD_URGENT } else { PERIOD };
-        let Some(server) = network.directory.get(own).filter(|_| now >= network.own_paths.probed + period) else {
+    fn probe_followers(&mut self, context: &mut Context<'_>, now: Instant, effects: &mut Effects) {
+        let own = context.config.node();
+        let period = if self.own_paths.is_urgent { PERIOD_URGENT } else { PERIOD };
+        let Some(server) = self.directory.get(own).filter(|_| now >= self.own_paths.probed + period) else {
             return;
         };
-        network.own_paths.probed = now;
-        network.own_paths.is_urgent = false;
-        let is_free = |target: &NodeId| network.matrix.path(own, *target).is_none_or(|path| !path.is_pending(now));
-        let followers = network.directory.metadata_servers().filter(is_free);
-        let addressed = followers.filter_map(|target| Some((target, network.directory.get(target)?.addr)));
+        self.own_paths.probed = now;
+        self.own_paths.is_urgent = false;
+        let is_free = |target: &NodeId| self.matrix.path(own, *target).is_none_or(|path| !path.is_pending(now));
+        let followers = self.directory.metadata_servers().filter(is_free);
+        let addressed = followers.filter_map(|target| Some((target, self.directory.get(target)?.addr)));
         let targets: Vec<_> = addressed.filter(|(_, addr)| addr.ip() != server.addr.ip()).collect();
         let report = Report {
             reporter: own,
@@ -116,25 +122,26 @@ impl MdsCore {
             is_relayed: false,
             wants_witnesses: false,
         };
-        network.matrix.hear(now, server.host, &report);
-        network.matrix.note_assigned(now, own, &targets, &network.directory);
+        self.matrix.hear(now, server.host, &report);
+        self.matrix.note_assigned(now, own, &targets, &self.directory);
         for target in targets {
-            network.own_paths.prober.start(self.group.new_link(), target, now + PROBE_TIME_MAX, effects);
+            self.own_paths.prober.start(context.group.new_link(), target, now + PROBE_TIME_MAX, effects);
         }
     }
 
     /// The voter to hand over to, and why.
-    fn better_leader(&self, now: Instant) -> Option<(MdsId, String)> {
-        let loses_large = self.loses_large_packets();
-        let unreached = self.hosts_that_fail_leader(now);
-        let is_closed = self.network.own_paths.closed_since.is_some_and(|since| now >= since + CONNECT_TIME);
+    fn better_leader(&self, context: &Context<'_>, now: Instant) -> Option<(MdsId, String)> {
+        let loses_large = self.loses_large_packets(context.config);
+        let unreached = self.hosts_that_fail_leader(context.config, now);
+        let is_closed = self.own_paths.closed_since.is_some_and(|since| now >= since + CONNECT_TIME);
         if !loses_large && !is_closed && unreached.is_empty() {
             return None;
         }
-        let status = self.consensus.status();
+        let status = context.consensus.status();
         let voters = status.peers.iter().filter(|peer| status.members.voters.contains_key(&peer.id));
-        let candidates = voters.filter(|peer| self.network.own_paths.active.contains(&peer.id));
-        let ranked = candidates.map(|peer| (self.count_reaching(peer.id, &unreached), peer.matched, peer.id));
+        let candidates = voters.filter(|peer| self.own_paths.active.contains(&peer.id));
+        let ranked =
+            candidates.map(|peer| (self.count_reaching(context.meta, peer.id, &unreached), peer.matched, peer.id));
         let (reached_by, _, next) = ranked.max()?;
         if is_closed {
             return Some((next, "the other metadata servers cannot connect to this one".to_owned()));
@@ -147,23 +154,22 @@ impl MdsCore {
     }
 
     /// True when that is so on the paths to several followers, and to all that answer.
-    fn loses_large_packets(&self) -> bool {
-        let active = self.network.own_paths.active.iter();
-        let paths: Vec<_> =
-            active.filter_map(|mds| self.network.matrix.path(self.own_node(), NodeId::Mds(*mds))).collect();
+    fn loses_large_packets(&self, config: &MdsConfig) -> bool {
+        let active = self.own_paths.active.iter();
+        let paths: Vec<_> = active.filter_map(|mds| self.matrix.path(config.node(), NodeId::Mds(*mds))).collect();
         paths.len() > 1 && paths.iter().all(|path| path.outcome() == Some(ProbeOutcome::LargeLost))
     }
 
     /// The hosts whose probes of this leader keep failing, if they are several and more than those whose probes pass.
-    fn hosts_that_fail_leader(&self, now: Instant) -> BTreeSet<HostKey> {
-        let matrix = &self.network.matrix;
-        let confirmed = || matrix.failing_to(self.own_node()).filter(|(_, path)| path.is_confirmed());
+    fn hosts_that_fail_leader(&self, config: &MdsConfig, now: Instant) -> BTreeSet<HostKey> {
+        let matrix = &self.matrix;
+        let confirmed = || matrix.failing_to(config.node()).filter(|(_, path)| path.is_confirmed());
         let failing: BTreeSet<HostKey> = confirmed().map(|(_, path)| path.from).collect();
         let since = confirmed().map(|(_, path)| path.fails_since).min().unwrap_or(now);
         if failing.len() < 2 || now < since + POLL_TIME {
             return BTreeSet::new();
         }
-        let to_leader = matrix.reporters().filter_map(|(_, reporter)| reporter.paths.get(&self.own_node()));
+        let to_leader = matrix.reporters().filter_map(|(_, reporter)| reporter.paths.get(&config.node()));
         let passed =
             to_leader.filter(|path| path.has_passed_since(since.max(super::matrix::earlier(now, 2 * POLL_TIME))));
         let passing: BTreeSet<HostKey> = passed.map(|path| path.from).collect();
@@ -171,53 +177,63 @@ impl MdsCore {
     }
 
     /// How many of `hosts` reach a follower, or are its own.
-    fn count_reaching(&self, mds: MdsId, hosts: &BTreeSet<HostKey>) -> usize {
+    fn count_reaching(&self, meta: &Meta, mds: MdsId, hosts: &BTreeSet<HostKey>) -> usize {
         let target = NodeId::Mds(mds);
-        let paths = self.network.matrix.reporters().filter_map(|(_, reporter)| reporter.paths.get(&target));
+        let paths = self.matrix.reporters().filter_map(|(_, reporter)| reporter.paths.get(&target));
         let passed = paths.filter(|path| path.outcome() == Some(ProbeOutcome::Passed)).map(|path| path.from);
-        let reaching: BTreeSet<HostKey> = passed.chain(self.host_of(target)).collect();
+        let reaching: BTreeSet<HostKey> = passed.chain(self.host_of(meta, target)).collect();
         reaching.intersection(hosts).count()
     }
 
     /// True while the silence of a session may be this leader's own fault.
-    pub(crate) fn doubts_itself(&self, now: Instant) -> bool {
+    pub fn doubts_itself(&self, context: &Context<'_>, liveness: &Liveness, now: Instant) -> bool {
         if planted!("leader_ends_sessions_in_doubt") {
             return false;
         }
-        let is_in_trouble = self.loses_large_packets() || !self.hosts_that_fail_leader(now).is_empty();
+        let is_in_trouble =
+            self.loses_large_packets(context.config) || !self.hosts_that_fail_leader(context.config, now).is_empty();
         let has_just_begun = || {
-            let own = self.own_node();
-            let mut failing = self.network.matrix.failing().filter(|(node, target, _)| *node == own || *target == own);
+            let own = context.config.node();
+            let mut failing = self.matrix.failing().filter(|(node, target, _)| *node == own || *target == own);
             failing.all(|(_, _, path)| now < path.fails_since + DOUBT_MAX)
         };
-        self.liveness.brake.is_on() || self.has_lost_most_hosts(now) || (is_in_trouble && has_just_begun())
+        liveness.is_brake_on()
+            || self.has_lost_most_hosts(context, liveness, now)
+            || (is_in_trouble && has_just_begun())
     }
 
     /// True when this leader shares the host of a client that accuses `cs`, and hears no chunk server elsewhere.
     /// That it does not hear `cs` either is then no second opinion.
-    pub(crate) fn is_isolated_with(&mut self, client: ClientId, cs: CsId, now: Instant) -> bool {
-        self.network.directory.refresh(now, &self.meta);
-        let directory = &self.network.directory;
-        let Some(own) = directory.get(self.own_node()) else { return false };
+    pub fn is_isolated_with(
+        &mut self,
+        context: &Context<'_>,
+        liveness: &Liveness,
+        client: ClientId,
+        cs: CsId,
+        now: Instant,
+    ) -> bool {
+        self.directory.refresh(now, context.meta);
+        let directory = &self.directory;
+        let Some(own) = directory.get(context.config.node()) else { return false };
         let is_remote = |node: NodeId| directory.get(node).is_some_and(|server| server.addr.ip() != own.addr.ip());
-        if self.host_of(NodeId::Client(client)) != Some(own.host) || !is_remote(NodeId::Cs(cs)) {
+        if self.host_of(context.meta, NodeId::Client(client)) != Some(own.host) || !is_remote(NodeId::Cs(cs)) {
             return false;
         }
-        let mut servers = self.meta.servers().map(|(other, _)| NodeId::Cs(other));
-        !servers.any(|node| is_remote(node) && self.hears(node, now))
+        let mut servers = context.meta.servers().map(|(other, _)| NodeId::Cs(other));
+        !servers.any(|node| is_remote(node) && self.hears(context, liveness, node, now))
     }
 
     /// True when several storage hosts have fallen silent lately, and more than are still heard on other hosts.
-    fn has_lost_most_hosts(&self, now: Instant) -> bool {
-        let own_host = self.host_of(self.own_node());
+    fn has_lost_most_hosts(&self, context: &Context<'_>, liveness: &Liveness, now: Instant) -> bool {
+        let own_host = self.host_of(context.meta, context.config.node());
         let mut heard_count = 0;
         let mut lost_count = 0;
-        for host in self.network.directory.hosts().iter().filter(|host| Some(host.key) != own_host) {
+        for host in self.directory.hosts().iter().filter(|host| Some(host.key) != own_host) {
             let chunk_servers =
                 || host.servers.iter().filter_map(|node| if let NodeId::Cs(cs) = node { Some(*cs) } else { None });
-            if chunk_servers().any(|cs| self.hears(NodeId::Cs(cs), now)) {
+            if chunk_servers().any(|cs| self.hears(context, liveness, NodeId::Cs(cs), now)) {
                 heard_count += 1;
-            } else if chunk_servers().any(|cs| self.liveness.fell_silent_within(cs, now, DOUBT_MAX)) {
+            } else if chunk_servers().any(|cs| liveness.fell_silent_within(cs, now, DOUBT_MAX)) {
                 lost_count += 1;
             }
         }

@@ -4,6 +4,7 @@
 //! of calls and the end of a link need no special case.
 
 use crate::calls::{Asked, send_answer};
+use crate::context::Context;
 use crate::core::MdsCore;
 use cairn_stdx::planted;
 use cairn_types::{ClientId, Duration, Instant, Level, MdsId, NodeId};
@@ -35,7 +36,7 @@ struct Relay {
 }
 
 #[derive(Default)]
-pub(super) struct Relays {
+pub(crate) struct Relays {
     /// By the links of their callers.
     by_caller: BTreeMap<LinkId, Relay>,
     /// The caller's link for each link to the leader.
@@ -49,6 +50,49 @@ impl Relays {
         assert_eq!(self.by_caller.len(), self.callers.len(), "each relay has two links");
         Some(relay)
     }
+
+    pub(super) fn begin_relay(
+        &mut self,
+        context: &mut Context<'_>,
+        now: Now,
+        link: LinkId,
+        unreachable: &[SocketAddr],
+        effects: &mut Effects,
+    ) {
+        let leader = context.consensus.status().leader.filter(|leader| *leader != context.config.id);
+        let Some((leader, addr)) = leader.zip(context.leader_addr()) else { return };
+        let Some((caller, level)) = context.calls.peer(link).zip(context.calls.level(link)) else { return };
+        let is_possible =
+            context.meta.level() >= LEVEL && context.group.reaches(leader) && self.by_caller.len() < RELAYS_MAX;
+        if !is_possible || !unreachable.contains(&addr) || planted!("follower_does_not_relay") {
+            return;
+        }
+        let upstream = context.group.new_link();
+        let state = State::Connecting { deadline: now.mono + CONNECT_TIME_MAX, queue: Vec::new() };
+        self.by_caller.insert(link, Relay { upstream, leader, caller, level, state });
+        self.callers.insert(upstream, link);
+        effects.net.push(NetEffect::Connect { link: upstream, addr });
+        context.idle.note_activity(now);
+    }
+
+    fn upstream_up(&mut self, link: LinkId, effects: &mut Effects) {
+        let relay = self.by_caller.get_mut(&link).expect("both maps name the same relays");
+        let State::Connecting { queue, .. } = std::mem::replace(&mut relay.state, State::Up) else {
+            unreachable!("a link comes up once")
+        };
+        let request = MdsRequest::Network(NetworkRequest::Relayed { caller: relay.caller, level: relay.level });
+        let call = Call { session: ClientId(0), sequence: 0, acknowledged: 0, wall_ns: 0, request };
+        effects.send(relay.upstream, FrameKind::MdsCall, RELAY_ID, cairn_wire::encode(&call));
+        send_answer(Asked { link, id: RELAY_ID }, &Ok(MdsReply::Done), effects);
+        for frame in queue {
+            forward(relay.upstream, frame, effects);
+        }
+    }
+
+    pub fn check(&self) {
+        assert_eq!(self.by_caller.len(), self.callers.len(), "each relay has two links");
+        assert!(self.by_caller.len() <= RELAYS_MAX, "{} links are relayed", self.by_caller.len());
+    }
 }
 
 fn forward(link: LinkId, frame: Frame, effects: &mut Effects) {
@@ -56,38 +100,20 @@ fn forward(link: LinkId, frame: Frame, effects: &mut Effects) {
 }
 
 impl MdsCore {
-    pub(super) fn begin_relay(&mut self, now: Now, link: LinkId, unreachable: &[SocketAddr], effects: &mut Effects) {
-        let leader = self.consensus.status().leader.filter(|leader| *leader != self.config.id);
-        let Some((leader, addr)) = leader.zip(self.leader_addr()) else { return };
-        let Some((caller, level)) = self.calls.peer(link).zip(self.calls.level(link)) else { return };
-        let relays = &mut self.network.relays;
-        let is_possible =
-            self.meta.level() >= LEVEL && self.group.reaches(leader) && relays.by_caller.len() < RELAYS_MAX;
-        if !is_possible || !unreachable.contains(&addr) || planted!("follower_does_not_relay") {
-            return;
-        }
-        let upstream = self.group.new_link();
-        let state = State::Connecting { deadline: now.mono + CONNECT_TIME_MAX, queue: Vec::new() };
-        relays.by_caller.insert(link, Relay { upstream, leader, caller, level, state });
-        relays.callers.insert(upstream, link);
-        effects.net.push(NetEffect::Connect { link: upstream, addr });
-        self.stay_alert(now);
-    }
-
     /// Takes the events of the links of relays, and returns all others.
     pub(super) fn relay_event(&mut self, now: Now, event: NetEvent, effects: &mut Effects) -> Option<NetEvent> {
-        if let Some(link) = self.network.relays.callers.get(&event.link()).copied() {
+        if let Some(link) = self.relays.callers.get(&event.link()).copied() {
             match event {
-                NetEvent::Up { .. } => self.upstream_up(link, effects),
+                NetEvent::Up { .. } => self.relays.upstream_up(link, effects),
                 NetEvent::Frame { frame, .. } => forward(link, frame, effects),
                 NetEvent::Down { .. } => self.end_relay(now, link, effects),
             }
             return None;
         }
-        let Some(relay) = self.network.relays.by_caller.get_mut(&event.link()) else { return Some(event) };
+        let Some(relay) = self.relays.by_caller.get_mut(&event.link()) else { return Some(event) };
         let NetEvent::Frame { link, frame } = event else {
             effects.net.push(NetEffect::Close { link: relay.upstream });
-            self.network.relays.remove(event.link());
+            self.relays.remove(event.link());
             return Some(event);
         };
         match &mut relay.state {
@@ -102,23 +128,9 @@ impl MdsCore {
         None
     }
 
-    fn upstream_up(&mut self, link: LinkId, effects: &mut Effects) {
-        let relay = self.network.relays.by_caller.get_mut(&link).expect("both maps name the same relays");
-        let State::Connecting { queue, .. } = std::mem::replace(&mut relay.state, State::Up) else {
-            unreachable!("a link comes up once")
-        };
-        let request = MdsRequest::Network(NetworkRequest::Relayed { caller: relay.caller, level: relay.level });
-        let call = Call { session: ClientId(0), sequence: 0, acknowledged: 0, wall_ns: 0, request };
-        effects.send(relay.upstream, FrameKind::MdsCall, RELAY_ID, cairn_wire::encode(&call));
-        send_answer(Asked { link, id: RELAY_ID }, &Ok(MdsReply::Done), effects);
-        for frame in queue {
-            forward(relay.upstream, frame, effects);
-        }
-    }
-
     /// A caller whose calls have not left this server gets its answers here. Any other has to send them again.
     fn end_relay(&mut self, now: Now, link: LinkId, effects: &mut Effects) {
-        let relay = self.network.relays.remove(link).expect("it is relayed");
+        let relay = self.relays.remove(link).expect("it is relayed");
         effects.net.push(NetEffect::Close { link: relay.upstream });
         let State::Connecting { queue, .. } = relay.state else { return self.close(link, effects) };
         for frame in queue {
@@ -128,7 +140,7 @@ impl MdsCore {
 
     /// Ends the relays to a server that no longer leads or does not answer.
     pub(crate) fn look_at_relays(&mut self, now: Now, effects: &mut Effects) {
-        if self.network.relays.by_caller.is_empty() {
+        if self.relays.by_caller.is_empty() {
             return;
         }
         let leader = self.consensus.status().leader;
@@ -137,7 +149,7 @@ impl MdsCore {
             State::Connecting { deadline, .. } => now.mono >= deadline,
             State::Up => false,
         };
-        let ended = self.network.relays.by_caller.iter().filter(|(_, relay)| is_over(relay));
+        let ended = self.relays.by_caller.iter().filter(|(_, relay)| is_over(relay));
         for link in ended.map(|(link, _)| *link).collect::<Vec<_>>() {
             self.end_relay(now, link, effects);
         }

@@ -1,7 +1,8 @@
 //! The answer to [`cairn_wire::mds::network::NetworkRequest::Status`].
 
 use super::directory::HostKey;
-use crate::core::MdsCore;
+use crate::network::Network;
+use cairn_meta::Meta;
 use cairn_stdx::ColdSort;
 use cairn_types::{Instant, NodeId};
 use cairn_wire::mds::network::{Fault, Host, NetworkStatus, Path, ProbeOutcome, Stall};
@@ -15,9 +16,9 @@ const STALLS_MAX: usize = 256;
 /// The positions of the hosts in the status.
 type Positions = BTreeMap<HostKey, u32>;
 
-impl MdsCore {
-    pub(super) fn network_status(&self, now: Instant) -> NetworkStatus {
-        let mut hosts: Vec<(HostKey, Host)> = self.known_hosts(now).into_iter().collect();
+impl Network {
+    pub(super) fn network_status(&self, meta: &Meta, now: Instant) -> NetworkStatus {
+        let mut hosts: Vec<(HostKey, Host)> = self.known_hosts(meta, now).into_iter().collect();
         hosts.cold_sort_by(|(_, one), (_, other)| one.name.cmp(&other.name));
         let positions: Positions = hosts.iter().map(|(key, _)| *key).zip(0..).collect();
         let mut paths = self.host_paths(now, &positions);
@@ -27,18 +28,18 @@ impl MdsCore {
             hosts: hosts.into_iter().map(|(_, host)| host).collect(),
             paths,
             is_truncated,
-            faults: self.network.faults.iter().filter_map(|fault| self.fault_status(fault, &positions)).collect(),
-            stalls: self.stalls(now, &positions),
+            faults: self.faults.iter().filter_map(|fault| self.fault_status(fault, &positions)).collect(),
+            stalls: self.stalls(meta, now, &positions),
         }
     }
 
-    fn known_hosts(&self, now: Instant) -> BTreeMap<HostKey, Host> {
+    fn known_hosts(&self, meta: &Meta, now: Instant) -> BTreeMap<HostKey, Host> {
         let named = |name: &str| Host { name: name.to_owned(), is_relayed: false };
         let mut hosts: BTreeMap<HostKey, Host> =
-            self.network.directory.hosts().iter().map(|host| (host.key, named(&host.name))).collect();
-        for (node, reporter) in self.network.matrix.reporters() {
+            self.directory.hosts().iter().map(|host| (host.key, named(&host.name))).collect();
+        for (node, reporter) in self.matrix.reporters() {
             if let NodeId::Client(client) = node
-                && let Some((_, name)) = self.meta.session_host(client)
+                && let Some((_, name)) = meta.session_host(client)
             {
                 hosts.entry(reporter.host).or_insert_with(|| named(name));
             }
@@ -52,7 +53,7 @@ impl MdsCore {
     fn host_paths(&self, now: Instant, positions: &Positions) -> Vec<Path> {
         let rank = |path: &Path| (path.outcome == ProbeOutcome::Passed, path.age_seconds);
         let mut latest: BTreeMap<(u32, u32), Path> = BTreeMap::new();
-        for (_, _, probed) in self.network.matrix.paths() {
+        for (_, _, probed) in self.matrix.paths() {
             // A server that has stopped says nothing of the path to its host.
             let result = probed.result.filter(|_| probed.failures > 0 || !probed.has_failed());
             let ends = positions.get(&probed.from).zip(positions.get(&probed.to));
@@ -69,7 +70,7 @@ impl MdsCore {
     }
 
     fn fault_status(&self, fault: &super::Fault, positions: &Positions) -> Option<Fault> {
-        let directory = &self.network.directory;
+        let directory = &self.directory;
         let servers = fault.targets().into_iter().filter_map(|node| Some((node, directory.get(node)?.addr)));
         let mut peers: Vec<u32> = fault.peers.iter().filter_map(|peer| positions.get(peer).copied()).collect();
         peers.sort_unstable();
@@ -82,14 +83,14 @@ impl MdsCore {
         })
     }
 
-    fn stalls(&self, now: Instant, positions: &Positions) -> Vec<Stall> {
-        let mut waiting: Vec<_> = self.network.matrix.stalls(now).collect();
+    fn stalls(&self, meta: &Meta, now: Instant, positions: &Positions) -> Vec<Stall> {
+        let mut waiting: Vec<_> = self.matrix.stalls(now).collect();
         waiting.cold_sort_by_key(|(_, request)| Reverse(request.seconds));
         let stalls = waiting.into_iter().take(STALLS_MAX).filter_map(|(client, request)| {
             Some(Stall {
-                host: *positions.get(&self.host_of(NodeId::Client(client))?)?,
-                purpose: self.meta.session_purpose(client)?.to_owned(),
-                subject: self.meta.describe_volume(request.volume),
+                host: *positions.get(&self.host_of(meta, NodeId::Client(client))?)?,
+                purpose: meta.session_purpose(client)?.to_owned(),
+                subject: meta.describe_volume(request.volume),
                 seconds: request.seconds,
             })
         });
