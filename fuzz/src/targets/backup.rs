@@ -7,6 +7,7 @@ use cairn_mds::backup_file::{BackupHeader, BackupWriter, read};
 use cairn_meta::recover::recover;
 use cairn_meta::{BaseKv, MemKv};
 use cairn_stdx::checksum::crc64;
+use cairn_types::Timestamp;
 
 pub const TARGET: Target = Target {
     name: "backup",
@@ -68,7 +69,13 @@ fn seal(bytes: &mut [u8]) {
 }
 
 fn file(state: &MemKv, per_block: usize) -> Vec<u8> {
-    let header = BackupHeader { cluster: samples::CLUSTER, name: "stor1".into(), index: 900, term: 4, wall_ns: 77 };
+    let header = BackupHeader {
+        cluster: samples::CLUSTER,
+        name: "stor1".into(),
+        index: 900,
+        term: 4,
+        wall_ns: Timestamp::from_nanos(77),
+    };
     let mut writer = BackupWriter::begin(Vec::new(), &header).expect("memory takes all");
     for pairs in state.scan(&[0], &[u8::MAX], usize::MAX).chunks(per_block) {
         writer.pairs(&pairs.to_vec()).expect("memory takes all");

@@ -5,7 +5,7 @@ use crate::{Bound, Seeds, Shape, Target, samples, seed};
 use cairn_cli::verbs::recover::scan;
 use cairn_meta::recover::{FoundCopy, Listing, Options, recover};
 use cairn_stdx::checksum::crc64;
-use cairn_types::{ChunkId, ChunkVersion, CsId, Epoch, HostId, VolumeId};
+use cairn_types::{ChunkId, ChunkVersion, CsId, Epoch, HostId, Timestamp, VolumeId};
 use cairn_wire::mds::{Replica, ReplicaRole};
 
 pub const TARGET: Target = Target {
@@ -38,7 +38,7 @@ pub fn options() -> Options {
         all_block_volumes: false,
         records: Vec::new(),
         removed: Default::default(),
-        wall_ns: 9,
+        wall_ns: Timestamp::from_nanos(9),
     }
 }
 

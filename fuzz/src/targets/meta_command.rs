@@ -3,7 +3,7 @@
 use crate::alloc::measured;
 use crate::{Bound, Seeds, Shape, Target, samples, script, seed, unsealed};
 use cairn_meta::{Command, MemKv, Meta};
-use cairn_types::{ClientId, CsId, HostId, InodeId, Level, MdsId};
+use cairn_types::{ClientId, CsId, HostId, InodeId, Level, MdsId, Timestamp};
 use cairn_wire::mds::*;
 use std::cell::RefCell;
 
@@ -53,7 +53,7 @@ impl World {
         let sequence = self.sequence;
         let acknowledged = self.sequence - 1;
         let call = Call { session: ClientId(session), sequence, acknowledged, wall_ns: 1, request };
-        self.command(&Command::Call { call, wall_ns: 1 })
+        self.command(&Command::Call { call, wall_ns: Timestamp::from_nanos(1) })
     }
 }
 
@@ -61,7 +61,12 @@ impl World {
 pub fn good() -> MemKv {
     let mut world = World { meta: Meta::open(MemKv::new()), index: 0, sequence: 0 };
     let first = MdsInfo { mds: MdsId(1), addr: samples::addr(7001), voter: true, repository: "/m".into() };
-    let bootstrap = Command::Bootstrap { cluster: samples::CLUSTER, name: "stor1".into(), first, wall_ns: 1 };
+    let bootstrap = Command::Bootstrap {
+        cluster: samples::CLUSTER,
+        name: "stor1".into(),
+        first,
+        wall_ns: Timestamp::from_nanos(1),
+    };
     world.command(&bootstrap).expect("a first command");
     for number in 1..=4u8 {
         let server = CsProfile {
@@ -107,7 +112,7 @@ pub fn good() -> MemKv {
     let put = MdsRequest::KvPut { key: b"key".to_vec(), value: b"value".to_vec(), expected: None };
     world.call(client.0, put).expect("a key is put");
     world
-        .command(&Command::CsSilent { cs: CsId(1028), state: CsState::Inactive, wall_ns: 1 })
+        .command(&Command::CsSilent { cs: CsId(1028), state: CsState::Inactive, wall_ns: Timestamp::from_nanos(1) })
         .expect("a server is silent");
     world.meta.checkpoint();
     world.meta.into_kv()
@@ -147,7 +152,7 @@ fn run(bytes: &[u8]) {
             }
             _ => {
                 let wall_ns = piece.iter().fold(0, |sum: u64, byte| sum << 8 | u64::from(*byte));
-                let _ = world.command(&Command::Tick { wall_ns });
+                let _ = world.command(&Command::Tick { wall_ns: Timestamp::from_nanos(wall_ns) });
             }
         }
     }
@@ -159,7 +164,7 @@ fn run(bytes: &[u8]) {
 }
 
 fn seeds() -> Seeds {
-    let wall_ns = 5;
+    let wall_ns = Timestamp::from_nanos(5);
     let mut seeds: Seeds = samples::calls()
         .into_iter()
         .map(|(name, call)| {
@@ -180,7 +185,7 @@ fn seeds() -> Seeds {
         ("own_left", Command::MdsLeft { mds: MdsId(1), wall_ns }),
         ("own_condition", condition),
         ("own_leads", Command::MdsLeads { mds: MdsId(1), term: 3, wall_ns }),
-        ("own_tick", Command::Tick { wall_ns: 1 << 50 }),
+        ("own_tick", Command::Tick { wall_ns: Timestamp::from_nanos(1 << 50) }),
     ];
     seeds.extend(own.into_iter().map(|(name, command)| seed(name, script::script([(0, &command.encode()[..])]))));
     // A life: names made, renamed, removed; a server lost; a session ended.

@@ -15,7 +15,7 @@ use cairn_mds::Base;
 use cairn_mds::disaster::TERM_MARGIN;
 use cairn_meta::recover::{Listing, Options, recover};
 use cairn_meta::{BaseKv, MemKv, Pairs};
-use cairn_types::Level;
+use cairn_types::{Level, Timestamp};
 use cairn_wire::mds::small_files::{RESERVED_INODES, SmallFileReply, SmallFileRequest};
 use cairn_wire::mds::{MdsReply, MdsRequest};
 
@@ -147,7 +147,7 @@ impl Scenario {
             all_block_volumes: true,
             removed: Default::default(),
             records: Vec::new(),
-            wall_ns: 0,
+            wall_ns: Timestamp::EPOCH,
         };
         let (state, report) = recover(&options, &listings, backup)
             .map_err(|error| broken(Invariant::I21, format!("recover: {error}")))?;

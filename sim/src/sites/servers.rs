@@ -13,7 +13,7 @@ use cairn_meta::recover::{FoundHeader, FoundRecord, Listing, Options, Report, re
 use cairn_meta::{BaseKv, MemKv};
 use cairn_stdx::Rng;
 use cairn_store::{Store, StoreConfig, StoreOptions};
-use cairn_types::{ClusterId, CsId, Duration, HostId, Level, MdsId, NodeId};
+use cairn_types::{ClusterId, CsId, Duration, HostId, Level, MdsId, NodeId, Timestamp};
 use cairn_wire::auth::ClusterKey;
 use cairn_wire::mds::{Location, MdsInfo, SessionKind};
 use std::net::SocketAddr;
@@ -121,7 +121,7 @@ impl Servers {
             all_block_volumes: false,
             removed: Default::default(),
             records,
-            wall_ns: world.local_now(self.nodes[0]).wall_ns,
+            wall_ns: world.local_now(self.nodes[0]).wall(),
         };
         let (mut state, report) =
             recover_with_layers(&options, &[listing], &headers, Some(backup)).map_err(|error| error.to_string())?;
@@ -154,7 +154,12 @@ impl Servers {
         let mut records = Vec::new();
         let mut on_pack = |pack, bytes: &[u8]| {
             for (file, pointer) in cairn_layers::packs::record::decode_all(bytes, pack) {
-                records.push(FoundRecord { file, stamp_ns: pointer.stamp_ns, pack, offset: pointer.offset });
+                records.push(FoundRecord {
+                    file,
+                    stamp_ns: Timestamp::from_nanos(pointer.stamp_ns),
+                    pack,
+                    offset: pointer.offset,
+                });
             }
         };
         let (held, headers) =

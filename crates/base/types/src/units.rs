@@ -15,6 +15,7 @@ pub const CHUNK_SIZE_DEFAULT: u64 = 64 << 20;
 
 /// A point of monotonic time in nanoseconds. The origin is arbitrary and differs between nodes: only differences count.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Debug, Serialize, Deserialize)]
+#[serde(transparent)]
 pub struct Instant(pub u64);
 
 impl Instant {

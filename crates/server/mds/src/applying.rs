@@ -58,7 +58,8 @@ impl Applying {
     }
 
     pub fn end_turn(&mut self) {
-        (self.applied_in_turn, self.read_in_turn) = (0, 0);
+        self.applied_in_turn = 0;
+        self.read_in_turn = 0;
     }
 
     /// The last entry that waits.

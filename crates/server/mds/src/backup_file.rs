@@ -5,7 +5,7 @@
 
 use crate::base::Pairs;
 use cairn_stdx::checksum::crc64;
-use cairn_types::ClusterId;
+use cairn_types::{ClusterId, Timestamp};
 use std::io::{self, Read, Write};
 use std::ops::RangeInclusive;
 
@@ -31,7 +31,7 @@ pub struct BackupHeader {
     /// Term of that entry.
     pub term: u64,
     /// When it was made.
-    pub wall_ns: u64,
+    pub wall_ns: Timestamp,
 }
 
 /// A file that is no backup, or a damaged one.
@@ -65,7 +65,7 @@ impl<W: Write> BackupWriter<W> {
         bytes.extend_from_slice(&VERSION.to_le_bytes());
         bytes.extend_from_slice(&u32::try_from(name.len()).expect("a name is short").to_le_bytes());
         bytes.extend_from_slice(&header.cluster.0);
-        for number in [header.index, header.term, header.wall_ns] {
+        for number in [header.index, header.term, header.wall_ns.as_nanos()] {
             bytes.extend_from_slice(&number.to_le_bytes());
         }
         bytes.extend_from_slice(name);
@@ -193,7 +193,13 @@ pub fn read_header(from: &mut impl Read) -> Result<BackupHeader, BackupFileError
     }
     let name = String::from_utf8(name).map_err(|_| BackupFileError::Content("the header is damaged"))?;
     let cluster = ClusterId(head[16..32].try_into().expect("sixteen bytes"));
-    Ok(BackupHeader { cluster, name, index: word(&head, 32), term: word(&head, 40), wall_ns: word(&head, 48) })
+    Ok(BackupHeader {
+        cluster,
+        name,
+        index: word(&head, 32),
+        term: word(&head, 40),
+        wall_ns: Timestamp::from_nanos(word(&head, 48)),
+    })
 }
 
 fn read_pairs(mut body: &[u8], count: u32, pairs: &mut Pairs) -> Result<(), BackupFileError> {
@@ -218,8 +224,13 @@ mod tests {
     use cairn_stdx::Rng;
 
     fn sample() -> (BackupHeader, Pairs, Vec<u8>) {
-        let header =
-            BackupHeader { cluster: ClusterId([3; 16]), name: "stor1".into(), index: 900, term: 4, wall_ns: 77 };
+        let header = BackupHeader {
+            cluster: ClusterId([3; 16]),
+            name: "stor1".into(),
+            index: 900,
+            term: 4,
+            wall_ns: Timestamp::from_nanos(77),
+        };
         let pairs: Pairs = (0u32..300).map(|n| (n.to_be_bytes().to_vec(), vec![n as u8; n as usize])).collect();
         let mut writer = BackupWriter::begin(Vec::new(), &header).unwrap();
         pairs.chunks(70).for_each(|page| writer.pairs(&page.to_vec()).unwrap());

@@ -9,7 +9,7 @@ use crate::lost_writes;
 use cairn_consensus::ProposeError;
 use cairn_meta::{Command, Recipient};
 use cairn_stdx::{FixedMap, planted};
-use cairn_types::{ClientId, CsId, Level, MdsId, NodeId};
+use cairn_types::{ClientId, CsId, Level, MdsId, NodeId, Timestamp};
 use cairn_wire::mds::clocks::ClockRequest;
 use cairn_wire::mds::network;
 use cairn_wire::mds::quotas::QuotaNews;
@@ -173,8 +173,16 @@ impl Calls {
         let prefix = cairn_wire::encode(push);
         let mut send = |link: LinkId| effects.send(link, FrameKind::MdsPush, 0, prefix.clone());
         match to {
-            Recipient::Session(client) => self.sessions.get(&client).copied().into_iter().for_each(&mut send),
-            Recipient::Cs(cs) => self.servers.get(&cs).copied().into_iter().for_each(&mut send),
+            Recipient::Session(client) => {
+                if let Some(link) = self.sessions.get(&client) {
+                    send(*link);
+                }
+            }
+            Recipient::Cs(cs) => {
+                if let Some(link) = self.servers.get(&cs) {
+                    send(*link);
+                }
+            }
             Recipient::Everyone => {
                 self.sessions.values().chain(self.servers.values()).copied().for_each(&mut send);
             }
@@ -227,7 +235,7 @@ impl MdsCore {
         }
         if let (Some(NodeId::Mds(mds)), MdsRequest::Clock(ClockRequest::Tell)) = (self.calls.peer(link), &call.request)
         {
-            return self.clocks.told(mds, call.wall_ns, now.mono);
+            return self.clocks.told(mds, Timestamp::from_nanos(call.wall_ns), now.mono);
         }
         if self.config.level >= network::LEVEL
             && let MdsRequest::Network(request) = call.request
@@ -241,7 +249,7 @@ impl MdsCore {
                 return self.address_reported(link, &body);
             }
             if source == lost_writes::REPORT {
-                return lost_writes::lost_writes_reported(&mut context!(self), now, link, &body);
+                return lost_writes::handle_report(&mut context!(self), now, link, &body);
             }
             if source == crate::liveness::CALLERS_REPORT {
                 return self.liveness.callers_reported(&context!(self), now, link, &body);
@@ -279,9 +287,11 @@ impl MdsCore {
         match &call.request {
             MdsRequest::SessionRenew if self.meta.session_alive(call.session) => {
                 self.leader_tasks.heard_session(call.session, now.mono);
-                self.clocks.note_caller(NodeId::Client(call.session), call.wall_ns, now);
+                self.clocks.note_caller(NodeId::Client(call.session), Timestamp::from_nanos(call.wall_ns), now);
             }
-            MdsRequest::CsHeartbeat { cs, .. } => self.clocks.note_caller(NodeId::Cs(*cs), call.wall_ns, now),
+            MdsRequest::CsHeartbeat { cs, .. } => {
+                self.clocks.note_caller(NodeId::Cs(*cs), Timestamp::from_nanos(call.wall_ns), now)
+            }
             MdsRequest::CsJoin { server, .. } => self.calls.joining.extend(server.cs.map(|cs| (link, cs))),
             _ => {}
         }
@@ -449,12 +459,14 @@ impl MdsCore {
             &call,
             effects,
         ) {
-            accusation.iter().for_each(|accusation| self.liveness.missed_server(accusation.cs));
+            if let Some(accusation) = &accusation {
+                self.liveness.missed_server(accusation.cs);
+            }
             self.directory_leases.end(now.mono, asked, &answer);
             return send_answer(asked, &answer, effects);
         }
         let token = self.calls.next_token();
-        let command = Command::Call { call, wall_ns: now.wall_ns };
+        let command = Command::Call { call, wall_ns: now.wall() };
         self.calls.writes.insert(token, asked);
         let error = match self.consensus.propose(token, command.encode()) {
             // Only a leader looks after what it has heard.

@@ -139,8 +139,13 @@ impl MdsCore {
         store_mut(&mut self.meta).flushed();
         self.images.move_on(&flushed, || store(&self.meta).base().reader());
         let status = self.consensus.status();
-        let live = (status.live_bytes, self.config.log.leader_live_max());
-        self.consensus.compact(kept_after(flushed.to, needed_after(&self.images, &status), live));
+        let live_max = self.config.log.leader_live_max();
+        self.consensus.compact(kept_after(
+            flushed.to,
+            needed_after(&self.images, &status),
+            status.live_bytes,
+            live_max,
+        ));
     }
 }
 
@@ -148,7 +153,7 @@ impl MdsCore {
 ///
 /// A tail stays for servers that lag a little, and what others need to catch up (`needed`) stays as long as there is
 /// room: a server that has got an image needs all that was logged since, or another image.
-fn kept_after(index: u64, needed: Option<u64>, (live, live_max): (u64, u64)) -> u64 {
+fn kept_after(index: u64, needed: Option<u64>, live: u64, live_max: u64) -> u64 {
     let tail = index.saturating_sub(LOG_TAIL_ENTRIES);
     let share = live as f64 / live_max as f64;
     match needed.filter(|needed| *needed < index) {
@@ -165,11 +170,11 @@ mod tests {
     #[test]
     fn the_log_behind_an_image_under_way_stays_as_long_as_there_is_room() {
         let max = 16 << 20;
-        assert_eq!(kept_after(100_000, None, (1 << 20, max)), 100_000 - LOG_TAIL_ENTRIES);
-        assert_eq!(kept_after(100_000, None, (6 << 20, max)), 100_000);
-        assert_eq!(kept_after(100_000, Some(50_000), (6 << 20, max)), 50_000);
-        assert_eq!(kept_after(100_000, Some(99_000), (6 << 20, max)), 100_000 - LOG_TAIL_ENTRIES);
-        assert_eq!(kept_after(100_000, Some(100_000), (6 << 20, max)), 100_000, "nobody needs it");
-        assert_eq!(kept_after(100_000, Some(50_000), (13 << 20, max)), 100_000, "room comes first");
+        assert_eq!(kept_after(100_000, None, 1 << 20, max), 100_000 - LOG_TAIL_ENTRIES);
+        assert_eq!(kept_after(100_000, None, 6 << 20, max), 100_000);
+        assert_eq!(kept_after(100_000, Some(50_000), 6 << 20, max), 50_000);
+        assert_eq!(kept_after(100_000, Some(99_000), 6 << 20, max), 100_000 - LOG_TAIL_ENTRIES);
+        assert_eq!(kept_after(100_000, Some(100_000), 6 << 20, max), 100_000, "nobody needs it");
+        assert_eq!(kept_after(100_000, Some(50_000), 13 << 20, max), 100_000, "room comes first");
     }
 }

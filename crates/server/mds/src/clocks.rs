@@ -4,8 +4,8 @@
 use crate::context::Context;
 use crate::network::Network;
 use cairn_stdx::planted;
-use cairn_types::{ClientId, Duration, Instant, MdsId, NodeId};
-use cairn_wire::mds::clocks::{ClockRequest, ClockStatus, LEVEL, WrongClock, agree, offset_seconds};
+use cairn_types::{ClientId, Duration, Instant, MdsId, NodeId, Timestamp};
+use cairn_wire::mds::clocks::{self, ClockRequest, ClockStatus, LEVEL, WrongClock, offset_seconds};
 use cairn_wire::mds::{Call, MdsRequest};
 use cairn_wire::{Effects, FrameKind, Now};
 use std::collections::BTreeMap;
@@ -16,20 +16,24 @@ const READING_TERM: Duration = Duration::from_secs(15);
 /// Wrong clocks of chunk servers and clients that are kept.
 const WRONG_MAX: usize = 1024;
 
+fn agree(one: Timestamp, other: Timestamp) -> bool {
+    clocks::agree(one.as_nanos(), other.as_nanos())
+}
+
 /// What a clock has shown, and when on this server's monotonic one.
 #[derive(Clone, Copy, Debug)]
 struct Reading {
-    wall_ns: u64,
+    wall: Timestamp,
     at: Instant,
 }
 
 impl Reading {
     fn of(now: Now) -> Self {
-        Self { wall_ns: now.wall_ns, at: now.mono }
+        Self { wall: now.wall(), at: now.mono }
     }
 
-    fn time_ns(&self, now: Instant) -> u64 {
-        self.wall_ns.saturating_add(now.saturating_since(self.at).as_nanos() as u64)
+    fn time_at(&self, now: Instant) -> Timestamp {
+        self.wall + now.saturating_since(self.at)
     }
 
     fn is_fresh(&self, now: Instant) -> bool {
@@ -40,7 +44,7 @@ impl Reading {
 #[derive(Debug, Default)]
 pub(crate) struct Clocks {
     /// This host's clock at the present event.
-    own_ns: u64,
+    own_time: Timestamp,
     /// Empty below [`LEVEL`].
     voters: Vec<MdsId>,
     members: BTreeMap<MdsId, Reading>,
@@ -53,37 +57,37 @@ pub(crate) struct Clocks {
 impl Clocks {
     /// Replaces the clock of this host with the agreed time, or with the last one while no majority agrees.
     pub fn correct(&mut self, own: MdsId, now: Now) -> Now {
-        self.own_ns = now.wall_ns;
-        if let Some(wall_ns) = self.agreed_ns(own, now.mono) {
-            self.last_agreed = Some(Reading { wall_ns, at: now.mono });
+        self.own_time = now.wall();
+        if let Some(wall) = self.agreed_time(own, now.mono) {
+            self.last_agreed = Some(Reading { wall, at: now.mono });
         }
-        let believed_ns = self.last_agreed.map(|reading| reading.time_ns(now.mono));
-        let wall_ns = believed_ns.filter(|believed_ns| !agree(*believed_ns, now.wall_ns)).unwrap_or(now.wall_ns);
-        Now { wall_ns, ..now }
+        let believed = self.last_agreed.map(|reading| reading.time_at(now.mono));
+        let wall = believed.filter(|believed| !agree(*believed, now.wall())).unwrap_or(now.wall());
+        Now { wall_ns: wall.as_nanos(), ..now }
     }
 
     /// This server's own time is preferred.
-    fn agreed_ns(&self, own: MdsId, now: Instant) -> Option<u64> {
+    fn agreed_time(&self, own: MdsId, now: Instant) -> Option<Timestamp> {
         let time_of = |mds: &MdsId| match self.members.get(mds) {
-            _ if *mds == own => Some(self.own_ns),
-            reading => reading.filter(|reading| reading.is_fresh(now)).map(|reading| reading.time_ns(now)),
+            _ if *mds == own => Some(self.own_time),
+            reading => reading.filter(|reading| reading.is_fresh(now)).map(|reading| reading.time_at(now)),
         };
         let times = || self.voters.iter().filter_map(time_of);
-        let has_majority = |time_ns: &u64| {
-            let agreeing = times().filter(|other_ns| agree(*time_ns, *other_ns)).count();
+        let has_majority = |time: &Timestamp| {
+            let agreeing = times().filter(|other| agree(*time, *other)).count();
             2 * agreeing > self.voters.len() || planted!("leader_trusts_its_own_clock")
         };
-        std::iter::once(self.own_ns).chain(times()).find(has_majority)
+        std::iter::once(self.own_time).chain(times()).find(has_majority)
     }
 
     /// The time while no majority agrees. A date that is too late shortens no retention.
-    fn best_guess_ns(&self, now: Instant) -> u64 {
-        let told = self.members.values().map(|reading| reading.time_ns(now));
-        self.last_agreed.map_or_else(|| told.fold(self.own_ns, u64::max), |reading| reading.time_ns(now))
+    fn best_guess(&self, now: Instant) -> Timestamp {
+        let told = self.members.values().map(|reading| reading.time_at(now));
+        self.last_agreed.map_or_else(|| told.fold(self.own_time, Timestamp::max), |reading| reading.time_at(now))
     }
 
-    pub fn told(&mut self, mds: MdsId, wall_ns: u64, now: Instant) {
-        self.members.insert(mds, Reading { wall_ns, at: now });
+    pub fn told(&mut self, mds: MdsId, wall: Timestamp, now: Instant) {
+        self.members.insert(mds, Reading { wall, at: now });
     }
 
     /// A link to another metadata server is up.
@@ -92,11 +96,11 @@ impl Clocks {
     }
 
     /// Takes the clock in a heartbeat or a renewal.
-    pub fn note_caller(&mut self, node: NodeId, wall_ns: u64, now: Now) {
-        if agree(wall_ns, now.wall_ns) {
+    pub fn note_caller(&mut self, node: NodeId, wall: Timestamp, now: Now) {
+        if agree(wall, now.wall()) {
             self.wrong.remove(&node);
         } else if self.wrong.len() < WRONG_MAX || self.wrong.contains_key(&node) {
-            self.wrong.insert(node, Reading { wall_ns, at: now.mono });
+            self.wrong.insert(node, Reading { wall, at: now.mono });
         }
     }
 
@@ -115,7 +119,8 @@ impl Clocks {
         self.members.retain(|_, reading| reading.is_fresh(now));
         self.wrong.retain(|_, reading| reading.is_fresh(now));
         let request = MdsRequest::Clock(ClockRequest::Tell);
-        let call = Call { session: ClientId(0), sequence: 0, acknowledged: 0, wall_ns: self.own_ns, request };
+        let call =
+            Call { session: ClientId(0), sequence: 0, acknowledged: 0, wall_ns: self.own_time.as_nanos(), request };
         for mds in members.voters.keys().chain(members.learners.keys()) {
             if let Some(link) = context.group.link(*mds).filter(|link| context.calls.level(*link) >= Some(LEVEL)) {
                 effects.send(link, FrameKind::MdsCall, 0, cairn_wire::encode(&call));
@@ -124,26 +129,25 @@ impl Clocks {
     }
 
     pub fn clock_status(&self, context: &Context<'_>, network: &Network, now: Now) -> ClockStatus {
-        let agreed_ns = self.agreed_ns(context.config.id, now.mono);
-        let reference_ns = agreed_ns.unwrap_or_else(|| self.best_guess_ns(now.mono));
-        let own = (NodeId::Mds(context.config.id), Reading { wall_ns: self.own_ns, ..Reading::of(now) });
+        let agreed_time = self.agreed_time(context.config.id, now.mono);
+        let reference = agreed_time.unwrap_or_else(|| self.best_guess(now.mono));
+        let own = (NodeId::Mds(context.config.id), Reading { wall: self.own_time, ..Reading::of(now) });
         let members = self.members.iter().map(|(mds, reading)| (NodeId::Mds(*mds), *reading));
         let others = self.wrong.iter().map(|(node, reading)| (*node, *reading));
         let mut wrong: BTreeMap<String, WrongClock> = BTreeMap::new();
         for (node, reading) in others.chain(members).chain([own]) {
-            let time_ns = reading.time_ns(now.mono);
-            if let Some(host) = network
-                .host_name(context.meta, node)
-                .filter(|_| reading.is_fresh(now.mono) && !agree(time_ns, reference_ns))
+            let time = reading.time_at(now.mono);
+            if let Some(host) =
+                network.host_name(context.meta, node).filter(|_| reading.is_fresh(now.mono) && !agree(time, reference))
             {
-                let offset_seconds = offset_seconds(time_ns, reference_ns);
+                let offset_seconds = offset_seconds(time.as_nanos(), reference.as_nanos());
                 wrong.entry(host.clone()).or_insert(WrongClock { host, node, offset_seconds });
             }
         }
         ClockStatus {
-            agreed_ns,
-            believed_ns: reference_ns,
-            step: context.meta.clock_step(reference_ns),
+            agreed_ns: agreed_time.map(Timestamp::as_nanos),
+            believed_ns: reference.as_nanos(),
+            step: context.meta.clock_step(reference),
             wrong: wrong.into_values().collect(),
             is_recovery_hold: context.meta.is_on_hold(),
         }
@@ -166,13 +170,13 @@ mod tests {
 
     fn three_servers(told_ns: [u64; 2]) -> Clocks {
         let mut clocks = Clocks { voters: [1, 2, 3].map(MdsId).to_vec(), ..Clocks::default() };
-        clocks.told(MdsId(2), told_ns[0], Instant(0));
-        clocks.told(MdsId(3), told_ns[1], Instant(0));
+        clocks.told(MdsId(2), Timestamp::from_nanos(told_ns[0]), Instant(0));
+        clocks.told(MdsId(3), Timestamp::from_nanos(told_ns[1]), Instant(0));
         clocks
     }
 
-    fn used_ns(clocks: &mut Clocks, second: u64, own_ns: u64) -> u64 {
-        clocks.correct(OWN, Now { mono: Instant(second * SECOND_NS), wall_ns: own_ns }).wall_ns
+    fn used_ns(clocks: &mut Clocks, second: u64, own_time: u64) -> u64 {
+        clocks.correct(OWN, Now { mono: Instant(second * SECOND_NS), wall_ns: own_time }).wall_ns
     }
 
     #[test]
@@ -185,8 +189,8 @@ mod tests {
     fn without_a_majority_nothing_is_agreed_and_the_last_agreed_time_runs_on() {
         let mut clocks = three_servers([RIGHT_NS, RIGHT_NS]);
         used_ns(&mut clocks, 0, RIGHT_NS);
-        clocks.told(MdsId(2), RIGHT_NS + 60 * SECOND_NS, Instant(60 * SECOND_NS));
+        clocks.told(MdsId(2), Timestamp::from_nanos(RIGHT_NS + 60 * SECOND_NS), Instant(60 * SECOND_NS));
         assert_eq!(used_ns(&mut clocks, 61, WRONG_NS), RIGHT_NS + 61 * SECOND_NS);
-        assert_eq!(clocks.agreed_ns(OWN, Instant(61 * SECOND_NS)), None);
+        assert_eq!(clocks.agreed_time(OWN, Instant(61 * SECOND_NS)), None);
     }
 }

@@ -3,6 +3,7 @@
 //! This decides only when to stop waiting. What keeps the data safe is [`LEASE_TERM`] and the next epoch, as for any
 //! session that ends. Design: `docs/design/take-over.md`.
 
+use crate::leader_tasks::LeaderTasks;
 use cairn_meta::Command;
 use cairn_stdx::planted;
 use cairn_types::{ClientId, Duration, Instant, VolumeId};
@@ -86,11 +87,10 @@ impl Contests {
             let has_left = !is_linked && doubts.link_lost.is_some_and(|at| now >= at + RETURN_MAX);
             now < doubts.unresponsive_until || (has_left && now < doubts.wanted_until)
         };
-        match self.doubts.get(&client).is_some_and(is_given_up) && !planted!("silent_holder_is_waited_for") {
-            true if planted!("contested_lease_passes_at_once") => Duration::ZERO,
-            true => LEASE_TERM,
-            false => SESSION_TERM,
+        if !self.doubts.get(&client).is_some_and(is_given_up) || planted!("silent_holder_is_waited_for") {
+            return SESSION_TERM;
         }
+        if planted!("contested_lease_passes_at_once") { Duration::ZERO } else { LEASE_TERM }
     }
 
     /// Forgets all sessions but these, which are in ascending order.

@@ -290,7 +290,6 @@ impl MdsCore {
             && let Some(committed) = self.applying.next()
         {
             let before = store(&self.meta).operations();
-
             self.apply(now, committed, effects);
             self.applying.count_entry(store(&self.meta).operations() - before);
         }

@@ -79,7 +79,8 @@ impl FreeSpace {
         let new = || Following { matched: peer.matched, moved: now, behind_since: None };
         let following = self.following.entry(peer.id).or_insert_with(new);
         if peer.matched > following.matched || peer.lag == 0 {
-            (following.matched, following.moved) = (peer.matched, now);
+            following.matched = peer.matched;
+            following.moved = now;
         }
         let since = following.behind_since.unwrap_or(now);
         following.behind_since = (peer.lag > LAG_MAX).then_some(since);
@@ -180,7 +181,7 @@ impl FreeSpace {
         }
         let status = context.consensus.status();
         if context.meta.leader_told().is_none_or(|(_, term)| term < status.term) {
-            context.propose_own(&Command::MdsLeads { mds: context.config.id, term: status.term, wall_ns: now.wall_ns });
+            context.propose_own(&Command::MdsLeads { mds: context.config.id, term: status.term, wall_ns: now.wall() });
         }
         let voters: Vec<MdsId> =
             context.meta.registry().filter(|member| member.info.voter).map(|member| member.info.mds).collect();
@@ -197,7 +198,8 @@ impl FreeSpace {
                 free = self.own.free;
             }
             if let Some(report) = self.report(mds, now.mono) {
-                (condition.no_room, free) = (report.short, report.free);
+                condition.no_room = report.short;
+                free = report.free;
             }
             if let Some(peer) = status.peers.iter().find(|peer| peer.id == mds) {
                 (condition.lag, silent) = self.lag(peer, now.mono, known.lag);
@@ -215,7 +217,7 @@ impl FreeSpace {
             }
             if condition != known {
                 let silent_s = silent.as_secs();
-                let wall_ns = now.wall_ns;
+                let wall_ns = now.wall();
                 context.propose_own(&Command::MdsCondition { mds, condition, free, lacks, silent_s, wall_ns });
             }
         }
@@ -228,7 +230,8 @@ impl FreeSpace {
         if !self.own.short || paused {
             return;
         }
-        let Some(next) = self.successor(context.config, status, now, |report| report.is_some_and(|it| !it.short))
+        let Some(next) =
+            self.successor(context.config, status, now, |report| report.is_some_and(|report| !report.short))
         else {
             return;
         };
@@ -277,9 +280,9 @@ impl MdsCore {
     /// Before a planned stop, so that the others need no election. False when there is nothing to wait for: this server
     /// does not lead, or nobody could follow it.
     pub fn hand_over(&mut self, now: Now, effects: &mut Effects) -> bool {
-        let next = self
-            .free_space
-            .successor(&self.config, &self.consensus.status(), now, |report| report.is_none_or(|it| !it.stopping));
+        let next = self.free_space.successor(&self.config, &self.consensus.status(), now, |report| {
+            report.is_none_or(|report| !report.stopping)
+        });
         let Some(next) = next.filter(|_| self.leading) else { return false };
         effects.log.push(format!("transferring leadership to {next} before stopping"));
         self.consensus.transfer_leader(next).is_ok()

@@ -85,14 +85,14 @@ impl Images {
     }
 
     pub fn link_down(&mut self, link: LinkId) {
-        self.broken.extend(self.sending.iter().filter(|(_, s)| s.link == link).map(|(id, _)| *id));
+        self.broken.extend(self.sending.iter().filter(|(_, sending)| sending.link == link).map(|(id, _)| *id));
         self.declined.take_if(|declined| *declined == link);
         self.cut(link);
     }
 
     /// What comes over a link is no more of the image that came over it before.
     fn cut(&mut self, link: LinkId) {
-        if let Some(receiving) = self.receiving.as_mut().filter(|r| r.link == link) {
+        if let Some(receiving) = self.receiving.as_mut().filter(|receiving| receiving.link == link) {
             receiving.waiting.clear();
             receiving.cut = true;
         }
@@ -139,7 +139,7 @@ impl Images {
     }
 
     fn piece_acknowledged(&mut self, consensus: &mut Consensus, link: LinkId, piece: u64, effects: &mut Effects) {
-        let Some((&to, sending)) = self.sending.iter_mut().find(|(_, s)| s.link == link) else { return };
+        let Some((&to, sending)) = self.sending.iter_mut().find(|(_, sending)| sending.link == link) else { return };
         if sending.acknowledge(piece) {
             let index = sending.mark.index;
             self.sending.remove(&to);
@@ -152,14 +152,19 @@ impl Images {
 
     /// The last piece says where the image stands now. The log is to know that before it takes the place of the state.
     fn image_moved_on(&mut self, consensus: &mut Consensus, link: LinkId, piece: &ImagePiece, effects: &mut Effects) {
-        let moved = |r: &&mut Receiving| r.link == link && !r.cut && r.meta.index != piece.index;
+        let moved = |receiving: &&mut Receiving| {
+            receiving.link == link && !receiving.cut && receiving.meta.index != piece.index
+        };
         let Some(receiving) = self.receiving.as_mut().filter(moved) else { return };
         let announced = match place_of(piece) {
             Some(meta) => consensus.prepare_snapshot(meta.clone()).map(|()| meta),
             None => Err(SnapshotError::Invalid),
         };
         match announced {
-            Ok(meta) => (receiving.meta, receiving.prepared) = (meta, false),
+            Ok(meta) => {
+                receiving.meta = meta;
+                receiving.prepared = false;
+            }
             Err(error) => {
                 effects.log.push(format!("the received metadata image is unusable: {error}"));
                 receiving.cut = true;
@@ -168,12 +173,14 @@ impl Images {
     }
 
     /// The intent is durable: the installation may begin, or end.
-    pub fn image_prepared(&mut self, meta: &mut Meta, meta: &SnapshotMeta, effects: &mut Effects) {
-        let Some(receiving) = self.receiving.as_mut().filter(|r| r.meta.index == meta.index) else { return };
+    pub fn image_prepared(&mut self, meta: &mut Meta, snapshot: &SnapshotMeta, effects: &mut Effects) {
+        let Some(receiving) = self.receiving.as_mut().filter(|receiving| receiving.meta.index == snapshot.index) else {
+            return;
+        };
         receiving.prepared = true;
         if !std::mem::replace(&mut receiving.begun, true) {
             store_mut(meta).base_mut().begin_install();
-            effects.log.push(format!("installing the metadata image at index {}", meta.index));
+            effects.log.push(format!("installing the metadata image at index {}", snapshot.index));
         }
         self.write_piece(meta);
     }
@@ -234,7 +241,7 @@ impl MdsCore {
         } else if piece.last {
             self.images.image_moved_on(&mut self.consensus, link, &piece, effects);
         }
-        let wanted = |r: &&mut Receiving| r.link == link && !r.cut;
+        let wanted = |receiving: &&mut Receiving| receiving.link == link && !receiving.cut;
         match self.images.receiving.as_mut().filter(wanted) {
             Some(receiving) if receiving.waiting.len() < 2 * WINDOW as usize => receiving.waiting.push_back(piece),
             // It is offered again when there is time for it.

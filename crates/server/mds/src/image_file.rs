@@ -276,7 +276,10 @@ impl ImageFile {
                 .reserve(&reserve.file, reserve.len, STEP)
                 .and_then(|()| reserve.file.set_len(reserve.len + STEP));
             match taken {
-                Ok(()) => (reserve.len, left) = (reserve.len + STEP, left - STEP),
+                Ok(()) => {
+                    reserve.len += STEP;
+                    left -= STEP;
+                }
                 // A reserve that cannot be made is not missed.
                 Err(error) if error.kind() == ErrorKind::Unsupported => return 0,
                 Err(_) => {

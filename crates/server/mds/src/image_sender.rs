@@ -80,7 +80,8 @@ impl Sending {
         let pairs = self.next_records()?;
         let piece = self.sent;
         let last = pairs.is_empty();
-        (self.sent, self.finished) = (piece + 1, last);
+        self.sent = piece + 1;
+        self.finished = last;
         assert!(self.sent <= self.acknowledged + WINDOW, "piece {piece} is beyond the window");
         let ImageMark { index, term, members } = self.mark.clone();
         let conf_state = if piece == 0 || last { members } else { Vec::new() };
@@ -122,7 +123,7 @@ fn size(key: &[u8], value: Option<&Vec<u8>>) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::base::{Changes, MemBase};
+    use crate::base::{Base, Changes, MemBase};
     use cairn_meta::BaseKv;
     use cairn_stdx::Rng;
     use std::sync::Arc;

@@ -186,9 +186,9 @@ impl LeaderTasks {
 
     /// When hundreds of servers come or go at once, one push stands for many changes.
     pub fn push_topology(&mut self, calls: &Calls, now: Now, effects: &mut Effects) {
-        let tasks = &mut self;
-        if tasks.has_topology_news && now.mono >= tasks.topology_at {
-            (tasks.has_topology_news, tasks.topology_at) = (false, now.mono + TOPOLOGY_PERIOD);
+        if self.has_topology_news && now.mono >= self.topology_at {
+            self.has_topology_news = false;
+            self.topology_at = now.mono + TOPOLOGY_PERIOD;
             calls.push(Recipient::Everyone, &Push::TopologyChanged, effects);
         }
     }
@@ -260,11 +260,11 @@ fn lost_time(consensus: &Consensus, passed: Duration) -> Duration {
     let status = consensus.status();
     let voters = &status.members.voters;
     let answering = status.peers.iter().filter(|peer| peer.active && voters.contains_key(&peer.id)).count();
-    match 2 * (answering + 1) > voters.len() {
-        _ if planted!("stalled_leader_convicts") => Duration::ZERO,
-        true => passed.saturating_sub(LOOK_COUNTS_MAX),
-        false => passed,
+    let has_quorum = 2 * (answering + 1) > voters.len();
+    if planted!("stalled_leader_convicts") {
+        return Duration::ZERO;
     }
+    if has_quorum { passed.saturating_sub(LOOK_COUNTS_MAX) } else { passed }
 }
 
 fn look_at_bootstrap(context: &mut Context<'_>, now: Now) {
@@ -274,7 +274,7 @@ fn look_at_bootstrap(context: &mut Context<'_>, now: Now) {
             cluster: context.config.cluster,
             name: context.config.cluster_name.clone(),
             first: first.expect("the list of servers contains this one").clone(),
-            wall_ns: now.wall_ns,
+            wall_ns: now.wall(),
         };
         // A cluster begins at the level of its first server.
         let token = context.calls.next_token();

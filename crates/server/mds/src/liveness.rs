@@ -99,15 +99,18 @@ impl Liveness {
             return;
         }
         let later = |time: Instant| now.min(time + lost);
-        (self.begun, self.last_arrival) = (later(self.begun), later(self.last_arrival));
+        self.begun = later(self.begun);
+        self.last_arrival = later(self.last_arrival);
         let is_long = lost >= LONG_STALL || (before < LONG_STALL && self.stall >= LONG_STALL);
         if is_long {
             self.links_excused_until = now + SERVER_SILENT;
         }
         for server in self.servers.values_mut() {
-            (server.heard, server.link_lost) = (later(server.heard), server.link_lost.map(later));
+            server.heard = later(server.heard);
+            server.link_lost = server.link_lost.map(later);
             if is_long && now <= server.heard + SERVER_SILENT {
-                (server.heard, server.link_lost) = (now, None);
+                server.heard = now;
+                server.link_lost = None;
             }
         }
     }
@@ -115,7 +118,9 @@ impl Liveness {
     /// The log has a heartbeat of this process. Its first one to this leader is then no news by itself.
     pub fn resume_server(&mut self, cs: CsId, boot: u64, logged: CsStats, now: Instant) {
         if let Some(server) = self.servers.get_mut(&cs).filter(|server| server.boot == 0) {
-            (server.boot, server.logged, server.logged_at) = (boot, logged, Some(now));
+            server.boot = boot;
+            server.logged = logged;
+            server.logged_at = Some(now);
             self.last_arrival = now;
         }
     }
@@ -153,7 +158,8 @@ impl Liveness {
             if server.boot == 0 || (is_back && self.brake.is_on()) {
                 self.last_arrival = now;
             }
-            (server.heard, server.link_lost) = (now, None);
+            server.heard = now;
+            server.link_lost = None;
             server.missed &= server.boot == 0;
         }
     }
@@ -189,11 +195,14 @@ impl Liveness {
         // serve no client until then, so a client's report says little.
         let last_arrival = self.last_arrival.min(self.begun + ARRIVALS_MAX);
         let gap = last_arrival.saturating_since(self.begun).min(FIRST_WORDS);
-        let silent = match server.is_awaited() {
-            true if planted!("arrivals_are_not_awaited") => server.heard + FIRST_WORDS,
-            true => (server.heard + FIRST_WORDS).max(last_arrival + gap.max(SERVER_SILENT)),
-            false if server.boot == 0 => (server.heard + SERVER_SILENT).max(last_arrival + gap),
-            false => server.heard + SERVER_SILENT,
+        let silent = if server.is_awaited() && planted!("arrivals_are_not_awaited") {
+            server.heard + FIRST_WORDS
+        } else if server.is_awaited() {
+            (server.heard + FIRST_WORDS).max(last_arrival + gap.max(SERVER_SILENT))
+        } else if server.boot == 0 {
+            (server.heard + SERVER_SILENT).max(last_arrival + gap)
+        } else {
+            server.heard + SERVER_SILENT
         };
         server.link_lost.map_or(silent, |at| silent.min(at + SERVER_LINK_GRACE))
     }
@@ -310,7 +319,7 @@ impl Liveness {
                 continue;
             }
             let token = context.calls.next_token();
-            let verdict = Command::CsSilent { cs, state, wall_ns: now.wall_ns };
+            let verdict = Command::CsSilent { cs, state, wall_ns: now.wall() };
             if context.consensus.propose(token, verdict.encode()).is_ok() {
                 self.verdicts.insert(cs, token);
             }

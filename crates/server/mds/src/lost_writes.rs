@@ -26,20 +26,20 @@ impl LostWritesReporter {
         let own = context.config.id;
         let Some(loss) = self.found.filter(|loss| is_unrecorded(context.meta, own, *loss)) else { return };
         if context.leading {
-            context.propose_own(&Command::MdsLostWrites { mds: own, loss, wall_ns: now.wall_ns });
+            context.propose_own(&Command::MdsLostWrites { mds: own, loss, wall_ns: now.wall() });
         } else if let Some(link) = context.leader_link() {
             send_report(link, REPORT, cairn_wire::encode(&loss), effects);
         }
     }
 }
 
-pub(crate) fn lost_writes_reported(context: &mut Context<'_>, now: Now, link: LinkId, body: &[u8]) {
+pub(crate) fn handle_report(context: &mut Context<'_>, now: Now, link: LinkId, body: &[u8]) {
     if let Some(NodeId::Mds(mds)) = context.calls.peer(link)
         && let Ok(loss) = cairn_wire::decode(REPORT, body)
         && context.leading
         && is_unrecorded(context.meta, mds, loss)
     {
-        context.propose_own(&Command::MdsLostWrites { mds, loss, wall_ns: now.wall_ns });
+        context.propose_own(&Command::MdsLostWrites { mds, loss, wall_ns: now.wall() });
     }
 }
 

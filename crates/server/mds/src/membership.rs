@@ -48,7 +48,7 @@ impl Membership {
                     let _ = context.consensus.propose_change(token, Change::AddVoter(member));
                 }
             } else if !entry.info.voter {
-                context.propose_own(&Command::MdsVoter { mds: id, voter: true, wall_ns: now.wall_ns });
+                context.propose_own(&Command::MdsVoter { mds: id, voter: true, wall_ns: now.wall() });
             }
         }
     }
@@ -67,7 +67,7 @@ impl Membership {
     fn move_out(&mut self, context: &mut Context<'_>, now: Now, id: MdsId, is_member: bool) {
         if !is_member {
             self.leaving.remove(&id);
-            context.propose_own(&Command::MdsLeft { mds: id, wall_ns: now.wall_ns });
+            context.propose_own(&Command::MdsLeft { mds: id, wall_ns: now.wall() });
         } else if !self.can_do_without(context, id) {
             // It stays, and votes, until they are back.
         } else if id == context.config.id {
@@ -99,7 +99,7 @@ fn look_where_it_is(context: &mut Context<'_>, free_space: &FreeSpace, now: Now,
     let repository =
         free_space.repository_of(context.config, info.mds, now.mono).unwrap_or_else(|| info.repository.clone());
     if context.meta.level() >= Level::MDS_MOVES && context.meta.has_moved(info.mds, addr, &repository) {
-        context.propose_own(&Command::MdsMoved { mds: info.mds, addr, repository, wall_ns: now.wall_ns });
+        context.propose_own(&Command::MdsMoved { mds: info.mds, addr, repository, wall_ns: now.wall() });
     }
 }
 

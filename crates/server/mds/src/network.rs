@@ -159,7 +159,7 @@ impl Network {
             // An earlier leader has assigned it.
             self.matrix.note_assigned(now, reporter, &[(target, server.addr)], &self.directory);
         }
-        self.matrix.record(now, (reporter, target), outcome, is_heard);
+        self.matrix.record(now, reporter, target, outcome, is_heard);
     }
 
     /// A client's own suspects, and the servers that an earlier leader has found it cut off from.

@@ -163,7 +163,8 @@ fn pairs_of(
     let mut bytes = 0;
     for pair in range.take(limit) {
         let (key, stored) = pair.map_err(failed)?;
-        let (key, value) = (key.value().to_vec(), unseal(key.value(), stored.value())?.to_vec());
+        let key = key.value().to_vec();
+        let value = unseal(&key, stored.value())?.to_vec();
         if out.last().is_some_and(|(before, _)| *before >= key) {
             return Err(damaged(format!("the key {key:02x?} is out of place")));
         }

@@ -53,7 +53,8 @@ impl Reports {
             if size >= PAGE_BYTES_MAX {
                 return ServiceReply::Reports { reports, cursor, end: false };
             }
-            (cursor, size) = (*at, size + source.len() + body.len());
+            cursor = *at;
+            size = size + source.len() + body.len();
             let age_ms = now.saturating_since(*received).as_millis() as u32;
             reports.push(Report { source: source.clone(), age_ms, body: body.clone() });
         }

@@ -109,8 +109,11 @@ mod tests {
         };
         pulse.begin(at(10), &mut Effects::default());
         assert_eq!([100, 200, 300, 1900].map(|ms| sent(&mut pulse, ms, None)), [0, 1, 0, 1]);
-        assert_eq!([MdsRequest::MdsStatus, MdsRequest::Stat].map(|it| sent(&mut pulse, 1950, Some(it))), [1, 0]);
-        assert_eq!([None, Some(MdsRequest::MdsStatus)].map(|it| sent(&mut pulse, 2500, it)), [0, 0]);
+        assert_eq!(
+            [MdsRequest::MdsStatus, MdsRequest::Stat].map(|request| sent(&mut pulse, 1950, Some(request))),
+            [1, 0]
+        );
+        assert_eq!([None, Some(MdsRequest::MdsStatus)].map(|request| sent(&mut pulse, 2500, request)), [0, 0]);
         pulse.begin(at(2600), &mut Effects::default());
         assert_eq!([2800, 4100].map(|ms| sent(&mut pulse, ms, None)), [1, 0], "the step has a limit too");
     }

@@ -59,11 +59,13 @@ impl Ticks {
             return None;
         }
         if self.pending.is_some() {
-            (self.halvings, self.grows_from) = (TICK_HALVINGS_OVERLOADED, now.mono + CAUTION);
+            self.halvings = TICK_HALVINGS_OVERLOADED;
+            self.grows_from = now.mono + CAUTION;
         } else if !demand.has_work {
             self.halvings = self.halvings.max(TICK_HALVINGS_MAX);
         }
-        (self.proposed, self.pending) = (Some((now.mono, demand.has_work)), Some(token));
+        self.proposed = Some((now.mono, demand.has_work));
+        self.pending = Some(token);
         let halvings = match self.halvings {
             _ if level < Level::COMPARISON => 0,
             _ if demand.is_held && level >= Level::BRAKES => TICK_HELD,
@@ -71,7 +73,7 @@ impl Ticks {
             halvings if demand.has_work => halvings.min(TICK_HALVINGS_MAX),
             _ => 0,
         };
-        let wall_ns = now.wall_ns;
+        let wall_ns = now.wall();
         Some(if halvings == 0 { Command::Tick { wall_ns } } else { Command::ShortTick { wall_ns, halvings } })
     }
 
@@ -88,7 +90,8 @@ impl Ticks {
         let Some((at, _)) = self.proposed.filter(|_| std::mem::take(&mut self.is_applied)) else { return };
         let took = now.saturating_since(at).saturating_sub(self.idle_commit);
         if took > SLOW {
-            (self.halvings, self.grows_from) = ((self.halvings + 1).min(TICK_HALVINGS_OVERLOADED), now + CAUTION);
+            self.halvings = (self.halvings + 1).min(TICK_HALVINGS_OVERLOADED);
+            self.grows_from = now + CAUTION;
         } else if took < QUICK && now >= self.grows_from {
             self.halvings = self.halvings.saturating_sub(1);
         }

@@ -3,7 +3,7 @@
 //! `cargo run --release -p cairn-meta --example meta_cost`
 
 use cairn_meta::{Command, MemKv, Meta};
-use cairn_types::{ClientId, ClusterId, Epoch, HostId, InodeId, Level, MdsId, VolumeId};
+use cairn_types::{ClientId, ClusterId, Epoch, HostId, InodeId, Level, MdsId, Timestamp, VolumeId};
 use cairn_wire::mds::*;
 use std::time::Duration;
 
@@ -45,7 +45,7 @@ impl Bench {
         let session = self.session;
         let sequence = self.sequence;
         let call = Call { session, sequence, acknowledged: sequence - 1, wall_ns: 1_700_000_000_000_000_000, request };
-        Command::Call { call, wall_ns: 1_700_000_000_000_000_000 }.encode()
+        Command::Call { call, wall_ns: Timestamp::from_nanos(1_700_000_000_000_000_000) }.encode()
     }
 
     /// Encodes first, then applies and measures.
@@ -70,7 +70,12 @@ fn create(parent: u64, name: String, kind: InodeKind, lease: bool) -> MdsRequest
 fn main() {
     let mut bench = Bench { meta: Meta::open(MemKv::new()), index: 0, session: ClientId(0), sequence: 0 };
     let first = MdsInfo { mds: MdsId(1), addr: ([127, 0, 0, 1], 1).into(), voter: true, repository: "/m".into() };
-    let bootstrap = Command::Bootstrap { cluster: ClusterId([1; 16]), name: "bench".into(), first, wall_ns: 1 };
+    let bootstrap = Command::Bootstrap {
+        cluster: ClusterId([1; 16]),
+        name: "bench".into(),
+        first,
+        wall_ns: Timestamp::from_nanos(1),
+    };
     bench.apply(&bootstrap.encode()).unwrap();
     let open = MdsRequest::SessionOpen {
         kind: SessionKind::Client,
@@ -182,7 +187,8 @@ fn allocate(bench: &mut Bench, volume: VolumeId, epoch: Epoch) {
     let start = Instant::now();
     let ticks = 50;
     for tick in 1..=ticks {
-        let command = Command::Tick { wall_ns: 1_700_000_000_000_000_000 + tick * 1_000_000_000 };
+        let command =
+            Command::Tick { wall_ns: Timestamp::from_nanos(1_700_000_000_000_000_000 + tick * 1_000_000_000) };
         bench.apply(&command.encode()).unwrap();
     }
     report("tick under repair", start, ticks as usize);

@@ -5,7 +5,7 @@ use crate::command::Answer;
 use crate::state::Meta;
 use crate::storage::keys;
 use crate::tx::Tx;
-use cairn_types::Duration;
+use cairn_types::{Duration, Instant, Timestamp};
 use cairn_wire::mds::clocks::{ClockStep, HOLD_MAX, LEVEL, STEP_MAX, TOLERANCE, offset_seconds};
 use cairn_wire::mds::services::Change;
 use cairn_wire::mds::{MdsReply, Severity};
@@ -17,21 +17,22 @@ const ACCEPT_EVERY: Duration = Duration::from_secs(600);
 /// A wall time that is believed, and the cluster's own clock at that moment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ClockAnchor {
-    wall_ns: u64,
-    clock_ns: u64,
+    wall_ns: Timestamp,
+    clock_ns: Instant,
     /// Since when, on the cluster's own clock, the wall time has been too far from it.
-    stepped_ns: Option<u64>,
+    stepped_ns: Option<Instant>,
 }
 
 impl ClockAnchor {
     /// How far `wall_ns` is ahead of the time that is expected at `clock_ns`.
-    fn offset_seconds(&self, wall_ns: u64, clock_ns: u64) -> i64 {
-        offset_seconds(wall_ns, self.wall_ns.saturating_add(clock_ns.saturating_sub(self.clock_ns)))
+    fn offset_seconds(&self, wall: Timestamp, clock: Instant) -> i64 {
+        let expected = self.wall_ns + clock.saturating_since(self.clock_ns);
+        offset_seconds(wall.as_nanos(), expected.as_nanos())
     }
 
-    fn step(&self, wall_ns: u64, clock_ns: u64) -> Option<ClockStep> {
-        let seconds = self.offset_seconds(wall_ns, clock_ns);
-        let held_for = Duration::from_nanos(self.stepped_ns.map_or(0, |since_ns| clock_ns.saturating_sub(since_ns)));
+    fn step(&self, wall: Timestamp, clock: Instant) -> Option<ClockStep> {
+        let seconds = self.offset_seconds(wall, clock);
+        let held_for = self.stepped_ns.map_or(Duration::ZERO, |since| clock.saturating_since(since));
         let step = ClockStep { seconds, hold_seconds: HOLD_MAX.saturating_sub(held_for).as_secs() };
         (seconds.unsigned_abs() > STEP_MAX.as_secs()).then_some(step)
     }
@@ -57,11 +58,11 @@ pub(crate) fn tick(tx: &mut Tx) {
         return;
     }
     let Some(anchor) = tx.row::<ClockAnchor>(&[keys::CLOCK_ANCHOR]) else { return accept_present_time(tx) };
-    let wall_ns = tx.globals.wall_ns;
-    let clock_ns = tx.globals.clock_ns;
-    match (anchor.step(wall_ns, clock_ns), anchor.stepped_ns) {
+    let wall = tx.globals.wall_ns;
+    let clock = tx.globals.clock_ns;
+    match (anchor.step(wall, clock), anchor.stepped_ns) {
         (Some(step), None) => {
-            store(tx, ClockAnchor { stepped_ns: Some(clock_ns), ..anchor });
+            store(tx, ClockAnchor { stepped_ns: Some(clock), ..anchor });
             let direction = if step.seconds > 0 { "forward" } else { "back" };
             let text = format!(
                 "the time has stepped {direction} by {} hours, or the cluster was down for so long; nothing expires \
@@ -74,8 +75,8 @@ pub(crate) fn tick(tx: &mut Tx) {
         (Some(_), Some(_)) => {}
         (None, Some(_)) => end_hold(tx, "the step of the time was undone"),
         (None, None) => {
-            let is_off = anchor.offset_seconds(wall_ns, clock_ns).unsigned_abs() > TOLERANCE.as_secs();
-            if is_off && Duration::from_nanos(clock_ns.saturating_sub(anchor.clock_ns)) >= ACCEPT_EVERY {
+            let is_off = anchor.offset_seconds(wall, clock).unsigned_abs() > TOLERANCE.as_secs();
+            if is_off && clock.saturating_since(anchor.clock_ns) >= ACCEPT_EVERY {
                 accept_present_time(tx);
             }
         }
@@ -93,8 +94,8 @@ pub(crate) fn confirm(tx: &mut Tx) -> Answer {
 
 impl Meta {
     /// The step for which expiry is held, if the time is `wall_ns`.
-    pub fn clock_step(&self, wall_ns: u64) -> Option<ClockStep> {
-        self.tx.row::<ClockAnchor>(&[keys::CLOCK_ANCHOR])?.step(wall_ns, self.tx.globals.clock_ns)
+    pub fn clock_step(&self, wall: Timestamp) -> Option<ClockStep> {
+        self.tx.row::<ClockAnchor>(&[keys::CLOCK_ANCHOR])?.step(wall, self.tx.globals.clock_ns)
     }
 }
 
@@ -103,23 +104,31 @@ mod tests {
     use super::*;
     use crate::storage::versioned::decode_row;
 
-    const SECOND_NS: u64 = 1_000_000_000;
-    const DAY_NS: u64 = 86_400 * SECOND_NS;
+    fn date(day: u64) -> Timestamp {
+        Timestamp::from_secs(day * 86_400)
+    }
+
+    fn uptime(days: u64) -> Instant {
+        Instant(0) + Duration::from_secs(days * 86_400)
+    }
 
     #[test]
     fn a_stored_anchor_is_read() {
         let anchor: ClockAnchor = decode_row(&[1, 5, 6, 1, 7]);
-        assert_eq!(anchor, ClockAnchor { wall_ns: 5, clock_ns: 6, stepped_ns: Some(7) });
+        assert_eq!(
+            anchor,
+            ClockAnchor { wall_ns: Timestamp::from_nanos(5), clock_ns: Instant(6), stepped_ns: Some(Instant(7)) }
+        );
     }
 
     #[test]
     fn a_step_is_measured_against_the_running_time_and_its_hold_runs_out() {
-        let anchor = ClockAnchor { wall_ns: 100 * DAY_NS, clock_ns: 0, stepped_ns: None };
-        assert_eq!(anchor.step(130 * DAY_NS, 30 * DAY_NS), None);
-        assert_eq!(anchor.step(130 * DAY_NS, DAY_NS).map(|step| step.seconds), Some(29 * 86_400));
-        assert_eq!(anchor.step(90 * DAY_NS, 0).map(|step| step.seconds), Some(-10 * 86_400));
-        let held = ClockAnchor { stepped_ns: Some(0), ..anchor };
-        let hold_seconds = |days: u64| held.step((200 + days) * DAY_NS, days * DAY_NS).map(|step| step.hold_seconds);
+        let anchor = ClockAnchor { wall_ns: date(100), clock_ns: uptime(0), stepped_ns: None };
+        assert_eq!(anchor.step(date(130), uptime(30)), None);
+        assert_eq!(anchor.step(date(130), uptime(1)).map(|step| step.seconds), Some(29 * 86_400));
+        assert_eq!(anchor.step(date(90), uptime(0)).map(|step| step.seconds), Some(-10 * 86_400));
+        let held = ClockAnchor { stepped_ns: Some(uptime(0)), ..anchor };
+        let hold_seconds = |days: u64| held.step(date(200 + days), uptime(days)).map(|step| step.hold_seconds);
         assert_eq!([1, 7].map(hold_seconds), [Some(6 * 86_400), Some(0)]);
     }
 }

@@ -1,6 +1,6 @@
 //! What the log carries, and what comes out of applying it.
 
-use cairn_types::{ClientId, ClusterId, CsId, Level, MdsId};
+use cairn_types::{ClientId, ClusterId, CsId, Level, MdsId, Timestamp};
 use cairn_wire::mds::{Call, ClusterEvent, CsState, MdsCondition, MdsError, MdsInfo, MdsReply, MdsRequest, Push};
 use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
@@ -24,13 +24,13 @@ pub enum Command {
         /// The first metadata server.
         first: MdsInfo,
         /// The leader's clock.
-        wall_ns: u64,
+        wall_ns: Timestamp,
     },
     /// A call of a client or a server.
     Call {
         call: Call,
         /// The leader's clock.
-        wall_ns: u64,
+        wall_ns: Timestamp,
     },
     /// A session has not renewed for its term: it ends, but its leases stay where they are until
     /// [`Command::LeasesFree`].
@@ -44,7 +44,7 @@ pub enum Command {
         /// [`CsState::Inactive`] or [`CsState::Offline`].
         state: CsState,
         /// The leader's clock.
-        wall_ns: u64,
+        wall_ns: Timestamp,
     },
     /// A metadata server leads from now on.
     MdsLeads {
@@ -52,25 +52,25 @@ pub enum Command {
         /// Since this term.
         term: u64,
         /// The leader's clock.
-        wall_ns: u64,
+        wall_ns: Timestamp,
     },
     /// A metadata server votes from now on, or no longer.
     MdsVoter {
         mds: MdsId,
         voter: bool,
         /// The leader's clock.
-        wall_ns: u64,
+        wall_ns: Timestamp,
     },
     /// A metadata server has left the group.
     MdsLeft {
         mds: MdsId,
         /// The leader's clock.
-        wall_ns: u64,
+        wall_ns: Timestamp,
     },
     /// Time passes: a bounded piece of the background work is done.
     Tick {
         /// The leader's clock.
-        wall_ns: u64,
+        wall_ns: Timestamp,
     },
     /// What ails a metadata server has changed, as its leader sees it.
     MdsCondition {
@@ -84,7 +84,7 @@ pub enum Command {
         /// Seconds for which it has accepted nothing.
         silent_s: u64,
         /// The leader's clock.
-        wall_ns: u64,
+        wall_ns: Timestamp,
     },
     /// A metadata server has another address or another directory.
     MdsMoved {
@@ -94,7 +94,7 @@ pub enum Command {
         /// Its directory now.
         repository: String,
         /// The leader's clock.
-        wall_ns: u64,
+        wall_ns: Timestamp,
     },
     /// How much of their logs chunk servers have made durable.
     CsMarks {
@@ -104,7 +104,7 @@ pub enum Command {
     /// As [`Command::Tick`], with less work.
     ShortTick {
         /// The leader's clock.
-        wall_ns: u64,
+        wall_ns: Timestamp,
         /// The work is halved so many times, at most [`TICK_HALVINGS_OVERLOADED`]; or [`TICK_HELD`].
         halvings: u8,
     },
@@ -116,7 +116,7 @@ pub enum Command {
         /// For how many seconds at most.
         seconds: u32,
         /// The leader's clock.
-        wall_ns: u64,
+        wall_ns: Timestamp,
     },
     /// These paths fail their probes, and no others.
     FailingPaths(crate::FailingPaths),
@@ -129,7 +129,7 @@ pub enum Command {
         mds: MdsId,
         loss: crate::LostWrites,
         /// The leader's clock.
-        wall_ns: u64,
+        wall_ns: Timestamp,
     },
 }
 

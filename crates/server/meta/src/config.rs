@@ -103,7 +103,9 @@ pub(crate) fn on_hold(tx: &Tx) -> bool {
 /// What waited for the operator goes on: every chunk is looked at again.
 fn hold_changed(tx: &mut Tx, fleet: &Fleet) {
     let servers: Vec<_> = fleet.servers.keys().copied().collect();
-    servers.into_iter().for_each(|cs| background::sweep_start(tx, cs));
+    for cs in servers {
+        background::sweep_start(tx, cs);
+    }
 }
 
 /// Sets all of the parameters, or none when one is wrong.

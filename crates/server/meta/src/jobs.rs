@@ -95,7 +95,7 @@ impl JobHandler<'_> {
 
     pub(crate) fn queue_job(&mut self, kind: JobKind, subject: String, family: Marker) -> u64 {
         let id = next_job(self.tx, self.sessions);
-        let created_ns = self.tx.globals.wall_ns;
+        let created_ns = self.tx.globals.wall_ns.as_nanos();
         let state = JobState::Queued;
         let info = JobInfo { id, kind, subject, state, owner: None, done: 0, total: 0, error: None, created_ns };
         let job = Job { info, family, failures: 0, again: false };
@@ -176,7 +176,8 @@ impl JobCallHandler<'_> {
                     let locks = JobLocks::needed_by(self.tx, job.info.kind);
                     index::set_locks(self.tx, job.info.id, &locks);
                 }
-                (job.info.owner, job.again) = (Some(client), false);
+                job.info.owner = Some(client);
+                job.again = false;
                 if job.info.state == JobState::Queued {
                     job.info.state = JobState::Running;
                 }
@@ -184,7 +185,8 @@ impl JobCallHandler<'_> {
             }
             JobRequest::Progress { id, done, total } => {
                 let mut job = owned_job(self.tx, &self.sessions, client, id)?;
-                (job.info.done, job.info.total) = (done, total);
+                job.info.done = done;
+                job.info.total = total;
                 job.info.error.take_if(|_| done > 0 && end_wait(self.tx, id));
                 self.jobs().put_job(&job);
                 if has_lost_subject(self.tx, &job) {
@@ -201,8 +203,10 @@ impl JobCallHandler<'_> {
                 let mut job = owned_job(self.tx, &self.sessions, client, id)?;
                 let is_cancelled = job.info.state == JobState::Cancelling;
                 job.info.state = if is_cancelled { JobState::Cancelled } else { JobState::Queued };
-                (job.info.owner, job.info.done, job.info.error) = (None, 0, (!is_cancelled).then(|| short(&reason)));
-                let turn = self.tx.globals.wall_ns;
+                job.info.owner = None;
+                job.info.done = 0;
+                job.info.error = (!is_cancelled).then(|| short(&reason));
+                let turn = self.tx.globals.wall_ns.as_nanos();
                 self.tx.put_row(&turn_key(id), &turn);
                 job
             }

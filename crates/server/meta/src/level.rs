@@ -103,7 +103,7 @@ mod tests {
     use super::*;
     use crate::storage::record::Presence;
     use crate::{Command, MemKv};
-    use cairn_types::{ChunkId, ClientId, ClusterId, CsId, HostId, MdsId};
+    use cairn_types::{ChunkId, ClientId, ClusterId, CsId, HostId, MdsId, Timestamp};
     use cairn_wire::mds::{Call, CsStats, Location, MdsInfo, MdsRequest};
 
     fn server() -> Server {
@@ -147,7 +147,7 @@ mod tests {
 
     fn call(request: MdsRequest) -> Vec<u8> {
         let call = Call { session: ClientId(0), sequence: 0, acknowledged: 0, wall_ns: 1, request };
-        Command::Call { call, wall_ns: 2 }.encode()
+        Command::Call { call, wall_ns: Timestamp::from_nanos(2) }.encode()
     }
 
     #[test]
@@ -159,7 +159,7 @@ mod tests {
         assert_eq!(Server::decode(&first, Level(1)), Server { busy: 0, ..server() });
         assert_eq!(Server::decode(&second, Level(2)), server());
         // Stamp, call, envelope, request, clock.
-        assert_eq!(hex(&Command::Tick { wall_ns: 3 }.encode()), "010803");
+        assert_eq!(hex(&Command::Tick { wall_ns: Timestamp::from_nanos(3) }.encode()), "010803");
         assert_eq!(hex(&call(MdsRequest::Stat)), "0101000000012b02");
         assert_eq!(hex(&call(MdsRequest::CsBusy { cs: CsId(1025), busy: 300 })), "0201000000013f8108ac0202");
         assert_eq!(hex(&call(MdsRequest::LevelRaise { level: Level(2) })), "0201000000013e0202");
@@ -185,7 +185,12 @@ mod tests {
         let mut meta = Meta::open(MemKv::new());
         let first =
             MdsInfo { mds: MdsId(1), addr: "10.0.0.1:1".parse().unwrap(), voter: true, repository: String::new() };
-        let bootstrap = Command::Bootstrap { cluster: ClusterId([7; 16]), name: "c".into(), first, wall_ns: 1 };
+        let bootstrap = Command::Bootstrap {
+            cluster: ClusterId([7; 16]),
+            name: "c".into(),
+            first,
+            wall_ns: Timestamp::from_nanos(1),
+        };
         apply(&mut meta, 1, &bootstrap.encode()).unwrap();
         meta.fleet.servers.insert(CsId(1025), Server { busy: 0, ..server() });
         meta

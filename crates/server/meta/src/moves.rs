@@ -15,7 +15,7 @@ use crate::storage::record::{Balance, Inode, Server, Standing};
 use crate::storage::versioned::{DataRole, decode_row};
 use crate::tx::Tx;
 use crate::volume::chunks;
-use cairn_types::{CsId, InodeId, Level, VolumeId};
+use cairn_types::{CsId, InodeId, Instant, Level, Timestamp, VolumeId};
 use cairn_wire::mds::CsStats;
 use cairn_wire::mds::jobs::{JobState, MoveInfo, MoveKind};
 use serde::{Deserialize, Serialize};
@@ -38,9 +38,9 @@ pub(crate) struct Move {
     kind: MoveKind,
     subject: String,
     state: JobState,
-    created_ns: u64,
+    created_ns: Timestamp,
     /// When it began, on the clock of ticks.
-    began_ns: u64,
+    began_ns: Instant,
     /// The most bytes that were left to move.
     total: u64,
     /// Bytes left as of the last complete pass, or of its end.
@@ -64,11 +64,11 @@ pub(crate) fn list(tx: &Tx, fleet: &Fleet, only_unfinished: bool) -> Vec<MoveInf
     let describe = |(id, job): (u64, Move)| {
         let left = if job.state.is_final() { job.left } else { bytes_left(tx, fleet, &job) };
         let done = job.total.saturating_sub(left);
-        let spent = (tx.globals.clock_ns - job.began_ns) / 1_000_000_000;
+        let spent = tx.globals.clock_ns.saturating_since(job.began_ns).as_secs();
         let seconds_left = (u128::from(spent) * u128::from(left)).checked_div(done.into());
-        let seconds_left = seconds_left.and_then(|it| it.try_into().ok()).filter(|_| !job.state.is_final());
+        let seconds_left = seconds_left.and_then(|seconds| seconds.try_into().ok()).filter(|_| !job.state.is_final());
         let Move { kind, subject, state, created_ns, .. } = job;
-        MoveInfo { id, kind, subject, state, done, total: done + left, seconds_left, created_ns }
+        MoveInfo { id, kind, subject, state, done, total: done + left, seconds_left, created_ns: created_ns.as_nanos() }
     };
     jobs.into_iter().map(describe).collect()
 }
@@ -86,7 +86,7 @@ pub(crate) fn follow(tx: &mut Tx, sessions: &Sessions, fleet: &Fleet) {
     }
     let mut jobs = unfinished(tx);
     let relocations =
-        |jobs: &[(u64, Move)]| jobs.iter().filter(|it| matches!(it.1.kind, MoveKind::Relocate(_))).count();
+        |jobs: &[(u64, Move)]| jobs.iter().filter(|(_, job)| matches!(job.kind, MoveKind::Relocate(_))).count();
     for kind in under_way(tx, fleet) {
         let is_new = jobs.iter().all(|(_, job)| job.kind != kind) && jobs.len() < JOBS_MAX;
         if is_new && (!matches!(kind, MoveKind::Relocate(_)) || relocations(&jobs) < RELOCATIONS_MAX) {
@@ -183,8 +183,9 @@ fn bytes_on(tx: &Tx, cs: CsId, server: &Server) -> u64 {
 /// The fewest bytes that must move until the fills of all servers lie within `slack` basis points.
 fn imbalance(servers: &[&CsStats], slack: u64) -> u64 {
     let level = |stats: &CsStats, fill: u64| (u128::from(stats.capacity) * u128::from(fill) / u128::from(WHOLE)) as u64;
-    let lacking = |low: u64| servers.iter().map(|it| level(it, low).saturating_sub(it.used)).sum::<u64>();
-    let excess = |low: u64| servers.iter().map(|it| it.used.saturating_sub(level(it, low + slack))).sum::<u64>();
+    let lacking = |low: u64| servers.iter().map(|stats| level(stats, low).saturating_sub(stats.used)).sum::<u64>();
+    let excess =
+        |low: u64| servers.iter().map(|stats| stats.used.saturating_sub(level(stats, low + slack))).sum::<u64>();
     // One rises with the lower end of the range and the other falls, so the larger is least where they cross.
     let mut low = 0;
     let mut high = WHOLE;
@@ -222,7 +223,9 @@ fn count_on(tx: &Tx, fleet: &Fleet, volume: VolumeId, job: &mut Move, mut step: 
             found += wanted.saturating_sub(placed.len()) as u64 * policy.chunk_size();
         }
     }
-    (job.left, job.total, job.pass) = (found, job.total.max(found), Default::default());
+    job.left = found;
+    job.total = job.total.max(found);
+    job.pass = Default::default();
 }
 
 #[cfg(test)]

@@ -143,7 +143,7 @@ fn make(
     problems: Vec<Problem>,
 ) -> Result<(MemKv, Report), RecoverError> {
     let from_backup = backup.is_some();
-    let meta = Meta::open_at(backup.unwrap_or_default(), Level::CURRENT);
+    let meta = Meta::open_at(Box::new(backup.unwrap_or_default()), Level::CURRENT);
     if let Some(level) = meta.too_new() {
         return Err(RecoverError::LaterRelease(level));
     }
@@ -327,7 +327,8 @@ impl Recovery<'_> {
             inode.handles = 0;
             inode.chunks = 0;
             // What lies past its end may have been synchronised since the backup.
-            (inode.lease.exclusive, inode.lease.remains) = (None, false);
+            inode.lease.exclusive = None;
+            inode.lease.remains = false;
             inode.lease.shared.clear();
             self.inodes.insert(InodeId(keys::number(&key, 1)), inode);
         }
@@ -428,7 +429,7 @@ impl Recovery<'_> {
         globals.next_inode = globals.next_inode.max(volume.saturating_add(1)).saturating_add(INODE_MARGIN * recoveries);
         // A recovery may be repeated, while a client of the one before still runs: only the time tells them apart. No
         // cluster opens a session each microsecond.
-        let time = self.options.wall_ns / 1_000;
+        let time = self.options.wall_ns.as_nanos() / 1_000;
         globals.next_client = globals.next_client.max(time).saturating_add(CLIENT_MARGIN);
     }
 
@@ -530,7 +531,8 @@ impl Recovery<'_> {
             } else {
                 self.options.redundancy.unwrap_or(derived)
             };
-            (policy.replicas, policy.minimum) = (redundancy.replicas(), redundancy.minimum());
+            policy.replicas = redundancy.replicas();
+            policy.minimum = redundancy.minimum();
             policy.tier = copies()
                 .filter_map(|(cs, _)| self.meta.fleet.servers.get(cs))
                 .map(|server| server.tier)
@@ -645,7 +647,10 @@ impl Recovery<'_> {
         let old = old.filter(|old| old.id == id);
         if elsewhere.is_empty() && self.holds_nothing(seen) {
             self.report.problems.push(Problem::Empty { volume, index, chunk: id });
-            return old.into_iter().for_each(|old| self.note_gone(place, old));
+            if let Some(old) = old {
+                self.note_gone(place, old);
+            }
+            return;
         }
         let (mut replicas, outdated) = choose(seen, old, &elsewhere);
         if outdated || are_behind(&replicas, seen, old) {
@@ -745,7 +750,8 @@ impl Recovery<'_> {
 
     /// Counts a chunk in its volume, which grows where it has data beyond its end. A copy outside the set may still
     /// hold what was cut off since.
-    fn account(&mut self, (volume, index): Place, seen: &[Seen<'_>], set: &BTreeSet<CsId>) {
+    fn account(&mut self, place: Place, seen: &[Seen<'_>], set: &BTreeSet<CsId>) {
+        let (volume, index) = place;
         let is_of_layer = self.is_of_layer(volume);
         let inode = self.inodes.get_mut(&InodeId(volume.0)).expect("chunks are placed in volumes there are");
         inode.chunks += 1;
@@ -787,7 +793,8 @@ impl Recovery<'_> {
             if !volume.block_volume && self.heads.contains_key(&volume.volume) {
                 inode.allocated = inode.size;
             }
-            (volume.size, volume.chunks) = (inode.size, inode.chunks);
+            volume.size = inode.size;
+            volume.chunks = inode.chunks;
         }
         for (volume, before) in std::mem::take(&mut self.grown) {
             let now = self.inodes[&InodeId(volume.0)].size;
@@ -812,7 +819,8 @@ impl Recovery<'_> {
         let globals = &mut self.meta.tx.globals;
         globals.config.insert(HOLD.to_owned(), 1);
         globals.topology_revision += 1;
-        (self.report.inodes, self.report.block_volumes) = (globals.inodes, globals.volumes);
+        self.report.inodes = globals.inodes;
+        self.report.block_volumes = globals.volumes;
         self.report.inodes -= crate::packs::sums(&self.meta.tx).packs + self.scan(keys::SAVED_INODE).len() as u64;
         let text = format!(
             "the metadata was recovered from {} chunk servers; nothing is deleted until {HOLD} is set to 0",
@@ -847,7 +855,8 @@ fn usual_copies(chunks: &[(&u64, &Claims<'_>)]) -> u8 {
 }
 
 /// The part of a complete copy in a replica set. Below the version with which its server joined it has none.
-fn part_in(set: &[Replica], (cs, copy): &Seen<'_>) -> Option<Replica> {
+fn part_in(set: &[Replica], seen: &Seen<'_>) -> Option<Replica> {
+    let (cs, copy) = seen;
     let replica = set.iter().find(|replica| replica.cs == *cs && copy.version >= replica.since)?;
     Some(Replica { role: ReplicaRole::Current, ..*replica })
 }

@@ -169,7 +169,9 @@ pub(crate) fn service_commit(
 fn service_delete(tx: &mut Tx, key: &str) {
     if let Some(ServiceValue { owner, .. }) = tx.row(&row_key(key)) {
         tx.delete(&row_key(key));
-        owner.into_iter().for_each(|owner| tx.delete(&owner_key(owner, key)));
+        if let Some(owner) = owner {
+            tx.delete(&owner_key(owner, key));
+        }
     }
 }
 

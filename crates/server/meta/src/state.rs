@@ -9,6 +9,7 @@ use crate::jobs;
 use crate::layers::{self, lease};
 use crate::level;
 use crate::monitor::{events, health_events, stat};
+use crate::namespace::tree::EntryName;
 use crate::namespace::{self, flags, inodes, tree};
 use crate::nodes::fleet::Fleet;
 use crate::nodes::mds_health::{self, UnhealthyMds};
@@ -31,7 +32,7 @@ use crate::userkv;
 use crate::volume::{catalog, chunks, details, locks};
 use cairn_stdx::checksum::crc64;
 use cairn_stdx::{limit, planted};
-use cairn_types::{ChunkId, ClientId, CsId, InodeId, Level, MdsId, VolumeId};
+use cairn_types::{ChunkId, ClientId, CsId, InodeId, Level, MdsId, Timestamp, VolumeId};
 use cairn_wire::mds::damage::DamageRequest;
 use cairn_wire::mds::replicas::ReplicaRequest;
 use cairn_wire::mds::services::{Change, ServiceRequest};
@@ -168,7 +169,8 @@ impl Meta {
         for (key, value) in self.tx.kv().scan_table(keys::SESSION, usize::MAX) {
             self.sessions.insert(ClientId(keys::number(&key, 1)), decode_record(&value));
         }
-        (self.upkeep.census, self.topology_changes) = Default::default();
+        self.upkeep.census = Default::default();
+        self.topology_changes = TopologyChanges::default();
         self.topology_changes.note(self.tx.globals.topology_revision, &self.fleet.servers, &self.fleet.probation);
     }
 
@@ -294,7 +296,9 @@ impl Meta {
             | MdsRequest::CsReport { .. }
             | MdsRequest::Replicas(_)
             | MdsRequest::Damage(DamageRequest::Unreadable { .. })
-            | MdsRequest::MdsAdd { .. } => self.execute(call.session, call.wall_ns, call.request),
+            | MdsRequest::MdsAdd { .. } => {
+                self.execute(call.session, Timestamp::from_nanos(call.wall_ns), call.request)
+            }
             _ => self.session_call(call),
         }
     }
@@ -312,10 +316,10 @@ impl Meta {
 
     /// Executes a call whose session and number were checked. A refused call has changed nothing: should one
     /// have, that is told (`tell_half_done`).
-    pub(crate) fn execute(&mut self, client: ClientId, now_ns: u64, request: MdsRequest) -> Answer {
+    pub(crate) fn execute(&mut self, client: ClientId, now: Timestamp, request: MdsRequest) -> Answer {
         self.admit(&request)?;
         let writes = self.tx.writes();
-        let answer = self.execute_inner(client, now_ns, request);
+        let answer = self.execute_inner(client, now, request);
         if let Err(refusal) = &answer
             && self.tx.writes() != writes
         {
@@ -325,45 +329,48 @@ impl Meta {
         answer
     }
 
-    fn execute_inner(&mut self, client: ClientId, now_ns: u64, request: MdsRequest) -> Answer {
+    fn execute_inner(&mut self, client: ClientId, now: Timestamp, request: MdsRequest) -> Answer {
         use MdsRequest::*;
         match request {
             SessionRevoke { client } => self.session_handler().session_revoke(client),
             SessionDead { client, nonce } => self.session_handler().session_dead(client, nonce),
-            SetAttr { inode, set } => self.namespace().set_attr(client, inode, &set, now_ns),
+            SetAttr { inode, set } => self.namespace().set_attr(client, inode, &set, now),
             Create { parent, name, kind, mode, uid, gid, rdev, lease } => {
                 let new = crate::namespace::tree::NewInode { kind, mode, uid, gid, rdev, text: Vec::new() };
-                self.namespace().create(client, parent, &name, new, lease, now_ns)
+                self.namespace().create(client, parent, &name, new, lease, now)
             }
             CreateWith { parent, name, kind, mode, uid, gid, rdev, lease, presets } => {
                 let new = crate::namespace::tree::NewInode { kind, mode, uid, gid, rdev, text: Vec::new() };
-                self.namespace().create_with(client, (parent, &name), (new, *presets), lease, now_ns)
+                self.namespace().create_with(client, EntryName { parent, name: &name }, new, *presets, lease, now)
             }
             Symlink { parent, name, target, uid, gid } => {
-                self.namespace().symlink(client, parent, &name, target, uid, gid, now_ns)
+                self.namespace().symlink(client, parent, &name, target, uid, gid, now)
             }
-            CreateUnnamed(file) => crate::namespace::unnamed::create(&mut self.namespace(), client, &file, now_ns),
-            Link { inode, parent, name } => self.namespace().link(inode, parent, &name, now_ns),
-            Unlink { parent, name } => self.namespace().unlink(parent, &name, now_ns),
+            CreateUnnamed(file) => crate::namespace::unnamed::create(&mut self.namespace(), client, &file, now),
+            Link { inode, parent, name } => self.namespace().link(inode, parent, &name, now),
+            Unlink { parent, name } => self.namespace().unlink(parent, &name, now),
             UnlinkIn { parent, name } => {
-                self.namespace().unlink(parent, &name, now_ns)?;
+                self.namespace().unlink(parent, &name, now)?;
                 Ok(MdsReply::Attr(self.tx.inode(parent)?.attr(parent)))
             }
-            Rmdir { parent, name } => self.namespace().rmdir(parent, &name, now_ns),
-            Rename { parent, name, new_parent, new_name, mode } => {
-                self.namespace().rename((parent, &name), (new_parent, &new_name), mode, now_ns)
-            }
-            SetXattr { inode, name, value, exists } => self.namespace().set_xattr(inode, &name, value, exists, now_ns),
-            RemoveXattr { inode, name } => self.namespace().remove_xattr(inode, &name, now_ns),
+            Rmdir { parent, name } => self.namespace().rmdir(parent, &name, now),
+            Rename { parent, name, new_parent, new_name, mode } => self.namespace().rename(
+                EntryName { parent, name: &name },
+                EntryName { parent: new_parent, name: &new_name },
+                mode,
+                now,
+            ),
+            SetXattr { inode, name, value, exists } => self.namespace().set_xattr(inode, &name, value, exists, now),
+            RemoveXattr { inode, name } => self.namespace().remove_xattr(inode, &name, now),
             OpenHandle { inode } => self.namespace().open_handle(client, inode),
             CloseHandle { inode } => self.namespace().close_handle(client, inode),
-            AttributesSet { inode, pairs } => self.volumes().attributes_set(inode, &pairs, now_ns),
-            VolumeCreate { name, size, options } => self.volumes().volume_create(name, size, &options, now_ns),
-            VolumeResize { volume, size, shrink } => self.volumes().volume_resize(client, volume, size, shrink, now_ns),
+            AttributesSet { inode, pairs } => self.volumes().attributes_set(inode, &pairs, now),
+            VolumeCreate { name, size, options } => self.volumes().volume_create(name, size, &options, now),
+            VolumeResize { volume, size, shrink } => self.volumes().volume_resize(client, volume, size, shrink, now),
             VolumeDelete { volume } => {
                 self.volumes().volume_delete(volume).inspect(|_| self.tx.note(Change::Volume(volume)))
             }
-            VolumeRename { volume, name } => self.volumes().volume_rename(volume, name, now_ns),
+            VolumeRename { volume, name } => self.volumes().volume_rename(volume, name, now),
             SmallFile(request) => crate::packs::call(self, client, request),
             Quota(request) => directory_quotas::call(&mut self.tx, &self.sessions, request),
             DirectorySnapshot(request) => directory_snapshots::call(self, client, request),
@@ -374,7 +381,7 @@ impl Meta {
                 self.leases().lease_acquire(client, volume, mode).inspect(|_| self.volumes().may_write(volume, mode))
             }
             Layer(request) => self.layers().layer_call(client, request),
-            Catalog(request) => self.volumes().catalog_call(request, now_ns),
+            Catalog(request) => self.volumes().catalog_call(request, now),
             Job(request) => self.job_calls().job_call(client, request),
             Stripe(request) => self.stripes().stripe_call(client, request),
             Service(ServiceRequest::Commit(transaction)) => {
@@ -392,7 +399,7 @@ impl Meta {
                 self.volumes().replica_failed(client, volume, epoch, cs, &chunks, answering)
             }
             ReplicaSlow { volume, epoch, cs, index, lag_ms } => {
-                self.probation().replica_slow((client, volume, epoch), (cs, index), lag_ms)
+                self.probation().replica_slow(client, volume, epoch, cs, index, lag_ms)
             }
             ReadsSlow { cs, lag_ms } => self.probation().reads_slow(client, cs, lag_ms),
             Damage(request) => self.damage().call(client, request),

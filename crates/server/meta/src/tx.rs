@@ -157,9 +157,10 @@ impl Tx {
     /// An inode that somebody can still reach: by a name, a handle, a lease or a snapshot. Others are being freed.
     pub(crate) fn inode(&self, inode: InodeId) -> Result<Inode, MdsError> {
         let record: Option<Inode> = self.record(&keys::inode(inode));
-        let is_kept =
-            |it: &Inode| files::is_layered_file(self, inode, it) || directory_snapshots::has_borrowers(self, inode);
-        record.filter(|it| !it.is_gone() || is_kept(it)).ok_or(posix(errno::ENOENT))
+        let is_kept = |record: &Inode| {
+            files::is_layered_file(self, inode, record) || directory_snapshots::has_borrowers(self, inode)
+        };
+        record.filter(|record| !record.is_gone() || is_kept(record)).ok_or(posix(errno::ENOENT))
     }
 
     pub(crate) fn put_inode(&mut self, inode: InodeId, record: &Inode) {

@@ -12,7 +12,7 @@ use cairn_admin::Error::{Invalid, NotFound};
 use cairn_client::LocalClient;
 use cairn_mds::backup_file::{BackupHeader, BackupWriter};
 use cairn_policy::Retention;
-use cairn_types::BLOCK_SIZE;
+use cairn_types::{BLOCK_SIZE, Timestamp};
 use cairn_wire::mds::{MdsError, MdsReply, MdsRequest};
 use futures::TryStreamExt;
 use std::cell::RefCell;
@@ -133,7 +133,7 @@ pub(crate) async fn save(attempt: &Attempt, key: Option<String>) -> Result<()> {
     let mut pages = StatePages::new(&local.client);
     let (index, term, mut pairs) = pages.read().await.map_err(cairn_admin::Error::from)?;
     let cluster = local.client.cluster().unwrap_or_default();
-    let header = BackupHeader { cluster, name: name.clone(), index, term, wall_ns: id.time_ns };
+    let header = BackupHeader { cluster, name: name.clone(), index, term, wall_ns: Timestamp::from_nanos(id.time_ns) };
     let mut writer = BackupWriter::begin(Spool(&spool), &header).map_err(failed)?;
     while !pairs.is_empty() {
         writer.pairs(&pairs).map_err(failed)?;

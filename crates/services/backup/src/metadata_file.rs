@@ -51,8 +51,7 @@ async fn write_once(
     file.set_len(0).and_then(|()| file.rewind())?;
     let mut pages = StatePages::new(client);
     let (index, term, mut pairs) = pages.read().await?;
-    let header =
-        BackupHeader { cluster, name: name.to_owned(), index, term, wall_ns: cairn_env_real::clock::wall_ns() };
+    let header = BackupHeader { cluster, name: name.to_owned(), index, term, wall_ns: cairn_env_real::clock::wall() };
     let mut writer = BackupWriter::begin(BufWriter::new(file), &header)?;
     while !pairs.is_empty() {
         writer.pairs(&pairs)?;

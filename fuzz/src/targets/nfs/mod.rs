@@ -7,7 +7,7 @@ use crate::{Bound, Seeds, Shape, Target, samples, script, seed, unsealed};
 use cairn_env::Buf;
 use cairn_env::block::{BlockDone, BlockOp, BlockReply, Extent};
 use cairn_meta::{Command, MemKv, Meta};
-use cairn_types::{ClientId, HostId, InodeId, Level, MdsId, VolumeId};
+use cairn_types::{ClientId, HostId, InodeId, Level, MdsId, Timestamp, VolumeId};
 use cairn_vfs::backend::{Backend, CallDone, CloseDone, OpenDone, Volume};
 use cairn_vfs::core::{Core, Settings};
 use cairn_vfs::log::Log;
@@ -46,7 +46,12 @@ impl Cluster {
     fn new() -> Self {
         let mut cluster = Self { meta: RefCell::new(Meta::open(MemKv::new())), session: ClientId(0) };
         let first = MdsInfo { mds: MdsId(1), addr: samples::addr(7001), voter: true, repository: String::new() };
-        let bootstrap = Command::Bootstrap { cluster: samples::CLUSTER, name: "stor1".into(), first, wall_ns: 1 };
+        let bootstrap = Command::Bootstrap {
+            cluster: samples::CLUSTER,
+            name: "stor1".into(),
+            first,
+            wall_ns: Timestamp::from_nanos(1),
+        };
         cluster.meta.get_mut().apply(1, Level::CURRENT, bootstrap).reply.expect("a first command");
         let kind = SessionKind::Client;
         let host = HostId([1; 16]);
@@ -68,7 +73,7 @@ impl Cluster {
         }
         let last = meta.applied_index();
         let call = Call { session: self.session, sequence: last + 1, acknowledged: last, wall_ns: 1, request };
-        meta.apply(last + 1, Level::CURRENT, Command::Call { call, wall_ns: 1 }).reply
+        meta.apply(last + 1, Level::CURRENT, Command::Call { call, wall_ns: Timestamp::from_nanos(1) }).reply
     }
 }
 

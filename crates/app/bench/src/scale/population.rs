@@ -60,14 +60,15 @@ impl Builder {
         self.sequence += u64::from(self.session.0 != 0);
         let session = self.session;
         let sequence = self.sequence;
-        let wall_ns = cairn_env_real::clock::wall_ns();
-        let call = Call { session, sequence, acknowledged: sequence.saturating_sub(1), wall_ns, request };
+        let wall_ns = cairn_env_real::clock::wall();
+        let call =
+            Call { session, sequence, acknowledged: sequence.saturating_sub(1), wall_ns: wall_ns.as_nanos(), request };
         self.apply(Command::Call { call, wall_ns })
     }
 
     /// Metadata server `n`, from 1, gets the id `n` and the instance `n`.
     fn add_members(&mut self, cluster: ClusterId, mds: &[SocketAddr]) -> Result<()> {
-        let wall_ns = cairn_env_real::clock::wall_ns();
+        let wall_ns = cairn_env_real::clock::wall();
         let first = MdsInfo { mds: MdsId(1), addr: mds[0], voter: true, repository: String::new() };
         self.apply(Command::Bootstrap { cluster, name: CLUSTER_NAME.into(), first, wall_ns })?;
         for (&addr, id) in mds[1..].iter().zip(2..) {

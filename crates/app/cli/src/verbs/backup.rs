@@ -120,6 +120,7 @@ fn refuse_other_cluster(file: &Path, cluster: ClusterId) -> Result<()> {
 mod tests {
     use super::*;
     use cairn_mds::backup_file::{BackupHeader, BackupWriter};
+    use cairn_types::Timestamp;
 
     #[test]
     fn only_a_regular_file_is_replaced_and_a_link_to_one_stays() {
@@ -141,7 +142,13 @@ mod tests {
         let scratch = tempfile::tempdir().unwrap();
         let write = |name: &str, term: u64| {
             let path = scratch.path().join(name);
-            let header = BackupHeader { cluster: ClusterId([3; 16]), name: "stor1".into(), index: 9, term, wall_ns: 7 };
+            let header = BackupHeader {
+                cluster: ClusterId([3; 16]),
+                name: "stor1".into(),
+                index: 9,
+                term,
+                wall_ns: Timestamp::from_nanos(7),
+            };
             BackupWriter::begin(File::create(&path).unwrap(), &header).unwrap().end().unwrap();
             path
         };
@@ -158,7 +165,8 @@ mod tests {
         let path = scratch.path().join("stor1.cairn");
         let [old, new] = [3, 4].map(|id| ClusterId([id; 16]));
         refuse_other_cluster(&path, new).unwrap();
-        let header = BackupHeader { cluster: old, name: "stor1".into(), index: 9, term: 1, wall_ns: 7 };
+        let header =
+            BackupHeader { cluster: old, name: "stor1".into(), index: 9, term: 1, wall_ns: Timestamp::from_nanos(7) };
         BackupWriter::begin(File::create(&path).unwrap(), &header).unwrap().end().unwrap();
         refuse_other_cluster(&path, old).unwrap();
         assert!(refuse_other_cluster(&path, new).unwrap_err().to_string().contains("of another cluster"));

@@ -133,7 +133,7 @@ pub fn run(context: &Context, args: &RecoverArgs) -> Result<Report> {
         all_block_volumes: args.block_volumes.iter().any(|word| word == "all"),
         removed: args.removed.iter().copied().map(CsId).collect(),
         records,
-        wall_ns: cairn_env_real::clock::wall_ns(),
+        wall_ns: cairn_env_real::clock::wall(),
     };
     let (mut state, report) = recover_with_layers(&options, &listings, &headers, backup)?;
     // The findings are shown also if the new server cannot be written.
@@ -160,7 +160,7 @@ pub fn run(context: &Context, args: &RecoverArgs) -> Result<Report> {
     };
     let dir = std::fs::canonicalize(&args.repository).context("resolve the server directory")?;
     mark_roles(&mut state, &report);
-    let recovery = cairn_backup::recovered::value(options.wall_ns);
+    let recovery = cairn_backup::recovered::value(options.wall_ns.as_nanos());
     cairn_meta::put_service_value(&mut state, cairn_backup::recovered::KEY, recovery, report.index);
     make(&dir, addr, name, &report, term, &state)?;
     fresh.keep();

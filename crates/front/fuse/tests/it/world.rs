@@ -8,7 +8,7 @@ use cairn_env::{Buf, BufMut};
 use cairn_fuse::backend::{Backend, CallDone, CloseDone, Job, OpenDone, OpenFailure, Runner, Volume};
 use cairn_meta::{Command, MemKv, Meta, MetaEffect, Recipient};
 use cairn_stdx::Rng;
-use cairn_types::{ClientId, ClusterId, Epoch, HostId, MdsId, VolumeId};
+use cairn_types::{ClientId, ClusterId, Epoch, HostId, MdsId, Timestamp, VolumeId};
 use cairn_wire::mds::{Call, LeaseGrant, LeaseMode, MdsError, MdsInfo, MdsReply, MdsRequest, Push, SessionKind};
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -266,7 +266,12 @@ impl World {
             voter: true,
             repository: String::new(),
         };
-        let command = Command::Bootstrap { cluster: ClusterId([7; 16]), name: "test".into(), first, wall_ns: 1 };
+        let command = Command::Bootstrap {
+            cluster: ClusterId([7; 16]),
+            name: "test".into(),
+            first,
+            wall_ns: Timestamp::from_nanos(1),
+        };
         world.apply(&command).expect("bootstrap");
         world
     }
@@ -311,7 +316,7 @@ impl World {
         let wall_ns = wall_ns();
         let session = session.client.get();
         let call = Call { session, sequence, acknowledged: sequence - 1, wall_ns, request };
-        let reply = self.apply(&Command::Call { call, wall_ns });
+        let reply = self.apply(&Command::Call { call, wall_ns: Timestamp::from_nanos(wall_ns) });
         if is_release {
             self.released.notify_waiters();
         }
@@ -364,7 +369,7 @@ impl World {
             nonce,
         };
         let call = Call { session: ClientId(0), sequence: 0, acknowledged: 0, wall_ns: wall_ns(), request };
-        let reply = self.apply(&Command::Call { call, wall_ns: wall_ns() });
+        let reply = self.apply(&Command::Call { call, wall_ns: Timestamp::from_nanos(wall_ns()) });
         let Ok(MdsReply::Session { client, .. }) = reply else { panic!("session refused: {reply:?}") };
         client
     }

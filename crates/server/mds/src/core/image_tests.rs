@@ -102,7 +102,9 @@ impl Pair {
     }
 
     fn tick(&mut self) {
-        self.servers.iter_mut().for_each(|server| server.ms += STEP_MS);
+        for server in &mut self.servers {
+            server.ms += STEP_MS;
+        }
         while let Some(next) = self.under_way.first_entry() {
             if next.key().0 > self.servers[0].ms {
                 break;

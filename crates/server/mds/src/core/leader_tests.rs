@@ -1,11 +1,11 @@
 //! Tests of the leader's periodic tasks, in virtual time. The tests play the clients and chunk servers.
 
-use super::tests::{carry_out, server};
+use super::tests::{Formatted, carry_out, server};
 use super::*;
 use crate::base::MemBase;
 use cairn_consensus::{Change, Initial, Member};
 use cairn_env::{Buf, DiskDone};
-use cairn_types::{ClientId, CsId, Epoch, HostId, Instant, NodeId, VolumeId};
+use cairn_types::{ClientId, CsId, Epoch, HostId, Instant, NodeId, Timestamp, VolumeId};
 use cairn_wire::mds::*;
 use cairn_wire::{Frame, NetEffect};
 use std::collections::BTreeMap;
@@ -37,7 +37,8 @@ impl Lone {
     }
 
     /// A server that was not started yet.
-    pub fn new((core, log): (MdsCore, Vec<u8>)) -> Self {
+    pub fn new(server: Formatted) -> Self {
+        let Formatted { core, log } = server;
         let answers = BTreeMap::new();
         let pushes = Vec::new();
         let other = Vec::new();
@@ -62,7 +63,9 @@ impl Lone {
     fn turn(&mut self, events: Vec<Event>) {
         let now = Now { mono: Instant(self.ms * 1_000_000), wall_ns: 0 };
         let mut effects = Effects::default();
-        events.into_iter().for_each(|event| self.core.step(now, event, &mut effects));
+        for event in events {
+            self.core.step(now, event, &mut effects);
+        }
         self.core.step(now, Event::Turn, &mut effects);
         while !effects.disk.is_empty() {
             for (index, request) in std::mem::take(&mut effects.disk) {
@@ -335,7 +338,7 @@ fn metadata_servers_are_listed_in_the_directories_they_run_in() {
     let link = LinkId(LinkId::ACCEPTED | 4);
     let addr = SocketAddr::from(([127, 0, 0, 1], 3));
     lone.call(ADMIN, admin, MdsRequest::MdsAdd { addr, repository: "/old".to_owned(), nonce: 9 }).unwrap();
-    context!(lone.core).propose_own(&Command::MdsVoter { mds, voter: true, wall_ns: 0 });
+    context!(lone.core).propose_own(&Command::MdsVoter { mds, voter: true, wall_ns: Timestamp::from_nanos(0) });
     lone.step(Event::Net(NetEvent::Up { link, peer: NodeId::Mds(mds), level: Level::CURRENT }));
     lone.report(link, mds, "/new");
     lone.run(200);
@@ -637,7 +640,7 @@ fn a_log_full_of_what_the_image_contains_is_shortened_though_nothing_changes() {
     }
     let base: &dyn std::any::Any = &**store(lone.core.meta()).base();
     let base = base.downcast_ref::<MemBase>().unwrap().reopen();
-    let mut again = Lone::new((MdsCore::new(lone.core.config.clone(), base, Rng::new(1)), log));
+    let mut again = Lone::new(Formatted { core: MdsCore::new(lone.core.config.clone(), base, Rng::new(1)), log });
     again.step(Event::Start);
     let logged = |lone: &Lone| lone.core.consensus().status().live_bytes;
     assert!(logged(&again) > 80_000);

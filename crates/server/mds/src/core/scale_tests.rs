@@ -53,7 +53,9 @@ fn only_what_differs_enters_the_log() {
     lone.beat(cs);
     let (volume, epoch) = lone.hold(holder);
     lone.call(HOLDER, holder, MdsRequest::ChunkAllocate { volume, epoch, indexes: vec![1, 2] }).unwrap();
-    let (after, upto, equal) = (ChunkId(0), END, (ReplicaReply::Compared { upto: END }, 0));
+    let after = ChunkId(0);
+    let upto = END;
+    let equal = (ReplicaReply::Compared { upto: END }, 0);
     let digest =
         |ids: &[u64]| ReplicaRequest::Digest { cs, after, upto, digest: ids.iter().map(|id| ChunkId(*id)).collect() };
     let list = |ids: &[u64]| ReplicaRequest::List { cs, after, upto, chunks: reports(ids) };

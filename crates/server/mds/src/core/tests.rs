@@ -21,8 +21,14 @@ pub(super) fn carry_out(bytes: &mut [u8], op: &DiskOp) -> Buf {
     }
 }
 
+/// A server that has not started, and the bytes of its log.
+pub(super) struct Formatted {
+    pub core: MdsCore,
+    pub log: Vec<u8>,
+}
+
 /// Server 1, not started yet, and its log.
-pub(super) fn server(bootstrap: bool, initial: &Initial) -> (MdsCore, Vec<u8>) {
+pub(super) fn server(bootstrap: bool, initial: &Initial) -> Formatted {
     server_of(1, 1 << 20, bootstrap, initial)
 }
 
@@ -32,7 +38,7 @@ pub(super) fn addr_of(id: u64) -> SocketAddr {
 }
 
 /// A server that knows those before it, not started yet, and its log of this size.
-pub(super) fn server_of(id: u64, log_size_bytes: u64, bootstrap: bool, initial: &Initial) -> (MdsCore, Vec<u8>) {
+pub(super) fn server_of(id: u64, log_size_bytes: u64, bootstrap: bool, initial: &Initial) -> Formatted {
     let node = cairn_consensus::Member { id: MdsId(id), instance: 100 + id };
     let mut log = cairn_consensus::Config::new(node, ClusterId([7; 16]));
     log.log_size_bytes = log_size_bytes;
@@ -54,7 +60,7 @@ pub(super) fn server_of(id: u64, log_size_bytes: u64, bootstrap: bool, initial: 
         log,
         checkpoint_bytes: 1 << 20,
     };
-    (MdsCore::new(config, MemBase::default(), Rng::new(1)), bytes)
+    Formatted { core: MdsCore::new(config, MemBase::default(), Rng::new(1)), log: bytes }
 }
 
 /// Starts server 1 without an image on a log that begins after index 1000, in a group of these voters; gives its last
@@ -62,7 +68,7 @@ pub(super) fn server_of(id: u64, log_size_bytes: u64, bootstrap: bool, initial: 
 fn start_without_image(voters: &[u64]) -> (Option<String>, Vec<String>) {
     let voters = voters.iter().map(|id| (MdsId(*id), 100 + id)).collect();
     let meta = SnapshotMeta { index: 1000, term: 3, members: Members { voters, ..Members::default() } };
-    let (mut core, mut bytes) = server(false, &Initial::Image(meta));
+    let Formatted { mut core, log: mut bytes } = server(false, &Initial::Image(meta));
     let mut effects = Effects::default();
     let mut said = Vec::new();
     let at = |ms: u64| Now { mono: Instant(ms * 1_000_000), wall_ns: 0 };

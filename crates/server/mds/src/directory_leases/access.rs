@@ -114,7 +114,7 @@ impl Access {
         };
         match *request {
             Clone { parent, .. } => self.writes.push(parent),
-            Delete { snapshot } => self.writes.extend(ask(Get { snapshot }).iter().map(|it| it.directory)),
+            Delete { snapshot } => self.writes.extend(ask(Get { snapshot }).iter().map(|found| found.directory)),
             Take { attempt } => {
                 self.snapshot_of = meta.root_of_attempt(attempt);
                 self.reads.extend(self.snapshot_of);

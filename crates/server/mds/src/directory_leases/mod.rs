@@ -66,7 +66,9 @@ impl MdsCore {
         }
         let mut access = Access::of(&call, &self.meta);
         if let Some(root) = access.snapshot_of {
-            access.reads.extend(self.directory_leases.exclusive(now.mono).filter(|it| self.meta.is_in_root(root, *it)));
+            access
+                .reads
+                .extend(self.directory_leases.exclusive(now.mono).filter(|inode| self.meta.is_in_root(root, *inode)));
         }
         match self.directory_leases.obstacles(now.mono, &access) {
             None => {

@@ -87,7 +87,7 @@ impl DirectoryLeases {
     }
 
     fn held(&self, session: ClientId, inode: InodeId, now: Instant) -> Option<u64> {
-        self.covering(inode, now).find(|(_, it)| it.session == session && it.inode == inode).map(|(id, _)| id)
+        self.covering(inode, now).find(|(_, lease)| lease.session == session && lease.inode == inode).map(|(id, _)| id)
     }
 
     /// Call it before the lease is released.
@@ -108,8 +108,8 @@ impl DirectoryLeases {
             return (access.reads.len() + access.writes.len() > 0).then(Vec::new);
         }
         let mut found = Vec::new();
-        let reads = access.reads.iter().map(|it| (*it, false));
-        let writes = access.writes.iter().map(|it| (*it, true));
+        let reads = access.reads.iter().map(|inode| (*inode, false));
+        let writes = access.writes.iter().map(|inode| (*inode, true));
         for (inode, is_write) in reads.chain(writes) {
             let is_in_the_way = |lease: &Lease| {
                 if lease.session == access.session {
@@ -119,7 +119,9 @@ impl DirectoryLeases {
                 }
             };
             found.extend(
-                self.covering(inode, now).filter(|(_, it)| is_in_the_way(it)).map(|(id, _)| (id, inode, is_write)),
+                self.covering(inode, now)
+                    .filter(|(_, lease)| is_in_the_way(lease))
+                    .map(|(id, _)| (id, inode, is_write)),
             );
         }
         if access.snapshot_of.is_some() && !found.is_empty() {
@@ -217,7 +219,9 @@ impl DirectoryLeases {
 
     /// Whether a lease of this session may come to cover an inode.
     fn may_cover(&self, now: Instant, session: ClientId, inode: InodeId) -> bool {
-        let is_contended = |it: &Contention| it.until > now && it.writer.is_some_and(|writer| writer != session);
+        let is_contended = |contention: &Contention| {
+            contention.until > now && contention.writer.is_some_and(|writer| writer != session)
+        };
         self.covers.len() < COVERED_MAX
             && !self.contended.get(&inode).is_some_and(is_contended)
             && self.changing.get(&inode).is_none_or(|marks| marks.iter().all(|mark| *mark == Some(session)))
@@ -226,7 +230,10 @@ impl DirectoryLeases {
 
     fn may_be_exclusive(&self, now: Instant, session: ClientId, inode: InodeId) -> bool {
         let is_alone = self.covering(inode, now).all(|(_, other)| other.session == session || other.inode != inode);
-        let is_contended = self.contended.get(&inode).is_some_and(|it| it.until > now && it.writer != Some(session));
+        let is_contended = self
+            .contended
+            .get(&inode)
+            .is_some_and(|contention| contention.until > now && contention.writer != Some(session));
         is_alone && !is_contended && !self.lingers_elsewhere(now, session, inode)
     }
 
@@ -237,10 +244,11 @@ impl DirectoryLeases {
             return;
         }
         let is_alone = |entry: InodeId| self.covering(entry, now).all(|(_, other)| other.session == session);
-        let is_exclusive =
-            self.may_be_exclusive(now, session, inode) && covered.iter().all(|it| *it == inode || is_alone(*it));
+        let is_exclusive = self.may_be_exclusive(now, session, inode)
+            && covered.iter().all(|entry| *entry == inode || is_alone(*entry));
         let lease = self.leases.get_mut(&id).expect("just found");
-        (lease.is_exclusive, lease.is_held_back) = (is_exclusive, false);
+        lease.is_exclusive = is_exclusive;
+        lease.is_held_back = false;
     }
 
     fn create(&mut self, now: Instant, session: ClientId, inode: InodeId, is_directory: bool) -> u64 {
@@ -280,7 +288,9 @@ impl DirectoryLeases {
         let is_exclusive = lease.is_exclusive;
         let is_recalled = lease.recalled_at.is_some();
         description.lease = Some(DirectoryLease { id, is_exclusive, is_recalled });
-        description.own.iter_mut().for_each(|own| own.is_covered = !is_recalled);
+        if let Some(own) = &mut description.own {
+            own.is_covered = !is_recalled;
+        }
         let count_max = self.covers.len().max(COVERED_MAX);
         for (entry, node) in &mut description.entries {
             // A further name could be removed by way of another directory.

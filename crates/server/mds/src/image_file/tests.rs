@@ -1,7 +1,7 @@
 //! Images on disks that are full.
 
 use super::*;
-use crate::base::{Changes, ImageMark};
+use crate::base::{Base, Changes, ImageMark};
 use crate::redb_base::RedbBase;
 use cairn_meta::BaseKv;
 use std::collections::BTreeSet;

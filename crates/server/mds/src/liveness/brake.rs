@@ -110,7 +110,7 @@ impl Liveness {
                 let servers = infos.len() as u32;
                 let seconds = TERM.as_secs() as u32;
                 if context.meta.level() >= Level::BRAKES {
-                    context.propose_own(&Command::MassSilence { silent, servers, seconds, wall_ns: now.wall_ns });
+                    context.propose_own(&Command::MassSilence { silent, servers, seconds, wall_ns: now.wall() });
                 } else {
                     effects
                         .log

@@ -165,7 +165,7 @@ impl Matrix {
     }
 
     /// Takes the result of a probe. `is_heard`: the leader hears its target.
-    pub fn record(&mut self, now: Instant, (node, target): (NodeId, NodeId), outcome: ProbeOutcome, is_heard: bool) {
+    pub fn record(&mut self, now: Instant, node: NodeId, target: NodeId, outcome: ProbeOutcome, is_heard: bool) {
         let has_enough_witnesses = self.failing_servers_to(target) >= WITNESSES_MAX;
         let Some(reporter) = self.reporters.get_mut(&node) else { return };
         let Some(path) = reporter.paths.get_mut(&target) else { return };

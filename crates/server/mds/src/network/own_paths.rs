@@ -98,7 +98,7 @@ impl Network {
     pub(super) fn record_own_probes(&mut self, context: &Context<'_>, liveness: &Liveness, now: Now) {
         for (target, outcome) in self.own_paths.prober.take_results() {
             let is_heard = self.hears(context, liveness, target, now.mono);
-            self.matrix.record(now.mono, (context.config.node(), target), outcome, is_heard);
+            self.matrix.record(now.mono, context.config.node(), target, outcome, is_heard);
         }
     }
 

@@ -104,7 +104,8 @@ fn loss_at(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep, place: Place) -> Option<Loss
     let layer = if let Some(DataRole::Layer(id)) = layers::role(tx, volume) { Some(id) } else { None };
     if let Some(id) = layer {
         let layer = layers::layer(tx, id).ok()?;
-        (owner, is_frozen) = (layer.volume, layer.state == LayerState::Frozen);
+        owner = layer.volume;
+        is_frozen = layer.state == LayerState::Frozen;
     }
     let is_volume = tx.inode(InodeId(owner.0)).is_ok_and(|owner| owner.kind == InodeKind::Volume);
     let name = if is_volume { layers::shown_name(tx, volume, &inode) } else { String::new() };

@@ -37,7 +37,8 @@ pub(crate) struct LostBlocks {
     pub is_refilled: bool,
 }
 
-fn key((volume, index): Place) -> Vec<u8> {
+fn key(place: Place) -> Vec<u8> {
+    let (volume, index) = place;
     keys::two(keys::LOSS, volume.0, index).to_vec()
 }
 
@@ -52,7 +53,8 @@ impl DamageHandler<'_> {
     }
 
     /// Has the replica on `cs` fetch its damaged blocks, unless it has another order.
-    pub(crate) fn order_repair_in_place(&mut self, (volume, index): Place, chunk: &Chunk, cs: CsId) {
+    pub(crate) fn order_repair_in_place(&mut self, place: Place, chunk: &Chunk, cs: CsId) {
+        let (volume, index) = place;
         if self.tx.record::<Order>(&keys::order(cs, chunk.id)).is_none() {
             let order = Order { kind: OrderKindRecord::Check, volume, index, version: chunk.version };
             self.chunks().set_order(cs, chunk.id, None, Some(order));
@@ -65,9 +67,9 @@ impl DamageHandler<'_> {
         if self.upkeep.damaged.is_empty() || !is_enabled(self.tx) {
             return;
         }
-        let Some(chunk) = chunks::chunk(self.tx, place.0, place.1)
-            .filter(|it| damaged::is_torn(self.fleet, self.upkeep, it) && is_repaired_in_place(self.tx, place, it))
-        else {
+        let Some(chunk) = chunks::chunk(self.tx, place.0, place.1).filter(|chunk| {
+            damaged::is_torn(self.fleet, self.upkeep, chunk) && is_repaired_in_place(self.tx, place, chunk)
+        }) else {
             return;
         };
         let is_known = of(self.tx, self.upkeep, place, chunk.id).is_some();
@@ -83,7 +85,9 @@ impl DamageHandler<'_> {
         let own =
             self.upkeep.damaged.iter().filter(|(chunk, on)| *on == cs && self.upkeep.damage.losses.contains(chunk));
         let places: Vec<Place> = own.filter_map(|(chunk, _)| chunks::place(self.tx, cs, *chunk)).take(1024).collect();
-        places.into_iter().for_each(|place| self.review(place, Some(cs)));
+        for place in places {
+            self.review(place, Some(cs));
+        }
     }
 
     /// A replica lacks `block`, and so did its sources. What else they lack is not known yet.
@@ -158,7 +162,9 @@ impl DamageHandler<'_> {
         );
         self.tx.event(Severity::Warning, "MDS-5014", text);
         let mut new = Chunk { queued: None, ..old.clone() };
-        new.stale.iter_mut().for_each(|stale| stale.failed = false);
+        for stale in &mut new.stale {
+            stale.failed = false;
+        }
         self.chunks().change_chunk(place.0, place.1, &old, &mut new);
         Ok(MdsReply::Done)
     }

@@ -11,7 +11,7 @@ use crate::storage::keys;
 use crate::storage::kv::Kv;
 use crate::storage::versioned::decode_row;
 use crate::tx::Tx;
-use cairn_types::{ChunkId, ClientId, CsId, Level};
+use cairn_types::{ChunkId, ClientId, CsId, Instant, Level};
 use cairn_wire::mds::MdsError;
 use cairn_wire::mds::damage::DamageRequest;
 use losses::LostBlocks;
@@ -21,7 +21,7 @@ use std::collections::{BTreeMap, BTreeSet};
 #[derive(Debug, Default)]
 pub(crate) struct DamageIndex {
     /// The table [`keys::DROPPED_LOG`].
-    dropped_logs: BTreeMap<CsId, u64>,
+    dropped_logs: BTreeMap<CsId, Instant>,
     /// The chunks that have a row in [`keys::LOSS`].
     losses: BTreeSet<ChunkId>,
 }

@@ -10,7 +10,7 @@ use crate::command::Answer;
 use crate::handlers::DamageHandler;
 use crate::monitor::health_events;
 use crate::nodes::fleet::Fleet;
-use crate::redundancy::repair::{self, SECOND_NS};
+use crate::redundancy::repair::{self};
 use crate::redundancy::upkeep::Upkeep;
 use crate::redundancy::{background, damaged};
 use crate::storage::keys;
@@ -18,11 +18,11 @@ use crate::storage::record::{Chunk, Standing};
 use crate::tx::Tx;
 use crate::volume::{chunks, leases};
 use cairn_stdx::planted;
-use cairn_types::{ClientId, CsId, Epoch, VolumeId};
+use cairn_types::{ClientId, CsId, Duration, Epoch, Instant, VolumeId};
 use cairn_wire::mds::{MdsReply, Severity};
 
 /// A dead writer's lease is noticed to be void within this time.
-const VOID_WITHIN_NS: u64 = 600 * SECOND_NS;
+const VOID_WITHIN: Duration = Duration::from_secs(600);
 
 /// Whether the replicas that can be reached have all flushed writes of a chunk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -38,9 +38,9 @@ impl DamageHandler<'_> {
     /// A server was admitted that has dropped the end of its log.
     pub(crate) fn note_dropped_log(&mut self, cs: CsId) {
         if is_enabled(self.tx) {
-            let now_ns = self.tx.globals.clock_ns;
-            self.upkeep.damage.dropped_logs.insert(cs, now_ns);
-            self.tx.put_row(&keys::one(keys::DROPPED_LOG, cs.0.into()), &now_ns);
+            let now = self.tx.globals.clock_ns;
+            self.upkeep.damage.dropped_logs.insert(cs, now);
+            self.tx.put_row(&keys::one(keys::DROPPED_LOG, cs.0.into()), &now.0);
             background::sweep_start(self.tx, cs);
         }
     }
@@ -50,9 +50,9 @@ impl DamageHandler<'_> {
 pub(crate) fn note_writer_gone(tx: &mut Tx, fleet: &Fleet, upkeep: &Upkeep, volume: VolumeId) {
     let key = keys::one(keys::UNCOMPARED, volume.0);
     if is_enabled(tx) && !tx.kv().contains(&key) {
-        let now_ns = tx.globals.clock_ns;
-        tx.put_row(&key, &now_ns);
-        reevaluate(tx, fleet, upkeep, volume, now_ns);
+        let now = tx.globals.clock_ns;
+        tx.put_row(&key, &now.0);
+        reevaluate(tx, fleet, upkeep, volume, now);
     }
 }
 
@@ -64,9 +64,9 @@ pub(crate) fn is_uncompared(tx: &Tx, volume: VolumeId) -> bool {
 /// The replicas of a volume were compared, or it is gone.
 pub(crate) fn note_compared(tx: &mut Tx, fleet: &Fleet, upkeep: &Upkeep, volume: VolumeId) {
     let key = keys::one(keys::UNCOMPARED, volume.0);
-    if let Some(since_ns) = is_enabled(tx).then(|| tx.row(&key)).flatten() {
+    if let Some(since) = is_enabled(tx).then(|| tx.row(&key)).flatten() {
         tx.delete(&key);
-        reevaluate(tx, fleet, upkeep, volume, since_ns);
+        reevaluate(tx, fleet, upkeep, volume, since);
     }
 }
 
@@ -85,31 +85,33 @@ pub(super) fn reconciled(
 }
 
 /// Looks at the chunks again whose state may depend on whether a volume was compared.
-fn reevaluate(tx: &mut Tx, fleet: &Fleet, upkeep: &Upkeep, volume: VolumeId, since_ns: u64) {
-    if upkeep.damage.dropped_logs.keys().any(|cs| is_unsure_since(upkeep, *cs, since_ns)) {
+fn reevaluate(tx: &mut Tx, fleet: &Fleet, upkeep: &Upkeep, volume: VolumeId, since: Instant) {
+    if upkeep.damage.dropped_logs.keys().any(|cs| is_unsure_since(upkeep, *cs, since)) {
         let is_absent = |cs: &CsId| !repair::standing(fleet, *cs).answers() && leases::has_replica(tx, *cs, volume);
         let absent: Vec<CsId> = fleet.servers.keys().copied().filter(is_absent).collect();
-        absent.into_iter().for_each(|cs| background::sweep_start(tx, cs));
+        for cs in absent {
+            background::sweep_start(tx, cs);
+        }
     }
 }
 
-fn is_unsure_since(upkeep: &Upkeep, cs: CsId, since_ns: u64) -> bool {
-    upkeep.damage.dropped_logs.get(&cs).is_some_and(|at_ns| at_ns + VOID_WITHIN_NS >= since_ns)
+fn is_unsure_since(upkeep: &Upkeep, cs: CsId, since: Instant) -> bool {
+    upkeep.damage.dropped_logs.get(&cs).is_some_and(|dropped_at| *dropped_at + VOID_WITHIN >= since)
 }
 
 /// False when no replica at all is unsure.
 pub(crate) fn is_any_unsure(tx: &Tx, upkeep: &Upkeep) -> bool {
-    let is_unsure = |since_ns: u64| upkeep.damage.dropped_logs.keys().any(|cs| is_unsure_since(upkeep, *cs, since_ns));
+    let is_unsure = |since: Instant| upkeep.damage.dropped_logs.keys().any(|cs| is_unsure_since(upkeep, *cs, since));
     !upkeep.damage.dropped_logs.is_empty()
         && crate::check::table(tx, keys::UNCOMPARED).iter().filter_map(|(key, _)| tx.row(key)).any(is_unsure)
 }
 
 /// True when the replica on `cs` may lack flushed writes.
 pub(crate) fn is_unsure(tx: &Tx, upkeep: &Upkeep, chunk: &Chunk, cs: CsId) -> bool {
-    let since_ns = || tx.row(&keys::one(keys::UNCOMPARED, chunks::place(tx, cs, chunk.id)?.0.0));
+    let since = || tx.row(&keys::one(keys::UNCOMPARED, chunks::place(tx, cs, chunk.id)?.0.0));
     upkeep.damage.dropped_logs.contains_key(&cs)
         && !planted!("unsure_replica_is_a_witness")
-        && since_ns().is_some_and(|since_ns| is_unsure_since(upkeep, cs, since_ns))
+        && since().is_some_and(|since| is_unsure_since(upkeep, cs, since))
 }
 
 /// What the current replicas on the servers that `answer` are worth.
@@ -154,7 +156,9 @@ pub(crate) fn tell(tx: &mut Tx, volume: VolumeId, cs: CsId, testimony: Testimony
 pub(crate) fn tell_of_rebuild(tx: &mut Tx, fleet: &Fleet, upkeep: &Upkeep, volume: VolumeId, chunk: &Chunk) {
     let testimony = testimony(tx, fleet, upkeep, chunk, |cs| repair::standing(fleet, cs).answers());
     let absent = chunk.currents().find(|cs| !repair::standing(fleet, *cs).answers());
-    absent.into_iter().for_each(|cs| tell(tx, volume, cs, testimony));
+    if let Some(cs) = absent {
+        tell(tx, volume, cs, testimony);
+    }
 }
 
 /// A take-over replaces a damaged block with what the others have, which is outdated if they have dropped its write.

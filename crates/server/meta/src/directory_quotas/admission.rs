@@ -41,9 +41,9 @@ pub(crate) fn admit(tx: &Tx, request: &MdsRequest) -> Result<(), MdsError> {
             match (mode, target) {
                 (RenameMode::NoReplace, Some(_)) | (RenameMode::Exchange, None) => Ok(()),
                 (RenameMode::Exchange, Some(other)) => {
-                    cross(tx, source, (&from, &to), target).and(cross(tx, other, (&to, &from), Some(source)))
+                    cross(tx, source, &from, &to, target).and(cross(tx, other, &to, &from, Some(source)))
                 }
-                _ => cross(tx, source, (&from, &to), target),
+                _ => cross(tx, source, &from, &to, target),
             }
         }
         _ => Ok(()),
@@ -61,12 +61,7 @@ fn create(tx: &Tx, directory: InodeId, bytes: u64) -> Result<(), MdsError> {
 }
 
 /// On `EXDEV`, mv(1) copies the directory.
-fn cross(
-    tx: &Tx,
-    moved: Dentry,
-    (from, to): (&[QuotaId], &[QuotaId]),
-    replaced: Option<Dentry>,
-) -> Result<(), MdsError> {
+fn cross(tx: &Tx, moved: Dentry, from: &[QuotaId], to: &[QuotaId], replaced: Option<Dentry>) -> Result<(), MdsError> {
     if moved.kind == InodeKind::Directory && from != to {
         return Err(posix(errno::EXDEV));
     }

@@ -45,10 +45,11 @@ pub(super) fn charge(tx: &Tx, inode: InodeId) -> Charge {
 
 /// The record of an inode that has not been freed, and is not kept for snapshots alone.
 pub(super) fn living(tx: &Tx, id: InodeId) -> Option<Inode> {
-    let is_only_borrowed = |it: &Inode| it.nlink == 0 && it.handles == 0 && directory_snapshots::has_borrowers(tx, id);
-    tx.inode(id)
-        .ok()
-        .filter(|it| it.kind != InodeKind::Volume && !inodes::is_garbage(tx, id, it) && !is_only_borrowed(it))
+    let is_only_borrowed =
+        |inode: &Inode| inode.nlink == 0 && inode.handles == 0 && directory_snapshots::has_borrowers(tx, id);
+    tx.inode(id).ok().filter(|inode| {
+        inode.kind != InodeKind::Volume && !inodes::is_garbage(tx, id, inode) && !is_only_borrowed(inode)
+    })
 }
 
 pub(super) fn put_charge(tx: &mut Tx, inode: InodeId, charge: &Charge) {
@@ -100,7 +101,9 @@ pub(super) fn add_name(tx: &mut Tx, quotas: &[QuotaId], entry: Dentry) {
         }
     });
     if inode.is_some_and(|inode| inode.size > 0) {
-        joined.into_iter().for_each(|id| count::queue(tx, id, entry.inode));
+        for id in joined {
+            count::queue(tx, id, entry.inode);
+        }
     }
 }
 
@@ -149,8 +152,12 @@ pub(crate) fn settle(tx: &mut Tx) {
         let mut quotas = counting(tx, InodeId(keys::number(&key, 1)));
         quotas.retain(|id| count::has_passed(tx, *id, &key));
         if !quotas.is_empty() {
-            old.into_iter().for_each(|entry| remove_name(tx, &quotas, entry));
-            new.into_iter().for_each(|entry| add_name(tx, &quotas, entry));
+            if let Some(entry) = old {
+                remove_name(tx, &quotas, entry);
+            }
+            if let Some(entry) = new {
+                add_name(tx, &quotas, entry);
+            }
             inodes.extend(old.map(|entry| entry.inode));
         }
     }

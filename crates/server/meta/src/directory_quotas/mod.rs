@@ -146,7 +146,7 @@ pub(crate) fn named_in(tx: &Tx, inode: InodeId) -> impl Iterator<Item = InodeId>
 /// A directory and its ancestors, from it upward.
 pub(crate) fn ancestry(tx: &Tx, directory: InodeId) -> impl Iterator<Item = InodeId> {
     let parent =
-        move |at: &InodeId| tree::named_directory(tx, *at).ok().map(|it| it.parent).filter(|parent| parent != at);
+        move |at: &InodeId| tree::named_directory(tx, *at).ok().map(|inode| inode.parent).filter(|parent| parent != at);
     std::iter::successors(Some(directory), parent)
 }
 

@@ -11,7 +11,7 @@ use crate::storage::keys;
 use crate::storage::record::SessionState;
 use crate::storage::versioned::{AttemptStage, decode_row};
 use crate::tx::Tx;
-use cairn_types::{ClientId, InodeId};
+use cairn_types::{ClientId, Duration, InodeId, Instant};
 use cairn_wire::mds::directory_snapshots::{
     DirectorySnapshot, DirectorySnapshotReply as Reply, Progress, Readiness, SNAPSHOTS_MAX, SnapshotId, SnapshotNews,
     UNSETTLED_MAX, Writer,
@@ -21,7 +21,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
 /// An attempt that nobody has asked about for so long is forgotten, in nanoseconds.
-const UNPOLLED_MAX_NS: u64 = 15_000_000_000;
+const UNPOLLED_MAX: Duration = Duration::from_secs(15);
 const ATTEMPTS_MAX: usize = 256;
 /// Most writers in one answer.
 const WRITERS_LISTED_MAX: usize = 16;
@@ -34,7 +34,7 @@ pub(crate) struct Attempt {
     name: String,
     stage: AttemptStage,
     /// On the clock of ticks.
-    polled_ns: u64,
+    polled_ns: Instant,
     reports: BTreeMap<ClientId, Readiness>,
 }
 
@@ -59,7 +59,7 @@ pub(super) fn all(tx: &Tx) -> impl Iterator<Item = (SnapshotId, Attempt)> + use<
 
 /// The root of an attempt that the next [`take`] may finish.
 pub(super) fn counted_root(tx: &Tx, id: SnapshotId) -> Option<InodeId> {
-    pending(tx, id).filter(|it| it.stage != AttemptStage::Counting).map(|it| it.directory)
+    pending(tx, id).filter(|attempt| attempt.stage != AttemptStage::Counting).map(|attempt| attempt.directory)
 }
 
 pub(super) fn begin(tx: &mut Tx, requester: ClientId, directory: InodeId, path: Vec<u8>, name: String) -> Answer {
@@ -75,7 +75,8 @@ pub(super) fn begin(tx: &mut Tx, requester: ClientId, directory: InodeId, path: 
         let root = root_name(tx, directory);
         return Err(MdsError::Refused(format!("{root} has {SNAPSHOTS_MAX} snapshots, the limit; delete some first")));
     }
-    let others: Vec<InodeId> = all(tx).filter(|(_, it)| it.is_pending()).map(|(_, it)| it.directory).collect();
+    let others: Vec<InodeId> =
+        all(tx).filter(|(_, other)| other.is_pending()).map(|(_, other)| other.directory).collect();
     if others.contains(&directory) || others.len() >= ATTEMPTS_MAX {
         return reply(Reply::Busy);
     }
@@ -97,10 +98,12 @@ pub(super) fn begin(tx: &mut Tx, requester: ClientId, directory: InodeId, path: 
 fn refuse_if_nested(tx: &Tx, directory: InodeId, pending: &[InodeId]) -> Result<(), MdsError> {
     let above: Vec<InodeId> = directory_quotas::ancestry(tx, directory).collect();
     for root in tx.snapshots.live.keys().chain(pending) {
-        let place = match above.contains(root) {
-            true => "above",
-            false if directory_quotas::ancestry(tx, *root).any(|it| it == directory) => "below",
-            false => continue,
+        let place = if above.contains(root) {
+            "above"
+        } else if directory_quotas::ancestry(tx, *root).any(|ancestor| ancestor == directory) {
+            "below"
+        } else {
+            continue;
         };
         return Err(MdsError::Refused(format!(
             "{}, which is {place} this directory, has snapshots, and directories with snapshots cannot be nested",
@@ -159,7 +162,9 @@ fn ask_writers(tx: &mut Tx, sessions: &Sessions, id: SnapshotId, attempt: &mut A
 /// The writers that have not reported what the present stage needs.
 fn late_writers(tx: &Tx, sessions: &Sessions, attempt: &Attempt) -> Vec<Writer> {
     let mut late = Vec::new();
-    for (client, session) in sessions.iter().filter(|(_, it)| it.leases > 0 && it.state != SessionState::Freeing) {
+    for (client, session) in
+        sessions.iter().filter(|(_, session)| session.leases > 0 && session.state != SessionState::Freeing)
+    {
         // One that has ended may write again, until its leases are void.
         let report = attempt.reports.get(client).filter(|_| session.state == SessionState::Live);
         let is_bystander = match report {
@@ -167,7 +172,7 @@ fn late_writers(tx: &Tx, sessions: &Sessions, attempt: &Attempt) -> Vec<Writer> 
             Some(Readiness::Prepared) if attempt.stage == AttemptStage::Preparing => continue,
             report => report == Some(&Readiness::Bystander),
         };
-        late.extend(writers::writer(tx, attempt.directory, (*client, session), is_bystander));
+        late.extend(writers::writer(tx, attempt.directory, *client, session, is_bystander));
     }
     late
 }
@@ -182,7 +187,7 @@ fn commit(tx: &mut Tx, id: SnapshotId, Attempt { directory, name, .. }: Attempt)
     tx.put_row(&name_key(directory, &name), &id.0);
     tx.snapshots.live.entry(directory).or_default().insert(id);
     tx.event(Severity::Info, "MDS-6005", format!("snapshot {name} of {} was created", root_name(tx, directory)));
-    let taken = DirectorySnapshot { id, directory, name, created_ns: tx.globals.wall_ns, is_inexact: false };
+    let taken = DirectorySnapshot { id, directory, name, created_ns: tx.globals.wall_ns.as_nanos(), is_inexact: false };
     tx.put_row(&super::key(id), &taken);
     taken
 }
@@ -232,7 +237,7 @@ pub(super) fn note_arrival(tx: &mut Tx, root: InodeId, holder: ClientId) {
 
 pub(super) fn clear_abandoned(tx: &mut Tx, sessions: &Sessions) {
     for (id, attempt) in all(tx) {
-        if !session_alive(sessions, attempt.requester) || tx.globals.clock_ns > attempt.polled_ns + UNPOLLED_MAX_NS {
+        if !session_alive(sessions, attempt.requester) || tx.globals.clock_ns > attempt.polled_ns + UNPOLLED_MAX {
             tx.delete(&key(id));
             directory_quotas::remove_if_unused(tx, attempt.directory);
         }

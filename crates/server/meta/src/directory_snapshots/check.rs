@@ -21,7 +21,8 @@ pub(crate) fn check(tx: &Tx) {
     let mut copies = 0;
     for (key, value) in table(tx, keys::SAVED) {
         let (history, id) = History::of_key(&key);
-        let is_known = tx.snapshots.of(history.root).any(|it| it == id) || tx.snapshots.deleted.contains_key(&id);
+        let is_known =
+            tx.snapshots.of(history.root).any(|snapshot| snapshot == id) || tx.snapshots.deleted.contains_key(&id);
         assert!(is_known, "a row is saved for {id:?}, which is gone");
         index.insert(history.index_key(id));
         let Saved::Inode(copy) = decode_row::<Saved>(&value) else { continue };
@@ -64,7 +65,8 @@ fn check_tree(tx: &Tx, of: &DirectorySnapshot) {
             for entry in page {
                 let inode = find(entry.inode);
                 let seen = names.entry(entry.inode).or_default();
-                (count, *seen) = (count + 1, *seen + 1);
+                count = count + 1;
+                *seen = *seen + 1;
                 assert!(inode.kind == entry.kind && *seen <= inode.nlink, "N1: {} in {}", entry.inode, of.name);
                 if entry.kind == InodeKind::Directory {
                     assert_eq!(inode.parent, directory, "N1: parent of {} in {}", entry.inode, of.name);

@@ -49,14 +49,14 @@ pub(crate) fn stop_borrowing(tx: &mut Tx, copy: InodeId) {
 pub(super) fn is_borrowed(tx: &Tx, file: InodeId) -> bool {
     let is_read_live = || {
         !saved::unsaved_roots(tx, file).is_empty()
-            && tx.inode(file).is_ok_and(|it| it.kind == InodeKind::File && it.size > 0 && it.nlink > 0)
+            && tx.inode(file).is_ok_and(|inode| inode.kind == InodeKind::File && inode.size > 0 && inode.nlink > 0)
             && packs::pointer(tx, file).is_none()
     };
     has_borrowers(tx, file) || is_read_live()
 }
 
 /// Gives a new saved inode the content of its file, and returns the extras that it needs.
-pub(super) fn share(tx: &mut Tx, (file, inode): (InodeId, &Inode), copy: InodeId) -> VolumeExtras {
+pub(super) fn share(tx: &mut Tx, file: InodeId, inode: &Inode, copy: InodeId) -> VolumeExtras {
     let mut extras = VolumeExtras::default();
     extras.tags.extend(namespace::storage::key_of(tx, file).map(|key| (KEY_TAG.to_owned(), key.to_string())));
     if let Some(pointer) = packs::pointer(tx, file) {
@@ -117,7 +117,8 @@ pub(crate) fn preserve_in(namespace: &mut NamespaceHandler<'_>, file: InodeId, l
         let inode = namespace.tx.inode(file).expect("a borrowed file is not freed");
         namespace.tx.delete(&borrow_key(file, copy));
         let mut saved = namespace.tx.inode(copy).expect("a borrower exists");
-        (saved.policy, saved.lease.remains) = (inode.policy, remains);
+        saved.policy = inode.policy;
+        saved.lease.remains = remains;
         namespace.tx.put_inode(copy, &saved);
         namespace.layers().change_extras(VolumeId::of_inode(copy), |extras| extras.encoding = encoding);
         namespace.replace_content(file, copy, &saved, layer);
@@ -155,9 +156,10 @@ pub(crate) fn set_attr_of_saved(tx: &Tx, id: InodeId, set: &SetAttr) -> Answer {
 pub(super) fn owner_of(tx: &Tx, volume: VolumeId) -> Option<InodeId> {
     match layers::role(tx, volume) {
         None => Some(InodeId(volume.0)),
-        Some(DataRole::Layer(id)) => {
-            layers::layer(tx, id).ok().filter(|it| it.state == LayerState::Head).map(|it| InodeId(it.volume.0))
-        }
+        Some(DataRole::Layer(id)) => layers::layer(tx, id)
+            .ok()
+            .filter(|layer| layer.state == LayerState::Head)
+            .map(|layer| InodeId(layer.volume.0)),
         Some(_) => None,
     }
 }

@@ -68,9 +68,13 @@ fn pass_on(namespace: &mut NamespaceHandler<'_>, history: History<'_>, id: Snaps
         reads_it && (!is_entry || reading::holder(tx, root, *previous, inode).is_some())
     });
     history.delete(tx, id);
-    heir.into_iter().for_each(|heir| history.put(tx, heir, saved));
+    if let Some(heir) = heir {
+        history.put(tx, heir, saved);
+    }
     let is_absent = if is_entry { !tx.kv().contains(history.live) } else { !saved::is_member(tx, root, inode) };
-    previous.filter(|_| is_absent).into_iter().for_each(|previous| history.forget_absence(tx, previous));
+    if let Some(previous) = previous.filter(|_| is_absent) {
+        history.forget_absence(tx, previous);
+    }
     let (Saved::Inode(copy), None) = (saved, heir) else { return 1 };
     let has_layers = [inode, copy].iter().any(|file| layers::extras(tx, VolumeId::of_inode(*file)).head.is_some());
     content::free(namespace, inode, copy);

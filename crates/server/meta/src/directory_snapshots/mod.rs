@@ -133,7 +133,7 @@ pub(crate) fn root_name(tx: &Tx, root: InodeId) -> String {
 
 /// True for a directory that needs its quota, with or without limits.
 pub(crate) fn is_root(tx: &Tx, directory: InodeId) -> bool {
-    tx.snapshots.has_snapshots(directory) || attempt::all(tx).any(|(_, it)| it.directory == directory)
+    tx.snapshots.has_snapshots(directory) || attempt::all(tx).any(|(_, attempt)| attempt.directory == directory)
 }
 
 /// Refuses to remove a root, to change a saved inode, and to resize a borrowed file (N2).
@@ -156,7 +156,7 @@ pub(crate) fn admit(tx: &Tx, request: &MdsRequest) -> Result<(), MdsError> {
             Err(posix(errno::EROFS))
         }
         SetAttr { inode, set }
-            if set.size.is_some_and(|size| tx.inode(*inode).is_ok_and(|it| it.size != size))
+            if set.size.is_some_and(|size| tx.inode(*inode).is_ok_and(|record| record.size != size))
                 && content::is_borrowed(tx, *inode) =>
         {
             Err(MdsError::Borrowed(*inode))
@@ -194,7 +194,7 @@ pub(crate) fn call(meta: &mut Meta, client: ClientId, request: Request) -> Answe
             };
             let clone = FileLayerRequest::Clone { source: found.holder, parent, name: name.clone(), basis };
             meta.admit(&MdsRequest::Layer(LayerRequest::File(clone)))?;
-            meta.namespace().clone_inode(client, found.holder, (parent, &name), needed)
+            meta.namespace().clone_inode(client, found.holder, parent, &name, needed)
         }
         Request::SetRedundancy { directory, pairs, after } => {
             redundancy::set(&mut meta.namespace(), directory, &pairs, &after)

@@ -150,7 +150,8 @@ fn read_dir(
     tx: &Tx,
     sessions: &Sessions,
     of: &DirectorySnapshot,
-    (directory, cookie): (InodeId, u64),
+    directory: InodeId,
+    cookie: u64,
     limit: u32,
 ) -> Answer {
     check_directory(tx, of, directory)?;
@@ -236,7 +237,8 @@ fn key_user(tx: &Tx, key: KeyId, after: InodeId) -> Reply {
     let mut copies = page.iter().map(|(key, _)| InodeId(keys::number(key, 1)));
     let next = copies.clone().nth(page_rows() - 1);
     // The rows of a root without snapshots are on their way out.
-    let root = |copy| saved::original_of(tx, copy).map(|(root, _)| root).filter(|it| tx.snapshots.has_snapshots(*it));
+    let root =
+        |copy| saved::original_of(tx, copy).map(|(root, _)| root).filter(|root| tx.snapshots.has_snapshots(*root));
     let directory = copies.find_map(|copy| root(copy).filter(|_| namespace::storage::key_of(tx, copy) == Some(key)));
     Reply::KeyUser { directory, next: next.filter(|_| directory.is_none()) }
 }
@@ -265,7 +267,7 @@ pub(crate) fn query(tx: &Tx, sessions: &Sessions, request: &Request) -> Answer {
         Request::Node { snapshot, inode } => node(found(snapshot, inode)?),
         Request::Lookup { snapshot: id, parent, ref name } => node(lookup(tx, &snapshot(tx, id)?, parent, name)?),
         Request::ReadDir { snapshot: id, inode, cookie, limit } => {
-            read_dir(tx, sessions, &snapshot(tx, id)?, (inode, cookie), limit)
+            read_dir(tx, sessions, &snapshot(tx, id)?, inode, cookie, limit)
         }
         Request::Readlink { snapshot, inode } => tree::readlink(tx, found(snapshot, inode)?.holder),
         Request::GetXattr { snapshot, inode, ref name } => inodes::get_xattr(tx, found(snapshot, inode)?.holder, name),

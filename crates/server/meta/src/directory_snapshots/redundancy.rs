@@ -62,8 +62,8 @@ fn set_inode(namespace: &mut NamespaceHandler<'_>, id: InodeId, pairs: &[(String
     if !matches!(inode.kind, InodeKind::File | InodeKind::Directory) {
         return Ok(());
     }
-    let ctime_ns = inode.attr(id).ctime_ns;
-    namespace.storage_set(id, inode, pairs, ctime_ns)?;
+    let ctime = inode.ctime_ns();
+    namespace.storage_set(id, inode, pairs, ctime)?;
     let policy = namespace.tx.inode(id)?.policy;
     let Some(head) = layers::extras(namespace.tx, VolumeId::of_inode(id)).head else { return Ok(()) };
     let chain: Vec<_> = layers::ancestry(namespace.tx, head).collect();

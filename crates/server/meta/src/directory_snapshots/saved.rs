@@ -123,7 +123,9 @@ pub(crate) fn note_row(tx: &mut Tx, key: &[u8], value: Option<&[u8]>) {
                 _ => true,
             };
             if !roots.is_empty() && is_changed() {
-                roots.into_iter().for_each(|(root, newest)| save_in(tx, root, newest, id));
+                for (root, newest) in roots {
+                    save_in(tx, root, newest, id);
+                }
             }
         }
         keys::XATTR => save_inode(tx, InodeId(keys::number(key, 1))),
@@ -151,13 +153,17 @@ fn save_entry(tx: &mut Tx, key: &[u8], is_removed: bool) {
 
 /// An inode without what belongs to its present use.
 fn attributes(mut inode: Inode) -> Inode {
-    (inode.lease, inode.handles, inode.chunks) = (Lease::default(), 0, 0);
+    inode.lease = Lease::default();
+    inode.handles = 0;
+    inode.chunks = 0;
     inode
 }
 
 /// Saves an inode in each root that still reads the live one.
 pub(crate) fn save_inode(tx: &mut Tx, id: InodeId) {
-    unsaved_roots(tx, id).into_iter().for_each(|(root, newest)| save_in(tx, root, newest, id));
+    for (root, newest) in unsaved_roots(tx, id) {
+        save_in(tx, root, newest, id);
+    }
 }
 
 /// It must not write the original, of which its caller may have a copy.
@@ -177,7 +183,7 @@ fn save_in(tx: &mut Tx, root: InodeId, newest: SnapshotId, id: InodeId) {
     }
     let extras = match inode.kind {
         InodeKind::Directory => layers::extras(tx, VolumeId::of_inode(id)),
-        InodeKind::File => content::share(tx, (id, &inode), copy),
+        InodeKind::File => content::share(tx, id, &inode, copy),
         _ => VolumeExtras::default(),
     };
     if extras != VolumeExtras::default() {

@@ -46,7 +46,10 @@ pub(super) fn note_holders(tx: &mut Tx, directory: InodeId, file: InodeId) {
 /// The level was raised. Leases from before it were not noted.
 pub(crate) fn note_earlier_writers(tx: &mut Tx, sessions: &Sessions) {
     if tx.level() == Level::DIRECTORY_SNAPSHOTS && !tx.quotas.is_empty() {
-        sessions.iter().filter(|(_, it)| it.leases > 0).for_each(|(client, _)| note_writer(tx, *client, ANYWHERE));
+        sessions
+            .iter()
+            .filter(|(_, session)| session.leases > 0)
+            .for_each(|(client, _)| note_writer(tx, *client, ANYWHERE));
     }
 }
 
@@ -64,7 +67,8 @@ pub(crate) fn forget_session(tx: &mut Tx, client: ClientId, limit: usize) -> usi
 pub(super) fn writer(
     tx: &Tx,
     root: InodeId,
-    (client, session): (ClientId, &Session),
+    client: ClientId,
+    session: &Session,
     is_bystander: bool,
 ) -> Option<Writer> {
     [root, ANYWHERE].into_iter().find_map(|directory| tx.kv().get(&key(client, directory)))?;
@@ -74,7 +78,8 @@ pub(super) fn writer(
         tx.inode(InodeId(volume.0)).is_ok_and(|inode| inode.lease.exclusive == Some(client))
             && !(is_bystander && layers::role(tx, *volume).is_some())
     };
-    let mut files = leases.iter().copied().map(VolumeId).filter(is_written).filter_map(|it| content::owner_of(tx, it));
+    let mut files =
+        leases.iter().copied().map(VolumeId).filter(is_written).filter_map(|volume| content::owner_of(tx, volume));
     let file = files.find(|file| saved::is_member(tx, root, *file));
     (file.is_some() || leases.len() == limit).then(|| Writer {
         client,

@@ -7,12 +7,13 @@ use crate::layers;
 use crate::nodes::sessions::Sessions;
 use crate::storage::versioned::Job;
 use crate::tx::Tx;
+use cairn_types::{Duration, Timestamp};
 use cairn_wire::mds::jobs::{JobKind, JobState};
 use cairn_wire::mds::layers::Marker;
 use std::collections::BTreeSet;
 
 /// A repair that has found no space comes first again after this time.
-const REPAIR_TURN_NS: u64 = 30_000_000_000;
+const REPAIR_TURN: Duration = Duration::from_secs(30);
 /// Routine jobs that one request passes over because they run or must wait for others.
 const PASSED_MAX: usize = 8192;
 
@@ -37,7 +38,7 @@ pub(super) fn next_job(tx: &Tx, sessions: &Sessions) -> Option<Job> {
 }
 
 pub(super) fn next_repair(tx: &Tx, sessions: &Sessions) -> Option<Job> {
-    let is_due = |id: &u64| last_turn(tx, *id).is_none_or(|at| tx.globals.wall_ns.abs_diff(at) >= REPAIR_TURN_NS);
+    let is_due = |id: &u64| last_turn(tx, *id).is_none_or(|at| tx.globals.wall_ns.abs_diff(at) >= REPAIR_TURN);
     Index::Repairs.numbers(tx).take(WAITING_MAX).filter(is_due).find_map(|id| unowned(tx, sessions, id))
 }
 
@@ -45,7 +46,7 @@ fn unowned(tx: &Tx, sessions: &Sessions, id: u64) -> Option<Job> {
     job(tx, sessions, id).ok().filter(|job| job.info.owner.is_none())
 }
 
-fn last_turn(tx: &Tx, id: u64) -> Option<u64> {
+fn last_turn(tx: &Tx, id: u64) -> Option<Timestamp> {
     tx.row(&turn_key(id))
 }
 
@@ -67,7 +68,7 @@ fn next_by_family(tx: &Tx, sessions: &Sessions) -> Option<Job> {
     let free = free.into_iter().filter(|job| !busy.contains(&job.family));
     free.min_by_key(|job| {
         let is_repair = matches!(job.info.kind, JobKind::Repair { .. });
-        let is_behind = |at: &u64| !is_repair || tx.globals.wall_ns.abs_diff(*at) < REPAIR_TURN_NS;
+        let is_behind = |at: &Timestamp| !is_repair || tx.globals.wall_ns.abs_diff(*at) < REPAIR_TURN;
         (last_turn(tx, job.info.id).filter(is_behind), !is_repair)
     })
 }

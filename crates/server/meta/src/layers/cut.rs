@@ -160,7 +160,7 @@ impl LayerHandler<'_> {
             old.state = LayerState::Frozen;
         }
         let global = details::global_id(self.tx, id.0);
-        let created_ns = self.tx.globals.wall_ns;
+        let created_ns = self.tx.globals.wall_ns.as_nanos();
         old.snapshot = member.name.clone().map(|name| SnapshotLabel { name, id: global, created_ns });
         let head = old.child(id, next, volume);
         if inode.kind == InodeKind::File {

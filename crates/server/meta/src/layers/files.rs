@@ -74,12 +74,12 @@ impl LayerHandler<'_> {
             FileLayerRequest::Get { file } => file_layers(self.tx, file),
             FileLayerRequest::Reserve { file, end } => self.reserve(client, file, end),
             FileLayerRequest::Clone { source, parent, name, basis } => {
-                self.namespace().clone_inode(client, source, (parent, &name), Some(basis))
+                self.namespace().clone_inode(client, source, parent, &name, Some(basis))
             }
         }
     }
 
-    pub(super) fn set_head(&mut self, (id, head): (LayerId, Layer)) {
+    pub(super) fn set_head(&mut self, id: LayerId, head: Layer) {
         self.set_layer(id, Some(&head));
         self.change_extras(head.volume, |extras| extras.head = Some(id));
     }
@@ -87,7 +87,7 @@ impl LayerHandler<'_> {
     /// Gives an empty file a head in a data volume of its own, so that no merge makes it plain.
     pub(crate) fn new_file_root(&mut self, file: VolumeId, policy: Policy, marker: Marker) {
         let data = self.create_data(policy);
-        self.set_head((LayerId(data.0), root(file, data, marker, capacity_for(0))));
+        self.set_head(LayerId(data.0), root(file, data, marker, capacity_for(0)));
     }
 
     fn reserve(&mut self, client: ClientId, file: VolumeId, end: u64) -> Answer {
@@ -112,7 +112,7 @@ impl LayerHandler<'_> {
             head.size = capacity_for(end);
             head.span = head.size;
         }
-        self.set_head((id, head));
+        self.set_head(id, head);
         file_layers(self.tx, file)
     }
 
@@ -120,7 +120,8 @@ impl LayerHandler<'_> {
     pub(super) fn pass_remains_on(&mut self, data: VolumeId) {
         let mut head = layers::data_inode(self.tx, &self.sessions, data);
         if let Some((id, mut file)) = head.lease.remains.then(|| file_of_head(self.tx, data)).flatten() {
-            (file.lease.remains, head.lease.remains) = (true, false);
+            file.lease.remains = true;
+            head.lease.remains = false;
             self.tx.put_inode(id, &file);
             self.tx.put_inode(InodeId(data.0), &head);
         }
@@ -151,7 +152,8 @@ impl LayerHandler<'_> {
         self.change_extras(file, |extras| *extras = VolumeExtras::default());
         if is_data {
             let mut data = inode.clone();
-            (data.kind, data.nlink) = (InodeKind::Volume, 1);
+            data.kind = InodeKind::Volume;
+            data.nlink = 1;
             self.tx.globals.inodes -= 1;
             self.tx.put_inode(id, &data);
         }

@@ -66,8 +66,12 @@ impl LayerHandler<'_> {
             leases::refuse_if_held(self.tx, &self.sessions, Some(client), VolumeId::of_inode(id), &file.lease)?;
         }
         let mut answer = self.leases().lease_acquire(client, data, mode)?;
-        first_layer.into_iter().for_each(|head| self.set_head(head));
-        merge.into_iter().for_each(|(parent, child)| super::merge::adopt_blocks(self, parent, &child));
+        if let Some((id, head)) = first_layer {
+            self.set_head(id, head);
+        }
+        if let Some(((id, parent), child)) = merge {
+            super::merge::adopt_blocks(self, id, parent, &child);
+        }
         self.pass_remains_on(data);
         if let (true, MdsReply::Lease(grant)) = (is_frozen, &mut answer) {
             // Readers allow for one epoch more than they know, which the revocation of an agent fences.

@@ -75,8 +75,10 @@ pub(super) fn commit(
     layers: &mut LayerHandler<'_>,
     client: ClientId,
     volume: VolumeId,
-    (source, source_epoch): (VolumeId, Epoch),
-    (target, target_epoch): (VolumeId, Epoch),
+    source: VolumeId,
+    source_epoch: Epoch,
+    target: VolumeId,
+    target_epoch: Epoch,
 ) -> Answer {
     leases::held_inode(layers.tx, client, target, target_epoch, true)?;
     let (head_id, head) = layers::head(layers.tx, volume).ok_or_else(changed)?;
@@ -89,13 +91,14 @@ pub(super) fn commit(
     if (head.data, parent.data) != (source, target) || !is_allowed(layers.tx, &layers.sessions, volume) {
         return Err(changed());
     }
-    let merged = layers.join_layers((id, &parent), (head_id, &head));
+    let merged = layers.join_layers(id, &parent, head_id, &head);
     if let Some(mut job) = parent
         .job
         .and_then(|job| jobs::job(layers.tx, &layers.sessions, job).ok())
-        .filter(|it| it.info.state == JobState::Queued)
+        .filter(|job| job.info.state == JobState::Queued)
     {
-        (job.info.state, job.info.error) = (JobState::Done, None);
+        job.info.state = JobState::Done;
+        job.info.error = None;
         layers.jobs().put_job(&job);
     }
     layers.reconsider(merged.parent, false);

@@ -64,7 +64,7 @@ fn may_merge(tx: &Tx, sessions: &Sessions, job: u64, id: LayerId, parent: &Layer
 }
 
 /// From now on the parent may have the only copy of a block of its child, wherever that lies.
-pub(super) fn adopt_blocks(layers: &mut LayerHandler<'_>, (id, parent): (LayerId, Layer), child: &Layer) {
+pub(super) fn adopt_blocks(layers: &mut LayerHandler<'_>, id: LayerId, parent: Layer, child: &Layer) {
     let policy = layers::data_inode(layers.tx, &layers.sessions, child.data).policy;
     layers.volumes().set_data_policy(parent.data, policy);
     if parent.span < child.span {
@@ -145,7 +145,7 @@ impl LayerHandler<'_> {
             LayerState::Frozen if layers::data_inode(self.tx, &self.sessions, child.data).lease.epoch == copied.1 => {}
             _ => return Err(changed()),
         }
-        let merged = self.join_layers((id, &parent), (child_id, &child));
+        let merged = self.join_layers(id, &parent, child_id, &child);
         if merged.state == LayerState::Head {
             self.thaw(child_id, &merged);
         }
@@ -153,7 +153,8 @@ impl LayerHandler<'_> {
         self.reconsider(merged.parent, may_freeze);
         // A removed file may have waited for a void lease of its old head, which now leads to it no more.
         let id = InodeId(merged.volume.0);
-        let is_removed = |it: &Inode| merged.state == LayerState::Head && it.kind == InodeKind::File && it.nlink == 0;
+        let is_removed =
+            |inode: &Inode| merged.state == LayerState::Head && inode.kind == InodeKind::File && inode.nlink == 0;
         if let Some(file) = self.tx.record(&keys::inode(id)).filter(is_removed) {
             self.namespace().free_if_orphan(id, file);
         }
@@ -161,11 +162,7 @@ impl LayerHandler<'_> {
     }
 
     /// Gives a child the data volume and the place of its parent, and returns its new record.
-    pub(super) fn join_layers(
-        &mut self,
-        (id, parent): (LayerId, &Layer),
-        (child_id, child): (LayerId, &Layer),
-    ) -> Layer {
+    pub(super) fn join_layers(&mut self, id: LayerId, parent: &Layer, child_id: LayerId, child: &Layer) -> Layer {
         let policy = layers::data_inode(self.tx, &self.sessions, child.data).policy;
         let merged = Layer { data: parent.data, parent: parent.parent, ..child.clone() };
         self.set_layer(id, None);

@@ -80,7 +80,9 @@ impl LayerHandler<'_> {
                 self.volumes().chunk_allocate(client, data, epoch, &[index], true)
             }
             Reclaim { volume } => merge::reclaim(self, volume),
-            LiveMergeCommit { volume, head, parent } => live_merge::commit(self, client, volume, head, parent),
+            LiveMergeCommit { volume, head: (head, head_epoch), parent: (parent, parent_epoch) } => {
+                live_merge::commit(self, client, volume, head, head_epoch, parent, parent_epoch)
+            }
             File(request) => self.file_layer_call(client, request),
             ReceiveAbort { layer } => self.receive_abort(client, layer),
             Chain(_)
@@ -135,9 +137,13 @@ impl LayerHandler<'_> {
         let old_data = old.map(|layer| layer.data);
         let new_data = new.map(|layer| layer.data);
         if old_data != new_data {
-            old_data.into_iter().for_each(|data| self.tx.delete(&keys::one(keys::DATA_ROLE, data.0)));
+            if let Some(data) = old_data {
+                self.tx.delete(&keys::one(keys::DATA_ROLE, data.0));
+            }
             let role = DataRole::Layer(id);
-            new_data.into_iter().for_each(|data| self.tx.put_row(&keys::one(keys::DATA_ROLE, data.0), &role));
+            if let Some(data) = new_data {
+                self.tx.put_row(&keys::one(keys::DATA_ROLE, data.0), &role);
+            }
         }
         match new {
             Some(layer) => self.tx.put_row(&keys::one(keys::LAYER, id.0), layer),

@@ -87,8 +87,8 @@ impl LayerHandler<'_> {
             }
         } else {
             catalog::check_volume_name(self.tx, &volume_name)?;
-            let now_ns = self.tx.globals.wall_ns;
-            self.volumes().insert_volume(volume, volume_name, size, data.policy, now_ns);
+            let now = self.tx.globals.wall_ns;
+            self.volumes().insert_volume(volume, volume_name, size, data.policy, now);
         }
         let layer = Layer { state: LayerState::Frozen, size, snapshot: Some(label), ..layer };
         self.tx.delete(&keys::one(keys::RECEIVE, id.0));

@@ -141,7 +141,8 @@ impl LayerHandler<'_> {
             let volume = safeguards::label(self.tx, volume);
             return Err(MdsError::Refused(format!("{volume} has layers: shrink it with `cairn volume resize`")));
         }
-        (head.size, head.span) = (size, head.span.max(size));
+        head.size = size;
+        head.span = head.span.max(size);
         self.set_layer(id, Some(&head));
         self.notify_holders(volume);
         Ok(())

@@ -3,12 +3,11 @@
 //! Age is the time for which the cluster has run, so a wrong clock deletes nothing.
 
 use super::events;
-use crate::redundancy::repair::SECOND_NS;
 use crate::state::decode_record;
 use crate::storage::keys;
 use crate::storage::versioned::decode_row;
 use crate::tx::Tx;
-use cairn_types::Level;
+use cairn_types::{Duration, Instant, Level};
 use cairn_wire::mds::{ClusterEvent, Severity};
 
 pub(crate) const LEVEL: Level = Level(6);
@@ -17,7 +16,7 @@ pub(crate) const KEPT: &str = "mds.audit.kept";
 
 /// Events of one class that a tick drops.
 const DROPPED_MAX: usize = 1024;
-const WARN_EVERY_NS: u64 = 86_400 * SECOND_NS;
+const WARN_EVERY: Duration = Duration::from_secs(86_400);
 
 /// Anyone can cause a failed login, so each class is counted by itself.
 #[derive(Clone, Copy)]
@@ -57,17 +56,17 @@ impl Class {
     }
 
     /// The number of the oldest event, and when it was added.
-    fn oldest(self, tx: &Tx) -> Option<(u64, u64)> {
-        let (key, added_ns) = tx.kv().scan(&self.event_key(0), &self.event_key(u64::MAX), 1).pop()?;
-        Some((keys::number(&key, 9), decode_row(&added_ns)))
+    fn oldest(self, tx: &Tx) -> Option<(u64, Instant)> {
+        let (key, added_at) = tx.kv().scan(&self.event_key(0), &self.event_key(u64::MAX), 1).pop()?;
+        Some((keys::number(&key, 9), decode_row(&added_at)))
     }
 }
 
 /// Keeps a new event if it is an audit event.
 pub(super) fn note(tx: &mut Tx, event: &ClusterEvent) {
     let Some(class) = Class::of(&event.code).filter(|_| tx.level() >= LEVEL) else { return };
-    let now_ns = tx.globals.clock_ns;
-    tx.put_row(&class.event_key(event.number), &now_ns);
+    let now = tx.globals.clock_ns;
+    tx.put_row(&class.event_key(event.number), &now.0);
     tx.put_row(&class.count_key(), &(class.count(tx) + 1));
 }
 
@@ -85,8 +84,8 @@ pub(crate) fn adopt(tx: &mut Tx) {
 pub(crate) fn tick(tx: &mut Tx) {
     for class in Class::ALL {
         for _ in 0..DROPPED_MAX {
-            let Some((number, added_ns)) = class.oldest(tx) else { break };
-            let age_seconds = tx.globals.clock_ns.saturating_sub(added_ns) / SECOND_NS;
+            let Some((number, added_at)) = class.oldest(tx) else { break };
+            let age_seconds = tx.globals.clock_ns.saturating_since(added_at).as_secs();
             let is_expired = age_seconds >= tx.config(RETENTION);
             if !is_expired && class.count(tx) <= class.count_max(tx) {
                 break;
@@ -105,11 +104,11 @@ pub(crate) fn tick(tx: &mut Tx) {
 
 fn warn_of_overflow(tx: &mut Tx, age_seconds: u64) {
     let key = keys::two(keys::AUDIT, 0, 0);
-    let now_ns = tx.globals.clock_ns;
-    if tx.row(&key).is_some_and(|warned_ns: u64| now_ns < warned_ns + WARN_EVERY_NS) {
+    let now = tx.globals.clock_ns;
+    if tx.row(&key).is_some_and(|warned_at: Instant| now < warned_at + WARN_EVERY) {
         return;
     }
-    tx.put_row(&key, &now_ns);
+    tx.put_row(&key, &now.0);
     let text = format!("the audit log is full, and drops events after {} hours; raise {KEPT}", age_seconds / 3600);
     tx.event(Severity::Warning, "MDS-1080", text);
 }

@@ -108,8 +108,12 @@ impl Census {
             progress => matches!(progress, Progress::BeforeGroup(_) | Progress::Complete),
         };
         if is_counted {
-            old.into_iter().for_each(|old| self.tally(old, -1));
-            new.into_iter().for_each(|new| self.tally(new, 1));
+            if let Some(old) = old {
+                self.tally(old, -1);
+            }
+            if let Some(new) = new {
+                self.tally(new, 1);
+            }
         }
     }
 

@@ -17,8 +17,12 @@ impl Meta {
     pub fn take_changes(&mut self) -> BTreeSet<Change> {
         let mut changes = std::mem::take(&mut self.tx.changes);
         // Only now is it known which of them have an encoding.
-        changes.retain(|it| {
-            if let Change::Encoded(volume) = it { layers::extras(&self.tx, *volume).encoding.is_some() } else { true }
+        changes.retain(|change| {
+            if let Change::Encoded(volume) = change {
+                layers::extras(&self.tx, *volume).encoding.is_some()
+            } else {
+                true
+            }
         });
         changes
     }
@@ -31,7 +35,9 @@ impl Tx {
         }
         // Files and directories have extras and layers too.
         if let Change::Volume(volume) = &change
-            && self.record::<Inode>(&keys::inode(InodeId(volume.0))).is_some_and(|it| it.kind != InodeKind::Volume)
+            && self
+                .record::<Inode>(&keys::inode(InodeId(volume.0)))
+                .is_some_and(|inode| inode.kind != InodeKind::Volume)
         {
             return;
         }

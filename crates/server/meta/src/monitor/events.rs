@@ -19,7 +19,8 @@ impl Tx {
     /// Adds an event. Events may come with a refusal, so they do not count as a change.
     pub(crate) fn event(&mut self, severity: Severity, code: &str, text: String) {
         let number = self.globals.last_event + 1;
-        let event = ClusterEvent { number, wall_ns: self.globals.wall_ns, severity, code: code.to_owned(), text };
+        let event =
+            ClusterEvent { number, wall_ns: self.globals.wall_ns.as_nanos(), severity, code: code.to_owned(), text };
         self.globals.last_event = number;
         self.in_steps(|tx| {
             tx.put_record(&keys::one(keys::EVENT, number), &event);

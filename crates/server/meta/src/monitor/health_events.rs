@@ -14,17 +14,18 @@ use crate::redundancy::upkeep::Upkeep;
 use crate::storage::keys;
 use crate::storage::record::Chunk;
 use crate::tx::Tx;
-use cairn_types::{ClientId, CsId, HostId, InodeId, VolumeId};
+use cairn_types::{ClientId, CsId, Duration, HostId, InodeId, Instant, VolumeId, saturating_nanos};
 use cairn_wire::mds::{ClusterHealth, CsFlags, CsState, MdsError, MdsReply, Severity};
 use serde::{Deserialize, Serialize};
 
 /// First and longest pause between two events about the health of the cluster. After twice the longest of rest the
 /// first one holds again.
-const PAUSE_NS: [u64; 2] = [1_000_000_000, 600_000_000_000];
-/// So many times within [`SWAY_NS`] is told that a server is silent or back.
+const PAUSE_MIN: Duration = Duration::from_secs(1);
+const PAUSE_MAX: Duration = Duration::from_secs(600);
+/// So many times within [`FLAP_WINDOW`] is told that a server is silent or back.
 const SWAYS_MAX: u32 = 6;
 /// See [`SWAYS_MAX`].
-const SWAY_NS: u64 = 600_000_000_000;
+const FLAP_WINDOW: Duration = Duration::from_secs(600);
 /// Marks the record that counts failures of the copies of a server; no id has this bit.
 const COPIES_OF: u32 = 1 << 31;
 /// Marks the record that counts refused calls that had changed something: the copies of no server.
@@ -32,7 +33,7 @@ const HALF_DONE: CsId = CsId(COPIES_OF);
 /// Marks the record that counts how often chunks went offline; chunk servers have higher ids.
 const OUT_OF_REACH_OFTEN: CsId = CsId(COPIES_OF | 2);
 /// Chunks are offline for so long before it is told: a server that restarts is back by then, and others may follow.
-const OFFLINE_WAIT_NS: u64 = 3_000_000_000;
+const OFFLINE_WAIT: Duration = Duration::from_secs(3);
 /// Servers named in one event.
 const NAMED_MAX: usize = 64;
 
@@ -43,7 +44,7 @@ pub(crate) struct Told {
     active: u32,
     inactive: u32,
     offline: u32,
-    at_ns: u64,
+    at_ns: Instant,
     pause_ns: u64,
 }
 
@@ -54,14 +55,14 @@ pub(crate) struct OutOfReach {
     /// A server that has a current copy.
     cs: CsId,
     /// When it is to be told.
-    due_ns: u64,
+    due_ns: Instant,
     told: bool,
 }
 
 /// How often a server was silent and back lately.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct FlapCounter {
-    since_ns: u64,
+    since_ns: Instant,
     changes: u32,
 }
 
@@ -93,12 +94,12 @@ pub(crate) fn tell_health(tx: &mut Tx, fleet: &Fleet, upkeep: &Upkeep, unhealthy
         return;
     }
     let now = tx.globals.clock_ns;
-    let pause_ns = match told {
-        Some(told) if now < told.at_ns.saturating_add(told.pause_ns) => return,
-        Some(told) if now < told.at_ns.saturating_add(2 * PAUSE_NS[1]) => (told.pause_ns * 2).min(PAUSE_NS[1]),
-        _ => PAUSE_NS[0],
+    let pause = match told {
+        Some(told) if now < told.at_ns + Duration::from_nanos(told.pause_ns) => return,
+        Some(told) if now < told.at_ns + 2 * PAUSE_MAX => Duration::from_nanos(told.pause_ns * 2).min(PAUSE_MAX),
+        _ => PAUSE_MIN,
     };
-    tx.put_record(&key, &Told { health, active, inactive, offline, at_ns: now, pause_ns });
+    tx.put_record(&key, &Told { health, active, inactive, offline, at_ns: now, pause_ns: saturating_nanos(pause) });
     let of = |wanted: &[CsState]| -> Vec<CsId> {
         fleet.servers.iter().filter(|(_, server)| wanted.contains(&server.state())).map(|(cs, _)| *cs).collect()
     };
@@ -130,7 +131,7 @@ pub(crate) fn note_offline(tx: &mut Tx, volume: VolumeId, chunk: &Chunk) {
         return;
     }
     let cs = chunk.currents().next().expect("rule 13: each chunk has a current replica");
-    let due_ns = tx.globals.clock_ns + OFFLINE_WAIT_NS;
+    let due_ns = tx.globals.clock_ns + OFFLINE_WAIT;
     tx.put_record(&key, &OutOfReach { volume, cs, due_ns, told: false });
 }
 
@@ -153,7 +154,7 @@ pub(crate) fn tell_offline(tx: &mut Tx) {
     let (nth, _) = count_sway(tx, &keys::server(keys::HEALTH, OUT_OF_REACH_OFTEN));
     if nth > SWAYS_MAX {
         // They come and go: again when that may be over.
-        tx.put_record(&key, &OutOfReach { due_ns: now + SWAY_NS, ..first });
+        tx.put_record(&key, &OutOfReach { due_ns: now + FLAP_WINDOW, ..first });
         return;
     }
     tx.put_record(&key, &OutOfReach { told: true, ..first });
@@ -226,7 +227,7 @@ pub(crate) fn is_half_done(tx: &Tx) -> bool {
 fn count_sway(tx: &mut Tx, key: &[u8]) -> (u32, u32) {
     let now = tx.globals.clock_ns;
     let old: FlapCounter = tx.record(key).unwrap_or_default();
-    let is_over = now >= old.since_ns.saturating_add(SWAY_NS);
+    let is_over = now >= old.since_ns + FLAP_WINDOW;
     let new = if is_over {
         FlapCounter { since_ns: now, changes: 1 }
     } else {
@@ -256,7 +257,8 @@ pub(crate) fn hard_error(fleet: &Fleet, cs: CsId, what: &str) -> String {
 /// The directory of a chunk server was not there when it was to start: its disk is not mounted, most likely.
 pub(crate) fn cs_missing(tx: &mut Tx, fleet: &mut Fleet, host: HostId, repository: &str) -> Answer {
     // From level 3 on, the path may also be that of the journal in a server's directory.
-    let is_server = fleet.servers.values().any(|it| it.location.host == host && it.repository == repository);
+    let is_server =
+        fleet.servers.values().any(|server| server.location.host == host && server.repository == repository);
     let (repository, flag) = match repository.strip_suffix("/journal") {
         Some(dir) if !is_server && tx.level() >= cairn_types::Level::SERVICES => (dir, CsFlags::JOURNAL),
         _ => (repository, CsFlags::MISSING),

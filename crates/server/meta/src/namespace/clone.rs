@@ -11,7 +11,7 @@ use crate::state::{errno, posix};
 use crate::storage::keys;
 use crate::storage::record::Inode;
 use crate::tx::Tx;
-use cairn_types::{ClientId, InodeId, LayerId, VolumeId};
+use cairn_types::{ClientId, InodeId, LayerId, Timestamp, VolumeId};
 use cairn_wire::mds::file_layers::CloneBasis;
 use cairn_wire::mds::layers::{LayerReply, LayerState};
 use cairn_wire::mds::{InodeKind, MdsError, MdsReply};
@@ -32,11 +32,12 @@ impl NamespaceHandler<'_> {
         &mut self,
         client: ClientId,
         source: InodeId,
-        (parent, name): (InodeId, &[u8]),
+        parent: InodeId,
+        name: &[u8],
         basis: Option<CloneBasis>,
     ) -> Answer {
         let from = self.tx.inode(source)?;
-        let now_ns = self.tx.globals.wall_ns;
+        let now = self.tx.globals.wall_ns;
         if from.kind == InodeKind::Volume {
             return Err(posix(errno::ENOENT));
         }
@@ -64,15 +65,16 @@ impl NamespaceHandler<'_> {
         snapshots::check_depth(self.tx, content.as_ref().and_then(|content| content.layer))?;
         let Inode { kind, mode, uid, gid, rdev, .. } = from;
         let new = NewInode { kind, mode, uid, gid, rdev, text: from.text.clone() };
-        let MdsReply::CreatedIn { attr, .. } = self.create(client, parent, name, new, false, now_ns)? else {
+        let MdsReply::CreatedIn { attr, .. } = self.create(client, parent, name, new, false, now)? else {
             unreachable!("a creation is answered by the new inode");
         };
         let id = attr.inode;
         let original = from.attr(source);
         let mut inode = self.tx.inode(id).expect("just created");
-        (inode.mode, inode.gid) = (mode, gid);
-        inode.set_atime(original.atime_ns);
-        inode.set_mtime(original.mtime_ns);
+        inode.mode = mode;
+        inode.gid = gid;
+        inode.set_atime(Timestamp::from_nanos(original.atime_ns));
+        inode.set_mtime(Timestamp::from_nanos(original.mtime_ns));
         inode.xattr_bytes = self.copy_xattrs(source, id);
         if kind == InodeKind::Directory {
             inode.policy = from.policy;
@@ -81,11 +83,13 @@ impl NamespaceHandler<'_> {
         }
         if let Some(content) = &content {
             inode.policy.chunk_shift = from.policy.chunk_shift;
-            (inode.size, inode.lease.remains) = (content.size, content.remains);
+            inode.size = content.size;
+            inode.lease.remains = content.remains;
             inode.allocated = if content.size == from.size { from.allocated } else { whole_blocks(content.size) };
         }
         if pointer.is_some() {
-            (inode.size, inode.allocated) = (from.size, from.allocated);
+            inode.size = from.size;
+            inode.allocated = from.allocated;
         }
         self.tx.put_inode(id, &inode);
         if let Some(key) = super::storage::key_of(self.tx, source).filter(|_| kind == InodeKind::File && !is_file) {

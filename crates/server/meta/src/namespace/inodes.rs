@@ -10,6 +10,7 @@ use crate::directory_snapshots;
 use crate::handlers::NamespaceHandler;
 use crate::layers::files;
 use crate::namespace::times;
+use crate::namespace::tree::EntryName;
 use crate::packs;
 use crate::state::{errno, posix};
 use crate::storage::keys;
@@ -17,7 +18,7 @@ use crate::storage::record::Inode;
 use crate::tx::Tx;
 use crate::volume::leases;
 use cairn_stdx::planted;
-use cairn_types::{ClientId, InodeId, VolumeId};
+use cairn_types::{ClientId, InodeId, Timestamp, VolumeId};
 pub use cairn_wire::mds::SIZE_MAX;
 use cairn_wire::mds::small_files::is_pack;
 use cairn_wire::mds::{InodeKind, LeaseMode, MdsError, MdsReply, NAME_MAX, Presets, Push, SetAttr, XATTR_VALUE_MAX};
@@ -28,7 +29,7 @@ const XATTR_BYTES_MAX: u32 = 1 << 20;
 const XATTR_LIST_MAX: usize = 65536;
 
 impl NamespaceHandler<'_> {
-    pub(crate) fn set_attr(&mut self, client: ClientId, inode: InodeId, set: &SetAttr, now_ns: u64) -> Answer {
+    pub(crate) fn set_attr(&mut self, client: ClientId, inode: InodeId, set: &SetAttr, now: Timestamp) -> Answer {
         let mut record = self.tx.inode(inode)?;
         if record.kind == InodeKind::Volume {
             return Err(posix(errno::EPERM));
@@ -59,7 +60,7 @@ impl NamespaceHandler<'_> {
             }
             self.resize(client, volume, &mut record, size);
             crate::directory_quotas::clamp_allocated(self.tx, inode, &mut record);
-            record.set_mtime(now_ns);
+            record.set_mtime(now);
         }
         if let Some(size) = set.grow_to.filter(|size| *size > record.size) {
             self.resize(client, volume, &mut record, size);
@@ -73,13 +74,13 @@ impl NamespaceHandler<'_> {
             self.tx.quotas.note_writer(client, volume);
         }
         if let Some(atime_ns) = set.atime_ns {
-            record.set_atime(atime_ns);
+            record.set_atime(Timestamp::from_nanos(atime_ns));
         }
         if let Some(mtime_ns) = set.mtime_ns {
-            record.set_mtime(mtime_ns);
+            record.set_mtime(Timestamp::from_nanos(mtime_ns));
         }
         if !times::is_recount(self.tx, set) {
-            times::note_change(self.tx, &mut record, now_ns);
+            times::note_change(self.tx, &mut record, now);
         }
         self.tx.put_inode(inode, &record);
         Ok(MdsReply::Attr(record.attr(inode)))
@@ -109,19 +110,21 @@ impl NamespaceHandler<'_> {
     pub(crate) fn create_with(
         &mut self,
         client: ClientId,
-        (parent, name): (InodeId, &[u8]),
-        (new, presets): (super::tree::NewInode, Presets),
+        entry: EntryName<'_>,
+        new: super::tree::NewInode,
+        presets: Presets,
         lease: bool,
-        now_ns: u64,
+        now: Timestamp,
     ) -> Answer {
+        let EntryName { parent, name } = entry;
         check_first_xattrs(&presets.xattrs)?;
-        let mut reply = self.create(client, parent, name, new, lease, now_ns)?;
+        let mut reply = self.create(client, parent, name, new, lease, now)?;
         if let MdsReply::CreatedIn { attr, .. } = &mut reply {
             for (name, value) in presets.xattrs {
-                self.set_xattr(attr.inode, &name, value, None, now_ns)?;
+                self.set_xattr(attr.inode, &name, value, None, now)?;
             }
             let (atime_ns, mtime_ns) = presets.times_ns.unzip();
-            self.set_attr(client, attr.inode, &SetAttr { atime_ns, mtime_ns, ..SetAttr::default() }, now_ns)?;
+            self.set_attr(client, attr.inode, &SetAttr { atime_ns, mtime_ns, ..SetAttr::default() }, now)?;
             *attr = self.tx.inode(attr.inode)?.attr(attr.inode);
         }
         Ok(reply)
@@ -133,7 +136,7 @@ impl NamespaceHandler<'_> {
         name: &[u8],
         value: Vec<u8>,
         exists: Option<bool>,
-        now_ns: u64,
+        now: Timestamp,
     ) -> Answer {
         xattr_name(name)?;
         if value.len() > XATTR_VALUE_MAX {
@@ -153,20 +156,20 @@ impl NamespaceHandler<'_> {
             return Err(posix(errno::ENOSPC));
         }
         record.xattr_bytes = bytes;
-        times::note_change(self.tx, &mut record, now_ns);
+        times::note_change(self.tx, &mut record, now);
         self.tx.put(&key, value);
         self.tx.put_inode(inode, &record);
         Ok(MdsReply::Done)
     }
 
-    pub(crate) fn remove_xattr(&mut self, inode: InodeId, name: &[u8], now_ns: u64) -> Answer {
+    pub(crate) fn remove_xattr(&mut self, inode: InodeId, name: &[u8], now: Timestamp) -> Answer {
         let mut record = self.tx.inode(inode)?;
         let key = keys::xattr(inode, name);
         let Some(old) = self.tx.kv().map_value(&key, <[u8]>::len) else {
             return Err(posix(errno::ENODATA));
         };
         record.xattr_bytes -= (name.len() + old) as u32;
-        times::note_change(self.tx, &mut record, now_ns);
+        times::note_change(self.tx, &mut record, now);
         self.tx.delete(&key);
         self.tx.put_inode(inode, &record);
         Ok(MdsReply::Done)

@@ -12,7 +12,7 @@ use crate::state::{errno, posix, short};
 use crate::storage::record::{Inode, Policy};
 use crate::tx::Tx;
 use crate::volume::details;
-use cairn_types::{InodeId, VolumeId};
+use cairn_types::{InodeId, Timestamp, VolumeId};
 use cairn_wire::mds::encryption::{Encryption, KEY_TAG, KeyId};
 use cairn_wire::mds::stripes::Encoding;
 use cairn_wire::mds::{InodeKind, MdsError, MdsReply, MdsRequest, RenameMode};
@@ -50,7 +50,13 @@ impl NamespaceHandler<'_> {
     }
 
     /// Sets the attributes of a file or directory in a cluster that has layers.
-    pub(crate) fn storage_set(&mut self, id: InodeId, inode: Inode, pairs: &[(String, String)], now_ns: u64) -> Answer {
+    pub(crate) fn storage_set(
+        &mut self,
+        id: InodeId,
+        inode: Inode,
+        pairs: &[(String, String)],
+        now: Timestamp,
+    ) -> Answer {
         let volume = VolumeId::of_inode(id);
         let mut policy = inode.policy;
         let mut extras = layers::extras(self.tx, volume);
@@ -61,7 +67,8 @@ impl NamespaceHandler<'_> {
         for (name, value) in pairs {
             match name {
                 "encoding" => {
-                    let encoding = short(value).parse::<Encoding>().map_err(|it| MdsError::Invalid(it.to_string()))?;
+                    let encoding =
+                        short(value).parse::<Encoding>().map_err(|error| MdsError::Invalid(error.to_string()))?;
                     policy.set_redundancy(encoding.redundancy());
                     extras.encoding = Some(encoding);
                 }
@@ -78,7 +85,7 @@ impl NamespaceHandler<'_> {
                 }
             }
         }
-        self.stripes().change_volume(volume, inode, (policy, extras), now_ns)?;
+        self.stripes().change_volume(volume, inode, policy, extras, now)?;
         Ok(MdsReply::Done)
     }
 }
@@ -101,7 +108,7 @@ pub(crate) fn encryption_for(tx: &Tx, file: VolumeId, key: KeyId) -> Encryption 
 
 /// False when an inode would bring plaintext, or another key, into an encrypted directory.
 pub(super) fn may_enter(tx: &Tx, id: InodeId, directory: InodeId) -> bool {
-    let has_key = || tx.inode(id).is_ok_and(|it| matches!(it.kind, InodeKind::File | InodeKind::Directory));
+    let has_key = || tx.inode(id).is_ok_and(|inode| matches!(inode.kind, InodeKind::File | InodeKind::Directory));
     key_of(tx, directory).is_none_or(|key| key_of(tx, id) == Some(key) || !has_key())
 }
 
@@ -110,7 +117,7 @@ pub(crate) fn refuse_if_unencrypted(tx: &Tx, request: &MdsRequest) -> Result<(),
     let may_move = |from: InodeId, name: &[u8], to: InodeId| {
         from == to
             || key_of(tx, to).is_none()
-            || tree::entry(tx, from, name).is_none_or(|it| may_enter(tx, it.inode, to))
+            || tree::entry(tx, from, name).is_none_or(|entry| may_enter(tx, entry.inode, to))
     };
     let is_allowed = match request {
         MdsRequest::Link { inode, parent, .. } => may_enter(tx, *inode, *parent),
@@ -128,8 +135,9 @@ pub(crate) fn storage_pairs(tx: &Tx, id: InodeId, inode: &Inode) -> Vec<(String,
     if inode.kind == InodeKind::Volume {
         return Vec::new();
     }
-    let encoding =
-        layers::extras(tx, VolumeId::of_inode(id)).encoding.map(|it| ("encoding".to_owned(), it.to_string()));
+    let encoding = layers::extras(tx, VolumeId::of_inode(id))
+        .encoding
+        .map(|encoding| ("encoding".to_owned(), encoding.to_string()));
     encoding.into_iter().chain(key_of(tx, id).map(|key| ("encryption".to_owned(), key.to_string()))).collect()
 }
 

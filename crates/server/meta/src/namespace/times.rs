@@ -3,31 +3,31 @@
 
 use crate::storage::record::Inode;
 use crate::tx::Tx;
-use cairn_types::Level;
+use cairn_types::{Duration, Level, Timestamp};
 use cairn_wire::mds::{InodeKind, SetAttr};
 
 /// From this level on, change times only rise.
 const RISING: Level = Level(5);
 
-fn advance(tx: &Tx, record: &mut Inode, now_ns: u64, step_ns: u64) {
+fn advance(tx: &Tx, record: &mut Inode, now: Timestamp, step: Duration) {
     let must_rise = tx.level() >= RISING && record.kind != InodeKind::Volume;
-    record.set_ctime(if must_rise { now_ns.max(record.ctime_ns().saturating_add(step_ns)) } else { now_ns });
+    record.set_ctime(if must_rise { now.max(record.ctime_ns() + step) } else { now });
 }
 
 /// The inode has changed.
-pub(crate) fn note_change(tx: &Tx, record: &mut Inode, now_ns: u64) {
-    advance(tx, record, now_ns, 1);
+pub(crate) fn note_change(tx: &Tx, record: &mut Inode, now: Timestamp) {
+    advance(tx, record, now, Duration::from_nanos(1));
 }
 
 /// Its content or its entries have changed.
-pub(crate) fn touch(tx: &Tx, record: &mut Inode, now_ns: u64) {
-    record.set_mtime(now_ns);
-    note_change(tx, record, now_ns);
+pub(crate) fn touch(tx: &Tx, record: &mut Inode, now: Timestamp) {
+    record.set_mtime(now);
+    note_change(tx, record, now);
 }
 
 /// It is stored in another way. No client caches that, so the time may stay.
-pub(crate) fn note_new_policy(tx: &Tx, record: &mut Inode, now_ns: u64) {
-    advance(tx, record, now_ns, 0);
+pub(crate) fn note_new_policy(tx: &Tx, record: &mut Inode, now: Timestamp) {
+    advance(tx, record, now, Duration::ZERO);
 }
 
 /// True for an update that only corrects the number of allocated bytes, and so is no change.

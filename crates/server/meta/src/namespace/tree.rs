@@ -10,7 +10,7 @@ use crate::state::{Meta, decode_record, errno, posix};
 use crate::storage::keys;
 use crate::storage::record::{Dentry, Inode, Policy};
 use crate::tx::Tx;
-use cairn_types::{ClientId, ClusterId, InodeId, VolumeId};
+use cairn_types::{ClientId, ClusterId, InodeId, Timestamp, VolumeId};
 use cairn_wire::mds::directory_snapshots::SNAPSHOTS_DIRECTORY;
 use cairn_wire::mds::{
     DirEntry, InodeKind, LIST_MAX, LeaseMode, MdsError, MdsInfo, MdsReply, NAME_MAX, SYMLINK_MAX, SessionKind, Severity,
@@ -26,6 +26,13 @@ const PATH_MAX: usize = 4096;
 const SLOTS_MAX: usize = 256;
 /// Set-group-id bit.
 pub(super) const S_ISGID: u32 = 0o2000;
+
+/// A name within a directory.
+#[derive(Clone, Copy)]
+pub(crate) struct EntryName<'a> {
+    pub parent: InodeId,
+    pub name: &'a [u8],
+}
 
 /// What a new inode is to be.
 pub(crate) struct NewInode {
@@ -92,20 +99,22 @@ impl NamespaceHandler<'_> {
         name: &[u8],
         new: NewInode,
         lease: bool,
-        now_ns: u64,
+        now: Timestamp,
     ) -> Answer {
-        self.create_as(client, (parent, name), (None, new), lease, now_ns)
+        self.create_as(client, EntryName { parent, name }, None, new, lease, now)
     }
 
     /// As [`NamespaceHandler::create`], under a number that was set aside if there is one.
     pub(crate) fn create_as(
         &mut self,
         client: ClientId,
-        (parent, name): (InodeId, &[u8]),
-        (reserved, new): (Option<InodeId>, NewInode),
+        entry: EntryName<'_>,
+        reserved: Option<InodeId>,
+        new: NewInode,
         lease: bool,
-        now_ns: u64,
+        now: Timestamp,
     ) -> Answer {
+        let EntryName { parent, name } = entry;
         check_name(name)?;
         let mut directory = named_directory(self.tx, parent)?;
         let (key, slot) = free_slot(self.tx, parent, name)?;
@@ -123,7 +132,7 @@ impl NamespaceHandler<'_> {
             return Err(MdsError::Invalid("a lease is granted on files, to client sessions".into()));
         }
         let inode = reserved.unwrap_or_else(|| InodeId(self.layers().fresh_id()));
-        let mut record = Inode::new(kind, new.mode, new.uid, new.gid, directory.policy, now_ns);
+        let mut record = Inode::new(kind, new.mode, new.uid, new.gid, directory.policy, now);
         record.rdev = new.rdev;
         record.size = new.text.len() as u64;
         record.text = new.text;
@@ -142,7 +151,7 @@ impl NamespaceHandler<'_> {
         let grant = lease
             .then(|| self.leases().lease_grant(client, VolumeId::of_inode(inode), &mut record, LeaseMode::Exclusive));
         directory.size += 1;
-        times::touch(self.tx, &mut directory, now_ns);
+        times::touch(self.tx, &mut directory, now);
         self.tx.put_record(&key, &Dentry { inode, kind, slot });
         self.tx.put_inode(inode, &record);
         self.tx.put_inode(parent, &directory);
@@ -159,7 +168,7 @@ impl NamespaceHandler<'_> {
         target: Vec<u8>,
         uid: u32,
         gid: u32,
-        now_ns: u64,
+        now: Timestamp,
     ) -> Answer {
         if target.is_empty() {
             return Err(posix(errno::ENOENT));
@@ -168,13 +177,13 @@ impl NamespaceHandler<'_> {
             return Err(posix(errno::ENAMETOOLONG));
         }
         let new = NewInode { kind: InodeKind::Symlink, mode: 0o777, uid, gid, rdev: 0, text: target };
-        match self.create(client, parent, name, new, false, now_ns)? {
+        match self.create(client, parent, name, new, false, now)? {
             MdsReply::CreatedIn { attr, .. } => Ok(MdsReply::Attr(attr)),
             other => Ok(other),
         }
     }
 
-    pub(crate) fn link(&mut self, inode: InodeId, parent: InodeId, name: &[u8], now_ns: u64) -> Answer {
+    pub(crate) fn link(&mut self, inode: InodeId, parent: InodeId, name: &[u8], now: Timestamp) -> Answer {
         check_name(name)?;
         let mut record = self.tx.inode(inode)?;
         let mut directory = named_directory(self.tx, parent)?;
@@ -192,15 +201,15 @@ impl NamespaceHandler<'_> {
             super::unnamed::clear_mark(self.tx, inode);
         }
         record.nlink += 1;
-        times::note_change(self.tx, &mut record, now_ns);
+        times::note_change(self.tx, &mut record, now);
         directory.size += 1;
-        times::touch(self.tx, &mut directory, now_ns);
+        times::touch(self.tx, &mut directory, now);
         self.tx.put_inode(inode, &record);
         self.tx.put_inode(parent, &directory);
         Ok(MdsReply::Attr(record.attr(inode)))
     }
 
-    pub(crate) fn unlink(&mut self, parent: InodeId, name: &[u8], now_ns: u64) -> Answer {
+    pub(crate) fn unlink(&mut self, parent: InodeId, name: &[u8], now: Timestamp) -> Answer {
         check_name(name)?;
         let mut directory = self::directory(self.tx, parent)?;
         let entry = entry_or_enoent(self.tx, parent, name)?;
@@ -209,22 +218,22 @@ impl NamespaceHandler<'_> {
         }
         self.remove_entry(parent, name);
         directory.size -= 1;
-        times::touch(self.tx, &mut directory, now_ns);
+        times::touch(self.tx, &mut directory, now);
         self.tx.put_inode(parent, &directory);
-        self.lose_name(entry.inode, now_ns);
+        self.lose_name(entry.inode, now);
         Ok(MdsReply::Done)
     }
 
     /// An inode loses one of its names; a directory loses its only one.
-    pub(crate) fn lose_name(&mut self, inode: InodeId, now_ns: u64) {
+    pub(crate) fn lose_name(&mut self, inode: InodeId, now: Timestamp) {
         let mut record = self.tx.inode(inode).expect("an entry names an inode");
         record.nlink = if record.kind == InodeKind::Directory { 0 } else { record.nlink - 1 };
-        times::note_change(self.tx, &mut record, now_ns);
+        times::note_change(self.tx, &mut record, now);
         self.tx.put_inode(inode, &record);
         self.free_if_orphan(inode, record);
     }
 
-    pub(crate) fn rmdir(&mut self, parent: InodeId, name: &[u8], now_ns: u64) -> Answer {
+    pub(crate) fn rmdir(&mut self, parent: InodeId, name: &[u8], now: Timestamp) -> Answer {
         check_name(name)?;
         let mut directory = self::directory(self.tx, parent)?;
         let entry = entry_or_enoent(self.tx, parent, name)?;
@@ -237,12 +246,12 @@ impl NamespaceHandler<'_> {
         self.remove_entry(parent, name);
         directory.size -= 1;
         directory.nlink -= 1;
-        times::touch(self.tx, &mut directory, now_ns);
+        times::touch(self.tx, &mut directory, now);
         self.tx.put_inode(parent, &directory);
         let mut removed = self.tx.inode(entry.inode)?.attr(entry.inode);
-        self.lose_name(entry.inode, now_ns);
+        self.lose_name(entry.inode, now);
         removed.nlink = 0;
-        removed.ctime_ns = now_ns;
+        removed.ctime_ns = now.as_nanos();
         Ok(MdsReply::Attr(removed))
     }
 }

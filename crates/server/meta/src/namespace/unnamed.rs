@@ -9,20 +9,26 @@ use crate::namespace::tree::{self, S_ISGID};
 use crate::storage::keys;
 use crate::storage::record::Inode;
 use crate::tx::Tx;
-use cairn_types::{ClientId, InodeId};
+use cairn_types::{ClientId, InodeId, Timestamp};
 use cairn_wire::mds::{InodeKind, MdsReply, UnnamedFile};
 
 /// The value of [`keys::HANDLE_OF`] while the file may get its first name.
 const LINKABLE: &[u8] = &[1];
 
 /// Creates a file with the policy and the key of its directory, and opens a handle of `client` on it.
-pub(crate) fn create(namespace: &mut NamespaceHandler<'_>, client: ClientId, new: &UnnamedFile, now_ns: u64) -> Answer {
+pub(crate) fn create(
+    namespace: &mut NamespaceHandler<'_>,
+    client: ClientId,
+    new: &UnnamedFile,
+    now: Timestamp,
+) -> Answer {
     let directory = tree::named_directory(namespace.tx, new.parent)?;
     let gid = if directory.mode & S_ISGID == 0 { new.gid } else { directory.gid };
     let inode = InodeId(namespace.tx.globals.next_inode);
     namespace.tx.globals.next_inode += 1;
-    let mut record = Inode::new(InodeKind::File, new.mode, new.uid, gid, directory.policy, now_ns);
-    (record.nlink, record.handles) = (0, 1);
+    let mut record = Inode::new(InodeKind::File, new.mode, new.uid, gid, directory.policy, now);
+    record.nlink = 0;
+    record.handles = 1;
     namespace.inherit_storage(new.parent, inode, &record);
     namespace.tx.put_inode(inode, &record);
     crate::directory_quotas::add_unnamed(namespace.tx, new.parent, inode);

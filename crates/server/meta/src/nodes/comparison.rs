@@ -90,7 +90,8 @@ impl Expected<'_> {
 
     fn is_new_orphan(&self, report: &ChunkReport) -> bool {
         let order: Option<Order> = self.meta.tx.record(&keys::order(self.cs, report.chunk));
-        let is_going = order.is_some_and(|it| it.kind == OrderKindRecord::Delete && it.version >= report.version);
+        let is_going =
+            order.is_some_and(|order| order.kind == OrderKindRecord::Delete && order.version >= report.version);
         let is_unallocated = report.chunk.0 >= self.meta.tx.globals.next_chunk;
         (is_unallocated || !(is_going || config::on_hold(&self.meta.tx))) && !planted!("comparison_overlooks_orphans")
     }

@@ -170,7 +170,7 @@ const FRAGMENTS: &[(&str, &str)] = &[
 mod tests {
     use super::*;
     use crate::{Command, MemKv, Meta};
-    use cairn_types::{ClientId, ClusterId, Epoch, HostId, MdsId, VolumeId};
+    use cairn_types::{ClientId, ClusterId, Epoch, HostId, MdsId, Timestamp, VolumeId};
     use cairn_wire::mds::{Call, MdsInfo, MdsRequest, SessionKind, VolumeOptions};
 
     /// Sends each request twice to a new cluster at `level`. Returns the first and the remembered refusal of each.
@@ -178,11 +178,20 @@ mod tests {
         let mut meta = Meta::open(MemKv::new());
         let mut index = 1;
         let first = MdsInfo { mds: MdsId(1), addr: ([127, 0, 0, 1], 1).into(), voter: true, repository: "/m".into() };
-        meta.apply(1, level, Command::Bootstrap { cluster: ClusterId([7; 16]), name: "c".into(), first, wall_ns: 1 });
+        meta.apply(
+            1,
+            level,
+            Command::Bootstrap {
+                cluster: ClusterId([7; 16]),
+                name: "c".into(),
+                first,
+                wall_ns: Timestamp::from_nanos(1),
+            },
+        );
         let mut call = |session, sequence, request| {
             index += 1;
             let call = Call { session, sequence, acknowledged: 0, wall_ns: 1, request };
-            meta.apply(index, level, Command::Call { call, wall_ns: 1 }).reply
+            meta.apply(index, level, Command::Call { call, wall_ns: Timestamp::from_nanos(1) }).reply
         };
         let kind = SessionKind::Client;
         let host = HostId([1; 16]);

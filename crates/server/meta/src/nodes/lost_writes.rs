@@ -39,7 +39,7 @@ pub(crate) fn record(tx: &mut Tx, mds: MdsId, loss: LostWrites) {
          restored from an older copy, its disk ignores flushes",
         member.info.addr, loss.found_index, loss.acknowledged_index, member.info.repository
     );
-    let row = (loss, tx.globals.wall_ns);
+    let row = (loss, tx.globals.wall_ns.as_nanos());
     tx.put_row(&keys::one(keys::LOST_WRITES, mds.0), &row);
     tx.event(Severity::Error, "MDS-1024", text);
 }

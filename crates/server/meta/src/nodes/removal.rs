@@ -17,7 +17,7 @@ use crate::stripes;
 use crate::tx::Tx;
 use crate::volume::chunks;
 use cairn_stdx::{limit, planted};
-use cairn_types::{CsId, InodeId, VolumeId, format_size};
+use cairn_types::{CsId, Duration, InodeId, Instant, VolumeId, format_size};
 use cairn_wire::mds::small_files::is_pack;
 use cairn_wire::mds::{CsState, CsStats, LostChunks, MdsError, MdsReply, ReplicaRole, Severity};
 use serde::{Deserialize, Serialize};
@@ -37,7 +37,7 @@ fn tick_copies() -> usize {
 }
 
 /// What was found is of use for so long: other servers may come or go.
-const SURVEY_KEPT_NS: u64 = 10_000_000_000;
+const SURVEY_LIFETIME: Duration = Duration::from_secs(10);
 /// Volumes named in one event or refusal.
 const NAMED_MAX: usize = 5;
 
@@ -81,14 +81,14 @@ pub(crate) struct Survey {
     /// The next copy; none when all were looked at.
     next: Option<(VolumeId, u64)>,
     /// When it last went on, on the clock of ticks.
-    looked_ns: u64,
+    looked_ns: Instant,
     /// Servers that have not been in reach since it began.
     away: Vec<CsId>,
 }
 
 impl Survey {
-    fn is_old(&self, now_ns: u64) -> bool {
-        now_ns > self.looked_ns + SURVEY_KEPT_NS
+    fn is_old(&self, now: Instant) -> bool {
+        now > self.looked_ns + SURVEY_LIFETIME
     }
 }
 
@@ -194,8 +194,12 @@ impl NodeHandler<'_> {
         self.set_disk(cs, disk);
         let server = self.fleet.servers.get_mut(&cs).expect("looked up above");
         let was = server.state();
-        (server.store, server.dropped, server.draining) = (store, false, false);
-        (server.failed, server.presence, server.stats) = (None, Presence::Inactive, CsStats::default());
+        server.store = store;
+        server.dropped = false;
+        server.draining = false;
+        server.failed = None;
+        server.presence = Presence::Inactive;
+        server.stats = CsStats::default();
         self.tx.changed();
         self.tx.digest(&cairn_wire::encode(&(cs, store)));
         self.tx.event(Severity::Info, "MDS-4012", format!("{cs} gets a new, empty store in place of its old one"));
@@ -222,7 +226,7 @@ impl NodeHandler<'_> {
             !survey.is_old(self.tx.globals.clock_ns) && away.iter().all(|cs| survey.away.contains(cs))
         };
         let begun = begun.filter(holds);
-        let new = || Survey { lost: Lost::default(), next: Some((VolumeId(0), 0)), looked_ns: 0, away };
+        let new = || Survey { lost: Lost::default(), next: Some((VolumeId(0), 0)), looked_ns: Instant(0), away };
         let survey = go_on(self.tx, self.fleet, &self.upkeep, cs, begun.unwrap_or_else(new), call_copies());
         if survey.next.is_some() {
             self.tx.in_steps(|tx| tx.put_record(&key, &survey));
@@ -254,7 +258,7 @@ impl NodeHandler<'_> {
 /// The number of the next disk of a server: higher than any it had, also before the metadata were recovered, if
 /// they ever were.
 pub(crate) fn next_disk(tx: &Tx, fleet: &Fleet, cs: CsId) -> u32 {
-    let seconds = u32::try_from(tx.globals.wall_ns / 1_000_000_000).unwrap_or(u32::MAX);
+    let seconds = u32::try_from(tx.globals.wall_ns.as_secs()).unwrap_or(u32::MAX);
     seconds.max(chunks::disk(fleet, cs).saturating_add(1))
 }
 
@@ -309,8 +313,11 @@ fn go_on(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep, cs: CsId, mut survey: Survey, 
         // What is found beside a server that has returned holds no longer when it goes again.
         survey.away.retain(|cs| !repair::standing(fleet, *cs).answers());
         let Examined { lost, next, .. } = examine(tx, fleet, upkeep, cs, from, limit, false);
-        lost.into_iter().for_each(|lost| survey.lost.add(lost));
-        (survey.next, survey.looked_ns) = (next, tx.globals.clock_ns);
+        for lost in lost {
+            survey.lost.add(lost);
+        }
+        survey.next = next;
+        survey.looked_ns = tx.globals.clock_ns;
     }
     survey
 }

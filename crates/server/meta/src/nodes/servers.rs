@@ -254,7 +254,7 @@ impl NodeHandler<'_> {
         let is_current = role == Some(ReplicaRole::Current);
         let is_going = role.is_none() && !old.has_stale(cs);
         if is_going || damaged::is_marked(&self.upkeep, &old, cs) {
-            return self.damage().more_damaged(cs, (volume, index), &old, block);
+            return self.damage().more_damaged(cs, volume, index, &old, block);
         }
         // Another copy that cannot be reached is no source.
         let others = old.currents().filter(|other| *other != cs);
@@ -497,7 +497,7 @@ pub(crate) fn known_server(fleet: &mut Fleet, cs: CsId) -> Result<&mut Server, M
 mod tests {
     use super::*;
     use crate::{Command, MemKv};
-    use cairn_types::{ClientId, ClusterId, HostId, MdsId};
+    use cairn_types::{ClientId, ClusterId, HostId, MdsId, Timestamp};
     use cairn_wire::mds::{Call, MdsInfo, MdsRequest};
 
     #[test]
@@ -505,7 +505,12 @@ mod tests {
         let mut meta = Meta::open(MemKv::new());
         let addr = "10.0.0.1:1".parse().unwrap();
         let first = MdsInfo { mds: MdsId(1), addr, voter: true, repository: String::new() };
-        let bootstrap = Command::Bootstrap { cluster: ClusterId([7; 16]), name: "c".into(), first, wall_ns: 1 };
+        let bootstrap = Command::Bootstrap {
+            cluster: ClusterId([7; 16]),
+            name: "c".into(),
+            first,
+            wall_ns: Timestamp::from_nanos(1),
+        };
         let mut index = 0;
         let mut apply = |meta: &mut Meta, command: Command| {
             index += 1;
@@ -514,7 +519,7 @@ mod tests {
         apply(&mut meta, bootstrap);
         let call = |request| {
             let call = Call { session: ClientId(0), sequence: 0, acknowledged: 0, wall_ns: 1, request };
-            Command::Call { call, wall_ns: 2 }
+            Command::Call { call, wall_ns: Timestamp::from_nanos(2) }
         };
         let text = String::new;
         let host_name = text();

@@ -12,7 +12,7 @@ use crate::storage::keys;
 use crate::storage::record::{Session, SessionState};
 use crate::volume::leases;
 use cairn_stdx::{limit, planted};
-use cairn_types::{ClientId, HostId, InodeId, VolumeId};
+use cairn_types::{ClientId, HostId, InodeId, Timestamp, VolumeId};
 use cairn_wire::mds::services::Change;
 use cairn_wire::mds::small_files::SmallFileRequest;
 use cairn_wire::mds::{CALL_WINDOW, Call, MdsError, MdsReply, MdsRequest, SESSION_TERM, SessionKind, Severity};
@@ -72,7 +72,7 @@ impl Meta {
         if kept > REPLIES_BYTES_MAX && call.sequence > session.acknowledged + 1 {
             return Err(MdsError::Unavailable("too many replies are not acknowledged yet".into()));
         }
-        let answer = self.execute(client, call.wall_ns, call.request);
+        let answer = self.execute(client, Timestamp::from_nanos(call.wall_ns), call.request);
         if matches!(answer, Err(MdsError::Unavailable(_))) {
             // Nothing was done, and it may be when the call comes again.
             return answer;

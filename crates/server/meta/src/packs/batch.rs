@@ -3,7 +3,7 @@
 use super::check_written;
 use crate::handlers::PackHandler;
 use crate::layers::{self, files, lease};
-use crate::namespace::tree::{self, NewInode};
+use crate::namespace::tree::{self, EntryName, NewInode};
 use crate::namespace::{self, flags};
 use crate::nodes::mds_health;
 use crate::nodes::sessions::Sessions;
@@ -12,11 +12,11 @@ use crate::storage::keys;
 use crate::storage::record::Inode;
 use crate::tx::Tx;
 use crate::volume::leases;
-use cairn_types::{ClientId, InodeId, VolumeId};
+use cairn_types::{ClientId, InodeId, Timestamp, VolumeId};
 use cairn_wire::mds::small_files::{Step, StepDone, Written};
 use cairn_wire::mds::{InodeKind, MdsError, MdsReply, MdsRequest, SetAttr};
 
-pub(super) fn run(meta: &mut Meta, client: ClientId, now_ns: u64, step: Step) -> Result<StepDone, MdsError> {
+pub(super) fn run(meta: &mut Meta, client: ClientId, now: Timestamp, step: Step) -> Result<StepDone, MdsError> {
     let reply = match step {
         Step::Create { parent, name, inode, kind, mode, uid, gid } => {
             let is_new = inode.0 > InodeId::ROOT.0 && !meta.tx.kv().contains(&keys::inode(inode));
@@ -29,19 +29,15 @@ pub(super) fn run(meta: &mut Meta, client: ClientId, now_ns: u64, step: Step) ->
             flags::refuse_if_protected(&meta.tx, &request)?;
             crate::directory_quotas::note_deferred_create(&mut meta.tx, client, parent);
             let new = NewInode { kind, mode, uid, gid, rdev: 0, text: Vec::new() };
-            meta.namespace().create_as(client, (parent, &name), (Some(inode), new), lease, now_ns)?
+            meta.namespace().create_as(client, EntryName { parent, name: &name }, Some(inode), new, lease, now)?
         }
-        Step::SetAttr { inode, set, record: None } => {
-            meta.execute(client, now_ns, MdsRequest::SetAttr { inode, set })?
-        }
-        Step::SetAttr { inode, set, record: Some(record) } => {
-            meta.packs().store(client, (inode, record), set, now_ns)?
-        }
+        Step::SetAttr { inode, set, record: None } => meta.execute(client, now, MdsRequest::SetAttr { inode, set })?,
+        Step::SetAttr { inode, set, record: Some(record) } => meta.packs().store(client, inode, record, set, now)?,
         Step::RemoveUnchanged { parent, name, inode, ctime_ns } => {
-            if has_changed(&meta.tx, &meta.sessions, client, inode, ctime_ns) {
+            if has_changed(&meta.tx, &meta.sessions, client, inode, Timestamp::from_nanos(ctime_ns)) {
                 return Err(MdsError::Refused("another client has changed the file since it was removed".into()));
             }
-            return run(meta, client, now_ns, Step::Remove { parent, name, inode });
+            return run(meta, client, now, Step::Remove { parent, name, inode });
         }
         Step::Remove { parent, name, inode } => {
             let entry = tree::entry(&meta.tx, parent, &name)
@@ -51,7 +47,7 @@ pub(super) fn run(meta: &mut Meta, client: ClientId, now_ns: u64, step: Step) ->
                 InodeKind::Directory => MdsRequest::Rmdir { parent, name },
                 _ => MdsRequest::Unlink { parent, name },
             };
-            return meta.execute(client, now_ns, request).map(|_| StepDone::Removed);
+            return meta.execute(client, now, request).map(|_| StepDone::Removed);
         }
     };
     match reply {
@@ -62,7 +58,7 @@ pub(super) fn run(meta: &mut Meta, client: ClientId, now_ns: u64, step: Step) ->
 }
 
 /// Another session may keep the lease of a packed file, but takes the file out of its pack before it writes.
-fn has_changed(tx: &Tx, sessions: &Sessions, client: ClientId, file: InodeId, ctime_ns: u64) -> bool {
+fn has_changed(tx: &Tx, sessions: &Sessions, client: ClientId, file: InodeId, ctime: Timestamp) -> bool {
     let volume = VolumeId::of_inode(file);
     let Ok(inode) = files::file_inode(tx, volume) else { return false };
     let writer = inode
@@ -70,7 +66,7 @@ fn has_changed(tx: &Tx, sessions: &Sessions, client: ClientId, file: InodeId, ct
         .exclusive
         .or_else(|| layers::data_inode(tx, sessions, layers::head_data(tx, volume)).lease.exclusive);
     let is_written = writer.is_some() && super::pointer(tx, file).is_none();
-    writer != Some(client) && (is_written || inode.attr(file).ctime_ns != ctime_ns)
+    writer != Some(client) && (is_written || inode.ctime_ns() != ctime)
 }
 
 /// The inode of a file whose exclusive lease the caller holds.
@@ -84,9 +80,10 @@ impl PackHandler<'_> {
     fn store(
         &mut self,
         client: ClientId,
-        (file, record): (InodeId, Written),
+        file: InodeId,
+        record: Written,
         set: SetAttr,
-        now_ns: u64,
+        now: Timestamp,
     ) -> Result<MdsReply, MdsError> {
         let volume = VolumeId::of_inode(file);
         let size = u64::from(record.pointer.len);
@@ -108,7 +105,7 @@ impl PackHandler<'_> {
         if set == SetAttr::default() {
             Ok(MdsReply::Attr(inode.attr(file)))
         } else {
-            self.namespace().set_attr(client, file, &set, now_ns)
+            self.namespace().set_attr(client, file, &set, now)
         }
     }
 }

@@ -28,6 +28,8 @@ impl PackHandler<'_> {
             extras.tags.insert(KEY_TAG.to_owned(), key.to_string());
             extras.head = None;
         });
-        head.into_iter().for_each(|head| _ = self.layers().drop_layer(head));
+        if let Some(head) = head {
+            self.layers().drop_layer(head);
+        }
     }
 }

@@ -12,7 +12,7 @@ use crate::storage::record::Inode;
 use crate::storage::versioned::decode_row;
 use crate::stripes::own_family;
 use crate::tx::Tx;
-use cairn_types::{ClientId, InodeId, VolumeId};
+use cairn_types::{ClientId, InodeId, Timestamp, VolumeId};
 use cairn_wire::mds::jobs::JobKind;
 use cairn_wire::mds::small_files::{PACK_BIT, Pointer};
 use cairn_wire::mds::{InodeKind, MdsError, MdsReply};
@@ -25,7 +25,7 @@ impl PackHandler<'_> {
         self.jobs().queue_job(JobKind::Index, "the packs".to_owned(), own_family(VolumeId(PACK_BIT)))
     }
 
-    pub(super) fn add(&mut self, (id, from): (VolumeId, u64), records: &[(InodeId, Pointer)], is_last: bool) -> Answer {
+    pub(super) fn add(&mut self, id: VolumeId, from: u64, records: &[(InodeId, Pointer)], is_last: bool) -> Answer {
         if records.iter().any(|(_, record)| record.pack != id || record.len == 0) {
             return Err(MdsError::Invalid("a record is empty or of another pack".into()));
         }
@@ -51,10 +51,10 @@ impl PackHandler<'_> {
         if serves_snapshots && directory_snapshots::original_of(self.tx, file).is_some() {
             return self.adopt_in_snapshot(file, record);
         }
-        let recovered_ns = sums(self.tx).recovered_ns;
+        let recovered_at = sums(self.tx).recovered_ns;
         // A file that was written after the recovery stays as it is, and what it lacked is kept beside it.
-        if is_changed(self.tx, file, recovered_ns) {
-            match self.nameless(file, record).filter(|other| !is_changed(self.tx, *other, recovered_ns)) {
+        if is_changed(self.tx, file, recovered_at) {
+            match self.nameless(file, record).filter(|other| !is_changed(self.tx, *other, recovered_at)) {
                 Some(other) => file = other,
                 None => return,
             }
@@ -66,8 +66,9 @@ impl PackHandler<'_> {
             && lease::refuse_if_layered(self.tx, volume).is_ok()
             && namespace::storage::key_of(self.tx, file) == record.key
         {
-            (inode.size, inode.allocated) = (record.len.into(), whole_blocks(record.len.into()));
-            inode.set_mtime(record.stamp_ns.min(recovered_ns));
+            inode.size = record.len.into();
+            inode.allocated = whole_blocks(record.len.into());
+            inode.set_mtime(Timestamp::from_nanos(record.stamp_ns).min(recovered_at));
             self.tx.put_inode(file, &inode);
             let borrowers = directory_snapshots::borrowers(self.tx, file, usize::MAX);
             self.set_pointer(file, Some(record));
@@ -108,7 +109,7 @@ impl PackHandler<'_> {
     fn nameless(&mut self, file: InodeId, record: Pointer) -> Option<InodeId> {
         let directory = (InodeId::ROOT.0 + 1..PACK_BIT).contains(&file.0).then(|| self.directory())??;
         let name = format!("volume-{}", file.0);
-        let now_ns = sums(self.tx).recovered_ns;
+        let now = sums(self.tx).recovered_ns;
         if let Some(entry) = tree::entry(self.tx, directory, name.as_bytes()) {
             return Some(entry.inode);
         }
@@ -126,12 +127,14 @@ impl PackHandler<'_> {
                 0,
                 0,
                 layers::data_inode(self.tx, &self.sessions, record.pack).policy,
-                now_ns,
+                now,
             ),
         );
         let encoding = pack(self.tx, record.pack).and_then(|pack| pack.class.encoding);
         self.layers().change_extras(VolumeId::of_inode(file), |extras| extras.encoding = encoding);
-        record.key.into_iter().for_each(|key| self.make_bare(file, key));
+        if let Some(key) = record.key {
+            self.make_bare(file, key);
+        }
         self.tx.globals.inodes += 1;
         Some(file)
     }
@@ -143,8 +146,8 @@ impl PackHandler<'_> {
         }
         let name = crate::recover::directory_name(self.tx);
         let new = NewInode { kind: InodeKind::Directory, mode: 0o700, uid: 0, gid: 0, rdev: 0, text: Vec::new() };
-        let now_ns = self.tx.globals.wall_ns;
-        let created = self.namespace().create(ClientId(0), InodeId::ROOT, name.as_bytes(), new, false, now_ns);
+        let now = self.tx.globals.wall_ns;
+        let created = self.namespace().create(ClientId(0), InodeId::ROOT, name.as_bytes(), new, false, now);
         let Ok(MdsReply::CreatedIn { attr, .. }) = created else { return None };
         change_sums(self.tx, |sums| sums.recovered_into = Some(attr.inode));
         Some(attr.inode)
@@ -153,7 +156,7 @@ impl PackHandler<'_> {
 
 /// The first pack above `after` that is not indexed, and the offset from which it is not.
 pub(super) fn next(tx: &Tx, mut after: VolumeId) -> Option<(VolumeId, u64)> {
-    while sums(tx).recovered_ns > 0 {
+    while sums(tx).recovered_ns > Timestamp::EPOCH {
         let page = tx.kv().scan(&keys::one(keys::PACK, after.0.saturating_add(1)), &[keys::PACK + 1], PAGE_MAX);
         let mut packs = page.iter().map(|(key, row)| (VolumeId(keys::number(key, 1)), decode_row::<super::Pack>(row)));
         if let Some((id, pack)) = packs.find(|(_, pack)| pack.is_unindexed) {
@@ -164,8 +167,8 @@ pub(super) fn next(tx: &Tx, mut after: VolumeId) -> Option<(VolumeId, u64)> {
     None
 }
 
-fn is_changed(tx: &Tx, file: InodeId, recovered_ns: u64) -> bool {
+fn is_changed(tx: &Tx, file: InodeId, recovered_at: Timestamp) -> bool {
     let Ok(inode) = files::file_inode(tx, VolumeId::of_inode(file)) else { return true };
     let attr = inode.attr(file);
-    inode.lease.exclusive.is_some() || attr.mtime_ns.min(attr.ctime_ns) > recovered_ns
+    inode.lease.exclusive.is_some() || attr.mtime_ns.min(attr.ctime_ns) > recovered_at.as_nanos()
 }

@@ -15,7 +15,7 @@ use crate::stripes::own_family;
 use crate::tx::Tx;
 use crate::volume::chunks;
 use cairn_stdx::limit;
-use cairn_types::{ClientId, InodeId, Level, Redundancy, VolumeId};
+use cairn_types::{ClientId, InodeId, Level, Redundancy, Timestamp, VolumeId};
 use cairn_wire::mds::jobs::JobKind;
 use cairn_wire::mds::small_files::{PACK_BIT, RECORD_SIZE_MAX, SmallFileReply, StorageClass};
 use cairn_wire::mds::stripes::{Encoding, SealEffort};
@@ -37,10 +37,10 @@ fn pack_size() -> u64 {
 }
 
 /// The inode of an empty pack.
-pub(crate) fn new_inode(class: StorageClass, now_ns: u64) -> Inode {
+pub(crate) fn new_inode(class: StorageClass, now: Timestamp) -> Inode {
     let StorageClass { replicas, minimum, domain, tier, .. } = class;
     let policy = Policy { replicas, minimum, domain, tier, ..Policy::default() };
-    let mut inode = Inode::new(InodeKind::File, 0, 0, 0, policy, now_ns);
+    let mut inode = Inode::new(InodeKind::File, 0, 0, 0, policy, now);
     inode.size = pack_size();
     inode
 }

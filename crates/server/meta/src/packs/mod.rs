@@ -30,7 +30,7 @@ use crate::storage::keys;
 use crate::storage::versioned::DataRole;
 use crate::tx::Tx;
 use crate::volume::leases;
-use cairn_types::{ClientId, InodeId, VolumeId};
+use cairn_types::{ClientId, InodeId, Timestamp, VolumeId};
 pub(crate) use cairn_wire::mds::parameters::PACK_SMALL_FILES as ENABLED;
 use cairn_wire::mds::small_files::{
     BATCH_MAX, PACK_BIT, Pointer, Question, RESERVED_INODES, SmallFileReply, SmallFileRequest, StepDone, StorageClass,
@@ -62,7 +62,7 @@ pub(crate) struct Pack {
 pub(crate) struct PackSums {
     pub packs: u64,
     /// When the metadata were last recovered, in nanoseconds since 1970.
-    pub recovered_ns: u64,
+    pub recovered_ns: Timestamp,
     /// The directory for files that the recovery did not know.
     pub recovered_into: Option<InodeId>,
 }
@@ -107,7 +107,8 @@ pub(crate) fn pointer(tx: &Tx, file: InodeId) -> Option<Pointer> {
 /// Points a file without a pointer to a record.
 pub(crate) fn add_pointer(tx: &mut Tx, file: InodeId, new: Pointer) {
     let mut row = pack(tx, new.pack).expect("P3: a pointer leads into a pack");
-    (row.live_size, row.end) = (row.live_size + new.record_size(), row.end.max(new.end()));
+    row.live_size = row.live_size + new.record_size();
+    row.end = row.end.max(new.end());
     put_pack(tx, new.pack, &row);
     tx.put(&keys::two(keys::MEMBER, new.pack.0, file.0), Vec::new());
     tx.put_row(&keys::one(keys::POINTER, file.0), &new);
@@ -210,9 +211,9 @@ pub(crate) fn call(meta: &mut Meta, client: ClientId, request: SmallFileRequest)
         }
         SmallFileRequest::Batch(steps) => {
             check_count(steps.len())?;
-            let done = steps
-                .into_iter()
-                .map(|(now_ns, step)| batch::run(meta, client, now_ns, step).unwrap_or_else(StepDone::Refused));
+            let done = steps.into_iter().map(|(now, step)| {
+                batch::run(meta, client, Timestamp::from_nanos(now), step).unwrap_or_else(StepDone::Refused)
+            });
             reply(SmallFileReply::Batch(done.collect()))
         }
         SmallFileRequest::TakePack { class } => meta.packs().take(client, class),
@@ -228,7 +229,7 @@ pub(crate) fn call(meta: &mut Meta, client: ClientId, request: SmallFileRequest)
         }
         SmallFileRequest::Index { pack, from, records, is_last } => {
             check_count(records.len())?;
-            meta.packs().add((pack, from), &records, is_last)
+            meta.packs().add(pack, from, &records, is_last)
         }
         request => query(&meta.tx, &meta.sessions, &meta.fleet, &request),
     }

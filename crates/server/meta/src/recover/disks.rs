@@ -66,7 +66,10 @@ impl Recovery<'_> {
             }
             self.meta.nodes().set_disk(cs, disk);
             if let Some(server) = self.meta.fleet.servers.get_mut(&cs) {
-                (server.store, server.dropped, server.draining, server.failed) = (NO_STORE, false, false, None);
+                server.store = NO_STORE;
+                server.dropped = false;
+                server.draining = false;
+                server.failed = None;
                 server.repository.clear();
             }
         }

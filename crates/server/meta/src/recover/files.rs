@@ -19,9 +19,10 @@ impl Recovery<'_> {
     /// a data volume has its marker, which users cannot learn.
     pub(super) fn drop_forged_headers(&mut self, places: &mut BTreeMap<Place, Claims<'_>>) {
         let mut headers = std::mem::take(&mut self.headers);
-        let is_volume = |id: VolumeId| self.inodes.get(&InodeId(id.0)).is_none_or(|it| it.kind == InodeKind::Volume);
+        let is_volume =
+            |id: VolumeId| self.inodes.get(&InodeId(id.0)).is_none_or(|inode| inode.kind == InodeKind::Volume);
         let markers: BTreeSet<_> =
-            headers.iter().filter(|(data, _)| is_volume(**data)).map(|(_, it)| it.marker).collect();
+            headers.iter().filter(|(data, _)| is_volume(**data)).map(|(_, header)| header.marker).collect();
         headers.retain(|data, header| {
             let is_secret = markers.contains(&header.marker) && Encryption::of_marker(&header.marker).is_none();
             let is_root = self.is_file(*data) && (layers::role(&self.meta.tx, *data).is_some() || is_secret);
@@ -66,14 +67,15 @@ impl Recovery<'_> {
         }
         self.inodes.get_mut(&InodeId(file.0)).expect("it is a file").size = now;
         if now > layer.span && layer.state == LayerState::Head {
-            (layer.size, layer.span) = (capacity_for(now), capacity_for(now));
+            layer.size = capacity_for(now);
+            layer.span = capacity_for(now);
             self.meta.layers().set_layer(top, Some(&layer));
         }
     }
 
     /// An encrypted file whose layers are all gone stays encrypted.
     pub(super) fn keep_encrypted(&mut self, old: &BTreeMap<LayerId, Layer>, alive: &BTreeMap<VolumeId, LayerId>) {
-        for head in old.values().filter(|it| it.state == LayerState::Head && !alive.contains_key(&it.volume)) {
+        for head in old.values().filter(|layer| layer.state == LayerState::Head && !alive.contains_key(&layer.volume)) {
             if self.is_file(head.volume) && Encryption::of_marker(&head.marker).is_some() {
                 self.meta.layers().new_file_root(head.volume, self.inodes[&InodeId(head.volume.0)].policy, head.marker);
             }

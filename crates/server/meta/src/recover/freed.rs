@@ -10,7 +10,6 @@
 use super::{Claims, Listing, NO_STORE, Place, Problem, Recovery, Seen, version_after};
 use crate::state::{Meta, decode_record};
 use crate::storage::keys;
-use crate::storage::kv::BaseKv;
 use crate::storage::record::{Chunk, Damage};
 use crate::tx::Tx;
 use cairn_types::{ChunkId, ChunkVersion, CsId};

@@ -25,7 +25,8 @@ pub(super) struct Vanished {
 }
 
 impl Recovery<'_> {
-    pub(super) fn note_gone(&mut self, (volume, index): Place, chunk: &Chunk) {
+    pub(super) fn note_gone(&mut self, place: Place, chunk: &Chunk) {
+        let (volume, index) = place;
         self.past.add_unseen(chunk.id);
         let inode = self.inodes.get(&InodeId(volume.0));
         let is_header = inode.is_some_and(|inode| index == LAYER_HEADER_OFFSET >> inode.policy.chunk_shift);

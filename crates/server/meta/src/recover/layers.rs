@@ -109,8 +109,8 @@ impl Recovery<'_> {
             let is_intact = layer.state != LayerState::Receiving && !self.gone.contains_key(&layer.data);
             let is_needed = layers.values().any(|other| other.parent == Some(*id));
             // A merge has made the file plain again, and its head was never written or is not freed yet.
-            let is_own_root = |parent: &LayerId| old.get(parent).is_some_and(|it| it.data == layer.volume);
-            let is_merged = layer.parent.is_some_and(|it| is_own_root(&it) && !layers.contains_key(&it))
+            let is_own_root = |parent: &LayerId| old.get(parent).is_some_and(|root| root.data == layer.volume);
+            let is_merged = layer.parent.is_some_and(|parent| is_own_root(&parent) && !layers.contains_key(&parent))
                 && self.is_file(layer.volume)
                 && self.chunks_of(layer.volume) > 0
                 && (self.chunks_of(layer.data) == 0 || self.is_fully_seen(layer.volume));
@@ -190,7 +190,9 @@ impl Recovery<'_> {
             );
         }
         // A head whose chunks are all gone has left no layer.
-        for (id, head) in old.iter().filter(|(_, it)| it.state == LayerState::Head && damaged.contains(&it.data)) {
+        for (id, head) in
+            old.iter().filter(|(_, layer)| layer.state == LayerState::Head && damaged.contains(&layer.data))
+        {
             found.extend(self.heads.get(&head.volume).is_some_and(|top| top < id).then_some(head.volume));
         }
         self.report.incomplete = found;
@@ -232,7 +234,8 @@ impl Recovery<'_> {
         // Of the data volumes that claim one layer, the first one met is taken. That is the newest complete rewrite,
         // else the one with the lowest parent, which has absorbed the others and need not be the oldest. One that a
         // merge has copied, and an incomplete rewrite, come last.
-        let merged: BTreeSet<VolumeId> = self.headers.values().filter_map(|it| Some(it.merged_from?.0)).collect();
+        let merged: BTreeSet<VolumeId> =
+            self.headers.values().filter_map(|header| Some(header.merged_from?.0)).collect();
         let mut claims: Vec<_> = self.headers.iter().collect();
         claims.cold_sort_by_key(|(data, header)| match self.stripes.is_complete(**data) {
             Some(false) => (3, None, !data.0),
@@ -249,7 +252,9 @@ impl Recovery<'_> {
             let mut layer = Layer { data: *data, volume, marker, parent, state, size, span, snapshot, job: None };
             match header.merged_from {
                 Some((child, epoch, own)) if own < id && epochs.get(&child).is_some_and(|found| *found > epoch) => {
-                    (id, layer.state, layer.snapshot) = (own, LayerState::Frozen, None);
+                    id = own;
+                    layer.state = LayerState::Frozen;
+                    layer.snapshot = None;
                 }
                 _ => {}
             }
@@ -263,7 +268,8 @@ impl Recovery<'_> {
             if header.is_head && *data == volume && is_there {
                 // A plain volume keeps the header of a cut that was aborted, and may have grown since.
                 let found = self.inodes[&InodeId(data.0)].size.min(LAYERED_SIZE_MAX);
-                (layer.size, layer.span) = (size.max(found), span.max(found));
+                layer.size = size.max(found);
+                layer.span = span.max(found);
             }
             if is_there {
                 layers.entry(id).or_insert(layer);
@@ -297,7 +303,7 @@ impl Recovery<'_> {
             {
                 // Nothing is thrown away.
                 let name = format!("recovered-{}", id.0);
-                let created_ns = self.options.wall_ns;
+                let created_ns = self.options.wall_ns.as_nanos();
                 layer.snapshot = Some(SnapshotLabel { name, id: details::global_id(&self.meta.tx, id.0), created_ns });
             }
         }
@@ -374,7 +380,8 @@ impl Recovery<'_> {
             let is_root = layers::role(&self.meta.tx, volume).is_some();
             let inode = self.inodes.get_mut(&InodeId(volume.0)).filter(|inode| !inode.is_hidden() && inode.nlink > 0);
             // With chunks and no layer it has become a plain volume again.
-            if let Some(inode) = inode.filter(|it| it.kind == InodeKind::Volume && (is_root || it.chunks == 0)) {
+            if let Some(inode) = inode.filter(|inode| inode.kind == InodeKind::Volume && (is_root || inode.chunks == 0))
+            {
                 self.report.gone.push((volume, String::from_utf8_lossy(&inode.text).into_owned(), inode.chunks));
                 self.meta.tx.delete(&keys::bytes(keys::NAME, &inode.text));
                 self.meta.layers().change_extras(volume, |extras| *extras = Default::default());

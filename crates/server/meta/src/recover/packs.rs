@@ -5,7 +5,7 @@ use crate::layers;
 use crate::packs::{self, Pack};
 use crate::storage::keys;
 use crate::storage::record::Policy;
-use cairn_types::{InodeId, Level, Redundancy, VolumeId};
+use cairn_types::{InodeId, Level, Redundancy, Timestamp, VolumeId};
 use cairn_wire::mds::small_files::{PACK_BIT, StorageClass, is_pack};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,7 +16,7 @@ pub struct FoundRecord {
     /// The file that it names.
     pub file: InodeId,
     /// When its content was first packed.
-    pub stamp_ns: u64,
+    pub stamp_ns: Timestamp,
     pub pack: VolumeId,
     /// Of its header, in bytes.
     pub offset: u32,
@@ -47,7 +47,8 @@ impl Recovery<'_> {
                 tier = servers.map(|server| server.tier).min().unwrap_or(tier);
             }
             if let Some(wanted) = self.options.redundancy {
-                (replicas, minimum) = (wanted.replicas(), wanted.minimum());
+                replicas = wanted.replicas();
+                minimum = wanted.minimum();
             }
             let class = StorageClass { replicas, minimum, domain, tier, encoding: None };
             self.inodes.insert(InodeId(id.0), packs::new_inode(class, self.options.wall_ns));
@@ -77,7 +78,7 @@ impl Recovery<'_> {
     /// Puts its files in the place of each pack that is gone. A file is not gone if it has moved to another pack, or
     /// out of its pack.
     pub(super) fn follow_records(&mut self) {
-        let mut newest: BTreeMap<InodeId, u64> = BTreeMap::new();
+        let mut newest: BTreeMap<InodeId, Timestamp> = BTreeMap::new();
         for &FoundRecord { file, stamp_ns, pack, offset } in
             self.options.records.iter().filter(|_| !self.gone.is_empty())
         {
@@ -93,8 +94,8 @@ impl Recovery<'_> {
             let has_moved = |file: InodeId| {
                 let stamp_ns = match packs::pointer(&self.meta.tx, file) {
                     Some(_) if self.has_left_pack(file) => return true,
-                    Some(pointer) => Some(pointer.stamp_ns),
-                    None => self.inodes.get(&file).filter(|inode| inode.chunks == 0).map(|_| 0),
+                    Some(pointer) => Some(Timestamp::from_nanos(pointer.stamp_ns)),
+                    None => self.inodes.get(&file).filter(|inode| inode.chunks == 0).map(|_| Timestamp::EPOCH),
                 };
                 newest.get(&file).zip(stamp_ns).is_some_and(|(found, known)| *found >= known)
             };
@@ -104,9 +105,9 @@ impl Recovery<'_> {
             gone.extend(files.iter().map(|file| (VolumeId(file.0), if pack.is_some() { 0 } else { chunks })));
         }
         self.gone = gone;
-        self.report
-            .problems
-            .retain(|it| !matches!(it, Problem::GoneSinceBackup { volume, .. } if explained.contains(volume)));
+        self.report.problems.retain(
+            |problem| !matches!(problem, Problem::GoneSinceBackup { volume, .. } if explained.contains(volume)),
+        );
     }
 
     fn has_left_pack(&self, file: InodeId) -> bool {
@@ -124,10 +125,11 @@ impl Recovery<'_> {
                 self.meta.packs().set_pointer(file, None);
             }
         }
-        let recovered_ns = self.options.wall_ns;
+        let recovered_at = self.options.wall_ns;
         let recovered_into = self.directory.as_ref().map(|(id, _)| *id);
         packs::change_sums(&mut self.meta.tx, |sums| {
-            (sums.recovered_ns, sums.recovered_into) = (recovered_ns, recovered_into)
+            sums.recovered_ns = recovered_at;
+            sums.recovered_into = recovered_into;
         });
         self.meta.packs().queue_index();
         self.report.packs = packs::sums(&self.meta.tx).packs;

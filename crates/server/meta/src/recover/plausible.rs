@@ -47,7 +47,7 @@ fn is_copy(copy: &super::FoundCopy) -> bool {
         && copy.lost.is_none_or(|block| block < copy.block_count)
 }
 
-fn is_epoch((volume, epoch): &(VolumeId, Epoch)) -> bool {
+fn is_epoch(volume: &VolumeId, epoch: &Epoch) -> bool {
     volume.0 < NUMBER_MAX && epoch.0 < NUMBER_MAX
 }
 
@@ -59,7 +59,7 @@ fn is_disk(disk: &u32) -> bool {
     *disk < DISK_MAX
 }
 
-fn is_replaced((cs, disk): &(CsId, u32)) -> bool {
+fn is_replaced(cs: &CsId, disk: &u32) -> bool {
     is_server(cs) && is_disk(disk)
 }
 
@@ -69,8 +69,8 @@ fn is_plausible(listing: &Listing) -> bool {
         && listing.used <= STORE_BYTES_MAX
         && listing.cs.iter().chain(&listing.mentioned).all(is_server)
         && listing.disk.iter().all(is_disk)
-        && listing.disks.iter().all(is_replaced)
-        && listing.epochs.iter().all(is_epoch)
+        && listing.disks.iter().all(|(cs, disk)| is_replaced(cs, disk))
+        && listing.epochs.iter().all(|(volume, epoch)| is_epoch(volume, epoch))
         && listing.copies.iter().all(|copy| is_copy(copy) && seen.insert(copy.chunk))
 }
 
@@ -86,8 +86,8 @@ fn clean(listing: &Listing) -> (Listing, u64) {
     clean.cs = clean.cs.filter(is_server);
     clean.disk = clean.disk.filter(is_disk);
     clean.mentioned.retain(is_server);
-    clean.disks.retain(is_replaced);
-    clean.epochs.retain(is_epoch);
+    clean.disks.retain(|(cs, disk)| is_replaced(cs, disk));
+    clean.epochs.retain(|(volume, epoch)| is_epoch(volume, epoch));
     let mut seen = BTreeSet::new();
     clean.copies.retain(|copy| is_copy(copy) && seen.insert(copy.chunk));
     let left_out = before - size(&clean);

@@ -2,8 +2,8 @@
 
 use cairn_types::text::escape;
 use cairn_types::{
-    BLOCK_SIZE_U64, ChunkId, ChunkVersion, ClusterId, CsId, Epoch, HostId, Level, MdsId, Redundancy, VolumeId,
-    format_size,
+    BLOCK_SIZE_U64, ChunkId, ChunkVersion, ClusterId, CsId, Epoch, HostId, Level, MdsId, Redundancy, Timestamp,
+    VolumeId, format_size,
 };
 use cairn_wire::mds::Replica;
 use serde::{Deserialize, Serialize};
@@ -84,7 +84,7 @@ pub struct Options {
     /// The records that were found in packs.
     pub records: Vec<super::FoundRecord>,
     /// The time now.
-    pub wall_ns: u64,
+    pub wall_ns: Timestamp,
 }
 
 /// Why nothing can be recovered.
@@ -397,7 +397,8 @@ pub struct Report {
 impl Report {
     /// True if the volume may have lost data. What was written since the backup may be on a server that was not read.
     pub fn may_lack_data(&self, volume: VolumeId) -> bool {
-        let is_unread = |it: &Problem| matches!(it, Problem::ServerNotGiven { .. } | Problem::NotBelieved { .. });
+        let is_unread =
+            |problem: &Problem| matches!(problem, Problem::ServerNotGiven { .. } | Problem::NotBelieved { .. });
         self.incomplete.contains(&volume) || self.problems.iter().any(is_unread)
     }
 

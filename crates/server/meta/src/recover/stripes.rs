@@ -75,7 +75,9 @@ impl Recovery<'_> {
             // A shard of a draft, or a replacement, is complete only if it has its header.
             let is_complete = matches!(layers::role(&self.meta.tx, group_id(&key).0), Some(DataRole::Layer(_)));
             let shards = (0..).zip(decode_row::<StripeGroup>(&value).shards).filter(|_| is_complete);
-            self.stripes.shards.extend(shards.filter_map(|(position, it)| Some((it?, (group_id(&key), position)))));
+            self.stripes
+                .shards
+                .extend(shards.filter_map(|(position, shard)| Some((shard?, (group_id(&key), position)))));
         }
         use keys::{DRAFT, GROUP, PRUNED, RETIRED, SEALED, STRIPE_COUNTS, UNHEALTHY, UNHEALTHY_CURSOR};
         for table in [DRAFT, GROUP, PRUNED, RETIRED, SEALED, STRIPE_COUNTS, UNHEALTHY, UNHEALTHY_CURSOR] {
@@ -145,10 +147,12 @@ impl Recovery<'_> {
                 self.report.problems.push(Problem::GroupsLost { volume, snapshot, groups });
             }
             // A layer that was sealed after the backup tells the encoding; the newest one is met last.
-            let inode = self.inodes.get_mut(&InodeId(layer.volume.0)).filter(|it| !it.is_hidden() && it.nlink > 0);
+            let inode =
+                self.inodes.get_mut(&InodeId(layer.volume.0)).filter(|inode| !inode.is_hidden() && inode.nlink > 0);
             if let Some(inode) = inode.filter(|_| !self.stripes.known.contains(&data)) {
                 inode.policy.set_redundancy(info.form.encoding.redundancy());
-                (inode.policy.domain, inode.policy.tier) = (info.form.domain, info.form.tier);
+                inode.policy.domain = info.form.domain;
+                inode.policy.tier = info.form.tier;
                 self.meta.layers().change_extras(layer.volume, |extras| extras.encoding = Some(info.form.encoding));
             }
         }

@@ -19,7 +19,7 @@ use crate::stripes;
 use crate::tx::Tx;
 use crate::volume::{chunks, exclusion};
 use cairn_stdx::limit;
-use cairn_types::{ChunkId, ClientId, CsId, FailureDomain, InodeId, Level, VolumeId};
+use cairn_types::{ChunkId, ClientId, CsId, Duration, FailureDomain, InodeId, Level, Timestamp, VolumeId};
 use cairn_wire::mds::{Location, MdsRequest, Severity};
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -69,7 +69,7 @@ impl Budget {
 }
 
 /// The clock follows the leader's clock by at most this much per tick.
-const CLOCK_STEP_MAX_NS: u64 = 10_000_000_000;
+const CLOCK_STEP_MAX: Duration = Duration::from_secs(10);
 
 /// The levels on which what is offline as a whole counts once, the widest first: the host and, while most servers are
 /// there, the named rack, row, room and site around it.
@@ -82,12 +82,12 @@ fn levels_that_count_once(location: &Location, most_are_there: bool) -> impl Ite
 }
 
 impl Meta {
-    pub(crate) fn tick(&mut self, wall_ns: u64, budget: Budget) {
+    pub(crate) fn tick(&mut self, now: Timestamp, budget: Budget) {
         let [chunks, plans] = [step_chunks(), step_plans()].map(|step| budget.share(step));
-        let passed = wall_ns.saturating_sub(self.tx.globals.tick_wall_ns).min(CLOCK_STEP_MAX_NS);
-        self.tx.globals.tick_wall_ns = wall_ns;
-        self.tx.globals.clock_ns += passed;
-        self.tx.digest(&self.tx.globals.clock_ns.to_le_bytes());
+        let passed = now.saturating_since(self.tx.globals.tick_wall_ns).min(CLOCK_STEP_MAX);
+        self.tx.globals.tick_wall_ns = now;
+        self.tx.globals.clock_ns = self.tx.globals.clock_ns + passed;
+        self.tx.digest(&self.tx.globals.clock_ns.0.to_le_bytes());
         self.tx.changed();
         self.redundancy().update_brake();
         self.probation().tick();
@@ -220,7 +220,7 @@ impl SweepHandler<'_> {
         if new == old && state == old.state && work == old.queued.map(|(priority, _)| priority) {
             // Work that waited for this server need not wait any longer.
             match old.queued {
-                Some((priority, due_ns)) if due_ns > self.tx.globals.clock_ns => {
+                Some((priority, due)) if due > self.tx.globals.clock_ns => {
                     new.queued = Some((priority, self.tx.globals.clock_ns));
                 }
                 _ => return,
@@ -292,7 +292,8 @@ impl RedundancyHandler<'_> {
             for (key, value) in &chunks {
                 let old: Chunk = decode_record(value);
                 let mut new = old.clone();
-                (new.replicas_normal, new.minimum) = (inode.policy.replicas, inode.policy.minimum);
+                new.replicas_normal = inode.policy.replicas;
+                new.minimum = inode.policy.minimum;
                 if new != old {
                     self.chunks().change_chunk(volume, keys::number(key, 9), &old, &mut new);
                 }

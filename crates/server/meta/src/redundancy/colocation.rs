@@ -50,7 +50,8 @@ impl Colocation {
     }
 }
 
-fn key((volume, index): Place) -> [u8; 17] {
+fn key(place: Place) -> [u8; 17] {
+    let (volume, index) = place;
     keys::two(keys::COLOCATED, volume.0, index)
 }
 

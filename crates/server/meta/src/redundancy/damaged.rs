@@ -21,18 +21,18 @@ use crate::handlers::DamageHandler;
 use crate::monitor::health_events;
 use crate::nodes::fleet::Fleet;
 use crate::nodes::removal;
-use crate::redundancy::repair::{self, RETRY_WAIT_NS, SECOND_NS};
+use crate::redundancy::repair::{self, RETRY_WAIT};
 use crate::redundancy::upkeep::Upkeep;
 use crate::storage::keys;
 use crate::storage::record::{Chunk, Damage, Order, OrderKindRecord, Standing};
 use crate::tx::Tx;
 use crate::volume::chunks;
-use cairn_types::{ChunkId, CsId, VolumeId};
+use cairn_types::{ChunkId, CsId, Duration, Instant, VolumeId};
 use cairn_wire::mds::damage::Place;
 use cairn_wire::mds::{OrderDone, ReplicaRole, Severity};
 
 /// The copies of a torn chunk are read through this often.
-const CHECK_NS: u64 = 3600 * SECOND_NS;
+const CHECK_PERIOD: Duration = Duration::from_secs(3600);
 
 impl Chunk {
     /// Keeps [`Chunk::gathered`] after a change of the set.
@@ -49,7 +49,7 @@ impl DamageHandler<'_> {
     /// A block of a copy is damaged. `is_old`: it was found long ago, and may be repaired since.
     pub(crate) fn mark(&mut self, chunk: &Chunk, cs: CsId, block: u32, is_old: bool) {
         let is_new = self.upkeep.damaged.insert((chunk.id, cs));
-        let seen_ns = if is_old { 0 } else { self.tx.globals.clock_ns };
+        let seen_ns = if is_old { Instant(0) } else { self.tx.globals.clock_ns };
         self.tx.put_record(&keys::damaged(cs, chunk.id), &Damage { block, seen_ns });
         if is_new && crate::damage::is_enabled(self.tx) {
             removal::forget_surveys(self.tx, self.fleet, self.upkeep, chunk);
@@ -59,7 +59,7 @@ impl DamageHandler<'_> {
 
     /// The mark of a copy, if it has one, may be out of date.
     pub(crate) fn doubt_mark(&mut self, chunk: &Chunk, cs: CsId) {
-        if let Some(Damage { block, .. }) = damage(self.tx, chunk, cs).filter(|known| known.seen_ns > 0) {
+        if let Some(Damage { block, .. }) = damage(self.tx, chunk, cs).filter(|known| known.seen_ns > Instant(0)) {
             self.mark(chunk, cs, block, true);
         }
     }
@@ -92,7 +92,8 @@ impl DamageHandler<'_> {
         self.tell_of_loss(place, new.id, cs, lost);
     }
 
-    pub(crate) fn tell_of_loss(&mut self, (volume, index): Place, id: ChunkId, cs: CsId, block: u32) {
+    pub(crate) fn tell_of_loss(&mut self, place: Place, id: ChunkId, cs: CsId, block: u32) {
+        let (volume, index) = place;
         // Events are part of the state, so all members of a group must word them alike.
         let (whose, how) = if crate::damage::is_enabled(self.tx) {
             (
@@ -118,7 +119,7 @@ impl DamageHandler<'_> {
     }
 
     /// More of a copy is damaged, or is found once more. If others are covered by it, that is over.
-    pub(crate) fn more_damaged(&mut self, cs: CsId, (volume, index): (VolumeId, u64), old: &Chunk, block: u32) {
+    pub(crate) fn more_damaged(&mut self, cs: CsId, volume: VolumeId, index: u64, old: &Chunk, block: u32) {
         let Some(known) = damage(self.tx, old, cs) else { return };
         self.mark(old, cs, known.block.min(block), false);
         if old.gathered.first() == Some(&cs) {
@@ -139,8 +140,8 @@ impl DamageHandler<'_> {
             return;
         }
         for cs in marked {
-            let (age_ns, is_due) = age_of_mark(self.tx, chunk, cs);
-            let is_wanted = is_due || age_ns >= CHECK_NS / 2;
+            let (age, is_due) = age_of_mark(self.tx, chunk, cs);
+            let is_wanted = is_due || age >= CHECK_PERIOD / 2;
             if is_wanted && self.tx.record::<Order>(&keys::order(cs, chunk.id)).is_none() {
                 let order = Order { kind: OrderKindRecord::Check, volume, index, version: chunk.version };
                 self.chunks().set_order(cs, chunk.id, None, Some(order));
@@ -156,7 +157,7 @@ impl DamageHandler<'_> {
         let Some(old) = old.filter(|old| is_current(old) && is_marked(self.upkeep, old, cs)) else { return };
         let mut new = old.clone();
         if done.error.is_some() && crate::damage::is_enabled(self.tx) {
-            new.queued = new.queued.map(|(priority, _)| (priority, self.tx.globals.clock_ns + RETRY_WAIT_NS));
+            new.queued = new.queued.map(|(priority, _)| (priority, self.tx.globals.clock_ns + RETRY_WAIT));
         }
         match done.lost {
             // Nothing is known: it counts as damaged until the next time.
@@ -248,15 +249,15 @@ pub(crate) fn next_covered(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep, chunk: &Chun
 }
 
 /// How long ago the mark of a copy was set or confirmed, and whether it is time to look again.
-fn age_of_mark(tx: &Tx, chunk: &Chunk, cs: CsId) -> (u64, bool) {
-    let seen_ns = self::damage(tx, chunk, cs).map_or(0, |damage| damage.seen_ns);
-    let age_ns = tx.globals.clock_ns.saturating_sub(seen_ns);
-    (age_ns, seen_ns == 0 || age_ns >= CHECK_NS)
+fn age_of_mark(tx: &Tx, chunk: &Chunk, cs: CsId) -> (Duration, bool) {
+    let seen_ns = self::damage(tx, chunk, cs).map_or(Instant(0), |damage| damage.seen_ns);
+    let age = tx.globals.clock_ns.saturating_since(seen_ns);
+    (age, seen_ns == Instant(0) || age >= CHECK_PERIOD)
 }
 
 /// False for a mark from before the copy was brought up to date: beside a whole copy that is replaced at once.
 fn was_seen(tx: &Tx, chunk: &Chunk, cs: CsId) -> bool {
-    self::damage(tx, chunk, cs).is_some_and(|damage| damage.seen_ns > 0)
+    self::damage(tx, chunk, cs).is_some_and(|damage| damage.seen_ns > Instant(0))
 }
 
 /// True for a copy in reach whose mark may be out of date: it is being read through, or will be next. Not for ever:
@@ -266,7 +267,7 @@ pub(crate) fn is_in_doubt(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep, chunk: &Chunk
         return false;
     }
     let standing: Option<Order> = tx.record(&keys::order(cs, chunk.id));
-    let (age_ns, is_due) = age_of_mark(tx, chunk, cs);
+    let (age, is_due) = age_of_mark(tx, chunk, cs);
     let is_checked = standing.is_some_and(|order| order.kind == OrderKindRecord::Check);
-    (is_checked || is_due) && age_ns < 2 * CHECK_NS
+    (is_checked || is_due) && age < 2 * CHECK_PERIOD
 }

@@ -9,7 +9,7 @@
 use crate::command::Answer;
 use crate::handlers::RedundancyHandler;
 use crate::nodes::servers;
-use crate::redundancy::rebalance::{self, GAP};
+use crate::redundancy::rebalance::{self, GAP, MovingReplica};
 use crate::state::decode_record;
 use crate::storage::keys;
 use crate::storage::record::{Balance, ChunkState, Inode, Standing};
@@ -63,9 +63,15 @@ impl RedundancyHandler<'_> {
         idle.cold_sort();
         // Space stays balanced, too: what moved for load must not move back for space.
         let slack = rebalance::balance_slack(self.tx);
-        let Some(target) =
-            rebalance::other_place(self.tx, self.sessions, self.fleet, (&old, source), &inode.policy, &idle, slack)
-        else {
+        let Some(target) = rebalance::other_place(
+            self.tx,
+            self.sessions,
+            self.fleet,
+            MovingReplica { chunk: &old, source },
+            &inode.policy,
+            &idle,
+            slack,
+        ) else {
             return false;
         };
         self.add_copy(volume, index, &old, target);

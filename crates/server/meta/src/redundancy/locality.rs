@@ -173,8 +173,9 @@ pub(crate) fn follow(redundancy: &mut RedundancyHandler<'_>, client: ClientId, c
     for &(data, index) in chunks {
         let home = caller.filter(|caller| Home::of(redundancy.tx, redundancy.sessions, data) == Some(*caller));
         let owner = home.and_then(|_| owner_of(redundancy.tx, data));
-        let is_own = owner
-            .is_some_and(|it| unshared.entry(it).or_insert_with(|| unshared_data(redundancy.tx, it)).contains(&data));
+        let is_own = owner.is_some_and(|owner| {
+            unshared.entry(owner).or_insert_with(|| unshared_data(redundancy.tx, owner)).contains(&data)
+        });
         match home.filter(|_| is_own).map_or(Step::Declined, |home| bring(redundancy, home, data, index)) {
             Step::Started => following.started += 1,
             Step::Waits => {}

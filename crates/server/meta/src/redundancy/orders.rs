@@ -63,7 +63,8 @@ impl OrderIndex {
         if let Some(urgent) = Urgent::of(new) {
             self.urgent.insert((cs, urgent, chunk));
         }
-        let [was, is] = [old, new].map(|order| u64::from(order.is_some_and(|it| it.kind == OrderKindRecord::Delete)));
+        let [was, is] =
+            [old, new].map(|order| u64::from(order.is_some_and(|order| order.kind == OrderKindRecord::Delete)));
         let deletes = self.deletes.entry(cs).or_default();
         *deletes = *deletes + is - was;
         let head = self.heads.entry(cs).or_default();

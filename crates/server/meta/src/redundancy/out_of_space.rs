@@ -16,7 +16,7 @@ use crate::storage::keys;
 use crate::storage::record::{Chunk, Inode, Policy};
 use crate::stripes;
 use crate::volume::{chunks, leases};
-use cairn_types::{ChunkId, ClientId, CsId, Epoch, VolumeId, format_size};
+use cairn_types::{ChunkId, ClientId, CsId, Duration, Epoch, Instant, VolumeId, format_size};
 use cairn_wire::mds::{MdsError, MdsReply, Replica, ReplicaRole, Severity};
 use serde::{Deserialize, Serialize};
 
@@ -27,7 +27,7 @@ const FILL_SWAY: u64 = 2;
 /// The space that the cluster uses is told again when it has moved by so many thousandths of the capacity.
 const USAGE_STEP: u16 = 50;
 /// Least time between two such events: servers that join one by one, and files that come and go, would fill the log.
-const USAGE_PAUSE_NS: u64 = 600_000_000_000;
+const USAGE_PAUSE: Duration = Duration::from_secs(600);
 
 /// What was last told of the space that the cluster uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -35,7 +35,7 @@ pub(crate) struct Usage {
     /// Thousandths of the capacity.
     used: u16,
     /// On the clock of ticks.
-    at_ns: u64,
+    at_ns: Instant,
 }
 
 /// A new place for a copy.
@@ -214,7 +214,7 @@ impl RedundancyHandler<'_> {
         let share = (u128::from(used.min(capacity)) * 1000 / u128::from(capacity)) as u16;
         // A cluster begins empty, and that is not worth an event.
         let moved = share.abs_diff(told.map_or(0, |told| told.used));
-        if moved < USAGE_STEP || told.is_some_and(|told| now < told.at_ns.saturating_add(USAGE_PAUSE_NS)) {
+        if moved < USAGE_STEP || told.is_some_and(|told| now < told.at_ns + USAGE_PAUSE) {
             return;
         }
         self.tx.put_record(&[keys::USAGE], &Usage { used: share, at_ns: now });

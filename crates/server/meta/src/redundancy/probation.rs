@@ -10,7 +10,7 @@ use crate::monitor::health_events;
 use crate::nodes::fleet::{self, Fleet};
 use crate::nodes::servers;
 use crate::redundancy::placement::{self, PlacementRequest};
-use crate::redundancy::repair::{self, PRIORITY_MOVE, SECOND_NS};
+use crate::redundancy::repair::{self, PRIORITY_MOVE};
 use crate::redundancy::{background, damaged, reach};
 use crate::storage::keys;
 use crate::storage::kv::Kv;
@@ -20,7 +20,7 @@ use crate::stripes;
 use crate::tx::Tx;
 use crate::volume::{chunks, leases};
 use cairn_stdx::{limit, planted};
-use cairn_types::{ClientId, CsId, Epoch, Level, VolumeId};
+use cairn_types::{ClientId, CsId, Duration, Epoch, Instant, Level, VolumeId, saturating_nanos};
 pub(crate) use cairn_wire::mds::parameters::PROBATION_MAX as TERM_MAX;
 use cairn_wire::mds::{CsFlags, MdsReply, ReplicaRole, Severity};
 use serde::{Deserialize, Serialize};
@@ -28,41 +28,47 @@ use std::collections::BTreeMap;
 
 /// One point, in the unit in which they are kept.
 const POINT: u64 = 256;
-const HALF_LIFE_NS: u64 = 600 * SECOND_NS;
+const HALF_LIFE: Duration = Duration::from_secs(600);
 /// Clients and the leader report the same failure within this time.
-const SAME_FAILURE_NS: u64 = 5 * SECOND_NS;
+const SAME_FAILURE_WINDOW: Duration = Duration::from_secs(5);
 /// The points at which probation begins, and its term then.
 const POINTS_MIN: u64 = 3;
-const TERM_MIN_NS: u64 = 30 * SECOND_NS;
+const TERM_MIN: Duration = Duration::from_secs(30);
 /// More points would change nothing but the time that they take to fade.
 const POINTS_MAX: u64 = 16;
 /// Being slow takes a client 15 s to see, so it counts more: this many points, and the first time at least the second.
 const SLOW_POINTS: (u64, u64) = (3, 5);
 /// The cluster is degraded for so long after a probation was imposed or extended.
-const DEGRADED_NS: u64 = 30 * SECOND_NS;
+const DEGRADED_FOR: Duration = Duration::from_secs(30);
 
 /// The record of a server that has points.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Conduct {
     /// In 256ths, as they were at `points_ns`.
     points: u64,
-    points_ns: u64,
+    points_ns: Instant,
     /// When the present probation was last imposed or extended, and for how long. Zero is no probation.
-    imposed_ns: u64,
+    imposed_ns: Instant,
     term_ns: u64,
     /// When it last held up requests during that probation.
-    slow_ns: Option<u64>,
+    slow_ns: Option<Instant>,
 }
 
 impl Conduct {
-    fn points_at(&self, now_ns: u64) -> u64 {
-        let age_ns = now_ns.saturating_sub(self.points_ns);
-        let halved = self.points >> (age_ns / HALF_LIFE_NS).min(63);
-        halved - halved * (age_ns % HALF_LIFE_NS) / (2 * HALF_LIFE_NS)
+    fn term(&self) -> Duration {
+        Duration::from_nanos(self.term_ns)
     }
 
-    fn set_points(&mut self, points: u64, now_ns: u64) {
-        (self.points, self.points_ns) = (points.min(POINTS_MAX * POINT), now_ns);
+    fn points_at(&self, now: Instant) -> u64 {
+        let age = saturating_nanos(now.saturating_since(self.points_ns));
+        let half_life = saturating_nanos(HALF_LIFE);
+        let halved = self.points >> (age / half_life).min(63);
+        halved - halved * (age % half_life) / (2 * half_life)
+    }
+
+    fn set_points(&mut self, points: u64, now: Instant) {
+        self.points = points.min(POINTS_MAX * POINT);
+        self.points_ns = now;
     }
 }
 
@@ -94,13 +100,13 @@ impl Probation {
     }
 
     /// True when a server on probation has held up requests or has failed lately.
-    pub fn is_any_unhealthy(&self, now_ns: u64) -> bool {
-        self.0.values().any(|conduct| conduct.term_ns > 0 && now_ns < conduct.imposed_ns + DEGRADED_NS)
+    pub fn is_any_unhealthy(&self, now: Instant) -> bool {
+        self.0.values().any(|conduct| conduct.term_ns > 0 && now < conduct.imposed_ns + DEGRADED_FOR)
     }
 }
 
-fn term_max_ns(tx: &Tx) -> u64 {
-    if tx.level() < Level::PROBATION { 0 } else { tx.config(TERM_MAX) * SECOND_NS }
+fn term_max(tx: &Tx) -> Duration {
+    if tx.level() < Level::PROBATION { Duration::ZERO } else { Duration::from_secs(tx.config(TERM_MAX)) }
 }
 
 impl ProbationHandler<'_> {
@@ -134,12 +140,13 @@ impl ProbationHandler<'_> {
         let before = self.fleet.probation.flags(cs);
         if let Some(doublings) = ((conduct.points + POINT / 2) / POINT).checked_sub(POINTS_MIN) {
             conduct.imposed_ns = self.tx.globals.clock_ns;
-            conduct.term_ns = (TERM_MIN_NS << doublings).max(conduct.term_ns).min(term_max_ns(self.tx));
+            let term = (TERM_MIN * (1 << doublings)).max(conduct.term());
+            conduct.term_ns = saturating_nanos(term.min(term_max(self.tx)));
         }
         self.store(cs, Some(conduct));
         if self.fleet.probation.flags(cs) != before {
             let host = &self.fleet.servers[&cs].location.host_name;
-            let seconds = conduct.term_ns / SECOND_NS;
+            let seconds = conduct.term().as_secs();
             let text = format!("{cs} on {host} is on probation for at least {seconds} s, because {}", why(self));
             self.tx.event(Severity::Warning, "MDS-4015", text);
         }
@@ -147,28 +154,31 @@ impl ProbationHandler<'_> {
 
     /// A server that was active has failed for a client, or has fallen silent.
     pub(crate) fn note_failure(&mut self, cs: CsId) {
-        let now_ns = self.tx.globals.clock_ns;
+        let now = self.tx.globals.clock_ns;
         let known = self.fleet.probation.0.get(&cs).copied();
         let is_unplanned = self.fleet.servers.get(&cs).is_some_and(|server| server.state().serves() && !server.stopped);
-        let is_counted = known.is_some_and(|conduct| now_ns < conduct.points_ns + SAME_FAILURE_NS);
-        if term_max_ns(self.tx) == 0 || !is_unplanned || is_counted || planted!("flapping_server_gets_its_chunks_back")
+        let is_counted = known.is_some_and(|conduct| now < conduct.points_ns + SAME_FAILURE_WINDOW);
+        if term_max(self.tx).is_zero()
+            || !is_unplanned
+            || is_counted
+            || planted!("flapping_server_gets_its_chunks_back")
         {
             return;
         }
         let mut conduct = known.unwrap_or_default();
-        conduct.set_points(conduct.points_at(now_ns) + POINT, now_ns);
+        conduct.set_points(conduct.points_at(now) + POINT, now);
         self.judge(cs, conduct, |_| "it is flapping: it has stopped answering again and again".to_owned());
     }
 
     /// A server has held up `what` of a client. False when the report is of no consequence.
-    fn note_slowness(&mut self, client: ClientId, cs: CsId, (what, lag_ms): (&str, u32)) -> bool {
-        if term_max_ns(self.tx) == 0 || !repair::standing(self.fleet, cs).answers() {
+    fn note_slowness(&mut self, client: ClientId, cs: CsId, what: &str, lag_ms: u32) -> bool {
+        if term_max(self.tx).is_zero() || !repair::standing(self.fleet, cs).answers() {
             return false;
         }
-        let now_ns = self.tx.globals.clock_ns;
+        let now = self.tx.globals.clock_ns;
         let mut conduct = self.fleet.probation.0.get(&cs).copied().unwrap_or_default();
-        if conduct.slow_ns.replace(now_ns).is_none() {
-            conduct.set_points((conduct.points_at(now_ns) + SLOW_POINTS.0 * POINT).max(SLOW_POINTS.1 * POINT), now_ns);
+        if conduct.slow_ns.replace(now).is_none() {
+            conduct.set_points((conduct.points_at(now) + SLOW_POINTS.0 * POINT).max(SLOW_POINTS.1 * POINT), now);
         }
         self.judge(cs, conduct, |this| {
             format!(
@@ -181,27 +191,30 @@ impl ProbationHandler<'_> {
 
     /// See [`cairn_wire::mds::MdsRequest::ReadsSlow`].
     pub(crate) fn reads_slow(&mut self, client: ClientId, cs: CsId, lag_ms: u32) -> Answer {
-        self.note_slowness(client, cs, ("reads", lag_ms));
+        self.note_slowness(client, cs, "reads", lag_ms);
         Ok(MdsReply::Done)
     }
 
     /// See [`cairn_wire::mds::MdsRequest::ReplicaSlow`].
     pub(crate) fn replica_slow(
         &mut self,
-        (client, volume, epoch): (ClientId, VolumeId, Epoch),
-        (cs, index): (CsId, u64),
+        client: ClientId,
+        volume: VolumeId,
+        epoch: Epoch,
+        cs: CsId,
+        index: u64,
         lag_ms: u32,
     ) -> Answer {
         let policy = leases::held_inode(self.tx, client, volume, epoch, true)?.policy;
-        if !self.note_slowness(client, cs, ("writes", lag_ms)) {
+        if !self.note_slowness(client, cs, "writes", lag_ms) {
             return Ok(MdsReply::Done);
         }
-        self.replace_from(cs, (volume, index), &policy);
+        self.replace_from(cs, volume, index, &policy);
         Ok(MdsReply::Done)
     }
 
     /// Relieves some chunks of a volume of their replicas on `cs`, from this one on.
-    pub(crate) fn replace_from(&mut self, cs: CsId, (volume, index): (VolumeId, u64), policy: &Policy) {
+    pub(crate) fn replace_from(&mut self, cs: CsId, volume: VolumeId, index: u64, policy: &Policy) {
         let first = keys::replica(cs, volume, 0);
         let end = keys::replica(cs, VolumeId(volume.0 + 1), 0);
         let from = keys::replica(cs, volume, index);
@@ -213,7 +226,7 @@ impl ProbationHandler<'_> {
                 && self.tx.globals.brake.is_none()
                 && !chunks::dropping(self.tx, volume).contains(&index)
             {
-                self.replace(cs, (volume, index), policy);
+                self.replace(cs, volume, index, policy);
             }
         }
     }
@@ -221,7 +234,7 @@ impl ProbationHandler<'_> {
     /// Relieves a chunk of its replica on a slow server, if it lacks no other and a server can take a new one. The
     /// replica leaves at once if that keeps the minimum and two copies. Otherwise it stays until the new one is
     /// complete.
-    fn replace(&mut self, slow: CsId, (volume, index): (VolumeId, u64), policy: &Policy) {
+    fn replace(&mut self, slow: CsId, volume: VolumeId, index: u64, policy: &Policy) {
         let old = chunks::chunk(self.tx, volume, index).expect("the index by server names chunks that exist");
         let Some(role) = old.replica(slow).map(|replica| replica.role) else { return };
         let others: Vec<CsId> = old.currents().filter(|cs| *cs != slow).collect();
@@ -248,13 +261,13 @@ impl ProbationHandler<'_> {
 
     /// Ends the terms that are over, and forgets points that have faded and servers that have left.
     pub(crate) fn tick(&mut self) {
-        let now_ns = self.tx.globals.clock_ns;
-        let term_max_ns = term_max_ns(self.tx);
+        let now = self.tx.globals.clock_ns;
+        let term_max = term_max(self.tx);
         for (cs, conduct) in self.fleet.probation.0.clone() {
             let server = &self.fleet.servers[&cs];
-            if server.dropped || (conduct.term_ns == 0 && conduct.points_at(now_ns) < POINT / 8) {
+            if server.dropped || (conduct.term_ns == 0 && conduct.points_at(now) < POINT / 8) {
                 self.store(cs, None);
-            } else if conduct.term_ns > 0 && now_ns >= conduct.imposed_ns + conduct.term_ns.min(term_max_ns) {
+            } else if conduct.term_ns > 0 && now >= conduct.imposed_ns + conduct.term().min(term_max) {
                 let text = format!("the probation of {cs} on {} has ended", server.location.host_name);
                 self.tx.event(Severity::Info, "MDS-4016", text);
                 self.store(cs, Some(Conduct { term_ns: 0, slow_ns: None, ..conduct }));

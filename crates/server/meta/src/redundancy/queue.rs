@@ -6,16 +6,14 @@
 
 use crate::handlers::RedundancyHandler;
 use crate::nodes::fleet::Fleet;
-use crate::redundancy::repair::{
-    PRIORITY_DEGRADED, PRIORITY_MOVE, PRIORITY_TIDY, PRIORITY_URGENT, RETRY_NO_TARGET_NS, SECOND_NS,
-};
+use crate::redundancy::repair::{PRIORITY_DEGRADED, PRIORITY_MOVE, PRIORITY_TIDY, PRIORITY_URGENT, RETRY_NO_TARGET};
 use crate::redundancy::upkeep::Upkeep;
 use crate::redundancy::{background, placement, repair};
 use crate::storage::keys;
 use crate::storage::record::{Server, Standing};
 use crate::tx::Tx;
 use crate::volume::chunks;
-use cairn_types::{ChunkId, CsId, VolumeId};
+use cairn_types::{ChunkId, CsId, Duration, Instant, VolumeId, saturating_nanos};
 use cairn_wire::mds::{PRIORITY_BLOCKED, ReplicaRole};
 use std::cell::Cell;
 
@@ -35,8 +33,12 @@ const STUCK_LOOKS: usize = 16;
 /// Chunks that wait are looked at again at most this often a second, all together.
 const RETRIES_PER_SECOND: u64 = 1000;
 
+/// Added to a time to make it the exclusive end of a range.
+const NANOSECOND: Duration = Duration::from_nanos(1);
+const NEVER: Instant = Instant(u64::MAX);
+
 /// A place in a line: when it is due, the volume, the index.
-type Place = (u64, u64, u64);
+type Place = (Instant, u64, u64);
 
 /// Before these places the lines are empty. A store passes over what was removed one by one until it is flushed, and
 /// that may be most of a long line. Of this process only, and all the same to what is found.
@@ -64,7 +66,7 @@ impl RedundancyHandler<'_> {
                 self.tx,
                 &self.upkeep,
                 priority,
-                self.tx.globals.clock_ns.saturating_add(1),
+                self.tx.globals.clock_ns + NANOSECOND,
                 budget.saturating_sub(reserved),
             );
             for (looks, (volume, index)) in due.into_iter().enumerate() {
@@ -85,7 +87,7 @@ impl RedundancyHandler<'_> {
     /// As [`RedundancyHandler::run_queue`], only for the chunks for which writes wait.
     pub(crate) fn run_blocked(&mut self, budget: usize) {
         for (volume, index) in
-            line(self.tx, &self.upkeep, PRIORITY_BLOCKED, self.tx.globals.clock_ns.saturating_add(1), budget)
+            line(self.tx, &self.upkeep, PRIORITY_BLOCKED, self.tx.globals.clock_ns + NANOSECOND, budget)
         {
             self.plan(volume, index);
         }
@@ -108,7 +110,7 @@ impl RedundancyHandler<'_> {
     pub(crate) fn next_for(&mut self, cs: CsId) {
         // A degraded chunk has no stale copy, or it would be urgent.
         for priority in [PRIORITY_BLOCKED, PRIORITY_URGENT, PRIORITY_MOVE] {
-            for (volume, index) in line(self.tx, &self.upkeep, priority, u64::MAX, NEXT_LOOKS) {
+            for (volume, index) in line(self.tx, &self.upkeep, priority, NEVER, NEXT_LOOKS) {
                 let chunk = chunks::chunk(self.tx, volume, index).expect("the queue names chunks that exist");
                 if chunk.has_stale(cs) && chunk.replicas.iter().all(|replica| replica.role == ReplicaRole::Current) {
                     return self.plan(volume, index);
@@ -118,16 +120,16 @@ impl RedundancyHandler<'_> {
     }
 }
 
-/// The first `limit` chunks of a line that are due before `until_ns`.
-fn line(tx: &Tx, upkeep: &Upkeep, priority: u8, until_ns: u64, limit: usize) -> Vec<(VolumeId, u64)> {
+/// The first `limit` chunks of a line that are due before `until`.
+fn line(tx: &Tx, upkeep: &Upkeep, priority: u8, until: Instant, limit: usize) -> Vec<(VolumeId, u64)> {
     let head = &upkeep.queue_heads.0[usize::from(priority)];
-    let (due_ns, volume, index) = head.get();
-    let from = keys::queue(priority, due_ns, VolumeId(volume), index);
-    let line = tx.kv().scan(&from, &keys::queue(priority, until_ns, VolumeId(0), 0), limit);
-    let place = |key: &[u8]| (keys::number(key, 2), keys::number(key, 10), keys::number(key, 18));
+    let (due, volume, index) = head.get();
+    let from = keys::queue(priority, due, VolumeId(volume), index);
+    let line = tx.kv().scan(&from, &keys::queue(priority, until, VolumeId(0), 0), limit);
+    let place = |key: &[u8]| (Instant(keys::number(key, 2)), keys::number(key, 10), keys::number(key, 18));
     match line.first() {
         Some((first, _)) => head.set(place(first)),
-        None if limit > 0 => head.set(head.get().max((until_ns, 0, 0))),
+        None if limit > 0 => head.set(head.get().max((until, 0, 0))),
         None => {}
     }
     line.iter().map(|(key, _)| place(key)).map(|(_, volume, index)| (VolumeId(volume), index)).collect()
@@ -135,14 +137,14 @@ fn line(tx: &Tx, upkeep: &Upkeep, priority: u8, until_ns: u64, limit: usize) -> 
 
 /// True when a chunk is to be looked at now.
 pub(crate) fn is_queue_due(tx: &Tx, upkeep: &Upkeep) -> bool {
-    let until_ns = tx.globals.clock_ns.saturating_add(1);
-    (PRIORITY_BLOCKED..=PRIORITY_TIDY).any(|priority| !line(tx, upkeep, priority, until_ns, 1).is_empty())
+    let until = tx.globals.clock_ns + NANOSECOND;
+    (PRIORITY_BLOCKED..=PRIORITY_TIDY).any(|priority| !line(tx, upkeep, priority, until, 1).is_empty())
 }
 
 /// The first chunks of a line that wait for longer than one for which there is no server.
 fn long_waiting(tx: &Tx, priority: u8) -> Vec<(VolumeId, u64)> {
-    let usual_ns = tx.globals.clock_ns.saturating_add(RETRY_NO_TARGET_NS + 1);
-    let [from, to] = [usual_ns, u64::MAX].map(|due_ns| keys::queue(priority, due_ns, VolumeId(0), 0));
+    let usual_end = tx.globals.clock_ns + RETRY_NO_TARGET + NANOSECOND;
+    let [from, to] = [usual_end, NEVER].map(|due| keys::queue(priority, due, VolumeId(0), 0));
     let waiting = tx.kv().scan(&from, &to, EARLY_LOOKS);
     waiting.iter().map(|(key, _)| (VolumeId(keys::number(key, 10)), keys::number(key, 18))).collect()
 }
@@ -163,22 +165,23 @@ pub(crate) fn stuck(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep) -> Option<String> {
         return None;
     }
     (PRIORITY_BLOCKED..=PRIORITY_DEGRADED).find_map(|priority| {
-        let waiting = line(tx, upkeep, priority, u64::MAX, STUCK_LOOKS);
+        let waiting = line(tx, upkeep, priority, NEVER, STUCK_LOOKS);
         waiting.into_iter().find_map(|(volume, index)| repair::why_no_copy(tx, fleet, upkeep, volume, index))
     })
 }
 
 /// By how much longer than usual a chunk waits for its next look because so many have to. Drawn anew each time, so
 /// that those that were looked at together do not come back together.
-pub(crate) fn backlog_delay_ns(tx: &Tx, priority: u8, chunk: ChunkId) -> u64 {
+pub(crate) fn backlog_delay(tx: &Tx, priority: u8, chunk: ChunkId) -> Duration {
     let counts = tx.globals.counts;
     let waiting = match priority {
         PRIORITY_BLOCKED => counts.blocked,
         PRIORITY_URGENT => counts.blocked + counts.urgent,
         _ => counts.blocked + counts.urgent + counts.degraded,
     };
-    let mean_ns = waiting / RETRIES_PER_SECOND * SECOND_NS;
-    placement::scramble(chunk.0 ^ tx.globals.clock_ns) % (2 * mean_ns + 1)
+    let mean = Duration::from_secs(waiting / RETRIES_PER_SECOND);
+    let random = placement::scramble(chunk.0 ^ tx.globals.clock_ns.0);
+    Duration::from_nanos(random % (2 * saturating_nanos(mean) + 1))
 }
 
 #[cfg(test)]
@@ -193,9 +196,8 @@ mod tests {
     fn the_more_chunks_wait_the_later_each_is_looked_at_again() {
         let mut meta = Meta::open(MemKv::new());
         let mean = |meta: &Meta, priority| {
-            (0..1000).map(|chunk| super::backlog_delay_ns(&meta.tx, priority, ChunkId(chunk))).sum::<u64>()
+            (0..1000).map(|chunk| super::backlog_delay(&meta.tx, priority, ChunkId(chunk))).sum::<Duration>().as_secs()
                 / 1000
-                / SECOND_NS
         };
         meta.tx.globals.counts.blocked = 900;
         assert_eq!(mean(&meta, PRIORITY_BLOCKED), 0);
@@ -208,11 +210,12 @@ mod tests {
     #[test]
     fn only_those_that_wait_longer_than_usual_are_looked_at_early() {
         let mut meta = Meta::open(MemKv::new());
-        meta.tx.globals.clock_ns = 100 * SECOND_NS;
+        meta.tx.globals.clock_ns = Instant(0) + Duration::from_secs(100);
         for (index, due_s) in [90, 130, 131, 1900].into_iter().enumerate() {
-            meta.tx
-                .kv_mut()
-                .put(&keys::queue(PRIORITY_URGENT, due_s * SECOND_NS, VolumeId(1), index as u64), Vec::new());
+            meta.tx.kv_mut().put(
+                &keys::queue(PRIORITY_URGENT, Instant(0) + Duration::from_secs(due_s), VolumeId(1), index as u64),
+                Vec::new(),
+            );
         }
         assert_eq!(super::long_waiting(&meta.tx, PRIORITY_URGENT), [(VolumeId(1), 2), (VolumeId(1), 3)]);
         assert_eq!(super::long_waiting(&meta.tx, PRIORITY_BLOCKED), []);
@@ -249,10 +252,10 @@ mod tests {
     #[test]
     fn what_has_left_a_line_is_not_passed_over_again() {
         let mut kv = Watched::default();
-        let key = |index| keys::queue(PRIORITY_URGENT, 7, VolumeId(1), index);
+        let key = |index| keys::queue(PRIORITY_URGENT, Instant(7), VolumeId(1), index);
         (0..100).for_each(|index| kv.put(&key(index), Vec::new()));
         let mut meta = Meta::open(kv);
-        let line = |meta: &Meta| super::line(&meta.tx, &meta.upkeep, PRIORITY_URGENT, 8, 2);
+        let line = |meta: &Meta| super::line(&meta.tx, &meta.upkeep, PRIORITY_URGENT, Instant(8), 2);
         assert_eq!(line(&meta), [(VolumeId(1), 0), (VolumeId(1), 1)]);
         (0..50).for_each(|index| meta.tx.kv_mut().delete(&key(index)));
         for _ in 0..2 {
@@ -260,9 +263,9 @@ mod tests {
         }
         assert_eq!(*meta.kv_as::<Watched>().from.borrow(), key(50));
         // Whoever joins in front of them is found.
-        meta.tx.kv_mut().put(&keys::queue(PRIORITY_URGENT, 6, VolumeId(9), 3), Vec::new());
-        meta.upkeep.queue_heads.joined(PRIORITY_URGENT, (6, 9, 3));
+        meta.tx.kv_mut().put(&keys::queue(PRIORITY_URGENT, Instant(6), VolumeId(9), 3), Vec::new());
+        meta.upkeep.queue_heads.joined(PRIORITY_URGENT, (Instant(6), 9, 3));
         assert_eq!(line(&meta), [(VolumeId(9), 3), (VolumeId(1), 50)]);
-        assert_eq!(super::line(&meta.tx, &meta.upkeep, PRIORITY_BLOCKED, 8, 2), []);
+        assert_eq!(super::line(&meta.tx, &meta.upkeep, PRIORITY_BLOCKED, Instant(8), 2), []);
     }
 }

@@ -8,7 +8,6 @@ use crate::handlers::ProbationHandler;
 use crate::nodes::fleet::Fleet;
 use crate::redundancy::background;
 use crate::redundancy::probation::TERM_MAX;
-use crate::redundancy::repair::SECOND_NS;
 use crate::state::Meta;
 use crate::storage::keys;
 use crate::storage::kv::Kv;
@@ -17,16 +16,16 @@ use crate::storage::versioned::decode_row;
 use crate::tx::Tx;
 use crate::volume::{chunks, leases};
 use cairn_stdx::planted;
-use cairn_types::{ClientId, CsId, HostId, VolumeId};
+use cairn_types::{ClientId, CsId, Duration, HostId, Instant, VolumeId};
 use cairn_wire::mds::network::LEVEL;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The first wait. The first probes of the server end within it.
-const WAIT_MIN_NS: u64 = 4 * SECOND_NS;
-const WAIT_MAX_NS: u64 = 600 * SECOND_NS;
+const WAIT_MIN: Duration = Duration::from_secs(4);
+const WAIT_MAX: Duration = Duration::from_secs(600);
 /// Failures are forgotten so long after the end of a wait.
-const REMEMBERED_NS: u64 = 600 * SECOND_NS;
+const FORGET_AFTER: Duration = Duration::from_secs(600);
 
 /// The chunk servers whose probes fail, as the leader has found.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -51,7 +50,7 @@ pub(crate) struct Backoff {
     /// The process that has failed. Another one starts without a record.
     boot: u64,
     failures: u8,
-    until_ns: u64,
+    until_ns: Instant,
     is_waiting: bool,
 }
 
@@ -168,12 +167,11 @@ pub(crate) fn note_failure(tx: &mut Tx, fleet: &mut Fleet, cs: CsId) {
         return;
     }
     let failures_before = known.map_or(0, |backoff| backoff.failures);
-    let wait_max_ns = WAIT_MAX_NS.min(tx.config(TERM_MAX) * SECOND_NS);
-    let wait_ns = (WAIT_MIN_NS << failures_before.min(8)).min(wait_max_ns);
-    if wait_ns > 0 {
+    let wait_max = WAIT_MAX.min(Duration::from_secs(tx.config(TERM_MAX)));
+    let wait = (WAIT_MIN * (1 << failures_before.min(8))).min(wait_max);
+    if !wait.is_zero() {
         let failures = failures_before.saturating_add(1);
-        let backoff =
-            Backoff { boot: server.boot, failures, until_ns: tx.globals.clock_ns + wait_ns, is_waiting: true };
+        let backoff = Backoff { boot: server.boot, failures, until_ns: tx.globals.clock_ns + wait, is_waiting: true };
         store_backoff(tx, fleet, cs, Some(backoff));
     }
 }
@@ -191,11 +189,11 @@ fn store_backoff(tx: &mut Tx, fleet: &mut Fleet, cs: CsId, backoff: Option<Backo
 
 /// Ends the waits that are over, and forgets old failures and those of earlier processes.
 pub(crate) fn tick(tx: &mut Tx, fleet: &mut Fleet) {
-    let now_ns = tx.globals.clock_ns;
+    let now = tx.globals.clock_ns;
     for (cs, backoff) in fleet.reach.backoffs.clone() {
         let server = &fleet.servers[&cs];
-        let is_forgotten = server.dropped || server.boot != backoff.boot || now_ns >= backoff.until_ns + REMEMBERED_NS;
-        let is_over = backoff.is_waiting && now_ns >= backoff.until_ns;
+        let is_forgotten = server.dropped || server.boot != backoff.boot || now >= backoff.until_ns + FORGET_AFTER;
+        let is_over = backoff.is_waiting && now >= backoff.until_ns;
         if backoff.is_waiting && (is_forgotten || is_over) && server.standing().answers() {
             background::sweep_start(tx, cs);
         }
@@ -227,7 +225,7 @@ impl ProbationHandler<'_> {
     /// See [`crate::Command::ReplaceReplicas`].
     pub(crate) fn replace_unreachable(&mut self, volume: VolumeId, cs: CsId) {
         if let Ok(inode) = leases::volume_inode(self.tx, volume) {
-            self.replace_from(cs, (volume, 0), &inode.policy);
+            self.replace_from(cs, volume, 0, &inode.policy);
         }
     }
 }
@@ -246,7 +244,7 @@ mod tests {
     #[test]
     fn stored_rows_are_read() {
         let backoff: Backoff = decode_row(&[1, 9, 2, 5, 1]);
-        assert_eq!(backoff, Backoff { boot: 9, failures: 2, until_ns: 5, is_waiting: true });
+        assert_eq!(backoff, Backoff { boot: 9, failures: 2, until_ns: Instant(5), is_waiting: true });
         let paths: FailingPaths = decode_row(&[1, 1, 3, 1, 7, 4, 0]);
         let cut = [(ClientId(7), CsId(4))].into();
         assert_eq!(paths, FailingPaths { faulty: [CsId(3)].into(), cut, pairs: BTreeSet::new() });

@@ -18,13 +18,12 @@ use crate::stripes;
 use crate::tx::Tx;
 use crate::volume::chunks;
 use cairn_stdx::ColdSort;
-use cairn_types::{CsId, InodeId, VolumeId};
+use cairn_types::{CsId, Duration, InodeId, VolumeId};
 pub(crate) use cairn_wire::mds::parameters::{REBALANCE_GAP as GAP, REBALANCE_MOVES as MOVES};
 use cairn_wire::mds::{CsStats, Replica, ReplicaRole, Severity};
 
 /// Basis points in a whole.
 pub(crate) const WHOLE: u64 = 10_000;
-const SECOND_NS: u64 = 1_000_000_000;
 /// Copies looked at in one tick.
 const STEP_COPIES: usize = 128;
 /// Moves begun in one tick.
@@ -32,11 +31,11 @@ const STEP_MOVES: usize = 16;
 /// Copies looked at to tell whether a server has any but local ones.
 const PROBE_COPIES: usize = 16;
 /// Without another move for so long, local replicas leave disks that are too full.
-const STALLED_NS: u64 = 5 * SECOND_NS;
+const STALLED_AFTER: Duration = Duration::from_secs(5);
 /// Without a move for so long, what remains cannot be moved.
-const FRUITLESS_NS: u64 = 60 * SECOND_NS;
+const GIVE_UP_AFTER: Duration = Duration::from_secs(60);
 /// When to try again after that.
-const REST_NS: u64 = 600 * SECOND_NS;
+const REST_PERIOD: Duration = Duration::from_secs(600);
 
 /// Basis points of `capacity` that `used` is.
 pub(crate) fn fill(used: u64, capacity: u64) -> u64 {
@@ -98,7 +97,7 @@ impl RedundancyHandler<'_> {
                 _ => return self.note_balance(state, None),
             },
         };
-        let round = self.begin_moves(limit / 2, now - last_ns >= STALLED_NS);
+        let round = self.begin_moves(limit / 2, now.saturating_since(last_ns) >= STALLED_AFTER);
         // Disks that hold only local replicas may stay ahead of the others.
         if gap <= limit / 2 || (gap <= limit && !round.has_source) {
             let text = format!("the servers are balanced, {moved} replicas were moved");
@@ -107,16 +106,17 @@ impl RedundancyHandler<'_> {
         }
         if round.begun > 0 {
             // While only local replicas move, it stays stalled.
-            let stalled_ns = if round.begun == round.evicted { STALLED_NS } else { 0 };
-            (moved, last_ns) = (moved + round.begun, now - stalled_ns);
+            let stalled_for = if round.begun == round.evicted { STALLED_AFTER } else { Duration::ZERO };
+            moved = moved + round.begun;
+            last_ns = now - stalled_for;
         }
-        if now - last_ns > FRUITLESS_NS && counts.replicating == 0 {
+        if now.saturating_since(last_ns) > GIVE_UP_AFTER && counts.replicating == 0 {
             let or_local = if locality::is_enabled(self.tx) { " or local replicas" } else { "" };
             let text = format!(
                 "{moved} replicas were moved; failure domains{or_local} prevent further moves to emptier servers"
             );
             self.tx.event(Severity::Info, "MDS-5042", text);
-            return self.note_balance(state, Some(Balance::Resting { until_ns: now + REST_NS }));
+            return self.note_balance(state, Some(Balance::Resting { until_ns: now + REST_PERIOD }));
         }
         self.note_balance(state, Some(Balance::Moving { moved, last_ns }));
     }
@@ -156,7 +156,7 @@ impl RedundancyHandler<'_> {
                 let siblings: Vec<_> =
                     by_fill.iter().copied().filter(|(_, cs)| self.fleet.servers[cs].location.host == host).collect();
                 let is_local = |(volume, _): &(VolumeId, u64)| {
-                    Home::of(self.tx, self.sessions, *volume).is_some_and(|it| it.has(self.fleet, source))
+                    Home::of(self.tx, self.sessions, *volume).is_some_and(|home| home.has(self.fleet, source))
                 };
                 // A disk that has nothing to give does not use up the looks of the next ones.
                 let probe = some_copies(self.tx, source, &mut { PROBE_COPIES });
@@ -200,8 +200,15 @@ impl RedundancyHandler<'_> {
             return false;
         }
         let inode: Inode = self.tx.record(&keys::inode(InodeId(volume.0))).expect("a chunk has a volume");
-        let Some(target) = other_place(self.tx, self.sessions, self.fleet, (&old, source), &inode.policy, by_fill, 0)
-        else {
+        let Some(target) = other_place(
+            self.tx,
+            self.sessions,
+            self.fleet,
+            MovingReplica { chunk: &old, source },
+            &inode.policy,
+            by_fill,
+            0,
+        ) else {
             return false;
         };
         self.add_copy(volume, index, &old, target);
@@ -256,7 +263,7 @@ fn spreads(fleet: &Fleet) -> Vec<Spread> {
 
 /// Places of copies on a server, from one on that differs with each tick.
 fn some_copies(tx: &Tx, cs: CsId, left: &mut usize) -> Vec<(VolumeId, u64)> {
-    let chance = placement::scramble(tx.globals.clock_ns ^ u64::from(cs.0));
+    let chance = placement::scramble(tx.globals.clock_ns.0 ^ u64::from(cs.0));
     let start = cairn_types::ChunkId(chance % tx.globals.next_chunk.max(1));
     let from = keys::copy(cs, start);
     let end = keys::after(&keys::server(keys::COPY, cs));
@@ -284,6 +291,13 @@ fn goes_for(
     repair::least_wanted(tx, sessions, fleet, chunk, &after, policy, Some((target, coming))) == source
 }
 
+/// The replica of `chunk` that is to leave `source`.
+#[derive(Clone, Copy)]
+pub(crate) struct MovingReplica<'a> {
+    pub chunk: &'a Chunk,
+    pub source: CsId,
+}
+
 /// The first of `candidates` that may have the copy of `source`, and is the emptier of both also afterwards, or
 /// fuller by no more than `slack` basis points. Copies that are under way count as full ones, away from the source
 /// and onto the target: so nothing moves back and forth. A replica that stays at its volume's home moves only
@@ -292,11 +306,12 @@ pub(crate) fn other_place(
     tx: &Tx,
     sessions: &Sessions,
     fleet: &Fleet,
-    (chunk, source): (&Chunk, CsId),
+    replica: MovingReplica<'_>,
     policy: &Policy,
     candidates: &[(u64, CsId)],
     slack: u64,
 ) -> Option<CsId> {
+    let MovingReplica { chunk, source } = replica;
     let level = policy.domain as usize;
     let size = policy.chunk_size();
     let slots = servers::slots(tx, fleet);

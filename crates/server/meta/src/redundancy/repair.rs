@@ -25,7 +25,7 @@ use crate::stripes;
 use crate::tx::Tx;
 use crate::volume::chunks;
 use cairn_stdx::planted;
-use cairn_types::{CsId, InodeId, VolumeId};
+use cairn_types::{CsId, Duration, InodeId, VolumeId};
 use cairn_wire::mds::{BLOCKED_COPIES_EXTRA, OrderDone, PRIORITY_BLOCKED, Replica, ReplicaRole, Severity};
 
 /// Priority of a degraded chunk with stale copies.
@@ -37,15 +37,14 @@ pub(crate) const PRIORITY_MOVE: u8 = 3;
 /// Priority of deleting stale copies.
 pub(crate) const PRIORITY_TIDY: u8 = 4;
 
-pub(crate) const SECOND_NS: u64 = 1_000_000_000;
 /// When to look again at a chunk for which all suitable servers are busy.
-const RETRY_BUSY_NS: u64 = SECOND_NS;
+const RETRY_BUSY: Duration = Duration::from_secs(1);
 /// When to look again at a chunk that waits for a server to return, or for a brake to be released.
-pub(crate) const RETRY_WAIT_NS: u64 = 10 * SECOND_NS;
+pub(crate) const RETRY_WAIT: Duration = Duration::from_secs(10);
 /// When to try again to bring a copy up to date that may have what no other has.
-const RETRY_OLD_NS: u64 = 600 * SECOND_NS;
+const RETRY_OLD: Duration = Duration::from_secs(600);
 /// When to look again at a chunk for which there is no server, or whose copying failed.
-pub(crate) const RETRY_NO_TARGET_NS: u64 = 30 * SECOND_NS;
+pub(crate) const RETRY_NO_TARGET: Duration = Duration::from_secs(30);
 
 /// Priority of making a copy of a chunk in this state.
 pub(crate) fn priority_of(state: ChunkState) -> u8 {
@@ -109,20 +108,22 @@ impl RedundancyHandler<'_> {
         let (_, work) = evaluate(self.tx, self.fleet, &self.upkeep, &new);
         // A server may have failed since it was queued: then its stale copies are needed.
         let priority = work.unwrap_or(priority);
-        let mut retry_ns = RETRY_NO_TARGET_NS;
+        let mut retry_after = RETRY_NO_TARGET;
         if work.is_some() {
             match priority {
                 PRIORITY_TIDY if config::on_hold(self.tx) => {}
                 PRIORITY_TIDY if damaged::is_torn(self.fleet, &self.upkeep, &new) && !is_given_up(self.fleet, &new) => {
-                    new.stale.iter_mut().for_each(|stale| stale.failed = false);
-                    retry_ns = RETRY_OLD_NS;
+                    for stale in &mut new.stale {
+                        stale.failed = false;
+                    }
+                    retry_after = RETRY_OLD;
                 }
                 PRIORITY_TIDY => tidy(self.fleet, &mut new),
-                _ => retry_ns = self.plan_copies((volume, index), &mut new, &inode.policy),
+                _ => retry_after = self.plan_copies((volume, index), &mut new, &inode.policy),
             }
         }
         new.queued =
-            Some((priority, self.tx.globals.clock_ns + retry_ns + queue::backlog_delay_ns(self.tx, priority, new.id)));
+            Some((priority, self.tx.globals.clock_ns + retry_after + queue::backlog_delay(self.tx, priority, new.id)));
         self.chunks().change_chunk(volume, index, &old, &mut new);
         self.damage().check_copies(volume, index, &new);
         self.damage().review((volume, index), None);
@@ -130,13 +131,13 @@ impl RedundancyHandler<'_> {
 
     /// Adds rebuilding replicas where copies are missing, and takes out what is lost or too much. All of it is one
     /// version change. Returns when to look again if work remains.
-    fn plan_copies(&mut self, place: (VolumeId, u64), chunk: &mut Chunk, policy: &Policy) -> u64 {
+    fn plan_copies(&mut self, place: (VolumeId, u64), chunk: &mut Chunk, policy: &Policy) -> Duration {
         let being_made = chunk.replicas.iter().filter(|replica| replica.role == ReplicaRole::Rebuilding);
         let mut lost: Vec<CsId> = being_made.map(|replica| replica.cs).collect();
         let census = self::census(self.tx, self.fleet, &self.upkeep, chunk);
         if census.online == 0 {
             if unwritten::take_over(self.tx, self.sessions, self.fleet, &self.upkeep, place.0, chunk) {
-                return 0;
+                return Duration::ZERO;
             }
             let count = lost.len();
             lost.retain(|cs| {
@@ -145,7 +146,7 @@ impl RedundancyHandler<'_> {
             });
             let awaits_successor = !unwritten::successors(self.tx, self.fleet, &self.upkeep, chunk).is_empty();
             if (count > 0 || awaits_successor) && lost.is_empty() {
-                return RETRY_WAIT_NS;
+                return RETRY_WAIT;
             }
             chunk.bump();
             // They would hold places that others need, for ever; what they have stays, and is freshened one day.
@@ -155,7 +156,7 @@ impl RedundancyHandler<'_> {
                     old_copies::offer_last(self.tx, chunk, cs);
                 }
             }
-            return RETRY_WAIT_NS;
+            return RETRY_WAIT;
         }
         lost.retain(|cs| is_lost(self.tx, self.fleet, &self.upkeep, chunk, *cs));
         let mut missing = self::missing(self.tx, self.fleet, &self.upkeep, chunk, &census);
@@ -165,12 +166,12 @@ impl RedundancyHandler<'_> {
         if in_doubt {
             missing = missing.min(missing_for_certain(self.tx, self.fleet, &self.upkeep, chunk, &census));
         }
-        let (targets, retry_ns) = match missing {
-            0 => (Vec::new(), if in_doubt { RETRY_WAIT_NS } else { RETRY_BUSY_NS }),
+        let (targets, retry_after) = match missing {
+            0 => (Vec::new(), if in_doubt { RETRY_WAIT } else { RETRY_BUSY }),
             _ => self::targets(self.tx, self.fleet, &self.upkeep, chunk, policy, missing),
         };
         let alone = missing > 0 && !in_doubt && targets.is_empty() && census.rebuilding == 0;
-        let stuck = alone && retry_ns == RETRY_NO_TARGET_NS && !config::on_hold(self.tx);
+        let stuck = alone && retry_after == RETRY_NO_TARGET && !config::on_hold(self.tx);
         if !lost.is_empty() || !targets.is_empty() {
             chunk.bump();
             for cs in lost {
@@ -200,10 +201,10 @@ impl RedundancyHandler<'_> {
         } else if stuck && let Some(cs) = replaceable_in_place(self.tx, self.fleet, &self.upkeep, chunk) {
             chunk.bump();
             chunk.take_out(cs, true);
-            return RETRY_BUSY_NS;
+            return RETRY_BUSY;
         }
         drop_surplus(self.tx, self.sessions, self.fleet, &self.upkeep, chunk, policy);
-        retry_ns
+        retry_after
     }
 
     pub(crate) fn rebuild_done(&mut self, cs: CsId, done: &OrderDone) {
@@ -252,7 +253,9 @@ impl RedundancyHandler<'_> {
             let is_refilled = losses::is_refilling(self.tx, &self.upkeep, (volume, index), &old, cs);
             if is_accepted {
                 // Another old replica may have writes that this one lacks, and a resync would not undo them.
-                new.stale.iter_mut().for_each(|stale| stale.deleting = true);
+                for stale in &mut new.stale {
+                    stale.deleting = true;
+                }
             }
             if is_accepted || (is_refilled && is_given_up(self.fleet, &old)) {
                 new.replicas.retain(|replica| old.currents().all(|removed| removed != replica.cs));
@@ -272,7 +275,9 @@ impl RedundancyHandler<'_> {
             drop_surplus(self.tx, self.sessions, self.fleet, &self.upkeep, &mut new, &inode.policy);
         }
         self.chunks().change_chunk(volume, index, &old, &mut new);
-        done.lost.into_iter().for_each(|block| self.damage().note_first((volume, index), &new, block));
+        if let Some(block) = done.lost {
+            self.damage().note_first((volume, index), &new, block);
+        }
         self.next_for(cs);
     }
 
@@ -312,7 +317,7 @@ impl RedundancyHandler<'_> {
                 // Try again later, with the version of then.
                 new.stale.iter_mut().filter(|stale| stale.cs == cs).for_each(|stale| stale.deleting = false);
                 if let Some(priority) = evaluate(self.tx, self.fleet, &self.upkeep, &new).1 {
-                    new.queued = Some((priority, self.tx.globals.clock_ns + RETRY_NO_TARGET_NS));
+                    new.queued = Some((priority, self.tx.globals.clock_ns + RETRY_NO_TARGET));
                 }
             }
         }
@@ -463,7 +468,7 @@ pub(crate) fn targets(
     chunk: &Chunk,
     policy: &Policy,
     missing: usize,
-) -> (Vec<CsId>, u64) {
+) -> (Vec<CsId>, Duration) {
     let priority = priority_of(evaluate(tx, fleet, upkeep, chunk).0);
     let busy_at = copies_max(tx, priority);
     let strict = tx.config("mds.alloc.strict_failure_domain") != 0;
@@ -513,7 +518,7 @@ pub(crate) fn targets(
         targets.push(stale.cs);
     }
     if targets.len() == missing || busy {
-        return (targets, RETRY_BUSY_NS);
+        return (targets, RETRY_BUSY);
     }
     let is_away = |cs: CsId| match standing(fleet, cs) {
         Standing::Good => unreachable.contains(&cs) && fleet.reach.is_expected_back(cs),
@@ -522,7 +527,7 @@ pub(crate) fn targets(
     let may_come = |cs: CsId| is_away(cs) && !is_shunned(cs);
     let is_awaited = chunk.stale.iter().any(|stale| !stale.deleting && may_come(stale.cs));
     if tx.globals.brake.is_some() || (is_awaited && priority != PRIORITY_BLOCKED) {
-        return (targets, RETRY_WAIT_NS);
+        return (targets, RETRY_WAIT);
     }
     let mut excluded: Vec<CsId> = chunk.servers().chain(barred.iter().copied()).collect();
     // The last free space goes only to a drain, or to a chunk that waits for a copy or could lose data without it.
@@ -559,8 +564,8 @@ pub(crate) fn targets(
             targets.push(cs);
         }
     }
-    let retry_ns = if any_busy { RETRY_BUSY_NS } else { RETRY_NO_TARGET_NS };
-    (targets, retry_ns)
+    let retry_after = if any_busy { RETRY_BUSY } else { RETRY_NO_TARGET };
+    (targets, retry_after)
 }
 
 /// Why a chunk gets no further copy, if it lacks one and no server can take it.
@@ -573,8 +578,8 @@ pub(crate) fn why_no_copy(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep, volume: Volum
     if missing == 0 || census.online == 0 || replaceable_in_place(tx, fleet, upkeep, &chunk).is_some() {
         return None;
     }
-    let (targets, retry_ns) = self::targets(tx, fleet, upkeep, &chunk, &policy, missing);
-    (targets.is_empty() && retry_ns == RETRY_NO_TARGET_NS).then(|| {
+    let (targets, retry_after) = self::targets(tx, fleet, upkeep, &chunk, &policy, missing);
+    (targets.is_empty() && retry_after == RETRY_NO_TARGET).then(|| {
         if let Some(cs) = reach::barred(tx, fleet, &chunk).into_iter().find(|cs| chunk.replica(*cs).is_none()) {
             let what = health_events::what_is(tx, volume);
             return format!("{what}: {cs} has failed or does not pass its probes, and no other server can take a copy");
@@ -713,12 +718,12 @@ pub(crate) fn take_out_unfinished(
     chunk.take_out(cs, may_delete && !is_kept);
     chunk.stale.iter_mut().filter(|stale| stale.cs == cs).for_each(|stale| stale.failed = is_kept);
     let priority = evaluate(tx, fleet, upkeep, chunk).1.unwrap_or(PRIORITY_DEGRADED);
-    let wait_ns = match priority {
-        PRIORITY_TIDY if is_kept => RETRY_OLD_NS,
-        _ if is_kept => RETRY_NO_TARGET_NS,
-        _ => RETRY_WAIT_NS,
+    let wait = match priority {
+        PRIORITY_TIDY if is_kept => RETRY_OLD,
+        _ if is_kept => RETRY_NO_TARGET,
+        _ => RETRY_WAIT,
     };
-    chunk.queued = Some((priority, tx.globals.clock_ns + wait_ns));
+    chunk.queued = Some((priority, tx.globals.clock_ns + wait));
 }
 
 /// True for a server that answers and takes copies.

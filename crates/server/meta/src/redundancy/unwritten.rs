@@ -47,8 +47,8 @@ pub(crate) fn note_left(tx: &Tx, volume: VolumeId, old: &Chunk, new: &mut Chunk,
 /// The store of `cs` has lost writes. None of its replicas counts as unwritten, and a sweep records that.
 pub(crate) fn note_salvaged(tx: &mut Tx, cs: CsId) {
     if tx.level() >= LEVEL {
-        let now_ns = tx.globals.clock_ns;
-        tx.put_row(&keys::server(keys::SALVAGED, cs), &now_ns);
+        let now = tx.globals.clock_ns;
+        tx.put_row(&keys::server(keys::SALVAGED, cs), &now.0);
         background::sweep_start(tx, cs);
     }
 }

@@ -1,7 +1,7 @@
 //! Keys of the ordered store: one letter for the table, followed by big-endian numbers, so that byte order equals
 //! numeric order. `docs/formats/metadata.md` lists the tables.
 
-use cairn_types::{ChunkId, ClientId, CsId, InodeId, VolumeId};
+use cairn_types::{ChunkId, ClientId, CsId, InodeId, Instant, VolumeId};
 
 /// Resident singletons (written at checkpoints).
 pub const GLOBALS: u8 = b'A';
@@ -272,10 +272,10 @@ pub fn lease(client: ClientId, volume: VolumeId) -> [u8; 17] {
 }
 
 /// An entry of the repair queue.
-pub fn queue(priority: u8, due_ns: u64, volume: VolumeId, index: u64) -> [u8; 26] {
+pub fn queue(priority: u8, due: Instant, volume: VolumeId, index: u64) -> [u8; 26] {
     let mut key = [QUEUE; 26];
     key[1] = priority;
-    key[2..10].copy_from_slice(&due_ns.to_be_bytes());
+    key[2..10].copy_from_slice(&due.0.to_be_bytes());
     key[10..18].copy_from_slice(&volume.0.to_be_bytes());
     key[18..].copy_from_slice(&index.to_be_bytes());
     key

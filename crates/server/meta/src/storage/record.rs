@@ -1,8 +1,8 @@
 //! The records of the metadata state, stored under the keys of [`crate::storage::keys`] and encoded with postcard.
 
 use cairn_types::{
-    ChunkId, ChunkVersion, ClientId, ClusterId, CsId, Epoch, FailureDomain, HostId, InodeId, Level, MdsId, Redundancy,
-    VolumeId,
+    ChunkId, ChunkVersion, ClientId, ClusterId, CsId, Epoch, FailureDomain, HostId, InodeId, Instant, Level, MdsId,
+    Redundancy, Timestamp, VolumeId,
 };
 use cairn_wire::mds::{
     Attr, ChunkCounts, CsInfo, CsState, CsStats, InodeKind, Location, MdsInfo, Replica, ReplicaRole, SessionKind,
@@ -95,7 +95,7 @@ pub struct Inode {
     /// Device number.
     pub rdev: u32,
     /// When it was created.
-    pub birth_ns: u64,
+    pub birth_ns: Timestamp,
     atime: i64,
     mtime: i64,
     ctime: i64,
@@ -117,7 +117,7 @@ pub struct Inode {
 
 impl Inode {
     /// A new inode with one name.
-    pub fn new(kind: InodeKind, mode: u32, uid: u32, gid: u32, policy: Policy, now_ns: u64) -> Self {
+    pub fn new(kind: InodeKind, mode: u32, uid: u32, gid: u32, policy: Policy, now: Timestamp) -> Self {
         Self {
             kind,
             mode: mode & 0o7777,
@@ -127,7 +127,7 @@ impl Inode {
             size: 0,
             allocated: 0,
             rdev: 0,
-            birth_ns: now_ns,
+            birth_ns: now,
             atime: 0,
             mtime: 0,
             ctime: 0,
@@ -152,29 +152,37 @@ impl Inode {
     }
 
     /// Sets the time of last access.
-    pub fn set_atime(&mut self, ns: u64) {
-        self.atime = ns.wrapping_sub(self.birth_ns) as i64;
+    pub fn set_atime(&mut self, time: Timestamp) {
+        self.atime = self.offset_of(time);
     }
 
     /// Sets the time of the last change of content.
-    pub fn set_mtime(&mut self, ns: u64) {
-        self.mtime = ns.wrapping_sub(self.birth_ns) as i64;
+    pub fn set_mtime(&mut self, time: Timestamp) {
+        self.mtime = self.offset_of(time);
     }
 
     /// The time of the last change of the inode.
-    pub fn ctime_ns(&self) -> u64 {
-        self.birth_ns.wrapping_add(self.ctime as u64)
+    pub fn ctime_ns(&self) -> Timestamp {
+        self.time_at(self.ctime)
     }
 
     /// Sets the time of the last change of the inode.
-    pub fn set_ctime(&mut self, ns: u64) {
-        self.ctime = ns.wrapping_sub(self.birth_ns) as i64;
+    pub fn set_ctime(&mut self, time: Timestamp) {
+        self.ctime = self.offset_of(time);
     }
 
     /// Content and inode changed.
-    pub fn touch(&mut self, ns: u64) {
-        self.set_mtime(ns);
-        self.set_ctime(ns);
+    pub fn touch(&mut self, time: Timestamp) {
+        self.set_mtime(time);
+        self.set_ctime(time);
+    }
+
+    fn offset_of(&self, time: Timestamp) -> i64 {
+        time.as_nanos().wrapping_sub(self.birth_ns.as_nanos()) as i64
+    }
+
+    fn time_at(&self, offset: i64) -> Timestamp {
+        Timestamp::from_nanos(self.birth_ns.as_nanos().wrapping_add(offset as u64))
     }
 
     pub fn attr(&self, inode: InodeId) -> Attr {
@@ -188,9 +196,9 @@ impl Inode {
             size: self.size,
             allocated: self.allocated,
             rdev: self.rdev,
-            atime_ns: self.birth_ns.wrapping_add(self.atime as u64),
-            mtime_ns: self.birth_ns.wrapping_add(self.mtime as u64),
-            ctime_ns: self.ctime_ns(),
+            atime_ns: self.time_at(self.atime).as_nanos(),
+            mtime_ns: self.time_at(self.mtime).as_nanos(),
+            ctime_ns: self.ctime_ns().as_nanos(),
         }
     }
 }
@@ -258,7 +266,7 @@ pub struct Chunk {
     /// What it counts under.
     pub state: ChunkState,
     /// Its place in the repair queue: priority and due time.
-    pub queued: Option<(u8, u64)>,
+    pub queued: Option<(u8, Instant)>,
 }
 
 impl Chunk {
@@ -294,7 +302,7 @@ pub struct Damage {
     /// The first such block, as far as is known.
     pub block: u32,
     /// When the copy was last looked at, on the clock of ticks.
-    pub seen_ns: u64,
+    pub seen_ns: Instant,
 }
 
 /// Kind of an outstanding order.
@@ -326,12 +334,12 @@ pub enum Balance {
         /// So many were begun.
         moved: u64,
         /// When the last was, on the clock of ticks.
-        last_ns: u64,
+        last_ns: Instant,
     },
     /// What remains cannot be moved now.
     Resting {
         /// When to look again, on the clock of ticks.
-        until_ns: u64,
+        until_ns: Instant,
     },
 }
 
@@ -528,11 +536,11 @@ pub struct Globals {
     /// Identity; none before [`crate::Command::Bootstrap`].
     pub identity: Option<Identity>,
     /// Time that never jumps, fed by ticks.
-    pub clock_ns: u64,
+    pub clock_ns: Instant,
     /// The leader's clock in the last command that carried it: the time of events.
-    pub wall_ns: u64,
+    pub wall_ns: Timestamp,
     /// The leader's clock at the last tick.
-    pub tick_wall_ns: u64,
+    pub tick_wall_ns: Timestamp,
     /// Next inode or volume id.
     pub next_inode: u64,
     /// Next chunk id.
@@ -566,7 +574,7 @@ pub struct Globals {
     /// Why repair waits for an operator, if it does.
     pub brake: Option<String>,
     /// When an allocation failed last and was reported, on `clock_ns`.
-    pub no_space_reported_ns: Option<u64>,
+    pub no_space_reported_ns: Option<Instant>,
 }
 
 impl Globals {
@@ -577,9 +585,9 @@ impl Globals {
             applied: 0,
             digest: 0,
             identity: None,
-            clock_ns: 0,
-            wall_ns: 0,
-            tick_wall_ns: 0,
+            clock_ns: Instant(0),
+            wall_ns: Timestamp::EPOCH,
+            tick_wall_ns: Timestamp::EPOCH,
             next_inode: InodeId::ROOT.0 + 1,
             next_chunk: 1,
             next_cs: 1025,

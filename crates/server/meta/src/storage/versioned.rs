@@ -4,7 +4,7 @@ use crate::state::decode_record;
 use crate::storage::keys;
 use crate::storage::schema::Record;
 use crate::tx::Tx;
-use cairn_types::{ClientId, LayerId, VolumeId};
+use cairn_types::{ClientId, Instant, LayerId, VolumeId};
 use cairn_wire::mds::catalog::Limits;
 use cairn_wire::mds::jobs::JobInfo;
 use cairn_wire::mds::layers::{LayerState, Marker, SnapshotLabel};
@@ -135,7 +135,7 @@ pub struct Sealed {
     /// Binary logarithm of the size of a shard.
     pub chunk_shift: u8,
     /// Its last repair job, and when that was queued, on the clock of ticks.
-    pub repair: Option<(u64, u64)>,
+    pub repair: Option<(u64, Instant)>,
 }
 
 /// M+N shards, of which any M give the others.

@@ -122,12 +122,14 @@ impl GroupCensus {
         }
     }
 
-    fn row(&self, (data, number): GroupId) -> Option<usize> {
+    fn row(&self, id: GroupId) -> Option<usize> {
+        let (data, number) = id;
         let row = usize::try_from(number).ok()?;
         self.layers.get(&data)?.health.get(row)?.map(|_| row)
     }
 
-    fn insert(&mut self, (data, number): GroupId, group: &LoadedGroup, servers: &[u16]) {
+    fn insert(&mut self, id: GroupId, group: &LoadedGroup, servers: &[u16]) {
+        let (data, number) = id;
         let row = number as usize;
         let width = servers.len();
         let needed = group.needed();

@@ -49,7 +49,7 @@ pub(crate) fn check_stripes(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep) {
         let is_retired = tx.kv().contains(&keys::one(keys::RETIRED, data.0));
         assert_eq!(layers::role(tx, data).is_none(), is_retired, "the groups of {data} are freed when it has no use");
         assert!(
-            is_retired || (0..info.groups).all(|it| stripes::group(tx, (data, it)).is_some()),
+            is_retired || (0..info.groups).all(|number| stripes::group(tx, (data, number)).is_some()),
             "I9: groups of {data}"
         );
     }

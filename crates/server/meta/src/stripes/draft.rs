@@ -196,7 +196,7 @@ fn last_written(
 /// A draft that still has the form of its volume. A weaker one must not replace the layers that it was made from.
 fn wanted_draft(tx: &Tx, sessions: &Sessions, client: ClientId, data: VolumeId) -> Result<Draft, MdsError> {
     let draft = owned_draft(tx, sessions, client, data)?;
-    if stripes::sealed(tx, data).map(|it| it.info.form) == sealing::form_of(tx, draft.volume) {
+    if stripes::sealed(tx, data).map(|sealed| sealed.info.form) == sealing::form_of(tx, draft.volume) {
         Ok(draft)
     } else {
         Err(changed())

@@ -121,7 +121,8 @@ pub(crate) fn is_group_lost(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep, id: GroupId
     let is_left = |chunk: &Chunk| {
         !repair::is_given_up(fleet, chunk) && chunk.currents().any(|cs| !damaged::is_marked(upkeep, chunk, cs))
     };
-    load_group(tx, id).is_some_and(|it| it.shards().iter().filter(|it| is_left(&it.chunk)).count() < it.needed())
+    load_group(tx, id)
+        .is_some_and(|group| group.shards().iter().filter(|shard| is_left(&shard.chunk)).count() < group.needed())
 }
 
 /// True for a shard that is not expected to become intact by itself.

@@ -43,7 +43,8 @@ fn reply(reply: StripeReply) -> Answer {
     Ok(MdsReply::Stripe(reply))
 }
 
-fn group_key(table: u8, (data, group): GroupId) -> [u8; 17] {
+fn group_key(table: u8, id: GroupId) -> [u8; 17] {
+    let (data, group) = id;
     keys::two(table, data.0, group)
 }
 
@@ -125,7 +126,7 @@ impl StripeHandler<'_> {
     pub(crate) fn set_sealed(&mut self, data: VolumeId, new: Option<&Sealed>) {
         let sizes = |sealed: Option<&Sealed>| {
             sealed
-                .map(|it| pruning::counted(self.tx, data, it))
+                .map(|sealed| pruning::counted(self.tx, data, sealed))
                 .map_or((0, 0), |info| (info.data_size(), info.raw_size()))
         };
         let before = sizes(self::sealed(self.tx, data).as_ref());
@@ -157,7 +158,8 @@ impl StripeHandler<'_> {
         let volume = self.layers().create_data(sealed.shard_policy());
         let mut inode = layers::data_inode(self.tx, &self.sessions, volume);
         // It ends with its chunk, so that its writer allocates none ahead.
-        (inode.size, inode.chunks) = (LAYER_HEADER_OFFSET + inode.policy.chunk_size(), 1);
+        inode.size = LAYER_HEADER_OFFSET + inode.policy.chunk_size();
+        inode.chunks = 1;
         self.tx.put_inode(InodeId(volume.0), &inode);
         let id = ChunkId(self.tx.globals.next_chunk);
         let version = ChunkVersion(1);
@@ -250,8 +252,12 @@ impl ChunkHandler<'_> {
         let old = self::group(self.tx, id);
         self.upkeep.census.group_changed(id);
         change_stripe_counts(self.tx, |counts| {
-            old.iter().for_each(|group| group.tally(counts, -1));
-            new.iter().for_each(|group| group.tally(counts, 1));
+            if let Some(group) = &old {
+                group.tally(counts, -1);
+            }
+            if let Some(group) = &new {
+                group.tally(counts, 1);
+            }
         });
         match (old.is_some_and(|old| old.needs_attention()), new.is_some_and(StripeGroup::needs_attention)) {
             (false, true) => self.tx.put(&group_key(keys::UNHEALTHY, id), Vec::new()),
@@ -343,7 +349,7 @@ fn check_written(
     shards: &[Option<VolumeId>],
 ) -> Result<(), MdsError> {
     shards.iter().try_for_each(|shard| {
-        match shard.filter(|it| health::is_intact(fleet, upkeep, &shard_chunk(tx, sealed, *it))) {
+        match shard.filter(|volume| health::is_intact(fleet, upkeep, &shard_chunk(tx, sealed, *volume))) {
             Some(shard) => merge::check_released(tx, sessions, shard, Epoch(1)),
             None => Err(server_failed()),
         }

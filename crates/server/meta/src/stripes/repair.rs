@@ -11,7 +11,6 @@ use crate::monitor::health_events;
 use crate::nodes::fleet::Fleet;
 use crate::nodes::sessions::Sessions;
 use crate::redundancy::placement::PlacementRequest;
-use crate::redundancy::repair::SECOND_NS;
 use crate::redundancy::reserve;
 use crate::redundancy::upkeep::Upkeep;
 use crate::storage::keys;
@@ -19,7 +18,7 @@ use crate::storage::versioned::{DataRole, Sealed};
 use crate::stripes::{self, draft};
 use crate::tx::Tx;
 use crate::volume::chunks;
-use cairn_types::{ChunkId, ClientId, CsId, InodeId, VolumeId};
+use cairn_types::{ChunkId, ClientId, CsId, Duration, InodeId, VolumeId};
 use cairn_wire::mds::jobs::{JobKind, JobState};
 use cairn_wire::mds::stripes::StripeReply;
 use cairn_wire::mds::{MdsError, MdsReply};
@@ -29,7 +28,7 @@ fn step_looks() -> usize {
     cairn_stdx::limit!(64, 2)
 }
 /// Time between two repair jobs of a layer if the first one failed or was cancelled.
-const RETRY_FAILED_NS: u64 = 300 * SECOND_NS;
+const RETRY_FAILED: Duration = Duration::from_secs(300);
 
 impl StripeHandler<'_> {
     /// Looks at the next unhealthy groups, and queues a job for those that can be repaired.
@@ -47,7 +46,7 @@ impl StripeHandler<'_> {
             if stripes::sealed_in_use(self.tx, id.0)
                 .is_some_and(|sealed| may_queue_repair(self.tx, &self.sessions, &sealed))
                 && super::health::load_group(self.tx, id).is_some_and(|group| {
-                    replacements(self.tx, &self.fleet, &self.upkeep, &group).is_ok_and(|it| !it.is_empty())
+                    replacements(self.tx, &self.fleet, &self.upkeep, &group).is_ok_and(|targets| !targets.is_empty())
                 })
             {
                 self.queue_repair(id.0);
@@ -73,7 +72,9 @@ impl StripeHandler<'_> {
         let spares = std::mem::take(&mut group.spares);
         group.repairer = None;
         self.chunks().set_group(id, Some(&group));
-        spares.into_iter().for_each(|(_, spare)| self.discard(spare));
+        for (_, spare) in spares {
+            self.discard(spare);
+        }
     }
 
     pub(super) fn repair_begin(&mut self, client: ClientId, job: u64, from: u64) -> Answer {
@@ -109,15 +110,18 @@ impl StripeHandler<'_> {
     ) -> Answer {
         let (data, sealed) = repaired_layer(self.tx, &self.sessions, client, job)?;
         let record = stripes::group(self.tx, (data, group))
-            .filter(|it| it.repairer == Some((job, client)) && it.spares == spares);
+            .filter(|group| group.repairer == Some((job, client)) && group.spares == spares);
         let mut record = record.ok_or_else(super::server_failed)?;
         let written: Vec<_> = spares.iter().map(|(_, spare)| Some(*spare)).collect();
         stripes::check_written(self.tx, &self.sessions, &self.fleet, &self.upkeep, &sealed, &written)?;
         let swap = |(position, spare): &(u8, VolumeId)| record.shards[usize::from(*position)].replace(*spare);
         let replaced: Vec<VolumeId> = spares.iter().filter_map(swap).collect();
-        (record.spares, record.repairer) = (Vec::new(), None);
+        record.spares = Vec::new();
+        record.repairer = None;
         self.chunks().set_group((data, group), Some(&record));
-        replaced.into_iter().for_each(|shard| self.discard(shard));
+        for shard in replaced {
+            self.discard(shard);
+        }
         self.note_written(&sealed, &written);
         Ok(MdsReply::Done)
     }
@@ -192,8 +196,8 @@ pub(crate) fn why_no_repair(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep) -> Option<S
 }
 
 fn may_queue_repair(tx: &Tx, sessions: &Sessions, sealed: &Sealed) -> bool {
-    sealed.repair.is_none_or(|(job, queued_ns)| match jobs::job(tx, sessions, job).map(|job| job.info.state) {
-        Ok(JobState::Failed | JobState::Cancelled) => tx.globals.clock_ns >= queued_ns + RETRY_FAILED_NS,
+    sealed.repair.is_none_or(|(job, queued_at)| match jobs::job(tx, sessions, job).map(|job| job.info.state) {
+        Ok(JobState::Failed | JobState::Cancelled) => tx.globals.clock_ns >= queued_at + RETRY_FAILED,
         Ok(state) => state.is_final(),
         Err(_) => true,
     })

@@ -14,7 +14,7 @@ use crate::storage::record::{Inode, Policy};
 use crate::storage::versioned::{Layer, VolumeExtras, decode_row};
 use crate::stripes::{self, draft};
 use crate::tx::Tx;
-use cairn_types::{InodeId, LayerId, Level, VolumeId};
+use cairn_types::{InodeId, LayerId, Level, Timestamp, VolumeId};
 use cairn_wire::mds::jobs::{JobKind, JobState};
 use cairn_wire::mds::layers::{LAYERED_SIZE_MAX, LayerState};
 use cairn_wire::mds::stripes::{Encoding, LayerRun, SealEffort, SealPlan, SealedForm, StripeReply};
@@ -36,8 +36,9 @@ impl StripeHandler<'_> {
         &mut self,
         volume: VolumeId,
         inode: Inode,
-        (policy, extras): (Policy, VolumeExtras),
-        now_ns: u64,
+        policy: Policy,
+        extras: VolumeExtras,
+        now: Timestamp,
     ) -> Result<(), MdsError> {
         let before = inode.policy.form(layers::extras(self.tx, volume).encoding);
         let after = policy.form(extras.encoding);
@@ -48,7 +49,7 @@ impl StripeHandler<'_> {
         let changes_key = inode.kind == InodeKind::Directory
             && self.tx.level() >= SAVED_KEYS_LEVEL
             && layers::extras(self.tx, volume).tags != extras.tags;
-        self.volumes().set_policy(InodeId(volume.0), inode, policy, now_ns)?;
+        self.volumes().set_policy(InodeId(volume.0), inode, policy, now)?;
         if before != after || changes_key {
             // The encoding and the key are not in the inode, so their change would save no row, and reach no backup.
             directory_snapshots::save_inode(self.tx, InodeId(volume.0));
@@ -88,7 +89,8 @@ impl StripeHandler<'_> {
         };
         let is_running = job.info.state == JobState::Running;
         if again || !is_running {
-            (job.info.kind, job.again) = (JobKind::Seal { volume, effort: effort.max(before) }, is_running);
+            job.info.kind = JobKind::Seal { volume, effort: effort.max(before) };
+            job.again = is_running;
             self.jobs().put_job(&job);
         }
         job.info.id
@@ -139,7 +141,8 @@ pub(crate) fn check_form(tx: &Tx, fleet: &Fleet, form: Option<SealedForm>, size:
     }
     let is_strict = tx.config("mds.alloc.strict_tier") != 0;
     let servers = servers::slots(tx, fleet).iter().zip(fleet.servers.values());
-    let usable = servers.filter(|(slot, it)| !it.dropped && !it.draining && (!is_strict || slot.tier == tier));
+    let usable =
+        servers.filter(|(slot, server)| !server.dropped && !server.draining && (!is_strict || slot.tier == tier));
     let found = usable.map(|(slot, _)| slot.domains[domain as usize]).collect::<BTreeSet<u32>>().len();
     if found < encoding.shards() {
         let in_tier = if is_strict { format!(" in tier {tier}") } else { String::new() };
@@ -163,7 +166,7 @@ pub(super) fn obstacle(tx: &Tx, fleet: &Fleet, form: Option<SealedForm>) -> Opti
 /// True for a volume that has an encoding, or sealed layers from an earlier one.
 pub(crate) fn needs_sealing_job(tx: &Tx, volume: VolumeId) -> bool {
     layers::extras(tx, volume).encoding.is_some()
-        || layers::layers_of(tx, volume).any(|(_, it)| stripes::sealed(tx, it.data).is_some())
+        || layers::layers_of(tx, volume).any(|(_, layer)| stripes::sealed(tx, layer.data).is_some())
 }
 
 /// The only child of an unnamed frozen layer, through which alone that layer is read.

@@ -17,7 +17,7 @@ use crate::stripes::{self, sealing};
 use crate::tx::Tx;
 use crate::volume::{details, leases};
 use cairn_stdx::ColdSort;
-use cairn_types::{BLOCK_SIZE_U64, ClientId, GlobalId, InodeId, Level, Redundancy, VolumeId, parse_size};
+use cairn_types::{BLOCK_SIZE_U64, ClientId, GlobalId, InodeId, Level, Redundancy, Timestamp, VolumeId, parse_size};
 use cairn_wire::mds::catalog::check_name;
 use cairn_wire::mds::layers::LAYERED_SIZE_MAX;
 use cairn_wire::mds::{InodeKind, LIST_MAX, MdsError, MdsReply, VolumeInfo, VolumeOptions};
@@ -54,7 +54,8 @@ pub(super) fn check_tier(tier: u8) -> Result<u8, MdsError> {
 
 impl Policy {
     pub(crate) fn set_redundancy(&mut self, redundancy: Redundancy) {
-        (self.replicas, self.minimum) = (redundancy.replicas(), redundancy.minimum());
+        self.replicas = redundancy.replicas();
+        self.minimum = redundancy.minimum();
     }
 
     /// Sets one attribute from its text.
@@ -92,10 +93,10 @@ impl Policy {
 }
 
 impl VolumeHandler<'_> {
-    pub(crate) fn attributes_set(&mut self, inode: InodeId, pairs: &[(String, String)], now_ns: u64) -> Answer {
+    pub(crate) fn attributes_set(&mut self, inode: InodeId, pairs: &[(String, String)], now: Timestamp) -> Answer {
         let record = self.tx.inode(inode)?;
         if matches!(record.kind, InodeKind::File | InodeKind::Directory) && self.tx.level() >= Level::SERVICES {
-            return self.namespace().storage_set(inode, record, pairs, now_ns);
+            return self.namespace().storage_set(inode, record, pairs, now);
         }
         let mut policy = record.policy;
         let volume = VolumeId::of_inode(inode);
@@ -116,9 +117,9 @@ impl VolumeHandler<'_> {
         match extras.encoding {
             Some(_) => {
                 extras.encoding.take_if(|_| sets("replicas"));
-                self.stripes().change_volume(volume, record, (policy, extras), now_ns)?;
+                self.stripes().change_volume(volume, record, policy, extras, now)?;
             }
-            None => self.set_policy(inode, record, policy, now_ns)?,
+            None => self.set_policy(inode, record, policy, now)?,
         }
         Ok(MdsReply::Done)
     }
@@ -129,7 +130,7 @@ impl VolumeHandler<'_> {
         id: InodeId,
         mut record: Inode,
         policy: Policy,
-        now_ns: u64,
+        now: Timestamp,
     ) -> Result<(), MdsError> {
         if record.policy == policy {
             return Ok(());
@@ -143,7 +144,7 @@ impl VolumeHandler<'_> {
             // A holder has the old size in its grant.
             leases::refuse_if_held(self.tx, &self.sessions, None, volume, &record.lease)?;
         }
-        times::note_new_policy(self.tx, &mut record, now_ns);
+        times::note_new_policy(self.tx, &mut record, now);
         self.apply_policy(id, record, policy);
         for data in layers::layers_of(self.tx, volume).map(|(_, layer)| layer.data).collect::<Vec<_>>() {
             self.set_data_policy(data, policy);
@@ -170,7 +171,7 @@ impl VolumeHandler<'_> {
         }
     }
 
-    pub(crate) fn volume_create(&mut self, name: String, size: u64, options: &VolumeOptions, now_ns: u64) -> Answer {
+    pub(crate) fn volume_create(&mut self, name: String, size: u64, options: &VolumeOptions, now: Timestamp) -> Answer {
         check_name(&name)?;
         check_size(size)?;
         let mut policy = self.tx.inode(InodeId::ROOT)?.policy;
@@ -188,7 +189,7 @@ impl VolumeHandler<'_> {
         }
         check_volume_name(self.tx, &name)?;
         let volume = VolumeId(self.layers().fresh_id());
-        let inode = self.insert_volume(volume, name, size, policy, now_ns);
+        let inode = self.insert_volume(volume, name, size, policy, now);
         Ok(MdsReply::Volume(volume_info(self.tx, &self.sessions, volume, &inode)))
     }
 
@@ -198,10 +199,10 @@ impl VolumeHandler<'_> {
         name: String,
         size: u64,
         policy: Policy,
-        now_ns: u64,
+        now: Timestamp,
     ) -> Inode {
         self.tx.globals.volumes += 1;
-        let mut inode = Inode::new(InodeKind::Volume, 0o600, 0, 0, policy, now_ns);
+        let mut inode = Inode::new(InodeKind::Volume, 0o600, 0, 0, policy, now);
         inode.size = size;
         inode.text = name.into_bytes();
         self.tx.put_inode(InodeId(volume.0), &inode);
@@ -215,7 +216,7 @@ impl VolumeHandler<'_> {
         volume: VolumeId,
         size: u64,
         shrink: bool,
-        now_ns: u64,
+        now: Timestamp,
     ) -> Answer {
         let mut inode = block_volume(self.tx, volume)?;
         check_size(size)?;
@@ -248,7 +249,7 @@ impl VolumeHandler<'_> {
             inode.size = size;
         }
         self.namespace().resize(client, volume, &mut inode, size);
-        times::touch(self.tx, &mut inode, now_ns);
+        times::touch(self.tx, &mut inode, now);
         self.tx.put_inode(InodeId(volume.0), &inode);
         if shrinks {
             super::continuity::raise(self.tx, volume);
@@ -276,7 +277,7 @@ impl VolumeHandler<'_> {
         Ok(MdsReply::Done)
     }
 
-    pub(crate) fn volume_rename(&mut self, volume: VolumeId, name: String, now_ns: u64) -> Answer {
+    pub(crate) fn volume_rename(&mut self, volume: VolumeId, name: String, now: Timestamp) -> Answer {
         check_name(&name)?;
         let mut inode = block_volume(self.tx, volume)?;
         if inode.text == name.as_bytes() {
@@ -290,7 +291,7 @@ impl VolumeHandler<'_> {
         self.tx.delete(&keys::bytes(keys::NAME, &inode.text));
         self.tx.put_record(&key, &volume);
         inode.text = name.into_bytes();
-        inode.set_ctime(now_ns);
+        inode.set_ctime(now);
         self.tx.put_inode(InodeId(volume.0), &inode);
         Ok(MdsReply::Done)
     }
@@ -342,7 +343,7 @@ pub(super) fn volume_info(tx: &Tx, sessions: &Sessions, volume: VolumeId, inode:
         tier: inode.policy.tier,
         chunks,
         holder: lease.exclusive.map(|client| (client, lease.epoch)),
-        created_ns: inode.birth_ns,
+        created_ns: inode.birth_ns.as_nanos(),
     }
 }
 

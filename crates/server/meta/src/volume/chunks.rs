@@ -16,7 +16,7 @@ use crate::quota;
 use crate::redundancy::background::step_chunks;
 use crate::redundancy::locality::Home;
 use crate::redundancy::placement::PlacementRequest;
-use crate::redundancy::repair::{self, RETRY_WAIT_NS};
+use crate::redundancy::repair::{self, RETRY_WAIT};
 use crate::redundancy::{reach, reserve, unwritten};
 use crate::state::decode_record;
 use crate::storage::keys;
@@ -25,7 +25,7 @@ use crate::stripes;
 use crate::tx::Tx;
 use crate::volume::leases;
 use cairn_stdx::planted;
-use cairn_types::{ChunkId, ChunkVersion, ClientId, CsId, Epoch, InodeId, LayerId, Level, VolumeId};
+use cairn_types::{ChunkId, ChunkVersion, ClientId, CsId, Duration, Epoch, InodeId, LayerId, Level, VolumeId};
 use cairn_wire::mds::layers::LAYER_HEADER_OFFSET;
 use cairn_wire::mds::{
     ALLOCATE_MAX, ChunkCounts, ChunkEntry, InodeKind, LIST_MAX, MdsError, MdsReply, Replica, ReplicaRole, Severity,
@@ -34,7 +34,7 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 
 /// An allocation that failed is reported at most this often.
-const NO_SPACE_REPORT_NS: u64 = 60_000_000_000;
+const NO_SPACE_REPORT_PAUSE: Duration = Duration::from_secs(60);
 
 /// The one layer of a volume without snapshots: ids are shared with volumes.
 fn layer_of(volume: VolumeId) -> LayerId {
@@ -152,7 +152,7 @@ impl ChunkHandler<'_> {
                 (Some(priority), Some(queued)) if queued.0 == priority => Some(queued),
                 // Nothing is lost by waiting for the one server that has it all: its last words may be on their way.
                 (Some(priority), _) if state == ChunkState::Offline && !is_replaceable() => {
-                    Some((priority, self.tx.globals.clock_ns + RETRY_WAIT_NS))
+                    Some((priority, self.tx.globals.clock_ns + RETRY_WAIT))
                 }
                 (Some(priority), _) => Some((priority, self.tx.globals.clock_ns)),
             };
@@ -170,12 +170,12 @@ impl ChunkHandler<'_> {
         let old_queued = old.and_then(|chunk| chunk.queued);
         let new_queued = new.and_then(|chunk| chunk.queued);
         if old_queued != new_queued {
-            if let Some((priority, due_ns)) = old_queued {
-                self.tx.delete(&keys::queue(priority, due_ns, volume, index));
+            if let Some((priority, due)) = old_queued {
+                self.tx.delete(&keys::queue(priority, due, volume, index));
             }
-            if let Some((priority, due_ns)) = new_queued {
-                self.tx.put(&keys::queue(priority, due_ns, volume, index), Vec::new());
-                self.upkeep.queue_heads.joined(priority, (due_ns, volume.0, index));
+            if let Some((priority, due)) = new_queued {
+                self.tx.put(&keys::queue(priority, due, volume, index), Vec::new());
+                self.upkeep.queue_heads.joined(priority, (due, volume.0, index));
             }
         }
         self.upkeep.census.replaced((volume, index), old, new);
@@ -385,7 +385,8 @@ impl VolumeHandler<'_> {
             let chunk = self.place_chunk(
                 ChunkId(next_chunk),
                 client,
-                (volume, &inode),
+                volume,
+                &inode,
                 &new_chunks,
                 is_reserved.then_some(index),
             )?;
@@ -412,7 +413,8 @@ impl VolumeHandler<'_> {
         &mut self,
         id: ChunkId,
         client: ClientId,
-        (volume, inode): (VolumeId, &Inode),
+        volume: VolumeId,
+        inode: &Inode,
         earlier: &[(u64, Chunk)],
         reserved: Option<u64>,
     ) -> Result<Chunk, MdsError> {
@@ -587,7 +589,7 @@ pub(crate) fn report_no_space(
     refusal: &str,
 ) {
     let now = tx.globals.clock_ns;
-    if tx.globals.no_space_reported_ns.is_none_or(|last| now >= last + NO_SPACE_REPORT_NS) {
+    if tx.globals.no_space_reported_ns.is_none_or(|last| now >= last + NO_SPACE_REPORT_PAUSE) {
         tx.globals.no_space_reported_ns = Some(now);
         let tier = tx.inode(InodeId(volume.0)).map_or(0, |inode| inode.policy.tier);
         let what = health_events::what_is(tx, volume);

@@ -13,7 +13,7 @@ use crate::storage::versioned::{VolumeExtras, decode_row};
 use crate::stripes::{self, sealing};
 use crate::tx::Tx;
 use crate::volume::catalog;
-use cairn_types::{GlobalId, InodeId, Redundancy, VolumeId};
+use cairn_types::{GlobalId, InodeId, Redundancy, Timestamp, VolumeId};
 use cairn_wire::mds::catalog::{
     CatalogReply, CatalogRequest, Settings, TAG_SIZE_MAX, TAGS_MAX, TEMPLATES_MAX, VolumeChange, VolumeDetails,
     VolumeSource,
@@ -66,13 +66,13 @@ impl Policy {
 }
 
 impl VolumeHandler<'_> {
-    pub(crate) fn catalog_call(&mut self, request: CatalogRequest, now_ns: u64) -> Answer {
+    pub(crate) fn catalog_call(&mut self, request: CatalogRequest, now: Timestamp) -> Answer {
         match request {
-            CatalogRequest::Create { name, source, change } => self.create_with(name, source, &change, now_ns),
+            CatalogRequest::Create { name, source, change } => self.create_with(name, source, &change, now),
             CatalogRequest::Change { volume, change } => {
                 let inode = catalog::block_volume(self.tx, volume)?;
-                let changed = changed_by(self.tx, &change, inode.policy, layers::extras(self.tx, volume))?;
-                self.stripes().change_volume(volume, inode, changed, now_ns)?;
+                let (policy, extras) = changed_by(self.tx, &change, inode.policy, layers::extras(self.tx, volume))?;
+                self.stripes().change_volume(volume, inode, policy, extras, now)?;
                 self.layers().notify_holders(volume);
                 Ok(MdsReply::Done)
             }
@@ -108,7 +108,7 @@ impl VolumeHandler<'_> {
         name: Option<String>,
         source: VolumeSource,
         change: &VolumeChange,
-        now_ns: u64,
+        now: Timestamp,
     ) -> Answer {
         let (size, base, encoding) = match source {
             VolumeSource::Encrypted(size, _) if size > LAYERED_SIZE_MAX => {
@@ -137,7 +137,7 @@ impl VolumeHandler<'_> {
         let name = name.unwrap_or_else(|| global_id(self.tx, self.tx.globals.next_inode).to_string());
         catalog::check_volume_name(self.tx, &name)?;
         let volume = VolumeId(self.layers().fresh_id());
-        let inode = self.insert_volume(volume, name, size, policy, now_ns);
+        let inode = self.insert_volume(volume, name, size, policy, now);
         self.layers().change_extras(volume, |old| *old = extras);
         match source {
             VolumeSource::Empty(_) => {}

@@ -21,7 +21,7 @@ use crate::storage::record::{Chunk, ChunkState, Inode};
 use crate::tx::Tx;
 use crate::volume::{chunks, leases};
 use cairn_stdx::{limit, planted};
-use cairn_types::{ChunkId, ClientId, CsId, Epoch, VolumeId};
+use cairn_types::{ChunkId, ClientId, CsId, Duration, Epoch, Instant, VolumeId};
 use cairn_wire::mds::{ChunkEntry, LIST_MAX, MdsError, MdsReply};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -38,7 +38,7 @@ fn tick_chunks() -> usize {
 
 /// A server that does not answer a client is found silent by the metadata servers, too, within this time of the
 /// client's report (which comes 0.5 s after a broken link or 3 s after the last answer; theirs after 1.5 s and 4 s).
-const SILENCE_NOTICED_NS: u64 = 2_000_000_000;
+const FAILURE_DETECTION_DELAY: Duration = Duration::from_secs(2);
 
 /// How far a server has been taken out of the sets of a volume.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -206,9 +206,11 @@ impl VolumeHandler<'_> {
                     other != cs && answering.contains(&other)
                 })
             });
-            step.doubt = step.doubt.or(Some(testimony).filter(|it| *it != Testimony::Sure));
+            step.doubt = step.doubt.or(Some(testimony).filter(|testimony| *testimony != Testimony::Sure));
             if testimony == Testimony::Lacking {
-                step.needed.extend(old.currents().filter(|other| answering.iter().all(|it| !it.contains(other))));
+                step.needed.extend(
+                    old.currents().filter(|other| answering.iter().all(|reachable| !reachable.contains(other))),
+                );
             } else if is_needed(&old, cs, answering.as_deref()) {
                 // What is lost for good by the word of an operator is not waited for.
                 if old.currents().any(|cs| self.fleet.servers.get(&cs).is_some_and(|server| !server.dropped)) {
@@ -231,7 +233,9 @@ impl VolumeHandler<'_> {
                 step.entries.push(chunks::map_entry(&self.fleet, volume, index, &new));
             }
         }
-        step.doubt.into_iter().for_each(|testimony| witness::tell(self.tx, volume, cs, testimony));
+        if let Some(testimony) = step.doubt {
+            witness::tell(self.tx, volume, cs, testimony);
+        }
         step
     }
 }
@@ -245,10 +249,10 @@ pub(crate) fn is_excluding(tx: &Tx) -> bool {
 /// When to plan for a chunk that lost the copy of a server that does not answer its client. Such a server may count
 /// as active a little longer; if it were given the chunk back meanwhile, every write would wait for it until the
 /// client has reported it once more.
-fn queued_after_failure(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep, chunk: &Chunk) -> Option<(u8, u64)> {
+fn queued_after_failure(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep, chunk: &Chunk) -> Option<(u8, Instant)> {
     let (state, work) = repair::evaluate(tx, fleet, upkeep, chunk);
-    let wait_ns = if state == ChunkState::Blocked { 0 } else { SILENCE_NOTICED_NS };
-    work.map(|priority| (priority, tx.globals.clock_ns + wait_ns))
+    let wait = if state == ChunkState::Blocked { Duration::ZERO } else { FAILURE_DETECTION_DELAY };
+    work.map(|priority| (priority, tx.globals.clock_ns + wait))
 }
 
 /// True when a server has a current copy and no other is known to be there: when it is the last, or none of the others

@@ -71,7 +71,7 @@ fn head_of(tx: &Tx, data: VolumeId) -> Option<VolumeId> {
     match layers::role(tx, data) {
         None => Some(data),
         Some(DataRole::Layer(id)) => {
-            layers::layer(tx, id).ok().filter(|it| it.state == LayerState::Head).map(|it| it.volume)
+            layers::layer(tx, id).ok().filter(|layer| layer.state == LayerState::Head).map(|layer| layer.volume)
         }
         Some(_) => None,
     }
@@ -92,7 +92,8 @@ pub(crate) fn refuse_if_head_is_locked(
         return Ok(());
     }
     let request = ServiceRequest::List { prefix: readers_prefix(volume), after: String::new(), limit: 2 };
-    match service_entries(tx, sessions, request).iter().filter_map(|it| it.owner).find(|reader| *reader != client) {
+    match service_entries(tx, sessions, request).iter().filter_map(|entry| entry.owner).find(|reader| *reader != client)
+    {
         Some(holder) => Err(MdsError::Held { volume: data, holder, alive: sessions::session_alive(sessions, holder) }),
         None => Ok(()),
     }

@@ -156,7 +156,8 @@ fn nested_quotas_each_count_and_refuse_and_deleting_makes_room() {
 fn files_cross_a_border_if_they_fit_and_directories_do_not() {
     let mut tree = Tree::new();
     let quota = tree.directory(ROOT, "q");
-    let (below, _) = (tree.directory(quota, "below"), tree.directory(ROOT, "outside"));
+    let below = tree.directory(quota, "below");
+    tree.directory(ROOT, "outside");
     let small = tree.file(ROOT, "small", 6);
     let large = tree.file(ROOT, "large", 8);
     tree.limit(quota, 10, 0);
@@ -323,7 +324,7 @@ fn the_counters_equal_a_walk_whatever_happens_during_a_count_and_across_images()
             }
             if step % 100 == 0 {
                 tree.world.meta.checkpoint();
-                let image = tree.world.meta.image_page(None, usize::MAX).into_iter().collect();
+                let image = tree.world.meta.image_page(None, usize::MAX).into_iter().collect::<cairn_meta::MemKv>();
                 tree.world.meta = cairn_meta::Meta::open(image);
                 tree.world.settle();
                 tree.world.meta.check();

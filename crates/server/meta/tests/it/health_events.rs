@@ -3,7 +3,7 @@
 use crate::repair::{Cluster, Server, filled};
 use crate::support::{SECOND, World, addr};
 use cairn_meta::Command;
-use cairn_types::{ClientId, CsId, HostId, MdsId};
+use cairn_types::{ClientId, CsId, Duration, HostId, MdsId};
 use cairn_wire::mds::*;
 
 /// Code and text of all events whose code is one of these.
@@ -57,7 +57,7 @@ fn the_health_of_the_cluster_is_told_with_the_servers_that_are_active() {
     let wall_ns = world.wall_ns;
     world.command(Command::MdsLeads { mds: MdsId(1), term: 9, wall_ns }).unwrap();
     for _ in 0..60 {
-        world.wall_ns += SECOND;
+        world.wall_ns += Duration::from_secs(1);
         world.command(Command::ShortTick { wall_ns: world.wall_ns, halvings: cairn_meta::TICK_HELD }).unwrap();
     }
     assert_eq!(said(&world, &health).len(), 4, "not before it has heard the servers");

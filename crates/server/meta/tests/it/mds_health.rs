@@ -120,7 +120,7 @@ fn lost_writes_are_logged_once_and_listed_until_the_server_leaves() {
     };
     assert_eq!(events.iter().filter(|event| event.code == "MDS-1024").count(), 1);
     let status = |lost_writes| risks::RiskReply::Status(risks::Risks { lost_writes, ..Default::default() });
-    assert_eq!(ask(&world, risks::RiskRequest::Status), status(vec![(MdsId(3), wall_ns)]));
+    assert_eq!(ask(&world, risks::RiskRequest::Status), status(vec![(MdsId(3), wall_ns.as_nanos())]));
     world.command(Command::MdsLeft { mds: MdsId(3), wall_ns }).unwrap();
     assert_eq!(ask(&world, risks::RiskRequest::Status), status(Vec::new()));
 }

@@ -3,7 +3,7 @@
 use crate::support::{SECOND, World, addr};
 use cairn_meta::{Command, Kv, MemKv, Meta, MetaEffect, Overlay};
 use cairn_stdx::Rng;
-use cairn_types::{ChunkId, ChunkVersion, ClientId, CsId, Epoch, HostId, InodeId, Level, MdsId, VolumeId};
+use cairn_types::{ChunkId, ChunkVersion, ClientId, CsId, Epoch, HostId, InodeId, Level, MdsId, Timestamp, VolumeId};
 use cairn_wire::mds::*;
 use proptest::prelude::*;
 
@@ -227,7 +227,7 @@ proptest! {
         let session = world.session();
         for _ in 0..10 {
             let call = world.envelope(session, any_request(&mut rng));
-            let mut bytes = Command::Call { call, wall_ns: 1 }.encode();
+            let mut bytes = Command::Call { call, wall_ns: Timestamp::from_nanos(1) }.encode();
             // The first byte is the stamp: one above the level of the cluster stops the server on purpose (I15).
             let at = 1 + at.index(bytes.len() - 1);
             bytes[at] = byte;

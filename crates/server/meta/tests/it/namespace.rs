@@ -510,7 +510,7 @@ fn a_create_has_all_of_its_presets_or_leaves_nothing() {
     while world.meta.level() < Level::PRESETS {
         world.call(session, MdsRequest::LevelRaise { level: world.meta.level().next() }).unwrap();
     }
-    let create = |world: &mut World<_>, second: (&str, usize)| {
+    let create = |world: &mut World, second: (&str, usize)| {
         let xattrs = vec![(b"user.a".to_vec(), vec![1]), (second.0.into(), vec![2; second.1])];
         let name = b"new".to_vec();
         let presets = Box::new(Presets { xattrs, times_ns: Some((7, 8)) });
@@ -541,8 +541,8 @@ fn from_level_5_a_change_time_rises_although_the_clock_of_the_caller_is_behind()
     let root = InodeId::ROOT;
     let inode = world.make(session, root, "a", InodeKind::File).unwrap().inode;
     let set = |set| MdsRequest::SetAttr { inode, set };
-    let rise = |world: &mut World<_>, request| {
-        let times = |world: &World<_>| [inode, root].map(|it| world.attr(it).unwrap().ctime_ns as i64);
+    let rise = |world: &mut World, request| {
+        let times = |world: &World| [inode, root].map(|it| world.attr(it).unwrap().ctime_ns as i64);
         let before = times(world);
         let call = world.envelope(session, request);
         world.send(Call { wall_ns: 1, ..call }).unwrap();

@@ -4,7 +4,7 @@ use crate::recover::{listing, options};
 use crate::support::{World, posix};
 use cairn_meta::Command;
 use cairn_meta::recover::{FoundRecord, Options, recover};
-use cairn_types::{ClientId, CsId, FailureDomain, InodeId, Level, VolumeId};
+use cairn_types::{ClientId, CsId, FailureDomain, InodeId, Level, Timestamp, VolumeId};
 use cairn_wire::mds::jobs::{JobKind, JobReply, JobRequest};
 use cairn_wire::mds::small_files::{
     Content, Pointer, SmallFileReply, SmallFileRequest, Step, StepDone, StorageClass, Written,
@@ -229,7 +229,7 @@ fn a_recovery_names_the_files_of_a_pack_that_is_gone_unless_they_have_moved() {
     let moved = packed(&mut world, session, "moved", record);
     let lost = packed(&mut world, session, "lost", next(record));
     let Pointer { pack, stamp_ns, .. } = record.pointer;
-    let found = |file, stamp_ns, pack| FoundRecord { file, stamp_ns, pack, offset: 0 };
+    let found = |file, stamp_ns, pack| FoundRecord { file, stamp_ns: Timestamp::from_nanos(stamp_ns), pack, offset: 0 };
     let new = VolumeId(pack.0 + 100);
     let records = vec![found(moved, stamp_ns, new), found(lost, stamp_ns - 1, new), found(lost, stamp_ns, pack)];
     let listings = Vec::from_iter((1025..1028).map(CsId).map(listing));

@@ -3,7 +3,7 @@
 use crate::support::World;
 use cairn_meta::quota::QUOTA;
 use cairn_meta::{Command, MemKv, Meta};
-use cairn_types::{ClientId, ClusterId, HostId, Level, MdsId};
+use cairn_types::{ClientId, ClusterId, HostId, Level, MdsId, Timestamp};
 use cairn_wire::mds::jobs::AGENT_PURPOSE;
 use cairn_wire::mds::*;
 
@@ -63,10 +63,14 @@ fn a_cluster_below_level_3_knows_no_new_parameter() {
     let mut meta = Meta::open(MemKv::new());
     let level = Level(2);
     let first = MdsInfo { mds: MdsId(1), addr: crate::support::addr(1), voter: true, repository: "/m".into() };
-    meta.apply(1, level, Command::Bootstrap { cluster: ClusterId([7; 16]), name: "c".into(), first, wall_ns: 1 });
+    meta.apply(
+        1,
+        level,
+        Command::Bootstrap { cluster: ClusterId([7; 16]), name: "c".into(), first, wall_ns: Timestamp::from_nanos(1) },
+    );
     let mut call = |session, sequence: u64, request| {
         let call = Call { session, sequence, acknowledged: 0, wall_ns: 1, request };
-        meta.apply(2 + sequence, level, Command::Call { call, wall_ns: 1 }).reply
+        meta.apply(2 + sequence, level, Command::Call { call, wall_ns: Timestamp::from_nanos(1) }).reply
     };
     let Ok(MdsReply::Session { client, .. }) = call(ClientId(0), 0, open_session("test")) else { panic!() };
     let refused = call(client, 1, MdsRequest::ConfigSet { pairs: vec![("gen.do_punch_hole".into(), "1".into())] });

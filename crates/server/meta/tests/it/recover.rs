@@ -7,7 +7,9 @@ use crate::support::{SECOND, World, addr};
 use cairn_meta::MemKv;
 use cairn_meta::recover::{FoundCopy, Listing, Options, Problem, RecoverError, Report, recover};
 use cairn_stdx::Rng;
-use cairn_types::{ChunkId, ChunkVersion, ClientId, ClusterId, CsId, Epoch, HostId, InodeId, MdsId, VolumeId};
+use cairn_types::{
+    ChunkId, ChunkVersion, ClientId, ClusterId, CsId, Duration, Epoch, HostId, InodeId, MdsId, Timestamp, VolumeId,
+};
 use cairn_wire::mds::*;
 use std::collections::BTreeSet;
 
@@ -23,7 +25,7 @@ pub fn options() -> Options {
         all_block_volumes: false,
         records: Vec::new(),
         removed: BTreeSet::new(),
-        wall_ns: 5_000 * SECOND,
+        wall_ns: Timestamp::from_secs(5_000),
     }
 }
 
@@ -863,7 +865,7 @@ fn what_no_server_has_any_more_is_named_for_the_operator_to_judge() {
 #[test]
 fn a_repeated_recovery_gives_out_no_session_of_the_one_before() {
     let servers = [listing(CsId(1025))];
-    let later = Options { wall_ns: options().wall_ns + 60 * SECOND, ..options() };
+    let later = Options { wall_ns: options().wall_ns + Duration::from_secs(60), ..options() };
     let (mut first, _) = must(&options(), &servers, None);
     let (mut second, _) = must(&later, &servers, None);
     let before: Vec<ClientId> = (0..100).map(|_| first.session()).collect();

@@ -1,7 +1,7 @@
 //! A cluster's log in a test: numbers commands, keeps the time, opens sessions.
 
 use cairn_meta::{Answer, Applied, Command, MemKv, Meta, MetaEffect, Recipient};
-use cairn_types::{ClientId, ClusterId, CsId, HostId, InodeId, Level, MdsId};
+use cairn_types::{ClientId, ClusterId, CsId, Duration, HostId, InodeId, Level, MdsId, Timestamp};
 use cairn_wire::mds::*;
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ pub const SECOND: u64 = 1_000_000_000;
 pub struct World {
     pub meta: Meta,
     pub log: Vec<Vec<u8>>,
-    pub wall_ns: u64,
+    pub wall_ns: Timestamp,
     pub effects: Vec<MetaEffect>,
     sequences: BTreeMap<ClientId, u64>,
     nonce: u64,
@@ -31,7 +31,7 @@ impl World {
         let mut world = World {
             meta,
             log: Vec::new(),
-            wall_ns: 1_000 * SECOND,
+            wall_ns: Timestamp::from_secs(1_000),
             effects: Vec::new(),
             sequences: BTreeMap::new(),
             nonce: 0,
@@ -46,7 +46,7 @@ impl World {
     }
 
     /// A state that a log goes on from.
-    pub fn resume(kv: MemKv, wall_ns: u64) -> Self {
+    pub fn resume(kv: MemKv, wall_ns: Timestamp) -> Self {
         let meta = Meta::open(kv);
         let base = meta.applied_index();
         let log = Vec::new();
@@ -71,7 +71,7 @@ impl World {
     }
 
     pub fn tick(&mut self, ns: u64) {
-        self.wall_ns += ns;
+        self.wall_ns += Duration::from_nanos(ns);
         self.command(Command::Tick { wall_ns: self.wall_ns }).unwrap();
     }
 
@@ -95,8 +95,8 @@ impl World {
         } else {
             0
         };
-        self.wall_ns += 1;
-        Call { session, sequence, acknowledged: sequence.saturating_sub(1), wall_ns: self.wall_ns, request }
+        self.wall_ns += Duration::from_nanos(1);
+        Call { session, sequence, acknowledged: sequence.saturating_sub(1), wall_ns: self.wall_ns.as_nanos(), request }
     }
 
     pub fn send(&mut self, call: Call) -> Answer {

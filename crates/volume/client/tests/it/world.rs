@@ -64,7 +64,8 @@ impl Mds {
             waiter: None,
         };
         let first = MdsInfo { mds: MdsId(1), addr: addr(0), voter: true, repository: "/mds".into() };
-        let bootstrap = Command::Bootstrap { cluster: CLUSTER, name: "test".into(), first, wall_ns: 1 };
+        let bootstrap =
+            Command::Bootstrap { cluster: CLUSTER, name: "test".into(), first, wall_ns: Timestamp::from_nanos(1) };
         mds.apply(&bootstrap, &mut Effects::default()).unwrap();
         mds
     }
@@ -102,7 +103,7 @@ impl Mds {
         let reply = if call.request.is_read() {
             self.meta.query(&call.request)
         } else {
-            self.apply(&Command::Call { call, wall_ns: now.wall_ns }, out)
+            self.apply(&Command::Call { call, wall_ns: now.wall() }, out)
         };
         if let Ok(MdsReply::Session { client, .. }) = &reply {
             self.sessions.insert(*client, (link, now.mono));
@@ -142,9 +143,9 @@ impl Mds {
         let gone: Vec<CsId> = self.servers.iter().filter(|(_, s)| silent(s.1, 3)).map(|(c, _)| *c).collect();
         for cs in gone {
             self.servers.remove(&cs);
-            let _ = self.apply(&Command::CsSilent { cs, state: CsState::Inactive, wall_ns: now.wall_ns }, out);
+            let _ = self.apply(&Command::CsSilent { cs, state: CsState::Inactive, wall_ns: now.wall() }, out);
         }
-        let _ = self.apply(&Command::Tick { wall_ns: now.wall_ns }, out);
+        let _ = self.apply(&Command::Tick { wall_ns: now.wall() }, out);
         out.wake_at(now.mono + Duration::from_millis(250));
     }
 }

@@ -9,6 +9,7 @@ use cairn_cs::journal::{JournalFileError, OfflineStore};
 use cairn_meta::recover::{FoundHeader, FoundRecord, Listing};
 use cairn_stdx::checksum::crc64;
 use cairn_store::StoreOptions;
+use cairn_types::Timestamp;
 use std::net::SocketAddr;
 use std::ops::RangeInclusive;
 use std::path::Path;
@@ -172,7 +173,7 @@ pub fn scan_remains(dir: &Path, cluster_name: &str, is_journal_gone: bool) -> Re
         let found = cairn_layers::packs::record::decode_all(bytes, pack);
         records.extend(found.map(|(file, pointer)| FoundRecord {
             file,
-            stamp_ns: pointer.stamp_ns,
+            stamp_ns: Timestamp::from_nanos(pointer.stamp_ns),
             pack,
             offset: pointer.offset,
         }));
@@ -209,7 +210,12 @@ mod tests {
         let scanned = decode(&file, "c").unwrap();
         assert_eq!(
             scanned.2,
-            [FoundRecord { file: cairn_types::InodeId(7), stamp_ns: 9, pack: cairn_types::VolumeId(5), offset: 8 }]
+            [FoundRecord {
+                file: cairn_types::InodeId(7),
+                stamp_ns: Timestamp::from_nanos(9),
+                pack: cairn_types::VolumeId(5),
+                offset: 8
+            }]
         );
         assert_eq!(encode("c", &scanned), file);
     }

@@ -8,7 +8,7 @@ use crate::recover::{copy, listing, options};
 use crate::support::{SECOND, World, posix};
 use cairn_meta::recover::{FoundCopy, Listing, recover};
 use cairn_meta::{Answer, Command, Recipient};
-use cairn_types::{BLOCK_SIZE_U64, ClientId, CsId, Epoch, InodeId, Level, VolumeId};
+use cairn_types::{BLOCK_SIZE_U64, ClientId, CsId, Epoch, InodeId, Level, Timestamp, VolumeId};
 use cairn_wire::mds::directory_snapshots::{
     DirectorySnapshotReply as Reply, DirectorySnapshotRequest as Request, Progress, Readiness, SNAPSHOTS_MAX,
     SnapshotId, SnapshotNews, SnapshotNode, Source,
@@ -377,7 +377,7 @@ fn a_recovery_keeps_the_snapshots_and_marks_them_inexact() {
     site.unlink("a");
     let listings = Vec::from_iter((1025..1028).map(CsId).map(listing));
     let (state, _) = recover(&options(), &listings, Some(site.world.meta.into_kv())).unwrap();
-    site.world = World::resume(state, SECOND);
+    site.world = World::resume(state, Timestamp::from_secs(1));
     site.world.meta.check();
     assert!(matches!(site.ask(Request::Get { snapshot }), Ok(Reply::Snapshots(all)) if all[0].is_inexact));
     assert_eq!(site.node(snapshot, file).attr.size, SIZE);
@@ -438,7 +438,7 @@ fn a_clone_that_a_recovery_finds_longer_keeps_its_content_in_a_snapshot() {
     };
     let listings = Vec::from_iter((1025..1028).map(CsId).map(found));
     let (state, _) = recover(&options(), &listings, Some(site.world.meta.into_kv())).unwrap();
-    site.world = World::resume(state, SECOND);
+    site.world = World::resume(state, Timestamp::from_secs(1));
     site.world.meta.check();
     assert_eq!(site.world.attr(clone.inode).map(|attr| attr.size), Some(2 * SIZE));
     let node = site.node(snapshot, clone.inode);

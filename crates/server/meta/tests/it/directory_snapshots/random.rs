@@ -2,7 +2,7 @@
 
 use super::Site;
 use cairn_stdx::Rng;
-use cairn_types::{FailureDomain, InodeId, Level, VolumeId};
+use cairn_types::{Duration, FailureDomain, InodeId, Level, VolumeId};
 use cairn_wire::mds::directory_snapshots::{
     Changed, DirectorySnapshotReply as Reply, DirectorySnapshotRequest as Request, SnapshotId, Source,
 };
@@ -59,7 +59,7 @@ fn tree_of(site: &Site, snapshot: SnapshotId) -> Tree {
 }
 
 /// Whatever differs between the two trees is listed, or lies in a new directory.
-fn check_changes(site: &Site, (from, old): &(SnapshotId, Tree), (to, new): &(SnapshotId, Tree)) {
+fn check_changes(site: &Site, from: &SnapshotId, old: &Tree, to: &SnapshotId, new: &Tree) {
     let mut listed = Vec::new();
     let mut from_key = Some(Vec::new());
     while let Some(after) = from_key {
@@ -127,7 +127,7 @@ fn change(site: &mut Site, rng: &mut Rng) {
         _ => MdsRequest::SetAttr { inode, set: SetAttr { mode: Some(rng.below(0o777) as u32), ..SetAttr::default() } },
     };
     // Calls that have the same time leave the same change time.
-    site.world.wall_ns -= rng.below(2);
+    site.world.wall_ns = site.world.wall_ns - Duration::from_nanos(rng.below(2));
     _ = site.call(site.admin, request);
 }
 
@@ -155,7 +155,9 @@ pub fn every_snapshot_stays_as_the_tree_was_while_others_come_and_go() {
                 for (snapshot, copy) in &copies {
                     assert_eq!(&tree_of(&site, *snapshot), copy, "seed {seed}, step {step}");
                 }
-                copies.windows(2).for_each(|pair| check_changes(&site, &pair[0], &pair[1]));
+                for ((from, old), (to, new)) in copies.iter().zip(copies.iter().skip(1)) {
+                    check_changes(&site, from, old, to, new);
+                }
             }
         }
         copies.into_iter().for_each(|(snapshot, _)| site.delete(snapshot));

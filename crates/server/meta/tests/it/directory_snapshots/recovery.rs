@@ -2,11 +2,12 @@
 
 use super::{SIZE, Site};
 use crate::recover::{copy, listing, options};
-use crate::support::{SECOND, World};
+use crate::support::World;
 use cairn_meta::MemKv;
 use cairn_meta::recover::{FoundCopy, FoundHeader, Listing, Problem, Report, recover_with_layers};
 use cairn_types::{
-    BLOCK_SIZE_U64, CHUNK_SIZE_DEFAULT, ChunkId, ChunkVersion, ClientId, CsId, Epoch, InodeId, Level, VolumeId,
+    BLOCK_SIZE_U64, CHUNK_SIZE_DEFAULT, ChunkId, ChunkVersion, ClientId, CsId, Epoch, InodeId, Level, Timestamp,
+    VolumeId,
 };
 use cairn_wire::layer_header::LayerHeader;
 use cairn_wire::mds::directory_snapshots::Source;
@@ -23,7 +24,7 @@ fn a_removed_file_that_was_preserved_after_the_backup_stays_in_its_snapshot() {
         site.unlink("a");
         let chunk = site.world.chunks(volume)[0].chunk.0;
         let backup = site.world.meta.into_kv();
-        site.world = World::resume(backup.clone(), SECOND);
+        site.world = World::resume(backup.clone(), Timestamp::from_secs(1));
         site.admin = site.world.session();
         let saved = site.preserved(file);
         let chain = site.chain(VolumeId::of_inode(saved));
@@ -41,7 +42,7 @@ fn a_removed_file_that_was_preserved_after_the_backup_stays_in_its_snapshot() {
         let listings = Vec::from_iter((1025..1028).map(|cs| Listing { copies: copies.clone(), ..listing(CsId(cs)) }));
         let (state, report) = recover_with_layers(&options(), &listings, &headers, Some(backup)).unwrap();
         assert!(!report.problems.iter().any(|it| matches!(it, Problem::LayerLost { .. })), "{:?}", report.problems);
-        site.world = World::resume(state, SECOND);
+        site.world = World::resume(state, Timestamp::from_secs(1));
         site.world.meta.check();
         assert_eq!(site.node(snapshot, file).source, Source::Saved(saved));
         assert_eq!(site.chain(VolumeId::of_inode(saved)).layers[1].data, volume);
@@ -66,7 +67,8 @@ impl Merged {
     fn new() -> Self {
         let mut site = Site::new();
         let file = site.closed("a");
-        let (_, volume) = (site.snapshot("s"), VolumeId::of_inode(file));
+        site.snapshot("s");
+        let volume = VolumeId::of_inode(file);
         let first = site.world.chunks(volume).remove(0);
         let chunk = first.chunk.0;
         // The backup has a chunk for the header of the first layer, which no server has any more.
@@ -109,7 +111,7 @@ impl Merged {
         }));
         let (state, report) =
             recover_with_layers(&options(), &listings, &headers, Some(site.world.meta.into_kv())).unwrap();
-        let mut world = World::resume(state, SECOND);
+        let mut world = World::resume(state, Timestamp::from_secs(1));
         assert_eq!(world.attr(InodeId(volume.0)).map(|attr| attr.size), Some(SIZE));
         let reader = world.session();
         (report, world.acquire(reader, volume, LeaseMode::Shared).is_ok())
@@ -193,7 +195,7 @@ impl Site {
         let listings = Vec::from_iter((1025..1028).map(|cs| Listing { copies: copies.clone(), ..listing(CsId(cs)) }));
         let options = cairn_meta::recover::Options { all_block_volumes: false, ..options() };
         let (state, report) = recover_with_layers(&options, &listings, headers, Some(backup)).unwrap();
-        self.world = World::resume(state, SECOND);
+        self.world = World::resume(state, Timestamp::from_secs(1));
         self.world.meta.check();
         report
     }
