@@ -162,7 +162,7 @@ impl Sites {
             async move {
                 let site = connect(&config).await;
                 let disks = Disks::new(Rc::clone(&shared));
-                let mount = Mount::new(shared, (process, &machine), config, below(2) == 0).await;
+                let mount = Mount::new(shared, process, &machine, config, below(2) == 0).await;
                 reported.set(Some(open_file::overwrite(&mount, &disks, &site.cluster).await));
                 std::future::pending().await
             }
@@ -222,7 +222,7 @@ impl Sites {
         let config = self.servers[0].client_config("mount");
         let disks = Rc::clone(disks);
         self.free("deleting files in a full cluster", async move |cluster| {
-            let mount = Mount::new(shared, (0, &machine), config, below(2) == 0).await;
+            let mount = Mount::new(shared, 0, &machine, config, below(2) == 0).await;
             for number in 0..FILE_COUNT {
                 let file = mount.create(&file_name(number)).await.map_err(refused)?;
                 file.write(0, &file_content(number)).await.and(file.close().await).map_err(refused)?;

@@ -167,7 +167,7 @@ impl Sites {
                 let truth = Rc::clone(&truth);
                 let (tell, notices) = std::sync::mpsc::channel();
                 async move {
-                    let mount = Mount::with_notices(shared, (process, &machine), config, nth < async_count, tell).await;
+                    let mount = Mount::with_notices(shared, process, &machine, config, nth < async_count, tell).await;
                     let lock = (places.0, "lock".to_owned());
                     let counter = (places.1, "counter".to_owned());
                     let Ok(private) = mount.mkdir(&(InodeId::ROOT, format!("of-{process}"))).await else { return };

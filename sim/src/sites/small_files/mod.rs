@@ -189,7 +189,7 @@ impl Sites {
             self.add((name, Some(0), Role::Holder), move |machine, config| {
                 let shared = Rc::clone(&shared);
                 async move {
-                    let mount = Mount::new(shared, (process, &machine), config, nth < async_count).await;
+                    let mount = Mount::new(shared, process, &machine, config, nth < async_count).await;
                     futures::join!(writer::run(&mount), reader::run(&mount));
                 }
             });
@@ -214,7 +214,7 @@ impl Sites {
         let config = self.servers[0].client_config("last");
         self.check("the final read", async move |_| {
             let trees = shared.workspace.trees.borrow().clone();
-            let mount = Mount::new(shared, (0, &machine), config, false).await;
+            let mount = Mount::new(shared, 0, &machine, config, false).await;
             for tree in trees {
                 reader::audit(&mount, &tree).await.map_err(|it| cairn_admin::Error::Refused(it.to_string()))?;
             }

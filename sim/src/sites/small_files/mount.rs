@@ -61,17 +61,19 @@ pub(super) fn entry_name(name: &Name) -> EntryName {
 impl Mount {
     pub async fn new(
         shared: Rc<Shared>,
-        (process, machine): (usize, &Machine),
+        process: usize,
+        machine: &Machine,
         config: ClientConfig,
         is_async: bool,
     ) -> Self {
-        Self::with_notices(shared, (process, machine), config, is_async, mpsc::channel().0).await
+        Self::with_notices(shared, process, machine, config, is_async, mpsc::channel().0).await
     }
 
     /// The same for a kernel that has caches.
     pub async fn with_notices(
         shared: Rc<Shared>,
-        (process, machine): (usize, &Machine),
+        process: usize,
+        machine: &Machine,
         config: ClientConfig,
         is_async: bool,
         notices: mpsc::Sender<Notice>,

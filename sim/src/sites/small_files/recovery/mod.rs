@@ -59,7 +59,7 @@ impl Sites {
         let machine = Rc::clone(&self.processes[0].machine);
         let config = self.servers[0].client_config("last");
         let read = self.check("the reads after the recovery", async move |sites| {
-            let mount = Mount::new(shared, (0, &machine), config, false).await.unjudged();
+            let mount = Mount::new(shared, 0, &machine, config, false).await.unjudged();
             let reader = reader::Reader { mount, cluster: &sites[0].cluster, before, after };
             Ok(Box::pin(reader.run()).await)
         })?;
@@ -81,7 +81,7 @@ impl Sites {
             let milestones = Rc::clone(&for_user);
             async move {
                 let local = connect(&config).await;
-                let mount = Mount::new(shared, (process, &machine), config, false).await;
+                let mount = Mount::new(shared, process, &machine, config, false).await;
                 if let Err(error) = Box::pin(user::run(&mount, &local.cluster, &milestones)).await {
                     mount.shared.ledger.fail(format!("the user fails without a fault: {error}"));
                 }

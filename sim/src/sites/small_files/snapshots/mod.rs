@@ -255,7 +255,7 @@ impl Sites {
                 let truth = Rc::clone(&truth);
                 async move {
                     let shared = Rc::clone(&truth.shared);
-                    let mount = Mount::new(shared, (process, &machine), config, nth < async_count).await;
+                    let mount = Mount::new(shared, process, &machine, config, nth < async_count).await;
                     let writing = mount.unjudged();
                     let reading = mount.unjudged();
                     futures::join!(writer::run(&writing, &truth), reader::run(&reading, &truth));
@@ -284,7 +284,7 @@ impl Sites {
         let machine = Rc::clone(&self.processes[0].machine);
         let config = self.servers[0].client_config("last");
         self.check("the final read", async move |sites| {
-            let mount = Mount::new(Rc::clone(&truth.shared), (0, &machine), config, false).await.unjudged();
+            let mount = Mount::new(Rc::clone(&truth.shared), 0, &machine, config, false).await.unjudged();
             loop {
                 reader::read_all(&mount, &truth).await.map_err(|_| Error::Refused(mount.last_failure()))?;
                 let left = sites[0].cluster.directory_snapshots(truth.root).await?;
