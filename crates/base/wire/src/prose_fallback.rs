@@ -79,6 +79,11 @@ pub fn serves_volume(purpose: &str, volume: &str) -> bool {
     names.is_some_and(|names| format!("{names} ").contains(&format!(" {volume} ")))
 }
 
+/// True when a holder has aborted a cut for lack of space. Every release sends that reason only as text.
+pub fn cut_lacked_space(reason: &str) -> bool {
+    reason.contains("no space")
+}
+
 /// The command that starts a new chunk server, from a note in the plan of an agent of release 0.3.0.
 pub fn start_command(note: &str) -> Option<&str> {
     note.strip_prefix("run the server with: ")

@@ -220,7 +220,9 @@ impl Server {
     fn remove_cancelled(&mut self) {
         for place in &mut self.window {
             if let Some(sent) = place.take_if(|sent| sent.owner.is_none()) {
-                sent.ticket.into_iter().for_each(|ticket| self.bytes.cancel(ticket));
+                if let Some(ticket) = sent.ticket {
+                    self.bytes.cancel(ticket);
+                }
                 self.in_flight -= 1;
             }
         }
@@ -235,7 +237,9 @@ impl Server {
     fn requeue(&mut self) {
         self.base += self.window.len() as u64;
         for mut sent in self.window.drain(..).rev().flatten() {
-            sent.ticket.take().into_iter().for_each(|ticket| self.bytes.cancel(ticket));
+            if let Some(ticket) = sent.ticket.take() {
+                self.bytes.cancel(ticket);
+            }
             self.waiting.push_front(sent);
         }
         self.in_flight = 0;
@@ -477,7 +481,9 @@ impl Servers {
             let is_news = is_removed && !server.removed;
             server.removed = is_removed;
             if moved && !matches!(server.state, State::Idle | State::Up { .. }) {
-                server.state.link().into_iter().for_each(|link| io.close(link));
+                if let Some(link) = server.state.link() {
+                    io.close(link);
+                }
                 self.connect(io, number);
             }
             if is_news {
@@ -672,7 +678,9 @@ impl Servers {
     }
 
     fn cut(&mut self, io: &mut Io<'_>, number: u32, reason: &str) {
-        self.at(number).state.link().into_iter().for_each(|link| io.close(link));
+        if let Some(link) = self.at(number).state.link() {
+            io.close(link);
+        }
         self.on_down(io, number, reason);
     }
 
@@ -963,7 +971,9 @@ impl Servers {
     /// Closes the links to all servers.
     pub(crate) fn hang_up(&mut self, io: &mut Io<'_>) {
         for server in &mut self.servers {
-            server.state.link().into_iter().for_each(|link| io.close(link));
+            if let Some(link) = server.state.link() {
+                io.close(link);
+            }
             server.stop_redial(io);
             server.state = State::Idle;
             server.down_since = None;

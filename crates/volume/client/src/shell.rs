@@ -280,7 +280,9 @@ impl LocalClient {
         }
         if let Some(reporting) = client.0.reporting.as_ref().map(Rc::downgrade) {
             client.0.reactor.report_each_second(move |reactor| {
-                reporting.upgrade().iter().for_each(|reporting| reporting.tick(reactor))
+                if let Some(reporting) = reporting.upgrade() {
+                    reporting.tick(reactor);
+                }
             });
         }
         Ok(client)
@@ -630,7 +632,9 @@ impl LocalClient {
 
     /// Adds one to a counter in the metrics of this client.
     pub fn count(&self, counter: cairn_metrics::Counter) {
-        self.0.reporting.iter().for_each(|reporting| reporting.count(counter));
+        if let Some(reporting) = &self.0.reporting {
+            reporting.count(counter);
+        }
     }
 
     /// Calls `hook` with everything the metadata servers push.

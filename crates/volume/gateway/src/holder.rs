@@ -251,7 +251,9 @@ impl Holder {
         if term != self.term || !self.is_serving() || earlier.is_some_and(|(latest, _)| latest >= generation) {
             return false;
         }
-        earlier.into_iter().for_each(|(_, link)| self.gateway.close(link));
+        if let Some((_, link)) = earlier {
+            self.gateway.close(link);
+        }
         self.forwarders.borrow_mut().insert(gateway, (generation, link));
         let holder = Rc::clone(self);
         cairn_env_real::runtime::spawn(async move {

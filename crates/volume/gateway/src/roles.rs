@@ -190,7 +190,11 @@ async fn serve(path: &Rc<Path>, term: u64, volume: cairn_access::Attachment) -> 
     gateway.store.commit(Batch::new().expect(&key, term)).await?;
     let reservations = read_reservations(&gateway.store, path.volume).await?;
     let woken = Rc::downgrade(path);
-    volume.on_lost(move || woken.upgrade().iter().for_each(|path| path.wake.notify_one()));
+    volume.on_lost(move || {
+        if let Some(path) = woken.upgrade() {
+            path.wake.notify_one();
+        }
+    });
     let events = Rc::clone(path);
     let holder = Holder::new(Rc::clone(gateway), events, path.volume, term, volume, reservations);
     path.route.replace(Some(Route::Local(Rc::clone(&holder))));

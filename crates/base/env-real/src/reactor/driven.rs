@@ -29,6 +29,10 @@ impl<P: Process + 'static> Process for Adapter<P> {
         drop(state);
         self.0.run_hooks();
     }
+
+    fn check_invariants(&self) {
+        self.0.state.borrow().process.check_invariants();
+    }
 }
 
 impl<P: Process + 'static> Driven for Adapter<P> {

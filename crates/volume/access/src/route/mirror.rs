@@ -207,7 +207,11 @@ impl Primary {
         });
         let weak = Rc::downgrade(&session);
         let primary = Self(Rc::clone(&session));
-        session.volume.on_lost(move || weak.upgrade().iter().for_each(|session| session.finish(BlockError::Fenced)));
+        session.volume.on_lost(move || {
+            if let Some(session) = weak.upgrade() {
+                session.finish(BlockError::Fenced);
+            }
+        });
         runtime::spawn(Rc::clone(&session).run(changes));
         // Writes before the first link would have to be copied, and would cost the secondary a snapshot.
         if !is_bridge {
@@ -489,7 +493,9 @@ impl Session {
         if self.witness.replace(witness.clone()) != witness {
             self.apply(|core, now| core.unlink(now, "the witness has changed"));
         }
-        pair.released.into_iter().for_each(|round| self.apply(|core, now| core.revoked(now, round)));
+        if let Some(round) = pair.released {
+            self.apply(|core, now| core.revoked(now, round));
+        }
         Ok(())
     }
 
@@ -555,7 +561,9 @@ impl Session {
         }
         let weak = Rc::downgrade(self);
         let lost = move || {
-            weak.upgrade().iter().for_each(|session| session.apply(|core, now| core.unlink(now, "the link failed")))
+            if let Some(session) = weak.upgrade() {
+                session.apply(|core, now| core.unlink(now, "the link failed"));
+            }
         };
         let remote = Remote::over(link, peer.name, size);
         remote.on_lost(Box::new(lost));
@@ -576,7 +584,9 @@ impl Session {
             let Some((round, witness)) = wanted.filter(|_| !self.is_deleted.get()) else {
                 link = WitnessLink::default();
                 let round = self.core.borrow().wanted_revocation().map(|(round, _)| round);
-                round.into_iter().for_each(|round| self.apply(|core, now| core.revoked(now, round)));
+                if let Some(round) = round {
+                    self.apply(|core, now| core.revoked(now, round));
+                }
                 continue;
             };
             let stance = Stance::Primary { revoked: round };

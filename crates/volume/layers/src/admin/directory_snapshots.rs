@@ -10,6 +10,7 @@ use cairn_wire::mds::directory_snapshots::{
 use cairn_wire::mds::file_layers::CloneBasis;
 use cairn_wire::mds::layers::LayerReply;
 use cairn_wire::mds::{Attr, DirEntry, MdsError, MdsReply, MdsRequest};
+use cairn_wire::prose_fallback::cut_lacked_space;
 
 /// How long a snapshot waits for writers. It outlasts the session of one that has died.
 const WAIT_MAX: Duration = Duration::from_secs(30);
@@ -281,7 +282,7 @@ impl Cluster {
 /// The protocol carries the reason for which a holder has aborted a cut only as text.
 fn typed(error: Error) -> Error {
     let text = error.to_string();
-    if !error.lacks_space() && text.contains("no space") { Error::Mds(MdsError::NoSpace(text)) } else { error }
+    if !error.lacks_space() && cut_lacked_space(&text) { Error::Mds(MdsError::NoSpace(text)) } else { error }
 }
 
 fn pick_node(reply: Reply) -> Result<SnapshotNode, Reply> {

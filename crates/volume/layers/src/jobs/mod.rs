@@ -158,7 +158,9 @@ async fn run_job(cluster: &Cluster, job: &JobInfo, space_retry_at: &Cell<Instant
         }
         Err(error) => (Some(format!("stopped: {error}")), JobRequest::Finish { id, error: Some(error.to_string()) }),
     };
-    line.iter().for_each(|line| cluster.backend().log(&format!("{title} {line}")));
+    if let Some(line) = &line {
+        cluster.backend().log(&format!("{title} {line}"));
+    }
     while cluster.job_call(request.clone()).await.is_err_and(|error| error.is_unavailable()) {
         cluster.backend().sleep(POLL_EVERY).await;
     }

@@ -153,8 +153,15 @@ pub fn run_sealer(cluster: Cluster, policy: SealPolicy) -> LocalBoxFuture<'stati
 /// As [`run_sealer`], and reports each round to an observer.
 pub fn run_observed_sealer(cluster: Cluster, policy: SealPolicy, mut observe: Observer) -> LocalBoxFuture<'static, ()> {
     Box::pin(async move {
-        let (seen, due, held, quiet) = Default::default();
-        let mut sealer = Sealer { cluster: cluster.clone(), policy, seen, due, held, quiet, position: None };
+        let mut sealer = Sealer {
+            cluster: cluster.clone(),
+            policy,
+            seen: BTreeMap::new(),
+            due: BTreeMap::new(),
+            held: RoundRobin::default(),
+            quiet: RoundRobin::default(),
+            position: None,
+        };
         loop {
             let begun = cluster.backend().now();
             observe(Round::Begun);

@@ -163,10 +163,16 @@ impl Shared {
     pub(super) fn watch(self: &Rc<Self>, layer: OpenLayer) -> Rc<OpenLayer> {
         let recalled = Rc::downgrade(self);
         let lost = Rc::downgrade(self);
-        layer.lease.on_recall(Box::new(move || recalled.upgrade().iter().for_each(|shared| shared.recalled())));
-        layer
-            .lease
-            .on_lost(Box::new(move || lost.upgrade().iter().for_each(|shared| shared.finish(BlockError::Fenced))));
+        layer.lease.on_recall(Box::new(move || {
+            if let Some(shared) = recalled.upgrade() {
+                shared.recalled();
+            }
+        }));
+        layer.lease.on_lost(Box::new(move || {
+            if let Some(shared) = lost.upgrade() {
+                shared.finish(BlockError::Fenced);
+            }
+        }));
         Rc::new(layer)
     }
 

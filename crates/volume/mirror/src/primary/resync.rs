@@ -129,7 +129,9 @@ impl Mirror {
     /// Lets catch-ups and verifications send this many bytes per second, or any with 0. With none they wait.
     pub fn set_turn(&mut self, now: Instant, rate: Option<u64>) {
         self.pace.is_queued = rate.is_none();
-        rate.into_iter().for_each(|rate| self.pace.throttle.set_rate(now, rate));
+        if let Some(rate) = rate {
+            self.pace.throttle.set_rate(now, rate);
+        }
         self.advance(now);
     }
 
@@ -168,7 +170,9 @@ impl Mirror {
         self.resync.tasks = VecDeque::new();
         // A lock that was not granted yet is released when it is.
         for (id, piece) in std::mem::take(&mut self.resync.pieces) {
-            piece.permit.into_iter().for_each(|permit| self.pace.cancel(permit));
+            if let Some(permit) = piece.permit {
+                self.pace.cancel(permit);
+            }
             if piece.phase != Phase::Locking {
                 self.unlock(id);
             }
@@ -345,7 +349,9 @@ impl Mirror {
     /// A piece is done up to `end`, and has found further work below that.
     fn end_piece(&mut self, id: IoId, end: u64, found: Vec<Task>) {
         let Piece { task, permit, .. } = self.resync.pieces.remove(&id).expect("the caller has seen it");
-        permit.into_iter().for_each(|permit| self.pace.cancel(permit));
+        if let Some(permit) = permit {
+            self.pace.cancel(permit);
+        }
         self.unlock(id);
         let region = task.region;
         let rest = Task { rest: end..task.rest.end, ..task };
@@ -353,7 +359,9 @@ impl Mirror {
             self.resync.tasks.push_front(task);
         }
         if self.resync.begun().all(|task| task.region != region) {
-            self.regions.get_mut(&region).into_iter().for_each(|region| region.is_stale = false);
+            if let Some(region) = self.regions.get_mut(&region) {
+                region.is_stale = false;
+            }
         }
     }
 }
