@@ -7,7 +7,7 @@ use cairn_env::Buf;
 use cairn_env_real::clock::monotonic;
 use cairn_env_real::runtime;
 use cairn_export::packs::record_cipher;
-use cairn_types::{InodeId, VolumeId};
+use cairn_types::{InodeId, Timestamp, VolumeId};
 use cairn_wire::mds::encryption::KeyId;
 use cairn_wire::mds::small_files::{self, Pointer, Question, SmallFileReply, SmallFileRequest};
 use cairn_wire::mds::{LeaseMode, MdsError};
@@ -115,7 +115,7 @@ async fn with_lease(shared: &Rc<Shared>, inode: InodeId, mode: LeaseMode) -> Res
 
 async fn unless_key_is_missing(shared: &Shared, acquired: Acquired) -> Result<Acquired, OpenFailure> {
     let Some(key) = acquired.key else { return Ok(acquired) };
-    let Err(error) = record_cipher(shared.inner.cluster(), key, 0).await else { return Ok(acquired) };
+    let Err(error) = record_cipher(shared.inner.cluster(), key, Timestamp::EPOCH).await else { return Ok(acquired) };
     callback(|done| acquired.volume.release(Box::new(|| done(())))).await;
     Err(match error {
         cairn_export::Error::Mds(MdsError::Refused(reason)) => OpenFailure::NoKey(reason),

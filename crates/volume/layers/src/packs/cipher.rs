@@ -5,22 +5,23 @@
 use crate::{Cluster, Error};
 use cairn_cipher::{UNIT_SIZE, Xts};
 use cairn_env::Buf;
+use cairn_types::Timestamp;
 use cairn_wire::mds::encryption::{Encryption, KeyId};
 use std::rc::Rc;
 
 const SALT_PREFIX: [u8; 8] = *b"CAIRNPK\x01";
 const BLOCK_SIZE: usize = 16;
 
-fn salt(stamp_ns: u64) -> [u8; 16] {
-    [SALT_PREFIX, stamp_ns.to_le_bytes()].concat().try_into().expect("16 bytes")
+fn salt(stamp: Timestamp) -> [u8; 16] {
+    [SALT_PREFIX, stamp.as_nanos().to_le_bytes()].concat().try_into().expect("16 bytes")
 }
 
 /// The cipher of the records with this stamp.
 ///
 /// # Errors
 /// [`Error::Mds`] with the reason when this host does not have the key.
-pub async fn record_cipher(cluster: &Cluster, key: KeyId, stamp_ns: u64) -> Result<Rc<Xts>, Error> {
-    cluster.backend().cipher(Encryption { key, salt: salt(stamp_ns) }).await
+pub async fn record_cipher(cluster: &Cluster, key: KeyId, stamp: Timestamp) -> Result<Rc<Xts>, Error> {
+    cluster.backend().cipher(Encryption { key, salt: salt(stamp) }).await
 }
 
 /// XTS treats each block of 16 bytes by itself, so what fills up the last unit need not be stored.
@@ -80,6 +81,6 @@ mod tests {
         assert_eq!(bytes, FIXTURE);
         assert_eq!(record::decode_header(FIXTURE, pack, 48), Some((InodeId(7), pointer)));
         assert_eq!(&decrypt(&cipher(), &FIXTURE[RECORD_HEADER_SIZE as usize..], 5)[..], b"hello");
-        assert_eq!(&salt(1 << 60), b"CAIRNPK\x01\0\0\0\0\0\0\0\x10");
+        assert_eq!(&salt(Timestamp::from_nanos(1 << 60)), b"CAIRNPK\x01\0\0\0\0\0\0\0\x10");
     }
 }

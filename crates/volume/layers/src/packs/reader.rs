@@ -9,7 +9,7 @@ use cairn_env::Buf;
 use cairn_env::block::BlockError;
 use cairn_stdx::checksum::crc32c;
 use cairn_stdx::planted;
-use cairn_types::{BLOCK_SIZE_U64, Duration, InodeId, VolumeId};
+use cairn_types::{BLOCK_SIZE_U64, Duration, InodeId, Timestamp, VolumeId};
 use cairn_wire::mds::layers::ChainOf;
 use cairn_wire::mds::small_files::{Content, PACK_BIT, Pointer, RECORD_HEADER_SIZE, SmallFileReply, SmallFileRequest};
 use std::cell::RefCell;
@@ -68,7 +68,7 @@ impl PackReader {
     /// [`Error::Mds`] when this host does not have its key.
     pub async fn read(&self, file: InodeId, pointer: Pointer) -> Result<Buf, Error> {
         let Some(key) = pointer.key else { return self.read_body(file, pointer).await };
-        let cipher = cipher::record_cipher(&self.cluster, key, pointer.stamp_ns).await?;
+        let cipher = cipher::record_cipher(&self.cluster, key, Timestamp::from_nanos(pointer.stamp_ns)).await?;
         Ok(cipher::decrypt(&cipher, &self.read_body(file, pointer).await?, pointer.len as usize))
     }
 

@@ -8,7 +8,7 @@ use cairn_env::Buf;
 use cairn_env::block::{BlockError, BlockOp, BlockReply, BlockResult};
 use cairn_stdx::checksum::crc32c;
 use cairn_stdx::planted;
-use cairn_types::{BLOCK_SIZE, BLOCK_SIZE_U64, Duration, InodeId, Reserve, VolumeId};
+use cairn_types::{BLOCK_SIZE, BLOCK_SIZE_U64, Duration, InodeId, Reserve, Timestamp, VolumeId};
 use cairn_wire::mds::encryption::KeyId;
 use cairn_wire::mds::small_files::{Pointer, SmallFileReply, SmallFileRequest, StorageClass, Written};
 use cairn_wire::mds::{LeaseMode, MdsError, MdsRequest};
@@ -47,16 +47,18 @@ impl NewRecord {
     /// [`Error::Mds`] when this host does not have that key.
     pub async fn new(
         cluster: &Cluster,
-        (file, key): (InodeId, Option<KeyId>),
-        stamp_ns: u64,
+        file: InodeId,
+        key: Option<KeyId>,
+        stamp: Timestamp,
         content: Buf,
     ) -> Result<Self, Error> {
         let len = content.len() as u32;
         let body = match key {
-            Some(key) => cipher::encrypt(&*cipher::record_cipher(cluster, key, stamp_ns).await?, key, &content),
+            Some(key) => cipher::encrypt(&*cipher::record_cipher(cluster, key, stamp).await?, key, &content),
             None => content,
         };
-        let pointer = Pointer { pack: VolumeId(0), offset: 0, len, checksum: crc32c(&body), stamp_ns, key };
+        let pointer =
+            Pointer { pack: VolumeId(0), offset: 0, len, checksum: crc32c(&body), stamp_ns: stamp.as_nanos(), key };
         Ok(Self { file, pointer, body })
     }
 

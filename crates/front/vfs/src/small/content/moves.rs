@@ -186,7 +186,7 @@ impl Content {
     /// None for a file that has layers.
     async fn new_record(&self, content: Buf) -> Option<NewRecord> {
         let inner = Some(&self.shared.inner).filter(|_| !self.wants_layers.get())?;
-        NewRecord::new(inner.cluster(), (self.inode, self.key), inner.wall_ns(), content).await.ok()
+        NewRecord::new(inner.cluster(), self.inode, self.key, inner.wall(), content).await.ok()
     }
 
     /// None when no pack takes the buffer.

@@ -299,8 +299,8 @@ impl<'a> FileWriter<'a> {
             return Ok(None);
         }
         let cluster = &self.session.local.cluster;
-        let now_ns = cairn_env_real::clock::wall_ns();
-        let record = NewRecord::new(cluster, (inode, None), now_ns, Buf::copy_from(bytes)).await?;
+        let now = cairn_env_real::clock::wall();
+        let record = NewRecord::new(cluster, inode, None, now, Buf::copy_from(bytes)).await?;
         Ok(Some(self.packs.append(class, record).await.map_err(cairn_export::Error::from)?))
     }
 
