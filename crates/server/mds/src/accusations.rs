@@ -17,9 +17,9 @@ use std::collections::BTreeMap;
 
 /// A check that its client does not continue within this time starts again.
 const CHECK_PAUSE_MAX: Duration = Duration::from_secs(10);
-/// The pause between two requests for successors.
+/// The pause between two proposals to replace unreachable replicas.
 const REPLACE_PAUSE: Duration = Duration::from_secs(2);
-/// A client whose probes are under way asks again after this time.
+/// A client whose probes are in progress asks again after this time.
 const PROBES_WAIT_MS: u32 = 100;
 /// Each waiting client asks once a second.
 const LOG_PAUSE: Duration = Duration::from_secs(10);
@@ -53,7 +53,7 @@ pub(crate) struct Accusations {
     /// Those that are proposed and not yet applied, by their tokens.
     proposed: BTreeMap<u64, Accusation>,
     checks: BTreeMap<Accusation, Progress>,
-    /// When successors were last asked for, for the replicas that have to stay.
+    /// When a replacement was last proposed for the replicas that have to stay.
     replaced: BTreeMap<Accusation, Instant>,
     next_log_line: Instant,
 }
@@ -72,7 +72,7 @@ impl Accusations {
         self.proposed.values().filter(|other| other.volume == volume).map(|other| other.cs).collect()
     }
 
-    /// The index at which the check of `accusation` goes on.
+    /// The index at which the check of `accusation` continues.
     fn resume(&mut self, accusation: Accusation, now: Instant) -> u64 {
         self.checks.retain(|_, progress| now < progress.expires);
         self.checks.remove(&accusation).map_or(0, |progress| progress.next)

@@ -6,7 +6,7 @@ use cairn_wire::mds::small_files::SmallFileRequest;
 use cairn_wire::mds::{MdsError, MdsRequest};
 use std::collections::VecDeque;
 
-/// Callers are told to come again within this time. Chunk servers must stay far from being silent.
+/// The longest retry delay. It must stay far below the heartbeat timeout of chunk servers.
 const RETRY_MAX: Duration = Duration::from_secs(1);
 
 /// The backlog from which a request is refused. None for what keeps sessions, servers and writes alive.
@@ -37,7 +37,7 @@ pub(crate) struct Admission {
     /// Tokens of proposals, ascending, and when they were made.
     pending: VecDeque<(u64, Instant)>,
     /// When the last one that is applied was proposed.
-    flowed: Instant,
+    last_applied_proposal: Instant,
 }
 
 impl Admission {
@@ -47,13 +47,13 @@ impl Admission {
 
     pub fn applied(&mut self, token: u64) {
         while let Some((_, at)) = self.pending.pop_front_if(|(other, _)| *other <= token) {
-            self.flowed = at;
+            self.last_applied_proposal = at;
         }
     }
 
-    /// The log has taken something that was proposed at this time or later.
-    pub fn has_flowed_since(&self, time: Instant) -> bool {
-        self.flowed >= time
+    /// True when an entry that was proposed at `time` or later has been applied.
+    pub fn has_progressed_since(&self, time: Instant) -> bool {
+        self.last_applied_proposal >= time
     }
 
     pub fn backlog(&self, now: Instant) -> Duration {
@@ -107,6 +107,6 @@ mod tests {
         assert_eq!(admission.refusal(at(1500), &requests[0]), Some(MdsError::Busy { retry_after_ms: 700 }));
         admission.applied(5);
         assert_eq!(refused(&admission, 60_000), [0; 6]);
-        assert!(admission.has_flowed_since(at(100)) && !admission.has_flowed_since(at(101)));
+        assert!(admission.has_progressed_since(at(100)) && !admission.has_progressed_since(at(101)));
     }
 }

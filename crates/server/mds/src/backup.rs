@@ -1,8 +1,7 @@
-//! Backups: the state at one index, handed out page by page while commands go on.
+//! Backups: the state at one index, handed out page by page while commands continue.
 //!
-//! The first request has the memtable moved into the durable image; from then on a reader of that image, which later
-//! flushes do not move, gives the pages. One backup at a time, on the leader; it is volatile and simply begun again
-//! when the leader changes.
+//! The first request starts a checkpoint. The pages then come from a snapshot of the durable image. The leader serves
+//! one backup at a time, and the caller starts over if the leader changes.
 
 use crate::base::{ImageReader, Pairs, store};
 use crate::context::Context;
@@ -12,15 +11,14 @@ use cairn_wire::mds::{MdsError, MdsReply};
 
 /// Bytes of pairs in one page.
 const PAGE_BYTES: usize = 256 << 10;
-/// A backup nobody asked about for this long is given up.
+/// A backup whose caller sends no request for this long is abandoned.
 const IDLE_MAX: Duration = Duration::from_secs(10);
 /// The caller asks again.
 const NOT_READY: MdsReply = MdsReply::StatePage { index: 0, term: 0, pairs: Vec::new(), ready: false };
 
-/// The backup under way.
 struct Backup {
     token: u64,
-    /// The image must stand here at least.
+    /// The lowest log index that the image must contain.
     wanted: u64,
     heard: Instant,
     reader: Option<Box<dyn ImageReader>>,
@@ -28,7 +26,7 @@ struct Backup {
     last: Option<(u64, Pairs)>,
 }
 
-/// Backups under way: one at most.
+/// Backups in progress: one at most.
 #[derive(Default)]
 pub(crate) struct Backups(Option<Backup>);
 
@@ -38,12 +36,12 @@ impl Backups {
         self.0.as_ref().is_some_and(|backup| backup.reader.is_none() && index < backup.wanted)
     }
 
-    /// Gives up a backup whose caller has gone.
-    pub fn look(&mut self, now: Instant) {
+    /// Abandons a backup whose caller has gone.
+    pub fn expire(&mut self, now: Instant) {
         self.0.take_if(|backup| now > backup.heard + IDLE_MAX);
     }
 
-    /// A page of the state. The first one, 0, begins; until the image is there the answer is not ready.
+    /// Returns a page of the state. Page 0 starts a backup, and is not ready until the checkpoint has ended.
     pub fn state_page(&mut self, context: &Context<'_>, now: Now, token: u64, page: u64) -> Result<MdsReply, MdsError> {
         if !context.leading {
             return Err(context.not_leader());
@@ -75,7 +73,7 @@ impl Backups {
             Some(pairs) => pairs,
             None if page == next => {
                 let pairs = reader.next_pairs(PAGE_BYTES).map_err(|error| {
-                    if error.damaged { crate::base::give_up(error) } else { MdsError::Refused(error.to_string()) }
+                    if error.damaged { crate::base::abandon_image(error) } else { MdsError::Refused(error.to_string()) }
                 })?;
                 backup.last = Some((page, pairs.clone()));
                 pairs

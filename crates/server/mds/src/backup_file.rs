@@ -1,7 +1,7 @@
 //! The file `cairn metadata backup` writes. Table: `docs/formats/metadata.md`.
 //!
-//! A header, blocks of pairs with a checksum each, and an end that counts the pairs, so that a file that was cut is
-//! known as such.
+//! It has a header, blocks of pairs with a checksum each, and a trailer that counts the pairs, which reveals a
+//! truncated file.
 
 use crate::base::Pairs;
 use cairn_stdx::checksum::crc64;
@@ -34,10 +34,10 @@ pub struct BackupHeader {
     pub wall_ns: Timestamp,
 }
 
-/// A file that is no backup, or a damaged one.
+/// The file is not a backup, or is damaged.
 #[derive(Debug, thiserror::Error)]
 pub enum BackupFileError {
-    /// The system refused, or the file ends too early.
+    /// An I/O error, or the file is truncated.
     #[error("{}", if .0.kind() == io::ErrorKind::UnexpectedEof { "the file is truncated".to_owned() } else { .0.to_string() })]
     Io(#[from] io::Error),
     /// Not what a backup looks like.
@@ -57,7 +57,7 @@ impl<W: Write> BackupWriter<W> {
     /// Begins with the header.
     ///
     /// # Errors
-    /// When the system refuses.
+    /// When the write fails.
     pub fn begin(mut to: W, header: &BackupHeader) -> io::Result<Self> {
         let name = header.name.as_bytes();
         let mut bytes = Vec::with_capacity(HEADER + name.len());
@@ -75,10 +75,10 @@ impl<W: Write> BackupWriter<W> {
         Ok(Self { to, count: 0 })
     }
 
-    /// Adds pairs.
+    /// Appends pairs, in as many blocks as they need.
     ///
     /// # Errors
-    /// When the system refuses.
+    /// When the write fails.
     pub fn pairs(&mut self, pairs: &Pairs) -> io::Result<()> {
         let size = |(key, value): &(Vec<u8>, Vec<u8>)| 8 + key.len() + value.len();
         let mut rest = &pairs[..];
@@ -116,7 +116,7 @@ impl<W: Write> BackupWriter<W> {
     /// Ends the file; returns how many pairs it has.
     ///
     /// # Errors
-    /// When the system refuses.
+    /// When the write fails.
     pub fn end(mut self) -> io::Result<(W, u64)> {
         self.to.write_all(&[0; 8])?;
         self.to.write_all(&self.count.to_le_bytes())?;
@@ -150,7 +150,7 @@ pub fn read(mut from: impl Read) -> Result<(BackupHeader, Pairs), BackupFileErro
         if size > BLOCK_MAX {
             return Err(BackupFileError::Content("a block is too large"));
         }
-        // Read as far as it goes: a size that lies costs no memory.
+        // The buffer grows as data arrives, so a forged size costs no memory.
         let mut body = Vec::new();
         from.by_ref().take(size as u64).read_to_end(&mut body)?;
         if body.len() != size || crc64(&body) != crc {
@@ -168,7 +168,7 @@ fn word(bytes: &[u8], at: usize) -> u64 {
     u64::from_le_bytes(bytes[at..at + 8].try_into().expect("eight bytes"))
 }
 
-/// Reads what a backup says of itself, and nothing behind that.
+/// Reads only the header of a backup.
 ///
 /// # Errors
 /// As [`read`].

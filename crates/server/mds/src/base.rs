@@ -1,10 +1,10 @@
 //! The durable image of the metadata state: what the overlay's memtable is flushed into and what a lagging server
 //! receives.
 //!
-//! The image always stands at one index of the log, its [`ImageMark`]. The state machine reads *active memtable →
-//! frozen memtable → image*; a checkpoint moves the frozen memtable into the image in one transaction, then the log up
-//! to the mark may go. In production the image is a redb file written by a thread of its own; the simulator keeps it in
-//! memory.
+//! The image is the state at one log index, its [`ImageMark`]. The state machine reads the active memtable, the frozen
+//! memtable and the image, in that order. A checkpoint writes the frozen memtable into the image in one transaction,
+//! and the log up to the mark can then be compacted. In production the image is a redb file with a writer thread. The
+//! simulator keeps it in memory.
 
 use cairn_meta::{BaseKv, Meta, Overlay};
 use std::collections::BTreeMap;
@@ -14,10 +14,10 @@ use std::sync::Arc;
 pub type Changes = Arc<BTreeMap<Vec<u8>, Option<Vec<u8>>>>;
 /// Keys and values, ascending.
 pub type Pairs = Vec<(Vec<u8>, Vec<u8>)>;
-/// What is written one after the other: keys with their values; none deletes the key.
+/// Writes, in order. A key without a value is deleted.
 pub type Records = Vec<(Vec<u8>, Option<Vec<u8>>)>;
 
-/// Where in the log an image stands.
+/// The log position of an image.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ImageMark {
     /// Last index contained; 0 for an empty image.
@@ -28,43 +28,42 @@ pub struct ImageMark {
     pub members: Vec<u8>,
 }
 
-/// How much room the disk of an image has.
+/// How much free space the disk of an image has.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Room {
     /// Little is left, or the reserve is in use.
     pub short: bool,
-    /// A write waits: the durable image stands still until there is room.
+    /// A write is stalled until there is free space.
     pub waits: bool,
-    /// Bytes free.
+    /// Free space, in bytes.
     pub free: u64,
 }
 
-/// An image that cannot be read or written. The server stops: its state is the log's and the other servers' now.
+/// The image cannot be read or written. The server stops, and the log and the other servers still have its state.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("metadata image: {what}")]
 pub struct BaseError {
     pub what: String,
-    /// Only room is missing: the image is whole.
+    /// The disk is full, and the image is intact.
     pub no_room: bool,
-    /// What is stored is not what was written: only another image helps.
+    /// The image is corrupt, and must be replaced.
     pub damaged: bool,
 }
 
-/// The image could not be read in the middle of something. It unwinds out of the core, whose state is of no use from
-/// then on; the shell catches it. A damaged image is put aside, and the server starts anew without one.
+/// The panic payload for an image that cannot be read. It unwinds out of the core, which is unusable afterwards, and
+/// the shell catches it. A damaged image is moved aside, and the server restarts without one.
 pub struct ImageDamaged(pub BaseError);
 
-/// Gives the image up.
-pub(crate) fn give_up(error: BaseError) -> ! {
+/// Unwinds to the shell with [`ImageDamaged`].
+pub(crate) fn abandon_image(error: BaseError) -> ! {
     std::panic::resume_unwind(Box::new(ImageDamaged(error)))
 }
 
-/// The durable image. One flush or one installation is under way at a time.
+/// The durable image. One flush or one installation is in progress at a time.
 pub trait Base: BaseKv {
-    /// Where the durable image stands.
     fn mark(&self) -> ImageMark;
 
-    /// Begins to move `changes` into the image, which then stands at `mark`, atomically.
+    /// Starts to write `changes` and `mark` into the image, atomically.
     fn begin_flush(&mut self, mark: ImageMark, changes: Changes);
 
     /// Begins an installation: a new, empty image beside the current one.
@@ -77,7 +76,7 @@ pub trait Base: BaseKv {
     /// `reader` show the new image only from then on.
     fn poll(&mut self) -> Option<Result<(), BaseError>>;
 
-    /// How much room the disk of the image has.
+    /// How much free space the disk of the image has.
     fn room(&self) -> Room;
 
     /// A reader of the durable image as it is now, unmoved by later flushes.
@@ -95,13 +94,12 @@ pub(crate) fn store_mut(meta: &mut Meta) -> &mut Overlay<Box<dyn Base>> {
 
 /// Reads an image from the first key to the last.
 pub trait ImageReader {
-    /// Where the image stands.
     fn mark(&self) -> ImageMark;
 
     /// The next pairs, about `bytes_max` bytes of them; empty at the end.
     fn next_pairs(&mut self, bytes_max: usize) -> Result<Pairs, BaseError>;
 
-    /// Goes on behind this key.
+    /// Continues after this key.
     fn go_on_after(&mut self, key: &[u8]);
 }
 
@@ -123,17 +121,17 @@ struct MemImage {
 }
 
 impl MemBase {
-    /// The same durable content for the next start of the process; what was under way is lost.
+    /// The same durable content for the next start of the process; what was in progress is lost.
     pub fn reopen(&self) -> MemBase {
         MemBase { durable: self.durable.clone(), room: self.room.clone(), ..MemBase::default() }
     }
 
-    /// Its content is gone.
+    /// Erases the image, as a failed disk would.
     pub fn lose(&self) {
         *self.durable.borrow_mut() = MemImage::default();
     }
 
-    /// How much room its "disk" has from now on. While writes wait, no flush and no installation ends.
+    /// How much free space its "disk" has from now on. While writes wait, no flush and no installation ends.
     pub fn set_room(&self, room: Room) {
         self.room.set(room);
     }

@@ -18,36 +18,36 @@ use cairn_wire::mds::{Call, ClusterHealth, CsOrder, CsProfile, MdsError, MdsRepl
 use cairn_wire::{Effects, FrameKind, LinkId, Now};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-/// Calls under way at most, over all links; beyond it a caller is told to come again.
+/// Most calls in progress, over all links. Further callers are told to retry.
 const CALLS_MAX: usize = 65_536;
 
 type Answer = Result<MdsReply, MdsError>;
 
 /// Where an answer goes.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Asked {
+pub(crate) struct ReplyTo {
     pub link: LinkId,
     pub id: u64,
 }
 
-/// Calls under way and the links they came by.
+/// Calls in progress and the links they came by.
 #[derive(Default)]
 pub(crate) struct Calls {
     token: u64,
-    writes: FixedMap<u64, Asked>,
-    reads: FixedMap<u64, (Asked, Call)>,
-    /// Metadata servers that spoke and are not in the state, with their links: whether that is so is a read, too.
-    strangers: BTreeMap<u64, (MdsId, LinkId)>,
+    writes: FixedMap<u64, ReplyTo>,
+    reads: FixedMap<u64, (ReplyTo, Call)>,
+    /// Metadata servers that sent a message but are not registered, by the token of the read that will confirm that.
+    unknown_peers: BTreeMap<u64, (MdsId, LinkId)>,
     /// Reads whose index is known, until it is applied.
     ready: VecDeque<(u64, u64)>,
     /// Removals of metadata servers that are about to be refused, each with the log index that must be applied first.
-    removals: VecDeque<(u64, MdsId, Asked, Call)>,
+    removals: VecDeque<(u64, MdsId, ReplyTo, Call)>,
     peers: BTreeMap<LinkId, (NodeId, Level)>,
     sessions: BTreeMap<ClientId, LinkId>,
     servers: BTreeMap<CsId, LinkId>,
     /// The inverse of `servers`.
     server_links: BTreeMap<LinkId, CsId>,
-    /// Who has asked to register over a link. It may yet be turned away.
+    /// The chunk server that has asked to register over each link. It may still be rejected.
     joining: BTreeMap<LinkId, CsId>,
 }
 
@@ -70,23 +70,23 @@ impl Calls {
         self.peers.get(&link).map(|(_, level)| *level)
     }
 
-    /// The link a session spoke over last.
+    /// The link that a session used last.
     pub fn session_link(&self, client: ClientId) -> Option<LinkId> {
         self.sessions.get(&client).copied()
     }
 
     /// Why a proof of death is not believed. It may come from a clone of the holder's machine.
-    fn disproof(&self, request: &MdsRequest) -> Option<String> {
+    fn refuse_death_report(&self, request: &MdsRequest) -> Option<String> {
         let MdsRequest::SessionDead { client, .. } = request else { return None };
         self.session_link(*client).map(|_| format!("session {client} is still connected"))
     }
 
-    /// The link a chunk server spoke over last.
+    /// The link that a chunk server used last.
     pub fn server_link(&self, cs: CsId) -> Option<LinkId> {
         self.servers.get(&cs).copied()
     }
 
-    /// True for a link that no session and no chunk server speaks over.
+    /// True for a link that no session and no chunk server uses.
     pub fn is_unused(&self, link: LinkId) -> bool {
         !self.server_links.contains_key(&link) && !self.sessions.values().any(|other| *other == link)
     }
@@ -96,7 +96,7 @@ impl Calls {
         self.peers.remove(&link);
     }
 
-    /// Forgets a link; gives the chunk server that spoke over it.
+    /// Forgets a link, and returns the chunk server that used it.
     pub fn forget_link(&mut self, link: LinkId) -> Option<CsId> {
         self.peers.remove(&link);
         self.joining.remove(&link);
@@ -124,21 +124,22 @@ impl Calls {
 
     /// The chunk servers that wait for an answer, and so send no heartbeat.
     pub fn waiting_servers(&self) -> BTreeSet<CsId> {
-        let asked = self.writes.values().chain(self.reads.values().map(|(asked, _)| asked));
-        let of = |asked: &Asked| self.server_links.get(&asked.link).or(self.joining.get(&asked.link)).copied();
-        asked.filter_map(of).collect()
+        let reply_to = self.writes.values().chain(self.reads.values().map(|(reply_to, _)| reply_to));
+        let of =
+            |reply_to: &ReplyTo| self.server_links.get(&reply_to.link).or(self.joining.get(&reply_to.link)).copied();
+        reply_to.filter_map(of).collect()
     }
 
-    pub fn answer(&mut self, token: u64, answer: &Answer, effects: &mut Effects) -> Option<Asked> {
-        let asked = self.writes.remove(&token)?;
+    pub fn answer(&mut self, token: u64, answer: &Answer, effects: &mut Effects) -> Option<ReplyTo> {
+        let reply_to = self.writes.remove(&token)?;
         if let Ok(MdsReply::Session { client, .. }) = answer {
-            self.bind_session(*client, asked.link);
+            self.bind_session(*client, reply_to.link);
         }
         if let Ok(MdsReply::CsRegistered { cs, .. }) = answer {
-            self.bind_server(*cs, asked.link);
+            self.bind_server(*cs, reply_to.link);
         }
-        send_answer(asked, answer, effects);
-        Some(asked)
+        send_answer(reply_to, answer, effects);
+        Some(reply_to)
     }
 
     /// True when a read could be answered with this much applied.
@@ -147,14 +148,14 @@ impl Calls {
     }
 
     pub fn drop_read(&mut self, token: u64, error: &MdsError, effects: &mut Effects) {
-        self.strangers.remove(&token);
-        if let Some((asked, _)) = self.reads.remove(&token) {
-            send_answer(asked, &Err(error.clone()), effects);
+        self.unknown_peers.remove(&token);
+        if let Some((reply_to, _)) = self.reads.remove(&token) {
+            send_answer(reply_to, &Err(error.clone()), effects);
         }
     }
 
-    /// Proposals of a leader that no longer leads: each will come back as committed or dropped, nothing to do for
-    /// those; pushes have no addressee any more.
+    /// Closes the links of sessions and chunk servers. Pending proposals need nothing, because consensus reports each
+    /// as committed or dropped.
     pub fn lost_leadership(&mut self, effects: &mut Effects) {
         // Sessions follow the leader: closing their links makes them look for it at once.
         for (_, link) in std::mem::take(&mut self.sessions) {
@@ -189,16 +190,16 @@ impl Calls {
         }
     }
 
-    pub fn strangers(&self) -> impl Iterator<Item = MdsId> {
-        self.strangers.values().map(|(mds, _)| *mds)
+    pub fn unknown_peers(&self) -> impl Iterator<Item = MdsId> {
+        self.unknown_peers.values().map(|(mds, _)| *mds)
     }
 
-    pub fn add_stranger(&mut self, token: u64, mds: MdsId, link: LinkId) {
-        self.strangers.insert(token, (mds, link));
+    pub fn add_unknown_peer(&mut self, token: u64, mds: MdsId, link: LinkId) {
+        self.unknown_peers.insert(token, (mds, link));
     }
 
-    pub fn take_stranger(&mut self, token: u64) -> Option<(MdsId, LinkId)> {
-        self.strangers.remove(&token)
+    pub fn take_unknown_peer(&mut self, token: u64) -> Option<(MdsId, LinkId)> {
+        self.unknown_peers.remove(&token)
     }
 
     pub fn has_issued(&self, token: u64) -> bool {
@@ -211,36 +212,35 @@ impl Calls {
     }
 }
 
-pub(crate) fn send_answer(asked: Asked, answer: &Answer, effects: &mut Effects) {
-    effects.send(asked.link, FrameKind::MdsReply, asked.id, cairn_wire::encode(answer));
+pub(crate) fn send_answer(reply_to: ReplyTo, answer: &Answer, effects: &mut Effects) {
+    effects.send(reply_to.link, FrameKind::MdsReply, reply_to.id, cairn_wire::encode(answer));
 }
 
 impl MdsCore {
-    /// A call arrived.
     pub(crate) fn call(&mut self, now: Now, link: LinkId, id: u64, bytes: &[u8], effects: &mut Effects) {
-        let asked = Asked { link, id };
+        let reply_to = ReplyTo { link, id };
         let call: Call = match cairn_wire::decode("call", bytes) {
             Ok(call) => call,
             Err(error) => {
                 effects.log.push(format!("link {link:?}: {error}"));
-                send_answer(asked, &Err(MdsError::Invalid(error.to_string())), effects);
+                send_answer(reply_to, &Err(MdsError::Invalid(error.to_string())), effects);
                 return;
             }
         };
         self.note_caller(now, link, &call);
-        // Before all that refuses: whoever reports expects no answer, and would close its only link to this server.
+        // Reports come before any refusal. Their sender expects no reply, and would close its only link to this server.
         if let MdsRequest::MdsReport { mds, short, free, state_wanted, stopping, repository } = call.request {
             let report = crate::free_space::Report { heard: now.mono, short, free, state_wanted, stopping, repository };
-            return self.free_space.room_reported(&mut context!(self), &mut self.images, link, mds, report, effects);
+            return self.free_space.handle_report(&mut context!(self), &mut self.images, link, mds, report, effects);
         }
         if let (Some(NodeId::Mds(mds)), MdsRequest::Clock(ClockRequest::Tell)) = (self.calls.peer(link), &call.request)
         {
-            return self.clocks.told(mds, Timestamp::from_nanos(call.wall_ns), now.mono);
+            return self.clocks.note_member(mds, Timestamp::from_nanos(call.wall_ns), now.mono);
         }
         if self.config.level >= network::LEVEL
             && let MdsRequest::Network(request) = call.request
         {
-            return self.network_call(now, asked, request, effects);
+            return self.network_call(now, reply_to, request, effects);
         }
         if matches!(self.calls.peer(link), Some(NodeId::Mds(_)))
             && let MdsRequest::Service(ServiceRequest::Report { source, body }) = call.request
@@ -261,19 +261,19 @@ impl MdsCore {
         assert!(call_count <= CALLS_MAX, "{call_count} calls are under way");
         if call_count + waiting >= CALLS_MAX {
             let error = MdsError::Unavailable("too many calls are in progress".to_owned());
-            return send_answer(asked, &Err(error), effects);
+            return send_answer(reply_to, &Err(error), effects);
         }
         if let Some(refused) = self.level_gate().refuse_level(link, &call.request) {
-            return send_answer(asked, &Err(refused), effects);
+            return send_answer(reply_to, &Err(refused), effects);
         }
         // Earlier releases do not know the answer.
         if let Some(busy) = self.admission.refusal(now.mono, &call.request)
             && self.calls.level(link) >= Some(Level::BRAKES)
         {
             self.refused += 1;
-            return send_answer(asked, &Err(busy), effects);
+            return send_answer(reply_to, &Err(busy), effects);
         }
-        self.admit_call(now, asked, call, effects);
+        self.admit_call(now, reply_to, call, effects);
     }
 
     /// A call is a sign of life as soon as it arrives, however long its answer takes.
@@ -305,14 +305,14 @@ impl MdsCore {
     }
 
     /// Carries out a call that no directory lease holds back.
-    pub(crate) fn start_call(&mut self, now: Now, asked: Asked, call: Call, effects: &mut Effects) {
+    pub(crate) fn start_call(&mut self, now: Now, reply_to: ReplyTo, call: Call, effects: &mut Effects) {
         match &call.request {
-            MdsRequest::Levels => send_answer(asked, &self.levels(call.session), effects),
-            MdsRequest::MdsStatus => send_answer(asked, &Ok(self.own_status()), effects),
-            &MdsRequest::Probe { addr } => self.probes.probe(&mut self.group, now, asked, addr, effects),
+            MdsRequest::Levels => send_answer(reply_to, &self.levels(call.session), effects),
+            MdsRequest::MdsStatus => send_answer(reply_to, &Ok(self.own_status()), effects),
+            &MdsRequest::Probe { addr } => self.probes.probe(&mut self.group, now, reply_to, addr, effects),
             &MdsRequest::StatePage { token, page } => {
                 let answer = self.backups.state_page(&context!(self), now, token, page);
-                send_answer(asked, &answer, effects);
+                send_answer(reply_to, &answer, effects);
             }
             MdsRequest::Service(
                 ServiceRequest::Changes { .. }
@@ -323,13 +323,15 @@ impl MdsCore {
             | MdsRequest::Replicas(_)
             | MdsRequest::SessionContest { .. }
             | MdsRequest::Clock(ClockRequest::Status | ClockRequest::Tell)
-            | MdsRequest::CsDurable { .. } => self.leader_call(now, asked, call, effects),
-            MdsRequest::SessionRenew if !self.leading => send_answer(asked, &Err(context!(self).not_leader()), effects),
-            MdsRequest::CsHeartbeat { .. } if self.leading => self.heartbeat(now, asked, call, effects),
+            | MdsRequest::CsDurable { .. } => self.leader_call(now, reply_to, call, effects),
+            MdsRequest::SessionRenew if !self.leading => {
+                send_answer(reply_to, &Err(context!(self).not_leader()), effects)
+            }
+            MdsRequest::CsHeartbeat { .. } if self.leading => self.heartbeat(now, reply_to, call, effects),
             request if request.is_read() && self.state_lost => {
                 let error =
                     MdsError::Unavailable("this metadata server is waiting for a copy of the metadata".to_owned());
-                send_answer(asked, &Err(error), effects);
+                send_answer(reply_to, &Err(error), effects);
             }
             // A leader that was frozen may have a successor, and that one may have given the leases to others: a
             // renewal, like a read, is answered once a majority has confirmed who leads.
@@ -339,16 +341,16 @@ impl MdsCore {
                     || self.repeated_join(request).is_some() =>
             {
                 let token = self.calls.next_token();
-                self.calls.reads.insert(token, (asked, call));
+                self.calls.reads.insert(token, (reply_to, call));
                 if let Err(error) = self.consensus.read_index(token, &mut self.out) {
                     self.calls.drop_read(token, &MdsError::Unavailable(error.to_string()), effects);
                 }
             }
             &MdsRequest::MdsRemove { mds } if self.leading && self.would_lose_majority(mds).is_some() => {
-                self.calls.removals.push_back((self.consensus.status().last, mds, asked, call));
+                self.calls.removals.push_back((self.consensus.status().last, mds, reply_to, call));
                 self.decide_removals(now, effects);
             }
-            _ => self.propose_call(now, asked, call, effects),
+            _ => self.propose_call(now, reply_to, call, effects),
         }
     }
 
@@ -358,8 +360,9 @@ impl MdsCore {
         self.meta.repeated_join(server, lineage).filter(|_| self.leading && self.meta.level() >= Level::COMPARISON)
     }
 
-    /// The leader takes these in its memory. They need no read index: a stale answer is only a late one.
-    fn leader_call(&mut self, now: Now, asked: Asked, call: Call, effects: &mut Effects) {
+    /// Handles the calls that use only the leader's memory. They need no read index, because a stale answer is
+    /// harmless.
+    fn leader_call(&mut self, now: Now, reply_to: ReplyTo, call: Call, effects: &mut Effects) {
         let answer = match call.request {
             _ if !self.leading => Err(context!(self).not_leader()),
             ref request if let Some(why) = self.level_gate().needs_finalize(request) => Err(MdsError::Refused(why)),
@@ -372,15 +375,15 @@ impl MdsCore {
                 Ok(MdsReply::Done)
             }
             MdsRequest::Clock(_) => Ok(MdsReply::Clocks(self.clocks.clock_status(&context!(self), &self.network, now))),
-            MdsRequest::Replicas(_) => return self.compare(now, asked, call, effects),
+            MdsRequest::Replicas(_) => return self.compare(now, reply_to, call, effects),
             MdsRequest::CsDurable { cs, boot, durable } => {
-                return self.marks.queue_mark(&self.meta, asked, (cs, boot, durable), effects);
+                return self.marks.queue_mark(&self.meta, reply_to, (cs, boot, durable), effects);
             }
             MdsRequest::Service(ServiceRequest::Changes { after }) => {
-                return self.feed.subscribe(now.mono, asked, after, None, self.log_bounds(), effects);
+                return self.feed.subscribe(now.mono, reply_to, after, None, self.log_bounds(), effects);
             }
             MdsRequest::Service(ServiceRequest::Watch { after, filter }) => {
-                return self.feed.subscribe(now.mono, asked, Some(after), Some(filter), self.log_bounds(), effects);
+                return self.feed.subscribe(now.mono, reply_to, Some(after), Some(filter), self.log_bounds(), effects);
             }
             MdsRequest::Service(ServiceRequest::Report { source, body }) => {
                 self.reports.put(now.mono, self.consensus.status().term, source, body).map(|()| MdsReply::Done)
@@ -390,23 +393,23 @@ impl MdsCore {
             }
             _ => unreachable!("only unlogged requests come here"),
         };
-        send_answer(asked, &answer, effects);
+        send_answer(reply_to, &answer, effects);
     }
 
     /// Refuses removals that would cost the majority. A refusal tells the operator that the server stays, but the call
     /// may be a retry whose first attempt is already in the log. So it waits until that part of the log is applied.
     fn decide_removals(&mut self, now: Now, effects: &mut Effects) {
-        while let Some((_, mds, asked, call)) =
+        while let Some((_, mds, reply_to, call)) =
             self.calls.removals.pop_front_if(|(index, ..)| *index <= self.applied || !self.leading)
         {
             match self.would_lose_majority(mds).filter(|_| self.leading) {
-                Some(why) => send_answer(asked, &Err(MdsError::Refused(why)), effects),
-                None => self.propose_call(now, asked, call, effects),
+                Some(why) => send_answer(reply_to, &Err(MdsError::Refused(why)), effects),
+                None => self.propose_call(now, reply_to, call, effects),
             }
         }
     }
 
-    /// Why the metadata servers that would remain without one of them could not go on, if so: too few of them answer.
+    /// The reason to refuse a removal, if too few of the remaining voters are reachable for a quorum.
     fn would_lose_majority(&self, leaves: MdsId) -> Option<String> {
         let leaving: Vec<MdsId> = self.meta.members_leaving().collect();
         // The removal was accepted earlier, or there is nothing to remove: the state machine has the answer.
@@ -416,12 +419,12 @@ impl MdsCore {
         let status = self.consensus.status();
         let stay = |id: &MdsId| *id != leaves && !leaving.contains(id);
         let rest: Vec<MdsId> = status.members.voters.keys().copied().filter(stay).collect();
-        let unheard = self.silent_peers();
+        let unheard = self.unreachable_peers();
         let is_silent = |id: &MdsId| *id != self.config.id && (unheard.contains(id) || !self.group.reaches(*id));
         let silent: Vec<MdsId> = rest.iter().copied().filter(is_silent).collect();
         let answer = rest.len() - silent.len();
         let majority = rest.len() / 2 + 1;
-        // The last one that votes is refused by the state itself.
+        // The state machine refuses to remove the last voter.
         if rest.is_empty() || answer >= majority {
             return None;
         }
@@ -434,21 +437,22 @@ impl MdsCore {
         ))
     }
 
-    pub(crate) fn propose_call(&mut self, now: Now, asked: Asked, call: Call, effects: &mut Effects) {
+    pub(crate) fn propose_call(&mut self, now: Now, reply_to: ReplyTo, call: Call, effects: &mut Effects) {
         if self.applying.is_catching_up() {
             return send_answer(
-                asked,
+                reply_to,
                 &Err(MdsError::Unavailable("the new leader is catching up".to_owned())),
                 effects,
             );
         }
         let session = call.session;
-        self.calls.bind_session(session, asked.link);
-        let refusal = || self.level_gate().refuse_to_log(&call.request).or_else(|| self.calls.disproof(&call.request));
+        self.calls.bind_session(session, reply_to.link);
+        let refusal =
+            || self.level_gate().refuse_to_log(&call.request).or_else(|| self.calls.refuse_death_report(&call.request));
         if let Some(why) = self.leading.then(refusal).flatten() {
             let refusal = Err(MdsError::Refused(why));
-            self.directory_leases.end(now.mono, asked, &refusal);
-            return send_answer(asked, &refusal, effects);
+            self.directory_leases.end(now.mono, reply_to, &refusal);
+            return send_answer(reply_to, &refusal, effects);
         }
         let accusation = Accusation::of(&call.request);
         if let Some(answer) = self.accusations.hold_accusation(
@@ -462,14 +466,14 @@ impl MdsCore {
             if let Some(accusation) = &accusation {
                 self.liveness.missed_server(accusation.cs);
             }
-            self.directory_leases.end(now.mono, asked, &answer);
-            return send_answer(asked, &answer, effects);
+            self.directory_leases.end(now.mono, reply_to, &answer);
+            return send_answer(reply_to, &answer, effects);
         }
         let token = self.calls.next_token();
         let command = Command::Call { call, wall_ns: now.wall() };
-        self.calls.writes.insert(token, asked);
+        self.calls.writes.insert(token, reply_to);
         let error = match self.consensus.propose(token, command.encode()) {
-            // Only a leader looks after what it has heard.
+            // Only a leader tracks sessions and servers, and a successful proposal shows that this is one.
             Ok(()) => {
                 self.admission.proposed(token, now.mono);
                 if let Some(accusation) = accusation {
@@ -491,17 +495,17 @@ impl MdsCore {
     pub(crate) fn answer_call(&mut self, now: Now, token: u64, answer: &Answer, effects: &mut Effects) {
         self.liveness.proposal_ended(token);
         self.accusations.answered(token);
-        if let Some(asked) = self.calls.answer(token, answer, effects) {
+        if let Some(reply_to) = self.calls.answer(token, answer, effects) {
             // Its silence counts from now: it could not send a heartbeat while it waited.
-            self.hear_server_at(now, asked.link);
-            self.directory_leases.end(now.mono, asked, answer);
+            self.hear_server_at(now, reply_to.link);
+            self.directory_leases.end(now.mono, reply_to, answer);
         }
     }
 
     /// A majority has confirmed who leads. A renewal need not wait until `index` is applied, if this leader has applied
     /// all of the earlier terms: in its own, leases pass on only after the end of their session is applied.
     pub(crate) fn read_ready(&mut self, now: Now, token: u64, index: u64, effects: &mut Effects) {
-        let is_renewal = |(_, call): &(Asked, Call)| {
+        let is_renewal = |(_, call): &(ReplyTo, Call)| {
             call.request == MdsRequest::SessionRenew
                 && self.meta.session_alive(call.session)
                 && !self.leader_tasks.is_expiring(call.session)
@@ -509,9 +513,9 @@ impl MdsCore {
         if index > self.applied
             && self.calls.reads.get(&token).is_some_and(is_renewal)
             && self.applying.term() == self.consensus.status().term
-            && let Some((asked, call)) = self.calls.reads.remove(&token)
+            && let Some((reply_to, call)) = self.calls.reads.remove(&token)
         {
-            return send_answer(asked, &self.renew(now, asked.link, call.session), effects);
+            return send_answer(reply_to, &self.renew(now, reply_to.link, call.session), effects);
         }
         self.calls.ready.push_back((token, index));
     }
@@ -528,20 +532,20 @@ impl MdsCore {
         Ok(MdsReply::Done)
     }
 
-    /// A heartbeat enters the log only when it says something that must last.
-    fn heartbeat(&mut self, now: Now, asked: Asked, call: Call, effects: &mut Effects) {
+    /// A heartbeat enters the log only when it has something that must be durable.
+    fn heartbeat(&mut self, now: Now, reply_to: ReplyTo, call: Call, effects: &mut Effects) {
         let MdsRequest::CsHeartbeat { cs, boot, stats, done, damaged, failed } = &call.request else {
             unreachable!("only heartbeats come here")
         };
-        self.calls.bind_server(*cs, asked.link);
+        self.calls.bind_server(*cs, reply_to.link);
         if let Some(logged) = self.meta.logged_stats(*cs, *boot).filter(|_| self.meta.level() >= Level::COMPARISON) {
             self.liveness.resume_server(*cs, *boot, logged, now.mono);
         }
         let lasting = !done.is_empty() || !damaged.is_empty() || failed.is_some() || !context!(self).is_active(*cs);
-        // One that was started from another copy of its store meanwhile is told so by the state.
+        // The state machine rejects a process whose server was started from another copy of its store.
         let lasting = lasting || !self.meta.is_of_last_start(*cs, *boot);
         if self.liveness.heard_server(*cs, *boot, stats, lasting, now.mono) {
-            return self.propose_call(now, asked, call, effects);
+            return self.propose_call(now, reply_to, call, effects);
         }
         let mut orders = self.meta.orders_for(*cs, ORDERS_MAX);
         // Told every time: the server keeps no parameters, and it may have started a moment ago.
@@ -550,8 +554,8 @@ impl MdsCore {
         if self.meta.level() > Level::FIRST {
             orders.push(CsOrder::Level(self.meta.level()));
         }
-        orders.extend(self.leader_tasks.fence_orders(&self.meta, asked.link, *cs));
-        send_answer(asked, &Ok(MdsReply::Orders(orders)), effects);
+        orders.extend(self.leader_tasks.fence_orders(&self.meta, reply_to.link, *cs));
+        send_answer(reply_to, &Ok(MdsReply::Orders(orders)), effects);
     }
 
     /// Answers the reads whose index has been applied.
@@ -562,17 +566,17 @@ impl MdsCore {
                 return;
             }
             self.calls.ready.pop_front();
-            self.answer_stranger(token, effects);
-            if let Some((asked, call)) = self.calls.reads.remove(&token) {
+            self.answer_unknown_peer(token, effects);
+            if let Some((reply_to, call)) = self.calls.reads.remove(&token) {
                 let answer = match call.request {
-                    MdsRequest::SessionRenew => self.renew(now, asked.link, call.session),
+                    MdsRequest::SessionRenew => self.renew(now, reply_to.link, call.session),
                     MdsRequest::CsJoin { .. } => match self.repeated_join(&call.request) {
                         Some(reply @ MdsReply::CsRegistered { cs, .. }) => {
-                            self.calls.bind_server(cs, asked.link);
+                            self.calls.bind_server(cs, reply_to.link);
                             Ok(reply)
                         }
                         _ => {
-                            self.propose_call(now, asked, call, effects);
+                            self.propose_call(now, reply_to, call, effects);
                             continue;
                         }
                     },
@@ -589,28 +593,34 @@ impl MdsCore {
                             _ => 0,
                         };
                         self.applying.count_read(store(&self.meta).operations() - before + listed as u64);
-                        self.directory_leases.add_lease_to_answer(&mut context!(self), now, asked, &call, &mut answer);
+                        self.directory_leases.add_lease_to_answer(
+                            &mut context!(self),
+                            now,
+                            reply_to,
+                            &call,
+                            &mut answer,
+                        );
                         self.add_volatile(now, &mut answer);
                         if *request == MdsRequest::StatFs && self.meta.may_have_quota_limits() {
                             let news = cairn_wire::encode(&Push::Quota(QuotaNews::InUse));
-                            effects.send(asked.link, FrameKind::MdsPush, 0, news);
+                            effects.send(reply_to.link, FrameKind::MdsPush, 0, news);
                         }
                         answer
                     }
                 };
-                self.hear_server_at(now, asked.link);
-                send_answer(asked, &answer, effects);
+                self.hear_server_at(now, reply_to.link);
+                send_answer(reply_to, &answer, effects);
             }
         }
     }
 
-    /// Adds to an answer what only this server knows: who leads, figures of the last heartbeats.
+    /// Adds to an answer what only this server knows: who leads, statistics of the last heartbeats.
     fn add_volatile(&self, now: Now, answer: &mut Answer) {
         let leader = self.consensus.status().leader;
         match answer {
             Ok(MdsReply::Stat(stat)) => {
                 stat.leader = leader;
-                stat.mds_silent = self.silent_peers();
+                stat.mds_silent = self.unreachable_peers();
                 let has_trouble =
                     !stat.mds_silent.is_empty() || (self.leading && self.network.has_network_trouble(now.mono));
                 if has_trouble && stat.health == ClusterHealth::Healthy {
@@ -620,15 +630,15 @@ impl MdsCore {
                 if awaits && stat.health != ClusterHealth::Failed {
                     stat.health = ClusterHealth::Unknown;
                 }
-                self.liveness.freshen(&mut stat.cs);
+                self.liveness.overlay_stats(&mut stat.cs);
             }
-            Ok(MdsReply::Topology { cs, .. }) => self.liveness.freshen(cs),
+            Ok(MdsReply::Topology { cs, .. }) => self.liveness.overlay_stats(cs),
             _ => {}
         }
     }
 
-    /// Metadata servers that have not answered this leader lately; a follower cannot tell.
-    fn silent_peers(&self) -> Vec<MdsId> {
+    /// Metadata servers that have not answered this leader recently; a follower cannot tell.
+    fn unreachable_peers(&self) -> Vec<MdsId> {
         let peers = self.consensus.status().peers;
         peers
             .iter()
@@ -656,7 +666,7 @@ impl MdsCore {
             self.consensus.link_lost(peer);
         }
         if self.group.forget_wrong_move(link) {
-            self.group.refresh_group(&self.meta);
+            self.group.refresh(&self.meta);
         }
         self.group.link_down(link, now.mono);
         for (client, _) in self.calls.sessions.iter().filter(|(_, other)| self.leading && **other == link) {

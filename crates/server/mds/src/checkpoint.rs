@@ -1,4 +1,4 @@
-//! Checkpoints: the memtable moves into the durable image, then the log before it may go.
+//! Checkpoints write the memtable into the durable image, so that the log can be compacted.
 
 use crate::base::{Base, Changes, ImageMark, store, store_mut};
 use crate::core::MdsCore;
@@ -12,30 +12,30 @@ use std::sync::Arc;
 /// Entries kept in the log behind the image, so that a server that was away for a moment needs no whole image.
 const LOG_TAIL_ENTRIES: u64 = 4096;
 
-/// Share of the largest log up to which it is kept for servers that catch up.
+/// The log is kept for lagging servers until it is this full.
 const CATCH_UP_SHARE: f64 = 0.75;
-/// Share of the largest log that starts a checkpoint.
+/// A checkpoint starts when the log is this full.
 const FULL_SHARE: f64 = 0.5;
-/// The same while a state is sent: its receiver needs the log since the last checkpoint, and has until
-/// [`CATCH_UP_SHARE`] to come for it.
+/// The same while an image is being sent. Its receiver needs the log since the last checkpoint, which is kept up to
+/// [`CATCH_UP_SHARE`].
 const SENDING_SHARE: f64 = 0.25;
 
-/// Memtable size that starts a checkpoint where room is short: small ones find it in what earlier ones left free.
-const SHORT_OF_ROOM_BYTES: usize = 256 << 10;
+/// The memtable size that starts a checkpoint on a nearly full disk. Small checkpoints fit into the pages that earlier
+/// ones freed.
+const LOW_SPACE_BYTES: usize = 256 << 10;
 
 /// Work that starts a checkpoint, since a restart has to repeat it: a few seconds.
 const REPLAY_EFFORT_MAX: u64 = 4_000_000;
 
-/// The checkpoint under way.
+/// The checkpoint in progress.
 #[derive(Default)]
 pub(crate) struct Checkpoint {
     flushing: Option<Flushing>,
 }
 
-/// What moves the image on.
+/// A flush that advances the image from one log index to another.
 pub(crate) struct Flushing {
     pub from: u64,
-    /// Where it will stand.
     pub to: u64,
     /// All that changed between the two.
     pub changes: Changes,
@@ -64,8 +64,8 @@ impl ImageMark {
     }
 }
 
-/// The entry after which a server needs the log: it is sent a state image, or has just got one, or it answers and
-/// lags behind. Entries the log no longer has are not counted.
+/// The lowest index after which a follower needs the log, because it receives an image, has just got one, or lags.
+/// Followers that need compacted entries are ignored.
 fn needed_after(images: &Images, status: &Status) -> Option<u64> {
     let needed = |peer: &PeerStatus| match images.sent_to(peer.id) {
         Some(image) if image > peer.matched => Some(image),
@@ -83,12 +83,12 @@ impl Checkpoint {
 
 impl MdsCore {
     /// Ends a checkpoint that has become durable; begins one when the memtable or the log has grown enough.
-    pub(crate) fn look_at_checkpoint(&mut self, effects: &mut Effects) {
+    pub(crate) fn poll_checkpoint(&mut self, effects: &mut Effects) {
         if self.checkpoint.flushing.is_some() {
             match store_mut(&mut self.meta).base_mut().poll() {
                 None => return,
                 Some(Ok(())) => self.checkpoint_ended(),
-                Some(Err(error)) if error.damaged => crate::base::give_up(error),
+                Some(Err(error)) if error.damaged => crate::base::abandon_image(error),
                 Some(Err(error)) => {
                     effects.fatal = Some(format!("{error}; this server cannot save its state and is stopping"));
                     return;
@@ -101,7 +101,7 @@ impl MdsCore {
         let status = self.consensus.status();
         let index = store(&self.meta).base().mark().index;
         let share = if needed_after(&self.images, &status).is_some_and(|needed| needed < index) {
-            // What is kept for a server that catches up is not given up before it has to be.
+            // Keep the log for a lagging server as long as possible.
             CATCH_UP_SHARE
         } else if self.images.sends() {
             SENDING_SHARE
@@ -110,14 +110,14 @@ impl MdsCore {
         };
         let log_full = status.live_bytes as f64 > self.config.log.leader_live_max() as f64 * share;
         if log_full {
-            // What the image contains goes at once, so that there is room for what is logged while it is written. After
-            // a start, or the installation of an image, there may be nothing else in the log, and nothing to write.
+            // Compact up to the present image first, to make space for what is logged during the checkpoint. After a
+            // start or an installation, that may be the whole log, and no checkpoint is needed.
             self.consensus.compact(index);
         }
         let wanted = self.backups.wants_checkpoint(index) || self.images.wants_checkpoint(index);
         let short = store(&self.meta).base().room().short;
-        let bytes_max = self.config.checkpoint_bytes.min(if short { SHORT_OF_ROOM_BYTES } else { usize::MAX });
-        // Calls that were refused, and more that changes nothing in the memtable, take room in the log like any other.
+        let bytes_max = self.config.checkpoint_bytes.min(if short { LOW_SPACE_BYTES } else { usize::MAX });
+        // Entries that leave the memtable unchanged, such as refused calls, fill the log too.
         let log_full = log_full && self.applied > index;
         // All servers apply the same entries, and should not all write their images at the same moment.
         let eighths = 8 - self.config.id.0 % 3;
@@ -133,11 +133,11 @@ impl MdsCore {
         self.checkpoint.flushing = Some(Flushing { from: index, to: meta.index, changes });
     }
 
-    /// The image stands further on: so do those that are on their way to others, and the log before may go.
+    /// Switches the running transfers to the new image, and compacts the log.
     fn checkpoint_ended(&mut self) {
         let Some(flushed) = self.checkpoint.flushing.take() else { return };
         store_mut(&mut self.meta).flushed();
-        self.images.move_on(&flushed, || store(&self.meta).base().reader());
+        self.images.follow_checkpoint(&flushed, || store(&self.meta).base().reader());
         let status = self.consensus.status();
         let live_max = self.config.log.leader_live_max();
         self.consensus.compact(kept_after(
@@ -149,10 +149,10 @@ impl MdsCore {
     }
 }
 
-/// The entry after which the log is kept once the image stands at `index`, with `live` bytes in it of at most so many.
+/// The index up to which the log is compacted once the image is at `index`. The log holds `live` of `live_max` bytes.
 ///
 /// A tail stays for servers that lag a little, and what others need to catch up (`needed`) stays as long as there is
-/// room: a server that has got an image needs all that was logged since, or another image.
+/// free space: a server that has got an image needs all that was logged since, or another image.
 fn kept_after(index: u64, needed: Option<u64>, live: u64, live_max: u64) -> u64 {
     let tail = index.saturating_sub(LOG_TAIL_ENTRIES);
     let share = live as f64 / live_max as f64;

@@ -10,8 +10,8 @@ use cairn_wire::mds::{Call, MdsRequest};
 use cairn_wire::{Effects, FrameKind, Now};
 use std::collections::BTreeMap;
 
-const TELL_PERIOD: Duration = Duration::from_secs(2);
-/// A clock that was not told again for so long is unknown.
+const BROADCAST_PERIOD: Duration = Duration::from_secs(2);
+/// A reading expires after this time.
 const READING_TERM: Duration = Duration::from_secs(15);
 /// Wrong clocks of chunk servers and clients that are kept.
 const WRONG_MAX: usize = 1024;
@@ -20,7 +20,7 @@ fn agree(one: Timestamp, other: Timestamp) -> bool {
     clocks::agree(one.as_nanos(), other.as_nanos())
 }
 
-/// What a clock has shown, and when on this server's monotonic one.
+/// A reading of a wall clock, and the local monotonic time at which it was taken.
 #[derive(Clone, Copy, Debug)]
 struct Reading {
     wall: Timestamp,
@@ -45,13 +45,13 @@ impl Reading {
 pub(crate) struct Clocks {
     /// This host's clock at the present event.
     own_time: Timestamp,
-    /// Empty below [`LEVEL`].
+    /// It is empty while the cluster is below [`LEVEL`].
     voters: Vec<MdsId>,
     members: BTreeMap<MdsId, Reading>,
     /// Chunk servers and clients whose clocks are wrong.
     wrong: BTreeMap<NodeId, Reading>,
     last_agreed: Option<Reading>,
-    next_tell: Instant,
+    next_broadcast: Instant,
 }
 
 impl Clocks {
@@ -86,13 +86,13 @@ impl Clocks {
         self.last_agreed.map_or_else(|| told.fold(self.own_time, Timestamp::max), |reading| reading.time_at(now))
     }
 
-    pub fn told(&mut self, mds: MdsId, wall: Timestamp, now: Instant) {
+    pub fn note_member(&mut self, mds: MdsId, wall: Timestamp, now: Instant) {
         self.members.insert(mds, Reading { wall, at: now });
     }
 
     /// A link to another metadata server is up.
-    pub fn tell_soon(&mut self) {
-        self.next_tell = Instant(0);
+    pub fn broadcast_soon(&mut self) {
+        self.next_broadcast = Instant(0);
     }
 
     /// Takes the clock in a heartbeat or a renewal.
@@ -105,15 +105,15 @@ impl Clocks {
     }
 
     /// Tells the other metadata servers this host's clock.
-    pub fn look_at_clocks(&mut self, context: &Context<'_>, now: Instant, effects: &mut Effects) {
+    pub fn broadcast(&mut self, context: &Context<'_>, now: Instant, effects: &mut Effects) {
         if context.meta.level() < LEVEL {
             return;
         }
-        let is_due = now >= self.next_tell;
+        let is_due = now >= self.next_broadcast;
         if !is_due && !self.voters.is_empty() {
             return;
         }
-        self.next_tell = now + TELL_PERIOD;
+        self.next_broadcast = now + BROADCAST_PERIOD;
         let members = context.consensus.status().members;
         self.voters = members.voters.keys().copied().collect();
         self.members.retain(|_, reading| reading.is_fresh(now));
@@ -170,8 +170,8 @@ mod tests {
 
     fn three_servers(told_ns: [u64; 2]) -> Clocks {
         let mut clocks = Clocks { voters: [1, 2, 3].map(MdsId).to_vec(), ..Clocks::default() };
-        clocks.told(MdsId(2), Timestamp::from_nanos(told_ns[0]), Instant(0));
-        clocks.told(MdsId(3), Timestamp::from_nanos(told_ns[1]), Instant(0));
+        clocks.note_member(MdsId(2), Timestamp::from_nanos(told_ns[0]), Instant(0));
+        clocks.note_member(MdsId(3), Timestamp::from_nanos(told_ns[1]), Instant(0));
         clocks
     }
 
@@ -189,7 +189,7 @@ mod tests {
     fn without_a_majority_nothing_is_agreed_and_the_last_agreed_time_runs_on() {
         let mut clocks = three_servers([RIGHT_NS, RIGHT_NS]);
         used_ns(&mut clocks, 0, RIGHT_NS);
-        clocks.told(MdsId(2), Timestamp::from_nanos(RIGHT_NS + 60 * SECOND_NS), Instant(60 * SECOND_NS));
+        clocks.note_member(MdsId(2), Timestamp::from_nanos(RIGHT_NS + 60 * SECOND_NS), Instant(60 * SECOND_NS));
         assert_eq!(used_ns(&mut clocks, 61, WRONG_NS), RIGHT_NS + 61 * SECOND_NS);
         assert_eq!(clocks.agreed_time(OWN, Instant(61 * SECOND_NS)), None);
     }

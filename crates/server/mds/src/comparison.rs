@@ -1,7 +1,7 @@
 //! The leader's side of the comparison of replicas: it sets the pace, compares outside the log, and logs what differs.
 //! See `docs/design/replica-reports.md`.
 
-use crate::calls::{Asked, send_answer};
+use crate::calls::{ReplyTo, send_answer};
 use crate::core::MdsCore;
 use cairn_types::{Duration, Instant};
 use cairn_wire::mds::replicas::{RANGE_REPLICAS_MAX, ReplicaReply, ReplicaRequest};
@@ -10,7 +10,7 @@ use cairn_wire::{Effects, Now};
 
 /// The time that is booked for a replica in a digest, and for one in a list: several times what comparing it takes.
 const BOOKED: [Duration; 2] = [Duration::from_micros(4), Duration::from_micros(40)];
-/// After a range the leader compares nothing for so many times as long as that took, and for this long at most.
+/// After a range, comparisons pause for `REST_FACTOR` times as long as it took, up to `REST_MAX`.
 const REST_FACTOR: u32 = 3;
 const REST_MAX: Duration = Duration::from_secs(10);
 /// Bookings do not reach further ahead.
@@ -53,7 +53,7 @@ impl Pace {
 impl MdsCore {
     /// Compares with the state as it is applied. A state that lags only delays a finding until the next round, and
     /// what is found is checked again when it is applied.
-    pub(crate) fn compare(&mut self, now: Now, asked: Asked, call: Call, effects: &mut Effects) {
+    pub(crate) fn compare(&mut self, now: Now, reply_to: ReplyTo, call: Call, effects: &mut Effects) {
         let MdsRequest::Replicas(request) = &call.request else { unreachable!("only comparisons come here") };
         let book = |pace: &mut Pace, replicas, listed| {
             Ok(ReplicaReply::Booked {
@@ -78,13 +78,13 @@ impl MdsCore {
             ReplicaRequest::List { cs, after, upto, ref chunks } => {
                 self.meta.expected(cs).and_then(|expected| expected.compare(after, upto, chunks))
             }
-            // The server has given that link up, and may have reported newer replicas since.
-            ReplicaRequest::Differences { cs, .. } if self.calls.server_link(cs) != Some(asked.link) => {
+            // The server has abandoned that link, and may have reported newer replicas since.
+            ReplicaRequest::Differences { cs, .. } if self.calls.server_link(cs) != Some(reply_to.link) => {
                 Err(MdsError::Unavailable(format!("{cs} is not registered over this link")))
             }
-            ReplicaRequest::Differences { .. } => return self.propose_call(now, asked, call, effects),
+            ReplicaRequest::Differences { .. } => return self.propose_call(now, reply_to, call, effects),
         };
-        send_answer(asked, &reply.map(MdsReply::Replicas), effects);
+        send_answer(reply_to, &reply.map(MdsReply::Replicas), effects);
     }
 }
 

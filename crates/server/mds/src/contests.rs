@@ -23,7 +23,7 @@ pub(crate) fn caller(command: &Command) -> Option<ClientId> {
 }
 
 /// The session for whose death this command has a proof.
-pub(crate) fn said_dead(command: &Command) -> Option<ClientId> {
+pub(crate) fn reported_dead(command: &Command) -> Option<ClientId> {
     match command {
         Command::Call { call: Call { request: MdsRequest::SessionDead { client, .. }, .. }, .. } => Some(*client),
         _ => None,
@@ -31,7 +31,7 @@ pub(crate) fn said_dead(command: &Command) -> Option<ClientId> {
 }
 
 #[derive(Default)]
-struct Doubts {
+struct Contest {
     link_lost: Option<Instant>,
     wanted_until: Instant,
     unresponsive_until: Instant,
@@ -42,52 +42,54 @@ struct Doubts {
 
 #[derive(Default)]
 pub(crate) struct Contests {
-    doubts: BTreeMap<ClientId, Doubts>,
+    contest: BTreeMap<ClientId, Contest>,
     /// Sessions whose early end is proposed.
     lost: BTreeSet<ClientId>,
 }
 
 impl Contests {
     pub fn contest(&mut self, client: ClientId, is_unresponsive: bool, now: Instant) {
-        let doubts = self.doubts.entry(client).or_default();
-        doubts.wanted_until = now + CONTEST_TERM;
+        let contest = self.contest.entry(client).or_default();
+        contest.wanted_until = now + CONTEST_TERM;
         if is_unresponsive {
-            doubts.unresponsive_until = now + CONTEST_TERM;
+            contest.unresponsive_until = now + CONTEST_TERM;
         }
     }
 
     /// True if the client may be asked to probe its network now.
     pub fn may_check(&mut self, client: ClientId, now: Instant) -> bool {
-        let Some(doubts) = self.doubts.get_mut(&client).filter(|doubts| now >= doubts.next_check) else { return false };
-        doubts.next_check = now + CONTEST_TERM;
+        let Some(contest) = self.contest.get_mut(&client).filter(|contest| now >= contest.next_check) else {
+            return false;
+        };
+        contest.next_check = now + CONTEST_TERM;
         true
     }
 
     pub fn link_lost(&mut self, client: ClientId, now: Instant) {
-        self.doubts.entry(client).or_default().link_lost = Some(now);
+        self.contest.entry(client).or_default().link_lost = Some(now);
     }
 
     /// Notes that `waiter` was refused a volume, if its holder is contested.
     pub fn note_refusal(&mut self, holder: ClientId, waiter: (ClientId, VolumeId), now: Instant) {
-        if let Some(doubts) = self.doubts.get_mut(&holder)
-            && now < doubts.wanted_until
-            && doubts.waiters.len() < WAITERS_MAX
+        if let Some(contest) = self.contest.get_mut(&holder)
+            && now < contest.wanted_until
+            && contest.waiters.len() < WAITERS_MAX
         {
-            doubts.waiters.insert(waiter);
+            contest.waiters.insert(waiter);
         }
     }
 
     pub fn take_waiters(&mut self, holder: ClientId) -> BTreeSet<(ClientId, VolumeId)> {
-        self.doubts.get_mut(&holder).map(|doubts| std::mem::take(&mut doubts.waiters)).unwrap_or_default()
+        self.contest.get_mut(&holder).map(|contest| std::mem::take(&mut contest.waiters)).unwrap_or_default()
     }
 
     /// How long a session lasts after its last renewal.
     pub fn term(&self, client: ClientId, is_linked: bool, now: Instant) -> Duration {
-        let is_given_up = |doubts: &Doubts| {
-            let has_left = !is_linked && doubts.link_lost.is_some_and(|at| now >= at + RETURN_MAX);
-            now < doubts.unresponsive_until || (has_left && now < doubts.wanted_until)
+        let is_presumed_dead = |contest: &Contest| {
+            let has_left = !is_linked && contest.link_lost.is_some_and(|at| now >= at + RETURN_MAX);
+            now < contest.unresponsive_until || (has_left && now < contest.wanted_until)
         };
-        if !self.doubts.get(&client).is_some_and(is_given_up) || planted!("silent_holder_is_waited_for") {
+        if !self.contest.get(&client).is_some_and(is_presumed_dead) || planted!("silent_holder_is_waited_for") {
             return SESSION_TERM;
         }
         if planted!("contested_lease_passes_at_once") { Duration::ZERO } else { LEASE_TERM }
@@ -95,7 +97,7 @@ impl Contests {
 
     /// Forgets all sessions but these, which are in ascending order.
     pub fn retain(&mut self, live: &[ClientId]) {
-        self.doubts.retain(|client, _| live.binary_search(client).is_ok());
+        self.contest.retain(|client, _| live.binary_search(client).is_ok());
         self.lost.retain(|client| live.binary_search(client).is_ok());
     }
 

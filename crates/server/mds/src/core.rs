@@ -9,7 +9,7 @@ use crate::calls::{Calls, send_answer};
 use crate::checkpoint::{Checkpoint, decode_members};
 use crate::clocks::Clocks;
 use crate::comparison::Pace;
-use crate::contests::{self, Contests, said_dead};
+use crate::contests::{self, Contests, reported_dead};
 use crate::context::context;
 use crate::directory_leases::DirectoryLeases;
 use crate::feed::Feed;
@@ -37,24 +37,23 @@ use std::net::SocketAddr;
 
 /// The one disk of a metadata server: its log.
 const LOG_DISK: DiskIndex = DiskIndex(0);
-/// While a state image is written: the time between two looks whether a piece of it is.
+/// How often the write of a received piece of an image is polled.
 const IMAGE_PERIOD: Duration = Duration::from_millis(2);
 
-/// What a metadata server is told at its start.
+/// The configuration of a metadata server.
 #[derive(Clone, Debug)]
 pub struct MdsConfig {
     pub id: MdsId,
     /// The level it runs at.
     pub level: Level,
     pub cluster: ClusterId,
-    /// Name of the cluster.
     pub cluster_name: String,
     pub addr: SocketAddr,
     /// Its repository directory, for `list-services`.
     pub repository: String,
-    /// The servers known when it was made, itself included; later the state knows better.
+    /// The servers that were known at its creation, including itself. The replicated state overrides them.
     pub servers: Vec<MdsInfo>,
-    /// Addresses that servers have now, whatever the state says; a leader tells it.
+    /// New addresses that override the replicated state, until a leader has recorded them.
     pub moved: Vec<(MdsId, SocketAddr)>,
     /// It is the first server of a new cluster: proposes the bootstrap command while the state is empty.
     pub bootstrap: bool,
@@ -111,7 +110,7 @@ pub struct MdsCore {
     pub(crate) idle: IdleTimer,
     pub(crate) membership: Membership,
     pub(crate) leading: bool,
-    /// The log goes on after what the lost state contained: another server must give the state.
+    /// The image is lost and the log is compacted, so another server must send the state.
     pub(crate) state_lost: bool,
     pub(crate) lost_writes: LostWritesReporter,
     /// Last log index applied here, whatever kind of entry it was.
@@ -172,17 +171,16 @@ impl MdsCore {
         }
     }
 
-    /// The state, for checkers and screens.
+    /// The replicated state, for checkers and status output.
     pub fn meta(&self) -> &Meta {
         &self.meta
     }
 
-    /// The state, of a server that ends.
     pub fn into_meta(self) -> Meta {
         self.meta
     }
 
-    /// The consensus node, for checkers and screens.
+    /// The consensus node, for checkers and status output.
     pub fn consensus(&self) -> &Consensus {
         &self.consensus
     }
@@ -260,7 +258,7 @@ impl MdsCore {
             self.role_changed(now, true, effects);
         }
         self.consensus.applied(self.applied);
-        // After the answers to those whose commands were committed: they wait, the other servers do not.
+        // Replies to callers go first, because they are waiting and the followers are not.
         self.send_raft(&mut out, effects);
         for token in out.dropped.drain(..) {
             self.answer_call(now, token, &Err(MdsError::Unknown), effects);
@@ -301,7 +299,7 @@ impl MdsCore {
         }
     }
 
-    /// Opens the log, which is held against the place of the image.
+    /// Opens the log, which consensus validates against the position of the image.
     fn start_log(&mut self) {
         let mark = store(&self.meta).base().mark();
         let rng = &mut self.rng;
@@ -316,7 +314,8 @@ impl MdsCore {
         }
     }
 
-    /// The disk lost what this server promised. Nothing is lost with it, and it does no harm: it asks the others first.
+    /// Reports that the disk has lost acknowledged entries. No data is lost, because this server catches up from the
+    /// others first.
     fn log_went_back(&mut self, back: &WentBack, effects: &mut Effects) {
         let WentBack { term, last, promised_term, promised, known_by } = back;
         self.lost_writes.note(cairn_meta::LostWrites { found_index: *last, acknowledged_index: *promised });
@@ -338,13 +337,13 @@ impl MdsCore {
                     "log opened{cut}: term {}, entries {} to {}, state at {}",
                     report.term, report.base, report.last, self.applied
                 ));
-                self.look_for_state(effects);
+                self.detect_lost_state(effects);
             }
-            // The image is older than what the log still has: another server gives a newer one, if there is another.
-            // The log knows, while the image may be from before the others came.
+            // The image is older than the start of the log, so another server must send a newer one. The log says
+            // whether there are others, since the image may predate them.
             Err(error @ OpenError::StateBehindLog { others_vote: true, .. }) => {
                 let what = format!("it was rolled back: {error}");
-                crate::base::give_up(BaseError { what, no_room: false, damaged: true });
+                crate::base::abandon_image(BaseError { what, no_room: false, damaged: true });
             }
             Err(error) => {
                 effects.fatal = Some(format!(
@@ -358,7 +357,7 @@ impl MdsCore {
     }
 
     /// A server whose log was compacted and that has no image gets its state from another one, if there is another.
-    fn look_for_state(&mut self, effects: &mut Effects) {
+    fn detect_lost_state(&mut self, effects: &mut Effects) {
         let status = self.consensus.status();
         self.state_lost = status.state_lost;
         if !self.state_lost {
@@ -405,7 +404,7 @@ impl MdsCore {
                 }
                 let (level, command) = command.expect("decoded above");
                 let moves = matches!(command, Command::MdsMoved { .. });
-                let dead = said_dead(&command);
+                let dead = reported_dead(&command);
                 let caller = contests::caller(&command);
                 if !matches!(command, Command::Tick { .. }) {
                     self.idle.note_activity(now);
@@ -423,7 +422,7 @@ impl MdsCore {
                 self.feed.record(committed.index, self.meta.take_changes());
                 if moves {
                     // After a restart, the image and the earlier entries have told the old address.
-                    self.group.refresh_group(&self.meta);
+                    self.group.refresh(&self.meta);
                 }
                 if let Some(token) = committed.token {
                     // A server has to know the level before it reports its replicas.
@@ -449,15 +448,15 @@ impl MdsCore {
         }
     }
 
-    /// Nothing more is applied: the state is not for this release.
-    pub(crate) fn cannot_go_on(&mut self) {
+    /// Stops applying entries, because this release cannot read the state.
+    pub(crate) fn stop_applying(&mut self) {
         self.cannot_read = true;
     }
 
-    /// An entry of the log cannot be read here: to pass it over would make this state another one than that of the
-    /// others. It is not applied, so a release that can read it goes on from here.
+    /// Stops at an entry that cannot be decoded, since skipping it would diverge from the other servers. A release that
+    /// can read it continues from here.
     fn cannot_apply(&mut self, index: u64, error: &CommandError, effects: &mut Effects) {
-        self.cannot_go_on();
+        self.stop_applying();
         let what = format!("entry {index} of the metadata log");
         effects.fatal = Some(match error {
             CommandError::Level { found, .. } => self.level_gate().too_new(&what, *found),
@@ -482,8 +481,8 @@ impl MdsCore {
             MetaEffect::SessionEnded(client) if self.leading => {
                 self.leader_tasks.session_ended(&mut context!(self), &mut self.contests, now, client, effects)
             }
-            MetaEffect::MdsAdmitted(info) => self.group.know(&info),
-            // For a leader only: whoever becomes one finds the sessions in the state.
+            MetaEffect::MdsAdmitted(info) => self.group.set_address(&info),
+            // Followers ignore these. A new leader finds the ended sessions in the state.
             MetaEffect::Event(_) | MetaEffect::Push { .. } | MetaEffect::SessionEnded(_) => {}
         }
     }
@@ -497,7 +496,7 @@ impl MdsCore {
             effects
                 .log
                 .push(format!("elected leader of the metadata servers in term {}", self.consensus.status().term));
-            self.begin_duty(now);
+            self.begin_to_lead(now);
             let status = self.consensus.status();
             // What is not applied yet may open a session.
             let has_holders = self.meta.sessions().next().is_some() || status.last > self.applied + 1;
@@ -506,8 +505,8 @@ impl MdsCore {
             self.stop_receiving(effects);
         } else {
             effects.log.push("no longer the leader of the metadata servers".to_owned());
-            for asked in self.directory_leases.abandon() {
-                send_answer(asked, &Err(context!(self).not_leader()), effects);
+            for reply_to in self.directory_leases.abandon() {
+                send_answer(reply_to, &Err(context!(self).not_leader()), effects);
             }
             self.calls.lost_leadership(effects);
         }
@@ -523,7 +522,7 @@ impl MdsCore {
             NetEvent::Up { link, peer, level } => {
                 self.group.link_up(link);
                 if !link.is_accepted() {
-                    self.clocks.tell_soon();
+                    self.clocks.broadcast_soon();
                 }
                 self.calls.link_up(link, peer, level);
             }
@@ -550,7 +549,7 @@ impl MdsCore {
 
     fn timer(&mut self, now: Now, effects: &mut Effects) {
         self.ticks.woken(now.mono);
-        // One wake-up serves several ticks and the duties.
+        // One wake-up serves several Raft ticks and the periodic tasks.
         let tick = self.config.log.tick.as_nanos() as u64;
         for before in (0..(IDLE_PERIOD.as_nanos() as u64).div_ceil(tick)).rev() {
             self.consensus.tick(Instant(now.mono.0.saturating_sub(before * tick)), &mut self.rng, &mut self.out);
@@ -561,7 +560,7 @@ impl MdsCore {
         }
         self.group.reconnect(now.mono, effects);
         if self.images.writing() {
-            self.look_at_images(effects);
+            self.poll_images(effects);
         }
         self.retry_parked_calls(now, effects);
         self.network.expire_own_probes(now.mono, effects);
@@ -570,17 +569,17 @@ impl MdsCore {
                 self.idle.note_activity(now);
             }
             self.directory_leases.expire(now.mono);
-            self.backups.look(now.mono);
+            self.backups.expire(now.mono);
             self.reports.expire(now.mono);
-            self.probes.look(now.mono, effects);
-            self.look_at_relays(now, effects);
-            self.clocks.look_at_clocks(&context!(self), now.mono, effects);
-            self.look_at_checkpoint(effects);
-            self.look_at_images(effects);
-            self.look_at_room(now, effects);
+            self.probes.expire(now.mono, effects);
+            self.expire_relays(now, effects);
+            self.clocks.broadcast(&context!(self), now.mono, effects);
+            self.poll_checkpoint(effects);
+            self.poll_images(effects);
+            self.poll_condition(now, effects);
             self.marks.propose_marks(&mut context!(self), effects);
             if self.leading {
-                self.look_at_duties(now, passed, effects);
+                self.run_leader_tasks(now, passed, effects);
             }
         }
     }
@@ -602,7 +601,7 @@ impl Process for MdsCore {
                     return;
                 }
                 self.start_log();
-                self.group.refresh_group(&self.meta);
+                self.group.refresh(&self.meta);
             }
             Event::Disk(_, done) => self.consensus.disk_done(now.mono, done, &mut self.out),
             Event::Net(event) => self.net(now, event, effects),
@@ -620,13 +619,13 @@ impl Process for MdsCore {
             effects.wake_at(now.mono);
         }
         if !self.open {
-            // The log is being read: its disk wakes us. The duties stand since before time began and would have us
+            // Disk completions wake the core while the log is read. The periodic tasks are overdue, so a timer would
             // spin.
             return;
         }
         let duty = self.leader_tasks.next(self.idle.period(now)).max(now.mono);
         let duty = if self.images.writing() { duty.min(now.mono + IMAGE_PERIOD) } else { duty };
-        let duty = self.directory_leases.next_look(now.mono).map_or(duty, |look| look.min(duty));
+        let duty = self.directory_leases.next_poll(now.mono).map_or(duty, |look| look.min(duty));
         effects.wake_at(self.consensus.next_tick().map_or(duty, |tick| duty.min(tick + self.idle.period(now))));
     }
 

@@ -1,4 +1,4 @@
-//! After a disaster: the first repository of a recovered group, and the state in the directory of a lone survivor.
+//! Disaster recovery: creates the first repository of a recovered cluster, and reads the state of a surviving server.
 
 use crate::base::{Base, BaseError, ImageMark, Pairs, Records};
 use crate::checkpoint::encode_members;
@@ -16,8 +16,8 @@ use std::path::Path;
 const STEP: usize = 4096;
 /// Bytes read from an image at a time.
 const PAGE_BYTES: usize = 1 << 20;
-/// Terms that a recovery passes over: more than were reached unseen. Callers add them to the term of the backup;
-/// without one this is the term of the first entry.
+/// Raft terms that a recovery skips, more than can have passed unseen. Callers add them to the term of the backup, or
+/// to zero.
 pub const TERM_MARGIN: u64 = 1 << 20;
 
 /// Why a state cannot be written or read.
@@ -27,7 +27,6 @@ pub enum DisasterError {
     Repository(#[from] RepositoryError),
     #[error(transparent)]
     Image(#[from] BaseError),
-    /// The system refused.
     #[error("{action}: {source}")]
     Io { action: String, source: std::io::Error },
     /// The survivor's log cannot be read.
@@ -35,8 +34,8 @@ pub enum DisasterError {
     Log(String),
 }
 
-/// Makes the repository of the only server of a group whose state is `pairs`: it stands at `index` of a log that begins
-/// there, and servers that join later receive it.
+/// Creates the repository of a single server whose state is `pairs`. Its log begins at `index`, so servers that join
+/// later receive an image.
 ///
 /// # Errors
 /// [`DisasterError`]; the directory then has no `mds.json` and is no repository.
@@ -49,8 +48,8 @@ pub fn create(dir: &Path, identity: &Identity, index: u64, term: u64, pairs: &Pa
     Ok(())
 }
 
-/// Puts a recovered state into the image of the only server of a group, id and instance; gives what its log is to be
-/// formatted with.
+/// Writes a recovered state into the image of a single server, whose id and instance are `only`. Returns the initial
+/// content of its log.
 ///
 /// # Errors
 /// [`BaseError`] when the image cannot be written.
@@ -163,7 +162,7 @@ fn read_all(dir: &Path, identity: &Identity, base: RedbBase) -> Result<(u64, Pai
     };
     let mut core = MdsCore::new(config, base, Rng::new(1));
     let mut effects = Effects::default();
-    // Its clock stands still, so it campaigns for nothing: it only applies what it knows as committed.
+    // The clock never advances, so the server starts no election and only applies committed entries.
     let now = Now { mono: Instant(0), wall_ns: 0 };
     core.step(now, Event::Start, &mut effects);
     let mut applied = None;

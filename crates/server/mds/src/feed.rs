@@ -2,7 +2,7 @@
 //!
 //! A position is a log index, so it means the same on every metadata server and survives a change of leader.
 
-use crate::calls::{Asked, send_answer};
+use crate::calls::{ReplyTo, send_answer};
 use cairn_types::{Duration, Instant};
 use cairn_wire::Effects;
 use cairn_wire::mds::services::{Change, FILTER_PREFIXES_MAX, Filter, KEY_SIZE_MAX, ServiceReply};
@@ -18,7 +18,7 @@ const _: () = assert!(PAGE_MAX <= CHANGES_MAX);
 const WAITING_MAX: usize = 16_384;
 /// Shorter than the silence after which a client gives up its link.
 const WAIT_MAX: Duration = Duration::from_secs(1);
-/// Changes that pass no filter are looked at for one request at most; then it is answered with the position reached.
+/// Most changes that a filter skips for one request. The reply then has only the position that was reached.
 const SKIPPED_MAX: usize = PAGE_MAX;
 
 /// The indexes of the last applied entry and of the last entry in this server's log.
@@ -30,7 +30,7 @@ pub(crate) struct LogBounds {
 
 struct Subscriber {
     deadline: Instant,
-    asked: Asked,
+    reply_to: ReplyTo,
     /// No change up to here is for it.
     after: u64,
     filter: Option<Filter>,
@@ -72,7 +72,7 @@ impl Feed {
     pub fn subscribe(
         &mut self,
         now: Instant,
-        asked: Asked,
+        reply_to: ReplyTo,
         after: Option<u64>,
         filter: Option<Filter>,
         log: LogBounds,
@@ -82,7 +82,7 @@ impl Feed {
         let prefixes = filter.as_ref().map_or(&[][..], |filter| &filter.prefixes);
         if prefixes.len() > FILTER_PREFIXES_MAX || prefixes.iter().any(|prefix| prefix.len() > KEY_SIZE_MAX) {
             let text = format!("a filter has at most {FILTER_PREFIXES_MAX} prefixes of {KEY_SIZE_MAX} bytes");
-            return send_answer(asked, &Err(MdsError::Invalid(text)), effects);
+            return send_answer(reply_to, &Err(MdsError::Invalid(text)), effects);
         }
         let reply = match after {
             None => ServiceReply::Changes { position: applied, changes: Vec::new(), missed: false },
@@ -93,10 +93,10 @@ impl Feed {
             }
             Some(after) => {
                 let after = after.max(applied);
-                return self.waiting.push_back(Subscriber { deadline: now + WAIT_MAX, asked, after, filter });
+                return self.waiting.push_back(Subscriber { deadline: now + WAIT_MAX, reply_to, after, filter });
             }
         };
-        send_answer(asked, &Ok(MdsReply::Service(reply)), effects);
+        send_answer(reply_to, &Ok(MdsReply::Service(reply)), effects);
     }
 
     /// Answers the subscribers for which there are changes, and those that have waited long enough.
@@ -117,7 +117,7 @@ impl Feed {
 
     fn answer(&self, subscriber: &Subscriber, applied: u64, effects: &mut Effects) {
         let page = self.page(subscriber.after, applied, subscriber.filter.as_ref());
-        send_answer(subscriber.asked, &Ok(MdsReply::Service(page)), effects);
+        send_answer(subscriber.reply_to, &Ok(MdsReply::Service(page)), effects);
     }
 
     fn has_after(&self, after: u64, filter: Option<&Filter>) -> bool {

@@ -15,21 +15,21 @@ use cairn_wire::mds::{Call, MdsCondition, MdsLag, MdsRequest};
 use cairn_wire::{Effects, FrameKind, LinkId, Now};
 use std::collections::BTreeMap;
 
-/// How often each server looks at its disk, and the leader at the servers.
-const LOOK_PERIOD: Duration = Duration::from_secs(1);
+/// How often each server measures its disk, and the leader checks the followers.
+const POLL_PERIOD: Duration = Duration::from_secs(1);
 /// A report counts for this long.
 const REPORT_TERM: Duration = Duration::from_secs(5);
 /// Pause between two attempts to hand leadership over.
 const HAND_OVER_PAUSE: Duration = Duration::from_secs(5);
-/// A server that lacks more entries than this, not only for a moment, lags.
+/// A follower lags when it lacks more entries than this for `LAG_MOMENT`.
 const LAG_MAX: u64 = 1000;
 const LAG_MOMENT: Duration = Duration::from_secs(2);
-/// A server that has accepted nothing for this long, though there was something, is stale.
-const ACCEPTS_NOTHING: Duration = Duration::from_secs(10);
+/// A follower that has accepted none of its missing entries for this long is unreachable.
+const STALLED_AFTER: Duration = Duration::from_secs(10);
 /// One that lacks no more than this has caught up.
 const CAUGHT_UP: u64 = 256;
 
-/// What a server said of itself.
+/// A follower's report of its own condition.
 #[derive(Clone)]
 pub(crate) struct Report {
     pub heard: Instant,
@@ -43,20 +43,20 @@ pub(crate) struct Report {
     pub repository: String,
 }
 
-/// How a server follows.
-struct Following {
+/// The replication progress of a follower.
+struct FollowerProgress {
     matched: u64,
     moved: Instant,
     behind_since: Option<Instant>,
 }
 
-/// What this server knows of disks. All but its own is a leader's, and volatile.
+/// The free space of this server and, on the leader, the condition of the followers. None of it is stored.
 #[derive(Default)]
 pub(crate) struct FreeSpace {
     own: Room,
-    looked: Option<Instant>,
+    polled_at: Option<Instant>,
     reports: BTreeMap<MdsId, Report>,
-    following: BTreeMap<MdsId, Following>,
+    following: BTreeMap<MdsId, FollowerProgress>,
     handed_over: Option<Instant>,
     /// This server was asked to stop.
     stopping: bool,
@@ -74,9 +74,9 @@ impl FreeSpace {
         self.reports.get(&mds).filter(|report| now <= report.heard + REPORT_TERM).cloned()
     }
 
-    /// How a server follows now, for how long it has accepted nothing, given how it did before.
+    /// Classifies the lag of a follower, which was `before`. Also returns for how long it has accepted no entry.
     fn lag(&mut self, peer: &PeerStatus, now: Instant, before: MdsLag) -> (MdsLag, Duration) {
-        let new = || Following { matched: peer.matched, moved: now, behind_since: None };
+        let new = || FollowerProgress { matched: peer.matched, moved: now, behind_since: None };
         let following = self.following.entry(peer.id).or_insert_with(new);
         if peer.matched > following.matched || peer.lag == 0 {
             following.matched = peer.matched;
@@ -87,7 +87,7 @@ impl FreeSpace {
         let silent = now.saturating_since(following.moved);
         let lag = match before {
             _ if peer.in_snapshot => MdsLag::Resync,
-            _ if silent >= ACCEPTS_NOTHING => MdsLag::Silent,
+            _ if silent >= STALLED_AFTER => MdsLag::Silent,
             _ if peer.active && peer.lag <= CAUGHT_UP => MdsLag::None,
             _ if following.behind_since.is_some() && now.saturating_since(since) >= LAG_MOMENT => MdsLag::Behind,
             before => before,
@@ -130,7 +130,7 @@ impl FreeSpace {
         status.peers.iter().filter(fits).max_by_key(|peer| peer.matched).map(|peer| peer.id)
     }
 
-    fn report_room(&self, context: &Context<'_>, is_state_lost: bool, effects: &mut Effects) {
+    fn send_report(&self, context: &Context<'_>, is_state_lost: bool, effects: &mut Effects) {
         let Some(link) = context.leader_link() else { return };
         let Room { short, free, .. } = self.own;
         let state_wanted = if is_state_lost { context.consensus.status().base + 1 } else { 0 };
@@ -142,8 +142,8 @@ impl FreeSpace {
         effects.send(link, FrameKind::MdsCall, 0, cairn_wire::encode(&call));
     }
 
-    /// A server told how it is, which is never answered.
-    pub fn room_reported(
+    /// Handles the report of a follower. It gets no reply.
+    pub fn handle_report(
         &mut self,
         context: &mut Context<'_>,
         images: &mut Images,
@@ -159,15 +159,15 @@ impl FreeSpace {
         let wanted_before = self.reports.insert(mds, report).is_some_and(|old| old.state_wanted > 0);
         // A small image is sent between two periodic looks, and its loss would leave no event.
         if stopping || (state_wanted > 0 && !wanted_before) {
-            self.looked = None;
+            self.polled_at = None;
         }
-        // Consensus does not know of it: its log is whole.
+        // Consensus does not ask for this image, because the follower's log is complete.
         if context.leading && state_wanted > 0 && !images.is_sending(mds) {
             images.image_wanted(context, &SnapshotWanted { to: mds, index_min: state_wanted }, effects);
         }
     }
 
-    /// The directory a metadata server runs in, if this leader has heard it lately.
+    /// The directory a metadata server runs in, if this leader has heard it recently.
     pub fn repository_of(&self, config: &MdsConfig, mds: MdsId, now: Instant) -> Option<String> {
         if mds == config.id {
             return Some(config.repository.clone());
@@ -175,7 +175,7 @@ impl FreeSpace {
         self.report(mds, now).map(|report| report.repository)
     }
 
-    fn judge_members(&mut self, context: &mut Context<'_>, now: Now, effects: &mut Effects) {
+    fn record_conditions(&mut self, context: &mut Context<'_>, now: Now, effects: &mut Effects) {
         if context.meta.identity().is_none() {
             return;
         }
@@ -208,11 +208,11 @@ impl FreeSpace {
             if self.report(mds, now.mono).is_some_and(|report| report.state_wanted > 0) {
                 condition.lag = MdsLag::Resync;
             }
-            // Until it reports that it goes on: for a while the others still take it for alive.
+            // It counts as stopped until it reports again, although Raft sees it as active for a while.
             let report = self.report(mds, now.mono);
             if mds != context.config.id && report.map_or(known.lag == MdsLag::Stopped, |report| report.stopping) {
                 condition.lag = MdsLag::Stopped;
-                // For how long it accepts nothing counts from its return.
+                // Its timeout starts again when it returns.
                 self.following.remove(&mds);
             }
             if condition != known {
@@ -221,11 +221,11 @@ impl FreeSpace {
                 context.propose_own(&Command::MdsCondition { mds, condition, free, lacks, silent_s, wall_ns });
             }
         }
-        self.leave_leading(context, now, &status, effects);
+        self.transfer_if_full(context, now, &status, effects);
     }
 
-    /// A leader without room leaves leading to a server that has some and everything else.
-    fn leave_leading(&mut self, context: &mut Context<'_>, now: Now, status: &Status, effects: &mut Effects) {
+    /// A leader that is low on space transfers leadership to an up-to-date server that is not.
+    fn transfer_if_full(&mut self, context: &mut Context<'_>, now: Now, status: &Status, effects: &mut Effects) {
         let paused = self.handed_over.is_some_and(|at| now.mono < at + HAND_OVER_PAUSE);
         if !self.own.short || paused {
             return;
@@ -241,26 +241,26 @@ impl FreeSpace {
     }
 
     pub fn check(&self) {
-        if let Some((transferred, polled)) = self.handed_over.zip(self.looked) {
+        if let Some((transferred, polled)) = self.handed_over.zip(self.polled_at) {
             assert!(transferred <= polled, "leadership is transferred only on a measurement of the disk");
         }
     }
 }
 
 impl MdsCore {
-    /// Looks at the own disk, and as leader at the others.
-    pub(crate) fn look_at_room(&mut self, now: Now, effects: &mut Effects) {
-        if self.free_space.looked.is_some_and(|at| now.mono < at + LOOK_PERIOD) {
+    /// Measures the disk and sends the periodic reports. The leader records the condition of each voter.
+    pub(crate) fn poll_condition(&mut self, now: Now, effects: &mut Effects) {
+        if self.free_space.polled_at.is_some_and(|at| now.mono < at + POLL_PERIOD) {
             return;
         }
-        self.free_space.looked = Some(now.mono);
+        self.free_space.polled_at = Some(now.mono);
         self.follow_moves(effects);
         self.lost_writes.report_lost_writes(&mut context!(self), now, effects);
         self.free_space.measure_disk(&context!(self), effects);
         if self.leading {
-            self.free_space.judge_members(&mut context!(self), now, effects);
+            self.free_space.record_conditions(&mut context!(self), now, effects);
         } else {
-            self.free_space.report_room(&context!(self), self.state_lost, effects);
+            self.free_space.send_report(&context!(self), self.state_lost, effects);
             self.liveness.report_callers(&context!(self), effects);
         }
     }
@@ -268,17 +268,17 @@ impl MdsCore {
     /// Begins a planned stop: the cluster hears of it, so that nobody looks for a fault.
     pub fn prepare_stop(&mut self, now: Now, effects: &mut Effects) {
         self.free_space.stopping = true;
-        self.free_space.looked = None;
-        self.look_at_room(now, effects);
+        self.free_space.polled_at = None;
+        self.poll_condition(now, effects);
     }
 
-    /// True when the log of events has it that this server stops.
+    /// True once the replicated state records that this server stops.
     pub fn is_stop_told(&self) -> bool {
         self.meta.mds_condition(self.config.id).lag == MdsLag::Stopped
     }
 
-    /// Before a planned stop, so that the others need no election. False when there is nothing to wait for: this server
-    /// does not lead, or nobody could follow it.
+    /// Transfers leadership before a planned stop, to avoid an election timeout. False if this server does not lead or
+    /// has no successor.
     pub fn hand_over(&mut self, now: Now, effects: &mut Effects) -> bool {
         let next = self.free_space.successor(&self.config, &self.consensus.status(), now, |report| {
             report.is_none_or(|report| !report.stopping)
@@ -293,8 +293,8 @@ impl MdsCore {
 mod tests {
     use super::*;
 
-    /// Looks at a follower every second and gives what is said of it.
-    fn judged(looks: &[(u64, u64, bool, bool)]) -> Vec<MdsLag> {
+    /// Polls a follower every second, and returns its lag each time.
+    fn lags_of(looks: &[(u64, u64, bool, bool)]) -> Vec<MdsLag> {
         let mut free_space = FreeSpace::default();
         let mut lag = MdsLag::None;
         let mut judge = |(second, &(matched, lacks, active, in_snapshot)): (usize, &(u64, u64, bool, bool))| {
@@ -317,7 +317,7 @@ mod tests {
         let mut expected = vec![None, None, None, None, Behind, Behind, Behind];
         looks.push((9900, 256, true, false));
         expected.push(None);
-        assert_eq!(judged(&looks), expected);
+        assert_eq!(lags_of(&looks), expected);
         // Nothing accepted for ten seconds, then what it lacks is gone from the log, then the image has come.
         let mut looks = vec![(50, 10, false, false); 12];
         looks.extend([
@@ -328,8 +328,8 @@ mod tests {
         ]);
         let mut expected = vec![None; 10];
         expected.extend([Silent, Silent, Resync, Resync, Resync, None]);
-        assert_eq!(judged(&looks), expected);
+        assert_eq!(lags_of(&looks), expected);
         // One that is idle beside an idle leader is well, however long.
-        assert_eq!(judged(&[(7, 0, true, false); 60]), [None; 60]);
+        assert_eq!(lags_of(&[(7, 0, true, false); 60]), [None; 60]);
     }
 }

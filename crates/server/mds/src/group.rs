@@ -1,9 +1,8 @@
 //! The other metadata servers: their addresses and the links this server opened to them.
 //!
-//! Each server sends over links it opened itself and receives over those the others opened. A peer it has no such link
-//! to is answered over the one its messages come by: who was away while servers were replaced knows none of the present
-//! addresses, and could not tell a new leader what it lacks. A message for a peer that cannot be reached is dropped:
-//! Raft repeats what matters.
+//! Each server sends over the links that it opened, and receives over those that the others opened. Without such a
+//! link, it replies over the incoming one, because a server that was down while members were replaced knows none of
+//! their addresses. A message for an unreachable peer is dropped, and Raft retransmits it.
 
 use crate::context::context;
 use crate::core::MdsCore;
@@ -27,7 +26,7 @@ struct Peer {
     addr: SocketAddr,
     link: Option<LinkId>,
     up: bool,
-    /// It had spoken when `link` was begun, so it was listening somewhere.
+    /// It had sent a message before `link` was opened, so it was running somewhere.
     was_heard: bool,
     /// Its last message came over `link`, so it has no link of its own to this server.
     borrows_link: bool,
@@ -39,11 +38,11 @@ pub(crate) struct Group {
     own: MdsId,
     next_link: u64,
     peers: BTreeMap<MdsId, Peer>,
-    /// Of all that were ever known: the leader may be one that an old part of the log, being replayed, does not have.
+    /// All addresses that were ever known. During a replay, the state may not have the present leader yet.
     addrs: BTreeMap<MdsId, SocketAddr>,
     /// These servers have other addresses than the state says.
     moved: BTreeMap<MdsId, SocketAddr>,
-    /// The links opened by others over which they spoke last.
+    /// For each peer, the incoming link of its last message.
     heard: BTreeMap<MdsId, LinkId>,
 }
 
@@ -54,12 +53,12 @@ impl Group {
         let heard = BTreeMap::new();
         let moved = moved.iter().copied().collect();
         let mut group = Self { own, next_link: 1, peers, addrs, moved, heard };
-        servers.iter().for_each(|info| group.know(info));
+        servers.iter().for_each(|info| group.set_address(info));
         group
     }
 
     /// Learns or corrects the address of a server.
-    pub fn know(&mut self, info: &MdsInfo) {
+    pub fn set_address(&mut self, info: &MdsInfo) {
         let addr = self.moved.get(&info.mds).copied().unwrap_or(info.addr);
         self.addrs.insert(info.mds, addr);
         if info.mds == self.own {
@@ -94,7 +93,7 @@ impl Group {
         self.link(mds).is_some() || self.heard.contains_key(&mds)
     }
 
-    /// True for a peer that speaks, but has not been able to connect to this server.
+    /// True for a peer that sends messages, but has not been able to connect to this server.
     pub fn fails_to_connect(&self, mds: MdsId) -> bool {
         self.peers.get(&mds).is_some_and(|peer| peer.up && peer.borrows_link)
     }
@@ -129,7 +128,7 @@ impl Group {
         }
     }
 
-    /// A peer spoke over a link.
+    /// Notes the link over which a peer has sent a message.
     pub fn hear(&mut self, from: MdsId, link: LinkId) {
         if let Some(peer) = self.peers.get_mut(&from) {
             peer.borrows_link = peer.link == Some(link);
@@ -139,7 +138,7 @@ impl Group {
         }
     }
 
-    /// Nothing may be sent over a link any more; one of ours is opened anew.
+    /// Stops using a link. An outgoing one is opened again.
     pub fn forget_link(&mut self, link: LinkId) {
         self.heard.retain(|_, heard| *heard != link);
         if let Some(peer) = self.peers.values_mut().find(|peer| peer.link == Some(link)) {
@@ -148,8 +147,8 @@ impl Group {
         }
     }
 
-    /// Forgets the move of a peer that speaks, although this link to its new address could not be opened. The move was
-    /// derived from an outdated address, and the state will have the right one. True if it forgot one.
+    /// Forgets the new address of a running peer if `link` could not connect to it. That address was outdated, and the
+    /// state will have the right one. True if it forgot one.
     pub fn forget_wrong_move(&mut self, link: LinkId) -> bool {
         let failed = self.peers.iter().find(|(_, peer)| peer.link == Some(link) && !peer.up && peer.was_heard);
         failed.is_some_and(|(mds, _)| self.heard.contains_key(mds) && self.moved.remove(mds).is_some())
@@ -160,7 +159,7 @@ impl Group {
         self.moved.contains_key(&mds)
     }
 
-    /// A link ended, or could not be opened; one of ours is opened anew after a pause.
+    /// A link ended, or could not be opened; one of ours is opened again after a pause.
     pub fn link_down(&mut self, link: LinkId, now: Instant) {
         if let Some(peer) = self.peers.values_mut().find(|peer| peer.link == Some(link)) {
             peer.retry_at = now + RECONNECT_PAUSE;
@@ -180,10 +179,10 @@ impl Group {
     }
 
     /// Learns the addresses the state knows.
-    pub fn refresh_group(&mut self, meta: &Meta) {
+    pub fn refresh(&mut self, meta: &Meta) {
         let registry: Vec<_> = meta.members().collect();
         for info in registry {
-            self.know(&info);
+            self.set_address(&info);
         }
     }
 
@@ -231,12 +230,12 @@ impl MdsCore {
     pub(crate) fn address_reported(&mut self, link: LinkId, body: &[u8]) {
         if let (Some(NodeId::Mds(mds)), Ok(addr)) = (self.calls.peer(link), cairn_wire::decode("address", body)) {
             self.group.moved.insert(mds, addr);
-            self.group.refresh_group(&self.meta);
+            self.group.refresh(&self.meta);
         }
     }
 
     pub(crate) fn members_changed(&mut self, change: Change, members: &Members, effects: &mut Effects) {
-        self.group.refresh_group(&self.meta);
+        self.group.refresh(&self.meta);
         if change == Change::Remove(self.config.id) {
             self.was_removed(effects);
         }
@@ -251,7 +250,7 @@ impl MdsCore {
         ));
     }
 
-    /// Another metadata server has something to say besides Raft: that this one was removed while it was away.
+    /// Handles the only reply that a peer sends: that this server was removed while it was down.
     pub(crate) fn peer_replied(&mut self, link: LinkId, bytes: &[u8], effects: &mut Effects) {
         match cairn_wire::decode::<Result<MdsReply, MdsError>>("metadata server notice", bytes) {
             Ok(Ok(MdsReply::MdsRemoved { mds })) if mds == self.config.id => self.was_removed(effects),
@@ -273,7 +272,7 @@ impl MdsCore {
             return self.close(link, effects);
         };
         if self.leading && self.meta.identity().is_some() && !self.is_admitted(from) {
-            return self.doubt_stranger(from, link);
+            return self.verify_unknown_peer(from, link);
         }
         self.group.hear(from, link);
         // Every server is sent messages while it opens its log, and Raft repeats them.
@@ -288,23 +287,23 @@ impl MdsCore {
         self.meta.registry().any(|entry| entry.info.mds == mds)
     }
 
-    /// A server spoke that is not in the state of this leader. It was away when it was removed, and would ask for votes
-    /// for ever. Or this leader was frozen, and a successor has admitted it: only a majority can tell.
-    fn doubt_stranger(&mut self, mds: MdsId, link: LinkId) {
-        if self.calls.strangers().any(|other| other == mds) {
+    /// Starts a quorum read about a sender that is not registered. Either it missed its own removal and would ask for
+    /// votes forever, or this leader is stale and a successor has admitted it.
+    fn verify_unknown_peer(&mut self, mds: MdsId, link: LinkId) {
+        if self.calls.unknown_peers().any(|other| other == mds) {
             return;
         }
         let token = self.calls.next_token();
-        // With too many reads waiting, it is asked when that server speaks again.
+        // If too many reads are waiting, the sender's next message tries again.
         if self.consensus.read_index(token, &mut self.out).is_ok() {
-            self.calls.add_stranger(token, mds, link);
+            self.calls.add_unknown_peer(token, mds, link);
         }
     }
 
-    /// A read is ready: if it was about a server that is not in the state, that is the last word.
-    pub(crate) fn answer_stranger(&mut self, token: u64, effects: &mut Effects) {
-        let stranger = self.calls.take_stranger(token);
-        if let Some((mds, link)) = stranger.filter(|(mds, _)| !self.is_admitted(*mds)) {
+    /// Tells a sender that it was removed, if the read with this token confirms that it is not registered.
+    pub(crate) fn answer_unknown_peer(&mut self, token: u64, effects: &mut Effects) {
+        let unknown_peer = self.calls.take_unknown_peer(token);
+        if let Some((mds, link)) = unknown_peer.filter(|(mds, _)| !self.is_admitted(*mds)) {
             let gone: Result<MdsReply, MdsError> = Ok(MdsReply::MdsRemoved { mds });
             effects.send(link, FrameKind::MdsReply, 0, cairn_wire::encode(&gone));
         }
@@ -334,7 +333,7 @@ mod tests {
         group.forget_link(LinkId(2));
         group.reconnect(Instant(0) + Duration::from_secs(2), &mut Effects::default());
         assert!(group.forget_wrong_move(LinkId(3)));
-        group.know(&info(2));
+        group.set_address(&info(2));
         assert_eq!((group.addr(MdsId(2)), group.awaits_move(MdsId(2))), (Some(info(2).addr), false));
     }
 

@@ -1,10 +1,9 @@
 //! State images for servers that lag behind the log: the leader streams its durable image, the other installs it.
 //!
-//! Frames of kind `Image`: pieces with a prefix go to the lagging server over the leader's link, and an empty frame
-//! with the piece's number comes back for each, so that only a window of pieces is ever under way. The receiver
-//! announces the image to its log first (`prepare_snapshot`), collects it beside its old state and swaps it in as a
-//! whole. The image moves on while it is sent (`image_sender.rs`); the last piece says where it stands then, which is
-//! announced, too.
+//! The leader sends pieces in frames of kind `Image`. The receiver acknowledges them with empty frames, which limits
+//! the pieces in flight to a window. It first records its intent in the log (`prepare_snapshot`), then writes the image
+//! beside the old one, and swaps them atomically. The image follows the leader's checkpoints during the transfer
+//! (`image_sender.rs`), so the last piece has its final position, which is recorded too.
 
 use crate::base::{Base, ImageMark, ImageReader, Records, store, store_mut};
 use crate::checkpoint::{Flushing, decode_members};
@@ -20,31 +19,31 @@ use std::collections::{BTreeMap, VecDeque};
 
 struct Receiving {
     link: LinkId,
-    /// Where the image stands, as far as it was announced.
+    /// The last announced log position of the image.
     meta: SnapshotMeta,
-    /// The log knows that.
+    /// The log has durably recorded that position.
     prepared: bool,
-    /// The new image was begun beside the state.
+    /// The base has started the installation.
     begun: bool,
     /// Pieces that arrived before the intent was durable, or while one was being written.
     waiting: VecDeque<ImagePiece>,
     writing: Option<(u64, bool)>,
     next: u64,
-    /// It will not come to its end.
-    cut: bool,
+    /// The transfer was aborted.
+    is_aborted: bool,
 }
 
-/// Images under way.
+/// The image transfers to and from this server.
 #[derive(Default)]
 pub(crate) struct Images {
     sending: BTreeMap<MdsId, Sending>,
-    /// Where the last image stood that a server got: it needs the log from there on.
+    /// The index of the last image that each server has received. It needs the log from there on.
     arrived: BTreeMap<MdsId, u64>,
     receiving: Option<Receiving>,
     broken: Vec<MdsId>,
-    /// A server waits for an image that stands at least here.
+    /// The lowest index that an image needs for the servers that wait for one.
     wanted: u64,
-    /// Who offered an image at a moment when it could not be taken.
+    /// The link over which an image was offered while the base was busy.
     declined: Option<LinkId>,
 }
 
@@ -59,18 +58,18 @@ impl Images {
         !self.sending.is_empty()
     }
 
-    /// Where the image stands that is on its way to a server, or that it got last.
+    /// The index of the image that a server is receiving, or received last.
     pub fn sent_to(&self, to: MdsId) -> Option<u64> {
         let sending = self.sending.get(&to).map(|sending| sending.mark.index);
         sending.or_else(|| self.arrived.get(&to).copied())
     }
 
-    /// A checkpoint has ended, and so the images on their way move on.
-    pub fn move_on(&mut self, flushed: &Flushing, reader: impl Fn() -> Box<dyn ImageReader>) {
-        self.sending.values_mut().for_each(|sending| sending.move_on(flushed, &reader));
+    /// Switches the running transfers to the image of a new checkpoint.
+    pub fn follow_checkpoint(&mut self, flushed: &Flushing, reader: impl Fn() -> Box<dyn ImageReader>) {
+        self.sending.values_mut().for_each(|sending| sending.follow_checkpoint(flushed, &reader));
     }
 
-    /// True while a piece is being written: its end tells nobody, so it is looked for.
+    /// True while a piece is being written. Its completion raises no event, and must be polled.
     pub fn writing(&self) -> bool {
         self.receiving.as_ref().is_some_and(|receiving| receiving.writing.is_some())
     }
@@ -87,30 +86,29 @@ impl Images {
     pub fn link_down(&mut self, link: LinkId) {
         self.broken.extend(self.sending.iter().filter(|(_, sending)| sending.link == link).map(|(id, _)| *id));
         self.declined.take_if(|declined| *declined == link);
-        self.cut(link);
+        self.abort_receiving(link);
     }
 
-    /// What comes over a link is no more of the image that came over it before.
-    fn cut(&mut self, link: LinkId) {
+    /// Aborts the incoming transfer on this link.
+    fn abort_receiving(&mut self, link: LinkId) {
         if let Some(receiving) = self.receiving.as_mut().filter(|receiving| receiving.link == link) {
             receiving.waiting.clear();
-            receiving.cut = true;
+            receiving.is_aborted = true;
         }
     }
 
     /// A follower lacks entries that are gone from the log.
     pub fn image_wanted(&mut self, context: &mut Context<'_>, wanted: &SnapshotWanted, effects: &mut Effects) {
         let link = context.group.link(wanted.to);
-        let will_do = |sending: &Sending| Some(sending.link) == link && sending.mark.index >= wanted.index_min;
-        if self.sending.get(&wanted.to).is_some_and(will_do) {
-            // The follower's log got full meanwhile, or this server was elected anew and does not know what it began.
-            // The end of the image that is on its way, or its failure, is the answer.
+        let is_sufficient = |sending: &Sending| Some(sending.link) == link && sending.mark.index >= wanted.index_min;
+        if self.sending.get(&wanted.to).is_some_and(is_sufficient) {
+            // The request is repeated when the follower's log fills up, or after a re-election. The running transfer
+            // answers it.
             return;
         }
         let reader = store(context.meta).base().reader();
         let mark = reader.mark();
-        // A new server finds itself only in an image that is younger than its admission; without a checkpoint made for
-        // it, it would wait until the next one.
+        // A new server needs an image that contains its admission, so ask for a checkpoint now.
         self.wanted = self.wanted.max(wanted.index_min);
         let Some(link) = link.filter(|_| mark.index >= wanted.index_min) else {
             return context.consensus.snapshot_sent(wanted.to, None);
@@ -128,7 +126,7 @@ impl Images {
                     effects.send(sending.link, FrameKind::Image, piece.piece, cairn_wire::encode(&piece));
                 }
                 Ok(None) => return,
-                Err(error) if error.damaged => crate::base::give_up(error),
+                Err(error) if error.damaged => crate::base::abandon_image(error),
                 Err(error) => {
                     effects.log.push(format!("sending the metadata image to {to} failed: {error}"));
                     self.broken.push(to);
@@ -150,13 +148,19 @@ impl Images {
         }
     }
 
-    /// The last piece says where the image stands now. The log is to know that before it takes the place of the state.
-    fn image_moved_on(&mut self, consensus: &mut Consensus, link: LinkId, piece: &ImagePiece, effects: &mut Effects) {
+    /// Records the final position from the last piece in the log, before the image replaces the state.
+    fn record_final_position(
+        &mut self,
+        consensus: &mut Consensus,
+        link: LinkId,
+        piece: &ImagePiece,
+        effects: &mut Effects,
+    ) {
         let moved = |receiving: &&mut Receiving| {
-            receiving.link == link && !receiving.cut && receiving.meta.index != piece.index
+            receiving.link == link && !receiving.is_aborted && receiving.meta.index != piece.index
         };
         let Some(receiving) = self.receiving.as_mut().filter(moved) else { return };
-        let announced = match place_of(piece) {
+        let announced = match position_of(piece) {
             Some(meta) => consensus.prepare_snapshot(meta.clone()).map(|()| meta),
             None => Err(SnapshotError::Invalid),
         };
@@ -167,7 +171,7 @@ impl Images {
             }
             Err(error) => {
                 effects.log.push(format!("the received metadata image is unusable: {error}"));
-                receiving.cut = true;
+                receiving.is_aborted = true;
             }
         }
     }
@@ -236,30 +240,30 @@ impl MdsCore {
             }
         };
         if piece.piece == 0 {
-            self.images.cut(link);
+            self.images.abort_receiving(link);
             self.image_offered(link, &piece, effects);
         } else if piece.last {
-            self.images.image_moved_on(&mut self.consensus, link, &piece, effects);
+            self.images.record_final_position(&mut self.consensus, link, &piece, effects);
         }
-        let wanted = |receiving: &&mut Receiving| receiving.link == link && !receiving.cut;
+        let wanted = |receiving: &&mut Receiving| receiving.link == link && !receiving.is_aborted;
         match self.images.receiving.as_mut().filter(wanted) {
             Some(receiving) if receiving.waiting.len() < 2 * WINDOW as usize => receiving.waiting.push_back(piece),
-            // It is offered again when there is time for it.
+            // The offer was declined, and is repeated when the base is idle.
             None if self.images.declined == Some(link) => {}
-            // Another one is on its way, this one is of no use, or a piece would be missing. Its sender must not hold
-            // on to it.
+            // Another transfer runs, this one is unusable, or a piece would be lost. Closing the link makes the sender
+            // release its snapshot.
             _ => return self.close(link, effects),
         }
         self.images.write_piece(&mut self.meta);
     }
 
     fn image_offered(&mut self, link: LinkId, piece: &ImagePiece, effects: &mut Effects) {
-        let Some(meta) = place_of(piece) else {
+        let Some(meta) = position_of(piece) else {
             effects.log.push("an offered metadata image lists no members; ignored".to_owned());
             return;
         };
-        // What is being written to the base cannot be taken back, and without room it takes as long as that lasts: the
-        // offer is repeated when the link is closed, afterwards.
+        // A write to the base cannot be cancelled, and on a full disk it may take long. The link is closed afterwards,
+        // which makes the sender offer again.
         if self.images.base_is_busy(&self.meta) {
             self.images.declined = Some(link);
             return;
@@ -268,7 +272,7 @@ impl MdsCore {
         if let Some(before) = self.images.receiving.take() {
             self.consensus.abandon_snapshot(&mut self.out);
             if before.link != link {
-                // Its sender would wait for ever, and hold on to what it sends.
+                // Otherwise its sender would keep its snapshot open forever.
                 self.close(before.link, effects);
             }
         }
@@ -283,23 +287,24 @@ impl MdsCore {
                     waiting: VecDeque::new(),
                     writing: None,
                     next: 0,
-                    cut: false,
+                    is_aborted: false,
                 });
             }
             Err(error) => effects.log.push(format!("an offered metadata image is unusable: {error}")),
         }
     }
 
-    /// Who leads has all in its log that its state lacks, and answers nobody while it receives another.
+    /// Aborts an incoming transfer after an election. A leader's log has all that its state lacks, and it could answer
+    /// no call while it receives.
     pub(crate) fn stop_receiving(&mut self, effects: &mut Effects) {
         if let Some(link) = self.images.receiving.as_ref().map(|receiving| receiving.link) {
-            // The sender must not hold on to what it sends.
+            // This makes the sender release its snapshot.
             self.close(link, effects);
         }
     }
 
-    /// Goes on with images under way: pieces written, senders gone.
-    pub(crate) fn look_at_images(&mut self, effects: &mut Effects) {
+    /// Cleans up failed transfers, and acknowledges the pieces that are written.
+    pub(crate) fn poll_images(&mut self, effects: &mut Effects) {
         for to in std::mem::take(&mut self.images.broken) {
             if self.images.sending.remove(&to).is_some() {
                 self.consensus.snapshot_sent(to, None);
@@ -312,7 +317,9 @@ impl MdsCore {
             effects.log.push("ready for a metadata image: requesting it again".to_owned());
             self.close(link, effects);
         }
-        if !self.images.base_is_busy(&self.meta) && self.images.receiving.take_if(|receiving| receiving.cut).is_some() {
+        if !self.images.base_is_busy(&self.meta)
+            && self.images.receiving.take_if(|receiving| receiving.is_aborted).is_some()
+        {
             // The state is as it was, and whoever leads now may have the entries that it lacks in the log.
             effects
                 .log
@@ -326,7 +333,7 @@ impl MdsCore {
             let link = receiving.link;
             match store_mut(&mut self.meta).base_mut().poll() {
                 None => return,
-                Some(Err(error)) if error.damaged => crate::base::give_up(error),
+                Some(Err(error)) if error.damaged => crate::base::abandon_image(error),
                 Some(Err(error)) => {
                     effects.fatal =
                         Some(format!("{error}; this server cannot install the metadata image and is stopping"));
@@ -348,22 +355,22 @@ impl MdsCore {
                 self.meta.reload::<Box<dyn Base>>();
                 if let Some(level) = self.meta.too_new() {
                     effects.fatal = Some(self.level_gate().too_new("the received metadata image", level));
-                    return self.cannot_go_on();
+                    return self.stop_applying();
                 }
                 self.out.dropped.extend(self.applying.skip());
                 self.applied = receiving.meta.index;
                 self.feed.skip_to(self.applied);
                 self.state_lost = false;
                 effects.log.push(format!("the metadata image at index {} is installed", receiving.meta.index));
-                self.group.refresh_group(&self.meta);
+                self.group.refresh(&self.meta);
             }
             Err(error) => effects.fatal = Some(format!("installing the metadata image failed: {error}")),
         }
     }
 }
 
-/// Where the first and the last piece say that the image stands.
-fn place_of(piece: &ImagePiece) -> Option<SnapshotMeta> {
+/// The log position in the first or last piece of an image.
+fn position_of(piece: &ImagePiece) -> Option<SnapshotMeta> {
     let members = decode_members(&piece.conf_state)?;
     Some(SnapshotMeta { index: piece.index, term: piece.term, members })
 }

@@ -1,13 +1,11 @@
-//! The file of the durable image, below redb: it waits for room instead of failing.
+//! The file of the durable image, below redb: it waits for free space instead of failing.
 //!
-//! redb gives a database up for good at the first write that fails, readers included. So a write that finds the disk
-//! full never fails here: the blocks of each piece of the file are reserved before something is written to it, and
-//! where there are none the writer's thread waits until there are. Its server goes on meanwhile: it reads what the
-//! last transaction left and keeps the changes since in memory and in its log.
+//! redb fails permanently after one failed write, even for readers. So a write never fails here because the disk is
+//! full. Each piece of the file is preallocated before it is written, and the writer thread waits until that succeeds.
+//! Meanwhile the server reads the last transaction, and keeps newer changes in memory and in its log.
 //!
-//! A *reserve* lies beside the image, `image.reserve`: blocks that are given up for the image when the disk is full.
-//! Moving changes into the image needs room even when nothing is added, because a page is never written in place; with
-//! the reserve a server on a full disk can go on deleting. It is filled again when there is room.
+//! The file `image.reserve` holds a *reserve* of blocks, which are released for the image when the disk is full. redb
+//! is copy-on-write, so even deletions need space. The reserve is refilled when space is free again.
 
 mod page_sums;
 
@@ -24,19 +22,18 @@ use std::time::Duration;
 
 /// Bytes kept beside the image for when the disk is full.
 pub const RESERVE_BYTES: u64 = 64 << 20;
-/// The disk is said to be full when fewer bytes than this are free, and to have room when twice as many are.
+/// The disk counts as full with fewer free bytes than this, until twice as many are free.
 pub const FREE_MIN: u64 = 64 << 20;
 /// Blocks are reserved in pieces of this size.
 const PIECE: u64 = 256 << 10;
-/// The reserve is filled and given up in steps of this size.
+/// The reserve grows and shrinks in steps of this size.
 const STEP: u64 = 1 << 20;
 /// The image is read ahead in runs of this size.
 const READ_AHEAD_BYTES: usize = 4 << 20;
-/// How often room is looked for.
-const LOOK_EVERY: Duration = Duration::from_millis(250);
+/// How often the free space is polled.
+const POLL_PERIOD: Duration = Duration::from_millis(250);
 
-/// True when the disk reads a file, but not all of it: the rest is lost, where a disk that reads nothing may be back
-/// soon.
+/// True when only a part of a file can be read. The rest is lost, whereas a disk that reads nothing may come back.
 pub fn is_read_in_part(path: &Path) -> bool {
     let Ok(file) = File::open(path) else { return false };
     let len = file.metadata().map_or(0, |image| image.len());
@@ -47,7 +44,7 @@ pub fn is_read_in_part(path: &Path) -> bool {
     })
 }
 
-/// What was not read is tried again, and then what was: the disk may have gone, or come back, in between.
+/// Retries a failed read and then a successful one, because the disk may have failed or returned in between.
 fn reads_in_part(len: u64, mut read: impl FnMut(u64) -> bool) -> bool {
     let (good, bad): (Vec<u64>, Vec<u64>) = (0..len).step_by(PIECE as usize).partition(|offset| read(*offset));
     let Some(last) = good.last() else { return false };
@@ -59,13 +56,13 @@ pub trait Blocks: Send + Sync + 'static {
     /// Reserves the blocks of a range of a file, whose length stays.
     ///
     /// # Errors
-    /// `StorageFull` without room; `Unsupported` where nothing can be reserved.
+    /// `StorageFull` without free space; `Unsupported` where nothing can be reserved.
     fn reserve(&self, file: &File, offset: u64, len: u64) -> Result<()>;
 
     /// Bytes free on the file system of `path`.
     ///
     /// # Errors
-    /// When that cannot be told.
+    /// When the file system cannot be queried.
     fn free(&self, path: &Path) -> Result<u64>;
 
     /// Makes the name of a file survive a power cut.
@@ -93,7 +90,7 @@ impl Blocks for RealBlocks {
 }
 
 struct Space {
-    /// One bit for each piece of the image: its blocks are there.
+    /// One bit for each piece of the image, set once its blocks are allocated.
     backed: Vec<u64>,
     reserve: Option<Reserve>,
 }
@@ -112,8 +109,8 @@ pub(crate) struct ImageFile {
     sums: Mutex<PageSums>,
     /// Woken when the image closes.
     wake: Condvar,
-    /// Without room it waits; otherwise it fails.
-    patient: AtomicBool,
+    /// On a full disk, writes wait instead of failing.
+    waits_when_full: AtomicBool,
     closing: AtomicBool,
     waits: AtomicBool,
     short: AtomicBool,
@@ -122,7 +119,7 @@ pub(crate) struct ImageFile {
 }
 
 /// True for the errors of a disk, or a quota, that is used up.
-fn is_no_room(error: &Error) -> bool {
+fn is_disk_full(error: &Error) -> bool {
     matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded)
 }
 
@@ -139,8 +136,8 @@ impl Space {
         self.backed[word] |= 1 << (piece % 64);
     }
 
-    /// The file ends at `len` now: what lay behind is gone.
-    fn cut(&mut self, len: u64) {
+    /// Forgets the allocations past the new end of the file.
+    fn truncate(&mut self, len: u64) {
         let piece = len / PIECE;
         self.backed.truncate((piece / 64) as usize + 1);
         if let Some(last) = self.backed.get_mut((piece / 64) as usize) {
@@ -148,8 +145,8 @@ impl Space {
         }
     }
 
-    /// Gives up a step of the reserve; false when nothing of it is left.
-    fn give_up(&mut self) -> bool {
+    /// Releases one step of the reserve. False when it is empty.
+    fn release_step(&mut self) -> bool {
         let Some(reserve) = self.reserve.as_mut().filter(|reserve| reserve.len > 0) else { return false };
         let len = reserve.len.saturating_sub(STEP);
         if reserve.file.set_len(len).is_err() {
@@ -168,7 +165,7 @@ impl ImageFile {
             std::fs::TryLockError::WouldBlock => Error::new(ErrorKind::ResourceBusy, "another process has it open"),
             std::fs::TryLockError::Error(error) => error,
         })?;
-        // The log is cut on the word of this file. Who made it may have died before it had its name for good.
+        // Log compaction relies on this file, and its creator may have crashed before it synced the directory.
         blocks.keep_name(path)?;
         Ok(Arc::new(Self {
             file,
@@ -177,7 +174,7 @@ impl ImageFile {
             space: Mutex::new(Space { backed: Vec::new(), reserve: None }),
             sums: Mutex::default(),
             wake: Condvar::new(),
-            patient: AtomicBool::new(false),
+            waits_when_full: AtomicBool::new(false),
             closing: AtomicBool::new(false),
             waits: AtomicBool::new(false),
             short: AtomicBool::new(false),
@@ -205,19 +202,19 @@ impl ImageFile {
         self.sums.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// From now on writes wait for room, and a reserve is kept. Gives the thread that sees to it, which ends at
-    /// [`ImageFile::close_now`].
-    pub fn become_patient(self: &Arc<Self>) -> Result<std::thread::JoinHandle<()>> {
+    /// From now on writes wait for free space, and a reserve is kept. Returns the thread that maintains it, which ends
+    /// at [`ImageFile::close_now`].
+    pub fn wait_when_full(self: &Arc<Self>) -> Result<std::thread::JoinHandle<()>> {
         let path = self.path.with_extension("reserve");
         let file = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path)?;
         let len = file.metadata()?.len();
         self.space().reserve = Some(Reserve { file, len });
-        self.patient.store(true, Ordering::Release);
-        self.look();
+        self.waits_when_full.store(true, Ordering::Release);
+        self.maintain_reserve();
         let shared = Arc::clone(self);
         std::thread::Builder::new().name("image-room".to_owned()).spawn(move || {
             while !shared.pause() {
-                shared.look();
+                shared.maintain_reserve();
             }
         })
     }
@@ -229,7 +226,6 @@ impl ImageFile {
         self.wake.notify_all();
     }
 
-    /// How much room there is.
     pub fn room(&self) -> Room {
         Room {
             short: self.short.load(Ordering::Acquire),
@@ -238,7 +234,7 @@ impl ImageFile {
         }
     }
 
-    /// True when something failed for want of room.
+    /// True when an operation has failed because the disk was full.
     pub fn was_refused(&self) -> bool {
         self.refused.load(Ordering::Acquire)
     }
@@ -248,13 +244,13 @@ impl ImageFile {
         let closing = || self.closing.load(Ordering::Acquire);
         let held = self.space();
         if !closing() {
-            let _ = self.wake.wait_timeout(held, LOOK_EVERY);
+            let _ = self.wake.wait_timeout(held, POLL_PERIOD);
         }
         closing()
     }
 
-    /// Fills the reserve when there is room, and notes how much room there is.
-    fn look(&self) {
+    /// Refills the reserve if possible, and records the free space.
+    fn maintain_reserve(&self) {
         let Ok(free) = self.blocks.free(&self.path) else { return };
         let missing = self.fill_reserve(free);
         let was_short = self.short.load(Ordering::Acquire);
@@ -264,11 +260,11 @@ impl ImageFile {
         self.short.store(short, Ordering::Release);
     }
 
-    /// Gives how much the reserve lacks afterwards.
+    /// Returns the bytes that the reserve still lacks.
     fn fill_reserve(&self, free: u64) -> u64 {
         let mut space = self.space();
         let Some(reserve) = &mut space.reserve else { return 0 };
-        // Only out of plenty: what is taken in the last moment would be missing to the writer that waits.
+        // Leave the last free space to a waiting writer.
         let mut left = free.saturating_sub(FREE_MIN);
         while reserve.len < RESERVE_BYTES && left >= STEP {
             let taken = self
@@ -280,10 +276,10 @@ impl ImageFile {
                     reserve.len += STEP;
                     left -= STEP;
                 }
-                // A reserve that cannot be made is not missed.
+                // A file system without preallocation has no reserve, and does not count as full for that.
                 Err(error) if error.kind() == ErrorKind::Unsupported => return 0,
                 Err(_) => {
-                    // What was reserved in part lies behind the end.
+                    // Release a partial allocation past the end.
                     let _ = reserve.file.set_len(reserve.len);
                     break;
                 }
@@ -316,10 +312,10 @@ const TWO_PHASES: u8 = 4;
 const SLOTS_AT: usize = 64;
 const SLOT: usize = 128;
 
-/// Has redb compare all checksums before it believes a page of an image. After a commit in two phases it would not, and
-/// a rotted page number in its own tables has it make up to 4 GiB of memory ready. After a commit in one phase it does,
-/// but may go back to the other slot; so both are the one that counts.
-fn distrust(header: &mut [u8]) {
+/// Edits the header so that redb verifies all checksums when it opens the image. It skips that after a two-phase
+/// commit, and a corrupt page number can then make it allocate 4 GiB. After a one-phase commit it verifies, but may
+/// fall back to the other slot, so both slots get the current roots.
+fn force_verification(header: &mut [u8]) {
     if header.len() < SLOTS_AT + 2 * SLOT || header[FLAGS_AT] & TWO_PHASES == 0 {
         return;
     }
@@ -350,16 +346,16 @@ impl StorageBackend for Backend {
             self.0.sums().check(offset, out)?;
         }
         if offset == 0 {
-            distrust(out);
+            force_verification(out);
         }
         Ok(())
     }
 
     fn set_len(&self, len: u64) -> Result<()> {
-        // Longer means a hole at the end, which takes no room; what lies behind a new end must be reserved anew.
+        // Growing only adds a hole. After a truncation, the pieces past the end must be allocated again.
         self.0.file.set_len(len)?;
-        self.0.space().cut(len);
-        self.0.sums().cut(len);
+        self.0.space().truncate(len);
+        self.0.sums().truncate(len);
         Ok(())
     }
 
@@ -371,12 +367,12 @@ impl StorageBackend for Backend {
         let image = &*self.0;
         loop {
             match image.try_write(offset, data) {
-                Err(error) if is_no_room(&error) => {
-                    if image.patient.load(Ordering::Acquire) && image.space().give_up() {
+                Err(error) if is_disk_full(&error) => {
+                    if image.waits_when_full.load(Ordering::Acquire) && image.space().release_step() {
                         continue;
                     }
                     image.refused.store(true, Ordering::Release);
-                    if !image.patient.load(Ordering::Acquire) || image.closing.load(Ordering::Acquire) {
+                    if !image.waits_when_full.load(Ordering::Acquire) || image.closing.load(Ordering::Acquire) {
                         return Err(error);
                     }
                     image.waits.store(true, Ordering::Release);

@@ -16,15 +16,14 @@ fn piece_bytes() -> usize {
     limit!(256 << 10, 2 << 10)
 }
 
-/// Pieces under way. Those that arrive while others are being written are written together.
+/// Pieces in flight. Those that arrive while others are being written are written together.
 pub(crate) const WINDOW: u64 = 8;
-/// Changes that may wait for a receiver. One that takes them more slowly than they are made could not follow the log
-/// either: it gets the image as it stands, and then another.
+/// Most changes that are buffered for a receiver. One that falls further behind could not follow the log either. It
+/// gets the image at its present index, and then another.
 const CHANGES_MAX_BYTES: usize = 32 << 20;
 
-/// An image on its way.
+/// An outgoing transfer of an image.
 pub(crate) struct Sending {
-    /// The link it goes over.
     pub link: LinkId,
     pub mark: ImageMark,
     reader: Box<dyn ImageReader>,
@@ -53,8 +52,8 @@ impl Sending {
         }
     }
 
-    /// A checkpoint has ended: goes on from the image as it is now, unless all is sent.
-    pub fn move_on(&mut self, flushed: &Flushing, reader: impl FnOnce() -> Box<dyn ImageReader>) {
+    /// Switches to the image of a new checkpoint, unless everything is sent.
+    pub fn follow_checkpoint(&mut self, flushed: &Flushing, reader: impl FnOnce() -> Box<dyn ImageReader>) {
         // One that missed a checkpoint does not know what changed.
         let follows = self.mark.index == flushed.from && !self.finished;
         if !follows || self.changes_bytes > CHANGES_MAX_BYTES {
@@ -72,7 +71,7 @@ impl Sending {
         }
     }
 
-    /// The next piece; none while enough are under way, and after the last.
+    /// The next piece; none while the window is full, and after the last.
     pub fn next_piece(&mut self) -> Result<Option<ImagePiece>, BaseError> {
         if self.finished || self.sent >= self.acknowledged + WINDOW {
             return Ok(None);
@@ -172,7 +171,7 @@ mod tests {
                 if rng.chance(1, 2) {
                     let keys: Vec<u64> = (0..20).map(|_| rng.below(500)).collect();
                     let flushed = checkpoint(&mut base, &keys, &mut rng);
-                    sending.move_on(&flushed, || base.reader());
+                    sending.follow_checkpoint(&flushed, || base.reader());
                 }
             }
             assert_eq!(sending.mark, base.mark());
@@ -189,14 +188,14 @@ mod tests {
         let mut sending = Sending::new(LinkId(1), base.reader());
         take(&mut sending, &mut received);
         let flushed = checkpoint(&mut base, &[0, 1, 2, 499], &mut rng);
-        sending.move_on(&flushed, || base.reader());
+        sending.follow_checkpoint(&flushed, || base.reader());
         let mark = base.mark();
         let stood = all(&base);
         // As if it had been far more.
         sending.changes_bytes += CHANGES_MAX_BYTES;
         for _ in 0..3 {
             let flushed = checkpoint(&mut base, &[1, 2, 3, 498], &mut rng);
-            sending.move_on(&flushed, || base.reader());
+            sending.follow_checkpoint(&flushed, || base.reader());
             take(&mut sending, &mut received);
             sending.changes_bytes = 0;
         }

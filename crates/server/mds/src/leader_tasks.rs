@@ -20,31 +20,30 @@ use cairn_wire::mds::{CsOrder, LEASE_TERM, LIST_MAX, Push, SESSION_TERM};
 use cairn_wire::{Effects, LinkId, Now};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Chunk servers that are heard have so long to fence what a revoked client held; then its leases pass on without that.
-const FENCE_PATIENCE: Duration = SESSION_TERM;
-/// Of the time between two looks, so much counts at most.
-const LOOK_COUNTS_MAX: Duration = Duration::from_millis(300);
+/// How long reachable chunk servers get to fence a revoked client's volumes. Its leases are then freed anyway.
+const FENCE_TIMEOUT: Duration = SESSION_TERM;
+/// Any time beyond this between two runs of the periodic tasks is a stall of this server.
+const STALL_THRESHOLD: Duration = Duration::from_millis(300);
 /// Everybody is told this often at most that the topology has changed.
 const TOPOLOGY_PERIOD: Duration = Duration::from_millis(100);
 
 /// A session that has ended and still has its leases.
 struct Ended {
-    /// Last renewal.
     renewed: Instant,
-    /// How far chunk servers have fenced what it held; none where it was silent for its whole term: then it is the next
-    /// holder who fences, and a client that was only stopped may find that nobody came.
+    /// How far each chunk server has fenced its volumes. None if the session timed out: the next holder fences then, so
+    /// a client that was only paused can continue if there is none.
     fences: Option<BTreeMap<CsId, Fencing>>,
 }
 
 /// Volumes a chunk server was told to fence.
 struct Fencing {
-    /// Over which link: its next heartbeat there says that it has done so.
+    /// The link that carried the order. The next heartbeat on it confirms the order.
     link: LinkId,
     upto: VolumeId,
     done: bool,
 }
 
-/// The leader's volatile knowledge.
+/// The leader's timers for sessions and for its periodic tasks.
 #[derive(Default)]
 pub(crate) struct LeaderTasks {
     sessions: BTreeMap<ClientId, Instant>,
@@ -53,23 +52,24 @@ pub(crate) struct LeaderTasks {
     expiring: BTreeSet<ClientId>,
     /// Sessions that this server has ended early for a successor, since it started.
     take_overs: u64,
-    looked: Option<Instant>,
-    /// When the first contested session runs out. Somebody waits for that, so it is not left to the periodic look.
+    polled_at: Option<Instant>,
+    /// When the first contested session expires. A client waits for that, so it has its own timer.
     contest_ends: Option<Instant>,
-    /// The topology has changed since everybody was told, and when they may be told again.
+    /// The topology has changed since the last push. The next one may be sent at `topology_at`.
     has_topology_news: bool,
     topology_at: Instant,
 }
 
 impl LeaderTasks {
-    /// The time since the last look, if the next one is due.
+    /// The time since the periodic tasks last ran, if they are due.
     pub fn due(&mut self, now: Instant, period: Duration) -> Option<Duration> {
         let is_due = self.contest_ends.take_if(|at| now >= *at).is_some() || now >= self.next(period);
-        is_due.then(|| self.looked.replace(now).map_or(Duration::ZERO, |at| now.saturating_since(at)))
+        is_due.then(|| self.polled_at.replace(now).map_or(Duration::ZERO, |at| now.saturating_since(at)))
     }
 
-    /// Nobody could be heard for so long. Passing a lease on later is always safe.
-    fn excuse(&mut self, now: Instant, lost: Duration) {
+    /// Extends all sessions by the time in which this leader could not receive renewals. Freeing a lease later is
+    /// always safe.
+    fn extend_timeouts(&mut self, now: Instant, lost: Duration) {
         let ended = self.ended.values_mut().map(|ended| &mut ended.renewed);
         self.sessions.values_mut().chain(ended).for_each(|heard| *heard = now.min(*heard + lost));
     }
@@ -79,7 +79,7 @@ impl LeaderTasks {
     }
 
     pub fn next(&self, period: Duration) -> Instant {
-        let periodic = self.looked.map_or(Instant(0), |at| at + period);
+        let periodic = self.polled_at.map_or(Instant(0), |at| at + period);
         self.contest_ends.map_or(periodic, |at| at.min(periodic))
     }
 
@@ -108,8 +108,8 @@ impl LeaderTasks {
         self.take_overs += 1;
     }
 
-    /// Begins to lead: everybody is heard just now. Whoever led before answered no renewal that was sent later, since a
-    /// majority confirms each.
+    /// A new leader counts every session as renewed now. The previous leader cannot have granted a later renewal, since
+    /// a majority confirms each.
     fn restart_sessions(&mut self, meta: &Meta, now: Now) {
         let (alive, ended): (Vec<_>, Vec<_>) = meta.sessions().partition(|(_, alive)| *alive);
         let renewed = now.mono;
@@ -117,7 +117,7 @@ impl LeaderTasks {
         let ended = ended.into_iter().map(|(client, _)| (client, Ended { renewed, fences: Some(BTreeMap::new()) }));
         self.ended = ended.collect();
         self.expiring.clear();
-        self.looked = None;
+        self.polled_at = None;
     }
 
     pub fn session_ended(
@@ -152,31 +152,32 @@ impl LeaderTasks {
         }
         for (client, ended) in &mut self.ended {
             let Some(fences) = &mut ended.fences else { continue };
-            let told = fences.entry(cs).or_insert(Fencing { link, upto: VolumeId(0), done: false });
-            if told.link != link {
+            let fencing = fences.entry(cs).or_insert(Fencing { link, upto: VolumeId(0), done: false });
+            if fencing.link != link {
                 // Nobody knows whether the last answer arrived, or whether this is the same start of the server.
-                *told = Fencing { link, upto: VolumeId(0), done: false };
+                *fencing = Fencing { link, upto: VolumeId(0), done: false };
             }
-            if told.done || volumes.len() >= LIST_MAX {
+            if fencing.done || volumes.len() >= LIST_MAX {
                 continue;
             }
-            let (more, last) = meta.fences(*client, cs, told.upto, LIST_MAX - volumes.len());
+            let (more, last) = meta.fences(*client, cs, fencing.upto, LIST_MAX - volumes.len());
             match last {
-                Some(last) => told.upto = last,
-                None => told.done = true,
+                Some(last) => fencing.upto = last,
+                None => fencing.done = true,
             }
             volumes.extend(more);
         }
         (!volumes.is_empty()).then_some(CsOrder::Fence(volumes))
     }
 
-    /// Asks chunk servers that are heard and have yet to fence what a revoked client held; true when there is none.
+    /// True when all connected chunk servers have fenced a revoked client's volumes. It reminds those that have not.
     fn is_fenced(&self, context: &Context<'_>, client: ClientId, effects: &mut Effects) -> bool {
         let Some(Ended { fences: Some(fences), .. }) = self.ended.get(&client) else { return true };
         if context.meta.level() < Level::FENCE_ORDERS {
             return true;
         }
-        let has_done = |cs: CsId, link: LinkId| fences.get(&cs).is_some_and(|told| told.done && told.link == link);
+        let has_done =
+            |cs: CsId, link: LinkId| fences.get(&cs).is_some_and(|fencing| fencing.done && fencing.link == link);
         let active = context.meta.servers().filter(|(_, state)| state.serves());
         let heard = active.filter_map(|(cs, _)| Some((cs, context.calls.server_link(cs)?)));
         let late: Vec<CsId> = heard.filter(|(cs, link)| !has_done(*cs, *link)).map(|(cs, _)| cs).collect();
@@ -193,7 +194,7 @@ impl LeaderTasks {
         }
     }
 
-    fn look_at_sessions(
+    fn expire_sessions(
         &mut self,
         context: &mut Context<'_>,
         contests: &mut Contests,
@@ -209,14 +210,15 @@ impl LeaderTasks {
         self.expiring.retain(|client| known.binary_search(client).is_ok());
         contests.retain(&known);
         self.contest_ends = None;
-        let mut doubts_itself = None;
+        let mut suspects_own_network = None;
         for client in known {
             let heard = *self.sessions.entry(client).or_insert(now.mono);
             let term = contests.term(client, context.calls.session_link(client).is_some(), now.mono);
             let is_due = now.mono > heard + term;
             if is_due
                 && !self.is_expiring(client)
-                && *doubts_itself.get_or_insert_with(|| network.doubts_itself(context, liveness, now.mono))
+                && *suspects_own_network
+                    .get_or_insert_with(|| network.suspects_own_network(context, liveness, now.mono))
             {
                 self.heard_session(client, now.mono);
             } else if is_due {
@@ -238,9 +240,9 @@ impl LeaderTasks {
         for client in ended {
             let new = || Ended { renewed: now.mono, fences: Some(BTreeMap::new()) };
             let renewed = self.ended.entry(client).or_insert_with(new).renewed;
-            // Clients of the first release read alone for nearly as long as a session lasts.
+            // Clients of the first release read without confirming their lease for nearly a whole session term.
             let term = if context.meta.level() < Level::FENCE_ORDERS { SESSION_TERM } else { LEASE_TERM };
-            let is_fenced = self.is_fenced(context, client, effects) || now.mono > renewed + term + FENCE_PATIENCE;
+            let is_fenced = self.is_fenced(context, client, effects) || now.mono > renewed + term + FENCE_TIMEOUT;
             let is_planted = planted!("lease_of_revoked_passes_at_once") || planted!("contested_lease_passes_at_once");
             let is_over = now.mono > renewed + term || is_planted;
             if is_fenced && is_over {
@@ -254,8 +256,7 @@ impl LeaderTasks {
     }
 }
 
-/// How much of the time since the last look does not count as anybody's silence: this server was stalled, or it is
-/// not sure that it still leads.
+/// How much of `passed` does not count toward timeouts, because this server was stalled or had no quorum.
 fn lost_time(consensus: &Consensus, passed: Duration) -> Duration {
     let status = consensus.status();
     let voters = &status.members.voters;
@@ -264,10 +265,10 @@ fn lost_time(consensus: &Consensus, passed: Duration) -> Duration {
     if planted!("stalled_leader_convicts") {
         return Duration::ZERO;
     }
-    if has_quorum { passed.saturating_sub(LOOK_COUNTS_MAX) } else { passed }
+    if has_quorum { passed.saturating_sub(STALL_THRESHOLD) } else { passed }
 }
 
-fn look_at_bootstrap(context: &mut Context<'_>, now: Now) {
+fn propose_bootstrap(context: &mut Context<'_>, now: Now) {
     if context.config.bootstrap && context.meta.identity().is_none() {
         let first = context.config.servers.iter().find(|info| info.mds == context.config.id);
         let bootstrap = Command::Bootstrap {
@@ -284,7 +285,7 @@ fn look_at_bootstrap(context: &mut Context<'_>, now: Now) {
 
 impl MdsCore {
     /// Resets what only a leader knows.
-    pub(crate) fn begin_duty(&mut self, now: Now) {
+    pub(crate) fn begin_to_lead(&mut self, now: Now) {
         self.leader_tasks.restart_sessions(&self.meta, now);
         self.contests = Contests::default();
         self.membership = Membership::default();
@@ -294,15 +295,15 @@ impl MdsCore {
         self.liveness.begin(now.mono, &self.meta.cs_infos());
     }
 
-    pub(crate) fn look_at_duties(&mut self, now: Now, passed: Duration, effects: &mut Effects) {
+    pub(crate) fn run_leader_tasks(&mut self, now: Now, passed: Duration, effects: &mut Effects) {
         let lost = lost_time(&self.consensus, passed);
         if !lost.is_zero() {
-            self.leader_tasks.excuse(now.mono, lost);
+            self.leader_tasks.extend_timeouts(now.mono, lost);
         }
-        self.liveness.excuse(now.mono, lost);
-        look_at_bootstrap(&mut context!(self), now);
-        self.network.look_at_network(&mut context!(self), &self.admission, &self.liveness, now, effects);
-        self.leader_tasks.look_at_sessions(
+        self.liveness.extend_timeouts(now.mono, lost);
+        propose_bootstrap(&mut context!(self), now);
+        self.network.poll(&mut context!(self), &self.admission, &self.liveness, now, effects);
+        self.leader_tasks.expire_sessions(
             &mut context!(self),
             &mut self.contests,
             &self.liveness,
@@ -311,7 +312,7 @@ impl MdsCore {
             effects,
         );
         let is_wanted = self.liveness.propose_verdicts(&mut context!(self), &self.admission, now, effects);
-        self.membership.look_at_members(&mut context!(self), &self.free_space, now);
+        self.membership.reconcile(&mut context!(self), &self.free_space, now);
         self.leader_tasks.push_topology(&self.calls, now, effects);
         let has_work = self.meta.has_work();
         let is_held = self.liveness.is_unsettled();

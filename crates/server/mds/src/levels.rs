@@ -1,7 +1,8 @@
-//! Release levels: who is at which, who is let in, and when the cluster may be raised. See `docs/design/upgrades.md`.
+//! Checks the release levels of callers, and decides when the cluster's level may be raised. See
+//! `docs/design/upgrades.md`.
 //!
-//! What is known of others is volatile, from the handshakes of links that stand. It helps operators; the state and the
-//! stamps of the log keep out what is too old or too new.
+//! The levels of others come from the handshakes of open links, and are not stored. They give operators early errors.
+//! Safety rests on the levels in the state and in the log entries.
 
 use crate::calls::Calls;
 use crate::context::context;
@@ -24,10 +25,10 @@ pub(crate) struct LevelGate<'a> {
 }
 
 impl LevelGate<'_> {
-    /// Why a call that came over a link is not taken, whatever it asks, if so.
+    /// Refuses a request that is too new for this server, or a caller that is too old for the cluster.
     pub(crate) fn refuse_level(&self, link: LinkId, request: &MdsRequest) -> Option<MdsError> {
         if request.level() > self.config.level {
-            // Only what is of a later release, or took another one for it, asks that.
+            // Only a caller of a later release sends such a request.
             let text =
                 format!("the request needs {}, but this metadata server is at {}", request.level(), self.config.level);
             return Some(MdsError::Invalid(text));
@@ -42,7 +43,7 @@ impl LevelGate<'_> {
         })
     }
 
-    /// Why a call that changes something is not proposed by this leader, if so.
+    /// The reason not to propose a call at the present levels, if any.
     pub(crate) fn refuse_to_log(&self, request: &MdsRequest) -> Option<String> {
         let cluster = self.meta.level();
         match request {
@@ -50,7 +51,7 @@ impl LevelGate<'_> {
                 "the metadata leader is still at release {}: start the newer release everywhere first",
                 self.config.level
             )),
-            MdsRequest::LevelRaise { level } if *level > cluster => self.hinder(*level),
+            MdsRequest::LevelRaise { level } if *level > cluster => self.upgrade_blockers(*level),
             request => self.needs_finalize(request),
         }
     }
@@ -70,8 +71,8 @@ impl LevelGate<'_> {
         })
     }
 
-    /// Who keeps the cluster from a level, if anybody does.
-    fn hinder(&self, level: Level) -> Option<String> {
+    /// Names the servers and clients that are below `level` or unreachable, if any.
+    fn upgrade_blockers(&self, level: Level) -> Option<String> {
         let members = self.member_levels();
         let late: Vec<String> = members
             .iter()
@@ -116,7 +117,7 @@ impl LevelGate<'_> {
         mds.chain(cs).chain(clients).collect()
     }
 
-    /// What the operator reads when the state or the log is above this release.
+    /// The fatal error for an image or a log entry that is too new for this release.
     pub(crate) fn too_new(&self, what: &str, level: Level) -> String {
         format!(
             "{what} in {} is at release {level}, but this metadata server is at {}: the cluster was upgraded to \
@@ -132,13 +133,13 @@ impl MdsCore {
         self.config.level
     }
 
-    /// Answers [`MdsRequest::Levels`].
-    pub(crate) fn levels(&mut self, asks: ClientId) -> Result<MdsReply, MdsError> {
+    /// The levels of the cluster, of this leader, and of all servers and clients but the caller.
+    pub(crate) fn levels(&mut self, caller: ClientId) -> Result<MdsReply, MdsError> {
         if !self.leading {
             return Err(context!(self).not_leader());
         }
         let mut members = self.level_gate().member_levels();
-        members.retain(|member| member.node != NodeId::Client(asks));
+        members.retain(|member| member.node != NodeId::Client(caller));
         Ok(MdsReply::Levels { cluster: self.meta.level(), leader: self.config.level, members })
     }
 

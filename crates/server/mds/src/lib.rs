@@ -2,7 +2,7 @@
 //!
 //! A call that changes something becomes a command in the log, is applied by every server, and is answered by the
 //! leader once applied there. A read waits for a read index and is answered from the state. What only the leader needs
-//! to know (who renewed when, figures of the last heartbeats) never enters the log. The state is an overlay over a
+//! to know (who renewed when, statistics of the last heartbeats) never enters the log. The state is an overlay over a
 //! durable [`base`] image; the log before the image is compacted away.
 //!
 //! Start at [`MdsCore`] in `core.rs`. It dispatches events, applies the log, and runs the sequences that span several

@@ -1,4 +1,5 @@
-//! Which chunk servers the leader hears, and its verdicts on those that it does not. Design: `docs/design/overload.md`.
+//! The leader's failure detector for chunk servers. A *verdict* is a command that marks one inactive or offline.
+//! Design: `docs/design/overload.md`.
 //!
 //! All of it is volatile. A new leader starts as if it had just heard every server.
 
@@ -15,14 +16,14 @@ use cairn_wire::mds::{CsInfo, CsState, CsStats};
 use cairn_wire::{Effects, Now};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A chunk server silent for this long is inactive.
-const SERVER_SILENT: Duration = Duration::from_secs(4);
-/// ... or for so long since this leader began, if it never spoke to it: it may wait for an answer of the last leader
-/// (3 s), or for a handshake (5 s), then try the others with pauses of up to 2 s.
-const FIRST_WORDS: Duration = Duration::from_secs(8);
+/// A chunk server without a heartbeat for this long is inactive.
+const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(4);
+/// The timeout for a server's first contact with a new leader. It may wait for the old leader's reply (3 s) or for a
+/// handshake (5 s), and then try the others with pauses of up to 2 s.
+const FIRST_CONTACT_TIMEOUT: Duration = Duration::from_secs(8);
 /// While others keep arriving, such a server is waited for longer, but no longer than this.
 const ARRIVALS_MAX: Duration = Duration::from_secs(120);
-/// More than a tenth of the servers, in several failure domains, are waited for so long even if none arrives.
+/// More than a tenth of the servers, in several failure domains, are waited for this long even if none arrives.
 const GATHERING_MAX: Duration = Duration::from_secs(30);
 /// A chunk server whose link broke gets this long to come back before it counts as inactive.
 const SERVER_LINK_GRACE: Duration = Duration::from_millis(1500);
@@ -30,7 +31,7 @@ const SERVER_LINK_GRACE: Duration = Duration::from_millis(1500);
 const QUIET: Duration = Duration::from_millis(2500);
 /// After a stall of this length, chunk servers may have left to look for another leader.
 const LONG_STALL: Duration = Duration::from_secs(2);
-/// Figures of a chunk server enter the log this often at most, unless they moved a lot.
+/// Statistics of a chunk server enter the log this often at most, unless they moved a lot.
 const STATS_PERIOD: Duration = Duration::from_secs(20);
 
 struct Server {
@@ -46,18 +47,18 @@ struct Server {
 }
 
 impl Server {
-    /// One that is heard just now. `logged`: its figures in the log.
+    /// A server that counts as seen now. `logged` has its statistics in the log.
     fn new(now: Instant, boot: u64, stats: CsStats, logged: CsStats) -> Self {
         let [stats, logged] = [stats, logged].map(|stats| CsStats { flags: stats.flags.of_disk(), ..stats });
         Self { heard: now, link_lost: None, boot, missed: false, stats, logged, logged_at: None }
     }
 
-    /// It has yet to find this leader, and nobody has missed it.
+    /// It has not contacted this leader yet, and no client has reported it.
     fn is_awaited(&self) -> bool {
         self.boot == 0 && !self.missed
     }
 
-    /// More than silence speaks against it: a client misses it, or its own host ended the link.
+    /// There is evidence beyond a timeout: a client has reported it, or its host closed the link.
     fn is_reported(&self) -> bool {
         self.missed || self.link_lost.is_some_and(|at| at <= self.heard + QUIET)
     }
@@ -69,9 +70,9 @@ pub(crate) struct Liveness {
     /// The tokens of verdicts that are proposed and not yet applied. A second one could outlast the server's return.
     verdicts: BTreeMap<CsId, u64>,
     begun: Instant,
-    /// When a server last spoke for the first time.
+    /// The time of the latest first contact of a server.
     last_arrival: Instant,
-    /// Time that the last looks in a row have lost, and until when ended links are put down to that.
+    /// The length of this leader's present stall. Broken links are blamed on it until `links_excused_until`.
     stall: Duration,
     links_excused_until: Instant,
     /// More than a tenth of the servers have yet to find this leader.
@@ -91,8 +92,8 @@ impl Liveness {
         }
     }
 
-    /// Silence is counted in the judge's own time: the `lost` time before this look does not count.
-    pub fn excuse(&mut self, now: Instant, lost: Duration) {
+    /// Extends all timeouts by `lost`, the time for which this leader was stalled.
+    pub fn extend_timeouts(&mut self, now: Instant, lost: Duration) {
         let before = self.stall;
         self.stall = if lost.is_zero() { lost } else { before + lost };
         if lost.is_zero() {
@@ -103,19 +104,19 @@ impl Liveness {
         self.last_arrival = later(self.last_arrival);
         let is_long = lost >= LONG_STALL || (before < LONG_STALL && self.stall >= LONG_STALL);
         if is_long {
-            self.links_excused_until = now + SERVER_SILENT;
+            self.links_excused_until = now + HEARTBEAT_TIMEOUT;
         }
         for server in self.servers.values_mut() {
             server.heard = later(server.heard);
             server.link_lost = server.link_lost.map(later);
-            if is_long && now <= server.heard + SERVER_SILENT {
+            if is_long && now <= server.heard + HEARTBEAT_TIMEOUT {
                 server.heard = now;
                 server.link_lost = None;
             }
         }
     }
 
-    /// The log has a heartbeat of this process. Its first one to this leader is then no news by itself.
+    /// The log already has a heartbeat of this process, so its first one to this leader need not be logged.
     pub fn resume_server(&mut self, cs: CsId, boot: u64, logged: CsStats, now: Instant) {
         if let Some(server) = self.servers.get_mut(&cs).filter(|server| server.boot == 0) {
             server.boot = boot;
@@ -125,8 +126,8 @@ impl Liveness {
         }
     }
 
-    /// Notes a heartbeat; true when it enters the log, because it says something that must last (`lasting`), or for its
-    /// figures.
+    /// Records a heartbeat. True when it must be logged, because it has durable news (`lasting`) or its statistics have
+    /// changed.
     pub fn heard_server(&mut self, cs: CsId, boot: u64, stats: &CsStats, lasting: bool, now: Instant) -> bool {
         self.server_is_alive(cs, now);
         let new = || Server::new(now, boot, *stats, CsStats::default());
@@ -142,8 +143,8 @@ impl Liveness {
         let differs = stats.used != server.logged.used || stats.chunks != server.logged.chunks;
         let late = old && differs && !planted!("server_figures_told_once");
         // It follows a verdict in the log, and undoes it.
-        let is_appeal = self.verdicts.contains_key(&cs);
-        let news = lasting || restarted || server.logged_at.is_none() || moved || late || is_appeal;
+        let undoes_verdict = self.verdicts.contains_key(&cs);
+        let news = lasting || restarted || server.logged_at.is_none() || moved || late || undoes_verdict;
         if news {
             server.logged = *stats;
             server.logged_at = Some(now);
@@ -181,28 +182,28 @@ impl Liveness {
         self.servers.get(&cs).is_some_and(|server| is_recent(server) && !server.is_reported())
     }
 
-    /// A client gave a server up. It more likely died than looks for this leader: while it counts as active it is given
-    /// copies, and writes wait for them.
+    /// A client has reported a server as failed. That shortens its timeout, because an active server gets new replicas
+    /// and writes would wait for them.
     pub fn missed_server(&mut self, cs: CsId) {
         if let Some(server) = self.servers.get_mut(&cs) {
             server.missed = true;
         }
     }
 
-    /// When a server that stays silent is inactive.
+    /// When a server becomes inactive, unless a heartbeat arrives.
     fn deadline(&self, server: &Server) -> Instant {
         // The longer the others take to find this leader, the further apart the last ones come. After a restart they
         // serve no client until then, so a client's report says little.
         let last_arrival = self.last_arrival.min(self.begun + ARRIVALS_MAX);
-        let gap = last_arrival.saturating_since(self.begun).min(FIRST_WORDS);
+        let gap = last_arrival.saturating_since(self.begun).min(FIRST_CONTACT_TIMEOUT);
         let silent = if server.is_awaited() && planted!("arrivals_are_not_awaited") {
-            server.heard + FIRST_WORDS
+            server.heard + FIRST_CONTACT_TIMEOUT
         } else if server.is_awaited() {
-            (server.heard + FIRST_WORDS).max(last_arrival + gap.max(SERVER_SILENT))
+            (server.heard + FIRST_CONTACT_TIMEOUT).max(last_arrival + gap.max(HEARTBEAT_TIMEOUT))
         } else if server.boot == 0 {
-            (server.heard + SERVER_SILENT).max(last_arrival + gap)
+            (server.heard + HEARTBEAT_TIMEOUT).max(last_arrival + gap)
         } else {
-            server.heard + SERVER_SILENT
+            server.heard + HEARTBEAT_TIMEOUT
         };
         server.link_lost.map_or(silent, |at| silent.min(at + SERVER_LINK_GRACE))
     }
@@ -226,13 +227,13 @@ impl Liveness {
     pub fn is_in_doubt(&self, servers: &[CsInfo], now: Instant) -> bool {
         let is_awaited = |info: &CsInfo| {
             let Some(server) = self.servers.get(&info.cs).filter(|server| server.boot == 0) else { return false };
-            info.state.serves() || (info.state == CsState::Inactive && now <= server.heard + FIRST_WORDS)
+            info.state.serves() || (info.state == CsState::Inactive && now <= server.heard + FIRST_CONTACT_TIMEOUT)
         };
         self.brake.is_on() || servers.iter().any(is_awaited)
     }
 
-    /// Puts the figures of the last heartbeats in place of those in the log.
-    pub fn freshen(&self, servers: &mut [CsInfo]) {
+    /// Puts the statistics of the last heartbeats in place of those in the log.
+    pub fn overlay_stats(&self, servers: &mut [CsInfo]) {
         for info in servers {
             if let Some(server) = self.servers.get(&info.cs) {
                 let flags = info.stats.flags.with(server.stats.flags);
@@ -255,7 +256,7 @@ impl Liveness {
         self.brake.is_on()
     }
 
-    /// Proposes the verdicts that are due. True when one waits for the log to show that it flows.
+    /// Proposes the verdicts that are due. True when one waits for proof that the log makes progress.
     pub fn propose_verdicts(
         &mut self,
         context: &mut Context<'_>,
@@ -296,8 +297,8 @@ impl Liveness {
         if !due.is_empty() && self.awaits_many(&context.meta.cs_infos(), now.mono) {
             due.retain(|(cs, _, verdict)| *verdict != CsState::Inactive || !self.servers[cs].is_awaited());
         }
-        if silent >= brake::MASS_MIN && 2 * silent > serving && now.mono <= self.begun + FIRST_WORDS {
-            // Clients miss every server of a cluster that starts.
+        if silent >= brake::MASS_MIN && 2 * silent > serving && now.mono <= self.begun + FIRST_CONTACT_TIMEOUT {
+            // While a cluster starts, clients report all of its servers.
             due.retain(|(cs, _, verdict)| *verdict != CsState::Inactive || self.servers[cs].boot != 0);
         }
         if !due.is_empty() && !planted!("only_heartbeats_are_heard") {
@@ -314,7 +315,7 @@ impl Liveness {
         let mut is_waiting = false;
         for (cs, deadline, state) in due {
             // A verdict that stuck in the log would take effect however often its server was heard meanwhile.
-            if !admission.has_flowed_since(deadline) && !planted!("verdict_waits_in_the_log") {
+            if !admission.has_progressed_since(deadline) && !planted!("verdict_waits_in_the_log") {
                 is_waiting = true;
                 continue;
             }

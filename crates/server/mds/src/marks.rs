@@ -1,7 +1,7 @@
-//! Logs the periodic marks of chunk servers in batches: one command for all that arrived in a period of the leader's
-//! tasks, however many servers there are.
+//! Logs the *marks* of chunk servers, which say how much of their logs is durable. All marks of one period share a
+//! command.
 
-use crate::calls::{Asked, send_answer};
+use crate::calls::{ReplyTo, send_answer};
 use crate::context::Context;
 use cairn_meta::{Command, Meta};
 use cairn_types::CsId;
@@ -19,22 +19,22 @@ type Mark = (CsId, u64, u64);
 #[derive(Default)]
 pub(crate) struct Marks {
     /// A server has one unanswered mark at most, so a later one replaces it.
-    waiting: BTreeMap<CsId, (Asked, Mark)>,
+    waiting: BTreeMap<CsId, (ReplyTo, Mark)>,
     /// By the token of their command.
-    proposed: BTreeMap<u64, Vec<(Asked, Mark)>>,
+    proposed: BTreeMap<u64, Vec<(ReplyTo, Mark)>>,
 }
 
 impl Marks {
-    pub fn queue_mark(&mut self, meta: &Meta, asked: Asked, mark: Mark, effects: &mut Effects) {
+    pub fn queue_mark(&mut self, meta: &Meta, reply_to: ReplyTo, mark: Mark, effects: &mut Effects) {
         match meta.cs_state(mark.0) {
-            Some(_) => drop(self.waiting.insert(mark.0, (asked, mark))),
-            None => send_answer(asked, &Err(MdsError::NotFound(mark.0.to_string())), effects),
+            Some(_) => drop(self.waiting.insert(mark.0, (reply_to, mark))),
+            None => send_answer(reply_to, &Err(MdsError::NotFound(mark.0.to_string())), effects),
         }
     }
 
     pub fn propose_marks(&mut self, context: &mut Context<'_>, effects: &mut Effects) {
         let waiting = std::iter::from_fn(|| self.waiting.pop_first());
-        let batch: Vec<(Asked, Mark)> = waiting.take(BATCH_MAX).map(|(_, waiting)| waiting).collect();
+        let batch: Vec<(ReplyTo, Mark)> = waiting.take(BATCH_MAX).map(|(_, waiting)| waiting).collect();
         if batch.is_empty() {
             return;
         }
@@ -49,9 +49,9 @@ impl Marks {
 
     /// The command with this token was applied, or dropped. The mark of a process that was replaced does not count.
     pub fn answer_marks(&mut self, meta: &Meta, token: u64, is_applied: bool, effects: &mut Effects) {
-        for (asked, (cs, boot, _)) in self.proposed.remove(&token).unwrap_or_default() {
+        for (reply_to, (cs, boot, _)) in self.proposed.remove(&token).unwrap_or_default() {
             let is_recorded = is_applied && meta.is_of_last_start(cs, boot);
-            send_answer(asked, &if is_recorded { Ok(MdsReply::Done) } else { Err(MdsError::Unknown) }, effects);
+            send_answer(reply_to, &if is_recorded { Ok(MdsReply::Done) } else { Err(MdsError::Unknown) }, effects);
         }
     }
 

@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 /// A learner this close to the end of the log becomes a voter.
 const PROMOTE_LAG_MAX: u64 = 256;
 
-/// A learner that may vote: it has taken entries, lately, and lacks few. One that was admitted and never started has
+/// A learner that may vote: it has taken entries, recently, and lacks few. One that was admitted and never started has
 /// taken none, however short the log is.
 fn has_caught_up(peer: &PeerStatus) -> bool {
     peer.active && peer.matched > 0 && peer.lag <= PROMOTE_LAG_MAX && !peer.in_snapshot
@@ -26,16 +26,16 @@ pub(crate) struct Membership {
 
 impl Membership {
     /// Brings the group in line with the registry: admitted servers become learners, then voters; removed ones leave.
-    pub fn look_at_members(&mut self, context: &mut Context<'_>, free_space: &FreeSpace, now: Now) {
+    pub fn reconcile(&mut self, context: &mut Context<'_>, free_space: &FreeSpace, now: Now) {
         let status = context.consensus.status();
         let registry: Vec<_> = context.meta.registry().cloned().collect();
         for entry in registry {
             let id = entry.info.mds;
-            look_where_it_is(context, free_space, now, &entry.info);
+            record_move(context, free_space, now, &entry.info);
             let votes = status.members.voters.contains_key(&id);
             let learns = status.members.learners.contains_key(&id);
             if entry.leaving {
-                self.move_out(context, now, id, votes || learns);
+                self.remove(context, now, id, votes || learns);
             } else if !votes && !learns {
                 let member = Member { id, instance: entry.nonce };
                 let token = context.calls.next_token();
@@ -53,9 +53,9 @@ impl Membership {
         }
     }
 
-    /// True once a majority of the other voters has taken the log up to where this one was asked to leave. One that
-    /// died a moment before that still counts as active, and the group could not go on with it.
-    fn can_do_without(&mut self, context: &Context<'_>, id: MdsId) -> bool {
+    /// True once a majority of the other voters has the log up to the request for this removal. Being active is not
+    /// enough, since a voter may have died just before.
+    fn has_quorum_without(&mut self, context: &Context<'_>, id: MdsId) -> bool {
         let asked_at = *self.leaving.entry(id).or_insert(context.applied);
         let status = context.consensus.status();
         let rest = || status.members.voters.keys().filter(|voter| **voter != id);
@@ -64,15 +64,15 @@ impl Membership {
         rest().filter(|voter| **voter == context.config.id || has_taken(**voter)).count() > rest().count() / 2
     }
 
-    fn move_out(&mut self, context: &mut Context<'_>, now: Now, id: MdsId, is_member: bool) {
+    fn remove(&mut self, context: &mut Context<'_>, now: Now, id: MdsId, is_member: bool) {
         if !is_member {
             self.leaving.remove(&id);
             context.propose_own(&Command::MdsLeft { mds: id, wall_ns: now.wall() });
-        } else if !self.can_do_without(context, id) {
-            // It stays, and votes, until they are back.
+        } else if !self.has_quorum_without(context, id) {
+            // It keeps voting until enough of the others are back.
         } else if id == context.config.id {
-            // A leader cannot remove itself: it hands over first, and the next leader goes on.
-            // To one that is there and stays: leadership would come back, or go to and fro.
+            // A leader cannot remove itself, so it transfers leadership first. The successor must be up to date and not
+            // leaving, or leadership would bounce back.
             let leaving: Vec<MdsId> = context.meta.members_leaving().collect();
             let status = context.consensus.status();
             let fits = |peer: &&PeerStatus| {
@@ -93,8 +93,8 @@ impl Membership {
     }
 }
 
-/// A metadata server is where `mds set` moved it to, and in the directory that it says itself.
-fn look_where_it_is(context: &mut Context<'_>, free_space: &FreeSpace, now: Now, info: &MdsInfo) {
+/// Records a new address from `mds set`, or a new directory that the server has reported.
+fn record_move(context: &mut Context<'_>, free_space: &FreeSpace, now: Now, info: &MdsInfo) {
     let addr = context.group.moved_to(info).unwrap_or(info.addr);
     let repository =
         free_space.repository_of(context.config, info.mds, now.mono).unwrap_or_else(|| info.repository.clone());

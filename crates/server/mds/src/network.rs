@@ -1,8 +1,8 @@
-//! What a metadata server does about a network that half works. Design: `docs/design/network.md`.
+//! Detects and works around partial network failures. Design: `docs/design/network.md`.
 //!
-//! The leader collects the results of probes in a [`matrix`], decides who probes what next in [`assignment`], and puts
-//! lasting failures down to hosts in [`faults`]. In [`own_paths`] it judges itself. A follower is a [`relay`].
-//! All of it is volatile, except for the servers that placement has to avoid.
+//! The leader collects the results of probes in a [`matrix`], plans the next ones in [`assignment`], and attributes
+//! lasting failures to hosts in [`faults`]. It checks its own connectivity in [`own_paths`]. A follower acts as a
+//! [`relay`]. Only the servers that placement has to avoid are stored.
 
 mod assignment;
 mod directory;
@@ -13,7 +13,7 @@ mod relay;
 mod status;
 
 use crate::admission::Admission;
-use crate::calls::{Asked, send_answer};
+use crate::calls::{ReplyTo, send_answer};
 use crate::context::{Context, context};
 use crate::core::MdsCore;
 use crate::liveness::Liveness;
@@ -31,7 +31,7 @@ use own_paths::OwnPaths;
 pub(crate) use relay::Relays;
 use std::collections::BTreeSet;
 
-const LOOK_PERIOD: Duration = Duration::from_millis(500);
+const POLL_PERIOD: Duration = Duration::from_millis(500);
 const PROPOSAL_PAUSE: Duration = Duration::from_millis(20);
 /// A new leader needs this long to find the failures that the last one had recorded.
 const LEARNING_TIME: Duration = Duration::from_secs(15);
@@ -50,7 +50,7 @@ pub(crate) struct Network {
     budget: ProbeBudget,
     faults: Vec<Fault>,
     leads_since: Instant,
-    next_look: Instant,
+    next_poll: Instant,
     /// When the failing paths were last proposed.
     proposed: Instant,
 }
@@ -196,7 +196,7 @@ impl Network {
     }
 
     /// The leader's periodic work.
-    pub fn look_at_network(
+    pub fn poll(
         &mut self,
         context: &mut Context<'_>,
         admission: &Admission,
@@ -208,11 +208,11 @@ impl Network {
             return;
         }
         self.directory.refresh(now.mono, context.meta);
-        self.look_at_own_paths(context, liveness, now, effects);
-        if now.mono < self.next_look {
+        self.poll_own_paths(context, liveness, now, effects);
+        if now.mono < self.next_poll {
             return;
         }
-        self.next_look = now.mono + LOOK_PERIOD;
+        self.next_poll = now.mono + POLL_PERIOD;
         self.matrix.expire(now.mono, |client| context.meta.session_alive(client));
         self.faults = faults::find(&self.matrix, now.mono);
         self.propose_failing_paths(context, admission, now.mono);
@@ -228,7 +228,7 @@ impl Network {
         }
         // A thousand clients may report the same server at once.
         let is_too_soon = now < self.proposed + PROPOSAL_PAUSE;
-        if paths != *recorded && !is_too_soon && admission.backlog(now) < LOOK_PERIOD {
+        if paths != *recorded && !is_too_soon && admission.backlog(now) < POLL_PERIOD {
             self.proposed = now;
             context.propose_own(&Command::FailingPaths(paths));
         }
@@ -262,19 +262,19 @@ impl MdsCore {
     }
 
     /// No refusal applies to these calls, and none waits for the log.
-    pub(crate) fn network_call(&mut self, now: Now, asked: Asked, request: NetworkRequest, effects: &mut Effects) {
+    pub(crate) fn network_call(&mut self, now: Now, reply_to: ReplyTo, request: NetworkRequest, effects: &mut Effects) {
         let answer = match request {
             NetworkRequest::Echo { padding } => {
-                if self.calls.is_unused(asked.link) {
-                    self.network.probed_links.insert(asked.link);
+                if self.calls.is_unused(reply_to.link) {
+                    self.network.probed_links.insert(reply_to.link);
                 }
                 Ok(NetworkReply::Echo { padding })
             }
             NetworkRequest::Relay { unreachable } => {
-                return self.relays.begin_relay(&mut context!(self), now, asked.link, &unreachable, effects);
+                return self.relays.begin_relay(&mut context!(self), now, reply_to.link, &unreachable, effects);
             }
             NetworkRequest::Relayed { caller, level } => {
-                return self.accept_relayed(asked.link, caller, level, effects);
+                return self.accept_relayed(reply_to.link, caller, level, effects);
             }
             _ if !self.leading => Err(context!(self).not_leader()),
             _ if let Some(why) = self.level_gate().needs_level(LEVEL) => Err(MdsError::Refused(why)),
@@ -283,7 +283,7 @@ impl MdsCore {
             }
             NetworkRequest::Status => Ok(NetworkReply::Status(self.network.network_status(&self.meta, now.mono))),
         };
-        send_answer(asked, &answer.map(MdsReply::Network), effects);
+        send_answer(reply_to, &answer.map(MdsReply::Network), effects);
     }
 
     fn accept_relayed(&mut self, link: LinkId, caller: NodeId, level: Level, effects: &mut Effects) {

@@ -1,10 +1,10 @@
-//! Whether this server reaches an address: `cs create` asks, so that a firewall that lets nobody in is found before the
-//! new server is of any use.
+//! Tests whether this server can connect to an address. `cs create` uses it to detect a firewall before it creates a
+//! server.
 //!
-//! Whoever asks answers there with the handshake of the cluster, as its server will: what is tried is all that a client
-//! needs. A link that comes up has served its purpose and is closed.
+//! The caller listens there with the cluster's handshake, so the test covers all that a client needs. The link is
+//! closed as soon as it is up.
 
-use crate::calls::{Asked, send_answer};
+use crate::calls::{ReplyTo, send_answer};
 use crate::group::Group;
 use cairn_types::{Duration, Instant};
 use cairn_wire::mds::{MdsError, MdsReply};
@@ -12,17 +12,17 @@ use cairn_wire::{Effects, LinkId, NetEffect, Now};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-/// Attempts under way at most; for more the caller comes again.
+/// Most probes in progress. Further callers are told to retry.
 const PROBES_MAX: usize = 16;
-/// How long an attempt may take. A caller takes a server that owes it an answer for three seconds for dead.
-const PATIENCE: Duration = Duration::from_secs(2);
+/// It must be below the three seconds for which a caller waits for a reply.
+const TIMEOUT: Duration = Duration::from_secs(2);
 
 struct Probe {
-    asked: Asked,
+    reply_to: ReplyTo,
     until: Instant,
 }
 
-/// Attempts under way, by their links.
+/// Attempts in progress, by their links.
 #[derive(Default)]
 pub(crate) struct Probes(BTreeMap<LinkId, Probe>);
 
@@ -43,29 +43,29 @@ impl Probes {
         self.end(link, Some(why), effects);
     }
 
-    /// Gives up what takes too long.
-    pub fn look(&mut self, now: Instant, effects: &mut Effects) {
+    /// Fails the probes that have timed out.
+    pub fn expire(&mut self, now: Instant, effects: &mut Effects) {
         let late: Vec<LinkId> = self.0.iter().filter(|(_, probe)| probe.until <= now).map(|(link, _)| *link).collect();
         for link in late {
             effects.net.push(NetEffect::Close { link });
-            self.end(link, Some(format!("no answer within {} s", PATIENCE.as_secs())), effects);
+            self.end(link, Some(format!("no answer within {} s", TIMEOUT.as_secs())), effects);
         }
     }
 
     fn end(&mut self, link: LinkId, failure: Option<String>, effects: &mut Effects) {
         if let Some(probe) = self.0.remove(&link) {
-            send_answer(probe.asked, &Ok(MdsReply::Probed { failure }), effects);
+            send_answer(probe.reply_to, &Ok(MdsReply::Probed { failure }), effects);
         }
     }
 
     /// Tries to reach an address; the answer follows.
-    pub fn probe(&mut self, group: &mut Group, now: Now, asked: Asked, addr: SocketAddr, effects: &mut Effects) {
+    pub fn probe(&mut self, group: &mut Group, now: Now, reply_to: ReplyTo, addr: SocketAddr, effects: &mut Effects) {
         if self.0.len() >= PROBES_MAX {
             let error = MdsError::Unavailable("too many addresses are being tried".to_owned());
-            return send_answer(asked, &Err(error), effects);
+            return send_answer(reply_to, &Err(error), effects);
         }
         let link = group.new_link();
-        self.0.insert(link, Probe { asked, until: now.mono + PATIENCE });
+        self.0.insert(link, Probe { reply_to, until: now.mono + TIMEOUT });
         assert!(self.0.len() <= PROBES_MAX, "{} addresses are being tried", self.0.len());
         effects.net.push(NetEffect::Connect { link, addr });
     }

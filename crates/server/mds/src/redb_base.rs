@@ -1,19 +1,19 @@
 //! The durable image in a redb file, written by one thread of its own so that the reactor never waits for it.
 //!
-//! redb compares the checksums of its pages when it opens an image, and trusts what it reads later. So each value here
-//! ends with a checksum of key and value (CRC-32C), and what redb says or does on bytes that are not its own is
-//! contained: an error of it, a panic of it, a value that is not what was written, or keys out of order mean that the
-//! image is damaged. It is given up then ([`ImageDamaged`]), and its server starts anew without one.
+//! redb verifies its page checksums only when it opens an image. So each value here ends with a CRC-32C of key and
+//! value. An error or a panic in redb, a wrong checksum, or keys out of order mean that the image is damaged. The core
+//! then unwinds with [`ImageDamaged`], and the server restarts without an image.
 //!
-//! Reads go to a read transaction of the last flush: pages come from redb's cache or the page cache. Two tables:
-//! `state` with the pairs, `mark` with the [`ImageMark`]; both change in one transaction. An installation fills
-//! `incoming` and is swapped in by renaming the table. What it replaces goes bit by bit with later transactions, and so
-//! does what one that was given up had collected: redb reads all of a table to delete it, and the log, or the next
-//! installation, would wait for that.
+//! Reads use a read transaction of the last flush. The table `state` has the pairs and `mark` has the [`ImageMark`],
+//! and one transaction changes both. An installation fills `incoming` and renames it. Replaced and abandoned tables are
+//! deleted in steps by later transactions, because redb reads a whole table to delete it, which would delay the next
+//! flush.
 
 mod file_format;
 
-use crate::base::{Base, BaseError, Changes, ImageDamaged, ImageMark, ImageReader, Pairs, Records, Room, give_up};
+use crate::base::{
+    Base, BaseError, Changes, ImageDamaged, ImageMark, ImageReader, Pairs, Records, Room, abandon_image,
+};
 use crate::image_file::{Backend, Blocks, ImageFile, RealBlocks};
 use cairn_meta::BaseKv;
 use cairn_stdx::checksum::crc32c;
@@ -35,7 +35,7 @@ type PairsIn<'a> = TableDefinition<'a, &'static [u8], &'static [u8]>;
 
 const STATE: PairsIn<'static> = PairsIn::new("state");
 const INCOMING: PairsIn<'static> = PairsIn::new("incoming");
-/// How the names of tables begin that are being deleted.
+/// The name prefix of tables that are being deleted.
 const REPLACED: &str = "replaced";
 const MARK: TableDefinition<'static, &str, &[u8]> = TableDefinition::new("mark");
 const CACHE_BYTES: usize = 32 << 20;
@@ -45,7 +45,7 @@ const FORMAT: u8 = 2;
 const FORMATS_READ: RangeInclusive<u8> = 2..=FORMAT;
 /// Bytes of a checksum.
 const SUM: usize = 4;
-/// Records that are deleted so with one transaction: more than an installation writes with one.
+/// Records of replaced tables that one transaction deletes. It is more than an installation adds in one.
 const CLEARED_AT_ONCE: usize = 50_000;
 
 /// The pairs as a read transaction sees them.
@@ -65,7 +65,7 @@ pub struct RedbBase {
     table: StateTable,
     mark: ImageMark,
     /// The next records of an installation are its first.
-    installs_anew: bool,
+    starts_install: bool,
     file: Arc<ImageFile>,
     keeper: Option<std::thread::JoinHandle<()>>,
     /// None only while being dropped.
@@ -99,7 +99,7 @@ fn text_of(panic: &(dyn std::any::Any + Send)) -> String {
     text.or_else(|| panic.downcast_ref::<&str>().map(|text| (*text).to_owned())).unwrap_or_default()
 }
 
-/// Carries out something of redb, which may panic on bytes that are not its own.
+/// Calls into redb, and turns a panic on corrupt bytes into an error.
 fn guarded<T>(act: impl FnOnce() -> Result<T, BaseError>) -> Result<T, BaseError> {
     cairn_stdx::panics::catch(act).unwrap_or_else(|panic| Err(damaged(text_of(&*panic))))
 }
@@ -122,7 +122,7 @@ impl Drop for GuardedDatabase {
     }
 }
 
-/// Carries out something that reads an image, and gives the error when the image was given up meanwhile.
+/// Runs code that reads an image, and turns an unwind with [`ImageDamaged`] into an error.
 ///
 /// # Errors
 /// [`BaseError`] when the image is damaged, or its disk failed.
@@ -141,12 +141,12 @@ fn sum(key: &[u8], value: &[u8]) -> [u8; SUM] {
     crc32c(&all).to_le_bytes()
 }
 
-/// A value as it is stored.
+/// Appends the checksum to a value.
 fn seal(key: &[u8], value: &[u8]) -> Vec<u8> {
     [value, &sum(key, value)].concat()
 }
 
-/// The value in what is stored.
+/// Verifies and strips the checksum of a stored value.
 fn unseal<'a>(key: &[u8], stored: &'a [u8]) -> Result<&'a [u8], BaseError> {
     let whole = stored.split_last_chunk::<SUM>();
     let value = whole.filter(|(value, found)| **found == sum(key, value) || planted!("mds_image_rot_unseen"));
@@ -194,7 +194,8 @@ fn decode_mark(bytes: &[u8]) -> Result<ImageMark, BaseError> {
 }
 
 impl RedbBase {
-    /// Opens the image at `path`, or creates an empty one. Without room it fails, until [`RedbBase::wait_for_room`].
+    /// Opens the image at `path`, or creates an empty one. Without free space it fails, until
+    /// [`RedbBase::wait_for_room`].
     ///
     /// # Errors
     /// [`BaseError`] when the file cannot be read, is no image, has another format, or another process has it open.
@@ -205,7 +206,7 @@ impl RedbBase {
     /// As [`RedbBase::open`], with the blocks of the file from elsewhere.
     ///
     /// # Errors
-    /// As there.
+    /// As [`RedbBase::open`].
     pub fn open_on(path: &Path, blocks: Box<dyn Blocks>) -> Result<Self, BaseError> {
         let named = |error: &dyn std::fmt::Display| wrong(format!("{}: {error}", path.display()));
         let file = ImageFile::open(path, blocks).map_err(|error| named(&error))?;
@@ -232,13 +233,12 @@ impl RedbBase {
         let (shown, table, mark) = guarded(|| read_state(&database))?;
         let jobs = Some(jobs);
         let writer = Some(writer);
-        Ok(Self { database, shown, table, mark, installs_anew: false, file, keeper: None, jobs, writer, outcomes })
+        Ok(Self { database, shown, table, mark, starts_install: false, file, keeper: None, jobs, writer, outcomes })
     }
 
     fn open_database(file: &Arc<ImageFile>) -> Result<Database, BaseError> {
-        // Branches of its tree have checksums of redb's only. The backend has redb repair whatever it opens, and that
-        // begins with comparing them all; a new image has none yet. What it takes back to the transaction before has
-        // the mark of then.
+        // Only redb's checksums cover branch pages. The backend makes redb repair every image that it opens, which
+        // verifies them all; a new image has none. If redb rolls back a transaction, the mark rolls back with it.
         let compared = Rc::new(Cell::new(false));
         let noted = Rc::clone(&compared);
         let mut builder = redb::Builder::new();
@@ -265,12 +265,12 @@ impl RedbBase {
         Ok(database)
     }
 
-    /// From now on what finds no room waits for it, and a reserve is kept beside the image.
+    /// From now on, writes to a full disk wait, and a reserve is kept beside the image.
     ///
     /// # Errors
     /// [`BaseError`] when the file of the reserve cannot be opened.
     pub fn wait_for_room(mut self) -> Result<Self, BaseError> {
-        self.keeper = Some(self.file.become_patient().map_err(|error| wrong(format!("the reserve: {error}")))?);
+        self.keeper = Some(self.file.wait_when_full().map_err(|error| wrong(format!("the reserve: {error}")))?);
         Ok(self)
     }
 
@@ -282,8 +282,7 @@ impl RedbBase {
 
 impl Drop for RedbBase {
     fn drop(&mut self) {
-        // The writer ends what it is at, unless that waits for room, and lets go of the file, so that it can be opened
-        // again.
+        // The writer finishes its job, unless that waits for space, and closes the file so that it can be opened again.
         self.file.close_now();
         self.jobs = None;
         for thread in [self.writer.take(), self.keeper.take()].into_iter().flatten() {
@@ -328,10 +327,10 @@ fn read_state(database: &Database) -> Result<(ReadTransaction, StateTable, Image
 
 fn run(database: &Database, job: Job) -> Result<(), BaseError> {
     let mut txn = database.begin_write().map_err(failed)?;
-    // A write may wait for room for hours. Until all pages are there, nothing on the disk shall name them.
+    // A write may wait for space for hours. The header must not point to pages before all are written.
     txn.set_two_phase_commit(true);
     if !matches!(job, Job::Install(_, _, false)) {
-        // What is there was collected by an installation that was given up.
+        // An abandoned installation may have left this table.
         put_aside(&txn, INCOMING)?;
     }
     clear_aside(&txn)?;
@@ -373,7 +372,7 @@ fn table_names(txn: &WriteTransaction) -> Result<Vec<String>, BaseError> {
     Ok(txn.list_tables().map_err(failed)?.map(|table| table.name().to_owned()).collect())
 }
 
-/// Has a table deleted bit by bit, if it is there.
+/// Renames a table, if it exists, so that it is deleted in steps.
 fn put_aside(txn: &WriteTransaction, table: PairsIn<'static>) -> Result<(), BaseError> {
     let names = table_names(txn)?;
     if !names.iter().any(|name| name == table.name()) {
@@ -384,7 +383,7 @@ fn put_aside(txn: &WriteTransaction, table: PairsIn<'static>) -> Result<(), Base
     txn.rename_table(table, PairsIn::new(&free)).map_err(failed)
 }
 
-/// Takes some of what was put aside out of the file.
+/// Deletes one batch of records from the replaced tables.
 fn clear_aside(txn: &WriteTransaction) -> Result<(), BaseError> {
     let Some(name) = table_names(txn)?.into_iter().find(|name| name.starts_with(REPLACED)) else { return Ok(()) };
     let mut table = txn.open_table(PairsIn::new(&name)).map_err(failed)?;
@@ -406,10 +405,10 @@ impl BaseKv for RedbBase {
     }
 
     fn view(&self, key: &[u8], read: &mut dyn FnMut(Option<&[u8]>)) {
-        let found = guarded(|| self.table.get(key).map_err(failed)).unwrap_or_else(|error| give_up(error));
+        let found = guarded(|| self.table.get(key).map_err(failed)).unwrap_or_else(|error| abandon_image(error));
         let Some(stored) = found else { return read(None) };
         let value = guarded(|| unseal(key, stored.value()));
-        read(Some(value.unwrap_or_else(|error| give_up(error))))
+        read(Some(value.unwrap_or_else(|error| abandon_image(error))))
     }
 
     fn scan(&self, from: &[u8], to: &[u8], limit: usize) -> Pairs {
@@ -417,7 +416,7 @@ impl BaseKv for RedbBase {
             return Vec::new();
         }
         let read = || pairs_of(self.table.range::<&[u8]>(from..to).map_err(failed)?, limit, usize::MAX);
-        guarded(read).unwrap_or_else(|error| give_up(error))
+        guarded(read).unwrap_or_else(|error| abandon_image(error))
     }
 }
 
@@ -431,11 +430,11 @@ impl Base for RedbBase {
     }
 
     fn begin_install(&mut self) {
-        self.installs_anew = true;
+        self.starts_install = true;
     }
 
     fn install(&mut self, records: Records, mark: Option<ImageMark>) {
-        let first = std::mem::take(&mut self.installs_anew);
+        let first = std::mem::take(&mut self.starts_install);
         self.submit(Job::Install(records, mark, first));
     }
 
@@ -454,7 +453,8 @@ impl Base for RedbBase {
     }
 
     fn reader(&self) -> Box<dyn ImageReader> {
-        let table = guarded(|| self.shown.open_table(STATE).map_err(failed)).unwrap_or_else(|error| give_up(error));
+        let table =
+            guarded(|| self.shown.open_table(STATE).map_err(failed)).unwrap_or_else(|error| abandon_image(error));
         Box::new(RedbReader { table, mark: self.mark.clone(), after: None })
     }
 }

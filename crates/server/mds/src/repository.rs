@@ -1,4 +1,4 @@
-//! The repository directory of a metadata server: who it is, its log, its image.
+//! The repository directory of a metadata server, with its identity, log and image.
 //!
 //! ```text
 //! DIR/mds.json     identity: cluster, name, id, address, servers known at creation; written last, atomically
@@ -24,7 +24,7 @@ pub const LOG_SIZE: u64 = 128 << 20;
 /// Free space a repository should have (R0050).
 pub const FREE_ADVISED: u64 = 10 << 30;
 
-/// Becomes `mds.json`. So a directory that has it was never that of a server that ran.
+/// It is renamed to `mds.json` last, so a directory that has it never belonged to a running server.
 pub const UNFINISHED: &str = "mds.unfinished";
 
 /// Damaged images kept: the first ones, which hold most, and the last.
@@ -34,7 +34,7 @@ const IDENTITY_VERSION: u32 = 1;
 /// Versions that are read. The lower bound never moves.
 const IDENTITY_VERSIONS_READ: RangeInclusive<u32> = 1..=IDENTITY_VERSION;
 
-/// What `mds.json` says.
+/// The contents of `mds.json`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Identity {
@@ -42,11 +42,9 @@ pub struct Identity {
     pub version: u32,
     /// Identity of the cluster, 32 hex digits.
     pub cluster: String,
-    /// Name of the cluster.
     pub cluster_name: String,
-    /// Id of the server.
     pub id: u64,
-    /// Random number drawn when the log was formatted. Only metadata servers know it ([`cairn_consensus::Config`]).
+    /// Random number generated when the log was formatted. Only metadata servers know it ([`cairn_consensus::Config`]).
     pub instance: u64,
     /// It is the first server of the cluster.
     pub bootstrap: bool,
@@ -82,22 +80,15 @@ pub enum RepositoryError {
     /// There is no such server.
     #[error("there is no metadata server {id}; there are {}", known.join(", "))]
     Unknown {
-        /// The one asked for.
         id: u64,
-        /// Those known here.
+        /// The servers that this repository knows.
         known: Vec<String>,
     },
-    /// Another process has it.
+    /// Another process has locked it.
     #[error("{path} is in use by another process", path = path.display())]
     InUse { path: PathBuf },
-    /// The operating system refused.
     #[error("{action} {path}: {source}", path = path.display())]
-    Io {
-        action: &'static str,
-        /// On what.
-        path: PathBuf,
-        source: std::io::Error,
-    },
+    Io { action: &'static str, path: PathBuf, source: std::io::Error },
 }
 
 fn io<'a>(action: &'static str, path: &'a Path) -> impl FnOnce(std::io::Error) -> RepositoryError + 'a {
@@ -107,13 +98,11 @@ fn io<'a>(action: &'static str, path: &'a Path) -> impl FnOnce(std::io::Error) -
 /// A repository that this process has locked.
 pub struct Repository {
     pub dir: PathBuf,
-    /// What it says of itself.
     pub identity: Identity,
     _lock: File,
 }
 
 impl Identity {
-    /// The cluster's identity.
     pub fn cluster_id(&self) -> Option<ClusterId> {
         self.cluster.parse().ok()
     }
@@ -136,7 +125,7 @@ impl Identity {
 /// [`RepositoryError`] when it cannot be made or is not empty.
 pub fn prepare(dir: &Path) -> Result<File, RepositoryError> {
     std::fs::create_dir_all(dir).map_err(io("create directory", dir))?;
-    // Before the lock is made as well: a directory that holds something else is left as it is.
+    // Check before the lock file is created too, so that a foreign directory stays untouched.
     check_empty(dir)?;
     let lock = lock(dir)?;
     check_empty(dir)?;
@@ -194,8 +183,7 @@ fn lock(dir: &Path) -> Result<File, RepositoryError> {
     }
 }
 
-/// Makes the repository: the identity gets its name after the log is formatted, so that a half-made one is never
-/// taken for whole.
+/// Creates the repository. `mds.json` appears only after the log is formatted, so an incomplete one is never used.
 ///
 /// # Errors
 /// [`RepositoryError`] when the disk is full, read-only, or refuses.
@@ -249,8 +237,8 @@ pub fn log_config(identity: &Identity) -> cairn_consensus::Config {
 }
 
 impl Repository {
-    /// Writes the servers down when they are others than before. On a disk without room the list stays as it was, which
-    /// matters only to a server that loses its image too. The move of a server is kept while it `is_awaited`.
+    /// Saves the list of servers if it has changed. On a full disk the old list stays, which matters only if the image
+    /// is lost too. The new address of a server is kept while it `is_awaited`.
     pub fn remember_servers(&mut self, servers: Vec<(u64, SocketAddr)>, is_awaited: impl Fn(MdsId) -> bool) {
         let is_pending = |moved: &(u64, SocketAddr)| !servers.contains(moved) && is_awaited(MdsId(moved.0));
         let moved: Vec<_> = self.identity.moved.iter().copied().filter(is_pending).collect();
@@ -290,8 +278,8 @@ impl Repository {
         self.identity.servers.len() > 1 && crate::image_file::is_read_in_part(&self.dir.join("image.redb"))
     }
 
-    /// Puts a damaged image aside. It is kept even where it takes the room for a new one: until another server has
-    /// given its state, nobody knows whether any has it. Says what it did.
+    /// Renames a damaged image, and returns a description of that. It is kept even if a new one needs its space,
+    /// because no other server may have the state.
     ///
     /// # Errors
     /// [`RepositoryError`] when that fails.
@@ -324,7 +312,7 @@ impl Repository {
         Ok(Self { dir: dir.to_owned(), identity, _lock: lock(dir)? })
     }
 
-    /// The same to read only, which also works on a disk that is mounted so: nobody can write there.
+    /// Opens a repository for reading. That also works on a read-only mount, where no lock is needed.
     ///
     /// # Errors
     /// As [`Repository::open`].
@@ -430,7 +418,6 @@ mod tests {
         assert_eq!(known(&repository), [at(11), at(14)]);
     }
 
-    /// The repository of the first of so many servers.
     #[test]
     fn an_identity_of_a_newer_version_is_not_called_damaged() {
         let scratch = tempfile::tempdir().unwrap();

@@ -5,7 +5,7 @@ use crate::context::context;
 use crate::core::{MdsConfig, MdsCore, Work};
 use crate::redb_base::{RedbBase, contain};
 use crate::repository::{Repository, RepositoryError, log_config};
-use crate::standby::Pulse;
+use crate::standby::KeepAlive;
 use cairn_env_real::metrics::Reporter;
 use cairn_env_real::{
     CoroutineProcess, Disk, DiskOptions, Identity, OpenDiskError, Reactor, ReactorConfig, ReactorOptions, Stopped,
@@ -26,11 +26,9 @@ const CHECKPOINT_BYTES: usize = 24 << 20;
 /// After an election, all chunk servers and clients connect to the new leader at once.
 const HANDSHAKES_MAX: usize = 2048;
 
-/// What the daemon is told.
+/// The arguments of the daemon.
 pub struct RunConfig {
-    /// The repository directory.
     pub dir: PathBuf,
-    /// The cluster key.
     pub key: ClusterKey,
     /// Called once the socket listens.
     pub on_ready: Box<dyn FnOnce(SocketAddr)>,
@@ -53,7 +51,6 @@ pub enum RunError {
     /// The disk of the image is full.
     #[error("{0}; nothing is lost: free some space on the disk of {dir} and restart this server", dir = .1.display())]
     NoRoom(BaseError, PathBuf),
-    /// The log file.
     #[error("open the metadata log: {0}")]
     Log(#[from] OpenDiskError),
     /// There is no log.
@@ -63,17 +60,13 @@ pub enum RunError {
          metadata recover --without-log`",
         path = path.display()
     )]
-    NoLog {
-        /// Where it should be.
-        path: PathBuf,
-        id: u64,
-    },
+    NoLog { path: PathBuf, id: u64 },
     #[error("listen on {addr}: {source}{}", listen_advice(.source))]
     Listen { addr: SocketAddr, source: std::io::Error },
-    /// The runtime or the ring.
+    /// The async runtime or io_uring could not be set up.
     #[error("start the reactor: {0}")]
     Start(std::io::Error),
-    /// The server cannot go on.
+    /// The server cannot continue.
     #[error("{0}")]
     Fatal(String),
 }
@@ -91,14 +84,14 @@ fn listen_advice(error: &std::io::Error) -> &'static str {
 /// Images that may be found damaged in one run of the process; then the disk itself is not to be trusted.
 const DAMAGES_MAX: u32 = 3;
 /// How long a killed server may keep its directory locked, and how often to look.
-const LOCK_PATIENCE: Duration = Duration::from_secs(30);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(30);
 const LOCK_POLL: Duration = Duration::from_millis(50);
-/// How often the shell looks whether there are other metadata servers than it wrote down.
+/// How often the saved list of metadata servers is compared with the state.
 const SERVERS_PERIOD: Duration = Duration::from_secs(1);
 
-/// How often, and how many times, it is looked whether the cluster knows of a planned stop.
-const STOP_LOOK_EVERY: std::time::Duration = std::time::Duration::from_millis(5);
-const STOP_LOOKS_MAX: u32 = 100;
+/// How often, and how many times, each step of a planned stop is polled.
+const STOP_POLL_PERIOD: std::time::Duration = std::time::Duration::from_millis(5);
+const STOP_POLLS_MAX: u32 = 100;
 
 /// How a run of the core ended.
 enum Ended {
@@ -111,7 +104,7 @@ enum Ended {
 /// Runs the daemon until SIGTERM or SIGINT. A damaged image is put aside, and the server gets its state from another.
 ///
 /// # Errors
-/// [`RunError`] when it cannot start, or cannot go on.
+/// [`RunError`] when it cannot start, or cannot continue.
 pub fn run(config: RunConfig) -> Result<(), RunError> {
     let repository = Rc::new(RefCell::new(open_repository(&config.dir)?));
     let mut on_ready = Some(config.on_ready);
@@ -145,7 +138,7 @@ fn open_repository(dir: &std::path::Path) -> Result<Repository, RepositoryError>
     loop {
         match Repository::open(dir) {
             Err(RepositoryError::InUse { .. })
-                if cairn_env_real::clock::monotonic().saturating_since(began) < LOCK_PATIENCE
+                if cairn_env_real::clock::monotonic().saturating_since(began) < LOCK_TIMEOUT
                     && !cairn_env_real::is_locked_by_live_process(&dir.join("lock")) =>
             {
                 std::thread::sleep(LOCK_POLL);
@@ -216,12 +209,18 @@ fn run_core(
     };
     let damage = Rc::new(RefCell::new(None));
     let repository = Rc::clone(repository);
-    let pulse = Pulse::default();
-    let looked = Instant(0);
-    let watched = Watched { core: Some(core), damage: Rc::clone(&damage), repository, looked, pulse: pulse.clone() };
+    let keep_alive = KeepAlive::default();
+    let polled_at = Instant(0);
+    let guarded = GuardedCore {
+        core: Some(core),
+        damage: Rc::clone(&damage),
+        repository,
+        polled_at,
+        keep_alive: keep_alive.clone(),
+    };
     let stopped = cairn_env_real::block_on_local(async move {
-        let reactor = CoroutineProcess::start(reactor_config, watched)?;
-        reactor.with(|process, _, _| process.set_standby(pulse));
+        let reactor = CoroutineProcess::start(reactor_config, guarded)?;
+        reactor.with(|process, _, _| process.set_standby(keep_alive));
         if let Some(on_ready) = on_ready.take() {
             on_ready(addr);
         }
@@ -237,17 +236,17 @@ fn run_core(
     })
 }
 
-/// The core, watched for an image that turns out to be damaged.
-struct Watched {
-    /// None once it is: nothing of it is touched any more, not even to free it.
+/// Wraps the core, and catches the unwind when its image cannot be read.
+struct GuardedCore {
+    /// None after that has happened. The core is then leaked, so that nothing touches the image.
     core: Option<MdsCore>,
     damage: Rc<RefCell<Option<String>>>,
     repository: Rc<RefCell<Repository>>,
-    looked: Instant,
-    pulse: Pulse,
+    polled_at: Instant,
+    keep_alive: KeepAlive,
 }
 
-impl Process for Watched {
+impl Process for GuardedCore {
     fn check_invariants(&self) {
         if let Some(core) = &self.core {
             core.check_invariants();
@@ -258,8 +257,8 @@ impl Process for Watched {
         let Some(core) = &mut self.core else { return };
         let is_timer = matches!(event, Event::Timer);
         if let Err(error) = contain(|| core.step(now, event, effects)) {
-            // An image that could not be read may be whole, and the only one: the disks of all servers may hang on one
-            // cable. The next start compares all of its checksums.
+            // An unreadable image may be intact, and the only one, since the disks of all servers may share a failure.
+            // The next start verifies all of its checksums.
             effects.fatal = Some(format!("{error}; the image is kept, and checked when this server starts again"));
             if error.damaged {
                 *self.damage.borrow_mut() = Some(error.what);
@@ -269,10 +268,10 @@ impl Process for Watched {
             return;
         }
         if is_timer || effects.net.iter().any(|effect| matches!(effect, NetEffect::Close { .. })) {
-            self.pulse.refresh(now.mono, core);
+            self.keep_alive.refresh(now.mono, core);
         }
-        if now.mono >= self.looked + SERVERS_PERIOD {
-            self.looked = now.mono;
+        if now.mono >= self.polled_at + SERVERS_PERIOD {
+            self.polled_at = now.mono;
             // An old state may name an address to which a server has just moved back.
             if core.is_caught_up() || self.repository.borrow().identity.moved.is_empty() {
                 self.remember_servers();
@@ -281,8 +280,8 @@ impl Process for Watched {
     }
 }
 
-impl Watched {
-    /// Writes down who the metadata servers are: without its image this one could not find the others.
+impl GuardedCore {
+    /// Saves the addresses of the metadata servers, which this one needs if it loses its image.
     fn remember_servers(&mut self) {
         let Some(core) = &self.core else { return };
         let servers: Vec<(u64, SocketAddr)> = core.meta().members().map(|info| (info.mds.0, info.addr)).collect();
@@ -290,14 +289,14 @@ impl Watched {
     }
 }
 
-fn report_metrics(reactor: &Reactor<CoroutineProcess<Watched>>, id: MdsId) {
+fn report_metrics(reactor: &Reactor<CoroutineProcess<GuardedCore>>, id: MdsId) {
     let reporter = Reporter::start();
     let mut elected: Option<(u64, Instant)> = None;
     reactor.report_each_second(move |reactor| {
         let now = cairn_env_real::clock::monotonic();
         let Some(mut report) = reactor.with_disk_meter(|meter| reporter.report(now, meter)) else { return };
-        let leading_term = |watched: &Watched| {
-            watched.core.as_ref().filter(|core| core.is_leader()).map(|core| core.consensus().status().term)
+        let leading_term = |guarded: &GuardedCore| {
+            guarded.core.as_ref().filter(|core| core.is_leader()).map(|core| core.consensus().status().term)
         };
         // While a step waits for the disk, reports would only pile up behind it.
         let Some(term) = reactor.peek(|process| process.look(leading_term)) else { return };
@@ -305,8 +304,8 @@ fn report_metrics(reactor: &Reactor<CoroutineProcess<Watched>>, id: MdsId) {
         if let Some((_, since)) = elected {
             report.gauges.insert(gauge::LEADER_MS.to_owned(), now.saturating_since(since).as_millis() as u64);
         }
-        let send = move |watched: &mut Watched, now: Now, effects: &mut Effects| {
-            if let Some(core) = &mut watched.core {
+        let send = move |guarded: &mut GuardedCore, now: Now, effects: &mut Effects| {
+            if let Some(core) = &mut guarded.core {
                 let Work { commits, log_bytes, reads } = core.work();
                 let work = [(gauge::COMMITS, commits), (gauge::LOG_BYTES, log_bytes), (gauge::READS, reads)];
                 let backlog_ms = core.admission.backlog(now.mono).as_millis() as u64;
@@ -321,52 +320,52 @@ fn report_metrics(reactor: &Reactor<CoroutineProcess<Watched>>, id: MdsId) {
     });
 }
 
-/// Has the cluster know that this server stops, if it can be told in a moment.
-async fn tell_of_stop(reactor: &Reactor<CoroutineProcess<Watched>>) {
-    reactor.with(|patient, now, effects| {
-        patient.call(now, effects, |watched, now, effects| {
-            if let Some(core) = &mut watched.core {
+/// Announces a planned stop, and waits briefly until the cluster has recorded it.
+async fn announce_stop(reactor: &Reactor<CoroutineProcess<GuardedCore>>) {
+    reactor.with(|process, now, effects| {
+        process.call(now, effects, |guarded, now, effects| {
+            if let Some(core) = &mut guarded.core {
                 core.prepare_stop(now, effects);
             }
         });
     });
-    let is_told = |watched: &Watched| watched.core.as_ref().is_none_or(MdsCore::is_stop_told);
-    for _ in 0..STOP_LOOKS_MAX {
-        if reactor.peek(|patient| patient.look(is_told)) == Some(true) {
+    let is_told = |guarded: &GuardedCore| guarded.core.as_ref().is_none_or(MdsCore::is_stop_told);
+    for _ in 0..STOP_POLLS_MAX {
+        if reactor.peek(|process| process.look(is_told)) == Some(true) {
             return;
         }
-        tokio::time::sleep(STOP_LOOK_EVERY).await;
+        tokio::time::sleep(STOP_POLL_PERIOD).await;
     }
 }
 
-/// Has another server lead, if this one does and that takes only a moment.
-async fn hand_over(reactor: &Reactor<CoroutineProcess<Watched>>) {
+/// Transfers leadership if this server has it, and waits briefly for the successor.
+async fn hand_over(reactor: &Reactor<CoroutineProcess<GuardedCore>>) {
     let is_awaited = Rc::new(std::cell::Cell::new(true));
     let outcome = Rc::clone(&is_awaited);
     reactor.with(|process, now, effects| {
-        process.call(now, effects, move |watched, now, effects| {
-            outcome.set(watched.core.as_mut().is_some_and(|core| core.hand_over(now, effects)));
+        process.call(now, effects, move |guarded, now, effects| {
+            outcome.set(guarded.core.as_mut().is_some_and(|core| core.hand_over(now, effects)));
         });
     });
     // Its vote may be needed, so it stays until the successor is elected.
     let is_led = |core: &MdsCore| core.consensus().status().leader.is_some_and(|id| id != core.config.id);
-    let is_over = |watched: &Watched| watched.core.as_ref().is_none_or(is_led);
-    for _ in 0..STOP_LOOKS_MAX {
+    let is_over = |guarded: &GuardedCore| guarded.core.as_ref().is_none_or(is_led);
+    for _ in 0..STOP_POLLS_MAX {
         if !is_awaited.get() || reactor.peek(|process| process.look(is_over)) == Some(true) {
             return;
         }
-        tokio::time::sleep(STOP_LOOK_EVERY).await;
+        tokio::time::sleep(STOP_POLL_PERIOD).await;
     }
 }
 
-fn stop_on_signal(reactor: &Reactor<CoroutineProcess<Watched>>) -> std::io::Result<()> {
+fn stop_on_signal(reactor: &Reactor<CoroutineProcess<GuardedCore>>) -> std::io::Result<()> {
     use tokio::signal::unix::{SignalKind, signal};
     for kind in [SignalKind::terminate(), SignalKind::interrupt()] {
         let mut signals = signal(kind)?;
         let reactor = reactor.clone();
         tokio::task::spawn_local(async move {
             signals.recv().await;
-            tell_of_stop(&reactor).await;
+            announce_stop(&reactor).await;
             hand_over(&reactor).await;
             reactor.stop();
         });

@@ -1,21 +1,21 @@
 //! Paces the ticks that drive the background work of the state. Their size is the one budget of that work.
 //!
-//! It follows the time from the proposal of a tick until it is applied, which includes the tick itself and all that the
-//! earlier ones have set off. Work begins with short ticks, and they grow while they are quick.
+//! The size follows the latency from the proposal of a tick until it is applied, which includes the load from earlier
+//! ticks. Work begins with short ticks, and they grow while the latency is low.
 
 use cairn_meta::{Command, TICK_HALVINGS_MAX, TICK_HALVINGS_OVERLOADED, TICK_HELD};
 use cairn_types::{Duration, Instant, Level};
 use cairn_wire::Now;
 
-/// Background work of the state is asked for this often while there is some.
+/// The interval between ticks while there is background work.
 const PERIOD: Duration = Duration::from_millis(100);
-/// ... and this often otherwise, so that work with a time of its own comes up.
+/// The interval without work, which keeps the timers of the state running.
 const PERIOD_IDLE: Duration = Duration::from_secs(1);
 /// After a tick that took less than this beyond an idle commit, the next does twice the work.
 const QUICK: Duration = Duration::from_millis(40);
-/// After one that took more, it does half, and none grows for [`CAUTION`].
+/// After one that took more, it does half, and none grows for [`GROWTH_PAUSE`].
 const SLOW: Duration = Duration::from_millis(100);
-const CAUTION: Duration = Duration::from_secs(1);
+const GROWTH_PAUSE: Duration = Duration::from_secs(1);
 /// An idle commit counts with no more than this, however slow the disks of the logs are.
 const IDLE_COMMIT_MAX: Duration = Duration::from_millis(100);
 
@@ -23,14 +23,14 @@ const IDLE_COMMIT_MAX: Duration = Duration::from_millis(100);
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Demand {
     pub has_work: bool,
-    /// A verdict waits for proof that the log flows.
+    /// The failure detector waits for proof that the log makes progress.
     pub is_wanted: bool,
-    /// See [`TICK_HELD`].
+    /// Many servers are unreachable, so the tick is a [`TICK_HELD`].
     pub is_held: bool,
 }
 
 pub(crate) struct Ticks {
-    /// The last one, and whether it was for work.
+    /// When the last tick was proposed, and whether it had work.
     proposed: Option<(Instant, bool)>,
     /// Its token, until it is applied.
     pending: Option<u64>,
@@ -60,7 +60,7 @@ impl Ticks {
         }
         if self.pending.is_some() {
             self.halvings = TICK_HALVINGS_OVERLOADED;
-            self.grows_from = now.mono + CAUTION;
+            self.grows_from = now.mono + GROWTH_PAUSE;
         } else if !demand.has_work {
             self.halvings = self.halvings.max(TICK_HALVINGS_MAX);
         }
@@ -91,7 +91,7 @@ impl Ticks {
         let took = now.saturating_since(at).saturating_sub(self.idle_commit);
         if took > SLOW {
             self.halvings = (self.halvings + 1).min(TICK_HALVINGS_OVERLOADED);
-            self.grows_from = now + CAUTION;
+            self.grows_from = now + GROWTH_PAUSE;
         } else if took < QUICK && now >= self.grows_from {
             self.halvings = self.halvings.saturating_sub(1);
         }
@@ -112,7 +112,7 @@ mod tests {
         Now { mono: Instant(ms * 1_000_000), wall_ns: 0 }
     }
 
-    /// The halvings of ticks that take so many milliseconds to be committed, and to be applied.
+    /// The halvings of ticks that take this many milliseconds to be committed, and to be applied.
     fn halvings(level: Level, took: &[(u64, u64)]) -> Vec<u8> {
         let mut ticks = Ticks::default();
         let tick = |((commit, apply), number): (&(u64, u64), u64)| {

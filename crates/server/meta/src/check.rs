@@ -1,4 +1,4 @@
-//! The whole state held against itself: every sum and index is counted again. For tests and the simulator.
+//! The consistency check for tests and the simulator. It recomputes every counter and index from the records.
 
 use crate::directory_snapshots;
 use crate::layers::{self, files};
@@ -23,7 +23,7 @@ impl Meta {
     /// # Panics
     /// When a sum, an index or a link count is not what the records say, or a refused call has changed something.
     pub fn check(&self) {
-        assert!(!health_events::is_half_done(&self.tx), "a refused call changed the state: see event MDS-1060");
+        assert!(!health_events::has_partial_calls(&self.tx), "a refused call changed the state: see event MDS-1060");
         let mut inodes: BTreeMap<InodeId, Inode> = BTreeMap::new();
         for (key, value) in table(&self.tx, keys::INODE) {
             inodes.insert(InodeId(keys::number(&key, 1)), decode_record(&value));
@@ -205,7 +205,7 @@ mod tests {
     fn a_refused_call_that_changed_something_does_not_pass() {
         let mut meta = Meta::open(MemKv::new());
         meta.check();
-        crate::monitor::health_events::tell_half_done(&mut meta.tx, &MdsError::Unavailable("come again".into()));
+        crate::monitor::health_events::log_partial_call(&mut meta.tx, &MdsError::Unavailable("come again".into()));
         meta.check();
     }
 }

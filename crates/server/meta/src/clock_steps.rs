@@ -14,17 +14,17 @@ use serde::{Deserialize, Serialize};
 /// Smaller steps are accepted this often at most, so that a series of them adds up to one.
 const ACCEPT_EVERY: Duration = Duration::from_secs(600);
 
-/// A wall time that is believed, and the cluster's own clock at that moment.
+/// A trusted wall-clock time, and the tick clock at that moment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ClockAnchor {
     wall_ns: Timestamp,
     clock_ns: Instant,
-    /// Since when, on the cluster's own clock, the wall time has been too far from it.
+    /// When the wall clock moved too far from this anchor, on the tick clock.
     stepped_ns: Option<Instant>,
 }
 
 impl ClockAnchor {
-    /// How far `wall_ns` is ahead of the time that is expected at `clock_ns`.
+    /// How far `wall` is ahead of the time that is expected at the tick clock's time `clock`.
     fn offset_seconds(&self, wall: Timestamp, clock: Instant) -> i64 {
         let expected = self.wall_ns + clock.saturating_since(self.clock_ns);
         offset_seconds(wall.as_nanos(), expected.as_nanos())
@@ -52,7 +52,7 @@ fn end_hold(tx: &mut Tx, why: &str) {
     tx.note(Change::Config);
 }
 
-/// Begins or ends the hold. `tx.globals` has the times of this tick.
+/// Suspends all expiry after a clock step, or resumes it. `tx.globals` has the times of this tick.
 pub(crate) fn tick(tx: &mut Tx) {
     if tx.level() < LEVEL {
         return;
@@ -83,7 +83,7 @@ pub(crate) fn tick(tx: &mut Tx) {
     }
 }
 
-/// See [`cairn_wire::mds::clocks::ClockRequest::Confirm`].
+/// An operator confirms that the stepped time is right, so expiry resumes.
 pub(crate) fn confirm(tx: &mut Tx) -> Answer {
     let anchor = tx.row::<ClockAnchor>(&[keys::CLOCK_ANCHOR]);
     if anchor.is_some_and(|anchor| anchor.step(tx.globals.wall_ns, tx.globals.clock_ns).is_some()) {
@@ -93,7 +93,7 @@ pub(crate) fn confirm(tx: &mut Tx) -> Answer {
 }
 
 impl Meta {
-    /// The step for which expiry is held, if the time is `wall_ns`.
+    /// The clock step for which expiry is suspended, if the time is `wall`.
     pub fn clock_step(&self, wall: Timestamp) -> Option<ClockStep> {
         self.tx.row::<ClockAnchor>(&[keys::CLOCK_ANCHOR])?.step(wall, self.tx.globals.clock_ns)
     }

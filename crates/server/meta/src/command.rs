@@ -9,73 +9,42 @@ use std::net::SocketAddr;
 pub const TICK_HALVINGS_MAX: u8 = 4;
 /// From [`Level::BRAKES`] on, an overloaded leader goes down to a sixty-fourth.
 pub const TICK_HALVINGS_OVERLOADED: u8 = 6;
-/// In place of the halvings, from that level on: many servers are not heard, so only what writes wait for is done.
+/// Replaces the number of halvings while many chunk servers are unreachable. Such a tick does only the work that blocks
+/// writes. It needs [`Level::BRAKES`].
 pub const TICK_HELD: u8 = u8::MAX;
 
-/// One command of the log. Variants are only ever appended. The first byte of each in the log is the lowest level that
-/// knows it.
+/// One command of the Raft log. Variants are only ever appended. The first encoded byte, the *stamp*, is the lowest
+/// release level that knows the command. `wall_ns` is the leader's clock at the proposal.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Command {
-    /// The first command of a cluster: its identity, its root directory, its first metadata server. Once.
-    Bootstrap {
-        /// Identity.
-        cluster: ClusterId,
-        name: String,
-        /// The first metadata server.
-        first: MdsInfo,
-        /// The leader's clock.
-        wall_ns: Timestamp,
-    },
+    /// The first command of a cluster. It creates the identity, the root directory and the first metadata server.
+    Bootstrap { cluster: ClusterId, name: String, first: MdsInfo, wall_ns: Timestamp },
     /// A call of a client or a server.
-    Call {
-        call: Call,
-        /// The leader's clock.
-        wall_ns: Timestamp,
-    },
+    Call { call: Call, wall_ns: Timestamp },
     /// A session has not renewed for its term: it ends, but its leases stay where they are until
     /// [`Command::LeasesFree`].
     SessionExpired { client: ClientId },
     /// The term of the leases of an ended session has passed by the leader's monotonic clock, counted from the last
-    /// renewal that any leader may have answered: they may be granted anew.
+    /// renewal that any leader may have answered: they may be granted again.
     LeasesFree { client: ClientId },
-    /// A chunk server is silent: inactive at first, offline after `mds.wd.offline_tout`.
+    /// A chunk server is unreachable: inactive at first, offline after `mds.wd.offline_tout`.
     CsSilent {
         cs: CsId,
-        /// [`CsState::Inactive`] or [`CsState::Offline`].
+        /// Either [`CsState::Inactive`] or [`CsState::Offline`].
         state: CsState,
-        /// The leader's clock.
         wall_ns: Timestamp,
     },
     /// A metadata server leads from now on.
-    MdsLeads {
-        mds: MdsId,
-        /// Since this term.
-        term: u64,
-        /// The leader's clock.
-        wall_ns: Timestamp,
-    },
+    MdsLeads { mds: MdsId, term: u64, wall_ns: Timestamp },
     /// A metadata server votes from now on, or no longer.
-    MdsVoter {
-        mds: MdsId,
-        voter: bool,
-        /// The leader's clock.
-        wall_ns: Timestamp,
-    },
+    MdsVoter { mds: MdsId, voter: bool, wall_ns: Timestamp },
     /// A metadata server has left the group.
-    MdsLeft {
-        mds: MdsId,
-        /// The leader's clock.
-        wall_ns: Timestamp,
-    },
+    MdsLeft { mds: MdsId, wall_ns: Timestamp },
     /// Time passes: a bounded piece of the background work is done.
-    Tick {
-        /// The leader's clock.
-        wall_ns: Timestamp,
-    },
-    /// What ails a metadata server has changed, as its leader sees it.
+    Tick { wall_ns: Timestamp },
+    /// The leader has seen a metadata server's free space or replication lag change its condition.
     MdsCondition {
         mds: MdsId,
-        /// What ails it now.
         condition: MdsCondition,
         /// Bytes free on the disk of its repository.
         free: u64,
@@ -83,19 +52,10 @@ pub enum Command {
         lacks: u64,
         /// Seconds for which it has accepted nothing.
         silent_s: u64,
-        /// The leader's clock.
         wall_ns: Timestamp,
     },
     /// A metadata server has another address or another directory.
-    MdsMoved {
-        mds: MdsId,
-        /// Its address now.
-        addr: SocketAddr,
-        /// Its directory now.
-        repository: String,
-        /// The leader's clock.
-        wall_ns: Timestamp,
-    },
+    MdsMoved { mds: MdsId, addr: SocketAddr, repository: String, wall_ns: Timestamp },
     /// How much of their logs chunk servers have made durable.
     CsMarks {
         /// Server, boot number of its process, and log sequence number.
@@ -103,40 +63,36 @@ pub enum Command {
     },
     /// As [`Command::Tick`], with less work.
     ShortTick {
-        /// The leader's clock.
         wall_ns: Timestamp,
-        /// The work is halved so many times, at most [`TICK_HALVINGS_OVERLOADED`]; or [`TICK_HELD`].
+        /// How many times the work is halved, at most [`TICK_HALVINGS_OVERLOADED`]; or [`TICK_HELD`].
         halvings: u8,
     },
-    /// Many chunk servers have fallen silent together, and the leader withholds its verdicts.
+    /// Many chunk servers have become unreachable together, and the leader delays marking them down.
     MassSilence {
         silent: u32,
-        /// Of how many.
+        /// The number of chunk servers that were in service.
         servers: u32,
-        /// For how many seconds at most.
+        /// The upper limit of the delay.
         seconds: u32,
-        /// The leader's clock.
         wall_ns: Timestamp,
     },
-    /// These paths fail their probes, and no others.
+    /// Replaces the set of network paths whose probes fail.
     FailingPaths(crate::FailingPaths),
-    /// The holder of a volume does not reach a server that has to stay in its sets. Some of those replicas get
-    /// successors on other servers.
+    /// The holder of a volume cannot reach a server that its chunks need for their minimum. Starts to rebuild some of
+    /// those replicas on other servers.
     ReplaceReplicas { volume: cairn_types::VolumeId, cs: CsId },
     /// A metadata server has found that its disk lost acknowledged writes.
     MdsLostWrites {
         /// The member whose disk it is.
         mds: MdsId,
         loss: crate::LostWrites,
-        /// The leader's clock.
         wall_ns: Timestamp,
     },
 }
 
-/// Bytes that are no command.
+/// Why a log entry cannot be decoded.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CommandError {
-    /// Of another level.
     #[error("the command needs {found}, but this server is at {reads}")]
     Level {
         /// The level that knows it.
@@ -144,7 +100,7 @@ pub enum CommandError {
         /// The highest one that may be read here.
         reads: Level,
     },
-    /// Not one whole command.
+    /// The bytes are not exactly one command.
     #[error("malformed command: {0}")]
     Malformed(#[from] cairn_wire::MessageError),
 }
@@ -154,8 +110,8 @@ impl Command {
     pub fn level(&self) -> Level {
         match self {
             Self::Call { call, .. } => match call.request {
-                // A stamp is one byte, and there is none below the first: such a command is read by every server, which
-                // refuses what it asks.
+                // The stamp is one byte and at least the first level. Clamping lets every server decode an invalid
+                // request and refuse it.
                 MdsRequest::LevelRaise { level } => level.clamp(Level::FIRST, Level(u32::from(u8::MAX))),
                 ref request => request.level(),
             },
@@ -181,13 +137,13 @@ impl Command {
         self.encode_at(self.level())
     }
 
-    /// The bytes for the log with another stamp: a cluster is at the level of its first command.
+    /// Encodes the command with an explicit stamp. A new cluster takes its level from the stamp of its first command.
     pub fn encode_at(&self, level: Level) -> Vec<u8> {
         let stamp = u8::try_from(level.0).expect("levels are small");
         postcard::to_extend(self, vec![stamp]).expect("every command can be encoded")
     }
 
-    /// The command in these bytes and its stamp, for one who knows all levels up to `reads`.
+    /// Decodes a command and its stamp. `reads` is the highest level that the caller supports.
     ///
     /// # Errors
     /// [`CommandError`] when they are not exactly one command of a known level.
@@ -201,14 +157,12 @@ impl Command {
     }
 }
 
-/// What a call was answered.
 pub type Answer = Result<MdsReply, MdsError>;
 
 /// Whom a push is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Recipient {
     Session(ClientId),
-    /// One chunk server.
     Cs(CsId),
     /// Every session and chunk server.
     Everyone,
@@ -217,13 +171,9 @@ pub enum Recipient {
 /// What the shell of a leader does after a command was applied; followers drop it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MetaEffect {
-    /// Send news.
-    Push {
-        /// To whom.
-        to: Recipient,
-        push: Push,
-    },
-    /// An event was added to the log of events.
+    /// Send a notification to a client or a chunk server.
+    Push { to: Recipient, push: Push },
+    /// An event was added to the event log.
     Event(ClusterEvent),
     /// A session ended by force: close its link, and once its term has passed propose [`Command::LeasesFree`].
     SessionEnded(ClientId),

@@ -6,7 +6,7 @@ use crate::nodes::fleet::Fleet;
 use crate::nodes::sessions::Sessions;
 use crate::redundancy::background;
 use crate::safeguards;
-use crate::state::{Meta, short};
+use crate::state::{Meta, truncated};
 use crate::tx::Tx;
 use cairn_stdx::planted;
 use cairn_types::{ClientId, Level};
@@ -52,18 +52,20 @@ fn distance(a: &str, b: &str) -> usize {
 }
 
 fn unknown(level: Level, key: &str) -> MdsError {
-    let short = short(key);
+    let truncated = truncated(key);
     let last = |key: &str| key.rsplit('.').next().unwrap_or_default().to_owned();
     let near: Vec<&str> = known(level)
         .map(|parameter| parameter.key)
-        .filter(|known| distance(&last(&short), &last(known)) <= 3 || (short.len() > 2 && known.contains(&short)))
+        .filter(|known| {
+            distance(&last(&truncated), &last(known)) <= 3 || (truncated.len() > 2 && known.contains(&truncated))
+        })
         .collect();
     let hint = if near.is_empty() {
         "`cairn config list` lists them".to_owned()
     } else {
         format!("did you mean {}?", near.join(" or "))
     };
-    MdsError::Invalid(format!("there is no parameter `{short}`; {hint}"))
+    MdsError::Invalid(format!("there is no parameter `{truncated}`; {hint}"))
 }
 
 /// The key and number of a pair that may be set.
@@ -93,14 +95,14 @@ impl Tx {
     }
 }
 
-/// True while no copy is to be deleted or overwritten: the metadata were recovered, and an operator is to look
-/// first.
+/// True during the recovery hold: no replica is deleted or overwritten until an operator has checked the recovered
+/// metadata.
 pub(crate) fn on_hold(tx: &Tx) -> bool {
     let held = tx.globals.config.get(crate::recover::HOLD).is_some_and(|value| *value != 0);
     held && !planted!("recover_hold_ignored")
 }
 
-/// What waited for the operator goes on: every chunk is looked at again.
+/// Resumes the work that the recovery hold has suspended, by evaluating every chunk again.
 fn hold_changed(tx: &mut Tx, fleet: &Fleet) {
     let servers: Vec<_> = fleet.servers.keys().copied().collect();
     for cs in servers {

@@ -4,7 +4,8 @@
 //! The handlers are listed from the bottom up, and each calls only those before it. The exception is the six from
 //! leases to packs, which call each other: to free one of their objects frees the others that it held.
 //!
-//! What only reads is a function of the parts that it reads, and so is the little that is needed from further down.
+//! Read-only queries are plain functions of the parts that they read. So are the few helpers that a lower handler needs
+//! from a higher one.
 
 use crate::nodes::fleet::Fleet;
 use crate::nodes::mds_health::UnhealthyMds;
@@ -47,7 +48,7 @@ impl<T> Lend<T> for ReadOnly<'_, T> {
     }
 }
 
-/// The method of this name, which builds a handler from the parts of its caller.
+/// Defines the method that builds a handler from the parts of its caller.
 macro_rules! accessor {
     (chunks) => { accessor!(chunks -> ChunkHandler: changes fleet, changes upkeep); };
     (jobs) => { accessor!(jobs -> JobHandler: reads sessions); };

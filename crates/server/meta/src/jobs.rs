@@ -13,7 +13,7 @@ use crate::layers::{self, files};
 use crate::moves;
 use crate::nodes::fleet::Fleet;
 use crate::nodes::sessions::{self, Sessions};
-use crate::state::short;
+use crate::state::truncated;
 use crate::storage::keys;
 use crate::storage::versioned::{Job, decode_row};
 use crate::stripes;
@@ -27,7 +27,7 @@ use cairn_wire::mds::{MdsError, MdsReply, Severity};
 use index::Index;
 use locks::JobLocks;
 
-/// Finished jobs are kept until so many others have ended, or below [`LEVEL`] were queued.
+/// Finished jobs are kept until this many others have ended, or below [`LEVEL`] were queued.
 pub(crate) const HISTORY_MAX: u64 = 1000;
 /// Attempts with an error after which a job has failed.
 const FAILURES_MAX: u32 = 5;
@@ -36,7 +36,7 @@ const PAGE_MAX: usize = 512;
 /// Below [`LEVEL`], only the oldest unfinished jobs can be claimed, which bounds the work of one command.
 const WINDOW_MAX: usize = 1024;
 
-/// So many jobs that wait for space stay out of that window.
+/// This many jobs that wait for space stay out of that window.
 const WAITING_MAX: usize = 32 * WINDOW_MAX;
 
 fn is_indexed(tx: &Tx) -> bool {
@@ -56,7 +56,7 @@ fn end_wait(tx: &mut Tx, id: u64) -> bool {
     has_waited
 }
 
-/// The oldest unfinished jobs that have not lacked space, and of those that have, the ones whose turn is next.
+/// The jobs that can be claimed: the oldest unfinished ones, and the next in turn of those that ran out of space.
 fn window(tx: &Tx) -> Vec<u64> {
     let mut waiting = tx.index_of(keys::UNFINISHED_JOB, 2, 0, WAITING_MAX);
     let mut ids = tx.index_of(keys::UNFINISHED_JOB, 0, 0, WINDOW_MAX + waiting.len());
@@ -105,10 +105,10 @@ impl JobHandler<'_> {
         id
     }
 
-    /// Makes sure that an unfinished job looks at its subject once more. False when it is over or being cancelled.
+    /// Makes sure that an unfinished job examines its subject once more. False when it is over or being cancelled.
     pub(crate) fn renew_job(&mut self, id: u64, kind: JobKind) -> bool {
-        let is_going = |job: &Job| matches!(job.info.state, JobState::Queued | JobState::Running);
-        let Some(mut job) = self::job(self.tx, self.sessions, id).ok().filter(is_going) else { return false };
+        let is_being_deleted = |job: &Job| matches!(job.info.state, JobState::Queued | JobState::Running);
+        let Some(mut job) = self::job(self.tx, self.sessions, id).ok().filter(is_being_deleted) else { return false };
         job.again = job.info.state == JobState::Running;
         if matches!(kind, JobKind::Merge { may_freeze: true, .. }) {
             job.info.kind = kind;
@@ -147,7 +147,7 @@ impl JobHandler<'_> {
             (Some(_), _) => JobState::Failed,
         };
         job.info.owner = None;
-        job.info.error = error.filter(|_| job.info.state != JobState::Cancelled).map(|error| short(&error));
+        job.info.error = error.filter(|_| job.info.state != JobState::Cancelled).map(|error| truncated(&error));
         if let (JobState::Failed, Some(error)) = (job.info.state, &job.info.error) {
             let JobInfo { id, kind, subject, .. } = &job.info;
             self.tx.event(
@@ -205,7 +205,7 @@ impl JobCallHandler<'_> {
                 job.info.state = if is_cancelled { JobState::Cancelled } else { JobState::Queued };
                 job.info.owner = None;
                 job.info.done = 0;
-                job.info.error = (!is_cancelled).then(|| short(&reason));
+                job.info.error = (!is_cancelled).then(|| truncated(&reason));
                 let turn = self.tx.globals.wall_ns.as_nanos();
                 self.tx.put_row(&turn_key(id), &turn);
                 job
@@ -248,7 +248,7 @@ impl JobCallHandler<'_> {
     }
 }
 
-/// A job, as it stands now that its owner may be gone.
+/// Reads a job, and accounts for an owner whose session has ended.
 pub(crate) fn job(tx: &Tx, sessions: &Sessions, id: u64) -> Result<Job, MdsError> {
     let job: Option<Job> = (id > 0).then(|| tx.row(&keys::one(keys::JOB, id))).flatten();
     let mut job = job.ok_or_else(|| MdsError::NotFound(format!("job {id}")))?;
@@ -276,7 +276,7 @@ pub(crate) fn running_jobs(tx: &Tx, sessions: &Sessions) -> impl Iterator<Item =
     jobs.filter(|job| job.info.owner.is_some())
 }
 
-/// The unfinished jobs among which the seal or flatten of the volume in `kind` is, if it has one.
+/// The unfinished jobs to search for a seal or flatten of the volume in `kind`.
 pub(crate) fn candidates(tx: &Tx, sessions: &Sessions, kind: JobKind) -> impl Iterator<Item = Job> {
     let ids = if is_indexed(tx) { Vec::from_iter(index::of_volume(tx, kind)) } else { window(tx) };
     ids.into_iter().map(move |id| job(tx, sessions, id).expect("the index names jobs that exist"))

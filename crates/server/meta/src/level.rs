@@ -14,7 +14,7 @@ use cairn_types::Level;
 use cairn_wire::mds::{MdsError, MdsReply, Severity};
 
 impl Globals {
-    /// The level of the cluster: it stands first in the record, whatever the rest looks like.
+    /// Reads the level of the cluster, which is the first field of the record at every level.
     pub(crate) fn level_in(bytes: &[u8]) -> Level {
         let (version, _): (u32, _) = postcard::take_from_bytes(bytes).expect("the metadata state is damaged");
         Level(version)
@@ -22,7 +22,7 @@ impl Globals {
 }
 
 impl Server {
-    /// The record in a cluster of this level: fields of later levels stand behind those of earlier ones.
+    /// Encodes the record for a cluster at `level`. Fields of later levels follow those of earlier ones.
     pub(crate) fn encode(&self, level: Level) -> Vec<u8> {
         let mut bytes = postcard::to_stdvec(self).expect("every record can be encoded");
         if level >= Level::BUSY {
@@ -47,12 +47,11 @@ impl Server {
 }
 
 impl Meta {
-    /// The level of the cluster.
     pub fn level(&self) -> Level {
         self.tx.level()
     }
 
-    /// The level of the state in the store, when it is above what may be read here: then nothing was read.
+    /// The level of the stored state, if it is too new for this server. Nothing was loaded then.
     pub fn too_new(&self) -> Option<Level> {
         self.too_new
     }
@@ -79,7 +78,7 @@ pub(crate) fn raise_and_migrate(tx: &mut Tx, sessions: &Sessions, level: Level) 
     Ok(reply)
 }
 
-/// Raises the cluster. That everybody is at the new level the leader has made sure of, as far as it can be known.
+/// Raises the level of the cluster. The leader has checked that all known servers and clients support it.
 pub(crate) fn level_raise(tx: &mut Tx, level: Level) -> Answer {
     if level == tx.level() {
         return Ok(MdsReply::Done);
@@ -163,7 +162,7 @@ mod tests {
         assert_eq!(hex(&call(MdsRequest::Stat)), "0101000000012b02");
         assert_eq!(hex(&call(MdsRequest::CsBusy { cs: CsId(1025), busy: 300 })), "0201000000013f8108ac0202");
         assert_eq!(hex(&call(MdsRequest::LevelRaise { level: Level(2) })), "0201000000013e0202");
-        // Below the first level there is nothing that a server could read: all of them would stop at it.
+        // A stamp below the first level would stop every server that reads it.
         assert!(Command::decode(&call(MdsRequest::LevelRaise { level: Level(0) }), Level(1)).is_ok());
         let globals = postcard::to_stdvec(&Globals { version: 2, ..Globals::default() }).unwrap();
         assert_eq!((globals[0], Globals::level_in(&globals)), (2, Level(2)));

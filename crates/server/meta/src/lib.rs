@@ -6,18 +6,19 @@
 //! `docs/formats/metadata.md`.
 //!
 //! Invariants, asserted where they could break:
-//! - a refused call changes nothing (told, and found by [`Meta::check`]: see `monitor/health_events.rs`);
+//! - a refused call changes nothing (a violation logs an event and fails [`Meta::check`]);
 //! - I6 an exclusive lease has one holder, and each exclusive grant a fresh epoch;
 //! - I7 a replica set changes only together with the version of its chunk;
 //! - rule 13: a chunk never loses its last current replica;
-//! - I8 the sums by state are those of the chunks there are;
+//! - I8 the chunk counters match the states of the chunks;
 //! - I9 no two shards of a stripe group are placed in one failure domain;
 //! - I11 equal log index, equal digest, on every server;
 //! - I15 nothing of a level above the cluster's is logged or written;
 //! - I18 a numbered call takes effect once.
 //!
-//! Start at [`Meta`] in `state.rs` for the frame, [`Command`] for what goes in, `tx.rs` for how it is written,
-//! `chunks.rs` for the heart, [`recover`] for what is done when all of it is lost.
+//! Start at [`Meta`] in `state.rs`, which dispatches each [`Command`]. `tx.rs` writes the records, `volume/chunks.rs`
+//! maintains the chunk maps, and [`recover`] rebuilds lost metadata. Timers use the *tick clock*,
+//! [`record::Globals::clock_ns`], which advances only with [`Command::Tick`].
 
 mod check;
 mod clock_steps;

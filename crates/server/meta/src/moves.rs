@@ -1,7 +1,7 @@
 //! Drains, rebalancing and relocations as jobs. They only watch: `redundancy` decides what moves.
 //!
 //! A job is written when it begins and ends. The progress of a drain or a rebalance is computed from the servers'
-//! figures when somebody asks. That of a relocation is counted by passes over the chunks of its volume.
+//! statistics when somebody asks. That of a relocation is counted by passes over the chunks of its volume.
 
 use crate::jobs::{self, HISTORY_MAX};
 use crate::layers::{self, files};
@@ -23,7 +23,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The owner of these jobs in the index of unfinished ones.
 const INDEX: u64 = 1;
-/// Relocations that are jobs at a time. Further ones become jobs as these end.
+/// Most relocations that are shown as jobs at a time. Further ones become jobs as these end.
 const RELOCATIONS_MAX: usize = 32;
 /// Chunks that all relocations together count in one tick.
 const STEP_CHUNKS_MAX: usize = 512;
@@ -39,7 +39,7 @@ pub(crate) struct Move {
     subject: String,
     state: JobState,
     created_ns: Timestamp,
-    /// When it began, on the clock of ticks.
+    /// When it began, on the tick clock.
     began_ns: Instant,
     /// The most bytes that were left to move.
     total: u64,
@@ -79,7 +79,7 @@ pub(crate) fn forget_if_finished(tx: &mut Tx, id: u64) {
     }
 }
 
-/// Begins and ends jobs as the cluster does, and counts on.
+/// Creates and finishes jobs as the moves start and end, and updates their progress.
 pub(crate) fn follow(tx: &mut Tx, sessions: &Sessions, fleet: &Fleet) {
     if tx.level() < Level::MOVE_JOBS {
         return;
@@ -97,7 +97,7 @@ pub(crate) fn follow(tx: &mut Tx, sessions: &Sessions, fleet: &Fleet) {
     for (id, before) in jobs {
         let mut job = Move { state: state_of(tx, fleet, before.kind), ..before.clone() };
         match (job.state, job.kind) {
-            (JobState::Running, MoveKind::Relocate(volume)) => count_on(tx, fleet, volume, &mut job, step),
+            (JobState::Running, MoveKind::Relocate(volume)) => count_misplaced(tx, fleet, volume, &mut job, step),
             (JobState::Running, _) => {}
             (JobState::Done, MoveKind::Drain(_) | MoveKind::Relocate(_)) => job.left = 0,
             _ => job.left = bytes_left(tx, fleet, &job),
@@ -170,7 +170,7 @@ fn bytes_left(tx: &Tx, fleet: &Fleet, job: &Move) -> u64 {
     }
 }
 
-/// A server that is down reports no figures, so its replicas are counted, each at their last mean size.
+/// A server that is down reports no statistics, so its replicas are counted, each at their last mean size.
 fn bytes_on(tx: &Tx, cs: CsId, server: &Server) -> u64 {
     let CsStats { used, chunks, .. } = server.stats;
     if server.standing() == Standing::Leaving || chunks == 0 {
@@ -203,7 +203,7 @@ fn relocating(tx: &Tx, volume: VolumeId) -> BTreeSet<VolumeId> {
 }
 
 /// Counts the misplaced replicas of the next `step` chunks, each with the whole size of a chunk.
-fn count_on(tx: &Tx, fleet: &Fleet, volume: VolumeId, job: &mut Move, mut step: usize) {
+fn count_misplaced(tx: &Tx, fleet: &Fleet, volume: VolumeId, job: &mut Move, mut step: usize) {
     let (from_volume, from_index, mut found) = job.pass;
     for data in relocating(tx, volume).range(from_volume..).copied() {
         let Some(Inode { policy, .. }) = tx.record(&keys::inode(InodeId(data.0))) else { continue };

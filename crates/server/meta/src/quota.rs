@@ -1,4 +1,4 @@
-//! The optional capacity quota. It refuses only new chunks of users: repair, jobs and replication go on.
+//! The optional capacity quota. It refuses only new chunks of users: repair, jobs and replication continue.
 
 use crate::nodes::fleet::Fleet;
 use crate::nodes::sessions::Sessions;

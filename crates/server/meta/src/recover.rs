@@ -1,14 +1,13 @@
-//! The metadata of a cluster made anew from what its chunk servers hold (I21), with or without a backup.
+//! Rebuilds the metadata of a cluster from what its chunk servers hold (I21), with or without a backup.
 //!
-//! [`recover`] is a pure function: listings of chunk servers and perhaps the pairs of an old state go in, the pairs of
-//! a new state and a [`Report`] come out. The rules, with their reasons: `docs/design/metadata.md`, "Disaster".
+//! [`recover`] is a pure function. It takes the listings of the *given* chunk servers and optionally the *old state*
+//! from a backup, and returns a new state and a [`Report`]. Rules: `docs/design/metadata.md`, "Disaster".
 //!
-//! - Every number handed out before (epochs, versions, ids) is passed by a margin, so that what a forgotten server or
-//!   client still has never looks newer than what is made from now on.
-//! - A write that was acknowledged is in every copy of its set, so one complete copy at the highest version found is
+//! - Epochs, versions and ids skip ahead by a margin, so that nothing on a forgotten server or client looks newer than
+//!   what is created later.
+//! - An acknowledged write is in every replica of its set, so one complete replica at the highest version found is
 //!   enough. Its unsettled writes are reconciled by the first holder: every volume is marked as released uncleanly.
-//! - Nothing is thrown away: copies that found no place stay where they are until the operator lifts
-//!   `mds.recovery.hold`.
+//! - Nothing is deleted. Unused replicas stay on their servers until the operator lifts `mds.recovery.hold`.
 
 mod damaged;
 mod disks;
@@ -51,41 +50,42 @@ use std::ops::Range;
 /// From this level on, the marker of a chain tells a file from a volume, and the index of the packs serves snapshots.
 pub(crate) const FILES_LEVEL: Level = Level(6);
 
-/// How far ids, epochs and indexes go beyond the highest one found: more than was handed out unseen.
+/// How far ids, epochs and indexes skip past the highest one found. It exceeds what can have been allocated unseen.
 const CHUNK_MARGIN: u64 = 1 << 32;
 const INODE_MARGIN: u64 = 1 << 24;
 const CLIENT_MARGIN: u64 = 1 << 20;
 const EPOCH_MARGIN: u64 = 1 << 20;
 const INDEX_MARGIN: u64 = 1 << 20;
 const MDS_MARGIN: u64 = 100;
-/// Ids of chunk servers go this far for each recovery there was: two that know the same servers give out different ids.
+/// Chunk server ids skip this far for each recovery, so that two recoveries from the same servers allocate different
+/// ids.
 const CS_MARGIN: u32 = 1024;
-/// At a recovery the versions of all chunks go to one multiple of this, the next but one after the highest: no set
-/// changed as often since a backup. Stores keep 24 bits of it, so 2,048 recoveries are possible.
+/// A recovery gives all chunks one version: the second multiple of this above the highest found. No replica set changes
+/// that often after a backup. Stores keep 24 bits, which allows 2,048 recoveries.
 const VERSION_STEP: u64 = 4096;
 
-/// In place of the uuid of a store that nobody could tell: no store has it, so none is taken for that of its server.
+/// The uuid of an unknown store. It matches no real one, so that server cannot register.
 pub(crate) const NO_STORE: [u8; 16] = [0; 16];
 
-/// A copy and the server that holds it.
+/// A replica and the server that holds it.
 type Seen<'a> = (CsId, &'a FoundCopy);
-/// Copies by chunk.
+/// The chunks that claim one position in a volume, each with its replicas.
 type Claims<'a> = BTreeMap<ChunkId, Vec<Seen<'a>>>;
-/// Place of a chunk.
+/// The volume and the index of a chunk.
 type Place = (VolumeId, u64);
 
-/// The version with which chunks go on that were at this one: higher than any that was given out and not found.
+/// The version for recovered chunks. It is above `found`, and above any that may exist unseen.
 fn version_after(found: ChunkVersion) -> ChunkVersion {
     ChunkVersion((found.0 / VERSION_STEP + 2) * VERSION_STEP)
 }
 
-/// True when the metadata may have been recovered since a copy had this version. Then it may have writes that those in
-/// use never got, without a version that tells which.
+/// True when the metadata may have been recovered since a replica had this version. It may then have writes that the
+/// current replicas never got, and versions do not show which.
 pub fn may_have_parted(copy: ChunkVersion, now: ChunkVersion) -> bool {
     copy.0 / VERSION_STEP < now.0 / VERSION_STEP
 }
 
-/// Makes the metadata of a cluster anew. See the module.
+/// Rebuilds the metadata of a cluster, as the module describes.
 ///
 /// # Errors
 /// [`RecoverError`] when the listings, or listings and backup, cannot be of one cluster.
@@ -110,8 +110,8 @@ pub fn recover_with_layers(
     let (listings, not_believed) = plausible::plausible(listings);
     let cluster = check_listings(&listings)?;
     let Some(backup) = backup else { return make(options, &listings, headers, None, cluster, not_believed) };
-    // A state is read by code that trusts it: a server wrote it. One that was never a state, in a file whose checksums
-    // are right, stops that code wherever it notices. Nothing has been written by then.
+    // The code that reads a state trusts it, and panics on a forged backup with valid checksums. That becomes an error
+    // here. Nothing has been written by then.
     let made = || {
         let (state, report) = make(options, &listings, headers, Some(backup), cluster, not_believed)?;
         read_names(&state);
@@ -123,7 +123,7 @@ pub fn recover_with_layers(
     })
 }
 
-/// Reads what the recovery itself did not look at, and the first request to a new server would.
+/// Decodes the rows that the recovery has not read, so that damage shows now and not at the first request.
 fn read_names(state: &MemKv) {
     for (key, value) in state.scan(&[keys::DENTRY], &[keys::DENTRY + 1], usize::MAX) {
         assert!(key.len() > keys::DENTRY_PREFIX, "an entry has a name");
@@ -169,7 +169,7 @@ fn make(
         with_data: BTreeSet::new(),
     };
     recovery.identify(cluster)?;
-    recovery.forget_the_living();
+    recovery.clear_transient_state();
     recovery.mark_packs();
     recovery.read_stripes(headers);
     let servers = recovery.servers(listings)?;
@@ -199,13 +199,13 @@ fn check_listings(listings: &[Listing]) -> Result<ClusterId, RecoverError> {
     Ok(first.cluster)
 }
 
-/// A free name in the root, for the directory of what has no name.
+/// An unused name in the root, for the directory of unnamed files.
 pub(crate) fn directory_name(tx: &Tx) -> String {
     let mut names = std::iter::once("recovered".to_owned()).chain((2u64..).map(|n| format!("recovered-{n}")));
     names.find(|name| tree::entry(tx, InodeId::ROOT, name.as_bytes()).is_none()).expect("names do not end")
 }
 
-/// The chunk servers that a store names: its own, and those its copies mention.
+/// The chunk servers that a store names: its own, and those its replicas mention.
 fn named(listing: &Listing) -> impl Iterator<Item = CsId> {
     listing.cs.iter().chain(&listing.mentioned).copied()
 }
@@ -214,18 +214,18 @@ struct Recovery<'a> {
     meta: Meta,
     options: &'a Options,
     report: Report,
-    /// Servers whose listing is at hand.
+    /// The servers whose listings were given.
     read: BTreeSet<CsId>,
     /// Everything with content, written back at the end.
     inodes: BTreeMap<InodeId, Inode>,
     /// Chunks of the old state that nobody has, by volume.
     gone: BTreeMap<VolumeId, u64>,
     vanished: gone::Vanished,
-    /// See [`Self::first_cuts`].
+    /// The result of [`Self::first_cuts`].
     cuts: BTreeMap<InodeId, LayerId>,
     /// Volumes with data beyond their end, with the size they had.
     grown: BTreeMap<VolumeId, u64>,
-    /// The version with which all chunks go on.
+    /// The new version of all chunks.
     version: ChunkVersion,
     /// What the old state can tell of chunks that it does not have.
     past: freed::Past,
@@ -236,14 +236,14 @@ struct Recovery<'a> {
     /// For each volume with layers its head, or the snapshot that gets a new one.
     heads: BTreeMap<VolumeId, LayerId>,
     stripes: stripes::Stripes,
-    /// The directory for what has no name, once it is made.
+    /// The directory for unnamed files, once it is created.
     directory: Option<(InodeId, String)>,
     /// Volumes of which a chunk server has data.
     with_data: BTreeSet<VolumeId>,
 }
 
 impl Recovery<'_> {
-    /// Makes sure of the cluster's identity and of its one metadata server.
+    /// Sets up the cluster's identity and its only metadata server.
     fn identify(&mut self, cluster: ClusterId) -> Result<(), RecoverError> {
         let meta = &mut self.meta;
         meta.tx.globals.wall_ns = self.options.wall_ns;
@@ -295,9 +295,9 @@ impl Recovery<'_> {
         }
     }
 
-    /// Sessions, handles, leases, orders and the repair queue are of processes that are no more; the starts of chunk
-    /// servers that the old state knew are behind those their stores know. Damage is noted anew with the sets.
-    fn forget_the_living(&mut self) {
+    /// Drops the transient state: sessions, handles, leases, orders, the repair queue, and the outdated lineage of the
+    /// chunk servers. Damage is recorded again with the replica sets.
+    fn clear_transient_state(&mut self) {
         use keys::{COPY, DAMAGED, DROP, EXCLUSION, HANDLE, HANDLE_OF, LEASE};
         use keys::{LINEAGE, OFFLINE, ORDER, QUEUE, REPLICA, SESSION, SURVEY, SWEEP};
         self.finish_drops();
@@ -326,7 +326,7 @@ impl Recovery<'_> {
             }
             inode.handles = 0;
             inode.chunks = 0;
-            // What lies past its end may have been synchronised since the backup.
+            // Data past its recorded end may have been synced since the backup, and must not be zeroed.
             inode.lease.exclusive = None;
             inode.lease.remains = false;
             inode.lease.shared.clear();
@@ -339,7 +339,7 @@ impl Recovery<'_> {
         self.version.0 / version_after(ChunkVersion(0)).0
     }
 
-    /// A server that joins must not get the id of one that was not given: that could never be recovered any more.
+    /// A new server must not get the id of one that was not given, or that one could never be recovered.
     fn advance_servers(&mut self, listings: &[Listing]) {
         let replaced = listings.iter().flat_map(|listing| &listing.disks).map(|(cs, _)| *cs);
         let highest = listings.iter().flat_map(named).chain(replaced).max().map_or(0, |cs| cs.0.saturating_add(1));
@@ -347,7 +347,7 @@ impl Recovery<'_> {
         self.meta.tx.globals.next_cs = self.meta.tx.globals.next_cs.max(highest).saturating_add(margin);
     }
 
-    /// Puts the chunk servers in; returns the id of each listing, none for those left out.
+    /// Registers the chunk servers. Returns the id for each listing, or none if it is excluded.
     fn servers(&mut self, listings: &[Listing]) -> Result<Vec<Option<CsId>>, RecoverError> {
         self.advance_servers(listings);
         let left_out = self.left_out(listings)?;
@@ -372,11 +372,11 @@ impl Recovery<'_> {
         for (cs, server) in self.meta.fleet.servers.iter_mut().filter(|(_, server)| !server.dropped) {
             if !self.read.contains(cs) {
                 missing.insert(*cs, server.repository.clone());
-                // What it has may be older or newer than what the others have: only another recovery can tell.
+                // Its data may be older or newer than that of the others. Only another recovery can decide.
                 server.store = NO_STORE;
             }
         }
-        // What the backup has on such a server alone still waits for it: the operator may have named the wrong one.
+        // Chunks that only such a server has still wait for it, because the operator may have named the wrong one.
         missing.retain(|cs, _| !self.options.removed.contains(cs));
         let problem = |(server, repository)| Problem::ServerNotGiven { server, repository };
         self.report.problems.extend(missing.into_iter().map(problem));
@@ -391,7 +391,7 @@ impl Recovery<'_> {
             new
         });
         if known.is_none() {
-            self.past.add_stranger(cs);
+            self.past.note_unknown_store(cs);
             self.forget_disk_before(cs, listing);
         }
         if let Some(disk) = listing.disk.filter(|disk| *disk > chunks::disk(&self.meta.fleet, cs)) {
@@ -404,7 +404,7 @@ impl Recovery<'_> {
             ..CsStats::default()
         };
         let server = self.meta.fleet.servers.entry(cs).or_insert_with(|| {
-            // Nobody is reached there: the server says where it is when it registers.
+            // A placeholder, until the server registers with its address.
             let addr = SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0));
             let location = Location { host: listing.host, ..Location::default() };
             let new = Server::new(listing.store, addr, location, listing.tier);
@@ -416,13 +416,13 @@ impl Recovery<'_> {
         cs
     }
 
-    /// No id that was given out before is given out again, whether or not it was found.
+    /// Advances the counters so that no id is reused, whether or not it was found.
     fn advance_ids(&mut self, listings: &[Listing]) {
         let copies = || listings.iter().flat_map(|listing| &listing.copies);
         let fenced = listings.iter().flat_map(|listing| &listing.epochs).map(|(volume, _)| volume.0);
         let chunk = copies().map(|copy| copy.chunk.0).max().unwrap_or(0);
         let volume = copies().map(|copy| copy.volume.0).chain(fenced).map(packs::number_of).max().unwrap_or(0);
-        // The numbers of small files are in no listing, so each recovery passes what those before it have given out.
+        // No listing has the inode numbers of small files, so each recovery skips the ranges of the earlier ones.
         let recoveries = if planted!("recovery_repeats_ids") { 1 } else { self.recoveries() };
         let globals = &mut self.meta.tx.globals;
         globals.next_chunk = globals.next_chunk.max(chunk.saturating_add(1)).saturating_add(CHUNK_MARGIN);
@@ -454,7 +454,7 @@ impl Recovery<'_> {
         self.admit_headers(&places);
         self.drop_stray_headers(&mut places);
         self.make_nameless_volumes(&places);
-        self.drop_odd_copies(&mut places);
+        self.drop_invalid_replicas(&mut places);
         for ((volume, index), claims) in &places {
             let inode = self.inodes.get(&InodeId(volume.0));
             if let Some(policy) = inode.map(|inode| inode.policy) {
@@ -474,13 +474,13 @@ impl Recovery<'_> {
         for (id, inode) in self.inodes.iter_mut().filter(|(_, inode)| inode.has_content()) {
             let seen = epochs.get(&VolumeId::of_inode(*id)).copied().unwrap_or_default();
             inode.lease.epoch = Epoch(inode.lease.epoch.max(seen).0.saturating_add(EPOCH_MARGIN));
-            // Whoever opens it first compares the unsettled writes of all copies.
+            // Whoever opens it first compares the unsettled writes of all replicas.
             inode.lease.unclean = inode.chunks > 0;
         }
     }
 
-    /// The chunk size of a volume may change while it has no chunks: the chunk allocated last has the one in force, and
-    /// what the old state knew before such a change was freed.
+    /// Gives each volume the chunk size of its newest chunk. The size can change only while a volume is empty, so older
+    /// chunks of another size were freed.
     fn follow_chunk_sizes(&mut self, old: &mut BTreeMap<Place, Chunk>, places: &BTreeMap<Place, Claims<'_>>) {
         let mut latest: BTreeMap<VolumeId, (ChunkId, Option<u8>)> = BTreeMap::new();
         let known = old.iter().map(|(place, chunk)| (place.0, self.past.last_use(chunk, &places[place]), None));
@@ -506,12 +506,12 @@ impl Recovery<'_> {
         old.retain(|(volume, _), _| !changed.contains(volume));
     }
 
-    /// Gives every volume that has chunks and that nothing is known of an inode.
+    /// Creates an inode for each unknown volume that has chunks.
     fn make_nameless_volumes(&mut self, places: &BTreeMap<Place, Claims<'_>>) {
         let mut volumes: BTreeMap<VolumeId, Vec<(&u64, &Claims<'_>)>> = BTreeMap::new();
         for ((volume, index), claims) in places {
             let id = InodeId(volume.0);
-            // Ids are shared with directories and the like: a chunk that claims such a volume is odd.
+            // Volumes share their ids with directories and other inodes. A chunk that claims one of those is invalid.
             if !self.inodes.contains_key(&id) && !self.meta.tx.kv().contains(&keys::inode(id)) && volume.0 > 1 {
                 volumes.entry(*volume).or_default().push((index, claims));
             }
@@ -524,7 +524,7 @@ impl Recovery<'_> {
             let root: Inode = self.meta.tx.record(&keys::inode(InodeId::ROOT)).expect("a state has its root");
             let mut policy = root.policy;
             policy.chunk_shift = shift;
-            let found = usual_copies(&chunks);
+            let found = usual_replica_count(&chunks);
             let derived = Redundancy::new(found, Redundancy::derived_minimum(found)).expect("one to fifteen");
             let redundancy = if self.stripes.has_shard(volume) {
                 Redundancy::new(1, 1).expect("one replica")
@@ -578,7 +578,7 @@ impl Recovery<'_> {
         name
     }
 
-    /// A new directory in the root, for what has no name.
+    /// Creates the directory for unnamed files in the root.
     fn make_directory(&mut self) -> (InodeId, String) {
         let name = directory_name(&self.meta.tx);
         let id = InodeId(self.meta.tx.globals.next_inode);
@@ -609,8 +609,8 @@ impl Recovery<'_> {
         format!("/{path}/{name}")
     }
 
-    /// Takes out copies that cannot be of the volume they name: it is none, or its chunks have another size.
-    fn drop_odd_copies(&mut self, places: &mut BTreeMap<Place, Claims<'_>>) {
+    /// Excludes replicas whose volume is not one, or has another chunk size.
+    fn drop_invalid_replicas(&mut self, places: &mut BTreeMap<Place, Claims<'_>>) {
         for ((volume, _), claims) in places {
             let size = self.inodes.get(&InodeId(volume.0)).filter(|i| i.has_content()).map(|i| i.policy.chunk_size());
             for (chunk, seen) in claims.iter_mut() {
@@ -658,13 +658,13 @@ impl Recovery<'_> {
             self.report.problems.push(Problem::Outdated { volume, index, chunk: id, servers });
         }
         let found = replicas.iter().filter(|replica| self.read.contains(&replica.cs)).count();
-        // Nobody serves it before its servers are given, and then their copies are held against what the record says.
+        // The chunk stays offline until its servers are given. Their replicas are then compared with this record.
         let waits = found == 0 && !replicas.is_empty();
         let versions = seen.iter().filter(|_| !waits).flat_map(|(_, copy)| [copy.version, copy.set_version]);
         let highest = versions.chain(old.map(|old| old.version)).max().expect("a chunk has a copy or a record");
         let version = self.version;
         if replicas.is_empty() {
-            // Reads must fail rather than give zeros: the incomplete copies stand for the chunk.
+            // Reads must fail rather than give zeros: the incomplete replicas stand for the chunk.
             let at = |(cs, _): &Seen<'_>| Replica { cs: *cs, role: ReplicaRole::Current, since: version };
             replicas = seen.iter().map(at).collect();
             let servers = seen.iter().map(|(cs, _)| *cs).collect();
@@ -697,8 +697,8 @@ impl Recovery<'_> {
             queued: None,
         };
         self.note_damaged(&before, seen, old);
-        // Two steps: the second is a version change, so that the copies are ordered to adopt it and the set of no
-        // version there ever was is changed (I7).
+        // The second step changes the version. That orders the replicas to adopt it, and changes the set of no existing
+        // version (I7).
         self.meta.chunks().set_chunk(volume, index, None, Some(&mut before), false);
         if !waits {
             let mut after = Chunk { version, ..before.clone() };
@@ -707,8 +707,7 @@ impl Recovery<'_> {
         self.account(place, seen, &members);
     }
 
-    /// The chunk at a place, if there is any. Ids rise: the one allocated last is in use, also when only a piece of it
-    /// was found.
+    /// The chunk that is in use at a position, if any. That is the one with the highest id, even if it is incomplete.
     fn in_use(&self, claims: &Claims<'_>, old: Option<&Chunk>, old_is_elsewhere: bool) -> Option<ChunkId> {
         let of_old = old.filter(|_| old_is_elsewhere).map(|old| old.id);
         claims.keys().copied().chain(of_old).max_by_key(|chunk| match old {
@@ -717,9 +716,9 @@ impl Recovery<'_> {
         })
     }
 
-    /// True for a chunk that was never written, or was dropped: all that is there are copies that were begun and are
-    /// still empty, and a server they were to be made of has none, on the only disk it ever had. A write is
-    /// acknowledged by all of these. But it may have moved on, too: so no server must be known to be missing.
+    /// True for a chunk that was never written or was dropped: all its replicas are empty rebuilds, and one of their
+    /// sources, on its original disk, has none. That source would have every acknowledged write. The chunk may also
+    /// have moved, so no server may be known to be missing.
     fn holds_nothing(&self, seen: &[Seen<'_>]) -> bool {
         let has_none = |cs: CsId| {
             self.read.contains(&cs)
@@ -734,11 +733,10 @@ impl Recovery<'_> {
             && !self.report.problems.iter().any(is_missing)
     }
 
-    /// Current replicas of an old record on servers that were not given and are still of the cluster. One that the
-    /// operator calls removed counts only where no other current one was given with the disk it had then: that would
-    /// have the chunk, too.
+    /// The current replicas of an old record on cluster members that were not given. A server that the operator calls
+    /// removed counts only if no other current one was given with its old disk, which would have the chunk too.
     fn current_elsewhere(&self, old: &Chunk) -> Vec<Replica> {
-        let is_another_given = old.currents().any(|cs| self.read.contains(&cs) && !self.past.is_stranger(cs));
+        let is_another_given = old.currents().any(|cs| self.read.contains(&cs) && !self.past.has_unknown_store(cs));
         let away = |replica: &&Replica| {
             replica.role == ReplicaRole::Current
                 && !self.read.contains(&replica.cs)
@@ -748,8 +746,8 @@ impl Recovery<'_> {
         old.replicas.iter().filter(away).copied().collect()
     }
 
-    /// Counts a chunk in its volume, which grows where it has data beyond its end. A copy outside the set may still
-    /// hold what was cut off since.
+    /// Counts a chunk in its volume, and extends the volume over its data. Replicas outside the set are ignored,
+    /// because they may hold truncated data.
     fn account(&mut self, place: Place, seen: &[Seen<'_>], set: &BTreeSet<CsId>) {
         let (volume, index) = place;
         let is_of_layer = self.is_of_layer(volume);
@@ -776,18 +774,18 @@ impl Recovery<'_> {
         inode.size = end;
     }
 
-    /// Writes back what has content and frees what nobody can reach any more.
+    /// Writes the inodes back, and frees the unreachable ones.
     fn finish(&mut self) {
         self.keep_unseen();
         let without_content = self.files_without_content();
-        self.excuse_files_of_snapshots(&without_content);
-        self.tell_gone();
-        self.tell_of_lost_packs();
+        self.withdraw_loss_of_snapshot_files(&without_content);
+        self.report_gone();
+        self.report_lost_packs();
         for volume in &mut self.report.nameless {
             self.grown.remove(&volume.volume);
             let inode = self.inodes.get_mut(&InodeId(volume.volume.0)).expect("made above");
             if volume.block_volume && !self.heads.contains_key(&volume.volume) {
-                // A block volume ends where its last chunk ends: nobody can say that it was shorter.
+                // The true size of the block volume is unknown, so it ends with its last chunk.
                 inode.size = inode.size.next_multiple_of(inode.policy.chunk_size()).max(inode.policy.chunk_size());
             }
             if !volume.block_volume && self.heads.contains_key(&volume.volume) {
@@ -831,7 +829,7 @@ impl Recovery<'_> {
     }
 }
 
-/// Size of a chunk as a power of two, if a volume can have chunks of the size of its copies.
+/// Size of a chunk as a power of two, if a volume can have chunks of the size of its replicas.
 fn chunk_shift(seen: &[Seen<'_>]) -> Option<u8> {
     let valid = crate::volume::catalog::CHUNK_SIZE_MIN..=crate::volume::catalog::CHUNK_SIZE_MAX;
     let mut sizes = seen.iter().map(|(_, copy)| u64::from(copy.block_count) * BLOCK_SIZE_U64);
@@ -839,9 +837,9 @@ fn chunk_shift(seen: &[Seen<'_>]) -> Option<u8> {
     Some(size.trailing_zeros() as u8)
 }
 
-/// In how many copies a volume was kept, as far as its chunks show: how many current ones most of them have, of equals
-/// the higher. Neither what a server that was away still has nor a copy being moved makes it more.
-fn usual_copies(chunks: &[(&u64, &Claims<'_>)]) -> u8 {
+/// Guesses the replica count of a volume: the most common number of current replicas of its chunks, or the higher one
+/// in a tie. Stale and moving replicas do not raise it.
+fn usual_replica_count(chunks: &[(&u64, &Claims<'_>)]) -> u8 {
     let mut chunks_with: BTreeMap<usize, usize> = BTreeMap::new();
     for (_, claims) in chunks {
         let latest = claims.last_key_value().map_or(&[][..], |(_, seen)| seen.as_slice());
@@ -854,40 +852,40 @@ fn usual_copies(chunks: &[(&u64, &Claims<'_>)]) -> u8 {
     usual.map_or(1, |(copies, _)| copies.clamp(1, 15) as u8)
 }
 
-/// The part of a complete copy in a replica set. Below the version with which its server joined it has none.
-fn part_in(set: &[Replica], seen: &Seen<'_>) -> Option<Replica> {
+/// The entry of a complete replica in a set. None if it is below the version at which its server joined.
+fn entry_in(set: &[Replica], seen: &Seen<'_>) -> Option<Replica> {
     let (cs, copy) = seen;
     let replica = set.iter().find(|replica| replica.cs == *cs && copy.version >= replica.since)?;
     Some(Replica { role: ReplicaRole::Current, ..*replica })
 }
 
-/// The set of a chunk: complete copies that have every acknowledged write.
+/// The set of a chunk: complete replicas that have every acknowledged write.
 ///
-/// A write is acknowledged by all members of a version, and each is at that version by then. So the complete copies at
-/// the highest version found have everything. Lower ones may have it, too: a current copy adopts a version only when it
-/// is written at, or told to. The replica set of a version that is not below any of them tells which: a member counts
-/// from the version with which it joined, as nothing was acknowledged without it since. Such a set is known from
+/// A write is acknowledged by all members of a version, and each is at that version by then. So the complete replicas
+/// at the highest version found have everything. Lower ones may have it, too: a current replica adopts a version only
+/// when it is written at, or told to. The replica set of a version that is not below any of them tells which: a member
+/// counts from the version with which it joined, as nothing was acknowledged without it since. Such a set is known from
 ///
 /// - the old state. Members on servers that were not given count only when there is no other: the set may have changed
 ///   since, and they may have less or more than the others.
-/// - copies, which are told it with each version. Theirs counts only with a copy at the highest version in it: a
-///   recovery that was not given that copy may have made do with those from before it.
+/// - the replicas, which are sent the set with each version. Such a set counts only if it includes a replica at the
+///   highest version, because an earlier recovery may have lacked that replica.
 ///
-/// The latest is exact: who is not in it may have left because it had lost something. Without any, the set is the
-/// complete copies at the highest version. True with it: the old state knows a later version, of which nothing is left,
-/// so acknowledged writes may be missing.
+/// The latest set is exact, since a server outside it may have left because it lost data. Without any, the set is the
+/// complete replicas at the highest version. The flag is true if the old state knows a later version of which nothing
+/// is left, so acknowledged writes may be missing.
 fn choose(seen: &[Seen<'_>], old: Option<&Chunk>, elsewhere: &[Replica]) -> (Vec<Replica>, bool) {
     let whole = || seen.iter().filter(|(_, copy)| copy.whole || planted!("recover_trusts_incomplete_copies"));
     let versions = || whole().map(|(_, copy)| copy.version);
     let top = if planted!("recover_takes_old_copies") { versions().min() } else { versions().max() };
     let highest = || whole().filter(move |(_, copy)| Some(copy.version) == top);
     let told = seen.iter().map(|(_, copy)| (copy.set_version, copy.replicas.as_slice()));
-    let told = told.filter(|(_, set)| highest().any(|one| part_in(set, one).is_some()));
+    let told = told.filter(|(_, set)| highest().any(|one| entry_in(set, one).is_some()));
     let known = old.map(|old| (old.version, old.replicas.as_slice()));
     let records = known.into_iter().chain(told).filter(|(version, _)| Some(*version) >= top);
     let record = records.max_by_key(|(version, _)| *version).filter(|_| !planted!("recover_trusts_incomplete_copies"));
     if let Some((_, members)) = record {
-        let set: Vec<Replica> = whole().filter_map(|one| part_in(members, one)).collect();
+        let set: Vec<Replica> = whole().filter_map(|one| entry_in(members, one)).collect();
         let set = if set.is_empty() { elsewhere.to_vec() } else { set };
         if !set.is_empty() {
             return (set, false);
@@ -898,13 +896,13 @@ fn choose(seen: &[Seen<'_>], old: Option<&Chunk>, elsewhere: &[Replica]) -> (Vec
     (set, old.is_some_and(|old| old.version > top))
 }
 
-/// True when some copy knows that the chunk went on without any of these: none is in the set of a later version.
-/// Versions alone do not tell: who is current may not have adopted the last one yet.
+/// True when a later replica set is known that has none of these servers. Versions alone do not show that, because a
+/// current replica may not have adopted the last one yet.
 fn are_behind(set: &[Replica], seen: &[Seen<'_>], old: Option<&Chunk>) -> bool {
     let is_member = |(cs, copy): &&Seen<'_>| copy.whole && set.iter().any(|replica| replica.cs == *cs);
     let members = || seen.iter().filter(is_member);
     let Some(found) = members().map(|(_, copy)| copy.version).max() else { return false };
     let known = old.map_or(found, |old| old.version.max(found));
-    let is_without = |set: &[Replica]| !members().any(|one| part_in(set, one).is_some());
+    let is_without = |set: &[Replica]| !members().any(|one| entry_in(set, one).is_some());
     seen.iter().any(|(_, copy)| copy.set_version > known && is_without(&copy.replicas))
 }

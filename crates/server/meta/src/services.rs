@@ -93,7 +93,7 @@ pub(crate) fn service_query(tx: &Tx, sessions: &Sessions, request: &ServiceReque
     }
 }
 
-/// An ephemeral key is gone as soon as the leases of its session are void, though it is cleared away in steps.
+/// An ephemeral key is gone as soon as the leases of its session have expired, though it is deleted in steps.
 fn service_entry(sessions: &Sessions, key: String, row: ServiceValue) -> Option<Entry> {
     let holds = |owner| sessions.get(&owner).is_some_and(|session| session.state != SessionState::Freeing);
     let ServiceValue { value, revision, owner } = row;

@@ -65,8 +65,8 @@ pub(crate) mod errno {
     pub const EDQUOT: i32 = 122;
 }
 
-/// A text from outside, cut to what fits into an event or a record.
-pub(crate) fn short(text: &str) -> String {
+/// Truncates external text to what fits into an event or a record.
+pub(crate) fn truncated(text: &str) -> String {
     text.chars().take(255).collect()
 }
 
@@ -78,9 +78,9 @@ pub(crate) fn posix(errno: i32) -> MdsError {
 #[derive(Debug)]
 pub struct Meta {
     pub(crate) tx: Tx,
-    /// The highest level that is read here.
+    /// The highest level that this server supports.
     reads: Level,
-    /// The store is above it, and was not read.
+    /// The level of the store, if it is above `reads`. Nothing was loaded then.
     pub(crate) too_new: Option<Level>,
     pub(crate) sessions: Sessions,
     pub(crate) fleet: Fleet,
@@ -89,7 +89,7 @@ pub struct Meta {
     topology_changes: TopologyChanges,
 }
 
-/// Chunks of a server that changed its state looked at in the same command; the rest is left to ticks.
+/// Chunks that are swept by the command that changes their server's state. Ticks sweep the rest.
 fn sweep_inline() -> usize {
     limit!(1024, 2)
 }
@@ -105,8 +105,8 @@ impl Meta {
         meta
     }
 
-    /// Opens the state for a server that knows the levels up to `reads`. A state above is not read:
-    /// [`Meta::too_new`] tells, and nothing else may be done with it.
+    /// Opens the state for a server that supports the levels up to `reads`. A newer state is not loaded, and only
+    /// [`Meta::too_new`] may be called on it.
     pub fn open_at(kv: Box<dyn Kv>, reads: Level) -> Self {
         let mut meta = Self {
             tx: Tx::new(kv),
@@ -148,7 +148,7 @@ impl Meta {
         for (key, value) in self.tx.kv().scan_table(keys::SERVER, usize::MAX) {
             let cs = CsId(u32::from_be_bytes(key[1..5].try_into().expect("four bytes")));
             let server = if planted!("newer_state_read_as_old") && self.level() > self.reads {
-                // A reader that takes what it finds and leaves what it does not know.
+                // The planted bug ignores the fields of later levels.
                 decode_record(&value)
             } else {
                 Server::decode(&value, self.level())
@@ -305,7 +305,7 @@ impl Meta {
 
     /// The checks that come before every changing call.
     pub(crate) fn admit(&self, request: &MdsRequest) -> Result<(), MdsError> {
-        if let Some(refused) = mds_health::refuse_without_room(&self.tx, &self.sessions, &self.unhealthy, request) {
+        if let Some(refused) = mds_health::refuse_without_space(&self.tx, &self.sessions, &self.unhealthy, request) {
             return Err(refused);
         }
         flags::refuse_if_protected(&self.tx, request)?;
@@ -314,8 +314,8 @@ impl Meta {
         directory_snapshots::admit(&self.tx, request)
     }
 
-    /// Executes a call whose session and number were checked. A refused call has changed nothing: should one
-    /// have, that is told (`tell_half_done`).
+    /// Executes a call whose session and number were checked. A refused call must change nothing, and an event reports
+    /// it if it did.
     pub(crate) fn execute(&mut self, client: ClientId, now: Timestamp, request: MdsRequest) -> Answer {
         self.admit(&request)?;
         let writes = self.tx.writes();
@@ -323,7 +323,7 @@ impl Meta {
         if let Err(refusal) = &answer
             && self.tx.writes() != writes
         {
-            health_events::tell_half_done(&mut self.tx, refusal);
+            health_events::log_partial_call(&mut self.tx, refusal);
         }
         directory_quotas::settle(&mut self.tx);
         answer
@@ -518,12 +518,12 @@ impl Meta {
     }
 
     /// Digest of every change since the cluster began, in order: equal on all servers at equal index (I11). It costs a
-    /// checksum per change and nothing on demand; [`Meta::full_hash`] looks at the state itself.
+    /// checksum per change and nothing on demand; [`Meta::full_hash`] examines the state itself.
     pub fn state_hash(&self) -> u64 {
         self.tx.globals.digest
     }
 
-    /// Hash over every record, residents as they are now. Reads everything.
+    /// A hash over every record, including those that are kept in memory. It reads the whole state.
     pub fn full_hash(&self) -> u64 {
         let level = self.level();
         let servers = self.fleet.servers.iter().map(|(cs, server)| [encode_plain(cs), server.encode(level)].concat());
@@ -563,7 +563,7 @@ impl Meta {
     }
 
     /// A page of the state for an image: pairs after `after`, ascending, all tables. Valid from [`Meta::checkpoint`]
-    /// until the next [`Meta::apply`]; to stream while commands go on, read a snapshot of the base instead.
+    /// until the next [`Meta::apply`]; to stream while commands continue, read a snapshot of the base instead.
     pub fn image_page(&self, after: Option<&[u8]>, limit: usize) -> Pairs {
         let from = after.map_or(vec![0], |key| [key, &[0]].concat());
         self.tx.kv().scan(&from, &[u8::MAX], limit)
@@ -585,8 +585,8 @@ impl Meta {
         kv.downcast_mut().expect(WRONG_STORE)
     }
 
-    /// Gives the store back, after a checkpoint. Not to be called on a state that is [`Meta::too_new`]: nothing was
-    /// read of it, and the checkpoint would put the defaults in the place of what the later release wrote.
+    /// Checkpoints and returns the store. Do not call it on a state that is [`Meta::too_new`], because the checkpoint
+    /// would overwrite the newer records with defaults.
     ///
     /// # Panics
     /// Unless the state was opened with a [`MemKv`].
@@ -596,14 +596,14 @@ impl Meta {
         *kv.downcast().expect(WRONG_STORE)
     }
 
-    /// Reads the state anew from its base, which was replaced by another image; the memtables are dropped.
+    /// Reads the state again from its base, which was replaced by another image; the memtables are dropped.
     pub fn reload<B: BaseKv>(&mut self) {
         self.kv_mut::<Overlay<B>>().discard();
         self.load();
     }
 
-    /// Checkpoints and freezes the memtable: what is returned, written to the base, makes it the whole state at the
-    /// returned log index. When it is durable, call [`Overlay::flushed`] through [`Meta::kv_mut`].
+    /// Checkpoints and freezes the memtable. With the returned changes, the base is the whole state at the returned log
+    /// index. When they are durable, call [`Overlay::flushed`] through [`Meta::kv_mut`].
     pub fn freeze<B: BaseKv>(&mut self) -> (u64, Arc<Memtable>) {
         self.checkpoint();
         (self.tx.globals.applied, self.kv_mut::<Overlay<B>>().freeze())

@@ -16,8 +16,8 @@ use cairn_wire::mds::{MdsError, Push};
 use serde::de::DeserializeOwned;
 use std::collections::BTreeSet;
 
-/// The store and the counters, with what the command being applied has changed and has to tell. Writes take effect at
-/// once: there is no rollback, so a call checks before it changes anything.
+/// The store and the counters, with the changes and effects of the command being applied. Writes take effect at once.
+/// There is no rollback, so a call validates before it changes anything.
 #[derive(Debug)]
 pub(crate) struct Tx {
     kv: Box<dyn Kv>,
@@ -79,7 +79,7 @@ impl Tx {
         self.changes.clear();
     }
 
-    /// Ends the command, and returns what it has to tell.
+    /// Ends the command, and returns its effects.
     pub(crate) fn take_effects(&mut self) -> Vec<MetaEffect> {
         for (client, volume) in std::mem::take(&mut self.map_pushes) {
             self.push(Recipient::Session(client), Push::MapChanged { volume });
@@ -123,7 +123,7 @@ impl Tx {
         self.kv.delete(key);
     }
 
-    /// Folds something into the digest that is kept in resident records.
+    /// Adds a change of a resident record to the digest.
     pub(crate) fn digest(&mut self, bytes: &[u8]) {
         self.globals.digest = mix(self.globals.digest, crc64(bytes));
     }
@@ -195,8 +195,8 @@ impl Tx {
         }
     }
 
-    /// Does something that stands by itself, and does not count as a change: a call that is too much for one command
-    /// does a step of its work and is refused, to come again.
+    /// Runs a step that is valid by itself, and does not count as a change. A call that is too large for one command
+    /// does one such step, and is then refused so that the caller retries.
     pub(crate) fn in_steps<R>(&mut self, step: impl FnOnce(&mut Self) -> R) -> R {
         let writes = self.writes;
         let result = step(self);

@@ -8,7 +8,7 @@ use cairn_wire::mds::{KV_VALUE_MAX, LIST_MAX, MdsError, MdsReply};
 
 /// Longest key, in bytes.
 pub const KV_KEY_MAX: usize = 1024;
-/// Most bytes of keys and values in one listing; the caller asks on.
+/// Most bytes of keys and values in one page of a listing.
 const LIST_BYTES_MAX: usize = 4 << 20;
 /// Values fetched at a time while listing: each may be large.
 const LIST_PAGE: usize = 4;

@@ -1,4 +1,4 @@
-//! A state that takes long to send, between two servers in virtual time.
+//! Tests of a slow image transfer between two servers, in virtual time.
 
 use super::leader_tests::{ADMIN, Lone};
 use super::tests::{addr_of, server_of};
@@ -23,11 +23,11 @@ struct Pair {
     /// The other end of each link: the server, and its name there.
     ends: BTreeMap<(usize, LinkId), (usize, LinkId)>,
     /// What arrives when, and where.
-    under_way: BTreeMap<(u64, u64), (usize, NetEvent)>,
+    in_progress: BTreeMap<(u64, u64), (usize, NetEvent)>,
     number: u64,
     /// When the last piece of a state that was sent arrives.
     line_free: u64,
-    /// Times that a state was begun to be sent.
+    /// How many image transfers were started.
     states: usize,
 }
 
@@ -52,8 +52,8 @@ impl Pair {
         second.ms = first.ms;
         second.step(Event::Start);
         let ends = BTreeMap::new();
-        let under_way = BTreeMap::new();
-        Self { servers: [first, second], session, ends, under_way, number: 0, line_free: 0, states: 0 }
+        let in_progress = BTreeMap::new();
+        Self { servers: [first, second], session, ends, in_progress, number: 0, line_free: 0, states: 0 }
     }
 
     fn now(&self) -> u64 {
@@ -62,7 +62,7 @@ impl Pair {
 
     fn deliver(&mut self, when: u64, to: usize, event: NetEvent) {
         self.number += 1;
-        self.under_way.insert((when, self.number), (to, event));
+        self.in_progress.insert((when, self.number), (to, event));
     }
 
     /// Carries out what a server wants of the network.
@@ -105,7 +105,7 @@ impl Pair {
         for server in &mut self.servers {
             server.ms += STEP_MS;
         }
-        while let Some(next) = self.under_way.first_entry() {
+        while let Some(next) = self.in_progress.first_entry() {
             if next.key().0 > self.servers[0].ms {
                 break;
             }
@@ -160,7 +160,7 @@ fn a_state_that_is_asked_for_again_while_it_is_sent_is_not_begun_anew() {
         pair.tick();
         ticks += 1;
         if ticks % 20 == 0 && pair.servers[0].core.images.is_sending(MdsId(2)) {
-            // As one does that was elected anew.
+            // A newly elected leader asks like this.
             let wanted = SnapshotWanted { to: MdsId(2), index_min: 1 };
             let mut effects = Effects::default();
             pair.servers[0].core.images.image_wanted(&mut context!(pair.servers[0].core), &wanted, &mut effects);

@@ -218,7 +218,7 @@ fn after_a_pause_of_a_lone_server_no_chunk_server_is_taken_for_silent() {
     lone.step(Event::Net(NetEvent::Down { link: SERVER, reason: "reset".into() }));
     lone.run(1_000);
     assert_eq!(lone.state(cs), CsState::Active);
-    // It does not come back: from here on it counts as silent, and later as lost.
+    // It does not come back: from here on it counts as unreachable, and later as lost.
     lone.run(4_000);
     assert_eq!(lone.state(cs), CsState::Inactive);
     lone.run(8_000);
@@ -232,7 +232,7 @@ fn who_does_not_lead_notes_no_session() {
         let create = MdsRequest::KvDelete { key: b"k".to_vec(), expected: None };
         let refused = follower.call(ADMIN, ClientId(5000 + session), create);
         assert!(matches!(refused, Err(MdsError::NotLeader { .. })), "{refused:?}");
-        // As the log tells it of one that another server let in.
+        // The log announces a server that another leader has admitted.
         let now = Now { mono: Instant(follower.ms * 1_000_000), wall_ns: 0 };
         let ended = MetaEffect::SessionEnded(ClientId(5000 + session));
         follower.core.meta_effect(now, ended, &mut Effects::default());
@@ -306,7 +306,7 @@ fn a_chunk_server_that_says_nothing_delays_the_leases_of_a_revoked_client_for_a_
     lone.beat(cs);
     let (volume, _) = lone.hold(holder);
     lone.call(ADMIN, admin, MdsRequest::SessionRevoke { client: holder }).unwrap();
-    // Silent for four seconds, it is no longer waited for.
+    // Unreachable for four seconds, it is no longer waited for.
     lone.run(3_500);
     lone.acquire(ADMIN, admin, volume).unwrap_err();
     lone.run(1_000);
@@ -320,7 +320,7 @@ fn a_server_that_falls_silent_while_it_is_drained_counts_as_silent() {
     let holder = lone.open_session(HOLDER);
     let cs = lone.join();
     lone.beat(cs);
-    // What it has can go nowhere.
+    // No other server can take its replicas.
     lone.hold(holder);
     lone.call(ADMIN, admin, MdsRequest::CsRemove { cs, force: false, cancel: false }).unwrap();
     assert_eq!(lone.state(cs), CsState::Draining);
@@ -367,7 +367,7 @@ fn reads_and_writes_above_the_level_of_the_cluster_say_to_finalize() {
     }
 }
 
-/// Whoever reports takes an answer for a fault of its link.
+/// The sender of a report would take a reply for a fault of its link.
 #[test]
 fn the_report_of_a_metadata_server_is_not_answered_however_old_its_release_is() {
     let mut lone = Lone::start(true);
@@ -480,7 +480,7 @@ fn a_leader_tells_another_server_that_it_was_removed_only_when_a_majority_confir
     assert!(lone.core.is_leader() && lone.answers.is_empty(), "{:?}", lone.answers);
     lone.run(5_000);
     assert!(!lone.core.is_leader() && lone.answers.is_empty(), "{:?}", lone.answers);
-    assert!(lone.core.calls.strangers().next().is_none(), "it asks anew if it leads again");
+    assert!(lone.core.calls.unknown_peers().next().is_none(), "it asks anew if it leads again");
 }
 
 #[test]
@@ -495,7 +495,7 @@ fn a_new_leader_does_not_tell_the_health_before_it_has_heard_all_chunk_servers()
     };
     assert_ne!(health(&mut lone), ClusterHealth::Unknown);
     let now = Now { mono: Instant(lone.ms * 1_000_000), wall_ns: 0 };
-    lone.core.begin_duty(now);
+    lone.core.begin_to_lead(now);
     assert_eq!(health(&mut lone), ClusterHealth::Unknown);
     lone.beat(cs);
     assert_ne!(health(&mut lone), ClusterHealth::Unknown);
@@ -503,7 +503,7 @@ fn a_new_leader_does_not_tell_the_health_before_it_has_heard_all_chunk_servers()
     lone.run(10_000);
     assert_eq!((lone.state(cs), health(&mut lone)), (CsState::Inactive, ClusterHealth::Degraded));
     let now = Now { mono: Instant(lone.ms * 1_000_000), wall_ns: 0 };
-    lone.core.begin_duty(now);
+    lone.core.begin_to_lead(now);
     assert_eq!(health(&mut lone), ClusterHealth::Unknown);
     lone.run(10_000);
     assert_eq!(health(&mut lone), ClusterHealth::Degraded);
@@ -515,7 +515,7 @@ fn a_new_leader_gives_chunk_servers_time_to_find_it() {
     let cs = lone.join();
     lone.beat(cs);
     let now = Now { mono: Instant(lone.ms * 1_000_000), wall_ns: 0 };
-    lone.core.begin_duty(now);
+    lone.core.begin_to_lead(now);
     lone.run(7_000);
     assert_eq!(lone.state(cs), CsState::Active);
     lone.run(3_000);
@@ -539,7 +539,7 @@ fn a_new_leader_waits_longer_for_a_quarter_of_the_servers_unless_they_share_a_ho
         };
         beat(&mut lone, &[&late[..], &punctual].concat(), 1);
         let now = Now { mono: Instant(lone.ms * 1_000_000), wall_ns: 0 };
-        lone.core.begin_duty(now);
+        lone.core.begin_to_lead(now);
         beat(&mut lone, &punctual, 20);
         assert_eq!(late.map(|cs| lone.state(cs)), [state_after_20_s; 3]);
         beat(&mut lone, &punctual, 12);
@@ -557,7 +557,7 @@ fn a_new_leader_does_not_wait_longer_for_a_chunk_server_that_a_client_misses() {
     let client = lone.open_session(HOLDER);
     let (volume, epoch) = lone.hold(client);
     let now = Now { mono: Instant(lone.ms * 1_000_000), wall_ns: 0 };
-    lone.core.begin_duty(now);
+    lone.core.begin_to_lead(now);
     let request = MdsRequest::ReplicaFailed { volume, epoch, cs, chunks: Vec::new(), answering: Vec::new() };
     lone.call(HOLDER, client, request).unwrap();
     assert_eq!(lone.state(cs), CsState::Active);

@@ -165,7 +165,7 @@ impl Lone {
         );
     }
 
-    /// Six servers with a volume of so many chunks, and its holder.
+    /// Six servers with a volume of this many chunks, and its holder.
     fn with_chunks(count: u64) -> (Self, Vec<CsId>, ClientId) {
         let mut lone = Lone::new(super::tests::server_of(
             1,

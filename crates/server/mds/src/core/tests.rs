@@ -63,8 +63,8 @@ pub(super) fn server_of(id: u64, log_size_bytes: u64, bootstrap: bool, initial: 
     Formatted { core: MdsCore::new(config, MemBase::default(), Rng::new(1)), log: bytes }
 }
 
-/// Starts server 1 without an image on a log that begins after index 1000, in a group of these voters; gives its last
-/// words, if it ended, and its log.
+/// Starts server 1 without an image, on a log that begins after index 1000. Returns its fatal error, if any, and its
+/// log lines.
 fn start_without_image(voters: &[u64]) -> (Option<String>, Vec<String>) {
     let voters = voters.iter().map(|id| (MdsId(*id), 100 + id)).collect();
     let meta = SnapshotMeta { index: 1000, term: 3, members: Members { voters, ..Members::default() } };

@@ -8,7 +8,7 @@ use cairn_wire::mds::layers::LayerRequest;
 use cairn_wire::mds::small_files::{Question, SmallFileRequest, Step};
 use cairn_wire::mds::{Call, LeaseMode, MdsReply, MdsRequest};
 
-/// The directories of a path that are looked at for leases.
+/// The directories of a path that are examined for leases.
 const PATH_DEPTH_MAX: usize = 64;
 
 #[derive(Debug, Default)]
@@ -96,7 +96,7 @@ impl Access {
         self.writes.extend(inodes);
     }
 
-    /// Readers without a lease must hear of a writer. Block volumes are none of their business.
+    /// Clients that cache a file must learn of its new writer. They do not cache block volumes.
     fn acquire(&mut self, inode: InodeId, mode: LeaseMode, meta: &Meta) {
         match mode {
             _ if !meta.is_file(inode) => {}

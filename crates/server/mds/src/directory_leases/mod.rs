@@ -12,7 +12,7 @@ mod table;
 
 pub(crate) use table::DirectoryLeases;
 
-use crate::calls::{Asked, send_answer};
+use crate::calls::{ReplyTo, send_answer};
 use crate::context::{Context, context};
 use crate::core::MdsCore;
 use access::Access;
@@ -28,7 +28,7 @@ impl DirectoryLeases {
         &mut self,
         context: &mut Context<'_>,
         now: Now,
-        asked: Asked,
+        reply_to: ReplyTo,
         call: &Call,
         answer: &mut Answer,
     ) {
@@ -37,7 +37,7 @@ impl DirectoryLeases {
             && context.leading
             && context.meta.session_alive(call.session)
         {
-            context.calls.bind_session(call.session, asked.link);
+            context.calls.bind_session(call.session, reply_to.link);
             self.grant(now.mono, call.session, inode, description);
         }
     }
@@ -45,22 +45,22 @@ impl DirectoryLeases {
 
 impl MdsCore {
     /// Takes a call that may start now, or keeps it until the leases in its way are gone.
-    pub(crate) fn admit_call(&mut self, now: Now, asked: Asked, call: Call, effects: &mut Effects) {
+    pub(crate) fn admit_call(&mut self, now: Now, reply_to: ReplyTo, call: Call, effects: &mut Effects) {
         use SmallFileRequest::{Lease, Release, ReleaseLingering};
         match call.request {
             MdsRequest::SmallFile(Lease { .. } | Release { .. } | ReleaseLingering { .. }) if !self.leading => {
-                return send_answer(asked, &Err(context!(self).not_leader()), effects);
+                return send_answer(reply_to, &Err(context!(self).not_leader()), effects);
             }
             MdsRequest::SmallFile(Release { inode, lease } | ReleaseLingering { inode, lease }) => {
                 if matches!(call.request, MdsRequest::SmallFile(ReleaseLingering { .. })) {
                     self.directory_leases.linger(now.mono, call.session, inode);
                 }
                 self.directory_leases.release(call.session, lease);
-                send_answer(asked, &Ok(MdsReply::Done), effects);
+                send_answer(reply_to, &Ok(MdsReply::Done), effects);
                 return self.retry_parked_calls(now, effects);
             }
             _ if !self.leading || self.meta.level() < Level::PACKS => {
-                return self.start_call(now, asked, call, effects);
+                return self.start_call(now, reply_to, call, effects);
             }
             _ => {}
         }
@@ -73,22 +73,22 @@ impl MdsCore {
         match self.directory_leases.obstacles(now.mono, &access) {
             None => {
                 // The answer may come before `start_call` returns.
-                self.directory_leases.begin(asked, access);
-                self.start_call(now, asked, call, effects);
+                self.directory_leases.begin(reply_to, access);
+                self.start_call(now, reply_to, call, effects);
             }
             Some(recalls) => {
                 for (session, push) in recalls {
                     self.calls.push(Recipient::Session(session), &push, effects);
                 }
-                self.directory_leases.park(asked, call, access);
+                self.directory_leases.park(reply_to, call, access);
             }
         }
     }
 
-    /// Ends the leases whose term is over, and looks at the calls that wait.
+    /// Tries again to start the calls that wait for leases.
     pub(crate) fn retry_parked_calls(&mut self, now: Now, effects: &mut Effects) {
-        for (asked, call) in self.directory_leases.unpark(now.mono) {
-            self.admit_call(now, asked, call, effects);
+        for (reply_to, call) in self.directory_leases.unpark(now.mono) {
+            self.admit_call(now, reply_to, call, effects);
         }
     }
 }

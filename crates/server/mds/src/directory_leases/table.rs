@@ -1,7 +1,7 @@
-//! The table of directory leases, and the calls that wait for them or are under way.
+//! The table of directory leases, and the calls that wait for them or are in progress.
 
 use super::access::Access;
-use crate::calls::Asked;
+use crate::calls::ReplyTo;
 use cairn_meta::Answer;
 use cairn_stdx::planted;
 use cairn_types::{ClientId, Duration, InodeId, Instant};
@@ -18,8 +18,8 @@ const COVERED_MAX: usize = 1 << 20;
 const RECALL_WAIT_MAX: Duration = Duration::from_secs(10);
 /// How long after a recall the inode is left to the session that caused it.
 const CONTENTION_TIME: Duration = Duration::from_secs(2);
-/// How often waiting calls are looked at.
-const LOOK_EVERY: Duration = Duration::from_millis(20);
+/// How often waiting calls are examined.
+const POLL_PERIOD: Duration = Duration::from_millis(20);
 
 struct Lease {
     session: ClientId,
@@ -33,7 +33,7 @@ struct Lease {
     covered: Vec<InodeId>,
 }
 
-/// Why a lease was recalled lately.
+/// Why a lease was recalled recently.
 struct Contention {
     until: Instant,
     /// The session that changed the inode. Without one it was read.
@@ -50,11 +50,11 @@ pub(crate) struct DirectoryLeases {
     lingering: BTreeMap<(InodeId, ClientId), Instant>,
     /// For each inode that calls are about to change, the session of each that needs no recall.
     changing: BTreeMap<InodeId, Vec<Option<ClientId>>>,
-    under_way: BTreeMap<Asked, Access>,
-    parked: Vec<(Asked, Call, Access)>,
+    in_progress: BTreeMap<ReplyTo, Access>,
+    parked: Vec<(ReplyTo, Call, Access)>,
     /// The end of the leases of the previous leader.
     inherited_until: Option<Instant>,
-    /// Until then a snapshot waits for exclusive leases, and new ones could keep it waiting for ever.
+    /// Until then a snapshot waits for exclusive leases, and new ones could keep it waiting forever.
     shared_until: Instant,
     last_id: u64,
 }
@@ -71,9 +71,9 @@ impl DirectoryLeases {
         self.parked.len()
     }
 
-    /// When the calls that wait are to be looked at.
-    pub fn next_look(&self, now: Instant) -> Option<Instant> {
-        (!self.parked.is_empty()).then_some(now + LOOK_EVERY)
+    /// When the calls that wait are to be examined.
+    pub fn next_poll(&self, now: Instant) -> Option<Instant> {
+        (!self.parked.is_empty()).then_some(now + POLL_PERIOD)
     }
 
     /// The directories in which a session may have deferred changes.
@@ -125,7 +125,7 @@ impl DirectoryLeases {
             );
         }
         if access.snapshot_of.is_some() && !found.is_empty() {
-            self.shared_until = now + 2 * LOOK_EVERY;
+            self.shared_until = now + 2 * POLL_PERIOD;
         }
         let mut recalls = Vec::new();
         for &(id, inode, is_write) in &found {
@@ -165,24 +165,24 @@ impl DirectoryLeases {
         }
     }
 
-    pub(super) fn park(&mut self, asked: Asked, call: Call, access: Access) {
+    pub(super) fn park(&mut self, reply_to: ReplyTo, call: Call, access: Access) {
         self.mark(&access);
-        self.parked.push((asked, call, access));
+        self.parked.push((reply_to, call, access));
     }
 
     /// Takes out all calls that wait. Batches come first: they are what a recalled holder had deferred.
-    pub(super) fn unpark(&mut self, now: Instant) -> Vec<(Asked, Call)> {
+    pub(super) fn unpark(&mut self, now: Instant) -> Vec<(ReplyTo, Call)> {
         if self.inherited_until.is_some_and(|until| now < until) {
             return Vec::new();
         }
         let mut parked = std::mem::take(&mut self.parked);
         parked.sort_by_key(|(_, call, _)| !matches!(call.request, MdsRequest::SmallFile(SmallFileRequest::Batch(_))));
         parked.iter().for_each(|(.., access)| self.unmark(access));
-        parked.into_iter().map(|(asked, call, _)| (asked, call)).collect()
+        parked.into_iter().map(|(reply_to, call, _)| (reply_to, call)).collect()
     }
 
     /// Until [`DirectoryLeases::end`], no lease comes to cover what the call changes (D1).
-    pub(super) fn begin(&mut self, asked: Asked, access: Access) {
+    pub(super) fn begin(&mut self, reply_to: ReplyTo, access: Access) {
         // A kernel moves a cached name to the other directory, with the time that it has left.
         let lingering = access.renamed.into_iter().flatten().map(|inode| (inode, access.session));
         if let Some(until) = lingering.clone().filter_map(|key| self.lingering.get(&key).copied()).max() {
@@ -190,18 +190,18 @@ impl DirectoryLeases {
         }
         if !access.writes.is_empty() {
             self.mark(&access);
-            self.under_way.insert(asked, access).inspect(|earlier| self.unmark(earlier));
+            self.in_progress.insert(reply_to, access).inspect(|earlier| self.unmark(earlier));
         }
     }
 
     /// A call was answered. What it has created is covered by its caller's lease on the directory.
-    pub fn end(&mut self, now: Instant, asked: Asked, answer: &Answer) {
+    pub fn end(&mut self, now: Instant, reply_to: ReplyTo, answer: &Answer) {
         if matches!(answer, Ok(MdsReply::DirectorySnapshot(DirectorySnapshotReply::Progress(Progress::Taken(_)))))
             && self.parked.iter().all(|(.., access)| access.snapshot_of.is_none())
         {
             self.shared_until = now;
         }
-        let Some(access) = self.under_way.remove(&asked) else { return };
+        let Some(access) = self.in_progress.remove(&reply_to) else { return };
         self.unmark(&access);
         let answered = if let Ok(MdsReply::CreatedIn { attr, .. }) = answer { Some(attr.inode) } else { None };
         for (parent, inode) in access.created {
@@ -316,7 +316,7 @@ impl DirectoryLeases {
         }
     }
 
-    /// Forgets what is over.
+    /// Drops the leases and records that have expired.
     pub fn expire(&mut self, now: Instant) {
         let over = self.leases.iter().filter(|(_, lease)| lease.until <= now);
         for (session, id) in over.map(|(id, lease)| (lease.session, *id)).collect::<Vec<_>>() {
@@ -327,12 +327,12 @@ impl DirectoryLeases {
     }
 
     /// Gives up all leases, and returns the calls that were waiting.
-    pub fn abandon(&mut self) -> Vec<Asked> {
-        std::mem::take(self).parked.into_iter().map(|(asked, ..)| asked).collect()
+    pub fn abandon(&mut self) -> Vec<ReplyTo> {
+        std::mem::take(self).parked.into_iter().map(|(reply_to, ..)| reply_to).collect()
     }
 
     pub fn check(&self) {
-        assert!(self.under_way.is_empty() || !self.changing.is_empty(), "D1: a running call has marked no inode");
+        assert!(self.in_progress.is_empty() || !self.changing.is_empty(), "D1: a running call has marked no inode");
         assert!(self.covers.is_empty() || !self.leases.is_empty(), "an inode is covered without a lease");
     }
 }

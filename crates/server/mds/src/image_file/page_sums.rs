@@ -35,7 +35,7 @@ impl PageSums {
         Ok(())
     }
 
-    pub fn cut(&mut self, len: u64) {
+    pub fn truncate(&mut self, len: u64) {
         self.0.truncate(len as usize / PAGE);
     }
 }

@@ -143,7 +143,7 @@ fn an_image_closed_while_it_waits_is_found_as_it_was() {
     base.begin_flush(mark(6), changes(0..100_000, 1000));
     until(|| base.room().waits.then_some(()));
     drop(base);
-    // On a full disk it opens, or says that only room is missing.
+    // On a full disk it opens, or says that only free space is missing.
     match RedbBase::open_on(&path, Box::new(disk.clone())) {
         Ok(base) => assert_eq!(base.mark().index, 5),
         Err(error) => assert!(error.no_room, "{error}"),

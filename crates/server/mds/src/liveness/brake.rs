@@ -1,8 +1,8 @@
-//! The brake at mass silence. When many chunk servers fall silent together, the leader suspects itself.
+//! Delays marking chunk servers down when many become unreachable together, because the fault may be the leader's.
 //!
-//! Servers that do not reach the leader go round the other metadata servers, and those tell the leader whom they heard.
+//! Servers that cannot reach the leader try the followers, and those report them to the leader.
 
-use super::{QUIET, SERVER_SILENT};
+use super::{HEARTBEAT_TIMEOUT, QUIET};
 use crate::context::Context;
 use crate::group::send_report;
 use crate::liveness::Liveness;
@@ -16,9 +16,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The source of the report in which a follower names the chunk servers that have asked it.
 pub(crate) const CALLERS_REPORT: &str = "callers";
-/// Fewer servers are no mass, however small the cluster is.
+/// The brake needs at least this many unreachable servers, however small the cluster is.
 pub(super) const MASS_MIN: usize = 3;
-/// Servers that fell silent within this time did so together.
+/// Failures within this time count as simultaneous.
 const TOGETHER: Duration = Duration::from_secs(10);
 /// How long verdicts are withheld at most.
 const TERM: Duration = Duration::from_secs(30);
@@ -101,7 +101,7 @@ impl Liveness {
         let quiet: Vec<&CsInfo> = infos.iter().filter(is_quiet).collect();
         let domains: BTreeSet<_> = quiet.iter().map(|info| domain_of(&info.location)).collect();
         let is_mass = quiet.len() >= MASS_MIN && 3 * quiet.len() > infos.len() && domains.len() > 1;
-        let are_returning = now.mono <= self.last_arrival + SERVER_SILENT;
+        let are_returning = now.mono <= self.last_arrival + HEARTBEAT_TIMEOUT;
         match self.brake.phase {
             Phase::Off if is_mass => {
                 self.brake.phase = Phase::Until(now.mono + TERM);
@@ -127,7 +127,7 @@ impl Liveness {
         self.brake.is_on()
     }
 
-    /// Leaves leading to a voter that most of the `quiet` servers reach, if there is one.
+    /// Transfers leadership to a voter that most of the `quiet` servers reach, if there is one.
     fn transfer_to_reachable(
         &mut self,
         consensus: &mut Consensus,

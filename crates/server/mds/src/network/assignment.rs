@@ -1,7 +1,8 @@
 //! Decides what a process that has reported probes next.
 //!
-//! One chunk server of each host goes round the other hosts. Any process follows up its own failures, and tries a few
-//! witnesses to tell a bad path from a bad host. The others join in on a server that somebody does not reach.
+//! One chunk server of each host probes the other hosts in turn. Each process repeats its failed probes, and probes a
+//! few other servers, the *witnesses*, to tell a bad path from a bad host. Other hosts also probe a server that some
+//! process cannot reach.
 
 use super::directory::{Directory, HostKey};
 use super::matrix::{Matrix, Reporter, WITNESSES_MAX, earlier};
@@ -12,7 +13,7 @@ use std::net::SocketAddr;
 
 /// The pause between the routine probes of a host.
 const ROUTINE_PERIOD: Duration = Duration::from_millis(2500);
-/// The other chunk servers of a host ask so often whether it is their turn.
+/// How often the other chunk servers of a host ask whether they should take over the probing.
 const STANDBY_PERIOD: Duration = Duration::from_secs(30);
 /// The pause between the probes of a path that has begun to fail.
 const SUSPECT_PERIOD: Duration = Duration::from_secs(1);
@@ -26,7 +27,7 @@ const LEADER_PERIOD: Duration = Duration::from_secs(4);
 const OWN_WITNESSES: usize = 3;
 /// Hosts that are searched for those.
 const SEARCH_MAX: usize = 32;
-/// Failing paths that are searched for servers to join in on.
+/// Failing paths that are searched for servers which need a second opinion.
 const DISPUTES_MAX: usize = 64;
 
 /// Bounds the probes that many hosts could send to one server at once.
@@ -36,7 +37,7 @@ pub(super) struct ProbeBudget {
     disputed: TokenBucket,
 }
 
-/// Four a second, and eight at once.
+/// Allows four probes a second, in bursts of up to eight.
 #[derive(Clone, Copy, Debug, Default)]
 struct TokenBucket {
     full_at: Instant,

@@ -1,4 +1,4 @@
-//! Puts the paths that keep failing down to hosts, or to pairs of hosts.
+//! Attributes the paths that keep failing to hosts, or to pairs of hosts.
 
 use super::directory::{Directory, HostKey};
 use super::matrix::{Matrix, Path, earlier};
@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// Older probes that have passed say nothing of a fault.
 const EVIDENCE_TERM: Duration = Duration::from_secs(15);
-/// A host with so many failing peers is at fault, however many others it reaches.
+/// A host with this many failing peers is at fault, however many others it reaches.
 const PEERS_CERTAIN: usize = 4;
 const FAULTS_MAX: usize = 256;
 
@@ -31,7 +31,7 @@ impl Failure {
     }
 }
 
-/// See [`cairn_wire::mds::network::Fault`].
+/// A faulty host or pair of hosts. Callers see it as [`cairn_wire::mds::network::Fault`].
 #[derive(Debug)]
 pub(super) struct Fault {
     pub host: HostKey,

@@ -7,26 +7,26 @@ use cairn_wire::reach::PROBE_TIME_MAX;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
-/// A path is at fault after so many failures in a row, each while its server was known to run.
+/// A path is at fault after this many failures in a row, each while its server was known to run.
 const FAILURES_TO_CONFIRM: u8 = 3;
-/// Guests wait for this verdict, and it has the failures of several paths behind it.
+/// Fewer failures suffice to call a host isolated, because guests wait for that and several paths agree.
 const FAILURES_TO_ISOLATE: u8 = 2;
 /// A failure is forgotten when no probe has shown for so long that the path fails although its server runs.
 const FAILURE_TERM: Duration = Duration::from_secs(12);
-/// What a process has said of itself holds for so long.
+/// How long the report of a process stays valid.
 const REPORT_TERM: Duration = Duration::from_secs(15);
-/// Results are kept for so long after the last report of a process.
+/// Results are kept for this long after the last report of a process.
 const REPORTER_TERM: Duration = Duration::from_secs(90);
 /// A result may take this much longer than its probe.
 const REPORT_TIME: Duration = Duration::from_millis(500);
-/// A probe that has passed speaks for a client for so long.
+/// How long a successful probe proves that a client's network works.
 const PROOF_TERM: Duration = Duration::from_secs(6);
 /// Paths of one process that are kept, besides those that fail.
 const PATHS_MAX: usize = 64;
 /// Failures of chunk servers' probes that are followed up for one target. More would tell nothing new.
 pub(super) const WITNESSES_MAX: usize = 8;
 
-/// From one process to one server.
+/// The network path from one process to one server.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Path {
     pub from: HostKey,
@@ -104,9 +104,9 @@ impl Reporter {
 pub(crate) enum Credibility {
     /// It reaches a server on a third host.
     Proven,
-    /// It does not reach those.
+    /// It reaches no server on a third host.
     Doubtful,
-    /// Its first probes of those are under way.
+    /// Its first probes of those are in progress.
     Pending,
     /// It has not probed any.
     Unknown,
@@ -270,7 +270,7 @@ impl Matrix {
         })
     }
 
-    /// See [`cairn_wire::mds::network::Assignment::is_isolated`].
+    /// Whether a process is cut off from the other hosts, as in [`cairn_wire::mds::network::Assignment::is_isolated`].
     pub fn isolation(&self, now: Instant, node: NodeId, hears: &dyn Fn(NodeId) -> bool) -> Option<bool> {
         let paths = self.reporters.get(&node)?.paths.iter();
         let paths = paths.filter(|(target, _)| matches!(target, NodeId::Cs(_)) && hears(**target));

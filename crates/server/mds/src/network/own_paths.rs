@@ -1,4 +1,4 @@
-//! The leader judges its own network, and hands over to a follower that its users reach.
+//! The leader checks its own connectivity, and transfers leadership to a follower that more hosts reach.
 
 use super::directory::HostKey;
 use crate::context::Context;
@@ -18,14 +18,15 @@ use std::collections::BTreeSet;
 const PERIOD: Duration = Duration::from_secs(3);
 /// That pause while a client has trouble, or a probe has failed.
 const PERIOD_URGENT: Duration = Duration::from_millis(500);
-/// The hosts that reach the leader have so long to say so, after the first has failed.
+/// How long the other hosts get to report their probes of the leader, after the first has failed.
 const POLL_TIME: Duration = Duration::from_secs(4);
-/// Followers try to connect five times a second. This is less than the time after which their hosts count as silent.
+/// Followers try to connect five times a second. This is less than the time after which their hosts count as
+/// unreachable.
 const CONNECT_TIME: Duration = Duration::from_millis(1500);
 /// The pause after a hand-over doubles between these, since the next leader may be no better off.
 const PAUSE_MIN: Duration = Duration::from_secs(5);
 const PAUSE_MAX: Duration = Duration::from_secs(600);
-/// When most storage hosts fall silent together, the leader doubts itself for so long.
+/// How long the leader suspects its own network when most storage hosts become unreachable together.
 const DOUBT_MAX: Duration = Duration::from_secs(30);
 
 #[derive(Default)]
@@ -54,7 +55,7 @@ impl OwnPaths {
 }
 
 impl Network {
-    pub(super) fn look_at_own_paths(
+    pub(super) fn poll_own_paths(
         &mut self,
         context: &mut Context<'_>,
         liveness: &Liveness,
@@ -64,7 +65,7 @@ impl Network {
         let peers = context.consensus.status().peers;
         let active = peers.iter().filter(|peer| peer.active && peer.id != context.config.id);
         self.own_paths.active = active.map(|peer| peer.id).collect();
-        self.look_at_listener(context.group, now.mono);
+        self.detect_closed_port(context.group, now.mono);
         self.record_own_probes(context, liveness, now);
         self.probe_followers(context, now.mono, effects);
         let own_paths = &self.own_paths;
@@ -78,8 +79,8 @@ impl Network {
         }
     }
 
-    /// Behind a closed port no report and no relay arrives, and Raft goes on over the links that the leader opened.
-    fn look_at_listener(&mut self, group: &Group, now: Instant) {
+    /// Behind a closed port no report and no relay arrives, and Raft continues over the links that the leader opened.
+    fn detect_closed_port(&mut self, group: &Group, now: Instant) {
         let own_paths = &mut self.own_paths;
         let followers = &own_paths.active;
         let is_closed = followers.len() > 1 && followers.iter().all(|mds| group.fails_to_connect(*mds));
@@ -153,7 +154,7 @@ impl Network {
             .then(|| (next, format!("{} hosts do not reach this server", unreached.len())))
     }
 
-    /// True when that is so on the paths to several followers, and to all that answer.
+    /// True when large packets are lost on the paths to all active followers, and there are several.
     fn loses_large_packets(&self, config: &MdsConfig) -> bool {
         let active = self.own_paths.active.iter();
         let paths: Vec<_> = active.filter_map(|mds| self.matrix.path(config.node(), NodeId::Mds(*mds))).collect();
@@ -185,8 +186,8 @@ impl Network {
         reaching.intersection(hosts).count()
     }
 
-    /// True while the silence of a session may be this leader's own fault.
-    pub fn doubts_itself(&self, context: &Context<'_>, liveness: &Liveness, now: Instant) -> bool {
+    /// True while a session's missing renewals may be this leader's own fault.
+    pub fn suspects_own_network(&self, context: &Context<'_>, liveness: &Liveness, now: Instant) -> bool {
         if planted!("leader_ends_sessions_in_doubt") {
             return false;
         }
@@ -223,7 +224,7 @@ impl Network {
         !servers.any(|node| is_remote(node) && self.hears(context, liveness, node, now))
     }
 
-    /// True when several storage hosts have fallen silent lately, and more than are still heard on other hosts.
+    /// True when several storage hosts have become unreachable recently, and more than are still heard on other hosts.
     fn has_lost_most_hosts(&self, context: &Context<'_>, liveness: &Liveness, now: Instant) -> bool {
         let own_host = self.host_of(context.meta, context.config.node());
         let mut heard_count = 0;

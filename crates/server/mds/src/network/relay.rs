@@ -3,7 +3,7 @@
 //! Each caller gets a link of its own to the leader, which then treats that link like any other. So pushes, the order
 //! of calls and the end of a link need no special case.
 
-use crate::calls::{Asked, send_answer};
+use crate::calls::{ReplyTo, send_answer};
 use crate::context::Context;
 use crate::core::MdsCore;
 use cairn_stdx::planted;
@@ -83,7 +83,7 @@ impl Relays {
         let request = MdsRequest::Network(NetworkRequest::Relayed { caller: relay.caller, level: relay.level });
         let call = Call { session: ClientId(0), sequence: 0, acknowledged: 0, wall_ns: 0, request };
         effects.send(relay.upstream, FrameKind::MdsCall, RELAY_ID, cairn_wire::encode(&call));
-        send_answer(Asked { link, id: RELAY_ID }, &Ok(MdsReply::Done), effects);
+        send_answer(ReplyTo { link, id: RELAY_ID }, &Ok(MdsReply::Done), effects);
         for frame in queue {
             forward(relay.upstream, frame, effects);
         }
@@ -139,7 +139,7 @@ impl MdsCore {
     }
 
     /// Ends the relays to a server that no longer leads or does not answer.
-    pub(crate) fn look_at_relays(&mut self, now: Now, effects: &mut Effects) {
+    pub(crate) fn expire_relays(&mut self, now: Now, effects: &mut Effects) {
         if self.relays.by_caller.is_empty() {
             return;
         }

@@ -1,4 +1,4 @@
-//! The image: durable, replaced as a whole, and never believed when it rotted.
+//! Tests that the image is durable, is replaced atomically, and is never trusted when corrupt.
 
 use super::*;
 
@@ -113,7 +113,7 @@ fn read_all(path: &Path) -> Result<bool, BaseError> {
         {
             streamed += pairs.len();
         }
-        // Taken back to the transaction before, it says so.
+        // After a rollback, the mark must show the earlier transaction.
         let before = base.mark() == ImageMark::default() && all.is_empty();
         before || gets && all.len() == 2000 && streamed == 2000 && base.mark().index == 5
     })

@@ -20,10 +20,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// Layers above a lost one that are searched for clones.
 const LAYERS_MAX: usize = 1024;
-/// A page ends once it has so many ranges and clones.
+/// A page ends once it has this many ranges and clones.
 const PAGE_ITEMS_MAX: usize = 16_384;
 
-/// See [`cairn_wire::mds::damage::DamageRequest::List`].
+/// Lists one page of losses, starting at the chunk `from`.
 pub(crate) fn list(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep, from: Place) -> Answer {
     let page = limit!(1024, 2);
     let mut places = BTreeSet::new();
@@ -77,7 +77,7 @@ fn clones(tx: &Tx, layer: LayerId, owner: VolumeId) -> Vec<VolumeId> {
     found.into_iter().collect()
 }
 
-/// It has no clones yet.
+/// The loss in one chunk. The caller adds the affected clones.
 fn loss_at(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep, place: Place) -> Option<Loss> {
     let (volume, index) = place;
     let inode = tx.inode(InodeId(volume.0)).ok().filter(|_| !chunks::dropping(tx, volume).contains(&index))?;
@@ -86,7 +86,7 @@ fn loss_at(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep, place: Place) -> Option<Loss
     let (cause, ranges) = match chunks::chunk(tx, volume, index) {
         _ if stripes::health::is_group_lost(tx, fleet, upkeep, place) => (LossCause::Shards, Vec::new()),
         Some(chunk) if stripes::health::group_of(tx, volume, &chunk).is_some() => return None,
-        Some(chunk) if repair::is_given_up(fleet, &chunk) => {
+        Some(chunk) if repair::is_declared_lost(fleet, &chunk) => {
             older = losses::older_replica(tx, fleet, upkeep, &chunk);
             (LossCause::Removed, vec![(index * size, size)])
         }

@@ -23,7 +23,7 @@ use serde::{Deserialize, Serialize};
 /// The version with which the replicas of a refilled chunk join it.
 const REFILLED: ChunkVersion = ChunkVersion(2);
 
-/// What is lost of one chunk. It counts while no reachable replica is intact.
+/// The lost blocks of one chunk. The record applies while no reachable replica is intact.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct LostBlocks {
     pub chunk: ChunkId,
@@ -61,8 +61,8 @@ impl DamageHandler<'_> {
         }
     }
 
-    /// Has the replicas of a torn chunk repair each other now: the one on `changed`, those that are due, and all while
-    /// it is not known what is lost.
+    /// Orders the replicas of a torn chunk to repair each other. The order goes to `changed` and to those whose check
+    /// is due, or to all while the lost blocks are unknown.
     pub(crate) fn review(&mut self, place: Place, changed: Option<CsId>) {
         if self.upkeep.damaged.is_empty() || !is_enabled(self.tx) {
             return;
@@ -74,13 +74,13 @@ impl DamageHandler<'_> {
         };
         let is_known = of(self.tx, self.upkeep, place, chunk.id).is_some();
         for cs in chunk.currents().filter(|cs| !is_known || Some(*cs) == changed) {
-            self.doubt_mark(&chunk, cs);
+            self.outdate_mark(&chunk, cs);
         }
-        self.check_copies(place.0, place.1, &chunk);
+        self.check_replicas(place.0, place.1, &chunk);
     }
 
-    /// A new process knows no lost block, and would not tell when one is overwritten. The rest wait for their hourly
-    /// check.
+    /// Checks the damaged replicas of a restarted server. It has forgotten their lost blocks, and would not report when
+    /// one is overwritten. Replicas beyond the limit wait for their hourly check.
     pub(crate) fn recheck(&mut self, cs: CsId) {
         let own =
             self.upkeep.damaged.iter().filter(|(chunk, on)| *on == cs && self.upkeep.damage.losses.contains(chunk));
@@ -96,11 +96,11 @@ impl DamageHandler<'_> {
             if of(self.tx, self.upkeep, place, chunk.id).is_none() {
                 self.store(place, &LostBlocks { chunk: chunk.id, runs: vec![(block, 1)], ..LostBlocks::default() });
             }
-            chunk.currents().for_each(|cs| self.doubt_mark(chunk, cs));
+            chunk.currents().for_each(|cs| self.outdate_mark(chunk, cs));
         }
     }
 
-    /// See [`cairn_wire::mds::damage::DamageRequest::Unreadable`].
+    /// Records the blocks that a server could get from no replica.
     pub(super) fn unreadable(&mut self, cs: CsId, boot: u64, blocks: UnreadableBlocks) -> Answer {
         let UnreadableBlocks { chunk: id, mut runs, sources, has_older } = blocks;
         runs.truncate(LOST_RUNS_MAX);
@@ -125,7 +125,7 @@ impl DamageHandler<'_> {
             let is_older_accepted = known.is_older_accepted && older == known.older && !is_worse;
             self.store(place, &LostBlocks { chunk: id, runs, older, is_older_accepted, ..known });
             if is_worse {
-                self.tell_of_loss(place, id, cs, first);
+                self.log_loss(place, id, cs, first);
             }
             if !has_older && damaged::is_scattered(self.tx, self.fleet, self.upkeep, &old) {
                 new.gathered = asked;
@@ -136,7 +136,7 @@ impl DamageHandler<'_> {
         Ok(MdsReply::Done)
     }
 
-    /// See [`cairn_wire::mds::damage::DamageRequest::AcceptOlder`].
+    /// An operator accepts a stale replica's data in place of the lost data.
     pub(super) fn accept_older(&mut self, place: Place) -> Answer {
         let chunk = chunks::chunk(self.tx, place.0, place.1);
         if let Some(old) = &chunk
@@ -151,14 +151,14 @@ impl DamageHandler<'_> {
         let (Some(old), Some(lost)) = (chunk, lost) else {
             return Err(MdsError::Refused(format!(
                 "no older replica has the lost blocks of {}",
-                health_events::what_is(self.tx, place.0)
+                health_events::describe_volume(self.tx, place.0)
             )));
         };
         self.store(place, &LostBlocks { is_older_accepted: true, ..lost });
         let text = format!(
             "older data is accepted for the lost blocks in chunk {} of {}",
             place.1,
-            health_events::what_is(self.tx, place.0)
+            health_events::describe_volume(self.tx, place.0)
         );
         self.tx.event(Severity::Warning, "MDS-5014", text);
         let mut new = Chunk { queued: None, ..old.clone() };
@@ -178,18 +178,18 @@ impl DamageHandler<'_> {
             place,
             &LostBlocks { chunk: old.id, older: Some(cs), is_older_accepted: true, ..Default::default() },
         );
-        let what = health_events::what_is(self.tx, place.0);
+        let what = health_events::describe_volume(self.tx, place.0);
         let text = format!("the older replica on {cs} is accepted for chunk {} of {what}", place.1);
         self.tx.event(Severity::Warning, "MDS-5014", text);
         let mut new = old.clone();
-        new.bump();
+        new.bump_version();
         new.stale.retain(|stale| stale.cs != cs);
         new.replicas.push(Replica { cs, role: ReplicaRole::Rebuilding, since: new.version });
         self.chunks().change_chunk(place.0, place.1, old, &mut new);
         Ok(MdsReply::Done)
     }
 
-    /// The replica on `cs` is current again, so what was accepted of it is used up.
+    /// The replica on `cs` is current again, so the operator's acceptance of its older data ends.
     pub(crate) fn note_rebuilt(&mut self, place: Place, chunk: ChunkId, cs: CsId) {
         if let Some(lost) = of(self.tx, self.upkeep, place, chunk).filter(|lost| lost.older == Some(cs)) {
             self.store(place, &LostBlocks { older: None, is_older_accepted: false, ..lost });
@@ -204,19 +204,20 @@ impl DamageHandler<'_> {
         let old = chunks::chunk(self.tx, volume, index).filter(|_| !chunks::dropping(self.tx, volume).contains(&index));
         let Some(old) = old else { return Ok(MdsReply::Chunks(Vec::new())) };
         let has_successor = !unwritten::successors(self.tx, self.fleet, self.upkeep, &old).is_empty();
-        if !repair::is_given_up(self.fleet, &old) || old.is_replicating() || has_successor {
+        if !repair::is_declared_lost(self.fleet, &old) || old.is_replicating() || has_successor {
             return Ok(MdsReply::Chunks(vec![chunks::map_entry(self.fleet, volume, index, &old)]));
         }
         if config::on_hold(self.tx) {
             return Err(MdsError::Refused("nothing is replaced during the hold after a recovery".to_owned()));
         }
         let id = ChunkId(self.tx.globals.next_chunk);
-        let wish = PlacementRequest { count: policy.replicas.into(), ..chunks::wish(self.tx, id, &policy, true) };
-        let targets = probation::choose(self.tx, self.fleet, &wish);
+        let request =
+            PlacementRequest { count: policy.replicas.into(), ..chunks::placement_request(self.tx, id, &policy, true) };
+        let targets = probation::choose(self.tx, self.fleet, &request);
         if targets.len() < policy.minimum.into() {
             return Err(MdsError::NoSpace(format!(
                 "too few servers can take a new chunk of {}",
-                health_events::what_is(self.tx, volume)
+                health_events::describe_volume(self.tx, volume)
             )));
         }
         self.tx.globals.next_chunk += 1;
@@ -248,9 +249,9 @@ impl DamageHandler<'_> {
     }
 }
 
-/// True when the record of a chunk counts.
+/// True while the record of a chunk's lost blocks applies.
 pub(super) fn holds(fleet: &Fleet, upkeep: &Upkeep, chunk: &Chunk) -> bool {
-    damaged::is_torn(fleet, upkeep, chunk) || repair::is_given_up(fleet, chunk)
+    damaged::is_torn(fleet, upkeep, chunk) || repair::is_declared_lost(fleet, chunk)
 }
 
 /// Forgets the loss of a chunk that is gone, or has an intact replica again.
@@ -274,7 +275,7 @@ pub(crate) fn is_refilling(tx: &Tx, upkeep: &Upkeep, place: Place, chunk: &Chunk
 
 /// The server with the newest stale replica that can be reached, of a chunk whose current ones were all removed.
 pub(super) fn older_replica(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep, chunk: &Chunk) -> Option<CsId> {
-    let is_lost = repair::is_given_up(fleet, chunk) && unwritten::successors(tx, fleet, upkeep, chunk).is_empty();
+    let is_lost = repair::is_declared_lost(fleet, chunk) && unwritten::successors(tx, fleet, upkeep, chunk).is_empty();
     if tx.level() < cairn_wire::mds::network::LEVEL || !is_lost {
         return None;
     }
@@ -286,7 +287,7 @@ pub(super) fn older_replica(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep, chunk: &Chu
 /// True when an operator has accepted the replica on `cs` in place of current ones that were all removed.
 pub(crate) fn is_accepted(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep, place: Place, chunk: &Chunk, cs: CsId) -> bool {
     let is_named = |lost: LostBlocks| lost.is_older_accepted && lost.older == Some(cs) && lost.runs.is_empty();
-    repair::is_given_up(fleet, chunk) && of(tx, upkeep, place, chunk.id).is_some_and(is_named)
+    repair::is_declared_lost(fleet, chunk) && of(tx, upkeep, place, chunk.id).is_some_and(is_named)
 }
 
 /// True when the replica that is being made on `cs` is copied from no other.

@@ -17,10 +17,10 @@ use cairn_wire::mds::damage::DamageRequest;
 use losses::LostBlocks;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// What is kept in memory, so that undamaged chunks cost no look at the store.
+/// An index in memory, so that undamaged chunks need no lookup in the store.
 #[derive(Debug, Default)]
 pub(crate) struct DamageIndex {
-    /// The table [`keys::DROPPED_LOG`].
+    /// When each server last started with a truncated log. It mirrors [`keys::DROPPED_LOG`].
     dropped_logs: BTreeMap<CsId, Instant>,
     /// The chunks that have a row in [`keys::LOSS`].
     losses: BTreeSet<ChunkId>,

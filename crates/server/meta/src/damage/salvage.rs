@@ -1,4 +1,4 @@
-//! Takes a store back that has lost flushed writes. It counts only where no other current replica exists.
+//! Readmits a store that has lost flushed writes. Its replicas stay current only where no other current replica exists.
 
 use crate::command::Answer;
 use crate::handlers::DamageHandler;
@@ -13,7 +13,7 @@ use cairn_wire::mds::damage::{DamageReply, Place};
 use cairn_wire::mds::{MdsError, MdsReply, Severity};
 
 impl DamageHandler<'_> {
-    /// See [`cairn_wire::mds::damage::DamageRequest::Salvage`].
+    /// Salvages one page of the replicas on `cs`, starting at the chunk `from`.
     pub(super) fn salvage(&mut self, cs: CsId, from: Place) -> Answer {
         if servers::known_server(self.fleet, cs)?.state().serves() {
             return Err(MdsError::Unavailable(format!("{cs} still counts as running")));
@@ -33,8 +33,8 @@ impl DamageHandler<'_> {
                 |other: CsId| other != cs && self.fleet.servers.get(&other).is_some_and(|server| !server.dropped);
             if old.currents().any(is_member) || !old.currents().any(|own| own == cs) {
                 let mut new = old.clone();
-                new.bump();
-                new.take_out(cs, false);
+                new.bump_version();
+                new.remove_from_set(cs, false);
                 self.chunks().change_chunk(volume, index, &old, &mut new);
                 outdated += 1;
             } else if stripes::health::group_of(self.tx, volume, &old).is_none() && alone.last() != Some(&volume) {
@@ -42,7 +42,8 @@ impl DamageHandler<'_> {
                 alone.push(volume);
             }
         }
-        let alone: Vec<String> = alone.into_iter().map(|volume| health_events::what_is(self.tx, volume)).collect();
+        let alone: Vec<String> =
+            alone.into_iter().map(|volume| health_events::describe_volume(self.tx, volume)).collect();
         if let Some(first) = alone.first() {
             let more = if alone.len() > 1 { format!(" and {} more", alone.len() - 1) } else { String::new() };
             let text =
@@ -53,7 +54,7 @@ impl DamageHandler<'_> {
         Ok(MdsReply::Damage(DamageReply::Salvaged { outdated, alone, next }))
     }
 
-    /// See [`cairn_wire::mds::damage::DamageRequest::Readmit`].
+    /// Lets a salvaged server register again.
     pub(super) fn readmit(&mut self, cs: CsId) -> Answer {
         if servers::known_server(self.fleet, cs)?.state().serves() {
             return Err(MdsError::Refused(format!("{cs} is running")));

@@ -1,4 +1,4 @@
-//! Which replicas may speak for a volume whose writer died.
+//! Decides which replicas can be trusted after the writer of a volume has died.
 //!
 //! A store that drops the end of its log cannot tell a write that a crash cut short from a flushed one that was
 //! damaged. A live writer sends such writes again, or has the store rejected. If the writer died too, only the other
@@ -21,15 +21,15 @@ use cairn_stdx::planted;
 use cairn_types::{ClientId, CsId, Duration, Epoch, Instant, VolumeId};
 use cairn_wire::mds::{MdsReply, Severity};
 
-/// A dead writer's lease is noticed to be void within this time.
-const VOID_WITHIN: Duration = Duration::from_secs(600);
+/// A dead writer's lease is noticed to have expired within this time.
+const EXPIRY_NOTICED_WITHIN: Duration = Duration::from_secs(600);
 
 /// Whether the replicas that can be reached have all flushed writes of a chunk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Testimony {
-    /// One of them is sure, or no other exists.
+pub(crate) enum Confidence {
+    /// One of them has its whole log, or no other replica exists.
     Sure,
-    /// Several unsure ones, and the others have been gone for so long that nobody waits for them.
+    /// Several unsure replicas are reachable, and the others are offline.
     Likely,
     Lacking,
 }
@@ -56,7 +56,7 @@ pub(crate) fn note_writer_gone(tx: &mut Tx, fleet: &Fleet, upkeep: &Upkeep, volu
     }
 }
 
-/// True from then until a holder has compared the replicas.
+/// True from the death of a writer until the next holder has compared the replicas.
 pub(crate) fn is_uncompared(tx: &Tx, volume: VolumeId) -> bool {
     tx.kv().contains(&keys::one(keys::UNCOMPARED, volume.0))
 }
@@ -70,7 +70,7 @@ pub(crate) fn note_compared(tx: &mut Tx, fleet: &Fleet, upkeep: &Upkeep, volume:
     }
 }
 
-/// See [`cairn_wire::mds::damage::DamageRequest::Reconciled`].
+/// A holder reports that it has compared the replicas of a volume.
 pub(super) fn reconciled(
     tx: &mut Tx,
     fleet: &Fleet,
@@ -84,7 +84,7 @@ pub(super) fn reconciled(
     Ok(MdsReply::Done)
 }
 
-/// Looks at the chunks again whose state may depend on whether a volume was compared.
+/// Examines the chunks again whose state may depend on whether a volume was compared.
 fn reevaluate(tx: &mut Tx, fleet: &Fleet, upkeep: &Upkeep, volume: VolumeId, since: Instant) {
     if upkeep.damage.dropped_logs.keys().any(|cs| is_unsure_since(upkeep, *cs, since)) {
         let is_absent = |cs: &CsId| !repair::standing(fleet, *cs).answers() && leases::has_replica(tx, *cs, volume);
@@ -96,7 +96,7 @@ fn reevaluate(tx: &mut Tx, fleet: &Fleet, upkeep: &Upkeep, volume: VolumeId, sin
 }
 
 fn is_unsure_since(upkeep: &Upkeep, cs: CsId, since: Instant) -> bool {
-    upkeep.damage.dropped_logs.get(&cs).is_some_and(|dropped_at| *dropped_at + VOID_WITHIN >= since)
+    upkeep.damage.dropped_logs.get(&cs).is_some_and(|dropped_at| *dropped_at + EXPIRY_NOTICED_WITHIN >= since)
 }
 
 /// False when no replica at all is unsure.
@@ -114,63 +114,65 @@ pub(crate) fn is_unsure(tx: &Tx, upkeep: &Upkeep, chunk: &Chunk, cs: CsId) -> bo
         && since().is_some_and(|since| is_unsure_since(upkeep, cs, since))
 }
 
-/// What the current replicas on the servers that `answer` are worth.
-pub(crate) fn testimony(
+/// How far the current replicas on the reachable servers can be trusted.
+pub(crate) fn confidence(
     tx: &Tx,
     fleet: &Fleet,
     upkeep: &Upkeep,
     chunk: &Chunk,
     answers: impl Fn(CsId) -> bool,
-) -> Testimony {
+) -> Confidence {
     let is_member = |cs: &CsId| fleet.servers.get(cs).is_some_and(|server| !server.dropped);
     let absent = || chunk.currents().filter(|cs| !answers(*cs)).filter(is_member);
     let present = || chunk.currents().filter(|cs| answers(*cs));
     let is_moot = upkeep.damage.dropped_logs.is_empty() || absent().next().is_none() || present().next().is_none();
     if is_moot || present().any(|cs| !is_unsure(tx, upkeep, chunk, cs)) {
-        Testimony::Sure
+        Confidence::Sure
     } else if present().count() > 1 && absent().all(|cs| repair::standing(fleet, cs) == Standing::Gone) {
-        Testimony::Likely
+        Confidence::Likely
     } else {
-        Testimony::Lacking
+        Confidence::Lacking
     }
 }
 
 /// True when a chunk must wait for a server that the cluster does not reach.
 pub(crate) fn is_lacking(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep, chunk: &Chunk) -> bool {
-    testimony(tx, fleet, upkeep, chunk, |cs| repair::standing(fleet, cs).answers()) == Testimony::Lacking
+    confidence(tx, fleet, upkeep, chunk, |cs| repair::standing(fleet, cs).answers()) == Confidence::Lacking
 }
 
-/// Says why a volume waits for `cs`, or what it risks by going on without it.
-pub(crate) fn tell(tx: &mut Tx, volume: VolumeId, cs: CsId, testimony: Testimony) {
-    let what = health_events::what_is(tx, volume);
+/// Logs why a volume waits for `cs`, or what it risks by continuing without it.
+pub(crate) fn log_unsure(tx: &mut Tx, volume: VolumeId, cs: CsId, confidence: Confidence) {
+    let what = health_events::describe_volume(tx, volume);
     let why = "its writer died, and the servers that can be reached have dropped the end of their logs";
-    let (code, text) = match testimony {
-        Testimony::Sure => return,
-        Testimony::Lacking => ("MDS-5012", format!("{what} waits for {cs}, which may have flushed writes: {why}")),
-        Testimony::Likely => ("MDS-5013", format!("{what} goes on without {cs}, and may lack its last writes: {why}")),
+    let (code, text) = match confidence {
+        Confidence::Sure => return,
+        Confidence::Lacking => ("MDS-5012", format!("{what} waits for {cs}, which may have flushed writes: {why}")),
+        Confidence::Likely => ("MDS-5013", format!("{what} goes on without {cs}, and may lack its last writes: {why}")),
     };
-    health_events::tell_of_copy(tx, Severity::Error, code, cs, text);
+    health_events::log_replica_failure(tx, Severity::Error, code, cs, text);
 }
 
 /// A replica was built from unsure ones alone.
-pub(crate) fn tell_of_rebuild(tx: &mut Tx, fleet: &Fleet, upkeep: &Upkeep, volume: VolumeId, chunk: &Chunk) {
-    let testimony = testimony(tx, fleet, upkeep, chunk, |cs| repair::standing(fleet, cs).answers());
+pub(crate) fn log_unsure_rebuild(tx: &mut Tx, fleet: &Fleet, upkeep: &Upkeep, volume: VolumeId, chunk: &Chunk) {
+    let confidence = confidence(tx, fleet, upkeep, chunk, |cs| repair::standing(fleet, cs).answers());
     let absent = chunk.currents().find(|cs| !repair::standing(fleet, *cs).answers());
     if let Some(cs) = absent {
-        tell(tx, volume, cs, testimony);
+        log_unsure(tx, volume, cs, confidence);
     }
 }
 
 /// A take-over replaces a damaged block with what the others have, which is outdated if they have dropped its write.
-pub(crate) fn tell_of_damaged_witness(tx: &mut Tx, upkeep: &Upkeep, chunk: &Chunk, cs: CsId) {
+pub(crate) fn log_damaged_witness(tx: &mut Tx, upkeep: &Upkeep, chunk: &Chunk, cs: CsId) {
     let mut others =
         chunk.currents().filter(|other| *other != cs && !damaged::is_marked(upkeep, chunk, *other)).peekable();
     let is_alone = others.peek().is_some() && others.all(|other| is_unsure(tx, upkeep, chunk, other));
     drop(others);
     if let Some((volume, _)) = is_alone.then(|| chunks::place(tx, cs, chunk.id)).flatten() {
         let why = "its writer died, and the other servers have dropped the end of their logs";
-        let text =
-            format!("{} is damaged on {cs}, and may lack its last writes: {why}", health_events::what_is(tx, volume));
-        health_events::tell_of_copy(tx, Severity::Error, "MDS-5013", cs, text);
+        let text = format!(
+            "{} is damaged on {cs}, and may lack its last writes: {why}",
+            health_events::describe_volume(tx, volume)
+        );
+        health_events::log_replica_failure(tx, Severity::Error, "MDS-5013", cs, text);
     }
 }

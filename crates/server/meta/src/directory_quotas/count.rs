@@ -1,4 +1,5 @@
-//! The background work of quotas: counts what a directory held before it got one, and clears away void shares.
+//! The background work of quotas: counts what a directory held before it got one, and deletes the shares of removed
+//! quotas.
 //!
 //! The tree may change during a count. Each directory that is not finished has a cursor. Names up to it are kept
 //! current by [`super::ledger`], and those behind it are left to the count (Q2).
@@ -14,14 +15,14 @@ use cairn_types::InodeId;
 /// Names that are counted by the command that sets a quota.
 const INLINE_NAMES_MAX: usize = 256;
 
-/// The quota that is being counted, and the key of the last entry of one directory that has been.
+/// The quota that is being counted, and the key of the last counted entry of one directory.
 type Cursor = (QuotaId, Vec<u8>);
 
 fn cursor_key(id: QuotaId, directory: InodeId) -> [u8; 17] {
     keys::two(keys::QUOTA_COUNT, id.generation, directory.0)
 }
 
-/// Holds the inode at which the sweep goes on.
+/// Holds the inode at which the sweep continues.
 fn sweep_key() -> [u8; 9] {
     keys::one(keys::CHARGE, 0)
 }
@@ -41,7 +42,7 @@ pub(super) fn has_passed(tx: &Tx, id: QuotaId, entry: &[u8]) -> bool {
     cursor.is_none_or(|(_, last)| entry <= &last[..])
 }
 
-/// Has the entries of a directory counted.
+/// Queues a directory for the count.
 pub(super) fn queue(tx: &mut Tx, id: QuotaId, directory: InodeId) {
     tx.put_row(&cursor_key(id, directory), &(id, keys::one(keys::DENTRY, directory.0).to_vec()));
 }

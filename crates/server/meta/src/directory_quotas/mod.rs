@@ -39,7 +39,7 @@ use std::collections::{BTreeMap, BTreeSet};
 /// A cluster with more quotas is taken to have one with a limit.
 const LIMITS_EXAMINED_MAX: usize = 256;
 
-/// Names one quota. A directory that gets a quota again gets another, so old shares do not count for it.
+/// Identifies one quota. A quota that is removed and set again gets a new id, so old shares do not count for it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct QuotaId {
     pub directory: InodeId,
@@ -292,7 +292,7 @@ pub(crate) fn remove_if_unused(tx: &mut Tx, directory: InodeId) {
     }
 }
 
-/// Removes the quota of a directory, if it has one. Its shares are void at once, and are cleared away later.
+/// Removes the quota of a directory, if it has one. Its shares stop counting at once, and are deleted later.
 fn remove(tx: &mut Tx, directory: InodeId) {
     let Some(id) = tx.quotas.of(directory) else { return };
     if quota(tx, id).used.files > 0 {

@@ -6,7 +6,7 @@ use crate::directory_quotas;
 use crate::layers::snapshots::check_name_syntax;
 use crate::namespace::tree;
 use crate::nodes::sessions::{Sessions, session_alive};
-use crate::state::short;
+use crate::state::truncated;
 use crate::storage::keys;
 use crate::storage::record::SessionState;
 use crate::storage::versioned::{AttemptStage, decode_row};
@@ -20,7 +20,7 @@ use cairn_wire::mds::{MdsError, Push, Severity};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// An attempt that nobody has asked about for so long is forgotten, in nanoseconds.
+/// An attempt that is not polled for this long is abandoned.
 const UNPOLLED_MAX: Duration = Duration::from_secs(15);
 const ATTEMPTS_MAX: usize = 256;
 /// Most writers in one answer.
@@ -33,7 +33,7 @@ pub(crate) struct Attempt {
     pub directory: InodeId,
     name: String,
     stage: AttemptStage,
-    /// On the clock of ticks.
+    /// On the tick clock.
     polled_ns: Instant,
     reports: BTreeMap<ClientId, Readiness>,
 }
@@ -165,7 +165,7 @@ fn late_writers(tx: &Tx, sessions: &Sessions, attempt: &Attempt) -> Vec<Writer> 
     for (client, session) in
         sessions.iter().filter(|(_, session)| session.leases > 0 && session.state != SessionState::Freeing)
     {
-        // One that has ended may write again, until its leases are void.
+        // A session that has ended may still write until its leases expire.
         let report = attempt.reports.get(client).filter(|_| session.state == SessionState::Live);
         let is_bystander = match report {
             Some(Readiness::Paused | Readiness::PausedInRoot) => continue,
@@ -194,14 +194,14 @@ fn commit(tx: &mut Tx, id: SnapshotId, Attempt { directory, name, .. }: Attempt)
 
 pub(super) fn abort(tx: &mut Tx, id: SnapshotId, reason: &str) {
     if let Some(attempt) = pending(tx, id) {
-        tx.put_row(&key(id), &Attempt { stage: AttemptStage::Aborted(short(reason)), ..attempt });
+        tx.put_row(&key(id), &Attempt { stage: AttemptStage::Aborted(truncated(reason)), ..attempt });
     }
 }
 
-/// True while the attempt goes on.
+/// True while the attempt continues.
 pub(super) fn report(tx: &mut Tx, id: SnapshotId, client: ClientId, readiness: Readiness) -> bool {
     let Some(mut attempt) = pending(tx, id) else { return false };
-    // An earlier report may come later.
+    // Reports may arrive out of order.
     if !matches!(attempt.reports.insert(client, readiness), Some(Readiness::Paused | Readiness::PausedInRoot)) {
         tx.put_row(&key(id), &attempt);
     }

@@ -60,7 +60,7 @@ pub(super) fn share(tx: &mut Tx, file: InodeId, inode: &Inode, copy: InodeId) ->
     let mut extras = VolumeExtras::default();
     extras.tags.extend(namespace::storage::key_of(tx, file).map(|key| (KEY_TAG.to_owned(), key.to_string())));
     if let Some(pointer) = packs::pointer(tx, file) {
-        // With it, the record keeps its class. A file that only borrows has nothing to seal.
+        // The encoding keeps the record in its storage class. A file that only borrows has nothing to seal.
         extras.encoding = layers::extras(tx, VolumeId::of_inode(file)).encoding;
         if planted!("pack_forgets_snapshot") {
             tx.put_row(&keys::one(keys::POINTER, copy.0), &pointer)
@@ -88,7 +88,7 @@ pub(crate) fn note_pointer(tx: &mut Tx, file: InodeId, old: Option<Pointer>, new
     }
 }
 
-/// See [`cairn_wire::mds::directory_snapshots::DirectorySnapshotRequest::Preserve`].
+/// Gives the snapshots that borrow a file content of their own, so that the file may be written.
 pub(super) fn preserve(
     namespace: &mut NamespaceHandler<'_>,
     file: InodeId,

@@ -12,7 +12,8 @@ use cairn_types::{InodeId, VolumeId};
 use cairn_wire::mds::directory_snapshots::{DirectorySnapshot, SnapshotId};
 use cairn_wire::mds::{MdsReply, Severity};
 
-/// Freeing a file with layers counts as so many rows. It may queue a sealing job, which reads a thousand others.
+/// Freeing a file with layers costs this many rows of the budget. It may queue a sealing job, which reads a thousand
+/// others.
 const LAYERED_FILE_ROWS: usize = 64;
 
 pub(super) fn delete(tx: &mut Tx, id: SnapshotId) -> Answer {
@@ -54,7 +55,7 @@ pub(super) fn sweep(namespace: &mut NamespaceHandler<'_>, mut left: usize) {
     }
 }
 
-/// Returns as how many rows that counts.
+/// Hands a saved row to the previous snapshot, or drops it. Returns the cost in rows.
 fn pass_on(namespace: &mut NamespaceHandler<'_>, history: History<'_>, id: SnapshotId) -> usize {
     let tx = &mut *namespace.tx;
     let root = history.root;

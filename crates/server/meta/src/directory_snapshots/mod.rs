@@ -3,7 +3,7 @@
 //! Invariants:
 //! - N1: a snapshot reads the first saved row at or after itself, or else the live row.
 //! - N2: the content of a borrowed file is that of every snapshot that borrows it.
-//! - N3: no write is under way at the instant of a snapshot.
+//! - N3: no write is in progress at the instant of a snapshot.
 
 mod attempt;
 mod check;
@@ -116,18 +116,19 @@ fn snapshot(tx: &Tx, id: SnapshotId) -> Result<DirectorySnapshot, MdsError> {
     tx.row(&key(id)).ok_or_else(|| MdsError::NotFound("the snapshot".into()))
 }
 
-/// `.snapshots` comes or goes. NFS clients cache a miss until the change time of its directory is another.
+/// Updates the change time when `.snapshots` appears or disappears. NFS clients cache a failed lookup until that time
+/// changes.
 fn touch_root(tx: &mut Tx, root: InodeId) {
     let mut inode = tx.inode(root).expect("a root is not removed");
     crate::namespace::times::note_change(tx, &mut inode, tx.globals.wall_ns);
     tx.put_inode(root, &inode);
 }
 
-/// A root in events and refusals.
+/// The name of a root in events and errors.
 pub(crate) fn root_name(tx: &Tx, root: InodeId) -> String {
     let path = crate::directory_quotas::current_path(tx, root);
     path.map_or(format!("directory {root}"), |path| {
-        format!("{:?}", crate::state::short(&String::from_utf8_lossy(&path)))
+        format!("{:?}", crate::state::truncated(&String::from_utf8_lossy(&path)))
     })
 }
 

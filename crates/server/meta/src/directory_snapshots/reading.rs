@@ -165,7 +165,7 @@ fn read_dir(
     reply(Reply::Entries { entries: page.into_iter().map(describe).collect::<Result<_, _>>()?, next })
 }
 
-/// At most how many bytes of content a saved inode has that its original has not.
+/// An upper bound on the bytes that a saved inode does not share with its original.
 fn kept_bytes(tx: &Tx, sessions: &Sessions, of: &DirectorySnapshot, found: &Found) -> u64 {
     let whole = directory_quotas::cost(&found.inode);
     match found.source(tx, sessions) {
@@ -179,8 +179,8 @@ fn kept_bytes(tx: &Tx, sessions: &Sessions, of: &DirectorySnapshot, found: &Foun
     }
 }
 
-/// At most how much of a preserved file was overwritten or discarded until the next snapshot, or now. None if the file
-/// does not read its layers any more then.
+/// An upper bound on the bytes of a preserved file that were overwritten or discarded before the next snapshot, or
+/// until now. None if the file no longer uses the preserved layers by then.
 fn replaced_bytes(tx: &Tx, sessions: &Sessions, of: &DirectorySnapshot, found: &Found) -> Option<u64> {
     let shared = layers::head(tx, VolumeId::of_inode(found.holder))?.1.parent?;
     let next = tx.snapshots.of(of.directory).find(|id| *id > of.id).unwrap_or(SnapshotId(u64::MAX));
@@ -236,7 +236,7 @@ fn key_user(tx: &Tx, key: KeyId, after: InodeId) -> Reply {
         tx.kv().scan(&keys::one(keys::SAVED_INODE, after.0.saturating_add(1)), &[keys::SAVED_INODE + 1], page_rows());
     let mut copies = page.iter().map(|(key, _)| InodeId(keys::number(key, 1)));
     let next = copies.clone().nth(page_rows() - 1);
-    // The rows of a root without snapshots are on their way out.
+    // The rows of a root without snapshots are being deleted.
     let root =
         |copy| saved::original_of(tx, copy).map(|(root, _)| root).filter(|root| tx.snapshots.has_snapshots(*root));
     let directory = copies.find_map(|copy| root(copy).filter(|_| namespace::storage::key_of(tx, copy) == Some(key)));

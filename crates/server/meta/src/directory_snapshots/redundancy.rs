@@ -5,7 +5,7 @@ use super::{content, reply};
 use crate::command::Answer;
 use crate::handlers::NamespaceHandler;
 use crate::layers::{self, files};
-use crate::state::short;
+use crate::state::truncated;
 use crate::storage::keys;
 use crate::storage::record::Policy;
 use crate::storage::versioned::decode_row;
@@ -16,7 +16,7 @@ use cairn_wire::mds::{InodeKind, MdsError};
 /// Rows of one call. Each may queue a sealing job, which reads a thousand others.
 const PAGE_ROWS_MAX: usize = 32;
 
-/// See [`cairn_wire::mds::directory_snapshots::DirectorySnapshotRequest::SetRedundancy`].
+/// Sets the redundancy of one page of saved inodes.
 pub(super) fn set(
     namespace: &mut NamespaceHandler<'_>,
     root: InodeId,
@@ -24,7 +24,7 @@ pub(super) fn set(
     after: &[u8],
 ) -> Answer {
     if let Some((key, _)) = pairs.iter().find(|(key, _)| !REDUNDANCY_ATTRIBUTES.contains(&key.as_str())) {
-        return Err(MdsError::Invalid(format!("`{}` cannot be changed in a snapshot", short(key))));
+        return Err(MdsError::Invalid(format!("`{}` cannot be changed in a snapshot", truncated(key))));
     }
     let prefix = [&keys::one(keys::SAVED, root.0)[..], &[keys::INODE]].concat();
     let page = namespace.tx.kv().scan(&[&prefix[..], after, &[0]].concat(), &keys::after(&prefix), PAGE_ROWS_MAX);
@@ -70,7 +70,7 @@ fn set_inode(namespace: &mut NamespaceHandler<'_>, id: InodeId, pairs: &[(String
     for (_, layer) in chain {
         let is_owned = files::layer_owner(namespace.tx, layer.volume).is_ok_and(|owner| owner.nlink > 0);
         let old = layers::data_inode(namespace.tx, &namespace.sessions, layer.data).policy;
-        // Clones elsewhere may read the layer of a removed file too, so it never gets less.
+        // Clones elsewhere may read the layer of a removed file too, so its redundancy is never lowered.
         if !is_owned && policy.replicas >= old.replicas && policy.domain >= old.domain {
             namespace.layers().volumes().set_data_policy(layer.data, Policy { chunk_shift: old.chunk_shift, ..policy });
         }

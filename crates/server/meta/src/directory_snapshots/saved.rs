@@ -99,7 +99,7 @@ fn roots_of(tx: &Tx, id: InodeId) -> Vec<(InodeId, SnapshotId)> {
     directory_quotas::named_in(tx, id).filter_map(|root| Some((root, tx.snapshots.newest(root)?))).collect()
 }
 
-/// Those of them whose newest snapshot reads the live inode.
+/// The roots whose newest snapshot still reads the live inode.
 pub(super) fn unsaved_roots(tx: &Tx, id: InodeId) -> Vec<(InodeId, SnapshotId)> {
     let mut roots = roots_of(tx, id);
     roots.retain(|&(root, newest)| History { root, live: &keys::inode(id) }.at(tx, newest).is_none());
@@ -151,7 +151,7 @@ fn save_entry(tx: &mut Tx, key: &[u8], is_removed: bool) {
     }
 }
 
-/// An inode without what belongs to its present use.
+/// An inode without its transient state, such as its lease and handles.
 fn attributes(mut inode: Inode) -> Inode {
     inode.lease = Lease::default();
     inode.handles = 0;
@@ -200,7 +200,7 @@ pub(crate) fn entered(tx: &mut Tx, root: InodeId, id: InodeId) {
     }
 }
 
-/// An inode has lost its last name there. No hook will see its further changes.
+/// An inode has lost its last name below a root. No hook will see its further changes.
 pub(crate) fn left(tx: &mut Tx, root: InodeId, id: InodeId) {
     let history = History { root, live: &keys::inode(id) };
     match tx.snapshots.newest(root) {

@@ -1,6 +1,6 @@
 //! Which sessions may be writing below a root (N3).
 //!
-//! A session is noted for each directory with a quota below which it has had an exclusive lease. So a snapshot looks at
+//! A session is noted for each directory with a quota below which it has had an exclusive lease. So a snapshot examines
 //! no other session, and none of those can hold it up.
 
 use super::{attempt, content, saved};

@@ -19,7 +19,7 @@ pub(super) enum Index {
     Repairs = 4,
     SealByVolume = 5,
     FlattenByVolume = 6,
-    /// By the order of their ends. Number 0 has the last of these.
+    /// Finished jobs, numbered in the order of their completion. Entry 0 holds the last number.
     Ended = 7,
     /// Failed jobs that have left [`Index::Ended`].
     Failed = 8,
@@ -100,7 +100,7 @@ pub(crate) fn build(tx: &mut Tx, sessions: &Sessions) {
     super::history::adopt(tx);
 }
 
-/// For [`crate::Meta::check`].
+/// Asserts that the indexes match the jobs.
 pub(crate) fn check(tx: &Tx, sessions: &Sessions) {
     if !is_indexed(tx) {
         return;

@@ -1,4 +1,4 @@
-//! What a running job keeps other jobs from. Design: `docs/design/layers.md`.
+//! The locks that keep running jobs from conflicting. Design: `docs/design/layers.md`.
 //!
 //! J1: no two running jobs have locked the same volume. A job writes to a frozen layer only while no other job has
 //! locked the volume of that layer.

@@ -8,7 +8,7 @@ use crate::command::Answer;
 use crate::handlers::LayerHandler;
 use crate::layers::{self, files, snapshots};
 use crate::nodes::sessions::{self, Sessions};
-use crate::state::short;
+use crate::state::truncated;
 use crate::storage::keys;
 use crate::storage::versioned::{Cut, CutMember, CutStage, DataRole, Layer, decode_row};
 use crate::tx::Tx;
@@ -20,7 +20,7 @@ use cairn_wire::mds::layers::{
 };
 use cairn_wire::mds::{InodeKind, MdsError, MdsReply, Severity};
 
-/// Cuts looked at by one tick.
+/// Cuts examined by one tick.
 const STEP_CUTS: usize = 256;
 
 impl LayerHandler<'_> {
@@ -190,7 +190,7 @@ impl LayerHandler<'_> {
             self.free_data(member.next);
             self.change_extras(member.volume, |extras| extras.cut = None);
         }
-        cut.stage = CutStage::Aborted(short(reason));
+        cut.stage = CutStage::Aborted(truncated(reason));
         self.tx.put_row(&keys::one(keys::CUT, id), &cut);
         Ok(MdsReply::Done)
     }

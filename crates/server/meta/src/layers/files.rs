@@ -116,8 +116,9 @@ impl LayerHandler<'_> {
         file_layers(self.tx, file)
     }
 
-    /// Notes in the file that a writer of its head has died, because a cut may replace that head.
-    pub(super) fn pass_remains_on(&mut self, data: VolumeId) {
+    /// Flags the file as possibly having stale data past EOF, because a writer of its head has died and a cut may
+    /// replace that head.
+    pub(super) fn note_stale_data_past_eof(&mut self, data: VolumeId) {
         let mut head = layers::data_inode(self.tx, &self.sessions, data);
         if let Some((id, mut file)) = head.lease.remains.then(|| file_of_head(self.tx, data)).flatten() {
             file.lease.remains = true;

@@ -72,9 +72,9 @@ impl LayerHandler<'_> {
         if let Some(((id, parent), child)) = merge {
             super::merge::adopt_blocks(self, id, parent, &child);
         }
-        self.pass_remains_on(data);
+        self.note_stale_data_past_eof(data);
         if let (true, MdsReply::Lease(grant)) = (is_frozen, &mut answer) {
-            // Readers allow for one epoch more than they know, which the revocation of an agent fences.
+            // Readers tolerate one epoch above the one they know, because revoking an agent fences with that epoch.
             let mut inode = layers::data_inode(self.tx, &self.sessions, data);
             inode.lease.epoch = Epoch(inode.lease.epoch.0 + 1);
             grant.epoch = inode.lease.epoch;

@@ -1,4 +1,4 @@
-//! Live merges: the holder of a volume or file copies a small head into the unnamed layer below, and goes on writing
+//! Live merges: the holder of a volume or file copies a small head into the unnamed layer below, and continues writing
 //! there. It holds both leases at the commit, so nobody else can take the volume. Design: `docs/design/space.md`.
 
 use super::changed;
@@ -31,7 +31,7 @@ fn parent_of(tx: &Tx, volume: VolumeId) -> Option<(LayerId, Layer)> {
     is_mergeable.then_some((id, parent))
 }
 
-/// See [`cairn_wire::mds::layers::LayerRequest::LiveMergeGet`].
+/// Whether the holder of a volume may merge its head now, and into which layer.
 pub(super) fn state(tx: &Tx, sessions: &Sessions, volume: VolumeId) -> LiveMerge {
     let has_writer = || layers::data_inode(tx, sessions, layers::head_data(tx, volume)).lease.exclusive.is_some();
     let owner =
@@ -70,7 +70,7 @@ pub(super) fn may_write(tx: &Tx, sessions: &Sessions, client: ClientId, id: Laye
     })
 }
 
-/// See [`cairn_wire::mds::layers::LayerRequest::LiveMergeCommit`].
+/// Makes the parent's data volume the head, after the holder has copied the head into it.
 pub(super) fn commit(
     layers: &mut LayerHandler<'_>,
     client: ClientId,

@@ -23,7 +23,7 @@ pub(crate) fn changed() -> MdsError {
     MdsError::Refused("the layers changed while the job ran".into())
 }
 
-/// See [`cairn_wire::mds::layers::LayerRequest::Reclaim`].
+/// Queues the work that frees the space of a volume's discarded blocks.
 pub(super) fn reclaim(layers: &mut LayerHandler<'_>, volume: VolumeId) -> Answer {
     let policy = files::layer_owner(layers.tx, volume)?.policy;
     let width = sealing::form_of(layers.tx, volume).map_or(policy.replicas.into(), |form| form.encoding.shards());
@@ -84,7 +84,7 @@ impl LayerHandler<'_> {
         if child.state == LayerState::Receiving || (is_in_use && !may_freeze) {
             return;
         }
-        // The job that has just frozen this layer must not be undone. Its commit looks at the layer again.
+        // The job that has just frozen this layer must not be undone. Its commit examines the layer again.
         if child.state == LayerState::Head && !may_freeze && is_being_merged(self.tx, &self.sessions, &layer) {
             return;
         }
@@ -151,7 +151,7 @@ impl LayerHandler<'_> {
         }
         self.reconsider(Some(child_id), false);
         self.reconsider(merged.parent, may_freeze);
-        // A removed file may have waited for a void lease of its old head, which now leads to it no more.
+        // A removed file may have been kept only by an expired lease of its old head, which no longer refers to it.
         let id = InodeId(merged.volume.0);
         let is_removed =
             |inode: &Inode| merged.state == LayerState::Head && inode.kind == InodeKind::File && inode.nlink == 0;
@@ -175,7 +175,7 @@ impl LayerHandler<'_> {
     /// A head has taken over a frozen data volume. If that is the volume's own, the volume is plain again.
     pub(super) fn thaw(&mut self, id: LayerId, head: &Layer) {
         let mut inode = layers::data_inode(self.tx, &self.sessions, head.data);
-        // The next writer must be above what readers of the frozen layer allow for.
+        // The next writer's epoch must be above those that readers of the frozen layer tolerate.
         inode.lease.epoch = Epoch(inode.lease.epoch.0 + 1);
         if head.data == head.volume && self.namespace().drop_past(head.data, &mut inode, head.size).is_ok() {
             self.set_layer(id, None);

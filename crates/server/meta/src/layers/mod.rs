@@ -244,10 +244,10 @@ pub(crate) fn head_data(tx: &Tx, volume: VolumeId) -> VolumeId {
     self::head(tx, volume).map_or(volume, |(_, head)| head.data)
 }
 
-/// The inode of a data volume that is in use, without void holders.
+/// The inode of a data volume that is in use, without the holders whose leases have expired.
 pub(crate) fn data_inode(tx: &Tx, sessions: &Sessions, data: VolumeId) -> Inode {
     let mut inode = tx.inode(InodeId(data.0)).expect("a layer has its data volume");
-    leases::lease_settle(sessions, &mut inode.lease);
+    leases::drop_expired_holders(sessions, &mut inode.lease);
     inode
 }
 

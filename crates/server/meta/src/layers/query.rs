@@ -49,7 +49,7 @@ pub(crate) fn layer_query(tx: &Tx, sessions: &Sessions, fleet: &Fleet, request: 
 pub(super) fn full_name(tx: &Tx, volume: VolumeId, name: &str) -> String {
     let inode = catalog::block_volume(tx, volume);
     let volume = inode.map_or(volume.to_string(), |inode| String::from_utf8_lossy(&inode.text).into_owned());
-    format!("{volume}@{}", crate::state::short(name))
+    format!("{volume}@{}", crate::state::truncated(name))
 }
 
 pub(super) fn layer_info(tx: &Tx, sessions: &Sessions, id: LayerId, layer: Layer) -> LayerInfo {

@@ -13,7 +13,7 @@ use cairn_types::{ClientId, Epoch, InodeId, LayerId, VolumeId};
 use cairn_wire::mds::layers::{LAYERED_SIZE_MAX, LayerReply, LayerState, Marker, SnapshotLabel};
 use cairn_wire::mds::{MdsError, MdsReply, Severity};
 
-/// Receives looked at by one tick.
+/// Receives examined by one tick.
 const STEP_RECEIVES: usize = 256;
 
 pub(super) fn check_marker(marker: &Marker) -> Result<(), MdsError> {

@@ -88,7 +88,7 @@ impl LayerHandler<'_> {
         layer.parent
     }
 
-    /// Looks at a layer that may have lost its last use: without a name it is dropped when it has no child, and merged
+    /// Examines a layer that may have lost its last use: without a name it is dropped when it has no child, and merged
     /// when it has one. `may_freeze` allows the job to freeze the head of a volume in use.
     pub(crate) fn reconsider(&mut self, mut next: Option<LayerId>, may_freeze: bool) {
         while let Some((id, layer)) = next.and_then(|id| Some((id, layers::layer(self.tx, id).ok()?))) {

@@ -26,16 +26,16 @@ pub(crate) fn step_records() -> usize {
     limit!(8192, 3)
 }
 
-/// With more damaged replicas, which are looked at one by one, the records are waited for.
+/// Damaged replicas are examined one by one. With more than this many, the counts wait for the sweeps.
 const DAMAGED_MAX: usize = 4096;
-/// What a replica adds to the weight of its chunk, if its server answers or has just become silent.
+/// What a replica adds to the weight of its chunk, if its server is active or inactive.
 pub(crate) const ONLINE: u32 = 1;
 pub(crate) const SILENT: u32 = 1 << 16;
 
-/// Chunks by [`ChunkState`].
+/// Chunk counts, indexed by [`ChunkState`].
 pub(crate) type Tally = [u64; 7];
 
-/// What chunks have in common that are kept together.
+/// The key under which similar chunks are grouped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Class {
     /// The first two servers. Zero stands for none.
@@ -47,7 +47,7 @@ struct Class {
 }
 
 impl Class {
-    /// The class of a chunk and its other servers. None for ids that no cluster has.
+    /// The class of a chunk and its remaining servers. None if a server id does not fit into 16 bits.
     fn of(chunk: &Chunk) -> Option<(Self, Vec<u16>)> {
         let mut servers: Vec<u16> = chunk.currents().map(|cs| u16::try_from(cs.0).ok()).collect::<Option<_>>()?;
         servers.sort_unstable();
@@ -72,7 +72,7 @@ impl Class {
 #[derive(Debug, Default)]
 struct Members {
     count: u64,
-    /// The other servers of one chunk after the other.
+    /// The servers after the first two, concatenated for all chunks of the class.
     rests: Vec<u16>,
 }
 
@@ -198,7 +198,7 @@ impl Meta {
     }
 }
 
-/// The chunks by state, and whether that is exact. It is not while a sweep is needed to tell.
+/// The chunk counts by state, and whether they are exact. They may not be while a sweep is running.
 pub(crate) fn counts(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep) -> (ChunkCounts, bool) {
     let census = &upkeep.census;
     let recorded = tx.globals.counts;

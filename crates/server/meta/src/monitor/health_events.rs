@@ -18,26 +18,25 @@ use cairn_types::{ClientId, CsId, Duration, HostId, InodeId, Instant, VolumeId, 
 use cairn_wire::mds::{ClusterHealth, CsFlags, CsState, MdsError, MdsReply, Severity};
 use serde::{Deserialize, Serialize};
 
-/// First and longest pause between two events about the health of the cluster. After twice the longest of rest the
-/// first one holds again.
+/// The pause between two health events doubles from this to [`PAUSE_MAX`]. It is reset after twice that time without an
+/// event.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(600);
-/// So many times within [`FLAP_WINDOW`] is told that a server is silent or back.
-const SWAYS_MAX: u32 = 6;
-/// See [`SWAYS_MAX`].
+/// How many state changes of one server are logged within [`FLAP_WINDOW`].
+const FLAPS_MAX: u32 = 6;
 const FLAP_WINDOW: Duration = Duration::from_secs(600);
-/// Marks the record that counts failures of the copies of a server; no id has this bit.
-const COPIES_OF: u32 = 1 << 31;
-/// Marks the record that counts refused calls that had changed something: the copies of no server.
-const HALF_DONE: CsId = CsId(COPIES_OF);
-/// Marks the record that counts how often chunks went offline; chunk servers have higher ids.
-const OUT_OF_REACH_OFTEN: CsId = CsId(COPIES_OF | 2);
-/// Chunks are offline for so long before it is told: a server that restarts is back by then, and others may follow.
+/// Set in a server id, this bit gives the key that counts failures of that server's replicas. No real id has it.
+const REPLICA_FAILURES_BIT: u32 = 1 << 31;
+/// The pseudo id whose record counts refused calls that had changed the state.
+const PARTIAL_CALLS: CsId = CsId(REPLICA_FAILURES_BIT);
+/// The pseudo id whose record counts how often chunks went offline.
+const OFFLINE_FLAPS: CsId = CsId(REPLICA_FAILURES_BIT | 2);
+/// Offline chunks are logged after this delay. A restarting server is back by then, and further chunks share the event.
 const OFFLINE_WAIT: Duration = Duration::from_secs(3);
 /// Servers named in one event.
 const NAMED_MAX: usize = 64;
 
-/// What was last told of the cluster's health.
+/// The cluster health in the last event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Told {
     health: ClusterHealth,
@@ -52,14 +51,14 @@ pub(crate) struct Told {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct OutOfReach {
     volume: VolumeId,
-    /// A server that has a current copy.
+    /// A server that has a current replica.
     cs: CsId,
-    /// When it is to be told.
+    /// When the event is due.
     due_ns: Instant,
     told: bool,
 }
 
-/// How often a server was silent and back lately.
+/// How often a rate-limited event has occurred in the current window.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct FlapCounter {
     since_ns: Instant,
@@ -74,9 +73,9 @@ fn names(servers: &[CsId]) -> String {
     }
 }
 
-/// Says how the cluster is when that changed, with the servers that are active. While the leader has not
-/// heard many of them (`is_in_doubt`), it does not call the cluster healthy.
-pub(crate) fn tell_health(tx: &mut Tx, fleet: &Fleet, upkeep: &Upkeep, unhealthy: &UnhealthyMds, is_in_doubt: bool) {
+/// Logs a change of the cluster's health, with the active servers. While the leader has not heard from many of them
+/// (`is_in_doubt`), it does not report the cluster as healthy.
+pub(crate) fn log_health(tx: &mut Tx, fleet: &Fleet, upkeep: &Upkeep, unhealthy: &UnhealthyMds, is_in_doubt: bool) {
     let key = keys::server(keys::HEALTH, CsId(0));
     let told: Option<Told> = tx.record(&key);
     let count = |state: CsState| fleet.servers.values().filter(|server| server.state() == state).count() as u32;
@@ -87,7 +86,7 @@ pub(crate) fn tell_health(tx: &mut Tx, fleet: &Fleet, upkeep: &Upkeep, unhealthy
     if is_in_doubt && health == ClusterHealth::Healthy {
         return;
     }
-    // A cluster that has no server yet is not worth a word, and of a failed one MDS-5020 says why.
+    // A cluster without servers needs no event, and MDS-5020 explains a failed one.
     let same =
         |told: Told| (told.health, told.active, told.inactive, told.offline) == (health, active, inactive, offline);
     if active + inactive + offline == 0 || health == ClusterHealth::Failed || told.is_some_and(same) {
@@ -124,7 +123,7 @@ pub(crate) fn tell_health(tx: &mut Tx, fleet: &Fleet, upkeep: &Upkeep, unhealthy
     tx.event(Severity::Warning, "MDS-1051", text);
 }
 
-/// A chunk went offline: the first one is remembered, to be told with those that follow.
+/// Remembers the first chunk that goes offline. One event later covers it and those that follow.
 pub(crate) fn note_offline(tx: &mut Tx, volume: VolumeId, chunk: &Chunk) {
     let key = [keys::OFFLINE];
     if tx.kv().contains(&key) {
@@ -135,8 +134,8 @@ pub(crate) fn note_offline(tx: &mut Tx, volume: VolumeId, chunk: &Chunk) {
     tx.put_record(&key, &OutOfReach { volume, cs, due_ns, told: false });
 }
 
-/// Says once that chunks are offline, and once that none is any more.
-pub(crate) fn tell_offline(tx: &mut Tx) {
+/// Logs one event when chunks are offline, and one when all are back.
+pub(crate) fn log_offline(tx: &mut Tx) {
     let key = [keys::OFFLINE];
     let Some(first) = tx.record::<OutOfReach>(&key) else { return };
     let count = tx.globals.counts.offline;
@@ -151,14 +150,14 @@ pub(crate) fn tell_offline(tx: &mut Tx) {
     if first.told || now < first.due_ns {
         return;
     }
-    let (nth, _) = count_sway(tx, &keys::server(keys::HEALTH, OUT_OF_REACH_OFTEN));
-    if nth > SWAYS_MAX {
-        // They come and go: again when that may be over.
+    let (nth, _) = count_flap(tx, &keys::server(keys::HEALTH, OFFLINE_FLAPS));
+    if nth > FLAPS_MAX {
+        // The state flaps, so try again after the window.
         tx.put_record(&key, &OutOfReach { due_ns: now + FLAP_WINDOW, ..first });
         return;
     }
     tx.put_record(&key, &OutOfReach { told: true, ..first });
-    let what = what_is(tx, first.volume);
+    let what = describe_volume(tx, first.volume);
     let cs = first.cs;
     let text = format!(
         "chunks offline: {count}; no server with a replica is reachable, and I/O to them waits. The first \
@@ -168,8 +167,8 @@ pub(crate) fn tell_offline(tx: &mut Tx) {
     tx.event(Severity::Error, "MDS-5050", crate::nodes::legacy_wording::stored_text(&text, tx.level()));
 }
 
-/// A new leader says how the cluster is, even if nothing changed.
-pub(crate) fn tell_health_again(tx: &mut Tx) {
+/// Makes a new leader log the cluster's health, even if it has not changed.
+pub(crate) fn forget_logged_health(tx: &mut Tx) {
     let key = keys::server(keys::HEALTH, CsId(0));
     if let Some(told) = tx.record::<Told>(&key) {
         tx.put_record(&key, &Told { health: ClusterHealth::Unknown, ..told });
@@ -178,53 +177,50 @@ pub(crate) fn tell_health_again(tx: &mut Tx) {
 
 /// Counts that a server is unreachable or back. If that is worth an event, completes its text and returns whether
 /// the server is flapping.
-pub(crate) fn may_tell_presence(tx: &mut Tx, cs: CsId, text: &mut String) -> Option<bool> {
-    let (nth, unsaid) = count_sway(tx, &keys::server(keys::HEALTH, cs));
+pub(crate) fn may_log_presence(tx: &mut Tx, cs: CsId, text: &mut String) -> Option<bool> {
+    let (nth, unsaid) = count_flap(tx, &keys::server(keys::HEALTH, cs));
     if unsaid > 0 {
         text.push_str(&format!("; {unsaid} earlier state changes were not logged"));
     }
-    if nth == SWAYS_MAX {
+    if nth == FLAPS_MAX {
         text.push_str(
             "; it is flapping: check its network and its log; its state changes are not logged for ten minutes",
         );
     }
-    (nth <= SWAYS_MAX).then_some(nth == SWAYS_MAX)
+    (nth <= FLAPS_MAX).then_some(nth == FLAPS_MAX)
 }
 
-/// Says what is wrong with one copy on a server. All its copies may fail for one reason, and then a few stand for
-/// the others.
-pub(crate) fn tell_of_copy(tx: &mut Tx, severity: Severity, code: &str, cs: CsId, mut text: String) {
-    let (nth, unsaid) = count_sway(tx, &keys::server(keys::HEALTH, CsId(cs.0 | COPIES_OF)));
+/// Logs the failure of one replica. It is rate-limited by server, because all of its replicas may fail for one reason.
+pub(crate) fn log_replica_failure(tx: &mut Tx, severity: Severity, code: &str, cs: CsId, mut text: String) {
+    let (nth, unsaid) = count_flap(tx, &keys::server(keys::HEALTH, CsId(cs.0 | REPLICA_FAILURES_BIT)));
     if unsaid > 0 {
         text.push_str(&format!("; {unsaid} more replica failures on {cs} were not logged"));
     }
-    if nth == SWAYS_MAX {
+    if nth == FLAPS_MAX {
         text.push_str(&format!("; further replica failures on {cs} are not logged for ten minutes"));
     }
-    if nth <= SWAYS_MAX {
+    if nth <= FLAPS_MAX {
         tx.event(severity, code, text);
     }
 }
 
-/// A refused call had changed something, which is a mistake of this program. Every server makes it alike, and again
-/// whenever it reads its log: to stop for it would end the cluster for good and protect nothing. So it is told, and
-/// [`crate::Meta::check`] does not let it pass.
-pub(crate) fn tell_half_done(tx: &mut Tx, refusal: &MdsError) {
-    let (nth, _) = count_sway(tx, &keys::server(keys::HEALTH, HALF_DONE));
-    if nth <= SWAYS_MAX {
+/// Logs that a refused call has changed the state, which is a bug. A panic would recur on every server and at every
+/// replay, and stop the cluster for good. [`crate::Meta::check`] fails afterwards.
+pub(crate) fn log_partial_call(tx: &mut Tx, refusal: &MdsError) {
+    let (nth, _) = count_flap(tx, &keys::server(keys::HEALTH, PARTIAL_CALLS));
+    if nth <= FLAPS_MAX {
         let text = format!("a call was refused after it had changed something; please report this: {refusal}");
         tx.event(Severity::Error, "MDS-1060", text);
     }
 }
 
 /// True when a refused call has ever changed something.
-pub(crate) fn is_half_done(tx: &Tx) -> bool {
-    tx.kv().contains(&keys::server(keys::HEALTH, HALF_DONE))
+pub(crate) fn has_partial_calls(tx: &Tx) -> bool {
+    tx.kv().contains(&keys::server(keys::HEALTH, PARTIAL_CALLS))
 }
 
-/// Counts something that may happen over and over. Returns how often it did lately, and how many times before that
-/// were too many to be told.
-fn count_sway(tx: &mut Tx, key: &[u8]) -> (u32, u32) {
+/// Counts a rate-limited event. Returns its count in this window, and how many were suppressed in the previous one.
+fn count_flap(tx: &mut Tx, key: &[u8]) -> (u32, u32) {
     let now = tx.globals.clock_ns;
     let old: FlapCounter = tx.record(key).unwrap_or_default();
     let is_over = now >= old.since_ns + FLAP_WINDOW;
@@ -234,12 +230,11 @@ fn count_sway(tx: &mut Tx, key: &[u8]) -> (u32, u32) {
         FlapCounter { changes: old.changes.saturating_add(1), ..old }
     };
     tx.put_record(key, &new);
-    (new.changes, if is_over { old.changes.saturating_sub(SWAYS_MAX) } else { 0 })
+    (new.changes, if is_over { old.changes.saturating_sub(FLAPS_MAX) } else { 0 })
 }
 
-/// Says what a disk did wrong for the first time since its server started. Of damaged blocks there are events of
-/// their own.
-pub(crate) fn tell_flags(tx: &mut Tx, fleet: &Fleet, cs: CsId, new: CsFlags) {
+/// Logs the disk faults that are new since the server started. Damaged blocks have their own events.
+pub(crate) fn log_disk_faults(tx: &mut Tx, fleet: &Fleet, cs: CsId, new: CsFlags) {
     for (flag, letter, what) in CsFlags::ALL {
         if new.has(flag) && flag != CsFlags::DAMAGED {
             let text = hard_error(fleet, cs, &format!("{what} (flag {letter})"));
@@ -286,7 +281,7 @@ pub(crate) fn cs_missing(tx: &mut Tx, fleet: &mut Fleet, host: HostId, repositor
     Ok(MdsReply::Done)
 }
 
-/// Who calls, for people: `CL#2049 (mount /mnt/stor1 on host7)`.
+/// Describes a caller in events: `CL#2049 (mount /mnt/stor1 on host7)`.
 pub(crate) fn requester(sessions: &Sessions, client: ClientId) -> String {
     match sessions.get(&client) {
         Some(session) => format!("{client} ({} on {})", session.purpose, session.host_name),
@@ -294,8 +289,8 @@ pub(crate) fn requester(sessions: &Sessions, client: ClientId) -> String {
     }
 }
 
-/// A volume by its name; a file has only its number here.
-pub(crate) fn what_is(tx: &Tx, volume: VolumeId) -> String {
+/// Describes a volume by its name, and a file by its inode number.
+pub(crate) fn describe_volume(tx: &Tx, volume: VolumeId) -> String {
     match tx.inode(InodeId(volume.0)) {
         Ok(inode) if !inode.text.is_empty() || inode.is_hidden() => {
             format!("volume {}", layers::shown_name(tx, volume, &inode))

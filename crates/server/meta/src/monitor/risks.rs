@@ -23,7 +23,7 @@ pub(crate) fn query(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep, request: &RiskReque
     match request {
         RiskRequest::Status => {
             let first = colocation::list(tx, Place::default(), VolumeId(u64::MAX), usize::from(colocated_chunks > 0));
-            let colocated_example = first.first().map(|(volume, _)| health_events::what_is(tx, *volume));
+            let colocated_example = first.first().map(|(volume, _)| health_events::describe_volume(tx, *volume));
             RiskReply::Status(Risks { colocated_chunks, colocated_example, lost_writes: lost_writes::list(tx) })
         }
         RiskRequest::Colocated(volume) => {
@@ -40,7 +40,7 @@ pub(crate) fn query(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep, request: &RiskReque
                     volumes.insert(stripes::health::group_of(tx, volume, &chunk).map_or(volume, |(data, _)| data));
                 }
             }
-            let affected = volumes.into_iter().take(NAMED_MAX).map(|volume| health_events::what_is(tx, volume));
+            let affected = volumes.into_iter().take(NAMED_MAX).map(|volume| health_events::describe_volume(tx, volume));
             RiskReply::Outage { affected: affected.collect(), next }
         }
     }

@@ -40,7 +40,7 @@ impl Meta {
         Some((session.host, &session.host_name))
     }
 
-    /// What the client of a session is, for people.
+    /// The client's description of itself, such as its mount point.
     pub fn session_purpose(&self, client: ClientId) -> Option<&str> {
         self.sessions.get(&client).map(|session| session.purpose.as_str())
     }
@@ -50,9 +50,9 @@ impl Meta {
         crate::config::on_hold(&self.tx)
     }
 
-    /// The volume, file or pack that a data volume belongs to, for people.
+    /// Names the volume, file or pack that a data volume belongs to.
     pub fn describe_volume(&self, volume: VolumeId) -> String {
-        super::health_events::what_is(&self.tx, volume)
+        super::health_events::describe_volume(&self.tx, volume)
     }
 
     /// Rises with each change of the servers' addresses and states.
@@ -73,13 +73,13 @@ impl Meta {
     /// Chunks by state.
     ///
     /// Each chunk counts once among offline, blocked, urgent, degraded, standby, overcommitted and healthy, under the
-    /// most serious. Beside that, `pending` counts blocked ones in the repair queue, `replicating` those with a
-    /// copy being made, `void` those no server has reported yet, and `deleting` copies being removed.
+    /// most serious. Beside that, `pending` counts blocked ones in the repair queue, `replicating` those with a replica
+    /// being made, `void` those no server has reported yet, and `deleting` replicas being removed.
     pub fn chunk_counts(&self) -> ChunkCounts {
         self.tx.globals.counts
     }
 
-    /// The leader is for the shell to fill in.
+    /// The cluster summary. The server fills in the leader.
     pub(crate) fn stat(&self) -> MdsReply {
         let identity = self.tx.globals.identity.as_ref().expect("checked before dispatch");
         let in_use = self.fleet.servers.values().filter(|server| !server.dropped);
@@ -152,8 +152,8 @@ fn health_with(
     }
 }
 
-/// Space as seen by a user of the root directory's redundancy: copies need different failure domains, so the
-/// largest domain may not count in full.
+/// Space as seen by a user of the root directory's redundancy: replicas need different failure domains, so the largest
+/// domain may not count in full.
 pub(crate) fn stat_fs(tx: &Tx, fleet: &Fleet) -> MdsReply {
     let policy = tx.inode(InodeId::ROOT).map(|root| root.policy).unwrap_or_default();
     let mut domains: BTreeMap<u32, (u64, u64)> = BTreeMap::new();

@@ -220,7 +220,7 @@ impl NamespaceHandler<'_> {
         self.free_if_orphan(inode, record);
     }
 
-    /// Frees an inode without names unless somebody has it open. Who holds a lease is asked to give it back.
+    /// Frees an unlinked inode unless it is open. Lease holders are asked to release it.
     pub(crate) fn free_if_orphan(&mut self, inode: InodeId, mut record: Inode) {
         if record.is_hidden() {
             self.layers().free_file_of_head(VolumeId::of_inode(inode));
@@ -231,7 +231,7 @@ impl NamespaceHandler<'_> {
         if record.nlink > 0 || record.handles > 0 || directory_snapshots::has_borrowers(self.tx, inode) {
             return;
         }
-        leases::lease_settle(&self.sessions, &mut record.lease);
+        leases::drop_expired_holders(&self.sessions, &mut record.lease);
         if !record.lease.is_free() {
             let volume = VolumeId::of_inode(inode);
             for holder in record.lease.holders() {
@@ -255,7 +255,7 @@ impl NamespaceHandler<'_> {
         }
     }
 
-    /// Frees at most `limit` chunks and attributes of an inode that is going, and at last the inode. Returns how many.
+    /// Frees at most `limit` chunks and attributes of a deleted inode, and finally the inode. Returns how many.
     pub(crate) fn collect(&mut self, inode: InodeId, limit: usize) -> usize {
         let mut record: Inode = self.tx.record(&keys::inode(inode)).expect("an inode is there until it is freed");
         let volume = VolumeId::of_inode(inode);
@@ -328,7 +328,7 @@ pub(crate) fn list_xattr(tx: &Tx, inode: InodeId) -> Answer {
     Ok(MdsReply::Bytes(if record.xattr_bytes == 0 { Vec::new() } else { xattr_list(tx, inode) }))
 }
 
-/// True when an inode was freed and its content is being taken apart: nobody may open it any more.
+/// True for a deleted inode whose content is being freed. It cannot be opened.
 pub(crate) fn is_garbage(tx: &Tx, inode: InodeId, record: &Inode) -> bool {
     let unused = record.nlink == 0 && record.handles == 0;
     unused && tx.kv().contains(&keys::one(keys::GARBAGE, inode.0))

@@ -79,7 +79,7 @@ impl NamespaceHandler<'_> {
             None => self.add_entry(new.parent, new.name, source.inode, source.kind)?,
         }
         self.remove_entry(old.parent, old.name);
-        // One directory is one record: the changes for the old side go to the same one.
+        // Within one directory, both sides must update the same record.
         let same = old.parent == new.parent;
         let old_side = if same { &mut new_directory } else { &mut old_directory };
         old_side.size -= 1;
@@ -135,7 +135,7 @@ impl NamespaceHandler<'_> {
         Ok(MdsReply::Done)
     }
 
-    /// An inode has a new place.
+    /// Updates the change time of a renamed inode, and the parent of a directory.
     fn moved(&mut self, inode: InodeId, parent: InodeId, now: Timestamp) {
         let mut record = self.tx.inode(inode).expect("an entry names an inode");
         times::note_change(self.tx, &mut record, now);

@@ -8,7 +8,7 @@ use crate::handlers::NamespaceHandler;
 use crate::layers;
 use crate::namespace::tree;
 use crate::packs;
-use crate::state::{errno, posix, short};
+use crate::state::{errno, posix, truncated};
 use crate::storage::record::{Inode, Policy};
 use crate::tx::Tx;
 use crate::volume::details;
@@ -31,7 +31,7 @@ impl NamespaceHandler<'_> {
         if key.is_none() && extras.encoding.is_none() {
             return false;
         }
-        // The change feed looks at its kind.
+        // The change feed examines its kind.
         self.tx.put_inode(id, inode);
         match inode.kind {
             InodeKind::Directory => self.layers().change_extras(volume, |own| *own = extras),
@@ -68,7 +68,7 @@ impl NamespaceHandler<'_> {
             match name {
                 "encoding" => {
                     let encoding =
-                        short(value).parse::<Encoding>().map_err(|error| MdsError::Invalid(error.to_string()))?;
+                        truncated(value).parse::<Encoding>().map_err(|error| MdsError::Invalid(error.to_string()))?;
                     policy.set_redundancy(encoding.redundancy());
                     extras.encoding = Some(encoding);
                 }
@@ -80,7 +80,7 @@ impl NamespaceHandler<'_> {
                     None => extras.tags.clear(),
                 },
                 _ => {
-                    policy.set(name, &short(value))?;
+                    policy.set(name, &truncated(value))?;
                     extras.encoding.take_if(|_| name == "replicas");
                 }
             }
@@ -143,7 +143,7 @@ pub(crate) fn storage_pairs(tx: &Tx, id: InodeId, inode: &Inode) -> Vec<(String,
 
 /// The key that `value` names, if the inode may have it.
 fn wanted_key(tx: &Tx, id: InodeId, inode: &Inode, value: &str) -> Result<Option<KeyId>, MdsError> {
-    let malformed = || MdsError::Invalid(format!("`{}` is neither the id of a key nor `none`", short(value)));
+    let malformed = || MdsError::Invalid(format!("`{}` is neither the id of a key nor `none`", truncated(value)));
     let key = (value != "none").then(|| KeyId::parse(value).ok_or_else(malformed)).transpose()?;
     let refusal = match inode.kind {
         _ if key == key_of(tx, id) => return Ok(key),

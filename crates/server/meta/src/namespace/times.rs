@@ -25,7 +25,7 @@ pub(crate) fn touch(tx: &Tx, record: &mut Inode, now: Timestamp) {
     note_change(tx, record, now);
 }
 
-/// It is stored in another way. No client caches that, so the time may stay.
+/// The storage policy has changed. No client caches that, so the change time need not rise.
 pub(crate) fn note_new_policy(tx: &Tx, record: &mut Inode, now: Timestamp) {
     advance(tx, record, now, Duration::ZERO);
 }

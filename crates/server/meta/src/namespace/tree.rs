@@ -24,7 +24,6 @@ const SYMLINK_HOPS_MAX: usize = 40;
 const PATH_MAX: usize = 4096;
 /// Most entries of a directory with one hash.
 const SLOTS_MAX: usize = 256;
-/// Set-group-id bit.
 pub(super) const S_ISGID: u32 = 0o2000;
 
 /// A name within a directory.
@@ -34,7 +33,7 @@ pub(crate) struct EntryName<'a> {
     pub name: &'a [u8],
 }
 
-/// What a new inode is to be.
+/// The attributes of an inode that is being created.
 pub(crate) struct NewInode {
     pub kind: InodeKind,
     pub mode: u32,
@@ -265,7 +264,7 @@ pub(crate) fn directory(tx: &Tx, inode: InodeId) -> Result<Inode, MdsError> {
     Ok(record)
 }
 
-/// A directory that still has its name: only there new entries are made.
+/// A directory that has not been removed, and so can take new entries.
 pub(crate) fn named_directory(tx: &Tx, inode: InodeId) -> Result<Inode, MdsError> {
     let record = directory(tx, inode)?;
     if record.nlink == 0 {
@@ -278,7 +277,6 @@ pub(crate) fn named_directory(tx: &Tx, inode: InodeId) -> Result<Inode, MdsError
     Ok(record)
 }
 
-/// The entry of a name.
 pub(crate) fn entry(tx: &Tx, parent: InodeId, name: &[u8]) -> Option<Dentry> {
     tx.record(&keys::dentry(parent, name))
 }
@@ -318,7 +316,7 @@ fn step(tx: &Tx, parent: InodeId, name: &[u8]) -> Result<InodeId, MdsError> {
     if name.len() > NAME_MAX {
         return Err(posix(errno::ENAMETOOLONG));
     }
-    // An entry shows that the directory exists; only without one it is to be found out why.
+    // An entry proves that its directory exists, so the directory is read only to choose the error.
     if let Some(entry) = self::entry(tx, parent, name) {
         return Ok(entry.inode);
     }

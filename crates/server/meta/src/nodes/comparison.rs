@@ -90,10 +90,11 @@ impl Expected<'_> {
 
     fn is_new_orphan(&self, report: &ChunkReport) -> bool {
         let order: Option<Order> = self.meta.tx.record(&keys::order(self.cs, report.chunk));
-        let is_going =
+        let is_being_deleted =
             order.is_some_and(|order| order.kind == OrderKindRecord::Delete && order.version >= report.version);
         let is_unallocated = report.chunk.0 >= self.meta.tx.globals.next_chunk;
-        (is_unallocated || !(is_going || config::on_hold(&self.meta.tx))) && !planted!("comparison_overlooks_orphans")
+        (is_unallocated || !(is_being_deleted || config::on_hold(&self.meta.tx)))
+            && !planted!("comparison_overlooks_orphans")
     }
 
     fn is_news(&self, report: &ChunkReport, chunk: &Chunk) -> bool {
@@ -135,17 +136,17 @@ impl NodeHandler<'_> {
         if present.len() + missing.len() > DIFFERENCES_MAX {
             return Err(MdsError::Invalid(format!("a report has at most {DIFFERENCES_MAX} differences")));
         }
-        if let Some(turned_away) = self.judge_start(cs, boot) {
+        if let Some(turned_away) = self.reject_if_superseded(cs, boot) {
             return Ok(turned_away);
         }
         for report in present {
-            match find_copy(self.tx, cs, report.chunk) {
-                Some((place, chunk)) => self.report_copy(cs, report, place, &chunk),
+            match find_replica(self.tx, cs, report.chunk) {
+                Some((place, chunk)) => self.report_replica(cs, report, place, &chunk),
                 None => self.report_orphan(cs, report),
             }
         }
         for id in missing {
-            if let Some((place, chunk)) = find_copy(self.tx, cs, *id) {
+            if let Some((place, chunk)) = find_replica(self.tx, cs, *id) {
                 self.report_missing(cs, place, &chunk);
             }
         }
@@ -161,6 +162,6 @@ fn check_known(fleet: &Fleet, cs: CsId) -> Result<(), MdsError> {
     }
 }
 
-fn find_copy(tx: &Tx, cs: CsId, id: ChunkId) -> Option<((VolumeId, u64), Chunk)> {
+fn find_replica(tx: &Tx, cs: CsId, id: ChunkId) -> Option<((VolumeId, u64), Chunk)> {
     chunks::place(tx, cs, id).and_then(|at| Some((at, chunks::chunk(tx, at.0, at.1)?)))
 }

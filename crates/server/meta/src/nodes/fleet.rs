@@ -16,9 +16,9 @@ use std::collections::BTreeMap;
 #[derive(Debug, Default)]
 pub(crate) struct Fleet {
     pub servers: BTreeMap<CsId, Server>,
-    /// Numbers of the disks of chunk servers that do not have their first one.
+    /// The disk numbers of the chunk servers whose disks were replaced.
     pub disks: BTreeMap<CsId, u32>,
-    /// The failure domains of the servers, in their order; found anew when the topology changed.
+    /// The failure domains of the servers, in the order of `servers`. A change of the topology clears this cache.
     pub domains: OnceCell<Vec<Domains>>,
     /// What placement sees of the servers; rebuilt from `servers` when one of them changed.
     pub slots: OnceCell<Vec<Slot>>,
@@ -28,18 +28,18 @@ pub(crate) struct Fleet {
 }
 
 impl Fleet {
-    /// True for a server that gets no replica which nothing waits for.
+    /// True for a server that gets new replicas only when a chunk urgently needs them.
     pub fn is_avoided(&self, cs: CsId) -> bool {
         self.probation.has(cs) || self.reach.has(cs)
     }
 
-    /// All such servers.
+    /// The servers for which [`Self::is_avoided`] is true.
     pub fn avoided(&self) -> impl Iterator<Item = CsId> + '_ {
         self.probation.servers().chain(self.reach.servers())
     }
 }
 
-/// The topology changed: everyone may want to know.
+/// Raises the topology revision, and notifies all clients and servers.
 pub(crate) fn topology_changed(tx: &mut Tx, fleet: &mut Fleet) {
     fleet.domains.take();
     fleet.slots.take();

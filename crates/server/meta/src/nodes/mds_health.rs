@@ -26,28 +26,28 @@ use cairn_wire::mds::stripes::StripeRequest;
 use cairn_wire::mds::{MdsCondition, MdsError, MdsLag, MdsReply, MdsRequest, Severity};
 use std::collections::BTreeMap;
 
-/// Figures for the event about a change.
+/// Statistics for the event about a change.
 pub(crate) struct Figures {
     pub free: u64,
     pub lacks: u64,
     pub silent_s: u64,
 }
 
-/// Metadata servers that something ails.
+/// The metadata servers that are low on space or lag.
 pub(crate) type UnhealthyMds = BTreeMap<MdsId, MdsCondition>;
 
 impl Meta {
-    /// What ails a metadata server, as the cluster knows.
+    /// The recorded condition of a metadata server.
     pub fn mds_condition(&self, mds: MdsId) -> MdsCondition {
         mds_condition(&self.unhealthy, mds)
     }
 
-    /// Who leads, and from which term, as the log of events says.
+    /// The leader and its term, as last recorded in the event log.
     pub fn leader_told(&self) -> Option<(MdsId, u64)> {
         leader_told(&self.tx)
     }
 
-    /// True while too few metadata servers have room for what would add to the metadata.
+    /// True while too few metadata servers have free space for the metadata to grow.
     pub fn lacks_room(&self) -> bool {
         lacks_room(&self.tx, &self.unhealthy)
     }
@@ -108,14 +108,14 @@ impl MembershipHandler<'_> {
             };
             self.tx.event_with_fact(severity, code, text, EventFact::MdsLag { mds });
         }
-        self.tell_of_room(lacked);
+        self.log_free_space(lacked);
     }
 
-    /// The record of a server that has left goes with it.
+    /// Deletes the condition of a server that has left.
     pub(crate) fn forget_condition(&mut self, mds: MdsId) {
         let lacked = lacks_room(self.tx, self.unhealthy);
         self.set_condition(mds, MdsCondition::default());
-        self.tell_of_room(lacked);
+        self.log_free_space(lacked);
     }
 
     fn set_condition(&mut self, mds: MdsId, new: MdsCondition) {
@@ -128,11 +128,11 @@ impl MembershipHandler<'_> {
         }
     }
 
-    fn tell_of_room(&mut self, lacked: bool) {
+    fn log_free_space(&mut self, lacked: bool) {
         if lacks_room(self.tx, self.unhealthy) == lacked {
             return;
         }
-        let (all, with_room, needed) = voters_with_room(self.tx, self.unhealthy);
+        let (all, with_room, needed) = voters_with_space(self.tx, self.unhealthy);
         let figures = format!("{with_room} of {all} metadata servers have free disk space, {needed} are required");
         let (severity, code, text) = if lacked {
             (Severity::Info, "MDS-1038", format!("{figures}: operations that add metadata are accepted again"))
@@ -149,7 +149,7 @@ impl MembershipHandler<'_> {
             return;
         }
         self.tx.put_record(&keys::one(keys::MDS_HEALTH, 0), &(mds, term));
-        health_events::tell_health_again(self.tx);
+        health_events::forget_logged_health(self.tx);
         let text = format!("{mds} at {addr} is the leader of the metadata servers in term {term}");
         self.tx.event(Severity::Info, "JRN-1036", text);
     }
@@ -163,8 +163,8 @@ pub(crate) fn leader_told(tx: &Tx) -> Option<(MdsId, u64)> {
     tx.record(&keys::one(keys::MDS_HEALTH, 0))
 }
 
-/// Those that vote, how many of them have room, and how many must.
-fn voters_with_room(tx: &Tx, unhealthy: &UnhealthyMds) -> (usize, usize, usize) {
+/// The number of voters, of those with free space, and of a majority.
+fn voters_with_space(tx: &Tx, unhealthy: &UnhealthyMds) -> (usize, usize, usize) {
     let voters = || tx.globals.members.values().filter(|member| member.info.voter);
     let all = voters().count();
     let with_room = voters().filter(|member| !mds_condition(unhealthy, member.info.mds).no_room).count();
@@ -172,15 +172,15 @@ fn voters_with_room(tx: &Tx, unhealthy: &UnhealthyMds) -> (usize, usize, usize) 
 }
 
 pub(crate) fn lacks_room(tx: &Tx, unhealthy: &UnhealthyMds) -> bool {
-    // With all in order, as nearly always, nothing is counted.
+    // The usual case, with all servers healthy, skips the count.
     !unhealthy.is_empty() && {
-        let (_, with_room, needed) = voters_with_room(tx, unhealthy);
+        let (_, with_room, needed) = voters_with_space(tx, unhealthy);
         with_room < needed
     }
 }
 
-/// True when carrying the request out makes the metadata larger, lastingly and without bound. What exists already
-/// is answered as ever.
+/// True for a request that makes the metadata grow permanently. A request for something that exists gets its usual
+/// answer.
 fn grows(tx: &Tx, sessions: &Sessions, request: &MdsRequest) -> bool {
     use MdsRequest::*;
     match request {
@@ -206,8 +206,8 @@ fn grows(tx: &Tx, sessions: &Sessions, request: &MdsRequest) -> bool {
     }
 }
 
-/// The refusal of a request that needs room there is not.
-pub(crate) fn refuse_without_room(
+/// Refuses a request that grows the metadata while free space is lacking.
+pub(crate) fn refuse_without_space(
     tx: &Tx,
     sessions: &Sessions,
     unhealthy: &UnhealthyMds,

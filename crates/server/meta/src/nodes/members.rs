@@ -4,7 +4,7 @@ use crate::command::{Answer, MetaEffect};
 use crate::handlers::MembershipHandler;
 use crate::nodes::fleet;
 use crate::nodes::mds_health::UnhealthyMds;
-use crate::state::{Meta, short};
+use crate::state::{Meta, truncated};
 use crate::storage::record::Member;
 use crate::tx::Tx;
 use cairn_types::MdsId;
@@ -25,12 +25,12 @@ impl Meta {
         members(&self.tx)
     }
 
-    /// The registry of metadata servers as it stands, with joining nonces: what a leader brings the group in line with.
+    /// The registered metadata servers, with their nonces. The leader makes the Raft configuration match them.
     pub fn registry(&self) -> impl Iterator<Item = &Member> + '_ {
         self.tx.globals.members.values()
     }
 
-    /// The metadata servers that were asked to leave: a new leader goes on with it.
+    /// The metadata servers that are being removed. A new leader continues their removal.
     pub fn members_leaving(&self) -> impl Iterator<Item = MdsId> + '_ {
         self.tx.globals.members.values().filter(|member| member.leaving).map(|member| member.info.mds)
     }
@@ -45,7 +45,7 @@ impl MembershipHandler<'_> {
     }
 
     pub(crate) fn mds_add(&mut self, addr: SocketAddr, repository: String, nonce: u64) -> Answer {
-        let repository = short(&repository);
+        let repository = truncated(&repository);
         let known = self.tx.globals.members.values().find(|member| member.nonce == nonce && member.nonce != 0);
         let info = match known {
             Some(member) if member.leaving => {
@@ -64,7 +64,7 @@ impl MembershipHandler<'_> {
                     };
                     return Err(MdsError::Refused(format!("{mds} of this cluster has the address {addr}; {hint}")));
                 }
-                refuse_beside_silent(self.tx, self.unhealthy)?;
+                refuse_while_unreachable(self.tx, self.unhealthy)?;
                 if self.tx.globals.members.len() >= MEMBERS_MAX {
                     return Err(MdsError::Refused(format!(
                         "a cluster has at most {MEMBERS_MAX} metadata servers; to move one, remove it first with \
@@ -129,7 +129,7 @@ impl MembershipHandler<'_> {
             return;
         }
         let member = self.tx.globals.members.get_mut(&mds).expect("who has moved is known");
-        let new = MdsInfo { addr, repository: short(repository), ..member.info };
+        let new = MdsInfo { addr, repository: truncated(repository), ..member.info };
         let old = std::mem::replace(&mut member.info, new.clone());
         self.tx.digest(&cairn_wire::encode(&new));
         fleet::topology_changed(self.tx, self.fleet);
@@ -148,8 +148,8 @@ impl MembershipHandler<'_> {
     }
 }
 
-/// One more beside a silent one tolerates no more failures than before, and needs a larger majority (R0058).
-fn refuse_beside_silent(tx: &Tx, unhealthy: &UnhealthyMds) -> Result<(), MdsError> {
+/// Adding a server while another is unreachable tolerates no more failures, and needs a larger majority (R0058).
+fn refuse_while_unreachable(tx: &Tx, unhealthy: &UnhealthyMds) -> Result<(), MdsError> {
     let votes = |mds: &MdsId| tx.globals.members.get(mds).is_some_and(|member| member.info.voter);
     let away = |lag| matches!(lag, MdsLag::Silent | MdsLag::Stopped);
     let silent = unhealthy.iter().find(|(mds, condition)| away(condition.lag) && votes(mds));
@@ -164,7 +164,7 @@ fn refuse_beside_silent(tx: &Tx, unhealthy: &UnhealthyMds) -> Result<(), MdsErro
 
 pub(crate) fn has_moved(tx: &Tx, mds: MdsId, addr: SocketAddr, repository: &str) -> bool {
     let known = tx.globals.members.get(&mds).map(|member| &member.info);
-    known.is_some_and(|info| info.addr != addr || info.repository != short(repository))
+    known.is_some_and(|info| info.addr != addr || info.repository != truncated(repository))
 }
 
 pub(crate) fn members(tx: &Tx) -> impl Iterator<Item = MdsInfo> {

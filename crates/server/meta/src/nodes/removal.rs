@@ -23,43 +23,43 @@ use cairn_wire::mds::{CsState, CsStats, LostChunks, MdsError, MdsReply, ReplicaR
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
-/// Copies looked at for one answer.
+/// Replicas examined for one answer.
 const EXAMINE_MAX: usize = 4096;
 
-/// Copies looked at by the call that removes a server.
-fn call_copies() -> usize {
+/// Replicas examined by the call that removes a server.
+fn replicas_per_call() -> usize {
     limit!(16_384, 3)
 }
 
-/// The same by a tick, on behalf of a call that has to come again.
-fn tick_copies() -> usize {
+/// Replicas that a tick examines for a call that was told to retry.
+fn replicas_per_tick() -> usize {
     limit!(8192, 2)
 }
 
-/// What was found is of use for so long: other servers may come or go.
+/// A survey expires after this time, because other servers may change state.
 const SURVEY_LIFETIME: Duration = Duration::from_secs(10);
 /// Volumes named in one event or refusal.
 const NAMED_MAX: usize = 5;
 
-/// What becomes of a chunk without one of its copies.
+/// What becomes of a chunk without one of its replicas.
 enum Fate {
-    /// Another current copy is in reach, or it is an old one that is not needed.
+    /// Another current replica is reachable, or this one is stale and not needed.
     Kept,
-    /// There are other current copies, none of which can be reached and is without known damage.
+    /// Other current replicas exist, but each is unreachable or damaged.
     Unreachable,
-    /// There is no other current copy.
+    /// There is no other current replica.
     Lost,
 }
 
-/// A piece of what was found on a server.
+/// The result of examining one page of a server's replicas.
 #[derive(Default)]
 struct Examined {
     chunks: u64,
     lost: Vec<LostChunks>,
     next: Option<(VolumeId, u64)>,
-    /// A volume with a copy that no other server can take at present: a drain would never end.
-    homeless: Option<VolumeId>,
-    /// A volume with an old copy there that may have what no other in reach can give: a drain does not wait for it.
+    /// A volume with a replica that no other server can take at present: a drain would never end.
+    unplaceable: Option<VolumeId>,
+    /// A volume whose stale replica there may have data that no reachable one has. A drain does not wait for it.
     needed: Option<VolumeId>,
 }
 
@@ -67,22 +67,22 @@ struct Examined {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Lost {
     chunks: u64,
-    /// Volumes and files they are of.
+    /// The number of affected volumes and files.
     volumes: u64,
     last: Option<VolumeId>,
     /// The first few, with the names of volumes and the chunks of each.
     named: Vec<(VolumeId, String, u64)>,
 }
 
-/// How much of a server has been looked at for that.
+/// The progress of the search for what would be lost with a server.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Survey {
     lost: Lost,
-    /// The next copy; none when all were looked at.
+    /// The next replica; none when all were examined.
     next: Option<(VolumeId, u64)>,
-    /// When it last went on, on the clock of ticks.
+    /// When it last advanced, on the tick clock.
     looked_ns: Instant,
-    /// Servers that have not been in reach since it began.
+    /// Servers that have not been reachable since it began.
     away: Vec<CsId>,
 }
 
@@ -117,7 +117,7 @@ impl NodeHandler<'_> {
         self.begin_removal(cs, force, cancel)
     }
 
-    /// Drops a server whatever is lost with it.
+    /// Drops a server even if data is lost with it.
     pub(crate) fn cs_abandon(&mut self, cs: CsId) -> Answer {
         servers::known_server(self.fleet, cs)?;
         check_drop(self.fleet, cs)?;
@@ -135,7 +135,7 @@ impl NodeHandler<'_> {
         answer
     }
 
-    /// Does what was checked.
+    /// Starts, forces or cancels a removal that the caller has validated.
     fn begin_removal(&mut self, cs: CsId, force: bool, cancel: bool) -> Answer {
         let server = servers::known_server(self.fleet, cs)?;
         let was = server.state();
@@ -148,7 +148,7 @@ impl NodeHandler<'_> {
         self.tx.digest(&cairn_wire::encode(&(cs, force, cancel)));
         fleet::topology_changed(self.tx, self.fleet);
         self.server_state_changed(cs, was);
-        // A silent server that is drained stays inactive in name, yet its chunks count differently.
+        // An unreachable server stays inactive when it is drained, but the states of its chunks change.
         background::sweep_start(self.tx, cs);
         Ok(MdsReply::Done)
     }
@@ -179,7 +179,7 @@ impl NodeHandler<'_> {
             if self.tx.kv().contains(&keys::server(keys::SWEEP, cs)) {
                 return Ok(MdsReply::CsReplaced { left });
             }
-            // What was given up with `--lose-data`: an empty store must not be taken for these copies.
+            // An empty store must not pass for the replicas that `--lose-data` has declared lost.
             let lost = self.all_lost(cs)?;
             return Err(MdsError::Refused(format!(
                 "{} had their only replica on {cs}: {}; delete the affected files and volumes first, or add the disk \
@@ -213,21 +213,22 @@ impl NodeHandler<'_> {
         self.tx.put_record(&keys::server(keys::DISK, cs), &disk);
     }
 
-    /// What would be lost with a server. Of one with very many copies it takes several commands to know: until then who
-    /// asks is told to come again.
+    /// What would be lost with a server. For many replicas that takes several commands, and the caller is told to
+    /// retry.
     fn all_lost(&mut self, cs: CsId) -> Result<Lost, MdsError> {
         let key = keys::server(keys::SURVEY, cs);
         let away: Vec<CsId> =
             self.fleet.servers.keys().copied().filter(|cs| !repair::standing(self.fleet, *cs).answers()).collect();
         let begun: Option<Survey> = self.tx.record(&key);
         let is_begun = begun.is_some();
-        // Copies that were in reach may no longer be when another server has gone since.
+        // A survey is outdated if another server has become unreachable since it began.
         let holds = |survey: &Survey| {
             !survey.is_old(self.tx.globals.clock_ns) && away.iter().all(|cs| survey.away.contains(cs))
         };
         let begun = begun.filter(holds);
         let new = || Survey { lost: Lost::default(), next: Some((VolumeId(0), 0)), looked_ns: Instant(0), away };
-        let survey = go_on(self.tx, self.fleet, &self.upkeep, cs, begun.unwrap_or_else(new), call_copies());
+        let survey =
+            advance_survey(self.tx, self.fleet, &self.upkeep, cs, begun.unwrap_or_else(new), replicas_per_call());
         if survey.next.is_some() {
             self.tx.in_steps(|tx| tx.put_record(&key, &survey));
             return Err(MdsError::Unavailable(format!("the replicas on {cs} are being checked")));
@@ -238,37 +239,36 @@ impl NodeHandler<'_> {
         Ok(survey.lost)
     }
 
-    /// Goes on for those who were told to come again.
+    /// Advances the surveys whose callers were told to retry.
     pub(crate) fn run_surveys(&mut self) {
         let surveys = self.tx.kv().scan_table(keys::SURVEY, usize::MAX);
-        let share = (tick_copies() / surveys.len().max(1)).max(1);
+        let share = (replicas_per_tick() / surveys.len().max(1)).max(1);
         for (key, value) in surveys {
             let survey: Survey = decode_record(&value);
             if survey.is_old(self.tx.globals.clock_ns) {
                 self.tx.delete(&key);
             } else if survey.next.is_some() {
                 let cs = CsId(u32::from_be_bytes(key[1..5].try_into().expect("four bytes")));
-                let survey = go_on(self.tx, self.fleet, &self.upkeep, cs, survey, share);
+                let survey = advance_survey(self.tx, self.fleet, &self.upkeep, cs, survey, share);
                 self.tx.put_record(&key, &survey);
             }
         }
     }
 }
 
-/// The number of the next disk of a server: higher than any it had, also before the metadata were recovered, if
-/// they ever were.
+/// The number of a server's next disk. It is higher than all earlier ones, even across a recovery of the metadata.
 pub(crate) fn next_disk(tx: &Tx, fleet: &Fleet, cs: CsId) -> u32 {
     let seconds = u32::try_from(tx.globals.wall_ns.as_secs()).unwrap_or(u32::MAX);
     seconds.max(chunks::disk(fleet, cs).saturating_add(1))
 }
 
-/// A piece of what removing a server would mean.
+/// One page of the consequences of removing a server.
 pub(crate) fn cs_examine(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep, cs: CsId, volume: VolumeId, index: u64) -> Answer {
     let server = fleet.servers.get(&cs).ok_or_else(|| MdsError::NotFound(cs.to_string()))?;
     if server.dropped {
         return Err(MdsError::Refused(format!("{cs} was removed from the cluster")));
     }
-    let Examined { chunks, lost, next, homeless, needed } =
+    let Examined { chunks, lost, next, unplaceable, needed } =
         examine(tx, fleet, upkeep, cs, (volume, index), EXAMINE_MAX, true);
     let words = |checked: Result<(), MdsError>| match checked {
         Ok(()) => None,
@@ -302,15 +302,15 @@ pub(crate) fn cs_examine(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep, cs: CsId, volu
             name(volume)
         )
     };
-    let drain = words(check_drain(tx, fleet, cs)).or_else(|| homeless.map(no_place)).or_else(|| needed.map(not_yet));
+    let drain = words(check_drain(tx, fleet, cs)).or_else(|| unplaceable.map(no_place)).or_else(|| needed.map(not_yet));
     let force = words(check_drop(fleet, cs));
     Ok(MdsReply::CsExamined { chunks, lost, next, drain, force })
 }
 
-/// Looks at up to `limit` copies more.
-fn go_on(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep, cs: CsId, mut survey: Survey, limit: usize) -> Survey {
+/// Examines up to `limit` more replicas.
+fn advance_survey(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep, cs: CsId, mut survey: Survey, limit: usize) -> Survey {
     if let Some(from) = survey.next {
-        // What is found beside a server that has returned holds no longer when it goes again.
+        // From here on the survey relies on the servers that have returned, so it must restart if they fail again.
         survey.away.retain(|cs| !repair::standing(fleet, *cs).answers());
         let Examined { lost, next, .. } = examine(tx, fleet, upkeep, cs, from, limit, false);
         for lost in lost {
@@ -322,8 +322,7 @@ fn go_on(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep, cs: CsId, mut survey: Survey, 
     survey
 }
 
-/// A chunk has a current copy less, or one more that is damaged: what is known so far of a server that is needed
-/// for it now no longer holds.
+/// A chunk has lost a current replica, or one is damaged. Discards the surveys of the servers on which it now depends.
 pub(crate) fn forget_surveys(tx: &mut Tx, fleet: &Fleet, upkeep: &Upkeep, chunk: &Chunk) {
     for cs in chunk.servers() {
         let key = keys::server(keys::SURVEY, cs);
@@ -333,7 +332,7 @@ pub(crate) fn forget_surveys(tx: &mut Tx, fleet: &Fleet, upkeep: &Upkeep, chunk:
     }
 }
 
-/// Looks at copies of a server: what would be lost with it, and with `moving` whether they may go elsewhere.
+/// Examines replicas of a server: what would be lost with it, and with `moving` whether they may go elsewhere.
 fn examine(
     tx: &Tx,
     fleet: &Fleet,
@@ -348,7 +347,7 @@ fn examine(
     let place = |key: &[u8]| (VolumeId(keys::number(key, 5)), keys::number(key, 13));
     let mut places: BTreeSet<(VolumeId, u64)> = replicas.iter().map(|(key, _)| place(key)).collect();
     let last = places.last().copied().filter(|_| replicas.len() == limit);
-    // An old copy counts where the others are damaged.
+    // A stale replica counts where the others are damaged.
     let damaged = upkeep.damaged.iter().filter_map(|(chunk, _)| chunks::place(tx, cs, *chunk));
     places.extend(damaged.filter(|place| *place >= from && last.is_none_or(|last| *place <= last)));
     let mut examined = Examined { next: last.map(|(volume, index)| (volume, index + 1)), ..Examined::default() };
@@ -362,8 +361,8 @@ fn examine(
         examined.chunks += 1;
         let is_away = !repair::standing(fleet, cs).answers();
         examined.needed = examined.needed.or((is_old && is_away).then_some(volume));
-        if moving && examined.homeless.is_none() && !can_move(tx, fleet, upkeep, &chunk, volume, cs) {
-            examined.homeless = Some(volume);
+        if moving && examined.unplaceable.is_none() && !can_move(tx, fleet, upkeep, &chunk, volume, cs) {
+            examined.unplaceable = Some(volume);
         }
         let (only, unreachable) = match fate {
             Fate::Kept => continue,
@@ -384,7 +383,7 @@ fn examine(
     examined
 }
 
-/// True when the copy on this server could be made elsewhere, or is one more than wanted.
+/// True when the replica on this server could be made elsewhere, or is one more than wanted.
 fn can_move(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep, chunk: &Chunk, volume: VolumeId, cs: CsId) -> bool {
     let stays = |other: &CsId| {
         *other != cs
@@ -395,17 +394,22 @@ fn can_move(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep, chunk: &Chunk, volume: Volu
     let members: Vec<CsId> = taken.iter().copied().filter(stays).collect();
     let Ok(Inode { policy, .. }) = tx.inode(InodeId(volume.0)) else { return true };
     let is_spare = members.len() >= policy.replicas as usize;
-    // What only this one may have is gathered in another copy first. One that is covered can make room for it.
+    // Blocks that only this replica may have are first gathered into another. A covered replica can be deleted for
+    // that.
     let is_gathered = || {
-        damaged::may_go(tx, fleet, upkeep, chunk, cs)
+        damaged::may_delete(tx, fleet, upkeep, chunk, cs)
             || damaged::next_covered(tx, fleet, upkeep, chunk, 0).is_some_and(|other| other != cs)
     };
     if chunk.replica(cs).is_none() || (is_spare && is_gathered()) {
         return true;
     }
     let excluded = [taken, stripes::health::barred_for(tx, fleet, chunk)].concat();
-    let wish = PlacementRequest { members: &members, excluded: &excluded, ..chunks::wish(tx, chunk.id, &policy, true) };
-    !placement::choose(&wish, servers::slots(tx, fleet)).is_empty()
+    let request = PlacementRequest {
+        members: &members,
+        excluded: &excluded,
+        ..chunks::placement_request(tx, chunk.id, &policy, true)
+    };
+    !placement::choose(&request, servers::slots(tx, fleet)).is_empty()
 }
 
 fn fate_without(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep, chunk: &Chunk, cs: CsId) -> Fate {
@@ -417,8 +421,8 @@ fn fate_without(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep, chunk: &Chunk, cs: CsId
     }
     let mut others = chunk.currents().filter(|other| *other != cs).peekable();
     if chunk.replica(cs).is_none_or(|replica| replica.role != ReplicaRole::Current) {
-        // It may have what is damaged in all that are there. One that is being made of them has nothing else; but
-        // one that left the set may have been complete, and the others were damaged since.
+        // It may have blocks that are damaged in all other replicas. One that is being built from them cannot, but one
+        // that left the set may have been complete before they were damaged.
         let is_old = chunk.has_stale(cs) || (chunk.replica(cs).is_some() && !chunk.anew.contains(&cs));
         let is_only_successor = unwritten::successors(tx, fleet, upkeep, chunk) == [cs];
         let is_needed = is_only_successor || (is_old && damaged::is_torn(fleet, upkeep, chunk));
@@ -477,7 +481,7 @@ impl Lost {
     fn add(&mut self, lost: LostChunks) {
         let chunks = lost.only + lost.unreachable;
         self.chunks += chunks;
-        // What was found of one volume may come in two pieces.
+        // The chunks of one volume may span two pages.
         if self.last != Some(lost.volume) {
             self.volumes += 1;
             self.last = Some(lost.volume);

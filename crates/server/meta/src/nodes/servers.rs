@@ -10,7 +10,7 @@ use crate::nodes::{lineage, removal};
 use crate::recover::{NO_STORE, freed};
 use crate::redundancy::placement::{self, Domains, Slot, TIER_MAX};
 use crate::redundancy::{background, colocation, damaged, orders, repair};
-use crate::state::{Meta, short};
+use crate::state::{Meta, truncated};
 use crate::storage::keys;
 use crate::storage::record::{Chunk, OrderKindRecord, Presence, Server, Standing};
 use crate::stripes;
@@ -25,13 +25,12 @@ use cairn_wire::mds::{
 };
 use std::collections::BTreeMap;
 
-/// Most copies in one piece of a report.
+/// Most replicas in one page of a report.
 pub const REPORT_MAX: usize = 65536;
 
 /// Longest host name, place or directory of a chunk server, in bytes.
 const TEXT_MAX: usize = 4096;
 
-/// The fields of a heartbeat.
 pub(crate) struct Heartbeat {
     pub boot: u64,
     pub stats: CsStats,
@@ -56,7 +55,7 @@ impl Meta {
         })
     }
 
-    /// The figures of the last logged heartbeat of a server, if this process sent it.
+    /// The statistics of the last logged heartbeat of a server, if this process sent it.
     pub fn logged_stats(&self, cs: CsId, boot: u64) -> Option<CsStats> {
         self.fleet.servers.get(&cs).filter(|server| server.boot == boot).map(|server| server.stats)
     }
@@ -79,7 +78,7 @@ impl NodeHandler<'_> {
             return Err(MdsError::Invalid(format!("names and directories have at most {TEXT_MAX} bytes")));
         }
         let by_store = self.fleet.servers.iter().find(|(_, server)| server.store == new.store).map(|(cs, _)| *cs);
-        // Without a backup a recovery knows no others than those it was given and those that their copies name.
+        // Without a backup, a recovery knows only the servers that it was given and those that their replicas name.
         let is_unknown = |cs: &CsId| match self.fleet.servers.get(cs) {
             Some(server) => server.store == NO_STORE,
             None => freed::was_recovered(self.tx),
@@ -97,8 +96,8 @@ impl NodeHandler<'_> {
                 )));
             }
             (Some(cs), found) if found != Some(cs) => {
-                // Its process may have run since before the disk was replaced: it is to end.
-                return Ok(MdsReply::CsTurnedAway { reason: why_not_its_store(self.fleet, cs, &lineage) });
+                // Its process may have run since before the disk was replaced, and must stop.
+                return Ok(MdsReply::CsTurnedAway { reason: explain_wrong_store(self.fleet, cs, &lineage) });
             }
             (_, found) => found,
         };
@@ -110,7 +109,7 @@ impl NodeHandler<'_> {
         };
         let is_new = known.is_none();
         let cs = known.as_ref().map_or(CsId(self.tx.globals.next_cs), |(cs, _)| *cs);
-        if let Some(turned_away) = self.judge_lineage(cs, &lineage) {
+        if let Some(turned_away) = self.admit_lineage(cs, &lineage) {
             return Ok(turned_away);
         }
         self.check_host_id(cs, &new.location);
@@ -157,7 +156,7 @@ impl NodeHandler<'_> {
         Ok(MdsReply::CsRegistered { cs, cluster, disk: chunks::disk(self.fleet, cs) })
     }
 
-    /// Cloned machines share a host id; then copies that should be on different hosts are not placed at all.
+    /// Cloned machines share a host id; then replicas that should be on different hosts are not placed at all.
     fn check_host_id(&mut self, cs: CsId, location: &Location) {
         let twin = self.fleet.servers.iter().find(|(other, server)| {
             **other != cs
@@ -177,7 +176,7 @@ impl NodeHandler<'_> {
 
     pub(crate) fn cs_heartbeat(&mut self, cs: CsId, beat: Heartbeat) -> Answer {
         known_server(self.fleet, cs)?;
-        if let Some(turned_away) = self.judge_start(cs, beat.boot) {
+        if let Some(turned_away) = self.reject_if_superseded(cs, beat.boot) {
             return Ok(turned_away);
         }
         let server = known_server(self.fleet, cs)?;
@@ -189,7 +188,7 @@ impl NodeHandler<'_> {
         server.stats = beat.stats;
         server.presence = Presence::Active;
         if let Some(reason) = &beat.failed {
-            server.failed = Some(short(reason));
+            server.failed = Some(truncated(reason));
         }
         let failed = server.failed.clone();
         let is = server.state();
@@ -202,7 +201,7 @@ impl NodeHandler<'_> {
                 health_events::hard_error(self.fleet, cs, &format!("the disk failed and serves nothing: {reason}"));
             self.tx.event(Severity::Error, "MDS-4003", text);
         } else {
-            health_events::tell_flags(self.tx, self.fleet, cs, new_flags);
+            health_events::log_disk_faults(self.tx, self.fleet, cs, new_flags);
         }
         if is != was {
             fleet::topology_changed(self.tx, self.fleet);
@@ -216,7 +215,7 @@ impl NodeHandler<'_> {
             damaged.entry(chunk).or_insert(block);
         }
         for (&chunk, &block) in &damaged {
-            // A check that meets damage tells of it both ways.
+            // A check that finds damage reports it both in its result and in the list of damaged replicas.
             let tells = |done: &OrderDone| (done.kind, done.chunk, done.lost) == (OrderKind::Check, chunk, Some(block));
             // A replica that is being repaired accounts for what is found meanwhile.
             let has_ended = |done: &OrderDone| (done.kind, done.chunk) == (OrderKind::Check, chunk);
@@ -226,11 +225,11 @@ impl NodeHandler<'_> {
                     .is_some_and(|chunk| losses::is_repaired_in_place(self.tx, place, &chunk))
             });
             if if is_repaired_in_place { done.any(has_ended) } else { !done.any(tells) } {
-                self.damage().call_check_off(cs, chunk);
+                self.damage().cancel_check(cs, chunk);
             }
-            self.copy_damaged(cs, chunk, block);
+            self.replica_damaged(cs, chunk, block);
         }
-        // Afterwards: others may go because this copy is complete.
+        // Completed orders come after the damage, because a completed rebuild may delete other replicas.
         for done in beat.done.into_iter().take(REPORT_MAX) {
             self.order_done(cs, &done);
         }
@@ -244,19 +243,19 @@ impl NodeHandler<'_> {
         }))
     }
 
-    /// A block of a copy is bad. The copy is replaced, and stays in the set until another one is complete: another copy
-    /// may have other bad blocks, and then each is the source of what the other lacks. One that is being made stays,
-    /// too: what it was made of may be damaged since. Of one that has left the set it is remembered for its return.
-    fn copy_damaged(&mut self, cs: CsId, id: ChunkId, block: u32) {
+    /// Handles a bad block in a replica. The replica stays in the set until its replacement is complete, because
+    /// another one may have other bad blocks and need it as a source. A rebuilding replica stays too, as its source may
+    /// have been damaged since. For a stale one, the damage is remembered for its return.
+    fn replica_damaged(&mut self, cs: CsId, id: ChunkId, block: u32) {
         let Some((volume, index)) = chunks::place(self.tx, cs, id) else { return };
         let old = chunks::chunk(self.tx, volume, index).expect("the index by server names chunks that exist");
         let role = old.replica(cs).map(|replica| replica.role);
         let is_current = role == Some(ReplicaRole::Current);
-        let is_going = role.is_none() && !old.has_stale(cs);
-        if is_going || damaged::is_marked(&self.upkeep, &old, cs) {
+        let is_being_deleted = role.is_none() && !old.has_stale(cs);
+        if is_being_deleted || damaged::is_marked(&self.upkeep, &old, cs) {
             return self.damage().more_damaged(cs, volume, index, &old, block);
         }
-        // Another copy that cannot be reached is no source.
+        // Another replica that cannot be reached is no source.
         let others = old.currents().filter(|other| *other != cs);
         let last = is_current && !others.map(|other| repair::standing(self.fleet, other)).any(Standing::answers);
         let is_shard = stripes::health::is_decodable_without(self.tx, self.fleet, &self.upkeep, &old, cs);
@@ -273,10 +272,10 @@ impl NodeHandler<'_> {
         self.tx.event(if last { Severity::Error } else { Severity::Warning }, "MDS-5001", text);
         let mut new = old.clone();
         if planted!("damaged_copy_goes_first") && is_current && !last {
-            new.bump();
-            new.take_out(cs, !config::on_hold(self.tx));
+            new.bump_version();
+            new.remove_from_set(cs, !config::on_hold(self.tx));
         }
-        // What stays may come back into the set.
+        // A replica that is kept may return to the set.
         if new.replica(cs).is_some() || new.has_stale(cs) {
             self.damage().mark(&old, cs, block, false);
             removal::forget_surveys(self.tx, self.fleet, &self.upkeep, &old);
@@ -305,7 +304,7 @@ impl NodeHandler<'_> {
             let (volume, index) = crate::state::decode_record(&value);
             let old = chunks::chunk(self.tx, volume, index).expect("the index by server names chunks that exist");
             match reported.next_if(|report| report.chunk == id) {
-                Some(report) => self.report_copy(cs, report, (volume, index), &old),
+                Some(report) => self.report_replica(cs, report, (volume, index), &old),
                 None if id < floor => self.report_missing(cs, (volume, index), &old),
                 None => {}
             }
@@ -320,7 +319,7 @@ impl NodeHandler<'_> {
         Ok(MdsReply::Orders(orders::orders_for(self.tx, self.fleet, &self.upkeep, cs, ORDERS_MAX)))
     }
 
-    /// A copy we know nothing of: the chunk is gone, or the copy was replaced and forgotten.
+    /// Handles an unknown replica: its chunk was deleted, or it was replaced.
     pub(crate) fn report_orphan(&mut self, cs: CsId, report: &ChunkReport) {
         if report.chunk.0 >= self.tx.globals.next_chunk {
             let text = format!(
@@ -328,7 +327,7 @@ impl NodeHandler<'_> {
                  nothing is deleted",
                 report.chunk
             );
-            health_events::tell_of_copy(self.tx, Severity::Error, "MDS-5002", cs, text);
+            health_events::log_replica_failure(self.tx, Severity::Error, "MDS-5002", cs, text);
             return;
         }
         if config::on_hold(self.tx) {
@@ -344,7 +343,7 @@ impl NodeHandler<'_> {
         self.chunks().set_order(cs, report.chunk, standing, Some(order));
     }
 
-    pub(crate) fn report_copy(
+    pub(crate) fn report_replica(
         &mut self,
         cs: CsId,
         report: &ChunkReport,
@@ -352,39 +351,39 @@ impl NodeHandler<'_> {
         old: &Chunk,
     ) {
         let mut new = old.clone();
-        new.is_held_by(cs);
-        // A current copy below the version with which it joined lost something: it is stale, whatever we thought.
+        new.confirm_holder(cs);
+        // A current replica below the version at which it joined has lost writes, so it is stale.
         let lagging = old.replica(cs).is_some_and(|replica| {
             replica.role == cairn_wire::mds::ReplicaRole::Current && report.version < replica.since
         });
         if lagging && !old.is_last_current(cs) {
-            new.bump();
-            new.take_out(cs, false);
+            new.bump_version();
+            new.remove_from_set(cs, false);
             let text = format!("{cs} has {} at {} and should not be below {}", old.id, report.version, old.version);
-            health_events::tell_of_copy(self.tx, Severity::Warning, "MDS-5003", cs, text);
+            health_events::log_replica_failure(self.tx, Severity::Warning, "MDS-5003", cs, text);
         }
         if new != *old {
             self.chunks().change_chunk(place.0, place.1, old, &mut new);
         }
     }
 
-    /// A copy that should be there and is not.
+    /// A replica that should be there and is not.
     pub(crate) fn report_missing(&mut self, cs: CsId, place: (cairn_types::VolumeId, u64), old: &Chunk) {
         let mut new = old.clone();
         match old.replica(cs).map(|replica| replica.role) {
             None => new.stale.retain(|stale| stale.cs != cs),
             Some(cairn_wire::mds::ReplicaRole::Current) if old.holders.contains(&cs) && !old.is_last_current(cs) => {
-                new.bump();
-                new.take_out(cs, false);
+                new.bump_version();
+                new.remove_from_set(cs, false);
                 new.stale.retain(|stale| stale.cs != cs);
                 let text = format!("{cs} no longer has its replica of {}; it will be rebuilt", old.id);
-                health_events::tell_of_copy(self.tx, Severity::Warning, "MDS-5004", cs, text);
+                health_events::log_replica_failure(self.tx, Severity::Warning, "MDS-5004", cs, text);
             }
             Some(cairn_wire::mds::ReplicaRole::Current)
                 if old.holders.contains(&cs) && stripes::health::group_of(self.tx, place.0, old).is_some() =>
             {
                 // A shard has no other replica, but it can be decoded.
-                return self.copy_damaged(cs, old.id, 0);
+                return self.replica_damaged(cs, old.id, 0);
             }
             Some(_) => return,
         }
@@ -409,7 +408,7 @@ impl NodeHandler<'_> {
         self.server_state_changed(cs, was);
     }
 
-    /// Reports a change of state and looks at the chunks of the server again.
+    /// Reports a change of state and examines the chunks of the server again.
     pub(crate) fn server_state_changed(&mut self, cs: CsId, was: CsState) {
         let server = &self.fleet.servers[&cs];
         let is = server.state();
@@ -434,9 +433,9 @@ impl NodeHandler<'_> {
             CsState::Failed => (Severity::Error, format!("{cs} on {host} failed")),
             CsState::Dropped => (Severity::Info, format!("{cs} on {host} was removed")),
         };
-        // Only these two can follow each other without end.
+        // Only these two states can flap.
         let can_flap = matches!((was, is), (CsState::Active, CsState::Inactive) | (CsState::Inactive, CsState::Active));
-        let flapping = if can_flap { health_events::may_tell_presence(self.tx, cs, &mut text) } else { Some(false) };
+        let flapping = if can_flap { health_events::may_log_presence(self.tx, cs, &mut text) } else { Some(false) };
         if let Some(is_flapping) = flapping {
             let code = if is == CsState::Inactive && stopped { "MON-4013" } else { "MDS-4010" };
             self.tx.event_with_fact(severity, code, text, EventFact::CsState { cs, state: is, is_flapping });
@@ -463,15 +462,15 @@ pub(crate) fn slots<'a>(tx: &Tx, fleet: &'a Fleet) -> &'a [Slot] {
     fleet.slots.get_or_init(|| placement::slots(&fleet.servers, domains(fleet), tx.config("mds.alloc.fill_margin")))
 }
 
-/// Where the servers stand, in their order.
+/// The failure domains of the servers, in the order of their ids.
 pub(crate) fn domains(fleet: &Fleet) -> &[Domains] {
     fleet.domains.get_or_init(|| placement::domains(&fleet.servers))
 }
 
-/// What to do with a directory of a server that is known with another one.
-fn why_not_its_store(fleet: &Fleet, cs: CsId, lineage: &Lineage) -> String {
+/// The advice for a server that registers with a store other than its recorded one.
+fn explain_wrong_store(fleet: &Fleet, cs: CsId, lineage: &Lineage) -> String {
     let which = match (lineage.previous, chunks::disk(fleet, cs)) {
-        // Made by `cs replace`, which did not come to its end.
+        // An interrupted `cs replace` has created this store.
         (0, _) => {
             return format!(
                 "{cs} is registered with another store, and this one has never served: run the same `cairn \

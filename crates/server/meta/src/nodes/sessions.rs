@@ -7,7 +7,7 @@ use super::replies;
 use crate::command::{Answer, MetaEffect};
 use crate::handlers::SessionHandler;
 use crate::services;
-use crate::state::{Meta, short};
+use crate::state::{Meta, truncated};
 use crate::storage::keys;
 use crate::storage::record::{Session, SessionState};
 use crate::volume::leases;
@@ -23,10 +23,11 @@ pub(crate) fn session_clear_step() -> usize {
     limit!(512, 2)
 }
 
-/// Revoked sessions remembered: one that was cut off for long is to hear of it, too. The oldest are forgotten first.
+/// Revoked sessions that are remembered, so that a long-disconnected client learns why it ended. The oldest are dropped
+/// first.
 const REVOKED_MAX: usize = 4096;
 
-/// Bytes of answers remembered for a session, from which on its next calls have to wait. See [`replies::weight`].
+/// With this many bytes of cached replies, a session's further calls must wait. See [`replies::weight`].
 const REPLIES_BYTES_MAX: usize = 1 << 20;
 
 /// The sessions, which stay in memory.
@@ -67,14 +68,14 @@ impl Meta {
             session.replies = session.replies.split_off(&(acknowledged + 1));
             session.dirty = true;
         }
-        // The oldest call always has its turn, and what is acknowledged with it makes room for the others.
+        // The oldest call always runs, and its acknowledgement frees the cache for the others.
         let kept: usize = session.replies.values().map(|reply| replies::weight(reply, level)).sum();
         if kept > REPLIES_BYTES_MAX && call.sequence > session.acknowledged + 1 {
             return Err(MdsError::Unavailable("too many replies are not acknowledged yet".into()));
         }
         let answer = self.execute(client, Timestamp::from_nanos(call.wall_ns), call.request);
         if matches!(answer, Err(MdsError::Unavailable(_))) {
-            // Nothing was done, and it may be when the call comes again.
+            // Nothing was done, and a retry may succeed, so the reply is not cached.
             return answer;
         }
         let reply = replies::encode(&answer, self.level());
@@ -87,7 +88,7 @@ impl Meta {
         answer
     }
 
-    /// What a client hears whose session is not alive: whether it may begin another one by itself.
+    /// The error for a session that has ended. It tells the client whether it may open a new one.
     pub fn why_ended(&self, client: ClientId) -> MdsError {
         match self.tx.kv().get(&keys::one(keys::REVOKED, client.0)) {
             Some(_) => MdsError::SessionRevoked(client),
@@ -100,8 +101,8 @@ impl Meta {
         session_alive(&self.sessions, client)
     }
 
-    /// Every session whose term the leader watches: live ones expire when silent ([`crate::Command::SessionExpired`]);
-    /// ended ones (`false`) wait for [`crate::Command::LeasesFree`].
+    /// The sessions whose terms the leader watches, and whether each is live. A live one gets
+    /// [`crate::Command::SessionExpired`] if it does not renew. An ended one waits for [`crate::Command::LeasesFree`].
     pub fn sessions(&self) -> impl Iterator<Item = (ClientId, bool)> + '_ {
         self.sessions.iter().filter_map(|(client, session)| match session.state {
             SessionState::Live => Some((*client, true)),
@@ -133,8 +134,8 @@ impl SessionHandler<'_> {
                 let session = Session {
                     kind,
                     host,
-                    host_name: short(&host_name),
-                    purpose: short(&purpose),
+                    host_name: truncated(&host_name),
+                    purpose: truncated(&purpose),
                     nonce,
                     state: SessionState::Live,
                     acknowledged: 0,
@@ -158,7 +159,7 @@ impl SessionHandler<'_> {
         Ok(MdsReply::Done)
     }
 
-    /// Ends a live session, and says `how`; its leases stay until [`SessionHandler::session_free`].
+    /// Ends a live session, with `how` in the event. Its leases stay until [`SessionHandler::session_free`].
     pub(crate) fn session_end(&mut self, client: ClientId, how: &str) {
         let live = self.sessions.get(&client).filter(|session| session.state == SessionState::Live);
         let Some((host, purpose, leases)) =
@@ -205,7 +206,7 @@ impl SessionHandler<'_> {
         self.tx.put(&key, self.tx.globals.applied.to_be_bytes().to_vec());
     }
 
-    /// The term of an ended session has passed: its leases are void from now on, and cleared away step by step.
+    /// Expires the leases of an ended session whose term has passed. They are removed in steps.
     pub(crate) fn session_free(&mut self, client: ClientId) {
         if self.sessions.get(&client).is_some_and(|session| session.state == SessionState::Ended) {
             self.session_state(client, SessionState::Freeing);
@@ -223,7 +224,7 @@ impl SessionHandler<'_> {
         self.tx.digest(&client.0.to_le_bytes());
     }
 
-    /// Clears away at most `limit` leases, handles and ephemeral keys of a session whose leases are void, and the
+    /// Removes at most `limit` leases, handles and ephemeral keys of a session whose leases have expired, and the
     /// session itself when nothing is left. Returns how many.
     pub(crate) fn session_clear(&mut self, client: ClientId, limit: usize) -> usize {
         let prefix = keys::one(keys::LEASE, client.0);
@@ -232,8 +233,8 @@ impl SessionHandler<'_> {
             self.tx.delete(key);
             let volume = VolumeId(keys::number(key, 9));
             if let Ok(mut inode) = self.tx.inode(InodeId(volume.0)) {
-                // Another session may have taken the void lease over already; then there is nothing to clear.
-                if leases::lease_settle(self.sessions, &mut inode.lease) {
+                // Another session may have taken the expired lease over already; then there is nothing to clear.
+                if leases::drop_expired_holders(self.sessions, &mut inode.lease) {
                     self.tx.put_inode(InodeId(volume.0), &inode);
                 }
                 if inode.lease.unclean && inode.lease.is_free() && inode.chunks > 0 {

@@ -1,6 +1,6 @@
 //! At which revision of the topology each chunk server changed last, so that clients can fetch only the changes.
 //!
-//! It is of this process only. A state that was just opened takes all servers for changed.
+//! This is not replicated. After a restart, all servers count as changed.
 
 use crate::redundancy::probation::Probation;
 use crate::storage::record::Server;
@@ -19,7 +19,7 @@ pub(crate) struct TopologyChanges {
 }
 
 impl TopologyChanges {
-    /// Follows every command.
+    /// Records which servers have changed. It runs after every command.
     pub fn note(&mut self, revision: u64, servers: &BTreeMap<CsId, Server>, probation: &Probation) {
         if std::mem::replace(&mut self.revision, revision) == revision && self.servers.len() == servers.len() {
             return;
@@ -33,7 +33,8 @@ impl TopologyChanges {
         }
     }
 
-    /// The servers that may have changed after a revision. One that this state has not reached is of another past.
+    /// The servers that may have changed after a revision. A revision from the future predates a recovery, and gets
+    /// all.
     pub fn since(&self, revision: u64) -> impl Iterator<Item = CsId> {
         let is_foreign = revision == 0 || revision > self.revision;
         self.servers.iter().filter(move |(_, (_, changed))| is_foreign || *changed > revision).map(|(cs, _)| *cs)

@@ -25,7 +25,8 @@ pub(super) fn run(meta: &mut Meta, client: ClientId, now: Timestamp, step: Step)
             }
             let lease = kind == InodeKind::File;
             let request = MdsRequest::Create { parent, name: name.clone(), kind, mode, uid, gid, rdev: 0, lease };
-            mds_health::refuse_without_room(&meta.tx, &meta.sessions, &meta.unhealthy, &request).map_or(Ok(()), Err)?;
+            mds_health::refuse_without_space(&meta.tx, &meta.sessions, &meta.unhealthy, &request)
+                .map_or(Ok(()), Err)?;
             flags::refuse_if_protected(&meta.tx, &request)?;
             crate::directory_quotas::note_deferred_create(&mut meta.tx, client, parent);
             let new = NewInode { kind, mode, uid, gid, rdev: 0, text: Vec::new() };

@@ -21,7 +21,7 @@ use std::collections::BTreeSet;
 
 /// A chunk server counts as having space for packs below this utilization, in percent.
 const USED_PERCENT_MAX: u64 = 80;
-/// And the quota while so many bytes of it are left.
+/// The capacity quota allows packs while this many bytes of it are left.
 const QUOTA_LEFT_MIN: u64 = 64 << 20;
 
 /// The class in which a file, or the new files of a directory, are to be stored.
@@ -73,7 +73,7 @@ fn node(tx: &Tx, sessions: &Sessions, id: InodeId, inode: &Inode) -> Node {
             .and_then(|(_, head)| layers::data_inode(tx, sessions, head.data).lease.exclusive)
     };
     let is_covered = content != Content::Leased || inode.lease.exclusive.or_else(head).is_none();
-    // With that, no client defers the removal of a root, which would fail.
+    // The flag keeps clients from deferring the removal of a root of snapshots, which would fail.
     let has_xattrs = inode.xattr_bytes > 0 || tx.snapshots.has_snapshots(id);
     Node { attr: inode.attr(id), parent: inode.parent, content, has_xattrs, is_covered }
 }

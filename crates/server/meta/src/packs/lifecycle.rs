@@ -1,4 +1,4 @@
-//! What becomes of a pack: it gets a writer, waits for the next one, is sealed, compacted or freed.
+//! The life cycle of a pack: it gets a writer, waits for the next one, and is sealed, compacted or freed.
 
 use super::describe::class_of;
 use super::{Pack, change_sums, name, pack, pointer, put_pack, reply};
@@ -23,7 +23,7 @@ use cairn_wire::mds::{InodeKind, LeaseMode, MdsError, SessionKind};
 
 /// A pack is compacted when at least this percentage of it is garbage.
 const GARBAGE_PERCENT: u64 = 15;
-/// Packs with space that are looked at for a new writer.
+/// Packs with space that are examined for a new writer.
 const SPARES_MAX: usize = 16;
 
 /// Less garbage than this is not worth a job, in bytes.
@@ -87,7 +87,7 @@ impl PackHandler<'_> {
         reply(SmallFileReply::Pack { pack: id, epoch, end: row.end, size: inode.size })
     }
 
-    /// Has a packed file moved to another pack if its class is not that of its own.
+    /// Schedules the move of a packed file whose storage class differs from that of its pack.
     pub(crate) fn follow_class(&mut self, file: InodeId) {
         let Some(id) = pointer(self.tx, file).map(|pointer| pointer.pack) else { return };
         let mut row = pack(self.tx, id).expect("P3: a pointer leads into a pack");

@@ -53,15 +53,15 @@ pub(crate) struct Pack {
     pub is_mixed: bool,
     /// It may have records from `end` on that a recovery has yet to find.
     pub is_unindexed: bool,
-    /// Its last compaction.
+    /// The id of its last compaction job.
     pub job: Option<u64>,
 }
 
-/// What is kept of all packs together.
+/// Totals over all packs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct PackSums {
     pub packs: u64,
-    /// When the metadata were last recovered, in nanoseconds since 1970.
+    /// When the metadata were last recovered.
     pub recovered_ns: Timestamp,
     /// The directory for files that the recovery did not know.
     pub recovered_into: Option<InodeId>,

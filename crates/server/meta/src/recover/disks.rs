@@ -1,6 +1,6 @@
-//! Which store is the one a chunk server has now, where others were its own before: `cs replace` gives it one disk
-//! after the other. The metadata servers number them, and each store keeps the number it was told ([`Listing::disk`]),
-//! and beside it those of all others that were replaced ([`Listing::disks`]).
+//! Finds the current store of a chunk server whose disk was replaced with `cs replace`. The metadata servers number the
+//! disks. Each store keeps its own number ([`Listing::disk`]) and those of all other replaced disks
+//! ([`Listing::disks`]).
 
 use super::{Listing, NO_STORE, Problem, RecoverError, Recovery};
 use crate::nodes::removal;
@@ -15,12 +15,12 @@ impl Recovery<'_> {
         self.meta.fleet.servers.iter().find(|(_, server)| server.store == store).map(|(cs, _)| *cs)
     }
 
-    /// Places of the listings that do not count: stores of removed servers, and all but the last disk of each server.
+    /// The indexes of the listings to exclude: stores of removed servers, and all but the last disk of each server.
     ///
-    /// A store that never served comes before every other: it may have been made while all data were still on the disk
-    /// that it was to replace.
+    /// A store that never served ranks lowest. It may have been created while all data was still on the disk that it
+    /// was to replace.
     pub(super) fn left_out(&mut self, listings: &[Listing]) -> Result<BTreeSet<usize>, RecoverError> {
-        let told = told_disks(listings);
+        let told = reported_disks(listings);
         let mut disks: BTreeMap<CsId, Vec<(Option<u32>, usize)>> = BTreeMap::new();
         for (at, listing) in listings.iter().enumerate() {
             let known = self.server_with(listing.store);
@@ -57,8 +57,7 @@ impl Recovery<'_> {
         Ok(left_out)
     }
 
-    /// Servers got disks after the old state was written: what it says of those before is over, and none of them is
-    /// taken for the last one.
+    /// Records the disks that were replaced after the backup, so that no earlier store passes for the current one.
     fn learn_disks(&mut self, told: BTreeMap<CsId, u32>) {
         for (cs, disk) in told {
             if disk <= chunks::disk(&self.meta.fleet, cs) {
@@ -75,25 +74,25 @@ impl Recovery<'_> {
         }
     }
 
-    /// A server has a store that the old state does not know: what that says of the one before is over.
+    /// Forgets the previous store of a server whose new store the old state does not know.
     pub(super) fn forget_disk_before(&mut self, cs: CsId, listing: &Listing) {
         let before = self.meta.fleet.servers.remove(&cs);
-        // One without an id never was of the cluster, and replaces nothing.
+        // A store without an id never joined the cluster, and replaces nothing.
         if listing.disk.is_some() || listing.cs.is_none() {
             return;
         }
         let next = removal::next_disk(&self.meta.tx, &self.meta.fleet, cs);
         self.meta.nodes().set_disk(cs, next);
         if before.as_ref().is_none_or(|before| !before.dropped) {
-            // Nobody can tell whether the cluster ever took the new one: the data may still be on the other alone.
+            // It is unknown whether the cluster ever used the new store, so the data may be only on the old one.
             let repository = before.map(|before| before.repository).unwrap_or_default();
             self.report.problems.push(Problem::ServerNotGiven { server: cs, repository });
         }
     }
 }
 
-/// The highest number that any server knows of the disks of each.
-fn told_disks(listings: &[Listing]) -> BTreeMap<CsId, u32> {
+/// For each server, the highest disk number in any listing.
+fn reported_disks(listings: &[Listing]) -> BTreeMap<CsId, u32> {
     let mut told: BTreeMap<CsId, u32> = BTreeMap::new();
     for (cs, disk) in listings.iter().flat_map(|listing| &listing.disks) {
         let highest = told.entry(*cs).or_default();

@@ -1,11 +1,11 @@
-//! Chunks that had been freed before an old state was written, while a server with copies of them was away. Ids rise,
-//! so they are those below its next id that it does not have at their place.
+//! Recognizes replicas of chunks that were freed before the backup, while their server was down. Their ids are below
+//! the old state's next id, but are not in its chunk maps.
 //!
-//! A state that was itself recovered cannot tell this of every chunk: some may be in use on servers that the recovery
-//! was not given. It keeps which ids these can have ([`keys::UNSEEN`]).
+//! That test fails for a state that was itself recovered, because chunks may be in use on servers that its recovery was
+//! not given. Such a state keeps their possible ids in [`keys::UNSEEN`].
 //!
-//! Nor can a state from before a recovery tell it of what that brought back, and what was written since. Their copies
-//! do: each recovery goes on with one version for all chunks, above all there were, and keeps it ([`keys::RECOVERED`]).
+//! It also fails for a backup that predates a recovery, which may have revived chunks. Their versions show that: each
+//! recovery gives all chunks one new version, and keeps it in [`keys::RECOVERED`].
 
 use super::{Claims, Listing, NO_STORE, Place, Problem, Recovery, Seen, version_after};
 use crate::state::{Meta, decode_record};
@@ -15,22 +15,22 @@ use crate::tx::Tx;
 use cairn_types::{ChunkId, ChunkVersion, CsId};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// What an old state can tell of chunks, also of those that it does not have.
+/// What the old state knows of the history of chunks.
 pub(super) struct Past {
     /// The first id that it had not given out.
     next_chunk: ChunkId,
-    /// The version with which all chunks went on when it was recovered itself; zero when it never was.
+    /// The version that its own recovery gave all chunks, or zero if it had none.
     recovered: ChunkVersion,
     /// The highest version of its chunks.
     highest: ChunkVersion,
-    /// Blocks that copies had lost.
+    /// Blocks that replicas had lost.
     damaged: BTreeMap<(ChunkId, CsId), u32>,
-    /// Ids of chunks that may be in use though it does not have them: the first one, and that behind the last.
+    /// The ranges of chunk ids that may be in use without its knowledge, from the start to the exclusive end.
     unseen: BTreeMap<u64, u64>,
-    /// Servers whose copies it knew.
-    judged: BTreeSet<CsId>,
+    /// Servers whose replicas it knew.
+    known_servers: BTreeSet<CsId>,
     /// Servers that are given with a store it does not know.
-    strangers: BTreeSet<CsId>,
+    with_unknown_store: BTreeSet<CsId>,
 }
 
 impl Past {
@@ -40,36 +40,36 @@ impl Past {
         let versions = chunks.iter().map(|(_, chunk)| decode_record::<Chunk>(chunk).version);
         let block_of =
             |copy: &(ChunkId, CsId)| Some((*copy, old.tx.record::<Damage>(&keys::damaged(copy.1, copy.0))?.block));
-        let judged = old.fleet.servers.iter().filter(|(_, server)| !server.dropped && server.store != NO_STORE);
+        let known_servers = old.fleet.servers.iter().filter(|(_, server)| !server.dropped && server.store != NO_STORE);
         Self {
             next_chunk: ChunkId(old.tx.globals.next_chunk),
             recovered: old.tx.record(&[keys::RECOVERED]).unwrap_or_default(),
             highest: versions.max().unwrap_or_default(),
             damaged: old.upkeep.damaged.iter().filter_map(block_of).collect(),
             unseen: unseen.iter().map(|(key, end)| (keys::number(key, 1), decode_record(end))).collect(),
-            judged: judged.map(|(cs, _)| *cs).collect(),
-            strangers: BTreeSet::new(),
+            known_servers: known_servers.map(|(cs, _)| *cs).collect(),
+            with_unknown_store: BTreeSet::new(),
         }
     }
 
-    /// The version with which all chunks go on after this recovery.
+    /// The version that this recovery gives all chunks.
     pub(super) fn next_version(&self, listings: &[Listing]) -> ChunkVersion {
         let copies = listings.iter().flat_map(|listing| &listing.copies);
         let found = copies.flat_map(|copy| [copy.version, copy.set_version]);
         version_after(found.fold(self.recovered.max(self.highest), ChunkVersion::max))
     }
 
-    /// A block that a copy had lost.
+    /// A block that a replica had lost.
     pub(super) fn damaged(&self, chunk: ChunkId, cs: CsId) -> Option<u32> {
         self.damaged.get(&(chunk, cs)).copied()
     }
 
-    pub(super) fn is_stranger(&self, cs: CsId) -> bool {
-        self.strangers.contains(&cs)
+    pub(super) fn has_unknown_store(&self, cs: CsId) -> bool {
+        self.with_unknown_store.contains(&cs)
     }
 
-    pub(super) fn add_stranger(&mut self, cs: CsId) {
-        self.strangers.insert(cs);
+    pub(super) fn note_unknown_store(&mut self, cs: CsId) {
+        self.with_unknown_store.insert(cs);
     }
 
     fn is_unseen(&self, chunk: ChunkId) -> bool {
@@ -85,16 +85,16 @@ impl Past {
 
     /// True when a chunk that the old state does not have at its place had been freed.
     fn has_freed(&self, chunk: ChunkId, seen: &[Seen<'_>]) -> bool {
-        let is_of_strangers = seen.iter().all(|(cs, _)| self.is_stranger(*cs));
+        let is_of_strangers = seen.iter().all(|(cs, _)| self.has_unknown_store(*cs));
         chunk < self.next_chunk && !(is_of_strangers && self.is_unseen(chunk))
     }
 
-    /// When a chunk of the old state was last in use, as an id that others are compared with. What was served then
-    /// gives way only to what was allocated later: it may have been written while a higher id was out of sight.
+    /// The id by which a chunk of the old state ranks against others at its position. Only a later allocation
+    /// supersedes it, since it may have been written while a chunk with a higher id was unseen.
     pub(super) fn last_use(&self, old: &Chunk, claims: &Claims<'_>) -> ChunkId {
         let seen = claims.get(&old.id).map_or(&[][..], Vec::as_slice);
         let is_incomplete = |cs: CsId| seen.iter().any(|(other, copy)| *other == cs && !copy.whole);
-        if old.currents().any(|cs| self.judged.contains(&cs) && !is_incomplete(cs)) {
+        if old.currents().any(|cs| self.known_servers.contains(&cs) && !is_incomplete(cs)) {
             old.id.max(ChunkId(self.next_chunk.0.saturating_sub(1)))
         } else {
             old.id
@@ -102,13 +102,13 @@ impl Past {
     }
 }
 
-/// True when the metadata were ever made anew: the cluster may have chunk servers that they do not know.
+/// True if the metadata were ever recovered. The cluster may then have chunk servers that they do not know.
 pub(crate) fn was_recovered(tx: &Tx) -> bool {
     !tx.kv().scan_table(keys::UNSEEN, 1).is_empty()
 }
 
 impl Recovery<'_> {
-    /// Takes out copies of freed chunks, and notes which chunks the new state cannot know in its turn.
+    /// Excludes the replicas of freed chunks, and notes which ids the new state cannot account for.
     pub(super) fn leave_out_freed(&mut self, old: &BTreeMap<Place, Chunk>, places: &mut BTreeMap<Place, Claims<'_>>) {
         let recovered_since = is_recovered_since(old, places);
         let later = version_after(self.past.recovered);

@@ -1,5 +1,5 @@
-//! Chunks of the old state of which no server that was given has a copy. They were dropped since, or all their copies
-//! went to a server that nobody here knows: both leave no trace. So the operator is asked, by name.
+//! Chunks of the old state that no given server has. They were deleted since, or moved to an unknown server. The two
+//! cases look the same, so the report names their files for the operator to confirm.
 
 use super::{EPOCH_MARGIN, Place, Problem, Recovery};
 use crate::directory_snapshots;
@@ -41,7 +41,7 @@ impl Recovery<'_> {
             return;
         }
         self.report.problems.push(Problem::GoneSinceBackup { volume, index, chunk: chunk.id });
-        // Chunks are made ahead of writes: behind the end there was nothing to lose.
+        // Chunks are allocated ahead of writes, so one past the end had no data.
         let is_inside = inode.is_some_and(|inode| index.saturating_mul(inode.policy.chunk_size()) < inode.size);
         if is_inside || layers::role(&self.meta.tx, volume).is_some() {
             *self.gone.entry(volume).or_default() += 1;
@@ -75,8 +75,8 @@ impl Recovery<'_> {
         both.is_some_and(|(old, new)| new.lease.epoch.0 > old.lease.epoch.0 + EPOCH_MARGIN)
     }
 
-    /// Tells to which files and block volumes they belong. What has no name goes in any case.
-    pub(super) fn tell_gone(&mut self) {
+    /// Reports the files and block volumes that have lost chunks. Unlinked ones are deleted anyway.
+    pub(super) fn report_gone(&mut self) {
         if self.gone.is_empty() {
             return;
         }
@@ -93,7 +93,7 @@ impl Recovery<'_> {
         }
     }
 
-    pub(super) fn tell_of_lost_packs(&mut self) {
+    pub(super) fn report_lost_packs(&mut self) {
         let pack = |problem: &Problem| match *problem {
             Problem::Lost { volume, .. } | Problem::Outdated { volume, .. } | Problem::Waits { volume, .. } => {
                 Some(volume)
@@ -133,7 +133,7 @@ impl Recovery<'_> {
     }
 }
 
-/// The path of a file. Directories are taken once: a damaged state may have them in a circle.
+/// The path of a file. Each directory is visited once, because a damaged state may have a cycle.
 fn path(names: &Names, file: InodeId) -> String {
     let mut path = String::new();
     let mut at = file;

@@ -142,11 +142,11 @@ impl Recovery<'_> {
             self.meta.layers().change_extras(volume, |extras| (extras.head, extras.cut) = (None, None));
         }
         self.install(layers, &old, &plain);
-        self.excuse_first_layers(&plain);
+        self.withdraw_loss_of_first_layers(&plain);
         self.note_lost_heads(&old, &plain);
         self.find_incomplete(&old);
         self.sort_missing_snapshots(&old);
-        self.excuse_unused_data();
+        self.withdraw_loss_of_unused_data();
         self.cuts = self.first_cuts(&old);
         // A saved inode that has a head was preserved after the old state.
         for volume in self.heads.keys() {

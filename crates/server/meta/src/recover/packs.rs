@@ -1,6 +1,6 @@
 //! Packs. A recovery keeps them all, and clients find the files in them afterwards: see [`crate::packs`].
 
-use super::{Claims, Place, Problem, Recovery, usual_copies};
+use super::{Claims, Place, Problem, Recovery, usual_replica_count};
 use crate::layers;
 use crate::packs::{self, Pack};
 use crate::storage::keys;
@@ -18,7 +18,7 @@ pub struct FoundRecord {
     /// When its content was first packed.
     pub stamp_ns: Timestamp,
     pub pack: VolumeId,
-    /// Of its header, in bytes.
+    /// The byte offset of the record's header in the pack.
     pub offset: u32,
 }
 
@@ -41,7 +41,7 @@ impl Recovery<'_> {
             let root = self.meta.tx.inode(InodeId::ROOT).expect("a state has its root").policy;
             let Policy { mut replicas, mut minimum, domain, mut tier, .. } = root;
             if let Some(claims) = places.get(&(id, 0)).filter(|claims| !claims.is_empty()) {
-                replicas = usual_copies(&[(&0, claims)]);
+                replicas = usual_replica_count(&[(&0, claims)]);
                 minimum = Redundancy::derived_minimum(replicas);
                 let servers = claims.values().flatten().filter_map(|(cs, _)| self.meta.fleet.servers.get(cs));
                 tier = servers.map(|server| server.tier).min().unwrap_or(tier);

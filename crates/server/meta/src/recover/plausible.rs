@@ -1,6 +1,5 @@
-//! How far listings are believed: what is in them becomes ids, versions and sizes of the new state, which go on from
-//! the highest. Numbers that no cluster reaches are of a damaged store or a forged file, and so is a second copy of a
-//! chunk in one store; they are left out, and told.
+//! Validates listings, whose ids, versions and sizes seed the counters of the new state. Impossible numbers and
+//! duplicate replicas come from a damaged store or a forged file. They are excluded and reported.
 
 use super::{Listing, Problem, VERSION_STEP};
 use crate::namespace::inodes::SIZE_MAX;
@@ -10,16 +9,16 @@ use std::collections::BTreeSet;
 
 /// Ids and epochs stay below this: counting one at each nanosecond takes a century.
 const NUMBER_MAX: u64 = 1 << 62;
-/// Versions stay below this. Stores keep 24 bits of them, and this recovery goes on above the highest.
+/// Versions stay below this. Stores keep 24 bits of them, and this recovery continues above the highest.
 const VERSION_MAX: u64 = (1 << 24) - 4 * VERSION_STEP;
 /// Ids of chunk servers stay below this.
 const CS_MAX: u32 = 1 << 31;
-/// Disks are numbered by the second of their replacement: this one is in 2097.
+/// A disk's number is the Unix time of its replacement. This one is in 2097.
 const DISK_MAX: u32 = 0xf000_0000;
 /// No store is larger, and sums over all of them stay within their type.
 const STORE_BYTES_MAX: u64 = 1 << 50;
 
-/// The listings without what no cluster can have, and what to say about it.
+/// The listings without their impossible records, and a problem for each listing that had some.
 pub(super) fn plausible(listings: &[Listing]) -> (Cow<'_, [Listing]>, Vec<Problem>) {
     let cleaned: Vec<(Listing, u64)> = if listings.iter().any(|listing| !is_plausible(listing)) {
         listings.iter().map(clean).collect()

@@ -36,15 +36,16 @@ impl Recovery<'_> {
         heads(old).map(|(_, head)| head.volume).filter(is_merged).collect()
     }
 
-    /// Takes back the loss of the header of a volume that is plain again, and that of a first layer that was rewritten.
-    pub(super) fn excuse_first_layers(&mut self, plain: &BTreeSet<VolumeId>) {
+    /// Withdraws the reported loss of the header of a volume that is plain again, and of a first layer that was
+    /// rewritten.
+    pub(super) fn withdraw_loss_of_first_layers(&mut self, plain: &BTreeSet<VolumeId>) {
         let is_rewritten = |(volume, top): (&VolumeId, &LayerId)| {
             let has_root = layers::ancestry(&self.meta.tx, *top).any(|(_, layer)| layer.parent.is_none());
             (has_root && layers::role(&self.meta.tx, *volume).is_none()).then_some(*volume)
         };
         let mut excused: BTreeSet<VolumeId> = self.heads.iter().filter_map(is_rewritten).collect();
         excused.extend(plain.iter().filter(|volume| self.gone.get(volume) == Some(&1)));
-        self.excuse(&excused);
+        self.withdraw_loss(&excused);
     }
 
     /// A head whose chunks are all gone has left no layer, and its volume would read older data or zeros.
@@ -84,12 +85,12 @@ impl Recovery<'_> {
     }
 
     /// Nothing reads a data volume without a use. If a volume or a snapshot lacks it, that is reported by its name.
-    pub(super) fn excuse_unused_data(&mut self) {
+    pub(super) fn withdraw_loss_of_unused_data(&mut self) {
         let unused = self.inodes.iter().filter(|(_, inode)| inode.is_hidden() && inode.nlink == 0);
-        self.excuse(&unused.map(|(id, _)| VolumeId(id.0)).collect());
+        self.withdraw_loss(&unused.map(|(id, _)| VolumeId(id.0)).collect());
     }
 
-    pub(super) fn excuse(&mut self, volumes: &BTreeSet<VolumeId>) {
+    pub(super) fn withdraw_loss(&mut self, volumes: &BTreeSet<VolumeId>) {
         self.gone.retain(|volume, _| !volumes.contains(volume));
         let is_excused =
             |problem: &Problem| matches!(problem, Problem::GoneSinceBackup { volume, .. } if volumes.contains(volume));

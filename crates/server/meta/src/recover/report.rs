@@ -1,4 +1,4 @@
-//! What goes into a recovery and what it says of itself.
+//! The inputs of a recovery, and its report.
 
 use cairn_types::text::escape;
 use cairn_types::{
@@ -11,61 +11,58 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::net::SocketAddr;
 
-/// One copy of a chunk that a chunk server holds.
+/// One replica of a chunk that a chunk server holds.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FoundCopy {
     pub chunk: ChunkId,
     pub volume: VolumeId,
-    /// Its place in the volume.
+    /// The index of the chunk in its volume.
     pub index: u64,
-    /// Version of the copy.
     pub version: ChunkVersion,
-    /// Blocks it spans.
+    /// The size of the chunk, in blocks.
     pub block_count: u32,
     /// Blocks that hold data.
     pub mapped_blocks: u32,
-    /// One past the last block that holds data; known where no copy of its volume on the server holds data at a higher
-    /// index.
+    /// One past the last block that holds data; known where no replica of its volume on the server holds data at a
+    /// higher index.
     pub end_block: Option<u32>,
     /// Complete at its version; false while it was being rebuilt.
     pub whole: bool,
-    /// The version of the chunk with these replicas.
+    /// The chunk version to which `replicas` belongs.
     pub set_version: ChunkVersion,
-    /// The replica set as its server was told last, with a version to adopt or a copy to make; empty when it never was.
+    /// The replica set in the last raise or rebuild order that its server got. It is empty without one.
     pub replicas: Vec<Replica>,
-    /// The first block that no source could give when this copy was made; there may be others.
+    /// The first block that no source could give when this replica was made; there may be others.
     pub lost: Option<u32>,
 }
 
-/// All that one chunk server knows.
+/// The contents of one chunk server's store.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Listing {
-    /// The cluster it belongs to.
     pub cluster: ClusterId,
     /// Its id; none when it never registered.
     pub cs: Option<CsId>,
     /// Uuid of its store.
     pub store: [u8; 16],
-    /// Number of that disk among those the server had, as the cluster told it last; none when it never served.
+    /// The disk number that the cluster last assigned to this store; none if it never served.
     pub disk: Option<u32>,
-    /// Identity of its host.
     pub host: HostId,
     pub tier: u8,
     pub repository: String,
     /// Bytes it can store.
     pub capacity: u64,
-    /// Bytes taken.
+    /// Bytes that are in use.
     pub used: u64,
     /// Highest epoch seen of each volume: fenced, settled or in the tail.
     pub epochs: Vec<(VolumeId, Epoch)>,
     pub copies: Vec<FoundCopy>,
-    /// Other chunk servers that its copies mention.
+    /// Other chunk servers that its replicas mention.
     pub mentioned: Vec<CsId>,
-    /// Numbers of the disks of chunk servers that had theirs replaced, as the cluster told it last.
+    /// The last known disk numbers of the chunk servers whose disks were replaced.
     pub disks: Vec<(CsId, u32)>,
 }
 
-/// What the operator wants.
+/// The operator's choices for a recovery.
 #[derive(Clone, Debug)]
 pub struct Options {
     /// Name of the cluster.
@@ -73,7 +70,7 @@ pub struct Options {
     /// Where the first metadata server will listen.
     pub addr: SocketAddr,
     pub repository: String,
-    /// Redundancy of volumes of which nothing else is known; else as many copies as were found.
+    /// Redundancy of volumes of which nothing else is known; else as many replicas as were found.
     pub redundancy: Option<Redundancy>,
     /// Volumes of unknown kind that become block volumes; all others become files.
     pub block_volumes: BTreeSet<VolumeId>,
@@ -83,48 +80,34 @@ pub struct Options {
     pub removed: BTreeSet<CsId>,
     /// The records that were found in packs.
     pub records: Vec<super::FoundRecord>,
-    /// The time now.
+    /// The time of the recovery.
     pub wall_ns: Timestamp,
 }
 
 /// Why nothing can be recovered.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RecoverError {
-    /// No chunk server was given.
     #[error("no chunk server was given: name the directory of each, or the file that `cairn cs scan` wrote for it")]
     NoServers,
     /// The backup is of a later release.
     #[error("the backup is from release {0}, and this release is older: recover with the release that ran the cluster")]
     LaterRelease(Level),
-    /// The state in the backup is none that a metadata server had.
+    /// The state in the backup is inconsistent.
     #[error("the backup is inconsistent ({why}): use an earlier one, or recover without a backup")]
     Contradiction { why: String },
     /// Servers of different clusters.
     #[error("{one} and {other} belong to different clusters")]
-    TwoClusters {
-        one: String,
-        /// Another.
-        other: String,
-    },
-    /// One server twice, or a copy of one.
+    TwoClusters { one: String, other: String },
+    /// One server was given twice, or with a copy of its directory.
     #[error(
         "{one} and {other} are the same chunk server (or one is a copy of the other); give the one that served last"
     )]
-    Twice {
-        one: String,
-        /// Another.
-        other: String,
-    },
+    Twice { one: String, other: String },
     /// Two stores claim one id, and neither is known to be the later one.
     #[error(
         "{one} and {other} both claim to be {cs}, and it is unknown which is newer; give only the one that served last"
     )]
-    TwoStores {
-        cs: CsId,
-        one: String,
-        /// Another.
-        other: String,
-    },
+    TwoStores { cs: CsId, one: String, other: String },
     /// The backup is of another cluster.
     #[error("the backup belongs to cluster {backup}, the chunk servers to {servers}")]
     OtherBackup {
@@ -135,7 +118,7 @@ pub enum RecoverError {
     },
 }
 
-/// How a volume came back.
+/// A volume that the recovery has given a name.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct RecoveredVolume {
     pub volume: VolumeId,
@@ -143,83 +126,54 @@ pub struct RecoveredVolume {
     pub name: String,
     /// A block volume rather than a file.
     pub block_volume: bool,
-    /// The copies it is kept in from now on.
     pub redundancy: Redundancy,
     /// Its size in bytes.
     pub size: u64,
     pub chunks: u64,
 }
 
-/// Something an operator should look at.
+/// Something an operator should look at. `index` is the index of a chunk in its volume.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 pub enum Problem {
-    /// No complete copy of a chunk was found: what it held cannot be read.
+    /// No complete replica of a chunk was found: what it held cannot be read.
     Lost {
         volume: VolumeId,
-        /// Place in it.
         index: u64,
         chunk: ChunkId,
-        /// Where incomplete copies are.
+        /// Where incomplete replicas are.
         servers: Vec<CsId>,
     },
-    /// No complete copy of the latest version of a chunk was found: an older one is served, and writes may be missing.
+    /// No complete replica of the latest version of a chunk was found: an older one is served, and writes may be
+    /// missing.
     Outdated {
         volume: VolumeId,
-        /// Place in it.
         index: u64,
         chunk: ChunkId,
-        /// Where the older copies are.
+        /// Where the older replicas are.
         servers: Vec<CsId>,
     },
-    /// The complete copies of a chunk are on servers that were not given: it waits for them.
-    Waits {
-        volume: VolumeId,
-        /// Place in it.
-        index: u64,
-        chunk: ChunkId,
-        servers: Vec<CsId>,
-    },
-    /// Fewer complete copies than writes need.
-    BelowMinimum {
-        volume: VolumeId,
-        /// Place in it.
-        index: u64,
-        chunk: ChunkId,
-        /// Complete copies.
-        found: usize,
-        /// Needed.
-        minimum: usize,
-    },
-    /// A chunk of the backup of which no server has a copy; it reads as zeros. See [`Report::gone`].
-    GoneSinceBackup {
-        volume: VolumeId,
-        /// Place in it.
-        index: u64,
-        chunk: ChunkId,
-    },
-    /// Two chunks claim one place: the one in use last is used, the other is kept and not reachable.
+    /// The complete replicas of a chunk are on servers that were not given: it waits for them.
+    Waits { volume: VolumeId, index: u64, chunk: ChunkId, servers: Vec<CsId> },
+    /// Fewer complete replicas than writes need.
+    BelowMinimum { volume: VolumeId, index: u64, chunk: ChunkId, found: usize, minimum: usize },
+    /// A chunk of the backup of which no server has a replica; it reads as zeros. See [`Report::gone`].
+    GoneSinceBackup { volume: VolumeId, index: u64, chunk: ChunkId },
+    /// Two chunks claim one position. The later one is used, and the other is kept but not reachable.
     Superseded {
         volume: VolumeId,
-        /// Place in it.
         index: u64,
-        /// The other chunk.
+        /// The chunk that is not used.
         chunk: ChunkId,
         servers: Vec<CsId>,
     },
-    /// Of a chunk there are only copies that were begun and are empty, and a server they were to be made of has none.
-    Empty {
-        volume: VolumeId,
-        /// Place in it.
-        index: u64,
-        chunk: ChunkId,
-    },
-    /// A chunk that had been trimmed, cut off or deleted before the backup: its copies are kept and not reachable.
+    /// All replicas of a chunk are empty rebuilds, and one of their sources has none.
+    Empty { volume: VolumeId, index: u64, chunk: ChunkId },
+    /// A chunk that was discarded, truncated or deleted before the backup. Its replicas are kept but not reachable.
     Freed {
         volume: VolumeId,
-        /// Place in it.
         index: u64,
         chunk: ChunkId,
-        /// Where copies are left.
+        /// Where replicas are left.
         servers: Vec<CsId>,
     },
     /// A volume has more data than the backup says: it grew; its size is now a multiple of a block.
@@ -227,16 +181,16 @@ pub enum Problem {
         volume: VolumeId,
         /// Size in the backup.
         before: u64,
-        /// Size now.
+        /// Size after the recovery.
         now: u64,
     },
-    /// Copies that fit nothing, kept and not reachable.
+    /// Replicas that fit no volume. They are kept but not reachable.
     Odd {
         /// The volume they say they belong to.
         volume: VolumeId,
         chunk: ChunkId,
         server: CsId,
-        /// A complete copy: it may be the data of something.
+        /// One of them is complete, so it may hold real data.
         whole: bool,
     },
     /// Records of a listing that no cluster can have: its store or file is damaged.
@@ -252,9 +206,9 @@ pub enum Problem {
         /// Its directory, where that is known.
         repository: String,
     },
-    /// A chunk server that the backup knows as removed: its copies were left out.
+    /// A chunk server that the backup knows as removed: its replicas were left out.
     ServerRemoved { server: CsId },
-    /// A store that is not the last disk of its chunk server, as that was replaced: its copies were left out.
+    /// A store that is not the last disk of its chunk server, as that was replaced: its replicas were left out.
     DiskNotInUse { server: CsId, repository: String },
     /// A volume or snapshot that needs a layer which was not found. It cannot be opened.
     LayerLost {
@@ -361,13 +315,13 @@ pub struct Report {
     /// Files and directories, the root and what was made for the recovery included.
     pub inodes: u64,
     pub block_volumes: u64,
-    /// Chunk servers read, with their copies.
+    /// Chunk servers read, with their replicas.
     pub servers: Vec<(CsId, String, u64)>,
     /// Chunks in the new maps.
     pub chunks: u64,
-    /// Of these: with fewer complete copies than normal.
+    /// Of these: with fewer complete replicas than normal.
     pub degraded: u64,
-    /// Copies at an old version, or incomplete, that are kept.
+    /// Replicas at an old version, or incomplete, that are kept.
     pub stale_copies: u64,
     /// Volumes with chunks and without a name, which got one.
     pub nameless: Vec<RecoveredVolume>,
@@ -379,7 +333,6 @@ pub struct Report {
     pub deleted_snapshots: Vec<String>,
     /// Files that only snapshots of directories had, and whose data is on no server. Reading them fails.
     pub gone_from_snapshots: Vec<String>,
-    /// What to look at.
     pub problems: Vec<Problem>,
     /// Packs of small files. The first mount or agent finds the files in them that the backup lacks.
     pub packs: u64,
@@ -426,7 +379,7 @@ const NEVER: &str = "names, directories, owners, permissions, times, links and e
      block (files end at a multiple of 4 KiB); which volume was a file and which a block volume; redundancy, \
      failure domain and tier of volumes; parameters, the key-value store, events; sessions and locks; files without \
      data";
-/// What does not come back with one.
+/// What is lost even with a backup.
 const SINCE: &str = "changes to names, attributes and parameters since the backup: files created since then have no \
      name, files removed since then are back (empty where their chunks are gone); sessions and locks";
 

@@ -57,7 +57,7 @@ impl Recovery<'_> {
     }
 
     /// Those of them that only snapshots had went with their snapshots. They are named, and need no confirmation.
-    pub(super) fn excuse_files_of_snapshots(&mut self, files: &[InodeId]) {
+    pub(super) fn withdraw_loss_of_snapshot_files(&mut self, files: &[InodeId]) {
         let is_only_in_snapshots = |file: &&InodeId| {
             let is_removed = self.inodes[file].nlink == 0 && !borrowers(&self.meta.tx, **file, 1).is_empty();
             is_removed || original_of(&self.meta.tx, **file).is_some()
@@ -69,7 +69,7 @@ impl Recovery<'_> {
         }
         let names = self.names(|_| false);
         self.report.gone_from_snapshots = excused.iter().map(|file| self.shown_path(&names, InodeId(file.0))).collect();
-        self.excuse(&excused);
+        self.withdraw_loss(&excused);
     }
 
     /// Makes the reads of these files fail in snapshots, where they would return zeros.

@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 /// What is known about sealed layers.
 #[derive(Default)]
 pub(super) struct Stripes {
-    /// By data volume.
+    /// The sealed layers, by their data volumes.
     sealed: BTreeMap<VolumeId, SealedInfo>,
     /// The sealed layers that the old state has too.
     known: BTreeSet<VolumeId>,

@@ -24,14 +24,14 @@ use cairn_wire::mds::{Location, MdsRequest, Severity};
 use std::collections::BTreeSet;
 use std::ops::Range;
 
-/// Chunks looked at by one command for background work of each kind.
+/// Chunks examined by one command for background work of each kind.
 pub(crate) fn step_chunks() -> usize {
     limit!(2048, 3)
 }
 
 /// Chunks of the repair queue worked on by one tick.
 fn step_plans() -> usize {
-    // More than is kept for later lines, see `looks_reserved`.
+    // The small limit must exceed what is reserved for the lower priorities.
     limit!(512, 6)
 }
 
@@ -39,7 +39,7 @@ fn step_plans() -> usize {
 #[derive(Clone, Copy)]
 pub(crate) struct Budget {
     halvings: u8,
-    /// See [`TICK_HELD`].
+    /// Only the work that blocks writes is done. See [`TICK_HELD`].
     pub is_held: bool,
     is_whole_for_exclusions: bool,
 }
@@ -62,22 +62,22 @@ impl Budget {
         if self.is_whole_for_exclusions { step } else { self.share(step).max(step / 4) }
     }
 
-    /// Moves are the first to wait.
+    /// Moves are the first work that is suspended under load.
     fn allows_moves(self) -> bool {
         !self.is_held && self.halvings <= TICK_HALVINGS_MAX
     }
 }
 
-/// The clock follows the leader's clock by at most this much per tick.
+/// The tick clock follows the leader's wall clock by at most this much per tick.
 const CLOCK_STEP_MAX: Duration = Duration::from_secs(10);
 
-/// The levels on which what is offline as a whole counts once, the widest first: the host and, while most servers are
-/// there, the named rack, row, room and site around it.
-fn levels_that_count_once(location: &Location, most_are_there: bool) -> impl Iterator<Item = FailureDomain> {
+/// The failure domains that count as one failure when they are wholly offline, widest first. A host always does. A
+/// named rack, row, room or site does while most servers are online.
+fn levels_that_count_once(location: &Location, most_are_online: bool) -> impl Iterator<Item = FailureDomain> {
     let Location { rack, row, room, site, .. } = location;
     let wide = [(FailureDomain::Site, site), (FailureDomain::Room, room)];
     let named = wide.into_iter().chain([(FailureDomain::Row, row), (FailureDomain::Rack, rack)]);
-    let named = named.filter(move |(_, name)| most_are_there && !name.is_empty());
+    let named = named.filter(move |(_, name)| most_are_online && !name.is_empty());
     named.map(|(level, _)| level).chain([FailureDomain::Host])
 }
 
@@ -119,8 +119,8 @@ impl Meta {
         self.redundancy().finish_drains();
         crate::moves::follow(&mut self.tx, &self.sessions, &self.fleet);
         self.redundancy().report_repair();
-        health_events::tell_offline(&mut self.tx);
-        health_events::tell_health(&mut self.tx, &self.fleet, &self.upkeep, &self.unhealthy, budget.is_held);
+        health_events::log_offline(&mut self.tx);
+        health_events::log_health(&mut self.tx, &self.fleet, &self.upkeep, &self.unhealthy, budget.is_held);
     }
 
     /// True while a tick has something to do at once; otherwise one a second is enough.
@@ -158,8 +158,8 @@ impl SessionHandler<'_> {
 }
 
 impl SweepHandler<'_> {
-    /// Looks again at up to `budget` chunks of servers that changed. All of these servers get equal shares: one that
-    /// comes and goes begins anew each time, and with many copies would never let the others have their turn.
+    /// Evaluates up to `budget` chunks of the servers that changed state. Each server gets an equal share, or a
+    /// flapping one, whose sweep keeps restarting, would starve the others.
     pub(crate) fn run_sweeps(&mut self, mut budget: usize) {
         while budget > 0 {
             let sweeps = self.tx.kv().scan_table(keys::SWEEP, usize::MAX);
@@ -176,14 +176,14 @@ impl SweepHandler<'_> {
         }
     }
 
-    /// Goes on with one of the sweeps, for at most `limit` chunks. Returns how many it were.
+    /// Continues one sweep for at most `limit` chunks, and returns their number.
     fn sweep(&mut self, key: &[u8], after: ChunkId, limit: usize) -> usize {
         let cs = CsId(u32::from_be_bytes(key[1..5].try_into().expect("four bytes")));
         let end = keys::after(&keys::server(keys::COPY, cs));
         let copies = self.tx.kv().scan(&keys::copy(cs, ChunkId(after.0 + 1)), &end, limit);
         for (_, place) in &copies {
             let (volume, index) = decode_record(place);
-            self.look_again(cs, volume, index);
+            self.reevaluate(cs, volume, index);
             if let Some(group) = chunks::chunk(self.tx, volume, index)
                 .and_then(|chunk| stripes::health::group_of(self.tx, volume, &chunk))
             {
@@ -200,7 +200,7 @@ impl SweepHandler<'_> {
         copies.len()
     }
 
-    fn look_again(&mut self, cs: CsId, volume: VolumeId, index: u64) {
+    fn reevaluate(&mut self, cs: CsId, volume: VolumeId, index: u64) {
         let old = chunks::chunk(self.tx, volume, index).expect("the index by server names chunks that exist");
         if self.stripes().forget_removed_shard(volume, &old) {
             return;
@@ -208,11 +208,11 @@ impl SweepHandler<'_> {
         let mut new = old.clone();
         unwritten::sweep(self.tx, &mut new, cs);
         if self.fleet.servers[&cs].dropped {
-            // Its copies are no more. The last current one stays in the record: it is what is missing.
+            // The server's replicas are gone. The last current one stays in the record, to show what is missing.
             new.stale.retain(|stale| stale.cs != cs);
             if new.replica(cs).is_some() && !new.is_last_current(cs) {
-                new.bump();
-                new.take_out(cs, false);
+                new.bump_version();
+                new.remove_from_set(cs, false);
                 new.stale.retain(|stale| stale.cs != cs);
             }
         }
@@ -235,7 +235,7 @@ impl NamespaceHandler<'_> {
         if config::on_hold(self.tx) {
             return;
         }
-        // Looked for once: a store passes over what was removed one by one until it is flushed.
+        // One scan serves all, because each scan skips the tombstones in the memtable one by one.
         for (key, _) in self.tx.kv().scan_table(keys::GARBAGE, budget) {
             if budget == 0 {
                 return;
@@ -246,7 +246,7 @@ impl NamespaceHandler<'_> {
 }
 
 impl RedundancyHandler<'_> {
-    /// Goes on with dropping chunks that were too many for one command.
+    /// Continues dropping chunks that were too many for one command.
     fn run_drops(&mut self, mut budget: usize) {
         for (key, value) in self.tx.kv().scan_table(keys::DROP, budget) {
             if budget == 0 {
@@ -271,7 +271,7 @@ impl RedundancyHandler<'_> {
         }
     }
 
-    /// Gives the chunks of a volume the redundancy of its inode, from the first on.
+    /// Starts to apply the redundancy of an inode to its existing chunks.
     pub(crate) fn retarget_start(&mut self, inode: InodeId) {
         self.tx.put_record(&keys::one(keys::RETARGET, inode.0), &0u64);
     }
@@ -307,7 +307,7 @@ impl RedundancyHandler<'_> {
         }
     }
 
-    /// A drained server without copies has left.
+    /// Drops the draining servers that have no replicas left.
     fn finish_drains(&mut self) {
         let draining = |(cs, server): (&CsId, &Server)| (server.draining && !server.dropped).then_some(*cs);
         let draining: Vec<CsId> = self.fleet.servers.iter().filter_map(draining).collect();
@@ -321,7 +321,7 @@ impl RedundancyHandler<'_> {
                 self.tx.event(Severity::Info, "MDS-4011", format!("{cs} on {host} is drained and was removed"));
             }
         }
-        // Servers dropped by force keep no orders either, once their copies are out of the sets.
+        // Servers dropped by force keep no orders either, once their replicas are out of the sets.
         let swept = |cs: &CsId| !self.tx.kv().contains(&keys::server(keys::SWEEP, *cs));
         let dropped = self.fleet.servers.iter().filter(|(_, server)| server.dropped).map(|(cs, _)| *cs);
         let dropped: Vec<CsId> = dropped.filter(swept).collect();
@@ -337,7 +337,7 @@ impl RedundancyHandler<'_> {
         }
     }
 
-    /// Stops copying to new servers when too much is offline: a bigger outage is for an operator.
+    /// Suspends repair onto new servers when too many are offline. An operator must decide on an outage of that size.
     fn update_brake(&mut self) {
         let brake = outage(self.tx, self.fleet);
         if brake.is_some() != self.tx.globals.brake.is_some() {
@@ -382,22 +382,22 @@ pub(crate) fn has_sweep_backlog(tx: &Tx, fleet: &Fleet, command: &Command) -> bo
     is_of_presence && tx.level() >= Level::COMPARISON && !tx.kv().scan_table(keys::SWEEP, 1).is_empty()
 }
 
-/// All chunks of a server are to be looked at again, from the first on.
+/// Starts or restarts the *sweep* of a server, which evaluates all its chunks again.
 pub(crate) fn sweep_start(tx: &mut Tx, cs: CsId) {
     tx.put_record(&keys::server(keys::SWEEP, cs), &ChunkId(0));
     tx.swept = true;
 }
 
-/// True when a server may be ordered to make another copy of this priority.
-pub(crate) fn any_takes_copies(tx: &Tx, fleet: &Fleet, priority: u8) -> bool {
-    let limit = repair::copies_max(tx, priority);
+/// True when a server may be ordered to make another replica of this priority.
+pub(crate) fn can_start_rebuild(tx: &Tx, fleet: &Fleet, priority: u8) -> bool {
+    let limit = repair::rebuilds_max(tx, priority);
     let takes = |server: &Server| server.standing() == Standing::Good && server.rebuilding < limit;
     fleet.servers.values().any(takes)
 }
 
-/// Which limit the servers that are offline exceed. What is gone as a whole counts once
-/// ([`levels_that_count_once`]), other servers count one by one. Both limits grow with the cluster: 2 % of the
-/// servers, 5 % of the hosts. Zero turns a limit off.
+/// Describes the limit that the offline servers exceed, if any. A wholly offline failure domain counts once
+/// ([`levels_that_count_once`]), and other servers one by one. Both limits grow with the cluster: 2 % of the servers, 5
+/// % of the hosts. Zero turns a limit off.
 fn outage(tx: &Tx, fleet: &Fleet) -> Option<String> {
     let in_use = fleet.servers.values().zip(servers::domains(fleet)).filter(|(server, _)| !server.dropped);
     let (offline, there): (Vec<_>, Vec<_>) = in_use.partition(|(server, _)| server.presence == Presence::Offline);
@@ -407,9 +407,9 @@ fn outage(tx: &Tx, fleet: &Fleet) -> Option<String> {
     let living: BTreeSet<u32> = there.iter().flat_map(|(_, domains)| **domains).collect();
     let host_of = |(_, domains): &(&Server, &Domains)| domains[FailureDomain::Host as usize];
     let hosts: BTreeSet<u32> = offline.iter().chain(&there).map(host_of).collect();
-    let most_are_there = offline.len() < there.len();
+    let most_are_online = offline.len() < there.len();
     let place_of = |(server, domains): &(&Server, &Domains)| {
-        let levels = levels_that_count_once(&server.location, most_are_there);
+        let levels = levels_that_count_once(&server.location, most_are_online);
         levels.map(|level| domains[level as usize]).find(|domain| !living.contains(domain))
     };
     let places: Vec<u32> = offline.iter().filter_map(place_of).collect();

@@ -89,7 +89,7 @@ pub(crate) fn config_changed(tx: &mut Tx, fleet: &mut Fleet, pairs: &[(String, S
     }
 }
 
-/// Examines up to `budget` replicas, of the server that moved last first.
+/// Examines up to `budget` replicas, starting with the server that moved last.
 pub(crate) fn examine(tx: &mut Tx, fleet: &mut Fleet, mut budget: usize) {
     if !fleet.colocation.is_examining() {
         return;
@@ -158,7 +158,7 @@ fn is_colocated(tx: &Tx, fleet: &Fleet, volume: VolumeId, chunk: &Chunk) -> bool
     // A rebuild that began before the move may end in a domain that is now taken.
     let future = chunk.replicas.iter().map(|replica| replica.cs).filter(|cs| repair::standing(fleet, *cs).stays());
     (lacks_domains(chunk.currents().collect()) || lacks_domains(future.collect()))
-        && !relocate::is_going(tx, volume, &inode)
+        && !relocate::is_being_deleted(tx, volume, &inode)
 }
 
 /// Compares the stored count with the rows.

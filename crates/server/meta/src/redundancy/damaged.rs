@@ -31,11 +31,11 @@ use cairn_types::{ChunkId, CsId, Duration, Instant, VolumeId};
 use cairn_wire::mds::damage::Place;
 use cairn_wire::mds::{OrderDone, ReplicaRole, Severity};
 
-/// The copies of a torn chunk are read through this often.
+/// How often the replicas of a torn chunk are verified.
 const CHECK_PERIOD: Duration = Duration::from_secs(3600);
 
 impl Chunk {
-    /// Keeps [`Chunk::gathered`] after a change of the set.
+    /// Updates [`Chunk::gathered`] after a change of the set.
     pub(crate) fn note_gathered(&mut self) {
         let currents: Vec<CsId> = self.currents().collect();
         if self.gathered.first().is_none_or(|holder| !currents.contains(holder)) {
@@ -46,32 +46,33 @@ impl Chunk {
 }
 
 impl DamageHandler<'_> {
-    /// A block of a copy is damaged. `is_old`: it was found long ago, and may be repaired since.
+    /// Marks a replica as damaged at `block`. With `is_old`, the damage was found long ago and may have been repaired
+    /// since.
     pub(crate) fn mark(&mut self, chunk: &Chunk, cs: CsId, block: u32, is_old: bool) {
         let is_new = self.upkeep.damaged.insert((chunk.id, cs));
         let seen_ns = if is_old { Instant(0) } else { self.tx.globals.clock_ns };
         self.tx.put_record(&keys::damaged(cs, chunk.id), &Damage { block, seen_ns });
         if is_new && crate::damage::is_enabled(self.tx) {
             removal::forget_surveys(self.tx, self.fleet, self.upkeep, chunk);
-            crate::damage::witness::tell_of_damaged_witness(self.tx, self.upkeep, chunk, cs);
+            crate::damage::witness::log_damaged_witness(self.tx, self.upkeep, chunk, cs);
         }
     }
 
-    /// The mark of a copy, if it has one, may be out of date.
-    pub(crate) fn doubt_mark(&mut self, chunk: &Chunk, cs: CsId) {
+    /// Flags the damage mark of a replica, if it has one, as possibly outdated.
+    pub(crate) fn outdate_mark(&mut self, chunk: &Chunk, cs: CsId) {
         if let Some(Damage { block, .. }) = damage(self.tx, chunk, cs).filter(|known| known.seen_ns > Instant(0)) {
             self.mark(chunk, cs, block, true);
         }
     }
 
-    /// A copy was found to lack a block, and may lack earlier ones.
+    /// A replica was found to lack a block, and may lack earlier ones.
     pub(crate) fn lower_mark(&mut self, chunk: &Chunk, cs: CsId, block: u32) {
         if damage(self.tx, chunk, cs).is_none_or(|known| known.block > block) {
             self.mark(chunk, cs, block, true);
         }
     }
 
-    /// A copy is complete but for blocks that none of its sources could give, `lost` first.
+    /// Records that a rebuilt replica lacks the blocks that no source could read. `lost` is the first of them.
     pub(crate) fn note_lost(
         &mut self,
         place: Place,
@@ -81,7 +82,7 @@ impl DamageHandler<'_> {
         done: &OrderDone,
         lost: u32,
     ) {
-        // One that was damaged meanwhile, or was there before, may lack what others have.
+        // A replica that was damaged during the rebuild, or existed before it, may lack blocks that others have.
         let covers = old.anew.contains(&cs) && !is_marked(self.upkeep, old, cs) && !done.sources.is_empty();
         let sources = done.sources.iter().copied().filter(|source| old.currents().any(|other| other == *source));
         let all: Vec<CsId> = [cs].into_iter().chain(sources).collect();
@@ -89,15 +90,15 @@ impl DamageHandler<'_> {
             self.mark(new, *other, lost, false);
         }
         new.gathered = if covers { all } else { Vec::new() };
-        self.tell_of_loss(place, new.id, cs, lost);
+        self.log_loss(place, new.id, cs, lost);
     }
 
-    pub(crate) fn tell_of_loss(&mut self, place: Place, id: ChunkId, cs: CsId, block: u32) {
+    pub(crate) fn log_loss(&mut self, place: Place, id: ChunkId, cs: CsId, block: u32) {
         let (volume, index) = place;
         // Events are part of the state, so all members of a group must word them alike.
         let (whose, how) = if crate::damage::is_enabled(self.tx) {
             (
-                format!(" (chunk {index} of {})", health_events::what_is(self.tx, volume)),
+                format!(" (chunk {index} of {})", health_events::describe_volume(self.tx, volume)),
                 "; `cairn damage list` has the ranges",
             )
         } else {
@@ -107,18 +108,18 @@ impl DamageHandler<'_> {
             "no reachable replica of {id}{whose} has block {block} intact, and other blocks may be affected: reads of \
              them fail until they are overwritten, or a server with an intact replica returns{how}"
         );
-        health_events::tell_of_copy(self.tx, Severity::Error, "MDS-5011", cs, text);
+        health_events::log_replica_failure(self.tx, Severity::Error, "MDS-5011", cs, text);
     }
 
-    /// Damage was found that a check may have passed before: its answer would not count it.
-    pub(crate) fn call_check_off(&mut self, cs: CsId, chunk: ChunkId) {
+    /// Cancels a running check, which may already have passed the newly damaged block.
+    pub(crate) fn cancel_check(&mut self, cs: CsId, chunk: ChunkId) {
         let standing: Option<Order> = self.tx.record(&keys::order(cs, chunk));
         if standing.is_some_and(|order| order.kind == OrderKindRecord::Check) {
             self.chunks().set_order(cs, chunk, standing, None);
         }
     }
 
-    /// More of a copy is damaged, or is found once more. If others are covered by it, that is over.
+    /// Records further or repeated damage of a replica. It no longer covers the others.
     pub(crate) fn more_damaged(&mut self, cs: CsId, volume: VolumeId, index: u64, old: &Chunk, block: u32) {
         let Some(known) = damage(self.tx, old, cs) else { return };
         self.mark(old, cs, known.block.min(block), false);
@@ -128,9 +129,9 @@ impl DamageHandler<'_> {
         }
     }
 
-    /// Has the marked copies of a chunk read through when it is time for one of them. Those that were looked at not
-    /// long ago are left out; the others go together, for the answers are compared.
-    pub(crate) fn check_copies(&mut self, volume: VolumeId, index: u64, chunk: &Chunk) {
+    /// Orders a check of a chunk's damaged replicas when one of them is due. They are checked together, because the
+    /// results are compared. Those that were checked recently are skipped.
+    pub(crate) fn check_replicas(&mut self, volume: VolumeId, index: u64, chunk: &Chunk) {
         let is_marked =
             |cs: &CsId| self::is_marked(self.upkeep, chunk, *cs) && repair::standing(self.fleet, *cs).answers();
         let is_torn = self::is_torn(self.fleet, self.upkeep, chunk);
@@ -149,7 +150,7 @@ impl DamageHandler<'_> {
         }
     }
 
-    /// A copy was read through.
+    /// Handles the result of a replica's check.
     pub(crate) fn check_done(&mut self, cs: CsId, done: &OrderDone, order: Order) {
         self.chunks().set_order(cs, done.chunk, Some(order), None);
         let old = chunks::chunk(self.tx, order.volume, order.index).filter(|chunk| chunk.id == done.chunk);
@@ -160,7 +161,7 @@ impl DamageHandler<'_> {
             new.queued = new.queued.map(|(priority, _)| (priority, self.tx.globals.clock_ns + RETRY_WAIT));
         }
         match done.lost {
-            // Nothing is known: it counts as damaged until the next time.
+            // The check failed, so the replica counts as damaged until the next one.
             _ if done.error.is_some() => {
                 let known = self::damage(self.tx, &old, cs).map_or(0, |damage| damage.block);
                 self.mark(&old, cs, known, false);
@@ -176,7 +177,7 @@ impl DamageHandler<'_> {
     }
 }
 
-/// True for a copy with a block that is known to be damaged there.
+/// True for a replica with a block that is known to be damaged there.
 pub(crate) fn is_marked(upkeep: &Upkeep, chunk: &Chunk, cs: CsId) -> bool {
     !upkeep.damaged.is_empty() && upkeep.damaged.contains(&(chunk.id, cs))
 }
@@ -185,7 +186,7 @@ fn damage(tx: &Tx, chunk: &Chunk, cs: CsId) -> Option<Damage> {
     tx.record(&keys::damaged(cs, chunk.id))
 }
 
-/// True when none of the current copies in reach is whole. Without any in reach all count.
+/// True when no reachable current replica is intact. If none is reachable, all current ones are considered.
 pub(crate) fn is_torn(fleet: &Fleet, upkeep: &Upkeep, chunk: &Chunk) -> bool {
     if upkeep.damaged.is_empty() {
         return false;
@@ -195,22 +196,23 @@ pub(crate) fn is_torn(fleet: &Fleet, upkeep: &Upkeep, chunk: &Chunk) -> bool {
     chunk.currents().filter(|cs| is_offline || answers(cs)).all(|cs| is_marked(upkeep, chunk, cs))
 }
 
-/// True when a current copy in reach was made of the one on `cs`, and has all it has.
+/// True when a reachable current replica was built from the one on `cs`, and has all of its readable blocks.
 pub(crate) fn is_covered(tx: &Tx, fleet: &Fleet, chunk: &Chunk, cs: CsId) -> bool {
     let Some((holder, others)) = chunk.gathered.split_first() else { return false };
-    // The first damaged one is known of each. It has a block that the other lacks if its own is a later one.
+    // Only the first damaged block of each replica is known. The one whose damage starts later has a block that the
+    // other lacks.
     let first_bad = |cs| self::damage(tx, chunk, cs).map(|damage| damage.block);
     others.contains(&cs) && repair::standing(fleet, *holder) == Standing::Good && first_bad(cs) <= first_bad(*holder)
 }
 
-/// True when the copy on `cs` may be deleted: what it has is elsewhere.
-pub(crate) fn may_go(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep, chunk: &Chunk, cs: CsId) -> bool {
+/// True when the replica on `cs` may be deleted, because its data exists elsewhere.
+pub(crate) fn may_delete(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep, chunk: &Chunk, cs: CsId) -> bool {
     !is_torn(fleet, upkeep, chunk) || chunk.anew.contains(&cs) || is_covered(tx, fleet, chunk, cs)
 }
 
-/// True when a torn chunk has copies in reach that are not gathered in one.
+/// True when a torn chunk has reachable replicas that are not gathered in one.
 pub(crate) fn is_scattered(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep, chunk: &Chunk) -> bool {
-    // One that has just become silent may have it all.
+    // A replica on an inactive server may be intact.
     let is_silent = |cs| matches!(repair::standing(fleet, cs), Standing::Silent | Standing::SilentLeaving);
     if !is_torn(fleet, upkeep, chunk) || chunk.currents().any(is_silent) {
         return false;
@@ -221,7 +223,7 @@ pub(crate) fn is_scattered(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep, chunk: &Chun
     !in_reach.iter().all(|cs| is_holder(*cs) || is_covered(tx, fleet, chunk, *cs))
 }
 
-/// Servers in reach with an old copy of a torn chunk, which may have what is missing.
+/// Reachable servers with a stale replica of a torn chunk, which may have what is missing.
 pub(crate) fn returning(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep, chunk: &Chunk) -> Vec<CsId> {
     if chunk.stale.is_empty() || config::on_hold(tx) || !is_torn(fleet, upkeep, chunk) {
         return Vec::new();
@@ -230,7 +232,7 @@ pub(crate) fn returning(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep, chunk: &Chunk) 
     is_back.map(|stale| stale.cs).filter(|cs| repair::standing(fleet, *cs).answers()).collect()
 }
 
-/// The next copy of a torn chunk that goes, if one does: `spare` may stay beside those that are wanted.
+/// The next replica of a torn chunk to delete, if any. `spare` replicas may stay beyond the normal count.
 pub(crate) fn next_covered(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep, chunk: &Chunk, spare: usize) -> Option<CsId> {
     if chunk.gathered.is_empty() || config::on_hold(tx) || !is_torn(fleet, upkeep, chunk) {
         return None;
@@ -240,7 +242,7 @@ pub(crate) fn next_covered(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep, chunk: &Chun
     let covered = || chunk.replicas.iter().filter(|replica| is_covered(tx, fleet, chunk, replica.cs));
     let leaving = covered().find(|replica| repair::standing(fleet, replica.cs) == Standing::Leaving);
     let leaving = leaving.filter(|_| staying >= wanted);
-    // Where a block was written first, the disk may read it again one day: what was made last goes first.
+    // The newest replica is deleted first, because the disk that first stored a block may read it again one day.
     let latest = || {
         let staying_here = covered().filter(|replica| repair::standing(fleet, replica.cs) == Standing::Good);
         staying_here.max_by_key(|replica| (replica.since, replica.cs)).filter(|_| staying > wanted + spare)
@@ -248,20 +250,20 @@ pub(crate) fn next_covered(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep, chunk: &Chun
     leaving.or_else(latest).map(|replica| replica.cs)
 }
 
-/// How long ago the mark of a copy was set or confirmed, and whether it is time to look again.
+/// How long ago the mark of a replica was set or confirmed, and whether it is time to look again.
 fn age_of_mark(tx: &Tx, chunk: &Chunk, cs: CsId) -> (Duration, bool) {
     let seen_ns = self::damage(tx, chunk, cs).map_or(Instant(0), |damage| damage.seen_ns);
     let age = tx.globals.clock_ns.saturating_since(seen_ns);
     (age, seen_ns == Instant(0) || age >= CHECK_PERIOD)
 }
 
-/// False for a mark from before the copy was brought up to date: beside a whole copy that is replaced at once.
+/// False for a mark from before the replica's resync. If an intact replica exists, such a one is replaced at once.
 fn was_seen(tx: &Tx, chunk: &Chunk, cs: CsId) -> bool {
     self::damage(tx, chunk, cs).is_some_and(|damage| damage.seen_ns > Instant(0))
 }
 
-/// True for a copy in reach whose mark may be out of date: it is being read through, or will be next. Not for ever:
-/// one of which nothing is heard for long counts as damaged.
+/// True for a reachable replica whose mark may be outdated, because its check is running or due. Without a result for
+/// two check periods, it counts as damaged.
 pub(crate) fn is_in_doubt(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep, chunk: &Chunk, cs: CsId) -> bool {
     if !is_marked(upkeep, chunk, cs) || !repair::standing(fleet, cs).answers() || !was_seen(tx, chunk, cs) {
         return false;

@@ -18,7 +18,7 @@ use cairn_stdx::ColdSort;
 use cairn_types::{ChunkId, CsId, InodeId, VolumeId};
 use cairn_wire::mds::{MdsReply, Severity};
 
-/// Thousandths of the time from which on a server is too busy.
+/// The utilization, in thousandths, at which a server is overloaded.
 const BUSY_MIN: u16 = 500;
 
 impl RedundancyHandler<'_> {
@@ -36,13 +36,13 @@ impl RedundancyHandler<'_> {
         servers::known_server(self.fleet, cs)?;
         let at_rest = self.tx.record::<Balance>(&[keys::BALANCE]).is_none() && self.tx.globals.counts.replicating == 0;
         if at_rest && rebalance::may_balance(self.tx, self.fleet) && self.tx.config(GAP) < 100 {
-            let _ = chunks.iter().any(|&(chunk, share)| self.pass_on(cs, chunk, share));
+            let _ = chunks.iter().any(|&(chunk, share)| self.move_to_idle(cs, chunk, share));
         }
         Ok(MdsReply::Done)
     }
 
-    /// Begins to move the copy of a chunk to a server that is less busy; false when there is none for it.
-    fn pass_on(&mut self, source: CsId, chunk: ChunkId, share: u16) -> bool {
+    /// Begins to move the replica of a chunk to a server that is less busy; false when there is none for it.
+    fn move_to_idle(&mut self, source: CsId, chunk: ChunkId, share: u16) -> bool {
         let busy = self.fleet.servers[&source].busy;
         let Some(place) = self.tx.kv().get(&keys::copy(source, chunk)).filter(|_| busy >= BUSY_MIN) else {
             return false;
@@ -63,7 +63,7 @@ impl RedundancyHandler<'_> {
         idle.cold_sort();
         // Space stays balanced, too: what moved for load must not move back for space.
         let slack = rebalance::balance_slack(self.tx);
-        let Some(target) = rebalance::other_place(
+        let Some(target) = rebalance::choose_target(
             self.tx,
             self.sessions,
             self.fleet,
@@ -74,7 +74,7 @@ impl RedundancyHandler<'_> {
         ) else {
             return false;
         };
-        self.add_copy(volume, index, &old, target);
+        self.add_replica(volume, index, &old, target);
         let from = busy / 10;
         let to = self.fleet.servers[&target].busy / 10;
         let text =

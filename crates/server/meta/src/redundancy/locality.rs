@@ -111,7 +111,7 @@ impl Home {
         (!is_overfull(tx, fleet, cs) || (filled(&cs) <= usable(tx) && servers.iter().any(is_close))).then_some(cs)
     }
 
-    /// A disk here that may take a replica. `coming` gives the number of further replicas that a server's figures do
+    /// A disk here that may take a replica. `coming` gives the number of further replicas that a server's statistics do
     /// not show yet, or none to pass it over.
     pub fn choose(
         self,
@@ -207,11 +207,11 @@ fn bring(redundancy: &mut RedundancyHandler<'_>, home: Home, data: VolumeId, ind
     }
     let Inode { policy, .. } = redundancy.tx.record(&keys::inode(InodeId(data.0))).expect("a chunk has a volume");
     // No domain is taken: a replica in the domain of the home is the one that is dropped.
-    let request = chunks::wish(redundancy.tx, chunk.id, &policy, false);
+    let request = chunks::placement_request(redundancy.tx, chunk.id, &policy, false);
     let is_free = |cs: CsId| u64::from(redundancy.fleet.servers[&cs].rebuilding) < redundancy.tx.config(MOVES);
     match home.choose(redundancy.tx, redundancy.fleet, &request, &policy, |cs| is_free(cs).then_some(0)) {
         Some(target) => {
-            redundancy.add_copy(data, index, &chunk, target);
+            redundancy.add_replica(data, index, &chunk, target);
             Step::Started
         }
         None if home.choose(redundancy.tx, redundancy.fleet, &request, &policy, |_| Some(0)).is_some() => Step::Waits,

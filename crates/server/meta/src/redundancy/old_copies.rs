@@ -38,9 +38,9 @@ pub(crate) fn try_others_first(chunk: &mut Chunk, cs: CsId) {
 }
 
 /// Logs an event if the step from `old` to `new` deletes an old replica that would be kept but for its space.
-pub(crate) fn tell_if_deleted(tx: &mut Tx, upkeep: &Upkeep, old: &Chunk, new: &Chunk, cs: CsId) {
+pub(crate) fn log_if_deleted(tx: &mut Tx, upkeep: &Upkeep, old: &Chunk, new: &Chunk, cs: CsId) {
     if is_kept(tx, upkeep, old, cs) && !new.has_stale(cs) {
         let text = format!("{cs} has no space to bring its old replica of {} up to date, so it deletes it", old.id);
-        health_events::tell_of_copy(tx, Severity::Warning, "MDS-5010", cs, text);
+        health_events::log_replica_failure(tx, Severity::Warning, "MDS-5010", cs, text);
     }
 }

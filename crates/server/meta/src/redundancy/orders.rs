@@ -22,7 +22,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// Orders read from the store at once when it is opened.
 const LOAD_PAGE: usize = 4096;
-/// Copies that a server is told at once to read through.
+/// Most check orders that a server gets at once.
 const CHECKS_MAX: usize = 16;
 
 /// Orders kept in memory, the most urgent first: all but deletes.
@@ -48,9 +48,9 @@ impl Urgent {
 #[derive(Debug, Default)]
 pub(crate) struct OrderIndex {
     urgent: BTreeSet<(CsId, Urgent, ChunkId)>,
-    /// Below this a server has no orders. A store passes over what was removed one by one until it is flushed.
+    /// A server has no orders below this chunk id. Scans start here, to avoid the tombstones in the memtable.
     heads: BTreeMap<CsId, Cell<ChunkId>>,
-    /// How many of a server's orders are deletes. A search for none would pass over all that a repair has finished.
+    /// How many of a server's orders are deletes. At zero, the scan over the tombstones of finished orders is skipped.
     deletes: BTreeMap<CsId, u64>,
 }
 
@@ -81,7 +81,7 @@ impl Meta {
     }
 }
 
-/// Reads the index anew.
+/// Rebuilds the index from the store.
 pub(crate) fn load_orders(tx: &mut Tx, upkeep: &mut Upkeep) {
     upkeep.orders = OrderIndex::default();
     let mut from = vec![keys::ORDER];
@@ -99,7 +99,7 @@ pub(crate) fn load_orders(tx: &mut Tx, upkeep: &mut Upkeep) {
 }
 
 pub(crate) fn orders_for(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep, cs: CsId, max: usize) -> Vec<CsOrder> {
-    // All of these are looked at: a server makes only so many copies at a time.
+    // All rebuild orders are read, since a server has few at a time.
     let mut orders: Vec<CsOrder> = urgent_orders(tx, fleet, upkeep, cs, Urgent::Rebuild).collect();
     orders.cold_sort_by_key(|order| match order {
         CsOrder::Rebuild { priority, .. } => *priority,
@@ -135,11 +135,11 @@ fn chunks_with(upkeep: &Upkeep, cs: CsId, kind: Urgent) -> impl Iterator<Item = 
     all.map(|(_, _, chunk)| *chunk)
 }
 
-/// Copies to delete, among the first `looks` orders of a server that are no checks: these may stand for long.
-fn deletes(tx: &Tx, upkeep: &Upkeep, cs: CsId, looks: usize) -> Vec<CsOrder> {
+/// The delete orders among a server's first `limit` orders. Checks do not count, because they may stay for long.
+fn deletes(tx: &Tx, upkeep: &Upkeep, cs: CsId, limit: usize) -> Vec<CsOrder> {
     let Some(head) = upkeep.orders.heads.get(&cs).filter(|_| upkeep.orders.deletes[&cs] > 0) else { return Vec::new() };
-    let looks = looks + chunks_with(upkeep, cs, Urgent::Check).count();
-    let orders = tx.kv().scan(&keys::order(cs, head.get()), &keys::after(&keys::server(keys::ORDER, cs)), looks);
+    let limit = limit + chunks_with(upkeep, cs, Urgent::Check).count();
+    let orders = tx.kv().scan(&keys::order(cs, head.get()), &keys::after(&keys::server(keys::ORDER, cs)), limit);
     head.set(orders.first().map_or(ChunkId(u64::MAX), |(key, _)| ChunkId(keys::number(key, 5))));
     let orders = orders.iter().map(|(key, value)| (ChunkId(keys::number(key, 5)), decode_record::<Order>(value)));
     let deletes = orders.filter(|(_, order)| order.kind == OrderKindRecord::Delete);

@@ -1,7 +1,7 @@
 //! Moves replicas off full chunk servers, and logs events about space usage.
 //!
 //! New chunks are placed only on servers below `mds.alloc.fill_margin`. But chunks are thinly provisioned, so they can
-//! grow until their server is full. The lease holder then asks for another place. Without one, the chunk goes on with
+//! grow until their server is full. The lease holder then asks for another place. Without one, the chunk continues
 //! fewer replicas if their servers have space. Deletions, reads and overwrites of mapped blocks need none.
 
 use crate::command::Answer;
@@ -20,34 +20,34 @@ use cairn_types::{ChunkId, ClientId, CsId, Duration, Epoch, Instant, VolumeId, f
 use cairn_wire::mds::{MdsError, MdsReply, Replica, ReplicaRole, Severity};
 use serde::{Deserialize, Serialize};
 
-/// Per cent at which a server, or the cluster, is said to be filling up, and full.
+/// The percentages at which a server, or the cluster, is reported as filling up and as full.
 const FILL_LEVELS: [u64; 2] = [80, 95];
-/// So many per cent below a level it is said to be over. Without this, one that sways would fill the log.
-const FILL_SWAY: u64 = 2;
-/// The space that the cluster uses is told again when it has moved by so many thousandths of the capacity.
+/// A level is left only this many percent below it, so that a fill near the threshold does not flood the event log.
+const FILL_HYSTERESIS: u64 = 2;
+/// The cluster's usage is logged again after it has changed by this many thousandths of the capacity.
 const USAGE_STEP: u16 = 50;
 /// Least time between two such events: servers that join one by one, and files that come and go, would fill the log.
 const USAGE_PAUSE: Duration = Duration::from_secs(600);
 
-/// What was last told of the space that the cluster uses.
+/// The cluster's usage in the last event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Usage {
     /// Thousandths of the capacity.
     used: u16,
-    /// On the clock of ticks.
+    /// On the tick clock.
     at_ns: Instant,
 }
 
-/// A new place for a copy.
-enum Room {
+/// The result of the search for a server that can take a replica.
+enum Target {
     Found(CsId),
-    /// All that have room are busy with other copies, or are rid of an old one soon.
+    /// All servers with free space are busy with rebuilds, or are about to delete a stale replica.
     Busy,
-    /// Nowhere, and why.
+    /// No server can take it, for this reason.
     None(String),
 }
 
-/// The level of `used` after `old`.
+/// The fill level for `used`, given that it was `old` before.
 fn fill_level(old: u8, used: u64, capacity: u64) -> u8 {
     let reached = |margin: u64| {
         let parts = u128::from(used) * 100;
@@ -55,7 +55,7 @@ fn fill_level(old: u8, used: u64, capacity: u64) -> u8 {
         FILL_LEVELS.iter().filter(is_over).count() as u8
     };
     // It falls only once it is clearly below, and rises at once.
-    reached(0).max(old.min(reached(FILL_SWAY)))
+    reached(0).max(old.min(reached(FILL_HYSTERESIS)))
 }
 
 /// `physical free space 900 GiB (90 %) of 1000 GiB`.
@@ -66,7 +66,7 @@ fn free_space(used: u64, capacity: u64) -> String {
 }
 
 impl RedundancyHandler<'_> {
-    /// A server has no room for what the holder writes to a chunk.
+    /// A server has no free space for what the holder writes to a chunk.
     pub(crate) fn replica_full(
         &mut self,
         client: ClientId,
@@ -82,45 +82,45 @@ impl RedundancyHandler<'_> {
         let old = chunks::chunk(self.tx, volume, index).expect("the index by server names chunks that exist");
         let mut new = old.clone();
         match old.replica(cs).map(|replica| replica.role) {
-            // It was to get a copy and has no room for it either: repair finds another. Or there are enough besides.
+            // The replica was being rebuilt, and repair will find another server. Or enough other replicas exist.
             Some(role)
                 if role == ReplicaRole::Rebuilding || repair::has_extra(self.tx, self.fleet, &self.upkeep, &old) =>
             {
-                new.bump();
-                repair::take_out_unfinished(self.tx, self.fleet, &self.upkeep, &mut new, cs, !config::on_hold(self.tx));
+                new.bump_version();
+                repair::remove_unfinished(self.tx, self.fleet, &self.upkeep, &mut new, cs, !config::on_hold(self.tx));
                 if role == ReplicaRole::Rebuilding {
-                    crate::redundancy::old_copies::tell_if_deleted(self.tx, &self.upkeep, &old, &new, cs);
+                    crate::redundancy::old_copies::log_if_deleted(self.tx, &self.upkeep, &old, &new, cs);
                 }
                 let (targets, _) = repair::targets(self.tx, self.fleet, &self.upkeep, &new, &inode.policy, 1);
                 if !new.has_stale(cs) || targets.iter().any(|target| *target != cs) {
-                    // At once: the write may wait for it.
+                    // Plan it at once, because the write may be waiting.
                     new.queued = None;
                 }
             }
             Some(ReplicaRole::Current) if old.replicas.iter().all(|r| r.role == ReplicaRole::Current) => {
-                let room = self.room_beside(&old, cs, &inode);
+                let room = self.find_target(&old, cs, &inode);
                 let may_leave =
                     || reserve::may_leave_behind(self.tx, self.sessions, self.fleet, &self.upkeep, volume, &old, cs);
                 match room {
-                    Room::Found(target) => {
-                        new.bump();
-                        // Its copy may be the only one left when the others do not answer.
+                    Target::Found(target) => {
+                        new.bump_version();
+                        // Its replica may be the only one left when the others do not answer.
                         let others = old.replicas.iter().filter(|replica| replica.cs != cs);
                         let left = others.filter(|replica| repair::standing(self.fleet, replica.cs).answers()).count();
                         if left >= usize::from(new.minimum) {
-                            new.take_out(cs, false);
+                            new.remove_from_set(cs, false);
                         }
                         new.stale.retain(|stale| stale.cs != target);
                         let replica = Replica { cs: target, role: ReplicaRole::Rebuilding, since: new.version };
                         new.replicas.push(replica);
                     }
-                    Room::Busy => {}
-                    // It goes on as it would if that server were dead.
-                    Room::None(_) if may_leave() => {
-                        new.bump();
-                        new.take_out(cs, false);
+                    Target::Busy => {}
+                    // It continues as it would if that server were dead.
+                    Target::None(_) if may_leave() => {
+                        new.bump_version();
+                        new.remove_from_set(cs, false);
                     }
-                    Room::None(refusal) => {
+                    Target::None(refusal) => {
                         chunks::report_no_space(self.tx, self.sessions, self.fleet, 1, volume, client, &refusal);
                         return Err(MdsError::NoSpace(refusal));
                     }
@@ -135,12 +135,12 @@ impl RedundancyHandler<'_> {
         Ok(MdsReply::Chunks(vec![chunks::map_entry(self.fleet, volume, index, &new)]))
     }
 
-    /// Where a whole further copy of a chunk has room, in place of the one on `full`.
-    fn room_beside(&mut self, chunk: &Chunk, full: CsId, inode: &Inode) -> Room {
+    /// Finds a server with space for a whole replica, to replace the one on `full`.
+    fn find_target(&mut self, chunk: &Chunk, full: CsId, inode: &Inode) -> Target {
         let policy = &inode.policy;
-        let busy_at = repair::copies_max(self.tx, PRIORITY_MOVE);
+        let busy_at = repair::rebuilds_max(self.tx, PRIORITY_MOVE);
         let members: Vec<CsId> = chunk.replicas.iter().map(|r| r.cs).filter(|cs| *cs != full).collect();
-        // Stale copies of a chunk that has all it needs are being deleted: soon there is room where they are.
+        // The stale replicas of a complete chunk are being deleted, which soon frees their servers.
         let complete = chunk.current() >= usize::from(chunk.replicas_normal);
         let mut excluded: Vec<CsId> =
             if complete { chunk.replicas.iter().map(|r| r.cs).collect() } else { chunk.servers().collect() };
@@ -150,20 +150,20 @@ impl RedundancyHandler<'_> {
         excluded.extend(chunk.servers());
         excluded
             .extend(self.fleet.servers.iter().filter(|(_, server)| server.rebuilding >= busy_at).map(|(cs, _)| *cs));
-        let base = PlacementRequest { members: &members, ..chunks::wish(self.tx, chunk.id, policy, true) };
-        let wish = |excluded| PlacementRequest { excluded, ..base };
+        let base = PlacementRequest { members: &members, ..chunks::placement_request(self.tx, chunk.id, policy, true) };
+        let request = |excluded| PlacementRequest { excluded, ..base };
         let slots = servers::slots(self.tx, self.fleet);
-        if let Some(target) = placement::choose(&wish(&excluded), slots).first() {
-            return Room::Found(*target);
+        if let Some(target) = placement::choose(&request(&excluded), slots).first() {
+            return Target::Found(*target);
         }
-        if placement::choose(&wish(&excluded[..idle]), slots).is_empty() {
-            let all = wish(&excluded[..idle]);
-            return Room::None(format!("{full} is full; {}", reserve::explain(self.tx, self.fleet, &all, 1, 0)));
+        if placement::choose(&request(&excluded[..idle]), slots).is_empty() {
+            let all = request(&excluded[..idle]);
+            return Target::None(format!("{full} is full; {}", reserve::explain(self.tx, self.fleet, &all, 1, 0)));
         }
-        Room::Busy
+        Target::Busy
     }
 
-    /// Says when a server, or the cluster as a whole, fills up, and when there is room again.
+    /// Logs when a server or the whole cluster fills up, and when it has free space again.
     pub(crate) fn watch_fill(&mut self, cs: CsId) {
         let Some(server) = self.fleet.servers.get(&cs) else { return };
         let used = server.stats.used;
@@ -191,7 +191,7 @@ impl RedundancyHandler<'_> {
         }
         let who = if cs == CsId(0) { "the cluster".to_owned() } else { cs.to_string() };
         let space = free_space(used, capacity);
-        // Of several levels left at once the highest is told, as it is of several reached.
+        // If several levels are crossed at once, in either direction, the highest is logged.
         let level = FILL_LEVELS[usize::from(new.max(old)) - 1];
         let (severity, code, text) = match (new > old, level) {
             (true, 95) => {
@@ -209,22 +209,22 @@ impl RedundancyHandler<'_> {
         if capacity == 0 {
             return;
         }
-        let told: Option<Usage> = self.tx.record(&[keys::USAGE]);
+        let logged: Option<Usage> = self.tx.record(&[keys::USAGE]);
         let now = self.tx.globals.clock_ns;
         let share = (u128::from(used.min(capacity)) * 1000 / u128::from(capacity)) as u16;
         // A cluster begins empty, and that is not worth an event.
-        let moved = share.abs_diff(told.map_or(0, |told| told.used));
-        if moved < USAGE_STEP || told.is_some_and(|told| now < told.at_ns + USAGE_PAUSE) {
+        let moved = share.abs_diff(logged.map_or(0, |logged| logged.used));
+        if moved < USAGE_STEP || logged.is_some_and(|logged| now < logged.at_ns + USAGE_PAUSE) {
             return;
         }
         self.tx.put_record(&[keys::USAGE], &Usage { used: share, at_ns: now });
-        let before = told.map_or_else(String::new, |told| format!(", it was {} %", told.used / 10));
+        let before = logged.map_or_else(String::new, |logged| format!(", it was {} %", logged.used / 10));
         let text = format!("the cluster is {} % full{before}: {}", share / 10, free_space(used, capacity));
         self.tx.event(Severity::Info, "MDS-3005", text);
     }
 }
 
-/// True for a server on which a whole chunk finds no room.
+/// True for a server without space for a whole chunk.
 pub(crate) fn is_tight(fleet: &Fleet, cs: CsId, policy: &Policy) -> bool {
     let stats = &fleet.servers[&cs].stats;
     (stats.capacity / 100 * REPAIR_FILL_PER_CENT).saturating_sub(stats.used) < policy.chunk_size()

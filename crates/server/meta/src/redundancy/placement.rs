@@ -9,13 +9,12 @@ use crate::storage::record::{Server, Standing};
 use cairn_types::{ChunkId, CsId, FailureDomain};
 use std::collections::BTreeMap;
 
-/// Highest tier.
 pub const TIER_MAX: u8 = 3;
 /// Per cent of a server that repair may fill, whatever the margin for new data.
 pub(crate) const REPAIR_FILL_PER_CENT: u64 = 98;
 /// A queue this much longer than the average (in requests) halves the weight.
 const QUEUE_HALF: u64 = 16;
-/// A server busy for so many thousandths of the time has half the weight.
+/// A server busy for this many thousandths of the time has half the weight.
 const BUSY_HALF: u64 = 1000;
 
 /// The domains of a server on each level of [`FailureDomain::ALL`]; equal numbers, equal domain.
@@ -35,20 +34,20 @@ pub struct Slot {
 
 #[derive(Clone, Copy, Debug)]
 pub struct PlacementRequest<'a> {
-    /// The chunk: the source of chance.
+    /// The chunk, whose id seeds the random choice.
     pub chunk: ChunkId,
-    /// Servers wanted.
+    /// How many servers to choose.
     pub count: usize,
-    /// Level on which copies differ.
+    /// The kind of failure domain in which the replicas must differ.
     pub domain: FailureDomain,
     pub tier: u8,
-    /// Never two copies in one domain.
+    /// Never two replicas in one domain.
     pub strict_domain: bool,
-    /// Never another tier.
+    /// Never fall back to another tier.
     pub strict_tier: bool,
     /// For repair, which may use space that new data may not.
     pub repair: bool,
-    /// Servers that have copies and stay: their domains are taken.
+    /// Servers that have replicas and stay: their domains are taken.
     pub members: &'a [CsId],
     /// Further servers not to choose; their domains are not taken.
     pub excluded: &'a [CsId],
@@ -65,9 +64,9 @@ impl PlacementRequest<'_> {
 }
 
 /// The tiers to try, in order.
-fn tiers(wish: &PlacementRequest<'_>) -> impl Iterator<Item = u8> {
-    let tier = wish.tier;
-    let strict = wish.strict_tier;
+fn tiers(request: &PlacementRequest<'_>) -> impl Iterator<Item = u8> {
+    let tier = request.tier;
+    let strict = request.strict_tier;
     let spill = (0..tier).rev().chain(tier + 1..=TIER_MAX).filter(move |_| !strict);
     std::iter::once(tier).chain(spill)
 }
@@ -77,27 +76,27 @@ pub(crate) fn domain_of(slots: &[Slot], cs: CsId, level: usize) -> Option<u32> {
     slots.binary_search_by_key(&cs, |slot| slot.cs).ok().map(|at| slots[at].domains[level])
 }
 
-/// Chooses up to `wish.count` servers; fewer when there are not enough.
-pub fn choose(wish: &PlacementRequest<'_>, slots: &[Slot]) -> Vec<CsId> {
-    let mut chosen: Vec<CsId> = Vec::with_capacity(wish.count);
+/// Chooses up to `request.count` servers; fewer when there are not enough.
+pub fn choose(request: &PlacementRequest<'_>, slots: &[Slot]) -> Vec<CsId> {
+    let mut chosen: Vec<CsId> = Vec::with_capacity(request.count);
     // During a large repair most servers are excluded, for being busy.
-    let mut excluded = wish.excluded.to_vec();
+    let mut excluded = request.excluded.to_vec();
     excluded.sort_unstable();
-    while chosen.len() < wish.count {
-        let taken: Vec<CsId> = wish.members.iter().chain(&chosen).copied().collect();
-        // Advisory: from the wished level down to the narrowest that still has room.
-        let levels = if wish.strict_domain { wish.level()..=wish.level() } else { 0..=wish.level() };
+    while chosen.len() < request.count {
+        let taken: Vec<CsId> = request.members.iter().chain(&chosen).copied().collect();
+        // With advisory domains, try from the requested level down to the narrowest.
+        let levels = if request.strict_domain { request.level()..=request.level() } else { 0..=request.level() };
         let found = levels.rev().find_map(|level| {
             let domains: Vec<u32> = taken.iter().filter_map(|cs| domain_of(slots, *cs, level)).collect();
             let eligible = |slot: &&Slot| {
-                wish.weight(slot) > 0
+                request.weight(slot) > 0
                     && !taken.contains(&slot.cs)
                     && excluded.binary_search(&slot.cs).is_err()
                     && !domains.contains(&slot.domains[level])
             };
-            tiers(wish).find_map(|tier| {
+            tiers(request).find_map(|tier| {
                 let candidates = || slots.iter().filter(|slot| slot.tier == tier).filter(eligible);
-                draw(candidates, wish, taken.len() as u64)
+                draw(candidates, request, taken.len() as u64)
             })
         });
         match found {
@@ -108,20 +107,20 @@ pub fn choose(wish: &PlacementRequest<'_>, slots: &[Slot]) -> Vec<CsId> {
     chosen
 }
 
-/// Draws one of the candidates by weight.
+/// Picks one of the candidates at random, by weight.
 fn draw<'a, I: Iterator<Item = &'a Slot>>(
     candidates: impl Fn() -> I,
-    wish: &PlacementRequest<'_>,
+    request: &PlacementRequest<'_>,
     round: u64,
 ) -> Option<CsId> {
-    let total: u64 = candidates().map(|slot| wish.weight(slot)).sum();
+    let total: u64 = candidates().map(|slot| request.weight(slot)).sum();
     if total == 0 {
         return None;
     }
-    let chance = scramble(wish.chunk.0.wrapping_mul(31).wrapping_add(round));
+    let chance = scramble(request.chunk.0.wrapping_mul(31).wrapping_add(round));
     let mut ticket = ((u128::from(chance) * u128::from(total)) >> 64) as u64;
     for slot in candidates() {
-        let weight = wish.weight(slot);
+        let weight = request.weight(slot);
         if ticket < weight {
             return Some(slot.cs);
         }
@@ -141,22 +140,23 @@ pub(crate) fn scramble(x: u64) -> u64 {
     once(once(x))
 }
 
-/// Says why a wish was not met, and what helps.
-pub fn explain(wish: &PlacementRequest<'_>, needed: usize, found: usize, slots: &[Slot]) -> String {
-    let open = slots.iter().filter(|slot| wish.weight(slot) > 0).count();
-    let in_tier = slots.iter().filter(|slot| wish.weight(slot) > 0 && slot.tier == wish.tier).count();
-    let tier = if wish.strict_tier { format!(" of tier {} (mds.alloc.strict_tier)", wish.tier) } else { String::new() };
+/// Explains why a request was not met, and what the operator can do.
+pub fn explain(request: &PlacementRequest<'_>, needed: usize, found: usize, slots: &[Slot]) -> String {
+    let open = slots.iter().filter(|slot| request.weight(slot) > 0).count();
+    let in_tier = slots.iter().filter(|slot| request.weight(slot) > 0 && slot.tier == request.tier).count();
+    let tier =
+        if request.strict_tier { format!(" of tier {} (mds.alloc.strict_tier)", request.tier) } else { String::new() };
     format!(
         "{needed} replicas{tier} are needed on different {domain}s, but only {found} can be placed; {open} of {all} \
          chunk servers accept new data, {in_tier} of them in tier {}; add servers or space, or lower failure-domain \
          or replicas",
-        wish.tier,
-        domain = wish.domain,
+        request.tier,
+        domain = request.domain,
         all = slots.len(),
     )
 }
 
-/// Where the servers stand.
+/// Numbers the failure domains of the servers.
 pub fn domains(servers: &BTreeMap<CsId, Server>) -> Vec<Domains> {
     let mut names: BTreeMap<String, u32> = BTreeMap::new();
     let mut number = |name: String| {
@@ -181,7 +181,7 @@ pub fn domains(servers: &BTreeMap<CsId, Server>) -> Vec<Domains> {
     servers.iter().map(domains).collect()
 }
 
-/// What placement sees of the servers, which stand in these domains. `margin_per_cent` stays free of new data.
+/// The servers as placement sees them. `margin_per_cent` of each is kept free of new data.
 pub fn slots(servers: &BTreeMap<CsId, Server>, domains: &[Domains], margin_per_cent: u64) -> Vec<Slot> {
     assert_eq!(servers.len(), domains.len(), "each server stands somewhere");
     let open = servers.values().filter(|server| server.standing() == Standing::Good);
@@ -213,9 +213,9 @@ pub fn slots(servers: &BTreeMap<CsId, Server>, domains: &[Domains], margin_per_c
     servers.iter().zip(domains).map(slot).collect()
 }
 
-/// Bytes of user data that fit into domains of these sizes with `copies` copies, each in a domain of its own.
+/// Bytes of user data that fit into domains of these sizes with `copies` replicas, each in a domain of its own.
 ///
-/// The largest total `T` with `sum(min(size, T)) >= copies * T`: beyond it some copy finds no domain.
+/// The largest total `T` with `sum(min(size, T)) >= copies * T`: beyond it some replica finds no domain.
 pub fn allocatable(sizes: &[u64], copies: u64) -> u64 {
     let fits = |total: u64| {
         let room: u128 = sizes.iter().map(|size| u128::from(*size.min(&total))).sum();

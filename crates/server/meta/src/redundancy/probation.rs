@@ -36,9 +36,10 @@ const POINTS_MIN: u64 = 3;
 const TERM_MIN: Duration = Duration::from_secs(30);
 /// More points would change nothing but the time that they take to fade.
 const POINTS_MAX: u64 = 16;
-/// Being slow takes a client 15 s to see, so it counts more: this many points, and the first time at least the second.
+/// A client needs 15 s to see that a server is slow, so that counts more. The first number of points is added, and the
+/// total is raised to at least the second.
 const SLOW_POINTS: (u64, u64) = (3, 5);
-/// The cluster is degraded for so long after a probation was imposed or extended.
+/// The cluster is degraded for this long after a probation was imposed or extended.
 const DEGRADED_FOR: Duration = Duration::from_secs(30);
 
 /// The record of a server that has points.
@@ -99,7 +100,7 @@ impl Probation {
         }
     }
 
-    /// True when a server on probation has held up requests or has failed lately.
+    /// True when a server on probation has held up requests or has failed recently.
     pub fn is_any_unhealthy(&self, now: Instant) -> bool {
         self.0.values().any(|conduct| conduct.term_ns > 0 && now < conduct.imposed_ns + DEGRADED_FOR)
     }
@@ -121,14 +122,14 @@ impl ProbationHandler<'_> {
         self.fleet.probation.0.extend(conduct.map(|conduct| (cs, conduct)));
         if self.fleet.probation.flags(cs) != before {
             fleet::topology_changed(self.tx, self.fleet);
-            // Repairs that wait for it need not any more, and those that avoided it need not either.
+            // Repairs that waited for this server, or avoided it, must be planned again.
             background::sweep_start(self.tx, cs);
         }
     }
 
     /// A server has not answered the holder of a volume.
     pub(crate) fn note_unreachable(&mut self, cs: CsId) {
-        // A server does not flap because the path to it is cut.
+        // A broken network path does not count as flapping.
         if !self.fleet.reach.is_named(cs) {
             self.note_failure(cs);
         }
@@ -136,7 +137,7 @@ impl ProbationHandler<'_> {
     }
 
     /// Begins or extends the probation that the points of a server call for.
-    fn judge(&mut self, cs: CsId, mut conduct: Conduct, why: impl FnOnce(&Self) -> String) {
+    fn update_probation(&mut self, cs: CsId, mut conduct: Conduct, why: impl FnOnce(&Self) -> String) {
         let before = self.fleet.probation.flags(cs);
         if let Some(doublings) = ((conduct.points + POINT / 2) / POINT).checked_sub(POINTS_MIN) {
             conduct.imposed_ns = self.tx.globals.clock_ns;
@@ -152,7 +153,7 @@ impl ProbationHandler<'_> {
         }
     }
 
-    /// A server that was active has failed for a client, or has fallen silent.
+    /// A server that was active has failed for a client, or has become unreachable.
     pub(crate) fn note_failure(&mut self, cs: CsId) {
         let now = self.tx.globals.clock_ns;
         let known = self.fleet.probation.0.get(&cs).copied();
@@ -167,7 +168,7 @@ impl ProbationHandler<'_> {
         }
         let mut conduct = known.unwrap_or_default();
         conduct.set_points(conduct.points_at(now) + POINT, now);
-        self.judge(cs, conduct, |_| "it is flapping: it has stopped answering again and again".to_owned());
+        self.update_probation(cs, conduct, |_| "it is flapping: it has stopped answering again and again".to_owned());
     }
 
     /// A server has held up `what` of a client. False when the report is of no consequence.
@@ -180,7 +181,7 @@ impl ProbationHandler<'_> {
         if conduct.slow_ns.replace(now).is_none() {
             conduct.set_points((conduct.points_at(now) + SLOW_POINTS.0 * POINT).max(SLOW_POINTS.1 * POINT), now);
         }
-        self.judge(cs, conduct, |this| {
+        self.update_probation(cs, conduct, |this| {
             format!(
                 "it is slow: it held up the {what} of {}, the last by {lag_ms} ms",
                 health_events::requester(this.sessions, client)
@@ -189,13 +190,13 @@ impl ProbationHandler<'_> {
         true
     }
 
-    /// See [`cairn_wire::mds::MdsRequest::ReadsSlow`].
+    /// A client reports that a server delays its reads.
     pub(crate) fn reads_slow(&mut self, client: ClientId, cs: CsId, lag_ms: u32) -> Answer {
         self.note_slowness(client, cs, "reads", lag_ms);
         Ok(MdsReply::Done)
     }
 
-    /// See [`cairn_wire::mds::MdsRequest::ReplicaSlow`].
+    /// A holder reports that a server delays its writes. Replicas of the volume then move off that server.
     pub(crate) fn replica_slow(
         &mut self,
         client: ClientId,
@@ -213,7 +214,7 @@ impl ProbationHandler<'_> {
         Ok(MdsReply::Done)
     }
 
-    /// Relieves some chunks of a volume of their replicas on `cs`, from this one on.
+    /// Moves some replicas of a volume off `cs`, starting at the chunk `index`.
     pub(crate) fn replace_from(&mut self, cs: CsId, volume: VolumeId, index: u64, policy: &Policy) {
         let first = keys::replica(cs, volume, 0);
         let end = keys::replica(cs, VolumeId(volume.0 + 1), 0);
@@ -232,7 +233,7 @@ impl ProbationHandler<'_> {
     }
 
     /// Relieves a chunk of its replica on a slow server, if it lacks no other and a server can take a new one. The
-    /// replica leaves at once if that keeps the minimum and two copies. Otherwise it stays until the new one is
+    /// replica leaves at once if that keeps the minimum and two replicas. Otherwise it stays until the new one is
     /// complete.
     fn replace(&mut self, slow: CsId, volume: VolumeId, index: u64, policy: &Policy) {
         let old = chunks::chunk(self.tx, volume, index).expect("the index by server names chunks that exist");
@@ -248,14 +249,14 @@ impl ProbationHandler<'_> {
         let prompt_count = others.iter().filter(|cs| !self.fleet.is_avoided(**cs)).count();
         if role == ReplicaRole::Rebuilding || prompt_count >= usize::from(old.minimum).max(2) {
             let mut new = old.clone();
-            new.bump();
-            new.take_out(slow, false);
+            new.bump_version();
+            new.remove_from_set(slow, false);
             self.chunks().change_chunk(volume, index, &old, &mut new);
         } else if !old.is_replicating()
             && !old.has_stale(spare)
-            && self.fleet.servers[&spare].rebuilding < repair::copies_max(self.tx, PRIORITY_MOVE)
+            && self.fleet.servers[&spare].rebuilding < repair::rebuilds_max(self.tx, PRIORITY_MOVE)
         {
-            self.redundancy().add_copy(volume, index, &old, spare);
+            self.redundancy().add_replica(volume, index, &old, spare);
         }
     }
 
@@ -287,7 +288,7 @@ pub(crate) fn spare_for(
 ) -> Option<CsId> {
     let excluded: Vec<CsId> = fleet.avoided().chain(stripes::health::barred_for(tx, fleet, chunk)).collect();
     let tier = fleet.servers[&slow].tier;
-    let usual = chunks::wish(tx, chunk.id, policy, false);
+    let usual = chunks::placement_request(tx, chunk.id, policy, false);
     let request = PlacementRequest { count: 1, tier, strict_tier: true, strict_domain: true, members, ..usual };
     placement::choose(&PlacementRequest { excluded: &excluded, ..request }, servers::slots(tx, fleet)).pop()
 }

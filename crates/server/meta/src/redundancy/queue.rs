@@ -17,64 +17,64 @@ use cairn_types::{ChunkId, CsId, Duration, Instant, VolumeId, saturating_nanos};
 use cairn_wire::mds::{PRIORITY_BLOCKED, ReplicaRole};
 use std::cell::Cell;
 
-/// Looks of one tick that are left for each of the lines behind.
-fn looks_reserved(budget: usize) -> usize {
+/// The part of a tick's budget that is reserved for each lower priority.
+fn reserved_budget(budget: usize) -> usize {
     budget.div_ceil(16)
 }
 
-/// Chunks of a line looked at by one tick while no server takes another copy.
-const IDLE_LOOKS: usize = 16;
-/// Chunks of a line looked at for the next one of a server.
-const NEXT_LOOKS: usize = 32;
-/// Chunks of a line looked at before their time by a tick that has no others.
-const EARLY_LOOKS: usize = 256;
-/// Chunks of a line looked at to find one that nobody can take.
-const STUCK_LOOKS: usize = 16;
-/// Chunks that wait are looked at again at most this often a second, all together.
+/// Chunks of one priority that a tick plans while no server can start another rebuild.
+const SATURATED_PLANS_MAX: usize = 16;
+/// Chunks of one priority that are searched for a server's next resync.
+const RESYNC_SCAN_MAX: usize = 32;
+/// Chunks of one priority that an idle tick plans before they are due.
+const EARLY_PLANS_MAX: usize = 256;
+/// Chunks of one priority that are searched for one that no server can take.
+const STUCK_SCAN_MAX: usize = 16;
+/// The limit on the retries of all waiting chunks together.
 const RETRIES_PER_SECOND: u64 = 1000;
 
 /// Added to a time to make it the exclusive end of a range.
 const NANOSECOND: Duration = Duration::from_nanos(1);
 const NEVER: Instant = Instant(u64::MAX);
 
-/// A place in a line: when it is due, the volume, the index.
-type Place = (Instant, u64, u64);
+/// A position in the list of one priority: due time, volume and index.
+type Position = (Instant, u64, u64);
 
-/// Before these places the lines are empty. A store passes over what was removed one by one until it is flushed, and
-/// that may be most of a long line. Of this process only, and all the same to what is found.
+/// For each priority, a position before which its list is empty. Scans start there, to avoid the tombstones in the
+/// memtable. This is a local cache and does not affect results.
 #[derive(Debug, Default)]
-pub(crate) struct QueueHeads([Cell<Place>; PRIORITY_TIDY as usize + 1]);
+pub(crate) struct QueueHeads([Cell<Position>; PRIORITY_TIDY as usize + 1]);
 
 impl QueueHeads {
-    /// A chunk joined a line.
-    pub fn joined(&self, priority: u8, place: Place) {
+    /// Notes that a chunk was queued at `position`.
+    pub fn joined(&self, priority: u8, position: Position) {
         let head = &self.0[usize::from(priority)];
-        head.set(place.min(head.get()));
+        head.set(position.min(head.get()));
     }
 }
 
 impl RedundancyHandler<'_> {
-    /// Looks at up to `budget` chunks that are due.
+    /// Examines up to `budget` chunks that are due.
     pub(crate) fn run_queue(&mut self, mut budget: usize) {
         if !is_queue_due(self.tx, &self.upkeep) {
-            return self.look_early();
+            return self.plan_early();
         }
-        let share = looks_reserved(budget);
+        let share = reserved_budget(budget);
         for priority in PRIORITY_BLOCKED..=PRIORITY_TIDY {
             let reserved = share * usize::from(PRIORITY_TIDY - priority);
-            let due = line(
+            let due = due_chunks(
                 self.tx,
                 &self.upkeep,
                 priority,
                 self.tx.globals.clock_ns + NANOSECOND,
                 budget.saturating_sub(reserved),
             );
-            for (looks, (volume, index)) in due.into_iter().enumerate() {
-                // With all servers at their limit most of the line stays where it is, and is first in line when one of
-                // them has ended a copy; tidying needs no room at a server.
-                if looks >= IDLE_LOOKS
+            for (planned, (volume, index)) in due.into_iter().enumerate() {
+                // While all servers are at their rebuild limit, the rest of the list keeps its position for the next
+                // free one. Deleting stale replicas is not limited.
+                if planned >= SATURATED_PLANS_MAX
                     && priority != PRIORITY_TIDY
-                    && !background::any_takes_copies(self.tx, self.fleet, priority)
+                    && !background::can_start_rebuild(self.tx, self.fleet, priority)
                 {
                     break;
                 }
@@ -87,16 +87,16 @@ impl RedundancyHandler<'_> {
     /// As [`RedundancyHandler::run_queue`], only for the chunks for which writes wait.
     pub(crate) fn run_blocked(&mut self, budget: usize) {
         for (volume, index) in
-            line(self.tx, &self.upkeep, PRIORITY_BLOCKED, self.tx.globals.clock_ns + NANOSECOND, budget)
+            due_chunks(self.tx, &self.upkeep, PRIORITY_BLOCKED, self.tx.globals.clock_ns + NANOSECOND, budget)
         {
             self.plan(volume, index);
         }
     }
 
-    /// Nothing is due: where servers take copies, chunks that wait long only because many did have their turn.
-    fn look_early(&mut self) {
+    /// Uses an idle tick for the chunks that were delayed only because the backlog was long.
+    fn plan_early(&mut self) {
         for priority in PRIORITY_BLOCKED..=PRIORITY_MOVE {
-            if !background::any_takes_copies(self.tx, self.fleet, priority) {
+            if !background::can_start_rebuild(self.tx, self.fleet, priority) {
                 return;
             }
             for (volume, index) in long_waiting(self.tx, priority) {
@@ -105,12 +105,12 @@ impl RedundancyHandler<'_> {
         }
     }
 
-    /// A server has ended a copy: the next of those that only it can freshen has its turn, without waiting for the time
-    /// to look at it again. A server that was away may have thousands, most of them done in no time.
+    /// Starts the next resync on a server that has finished one, before it is due. A server that was down may have
+    /// thousands, and most are quick.
     pub(crate) fn next_for(&mut self, cs: CsId) {
-        // A degraded chunk has no stale copy, or it would be urgent.
+        // A degraded chunk has no stale replica, or it would be urgent.
         for priority in [PRIORITY_BLOCKED, PRIORITY_URGENT, PRIORITY_MOVE] {
-            for (volume, index) in line(self.tx, &self.upkeep, priority, NEVER, NEXT_LOOKS) {
+            for (volume, index) in due_chunks(self.tx, &self.upkeep, priority, NEVER, RESYNC_SCAN_MAX) {
                 let chunk = chunks::chunk(self.tx, volume, index).expect("the queue names chunks that exist");
                 if chunk.has_stale(cs) && chunk.replicas.iter().all(|replica| replica.role == ReplicaRole::Current) {
                     return self.plan(volume, index);
@@ -120,37 +120,37 @@ impl RedundancyHandler<'_> {
     }
 }
 
-/// The first `limit` chunks of a line that are due before `until`.
-fn line(tx: &Tx, upkeep: &Upkeep, priority: u8, until: Instant, limit: usize) -> Vec<(VolumeId, u64)> {
+/// The first `limit` chunks of a priority that are due before `until`.
+fn due_chunks(tx: &Tx, upkeep: &Upkeep, priority: u8, until: Instant, limit: usize) -> Vec<(VolumeId, u64)> {
     let head = &upkeep.queue_heads.0[usize::from(priority)];
     let (due, volume, index) = head.get();
     let from = keys::queue(priority, due, VolumeId(volume), index);
-    let line = tx.kv().scan(&from, &keys::queue(priority, until, VolumeId(0), 0), limit);
-    let place = |key: &[u8]| (Instant(keys::number(key, 2)), keys::number(key, 10), keys::number(key, 18));
-    match line.first() {
-        Some((first, _)) => head.set(place(first)),
+    let rows = tx.kv().scan(&from, &keys::queue(priority, until, VolumeId(0), 0), limit);
+    let position = |key: &[u8]| (Instant(keys::number(key, 2)), keys::number(key, 10), keys::number(key, 18));
+    match rows.first() {
+        Some((first, _)) => head.set(position(first)),
         None if limit > 0 => head.set(head.get().max((until, 0, 0))),
         None => {}
     }
-    line.iter().map(|(key, _)| place(key)).map(|(_, volume, index)| (VolumeId(volume), index)).collect()
+    rows.iter().map(|(key, _)| position(key)).map(|(_, volume, index)| (VolumeId(volume), index)).collect()
 }
 
-/// True when a chunk is to be looked at now.
+/// True when a chunk is to be examined now.
 pub(crate) fn is_queue_due(tx: &Tx, upkeep: &Upkeep) -> bool {
     let until = tx.globals.clock_ns + NANOSECOND;
-    (PRIORITY_BLOCKED..=PRIORITY_TIDY).any(|priority| !line(tx, upkeep, priority, until, 1).is_empty())
+    (PRIORITY_BLOCKED..=PRIORITY_TIDY).any(|priority| !due_chunks(tx, upkeep, priority, until, 1).is_empty())
 }
 
-/// The first chunks of a line that wait for longer than one for which there is no server.
+/// The first chunks of a priority that are due later than [`RETRY_NO_TARGET`] from now.
 fn long_waiting(tx: &Tx, priority: u8) -> Vec<(VolumeId, u64)> {
     let usual_end = tx.globals.clock_ns + RETRY_NO_TARGET + NANOSECOND;
     let [from, to] = [usual_end, NEVER].map(|due| keys::queue(priority, due, VolumeId(0), 0));
-    let waiting = tx.kv().scan(&from, &to, EARLY_LOOKS);
+    let waiting = tx.kv().scan(&from, &to, EARLY_PLANS_MAX);
     waiting.iter().map(|(key, _)| (VolumeId(keys::number(key, 10)), keys::number(key, 18))).collect()
 }
 
-/// Why chunks that lack copies get none, if only an operator can change that. The first ones of each line speak for
-/// the others.
+/// Why degraded chunks are not repaired, if only an operator can change that. It samples the first chunks of each
+/// priority.
 pub(crate) fn stuck(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep) -> Option<String> {
     let counts = &tx.globals.counts;
     if counts.blocked + counts.urgent + counts.degraded == 0 {
@@ -159,19 +159,19 @@ pub(crate) fn stuck(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep) -> Option<String> {
     if let Some(brake) = &tx.globals.brake {
         return Some(format!("automatic repair is suspended: {brake}"));
     }
-    // One that has just become silent may be the one that is missing.
+    // An inactive server may be the missing target, and may return.
     let is_silent = |server: &Server| matches!(server.standing(), Standing::Silent | Standing::SilentLeaving);
     if fleet.servers.values().any(is_silent) {
         return None;
     }
     (PRIORITY_BLOCKED..=PRIORITY_DEGRADED).find_map(|priority| {
-        let waiting = line(tx, upkeep, priority, NEVER, STUCK_LOOKS);
-        waiting.into_iter().find_map(|(volume, index)| repair::why_no_copy(tx, fleet, upkeep, volume, index))
+        let waiting = due_chunks(tx, upkeep, priority, NEVER, STUCK_SCAN_MAX);
+        waiting.into_iter().find_map(|(volume, index)| repair::why_no_rebuild(tx, fleet, upkeep, volume, index))
     })
 }
 
-/// By how much longer than usual a chunk waits for its next look because so many have to. Drawn anew each time, so
-/// that those that were looked at together do not come back together.
+/// The extra retry delay of a chunk, which grows with the backlog. It is random, so that chunks that were planned
+/// together do not come due together.
 pub(crate) fn backlog_delay(tx: &Tx, priority: u8, chunk: ChunkId) -> Duration {
     let counts = tx.globals.counts;
     let waiting = match priority {
@@ -255,17 +255,17 @@ mod tests {
         let key = |index| keys::queue(PRIORITY_URGENT, Instant(7), VolumeId(1), index);
         (0..100).for_each(|index| kv.put(&key(index), Vec::new()));
         let mut meta = Meta::open(kv);
-        let line = |meta: &Meta| super::line(&meta.tx, &meta.upkeep, PRIORITY_URGENT, Instant(8), 2);
-        assert_eq!(line(&meta), [(VolumeId(1), 0), (VolumeId(1), 1)]);
+        let due_chunks = |meta: &Meta| super::due_chunks(&meta.tx, &meta.upkeep, PRIORITY_URGENT, Instant(8), 2);
+        assert_eq!(due_chunks(&meta), [(VolumeId(1), 0), (VolumeId(1), 1)]);
         (0..50).for_each(|index| meta.tx.kv_mut().delete(&key(index)));
         for _ in 0..2 {
-            assert_eq!(line(&meta), [(VolumeId(1), 50), (VolumeId(1), 51)]);
+            assert_eq!(due_chunks(&meta), [(VolumeId(1), 50), (VolumeId(1), 51)]);
         }
         assert_eq!(*meta.kv_as::<Watched>().from.borrow(), key(50));
-        // Whoever joins in front of them is found.
+        // A chunk that is queued before the head is found too.
         meta.tx.kv_mut().put(&keys::queue(PRIORITY_URGENT, Instant(6), VolumeId(9), 3), Vec::new());
         meta.upkeep.queue_heads.joined(PRIORITY_URGENT, (Instant(6), 9, 3));
-        assert_eq!(line(&meta), [(VolumeId(9), 3), (VolumeId(1), 50)]);
-        assert_eq!(super::line(&meta.tx, &meta.upkeep, PRIORITY_BLOCKED, Instant(8), 2), []);
+        assert_eq!(due_chunks(&meta), [(VolumeId(9), 3), (VolumeId(1), 50)]);
+        assert_eq!(super::due_chunks(&meta.tx, &meta.upkeep, PRIORITY_BLOCKED, Instant(8), 2), []);
     }
 }

@@ -34,7 +34,7 @@ pub struct FailingPaths {
     pub faulty: BTreeSet<CsId>,
     /// A client, and a server that it does not reach.
     pub cut: BTreeSet<(ClientId, CsId)>,
-    /// Two hosts whose servers do not reach each other, the lesser first.
+    /// Two hosts whose servers do not reach each other, the lower id first.
     pub pairs: BTreeSet<(HostId, HostId)>,
 }
 
@@ -44,7 +44,7 @@ impl FailingPaths {
     }
 }
 
-/// The record of a server that has failed lately.
+/// The record of a server that has failed recently.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Backoff {
     /// The process that has failed. Another one starts without a record.
@@ -80,7 +80,7 @@ impl Reach {
         self.named.contains(&cs) || self.backoffs.get(&cs).is_some_and(|backoff| backoff.is_waiting)
     }
 
-    /// All such servers.
+    /// The servers for which [`Self::has`] is true.
     pub fn servers(&self) -> impl Iterator<Item = CsId> + '_ {
         self.named.iter().copied().chain(self.waiting())
     }
@@ -94,7 +94,7 @@ impl Reach {
         self.paths.faulty.contains(&cs)
     }
 
-    /// True for a server that has failed once, and against which no probe speaks. It is worth waiting for.
+    /// True for a server that has failed only once and has no failing probe. It is worth waiting for.
     pub fn is_expected_back(&self, cs: CsId) -> bool {
         let is_first_wait = self.backoffs.get(&cs).is_some_and(|backoff| backoff.is_waiting && backoff.failures == 1);
         is_first_wait && !self.named.contains(&cs)
@@ -127,7 +127,7 @@ pub(crate) fn barred(tx: &Tx, fleet: &Fleet, chunk: &Chunk) -> Vec<CsId> {
     barred
 }
 
-/// The same while writes wait anyway: only the servers that could not copy the chunk.
+/// The servers that get no replica of a blocked chunk: only those that could not copy it.
 pub(crate) fn barred_when_blocked(tx: &Tx, fleet: &Fleet, chunk: &Chunk) -> Vec<CsId> {
     let mut barred = barred(tx, fleet, chunk);
     barred.retain(|cs| fleet.reach.is_faulty(*cs));
@@ -206,7 +206,7 @@ pub(crate) fn tick(tx: &mut Tx, fleet: &mut Fleet) {
 }
 
 impl ProbationHandler<'_> {
-    /// See [`crate::Command::FailingPaths`].
+    /// Replaces the record of the paths whose probes fail.
     pub(crate) fn set_failing_paths(&mut self, mut paths: FailingPaths) {
         paths.faulty.retain(|cs| self.fleet.servers.contains_key(cs));
         paths.cut.retain(|(_, cs)| self.fleet.servers.contains_key(cs));
@@ -222,7 +222,7 @@ impl ProbationHandler<'_> {
         self.fleet.reach.paths = paths;
     }
 
-    /// See [`crate::Command::ReplaceReplicas`].
+    /// Starts to replace replicas of a volume on a server that its holder cannot reach.
     pub(crate) fn replace_unreachable(&mut self, volume: VolumeId, cs: CsId) {
         if let Ok(inode) = leases::volume_inode(self.tx, volume) {
             self.replace_from(cs, volume, 0, &inode.policy);

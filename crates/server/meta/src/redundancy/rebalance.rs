@@ -24,15 +24,15 @@ use cairn_wire::mds::{CsStats, Replica, ReplicaRole, Severity};
 
 /// Basis points in a whole.
 pub(crate) const WHOLE: u64 = 10_000;
-/// Copies looked at in one tick.
-const STEP_COPIES: usize = 128;
+/// Replicas examined in one tick.
+const STEP_REPLICAS: usize = 128;
 /// Moves begun in one tick.
 const STEP_MOVES: usize = 16;
-/// Copies looked at to tell whether a server has any but local ones.
-const PROBE_COPIES: usize = 16;
-/// Without another move for so long, local replicas leave disks that are too full.
+/// Replicas examined to tell whether a server has any but local ones.
+const PROBE_REPLICAS: usize = 16;
+/// Without another move for this long, local replicas leave disks that are too full.
 const STALLED_AFTER: Duration = Duration::from_secs(5);
-/// Without a move for so long, what remains cannot be moved.
+/// Without a move for this long, what remains cannot be moved.
 const GIVE_UP_AFTER: Duration = Duration::from_secs(60);
 /// When to try again after that.
 const REST_PERIOD: Duration = Duration::from_secs(600);
@@ -70,7 +70,7 @@ struct Round {
 }
 
 impl RedundancyHandler<'_> {
-    /// Begins, goes on with or ends the moving of copies for balance.
+    /// Starts, continues or ends rebalancing.
     pub(crate) fn run_balance(&mut self) {
         if !may_balance(self.tx, self.fleet) {
             return;
@@ -141,7 +141,7 @@ impl RedundancyHandler<'_> {
     /// replicas leave their host only when balancing `is_stalled` otherwise, or their disk is filling up.
     fn begin_moves(&mut self, limit: u64, is_stalled: bool) -> Round {
         let per_cs = self.tx.config(MOVES);
-        let mut copies_left = STEP_COPIES;
+        let mut copies_left = STEP_REPLICAS;
         let mut round = Round::default();
         for spread in spreads(self.fleet).into_iter().filter(|spread| spread.gap() > limit) {
             let in_tier = filled_servers(self.fleet).filter(|(_, _, tier)| *tier == spread.tier);
@@ -158,8 +158,8 @@ impl RedundancyHandler<'_> {
                 let is_local = |(volume, _): &(VolumeId, u64)| {
                     Home::of(self.tx, self.sessions, *volume).is_some_and(|home| home.has(self.fleet, source))
                 };
-                // A disk that has nothing to give does not use up the looks of the next ones.
-                let probe = some_copies(self.tx, source, &mut { PROBE_COPIES });
+                // A disk without movable replicas must not use up the budget of the next ones.
+                let probe = sample_replicas(self.tx, source, &mut { PROBE_REPLICAS });
                 let is_overfull = locality::is_overfull(self.tx, self.fleet, source);
                 let is_pinned = !probe.is_empty() && probe.iter().all(is_local) && source_fill - siblings[0].0 <= limit;
                 round.has_source |= !is_pinned || is_overfull;
@@ -169,7 +169,7 @@ impl RedundancyHandler<'_> {
                     continue;
                 }
                 let (local, others): (Vec<_>, Vec<_>) =
-                    some_copies(self.tx, source, &mut copies_left).into_iter().partition(is_local);
+                    sample_replicas(self.tx, source, &mut copies_left).into_iter().partition(is_local);
                 let evicted = if may_evict { &local[..] } else { &[] };
                 for (copies, targets, evicts) in
                     [(&others[..], &by_fill, false), (&local, &siblings, false), (evicted, &by_fill, true)]
@@ -182,7 +182,7 @@ impl RedundancyHandler<'_> {
                         if round.begun as usize == STEP_MOVES || under_way >= per_cs * by_fill.len() as u64 {
                             return round;
                         }
-                        let begun = u64::from(self.move_copy(volume, index, source, targets));
+                        let begun = u64::from(self.move_replica(volume, index, source, targets));
                         round.begun += begun;
                         round.evicted += if evicts { begun } else { 0 };
                     }
@@ -192,15 +192,15 @@ impl RedundancyHandler<'_> {
         round
     }
 
-    /// Gives a chunk a copy on an emptier server than `source`, if there is one and the chunk lacks nothing.
-    fn move_copy(&mut self, volume: VolumeId, index: u64, source: CsId, by_fill: &[(u64, CsId)]) -> bool {
+    /// Gives a chunk a replica on an emptier server than `source`, if there is one and the chunk lacks nothing.
+    fn move_replica(&mut self, volume: VolumeId, index: u64, source: CsId, by_fill: &[(u64, CsId)]) -> bool {
         let old = chunks::chunk(self.tx, volume, index).expect("the index by server names chunks that exist");
         let whole = old.state == ChunkState::Healthy && old.queued.is_none() && old.stale.is_empty();
         if !whole || old.is_replicating() || old.replica(source).is_none() {
             return false;
         }
         let inode: Inode = self.tx.record(&keys::inode(InodeId(volume.0))).expect("a chunk has a volume");
-        let Some(target) = other_place(
+        let Some(target) = choose_target(
             self.tx,
             self.sessions,
             self.fleet,
@@ -211,14 +211,14 @@ impl RedundancyHandler<'_> {
         ) else {
             return false;
         };
-        self.add_copy(volume, index, &old, target);
+        self.add_replica(volume, index, &old, target);
         true
     }
 
-    /// Has one copy more made of a chunk; another goes when it is current.
-    pub(crate) fn add_copy(&mut self, volume: VolumeId, index: u64, old: &Chunk, target: CsId) {
+    /// Starts to build an extra replica on `target`. Repair drops another one when it is current.
+    pub(crate) fn add_replica(&mut self, volume: VolumeId, index: u64, old: &Chunk, target: CsId) {
         let mut new = old.clone();
-        new.bump();
+        new.bump_version();
         new.replicas.push(Replica { cs: target, role: ReplicaRole::Rebuilding, since: new.version });
         self.chunks().change_chunk(volume, index, old, &mut new);
     }
@@ -228,7 +228,7 @@ impl RedundancyHandler<'_> {
 pub(crate) fn may_balance(tx: &Tx, fleet: &Fleet) -> bool {
     let counts = tx.globals.counts;
     let needed = counts.blocked + counts.urgent + counts.degraded + counts.pending;
-    // With all servers there, what has no copy in reach was given up with one that was removed.
+    // While all servers are reachable, an offline chunk is one that was declared lost with a removed server.
     let may_return = |server: &Server| !server.dropped && !server.standing().answers();
     let is_awaited = counts.offline > 0 && fleet.servers.values().any(may_return);
     !config::on_hold(tx) && tx.globals.brake.is_none() && needed == 0 && !is_awaited
@@ -246,7 +246,7 @@ fn filled_servers(fleet: &Fleet) -> impl Iterator<Item = (u64, CsId, u8)> {
         .map(|(cs, server)| (filled(&server.stats), *cs, server.tier))
 }
 
-/// One for each tier with several servers.
+/// The spread of each tier that has several servers.
 fn spreads(fleet: &Fleet) -> Vec<Spread> {
     let mut spreads: Vec<Spread> = Vec::new();
     for (fill, cs, tier) in filled_servers(fleet) {
@@ -261,8 +261,8 @@ fn spreads(fleet: &Fleet) -> Vec<Spread> {
     spreads
 }
 
-/// Places of copies on a server, from one on that differs with each tick.
-fn some_copies(tx: &Tx, cs: CsId, left: &mut usize) -> Vec<(VolumeId, u64)> {
+/// Samples the chunks on a server, from a starting point that differs with each tick.
+fn sample_replicas(tx: &Tx, cs: CsId, left: &mut usize) -> Vec<(VolumeId, u64)> {
     let chance = placement::scramble(tx.globals.clock_ns.0 ^ u64::from(cs.0));
     let start = cairn_types::ChunkId(chance % tx.globals.next_chunk.max(1));
     let from = keys::copy(cs, start);
@@ -275,9 +275,9 @@ fn some_copies(tx: &Tx, cs: CsId, left: &mut usize) -> Vec<(VolumeId, u64)> {
     copies.iter().map(|(_, place)| decode_record(place)).collect()
 }
 
-/// True when the copy on `source` is the one that goes once `target` has its own, and is as full as it is then.
-/// Else the new copy would go, and all begin anew.
-fn goes_for(
+/// True when repair would drop the replica on `source` once `target` has its own. Otherwise it would drop the new one,
+/// and the move would repeat forever.
+fn would_drop_source(
     tx: &Tx,
     sessions: &Sessions,
     fleet: &Fleet,
@@ -298,11 +298,10 @@ pub(crate) struct MovingReplica<'a> {
     pub source: CsId,
 }
 
-/// The first of `candidates` that may have the copy of `source`, and is the emptier of both also afterwards, or
-/// fuller by no more than `slack` basis points. Copies that are under way count as full ones, away from the source
-/// and onto the target: so nothing moves back and forth. A replica that stays at its volume's home moves only
-/// between the disks there.
-pub(crate) fn other_place(
+/// The first of `candidates` that may take the replica, and is then at most `slack` basis points fuller than its
+/// source. Moves in progress count as complete, so that nothing moves back and forth. A replica that stays at its
+/// volume's home moves only between the disks there.
+pub(crate) fn choose_target(
     tx: &Tx,
     sessions: &Sessions,
     fleet: &Fleet,
@@ -335,5 +334,5 @@ pub(crate) fn other_place(
         let room = target_after <= source_after + slack && target_after < limit;
         room && apart && chunk.replica(*target).is_none() && u64::from(server.rebuilding) < per_cs
     });
-    place.filter(|target| goes_for(tx, sessions, fleet, chunk, source, *target, policy))
+    place.filter(|target| would_drop_source(tx, sessions, fleet, chunk, source, *target, policy))
 }

@@ -18,9 +18,9 @@ use crate::tx::Tx;
 use crate::volume::chunks;
 use cairn_types::{CsId, InodeId, Level, VolumeId};
 
-/// Chunks looked at by one scan in one tick.
+/// Chunks examined by one scan in one tick.
 const STEP_CHUNKS: usize = 256;
-/// Scans of single volumes that go on in one tick.
+/// Scans of single volumes that continue in one tick.
 const STEP_SCANS: usize = 8;
 /// Stands for the scan of all chunks.
 const ALL: VolumeId = VolumeId(0);
@@ -105,7 +105,7 @@ impl RedundancyHandler<'_> {
             .copied()
             .filter(|cs| shares(*cs) || is_off_tier(self.tx, self.fleet, *cs, &policy))
             .collect();
-        if misplaced.is_empty() || is_going(self.tx, volume, &inode) {
+        if misplaced.is_empty() || is_being_deleted(self.tx, volume, &inode) {
             return Step::InPlace;
         }
         if chunk.state != ChunkState::Healthy || chunk.queued.is_some() || chunk.is_replicating() {
@@ -126,7 +126,7 @@ impl RedundancyHandler<'_> {
         let target = |excluded: &[CsId]| {
             misplaced.iter().find_map(|source| {
                 let members: Vec<CsId> = servers.iter().copied().filter(|cs| cs != source).collect();
-                let usual = chunks::wish(self.tx, chunk.id, &policy, false);
+                let usual = chunks::placement_request(self.tx, chunk.id, &policy, false);
                 // Separate domains matter more than the tier.
                 let strict_tier = usual.strict_tier || !shares(*source);
                 let request =
@@ -140,7 +140,7 @@ impl RedundancyHandler<'_> {
             })
         };
         match target(&unavailable) {
-            Some(cs) => self.add_copy(volume, index, chunk, cs),
+            Some(cs) => self.add_replica(volume, index, chunk, cs),
             None if target(&holders).is_some() => return Step::Busy,
             None => {}
         }
@@ -149,7 +149,7 @@ impl RedundancyHandler<'_> {
 }
 
 /// True for deleted data, which is not worth a move.
-pub(super) fn is_going(tx: &Tx, volume: VolumeId, inode: &Inode) -> bool {
+pub(super) fn is_being_deleted(tx: &Tx, volume: VolumeId, inode: &Inode) -> bool {
     inode.nlink == 0 && !crate::directory_snapshots::has_borrowers(tx, InodeId(volume.0))
 }
 

@@ -18,7 +18,7 @@ use crate::redundancy::placement::{self, PlacementRequest};
 use crate::redundancy::upkeep::Upkeep;
 use crate::redundancy::{damaged, old_copies, out_of_space, probation, queue, reach, rebalance, relocate};
 use crate::redundancy::{reserve, unwritten};
-use crate::state::short;
+use crate::state::truncated;
 use crate::storage::keys;
 use crate::storage::record::{Chunk, ChunkState, Inode, Order, Policy, Standing};
 use crate::stripes;
@@ -28,25 +28,25 @@ use cairn_stdx::planted;
 use cairn_types::{CsId, Duration, InodeId, VolumeId};
 use cairn_wire::mds::{BLOCKED_COPIES_EXTRA, OrderDone, PRIORITY_BLOCKED, Replica, ReplicaRole, Severity};
 
-/// Priority of a degraded chunk with stale copies.
+/// Priority of a degraded chunk with stale replicas.
 pub(crate) const PRIORITY_URGENT: u8 = 1;
 /// Priority of a degraded chunk.
 pub(crate) const PRIORITY_DEGRADED: u8 = 2;
-/// Priority of moving copies away and of removing surplus ones.
+/// Priority of moving replicas away and of removing surplus ones.
 pub(crate) const PRIORITY_MOVE: u8 = 3;
-/// Priority of deleting stale copies.
+/// Priority of deleting stale replicas.
 pub(crate) const PRIORITY_TIDY: u8 = 4;
 
-/// When to look again at a chunk for which all suitable servers are busy.
+/// The retry delay while all suitable servers are busy.
 const RETRY_BUSY: Duration = Duration::from_secs(1);
-/// When to look again at a chunk that waits for a server to return, or for a brake to be released.
+/// The retry delay while a chunk waits for a server to return, or repair is suspended.
 pub(crate) const RETRY_WAIT: Duration = Duration::from_secs(10);
-/// When to try again to bring a copy up to date that may have what no other has.
+/// The retry delay for the resync of a stale replica that may have blocks which no other has.
 const RETRY_OLD: Duration = Duration::from_secs(600);
-/// When to look again at a chunk for which there is no server, or whose copying failed.
+/// The retry delay when no server is suitable, or a rebuild has failed.
 pub(crate) const RETRY_NO_TARGET: Duration = Duration::from_secs(30);
 
-/// Priority of making a copy of a chunk in this state.
+/// The priority of a rebuild for a chunk in this state.
 pub(crate) fn priority_of(state: ChunkState) -> u8 {
     match state {
         ChunkState::Blocked => PRIORITY_BLOCKED,
@@ -56,8 +56,8 @@ pub(crate) fn priority_of(state: ChunkState) -> u8 {
     }
 }
 
-/// The state of a chunk by its current replicas, those of them that are online, and those that have just become silent.
-/// One that `is_damaged` lacks a replica whatever they are.
+/// The state of a chunk, from the numbers of its current replicas: in all, on active servers, and on inactive ones. A
+/// chunk that `is_damaged` always lacks a replica.
 pub(crate) fn state_of(
     [current, online, silent]: [usize; 3],
     [normal, minimum]: [usize; 2],
@@ -79,59 +79,60 @@ pub(crate) fn state_of(
     }
 }
 
-/// The replicas of a chunk by how their servers stand.
+/// The replicas of a chunk, counted by the states of their servers.
 #[derive(Default)]
 struct Census {
     /// Current, on a server that answers.
     online: usize,
-    /// Current, on a server that has just become silent.
+    /// Current, on an inactive server.
     silent: usize,
-    /// Current, on a server that answers or has just become silent, and stays.
+    /// Current, on an active or inactive server that is not draining.
     staying: usize,
     /// Current, on a server that is leaving or gone, or damaged.
     departing: usize,
-    /// Current, on a server that answers or has just become silent, with a damaged block.
+    /// Current, on an active or inactive server, with a damaged block.
     damaged: usize,
-    /// Being made.
     rebuilding: usize,
     /// Being made, on a server that is gone.
     rebuilding_lost: usize,
 }
 
 impl RedundancyHandler<'_> {
-    /// Looks at a chunk of the queue and does the next thing for it.
+    /// Takes the next repair step for a queued chunk.
     pub(crate) fn plan(&mut self, volume: VolumeId, index: u64) {
         let old = chunks::chunk(self.tx, volume, index).expect("the queue names chunks that exist");
         let Some((priority, _)) = old.queued else { return };
         let inode: Inode = self.tx.record(&keys::inode(InodeId(volume.0))).expect("a chunk has a volume");
         let mut new = old.clone();
         let (_, work) = evaluate(self.tx, self.fleet, &self.upkeep, &new);
-        // A server may have failed since it was queued: then its stale copies are needed.
+        // A server may have failed since it was queued: then its stale replicas are needed.
         let priority = work.unwrap_or(priority);
         let mut retry_after = RETRY_NO_TARGET;
         if work.is_some() {
             match priority {
                 PRIORITY_TIDY if config::on_hold(self.tx) => {}
-                PRIORITY_TIDY if damaged::is_torn(self.fleet, &self.upkeep, &new) && !is_given_up(self.fleet, &new) => {
+                PRIORITY_TIDY
+                    if damaged::is_torn(self.fleet, &self.upkeep, &new) && !is_declared_lost(self.fleet, &new) =>
+                {
                     for stale in &mut new.stale {
                         stale.failed = false;
                     }
                     retry_after = RETRY_OLD;
                 }
-                PRIORITY_TIDY => tidy(self.fleet, &mut new),
-                _ => retry_after = self.plan_copies((volume, index), &mut new, &inode.policy),
+                PRIORITY_TIDY => delete_stale(self.fleet, &mut new),
+                _ => retry_after = self.plan_replicas((volume, index), &mut new, &inode.policy),
             }
         }
         new.queued =
             Some((priority, self.tx.globals.clock_ns + retry_after + queue::backlog_delay(self.tx, priority, new.id)));
         self.chunks().change_chunk(volume, index, &old, &mut new);
-        self.damage().check_copies(volume, index, &new);
+        self.damage().check_replicas(volume, index, &new);
         self.damage().review((volume, index), None);
     }
 
-    /// Adds rebuilding replicas where copies are missing, and takes out what is lost or too much. All of it is one
-    /// version change. Returns when to look again if work remains.
-    fn plan_copies(&mut self, place: (VolumeId, u64), chunk: &mut Chunk, policy: &Policy) -> Duration {
+    /// Adds the missing replicas as rebuilding ones, and removes lost and surplus ones, all in one version change.
+    /// Returns the retry delay in case work remains.
+    fn plan_replicas(&mut self, place: (VolumeId, u64), chunk: &mut Chunk, policy: &Policy) -> Duration {
         let being_made = chunk.replicas.iter().filter(|replica| replica.role == ReplicaRole::Rebuilding);
         let mut lost: Vec<CsId> = being_made.map(|replica| replica.cs).collect();
         let census = self::census(self.tx, self.fleet, &self.upkeep, chunk);
@@ -148,10 +149,10 @@ impl RedundancyHandler<'_> {
             if (count > 0 || awaits_successor) && lost.is_empty() {
                 return RETRY_WAIT;
             }
-            chunk.bump();
-            // They would hold places that others need, for ever; what they have stays, and is freshened one day.
+            chunk.bump_version();
+            // Rebuilds that cannot finish would block others forever. Their data stays, for a later resync.
             for cs in lost {
-                chunk.take_out(cs, false);
+                chunk.remove_from_set(cs, false);
                 if chunk.anew.contains(&cs) {
                     old_copies::offer_last(self.tx, chunk, cs);
                 }
@@ -160,7 +161,8 @@ impl RedundancyHandler<'_> {
         }
         lost.retain(|cs| is_lost(self.tx, self.fleet, &self.upkeep, chunk, *cs));
         let mut missing = self::missing(self.tx, self.fleet, &self.upkeep, chunk, &census);
-        // Copies that are read through answer one by one. Before all have, their marks are no reason to copy or delete.
+        // The results of checks arrive one by one. Until all are in, the damage marks are no reason to rebuild or
+        // delete.
         let in_doubt = missing > 0
             && chunk.currents().any(|cs| damaged::is_in_doubt(self.tx, self.fleet, &self.upkeep, chunk, cs));
         if in_doubt {
@@ -173,11 +175,11 @@ impl RedundancyHandler<'_> {
         let alone = missing > 0 && !in_doubt && targets.is_empty() && census.rebuilding == 0;
         let stuck = alone && retry_after == RETRY_NO_TARGET && !config::on_hold(self.tx);
         if !lost.is_empty() || !targets.is_empty() {
-            chunk.bump();
+            chunk.bump_version();
             for cs in lost {
-                let may_go = damaged::may_go(self.tx, self.fleet, &self.upkeep, chunk, cs);
+                let may_delete = damaged::may_delete(self.tx, self.fleet, &self.upkeep, chunk, cs);
                 let is_kept = old_copies::is_kept(self.tx, &self.upkeep, chunk, cs);
-                chunk.take_out(cs, may_go && !is_kept);
+                chunk.remove_from_set(cs, may_delete && !is_kept);
             }
             for cs in targets {
                 let returning = chunk.stale.iter().any(|stale| stale.cs == cs);
@@ -199,8 +201,8 @@ impl RedundancyHandler<'_> {
                 .into_iter()
                 .for_each(|cs| self.damage().order_repair_in_place(place, chunk, cs));
         } else if stuck && let Some(cs) = replaceable_in_place(self.tx, self.fleet, &self.upkeep, chunk) {
-            chunk.bump();
-            chunk.take_out(cs, true);
+            chunk.bump_version();
+            chunk.remove_from_set(cs, true);
             return RETRY_BUSY;
         }
         drop_surplus(self.tx, self.sessions, self.fleet, &self.upkeep, chunk, policy);
@@ -220,16 +222,16 @@ impl RedundancyHandler<'_> {
         }
         let inode: Inode = self.tx.record(&keys::inode(InodeId(volume.0))).expect("a chunk has a volume");
         let mut new = old.clone();
-        new.bump();
+        new.bump_version();
         if let Some(error) = &done.error {
             let has_source = census(self.tx, self.fleet, &self.upkeep, &old).online > 0;
             let next = if has_source { "another server is tried" } else { "none of the source servers is reachable" };
-            let text = format!("{cs} could not rebuild {}: {}; {next}", old.id, short(error));
-            health_events::tell_of_copy(self.tx, Severity::Warning, "MDS-5010", cs, text);
+            let text = format!("{cs} could not rebuild {}: {}; {next}", old.id, truncated(error));
+            health_events::log_replica_failure(self.tx, Severity::Warning, "MDS-5010", cs, text);
             let is_kept = old_copies::is_kept(self.tx, &self.upkeep, &old, cs)
                 && !out_of_space::is_tight(self.fleet, cs, &inode.policy);
-            // Without a source it is nobody's fault here: the old copy is good for a start when one returns.
-            take_out_unfinished(self.tx, self.fleet, &self.upkeep, &mut new, cs, has_source && !is_kept);
+            // Without a source the target is not at fault, so its data is kept for a resync when one returns.
+            remove_unfinished(self.tx, self.fleet, &self.upkeep, &mut new, cs, has_source && !is_kept);
             if has_source && is_kept {
                 old_copies::try_others_first(&mut new, cs);
             }
@@ -242,12 +244,12 @@ impl RedundancyHandler<'_> {
             if has_good_source && !is_damage && !out_of_space::is_tight(self.fleet, cs, &inode.policy) {
                 reach::note_failure(self.tx, self.fleet, cs);
             }
-            old_copies::tell_if_deleted(self.tx, &self.upkeep, &old, &new, cs);
+            old_copies::log_if_deleted(self.tx, &self.upkeep, &old, &new, cs);
         } else {
             let replica = new.replicas.iter_mut().find(|replica| replica.cs == cs).expect("found above");
             *replica = Replica { cs, role: ReplicaRole::Current, since: done.version };
-            new.is_held_by(cs);
-            witness::tell_of_rebuild(self.tx, self.fleet, &self.upkeep, volume, &old);
+            new.confirm_holder(cs);
+            witness::log_unsure_rebuild(self.tx, self.fleet, &self.upkeep, volume, &old);
             let is_accepted = losses::is_accepted(self.tx, self.fleet, &self.upkeep, (volume, index), &old, cs);
             self.damage().note_rebuilt((volume, index), old.id, cs);
             let is_refilled = losses::is_refilling(self.tx, &self.upkeep, (volume, index), &old, cs);
@@ -257,7 +259,7 @@ impl RedundancyHandler<'_> {
                     stale.deleting = true;
                 }
             }
-            if is_accepted || (is_refilled && is_given_up(self.fleet, &old)) {
+            if is_accepted || (is_refilled && is_declared_lost(self.fleet, &old)) {
                 new.replicas.retain(|replica| old.currents().all(|removed| removed != replica.cs));
                 new.holders.retain(|holder| *holder == cs);
             }
@@ -288,20 +290,20 @@ impl RedundancyHandler<'_> {
                 self.chunks().set_order(cs, done.chunk, Some(order), None);
             }
             let mut new = old.clone();
-            new.is_held_by(cs);
+            new.confirm_holder(cs);
             if new != old {
                 self.chunks().change_chunk(order.volume, order.index, &old, &mut new);
             }
             return self.damage().review((order.volume, order.index), None);
         }
         self.chunks().set_order(cs, done.chunk, Some(order), None);
-        // The server does not have what it should: the copy is stale, unless nothing was ever written there. A server
-        // whose disk failed keeps its place until it is replaced or comes back.
+        // The server does not have what it should: the replica is stale, unless nothing was ever written there. A
+        // server whose disk failed keeps its place until it is replaced or comes back.
         let failed = self.fleet.servers.get(&cs).is_none_or(|server| server.failed.is_some());
         if done.version == old.version && !failed && has_better(self.fleet, &old, cs) && old.replica(cs).is_some() {
             let mut new = old.clone();
-            new.bump();
-            new.take_out(cs, false);
+            new.bump_version();
+            new.remove_from_set(cs, false);
             self.chunks().change_chunk(order.volume, order.index, &old, &mut new);
         }
     }
@@ -314,7 +316,7 @@ impl RedundancyHandler<'_> {
         match &done.error {
             None => new.stale.retain(|stale| stale.cs != cs),
             Some(_) => {
-                // Try again later, with the version of then.
+                // Try again later, with the version that is current then.
                 new.stale.iter_mut().filter(|stale| stale.cs == cs).for_each(|stale| stale.deleting = false);
                 if let Some(priority) = evaluate(self.tx, self.fleet, &self.upkeep, &new).1 {
                     new.queued = Some((priority, self.tx.globals.clock_ns + RETRY_NO_TARGET));
@@ -329,21 +331,21 @@ pub(crate) fn standing(fleet: &Fleet, cs: CsId) -> Standing {
     fleet.servers.get(&cs).map_or(Standing::Gone, |server| server.standing())
 }
 
-/// True for a copy with a bad block that is to be replaced: a whole one is in reach.
+/// True for a replica with a bad block that can be replaced from a reachable intact one.
 pub(crate) fn is_damaged(fleet: &Fleet, upkeep: &Upkeep, chunk: &Chunk, cs: CsId) -> bool {
     damaged::is_marked(upkeep, chunk, cs) && !damaged::is_torn(fleet, upkeep, chunk)
 }
 
-/// True when a torn chunk has more copies in reach than it should.
+/// True when a torn chunk has more reachable replicas than it should.
 pub(crate) fn has_extra(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep, chunk: &Chunk) -> bool {
     damaged::is_torn(fleet, upkeep, chunk)
         && census(tx, fleet, upkeep, chunk).online > usize::from(chunk.replicas_normal)
 }
 
-/// True for a copy that is being made and will not be needed, or never come.
+/// True for a rebuilding replica that is no longer needed, or cannot be completed.
 fn is_lost(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep, chunk: &Chunk, cs: CsId) -> bool {
     let standing = self::standing(fleet, cs);
-    !standing.stays() && (standing == Standing::Gone || damaged::may_go(tx, fleet, upkeep, chunk, cs))
+    !standing.stays() && (standing == Standing::Gone || damaged::may_delete(tx, fleet, upkeep, chunk, cs))
 }
 
 fn census(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep, chunk: &Chunk) -> Census {
@@ -370,8 +372,8 @@ fn census(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep, chunk: &Chunk) -> Census {
 
 /// The state of a chunk, and the priority with which it needs work, if it does.
 ///
-/// A chunk below its minimum only because servers have just become silent is blocked, but nothing is copied for it:
-/// as long as nobody writes, they are expected back; who writes takes them out of the set, and then it is.
+/// A chunk that is below its minimum only because servers are inactive is blocked, but not rebuilt, since they are
+/// expected back. A writer removes them from the set, and that starts the rebuild.
 pub(crate) fn evaluate(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep, chunk: &Chunk) -> (ChunkState, Option<u8>) {
     if witness::is_lacking(tx, fleet, upkeep, chunk) {
         return (ChunkState::Offline, None);
@@ -395,11 +397,11 @@ pub(crate) fn evaluate(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep, chunk: &Chunk) -
     let work = if census.online == 0 && !unwritten::successors(tx, fleet, upkeep, chunk).is_empty() {
         Some(PRIORITY_BLOCKED)
     } else if census.online == 0 {
-        // Nothing to copy from; the sweep after a server's return looks again. Copies that were being made end, and
-        // what nobody will ever complete does not hold up a drain.
+        // There is no source, and the sweep after a server's return evaluates the chunk again. Running rebuilds are
+        // cancelled, so that they do not hold up a drain.
         let ends = census.silent == 0 && census.rebuilding + census.rebuilding_lost > 0;
         let hinders = chunk.stale.iter().any(|stale| !stale.deleting && is_draining(fleet, stale.cs));
-        if ends { Some(PRIORITY_MOVE) } else { (hinders && is_given_up(fleet, chunk)).then_some(PRIORITY_TIDY) }
+        if ends { Some(PRIORITY_MOVE) } else { (hinders && is_declared_lost(fleet, chunk)).then_some(PRIORITY_TIDY) }
     } else if missing {
         Some(priority_of(state))
     } else if surplus || census.rebuilding_lost > 0 {
@@ -412,7 +414,7 @@ pub(crate) fn evaluate(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep, chunk: &Chunk) -
     (stripes::health::state_in_group(tx, fleet, upkeep, chunk, state), work)
 }
 
-/// How many copies are to be begun.
+/// How many rebuilds to start.
 fn missing(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep, chunk: &Chunk, census: &Census) -> usize {
     let below = usize::from(chunk.replicas_normal).saturating_sub(census.staying + census.rebuilding);
     let returning = damaged::returning(tx, fleet, upkeep, chunk).len();
@@ -420,7 +422,7 @@ fn missing(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep, chunk: &Chunk, census: &Cens
     below.max(returning).max(usize::from(gathers))
 }
 
-/// How many copies are to be begun even if all is well with those that are in doubt.
+/// How many rebuilds are needed even if all replicas with a pending check are intact.
 fn missing_for_certain(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep, chunk: &Chunk, census: &Census) -> usize {
     let is_good =
         |cs: &CsId| !is_damaged(fleet, upkeep, chunk, *cs) || damaged::is_in_doubt(tx, fleet, upkeep, chunk, *cs);
@@ -433,34 +435,34 @@ fn is_draining(fleet: &Fleet, cs: CsId) -> bool {
     fleet.servers.get(&cs).is_some_and(|server| server.draining)
 }
 
-/// True when every server with a current copy was removed from the cluster.
-pub(crate) fn is_given_up(fleet: &Fleet, chunk: &Chunk) -> bool {
+/// True when every server with a current replica was removed from the cluster.
+pub(crate) fn is_declared_lost(fleet: &Fleet, chunk: &Chunk) -> bool {
     chunk.currents().all(|cs| fleet.servers.get(&cs).is_none_or(|server| server.dropped))
 }
 
-/// Has the copies outside the set deleted. Those of a chunk that was given up are all that is left of it, and go
-/// only where they hold up a drain.
-fn tidy(fleet: &Fleet, chunk: &mut Chunk) {
-    let is_given_up = self::is_given_up(fleet, chunk);
-    let goes = |cs| !is_given_up || is_draining(fleet, cs);
+/// Schedules the deletion of stale replicas. Those of a lost chunk are all that is left of it, and are deleted only to
+/// finish a drain.
+fn delete_stale(fleet: &Fleet, chunk: &mut Chunk) {
+    let is_declared_lost = self::is_declared_lost(fleet, chunk);
+    let goes = |cs| !is_declared_lost || is_draining(fleet, cs);
     chunk.stale.iter_mut().filter(|stale| goes(stale.cs)).for_each(|stale| stale.deleting = true);
 }
 
-/// A copy that makes room for another one on its own server, because no other server can take it: a damaged one
-/// beside a whole one, which has all its blocks, or one that is covered.
+/// A replica that may be deleted and rebuilt on the same server, when no other server is available. It is damaged while
+/// an intact one exists, or it is covered.
 fn replaceable_in_place(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep, chunk: &Chunk) -> Option<CsId> {
     let damaged = |cs: &CsId| standing(fleet, *cs) == Standing::Good && is_damaged(fleet, upkeep, chunk, *cs);
     chunk.currents().find(damaged).or_else(|| damaged::next_covered(tx, fleet, upkeep, chunk, 0))
 }
 
-/// How many copies a server makes at a time. One for which writes wait does not wait itself until one of the others
-/// is done.
-pub(crate) fn copies_max(tx: &Tx, priority: u8) -> u32 {
+/// How many rebuilds a server runs at a time. A blocked chunk has a higher limit, so that it need not wait for the
+/// others.
+pub(crate) fn rebuilds_max(tx: &Tx, priority: u8) -> u32 {
     let extra = if priority == PRIORITY_BLOCKED { BLOCKED_COPIES_EXTRA } else { 0 };
     tx.config("mds.wd.rebuilds_per_cs") as u32 + extra
 }
 
-/// Where to make `missing` copies.
+/// Chooses the servers for `missing` new replicas. Also returns the retry delay.
 pub(crate) fn targets(
     tx: &Tx,
     fleet: &Fleet,
@@ -470,7 +472,7 @@ pub(crate) fn targets(
     missing: usize,
 ) -> (Vec<CsId>, Duration) {
     let priority = priority_of(evaluate(tx, fleet, upkeep, chunk).0);
-    let busy_at = copies_max(tx, priority);
+    let busy_at = rebuilds_max(tx, priority);
     let strict = tx.config("mds.alloc.strict_failure_domain") != 0;
     let is_member =
         |replica: &&Replica| standing(fleet, replica.cs).stays() && !is_damaged(fleet, upkeep, chunk, replica.cs);
@@ -491,20 +493,21 @@ pub(crate) fn targets(
         let conflict = strict && members.iter().any(|member| domain(*member) == domain(cs));
         !conflict && standing(fleet, cs) == Standing::Good && !barred.contains(&cs)
     };
-    // Freshening takes room as well. But what no copy in reach has only an old one may have, wherever it is.
+    // A resync needs space too. But a stale replica of a torn chunk may have the missing blocks, so it is used even on
+    // a full server.
     let mut returning = damaged::returning(tx, fleet, upkeep, chunk);
     returning.retain(|cs| !barred.contains(cs));
     let full_ones_last = priority == PRIORITY_BLOCKED || returning.is_empty();
     // A server on probation is passed over only for one that is as good, and for which it is worth waiting.
-    let may_shun = |cs: &CsId| priority != PRIORITY_BLOCKED && tx.globals.brake.is_none() && !returning.contains(cs);
+    let may_avoid = |cs: &CsId| priority != PRIORITY_BLOCKED && tx.globals.brake.is_none() && !returning.contains(cs);
     let has_spare = |cs: &CsId| probation::spare_for(tx, fleet, chunk, *cs, &members, policy).is_some();
-    let shunned: Vec<CsId> = fleet.probation.servers().filter(may_shun).filter(has_spare).collect();
-    let is_shunned = |cs: CsId| shunned.contains(&cs);
+    let avoided: Vec<CsId> = fleet.probation.servers().filter(may_avoid).filter(has_spare).collect();
+    let is_avoided = |cs: CsId| avoided.contains(&cs);
     // A returned server needs only what changed since it went.
-    let mut last_ones = Vec::new();
+    let mut last_resorts = Vec::new();
     for stale in chunk.stale.iter().filter(|stale| !stale.deleting && !config::on_hold(tx)) {
-        if stale.failed || is_shunned(stale.cs) || (full_ones_last && !has_room(tx, fleet, stale.cs)) {
-            last_ones.push(stale.cs);
+        if stale.failed || is_avoided(stale.cs) || (full_ones_last && !has_space(tx, fleet, stale.cs)) {
+            last_resorts.push(stale.cs);
             continue;
         }
         if targets.len() == missing || !(returning.contains(&stale.cs) || may_return(stale.cs, &members)) {
@@ -524,13 +527,13 @@ pub(crate) fn targets(
         Standing::Good => unreachable.contains(&cs) && fleet.reach.is_expected_back(cs),
         standing => standing == Standing::Silent,
     };
-    let may_come = |cs: CsId| is_away(cs) && !is_shunned(cs);
+    let may_come = |cs: CsId| is_away(cs) && !is_avoided(cs);
     let is_awaited = chunk.stale.iter().any(|stale| !stale.deleting && may_come(stale.cs));
     if tx.globals.brake.is_some() || (is_awaited && priority != PRIORITY_BLOCKED) {
         return (targets, RETRY_WAIT);
     }
     let mut excluded: Vec<CsId> = chunk.servers().chain(barred.iter().copied()).collect();
-    // The last free space goes only to a drain, or to a chunk that waits for a copy or could lose data without it.
+    // The last free space goes only to a drain, or to a chunk that waits for a replica or could lose data without it.
     let may_wait = matches!(priority, PRIORITY_URGENT | PRIORITY_DEGRADED)
         && members.len() > 1
         && !damaged::is_torn(fleet, upkeep, chunk);
@@ -543,22 +546,26 @@ pub(crate) fn targets(
     let any_busy = excluded.len() > unavailable;
     if any_busy {
         // Waiting for a busy server is better than a replica that would hold up writes again.
-        excluded.extend(&shunned);
-        last_ones.retain(|cs| !is_shunned(*cs));
+        excluded.extend(&avoided);
+        last_resorts.retain(|cs| !is_avoided(*cs));
     }
-    // An old copy needs room for what changed only: it comes before new ones that may not fit, and fail in turn.
-    if last_ones.iter().any(|cs| !chunk.has_failed(*cs) && !is_shunned(*cs) && may_return(*cs, &members)) {
+    // A resync needs space only for the changes, so it comes before new replicas that may not fit.
+    if last_resorts.iter().any(|cs| !chunk.has_failed(*cs) && !is_avoided(*cs) && may_return(*cs, &members)) {
         excluded.extend(fleet.servers.keys().filter(|cs| out_of_space::is_tight(fleet, **cs, policy)));
     }
     let count = missing - targets.len();
-    let wish =
-        PlacementRequest { count, members: &members, excluded: &excluded, ..chunks::wish(tx, chunk.id, policy, true) };
-    let found = probation::choose(tx, fleet, &wish);
+    let request = PlacementRequest {
+        count,
+        members: &members,
+        excluded: &excluded,
+        ..chunks::placement_request(tx, chunk.id, policy, true)
+    };
+    let found = probation::choose(tx, fleet, &request);
     targets.extend(&found);
     members.extend(&found);
-    // With nowhere else to go a full server is tried, and one that failed before: below the minimum nobody could
-    // even trim, and what was trimmed meanwhile frees what its old copy takes, which nothing else would ever do.
-    for cs in last_ones.into_iter().filter(|_| !planted!("full_copy_never_freshened")) {
+    // As a last resort, try a full server or one that failed before. Below the minimum, clients cannot even discard
+    // data, and only a resync frees the blocks that were discarded meanwhile.
+    for cs in last_resorts.into_iter().filter(|_| !planted!("full_copy_never_freshened")) {
         if targets.len() < missing && may_return(cs, &members) && !is_busy(&cs) {
             members.push(cs);
             targets.push(cs);
@@ -568,8 +575,8 @@ pub(crate) fn targets(
     (targets, retry_after)
 }
 
-/// Why a chunk gets no further copy, if it lacks one and no server can take it.
-pub(crate) fn why_no_copy(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep, volume: VolumeId, index: u64) -> Option<String> {
+/// Why a chunk gets no further replica, if it lacks one and no server can take it.
+pub(crate) fn why_no_rebuild(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep, volume: VolumeId, index: u64) -> Option<String> {
     let chunk = chunks::chunk(tx, volume, index)?;
     let Inode { policy, .. } = tx.record(&keys::inode(InodeId(volume.0)))?;
     let census = self::census(tx, fleet, upkeep, &chunk);
@@ -581,13 +588,13 @@ pub(crate) fn why_no_copy(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep, volume: Volum
     let (targets, retry_after) = self::targets(tx, fleet, upkeep, &chunk, &policy, missing);
     (targets.is_empty() && retry_after == RETRY_NO_TARGET).then(|| {
         if let Some(cs) = reach::barred(tx, fleet, &chunk).into_iter().find(|cs| chunk.replica(*cs).is_none()) {
-            let what = health_events::what_is(tx, volume);
+            let what = health_events::describe_volume(tx, volume);
             return format!("{what}: {cs} has failed or does not pass its probes, and no other server can take a copy");
         }
-        let wish = chunks::wish(tx, chunk.id, &policy, true);
-        let why = unusable_replicas(tx, fleet, upkeep, &chunk, &wish)
-            .unwrap_or_else(|| reserve::explain(tx, fleet, &wish, normal, normal.saturating_sub(missing)));
-        format!("{}: {why}", health_events::what_is(tx, volume))
+        let request = chunks::placement_request(tx, chunk.id, &policy, true);
+        let why = unusable_replicas(tx, fleet, upkeep, &chunk, &request)
+            .unwrap_or_else(|| reserve::explain(tx, fleet, &request, normal, normal.saturating_sub(missing)));
+        format!("{}: {why}", health_events::describe_volume(tx, volume))
     })
 }
 
@@ -615,15 +622,15 @@ fn unusable_replicas(
             marked.join(", ")
         ));
     }
-    let old = chunk.stale.iter().find(|stale| stale.deleting && has_room(tx, fleet, stale.cs))?;
+    let old = chunk.stale.iter().find(|stale| stale.deleting && has_space(tx, fleet, stale.cs))?;
     Some(format!(
         "{} has yet to delete its old replica, and no other {domain} can take one; if this lasts, check its disk",
         old.cs
     ))
 }
 
-/// Takes out the current replicas beyond the normal number: those on departing servers first, then those that share
-/// a domain, then those on another tier, on silent or unreachable servers, on those on probation and on the fullest.
+/// Takes out the current replicas beyond the normal number: those on departing servers first, then those that share a
+/// domain, then those on another tier, on inactive or unreachable servers, on those on probation and on the fullest.
 /// Does nothing until enough others are current.
 fn drop_surplus(tx: &Tx, sessions: &Sessions, fleet: &Fleet, upkeep: &Upkeep, chunk: &mut Chunk, policy: &Policy) {
     if damaged::is_torn(fleet, upkeep, chunk) {
@@ -650,24 +657,24 @@ fn drop_surplus(tx: &Tx, sessions: &Sessions, fleet: &Fleet, upkeep: &Upkeep, ch
     if drop.is_empty() || !kept.iter().any(|cs| standing(fleet, *cs) == Standing::Good) {
         return;
     }
-    chunk.bump();
+    chunk.bump_version();
     for cs in drop {
-        chunk.take_out(cs, true);
+        chunk.remove_from_set(cs, true);
     }
 }
 
 fn drop_covered(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep, chunk: &mut Chunk) {
     let Some(first) = damaged::next_covered(tx, fleet, upkeep, chunk, 1) else { return };
-    chunk.bump();
-    chunk.take_out(first, true);
+    chunk.bump_version();
+    chunk.remove_from_set(first, true);
     while let Some(next) = damaged::next_covered(tx, fleet, upkeep, chunk, 1) {
-        chunk.take_out(next, true);
+        chunk.remove_from_set(next, true);
     }
 }
 
-/// The server whose copy goes first of those on `kept`. Differences in fill that balance of space allows do not
-/// count before load does. `coming`: bytes of copies that one of them does not have yet. The replica at the
-/// volume's home goes only for its failure domain, its tier or its server's state.
+/// The server in `kept` whose replica is dropped first. Load counts before the differences in fill that rebalancing
+/// tolerates. `coming` gives the bytes that one of them is about to receive. The replica at the volume's home is
+/// dropped only for its failure domain, its tier or its server's state.
 pub(crate) fn least_wanted(
     tx: &Tx,
     sessions: &Sessions,
@@ -704,9 +711,9 @@ pub(crate) fn least_wanted(
     kept.iter().copied().max_by_key(rank).expect("a chunk has copies")
 }
 
-/// Takes out a copy that could not be completed. It is deleted, unless it may have what no copy in reach has: then
-/// it is tried again, but after a pause and after other servers.
-pub(crate) fn take_out_unfinished(
+/// Removes a replica whose rebuild failed. It is deleted unless it may have blocks that no reachable replica has. Then
+/// it is retried after a pause, and after other servers.
+pub(crate) fn remove_unfinished(
     tx: &Tx,
     fleet: &Fleet,
     upkeep: &Upkeep,
@@ -714,8 +721,8 @@ pub(crate) fn take_out_unfinished(
     cs: CsId,
     may_delete: bool,
 ) {
-    let is_kept = may_delete && !damaged::may_go(tx, fleet, upkeep, chunk, cs);
-    chunk.take_out(cs, may_delete && !is_kept);
+    let is_kept = may_delete && !damaged::may_delete(tx, fleet, upkeep, chunk, cs);
+    chunk.remove_from_set(cs, may_delete && !is_kept);
     chunk.stale.iter_mut().filter(|stale| stale.cs == cs).for_each(|stale| stale.failed = is_kept);
     let priority = evaluate(tx, fleet, upkeep, chunk).1.unwrap_or(PRIORITY_DEGRADED);
     let wait = match priority {
@@ -726,15 +733,14 @@ pub(crate) fn take_out_unfinished(
     chunk.queued = Some((priority, tx.globals.clock_ns + wait));
 }
 
-/// True for a server that answers and takes copies.
-fn has_room(tx: &Tx, fleet: &Fleet, cs: CsId) -> bool {
+/// True for a server that answers and takes replicas.
+fn has_space(tx: &Tx, fleet: &Fleet, cs: CsId) -> bool {
     let slots = servers::slots(tx, fleet);
     slots.binary_search_by_key(&cs, |slot| slot.cs).is_ok_and(|at| slots[at].repair_weight > 0)
 }
 
-/// True when the set has a current copy to rely on in place of the one on `cs`, which is missing or stale. A chunk
-/// that nobody is known to have created is missing everywhere: it is made where a server answers, so one such place
-/// stays.
+/// True when another current replica can stand in for the missing or stale one on `cs`. A chunk that was never written
+/// is missing everywhere, and keeps one reachable server on which to be created.
 fn has_better(fleet: &Fleet, chunk: &Chunk, cs: CsId) -> bool {
     let is_created = chunk.currents().any(|cs| chunk.holders.contains(&cs));
     chunk.currents().any(|other| other != cs && (is_created || standing(fleet, other).answers()))

@@ -1,4 +1,4 @@
-//! Who may fill a chunk server how far. Design: `docs/design/space.md`.
+//! How far each kind of allocation may fill a chunk server. Design: `docs/design/space.md`.
 
 use crate::jobs;
 use crate::layers;
@@ -25,8 +25,8 @@ pub(crate) fn upkeep_percent(tx: &Tx) -> u64 {
     if is_enabled(tx) { upkeep_fill_percent(tx.config("mds.alloc.fill_margin")) } else { REPAIR_FILL_PER_CENT }
 }
 
-/// The servers that a further replica of `size` bytes would fill beyond that. `with_coming`: together with the replicas
-/// that they are making.
+/// The servers that another replica of `size` bytes would fill beyond [`upkeep_percent`]. `with_coming` also counts
+/// their running rebuilds.
 pub(crate) fn too_full(tx: &Tx, fleet: &Fleet, size: u64, with_coming: bool) -> impl Iterator<Item = CsId> {
     let percent = upkeep_percent(tx);
     let is_enabled = is_enabled(tx);
@@ -40,7 +40,8 @@ pub(crate) fn too_full(tx: &Tx, fleet: &Fleet, size: u64, with_coming: bool) -> 
 /// True when servers that are too full keep `count` replicas or shards from being placed.
 pub(crate) fn is_tight(tx: &Tx, fleet: &Fleet, policy: &Policy, count: usize) -> bool {
     let full: Vec<CsId> = too_full(tx, fleet, 0, false).filter(|cs| repair::standing(fleet, *cs).answers()).collect();
-    let request = PlacementRequest { count, excluded: &full, ..chunks::wish(tx, ChunkId(0), policy, false) };
+    let request =
+        PlacementRequest { count, excluded: &full, ..chunks::placement_request(tx, ChunkId(0), policy, false) };
     !full.is_empty() && placement::choose(&request, servers::slots(tx, fleet)).len() < count
 }
 
@@ -51,7 +52,7 @@ pub(crate) fn replica_size(fleet: &Fleet, chunk: &Chunk, policy: &Policy) -> u64
     estimates.max().unwrap_or(0).min(policy.chunk_size())
 }
 
-/// True for a chunk that is placed on full servers unasked, because deleting data needs it.
+/// True for a chunk that may always be placed on full servers, because deleting data needs it.
 pub(crate) fn is_entitled(tx: &Tx, sessions: &Sessions, volume: VolumeId, index: u64, policy: &Policy) -> bool {
     let is_header = index >= LAYER_HEADER_OFFSET >> policy.chunk_shift;
     let is_unpacked = || index == 0 && crate::packs::source_of(tx, volume).is_some();

@@ -97,16 +97,16 @@ pub(crate) fn take_over(
     chunk: &mut Chunk,
 ) -> bool {
     let successors = successors(tx, fleet, upkeep, chunk);
-    let is_safe = repair::is_given_up(fleet, chunk)
+    let is_safe = repair::is_declared_lost(fleet, chunk)
         || leases::volume_inode(tx, volume).is_ok_and(|inode| has_no_earlier_writer(tx, sessions, volume, &inode));
     if successors.is_empty() || !is_safe || config::on_hold(tx) {
         return false;
     }
-    chunk.bump();
+    chunk.bump_version();
     // They may differ from the successors in a write that was never acknowledged, so they return by a resync.
     for replica in chunk.replicas.clone() {
         let has_all = replica.role == ReplicaRole::Current && chunk.holders.contains(&replica.cs);
-        chunk.take_out(replica.cs, false);
+        chunk.remove_from_set(replica.cs, false);
         chunk.holders.extend(has_all.then_some(replica.cs));
     }
     let is_member = |cs: CsId| fleet.servers.get(&cs).is_some_and(|server| !server.dropped);
@@ -117,15 +117,15 @@ pub(crate) fn take_over(
     let text = format!(
         "no current replica of {} in {} is reachable, so it goes on with that of {}, which has missed no write",
         chunk.id,
-        health_events::what_is(tx, volume),
+        health_events::describe_volume(tx, volume),
         successors[0]
     );
-    health_events::tell_of_copy(tx, Severity::Warning, "MDS-5016", successors[0], text);
+    health_events::log_replica_failure(tx, Severity::Warning, "MDS-5016", successors[0], text);
     true
 }
 
 impl VolumeHandler<'_> {
-    /// See [`cairn_wire::mds::MdsRequest::ChunkWrite`].
+    /// The holder announces a write to a chunk, so the replicas outside its set no longer count as unwritten.
     pub(crate) fn chunk_write(&mut self, client: ClientId, volume: VolumeId, epoch: Epoch, index: u64) -> Answer {
         leases::held_inode(self.tx, client, volume, epoch, true)?;
         let old = chunks::chunk(self.tx, volume, index).filter(|_| !chunks::dropping(self.tx, volume).contains(&index));

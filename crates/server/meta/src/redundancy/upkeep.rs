@@ -10,11 +10,11 @@ use std::collections::BTreeSet;
 /// What repair needs to know about all chunks without reading them.
 #[derive(Debug, Default)]
 pub(crate) struct Upkeep {
-    /// Copies with a damaged block, current or such that may be again. Each is replaced, and serves its other blocks
-    /// until then.
+    /// Replicas with a damaged block that are current or may become so. Each serves its other blocks until it is
+    /// replaced.
     pub damaged: BTreeSet<(ChunkId, CsId)>,
     pub damage: DamageIndex,
-    /// Where the lines of the repair queue begin.
+    /// Where the lists of the repair queue begin.
     pub queue_heads: QueueHeads,
     /// Where the orders to chunk servers are.
     pub orders: OrderIndex,

@@ -1,5 +1,6 @@
 //! Keys of the ordered store: one letter for the table, followed by big-endian numbers, so that byte order equals
-//! numeric order. `docs/formats/metadata.md` lists the tables.
+//! numeric order. The comment of a table says what a row holds and, after the colon, the parts of its key.
+//! `docs/formats/metadata.md` lists the tables.
 
 use cairn_types::{ChunkId, ClientId, CsId, InodeId, Instant, VolumeId};
 
@@ -13,15 +14,15 @@ pub const SESSION: u8 = b'C';
 pub const BALANCE: u8 = b'Y';
 /// Directory entry: directory, hash of the name, name.
 pub const DENTRY: u8 = b'D';
-/// Event: number.
+/// Entry of the event log: number.
 pub const EVENT: u8 = b'E';
-/// Inode that is going: its chunks and attributes are being freed.
+/// Deleted inode whose chunks and attributes are being freed: inode.
 pub const GARBAGE: u8 = b'G';
-/// Server, or server 0 for the cluster: how full it was last said to be.
+/// The last logged fill level: chunk server, or 0 for the cluster.
 pub const FILL: u8 = b'F';
-/// What was last told of the space that the cluster uses: one record.
+/// The last logged usage of the cluster: one record.
 pub const USAGE: u8 = b'f';
-/// Server: how often it came and went lately; server 0: what was last said of the cluster's health.
+/// Flap counter: chunk server; server 0: the last logged health of the cluster.
 pub const HEALTH: u8 = b'W';
 /// The first of the chunks that are offline: one record.
 pub const OFFLINE: u8 = b'o';
@@ -30,33 +31,33 @@ pub const HANDLE: u8 = b'H';
 pub const INODE: u8 = b'I';
 /// Job that gives the chunks of a volume a new redundancy: inode.
 pub const RETARGET: u8 = b'J';
-/// Chunk: volume, index.
+/// Entry of a chunk map: volume, index.
 pub const CHUNK: u8 = b'K';
-/// Lease: session, volume.
+/// Lease that a session holds: session, volume.
 pub const LEASE: u8 = b'L';
-/// Metadata server: what ails it; metadata server 0: who leads, from which term.
+/// Condition of a metadata server: its id; id 0: the leader and its term.
 pub const MDS_HEALTH: u8 = b'M';
 /// Block volume by name.
 pub const NAME: u8 = b'N';
 /// Order: chunk server, chunk.
 pub const ORDER: u8 = b'O';
-/// Job that looks at all chunks of a server again: chunk server.
+/// Cursor of the sweep over a server's chunks: chunk server.
 pub const SWEEP: u8 = b'P';
 /// Repair queue: priority, due, volume, index.
 pub const QUEUE: u8 = b'Q';
 /// Server that is being taken out of the replica sets of a volume: volume, chunk server.
 pub const EXCLUSION: u8 = b'S';
-/// What would be lost with a server, while it is being found out: chunk server.
+/// Progress of the search for what would be lost with a server: chunk server.
 pub const SURVEY: u8 = b'Z';
-/// Chunks that may be in use though they are not here, as the metadata were recovered: first id.
+/// Range of chunk ids that may be in use although a recovery has not seen them: first id.
 pub const UNSEEN: u8 = b'u';
-/// The version with which all chunks went on when the metadata were last recovered: one record.
+/// The version that the last recovery gave all chunks: one record.
 pub const RECOVERED: u8 = b'v';
 /// Key-value store of the services.
 pub const USER: u8 = b'U';
 /// Number of the disk of a chunk server that was replaced.
 pub const DISK: u8 = b'd';
-/// Copy with a damaged block, in the set or such that may return to it: chunk server, chunk.
+/// Damaged replica that is in the set or may return to it: chunk server, chunk.
 pub const DAMAGED: u8 = b'R';
 /// Session that an operator revoked.
 pub const REVOKED: u8 = b'r';
@@ -64,7 +65,7 @@ pub const REVOKED: u8 = b'r';
 pub const LINEAGE: u8 = b'T';
 /// Replica: chunk server, volume, index.
 pub const REPLICA: u8 = b'X';
-/// Place of a chunk of which a server has a copy, in the set or not: chunk server, chunk.
+/// Place of a chunk of which a server has a replica, in the set or not: chunk server, chunk.
 pub const COPY: u8 = b'k';
 /// Chunks that are being dropped from a volume: inode.
 pub const DROP: u8 = b'V';
@@ -72,7 +73,7 @@ pub const DROP: u8 = b'V';
 pub const HANDLE_OF: u8 = b'h';
 /// Extended attribute: inode, name.
 pub const XATTR: u8 = b'x';
-/// Layer: layer.
+/// Record of a layer: its id.
 pub const LAYER: u8 = b'l';
 /// Child of a layer: parent, child.
 pub const CHILD: u8 = b'c';
@@ -84,7 +85,7 @@ pub const SNAPSHOT: u8 = b's';
 pub const DATA_ROLE: u8 = b'a';
 /// Head, tags and limits of a block volume: volume.
 pub const EXTRAS: u8 = b'e';
-/// Cut: cut.
+/// Record of a cut: its id.
 pub const CUT: u8 = b't';
 /// Session that fills a layer from a stream: layer.
 pub const RECEIVE: u8 = b'p';
@@ -98,7 +99,7 @@ pub const UNFINISHED_JOB: u8 = b'q';
 pub const LONG_CHAIN: u8 = b'\'';
 /// When an audit event was added: class, number; the events of a class: zero, class; the last warning: zero, zero.
 pub const AUDIT: u8 = b'"';
-/// Template: name.
+/// Template for block volumes: name.
 pub const TEMPLATE: u8 = b'm';
 /// Scan for misplaced replicas: volume, or 0 for all; 0, 0: whose turn it is.
 pub const RELOCATE: u8 = b'g';
@@ -136,7 +137,7 @@ pub const MEMBER: u8 = b'$';
 pub const SPARE_PACK: u8 = b'%';
 /// Quota of a directory: inode.
 pub const QUOTA: u8 = b'(';
-/// What an inode is charged to quotas: inode; inode 0: where the sweep for void shares goes on.
+/// What an inode is charged to quotas: inode; inode 0: where the sweep for stale shares continues.
 pub const CHARGE: u8 = b')';
 /// Directory that the first count of a quota has not finished: generation of the quota, inode.
 pub const QUOTA_COUNT: u8 = b'*';
@@ -182,22 +183,19 @@ pub const SALVAGED: u8 = b'7';
 pub const COLOCATED: u8 = b'~';
 /// The last time that a metadata server lost acknowledged writes: its id.
 pub const LOST_WRITES: u8 = b'`';
-/// The wall time that is believed: one record.
+/// The last trusted wall-clock time: one record.
 pub const CLOCK_ANCHOR: u8 = b'{';
 
-/// A snapshot by its name.
 pub fn snapshot(volume: VolumeId, name: &str) -> Vec<u8> {
     [&one(SNAPSHOT, volume.0), name.as_bytes()].concat()
 }
 
-/// Table and one number.
 pub fn one(table: u8, a: u64) -> [u8; 9] {
     let mut key = [table; 9];
     key[1..].copy_from_slice(&a.to_be_bytes());
     key
 }
 
-/// Table and two numbers.
 pub fn two(table: u8, a: u64, b: u64) -> [u8; 17] {
     let mut key = [table; 17];
     key[1..9].copy_from_slice(&a.to_be_bytes());
@@ -205,7 +203,6 @@ pub fn two(table: u8, a: u64, b: u64) -> [u8; 17] {
     key
 }
 
-/// Table and bytes.
 pub fn bytes(table: u8, bytes: &[u8]) -> Vec<u8> {
     let mut key = Vec::with_capacity(1 + bytes.len());
     key.push(table);
@@ -217,12 +214,10 @@ pub fn inode(inode: InodeId) -> [u8; 9] {
     one(INODE, inode.0)
 }
 
-/// A chunk of a volume.
 pub fn chunk(volume: VolumeId, index: u64) -> [u8; 17] {
     two(CHUNK, volume.0, index)
 }
 
-/// A replica on a server.
 pub fn replica(cs: CsId, volume: VolumeId, index: u64) -> [u8; 21] {
     let mut key = [REPLICA; 21];
     key[1..5].copy_from_slice(&cs.0.to_be_bytes());
@@ -236,12 +231,11 @@ pub fn exclusion(volume: VolumeId, cs: CsId) -> [u8; 17] {
     two(EXCLUSION, volume.0, cs.0.into())
 }
 
-/// A copy on a server, in the set or not.
+/// A replica on a server, in the set or not.
 pub fn copy(cs: CsId, chunk: ChunkId) -> [u8; 13] {
     cs_and_chunk(COPY, cs, chunk)
 }
 
-/// Table, chunk server, chunk.
 fn cs_and_chunk(table: u8, cs: CsId, chunk: ChunkId) -> [u8; 13] {
     let mut key = [table; 13];
     key[1..5].copy_from_slice(&cs.0.to_be_bytes());
@@ -249,24 +243,20 @@ fn cs_and_chunk(table: u8, cs: CsId, chunk: ChunkId) -> [u8; 13] {
     key
 }
 
-/// A damaged copy on a server.
 pub fn damaged(cs: CsId, chunk: ChunkId) -> [u8; 13] {
     cs_and_chunk(DAMAGED, cs, chunk)
 }
 
-/// An order for a server.
 pub fn order(cs: CsId, chunk: ChunkId) -> [u8; 13] {
     cs_and_chunk(ORDER, cs, chunk)
 }
 
-/// A chunk server.
 pub fn server(table: u8, cs: CsId) -> [u8; 5] {
     let mut key = [table; 5];
     key[1..].copy_from_slice(&cs.0.to_be_bytes());
     key
 }
 
-/// A lease of a session.
 pub fn lease(client: ClientId, volume: VolumeId) -> [u8; 17] {
     two(LEASE, client.0, volume.0)
 }
@@ -292,7 +282,6 @@ pub fn dentry_prefix(parent: InodeId, hash: u64) -> [u8; DENTRY_PREFIX] {
     key
 }
 
-/// A directory entry.
 pub fn dentry(parent: InodeId, name: &[u8]) -> Vec<u8> {
     let mut key = Vec::with_capacity(DENTRY_PREFIX + name.len());
     key.extend_from_slice(&dentry_prefix(parent, name_hash(parent, name)));
@@ -300,7 +289,6 @@ pub fn dentry(parent: InodeId, name: &[u8]) -> Vec<u8> {
     key
 }
 
-/// An extended attribute.
 pub fn xattr(inode: InodeId, name: &[u8]) -> Vec<u8> {
     let mut key = Vec::with_capacity(9 + name.len());
     key.extend_from_slice(&one(XATTR, inode.0));

@@ -16,9 +16,8 @@ use std::sync::Arc;
 pub type Pairs = Vec<(Vec<u8>, Vec<u8>)>;
 
 /// An ordered store that can be read. An implementation over a disk stops the process when the disk fails: the state
-/// machine has no way to go on without its state.
+/// machine has no way to continue without its state.
 pub trait BaseKv: Any {
-    /// Value of a key.
     fn get(&self, key: &[u8]) -> Option<Vec<u8>>;
 
     /// At most `limit` pairs with `from <= key < to`, ascending.
@@ -32,9 +31,7 @@ pub trait BaseKv: Any {
 
 /// An ordered store that can be written.
 pub trait Kv: BaseKv {
-    /// Sets a key.
     fn put(&mut self, key: &[u8], value: Vec<u8>);
-    /// Removes a key.
     fn delete(&mut self, key: &[u8]);
 }
 
@@ -84,13 +81,11 @@ impl<B: BaseKv + ?Sized> BaseKv for Box<B> {
 /// Longest key kept inside [`Key`].
 const KEY_INLINE_MAX: usize = 30;
 
-/// A key in memory. Nearly all are short enough to lie inside, so that a search compares them without a cache miss
-/// each.
+/// A key in memory. Nearly all are stored inline, so that a search compares them without a cache miss each.
 #[derive(Clone)]
 enum Key {
     /// Length, and bytes that are padded with zeros.
     Inline(u8, [u8; KEY_INLINE_MAX]),
-    /// A long one.
     Heap(Box<[u8]>),
 }
 
@@ -166,17 +161,14 @@ pub struct MemKv {
 }
 
 impl MemKv {
-    /// An empty store.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Number of keys.
     pub fn len(&self) -> usize {
         self.map.len()
     }
 
-    /// True without any key.
     pub fn is_empty(&self) -> bool {
         self.map.is_empty()
     }
@@ -271,7 +263,7 @@ impl<B: BaseKv> Overlay<B> {
         &mut self.base
     }
 
-    /// Bytes written to the active memtable since the last freeze: when to freeze.
+    /// Bytes written to the active memtable since the last freeze.
     pub fn active_bytes(&self) -> usize {
         self.active_bytes
     }

@@ -14,11 +14,11 @@ use std::net::SocketAddr;
 /// How the content of an inode is stored; inherited from the directory at creation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Policy {
-    /// Normal number of copies.
+    /// Normal number of replicas.
     pub replicas: u8,
     /// Writes wait below this.
     pub minimum: u8,
-    /// On which level copies differ.
+    /// The kind of failure domain in which the replicas must differ.
     pub domain: FailureDomain,
     pub tier: u8,
     /// Binary logarithm of the chunk size.
@@ -56,43 +56,36 @@ pub struct Lease {
     pub epoch: Epoch,
     /// An exclusive holder has not released cleanly (yet).
     pub unclean: bool,
-    /// One was gone without releasing, and nobody has zeroed past the end since: see `LeaseGrant::remains`.
+    /// The file may have stale data past EOF: a writer died, and nobody has zeroed it since. See `LeaseGrant::remains`.
     pub remains: bool,
-    /// The exclusive holder.
     pub exclusive: Option<ClientId>,
     /// The shared holders, all of the same epoch.
     pub shared: Vec<ClientId>,
 }
 
 impl Lease {
-    /// All holders.
     pub fn holders(&self) -> impl Iterator<Item = ClientId> + '_ {
         self.exclusive.iter().chain(&self.shared).copied()
     }
 
-    /// Nobody holds it.
     pub fn is_free(&self) -> bool {
         self.exclusive.is_none() && self.shared.is_empty()
     }
 }
 
-/// An inode or a block volume. Times are kept relative to the birth, where they are short.
+/// An inode or a block volume. Its times are nanoseconds relative to `birth_ns`, which encode in fewer bytes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Inode {
     pub kind: InodeKind,
-    /// Permission bits.
+    /// The permission bits, without the file type.
     pub mode: u32,
-    /// Owner.
     pub uid: u32,
-    /// Group.
     pub gid: u32,
-    /// Number of names.
     pub nlink: u32,
     /// Size in bytes; of a directory the number of its entries.
     pub size: u64,
     /// Bytes allocated, as the last holder reported.
     pub allocated: u64,
-    /// Device number.
     pub rdev: u32,
     /// When it was created.
     pub birth_ns: Timestamp,
@@ -103,7 +96,7 @@ pub struct Inode {
     pub parent: InodeId,
     /// How its content is stored.
     pub policy: Policy,
-    /// Chunks allocated.
+    /// The number of allocated chunks.
     pub chunks: u64,
     /// Bytes of extended attributes, names and values.
     pub xattr_bytes: u32,
@@ -141,7 +134,7 @@ impl Inode {
         }
     }
 
-    /// True for what has a lease and chunks.
+    /// True for files and block volumes, which have a lease and chunks.
     pub fn has_content(&self) -> bool {
         matches!(self.kind, InodeKind::File | InodeKind::Volume)
     }
@@ -203,7 +196,6 @@ impl Inode {
     }
 }
 
-/// A directory entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Dentry {
     pub inode: InodeId,
@@ -219,23 +211,22 @@ pub enum ChunkState {
     Offline,
     /// Fewer online than the minimum: writes wait.
     Blocked,
-    /// Below normal, stale replicas around.
+    /// Fewer replicas than normal, and stale ones exist.
     Urgent,
-    /// Below normal.
+    /// Fewer replicas than normal.
     Degraded,
-    /// Enough, counting servers that have just become silent.
+    /// Enough replicas only if those on inactive servers count.
     Standby,
-    /// More than normal.
+    /// More replicas than normal.
     Overcommitted,
-    /// As it should be.
     Healthy,
 }
 
-/// A copy that is no longer in the set.
+/// A replica that is no longer in the set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StaleCopy {
     pub cs: CsId,
-    /// The copy is being deleted: no source for a resync.
+    /// The replica is being deleted: no source for a resync.
     pub deleting: bool,
     /// It could not be brought up to date: other servers come first.
     pub failed: bool,
@@ -245,25 +236,25 @@ pub struct StaleCopy {
 pub struct Chunk {
     pub id: ChunkId,
     pub version: ChunkVersion,
-    /// Normal number of copies.
+    /// Normal number of replicas.
     pub replicas_normal: u8,
     /// Writes wait below this.
     pub minimum: u8,
-    /// A copy is known to have existed, from a report or a version change carried out: no longer void.
+    /// A report or a completed version change has shown that a replica existed. Until then the chunk counts as *void*.
     pub used: bool,
-    /// Servers of the set that have shown that they have their copy. One that has not may never have created it. From
-    /// level 6 on also the servers outside the set whose copies have missed no write.
+    /// Servers of the set that have shown that they have their replica. One that has not may never have created it.
+    /// From level 6 on also the servers outside the set whose replicas have missed no write.
     pub holders: Vec<CsId>,
     pub replicas: Vec<Replica>,
-    /// Copies outside the set.
+    /// Replicas outside the set.
     pub stale: Vec<StaleCopy>,
-    /// Servers that had nothing of the chunk when a copy was begun there, which is not complete yet: all of it is from
-    /// the others. Not those that left the set since: their copies may be complete, and the others damaged meanwhile.
+    /// The servers whose running rebuilds started empty, and so have no data of their own. A server that has left the
+    /// set since is not listed: its replica may be complete, and the sources damaged meanwhile.
     pub anew: Vec<CsId>,
-    /// While no copy in reach is whole: the server of a copy that was made of all the others named here, and has what
-    /// any of them has. See [`crate::redundancy::damaged`].
+    /// For a torn chunk: first the server whose replica was built from the others, then those others. See
+    /// [`crate::redundancy::damaged`].
     pub gathered: Vec<CsId>,
-    /// What it counts under.
+    /// The state under which it is counted in [`Globals::counts`].
     pub state: ChunkState,
     /// Its place in the repair queue: priority and due time.
     pub queued: Option<(u8, Instant)>,
@@ -285,23 +276,23 @@ impl Chunk {
         self.replicas.iter().find(|replica| replica.cs == cs)
     }
 
-    /// True when a copy is being made.
+    /// True when a replica is being rebuilt.
     pub fn is_replicating(&self) -> bool {
         self.replicas.iter().any(|replica| replica.role == ReplicaRole::Rebuilding)
     }
 
-    /// Every server with a copy, in the set or not.
+    /// Every server with a replica, in the set or not.
     pub fn servers(&self) -> impl Iterator<Item = CsId> + '_ {
         self.replicas.iter().map(|replica| replica.cs).chain(self.stale.iter().map(|stale| stale.cs))
     }
 }
 
-/// What is known of a copy with damaged blocks.
+/// What is known of a replica with damaged blocks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Damage {
     /// The first such block, as far as is known.
     pub block: u32,
-    /// When the copy was last looked at, on the clock of ticks.
+    /// When the damage was last confirmed, on the tick clock. Zero means that the mark may be outdated.
     pub seen_ns: Instant,
 }
 
@@ -313,7 +304,7 @@ pub enum OrderKindRecord {
     /// Rebuild at the chunk's version.
     Rebuild,
     Delete,
-    /// Read through.
+    /// Read the whole replica and verify its checksums.
     Check,
 }
 
@@ -329,32 +320,29 @@ pub struct Order {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Balance {
-    /// Copies move.
     Moving {
-        /// So many were begun.
+        /// The number of moves started.
         moved: u64,
-        /// When the last was, on the clock of ticks.
+        /// When the last move started, on the tick clock.
         last_ns: Instant,
     },
     /// What remains cannot be moved now.
     Resting {
-        /// When to look again, on the clock of ticks.
+        /// When to look again, on the tick clock.
         until_ns: Instant,
     },
 }
 
-/// What the other parties say of a server's presence.
+/// Whether a server's heartbeats arrive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Presence {
-    /// Answers heartbeats.
     Active,
-    /// Silent for a short time.
+    /// Unreachable for a short time.
     Inactive,
-    /// Silent for long.
+    /// Unreachable for longer than `mds.wd.offline_tout`.
     Offline,
 }
 
-/// A chunk server.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Server {
     /// Uuid of its store.
@@ -363,26 +351,25 @@ pub struct Server {
     pub addr: SocketAddr,
     pub location: Location,
     pub tier: u8,
-    /// Repository directory.
     pub repository: String,
     pub presence: Presence,
-    /// Being drained.
     pub draining: bool,
-    /// Its disk failed, in words.
+    /// The error with which its disk failed.
     pub failed: Option<String>,
-    /// Removed.
+    /// It was removed from the cluster.
     pub dropped: bool,
     /// It said that it was about to stop, and has not registered since.
     pub stopped: bool,
-    /// Drawn by it at its last start.
+    /// The boot number that it generated at its last start.
     pub boot: u64,
-    /// Figures of the last heartbeat.
+    /// Statistics of the last heartbeat.
     pub stats: CsStats,
-    /// Rebuild orders outstanding.
+    /// The number of outstanding rebuild orders.
     pub rebuilding: u32,
     /// Chunks below this id existed when the last complete report ended; only they can be missing from the next.
     pub report_floor: ChunkId,
-    /// How busy it is, in thousandths. Of [`cairn_types::Level::BUSY`]: `crate::level` puts it behind the rest.
+    /// Its utilization, in thousandths. From [`cairn_types::Level::BUSY`] on, `level.rs` encodes it after the other
+    /// fields.
     #[serde(skip)]
     pub busy: u16,
 }
@@ -390,32 +377,32 @@ pub struct Server {
 /// How a server counts in the state of a chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Standing {
-    /// Active and staying.
+    /// Active and not being drained.
     Good,
-    /// Active, being drained.
+    /// Active and being drained.
     Leaving,
-    /// Silent for a short time, staying.
+    /// Inactive and not being drained.
     Silent,
-    /// Silent for a short time, being drained.
+    /// Inactive and being drained.
     SilentLeaving,
     /// Offline, failed or removed.
     Gone,
 }
 
 impl Standing {
-    /// What is on it can be read and written.
+    /// True when its replicas can be read and written.
     pub fn answers(self) -> bool {
         matches!(self, Self::Good | Self::Leaving)
     }
 
-    /// It counts on: it answers, or is expected back in a moment, and nobody wants it gone.
+    /// True when it is active or expected back soon, and is not being drained.
     pub fn stays(self) -> bool {
         matches!(self, Self::Good | Self::Silent)
     }
 }
 
 impl Server {
-    /// One that nothing was heard of yet.
+    /// A server that has not sent a heartbeat yet.
     pub fn new(store: [u8; 16], addr: SocketAddr, location: Location, tier: u8) -> Self {
         Self {
             store,
@@ -472,32 +459,29 @@ impl Server {
     }
 }
 
-/// How far a session is on its way out.
+/// The stages in the life of a session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SessionState {
-    /// Alive.
     Live,
     /// Ended; its leases wait for the end of the term.
     Ended,
-    /// It closed, or its term has passed: its leases are void, and are being cleared away. None of them counts as given
-    /// back: who closes in the middle of a take-over has reconciled nothing.
+    /// It closed, or its term has passed. Its leases have expired and are being removed. None counts as cleanly
+    /// released, because a client that closes during a take-over has reconciled nothing.
     Freeing,
 }
 
-/// A client session.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Session {
     pub kind: SessionKind,
     pub host: HostId,
     pub host_name: String,
     pub purpose: String,
-    /// Drawn by the client.
+    /// A random number from the client, which identifies a repeated open.
     pub nonce: u64,
-    /// Where it is in its life.
     pub state: SessionState,
     /// Answers up to this number are forgotten.
     pub acknowledged: u64,
-    /// Leases held.
+    /// The number of leases that it holds.
     pub leases: u64,
     /// Encoded answers not yet acknowledged.
     pub replies: BTreeMap<u64, Vec<u8>>,
@@ -506,28 +490,25 @@ pub struct Session {
     pub dirty: bool,
 }
 
-/// A metadata server.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
     pub info: MdsInfo,
-    /// Drawn by it when it joined.
+    /// The random number with which it asked to join.
     pub nonce: u64,
-    /// Asked to leave.
+    /// Its removal was requested.
     pub leaving: bool,
 }
 
-/// Identity of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
-    /// Id.
     pub cluster: ClusterId,
     pub name: String,
 }
 
-/// All singletons, resident, written at checkpoints.
+/// The counters and other single values. They stay in memory, and are written at checkpoints.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Globals {
-    /// The level of the cluster: all records are of it. Always the first field.
+    /// The level of the cluster, which sets the format of all records. It must stay the first field.
     pub version: u32,
     /// Log index of the last command applied.
     pub applied: u64,
@@ -535,7 +516,7 @@ pub struct Globals {
     pub digest: u64,
     /// Identity; none before [`crate::Command::Bootstrap`].
     pub identity: Option<Identity>,
-    /// Time that never jumps, fed by ticks.
+    /// The *tick clock*: how long the cluster has run. Ticks advance it, and it never jumps.
     pub clock_ns: Instant,
     /// The leader's clock in the last command that carried it: the time of events.
     pub wall_ns: Timestamp,
@@ -543,13 +524,9 @@ pub struct Globals {
     pub tick_wall_ns: Timestamp,
     /// Next inode or volume id.
     pub next_inode: u64,
-    /// Next chunk id.
     pub next_chunk: u64,
-    /// Next chunk server id.
     pub next_cs: u32,
-    /// Next session id.
     pub next_client: u64,
-    /// Next metadata server id.
     pub next_mds: u64,
     /// Next revision of the key-value store.
     pub next_revision: u64,
@@ -559,13 +536,11 @@ pub struct Globals {
     pub first_event: u64,
     /// Inodes in the namespace, those waiting for their last handle included.
     pub inodes: u64,
-    /// Block volumes.
+    /// The number of block volumes.
     pub volumes: u64,
-    /// Chunks by state.
     pub counts: ChunkCounts,
     /// Grows with each change of addresses and states.
     pub topology_revision: u64,
-    /// Metadata servers.
     pub members: BTreeMap<MdsId, Member>,
     /// Parameters that differ from their defaults.
     pub config: BTreeMap<String, u64>,
@@ -578,7 +553,6 @@ pub struct Globals {
 }
 
 impl Globals {
-    /// An empty cluster.
     pub fn new() -> Self {
         Self {
             version: Level::OLDEST_DATA.0,

@@ -24,10 +24,9 @@ pub struct Layer {
     pub volume: VolumeId,
     /// Shared by all layers that descend from one root. It also identifies that family.
     pub marker: Marker,
-    /// The layer below.
     pub parent: Option<LayerId>,
     pub state: LayerState,
-    /// Size in bytes.
+    /// The logical size, in bytes.
     pub size: u64,
     /// The largest size that it or an ancestor ever had.
     pub span: u64,
@@ -83,10 +82,9 @@ pub struct CutMember {
     pub ready: Option<cairn_types::Epoch>,
 }
 
-/// The stage of a cut.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CutStage {
-    /// Waits for holders.
+    /// Waits for the holders to drain their writes.
     Pending,
     /// The new heads are in place.
     Switched,
@@ -124,7 +122,7 @@ pub struct Job {
     pub family: Marker,
     /// Attempts that ended with an error.
     pub failures: u32,
-    /// Its reason arose again while it ran.
+    /// It was requested again while it ran, and needs another pass.
     pub again: bool,
 }
 
@@ -134,7 +132,7 @@ pub struct Sealed {
     pub info: SealedInfo,
     /// Binary logarithm of the size of a shard.
     pub chunk_shift: u8,
-    /// Its last repair job, and when that was queued, on the clock of ticks.
+    /// Its last repair job, and when that was queued, on the tick clock.
     pub repair: Option<(u64, Instant)>,
 }
 
@@ -151,7 +149,6 @@ pub struct StripeGroup {
     pub health: GroupHealth,
 }
 
-/// The health of a stripe group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum GroupHealth {
     /// All shards are intact, each in a failure domain of its own.

@@ -19,7 +19,7 @@ use cairn_types::{CsId, VolumeId};
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// With more groups that are not plain, the records are waited for.
+/// With more groups that are not plain, the counts wait for the sweeps.
 const LISTED_MAX: usize = 4096;
 /// Groups with a higher number are listed, since rows are indexed by it.
 const NUMBER_MAX: u64 = 1 << 24;
@@ -27,9 +27,9 @@ const NUMBER_MAX: u64 = 1 << 24;
 /// What the records of groups and shards will change by, once the sweeps have reached them.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Correction {
-    /// By [`ChunkState`].
+    /// Differences, indexed by [`ChunkState`].
     chunks: [i64; 7],
-    /// By [`GroupHealth`].
+    /// Differences, indexed by [`GroupHealth`].
     groups: [i64; 3],
 }
 
@@ -64,7 +64,7 @@ struct Rows {
     /// As recorded. None for a row that is not in use.
     health: Vec<Option<GroupHealth>>,
     servers: Vec<u16>,
-    /// As recorded.
+    /// The recorded state of each shard.
     states: Vec<ChunkState>,
 }
 

@@ -22,7 +22,7 @@ use cairn_wire::mds::layers::LayerState;
 use cairn_wire::mds::stripes::{SealedForm, SealedInfo, StripeReply};
 use cairn_wire::mds::{MdsError, MdsReply};
 
-/// Drafts that one command looks at. An agent has a few.
+/// Drafts that one command examines. An agent has a few.
 const STEP_DRAFTS: usize = 1024;
 
 impl StripeHandler<'_> {
@@ -159,7 +159,7 @@ fn unchanged(tx: &Tx, sessions: &Sessions, sources: &[(LayerId, VolumeId, Epoch)
 /// Servers for the shards of a new group, each in a failure domain of its own whatever the parameters allow.
 pub(super) fn place_group(tx: &Tx, fleet: &Fleet, form: SealedForm) -> Result<Vec<CsId>, String> {
     let policy = crate::record::Policy { domain: form.domain, tier: form.tier, ..Default::default() };
-    let usual = chunks::wish(tx, ChunkId(tx.globals.next_chunk), &policy, false);
+    let usual = chunks::placement_request(tx, ChunkId(tx.globals.next_chunk), &policy, false);
     let count = form.encoding.shards();
     let request = PlacementRequest { count, strict_domain: true, ..usual };
     let mut chosen = probation::choose(tx, fleet, &request);

@@ -31,7 +31,7 @@ pub(super) struct Member {
 }
 
 impl LoadedGroup {
-    /// M.
+    /// M, the number of shards from which the group can be decoded.
     pub(super) fn needed(&self) -> usize {
         self.sealed.info.form.encoding.data.into()
     }
@@ -60,7 +60,7 @@ impl ChunkHandler<'_> {
                 removal::forget_surveys(self.tx, self.fleet, self.upkeep, chunk);
             }
             if repair::evaluate(self.tx, self.fleet, self.upkeep, chunk).0 != chunk.state {
-                // That change calls this function again, which goes on with the other shards.
+                // That change calls this function again, which handles the other shards.
                 return self.change_chunk(*volume, group.sealed.shard_index(), chunk, &mut chunk.clone());
             }
         }
@@ -119,14 +119,14 @@ pub(super) fn is_intact(fleet: &Fleet, upkeep: &Upkeep, chunk: &Chunk) -> bool {
 /// True when too few shards of a group are intact, also with the servers that may return.
 pub(crate) fn is_group_lost(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep, id: GroupId) -> bool {
     let is_left = |chunk: &Chunk| {
-        !repair::is_given_up(fleet, chunk) && chunk.currents().any(|cs| !damaged::is_marked(upkeep, chunk, cs))
+        !repair::is_declared_lost(fleet, chunk) && chunk.currents().any(|cs| !damaged::is_marked(upkeep, chunk, cs))
     };
     load_group(tx, id)
         .is_some_and(|group| group.shards().iter().filter(|shard| is_left(&shard.chunk)).count() < group.needed())
 }
 
 /// True for a shard that is not expected to become intact by itself.
-fn is_beyond_waiting(fleet: &Fleet, upkeep: &Upkeep, chunk: &Chunk) -> bool {
+fn needs_replacement(fleet: &Fleet, upkeep: &Upkeep, chunk: &Chunk) -> bool {
     chunk.currents().all(|cs| repair::standing(fleet, cs) == Standing::Gone || damaged::is_marked(upkeep, chunk, cs))
 }
 
@@ -157,7 +157,7 @@ pub(super) fn bad_positions(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep, group: &Loa
     let mut good = Vec::new();
     let mut domains = Vec::new();
     let level = group.sealed.info.form.domain as usize;
-    for shard in group.shards().iter().filter(|shard| !is_beyond_waiting(fleet, upkeep, &shard.chunk)) {
+    for shard in group.shards().iter().filter(|shard| !needs_replacement(fleet, upkeep, &shard.chunk)) {
         let own: Vec<_> =
             shard.chunk.currents().map(|cs| placement::domain_of(servers::slots(tx, fleet), cs, level)).collect();
         if !own.iter().any(|domain| domains.contains(domain)) {
@@ -190,7 +190,7 @@ pub(crate) fn state_in_group(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep, chunk: &Ch
     match alone {
         _ if group.shards().len() < group.needed() => ChunkState::Offline,
         ChunkState::Offline if !can_decode => ChunkState::Offline,
-        _ if is_beyond_waiting(fleet, upkeep, chunk) || group.record.shards.contains(&None) => ChunkState::Degraded,
+        _ if needs_replacement(fleet, upkeep, chunk) || group.record.shards.contains(&None) => ChunkState::Degraded,
         ChunkState::Offline => ChunkState::Standby,
         _ => alone,
     }

@@ -187,7 +187,7 @@ impl StripeHandler<'_> {
         for shard in shards.iter().flatten() {
             let old = shard_chunk(self.tx, sealed, *shard);
             let mut new = old.clone();
-            old.currents().for_each(|cs| new.is_held_by(cs));
+            old.currents().for_each(|cs| new.confirm_holder(cs));
             self.chunks().change_chunk(*shard, sealed.shard_index(), &old, &mut new);
         }
     }

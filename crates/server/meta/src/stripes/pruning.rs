@@ -43,7 +43,7 @@ pub(crate) fn counted(tx: &Tx, data: VolumeId, sealed: &Sealed) -> SealedInfo {
     SealedInfo { groups: info.data_size().div_ceil(group_size), ..info }
 }
 
-/// See [`cairn_wire::mds::stripes::StripeRequest::Pruned`].
+/// Records how many blocks a sealed layer still stores after pruning.
 pub(super) fn note(tx: &mut Tx, sessions: &Sessions, client: ClientId, data: VolumeId, blocks: u64) -> Answer {
     let sealed = stripes::sealed(tx, data).filter(|_| may_prune(tx, sessions, client, data)).ok_or_else(changed)?;
     let before = counted(tx, data, &sealed);

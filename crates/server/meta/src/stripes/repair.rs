@@ -23,15 +23,15 @@ use cairn_wire::mds::jobs::{JobKind, JobState};
 use cairn_wire::mds::stripes::StripeReply;
 use cairn_wire::mds::{MdsError, MdsReply};
 
-/// Unhealthy groups that one command looks at.
-fn step_looks() -> usize {
+/// Unhealthy groups that one command examines.
+fn groups_per_step() -> usize {
     cairn_stdx::limit!(64, 2)
 }
 /// Time between two repair jobs of a layer if the first one failed or was cancelled.
 const RETRY_FAILED: Duration = Duration::from_secs(300);
 
 impl StripeHandler<'_> {
-    /// Looks at the next unhealthy groups, and queues a job for those that can be repaired.
+    /// Examines the next unhealthy groups, and queues a job for those that can be repaired.
     pub(super) fn run_shard_repair(&mut self) {
         let from: GroupId = self.tx.row(&[keys::UNHEALTHY_CURSOR]).unwrap_or_default();
         let (groups, next) = next_to_examine(self.tx, &self.sessions, from);
@@ -98,7 +98,7 @@ impl StripeHandler<'_> {
             self.install_group(id, &record);
             return answer(id.1, record.spares);
         }
-        answer(groups.get(step_looks() - 1).map_or(sealed.info.groups, |(_, group)| *group), Vec::new())
+        answer(groups.get(groups_per_step() - 1).map_or(sealed.info.groups, |(_, group)| *group), Vec::new())
     }
 
     pub(super) fn repair_commit(
@@ -151,8 +151,10 @@ fn replacements(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep, group: &LoadedGroup) ->
             excluded.extend(reserve::too_full(tx, fleet, size.min(1 << group.sealed.chunk_shift), false));
         }
         let chunk = ChunkId(tx.globals.next_chunk + chosen.len() as u64);
-        let request =
-            PlacementRequest { excluded: &excluded, ..chunks::wish(tx, chunk, &group.sealed.shard_policy(), true) };
+        let request = PlacementRequest {
+            excluded: &excluded,
+            ..chunks::placement_request(tx, chunk, &group.sealed.shard_policy(), true)
+        };
         chosen.extend(crate::redundancy::probation::choose(tx, fleet, &request).pop().map(|cs| (position, cs)));
     }
     if chosen.is_empty() {
@@ -166,19 +168,23 @@ fn replacements(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep, group: &LoadedGroup) ->
 }
 
 fn unhealthy(tx: &Tx, from: GroupId, end: &[u8]) -> Vec<GroupId> {
-    tx.kv().scan(&group_key(keys::UNHEALTHY, from), end, step_looks()).iter().map(|(key, _)| group_id(key)).collect()
+    tx.kv()
+        .scan(&group_key(keys::UNHEALTHY, from), end, groups_per_step())
+        .iter()
+        .map(|(key, _)| group_id(key))
+        .collect()
 }
 
-/// The unhealthy groups for one tick, and where the next tick goes on.
+/// The unhealthy groups for one tick, and where the next tick continues.
 fn next_to_examine(tx: &Tx, sessions: &Sessions, mut from: GroupId) -> (Vec<GroupId>, GroupId) {
     let mut groups = Vec::new();
-    while groups.len() < step_looks() {
+    while groups.len() < groups_per_step() {
         let Some((key, _)) = tx.kv().scan(&group_key(keys::UNHEALTHY, from), &[keys::UNHEALTHY + 1], 1).pop() else {
             return (groups, GroupId::default());
         };
         let (data, group) = group_id(&key);
         groups.push((data, group));
-        // The job of a layer looks at all its groups. Those of a large one must not keep other layers from theirs.
+        // The job of a layer examines all its groups. Those of a large one must not keep other layers from theirs.
         let repair = stripes::sealed(tx, data).and_then(|sealed| sealed.repair);
         let has_job = repair.is_some_and(|(job, _)| jobs::is_unfinished(tx, sessions, job));
         from = if has_job && tx.level() >= jobs::LEVEL { (VolumeId(data.0 + 1), 0) } else { (data, group + 1) };
@@ -186,12 +192,12 @@ fn next_to_examine(tx: &Tx, sessions: &Sessions, mut from: GroupId) -> (Vec<Grou
     (groups, from)
 }
 
-/// Why a group is not repaired, if only an operator can change that. The first groups speak for the others.
+/// Why a group is not repaired, if only an operator can change that. It samples the first groups.
 pub(crate) fn why_no_repair(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep) -> Option<String> {
     let groups = unhealthy(tx, (VolumeId(0), 0), &[keys::UNHEALTHY + 1]).into_iter();
     groups.filter(|id| stripes::sealed_in_use(tx, id.0).is_some()).find_map(|id| {
         let why = replacements(tx, fleet, upkeep, &super::health::load_group(tx, id)?).err()?;
-        Some(format!("{}: {why}", health_events::what_is(tx, id.0)))
+        Some(format!("{}: {why}", health_events::describe_volume(tx, id.0)))
     })
 }
 

@@ -9,7 +9,7 @@ use crate::layers;
 use crate::namespace;
 use crate::namespace::times;
 use crate::nodes::sessions::Sessions;
-use crate::state::{decode_record, short};
+use crate::state::{decode_record, truncated};
 use crate::storage::keys;
 use crate::storage::record::{Inode, Policy};
 use crate::storage::versioned::{DataRole, VolumeExtras};
@@ -22,9 +22,7 @@ use cairn_wire::mds::catalog::check_name;
 use cairn_wire::mds::layers::LAYERED_SIZE_MAX;
 use cairn_wire::mds::{InodeKind, LIST_MAX, MdsError, MdsReply, VolumeInfo, VolumeOptions};
 
-/// Smallest chunk size.
 pub const CHUNK_SIZE_MIN: u64 = 1 << 20;
-/// Largest chunk size.
 pub const CHUNK_SIZE_MAX: u64 = 256 << 20;
 
 pub(crate) fn check_size(size: u64) -> Result<(), MdsError> {
@@ -74,7 +72,7 @@ impl Policy {
             _ => {
                 return Err(MdsError::Invalid(format!(
                     "there is no attribute `{}`; choose one of replicas, failure-domain, tier, chunk-size",
-                    short(key)
+                    truncated(key)
                 )));
             }
         }
@@ -111,7 +109,7 @@ impl VolumeHandler<'_> {
         }
         for (key, value) in pairs {
             // Paths on the command line come with a slash: `-p /failure-domain=disk`.
-            policy.set(key.strip_prefix('/').unwrap_or(key), &short(value))?;
+            policy.set(key.strip_prefix('/').unwrap_or(key), &truncated(value))?;
         }
         let mut extras = layers::extras(self.tx, volume);
         match extras.encoding {
@@ -176,7 +174,7 @@ impl VolumeHandler<'_> {
         check_size(size)?;
         let mut policy = self.tx.inode(InodeId::ROOT)?.policy;
         if let Some(redundancy) = options.redundancy {
-            // The fields came over the wire and past the constructor.
+            // Deserialization bypasses the constructor's validation.
             let checked = Redundancy::new(redundancy.replicas(), redundancy.minimum());
             policy.set_redundancy(checked.map_err(|error| MdsError::Invalid(error.to_string()))?);
         }
@@ -309,7 +307,7 @@ fn volume_id(tx: &Tx, name: &str) -> Option<VolumeId> {
     by_name.or_else(|| name.parse().ok().map(VolumeId))
 }
 
-/// A block volume; files are volumes too, but not these.
+/// The inode of a block volume. A file is refused.
 pub(crate) fn block_volume(tx: &Tx, volume: VolumeId) -> Result<Inode, MdsError> {
     let inode = leases::volume_inode(tx, volume)?;
     if inode.kind == InodeKind::Volume && !inode.is_hidden() {
@@ -332,7 +330,7 @@ pub(super) fn volume_info(tx: &Tx, sessions: &Sessions, volume: VolumeId, inode:
         None => inode.chunks,
     };
     let mut lease = head.map_or_else(|| inode.lease.clone(), |head| head.lease);
-    leases::lease_settle(sessions, &mut lease);
+    leases::drop_expired_holders(sessions, &mut lease);
     VolumeInfo {
         volume,
         name: String::from_utf8_lossy(&inode.text).into_owned(),

@@ -63,29 +63,29 @@ pub(crate) fn tally(counts: &mut ChunkCounts, chunk: &Chunk, add: bool) {
 }
 
 impl Chunk {
-    /// A version change: the next record has a set of its own.
-    pub(crate) fn bump(&mut self) {
+    /// Raises the version, as each change of the replica set must.
+    pub(crate) fn bump_version(&mut self) {
         self.version = ChunkVersion(self.version.0 + 1);
     }
 
-    /// Takes a server out of the set; its copy stays behind as a stale one.
-    pub(crate) fn take_out(&mut self, cs: CsId, deleting: bool) {
+    /// Takes a server out of the set; its replica stays behind as a stale one.
+    pub(crate) fn remove_from_set(&mut self, cs: CsId, deleting: bool) {
         self.replicas.retain(|replica| replica.cs != cs);
         self.holders.retain(|holder| *holder != cs);
         self.stale.retain(|stale| stale.cs != cs);
         self.stale.push(StaleCopy { cs, deleting, failed: false });
     }
 
-    /// A server of the set has shown its copy.
-    pub(crate) fn is_held_by(&mut self, cs: CsId) {
+    /// Records that a server of the set has confirmed its replica.
+    pub(crate) fn confirm_holder(&mut self, cs: CsId) {
         self.used = true;
         if self.replica(cs).is_some() && !self.holders.contains(&cs) {
             self.holders.push(cs);
         }
     }
 
-    /// Keeps [`Chunk::anew`] after a change from `old`.
-    fn note_anew(&mut self, old: Option<&Chunk>) {
+    /// Updates [`Chunk::anew`] after a change from `old`.
+    fn note_empty_rebuilds(&mut self, old: Option<&Chunk>) {
         let is_anew = |cs: &CsId| {
             let known = old.filter(|old| old.servers().any(|other| other == *cs));
             known.is_none_or(|old| old.anew.contains(cs))
@@ -94,12 +94,12 @@ impl Chunk {
         self.anew = being_made.map(|replica| replica.cs).filter(is_anew).collect();
     }
 
-    /// True when a server has a copy outside the set that may be freshened.
+    /// True when a server has a stale replica that can be resynchronized.
     pub(crate) fn has_stale(&self, cs: CsId) -> bool {
         self.stale.iter().any(|stale| stale.cs == cs && !stale.deleting)
     }
 
-    /// True when it failed to be freshened the last time.
+    /// True when the last resync on this server failed.
     pub(crate) fn has_failed(&self, cs: CsId) -> bool {
         self.stale.iter().any(|stale| stale.cs == cs && stale.failed)
     }
@@ -139,18 +139,18 @@ impl ChunkHandler<'_> {
             if self.tx.level() >= cairn_wire::mds::network::LEVEL {
                 chunk.forget_deleted_holders();
             }
-            chunk.note_anew(old);
+            chunk.note_empty_rebuilds(old);
             chunk.note_gathered();
             let (state, work) = repair::evaluate(self.tx, self.fleet, self.upkeep, chunk);
             chunk.state = state;
             let is_replaceable = || {
-                repair::is_given_up(self.fleet, chunk)
+                repair::is_declared_lost(self.fleet, chunk)
                     && !unwritten::successors(self.tx, self.fleet, self.upkeep, chunk).is_empty()
             };
             chunk.queued = match (work, chunk.queued) {
                 (None, _) => None,
                 (Some(priority), Some(queued)) if queued.0 == priority => Some(queued),
-                // Nothing is lost by waiting for the one server that has it all: its last words may be on their way.
+                // Waiting for the only server with all the data loses nothing, and its last report may still arrive.
                 (Some(priority), _) if state == ChunkState::Offline && !is_replaceable() => {
                     Some((priority, self.tx.globals.clock_ns + RETRY_WAIT))
                 }
@@ -179,14 +179,15 @@ impl ChunkHandler<'_> {
             }
         }
         self.upkeep.census.replaced((volume, index), old, new);
-        self.index_copies(volume, index, id, old, new);
+        self.index_replicas(volume, index, id, old, new);
         crate::damage::losses::chunk_changed(self, (volume, index), id, new);
         crate::redundancy::colocation::chunk_changed(self.tx, self.fleet, (volume, index), new);
         if let Some(new) = new.filter(|new| old.is_some_and(|old| old.current() > new.current())) {
             removal::forget_surveys(self.tx, self.fleet, self.upkeep, new);
         }
         if let Some(old) = old {
-            // A rebuild needs its sources at the very version, also when the lease holder that should raise them died.
+            // A rebuild needs its sources at exactly this version, even if the lease holder that should raise them has
+            // died.
             let raise = raise || new.is_some_and(|new| new.version > old.version && new.is_replicating());
             self.reconcile_orders(volume, index, Some(old), new, raise);
         }
@@ -210,7 +211,7 @@ impl ChunkHandler<'_> {
         }
     }
 
-    fn index_copies(&mut self, volume: VolumeId, index: u64, id: ChunkId, old: Option<&Chunk>, new: Option<&Chunk>) {
+    fn index_replicas(&mut self, volume: VolumeId, index: u64, id: ChunkId, old: Option<&Chunk>, new: Option<&Chunk>) {
         let replicas = |chunk: Option<&Chunk>| -> Vec<CsId> {
             chunk.map_or(Vec::new(), |chunk| chunk.replicas.iter().map(|replica| replica.cs).collect())
         };
@@ -229,8 +230,8 @@ impl ChunkHandler<'_> {
         for cs in old_copies.iter().filter(|cs| !new_copies.contains(cs)) {
             self.tx.delete(&keys::copy(*cs, id));
         }
-        // What is known to be damaged stays so for as long as the copy may come back into the set: only what changed
-        // meanwhile would be copied to it. What comes after one that is deleted is made anew.
+        // A damage mark stays while the replica may return to the set, because a resync copies only the changes. A
+        // deleted replica is rebuilt in full.
         let may_return = |cs: CsId| new.is_some_and(|new| new.replica(cs).is_some() || new.has_stale(cs));
         for cs in old_copies.iter().filter(|cs| !may_return(**cs)) {
             if self.upkeep.damaged.remove(&(id, *cs)) {
@@ -242,8 +243,8 @@ impl ChunkHandler<'_> {
         }
     }
 
-    /// Each server has at most one order per chunk, which follows from its part: rebuild when rebuilding, delete when
-    /// its copy is to go, raise when it is current and the version was changed by us.
+    /// Gives each server the one order that follows from its role: rebuild for a rebuilding replica, delete for one
+    /// that is being removed, and raise for a current one after a version change by the metadata servers.
     fn reconcile_orders(
         &mut self,
         volume: VolumeId,
@@ -263,7 +264,7 @@ impl ChunkHandler<'_> {
             let deleting = new.is_none_or(|chunk| chunk.stale.iter().any(|stale| stale.cs == cs && stale.deleting));
             let kind = match part {
                 Some(ReplicaRole::Rebuilding) => Some(OrderKindRecord::Rebuild),
-                // A check that gives way is ordered anew.
+                // A check that this replaces is ordered again later.
                 Some(ReplicaRole::Current) if raise || is_raise => Some(OrderKindRecord::Raise),
                 Some(ReplicaRole::Current) => is_check.then_some(OrderKindRecord::Check),
                 None => deleting.then_some(OrderKindRecord::Delete),
@@ -406,9 +407,9 @@ impl VolumeHandler<'_> {
         Ok(MdsReply::Chunks(entries))
     }
 
-    /// A new chunk on servers of its own choice: as many as wanted, at least as many as writes need. The first is at
-    /// the volume's home if a disk there has space for it, and for what it got of the `earlier` chunks of this call.
-    /// `reserved` is its index if it may go to full servers.
+    /// Places a new chunk on as many servers as its policy wants, and at least its minimum. The first is at the
+    /// volume's home, if a disk there has space for it and for the `earlier` chunks of this call. `reserved` is the
+    /// chunk's index if it may go to full servers.
     fn place_chunk(
         &mut self,
         id: ChunkId,
@@ -419,12 +420,13 @@ impl VolumeHandler<'_> {
         reserved: Option<u64>,
     ) -> Result<Chunk, MdsError> {
         let policy = &inode.policy;
-        let wish = PlacementRequest { count: policy.replicas as usize, ..self::wish(self.tx, id, policy, false) };
+        let request =
+            PlacementRequest { count: policy.replicas as usize, ..self::placement_request(self.tx, id, policy, false) };
         let coming = |cs| Some(earlier.iter().filter(|(_, chunk)| chunk.replica(cs).is_some()).count() as u64);
         let local = Home::of(self.tx, &self.sessions, volume)
-            .and_then(|home| home.choose(self.tx, &self.fleet, &wish, policy, coming));
+            .and_then(|home| home.choose(self.tx, &self.fleet, &request, policy, coming));
         let mut chosen = Vec::from_iter(local);
-        let others = PlacementRequest { count: wish.count - chosen.len(), members: local.as_slice(), ..wish };
+        let others = PlacementRequest { count: request.count - chosen.len(), members: local.as_slice(), ..request };
         chosen.extend(crate::redundancy::probation::choose(self.tx, &self.fleet, &others));
         let needed = policy.minimum as usize;
         // A chunk at its minimum is better than a writer that stalls.
@@ -432,15 +434,15 @@ impl VolumeHandler<'_> {
         if chosen.iter().filter(|cs| !barred.contains(cs)).count() >= needed.max(2) {
             chosen.retain(|cs| !barred.contains(cs));
         }
-        if let Some(index) = reserved.filter(|_| chosen.len() < wish.count) {
-            let anywhere = reserve::place(self.tx, &self.sessions, &self.fleet, &wish, volume, index);
+        if let Some(index) = reserved.filter(|_| chosen.len() < request.count) {
+            let anywhere = reserve::place(self.tx, &self.sessions, &self.fleet, &request, volume, index);
             let usable = anywhere.iter().filter(|cs| chosen.len() < needed || !barred.contains(cs));
             if usable.count() > chosen.len() {
                 chosen = anywhere;
             }
         }
         if chosen.len() < needed {
-            let refusal = reserve::explain(self.tx, &self.fleet, &wish, needed, chosen.len());
+            let refusal = reserve::explain(self.tx, &self.fleet, &request, needed, chosen.len());
             report_no_space(self.tx, &self.sessions, &self.fleet, needed, volume, client, &refusal);
             return Err(MdsError::NoSpace(refusal));
         }
@@ -503,7 +505,7 @@ pub(crate) fn chunk(tx: &Tx, volume: VolumeId, index: u64) -> Option<Chunk> {
     tx.record(&keys::chunk(volume, index))
 }
 
-/// Where a chunk is of which `cs` has a copy.
+/// The volume and index of a chunk that has a replica on `cs`.
 pub(crate) fn place(tx: &Tx, cs: CsId, chunk: ChunkId) -> Option<(VolumeId, u64)> {
     tx.record(&keys::copy(cs, chunk))
 }
@@ -563,8 +565,8 @@ fn check_allocation(tx: &Tx, volume: VolumeId, inode: &Inode, indexes: &[u64]) -
     Ok(header)
 }
 
-/// A place wanted for a copy of a chunk with this policy, whatever else is on the servers.
-pub(crate) fn wish(tx: &Tx, chunk: ChunkId, policy: &Policy, repair: bool) -> PlacementRequest<'static> {
+/// The basic placement request for a chunk with this policy, without regard to existing replicas.
+pub(crate) fn placement_request(tx: &Tx, chunk: ChunkId, policy: &Policy, repair: bool) -> PlacementRequest<'static> {
     PlacementRequest {
         chunk,
         count: 1,
@@ -578,7 +580,7 @@ pub(crate) fn wish(tx: &Tx, chunk: ChunkId, policy: &Policy, repair: bool) -> Pl
     }
 }
 
-/// Says once a while what could not be placed, for whom, and why.
+/// Logs a failed allocation, with its client and cause. The event is rate-limited.
 pub(crate) fn report_no_space(
     tx: &mut Tx,
     sessions: &Sessions,
@@ -592,7 +594,7 @@ pub(crate) fn report_no_space(
     if tx.globals.no_space_reported_ns.is_none_or(|last| now >= last + NO_SPACE_REPORT_PAUSE) {
         tx.globals.no_space_reported_ns = Some(now);
         let tier = tx.inode(InodeId(volume.0)).map_or(0, |inode| inode.policy.tier);
-        let what = health_events::what_is(tx, volume);
+        let what = health_events::describe_volume(tx, volume);
         let who = health_events::requester(sessions, client);
         let request = format!("{needed} replicas at tier {tier} for {what} by request of {who}");
         let registered = fleet.servers.values().filter(|server| !server.dropped).count();
@@ -605,7 +607,7 @@ pub(crate) fn report_no_space(
     }
 }
 
-/// What a drop has yet to free, if anything: what lies before it may be used again.
+/// The indexes that a drop has yet to free, if any. Those before them may be allocated again.
 pub(crate) fn rest_of_drop(tx: &Tx, volume: VolumeId, indexes: Range<u64>) -> Option<Range<u64>> {
     let (next, _) = tx.kv().scan(&keys::chunk(volume, indexes.start), &chunks_end(volume, indexes.end), 1).pop()?;
     Some(keys::number(&next, 9)..indexes.end)

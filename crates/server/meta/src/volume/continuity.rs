@@ -19,7 +19,6 @@ fn of(tx: &Tx, volume: VolumeId) -> Continuity {
     tx.row(&key(volume)).unwrap_or_default()
 }
 
-/// The answer to the query.
 pub(crate) fn read(tx: &Tx, volume: VolumeId) -> Answer {
     catalog::block_volume(tx, volume)?;
     Ok(MdsReply::Layer(LayerReply::Continuity(of(tx, volume))))
@@ -33,7 +32,7 @@ pub(crate) fn raise(tx: &mut Tx, volume: VolumeId) {
     }
 }
 
-/// See [`cairn_wire::mds::layers::LayerRequest::BeginWrites`].
+/// A holder announces that it is about to write to the volume.
 pub(crate) fn begin_writes(
     tx: &mut Tx,
     sessions: &Sessions,

@@ -6,7 +6,7 @@ use crate::command::Answer;
 use crate::handlers::VolumeHandler;
 use crate::layers::{self, snapshots};
 use crate::nodes::sessions::Sessions;
-use crate::state::short;
+use crate::state::truncated;
 use crate::storage::keys;
 use crate::storage::record::Policy;
 use crate::storage::versioned::{VolumeExtras, decode_row};
@@ -22,7 +22,7 @@ use cairn_wire::mds::encryption::{Encryption, KEY_TAG};
 use cairn_wire::mds::layers::LAYERED_SIZE_MAX;
 use cairn_wire::mds::{LIST_MAX, MdsError, MdsReply};
 
-/// A page of details ends when it has about so many bytes; the caller asks for the rest.
+/// A page of details ends when it has about this many bytes; the caller asks for the rest.
 const DETAILS_BYTES_MAX: usize = 512 << 10;
 
 fn check_word(what: &str, word: &str) -> Result<(), MdsError> {
@@ -47,7 +47,7 @@ fn page<T: serde::Serialize>(volumes: &[VolumeId], entry: impl Fn(VolumeId) -> T
 impl Policy {
     fn with(mut self, settings: &Settings) -> Result<Self, MdsError> {
         if let Some(redundancy) = settings.redundancy {
-            // The fields came over the wire and past the constructor.
+            // Deserialization bypasses the constructor's validation.
             let checked = Redundancy::new(redundancy.replicas(), redundancy.minimum());
             self.set_redundancy(checked.map_err(|error| MdsError::Invalid(error.to_string()))?);
         }
@@ -185,7 +185,7 @@ fn templates(tx: &Tx) -> Vec<(String, Settings)> {
 
 fn template(tx: &Tx, name: &str) -> Result<Settings, MdsError> {
     let row = tx.row(&keys::bytes(keys::TEMPLATE, name.as_bytes()));
-    row.ok_or_else(|| MdsError::NotFound(format!("template `{}`", short(name))))
+    row.ok_or_else(|| MdsError::NotFound(format!("template `{}`", truncated(name))))
 }
 
 /// What a change makes of a policy and of the extras; nothing is written.

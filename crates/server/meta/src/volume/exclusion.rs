@@ -10,7 +10,7 @@
 //! server's return.
 
 use crate::command::Answer;
-use crate::damage::witness::{self, Testimony};
+use crate::damage::witness::{self, Confidence};
 use crate::handlers::VolumeHandler;
 use crate::nodes::fleet::Fleet;
 use crate::redundancy::upkeep::Upkeep;
@@ -26,43 +26,43 @@ use cairn_wire::mds::{ChunkEntry, LIST_MAX, MdsError, MdsReply};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
-/// Chunks that a call takes a server from; a terabyte of them with chunks of the usual size.
+/// Chunks from which one call removes a server: a terabyte at the default chunk size.
 fn call_chunks() -> usize {
     limit!(16_384, 3)
 }
 
-/// The same for a tick, on behalf of a call that has to come again.
+/// The same limit for a tick, which continues a call that was told to retry.
 fn tick_chunks() -> usize {
     limit!(8192, 2)
 }
 
-/// A server that does not answer a client is found silent by the metadata servers, too, within this time of the
-/// client's report (which comes 0.5 s after a broken link or 3 s after the last answer; theirs after 1.5 s and 4 s).
+/// The leader notices a failed server within this time of a client's report. A client reports 0.5 s after a broken link
+/// or 3 s after the last reply. The leader takes 1.5 s and 4 s.
 const FAILURE_DETECTION_DELAY: Duration = Duration::from_secs(2);
 
 /// How far a server has been taken out of the sets of a volume.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Exclusion {
-    /// Of the holder that asked.
+    /// The epoch of the holder that asked.
     epoch: Epoch,
     /// The servers that answered it.
     answering: Vec<CsId>,
-    /// See [`MdsReply::Excluded`]; of the chunks looked at so far.
+    /// See [`MdsReply::Excluded`]; of the chunks examined so far.
     needed: BTreeSet<CsId>,
     /// The next index to look at; none when all is done and the holder has yet to hear of it.
     next: Option<u64>,
 }
 
-/// What a step of it did.
+/// The result of one step of an exclusion.
 #[derive(Default)]
 struct Step {
     /// The chunks, at most [`LIST_MAX`] of them.
     entries: Vec<ChunkEntry>,
-    /// All of them are there.
+    /// `entries` has all chunks of the step.
     complete: bool,
     changed: bool,
-    /// Of the first chunk whose other replicas are unsure.
-    doubt: Option<Testimony>,
+    /// The finding for the first chunk whose other replicas are unsure.
+    doubt: Option<Confidence>,
     needed: BTreeSet<CsId>,
 }
 
@@ -103,7 +103,7 @@ impl VolumeHandler<'_> {
         cs: CsId,
         answering: Vec<CsId>,
     ) -> Answer {
-        // It is true whatever becomes of this call.
+        // The server is unreachable whether or not this call succeeds.
         self.own_step(|this| this.forget_answering(volume, cs));
         let key = keys::exclusion(volume, cs);
         let epoch = inode.lease.epoch;
@@ -112,7 +112,7 @@ impl VolumeHandler<'_> {
         let mut exclusion =
             begun.unwrap_or_else(|| Exclusion { epoch, answering, needed: BTreeSet::new(), next: Some(0) });
         let step = self.own_step(|this| this.exclude_next(volume, cs, &mut exclusion, call_chunks()));
-        // What does not fit into the answer is to be fetched: the caller gets news of the map as the others do.
+        // If the changes do not fit into the reply, the caller is notified like other holders and fetches the map.
         let is_told = !was_begun && exclusion.next.is_none() && step.complete;
         if step.changed {
             self.own_step(|this| this.probation().note_unreachable(cs));
@@ -136,7 +136,7 @@ impl VolumeHandler<'_> {
         result
     }
 
-    /// A server beside which others leave sets does not answer any more.
+    /// Removes `cs` from the reachable servers on which other exclusions of this volume rely.
     fn forget_answering(&mut self, volume: VolumeId, cs: CsId) {
         let prefix = keys::one(keys::EXCLUSION, volume.0);
         for (key, value) in self.tx.kv().scan_prefix(&prefix, usize::MAX) {
@@ -148,7 +148,7 @@ impl VolumeHandler<'_> {
         }
     }
 
-    /// Goes on for holders that were told to come again; all get equal shares of a tick.
+    /// Continues the exclusions whose holders were told to retry. Each gets an equal share of the tick.
     pub(crate) fn run_exclusions(&mut self, budget: crate::redundancy::background::Budget) {
         let all = self.tx.kv().scan_table(keys::EXCLUSION, usize::MAX);
         let share = (budget.share_of_exclusions(tick_chunks()) / all.len().max(1)).max(1);
@@ -158,7 +158,7 @@ impl VolumeHandler<'_> {
             let mut exclusion: Exclusion = decode_record(&value);
             let held = |inode: &Inode| inode.lease.epoch == exclusion.epoch && !inode.lease.is_free();
             let Some(inode) = leases::volume_inode(self.tx, volume).ok().filter(held) else {
-                // Nobody will ask any more: the next holder begins anew.
+                // The holder is gone, and the next one starts over.
                 self.tx.delete(&key);
                 continue;
             };
@@ -186,39 +186,39 @@ impl VolumeHandler<'_> {
         step
     }
 
-    /// Takes a server out of the sets of these chunks, where it is not needed: because nothing is heard of it, but of
-    /// the servers `answering`; or because its copies are of no use.
+    /// Removes a server from the sets of those of these chunks that can do without it. With `answering`, the holder
+    /// reaches those servers but not this one. Without, its replicas are unusable.
     fn exclude(&mut self, volume: VolumeId, cs: CsId, mut indexes: Vec<u64>, answering: Option<&[CsId]>) -> Step {
         let dropping = chunks::dropping(self.tx, volume);
         indexes.retain(|index| !dropping.contains(index));
-        // A client may still reach a server that was dropped, whose copies are about to leave.
+        // A client may still reach a server that was dropped, whose replicas are about to leave.
         let is_here = |cs: &CsId| self.fleet.servers.get(cs).is_some_and(|server| !server.dropped);
         let answering: Option<Vec<CsId>> =
             answering.map(|answering| answering.iter().copied().filter(is_here).collect());
         let mut step = Step { complete: indexes.len() <= LIST_MAX, ..Step::default() };
         for index in indexes {
             let old = chunks::chunk(self.tx, volume, index).expect("the index by server names chunks that exist");
-            // Chunks of which the server still has a copy are answered whether they changed or not.
+            // Chunks of which the server still has a replica are answered whether they changed or not.
             let mut new = old.clone();
             let is_current = |_: &&Vec<CsId>| old.currents().any(|own| own == cs);
-            let testimony = answering.as_ref().filter(is_current).map_or(Testimony::Sure, |answering| {
-                witness::testimony(self.tx, &self.fleet, &self.upkeep, &old, |other| {
+            let confidence = answering.as_ref().filter(is_current).map_or(Confidence::Sure, |answering| {
+                witness::confidence(self.tx, &self.fleet, &self.upkeep, &old, |other| {
                     other != cs && answering.contains(&other)
                 })
             });
-            step.doubt = step.doubt.or(Some(testimony).filter(|testimony| *testimony != Testimony::Sure));
-            if testimony == Testimony::Lacking {
+            step.doubt = step.doubt.or(Some(confidence).filter(|confidence| *confidence != Confidence::Sure));
+            if confidence == Confidence::Lacking {
                 step.needed.extend(
                     old.currents().filter(|other| answering.iter().all(|reachable| !reachable.contains(other))),
                 );
             } else if is_needed(&old, cs, answering.as_deref()) {
-                // What is lost for good by the word of an operator is not waited for.
+                // Nobody waits for a chunk that an operator has declared lost.
                 if old.currents().any(|cs| self.fleet.servers.get(&cs).is_some_and(|server| !server.dropped)) {
                     step.needed.extend(old.currents());
                 }
             } else if old.replica(cs).is_some() {
-                new.bump();
-                new.take_out(cs, false);
+                new.bump_version();
+                new.remove_from_set(cs, false);
                 if answering.is_some() {
                     unwritten::note_left(self.tx, volume, &old, &mut new, cs);
                     new.queued = queued_after_failure(self.tx, &self.fleet, &self.upkeep, &new);
@@ -233,30 +233,29 @@ impl VolumeHandler<'_> {
                 step.entries.push(chunks::map_entry(&self.fleet, volume, index, &new));
             }
         }
-        if let Some(testimony) = step.doubt {
-            witness::tell(self.tx, volume, cs, testimony);
+        if let Some(confidence) = step.doubt {
+            witness::log_unsure(self.tx, volume, cs, confidence);
         }
         step
     }
 }
 
-/// True while a tick has something to do for them.
+/// True while an exclusion has work left for a tick.
 pub(crate) fn is_excluding(tx: &Tx) -> bool {
     let all = tx.kv().scan_table(keys::EXCLUSION, usize::MAX);
     all.iter().any(|(_, value)| decode_record::<Exclusion>(value).next.is_some())
 }
 
-/// When to plan for a chunk that lost the copy of a server that does not answer its client. Such a server may count
-/// as active a little longer; if it were given the chunk back meanwhile, every write would wait for it until the
-/// client has reported it once more.
+/// When to plan the repair of a chunk whose client has excluded a server. That server may count as active a little
+/// longer. If it got the chunk back meanwhile, every write would wait until the client reported it again.
 fn queued_after_failure(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep, chunk: &Chunk) -> Option<(u8, Instant)> {
     let (state, work) = repair::evaluate(tx, fleet, upkeep, chunk);
     let wait = if state == ChunkState::Blocked { Duration::ZERO } else { FAILURE_DETECTION_DELAY };
     work.map(|priority| (priority, tx.globals.clock_ns + wait))
 }
 
-/// True when a server has a current copy and no other is known to be there: when it is the last, or none of the others
-/// is on a server that answers.
+/// True when a server has a current replica and no other is known to be there: when it is the last, or none of the
+/// others is on a server that answers.
 fn is_needed(chunk: &Chunk, cs: CsId, answering: Option<&[CsId]>) -> bool {
     let answers = |other: CsId| answering.is_none_or(|answering| answering.contains(&other));
     let is_there = |other: CsId| other != cs && (answers(other) || planted!("copies_leave_unheard"));

@@ -23,10 +23,9 @@ use cairn_wire::mds::{InodeKind, LeaseGrant, LeaseMode, MdsError, MdsReply, Push
 use std::collections::BTreeSet;
 
 impl Meta {
-    /// What a chunk server has to fence so that nothing more is taken from a client whose session has ended: volumes
-    /// with replicas there, ascending, and the epoch that the next holder gets at the lowest; `limit` volumes after
-    /// `after` are looked at. Who only reads is left out: the readers of a volume share an epoch. With them comes the
-    /// last volume looked at, and none when there is nothing left to fence.
+    /// What a chunk server must fence to reject the writes of an ended session: the volumes with replicas there,
+    /// ascending, each with the lowest epoch of its next holder. Shared leases are skipped, because readers share an
+    /// epoch. It examines `limit` volumes after `after`, and also returns the last one, or none when nothing is left.
     pub fn fences(
         &self,
         client: ClientId,
@@ -60,7 +59,7 @@ impl LeaseHandler<'_> {
             return Err(MdsError::Refused("only client sessions hold leases".into()));
         }
         locks::refuse_if_head_is_locked(self.tx, self.sessions, client, volume, mode)?;
-        lease_settle(self.sessions, &mut inode.lease);
+        drop_expired_holders(self.sessions, &mut inode.lease);
         let others: Vec<ClientId> = match mode {
             LeaseMode::Exclusive => inode.lease.holders().filter(|holder| *holder != client).collect(),
             LeaseMode::Shared => inode.lease.exclusive.filter(|holder| *holder != client).into_iter().collect(),
@@ -92,7 +91,7 @@ impl LeaseHandler<'_> {
         }
         let lease = &mut inode.lease;
         let held = lease.holders().any(|holder| holder == client);
-        // A holder that asks again gave up what it had: its old epoch is fenced like anybody's.
+        // A holder that asks again has abandoned its lease, so its old epoch is fenced like any other.
         let clean = !lease.unclean;
         let mode = if clean { mode } else { LeaseMode::Exclusive };
         let joins = mode == LeaseMode::Shared && lease.exclusive.is_none() && !lease.shared.is_empty();
@@ -167,8 +166,8 @@ pub(crate) fn volume_inode(tx: &Tx, volume: VolumeId) -> Result<Inode, MdsError>
     inode.ok_or_else(|| MdsError::NotFound(volume.to_string()))
 }
 
-/// Takes void holders out of a lease; true when it changed.
-pub(crate) fn lease_settle(sessions: &Sessions, lease: &mut Lease) -> bool {
+/// Removes the holders whose leases have expired. True if there were any.
+pub(crate) fn drop_expired_holders(sessions: &Sessions, lease: &mut Lease) -> bool {
     let holds = |client: &ClientId| {
         let state = sessions.get(client).map(|session| session.state);
         matches!(state, Some(SessionState::Live | SessionState::Ended))
@@ -233,7 +232,7 @@ pub(crate) fn refuse_if_held(
     lease: &Lease,
 ) -> Result<(), MdsError> {
     let mut lease = lease.clone();
-    lease_settle(sessions, &mut lease);
+    drop_expired_holders(sessions, &mut lease);
     let others: Vec<ClientId> = lease.holders().filter(|holder| Some(*holder) != client).collect();
     let Some(&holder) = others.first() else { return Ok(()) };
     for other in others {

@@ -16,7 +16,7 @@ use cairn_wire::mds::services::{Entry, ServiceReply, ServiceRequest};
 use cairn_wire::mds::volume_keys::{alias_prefix, lock_key, mirror_key, unlock_key};
 use cairn_wire::mds::{LeaseMode, MdsError, MdsReply};
 
-/// Aliases of one global id that are looked at. All but one name deleted volumes.
+/// Aliases of one global id that are examined. All but one name deleted volumes.
 const ALIASES_MAX: u32 = 64;
 
 impl VolumeHandler<'_> {

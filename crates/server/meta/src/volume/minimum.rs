@@ -12,7 +12,7 @@ use cairn_types::{CsId, VolumeId};
 pub enum MinimumCheck {
     /// No chunk would fall below its minimum.
     Kept,
-    /// A chunk would.
+    /// A chunk would fall below its minimum.
     Broken,
     /// None before this index would, and the rest is for another call.
     KeptBefore(u64),
@@ -24,7 +24,7 @@ impl Meta {
         self.tx.kv().contains(&keys::exclusion(volume, cs))
     }
 
-    /// Looks at the chunks of `volume` on `cs` from the index `from` on. The replicas on `leaving` do not count, nor do
+    /// Examines the chunks of `volume` on `cs` from the index `from` on. The replicas on `leaving` do not count, nor do
     /// those on servers that are already being removed from the volume.
     pub fn check_minimum(&self, volume: VolumeId, cs: CsId, leaving: &[CsId], from: u64) -> MinimumCheck {
         let chunks_max = limit!(16_384, 3);

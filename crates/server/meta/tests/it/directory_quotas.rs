@@ -56,8 +56,8 @@ impl Tree {
         self.call(limit(directory, blocks, files)).unwrap();
     }
 
-    fn rename(&mut self, from: (InodeId, &str), to: (InodeId, &str)) -> i32 {
-        posix(self.call(rename(from, to, RenameMode::Replace)))
+    fn rename(&mut self, parent: InodeId, name: &str, new_parent: InodeId, new_name: &str) -> i32 {
+        posix(self.call(rename(parent, name, new_parent, new_name, RenameMode::Replace)))
     }
 
     fn unlink(&mut self, parent: InodeId, name: &str) {
@@ -71,7 +71,7 @@ impl Tree {
         }
     }
 
-    /// Blocks and files.
+    /// The numbers of blocks and of files.
     pub fn used(&self, directory: InodeId) -> (u64, u64) {
         let used = self.covering(directory)[0].used;
         (used.bytes / BLOCK, used.files)
@@ -108,7 +108,7 @@ fn truncate(inode: InodeId, blocks: u64) -> MdsRequest {
     MdsRequest::SetAttr { inode, set: SetAttr { size: Some(blocks * BLOCK), ..SetAttr::default() } }
 }
 
-fn rename((parent, name): (InodeId, &str), (new_parent, new_name): (InodeId, &str), mode: RenameMode) -> MdsRequest {
+fn rename(parent: InodeId, name: &str, new_parent: InodeId, new_name: &str, mode: RenameMode) -> MdsRequest {
     MdsRequest::Rename { parent, name: name.into(), new_parent, new_name: new_name.into(), mode }
 }
 
@@ -146,7 +146,7 @@ fn nested_quotas_each_count_and_refuse_and_deleting_makes_room() {
     assert_eq!(tree.news(), [QuotaNews::Ceiling { file, allocated_max: 20 * BLOCK }]);
     tree.unlink(inner, "b");
     assert_eq!([tree.create(inner, "d"), tree.create(ROOT, "d")], [EDQUOT, 0]);
-    assert_eq!(tree.rename((inner, "a"), (outer, "a")), 0);
+    assert_eq!(tree.rename(inner, "a", outer, "a"), 0);
     tree.call(truncate(file, 1)).unwrap();
     tree.call(truncate(file, 1000)).unwrap();
     assert_eq!((tree.used(inner), tree.used(outer), tree.create(inner, "d")), ((0, 0), (1, 3), 0));
@@ -161,18 +161,18 @@ fn files_cross_a_border_if_they_fit_and_directories_do_not() {
     let small = tree.file(ROOT, "small", 6);
     let large = tree.file(ROOT, "large", 8);
     tree.limit(quota, 10, 0);
-    assert_eq!(tree.rename((ROOT, "outside"), (quota, "x")), EXDEV);
-    assert_eq!(tree.rename((quota, "below"), (ROOT, "x")), EXDEV);
-    assert_eq!(posix(tree.call(rename((ROOT, "small"), (quota, "below"), RenameMode::Exchange))), EXDEV);
+    assert_eq!(tree.rename(ROOT, "outside", quota, "x"), EXDEV);
+    assert_eq!(tree.rename(quota, "below", ROOT, "x"), EXDEV);
+    assert_eq!(posix(tree.call(rename(ROOT, "small", quota, "below", RenameMode::Exchange))), EXDEV);
     assert_eq!([link(small, quota, "one"), link(small, below, "two")].map(|it| posix(tree.call(it))), [0, 0]);
     assert_eq!(tree.used(quota), (6, 2));
     assert_eq!(posix(tree.call(link(large, quota, "x"))), EDQUOT);
-    assert_eq!(tree.rename((ROOT, "large"), (quota, "one")), EDQUOT);
+    assert_eq!(tree.rename(ROOT, "large", quota, "one"), EDQUOT);
     tree.unlink(below, "two");
-    assert_eq!((tree.rename((ROOT, "large"), (quota, "one")), tree.used(quota)), (0, (8, 2)));
+    assert_eq!((tree.rename(ROOT, "large", quota, "one"), tree.used(quota)), (0, (8, 2)));
 
     assert_eq!(tree.covering(quota)[0].path.as_deref(), Some(&b"/q"[..]));
-    assert_eq!(tree.rename((ROOT, "q"), (ROOT, "renamed")), 0);
+    assert_eq!(tree.rename(ROOT, "q", ROOT, "renamed"), 0);
     assert_eq!((tree.covering(quota)[0].path.clone(), tree.used(quota)), (None, (8, 2)));
 }
 
@@ -272,8 +272,8 @@ impl Random {
             3 | 4 => link(inode, parent, &name),
             5 => MdsRequest::Unlink { parent, name: name.into() },
             6 => MdsRequest::Rmdir { parent, name: name.into() },
-            7..=10 => rename((parent, &name), (other, &other_name), RenameMode::Replace),
-            11 => rename((parent, &name), (other, &other_name), RenameMode::Exchange),
+            7..=10 => rename(parent, &name, other, &other_name, RenameMode::Replace),
+            11 => rename(parent, &name, other, &other_name, RenameMode::Exchange),
             12 => report(inode, blocks),
             13 => truncate(inode, blocks),
             14 => MdsRequest::OpenHandle { inode },

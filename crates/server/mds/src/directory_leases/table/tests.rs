@@ -10,7 +10,7 @@ const A: ClientId = ClientId(1);
 const B: ClientId = ClientId(2);
 const DIRECTORY: InodeId = InodeId(5);
 const FILE: InodeId = InodeId(6);
-const ASKED: Asked = Asked { link: LinkId(1), id: 1 };
+const REPLY_TO: ReplyTo = ReplyTo { link: LinkId(1), id: 1 };
 
 fn at(ms: u64) -> Instant {
     Instant(0) + Duration::from_millis(ms)
@@ -107,7 +107,7 @@ fn a_lease_is_exclusive_again_after_a_snapshot_unless_another_session_has_come()
         let name = "s".to_owned();
         let taken =
             Progress::Taken(DirectorySnapshot { id, directory: DIRECTORY, name, created_ns: 0, is_inexact: false });
-        table.end(at(4), ASKED, &Ok(MdsReply::DirectorySnapshot(DirectorySnapshotReply::Progress(taken))));
+        table.end(at(4), REPLY_TO, &Ok(MdsReply::DirectorySnapshot(DirectorySnapshotReply::Progress(taken))));
         let after = list(&mut table, 5, A).0.expect("a lease");
         assert_eq!((after.id, after.is_exclusive), (during.id, other.is_none()));
     }
@@ -125,7 +125,7 @@ fn names_that_linger_keep_only_other_sessions_from_changing_their_directory() {
     assert_eq!(table.obstacles(at(11), &write(A, DIRECTORY)), None);
     assert_eq!(table.obstacles(at(11), &write(B, FILE)), None);
     let elsewhere = InodeId(7);
-    table.begin(ASKED, Access { renamed: Some([DIRECTORY, elsewhere]), ..write(A, elsewhere) });
+    table.begin(REPLY_TO, Access { renamed: Some([DIRECTORY, elsewhere]), ..write(A, elsewhere) });
     assert_eq!(table.obstacles(at(12), &write(B, elsewhere)), Some(Vec::new()), "a name has moved there");
     assert_eq!(table.obstacles(at(159), &write(B, DIRECTORY)), Some(Vec::new()));
     assert_eq!(table.obstacles(at(160), &write(B, DIRECTORY)), None);
@@ -148,11 +148,11 @@ fn a_reader_recalls_an_exclusive_lease_and_then_both_share() {
 #[test]
 fn no_lease_comes_to_cover_what_a_call_under_way_changes() {
     let mut table = DirectoryLeases::default();
-    table.begin(ASKED, write(B, FILE));
+    table.begin(REPLY_TO, write(B, FILE));
     assert!(matches!(list(&mut table, 0, A), (Some(_), false)));
-    table.end(at(1), ASKED, &Ok(MdsReply::Done));
+    table.end(at(1), REPLY_TO, &Ok(MdsReply::Done));
     assert!(list(&mut table, 1, A).1);
-    table.begin(ASKED, Access { is_followed: false, ..write(A, DIRECTORY) });
+    table.begin(REPLY_TO, Access { is_followed: false, ..write(A, DIRECTORY) });
     assert_eq!(list(&mut table, 5000, A).0, None);
 }
 

@@ -7,7 +7,7 @@ fn slot(cs: u32, host: u32, tier: u8, weight: u64) -> Slot {
     Slot { cs: CsId(cs), domains: [cs, 1000 + host, 2000, 3000, 4000, 5000], tier, weight, repair_weight: weight }
 }
 
-fn wish(chunk: u64, count: usize) -> PlacementRequest<'static> {
+fn placement_request(chunk: u64, count: usize) -> PlacementRequest<'static> {
     PlacementRequest {
         chunk: ChunkId(chunk),
         count,
@@ -32,8 +32,8 @@ proptest! {
     ) {
         let slots: Vec<Slot> =
             hosts.iter().enumerate().map(|(at, (host, tier, weight))| slot(at as u32, *host, *tier, *weight)).collect();
-        let wish = PlacementRequest { strict_domain: strict, strict_tier, tier: 1, ..wish(chunk, count) };
-        let chosen = choose(&wish, &slots);
+        let request = PlacementRequest { strict_domain: strict, strict_tier, tier: 1, ..placement_request(chunk, count) };
+        let chosen = choose(&request, &slots);
         let of = |cs: &CsId| slots[cs.0 as usize];
         let mut servers = chosen.clone();
         servers.sort_unstable();
@@ -53,7 +53,7 @@ proptest! {
         } else {
             prop_assert_eq!(chosen.len(), count.min(open.count()));
         }
-        prop_assert_eq!(choose(&wish, &slots), chosen);
+        prop_assert_eq!(choose(&request, &slots), chosen);
     }
 }
 
@@ -62,7 +62,7 @@ fn chunks_spread_in_proportion_to_weight() {
     let slots: Vec<Slot> = (0..12).map(|cs| slot(cs, cs, 0, 100 + 50 * u64::from(cs % 3))).collect();
     let mut counts = [0u64; 12];
     for chunk in 0..60_000 {
-        for cs in choose(&wish(chunk, 1), &slots) {
+        for cs in choose(&placement_request(chunk, 1), &slots) {
             counts[cs.0 as usize] += 1;
         }
     }
@@ -76,16 +76,16 @@ fn chunks_spread_in_proportion_to_weight() {
 #[test]
 fn a_full_tier_spills_down_before_it_spills_up() {
     let slots = [slot(0, 0, 0, 5), slot(1, 1, 1, 5), slot(2, 2, 2, 0), slot(3, 3, 3, 5)];
-    let wish = PlacementRequest { tier: 2, ..wish(9, 3) };
-    assert_eq!(choose(&wish, &slots), [CsId(1), CsId(0), CsId(3)]);
-    assert!(choose(&PlacementRequest { strict_tier: true, ..wish }, &slots).is_empty());
+    let request = PlacementRequest { tier: 2, ..placement_request(9, 3) };
+    assert_eq!(choose(&request, &slots), [CsId(1), CsId(0), CsId(3)]);
+    assert!(choose(&PlacementRequest { strict_tier: true, ..request }, &slots).is_empty());
 }
 
 #[test]
 fn members_take_their_domains_and_excluded_servers_do_not() {
     let slots = [slot(0, 0, 0, 5), slot(1, 0, 0, 5), slot(2, 1, 0, 5), slot(3, 1, 0, 5)];
-    let wish = PlacementRequest { members: &[CsId(0)], excluded: &[CsId(2)], ..wish(3, 1) };
-    assert_eq!(choose(&wish, &slots), [CsId(3)]);
+    let request = PlacementRequest { members: &[CsId(0)], excluded: &[CsId(2)], ..placement_request(3, 1) };
+    assert_eq!(choose(&request, &slots), [CsId(3)]);
 }
 
 #[test]
