@@ -76,6 +76,24 @@ fn needed_after(images: &Images, status: &Status) -> Option<u64> {
 }
 
 impl Checkpoint {
+    fn is_running(&self) -> bool {
+        self.flushing.is_some()
+    }
+
+    /// Freezes the memtable, and starts to write it into the image, which is at the index `from`.
+    fn begin(&mut self, meta: &mut Meta, from: u64, to: &SnapshotMeta) {
+        let (_, changes) = meta.freeze::<Box<dyn Base>>();
+        store_mut(meta).base_mut().begin_flush(ImageMark::of(to), Arc::clone(&changes));
+        self.flushing = Some(Flushing { from, to: to.index, changes });
+    }
+
+    /// Drops the frozen memtable, which the image now contains.
+    fn finish(&mut self, meta: &mut Meta) -> Option<Flushing> {
+        let flushed = self.flushing.take()?;
+        store_mut(meta).flushed();
+        Some(flushed)
+    }
+
     pub fn check(&self, meta: &Meta) {
         assert_eq!(self.flushing.is_some(), store(meta).is_flushing(), "a memtable is frozen only for a checkpoint");
     }
@@ -84,7 +102,7 @@ impl Checkpoint {
 impl MdsCore {
     /// Ends a checkpoint that has become durable; begins one when the memtable or the log has grown enough.
     pub(crate) fn poll_checkpoint(&mut self, effects: &mut Effects) {
-        if self.checkpoint.flushing.is_some() {
+        if self.checkpoint.is_running() {
             match store_mut(&mut self.meta).base_mut().poll() {
                 None => return,
                 Some(Ok(())) => self.checkpoint_ended(),
@@ -128,15 +146,12 @@ impl MdsCore {
         }
         let Some(meta) = self.consensus.snapshot_meta(self.applied) else { return };
         self.applying.checkpoint_begun();
-        let (_, changes) = self.meta.freeze::<Box<dyn Base>>();
-        store_mut(&mut self.meta).base_mut().begin_flush(ImageMark::of(&meta), Arc::clone(&changes));
-        self.checkpoint.flushing = Some(Flushing { from: index, to: meta.index, changes });
+        self.checkpoint.begin(&mut self.meta, index, &meta);
     }
 
     /// Switches the running transfers to the new image, and compacts the log.
     fn checkpoint_ended(&mut self) {
-        let Some(flushed) = self.checkpoint.flushing.take() else { return };
-        store_mut(&mut self.meta).flushed();
+        let Some(flushed) = self.checkpoint.finish(&mut self.meta) else { return };
         self.images.follow_checkpoint(&flushed, || store(&self.meta).base().reader());
         let status = self.consensus.status();
         let live_max = self.config.log.leader_live_max();

@@ -240,6 +240,21 @@ impl FreeSpace {
         let _ = context.consensus.transfer_leader(next);
     }
 
+    /// False if the next poll is not due yet.
+    fn begin_poll(&mut self, now: Now) -> bool {
+        if self.polled_at.is_some_and(|at| now.mono < at + POLL_PERIOD) {
+            return false;
+        }
+        self.polled_at = Some(now.mono);
+        true
+    }
+
+    /// Makes the next poll due at once, so that it reports the stop.
+    fn note_stopping(&mut self) {
+        self.stopping = true;
+        self.polled_at = None;
+    }
+
     pub fn check(&self) {
         if let Some((transferred, polled)) = self.handed_over.zip(self.polled_at) {
             assert!(transferred <= polled, "leadership is transferred only on a measurement of the disk");
@@ -250,10 +265,9 @@ impl FreeSpace {
 impl MdsCore {
     /// Measures the disk and sends the periodic reports. The leader records the condition of each voter.
     pub(crate) fn poll_condition(&mut self, now: Now, effects: &mut Effects) {
-        if self.free_space.polled_at.is_some_and(|at| now.mono < at + POLL_PERIOD) {
+        if !self.free_space.begin_poll(now) {
             return;
         }
-        self.free_space.polled_at = Some(now.mono);
         self.follow_moves(effects);
         self.lost_writes.report_lost_writes(&mut context!(self), now, effects);
         self.free_space.measure_disk(&context!(self), effects);
@@ -267,8 +281,7 @@ impl MdsCore {
 
     /// Begins a planned stop: the cluster hears of it, so that nobody looks for a fault.
     pub fn prepare_stop(&mut self, now: Now, effects: &mut Effects) {
-        self.free_space.stopping = true;
-        self.free_space.polled_at = None;
+        self.free_space.note_stopping();
         self.poll_condition(now, effects);
     }
 

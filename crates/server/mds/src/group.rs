@@ -186,6 +186,20 @@ impl Group {
         }
     }
 
+    /// Returns this server's address if the state still has another one.
+    fn forget_recorded_moves(&mut self, meta: &Meta, own_addr: SocketAddr) -> Option<SocketAddr> {
+        let members: Vec<MdsInfo> = meta.members().collect();
+        // A leader may record a wrong address for this server at any time.
+        self.moved.insert(self.own, own_addr);
+        self.moved.retain(|id, addr| members.iter().any(|info| info.mds == *id && info.addr != *addr));
+        self.moved.get(&self.own).copied()
+    }
+
+    fn note_move(&mut self, meta: &Meta, mds: MdsId, addr: SocketAddr) {
+        self.moved.insert(mds, addr);
+        self.refresh(meta);
+    }
+
     pub fn check(&self) {
         for (mds, peer) in &self.peers {
             assert_ne!(*mds, self.own, "a server is not its own peer");
@@ -214,23 +228,19 @@ impl MdsCore {
         if !self.is_caught_up() {
             return;
         }
-        let members: Vec<MdsInfo> = self.meta.members().collect();
-        // A leader may record a wrong address for this server at any time.
-        self.group.moved.insert(self.config.id, self.config.addr);
-        self.group.moved.retain(|id, addr| members.iter().any(|info| info.mds == *id && info.addr != *addr));
+        let own_move = self.group.forget_recorded_moves(&self.meta, self.config.addr);
         let link = context!(self).leader_link();
         // Release 0.2.0 would take the report for metrics.
         let link = link.filter(|link| self.calls.level(*link) > Some(Level::SERVICES));
-        if let Some((link, addr)) = link.zip(self.group.moved.get(&self.config.id)) {
-            send_report(link, ADDRESS_REPORT, cairn_wire::encode(addr), effects);
+        if let Some((link, addr)) = link.zip(own_move) {
+            send_report(link, ADDRESS_REPORT, cairn_wire::encode(&addr), effects);
         }
     }
 
     /// A server has told its new address, which the leader then records.
     pub(crate) fn address_reported(&mut self, link: LinkId, body: &[u8]) {
         if let (Some(NodeId::Mds(mds)), Ok(addr)) = (self.calls.peer(link), cairn_wire::decode("address", body)) {
-            self.group.moved.insert(mds, addr);
-            self.group.refresh(&self.meta);
+            self.group.note_move(&self.meta, mds, addr);
         }
     }
 

@@ -10,7 +10,7 @@ use crate::checkpoint::{Flushing, decode_members};
 use crate::context::Context;
 use crate::core::MdsCore;
 use crate::image_sender::{Sending, WINDOW};
-use cairn_consensus::{Consensus, SnapshotError, SnapshotMeta, SnapshotWanted};
+use cairn_consensus::{Consensus, Output, SnapshotError, SnapshotMeta, SnapshotWanted};
 use cairn_meta::Meta;
 use cairn_types::{MdsId, NodeId};
 use cairn_wire::mds::ImagePiece;
@@ -212,6 +212,106 @@ impl Images {
         self.writing() || store(meta).is_flushing()
     }
 
+    /// Queues a received piece. False if its link must be closed.
+    fn buffer_piece(&mut self, link: LinkId, piece: ImagePiece) -> bool {
+        let wanted = |receiving: &&mut Receiving| receiving.link == link && !receiving.is_aborted;
+        match self.receiving.as_mut().filter(wanted) {
+            Some(receiving) if receiving.waiting.len() < 2 * WINDOW as usize => receiving.waiting.push_back(piece),
+            // The offer was declined, and is repeated when the base is idle.
+            None if self.declined == Some(link) => {}
+            // Another transfer runs, this one is unusable, or a piece would be lost. Closing the link makes the sender
+            // release its snapshot.
+            _ => return false,
+        }
+        true
+    }
+
+    /// True if an offered image cannot be received now.
+    fn decline_if_busy(&mut self, meta: &Meta, link: LinkId) -> bool {
+        // A write to the base cannot be cancelled, and on a full disk it may take long. The link is closed afterwards,
+        // which makes the sender offer again.
+        if self.base_is_busy(meta) {
+            self.declined = Some(link);
+            return true;
+        }
+        self.declined = None;
+        false
+    }
+
+    fn begin_receiving(&mut self, consensus: &mut Consensus, link: LinkId, meta: SnapshotMeta, effects: &mut Effects) {
+        match consensus.prepare_snapshot(meta.clone()) {
+            Ok(()) => {
+                effects.log.push(format!("receiving the metadata image at index {}", meta.index));
+                self.receiving = Some(Receiving {
+                    link,
+                    meta,
+                    prepared: false,
+                    begun: false,
+                    waiting: VecDeque::new(),
+                    writing: None,
+                    next: 0,
+                    is_aborted: false,
+                });
+            }
+            Err(error) => effects.log.push(format!("an offered metadata image is unusable: {error}")),
+        }
+    }
+
+    fn fail_broken_sends(&mut self, consensus: &mut Consensus) {
+        for to in std::mem::take(&mut self.broken) {
+            if self.sending.remove(&to).is_some() {
+                consensus.snapshot_sent(to, None);
+            }
+        }
+    }
+
+    fn drop_aborted(&mut self, meta: &Meta, consensus: &mut Consensus, out: &mut Output, effects: &mut Effects) {
+        if !self.base_is_busy(meta) && self.receiving.take_if(|receiving| receiving.is_aborted).is_some() {
+            // The state is as it was, and whoever leads now may have the entries that it lacks in the log.
+            effects
+                .log
+                .push("the transfer of the metadata image stalled: continuing with the previous image".to_owned());
+            consensus.abandon_snapshot(out);
+        }
+    }
+
+    /// Writes and acknowledges the buffered pieces. Returns the position of the image once all of it is written.
+    fn poll_writes(&mut self, meta: &mut Meta, effects: &mut Effects) -> Option<SnapshotMeta> {
+        loop {
+            self.write_piece(meta);
+            let receiving = self.receiving.as_mut()?;
+            let (piece, last) = receiving.writing?;
+            let link = receiving.link;
+            match store_mut(meta).base_mut().poll() {
+                None => return None,
+                Some(Err(error)) if error.damaged => crate::base::abandon_image(error),
+                Some(Err(error)) => {
+                    effects.fatal =
+                        Some(format!("{error}; this server cannot install the metadata image and is stopping"));
+                    return None;
+                }
+                Some(Ok(())) => receiving.writing = None,
+            }
+            effects.send(link, FrameKind::Image, piece, Vec::new());
+            if last {
+                return self.receiving.take().map(|receiving| receiving.meta);
+            }
+        }
+    }
+
+    fn receiving_link(&self) -> Option<LinkId> {
+        self.receiving.as_ref().map(|receiving| receiving.link)
+    }
+
+    /// Forgets the incoming transfer, and returns its link.
+    fn cancel_receiving(&mut self) -> Option<LinkId> {
+        self.receiving.take().map(|receiving| receiving.link)
+    }
+
+    fn take_declined(&mut self) -> Option<LinkId> {
+        self.declined.take()
+    }
+
     pub fn check(&self) {
         let Some(receiving) = &self.receiving else { return };
         assert!(receiving.waiting.len() <= 2 * WINDOW as usize, "too many pieces are buffered");
@@ -245,14 +345,8 @@ impl MdsCore {
         } else if piece.last {
             self.images.record_final_position(&mut self.consensus, link, &piece, effects);
         }
-        let wanted = |receiving: &&mut Receiving| receiving.link == link && !receiving.is_aborted;
-        match self.images.receiving.as_mut().filter(wanted) {
-            Some(receiving) if receiving.waiting.len() < 2 * WINDOW as usize => receiving.waiting.push_back(piece),
-            // The offer was declined, and is repeated when the base is idle.
-            None if self.images.declined == Some(link) => {}
-            // Another transfer runs, this one is unusable, or a piece would be lost. Closing the link makes the sender
-            // release its snapshot.
-            _ => return self.close(link, effects),
+        if !self.images.buffer_piece(link, piece) {
+            return self.close(link, effects);
         }
         self.images.write_piece(&mut self.meta);
     }
@@ -262,42 +356,23 @@ impl MdsCore {
             effects.log.push("an offered metadata image lists no members; ignored".to_owned());
             return;
         };
-        // A write to the base cannot be cancelled, and on a full disk it may take long. The link is closed afterwards,
-        // which makes the sender offer again.
-        if self.images.base_is_busy(&self.meta) {
-            self.images.declined = Some(link);
+        if self.images.decline_if_busy(&self.meta, link) {
             return;
         }
-        self.images.declined = None;
-        if let Some(before) = self.images.receiving.take() {
+        if let Some(before) = self.images.cancel_receiving() {
             self.consensus.abandon_snapshot(&mut self.out);
-            if before.link != link {
+            if before != link {
                 // Otherwise its sender would keep its snapshot open forever.
-                self.close(before.link, effects);
+                self.close(before, effects);
             }
         }
-        match self.consensus.prepare_snapshot(meta.clone()) {
-            Ok(()) => {
-                effects.log.push(format!("receiving the metadata image at index {}", meta.index));
-                self.images.receiving = Some(Receiving {
-                    link,
-                    meta,
-                    prepared: false,
-                    begun: false,
-                    waiting: VecDeque::new(),
-                    writing: None,
-                    next: 0,
-                    is_aborted: false,
-                });
-            }
-            Err(error) => effects.log.push(format!("an offered metadata image is unusable: {error}")),
-        }
+        self.images.begin_receiving(&mut self.consensus, link, meta, effects);
     }
 
     /// Aborts an incoming transfer after an election. A leader's log has all that its state lacks, and it could answer
     /// no call while it receives.
     pub(crate) fn stop_receiving(&mut self, effects: &mut Effects) {
-        if let Some(link) = self.images.receiving.as_ref().map(|receiving| receiving.link) {
+        if let Some(link) = self.images.receiving_link() {
             // This makes the sender release its snapshot.
             self.close(link, effects);
         }
@@ -305,52 +380,22 @@ impl MdsCore {
 
     /// Cleans up failed transfers, and acknowledges the pieces that are written.
     pub(crate) fn poll_images(&mut self, effects: &mut Effects) {
-        for to in std::mem::take(&mut self.images.broken) {
-            if self.images.sending.remove(&to).is_some() {
-                self.consensus.snapshot_sent(to, None);
-            }
-        }
+        self.images.fail_broken_sends(&mut self.consensus);
         if !self.images.base_is_busy(&self.meta)
             && !cairn_stdx::planted!("mds_declined_image_never_asked_again")
-            && let Some(link) = self.images.declined.take()
+            && let Some(link) = self.images.take_declined()
         {
             effects.log.push("ready for a metadata image: requesting it again".to_owned());
             self.close(link, effects);
         }
-        if !self.images.base_is_busy(&self.meta)
-            && self.images.receiving.take_if(|receiving| receiving.is_aborted).is_some()
-        {
-            // The state is as it was, and whoever leads now may have the entries that it lacks in the log.
-            effects
-                .log
-                .push("the transfer of the metadata image stalled: continuing with the previous image".to_owned());
-            self.consensus.abandon_snapshot(&mut self.out);
-        }
-        loop {
-            self.images.write_piece(&mut self.meta);
-            let Some(receiving) = self.images.receiving.as_mut() else { return };
-            let Some((piece, last)) = receiving.writing else { return };
-            let link = receiving.link;
-            match store_mut(&mut self.meta).base_mut().poll() {
-                None => return,
-                Some(Err(error)) if error.damaged => crate::base::abandon_image(error),
-                Some(Err(error)) => {
-                    effects.fatal =
-                        Some(format!("{error}; this server cannot install the metadata image and is stopping"));
-                    return;
-                }
-                Some(Ok(())) => receiving.writing = None,
-            }
-            effects.send(link, FrameKind::Image, piece, Vec::new());
-            if last {
-                self.installed(effects);
-            }
+        self.images.drop_aborted(&self.meta, &mut self.consensus, &mut self.out, effects);
+        if let Some(snapshot) = self.images.poll_writes(&mut self.meta, effects) {
+            self.installed(&snapshot, effects);
         }
     }
 
-    fn installed(&mut self, effects: &mut Effects) {
-        let receiving = self.images.receiving.take().expect("an installation ends once");
-        match self.consensus.install_snapshot(&receiving.meta, &mut self.out) {
+    fn installed(&mut self, snapshot: &SnapshotMeta, effects: &mut Effects) {
+        match self.consensus.install_snapshot(snapshot, &mut self.out) {
             Ok(()) => {
                 self.meta.reload::<Box<dyn Base>>();
                 if let Some(level) = self.meta.too_new() {
@@ -358,10 +403,10 @@ impl MdsCore {
                     return self.stop_applying();
                 }
                 self.out.dropped.extend(self.applying.skip());
-                self.applied = receiving.meta.index;
+                self.applied = snapshot.index;
                 self.feed.skip_to(self.applied);
                 self.state_lost = false;
-                effects.log.push(format!("the metadata image at index {} is installed", receiving.meta.index));
+                effects.log.push(format!("the metadata image at index {} is installed", snapshot.index));
                 self.group.refresh(&self.meta);
             }
             Err(error) => effects.fatal = Some(format!("installing the metadata image failed: {error}")),

@@ -7,6 +7,7 @@
 //!
 //! Start at [`MdsCore`] in `core.rs`. It dispatches events, applies the log, and runs the sequences that span several
 //! concerns. Each concern is a type with private state, and borrows a `Context` or single parts of it.
+//! `dispatch.rs` follows a call from its arrival to its reply.
 //!
 //! | Concern | Types |
 //! |---|---|
@@ -33,6 +34,7 @@ mod context;
 pub mod core;
 mod directory_leases;
 pub mod disaster;
+mod dispatch;
 mod feed;
 mod free_space;
 mod group;

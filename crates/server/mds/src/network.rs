@@ -239,6 +239,32 @@ impl Network {
         !self.faults.is_empty() || self.matrix.stalls(now).next().is_some()
     }
 
+    /// True if the event belongs to a probe, and needs no further handling.
+    fn handle_probe_event(
+        &mut self,
+        context: &mut Context<'_>,
+        liveness: &Liveness,
+        now: Now,
+        event: &NetEvent,
+        effects: &mut Effects,
+    ) -> bool {
+        let link = event.link();
+        if self.own_paths.prober.has(link) {
+            self.own_paths.prober.on_event(now.mono, event, effects);
+            self.record_own_probes(context, liveness, now);
+            return true;
+        }
+        if self.probed_links.remove(&link) && matches!(event, NetEvent::Down { .. }) {
+            context.calls.forget_peer(link);
+            return true;
+        }
+        false
+    }
+
+    fn note_probed_link(&mut self, link: LinkId) {
+        self.probed_links.insert(link);
+    }
+
     pub fn check(&self) {
         let OwnPaths { closed_since, active, .. } = &self.own_paths;
         assert!(closed_since.is_none() || active.len() > 1, "one follower is no evidence of a closed port");
@@ -248,14 +274,7 @@ impl Network {
 impl MdsCore {
     /// Takes the events of relayed links and of probes, and returns all others.
     pub(crate) fn network_event(&mut self, now: Now, event: NetEvent, effects: &mut Effects) -> Option<NetEvent> {
-        let link = event.link();
-        if self.network.own_paths.prober.has(link) {
-            self.network.own_paths.prober.on_event(now.mono, &event, effects);
-            self.network.record_own_probes(&context!(self), &self.liveness, now);
-            return None;
-        }
-        if self.network.probed_links.remove(&link) && matches!(event, NetEvent::Down { .. }) {
-            self.calls.forget_peer(link);
+        if self.network.handle_probe_event(&mut context!(self), &self.liveness, now, &event, effects) {
             return None;
         }
         self.relay_event(now, event, effects)
@@ -266,7 +285,7 @@ impl MdsCore {
         let answer = match request {
             NetworkRequest::Echo { padding } => {
                 if self.calls.is_unused(reply_to.link) {
-                    self.network.probed_links.insert(reply_to.link);
+                    self.network.note_probed_link(reply_to.link);
                 }
                 Ok(NetworkReply::Echo { padding })
             }

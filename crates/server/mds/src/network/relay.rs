@@ -6,6 +6,7 @@
 use crate::calls::{ReplyTo, send_answer};
 use crate::context::Context;
 use crate::core::MdsCore;
+use cairn_consensus::Consensus;
 use cairn_stdx::planted;
 use cairn_types::{ClientId, Duration, Instant, Level, MdsId, NodeId};
 use cairn_wire::mds::network::{LEVEL, NetworkRequest};
@@ -25,6 +26,15 @@ const CONNECT_TIME_MAX: Duration = Duration::from_secs(1);
 enum State {
     Connecting { deadline: Instant, queue: Vec<Frame> },
     Up,
+}
+
+/// What became of a network event.
+enum Routed {
+    Handled,
+    /// This server handles it itself.
+    Local(NetEvent),
+    /// The relay of the caller on this link must end.
+    Failed(LinkId),
 }
 
 struct Relay {
@@ -89,6 +99,48 @@ impl Relays {
         }
     }
 
+    fn route(&mut self, event: NetEvent, effects: &mut Effects) -> Routed {
+        if let Some(link) = self.callers.get(&event.link()).copied() {
+            match event {
+                NetEvent::Up { .. } => self.upstream_up(link, effects),
+                NetEvent::Frame { frame, .. } => forward(link, frame, effects),
+                NetEvent::Down { .. } => return Routed::Failed(link),
+            }
+            return Routed::Handled;
+        }
+        let Some(relay) = self.by_caller.get_mut(&event.link()) else { return Routed::Local(event) };
+        let NetEvent::Frame { link, frame } = event else {
+            effects.net.push(NetEffect::Close { link: relay.upstream });
+            self.remove(event.link());
+            return Routed::Local(event);
+        };
+        match &mut relay.state {
+            State::Up => forward(relay.upstream, frame, effects),
+            State::Connecting { queue, .. } => {
+                queue.push(frame);
+                if queue.len() >= QUEUE_MAX {
+                    return Routed::Failed(link);
+                }
+            }
+        }
+        Routed::Handled
+    }
+
+    /// The callers whose relays lead to a former leader, or have not connected in time.
+    fn expired(&self, consensus: &Consensus, now: Now) -> Vec<LinkId> {
+        if self.by_caller.is_empty() {
+            return Vec::new();
+        }
+        let leader = consensus.status().leader;
+        let is_over = |relay: &Relay| match relay.state {
+            _ if Some(relay.leader) != leader => true,
+            State::Connecting { deadline, .. } => now.mono >= deadline,
+            State::Up => false,
+        };
+        let ended = self.by_caller.iter().filter(|(_, relay)| is_over(relay));
+        ended.map(|(link, _)| *link).collect()
+    }
+
     pub fn check(&self) {
         assert_eq!(self.by_caller.len(), self.callers.len(), "each relay has two links");
         assert!(self.by_caller.len() <= RELAYS_MAX, "{} links are relayed", self.by_caller.len());
@@ -102,28 +154,10 @@ fn forward(link: LinkId, frame: Frame, effects: &mut Effects) {
 impl MdsCore {
     /// Takes the events of the links of relays, and returns all others.
     pub(super) fn relay_event(&mut self, now: Now, event: NetEvent, effects: &mut Effects) -> Option<NetEvent> {
-        if let Some(link) = self.relays.callers.get(&event.link()).copied() {
-            match event {
-                NetEvent::Up { .. } => self.relays.upstream_up(link, effects),
-                NetEvent::Frame { frame, .. } => forward(link, frame, effects),
-                NetEvent::Down { .. } => self.end_relay(now, link, effects),
-            }
-            return None;
-        }
-        let Some(relay) = self.relays.by_caller.get_mut(&event.link()) else { return Some(event) };
-        let NetEvent::Frame { link, frame } = event else {
-            effects.net.push(NetEffect::Close { link: relay.upstream });
-            self.relays.remove(event.link());
-            return Some(event);
-        };
-        match &mut relay.state {
-            State::Up => forward(relay.upstream, frame, effects),
-            State::Connecting { queue, .. } => {
-                queue.push(frame);
-                if queue.len() >= QUEUE_MAX {
-                    self.end_relay(now, link, effects);
-                }
-            }
+        match self.relays.route(event, effects) {
+            Routed::Handled => {}
+            Routed::Local(event) => return Some(event),
+            Routed::Failed(link) => self.end_relay(now, link, effects),
         }
         None
     }
@@ -140,17 +174,7 @@ impl MdsCore {
 
     /// Ends the relays to a server that no longer leads or does not answer.
     pub(crate) fn expire_relays(&mut self, now: Now, effects: &mut Effects) {
-        if self.relays.by_caller.is_empty() {
-            return;
-        }
-        let leader = self.consensus.status().leader;
-        let is_over = |relay: &Relay| match relay.state {
-            _ if Some(relay.leader) != leader => true,
-            State::Connecting { deadline, .. } => now.mono >= deadline,
-            State::Up => false,
-        };
-        let ended = self.relays.by_caller.iter().filter(|(_, relay)| is_over(relay));
-        for link in ended.map(|(link, _)| *link).collect::<Vec<_>>() {
+        for link in self.relays.expired(&self.consensus, now) {
             self.end_relay(now, link, effects);
         }
     }
