@@ -239,7 +239,6 @@ pub async fn list(handle: &Handle) -> Result<Vec<Subsystem>, Error> {
     Ok(subsystems)
 }
 
-/// One subsystem.
 pub async fn get(handle: &Handle, name: &str) -> Result<Subsystem, Error> {
     describe(handle, find(handle, name).await?.value).await
 }

@@ -173,7 +173,6 @@ impl Connection {
         }
     }
 
-    /// Answers a command.
     pub fn complete(&self, ticket: Ticket, reply: &Reply) {
         let State { session, input } = &mut *self.state.borrow_mut();
         session.finish(ticket, reply);

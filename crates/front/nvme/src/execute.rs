@@ -6,6 +6,7 @@ use crate::reservations;
 use crate::subsystem::Namespace;
 use cairn_env::Buf;
 use cairn_env::block::{BlockOp, BlockReply};
+use cairn_nvme_proto::command::{FUSE_FIRST, FUSE_SECOND};
 use cairn_nvme_proto::io::{self, Io};
 use cairn_nvme_proto::{Command, Reply, Request, Status, Ticket};
 use cairn_target::reservations::Refusal;
@@ -34,7 +35,7 @@ pub(crate) fn execute(connection: &Rc<Connection>, controller: &Rc<Controller>, 
                 == (command.namespace(), offset, data.len()) =>
         {
             let op = BlockOp::CompareAndWrite { offset, compare: first.data, data, fua };
-            compare_and_write(connection, controller, namespace, op, (first.ticket, ticket));
+            compare_and_write(connection, controller, namespace, op, first.ticket, ticket);
         }
         (io, _, Some(first)) => {
             connection.complete(first.ticket, &Status::ABORTED_FAILED_FUSED.into());
@@ -42,8 +43,8 @@ pub(crate) fn execute(connection: &Rc<Connection>, controller: &Rc<Controller>, 
         }
         (Err(status), ..) => connection.complete(ticket, &status.into()),
         (_, None, _) => connection.complete(ticket, &Status::INVALID_NAMESPACE.into()),
-        _ if command.fuse() == 2 => connection.complete(ticket, &Status::ABORTED_FAILED_FUSED.into()),
-        (Ok(Io::Compare { offset, data }), ..) if command.fuse() == 1 => {
+        _ if command.fuse() == FUSE_SECOND => connection.complete(ticket, &Status::ABORTED_FAILED_FUSED.into()),
+        (Ok(Io::Compare { offset, data }), ..) if command.fuse() == FUSE_FIRST => {
             connection.fused.set(Some(FusedCompare { ticket, command, offset, data }));
         }
         (Ok(Io::Block(op)), Some(namespace), _) => {
@@ -71,7 +72,8 @@ fn compare_and_write(
     controller: &Controller,
     namespace: Rc<Namespace>,
     op: BlockOp,
-    (compare, write): (Ticket, Ticket),
+    compare: Ticket,
+    write: Ticket,
 ) {
     connection.begin_operation(controller);
     let owner = Rc::clone(connection);

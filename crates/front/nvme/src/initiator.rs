@@ -2,7 +2,9 @@
 //! It sends no Keep Alive by itself.
 
 use cairn_env::{Buf, Output};
-use cairn_nvme_proto::command::{SGL_IN_CAPSULE, SGL_TRANSPORT, admin, fabrics, nvm, u16_at, u32_at, u64_at};
+use cairn_nvme_proto::command::{
+    PROPERTY_CC, PROPERTY_CSTS, SGL_IN_CAPSULE, SGL_TRANSPORT, admin, fabrics, nvm, u16_at, u32_at, u64_at,
+};
 use cairn_nvme_proto::limits::{IN_CAPSULE_SIZE_MAX, QUEUE_DEPTH_MAX};
 use cairn_nvme_proto::pdu::{self, Digests, Encoder, Header, Span, kind};
 use cairn_nvme_proto::{Command, Connect, Status};
@@ -11,6 +13,13 @@ use std::collections::{BTreeMap, VecDeque};
 use std::io::{self, BufReader, IoSlice, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
+
+// Enables the controller, with I/O queue entries of 64 and 16 bytes.
+const CC_ENABLED: u32 = 0x0046_0001;
+
+// The feature that enables notices, and those of namespace, ANA and discovery log changes.
+const ASYNCHRONOUS_EVENT_CONFIGURATION: u32 = 0x0b;
+const CHANGE_NOTICES: u32 = 0x8000_0900;
 
 /// How long a target may leave a read or a write of the socket waiting.
 const PATIENCE: Duration = Duration::from_secs(120);
@@ -33,9 +42,7 @@ pub enum Error {
 pub struct Options {
     pub address: SocketAddr,
     pub subsystem_nqn: String,
-    /// The host's name.
     pub host_nqn: String,
-    /// The host's identifier.
     pub host_id: [u8; 16],
     /// The digests to use.
     pub digests: Digests,
@@ -69,7 +76,6 @@ pub struct Completion {
     pub data: Vec<u8>,
 }
 
-/// One connection.
 pub struct Queue {
     reader: BufReader<TcpStream>,
     encoder: Encoder,
@@ -168,7 +174,7 @@ impl Queue {
         }
     }
 
-    /// [`Queue::submit`] and [`Queue::wait`].
+    /// Submits a command and waits for its completion.
     pub fn call(&mut self, command: Command, data: &[u8], read_size: usize) -> Result<Completion, Error> {
         let id = self.submit(command, Buf::copy_from(data), read_size);
         self.wait(id)
@@ -248,9 +254,7 @@ pub fn block_command(opcode: u8, namespace: u32, first: u64, count: usize) -> Co
 
 /// An enabled controller, with all events switched on.
 pub struct Host {
-    /// The admin queue.
     pub admin: Queue,
-    /// The controller's id.
     pub controller_id: u16,
     options: Options,
     queue_count: u16,
@@ -264,8 +268,12 @@ impl Host {
     pub fn connect(options: &Options) -> Result<Self, Error> {
         let (admin, controller_id) = Queue::connect(options, Connect::ANY_CONTROLLER, 0)?;
         let mut host = Self { admin, controller_id, options: options.clone(), queue_count: 0 };
-        host.configure(0x0046_0001)?;
-        host.admin.call(Command::new(admin::SET_FEATURES, 0).with(10, 0x0b).with(11, 0x8000_0900), &[], 0)?;
+        host.configure(CC_ENABLED)?;
+        host.admin.call(
+            Command::new(admin::SET_FEATURES, 0).with(10, ASYNCHRONOUS_EVENT_CONFIGURATION).with(11, CHANGE_NOTICES),
+            &[],
+            0,
+        )?;
         Ok(host)
     }
 
@@ -277,13 +285,13 @@ impl Host {
 
     /// Sets the Controller Configuration property.
     pub fn configure(&mut self, value: u32) -> Result<(), Error> {
-        let command = Command::new(fabrics::OPCODE, fabrics::PROPERTY_SET.into()).with(11, 0x14).with(12, value);
+        let command = Command::new(fabrics::OPCODE, fabrics::PROPERTY_SET.into()).with(11, PROPERTY_CC).with(12, value);
         self.admin.call(command, &[], 0).map(drop)
     }
 
     /// The Controller Status property.
     pub fn status(&mut self) -> Result<u32, Error> {
-        let command = Command::new(fabrics::OPCODE, fabrics::PROPERTY_GET.into()).with(11, 0x1c);
+        let command = Command::new(fabrics::OPCODE, fabrics::PROPERTY_GET.into()).with(11, PROPERTY_CSTS);
         Ok(self.admin.call(command, &[], 0)?.result as u32)
     }
 

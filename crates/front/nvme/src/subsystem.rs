@@ -35,11 +35,9 @@ impl Access {
 /// How a unit is presented.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NamespaceSettings {
-    /// The namespace id.
     pub id: u32,
-    /// 512 or 4096.
+    /// Either 512 or 4096 bytes.
     pub block_size: u32,
-    /// Writes are refused.
     pub read_only: bool,
 }
 

@@ -70,7 +70,6 @@ pub enum ForwardAnswer {
     Attached,
     /// A sign of life.
     Pong,
-    /// The command succeeded.
     Done,
     /// The payload is the data that was read, with this checksum.
     Data(u32),
@@ -78,7 +77,6 @@ pub enum ForwardAnswer {
     Extents(Vec<(u64, u64, bool)>),
     /// The state after a reservation command, or as asked for.
     Reservations(Reservations),
-    /// The command failed.
     Failed(ForwardError),
     /// Not an answer: news for an initiator.
     Attention(Nexus, Attention),

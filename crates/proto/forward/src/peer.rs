@@ -31,7 +31,7 @@ pub enum Control {
     Compare { offset: u64, len: u32 },
 }
 
-/// From a bridge.
+/// A message that a bridge sends.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Tell {

@@ -39,20 +39,39 @@ impl Kind {
 #[serde(rename = "ReservationCommand")]
 pub enum Command {
     /// SCSI: registers `new_key`, or unregisters if that is zero. Without `key`, the existing key is ignored.
-    Register { key: Option<u64>, new_key: u64 },
+    Register {
+        key: Option<u64>,
+        new_key: u64,
+    },
     /// NVMe: registers a key; a conflict if the sender is registered with another one.
-    Add { new_key: u64 },
+    Add {
+        new_key: u64,
+    },
     /// NVMe: replaces the key of a registrant, or without `new_key` unregisters it. Without `key`, it is not checked.
-    Replace { key: Option<u64>, new_key: Option<u64> },
-    /// Takes the reservation.
-    Reserve { key: u64, kind: Kind },
+    Replace {
+        key: Option<u64>,
+        new_key: Option<u64>,
+    },
+    Reserve {
+        key: u64,
+        kind: Kind,
+    },
     /// Gives the reservation up.
-    Release { key: u64, kind: Kind },
+    Release {
+        key: u64,
+        kind: Kind,
+    },
     /// Removes the reservation and all registrations.
-    Clear { key: u64 },
+    Clear {
+        key: u64,
+    },
     /// Removes the registrations with the key `victim`, and takes the reservation if one of them holds it.
-    Preempt { key: u64, victim: u64, kind: Kind },
-    /// RESERVE(6) of SPC-2.
+    Preempt {
+        key: u64,
+        victim: u64,
+        kind: Kind,
+    },
+    /// The RESERVE(6) command of SPC-2.
     LegacyReserve,
     /// RELEASE(6) of SPC-2. A target also sends it when a nexus that may hold such a reservation is lost.
     LegacyRelease,
@@ -63,7 +82,7 @@ pub enum Command {
 /// Why a command was refused. Nothing was changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Refusal {
-    /// RESERVATION CONFLICT.
+    /// SCSI reports this as RESERVATION CONFLICT.
     #[error("a reservation forbids it")]
     Conflict,
     /// The holder released a reservation of another type.
@@ -82,20 +101,18 @@ pub enum Refusal {
 pub enum Attention {
     /// The reservation was released or changed its type.
     ReservationReleased,
-    /// Everything was cleared.
+    /// The reservation and all registrations were cleared.
     ReservationPreempted,
     /// Its registration was removed.
     RegistrationPreempted,
 }
 
-/// A registered initiator.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Registration {
     pub nexus: Nexus,
     pub key: u64,
 }
 
-/// A persistent reservation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reservation {
     pub kind: Kind,
@@ -110,7 +127,6 @@ pub struct Reservations {
     pub generation: u32,
     /// In the order of registration.
     pub registrations: Vec<Registration>,
-    /// The persistent reservation.
     pub reservation: Option<Reservation>,
     /// The holder of a reservation of SPC-2.
     pub legacy_holder: Option<Nexus>,

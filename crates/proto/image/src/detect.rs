@@ -10,7 +10,6 @@ pub const HEAD_SIZE: usize = 512;
 pub enum Format {
     /// The bytes of the disk.
     Raw,
-    /// QEMU's copy-on-write format.
     Qcow2,
 }
 

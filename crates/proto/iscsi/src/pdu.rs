@@ -4,6 +4,10 @@ use cairn_env::{Buf, Output};
 use cairn_stdx::checksum::crc32c;
 use crc_fast::{CrcAlgorithm, Digest};
 
+const OPCODE_MASK: u8 = 0x3f;
+
+const DATA_SEGMENT_LENGTH_MASK: u32 = 0x00ff_ffff;
+
 /// Size of the basic header segment.
 pub const HEADER_SIZE: usize = 48;
 /// The task tag or transfer tag that stands for none.
@@ -18,7 +22,6 @@ pub const IMMEDIATE: u8 = 0x40;
 /// Data up to this size is copied next to its header, which costs less than another element of a vectored write.
 const COPIED_MAX: usize = 8 << 10;
 
-/// Operation codes.
 pub mod opcode {
     pub const NOP_OUT: u8 = 0x00;
     pub const COMMAND: u8 = 0x01;
@@ -67,9 +70,8 @@ impl Header {
         Self(bytes).with(field::TASK_TAG, tag)
     }
 
-    /// The operation code.
     pub fn opcode(&self) -> u8 {
-        self.0[0] & 0x3f
+        self.0[0] & OPCODE_MASK
     }
 
     /// True when the request takes no command sequence number of its own.
@@ -89,10 +91,9 @@ impl Header {
 
     /// Size of the data segment without its padding.
     pub fn data_size(&self) -> usize {
-        (self.get(4) & 0x00ff_ffff) as usize
+        (self.get(4) & DATA_SEGMENT_LENGTH_MASK) as usize
     }
 
-    /// The LUN field.
     pub fn lun(&self) -> [u8; 8] {
         self.array(8)
     }

@@ -108,7 +108,6 @@ impl Handshake {
         }
     }
 
-    /// "Client flags".
     fn client_flags(&mut self, rest: &mut Fields<'_>) -> Result<HandshakeStep, ProtocolError> {
         let Some(flags) = rest.u32() else { return Ok(HandshakeStep::Wait) };
         let known = u32::from(handshake_flag::FIXED_NEWSTYLE | handshake_flag::NO_ZEROES);
@@ -269,7 +268,7 @@ impl Handshake {
         Ok(self.start(export))
     }
 
-    /// `NBD_OPT_INFO` and `NBD_OPT_GO`.
+    /// Handles `NBD_OPT_INFO` and `NBD_OPT_GO`.
     fn info_or_go(
         &mut self,
         kind: u32,

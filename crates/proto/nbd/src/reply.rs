@@ -15,7 +15,7 @@ const COPIED_MAX: usize = 16 << 10;
 /// How replies are framed; chosen in the handshake.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Style {
-    /// "Simple reply message".
+    /// The specification's "Simple reply message".
     Simple,
     /// "Structured reply chunk message"; success without data is still a simple reply, as that section allows.
     Structured,
@@ -29,7 +29,7 @@ impl Style {
         self != Style::Simple
     }
 
-    /// Success without data.
+    /// Writes a successful reply that has no data.
     pub(crate) fn done(self, output: &mut Output, ticket: &Ticket) {
         match self {
             Style::Simple | Style::Structured => simple(output, 0, ticket),

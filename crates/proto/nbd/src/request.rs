@@ -13,16 +13,12 @@ pub struct Request {
 /// What to do. Ranges lie inside the export and are never empty.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Command {
-    /// Read a range.
     Read {
-        /// Byte offset.
         offset: u64,
         /// Length in bytes, at most [`crate::limits::PAYLOAD_MAX`].
         len: u32,
     },
-    /// Write `data`.
     Write {
-        /// Byte offset.
         offset: u64,
         /// The bytes, at the start of an aligned buffer of their own.
         data: Buf,
@@ -33,18 +29,14 @@ pub enum Command {
     Flush,
     /// Give up a range.
     Trim {
-        /// Byte offset.
         offset: u64,
-        /// Length in bytes.
         len: u64,
         /// Durable before the reply.
         fua: bool,
     },
     /// Make a range read as zeros.
     WriteZeroes {
-        /// Byte offset.
         offset: u64,
-        /// Length in bytes.
         len: u64,
         /// Durable before the reply.
         fua: bool,
@@ -55,7 +47,6 @@ pub enum Command {
     },
     /// Which parts of a range are holes.
     BlockStatus {
-        /// Byte offset.
         offset: u64,
         /// Length in bytes, at most [`crate::limits::BLOCK_STATUS_LEN_MAX`].
         len: u64,

@@ -32,7 +32,6 @@ pub enum Event {
         /// The server's own name of the export.
         name: String,
     },
-    /// Something to do.
     Request(Request),
     /// The client takes its leave: finish what is under way, then close.
     Disconnect,

@@ -34,25 +34,16 @@ pub mod handshake_flag {
 
 /// What an export can do ("Transmission flags").
 pub mod transmission_flag {
-    /// Always set.
     pub const HAS_FLAGS: u16 = 1 << 0;
-    /// Writes are refused.
     pub const READ_ONLY: u16 = 1 << 1;
-    /// `NBD_CMD_FLUSH` is understood.
     pub const SEND_FLUSH: u16 = 1 << 2;
-    /// `NBD_CMD_FLAG_FUA` is understood.
     pub const SEND_FUA: u16 = 1 << 3;
-    /// `NBD_CMD_TRIM` is understood.
     pub const SEND_TRIM: u16 = 1 << 5;
-    /// `NBD_CMD_WRITE_ZEROES` is understood.
     pub const SEND_WRITE_ZEROES: u16 = 1 << 6;
-    /// `NBD_CMD_FLAG_DF` is understood.
     pub const SEND_DF: u16 = 1 << 7;
     /// A flush on one connection covers the writes answered on every other.
     pub const CAN_MULTI_CONN: u16 = 1 << 8;
-    /// `NBD_CMD_CACHE` is understood.
     pub const SEND_CACHE: u16 = 1 << 10;
-    /// `NBD_CMD_FLAG_FAST_ZERO` is understood.
     pub const SEND_FAST_ZERO: u16 = 1 << 11;
 }
 
@@ -60,23 +51,15 @@ pub mod transmission_flag {
 pub mod option {
     /// Choose an export and start, without a way to answer an error.
     pub const EXPORT_NAME: u32 = 1;
-    /// Leave.
     pub const ABORT: u32 = 2;
-    /// List the exports.
     pub const LIST: u32 = 3;
-    /// Switch to TLS.
     pub const STARTTLS: u32 = 5;
-    /// Describe an export.
     pub const INFO: u32 = 6;
     /// Describe an export and start.
     pub const GO: u32 = 7;
-    /// Use structured replies.
     pub const STRUCTURED_REPLY: u32 = 8;
-    /// List metadata contexts.
     pub const LIST_META_CONTEXT: u32 = 9;
-    /// Select metadata contexts.
     pub const SET_META_CONTEXT: u32 = 10;
-    /// Use extended headers.
     pub const EXTENDED_HEADERS: u32 = 11;
 }
 
@@ -88,7 +71,6 @@ pub mod option_reply {
     pub const SERVER: u32 = 2;
     /// One piece of information about an export.
     pub const INFO: u32 = 3;
-    /// One metadata context.
     pub const META_CONTEXT: u32 = 4;
     /// The option is not known.
     pub const ERR_UNSUP: u32 = 0x8000_0001;
@@ -98,7 +80,7 @@ pub mod option_reply {
     pub const ERR_INVALID: u32 = 0x8000_0003;
     /// TLS must be started first.
     pub const ERR_TLS_REQD: u32 = 0x8000_0005;
-    /// No such export.
+    /// The export does not exist.
     pub const ERR_UNKNOWN: u32 = 0x8000_0006;
     /// The server is going down.
     pub const ERR_SHUTDOWN: u32 = 0x8000_0007;
@@ -120,13 +102,11 @@ pub mod info {
     pub const BLOCK_SIZE: u16 = 3;
 }
 
-/// Requests ("Request types").
+/// The `NBD_CMD_*` values ("Request types").
 pub mod command {
-    /// Read a range.
     pub const READ: u16 = 0;
-    /// Write a range.
     pub const WRITE: u16 = 1;
-    /// Leave.
+    /// The client asks to disconnect.
     pub const DISC: u16 = 2;
     /// Make answered writes durable.
     pub const FLUSH: u16 = 3;
@@ -134,7 +114,6 @@ pub mod command {
     pub const TRIM: u16 = 4;
     /// The client will need a range soon.
     pub const CACHE: u16 = 5;
-    /// Zero a range.
     pub const WRITE_ZEROES: u16 = 6;
     /// Ask what a range holds.
     pub const BLOCK_STATUS: u16 = 7;
@@ -168,7 +147,6 @@ pub mod chunk {
     pub const BLOCK_STATUS: u16 = 5;
     /// Extents with 64-bit lengths (extension "extended headers").
     pub const BLOCK_STATUS_EXT: u16 = 6;
-    /// The request failed.
     pub const ERROR: u16 = 0x8001;
     /// The request failed at a known offset.
     pub const ERROR_OFFSET: u16 = 0x8002;
@@ -189,7 +167,7 @@ pub const STATE_ZERO: u32 = 1 << 1;
 pub enum Errno {
     /// `NBD_EPERM`: a write to a read-only export.
     NotPermitted = 1,
-    /// `NBD_EIO`.
+    /// `NBD_EIO`: an input or output error.
     Io = 5,
     /// `NBD_EINVAL`: an unknown command or flag, or a range outside the export.
     Invalid = 22,

@@ -3,6 +3,23 @@
 use crate::Status;
 use cairn_env::Buf;
 
+// Offsets of the controller's properties.
+pub const PROPERTY_CAP: u32 = 0x00;
+pub const PROPERTY_VS: u32 = 0x08;
+pub const PROPERTY_CC: u32 = 0x14;
+pub const PROPERTY_CSTS: u32 = 0x1c;
+
+// Values of the FUSE field.
+pub const FUSE_FIRST: u8 = 1;
+pub const FUSE_SECOND: u8 = 2;
+
+// Byte 1 of a command holds FUSE, and PSDT, which says that SGLs describe the data.
+const FUSE_MASK: u8 = 3;
+const PSDT_SGL: u8 = 0x40;
+
+// The data transfer direction, in the low bits of an opcode.
+const HOST_TO_CONTROLLER: u8 = 1;
+
 /// Opcodes of the admin command set.
 pub mod admin {
     pub const GET_LOG_PAGE: u8 = 0x02;
@@ -49,7 +66,7 @@ impl Command {
     /// A command without data or arguments. For a Fabrics command, `namespace` is its type.
     pub fn new(opcode: u8, namespace: u32) -> Self {
         let mut bytes = [0; 64];
-        (bytes[0], bytes[1], bytes[39]) = (opcode, 0x40, SGL_TRANSPORT);
+        (bytes[0], bytes[1], bytes[39]) = (opcode, PSDT_SGL, SGL_TRANSPORT);
         Self(bytes).with(1, namespace)
     }
 
@@ -74,15 +91,13 @@ impl Command {
 
     /// 1 for the first command of a fused operation, 2 for the second, otherwise 0.
     pub fn fuse(&self) -> u8 {
-        self.0[1] & 3
+        self.0[1] & FUSE_MASK
     }
 
-    /// The command id.
     pub fn id(&self) -> u16 {
         u16_at(&self.0, 2)
     }
 
-    /// The namespace id.
     pub fn namespace(&self) -> u32 {
         self.dword(1)
     }
@@ -109,7 +124,7 @@ impl Command {
 
     /// True when its data travels from the host to the controller.
     pub fn sends_data(&self) -> bool {
-        self.fabrics_type().unwrap_or(self.opcode()) & 1 != 0
+        self.fabrics_type().unwrap_or(self.opcode()) & HOST_TO_CONTROLLER != 0
     }
 
     pub(crate) fn expect_data_size(&self, size: u64) -> Result<(), Status> {
@@ -133,7 +148,6 @@ impl Reply {
         Self { status: Status::SUCCESS, result, data: Vec::new() }
     }
 
-    /// Success with data.
     pub fn data(data: Vec<Buf>) -> Self {
         Self { status: Status::SUCCESS, result: 0, data }
     }
@@ -162,12 +176,12 @@ pub fn u16_at(bytes: &[u8], offset: usize) -> u16 {
     u16::from_le_bytes(array_at(bytes, offset))
 }
 
-/// As [`u16_at`].
+/// Reads four bytes in the way of [`u16_at`].
 pub fn u32_at(bytes: &[u8], offset: usize) -> u32 {
     u32::from_le_bytes(array_at(bytes, offset))
 }
 
-/// As [`u16_at`].
+/// Reads eight bytes in the way of [`u16_at`].
 pub fn u64_at(bytes: &[u8], offset: usize) -> u64 {
     u64::from_le_bytes(array_at(bytes, offset))
 }

@@ -1,12 +1,31 @@
 //! The admin queue of a controller: properties (Fabrics, section 3.6), features (NVMe, section 5.21) and events.
 
-use crate::command::{admin, fabrics};
+use crate::command::{PROPERTY_CAP, PROPERTY_CC, PROPERTY_CSTS, PROPERTY_VS, admin, fabrics};
 use crate::events::Events;
 use crate::identify::{VERSION, identify};
 use crate::limits::{EVENT_REQUESTS_MAX, IO_QUEUES_MAX, QUEUE_DEPTH_MAX};
 use crate::{Command, ControllerInfo, DiscoveryEntry, Event, NamespaceInfo, Reply, Status, logs};
 use std::collections::BTreeMap;
 use std::time::Duration;
+
+// The ATTRIB field of Property Get and Property Set gives the property's size.
+const ATTRIB_SIZE_MASK: u32 = 7;
+const SIZE_4_BYTES: u32 = 0;
+const SIZE_8_BYTES: u32 = 1;
+
+// Fields of Get Features and Set Features: select and save.
+const SEL_SHIFT: u32 = 8;
+const SEL_MASK: u32 = 7;
+const SEL_CURRENT: u32 = 0;
+const SV_SHIFT: u32 = 31;
+
+// Bits of features: extended host identifier, write cache enable, and persist through power loss.
+const EXHID: u32 = 1;
+const WCE: u32 = 1;
+const PTPL: u32 = 1;
+
+// The REGPRE, RESREL and RESPRE bits of the Reservation Notification Mask.
+const RESERVATION_NOTIFICATIONS: u32 = 0b1110;
 
 /// Queue size, contiguous queues, 30 s to become ready, the NVM command set.
 const CAPABILITIES: u64 = (QUEUE_DEPTH_MAX as u64 - 1) | 1 << 16 | 60 << 24 | 1 << 37;
@@ -36,7 +55,7 @@ mod feature {
 
 /// What a controller's host can see.
 pub trait Inventory {
-    /// An active namespace.
+    /// Returns `None` unless the namespace is active.
     fn namespace(&self, id: u32) -> Option<NamespaceInfo>;
 
     /// The active namespaces, by id.
@@ -54,7 +73,6 @@ pub trait Inventory {
 /// What becomes of an admin command.
 #[derive(Debug)]
 pub enum Outcome {
-    /// It is answered.
     Reply(Reply),
     /// It is answered by a later [`Controller::take_event`].
     AwaitEvent,
@@ -78,7 +96,7 @@ pub struct Controller {
 }
 
 impl Controller {
-    /// A disabled controller.
+    /// The controller starts out disabled.
     pub fn new(info: ControllerInfo, keep_alive_ms: u32) -> Self {
         Self {
             info,
@@ -188,17 +206,17 @@ impl Controller {
     }
 
     fn property(&self, command: &Command) -> Result<u64, Status> {
-        match (command.dword(11), command.dword(10) & 7) {
-            (0x00, 1) => Ok(CAPABILITIES),
-            (0x08, 0) => Ok(VERSION.into()),
-            (0x14, 0) => Ok(self.configuration.into()),
-            (0x1c, 0) => Ok(self.status.into()),
+        match (command.dword(11), command.dword(10) & ATTRIB_SIZE_MASK) {
+            (PROPERTY_CAP, SIZE_8_BYTES) => Ok(CAPABILITIES),
+            (PROPERTY_VS, SIZE_4_BYTES) => Ok(VERSION.into()),
+            (PROPERTY_CC, SIZE_4_BYTES) => Ok(self.configuration.into()),
+            (PROPERTY_CSTS, SIZE_4_BYTES) => Ok(self.status.into()),
             _ => Err(Status::INVALID_FIELD),
         }
     }
 
     fn set_property(&mut self, command: &Command) -> Result<Outcome, Status> {
-        if (command.dword(11), command.dword(10) & 7) != (0x14, 0) {
+        if (command.dword(11), command.dword(10) & ATTRIB_SIZE_MASK) != (PROPERTY_CC, SIZE_4_BYTES) {
             return Err(Status::INVALID_FIELD);
         }
         let old = self.configuration;
@@ -239,14 +257,14 @@ impl Controller {
     }
 
     fn feature(&self, command: &Command, inventory: &dyn Inventory) -> Result<Reply, Status> {
-        let wants_current_value = command.dword(10) >> 8 & 7 == 0;
+        let wants_current_value = command.dword(10) >> SEL_SHIFT & SEL_MASK == SEL_CURRENT;
         let value = match self.feature_id(command, inventory)? {
             _ if !wants_current_value => return Err(Status::INVALID_FIELD),
             feature::WRITE_CACHE => self.write_cache.into(),
             feature::QUEUE_COUNT => self.queue_counts(),
             feature::EVENTS => self.events.enabled,
             feature::KEEP_ALIVE => self.keep_alive_ms,
-            feature::HOST_ID if command.dword(11) & 1 != 0 => {
+            feature::HOST_ID if command.dword(11) & EXHID != 0 => {
                 command.expect_data_size(16)?;
                 return Ok(Reply::padded(&self.info.host_id, 16));
             }
@@ -261,8 +279,8 @@ impl Controller {
     fn set_feature(&mut self, command: &Command, inventory: &dyn Inventory) -> Result<u32, Status> {
         let value = command.dword(11);
         match self.feature_id(command, inventory)? {
-            _ if command.dword(10) >> 31 != 0 => return Err(Status::FEATURE_NOT_SAVEABLE),
-            feature::WRITE_CACHE => self.write_cache = value & 1 != 0,
+            _ if command.dword(10) >> SV_SHIFT != 0 => return Err(Status::FEATURE_NOT_SAVEABLE),
+            feature::WRITE_CACHE => self.write_cache = value & WCE != 0,
             feature::QUEUE_COUNT => {
                 let submission = value as u16;
                 let completion = (value >> 16) as u16;
@@ -276,8 +294,10 @@ impl Controller {
             feature::KEEP_ALIVE => self.keep_alive_ms = value,
             // The Connect command has set it.
             feature::HOST_ID => return Err(Status::COMMAND_SEQUENCE_ERROR),
-            feature::RESERVATION_MASK => _ = self.events.reservation_masks.insert(command.namespace(), value & 0b1110),
-            feature::RESERVATION_PERSISTENCE if value & 1 != 0 => {}
+            feature::RESERVATION_MASK => {
+                _ = self.events.reservation_masks.insert(command.namespace(), value & RESERVATION_NOTIFICATIONS)
+            }
+            feature::RESERVATION_PERSISTENCE if value & PTPL != 0 => {}
             id if feature::INERT.contains(&id) => _ = self.inert_features.insert(id, value),
             _ => return Err(Status::INVALID_FIELD),
         }

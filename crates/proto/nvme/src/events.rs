@@ -4,6 +4,17 @@ use crate::command::put;
 use crate::logs::page;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+// Bits of the Asynchronous Event Configuration feature.
+const NAMESPACE_ATTRIBUTE_NOTICES: u32 = 1 << 8;
+const ANA_CHANGE_NOTICES: u32 = 1 << 11;
+const DISCOVERY_LOG_CHANGE_NOTICES: u32 = 1 << 31;
+
+// Events as a completion reports them: the information in byte 1, and the type in byte 0.
+const NAMESPACE_ATTRIBUTE_CHANGED: u32 = 0x0002;
+const ANA_CHANGE: u32 = 0x0302;
+const DISCOVERY_LOG_PAGE_CHANGE: u32 = 0xf002;
+const RESERVATION_LOG_PAGE_AVAILABLE: u32 = 0x0006;
+
 /// Reservation notifications kept for a host that does not read them.
 const NOTIFICATIONS_MAX: usize = 64;
 
@@ -77,10 +88,12 @@ impl Events {
     /// so that none is lost while a host sets its controller up.
     pub fn take(&mut self) -> Option<u32> {
         let describe = |log: u8| match log {
-            page::CHANGED_NAMESPACES => (self.enabled & 1 << 8 != 0).then_some(0x0002),
-            page::ANA => (self.enabled & 1 << 11 != 0).then_some(0x0302),
-            page::DISCOVERY => (self.enabled & 1 << 31 != 0).then_some(0xf002),
-            _ => Some(0x0006),
+            page::CHANGED_NAMESPACES => {
+                (self.enabled & NAMESPACE_ATTRIBUTE_NOTICES != 0).then_some(NAMESPACE_ATTRIBUTE_CHANGED)
+            }
+            page::ANA => (self.enabled & ANA_CHANGE_NOTICES != 0).then_some(ANA_CHANGE),
+            page::DISCOVERY => (self.enabled & DISCOVERY_LOG_CHANGE_NOTICES != 0).then_some(DISCOVERY_LOG_PAGE_CHANGE),
+            _ => Some(RESERVATION_LOG_PAGE_AVAILABLE),
         };
         let (log, kind): (u8, u32) =
             self.pending.difference(&self.masked).find_map(|log| Some((*log, describe(*log)?)))?;

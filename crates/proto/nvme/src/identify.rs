@@ -4,7 +4,19 @@ use crate::command::{put, put_text};
 use crate::limits::*;
 use crate::{Command, Inventory, Reply, Status};
 
-/// NVMe 1.4.
+// Values of the Controller or Namespace Structure (CNS) field.
+const CNS_NAMESPACE: u8 = 0;
+const CNS_CONTROLLER: u8 = 1;
+const CNS_ACTIVE_NAMESPACES: u8 = 2;
+const CNS_NAMESPACE_DESCRIPTORS: u8 = 3;
+const CNS_COMMAND_SET_NAMESPACE: u8 = 5;
+const CNS_COMMAND_SET_CONTROLLER: u8 = 6;
+
+// Namespace identifier types.
+const NIDT_NGUID: u8 = 2;
+const NIDT_UUID: u8 = 3;
+
+/// NVMe 1.4, as the VS property encodes it.
 pub(crate) const VERSION: u32 = 0x0001_0400;
 /// Volumes store blocks of this size, so smaller writes are slower.
 const STORED_BLOCK_SIZE: u32 = 4096;
@@ -29,16 +41,14 @@ impl ControllerInfo {
     }
 }
 
-/// An active namespace.
 #[derive(Clone, Copy, Debug)]
 pub struct NamespaceInfo {
     /// From 1 to [`NAMESPACE_ID_MAX`].
     pub id: u32,
-    /// Size in bytes.
+    /// Counted in bytes, not blocks.
     pub size: u64,
-    /// 512 or 4096.
+    /// Either 512 or 4096 bytes.
     pub block_size: u32,
-    /// Writes are refused.
     pub read_only: bool,
     /// Its NGUID and UUID.
     pub identity: [u8; 16],
@@ -55,17 +65,19 @@ pub(crate) fn identify(command: &Command, info: &ControllerInfo, inventory: &dyn
     };
     let is_nvm_command_set = command.dword(11) >> 24 == 0;
     let bytes = match command.dword(10) as u8 {
-        1 => controller(info),
+        CNS_CONTROLLER => controller(info),
         _ if info.is_discovery() => return Err(Status::INVALID_FIELD),
-        0 => namespace()?.as_ref().map(namespace_data).unwrap_or_default(),
-        2 if id >= 0xffff_fffe => return Err(Status::INVALID_NAMESPACE),
-        2 => inventory.namespaces().iter().filter(|it| it.id > id).flat_map(|it| it.id.to_le_bytes()).collect(),
-        3 => {
+        CNS_NAMESPACE => namespace()?.as_ref().map(namespace_data).unwrap_or_default(),
+        CNS_ACTIVE_NAMESPACES if id >= 0xffff_fffe => return Err(Status::INVALID_NAMESPACE),
+        CNS_ACTIVE_NAMESPACES => {
+            inventory.namespaces().iter().filter(|it| it.id > id).flat_map(|it| it.id.to_le_bytes()).collect()
+        }
+        CNS_NAMESPACE_DESCRIPTORS => {
             let identity = namespace()?.ok_or(Status::INVALID_NAMESPACE)?.identity;
-            [&[2, 16, 0, 0][..], &identity, &[3, 16, 0, 0], &identity].concat()
+            [&[NIDT_NGUID, 16, 0, 0][..], &identity, &[NIDT_UUID, 16, 0, 0], &identity].concat()
         }
         // Linux asks for these structures of NVMe 2.0 whatever the version. Zeros mean "no further limits".
-        5 | 6 if is_nvm_command_set => Vec::new(),
+        CNS_COMMAND_SET_NAMESPACE | CNS_COMMAND_SET_CONTROLLER if is_nvm_command_set => Vec::new(),
         _ => return Err(Status::INVALID_FIELD),
     };
     Ok(Reply::padded(&bytes, SIZE))

@@ -1,9 +1,34 @@
 //! Commands of the NVM command set: NVMe, section 6.
 
-use crate::command::{nvm, put, u32_at, u64_at};
+use crate::command::{FUSE_FIRST, FUSE_SECOND, nvm, put, u32_at, u64_at};
 use crate::{Command, Connect, NamespaceInfo, Reply, Status};
 use cairn_env::Buf;
 use cairn_env::block::BlockOp;
+
+// Dword 12 of a read or write: the number of logical blocks, and force unit access.
+const NLB_MASK: u32 = 0xffff;
+const FUA: u32 = 1 << 30;
+
+// Dword 11 of Dataset Management and of Reservation Report.
+const ATTRIBUTE_DEALLOCATE: u32 = 4;
+const EXTENDED_DATA_STRUCTURE: u32 = 1;
+
+// Dword 10 of a reservation command: action, ignore existing key, type, and change persist through power loss.
+const ACTION_MASK: u32 = 7;
+const IEKEY: u32 = 8;
+const RTYPE_SHIFT: u32 = 8;
+const CPTPL_SHIFT: u32 = 30;
+const CPTPL_RESERVED: u32 = 1;
+
+// The actions of Reservation Register, Acquire and Release.
+const RREGA_REGISTER: u32 = 0;
+const RREGA_UNREGISTER: u32 = 1;
+const RREGA_REPLACE: u32 = 2;
+const RACQA_ACQUIRE: u32 = 0;
+const RACQA_PREEMPT: u32 = 1;
+const RACQA_PREEMPT_AND_ABORT: u32 = 2;
+const RRELA_RELEASE: u32 = 0;
+const RRELA_CLEAR: u32 = 1;
 
 /// Most data of a fused Compare and Write, in bytes.
 pub(crate) const FUSED_SIZE_MAX: u64 = 4096;
@@ -19,7 +44,7 @@ pub enum Io {
     Deallocate(Vec<(u64, u64)>),
     /// Changes registrations or the reservation.
     Reservation(ReservationCommand),
-    /// Asks for [`reservation_report`].
+    /// The caller answers with [`reservation_report`].
     Report,
 }
 
@@ -49,7 +74,6 @@ pub enum ReservationCommand {
 /// A host in a reservation report.
 #[derive(Clone, Copy, Debug)]
 pub struct Registrant {
-    /// Its host identifier.
     pub host_id: [u8; 16],
     pub key: u64,
     /// It holds the reservation.
@@ -63,8 +87,8 @@ pub struct Registrant {
 pub fn decode(command: &Command, data: Buf, namespace: Option<&NamespaceInfo>) -> Result<Io, Status> {
     let active = || namespace.ok_or(Status::INVALID_NAMESPACE);
     let writable = || active().and_then(|it| if it.read_only { Err(Status::WRITE_PROTECTED) } else { Ok(it) });
-    let blocks = u64::from(command.dword(12) & 0xffff) + 1;
-    let fua = command.dword(12) & 1 << 30 != 0;
+    let blocks = u64::from(command.dword(12) & NLB_MASK) + 1;
+    let fua = command.dword(12) & FUA != 0;
     let transfer = |namespace| {
         let (offset, size) = range(namespace, command.qword(10), blocks)?;
         command.expect_data_size(size)?;
@@ -72,8 +96,8 @@ pub fn decode(command: &Command, data: Buf, namespace: Option<&NamespaceInfo>) -
     };
     Ok(match (command.opcode(), command.fuse()) {
         (nvm::READ, 0) => Io::Block(BlockOp::Read { offset: transfer(active()?)?, len: command.data_size() as u32 }),
-        (nvm::WRITE, 0 | 2) => Io::Block(BlockOp::Write { offset: transfer(writable()?)?, data, fua }),
-        (nvm::COMPARE, 0 | 1) => Io::Compare { offset: transfer(active()?)?, data },
+        (nvm::WRITE, 0 | FUSE_SECOND) => Io::Block(BlockOp::Write { offset: transfer(writable()?)?, data, fua }),
+        (nvm::COMPARE, 0 | FUSE_FIRST) => Io::Compare { offset: transfer(active()?)?, data },
         (_, 1..) => return Err(Status::INVALID_FIELD),
         (nvm::FLUSH, _) => active().map(|_| Io::Block(BlockOp::Flush))?,
         (nvm::WRITE_ZEROES, _) => {
@@ -81,7 +105,9 @@ pub fn decode(command: &Command, data: Buf, namespace: Option<&NamespaceInfo>) -
             Io::Block(BlockOp::WriteZeroes { offset, len, fua })
         }
         // Without the Deallocate attribute, the ranges are only hints.
-        (nvm::DATASET_MANAGEMENT, _) if command.dword(11) & 4 == 0 => active().map(|_| Io::Deallocate(Vec::new()))?,
+        (nvm::DATASET_MANAGEMENT, _) if command.dword(11) & ATTRIBUTE_DEALLOCATE == 0 => {
+            active().map(|_| Io::Deallocate(Vec::new()))?
+        }
         (nvm::DATASET_MANAGEMENT, _) => Io::Deallocate(ranges(command, &data, writable()?)?),
         (nvm::RESERVATION_REGISTER | nvm::RESERVATION_ACQUIRE | nvm::RESERVATION_RELEASE, _) => {
             Io::Reservation(active().and_then(|_| reservation(command, &data))?)
@@ -90,7 +116,7 @@ pub fn decode(command: &Command, data: Buf, namespace: Option<&NamespaceInfo>) -
             active()?;
             command.expect_data_size((u64::from(command.dword(10)) + 1) * 4)?;
             // Fabrics hosts have 128-bit identifiers, which only the extended structure can hold.
-            if command.dword(11) & 1 == 0 {
+            if command.dword(11) & EXTENDED_DATA_STRUCTURE == 0 {
                 return Err(Status::HOST_ID_INCONSISTENT_FORMAT);
             }
             Io::Report
@@ -122,9 +148,9 @@ fn reservation(command: &Command, data: &[u8]) -> Result<ReservationCommand, Sta
     }
     let options = command.dword(10);
     let key = u64_at(data, 0);
-    let ignores_key = options & 8 != 0;
+    let ignores_key = options & IEKEY != 0;
     let checked_key = (!ignores_key).then_some(key);
-    let kind = || match (options >> 8) as u8 {
+    let kind = || match (options >> RTYPE_SHIFT) as u8 {
         1 => Ok(WriteExclusive),
         2 => Ok(ExclusiveAccess),
         3 => Ok(WriteExclusiveRegistrantsOnly),
@@ -133,16 +159,20 @@ fn reservation(command: &Command, data: &[u8]) -> Result<ReservationCommand, Sta
         6 => Ok(ExclusiveAccessAllRegistrants),
         _ => Err(Status::INVALID_FIELD),
     };
-    Ok(match (command.opcode(), options & 7) {
-        (nvm::RESERVATION_REGISTER, _) if options >> 30 == 1 => return Err(Status::INVALID_FIELD),
-        (nvm::RESERVATION_REGISTER, 0) => Register { new_key: u64_at(data, 8) },
-        (nvm::RESERVATION_REGISTER, 1) => Unregister { key: checked_key },
-        (nvm::RESERVATION_REGISTER, 2) => Replace { key: checked_key, new_key: u64_at(data, 8) },
+    Ok(match (command.opcode(), options & ACTION_MASK) {
+        (nvm::RESERVATION_REGISTER, _) if options >> CPTPL_SHIFT == CPTPL_RESERVED => {
+            return Err(Status::INVALID_FIELD);
+        }
+        (nvm::RESERVATION_REGISTER, RREGA_REGISTER) => Register { new_key: u64_at(data, 8) },
+        (nvm::RESERVATION_REGISTER, RREGA_UNREGISTER) => Unregister { key: checked_key },
+        (nvm::RESERVATION_REGISTER, RREGA_REPLACE) => Replace { key: checked_key, new_key: u64_at(data, 8) },
         _ if ignores_key => return Err(Status::INVALID_FIELD),
-        (nvm::RESERVATION_ACQUIRE, 0) => Acquire { key, kind: kind()? },
-        (nvm::RESERVATION_ACQUIRE, 1 | 2) => Preempt { key, victim: u64_at(data, 8), kind: kind()? },
-        (nvm::RESERVATION_RELEASE, 0) => Release { key, kind: kind()? },
-        (nvm::RESERVATION_RELEASE, 1) => Clear { key },
+        (nvm::RESERVATION_ACQUIRE, RACQA_ACQUIRE) => Acquire { key, kind: kind()? },
+        (nvm::RESERVATION_ACQUIRE, RACQA_PREEMPT | RACQA_PREEMPT_AND_ABORT) => {
+            Preempt { key, victim: u64_at(data, 8), kind: kind()? }
+        }
+        (nvm::RESERVATION_RELEASE, RRELA_RELEASE) => Release { key, kind: kind()? },
+        (nvm::RESERVATION_RELEASE, RRELA_CLEAR) => Clear { key },
         _ => return Err(Status::INVALID_FIELD),
     })
 }

@@ -7,6 +7,10 @@ use crate::limits::{NAMESPACE_ID_MAX, QUEUE_DEPTH_MAX};
 use crate::{Command, Connect, Inventory, Reply, Status};
 use std::net::SocketAddr;
 
+// The RGO and RAE bits in dword 10 of Get Log Page.
+const RETURN_GROUPS_ONLY: u32 = 1 << 8;
+const RETAIN_ASYNCHRONOUS_EVENT: u32 = 1 << 15;
+
 pub(crate) mod page {
     pub const ERRORS: u8 = 0x01;
     pub const HEALTH: u8 = 0x02;
@@ -63,11 +67,11 @@ pub(crate) fn get(
         page::CHANGED_NAMESPACES | page::RESERVATION if offset != 0 => return Err(Status::INVALID_FIELD),
         page::CHANGED_NAMESPACES => events.take_changed_namespaces(),
         page::RESERVATION => events.take_notification(),
-        page::ANA => ana(inventory, events.ana_changes, options & 1 << 8 != 0),
+        page::ANA => ana(inventory, events.ana_changes, options & RETURN_GROUPS_ONLY != 0),
         _ => return Err(Status::INVALID_LOG_PAGE),
     };
     let part = usize::try_from(offset).ok().and_then(|offset| log.get(offset..)).ok_or(Status::INVALID_FIELD)?;
-    let retains_event = options & 1 << 15 != 0;
+    let retains_event = options & RETAIN_ASYNCHRONOUS_EVENT != 0;
     if !retains_event {
         events.unmask(id);
     }

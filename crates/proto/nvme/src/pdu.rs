@@ -6,6 +6,10 @@ use cairn_env::{Buf, Output};
 use cairn_stdx::checksum::crc32c;
 use crc_fast::{CrcAlgorithm, Digest};
 
+// Bits of the DGST field.
+const HDGST_ENABLE: u8 = 1;
+const DDGST_ENABLE: u8 = 2;
+
 /// The types of PDU.
 pub mod kind {
     pub const IC_REQUEST: u8 = 0;
@@ -47,7 +51,7 @@ pub struct Digests {
 impl Digests {
     /// From the flags of a PDU, or the DGST field of a greeting.
     pub fn from_bits(bits: u8) -> Self {
-        Self { header: bits & 1 != 0, data: bits & 2 != 0 }
+        Self { header: bits & HDGST_ENABLE != 0, data: bits & DDGST_ENABLE != 0 }
     }
 
     fn bits(self) -> u8 {
@@ -65,10 +69,10 @@ impl Digests {
     }
 }
 
-/// The common header.
+/// The common header (CH) that starts every PDU.
 #[derive(Clone, Copy, Debug)]
 pub struct Header {
-    /// One of [`kind`].
+    /// One of the constants in [`kind`].
     pub kind: u8,
     /// The digests that it carries, and [`FLAG_LAST`].
     pub flags: u8,
@@ -93,13 +97,12 @@ impl Header {
 /// The fields that data PDUs and R2Ts share.
 #[derive(Clone, Copy, Debug)]
 pub struct Span {
-    /// The command id.
+    /// The id of the command that the data belongs to.
     pub command: u16,
     /// The transfer tag; zero in C2HData.
     pub tag: u16,
     /// Byte offset within the command's data.
     pub offset: u32,
-    /// Length in bytes.
     pub size: u32,
 }
 
@@ -114,7 +117,6 @@ impl Span {
 /// Writes the PDUs of one connection.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Encoder {
-    /// The negotiated digests.
     pub digests: Digests,
     /// The receiver wants data aligned to `4 * (alignment + 1)` bytes (HPDA or CPDA); at most 31.
     pub alignment: u8,
@@ -192,7 +194,7 @@ fn data_digest(data: &[Buf]) -> u32 {
 }
 
 /// A C2HTermReq, which quotes the header of the offending PDU and never has digests.
-pub(crate) fn terminate(output: &mut Output, (status, information): (u16, u32), offending: &[u8]) {
+pub(crate) fn terminate(output: &mut Output, status: u16, information: u32, offending: &[u8]) {
     let offending = &offending[..offending.len().min(GREETING_SIZE)];
     let mut header = [0; HEADER_SIZE];
     (header[0], header[2], header[4]) = (kind::C2H_TERMINATE, HEADER_SIZE as u8, (HEADER_SIZE + offending.len()) as u8);

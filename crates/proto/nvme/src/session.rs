@@ -5,7 +5,7 @@
 
 mod fused;
 
-use crate::command::{SGL_IN_CAPSULE, SGL_TRANSPORT, array_at, u16_at, u32_at};
+use crate::command::{FUSE_FIRST, FUSE_SECOND, SGL_IN_CAPSULE, SGL_TRANSPORT, array_at, u16_at, u32_at};
 use crate::io::FUSED_SIZE_MAX;
 use crate::limits::*;
 use crate::pdu::{self, Digests, Encoder, Header, Span, kind};
@@ -91,7 +91,6 @@ pub struct Ticket {
 /// A command whose data has arrived.
 #[derive(Debug)]
 pub struct Request {
-    /// For its reply.
     pub ticket: Ticket,
     /// The submission queue entry.
     pub command: Command,
@@ -229,8 +228,8 @@ impl Session {
                 Ok(Step::Ready(request)) => return Ok(Some(request)),
                 Err(error) => {
                     let quoted = input.get(2).map_or(0, |size| usize::from(*size)).max(pdu::COMMON_HEADER_SIZE);
-                    if let Some(code) = error.code() {
-                        pdu::terminate(&mut self.output, code, &input[..quoted.min(input.len())]);
+                    if let Some((status, information)) = error.code() {
+                        pdu::terminate(&mut self.output, status, information, &input[..quoted.min(input.len())]);
                     }
                     self.error = Some(error);
                 }
@@ -273,7 +272,7 @@ impl Session {
     }
 
     fn is_fused(&self, command: &Command) -> bool {
-        self.is_io_queue() && matches!(command.fuse(), 1 | 2)
+        self.is_io_queue() && matches!(command.fuse(), FUSE_FIRST | FUSE_SECOND)
     }
 
     fn conclude(&mut self, outcome: Option<Outcome>) -> Step {

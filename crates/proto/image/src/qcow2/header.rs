@@ -4,6 +4,20 @@ use super::decompress::Compression;
 use super::{MAGIC, be32, be64};
 use crate::ImageError;
 
+// Byte offsets of the header's fields.
+pub(super) const VERSION_AT: usize = 4;
+pub(super) const BACKING_FILE_OFFSET_AT: usize = 8;
+pub(super) const CLUSTER_BITS_AT: usize = 20;
+pub(super) const SIZE_AT: usize = 24;
+pub(super) const CRYPT_METHOD_AT: usize = 32;
+pub(super) const L1_SIZE_AT: usize = 36;
+pub(super) const L1_TABLE_OFFSET_AT: usize = 40;
+pub(super) const INCOMPATIBLE_FEATURES_AT: usize = 72;
+pub(super) const HEADER_LENGTH_AT: usize = 100;
+
+const COMPRESSION_TYPE_DEFLATE: u8 = 0;
+const COMPRESSION_TYPE_ZSTD: u8 = 1;
+
 const V2_SIZE: usize = 72;
 pub(super) const V3_SIZE: usize = 104;
 /// Clusters have 512 bytes to 2 MiB, as in QEMU.
@@ -41,34 +55,34 @@ impl Header {
             return Err(ImageError::NotQcow2);
         }
         require(head, 8)?;
-        let version = be32(head, 4);
+        let version = be32(head, VERSION_AT);
         match version {
             2 => require(head, V2_SIZE)?,
             3 => require(head, V3_SIZE)?,
             other => return Err(ImageError::Version(other)),
         }
-        let features = if version == 3 { be64(head, 72) } else { 0 };
+        let features = if version == 3 { be64(head, INCOMPATIBLE_FEATURES_AT) } else { 0 };
         let unknown = features & !(DIRTY | CORRUPT | DATA_FILE | COMPRESSION_TYPE | EXTENDED_L2);
         let refusals = [
-            (be64(head, 8) != 0, ImageError::BackingFile),
+            (be64(head, BACKING_FILE_OFFSET_AT) != 0, ImageError::BackingFile),
             (features & DATA_FILE != 0, ImageError::DataFile),
-            (be32(head, 32) != 0, ImageError::Encrypted),
+            (be32(head, CRYPT_METHOD_AT) != 0, ImageError::Encrypted),
             (features & CORRUPT != 0, ImageError::MarkedCorrupt),
             (unknown != 0, ImageError::UnknownFeatures(unknown)),
-            (be64(head, 24) == 0, ImageError::Empty),
+            (be64(head, SIZE_AT) == 0, ImageError::Empty),
         ];
         if let Some((_, error)) = refusals.into_iter().find(|(applies, _)| *applies) {
             return Err(error);
         }
         let header = Self {
-            disk_size: be64(head, 24),
-            cluster_bits: be32(head, 20),
-            l1_offset: be64(head, 40),
+            disk_size: be64(head, SIZE_AT),
+            cluster_bits: be32(head, CLUSTER_BITS_AT),
+            l1_offset: be64(head, L1_TABLE_OFFSET_AT),
             has_zero_flag: version == 3 && features & EXTENDED_L2 == 0,
             has_subclusters: features & EXTENDED_L2 != 0,
             compression: if version == 3 { compression(head, features)? } else { Compression::Deflate },
         };
-        header.check(be32(head, 36)).map(|()| header).map_err(ImageError::Damaged)
+        header.check(be32(head, L1_SIZE_AT)).map(|()| header).map_err(ImageError::Damaged)
     }
 
     fn check(&self, l1_count: u32) -> Result<(), String> {
@@ -113,15 +127,17 @@ fn require(head: &[u8], size: usize) -> Result<(), ImageError> {
 }
 
 fn compression(head: &[u8], features: u64) -> Result<Compression, ImageError> {
-    let kind = match be32(head, 100) as usize {
+    let kind = match be32(head, HEADER_LENGTH_AT) as usize {
         size @ ..V3_SIZE => return Err(ImageError::Damaged(format!("its header claims to have {size} bytes"))),
-        V3_SIZE => 0,
+        V3_SIZE => COMPRESSION_TYPE_DEFLATE,
         _ => require(head, V3_SIZE + 1).map(|()| head[V3_SIZE])?,
     };
     match (kind, features & COMPRESSION_TYPE != 0) {
-        (0, false) => Ok(Compression::Deflate),
-        (1, true) => Ok(Compression::Zstd),
-        (0 | 1, _) => Err(ImageError::Damaged("its compression type contradicts its features".to_owned())),
+        (COMPRESSION_TYPE_DEFLATE, false) => Ok(Compression::Deflate),
+        (COMPRESSION_TYPE_ZSTD, true) => Ok(Compression::Zstd),
+        (COMPRESSION_TYPE_DEFLATE | COMPRESSION_TYPE_ZSTD, _) => {
+            Err(ImageError::Damaged("its compression type contradicts its features".to_owned()))
+        }
         (other, _) => Err(ImageError::UnknownCompression(other)),
     }
 }

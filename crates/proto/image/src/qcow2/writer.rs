@@ -4,9 +4,14 @@
 //! reference counts and the L1 table. The header depends only on the size of the body, so a file gets it last, and a
 //! stream gets it first from an upper bound of that size.
 
-use super::header::V3_SIZE;
+use super::header::{self, V3_SIZE};
 use super::{COPIED, MAGIC};
 use std::ops::Range;
+
+// Byte offsets of the header fields that the reader ignores.
+const REFCOUNT_TABLE_OFFSET_AT: usize = 48;
+const REFCOUNT_TABLE_CLUSTERS_AT: usize = 56;
+const REFCOUNT_ORDER_AT: usize = 96;
 
 const CLUSTER_BITS: u32 = 16;
 /// The size in bytes of the clusters that are written, which is QEMU's default.
@@ -85,15 +90,15 @@ impl Layout {
         let mut header = vec![0; V3_SIZE];
         let mut put = |offset: usize, bytes: &[u8]| header[offset..offset + bytes.len()].copy_from_slice(bytes);
         put(0, MAGIC);
-        put(4, &3u32.to_be_bytes());
-        put(20, &CLUSTER_BITS.to_be_bytes());
-        put(24, &self.disk_size.to_be_bytes());
-        put(36, &(l1_count(self.disk_size) as u32).to_be_bytes());
-        put(40, &(self.l1.start * CLUSTER_SIZE).to_be_bytes());
-        put(48, &self.trailer_offset().to_be_bytes());
-        put(56, &((self.refcount_table.end - self.refcount_table.start) as u32).to_be_bytes());
-        put(96, &REFCOUNT_ORDER.to_be_bytes());
-        put(100, &(V3_SIZE as u32).to_be_bytes());
+        put(header::VERSION_AT, &3u32.to_be_bytes());
+        put(header::CLUSTER_BITS_AT, &CLUSTER_BITS.to_be_bytes());
+        put(header::SIZE_AT, &self.disk_size.to_be_bytes());
+        put(header::L1_SIZE_AT, &(l1_count(self.disk_size) as u32).to_be_bytes());
+        put(header::L1_TABLE_OFFSET_AT, &(self.l1.start * CLUSTER_SIZE).to_be_bytes());
+        put(REFCOUNT_TABLE_OFFSET_AT, &self.trailer_offset().to_be_bytes());
+        put(REFCOUNT_TABLE_CLUSTERS_AT, &((self.refcount_table.end - self.refcount_table.start) as u32).to_be_bytes());
+        put(REFCOUNT_ORDER_AT, &REFCOUNT_ORDER.to_be_bytes());
+        put(header::HEADER_LENGTH_AT, &(V3_SIZE as u32).to_be_bytes());
         header
     }
 }

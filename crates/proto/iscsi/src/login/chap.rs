@@ -26,7 +26,6 @@ pub struct Credentials {
     pub secret: Secret,
 }
 
-/// A CHAP account.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Account {
     /// What the initiator proves to know.

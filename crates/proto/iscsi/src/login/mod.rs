@@ -13,6 +13,24 @@ use crate::pdu::{CONTINUE, Digests, FINAL, Header, field, opcode, padding};
 use crate::text::{self, Pairs};
 use chap::Challenge;
 
+// Status-Class and Status-Detail of a Login Response (RFC 7143, section 11.13.5).
+const INITIATOR_ERROR: u16 = 0x0200;
+const AUTHENTICATION_FAILURE: u16 = 0x0201;
+const AUTHORIZATION_FAILURE: u16 = 0x0202;
+const NOT_FOUND: u16 = 0x0203;
+const UNSUPPORTED_VERSION: u16 = 0x0205;
+const MISSING_PARAMETER: u16 = 0x0207;
+const SESSION_TYPE_NOT_SUPPORTED: u16 = 0x0209;
+const SESSION_DOES_NOT_EXIST: u16 = 0x020a;
+const INVALID_DURING_LOGIN: u16 = 0x020b;
+const SERVICE_UNAVAILABLE: u16 = 0x0301;
+const OUT_OF_RESOURCES: u16 = 0x0302;
+
+// The current stage (CSG) and the next stage (NSG) take two bits each.
+const CSG_SHIFT: u8 = 2;
+const STAGE_MASK: u8 = 3;
+const RESERVED_STAGE: u8 = 2;
+
 const SECURITY: u8 = 0;
 const OPERATIONAL: u8 = 1;
 const FULL_FEATURE: u8 = 3;
@@ -62,17 +80,17 @@ impl LoginError {
     /// Status class and detail (section 11.13.5).
     pub fn status(self) -> u16 {
         match self {
-            Self::Malformed(_) => 0x0200,
-            Self::Authentication(_) => 0x0201,
-            Self::Forbidden(_) => 0x0202,
-            Self::NotFound => 0x0203,
-            Self::Version => 0x0205,
-            Self::Missing(_) => 0x0207,
-            Self::SessionType => 0x0209,
-            Self::NoSession => 0x020a,
-            Self::NotLogin => 0x020b,
-            Self::Unavailable => 0x0301,
-            Self::OutOfResources => 0x0302,
+            Self::Malformed(_) => INITIATOR_ERROR,
+            Self::Authentication(_) => AUTHENTICATION_FAILURE,
+            Self::Forbidden(_) => AUTHORIZATION_FAILURE,
+            Self::NotFound => NOT_FOUND,
+            Self::Version => UNSUPPORTED_VERSION,
+            Self::Missing(_) => MISSING_PARAMETER,
+            Self::SessionType => SESSION_TYPE_NOT_SUPPORTED,
+            Self::NoSession => SESSION_DOES_NOT_EXIST,
+            Self::NotLogin => INVALID_DURING_LOGIN,
+            Self::Unavailable => SERVICE_UNAVAILABLE,
+            Self::OutOfResources => OUT_OF_RESOURCES,
         }
     }
 }
@@ -88,7 +106,6 @@ pub struct Established {
     pub target: Option<String>,
     /// The CHAP user that was authenticated.
     pub user: Option<String>,
-    /// The operational parameters.
     pub parameters: Parameters,
     /// The next command sequence number.
     pub cmd_sn: u32,
@@ -106,7 +123,7 @@ impl Established {
 /// What follows the response to a login request.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Step {
-    /// Another request.
+    /// The login needs another request.
     Continue,
     /// The full feature phase.
     Done(Established),
@@ -171,7 +188,7 @@ impl Login {
             self.session.isid = request.array(8);
             self.session.cmd_sn = request.get(field::CMD_SN);
             self.session.stat_sn = request.get(field::EXP_STAT_SN);
-            self.stage = (request.0[1] >> 2 & 3).min(OPERATIONAL);
+            self.stage = (request.0[1] >> CSG_SHIFT & STAGE_MASK).min(OPERATIONAL);
         }
         self.pdu_count += 1;
         let mut reply = Vec::new();
@@ -201,9 +218,9 @@ impl Login {
         reply: &mut Vec<u8>,
     ) -> Result<u8, LoginError> {
         check_header(request)?;
-        let stage = request.0[1] >> 2 & 3;
-        let next = request.0[1] & 3;
-        let is_bad_transit = request.has(FINAL) && (request.has(CONTINUE) || next <= stage || next == 2);
+        let stage = request.0[1] >> CSG_SHIFT & STAGE_MASK;
+        let next = request.0[1] & STAGE_MASK;
+        let is_bad_transit = request.has(FINAL) && (request.has(CONTINUE) || next <= stage || next == RESERVED_STAGE);
         if stage != self.stage || stage == FULL_FEATURE || is_bad_transit {
             return Err(LoginError::Malformed("the login stages are out of order"));
         }

@@ -7,17 +7,17 @@ use crate::text;
 /// What both sides have agreed on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Parameters {
-    /// `HeaderDigest` and `DataDigest`.
+    /// The negotiated `HeaderDigest` and `DataDigest`.
     pub digests: Digests,
     /// `InitialR2T`: the initiator sends no Data-Out PDU before it is asked.
     pub initial_r2t: bool,
     /// `ImmediateData`: a command PDU may carry data.
     pub immediate_data: bool,
-    /// `FirstBurstLength`.
+    /// The negotiated `FirstBurstLength`, in bytes.
     pub first_burst: u32,
-    /// `MaxBurstLength`.
+    /// The negotiated `MaxBurstLength`, in bytes.
     pub max_burst: u32,
-    /// The initiator's `MaxRecvDataSegmentLength`.
+    /// The initiator's `MaxRecvDataSegmentLength`, in bytes.
     pub send_segment: u32,
 }
 

@@ -1,9 +1,25 @@
 //! The commands of SBC-3.
 
-use super::{Access, Action, Command, Disk, Outcome, Plan, Sense, big_endian, set, with_length};
+use super::{Access, Action, Command, Disk, Outcome, Plan, Sense, big_endian, opcode, set, with_length};
 use crate::limits::TRANSFER_MAX;
 use cairn_env::Buf;
 use cairn_env::block::{BlockOp, Extent};
+
+// The group code, in the top three bits of an operation code, gives the length of the CDB.
+const GROUP_6_BYTES: u8 = 0;
+const GROUP_16_BYTES: u8 = 4;
+const GROUP_12_BYTES: u8 = 5;
+
+// Values of the BYTCHK (byte check) field of VERIFY, and its two bits in the CDB.
+const BYTCHK_NONE: u8 = 0;
+const BYTCHK_ALL_BLOCKS: u8 = 1;
+const BYTCHK_ONE_BLOCK: u8 = 3;
+const BYTCHK_LOW_BIT: u8 = 0x02;
+const BYTCHK_HIGH_BIT: u8 = 0x04;
+
+// The "no data-out buffer" bit of WRITE SAME(16), and the ANCHOR bit of UNMAP.
+const NDOB: u8 = 1;
+const UNMAP_ANCHOR: u8 = 1;
 
 /// Limits of the Block Limits page, in bytes.
 pub(super) const COMPARE_AND_WRITE_MAX: u32 = 64 << 10;
@@ -21,9 +37,8 @@ const FUA: u8 = 0x08;
 /// A range to read and check.
 #[derive(Clone, Debug)]
 pub struct Verify {
-    /// Byte offset.
+    /// Counted in bytes, not blocks, as is `len`.
     pub offset: u64,
-    /// Length in bytes.
     pub len: u32,
     /// What the range must hold, repeated if it is shorter. Without it, the range only has to be readable.
     pub expected: Option<Buf>,
@@ -82,19 +97,19 @@ impl LbaStatus {
 fn blocks(command: &Command) -> (u64, u32) {
     let cdb = &command.cdb;
     match cdb[0] >> 5 {
-        0 => (big_endian(&cdb[1..4]) & 0x1f_ffff, if cdb[4] == 0 { 256 } else { command.field(4, 1) }),
-        4 => (big_endian(&cdb[2..10]), command.field(10, 4)),
-        5 => (big_endian(&cdb[2..6]), command.field(6, 4)),
+        GROUP_6_BYTES => (big_endian(&cdb[1..4]) & 0x1f_ffff, if cdb[4] == 0 { 256 } else { command.field(4, 1) }),
+        GROUP_16_BYTES => (big_endian(&cdb[2..10]), command.field(10, 4)),
+        GROUP_12_BYTES => (big_endian(&cdb[2..6]), command.field(6, 4)),
         _ => (big_endian(&cdb[2..6]), command.field(7, 2)),
     }
 }
 
 /// Byte 1 of the CDB. Six-byte CDBs have no flags.
 fn flags(command: &Command) -> u8 {
-    if command.cdb[0] >> 5 == 0 { 0 } else { command.cdb[1] }
+    if command.cdb[0] >> 5 == GROUP_6_BYTES { 0 } else { command.cdb[1] }
 }
 
-fn range(disk: &Disk, (lba, count): (u64, u32)) -> Result<(u64, u64), Sense> {
+fn range(disk: &Disk, lba: u64, count: u32) -> Result<(u64, u64), Sense> {
     match lba.checked_add(count.into()) {
         Some(end) if end <= disk.block_count() => {
             Ok((lba * u64::from(disk.block_size), u64::from(count) * u64::from(disk.block_size)))
@@ -103,12 +118,18 @@ fn range(disk: &Disk, (lba, count): (u64, u32)) -> Result<(u64, u64), Sense> {
     }
 }
 
+/// The byte offset and length of the blocks that the CDB names.
+fn addressed_range(command: &Command, disk: &Disk) -> Result<(u64, u64), Sense> {
+    let (lba, count) = blocks(command);
+    range(disk, lba, count)
+}
+
 /// The range of a command that covers at most `limit` bytes.
 fn transfer(command: &Command, disk: &Disk, limit: u32) -> Result<(u64, u32), Sense> {
     if flags(command) & PROTECT != 0 {
         return Err(Sense::invalid_field(1));
     }
-    let (offset, len) = range(disk, blocks(command))?;
+    let (offset, len) = addressed_range(command, disk)?;
     if len > limit.into() { Err(Sense::INVALID_FIELD_IN_CDB) } else { Ok((offset, len as u32)) }
 }
 
@@ -152,11 +173,11 @@ pub(super) fn or_write(command: &Command, disk: &Disk) -> Result<Plan, Sense> {
 }
 
 pub(super) fn write_and_verify(command: &Command, disk: &Disk) -> Result<Plan, Sense> {
-    if command.cdb[1] & 0x04 != 0 {
+    if command.cdb[1] & BYTCHK_HIGH_BIT != 0 {
         return Err(Sense::invalid_field(1));
     }
     writing(command, disk, |offset, data| {
-        let expected = (command.cdb[1] & 0x02 != 0).then(|| data.clone());
+        let expected = (command.cdb[1] & BYTCHK_LOW_BIT != 0).then(|| data.clone());
         let len = data.len() as u32;
         Action::WriteAndVerify(data, Verify { offset, len, expected })
     })
@@ -165,9 +186,9 @@ pub(super) fn write_and_verify(command: &Command, disk: &Disk) -> Result<Plan, S
 pub(super) fn verify(command: &Command, disk: &Disk) -> Result<Plan, Sense> {
     let (offset, len) = transfer(command, disk, TRANSFER_MAX)?;
     let size = match command.cdb[1] >> 1 & 3 {
-        0 => 0,
-        1 => len,
-        3 => disk.block_size.min(len),
+        BYTCHK_NONE => 0,
+        BYTCHK_ALL_BLOCKS => len,
+        BYTCHK_ONE_BLOCK => disk.block_size.min(len),
         _ => return Err(Sense::invalid_field(1)),
     };
     if command.data.len() < size as usize {
@@ -201,7 +222,7 @@ pub(super) fn write_same(command: &Command, disk: &Disk) -> Result<Plan, Sense> 
     const ANCHOR_OR_OBSOLETE: u8 = 0x16;
     const UNMAP: u8 = 0x08;
     check_writable(disk)?;
-    let has_no_data = command.cdb[0] == 0x93 && command.cdb[1] & 1 != 0;
+    let has_no_data = command.cdb[0] == opcode::WRITE_SAME_16 && command.cdb[1] & NDOB != 0;
     let size = if has_no_data { 0 } else { disk.block_size };
     if command.cdb[1] & ANCHOR_OR_OBSOLETE != 0 {
         return Err(Sense::invalid_field(1));
@@ -221,7 +242,7 @@ pub(super) fn write_same(command: &Command, disk: &Disk) -> Result<Plan, Sense> 
 
 pub(super) fn unmap(command: &Command, disk: &Disk) -> Result<Plan, Sense> {
     check_writable(disk)?;
-    if command.cdb[1] & 1 != 0 {
+    if command.cdb[1] & UNMAP_ANCHOR != 0 {
         return Err(Sense::invalid_field(1));
     }
     let size = command.field(7, 2);
@@ -230,7 +251,7 @@ pub(super) fn unmap(command: &Command, disk: &Disk) -> Result<Plan, Sense> {
         [_, _, high, low, _, _, _, _, rest @ ..] => &rest[..rest.len().min(u16::from_be_bytes([*high, *low]).into())],
         _ => return Err(Sense::PARAMETER_LIST_LENGTH_ERROR),
     };
-    let decode = |it: &[u8; 16]| range(disk, (big_endian(&it[..8]), big_endian(&it[8..12]) as u32));
+    let decode = |it: &[u8; 16]| range(disk, big_endian(&it[..8]), big_endian(&it[8..12]) as u32);
     let mut ranges = descriptors.as_chunks().0.iter().map(decode).collect::<Result<Vec<_>, _>>()?;
     if ranges.len() > UNMAP_RANGES_MAX as usize || ranges.iter().map(|(_, len)| len).sum::<u64>() > UNMAP_MAX.into() {
         return Err(Sense::INVALID_FIELD_IN_PARAMETER_LIST);
@@ -240,17 +261,17 @@ pub(super) fn unmap(command: &Command, disk: &Disk) -> Result<Plan, Sense> {
 }
 
 pub(super) fn synchronize_cache(command: &Command, disk: &Disk) -> Result<Plan, Sense> {
-    range(disk, blocks(command))?;
+    addressed_range(command, disk)?;
     Ok(if disk.read_only { nothing(Access::Write, 0) } else { Action::Block(BlockOp::Flush).into() })
 }
 
 /// There is no read cache. GOOD, as opposed to CONDITION MET, says that the blocks did not fit into one.
 pub(super) fn prefetch(command: &Command, disk: &Disk) -> Result<Plan, Sense> {
-    range(disk, blocks(command)).map(|_| nothing(Access::Read, 0))
+    addressed_range(command, disk).map(|_| nothing(Access::Read, 0))
 }
 
 pub(super) fn lba_status(command: &Command, disk: &Disk) -> Result<Plan, Sense> {
-    let (offset, block_size) = range(disk, (big_endian(&command.cdb[2..10]), 1))?;
+    let (offset, block_size) = range(disk, big_endian(&command.cdb[2..10]), 1)?;
     let len = (disk.size - offset).min(STATUS_SPAN_MAX);
     Ok(Action::LbaStatus(LbaStatus { offset, len, block_size, allocation: command.field(10, 4) }).into())
 }
@@ -270,7 +291,7 @@ pub(super) fn start_stop_unit(command: &Command) -> Result<Plan, Sense> {
 pub(super) fn read_capacity(command: &Command, disk: &Disk) -> Outcome {
     const THIN_AND_READS_ZEROS: u8 = 0xc0;
     let last = disk.block_count().saturating_sub(1);
-    if command.cdb[0] == 0x25 {
+    if command.cdb[0] == opcode::READ_CAPACITY_10 {
         let last = u32::try_from(last).unwrap_or(u32::MAX);
         return Outcome::parameters(&[last.to_be_bytes(), disk.block_size.to_be_bytes()].concat(), 8);
     }
@@ -284,7 +305,7 @@ pub(super) fn read_capacity(command: &Command, disk: &Disk) -> Outcome {
 /// The lists that were asked for, which are empty.
 pub(super) fn read_defect_data(command: &Command) -> Outcome {
     match command.cdb[0] {
-        0x37 => Outcome::parameters(&[0, command.cdb[2] & 0x1f, 0, 0], command.field(7, 2)),
+        opcode::READ_DEFECT_DATA_10 => Outcome::parameters(&[0, command.cdb[2] & 0x1f, 0, 0], command.field(7, 2)),
         _ => Outcome::parameters(&[0, command.cdb[1] & 0x1f, 0, 0, 0, 0, 0, 0], command.field(6, 4)),
     }
 }

@@ -8,12 +8,55 @@ use crate::limits::TRANSFER_MAX;
 use crate::text::hex;
 use md5::{Digest, Md5};
 
+// Codes of the vital product data (VPD) pages.
+const SUPPORTED_VPD_PAGES: u8 = 0x00;
+const UNIT_SERIAL_NUMBER: u8 = 0x80;
+const DEVICE_IDENTIFICATION: u8 = 0x83;
+const EXTENDED_INQUIRY_DATA: u8 = 0x86;
+const BLOCK_LIMITS: u8 = 0xb0;
+const BLOCK_DEVICE_CHARACTERISTICS: u8 = 0xb1;
+const LOGICAL_BLOCK_PROVISIONING: u8 = 0xb2;
+
+// The bit of INQUIRY that asks for a VPD page.
+const EVPD: u8 = 1;
+
+// Byte 0 of a designation descriptor: the protocol identifier and the code set.
+const BINARY: u8 = 0x01;
+const ASCII: u8 = 0x02;
+const ISCSI_BINARY: u8 = 0x51;
+const ISCSI_UTF8: u8 = 0x53;
+
+// Byte 1 of a designation descriptor: PIV, the association and the designator type.
+const NAA: u8 = 0x03;
+const T10_VENDOR_ID: u8 = 0x01;
+const RELATIVE_TARGET_PORT: u8 = 0x94;
+const TARGET_PORT_GROUP: u8 = 0x95;
+const TARGET_PORT_NAME: u8 = 0x98;
+const TARGET_DEVICE_NAME: u8 = 0xa8;
+
+// Values of the SELECT REPORT field of REPORT LUNS.
+const SELECT_ORDINARY: u8 = 0;
+const SELECT_ALL: u8 = 2;
+const SELECT_WELL_KNOWN: u8 = 1;
+
+// The parameter data format of REPORT TARGET PORT GROUPS, in the CDB and in the reply.
+const EXTENDED_FORMAT: u8 = 1;
+const FORMAT_TYPE_EXTENDED: u8 = 0x10;
+
 const VENDOR: &[u8; 8] = b"CAIRN   ";
 const PRODUCT: &[u8; 16] = b"Volume          ";
 const REVISION: &[u8; 4] = b"0001";
 /// SAM-5, iSCSI, SPC-4 and SBC-3.
 const STANDARDS: [u16; 4] = [0x00a0, 0x0960, 0x0460, 0x04c0];
-const PAGES: [u8; 7] = [0x00, 0x80, 0x83, 0x86, 0xb0, 0xb1, 0xb2];
+const PAGES: [u8; 7] = [
+    SUPPORTED_VPD_PAGES,
+    UNIT_SERIAL_NUMBER,
+    DEVICE_IDENTIFICATION,
+    EXTENDED_INQUIRY_DATA,
+    BLOCK_LIMITS,
+    BLOCK_DEVICE_CHARACTERISTICS,
+    LOGICAL_BLOCK_PROVISIONING,
+];
 /// Smaller or unaligned writes make a volume read and merge.
 const GRANULARITY: u32 = 4096;
 const OPTIMAL_TRANSFER: u32 = 1 << 20;
@@ -48,16 +91,16 @@ pub(super) fn inquiry(command: &Command, disk: &Disk, view: &dyn TargetView) -> 
     let sized = |start: &[u8]| [start, &[0; 60][start.len()..]].concat();
     let body = match (command.cdb[1] & 3, page) {
         (0, 0) => return Ok(Outcome::parameters(&standard(0), allocation)),
-        (1, 0x00) => PAGES.to_vec(),
-        (1, 0x80) => hex(&world_wide_name(disk)).into_bytes(),
-        (1, 0x83) => designators(disk, view),
+        (EVPD, SUPPORTED_VPD_PAGES) => PAGES.to_vec(),
+        (EVPD, UNIT_SERIAL_NUMBER) => hex(&world_wide_name(disk)).into_bytes(),
+        (EVPD, DEVICE_IDENTIFICATION) => designators(disk, view),
         // Extended inquiry data: the ORDERED and SIMPLE attributes, and a volatile cache.
-        (1, 0x86) => sized(&[0, 0x03, 0x01]),
-        (1, 0xb0) => block_limits(disk),
+        (EVPD, EXTENDED_INQUIRY_DATA) => sized(&[0, 0x03, 0x01]),
+        (EVPD, BLOCK_LIMITS) => block_limits(disk),
         // Block device characteristics: the medium does not rotate.
-        (1, 0xb1) => sized(&[0, 1]),
+        (EVPD, BLOCK_DEVICE_CHARACTERISTICS) => sized(&[0, 1]),
         // Logical block provisioning: UNMAP and both WRITE SAME commands unmap; unmapped blocks read as zeros; thin.
-        (1, 0xb2) => vec![0, 0xe4, 0x02, 0],
+        (EVPD, LOGICAL_BLOCK_PROVISIONING) => vec![0, 0xe4, 0x02, 0],
         _ => return Err(Sense::invalid_field(2)),
     };
     Ok(Outcome::parameters(&[&[0, page][..], &(body.len() as u16).to_be_bytes(), &body].concat(), allocation))
@@ -80,12 +123,12 @@ fn designators(disk: &Disk, view: &dyn TargetView) -> Vec<u8> {
         bytes.extend([code_set, kind, 0, value.len() as u8]);
         bytes.extend(value);
     };
-    add(0x01, 0x03, &name);
-    add(0x02, 0x01, &[&VENDOR[..], hex(&name).as_bytes()].concat());
-    add(0x51, 0x94, &port); // Relative target port.
-    add(0x51, 0x95, &port); // Target port group.
-    add(0x53, 0x98, &padded_name(&format!("{},t,0x{:04x}", view.name(), view.port())));
-    add(0x53, 0xa8, &padded_name(view.name()));
+    add(BINARY, NAA, &name);
+    add(ASCII, T10_VENDOR_ID, &[&VENDOR[..], hex(&name).as_bytes()].concat());
+    add(ISCSI_BINARY, RELATIVE_TARGET_PORT, &port);
+    add(ISCSI_BINARY, TARGET_PORT_GROUP, &port);
+    add(ISCSI_UTF8, TARGET_PORT_NAME, &padded_name(&format!("{},t,0x{:04x}", view.name(), view.port())));
+    add(ISCSI_UTF8, TARGET_DEVICE_NAME, &padded_name(view.name()));
     bytes
 }
 
@@ -110,8 +153,8 @@ fn block_limits(disk: &Disk) -> Vec<u8> {
 
 pub(super) fn report_luns(command: &Command, view: &dyn TargetView) -> Result<Outcome, Sense> {
     let luns = match command.cdb[2] {
-        0 | 2 => view.luns(),
-        1 => Vec::new(),
+        SELECT_ORDINARY | SELECT_ALL => view.luns(),
+        SELECT_WELL_KNOWN => Vec::new(),
         _ => return Err(Sense::invalid_field(2)),
     };
     let mut bytes = [(8 * luns.len() as u32).to_be_bytes(), [0; 4]].concat();
@@ -123,7 +166,8 @@ pub(super) fn report_port_groups(command: &Command, view: &dyn TargetView) -> Ou
     /// Unavailable, active/non-optimized and active/optimized.
     const SUPPORTED_STATES: u8 = 0x0b;
     const CHANGED_IMPLICITLY: u8 = 0x02;
-    let mut body = if command.cdb[1] >> 5 == 1 { vec![0x10, 0, 0, 0] } else { Vec::new() };
+    let mut body =
+        if command.cdb[1] >> 5 == EXTENDED_FORMAT { vec![FORMAT_TYPE_EXTENDED, 0, 0, 0] } else { Vec::new() };
     for (port, state) in view.port_states() {
         let [high, low] = port.to_be_bytes();
         body.extend([state as u8, SUPPORTED_STATES, high, low, 0, CHANGED_IMPLICITLY, 0, 1, 0, 0, high, low]);

@@ -3,6 +3,7 @@
 mod block;
 mod inquiry;
 mod mode;
+mod opcode;
 mod operations;
 mod reservations;
 mod status;
@@ -17,6 +18,13 @@ use crate::limits::PIECE_SIZE;
 use cairn_env::Buf;
 use cairn_env::block::BlockOp;
 use operations::Operation;
+
+// The bit of REQUEST SENSE that asks for the descriptor format.
+const DESC: u8 = 1;
+
+// Address methods in the first byte of a LUN (SAM-5).
+const PERIPHERAL_DEVICE_ADDRESSING: u8 = 0x00;
+const FLAT_SPACE_ADDRESSING: u8 = 0x40;
 
 /// A command with all its data.
 #[derive(Clone, Debug)]
@@ -50,13 +58,12 @@ impl Command {
 /// A logical unit that is online.
 #[derive(Clone, Copy, Debug)]
 pub struct Disk {
-    /// Size in bytes.
+    /// Counted in bytes, not blocks.
     pub size: u64,
     /// Size of a logical block in bytes: 512 or 4096.
     pub block_size: u32,
     /// Size of a physical block in bytes: 512 or 4096, and at least that of a logical block.
     pub physical_block_size: u32,
-    /// Writes are refused.
     pub read_only: bool,
     /// The source of its serial number and names.
     pub identity: [u8; 16],
@@ -71,7 +78,6 @@ impl Disk {
 /// What a LUN stands for.
 #[derive(Clone, Copy, Debug)]
 pub enum Presence {
-    /// Nothing.
     Absent,
     /// A volume that is not open yet.
     Offline,
@@ -112,7 +118,6 @@ pub enum Access {
 /// What to do for a command. Offsets and lengths are bytes.
 #[derive(Clone, Debug)]
 pub enum Action {
-    /// Send this answer.
     Answer(Outcome),
     /// Send this answer unless a reservation forbids the access.
     AnswerIfAllowed(Access, Outcome),
@@ -121,22 +126,28 @@ pub enum Action {
     /// Discard these ranges, given as offset and length.
     Unmap(Vec<(u64, u64)>),
     /// Fill a range with copies of a block.
-    WriteSame { offset: u64, len: u64, block: Buf },
+    WriteSame {
+        offset: u64,
+        len: u64,
+        block: Buf,
+    },
     /// Read a range, and perhaps compare it.
     Verify(Verify),
     /// Write the data durably, and then verify it.
     WriteAndVerify(Buf, Verify),
     /// Combine the data with that of the volume by bitwise or, atomically for each block.
-    OrWrite { offset: u64, data: Buf, fua: bool },
+    OrWrite {
+        offset: u64,
+        data: Buf,
+        fua: bool,
+    },
     /// Report which blocks are mapped.
     LbaStatus(LbaStatus),
-    /// Report the reservations.
     ReserveIn(ReserveIn),
-    /// Change the reservations.
     ReserveOut(ReserveOut),
 }
 
-/// A checked command.
+/// What to do for a command that has passed validation.
 #[derive(Clone, Debug)]
 pub struct Plan {
     pub action: Action,
@@ -154,12 +165,12 @@ impl From<Action> for Plan {
 pub fn plan(command: &Command, presence: Presence, attentions: &mut Attentions, view: &dyn TargetView) -> Plan {
     let answer = |outcome| Plan::from(Action::Answer(outcome));
     let planned = match (command.cdb[0], presence) {
-        (operations::REPORT_LUNS, _) => inquiry::report_luns(command, view).map(answer).inspect(|_| {
+        (opcode::REPORT_LUNS, _) => inquiry::report_luns(command, view).map(answer).inspect(|_| {
             attentions.clear(Attention::ReportedLunsChanged);
         }),
-        (operations::INQUIRY, Presence::Online(disk)) => inquiry::inquiry(command, &disk, view).map(answer),
-        (operations::INQUIRY, _) => inquiry::without_disk(command, presence).map(answer),
-        (operations::REQUEST_SENSE, _) => Ok(answer(request_sense(command, presence, attentions))),
+        (opcode::INQUIRY, Presence::Online(disk)) => inquiry::inquiry(command, &disk, view).map(answer),
+        (opcode::INQUIRY, _) => inquiry::without_disk(command, presence).map(answer),
+        (opcode::REQUEST_SENSE, _) => Ok(answer(request_sense(command, presence, attentions))),
         (_, Presence::Absent) => Err(Sense::LOGICAL_UNIT_NOT_SUPPORTED),
         (_, Presence::Offline) => Err(Sense::BECOMING_READY),
         (_, Presence::Online(disk)) => attentions.take().map_or_else(|| plan_online(command, &disk, view), Err),
@@ -205,7 +216,7 @@ fn request_sense(command: &Command, presence: Presence, attentions: &mut Attenti
         Presence::Offline => Sense::BECOMING_READY,
         Presence::Online(_) => attentions.take().unwrap_or(Sense::NONE),
     };
-    match command.cdb[1] & 1 {
+    match command.cdb[1] & DESC {
         0 => Outcome::parameters(&sense.encode(), command.field(4, 1)),
         _ => Outcome::parameters(&sense.encode_as_descriptor(), command.field(4, 1)),
     }
@@ -214,7 +225,7 @@ fn request_sense(command: &Command, presence: Presence, attentions: &mut Attenti
 /// A single-level LUN below 256, in the peripheral or the flat addressing method (SAM-5, section 4.7).
 pub(crate) fn decode_lun(field: [u8; 8]) -> Option<u8> {
     match field {
-        [0x00 | 0x40, lun, 0, 0, 0, 0, 0, 0] => Some(lun),
+        [PERIPHERAL_DEVICE_ADDRESSING | FLAT_SPACE_ADDRESSING, lun, 0, 0, 0, 0, 0, 0] => Some(lun),
         _ => None,
     }
 }

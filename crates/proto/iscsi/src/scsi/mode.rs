@@ -2,16 +2,31 @@
 
 use super::{Command, Disk, Outcome, Sense, big_endian};
 
+// Page and subpage codes.
+const READ_WRITE_ERROR_RECOVERY: u8 = 0x01;
+const CACHING: u8 = 0x08;
+const CONTROL: u8 = 0x0a;
+const INFORMATIONAL_EXCEPTIONS_CONTROL: u8 = 0x1c;
+const PAGE_CODE_MASK: u8 = 0x3f;
+const ALL_SUBPAGES: u8 = 0xff;
+
+// Bits of the CDB: disable block descriptors, long LBA accepted, and save pages.
+const DBD: u8 = 0x08;
+const LLBAA: u8 = 0x10;
+const SP: u8 = 0x01;
+
+// A bit of the device-specific parameter.
+const DPOFUA: u8 = 0x10;
+
 const ALL_PAGES: u8 = 0x3f;
 const PAGES: [&[u8]; 4] = [
-    // Read-write error recovery.
-    &[0x01, 10, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0],
+    &[READ_WRITE_ERROR_RECOVERY, 10, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0],
     // Caching: the write cache is on.
-    &[0x08, 18, 0x04, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0],
+    &[CACHING, 18, 0x04, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0],
     // Control: fixed sense data, unrestricted reordering, TASK ABORTED status, no limit on the busy period.
-    &[0x0a, 10, 0x02, 0x10, 0, 0x40, 0, 0, 0xff, 0xff, 0, 0],
+    &[CONTROL, 10, 0x02, 0x10, 0, 0x40, 0, 0, 0xff, 0xff, 0, 0],
     // Informational exceptions: disabled.
-    &[0x1c, 10, 0x08, 0, 0, 0, 0, 0, 0, 0, 0, 0],
+    &[INFORMATIONAL_EXCEPTIONS_CONTROL, 10, 0x08, 0, 0, 0, 0, 0, 0, 0, 0, 0],
 ];
 
 fn is_short(command: &Command) -> bool {
@@ -26,7 +41,7 @@ pub(super) fn sense(command: &Command, disk: &Disk) -> Result<Outcome, Sense> {
     const CHANGEABLE: u8 = 1;
     const SAVED: u8 = 3;
     let control = command.cdb[2] >> 6;
-    let code = command.cdb[2] & 0x3f;
+    let code = command.cdb[2] & PAGE_CODE_MASK;
     if control == SAVED {
         return Err(Sense::SAVING_NOT_SUPPORTED);
     }
@@ -34,20 +49,20 @@ pub(super) fn sense(command: &Command, disk: &Disk) -> Result<Outcome, Sense> {
     for page in PAGES.into_iter().filter(|page| code == ALL_PAGES || code == page[0]) {
         pages.extend(page.iter().enumerate().map(|(i, byte)| if control == CHANGEABLE && i >= 2 { 0 } else { *byte }));
     }
-    if pages.is_empty() || !matches!(command.cdb[3], 0 | 0xff) {
+    if pages.is_empty() || !matches!(command.cdb[3], 0 | ALL_SUBPAGES) {
         return Err(Sense::invalid_field(if pages.is_empty() { 2 } else { 3 }));
     }
     let count = disk.block_count();
     let size = disk.block_size.to_be_bytes();
-    let descriptor = if command.cdb[1] & 0x08 != 0 {
+    let descriptor = if command.cdb[1] & DBD != 0 {
         Vec::new()
-    } else if command.cdb[1] & 0x10 != 0 && !is_short(command) {
+    } else if command.cdb[1] & LLBAA != 0 && !is_short(command) {
         [&count.to_be_bytes()[..], &[0; 4], &size].concat()
     } else {
         [u32::try_from(count).unwrap_or(u32::MAX).to_be_bytes(), size].concat()
     };
     // Write protection, and support of DPO and FUA.
-    let device = u8::from(disk.read_only) << 7 | 0x10;
+    let device = u8::from(disk.read_only) << 7 | DPOFUA;
     let described = descriptor.len() as u8;
     let rest = (descriptor.len() + pages.len()) as u8;
     let header = if is_short(command) {
@@ -60,7 +75,7 @@ pub(super) fn sense(command: &Command, disk: &Disk) -> Result<Outcome, Sense> {
 
 /// Accepts a parameter list that changes nothing.
 pub(super) fn select(command: &Command, disk: &Disk) -> Result<Outcome, Sense> {
-    if command.cdb[1] & 0x01 != 0 {
+    if command.cdb[1] & SP != 0 {
         return Err(Sense::invalid_field(1));
     }
     let mut list = command.parameter_list(length(command))?;

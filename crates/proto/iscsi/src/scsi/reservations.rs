@@ -1,6 +1,13 @@
 //! The encoding of PERSISTENT RESERVE IN and OUT (SPC-4, sections 6.15 and 6.16), RESERVE and RELEASE (SPC-2).
 
+use super::operations::{
+    CLEAR, READ_KEYS, READ_RESERVATION, REGISTER, REGISTER_AND_IGNORE_EXISTING_KEY, RELEASE, REPORT_CAPABILITIES,
+    RESERVE, SERVICE_ACTION_MASK,
+};
 use super::{Action, Command, Outcome, Plan, Sense, big_endian, padded_name, with_length};
+
+// The 3RDPTY, LONGID and EXTENT bits of RESERVE and RELEASE.
+const THIRD_PARTY_OR_EXTENT: u8 = 0x13;
 
 const PARAMETERS_SIZE: u32 = 24;
 /// The flags SPEC_I_PT and ALL_TG_PT, which are not supported.
@@ -52,7 +59,6 @@ pub enum ReserveOut {
 /// A registered I_T nexus.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Registrant {
-    /// Its reservation key.
     pub key: u64,
     /// The name of the initiator port.
     pub initiator: String,
@@ -65,9 +71,8 @@ pub struct Registrant {
 /// What PERSISTENT RESERVE IN reports.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ReservationState {
-    /// PRGENERATION.
+    /// The PRGENERATION field of SPC-4.
     pub generation: u32,
-    /// All registrations.
     pub registrants: Vec<Registrant>,
     /// The type of the reservation, if there is one.
     pub kind: Option<ReservationType>,
@@ -82,15 +87,15 @@ pub struct ReserveIn {
 
 impl ReserveIn {
     pub(super) fn decode(command: &Command) -> Self {
-        Self { action: command.cdb[1] & 0x1f, allocation: command.field(7, 2) }
+        Self { action: command.cdb[1] & SERVICE_ACTION_MASK, allocation: command.field(7, 2) }
     }
 
-    /// The parameter data.
+    /// Encodes the parameter data that the service action asks for.
     pub fn answer(self, state: &ReservationState) -> Outcome {
         let body: Vec<u8> = match self.action {
-            0 => state.registrants.iter().flat_map(|it| it.key.to_be_bytes()).collect(),
-            1 => state.kind.map(|kind| reservation(state, kind)).unwrap_or_default(),
-            2 => return Outcome::parameters(&CAPABILITIES, self.allocation),
+            READ_KEYS => state.registrants.iter().flat_map(|it| it.key.to_be_bytes()).collect(),
+            READ_RESERVATION => state.kind.map(|kind| reservation(state, kind)).unwrap_or_default(),
+            REPORT_CAPABILITIES => return Outcome::parameters(&CAPABILITIES, self.allocation),
             _ => state.registrants.iter().flat_map(|it| full_status(it, state.kind)).collect(),
         };
         Outcome::parameters(&[&state.generation.to_be_bytes()[..], &with_length(&body)].concat(), self.allocation)
@@ -116,10 +121,12 @@ fn full_status(registrant: &Registrant, kind: Option<ReservationType>) -> Vec<u8
 
 pub(super) fn reserve_out(command: &Command) -> Result<Plan, Sense> {
     use ReservationType::*;
-    let action = command.cdb[1] & 0x1f;
+    let action = command.cdb[1] & SERVICE_ACTION_MASK;
     let size = command.field(5, 4);
     let list = command.parameter_list(PARAMETERS_SIZE)?;
-    if list[20] & SPECIFY_PORTS != 0 || (matches!(action, 0 | 6) && list[20] & ALL_TARGET_PORTS != 0) {
+    if list[20] & SPECIFY_PORTS != 0
+        || (matches!(action, REGISTER | REGISTER_AND_IGNORE_EXISTING_KEY) && list[20] & ALL_TARGET_PORTS != 0)
+    {
         return Err(Sense::INVALID_FIELD_IN_PARAMETER_LIST);
     }
     if size != PARAMETERS_SIZE {
@@ -138,10 +145,12 @@ pub(super) fn reserve_out(command: &Command) -> Result<Plan, Sense> {
         _ => Err(Sense::invalid_field(2)),
     };
     let request = match action {
-        0 | 6 => ReserveOut::Register { key: (action == 0).then_some(key), new_key: other_key },
-        1 => ReserveOut::Reserve { key, kind: kind? },
-        2 => ReserveOut::Release { key, kind: kind? },
-        3 => ReserveOut::Clear { key },
+        REGISTER | REGISTER_AND_IGNORE_EXISTING_KEY => {
+            ReserveOut::Register { key: (action == REGISTER).then_some(key), new_key: other_key }
+        }
+        RESERVE => ReserveOut::Reserve { key, kind: kind? },
+        RELEASE => ReserveOut::Release { key, kind: kind? },
+        CLEAR => ReserveOut::Clear { key },
         _ => ReserveOut::Preempt { key, victim: other_key, kind: kind? },
     };
     Ok(Plan { action: Action::ReserveOut(request), size })
@@ -149,5 +158,9 @@ pub(super) fn reserve_out(command: &Command) -> Result<Plan, Sense> {
 
 /// Third-party reservations and extents are not supported.
 pub(super) fn legacy(command: &Command, request: ReserveOut) -> Result<Plan, Sense> {
-    if command.cdb[1] & 0x13 != 0 { Err(Sense::invalid_field(1)) } else { Ok(Action::ReserveOut(request).into()) }
+    if command.cdb[1] & THIRD_PARTY_OR_EXTENT != 0 {
+        Err(Sense::invalid_field(1))
+    } else {
+        Ok(Action::ReserveOut(request).into())
+    }
 }

@@ -3,6 +3,24 @@
 use cairn_env::Buf;
 use cairn_env::block::BlockError;
 
+// Response codes and flags of sense data. The field pointer sets SKSV and C/D.
+const CURRENT_FIXED_FORMAT: u8 = 0x70;
+const CURRENT_DESCRIPTOR_FORMAT: u8 = 0x72;
+const VALID: u8 = 0x80;
+const FIELD_POINTER_IN_CDB: u8 = 0xc0;
+
+const MISCOMPARE_DURING_VERIFY_OPERATION: u16 = 0x1d00;
+
+// Sense keys.
+const NO_SENSE: u8 = 0x0;
+const NOT_READY: u8 = 0x2;
+const MEDIUM_ERROR: u8 = 0x3;
+const ILLEGAL_REQUEST: u8 = 0x5;
+const UNIT_ATTENTION: u8 = 0x6;
+const DATA_PROTECT: u8 = 0x7;
+const ABORTED_COMMAND: u8 = 0xb;
+const MISCOMPARE: u8 = 0xe;
+
 /// How a command ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Status {
@@ -14,7 +32,6 @@ pub enum Status {
 }
 
 impl Status {
-    /// The status byte.
     pub fn code(self) -> u8 {
         match self {
             Self::Good => 0x00,
@@ -85,26 +102,26 @@ pub struct Sense {
 }
 
 impl Sense {
-    pub const NONE: Self = Self::new(0x0, 0x0000);
-    pub const BECOMING_READY: Self = Self::new(0x2, 0x0401);
-    pub const WRITE_ERROR: Self = Self::new(0x3, 0x0c00);
-    pub const UNRECOVERED_READ_ERROR: Self = Self::new(0x3, 0x1100);
-    pub const INVALID_FIELD_IN_INFORMATION_UNIT: Self = Self::new(0x5, 0x0e03);
-    pub const PARAMETER_LIST_LENGTH_ERROR: Self = Self::new(0x5, 0x1a00);
-    pub const INVALID_OPERATION_CODE: Self = Self::new(0x5, 0x2000);
-    pub const LBA_OUT_OF_RANGE: Self = Self::new(0x5, 0x2100);
-    pub const INVALID_FIELD_IN_CDB: Self = Self::new(0x5, 0x2400);
-    pub const LOGICAL_UNIT_NOT_SUPPORTED: Self = Self::new(0x5, 0x2500);
-    pub const INVALID_FIELD_IN_PARAMETER_LIST: Self = Self::new(0x5, 0x2600);
-    pub const INVALID_RELEASE: Self = Self::new(0x5, 0x2604);
-    pub const SAVING_NOT_SUPPORTED: Self = Self::new(0x5, 0x3900);
-    pub const INSUFFICIENT_REGISTRATION_RESOURCES: Self = Self::new(0x5, 0x5504);
-    pub const WRITE_PROTECTED: Self = Self::new(0x7, 0x2700);
-    pub const SPACE_ALLOCATION_FAILED: Self = Self::new(0x7, 0x2707);
+    pub const NONE: Self = Self::new(NO_SENSE, 0x0000);
+    pub const BECOMING_READY: Self = Self::new(NOT_READY, 0x0401);
+    pub const WRITE_ERROR: Self = Self::new(MEDIUM_ERROR, 0x0c00);
+    pub const UNRECOVERED_READ_ERROR: Self = Self::new(MEDIUM_ERROR, 0x1100);
+    pub const INVALID_FIELD_IN_INFORMATION_UNIT: Self = Self::new(ILLEGAL_REQUEST, 0x0e03);
+    pub const PARAMETER_LIST_LENGTH_ERROR: Self = Self::new(ILLEGAL_REQUEST, 0x1a00);
+    pub const INVALID_OPERATION_CODE: Self = Self::new(ILLEGAL_REQUEST, 0x2000);
+    pub const LBA_OUT_OF_RANGE: Self = Self::new(ILLEGAL_REQUEST, 0x2100);
+    pub const INVALID_FIELD_IN_CDB: Self = Self::new(ILLEGAL_REQUEST, 0x2400);
+    pub const LOGICAL_UNIT_NOT_SUPPORTED: Self = Self::new(ILLEGAL_REQUEST, 0x2500);
+    pub const INVALID_FIELD_IN_PARAMETER_LIST: Self = Self::new(ILLEGAL_REQUEST, 0x2600);
+    pub const INVALID_RELEASE: Self = Self::new(ILLEGAL_REQUEST, 0x2604);
+    pub const SAVING_NOT_SUPPORTED: Self = Self::new(ILLEGAL_REQUEST, 0x3900);
+    pub const INSUFFICIENT_REGISTRATION_RESOURCES: Self = Self::new(ILLEGAL_REQUEST, 0x5504);
+    pub const WRITE_PROTECTED: Self = Self::new(DATA_PROTECT, 0x2700);
+    pub const SPACE_ALLOCATION_FAILED: Self = Self::new(DATA_PROTECT, 0x2707);
     /// With the key ABORTED COMMAND, which initiators retry, if need be on another path.
-    pub const COMMUNICATION_FAILURE: Self = Self::new(0xb, 0x0800);
-    pub const INTERNAL_TARGET_FAILURE: Self = Self::new(0xb, 0x4400);
-    pub const PROTOCOL_CRC_ERROR: Self = Self::new(0xb, 0x4705);
+    pub const COMMUNICATION_FAILURE: Self = Self::new(ABORTED_COMMAND, 0x0800);
+    pub const INTERNAL_TARGET_FAILURE: Self = Self::new(ABORTED_COMMAND, 0x4400);
+    pub const PROTOCOL_CRC_ERROR: Self = Self::new(ABORTED_COMMAND, 0x4705);
 }
 
 impl Sense {
@@ -118,24 +135,24 @@ impl Sense {
 
     /// The data differs at this offset of the command's data.
     pub fn miscompare(offset: u32) -> Self {
-        Self { detail: Detail::Information(offset), ..Self::new(0xe, 0x1d00) }
+        Self { detail: Detail::Information(offset), ..Self::new(MISCOMPARE, MISCOMPARE_DURING_VERIFY_OPERATION) }
     }
 
     /// True for the sense key MISCOMPARE.
     pub fn is_miscompare(self) -> bool {
-        self.key == 0xe
+        self.key == MISCOMPARE
     }
 
     /// Sense data in the fixed format.
     pub fn encode(self) -> [u8; 18] {
         let mut bytes = [0; 18];
-        (bytes[0], bytes[2], bytes[7]) = (0x70, self.key, 10);
+        (bytes[0], bytes[2], bytes[7]) = (CURRENT_FIXED_FORMAT, self.key, 10);
         bytes[12..14].copy_from_slice(&self.code.to_be_bytes());
         match self.detail {
             Detail::None => {}
-            Detail::Field(byte) => (bytes[15], bytes[17]) = (0xc0, byte),
+            Detail::Field(byte) => (bytes[15], bytes[17]) = (FIELD_POINTER_IN_CDB, byte),
             Detail::Information(value) => {
-                bytes[0] |= 0x80;
+                bytes[0] |= VALID;
                 bytes[3..7].copy_from_slice(&value.to_be_bytes());
             }
         }
@@ -144,7 +161,7 @@ impl Sense {
 
     pub(crate) fn encode_as_descriptor(self) -> [u8; 8] {
         let [code, qualifier] = self.code.to_be_bytes();
-        [0x72, self.key, code, qualifier, 0, 0, 0, 0]
+        [CURRENT_DESCRIPTOR_FORMAT, self.key, code, qualifier, 0, 0, 0, 0]
     }
 }
 
@@ -188,7 +205,6 @@ impl Attentions {
         self.0 |= 1 << attention as u8;
     }
 
-    /// Removes one.
     pub fn clear(&mut self, attention: Attention) {
         self.0 &= !(1 << attention as u8);
     }
@@ -197,6 +213,6 @@ impl Attentions {
     pub fn take(&mut self) -> Option<Sense> {
         let code = *ATTENTION_CODES.get(self.0.trailing_zeros() as usize)?;
         self.0 &= self.0 - 1;
-        Some(Sense::new(0x6, code))
+        Some(Sense::new(UNIT_ATTENTION, code))
     }
 }

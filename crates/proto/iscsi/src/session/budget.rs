@@ -17,7 +17,7 @@ impl Budget {
         Self { size, used: Rc::default() }
     }
 
-    /// Bytes held now.
+    /// How many bytes are held now.
     pub fn used(&self) -> usize {
         self.used.get()
     }

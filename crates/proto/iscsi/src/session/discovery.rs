@@ -13,13 +13,12 @@ const EXCHANGE_TAG: u32 = 1;
 /// A target as discovery reports it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Advertised {
-    /// Its iSCSI name.
     pub name: String,
     /// Its addresses, each with its portal group tag.
     pub portals: Vec<(SocketAddr, u16)>,
 }
 
-/// Answers `SendTargets`.
+/// Supplies the answer to `SendTargets`.
 pub trait Directory {
     /// The targets that this session's initiator may see.
     fn targets(&self) -> Vec<Advertised>;
@@ -36,7 +35,8 @@ impl Exchange {
     /// `target` is that of the session.
     pub fn answer(
         &mut self,
-        (header, data): (&Header, &[u8]),
+        header: &Header,
+        data: &[u8],
         target: Option<&str>,
         directory: &dyn Directory,
         sender: &mut Sender,

@@ -21,6 +21,20 @@ use discovery::Exchange;
 use sender::Sender;
 use tasks::{Sink, Tasks};
 
+// Task management functions (RFC 7143, section 11.5.1).
+const FUNCTION_MASK: u8 = 0x7f;
+const ABORT_TASK: u8 = 1;
+const ABORT_TASK_SET: u8 = 2;
+const CLEAR_TASK_SET: u8 = 4;
+const LOGICAL_UNIT_RESET: u8 = 5;
+const TARGET_WARM_RESET: u8 = 6;
+const TARGET_COLD_RESET: u8 = 7;
+const TASK_REASSIGN: u8 = 8;
+
+// The reason code of a logout (RFC 7143, section 11.14.1). Zero closes the session.
+const REASON_CODE_MASK: u8 = 0x7f;
+const CLOSE_CONNECTION: u8 = 1;
+
 /// Reasons of a Reject PDU (RFC 7143, section 11.17.1).
 const REJECT_DATA_DIGEST: u8 = 0x02;
 const REJECT_PROTOCOL_ERROR: u8 = 0x04;
@@ -177,7 +191,6 @@ impl Session {
         self.tasks.has_ready() || self.pending.is_some()
     }
 
-    /// Ends a command.
     pub fn complete(&mut self, tag: u32, outcome: Outcome) {
         self.tasks.complete(tag, outcome, &mut self.sender);
     }
@@ -198,13 +211,13 @@ impl Session {
         self.tasks.len()
     }
 
-    /// Ends an [`Event::Management`].
+    /// Sends the response to an [`Event::Management`].
     pub fn answer_management(&mut self, tag: u32, response: ManagementResponse) {
         self.management_count -= 1;
         self.sender.respond(Header::new(opcode::MANAGEMENT_RESPONSE, FINAL, tag).with_bytes(2, &[response as u8]), &[]);
     }
 
-    /// Ends an [`Event::Logout`].
+    /// Sends the response to an [`Event::Logout`].
     pub fn answer_logout(&mut self, tag: u32) {
         self.sender.respond(Header::new(opcode::LOGOUT_RESPONSE, FINAL, tag), &[]);
     }
@@ -290,9 +303,7 @@ impl Session {
                 self.tasks.end_pdu(header.tag(), is_lent.then_some(sink.buffer), &mut self.sender);
             }
             opcode::NOP_OUT => self.ping(&header, data),
-            opcode::TEXT => {
-                self.exchange.answer((&header, data), self.target.as_deref(), directory, &mut self.sender)?
-            }
+            opcode::TEXT => self.exchange.answer(&header, data, self.target.as_deref(), directory, &mut self.sender)?,
             opcode::MANAGEMENT => self.manage(&header),
             opcode::LOGOUT => self.log_out(&header),
             _ => self.sender.reject(&header, REJECT_NOT_SUPPORTED),
@@ -311,17 +322,17 @@ impl Session {
     fn manage(&mut self, request: &Header) {
         let tag = request.tag();
         self.management_count += 1;
-        let function = match request.0[1] & 0x7f {
+        let function = match request.0[1] & FUNCTION_MASK {
             _ if self.management_count > IMMEDIATE_MAX => {
                 return self.answer_management(tag, ManagementResponse::Rejected);
             }
-            1 => Function::AbortTask(request.get(field::REFERENCED_TAG)),
-            2 => Function::AbortTaskSet,
-            4 => Function::ClearTaskSet,
-            5 => Function::LogicalUnitReset,
-            6 => Function::TargetWarmReset,
-            7 => Function::TargetColdReset,
-            8 => return self.answer_management(tag, ManagementResponse::ReassignmentNotSupported),
+            ABORT_TASK => Function::AbortTask(request.get(field::REFERENCED_TAG)),
+            ABORT_TASK_SET => Function::AbortTaskSet,
+            CLEAR_TASK_SET => Function::ClearTaskSet,
+            LOGICAL_UNIT_RESET => Function::LogicalUnitReset,
+            TARGET_WARM_RESET => Function::TargetWarmReset,
+            TARGET_COLD_RESET => Function::TargetColdReset,
+            TASK_REASSIGN => return self.answer_management(tag, ManagementResponse::ReassignmentNotSupported),
             _ => return self.answer_management(tag, ManagementResponse::NotSupported),
         };
         self.pending = Some(Event::Management(Management { tag, lun: scsi::decode_lun(request.lun()), function }));
@@ -329,7 +340,7 @@ impl Session {
 
     fn log_out(&mut self, request: &Header) {
         const RECOVERY_NOT_SUPPORTED: u8 = 2;
-        if request.0[1] & 0x7f <= 1 {
+        if request.0[1] & REASON_CODE_MASK <= CLOSE_CONNECTION {
             (self.pending, self.is_closed) = (Some(Event::Logout(request.tag())), true);
         } else {
             let response = Header::new(opcode::LOGOUT_RESPONSE, FINAL, request.tag());

@@ -14,6 +14,9 @@ use cairn_env::BufMut;
 use cairn_stdx::FixedMap;
 use std::collections::VecDeque;
 
+// The task attribute in the flags of a SCSI Command PDU.
+const ATTR_MASK: u8 = 7;
+
 const READ: u8 = 0x40;
 const WRITE: u8 = 0x20;
 const ORDERED: u8 = 2;
@@ -77,7 +80,7 @@ impl Task {
     }
 
     fn is_ordered(&self) -> bool {
-        self.header.0[1] & 7 == ORDERED
+        self.header.0[1] & ATTR_MASK == ORDERED
     }
 
     /// The memory that it needs while it runs.

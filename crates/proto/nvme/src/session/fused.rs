@@ -3,6 +3,7 @@
 //! Two commands are a pair when their capsules are adjacent. Their data may arrive in any order, with that of other
 //! commands in between, so the half that is complete first waits here for the other.
 
+use crate::command::{FUSE_FIRST, FUSE_SECOND};
 use crate::{Command, Status};
 use cairn_env::Buf;
 use std::collections::BTreeMap;
@@ -37,8 +38,8 @@ pub struct Pairs {
 impl Pairs {
     /// Notes the next capsule of the queue. It may show that a first half has no second.
     pub fn capsule(&mut self, command: &Command, sequence: u64) -> Option<Outcome> {
-        let follows_first = std::mem::replace(&mut self.expects_second, command.fuse() == 1);
-        if follows_first == (command.fuse() == 2) {
+        let follows_first = std::mem::replace(&mut self.expects_second, command.fuse() == FUSE_FIRST);
+        if follows_first == (command.fuse() == FUSE_SECOND) {
             return None;
         }
         self.meet(sequence - 1, Err(Status::ABORTED_MISSING_FUSED))
@@ -46,7 +47,7 @@ impl Pairs {
 
     /// Notes what has become of a half.
     pub fn settle(&mut self, fuse: u8, sequence: u64, half: Half) -> Option<Outcome> {
-        self.meet(sequence - u64::from(fuse == 2), half)
+        self.meet(sequence - u64::from(fuse == FUSE_SECOND), half)
     }
 
     fn meet(&mut self, first: u64, half: Half) -> Option<Outcome> {
