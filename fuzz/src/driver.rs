@@ -56,7 +56,6 @@ pub fn frame(kind: FrameKind, link: u8, prefix: &[u8]) -> (u8, Vec<u8>) {
 }
 
 impl<P: Process> Driver<P> {
-    /// Starts a core.
     pub fn new(core: P, disk: Option<SimDisk>) -> Self {
         let mut driver = Self {
             core,

@@ -46,7 +46,6 @@ pub struct Report {
     pub rate: u64,
     /// Highest peak of memory in one section.
     pub peak: usize,
-    /// The longest execution.
     pub slowest: Duration,
     /// Edges reached; zero in a build that is not instrumented.
     pub edges: usize,

@@ -20,7 +20,6 @@ pub use targets::TARGETS;
 /// What the bytes of a target are, so that mutations can keep their outer form.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Shape {
-    /// Just bytes.
     Bytes,
     /// A list of pieces, each with a kind and a length: frames in some order, patches of a disk (see `script.rs`).
     Script,
@@ -31,7 +30,7 @@ pub enum Shape {
 /// How much memory an input may cost while it is read: `max(base, factor × length)` bytes at any moment.
 #[derive(Clone, Copy, Debug)]
 pub struct Bound {
-    /// Always allowed.
+    /// The allowance that does not depend on the input's size.
     pub base: usize,
     /// Allowed for each byte of input.
     pub factor: usize,
@@ -70,7 +69,6 @@ pub struct Target {
 /// For targets without checksums.
 fn unsealed(_: &mut Vec<u8>) {}
 
-/// Names a seed.
 fn seed(name: &str, bytes: Vec<u8>) -> (String, Vec<u8>) {
     (name.to_owned(), bytes)
 }

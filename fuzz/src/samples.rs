@@ -16,7 +16,6 @@ use std::net::SocketAddr;
 /// The cluster of all samples.
 pub const CLUSTER: ClusterId = ClusterId([7; 16]);
 
-/// Messages with names.
 pub type Named<T> = Vec<(&'static str, T)>;
 
 /// Named messages as bytes.
@@ -24,7 +23,6 @@ pub fn encoded<T: Serialize>(messages: Named<T>) -> Seeds {
     messages.iter().map(|(name, message)| ((*name).to_owned(), cairn_wire::encode(message))).collect()
 }
 
-/// The cluster key.
 pub fn key() -> ClusterKey {
     ClusterKey::from_hex(&"5a".repeat(32)).expect("64 digits")
 }
@@ -103,7 +101,6 @@ pub fn raise_order() -> CsOrder {
     CsOrder::Raise { chunk: ChunkId(900), since: ChunkVersion(1), version: ChunkVersion(3), replicas: replicas() }
 }
 
-/// A map entry.
 pub fn chunk(index: u64) -> ChunkEntry {
     let chunk = ChunkId(900 + index);
     let layer = LayerId(1);
@@ -496,7 +493,6 @@ pub fn replies() -> Named<Result<MdsReply, MdsError>> {
     fine.chain(refused.into_iter().map(|(name, error)| (name, Err(error)))).collect()
 }
 
-/// Every push.
 pub fn pushes() -> Named<Push> {
     let volume = VolumeId(77);
     vec![

@@ -20,7 +20,6 @@ pub fn pieces(mut bytes: &[u8]) -> Vec<(u8, &[u8])> {
     pieces
 }
 
-/// Appends a piece.
 pub fn put(out: &mut Vec<u8>, kind: u8, piece: &[u8]) {
     let piece = &piece[..piece.len().min(usize::from(u16::MAX))];
     out.push(kind);
@@ -28,7 +27,6 @@ pub fn put(out: &mut Vec<u8>, kind: u8, piece: &[u8]) {
     out.extend_from_slice(piece);
 }
 
-/// A whole script.
 pub fn script<'a>(pieces: impl IntoIterator<Item = (u8, &'a [u8])>) -> Vec<u8> {
     let mut out = Vec::with_capacity(HEAD);
     pieces.into_iter().for_each(|(kind, piece)| put(&mut out, kind, piece));

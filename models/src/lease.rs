@@ -28,11 +28,10 @@ pub enum Mistake {
 /// The model and its bounds.
 #[derive(Clone, Copy, Debug)]
 pub struct Lease {
-    /// Rule left out.
+    /// The rule that this run leaves out.
     pub mistake: Mistake,
     /// Leases granted at most.
     pub epochs_max: u8,
-    /// Versions at most.
     pub versions_max: u8,
     /// Writes issued at most.
     pub writes_max: u8,

@@ -18,7 +18,6 @@ use std::hash::Hash;
 
 /// A system small enough to try everything.
 pub trait Model {
-    /// A state.
     type State: Clone + Eq + Hash + Debug;
 
     fn initial(&self) -> Self::State;
@@ -40,7 +39,6 @@ pub enum Verdict {
         /// The step that broke it.
         step: &'static str,
         state: String,
-        /// States visited before.
         visited: usize,
     },
     /// More states than allowed.

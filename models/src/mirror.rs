@@ -35,9 +35,8 @@ pub enum Mistake {
 /// The model and its bounds.
 #[derive(Clone, Copy, Debug)]
 pub struct Mirror {
-    /// Rule left out.
+    /// The rule that this run leaves out.
     pub mistake: Mistake,
-    /// Generations at most.
     pub generations_max: u8,
     /// Rounds in each generation at most.
     pub rounds_max: u8,

@@ -23,9 +23,8 @@ pub enum Mistake {
 /// The model and its bounds.
 #[derive(Clone, Copy, Debug)]
 pub struct Settle {
-    /// Rule left out.
+    /// The rule that this run leaves out.
     pub mistake: Mistake,
-    /// Writes at most.
     pub writes_max: u8,
     /// Power cuts at most.
     pub cuts_max: u8,

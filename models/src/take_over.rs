@@ -31,7 +31,7 @@ pub enum Mistake {
 
 #[derive(Clone, Copy, Debug)]
 pub struct TakeOver {
-    /// Rule left out.
+    /// The rule that this run leaves out.
     pub mistake: Mistake,
 }
 

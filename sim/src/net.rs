@@ -19,7 +19,6 @@ pub(crate) struct Outgoing {
     pub payload: Vec<Buf>,
 }
 
-/// One connection.
 pub(crate) struct Conn {
     pub(crate) initiator: (NodeIndex, LinkId),
     pub(crate) acceptor_node: NodeIndex,

@@ -99,7 +99,6 @@ const OLD_COPIES: (u64, u64) = (SEEDS_OLD_COPY, SEEDS_OF);
 const NO_WITNESSES: (u64, u64) = (SEEDS_NO_WITNESS, 2 * SEEDS_OF);
 /// A client and a chunk server are cut off together.
 const ISLANDS: (u64, u64) = (SEEDS_ISLAND, SEEDS_OF);
-/// Disks get full.
 const SMALL_DISKS: (u64, u64) = (SEEDS_FULL, SEEDS_OF);
 /// Servers come and go.
 const CHANGES: (u64, u64) = (SEEDS_MEMBERS, SEEDS_OF);
@@ -113,9 +112,7 @@ const LATE_DISASTERS: (u64, u64) = ((1u64 << 52).next_multiple_of(SEEDS_DISASTER
 const CUT_REBUILDS: (u64, u64) = (SEEDS_AMID_REBUILD, SEEDS_DISASTER_OF);
 /// Metadata servers lose their image, and get it from another.
 const LOST_IMAGES: (u64, u64) = (SEEDS_FULL_MDS, SEEDS_FULL_MDS_OF);
-/// Disks are stuck.
 const STUCK_DISKS: (u64, u64) = (SEEDS_STUCK[0], SEEDS_APART_OF);
-/// Links deliver late.
 const LATE_LINKS: (u64, u64) = (SEEDS_LATE[0], SEEDS_APART_OF);
 /// Processes are restarted with another release.
 const UPGRADES: (u64, u64) = (SEEDS_SKEW, SEEDS_SKEW_OF);
@@ -131,7 +128,6 @@ const STRIPES: (u64, u64) = (SEEDS_STRIPES, SEEDS_STRIPES_OF);
 /// At level 4, a chunk server loses a replica and gains an orphan.
 const COMPARISONS: (u64, u64) = ((1u64 << 50).next_multiple_of(SEEDS_TAMPERED_OF), SEEDS_TAMPERED_OF);
 
-/// The planted bugs.
 pub const PLANTED: &[Planted] = &[
     exactly(bug("acknowledge_before_all_replicas", Invariant::I3, 100)),
     bug("forget_replica_in_version_change", Invariant::I17, 200),

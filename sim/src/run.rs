@@ -13,7 +13,6 @@ const SEEDS_SMALL_LIMITS: [u64; 19] = [7, 9, 12, 13, 21, 24, 28, 29, 31, 32, 49,
 /// How a seed is run.
 #[derive(Clone, Debug, Default)]
 pub struct Options {
-    /// Print every event.
     pub verbose: bool,
     /// Prints every frame delivered as well.
     pub frames: bool,
@@ -31,7 +30,6 @@ pub struct Outcome {
     pub seed: u64,
     /// Virtual time that passed, in nanoseconds.
     pub virtual_ns: u64,
-    /// Events stepped.
     pub steps: u64,
     /// Hash of everything that happened.
     pub trace: u64,

@@ -111,9 +111,9 @@ pub struct Node {
     pub disks: Vec<SimDisk>,
     /// The process, while it runs.
     pub process: Option<Box<dyn SimProcess>>,
-    /// Frozen: events wait.
+    /// Events wait while the node is paused.
     pub paused: bool,
-    /// Counts starts.
+    /// How many times the node has started.
     pub incarnation: u32,
     /// Extra time each disk request takes, in ns (a slow disk).
     pub disk_delay_ns: u64,
@@ -144,7 +144,6 @@ pub struct World {
     rng_disk: Rng,
     rng_time: Rng,
     trace: u64,
-    /// Events stepped.
     pub steps: u64,
     /// The last events, for the report of a failure.
     pub recent: VecDeque<String>,
@@ -355,7 +354,7 @@ impl World {
 
     /// One side of every connection between two nodes gives it up and may begin a new one; what it had sent arrives up
     /// to `late` later, when the new one may be in use, and only then the other side hears of the end.
-    pub fn strand_connections(&mut self, (a, b): (NodeIndex, NodeIndex), late: u64, acceptor_first: bool) {
+    pub fn strand_connections(&mut self, a: NodeIndex, b: NodeIndex, late: u64, acceptor_first: bool) {
         self.note(format_args!("{a:?}<->{b:?} delivers {} ms late and is given up", late / MS));
         for id in self.net.conns_between(a, b) {
             // Frames go on to the side that has not heard.
@@ -546,7 +545,9 @@ impl World {
         if matches!(event, Event::Timer) {
             state.wake = None;
             if let Some(costs) = &self.costs {
-                process.observe_links(now, &|link| self.net.find(node, link).map(|end| costs.transfer(end)));
+                process.observe_links(now, &|link| {
+                    self.net.find(node, link).map(|(conn, acceptor_side)| costs.transfer(conn, acceptor_side))
+                });
             } else {
                 // Frames have no size here, so only a link that is cut has counters, and they stand still.
                 let stalled = Transfer { acknowledged: 0, unacknowledged: 1, received: 0 };
@@ -602,7 +603,7 @@ impl World {
                 let conn = self.net.find(node, *link).map(|(conn, _)| conn);
                 let state = &mut self.nodes[node.0];
                 let sender = Sender { node, incarnation: state.incarnation, process: &mut state.process };
-                self.sent.sends(sender, (conn, *id), *kind, prefix, payload);
+                self.sent.sends(sender, conn, *id, *kind, prefix, payload);
             }
         }
     }
@@ -682,7 +683,7 @@ impl World {
                 let frame = Outgoing { kind, id, prefix, payload };
                 match self.costs {
                     Some(_) => self.put_on_wire(node, (conn, !acceptor_side), frame),
-                    None => self.propagate((conn, !acceptor_side), frame),
+                    None => self.propagate(conn, !acceptor_side, frame),
                 }
             }
             NetEffect::Close { link } => {
@@ -696,7 +697,7 @@ impl World {
     }
 
     /// Lets a frame travel.
-    fn propagate(&mut self, (conn, to_acceptor): (u64, bool), frame: Outgoing) {
+    fn propagate(&mut self, conn: u64, to_acceptor: bool, frame: Outgoing) {
         if let Some(due) = self.net.send(self.now, conn, to_acceptor, frame) {
             self.schedule(due.saturating_sub(self.now), Happening::Deliver { conn, to_acceptor });
         }

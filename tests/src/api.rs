@@ -9,7 +9,7 @@ use ureq::http::{HeaderMap, Request};
 /// The address of an instance, and the headers that each request carries.
 #[derive(Clone, Debug)]
 pub struct Api {
-    /// `http://127.0.0.1:PORT`.
+    /// Has the form `http://127.0.0.1:PORT`.
     pub url: String,
     headers: Vec<(String, String)>,
 }
@@ -27,7 +27,6 @@ pub struct EventStream {
     last_id: String,
 }
 
-/// A server-sent event.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ServerEvent {
     /// The last id up to this event.

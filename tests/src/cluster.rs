@@ -225,7 +225,6 @@ impl Cluster {
         self.scratch.join(name)
     }
 
-    /// Its mount point.
     pub fn mount(&self) -> PathBuf {
         self.dir.join("mnt")
     }
@@ -329,7 +328,6 @@ impl Cluster {
         command
     }
 
-    /// Runs a verb.
     pub fn cairn(&self, words: &[&str]) -> Outcome {
         process::run_verb(self.command(process::binary()).args(words).args(process::little_space(words)), "")
     }

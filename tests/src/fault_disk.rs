@@ -31,7 +31,6 @@ const THREADS: usize = 3;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum DiskFault {
-    /// Nothing.
     None,
     /// One read of four ends with EIO.
     Reads,

@@ -219,7 +219,7 @@ impl Network {
         self.apply(&losses, more);
     }
 
-    /// Takes losses back.
+    /// Withdraws losses that were declared earlier.
     pub fn keep(&self, fewer: &[Loss]) {
         let mut losses = self.losses.lock().expect("not poisoned");
         losses.retain(|loss| !fewer.contains(loss));

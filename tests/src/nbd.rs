@@ -96,7 +96,6 @@ impl NbdClient {
         self.request_with(FLAG_DURABLE, COMMAND_WRITE, offset, bytes.len() as u32, bytes)
     }
 
-    /// Discards a range.
     pub fn discard(&mut self, offset: u64, length: u32) -> io::Result<()> {
         self.request(COMMAND_TRIM, offset, length, &[])
     }

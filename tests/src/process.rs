@@ -84,9 +84,7 @@ pub fn poll<T>(what: &str, limit: Duration, look: impl FnMut() -> Option<T>) -> 
 pub struct Outcome {
     /// Exit code; 128 plus the signal when it was killed.
     pub code: i32,
-    /// Standard output.
     pub stdout: String,
-    /// Standard error.
     pub stderr: String,
 }
 

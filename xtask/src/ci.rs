@@ -5,7 +5,6 @@ use crate::{build, integrations, lints, steps, web};
 use std::path::Path;
 use std::process::ExitCode;
 
-/// Runs the gate.
 pub fn run(root: &Path) -> ExitCode {
     steps::task(root, "the gate", || {
         let calibration_ms = budget::calibrate_ms();

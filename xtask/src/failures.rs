@@ -4,7 +4,7 @@
 const TESTS_MAX: usize = 10;
 /// Lines for each test, with the one that says where it panicked.
 const LINES_MAX: usize = 5;
-/// In characters.
+/// Counted in characters, not bytes.
 const LINE_LENGTH_MAX: usize = 300;
 
 /// Names each failed test with the start of its message. `None` if no test has failed.

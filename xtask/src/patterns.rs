@@ -44,7 +44,6 @@ pub fn check(root: &Path) -> Vec<String> {
     }
 }
 
-/// Prints every occurrence.
 pub fn list(root: &Path) -> ExitCode {
     for (name, places) in search(root) {
         for place in places {

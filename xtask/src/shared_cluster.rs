@@ -39,7 +39,6 @@ impl SharedCluster {
         Err("the shared cluster did not start".to_owned())
     }
 
-    /// The quickstart directory.
     pub fn dir(&self) -> PathBuf {
         self.scratch.join("q")
     }

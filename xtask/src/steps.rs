@@ -28,7 +28,7 @@ static TIMES: Mutex<Vec<(String, f64)>> = Mutex::new(Vec::new());
 pub struct Run {
     /// The error names the tests that failed.
     pub outcome: Outcome,
-    /// In JUnit's format.
+    /// The report is in JUnit's format.
     pub report: String,
     /// The tests that could not run on this machine, with the reasons.
     pub skipped: Vec<String>,

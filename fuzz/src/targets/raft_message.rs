@@ -106,7 +106,6 @@ impl Lone {
         }
     }
 
-    /// Time passes.
     pub fn tick(&mut self) {
         self.now = self.now + Duration::from_millis(50);
         let mut out = Output::default();
@@ -114,7 +113,6 @@ impl Lone {
         self.settle(out);
     }
 
-    /// A message arrives.
     pub fn hear(&mut self, from: u64, bytes: &[u8]) {
         let mut out = Output::default();
         let heard = measured(bytes.len(), || self.core.receive(MdsId(from), bytes, &mut out));

@@ -88,7 +88,7 @@ impl World {
         (at as usize, count)
     }
 
-    fn step(&mut self, kind: u8, (selector, number, bytes): (usize, u32, &[u8]), scratch: &mut [u8]) {
+    fn step(&mut self, kind: u8, selector: usize, number: u32, bytes: &[u8], scratch: &mut [u8]) {
         let wait = WAITS[selector % 2];
         let len = number as usize % (scratch.len() + 1);
         match kind {
@@ -144,7 +144,7 @@ fn play(bytes: &[u8]) -> World {
     let mut scratch = vec![0x5a; 256 << 10];
     for (kind, piece) in script::pieces(bytes) {
         let Some((&[selector, a, b, c, d], bytes)) = piece.split_first_chunk() else { continue };
-        world.step(kind % 8, (selector.into(), u32::from_le_bytes([a, b, c, d]), bytes), &mut scratch);
+        world.step(kind % 8, selector.into(), u32::from_le_bytes([a, b, c, d]), bytes, &mut scratch);
     }
     world
 }

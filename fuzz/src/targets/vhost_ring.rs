@@ -48,13 +48,16 @@ fn play(bytes: &[u8]) -> usize {
             (_, [flags, low, high, addresses @ ..]) => {
                 let Ok(addresses) = <[[u8; 8]; 3]>::try_from(addresses.as_chunks().0) else { continue };
                 let inflight = (flags & 2 != 0).then(|| inflight.try_clone().expect("a descriptor"));
-                let start = (u16::from_le_bytes([*low, *high]), flags & 1 != 0, inflight);
+                let base = u16::from_le_bytes([*low, *high]);
+                let has_event_index = flags & 1 != 0;
                 let device = |op| {
                     operations += 1;
                     carry_out(&op)
                 };
-                let layout = (number, addresses.map(u64::from_le_bytes));
-                let _ = measured(bytes.len(), || cairn_vhost::fuzzing::serve(&memory, layout, start, device));
+                let addresses = addresses.map(u64::from_le_bytes);
+                let _ = measured(bytes.len(), || {
+                    cairn_vhost::fuzzing::serve(&memory, number, addresses, base, has_event_index, inflight, device)
+                });
             }
             _ => {}
         }

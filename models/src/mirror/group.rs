@@ -23,7 +23,7 @@ pub enum Mistake {
 
 #[derive(Clone, Copy, Debug)]
 pub struct Group {
-    /// Rule left out.
+    /// The rule that this run leaves out.
     pub mistake: Mistake,
     /// The witness judges each disk on its own, as that of release 0.2 does.
     pub is_witness_old: bool,
@@ -31,10 +31,10 @@ pub struct Group {
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
 struct Disk {
-    /// At the witness.
+    /// Part of the witness's state.
     is_revoked: bool,
     is_promoted: bool,
-    /// At the secondary.
+    /// Part of the secondary's state.
     is_taking: bool,
     has_moved: bool,
 }

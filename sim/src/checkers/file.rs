@@ -37,7 +37,7 @@ pub struct FileModel {
     sizes: BTreeSet<u64>,
     /// Lengths that may be all the metadata servers know.
     told: BTreeSet<u64>,
-    /// Bytes compared.
+    /// How many bytes have been compared.
     pub compared: u64,
 }
 

@@ -133,7 +133,8 @@ impl History {
 
     fn check_sector(
         &self,
-        (volume, sector): (usize, usize),
+        volume: usize,
+        sector: usize,
         value: usize,
         during: &Range<u64>,
         observer: Option<SessionId>,
@@ -166,7 +167,7 @@ impl History {
         let volume = self.sessions[session.0].volume;
         let mut settling = None;
         for (sector, &value) in (first..).zip(values) {
-            self.check_sector((volume, sector), value, &during, Some(session))?;
+            self.check_sector(volume, sector, value, &during, Some(session))?;
             // Once the outcome of a doubtful write was seen, it may not change.
             let last = self.volumes[volume].sectors[sector].last().map(|(_, id)| &self.writes[id.0]);
             if last.is_some_and(|last| last.start < during.start && !self.is_certain(last, &during, Some(session))) {
@@ -192,7 +193,7 @@ impl History {
         let started = newest.and_then(|id| self.writes.get(id)).map_or(0, |write| write.start);
         cuts.iter().try_for_each(|Cut { volume, during, content }| {
             let during = during.start.max(started)..during.end;
-            let check = |(sector, value): (usize, &usize)| self.check_sector((*volume, sector), *value, &during, None);
+            let check = |(sector, value): (usize, &usize)| self.check_sector(*volume, sector, *value, &during, None);
             content.iter().enumerate().try_for_each(check).map_err(|what| format!("v{volume}: {what}"))
         })
     }

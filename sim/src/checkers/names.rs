@@ -32,7 +32,6 @@ pub enum NameOp {
     Create(usize),
     /// Which file it is.
     Lookup(usize),
-    /// Removes the file.
     Unlink(usize),
     /// Gives the file of the first the second name, replacing what has it.
     Rename(usize, usize),
@@ -96,13 +95,11 @@ pub struct Names {
 }
 
 impl Names {
-    /// A call begins.
     pub fn begin(&mut self, now: u64, op: NameOp) -> CallId {
         self.calls.push(NameCall { op, begun: now, ended: None });
         self.calls.len() - 1
     }
 
-    /// It was answered.
     pub fn end(&mut self, now: u64, call: CallId, result: NameResult) {
         self.calls[call].ended = Some((now, result));
     }
@@ -159,7 +156,6 @@ impl Branches {
     }
 }
 
-/// See [`Names::check`].
 fn check(calls: &[NameCall], branches_max: usize, searched_max: usize) -> Result<Judgement, String> {
     // Beginnings before endings of the same instant: then both orders are tried.
     let mut events: Vec<(u64, bool, CallId)> = Vec::new();

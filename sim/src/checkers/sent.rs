@@ -56,7 +56,8 @@ impl Sent {
     pub fn sends(
         &mut self,
         sender: Sender<'_>,
-        (conn, id): (Option<u64>, u64),
+        conn: Option<u64>,
+        id: u64,
         kind: FrameKind,
         prefix: &[u8],
         payload: &[Buf],

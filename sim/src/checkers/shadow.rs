@@ -16,7 +16,7 @@ pub enum Invariant {
     I1,
     /// A read returns bytes of one write to that very block.
     I2,
-    /// Linearizable per block.
+    /// Each block's history is linearizable.
     I3,
     /// Barriers order what survives a cut.
     I4,
@@ -56,7 +56,7 @@ pub enum Invariant {
     Files,
     /// Volumes are there until they are deleted, and end where they were made to end.
     Volumes,
-    /// Names are linearizable.
+    /// Operations on names are linearizable.
     Names,
     /// A resumed guest misses no foreign write, and loses none of its own.
     Continuity,

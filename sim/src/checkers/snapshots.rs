@@ -28,7 +28,6 @@ pub struct NodeIndex(usize);
 /// What steps change in a file or directory.
 #[derive(Clone)]
 pub struct Node {
-    /// Permission bits.
     pub mode: u32,
     /// The value of the one extended attribute that is used.
     pub xattr: Option<Vec<u8>>,
@@ -39,11 +38,9 @@ pub struct Node {
 /// What a path leads to.
 #[derive(Clone)]
 pub struct Entry {
-    /// Attributes and content.
     pub node: Node,
     /// It means something only within its listing.
     pub inode: InodeId,
-    /// The link count.
     pub links: u32,
     /// The size according to `stat`.
     pub size: u64,
@@ -83,7 +80,7 @@ pub struct History {
     /// By node. Unknown until its creation is answered.
     inodes: Vec<Option<InodeId>>,
     syncs: Vec<Durable>,
-    /// In ticks.
+    /// The ranges are in ticks.
     doubts: Vec<Range<u64>>,
 }
 
@@ -172,7 +169,6 @@ impl State {
 
 /// What the writer does.
 impl History {
-    /// An empty tree.
     pub fn new(number: usize) -> Self {
         let steps = vec![Step { what: "the start".to_owned(), begun: 0, ended: 0, state: State::default() }];
         Self { number, steps, inodes: Vec::new(), syncs: Vec::new(), doubts: Vec::new() }
@@ -199,7 +195,6 @@ impl History {
         self.inodes[node.0] = Some(inode);
     }
 
-    /// A step begins.
     pub fn begin(&mut self, tick: u64, what: String, change: impl FnOnce(&mut State)) {
         let mut state = self.latest().clone();
         change(&mut state);

@@ -56,7 +56,7 @@ pub struct History {
     /// The last moment that has completed, and the last that survives the death of the writer.
     visible: usize,
     durable: usize,
-    /// Counts observations.
+    /// A logical clock that counts observations.
     clock: u64,
     /// For each [`Doubt`], the last observation that it applies to.
     doubts: [u64; 3],
@@ -184,7 +184,6 @@ impl History {
 
 /// What anybody sees. Each check fails with what is wrong, in words.
 impl History {
-    /// An observation begins.
     pub fn begin(&mut self) -> Begun {
         self.clock += 1;
         let synced = self.nodes.iter().map(|node| node.synced).collect();

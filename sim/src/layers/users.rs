@@ -20,7 +20,6 @@ pub(super) const THINK: u64 = 250 * MS;
 /// A volume whose user has not written for this long is taken over.
 const TAKE_OVER_AFTER: u64 = 3 * SECOND;
 
-/// An open volume.
 pub(super) struct Session {
     id: SessionId,
     index: usize,

@@ -224,7 +224,7 @@ impl World {
         });
     }
 
-    fn answered(&mut self, site: usize, (expected, op): (Expectation, BlockOp), result: BlockResult) {
+    fn answered(&mut self, site: usize, expected: Expectation, op: BlockOp, result: BlockResult) {
         let block = |offset: u64| (offset / BLOCK_SIZE_U64) as usize;
         self.answered += 1;
         match (op, result) {

@@ -16,7 +16,7 @@ impl World {
         (self.sites[site].side().clone(), self.sites[site].log.clone())
     }
 
-    fn recover(&mut self, site: usize, (side, log): &(Side, Log)) {
+    fn recover(&mut self, site: usize, side: &Side, log: &Log) {
         let time = self.rng.range(RECOVERY_TIME_MIN, 20 * SECOND);
         self.lose_power(site, time);
         (self.sites[site].side, self.sites[site].log) = (Some(side.recovered()), log.clone());
@@ -45,7 +45,10 @@ pub(super) fn run(seed: u64) -> Outcome {
         world.run_for(pause);
         match world.rng.below(10) {
             0 | 1 => backups[site] = world.back_up(site),
-            2 if !world.sites[site ^ 1].side().is_recovered => world.recover(site, &backups[site]),
+            2 if !world.sites[site ^ 1].side().is_recovered => {
+                let (side, log) = &backups[site];
+                world.recover(site, side, log);
+            }
             3 => world.with_holder(site, |holder, now| holder.mirror.verify(now, Some(Verified::default()))),
             _ => world.inject_fault(),
         }

@@ -58,7 +58,7 @@ pub(super) struct Site {
     pub down_until: u64,
     pub holder: Option<Holder>,
     pub watch: Option<Watch>,
-    /// Of a secondary.
+    /// Only a secondary has one.
     pub link: Option<u64>,
     /// The side as it was reported, while the secondary outwaits the lease to take over.
     pub promoted: Option<Side>,
@@ -120,7 +120,6 @@ impl Site {
         BlockReply::Extents(blocks(offset, data.len() as u64).zip(data.chunks(BLOCK_SIZE)).map(extent).collect())
     }
 
-    /// Ends a recovery.
     fn resume(&mut self, generation: u64) {
         let (side, log) = self.side().resumed(generation);
         (self.side, self.log, self.holder) = (Some(side), log, None);
@@ -173,7 +172,8 @@ impl World {
                 Effect::Announce(round, _) => self.send(site, link, Message::Round(round)),
                 Effect::Disconnect(_) => holder.link = None,
                 Effect::Done(id, result) => {
-                    self.answered(site, holder.ops.remove(&id).expect("it was submitted"), result)
+                    let (expected, op) = holder.ops.remove(&id).expect("it was submitted");
+                    self.answered(site, expected, op, result)
                 }
             }
         }

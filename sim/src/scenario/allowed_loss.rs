@@ -81,7 +81,6 @@ impl AllowedLoss {
         self.at_risk = vec![None; count];
     }
 
-    /// One more volume.
     pub fn add_volume(&mut self) {
         self.holder.push(None);
         self.left_open.push(false);

@@ -116,7 +116,6 @@ pub(super) struct Shape {
     pub newer: Level,
 }
 
-/// All machines.
 pub(super) struct Cluster {
     pub world: World,
     pub mds: Vec<MdsNode>,

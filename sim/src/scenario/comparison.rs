@@ -35,7 +35,7 @@ impl Scenario {
             return Ok(false);
         }
         let Some((node, lost, replica, orphan)) = self.tamper()? else { return Ok(false) };
-        self.expect_found(node, (lost, replica), orphan).map(|()| true)
+        self.expect_found(node, lost, replica, orphan).map(|()| true)
     }
 
     /// Has a server lose a replica and gain an orphan, and starts a round of digests.
@@ -62,7 +62,7 @@ impl Scenario {
         Ok(Some((node, lost, replica, orphan)))
     }
 
-    fn expect_found(&mut self, node: NodeIndex, (lost, replica): (ChunkId, Replica), orphan: ChunkId) -> Verdict {
+    fn expect_found(&mut self, node: NodeIndex, lost: ChunkId, replica: Replica, orphan: ChunkId) -> Verdict {
         let cs = replica.cs;
         let until = self.now() + FOUND_WITHIN;
         let counts = |entry: &ChunkEntry| entry.chunk == lost && entry.replicas.contains(&replica);

@@ -38,7 +38,7 @@ pub(super) enum LogFault {
     MisdirectedWrites,
     /// The next start reads the log as it is now.
     StaleReads,
-    /// Bits flip.
+    /// Bits flip in the stored data.
     Rot,
 }
 

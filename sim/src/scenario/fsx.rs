@@ -128,7 +128,6 @@ impl Fsx {
 }
 
 impl Scenario {
-    /// Makes the files.
     pub(super) fn set_up_files(&mut self) -> Verdict {
         let Some(plan) = self.plan.files.clone() else { return Ok(()) };
         let pairs = [("chunk-size", "1M".to_owned()), ("replicas", format!("{}:{}", plan.replicas, plan.minimum))];

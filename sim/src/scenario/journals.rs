@@ -11,7 +11,6 @@ use cairn_stdx::Rng;
 pub(super) const SIZES: [u64; 3] = [format::SIZE_MIN, 1 << 20, 4 << 20];
 const ID: JournalId = [9; 16];
 
-/// An empty journal.
 pub(super) fn create(size: u64) -> SimDisk {
     format_disk(size, format::create(ID, size))
 }

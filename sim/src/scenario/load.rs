@@ -79,7 +79,6 @@ pub(super) enum Kind {
     Unlink {
         name: String,
     },
-    /// On a file.
     File {
         file: usize,
         op: FileOp,
@@ -150,7 +149,6 @@ enum Hold {
     Closing(VolumeHandle),
 }
 
-/// One client's state.
 pub(super) struct Load {
     rng: Rng,
     /// For trims of whole chunks.
@@ -159,7 +157,6 @@ pub(super) struct Load {
     recalled: Vec<bool>,
     /// Opened to read only.
     shared: Vec<bool>,
-    /// Under which epoch.
     epochs: Vec<Epoch>,
     /// When the client asked for that lease.
     since: Vec<u64>,
@@ -197,7 +194,6 @@ impl Load {
         self.since = vec![0; count];
     }
 
-    /// One more volume.
     pub fn add_volume(&mut self) {
         self.holds.push(Hold::Closed);
         self.recalled.push(false);
@@ -523,7 +519,6 @@ impl Scenario {
         self.write(client, volume, handle, first, count);
     }
 
-    /// Writes stamped units.
     pub(super) fn write(&mut self, client: usize, volume: usize, handle: VolumeHandle, first: u64, count: u64) {
         let id = self.volumes[volume].info.volume;
         let unit = self.volumes[volume].unit;
@@ -663,7 +658,6 @@ impl Scenario {
         self.call(self.cluster.clients[client], token, request);
     }
 
-    /// An operation ended.
     pub(super) fn on_answer(&mut self, token: u64, answer: Answer) -> Verdict {
         let Some(Pending { client, since, kind }) = self.pending.remove(&token) else { return Ok(()) };
         if let (&Kind::Shared { call, op }, Answer::Call(result)) = (&kind, &answer) {

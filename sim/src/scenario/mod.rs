@@ -166,10 +166,12 @@ pub(crate) struct Scenario {
 impl Scenario {
     pub fn new(seed: u64, options: &Options) -> Self {
         let rng = Rng::new(seed);
-        let mut plan = match options.fsx {
-            true => Plan::draw_files(seed, &mut rng.split(16), options.faultless),
-            false if plan::has_layers(seed) => Plan::draw_layers(seed, &mut rng.split(23), options.faultless),
-            false => Plan::draw(seed, &mut rng.split(11), options.faultless),
+        let mut plan = if options.fsx {
+            Plan::draw_files(seed, &mut rng.split(16), options.faultless)
+        } else if plan::has_layers(seed) {
+            Plan::draw_layers(seed, &mut rng.split(23), options.faultless)
+        } else {
+            Plan::draw(seed, &mut rng.split(11), options.faultless)
         };
         plan.draw_storage(seed, &mut rng.split(24), options.faultless);
         Self::with_plan(seed, plan, options)

@@ -44,7 +44,6 @@ enum Ending {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Phase {
-    /// To and fro.
     Rolling,
     /// Everything is restarted with this release.
     To(Level),

@@ -138,7 +138,7 @@ impl Scenario {
         let late = *self.faults.rng.choose(&[20 * MS, 300 * MS, 4 * SECOND]).expect("not empty");
         let late = self.faults.rng.range(MS, late);
         let acceptor_first = self.faults.rng.chance(1, 4);
-        self.cluster.world.strand_connections((a, b), late, acceptor_first);
+        self.cluster.world.strand_connections(a, b, late, acceptor_first);
     }
 
     /// What one node sends to another takes long, and what comes back does not.

@@ -194,7 +194,7 @@ impl Sites {
         let is_brim = (SEEDS_BRIM_FROM..SEEDS_SNAPSHOTS_FROM).contains(&seed);
         let disk_size = if is_brim { small_files::brim::DISK_SIZE } else { servers::CS_DISK };
         let servers = (0..count)
-            .map(|index| Servers::new(&mut world, index, (level, disk_size), Rng::new(rng.next_u64())))
+            .map(|index| Servers::new(&mut world, index, level, disk_size, Rng::new(rng.next_u64())))
             .collect();
         let shared = Rc::new(Shared {
             ledger: Ledger::new(invariant),

@@ -42,7 +42,7 @@ fn log_config(member: Member, cluster: ClusterId) -> cairn_consensus::Config {
 }
 
 impl Servers {
-    pub fn new(world: &mut World, index: u8, (level, disk_size): (Level, u64), mut rng: Rng) -> Self {
+    pub fn new(world: &mut World, index: u8, level: Level, disk_size: u64, mut rng: Rng) -> Self {
         let cluster = ClusterId([index + 1; 16]);
         let id = MdsId(1);
         let store = [index + 11; 16];

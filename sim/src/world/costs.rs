@@ -48,7 +48,7 @@ pub(crate) struct Host {
     pub(super) receives_until: u64,
     computes_until: u64,
     disks_until: BTreeMap<u8, u64>,
-    /// [`Happening::Free`] is scheduled.
+    /// True while a [`Happening::Free`] is scheduled.
     is_awaited: bool,
     effort: u64,
 }

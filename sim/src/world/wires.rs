@@ -58,7 +58,7 @@ pub(crate) struct Piece {
 
 impl Costs {
     /// The counters at one end of a connection.
-    pub(super) fn transfer(&self, (conn, acceptor_side): (u64, bool)) -> Transfer {
+    pub(super) fn transfer(&self, conn: u64, acceptor_side: bool) -> Transfer {
         let counts = |to_acceptor: bool| self.pipes.get(&(conn, to_acceptor)).map(|it| (it.queued, it.delivered));
         let (queued, acknowledged) = counts(!acceptor_side).unwrap_or_default();
         Transfer {
@@ -151,7 +151,8 @@ impl World {
                 pipe.delivered += size;
                 let count = pipe.frames.iter().take_while(|(end, _)| *end <= pipe.delivered).count();
                 for (_, frame) in pipe.frames.drain(..count).collect::<Vec<_>>() {
-                    self.propagate(id, frame);
+                    let (conn, to_acceptor) = id;
+                    self.propagate(conn, to_acceptor, frame);
                 }
             }
         }

@@ -52,11 +52,11 @@ pub struct History {
 /// What was done: a run that did nothing proves nothing.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Counts {
-    /// Writes answered.
+    /// How many writes were acknowledged.
     pub writes: u64,
     /// Blocks read and compared.
     pub blocks_read: u64,
-    /// Flushes answered.
+    /// How many flushes were acknowledged.
     pub flushes: u64,
     /// Operations without an answer, or with an error.
     pub failed: u64,
@@ -70,7 +70,6 @@ impl Counts {
 }
 
 impl History {
-    /// Nothing written yet.
     pub fn new(volume: u64) -> Self {
         Self {
             volume,

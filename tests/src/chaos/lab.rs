@@ -19,7 +19,6 @@ use std::time::{Duration, Instant};
 
 /// The first four carry servers (three of them a metadata server, all a chunk server), the last two clients.
 pub const HOSTS: [&str; 6] = ["a", "b", "c", "d", "x", "y"];
-/// Hosts with servers.
 pub const SERVER_HOSTS: usize = 4;
 /// Hosts with a metadata server.
 pub const MDS_HOSTS: usize = 3;

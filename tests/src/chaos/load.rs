@@ -105,12 +105,11 @@ impl Gate {
         self.closed.store(closed, Ordering::SeqCst);
     }
 
-    /// Workers that wait.
     pub fn parked(&self) -> usize {
         self.parked.load(Ordering::SeqCst)
     }
 
-    /// Workers end.
+    /// Tells the workers to stop.
     pub fn end(&self) {
         self.ended.store(true, Ordering::SeqCst);
     }

@@ -25,7 +25,7 @@ pub struct Names {
     /// True: must be there. None: nobody knows, an answer is missing. All other names must not.
     known: Mutex<BTreeMap<String, Option<bool>>>,
     next: AtomicU64,
-    /// Steps done.
+    /// How many steps have completed.
     pub done: AtomicU64,
     /// What it does, for messages.
     pub doing: Mutex<String>,

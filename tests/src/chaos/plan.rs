@@ -21,9 +21,9 @@ pub enum Fault {
     /// A host hears nobody, or is not heard, or both.
     Isolate {
         host: usize,
-        /// It hears nobody.
+        /// Packets to the host are dropped.
         deaf: bool,
-        /// Nobody hears it.
+        /// Packets from the host are dropped.
         mute: bool,
     },
     /// One host does not hear one other.
@@ -59,7 +59,6 @@ pub enum Fault {
 pub struct Step {
     /// Begins so long after the round.
     pub at_ms: u64,
-    /// Lasts so long.
     pub lasts_ms: u64,
     pub fault: Fault,
 }
@@ -178,7 +177,6 @@ pub fn begin(lab: &mut Lab, fault: &Fault, export: &mut String, nbd: &Arc<Load>,
     }
 }
 
-/// Ends a fault.
 pub fn end(lab: &mut Lab, fault: &Fault, export: &str) {
     lab.network.keep(&losses(fault));
     match fault {

@@ -102,7 +102,6 @@ impl Sites {
     }
 }
 
-/// One cluster.
 struct Site<'a> {
     root: PathBuf,
     dir: PathBuf,

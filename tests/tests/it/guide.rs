@@ -50,7 +50,7 @@ fn the_command_sequences_of_the_virtuozzo_guide_work() {
     change_network(root, &mut nodes, &addrs[2]);
 }
 
-/// Chapter 2.
+/// Follows chapter 2 of the guide.
 fn set_up(root: &Path, nodes: &mut [Node; 4], mds: &str) {
     run(&nodes[0], &format!("-c stor1 make-mds -I -a {mds} -r stor1-mds -p"));
     nodes[0].run("mds", "stor1-mds");
@@ -88,7 +88,7 @@ fn manage_servers(nodes: &mut [Node; 4], addrs: &[String]) {
     nodes[0].wait_for("both are gone", |stat| voters(stat) == 1 && active(stat) == 3);
 }
 
-/// Section 3.5.
+/// Follows section 3.5 of the guide.
 fn set_parameters(root: &Path, node: &Node) {
     run(node, "set-attr -R stor1 replicas=2:1");
     run(node, "set-attr -R stor1/private/MyCT replicas=3");
@@ -106,7 +106,7 @@ fn set_parameters(root: &Path, node: &Node) {
     assert_eq!(shell(root, "cat stor1/private/MyCT/file"), "data\n");
 }
 
-/// Section 3.6.
+/// Follows section 3.6 of the guide.
 fn license(root: &Path, node: &Node) {
     let hwid = run(node, "-c stor1 stat --license-hwid");
     assert_eq!(hwid.trim().split('.').map(str::len).collect::<Vec<_>>(), [4; 8], "{hwid}");
@@ -123,7 +123,7 @@ fn license(root: &Path, node: &Node) {
     run(node, "set-config gen.capacity_quota=0");
 }
 
-/// Chapter 5.
+/// Follows chapter 5 of the guide.
 fn monitor(root: &Path, node: &Node) {
     let screen = root.join("screen");
     // The key is pressed when the screen has been drawn.
@@ -137,7 +137,7 @@ fn monitor(root: &Path, node: &Node) {
     says(node, "-c stor1 get-event", "gen.do_punch_hole=1");
 }
 
-/// Chapter 7.
+/// Follows chapter 7 of the guide.
 fn tune(root: &Path, node: &mut Node) {
     let server = crate::drives::flush_server(node, root);
     says(node, &format!("hwflush-check -s {server} -d ssd/test -t 5 --time 0"), "id4:0 -> 0");

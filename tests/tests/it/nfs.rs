@@ -123,9 +123,9 @@ fn files_are_those_of_the_mount_and_handles_survive_a_restart() {
     let mounted = rustix::fs::statvfs(site.cluster.mount()).expect("statvfs");
     assert!(space.tbytes / 4096 == mounted.f_blocks, "{space:?}");
     let mapping = nfs3_types::portmap::mapping { prog: PROGRAM, vers: 3, prot: 6, port: 0 };
-    assert_eq!(nfs.rpc((100_000, 2, 3), &mapping), (0, u32::from(site.port).to_be_bytes().to_vec()));
-    assert_eq!(nfs.rpc((PROGRAM, 2, 0), &0u32).0, 2, "version 2 is not served");
-    assert_eq!(nfs.rpc((PROGRAM, 3, 1), &u32::MAX).0, 4, "the handle is longer than the call");
+    assert_eq!(nfs.rpc(100_000, 2, 3, &mapping), (0, u32::from(site.port).to_be_bytes().to_vec()));
+    assert_eq!(nfs.rpc(PROGRAM, 2, 0, &0u32).0, 2, "version 2 is not served");
+    assert_eq!(nfs.rpc(PROGRAM, 3, 1, &u32::MAX).0, 4, "the handle is longer than the call");
 }
 
 #[test]

@@ -15,7 +15,7 @@ pub enum Work {
     Table(&'static str),
     /// Rounds of faults on real processes.
     Chaos,
-    /// Fresh seeds.
+    /// Runs the simulator on fresh seeds.
     Simulator,
     /// Planted bugs without their remembered seeds.
     Planted,

@@ -14,7 +14,7 @@ pub struct Toolchain {
     version: String,
 }
 
-/// Limits in bytes.
+/// The limit for each toolchain, in bytes.
 pub type Limits = BTreeMap<Toolchain, u64>;
 
 impl Toolchain {

@@ -54,7 +54,6 @@ pub struct State {
     /// Whether other hosts may write to the volume too.
     #[serde(default)]
     pub shared: bool,
-    /// The kernel's driver.
     pub driver: Driver,
     /// No driver was asked for, so a new device may get NBD in place of ublk.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -107,7 +106,7 @@ pub struct Slot {
 }
 
 impl Slot {
-    /// Touches nothing yet.
+    /// Only computes the paths, and creates no file.
     pub fn new(root: &Path, id: &str) -> Self {
         Self { root: root.to_owned(), dir: root.join(STATES).join(id) }
     }
@@ -166,7 +165,7 @@ impl Slot {
         fs::write(self.dir.join(STOP), "")
     }
 
-    /// True after [`Slot::ask_to_stop`].
+    /// True once [`Slot::ask_to_stop`] has been called.
     pub fn is_stopping(&self) -> bool {
         self.dir.join(STOP).exists()
     }

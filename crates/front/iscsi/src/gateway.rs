@@ -36,7 +36,8 @@ pub async fn serve(
     local: &Local,
     config: &ClientConfig,
     threads: &VolumeThreads,
-    (listeners, link_ip): (Vec<TcpListener>, IpAddr),
+    listeners: Vec<TcpListener>,
+    link_ip: IpAddr,
     on_ready: impl FnOnce(),
     stop: impl Future<Output = ()>,
 ) -> Result<(), Error> {
@@ -102,7 +103,8 @@ impl Volume {
         self.unit.is_some() && self.error.is_none()
     }
 
-    async fn open(gateway: &Gateway, (id, read_only): VolumeKey, known: Option<Rc<dyn Unit>>) -> Self {
+    async fn open(gateway: &Gateway, key: VolumeKey, known: Option<Rc<dyn Unit>>) -> Self {
+        let (id, read_only) = key;
         let opened = match known {
             Some(unit) => Ok(unit),
             None => gateway.open(VolumeId(id), read_only).await.inspect(|unit| release_stale(unit, gateway.port())),
@@ -137,11 +139,11 @@ impl Follower {
             let has_failed = self.volumes.values().any(|volume| !volume.is_online() && !volume.is_opening);
             tokio::select! {
                 changed = changes.key_changed(REVISION_KEY) => is_stale = changed.map(|()| true)?,
-                Some(Ok(opened)) = self.opening.join_next() => {
-                    self.take(opened);
+                Some(Ok((key, opened))) = self.opening.join_next() => {
+                    self.take(key, opened);
                     // Each offer goes through all targets and sessions.
-                    while let Some(Ok(opened)) = self.opening.try_join_next() {
-                        self.take(opened);
+                    while let Some(Ok((key, opened))) = self.opening.try_join_next() {
+                        self.take(key, opened);
                     }
                     self.offer(true);
                 }
@@ -170,9 +172,9 @@ impl Follower {
         self.open_missing();
         let first_attempts = async {
             while self.volumes.values().any(Volume::is_untried)
-                && let Some(Ok(opened)) = self.opening.join_next().await
+                && let Some(Ok((key, opened))) = self.opening.join_next().await
             {
-                self.take(opened);
+                self.take(key, opened);
             }
         };
         let _ = timeout(OPEN_WAIT, first_attempts).await;
@@ -188,7 +190,7 @@ impl Follower {
         }
     }
 
-    fn take(&mut self, (key, opened): Opened) {
+    fn take(&mut self, key: VolumeKey, opened: Volume) {
         let Some(volume) = self.volumes.get_mut(&key) else { return };
         match &opened.error {
             error if *error == volume.error => {}

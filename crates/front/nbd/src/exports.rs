@@ -50,7 +50,6 @@ struct Inner {
 }
 
 impl Exports {
-    /// No exports yet.
     pub fn new() -> Self {
         Self::default()
     }

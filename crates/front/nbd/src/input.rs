@@ -51,7 +51,6 @@ impl Input {
         assert!(self.end <= self.bytes.len(), "more was received than there was space");
     }
 
-    /// Everything, leaving nothing.
     pub(crate) fn take_all(&mut self) -> Vec<u8> {
         let all = self.bytes().to_vec();
         (self.start, self.end) = (0, 0);

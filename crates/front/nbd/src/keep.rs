@@ -12,10 +12,10 @@ pub trait ExportTable: Clone + 'static {
     /// As [`Exports::insert`]. It logs a failure.
     fn offer(&self, name: &str, device: Rc<dyn BlockDevice>, options: ExportOptions);
 
-    /// As [`Exports::replace`].
+    /// Has the effect of [`Exports::replace`].
     fn swap(&self, name: &str, device: Rc<dyn BlockDevice>);
 
-    /// As [`Exports::remove`].
+    /// Has the effect of [`Exports::remove`].
     fn withdraw(&self, name: &str);
 }
 

@@ -137,7 +137,6 @@ impl NbdServer {
         });
     }
 
-    /// Connections open now.
     pub fn connection_count(&self) -> usize {
         self.0.connections.borrow().len()
     }

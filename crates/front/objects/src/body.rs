@@ -63,7 +63,7 @@ impl Body {
             return Ok(());
         }
         let hold = Hold::new(&objects, shard, blob.body);
-        let copy = |number| copy_piece(objects.clone(), (from, shard), blob, number);
+        let copy = |number| copy_piece(objects.clone(), from, shard, blob, number);
         let stored = self.last_piece.as_ref().map_or(0, |(last, _)| last.number);
         futures::stream::iter(0..stored).map(copy).buffered(WINDOW).try_collect::<()>().await?;
         self.hold = hold;
@@ -72,7 +72,7 @@ impl Body {
 }
 
 /// Copies a whole piece with its checksums and tags.
-async fn copy_piece(objects: Objects, (from, to): (u16, u16), blob: Blob, number: u32) -> Result<(), Error> {
+async fn copy_piece(objects: Objects, from: u16, to: u16, blob: Blob, number: u32) -> Result<(), Error> {
     let request = Request::Read { blob, number, first: 0, count: BLOCKS_PER_PIECE };
     let (Reply::Data(sums), data) = objects.send(Call { shard: from, request, piece: None }, Buf::default()).await?
     else {

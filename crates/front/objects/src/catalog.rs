@@ -68,12 +68,10 @@ impl Layout {
     }
 }
 
-/// A running gateway.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Gateway {
     /// Random; new at each start.
     pub id: String,
-    /// Its host name.
     pub host: String,
     pub endpoint: String,
     /// Where other gateways reach it.
@@ -295,7 +293,6 @@ impl View {
         self.get(USERS, id).await
     }
 
-    /// All users.
     pub async fn users(&self) -> Result<Arc<Vec<User>>, Error> {
         self.all(USERS).await
     }

@@ -54,12 +54,12 @@ pub fn lock_ms() -> u64 {
     expiry_ms().unwrap_or(0)
 }
 
-/// See [`AgreedClock::creation_ns`].
+/// Returns [`AgreedClock::creation_ns`] in milliseconds, or this host's time before the first reading.
 pub fn creation_ms() -> u64 {
     with_reading(AgreedClock::creation_ns).map_or_else(crate::now_ms, |time_ns| time_ns / MILLISECOND_NS)
 }
 
-/// See [`AgreedClock::present_ns`].
+/// Returns [`AgreedClock::present_ns`] in milliseconds, or this host's time before the first reading.
 pub fn present_ms() -> u64 {
     with_reading(AgreedClock::present_ns).map_or_else(crate::now_ms, |time_ns| time_ns / MILLISECOND_NS)
 }

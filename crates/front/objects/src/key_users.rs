@@ -8,6 +8,7 @@ use crate::{Error, Objects};
 use cairn_admin::keys::{EncryptionKey, WrappedKey, are_buckets_known, buckets_of};
 use cairn_export::keys::S3_KEY;
 use cairn_records::keys::{BUCKET_USE_AGE_MAX, Reference};
+use cairn_stdx::ColdSort;
 
 /// The master key for `aws:kms` without a key id.
 pub const DEFAULT_KEY: &str = "default";
@@ -78,7 +79,7 @@ impl Catalog {
         }
         // A recovery of the metadata can lose records of uses, so here they only say where to look first.
         let objects = objects.await?;
-        buckets.sort_by_key(|it| !used.contains(&it.id));
+        buckets.cold_sort_by_key(|it| !used.contains(&it.id));
         for bucket in &buckets {
             for (kind, what) in [(Kind::Versions, "object"), (Kind::Uploads, "the unfinished upload of")] {
                 match objects.first_with_key(bucket, kind, &key.id).await {

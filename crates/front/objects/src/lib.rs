@@ -38,10 +38,10 @@ pub use cairn_export::keys::MasterKey;
 pub use error::Error;
 pub use listing::{After, Entry, Kind, Listing, Page};
 pub use node::{Node, NodeOptions};
-pub use objects::{Found, Objects};
+pub use objects::{Completion, Found, Objects};
 pub use scheme::Scheme;
 
-/// Milliseconds since 1970.
+/// This host's wall-clock time, in milliseconds since 1970.
 pub fn now_ms() -> u64 {
     cairn_env_real::clock::wall_ns() / 1_000_000
 }

@@ -192,7 +192,7 @@ impl Links {
         reply.await.unwrap_or_else(|_| Err(Error::Interrupted("the gateway is shutting down".into())))
     }
 
-    pub fn reply(&self, (link, id): (LinkId, u64), outcome: Outcome) {
+    pub fn reply(&self, link: LinkId, id: u64, outcome: Outcome) {
         let data = outcome.as_ref().map(|(_, data)| data.clone()).unwrap_or_default();
         let prefix = encode(&outcome.map(|(reply, _)| reply));
         self.0.with(|_, _, out| out.net.push(frame(link, FrameKind::DataReply, id, prefix, data)));

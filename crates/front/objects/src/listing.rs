@@ -19,7 +19,7 @@ pub enum Kind {
     Latest,
     /// All versions and delete markers.
     Versions,
-    /// Unfinished multipart uploads.
+    /// Multipart uploads that are neither completed nor aborted.
     Uploads,
 }
 
@@ -60,7 +60,7 @@ pub struct Listing {
     pub delimiter: String,
     /// Where the page starts.
     pub after: Option<After>,
-    /// Most entries.
+    /// The maximum number of entries to return.
     pub limit: usize,
 }
 
@@ -69,7 +69,6 @@ pub struct Listing {
 pub struct Page {
     /// In the order of their keys.
     pub entries: Vec<Entry>,
-    /// More entries follow.
     pub is_truncated: bool,
 }
 

@@ -12,6 +12,7 @@ use cairn_client::ClientConfig;
 use cairn_env::Buf;
 use cairn_env_real::spawn_local;
 use cairn_service::{Backoff, Batch, Duty, Handle, Local, Store, Subscription};
+use cairn_stdx::ColdSort;
 use cairn_stdx::checksum::crc64;
 use cairn_types::VolumeId;
 use futures::future::LocalBoxFuture;
@@ -193,7 +194,7 @@ impl Inner {
         } else if !is_guest && !gateways.contains(&self.me) {
             self.store.commit(Batch::new().put_ephemeral(self.me.key(), &self.me)).await?;
             gateways.push(self.me.clone());
-            gateways.sort_by(|a, b| a.id.cmp(&b.id));
+            gateways.cold_sort_by(|a, b| a.id.cmp(&b.id));
         }
         let layout = read_layout(&self.store).await?;
         let shards = layout.as_ref().map_or(0, |layout| layout.indexes.len());
@@ -315,11 +316,11 @@ impl Inner {
     }
 
     async fn answer(self: Rc<Self>, mut incoming: mpsc::UnboundedReceiver<Incoming>) {
-        while let Some(Incoming { reply_to, call, data }) = incoming.recv().await {
+        while let Some(Incoming { reply_to: (link, id), call, data }) = incoming.recv().await {
             let this = Rc::clone(&self);
             spawn_local(async move {
                 let outcome = async { this.execute(call?, data).await }.await;
-                this.links.reply(reply_to, outcome);
+                this.links.reply(link, id, outcome);
             });
         }
     }

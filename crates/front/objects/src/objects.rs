@@ -57,6 +57,13 @@ pub(crate) fn new_body() -> u128 {
     (u128::from(cairn_env_real::clock::wall_ns()) << 64) | u128::from(random_u64())
 }
 
+/// What the gateway has computed for the object that a multipart upload becomes.
+pub struct Completion {
+    pub etag: String,
+    pub checksum: Option<Checksum>,
+    pub default_retention: Option<Retention>,
+}
+
 impl Objects {
     pub(crate) fn new(
         calls: mpsc::UnboundedSender<Job>,
@@ -70,7 +77,6 @@ impl Objects {
         Self(Arc::new(Shared { calls, catalog, gateway, defaults, is_created, map, sending, in_use: InUse::default() }))
     }
 
-    /// Users and buckets.
     pub fn catalog(&self) -> &Catalog {
         &self.0.catalog
     }
@@ -280,7 +286,7 @@ impl Objects {
         Ok(object_of(self.on_key(bucket, key, KeyRequest::CreateUpload { object }, None).await?)?.sequence)
     }
 
-    /// An unfinished upload.
+    /// Looks up an unfinished multipart upload.
     pub async fn upload(&self, bucket: &Bucket, key: &str, upload: u64, with_parts: bool) -> Result<Found, Error> {
         self.found(bucket, key, KeyRequest::GetUpload { upload, with_parts }).await
     }
@@ -298,7 +304,7 @@ impl Objects {
         key: &str,
         upload: u64,
         parts: &[Part],
-        (etag, checksum, default_retention): (String, Option<Checksum>, Option<Retention>),
+        Completion { etag, checksum, default_retention }: Completion,
         condition: Condition,
     ) -> Result<Object, Error> {
         if parts.is_empty() {

@@ -148,16 +148,16 @@ struct Document {
     statement: OneOrMany<Value>,
 }
 
-/// A valid policy.
+/// A policy whose statements have all been validated.
 pub struct Policy(Vec<Statement>);
 
 /// What is asked for.
 pub struct Question<'a> {
     /// None for an anonymous request.
     pub user: Option<&'a User>,
-    /// Without `s3:`.
+    /// The action's name without the `s3:` prefix.
     pub action: &'a str,
-    /// `BUCKET` or `BUCKET/KEY`.
+    /// Has the form `BUCKET` or `BUCKET/KEY`.
     pub resource: &'a str,
     /// The value of a condition key.
     pub value_of: &'a dyn Fn(&str) -> Option<String>,
@@ -338,15 +338,28 @@ impl Statement {
     }
 }
 
+/// Why a policy is refused.
+#[derive(Debug, thiserror::Error)]
+pub enum PolicyError {
+    #[error("{0}")]
+    Malformed(String),
+    #[error("`{0}` is not an action of S3")]
+    UnknownAction(String),
+    #[error("`{0}` is not in this bucket")]
+    ForeignResource(String),
+    #[error("`{0}` does not have the id of a user; a name is not enough")]
+    UnknownUser(String),
+}
+
 impl Policy {
     /// Reads the policy of a bucket.
-    pub fn parse(text: &str) -> Result<Self, String> {
-        Self::read(text, false)
+    pub fn parse(text: &str) -> Result<Self, PolicyError> {
+        Self::read(text, false).map_err(PolicyError::Malformed)
     }
 
     /// Reads the policy of an access key, which names no principal.
-    pub fn parse_for_key(text: &str) -> Result<Self, String> {
-        Self::read(text, true)
+    pub fn parse_for_key(text: &str) -> Result<Self, PolicyError> {
+        Self::read(text, true).map_err(PolicyError::Malformed)
     }
 
     fn read(text: &str, is_for_key: bool) -> Result<Self, String> {
@@ -367,7 +380,9 @@ impl Policy {
     /// Whether this policy, which was read from `text`, has something that gateways below level 4 cannot evaluate.
     pub fn needs_level_4(&self, text: &str) -> bool {
         let mut conditions = self.0.iter().flat_map(Statement::conditions);
-        serde_json::from_str::<Value>(text).is_ok_and(|it| it.to_string().contains("${"))
+        let normalized = serde_json::from_str::<Value>(text).map(|document| document.to_string());
+        let has_variables = normalized.is_ok_and(|json| json.contains("${"));
+        has_variables
             || conditions.any(|(name, key, _)| name.starts_with("Date") || LATER_KEYS.contains(&&*key.to_lowercase()))
     }
 
@@ -400,24 +415,24 @@ impl Policy {
         resources.filter_map(|it| expand(it, user)).any(|it| is_in_bucket(&it, bucket))
     }
 
-    pub(crate) fn check_actions(&self) -> Result<(), String> {
+    pub(crate) fn check_actions(&self) -> Result<(), PolicyError> {
         let mut actions = self.0.iter().flat_map(|it| it.action.iter().chain(&it.not_action)).flat_map(OneOrMany::iter);
-        actions.find(|it| !is_action(it)).map_or(Ok(()), |action| Err(format!("`{action}` is not an action of S3")))
+        actions.find(|it| !is_action(it)).map_or(Ok(()), |action| Err(PolicyError::UnknownAction(action.clone())))
     }
 
     /// Refuses a new policy that names an unknown action or user, or another bucket. Such a `Deny` would deny nothing.
-    pub fn check_names(&self, bucket: &str, users: &[User]) -> Result<(), String> {
+    pub fn check_names(&self, bucket: &str, users: &[User]) -> Result<(), PolicyError> {
         self.check_actions()?;
         for statement in &self.0 {
             let mut resources = statement.resource.iter().flat_map(OneOrMany::iter);
             if let Some(resource) = resources.find(|it| !is_in_bucket(it, bucket)) {
-                return Err(format!("`{resource}` is not in this bucket"));
+                return Err(PolicyError::ForeignResource(resource.clone()));
             }
             for principal in statement.principal.iter().chain(&statement.not_principal) {
                 let Principal::Users(names) = principal else { continue };
                 let is_known = |name: &str| name == "*" || users.iter().any(|user| user.id == user_id(name));
                 if let Some(name) = names.iter().find(|name| !is_known(name)) {
-                    return Err(format!("`{name}` does not have the id of a user; a name is not enough"));
+                    return Err(PolicyError::UnknownUser(name.clone()));
                 }
             }
         }

@@ -38,9 +38,9 @@ pub fn verified_tags(sums: &[u32], data: &[u8]) -> Option<Vec<u8>> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename = "S3Blob")]
 pub struct Blob {
-    /// [`Object::body`].
+    /// The id in [`Object::body`].
     pub body: u128,
-    /// [`Part::nonce`], or zero.
+    /// The [`Part::nonce`] of a part, otherwise zero.
     pub nonce: u64,
 }
 

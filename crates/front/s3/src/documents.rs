@@ -16,7 +16,7 @@ pub const LOCATION: &str = "location";
 pub const TRANSITION_MINIMUM_SIZE: &str = "lifecycle.minimum-size";
 /// `Disabled`, if the versioning configuration has said so.
 pub const MFA_DELETE: &str = "versioning.mfa-delete";
-/// `SSE-C` or `NONE`.
+/// The document's value is `SSE-C` or `NONE`.
 pub const BLOCKED_ENCRYPTION: &str = "encryption.blocked";
 /// The metadata servers hold all documents, so they must stay small.
 const SIZE_MAX: usize = 64 << 10;

@@ -7,7 +7,7 @@ use crate::signatures::v4::{ALGORITHM, IN_QUERY, signing_key};
 use percent_encoding::utf8_percent_encode;
 use sha2::{Digest, Sha256};
 
-/// A key pair.
+/// Signs requests with one access key.
 #[derive(Clone)]
 pub struct Signer {
     pub access_key: String,

@@ -114,7 +114,7 @@ impl Inflight {
         self.store(LAST_HEAD_AT, head)
     }
 
-    /// Comes after that.
+    /// Comes after the guest can see the completion.
     pub fn completed(&self, head: u16, used_index: u16) -> Result<()> {
         self.store(entry(head), 0u8)?;
         self.store(USED_INDEX_AT, used_index)

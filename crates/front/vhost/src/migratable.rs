@@ -21,7 +21,6 @@ enum State {
     Idle,
     /// Requests wait until the task has found that this copy of the guest may run. It keeps what was released.
     Arriving(Vec<(BlockOp, BlockDone)>, JoinSet<()>, Option<Attachment>),
-    /// It may not.
     Refused(&'static str),
     /// The volume is open, or requests wait for that. The task logs a loss.
     Held(Attachment, JoinSet<()>),
@@ -193,7 +192,7 @@ impl MigratableVolume {
     /// Records what the disk is now, for the server at which the guest goes on.
     async fn issue(&self, attachment: &Attachment, is_switchover: bool) -> Result<(), cairn_service::Error> {
         let (Some(volume), Some(token)) = (self.writable(), self.token()) else { return Ok(()) };
-        ticket::issue(&self.site, volume, (token, attachment.baseline()), is_switchover).await?;
+        ticket::issue(&self.site, volume, token, attachment.baseline(), is_switchover).await?;
         self.is_issued.set(true);
         Ok(())
     }

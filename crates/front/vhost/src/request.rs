@@ -17,7 +17,7 @@ use virtio_bindings::virtio_blk::{
 use vm_memory::{Bytes, GuestAddress};
 
 const HEADER_SIZE: u64 = 16;
-/// `struct virtio_blk_discard_write_zeroes`.
+/// The size of `struct virtio_blk_discard_write_zeroes`.
 const RANGE_SIZE: u64 = 16;
 
 /// What a request asks for.

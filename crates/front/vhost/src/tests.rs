@@ -45,7 +45,7 @@ impl Guest {
         u16::from_le_bytes(self.get(address, 2).try_into().unwrap())
     }
 
-    fn describe(&self, table: u64, index: u16, (address, len, flags): (u64, u32, u16)) {
+    fn describe(&self, table: u64, index: u16, address: u64, len: u32, flags: u16) {
         let fields = [&address.to_le_bytes()[..], &len.to_le_bytes(), &flags.to_le_bytes(), &(index + 1).to_le_bytes()];
         self.put(table + 16 * u64::from(index), &fields.concat());
     }
@@ -62,10 +62,10 @@ impl Guest {
         let header = 0x4000 + 16 * number;
         let table = 0x6000 + 64 * number;
         self.put(header, &[0, number].map(u64::to_le_bytes).concat());
-        self.describe(table, 0, (header, 16, NEXT));
-        self.describe(table, 1, (0x8000 + 512 * number, 512, NEXT | WRITE));
-        self.describe(table, 2, (STATUS + number, 1, WRITE));
-        self.describe(LAYOUT.descriptors, head, (table, 48, INDIRECT));
+        self.describe(table, 0, header, 16, NEXT);
+        self.describe(table, 1, 0x8000 + 512 * number, 512, NEXT | WRITE);
+        self.describe(table, 2, STATUS + number, 1, WRITE);
+        self.describe(LAYOUT.descriptors, head, table, 48, INDIRECT);
         self.offer(head);
     }
 
@@ -174,8 +174,10 @@ fn buffers_may_be_divided_anywhere() {
     let payload: Vec<u8> = (0..512u32).map(|byte| byte as u8).collect();
     guest.put(0x4000, &[&[1u64, 3].map(u64::to_le_bytes).concat()[..], &payload].concat());
     let parts = [(0x4000, 5, NEXT), (0x4005, 111, NEXT), (0x4074, 412, NEXT), (0x8000, 3, NEXT | WRITE)];
-    parts.into_iter().zip(0..).for_each(|(part, index)| guest.describe(LAYOUT.descriptors, index, part));
-    guest.describe(LAYOUT.descriptors, 4, (0x9000, 3, WRITE));
+    for ((address, len, flags), index) in parts.into_iter().zip(0..) {
+        guest.describe(LAYOUT.descriptors, index, address, len, flags);
+    }
+    guest.describe(LAYOUT.descriptors, 4, 0x9000, 3, WRITE);
     guest.put(0x9000, &[9; 3]);
     let mut chain = Chain::default();
     guest.ring(None).walk(0, &guest.0, &mut chain).unwrap();
@@ -213,8 +215,8 @@ fn a_read_that_runs_out_of_guest_memory_fails_and_marks_what_it_has_changed() {
     let mut chain = Chain::default();
     log.set_enabled(true);
     let file = attach(&log, 8);
-    guest.describe(LAYOUT.descriptors, 0, (MEMORY_SIZE as u64 - 100, 512, NEXT | WRITE));
-    guest.describe(LAYOUT.descriptors, 1, (STATUS, 1, WRITE));
+    guest.describe(LAYOUT.descriptors, 0, MEMORY_SIZE as u64 - 100, 512, NEXT | WRITE);
+    guest.describe(LAYOUT.descriptors, 1, STATUS, 1, WRITE);
     guest.ring(None).walk(0, &guest.0, &mut chain).unwrap();
     let response = Response::new(Rc::clone(&guest.0), &mut chain).unwrap();
     assert_eq!(response.write(&Outcome::Done(vec![Buf::zeroed(512)]), &log).unwrap(), 1);

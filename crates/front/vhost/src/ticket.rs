@@ -7,7 +7,7 @@ use cairn_access::{Baseline, Site};
 use cairn_env_real::clock;
 use cairn_records::volumes::ticket_key as key;
 use cairn_service::{Batch, Record};
-use cairn_types::VolumeId;
+use cairn_types::{Timestamp, VolumeId};
 use cairn_wire::mds::layers::ChainOf;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
@@ -24,7 +24,7 @@ struct Ticket {
     token: u16,
     baseline: Option<Baseline>,
     /// The wall time of a switchover; none for a guest that was paused or has ended.
-    switchover_ns: Option<u64>,
+    switchover_ns: Option<Timestamp>,
     /// A random number of the arrival that has used it.
     used_by: Option<u64>,
 }
@@ -51,8 +51,8 @@ pub(crate) struct Arrival {
     pub id: u64,
 }
 
-fn judge(ticket: Option<Ticket>, Arrival { token, has_moved, id }: Arrival, now_ns: u64) -> Verdict {
-    let is_recent = |at_ns: u64| u128::from(now_ns.abs_diff(at_ns)) <= SWITCHOVER_MAX.as_nanos();
+fn judge(ticket: Option<Ticket>, Arrival { token, has_moved, id }: Arrival, now: Timestamp) -> Verdict {
+    let is_recent = |switchover: Timestamp| now.abs_diff(switchover) <= SWITCHOVER_MAX;
     let is_free = ticket.is_some_and(|ticket| ticket.used_by.is_none_or(|user| user == id));
     match (ticket, token) {
         (Some(ticket), None) if has_moved && is_free && ticket.switchover_ns.is_some_and(is_recent) => Verdict::Resume,
@@ -67,10 +67,11 @@ fn judge(ticket: Option<Ticket>, Arrival { token, has_moved, id }: Arrival, now_
 pub(crate) async fn issue(
     site: &Site,
     volume: VolumeId,
-    (token, baseline): (u16, Option<Baseline>),
+    token: u16,
+    baseline: Option<Baseline>,
     is_switchover: bool,
 ) -> Result<(), cairn_service::Error> {
-    let ticket = Ticket { token, baseline, switchover_ns: is_switchover.then(clock::wall_ns), used_by: None };
+    let ticket = Ticket { token, baseline, switchover_ns: is_switchover.then(clock::wall), used_by: None };
     site.store.commit(Batch::new().put(key(volume), &ticket)).await.map(drop)
 }
 
@@ -82,7 +83,7 @@ pub(crate) async fn admit(site: &Site, volume: VolumeId, arrival: Arrival) -> Re
     let mut was_free = false;
     loop {
         if let Ok(stored) = site.store.get::<Ticket>(&key(volume)).await {
-            match (judge(stored.as_ref().map(|it| it.value), arrival, clock::wall_ns()), stored) {
+            match (judge(stored.as_ref().map(|it| it.value), arrival, clock::wall()), stored) {
                 (Verdict::Resume, Some(stored)) => {
                     let used = Ticket { used_by: Some(arrival.id), ..stored.value };
                     let batch = Batch::new().expect(key(volume), stored.revision).put(key(volume), &used);
@@ -111,12 +112,12 @@ mod tests {
     #[test]
     fn a_ticket_admits_one_copy_of_the_guest_that_it_names() {
         let paused = Ticket { token: 7, baseline: None, switchover_ns: None, used_by: None };
-        let moving = Ticket { switchover_ns: Some(100_000_000_000), ..paused };
+        let moving = Ticket { switchover_ns: Some(Timestamp::from_secs(100)), ..paused };
         let [own, used] = [1, 2].map(|id| Ticket { used_by: Some(id), ..moving });
         let verdicts = |token, has_moved, second: u64| {
             let arrival = Arrival { token, has_moved, id: 1 };
             [None, Some(paused), Some(moving), Some(own), Some(used)]
-                .map(|it| judge(it, arrival, second * 1_000_000_000))
+                .map(|it| judge(it, arrival, Timestamp::from_secs(second)))
         };
         use Verdict::*;
         assert_eq!(verdicts(Some(7), true, 9000), [Wait, Resume, Resume, Resume, Refuse]);
@@ -130,7 +131,8 @@ mod tests {
     #[test]
     fn a_ticket_of_version_1_is_read() {
         let json = r#"{"token":7,"baseline":null,"switchover_ns":5,"used_by":9}"#;
-        let ticket = Ticket { token: 7, baseline: None, switchover_ns: Some(5), used_by: Some(9) };
+        let ticket =
+            Ticket { token: 7, baseline: None, switchover_ns: Some(Timestamp::from_nanos(5)), used_by: Some(9) };
         assert_eq!(serde_json::from_str::<Ticket>(json).unwrap(), ticket);
     }
 }

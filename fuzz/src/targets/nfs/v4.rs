@@ -7,7 +7,7 @@ use std::sync::LazyLock;
 
 /// The low two bits of the kind of a piece that is a number of operations and their bytes.
 pub(super) const OPERATIONS: u8 = 2;
-/// Its other bits.
+/// The flags in the remaining bits.
 const SECOND_CLIENT: u8 = 4;
 const MINOR_1: u8 = 8;
 const NOT_ROOT: u8 = 16;

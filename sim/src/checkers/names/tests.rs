@@ -133,7 +133,8 @@ fn histories_that_happened_are_accepted_and_most_with_one_false_answer_are_not()
 fn fits_plainly(calls: &[NameCall]) -> bool {
     fn orders(
         search: &Search<'_>,
-        (state, done): (State, BTreeSet<CallId>),
+        state: State,
+        done: BTreeSet<CallId>,
         until: &NameCall,
         seen: &mut BTreeSet<(State, BTreeSet<CallId>)>,
     ) {
@@ -148,7 +149,7 @@ fn fits_plainly(calls: &[NameCall]) -> bool {
             {
                 let mut done = done.clone();
                 done.insert(call);
-                orders(search, (after, done), until, seen);
+                orders(search, after, done, until, seen);
             }
         }
     }
@@ -163,8 +164,8 @@ fn fits_plainly(calls: &[NameCall]) -> bool {
     let mut branches = BTreeSet::from([([None; NAMES], BTreeSet::new())]);
     for call in answered {
         let mut seen = BTreeSet::new();
-        for branch in branches {
-            orders(&search, branch, &calls[call], &mut seen);
+        for (state, done) in branches {
+            orders(&search, state, done, &calls[call], &mut seen);
         }
         branches = seen.into_iter().filter(|(_, done)| done.contains(&call)).collect();
     }

@@ -22,7 +22,6 @@ pub use network::{NETWORK_SCENES, NETWORK_SEEDS_FROM, NetworkScene};
 
 /// Seeds from here on run these scenes in turn.
 pub const SEEDS_FROM: u64 = 9 << 56;
-/// All scenes.
 pub const SCENES: [Scene; 8] = [
     Scene::Scattered,
     Scene::LogEnd,

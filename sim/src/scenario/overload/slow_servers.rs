@@ -29,7 +29,7 @@ fn begin(run: &mut Run, flow: Option<Flow>) -> Result<usize, Box<Broken>> {
 }
 
 /// Stops a server and lets it run by turns, for about `length`.
-fn stutter(run: &mut Run, index: usize, (stopped, running): (u64, u64), length: u64) -> Verdict {
+fn stutter(run: &mut Run, index: usize, stopped: u64, running: u64, length: u64) -> Verdict {
     let node = run.server(index);
     for _ in 0..length / (stopped + running) {
         if stopped > 0 {
@@ -64,18 +64,19 @@ pub(super) fn slow_server(run: &mut Run) -> Verdict {
     let normal = run.rate()?;
     let usual = mean(&run.traffic.latencies(since));
     let what = run.pick(&["process", "disk", "CPU", "port"]);
-    let mut turns = (0, SECOND);
+    let mut stopped = 0;
+    let mut running = SECOND;
     match what {
-        "process" => turns = run.pick(&[(SECOND, 100 * MS), (400 * MS, 20 * MS), (2 * SECOND, SECOND)]),
+        "process" => (stopped, running) = run.pick(&[(SECOND, 100 * MS), (400 * MS, 20 * MS), (2 * SECOND, SECOND)]),
         "disk" => run.world().nodes[node.0].disk_delay_ns = run.pick(&[150 * MS, 800 * MS]),
         "CPU" => run.world().host(node).speeds.cpu_slowness = 20_000,
         _ => run.world().host(node).speeds.port_rate = 20_000,
     }
     run.note(format!("its {what} is slow, depth {depth}, writes: {is_write}"));
-    stutter(run, index, turns, NAMED_WITHIN)?;
+    stutter(run, index, stopped, running, NAMED_WITHIN)?;
     require_probation(run, index, "slow")?;
     let since = run.now();
-    stutter(run, index, turns, 10 * SECOND)?;
+    stutter(run, index, stopped, running, 10 * SECOND)?;
     let latency = mean(&run.traffic.latencies(since));
     run.note(format!("requests take {} µs, and took {}", latency / 1000, usual / 1000));
     require(latency <= 3 * usual, || "requests still wait for the slow server".to_owned())?;
@@ -92,7 +93,7 @@ pub(super) fn late_reads(run: &mut Run) -> Verdict {
     let since = run.now();
     for index in 0..Layout::SMALL.servers {
         let stopped = run.rng.range(500 * MS, 2 * SECOND);
-        stutter(run, index, (stopped, 6 * SECOND), stopped + 6 * SECOND)?;
+        stutter(run, index, stopped, 6 * SECOND, stopped + 6 * SECOND)?;
     }
     let worst = run.traffic.latencies(since).last().copied().unwrap_or(u64::MAX);
     run.note(format!("the slowest read of {} KiB at depth {depth} took {} ms", size >> 10, worst / MS));
@@ -103,13 +104,14 @@ pub(super) fn late_reads(run: &mut Run) -> Verdict {
 pub(super) fn flapping(run: &mut Run) -> Verdict {
     let index = begin(run, Some(guest(true)))?;
     let normal = run.rate()?;
-    let turns = (run.rng.range(4500 * MS, 6 * SECOND), run.rng.range(2 * SECOND, 4 * SECOND));
+    let stopped = run.rng.range(4500 * MS, 6 * SECOND);
+    let running = run.rng.range(2 * SECOND, 4 * SECOND);
     run.watch.set_hindered(index, true);
-    stutter(run, index, turns, NAMED_WITHIN)?;
+    stutter(run, index, stopped, running, NAMED_WITHIN)?;
     let since = run.now();
-    stutter(run, index, turns, 40 * SECOND)?;
+    stutter(run, index, stopped, running, 40 * SECOND)?;
     let pause = run.traffic.longest_pause(since, run.now());
-    run.note(format!("it hangs {} ms and runs {}; writes then pause {} ms", turns.0 / MS, turns.1 / MS, pause / MS));
+    run.note(format!("it hangs {} ms and runs {}; writes then pause {} ms", stopped / MS, running / MS, pause / MS));
     require(pause <= PAUSE_MAX, || "writes still stop for the flapping server".to_owned())?;
     require_probation(run, index, "flapping")?;
     run.recover(normal)

@@ -29,7 +29,6 @@ fn path_state(code: u8, codes: [u8; 3]) -> Option<PathState> {
 }
 
 pub trait Disk {
-    /// Reads one block.
     fn read(&mut self, offset: u64) -> io::Result<Vec<u8>>;
     fn write(&mut self, offset: u64, data: &[u8; BLOCK]) -> io::Result<()>;
     fn flush(&mut self) -> io::Result<()>;

@@ -25,7 +25,8 @@ fn the_trash_ends_a_replication_and_a_replica_keeps_its_protected_snapshot() {
     };
     let first = run();
     b.done(&format!("snapshot protect db@{first}"));
-    let (_, third) = (run(), run());
+    run();
+    let third = run();
     poll("the peer has deleted the second", HANGS, || (b.snapshots("db") == [&*first, &*third]).then_some(()));
     b.done(&format!("snapshot unprotect db@{first}"));
     b.refused("volume delete db --trash", "the trash does not take those");

@@ -11,7 +11,7 @@ pub const V0_1_0: Release = Release { version: "0.1.0", level: 2, commit: "9f413
 pub const V0_2_0: Release = Release { version: "0.2.0", level: 3, commit: "6231cd45c6749c3501c2dc7f36ba727bede09af0" };
 pub const V0_3_0: Release = Release { version: "0.3.0", level: 4, commit: "052c90d639c877856c5abc30dcb7b9b74f55de1f" };
 pub const V0_4_0: Release = Release { version: "0.4.0", level: 5, commit: "d8511f031b05d04fc68cbf0b23a2d23f804a8ed1" };
-/// Oldest first.
+/// Ordered from oldest to newest.
 pub const ALL: [Release; 4] = [V0_1_0, V0_2_0, V0_3_0, V0_4_0];
 
 /// A build that takes longer than this hangs.

@@ -30,7 +30,7 @@ impl Pods {
         &self.pods[index].target
     }
 
-    /// Its process id.
+    /// Returns the process id of the device service.
     pub fn device_service(&self) -> u32 {
         self.devices.daemon.child.id()
     }

@@ -20,7 +20,7 @@ use std::time::Duration;
 const KIB: usize = 1 << 10;
 const MIB: usize = 1 << 20;
 const ACL_NAME: &str = "system.posix_acl_access";
-/// `user::rw-,user:4242:rw-,group::---,mask::rw-,other::---`
+/// The encoded form of `user::rw-,user:4242:rw-,group::---,mask::rw-,other::---`.
 const ACL: &[u8] = b"\x02\0\0\0\x01\0\x06\0\xff\xff\xff\xff\x02\0\x06\0\x92\x10\0\0\x04\0\0\0\xff\xff\xff\xff\
     \x10\0\x06\0\xff\xff\xff\xff\x20\0\0\0\xff\xff\xff\xff";
 

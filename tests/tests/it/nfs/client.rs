@@ -38,7 +38,7 @@ impl Client {
     }
 
     /// The accept status and the result of a call.
-    pub fn rpc(&mut self, (prog, vers, proc): (u32, u32, u32), arguments: &impl Pack) -> (u32, Vec<u8>) {
+    pub fn rpc(&mut self, prog: u32, vers: u32, proc: u32, arguments: &impl Pack) -> (u32, Vec<u8>) {
         static NEXT: AtomicU32 = AtomicU32::new(1000);
         let xid = self.xid.unwrap_or_else(|| NEXT.fetch_add(1, Ordering::Relaxed));
         let cred = opaque_auth::auth_unix(&self.credentials);
@@ -61,7 +61,7 @@ impl Client {
     /// Calls a procedure, again while the server says so. The result must decode completely, also after a failure.
     pub fn call<T: Unpack, E: Unpack>(&mut self, procedure: u32, arguments: &impl Pack) -> Reply<T> {
         cairn_tests::process::poll("the server has time", HANGS, || {
-            let (status, bytes) = self.rpc((PROGRAM, 3, procedure), arguments);
+            let (status, bytes) = self.rpc(PROGRAM, 3, procedure, arguments);
             assert_eq!(status, 0, "procedure {procedure}");
             let mut rest = &bytes[..];
             let (result, _) = Nfs3Result::<T, E>::unpack(&mut rest).expect("a well-formed result");
@@ -75,7 +75,7 @@ impl Client {
     }
 
     pub fn mount(&mut self, path: &str) -> Result<nfs_fh3, u32> {
-        let (_, bytes) = self.rpc((nfs3_types::mount::PROGRAM, 3, 1), &dirpath(Opaque::borrowed(path.as_bytes())));
+        let (_, bytes) = self.rpc(nfs3_types::mount::PROGRAM, 3, 1, &dirpath(Opaque::borrowed(path.as_bytes())));
         match mountres3::unpack(&mut &bytes[..]).expect("a well-formed result").0 {
             mountres3::Ok(mounted) => Ok(nfs_fh3 { data: Opaque::owned(mounted.fhandle.0.to_vec()) }),
             mountres3::Err(status) => Err(status as u32),

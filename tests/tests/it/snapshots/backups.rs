@@ -275,7 +275,7 @@ fn survives_kills(cluster: &mut Cluster, stop: impl Fn(&mut Cluster), start: imp
     check(cluster, "b", &disk.content);
 }
 
-fn add_bucket(cluster: &Cluster, url: &str, (access_key, secret_key): (&str, &str)) -> process::Outcome {
+fn add_bucket(cluster: &Cluster, url: &str, access_key: &str, secret_key: &str) -> process::Outcome {
     let mut command = cluster.command(process::binary());
     command.args(["backup", "target", "add", "s3", url, "--access-key", access_key]);
     process::run_verb(&mut command, &format!("{secret_key}\r\n"))
@@ -293,10 +293,10 @@ fn a_backup_to_a_gateway_resumes_after_a_kill_and_waits_for_its_target() {
     let user = json(&cluster, "s3 user create keeper");
     let keys = (text(&user["access_key"]), text(&user["secret_key"]));
     let url = format!("http://{address}/vault/site1");
-    add_bucket(&cluster, &url, (&keys.0, &keys.1)).must_fail("no bucket", 1, "NoSuchBucket");
+    add_bucket(&cluster, &url, &keys.0, &keys.1).must_fail("no bucket", 1, "NoSuchBucket");
     done(&cluster, "s3 bucket create vault --owner keeper");
-    add_bucket(&cluster, &url, (&keys.0, "wrong")).must_fail("a wrong key", 1, "SignatureDoesNotMatch");
-    add_bucket(&cluster, &url, (&keys.0, &keys.1)).must_succeed("add the target");
+    add_bucket(&cluster, &url, &keys.0, "wrong").must_fail("a wrong key", 1, "SignatureDoesNotMatch");
+    add_bucket(&cluster, &url, &keys.0, &keys.1).must_succeed("add the target");
     assert!(!done(&cluster, "backup target list -o json").contains(&keys.1));
     survives_kills(&mut cluster, |cluster| assert!(cluster.stop_by_hand("s3").success()), start);
 }
@@ -326,7 +326,7 @@ fn a_backup_to_minio_resumes_after_a_kill_and_waits_for_its_target() {
     };
     start(&mut cluster);
     let url = format!("http://{address}/vault");
-    poll("MinIO serves", HANGS, || (add_bucket(&cluster, &url, (keys.0, &keys.1)).code == 0).then_some(()));
+    poll("MinIO serves", HANGS, || (add_bucket(&cluster, &url, keys.0, &keys.1).code == 0).then_some(()));
     survives_kills(&mut cluster, stop, start);
     stop(&mut cluster);
 }

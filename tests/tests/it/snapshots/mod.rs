@@ -63,7 +63,7 @@ impl Disk {
         Self { name: name.to_owned(), nbd, content: content.to_vec(), rng: Rng::new(seed) }
     }
 
-    /// Writes random data.
+    /// Fills the range with random data.
     fn write(&mut self, offset: usize, len: usize) {
         let data = &mut self.content[offset..offset + len];
         self.rng.fill(data);
@@ -110,7 +110,7 @@ impl Disk {
         }
     }
 
-    /// Returns its content.
+    /// Returns the content of the volume.
     fn close(mut self, cluster: &mut Cluster) -> Vec<u8> {
         self.nbd.flush().expect("flush");
         drop(self.nbd);

@@ -45,7 +45,8 @@ fn log_record(writer: &str, round: u64) -> Vec<u8> {
 impl Promised {
     /// Creates a small file, changes or deletes an earlier one, and appends to a file that has chunks of its own.
     fn write_round(&mut self, writer: &str, dir: &Path, log: &mut File) {
-        let (round, name) = (self.rounds, |round: u64| format!("{writer}-{round}"));
+        let round = self.rounds;
+        let name = |round: u64| format!("{writer}-{round}");
         fs::write(dir.join(name(round)), content(writer, round)).expect("write a small file");
         self.files.insert(name(round), round);
         match round % 4 {

@@ -23,6 +23,8 @@ const UPDATE_SIZE: u32 = read_write(0x15, size_of::<Command>());
 
 /// Asks for any free device number.
 const ANY: u32 = u32::MAX;
+/// Linux's `_IOC_WRITE`, shifted to its place in a command number.
+const IOC_WRITE: u32 = 1 << 30;
 const PARAM_TYPE_BASIC: u32 = 1;
 const PARAM_TYPE_DISCARD: u32 = 2;
 const ATTR_READ_ONLY: u32 = 1;
@@ -36,10 +38,10 @@ const DELETE_WAIT_SECONDS: u64 = 2;
 
 /// `_IOR('u', number, struct ublksrv_ctrl_cmd)`.
 const fn read_only(number: u32) -> u32 {
-    read_write(number, size_of::<Command>()) & !(1 << 30)
+    read_write(number, size_of::<Command>()) & !IOC_WRITE
 }
 
-/// `struct ublksrv_ctrl_cmd`.
+/// Mirrors Linux's `struct ublksrv_ctrl_cmd`.
 #[derive(IntoBytes, Immutable)]
 #[repr(C)]
 struct Command {
@@ -51,7 +53,7 @@ struct Command {
     reserved: u64,
 }
 
-/// `struct ublksrv_ctrl_dev_info`.
+/// Mirrors Linux's `struct ublksrv_ctrl_dev_info`.
 #[derive(Default, FromBytes, IntoBytes)]
 #[repr(C)]
 pub(super) struct Info {

@@ -29,7 +29,7 @@ const REQUIRED: u64 = F_USER_RECOVERY | F_USER_RECOVERY_REISSUE | F_CMD_IOCTL_EN
 const RECOVERY_ATTEMPTS_MAX: u32 = 600;
 const RECOVERY_PAUSE: Duration = Duration::from_millis(100);
 
-/// `_IOWR('u', number, size)`.
+/// Encodes a command as Linux's `_IOWR('u', number, size)` does.
 const fn read_write(number: u32, size: usize) -> u32 {
     (3 << 30) | ((size as u32) << 16) | ((b'u' as u32) << 8) | number
 }

@@ -36,7 +36,7 @@ const DATA_AT: u64 = 0x8000_0000;
 const TAG_SHIFT: u32 = 25;
 const FAILURES_LOGGED_MAX: u32 = 20;
 
-/// `struct ublksrv_io_desc`.
+/// Mirrors Linux's `struct ublksrv_io_desc`.
 #[derive(Clone, Copy)]
 #[repr(C)]
 struct Request {

@@ -35,7 +35,7 @@ impl Rules {
         self.portals.is_empty() || self.portals.contains(&address)
     }
 
-    /// Everything but CHAP.
+    /// Applies every access rule except CHAP.
     pub(crate) fn admit(&self, initiator: &str, ends: Ends) -> Result<(), LoginError> {
         let refusal = match &self.allow {
             _ if !self.is_offered_on(ends.local.ip()) => "the target is not offered on this portal",

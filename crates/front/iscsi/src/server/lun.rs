@@ -10,7 +10,6 @@ use std::rc::Rc;
 #[derive(Clone)]
 pub struct LunSpec {
     pub unit: Rc<dyn Unit>,
-    /// Its sector sizes.
     pub format: SectorFormat,
 }
 

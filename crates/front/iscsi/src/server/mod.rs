@@ -38,7 +38,7 @@ const WARNING_PERIOD: Duration = Duration::from_secs(10);
 /// The limits of a server.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
-    /// Most normal sessions.
+    /// Discovery sessions do not count towards this limit.
     pub sessions_max: usize,
     /// Most logins in progress and discovery sessions. One more closes the oldest of the address that has the most.
     pub pending_max: usize,
@@ -61,7 +61,6 @@ pub struct PortSpec {
     pub id: u16,
     /// The addresses that it listens on.
     pub portals: Vec<SocketAddr>,
-    /// It is running.
     pub is_up: bool,
 }
 
@@ -171,7 +170,7 @@ impl Server {
         }
     }
 
-    /// The normal sessions.
+    /// Discovery sessions are not listed.
     pub fn sessions(&self) -> Vec<SessionInfo> {
         self.0.sessions().iter().filter(|it| !it.is_closing()).map(|it| it.info()).collect()
     }

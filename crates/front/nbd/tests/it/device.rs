@@ -10,7 +10,7 @@ const BLOCK: u64 = 4096;
 /// When operations are answered.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Answers {
-    /// Inside `submit`.
+    /// The operation completes inside `submit`.
     AtOnce,
     /// From another task, in the order submitted.
     Later,

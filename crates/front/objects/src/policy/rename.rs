@@ -3,7 +3,7 @@
 //! A wildcard can stand for any part of the name, so replacing text is not enough. Each pattern is matched against the
 //! old name, and whatever can remain of the pattern is appended to the new name.
 
-use super::{ARN, Effect, OneOrMany, Policy};
+use super::{ARN, Effect, OneOrMany, Policy, PolicyError};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 
@@ -16,7 +16,6 @@ pub struct Rename<'a> {
     pub new: &'a str,
 }
 
-/// A rewritten policy.
 pub struct Renamed {
     /// The JSON document with the new names.
     pub text: String,
@@ -70,13 +69,15 @@ impl Rename<'_> {
     ///
     /// # Errors
     /// Says why `text` is no valid policy.
-    pub fn apply(self, text: &str) -> Result<Renamed, String> {
+    pub fn apply(self, text: &str) -> Result<Renamed, PolicyError> {
         if self.old == self.new {
             return Ok(Renamed { text: text.to_owned(), is_stricter: false });
         }
         Policy::parse(text)?;
-        let mut document: Value = serde_json::from_str(text).map_err(|error| error.to_string())?;
-        let statements = document.get_mut("Statement").ok_or("it has no statement")?;
+        let mut document: Value =
+            serde_json::from_str(text).map_err(|error| PolicyError::Malformed(error.to_string()))?;
+        let statements =
+            document.get_mut("Statement").ok_or_else(|| PolicyError::Malformed("it has no statement".to_owned()))?;
         let mut is_stricter = false;
         for statement in one_or_many(statements) {
             let effect = if statement["Effect"] == "Deny" { Effect::Deny } else { Effect::Allow };

@@ -96,7 +96,7 @@ impl Volumes for Arc<Mutex<Disks>> {
 
 #[derive(Clone, Copy, Debug)]
 enum Step {
-    /// With the size.
+    /// Holds the key and the object's size.
     Put(&'static str, usize),
     /// Two parts of this size. The first is sent twice, and a third is left out.
     Upload(&'static str, usize),
@@ -200,7 +200,7 @@ impl Owner {
         self.ask(key, KeyRequest::Delete { which, caller, condition, bypass_governance: false })
     }
 
-    fn upload(&self, key: &str, body: u128, (first, second): (&[u8], &[u8])) -> Result<Reply, Error> {
+    fn upload(&self, key: &str, body: u128, first: &[u8], second: &[u8]) -> Result<Reply, Error> {
         let object = Box::new(Object { body, ..Object::default() });
         let Reply::Object(created, ..) = self.ask(key, KeyRequest::CreateUpload { object })? else { panic!() };
         let upload = created.sequence;
@@ -224,7 +224,11 @@ impl Owner {
                 let put = KeyRequest::Put { object, condition: Condition::default() };
                 self.send(key, put, Blob { body, nonce: 0 }, &data(key))?
             }
-            Step::Upload(key, size) => self.upload(key, body, data(key).split_at(size))?,
+            Step::Upload(key, size) => {
+                let content = data(key);
+                let (first, second) = content.split_at(size);
+                self.upload(key, body, first, second)?
+            }
             Step::Delete(key) => self.delete(key, Which::Latest)?,
             Step::Undo => self.delete(VERSIONED, Which::Id(self.list(keys::VERSIONS, VERSIONED)?[0].sequence))?,
             Step::Seal => {

@@ -50,7 +50,8 @@ impl Entry {
     }
 }
 
-pub fn read(index: &Index, (bucket, key): &Name) -> Result<Vec<Entry>, Error> {
+pub fn read(index: &Index, name: &Name) -> Result<Vec<Entry>, Error> {
+    let (bucket, key) = name;
     let mut all = Vec::new();
     for table in [VERSIONS, UPLOADS] {
         for (position, object) in index.first::<Object>(&keys::name(table, *bucket, key), usize::MAX)? {

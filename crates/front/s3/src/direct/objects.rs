@@ -36,7 +36,7 @@ pub struct ListQuery {
     pub with_versions: bool,
     /// Where the page starts.
     pub after: Option<Position>,
-    /// Most entries.
+    /// The maximum number of entries to return.
     pub limit: usize,
 }
 

@@ -12,7 +12,7 @@ use s3s::dto;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// 31 December 9999.
+/// The last second of 31 December 9999, in Unix time.
 const UNTIL_MAX: u64 = 253_402_300_799;
 
 /// An object or a version, with its properties.

@@ -7,7 +7,7 @@ use s3s::dto::*;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// 31 December 9999.
+/// The start of 31 December 9999, in Unix time.
 const DATE_MAX: u64 = 253_402_214_400;
 
 /// A lifecycle rule. It needs at least one action.

@@ -109,7 +109,7 @@ impl BucketAccess {
         Ok(StoredObject { key: new.key, etag, version: header(&call.reply, "x-amz-version-id").map(str::to_owned) })
     }
 
-    /// Returns the ETag.
+    /// Returns the ETag of the completed object.
     async fn upload_in_parts(&self, call: &mut Call, key: &str, input: &Input, size: u64) -> Result<String> {
         let bucket = self.bucket.clone();
         let key = key.to_owned();

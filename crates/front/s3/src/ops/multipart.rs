@@ -1,7 +1,7 @@
 //! Multipart uploads. All parts of an upload are in the shard of its key, so completing it is one transaction.
 
 use super::read::set_checksum;
-use super::source::{Source, admit};
+use super::source::{Source, Stored, admit};
 use super::write::{announce, condition};
 use super::{copy, etag, format_id, listings, parse_id};
 use crate::attributes::{self, modified};
@@ -11,7 +11,7 @@ use crate::error::Result;
 use crate::{acl, encryption, lifecycle};
 use cairn_objects::catalog::Bucket;
 use cairn_objects::model::{Algorithm, Attributes, Checksum, Object, Part, Permission, Usage, Which};
-use cairn_objects::{Error, Found, now_ms};
+use cairn_objects::{Completion, Error, Found, now_ms};
 use s3s::dto::*;
 use std::sync::Arc;
 
@@ -28,12 +28,7 @@ struct Upload {
 
 impl Upload {
     /// Besides the policy, only the initiator and the bucket's owner have access.
-    async fn open(
-        call: &mut Call,
-        (bucket, key, id): (&str, &str, &str),
-        action: &str,
-        with_parts: bool,
-    ) -> Result<Self> {
+    async fn open(call: &mut Call, bucket: &str, key: &str, id: &str, action: &str, with_parts: bool) -> Result<Self> {
         let bucket = call.addressed_bucket(bucket).await?;
         call.continues_upload = true;
         let may_write =
@@ -63,7 +58,7 @@ impl Upload {
         let cipher = encryption::open(call, &self.found.object).await?;
         let writer = call.objects.write_part(&self.found, cipher);
         let _ = call.early_headers.set(call.reply.clone());
-        let (body, md5, checksum) = source.store(call, &self.bucket, writer).await?;
+        let Stored { body, etag: md5, checksum } = source.store(call, &self.bucket, writer).await?;
         let part = Part { number: number.cast_unsigned(), md5, checksum, ..Part::default() };
         call.objects.put_part(&self.bucket, &self.key, self.found.object.sequence, body, part.clone()).await?;
         Ok(part)
@@ -117,7 +112,7 @@ pub async fn create_multipart_upload(
 }
 
 pub async fn upload_part(call: &mut Call, input: UploadPartInput) -> Result<UploadPartOutput> {
-    let upload = Upload::open(call, (&input.bucket, &input.key, &input.upload_id), "PutObject", false).await?;
+    let upload = Upload::open(call, &input.bucket, &input.key, &input.upload_id, "PutObject", false).await?;
     let source = Source::of_request(call, upload.algorithm())?;
     let part = upload.store(call, input.part_number, source).await?;
     set_checksum(call, part.checksum.as_ref(), 0);
@@ -125,7 +120,7 @@ pub async fn upload_part(call: &mut Call, input: UploadPartInput) -> Result<Uplo
 }
 
 pub async fn upload_part_copy(call: &mut Call, input: UploadPartCopyInput) -> Result<UploadPartCopyOutput> {
-    let upload = Upload::open(call, (&input.bucket, &input.key, &input.upload_id), "PutObject", false).await?;
+    let upload = Upload::open(call, &input.bucket, &input.key, &input.upload_id, "PutObject", false).await?;
     let (found, cipher) = copy::open_source(call).await?;
     let range = match input.copy_source_range.as_deref().map(Range::parse) {
         None => 0..found.object.size,
@@ -146,8 +141,8 @@ pub async fn upload_part_copy(call: &mut Call, input: UploadPartCopyInput) -> Re
 }
 
 pub async fn list_parts(call: &mut Call, input: ListPartsInput) -> Result<ListPartsOutput> {
-    let name = (&*input.bucket, &*input.key, &*input.upload_id);
-    let upload = Upload::open(call, name, "ListMultipartUploadParts", true).await?;
+    let upload =
+        Upload::open(call, &input.bucket, &input.key, &input.upload_id, "ListMultipartUploadParts", true).await?;
     let owner = acl::owner(call, &upload.bucket, &upload.found.object.attributes.owner).await?;
     let marker = input.part_number_marker.unwrap_or(0);
     let limit = listings::limit(input.max_parts)?;
@@ -244,8 +239,9 @@ async fn complete(call: &mut Call, upload: Upload, input: &mut CompleteMultipart
     let verified = verify_whole(call, &parts)?;
     let checksum = checksum.or(verified);
     let id = upload.found.object.sequence;
-    let derived = (etag, checksum, attributes::default_retention(&upload.bucket)?);
-    Ok(call.objects.complete(&upload.bucket, &upload.key, id, &parts, derived, condition(call)).await?)
+    let default_retention = attributes::default_retention(&upload.bucket)?;
+    let completion = Completion { etag, checksum, default_retention };
+    Ok(call.objects.complete(&upload.bucket, &upload.key, id, &parts, completion, condition(call)).await?)
 }
 
 pub async fn complete_multipart_upload(
@@ -253,7 +249,7 @@ pub async fn complete_multipart_upload(
     mut input: CompleteMultipartUploadInput,
 ) -> Result<CompleteMultipartUploadOutput> {
     let bucket = call.addressed_bucket(&input.bucket).await?;
-    let object = match Upload::open(call, (&input.bucket, &input.key, &input.upload_id), "PutObject", true).await {
+    let object = match Upload::open(call, &input.bucket, &input.key, &input.upload_id, "PutObject", true).await {
         Ok(upload) => complete(call, upload, &mut input).await?,
         // A client repeats the request when the answer was lost.
         Err(error) if *error.0.code() == s3s::S3ErrorCode::NoSuchUpload => {
@@ -284,8 +280,7 @@ pub async fn abort_multipart_upload(
     call: &mut Call,
     input: AbortMultipartUploadInput,
 ) -> Result<AbortMultipartUploadOutput> {
-    let upload =
-        Upload::open(call, (&input.bucket, &input.key, &input.upload_id), "AbortMultipartUpload", false).await?;
+    let upload = Upload::open(call, &input.bucket, &input.key, &input.upload_id, "AbortMultipartUpload", false).await?;
     let initiated_seconds = upload.found.object.modified_ms / 1000;
     if input.if_match_initiated_time.is_some_and(|time| attributes::millis(&time) / 1000 != initiated_seconds) {
         return Err(Error::PreconditionFailed.into());

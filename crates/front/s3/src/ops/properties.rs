@@ -26,9 +26,18 @@ const GET_HOLD: Access = Access::new("GetObjectLegalHold", "GetObjectLegalHold",
 const PUT_HOLD: Access = Access::new("PutObjectLegalHold", "PutObjectLegalHold", None);
 
 /// A bucket, a key and a version id.
-type Name<'a> = (&'a str, &'a str, &'a Option<String>);
+#[derive(Clone, Copy)]
+struct Name<'a> {
+    bucket: &'a str,
+    key: &'a str,
+    version: &'a Option<String>,
+}
 
-async fn read(call: &mut Call, (bucket, key, version): Name<'_>, access: Access) -> Result<(Arc<Bucket>, Object)> {
+async fn read(
+    call: &mut Call,
+    Name { bucket, key, version }: Name<'_>,
+    access: Access,
+) -> Result<(Arc<Bucket>, Object)> {
     let bucket = call.addressed_bucket(bucket).await?;
     let object = call.object(&bucket, key, version.as_deref(), access).await?.object;
     shown_version(&bucket, &object).into_iter().for_each(|id| call.set("x-amz-version-id", id));
@@ -46,7 +55,7 @@ async fn update<T: Default>(
         let (bucket, object) = read(call, name, access).await?;
         let mut attributes = object.attributes.clone();
         change(call, &bucket, &mut attributes)?;
-        match call.objects.update(&bucket, name.1, &object, attributes).await {
+        match call.objects.update(&bucket, name.key, &object, attributes).await {
             Err(Error::Conflict) => {}
             outcome => return Ok(outcome.map(|()| T::default())?),
         }
@@ -55,14 +64,15 @@ async fn update<T: Default>(
 }
 
 pub async fn get_object_acl(call: &mut Call, input: GetObjectAclInput) -> Result<GetObjectAclOutput> {
-    let (bucket, object) = read(call, (&input.bucket, &input.key, &input.version_id), GET_ACL).await?;
+    let (bucket, object) =
+        read(call, Name { bucket: &input.bucket, key: &input.key, version: &input.version_id }, GET_ACL).await?;
     let grants = Some(acl::to_xml(call, &bucket, &object.attributes.grants).await?);
     let owner = Some(acl::owner(call, &bucket, &object.attributes.owner).await?);
     Ok(GetObjectAclOutput { grants, owner, ..Default::default() })
 }
 
 pub async fn put_object_acl(call: &mut Call, input: PutObjectAclInput) -> Result<PutObjectAclOutput> {
-    let name = (&*input.bucket, &*input.key, &input.version_id);
+    let name = Name { bucket: &input.bucket, key: &input.key, version: &input.version_id };
     let (bucket, object) = read(call, name, PUT_ACL).await?;
     let owner = object.attributes.owner.clone();
     let grants = acl::from_request(call, &bucket, &owner, input.access_control_policy.as_ref()).await?;
@@ -79,7 +89,8 @@ pub async fn put_object_acl(call: &mut Call, input: PutObjectAclInput) -> Result
 }
 
 pub async fn get_object_tagging(call: &mut Call, input: GetObjectTaggingInput) -> Result<GetObjectTaggingOutput> {
-    let (_, object) = read(call, (&input.bucket, &input.key, &input.version_id), GET_TAGS).await?;
+    let (_, object) =
+        read(call, Name { bucket: &input.bucket, key: &input.key, version: &input.version_id }, GET_TAGS).await?;
     Ok(GetObjectTaggingOutput { tag_set: attributes::tags_to_xml(object.attributes.tags), version_id: None })
 }
 
@@ -90,7 +101,7 @@ fn set_tags(call: &Call, _: &Bucket, attributes: &mut Attributes) -> Result {
 
 pub async fn put_object_tagging(call: &mut Call, input: PutObjectTaggingInput) -> Result<PutObjectTaggingOutput> {
     call.tags = attributes::tags_from_xml(&input.tagging.tag_set, OBJECT_TAGS_MAX)?;
-    update(call, (&input.bucket, &input.key, &input.version_id), PUT_TAGS, set_tags).await
+    update(call, Name { bucket: &input.bucket, key: &input.key, version: &input.version_id }, PUT_TAGS, set_tags).await
 }
 
 pub async fn delete_object_tagging(
@@ -98,11 +109,13 @@ pub async fn delete_object_tagging(
     input: DeleteObjectTaggingInput,
 ) -> Result<DeleteObjectTaggingOutput> {
     call.tags.clear();
-    update(call, (&input.bucket, &input.key, &input.version_id), DELETE_TAGS, set_tags).await
+    update(call, Name { bucket: &input.bucket, key: &input.key, version: &input.version_id }, DELETE_TAGS, set_tags)
+        .await
 }
 
 pub async fn get_object_retention(call: &mut Call, input: GetObjectRetentionInput) -> Result<GetObjectRetentionOutput> {
-    let (bucket, object) = read(call, (&input.bucket, &input.key, &input.version_id), GET_RETENTION).await?;
+    let (bucket, object) =
+        read(call, Name { bucket: &input.bucket, key: &input.key, version: &input.version_id }, GET_RETENTION).await?;
     require_object_lock(&bucket)?;
     let stored =
         object.attributes.retention.ok_or_else(|| fail!(NoSuchObjectLockConfiguration, "it has no retention"))?;
@@ -132,14 +145,16 @@ pub async fn put_object_retention(call: &mut Call, input: PutObjectRetentionInpu
         attributes.retention = new;
         Ok(())
     };
-    update(call, (&input.bucket, &input.key, &input.version_id), PUT_RETENTION, change).await
+    update(call, Name { bucket: &input.bucket, key: &input.key, version: &input.version_id }, PUT_RETENTION, change)
+        .await
 }
 
 pub async fn get_object_legal_hold(
     call: &mut Call,
     input: GetObjectLegalHoldInput,
 ) -> Result<GetObjectLegalHoldOutput> {
-    let (bucket, object) = read(call, (&input.bucket, &input.key, &input.version_id), GET_HOLD).await?;
+    let (bucket, object) =
+        read(call, Name { bucket: &input.bucket, key: &input.key, version: &input.version_id }, GET_HOLD).await?;
     require_object_lock(&bucket)?;
     let is_on =
         object.attributes.legal_hold.ok_or_else(|| fail!(NoSuchObjectLockConfiguration, "it has no legal hold"))?;
@@ -157,5 +172,5 @@ pub async fn put_object_legal_hold(
         attributes.legal_hold = Some(is_on.ok_or_else(|| fail!(MalformedXML, "the status is ON or OFF"))?);
         Ok(())
     };
-    update(call, (&input.bucket, &input.key, &input.version_id), PUT_HOLD, change).await
+    update(call, Name { bucket: &input.bucket, key: &input.key, version: &input.version_id }, PUT_HOLD, change).await
 }

@@ -100,7 +100,9 @@ fn describe(call: &mut Call, bucket: &Bucket, key: &str, object: &Object) -> Res
 /// Does all that GET and HEAD have in common, and returns the bytes to send.
 async fn open(
     call: &mut Call,
-    (name, key, version): (&str, &str, Option<&str>),
+    name: &str,
+    key: &str,
+    version: Option<&str>,
     part: Option<i32>,
 ) -> Result<(Found, std::ops::Range<u64>, Option<Cipher>)> {
     subresources::refuse_in_object_read(&call.uri, call.user.is_none())?;
@@ -141,8 +143,8 @@ async fn open(
 }
 
 pub async fn get_object(call: &mut Call, input: GetObjectInput) -> Result<GetObjectOutput> {
-    let name = (input.bucket.as_str(), input.key.as_str(), input.version_id.as_deref());
-    let (found, range, cipher) = open(call, name, input.part_number).await?;
+    let (found, range, cipher) =
+        open(call, &input.bucket, &input.key, input.version_id.as_deref(), input.part_number).await?;
     let content_length = Some((range.end - range.start).cast_signed());
     let mut rest = call.objects.read(&found, range, cipher).boxed();
     // An error in the first piece can still be told. A later one breaks the connection.
@@ -153,8 +155,7 @@ pub async fn get_object(call: &mut Call, input: GetObjectInput) -> Result<GetObj
 }
 
 pub async fn head_object(call: &mut Call, input: HeadObjectInput) -> Result<HeadObjectOutput> {
-    let name = (input.bucket.as_str(), input.key.as_str(), input.version_id.as_deref());
-    let (_, range, _) = open(call, name, input.part_number).await?;
+    let (_, range, _) = open(call, &input.bucket, &input.key, input.version_id.as_deref(), input.part_number).await?;
     Ok(HeadObjectOutput { content_length: Some((range.end - range.start).cast_signed()), ..Default::default() })
 }
 

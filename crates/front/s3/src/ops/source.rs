@@ -30,7 +30,11 @@ pub struct Source {
 }
 
 /// A stored body, what its ETag shows, and its checksum.
-pub type Stored = (Body, [u8; 16], Option<Checksum>);
+pub struct Stored {
+    pub body: Body,
+    pub etag: [u8; 16],
+    pub checksum: Option<Checksum>,
+}
 
 impl Source {
     pub fn of_request(call: &mut Call, algorithm: Option<Algorithm>) -> Result<Self> {
@@ -82,7 +86,7 @@ impl Source {
         let trailers = if let Origin::Request(payload) = self.origin { payload.trailers } else { Vec::new() };
         let (md5, checksum) = self.digests.finish(&trailers)?;
         let etag = writer.etag(md5);
-        Ok((writer.finish().await?, etag, checksum))
+        Ok(Stored { body: writer.finish().await?, etag, checksum })
     }
 }
 

@@ -38,7 +38,7 @@ pub async fn commit(
     call: &mut Call,
     bucket: &Bucket,
     key: &str,
-    (body, etag, checksum): Stored,
+    Stored { body, etag, checksum }: Stored,
     object: Object,
     unchanged: Option<(u64, u32)>,
 ) -> Result<Object> {

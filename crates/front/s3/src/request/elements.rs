@@ -8,9 +8,9 @@ use s3s::xml::{DeserializeContent, Deserializer};
 
 #[derive(Default)]
 pub struct NewElements {
-    /// `Tags` of CreateBucket.
+    /// The `Tags` element of CreateBucket.
     pub bucket_tags: Vec<Tag>,
-    /// `BlockedEncryptionTypes` of PutBucketEncryption.
+    /// The `BlockedEncryptionTypes` element of PutBucketEncryption.
     pub blocked_encryption: Option<Vec<String>>,
 }
 

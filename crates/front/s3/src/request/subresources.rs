@@ -28,7 +28,7 @@ const AT_AMAZON: &str = "abac accelerate acl analytics annotation attributes cor
     uploads versioning versions website";
 /// Words in links, also signed ones, that ask for the object itself.
 const LINK_WORDS: [&str; 6] = ["attachment", "download", "inline", "no-cache", "nocache", "raw"];
-/// That of `acl`.
+/// The length of the shortest name, `acl`.
 const NAME_SIZE_MIN: usize = 3;
 const HASH_SIZE_MIN: usize = 6;
 

@@ -13,7 +13,7 @@ use hyper::http::request::Parts;
 use hyper::{HeaderMap, Uri};
 use std::sync::Arc;
 
-/// In seconds.
+/// How many seconds a request's date may differ from the gateway's clock.
 const CLOCK_SKEW_MAX: i64 = 15 * 60;
 
 /// The default is anonymous.

@@ -48,7 +48,7 @@ pub(super) fn run(context: &Context, listen: &[String], threads: Threads) -> Res
                 error = threads::revoked(&client, threads) => revoked = Some(error),
             }
         };
-        let outcome = cairn_iscsi::serve(&local, &config, threads, (listeners, link_ip), on_ready, stop).await;
+        let outcome = cairn_iscsi::serve(&local, &config, threads, listeners, link_ip, on_ready, stop).await;
         match client.revoked() {
             Some(session) => Err(MdsError::SessionRevoked(session).into()),
             None => revoked.map_or(outcome.map_err(Into::into), Err),

@@ -67,7 +67,9 @@ fn fill(owner: &Owner, sizes: &mut Sizes) -> Result<u64, Error> {
     for (shard, n, size) in [(0, 0, 9000), (0, 1, 10), (1, 0, PIECE_SIZE + 7), (1, 1, 100), (1, 2, 0), (1, 3, 8000)] {
         owner.change(sizes, &key(shard, n), Some(size))?;
     }
-    owner.upload(&key(1, 4), new_body(), body(9000).split_at(8900))?;
+    let content = body(9000);
+    let (first, second) = content.split_at(8900);
+    owner.upload(&key(1, 4), new_body(), first, second)?;
     sizes.insert(key(1, 4), 9000);
     owner.call(Request::Close { bucket: CLOSED_BUCKET, epoch: 1 })?;
     let object = Box::new(Object { body: new_body(), ..Object::default() });
