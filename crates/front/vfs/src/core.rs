@@ -121,6 +121,8 @@ pub struct Settings {
 }
 
 /// One mount: its parts, and the operations that span several of them.
+///
+/// Dropping it stops the periodic work and the notices to the kernel, even while calls are in flight.
 pub struct Core {
     pub backend: Rc<dyn Backend>,
     pub log: Log,
@@ -181,6 +183,12 @@ pub fn install(id: u64, core: Rc<Core>) {
 pub fn remove(id: u64) {
     let core = CORES.with(|cores| cores.borrow_mut().remove(&id));
     drop(core);
+}
+
+impl Drop for Core {
+    fn drop(&mut self) {
+        self.notifier.disconnect();
+    }
 }
 
 impl Core {

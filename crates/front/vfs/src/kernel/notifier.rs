@@ -20,7 +20,7 @@ const TAIL_SIZE_MAX: u64 = 256 << 10;
 
 /// The notices that the kernel has not yet acted on.
 pub(crate) struct Notifier {
-    notices: mpsc::Sender<Notice>,
+    notices: RefCell<mpsc::Sender<Notice>>,
     /// What runs after each notice, by token.
     pending: RefCell<FixedMap<u64, Later>>,
     next_token: Cell<u64>,
@@ -34,7 +34,7 @@ pub(crate) struct Notifier {
 impl Notifier {
     pub(crate) fn new(context: &Rc<Context>, files: &Rc<FileTable>, notices: mpsc::Sender<Notice>) -> Rc<Self> {
         Rc::new(Self {
-            notices,
+            notices: RefCell::new(notices),
             pending: RefCell::default(),
             next_token: Cell::new(1),
             has_local_locks: Cell::default(),
@@ -47,6 +47,12 @@ impl Notifier {
         for token in self.pending.borrow().keys().take(CHECKED_MAX) {
             assert!(*token < self.next_token.get(), "the token of notice {token} would be issued again");
         }
+    }
+
+    /// Lets the receiving thread end. The pending callbacks are dropped, because they own this notifier in turn.
+    pub fn disconnect(&self) {
+        self.notices.replace(mpsc::channel().0);
+        self.pending.take();
     }
 
     pub fn note_local_locks(&self) {
@@ -82,7 +88,8 @@ impl Notifier {
         let token = self.next_token.get();
         self.next_token.set(token + 1);
         self.pending.borrow_mut().insert(token, then);
-        if self.notices.send(Notice { inode, content, store, token }).is_err() {
+        let sent = self.notices.borrow().send(Notice { inode, content, store, token });
+        if sent.is_err() {
             // Without a receiver there is no kernel, and so no cache.
             self.complete(token);
         }

@@ -565,3 +565,16 @@ fn readers_share_one_cut_of_a_file_that_another_session_holds_and_can_do_without
         });
     }
 }
+
+#[test]
+fn a_mount_that_ends_with_an_unanswered_notice_is_freed() {
+    let (sender, notices) = std::sync::mpsc::channel();
+    let core = Core::new(Rc::new(Fake(Rc::default())), Log::silent(), Settings::default(), sender);
+    let notifier = Rc::downgrade(&core.notifier);
+    let held = Rc::clone(&core.notifier);
+    core.notifier.invalidate(InodeId(2), true, Box::new(move || drop(held)));
+    assert!(notices.try_recv().is_ok());
+    drop(core);
+    assert_eq!(notices.try_recv().err(), Some(std::sync::mpsc::TryRecvError::Disconnected));
+    assert!(notifier.upgrade().is_none());
+}
