@@ -12,7 +12,8 @@ use serde_reflection::{ContainerFormat, Format, Named, Tracer, TracerConfig, Var
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-/// Types that derive `Serialize` in a crate that uses postcard, but are never stored or sent with it.
+/// Types that derive `Serialize` in a crate that uses postcard, but are never stored or sent with it, or are
+/// transparent.
 const NOT_POSTCARD: &[&str] = &[
     "Columns",
     "DiskLayout",
@@ -29,6 +30,7 @@ const NOT_POSTCARD: &[&str] = &[
     "Report",
     "Scope",
     "StoredReservations",
+    "Timestamp",
     "Versioned",
 ];
 
