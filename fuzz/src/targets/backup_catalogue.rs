@@ -5,6 +5,7 @@ use crate::{Bound, Seeds, Shape, Target, seed, unsealed};
 use cairn_backup::format::{Bundle, CataloguePage, Content, Entry, Node, Reference, RowRef, version_key, version_of};
 use cairn_objects::Version;
 use cairn_objects::model::{Object, Part};
+use cairn_types::Timestamp;
 use cairn_wire::mds::InodeKind;
 
 pub const TARGET: Target = Target {
@@ -44,7 +45,7 @@ fn run(bytes: &[u8]) {
 }
 
 fn seeds() -> Seeds {
-    let object = Reference { time_ns: 1, number: 2, checksum: 3 };
+    let object = Reference { time_ns: Timestamp::from_nanos(1), number: 2, checksum: 3 };
     let node = Node {
         kind: InodeKind::File,
         mode: 0o644,

@@ -4,6 +4,7 @@ use crate::alloc::measured;
 use crate::{Bound, Seeds, Shape, Target, seed, unsealed};
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
 use cairn_mgmt::sso::token::{Verifier, user_info};
+use cairn_types::Timestamp;
 use ring::hmac;
 
 pub const TARGET: Target = Target {
@@ -35,9 +36,9 @@ fn run(bytes: &[u8]) {
             algorithms: ["HS256", "RS256", "PS256", "ES256", "ES384", "EdDSA", "none"].map(str::to_owned).into(),
             keys,
         };
-        let _ = verifier.id_token(&genuine, "n", 0);
-        let _ = verifier.id_token(&String::from_utf8_lossy(header), "n", 0);
-        assert!(verifier.id_token(&forged, "n", 0).is_err(), "a forged token was accepted");
+        let _ = verifier.id_token(&genuine, "n", Timestamp::EPOCH);
+        let _ = verifier.id_token(&String::from_utf8_lossy(header), "n", Timestamp::EPOCH);
+        assert!(verifier.id_token(&forged, "n", Timestamp::EPOCH).is_err(), "a forged token was accepted");
         assert!(verifier.signed_user_info(&forged, "ann").is_err(), "forged user info was accepted");
     });
 }

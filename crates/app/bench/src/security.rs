@@ -89,8 +89,7 @@ async fn open_volumes(local: &Local, secured: &Cluster, span: u64, args: &BenchA
     std::fs::write(&secret, cairn_env_real::random_bytes::<32>())?;
     keys::create(local, "bench", &SecretSource::File(secret)).await?;
     let create = async |name: &str| volumes::create(&local.cluster, Some(name.into()), span, Default::default()).await;
-    let encrypted =
-        volumes::create_encrypted(local, Some("at-rest".into()), (span, "bench"), Default::default()).await?;
+    let encrypted = volumes::create_encrypted(local, Some("at-rest".into()), span, "bench", Default::default()).await?;
     let open = async |cluster: &Cluster, id: VolumeId| {
         let volume = cluster.open(ChainOf::Volume(id), false).await?;
         load::fill(&volume, span).await.map(|()| volume)

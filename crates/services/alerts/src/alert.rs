@@ -47,7 +47,6 @@ pub enum Subject {
     ChunkServer(CsId),
     MetadataServer(MdsId),
     Job(u64),
-    /// A delivery channel.
     Channel(String),
     /// A group of HA resources.
     HaGroup(String),

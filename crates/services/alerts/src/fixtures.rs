@@ -2,8 +2,9 @@
 
 use crate::channel::Channel;
 use crate::{Alert, ChannelChange, ChannelKind, Timeline, View};
-use cairn_types::{ClusterId, CsId, HostId, Level, MdsId};
+use cairn_types::{ClusterId, CsId, HostId, Level, MdsId, Timestamp};
 use cairn_wire::mds::{ChunkCounts, ClusterHealth, ClusterStat, CsInfo, CsState, CsStats, Location, MdsInfo};
+use std::time::Duration;
 
 /// A healthy cluster at second 1000: three metadata servers, and four chunk servers on a host each.
 pub fn view() -> View {
@@ -46,8 +47,8 @@ pub fn view() -> View {
     View {
         stat,
         timeline: Timeline {
-            now_ns: 1_000_000_000_000,
-            offline_after_ns: Some(300_000_000_000),
+            now_ns: Timestamp::from_secs(1000),
+            offline_after_ns: Some(Duration::from_secs(300)),
             ..Timeline::default()
         },
         jobs: Vec::new(),

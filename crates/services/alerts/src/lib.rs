@@ -7,6 +7,8 @@
 //!
 //! The text of a [`Finding`] holds no countdowns, so the record of an alert does not change while its cause does not.
 
+use cairn_types::Timestamp;
+
 mod alert;
 mod channel;
 mod deliver;
@@ -39,9 +41,9 @@ pub use silence::{NewSilence, Silence};
 pub use timeline::Timeline;
 pub use view::{FailingChannel, Figures, Latency, Shortfall, View};
 
-/// Seconds since 1970.
+/// The current time in seconds since 1970.
 fn now() -> u64 {
-    cairn_env_real::clock::wall_ns() / timeline::SECOND_NS
+    cairn_env_real::clock::wall().as_secs()
 }
 
 /// A random identifier of eight hexadecimal digits.
@@ -51,6 +53,6 @@ fn random_id() -> String {
 
 /// Formats seconds since 1970 as `YYYY-MM-DD hh:mm:ss UTC`.
 pub fn utc(seconds: u64) -> String {
-    let text = cairn_env_real::log::utc(seconds.saturating_mul(timeline::SECOND_NS));
+    let text = Timestamp::from_secs(seconds).to_rfc3339();
     format!("{} {} UTC", &text[..10], &text[11..19])
 }

@@ -3,13 +3,13 @@
 use crate::channel::Channel;
 use crate::error::or_empty;
 use crate::records::{self, CHANNELS, DELIVERY, Delivery};
-use crate::timeline::{CODES, SECOND_NS};
+use crate::timeline::CODES;
 use crate::{Error, FailingChannel, Figures, Shortfall, Timeline, View};
 use cairn_admin::placement::{Layout, Placement};
 use cairn_client::LocalClient;
 use cairn_hardware::health::{self, Drive};
 use cairn_service::{Change, Changes, Handle, Local, Store};
-use cairn_types::InodeId;
+use cairn_types::{InodeId, Timestamp};
 use cairn_wire::mds::{ClusterEvent, CsState, LIST_MAX, MdsReply, MdsRequest};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -30,7 +30,6 @@ struct Group {
     names: Vec<String>,
 }
 
-/// Follows one cluster.
 #[derive(Default)]
 pub struct Observer {
     view: Option<View>,
@@ -68,7 +67,6 @@ impl Observer {
         any(|change| matches!(change, Change::Servers | Change::Config | Change::Event(_)))
     }
 
-    /// The current view.
     pub async fn look(&mut self, handle: &Handle, figures: Option<Figures>) -> Result<&View, cairn_service::Error> {
         let mut observer = std::mem::take(self);
         let work = async move |local: Local| observer.read(&local).await.map(|view| (observer, view));
@@ -133,13 +131,18 @@ impl Observer {
             other => return Err(Error::unexpected(&other)),
         };
         let number = |key: &str| config.iter().find(|(name, _)| name == key)?.1.parse::<u64>().ok();
-        let offline_after_ns = number("mds.wd.offline_tout").map(|seconds| seconds * SECOND_NS);
+        let offline_after_ns = number("mds.wd.offline_tout").map(Duration::from_secs);
         let layout = Layout::fetch(client).await?;
         let root = Placement::of_inode(client, InodeId::ROOT).await?;
         Ok(View {
             shortfalls: self.shortfalls(client, &layout, root).await?,
             repair_warning: layout.lacks_rebuild_space(root),
-            timeline: Timeline { now_ns: local.clock().await?.present_ns(), events, facts, offline_after_ns },
+            timeline: Timeline {
+                now_ns: Timestamp::from_nanos(local.clock().await?.present_ns()),
+                events,
+                facts,
+                offline_after_ns,
+            },
             recovery_hold: number("mds.recovery.hold") == Some(1),
             losses: if cairn_admin::health::is_flawless(&stat) {
                 Vec::new()

@@ -11,6 +11,7 @@ use crate::{
 };
 use cairn_hardware::health::{self, Drive};
 use cairn_service::{Batch, Handle, Store, Stored};
+use cairn_stdx::ColdSort;
 use cairn_wire::mds::services::TRANSACTION_ITEMS_MAX;
 use serde::Serialize;
 use std::collections::BTreeMap;
@@ -20,7 +21,6 @@ const SILENCES_MAX: usize = 1000;
 const CHANNELS_MAX: usize = 32;
 const HOLD_SECONDS_MAX: u64 = 30 * 86_400;
 
-/// The active alerts.
 #[derive(Clone, Debug, Serialize)]
 pub struct AlertList {
     /// The most severe first.
@@ -79,7 +79,6 @@ impl Alerts {
         Ok(Some(records::by_name(&self.store, ACTIVE).await?.into_values().collect()))
     }
 
-    /// The active alerts.
     pub async fn list(&self) -> Result<AlertList, Error> {
         let raised = self.raised().await?;
         let now = crate::now();
@@ -91,7 +90,7 @@ impl Alerts {
                 crate::evaluate(&view).into_iter().map(|condition| condition.into_alert(now, now)).collect()
             }
         };
-        alerts.sort_by_key(|alert| std::cmp::Reverse(alert.severity));
+        alerts.cold_sort_by_key(|alert| std::cmp::Reverse(alert.severity));
         let silences = self.silences().await?;
         let mark = |alert| ActiveAlert { silenced: silences.iter().any(|it| it.covers(&alert, now)), alert };
         Ok(AlertList { alerts: alerts.into_iter().map(mark).collect(), monitored })
@@ -161,11 +160,10 @@ impl Alerts {
         let all = or_empty(self.store.list::<Silence>(SILENCES).await)?;
         let now = crate::now();
         let mut all: Vec<Silence> = all.into_iter().map(|it| it.value).filter(|it| now < it.until).collect();
-        all.sort_by_key(|silence| silence.created);
+        all.cold_sort_by_key(|silence| silence.created);
         Ok(all)
     }
 
-    /// Creates a silence.
     pub async fn silence(&self, request: NewSilence, created_by: &str) -> Result<Silence, Error> {
         let silence = Silence::new(request, crate::random_id(), created_by, crate::now())?;
         let all = self.store.list::<Silence>(SILENCES).await?;
@@ -180,7 +178,6 @@ impl Alerts {
         Ok(silence)
     }
 
-    /// Ends a silence.
     pub async fn unsilence(&self, id: &str) -> Result<(), Error> {
         if !self.silences().await?.iter().any(|silence| silence.id == id) {
             return Err(Error::NotFound(format!("silence `{id}` does not exist or has ended")));

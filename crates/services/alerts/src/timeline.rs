@@ -1,77 +1,85 @@
 //! When things happened, according to the event log, which survives a change of the metadata leader.
 
-use cairn_types::{CsId, MdsId};
+use cairn_types::{CsId, MdsId, Timestamp};
 use cairn_wire::mds::facts::EventFact;
 use cairn_wire::mds::{ClusterEvent, CsInfo, CsState, Severity};
 use cairn_wire::prose_fallback;
 use std::collections::BTreeMap;
+use std::time::Duration;
 
-pub(crate) const SECOND_NS: u64 = 1_000_000_000;
 /// The events that the [`Timeline`] reads. The observer keeps no others.
 pub(crate) const CODES: [&str; 9] =
     ["MDS-4004", "MDS-4010", "MDS-4017", "MON-4013", "JRN-1033", "JRN-1035", "JRN-1036", "MON-1039", "MDS-3001"];
 /// Event MDS-3001 repeats once a minute while allocations fail, so an older one is over.
-const ALLOCATION_FAILURE_NS: u64 = 75 * SECOND_NS;
+const ALLOCATION_FAILURE_TIME: Duration = Duration::from_secs(75);
 /// The state changes of a flapping server are not logged for this long.
-const FLAPPING_NS: u64 = 600 * SECOND_NS;
+const FLAPPING_TIME: Duration = Duration::from_secs(600);
 /// A server is reported as flapping after this many state changes.
 const FLAPPING_CHANGES: usize = 6;
 /// The brake at mass silence has ended after this time.
-const MASS_SILENCE_NS: u64 = 60 * SECOND_NS;
+const MASS_SILENCE_TIME: Duration = Duration::from_secs(60);
 
 /// The newest events of a cluster.
 #[derive(Clone, Debug, Default)]
 pub struct Timeline {
-    /// The current time, in nanoseconds since 1970.
-    pub now_ns: u64,
+    pub now_ns: Timestamp,
     /// The newest events, oldest first.
     pub events: Vec<ClusterEvent>,
     /// Their stored facts, by the number of the event.
     pub facts: BTreeMap<u64, EventFact>,
     /// `mds.wd.offline_tout`; `None` when the cluster did not answer.
-    pub offline_after_ns: Option<u64>,
+    pub offline_after_ns: Option<Duration>,
 }
 
 impl Timeline {
     /// When a chunk server went down. `None` if it is up, or if the events do not say: those of a flapping server are
     /// rate-limited.
-    pub fn down_since_ns(&self, cs: &CsInfo) -> Option<u64> {
+    pub fn down_since_ns(&self, cs: &CsInfo) -> Option<Timestamp> {
         let is_down = matches!(cs.state, CsState::Inactive | CsState::Offline | CsState::Failed);
         let changes = self.state_changes(cs.cs).filter(|_| is_down);
         changes.fold(None, |since, StateChange { event, state, is_flapping }| match event.severity {
             Severity::Info => None,
             _ if is_flapping => None,
             _ if state == CsState::Offline => {
-                since.or(self.offline_after_ns.map(|after| event.wall_ns.saturating_sub(after)))
+                since.or(self.offline_after_ns.map(|after| Timestamp::from_nanos(event.wall_ns) - after))
             }
-            _ => Some(event.wall_ns),
+            _ => Some(Timestamp::from_nanos(event.wall_ns)),
         })
     }
 
     /// When an inactive chunk server is declared offline and its replicas are rebuilt. A new leader restarts the timer.
-    pub fn rebuild_at_ns(&self, cs: &CsInfo) -> Option<u64> {
+    pub fn rebuild_at_ns(&self, cs: &CsInfo) -> Option<Timestamp> {
         let since = self.down_since_ns(cs).filter(|_| cs.state == CsState::Inactive)?;
-        let elected = self.events.iter().rfind(|event| event.code == "JRN-1036").map_or(0, |event| event.wall_ns);
-        Some(since.max(elected).saturating_add(self.offline_after_ns?))
+        let elected = self
+            .events
+            .iter()
+            .rfind(|event| event.code == "JRN-1036")
+            .map_or(Timestamp::EPOCH, |event| Timestamp::from_nanos(event.wall_ns));
+        Some(since.max(elected) + self.offline_after_ns?)
     }
 
     /// When a metadata server that is down was last reported as stopped or stale.
-    pub fn mds_down_since_ns(&self, mds: MdsId) -> Option<u64> {
+    pub fn mds_down_since_ns(&self, mds: MdsId) -> Option<Timestamp> {
         let counts = |event: &ClusterEvent| ["JRN-1033", "JRN-1035", "MON-1039"].contains(&event.code.as_str());
         let last = self.events.iter().rfind(|it| counts(it) && self.fact(it) == Some(EventFact::MdsLag { mds }));
-        last.filter(|event| event.severity != Severity::Info).map(|event| event.wall_ns)
+        last.filter(|event| event.severity != Severity::Info).map(|event| Timestamp::from_nanos(event.wall_ns))
     }
 
     /// The event of a mass silence for which the present leader may still withhold its verdicts.
     pub(crate) fn mass_silence(&self) -> Option<&ClusterEvent> {
         let last = self.events.iter().rfind(|event| ["MDS-4017", "JRN-1036"].contains(&event.code.as_str()));
-        last.filter(|event| event.code == "MDS-4017" && self.now_ns.saturating_sub(event.wall_ns) < MASS_SILENCE_NS)
+        last.filter(|event| {
+            event.code == "MDS-4017"
+                && self.now_ns.saturating_since(Timestamp::from_nanos(event.wall_ns)) < MASS_SILENCE_TIME
+        })
     }
 
     /// The last failure to place a chunk, if such failures continue.
     pub fn allocation_failure(&self) -> Option<&ClusterEvent> {
         let last = self.events.iter().rfind(|event| event.code == "MDS-3001");
-        last.filter(|event| self.now_ns.saturating_sub(event.wall_ns) < ALLOCATION_FAILURE_NS)
+        last.filter(|event| {
+            self.now_ns.saturating_since(Timestamp::from_nanos(event.wall_ns)) < ALLOCATION_FAILURE_TIME
+        })
     }
 
     /// True when an operator stopped the chunk server.
@@ -95,7 +103,7 @@ impl Timeline {
         let Some(report) = changes.iter().rposition(|change| change.is_flapping) else { return false };
         // The metadata servers also count orderly stops, which do not make a server unreliable.
         let mut counted = changes[..=report].iter().rev().take(FLAPPING_CHANGES);
-        self.now_ns.saturating_sub(changes[report].event.wall_ns) < FLAPPING_NS
+        self.now_ns.saturating_since(Timestamp::from_nanos(changes[report].event.wall_ns)) < FLAPPING_TIME
             && counted.all(|change| !change.is_stop())
     }
 

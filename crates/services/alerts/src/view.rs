@@ -25,7 +25,7 @@ pub struct View {
     pub recovery_hold: bool,
     /// What has lost data.
     pub losses: Vec<cairn_wire::mds::damage::Loss>,
-    /// The capacity quota.
+    /// The capacity quota in bytes.
     pub quota: Option<u64>,
     /// Placements that cannot be met.
     pub shortfalls: Vec<Shortfall>,
@@ -33,9 +33,7 @@ pub struct View {
     pub repair_warning: Option<String>,
     /// Channels whose last delivery failed.
     pub failing_channels: Vec<FailingChannel>,
-    /// High availability.
     pub ha: cairn_ha::status::Status,
-    /// Physical drives.
     pub drives: Vec<cairn_hardware::health::Drive>,
     /// Policies, peers and replications.
     pub protection: crate::Protection,
@@ -72,7 +70,7 @@ pub struct Shortfall {
 #[derive(Clone, Debug)]
 pub struct FailingChannel {
     pub name: String,
-    /// The last error.
+    /// The error of the last attempt.
     pub error: String,
 }
 

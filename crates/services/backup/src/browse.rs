@@ -91,7 +91,8 @@ fn describe_file(above: &[&[u8]], name: &[u8], Located { node, value, .. }: Loca
     }
 }
 
-fn describe_version((position, value): &Row) -> crate::Result<BackupEntry> {
+fn describe_version(row: &Row) -> crate::Result<BackupEntry> {
+    let (position, value) = row;
     let (name, version) = versions::decode(position, value)?;
     let version_id = Some(version.id());
     let object = version.object;
@@ -264,8 +265,8 @@ impl OpenMember<'_> {
         match self.content {
             Content::Indexed { root, .. } => {
                 let root = objects.root(root).await.map_err(Error::from)?;
-                let pieces = reading::pieces(objects, (&root, size), 0, REQUESTS_MAX);
-                return Ok(write_image((pieces, size), (output, Format::Raw), salvage, on_progress).await?.1);
+                let pieces = reading::pieces(objects, &root, size, 0, REQUESTS_MAX);
+                return Ok(write_image(pieces, size, output, Format::Raw, salvage, on_progress).await?.1);
             }
             Content::Bundled { bundle, offset, size } => {
                 let stored = objects.bundle(bundle).await.map_err(Error::from)?;

@@ -6,6 +6,7 @@ use crate::repository::{Listed, Repository};
 use crate::targets;
 use cairn_admin::settings::{has_tags, split_tag};
 use cairn_admin::{Error, Local, Result};
+use cairn_types::Timestamp;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 use utoipa::ToSchema;
@@ -74,28 +75,24 @@ pub struct Backup {
 }
 
 /// `local` and `check` are absent without a cluster.
-pub(crate) fn describe(
-    local: Option<&Local>,
-    (id, manifest): Listed,
-    protected: bool,
-    check: Option<&Check>,
-) -> Backup {
+pub(crate) fn describe(local: Option<&Local>, listed: Listed, protected: bool, check: Option<&Check>) -> Backup {
+    let (id, manifest) = listed;
     let known = Backup {
         id: id.to_string(),
         kind: if id.series.volume == Series::METADATA { "metadata" } else { id.series.kind.name() },
         own: local.is_some_and(|local| id.series.is_own(local)),
         volume_id: id.series.volume,
-        created_ns: id.time_ns,
+        created_ns: id.time_ns.as_nanos(),
         protected,
         verified: check.map(|it| if it.damage.is_some() { "failed" } else { "ok" }),
-        verified_ns: check.map(|it| it.checked_ns),
+        verified_ns: check.map(|it| it.checked_ns.as_nanos()),
         damage: check.and_then(|it| it.damage.clone()),
         ..Backup::default()
     };
     match manifest {
         Err(error) => Backup { cluster: id.series.cluster, error: Some(error), ..known },
         Ok(it) => Backup {
-            created_ns: it.point_ns(),
+            created_ns: it.point_in_time().as_nanos(),
             partial: it.left_out() > 0,
             left_out: it.left_out(),
             vanished: it.vanished(),
@@ -125,13 +122,13 @@ pub async fn list(local: &Local, target: &str, volume: Option<u64>) -> Result<Ve
 /// The first half of [`list`], for a caller that reads only some of the manifests.
 pub struct Listing {
     repository: Repository,
-    ids: BTreeMap<(u64, String), BackupId>,
+    ids: BTreeMap<(Timestamp, String), BackupId>,
     protected: BTreeSet<BackupId>,
     checks: BTreeMap<String, Check>,
 }
 
 impl Listing {
-    /// Reads the names.
+    /// Lists the ids of the backups without reading their manifests.
     pub async fn read(local: &Local, target: &str, volume: Option<u64>) -> Result<Self> {
         let repository = targets::open(&crate::store(local), target).await?;
         let (ids, protected) = repository.ids_and_protected(volume.map(|it| Series::own(local, it)).as_ref()).await?;
@@ -140,12 +137,12 @@ impl Listing {
     }
 
     /// The time and the id of each backup, ascending.
-    pub fn keys(&self) -> Vec<(u64, String)> {
+    pub fn keys(&self) -> Vec<(Timestamp, String)> {
         self.ids.keys().cloned().collect()
     }
 
     /// Reads the backups with these keys.
-    pub async fn describe(&self, local: &Local, keys: &[(u64, String)]) -> Result<Vec<Backup>> {
+    pub async fn describe(&self, local: &Local, keys: &[(Timestamp, String)]) -> Result<Vec<Backup>> {
         let chosen = keys.iter().filter_map(|key| self.ids.get(key).cloned()).collect();
         let describe = |it: Listed| {
             let protected = self.protected.contains(&it.0);
@@ -157,7 +154,11 @@ impl Listing {
 }
 
 /// Words that name backups, and tags that further volumes must have.
-pub(crate) type Wanted<'a> = (&'a [String], &'a [String]);
+#[derive(Clone, Copy)]
+pub(crate) struct Wanted<'a> {
+    pub words: &'a [String],
+    pub tags: &'a [String],
+}
 
 /// What is wanted of several backups of one volume.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -171,8 +172,8 @@ pub(crate) enum Several {
 pub struct Filter {
     /// The name of the cluster that made them, or the start of its id.
     pub cluster: Option<String>,
-    /// They hold data from before this time, in nanoseconds since 1970.
-    pub before_ns: Option<u64>,
+    /// They hold data from before this time.
+    pub before_ns: Option<Timestamp>,
 }
 
 impl Filter {
@@ -192,8 +193,8 @@ impl Filter {
             }
             all.retain(|(id, _)| ids.contains(&id.series.cluster));
         }
-        let point_ns = |(id, manifest): &Listed| manifest.as_ref().map_or(id.time_ns, Manifest::point_ns);
-        Ok(all.into_iter().partition(|it| self.before_ns.is_none_or(|before_ns| point_ns(it) < before_ns)))
+        let point_in_time = |(id, manifest): &Listed| manifest.as_ref().map_or(id.time_ns, Manifest::point_in_time);
+        Ok(all.into_iter().partition(|it| self.before_ns.is_none_or(|cutoff| point_in_time(it) < cutoff)))
     }
 }
 
@@ -204,7 +205,8 @@ pub(crate) async fn select(repository: &Repository, wanted: Wanted<'_>, several:
 }
 
 /// The first half of [`select`]: the backups among which to look.
-pub(crate) async fn candidates(repository: &Repository, (words, tags): Wanted<'_>) -> Result<Vec<Listed>> {
+pub(crate) async fn candidates(repository: &Repository, wanted: Wanted<'_>) -> Result<Vec<Listed>> {
+    let Wanted { words, tags } = wanted;
     if words.is_empty() && tags.is_empty() {
         return Err(Error::Invalid("name a backup, a volume or a tag".to_owned()));
     }
@@ -216,15 +218,15 @@ pub(crate) async fn candidates(repository: &Repository, (words, tags): Wanted<'_
     Ok(repository.read(ids).await?)
 }
 
-/// The second half.
-pub(crate) fn pick(all: &[Listed], (words, tags): Wanted<'_>, several: Several) -> Result<Vec<Listed>> {
-    let chosen = choose(all, (words, tags), several);
+/// The second half of [`select`]: chooses among the [`candidates`].
+pub(crate) fn pick(all: &[Listed], wanted: Wanted<'_>, several: Several) -> Result<Vec<Listed>> {
+    let chosen = choose(all, wanted, several);
     // Nothing tells the name or the tags of a volume none of whose manifests can be read.
     let is_unknown = |id: &BackupId| all.iter().all(|(other, manifest)| other.series != id.series || manifest.is_err());
     let unknown = all.iter().find_map(|(id, manifest)| Some((id, manifest.as_ref().err().filter(|_| is_unknown(id))?)));
     match (chosen, unknown) {
         (Err(Error::NotFound(text)), Some((_, why))) => Err(Error::NotFound(format!("{text}; but {why}"))),
-        (Ok(_), Some((id, why))) if !tags.is_empty() => {
+        (Ok(_), Some((id, why))) if !wanted.tags.is_empty() => {
             Err(Error::Refused(format!("{why}, so a volume may be missing; name the volumes, or delete backup {id}")))
         }
         (chosen, _) => chosen,
@@ -232,7 +234,8 @@ pub(crate) fn pick(all: &[Listed], (words, tags): Wanted<'_>, several: Several) 
 }
 
 /// `all` is oldest first.
-fn choose(all: &[Listed], (words, tags): Wanted<'_>, several: Several) -> Result<Vec<Listed>> {
+fn choose(all: &[Listed], wanted: Wanted<'_>, several: Several) -> Result<Vec<Listed>> {
+    let Wanted { words, tags } = wanted;
     let readable = || all.iter().filter_map(|(_, manifest)| manifest.as_ref().ok());
     let mut chosen = BTreeMap::new();
     let mut volumes = BTreeMap::new();
@@ -312,8 +315,8 @@ fn newest_of_group<'a>(found: &[&'a Manifest], wanted: &BTreeMap<Series, Vec<&Ma
         let mut members = it.group.iter().filter_map(|volume| wanted.get(&series(volume)));
         members.all(|backups| backups.iter().any(|other| moment(other) == moment(it)))
     };
-    let now_ns = cairn_env_real::clock::wall_ns();
-    found.iter().copied().filter(|it| is_complete(it)).max_by_key(|it| (it.order_ns(now_ns), it.id.time_ns)).ok_or_else(
+    let now = cairn_env_real::clock::wall();
+    found.iter().copied().filter(|it| is_complete(it)).max_by_key(|it| (it.sort_time(now), it.id.time_ns)).ok_or_else(
         || {
             let name = &found[0].name;
             Error::Refused(format!(
@@ -390,9 +393,9 @@ pub(crate) mod tests {
     use super::*;
     use crate::format::{Reference, SnapshotRecord, SourceKind, VolumeSettings};
 
-    pub fn backup(cluster: char, (volume, name): (u64, &str), second: u64, group: &[u64]) -> Listed {
+    pub fn backup(cluster: char, volume: u64, name: &str, second: u64, group: &[u64]) -> Listed {
         let series = Series { cluster: cluster.to_string().repeat(32), volume, kind: SourceKind::Volume };
-        let id = series.backup(second * 1_000_000_000);
+        let id = series.backup(Timestamp::from_secs(second));
         let manifest = Manifest {
             version: 1,
             id: id.clone(),
@@ -408,7 +411,7 @@ pub(crate) mod tests {
             sent_size: 0,
             base_ns: None,
             key: None,
-            root: Reference { time_ns: 0, number: 0, checksum: 0 },
+            root: Reference { time_ns: Timestamp::EPOCH, number: 0, checksum: 0 },
             settings: VolumeSettings { tags: [("vm".into(), "web".into())].into(), ..VolumeSettings::default() },
             archive: None,
         };
@@ -417,25 +420,23 @@ pub(crate) mod tests {
 
     fn chosen(all: &[Listed], words: &[&str], tags: &[&str], several: Several) -> Result<Vec<(u64, u64)>, String> {
         let [words, tags] = [words, tags].map(|all| Vec::from_iter(all.iter().map(ToString::to_string)));
-        let found = choose(all, (&words, &tags), several).map_err(|error| error.to_string())?;
-        Ok(found.iter().map(|(id, _)| (id.series.volume, id.time_ns / 1_000_000_000)).collect())
+        let found = choose(all, Wanted { words: &words, tags: &tags }, several).map_err(|error| error.to_string())?;
+        Ok(found.iter().map(|(id, _)| (id.series.volume, id.time_ns.as_secs())).collect())
     }
 
     #[test]
     fn a_backup_from_a_clock_that_was_ahead_does_not_stay_the_newest() {
         const FUTURE: u64 = 10_000_000_000;
-        let mut later = backup('a', (1, "a"), FUTURE + 1, &[]);
-        later.1.as_mut().unwrap().snapshot.as_mut().unwrap().created_ns = 2_000_000_000;
-        let all = [backup('a', (1, "a"), 1, &[]), backup('a', (1, "a"), FUTURE, &[]), later];
+        let mut later = backup('a', 1, "a", FUTURE + 1, &[]);
+        later.1.as_mut().unwrap().snapshot.as_mut().unwrap().created_ns = Timestamp::from_secs(2);
+        let all = [backup('a', 1, "a", 1, &[]), backup('a', 1, "a", FUTURE, &[]), later];
         assert_eq!(chosen(&all, &["a"], &[], Several::Newest), Ok(vec![(1, FUTURE + 1)]));
         assert_eq!(chosen(&all[..2], &["a"], &[], Several::Newest), Ok(vec![(1, FUTURE)]));
     }
 
     #[test]
     fn a_group_is_restored_from_its_newest_complete_moment() {
-        let a = (1, "a");
-        let b = (2, "b");
-        let all = [backup('a', a, 1, &[1, 2]), backup('a', b, 1, &[1, 2]), backup('a', a, 2, &[1, 2])];
+        let all = [backup('a', 1, "a", 1, &[1, 2]), backup('a', 2, "b", 1, &[1, 2]), backup('a', 1, "a", 2, &[1, 2])];
         assert_eq!(chosen(&all, &["a"], &[], Several::Newest), Ok(vec![(1, 2)]));
         assert_eq!(chosen(&all, &["a@s1"], &[], Several::Refuse), Ok(vec![(1, 1)]));
         assert_eq!(chosen(&all, &["a", "b"], &[], Several::Newest), Ok(vec![(1, 1), (2, 1)]));
@@ -446,9 +447,7 @@ pub(crate) mod tests {
 
     #[test]
     fn the_disks_of_a_group_are_not_taken_from_different_moments_without_a_word() {
-        let a = (1, "a");
-        let b = (2, "b");
-        let all = [backup('a', a, 1, &[1, 2]), backup('a', b, 1, &[1, 2]), backup('a', a, 2, &[1])];
+        let all = [backup('a', 1, "a", 1, &[1, 2]), backup('a', 2, "b", 1, &[1, 2]), backup('a', 1, "a", 2, &[1])];
         assert!(chosen(&all, &[], &["vm=web"], Several::Newest).unwrap_err().contains("different moments"));
         let found = Everything::of(&all);
         assert_eq!((found.backups.len(), found.warnings.len(), found.skipped.len()), (2, 1, 0));
@@ -456,11 +455,11 @@ pub(crate) mod tests {
 
     #[test]
     fn everything_takes_what_is_clear_and_names_the_rest() {
-        let damaged = (backup('a', (5, "d"), 7, &[]).0, Err("object x is damaged".to_owned()));
-        let reused = [backup('a', (1, "a"), 1, &[]), backup('a', (2, "a"), 2, &[])];
-        let shared = [backup('a', (3, "b"), 3, &[]), backup('b', (3, "b"), 4, &[])];
+        let damaged = (backup('a', 5, "d", 7, &[]).0, Err("object x is damaged".to_owned()));
+        let reused = [backup('a', 1, "a", 1, &[]), backup('a', 2, "a", 2, &[])];
+        let shared = [backup('a', 3, "b", 3, &[]), backup('b', 3, "b", 4, &[])];
         // The other disk of this group has no backup of that moment left.
-        let rest = [backup('a', (4, "c"), 5, &[2, 4]), backup('a', (5, "d"), 6, &[]), damaged];
+        let rest = [backup('a', 4, "c", 5, &[2, 4]), backup('a', 5, "d", 6, &[]), damaged];
         let found = Everything::of(&[&reused[..], &shared, &rest].concat());
         assert_eq!(Vec::from_iter(found.backups.iter().map(|it| it.id.series.volume)), [2, 4]);
         assert_eq!((found.skipped.len(), found.warnings.len()), (3, 2), "{found:?}");
@@ -468,9 +467,9 @@ pub(crate) mod tests {
 
     #[test]
     fn a_filter_takes_one_cluster_by_name_or_id_and_the_backups_before_a_time() {
-        let all = vec![backup('a', (1, "a"), 1, &[]), backup('b', (1, "a"), 2, &[]), backup('b', (1, "a"), 3, &[])];
+        let all = vec![backup('a', 1, "a", 1, &[]), backup('b', 1, "a", 2, &[]), backup('b', 1, "a", 3, &[])];
         let take = |cluster: &str, before: Option<u64>| {
-            let filter = Filter { cluster: Some(cluster.into()), before_ns: before.map(|it| it * 1_000_000_000) };
+            let filter = Filter { cluster: Some(cluster.into()), before_ns: before.map(Timestamp::from_secs) };
             chosen(&filter.split(all.clone()).map_err(|error| error.to_string())?.0, &["a"], &[], Several::Newest)
         };
         assert_eq!(take("a", None), Ok(vec![(1, 1)]));
@@ -481,14 +480,14 @@ pub(crate) mod tests {
 
     #[test]
     fn a_name_never_means_another_cluster_or_an_older_backup_by_accident() {
-        let first = backup('a', (1, "a"), 1, &[]);
-        let second = backup('b', (1, "a"), 2, &[]);
+        let first = backup('a', 1, "a", 1, &[]);
+        let second = backup('b', 1, "a", 2, &[]);
         let all = [first.clone(), second.clone()];
         assert!(chosen(&all, &["a"], &[], Several::Newest).unwrap_err().contains("several volumes"));
         assert_eq!(chosen(&all, &[&second.0.to_string()], &[], Several::Newest), Ok(vec![(1, 2)]));
-        let reused = [first.clone(), backup('a', (2, "a"), 2, &[])];
+        let reused = [first.clone(), backup('a', 2, "a", 2, &[])];
         assert_eq!(chosen(&reused, &["a"], &["vm"], Several::Newest), Ok(vec![(2, 2)]));
-        let all = [first, (backup('a', (1, "a"), 3, &[]).0, Err("object x is damaged".to_owned()))];
+        let all = [first, (backup('a', 1, "a", 3, &[]).0, Err("object x is damaged".to_owned()))];
         assert!(chosen(&all, &["a"], &[], Several::Newest).unwrap_err().starts_with("object x is damaged; "));
     }
 }

@@ -37,12 +37,7 @@ impl<'a> Changes<'a> {
     }
 
     /// The difference between two snapshots of a volume.
-    pub async fn between(
-        cluster: &Cluster,
-        (from, to): (Option<ChainOf>, ChainOf),
-        start: u64,
-        size: u64,
-    ) -> Result<Self> {
+    pub async fn between(cluster: &Cluster, from: Option<ChainOf>, to: ChainOf, start: u64, size: u64) -> Result<Self> {
         Ok(Self::new(extents_of(Diff::new(cluster, from, to).await?), start, size))
     }
 
@@ -51,8 +46,10 @@ impl<'a> Changes<'a> {
     /// of changed bytes so far.
     pub async fn send(
         mut self,
-        (uploader, tree): (&Uploader, &mut Tree),
-        (read, width): (impl AsyncFn(u64, Blocks) -> Result<Vec<u8>>, usize),
+        uploader: &Uploader,
+        tree: &mut Tree,
+        read: impl AsyncFn(u64, Blocks) -> Result<Vec<u8>>,
+        width: usize,
         is_due: impl Fn() -> bool,
         mut save: impl AsyncFnMut(&mut Tree, u64, u64) -> Result<()>,
     ) -> Result<()> {

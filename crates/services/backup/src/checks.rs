@@ -5,6 +5,7 @@ use crate::tasks::{Attempt, Task};
 use crate::{Result, health};
 use cairn_admin::backup_jobs::{self, Kind, State};
 use cairn_service::{Batch, Record, Store};
+use cairn_types::Timestamp;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -15,7 +16,7 @@ const DELETIONS_MAX: usize = 128;
 /// The last result for a backup.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Check {
-    pub checked_ns: u64,
+    pub checked_ns: Timestamp,
     /// What is wrong with it. None after a complete verification.
     pub damage: Option<String>,
 }
@@ -33,7 +34,7 @@ fn complete_key(target: &str) -> String {
 
 /// Adds to a batch that a target has a new place, of which no earlier job says anything.
 pub(crate) fn begin(batch: Batch, target: &str) -> Batch {
-    batch.put(complete_key(target), &Check { checked_ns: cairn_env_real::clock::wall_ns(), damage: None })
+    batch.put(complete_key(target), &Check { checked_ns: cairn_env_real::clock::wall(), damage: None })
 }
 
 /// The results by the id of the backup. Release 0.3.0 has left its own only in the list of jobs.
@@ -76,7 +77,7 @@ pub(crate) async fn is_damaged(attempt: &Attempt, id: &BackupId) -> Result<bool>
 pub(crate) async fn record(attempt: &Attempt, id: &BackupId, damage: Option<&str>) -> Result<()> {
     let Attempt { store, job, .. } = attempt;
     let damage = damage.map(|why| job.public_error(why));
-    let check = Check { checked_ns: cairn_env_real::clock::wall_ns(), damage };
+    let check = Check { checked_ns: cairn_env_real::clock::wall(), damage };
     let mut batch = attempt.batch().put(format!("{}{id}", prefix(&job.target)), &check);
     if let Some(why) = &check.damage {
         batch = health::record_finding(store, batch, job, id, why).await?;
@@ -109,9 +110,14 @@ pub(crate) async fn forget_target(store: &Store, target: &str) -> cairn_admin::R
 
 #[cfg(test)]
 mod tests {
+    use cairn_types::Timestamp;
+
     #[test]
     fn a_stored_result_is_read() {
         let check: super::Check = serde_json::from_str(r#"{"checked_ns":5,"damage":"object x is missing"}"#).unwrap();
-        assert_eq!((check.checked_ns, check.damage.as_deref()), (5, Some("object x is missing")));
+        assert_eq!(
+            (check.checked_ns, check.damage.as_deref()),
+            (Timestamp::from_nanos(5), Some("object x is missing"))
+        );
     }
 }

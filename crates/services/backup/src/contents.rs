@@ -19,7 +19,7 @@ pub(crate) struct Content {
     pub end: u64,
     /// Data with its offset, ascending.
     pub runs: Vec<(u64, Vec<u8>)>,
-    /// Ascending.
+    /// The ranges are in ascending order.
     pub holes: Vec<Range<u64>>,
     /// Why there are holes.
     pub damage: Option<String>,

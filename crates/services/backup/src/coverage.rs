@@ -9,6 +9,8 @@ use cairn_admin::backup_jobs::Kind;
 use cairn_admin::{Error, Local, Result, directories, files};
 use cairn_policy::Policy;
 use cairn_records::backups::OUTCOMES;
+use cairn_stdx::ColdSort;
+use cairn_types::Timestamp;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -35,7 +37,6 @@ pub enum CoverageKind {
 }
 
 impl CoverageKind {
-    /// All kinds.
     pub const ALL: [Self; 5] = [Self::Configuration, Self::Volume, Self::Directory, Self::Files, Self::Bucket];
 
     pub(crate) fn source(self) -> SourceKind {
@@ -73,7 +74,6 @@ pub enum CoverageState {
 }
 
 impl CoverageState {
-    /// All states.
     pub const ALL: [Self; 4] = [Self::Uncovered, Self::Pending, Self::Failing, Self::Covered];
 
     /// Its name in JSON.
@@ -131,8 +131,8 @@ impl Coverage {
         self
     }
 
-    fn note_result(&mut self, target: &str, success_ns: Option<u64>, error: Option<&str>) {
-        let state = match success_ns {
+    fn note_result(&mut self, target: &str, succeeded_at: Option<Timestamp>, error: Option<&str>) {
+        let state = match succeeded_at {
             _ if !self.targets.contains(target) => CoverageState::Uncovered,
             _ if error.is_some() => CoverageState::Failing,
             Some(_) => CoverageState::Covered,
@@ -142,7 +142,7 @@ impl Coverage {
             self.error = error.map(|error| format!("target {target}: {error}"));
         }
         self.state = self.state.max(state);
-        self.last_backup_ns = self.last_backup_ns.max(success_ns);
+        self.last_backup_ns = self.last_backup_ns.max(succeeded_at.map(Timestamp::as_nanos));
     }
 }
 
@@ -197,7 +197,7 @@ pub(crate) async fn inventory(local: &Local) -> Result<Vec<Coverage>> {
         let item = Coverage::new(CoverageKind::Bucket, &bucket.name, bucket.id);
         all.push(item.selected_by(&policies, &|policy| policy.all_buckets || policy.buckets.contains(&bucket.name)));
     }
-    all.sort_by(|one, other| (one.kind.name(), &one.name).cmp(&(other.kind.name(), &other.name)));
+    all.cold_sort_by(|one, other| (one.kind.name(), &one.name).cmp(&(other.kind.name(), &other.name)));
     Ok(all)
 }
 
@@ -264,14 +264,14 @@ mod tests {
     fn a_backup_by_hand_covers_nothing_and_the_best_target_counts() {
         let mut item = Coverage::new(CoverageKind::Volume, "db", 1);
         item.targets = ["near", "far"].map(String::from).into();
-        for (target, success_ns, has_failed, state) in [
+        for (target, succeeded_at, has_failed, state) in [
             ("by-hand", Some(9), false, CoverageState::Uncovered),
             ("near", None, false, CoverageState::Pending),
             ("near", Some(1), true, CoverageState::Failing),
             ("far", Some(2), false, CoverageState::Covered),
             ("near", None, true, CoverageState::Covered),
         ] {
-            item.note_result(target, success_ns, has_failed.then_some("down"));
+            item.note_result(target, succeeded_at.map(Timestamp::from_nanos), has_failed.then_some("down"));
             assert_eq!(item.state, state);
         }
         assert_eq!(item.last_backup_ns, Some(9));

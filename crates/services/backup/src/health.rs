@@ -6,17 +6,18 @@ use crate::tasks::Task;
 use cairn_admin::Result;
 use cairn_admin::backup_jobs::{self, BackupJob, Kind, PROGRESS, Progress, State};
 use cairn_admin::keys::WrappedKey;
-use cairn_env_real::clock::wall_ns;
+use cairn_env_real::clock;
 use cairn_records::backups::{DAMAGE, OUTCOMES};
 use cairn_service::{Batch, Record, Store};
+use cairn_types::Timestamp;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use std::time::Duration;
 
-const SECOND_NS: u64 = 1_000_000_000;
 /// How long a job without a schedule may wait for its target.
-const WAIT_MAX_NS: u64 = 3600 * SECOND_NS;
+const WAIT_MAX: Duration = Duration::from_secs(3600);
 /// How long a failure is reported if nothing succeeds after it.
-const FAILURE_AGE_MAX_NS: u64 = 7 * 86_400 * SECOND_NS;
+const FAILURE_AGE_MAX: Duration = Duration::from_secs(7 * 86_400);
 
 /// The last results of one kind of job, for one volume and one target.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -27,15 +28,15 @@ pub struct Outcome {
     pub target: String,
     /// Name of the volume.
     pub volume: String,
-    /// When the last job that succeeded was queued, in nanoseconds since 1970.
-    pub success_ns: Option<u64>,
+    /// When the last job that succeeded was queued.
+    pub success_ns: Option<Timestamp>,
     /// The same for the backups of each policy.
-    pub policies: BTreeMap<String, u64>,
+    pub policies: BTreeMap<String, Timestamp>,
     /// When the last job failed and why, unless one has succeeded since.
-    pub failure: Option<(u64, String)>,
+    pub failure: Option<(Timestamp, String)>,
     /// The time of the newest backup that was found damaged. Only a verification of that one or a later one counts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub damaged_ns: Option<u64>,
+    pub damaged_ns: Option<Timestamp>,
     /// The files or versions that the newest backup lacks.
     #[serde(default)]
     pub left_out: u64,
@@ -47,9 +48,9 @@ impl Record for Outcome {}
 #[derive(Clone, Debug, Default)]
 pub struct Health {
     /// When each expected backup is overdue, and what to say then.
-    pub deadlines: Vec<(u64, String)>,
+    pub deadlines: Vec<(Timestamp, String)>,
     /// Until when each failure is reported, and what to say.
-    pub failures: Vec<(u64, String)>,
+    pub failures: Vec<(Timestamp, String)>,
 }
 
 pub(crate) fn key(series: &str, target: &str, kind: Kind) -> String {
@@ -71,12 +72,24 @@ async fn outcome_of(store: &Store, job: &BackupJob, kind: Kind) -> Result<(Strin
     let volume = job.volume.clone();
     let old = store.get::<Outcome>(&key).await?.map(|stored| stored.value);
     let old = old.map(|old| (old.success_ns, old.policies, old.damaged_ns, old.left_out));
-    let (success_ns, policies, damaged_ns, left_out) = old.unwrap_or_default();
-    Ok((key, Outcome { kind, target, volume, success_ns, policies, failure: None, damaged_ns, left_out }))
+    let (succeeded_at, policies, damaged_at, left_out) = old.unwrap_or_default();
+    Ok((
+        key,
+        Outcome {
+            kind,
+            target,
+            volume,
+            success_ns: succeeded_at,
+            policies,
+            failure: None,
+            damaged_ns: damaged_at,
+            left_out,
+        },
+    ))
 }
 
 /// When the last backup that a policy has made of the job's volume was queued.
-pub(crate) async fn last_of_policy(store: &Store, job: &BackupJob, policy: &str) -> Result<Option<u64>> {
+pub(crate) async fn last_of_policy(store: &Store, job: &BackupJob, policy: &str) -> Result<Option<Timestamp>> {
     Ok(outcome_of(store, job, Kind::Backup).await?.1.policies.get(policy).copied())
 }
 
@@ -91,11 +104,11 @@ pub(crate) async fn record(store: &Store, batch: Batch, job: &BackupJob, left_ou
     match (&job.state, job.kind) {
         (State::Done(_), Kind::Backup) => outcome.success_ns = Some(job.created_ns),
         (State::Done(_), Kind::Verify | Kind::Prune) => {
-            let verified_ns = Task::of(job).ok().and_then(Task::into_read).map(|backup| backup.time_ns);
-            return Ok(if verified_ns < outcome.damaged_ns { batch } else { batch.delete(key) });
+            let verified_at = Task::of(job).ok().and_then(Task::into_read).map(|backup| backup.time_ns);
+            return Ok(if verified_at < outcome.damaged_ns { batch } else { batch.delete(key) });
         }
         (State::Failed(error), Kind::Backup | Kind::Verify | Kind::Prune) => {
-            outcome.failure = Some((wall_ns(), job.public_error(error)));
+            outcome.failure = Some((clock::wall(), job.public_error(error)));
         }
         _ => return Ok(batch),
     }
@@ -111,15 +124,15 @@ pub(crate) async fn record_finding(
     why: &str,
 ) -> Result<Batch> {
     let (key, old) = outcome_of(store, job, Kind::Verify).await?;
-    let failure = Some((wall_ns(), format!("backup {backup} cannot be restored: {why}")));
+    let failure = Some((clock::wall(), format!("backup {backup} cannot be restored: {why}")));
     Ok(batch.put(key, &Outcome { failure, damaged_ns: old.damaged_ns.max(Some(backup.time_ns)), ..old }))
 }
 
 /// Lets a finding end like any failure once the damaged backup and all later ones are deleted, since no verification
-/// could end it then. `newest_ns` is the time of the newest backup that remains.
-pub(crate) async fn release_finding(store: &Store, job: &BackupJob, newest_ns: u64) -> Result<()> {
+/// could end it then. `newest_time` is the time of the newest backup that remains.
+pub(crate) async fn release_finding(store: &Store, job: &BackupJob, newest_time: Timestamp) -> Result<()> {
     let key = key(&job.series, &job.target, Kind::Verify);
-    if let Some(old) = store.get::<Outcome>(&key).await?.filter(|it| it.value.damaged_ns > Some(newest_ns)) {
+    if let Some(old) = store.get::<Outcome>(&key).await?.filter(|it| it.value.damaged_ns > Some(newest_time)) {
         store.commit(Batch::new().put(key, &Outcome { damaged_ns: None, ..old.value })).await?;
     }
     Ok(())
@@ -136,7 +149,7 @@ pub(crate) async fn record_key(store: &Store, target: &str, wrapped: &WrappedKey
             volume: format!("key {}", wrapped.name),
             success_ns: None,
             policies: BTreeMap::new(),
-            failure: Some((wall_ns(), why)),
+            failure: Some((clock::wall(), why)),
             damaged_ns: None,
             left_out: 0,
         };
@@ -148,18 +161,18 @@ pub(crate) async fn record_key(store: &Store, target: &str, wrapped: &WrappedKey
 }
 
 /// The failures among all outcomes, each with the time until which it is reported.
-fn failures(all: &[Outcome]) -> Vec<(u64, String)> {
+fn failures(all: &[Outcome]) -> Vec<(Timestamp, String)> {
     let backups = all.iter().filter(|it| it.kind == Kind::Backup);
     let successes = BTreeMap::from_iter(backups.filter_map(|it| Some(((&it.target, &it.volume), it.success_ns?))));
-    let describe = |Outcome { kind, target, volume, failure, damaged_ns, .. }: &Outcome| {
-        let (time_ns, why) = failure.as_ref()?;
+    let describe = |Outcome { kind, target, volume, failure, damaged_ns: damaged_at, .. }: &Outcome| {
+        let (time, why) = failure.as_ref()?;
         // A volume whose newest backup is damaged stays unprotected, however long ago that was found. The
         // time of a backup is rounded down, and comes from another clock than that of its job.
         let is_newest = successes
             .get(&(target, volume))
-            .is_some_and(|queued_ns| Some(queued_ns.saturating_sub(SECOND_NS)) <= *damaged_ns);
-        let until_ns = if is_newest { u64::MAX } else { time_ns + FAILURE_AGE_MAX_NS };
-        Some((until_ns, format!("{} of {volume} on {target}: {why}", kind.name())))
+            .is_some_and(|queued_at| Some(*queued_at - Duration::from_secs(1)) <= *damaged_at);
+        let until = if is_newest { Timestamp::MAX } else { *time + FAILURE_AGE_MAX };
+        Some((until, format!("{} of {volume} on {target}: {why}", kind.name())))
     };
     all.iter().filter_map(describe).collect()
 }
@@ -167,7 +180,7 @@ fn failures(all: &[Outcome]) -> Vec<(u64, String)> {
 /// When a job last found damage in a series. No earlier backup is used as a base.
 #[derive(Serialize, Deserialize)]
 struct Damage {
-    found_ns: u64,
+    found_ns: Timestamp,
 }
 
 impl Record for Damage {}
@@ -177,12 +190,12 @@ fn damage_key(job: &BackupJob) -> String {
 }
 
 pub(crate) fn record_damage(batch: Batch, job: &BackupJob) -> Batch {
-    batch.put(damage_key(job), &Damage { found_ns: wall_ns() })
+    batch.put(damage_key(job), &Damage { found_ns: clock::wall() })
 }
 
 /// The time up to which the backups of a job's series may share a damaged object.
-pub(crate) async fn damaged_until(store: &Store, job: &BackupJob) -> Result<u64> {
-    Ok(store.get::<Damage>(&damage_key(job)).await?.map_or(0, |it| it.value.found_ns))
+pub(crate) async fn damaged_until(store: &Store, job: &BackupJob) -> Result<Timestamp> {
+    Ok(store.get::<Damage>(&damage_key(job)).await?.map_or(Timestamp::EPOCH, |it| it.value.found_ns))
 }
 
 pub(crate) async fn forget(store: &Store, target: &str) -> Result<()> {
@@ -197,9 +210,10 @@ pub async fn read(store: &Store) -> Result<Health> {
     let mut health = Health { failures: failures(&outcomes(store).await?), deadlines: Vec::new() };
     for (schedule, status) in scheduler::schedules(store).await? {
         let name = schedule.describe();
-        let late_ns = schedule.late_ns(status.value.checked_ns + schedule.period_seconds() * SECOND_NS);
-        health.deadlines.push((late_ns, format!("{name} has not run; is an agent running?")));
-        health.failures.extend(status.value.error.map(|why| (u64::MAX, format!("{name}: {why}"))));
+        let late_at = schedule
+            .deadline(Timestamp::from_nanos(status.value.checked_ns) + Duration::from_secs(schedule.period_seconds()));
+        health.deadlines.push((late_at, format!("{name} has not run; is an agent running?")));
+        health.failures.extend(status.value.error.map(|why| (Timestamp::MAX, format!("{name}: {why}"))));
     }
     health.deadlines.extend(crate::configuration::deadlines(store).await?);
     let queue = backup_jobs::queued(store).await?;
@@ -207,10 +221,10 @@ pub async fn read(store: &Store) -> Result<Health> {
     for job in queue.into_iter().map(|it| it.value).filter(|job| job.kind == Kind::Backup) {
         let key = format!("{PROGRESS}{}", job.id);
         let error = progress.iter().find(|it| it.key == key).and_then(|it| it.value.error.as_deref());
-        let late_ns = job.late_ns.or(error.map(|_| job.created_ns + WAIT_MAX_NS));
+        let late_at = job.late_ns.or(error.map(|_| job.created_ns + WAIT_MAX));
         let why = job.public_error(error.unwrap_or("it has not finished"));
         let text = format!("{} (job {}): {why}", job.subject, job.id);
-        health.deadlines.extend(late_ns.map(|late_ns| (late_ns, text)));
+        health.deadlines.extend(late_at.map(|late_at| (late_at, text)));
     }
     Ok(health)
 }
@@ -223,12 +237,14 @@ mod tests {
     fn damage_is_reported_without_end_until_the_volume_has_a_later_backup() {
         let stored = r#"{"kind":"backup","target":"t","volume":"a","success_ns":null,"policies":{},"failure":null}"#;
         let backup: Outcome = serde_json::from_str(stored).unwrap();
-        let failure = Some((0, "why".to_owned()));
-        let damaged_ns = Some(10 * SECOND_NS);
-        let finding = Outcome { kind: Kind::Verify, failure, damaged_ns, ..backup.clone() };
+        let failure = Some((Timestamp::EPOCH, "why".to_owned()));
+        let damaged_at = Some(Timestamp::from_secs(10));
+        let finding = Outcome { kind: Kind::Verify, failure, damaged_ns: damaged_at, ..backup.clone() };
         let until = |seconds: u64| {
-            failures(&[Outcome { success_ns: Some(seconds * SECOND_NS), ..backup.clone() }, finding.clone()])[0].0
+            failures(&[Outcome { success_ns: Some(Timestamp::from_secs(seconds)), ..backup.clone() }, finding.clone()])
+                [0]
+            .0
         };
-        assert_eq!((until(10), until(20)), (u64::MAX, FAILURE_AGE_MAX_NS));
+        assert_eq!((until(10), until(20)), (Timestamp::MAX, Timestamp::EPOCH + FAILURE_AGE_MAX));
     }
 }

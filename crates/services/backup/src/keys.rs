@@ -8,6 +8,7 @@ use crate::{Error, Result, health};
 use cairn_admin::Local;
 use cairn_admin::keys::{self, SecretSource, WrappedKey};
 use cairn_export::keys::MasterKey;
+use cairn_stdx::ColdSort;
 use cairn_wire::mds::encryption::KeyId;
 
 const SIZE_MAX: u64 = 64 << 10;
@@ -78,7 +79,7 @@ pub(crate) async fn wrappings(storage: &Storage, id: &str) -> Result<Vec<Wrapped
         }
     }
     all.retain(|key| key.id == id && key.parts().is_ok());
-    all.sort_by_key(|key| std::cmp::Reverse(key.rotated_ns));
+    all.cold_sort_by_key(|key| std::cmp::Reverse(key.rotated_ns));
     Ok(all)
 }
 
@@ -177,7 +178,8 @@ impl KeyMaterial {
 /// The objects of a series, under the key with this id if there is one.
 pub(crate) async fn objects(
     local: &Local,
-    (storage, series): (&Storage, &Series),
+    storage: &Storage,
+    series: &Series,
     key: Option<&str>,
     bandwidth_limit: u64,
 ) -> Result<Objects> {
@@ -190,5 +192,5 @@ pub(crate) async fn objects(
 
 /// The objects of a finished backup.
 pub(crate) async fn objects_of(local: &Local, storage: &Storage, backup: &Manifest, limit: u64) -> Result<Objects> {
-    objects(local, (storage, &backup.id.series), backup.key.as_deref(), limit).await
+    objects(local, storage, &backup.id.series, backup.key.as_deref(), limit).await
 }

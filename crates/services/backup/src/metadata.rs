@@ -12,7 +12,7 @@ use cairn_admin::Error::{Invalid, NotFound};
 use cairn_client::LocalClient;
 use cairn_mds::backup_file::{BackupHeader, BackupWriter};
 use cairn_policy::Retention;
-use cairn_types::{BLOCK_SIZE, Timestamp};
+use cairn_types::BLOCK_SIZE;
 use cairn_wire::mds::{MdsError, MdsReply, MdsRequest};
 use futures::TryStreamExt;
 use std::cell::RefCell;
@@ -114,7 +114,7 @@ pub(crate) async fn save(attempt: &Attempt, key: Option<String>) -> Result<()> {
     let repository = attempt.repository().await?;
     let series = Series::own(local, Series::METADATA);
     let storage = &repository.storage;
-    let objects = keys::objects(local, (storage, &series), key.as_deref(), 0).await?;
+    let objects = keys::objects(local, storage, &series, key.as_deref(), 0).await?;
     if let Some(id) = &key {
         keys::publish(attempt, storage, &series, id).await?;
     }
@@ -124,7 +124,7 @@ pub(crate) async fn save(attempt: &Attempt, key: Option<String>) -> Result<()> {
     let ids = repository.ids(Some(&series)).await?;
     newest::check(attempt, &series, &ids).await?;
     let id = series.backup(save::next_time(&attempt.local, &ids).await?);
-    attempt.save((0, 0), &id).await?;
+    attempt.save(0, 0, &id).await?;
     let uploader = Uploader::new(objects, id.time_ns, 0);
     let mut file = Appender { uploader, tree: Tree::default(), page: Page::default(), size: 0 };
     let name = cairn_admin::cluster::stat(&local.client).await?.name;
@@ -133,20 +133,20 @@ pub(crate) async fn save(attempt: &Attempt, key: Option<String>) -> Result<()> {
     let mut pages = StatePages::new(&local.client);
     let (index, term, mut pairs) = pages.read().await.map_err(cairn_admin::Error::from)?;
     let cluster = local.client.cluster().unwrap_or_default();
-    let header = BackupHeader { cluster, name: name.clone(), index, term, wall_ns: Timestamp::from_nanos(id.time_ns) };
+    let header = BackupHeader { cluster, name: name.clone(), index, term, wall_ns: id.time_ns };
     let mut writer = BackupWriter::begin(Spool(&spool), &header).map_err(failed)?;
     while !pairs.is_empty() {
         writer.pairs(&pairs).map_err(failed)?;
         file.drain(&spool, false).await?;
         if attempt.is_checkpoint_due() {
-            attempt.save((file.size, 0), &id).await?;
+            attempt.save(file.size, 0, &id).await?;
         }
         pairs = pages.read().await.map_err(cairn_admin::Error::from)?.2;
     }
     writer.end().map_err(failed)?;
     file.drain(&spool, true).await?;
     let root = file.tree.store(&file.uploader).await?;
-    attempt.save((file.size, file.size), &id).await?;
+    attempt.save(file.size, file.size, &id).await?;
     let manifest = Manifest {
         version: VERSION,
         id,

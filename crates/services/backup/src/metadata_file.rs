@@ -29,7 +29,8 @@ pub enum WriteMetadataError {
 /// [`WriteMetadataError`]. The file is incomplete then.
 pub async fn write(
     client: &LocalClient,
-    (cluster, name): (ClusterId, &str),
+    cluster: ClusterId,
+    name: &str,
     file: &File,
     retrying: impl Fn(&MdsError),
 ) -> Result<(u64, u64), WriteMetadataError> {

@@ -7,11 +7,12 @@ use crate::tasks::Attempt;
 use crate::{Result, health};
 use cairn_records::backups::NEWEST;
 use cairn_service::{Batch, Record, Store};
+use cairn_types::Timestamp;
 use serde::{Deserialize, Serialize};
 
 #[derive(Serialize, Deserialize)]
 struct Newest {
-    time_ns: u64,
+    time_ns: Timestamp,
 }
 
 impl Record for Newest {}
@@ -20,18 +21,18 @@ fn key(attempt: &Attempt) -> String {
     format!("{NEWEST}{}/{}", attempt.job.series, attempt.job.target)
 }
 
-async fn read(attempt: &Attempt) -> Result<Option<u64>> {
+async fn read(attempt: &Attempt) -> Result<Option<Timestamp>> {
     Ok(attempt.store.get::<Newest>(&key(attempt)).await?.map(|it| it.value.time_ns))
 }
 
 /// Call it once the manifest of a backup is stored.
-pub(crate) async fn record(attempt: &Attempt, time_ns: u64) -> Result<()> {
-    Ok(attempt.store.commit(attempt.batch().put(key(attempt), &Newest { time_ns })).await.map(drop)?)
+pub(crate) async fn record(attempt: &Attempt, time: Timestamp) -> Result<()> {
+    Ok(attempt.store.commit(attempt.batch().put(key(attempt), &Newest { time_ns: time })).await.map(drop)?)
 }
 
 /// Call it before these backups of the job's series are deleted.
 pub(crate) async fn release(attempt: &Attempt, doomed: &[&BackupId]) -> Result<()> {
-    if read(attempt).await?.is_some_and(|time_ns| doomed.iter().any(|id| id.time_ns >= time_ns)) {
+    if read(attempt).await?.is_some_and(|time| doomed.iter().any(|id| id.time_ns >= time)) {
         attempt.store.commit(attempt.batch().delete(key(attempt))).await?;
     }
     Ok(())
@@ -39,8 +40,8 @@ pub(crate) async fn release(attempt: &Attempt, doomed: &[&BackupId]) -> Result<(
 
 /// Raises an alert if `listed` lacks the last backup. After a recovery of the metadata it may have later ones.
 pub(crate) async fn check(attempt: &Attempt, series: &Series, listed: &[BackupId]) -> Result<()> {
-    let is_gone = |time_ns: &u64| listed.last().is_none_or(|last| last.time_ns < *time_ns);
-    let Some(id) = read(attempt).await?.filter(is_gone).map(|time_ns| series.backup(time_ns)) else { return Ok(()) };
+    let is_gone = |time: &Timestamp| listed.last().is_none_or(|last| last.time_ns < *time);
+    let Some(id) = read(attempt).await?.filter(is_gone).map(|time| series.backup(time)) else { return Ok(()) };
     let Attempt { store, job, .. } = attempt;
     let why = "it is gone from the target, and this cluster has not deleted it; check the earlier backups too";
     tracing::warn!("backup {id} on {}: {why}", job.target);
@@ -58,8 +59,13 @@ pub(crate) async fn forget_target(store: &Store, target: &str) -> cairn_admin::R
 
 #[cfg(test)]
 mod tests {
+    use cairn_types::Timestamp;
+
     #[test]
     fn a_stored_time_is_read() {
-        assert_eq!(serde_json::from_str::<super::Newest>(r#"{"time_ns":5}"#).unwrap().time_ns, 5);
+        assert_eq!(
+            serde_json::from_str::<super::Newest>(r#"{"time_ns":5}"#).unwrap().time_ns,
+            Timestamp::from_nanos(5)
+        );
     }
 }

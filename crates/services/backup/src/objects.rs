@@ -5,7 +5,7 @@ use crate::storage::Storage;
 use crate::{Error, Result};
 use cairn_export::keys::MasterKey;
 use cairn_stdx::checksum::crc64;
-use cairn_types::BLOCK_SIZE;
+use cairn_types::{BLOCK_SIZE, Timestamp};
 use std::cell::Cell;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -38,8 +38,8 @@ pub(crate) fn directory(series: &Series) -> String {
 }
 
 /// The prefix of the objects of one backup whose numbers are in this group.
-pub(crate) fn group_directory(series: &Series, time_ns: u64, group: u64) -> String {
-    format!("{}{}/{group:x}/", directory(series), cairn_policy::stamp(time_ns))
+pub(crate) fn group_directory(series: &Series, time: Timestamp, group: u64) -> String {
+    format!("{}{}/{group:x}/", directory(series), cairn_policy::stamp(time))
 }
 
 impl Objects {
@@ -47,8 +47,8 @@ impl Objects {
         Self { storage: storage.clone(), series: series.clone(), key, bandwidth_limit, paid: Cell::new(Instant::now()) }
     }
 
-    fn name(&self, time_ns: u64, number: u64) -> String {
-        format!("{}{number:x}", group_directory(&self.series, time_ns, number >> GROUP_BITS))
+    fn name(&self, time: Timestamp, number: u64) -> String {
+        format!("{}{number:x}", group_directory(&self.series, time, number >> GROUP_BITS))
     }
 
     async fn pace(&self, size: usize, class: Class) {
@@ -62,8 +62,8 @@ impl Objects {
     }
 
     /// Writes an object, and returns its stored size too.
-    pub async fn put(&self, time_ns: u64, number: u64, class: Class, plain: Vec<u8>) -> Result<(Reference, u64)> {
-        let name = self.name(time_ns, number);
+    pub async fn put(&self, time: Timestamp, number: u64, class: Class, plain: Vec<u8>) -> Result<(Reference, u64)> {
+        let name = self.name(time, number);
         let key = self.key.clone();
         let context = name.clone();
         let (bytes, checksum) = blocking::unblock(move || {
@@ -78,13 +78,14 @@ impl Objects {
         let size = bytes.len();
         self.pace(size, class).await;
         self.storage.put(name, bytes).await?;
-        Ok((Reference { time_ns, number, checksum }, size as u64))
+        Ok((Reference { time_ns: time, number, checksum }, size as u64))
     }
 
     async fn get<T: Send + 'static>(
         &self,
         object: Reference,
-        (class, size_max): (Class, usize),
+        class: Class,
+        size_max: usize,
         decode: impl FnOnce(Vec<u8>) -> Option<T> + Send + 'static,
     ) -> Result<T> {
         let name = self.name(object.time_ns, object.number);
@@ -113,19 +114,19 @@ impl Objects {
     }
 
     pub async fn root(&self, object: Reference) -> Result<Root> {
-        self.get(object, (Class::Index, Root::SIZE_MAX), |bytes| Root::decode(&bytes)).await
+        self.get(object, Class::Index, Root::SIZE_MAX, |bytes| Root::decode(&bytes)).await
     }
 
     pub async fn page(&self, number: u64, object: Reference) -> Result<Page> {
-        self.get(object, (Class::Index, Page::SIZE_MAX), move |bytes| Page::decode(number, &bytes)).await
+        self.get(object, Class::Index, Page::SIZE_MAX, move |bytes| Page::decode(number, &bytes)).await
     }
 
     pub async fn catalogue_page(&self, object: Reference) -> Result<CataloguePage> {
-        self.get(object, (Class::Index, CataloguePage::SIZE_MAX), CataloguePage::decode).await
+        self.get(object, Class::Index, CataloguePage::SIZE_MAX, CataloguePage::decode).await
     }
 
     pub async fn bundle(&self, object: Reference) -> Result<Bundle> {
-        self.get(object, (Class::Data, Bundle::SIZE_MAX), |bytes| Some(Bundle(bytes))).await
+        self.get(object, Class::Data, Bundle::SIZE_MAX, |bytes| Some(Bundle(bytes))).await
     }
 
     /// The error for an object that was read, and does not fit what refers to it.
@@ -145,7 +146,7 @@ impl Objects {
             };
             (bytes.len() == size).then(|| live.runs().map(run).collect())
         };
-        self.get(object, (Class::Data, size), cut).await.map_err(|error| match error {
+        self.get(object, Class::Data, size, cut).await.map_err(|error| match error {
             Error::Damaged(why) => Error::Damaged(format!("{why} (data of the MiB at byte {start})")),
             other => other,
         })

@@ -33,8 +33,9 @@ pub async fn list(target: &BackupTarget) -> Result<Vec<Backup>> {
 /// The backup that a word means, and a warning if its name has a newer one.
 pub(crate) async fn choose(repository: &Repository, word: &str, filter: &Filter) -> Result<(Manifest, Option<String>)> {
     let words = [word.to_owned()];
-    let (all, _) = filter.split(catalog::candidates(repository, (&words, &[])).await?)?;
-    let (id, manifest) = catalog::pick(&all, (&words, &[]), Several::Newest)?.remove(0);
+    let (all, _) =
+        filter.split(catalog::candidates(repository, catalog::Wanted { words: &words, tags: &[] }).await?)?;
+    let (id, manifest) = catalog::pick(&all, catalog::Wanted { words: &words, tags: &[] }, Several::Newest)?.remove(0);
     if id.series.volume == Series::METADATA {
         return Err(Error::Invalid(format!("{id} holds metadata; get it with `cairn backup fetch-metadata`")));
     }
@@ -83,19 +84,22 @@ impl OpenBackup {
     /// Writes it as an image, and returns the size of that. With `salvage`, what is damaged becomes zeros.
     pub async fn extract(
         &self,
-        (output, format): (Output, Format),
+        output: Output,
+        format: Format,
         salvage: bool,
         on_progress: OnProgress<'_>,
     ) -> images::Result<(u64, Holes)> {
         let pieces = contents::reads(&self.objects, &self.root, 0).buffered(REQUESTS_MAX);
-        write_image((pieces, self.size()), (output, format), salvage, on_progress).await
+        write_image(pieces, self.size(), output, format, salvage, on_progress).await
     }
 }
 
 /// Writes content of `size` bytes, and returns the size of its image.
 pub(crate) async fn write_image(
-    (pieces, size): (impl Stream<Item = crate::Result<contents::Content>>, u64),
-    (output, format): (Output, Format),
+    pieces: impl Stream<Item = crate::Result<contents::Content>>,
+    size: u64,
+    output: Output,
+    format: Format,
     salvage: bool,
     on_progress: OnProgress<'_>,
 ) -> images::Result<(u64, Holes)> {

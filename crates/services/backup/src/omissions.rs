@@ -12,10 +12,10 @@ fn by_series(all: &[Listed]) -> BTreeMap<&Series, Vec<&Manifest>> {
 }
 
 pub(crate) fn newest_by_series(all: &[Listed]) -> BTreeMap<&Series, &Manifest> {
-    let now_ns = cairn_env_real::clock::wall_ns();
+    let now = cairn_env_real::clock::wall();
     let mut newest = BTreeMap::new();
     for (series, backups) in by_series(all) {
-        newest.extend(backups.into_iter().max_by_key(|backup| backup.order_ns(now_ns)).map(|backup| (series, backup)));
+        newest.extend(backups.into_iter().max_by_key(|backup| backup.sort_time(now)).map(|backup| (series, backup)));
     }
     newest
 }
@@ -39,7 +39,7 @@ pub(crate) fn vanished(backup: &Manifest) -> Option<String> {
 /// The newest backups of the volumes of which an older one was `chosen`.
 pub(crate) fn newer_backups(all: &[Listed], chosen: &[&Manifest]) -> Vec<String> {
     let series = newest_by_series(all);
-    let now_ns = cairn_env_real::clock::wall_ns();
+    let now = cairn_env_real::clock::wall();
     let newer = |it: &&Manifest| {
         let newest = series.get(&it.id.series)?;
         let why = if newest.name != it.name {
@@ -50,7 +50,7 @@ pub(crate) fn newer_backups(all: &[Listed], chosen: &[&Manifest]) -> Vec<String>
             "another volume of its group has no backup of that moment"
         };
         let text = format!("{} is restored from {}, and not from the newer {}: {why}", it.name, it.id, newest.id);
-        (newest.order_ns(now_ns) > it.order_ns(now_ns)).then_some(text)
+        (newest.sort_time(now) > it.sort_time(now)).then_some(text)
     };
     chosen.iter().filter_map(newer).collect()
 }
@@ -94,11 +94,8 @@ mod tests {
 
     #[test]
     fn a_missing_disk_and_a_newer_backup_are_named_once() {
-        let all = [
-            backup('a', (1, "a"), 1, &[1, 2, 3]),
-            backup('a', (2, "b"), 1, &[1, 2, 3]),
-            backup('a', (1, "a"), 2, &[1, 2]),
-        ];
+        let all =
+            [backup('a', 1, "a", 1, &[1, 2, 3]), backup('a', 2, "b", 1, &[1, 2, 3]), backup('a', 1, "a", 2, &[1, 2])];
         let chosen = [0, 1].map(|index| all[index].1.clone().unwrap());
         let both = [&chosen[0], &chosen[1]];
         let first = &chosen[..1];

@@ -10,6 +10,7 @@ use cairn_admin::{Error, Local, Result};
 use cairn_objects::catalog::check_bucket_name;
 use cairn_policy::{Policy, Retention};
 use cairn_service::{Batch, Record, Store};
+use cairn_types::Timestamp;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use utoipa::ToSchema;
@@ -92,7 +93,7 @@ impl BackupPolicyInfo {
     /// That of a policy which has not run.
     pub fn new(policy: BackupPolicy) -> Self {
         Self {
-            next_run_ns: policy.schedule().next_run_ns(),
+            next_run_ns: policy.schedule().next_run_ns().as_nanos(),
             policy,
             status: BackupPolicyStatus::default(),
             impact: None,
@@ -125,10 +126,10 @@ impl BackupPolicy {
         Ok(Subject::find(local, &self.directories, &buckets).await)
     }
 
-    /// True for a backup that is queued at `now_ns`, after one at `last_ns`.
-    pub(crate) fn is_verification_due(&self, last_ns: Option<u64>, now_ns: u64) -> bool {
-        let period = |time_ns: u64| (time_ns / 1_000_000_000).checked_div(self.verify_every_seconds?);
-        period(now_ns).is_some() && last_ns.and_then(period) != period(now_ns)
+    /// True for a backup that is queued at `now`, after one at `last_time`.
+    pub(crate) fn is_verification_due(&self, last_time: Option<Timestamp>, now: Timestamp) -> bool {
+        let period = |time: Timestamp| time.as_secs().checked_div(self.verify_every_seconds?);
+        period(now).is_some() && last_time.and_then(period) != period(now)
     }
 
     /// The settings that decide which backups it deletes.
@@ -143,7 +144,7 @@ impl BackupPolicy {
         if self.full_every.is_some() || self.verify_every_seconds.is_some() {
             crate::require_level(local, "a policy with full backups or verifications").await?;
         }
-        self.schedule().check_for("backups").map_err(Error::Invalid)?;
+        self.schedule().check_for("backups")?;
         requests::check_counts([&self.directories, &self.buckets])?;
         requests::check_apart(&self.directories)?;
         for name in &self.buckets {
@@ -178,7 +179,6 @@ pub async fn list(store: &Store) -> Result<Vec<BackupPolicyInfo>> {
     Ok(all)
 }
 
-/// One policy.
 pub async fn get(store: &Store, name: &str) -> Result<BackupPolicyInfo> {
     list(store).await?.into_iter().find(|it| it.policy.name == name).ok_or_else(|| missing(name))
 }
@@ -267,7 +267,7 @@ mod tests {
     fn the_first_backup_of_each_period_is_verified() {
         let due = |period: Option<u64>, last: Option<u64>, now: u64| {
             let policy = BackupPolicy { verify_every_seconds: period, ..BackupPolicy::default() };
-            policy.is_verification_due(last.map(|it| it * 1_000_000_000), now * 1_000_000_000)
+            policy.is_verification_due(last.map(Timestamp::from_secs), Timestamp::from_secs(now))
         };
         assert!(due(Some(100), None, 150) && due(Some(100), Some(199), 200));
         assert!(!due(Some(100), Some(100), 199) && !due(None, None, 150));

@@ -4,6 +4,7 @@ use crate::format::{Content, Manifest, Reference, Series};
 use crate::objects::{GROUP_BITS, Objects, group_directory};
 use crate::storage::{Depth, REQUESTS_MAX, Storage};
 use crate::{Error, Result};
+use cairn_types::Timestamp;
 use futures::future::try_join_all;
 use futures::{StreamExt, TryStreamExt};
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,19 +13,19 @@ const GROUP_SIZE: u64 = 1 << GROUP_BITS;
 
 /// A set of objects, at about a bit for each.
 #[derive(Default)]
-pub(crate) struct Marks(BTreeMap<(u64, u64), Box<[u64; GROUP_SIZE as usize / 64]>>);
+pub(crate) struct Marks(BTreeMap<(Timestamp, u64), Box<[u64; GROUP_SIZE as usize / 64]>>);
 
 impl Marks {
     /// Returns whether it is new.
-    fn insert(&mut self, Reference { time_ns, number, .. }: Reference) -> bool {
-        let is_new = !self.contains(time_ns, number);
-        let group = self.0.entry((time_ns, number / GROUP_SIZE)).or_insert_with(|| Box::new([0; _]));
+    fn insert(&mut self, Reference { time_ns: time, number, .. }: Reference) -> bool {
+        let is_new = !self.contains(time, number);
+        let group = self.0.entry((time, number / GROUP_SIZE)).or_insert_with(|| Box::new([0; _]));
         group[(number % GROUP_SIZE / 64) as usize] |= 1 << (number % 64);
         is_new
     }
 
-    pub fn contains(&self, time_ns: u64, number: u64) -> bool {
-        let group = self.0.get(&(time_ns, number / GROUP_SIZE));
+    pub fn contains(&self, time: Timestamp, number: u64) -> bool {
+        let group = self.0.get(&(time, number / GROUP_SIZE));
         group.is_some_and(|group| (group[(number % GROUP_SIZE / 64) as usize] >> (number % 64)) & 1 == 1)
     }
 
@@ -71,16 +72,16 @@ impl Marks {
     /// Fails with [`Error::Damaged`] if one of them is missing.
     pub async fn check(&self, storage: &Storage, series: &Series) -> Result<()> {
         let groups = futures::stream::iter(self.0.keys().copied());
-        let checks = groups.map(|(time_ns, group)| self.check_group(storage, series, time_ns, group));
+        let checks = groups.map(|(time, group)| self.check_group(storage, series, time, group));
         checks.buffer_unordered(REQUESTS_MAX).try_collect().await
     }
 
-    async fn check_group(&self, storage: &Storage, series: &Series, time_ns: u64, group: u64) -> Result<()> {
-        let directory = group_directory(series, time_ns, group);
+    async fn check_group(&self, storage: &Storage, series: &Series, time: Timestamp, group: u64) -> Result<()> {
+        let directory = group_directory(series, time, group);
         let names = storage.list(directory.clone(), Depth::Children).await?;
         let listed = BTreeSet::from_iter(names.iter().filter_map(|name| u64::from_str_radix(name, 16).ok()));
         let numbers = (0..GROUP_SIZE).map(|index| group * GROUP_SIZE + index);
-        for number in numbers.filter(|number| self.contains(time_ns, *number) && !listed.contains(number)) {
+        for number in numbers.filter(|number| self.contains(time, *number) && !listed.contains(number)) {
             let name = format!("{directory}{number:x}");
             // A listing may lag behind.
             if storage.get(name.clone(), 1).await?.is_none() {

@@ -13,7 +13,8 @@ pub async fn set(local: &Local, target: &str, backup: &str, is_protected: bool) 
     let store = crate::store(local);
     let words = [backup.to_owned()];
     let repository = targets::open(&store, target).await?;
-    let (id, _) = catalog::select(&repository, (&words, &[]), Several::Refuse).await?.remove(0);
+    let (id, _) =
+        catalog::select(&repository, catalog::Wanted { words: &words, tags: &[] }, Several::Refuse).await?.remove(0);
     repository.set_protected(&id, is_protected).await?;
     if !is_protected {
         return Ok(id.to_string());

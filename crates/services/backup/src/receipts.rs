@@ -8,15 +8,17 @@ use crate::tasks::archive::buckets;
 use crate::tasks::{Attempt, Task, restore};
 use cairn_admin::directory_snapshots::names_within;
 use cairn_admin::{Error, Local, Result, directories};
-use cairn_env_real::clock::wall_ns;
+use cairn_env_real::clock;
 use cairn_service::Record;
+use cairn_types::Timestamp;
 use serde::{Deserialize, Serialize};
+use std::time::Duration;
 
 const PREFIX: &str = "backup-log/restored/";
 /// The restores of one series that are remembered.
 const RECEIPTS_MAX: usize = 32;
 /// The shards have published the usage of a bucket by then.
-const USAGE_DELAY_MAX_NS: u64 = 60_000_000_000;
+const USAGE_DELAY_MAX: Duration = Duration::from_secs(60);
 
 #[derive(Default, Serialize, Deserialize)]
 struct Receipts {
@@ -30,8 +32,8 @@ struct Receipt {
     /// The id of the volume or the bucket, or the inode of the directory.
     result: u64,
     /// The time in the id of the backup.
-    backup_ns: u64,
-    restored_ns: u64,
+    backup_ns: Timestamp,
+    restored_ns: Timestamp,
     /// The items that the backup had left out.
     #[serde(default)]
     left_out: u64,
@@ -72,7 +74,7 @@ pub(crate) async fn record(attempt: &Attempt) -> crate::Result<()> {
         let mut receipts = old.unwrap_or_default();
         receipts.restores.insert(
             0,
-            Receipt { result, backup_ns: backup.time_ns, restored_ns: wall_ns(), left_out: attempt.left_out.get() },
+            Receipt { result, backup_ns: backup.time_ns, restored_ns: clock::wall(), left_out: attempt.left_out.get() },
         );
         receipts.restores.truncate(RECEIPTS_MAX);
         Ok(Some(receipts))
@@ -90,8 +92,8 @@ pub(crate) async fn results(local: &Local, series: &Series) -> Result<Vec<u64>> 
 pub(crate) async fn gaps(local: &Local, series: &Series) -> Result<Option<String>> {
     let stored = crate::store(local).get::<Receipts>(&key(local, series)).await?;
     let latest = stored.and_then(|stored| stored.value.restores.first().copied());
-    Ok(latest.filter(|receipt| receipt.left_out > 0).map(|Receipt { left_out, backup_ns, .. }| {
-        format!("{left_out} item(s), which the partial backup {} could not read", series.backup(backup_ns))
+    Ok(latest.filter(|receipt| receipt.left_out > 0).map(|Receipt { left_out, backup_ns: backup_time, .. }| {
+        format!("{left_out} item(s), which the partial backup {} could not read", series.backup(backup_time))
     }))
 }
 
@@ -102,7 +104,7 @@ pub(crate) async fn standing(local: &Local, backup: &Manifest, name: &str) -> Re
         found => found?,
     };
     let stored = crate::store(local).get::<Receipts>(&key(local, &backup.id.series)).await?;
-    Ok(judge(backup, namesake, &stored.map(|stored| stored.value).unwrap_or_default(), wall_ns()))
+    Ok(judge(backup, namesake, &stored.map(|stored| stored.value).unwrap_or_default(), clock::wall()))
 }
 
 async fn find(local: &Local, series: &Series, name: &str) -> Result<Namesake> {
@@ -122,7 +124,7 @@ async fn find(local: &Local, series: &Series, name: &str) -> Result<Namesake> {
     Ok(Namesake { id, is_empty, is_original: series.is_own(local) && series.volume == id })
 }
 
-fn judge(backup: &Manifest, namesake: Namesake, receipts: &Receipts, now_ns: u64) -> Standing {
+fn judge(backup: &Manifest, namesake: Namesake, receipts: &Receipts, now: Timestamp) -> Standing {
     if namesake.is_original {
         return Standing::Other("is the original, which may have changed since the backup".to_owned());
     }
@@ -133,7 +135,7 @@ fn judge(backup: &Manifest, namesake: Namesake, receipts: &Receipts, now_ns: u64
         return Standing::Other(format!("was restored from {}", backup.id.series.backup(receipt.backup_ns)));
     }
     let should_show_content = match backup.id.series.kind {
-        SourceKind::Bucket => backup.size > 0 && now_ns.saturating_sub(receipt.restored_ns) > USAGE_DELAY_MAX_NS,
+        SourceKind::Bucket => backup.size > 0 && now.saturating_since(receipt.restored_ns) > USAGE_DELAY_MAX,
         _ => backup.archive.as_ref().is_some_and(|archive| archive.entries > 1),
     };
     if namesake.is_empty && should_show_content {
@@ -153,18 +155,18 @@ mod tests {
         let stored = r#"{"restores":[{"result":8,"backup_ns":2000000000,"restored_ns":5},
             {"result":7,"backup_ns":1000000000,"restored_ns":4}]}"#;
         let receipts: Receipts = serde_json::from_str(stored).unwrap();
-        let mut newest = backup('a', (1, "/a"), 2, &[]).1.unwrap();
+        let mut newest = backup('a', 1, "/a", 2, &[]).1.unwrap();
         newest.id.series.kind = SourceKind::Directory;
         newest.archive = Some(ArchiveRecord { entries: 2, ..ArchiveRecord::default() });
         let result = Namesake { id: 8, is_empty: false, is_original: false };
-        assert_eq!(judge(&newest, result, &receipts, 9), Standing::Restored);
+        assert_eq!(judge(&newest, result, &receipts, Timestamp::from_nanos(9)), Standing::Restored);
         for (namesake, words) in [
             (Namesake { id: 7, ..result }, "restored from aaaaaaaa-dir-1-19700101T000001"),
             (Namesake { id: 9, ..result }, "does not come from"),
             (Namesake { is_empty: true, ..result }, "emptied"),
             (Namesake { id: 1, is_original: true, ..result }, "the original"),
         ] {
-            let standing = judge(&newest, namesake, &receipts, 9);
+            let standing = judge(&newest, namesake, &receipts, Timestamp::from_nanos(9));
             assert!(matches!(&standing, Standing::Other(why) if why.contains(words)), "{standing:?}");
         }
     }

@@ -20,8 +20,8 @@ use cairn_admin::dependents::VM_TAG;
 use cairn_admin::jobs::Job;
 use cairn_admin::settings::{has_tags, split_tag};
 use cairn_admin::{Error, Local, Result, keys, volumes};
-use cairn_env_real::clock::wall_ns;
 use cairn_layers::admin::Target;
+use cairn_types::Timestamp;
 use cairn_wire::mds::VolumeInfo;
 use cairn_wire::mds::encryption::KEY_TAG;
 use cairn_wire::mds::layers::SnapshotInfo;
@@ -64,14 +64,14 @@ pub(crate) struct Order<'a> {
     pub bandwidth_limit: u64,
     pub full: bool,
     pub policy: Option<&'a str>,
-    pub late_ns: Option<u64>,
+    pub late_at: Option<Timestamp>,
 }
 
 impl<'a> Order<'a> {
     pub fn new(target: &'a BackupTarget) -> Self {
         let key = target.encryption_key.as_deref();
         let bandwidth_limit = target.bandwidth_limit;
-        Self { target, key, bandwidth_limit, full: false, policy: None, late_ns: None }
+        Self { target, key, bandwidth_limit, full: false, policy: None, late_at: None }
     }
 
     pub async fn key_id(&self, local: &Local) -> Result<Option<String>> {
@@ -79,10 +79,10 @@ impl<'a> Order<'a> {
         Ok(Some(keys::find(local, key).await?.id))
     }
 
-    fn job(&self, local: &Local, (series, name): (&Series, &str), subject: &str, task: &Task) -> BackupJob {
-        let job = tasks::job(local, &self.target.name, (series, name), task);
+    fn job(&self, local: &Local, series: &Series, name: &str, subject: &str, task: &Task) -> BackupJob {
+        let job = tasks::job(local, &self.target.name, series, name, task);
         let subject = format!("{subject} to {}", self.target.name);
-        BackupJob { subject, bandwidth_limit: self.bandwidth_limit, late_ns: self.late_ns, ..job }
+        BackupJob { subject, bandwidth_limit: self.bandwidth_limit, late_ns: self.late_at, ..job }
     }
 
     /// Takes a snapshot of `volumes`, in as few cuts as possible, and queues its backup and those of `snapshots`.
@@ -146,7 +146,7 @@ impl<'a> Order<'a> {
             };
             let name = &snapshot.volume_name;
             let subject = if is_own { name.clone() } else { format!("{name}@{}", snapshot.label.name) };
-            self.job(local, (&Series::own(local, task.volume), name), &subject, &Task::Save(task))
+            self.job(local, &Series::own(local, task.volume), name, &subject, &Task::Save(task))
         };
         backup_jobs::submit(&crate::store(local), all.iter().zip(details).map(job).collect()).await
     }
@@ -156,7 +156,7 @@ impl<'a> Order<'a> {
         let task = Task::Metadata { key: self.key_id(local).await? };
         let name = crate::metadata::NAME;
         // The metadata servers keep their copy of the state only while it is being read.
-        let job = self.job(local, (&Series::own(local, Series::METADATA), name), name, &task);
+        let job = self.job(local, &Series::own(local, Series::METADATA), name, name, &task);
         let job = BackupJob { bandwidth_limit: 0, ..job };
         backup_jobs::submit(&crate::store(local), vec![job]).await
     }
@@ -231,7 +231,7 @@ pub async fn create(local: &Local, target: &str, new: &NewBackup) -> Result<Vec<
 }
 
 async fn select(local: &Local, target: &str, names: Wanted<'_>, several: Several) -> Result<Vec<Listed>> {
-    check_counts([names.0, names.1])?;
+    check_counts([names.words, names.tags])?;
     catalog::select(&targets::open(&crate::store(local), target).await?, names, several).await
 }
 
@@ -256,14 +256,14 @@ pub async fn verify(local: &Local, target: &str, new: &NewVerification) -> Resul
         let newest = BTreeMap::from_iter(repository.ids(None).await?.into_iter().map(|id| (id.series.clone(), id)));
         repository.read(newest.into_values().collect()).await?
     } else {
-        select(local, target, (&new.backups, &[]), Several::Newest).await?
+        select(local, target, Wanted { words: &new.backups, tags: &[] }, Several::Newest).await?
     };
     if chosen.is_empty() {
         return Err(Error::NotFound(format!("target {target} has no backup")));
     }
     let job = |(id, manifest): Listed| {
         let name = manifest.map_or_else(|_| id.to_string(), |it| it.name);
-        tasks::verify::job(local, target, (&id, &name), new.bandwidth_limit)
+        tasks::verify::job(local, target, &id, &name, new.bandwidth_limit)
     };
     backup_jobs::submit(&store, chosen.into_iter().map(job).collect()).await
 }
@@ -277,7 +277,7 @@ pub struct Deletion {
 impl Deletion {
     /// Finds the backups. Those of other clusters are refused unless `foreign` is set.
     pub async fn plan(local: &Local, target: &str, backups: &[String], foreign: bool) -> Result<Self> {
-        let backups = select(local, target, (backups, &[]), Several::Refuse).await?;
+        let backups = select(local, target, Wanted { words: backups, tags: &[] }, Several::Refuse).await?;
         if let Some((id, _)) = backups.iter().find(|(id, _)| !foreign && !id.series.is_own(local)) {
             let why = format!("another cluster made backup {id}; delete it there, or add --foreign if that is gone");
             return Err(Error::Refused(why));
@@ -311,7 +311,7 @@ impl Deletion {
     }
 }
 
-/// The first moment of the present millisecond, since names hold no more.
-pub(crate) fn now_ns() -> u64 {
-    wall_ns() / 1_000_000 * 1_000_000
+/// Rounds down to the precision of the times in names.
+pub(crate) fn whole_millis(time: Timestamp) -> Timestamp {
+    Timestamp::from_millis(time.as_millis())
 }

@@ -11,7 +11,7 @@ use crate::tasks::Task;
 use cairn_admin::backup_jobs::{self, Kind};
 use cairn_admin::jobs::Job;
 use cairn_admin::{Local, Result};
-use cairn_env_real::clock::wall_ns;
+use cairn_env_real::clock;
 use cairn_policy::Policy;
 use cairn_service::schedule::{self, Entry};
 use cairn_service::{AgreedClock, Backoff, Batch, Duty, Handle, Record, Store, Stored};
@@ -28,10 +28,9 @@ const STATUSES: &str = "backup/schedule/status/";
 const BACKOFF: Backoff = Backoff::fixed(Duration::from_secs(1));
 /// Two policies of one volume would give their snapshots the same name if they ran in the same millisecond.
 const RUNS_MAX: usize = 1;
-const SECOND_NS: u64 = 1_000_000_000;
-const RETRY_AFTER_NS: u64 = 60 * SECOND_NS;
+const RETRY_AFTER: Duration = Duration::from_secs(60);
 /// How far apart the times of two agents can be: each is within the tolerance of the agreed one.
-const CLOCK_SPREAD_NS: u64 = 2 * cairn_wire::mds::clocks::TOLERANCE.as_secs() * SECOND_NS;
+const CLOCK_SPREAD: Duration = Duration::from_secs(2 * cairn_wire::mds::clocks::TOLERANCE.as_secs());
 const METADATA_EVERY_SECONDS: u64 = 3600;
 /// A backup is overdue after one period, within these bounds.
 const GRACE_SECONDS: (u64, u64) = (30, 86_400);
@@ -64,7 +63,7 @@ pub(crate) fn metadata_key(target: &str) -> String {
 /// Adds to a batch that a schedule is new, or is gone.
 pub(crate) fn reset(batch: Batch, key: &str, exists: bool) -> Batch {
     if exists {
-        batch.put(key, &BackupPolicyStatus { checked_ns: wall_ns(), ..Default::default() })
+        batch.put(key, &BackupPolicyStatus { checked_ns: clock::wall().as_nanos(), ..Default::default() })
     } else {
         batch.delete(key)
     }
@@ -88,8 +87,8 @@ impl Schedule {
         self.timing().period_seconds()
     }
 
-    pub fn late_ns(&self, due_ns: u64) -> u64 {
-        late_ns(self.period_seconds(), due_ns)
+    pub fn deadline(&self, due_at: Timestamp) -> Timestamp {
+        deadline(self.period_seconds(), due_at)
     }
 
     pub fn describe(&self) -> String {
@@ -99,18 +98,18 @@ impl Schedule {
         }
     }
 
-    fn is_due(&self, status: &BackupPolicyStatus, now_ns: u64) -> bool {
-        let Some(run_ns) = status.run_ns else { return true };
+    fn is_due(&self, status: &BackupPolicyStatus, now: Timestamp) -> bool {
+        let Some(run_at) = status.run_ns.map(Timestamp::from_nanos) else { return true };
         // An agent whose clock is a little behind must not run it again, but a clock that was wrong must not stop it.
-        let is_in_future = run_ns > now_ns + self.period_seconds() * SECOND_NS + CLOCK_SPREAD_NS;
+        let is_in_future = run_at > now + Duration::from_secs(self.period_seconds()) + CLOCK_SPREAD;
         let is_retried = status.running || status.error.is_some() || is_in_future;
         let timing = self.timing();
-        timing.period_of(now_ns) > timing.period_of(run_ns) || (is_retried && now_ns.abs_diff(run_ns) > RETRY_AFTER_NS)
+        timing.period_of(now) > timing.period_of(run_at) || (is_retried && now.abs_diff(run_at) > RETRY_AFTER)
     }
 }
 
-fn late_ns(period_seconds: u64, due_ns: u64) -> u64 {
-    due_ns + period_seconds.clamp(GRACE_SECONDS.0, GRACE_SECONDS.1) * SECOND_NS
+fn deadline(period_seconds: u64, due_at: Timestamp) -> Timestamp {
+    due_at + Duration::from_secs(period_seconds.clamp(GRACE_SECONDS.0, GRACE_SECONDS.1))
 }
 
 /// The policies and the targets that take the metadata, each with its status.
@@ -137,7 +136,7 @@ impl Entry for Scheduled {
 
     /// By their own clocks, two agents that disagree would undo each other's status without end.
     fn is_due(&self, _: Timestamp) -> bool {
-        self.0.is_due(&self.1.value, self.2.present_ns())
+        self.0.is_due(&self.1.value, Timestamp::from_nanos(self.2.present_ns()))
     }
 }
 
@@ -171,8 +170,13 @@ async fn follow(local: &Local, duty: &Duty) -> Result<Infallible> {
 
 async fn run_once(local: &Local, store: &Store, schedule: &Schedule, old: &Stored<BackupPolicyStatus>) -> Result<()> {
     let key = &old.key;
-    let now = local.clock().await?.present_ns();
-    let status = BackupPolicyStatus { run_ns: Some(now), checked_ns: now, running: true, ..old.value.clone() };
+    let now = Timestamp::from_nanos(local.clock().await?.present_ns());
+    let status = BackupPolicyStatus {
+        run_ns: Some(now.as_nanos()),
+        checked_ns: now.as_nanos(),
+        running: true,
+        ..old.value.clone()
+    };
     let revision = store.commit(Batch::new().expect(key, old.revision).put(key, &status)).await?;
     let run = match schedule {
         Schedule::Policy(policy) => run_policy(local, policy, false).await,
@@ -210,8 +214,8 @@ async fn pending(local: &Local, order: &Order<'_>) -> Result<BTreeSet<String>> {
 
 async fn run_metadata(local: &Local, target: &BackupTarget) -> Result<()> {
     if !pending(local, &Order::new(target)).await?.contains(&Series::METADATA.to_string()) {
-        let late_ns = Some(late_ns(METADATA_EVERY_SECONDS, local.clock().await?.present_ns()));
-        Order { late_ns, ..Order::new(target) }.submit_metadata(local).await?;
+        let late_at = Some(deadline(METADATA_EVERY_SECONDS, Timestamp::from_nanos(local.clock().await?.present_ns())));
+        Order { late_at, ..Order::new(target) }.submit_metadata(local).await?;
     }
     Ok(())
 }
@@ -220,10 +224,10 @@ async fn run_metadata(local: &Local, target: &BackupTarget) -> Result<()> {
 pub(crate) async fn run_policy(local: &Local, policy: &BackupPolicy, force: bool) -> Result<Run> {
     let store = crate::store(local);
     let timing = policy.schedule();
-    let now = local.clock().await?.present_ns();
+    let now = Timestamp::from_nanos(local.clock().await?.present_ns());
     let target = targets::get(&store, Some(&policy.target)).await?;
-    let late_ns = Some(late_ns(timing.period_seconds(), now));
-    let order = Order { policy: Some(&policy.name), late_ns, ..Order::new(&target) };
+    let late_at = Some(deadline(timing.period_seconds(), now));
+    let order = Order { policy: Some(&policy.name), late_at, ..Order::new(&target) };
     let pending = pending(local, &order).await?;
     let mut run = Run::default();
     let is_wanted = async |series: &[String]| {
@@ -265,9 +269,12 @@ mod tests {
     #[test]
     fn a_run_by_an_agent_whose_clock_is_ahead_within_the_tolerance_is_not_repeated() {
         let schedule = Schedule::Policy(BackupPolicy { every_seconds: Some(60), ..BackupPolicy::default() });
-        let status = BackupPolicyStatus { run_ns: Some(10_000 * SECOND_NS), ..BackupPolicyStatus::default() };
-        assert!(!schedule.is_due(&status, 9_700 * SECOND_NS));
-        assert!(schedule.is_due(&status, 9_000 * SECOND_NS));
-        assert!(schedule.is_due(&status, 10_060 * SECOND_NS));
+        let status = BackupPolicyStatus {
+            run_ns: Some(Timestamp::from_secs(10_000).as_nanos()),
+            ..BackupPolicyStatus::default()
+        };
+        assert!(!schedule.is_due(&status, Timestamp::from_secs(9_700)));
+        assert!(schedule.is_due(&status, Timestamp::from_secs(9_000)));
+        assert!(schedule.is_due(&status, Timestamp::from_secs(10_060)));
     }
 }

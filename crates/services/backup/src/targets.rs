@@ -10,7 +10,7 @@ use cairn_service::{Batch, Record, Store, Stored};
 use serde::{Deserialize, Serialize};
 use std::path::{Component, PathBuf};
 
-/// One of [`cairn_service::secrets::PREFIXES`].
+/// These records are secrets: the prefix is one of [`cairn_service::secrets::PREFIXES`].
 pub(crate) const CREDENTIALS: &str = "backup/credentials/";
 /// The names of objects, of at most 1,024 bytes, begin with it.
 const URL_SIZE_MAX: usize = 768;
@@ -44,7 +44,7 @@ fn invalid<T>(text: &str) -> Result<T> {
 }
 
 fn check_name(name: &str) -> Result<()> {
-    cairn_policy::check_name("target", name).or_else(|why| invalid(&why))
+    cairn_policy::check_name("target", name).or_else(|error| invalid(&error.to_string()))
 }
 
 pub(crate) fn check_bandwidth(limit: u64) -> Result<()> {

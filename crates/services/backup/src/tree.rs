@@ -3,7 +3,7 @@
 use crate::Result;
 use crate::format::{Blocks, PAGE_SPAN, Page, Part, Reference, Root, SEGMENT_SIZE};
 use crate::objects::{Class, Objects};
-use cairn_types::BLOCK_SIZE;
+use cairn_types::{BLOCK_SIZE, Timestamp};
 use futures::{Stream, StreamExt, TryStreamExt};
 use std::cell::Cell;
 
@@ -13,7 +13,7 @@ pub(crate) const PAGES_AHEAD_MAX: usize = 4;
 /// Writes the objects of one attempt at one backup.
 pub(crate) struct Uploader {
     pub objects: Objects,
-    pub time_ns: u64,
+    pub time: Timestamp,
     /// It starts at random, so that an attempt which was paused and replaced overwrites nothing of its successor.
     next: Cell<u64>,
     /// Bytes stored, with those of earlier attempts.
@@ -21,14 +21,14 @@ pub(crate) struct Uploader {
 }
 
 impl Uploader {
-    pub fn new(objects: Objects, time_ns: u64, sent: u64) -> Self {
+    pub fn new(objects: Objects, time: Timestamp, sent: u64) -> Self {
         let first = u64::from(u32::from_le_bytes(cairn_env_real::random_bytes())) << 32;
-        Self { objects, time_ns, next: Cell::new(first), sent: Cell::new(sent) }
+        Self { objects, time, next: Cell::new(first), sent: Cell::new(sent) }
     }
 
     pub async fn put(&self, class: Class, plain: Vec<u8>) -> Result<Reference> {
         let number = self.next.replace(self.next.get().wrapping_add(1));
-        let (object, size) = self.objects.put(self.time_ns, number, class, plain).await?;
+        let (object, size) = self.objects.put(self.time, number, class, plain).await?;
         self.sent.set(self.sent.get() + size);
         Ok(object)
     }
@@ -80,14 +80,14 @@ impl Tree {
             0 => self.root.0.remove(&number),
             blocks => self.root.0.insert(number, (uploader.put(Class::Index, page.encode()).await?, blocks)),
         };
-        self.replaced.extend(old.map(|(object, _)| object).filter(|object| object.time_ns == uploader.time_ns));
+        self.replaced.extend(old.map(|(object, _)| object).filter(|object| object.time_ns == uploader.time));
         Ok(())
     }
 
-    /// Writes the root.
+    /// Writes the root of the index, and returns its reference.
     pub async fn store(&mut self, uploader: &Uploader) -> Result<Reference> {
         let new = uploader.put(Class::Index, self.root.encode()).await?;
-        self.replaced.extend(self.stored.replace(new).filter(|object| object.time_ns == uploader.time_ns));
+        self.replaced.extend(self.stored.replace(new).filter(|object| object.time_ns == uploader.time));
         Ok(new)
     }
 

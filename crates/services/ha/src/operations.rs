@@ -60,9 +60,9 @@ fn find(state: &State, name: &str) -> Result<(String, Group)> {
 
 /// Makes a host a node, or changes what it offers.
 pub async fn join(store: &Store, node: &str, new: &Member) -> Result<()> {
-    check_name("node", node).map_err(Error::Invalid)?;
-    new.interfaces.iter().try_for_each(|name| check_interface(name)).map_err(Error::Invalid)?;
-    new.units.iter().try_for_each(|name| check_unit(name)).map_err(Error::Invalid)?;
+    check_name("node", node)?;
+    new.interfaces.iter().try_for_each(|name| check_interface(name))?;
+    new.units.iter().try_for_each(|name| check_unit(name))?;
     new.migration_uri.iter().try_for_each(|uri| crate::host::check_migration_uri(uri)).map_err(Error::Invalid)?;
     update(store, |_, change| {
         let members = &mut change.state.members;
@@ -170,7 +170,7 @@ pub(crate) fn add_to(snapshot: &Snapshot, change: &mut Change, new: &NewResource
     let timeout_seconds = new.timeout_seconds.unwrap_or(new.kind.default_timeout_seconds());
     let resource =
         Resource { name: new.name.clone(), kind: new.kind.clone(), memory_bytes: new.memory_bytes, timeout_seconds };
-    resource.check().and_then(|()| check_name("group", &name)).map_err(Error::Invalid)?;
+    resource.check().and_then(|()| check_name("group", &name))?;
     check_unique(state, &name, &resource)?;
     check_allowed(state, &resource)?;
     let mut group = match state.groups.get(&name) {

@@ -4,7 +4,7 @@ use crate::devices::{self, Device};
 use crate::path::{self, PathLimits};
 use crate::read_value;
 use crate::tool::Tool;
-use cairn_types::HostId;
+use cairn_types::{HostId, Timestamp};
 use cairn_wire::mds::{ClusterStat, CsState};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,7 +31,6 @@ pub enum Role {
     Store,
     /// The journal of a chunk server.
     Journal,
-    /// A metadata server.
     Metadata,
 }
 
@@ -62,7 +61,7 @@ pub struct Link {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RoundTrip {
-    /// The server's address.
+    /// The address of the server.
     pub to: String,
     /// The best of a few attempts, in microseconds; none if all failed.
     pub micros: Option<u64>,
@@ -72,7 +71,6 @@ pub struct RoundTrip {
     pub lost_segment_bytes: Option<u64>,
 }
 
-/// One host.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Facts {
@@ -82,15 +80,15 @@ pub struct Facts {
     pub boot_id: String,
     /// The version of Cairn.
     pub version: String,
-    /// Its clock when it began to collect, in nanoseconds since 1970.
-    pub began_ns: u64,
+    /// Its clock when it began to collect.
+    pub began_ns: Timestamp,
     /// Its clock when it had finished.
-    pub ended_ns: u64,
+    pub ended_ns: Timestamp,
     /// By how much its clock is at least ahead of the asking host's; negative when behind.
     pub clock_offset_ms: i64,
-    /// Its servers' disks.
+    /// The disks that its servers use.
     pub storage: Vec<Storage>,
-    /// Its servers' interfaces.
+    /// The network interfaces that its servers use.
     pub links: Vec<Link>,
     /// Its round trips to the other hosts.
     pub round_trips: Vec<RoundTrip>,
@@ -106,7 +104,7 @@ impl Facts {
             host_id,
             boot_id: cairn_env_real::boot_id().unwrap_or_default(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
-            began_ns: cairn_env_real::clock::wall_ns(),
+            began_ns: cairn_env_real::clock::wall(),
             ..Self::default()
         }
     }
@@ -155,7 +153,7 @@ impl Facts {
         if with_files {
             facts = facts.with_files();
         }
-        facts.ended_ns = cairn_env_real::clock::wall_ns();
+        facts.ended_ns = cairn_env_real::clock::wall();
         facts
     }
 }

@@ -19,7 +19,7 @@ const MISSING: &str = "it is no longer found";
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
 struct HostDrives {
     host: String,
-    /// Seconds since 1970.
+    /// The time of the report in seconds since 1970.
     time: u64,
     drives: Vec<Reading>,
 }
@@ -61,7 +61,7 @@ impl Drive {
 }
 
 fn now() -> u64 {
-    cairn_env_real::clock::wall_ns() / 1_000_000_000
+    cairn_env_real::clock::wall().as_secs()
 }
 
 /// Replaces the report of a host. A drive in trouble keeps its last findings when it dies or disappears.

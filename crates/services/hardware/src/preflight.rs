@@ -36,7 +36,6 @@ pub const CLUSTER_CHECKS: [&str; 12] = [
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Level {
-    /// Worth knowing.
     Note,
     /// Costs speed or resilience.
     Warning,

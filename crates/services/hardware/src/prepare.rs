@@ -47,7 +47,6 @@ pub struct Candidate {
 
 /// The result of a preparation.
 pub struct Prepared {
-    /// The new partition.
     pub partition: PathBuf,
     /// UUID of its file system.
     pub uuid: String,

@@ -3,7 +3,7 @@
 use crate::facts::Facts;
 use cairn_service::mailbox::{Inbox, Mailbox};
 use cairn_service::{Backoff, Duty, Error, Handle, Record, Stored};
-use cairn_types::{ClientId, HostId};
+use cairn_types::{ClientId, HostId, Timestamp};
 use cairn_wire::mds::jobs::AGENT_PURPOSE;
 use cairn_wire::mds::{ClusterStat, MdsReply, MdsRequest, SessionInfo};
 use serde::{Deserialize, Serialize};
@@ -80,12 +80,12 @@ async fn gather(
 ) -> Result<(), Error> {
     let store = handle.store();
     let mut changes = handle.subscribe().await?;
-    let asked_ns = cairn_env_real::clock::wall_ns();
+    let asked_at = cairn_env_real::clock::wall();
     let mut request = MAILBOX.post(&store, Request { with_files }).await?;
     while agents.iter().any(|agent| !replies.contains_key(&Some(agent.client))) {
         let changes = changes.next().await?;
         for Stored { value, owner, .. } in request.changed_replies(&store, &changes).await? {
-            let clock_offset_ms = clock_offset_ms(&value, asked_ns, cairn_env_real::clock::wall_ns());
+            let clock_offset_ms = clock_offset_ms(&value, asked_at, cairn_env_real::clock::wall());
             replies.entry(owner).or_insert(Facts { clock_offset_ms, ..value });
         }
     }
@@ -93,9 +93,9 @@ async fn gather(
 }
 
 /// A host began after it was asked and ended before its answer arrived. Whatever contradicts that is clock offset.
-fn clock_offset_ms(facts: &Facts, asked_ns: u64, answered_ns: u64) -> i64 {
-    let millis = |ns: u64| (ns / 1_000_000) as i64;
-    millis(facts.ended_ns.saturating_sub(answered_ns)) - millis(asked_ns.saturating_sub(facts.began_ns))
+fn clock_offset_ms(facts: &Facts, asked_at: Timestamp, answered_at: Timestamp) -> i64 {
+    let millis = |span: Duration| span.as_millis() as i64;
+    millis(facts.ended_ns.saturating_since(answered_at)) - millis(asked_at.saturating_since(facts.began_ns))
 }
 
 /// Answers surveys for as long as it is polled, also through outages and before the cluster is finalized.
@@ -137,8 +137,9 @@ mod tests {
         let facts: Facts = serde_json::from_str(stored).unwrap();
         assert!(facts.storage[0].devices[0].is_system);
         assert!(serde_json::from_str::<Request>(r#"{"with_files":true}"#).unwrap().with_files);
-        let offset =
-            |asked: u64, answered: u64| clock_offset_ms(&facts, asked * 1_000_000_000, answered * 1_000_000_000);
+        let offset = |asked: u64, answered: u64| {
+            clock_offset_ms(&facts, Timestamp::from_secs(asked), Timestamp::from_secs(answered))
+        };
         assert_eq!([offset(0, 30), offset(1, 4), offset(8, 10)], [0, 2000, -3000]);
     }
 }

@@ -15,7 +15,7 @@ pub enum ToolError {
     #[error("{program} is not installed; install the package {package}")]
     Missing {
         program: &'static str,
-        /// Its Debian package.
+        /// The Debian package that provides the program.
         package: &'static str,
     },
     /// It failed, or did not end in time.

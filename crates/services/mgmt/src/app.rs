@@ -76,9 +76,7 @@ pub struct AppState {
     /// Metrics and their history.
     pub metrics: metrics::State,
     pub alerts: alerts::State,
-    /// iSCSI targets.
     pub iscsi: iscsi::State,
-    /// NVMe subsystems.
     pub nvme: nvme::State,
     pub(crate) s3: s3_objects::State,
 }

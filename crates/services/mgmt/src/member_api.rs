@@ -68,7 +68,7 @@ impl Instance {
 }
 
 impl MemberApi {
-    /// Nothing runs yet.
+    /// Does not start anything yet.
     pub fn new(config: ClientConfig) -> Self {
         Self {
             config: ClientConfig { purpose: "bridge, for the API".to_owned(), ..config },

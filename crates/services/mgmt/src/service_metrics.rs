@@ -14,6 +14,7 @@ use cairn_bridge::mirror::Mirror;
 use cairn_bridge::replication::{self, Replication};
 use cairn_objects::admin::BucketInfo;
 use cairn_objects::catalog::Catalog;
+use cairn_stdx::ColdSort;
 use cairn_telemetry::prometheus::{Families, Page};
 use std::time::Duration;
 
@@ -151,7 +152,7 @@ fn buckets(out: &mut Families, all: Option<Vec<BucketInfo>>) {
     let family = out.gauge("s3_buckets", &[], "S3 buckets. The 10,000 largest have series of their own.");
     all.iter().for_each(|all| family.set(Vec::new(), all.len() as f64));
     let mut all = all.unwrap_or_default();
-    all.sort_by_key(|bucket| std::cmp::Reverse(bucket.usage.bytes));
+    all.cold_sort_by_key(|bucket| std::cmp::Reverse(bucket.usage.bytes));
     all.truncate(BUCKETS_MAX);
     let mut add = |name: &str, help: &str, value: fn(&BucketInfo) -> Option<u64>| {
         let family = out.gauge(&format!("s3_bucket_{name}"), &["bucket", "owner"], help);
@@ -169,7 +170,7 @@ fn quotas(out: &mut Families, all: Option<Vec<Quota>>) {
     let family = out.gauge("directory_quotas", &[], "Directories with a quota. The 10,000 largest have series.");
     all.iter().for_each(|all| family.set(Vec::new(), all.len() as f64));
     let mut all = all.unwrap_or_default();
-    all.sort_by(|one, other| (other.used_bytes, &one.path).cmp(&(one.used_bytes, &other.path)));
+    all.cold_sort_by(|one, other| (other.used_bytes, &one.path).cmp(&(one.used_bytes, &other.path)));
     // Names that are not UTF-8 can look alike, and a repeated series would spoil the page.
     let mut seen = std::collections::BTreeSet::new();
     all.retain(|quota| seen.len() < QUOTAS_MAX && seen.insert(quota.path.clone()));
@@ -247,12 +248,12 @@ fn backups(out: &mut Families, mut all: Vec<cairn_backup::health::Outcome>) {
     let damaged = std::collections::BTreeSet::from_iter(all.iter().filter(|it| it.damaged_ns.is_some()).map(labels_of));
     all.retain(|it| it.kind == cairn_admin::backup_jobs::Kind::Backup);
     // A renamed volume may have left its name to another, and a repeated series would spoil the page.
-    all.sort_by_key(|it| it.success_ns);
+    all.cold_sort_by_key(|it| it.success_ns);
     let all = std::collections::BTreeMap::from_iter(all.iter().map(|it| (labels_of(it), it)));
     let labels = ["target", "volume"];
     let family = out.gauge("backup_last_success_timestamp_seconds", &labels, "The moment of the last complete backup.");
-    for (labels, time_ns) in all.iter().filter_map(|(labels, it)| Some((labels, it.success_ns?))) {
-        family.set(labels.clone(), time_ns as f64 / 1e9);
+    for (labels, time) in all.iter().filter_map(|(labels, it)| Some((labels, it.success_ns?))) {
+        family.set(labels.clone(), time.as_nanos() as f64 / 1e9);
     }
     let family = out.gauge("backup_failing", &labels, "1 if the last backup failed.");
     all.iter().for_each(|(labels, it)| family.set(labels.clone(), flag(it.failure.is_some())));
@@ -280,8 +281,8 @@ fn configuration_backups(out: &mut Families, statuses: &[(String, configuration:
     let help = "When the target was last found to have the present configuration.";
     let family = out.gauge("backup_configuration_timestamp_seconds", &["target"], help);
     for (target, status) in statuses {
-        if let Some(confirmed_ns) = status.confirmed_ns {
-            family.set(vec![target.clone()], confirmed_ns as f64 / 1e9);
+        if let Some(confirmed_at) = status.confirmed_ns {
+            family.set(vec![target.clone()], confirmed_at.as_nanos() as f64 / 1e9);
         }
     }
 }

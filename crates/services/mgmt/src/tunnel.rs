@@ -15,8 +15,10 @@ use cairn_bridge::manager::{
 };
 use cairn_bridge::{Site, mirror, replication};
 use cairn_env::Buf;
-use cairn_env_real::clock::wall_ns;
+use cairn_env_real::clock;
 use cairn_service::{Backoff, Batch, Duty, Local};
+use cairn_stdx::ColdSort;
+use cairn_types::Timestamp;
 use futures::StreamExt;
 use hyper::service::Service;
 use hyper_util::service::TowerToHyperService;
@@ -166,13 +168,17 @@ impl Tunnel {
     async fn token(&self, user: &(String, Role)) -> Result<String> {
         let mut issued = self.tokens.lock().await;
         let store = &self.app.store;
-        let now = wall_ns();
-        let is_fresh = |it: &&CreatedToken| it.properties.expires_ns > Some(now + 60 * 1_000_000_000);
+        let now = clock::wall();
+        let is_fresh = |it: &&CreatedToken| {
+            it.properties.expires_ns.map(Timestamp::from_nanos) > Some(now + Duration::from_secs(60))
+        };
         if let Some(known) = issued.get(user).filter(is_fresh) {
             return Ok(known.token.clone());
         }
         for old in tokens::list(store).await? {
-            if old.name.starts_with(TOKEN_PREFIX) && old.expires_ns.is_some_and(|end| end < now) {
+            if old.name.starts_with(TOKEN_PREFIX)
+                && old.expires_ns.map(Timestamp::from_nanos).is_some_and(|end| end < now)
+            {
                 let _ = tokens::delete(store, Batch::new(), &old.id).await;
             }
         }
@@ -196,7 +202,7 @@ impl Tunnel {
 async fn summarize(app: &App) -> ApiResult<ClusterSummary> {
     let stat = app.cache.stat().await?;
     let mut alerts = app.alerts.operations.list().await?.alerts;
-    alerts.sort_by_key(|it| std::cmp::Reverse(it.alert.severity));
+    alerts.cold_sort_by_key(|it| std::cmp::Reverse(it.alert.severity));
     let mut sides = Vec::new();
     let mut add = |volume, global_id, peer, [mode, role, state]: [&str; 3], automatic_failover| {
         let cluster = String::new();

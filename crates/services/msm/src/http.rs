@@ -10,12 +10,13 @@ use axum::response::{IntoResponse, Response};
 use axum::{Json, Router};
 use cairn_bridge::manager::{Call, ManagerToken, PIECE_SIZE_MAX};
 use cairn_env::Buf;
-use cairn_env_real::clock::wall_ns;
+use cairn_env_real::clock;
 use cairn_mgmt::http::auth::check_origin;
 use cairn_mgmt::http::cookie::SessionCookie;
 use cairn_mgmt::http::problem::{ApiResult, Problem};
 use cairn_mgmt::http::proxy;
 use cairn_mgmt::http::server::Peer;
+use cairn_types::Timestamp;
 use futures::StreamExt;
 use serde_json::{Value, json};
 use std::collections::VecDeque;
@@ -34,7 +35,7 @@ struct Session {
     /// Of the cookie, and of the token that has logged in.
     digest: String,
     token_digest: String,
-    expires_ns: u64,
+    expires_at: Timestamp,
 }
 
 struct Web {
@@ -98,7 +99,7 @@ impl Web {
         let digest = match proxy::bearer_token(&parts.headers) {
             Some(token) => ManagerToken::parse(token).ok().map(|token| ManagerToken::digest(&token.secret)),
             None => self.cookie_digests(parts).into_iter().find_map(|digest| {
-                let is_meant = |it: &&Session| it.digest == digest && it.expires_ns > wall_ns();
+                let is_meant = |it: &&Session| it.digest == digest && it.expires_at > clock::wall();
                 self.sessions().iter().find(is_meant).map(|it| it.token_digest.clone())
             }),
         };
@@ -116,8 +117,8 @@ impl Web {
         let caller = self.manager.caller(&token_digest).ok_or_else(wrong)?;
         let secret = ManagerToken::generate("").secret;
         let mut sessions = self.sessions();
-        let expires_ns = wall_ns() + SESSION_SECONDS * 1_000_000_000;
-        sessions.push_front(Session { digest: ManagerToken::digest(&secret), token_digest, expires_ns });
+        let expires_at = clock::wall() + Duration::from_secs(SESSION_SECONDS);
+        sessions.push_front(Session { digest: ManagerToken::digest(&secret), token_digest, expires_at });
         sessions.truncate(SESSIONS_MAX);
         Ok((self.cookies(parts).set(&secret, SESSION_SECONDS, true), describe(&caller)).into_response())
     }

@@ -60,7 +60,7 @@ pub async fn serve(manager: Manager, listener: TcpListener, tls: Tls) {
     }
 }
 
-/// It never returns.
+/// Accepts connections, and never returns.
 async fn accept(server: &Server, listener: TcpListener) {
     let duty = Duty::new("listener", "could not accept a connection", Backoff::fixed(ACCEPT_PAUSE));
     let mut connections = JoinSet::new();

@@ -8,10 +8,12 @@ use cairn_bridge::manager::{
     ClusterSummary, ManagedCluster, ManagedPair, ManagerKey, ManagerOverview, ManagerToken, PairReport, PairSide,
     WitnessEvent,
 };
-use cairn_env_real::clock::{monotonic, wall_ns};
+use cairn_env_real::clock::{self, monotonic};
 use cairn_mgmt::http::server::Tls;
 use cairn_mirror::{SILENCE, Verdict, Witness};
+use cairn_stdx::ColdSort;
 use cairn_types::NameRule;
+use cairn_types::{Instant, Timestamp};
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -32,15 +34,15 @@ pub(crate) struct Caller {
     pub role: Role,
 }
 
-/// What is known of a cluster since the start. Times are of the monotonic clock, unless they are named otherwise.
+/// What is known of a cluster since the start.
 #[derive(Default)]
 struct Live {
     /// With its time and the time of day.
-    summary: Option<(ClusterSummary, u64, u64)>,
+    summary: Option<(ClusterSummary, Instant, Timestamp)>,
     /// One for each management service, the newest last.
     tunnels: Vec<Arc<Tunnel>>,
     /// When its bridge last reported to the witness, and the round trip.
-    witness: Option<(u64, Option<u64>)>,
+    witness: Option<(Instant, Option<u64>)>,
 }
 
 struct State {
@@ -50,7 +52,6 @@ struct State {
     witness: Witness,
 }
 
-/// A multi-system manager.
 pub struct Manager {
     pub(crate) key: ManagerKey,
     join_digest: String,
@@ -58,8 +59,8 @@ pub struct Manager {
     state: Mutex<State>,
 }
 
-fn age(since: u64) -> Duration {
-    Duration::from_nanos(monotonic().0.saturating_sub(since))
+fn age(since: Instant) -> Duration {
+    monotonic().saturating_since(since)
 }
 
 fn check_name(what: &str, name: &str) -> Result<()> {
@@ -218,7 +219,7 @@ impl Manager {
         let now = monotonic();
         let name = state.member(own)?.name.clone();
         if let Some(round_trip_us) = round_trip_us
-            && state.live(own)?.witness.replace((now.0, round_trip_us)).is_none()
+            && state.live(own)?.witness.replace((now, round_trip_us)).is_none()
         {
             state.directory.note(format!("cluster {name} is connected to the witness"));
         }
@@ -261,7 +262,7 @@ impl Manager {
     }
 
     pub(crate) fn note_summary(&self, fingerprint: &str, summary: ClusterSummary) -> Result<()> {
-        self.state().live(fingerprint)?.summary = Some((summary, monotonic().0, wall_ns()));
+        self.state().live(fingerprint)?.summary = Some((summary, monotonic(), clock::wall()));
         Ok(())
     }
 
@@ -301,15 +302,15 @@ impl Manager {
                 name: name.clone(),
                 cluster_id: cluster_id.clone(),
                 connected,
-                seen_ns: live.summary.as_ref().map(|it| it.2),
+                seen_ns: live.summary.as_ref().map(|(_, _, received_at)| received_at.as_nanos()),
                 witness_connected: live.witness.is_some(),
                 witness_round_trip_us: live.witness.and_then(|it| it.1),
                 summary,
             });
         }
-        clusters.sort_by(|a, b| a.name.cmp(&b.name));
+        clusters.cold_sort_by(|a, b| a.name.cmp(&b.name));
         let pair = |(global_id, mut sides): (String, Vec<PairSide>)| {
-            sides.sort_by_key(|side| (side.state == "unknown", side.role != "primary"));
+            sides.cold_sort_by_key(|side| (side.state == "unknown", side.role != "primary"));
             ManagedPair { global_id, sides }
         };
         ManagerOverview { group: state.stored.group.clone(), clusters, pairs: pairs.into_iter().map(pair).collect() }

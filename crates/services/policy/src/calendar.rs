@@ -1,20 +1,20 @@
-//! Periods of the calendar in a time zone. Times are nanoseconds since 1970 in arguments, and seconds in results.
+//! Periods of the calendar in a time zone. Their bounds are in seconds since 1970.
 
-use jiff::Timestamp;
+use crate::PolicyError;
+use cairn_types::Timestamp;
 use jiff::civil::Date;
 use jiff::tz::{Offset, TimeZone};
 
-pub(crate) const SECOND_NS: u64 = 1_000_000_000;
 pub(crate) const HOUR_SECONDS: u64 = 3600;
 pub(crate) const DAY_SECONDS: u64 = 86_400;
-/// 5 January 1970.
+/// 5 January 1970, in seconds since the epoch.
 const FIRST_MONDAY: i64 = 4 * DAY_SECONDS as i64;
 
 /// A way to divide time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Period {
     Seconds(u64),
-    /// From Monday.
+    /// A week begins on Monday.
     Week,
     Month,
 }
@@ -33,7 +33,7 @@ impl Period {
 /// A time zone, and the time of day at which its periods begin.
 pub(crate) struct Calendar {
     zone: TimeZone,
-    /// Seconds after midnight.
+    /// The time of day at which periods begin, in seconds after midnight.
     at: i64,
 }
 
@@ -46,19 +46,22 @@ fn parse_time_of_day(text: &str) -> Option<i64> {
     Some(number(hour, 24)? * 3600 + number(minute, 60)? * 60)
 }
 
-fn timestamp(seconds: i64) -> Timestamp {
-    Timestamp::from_second(seconds).expect("64 bits of nanoseconds end before the year 2600")
+fn timestamp(seconds: i64) -> jiff::Timestamp {
+    jiff::Timestamp::from_second(seconds).expect("64 bits of nanoseconds end before the year 2600")
 }
 
 impl Calendar {
     /// The defaults are midnight and UTC.
-    pub(crate) fn parse(at: Option<&str>, zone: Option<&str>) -> Result<Self, String> {
-        let at = at.map_or(Some(0), parse_time_of_day).ok_or("the time of day is HH:MM, from 00:00 to 23:59")?;
+    pub(crate) fn parse(at: Option<&str>, zone: Option<&str>) -> Result<Self, PolicyError> {
+        let at = at
+            .map_or(Some(0), parse_time_of_day)
+            .ok_or_else(|| PolicyError("the time of day is HH:MM, from 00:00 to 23:59".to_owned()))?;
         let unknown = |name: &str| {
             let name: String = name.chars().take(64).collect();
             format!("there is no time zone `{}`; give a name such as Europe/Berlin", name.escape_debug())
         };
-        let zone = zone.map_or(Ok(TimeZone::UTC), |name| TimeZone::get(name).map_err(|_| unknown(name)))?;
+        let zone =
+            zone.map_or(Ok(TimeZone::UTC), |name| TimeZone::get(name).map_err(|_| PolicyError(unknown(name))))?;
         Ok(Self { zone, at })
     }
 
@@ -72,14 +75,14 @@ impl Calendar {
     /// Periods of up to an hour follow elapsed time, so that a repeated hour has its own. Longer ones follow the local
     /// clock, so that each begins once: at the first of two repeated times, and after a skipped time as if the clock
     /// had not been changed yet.
-    pub(crate) fn period(&self, period: Period, time_ns: u64) -> std::ops::Range<i64> {
-        let time = (time_ns / SECOND_NS).cast_signed();
+    pub(crate) fn period(&self, period: Period, moment: Timestamp) -> std::ops::Range<i64> {
+        let time = moment.as_secs().cast_signed();
         let local = time + i64::from(self.zone.to_offset(timestamp(time)).seconds()) - self.at;
         let length = period.seconds().max(1).cast_signed();
         match period {
             Period::Seconds(seconds) if seconds <= HOUR_SECONDS => {
                 let fits_a_day = DAY_SECONDS.is_multiple_of(seconds);
-                let day = if fits_a_day { self.period(Period::Seconds(DAY_SECONDS), time_ns) } else { 0..i64::MAX };
+                let day = if fits_a_day { self.period(Period::Seconds(DAY_SECONDS), moment) } else { 0..i64::MAX };
                 let start = time - (time - day.start) % length;
                 start..day.end.min(start + length)
             }
@@ -118,8 +121,8 @@ mod tests {
     /// The first runs after `from` in UTC, as a scheduler finds them that looks at the clock every five minutes.
     fn runs(period: Period, at: &str, zone: &str, from: &str, count: usize) -> Vec<String> {
         let calendar = Calendar::parse(Some(at), Some(zone)).unwrap();
-        let of = |time: i64| calendar.period(period, time.cast_unsigned() * SECOND_NS);
-        let mut time = format!("{from}:00Z").parse::<Timestamp>().unwrap().as_second();
+        let of = |time: i64| calendar.period(period, Timestamp::from_secs(time.cast_unsigned()));
+        let mut time = format!("{from}:00Z").parse::<jiff::Timestamp>().unwrap().as_second();
         let mut runs = Vec::new();
         while runs.len() < count {
             let before = of(time);
@@ -164,7 +167,7 @@ mod tests {
         let calendar = Calendar::stored(None, None);
         for length in [10, 7 * 60, 900, 3600, 5 * 3600, DAY_SECONDS, 3 * DAY_SECONDS, 366 * DAY_SECONDS] {
             for time in [0, 1_767_225_599, 1_767_225_600, 1_774_747_801] {
-                let start = calendar.period(Period::Seconds(length), time * SECOND_NS).start;
+                let start = calendar.period(Period::Seconds(length), Timestamp::from_secs(time)).start;
                 assert_eq!(start.cast_unsigned(), time / length * length, "{length} {time}");
             }
         }

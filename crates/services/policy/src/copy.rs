@@ -5,7 +5,7 @@ use cairn_admin::jobs::activities::{Kind, Tracker};
 use cairn_admin::transfer::{Intake, read_changes};
 use cairn_admin::{Result, locks, sectors, volumes};
 use cairn_service::{Batch, Record};
-use cairn_types::VolumeId;
+use cairn_types::{Timestamp, VolumeId};
 use cairn_wire::mds::VolumeInfo;
 use cairn_wire::mds::catalog::{Settings, VolumeChange};
 use cairn_wire::mds::layers::ChainOf;
@@ -29,7 +29,9 @@ pub(crate) async fn to_tier(run: &Run<'_>, source: &VolumeInfo) -> Result<()> {
     let copy = destination(run, source, tier).await?;
     let job = Tracker::new(run.local, Kind::Copy, format!("{} to tier {tier}", source.name));
     job.run(send_missing(run, &job, source.volume, copy)).await?;
-    let expired = keep.expired(run.time_zone(), run.snapshots(copy).await?, |it| it.label.created_ns);
+    let expired = keep.expired(run.time_zone(), run.snapshots(copy).await?, |snapshot| {
+        Timestamp::from_nanos(snapshot.label.created_ns)
+    });
     run.delete(run.unprotected(copy, expired).await?).await
 }
 
@@ -43,7 +45,9 @@ pub(crate) async fn count_expired(run: &Run<'_>, source: VolumeId) -> Result<usi
     match run.snapshots(copy).await {
         Err(error) if error.is_not_found() => Ok(0),
         copies => {
-            Ok(run.unprotected(copy, keep.expired(run.time_zone(), copies?, |it| it.label.created_ns)).await?.len())
+            let expired =
+                keep.expired(run.time_zone(), copies?, |snapshot| Timestamp::from_nanos(snapshot.label.created_ns));
+            Ok(run.unprotected(copy, expired).await?.len())
         }
     }
 }
@@ -105,7 +109,7 @@ async fn destination(run: &Run<'_>, source: &VolumeInfo, tier: u8) -> Result<Vol
                 {
                     left.volume
                 }
-                _ => volumes::create_copy(cluster, Some(temporary), (source.size, encryption), change).await?,
+                _ => volumes::create_copy(cluster, Some(temporary), source.size, encryption, change).await?,
             };
             run.store.commit(locks::set(Batch::new(), volume, true).put(key, &TierCopy { volume: volume.0 })).await?;
             volume
@@ -126,7 +130,7 @@ async fn send_missing(run: &Run<'_>, job: &Tracker, source: VolumeId, copy: Volu
     for snapshot in &ours[common.map_or(0, |position| position + 1)..] {
         let label = snapshot.label.clone();
         let base_id = base.map(|base| base.label.id);
-        let mut intake = Intake::begin((cluster, &run.store), copy, label, snapshot.size, base_id).await?;
+        let mut intake = Intake::begin(cluster, &run.store, copy, label, snapshot.size, base_id).await?;
         let start = intake.offset();
         let step = format!("copying {}", snapshot.label.name);
         let write = async |piece| {

@@ -1,13 +1,14 @@
 //! The directories of a policy. Each has its own runs and its own status, so a slow one delays nothing else.
 
+use crate::PolicyError;
 use crate::policy::{Policy, PolicyInfo};
 use crate::runner::{PolicyRun, owns, put_status};
 use cairn_admin::directories::normalized;
 use cairn_admin::directory_snapshots::{self, DirectorySnapshot};
 use cairn_admin::{Error, Local, Result};
-use cairn_env_real::clock::wall_ns;
+use cairn_env_real::clock;
 use cairn_service::{Record, Store, Stored};
-use cairn_types::Level;
+use cairn_types::{Level, Timestamp};
 use cairn_wire::mds::directory_snapshots::SNAPSHOTS_MAX;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -50,12 +51,14 @@ pub(crate) fn normalize(paths: &[String]) -> Result<Vec<String>> {
 }
 
 /// Refuses two normalized paths of which one is below the other.
-fn check_apart(path: &str, other: &str) -> Result<(), String> {
+fn check_apart(path: &str, other: &str) -> Result<(), PolicyError> {
     let is_below = |inner: &str, outer: &str| {
         inner != outer && inner.strip_prefix(outer).is_some_and(|rest| outer == "/" || rest.starts_with('/'))
     };
     match [(path, other), (other, path)].into_iter().find(|(inner, outer)| is_below(inner, outer)) {
-        Some((inner, outer)) => Err(format!("{inner:?} is below {outer:?}, and only one of them can have snapshots")),
+        Some((inner, outer)) => {
+            Err(PolicyError(format!("{inner:?} is below {outer:?}, and only one of them can have snapshots")))
+        }
         None => Ok(()),
     }
 }
@@ -66,31 +69,35 @@ fn slots(policy: &Policy) -> usize {
 }
 
 /// Says why the directories of a policy cannot get their snapshots, if so.
-pub(crate) fn check(policy: &Policy) -> Result<(), String> {
-    let paths = normalize(&policy.directories).map_err(|error| error.to_string())?;
+pub(crate) fn check(policy: &Policy) -> Result<(), PolicyError> {
+    let paths = normalize(&policy.directories).map_err(|error| PolicyError(error.to_string()))?;
     if paths.is_empty() {
         return Ok(());
     }
     if policy.copy.is_some() {
-        return Err("snapshots of directories cannot be copied; give the directories a policy without copies".into());
+        return Err(PolicyError(
+            "snapshots of directories cannot be copied; give the directories a policy without copies".into(),
+        ));
     }
     if slots(policy) > SNAPSHOTS_MAX {
-        return Err(format!("a policy keeps at most {} snapshots of a directory", SNAPSHOTS_MAX - 1));
+        return Err(PolicyError(format!("a policy keeps at most {} snapshots of a directory", SNAPSHOTS_MAX - 1)));
     }
     paths.iter().try_for_each(|path| paths.iter().try_for_each(|other| check_apart(path, other)))
 }
 
 /// Refuses a normalized policy that cannot work beside the others. `all` may have its earlier settings.
-fn check_beside(policy: &Policy, all: &[PolicyInfo]) -> Result<(), String> {
+fn check_beside(policy: &Policy, all: &[PolicyInfo]) -> Result<(), PolicyError> {
     let others = || all.iter().map(|it| &it.policy).filter(|other| other.name != policy.name);
     for path in &policy.directories {
         for other in others() {
             let apart = other.directories.iter().try_for_each(|theirs| check_apart(path, theirs));
-            apart.map_err(|why| format!("{why}; see policy `{}`", other.name))?;
+            apart.map_err(|why| PolicyError(format!("{why}; see policy `{}`", other.name)))?;
         }
         let taken: usize = others().filter(|other| other.directories.contains(path)).map(slots).sum();
         if taken + slots(policy) > SNAPSHOTS_MAX {
-            return Err(format!("{path:?} can have {SNAPSHOTS_MAX} snapshots, and other policies need {taken}"));
+            return Err(PolicyError(format!(
+                "{path:?} can have {SNAPSHOTS_MAX} snapshots, and other policies need {taken}"
+            )));
         }
     }
     Ok(())
@@ -106,7 +113,7 @@ pub(crate) async fn count_expired(local: &Local, policy: &Policy, all: &[PolicyI
         let why = "a policy with directories needs cluster level 5; run `cairn upgrade --finalize`";
         return Err(Error::Refused(why.to_owned()));
     }
-    check_beside(policy, all).map_err(Error::Refused)?;
+    check_beside(policy, all).map_err(|error| Error::Refused(error.to_string()))?;
     let old = all.iter().map(|it| &it.policy).find(|old| old.name == policy.name);
     let roots = directory_snapshots::roots(local).await?;
     let mut count = 0;
@@ -122,7 +129,10 @@ pub(crate) async fn count_expired(local: &Local, policy: &Policy, all: &[PolicyI
             Err(error) => return Err(error),
         };
         if is_new {
-            roots.iter().try_for_each(|root| check_apart(path, &root.path)).map_err(Error::Refused)?;
+            roots
+                .iter()
+                .try_for_each(|root| check_apart(path, &root.path))
+                .map_err(|error| Error::Refused(error.to_string()))?;
         }
         count += expired(policy, own).len();
     }
@@ -140,7 +150,7 @@ fn owned(policy: &Policy, mut all: Vec<DirectorySnapshot>) -> Vec<DirectorySnaps
 }
 
 fn expired(policy: &Policy, owned: Vec<DirectorySnapshot>) -> Vec<DirectorySnapshot> {
-    policy.keep.expired(policy.time_zone.as_deref(), owned, |it| it.created_ns)
+    policy.keep.expired(policy.time_zone.as_deref(), owned, |snapshot| Timestamp::from_nanos(snapshot.created_ns))
 }
 
 /// Runs a policy for the directory at this position of its list, and stores the status.
@@ -152,8 +162,8 @@ pub(crate) async fn run(
     force: bool,
 ) -> Result<PolicyRun> {
     let policy = &stored.value;
-    let run_ns = wall_ns();
-    let now = local.clock().await?.present_ns();
+    let run_at = clock::wall();
+    let now = Timestamp::from_nanos(local.clock().await?.present_ns());
     let mut outcome = PolicyRun::default();
     let path = &policy.directories[position];
     let steps = match snapshots(local, policy, path).await {
@@ -166,7 +176,8 @@ pub(crate) async fn run(
         Err(error) => vec![Err(error)],
     };
     outcome.errors.extend(steps.into_iter().filter_map(Result::err).map(|error| format!("directory {path}: {error}")));
-    let status = PolicyDirectoryStatus { path: path.clone(), run_ns, error: outcome.errors.first().cloned() };
+    let status =
+        PolicyDirectoryStatus { path: path.clone(), run_ns: run_at.as_nanos(), error: outcome.errors.first().cloned() };
     put_status(store, stored, status_key(&policy.name, position), &status).await?;
     Ok(outcome)
 }
@@ -196,7 +207,6 @@ async fn prune(local: &Local, policy: &Policy, path: &str, deleted: &mut Vec<Str
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::calendar::SECOND_NS;
     use crate::{PolicyCopy, Retention};
     use cairn_wire::mds::catalog::VolumeDetails;
 
@@ -240,7 +250,7 @@ mod tests {
             (Policy { copy, ..policy("p", 1, &["/a"]) }, "cannot be copied"),
             (Policy { directories: many, ..policy("p", 1, &[]) }, "at most 64"),
         ] {
-            assert!(policy.check().unwrap_err().contains(reason), "{reason}");
+            assert!(policy.check().unwrap_err().to_string().contains(reason), "{reason}");
         }
         assert_eq!([policy("p", 499, &["/a"]).check(), policy("p", 500, &[]).check()], [Ok(()), Ok(())]);
     }
@@ -250,8 +260,8 @@ mod tests {
         let all = [PolicyInfo::new(policy("old", 299, &["/a"]), None)];
         let beside = |name, last, path| check_beside(&policy(name, last, &[path]), &all);
         assert_eq!(beside("new", 199, "/a"), Ok(()));
-        assert!(beside("new", 200, "/a").unwrap_err().contains("other policies need 300"));
-        assert!(beside("new", 1, "/a/b").unwrap_err().contains("see policy `old`"));
+        assert!(beside("new", 200, "/a").unwrap_err().to_string().contains("other policies need 300"));
+        assert!(beside("new", 1, "/a/b").unwrap_err().to_string().contains("see policy `old`"));
         assert_eq!([beside("new", 499, "/ab"), beside("old", 499, "/a/b")], [Ok(()), Ok(())]);
     }
 
@@ -259,7 +269,7 @@ mod tests {
     fn only_the_snapshots_of_the_policy_expire_and_decide_what_is_due() {
         let gold = policy("gold", 2, &["/a"]);
         let other = policy("gold-2", 1, &["/a"]);
-        let at = |minute: u64| minute * 60 * SECOND_NS;
+        let at = |minute: u64| Timestamp::from_secs(minute * 60);
         let snapshot = |minute: u64| {
             let name = match minute {
                 0 => "mine".to_owned(),
@@ -269,13 +279,13 @@ mod tests {
             };
             let id = minute;
             let path = "/a".to_owned();
-            let created_ns = at(minute);
+            let created_at = at(minute);
             DirectorySnapshot {
                 id,
                 path,
                 inode: 7,
                 name,
-                created_ns,
+                created_ns: created_at.as_nanos(),
                 inexact: false,
                 kept_files: None,
                 kept_bytes: None,
@@ -283,7 +293,7 @@ mod tests {
         };
         let own = owned(&gold, (0..7).map(snapshot).collect());
         let newest = &own.last().unwrap().name;
-        assert!(gold.is_current(newest, at(6) - 1) && !gold.is_current(newest, at(6)));
+        assert!(gold.is_current(newest, at(6) - std::time::Duration::from_nanos(1)) && !gold.is_current(newest, at(6)));
         assert_eq!(expired(&gold, own), [snapshot(3)]);
     }
 }

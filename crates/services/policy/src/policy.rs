@@ -1,6 +1,6 @@
 //! Policies as records, and which one applies to a volume. Format: `docs/formats/bridge.md`.
 
-use crate::calendar::{Calendar, DAY_SECONDS, Period, SECOND_NS};
+use crate::calendar::{Calendar, DAY_SECONDS, Period};
 use crate::directories::{self, PolicyDirectoryStatus};
 use crate::{Retention, stamp, time_of};
 use cairn_admin::locks::Mark;
@@ -8,7 +8,7 @@ use cairn_admin::settings::{has_tags, split_tag};
 use cairn_admin::{Error, Result};
 pub use cairn_records::peers::peer_name_key;
 use cairn_service::{Batch, Record, Store, Stored};
-use cairn_types::NameRule;
+use cairn_types::{NameRule, Timestamp};
 use cairn_wire::mds::catalog::VolumeDetails;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -106,7 +106,7 @@ pub struct PolicyInfo {
 impl PolicyInfo {
     /// A policy as it is listed.
     pub fn new(policy: Policy, status: Option<PolicyStatus>) -> Self {
-        Self { next_run_ns: policy.next_run_ns(), policy, status, directories: Vec::new(), expired: None }
+        Self { next_run_ns: policy.next_run_ns().as_nanos(), policy, status, directories: Vec::new(), expired: None }
     }
 
     /// Makes the failure of a directory that of the policy, as alerts and metrics read it.
@@ -127,9 +127,20 @@ pub(crate) fn status_key(name: &str) -> String {
     format!("{STATUS_PREFIX}{name}")
 }
 
+/// Why a policy, or one of its settings, is invalid.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct PolicyError(pub(crate) String);
+
+impl From<PolicyError> for Error {
+    fn from(error: PolicyError) -> Self {
+        Self::Invalid(error.0)
+    }
+}
+
 /// Refuses a name that could not be part of a key or of the name of a snapshot. `what` is the kind of thing.
-pub fn check_name(what: &str, name: &str) -> Result<(), String> {
-    NameRule::new(NAME_SIZE_MAX, "._-").check(what, name)
+pub fn check_name(what: &str, name: &str) -> Result<(), PolicyError> {
+    NameRule::new(NAME_SIZE_MAX, "._-").check(what, name).map_err(PolicyError)
 }
 
 impl Policy {
@@ -142,29 +153,29 @@ impl Policy {
         self.period().seconds()
     }
 
-    fn bounds(&self, time_ns: u64) -> std::ops::Range<i64> {
-        Calendar::stored(self.at.as_deref(), self.time_zone.as_deref()).period(self.period(), time_ns)
+    fn bounds(&self, time: Timestamp) -> std::ops::Range<i64> {
+        Calendar::stored(self.at.as_deref(), self.time_zone.as_deref()).period(self.period(), time)
     }
 
     /// The start of the period that holds a time, in seconds since 1970. A run is due once in each.
-    pub fn period_of(&self, time_ns: u64) -> i64 {
-        self.bounds(time_ns).start
+    pub fn period_of(&self, time: Timestamp) -> i64 {
+        self.bounds(time).start
     }
 
-    /// When the next period begins, in nanoseconds since 1970.
-    pub fn next_run_ns(&self) -> u64 {
-        self.bounds(cairn_env_real::clock::wall_ns()).end.cast_unsigned() * SECOND_NS
+    /// When the next period begins.
+    pub fn next_run_ns(&self) -> Timestamp {
+        Timestamp::from_secs(self.bounds(cairn_env_real::clock::wall()).end.cast_unsigned())
     }
 
     /// The name of a snapshot that it takes at this time.
-    pub(crate) fn snapshot_name(&self, time_ns: u64) -> String {
-        format!("auto-{}-{}", self.name, stamp(time_ns))
+    pub(crate) fn snapshot_name(&self, time: Timestamp) -> String {
+        format!("auto-{}-{}", self.name, stamp(time))
     }
 
     /// True when its snapshot of this name belongs to the present period. The name has the time of the clock that
     /// decides that.
-    pub(crate) fn is_current(&self, snapshot: &str, now_ns: u64) -> bool {
-        time_of(snapshot).is_some_and(|time| self.period_of(time) == self.period_of(now_ns))
+    pub(crate) fn is_current(&self, snapshot: &str, now: Timestamp) -> bool {
+        time_of(snapshot).is_some_and(|time| self.period_of(time) == self.period_of(now))
     }
 
     /// The policy as it is stored: with each directory once, and without needless slashes.
@@ -173,39 +184,45 @@ impl Policy {
     }
 
     /// Says why it cannot work, if so.
-    pub fn check(&self) -> Result<(), String> {
+    pub fn check(&self) -> Result<(), PolicyError> {
         self.check_for("snapshots")?;
         directories::check(self)
     }
 
     /// As [`Policy::check`], for a schedule of other things. `kept` names them, as in `backups`.
-    pub fn check_for(&self, kept: &str) -> Result<(), String> {
+    pub fn check_for(&self, kept: &str) -> Result<(), PolicyError> {
         check_name("policy", &self.name)?;
         Calendar::parse(self.at.as_deref(), self.time_zone.as_deref())?;
         let mut retentions = [&self.keep].into_iter().chain(self.copy.as_ref().map(|copy| &copy.keep));
         if retentions.any(|keep| !(1..=KEPT_MAX).contains(&keep.total())) {
-            return Err(format!("a policy keeps 1 to {KEPT_MAX} {kept} in each place"));
+            return Err(PolicyError(format!("a policy keeps 1 to {KEPT_MAX} {kept} in each place")));
         }
         let is_regular = |every: u64| DAY_SECONDS.is_multiple_of(every) || every.is_multiple_of(DAY_SECONDS);
         match self.every_seconds {
-            Some(every) if !EVERY_SECONDS.contains(&every) => return Err("the interval is 10 s to a year".into()),
+            Some(every) if !EVERY_SECONDS.contains(&every) => {
+                return Err(PolicyError("the interval is 10 s to a year".into()));
+            }
             Some(every) if self.at.is_some() && !is_regular(every) => {
-                return Err("with a time of day, the interval must divide a day or be a number of days".into());
+                return Err(PolicyError(
+                    "with a time of day, the interval must divide a day or be a number of days".into(),
+                ));
             }
             None if self.keep.finest().is_none() => {
-                return Err(format!("a policy that keeps only the last {kept} needs an interval"));
+                return Err(PolicyError(format!("a policy that keeps only the last {kept} needs an interval")));
             }
             _ => {}
         }
         if self.tags.len() + self.templates.len() > SELECTORS_MAX {
-            return Err(format!("a policy names at most {SELECTORS_MAX} tags and templates"));
+            return Err(PolicyError(format!("a policy names at most {SELECTORS_MAX} tags and templates")));
         }
         for tag in &self.tags {
-            cairn_admin::access::Scope::parse(Some(tag)).map_err(|error| error.to_string())?;
+            cairn_admin::access::Scope::parse(Some(tag)).map_err(|error| PolicyError(error.to_string()))?;
         }
         match &self.copy {
-            Some(copy) if copy.tier.is_some() == copy.peer.is_some() => Err("copy to either a tier or a peer".into()),
-            Some(PolicyCopy { tier: Some(4..), .. }) => Err("a tier is 0 to 3".into()),
+            Some(copy) if copy.tier.is_some() == copy.peer.is_some() => {
+                Err(PolicyError("copy to either a tier or a peer".into()))
+            }
+            Some(PolicyCopy { tier: Some(4..), .. }) => Err(PolicyError("a tier is 0 to 3".into())),
             _ => Ok(()),
         }
     }
@@ -262,13 +279,12 @@ pub(crate) fn missing(name: &str) -> Error {
     Error::NotFound(format!("there is no policy `{name}`"))
 }
 
-/// One policy.
 pub async fn get(store: &Store, name: &str) -> Result<PolicyInfo> {
     list(store).await?.into_iter().find(|it| it.policy.name == name).ok_or_else(|| missing(name))
 }
 
 async fn write(store: &Store, policy: Policy, old: Option<&Stored<Policy>>) -> Result<PolicyInfo> {
-    policy.check().map_err(Error::Invalid)?;
+    policy.check()?;
     let policy = policy.normalized()?;
     let revision = old.map_or(0, |old| old.revision);
     let mut batch = forget_runs(old.map_or(&policy, |old| &old.value)).expect(key(&policy.name), revision);
@@ -285,9 +301,8 @@ async fn write(store: &Store, policy: Policy, old: Option<&Stored<Policy>>) -> R
     Ok(PolicyInfo::new(policy, None))
 }
 
-/// Creates a policy.
 pub async fn create(store: &Store, policy: Policy) -> Result<PolicyInfo> {
-    policy.check().map_err(Error::Invalid)?;
+    policy.check()?;
     if store.get::<Policy>(&key(&policy.name)).await?.is_some() {
         return Err(Error::Exists(format!("policy `{}` exists already", policy.name)));
     }
@@ -335,7 +350,7 @@ mod tests {
         let policy: Policy = serde_json::from_str(stored).unwrap();
         assert_eq!(serde_json::to_string(&policy).unwrap(), stored);
         // At noon on 1 January 2026, the last run was at 01:30 UTC.
-        assert_eq!(policy.period_of(1_767_268_800 * SECOND_NS), 1_767_231_000);
+        assert_eq!(policy.period_of(Timestamp::from_secs(1_767_268_800)), 1_767_231_000);
     }
 
     #[test]
@@ -386,7 +401,7 @@ mod tests {
             (Policy { tags: vec!["a b".into()], ..gold() }, "a tag is"),
             (Policy { copy: Some(PolicyCopy { keep: last, ..PolicyCopy::default() }), ..gold() }, "either"),
         ] {
-            assert!(policy.check().unwrap_err().contains(reason), "{reason}");
+            assert!(policy.check().unwrap_err().to_string().contains(reason), "{reason}");
         }
     }
 }

@@ -1,14 +1,18 @@
-//! Which snapshots to keep. All times are nanoseconds since 1970.
+//! Which snapshots to keep.
 
+use crate::PolicyError;
 use crate::calendar::{Calendar, DAY_SECONDS, HOUR_SECONDS, Period};
+use cairn_types::Timestamp;
 use serde::{Deserialize, Serialize};
 use std::fmt;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::UNIX_EPOCH;
 use utoipa::ToSchema;
 
 /// A time as part of a name, to the millisecond: `20260131T235900.000Z`.
-pub fn stamp(time_ns: u64) -> String {
-    humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_nanos(time_ns)).to_string().replace(['-', ':'], "")
+pub fn stamp(time: Timestamp) -> String {
+    humantime::format_rfc3339_millis(UNIX_EPOCH + time.saturating_since(Timestamp::EPOCH))
+        .to_string()
+        .replace(['-', ':'], "")
 }
 
 /// How many snapshots to keep. A snapshot stays while any of the rules keeps it.
@@ -52,16 +56,18 @@ impl Retention {
 
     /// The items that it does not keep, oldest first. `items` are oldest first too, and the newest always stays.
     /// Periods are those of `time_zone`, or else of UTC.
-    pub fn expired<T>(&self, time_zone: Option<&str>, items: Vec<T>, time_ns: impl Fn(&T) -> u64) -> Vec<T> {
+    pub fn expired<T>(&self, time_zone: Option<&str>, items: Vec<T>, time_of: impl Fn(&T) -> Timestamp) -> Vec<T> {
         let calendar = Calendar::stored(None, time_zone);
         let mut rules = self.calendar().map(|(period, count)| (period, count, None));
         let mut expired = Vec::new();
         for (position, item) in items.into_iter().rev().enumerate() {
             let mut is_kept = position < usize::from(self.last.max(1));
             for (period, left, previous) in rules.iter_mut().filter(|(_, left, _)| *left > 0) {
-                let this = Some(calendar.period(*period, time_ns(&item)).start);
+                let this = Some(calendar.period(*period, time_of(&item)).start);
                 if this != *previous {
-                    (*left, *previous, is_kept) = (*left - 1, this, true);
+                    *left -= 1;
+                    *previous = this;
+                    is_kept = true;
                 }
             }
             expired.extend((!is_kept).then_some(item));
@@ -81,14 +87,14 @@ impl fmt::Display for Retention {
 }
 
 impl std::str::FromStr for Retention {
-    type Err = String;
+    type Err = PolicyError;
 
-    /// Reads `hourly=24,daily=7`.
-    fn from_str(text: &str) -> Result<Self, String> {
+    /// Parses a list such as `hourly=24,daily=7`.
+    fn from_str(text: &str) -> Result<Self, PolicyError> {
         let mut keep = Self::default();
         let mut seen = Vec::new();
         for word in text.split(',').map(str::trim) {
-            let wrong = || format!("`{word}` is not last=N, hourly=N, daily=N, weekly=N or monthly=N");
+            let wrong = || PolicyError(format!("`{word}` is not last=N, hourly=N, daily=N, weekly=N or monthly=N"));
             let (name, count) = word.split_once('=').ok_or_else(wrong)?;
             let field = match name.trim() {
                 "last" => &mut keep.last,
@@ -102,7 +108,9 @@ impl std::str::FromStr for Retention {
             let name = name.trim();
             let count = *field;
             if let Some((_, other)) = seen.iter().find(|(it, other)| *it == name && *other != count) {
-                return Err(format!("{name} is given twice; write either {name}={other} or {name}={count}"));
+                return Err(PolicyError(format!(
+                    "{name} is given twice; write either {name}={other} or {name}={count}"
+                )));
             }
             seen.push((name, count));
         }
@@ -113,7 +121,6 @@ impl std::str::FromStr for Retention {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::calendar::SECOND_NS;
 
     /// What is left of a snapshot at each full hour from 1 January to 10 March 2026, pruned after each.
     fn left(keep: &str) -> Vec<String> {
@@ -125,7 +132,7 @@ mod tests {
         let start = 1_767_225_600;
         let mut kept = Vec::new();
         for hour in 0..=hours {
-            kept.push((start + hour * 3600) * SECOND_NS);
+            kept.push(Timestamp::from_secs(start + hour * 3600));
             let expired = keep.expired(zone, kept.clone(), |time| *time);
             kept.retain(|time| !expired.contains(time));
         }
@@ -152,8 +159,8 @@ mod tests {
 
     #[test]
     fn a_long_pause_expires_nothing_and_the_newest_always_stays() {
-        let times = vec![0, DAY_SECONDS * SECOND_NS, 900 * DAY_SECONDS * SECOND_NS];
-        assert_eq!(Retention { daily: 3, ..Retention::default() }.expired(None, times.clone(), |time| *time), [0; 0]);
+        let times = [0, DAY_SECONDS, 900 * DAY_SECONDS].map(Timestamp::from_secs).to_vec();
+        assert_eq!(Retention { daily: 3, ..Retention::default() }.expired(None, times.clone(), |time| *time), []);
         assert_eq!(Retention::default().expired(None, times.clone(), |time| *time), times[..2]);
     }
 

@@ -4,11 +4,11 @@ use crate::policy::{self, Policy, PolicyInfo, PolicyStatus, choose};
 use crate::{copy, directories};
 use cairn_admin::snapshot_protection::Protected;
 use cairn_admin::{Local, Result, locks, volumes};
-use cairn_env_real::clock::wall_ns;
+use cairn_env_real::clock;
 use cairn_records::mirrors::Mirrored;
 pub use cairn_records::volumes::{Hold, hold_key};
 use cairn_service::{AgreedClock, Batch, Handle, Record, Store, Stored};
-use cairn_types::{Level, VolumeId};
+use cairn_types::{Level, Timestamp, VolumeId};
 use cairn_wire::mds::layers::SnapshotInfo;
 use cairn_wire::mds::volume_keys::MIRRORS;
 use cairn_wire::mds::{MdsError, MdsReply, MdsRequest, VolumeInfo};
@@ -90,7 +90,7 @@ pub(crate) async fn run_parts(local: &Local, name: &str, only: Option<&Part>, fo
 
 async fn run_volumes(local: &Local, store: &Store, stored: &Stored<Policy>, force: bool) -> Result<PolicyRun> {
     let name = &stored.value.name;
-    let run_ns = wall_ns();
+    let run_at = clock::wall();
     let policies = policy::list(store).await?;
     let groups = groups(local, store, &policies, name).await?;
     let clock = local.clock().await?;
@@ -108,7 +108,7 @@ async fn run_volumes(local: &Local, store: &Store, stored: &Stored<Policy>, forc
     futures::stream::iter(&groups).for_each_concurrent(GROUPS_AT_ONCE_MAX, apply).await;
     let outcome = run.outcome.take();
     let volumes = groups.iter().map(Vec::len).sum::<usize>() as u64;
-    let status = PolicyStatus { run_ns, volumes, error: outcome.errors.first().cloned() };
+    let status = PolicyStatus { run_ns: run_at.as_nanos(), volumes, error: outcome.errors.first().cloned() };
     put_status(store, stored, policy::status_key(name), &status).await?;
     Ok(outcome)
 }
@@ -170,7 +170,7 @@ pub async fn select(local: &Local, policy: &Policy) -> Result<Vec<Vec<VolumeInfo
 /// directories, and the copies on a tier. Copies in a peer are not counted. It precedes every change by a user, and
 /// refuses settings that cannot work in this cluster.
 pub async fn count_expired(local: &Local, policy: &Policy) -> Result<u64> {
-    policy.check().map_err(cairn_admin::Error::Invalid)?;
+    policy.check()?;
     if policy.at.is_some() || policy.time_zone.is_some() {
         // Release 0.2.0 refuses a record with a field that it does not know, and would then run no policy at all.
         let levels = local.cluster.call(MdsRequest::Levels).await?;
@@ -213,7 +213,7 @@ impl Run<'_> {
 
     async fn cut(&self, group: &[VolumeInfo], force: bool) -> Result<()> {
         let policy = self.policy;
-        let now = self.clock.present_ns();
+        let now = Timestamp::from_nanos(self.clock.present_ns());
         let mut is_due = force;
         for volume in group {
             let snapshots = self.snapshots(volume.volume).await?;
@@ -234,9 +234,14 @@ impl Run<'_> {
         Ok(())
     }
 
-    async fn has_cut_since(&self, group: &[VolumeInfo], time_ns: u64) -> Result<bool> {
+    async fn has_cut_since(&self, group: &[VolumeInfo], time: Timestamp) -> Result<bool> {
         for volume in group {
-            if self.snapshots(volume.volume).await?.last().is_none_or(|last| last.label.created_ns < time_ns) {
+            if self
+                .snapshots(volume.volume)
+                .await?
+                .last()
+                .is_none_or(|last| Timestamp::from_nanos(last.label.created_ns) < time)
+            {
                 return Ok(false);
             }
         }
@@ -248,8 +253,9 @@ impl Run<'_> {
     }
 
     async fn expired(&self, volume: VolumeId) -> Result<Vec<SnapshotInfo>> {
-        let mut expired =
-            self.policy.keep.expired(self.time_zone(), self.snapshots(volume).await?, |it| it.label.created_ns);
+        let mut expired = self.policy.keep.expired(self.time_zone(), self.snapshots(volume).await?, |snapshot| {
+            Timestamp::from_nanos(snapshot.label.created_ns)
+        });
         // What another cluster took was kept by that cluster's retention, and may be the only long-term copy.
         expired.retain(|it| Some(it.label.id.cluster) == self.local.client.cluster());
         if !expired.is_empty() && self.policy.copy.is_some() {
@@ -285,11 +291,12 @@ fn full_name(snapshot: &SnapshotInfo) -> String {
 }
 
 /// The time at the end of a name: the inverse of [`crate::stamp`].
-pub fn time_of(name: &str) -> Option<u64> {
+pub fn time_of(name: &str) -> Option<Timestamp> {
     let time = name.rsplit('-').next()?;
     let part = |range: std::ops::Range<usize>| time.get(range);
     let text = format!("{}-{}-{}:{}:{}", part(0..4)?, part(4..6)?, part(6..11)?, part(11..13)?, time.get(13..)?);
-    humantime::parse_rfc3339(&text).ok()?.duration_since(std::time::UNIX_EPOCH).ok()?.as_nanos().try_into().ok()
+    let since_epoch = humantime::parse_rfc3339(&text).ok()?.duration_since(std::time::UNIX_EPOCH).ok()?;
+    since_epoch.as_nanos().try_into().ok().map(Timestamp::from_nanos)
 }
 
 #[cfg(test)]
@@ -299,7 +306,7 @@ mod tests {
 
     #[test]
     fn a_policy_owns_only_the_names_that_it_gives() {
-        let time = 1_767_225_600_123_000_000;
+        let time = Timestamp::from_millis(1_767_225_600_123);
         let name = format!("auto-gold-{}", stamp(time));
         assert_eq!((name.as_str(), time_of(&name)), ("auto-gold-20260101T000000.123Z", Some(time)));
         assert!(owns("gold", &name));

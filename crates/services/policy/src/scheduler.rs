@@ -13,7 +13,7 @@ use std::time::Duration;
 const BACKOFF: Backoff = Backoff::fixed(Duration::from_secs(1));
 /// A run may copy volumes to another tier. After so long it counts as stalled, and goes on.
 const RUN_MAX: Duration = Duration::from_secs(6 * 3600);
-const RETRY_AFTER_NS: u64 = 60_000_000_000;
+const RETRY_AFTER: Duration = Duration::from_secs(60);
 
 /// Schedules the policies for as long as it is polled. A cluster without policies causes it no work.
 pub async fn schedule(handle: Handle) {
@@ -59,23 +59,27 @@ async fn run(handle: &Handle, name: String, part: Part) -> Result<()> {
 struct Scheduled {
     policy: Arc<Policy>,
     part: Part,
-    run_ns: Option<u64>,
+    run_at: Option<Timestamp>,
     has_failed: bool,
 }
 
 impl Scheduled {
     fn parts_of(info: PolicyInfo) -> Vec<Self> {
         let policy = Arc::new(info.policy);
-        let new = |part: Part, last: Option<(u64, bool)>| Self {
+        let new = |part: Part, last: Option<(Timestamp, bool)>| Self {
             policy: Arc::clone(&policy),
             part,
-            run_ns: last.map(|(run_ns, _)| run_ns),
+            run_at: last.map(|(run_at, _)| run_at),
             has_failed: last.is_some_and(|(_, has_failed)| has_failed),
         };
-        let mut all = vec![new(Part::Volumes, info.status.map(|it| (it.run_ns, it.error.is_some())))];
+        let mut all =
+            vec![new(Part::Volumes, info.status.map(|it| (Timestamp::from_nanos(it.run_ns), it.error.is_some())))];
         for path in &policy.directories {
             let last = info.directories.iter().find(|it| it.path == *path);
-            all.push(new(Part::Directory(path.clone()), last.map(|it| (it.run_ns, it.error.is_some()))));
+            all.push(new(
+                Part::Directory(path.clone()),
+                last.map(|it| (Timestamp::from_nanos(it.run_ns), it.error.is_some())),
+            ));
         }
         all
     }
@@ -90,10 +94,9 @@ impl Entry for Scheduled {
     }
 
     fn is_due(&self, now: Timestamp) -> bool {
-        let now_ns = now.as_nanos();
-        self.run_ns.is_none_or(|run_ns| {
-            self.policy.period_of(run_ns) != self.policy.period_of(now_ns)
-                || (self.has_failed && now_ns.abs_diff(run_ns) > RETRY_AFTER_NS)
+        self.run_at.is_none_or(|run_at| {
+            self.policy.period_of(run_at) != self.policy.period_of(now)
+                || (self.has_failed && now.abs_diff(run_at) > RETRY_AFTER)
         })
     }
 }
@@ -101,7 +104,6 @@ impl Entry for Scheduled {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::calendar::SECOND_NS;
     use crate::{PolicyDirectoryStatus, PolicyStatus};
     use cairn_service::schedule::Scheduler;
     use cairn_types::Instant;
@@ -117,7 +119,7 @@ mod tests {
         let entries = Scheduled::parts_of(info);
         let mut scheduler = Scheduler::new(usize::MAX);
         let mut start = |second: u64| -> Vec<String> {
-            let now = Now { mono: Instant(0), wall_ns: second * SECOND_NS };
+            let now = Now { mono: Instant(0), wall_ns: Timestamp::from_secs(second).as_nanos() };
             scheduler.start_due(&entries, now).into_iter().map(Scheduled::name).collect()
         };
         // No run ends.

@@ -159,7 +159,7 @@ impl Collector {
 
     /// The figures of the servers and clients in `stat`, as of the last poll.
     pub fn snapshot(&mut self, stat: &ClusterStat) -> Snapshot {
-        self.snapshot_at(clock::monotonic(), clock::wall_ns() / 1_000_000_000, stat)
+        self.snapshot_at(clock::monotonic(), clock::wall().as_secs(), stat)
     }
 
     pub(crate) fn snapshot_at(&mut self, now: Instant, time: u64, stat: &ClusterStat) -> Snapshot {

@@ -35,7 +35,7 @@ pub struct Process {
     pub build: String,
     /// Time since it started.
     pub uptime_ms: u64,
-    /// Resident memory.
+    /// The resident set size of the process.
     pub memory_bytes: u64,
     /// Panics that have ended a request or a connection, but not the process.
     pub isolated_panics: u64,
@@ -153,7 +153,7 @@ pub struct Snapshot {
     pub s3: Vec<Item>,
     /// The volumes that were used lately, the busiest first. Their names and sizes are for the caller to fill in.
     pub volumes: Vec<Item>,
-    /// The busiest first.
+    /// Sorted with the busiest volume first.
     pub volume_totals: Vec<VolumeTotals>,
 }
 
@@ -180,7 +180,6 @@ impl Snapshot {
         }
     }
 
-    /// One item.
     pub fn find(&self, scope: Scope, id: &str) -> Option<&Item> {
         self.items(scope).iter().find(|item| item.id == id)
     }

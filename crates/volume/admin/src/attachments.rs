@@ -6,6 +6,7 @@ use crate::{Error, Local, Result, cluster};
 use cairn_records::attachments::ATTACHMENTS;
 pub use cairn_records::attachments::{Attachment, key};
 use cairn_service::{Batch, Duty, Handle, Record, Store, Stored};
+use cairn_stdx::ColdSort;
 use cairn_wire::mds::jobs::AGENT_PURPOSE;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
@@ -14,22 +15,22 @@ const REQUESTS: &str = "attach-requests/";
 const POLL_PERIOD: Duration = Duration::from_millis(100);
 /// An agent must accept a request within this many periods: 30 s.
 const ACCEPT_POLLS_MAX: u32 = 300;
-/// It must finish within this many: 5 minutes.
+/// An agent must finish a request within this many periods: 5 minutes.
 const FINISH_POLLS_MAX: u32 = 3000;
 /// An agent deletes a result after this time, in case the requester has not.
-const RESULT_KEPT: Duration = Duration::from_secs(60);
+const RESULT_RETENTION: Duration = Duration::from_secs(60);
 
 /// The attachments of all hosts, by volume and host.
 pub async fn list(store: &Store) -> Result<Vec<Attachment>> {
-    let mut all: Vec<Attachment> = store.list(ATTACHMENTS).await?.into_iter().map(|it| it.value).collect();
-    all.sort_by(|a, b| (&a.volume, &a.host).cmp(&(&b.volume, &b.host)));
+    let mut all: Vec<Attachment> = store.list(ATTACHMENTS).await?.into_iter().map(|stored| stored.value).collect();
+    all.cold_sort_by(|a, b| (&a.volume, &a.host).cmp(&(&b.volume, &b.host)));
     Ok(all)
 }
 
 /// Refuses to attach `id` while another host has it, unless both only read. `host` is the id of this host.
 pub async fn check_free(store: &Store, id: &str, host: &str, read_only: bool) -> Result<()> {
     let all = store.list::<Attachment>(&key(id, "")).await?;
-    match all.iter().find(|it| it.key != key(id, host) && !(read_only && it.value.read_only)) {
+    match all.iter().find(|stored| stored.key != key(id, host) && !(read_only && stored.value.read_only)) {
         Some(Stored { value: Attachment { volume, host, .. }, .. }) => {
             Err(Error::Refused(format!("volume {volume} is attached on the host {host}; detach it there first")))
         }
@@ -41,11 +42,8 @@ pub async fn check_free(store: &Store, id: &str, host: &str, read_only: bool) ->
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Action {
-    /// `cairn volume attach`.
     Attach,
-    /// `cairn volume attach --read-only`.
     AttachReadOnly,
-    /// `cairn volume detach`.
     Detach,
 }
 
@@ -71,37 +69,39 @@ fn requests_of(host: &str) -> String {
     format!("{REQUESTS}{host}/")
 }
 
-/// Has the agent of `host` attach a volume or snapshot.
+/// Asks the agent of `host` to attach a volume or snapshot.
 pub async fn attach(local: &Local, host: &str, volume: &str, read_only: bool) -> Result<Attachment> {
     local.cluster.resolve(volume).await?;
     let action = if read_only { Action::AttachReadOnly } else { Action::Attach };
-    ask(local, host, action, volume).await?.ok_or_else(|| Error::Refused(format!("{host} did not name the device")))
+    send_request(local, host, action, volume)
+        .await?
+        .ok_or_else(|| Error::Refused(format!("{host} did not name the device")))
 }
 
-/// Has the agent of `host` detach a volume or snapshot, if it is attached there.
+/// Asks the agent of `host` to detach a volume or snapshot, if it is attached there.
 pub async fn detach(local: &Local, host: &str, volume: &str) -> Result<()> {
-    ask(local, host, Action::Detach, volume).await.map(drop)
+    send_request(local, host, Action::Detach, volume).await.map(drop)
 }
 
-async fn ask(local: &Local, host: &str, action: Action, volume: &str) -> Result<Option<Attachment>> {
+async fn send_request(local: &Local, host: &str, action: Action, volume: &str) -> Result<Option<Attachment>> {
     if volume.is_empty() || volume.contains('\0') {
         return Err(Error::Invalid("that is not the name of a volume".to_owned()));
     }
     let clients = cluster::stat(&local.client).await?.clients;
-    if !clients.iter().any(|it| it.purpose == AGENT_PURPOSE && it.host_name == host) {
+    if !clients.iter().any(|client| client.purpose == AGENT_PURPOSE && client.host_name == host) {
         return Err(Error::Refused(format!("no agent runs on a host named {host}; start `cairn agent` there")));
     }
     let store = Handle::attach(&local.client, &local.cluster).store();
     let key = format!("{}{:016x}", requests_of(host), u64::from_le_bytes(cairn_env_real::random_bytes()));
     let request = Request { action, volume: volume.to_owned(), progress: Progress::Waiting };
     store.commit(Batch::new().put_ephemeral(&key, &request)).await?;
-    let outcome = result_of(&store, &key, host).await;
-    // It is ephemeral, so a failure leaves nothing behind for long.
+    let outcome = wait_for_result(&store, &key, host).await;
+    // The record is ephemeral, so it ends with the session if this deletion fails.
     let _ = store.commit(Batch::new().delete(key)).await;
     outcome
 }
 
-async fn result_of(store: &Store, key: &str, host: &str) -> Result<Option<Attachment>> {
+async fn wait_for_result(store: &Store, key: &str, host: &str) -> Result<Option<Attachment>> {
     let unknown = |error: Error| Error::Partial(Box::new(error));
     for poll in 0..FINISH_POLLS_MAX {
         tokio::time::sleep(POLL_PERIOD).await;
@@ -122,9 +122,10 @@ async fn result_of(store: &Store, key: &str, host: &str) -> Result<Option<Attach
 
 /// The agent's part: accepts the requests for `host`, and runs `execute` for each in a task of its own. Returns only
 /// with an error. It needs a `tokio::task::LocalSet`.
-pub async fn serve<F>(handle: &Handle, host: &str, duty: &Duty, execute: impl Fn(Action, String) -> F) -> Result<()>
+pub async fn serve<F, E>(handle: &Handle, host: &str, duty: &Duty, execute: impl Fn(Action, String) -> F) -> Result<()>
 where
-    F: Future<Output = Result<Option<Attachment>, String>> + 'static,
+    F: Future<Output = Result<Option<Attachment>, E>> + 'static,
+    E: std::fmt::Display,
 {
     let store = handle.store();
     let prefix = requests_of(host);
@@ -135,9 +136,10 @@ where
     }
 }
 
-async fn accept<F>(store: &Store, prefix: &str, execute: impl Fn(Action, String) -> F) -> Result<()>
+async fn accept<F, E>(store: &Store, prefix: &str, execute: impl Fn(Action, String) -> F) -> Result<()>
 where
-    F: Future<Output = Result<Option<Attachment>, String>> + 'static,
+    F: Future<Output = Result<Option<Attachment>, E>> + 'static,
+    E: std::fmt::Display,
 {
     for Stored { key, value, revision, .. } in store.list::<Request>(prefix).await? {
         if value.progress != Progress::Waiting {
@@ -151,9 +153,13 @@ where
         let store = store.clone();
         let work = execute(request.action, request.volume.clone());
         tokio::task::spawn_local(async move {
-            let request = Request { progress: work.await.map_or_else(Progress::Failed, Progress::Done), ..request };
+            let progress = match work.await {
+                Ok(attachment) => Progress::Done(attachment),
+                Err(error) => Progress::Failed(error.to_string()),
+            };
+            let request = Request { progress, ..request };
             if store.commit(Batch::new().expect(&key, revision).put_ephemeral(&key, &request)).await.is_ok() {
-                tokio::time::sleep(RESULT_KEPT).await;
+                tokio::time::sleep(RESULT_RETENTION).await;
             }
             if !matches!(store.get::<Request>(&key).await, Ok(None)) {
                 let _ = store.commit(Batch::new().delete(key)).await;

@@ -1,6 +1,6 @@
 //! The attributes of files and directories: replication, placement, encoding and encryption.
 
-use crate::directories::is;
+use crate::directories::has_errno;
 use crate::files::all_entries;
 use crate::placement::unmet;
 use crate::protection::Protection;
@@ -26,7 +26,7 @@ pub struct AttributeChange {
 }
 
 impl AttributeChange {
-    /// How far it had come when it was refused.
+    /// Describes how much was changed before the refusal, if there was one.
     pub fn extent(&self) -> Option<String> {
         self.refused.map(|inode| match self.changed {
             0 => "nothing was changed".to_owned(),
@@ -54,7 +54,8 @@ pub async fn get(local: &Local, inode: InodeId) -> Result<Vec<(String, String)>>
 /// `encryption` is the name of a key, or `none`.
 pub async fn set(
     local: &Local,
-    (top, name): (InodeId, &str),
+    top: InodeId,
+    name: &str,
     mut pairs: Vec<(String, String)>,
     recursive: bool,
     change: &mut AttributeChange,
@@ -73,7 +74,7 @@ pub async fn set(
         match client.call(MdsRequest::AttributesSet { inode, pairs: pairs.clone() }).await {
             Ok(_) => change.changed += 1,
             // It was removed meanwhile.
-            Err(error) if inode != top && is(&error, ErrorKind::NotFound) => continue,
+            Err(error) if inode != top && has_errno(&error, ErrorKind::NotFound) => continue,
             Err(error) => {
                 change.refused = Some(inode);
                 return Err(error.into());
@@ -84,7 +85,7 @@ pub async fn set(
                 keys::confirm_use(local, *id).await?;
             }
             change.warnings.extend(unmet(client, inode).await);
-            change.notes = unreached(local, inode, &pairs, recursive).await?;
+            change.notes = notes_on_unaffected(local, inode, &pairs, recursive).await?;
         }
         if let Some(before) = before
             && let Ok(after) = Protection::of_inode(client, inode).await
@@ -95,8 +96,8 @@ pub async fn set(
         }
         if recursive {
             let entries = all_entries(local, inode, false).await?.into_iter();
-            let stored = entries.filter(|it| matches!(it.kind, InodeKind::File | InodeKind::Directory));
-            queue.extend(stored.map(|it| it.inode));
+            let stored = entries.filter(|entry| matches!(entry.kind, InodeKind::File | InodeKind::Directory));
+            queue.extend(stored.map(|entry| entry.inode));
         }
     }
     if recursive {
@@ -105,8 +106,13 @@ pub async fn set(
     Ok(())
 }
 
-/// What a change of a directory does not reach.
-async fn unreached(local: &Local, inode: InodeId, pairs: &[(String, String)], recursive: bool) -> Result<Vec<String>> {
+/// Notes for the user about data that a change of a directory's attributes does not affect.
+async fn notes_on_unaffected(
+    local: &Local,
+    inode: InodeId,
+    pairs: &[(String, String)],
+    recursive: bool,
+) -> Result<Vec<String>> {
     let mut notes = Vec::new();
     if !recursive
         && let Ok(MdsReply::Entries { entries, .. }) =
@@ -118,7 +124,8 @@ async fn unreached(local: &Local, inode: InodeId, pairs: &[(String, String)], re
     if inode != InodeId::ROOT {
         return Ok(notes);
     }
-    let count = volumes::list(&local.cluster).await?.0.iter().filter(|it| !volumes::is_internal(&it.name)).count();
+    let count =
+        volumes::list(&local.cluster).await?.0.iter().filter(|volume| !volumes::is_internal(&volume.name)).count();
     if count > 0 {
         notes.push(format!("new block volumes get this too, but {count} existing volume(s) stay as they are"));
     }

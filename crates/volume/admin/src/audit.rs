@@ -30,7 +30,7 @@ impl Record for IntentRecord {}
 pub enum Outcome {
     /// The change was made.
     Done,
-    /// The same, with an effect that the request does not show.
+    /// The change was made, and had an effect that the request does not show.
     Noted(String),
     /// It failed, and may have taken effect in whole or in part.
     Uncertain(String),
@@ -62,7 +62,7 @@ impl Outcome {
         batch.audit(severity, code, self.of(request))
     }
 
-    /// Adds that event to the log.
+    /// Adds the event for a request to the log.
     pub async fn record(&self, store: &Store, request: &Audit) -> Result<(), Error> {
         store.commit(self.add_to(Batch::new(), request)).await.map(drop)
     }
@@ -75,12 +75,11 @@ pub struct Intent {
 }
 
 impl Intent {
-    /// `request` holds no secret.
+    /// `request` must not contain a secret.
     pub fn new(request: Audit) -> Self {
         Self { key: format!("{PREFIX}{}", new_id()), request }
     }
 
-    /// Who asks for what.
     pub fn request(&self) -> &Audit {
         &self.request
     }
@@ -91,12 +90,12 @@ impl Intent {
         Batch::new().put(&self.key, &record).put_ephemeral(format!("{}{RUNNING}", self.key), &IntentRecord::default())
     }
 
-    /// What to commit after it. `revision` is that of [`Intent::begin`].
+    /// The batch to commit after the request has run. `revision` is that of the commit of [`Intent::begin`].
     pub fn end(&self, revision: u64, outcome: &Outcome) -> Batch {
         outcome.add_to(self.withdraw(revision), &self.request)
     }
 
-    /// The same without an event.
+    /// A batch that deletes the records of the intent without logging an event.
     pub fn withdraw(&self, revision: u64) -> Batch {
         remove(&self.key, revision)
     }

@@ -7,6 +7,7 @@ use cairn_export::Cluster;
 pub use cairn_service::queue::Claim;
 use cairn_service::queue::{self, Queued};
 use cairn_service::{Batch, Record, Store, Stored};
+use cairn_types::Timestamp;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -19,8 +20,8 @@ pub const CLAIMS: &str = "backup/jobs/claims/";
 /// The prefix of the progress of unfinished jobs. It changes often, so it lies outside of what is watched.
 pub const PROGRESS: &str = "backup-log/progress/";
 
-/// Stands for the part of an error that names objects.
-const HIDDEN: &str = "[keys of objects, which the job shows to admins]";
+/// Replaces the object keys in an error that non-admins can read.
+const REDACTED: &str = "[keys of objects, which the job shows to admins]";
 
 /// What a backup job does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -32,7 +33,7 @@ pub enum Kind {
     Restore,
     /// Reads a backup back.
     Verify,
-    /// Deletes backups.
+    /// Deletes backups and the objects that only they need.
     Prune,
 }
 
@@ -48,7 +49,7 @@ impl Kind {
     }
 }
 
-/// Where a job stands. A queued job that is claimed is running.
+/// The stored state of a job. A queued job that an agent has claimed is running.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum State {
@@ -66,10 +67,10 @@ pub enum State {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupJob {
-    /// Its id, which [`submit`] gives.
+    /// [`submit`] assigns the id.
     pub id: u64,
     pub kind: Kind,
-    /// What it works on, for people.
+    /// A human-readable description of what the job works on.
     pub subject: String,
     /// Name of its target.
     pub target: String,
@@ -78,25 +79,24 @@ pub struct BackupJob {
     /// The name of that volume.
     pub volume: String,
     pub state: State,
-    /// Its creation time in nanoseconds since 1970.
-    pub created_ns: u64,
+    pub created_ns: Timestamp,
     /// When a scheduled backup is overdue.
-    pub late_ns: Option<u64>,
+    pub late_ns: Option<Timestamp>,
     /// Most bytes per second to or from the target; 0 for no limit.
     pub bandwidth_limit: u64,
-    /// The arguments of its kind.
+    /// The arguments, which only `cairn-backup` interprets in full.
     pub task: serde_json::Value,
 }
 
 /// What an unfinished job has achieved.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Progress {
-    /// Bytes copied.
+    /// The bytes copied so far.
     pub done: u64,
-    /// Bytes to copy.
+    /// The bytes to copy in all.
     pub total: u64,
     pub error: Option<String>,
-    /// From where another attempt continues.
+    /// The state from which the next attempt resumes.
     pub checkpoint: serde_json::Value,
 }
 
@@ -126,11 +126,12 @@ impl BackupJob {
         self.task.as_object()?.values().next()?["key"].as_str()
     }
 
-    /// One of its errors as every role may read it. Only admins see the keys of objects, which errors always quote.
+    /// Redacts the object keys in an error of this job, since only admins may see them. Errors always put them in
+    /// quotes.
     pub fn public_error(&self, error: &str) -> String {
         let is_of_bucket = self.series.split('-').any(|word| word == "bucket");
         let Some((before, rest)) = error.split_once('"').filter(|_| is_of_bucket) else { return error.to_owned() };
-        format!("{before}{HIDDEN}{}", rest.rsplit_once('"').map_or("", |(_, after)| after))
+        format!("{before}{REDACTED}{}", rest.rsplit_once('"').map_or("", |(_, after)| after))
     }
 
     /// True for the restore of a directory or a bucket, which nobody may ask for through a bridge.
@@ -138,7 +139,7 @@ impl BackupJob {
         ["restore_directory", "restore_bucket"].iter().any(|name| self.task.get(*name).is_some())
     }
 
-    /// It as a job of any kind, with its [public error](Self::public_error).
+    /// Converts it to an entry of the job list, with its [public error](Self::public_error).
     pub fn describe(&self, progress: Option<Progress>, agent: Option<u64>) -> Job {
         let Progress { done, total, error, .. } = progress.unwrap_or_default();
         let (state, done_bytes, total_bytes, error) = match &self.state {
@@ -159,7 +160,7 @@ impl BackupJob {
             done_bytes,
             total_bytes,
             error: error.map(|error| self.public_error(&error)),
-            created_ns: self.created_ns,
+            created_ns: self.created_ns.as_nanos(),
             seconds_left: None,
             step: None,
         }
@@ -224,12 +225,12 @@ pub(crate) async fn get(cluster: &Cluster, id: u64) -> Result<Option<Job>> {
 
 /// Puts the keys of objects back into the errors of these jobs, for an admin of this cluster.
 pub async fn reveal_keys(cluster: &Cluster, jobs: &mut [Job]) -> Result<()> {
-    for job in jobs.iter_mut().filter(|job| job.error.as_ref().is_some_and(|error| error.contains(HIDDEN))) {
-        let whole = match queue::get::<BackupJob>(cluster, job.id).await?.map(|it| it.state) {
+    for job in jobs.iter_mut().filter(|job| job.error.as_ref().is_some_and(|error| error.contains(REDACTED))) {
+        let whole = match queue::get::<BackupJob>(cluster, job.id).await?.map(|stored| stored.state) {
             Some(State::Failed(error)) => Some(error),
             _ => {
                 let progress: Option<Progress> = table::get(cluster, format!("{PROGRESS}{}", job.id)).await?;
-                progress.and_then(|it| it.error)
+                progress.and_then(|progress| progress.error)
             }
         };
         job.error = whole.or(job.error.take());
@@ -246,7 +247,7 @@ pub(crate) async fn cancel(store: &Store, id: u64) -> Result<()> {
 }
 
 pub(crate) async fn retry(store: &Store, id: u64) -> Result<Vec<Job>> {
-    let ended = store.get::<BackupJob>(&format!("{}{id}", BackupJob::FINISHED)).await?.map(|it| it.value);
+    let ended = store.get::<BackupJob>(&format!("{}{id}", BackupJob::FINISHED)).await?.map(|stored| stored.value);
     let Some(job) = ended.filter(|job| matches!(job.state, State::Failed(_) | State::Cancelled)) else {
         return Err(Error::Refused(format!("job {id} has neither failed nor been cancelled")));
     };
@@ -254,11 +255,11 @@ pub(crate) async fn retry(store: &Store, id: u64) -> Result<Vec<Job>> {
         let why = format!("job {id} is a backup of an earlier moment; make a new one with `cairn backup create`");
         return Err(Error::Refused(why));
     }
-    // Who may retry a job may not delete backups.
+    // The right to retry jobs does not include the right to delete backups.
     if job.kind == Kind::Prune {
         return Err(Error::Refused(format!("job {id} deletes backups; repeat `cairn backup delete` instead")));
     }
-    submit(store, vec![BackupJob { state: State::Queued, created_ns: cairn_env_real::clock::wall_ns(), ..job }]).await
+    submit(store, vec![BackupJob { state: State::Queued, created_ns: cairn_env_real::clock::wall(), ..job }]).await
 }
 
 #[cfg(test)]
@@ -280,7 +281,7 @@ mod tests {
             serde_json::from_value::<BackupJob>(stored).unwrap().describe(None, None).error.unwrap()
         };
         for series in ["bucket-000000000000001a", "75fbe25b-bucket-000000000000001a"] {
-            assert_eq!(shown(series), format!("lost: {HIDDEN}: it is missing"));
+            assert_eq!(shown(series), format!("lost: {REDACTED}: it is missing"));
         }
         assert_eq!(shown("dir-7"), error);
     }

@@ -9,7 +9,7 @@ use cairn_wire::mds::layers::ChainOf;
 use cairn_wire::mds::{CsState, MdsError, MdsRequest, SessionInfo, VolumeInfo};
 use serde::{Deserialize, Serialize};
 
-/// Together a little longer than a chunk server may take to answer.
+/// All polls together take a little longer than a chunk server may need to answer.
 const REVOKE_POLL_PERIOD: Duration = Duration::from_millis(100);
 const REVOKE_POLLS_MAX: u32 = 160;
 const SERVED: &str = "served/";
@@ -33,10 +33,10 @@ pub async fn record_served(store: &Store, chains: &[ChainOf]) -> Result<()> {
     }
 }
 
-/// Those of the sessions that serve a volume by NBD or vhost-user-blk.
+/// The clients among `sessions` that serve `volume` by NBD or vhost-user-blk.
 pub async fn serving(store: &Store, sessions: &[SessionInfo], volume: &VolumeInfo) -> Result<Vec<ClientId>> {
     let records = store.list::<Served>(SERVED).await?;
-    let serves = |session: &&SessionInfo| match records.iter().find(|it| it.owner == Some(session.client)) {
+    let serves = |session: &&SessionInfo| match records.iter().find(|record| record.owner == Some(session.client)) {
         Some(record) => record.value.volumes.contains(&volume.volume.0),
         None => cairn_wire::prose_fallback::serves_volume(&session.purpose, &volume.name),
     };

@@ -33,7 +33,6 @@ pub struct WrongClock {
     pub offset_seconds: i64,
 }
 
-/// Asks the metadata leader.
 pub async fn report(local: &Local) -> Result<ClockReport> {
     let mut status = local.clock().await?.status();
     if !status.wrong.is_empty() {
@@ -57,7 +56,7 @@ fn describe(status: ClockStatus) -> ClockReport {
     }
 }
 
-/// Declares the agreed time right, which ends the hold after a step. All that is overdue by it is then deleted.
+/// Confirms the agreed time, which resumes expiry after a clock step. Everything overdue by that time is then deleted.
 pub async fn confirm(local: &Local) -> Result<()> {
     if local.clock().await?.status().agreed_ns.is_none() {
         let why = "no majority of the metadata servers agrees on the time; correct their clocks first";

@@ -12,7 +12,7 @@ use serde::Serialize;
 use std::collections::BTreeMap;
 use utoipa::ToSchema;
 
-const CONNECT_PATIENCE: std::time::Duration = std::time::Duration::from_secs(2);
+const CONNECT_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(2);
 
 /// A chunk server.
 #[derive(Clone, Debug, Serialize, ToSchema)]
@@ -55,16 +55,16 @@ pub struct Server {
 
 impl From<&CsInfo> for Server {
     fn from(cs: &CsInfo) -> Self {
-        let at = cs.location.clone();
+        let location = cs.location.clone();
         Self {
             id: cs.cs.0,
             addr: cs.addr.to_string(),
-            host: at.host_name,
-            host_id: at.host.to_string(),
-            rack: at.rack,
-            row: at.row,
-            room: at.room,
-            site: at.site,
+            host: location.host_name,
+            host_id: location.host.to_string(),
+            rack: location.rack,
+            row: location.row,
+            room: location.room,
+            site: location.site,
             state: state_word(cs.state),
             draining: cs.draining && cs.state != CsState::Dropped,
             tier: cs.tier,
@@ -182,7 +182,7 @@ pub async fn level(client: &LocalClient) -> Result<Level> {
 
 /// True when a connection to `addr` is accepted now. The cluster's view of a server lags by some seconds.
 pub async fn accepts(addr: std::net::SocketAddr) -> bool {
-    let connected = tokio::time::timeout(CONNECT_PATIENCE, tokio::net::TcpStream::connect(addr)).await;
+    let connected = tokio::time::timeout(CONNECT_TIMEOUT, tokio::net::TcpStream::connect(addr)).await;
     connected.is_ok_and(|stream| stream.is_ok())
 }
 
@@ -217,7 +217,7 @@ pub fn mds_word(stat: &ClusterStat, server: &MdsInfo) -> &'static str {
     }
 }
 
-/// As [`mds_word`], for people. JSON keeps the value `silent`.
+/// As [`mds_word`], for human-readable output. JSON keeps the value `silent`.
 pub fn mds_label(stat: &ClusterStat, server: &MdsInfo) -> &'static str {
     match mds_word(stat, server) {
         "silent" => "unreachable",
@@ -238,21 +238,25 @@ pub fn health_word(stat: &ClusterStat) -> &'static str {
 
 /// Each state of chunks with its count and its verdict: `OK`, `WARN` or `ERR`.
 pub fn chunk_states(stat: &ClusterStat) -> [(&'static str, u64, &'static str); 12] {
-    let c = &stat.chunks;
+    let chunks = &stat.chunks;
     let verdict = |count: u64, bad: &'static str| if count == 0 { "OK" } else { bad };
     [
-        ("healthy", c.healthy, verdict(c.standby + c.degraded + c.urgent + c.blocked + c.offline, "WARN")),
-        ("standby", c.standby, verdict(c.standby, "WARN")),
-        ("degraded", c.degraded, verdict(c.degraded, "WARN")),
-        ("urgent", c.urgent, verdict(c.urgent, "WARN")),
-        ("blocked", c.blocked, verdict(c.blocked, "ERR")),
-        ("pending", c.pending, verdict(c.pending, "ERR")),
-        ("offline", c.offline, verdict(c.offline, "ERR")),
+        (
+            "healthy",
+            chunks.healthy,
+            verdict(chunks.standby + chunks.degraded + chunks.urgent + chunks.blocked + chunks.offline, "WARN"),
+        ),
+        ("standby", chunks.standby, verdict(chunks.standby, "WARN")),
+        ("degraded", chunks.degraded, verdict(chunks.degraded, "WARN")),
+        ("urgent", chunks.urgent, verdict(chunks.urgent, "WARN")),
+        ("blocked", chunks.blocked, verdict(chunks.blocked, "ERR")),
+        ("pending", chunks.pending, verdict(chunks.pending, "ERR")),
+        ("offline", chunks.offline, verdict(chunks.offline, "ERR")),
         ("damaged", stat.damaged, verdict(stat.damaged, "WARN")),
-        ("replicating", c.replicating, "OK"),
-        ("overcommitted", c.overcommitted, "OK"),
-        ("deleting", c.deleting, "OK"),
-        ("void", c.void, "OK"),
+        ("replicating", chunks.replicating, "OK"),
+        ("overcommitted", chunks.overcommitted, "OK"),
+        ("deleting", chunks.deleting, "OK"),
+        ("void", chunks.void, "OK"),
     ]
 }
 

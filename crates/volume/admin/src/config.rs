@@ -65,7 +65,7 @@ mod tests {
 
     #[test]
     fn only_a_number_of_things_has_no_unit() {
-        for parameter in PARAMETERS.iter().filter(|it| it.unit == parameters::Unit::Count) {
+        for parameter in PARAMETERS.iter().filter(|parameter| parameter.unit == parameters::Unit::Count) {
             let is_count = ["Number of ", "Replicas ", "Chunks "].iter().any(|start| parameter.doc.starts_with(start));
             assert!(is_count, "{} lacks its unit", parameter.key);
         }

@@ -1,6 +1,6 @@
-//! Lost data: what it is, by the names that users know.
+//! Lists lost data by volume, snapshot and file, and applies the remedies for it.
 
-use crate::servers::named;
+use crate::servers::resolve_names;
 use crate::{Error, Local, Result};
 use cairn_client::LocalClient;
 use cairn_types::{CsId, InodeId, VolumeId};
@@ -12,10 +12,10 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use utoipa::ToSchema;
 
-/// Pages that are read where the list is only consulted. Each covers a thousand chunks.
-const CONSULTED_PAGES_MAX: usize = 32;
+/// The most pages that [`known_losses`] reads. Each covers a thousand chunks.
+const QUICK_SCAN_PAGES_MAX: usize = 32;
 
-/// Files of one pack that are named.
+/// The most files of one pack that a report lists.
 const MEMBERS_MAX: usize = 100_000;
 
 /// What has lost data.
@@ -91,15 +91,15 @@ impl Damaged {
     }
 }
 
-async fn pages(client: &LocalClient, count_max: usize) -> Result<Vec<Loss>> {
+async fn read_losses(client: &LocalClient, count_max: usize) -> Result<Vec<Loss>> {
     let mut all = Vec::new();
-    let mut at = Some(Place::default());
+    let mut cursor = Some(Place::default());
     for _ in 0..count_max {
-        let Some(from) = at else { break };
+        let Some(from) = cursor else { break };
         match client.call(MdsRequest::Damage(DamageRequest::List { from })).await? {
             MdsReply::Damage(DamageReply::Lost { losses, next }) => {
                 all.extend(losses);
-                at = next;
+                cursor = next;
             }
             other => return Err(Error::unexpected(&other)),
         }
@@ -109,12 +109,12 @@ async fn pages(client: &LocalClient, count_max: usize) -> Result<Vec<Loss>> {
 
 /// Everything that is lost, by chunk.
 pub async fn losses(client: &LocalClient) -> Result<Vec<Loss>> {
-    pages(client, usize::MAX).await
+    read_losses(client, usize::MAX).await
 }
 
-/// The first of those. A cluster below level 5 records none.
+/// As [`losses`], but reads a bounded number of pages. A cluster below level 5 records none.
 pub async fn known_losses(client: &LocalClient) -> Result<Vec<Loss>> {
-    match pages(client, CONSULTED_PAGES_MAX).await {
+    match read_losses(client, QUICK_SCAN_PAGES_MAX).await {
         Err(Error::Service(cairn_service::Error::Cluster(cairn_export::Error::Mds(MdsError::Refused(_))))) => {
             Ok(Vec::new())
         }
@@ -122,7 +122,7 @@ pub async fn known_losses(client: &LocalClient) -> Result<Vec<Loss>> {
     }
 }
 
-/// The same, without a search where the cluster is known to be flawless.
+/// As [`known_losses`], but skips the scan if no chunk of the cluster lacks a replica.
 pub async fn current_losses(client: &LocalClient) -> Result<Vec<Loss>> {
     match client.call(MdsRequest::Stat).await? {
         MdsReply::Stat(stat) if crate::health::is_flawless(&stat) => Ok(Vec::new()),
@@ -130,7 +130,7 @@ pub async fn current_losses(client: &LocalClient) -> Result<Vec<Loss>> {
     }
 }
 
-/// One entry for each layer. Files have no names yet.
+/// Groups the losses by layer. Files are named only by their inode; [`describe`] finds their paths.
 pub fn summarize(losses: &[Loss]) -> Vec<Damaged> {
     let mut all: BTreeMap<(VolumeId, VolumeId), Damaged> = BTreeMap::new();
     for loss in losses {
@@ -171,20 +171,21 @@ async fn affected_members(client: &LocalClient, pack: &Damaged) -> Vec<u64> {
         for (file, pointer, _) in files {
             let start = u64::from(pointer.offset) + RECORD_HEADER_SIZE;
             let overlaps = |range: &LostRange| range.offset < pointer.end() && start < range.offset + range.length;
-            found
-                .extend((pack.lacks_shards || pack.lacks_header || pack.ranges.iter().any(overlaps)).then_some(file.0));
+            if pack.lacks_shards || pack.lacks_header || pack.ranges.iter().any(overlaps) {
+                found.push(file.0);
+            }
         }
     }
     found
 }
 
-/// The same with the paths of files, and the names of clones and of the small files in packs.
+/// As [`summarize`], with the paths of files, and the names of clones and of the small files in packs.
 pub async fn describe(client: &LocalClient, losses: &[Loss]) -> Vec<Damaged> {
     let unnamed = |id: u64| LostChunks { volume: VolumeId(id), name: String::new(), only: 0, unreachable: 0 };
     let mut all = summarize(losses);
-    let files = all.iter().filter(|it| it.kind == DamagedKind::File).map(|it| unnamed(it.id));
+    let files = all.iter().filter(|damaged| damaged.kind == DamagedKind::File).map(|damaged| unnamed(damaged.id));
     let paths: BTreeMap<u64, String> =
-        named(client, files.collect()).await.into_iter().map(|it| (it.id, it.name)).collect();
+        resolve_names(client, files.collect()).await.into_iter().map(|lost| (lost.id, lost.name)).collect();
     for damaged in &mut all {
         damaged.name = paths.get(&damaged.id).unwrap_or(&damaged.name).clone();
         let own = losses.iter().filter(|loss| loss.owner.0 == damaged.id);
@@ -195,13 +196,13 @@ pub async fn describe(client: &LocalClient, losses: &[Loss]) -> Vec<Damaged> {
             DamagedKind::Pack => {
                 damaged.name = format!("pack {} of small files", damaged.id % PACK_BIT);
                 let files = affected_members(client, damaged).await.into_iter().map(unnamed).collect();
-                damaged.dependents = named(client, files).await.into_iter().map(|it| it.name).collect();
+                damaged.dependents = resolve_names(client, files).await.into_iter().map(|lost| lost.name).collect();
             }
             DamagedKind::File => {
-                damaged.dependents = named(client, clones.into_iter().map(unnamed).collect())
+                damaged.dependents = resolve_names(client, clones.into_iter().map(unnamed).collect())
                     .await
                     .into_iter()
-                    .map(|it| it.name)
+                    .map(|lost| lost.name)
                     .collect();
             }
             DamagedKind::Snapshot | DamagedKind::Volume | DamagedKind::Objects => {
@@ -228,12 +229,14 @@ pub enum Remedy {
 }
 
 impl Remedy {
-    /// The losses that it helps, of what has this name or id. A volume stands for its snapshots too.
+    /// The losses that this remedy applies to in the volume or file with this name or id, including a volume's
+    /// snapshots.
     pub async fn plan(self, client: &LocalClient, name: &str) -> Result<Vec<Loss>> {
         let mut losses = losses(client).await?;
         let all = describe(client, &losses).await;
         losses.retain(|loss| {
-            let is_file = |it: &Damaged| it.id == loss.owner.0 && it.name == name && loss.name.is_empty();
+            let is_file =
+                |damaged: &Damaged| damaged.id == loss.owner.0 && damaged.name == name && loss.name.is_empty();
             let is_volume = !name.is_empty() && (loss.name == name || loss.name.split('@').next() == Some(name));
             self.helps(loss) && (is_volume || loss.owner.0.to_string() == name || all.iter().any(is_file))
         });
@@ -267,16 +270,17 @@ impl Remedy {
 }
 
 /// Makes the cluster stop relying on a stopped server wherever it can, and rejects that server until [`readmit`].
-/// Returns how many replicas will be brought up to date, and what the server alone has.
+/// Returns the number of replicas that will be resynchronized, and the names of the data that only this server has.
 pub async fn distrust(client: &LocalClient, cs: CsId) -> Result<(u64, Vec<String>)> {
     let mut count = 0;
     let mut names = Vec::new();
-    let mut at = Some(Place::default());
-    while let Some(from) = at {
+    let mut cursor = Some(Place::default());
+    while let Some(from) = cursor {
         match client.call(MdsRequest::Damage(DamageRequest::Salvage { cs, from })).await? {
             MdsReply::Damage(DamageReply::Salvaged { outdated, alone, next }) => {
                 names.extend(alone);
-                (count, at) = (count + outdated, next);
+                count += outdated;
+                cursor = next;
             }
             other => return Err(Error::unexpected(&other)),
         }

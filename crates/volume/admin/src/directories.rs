@@ -14,7 +14,7 @@ use std::io::ErrorKind;
 use utoipa::ToSchema;
 
 const DEFAULT_MODE: u32 = 0o755;
-/// Entries that are listed at once, and those that are being removed at once.
+/// The most entries that one request lists.
 const PAGE_MAX: u32 = 1000;
 const REMOVALS_MAX: usize = 64;
 /// How often a removal finds new entries in a directory that it has emptied, before it gives up.
@@ -77,39 +77,41 @@ pub(crate) fn names_of(path: &str) -> Result<Vec<&str>> {
 
 pub(crate) fn check_path(path: &[u8]) -> Result<()> {
     let names = || path.split(|byte| *byte == b'/');
-    let problem = match () {
-        () if path.len() >= QUOTA_PATH_MAX => format!("a path has at most {} bytes", QUOTA_PATH_MAX - 1),
-        () if path.contains(&0) => "a path cannot contain a NUL character".to_owned(),
-        () if names().any(|name| name == b"..") => {
-            format!("{:?} contains `..`; give the path from the root of the cluster", String::from_utf8_lossy(path))
-        }
-        () if names().any(|name| name.len() > NAME_MAX) => format!("a name has at most {NAME_MAX} bytes"),
-        () => return Ok(()),
+    let problem = if path.len() >= QUOTA_PATH_MAX {
+        format!("a path has at most {} bytes", QUOTA_PATH_MAX - 1)
+    } else if path.contains(&0) {
+        "a path cannot contain a NUL character".to_owned()
+    } else if names().any(|name| name == b"..") {
+        format!("{:?} contains `..`; give the path from the root of the cluster", String::from_utf8_lossy(path))
+    } else if names().any(|name| name.len() > NAME_MAX) {
+        format!("a name has at most {NAME_MAX} bytes")
+    } else {
+        return Ok(());
     };
     Err(Error::Invalid(problem))
 }
 
-pub(crate) fn joined(names: &[impl AsRef<[u8]>]) -> String {
+pub(crate) fn join_path(names: &[impl AsRef<[u8]>]) -> String {
     let names: Vec<_> = names.iter().map(|name| String::from_utf8_lossy(name.as_ref())).collect();
     format!("/{}", names.join("/"))
 }
 
 /// A path as [`Directory::path`] has it. The directory need not exist.
 pub fn normalized(path: &str) -> Result<String> {
-    Ok(joined(&names_of(path)?))
+    Ok(join_path(&names_of(path)?))
 }
 
-pub(crate) fn is(error: &MdsError, kind: ErrorKind) -> bool {
+pub(crate) fn has_errno(error: &MdsError, kind: ErrorKind) -> bool {
     matches!(error, MdsError::Posix(errno) if std::io::Error::from_raw_os_error(*errno).kind() == kind)
 }
 
-/// An error that names the path which an errno is about.
-pub(crate) fn explained(error: MdsError, path: &str) -> Error {
+/// Converts an errno to an error that names `path`.
+pub(crate) fn path_error(error: MdsError, path: &str) -> Error {
     match error {
-        _ if is(&error, ErrorKind::NotFound) => Error::NotFound(format!("directory {path:?} does not exist")),
-        _ if is(&error, ErrorKind::AlreadyExists) => Error::Exists(format!("{path:?} exists already")),
-        _ if is(&error, ErrorKind::NotADirectory) => Error::Invalid(format!("{path:?} is not a directory")),
-        _ if is(&error, ErrorKind::PermissionDenied) => {
+        _ if has_errno(&error, ErrorKind::NotFound) => Error::NotFound(format!("directory {path:?} does not exist")),
+        _ if has_errno(&error, ErrorKind::AlreadyExists) => Error::Exists(format!("{path:?} exists already")),
+        _ if has_errno(&error, ErrorKind::NotADirectory) => Error::Invalid(format!("{path:?} is not a directory")),
+        _ if has_errno(&error, ErrorKind::PermissionDenied) => {
             Error::Refused(format!("{path:?} or its directory is immutable or append-only; see lsattr(1)"))
         }
         MdsError::Posix(_) => Error::Refused(format!("{path:?}: {error}")),
@@ -132,35 +134,35 @@ pub(crate) async fn entries(local: &Local, inode: InodeId, cookie: u64) -> Resul
     }
 }
 
-pub(crate) fn mkdir(parent: InodeId, name: &[u8], (mode, uid, gid): (u32, u32, u32)) -> MdsRequest {
+pub(crate) fn mkdir(parent: InodeId, name: &[u8], mode: u32, uid: u32, gid: u32) -> MdsRequest {
     MdsRequest::Create { parent, name: name.into(), kind: InodeKind::Directory, mode, uid, gid, rdev: 0, lease: false }
 }
 
 /// The directory at the end of `names`. With `creates`, those that are missing are made.
 pub async fn walk(local: &Local, names: &[impl AsRef<[u8]>], creates: bool) -> Result<Attr> {
-    let mut at = attr(local, MdsRequest::GetAttr { inode: InodeId::ROOT }).await?;
+    let mut current = attr(local, MdsRequest::GetAttr { inode: InodeId::ROOT }).await?;
     for (depth, name) in names.iter().enumerate() {
         let name: &[u8] = name.as_ref();
-        let path = joined(&names[..=depth]);
-        let lookup = MdsRequest::Lookup { parent: at.inode, name: name.to_vec() };
+        let path = join_path(&names[..=depth]);
+        let lookup = MdsRequest::Lookup { parent: current.inode, name: name.to_vec() };
         let mut found = attr(local, lookup.clone()).await;
-        if creates && found.as_ref().is_err_and(|error| is(error, ErrorKind::NotFound)) {
-            found = match attr(local, mkdir(at.inode, name, (DEFAULT_MODE, 0, 0))).await {
-                Err(error) if is(&error, ErrorKind::AlreadyExists) => attr(local, lookup).await,
+        if creates && found.as_ref().is_err_and(|error| has_errno(error, ErrorKind::NotFound)) {
+            found = match attr(local, mkdir(current.inode, name, DEFAULT_MODE, 0, 0)).await {
+                Err(error) if has_errno(&error, ErrorKind::AlreadyExists) => attr(local, lookup).await,
                 made => made,
             };
         }
-        at = found.map_err(|error| explained(error, &path))?;
-        match at.kind {
+        current = found.map_err(|error| path_error(error, &path))?;
+        match current.kind {
             InodeKind::Directory => {}
             InodeKind::Symlink => return Err(Error::Invalid(format!("{path:?} is a symbolic link, not a directory"))),
             _ => return Err(Error::Invalid(format!("{path:?} is not a directory"))),
         }
     }
-    Ok(at)
+    Ok(current)
 }
 
-fn described(path: String, attr: &Attr, quota: Option<Quota>) -> Directory {
+fn describe(path: String, attr: &Attr, quota: Option<Quota>) -> Directory {
     Directory { path, inode: attr.inode.0, mode: format!("{:04o}", attr.mode), uid: attr.uid, gid: attr.gid, quota }
 }
 
@@ -173,16 +175,16 @@ fn parse_mode(text: &str) -> Result<u32> {
 pub async fn get(local: &Local, path: &str) -> Result<Directory> {
     let names = names_of(path)?;
     let attr = walk(local, &names, false).await?;
-    let path = joined(&names);
+    let path = join_path(&names);
     let quota = quotas::own(local, attr.inode, &path).await?;
-    Ok(described(path, &attr, quota))
+    Ok(describe(path, &attr, quota))
 }
 
 /// Creates a directory. Fails with [`Error::Exists`] if the name is taken, and then changes nothing.
 pub async fn create(local: &Local, new: &NewDirectory) -> Result<Directory> {
     let names = names_of(&new.path)?;
     let mode = new.mode.as_deref().map_or(Ok(DEFAULT_MODE), parse_mode)?;
-    let path = joined(&names);
+    let path = join_path(&names);
     let Some((name, above)) = names.split_last() else { return Err(Error::Exists("\"/\" exists already".into())) };
     let change = QuotaChange { quota_bytes: new.quota_bytes, quota_files: new.quota_files };
     let has_quota = new.quota_bytes.max(new.quota_files) > Some(0);
@@ -190,13 +192,13 @@ pub async fn create(local: &Local, new: &NewDirectory) -> Result<Directory> {
         quotas::check(local, change).await?;
     }
     let parent = walk(local, above, new.parents).await?.inode;
-    let request = mkdir(parent, name.as_bytes(), (mode, new.uid.unwrap_or(0), new.gid.unwrap_or(0)));
-    let attr = attr(local, request).await.map_err(|error| explained(error, &path))?;
+    let request = mkdir(parent, name.as_bytes(), mode, new.uid.unwrap_or(0), new.gid.unwrap_or(0));
+    let attr = attr(local, request).await.map_err(|error| path_error(error, &path))?;
     if !has_quota {
-        return Ok(described(path, &attr, None));
+        return Ok(describe(path, &attr, None));
     }
     match quotas::set(local, attr.inode, &path, change).await {
-        Ok(quota) => Ok(described(path, &attr, quota)),
+        Ok(quota) => Ok(describe(path, &attr, quota)),
         Err(error) => match local.client.call(MdsRequest::Rmdir { parent, name: (*name).into() }).await {
             Ok(_) => Err(error),
             Err(_) => Err(Error::Partial(Box::new(error))),
@@ -208,23 +210,25 @@ pub async fn create(local: &Local, new: &NewDirectory) -> Result<Directory> {
 pub async fn set_quota(local: &Local, path: &str, change: QuotaChange) -> Result<Directory> {
     let names = names_of(path)?;
     let attr = walk(local, &names, false).await?;
-    let path = joined(&names);
+    let path = join_path(&names);
     let quota = quotas::set(local, attr.inode, &path, change).await?;
-    Ok(described(path, &attr, quota))
+    Ok(describe(path, &attr, quota))
 }
 
 /// Removes an empty directory.
 pub async fn remove(local: &Local, path: &str) -> Result<RemovedTree> {
-    let Level { parent, name, path, .. } = top(local, path, false).await?;
+    let PendingDirectory { parent, name, path, .. } = prepare_removal(local, path, false).await?;
     match local.client.call(MdsRequest::Rmdir { parent, name }).await {
         Ok(_) => Ok(RemovedTree { removed: 1 }),
-        Err(error) if is(&error, ErrorKind::DirectoryNotEmpty) => Err(Error::Refused(format!("{path:?} is not empty"))),
-        Err(error) => Err(explained(error, &path)),
+        Err(error) if has_errno(&error, ErrorKind::DirectoryNotEmpty) => {
+            Err(Error::Refused(format!("{path:?} is not empty")))
+        }
+        Err(error) => Err(path_error(error, &path)),
     }
 }
 
 /// A directory that is being removed.
-struct Level {
+struct PendingDirectory {
     parent: InodeId,
     name: Vec<u8>,
     inode: InodeId,
@@ -233,57 +237,61 @@ struct Level {
 }
 
 /// Prepares the removal of a directory, and deletes the snapshots that its next backups would build on.
-async fn top(local: &Local, path: &str, is_recursive: bool) -> Result<Level> {
-    let top = level_at(local, path).await?;
+async fn prepare_removal(local: &Local, path: &str, is_recursive: bool) -> Result<PendingDirectory> {
+    let top = pending_at(local, path).await?;
     let bases = directory_snapshots::bases_within(local, &top.path).await?;
     if !bases.is_empty() && !is_recursive && !entries(local, top.inode, 0).await?.0.is_empty() {
         return Err(Error::Refused(format!("{:?} is not empty", top.path)));
     }
     for id in bases {
-        directory_snapshots::delete(local, id).await.or_else(|it| if it.is_not_found() { Ok(()) } else { Err(it) })?;
+        directory_snapshots::delete(local, id)
+            .await
+            .or_else(|error| if error.is_not_found() { Ok(()) } else { Err(error) })?;
     }
     Ok(top)
 }
 
-async fn level_at(local: &Local, path: &str) -> Result<Level> {
+async fn pending_at(local: &Local, path: &str) -> Result<PendingDirectory> {
     let names = names_of(path)?;
     let Some(name) = names.last() else { return Err(Error::Refused("the root directory cannot be deleted".into())) };
     let inode = walk(local, &names, false).await?.inode;
-    let path = joined(&names);
-    let parent = attr(local, MdsRequest::Parent { inode }).await.map_err(|error| explained(error, &path))?.inode;
-    Ok(Level { parent, name: (*name).into(), inode, path, refills: 0 })
+    let path = join_path(&names);
+    let parent = attr(local, MdsRequest::Parent { inode }).await.map_err(|error| path_error(error, &path))?.inode;
+    Ok(PendingDirectory { parent, name: (*name).into(), inode, path, refills: 0 })
 }
 
 /// Removes a directory with everything below it. If that is interrupted, it can be repeated.
 ///
 /// It is refused before anything is removed if a directory in it has snapshots, other than those of finished backups.
 pub async fn remove_tree(local: &Local, path: &str) -> Result<RemovedTree> {
-    remove_from(local, top(local, path, true).await?).await
+    remove_from(local, prepare_removal(local, path, true).await?).await
 }
 
 /// Removes everything below a directory that has snapshots, and so has to stay. It can be repeated.
 pub async fn clear(local: &Local, path: &str) -> Result<()> {
-    let mut stack = vec![level_at(local, path).await?];
+    let mut stack = vec![pending_at(local, path).await?];
     let mut removed = 0;
-    while let Some(level) = stack.pop() {
-        if stack.is_empty() && entries(local, level.inode, 0).await.map_err(|it| explained(it, path))?.0.is_empty() {
+    while let Some(pending) = stack.pop() {
+        if stack.is_empty()
+            && entries(local, pending.inode, 0).await.map_err(|error| path_error(error, path))?.0.is_empty()
+        {
             break;
         }
-        remove_some(local, level, &mut stack, &mut removed).await?;
+        remove_page(local, pending, &mut stack, &mut removed).await?;
     }
     Ok(())
 }
 
 /// As [`remove_tree`], for the directory `inode`, which is `name` in `parent` unless it is gone.
-pub async fn remove_by_inode(local: &Local, (parent, name): (InodeId, &str), inode: InodeId) -> Result<RemovedTree> {
-    remove_from(local, Level { parent, name: name.into(), inode, path: name.to_owned(), refills: 0 }).await
+pub async fn remove_by_inode(local: &Local, parent: InodeId, name: &str, inode: InodeId) -> Result<RemovedTree> {
+    remove_from(local, PendingDirectory { parent, name: name.into(), inode, path: name.to_owned(), refills: 0 }).await
 }
 
-async fn remove_from(local: &Local, top: Level) -> Result<RemovedTree> {
+async fn remove_from(local: &Local, top: PendingDirectory) -> Result<RemovedTree> {
     let mut stack = vec![top];
     let mut removed = 0;
-    while let Some(level) = stack.pop() {
-        if let Err(error) = remove_some(local, level, &mut stack, &mut removed).await {
+    while let Some(pending) = stack.pop() {
+        if let Err(error) = remove_page(local, pending, &mut stack, &mut removed).await {
             return Err(if removed > 0 { Error::Partial(Box::new(error)) } else { error });
         }
     }
@@ -291,45 +299,51 @@ async fn remove_from(local: &Local, top: Level) -> Result<RemovedTree> {
 }
 
 /// Removes one page of entries, or else the directory. What is left to do goes onto `stack`.
-async fn remove_some(local: &Local, mut level: Level, stack: &mut Vec<Level>, removed: &mut u64) -> Result<()> {
-    let parent = level.inode;
-    let path = level.path.clone();
+async fn remove_page(
+    local: &Local,
+    mut pending: PendingDirectory,
+    stack: &mut Vec<PendingDirectory>,
+    removed: &mut u64,
+) -> Result<()> {
+    let parent = pending.inode;
+    let path = pending.path.clone();
     let page = match entries(local, parent, 0).await {
-        Err(error) if is(&error, ErrorKind::NotFound) => return Ok(()),
+        Err(error) if has_errno(&error, ErrorKind::NotFound) => return Ok(()),
         listed => listed?.0,
     };
     if page.is_empty() {
-        match local.client.call(MdsRequest::Rmdir { parent: level.parent, name: level.name.clone() }).await {
+        match local.client.call(MdsRequest::Rmdir { parent: pending.parent, name: pending.name.clone() }).await {
             Ok(_) => *removed += 1,
-            Err(error) if is(&error, ErrorKind::NotFound) => {}
-            Err(error) if !is(&error, ErrorKind::DirectoryNotEmpty) => return Err(explained(error, &path)),
-            Err(_) if level.refills == REFILLS_MAX => {
+            Err(error) if has_errno(&error, ErrorKind::NotFound) => {}
+            Err(error) if !has_errno(&error, ErrorKind::DirectoryNotEmpty) => return Err(path_error(error, &path)),
+            Err(_) if pending.refills == REFILLS_MAX => {
                 return Err(Error::Refused(format!("files are still being created in {path:?}; stop their writer")));
             }
             Err(_) => {
-                level.refills += 1;
-                stack.push(level);
+                pending.refills += 1;
+                stack.push(pending);
             }
         }
         return Ok(());
     }
-    stack.push(level);
+    stack.push(pending);
     let below = |name: &[u8]| format!("{path}/{}", String::from_utf8_lossy(name));
-    let (directories, files): (Vec<_>, Vec<_>) = page.into_iter().partition(|it| it.kind == InodeKind::Directory);
+    let (directories, files): (Vec<_>, Vec<_>) = page.into_iter().partition(|entry| entry.kind == InodeKind::Directory);
     let unlink = async |DirEntry { name, .. }| match local
         .client
         .call(MdsRequest::Unlink { parent, name: name.clone() })
         .await
     {
         Ok(_) => Ok(1),
-        Err(error) if is(&error, ErrorKind::NotFound) => Ok(0),
-        Err(error) => Err(explained(error, &below(&name))),
+        Err(error) if has_errno(&error, ErrorKind::NotFound) => Ok(0),
+        Err(error) => Err(path_error(error, &below(&name))),
     };
     let mut unlinks = stream::iter(files).map(unlink).buffer_unordered(REMOVALS_MAX);
     while let Some(count) = unlinks.try_next().await? {
         *removed += count;
     }
-    let level = |DirEntry { name, inode, .. }| Level { parent, path: below(&name), name, inode, refills: 0 };
-    stack.extend(directories.into_iter().map(level));
+    let pending =
+        |DirEntry { name, inode, .. }| PendingDirectory { parent, path: below(&name), name, inode, refills: 0 };
+    stack.extend(directories.into_iter().map(pending));
     Ok(())
 }

@@ -11,10 +11,11 @@ pub(crate) use staging::quota_refusal;
 pub use staging::{is_record, sweep};
 
 use crate::backup_jobs::{self, BackupJob, Kind};
-use crate::directories::{attr, check_path, is, joined, names_of, walk};
+use crate::directories::{attr, check_path, has_errno, join_path, names_of, walk};
 use crate::files::FileEntry;
 use crate::{Error, Local, Result, keys, quotas};
 use cairn_export::Error::{Mds, NeedsUpgrade};
+use cairn_stdx::ColdSort;
 use cairn_types::{InodeId, hex};
 use cairn_wire::mds::directory_snapshots::{
     self as wire, DirectorySnapshotReply as Reply, DirectorySnapshotRequest as Request, SNAPSHOTS_DIRECTORY,
@@ -27,8 +28,8 @@ use std::io::ErrorKind;
 use std::path::Path;
 use utoipa::ToSchema;
 
-/// Roots or snapshots that are asked about at once.
-const QUESTIONS_MAX: usize = 8;
+/// The most roots or snapshots that are queried concurrently.
+const REQUESTS_IN_FLIGHT_MAX: usize = 8;
 /// A pack may be on a server that a recovery was not given, and is then never indexed.
 const INDEX_WAIT_MAX: std::time::Duration = std::time::Duration::from_secs(60);
 
@@ -98,9 +99,10 @@ pub async fn create(local: &Local, path: &str, name: &str) -> Result<DirectorySn
     }
 }
 
-/// Comes before each snapshot: after a recovery, small files lack their content until their packs are indexed.
+/// Call this before each snapshot: after a recovery, small files lack their content until their packs are indexed.
 ///
-/// A pack that is lost must not stop snapshots for good. So it counts only until the operator releases the hold.
+/// A lost pack must not block snapshots forever, so an indexing error is ignored once the operator releases the
+/// recovery hold.
 pub async fn await_index(local: &Local) -> Result<()> {
     let indexing = Box::pin(cairn_export::packs::index_packs(&local.cluster));
     let why = match local.cluster.within(INDEX_WAIT_MAX, indexing).await {
@@ -117,7 +119,7 @@ pub async fn warning_if_hidden(local: &Local, snapshot: &DirectorySnapshot) -> O
     let path = former_path(snapshot, &[SNAPSHOTS_DIRECTORY]);
     match attr(local, lookup).await {
         Ok(_) => Some(format!("{path:?} exists, so mounts show it and not the snapshots; rename or remove it")),
-        Err(error) if is(&error, ErrorKind::NotFound) => None,
+        Err(error) if has_errno(&error, ErrorKind::NotFound) => None,
         Err(error) => Some(format!("could not check whether a real {path:?} hides the snapshots: {error}")),
     }
 }
@@ -134,35 +136,35 @@ pub async fn roots(local: &Local) -> Result<Vec<Root>> {
         let path = paths.current(local, info.directory, info.path.as_deref()).await?;
         roots.extend(path.map(|path| Root { path, inode: info.directory, snapshots: info.snapshots }));
     }
-    roots.sort_by(|one, other| one.path.cmp(&other.path));
+    roots.cold_sort_by(|one, other| one.path.cmp(&other.path));
     Ok(roots)
 }
 
-/// The snapshots of one directory or of all, by path and then the oldest first. What they keep is not counted.
+/// The snapshots of one directory or of all, by path and then the oldest first, without their space usage.
 pub async fn list(local: &Local, path: Option<&str>) -> Result<Vec<DirectorySnapshot>> {
     let directories: Vec<(InodeId, String)> = match path {
         Some(path) => vec![directory(local, path).await?],
         None => roots(local).await?.into_iter().map(|root| (root.inode, root.path)).collect(),
     };
     let lists = stream::iter(directories).map(|(inode, path)| snapshots_of(local, inode, path));
-    lists.buffered(QUESTIONS_MAX).try_concat().await
+    lists.buffered(REQUESTS_IN_FLIGHT_MAX).try_concat().await
 }
 
-/// Counts what each snapshot keeps, and leaves out those that were deleted meanwhile. The time that takes grows with
-/// the number of files that have changed.
+/// Fills in `kept_files` and `kept_bytes`, and omits snapshots that were deleted meanwhile. The cost grows with the
+/// number of changed files.
 pub async fn with_kept(local: &Local, snapshots: Vec<DirectorySnapshot>) -> Result<Vec<DirectorySnapshot>> {
     let counts = stream::iter(snapshots).map(|snapshot| count_kept(local, snapshot));
-    let counted: Vec<Option<DirectorySnapshot>> = counts.buffered(QUESTIONS_MAX).try_collect().await?;
+    let counted: Vec<Option<DirectorySnapshot>> = counts.buffered(REQUESTS_IN_FLIGHT_MAX).try_collect().await?;
     Ok(counted.into_iter().flatten().collect())
 }
 
-/// One snapshot. What it keeps is not counted.
+/// Finds a snapshot by name, without its space usage.
 pub async fn find(local: &Local, path: &str, name: &str) -> Result<DirectorySnapshot> {
     let found = list(local, Some(path)).await?.into_iter().find(|snapshot| snapshot.name == name);
     found.ok_or_else(|| missing(path, name))
 }
 
-/// The snapshot with this id. What it keeps is not counted.
+/// Finds a snapshot by id, without its space usage.
 pub async fn find_by_id(local: &Local, id: u64) -> Result<DirectorySnapshot> {
     let pick = |reply| if let Reply::Snapshots(all) = reply { Ok(all) } else { Err(reply) };
     let found = local.cluster.ask_snapshots(Request::Get { snapshot: SnapshotId(id) }, pick).await?.pop();
@@ -170,7 +172,7 @@ pub async fn find_by_id(local: &Local, id: u64) -> Result<DirectorySnapshot> {
     Ok(DirectorySnapshot::new(&quotas::path_of(local, found.directory).await?, found))
 }
 
-/// One snapshot, with what it keeps.
+/// Finds a snapshot by name, and counts its space usage.
 pub async fn show(local: &Local, path: &str, name: &str) -> Result<DirectorySnapshot> {
     count_kept(local, find(local, path, name).await?).await?.ok_or_else(|| missing(path, name))
 }
@@ -216,9 +218,9 @@ pub async fn check_none_within(local: &Local, path: &str) -> Result<()> {
     bases_within(local, path).await.map(drop)
 }
 
-/// As [`check_none_within`]. Returns the ids of the snapshots of backups, which go with their directory.
+/// As [`check_none_within`]. Returns the ids of the base snapshots of backups, which are deleted with their directory.
 pub(crate) async fn bases_within(local: &Local, path: &str) -> Result<Vec<u64>> {
-    let path = joined(&names_of(path)?);
+    let path = join_path(&names_of(path)?);
     let mut all = Vec::new();
     for root in roots(local).await?.into_iter().filter(|root| Path::new(&root.path).starts_with(&path)) {
         all.extend(snapshots_of(local, root.inode, root.path).await?);
@@ -226,11 +228,11 @@ pub(crate) async fn bases_within(local: &Local, path: &str) -> Result<Vec<u64>> 
     if all.is_empty() {
         return Ok(Vec::new());
     }
-    let jobs = backup_jobs::queued(&keys::store(local)).await?.into_iter().map(|it| it.value);
-    only_bases(&all, &Vec::from_iter(jobs))
+    let jobs = backup_jobs::queued(&keys::store(local)).await?.into_iter().map(|stored| stored.value);
+    require_only_backup_bases(&all, &Vec::from_iter(jobs))
 }
 
-fn only_bases(all: &[DirectorySnapshot], unfinished: &[BackupJob]) -> Result<Vec<u64>> {
+fn require_only_backup_bases(all: &[DirectorySnapshot], unfinished: &[BackupJob]) -> Result<Vec<u64>> {
     for DirectorySnapshot { path, inode, name, .. } in all {
         if backup_jobs::target_of_snapshot(name).is_none() {
             let advice = "delete them first: `cairn directory snapshot list` shows them";
@@ -247,7 +249,7 @@ fn only_bases(all: &[DirectorySnapshot], unfinished: &[BackupJob]) -> Result<Vec
 
 async fn directory(local: &Local, path: &str) -> Result<(InodeId, String)> {
     let names = names_of(path)?;
-    Ok((walk(local, &names, false).await?.inode, joined(&names)))
+    Ok((walk(local, &names, false).await?.inode, join_path(&names)))
 }
 
 fn missing(path: &str, name: &str) -> Error {
@@ -271,7 +273,7 @@ async fn count_kept(local: &Local, snapshot: DirectorySnapshot) -> Result<Option
     }
 }
 
-/// The names of a path within a snapshot. The path of its directory itself is empty.
+/// Splits a path within a snapshot into its components. The empty path is the snapshot's own directory.
 pub fn names_within(file: &[u8]) -> Result<Vec<&[u8]>> {
     if file.split(|byte| *byte == b'/').any(|name| name == b"..") {
         return Err(Error::Invalid(format!(
@@ -283,11 +285,11 @@ pub fn names_within(file: &[u8]) -> Result<Vec<&[u8]>> {
     Ok(file.split(|byte| *byte == b'/').filter(|name| !name.is_empty() && *name != b".").collect())
 }
 
-/// The path that a file of a snapshot had, for people.
+/// The path that a file had when the snapshot was taken, for messages.
 fn former_path(snapshot: &DirectorySnapshot, names: &[&[u8]]) -> String {
     match names {
         [] => snapshot.path.clone(),
-        _ => format!("{}{}", snapshot.path.trim_end_matches('/'), joined(names)),
+        _ => format!("{}{}", snapshot.path.trim_end_matches('/'), join_path(names)),
     }
 }
 
@@ -305,7 +307,7 @@ async fn node_at(local: &Local, snapshot: &DirectorySnapshot, names: &[&[u8]]) -
     for (depth, name) in names.iter().enumerate() {
         check_is_directory(snapshot, &node, &names[..depth])?;
         node = match local.cluster.snapshot_lookup(id, node.attr.inode, name).await {
-            Err(Mds(error)) if is(&error, ErrorKind::NotFound) => {
+            Err(Mds(error)) if has_errno(&error, ErrorKind::NotFound) => {
                 let path = former_path(snapshot, &names[..=depth]);
                 return Err(Error::NotFound(format!("{path:?} does not exist in the snapshot {:?}", snapshot.name)));
             }
@@ -318,6 +320,7 @@ async fn node_at(local: &Local, snapshot: &DirectorySnapshot, names: &[&[u8]]) -
 #[cfg(test)]
 mod tests {
     use super::*;
+    use cairn_types::Timestamp;
 
     #[test]
     fn only_the_snapshots_of_finished_backups_go_with_their_directory() {
@@ -336,15 +339,23 @@ mod tests {
             series: series.to_owned(),
             volume: "/data".to_owned(),
             state: backup_jobs::State::Queued,
-            created_ns: 0,
+            created_ns: Timestamp::EPOCH,
             late_ns: None,
             bandwidth_limit: 0,
             task: serde_json::Value::Null,
         };
         let all = [snapshot(1, "backup-far-20260101T000000.123Z"), snapshot(2, "backup-before-upgrade")];
-        assert_eq!(only_bases(&all[..1], &[job(Kind::Verify, "dir-7"), job(Kind::Backup, "7")]).unwrap(), [1]);
-        assert!(only_bases(&all, &[]).unwrap_err().to_string().contains("has snapshots"));
-        assert!(only_bases(&all[..1], &[job(Kind::Backup, "dir-7")]).unwrap_err().to_string().contains("job 9"));
+        assert_eq!(
+            require_only_backup_bases(&all[..1], &[job(Kind::Verify, "dir-7"), job(Kind::Backup, "7")]).unwrap(),
+            [1]
+        );
+        assert!(require_only_backup_bases(&all, &[]).unwrap_err().to_string().contains("has snapshots"));
+        assert!(
+            require_only_backup_bases(&all[..1], &[job(Kind::Backup, "dir-7")])
+                .unwrap_err()
+                .to_string()
+                .contains("job 9")
+        );
     }
 
     #[test]

@@ -2,6 +2,7 @@
 
 use crate::{Error, Result};
 use cairn_client::LocalClient;
+use cairn_stdx::ColdSort;
 use cairn_types::Level;
 use cairn_wire::mds::facts::{Audit, AuditRequest, EventFact};
 use cairn_wire::mds::services::{ServiceReply, ServiceRequest};
@@ -142,7 +143,7 @@ pub async fn facts(client: &LocalClient, events: &[ClusterEvent]) -> Result<BTre
 /// The stored facts of the audit events among these, by the number of the event.
 pub async fn audits(client: &LocalClient, events: &[ClusterEvent]) -> Result<BTreeMap<u64, Audit>> {
     let mut audited: Vec<ClusterEvent> = events.iter().filter(|event| is_audit(event)).cloned().collect();
-    audited.sort_by_key(|event| event.number);
+    audited.cold_sort_by_key(|event| event.number);
     let audit = |(number, fact): (u64, EventFact)| match fact {
         EventFact::Audit(audit) => Some((number, *audit)),
         _ => None,
@@ -156,7 +157,10 @@ pub async fn newest_number(client: &LocalClient) -> Result<u64> {
     let mut step = u64::from(PAGE_SIZE);
     loop {
         match after(client, known.saturating_add(step), 1).await?.pop() {
-            Some(event) => (known, step) = (event.number, step.saturating_mul(2)),
+            Some(event) => {
+                known = event.number;
+                step = step.saturating_mul(2);
+            }
             None if step > u64::from(PAGE_SIZE) => step /= 2,
             None => return Ok(after(client, known, PAGE_SIZE).await?.pop().map_or(known, |event| event.number)),
         }
@@ -165,8 +169,8 @@ pub async fn newest_number(client: &LocalClient) -> Result<u64> {
 
 /// The events right before the number `end`, newest first; none at the start of the log.
 ///
-/// The log can be read only forward, and its old part has gaps. `span` is the range of numbers that is expected to fill
-/// a page, and follows what was found.
+/// The log can be read only forward, and its old part has gaps. `span` estimates how many event numbers fill a page,
+/// and is adjusted after each read.
 async fn before(client: &LocalClient, mut end: u64, span: &mut u64) -> Result<Vec<ClusterEvent>> {
     while end > 1 {
         let start = (end - 1).saturating_sub(*span);

@@ -2,7 +2,7 @@
 
 pub(crate) mod tree;
 
-use crate::directories::{attr, is};
+use crate::directories::{attr, has_errno};
 use crate::{Error, Local, Result};
 use cairn_export::Error::Mds;
 use cairn_types::InodeId;
@@ -18,11 +18,11 @@ use utoipa::ToSchema;
 pub struct CloneRequest<'a> {
     /// The file or directory. It may be in use.
     pub source: InodeId,
-    /// What messages call it.
+    /// The path of the source, for messages.
     pub source_path: &'a str,
     /// The directory of the clone, and its name there.
     pub target: (InodeId, &'a [u8]),
-    /// What messages call the clone.
+    /// The path of the clone, for messages.
     pub target_path: &'a str,
     /// Allows a directory, which is cloned with everything below it.
     pub recursive: bool,
@@ -42,18 +42,18 @@ pub async fn create(local: &Local, request: CloneRequest<'_>) -> Result<FileClon
     let CloneRequest { target: (parent, name), source_path, target_path, .. } = request;
     let source = attr(local, MdsRequest::GetAttr { inode: request.source }).await?;
     check(local, request, &source).await?;
-    let failed = |error| described(error, format!("clone {} to {}", escape(source_path), escape(target_path)));
+    let failed = |error| with_action(error, format!("clone {} to {}", escape(source_path), escape(target_path)));
     let inode = local.cluster.clone_inode(&source, parent, name).await.map_err(failed)?.inode;
-    let below = tree::clone_below(local, (Original::Live(source), inode), source_path, &|_, _| Ok(())).await;
+    let below = tree::clone_below(local, Original::Live(source), inode, source_path, &|_, _| Ok(())).await;
     Ok(FileClone { inode: inode.0, cloned: 1 + below.map_err(|error| Error::Partial(Box::new(error)))? })
 }
 
 /// Adds the action to an error, and keeps its kind.
-pub(crate) fn described(error: cairn_export::Error, action: String) -> Error {
+pub(crate) fn with_action(error: cairn_export::Error, action: String) -> Error {
     let text = format!("{action}: {error}");
     match error {
         Mds(MdsError::Exists(_)) => Error::Exists(text),
-        Mds(error) if is(&error, ErrorKind::AlreadyExists) => Error::Exists(text),
+        Mds(error) if has_errno(&error, ErrorKind::AlreadyExists) => Error::Exists(text),
         Mds(MdsError::Invalid(_)) => Error::Invalid(text),
         Mds(MdsError::Unavailable(why)) => MdsError::Unavailable(format!("{action}: {why}")).into(),
         Mds(MdsError::Unknown | MdsError::SessionRevoked(_)) => error.into(),

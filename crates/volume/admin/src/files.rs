@@ -1,6 +1,6 @@
 //! Finds and lists the files of the shared file system, without their contents. Paths are as in [`crate::directories`].
 
-use crate::directories::{attr, explained, is, joined, names_of, walk};
+use crate::directories::{attr, has_errno, join_path, names_of, path_error, walk};
 use crate::{Error, Local, Result};
 use cairn_types::InodeId;
 use cairn_wire::mds::{Attr, DirEntry, InodeKind, MdsReply, MdsRequest};
@@ -67,8 +67,10 @@ pub async fn find(local: &Local, path: &str) -> Result<InodeId> {
     match attr(local, MdsRequest::Lookup { parent, name: name.into() }).await {
         Ok(found) if matches!(found.kind, InodeKind::File | InodeKind::Directory) => Ok(found.inode),
         Ok(_) => Err(Error::Invalid(format!("{path:?} is not a regular file or a directory"))),
-        Err(error) if is(&error, ErrorKind::NotFound) => Err(Error::NotFound(format!("{path:?} does not exist"))),
-        Err(error) => Err(explained(error, path)),
+        Err(error) if has_errno(&error, ErrorKind::NotFound) => {
+            Err(Error::NotFound(format!("{path:?} does not exist")))
+        }
+        Err(error) => Err(path_error(error, path)),
     }
 }
 
@@ -77,7 +79,7 @@ pub async fn list(local: &Local, path: &str, cookie: u64, limit: u32) -> Result<
     let names = names_of(path)?;
     let request =
         MdsRequest::ReadDir { inode: walk(local, &names, false).await?.inode, cookie, limit, attributes: true };
-    match local.client.call(request).await.map_err(|error| explained(error, &joined(&names)))? {
+    match local.client.call(request).await.map_err(|error| path_error(error, &join_path(&names)))? {
         MdsReply::Entries { entries, end } => {
             let next = entries.last().filter(|_| !end).map(|entry| entry.cookie);
             Ok((entries.into_iter().filter_map(FileEntry::new).collect(), next))
@@ -99,7 +101,9 @@ pub(crate) async fn all_entries(local: &Local, inode: InodeId, attributes: bool)
                     return Ok(found);
                 }
             }
-            Err(error) if is(&error, ErrorKind::NotADirectory) || is(&error, ErrorKind::NotFound) => return Ok(found),
+            Err(error) if has_errno(&error, ErrorKind::NotADirectory) || has_errno(&error, ErrorKind::NotFound) => {
+                return Ok(found);
+            }
             Ok(other) => return Err(Error::unexpected(&other)),
             Err(error) => return Err(error.into()),
         }

@@ -1,4 +1,4 @@
-//! What a new volume takes from the root directory, and the notes about settings that a volume does not take.
+//! The settings that a new volume inherits from the root directory, and notes about those that it does not inherit.
 
 use crate::config::pairs;
 use crate::placement::value;
@@ -17,12 +17,12 @@ use cairn_wire::mds::{MdsRequest, VolumeInfo};
 pub const NO_KEY: &str = "none";
 
 /// The attributes of the root directory that the metadata servers do not copy to a volume themselves.
-struct Root {
+struct RootDefaults {
     encoding: Option<Encoding>,
     key: Option<KeyId>,
 }
 
-impl Root {
+impl RootDefaults {
     async fn read(local: &Local) -> Result<Self> {
         let pairs = pairs(&local.client, MdsRequest::AttributesGet { inode: InodeId::ROOT }).await?;
         let key = pairs.iter().find(|(name, _)| name == "encryption").and_then(|(_, id)| KeyId::parse(id));
@@ -35,10 +35,11 @@ impl Root {
 pub async fn create(
     local: &Local,
     name: Option<String>,
-    (size, key): (u64, Option<&str>),
+    size: u64,
+    key: Option<&str>,
     mut change: VolumeChange,
 ) -> Result<VolumeId> {
-    let root = Root::read(local).await?;
+    let root = RootDefaults::read(local).await?;
     if root.encoding.is_some() {
         let template = match &change.template {
             Some(name) => templates::get(&local.cluster, name).await?.1,
@@ -56,16 +57,16 @@ pub async fn create(
             id => Some(id?),
         },
     };
-    let volume = volumes::create_copy(&local.cluster, name, (size, key.map(keys::new_encryption)), change).await?;
+    let volume = volumes::create_copy(&local.cluster, name, size, key.map(keys::new_encryption), change).await?;
     if let Some(key) = key {
         keys::confirm_use(local, key).await?;
     }
     Ok(volume)
 }
 
-/// Says which attributes of the root directory a volume lacks that [`create`] has not made.
+/// For a volume that [`create`] did not make, notes on the attributes of the root directory that it lacks.
 pub async fn missed_defaults(local: &Local, volume: &VolumeInfo) -> Result<Vec<String>> {
-    let root = Root::read(local).await?;
+    let root = RootDefaults::read(local).await?;
     let details = local.cluster.details(&[volume.volume]).await?.remove(0);
     let name = &volume.name;
     let mut notes = Vec::new();
@@ -79,12 +80,12 @@ pub async fn missed_defaults(local: &Local, volume: &VolumeInfo) -> Result<Vec<S
     Ok(notes)
 }
 
-/// Says so if the root directory is encrypted and the S3 store is not, or will not be.
+/// A note for the user if the root directory is encrypted and the S3 store is not, or will not be.
 pub async fn s3_note(local: &Local) -> Result<Option<String>> {
     let is_plain = crate::table::get::<Mark>(&local.cluster, S3_KEY.to_owned()).await?.is_none();
     let note = "the S3 store is not encrypted, although the root directory is; that takes --encrypt before the first \
                 bucket is created";
-    Ok((is_plain && Root::read(local).await?.key.is_some()).then(|| note.to_owned()))
+    Ok((is_plain && RootDefaults::read(local).await?.key.is_some()).then(|| note.to_owned()))
 }
 
 /// Says what a new clone has not taken from its origin, and which of its own settings the shared data lacks.
@@ -104,7 +105,7 @@ pub async fn clone_notes(cluster: &Cluster, origin: &VolumeInfo, clone: &VolumeI
     if !missed.is_empty() {
         notes.push(format!("the clone does not take these from {}: {}", origin.name, missed.join(", ")));
     }
-    let placement = |it: &VolumeInfo| (it.redundancy, it.failure_domain, it.tier);
+    let placement = |info: &VolumeInfo| (info.redundancy, info.failure_domain, info.tier);
     if (placement(origin), theirs.encoding) != (placement(clone), ours.encoding) {
         notes.push(shared_data_note(&clone.name));
     }

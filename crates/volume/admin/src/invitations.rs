@@ -7,20 +7,21 @@ use crate::{Error, Local, Result, cluster};
 use base64_simd::URL_SAFE_NO_PAD;
 use cairn_client::{LocalClient, roster};
 use cairn_env_real::trust::{Invitation, Node, NodeKey, Roster, Trust};
-use cairn_types::ClusterId;
+use cairn_types::{ClusterId, Timestamp};
 use cairn_wire::auth::{ClusterKey, is_cluster_name};
 use cairn_wire::hex;
 use cairn_wire::mds::Severity;
 use serde::Serialize;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 use utoipa::ToSchema;
 
 const PREFIX: &str = "cairn-join-1-";
 /// Most invitations that are open at a time.
 pub const OPEN_MAX: usize = 256;
 /// Longest lifetime of an invitation, in seconds.
-const LIFETIME_MAX: u64 = 7 * 86_400;
+const LIFETIME_SECONDS_MAX: u64 = 7 * 86_400;
 
 /// What a token holds.
 pub struct Token {
@@ -59,12 +60,12 @@ impl Token {
             .ok_or_else(|| Error::Invalid("this is not a whole token of `cairn node invite`; copy it again".to_owned()))
     }
 
-    /// A trust that proves the invitation, and accepts only the metadata servers that the token names.
+    /// TLS settings that authenticate with the invitation's key, and accept only the metadata servers in the token.
     pub fn trust(&self) -> Arc<Trust> {
         self.trust_as(self.key.clone())
     }
 
-    /// The same for a host that has used the invitation up, and proves its own key.
+    /// As [`Token::trust`], for a host that has redeemed the invitation and authenticates with its own key.
     pub fn trust_as(&self, key: NodeKey) -> Arc<Trust> {
         let server = Node { name: String::new(), host: String::new(), joined_ns: 0, expelled_ns: None };
         let nodes = self.servers.iter().map(|(_, key)| (hex::encode(key), server.clone())).collect();
@@ -83,7 +84,7 @@ impl Token {
     /// The cluster key. Only the open invitation has it, so the host must store it before [`Token::redeem`].
     pub fn cluster_key(&self, roster: &Roster) -> Result<ClusterKey> {
         let open = roster.invitations.get(self.key.fingerprint());
-        open.and_then(|it| ClusterKey::from_hex(&self.mask(&it.sealed_key)?)).ok_or_else(spent)
+        open.and_then(|invitation| ClusterKey::from_hex(&self.mask(&invitation.sealed_key)?)).ok_or_else(spent)
     }
 
     /// Uses the invitation up and registers `host_key` instead, through a client that has [`Token::trust`]. Returns the
@@ -106,20 +107,20 @@ pub fn spent() -> Error {
 
 /// Creates `count` tokens, each of which lets one host join within `seconds`.
 pub async fn invite(local: &Local, count: usize, seconds: u64) -> Result<Vec<JoinToken>> {
-    if !(1..=LIFETIME_MAX).contains(&seconds) || !(1..=OPEN_MAX).contains(&count) {
+    if !(1..=LIFETIME_SECONDS_MAX).contains(&seconds) || !(1..=OPEN_MAX).contains(&count) {
         return Err(Error::Invalid(format!("invite 1 to {OPEN_MAX} hosts, for 1 second to 7 days")));
     }
     let known = current(local).await?;
     let stat = cluster::stat(&local.client).await?;
-    let servers = keys_of(stat.mds.iter().map(|it| (it.addr, it.addr)).collect()).await.into_iter();
+    let servers = keys_of(stat.mds.iter().map(|server| (server.addr, server.addr)).collect()).await.into_iter();
     let servers = servers.filter(|(_, key)| known.is_member(key));
     let servers: Vec<_> = servers.filter_map(|(addr, key)| Some((addr, hex::decode_array(&key)?))).collect();
     if servers.is_empty() {
         return Err(Error::Refused("no metadata server has registered its key yet; try again in a moment".to_owned()));
     }
     let cluster_key = local.client.trust().cluster_key().to_hex();
-    let now = local.clock().await?.present_ns();
-    let expires_ns = now + seconds * 1_000_000_000;
+    let now = Timestamp::from_nanos(local.clock().await?.present_ns());
+    let expires_at = now + Duration::from_secs(seconds);
     let new = |_| Token {
         cluster_name: stat.name.clone(),
         cluster: stat.cluster,
@@ -128,18 +129,21 @@ pub async fn invite(local: &Local, count: usize, seconds: u64) -> Result<Vec<Joi
     };
     let tokens: Vec<Token> = (0..count).map(new).collect();
     let change = |roster: &mut Roster| {
-        roster.invitations.retain(|_, it| now < it.expires_ns);
+        roster.invitations.retain(|_, invitation| now < Timestamp::from_nanos(invitation.expires_ns));
         if roster.invitations.len() + count > OPEN_MAX {
             return Err(Error::Refused(format!("at most {OPEN_MAX} invitations are open at a time")));
         }
         for token in &tokens {
             let sealed_key = token.mask(&cluster_key).expect("a key has 64 digits");
-            roster.invitations.insert(token.key.fingerprint().to_owned(), Invitation { expires_ns, sealed_key });
+            roster.invitations.insert(
+                token.key.fingerprint().to_owned(),
+                Invitation { expires_ns: expires_at.as_nanos(), sealed_key },
+            );
         }
         Ok(event(Severity::Info, "SEC-1005", format!("{count} host(s) were invited to join")))
     };
     roster::update(&local.client, change).await?;
-    Ok(tokens.iter().map(|token| JoinToken { token: token.encode(), expires_ns }).collect())
+    Ok(tokens.iter().map(|token| JoinToken { token: token.encode(), expires_ns: expires_at.as_nanos() }).collect())
 }
 
 #[cfg(test)]

@@ -13,6 +13,7 @@ use crate::{Error, Local, Result, backup_jobs, keys};
 use cairn_export::Cluster;
 use cairn_records::maintenance::Operation;
 use cairn_service::queue::Queued;
+use cairn_stdx::ColdSort;
 use cairn_wire::mds::MdsError;
 use cairn_wire::mds::jobs::{JobInfo, JobRequest, JobState, MoveInfo, MoveKind};
 use serde::Serialize;
@@ -55,7 +56,7 @@ impl Job {
         [JobState::Done, JobState::Failed, JobState::Cancelled].iter().any(|state| state.name() == self.state)
     }
 
-    /// True for a maintenance run. It tells of hosts, so other members of the multi-cluster do not see it.
+    /// True for a maintenance run. It reveals host names, so other members of the multi-cluster do not see it.
     pub fn is_maintenance(&self) -> bool {
         Operation::ALL.iter().any(|operation| operation.name() == self.kind)
     }
@@ -99,7 +100,7 @@ impl From<&JobInfo> for Job {
     }
 }
 
-/// Who keeps a job. Each has a range of ids.
+/// Where a job is stored. Each source has its own range of ids.
 enum Source {
     Metadata,
     Backups,
@@ -129,7 +130,7 @@ pub async fn list(cluster: &Cluster, unfinished: bool) -> Result<Vec<Job>> {
     )?;
     all.extend(backups);
     all.extend(activities.into_iter().chain(derived).filter(|job| !(unfinished && job.is_final())));
-    all.sort_by_key(|job| job.id);
+    all.cold_sort_by_key(|job| job.id);
     Ok(all)
 }
 
@@ -169,7 +170,7 @@ async fn find_move(cluster: &Cluster, id: u64) -> Result<Option<MoveInfo>> {
     Ok(cluster.moves(false).await?.into_iter().find(|job| job.id == id))
 }
 
-/// Sends a request that only the jobs of agents take. Of any other job, the refusal says what controls it.
+/// Cancels or retries a job that agents run. For a drain, rebalance or relocation, the error says how to control it.
 async fn control(cluster: &Cluster, id: u64, request: JobRequest) -> Result<Vec<JobInfo>> {
     let error = match cluster.job_call(request).await {
         Err(error) if error.is_not_found() => error,

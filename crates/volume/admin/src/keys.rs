@@ -25,6 +25,7 @@ pub use cairn_records::keys::{find, id_of};
 use cairn_records::s3::LAYOUT as S3_LAYOUT;
 use cairn_service::secrets::{WRAPPING, Wrapping};
 use cairn_service::{Batch, Handle, Store, Stored};
+use cairn_stdx::ColdSort;
 use cairn_wire::hex;
 use cairn_wire::mds::Severity;
 use cairn_wire::mds::encryption::{KEY_TAG, KeyId};
@@ -64,8 +65,8 @@ pub(crate) fn store(local: &Local) -> Store {
 
 /// All keys by name, without `used_by`. `count` gives the number of volumes that have a key id.
 pub async fn list(store: &Store, count: impl Fn(&str) -> usize) -> Result<Vec<EncryptionKey>> {
-    let s3 = store.get::<Reference>(S3_KEY).await?.map(|it| it.value.0.id);
-    let wrapping = store.get::<Wrapping>(WRAPPING).await?.map(|it| it.value.id);
+    let s3 = store.get::<Reference>(S3_KEY).await?.map(|stored| stored.value.0.id);
+    let wrapping = store.get::<Wrapping>(WRAPPING).await?.map(|stored| stored.value.id);
     let describe = |stored: Stored<KeyRecord>| {
         let WrappedKey { id, name, created_ns, rotated_ns, .. } = stored.value.0;
         let s3 = s3.as_ref() == Some(&id);
@@ -75,14 +76,15 @@ pub async fn list(store: &Store, count: impl Fn(&str) -> usize) -> Result<Vec<En
         EncryptionKey { volumes, s3, secrets, id, name, created_ns, rotated_ns, used_by, may_have_files: false }
     };
     let mut keys: Vec<_> = store.list(KEYS).await?.into_iter().map(describe).collect();
-    keys.sort_by(|a, b| a.name.cmp(&b.name));
+    keys.cold_sort_by(|a, b| a.name.cmp(&b.name));
     Ok(keys)
 }
 
 /// As [`list`] and [`add_users`], for a caller that has no list of the volumes.
 pub async fn list_counted(local: &Local, files_max: usize) -> Result<Vec<EncryptionKey>> {
     let (_, details) = crate::volumes::list_with_trash(&local.cluster).await?;
-    let count = |id: &str| details.iter().filter(|it| it.tags.get(KEY_TAG).is_some_and(|key| key == id)).count();
+    let count =
+        |id: &str| details.iter().filter(|volume| volume.tags.get(KEY_TAG).is_some_and(|key| key == id)).count();
     let mut keys = list(&store(local), count).await?;
     add_users(local, &mut keys, files_max).await.map(|()| keys)
 }
@@ -144,7 +146,7 @@ pub async fn create(local: &Local, name: &str, source: &SecretSource) -> Result<
     Ok(key)
 }
 
-/// A source that delivers another secret each time would make the key unusable.
+/// Reads the source again, because one that delivers a different secret each time would make the key unusable.
 async fn check_repeatable(key: &WrappedKey, source: &SecretSource) -> Result<()> {
     let refused = |_| Error::Refused(format!("{source} did not deliver the same secret twice; nothing was changed"));
     key.open_with(source).await.map(drop).map_err(refused)
@@ -173,7 +175,7 @@ pub async fn load_with(local: &Local, name: &str, source: &SecretSource, force: 
         if known.is_none() {
             known = current.open(&local.client).await.ok().as_ref().map(Fingerprint::of);
         }
-        imported::check_change((&current, known), (&key, &master), force)?;
+        imported::check_change(&current, known, &key, &master, force)?;
         replace(&store, &key, &master, revision).await?;
     } else if !fingerprint::check(&store, &key, &master).await? {
         store.commit(fingerprint::put(Batch::new(), &key.id, &master)).await?;
@@ -227,7 +229,7 @@ pub async fn prepare_s3(local: &Local, wanted: Option<&str>) -> Result<()> {
             Ok(_) | Err(cairn_service::Error::Conflict { .. }) => {}
             Err(error) => return Err(error.into()),
         }
-        return match store.get::<Reference>(S3_KEY).await?.map(|it| it.value.0.id) {
+        return match store.get::<Reference>(S3_KEY).await?.map(|stored| stored.value.0.id) {
             Some(id) if id == key.id => confirm_use(local, key.parts()?.0).await,
             Some(id) => Err(Error::Refused(format!("the S3 store is encrypted with another key, {id}"))),
             None => Err(Error::Refused("the S3 store exists and is not encrypted; that cannot be changed".to_owned())),

@@ -8,9 +8,9 @@ use cairn_wire::mds::{MdsError, MdsInfo, MdsReply, MdsRequest};
 use std::net::SocketAddr;
 use std::time::Duration;
 
-/// How often a removal looks whether the server has left, and how many times.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
-const LOOKS_MAX: u32 = 300;
+/// How often a removal checks whether the server has left.
+const POLL_PERIOD: Duration = Duration::from_millis(100);
+const POLLS_MAX: u32 = 300;
 
 /// What a new metadata server needs to know to join.
 #[derive(Clone, Debug)]
@@ -24,7 +24,7 @@ pub struct Admission {
     pub servers: Vec<MdsInfo>,
 }
 
-/// Admits the server that will listen at `addr`. `instance` tells it from earlier ones there.
+/// Admits the server that will listen at `addr`. `instance` distinguishes it from earlier servers at that address.
 pub async fn admit(client: &LocalClient, addr: SocketAddr, dir: &std::path::Path, instance: u64) -> Result<Admission> {
     match client.call(MdsRequest::MdsAdd { addr, repository: dir.display().to_string(), nonce: instance }).await? {
         MdsReply::MdsAdmitted { mds: id, cluster, name, servers } => Ok(Admission { id, cluster, name, servers }),
@@ -37,11 +37,11 @@ pub async fn admit(client: &LocalClient, addr: SocketAddr, dir: &std::path::Path
 pub async fn remove(client: &LocalClient, id: MdsId) -> Result<()> {
     begin_removal(client, id).await?;
     // Until it has left, its address is taken and its vote counts.
-    for _ in 0..LOOKS_MAX {
+    for _ in 0..POLLS_MAX {
         if !topology(client).await?.0.iter().any(|info| info.mds == id) {
             return Ok(());
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_PERIOD).await;
     }
     Err(Error::Partial(Box::new(Error::Refused(format!(
         "metadata server {} has not left yet and must keep running: it leaves as soon as a majority of the others is \
@@ -50,18 +50,18 @@ pub async fn remove(client: &LocalClient, id: MdsId) -> Result<()> {
     )))))
 }
 
-/// Asks for the removal. The leader refuses it while it does not hear a majority of the other servers. If those are
-/// running, they are stalled or have just started, so it is asked again.
+/// Requests the removal. The leader refuses it while it cannot reach a majority of the other servers. If those accept
+/// connections, they are stalled or have just started, so the request is retried.
 async fn begin_removal(client: &LocalClient, id: MdsId) -> Result<()> {
     let request = MdsRequest::MdsRemove { mds: id };
-    let deadline = tokio::time::Instant::now() + LOOK_EVERY * LOOKS_MAX;
+    let deadline = tokio::time::Instant::now() + POLL_PERIOD * POLLS_MAX;
     loop {
         let may_wait = tokio::time::Instant::now() < deadline;
         match client.call(request.clone()).await {
             Err(MdsError::Refused(_)) if may_wait && majority_runs_without(client, id).await? => {}
             answer => return Ok(answer.map(drop)?),
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_PERIOD).await;
     }
 }
 

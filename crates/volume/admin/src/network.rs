@@ -3,13 +3,14 @@
 use crate::{Error, Result};
 use cairn_client::LocalClient;
 use cairn_records::hosts::Renames;
+use cairn_stdx::ColdSort;
 use cairn_types::NodeId;
 use cairn_wire::mds::network::{self, NetworkReply, NetworkRequest, NetworkStatus, ProbeOutcome};
 use cairn_wire::mds::{MdsError, MdsReply, MdsRequest};
 use serde::Serialize;
 use utoipa::ToSchema;
 
-/// Addresses that one sentence names.
+/// The most addresses that one message lists.
 const NAMED_MAX: usize = 4;
 
 /// What the metadata leader knows of the network.
@@ -95,7 +96,6 @@ pub struct WaitingClient {
 }
 
 impl ProbeResult {
-    /// All results.
     pub const ALL: [Self; 4] = [Self::Passed, Self::Refused, Self::TimedOut, Self::LargePacketsLost];
 
     /// Its name in JSON, tables and metrics.
@@ -120,7 +120,6 @@ impl From<ProbeOutcome> for ProbeResult {
     }
 }
 
-/// Asks the metadata leader.
 pub async fn report(client: &LocalClient) -> Result<NetworkReport> {
     let mut status = match client.call(MdsRequest::Network(NetworkRequest::Status)).await {
         Ok(MdsReply::Network(NetworkReply::Status(status))) => status,
@@ -164,14 +163,14 @@ fn describe_fault(fault: &network::Fault, name: &dyn Fn(u32) -> String) -> Netwo
     let peers: Vec<String> = fault.peers.iter().map(|peer| name(*peer)).collect();
     if let [peer] = &peers[..] {
         hosts.push(peer.clone());
-        hosts.sort();
+        hosts.cold_sort();
     }
     let addresses: Vec<String> = fault.servers.iter().map(|(_, addr)| addr.to_string()).collect();
     let is_pair = hosts.len() == 2;
     let between = if is_pair { hosts.join(" and ") } else { format!("{} and other hosts", hosts[0]) };
     let place =
         if is_pair { "on the path between them".to_owned() } else { format!("at {} or its switch port", hosts[0]) };
-    let ports = some_of(&addresses);
+    let ports = abbreviated_list(&addresses);
     let cause = match fault.symptom {
         ProbeOutcome::LargeLost => {
             format!("Large packets between {between} are lost, while small ones pass. Suspect the MTU {place}.")
@@ -195,7 +194,7 @@ fn describe_fault(fault: &network::Fault, name: &dyn Fn(u32) -> String) -> Netwo
 }
 
 /// The first few of `names`.
-fn some_of(names: &[String]) -> String {
+fn abbreviated_list(names: &[String]) -> String {
     let first = names[..names.len().min(NAMED_MAX)].join(", ");
     if names.len() > NAMED_MAX { format!("{first} and others") } else { first }
 }

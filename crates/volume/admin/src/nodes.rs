@@ -6,6 +6,8 @@ use crate::{Error, Local, Result, cluster};
 use cairn_client::{LocalClient, roster};
 use cairn_env_real::clock;
 use cairn_env_real::trust::{Fingerprint, Node, Password, Roster, key_at};
+use cairn_stdx::ColdSort;
+use cairn_types::Timestamp;
 use cairn_wire::auth::ClusterKey;
 use cairn_wire::mds::services::NewEvent;
 use cairn_wire::mds::{CsState, Severity};
@@ -16,7 +18,7 @@ use std::time::Duration;
 use utoipa::ToSchema;
 
 /// How long a server may take to show its key, and how many are asked at a time.
-const PROBE_DEADLINE: Duration = Duration::from_secs(3);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 const PROBES_MAX: usize = 32;
 /// Fewest digits of a key that select a host.
 const KEY_PREFIX_MIN: usize = 8;
@@ -66,25 +68,24 @@ fn describe(local: &Local, roster: Roster) -> LinkSecurity {
         removed: false,
     });
     let mut nodes: Vec<_> = nodes.collect();
-    nodes.sort_by(|a, b| (&a.name, a.joined_ns).cmp(&(&b.name, b.joined_ns)));
+    nodes.cold_sort_by(|a, b| (&a.name, a.joined_ns).cmp(&(&b.name, b.joined_ns)));
     let password = match roster.password {
         Password::Initial => "initial",
         Password::Changed(_) => "changed",
         Password::Disabled => "disabled",
     };
-    let invitations = roster.invitations.values().filter(|it| now < it.expires_ns).count() as u64;
+    let invitations = roster.invitations.values().filter(|invitation| now < invitation.expires_ns).count() as u64;
     LinkSecurity { tls: roster.tls, password, invitations, nodes }
 }
 
-/// The current state.
 pub async fn status(local: &Local) -> Result<LinkSecurity> {
     let mut state = describe(local, roster::read(&local.client).await?);
     if local.cluster.has_layers().await? {
         let store = cairn_service::Handle::attach(&local.client, &local.cluster).store();
         let mut known = store.list::<records::KnownHost>(records::KNOWN).await?;
-        known.retain(|it| it.value.removed);
+        known.retain(|host| host.value.removed);
         for node in &mut state.nodes {
-            node.removed = known.iter().any(|it| it.key[records::KNOWN.len()..] == node.host_id);
+            node.removed = known.iter().any(|host| host.key[records::KNOWN.len()..] == node.host_id);
         }
     }
     Ok(state)
@@ -113,7 +114,8 @@ pub async fn set_tls(local: &Local, is_on: bool) -> Result<LinkSecurity> {
             let text = "TLS cannot be switched off after the password was changed or a host was expelled";
             return Err(Error::Refused(text.to_owned()));
         }
-        (roster.tls, roster.generation) = (is_on, roster.generation + 1);
+        roster.tls = is_on;
+        roster.generation += 1;
         let (severity, word) = if is_on { (Severity::Info, "on") } else { (Severity::Warning, "off") };
         Ok(event(severity, "SEC-1004", format!("TLS between nodes was switched {word}")))
     };
@@ -123,13 +125,13 @@ pub async fn set_tls(local: &Local, is_on: bool) -> Result<LinkSecurity> {
 /// The keys of the servers at these addresses, for those that answer.
 pub(crate) async fn keys_of<T>(servers: Vec<(T, SocketAddr)>) -> Vec<(T, Fingerprint)> {
     let ask = async |(server, addr): (T, SocketAddr)| {
-        Some((server, tokio::time::timeout(PROBE_DEADLINE, key_at(addr)).await.ok()?.ok()?))
+        Some((server, tokio::time::timeout(PROBE_TIMEOUT, key_at(addr)).await.ok()?.ok()?))
     };
     futures::stream::iter(servers).map(ask).buffered(PROBES_MAX).filter_map(async |found| found).collect().await
 }
 
-/// Refuses to end the password while anything that runs still depends on it. Returns the keys of the running servers.
-async fn check_password_may_end(local: &Local, force: bool) -> Result<Vec<(String, Fingerprint)>> {
+/// Refuses to retire the password while a running process depends on it. Returns the keys of the running servers.
+async fn check_password_is_unneeded(local: &Local, force: bool) -> Result<Vec<(String, Fingerprint)>> {
     let roster = current(local).await?;
     require_tls(&roster)?;
     if !local.client.trust().host_key().is_some_and(|key| roster.is_member(key)) {
@@ -137,8 +139,9 @@ async fn check_password_may_end(local: &Local, force: bool) -> Result<Vec<(Strin
         return Err(Error::Refused(text.to_owned()));
     }
     let (mds, cs) = cluster::topology(&local.client).await?;
-    let cs = cs.iter().filter(|it| it.state != CsState::Dropped).map(|it| (it.cs.to_string(), it.addr));
-    let servers = keys_of(mds.iter().map(|it| (it.mds.to_string(), it.addr)).chain(cs).collect()).await;
+    let cs =
+        cs.iter().filter(|server| server.state != CsState::Dropped).map(|server| (server.cs.to_string(), server.addr));
+    let servers = keys_of(mds.iter().map(|server| (server.mds.to_string(), server.addr)).chain(cs).collect()).await;
     match servers.iter().find(|(_, key)| !force && !roster.nodes.contains_key(key)) {
         Some((server, _)) => Err(Error::Refused(format!(
             "the host of {server} has not registered its key and would be locked out; run `cairn stat` there as root, \
@@ -173,11 +176,12 @@ pub async fn set_password(local: &Local, password: String) -> Result<LinkSecurit
     let name = cluster::stat(&local.client).await?.name;
     let key = tokio::task::spawn_blocking(move || ClusterKey::derive(&name, &password)).await;
     let key = key.map_err(|_| cairn_service::Error::Stopped)?.map_err(|error| Error::Invalid(error.to_string()))?;
-    check_password_may_end(local, false).await?;
+    check_password_is_unneeded(local, false).await?;
     let roster = current(local).await?;
     // A host that was just expelled must be disconnected before the roster holds the new key.
-    let expelled_ns = roster.nodes.values().filter_map(|node| node.expelled_ns).max().unwrap_or(0);
-    let since = Duration::from_nanos(clock::wall_ns().saturating_sub(expelled_ns));
+    let expelled_at =
+        Timestamp::from_nanos(roster.nodes.values().filter_map(|node| node.expelled_ns).max().unwrap_or(0));
+    let since = clock::wall().saturating_since(expelled_at);
     tokio::time::sleep((roster::PERIOD * 3 / 2).saturating_sub(since)).await;
     let change = |roster: &mut Roster| {
         require_tls(roster)?;
@@ -204,14 +208,17 @@ pub async fn separate_clone(client: &LocalClient, key: &str, node: &Node) -> Res
         }
         // A clone that joined by itself has a key of its own already.
         let first = roster.nodes.get(own).and_then(|own| {
-            let same_id = roster.nodes.iter().filter(|(_, it)| it.host == own.host && it.expelled_ns.is_none());
-            same_id.min_by_key(|(_, it)| it.joined_ns).map(|(key, _)| key.clone())
+            let same_id =
+                roster.nodes.iter().filter(|(_, listed)| listed.host == own.host && listed.expelled_ns.is_none());
+            same_id.min_by_key(|(_, listed)| listed.joined_ns).map(|(key, _)| key.clone())
         });
         is_shared = first.is_none_or(|first| first == own);
         if is_shared {
             return Ok::<_, Error>(roster::register(roster, key, node));
         }
-        roster.nodes.get_mut(own).into_iter().for_each(|it| it.host.clone_from(&node.host));
+        if let Some(listed) = roster.nodes.get_mut(own) {
+            listed.host.clone_from(&node.host);
+        }
         Ok(None)
     };
     roster::update(client, change).await?;
@@ -220,11 +227,11 @@ pub async fn separate_clone(client: &LocalClient, key: &str, node: &Node) -> Res
 
 /// The host with this name, host id or start of its key. An expelled one is found only by its key.
 pub async fn find(local: &Local, name: &str) -> Result<ClusterNode> {
-    let is_meant = |node: &ClusterNode| {
+    let is_match = |node: &ClusterNode| {
         (name.len() >= KEY_PREFIX_MIN && node.key.starts_with(name))
             || (node.expelled_ns.is_none() && (node.name == name || node.host_id == name))
     };
-    let mut found: Vec<_> = status(local).await?.nodes.into_iter().filter(is_meant).collect();
+    let mut found: Vec<_> = status(local).await?.nodes.into_iter().filter(is_match).collect();
     match found.len() {
         0 => Err(Error::NotFound(format!("no host `{name}` has joined; see `cairn node list`"))),
         1 => Ok(found.remove(0)),
@@ -241,7 +248,7 @@ pub async fn expel(local: &Local, node: &ClusterNode, force: bool) -> Result<Lin
     if node.local {
         return Err(Error::Refused("a host cannot expel itself; do it from another one".to_owned()));
     }
-    let servers = check_password_may_end(local, force).await?;
+    let servers = check_password_is_unneeded(local, force).await?;
     let own: Vec<&str> = servers.iter().filter(|(_, key)| *key == node.key).map(|(name, _)| name.as_str()).collect();
     if !own.is_empty() && !force {
         return Err(Error::Refused(format!(
@@ -252,14 +259,14 @@ pub async fn expel(local: &Local, node: &ClusterNode, force: bool) -> Result<Lin
     }
     let mds = |(name, _): &&(String, Fingerprint)| name.starts_with("MDS");
     let left = servers.iter().filter(mds).filter(|(_, key)| *key != node.key).count();
-    let all = cluster::topology(&local.client).await?.0.iter().filter(|it| it.voter).count();
+    let all = cluster::topology(&local.client).await?.0.iter().filter(|server| server.voter).count();
     if left < servers.iter().filter(mds).count() && 2 * left <= all {
         let text = format!("without host {}, the metadata servers would lose their majority", node.name);
         return Err(Error::Refused(text));
     }
     let change = |roster: &mut Roster| {
         require_tls(roster)?;
-        roster.nodes.entry(node.key.clone()).and_modify(|it| it.expelled_ns = Some(clock::wall_ns()));
+        roster.nodes.entry(node.key.clone()).and_modify(|listed| listed.expelled_ns = Some(clock::wall_ns()));
         replace_password(local, roster, Password::Disabled);
         roster.invitations.clear();
         let text = format!("host {} with key {:.16} was expelled, and the password is disabled", node.name, node.key);

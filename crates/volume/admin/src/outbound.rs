@@ -47,7 +47,7 @@ pub fn agent(
     configure: impl FnOnce(ConfigBuilder<AgentScope>) -> ConfigBuilder<AgentScope>,
 ) -> ureq::Agent {
     let config = configure(config(host, roots)).build();
-    let given = roots.map(|roots| roots.iter().map(|it| it.der().to_vec().into()).collect());
+    let given = roots.map(|roots| roots.iter().map(|root| root.der().to_vec().into()).collect());
     let Some(tls) = given.and_then(tls::TlsConnector::new) else {
         return ureq::Agent::with_parts(
             config,

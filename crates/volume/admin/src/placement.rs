@@ -8,6 +8,7 @@ use crate::cluster::topology;
 use crate::config::pairs;
 use cairn_client::LocalClient;
 use cairn_layers::jobs::domain_of;
+use cairn_stdx::ColdSort;
 use cairn_types::reserve::upkeep_fill_percent;
 use cairn_types::{FailureDomain, InodeId, Redundancy, format_size};
 use cairn_wire::mds::catalog::Settings;
@@ -23,7 +24,6 @@ pub struct Placement {
 }
 
 impl Placement {
-    /// The number of replicas.
     pub fn replicas(self) -> u8 {
         self.redundancy.replicas()
     }
@@ -38,7 +38,7 @@ impl Placement {
         Self { redundancy: info.redundancy, domain: info.failure_domain, tier: info.tier }
     }
 
-    /// The same with the failure domain and the tier of `settings`, where it has them.
+    /// Overrides the failure domain and the tier with those of `settings`, where they are set.
     #[must_use]
     pub fn with(self, settings: &Settings) -> Self {
         Self {
@@ -68,7 +68,6 @@ pub struct Layout {
 }
 
 impl Layout {
-    /// Asks the cluster.
     pub async fn fetch(client: &LocalClient) -> Result<Self> {
         let (_, servers) = topology(client).await?;
         let config = pairs(client, MdsRequest::ConfigList).await?;
@@ -105,14 +104,14 @@ impl Layout {
 
     /// Refuses a new volume with these settings if it could not be written. `root` is the default placement.
     pub fn require_writable(&self, root: Placement, settings: &Settings) -> Result<(), MdsError> {
-        let redundancy = settings.encoding.map(|it| it.redundancy()).or(settings.redundancy);
+        let redundancy = settings.encoding.map(|encoding| encoding.redundancy()).or(settings.redundancy);
         let placement = Placement { redundancy: redundancy.unwrap_or(root.redundancy), ..root.with(settings) };
-        let is_stuck = self.places(placement) < usize::from(placement.redundancy.minimum());
-        self.shortfall(placement).filter(|_| is_stuck).map_or(Ok(()), |why| Err(MdsError::Refused(why)))
+        let is_unwritable = self.replicas_max(placement) < usize::from(placement.redundancy.minimum());
+        self.shortfall(placement).filter(|_| is_unwritable).map_or(Ok(()), |why| Err(MdsError::Refused(why)))
     }
 
     /// The most replicas that a chunk can get.
-    fn places(&self, placement: Placement) -> usize {
+    fn replicas_max(&self, placement: Placement) -> usize {
         if self.strict_domain { self.domain_count(placement) } else { self.usable(placement.tier).count() }
     }
 
@@ -150,13 +149,13 @@ impl Layout {
             *domains.entry(domain_of(cs, domain)).or_default() += for_jobs.max(for_users / 2);
         }
         let mut free: Vec<u64> = domains.into_values().collect();
-        free.sort_by_key(|bytes| std::cmp::Reverse(*bytes));
+        free.cold_sort_by_key(|bytes| std::cmp::Reverse(*bytes));
         let copies = copies.min(free.len());
         // Each of the largest domains takes at most one copy, and the others share the rest.
         (0..copies).map(|largest| free[largest..].iter().sum::<u64>() / (copies - largest) as u64).min()
     }
 
-    /// Says so if `placement` is met, but every failure domain is needed for that.
+    /// A warning if `placement` needs every failure domain, so that none is left for a rebuild.
     pub fn lacks_spare_domain(&self, placement: Placement) -> Option<String> {
         let count = self.domain_count(placement);
         let domain = placement.domain;
@@ -167,18 +166,18 @@ impl Layout {
         })
     }
 
-    /// Says so if the data of some failure domain would not fit in the free space of the others.
+    /// A warning if the data of some failure domain would not fit in the free space of the others.
     pub fn lacks_rebuild_space(&self, placement: Placement) -> Option<String> {
         let domains = self.space_by_domain(placement);
         let replicas = u64::from(placement.replicas());
         // A domain takes only the chunks of which it has no replica yet.
-        let one_of_each = domains.iter().map(|(used, _)| used).sum::<u64>().div_ceil(replicas);
+        let logical_bytes = domains.iter().map(|(used, _)| used).sum::<u64>().div_ceil(replicas);
         let domains: Vec<(u64, u64)> =
-            domains.into_iter().map(|(used, free)| (used, free.min(one_of_each.saturating_sub(used)))).collect();
+            domains.into_iter().map(|(used, free)| (used, free.min(logical_bytes.saturating_sub(used)))).collect();
         let all_free: u64 = domains.iter().map(|(_, free)| free).sum();
         let needs = domains
             .iter()
-            .map(|(used, free)| (one_of_each.min(*used), all_free - free))
+            .map(|(used, free)| (logical_bytes.min(*used), all_free - free))
             .filter(|(used, free)| used > free);
         let (used, free) = needs.max().filter(|_| replicas > 1 && domains.len() as u64 > replicas)?;
         let used = format_size(used);
@@ -198,11 +197,11 @@ impl Layout {
         if domains >= replicas {
             return None;
         }
-        let places = self.places(placement);
-        let effect = if places < minimum {
+        let replicas_max = self.replicas_max(placement);
+        let effect = if replicas_max < minimum {
             "writes will wait or fail".to_owned()
-        } else if places < replicas {
-            format!("chunks will stay degraded with {places} of {replicas} replicas")
+        } else if replicas_max < replicas {
+            format!("chunks will stay degraded with {replicas_max} of {replicas} replicas")
         } else {
             format!("some replicas will share a {domain}")
         };
@@ -276,7 +275,8 @@ mod tests {
         assert!(check(&layout, "4", "host", 0).contains("degraded with 3 of 4 replicas"));
         assert!(check(&layout, "3", "rack", 0).contains("needs 3 racks, but the cluster has 1: writes will wait"));
         for (server, row) in layout.servers.iter_mut().zip(["a", "b", "c"]) {
-            (server.location.row, server.location.rack) = (row.to_owned(), "1".to_owned());
+            server.location.row = row.to_owned();
+            server.location.rack = "1".to_owned();
         }
         assert_eq!(check(&layout, "3", "rack", 0), "", "racks of one name in different rows differ");
     }
@@ -322,7 +322,8 @@ mod tests {
         let lacks = |used: &[u64]| {
             let server = |(number, used): (u8, &u64)| {
                 let mut server = cs(number.into(), HostId([number; 16]));
-                (server.stats.capacity, server.stats.used) = (100, *used);
+                server.stats.capacity = 100;
+                server.stats.used = *used;
                 server
             };
             let layout = Layout {

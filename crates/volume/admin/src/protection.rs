@@ -13,7 +13,7 @@ use cairn_wire::mds::{MdsRequest, VolumeInfo};
 /// The settings that decide which failures data survives.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Protection {
-    /// With an encoding, the replicas that survive as many failures.
+    /// With erasure coding, the replication that survives the same number of failures.
     pub redundancy: Redundancy,
     /// The erasure coding scheme.
     pub encoding: Option<Encoding>,
@@ -22,13 +22,11 @@ pub struct Protection {
 }
 
 impl Protection {
-    /// That of a block volume.
     pub async fn of_volume(cluster: &Cluster, info: &VolumeInfo) -> Result<Self> {
         let encoding = cluster.details(&[info.volume]).await?.remove(0).encoding;
         Ok(Self { redundancy: info.redundancy, encoding, domain: info.failure_domain })
     }
 
-    /// That of a file or a directory.
     pub async fn of_inode(client: &LocalClient, inode: InodeId) -> Result<Self> {
         let pairs = pairs(client, MdsRequest::AttributesGet { inode }).await?;
         let redundancy = value(&pairs, "replicas")?;
@@ -36,7 +34,7 @@ impl Protection {
         Ok(Self { redundancy, encoding: value(&pairs, "encoding").ok(), domain })
     }
 
-    /// What `settings` make of it.
+    /// The protection after `settings` are applied.
     #[must_use]
     pub fn with(self, settings: &Settings) -> Self {
         let (redundancy, encoding) = match (settings.redundancy, settings.encoding) {
@@ -47,12 +45,12 @@ impl Protection {
         Self { redundancy, encoding, domain: settings.failure_domain.unwrap_or(self.domain) }
     }
 
-    /// Says in which ways it is weaker than `before`. `subject` is what has it, such as `volume vm1`.
+    /// A warning for each way in which this is weaker than `before`. `subject` names the data, as in `volume vm1`.
     pub fn warnings(self, before: Self, subject: &str) -> Vec<String> {
         let new = self.redundancy;
         let old = before.redundancy;
         let mut warnings = Vec::new();
-        let scheme = self.encoding.map_or_else(|| format!("replicas={new}"), |it| format!("encoding={it}"));
+        let scheme = self.encoding.map_or_else(|| format!("replicas={new}"), |encoding| format!("encoding={encoding}"));
         if new.replicas() < old.replicas() {
             let survives = new.replicas() - 1;
             let survived = old.replicas() - 1;

@@ -1,7 +1,8 @@
 //! Quotas of directories. [`crate::directories`] has the operations that take a path.
 
-use crate::directories::{attr, entries, explained, is};
+use crate::directories::{attr, entries, has_errno, path_error};
 use crate::{Error, Local, Result};
+use cairn_stdx::ColdSort;
 use cairn_types::{BLOCK_SIZE_U64, InodeId, Level};
 use cairn_wire::mds::quotas::{QUOTA_PAGE_MAX, QUOTA_PATH_MAX, QuotaInfo, QuotaReply, QuotaRequest};
 use cairn_wire::mds::{InodeKind, MdsError, MdsReply, MdsRequest};
@@ -10,7 +11,7 @@ use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use utoipa::ToSchema;
 
-/// The highest limit. It is that of the size of a file.
+/// The highest limit, which equals the largest file size.
 pub const LIMIT_MAX: u64 = cairn_wire::mds::SIZE_MAX;
 
 /// The quota of a directory.
@@ -57,7 +58,7 @@ pub struct QuotaChange {
     pub quota_files: Option<u64>,
 }
 
-fn described(path: String, info: &QuotaInfo) -> Quota {
+fn describe(path: String, info: &QuotaInfo) -> Quota {
     let limit = |limit: u64| (limit > 0).then_some(limit);
     Quota {
         path,
@@ -101,7 +102,7 @@ async fn ask(local: &Local, request: QuotaRequest) -> Result<Vec<QuotaInfo>, Mds
 }
 
 fn own_of(covering: &[QuotaInfo], directory: InodeId, path: &str) -> Option<Quota> {
-    covering.first().filter(|info| info.directory == directory).map(|info| described(path.to_owned(), info))
+    covering.first().filter(|info| info.directory == directory).map(|info| describe(path.to_owned(), info))
 }
 
 /// The quota of the directory `inode` itself, which is at `path`.
@@ -109,7 +110,7 @@ pub(crate) async fn own(local: &Local, inode: InodeId, path: &str) -> Result<Opt
     if !is_available(local).await? {
         return Ok(None);
     }
-    let covering = ask(local, QuotaRequest::Get { inode }).await.map_err(|error| explained(error, path))?;
+    let covering = ask(local, QuotaRequest::Get { inode }).await.map_err(|error| path_error(error, path))?;
     Ok(own_of(&covering, inode, path))
 }
 
@@ -120,7 +121,7 @@ pub async fn set(local: &Local, inode: InodeId, path: &str, change: QuotaChange)
     let bytes = change.quota_bytes;
     let files = change.quota_files;
     let covering = ask(local, QuotaRequest::Set { directory: inode, path: stored, bytes, files }).await;
-    Ok(own_of(&covering.map_err(|error| explained(error, path))?, inode, path))
+    Ok(own_of(&covering.map_err(|error| path_error(error, path))?, inode, path))
 }
 
 /// The quotas that apply to a file or directory, innermost first, each with the inode of its directory.
@@ -136,19 +137,20 @@ pub async fn list(local: &Local) -> Result<Vec<Quota>> {
     let mut infos = Vec::<QuotaInfo>::new();
     let mut has_more = is_available(local).await?;
     while has_more {
-        let page = ask(local, QuotaRequest::List { after: infos.last().map_or(InodeId(0), |it| it.directory) }).await?;
+        let page =
+            ask(local, QuotaRequest::List { after: infos.last().map_or(InodeId(0), |last| last.directory) }).await?;
         has_more = page.len() == QUOTA_PAGE_MAX;
         infos.extend(page);
     }
     let mut quotas: Vec<Quota> = with_paths(local, infos).await?.into_iter().map(|(_, quota)| quota).collect();
-    quotas.sort_by(|one, other| one.path.cmp(&other.path));
+    quotas.cold_sort_by(|one, other| one.path.cmp(&other.path));
     Ok(quotas)
 }
 
 /// The path of a directory from the root of the cluster.
 pub async fn path_of(local: &Local, directory: InodeId) -> Result<String> {
     Paths::default().find(local, directory).await.map_err(|error| match error {
-        _ if is(&error, ErrorKind::NotADirectory) => Error::Invalid("it is not a directory".into()),
+        _ if has_errno(&error, ErrorKind::NotADirectory) => Error::Invalid("it is not a directory".into()),
         other => other.into(),
     })
 }
@@ -158,12 +160,12 @@ async fn with_paths(local: &Local, infos: Vec<QuotaInfo>) -> Result<Vec<(InodeId
     let mut quotas = Vec::new();
     for info in infos {
         let path = paths.current(local, info.directory, info.path.as_deref()).await?;
-        quotas.extend(path.map(|path| (info.directory, described(path, &info))));
+        quotas.extend(path.map(|path| (info.directory, describe(path, &info))));
     }
     Ok(quotas)
 }
 
-/// The parents and names of directories. A directory does not know its name, so its parent is listed, and only once.
+/// Caches the parent and name of each directory. An inode does not store its name, so its parent has to be listed.
 #[derive(Default)]
 pub(crate) struct Paths(BTreeMap<InodeId, (InodeId, Vec<u8>)>);
 
@@ -192,7 +194,7 @@ impl Paths {
             if !self.0.contains_key(&at) {
                 self.list(local, attr(local, MdsRequest::Parent { inode: at }).await?.inode).await?;
             }
-            // Renames between two listings can make a circle.
+            // Renames between two listings can make a cycle.
             let known = self.0.get(&at).filter(|_| names.len() < self.0.len());
             let (parent, name) = known.ok_or_else(|| MdsError::NotFound(format!("the directory {directory}")))?;
             names.push(String::from_utf8_lossy(name).into_owned());

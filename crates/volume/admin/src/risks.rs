@@ -55,7 +55,7 @@ pub async fn blocked_without(client: &LocalClient, stopped: &[CsId]) -> Result<V
     Ok(names.into_iter().take(NAMED_MAX).collect())
 }
 
-/// What the replicas on the servers that are offline still mean to the cluster.
+/// Whether the cluster still needs the replicas on offline servers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AbsentReplicas {
     /// Other replicas have damaged blocks, which an absent one may have intact even if it is stale.
@@ -67,7 +67,6 @@ pub enum AbsentReplicas {
 }
 
 impl AbsentReplicas {
-    /// Judges by the summary of the cluster.
     pub fn of(stat: &ClusterStat) -> Self {
         let chunks = &stat.chunks;
         if stat.damaged > 0 {

@@ -8,13 +8,13 @@ use cairn_service::Handle;
 use cairn_wire::mds::layers::{ChainOf, SnapshotInfo};
 use std::time::Duration;
 
-/// A lease that is on its way back is waited for in so many pauses.
+/// How many times to poll for a lease that is being released.
 const RELEASE_POLLS_MAX: usize = 10;
 const RELEASE_PAUSE: Duration = Duration::from_millis(100);
 
 /// A name for the kept snapshot, such as `before-rollback-20300131T140509.123Z`.
 pub fn default_name() -> String {
-    let time = cairn_env_real::log::utc(cairn_env_real::clock::wall_ns());
+    let time = cairn_env_real::clock::wall().to_rfc3339();
     format!("before-rollback-{}Z", time[..23].replace(['-', ':'], ""))
 }
 

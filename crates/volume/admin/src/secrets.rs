@@ -5,15 +5,16 @@ use crate::{Error, Local, Result, cluster, table};
 use cairn_client::cluster::host_name;
 use cairn_service::secrets::{PREFIXES, WRAPPING, Wrapping};
 use cairn_service::{Batch, Record};
+use cairn_types::Timestamp;
 use cairn_wire::mds::Severity;
 use cairn_wire::mds::encryption::KeyId;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
-/// A host has loaded the secret that a key had after this rotation.
+/// Records which rotation of a key's secret a host has loaded.
 #[derive(Serialize, Deserialize)]
 struct Loaded {
-    rotated_ns: Option<u64>,
+    rotated_ns: Option<Timestamp>,
 }
 
 impl Record for Loaded {}
@@ -23,7 +24,8 @@ fn loaded_key(key: &WrappedKey, host: &str) -> String {
 }
 
 pub(crate) async fn note_loaded(local: &Local, key: &WrappedKey) -> Result<()> {
-    let batch = Batch::new().put(loaded_key(key, &host_name()), &Loaded { rotated_ns: key.rotated_ns });
+    let batch = Batch::new()
+        .put(loaded_key(key, &host_name()), &Loaded { rotated_ns: key.rotated_ns.map(Timestamp::from_nanos) });
     Ok(store(local).commit(batch).await.map(drop)?)
 }
 
@@ -31,8 +33,8 @@ pub(crate) async fn note_loaded(local: &Local, key: &WrappedKey) -> Result<()> {
 pub async fn describe_stale_hosts(local: &Local, key: &WrappedKey) -> Result<Option<String>> {
     let prefix = loaded_key(key, "");
     let all = store(local).list::<Loaded>(&prefix).await?;
-    let stale = all.iter().filter(|it| it.value.rotated_ns != key.rotated_ns);
-    let hosts = Vec::from_iter(stale.map(|it| &it.key[prefix.len()..])).join(", ");
+    let stale = all.iter().filter(|stored| stored.value.rotated_ns != key.rotated_ns.map(Timestamp::from_nanos));
+    let hosts = Vec::from_iter(stale.map(|stored| &stored.key[prefix.len()..])).join(", ");
     Ok((!hosts.is_empty())
         .then(|| format!("run `cairn key load {}` on the hosts with the old secret: {hosts}", key.name)))
 }
@@ -42,9 +44,9 @@ async fn check_hosts(local: &Local, key: &WrappedKey) -> Result<()> {
     let clients = cluster::stat(&local.client).await?.clients;
     let store = store(local);
     let mut lacking = Vec::new();
-    for host in clients.into_iter().map(|it| it.host_name).collect::<BTreeSet<_>>() {
+    for host in clients.into_iter().map(|client| client.host_name).collect::<BTreeSet<_>>() {
         let loaded = store.get::<Loaded>(&loaded_key(key, &host)).await?;
-        if loaded.is_none_or(|it| it.value.rotated_ns != key.rotated_ns) {
+        if loaded.is_none_or(|stored| stored.value.rotated_ns != key.rotated_ns.map(Timestamp::from_nanos)) {
             lacking.push(host);
         }
     }

@@ -14,7 +14,7 @@ use utoipa::ToSchema;
 /// Most directory entries that are read to name the files that would be lost.
 const WALK_MAX: usize = 200_000;
 const WALK_PAGE_SIZE: u32 = 1000;
-/// Most lines of a report up to which the files in packs are listed.
+/// The files in packs are listed only until a report has this many lines.
 const PACKED_FILES_MAX: usize = 100_000;
 
 /// A volume or file that would lose data with a server.
@@ -81,16 +81,15 @@ pub struct Removal {
     chunks: u64,
     /// What has no other intact, reachable replica.
     pub lost: Vec<Lost>,
-    against_drain: Option<String>,
-    against_force: Option<String>,
+    drain_refusal: Option<String>,
+    force_refusal: Option<String>,
     /// Why the server would not become empty, although its replicas are copied elsewhere.
     hold: Option<String>,
 }
 
 impl Removal {
-    /// Asks the cluster.
     pub async fn examine(client: &LocalClient, cs: CsId) -> Result<Self> {
-        let mut all = Self { cs, chunks: 0, lost: Vec::new(), against_drain: None, against_force: None, hold: None };
+        let mut all = Self { cs, chunks: 0, lost: Vec::new(), drain_refusal: None, force_refusal: None, hold: None };
         let mut found: Vec<LostChunks> = Vec::new();
         let mut from = Some((VolumeId(0), 0));
         while let Some((volume, index)) = from {
@@ -100,8 +99,8 @@ impl Removal {
                     other => return Err(Error::unexpected(&other)),
                 };
             all.chunks += chunks;
-            all.against_drain = all.against_drain.or(drain);
-            all.against_force = force;
+            all.drain_refusal = all.drain_refusal.or(drain);
+            all.force_refusal = force;
             from = next;
             for part in lost {
                 // A volume may continue in the next reply.
@@ -120,14 +119,14 @@ impl Removal {
                  {HOLD}=0`"
             ));
         }
-        all.lost = named(client, found).await;
+        all.lost = resolve_names(client, found).await;
         Ok(all)
     }
 
     /// The dry run of a drain, or with `force` of a drop.
     pub fn plan(&self, force: bool, lose_data: bool) -> RemovalPlan {
         let would_lose = (!self.lost.is_empty() && !lose_data).then(|| "data would be lost".to_owned());
-        let refused = if force { self.against_force.clone().or(would_lose) } else { self.against_drain.clone() };
+        let refused = if force { self.force_refusal.clone().or(would_lose) } else { self.drain_refusal.clone() };
         let waits_for = if force { Vec::new() } else { self.waits_for() };
         RemovalPlan { cs: self.cs.0, force, chunks: self.chunks, lost: self.lost.clone(), refused, waits_for }
     }
@@ -140,24 +139,24 @@ impl Removal {
 
     /// What a drop that accepts the loss of data would lose.
     pub fn declared_lost(&self) -> &[Lost] {
-        if self.against_force.is_none() { &self.lost } else { &[] }
+        if self.force_refusal.is_none() { &self.lost } else { &[] }
     }
 
     /// Why the server cannot become empty as things stand.
     pub fn obstacle(self) -> Option<String> {
-        self.against_drain.or(self.hold)
+        self.drain_refusal.or(self.hold)
     }
 
     /// Refuses a drain that could never end.
     pub fn check_drain(&self) -> Result<()> {
-        self.against_drain.as_ref().map_or(Ok(()), |why| Err(Error::Refused(format!("refused: {why}"))))
+        self.drain_refusal.as_ref().map_or(Ok(()), |why| Err(Error::Refused(format!("refused: {why}"))))
     }
 
     /// Refuses to drop a server that is reachable or has the only usable replica of a chunk. The message refers to
     /// [`Removal::lost`], which the caller shows before it.
     pub fn check_drop(&self) -> Result<()> {
         let cs = self.cs;
-        if let Some(why) = &self.against_force {
+        if let Some(why) = &self.force_refusal {
             let at_stake = match (self.lost.is_empty(), self.chunks) {
                 (_, 0) => "it holds no data".to_owned(),
                 (true, chunks) => {
@@ -188,14 +187,12 @@ impl Removal {
     }
 }
 
-/// One chunk server.
 pub async fn find(client: &LocalClient, cs: CsId) -> Result<CsInfo> {
     let found = cluster::topology(client).await?.1.into_iter().find(|info| info.cs == cs);
     found.ok_or_else(|| Error::NotFound(format!("{cs} does not exist; `cairn list-services` shows those that do")))
 }
 
-/// Starts to drain a server, and returns what the drain will wait for. A drain in progress continues, whatever has
-/// come to speak against it.
+/// Starts to drain a server, and returns what the drain will wait for. A drain in progress is not checked again.
 pub async fn drain(client: &LocalClient, cs: CsId) -> Result<Vec<String>> {
     let info = find(client, cs).await?;
     if info.draining && info.state != CsState::Dropped {
@@ -228,7 +225,7 @@ pub async fn drain_job(client: &LocalClient, cs: CsId) -> Result<DrainJob> {
         }
         let removal = removal?;
         waits_for.extend(stat.brake.iter().map(|brake| format!("automatic repair is suspended: {brake}")));
-        waits_for.extend(removal.waits_for().into_iter().chain(removal.against_drain));
+        waits_for.extend(removal.waits_for().into_iter().chain(removal.drain_refusal));
     }
     job("running", info.stats.chunks, waits_for)
 }
@@ -249,7 +246,7 @@ pub async fn report_missing(client: &LocalClient, host: HostId, path: &std::path
     client.call(MdsRequest::CsMissing { host, repository: path.display().to_string() }).await.map(drop)
 }
 
-/// True when a server that was not dropped has this store. Asking to give it the store that it has changes nothing.
+/// True when a server that was not dropped has this store. The probe is a replacement with the same store, a no-op.
 pub async fn has_store(client: &LocalClient, cs: CsId, store: [u8; 16]) -> Result<bool> {
     match client.call(MdsRequest::CsReplace { cs, store }).await {
         Err(MdsError::Refused(_)) => Ok(false),
@@ -257,8 +254,8 @@ pub async fn has_store(client: &LocalClient, cs: CsId, store: [u8; 16]) -> Resul
     }
 }
 
-/// Gives a dropped server a new store, and returns when the replicas of the old one are forgotten. `waiting` hears how
-/// many are left.
+/// Gives a dropped server a new store, and waits until the old replicas are removed from the metadata. `waiting` is
+/// called with the number that are left.
 pub async fn replace_store(client: &LocalClient, cs: CsId, store: [u8; 16], waiting: impl Fn(u64)) -> Result<()> {
     loop {
         match client.call(MdsRequest::CsReplace { cs, store }).await? {
@@ -270,8 +267,8 @@ pub async fn replace_store(client: &LocalClient, cs: CsId, store: [u8; 16], wait
     }
 }
 
-/// Drains servers together, and returns what they will wait for. If one cannot begin, none is left draining that was
-/// not before.
+/// Drains several servers, and returns what they will wait for. If one cannot start, the drains that this call has
+/// started are cancelled.
 pub async fn drain_all(client: &LocalClient, all: &[CsId]) -> Result<Vec<String>> {
     let mut begun = Vec::new();
     let mut waits_for = Vec::new();
@@ -294,7 +291,7 @@ pub async fn drain_all(client: &LocalClient, all: &[CsId]) -> Result<Vec<String>
     Ok(waits_for)
 }
 
-/// Puts the files of each pack behind it, with no chunks of their own.
+/// Inserts an entry without chunks for each file of a pack, after that pack.
 async fn with_packed_files(client: &LocalClient, found: Vec<LostChunks>) -> Vec<LostChunks> {
     let mut all = Vec::new();
     for lost in found {
@@ -315,10 +312,10 @@ async fn with_packed_files(client: &LocalClient, found: Vec<LostChunks>) -> Vec<
     all
 }
 
-pub(crate) async fn named(client: &LocalClient, found: Vec<LostChunks>) -> Vec<Lost> {
+pub(crate) async fn resolve_names(client: &LocalClient, found: Vec<LostChunks>) -> Vec<Lost> {
     let found = with_packed_files(client, found).await;
     let is_file = |lost: &&LostChunks| lost.name.is_empty() && !is_pack(lost.volume);
-    let files: BTreeSet<InodeId> = found.iter().filter(is_file).map(|it| InodeId(it.volume.0)).collect();
+    let files: BTreeSet<InodeId> = found.iter().filter(is_file).map(|lost| InodeId(lost.volume.0)).collect();
     let mut paths = if files.is_empty() { BTreeMap::new() } else { find_paths(client, files.clone()).await };
     let unnamed = files.into_iter().filter(|file| !paths.contains_key(file)).collect();
     paths.extend(search::find_paths(client, unnamed, WALK_MAX).await);
@@ -338,14 +335,14 @@ pub(crate) async fn named(client: &LocalClient, found: Vec<LostChunks>) -> Vec<L
 async fn find_paths(client: &LocalClient, mut wanted: BTreeSet<InodeId>) -> BTreeMap<InodeId, String> {
     let mut found = BTreeMap::new();
     let mut directories = vec![(InodeId::ROOT, String::new())];
-    let mut looked = 0;
+    let mut entries_read = 0;
     while let Some((directory, path)) = directories.pop() {
         let mut cookie = 0;
         loop {
             let request = MdsRequest::ReadDir { inode: directory, cookie, limit: WALK_PAGE_SIZE, attributes: false };
             // It may have been removed since it was listed.
             let Ok(MdsReply::Entries { entries, end }) = client.call(request).await else { break };
-            looked += entries.len();
+            entries_read += entries.len();
             for entry in &entries {
                 cookie = entry.cookie;
                 let name = || format!("{path}/{}", String::from_utf8_lossy(&entry.name));
@@ -355,7 +352,7 @@ async fn find_paths(client: &LocalClient, mut wanted: BTreeSet<InodeId>) -> BTre
                     found.insert(entry.inode, name());
                 }
             }
-            if wanted.is_empty() || looked >= WALK_MAX {
+            if wanted.is_empty() || entries_read >= WALK_MAX {
                 return found;
             }
             if end || entries.is_empty() {

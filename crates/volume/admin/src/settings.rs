@@ -66,7 +66,7 @@ pub(crate) fn check_bandwidth(limit: Option<u64>) -> Result<Option<u64>> {
     }
 }
 
-/// Splits `KEY[=VALUE]`.
+/// Splits `KEY[=VALUE]` at the first equals sign.
 pub fn split_tag(word: &str) -> (String, Option<String>) {
     word.split_once('=').map_or((word.to_owned(), None), |(key, value)| (key.to_owned(), Some(value.to_owned())))
 }

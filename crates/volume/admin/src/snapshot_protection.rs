@@ -13,23 +13,22 @@ use cairn_wire::mds::safeguards::{PROTECTIONS, protected_text, protection_key, p
 use cairn_wire::mds::{MdsError, Severity, VolumeInfo};
 use std::collections::BTreeSet;
 
-/// The starts of the names of the snapshots that transfers, replication, moves, mirrors and the Kubernetes driver must
-/// be able to delete.
-const WORKING_SNAPSHOTS: [&str; 5] = [".receiving-", "rp-", "move-", "before-resync", "csi-clone-"];
+/// Name prefixes of the snapshots that transfers, replication, moves, mirrors and the Kubernetes driver must be able to
+/// delete.
+const SERVICE_PREFIXES: [&str; 5] = [".receiving-", "rp-", "move-", "before-resync", "csi-clone-"];
 
-/// The snapshots that were protected at one time.
+/// The snapshots that were protected when this set was read.
 #[derive(Clone, Debug, Default)]
 pub struct Protected(BTreeSet<LayerId>);
 
 impl Protected {
-    /// Reads those of one volume, or of all.
+    /// Reads the protected snapshots of one volume, or of all.
     pub async fn read(cluster: &Cluster, volume: Option<VolumeId>) -> Result<Self> {
         let prefix = volume.map_or(PROTECTIONS.to_owned(), |volume| format!("{PROTECTIONS}{}/", volume.0));
         let layer = |key: &str| key.rsplit('/').next()?.parse().ok().map(LayerId);
         Ok(Self(table::all(cluster, &prefix).await?.iter().filter_map(|entry| layer(&entry.key)).collect()))
     }
 
-    /// True when this snapshot is among them.
     pub fn contains(&self, snapshot: &SnapshotInfo) -> bool {
         self.0.contains(&snapshot.layer)
     }
@@ -39,7 +38,7 @@ impl Protected {
         Snapshot { protected: self.contains(snapshot), ..snapshot.into() }
     }
 
-    /// Refuses the deletion of a snapshot that is among them.
+    /// Refuses the deletion of a protected snapshot.
     pub fn check(&self, snapshot: &SnapshotInfo) -> Result<()> {
         if self.contains(snapshot) { Err(Error::Refused(protected_text(&full_name(snapshot)))) } else { Ok(()) }
     }
@@ -61,7 +60,7 @@ pub async fn check_none(cluster: &Cluster, info: &VolumeInfo, action: &str) -> R
         return Ok(());
     }
     let mut snapshots = cluster.snapshots(Some(info.volume)).await?;
-    snapshots.retain(|it| protected.contains(it));
+    snapshots.retain(|snapshot| protected.contains(snapshot));
     let Some((first, others)) = snapshots.split_first() else { return Ok(()) };
     let more = if others.is_empty() { String::new() } else { format!(". So are {} more", others.len()) };
     Err(Error::Refused(format!("volume {} cannot be {action}: {}{more}", info.name, protected_text(&full_name(first)))))
@@ -69,7 +68,7 @@ pub async fn check_none(cluster: &Cluster, info: &VolumeInfo, action: &str) -> R
 
 /// Refuses a name that a protected snapshot cannot have.
 pub(crate) fn check_name(name: &str) -> Result<()> {
-    match WORKING_SNAPSHOTS.iter().find(|start| name.starts_with(**start)) {
+    match SERVICE_PREFIXES.iter().find(|start| name.starts_with(**start)) {
         Some(start) => Err(Error::Refused(format!(
             "the name of a protected snapshot cannot start with `{start}`, because services must be able to delete \
              those; clone the snapshot to keep its data"
@@ -81,7 +80,7 @@ pub(crate) fn check_name(name: &str) -> Result<()> {
 /// The snapshot `name` of a volume within `scope`, also of one in the trash.
 pub async fn find(cluster: &Cluster, scope: &Scope, volume: &str, name: &str) -> Result<SnapshotInfo> {
     let info = volumes::find_with_trash(cluster, scope, volume).await?;
-    let found = cluster.snapshots(Some(info.volume)).await?.into_iter().find(|it| it.label.name == name);
+    let found = cluster.snapshots(Some(info.volume)).await?.into_iter().find(|snapshot| snapshot.label.name == name);
     found.ok_or_else(|| MdsError::NotFound(format!("snapshot `{}@{name}`", info.name)).into())
 }
 
@@ -104,7 +103,7 @@ pub async fn protect(local: &Local, snapshot: &SnapshotInfo) -> Result<()> {
         Err(error) => return Err(error.into()),
     }
     match local.cluster.snapshots(Some(snapshot.volume)).await {
-        Ok(all) if all.iter().any(|it| it.layer == snapshot.layer) => Ok(()),
+        Ok(all) if all.iter().any(|other| other.layer == snapshot.layer) => Ok(()),
         Err(error) if !error.is_not_found() => Err(Error::Partial(Box::new(error.into()))),
         _ => {
             store.commit(Batch::new().delete(key)).await?;

@@ -96,15 +96,15 @@ pub async fn create(cluster: &Cluster, scope: &Scope, volumes: &[String], name: 
     Ok(created)
 }
 
-/// Refuses secondaries of mirrors that hold no state which their primaries ever had. Returns true if there are others.
+/// Refuses mirror secondaries that are not crash-consistent. Returns true if any of the volumes is a secondary.
 async fn check_secondaries(cluster: &Cluster, volumes: &[VolumeId]) -> Result<bool> {
     let read = volumes.iter().map(|volume| table::get::<Pair>(cluster, Keys::of(*volume).pair));
     let pairs = futures::future::try_join_all(read).await?;
-    let secondaries = Vec::from_iter(pairs.iter().flatten().filter(|it| !it.side.is_primary()));
-    let why = match secondaries.iter().find(|it| it.is_half_copied()) {
+    let secondaries = Vec::from_iter(pairs.iter().flatten().filter(|pair| !pair.side.is_primary()));
+    let why = match secondaries.iter().find(|pair| pair.is_half_copied()) {
         Some(pair) => format!("volume {} is the secondary of a mirror, and is only partly copied", pair.name),
-        None if secondaries.iter().filter(|it| it.has_common_point).count() > 1
-            || (secondaries.len() > 1 && secondaries.iter().any(|it| it.is_apart)) =>
+        None if secondaries.iter().filter(|pair| pair.has_common_point).count() > 1
+            || (secondaries.len() > 1 && secondaries.iter().any(|pair| pair.is_apart)) =>
         {
             "these volumes are secondaries of mirrors, and one disk of their machine is behind".to_owned()
         }

@@ -1,11 +1,12 @@
 //! What holds the space of a cluster.
 //!
-//! The metadata servers know only chunks, which are thin. So the chunk servers are asked about each volume, the largest
-//! first, for as long as the caller has time. What no volume holds belongs to files.
+//! The metadata servers only count chunks, which are thinly provisioned. So the chunk servers are asked about each
+//! volume, the largest first, until the time limit. The remaining space is attributed to files.
 
 use crate::placement::{Layout, Placement};
 use crate::{Local, Result, cluster, trash, volumes};
 use cairn_layers::admin::Held;
+use cairn_stdx::ColdSort;
 use cairn_types::{Duration, InodeId, VolumeId, format_size};
 use cairn_wire::mds::VolumeInfo;
 use cairn_wire::mds::layers::LayerInfo;
@@ -16,9 +17,9 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use utoipa::ToSchema;
 
-/// How long a status report may count.
+/// The time limit of the count in a status report.
 pub const BRIEF: Duration = Duration::from_secs(1);
-/// How long a user who has asked for the count waits.
+/// The time limit of a count that the user has asked for.
 pub const THOROUGH: Duration = Duration::from_secs(20);
 const VOLUMES_IN_FLIGHT_MAX: usize = 8;
 const LARGEST_MAX: usize = 20;
@@ -83,10 +84,10 @@ pub struct SpaceReport {
 impl SpaceReport {
     /// The kinds that hold any space, the largest first, as in `volumes 1.2 TiB, snapshots 300 GiB`.
     pub fn summary(&self) -> String {
-        let mut kinds: Vec<&SpaceHolder> = self.kinds.iter().filter(|it| it.raw_bytes > 0).collect();
-        kinds.sort_by_key(|it| Reverse(it.raw_bytes));
+        let mut kinds: Vec<&SpaceHolder> = self.kinds.iter().filter(|holder| holder.raw_bytes > 0).collect();
+        kinds.cold_sort_by_key(|holder| Reverse(holder.raw_bytes));
         let parts: Vec<String> =
-            kinds.iter().map(|it| format!("{} {}", it.kind.name(), format_size(it.raw_bytes))).collect();
+            kinds.iter().map(|holder| format!("{} {}", holder.kind.name(), format_size(holder.raw_bytes))).collect();
         parts.join(", ") + if self.is_estimate { " (estimated)" } else { "" }
     }
 }
@@ -101,7 +102,7 @@ pub async fn repair_warning(client: &cairn_client::LocalClient) -> Result<Option
 pub async fn report(local: &Local, limit: Duration) -> Result<SpaceReport> {
     let stat = cluster::stat(&local.client).await?;
     let mut all = local.cluster.volumes().await?;
-    all.sort_by_key(|info| Reverse(info.chunks.saturating_mul(info.chunk_size)));
+    all.cold_sort_by_key(|info| Reverse(info.chunks.saturating_mul(info.chunk_size)));
     let existing = all.iter().map(|info| info.volume).collect::<BTreeSet<_>>();
     let claimed = RefCell::new(BTreeSet::new());
     // The layers of a deleted origin count for one of its clones.
@@ -128,21 +129,23 @@ fn sum_up(all: &[VolumeInfo], counted: BTreeMap<VolumeId, Held>, used: u64) -> S
     for info in all {
         let Held { current, past } = counted.get(&info.volume).copied().unwrap_or_else(|| estimate(info));
         let holder = |kind, raw_bytes| SpaceHolder { kind, volume: Some(info.name.clone()), raw_bytes };
-        match () {
-            () if volumes::is_of_s3(&info.name) => largest.push(holder(SpaceKind::Buckets, current + past)),
-            () if trash::contains(info) => largest.push(holder(SpaceKind::Trash, current + past)),
-            () => largest.extend([holder(SpaceKind::Volumes, current), holder(SpaceKind::Snapshots, past)]),
+        if volumes::is_of_s3(&info.name) {
+            largest.push(holder(SpaceKind::Buckets, current + past));
+        } else if trash::contains(info) {
+            largest.push(holder(SpaceKind::Trash, current + past));
+        } else {
+            largest.extend([holder(SpaceKind::Volumes, current), holder(SpaceKind::Snapshots, past)]);
         }
     }
-    let in_volumes: u64 = largest.iter().map(|it| it.raw_bytes).sum();
+    let in_volumes: u64 = largest.iter().map(|holder| holder.raw_bytes).sum();
     let sum = |kind| match kind {
         SpaceKind::Files => used.saturating_sub(in_volumes),
-        _ => largest.iter().filter(|it| it.kind == kind).map(|it| it.raw_bytes).sum(),
+        _ => largest.iter().filter(|holder| holder.kind == kind).map(|holder| holder.raw_bytes).sum(),
     };
     let kinds = [SpaceKind::Volumes, SpaceKind::Snapshots, SpaceKind::Trash, SpaceKind::Files, SpaceKind::Buckets];
     let kinds = kinds.map(|kind| SpaceHolder { kind, volume: None, raw_bytes: sum(kind) }).into();
-    largest.retain(|it| it.raw_bytes > 0 && it.kind != SpaceKind::Buckets);
-    largest.sort_by_key(|it| Reverse(it.raw_bytes));
+    largest.retain(|holder| holder.raw_bytes > 0 && holder.kind != SpaceKind::Buckets);
+    largest.cold_sort_by_key(|holder| Reverse(holder.raw_bytes));
     largest.truncate(LARGEST_MAX);
     SpaceReport {
         capacity_bytes: 0,

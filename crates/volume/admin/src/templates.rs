@@ -36,7 +36,8 @@ pub struct Template {
 }
 
 impl From<&(String, Settings)> for Template {
-    fn from((name, settings): &(String, Settings)) -> Self {
+    fn from(template: &(String, Settings)) -> Self {
+        let (name, settings) = template;
         Self {
             name: name.clone(),
             replicas: settings.redundancy.map(|redundancy| redundancy.to_string()),
@@ -65,7 +66,6 @@ with_settings! {
     TemplateUpdate {}
 }
 
-/// One template.
 pub async fn get(cluster: &Cluster, name: &str) -> Result<(String, Settings)> {
     let found = cluster.templates().await?.into_iter().find(|(other, _)| other == name);
     Ok(found.ok_or_else(|| MdsError::NotFound(format!("template `{name}`")))?)
@@ -86,7 +86,7 @@ pub async fn update(local: &Local, name: &str, settings: Settings) -> Result<((S
     let (_, details) = volumes::list(cluster).await?;
     let new = set(cluster, name, settings, false).await?;
     let mut warnings = root.with(&new.1).warnings(root.with(&old), &format!("new volumes of template {name}"));
-    let count = details.iter().filter(|it| it.template.as_deref() == Some(name)).count();
+    let count = details.iter().filter(|volume| volume.template.as_deref() == Some(name)).count();
     if count > 0 && new.1 != old {
         warnings.push(format!(
             "{count} existing volume(s) of this template keep their settings until `cairn volume set VOLUME \

@@ -8,7 +8,7 @@ use serde::Serialize;
 use std::time::Duration;
 use utoipa::ToSchema;
 
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+const POLL_PERIOD: Duration = Duration::from_millis(500);
 
 /// A server or a client.
 #[derive(Clone, Debug, Serialize, ToSchema)]
@@ -51,7 +51,6 @@ pub struct UpgradeStatus {
     pub members: Vec<UpgradeMember>,
 }
 
-/// Asks the cluster.
 pub async fn status(client: &LocalClient) -> Result<UpgradeStatus> {
     let (level, leader_level, members) = match client.call(MdsRequest::Levels).await? {
         MdsReply::Levels { cluster, leader, members } => (cluster, leader, members),
@@ -73,21 +72,21 @@ pub async fn status(client: &LocalClient) -> Result<UpgradeStatus> {
 }
 
 impl UpgradeStatus {
-    /// Only clients that the leader does not hear keep the cluster from the next level.
+    /// True if only unreachable clients keep the cluster from the next level.
     fn waits_for_sessions(&self) -> bool {
-        let behind = || self.members.iter().filter(|it| it.level.is_none_or(|level| level <= self.level));
-        let is_silent_client = |it: &UpgradeMember| it.kind == "CLIENT" && it.level.is_none();
-        self.leader_level > self.level && behind().next().is_some() && behind().all(is_silent_client)
+        let behind = || self.members.iter().filter(|member| member.level.is_none_or(|level| level <= self.level));
+        let is_unreachable_client = |member: &UpgradeMember| member.kind == "CLIENT" && member.level.is_none();
+        self.leader_level > self.level && behind().next().is_some() && behind().all(is_unreachable_client)
     }
 }
 
 /// Waits until the sessions of killed clients have expired. One of them may be an earlier attempt to finalize.
-async fn outlast_sessions(client: &LocalClient, mut latest: UpgradeStatus) -> Result<UpgradeStatus> {
-    for _ in 0..2 * SESSION_TERM.as_millis() / LOOK_EVERY.as_millis() {
+async fn wait_for_dead_sessions(client: &LocalClient, mut latest: UpgradeStatus) -> Result<UpgradeStatus> {
+    for _ in 0..2 * SESSION_TERM.as_millis() / POLL_PERIOD.as_millis() {
         if !latest.waits_for_sessions() {
             break;
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_PERIOD).await;
         latest = status(client).await?;
     }
     Ok(latest)
@@ -95,7 +94,7 @@ async fn outlast_sessions(client: &LocalClient, mut latest: UpgradeStatus) -> Re
 
 /// Raises the cluster from `status`, one level at a time, to the highest level that every process has. Returns that.
 pub async fn finalize(client: &LocalClient, status: &UpgradeStatus) -> Result<Level> {
-    let status = outlast_sessions(client, status.clone()).await?;
+    let status = wait_for_dead_sessions(client, status.clone()).await?;
     let cluster = Level(status.level);
     if status.leader_level <= status.level {
         let text = format!("nothing to finalize: the cluster is at {cluster}, and so is the metadata leader");

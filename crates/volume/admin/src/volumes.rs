@@ -216,7 +216,7 @@ pub async fn count_unlisted(cluster: &Cluster) -> Result<u64> {
                 MdsReply::Volumes { volumes, end } => (volumes, end),
                 other => return Err(Error::unexpected(&other)),
             };
-            count += page.iter().filter(|it| it.name.starts_with(prefix) && !is_listed(it)).count() as u64;
+            count += page.iter().filter(|volume| volume.name.starts_with(prefix) && !is_listed(volume)).count() as u64;
             after = page.last().filter(|_| !end).map(|last| last.name.clone()).unwrap_or_default();
         }
     }
@@ -231,7 +231,7 @@ pub fn check_size(size: u64) -> Result<()> {
     Ok(())
 }
 
-/// Refuses a volume that the S3 store would lose by a new name, or whose snapshots would keep deleted objects.
+/// Refuses a volume of the S3 store. The store finds its volumes by name, and snapshots would retain deleted objects.
 pub(crate) fn check_not_of_s3(info: &VolumeInfo) -> Result<()> {
     if info.name.starts_with(S3_PREFIX) {
         return Err(Error::Refused(format!("volume {} holds S3 objects; only the S3 gateways change it", info.name)));
@@ -239,7 +239,7 @@ pub(crate) fn check_not_of_s3(info: &VolumeInfo) -> Result<()> {
     Ok(())
 }
 
-/// Whoever owned a volume of this name would own the metrics history.
+/// Refuses the names that the metrics history, the S3 store and the trash use.
 pub(crate) fn check_not_reserved(name: Option<&str>) -> Result<()> {
     match name {
         Some(name @ cairn_metrics::HISTORY_VOLUME) => {
@@ -276,7 +276,8 @@ pub async fn create(cluster: &Cluster, name: Option<String>, size: u64, change: 
 pub async fn create_copy(
     cluster: &Cluster,
     name: Option<String>,
-    (size, encryption): (u64, Option<Encryption>),
+    size: u64,
+    encryption: Option<Encryption>,
     change: VolumeChange,
 ) -> Result<VolumeId> {
     let Some(encryption) = encryption else { return create(cluster, name, size, change).await };
@@ -291,11 +292,12 @@ pub async fn create_copy(
 pub async fn create_encrypted(
     local: &Local,
     name: Option<String>,
-    (size, key): (u64, &str),
+    size: u64,
+    key: &str,
     change: VolumeChange,
 ) -> Result<VolumeId> {
     let encryption = keys::new_encryption(keys::id_of(local, key).await?);
-    let volume = create_copy(&local.cluster, name, (size, Some(encryption)), change).await?;
+    let volume = create_copy(&local.cluster, name, size, Some(encryption), change).await?;
     keys::confirm_use(local, encryption.key).await?;
     Ok(volume)
 }
@@ -349,10 +351,10 @@ pub async fn set(cluster: &Cluster, volume: VolumeId, change: VolumeChange) -> R
     let request = if is_placement_only(&change) {
         let Settings { redundancy, failure_domain, tier, chunk_size, .. } = change.settings;
         let pairs = [
-            ("replicas", redundancy.map(|it| it.to_string())),
-            ("failure-domain", failure_domain.map(|it| it.to_string())),
-            ("tier", tier.map(|it| it.to_string())),
-            ("chunk-size", chunk_size.map(|it| it.to_string())),
+            ("replicas", redundancy.map(|value| value.to_string())),
+            ("failure-domain", failure_domain.map(|value| value.to_string())),
+            ("tier", tier.map(|value| value.to_string())),
+            ("chunk-size", chunk_size.map(|value| value.to_string())),
         ];
         let pairs = pairs.into_iter().filter_map(|(key, value)| Some((key.to_owned(), value?))).collect();
         MdsRequest::AttributesSet { inode: InodeId(volume.0), pairs }
@@ -382,7 +384,6 @@ pub async fn set_and_warn(cluster: &Cluster, old: &VolumeInfo, change: VolumeCha
     compare.await.map_err(|error| Error::Partial(error.into()))
 }
 
-/// Renames a volume.
 pub async fn rename(cluster: &Cluster, volume: VolumeId, name: String) -> Result<()> {
     check_not_reserved(Some(&name))?;
     let info = info(cluster, volume).await?;
@@ -431,7 +432,7 @@ pub async fn shrink(
 ) -> Result<Option<String>> {
     check_size(size)?;
     check_not_of_s3(info)?;
-    // A confirmation and the wait for the lease can take long.
+    // The size may have changed while the user confirmed, or while the caller waited for the lease.
     if open.size() != info.size || size >= info.size {
         let name = &info.name;
         let now = format_size(open.size());
@@ -468,8 +469,12 @@ pub async fn plan_delete(
 
 /// Refuses to delete a volume that has snapshots. `option` is what the caller gives to delete them too.
 pub fn check_no_snapshots(info: &VolumeInfo, snapshots: &[SnapshotInfo], option: &str) -> Result<()> {
-    // The base of the next backup is not the user's.
-    match snapshots.iter().filter(|it| crate::backup_jobs::target_of_snapshot(&it.label.name).is_none()).count() {
+    // The base snapshots of backups do not count, since the user did not take them.
+    match snapshots
+        .iter()
+        .filter(|snapshot| crate::backup_jobs::target_of_snapshot(&snapshot.label.name).is_none())
+        .count()
+    {
         0 => Ok(()),
         count => {
             let name = &info.name;
@@ -480,7 +485,7 @@ pub fn check_no_snapshots(info: &VolumeInfo, snapshots: &[SnapshotInfo], option:
 
 /// Deletes a volume and the snapshots that [`plan_delete`] returned. It is refused while anything depends on it.
 pub async fn delete(local: &Local, volume: &VolumeInfo, snapshots: &[SnapshotInfo]) -> Result<()> {
-    // A confirmation can take long.
+    // Check again, since the user may have taken long to confirm.
     let info = info(&local.cluster, volume.volume).await?;
     dependents::check(local, &info, Operation::Delete).await?;
     remove(local, &info, snapshots).await
@@ -522,7 +527,10 @@ pub async fn remove(local: &Local, info: &VolumeInfo, snapshots: &[SnapshotInfo]
 pub(crate) async fn delete_records(local: &Local, volume: VolumeId) -> Result<()> {
     let mut batch = keys_of(volume).into_iter().fold(Batch::new(), |batch, key| batch.delete(key));
     for prefix in prefixes_of(volume) {
-        batch = crate::table::all(&local.cluster, &prefix).await?.into_iter().fold(batch, |all, it| all.delete(it.key));
+        batch = crate::table::all(&local.cluster, &prefix)
+            .await?
+            .into_iter()
+            .fold(batch, |all, entry| all.delete(entry.key));
     }
     Handle::attach(&local.client, &local.cluster).store().commit(batch).await?;
     Ok(())
@@ -543,7 +551,7 @@ pub async fn check_receive(local: &Local, name: &str) -> Result<bool> {
     }
 }
 
-/// Puts the name of a volume in the place of the id with which a cluster below level 5 speaks of it in a refusal.
+/// Replaces a volume's id with its name in a refusal. Clusters below level 5 report only the id.
 pub(crate) fn with_name<'a>(
     error: cairn_export::Error,
     name_of: impl Fn(VolumeId) -> Option<&'a str>,
@@ -554,13 +562,13 @@ pub(crate) fn with_name<'a>(
     MdsError::Refused(format!("{before}volume {name}{after}")).into()
 }
 
-/// Passes an outcome on. A refusal because the volume is in use says by whom.
+/// Adds a description of the lease holder to the error of a volume that is in use.
 pub async fn name_holder<T>(client: &LocalClient, volume: &str, outcome: Result<T, cairn_export::Error>) -> Result<T> {
     match outcome {
         Err(cairn_export::Error::Mds(MdsError::Held { holder, .. })) => {
             let who = clients::describe(client, holder).await;
-            let way_out = format!("Stop that, or end it by force with `cairn client delete {}`", holder.0);
-            let text = format!("volume {volume} is in use: it is held by {who}; nothing was changed. {way_out}");
+            let advice = format!("Stop that, or end it by force with `cairn client delete {}`", holder.0);
+            let text = format!("volume {volume} is in use: it is held by {who}; nothing was changed. {advice}");
             Err(Error::InUse { holder, text })
         }
         other => Ok(other.map_err(|error| with_name(error, |_| Some(volume)))?),

@@ -8,9 +8,9 @@ use utoipa::ToSchema;
 pub const TARGETS: &str = "backup/schedule/targets/";
 /// The prefix of the last results of jobs. The series of the volume follows it.
 pub const OUTCOMES: &str = "backup/outcomes/";
-/// The same for the damage that was found.
+/// The prefix of the damage that was found in each series.
 pub const DAMAGE: &str = "backup-log/damage/";
-/// The same for the time of the last backup.
+/// The prefix of the time of the last backup of each series.
 pub const NEWEST: &str = "backup-log/newest/";
 
 /// A bucket or a directory for backups.

@@ -4,7 +4,7 @@ use cairn_service::Record;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// The handle by which Kubernetes knows the volume follows it.
+/// The key of a [`Publication`] is this prefix and the Kubernetes volume handle.
 pub const PUBLICATIONS: &str = "csi/publication/";
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -20,7 +20,7 @@ pub struct Access {
     pub read_only: bool,
     /// Other nodes may have the volume at the same time.
     pub shared: bool,
-    /// And they may write to it.
+    /// Those other nodes may also write to it.
     #[serde(default)]
     pub multi_writer: bool,
 }

@@ -24,29 +24,27 @@ pub struct KnownHost {
     pub has_units: bool,
     /// It was removed from the cluster.
     pub removed: bool,
-    /// After that, its units were disabled.
+    /// Its systemd units were disabled after the removal.
     pub retired: bool,
 }
 
 impl Record for KnownHost {}
 
-/// The new name of a host, and those that processes from before the change still give.
+/// The current name of a host, and the former names that processes started before the rename still report.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rename {
-    /// The present name.
     pub name: String,
-    /// The earlier ones.
     pub former: Vec<String>,
 }
 
-/// The renamed hosts, by id. An entry ends when no process gives a former name.
+/// The renamed hosts, by id. An entry is deleted when no process reports a former name.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Renames(pub BTreeMap<String, Rename>);
 
 impl Record for Renames {}
 
 impl Renames {
-    /// Reads them. A cluster that cannot tell has none.
+    /// Reads the record. Any failure counts as no renames.
     pub async fn read(client: &LocalClient) -> Self {
         let reply = client.call(MdsRequest::Service(ServiceRequest::Get { key: RENAMES.to_owned() })).await;
         let Ok(MdsReply::Service(ServiceReply::Entries { entries, .. })) = reply else { return Self::default() };
@@ -54,7 +52,8 @@ impl Renames {
         stored.map(|(_, renames)| renames).unwrap_or_default()
     }
 
-    /// Replaces the former names among those of all hosts. One that is listed beside its successor is another host's.
+    /// Replaces former names in a list of all hosts. If the new name is listed too, another host has taken the former
+    /// one.
     pub fn apply_to_names(&self, mut names: Vec<&mut String>) {
         for Rename { name, former } in self.0.values() {
             if names.iter().any(|listed| **listed == *name) {
@@ -69,14 +68,17 @@ impl Renames {
     /// Gives servers and sessions the present names of their hosts.
     pub fn apply(&self, servers: &mut [CsInfo], sessions: &mut [SessionInfo]) {
         for (id, Rename { name, former }) in &self.0 {
-            for server in servers.iter_mut().filter(|it| it.location.host.to_string() == *id) {
+            for server in servers.iter_mut().filter(|server| server.location.host.to_string() == *id) {
                 if former.contains(&server.location.host_name) {
                     server.location.host_name.clone_from(name);
                 }
             }
             // A session gives no host id, and another host may have taken the name.
-            let is_taken = |name: &String| servers.iter().any(|it| it.location.host_name == *name);
-            for session in sessions.iter_mut().filter(|it| former.contains(&it.host_name) && !is_taken(&it.host_name)) {
+            let is_taken = |name: &String| servers.iter().any(|server| server.location.host_name == *name);
+            for session in sessions
+                .iter_mut()
+                .filter(|session| former.contains(&session.host_name) && !is_taken(&session.host_name))
+            {
                 session.host_name.clone_from(name);
             }
         }

@@ -21,7 +21,7 @@ pub struct Target {
     pub users: Option<Vec<String>>,
     pub allow: Option<Vec<Allowed>>,
     pub insecure_allow_any: bool,
-    /// Sorted by number.
+    /// The LUNs in ascending order of their numbers.
     pub luns: Vec<Lun>,
     /// The LUN that was added last.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -32,7 +32,7 @@ impl Record for Target {}
 
 impl Target {
     pub fn lun(&self, number: u8) -> Result<Lun, Error> {
-        let lun = self.luns.iter().find(|it| it.lun == number).copied();
+        let lun = self.luns.iter().find(|lun| lun.lun == number).copied();
         lun.ok_or_else(|| MdsError::NotFound(format!("LUN {number} of target {}", self.name)).into())
     }
 
@@ -114,17 +114,19 @@ pub fn is_iscsi_name(name: &str) -> bool {
         && name.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'.' | b'-' | b':' | b'_'))
 }
 
-impl FromStr for Allowed {
-    type Err = String;
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0:?} is neither an initiator name (iqn.…) nor an IP address or network")]
+pub struct ParseAllowedError(String);
 
-    fn from_str(text: &str) -> Result<Self, String> {
+impl FromStr for Allowed {
+    type Err = ParseAllowedError;
+
+    fn from_str(text: &str) -> Result<Self, ParseAllowedError> {
         let name = text.to_ascii_lowercase();
         if is_iscsi_name(&name) {
             return Ok(Self::Name(name));
         }
-        Network::parse(text)
-            .map(Self::Network)
-            .ok_or_else(|| format!("{text:?} is neither an initiator name (iqn.…) nor an IP address or network"))
+        Network::parse(text).map(Self::Network).ok_or_else(|| ParseAllowedError(text.to_owned()))
     }
 }
 
@@ -139,9 +141,9 @@ impl fmt::Display for Allowed {
 }
 
 impl TryFrom<String> for Allowed {
-    type Error = String;
+    type Error = ParseAllowedError;
 
-    fn try_from(text: String) -> Result<Self, String> {
+    fn try_from(text: String) -> Result<Self, ParseAllowedError> {
         text.parse()
     }
 }

@@ -31,7 +31,8 @@ impl Record for Reference {}
 pub async fn find_stored(store: &Store, name: &str) -> Result<Stored<KeyRecord>> {
     let missing = || Error::NotFound(format!("there is no key `{name}`; see `cairn key list`"));
     check_name("key", name)?;
-    let id = store.get::<Reference>(&format!("{NAMES}{name}")).await?.map_or(name.to_owned(), |it| it.value.0.id);
+    let id =
+        store.get::<Reference>(&format!("{NAMES}{name}")).await?.map_or(name.to_owned(), |stored| stored.value.0.id);
     store.get(&format!("{KEYS}{id}")).await?.ok_or_else(missing)
 }
 

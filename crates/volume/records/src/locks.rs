@@ -18,12 +18,12 @@ use cairn_wire::mds::{MdsError, VolumeInfo};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The tag that shows the global id of a volume that came from another cluster. Nothing is decided by it.
+/// The tag that shows the global id of a volume that came from another cluster. It is informational.
 pub const GLOBAL_ID_TAG: &str = "cairn.global-id";
 const RELEASE_ATTEMPTS_MAX: usize = 8;
 const FORWARDERS: &str = "volume-forwarder/";
 
-/// The value of a key that says everything by existing.
+/// An empty record, for keys whose existence is all that matters.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub struct Mark {}
 
@@ -47,7 +47,7 @@ pub fn leave(batch: Batch, volume: VolumeId) -> Batch {
     batch.delete(unlock_key(volume))
 }
 
-/// A lock that only its owner passes, and that ends with the owner's session at the latest.
+/// A lock that admits only its owner, and that ends with the owner's session at the latest.
 pub struct Reservation {
     volume: VolumeId,
     revision: u64,
@@ -80,7 +80,6 @@ impl Reservation {
     }
 }
 
-/// The locked volumes.
 pub async fn locked(store: &Store) -> Result<BTreeSet<VolumeId>> {
     let keys = store.list::<Mark>(LOCKS).await?;
     Ok(keys.iter().filter_map(|lock| lock.key[LOCKS.len()..].parse().ok().map(VolumeId)).collect())
@@ -98,7 +97,8 @@ pub async fn is_copy(cluster: &Cluster, volume: VolumeId) -> Result<bool> {
         return Ok(false);
     }
     let tracked = table::get::<Tracked>(cluster, tracked::key(volume)).await?;
-    Ok(tracked.is_none_or(|it| !matches!(it.role, Role::Switching { .. }) && !it.is_unconfirmed_primary()))
+    Ok(tracked
+        .is_none_or(|tracked| !matches!(tracked.role, Role::Switching { .. }) && !tracked.is_unconfirmed_primary()))
 }
 
 /// The primary of a mirror is locked too, but it is the original, and its secondary grows with it.

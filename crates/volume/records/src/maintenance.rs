@@ -26,7 +26,6 @@ pub enum Operation {
 }
 
 impl Operation {
-    /// Each of them.
     pub const ALL: [Self; 4] = [Self::Stop, Self::Start, Self::Upgrade, Self::Address];
 
     /// Its name in keys and in the list of jobs.
@@ -95,8 +94,8 @@ pub struct Run {
 impl Record for Run {}
 
 impl Run {
-    /// This run as it was read again, after the run `id` was found without its [`Running`]. It may have ended between
-    /// the two reads.
+    /// Marks the run `id` as interrupted if it is still running. Call this on a record that was read again after its
+    /// [`Running`] was found missing, because the run may have ended normally in between.
     #[must_use]
     pub fn without_helper(self, id: &str) -> Self {
         if self.state == State::Running && self.id == id { Self { state: State::Interrupted, ..self } } else { self }

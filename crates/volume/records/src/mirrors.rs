@@ -6,9 +6,11 @@ use crate::volumes::identity_key;
 use cairn_mirror::{Log, Side};
 use cairn_service::operation::Result;
 use cairn_service::{Batch, Record, Store};
-use cairn_types::VolumeId;
+use cairn_stdx::ColdSort;
+use cairn_types::{Timestamp, VolumeId};
 use cairn_wire::mds::volume_keys::{mirror_key, unlock_key};
 use serde::{Deserialize, Serialize};
+use std::time::Duration;
 use utoipa::ToSchema;
 
 pub const PAIRS: &str = "bridge/mirror/";
@@ -26,7 +28,7 @@ pub enum Content {
     Partial,
     /// The volume as it was at one moment.
     Consistent,
-    /// The same, with writes that the new primary lacks because an operator forced the failover.
+    /// Consistent, but with writes that the new primary lacks because an operator forced the failover.
     Diverged,
     /// A mixture of old and new regions. A snapshot has the old state.
     Resyncing,
@@ -52,19 +54,19 @@ pub struct Pair {
     /// The tag `vm` of the volume.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub group: Option<String>,
-    /// Of a secondary: the volumes of its group in the primary's cluster that are not mirrored to this one.
+    /// On a secondary: the volumes of its group in the primary's cluster that are not mirrored to this one.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unmirrored: Vec<String>,
     /// The switchover cannot wait for the primary's writes to end, because its cluster is stalled.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_urgent: bool,
-    /// Of a secondary: its snapshot [`BEFORE_RESYNC`] is of one instant with those of its group.
+    /// On a secondary: its snapshot [`BEFORE_RESYNC`] is crash-consistent with those of its group.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_common_point: bool,
-    /// Of a secondary: it may be of another instant than the rest of its group, and no snapshot has a common one.
+    /// On a secondary: it may be inconsistent with the rest of its group, and they have no consistent set of snapshots.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_apart: bool,
-    /// Of a recovered side: the recovery may not have found all of its data.
+    /// After a recovery of the metadata: some of this side's data may not have been found.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub may_lack_data: bool,
     #[serde(skip)]
@@ -82,7 +84,7 @@ pub struct Yielded {
 
 impl Record for Yielded {}
 
-/// The dirty-region log.
+/// The dirty-region log, which lists the regions in which the two sides may differ.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct StoredLog(pub Log);
 
@@ -153,39 +155,39 @@ pub struct MirrorVerification {
 pub struct Verification {
     /// Zero without a schedule.
     pub every_seconds: u64,
-    /// Zero once it was asked for, whatever the clocks say.
-    pub due_ns: Option<u64>,
+    /// When the next verification is due. A manual request sets the epoch, so that clock skew cannot delay it.
+    pub due_ns: Option<Timestamp>,
     pub offset: u64,
     pub repaired_bytes: u64,
     pub unreadable_bytes: u64,
     pub last: Option<MirrorVerification>,
     /// When the running one began, and when the last one did. They are the ids of their jobs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub started_ns: Option<u64>,
+    pub started_ns: Option<Timestamp>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub last_started_ns: Option<u64>,
+    pub last_started_ns: Option<Timestamp>,
 }
 
 impl Record for Verification {}
 
 impl Verification {
-    pub fn is_due(&self, now_ns: u64) -> bool {
-        self.due_ns.is_some_and(|due_ns| due_ns <= now_ns)
+    pub fn is_due(&self, now: Timestamp) -> bool {
+        self.due_ns.is_some_and(|due_at| due_at <= now)
     }
 
     /// Sets the interval, which begins now. A verification that is due goes on.
     #[must_use]
-    pub fn scheduled(self, every_seconds: u64, now_ns: u64) -> Self {
-        let next_ns = (every_seconds > 0).then(|| now_ns.saturating_add(every_seconds.saturating_mul(1_000_000_000)));
-        Self { every_seconds, due_ns: if self.is_due(now_ns) { self.due_ns } else { next_ns }, ..self }
+    pub fn scheduled(self, every_seconds: u64, now: Timestamp) -> Self {
+        let next_due = (every_seconds > 0).then(|| now + Duration::from_secs(every_seconds));
+        Self { every_seconds, due_ns: if self.is_due(now) { self.due_ns } else { next_due }, ..self }
     }
 
     /// The record after a verification has ended.
     #[must_use]
     pub fn finished(&self, last: MirrorVerification) -> Self {
-        let now_ns = last.finished_ns;
+        let now = Timestamp::from_nanos(last.finished_ns);
         Self { last: Some(last), last_started_ns: self.started_ns, ..Self::default() }
-            .scheduled(self.every_seconds, now_ns)
+            .scheduled(self.every_seconds, now)
     }
 }
 
@@ -266,8 +268,9 @@ impl Pair {
     /// All sides in this cluster, by volume id.
     pub async fn all(store: &Store) -> Result<Vec<Self>> {
         let stored = store.list::<Self>(PAIRS).await?;
-        let mut all: Vec<Self> = stored.into_iter().map(|it| Self { revision: it.revision, ..it.value }).collect();
-        all.sort_by_key(|it| it.volume);
+        let mut all: Vec<Self> =
+            stored.into_iter().map(|stored| Self { revision: stored.revision, ..stored.value }).collect();
+        all.cold_sort_by_key(|pair| pair.volume);
         Ok(all)
     }
 
@@ -283,14 +286,14 @@ impl Pair {
             && (self.side.is_recovered || matches!(self.content, Content::Partial | Content::Resyncing))
     }
 
-    /// True for a recovered primary that may overwrite its secondary without an operator's word.
+    /// True for a recovered primary that may overwrite its secondary without an operator's confirmation.
     pub fn may_rejoin(&self) -> bool {
         self.side.is_primary() && self.side.is_recovered && !self.may_lack_data
     }
 
     pub async fn read(store: &Store, volume: VolumeId) -> Result<Option<Self>> {
         let stored = store.get::<Self>(&Keys::of(volume).pair).await?;
-        Ok(stored.map(|it| Self { revision: it.revision, ..it.value }))
+        Ok(stored.map(|stored| Self { revision: stored.revision, ..stored.value }))
     }
 
     pub fn volume(&self) -> VolumeId {
@@ -311,7 +314,7 @@ impl Pair {
     /// The log and its revision.
     pub async fn log(&self, store: &Store) -> Result<(Log, u64)> {
         let stored = store.get::<StoredLog>(&self.keys().log).await?;
-        Ok(stored.map_or_else(Default::default, |it| (it.value.0, it.revision)))
+        Ok(stored.map_or_else(Default::default, |stored| (stored.value.0, stored.revision)))
     }
 }
 
@@ -321,13 +324,13 @@ mod tests {
 
     #[test]
     fn a_new_schedule_leaves_a_running_verification_alone_and_the_next_follows_its_end() {
-        const SECOND: u64 = 1_000_000_000;
-        let waiting = Verification::default().scheduled(60, 5 * SECOND);
-        assert_eq!([64, 65].map(|now| waiting.is_due(now * SECOND)), [false, true]);
-        let running = Verification { offset: 7, ..waiting.clone() }.scheduled(100, 70 * SECOND);
+        let waiting = Verification::default().scheduled(60, Timestamp::from_secs(5));
+        assert_eq!([64, 65].map(|now| waiting.is_due(Timestamp::from_secs(now))), [false, true]);
+        let running = Verification { offset: 7, ..waiting.clone() }.scheduled(100, Timestamp::from_secs(70));
         assert_eq!((running.due_ns, running.offset), (waiting.due_ns, 7));
-        let next = running.finished(MirrorVerification { finished_ns: 80 * SECOND, ..Default::default() });
-        assert_eq!((next.due_ns, next.offset), (Some(180 * SECOND), 0));
-        assert_eq!(next.scheduled(0, 90 * SECOND).due_ns, None);
+        let next = running
+            .finished(MirrorVerification { finished_ns: Timestamp::from_secs(80).as_nanos(), ..Default::default() });
+        assert_eq!((next.due_ns, next.offset), (Some(Timestamp::from_secs(180)), 0));
+        assert_eq!(next.scheduled(0, Timestamp::from_secs(90)).due_ns, None);
     }
 }

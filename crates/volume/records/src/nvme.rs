@@ -4,7 +4,7 @@ use cairn_service::Record;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
-/// The name of a subsystem follows it.
+/// The key of a [`SubsystemRecord`] is this prefix and its name.
 pub const SUBSYSTEMS: &str = "nvme/subsystems/";
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -16,7 +16,7 @@ pub struct SubsystemRecord {
     pub running: bool,
     pub allow_any_host: bool,
     pub hosts: BTreeSet<String>,
-    /// By id.
+    /// The namespaces in ascending order of their ids.
     pub namespaces: Vec<NamespaceRecord>,
     pub last_namespace_id: u32,
 }

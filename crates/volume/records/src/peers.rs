@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 pub const PEERS: &str = "bridge/peer/";
 
-/// Another cluster. Other records name it by its fingerprint, so that no later peer inherits anything with a name.
+/// Another cluster. Records refer to it by fingerprint, so that a later peer with the same name inherits nothing.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Peer {
     pub fingerprint: String,

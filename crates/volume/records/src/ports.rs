@@ -25,7 +25,7 @@ pub fn key(protocol: &str, state: &str, id: u16) -> String {
     format!("{}{state}/{id:03}", prefix(protocol))
 }
 
-/// The prefix of the lasting records of a protocol.
+/// The prefix of the persistent records of a protocol.
 pub fn known_prefix(protocol: &str) -> String {
     format!("{}known/", prefix(protocol))
 }
@@ -35,7 +35,8 @@ pub fn known_prefix(protocol: &str) -> String {
 pub struct Forgotten {
     /// The revision that the record of the port had. A gateway that starts writes a new one.
     pub revision: u64,
-    /// The gateway has left this address. The port stays forgotten while it has it, also if its host is renamed.
+    /// An address that the gateway has left. The port stays retired while its record has this address, even if its host
+    /// is renamed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub address: Option<SocketAddr>,
 }

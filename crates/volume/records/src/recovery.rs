@@ -1,6 +1,6 @@
-//! The parts of a volume's role that also travel between clusters. Format: `docs/formats/bridge.md`.
+//! The replication state that is both stored and sent between clusters. Format: `docs/formats/bridge.md`.
 
-use cairn_types::ClusterId;
+use cairn_types::{ClusterId, Timestamp};
 use cairn_wire::mds::layers::{Continuity, SnapshotLabel};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -64,16 +64,16 @@ pub struct Sibling {
 pub struct Label {
     pub name: String,
     pub id: String,
-    pub created_ns: u64,
+    pub created_ns: Timestamp,
 }
 
 impl From<&SnapshotLabel> for Label {
     fn from(label: &SnapshotLabel) -> Self {
-        Self { name: label.name.clone(), id: label.id.to_string(), created_ns: label.created_ns }
+        Self { name: label.name.clone(), id: label.id.to_string(), created_ns: Timestamp::from_nanos(label.created_ns) }
     }
 }
 
-/// A volume that changes sides.
+/// The handover of the primary role of a volume to another cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Promotion {
     pub global_id: String,
@@ -81,12 +81,12 @@ pub struct Promotion {
     pub snapshot: String,
     /// A client in the old cluster goes on using it.
     pub export_back: bool,
-    /// Its continuity in the old cluster, when that was locked.
+    /// The state of the volume in the old cluster at the moment when it was locked there.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub baseline: Option<Baseline>,
 }
 
-/// The state of a volume under a lease.
+/// The state of a volume under a lease, by which a client detects later writes of others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Baseline {
@@ -97,7 +97,7 @@ pub enum Baseline {
 }
 
 impl Baseline {
-    /// Whether nobody else has written between this and `now`; none if the two cannot tell.
+    /// Whether nobody else has written between this state and `now`; `None` if that cannot be determined.
     pub fn is_continued_by(self, now: Self, read_only: bool) -> Option<bool> {
         match (self, now) {
             (Self::Recorded(there, old), Self::Recorded(here, new)) if there == here => {

@@ -24,12 +24,12 @@ pub fn logical_size(size: &str) -> u32 {
     if size == "4096" { 4096 } else { 512 }
 }
 
-fn known(text: &str) -> Option<&'static str> {
+fn parse_size(text: &str) -> Option<&'static str> {
     SIZES.into_iter().find(|size| *size == text)
 }
 
 async fn recorded(cluster: &Cluster, volume: VolumeId) -> Result<Option<&'static str>> {
-    Ok(cluster.details(&[volume]).await?.remove(0).tags.get(TAG).and_then(|size| known(size)))
+    Ok(cluster.details(&[volume]).await?.remove(0).tags.get(TAG).and_then(|size| parse_size(size)))
 }
 
 /// The sector size of a volume, if it has one. Exports of release 0.2.0 have it only in their own record.
@@ -39,17 +39,19 @@ pub async fn of(cluster: &Cluster, volume: VolumeId) -> Result<Option<&'static s
     }
     let targets = table::list::<Target>(cluster, TARGETS).await?;
     let subsystems = table::list::<SubsystemRecord>(cluster, SUBSYSTEMS).await?;
-    let luns = targets.iter().flat_map(|(_, it)| &it.luns).filter(|it| it.volume == volume.0);
-    let namespaces = subsystems.iter().flat_map(|(_, it)| &it.namespaces).filter(|it| it.volume == volume.0);
-    let mut sizes = luns.map(|it| it.sector_size.to_string()).chain(namespaces.map(|it| it.block_size.to_string()));
-    Ok(sizes.find_map(|size| known(&size)))
+    let luns = targets.iter().flat_map(|(_, target)| &target.luns).filter(|export| export.volume == volume.0);
+    let namespaces =
+        subsystems.iter().flat_map(|(_, subsystem)| &subsystem.namespaces).filter(|export| export.volume == volume.0);
+    let mut sizes =
+        luns.map(|lun| lun.sector_size.to_string()).chain(namespaces.map(|namespace| namespace.block_size.to_string()));
+    Ok(sizes.find_map(|size| parse_size(&size)))
 }
 
 /// The sector size for a new export: the one that is wanted, or else the volume's own. One that would make the
 /// volume's data unreadable is refused.
 pub async fn choose(cluster: &Cluster, info: &VolumeInfo, wanted: Option<&str>) -> Result<&'static str> {
     let own = of(cluster, info.volume).await?;
-    let wanted = wanted.and_then(known);
+    let wanted = wanted.and_then(parse_size);
     if let Some((own, wanted)) = own.zip(wanted).filter(|(own, wanted)| logical_size(own) != logical_size(wanted))
         && (info.chunks > 0 || cluster.details(&[info.volume]).await?.remove(0).parent.is_some())
     {
@@ -95,7 +97,8 @@ pub async fn inherit(cluster: &Cluster, origin: &VolumeInfo, change: &mut Volume
 
 /// Refuses a value of the tag that is no sector size.
 pub fn check(change: &VolumeChange) -> Result<()> {
-    let is_wrong = |(key, value): &(String, Option<String>)| key == TAG && value.iter().any(|it| known(it).is_none());
+    let is_wrong =
+        |(key, value): &(String, Option<String>)| key == TAG && value.iter().any(|size| parse_size(size).is_none());
     if change.tags.iter().any(is_wrong) {
         Err(Error::Invalid(format!("the tag {TAG} is one of {}", SIZES.join(", "))))
     } else {

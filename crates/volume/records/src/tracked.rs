@@ -5,12 +5,12 @@ use crate::recovery::{Baseline, Label, Promotion, Schedule, Succession};
 use cairn_service::operation::Result;
 use cairn_service::{Batch, Record, Store};
 use cairn_stdx::planted;
-use cairn_types::VolumeId;
+use cairn_types::{Timestamp, VolumeId};
 use cairn_wire::mds::catalog::Limits;
 use serde::{Deserialize, Serialize};
 
 pub const PREFIX: &str = "bridge/volume/";
-/// Why a recovered volume waits.
+/// The message that explains why a recovered volume is locked.
 pub const RECOVERED: &str = "the metadata was recovered from a backup, so the volume is locked until the bridge has \
                              asked the peers for its role; if they cannot tell, run \
                              `cairn replication failover --force` where the data is newest";
@@ -50,24 +50,24 @@ pub struct Tracked {
     pub home: Option<String>,
     /// The limits of its source. They apply when it is promoted, so that they do not slow its transfers.
     pub limits: Option<Limits>,
-    /// Of a replica: the schedule of its source, which applies in reverse after a failover.
+    /// On a replica: the schedule of its source, which applies in reverse after a failover.
     pub schedule: Schedule,
-    /// Of a replica: its newest recovery point, or when it began to wait for one.
+    /// On a replica: its newest recovery point. Without one, the lag counts from `since_ns`.
     pub newest: Option<Label>,
-    pub since_ns: u64,
-    /// The volume was given up here, and the peer has not confirmed that it has taken it.
+    pub since_ns: Timestamp,
+    /// This cluster has released the primary role, and the peer has not yet confirmed that it has taken over.
     pub handover: Option<Promotion>,
     /// The snapshot at which it was promoted by force.
     pub forked_at: Option<String>,
     /// The snapshot at which its peer last handed it over.
     pub taken_at: Option<String>,
-    /// After a move here, its continuity as it left the peer, and as it arrived.
+    /// After a move to this cluster: the state of the volume when it left the peer, and when it arrived.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub arrived: Option<(Baseline, Baseline)>,
     /// Rises with each failover, so that a third cluster can tell the new source from the old one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub generation: Option<u64>,
-    /// Of a replica: what its source has last sent.
+    /// On a replica: the failover information that its source sent last.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub succession: Option<Box<Succession>>,
     /// The record comes from a backup of the metadata, so the volume may have had other roles since. It is locked.
@@ -85,12 +85,12 @@ pub fn key(volume: VolumeId) -> String {
 }
 
 pub async fn get(store: &Store, volume: VolumeId) -> Result<Option<Tracked>> {
-    Ok(store.get::<Tracked>(&key(volume)).await?.map(|it| Tracked { revision: it.revision, ..it.value }))
+    Ok(store.get::<Tracked>(&key(volume)).await?.map(|stored| Tracked { revision: stored.revision, ..stored.value }))
 }
 
 pub async fn all(store: &Store) -> Result<Vec<Tracked>> {
     let stored = store.list::<Tracked>(PREFIX).await?;
-    Ok(stored.into_iter().map(|it| Tracked { revision: it.revision, ..it.value }).collect())
+    Ok(stored.into_iter().map(|stored| Tracked { revision: stored.revision, ..stored.value }).collect())
 }
 
 /// The key by which a client says that it waits for a volume that moves.
@@ -110,7 +110,7 @@ impl Tracked {
             limits: None,
             schedule: Schedule::default(),
             newest: None,
-            since_ns: cairn_env_real::clock::wall_ns(),
+            since_ns: cairn_env_real::clock::wall(),
             handover: None,
             forked_at: None,
             taken_at: None,
@@ -143,7 +143,7 @@ impl Tracked {
         matches!(self.role, Role::Replica { .. }) && self.schedule.every_seconds == 0
     }
 
-    /// True for the primary of a backup, until its peers have said that none of them has taken over.
+    /// True for a primary recovered from a metadata backup, until its peers confirm that none of them has taken over.
     pub fn is_unconfirmed_primary(&self) -> bool {
         self.is_recovered && self.source().is_none()
     }

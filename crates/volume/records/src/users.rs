@@ -30,13 +30,17 @@ impl std::fmt::Display for Role {
     }
 }
 
-impl std::str::FromStr for Role {
-    type Err = String;
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("the roles are viewer, operator and admin")]
+pub struct ParseRoleError;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+impl std::str::FromStr for Role {
+    type Err = ParseRoleError;
+
+    fn from_str(text: &str) -> Result<Self, ParseRoleError> {
         let mut roles = [Self::Viewer, Self::Operator, Self::Admin].into_iter();
         let found = roles.find(|role| role.to_string().eq_ignore_ascii_case(text.trim()));
-        found.ok_or_else(|| "the roles are viewer, operator and admin".to_owned())
+        found.ok_or(ParseRoleError)
     }
 }
 

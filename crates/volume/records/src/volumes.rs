@@ -13,15 +13,15 @@ use serde::{Deserialize, Serialize};
 pub const HOLDS: &str = "snapshot-hold/";
 /// The gateway that holds a volume has a record at this prefix and the id of the volume.
 pub const HOLDERS: &str = "holders/";
-/// The start of the name of the snapshot that holds the complete content of a transfer until it has its label.
+/// The name prefix of the snapshot that holds a completed transfer until it gets the label of its source.
 pub const STAGING_PREFIX: &str = ".receiving-";
-/// The start of the name of the snapshot that an export of an image reads.
+/// The name prefix of the temporary snapshot that an image export reads.
 pub const EXPORT_PREFIX: &str = ".export-";
 
 /// A snapshot that a copy builds on, and that retention therefore keeps.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Hold {
-    /// Its global id.
+    /// The global id of the snapshot.
     pub snapshot: String,
 }
 
@@ -91,13 +91,13 @@ pub fn is_internal(name: &str) -> bool {
 /// Refuses an [internal](is_internal) volume, and one in the trash. `action` says what was asked for, as in `exported`.
 pub fn check_not_internal(name: &str, action: &str) -> Result<(), MdsError> {
     check_outside_trash(name)?;
-    let (content, way_out) = if is_of_s3(name) {
+    let (content, advice) = if is_of_s3(name) {
         ("S3 objects", "only the S3 gateways change it")
     } else {
         ("the metrics history", "see `cairn metrics retention`")
     };
     if is_internal(name) {
-        return Err(MdsError::Refused(format!("volume {name} holds {content}, so it cannot be {action}; {way_out}")));
+        return Err(MdsError::Refused(format!("volume {name} holds {content}, so it cannot be {action}; {advice}")));
     }
     Ok(())
 }

@@ -11,10 +11,10 @@ use cairn_admin::risks::{self, AbsentReplicas};
 use cairn_admin::space::{self, SpaceReport};
 use cairn_alerts::{Timeline, newest_events};
 use cairn_client::LocalClient;
-use cairn_types::{InodeId, MdsId};
+use cairn_types::{InodeId, MdsId, Timestamp};
 use cairn_wire::mds::{ClusterStat, CsInfo, CsState, MdsLag, MdsReply, MdsRequest};
+use std::time::Duration;
 
-const SECOND_NS: u64 = 1_000_000_000;
 /// Events that are read at least: while a server is down, and otherwise.
 const EVENTS_WHILE_DOWN: u64 = 10_000;
 const EVENTS_OTHERWISE: u64 = 256;
@@ -58,8 +58,8 @@ impl Details {
         let timeline = Timeline {
             facts: cairn_admin::events::facts(client, &events).await?,
             events,
-            offline_after_ns: Some(placement::value::<u64>(&config, "mds.wd.offline_tout")? * SECOND_NS),
-            now_ns: cairn_env_real::clock::wall_ns(),
+            offline_after_ns: Some(Duration::from_secs(placement::value::<u64>(&config, "mds.wd.offline_tout")?)),
+            now_ns: cairn_env_real::clock::wall(),
         };
         let (layout, root) = futures::try_join!(Layout::fetch(client), Placement::of_inode(client, InodeId::ROOT))?;
         let local = Local { client: client.clone(), cluster: cairn_export::attach(client) };
@@ -78,12 +78,12 @@ impl Details {
 
     /// When a chunk server went down. `None` if it is up, or if the events do not say: those of a flapping server are
     /// rate-limited.
-    pub fn down_since_ns(&self, cs: &CsInfo) -> Option<u64> {
+    pub fn down_since_ns(&self, cs: &CsInfo) -> Option<Timestamp> {
         self.timeline.down_since_ns(cs)
     }
 
     /// When an inactive chunk server is declared offline and its replicas are rebuilt. A new leader restarts the timer.
-    pub fn rebuild_at_ns(&self, cs: &CsInfo) -> Option<u64> {
+    pub fn rebuild_at_ns(&self, cs: &CsInfo) -> Option<Timestamp> {
         self.timeline.rebuild_at_ns(cs)
     }
 
@@ -107,7 +107,7 @@ impl Details {
             lines.push(format!("Writes are waiting on {}: fewer replicas than the minimum", chunks(blocked)));
         }
         if let Some(event) = self.timeline.allocation_failure() {
-            let ago = self.ago(event.wall_ns);
+            let ago = self.ago(Timestamp::from_nanos(event.wall_ns));
             lines.push(format!("Writes that need space are waiting or failing (last seen {ago} ago): {}", event.text));
         }
         if let Some(why) = stat.stuck.as_ref().filter(|_| stat.brake.is_none()) {
@@ -127,11 +127,11 @@ impl Details {
         let rebuild = match (cs.state, self.rebuild_at_ns(cs), self.timeline.offline_after_ns) {
             _ if stat.brake.is_some() => "automatic repair is suspended".to_owned(),
             (CsState::Inactive, Some(at), _) => {
-                let left = format_seconds(at.saturating_sub(self.timeline.now_ns) / SECOND_NS);
+                let left = format_seconds(at.saturating_since(self.timeline.now_ns).as_secs());
                 format!("unless it returns, the rebuild of its replicas starts in about {left}")
             }
             (CsState::Inactive, None, Some(after)) => {
-                format!("the rebuild of its replicas starts once it is down for {}", format_seconds(after / SECOND_NS))
+                format!("the rebuild of its replicas starts once it is down for {}", format_seconds(after.as_secs()))
             }
             (CsState::Inactive, None, None) => "the rebuild of its replicas has not started".to_owned(),
             _ => match AbsentReplicas::of(stat) {
@@ -150,12 +150,14 @@ impl Details {
         format!("{mds} is down{}", self.since(self.timeline.mds_down_since_ns(mds)))
     }
 
-    fn since(&self, wall_ns: Option<u64>) -> String {
-        wall_ns.map_or_else(String::new, |at| format!(" since {} UTC ({})", super::cluster::utc(at), self.ago(at)))
+    fn since(&self, time: Option<Timestamp>) -> String {
+        time.map_or_else(String::new, |at| {
+            format!(" since {} UTC ({})", super::cluster::utc(at.as_nanos()), self.ago(at))
+        })
     }
 
-    fn ago(&self, wall_ns: u64) -> String {
-        format_seconds(self.timeline.now_ns.saturating_sub(wall_ns) / SECOND_NS)
+    fn ago(&self, time: Timestamp) -> String {
+        format_seconds(self.timeline.now_ns.saturating_since(time).as_secs())
     }
 }
 
@@ -208,14 +210,14 @@ mod tests {
     fn details(events: &[(u64, Severity, &str, &str)]) -> Details {
         let event = |(second, severity, code, text): &(u64, Severity, &str, &str)| ClusterEvent {
             number: *second,
-            wall_ns: second * SECOND_NS,
+            wall_ns: Timestamp::from_secs(*second).as_nanos(),
             severity: *severity,
             code: code.to_string(),
             text: text.to_string(),
         };
         let events = events.iter().map(event).collect();
-        let offline_after_ns = Some(300 * SECOND_NS);
-        let timeline = Timeline { now_ns: 1000 * SECOND_NS, events, offline_after_ns, ..Timeline::default() };
+        let offline_after_ns = Some(Duration::from_secs(300));
+        let timeline = Timeline { now_ns: Timestamp::from_secs(1000), events, offline_after_ns, ..Timeline::default() };
         Details { timeline, ..Details::default() }
     }
 
@@ -245,7 +247,7 @@ mod tests {
     fn going_offline_does_not_move_the_start_of_an_outage() {
         let inactive = (500, Warning, "MDS-4010", "CS#1025 on a is unreachable and inactive");
         let offline = (900, Warning, "MDS-4010", "CS#1025 on a has been unreachable for 300 s and is offline; its");
-        let since = |events: &[_], state| details(events).down_since_ns(&server(state)).map(|ns| ns / SECOND_NS);
+        let since = |events: &[_], state| details(events).down_since_ns(&server(state)).map(Timestamp::as_secs);
         assert_eq!(since(&[inactive, offline], CsState::Offline), Some(500));
         assert_eq!(since(&[offline], CsState::Offline), Some(600));
         assert_eq!(since(&[inactive], CsState::Active), None);

@@ -195,7 +195,7 @@ fn set_storage(context: &Context, args: &SetAttrArgs, words: &[String]) -> Resul
     let outcome = context.with_local(async |local| {
         let inode = inode_of(&local.client, inode, &args.path).await?;
         let name = args.path.to_string_lossy();
-        Ok(attributes::set(local, (inode, &name), pairs, args.recursive, &mut change).await?)
+        Ok(attributes::set(local, inode, &name, pairs, args.recursive, &mut change).await?)
     });
     super::volume::warn(change.warnings.clone());
     change.notes.iter().for_each(|note| eprintln!("note: {note}"));

@@ -52,7 +52,7 @@ fn back_up(context: &Context, args: &BackupArgs) -> Result<Report> {
         let created = File::options().write(true).create(true).truncate(true).mode(0o600).open(&temporary);
         let created = created.with_context(|| format!("create {}", temporary.display()))?;
         let retrying = |error: &cairn_wire::mds::MdsError| eprintln!("starting again: {error}");
-        let made = metadata_file::write(&client, (cluster, &name), &created, retrying).await?;
+        let made = metadata_file::write(&client, cluster, &name, &created, retrying).await?;
         created.sync_all().context("sync the backup")?;
         if !AgreedClock::read(&cairn_export::attach(&client)).await?.allows_replacement() {
             keep_from_before_recovery(&file, &temporary)?;

@@ -160,7 +160,7 @@ pub fn run(context: &Context, args: &RecoverArgs) -> Result<Report> {
     };
     let dir = std::fs::canonicalize(&args.repository).context("resolve the server directory")?;
     mark_roles(&mut state, &report);
-    let recovery = cairn_backup::recovered::value(options.wall_ns.as_nanos());
+    let recovery = cairn_backup::recovered::value(options.wall_ns);
     cairn_meta::put_service_value(&mut state, cairn_backup::recovered::KEY, recovery, report.index);
     make(&dir, addr, name, &report, term, &state)?;
     fresh.keep();

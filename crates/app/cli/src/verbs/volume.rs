@@ -290,7 +290,7 @@ pub fn run(context: &Context, verb: &VolumeVerb) -> Result<Report> {
                 clone
             }
             (VolumeVerb::Create { encrypt, .. }, Some((name, size))) => {
-                inheritance::create(local, name, (size, encrypt.as_deref()), change).await?
+                inheritance::create(local, name, size, encrypt.as_deref(), change).await?
             }
             _ => unreachable!("handled above"),
         };

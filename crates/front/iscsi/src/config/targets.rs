@@ -125,8 +125,11 @@ fn parse_portal(text: &str) -> Result<IpAddr, Error> {
 impl Configuration {
     fn edit_target(&mut self, name: &str, edit: &TargetChange) -> Result<(), Error> {
         edit.add_users.iter().try_for_each(|user| self.account_info(user).map(drop))?;
-        let parse =
-            |list: &[String]| list.iter().map(|it| it.parse().map_err(invalid)).collect::<Result<Vec<Allowed>, _>>();
+        let parse = |list: &[String]| {
+            list.iter()
+                .map(|it| it.parse::<Allowed>().map_err(|error| invalid(error.to_string())))
+                .collect::<Result<Vec<Allowed>, _>>()
+        };
         let target = self.target(name)?;
         if let Some(portals) = &edit.portals {
             let mut list = None;
@@ -287,9 +290,8 @@ pub async fn add_lun(handle: &Handle, name: &str, new: &NewLun) -> Result<u8, Er
             let name = volume.unwrap_or_else(|| format!("{}-lun{lun}", target.name));
             check_not_internal(&name, "exported")?;
             let named = Some(name.clone());
-            let create = async move |local: Local| {
-                inheritance::create(&local, named, (size, None), VolumeChange::default()).await
-            };
+            let create =
+                async move |local: Local| inheritance::create(&local, named, size, None, VolumeChange::default()).await;
             handle.run(create).await.map_err(cairn_admin::Error::into_service)?;
             name
         }

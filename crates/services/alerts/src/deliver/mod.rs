@@ -42,7 +42,7 @@ pub(crate) struct Receipt {
     pub deferred: Vec<String>,
 }
 
-/// Makes one attempt.
+/// Makes one attempt; the caller retries.
 pub(crate) async fn send(channel: &Channel, message: Message) -> Result<Receipt, Failure> {
     let (sender, outcome) = tokio::sync::oneshot::channel();
     let target = channel.clone();

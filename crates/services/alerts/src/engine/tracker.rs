@@ -16,7 +16,7 @@ const REWRITE_PERIOD: Duration = Duration::from_secs(10);
 pub struct Moment {
     /// On a monotonic clock.
     pub elapsed: Duration,
-    /// Seconds since 1970.
+    /// The wall-clock time in seconds since 1970.
     pub wall: u64,
 }
 
@@ -125,7 +125,7 @@ mod tests {
         let mut view = view();
         let mut seen = Vec::new();
         for second in 0..200 {
-            view.timeline.now_ns += 1_000_000_000;
+            view.timeline.now_ns += Duration::from_secs(1);
             states.iter().filter(|(at, _)| *at == second).for_each(|(_, state)| view.stat.cs[0].state = *state);
             for transition in tracker.step(moment(second), &view, &Settings::default()) {
                 seen.push(match transition {

@@ -3,8 +3,8 @@
 use super::Explanation;
 use crate::Severity::{self, Critical, Ok, Warning};
 use crate::finding::count;
-use crate::timeline::SECOND_NS;
 use crate::{Finding, utc};
+use cairn_types::Timestamp;
 use cairn_wire::mds::ClusterEvent;
 
 /// A command and its purpose.
@@ -342,7 +342,7 @@ pub(super) fn explain(code: &str, live: Option<(&str, &[ClusterEvent])>) -> Opti
     let summary = match logged.last() {
         Some(last) => {
             let times = count(logged.len() as u64, "time");
-            let at = utc(last.wall_ns / SECOND_NS);
+            let at = utc(Timestamp::from_nanos(last.wall_ns).as_secs());
             // An audit event may name objects, which not every caller may see.
             let text = if cairn_admin::events::is_audit(last) { ".".to_owned() } else { format!(": {}", last.text) };
             format!("Event {code} is in the recent log {times}, last at {at}{text}")

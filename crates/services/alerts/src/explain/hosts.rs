@@ -3,7 +3,6 @@
 use super::note;
 use crate::Severity::{Critical, Warning};
 use crate::rules::{is_planned, stopped};
-use crate::timeline::SECOND_NS;
 use crate::{Alert, Error, Finding, Subject, View, utc};
 use cairn_hosts::inventory::{Host, Inventory};
 use cairn_hosts::services::{self, Kind, Placed, State};
@@ -136,7 +135,7 @@ impl Hosts {
             None => {}
         }
         let node = host.ha_node.as_deref().unwrap_or(name);
-        let until = view.ha.maintenance.get(node).filter(|until| **until > view.timeline.now_ns / SECOND_NS);
+        let until = view.ha.maintenance.get(node).filter(|until| **until > view.timeline.now_ns.as_secs());
         let effect = match until {
             Some(until) => {
                 format!("It may be switched off. Rebuilds in the whole cluster are held back until {}.", utc(*until))

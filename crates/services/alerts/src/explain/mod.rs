@@ -13,6 +13,7 @@ use crate::observer::Observer;
 use crate::{Alert, Alerts, Error, Finding, Rule, Severity, Subject, View};
 use cairn_admin::space;
 use cairn_service::Local;
+use cairn_stdx::ColdSort;
 use cairn_types::text::escape;
 use serde::Serialize;
 use utoipa::ToSchema;
@@ -42,7 +43,7 @@ pub struct Explanation {
 impl Explanation {
     fn new(subject: impl ToString, summary: impl Into<String>, mut findings: Vec<Finding>) -> Self {
         let mut summary = summary.into();
-        findings.sort_by_key(|finding| std::cmp::Reverse(finding.severity));
+        findings.cold_sort_by_key(|finding| std::cmp::Reverse(finding.severity));
         if findings.len() > FINDINGS_MAX {
             summary += &format!(" The first {FINDINGS_MAX} of {} findings follow.", findings.len());
             findings.truncate(FINDINGS_MAX);
@@ -82,7 +83,7 @@ pub fn explain_subject(view: &View, subject: &Subject) -> Option<Explanation> {
 }
 
 fn conditions(view: &View) -> Vec<Alert> {
-    let now = view.timeline.now_ns / crate::timeline::SECOND_NS;
+    let now = view.timeline.now_ns.as_secs();
     crate::evaluate(view).into_iter().map(|condition| condition.into_alert(now, now)).collect()
 }
 

@@ -2,21 +2,22 @@
 
 use super::Condition;
 use crate::Severity::{Critical, Warning};
-use crate::timeline::SECOND_NS;
 use crate::{Finding, View};
+use cairn_types::Timestamp;
 use cairn_wire::mds::jobs::{JobInfo, JobState};
 use cairn_wire::mds::layers::CHAIN_DEPTH_MAX;
+use std::time::Duration;
 
 /// A queue that is emptied between two runs of a policy has no such jobs for a while, which resets the alert's delay.
-const LATE_AFTER_NS: u64 = 600 * SECOND_NS;
+const LATE_AFTER: Duration = Duration::from_secs(600);
 /// A few jobs wait behind any long job of their volume.
 const LATE_JOBS_MIN: usize = 20;
 const DEPTH_CRITICAL: usize = CHAIN_DEPTH_MAX * 19 / 20;
 
 pub(super) fn queue(view: &View) -> Vec<Condition> {
     let is_late = |job: &&JobInfo| {
-        let waited_ns = view.timeline.now_ns.saturating_sub(job.created_ns);
-        job.state == JobState::Queued && job.error.is_none() && waited_ns >= LATE_AFTER_NS
+        let waited = view.timeline.now_ns.saturating_since(Timestamp::from_nanos(job.created_ns));
+        job.state == JobState::Queued && job.error.is_none() && waited >= LATE_AFTER
     };
     if view.jobs.iter().filter(is_late).count() < LATE_JOBS_MIN {
         return Vec::new();

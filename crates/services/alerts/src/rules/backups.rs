@@ -6,7 +6,7 @@ use crate::Severity::Warning;
 use crate::{Finding, View};
 
 pub(super) fn overdue(view: &View) -> Vec<Condition> {
-    let late = view.protection.backups.deadlines.iter().filter(|(late_ns, _)| view.timeline.now_ns >= *late_ns);
+    let late = view.protection.backups.deadlines.iter().filter(|(late_at, _)| view.timeline.now_ns >= *late_at);
     raise(late.map(|(_, text)| text.clone()).collect(), "backup", "The time has passed for", |list| {
         let effect = "A restore would lose more than the schedule promises. Waiting jobs continue by themselves.";
         Finding::new(Warning, format!("{list}."), effect)
@@ -16,7 +16,7 @@ pub(super) fn overdue(view: &View) -> Vec<Condition> {
 }
 
 pub(super) fn failed(view: &View) -> Vec<Condition> {
-    let failed = view.protection.backups.failures.iter().filter(|(until_ns, _)| view.timeline.now_ns < *until_ns);
+    let failed = view.protection.backups.failures.iter().filter(|(until, _)| view.timeline.now_ns < *until);
     raise(failed.map(|(_, text)| text.clone()).collect(), "backup job", "There are errors in", |list| {
         let effect = "These may have no recent backup that can be restored. The alert ends when the same kind \
                       of job succeeds for them, or after 7 days unless their newest backup is damaged.";

@@ -21,6 +21,7 @@ mod upkeep;
 use crate::Severity::{Critical, SuperCritical, Unknown, Warning};
 use crate::{Alert, Finding, Severity, Subject, View};
 use cairn_ha::model::Stage;
+use cairn_stdx::ColdSort;
 use cairn_wire::mds::CsInfo;
 use serde::Serialize;
 use utoipa::ToSchema;
@@ -37,7 +38,6 @@ pub(crate) const OUTAGE: &str = "metadata-unavailable";
 
 const MINUTE: u64 = 60;
 
-/// An alert rule.
 pub struct Rule {
     /// Its name, which never changes.
     pub name: &'static str,
@@ -157,7 +157,7 @@ pub fn evaluate(view: &View) -> Vec<Condition> {
         all.extend(found.into_iter().map(complete));
     }
     all.retain(|condition| !network::is_symptom(view, condition));
-    all.sort_by_key(|condition| std::cmp::Reverse(condition.finding.severity));
+    all.cold_sort_by_key(|condition| std::cmp::Reverse(condition.finding.severity));
     all
 }
 
@@ -195,7 +195,6 @@ const fn rule(
     Rule { name, severities, hold_seconds, description, check }
 }
 
-/// All rules.
 #[rustfmt::skip]
 pub static RULES: &[Rule] = &[
     rule(OUTAGE, &[Warning, SuperCritical], 20, Check::Outage,

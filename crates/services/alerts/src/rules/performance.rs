@@ -3,7 +3,6 @@
 use super::Condition;
 use super::servers::{replace, unit};
 use crate::Severity::{SuperCritical, Unknown, Warning};
-use crate::timeline::SECOND_NS;
 use crate::{Figures, Finding, Latency, View};
 use cairn_wire::mds::CsInfo;
 
@@ -69,7 +68,7 @@ pub(super) fn missing(view: &View, figures: &Figures) -> Vec<Condition> {
 }
 
 pub(super) fn forecast(view: &View, figures: &Figures) -> Vec<Condition> {
-    let days = figures.full_at.map(|at| at.saturating_sub(view.timeline.now_ns / SECOND_NS).div_ceil(DAY_SECONDS));
+    let days = figures.full_at.map(|at| at.saturating_sub(view.timeline.now_ns.as_secs()).div_ceil(DAY_SECONDS));
     let Some(days) = days.filter(|days| *days <= FORECAST_DAYS) else { return Vec::new() };
     let days = crate::finding::count(days.max(1), "day");
     let finding = Finding::new(

@@ -3,10 +3,10 @@
 use super::Condition;
 use crate::Severity::Warning;
 use crate::finding::count;
-use crate::timeline::SECOND_NS;
 use crate::{Finding, View};
 use cairn_bridge::replication::{Replication, SplitMachine, split_machines};
 use cairn_service::{Changes, Store};
+use cairn_types::Timestamp;
 use cairn_types::text::shell_quote;
 use std::collections::BTreeSet;
 
@@ -76,9 +76,11 @@ pub(super) fn raise(
 
 pub(super) fn late(view: &View) -> Vec<Condition> {
     let now = view.timeline.now_ns;
-    let is_late = |it: &&Replication| it.state != "diverged" && it.late_ns.is_some_and(|late| now >= late);
+    let is_late = |it: &&Replication| {
+        it.state != "diverged" && it.late_ns.map(Timestamp::from_nanos).is_some_and(|late| now >= late)
+    };
     let describe = |it: &Replication| {
-        let point = it.point_ns.map_or("none yet".to_owned(), |time| crate::utc(time / SECOND_NS));
+        let point = it.point_ns.map_or("none yet".to_owned(), |time| crate::utc(Timestamp::from_nanos(time).as_secs()));
         let why = it.error.as_ref().map(|error| format!(" ({error})")).unwrap_or_default();
         format!("{} with {}: {point}{why}", it.volume, it.peer)
     };

@@ -4,12 +4,13 @@ use super::Condition;
 use super::servers::{mds_condition, mds_log};
 use crate::Severity::{Critical, Warning};
 use crate::finding::count;
-use crate::timeline::SECOND_NS;
 use crate::{Finding, View, utc};
+use cairn_types::Timestamp;
 use cairn_wire::mds::MdsInfo;
+use std::time::Duration;
 
 /// A loss of writes is an alert for this long, unless the server is removed.
-const LOST_WRITES_NS: u64 = 7 * 86_400 * SECOND_NS;
+const LOST_WRITES_AGE_MAX: Duration = Duration::from_secs(7 * 86_400);
 
 pub(super) fn colocated(view: &View) -> Vec<Condition> {
     let Some(example) = &view.risks.colocated_example else { return Vec::new() };
@@ -28,8 +29,9 @@ pub(super) fn colocated(view: &View) -> Vec<Condition> {
 
 pub(super) fn lost_writes(view: &View) -> Vec<Condition> {
     let recent_loss = |mds: &MdsInfo| {
-        let (_, wall_ns) = view.risks.lost_writes.iter().find(|(id, _)| *id == mds.mds)?;
-        (view.timeline.now_ns.saturating_sub(*wall_ns) < LOST_WRITES_NS).then_some(*wall_ns)
+        let (_, nanos) = view.risks.lost_writes.iter().find(|(id, _)| *id == mds.mds)?;
+        let lost_at = Timestamp::from_nanos(*nanos);
+        (view.timeline.now_ns.saturating_since(lost_at) < LOST_WRITES_AGE_MAX).then_some(lost_at)
     };
     let voters = || view.stat.mds.iter().filter(|mds| mds.voter);
     let is_majority = voters().filter_map(recent_loss).count() > voters().count() / 2;
@@ -37,7 +39,7 @@ pub(super) fn lost_writes(view: &View) -> Vec<Condition> {
         let cause = format!(
             "At {}, {} reported that it had lost acknowledged writes. Unless {} on {} was restored from an older copy, \
              its disk ignores flushes.",
-            utc(recent_loss(mds)? / SECOND_NS),
+            utc(recent_loss(mds)?.as_secs()),
             mds.mds,
             mds.repository,
             mds.addr.ip()

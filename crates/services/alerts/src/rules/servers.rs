@@ -2,9 +2,9 @@
 
 use super::Condition;
 use crate::Severity::{Critical, Unknown, Warning};
-use crate::timeline::SECOND_NS;
 use crate::{Finding, Subject, View, utc};
 use cairn_admin::risks::AbsentReplicas;
+use cairn_types::Timestamp;
 use cairn_types::text::shell_quote;
 use cairn_wire::mds::{ClusterHealth, CsFlags, CsInfo, CsState, MdsInfo, MdsLag};
 
@@ -15,8 +15,8 @@ pub(super) fn unit(template: &str, directory: &str) -> String {
     format!("\"{template}@$(systemd-escape --path {})\"", shell_quote(directory))
 }
 
-fn since(wall_ns: Option<u64>) -> String {
-    wall_ns.map_or_else(String::new, |at| format!(" since {}", utc(at / SECOND_NS)))
+fn since(time: Option<Timestamp>) -> String {
+    time.map_or_else(String::new, |at| format!(" since {}", utc(at.as_secs())))
 }
 
 pub(super) fn none(view: &View) -> Vec<Condition> {
@@ -115,7 +115,7 @@ fn down_effect(view: &View, cs: &CsInfo) -> String {
     let rebuild = match (cs.state, view.timeline.rebuild_at_ns(cs)) {
         _ if view.stat.brake.is_some() => "Automatic repair is suspended.".to_owned(),
         (CsState::Inactive, Some(at)) => {
-            format!("Unless the server returns, the rebuild of its replicas starts at about {}.", utc(at / SECOND_NS))
+            format!("Unless the server returns, the rebuild of its replicas starts at about {}.", utc(at.as_secs()))
         }
         (CsState::Inactive, None) => "Its replicas are rebuilt once it is down for mds.wd.offline_tout.".to_owned(),
         _ => match AbsentReplicas::of(&view.stat) {

@@ -2,7 +2,6 @@
 
 use super::Condition;
 use crate::Severity::{Critical, Warning};
-use crate::timeline::SECOND_NS;
 use crate::{Finding, Service, Subject, View, utc};
 use cairn_reload::EXPIRY_WARNING_SECONDS;
 use cairn_types::text::shell_quote;
@@ -59,7 +58,7 @@ pub(super) fn down(view: &View) -> Vec<Condition> {
 pub(super) fn certificates(view: &View) -> Vec<Condition> {
     let describe = |service: &Service| {
         let certificate = service.certificate.as_ref()?;
-        let (severity, verb) = match certificate.expires.saturating_sub(view.timeline.now_ns / SECOND_NS) {
+        let (severity, verb) = match certificate.expires.saturating_sub(view.timeline.now_ns.as_secs()) {
             0 => (Critical, "expired"),
             left if left <= EXPIRY_CRITICAL_SECONDS => (Critical, "expires"),
             left if left <= EXPIRY_WARNING_SECONDS => (Warning, "expires"),

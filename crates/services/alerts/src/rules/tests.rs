@@ -1,7 +1,7 @@
 use super::*;
 use crate::fixtures::view;
 use crate::{FailingChannel, Figures, Latency, Shortfall};
-use cairn_types::{CsId, LayerId, Level, MdsId};
+use cairn_types::{CsId, LayerId, Level, MdsId, Timestamp};
 use cairn_wire::mds::damage::{Loss, LossCause};
 use cairn_wire::mds::jobs::{JobInfo, JobKind, JobState};
 use cairn_wire::mds::{ClusterEvent, ClusterHealth, CsFlags, CsState, MdsCondition, MdsLag};
@@ -24,7 +24,7 @@ fn queue(view: &mut View, count: usize, waited_seconds: u64) {
     for _ in 0..count {
         job(view, JobState::Queued);
     }
-    view.timeline.now_ns = waited_seconds * crate::timeline::SECOND_NS;
+    view.timeline.now_ns = Timestamp::from_secs(waited_seconds);
 }
 
 fn long_chain(view: &mut View, depth: u32) {
@@ -183,12 +183,13 @@ const CASES: &[Case] = &[
     (|v| v.risks.lost_writes = vec![(MdsId(3), 0)], "metadata-writes-lost:3 WARNING"),
     (|v| v.risks.lost_writes = vec![(MdsId(2), 0), (MdsId(3), 0)],
         "metadata-writes-lost:2 CRITICAL, metadata-writes-lost:3 CRITICAL"),
-    (|v| { v.risks.lost_writes = vec![(MdsId(3), 0)]; v.timeline.now_ns = 8 * 86_400_000_000_000 }, ""),
+    (|v| { v.risks.lost_writes = vec![(MdsId(3), 0)]; v.timeline.now_ns = Timestamp::from_secs(8 * 86_400) }, ""),
     (split_machine, "machine-split WARNING"),
     (|v| v.protection.unreachable_peers.push(("b".into(), "why".into())), "peer-unreachable WARNING"),
     (|v| v.protection.failing_policies.push(("gold".into(), "why".into())), "policy-failing WARNING"),
-    (|v| v.protection.backups.deadlines.extend([(0, "vm1".into()), (u64::MAX, "vm2".into())]), "backup-overdue WARNING"),
-    (|v| v.protection.backups.failures.push((u64::MAX, "vm1".into())), "backup-failed WARNING"),
+    (|v| v.protection.backups.deadlines.extend([(Timestamp::EPOCH, "vm1".into()), (Timestamp::MAX, "vm2".into())]),
+        "backup-overdue WARNING"),
+    (|v| v.protection.backups.failures.push((Timestamp::MAX, "vm1".into())), "backup-failed WARNING"),
     (|v| duty(v, "failing", 700), "duty-failing WARNING"),
     (|v| duty(v, "stalled", 700), "duty-failing WARNING"),
     (|v| duty(v, "failing", 701), ""),
@@ -289,7 +290,7 @@ const CASES: &[Case] = &[
     (
         |v| {
             job(v, JobState::Failed);
-            v.timeline.now_ns *= 1000
+            v.timeline.now_ns = Timestamp::from_secs(v.timeline.now_ns.as_secs() * 1000)
         },
         "",
     ),

@@ -3,13 +3,14 @@
 use super::Condition;
 use crate::Severity::Warning;
 use crate::finding::count;
-use crate::timeline::SECOND_NS;
 use crate::{FailingChannel, Finding, Subject, View};
+use cairn_types::Timestamp;
 use cairn_wire::mds::jobs::{AGENT_PURPOSE, JobInfo, JobKind, JobState};
 use cairn_wire::mds::{CsInfo, CsState};
+use std::time::Duration;
 
 /// A failed job whose work is no longer needed never gets a successor, so its alert ends with age.
-const FAILED_JOB_AGE_MAX_NS: u64 = 7 * 86_400 * SECOND_NS;
+const FAILED_JOB_AGE_MAX: Duration = Duration::from_secs(7 * 86_400);
 
 pub(super) fn drain(view: &View) -> Vec<Condition> {
     let condition = |cs: &CsInfo| {
@@ -88,7 +89,7 @@ pub(crate) fn failed_job(job: &JobInfo) -> Finding {
 pub(super) fn jobs(view: &View) -> Vec<Condition> {
     let is_open = |job: &&JobInfo| {
         job.state == JobState::Failed
-            && view.timeline.now_ns.saturating_sub(job.created_ns) < FAILED_JOB_AGE_MAX_NS
+            && view.timeline.now_ns.saturating_since(Timestamp::from_nanos(job.created_ns)) < FAILED_JOB_AGE_MAX
             && !view.jobs.iter().any(|later| later.id > job.id && is_same_work(job, later))
     };
     let condition = |job: &JobInfo| {

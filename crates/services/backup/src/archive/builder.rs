@@ -11,6 +11,7 @@ use crate::format::rows::{BUNDLES, HEADER, INODES, SPARSE, VERSIONS, numbered};
 use crate::format::{ArchiveRecord, Content, Manifest, Reference, RowRef, Value};
 use crate::tree::Uploader;
 use crate::{Error, Result};
+use cairn_types::Timestamp;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use tokio::time::Instant;
@@ -47,8 +48,8 @@ pub(crate) struct Partial {
 /// The checkpoint of a backup.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct State {
-    pub time_ns: u64,
-    pub base_ns: Option<u64>,
+    pub time_ns: Timestamp,
+    pub base_ns: Option<Timestamp>,
     pub increments: u32,
     pub root: Option<Reference>,
     pub stage: Stage,
@@ -58,24 +59,24 @@ pub(crate) struct State {
     /// Bytes of the contents that were sent, and of all that are to be.
     pub done: u64,
     pub total: u64,
-    /// Bytes stored.
+    /// The bytes stored on the target.
     pub sent: u64,
     pub partial: Option<Partial>,
     pub is_published: bool,
-    /// As in [`ArchiveRecord`].
+    /// This count and the next are those of [`ArchiveRecord`].
     #[serde(default)]
     pub left_out: u64,
     #[serde(default)]
     pub vanished: u64,
     /// When an agent first lacked the key of an item.
     #[serde(default)]
-    pub key_missed_ns: Option<u64>,
+    pub key_missed_ns: Option<Timestamp>,
 }
 
 impl State {
-    pub fn new(time_ns: u64, base: Option<&Manifest>) -> Self {
+    pub fn new(time: Timestamp, base: Option<&Manifest>) -> Self {
         Self {
-            time_ns,
+            time_ns: time,
             base_ns: base.map(|it| it.id.time_ns),
             root: base.map(|it| it.root),
             entries: base.and_then(|it| it.archive.as_ref()).map_or(0, |it| it.entries),
@@ -100,7 +101,7 @@ pub(crate) struct Builder<'a> {
 }
 
 fn bundle_key(table: u8, bundle: Reference) -> Vec<u8> {
-    [&numbered(table, bundle.time_ns)[..], &bundle.number.to_be_bytes()[..]].concat()
+    [&numbered(table, bundle.time_ns.as_nanos())[..], &bundle.number.to_be_bytes()[..]].concat()
 }
 
 impl<'a> Builder<'a> {

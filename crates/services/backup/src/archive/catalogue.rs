@@ -6,6 +6,7 @@ use crate::objects::{Class, Objects};
 use crate::storage::REQUESTS_MAX;
 use crate::tree::Uploader;
 use crate::{Error, Result};
+use cairn_types::Timestamp;
 use futures::future::{LocalBoxFuture, join_all};
 use futures::{StreamExt, TryFutureExt, TryStreamExt, stream};
 use std::cell::RefCell;
@@ -59,9 +60,9 @@ impl Branch {
 /// The pages that were used lately. When the recent ones fill half of it, the older ones go.
 #[derive(Default)]
 struct Cache {
-    recent: BTreeMap<(u64, u64), Rc<CataloguePage>>,
+    recent: BTreeMap<(Timestamp, u64), Rc<CataloguePage>>,
     recent_size: usize,
-    older: BTreeMap<(u64, u64), Rc<CataloguePage>>,
+    older: BTreeMap<(Timestamp, u64), Rc<CataloguePage>>,
 }
 
 impl Cache {
@@ -252,7 +253,7 @@ impl<'a> Catalogue<'a> {
         Box::pin(async move {
             let Some(branch) = branch else { return self.merge_leaf(uploader, None, changes).await };
             let page = self.load(&branch).await?;
-            self.replaced.borrow_mut().extend(Some(branch.object).filter(|it| it.time_ns == uploader.time_ns));
+            self.replaced.borrow_mut().extend(Some(branch.object).filter(|it| it.time_ns == uploader.time));
             if page.level() == 0 {
                 return self.merge_leaf(uploader, Some(&*page), changes).await;
             }

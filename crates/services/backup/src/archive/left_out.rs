@@ -58,7 +58,7 @@ pub(crate) async fn take(builder: &mut Builder<'_>, marks: &mut Scan) -> Result<
     Ok(Some(keys))
 }
 
-/// All marks.
+/// A scan over the marks of all items that were left out.
 pub(crate) fn scan() -> Scan {
     Scan::prefix(vec![LEFT_OUT])
 }
@@ -83,7 +83,7 @@ pub(crate) async fn count(builder: &mut Builder<'_>) -> Result<u64> {
 /// The paths or keys that a backup lacks, each with its reason.
 pub(crate) async fn names(objects: &Objects, backup: &Manifest) -> Result<Losses> {
     let catalogue = Catalogue::new(objects, Some(backup.root));
-    let reading = Reading::new(objects, &NoJournal, Checkpoint::default(), (false, 0));
+    let reading = Reading::new(objects, &NoJournal, Checkpoint::default(), false, 0);
     if backup.id.series.kind == SourceKind::Directory {
         let top = files::find(&catalogue, &[]).await?;
         let tree = Tree::read(&reading, &catalogue, &top, &backup.name).await?;

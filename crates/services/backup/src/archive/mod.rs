@@ -96,11 +96,12 @@ impl Destination for Nowhere {
 /// Reads all of a backup as a restore would. Fails with [`Error::Damaged`] if that would lose anything.
 pub(crate) async fn verify(
     journal: &dyn Journal,
-    (objects, manifest): (&Objects, &Manifest),
+    objects: &Objects,
+    manifest: &Manifest,
     checkpoint: Checkpoint,
 ) -> Result<()> {
     let catalogue = Catalogue::new(objects, Some(manifest.root));
-    let reading = Reading::new(objects, journal, checkpoint, (true, manifest.size));
+    let reading = Reading::new(objects, journal, checkpoint, true, manifest.size);
     if manifest.id.series.kind == SourceKind::Directory {
         let top = files::find(&catalogue, &[]).await?;
         let tree = files::Tree::read(&reading, &catalogue, &top, &manifest.name).await?;

@@ -136,7 +136,7 @@ fn bundle_of(item: &Item) -> Option<Reference> {
 fn order_of(item: &Item) -> (u64, u64, u32) {
     match item.value.content {
         Content::Empty | Content::Page(_) => (0, 0, 0),
-        Content::Bundled { bundle, offset, .. } => (bundle.time_ns, bundle.number, offset),
+        Content::Bundled { bundle, offset, .. } => (bundle.time_ns.as_nanos(), bundle.number, offset),
         Content::Indexed { .. } => (u64::MAX, 0, 0),
     }
 }
@@ -152,7 +152,8 @@ impl<'a> Reading<'a> {
         objects: &'a Objects,
         journal: &'a dyn Journal,
         checkpoint: Checkpoint,
-        (salvage, total): (bool, u64),
+        salvage: bool,
+        total: u64,
     ) -> Self {
         Self {
             objects,
@@ -167,7 +168,7 @@ impl<'a> Reading<'a> {
 
     /// For a look at the rows alone.
     pub fn survey(objects: &'a Objects, salvage: bool) -> Self {
-        Self { left_out: None, ..Self::new(objects, &NoJournal, Checkpoint::default(), (salvage, 0)) }
+        Self { left_out: None, ..Self::new(objects, &NoJournal, Checkpoint::default(), salvage, 0) }
     }
 
     /// Notes an item that the backup could not read. That is no damage of the backup.
@@ -331,7 +332,8 @@ impl<'a> Reading<'a> {
 /// The content with this root from the segment at `start` on, with nothing beyond its size.
 pub(crate) fn pieces<'a>(
     objects: &'a Objects,
-    (root, size): (&'a Root, u64),
+    root: &'a Root,
+    size: u64,
     start: u64,
     width: usize,
 ) -> LocalBoxStream<'a, Result<contents::Content>> {
@@ -369,7 +371,7 @@ impl Feed<'_> {
             }
             Ok::<_, Error>(piece)
         };
-        pieces(self.reading.objects, (&self.root, self.size), start, self.width()).map(check).boxed_local()
+        pieces(self.reading.objects, &self.root, self.size, start, self.width()).map(check).boxed_local()
     }
 
     /// Segments that should be in flight.

@@ -103,7 +103,8 @@ impl Pending {
         builder.catalogue.set([&[PENDING][..], order].concat(), Some(Value { bytes, content }));
     }
 
-    fn decode((position, value): Row) -> Result<Queued> {
+    fn decode(row: Row) -> Result<Queued> {
+        let (position, value) = row;
         let mut reader = Reader(&value.bytes);
         let size = reader.number();
         let mut field = || reader.bytes().map(<[u8]>::to_vec);
@@ -165,7 +166,7 @@ async fn send_queued(builder: &mut Builder<'_>, source: &impl Source, queued: &[
             let pending = &group[0].1;
             let send = async {
                 let Some(opened) = unsent.open(source, pending).await? else { return Ok(None) };
-                send_large(source, uploader, (opened, pending.base), Some(&mut *builder)).await.map(Some)
+                send_large(source, uploader, opened, pending.base, Some(&mut *builder)).await.map(Some)
             };
             let row = send.await.or_else(|error| unsent.leave_out(pending, error))?;
             builder.state.partial = None;
@@ -207,7 +208,7 @@ async fn fetch(
 ) -> Result<Option<(Row, Vec<u8>)>> {
     let Some(opened) = unsent.open(source, pending).await? else { return Ok(None) };
     if opened.size >= Bundle::SIZE || opened.size > pending.size.saturating_add(GROWTH_MAX) {
-        let row = Box::pin(send_large(source, uploader, (opened, pending.base), None)).await?;
+        let row = Box::pin(send_large(source, uploader, opened, pending.base, None)).await?;
         return Ok(Some((row, Vec::new())));
     }
     let content = read_exactly(source, &opened.reader, 0..opened.size).await?;
@@ -245,7 +246,8 @@ async fn send_bundle(uploader: &Uploader, members: Vec<(Row, Vec<u8>)>) -> Resul
 async fn send_large<S: Source>(
     source: &S,
     uploader: &Uploader,
-    (opened, base): (Opened<S::Reader>, Content),
+    opened: Opened<S::Reader>,
+    base: Content,
     mut builder: Option<&mut Builder<'_>>,
 ) -> Result<Row> {
     let Opened { key, bytes, size, reader, .. } = opened;
@@ -265,7 +267,7 @@ async fn send_large<S: Source>(
     let extents = extents_to_send(source, &reader, changed.map(|extents| (base.size(), extents)), start..size);
     let journal = builder.as_ref().map(|builder| builder.journal);
     let width = if journal.is_some() { REQUESTS_MAX } else { SHARED_WIDTH };
-    let read = async |segment: u64, blocks: Blocks| read_blocks(source, (&reader, size), segment, blocks).await;
+    let read = async |segment: u64, blocks: Blocks| read_blocks(source, &reader, size, segment, blocks).await;
     let save = async |tree: &mut Tree, offset: u64, _done: u64| {
         if let Some(builder) = &mut builder {
             let root = tree.store(uploader).await?;
@@ -276,7 +278,7 @@ async fn send_large<S: Source>(
         Ok::<_, Error>(())
     };
     let changes = Changes::new(extents, start, size.next_multiple_of(BLOCK_SIZE_U64));
-    changes.send((uploader, &mut tree), (read, width), || journal.is_some_and(|it| it.is_due()), save).await?;
+    changes.send(uploader, &mut tree, read, width, || journal.is_some_and(|it| it.is_due()), save).await?;
     Ok((key, Value { bytes, content: Content::Indexed { root: tree.store(uploader).await?, size } }))
 }
 
@@ -307,7 +309,8 @@ fn extents_to_send<'a, S: Source>(
 /// These blocks of a segment, one after the other. The last block of the content is filled with zeros.
 async fn read_blocks<S: Source>(
     source: &S,
-    (reader, size): (&S::Reader, u64),
+    reader: &S::Reader,
+    size: u64,
     segment: u64,
     blocks: Blocks,
 ) -> Result<Vec<u8>> {

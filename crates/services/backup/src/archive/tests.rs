@@ -16,6 +16,7 @@ use crate::tree::Uploader;
 use crate::{Error, Result};
 use cairn_env::block::Extent;
 use cairn_stdx::rng::Rng;
+use cairn_types::Timestamp;
 use cairn_wire::mds::InodeKind;
 use model::{Input, MIB, Notes, Output, ROOT, Target, draft, file, noise, with_target};
 use std::collections::BTreeMap;
@@ -39,7 +40,7 @@ fn many_files(count: u64) -> Input {
 
 async fn check(target: &Target, backup: &Manifest) -> Result<()> {
     let objects = target.objects(backup).await;
-    verify(&Notes::default(), (&objects, backup), Default::default()).await?;
+    verify(&Notes::default(), &objects, backup, Default::default()).await?;
     presence::check(&target.repository.storage, &objects, backup).await
 }
 
@@ -74,7 +75,8 @@ fn the_parents_of_a_result_get_their_former_permissions_as_far_as_it_keeps_its_p
 #[test]
 fn a_catalogue_agrees_with_a_map_and_a_flush_rewrites_only_the_pages_that_have_changed() {
     with_target(async |target| {
-        let uploader = Uploader::new(target.objects(&draft(SourceKind::Directory, 1)).await, 1_000_000_000, 0);
+        let uploader =
+            Uploader::new(target.objects(&draft(SourceKind::Directory, 1)).await, Timestamp::from_secs(1), 0);
         let mut catalogue = Catalogue::new(&uploader.objects, None);
         let mut model = BTreeMap::new();
         let mut rng = Rng::new(7);
@@ -115,7 +117,8 @@ fn a_catalogue_agrees_with_a_map_and_a_flush_rewrites_only_the_pages_that_have_c
 #[test]
 fn a_page_that_two_rows_lead_to_is_damage_and_not_read_twice() {
     with_target(async |target| {
-        let uploader = Uploader::new(target.objects(&draft(SourceKind::Directory, 1)).await, 1_000_000_000, 0);
+        let uploader =
+            Uploader::new(target.objects(&draft(SourceKind::Directory, 1)).await, Timestamp::from_secs(1), 0);
         let row = |key: &'static str, content: Content| RowRef { key: key.as_bytes(), bytes: b"", content };
         let leaf = CataloguePage::encode(0, &[row("i1", Content::Empty)]);
         let leaf = Content::Page(uploader.put(Class::Index, leaf).await.unwrap());

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 /// Some objects of a bucket. The default is all.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Selection {
-    /// One key.
+    /// Selects only the object with this key.
     pub object: Option<String>,
     /// One version of that.
     pub version: Option<String>,

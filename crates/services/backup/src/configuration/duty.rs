@@ -11,6 +11,7 @@ use cairn_admin::Local;
 use cairn_admin::locks::Mark;
 use cairn_records::backups::TARGETS;
 use cairn_service::{Backoff, Batch, Duty, Handle, Store};
+use cairn_types::Timestamp;
 use futures::FutureExt;
 use std::convert::Infallible;
 use std::time::Duration;
@@ -75,8 +76,8 @@ impl Writer<'_> {
             {
                 tracing::warn!("could not back up the configuration to {}: {error}", self.target.name);
                 self.saved = None;
-                let now_ns = self.local.clock().await?.present_ns();
-                status::record_failure(&self.store, &self.target.name, error.to_string(), now_ns).await?;
+                let now = Timestamp::from_nanos(self.local.clock().await?.present_ns());
+                status::record_failure(&self.store, &self.target.name, error.to_string(), now).await?;
                 self.store.commit(Batch::new().delete(&claim)).await?;
                 sleep(FAILURE_PAUSE).await;
                 continue;

@@ -1,12 +1,14 @@
 //! The object that holds one backup of the configuration: a plain header, and the sealed document.
 
 use super::document::Configuration;
-use crate::format::SHOWN_DIGITS;
+use crate::format::{DecodeError, SHOWN_DIGITS};
 use crate::objects::{compress, decompress};
 use crate::storage::{Depth, Storage};
 use crate::{Error, Result};
 use cairn_export::keys::MasterKey;
 use cairn_policy::{stamp, time_of};
+use cairn_stdx::ColdSort;
+use cairn_types::Timestamp;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
@@ -20,7 +22,7 @@ const SIZE_MAX: usize = 256 << 20;
 /// Ids sort by age.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct ConfigurationId {
-    pub time_ns: u64,
+    pub time_ns: Timestamp,
     pub cluster: String,
 }
 
@@ -32,8 +34,8 @@ impl ConfigurationId {
     fn parse(name: &str) -> Option<Self> {
         let (cluster, time) = name.strip_suffix(SUFFIX)?.split_once('/')?;
         cairn_types::hex::decode_array::<16>(cluster)?;
-        let time_ns = time_of(time).filter(|time_ns| stamp(*time_ns) == time)?;
-        Some(Self { time_ns, cluster: cluster.to_owned() })
+        let time = time_of(time).filter(|parsed| stamp(*parsed) == time)?;
+        Some(Self { time_ns: time, cluster: cluster.to_owned() })
     }
 }
 
@@ -47,7 +49,7 @@ impl fmt::Display for ConfigurationId {
 pub(crate) async fn ids(storage: &Storage) -> Result<Vec<ConfigurationId>> {
     let names = storage.list(DIRECTORY.to_owned(), Depth::All).await?;
     let mut ids = Vec::from_iter(names.iter().filter_map(|name| ConfigurationId::parse(name)));
-    ids.sort();
+    ids.cold_sort();
     Ok(ids)
 }
 
@@ -66,11 +68,16 @@ impl Header {
     }
 
     /// Reads it from the start of an object, and returns its size too.
-    pub fn decode(bytes: &[u8]) -> Result<(Self, usize), String> {
-        let end = bytes.iter().take(HEADER_SIZE_MAX).position(|byte| *byte == b'\n').ok_or("has no header")?;
-        let header: Self = serde_json::from_slice(&bytes[..end]).map_err(|_| "has a damaged header")?;
+    pub fn decode(bytes: &[u8]) -> Result<(Self, usize), DecodeError> {
+        let end = bytes
+            .iter()
+            .take(HEADER_SIZE_MAX)
+            .position(|byte| *byte == b'\n')
+            .ok_or_else(|| DecodeError("has no header".to_owned()))?;
+        let header: Self =
+            serde_json::from_slice(&bytes[..end]).map_err(|_| DecodeError("has a damaged header".to_owned()))?;
         if header.version > VERSION {
-            return Err(format!("was written by a later release, in version {}", header.version));
+            return Err(DecodeError(format!("was written by a later release, in version {}", header.version)));
         }
         Ok((header, end + 1))
     }
@@ -112,7 +119,7 @@ impl Sealed {
     }
 
     fn parse(id: &ConfigurationId, bytes: Vec<u8>) -> Result<Self> {
-        let (header, header_size) = Header::decode(&bytes).map_err(|why| damaged(id, &why))?;
+        let (header, header_size) = Header::decode(&bytes).map_err(|error| damaged(id, &error.to_string()))?;
         Ok(Self { id: id.clone(), header, header_size, bytes })
     }
 
@@ -132,13 +139,13 @@ mod tests {
 
     #[test]
     fn a_backup_opens_only_unchanged_and_under_its_own_name() {
-        let id = ConfigurationId { time_ns: 1_000_000, cluster: "a".repeat(32) };
+        let id = ConfigurationId { time_ns: Timestamp::from_nanos(1_000_000), cluster: "a".repeat(32) };
         let key = MasterKey::new([7; 32]);
         let content = Configuration { target: "offsite".to_owned(), ..Configuration::default() };
         let bytes = seal(&id, &Header::new("stor1".into(), "01".into()), &key, &content).unwrap();
         let open = |id: &ConfigurationId, bytes: &[u8]| Sealed::parse(id, bytes.to_vec())?.open(&key);
         assert!(open(&id, &bytes).unwrap() == content);
-        assert!(open(&ConfigurationId { time_ns: 2_000_000, ..id.clone() }, &bytes).is_err());
+        assert!(open(&ConfigurationId { time_ns: Timestamp::from_nanos(2_000_000), ..id.clone() }, &bytes).is_err());
         for index in 0..bytes.len() {
             let mut changed = bytes.clone();
             changed[index] ^= 1;

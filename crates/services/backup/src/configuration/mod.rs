@@ -16,21 +16,22 @@ pub use status::{Failure, Status, statuses};
 pub(crate) use status::{deadlines, forget};
 
 use crate::format::Series;
+use crate::requests::whole_millis;
 use crate::storage::Storage;
 use crate::targets::{self, BackupTarget};
 use crate::{Error, Result, keys};
 use cairn_admin::Local;
 use cairn_export::keys::MasterKey;
 use cairn_policy::Retention;
-use cairn_types::Level;
+use cairn_types::{Level, Timestamp};
 use document::Configuration;
 use file::ConfigurationId;
 use serde::Serialize;
+use std::time::Duration;
 use utoipa::ToSchema;
 
 const LEVEL: Level = Level(6);
 const KEEP: Retention = Retention { last: 10, hourly: 24, daily: 30, weekly: 0, monthly: 12 };
-const MILLISECOND_NS: u64 = 1_000_000;
 
 /// A backup of the configuration.
 #[derive(Clone, Debug, Serialize, ToSchema)]
@@ -51,7 +52,7 @@ impl ConfigurationBackup {
             id: id.to_string(),
             cluster_id: id.cluster.clone(),
             own: id.cluster == own_cluster(local),
-            created_ns: id.time_ns,
+            created_ns: id.time_ns.as_nanos(),
         }
     }
 }
@@ -106,16 +107,17 @@ async fn ensure_stored(local: &Local, target: &BackupTarget, configuration: &Con
         Some(newest) if holds(&storage, newest, &master, configuration).await? => newest.clone(),
         newest => {
             // The order of the names must be that of the backups, also after a clock that was ahead.
-            let earliest_ns = newest.map_or(0, |id| id.time_ns.saturating_add(MILLISECOND_NS));
-            let time_ns = earliest_ns.max(clock.present_ns() / MILLISECOND_NS * MILLISECOND_NS);
-            let id = ConfigurationId { time_ns, cluster };
+            let earliest = newest.map_or(Timestamp::EPOCH, |id| id.time_ns + Duration::from_millis(1));
+            let now = Timestamp::from_nanos(clock.present_ns());
+            let time = earliest.max(whole_millis(now));
+            let id = ConfigurationId { time_ns: time, cluster };
             let header = Header::new(cairn_admin::cluster::stat(&local.client).await?.name, key.id);
             storage.put(id.path(), file::seal(&id, &header, &master, configuration)?).await?;
             own.push(id.clone());
             id
         }
     };
-    status::record_success(&store, &target.name, &id, clock.present_ns()).await?;
+    status::record_success(&store, &target.name, &id, Timestamp::from_nanos(clock.present_ns())).await?;
     expire(local, &storage, own).await?;
     Ok(id)
 }
@@ -129,7 +131,7 @@ async fn expire(local: &Local, storage: &Storage, own: Vec<ConfigurationId>) -> 
     if expired.is_empty() || !clock.allows_expiry("the retention of the configuration") {
         return Ok(());
     }
-    crate::recovered::spare(&crate::store(local), &mut expired, clock.present_ns()).await?;
+    crate::recovered::spare(&crate::store(local), &mut expired, Timestamp::from_nanos(clock.present_ns())).await?;
     for old in expired {
         storage.delete(ConfigurationId { time_ns: old.time_ns, cluster: old.series.cluster }.path()).await?;
     }

@@ -47,7 +47,7 @@ pub(crate) enum Action {
 /// The records with one prefix.
 pub(crate) struct Kind {
     pub prefix: &'static str,
-    /// One of [`crate::site::PARTS`].
+    /// The entry of [`crate::site::PARTS`] that it belongs to.
     pub part: &'static str,
     /// What people call one of them.
     pub noun: &'static str,

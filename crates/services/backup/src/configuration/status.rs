@@ -4,22 +4,23 @@ use super::file::ConfigurationId;
 use crate::targets;
 use cairn_admin::Result;
 use cairn_service::{Batch, Record, Store};
+use cairn_types::Timestamp;
 use serde::{Deserialize, Serialize};
+use std::time::Duration;
 
 const STATUSES: &str = "backup/configuration/";
 pub(super) const CLAIMS: &str = "backup-log/configuration-claims/";
-const MINUTE_NS: u64 = 60_000_000_000;
 /// Another agent may have the key or the mount that one lacks, so a failure is not reported at once.
-const FAILURE_AGE_MAX_NS: u64 = 5 * MINUTE_NS;
-const CONFIRMATION_AGE_MAX_NS: u64 = 120 * MINUTE_NS;
+const FAILURE_AGE_MAX: Duration = Duration::from_secs(5 * 60);
+const CONFIRMATION_AGE_MAX: Duration = Duration::from_secs(120 * 60);
 
 /// The state of the backups of the configuration to one target.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Status {
     /// The id of the newest backup.
     pub backup: Option<String>,
-    /// When the target was last found to have the present configuration, in nanoseconds since 1970.
-    pub confirmed_ns: Option<u64>,
+    /// When the target was last found to have the present configuration.
+    pub confirmed_ns: Option<Timestamp>,
     /// Set while no attempt succeeds.
     pub failure: Option<Failure>,
 }
@@ -30,16 +31,16 @@ impl Record for Status {}
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Failure {
     /// The time of the first.
-    pub since_ns: u64,
+    pub since_ns: Timestamp,
     /// The error of the last.
     pub error: String,
 }
 
 impl Status {
-    fn deadline(&self) -> Option<(u64, &str)> {
+    fn deadline(&self) -> Option<(Timestamp, &str)> {
         match &self.failure {
-            Some(failure) => Some((failure.since_ns + FAILURE_AGE_MAX_NS, &failure.error)),
-            None => Some((self.confirmed_ns? + CONFIRMATION_AGE_MAX_NS, "it has not run; is an agent running?")),
+            Some(failure) => Some((failure.since_ns + FAILURE_AGE_MAX, &failure.error)),
+            None => Some((self.confirmed_ns? + CONFIRMATION_AGE_MAX, "it has not run; is an agent running?")),
         }
     }
 }
@@ -63,24 +64,24 @@ pub async fn statuses(store: &Store) -> Result<Vec<(String, Status)>> {
 }
 
 /// When the backup to each target is overdue, and what to say then.
-pub(crate) async fn deadlines(store: &Store) -> Result<Vec<(u64, String)>> {
+pub(crate) async fn deadlines(store: &Store) -> Result<Vec<(Timestamp, String)>> {
     let describe = |(target, status): &(String, Status)| {
-        let (late_ns, why) = status.deadline()?;
-        Some((late_ns, format!("the backup of the configuration to {target}: {why}")))
+        let (late_at, why) = status.deadline()?;
+        Some((late_at, format!("the backup of the configuration to {target}: {why}")))
     };
     Ok(statuses(store).await?.iter().filter_map(describe).collect())
 }
 
-pub(super) async fn record_success(store: &Store, target: &str, id: &ConfigurationId, now_ns: u64) -> Result<()> {
-    let status = Status { backup: Some(id.to_string()), confirmed_ns: Some(now_ns), failure: None };
+pub(super) async fn record_success(store: &Store, target: &str, id: &ConfigurationId, now: Timestamp) -> Result<()> {
+    let status = Status { backup: Some(id.to_string()), confirmed_ns: Some(now), failure: None };
     store.commit(Batch::new().put(key(target), &status)).await?;
     Ok(())
 }
 
-pub(super) async fn record_failure(store: &Store, target: &str, error: String, now_ns: u64) -> Result<()> {
+pub(super) async fn record_failure(store: &Store, target: &str, error: String, now: Timestamp) -> Result<()> {
     let mut status = read(store, target).await?;
-    let since_ns = status.failure.map_or(now_ns, |failure| failure.since_ns);
-    status.failure = Some(Failure { since_ns, error });
+    let since = status.failure.map_or(now, |failure| failure.since_ns);
+    status.failure = Some(Failure { since_ns: since, error });
     store.commit(Batch::new().put(key(target), &status)).await?;
     Ok(())
 }
@@ -98,8 +99,8 @@ mod tests {
     fn a_failure_is_overdue_sooner_than_a_missing_confirmation() {
         let stored = r#"{"backup":"a","confirmed_ns":1,"failure":{"since_ns":2,"error":"down"}}"#;
         let mut status: Status = serde_json::from_str(stored).unwrap();
-        assert_eq!(status.deadline(), Some((2 + FAILURE_AGE_MAX_NS, "down")));
+        assert_eq!(status.deadline(), Some((Timestamp::from_nanos(2) + FAILURE_AGE_MAX, "down")));
         status.failure = None;
-        assert_eq!(status.deadline().unwrap().0, 1 + CONFIRMATION_AGE_MAX_NS);
+        assert_eq!(status.deadline().unwrap().0, Timestamp::from_nanos(1) + CONFIRMATION_AGE_MAX);
     }
 }

@@ -11,7 +11,6 @@ const ROW_OVERHEAD: usize = 32;
 /// The objects that belong to a row.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Content {
-    /// None.
     #[default]
     Empty,
     /// These bytes of a bundle.
@@ -147,7 +146,7 @@ impl CataloguePage {
         self.bytes[0]
     }
 
-    /// Its rows, ascending.
+    /// The rows in ascending order of their keys.
     pub fn rows(&self) -> impl Iterator<Item = RowRef<'_>> {
         self.rows_from(&[])
     }
@@ -182,8 +181,9 @@ impl CataloguePage {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use cairn_types::Timestamp;
 
-    const OBJECT: Reference = Reference { time_ns: 1, number: 2, checksum: 3 };
+    const OBJECT: Reference = Reference { time_ns: Timestamp::from_nanos(1), number: 2, checksum: 3 };
 
     fn row(key: &'static str, content: Content) -> RowRef<'static> {
         RowRef { key: key.as_bytes(), bytes: b"v", content }

@@ -1,6 +1,7 @@
 //! The fields of catalogues and bundles: numbers in LEB128, and byte strings behind their length.
 
 use super::Reference;
+use cairn_types::Timestamp;
 
 pub(crate) fn put_number(out: &mut Vec<u8>, mut number: u64) {
     while number >= 0x80 {
@@ -15,8 +16,8 @@ pub(crate) fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
     out.extend_from_slice(bytes);
 }
 
-pub(crate) fn put_reference(out: &mut Vec<u8>, Reference { time_ns, number, checksum }: Reference) {
-    out.extend([time_ns, number, checksum].into_iter().flat_map(u64::to_le_bytes));
+pub(crate) fn put_reference(out: &mut Vec<u8>, Reference { time_ns: time, number, checksum }: Reference) {
+    out.extend([time.as_nanos(), number, checksum].into_iter().flat_map(u64::to_le_bytes));
 }
 
 /// The bytes that are still to be read.
@@ -55,7 +56,7 @@ impl<'a> Reader<'a> {
 
     pub fn reference(&mut self) -> Option<Reference> {
         let mut word = || self.array::<8>().map(u64::from_le_bytes);
-        Some(Reference { time_ns: word()?, number: word()?, checksum: word()? })
+        Some(Reference { time_ns: Timestamp::from_nanos(word()?), number: word()?, checksum: word()? })
     }
 }
 

@@ -1,6 +1,7 @@
 //! The index of a backup: a root that names pages, and pages that name the objects with the blocks of each segment.
 
 use super::{Blocks, PAGE_SPAN, SEGMENT_SIZE};
+use cairn_types::Timestamp;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -16,7 +17,7 @@ const ROOT_ENTRY_WORDS: usize = 5;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reference {
     /// The time of the backup that wrote it.
-    pub time_ns: u64,
+    pub time_ns: Timestamp,
     /// Its number within that backup.
     pub number: u64,
     /// CRC-64/NVME of its bytes as they are stored.
@@ -74,7 +75,7 @@ impl Page {
     /// Its bytes, before compression.
     pub fn encode(&self) -> Vec<u8> {
         let entry = |segment: u64, Part { object, stored, live }: &Part| {
-            [[segment, object.time_ns, object.number, object.checksum], stored.0, live.0].concat()
+            [[segment, object.time_ns.as_nanos(), object.number, object.checksum], stored.0, live.0].concat()
         };
         to_bytes(self.0.iter().flat_map(|(segment, parts)| parts.iter().flat_map(move |part| entry(*segment, part))))
     }
@@ -82,7 +83,7 @@ impl Page {
     /// Reads the page with this number.
     pub fn decode(number: u64, bytes: &[u8]) -> Option<Self> {
         let mut page = Self::default();
-        for [segment, time_ns, object, checksum, maps @ ..] in entries::<PAGE_ENTRY_WORDS>(bytes)? {
+        for [segment, time, object, checksum, maps @ ..] in entries::<PAGE_ENTRY_WORDS>(bytes)? {
             let stored = Blocks(*maps.first_chunk()?);
             let live = Blocks(*maps.last_chunk()?);
             let parts = page.0.entry(segment).or_default();
@@ -91,7 +92,11 @@ impl Page {
                 && live.without(stored).is_empty()
                 && parts.iter().all(|other| live.without(other.live) == live);
             is_sound.then_some(())?;
-            parts.push(Part { object: Reference { time_ns, number: object, checksum }, stored, live });
+            parts.push(Part {
+                object: Reference { time_ns: Timestamp::from_nanos(time), number: object, checksum },
+                stored,
+                live,
+            });
         }
         Some(page)
     }
@@ -112,16 +117,23 @@ impl Root {
 
     /// Its bytes, before compression.
     pub fn encode(&self) -> Vec<u8> {
-        to_bytes(self.0.iter().flat_map(|(page, (it, blocks))| [*page, it.time_ns, it.number, it.checksum, *blocks]))
+        to_bytes(
+            self.0
+                .iter()
+                .flat_map(|(page, (it, blocks))| [*page, it.time_ns.as_nanos(), it.number, it.checksum, *blocks]),
+        )
     }
 
     /// The inverse of [`Root::encode`].
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let mut root = Self::default();
-        for [page, time_ns, number, checksum, blocks] in entries::<ROOT_ENTRY_WORDS>(bytes)? {
+        for [page, time, number, checksum, blocks] in entries::<ROOT_ENTRY_WORDS>(bytes)? {
             let is_sound = page < u64::MAX / PAGE_SPAN
                 && blocks <= PAGE_SPAN / cairn_types::BLOCK_SIZE_U64
-                && root.0.insert(page, (Reference { time_ns, number, checksum }, blocks)).is_none();
+                && root
+                    .0
+                    .insert(page, (Reference { time_ns: Timestamp::from_nanos(time), number, checksum }, blocks))
+                    .is_none();
             is_sound.then_some(())?;
         }
         Some(root)
@@ -157,7 +169,7 @@ mod tests {
             model[range].fill((!is_zero).then_some(step));
             let send = change.apply(&mut parts);
             if !send.is_empty() {
-                let object = Reference { time_ns: 0, number: objects.len() as u64, checksum: 0 };
+                let object = Reference { time_ns: Timestamp::EPOCH, number: objects.len() as u64, checksum: 0 };
                 objects.push(Vec::from_iter(send.runs().flatten().map(|block| model[block])));
                 parts.push(Part { object, stored: send, live: send });
             }
@@ -175,7 +187,11 @@ mod tests {
     #[test]
     fn a_page_that_is_out_of_place_or_ambiguous_is_refused() {
         let blocks = Blocks([3, 0, 0, 0]);
-        let part = Part { object: Reference { time_ns: 1, number: 2, checksum: 3 }, stored: blocks, live: blocks };
+        let part = Part {
+            object: Reference { time_ns: Timestamp::from_nanos(1), number: 2, checksum: 3 },
+            stored: blocks,
+            live: blocks,
+        };
         let bytes = |parts: &[Part]| Page([(5, parts.to_vec())].into()).encode();
         assert!(Page::decode(0, &bytes(&[part])).is_some());
         assert_eq!(Page::decode(1, &bytes(&[part])), None);

@@ -1,9 +1,10 @@
 //! The names of backups, and the object that describes one.
 
-use super::Reference;
+use super::{DecodeError, Reference};
 use cairn_admin::Local;
 use cairn_policy::{stamp, time_of};
 use cairn_stdx::checksum::crc64;
+use cairn_types::Timestamp;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;
@@ -97,8 +98,8 @@ impl Series {
         if self.is_own(local) { self.name() } else { format!("{}-{}", self.cluster, self.name()) }
     }
 
-    pub fn backup(&self, time_ns: u64) -> BackupId {
-        BackupId { time_ns, series: self.clone() }
+    pub fn backup(&self, time: Timestamp) -> BackupId {
+        BackupId { time_ns: time, series: self.clone() }
     }
 
     pub fn directory(&self) -> String {
@@ -110,7 +111,7 @@ impl Series {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct BackupId {
     /// When it was begun, to the millisecond. It rises within a series.
-    pub time_ns: u64,
+    pub time_ns: Timestamp,
     pub series: Series,
 }
 
@@ -150,7 +151,7 @@ impl fmt::Display for BackupId {
 pub(crate) struct SnapshotRecord {
     pub name: String,
     pub id: String,
-    pub created_ns: u64,
+    pub created_ns: Timestamp,
 }
 
 /// The settings of a volume, as `volume show` shows them.
@@ -215,7 +216,7 @@ pub struct Manifest {
     pub(crate) data_size: u64,
     pub(crate) sent_size: u64,
     /// The time of the backup that it was compared with. It does not depend on that one.
-    pub(crate) base_ns: Option<u64>,
+    pub(crate) base_ns: Option<Timestamp>,
     /// The id of the key that encrypts its objects.
     pub(crate) key: Option<String>,
     pub(crate) root: Reference,
@@ -238,17 +239,16 @@ impl Manifest {
     }
 
     /// The moment whose data it holds.
-    pub(crate) fn point_ns(&self) -> u64 {
+    pub(crate) fn point_in_time(&self) -> Timestamp {
         self.snapshot.as_ref().map_or(self.id.time_ns, |snapshot| snapshot.created_ns)
     }
 
-    /// Its place among the backups of its series, for a reader whose clock shows `now_ns`.
+    /// Its place among the backups of its series, for a reader whose clock shows `now`.
     ///
     /// After a backup under a clock that was ahead, all later ids are in the future too, while their moments are right
     /// again. Only the ids then tell which is the newest.
-    pub(crate) fn order_ns(&self, now_ns: u64) -> u64 {
-        let tolerance_ns = cairn_wire::mds::clocks::TOLERANCE.as_nanos() as u64;
-        if self.id.time_ns > now_ns.saturating_add(tolerance_ns) { self.id.time_ns } else { self.point_ns() }
+    pub(crate) fn sort_time(&self, now: Timestamp) -> Timestamp {
+        if self.id.time_ns > now + cairn_wire::mds::clocks::TOLERANCE { self.id.time_ns } else { self.point_in_time() }
     }
 
     /// A line of JSON, and a line with its checksum.
@@ -261,24 +261,24 @@ impl Manifest {
     ///
     /// # Errors
     /// What is wrong with it, to follow its name in a sentence.
-    pub fn decode(bytes: &[u8]) -> Result<Self, String> {
+    pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         #[derive(Deserialize)]
         struct Versioned {
             version: u32,
         }
         let lines = std::str::from_utf8(bytes).ok().and_then(|text| text.split_once('\n'));
         let Some((line, _)) = lines.filter(|(line, sum)| *sum == format!("{:016x}\n", crc64(line.as_bytes()))) else {
-            return Err("is damaged: its checksum is wrong".to_owned());
+            return Err(DecodeError("is damaged: its checksum is wrong".to_owned()));
         };
-        let damaged = |error| format!("is damaged: {error}");
+        let damaged = |error| DecodeError(format!("is damaged: {error}"));
         let manifest: Self = match serde_json::from_str::<Versioned>(line).map_err(damaged)?.version {
             VERSION | ARCHIVE_VERSION | PARTIAL_VERSION => serde_json::from_str(line).map_err(damaged)?,
-            other => return Err(format!("has format version {other}; upgrade Cairn to read it")),
+            other => return Err(DecodeError(format!("has format version {other}; upgrade Cairn to read it"))),
         };
         let kind = manifest.id.series.kind;
         let version = manifest.archive.as_ref().map_or(kind.version(), ArchiveRecord::version);
         if manifest.version != version || manifest.archive.is_none() != kind.is_volume() {
-            return Err(format!("is damaged: it is not that of a {}", kind.name()));
+            return Err(DecodeError(format!("is damaged: it is not that of a {}", kind.name())));
         }
         Ok(manifest)
     }
@@ -297,7 +297,7 @@ mod tests {
             ("dir-26", SourceKind::Directory),
             ("bucket-000000000000001a", SourceKind::Bucket),
         ] {
-            let id = Series { cluster: cluster.clone(), volume: 26, kind }.backup(1_000_000_000);
+            let id = Series { cluster: cluster.clone(), volume: 26, kind }.backup(Timestamp::from_secs(1));
             assert_eq!(BackupId::of_path(&path(name)), Some(id.clone()));
             assert_eq!(id.to_string(), format!("aaaaaaaa-{name}-19700101T000001.000Z"));
             assert_eq!(serde_json::to_string(&id).unwrap().contains("kind"), !kind.is_volume());

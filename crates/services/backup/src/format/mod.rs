@@ -25,3 +25,8 @@ pub use rows::{Entry, Node, version_key, version_of};
 pub(crate) const SEGMENT_SIZE: u64 = 1 << 20;
 /// Bytes of a volume that one page of the index describes.
 pub(crate) const PAGE_SPAN: u64 = 1 << 30;
+
+/// Why data from a target cannot be parsed. The text continues a sentence that names the object or the listing.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct DecodeError(pub(crate) String);

@@ -40,7 +40,7 @@ async fn open(target: &BackupTarget) -> OpenBackup {
 
 async fn extract(backup: &OpenBackup, dir: &Path, salvage: bool) -> images::Result<(Vec<u8>, Holes)> {
     let output = Output::open(&dir.join("image"), true).unwrap();
-    let (_, holes) = backup.extract((output, Format::Raw), salvage, &|_| ()).await?;
+    let (_, holes) = backup.extract(output, Format::Raw, salvage, &|_| ()).await?;
     Ok((std::fs::read(dir.join("image")).unwrap(), holes))
 }
 

@@ -11,7 +11,7 @@ use cairn_admin::jobs::Job;
 use cairn_admin::{Error, Local, Result, attributes, backup_jobs, directories, keys};
 use cairn_objects::catalog::check_bucket_name;
 use cairn_objects::key_users;
-use cairn_types::{InodeId, hex};
+use cairn_types::{InodeId, Timestamp, hex};
 use std::path::Path;
 
 /// A bucket is named by this and its own name. No volume has a slash, and the path of a directory begins with one.
@@ -127,12 +127,16 @@ impl Order<'_> {
                     Ok(taken) => taken,
                     Err(error) => return Err(with_advice(local, name, error.into()).await),
                 };
-                let snapshot = SnapshotRecord { name: label, id: taken.id.0.to_string(), created_ns: taken.created_ns };
+                let snapshot = SnapshotRecord {
+                    name: label,
+                    id: taken.id.0.to_string(),
+                    created_ns: Timestamp::from_nanos(taken.created_ns),
+                };
                 (Origin::Directory { inode, snapshot }, Some(taken.id.0))
             }
         };
         let task = Task::SaveArchive(Save { origin, key, full: self.full, policy: self.policy.map(str::to_owned) });
-        let job = self.job(local, (series, name.as_str()), name, &task);
+        let job = self.job(local, series, name.as_str(), name, &task);
         let queued = backup_jobs::submit(&crate::store(local), vec![job]).await;
         if let Some(id) = taken.filter(|_| queued.is_err()) {
             // If it stays, the next backup of the directory deletes it.
@@ -249,7 +253,7 @@ mod tests {
     use crate::catalog::tests::backup;
 
     fn manifest(kind: SourceKind, name: &str) -> Manifest {
-        let mut manifest = backup('a', (1, name), 1, &[]).1.unwrap();
+        let mut manifest = backup('a', 1, name, 1, &[]).1.unwrap();
         manifest.id.series.kind = kind;
         manifest
     }

@@ -16,6 +16,7 @@ use cairn_admin::backup_jobs::{self, BackupJob, Kind, State};
 use cairn_admin::directory_snapshots::names_within;
 use cairn_admin::placement::Placement;
 use cairn_admin::{Error, Local, Result, keys};
+use cairn_stdx::ColdSort;
 use cairn_types::InodeId;
 use cairn_wire::mds::InodeKind;
 use std::time::Duration;
@@ -62,7 +63,7 @@ impl<'a> RestorePlan<'a> {
     /// With `all`, a backup that cannot be restored is skipped. Otherwise nothing is queued then.
     pub async fn submit(mut self, mut chosen: Vec<Manifest>) -> Result<Restoring> {
         // A directory comes before those below it.
-        chosen.sort_by_key(|backup| backup.name.trim_end_matches('/').matches('/').count().max(1));
+        chosen.cold_sort_by_key(|backup| backup.name.trim_end_matches('/').matches('/').count().max(1));
         for backup in chosen {
             let name = self.request.destination(&backup)?;
             match self.add(&backup, &name).await {
@@ -96,7 +97,7 @@ impl<'a> RestorePlan<'a> {
         }
         self.check_other_restores(id.series.kind, name)?;
         let task = self.task(backup, name).await?;
-        let mut job = tasks::job(self.local, self.target, (&id.series, name), &task);
+        let mut job = tasks::job(self.local, self.target, &id.series, name, &task);
         job.subject = format!("{name} from {id}");
         job.bandwidth_limit = self.request.bandwidth_limit;
         self.reserve_space(backup, &task, &mut job).await?;
@@ -134,7 +135,8 @@ impl<'a> RestorePlan<'a> {
     /// The directory above `name` whose backup is known to hold a later state of it.
     async fn superseding(&self, inner: &Manifest, name: &str) -> Option<&str> {
         let (path, outer) = self.directories.iter().rfind(|(path, _)| is_below(name, path))?;
-        let is_later = outer.id.series.cluster == inner.id.series.cluster && outer.point_ns() > inner.point_ns();
+        let is_later =
+            outer.id.series.cluster == inner.id.series.cluster && outer.point_in_time() > inner.point_in_time();
         if !is_later {
             return None;
         }

@@ -12,6 +12,7 @@ use crate::{omissions, targets};
 use cairn_admin::jobs::Job;
 use cairn_admin::settings::{has_tags, split_tag};
 use cairn_admin::{Error, Local, Result};
+use cairn_types::Timestamp;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -88,13 +89,15 @@ impl NewRestore {
 
     async fn choose(&self, local: &Local, target: &str, names: &LaterNames) -> Result<Everything> {
         let repository = targets::open(&crate::store(local), target).await?;
-        let wanted = (&self.backups[..], &self.tags[..]);
+        let wanted = catalog::Wanted { words: &self.backups, tags: &self.tags };
         let all = if self.all {
             repository.read(repository.ids(None).await?).await?
         } else {
             catalog::candidates(&repository, wanted).await?
         };
-        let (mut all, later) = Filter { cluster: self.cluster.clone(), before_ns: self.before_ns }.split(all)?;
+        let (mut all, later) =
+            Filter { cluster: self.cluster.clone(), before_ns: self.before_ns.map(Timestamp::from_nanos) }
+                .split(all)?;
         names.apply(&mut all);
         let when = if later.is_empty() { "" } else { " from before that time" };
         let mut found = if self.all {

@@ -142,7 +142,7 @@ impl Applier<'_> {
     async fn set_root(&self, pairs: &[(&str, Option<String>)]) -> Result<Note> {
         let pairs = pairs.iter().filter_map(|(name, value)| Some(((*name).to_owned(), value.clone()?))).collect();
         let mut change = AttributeChange::default();
-        attributes::set(self.local, (InodeId::ROOT, "/"), pairs, false, &mut change).await?;
+        attributes::set(self.local, InodeId::ROOT, "/", pairs, false, &mut change).await?;
         Ok((!change.warnings.is_empty()).then(|| change.warnings.join("; ")))
     }
 

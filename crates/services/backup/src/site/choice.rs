@@ -9,7 +9,7 @@ use crate::format::{BackupId, SHOWN_DIGITS, Series, SourceKind};
 use crate::repository::Repository;
 use crate::storage::Storage;
 use cairn_admin::{Error, Local, Result};
-use cairn_types::InodeId;
+use cairn_types::{InodeId, Timestamp};
 use std::collections::BTreeMap;
 
 pub(super) struct Choice {
@@ -99,7 +99,7 @@ pub(super) async fn choose(local: &Local, repository: &Repository, request: &New
     ids.retain(|id| id.cluster == site.id);
     match named.or(begun.filter(|id| id.cluster == site.id)) {
         Some(last) => ids.retain(|id| *id <= last),
-        None => ids.retain(|id| request.data.before_ns.is_none_or(|before_ns| id.time_ns < before_ns)),
+        None => ids.retain(|id| request.data.before_ns.is_none_or(|cutoff| id.time_ns < Timestamp::from_nanos(cutoff))),
     }
     let when = if request.data.before_ns.is_some() { " from before that time" } else { "" };
     let id = ids.pop().ok_or_else(|| {
@@ -107,7 +107,7 @@ pub(super) async fn choose(local: &Local, repository: &Repository, request: &New
         Error::NotFound(format!("cluster {} has no backup of its configuration{when}; {advice}", site.describe()))
     })?;
     data.retain(|backup| backup.series.cluster == site.id && backup.series.kind == SourceKind::Directory);
-    data.retain(|backup| request.data.before_ns.is_none_or(|before_ns| backup.time_ns < before_ns));
+    data.retain(|backup| request.data.before_ns.is_none_or(|cutoff| backup.time_ns < Timestamp::from_nanos(cutoff)));
     let has_whole_tree = data.last().is_some_and(|newest| newest.series.volume == InodeId::ROOT.0);
     Ok(Choice { id, previous: ids.pop(), has_data: site.has_data, has_whole_tree, warnings })
 }

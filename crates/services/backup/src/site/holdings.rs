@@ -6,6 +6,7 @@ use crate::coverage::CoverageKind;
 use crate::format::{SHOWN_DIGITS, Series, SourceKind};
 use crate::receipts;
 use cairn_admin::{Local, Result, volumes};
+use cairn_stdx::ColdSort;
 use std::collections::BTreeMap;
 
 /// By its kind and its former id, the present id of each thing that was restored from the lost site.
@@ -26,7 +27,7 @@ impl Holdings {
             if series.kind.is_volume() {
                 results.retain(|id| names.contains_key(id));
                 // The others are copies that were restored beside it.
-                results.sort_by_key(|id| *names[id] != holding.name);
+                results.cold_sort_by_key(|id| *names[id] != holding.name);
             }
             restored.extend(results.first().map(|id| ((series.kind, holding.id), *id)));
         }

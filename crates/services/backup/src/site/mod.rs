@@ -56,7 +56,7 @@ pub struct NewRecovery {
     pub key_exports: Vec<WrappedKey>,
     /// The id of a backup of the configuration. The default is the newest.
     pub configuration: Option<String>,
-    /// Some of [`PARTS`].
+    /// The entries of [`PARTS`] to leave out.
     pub skip: Vec<String>,
     /// Allows a cluster that holds data.
     pub force: bool,
@@ -220,7 +220,7 @@ impl<'a> Recovery<'a> {
     }
 
     fn later_names(&self) -> LaterNames {
-        let mut later = LaterNames { time_ns: self.id.time_ns, ..LaterNames::default() };
+        let mut later = LaterNames { time: self.id.time_ns, ..LaterNames::default() };
         for holding in self.content.inventory.iter().filter(|holding| holding.kind.source() == SourceKind::Volume) {
             let series = Series { cluster: self.id.cluster.clone(), volume: holding.id, kind: SourceKind::Volume };
             later.names.insert(series, holding.name.clone());

@@ -27,7 +27,7 @@ const FIELD: &str = "demand";
 pub(super) struct Spread {
     pub domain: FailureDomain,
     pub tier: Option<u8>,
-    /// Replicas or shards.
+    /// The number of replicas or shards.
     pub copies: usize,
 }
 

@@ -1,5 +1,6 @@
 //! Reads the answer to `ListObjectsV2`. Services differ in its namespace and in the fields that they leave out.
 
+use crate::format::DecodeError;
 use quick_xml::events::Event;
 
 /// One page of the listing of a bucket.
@@ -16,7 +17,7 @@ impl BucketPage {
     ///
     /// # Errors
     /// Unless it is a complete listing. To miss a name could hide a backup, whose objects would then be deleted.
-    pub fn parse(text: &str) -> Result<Self, String> {
+    pub fn parse(text: &str) -> Result<Self, DecodeError> {
         const DEPTH_MAX: usize = 8;
         let text = text.trim_start_matches('\u{feff}');
         let mut reader = quick_xml::Reader::from_str(text);
@@ -27,10 +28,10 @@ impl BucketPage {
         loop {
             let before = reader.buffer_position() as usize;
             let content = || {
-                let raw = text.get(start..before).ok_or("it is not valid XML")?;
-                quick_xml::escape::unescape(raw).map(String::from).map_err(|error| error.to_string())
+                let raw = text.get(start..before).ok_or_else(|| DecodeError("it is not valid XML".to_owned()))?;
+                quick_xml::escape::unescape(raw).map(String::from).map_err(|error| DecodeError(error.to_string()))
             };
-            match reader.read_event().map_err(|error| error.to_string())? {
+            match reader.read_event().map_err(|error| DecodeError(error.to_string()))? {
                 Event::Start(element) if path.len() < DEPTH_MAX => {
                     path.push(String::from_utf8_lossy(element.local_name().as_ref()).into_owned());
                     start = reader.buffer_position() as usize;
@@ -38,7 +39,9 @@ impl BucketPage {
                 Event::End(_) => {
                     match Vec::from_iter(path.iter().map(String::as_str))[..] {
                         ["ListBucketResult"] if is_truncated && page.token.is_none() => {
-                            return Err("it is truncated and has no token; the service lacks ListObjectsV2".to_owned());
+                            return Err(DecodeError(
+                                "it is truncated and has no token; the service lacks ListObjectsV2".to_owned(),
+                            ));
                         }
                         ["ListBucketResult"] => return Ok(page),
                         [_, "Contents", "Key"] | [_, "CommonPrefixes", "Prefix"] => page.names.push(content()?),
@@ -48,7 +51,9 @@ impl BucketPage {
                     }
                     path.pop();
                 }
-                Event::Start(_) | Event::Eof => return Err("it is no complete ListBucketResult".to_owned()),
+                Event::Start(_) | Event::Eof => {
+                    return Err(DecodeError("it is no complete ListBucketResult".to_owned()));
+                }
                 _ => {}
             }
         }

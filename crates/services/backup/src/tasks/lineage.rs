@@ -5,6 +5,7 @@ use crate::format::{Manifest, Series};
 use crate::repository::Repository;
 use crate::{Error, Result, checks, health, keys, newest, policies, presence};
 use cairn_admin::backup_jobs;
+use cairn_types::Timestamp;
 use serde::Serialize;
 
 /// The newest backups that are tried as the base.
@@ -17,7 +18,7 @@ pub(super) struct Lineage<'a> {
     /// The id of the key of the new backup.
     key: &'a Option<String>,
     /// Backups up to this time are no base.
-    damaged_ns: u64,
+    damaged_until: Timestamp,
     /// Its policy, while that has this target.
     policy: Option<policies::BackupPolicy>,
     /// An earlier attempt has begun the backup.
@@ -38,17 +39,25 @@ impl<'a> Lineage<'a> {
     ) -> Result<Self> {
         let Attempt { store, job, .. } = attempt;
         let repository = attempt.repository().await?;
-        let damaged_ns = health::damaged_until(store, job).await?;
+        let damaged_until = health::damaged_until(store, job).await?;
         let policy = match policy {
             Some(name) => policies::find(store, name).await?.filter(|policy| policy.target == job.target),
             None => None,
         };
-        Ok(Self { attempt, repository, series, key, damaged_ns, policy, is_resumed: attempt.time_ns().is_some() })
+        Ok(Self {
+            attempt,
+            repository,
+            series,
+            key,
+            damaged_until,
+            policy,
+            is_resumed: attempt.backup_time().is_some(),
+        })
     }
 
     /// The manifest of the backup of this time, if it can be read.
-    async fn manifest(&self, time_ns: Option<u64>) -> Result<Option<Manifest>> {
-        let Some(id) = time_ns.map(|time_ns| self.series.backup(time_ns)) else { return Ok(None) };
+    async fn manifest(&self, time: Option<Timestamp>) -> Result<Option<Manifest>> {
+        let Some(id) = time.map(|time| self.series.backup(time)) else { return Ok(None) };
         match self.repository.find(&id).await {
             Err(Error::Damaged(why)) => checks::note_damage(self.attempt, &id, &why).await.map(|()| None),
             found => found,
@@ -56,23 +65,23 @@ impl<'a> Lineage<'a> {
     }
 
     /// The backup of this time, if the new one can share its objects.
-    pub async fn base(&self, time_ns: u64) -> Result<Option<Manifest>> {
-        if time_ns <= self.damaged_ns {
+    pub async fn base(&self, time: Timestamp) -> Result<Option<Manifest>> {
+        if time <= self.damaged_until {
             return Ok(None);
         }
-        Ok(self.manifest(Some(time_ns)).await?.filter(|manifest| manifest.key == *self.key))
+        Ok(self.manifest(Some(time)).await?.filter(|manifest| manifest.key == *self.key))
     }
 
     /// Fails if the base has lost objects, since this backup would lack them too.
-    pub async fn check_base(&self, base_ns: Option<u64>) -> Result<()> {
-        let (Some(base), storage) = (self.manifest(base_ns).await?, &self.repository.storage) else { return Ok(()) };
+    pub async fn check_base(&self, base_time: Option<Timestamp>) -> Result<()> {
+        let (Some(base), storage) = (self.manifest(base_time).await?, &self.repository.storage) else { return Ok(()) };
         presence::check(storage, &keys::objects_of(&self.attempt.local, storage, &base, 0).await?, &base).await
     }
 
     /// Call it before a backup that has met damage starts again. It records what is wrong with the base.
-    pub async fn give_up_base(&self, base_ns: Option<u64>, why: &str) -> Result<()> {
+    pub async fn give_up_base(&self, base_time: Option<Timestamp>, why: &str) -> Result<()> {
         tracing::warn!("the backup of {} starts again in full: {why}", self.attempt.job.volume);
-        match self.manifest(base_ns).await? {
+        match self.manifest(base_time).await? {
             Some(base) => prune::examine(self.attempt, &self.repository, &base).await,
             None => Ok(()),
         }
@@ -83,10 +92,10 @@ impl<'a> Lineage<'a> {
         &self,
         is_full: bool,
         is_comparable: impl Fn(&Manifest) -> bool,
-    ) -> Result<(u64, Option<Manifest>)> {
+    ) -> Result<(Timestamp, Option<Manifest>)> {
         let ids = self.repository.ids(Some(&self.series)).await?;
         newest::check(self.attempt, &self.series, &ids).await?;
-        let time_ns = save::next_time(&self.attempt.local, &ids).await?;
+        let time = save::next_time(&self.attempt.local, &ids).await?;
         let mut base = None;
         for id in ids.iter().rev().take(if is_full { 0 } else { BASES_MAX }) {
             base = self.base(id.time_ns).await?.filter(&is_comparable);
@@ -95,14 +104,14 @@ impl<'a> Lineage<'a> {
             }
         }
         let full_every = self.policy.as_ref().and_then(|policy| policy.full_every).unwrap_or(u32::MAX);
-        Ok((time_ns, base.filter(|manifest| increments_after(Some(manifest)) < full_every)))
+        Ok((time, base.filter(|manifest| increments_after(Some(manifest)) < full_every)))
     }
 
     /// Removes a backup that is begun again. `void` is a checkpoint that cannot be resumed, and goes before the objects
     /// that the earlier one names.
-    pub async fn discard(&self, time_ns: u64, void: &impl Serialize) -> Result<()> {
-        let id = self.series.backup(time_ns);
-        self.attempt.save((0, 0), void).await?;
+    pub async fn discard(&self, time: Timestamp, void: &impl Serialize) -> Result<()> {
+        let id = self.series.backup(time);
+        self.attempt.save(0, 0, void).await?;
         self.repository.retract(&id).await?;
         prune::abandon(self.attempt, &id).await
     }
@@ -111,7 +120,7 @@ impl<'a> Lineage<'a> {
         // Whoever deletes the base removes its manifest and then looks for others. This does the opposite, so one of
         // the two sees the other.
         let is_base_gone = async || match manifest.base_ns {
-            Some(time_ns) => Ok::<_, Error>(self.repository.find(&self.series.backup(time_ns)).await?.is_none()),
+            Some(time) => Ok::<_, Error>(self.repository.find(&self.series.backup(time)).await?.is_none()),
             None => Ok(false),
         };
         if !is_base_gone().await? {
@@ -126,7 +135,7 @@ impl<'a> Lineage<'a> {
     /// Call it once the backup is published. It deletes what earlier attempts sent after their last checkpoints.
     pub async fn remove_leftovers(&self) {
         let remove = async {
-            let Some(backup) = self.manifest(self.attempt.time_ns()).await? else { return Ok(()) };
+            let Some(backup) = self.manifest(self.attempt.backup_time()).await? else { return Ok(()) };
             let objects = keys::objects_of(&self.attempt.local, &self.repository.storage, &backup, 0).await?;
             prune::sweep_own(&self.repository, &objects, &backup).await
         };
@@ -154,10 +163,10 @@ impl<'a> Lineage<'a> {
 
     async fn queue_verification(&self) -> Result<()> {
         let Attempt { local, store, job, .. } = self.attempt;
-        let Some(id) = self.attempt.time_ns().map(|time_ns| self.series.backup(time_ns)) else { return Ok(()) };
+        let Some(id) = self.attempt.backup_time().map(|time| self.series.backup(time)) else { return Ok(()) };
         // An earlier attempt may have come this far.
         if !backups_in_use(store, &job.target).await?.contains_key(&id) {
-            let job = verify::job(local, &job.target, (&id, &job.volume), job.bandwidth_limit);
+            let job = verify::job(local, &job.target, &id, &job.volume, job.bandwidth_limit);
             backup_jobs::submit(store, vec![job]).await?;
         }
         Ok(())

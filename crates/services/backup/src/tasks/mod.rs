@@ -16,6 +16,7 @@ use crate::{Error, Result, metadata, receipts, space, targets};
 use cairn_admin::Local;
 use cairn_admin::backup_jobs::{self, BackupJob, Kind, PROGRESS, Progress, State};
 use cairn_service::{Batch, Store};
+use cairn_types::Timestamp;
 use futures::future::LocalBoxFuture;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -91,7 +92,7 @@ impl Task {
 }
 
 /// A job without a subject or a limit.
-pub(crate) fn job(local: &Local, target: &str, (series, volume): (&Series, &str), task: &Task) -> BackupJob {
+pub(crate) fn job(local: &Local, target: &str, series: &Series, volume: &str, task: &Task) -> BackupJob {
     BackupJob {
         id: 0,
         kind: match task {
@@ -105,7 +106,7 @@ pub(crate) fn job(local: &Local, target: &str, (series, volume): (&Series, &str)
         series: series.label(local),
         volume: volume.to_owned(),
         state: State::Queued,
-        created_ns: cairn_env_real::clock::wall_ns(),
+        created_ns: cairn_env_real::clock::wall(),
         late_ns: None,
         bandwidth_limit: 0,
         task: serde_json::to_value(task).expect("a task is JSON"),
@@ -190,7 +191,7 @@ impl Attempt {
         self.saved.get().elapsed() >= CHECKPOINT_EVERY
     }
 
-    pub async fn save(&self, (done, total): (u64, u64), checkpoint: &impl Serialize) -> Result<()> {
+    pub async fn save(&self, done: u64, total: u64, checkpoint: &impl Serialize) -> Result<()> {
         let checkpoint = serde_json::to_value(checkpoint).expect("a checkpoint is JSON");
         let progress = Progress { done, total, error: None, checkpoint };
         self.store.commit(self.batch().put(self.progress_key(), &progress)).await?;
@@ -220,15 +221,18 @@ impl Attempt {
     }
 
     /// The time of the backup that it makes, once that has begun.
-    pub fn time_ns(&self) -> Option<u64> {
-        self.progress.borrow().checkpoint["time_ns"].as_u64().filter(|_| self.job.kind == Kind::Backup)
+    pub fn backup_time(&self) -> Option<Timestamp> {
+        self.progress.borrow().checkpoint["time_ns"]
+            .as_u64()
+            .map(Timestamp::from_nanos)
+            .filter(|_| self.job.kind == Kind::Backup)
     }
 
     /// The subject of a job that is done. That of a backup gains its id.
     pub fn final_subject(&self) -> String {
         let series = Series::of_name(&Series::own(&self.local, Series::METADATA).cluster, &self.job.series);
-        let subject = match self.time_ns().zip(series) {
-            Some((time_ns, series)) => format!("{} ({})", self.job.subject, series.backup(time_ns)),
+        let subject = match self.backup_time().zip(series) {
+            Some((time, series)) => format!("{} ({})", self.job.subject, series.backup(time)),
             None => self.job.subject.clone(),
         };
         let mut remarks = self.remarks.borrow().clone();
@@ -284,7 +288,7 @@ impl Attempt {
 
     /// A name for what a restore has not finished. No other job has it.
     pub fn unique_name(&self, prefix: &str) -> String {
-        format!("{prefix}-{}-{}", self.job.id, self.job.created_ns / 1_000_000_000)
+        format!("{prefix}-{}-{}", self.job.id, self.job.created_ns.as_secs())
     }
 }
 
@@ -294,6 +298,7 @@ impl Journal for Attempt {
     }
 
     fn record(&self, progress: (u64, u64), checkpoint: serde_json::Value) -> LocalBoxFuture<'_, Result<()>> {
-        Box::pin(async move { self.save(progress, &checkpoint).await })
+        let (done, total) = progress;
+        Box::pin(async move { self.save(done, total, &checkpoint).await })
     }
 }

@@ -15,6 +15,8 @@ use crate::{Error, Result, checks, health, keys, newest, objects};
 use cairn_admin::Local;
 use cairn_admin::backup_jobs::{self, BackupJob, PROGRESS, Progress};
 use cairn_policy::{Retention, stamp, time_of};
+use cairn_stdx::ColdSort;
+use cairn_types::Timestamp;
 use futures::{StreamExt, TryStreamExt};
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
@@ -29,7 +31,7 @@ pub(crate) type Rules<'a> = (Option<&'a String>, Retention, Option<&'a str>);
 pub(crate) fn job(local: &Local, target: &str, volume: &str, backups: Vec<BackupId>) -> BackupJob {
     let series = backups[0].series.clone();
     let subject = format!("{} backup(s) of {volume} on {target}", backups.len());
-    BackupJob { subject, ..super::job(local, target, (&series, volume), &Task::Prune { backups, unfinished: None }) }
+    BackupJob { subject, ..super::job(local, target, &series, volume, &Task::Prune { backups, unfinished: None }) }
 }
 
 /// The backups of a series that a policy has made and no longer keeps.
@@ -39,14 +41,14 @@ pub(crate) async fn expired(repository: &Repository, series: &Series, rules: Rul
     let all = repository.read(ids).await?.into_iter().filter_map(|(_, it)| it.ok());
     let mut own = Vec::from_iter(all.filter(|it| it.policy.as_ref() == policy));
     // A policy saves what is there when it runs, so the ids give the order even after the clocks were wrong.
-    own.sort_by_key(|backup| backup.id.time_ns);
+    own.cold_sort_by_key(|backup| backup.id.time_ns);
     let expired = outside_retention(&own, keep, time_zone).into_iter();
     Ok(expired.filter(|id| !protected.contains(id)).collect())
 }
 
 /// `all` is oldest first. A partial backup that stays also keeps the last whole one before it.
 fn outside_retention(all: &[Manifest], keep: Retention, time_zone: Option<&str>) -> BTreeSet<BackupId> {
-    let expired = keep.expired(time_zone, all.iter().collect(), |backup| backup.point_ns());
+    let expired = keep.expired(time_zone, all.iter().collect(), |backup| backup.point_in_time());
     let mut expired = BTreeSet::from_iter(expired.into_iter().map(|backup| backup.id.clone()));
     let mut last_whole = None;
     for backup in all {
@@ -74,7 +76,7 @@ pub(crate) async fn expire(
     if expired.is_empty() || !clock.allows_expiry("the retention of backups") {
         return Ok(());
     }
-    crate::recovered::spare(store, &mut expired, clock.present_ns()).await?;
+    crate::recovered::spare(store, &mut expired, Timestamp::from_nanos(clock.present_ns())).await?;
     let in_use = backups_in_use(store, &ours.target).await?;
     let expired = Vec::from_iter(expired.into_iter().filter(|id| !in_use.contains_key(id)).take(EXPIRED_MAX));
     if !expired.is_empty() {
@@ -95,19 +97,21 @@ pub(super) async fn run(attempt: &Attempt, backups: &[BackupId], unfinished: Opt
         repository.retract(id).await?;
     }
     checks::forget(&attempt.store, &attempt.job.target, &doomed).await?;
-    attempt.save((0, 0), &()).await?;
+    attempt.save(0, 0, &()).await?;
     // Through another name for this target, a backup can be overtaken. It is either found here, or listed below.
     let running = attempt.store.list::<Progress>(PROGRESS).await?;
-    let running = Vec::from_iter(running.iter().filter_map(|it| it.value.checkpoint["time_ns"].as_u64()));
+    let running = Vec::from_iter(
+        running.iter().filter_map(|it| it.value.checkpoint["time_ns"].as_u64().map(Timestamp::from_nanos)),
+    );
     // Its job has yet to end, or a new backup has taken the same time because the clock is behind.
     if let Some(id) = unfinished.filter(|id| running.contains(&id.time_ns)) {
         return Err(Error::Unreachable(format!("the job of backup {id} has not ended")));
     }
     let ids = repository.ids(Some(series)).await?;
-    let last_ns = ids.last().map_or(0, |last| last.time_ns);
+    let last_time = ids.last().map_or(Timestamp::EPOCH, |last| last.time_ns);
     let count = ids.len();
-    let bound = last_ns.max(newest.time_ns);
-    health::release_finding(&attempt.store, &attempt.job, last_ns).await?;
+    let bound = last_time.max(newest.time_ns);
+    health::release_finding(&attempt.store, &attempt.job, last_time).await?;
     let kept = repository.read(ids).await?;
     if kept.len() < count {
         return Err(overtaken());
@@ -115,9 +119,9 @@ pub(super) async fn run(attempt: &Attempt, backups: &[BackupId], unfinished: Opt
     let needs = Needs::find(attempt, &repository, &kept).await?;
     for name in repository.storage.list(objects::directory(series), Depth::Children).await? {
         let time = name.strip_suffix('/').and_then(time_of).filter(|time| name == format!("{}/", stamp(*time)));
-        let is_known = |time: &u64| !running.contains(time) && !needs.unknown.iter().any(|it| it.contains(time));
-        if let Some(time_ns) = time.filter(|time| *time <= bound && is_known(time)) {
-            sweep(&repository, &series.backup(time_ns), &needs.marks).await?;
+        let is_known = |time: &Timestamp| !running.contains(time) && !needs.unknown.iter().any(|it| it.contains(time));
+        if let Some(time) = time.filter(|time| *time <= bound && is_known(time)) {
+            sweep(&repository, &series.backup(time), &needs.marks).await?;
         }
     }
     match needs.marks.check(&repository.storage, series).await {
@@ -138,7 +142,7 @@ struct Needs<'a> {
     /// The backups whose index was read.
     read: Vec<&'a Manifest>,
     /// The others may need any object of these times.
-    unknown: Vec<RangeInclusive<u64>>,
+    unknown: Vec<RangeInclusive<Timestamp>>,
 }
 
 impl<'a> Needs<'a> {
@@ -167,7 +171,7 @@ impl<'a> Needs<'a> {
                 Err(error) => return Err(error),
             };
             let is_full = manifest.as_ref().is_ok_and(|it| it.base_ns.is_none());
-            needs.unknown.push(if is_full { id.time_ns } else { 0 }..=id.time_ns);
+            needs.unknown.push(if is_full { id.time_ns } else { Timestamp::EPOCH }..=id.time_ns);
             attempt.remarks.borrow_mut().push(format!("all that {id} may need stays, because {reason}"));
         }
         Ok(needs)
@@ -244,7 +248,7 @@ pub(crate) async fn abandon(attempt: &Attempt, id: &BackupId) -> Result<()> {
     }
     let BackupJob { target, volume, .. } = &attempt.job;
     let task = Task::Prune { backups: Vec::new(), unfinished: Some(id.clone()) };
-    let job = super::job(&attempt.local, target, (&id.series, volume), &task);
+    let job = super::job(&attempt.local, target, &id.series, volume, &task);
     let subject = format!("an unfinished backup of {volume} on {target}");
     Ok(backup_jobs::submit(&attempt.store, vec![BackupJob { subject, ..job }]).await.map(drop)?)
 }
@@ -261,10 +265,10 @@ mod tests {
             let mut all = Vec::new();
             for (second, &left_out) in (1..).zip(left_out) {
                 let archive = Some(ArchiveRecord { left_out, ..ArchiveRecord::default() });
-                all.push(Manifest { archive, ..backup('a', (1, "/a"), second, &[]).1.unwrap() });
+                all.push(Manifest { archive, ..backup('a', 1, "/a", second, &[]).1.unwrap() });
             }
             let expired = outside_retention(&all, Retention { last: 2, ..Retention::default() }, None);
-            Vec::from_iter(expired.iter().map(|id| id.time_ns / 1_000_000_000))
+            Vec::from_iter(expired.iter().map(|id| id.time_ns.as_secs()))
         };
         assert_eq!(expired(&[0, 0, 1, 1, 1]), [1, 3]);
         assert_eq!(expired(&[0, 0, 1, 1, 0]), [1, 3]);

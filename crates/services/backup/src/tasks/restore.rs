@@ -120,8 +120,8 @@ pub(super) async fn run(attempt: &Attempt, task: &Restore) -> Result<()> {
             Checkpoint { volume, offset: 0, holes: Holes::default() }
         }
     };
-    attempt.save((attempt.done(), manifest.data_size), &checkpoint).await?;
-    fill(attempt, (&objects, &manifest), task.salvage, &mut checkpoint).await?;
+    attempt.save(attempt.done(), manifest.data_size, &checkpoint).await?;
+    fill(attempt, &objects, &manifest, task.salvage, &mut checkpoint).await?;
     report_protection(attempt, &task.settings, VolumeId(checkpoint.volume)).await?;
     reveal(attempt, task, &manifest.name, VolumeId(checkpoint.volume)).await?;
     checkpoint.outcome(&attempt.job.volume)
@@ -153,12 +153,13 @@ async fn create(local: &Local, name: &str, size: u64, stored: &VolumeSettings) -
             found => change.template = found.map(|_| Some(template.clone()))?,
         }
     }
-    Ok(inheritance::create(local, Some(name.to_owned()), (size, stored.encryption_key.as_deref()), change).await?)
+    Ok(inheritance::create(local, Some(name.to_owned()), size, stored.encryption_key.as_deref(), change).await?)
 }
 
 async fn fill(
     attempt: &Attempt,
-    (objects, manifest): (&Objects, &Manifest),
+    objects: &Objects,
+    manifest: &Manifest,
     salvage: bool,
     checkpoint: &mut Checkpoint,
 ) -> Result<()> {
@@ -182,14 +183,14 @@ async fn fill(
         (checkpoint.offset, done) = (content.end, done + size);
         if attempt.is_checkpoint_due() {
             volume.run(BlockOp::Flush).await?;
-            attempt.save((done, total), &*checkpoint).await?;
+            attempt.save(done, total, &*checkpoint).await?;
         }
     }
     drop(written);
     volume.run(BlockOp::Flush).await?;
     volume.close().await?;
     checkpoint.offset = u64::MAX;
-    attempt.save((total, total), &*checkpoint).await
+    attempt.save(total, total, &*checkpoint).await
 }
 
 /// Gives the complete volume its tags, its limits and its name.

@@ -5,15 +5,17 @@ use super::{Attempt, Task, prune};
 use crate::changes::Changes;
 use crate::format::{BackupId, Blocks, Manifest, Reference, SEGMENT_SIZE, Series};
 use crate::format::{SnapshotRecord, VERSION, VolumeSettings};
-use crate::requests::now_ns;
+use crate::requests::whole_millis;
 use crate::storage::REQUESTS_MAX;
 use crate::tree::{Tree, Uploader};
 use crate::{Error, Result, keys, newest};
 use cairn_admin::{Local, backup_jobs, transfer, volumes};
 use cairn_env::block::{BlockOp, BlockReply};
-use cairn_types::{BLOCK_SIZE, VolumeId};
+use cairn_env_real::clock;
+use cairn_types::{BLOCK_SIZE, Timestamp, VolumeId};
 use cairn_wire::mds::layers::{ChainOf, SnapshotInfo};
 use serde::{Deserialize, Serialize};
+use std::time::Duration;
 
 /// The offset of a checkpoint whose tree is complete.
 const COMPLETE: u64 = u64::MAX;
@@ -37,8 +39,8 @@ pub(crate) struct Save {
 /// `root` holds the snapshot below `offset`, and the base from there on.
 #[derive(Serialize, Deserialize)]
 struct Checkpoint {
-    time_ns: u64,
-    base_ns: Option<u64>,
+    time_ns: Timestamp,
+    base_ns: Option<Timestamp>,
     #[serde(default)]
     increments: u32,
     root: Option<Reference>,
@@ -49,7 +51,7 @@ struct Checkpoint {
 
 /// The name of a snapshot that is taken now for a backup.
 pub(crate) fn snapshot_name(target: &str) -> String {
-    format!("backup-{target}-{}", cairn_policy::stamp(now_ns()))
+    format!("backup-{target}-{}", cairn_policy::stamp(whole_millis(clock::wall())))
 }
 
 /// True when a snapshot has a name of [`snapshot_name`].
@@ -75,15 +77,19 @@ pub(crate) async fn delete_snapshots(
 }
 
 /// The time for a new backup of a series that has these.
-pub(crate) async fn next_time(local: &Local, ids: &[BackupId]) -> Result<u64> {
+pub(crate) async fn next_time(local: &Local, ids: &[BackupId]) -> Result<Timestamp> {
     // Names hold no more than milliseconds.
-    let now_ns = local.clock().await?.present_ns() / 1_000_000 * 1_000_000;
-    Ok(now_ns.max(ids.last().map_or(0, |last| last.time_ns.saturating_add(1_000_000))))
+    let now = whole_millis(Timestamp::from_nanos(local.clock().await?.present_ns()));
+    Ok(now.max(ids.last().map_or(Timestamp::EPOCH, |last| last.time_ns + Duration::from_millis(1))))
 }
 
 fn record(snapshot: &SnapshotInfo) -> SnapshotRecord {
     let label = &snapshot.label;
-    SnapshotRecord { name: label.name.clone(), id: label.id.to_string(), created_ns: label.created_ns }
+    SnapshotRecord {
+        name: label.name.clone(),
+        id: label.id.to_string(),
+        created_ns: Timestamp::from_nanos(label.created_ns),
+    }
 }
 
 struct Saving<'a> {
@@ -121,25 +127,29 @@ impl Saving<'_> {
     /// The snapshot that a backup holds, if the volume still has it.
     fn snapshot_of(&self, manifest: &Manifest) -> Option<SnapshotInfo> {
         let wanted = manifest.snapshot.as_ref().map(|it| (it.id.clone(), it.created_ns));
-        self.snapshots.iter().find(|it| Some((it.label.id.to_string(), it.label.created_ns)) == wanted).cloned()
+        self.snapshots
+            .iter()
+            .find(|it| Some((it.label.id.to_string(), Timestamp::from_nanos(it.label.created_ns))) == wanted)
+            .cloned()
     }
 
     /// The checkpoint of an earlier attempt, unless its base is gone.
     async fn resume(&self) -> Result<Option<(Checkpoint, Option<SnapshotInfo>)>> {
         let Some(checkpoint) = self.attempt.checkpoint::<Checkpoint>() else { return Ok(None) };
-        let Some(base_ns) = checkpoint.base_ns else { return Ok(Some((checkpoint, None))) };
-        let base = self.lineage.base(base_ns).await?.and_then(|manifest| self.snapshot_of(&manifest));
+        let Some(base_time) = checkpoint.base_ns else { return Ok(Some((checkpoint, None))) };
+        let base = self.lineage.base(base_time).await?.and_then(|manifest| self.snapshot_of(&manifest));
         Ok(base.map(|snapshot| (checkpoint, Some(snapshot))))
     }
 
     async fn begin(&self, is_full: bool) -> Result<(Checkpoint, Option<SnapshotInfo>)> {
         if let Some(earlier) = self.attempt.checkpoint::<Checkpoint>() {
-            self.lineage.discard(earlier.time_ns, &Checkpoint { base_ns: Some(0), ..earlier }).await?;
+            self.lineage.discard(earlier.time_ns, &Checkpoint { base_ns: Some(Timestamp::EPOCH), ..earlier }).await?;
         }
-        let (time_ns, base) = self.lineage.begin(is_full, |manifest| self.snapshot_of(manifest).is_some()).await?;
+        let (time, base) = self.lineage.begin(is_full, |manifest| self.snapshot_of(manifest).is_some()).await?;
         let increments = increments_after(base.as_ref());
-        let (base_ns, root) = base.as_ref().map(|manifest| (manifest.id.time_ns, manifest.root)).unzip();
-        let checkpoint = Checkpoint { time_ns, base_ns, increments, root, offset: 0, sent: 0, is_published: false };
+        let (base_time, root) = base.as_ref().map(|manifest| (manifest.id.time_ns, manifest.root)).unzip();
+        let checkpoint =
+            Checkpoint { time_ns: time, base_ns: base_time, increments, root, offset: 0, sent: 0, is_published: false };
         Ok((checkpoint, base.and_then(|manifest| self.snapshot_of(&manifest))))
     }
 
@@ -161,9 +171,9 @@ impl Saving<'_> {
         let to = ChainOf::Layer(snapshot.layer);
         let total = transfer::changed_size(cluster, from, to).await?;
         let done = if checkpoint.offset > 0 { attempt.done() } else { 0 };
-        attempt.save((done, total), &checkpoint).await?;
+        attempt.save(done, total, &checkpoint).await?;
         let limit = attempt.job.bandwidth_limit;
-        let objects = keys::objects(local, (&repository.storage, series), task.key.as_deref(), limit).await?;
+        let objects = keys::objects(local, &repository.storage, series, task.key.as_deref(), limit).await?;
         let uploader = Uploader::new(objects, checkpoint.time_ns, checkpoint.sent);
         let mut tree = Tree::load(&uploader, checkpoint.root).await?;
         let check = self.lineage.check_base(checkpoint.base_ns);
@@ -171,19 +181,20 @@ impl Saving<'_> {
             if checkpoint.offset == COMPLETE {
                 return Ok(());
             }
-            let changes = Changes::between(cluster, (from, to), checkpoint.offset, snapshot.size).await?;
-            self.copy(changes, (&uploader, &mut tree), &mut checkpoint, total).await
+            let changes = Changes::between(cluster, from, to, checkpoint.offset, snapshot.size).await?;
+            self.copy(changes, &uploader, &mut tree, &mut checkpoint, total).await
         };
         futures::future::try_join(Box::pin(copy), Box::pin(check)).await?;
         self.publish(&tree, &checkpoint).await?;
-        attempt.save((total, total), &Checkpoint { is_published: true, ..checkpoint }).await?;
+        attempt.save(total, total, &Checkpoint { is_published: true, ..checkpoint }).await?;
         newest::record(attempt, checkpoint.time_ns).await
     }
 
     async fn copy(
         &self,
         changes: Changes<'_>,
-        (uploader, tree): (&Uploader, &mut Tree),
+        uploader: &Uploader,
+        tree: &mut Tree,
         checkpoint: &mut Checkpoint,
         total: u64,
     ) -> Result<()> {
@@ -193,12 +204,12 @@ impl Saving<'_> {
         let mut save = async |tree: &mut Tree, offset: u64, done: u64| {
             (checkpoint.root, checkpoint.offset) = (Some(tree.store(uploader).await?), offset);
             checkpoint.sent = uploader.sent.get();
-            attempt.save(((before + done).min(total), total), &*checkpoint).await?;
+            attempt.save((before + done).min(total), total, &*checkpoint).await?;
             tree.tidy(uploader).await;
             Ok::<_, Error>(())
         };
         let blocks = async |segment: u64, blocks: Blocks| read(&source, segment, blocks).await;
-        changes.send((uploader, &mut *tree), (blocks, REQUESTS_MAX), || attempt.is_checkpoint_due(), &mut save).await?;
+        changes.send(uploader, &mut *tree, blocks, REQUESTS_MAX, || attempt.is_checkpoint_due(), &mut save).await?;
         save(tree, COMPLETE, total).await
     }
 
@@ -273,8 +284,8 @@ async fn read(source: &cairn_export::Volume, segment: u64, blocks: Blocks) -> Re
 pub(super) async fn abandon(attempt: &Attempt, task: &Save) -> Result<()> {
     let local = &attempt.local;
     let checkpoint = attempt.checkpoint::<Checkpoint>();
-    if let Some(Checkpoint { time_ns, offset, .. }) = checkpoint {
-        let id = Series::own(local, task.volume).backup(time_ns);
+    if let Some(Checkpoint { time_ns: time, offset, .. }) = checkpoint {
+        let id = Series::own(local, task.volume).backup(time);
         prune::abandon(attempt, &id).await?;
         // With a manifest it is a backup after all, and its snapshot is the next base.
         if offset == COMPLETE && attempt.repository().await?.has(&id).await.unwrap_or(true) {

@@ -27,7 +27,7 @@ pub(super) async fn run(attempt: &Attempt, backup: &BackupId) -> Result<()> {
     if backup.series.kind.is_volume() {
         read_volume(attempt, &objects, &manifest).await?;
     } else {
-        archive::verify(attempt, (&objects, &manifest), attempt.checkpoint().unwrap_or_default()).await?;
+        archive::verify(attempt, &objects, &manifest, attempt.checkpoint().unwrap_or_default()).await?;
         // A restore passes over the pages that only the next backup needs.
         presence::check(&repository.storage, &objects, &manifest).await?;
     }
@@ -50,7 +50,7 @@ async fn read_volume(attempt: &Attempt, objects: &Objects, manifest: &Manifest) 
     let total = manifest.data_size;
     let mut checkpoint = attempt.checkpoint::<Checkpoint>().unwrap_or_default();
     let mut done = attempt.done();
-    attempt.save((done, total), &checkpoint).await?;
+    attempt.save(done, total, &checkpoint).await?;
     let read = async |found: Result<(u64, Vec<Part>)>| {
         let (segment, parts) = match found {
             Ok(found) => found,
@@ -79,7 +79,7 @@ async fn read_volume(attempt: &Attempt, objects: &Objects, manifest: &Manifest) 
         }
         if let Some(end) = end.filter(|_| attempt.is_checkpoint_due()) {
             checkpoint.offset = end;
-            attempt.save((done, total), &checkpoint).await?;
+            attempt.save(done, total, &checkpoint).await?;
         }
     }
     let Checkpoint { damaged, named, .. } = checkpoint;
@@ -90,8 +90,8 @@ async fn read_volume(attempt: &Attempt, objects: &Objects, manifest: &Manifest) 
 }
 
 /// A job that verifies one backup of a volume with this name.
-pub(crate) fn job(local: &Local, target: &str, (backup, name): (&BackupId, &str), bandwidth_limit: u64) -> BackupJob {
+pub(crate) fn job(local: &Local, target: &str, backup: &BackupId, name: &str, bandwidth_limit: u64) -> BackupJob {
     let subject = if name == backup.to_string() { name.to_owned() } else { format!("{name} ({backup})") };
-    let job = super::job(local, target, (&backup.series, name), &super::Task::Verify { backup: backup.clone() });
+    let job = super::job(local, target, &backup.series, name, &super::Task::Verify { backup: backup.clone() });
     BackupJob { subject, bandwidth_limit, ..job }
 }

@@ -11,7 +11,7 @@ use crate::site::{Site, optional, unavailable};
 use cairn_admin::{Error, Result, locks, volumes};
 use cairn_env::Buf;
 use cairn_env::block::{BlockDevice, BlockOp, BlockReply, BlockResult};
-use cairn_env_real::clock::{monotonic, wall_ns};
+use cairn_env_real::clock::monotonic;
 use cairn_env_real::runtime::{since, sleep};
 use cairn_export::Volume;
 use cairn_forward::peer::{Ask, Control, Outcome, Tell};
@@ -96,14 +96,16 @@ impl Site {
     /// A recovered side that is forced may be half copied. Then this snapshot is its only consistent state.
     pub(crate) async fn keep_resync_snapshot(&self, volume: VolumeId) -> Result<()> {
         if let Some(old) = optional(self.cluster.snapshot_of(volume, BEFORE_RESYNC).await)? {
-            self.cluster.rename_snapshot(old.layer, &format!("diverged-{}", cairn_policy::stamp(wall_ns()))).await?;
+            self.cluster
+                .rename_snapshot(old.layer, &format!("diverged-{}", cairn_policy::stamp(cairn_env_real::clock::wall())))
+                .await?;
         }
         Ok(())
     }
 
     /// Keeps what volumes have now in a snapshot that nothing deletes, and returns its name.
     pub(crate) async fn keep_as_diverged(&self, volumes: &[VolumeId]) -> Result<String> {
-        let name = format!("diverged-{}", cairn_policy::stamp(wall_ns()));
+        let name = format!("diverged-{}", cairn_policy::stamp(cairn_env_real::clock::wall()));
         self.cluster.create_snapshots(volumes, &name).await?;
         Ok(name)
     }

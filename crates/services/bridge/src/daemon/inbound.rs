@@ -229,7 +229,7 @@ impl Bridge {
                 change.tags.push((GLOBAL_ID_TAG.to_owned(), Some(volume.global_id.clone())));
                 let sector_size = volume.tags.get(sectors::TAG).cloned();
                 change.tags.extend(sector_size.map(|size| (sectors::TAG.to_owned(), Some(size))));
-                volumes::create_copy(&site.cluster, Some(temporary), (volume.size, volume.encryption), change).await?
+                volumes::create_copy(&site.cluster, Some(temporary), volume.size, volume.encryption, change).await?
             }
         };
         // A plain peer can bring back only what this cluster has sent to it.
@@ -304,8 +304,11 @@ impl Bridge {
         let base = base.as_deref().map(parse_id).transpose()?;
         let claim = self.claims.seize([self.filled_by(peer, global_id).await?.id()]).await;
         let mut tracked = self.filled_by(peer, global_id).await?;
-        let snapshot =
-            SnapshotLabel { name: label.name.clone(), id: parse_id(&label.id)?, created_ns: label.created_ns };
+        let snapshot = SnapshotLabel {
+            name: label.name.clone(),
+            id: parse_id(&label.id)?,
+            created_ns: label.created_ns.as_nanos(),
+        };
         if let Some(same) = site.snapshots(tracked.id()).await?.iter().find(|it| it.label.id == snapshot.id) {
             // It was renamed while its volume moves.
             if tracked.is_arriving_from(&peer.fingerprint) {
@@ -313,7 +316,7 @@ impl Bridge {
             }
             return Ok(());
         }
-        let mut intake = Intake::begin((&site.cluster, &site.store), tracked.id(), snapshot, size, base).await?;
+        let mut intake = Intake::begin(&site.cluster, &site.store, tracked.id(), snapshot, size, base).await?;
         let mut revoked = std::pin::pin!(self.revoked(&peer.fingerprint));
         let filled = async {
             link.writer.send(&Reply::Offset(intake.offset())).await?;

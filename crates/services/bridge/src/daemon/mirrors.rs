@@ -21,7 +21,6 @@ use crate::tracked::Role;
 use cairn_access::route::{Claim, Primary};
 use cairn_admin::locks::{self, Mark};
 use cairn_admin::{Error, Result};
-use cairn_env_real::clock::wall_ns;
 use cairn_env_real::runtime::{Tasks, sleep, timeout};
 use cairn_mirror::{Report, Side, Stance, Standing, Verdict};
 use cairn_peer::mirror::storage::Stalls;
@@ -416,7 +415,9 @@ impl Bridge {
         }
         if !pair.is_half_copied() || (pair.side.is_recovered && pair.content != Content::Partial) {
             locks::enter(&site.store, volume).await?;
-            site.cluster.create_snapshots(&[volume], &format!("mirror-{}", cairn_policy::stamp(wall_ns()))).await?;
+            site.cluster
+                .create_snapshots(&[volume], &format!("mirror-{}", cairn_policy::stamp(cairn_env_real::clock::wall())))
+                .await?;
         }
         let mut tracked = site.tracked_by_id(volume).await?;
         let keys = pair.keys();

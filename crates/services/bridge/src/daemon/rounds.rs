@@ -43,7 +43,7 @@ pub(super) struct Round<'a> {
 /// time: by a clock that is off, points would be taken without a pause, and would push out the older ones.
 pub(super) fn is_due(out: &Outgoing, now_ns: u64) -> bool {
     let every_ns = out.schedule.every_seconds.saturating_mul(SECOND_NS);
-    every_ns > 0 && out.newest.as_ref().is_none_or(|newest| now_ns.abs_diff(newest.created_ns) >= every_ns)
+    every_ns > 0 && out.newest.as_ref().is_none_or(|newest| now_ns.abs_diff(newest.created_ns.as_nanos()) >= every_ns)
 }
 
 fn awaits_first_point(out: &Outgoing) -> bool {
@@ -182,11 +182,11 @@ impl<'a> Round<'a> {
                 sender.remote.snapshots.iter().filter(|it| test(&it.name)).cloned().collect()
             };
             let mut expired = of(&is_point_of_any_pair);
-            let theirs: Vec<u64> = expired.iter().map(|it| it.created_ns).collect();
+            let theirs: Vec<u64> = expired.iter().map(|it| it.created_ns.as_nanos()).collect();
             let kept = retained(&[&theirs], out.schedule.keep, spacing);
             // The point that has arrived last is the base of the next, even if a clock was set back.
             expired.pop();
-            expired.retain(|it| !kept.contains(&it.created_ns));
+            expired.retain(|it| !kept.contains(&it.created_ns.as_nanos()));
             if let Some(policy) = &out.policy {
                 let copies = of(&|name| cairn_policy::owns(&policy.name, name));
                 expired.extend(policy.keep.expired(policy.time_zone.as_deref(), copies, |it| it.created_ns));

@@ -223,7 +223,7 @@ impl Scheduler {
         );
         let mut plan = Vec::from_iter(due.into_iter().map(|work| Planned { work, newest_ns: None, is_wanted: true }));
         let newest: BTreeMap<VolumeId, u64> =
-            outgoing.iter().filter_map(|out| Some((out.id(), out.newest.as_ref()?.created_ns))).collect();
+            outgoing.iter().filter_map(|out| Some((out.id(), out.newest.as_ref()?.created_ns.as_nanos()))).collect();
         let dormant: BTreeSet<u64> =
             tracked.iter().filter(|it| it.role != Role::Primary || it.is_recovered).map(|it| it.volume).collect();
         let mut groups: BTreeMap<_, Vec<&Outgoing>> = BTreeMap::new();

@@ -15,7 +15,7 @@ use crate::tracked::{self, Role, Tracked};
 use cairn_admin::dependents::{self, Operation};
 use cairn_admin::transfer::{differs, progress_key};
 use cairn_admin::{Error, Result, locks};
-use cairn_env_real::clock::{monotonic, wall_ns};
+use cairn_env_real::clock::monotonic;
 use cairn_env_real::runtime::sleep;
 use cairn_peer::recovery::Scope;
 use cairn_service::Batch;
@@ -380,7 +380,8 @@ impl Bridge {
                 it.role = Role::Replica { peer: peer.fingerprint.clone() };
                 // The next failover here is then the later one, whatever the clocks say.
                 (it.generation, it.is_recovered) = (it.generation.max(state.generation), false);
-                (it.newest, it.since_ns, it.schedule, it.group) = (None, wall_ns(), out.effective(), out.group.clone());
+                (it.newest, it.since_ns, it.schedule, it.group) =
+                    (None, cairn_env_real::clock::wall(), out.effective(), out.group.clone());
                 batch = batch.delete(progress_key(it.id()));
             }
             let text = format!("{} now follows cluster {}, which took over by force", names(&group), peer.name);

@@ -4,9 +4,10 @@ use super::records::{Pair, Verification};
 use super::{Mirror, POLL};
 use crate::site::{Site, unavailable};
 use cairn_admin::{Error, Result};
-use cairn_env_real::clock::{monotonic, wall_ns};
+use cairn_env_real::clock::monotonic;
 use cairn_env_real::runtime::{since, sleep};
 use cairn_service::Batch;
+use cairn_types::Timestamp;
 use serde::Deserialize;
 use std::time::Duration;
 use utoipa::ToSchema;
@@ -50,7 +51,11 @@ impl Site {
             ));
         }
         let change = |old: Verification| {
-            if old.every_seconds == every_seconds { old } else { old.scheduled(every_seconds, wall_ns()) }
+            if old.every_seconds == every_seconds {
+                old
+            } else {
+                old.scheduled(every_seconds, cairn_env_real::clock::wall())
+            }
         };
         self.change_verification(pair, change).await
     }
@@ -68,7 +73,7 @@ pub async fn verify(site: &Site, name: &str, verify: VerifyMirror) -> Result<Mir
         Some(every_seconds) => site.schedule_verification(&pair, every_seconds).await?,
         None => {
             site.await_sync_for(group, "a verification").await?;
-            site.change_verification(&pair, |old| Verification { due_ns: Some(0), ..old }).await?;
+            site.change_verification(&pair, |old| Verification { due_ns: Some(Timestamp::EPOCH), ..old }).await?;
         }
     }
     Ok(site.mirrors(group).await?.remove(0))

@@ -238,9 +238,12 @@ impl GroupDetails {
             let peers = Vec::from_iter(peer.map(str::to_owned));
             match self.points.iter_mut().find(|it| it.name == name) {
                 Some(point) => point.peers.extend(peers),
-                None => {
-                    self.points.push(GroupPoint { name, point_ns: label.created_ns, is_local: peer.is_none(), peers })
-                }
+                None => self.points.push(GroupPoint {
+                    name,
+                    point_ns: label.created_ns.as_nanos(),
+                    is_local: peer.is_none(),
+                    peers,
+                }),
             }
         }
     }

@@ -349,7 +349,7 @@ pub(crate) struct PointNames(String);
 
 impl PointNames {
     pub(crate) fn now(&self, kind: &str) -> String {
-        let time = cairn_policy::stamp(cairn_env_real::clock::wall_ns());
+        let time = cairn_policy::stamp(cairn_env_real::clock::wall());
         format!("{kind}-{}{}", time.trim_end_matches('Z'), self.0)
     }
 

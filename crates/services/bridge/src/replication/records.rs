@@ -224,7 +224,7 @@ pub struct Replication {
 impl Replication {
     /// Fills in what depends on the time. A state that is set already stays.
     fn at(mut self, now_ns: u64, newest: Option<Label>, since_ns: u64) -> Self {
-        (self.point_ns, self.point) = newest.map(|label| (label.created_ns, label.name)).unzip();
+        (self.point_ns, self.point) = newest.map(|label| (label.created_ns.as_nanos(), label.name)).unzip();
         self.age_seconds = self.point_ns.map(|time| now_ns.saturating_sub(time) / SECOND_NS);
         let allowed = self.schedule.every_seconds.saturating_mul(2).saturating_add(GRACE_SECONDS);
         let late_ns = self.point_ns.unwrap_or(since_ns).saturating_add(allowed.saturating_mul(SECOND_NS));
@@ -286,7 +286,7 @@ pub async fn list(store: &Store) -> Result<Vec<Replication>> {
             schedule: if is_removed { Schedule::default() } else { replica.schedule },
             ..Replication::default()
         };
-        let replication = replication.at(now, replica.newest, replica.since_ns);
+        let replication = replication.at(now, replica.newest, replica.since_ns.as_nanos());
         let error = (replica.is_recovered && replication.state != "stopped").then(|| tracked::RECOVERED.to_owned());
         all.push(Replication { error, ..replication });
     }
@@ -297,11 +297,13 @@ pub async fn list(store: &Store) -> Result<Vec<Replication>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use cairn_types::Timestamp;
 
     #[test]
     fn a_recovery_point_is_late_after_two_intervals_and_a_grace() {
         let state = |every_seconds, point: Option<u64>, now: u64| {
-            let label = point.map(|at| Label { name: "p".into(), id: String::new(), created_ns: at * SECOND_NS });
+            let label =
+                point.map(|at| Label { name: "p".into(), id: String::new(), created_ns: Timestamp::from_secs(at) });
             let schedule = Schedule { every_seconds, ..Schedule::default() };
             Replication { schedule, ..Replication::default() }.at(now * SECOND_NS, label, 0).state
         };

@@ -129,7 +129,7 @@ impl Controller {
         change.tags.extend(needs.new_file_system().map(|it| (names::FILE_SYSTEM_TAG.to_owned(), Some(it.to_owned()))));
         Ok(match key.filter(|key| key != inheritance::NO_KEY) {
             Some(key) => {
-                volumes::create_encrypted(&self.local, name, (size, &self.usable_key(&key).await?), change).await?
+                volumes::create_encrypted(&self.local, name, size, &self.usable_key(&key).await?, change).await?
             }
             None => volumes::create(&self.local.cluster, name, size, change).await?,
         })

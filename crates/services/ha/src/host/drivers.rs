@@ -75,7 +75,7 @@ impl Job {
 
     async fn run(&self, action: &Action) -> Result<(), String> {
         if *action == Action::Check {
-            self.resource.check()?;
+            self.resource.check().map_err(|error| error.to_string())?;
         }
         match &self.resource.kind {
             Kind::Script { script, args } => self.script(script, args, action).await,

@@ -140,7 +140,7 @@ impl Host {
     /// # Errors
     /// Why it does not.
     pub fn script(&self, name: &str) -> Result<PathBuf, String> {
-        check_name("script", name)?;
+        check_name("script", name).map_err(|error| error.to_string())?;
         trusted_program(&self.path("scripts").join(name))
     }
 

@@ -72,7 +72,7 @@ async fn run(host: Host, store: &Store, probe: &Probe) -> Outcome {
     let resource = probe.resource.clone();
     let remedy = probe.remedy;
     let is_own = probe.is_own;
-    resource.check()?;
+    resource.check().map_err(|error| error.to_string())?;
     let work = async move |runner: Runner| {
         let job = Job { host, settings, resource, runner, trip_at: Rc::default(), gateways: Gateways::default() };
         job.probe(remedy, is_own).await

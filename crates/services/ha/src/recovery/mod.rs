@@ -122,7 +122,7 @@ impl Groups {
 
 /// The checks of `ha create`, for a whole group.
 fn check(snapshot: &Snapshot, name: &str, group: &Group) -> Result<()> {
-    check_name("group", name).map_err(Error::Invalid)?;
+    check_name("group", name)?;
     let mut state = snapshot.state.clone();
     state.groups.remove(name);
     if state.groups.len() >= GROUPS_MAX {
@@ -137,7 +137,7 @@ fn check(snapshot: &Snapshot, name: &str, group: &Group) -> Result<()> {
         return Err(Error::Invalid(format!("{name} would wait for a group that waits for it")));
     }
     for resource in &group.resources {
-        resource.check().map_err(Error::Invalid)?;
+        resource.check()?;
         check_unique(&state, name, resource)?;
         check_allowed(&state, resource)?;
         state.groups.entry(name.to_owned()).or_default().resources.push(resource.clone());

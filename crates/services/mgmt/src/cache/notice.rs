@@ -41,12 +41,11 @@ const KEY_TOPICS: [(&str, &str); 8] = [
 /// Requests to the metadata servers in flight while changes are looked up.
 pub(super) const LOOKUPS_MAX: usize = 64;
 
-/// One change.
 pub struct Notice {
     /// The log index of its command.
     pub index: u64,
     pub topic: &'static str,
-    /// JSON.
+    /// The payload as JSON text.
     pub data: String,
     /// The volume that it is about.
     pub volume: Option<VolumeId>,

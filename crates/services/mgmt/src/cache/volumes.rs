@@ -78,7 +78,6 @@ impl CachedVolume {
     }
 }
 
-/// All volumes.
 #[derive(Default)]
 pub struct Volumes {
     by_id: BTreeMap<VolumeId, Arc<CachedVolume>>,

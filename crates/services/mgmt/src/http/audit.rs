@@ -11,6 +11,7 @@ use cairn_admin::access::{Caller, users};
 use cairn_admin::audit::{Audit, AuditRequest, Outcome};
 pub use cairn_admin::audit::{Intent, recover};
 use cairn_service::Batch;
+use cairn_types::Instant;
 use serde_json::{Map, Value};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -21,8 +22,8 @@ const TARGET_LENGTH_MAX: usize = 450;
 /// The user of an event whose caller is not known. No user can have this name.
 const UNKNOWN: &str = "(unknown)";
 /// Denials of one source that are recorded at once, and the time after which one more is.
-const DENIALS_BURST: u64 = 100;
-const DENIAL_PERIOD_NS: u64 = 60 * 1_000_000_000;
+const DENIALS_BURST: u32 = 100;
+const DENIAL_PERIOD: Duration = Duration::from_secs(60);
 /// Sources that are counted apart. All others count as one.
 const SOURCES_MAX: usize = 32;
 /// How long a denial waits for its event.
@@ -37,19 +38,19 @@ pub struct Note(pub String);
 
 /// Keeps callers who may change nothing from pushing the changes out of the event log. For each source it has the time
 /// at which its allowance is whole again, and the number of denials that were left out.
-struct Denials(BTreeMap<String, (u64, u64)>);
+struct Denials(BTreeMap<String, (Instant, u64)>);
 
 impl Denials {
     /// None if this denial is left out, or else the number of those that were since the last one.
-    fn admit(&mut self, source: &str, now_ns: u64) -> Option<u64> {
-        self.0.retain(|_, (whole_ns, _)| *whole_ns > now_ns);
+    fn admit(&mut self, source: &str, now: Instant) -> Option<u64> {
+        self.0.retain(|_, (refilled_at, _)| *refilled_at > now);
         let source = if self.0.len() < SOURCES_MAX || self.0.contains_key(source) { source } else { "" };
-        let (whole_ns, left_out) = self.0.entry(source.to_owned()).or_insert((now_ns, 0));
-        if *whole_ns - now_ns > (DENIALS_BURST - 1) * DENIAL_PERIOD_NS {
+        let (refilled_at, left_out) = self.0.entry(source.to_owned()).or_insert((now, 0));
+        if refilled_at.saturating_since(now) > (DENIALS_BURST - 1) * DENIAL_PERIOD {
             *left_out += 1;
             return None;
         }
-        *whole_ns += DENIAL_PERIOD_NS;
+        *refilled_at = *refilled_at + DENIAL_PERIOD;
         Some(std::mem::take(left_out))
     }
 }
@@ -197,8 +198,8 @@ impl Attempt {
         let request = Audit::new(&user, &origin, self.request);
         tracing::warn!("audit: {request} {how}");
         let source = format!("{user} {origin} {}", self.login.is_some());
-        let now_ns = cairn_env_real::clock::monotonic().0;
-        let admitted = DENIALS.lock().unwrap_or_else(PoisonError::into_inner).admit(&source, now_ns);
+        let now = cairn_env_real::clock::monotonic();
+        let admitted = DENIALS.lock().unwrap_or_else(PoisonError::into_inner).admit(&source, now);
         let Some(left_out) = admitted else { return };
         if left_out > 0 {
             how = format!("(after {left_out} denials that only the log of the instance has) {how}");
@@ -234,10 +235,11 @@ mod tests {
     #[test]
     fn a_flood_of_denials_is_counted_and_does_not_hide_other_sources() {
         let mut denials = Denials(BTreeMap::new());
-        assert_eq!((0..500).filter_map(|_| denials.admit("a", 1)).count(), 100);
-        assert_eq!(denials.admit("b", 1), Some(0));
-        assert_eq!([0; 2].map(|_| denials.admit("a", 1 + DENIAL_PERIOD_NS)), [Some(400), None]);
-        let many = (0..5000).filter_map(|source| denials.admit(&source.to_string(), 1 + DENIAL_PERIOD_NS)).count();
+        assert_eq!((0..500).filter_map(|_| denials.admit("a", Instant(1))).count(), 100);
+        assert_eq!(denials.admit("b", Instant(1)), Some(0));
+        assert_eq!([0; 2].map(|_| denials.admit("a", Instant(1) + DENIAL_PERIOD)), [Some(400), None]);
+        let many =
+            (0..5000).filter_map(|source| denials.admit(&source.to_string(), Instant(1) + DENIAL_PERIOD)).count();
         assert!(many <= SOURCES_MAX + 100, "{many}");
     }
 }

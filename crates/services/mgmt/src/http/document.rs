@@ -7,7 +7,6 @@ use super::rules::{Login, Rules};
 use serde_json::{Value, json};
 use utoipa::PartialSchema;
 
-/// The finished document.
 pub fn complete(routes: &utoipa::openapi::OpenApi) -> Value {
     let mut document = json!(routes);
     document["info"] = json!({

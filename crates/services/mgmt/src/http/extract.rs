@@ -14,10 +14,8 @@ use serde::de::DeserializeOwned;
 /// A JSON body, of a request or of a response.
 pub struct Json<T>(pub T);
 
-/// The query parameters.
 pub struct Query<T>(pub T);
 
-/// The path parameters.
 pub struct Path<T>(pub T);
 
 /// A caller with any role.

@@ -38,7 +38,7 @@ pub async fn guard(app: App, request: Request, next: Next) -> ApiResult<Response
     }
 
     let mut attempt = Some(audit::Attempt::new(&parts, &body, rules.login == Login::Begins));
-    let response = admit(app.clone(), rules, (parts, body), next, &mut attempt).await.into_response();
+    let response = admit(app.clone(), rules, parts, body, next, &mut attempt).await.into_response();
     let denial = attempt.as_ref().and_then(|attempt| attempt.denial(&response));
     if let Some((attempt, how)) = attempt.zip(denial) {
         attempt.record(&app, how).await;
@@ -53,7 +53,8 @@ pub async fn guard(app: App, request: Request, next: Next) -> ApiResult<Response
 async fn admit(
     app: App,
     rules: &Rules,
-    (mut parts, body): (Parts, Bytes),
+    mut parts: Parts,
+    body: Bytes,
     next: Next,
     attempt: &mut Option<audit::Attempt>,
 ) -> ApiResult<Response> {

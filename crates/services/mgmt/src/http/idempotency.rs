@@ -9,21 +9,23 @@ use axum::http::request::Parts;
 use axum::http::{HeaderValue, Method, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use cairn_admin::access::{hex, unhex};
-use cairn_env_real::clock::wall_ns;
+use cairn_env_real::clock;
 use cairn_service::{Batch, Error, Record, Store};
+use cairn_types::Timestamp;
 use ring::{aead, hmac};
 use serde::{Deserialize, Serialize};
+use std::time::Duration;
 
 const PREFIX: &str = "idempotency/";
 const KEY_SIZE_MAX: usize = 255;
-const KEPT_NS: u64 = 24 * 3600 * 1_000_000_000;
+const RETENTION: Duration = Duration::from_secs(24 * 3600);
 /// Twice this, as hexadecimal digits, must fit into one transaction.
 const RESPONSE_SIZE_MAX: usize = 400 << 10;
 
 #[derive(Serialize, Deserialize)]
 struct RequestRecord {
     fingerprint: String,
-    expires_ns: u64,
+    expires_ns: Timestamp,
     /// Absent while the request runs; the record is ephemeral until then.
     response: Option<SealedResponse>,
 }
@@ -83,7 +85,7 @@ impl Idempotency {
     pub async fn claim(&self, store: &Store, batch: Batch) -> ApiResult<Claim> {
         let stored = store.get::<RequestRecord>(&self.key).await?;
         let revision = stored.as_ref().map_or(0, |stored| stored.revision);
-        let Some(record) = stored.map(|stored| stored.value).filter(|record| record.expires_ns > wall_ns()) else {
+        let Some(record) = stored.map(|stored| stored.value).filter(|record| record.expires_ns > clock::wall()) else {
             return Ok(Claim::New(batch.expect(&self.key, revision).put_ephemeral(&self.key, &self.record(None))));
         };
         if record.fingerprint != self.fingerprint {
@@ -114,7 +116,7 @@ impl Idempotency {
     }
 
     fn record(&self, response: Option<SealedResponse>) -> RequestRecord {
-        RequestRecord { fingerprint: self.fingerprint.clone(), expires_ns: wall_ns() + KEPT_NS, response }
+        RequestRecord { fingerprint: self.fingerprint.clone(), expires_ns: clock::wall() + RETENTION, response }
     }
 
     fn seal(&self, status: StatusCode, mut body: Vec<u8>) -> SealedResponse {
@@ -142,7 +144,7 @@ pub async fn delete_expired(store: &Store) -> Result<(), Error> {
     let mut after = String::new();
     loop {
         let (page, end) = store.page::<RequestRecord>(PREFIX, &after, PAGE_SIZE).await?;
-        let expired: Vec<_> = page.iter().filter(|record| record.value.expires_ns <= wall_ns()).collect();
+        let expired: Vec<_> = page.iter().filter(|record| record.value.expires_ns <= clock::wall()).collect();
         if !expired.is_empty() {
             let batch =
                 expired.iter().fold(Batch::new(), |batch, it| batch.expect(&it.key, it.revision).delete(&it.key));

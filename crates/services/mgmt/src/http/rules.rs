@@ -73,7 +73,6 @@ pub enum Login {
     /// It needs one, and a change needs the role operator at least.
     #[default]
     Needed,
-    /// It needs none.
     NotNeeded,
     /// It makes one from a password. A failure is recorded.
     Begins,

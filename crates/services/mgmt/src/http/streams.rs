@@ -7,9 +7,9 @@ use axum::http::header;
 use axum::response::Response;
 use cairn_admin::access::{Caller, sessions, sso, tokens, users};
 use cairn_service::{Change, Changes};
+use cairn_types::Timestamp;
 use futures::StreamExt;
 use std::sync::Arc;
-use std::time::Duration;
 use tokio::sync::{Semaphore, broadcast};
 
 /// Most open streams. It leaves half of the connections to other requests.
@@ -87,10 +87,10 @@ pub async fn end_of(app: App, caller: Caller, mut revocations: broadcast::Receiv
             }
         }
     };
-    let left_ns = caller.expires_ns.unwrap_or(u64::MAX).saturating_sub(cairn_env_real::clock::wall_ns());
+    let time_left = caller.expires_ns.unwrap_or(Timestamp::MAX).saturating_since(cairn_env_real::clock::wall());
     tokio::select! {
         () = revoked => {}
-        () = tokio::time::sleep(Duration::from_nanos(left_ns)) => {}
+        () = tokio::time::sleep(time_left) => {}
         () = app.stopping() => {}
     }
 }

@@ -31,7 +31,6 @@ impl State {
     }
 }
 
-/// The background task.
 pub async fn run(app: App) {
     let stat = loop {
         match app.cache.stat().await {

@@ -117,7 +117,7 @@ async fn set_file_attributes(
     }
     let set = async move |local: Local| {
         let mut change = AttributeChange::default();
-        match attributes::set(&local, (inode, &name), pairs, recursive, &mut change).await {
+        match attributes::set(&local, inode, &name, pairs, recursive, &mut change).await {
             Ok(()) => Ok(Json(change)),
             Err(error) if change.changed == 0 => Err(error),
             Err(error) => {

@@ -15,7 +15,6 @@ impl State {
     }
 }
 
-/// The background task.
 pub async fn run(_: App) {}
 
 /// The routes below `/api/v1`.

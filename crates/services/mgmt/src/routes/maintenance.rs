@@ -98,7 +98,7 @@ async fn download_metadata_backup(
     let name = stat.name.clone();
     let spool = download.spool.clone();
     let write = async move |local: cairn_admin::Local| {
-        Ok(metadata_file::write(&local.client, (cluster, &name), &spool.file, |_| ()).await)
+        Ok(metadata_file::write(&local.client, cluster, &name, &spool.file, |_| ()).await)
     };
     app.run(write).await?.map_err(|error| match error {
         WriteMetadataError::Cluster(error) => error.into(),
@@ -108,7 +108,7 @@ async fn download_metadata_backup(
 }
 
 fn today() -> String {
-    cairn_env_real::log::utc(cairn_env_real::clock::wall_ns())[..10].replace('-', "")
+    cairn_env_real::clock::wall().to_rfc3339()[..10].replace('-', "")
 }
 
 fn spool_failed(error: io::Error) -> Problem {

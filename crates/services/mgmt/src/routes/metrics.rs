@@ -52,7 +52,7 @@ pub struct State {
 }
 
 fn now() -> u64 {
-    cairn_env_real::clock::wall_ns() / 1_000_000_000
+    cairn_env_real::clock::wall().as_secs()
 }
 
 fn unreachable() -> Problem {

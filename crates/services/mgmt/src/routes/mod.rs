@@ -136,7 +136,6 @@ pub(crate) fn declarations() -> utoipa::openapi::OpenApi {
     api().into_openapi()
 }
 
-/// The OpenAPI document.
 pub fn openapi() -> serde_json::Value {
     document::complete(&declarations())
 }

@@ -5,7 +5,6 @@ use cairn_admin::access::{Caller, Role};
 use cairn_nfs::clients::{self, Client};
 use cairn_nfs::config::{self, Export, NewExport};
 
-/// The background task.
 pub async fn run(app: App) {
     tokio::select! {
         never = cairn_nfs::run_reaper(app.handle.clone()) => match never {},

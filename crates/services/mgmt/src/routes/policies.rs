@@ -3,7 +3,6 @@
 use crate::prelude::*;
 use cairn_policy::{Policy, PolicyInfo, PolicyRun};
 
-/// The background task.
 pub async fn run(app: App) {
     tokio::select! {
         () = cairn_policy::schedule(app.handle.clone()) => {}

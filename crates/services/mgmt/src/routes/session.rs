@@ -10,6 +10,7 @@ use axum::Extension;
 use axum::http::HeaderMap;
 use cairn_admin::access::{Caller, Role, sessions, tokens, users};
 use cairn_service::Batch;
+use cairn_types::Timestamp;
 
 pub fn routes() -> OpenApiRouter<App> {
     OpenApiRouter::new()
@@ -68,13 +69,19 @@ impl From<Caller> for Session {
     fn from(caller: Caller) -> Self {
         let user = caller.name();
         let tag = caller.scope.tag();
-        Self { user, role: caller.role, token: caller.token, tag, expires_ns: caller.expires_ns }
+        Self {
+            user,
+            role: caller.role,
+            token: caller.token,
+            tag,
+            expires_ns: caller.expires_ns.map(Timestamp::as_nanos),
+        }
     }
 }
 
 /// Checks a password, or without a user a token, within the rate limit.
 async fn verify(core: &Core, Peer(address): Peer, user: Option<&str>, secret: &str) -> ApiResult<Option<Caller>> {
-    let attempt = core.logins.begin(cairn_env_real::clock::monotonic().0, address, user)?;
+    let attempt = core.logins.begin(cairn_env_real::clock::monotonic(), address, user)?;
     let outcome = match user {
         Some(user) => users::authenticate(&core.store, user, secret).await,
         None => tokens::authenticate(&core.store, secret).await,
@@ -89,7 +96,7 @@ async fn verify(core: &Core, Peer(address): Peer, user: Option<&str>, secret: &s
 
 /// Runs a step of single sign-on within the rate limit. Only denials count: a provider that is down locks nobody out.
 async fn throttled<T>(core: &Core, peer: Peer, step: impl Future<Output = cairn_admin::Result<T>>) -> ApiResult<T> {
-    let attempt = core.logins.begin(cairn_env_real::clock::monotonic().0, peer.0, None)?;
+    let attempt = core.logins.begin(cairn_env_real::clock::monotonic(), peer.0, None)?;
     let outcome = step.await;
     if !matches!(outcome, Err(cairn_admin::Error::Forbidden(_))) {
         core.logins.forgive(attempt);

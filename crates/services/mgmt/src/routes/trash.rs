@@ -6,7 +6,6 @@ use crate::prelude::*;
 use cairn_admin::trash::{self, TrashedVolume};
 use cairn_admin::volumes::Volume;
 
-/// The background task.
 pub async fn run(app: App) {
     tokio::select! {
         () = trash::run_expiry(app.handle.clone()) => {}

@@ -104,7 +104,8 @@ where
     T: Send + 'static,
     W: AsyncFnOnce(Local, VolumeInfo) -> cairn_admin::Result<T> + Send + 'static,
 {
-    let (scope, is_limited) = (scope.clone(), scope.is_limited());
+    let scope = scope.clone();
+    let is_limited = scope.is_limited();
     let outcome = core.handle.run(async move |local: Local| {
         let info = volumes::find(&local.cluster, &scope, &name).await?;
         work(local, info).await
@@ -215,7 +216,7 @@ async fn create_volume(
                 if let Some(key) = &key {
                     scope.check_key(&local, key).await?;
                 }
-                (inheritance::create(&local, name, (size, key.as_deref()), change).await?, Vec::new())
+                (inheritance::create(&local, name, size, key.as_deref(), change).await?, Vec::new())
             }
             (None, Some(Some((origin, snapshot)))) => {
                 let snapshot = snapshots::find(&local.cluster, &scope, origin, snapshot).await?;

@@ -7,7 +7,6 @@ use std::collections::BTreeSet;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
-/// Claims by name.
 pub type Claims = Map<String, Value>;
 
 /// Where claims come from.

@@ -43,7 +43,7 @@ pub struct Connection {
     token_endpoint: Option<Url>,
     userinfo_endpoint: Option<Url>,
     has_basic_authentication: bool,
-    /// Separated by spaces.
+    /// The scopes to request, separated by spaces.
     scopes: String,
     groups_claim: String,
     name_claim: String,
@@ -176,8 +176,8 @@ impl Connection {
         let tokens = self.redeem(returned).map_err(|it| denied("the provider did not confirm the login", &it))?;
         let token = tokens.id_token.ok_or_else(|| Error::Forbidden("the provider sent no ID token".to_owned()))?;
         let nonce = derived("nonce", &returned.secret);
-        let now_ns = cairn_env_real::clock::wall_ns();
-        let signed = self.verifier.id_token(&token, &nonce, now_ns);
+        let now = cairn_env_real::clock::wall();
+        let signed = self.verifier.id_token(&token, &nonce, now);
         let signed = signed.map_err(|it| denied("the provider's ID token is not valid", &it))?;
         self.complete(identity::verified(signed), &tokens.access_token)
     }

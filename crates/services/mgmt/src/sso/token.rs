@@ -5,6 +5,7 @@ pub use super::keys::KeySet;
 use super::keys::Signature;
 use base64::Engine;
 use base64::engine::general_purpose::{GeneralPurpose, NO_PAD};
+use cairn_types::Timestamp;
 use ring::digest::{SHA256, digest};
 use serde::Deserialize;
 use serde_json::Value;
@@ -79,7 +80,7 @@ impl Verifier {
     ///
     /// # Errors
     /// When the token is not from the provider, for this client and this login, or has expired.
-    pub fn id_token(&self, token: &str, nonce: &str, now_ns: u64) -> Result<Claims, TokenError> {
+    pub fn id_token(&self, token: &str, nonce: &str, now: Timestamp) -> Result<Claims, TokenError> {
         let claims = self.signed_claims(token, Source::IdToken)?;
         // Some providers name further audiences. The token is still ours if no other party asked for it.
         if claims.get("azp").is_some_and(|party| *party != self.client_id) {
@@ -87,7 +88,7 @@ impl Verifier {
         }
         let time = |name: &str| claims.get(name).and_then(claims::seconds).ok_or_else(|| missing(name));
         time("iat")?;
-        let overdue_seconds = now_ns as f64 / 1e9 - time("exp")?;
+        let overdue_seconds = now.as_nanos() as f64 / 1e9 - time("exp")?;
         if overdue_seconds >= 0.0 {
             return Err(TokenError::Expired(overdue_seconds as u64));
         }

@@ -17,4 +17,4 @@ pub use archive::{Ring, Usage};
 pub use query::{Columns, Graph, POINTS_MAX, Query};
 pub use segment::Series;
 pub use service::History;
-pub use settings::Settings;
+pub use settings::{Settings, SettingsError};

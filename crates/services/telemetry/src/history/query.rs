@@ -23,11 +23,11 @@ const READS_AT_ONCE: usize = 32;
 #[derive(Clone, Debug)]
 pub struct Query {
     pub scope: Scope,
-    /// As [`crate::Item::id`].
+    /// The id of the item, as in [`crate::Item::id`].
     pub id: String,
     /// First second, in Unix time.
     pub from: u64,
-    /// Last second.
+    /// The last second of the range.
     pub to: u64,
     /// Most points wanted; rounding to whole steps can add one.
     pub points: u64,

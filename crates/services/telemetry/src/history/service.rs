@@ -57,7 +57,8 @@ async fn find(local: &Local, create: bool) -> Result<Option<VolumeId>, Error> {
 
 /// No list shows the volume, so nobody would remember it when they change the redundancy of the cluster.
 async fn follow_root(local: &Local, volume: VolumeId) -> Result<(), Error> {
-    let (inode, get) = (InodeId(volume.0), |inode| local.client.call(MdsRequest::AttributesGet { inode }));
+    let inode = InodeId(volume.0);
+    let get = |inode| local.client.call(MdsRequest::AttributesGet { inode });
     if let (MdsReply::Pairs(mut pairs), MdsReply::Pairs(own)) = (get(InodeId::ROOT).await?, get(inode).await?) {
         pairs.retain(|pair| pair.0 != "chunk-size" && !own.contains(pair));
         if !pairs.is_empty() {
@@ -79,7 +80,7 @@ impl History {
         Self { handle, recorder: Mutex::default(), lease: Arc::default() }
     }
 
-    /// Records one second.
+    /// Adds the figures of one second to the history.
     pub fn record(&self, snapshot: &Snapshot) {
         self.recorder.lock().unwrap_or_else(PoisonError::into_inner).record(snapshot);
     }
@@ -155,7 +156,7 @@ impl History {
         if let Err(hold @ ExpiryHold::WrongClock(_)) = self.handle.clock().await?.expiry_ns() {
             return Err(failed(hold));
         }
-        let now = cairn_env_real::clock::wall_ns() / 1_000_000_000;
+        let now = cairn_env_real::clock::wall().as_secs();
         let limits = settings.limits(settings.space(pool.capacity));
         let update = async move |archive: &mut Archive<'_>| archive.update(now, &segments, limits).await;
         self.with_archive(LeaseMode::Exclusive, update).await.map(drop)

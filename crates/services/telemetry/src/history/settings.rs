@@ -27,6 +27,11 @@ pub struct Settings {
     pub per_minute_seconds: Option<u64>,
 }
 
+/// A setting of the history is out of range.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct SettingsError(String);
+
 impl Record for Settings {}
 
 impl Settings {
@@ -58,7 +63,7 @@ impl Settings {
                 per_second_seconds: given.per_second_seconds.or(old.per_second_seconds),
                 per_minute_seconds: given.per_minute_seconds.or(old.per_minute_seconds),
             };
-            new.validate().map(|()| Some(new)).map_err(&invalid)
+            new.validate().map(|()| Some(new)).map_err(|error| invalid(error.to_string()))
         };
         Ok(store.update(Self::KEY, change).await?.unwrap_or_default())
     }
@@ -77,20 +82,20 @@ impl Settings {
         (self.per_second_seconds.unwrap_or(7 * DAY), self.per_minute_seconds.unwrap_or(731 * DAY))
     }
 
-    /// Checks the ranges.
-    ///
-    /// # Errors
-    /// The rule that is broken.
-    pub fn validate(&self) -> Result<(), String> {
+    pub fn validate(&self) -> Result<(), SettingsError> {
         if self.space_bytes.is_some_and(|space| space != 0 && !(SPACE_MIN..=RING_SIZE).contains(&space)) {
-            return Err(format!("history takes {} to {}, or 0", format_size(SPACE_MIN), format_size(RING_SIZE)));
+            return Err(SettingsError(format!(
+                "history takes {} to {}, or 0",
+                format_size(SPACE_MIN),
+                format_size(RING_SIZE)
+            )));
         }
         match self.retention() {
             (seconds, _) if !(2 * 3600..=45 * DAY).contains(&seconds) => {
-                Err("per-second history is kept for 2 hours to 45 days".to_owned())
+                Err(SettingsError("per-second history is kept for 2 hours to 45 days".to_owned()))
             }
             (_, minutes) if !(2 * DAY..=2600 * DAY).contains(&minutes) => {
-                Err("per-minute history is kept for 2 to 2600 days".to_owned())
+                Err(SettingsError("per-minute history is kept for 2 to 2600 days".to_owned()))
             }
             _ => Ok(()),
         }

@@ -33,7 +33,6 @@ impl Family {
         self.samples.push((labels, value));
     }
 
-    /// Adds a number.
     pub fn set(&mut self, labels: Vec<String>, value: f64) {
         self.push(labels, Value::Number(value));
     }
@@ -64,12 +63,10 @@ impl Families {
         self.0.last_mut().expect("just added")
     }
 
-    /// Adds a gauge.
     pub fn gauge(&mut self, name: &str, labels: &[&'static str], help: &str) -> &mut Family {
         self.add(MetricType::Gauge, name, labels, help)
     }
 
-    /// Adds a counter.
     pub fn counter(&mut self, name: &str, labels: &[&'static str], help: &str) -> &mut Family {
         self.add(MetricType::Counter, name, labels, help)
     }
@@ -94,7 +91,7 @@ impl Families {
         self.0.iter().map(describe).collect()
     }
 
-    /// A Markdown table.
+    /// Describes all families in a Markdown table.
     pub fn catalogue(&self) -> String {
         let mut table = "| Name | Type | Labels | Meaning |\n|---|---|---|---|\n".to_owned();
         for MetricInfo { name, kind, labels, help } in self.describe() {

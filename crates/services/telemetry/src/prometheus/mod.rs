@@ -26,7 +26,6 @@ const CLIENTS_MAX: usize = 1000;
 pub struct Page<'a> {
     /// None while the metadata servers do not answer.
     pub live: Option<(&'a ClusterStat, &'a Snapshot)>,
-    /// Allocatable space.
     pub allocatable: Option<Allocatable>,
     /// The jobs that the cluster remembers.
     pub jobs: Option<&'a [JobInfo]>,

@@ -1,21 +1,21 @@
 //! The identity behind a request.
 
 use super::{Role, Scope};
+use cairn_types::Timestamp;
 
-/// Who has presented a valid password, token or session.
+/// An authenticated user, token or session.
 #[derive(Clone, Debug)]
 pub struct Caller {
     /// The user; none for a token that belongs to no user.
     pub user: Option<String>,
     /// Name of the token, if one was used.
     pub token: Option<String>,
-    /// What the caller may do.
     pub role: Role,
     /// The volumes that the caller may see.
     pub scope: Scope,
-    /// When the credential expires, in nanoseconds since 1970.
-    pub expires_ns: Option<u64>,
-    /// The keys and revisions of the records that all this was read from.
+    /// When the credential expires.
+    pub expires_ns: Option<Timestamp>,
+    /// The keys and revisions of the records that grant this access. A change to one of them may revoke it.
     pub records: Vec<(String, u64)>,
     /// True for a user of another member of the multi-cluster.
     pub is_member: bool,

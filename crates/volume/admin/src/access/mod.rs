@@ -34,7 +34,3 @@ fn new_secret() -> String {
 fn digest(secret: &str) -> String {
     hex(&Sha256::digest(secret.as_bytes()))
 }
-
-fn now_ns() -> u64 {
-    cairn_env_real::clock::wall_ns()
-}

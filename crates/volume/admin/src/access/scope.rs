@@ -1,13 +1,13 @@
-//! The limit of a token to the volumes with one tag, and to the keys and templates that it was given.
+//! Restricts a token to the volumes with one tag, and to the keys and templates that it was granted.
 
 use crate::settings::split_tag;
 use crate::{Error, Local, Result, keys};
 use cairn_wire::mds::MdsError;
 use cairn_wire::mds::catalog::{TAG_SIZE_MAX, VolumeChange};
 
-/// The starts of the keys of tags that Cairn and its Kubernetes driver act on.
+/// Prefixes of the tag keys that Cairn and its Kubernetes driver act on.
 const RESERVED_TAGS: [&str; 2] = ["cairn.", "csi."];
-/// The starts of the names of snapshots that policies, bridges and the Kubernetes driver take, send and delete.
+/// Name prefixes of the snapshots that policies, bridges and the Kubernetes driver manage.
 const RESERVED_SNAPSHOTS: [&str; 7] = [".", "auto-", "rp-", "move-", "diverged-", "before-resync", "csi-"];
 
 /// What a caller may see and change: everything, or the volumes that have a tag with one exact value.
@@ -20,16 +20,16 @@ pub struct Scope {
 }
 
 impl Scope {
-    /// Everything.
+    /// The scope of an unrestricted caller.
     pub const ALL: Self = Self { tag: None, keys: None, templates: None };
 
-    /// The same with the keys and the templates of these names, where it has no list yet.
+    /// Sets the allowed keys and templates. A list that is already set stays.
     #[must_use]
     pub fn with(self, keys: Option<Vec<String>>, templates: Option<Vec<String>>) -> Self {
         Self { keys: self.keys.or(keys), templates: self.templates.or(templates), tag: self.tag }
     }
 
-    /// True for a limited caller whose keys or templates nobody has chosen. It may use none of them.
+    /// True for a limited caller without a list of keys or of templates. A missing list allows nothing.
     pub fn lacks_lists(&self) -> bool {
         self.is_limited() && (self.keys.is_none() || self.templates.is_none())
     }
@@ -66,13 +66,13 @@ impl Scope {
         !self.is_limited() || self.keys.as_ref().is_some_and(|keys| !keys.is_empty())
     }
 
-    /// Refuses a key, by name or id, that the caller was not given, in the same words whether it exists or not.
+    /// Refuses a key, by name or id, that the caller was not granted. The error does not reveal whether it exists.
     pub async fn check_key(&self, local: &Local, name: &str) -> Result<()> {
         if self.allows_key(name) {
             return Ok(());
         }
         for given in self.keys.iter().flatten() {
-            // The name of another key would win over this id.
+            // Names take precedence over ids, so make sure that no other key has this id as its name.
             if keys::find(local, given).await?.id == name && keys::find(local, name).await?.id == name {
                 return Ok(());
             }
@@ -85,7 +85,7 @@ impl Scope {
         !self.is_limited() || self.templates.iter().flatten().any(|given| given == name)
     }
 
-    /// Refuses a template that the caller was not given, in the same words whether it exists or not.
+    /// Refuses a template that the caller was not granted. The error does not reveal whether it exists.
     pub fn check_template(&self, name: &str) -> Result<()> {
         if self.allows_template(name) { Ok(()) } else { Err(MdsError::NotFound(format!("template `{name}`")).into()) }
     }

@@ -1,13 +1,16 @@
 //! Sessions of browsers, written as `OWNER.SECRET`. The owner is the id of the user or token that logged in.
 
-use super::{Caller, digest, is_id, new_secret, now_ns, sso, tokens, users};
+use super::{Caller, digest, is_id, new_secret, sso, tokens, users};
 use crate::Result;
+use cairn_env_real::clock;
 use cairn_service::{Batch, Record, Store};
+use cairn_stdx::ColdSort;
+use cairn_types::Timestamp;
 use serde::{Deserialize, Serialize};
+use std::time::Duration;
 
 /// Prefix of the keys of sessions.
 pub const PREFIX: &str = "sessions/";
-/// How long a session lasts.
 pub const LIFETIME_SECONDS: u64 = 12 * 3600;
 /// Most sessions of one user or token. A further login ends the oldest.
 pub const SESSIONS_MAX: usize = 128;
@@ -15,7 +18,7 @@ pub const SESSIONS_MAX: usize = 128;
 #[derive(Serialize, Deserialize)]
 pub(super) struct SessionRecord {
     login: Login,
-    expires_ns: u64,
+    expires_ns: Timestamp,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -39,22 +42,25 @@ pub async fn open(store: &Store, caller: &mut Caller) -> Result<String> {
         (Some(user), Some(salt)) => Login::Password { user, salt },
         _ => caller.person.clone().map_or_else(|| Login::Token { id: caller.id.clone() }, Login::Sso),
     };
-    let expires_ns = (now_ns() + LIFETIME_SECONDS * 1_000_000_000).min(caller.expires_ns.unwrap_or(u64::MAX));
+    let expires_at =
+        (clock::wall() + Duration::from_secs(LIFETIME_SECONDS)).min(caller.expires_ns.unwrap_or(Timestamp::MAX));
     let prefix = format!("{PREFIX}{}/", caller.id);
     let secret = new_secret();
     let mut existing = store.list::<SessionRecord>(&prefix).await?;
-    existing.sort_by_key(|session| std::cmp::Reverse(session.revision));
+    existing.cold_sort_by_key(|session| std::cmp::Reverse(session.revision));
     let oldest = existing.into_iter().skip(SESSIONS_MAX - 1).take(SESSIONS_MAX);
     let batch = oldest.fold(Batch::new(), |batch, session| batch.delete(session.key));
-    store.commit(batch.put(format!("{prefix}{}", digest(&secret)), &SessionRecord { login, expires_ns })).await?;
-    caller.expires_ns = Some(expires_ns);
+    store
+        .commit(batch.put(format!("{prefix}{}", digest(&secret)), &SessionRecord { login, expires_ns: expires_at }))
+        .await?;
+    caller.expires_ns = Some(expires_at);
     Ok(format!("{}.{secret}", caller.id))
 }
 
 /// Checks a session as a browser presents it.
 pub async fn authenticate(store: &Store, presented: &str) -> Result<Option<Caller>> {
     let Some(key) = key_of(presented) else { return Ok(None) };
-    let session = store.get::<SessionRecord>(&key).await?.filter(|session| session.value.expires_ns > now_ns());
+    let session = store.get::<SessionRecord>(&key).await?.filter(|session| session.value.expires_ns > clock::wall());
     let Some(session) = session else { return Ok(None) };
     let caller = match &session.value.login {
         Login::Password { user, salt } => {
@@ -73,7 +79,6 @@ pub async fn authenticate(store: &Store, presented: &str) -> Result<Option<Calle
     }))
 }
 
-/// Ends a session.
 pub async fn close(store: &Store, presented: &str) -> Result<()> {
     if let Some(key) = key_of(presented) {
         store.commit(Batch::new().delete(key)).await?;
@@ -84,7 +89,7 @@ pub async fn close(store: &Store, presented: &str) -> Result<()> {
 /// Deletes the records of expired sessions.
 pub async fn delete_expired(store: &Store) -> Result<()> {
     for session in store.list::<SessionRecord>(PREFIX).await? {
-        if session.value.expires_ns <= now_ns() {
+        if session.value.expires_ns <= clock::wall() {
             store.commit(Batch::new().delete(session.key)).await?;
         }
     }

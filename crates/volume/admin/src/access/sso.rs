@@ -8,7 +8,7 @@ use utoipa::ToSchema;
 
 /// The key of the settings. It is one of [`cairn_service::secrets::PREFIXES`].
 pub const KEY: &str = "sso/provider";
-/// The start of the name of each person from the provider. No user of the cluster can have such a name.
+/// The name prefix of single sign-on users. No local user can have such a name.
 pub const NAME_PREFIX: &str = "sso:";
 const GROUPS_MAX: usize = 64;
 const TEXT_SIZE_MAX: usize = 512;
@@ -80,12 +80,12 @@ pub struct SsoChange {
     pub end_sessions: bool,
 }
 
-/// The stored settings.
+/// The settings as they are stored, with the client secret.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct Provider {
-    /// Sessions name it, so a new one ends them.
+    /// Sessions refer to this id, so changing it ends them all.
     id: String,
-    /// All that may be shown.
+    /// The settings that are not secret.
     pub settings: Sso,
     /// None for a public client.
     pub client_secret: Option<String>,
@@ -93,13 +93,13 @@ pub struct Provider {
 
 impl Record for Provider {}
 
-/// A person for whom the provider has vouched, as a session keeps it.
+/// A user whom the provider has authenticated, as stored in a session.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Person {
     provider: String,
     subject: String,
     name: String,
-    /// Only those that gave a role at the login.
+    /// Only the groups that granted a role at login.
     groups: Vec<String>,
 }
 
@@ -124,8 +124,8 @@ impl Sso {
             return Err(Error::Invalid(why));
         }
         let texts = [("issuer", &self.issuer), ("client id", &self.client_id), ("label", &self.label)].into_iter();
-        let claims = [&self.groups_claim, &self.name_claim].map(|it| ("name of a claim", it));
-        let lists = groups.into_iter().chain(&self.scopes).map(|it| ("name of a group or scope", it));
+        let claims = [&self.groups_claim, &self.name_claim].map(|claim| ("name of a claim", claim));
+        let lists = groups.into_iter().chain(&self.scopes).map(|name| ("name of a group or scope", name));
         for (what, text) in texts.chain(claims).chain(lists) {
             if text.is_empty() || text.len() > TEXT_SIZE_MAX || text.contains(cairn_types::text::needs_escape) {
                 return Err(Error::Invalid(format!(
@@ -148,28 +148,31 @@ impl SsoChange {
         let before = old.map(|old| &old.settings);
         let text = |new: Option<String>, field: fn(&Sso) -> &String, default: &str| {
             let text = new.or_else(|| before.map(field).cloned()).unwrap_or_default();
-            Some(text.trim()).filter(|it| !it.is_empty()).unwrap_or(default).to_owned()
+            Some(text.trim()).filter(|value| !value.is_empty()).unwrap_or(default).to_owned()
         };
         let list = |new: Option<Vec<String>>, field: fn(&Sso) -> &Vec<String>| {
             let list = new.or_else(|| before.map(field).cloned()).unwrap_or_default();
-            list.iter().map(|it| it.trim().to_owned()).filter(|it| !it.is_empty()).collect()
+            list.iter().map(|value| value.trim().to_owned()).filter(|value| !value.is_empty()).collect()
         };
         let pem = self.ca_certificate.or_else(|| before?.ca_certificate.clone());
-        // Whoever names a scope that is asked for anyway means the whole list.
-        let is_whole = self.scopes.as_ref().map(|all| all.iter().any(|it| it.trim() == "profile"));
-        let exact_scopes = self.exact_scopes.or(is_whole).unwrap_or(before.is_some_and(|it| it.exact_scopes));
+        // `profile` is requested by default, so a list that names it is taken to be complete.
+        let lists_all_scopes = self.scopes.as_ref().map(|all| all.iter().any(|scope| scope.trim() == "profile"));
+        let exact_scopes =
+            self.exact_scopes.or(lists_all_scopes).unwrap_or(before.is_some_and(|settings| settings.exact_scopes));
         let settings = Sso {
-            issuer: text(self.issuer, |it| &it.issuer, "").trim_end_matches("/.well-known/openid-configuration").into(),
-            client_id: text(self.client_id, |it| &it.client_id, ""),
-            label: text(self.label, |it| &it.label, "single sign-on"),
-            groups_claim: text(self.groups_claim, |it| &it.groups_claim, "groups"),
-            name_claim: text(self.name_claim, |it| &it.name_claim, "preferred_username"),
-            scopes: list(self.scopes, |it| &it.scopes),
+            issuer: text(self.issuer, |settings| &settings.issuer, "")
+                .trim_end_matches("/.well-known/openid-configuration")
+                .into(),
+            client_id: text(self.client_id, |settings| &settings.client_id, ""),
+            label: text(self.label, |settings| &settings.label, "single sign-on"),
+            groups_claim: text(self.groups_claim, |settings| &settings.groups_claim, "groups"),
+            name_claim: text(self.name_claim, |settings| &settings.name_claim, "preferred_username"),
+            scopes: list(self.scopes, |settings| &settings.scopes),
             exact_scopes,
-            admin_groups: list(self.admin_groups, |it| &it.admin_groups),
-            operator_groups: list(self.operator_groups, |it| &it.operator_groups),
-            viewer_groups: list(self.viewer_groups, |it| &it.viewer_groups),
-            ca_certificate: pem.filter(|it| !it.trim().is_empty()),
+            admin_groups: list(self.admin_groups, |settings| &settings.admin_groups),
+            operator_groups: list(self.operator_groups, |settings| &settings.operator_groups),
+            viewer_groups: list(self.viewer_groups, |settings| &settings.viewer_groups),
+            ca_certificate: pem.filter(|value| !value.trim().is_empty()),
         };
         settings.check()?;
         let same_issuer = old.filter(|old| old.settings.issuer == settings.issuer);
@@ -177,7 +180,7 @@ impl SsoChange {
             Some(secret) if secret.len() > TEXT_SIZE_MAX => {
                 return Err(Error::Invalid(format!("the client secret has at most {TEXT_SIZE_MAX} bytes")));
             }
-            Some(secret) => Some(secret.to_owned()).filter(|it| !it.is_empty()),
+            Some(secret) => Some(secret.to_owned()).filter(|value| !value.is_empty()),
             // The stored secret would go to a server that it was not meant for.
             None if same_issuer.is_none() && old.is_some_and(|old| old.client_secret.is_some()) => {
                 return Err(Error::Invalid("with another issuer, give the client secret again".to_owned()));
@@ -215,7 +218,7 @@ pub fn plain_name(name: &str) -> String {
     NAME_PREFIX.chars().chain(name.bytes().map(text).collect::<String>().chars()).take(NAME_SIZE_MAX).collect()
 }
 
-/// Names from the provider for a refusal. Those that do not fit are counted.
+/// Formats names from the provider for an error message. Those that do not fit are only counted.
 pub fn listed(names: &[String]) -> String {
     let mut shown = Vec::new();
     let mut length = 0;
@@ -234,7 +237,7 @@ pub fn listed(names: &[String]) -> String {
 /// Names must match exactly. The ids of Entra ID are UUIDs, which are the same in either case.
 fn is_same_group(known: &str, sent: &str) -> bool {
     let is_uuid = known.split('-').map(str::len).eq([8, 4, 4, 4, 12])
-        && known.chars().all(|it| it == '-' || it.is_ascii_hexdigit());
+        && known.chars().all(|character| character == '-' || character.is_ascii_hexdigit());
     known == sent || (is_uuid && known.eq_ignore_ascii_case(sent))
 }
 
@@ -242,7 +245,7 @@ fn is_same_group(known: &str, sent: &str) -> bool {
 pub fn admit(provider: &Stored<Provider>, subject: &str, name: &str, sent: &[String]) -> Result<Caller> {
     let Provider { id, settings, .. } = &provider.value;
     let known = settings.roles().into_iter().flat_map(|(_, groups)| groups);
-    let groups = known.filter(|group| sent.iter().any(|it| is_same_group(group, it))).cloned().collect();
+    let groups = known.filter(|group| sent.iter().any(|claimed| is_same_group(group, claimed))).cloned().collect();
     let person = Person { provider: id.clone(), subject: digest(subject), name: plain_name(name), groups };
     caller(provider, &person).ok_or_else(|| {
         let name = &person.name;
@@ -254,7 +257,7 @@ pub fn admit(provider: &Stored<Provider>, subject: &str, name: &str, sent: &[Str
     })
 }
 
-/// The role follows the present settings, so a group loses it at once.
+/// The role comes from the current settings, so removing a group affects open sessions at once.
 pub(super) fn caller(provider: &Stored<Provider>, person: &Person) -> Option<Caller> {
     let Provider { id, settings, .. } = &provider.value;
     let role = person.groups.iter().filter_map(|group| settings.role_of(group)).max();

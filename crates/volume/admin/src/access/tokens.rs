@@ -1,14 +1,17 @@
 //! Bearer tokens, written as `cairn_ID_SECRET`.
 
-use super::{Caller, Role, Scope, check_name, digest, is_id, new_id, new_secret, now_ns, users};
+use super::{Caller, Role, Scope, check_name, digest, is_id, new_id, new_secret, users};
 use crate::{Error, Local, Result, keys, templates};
+use cairn_env_real::clock;
 use cairn_service::{Batch, Record, Store, Stored};
+use cairn_types::Timestamp;
 use serde::{Deserialize, Serialize};
+use std::time::Duration;
 use utoipa::ToSchema;
 
 /// Prefix of the keys of tokens.
 pub const PREFIX: &str = "tokens/";
-const GIVEN_MAX: usize = 256;
+const GRANTS_MAX: usize = 256;
 
 /// A token, without its secret.
 #[derive(Clone, Debug, Serialize, ToSchema)]
@@ -90,8 +93,8 @@ pub(super) struct TokenRecord {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     templates: Option<Vec<String>>,
     sha256: String,
-    created_ns: u64,
-    expires_ns: Option<u64>,
+    created_ns: Timestamp,
+    expires_ns: Option<Timestamp>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -103,12 +106,23 @@ struct Owner {
 impl Record for TokenRecord {}
 
 fn describe(key: &str, record: TokenRecord) -> Token {
-    let TokenRecord { name, owner, role, tag, keys, templates, created_ns, expires_ns, .. } = record;
+    let TokenRecord { name, owner, role, tag, keys, templates, created_ns: created_at, expires_ns: expires_at, .. } =
+        record;
     let id = key.trim_start_matches(PREFIX).to_owned();
     let user = owner.map(|owner| owner.name);
     let keys = keys.unwrap_or_default();
     let templates = templates.unwrap_or_default();
-    Token { id, name, user, role, tag, keys, templates, created_ns, expires_ns }
+    Token {
+        id,
+        name,
+        user,
+        role,
+        tag,
+        keys,
+        templates,
+        created_ns: created_at.as_nanos(),
+        expires_ns: expires_at.map(Timestamp::as_nanos),
+    }
 }
 
 pub(super) async fn read(store: &Store, id: &str) -> Result<Option<Stored<TokenRecord>>> {
@@ -133,7 +147,7 @@ pub async fn authenticate(store: &Store, presented: &str) -> Result<Option<Calle
 /// The caller that a token stands for, unless it has expired or its user was deleted.
 pub(super) async fn caller(store: &Store, stored: Stored<TokenRecord>) -> Result<Option<Caller>> {
     let Stored { key, value: token, revision, .. } = stored;
-    if token.expires_ns.is_some_and(|end| end <= now_ns()) {
+    if token.expires_ns.is_some_and(|end| end <= clock::wall()) {
         return Ok(None);
     }
     let mut caller = Caller {
@@ -160,13 +174,13 @@ pub(super) async fn caller(store: &Store, stored: Stored<TokenRecord>) -> Result
 
 /// All tokens, by id.
 pub async fn list(store: &Store) -> Result<Vec<Token>> {
-    Ok(store.list::<TokenRecord>(PREFIX).await?.into_iter().map(|it| describe(&it.key, it.value)).collect())
+    Ok(store.list::<TokenRecord>(PREFIX).await?.into_iter().map(|stored| describe(&stored.key, stored.value)).collect())
 }
 
-/// Refuses keys and templates to give to a token unless they exist. Keys are given by name.
+/// Checks that the keys and templates to be granted to a token exist. Keys must be given by name, not by id.
 pub async fn check_given(local: &Local, keys: &[String], templates: &[String]) -> Result<()> {
-    if keys.len() + templates.len() > GIVEN_MAX {
-        return Err(Error::Invalid(format!("a token is given at most {GIVEN_MAX} keys and templates at a time")));
+    if keys.len() + templates.len() > GRANTS_MAX {
+        return Err(Error::Invalid(format!("a token is given at most {GRANTS_MAX} keys and templates at a time")));
     }
     for name in keys {
         let found = keys::find(local, name).await?.name;
@@ -212,12 +226,14 @@ pub async fn create(store: &Store, mut batch: Batch, new: NewToken) -> Result<Cr
     if tag.is_none() && !(new.keys.is_empty() && new.templates.is_empty()) {
         return Err(needs_tag());
     }
-    let created_ns = now_ns();
+    let created_at = clock::wall();
     let expiry = |seconds: u64| {
-        let end = seconds.checked_mul(1_000_000_000).and_then(|ns| ns.checked_add(created_ns)).filter(|_| seconds > 0);
+        let lifetime = Duration::from_secs(seconds);
+        let is_valid = seconds > 0 && lifetime <= Timestamp::MAX.saturating_since(created_at);
+        let end = is_valid.then(|| created_at + lifetime);
         end.ok_or_else(|| Error::Invalid(format!("a token cannot expire in {seconds} seconds")))
     };
-    let expires_ns = new.expires_in_seconds.map(expiry).transpose()?;
+    let expires_at = new.expires_in_seconds.map(expiry).transpose()?;
     let mut owner = None;
     if let Some(name) = new.user {
         let user = users::require(store, &name).await?;
@@ -235,8 +251,17 @@ pub async fn create(store: &Store, mut batch: Batch, new: NewToken) -> Result<Cr
     let NewToken { name, role, keys, templates, .. } = new;
     let keys = tag.is_some().then_some(keys);
     let templates = tag.is_some().then_some(templates);
-    let record =
-        TokenRecord { name, owner, role, tag, keys, templates, sha256: digest(&secret), created_ns, expires_ns };
+    let record = TokenRecord {
+        name,
+        owner,
+        role,
+        tag,
+        keys,
+        templates,
+        sha256: digest(&secret),
+        created_ns: created_at,
+        expires_ns: expires_at,
+    };
     let key = format!("{PREFIX}{id}");
     store.commit(batch.expect(&key, 0).put(&key, &record)).await?;
     Ok(CreatedToken { properties: describe(&key, record), token: format!("cairn_{id}_{secret}") })
@@ -248,7 +273,7 @@ pub async fn delete(store: &Store, batch: Batch, id: &str) -> Result<()> {
     Ok(())
 }
 
-pub(super) async fn delete_of(store: &Store, user_id: &str) -> Result<()> {
+pub(super) async fn delete_owned_by(store: &Store, user_id: &str) -> Result<()> {
     for token in store.list::<TokenRecord>(PREFIX).await? {
         if token.value.owner.is_some_and(|owner| owner.id == user_id) {
             store.commit(Batch::new().delete(token.key)).await?;

@@ -1,8 +1,10 @@
 //! Users: a name, a password and a role.
 
-use super::{Caller, PasswordHash, Role, Scope, check_name, new_id, now_ns, tokens};
+use super::{Caller, PasswordHash, Role, Scope, check_name, new_id, tokens};
 use crate::{Error, Result};
+use cairn_env_real::clock;
 use cairn_service::{Batch, Record, Store, Stored};
+use cairn_types::Timestamp;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -22,19 +24,19 @@ pub struct User {
 
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) struct UserRecord {
-    /// Tells this user from an earlier one of the same name.
+    /// Distinguishes this user from a deleted one of the same name.
     pub id: String,
     pub name: String,
     pub role: Role,
     pub password: PasswordHash,
-    pub created_ns: u64,
+    pub created_ns: Timestamp,
 }
 
 impl Record for UserRecord {}
 
 impl From<UserRecord> for User {
-    fn from(UserRecord { name, role, created_ns, .. }: UserRecord) -> Self {
-        Self { name, role, created_ns }
+    fn from(UserRecord { name, role, created_ns: created_at, .. }: UserRecord) -> Self {
+        Self { name, role, created_ns: created_at.as_nanos() }
     }
 }
 
@@ -82,11 +84,10 @@ pub async fn list(store: &Store) -> Result<Vec<User>> {
     Ok(store.list::<UserRecord>(PREFIX).await?.into_iter().map(|user| user.value.into()).collect())
 }
 
-/// Creates a user.
 pub async fn create(store: &Store, batch: Batch, name: &str, role: Role, password: &str) -> Result<User> {
     check_name("user", name)?;
     let password = PasswordHash::new(password).await?;
-    let user = UserRecord { id: new_id(), name: name.to_owned(), role, password, created_ns: now_ns() };
+    let user = UserRecord { id: new_id(), name: name.to_owned(), role, password, created_ns: clock::wall() };
     let key = format!("{PREFIX}{name}");
     match store.commit(batch.expect(&key, 0).put(&key, &user)).await {
         Err(cairn_service::Error::Conflict { .. }) => Err(Error::Exists(format!("user `{name}` exists already"))),
@@ -115,5 +116,5 @@ pub async fn update(
 pub async fn delete(store: &Store, batch: Batch, name: &str) -> Result<()> {
     let user = require(store, name).await?;
     store.commit(batch.expect(&user.key, user.revision).delete(&user.key)).await?;
-    tokens::delete_of(store, &user.value.id).await.map_err(|error| Error::Partial(error.into()))
+    tokens::delete_owned_by(store, &user.value.id).await.map_err(|error| Error::Partial(error.into()))
 }

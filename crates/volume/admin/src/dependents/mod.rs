@@ -1,8 +1,8 @@
 //! Who depends on a volume, and the guard of every operation that replaces or removes its content.
 //!
-//! A lease protects a volume only while its holder runs. An initiator, a guest or a pod outlives that, and would go on
-//! with its caches over another content. So the guard goes by what is configured, and the lease comes after it.
-//! Guide: `docs/guide/volumes.md`.
+//! A lease protects a volume only while its holder runs. An initiator, a guest or a pod outlives the holder, and its
+//! caches would then be stale. So the guard checks the configuration first, and the lease second. Guide:
+//! `docs/guide/volumes.md`.
 
 mod records;
 
@@ -23,9 +23,7 @@ pub const VM_TAG: &str = "vm";
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Operation {
     Delete,
-    /// A return to a snapshot.
     Rollback,
-    /// A smaller size.
     Shrink,
     /// An incoming stream, or a benchmark.
     Overwrite,
@@ -33,14 +31,14 @@ pub enum Operation {
     Move,
     /// A planned failover or a failback, on the side that becomes a replica.
     Failover,
-    /// The same for a mirror.
+    /// A planned swap of the roles of a mirror, on the side that becomes the secondary.
     Switchover,
 }
 
 /// Something that uses a volume, or is set up to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Dependent {
-    /// The S3 store.
+    /// The S3 store keeps objects in the volume.
     S3,
     /// A LUN of an iSCSI target.
     Lun { target: String, lun: u8, is_started: bool, sector_size: String },
@@ -56,7 +54,7 @@ pub enum Dependent {
     Mirror { peer: String },
     /// A peer to which the volume is exported.
     Export { peer: String },
-    /// What fills a replica or a copy, or has the data of a stand-in.
+    /// The source volume, if this one is a replica, a copy or a stand-in for a volume of a peer.
     Original,
     /// A front end that reaches a volume of a peer through this stand-in.
     Forwarder(ClientId),
@@ -82,7 +80,8 @@ impl Dependent {
         self.forbids(Operation::Move, false)
     }
 
-    /// `is_held` says that a client has the lease. That client follows a move, and what it serves goes on.
+    /// True if this dependent blocks `operation`. `is_held` says that a client has the lease; that client follows a
+    /// move without interrupting its I/O.
     pub fn forbids(&self, operation: Operation, is_held: bool) -> bool {
         use Operation::{Delete, Failover, Move, Overwrite, Rollback, Shrink, Switchover};
         match *self {
@@ -127,17 +126,17 @@ impl Dependent {
         }
     }
 
-    /// What lets `operation` go ahead on the volume with this name.
+    /// Tells the user how to remove this obstacle to `operation` on the volume with this name.
     pub fn way_out(&self, volume: &str, operation: Operation) -> String {
         let volume = shell_quote(volume);
-        let must_go = matches!(operation, Operation::Delete | Operation::Move);
+        let needs_removal = matches!(operation, Operation::Delete | Operation::Move);
         match self {
             Self::S3 => "only the S3 gateways change it; delete objects or buckets instead".to_owned(),
-            Self::Lun { target, lun, .. } if must_go => {
+            Self::Lun { target, lun, .. } if needs_removal => {
                 format!("remove the LUN with `cairn iscsi lun delete -t {target} -l {lun}`")
             }
             Self::Lun { target, .. } => format!("stop the target with `cairn iscsi stop -t {target}`"),
-            Self::Namespace { subsystem, id, .. } if must_go => {
+            Self::Namespace { subsystem, id, .. } if needs_removal => {
                 format!("remove the namespace with `cairn nvme namespace delete {} {id}`", shell_quote(subsystem))
             }
             Self::Namespace { subsystem, .. } => {
@@ -148,7 +147,7 @@ impl Dependent {
                 "stop the pods that use it, or run `cairn csi unpublish {}` if Kubernetes is gone",
                 shell_quote(handle)
             ),
-            Self::HaResource { name, tag, .. } if must_go => format!(
+            Self::HaResource { name, tag, .. } if needs_removal => format!(
                 "remove the resource with `cairn ha delete {name}`, or the link with `cairn volume set {volume} \
                  tag.{tag}=`"
             ),
@@ -161,8 +160,7 @@ impl Dependent {
     }
 }
 
-/// Refuses an operation that something which depends on the volume would not survive. The refusal names each such
-/// dependent and the way out.
+/// Refuses an operation that would break a dependent of the volume. The error names each one, and how to remove it.
 pub async fn check(local: &Local, info: &VolumeInfo, operation: Operation) -> Result<()> {
     trash::check_outside(&info.name)?;
     check_obstacles(local, info, operation).await?;
@@ -176,7 +174,7 @@ pub async fn check(local: &Local, info: &VolumeInfo, operation: Operation) -> Re
 /// The part of [`check`] that also applies to a volume in the trash.
 pub(crate) async fn check_obstacles(local: &Local, info: &VolumeInfo, operation: Operation) -> Result<()> {
     let mut obstacles = of(&local.cluster, info).await?;
-    obstacles.retain(|it| it.forbids(operation, info.holder.is_some()));
+    obstacles.retain(|dependent| dependent.forbids(operation, info.holder.is_some()));
     let mut sentences = Vec::new();
     let mut holder = info.holder.map(|(client, _)| client);
     for obstacle in &obstacles {
@@ -192,8 +190,8 @@ pub(crate) async fn check_obstacles(local: &Local, info: &VolumeInfo, operation:
             format!("It also {what}; {way_out}")
         });
     }
-    // Programs tell `in_use`, which may end by itself, from `refused`, which takes a change of the configuration.
-    let is_lasting = |it: &Dependent| match it {
+    // API clients distinguish `in_use`, which may end by itself, from `refused`, which needs a configuration change.
+    let is_permanent = |dependent: &Dependent| match dependent {
         Dependent::Lun { .. } | Dependent::Namespace { .. } => operation == Operation::Delete,
         Dependent::S3 | Dependent::Original => true,
         Dependent::Mirror { .. } => operation != Operation::Delete,
@@ -202,23 +200,26 @@ pub(crate) async fn check_obstacles(local: &Local, info: &VolumeInfo, operation:
     let is_local = !matches!(operation, Operation::Move | Operation::Failover | Operation::Switchover);
     match (sentences.join(". "), holder) {
         _ if obstacles.is_empty() => Ok(()),
-        (text, Some(holder)) if is_local && !obstacles.iter().any(is_lasting) => Err(Error::InUse { holder, text }),
+        (text, Some(holder)) if is_local && !obstacles.iter().any(is_permanent) => Err(Error::InUse { holder, text }),
         (text, _) => Err(Error::Refused(text)),
     }
 }
 
-/// What a user should know who has just made a volume a LUN or a namespace.
+/// Warnings for a user who has just exported a volume as a LUN or a namespace.
 pub async fn export_warnings(cluster: &Cluster, volume: &str) -> Result<Vec<String>> {
     let info = cluster.volume(volume).await?;
     let all = of(cluster, &info).await?;
     let name = &info.name;
     let mut warnings = Vec::new();
-    let lun = all.iter().find(|it| matches!(it, Dependent::Lun { .. }));
-    if let Some((lun, namespace)) = lun.zip(all.iter().find(|it| matches!(it, Dependent::Namespace { .. }))) {
+    let lun = all.iter().find(|dependent| matches!(dependent, Dependent::Lun { .. }));
+    if let Some((lun, namespace)) =
+        lun.zip(all.iter().find(|dependent| matches!(dependent, Dependent::Namespace { .. })))
+    {
         let effect = "a host takes them for two disks, and the access rules of one do not protect the other";
         warnings.push(format!("volume {name} {} and {}; {effect}", lun.describe(), namespace.describe()));
     }
-    if let Some(peer) = all.iter().find(|it| matches!(it, Dependent::Mirror { .. } | Dependent::Export { .. }))
+    if let Some(peer) =
+        all.iter().find(|dependent| matches!(dependent, Dependent::Mirror { .. } | Dependent::Export { .. }))
         && let Some(size) = sectors::of(cluster, info.volume).await?.filter(|size| *size != sectors::DEFAULT)
     {
         warnings.push(format!("volume {name} {}; give the sector size {size} there too", peer.describe()));

@@ -34,13 +34,14 @@ pub async fn of(cluster: &Cluster, info: &VolumeInfo) -> Result<Vec<Dependent>> 
 async fn targets(cluster: &Cluster, volume: VolumeId) -> Result<Vec<Dependent>> {
     let mut found = Vec::new();
     for (_, Target { name, started, luns, .. }) in list(cluster, TARGETS).await? {
-        for Lun { lun, sector_size, .. } in luns.into_iter().filter(|it| it.volume == volume.0) {
+        for Lun { lun, sector_size, .. } in luns.into_iter().filter(|export| export.volume == volume.0) {
             let sector_size = sector_size.to_string();
             found.push(Dependent::Lun { target: name.clone(), lun, is_started: started, sector_size });
         }
     }
     for (_, SubsystemRecord { name, running, namespaces, .. }) in list(cluster, SUBSYSTEMS).await? {
-        for NamespaceRecord { id, block_size, .. } in namespaces.into_iter().filter(|it| it.volume == volume.0) {
+        for NamespaceRecord { id, block_size, .. } in namespaces.into_iter().filter(|export| export.volume == volume.0)
+        {
             found.push(Dependent::Namespace { subsystem: name.clone(), id, is_started: running, block_size });
         }
     }
@@ -57,12 +58,12 @@ async fn devices(cluster: &Cluster, info: &VolumeInfo, tags: &BTreeMap<String, S
     }
     for (key, Publication { nodes }) in list(cluster, PUBLICATIONS).await? {
         let handle = &key[PUBLICATIONS.len()..];
-        let is_meant = handle == info.name
+        let is_same_volume = handle == info.name
             || handle.parse() == Ok(info.volume.0)
             || tags.get(GLOBAL_ID_TAG).is_some_and(|id| id == handle)
-            || (GlobalId::parse(handle).is_some_and(|it| it.id == info.volume.0)
-                && cluster.volume(handle).await.is_ok_and(|it| it.volume == info.volume));
-        if is_meant {
+            || (GlobalId::parse(handle).is_some_and(|global| global.id == info.volume.0)
+                && cluster.volume(handle).await.is_ok_and(|found| found.volume == info.volume));
+        if is_same_volume {
             found.extend(nodes.into_keys().map(|node| Dependent::Publication { node, handle: handle.to_owned() }));
         }
     }

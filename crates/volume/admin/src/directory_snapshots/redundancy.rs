@@ -1,4 +1,4 @@
-//! Carries a recursive change of redundancy on to the files that only snapshots have.
+//! Applies a recursive change of redundancy to the files that exist only in snapshots.
 
 use super::{Root, roots};
 use crate::directories::attr;

@@ -1,10 +1,10 @@
-//! Brings back a file or a tree of a snapshot as clones, which copy no data.
+//! Restores a file or a tree from a snapshot by cloning, which copies no data.
 
 use super::staging::{self, Staging, UNFINISHED};
 use super::{DirectorySnapshot, former_path, names_within, node_at};
-use crate::directories::{attr, explained, is, joined, names_of, walk};
-use crate::file_clones::described;
+use crate::directories::{attr, has_errno, join_path, names_of, path_error, walk};
 use crate::file_clones::tree::{self, Original};
+use crate::file_clones::with_action;
 use crate::files::kind_name;
 use crate::jobs::activities::{Kind, Tracker};
 use crate::{Error, Local, Result, config};
@@ -66,8 +66,8 @@ pub async fn is_restoring(local: &Local, request: RestoreRequest<'_>) -> Result<
     staging::has_claim(local, parent, &name).await
 }
 
-/// Restores a file or a tree. The result gets its name when it is complete. A failure leaves nothing, and neither does
-/// the end of `stop`. What a process leaves when it dies is removed by the next restore, or by [`super::sweep`].
+/// Restores a file or a tree. The result gets its name when it is complete. Nothing remains after a failure, or if
+/// `stop` completes first. After a crash, the next restore or [`super::sweep`] cleans up.
 ///
 /// A restore that takes more than a moment is a job, and can be cancelled as one.
 pub async fn restore(
@@ -105,7 +105,7 @@ impl Resolved {
         };
         let source_path = former_path(snapshot, &within);
         let name = name.to_vec();
-        let path = joined(&names);
+        let path = join_path(&names);
         Ok(Self { snapshot: SnapshotId(snapshot.id), node, source_path, parent, name, path, overwrite })
     }
 
@@ -114,8 +114,8 @@ impl Resolved {
         let kind = self.node.attr.kind;
         let present = match attr(local, MdsRequest::Lookup { parent: self.parent, name: self.name.clone() }).await {
             Ok(present) => Some(present.kind),
-            Err(error) if is(&error, ErrorKind::NotFound) => None,
-            Err(error) => return Err(explained(error, &path)),
+            Err(error) if has_errno(&error, ErrorKind::NotFound) => None,
+            Err(error) => return Err(path_error(error, &path)),
         };
         let advice = match present {
             Some(present) if [present, kind].contains(&InodeKind::Directory) => {
@@ -136,7 +136,7 @@ impl Resolved {
         Err(Error::Exists(format!("{path:?} exists already; {advice}")))
     }
 
-    /// Refuses a directory that could not take the result, or could not lose the staging directory again.
+    /// Refuses a target directory in which the result could not be created, or the staging directory not be removed.
     async fn check_directory(&self, local: &Local) -> Result<()> {
         let flags =
             match local.client.call(MdsRequest::GetXattr { inode: self.parent, name: FLAGS_XATTR.to_vec() }).await {
@@ -146,8 +146,8 @@ impl Resolved {
             };
         let pairs = config::pairs(&local.client, MdsRequest::AttributesGet { inode: self.parent }).await?;
         let key = pairs.into_iter().find(|(name, _)| name == "encryption").map(|(_, key)| key);
-        let source = (self.node.attr.kind, self.node.key.map(|key| key.to_string()));
-        match obstacle(&flags, key, source) {
+        let own_key = self.node.key.map(|key| key.to_string());
+        match obstacle(&flags, key, self.node.attr.kind, own_key) {
             Some(why) => Err(Error::Refused(format!("cannot restore to {:?}: its directory is {why}", self.path))),
             None => Ok(()),
         }
@@ -155,9 +155,9 @@ impl Resolved {
 
     async fn run(&self, local: &Local, job: &Tracker, check_stop: &dyn Fn() -> Result<()>) -> Result<Restoration> {
         check_stop()?;
-        // What other restores have left is no reason to refuse this one.
+        // A failure to clean up after other restores must not fail this one.
         let _ = staging::sweep(local).await;
-        let staging = Staging::claim(local, (self.parent, self.name.as_slice()), &self.path, check_stop).await?;
+        let staging = Staging::claim(local, self.parent, self.name.as_slice(), &self.path, check_stop).await?;
         let outcome = self.build(local, &staging, job, check_stop).await;
         let Err(left) = staging.end().await else { return outcome };
         let what = outcome.map_or_else(|error| error.to_string(), |done| format!("{:?} was restored", done.path));
@@ -181,21 +181,21 @@ impl Resolved {
             job.set_progress(&format!("{names} files and directories restored"), bytes, None);
             check_stop()
         };
-        let below = tree::clone_below(local, (original, inode), &self.source_path, &on_progress).await?;
+        let below = tree::clone_below(local, original, inode, &self.source_path, &on_progress).await?;
         check_stop()?;
         staging.check_claim().await?;
         let mode = if plan.replaces { RenameMode::Replace } else { RenameMode::NoReplace };
         let new_parent = self.parent;
         let new_name = self.name.clone();
         let rename = MdsRequest::Rename { parent: directory, name: UNFINISHED.to_vec(), new_parent, new_name, mode };
-        let failed = |error| described(error, format!("name the restored {}", escape(&self.path)));
+        let failed = |error| with_action(error, format!("name the restored {}", escape(&self.path)));
         local.cluster.call(rename).await.map_err(failed)?;
         Ok(Restoration { inode: Some(inode.0), restored: 1 + below, ..plan })
     }
 }
 
 /// Why an inode of this kind and key cannot be restored into a directory with these flags of chattr(1) and this key.
-fn obstacle(flags: &[u8], key: Option<String>, (kind, own_key): (InodeKind, Option<String>)) -> Option<&'static str> {
+fn obstacle(flags: &[u8], key: Option<String>, kind: InodeKind, own_key: Option<String>) -> Option<&'static str> {
     if flags.iter().any(|byte| *byte != 0) {
         return Some("append-only or immutable; clear that with chattr(1), or restore to another path");
     }
@@ -210,12 +210,12 @@ mod tests {
     #[test]
     fn a_directory_with_flags_or_with_another_key_takes_no_restore() {
         let key = |name: &str| Some(name.to_owned());
-        assert!(obstacle(&[0x20, 0, 0, 0], None, (InodeKind::File, None)).unwrap().contains("append-only"));
+        assert!(obstacle(&[0x20, 0, 0, 0], None, InodeKind::File, None).unwrap().contains("append-only"));
         for own_key in [None, key("b")] {
-            assert!(obstacle(&[], key("a"), (InodeKind::File, own_key)).unwrap().contains("encrypted"));
+            assert!(obstacle(&[], key("a"), InodeKind::File, own_key).unwrap().contains("encrypted"));
         }
-        assert_eq!(obstacle(&[0; 4], key("a"), (InodeKind::Directory, key("a"))), None);
-        assert_eq!(obstacle(&[], key("a"), (InodeKind::Symlink, None)), None);
-        assert_eq!(obstacle(&[], None, (InodeKind::File, key("a"))), None);
+        assert_eq!(obstacle(&[0; 4], key("a"), InodeKind::Directory, key("a")), None);
+        assert_eq!(obstacle(&[], key("a"), InodeKind::Symlink, None), None);
+        assert_eq!(obstacle(&[], None, InodeKind::File, key("a")), None);
     }
 }

@@ -1,4 +1,4 @@
-//! Finds what only snapshots have. A saved file has no name, so a walk of the live tree misses it.
+//! Finds files that exist only in snapshots. They have no directory entry, so a walk of the live tree misses them.
 
 use crate::{Local, Result, quotas};
 use cairn_client::LocalClient;
@@ -41,13 +41,13 @@ pub(crate) async fn find_paths(
 ) -> BTreeMap<InodeId, String> {
     let mut walk = Walk { client, wanted, found: BTreeMap::new(), entries_left: entries_max };
     let mut after = InodeId(0);
-    while !walk.is_over() {
+    while !walk.is_done() {
         // A cluster that is not upgraded refuses this.
         let Some(Reply::Roots(roots)) = walk.ask(Request::Roots { after }).await else { break };
         let Some(last) = roots.last() else { break };
         after = last.directory;
         for root in roots {
-            if walk.is_over() {
+            if walk.is_done() {
                 break;
             }
             let Some(Reply::Snapshots(all)) = walk.ask(Request::List { directory: root.directory }).await else {
@@ -73,7 +73,7 @@ struct Walk<'a> {
 }
 
 impl Walk<'_> {
-    fn is_over(&self) -> bool {
+    fn is_done(&self) -> bool {
         self.wanted.is_empty() || self.entries_left == 0
     }
 
@@ -86,7 +86,7 @@ impl Walk<'_> {
 
     async fn search(&mut self, snapshot: &DirectorySnapshot, root: &str) {
         let mut pages = vec![(snapshot.directory, format!("{root}/.snapshots/{}", snapshot.name), 0)];
-        while let Some((inode, path, cookie)) = pages.pop().filter(|_| !self.is_over()) {
+        while let Some((inode, path, cookie)) = pages.pop().filter(|_| !self.is_done()) {
             let request = Request::ReadDir { snapshot: snapshot.id, inode, cookie, limit: ENTRIES_MAX as u32 };
             // It may have been deleted since it was listed.
             let Some(Reply::Entries { entries, next }) = self.ask(request).await else { return };
@@ -97,7 +97,7 @@ impl Walk<'_> {
                 if entry.kind == InodeKind::Directory {
                     pages.push((entry.inode, below(), 0));
                 }
-                for file in holders(&node) {
+                for file in backing_files(&node) {
                     if self.wanted.remove(&file) {
                         self.found.insert(file, below());
                     }
@@ -108,7 +108,7 @@ impl Walk<'_> {
 }
 
 /// The files under whose numbers the content of a node is stored. A saved file reads the layers of its original.
-fn holders(node: &SnapshotNode) -> Vec<InodeId> {
+fn backing_files(node: &SnapshotNode) -> Vec<InodeId> {
     match node.source {
         Source::None => Vec::new(),
         Source::Packed { file, .. } => vec![file],

@@ -4,7 +4,7 @@
 //! it is made. Only the holder of an ephemeral claim changes either, so one restore to a path runs at a time.
 
 use crate::access::{hex, new_id};
-use crate::directories::{attr, explained, is, mkdir, remove_by_inode};
+use crate::directories::{attr, has_errno, mkdir, path_error, remove_by_inode};
 use crate::locks::Mark;
 use crate::{Error, Local, Result, keys, table};
 use cairn_env_real::runtime;
@@ -36,12 +36,12 @@ struct StagingRecord {
 
 impl Record for StagingRecord {}
 
-/// The claim on one target.
+/// The exclusive right to restore to one target path.
 pub(super) struct Staging {
     local: Local,
     store: Store,
     key: String,
-    /// That of the claim.
+    /// The revision of the claim's record.
     revision: u64,
 }
 
@@ -49,7 +49,8 @@ impl Staging {
     /// Waits for an earlier restore to `path`, which is `name` in `parent`.
     pub(super) async fn claim(
         local: &Local,
-        (parent, name): (InodeId, &[u8]),
+        parent: InodeId,
+        name: &[u8],
         path: &str,
         check_stop: &dyn Fn() -> Result<()>,
     ) -> Result<Self> {
@@ -81,7 +82,7 @@ impl Staging {
 
     async fn commit(&self, batch: Batch) -> Result<()> {
         match self.store.commit(batch.expect(self.claim_key(), self.revision)).await {
-            Err(cairn_service::Error::Conflict { .. }) => Err(lost()),
+            Err(cairn_service::Error::Conflict { .. }) => Err(session_lost()),
             outcome => Ok(outcome.map(drop)?),
         }
     }
@@ -89,7 +90,7 @@ impl Staging {
     /// Fails if the session has ended meanwhile, because another process may then be emptying the directory.
     pub(super) async fn check_claim(&self) -> Result<()> {
         let claim = self.store.get::<Mark>(&self.claim_key()).await?;
-        claim.filter(|claim| claim.revision == self.revision).map(drop).ok_or_else(lost)
+        claim.filter(|claim| claim.revision == self.revision).map(drop).ok_or_else(session_lost)
     }
 
     /// Makes the directory in `parent`, after removing that of an earlier restore. Errors name `target`.
@@ -97,14 +98,14 @@ impl Staging {
         self.remove().await?;
         let record = StagingRecord { parent: parent.0, name: format!("{NAME_PREFIX}{}", new_id()), inode: None };
         self.commit(Batch::new().put(&self.key, &record)).await?;
-        let made = attr(&self.local, mkdir(parent, record.name.as_bytes(), (0o700, 0, 0))).await;
+        let made = attr(&self.local, mkdir(parent, record.name.as_bytes(), 0o700, 0, 0)).await;
         let inode =
-            made.map_err(|error| quota_refusal(&error, target).unwrap_or_else(|| explained(error, target)))?.inode;
+            made.map_err(|error| quota_refusal(&error, target).unwrap_or_else(|| path_error(error, target)))?.inode;
         self.commit(Batch::new().put(&self.key, &StagingRecord { inode: Some(inode.0), ..record })).await?;
         Ok(inode)
     }
 
-    /// Removes the directory and its record, and gives the claim back.
+    /// Removes the directory and its record, and releases the claim.
     pub(super) async fn end(self) -> Result<()> {
         let removed = self.remove().await;
         let release = Batch::new().delete(self.claim_key());
@@ -112,14 +113,16 @@ impl Staging {
         removed.and(released)
     }
 
-    /// Renames the result before it is emptied. An earlier holder that has stalled since its last look at the claim
-    /// then moves all of it into place, or nothing.
+    /// Renames the unfinished result before it is deleted. An earlier holder that stalled after it last checked its
+    /// claim then cannot move a half-deleted tree into place.
     async fn discard(&self, parent: InodeId) -> std::result::Result<(), MdsError> {
         let name = UNFINISHED.to_vec();
         let new_name = DISCARDED.to_vec();
         let mode = RenameMode::NoReplace;
         match self.local.client.call(MdsRequest::Rename { parent, name, new_parent: parent, new_name, mode }).await {
-            Err(error) if !is(&error, ErrorKind::NotFound) && !is(&error, ErrorKind::AlreadyExists) => Err(error),
+            Err(error) if !has_errno(&error, ErrorKind::NotFound) && !has_errno(&error, ErrorKind::AlreadyExists) => {
+                Err(error)
+            }
             _ => Ok(()),
         }
     }
@@ -131,12 +134,12 @@ impl Staging {
         let parent = InodeId(stored.value.parent);
         let name = stored.value.name;
         if let Some(inode) = stored.value.inode {
-            self.discard(InodeId(inode)).await.map_err(|error| explained(error, &name))?;
-            return remove_by_inode(&self.local, (parent, name.as_str()), InodeId(inode)).await.map(drop);
+            self.discard(InodeId(inode)).await.map_err(|error| path_error(error, &name))?;
+            return remove_by_inode(&self.local, parent, name.as_str(), InodeId(inode)).await.map(drop);
         }
         let not_ours = [ErrorKind::NotFound, ErrorKind::NotADirectory, ErrorKind::DirectoryNotEmpty];
         match self.local.client.call(MdsRequest::Rmdir { parent, name: name.clone().into_bytes() }).await {
-            Err(error) if !not_ours.iter().any(|kind| is(&error, *kind)) => Err(explained(error, &name)),
+            Err(error) if !not_ours.iter().any(|kind| has_errno(&error, *kind)) => Err(path_error(error, &name)),
             _ => Ok(()),
         }
     }
@@ -154,7 +157,7 @@ pub(super) async fn has_claim(local: &Local, parent: InodeId, name: &[u8]) -> Re
 
 /// Says what a restore of `path` needs, if a quota has refused it.
 pub(crate) fn quota_refusal(error: &MdsError, path: &str) -> Option<Error> {
-    is(error, ErrorKind::QuotaExceeded).then(|| {
+    has_errno(error, ErrorKind::QuotaExceeded).then(|| {
         Error::Refused(format!(
             "{path:?} does not fit into a quota, so nothing was restored. A restore needs space for its result beside \
              the file that it overwrites, and one more name for a temporary directory. Raise the quota, remove files \
@@ -163,7 +166,7 @@ pub(crate) fn quota_refusal(error: &MdsError, path: &str) -> Option<Error> {
     })
 }
 
-fn lost() -> Error {
+fn session_lost() -> Error {
     Error::Refused("the session with the cluster was lost; try again".to_owned())
 }
 
@@ -194,7 +197,7 @@ mod tests {
         let [over_quota, missing] = [122, 2].map(|errno| quota_refusal(&MdsError::Posix(errno), "/q/f"));
         let text = over_quota.unwrap().to_string();
         assert!(
-            ["/q/f", "overwrites", "one more name", "Raise the quota"].iter().all(|it| text.contains(it)),
+            ["/q/f", "overwrites", "one more name", "Raise the quota"].iter().all(|part| text.contains(part)),
             "{text}"
         );
         assert!(missing.is_none());

@@ -1,7 +1,7 @@
 //! Clones what is below a directory, of the live tree or of a snapshot, many files at a time.
 
-use super::described;
-use crate::directories::is;
+use super::with_action;
+use crate::directories::has_errno;
 use crate::directory_snapshots::quota_refusal;
 use crate::files::all_entries;
 use crate::{Error, Local, Result};
@@ -55,11 +55,11 @@ impl Original {
     /// The error when this inode of a tree, at `path`, could not be cloned.
     pub(crate) fn failure(&self, error: cairn_export::Error, path: &str) -> Error {
         match self {
-            Self::Live(_) => described(error, format!("clone {}; the target is incomplete", escape(path))),
+            Self::Live(_) => with_action(error, format!("clone {}; the target is incomplete", escape(path))),
             Self::InSnapshot(..) => {
                 let over_quota = if let Mds(error) = &error { quota_refusal(error, path) } else { None };
                 over_quota
-                    .unwrap_or_else(|| described(error, format!("restore {}; nothing was restored", escape(path))))
+                    .unwrap_or_else(|| with_action(error, format!("restore {}; nothing was restored", escape(path))))
             }
         }
     }
@@ -80,42 +80,43 @@ impl Original {
     }
 
     /// True when a clone has failed because a live inode was removed meanwhile.
-    async fn has_gone(&self, local: &Local, error: &cairn_export::Error) -> bool {
+    async fn was_removed(&self, local: &Local, error: &cairn_export::Error) -> bool {
         let (Self::Live(attr), Mds(error)) = (self, error) else { return false };
-        (matches!(error, MdsError::NotFound(_)) || is(error, ErrorKind::NotFound))
+        (matches!(error, MdsError::NotFound(_)) || has_errno(error, ErrorKind::NotFound))
             && local.client.call(MdsRequest::GetAttr { inode: attr.inode }).await.is_err()
     }
 }
 
 /// A directory whose clone is being filled. Each step that adds to it has a reference, and the last one sets its time.
-struct Filling {
+struct PendingDirectory {
     original: Original,
     clone: InodeId,
     path: String,
 }
 
 enum Step {
-    List(Rc<Filling>, u64),
-    Clone(Rc<Filling>, Vec<u8>, Original),
+    List(Rc<PendingDirectory>, u64),
+    Clone(Rc<PendingDirectory>, Vec<u8>, Original),
 }
 
-/// The clone of an inode that has several names. It is locked while it is being made.
-type Linked = Rc<Mutex<Option<InodeId>>>;
+/// The clone of an inode with several hard links. The lock is held while the clone is created.
+type HardLinkedClone = Rc<Mutex<Option<InodeId>>>;
 
 struct Tree<'a> {
     local: &'a Local,
-    linked: RefCell<BTreeMap<InodeId, Linked>>,
+    linked: RefCell<BTreeMap<InodeId, HardLinkedClone>>,
     names: Cell<u64>,
     bytes: Cell<u64>,
 }
 
 /// Fills `clone` if `original`, which is at `path`, is a directory. Returns how many names it made.
 ///
-/// `on_progress` gets that count and the bytes of the files so far. Its error ends the work as any other does: after
-/// the clones that have begun.
+/// `on_progress` gets that count and the bytes of the files so far. After any error, including its own, the clones in
+/// flight finish and no others start.
 pub(crate) async fn clone_below(
     local: &Local,
-    (original, clone): (Original, InodeId),
+    original: Original,
+    clone: InodeId,
     path: &str,
     on_progress: &dyn Fn(u64, u64) -> Result<()>,
 ) -> Result<u64> {
@@ -124,7 +125,7 @@ pub(crate) async fn clone_below(
     }
     let _writer = local.cluster.clone_writer();
     let tree = Tree { local, linked: RefCell::default(), names: Cell::new(0), bytes: Cell::new(0) };
-    let top = Filling { original, clone, path: path.trim_end_matches('/').to_owned() };
+    let top = PendingDirectory { original, clone, path: path.trim_end_matches('/').to_owned() };
     let mut steps = vec![Step::List(Rc::new(top), 0)];
     let mut running = FuturesUnordered::new();
     let mut outcome = Ok(());
@@ -142,13 +143,15 @@ pub(crate) async fn clone_below(
 }
 
 impl Tree<'_> {
-    /// Returns the steps that follow, of which the last comes first.
+    /// Returns the follow-up steps, which go onto a stack.
     async fn run(&self, step: Step) -> Result<Vec<Step>> {
         let (directory, more) = match step {
             Step::List(directory, cookie) => {
                 let (entries, next) = directory.original.page(self.local, cookie).await?;
                 let mut more = Vec::from_iter(next.map(|cookie| Step::List(Rc::clone(&directory), cookie)));
-                more.extend(entries.into_iter().map(|(name, it)| Step::Clone(Rc::clone(&directory), name, it)));
+                more.extend(
+                    entries.into_iter().map(|(name, original)| Step::Clone(Rc::clone(&directory), name, original)),
+                );
                 (directory, more)
             }
             Step::Clone(directory, name, original) => {
@@ -156,27 +159,32 @@ impl Tree<'_> {
                 (directory, Vec::from_iter(below.map(|below| Step::List(Rc::new(below), 0))))
             }
         };
-        if let Some(Filling { original, clone, .. }) = Rc::into_inner(directory) {
+        if let Some(PendingDirectory { original, clone, .. }) = Rc::into_inner(directory) {
             let set = SetAttr { mtime_ns: Some(original.attr().mtime_ns), ..SetAttr::default() };
             self.local.client.call(MdsRequest::SetAttr { inode: clone, set }).await?;
         }
         Ok(more)
     }
 
-    /// Returns what is to be filled if the entry is a directory.
-    async fn clone_entry(&self, directory: &Filling, name: &[u8], original: Original) -> Result<Option<Filling>> {
+    /// Clones one entry. A directory is returned, because its own entries have yet to be cloned.
+    async fn clone_entry(
+        &self,
+        directory: &PendingDirectory,
+        name: &[u8],
+        original: Original,
+    ) -> Result<Option<PendingDirectory>> {
         let path = format!("{}/{}", directory.path, String::from_utf8_lossy(name));
         let clone = match self.clone_or_link(&original, directory.clone, name).await {
             Ok(clone) => clone,
             Err(error) => {
-                let has_gone = original.has_gone(self.local, &error).await;
-                return if has_gone { Ok(None) } else { Err(original.failure(error, &path)) };
+                let was_removed = original.was_removed(self.local, &error).await;
+                return if was_removed { Ok(None) } else { Err(original.failure(error, &path)) };
             }
         };
         let Attr { kind, size, .. } = *original.attr();
         self.names.set(self.names.get() + 1);
         self.bytes.set(self.bytes.get().saturating_add(if kind == InodeKind::File { size } else { 0 }));
-        Ok((kind == InodeKind::Directory).then_some(Filling { original, clone, path }))
+        Ok((kind == InodeKind::Directory).then_some(PendingDirectory { original, clone, path }))
     }
 
     async fn clone_or_link(

@@ -69,7 +69,8 @@ impl Census {
 
     /// Records that some chunks are left out. A fault among the others still counts.
     pub(super) fn mark_partial(&mut self) {
-        (self.is_partial, self.health) = (true, self.health.max(VolumeHealth::Unknown));
+        self.is_partial = true;
+        self.health = self.health.max(VolumeHealth::Unknown);
     }
 
     pub(super) fn merge(&mut self, other: &Self) {
@@ -116,9 +117,9 @@ mod tests {
     #[test]
     fn a_volume_is_as_healthy_as_its_worst_chunk() {
         let cases: [&[u32]; 6] = [&[1, 2, 4], &[1, 2], &[1, 2, 7], &[1, 2, 3], &[1, 3, 7], &[3, 7, 8]];
-        assert_eq!(cases.map(|it| of_chunk(it).health), [Healthy, Degraded, Degraded, Degraded, Blocked, Offline]);
+        assert_eq!(cases.map(|case| of_chunk(case).health), [Healthy, Degraded, Degraded, Degraded, Blocked, Offline]);
         let mut all = Census::default();
-        cases.iter().rev().for_each(|it| all.merge(&of_chunk(it)));
+        cases.iter().rev().for_each(|case| all.merge(&of_chunk(case)));
         assert_eq!((all.health, all.total, all.unhealthy), (Offline, 6, 5));
         assert_eq!(all.disks[&CsId(3)], DiskShare { rebuilding: 3, ..DiskShare::default() });
     }

@@ -68,7 +68,7 @@ pub async fn fill(local: &Local, volumes: &mut [Volume], limit: Duration) -> Res
     let stat = cluster::stat(&local.client).await?;
     let mut found = BTreeMap::new();
     let is_suspect = |volume: &Volume| !is_flawless(&stat) && !is_empty(volume);
-    let suspects = volumes.iter().filter(|it| is_suspect(it)).map(|it| VolumeId(it.id)).collect();
+    let suspects = volumes.iter().filter(|volume| is_suspect(volume)).map(|volume| VolumeId(volume.id)).collect();
     let report = |volume: VolumeId, health| found.extend([(volume.0, health)]);
     local.cluster.within(limit, Survey::new(local, &stat).report_health(suspects, report)).await;
     for volume in volumes {

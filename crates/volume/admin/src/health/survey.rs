@@ -20,7 +20,7 @@ const VOLUMES_IN_FLIGHT_MAX: usize = 16;
 const GROUPS_IN_FLIGHT_MAX: usize = 8;
 const SHARED_LAYERS_MAX: usize = 4096;
 
-/// An examination of volumes against one state of the chunk servers.
+/// Determines the health of volumes from one snapshot of the chunk servers' states.
 pub struct Survey<'a> {
     client: &'a LocalClient,
     cluster: &'a Cluster,
@@ -69,9 +69,11 @@ impl<'a> Survey<'a> {
         }
         let Ok(losses) = crate::damage::known_losses(self.client).await else { return };
         let damaged: BTreeSet<VolumeId> =
-            losses.into_iter().flat_map(|it| it.clones.into_iter().chain([it.owner])).collect();
+            losses.into_iter().flat_map(|loss| loss.clones.into_iter().chain([loss.owner])).collect();
         let (damaged, volumes): (Vec<_>, Vec<_>) = volumes.into_iter().partition(|volume| damaged.contains(volume));
-        damaged.into_iter().for_each(|volume| report(volume, VolumeHealth::Damaged));
+        for volume in damaged {
+            report(volume, VolumeHealth::Damaged);
+        }
         let censuses = futures::stream::iter(volumes).map(|volume| self.census_by_id(volume));
         let mut censuses = censuses.buffer_unordered(VOLUMES_IN_FLIGHT_MAX);
         while let Some((volume, census)) = censuses.next().await {
@@ -89,13 +91,13 @@ impl<'a> Survey<'a> {
     async fn layers(&self, volume: VolumeId) -> Result<Vec<LayerInfo>> {
         let chain = self.cluster.chain(ChainOf::Volume(volume)).await?;
         let snapshots = if chain.marker.is_some() { self.cluster.snapshots(Some(volume)).await? } else { Vec::new() };
-        let mut layers: BTreeMap<_, _> = chain.layers.into_iter().map(|it| (it.layer, it)).collect();
+        let mut layers: BTreeMap<_, _> = chain.layers.into_iter().map(|layer| (layer.layer, layer)).collect();
         for snapshot in snapshots.iter().rev() {
             if layers.contains_key(&snapshot.layer) {
                 continue;
             }
             match self.cluster.chain(ChainOf::Layer(snapshot.layer)).await {
-                Ok(branch) => layers.extend(branch.layers.into_iter().map(|it| (it.layer, it))),
+                Ok(branch) => layers.extend(branch.layers.into_iter().map(|layer| (layer.layer, layer))),
                 Err(error) if error.is_not_found() => {}
                 Err(error) => return Err(error.into()),
             }

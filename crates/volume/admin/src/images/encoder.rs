@@ -32,7 +32,8 @@ impl Qcow2Encoder {
         })
     }
 
-    /// Gives `put` the rest but for the header. Without a layout, the trailer follows the body directly.
+    /// Passes the rest of the file, except the header, to `put`. Without a layout, the trailer follows the body
+    /// directly.
     pub async fn finish(
         self,
         layout: Option<&Layout>,

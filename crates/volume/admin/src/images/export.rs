@@ -2,7 +2,7 @@
 
 use super::encoder::Qcow2Encoder;
 use super::leftovers::Transfer;
-use super::{OnProgress, PIECE_SIZE, Progress, Result, unless};
+use super::{OnProgress, PIECE_SIZE, Progress, Result, unless_stopped};
 use crate::jobs::activities::{Kind, Tracker};
 use crate::transfer::{self, Piece};
 use crate::{Error, Local, locks, snapshots, volumes};
@@ -30,7 +30,7 @@ pub enum Subject {
 }
 
 impl Subject {
-    /// `VOLUME` or `VOLUME@NAME`.
+    /// Returns `VOLUME` or `VOLUME@NAME`.
     pub fn name(&self) -> String {
         match self {
             Self::Volume(info) => info.name.clone(),
@@ -82,9 +82,10 @@ async fn run<T>(
     work: impl AsyncFnOnce(&Snapshot) -> Result<T>,
 ) -> Result<T> {
     let mut stop = std::pin::pin!(stop);
-    unless(&mut stop, subject.check(local)).await?;
-    let read =
-        async |info| unless(stop, async { work(&Snapshot::open(local, info, Rc::clone(job)).await?).await }).await;
+    unless_stopped(&mut stop, subject.check(local)).await?;
+    let read = async |info| {
+        unless_stopped(stop, async { work(&Snapshot::open(local, info, Rc::clone(job)).await?).await }).await
+    };
     let volume = match subject {
         Subject::Snapshot(info) => return read(info.clone()).await,
         Subject::Volume(info) => info,
@@ -98,7 +99,7 @@ async fn run<T>(
     outcome
 }
 
-/// The shape of an image that is sent from its first byte to its last.
+/// The layout and size of an image, which must be known before it is streamed.
 #[derive(Clone, Debug)]
 pub struct Plan {
     layout: Option<Layout>,
@@ -106,7 +107,7 @@ pub struct Plan {
     pub size: u64,
 }
 
-/// An open snapshot.
+/// A snapshot that is open for reading during an export.
 pub struct Snapshot {
     local: Local,
     info: SnapshotInfo,
@@ -157,7 +158,9 @@ impl Snapshot {
         if position < self.size() {
             let mut diff = self.allocated().await?;
             while let Some(extents) = diff.next().await? {
-                let rest = extents.iter().map(|it| it.offset.max(position)..self.size().min(it.offset + it.len));
+                let rest = extents
+                    .iter()
+                    .map(|extent| extent.offset.max(position)..self.size().min(extent.offset + extent.len));
                 rest.filter(|range| !range.is_empty()).for_each(|range| count.add(range));
             }
         }
@@ -197,7 +200,7 @@ impl Snapshot {
 
     /// Gives `put` the parts of the image that are not zeros, each with its offset, and returns the size of the image.
     /// The header of qcow2 comes last.
-    pub(super) async fn scatter(
+    pub(super) async fn write_sparse(
         &self,
         format: Format,
         on_progress: OnProgress<'_>,
@@ -263,7 +266,8 @@ impl Snapshot {
             futures::stream::iter(parts.map(Ok::<_, Error>))
         });
         let reads = parts.try_flatten().map_ok(move |part| transfer::read(&self.volume, part));
-        let pieces = reads.try_buffered(READS_IN_FLIGHT_MAX).map_ok(|it| futures::stream::iter(it).map(Ok::<_, Error>));
+        let pieces =
+            reads.try_buffered(READS_IN_FLIGHT_MAX).map_ok(|pieces| futures::stream::iter(pieces).map(Ok::<_, Error>));
         Ok(pieces.try_flatten().boxed_local())
     }
 }

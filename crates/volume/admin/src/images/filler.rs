@@ -66,7 +66,7 @@ impl Filler {
         }
         pending.clear();
         self.pending = pending;
-        // Compressed zeros wait for nothing, and this thread also renews the session.
+        // A long run of zeros causes no I/O, so yield: this thread also renews the session.
         tokio::task::yield_now().await;
         Ok(())
     }

@@ -3,7 +3,7 @@
 use super::filler::Filler;
 use super::input::{FileSource, Input, Kind, Stream, VolumeSource};
 use super::leftovers::Transfer;
-use super::{ImageTransferError, OnProgress, PIECE_SIZE, Progress, Result, unless};
+use super::{ImageTransferError, OnProgress, PIECE_SIZE, Progress, Result, unless_stopped};
 use crate::jobs::activities::{self, Tracker};
 use crate::{Error, Local, inheritance, volumes};
 use cairn_image::qcow2::{Header, Reader, Source};
@@ -13,11 +13,11 @@ use cairn_wire::mds::MdsError;
 use cairn_wire::mds::catalog::{Settings, VolumeChange, check_name};
 
 /// The first size of a volume for a stream of unknown size.
-const STREAM_SIZE_FIRST: u64 = 16 << 20;
+const STREAM_SIZE_INITIAL: u64 = 16 << 20;
 /// The largest volume that can have snapshots, and so the largest that can be exported again.
 const DISK_SIZE_MAX: u64 = cairn_image::qcow2::DISK_SIZE_MAX;
 
-/// What to make of an image.
+/// The parameters of an import.
 #[derive(Clone, Debug)]
 pub struct Import {
     /// The name of the new volume.
@@ -35,16 +35,14 @@ pub struct Import {
 /// The outcome of an import.
 #[derive(Clone, Copy, Debug)]
 pub struct Imported {
-    /// The new volume.
     pub volume: VolumeId,
-    /// The format of the image.
     pub format: Format,
     /// The size in bytes of the disk in the image.
     pub disk_size: u64,
 }
 
 impl Imported {
-    /// Says so if the volume is larger than the disk.
+    /// A note for the user if the volume is larger than the disk in the image.
     pub fn note(&self) -> Option<String> {
         let disk = self.disk_size;
         let volume = self.disk_size.next_multiple_of(BLOCK_SIZE_U64);
@@ -54,7 +52,7 @@ impl Imported {
 }
 
 /// Creates a volume with the content of an image. Until it is complete it has a temporary name, and neither its tags
-/// nor its limits. A failure leaves nothing, and neither does the end of `stop`.
+/// nor its limits. Nothing remains after a failure, or if `stop` completes first.
 pub async fn import(
     local: &Local,
     request: &Import,
@@ -78,14 +76,14 @@ async fn run(
     stop: impl Future<Output = ()>,
 ) -> Result<Imported> {
     let mut stop = std::pin::pin!(stop);
-    let (format, disk_size) = unless(&mut stop, inspect(local, request, &mut input)).await?;
+    let (format, disk_size) = unless_stopped(&mut stop, inspect(local, request, &mut input)).await?;
     let importer = Importer { local, request, on_progress, transfer: Transfer::begin(local, None).await? };
     let steps = async {
-        let (volume, withheld) = importer.create(importer.transfer.volume_name(), disk_size).await?;
-        let disk_size = unless(stop, Box::pin(importer.fill(volume, format, input))).await?;
+        let (volume, deferred) = importer.create(importer.transfer.volume_name(), disk_size).await?;
+        let disk_size = unless_stopped(stop, Box::pin(importer.fill(volume, format, input))).await?;
         importer.transfer.check_running().await?;
-        if withheld != VolumeChange::default() {
-            volumes::set(&local.cluster, volume, withheld).await?;
+        if deferred != VolumeChange::default() {
+            volumes::set(&local.cluster, volume, deferred).await?;
         }
         volumes::rename(&local.cluster, volume, request.name.clone()).await?;
         Ok(Imported { volume, format, disk_size })
@@ -149,19 +147,19 @@ impl Importer<'_> {
     async fn create(&self, name: String, size: Option<u64>) -> Result<(VolumeId, VolumeChange)> {
         let cluster = &self.local.cluster;
         let Import { key, change, .. } = self.request;
-        let size = size.unwrap_or(STREAM_SIZE_FIRST).next_multiple_of(BLOCK_SIZE_U64);
-        let volume = inheritance::create(self.local, Some(name), (size, key.as_deref()), change.clone()).await?;
+        let size = size.unwrap_or(STREAM_SIZE_INITIAL).next_multiple_of(BLOCK_SIZE_U64);
+        let volume = inheritance::create(self.local, Some(name), size, key.as_deref(), change.clone()).await?;
         let limits = cluster.details(&[volume]).await?.remove(0).limits;
-        let [iops_limit, bandwidth_limit] = [limits.iops, limits.bandwidth].map(|it| (it > 0).then_some(it));
+        let [iops_limit, bandwidth_limit] = [limits.iops, limits.bandwidth].map(|limit| (limit > 0).then_some(limit));
         let settings = Settings { iops_limit, bandwidth_limit, ..Settings::default() };
-        let withheld = VolumeChange { template: None, settings, tags: change.tags.clone() };
-        if withheld != VolumeChange::default() {
-            let [iops_limit, bandwidth_limit] = [iops_limit, bandwidth_limit].map(|it| it.and(Some(0)));
+        let deferred = VolumeChange { template: None, settings, tags: change.tags.clone() };
+        if deferred != VolumeChange::default() {
+            let [iops_limit, bandwidth_limit] = [iops_limit, bandwidth_limit].map(|limit| limit.and(Some(0)));
             let settings = Settings { iops_limit, bandwidth_limit, ..Settings::default() };
             let tags = change.tags.iter().map(|(key, _)| (key.clone(), None)).collect();
             volumes::set(cluster, volume, VolumeChange { template: None, settings, tags }).await?;
         }
-        Ok((volume, withheld))
+        Ok((volume, deferred))
     }
 
     /// Returns the size of the disk.
@@ -177,7 +175,7 @@ impl Importer<'_> {
                 let size = self.copy_stream(stream, size, spool, "receiving").await?;
                 let spool = volumes::open(self.local, spool, true).await?;
                 let copied = self.copy_qcow2(VolumeSource { volume: spool.clone(), size }, volume).await;
-                // Nothing was written through it.
+                // The spool was opened read-only, so a failed close loses nothing.
                 let _ = spool.close().await;
                 copied
             }

@@ -44,7 +44,7 @@ impl Input {
         Self(Kind::Stream(Stream { reader: Box::new(reader), size, head: Vec::new(), received: 0 }))
     }
 
-    /// The first bytes, by which the format is told.
+    /// The first bytes, from which the format is detected.
     pub(super) async fn head(&mut self) -> Result<Vec<u8>> {
         match &mut self.0 {
             Kind::File(file) => file.read(0, file.size.min(HEAD_SIZE as u64) as usize).await,
@@ -89,7 +89,8 @@ impl Stream {
         bytes.resize(len, 0);
         while filled < len {
             let count = self.reader.read(&mut bytes[filled..]).await.map_err(ImageTransferError::Read)?;
-            (filled, self.received) = (filled + count, self.received + count as u64);
+            filled += count;
+            self.received += count as u64;
             if count == 0 || self.size.is_some_and(|size| self.received > size) {
                 check_size(self.received, self.size).map_err(ImageTransferError::Read)?;
                 break;

@@ -33,7 +33,7 @@ pub(super) struct Transfer {
 impl Transfer {
     /// Records a transfer, after removing what earlier ones have left.
     pub(super) async fn begin(local: &Local, exported: Option<VolumeId>) -> Result<Self> {
-        // What cannot be removed now is no reason to refuse this one.
+        // A failure to clean up after other transfers must not fail this one.
         let _ = sweep(local).await;
         let transfer = Self { local: local.clone(), store: store_of(local), id: new_id(), exported };
         let batch = Batch::new().put(transfer.key(), &TransferRecord { volume: exported.map(|volume| volume.0) });
@@ -74,10 +74,10 @@ impl Transfer {
 
     async fn remove(&self) -> Result<()> {
         match self.exported {
-            Some(volume) => unless_gone(self.remove_snapshot(volume).await)?,
+            Some(volume) => ignore_not_found(self.remove_snapshot(volume).await)?,
             None => {
-                unless_gone(self.remove_volume(&self.volume_name()).await)?;
-                unless_gone(self.remove_volume(&self.spool_name()).await)?;
+                ignore_not_found(self.remove_volume(&self.volume_name()).await)?;
+                ignore_not_found(self.remove_volume(&self.spool_name()).await)?;
             }
         }
         self.store.commit(Batch::new().delete(self.key()).delete(self.key() + RUNNING)).await?;
@@ -101,7 +101,7 @@ fn store_of(local: &Local) -> Store {
     Handle::attach(&local.client, &local.cluster).store()
 }
 
-fn unless_gone(outcome: Result<()>) -> Result<()> {
+fn ignore_not_found(outcome: Result<()>) -> Result<()> {
     outcome.or_else(|error| if error.is_not_found() { Ok(()) } else { Err(error) })
 }
 
@@ -115,7 +115,7 @@ pub async fn sweep(local: &Local) -> Result<()> {
     let records = crate::table::list::<TransferRecord>(&local.cluster, PREFIX).await?;
     let mut outcome = Ok(());
     for (key, record) in records.iter().filter(|(key, _)| is_record(key)) {
-        // A listing is not of one instant, so the mark is read by itself.
+        // A listing is not atomic, so the mark is read again separately.
         if crate::table::get::<Mark>(&local.cluster, format!("{key}{RUNNING}")).await?.is_none() {
             let id = key[PREFIX.len()..].to_owned();
             let exported = record.volume.map(VolumeId);

@@ -36,11 +36,11 @@ pub struct Progress {
     pub total: Option<u64>,
 }
 
-/// Receives the progress, as often as for each piece.
+/// A progress callback, which may be called for every piece.
 pub type OnProgress<'a> = &'a dyn Fn(Progress);
 
 /// The outcome of `work`, unless `stop` ends first.
-async fn unless<T>(stop: impl Future<Output = ()>, work: impl Future<Output = Result<T>>) -> Result<T> {
+async fn unless_stopped<T>(stop: impl Future<Output = ()>, work: impl Future<Output = Result<T>>) -> Result<T> {
     tokio::select! {
         biased;
         () = stop => Err(ImageTransferError::Interrupted),

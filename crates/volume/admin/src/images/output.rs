@@ -30,7 +30,7 @@ enum Kind {
         path: PathBuf,
         overwrite: bool,
     },
-    /// It gets the zeros too, because it may hold anything.
+    /// Zeros are written too, because the device may hold old data.
     Device {
         size: u64,
     },
@@ -88,17 +88,17 @@ impl Output {
     pub async fn write(self, snapshot: &Snapshot, format: Format, on_progress: OnProgress<'_>) -> Result<u64> {
         if matches!(self.kind, Kind::File { .. }) {
             let put = async |offset: u64, bytes: Vec<u8>| self.run(move |file| file.write_all_at(&bytes, offset)).await;
-            let size = snapshot.scatter(format, on_progress, put).await?;
+            let size = snapshot.write_sparse(format, on_progress, put).await?;
             return self.finish(size).await;
         }
         let plan = snapshot.plan(format).await?;
-        self.check_room(plan.size)?;
+        self.check_capacity(plan.size)?;
         let sink = async |bytes: Vec<u8>| self.run(move |mut file| file.write_all(&bytes)).await;
         snapshot.send(&plan, on_progress, sink).await?;
         self.finish(plan.size).await
     }
 
-    /// As [`Output::write`], for a disk that is zeros but for `runs`. They ascend, and each has its offset.
+    /// As [`Output::write`], for a disk that is all zeros except for `runs`: offsets and data, in ascending order.
     pub async fn write_runs(
         self,
         disk_size: u64,
@@ -133,7 +133,7 @@ impl Output {
 
     /// Writes the zeros between the runs too.
     async fn append_runs(&self, size: u64, mut runs: impl Stream<Item = Result<(u64, Vec<u8>)>> + Unpin) -> Result<()> {
-        self.check_room(size)?;
+        self.check_capacity(size)?;
         let mut position = 0;
         while position < size {
             let (offset, bytes) = runs.try_next().await?.unwrap_or((size, Vec::new()));
@@ -147,7 +147,7 @@ impl Output {
         Ok(())
     }
 
-    fn check_room(&self, image_size: u64) -> Result<()> {
+    fn check_capacity(&self, image_size: u64) -> Result<()> {
         match self.kind {
             Kind::Device { size } if size < image_size => {
                 Err(Error::Refused(format!("the device has {size} bytes, and the image {image_size}")).into())
@@ -162,7 +162,7 @@ impl Output {
             self.run(move |file| file.set_len(size).and_then(|()| file.sync_all())).await?;
             return self.publish().map(|()| size).map_err(ImageTransferError::Write);
         }
-        // Pipes and sockets have nothing to flush, and say so in this way.
+        // Pipes and sockets have nothing to flush, and fail with EINVAL.
         let sync = |file: &File| match file.sync_all() {
             Err(error) if error.kind() == io::ErrorKind::InvalidInput => Ok(()),
             other => other,

@@ -1,8 +1,8 @@
 //! Long operations that run in the process which was asked for them: imports, exports, restores of files and the
 //! copies of policies. Format: `docs/formats/services.md`.
 //!
-//! Such a job is claimed from its start, and nobody takes it over. Its record only shows it, so the operation goes on
-//! when the record cannot be written.
+//! Such a job is claimed from its start, and no other process takes it over. Its record is only for display, so the
+//! operation continues if the record cannot be written.
 
 mod tracker;
 
@@ -13,7 +13,7 @@ use crate::{Error, Result};
 use cairn_export::Cluster;
 use cairn_service::queue::{self, Queued};
 use cairn_service::{Record, Store};
-use cairn_types::ClientId;
+use cairn_types::{ClientId, Timestamp};
 use serde::{Deserialize, Serialize};
 
 /// What an activity does.
@@ -28,7 +28,7 @@ pub enum Kind {
     Copy,
     /// Restores files from a snapshot of a directory.
     RestoreFiles,
-    /// That of a later release.
+    /// A kind that a later release has added.
     #[serde(other)]
     Unknown,
 }
@@ -49,7 +49,7 @@ pub(super) struct Activity {
     kind: Kind,
     subject: String,
     state: State,
-    created_ns: u64,
+    created_ns: Timestamp,
     step: Option<String>,
     done: u64,
     /// Zero when it is not known.
@@ -83,8 +83,8 @@ impl Activity {
         format!("{}{}", Self::CLAIMS, self.id)
     }
 
-    /// What it has become if nobody has its claim.
-    fn without_process(self) -> Self {
+    /// Marks an unfinished activity as failed, because no process has its claim.
+    fn abandoned(self) -> Self {
         if self.is_final() { self } else { Self { state: State::Failed("its process has gone".to_owned()), ..self } }
     }
 
@@ -113,7 +113,7 @@ impl Activity {
             done_bytes: self.done,
             total_bytes: self.total,
             error,
-            created_ns: self.created_ns,
+            created_ns: self.created_ns.as_nanos(),
             seconds_left: None,
             step: self.step,
         }
@@ -147,7 +147,7 @@ async fn describe_running(cluster: &Cluster, running: Vec<Activity>) -> Result<V
         all.push(match owners.get(&activity.id) {
             Some(owner) => activity.describe(Some(*owner)),
             // It may have ended between the two reads.
-            None => queue::get(cluster, activity.id).await?.unwrap_or(activity).without_process().describe(None),
+            None => queue::get(cluster, activity.id).await?.unwrap_or(activity).abandoned().describe(None),
         });
     }
     Ok(all)
@@ -175,7 +175,7 @@ mod tests {
         let activity: Activity = serde_json::from_str(stored).unwrap();
         let job = activity.clone().describe(Some(ClientId(7)));
         assert_eq!((job.kind, job.state, job.agent, job.done_bytes), ("import", "running", Some(7), 4096));
-        assert_eq!(activity.clone().without_process().describe(None).state, "failed");
-        assert_eq!(Activity { state: State::Done, ..activity }.without_process().state, State::Done);
+        assert_eq!(activity.clone().abandoned().describe(None).state, "failed");
+        assert_eq!(Activity { state: State::Done, ..activity }.abandoned().state, State::Done);
     }
 }

@@ -8,13 +8,13 @@ use cairn_export::Cluster;
 use cairn_records::maintenance::{self, RUNNING, Run, Running, State};
 use cairn_records::mirrors::{PAIRS, Pair, VERIFICATIONS, Verification};
 use cairn_records::moves::{self, Move, MoveState};
-use cairn_types::VolumeId;
+use cairn_types::{Timestamp, VolumeId};
 
-/// Above the ids of all queues. A clock that stands before 2001 gets this id.
+/// Above the ids of all queues. A start time before 2001 maps to this id.
 pub(super) const FIRST_ID: u64 = 1_000_000_000_000_000;
 
-fn id_of(started_ns: u64) -> u64 {
-    (started_ns / 1000).max(FIRST_ID)
+fn id_of(started_at: Timestamp) -> u64 {
+    (started_at.as_nanos() / 1000).max(FIRST_ID)
 }
 
 pub(super) async fn list(cluster: &Cluster) -> Result<Vec<Job>> {
@@ -34,7 +34,8 @@ pub async fn moving_volume(cluster: &Cluster, id: u64) -> Result<Option<VolumeId
         return Ok(None);
     }
     let mut moves = table::list::<Move>(cluster, moves::PREFIX).await?.into_iter().map(|(_, record)| record);
-    let found = moves.find(|record| record.state == MoveState::Copying && id_of(record.started_ns) == id);
+    let found = moves
+        .find(|record| record.state == MoveState::Copying && id_of(Timestamp::from_nanos(record.started_ns)) == id);
     Ok(found.map(|record| VolumeId(record.volume_id)))
 }
 
@@ -59,7 +60,7 @@ fn of_move(record: Move) -> Job {
         MoveState::Cancelled => ("cancelled", 0, None),
     };
     Job {
-        id: id_of(record.started_ns),
+        id: id_of(Timestamp::from_nanos(record.started_ns)),
         kind: "move",
         subject: format!("{} to {}", record.volume, record.to),
         // A token that is limited to a tag has no access to moves.
@@ -77,8 +78,8 @@ fn of_move(record: Move) -> Job {
 
 /// The last verification of a mirror, and the one that has begun.
 fn of_verification(volume: &str, is_primary: bool, record: Verification) -> Vec<Job> {
-    let job = |started_ns: u64, state: &'static str, done_bytes: u64, error: Option<String>| Job {
-        id: id_of(started_ns),
+    let job = |started_at: Timestamp, state: &'static str, done_bytes: u64, error: Option<String>| Job {
+        id: id_of(started_at),
         kind: "compare",
         subject: format!("{volume} with its mirror"),
         volume_id: None,
@@ -87,19 +88,19 @@ fn of_verification(volume: &str, is_primary: bool, record: Verification) -> Vec<
         done_bytes,
         total_bytes: 0,
         error,
-        created_ns: started_ns,
+        created_ns: started_at.as_nanos(),
         seconds_left: None,
         step: None,
     };
     let mut jobs = Vec::new();
-    if let (Some(started_ns), Some(last)) = (record.last_started_ns, record.last) {
+    if let (Some(started_at), Some(last)) = (record.last_started_ns, record.last) {
         let unreadable = (last.unreadable_bytes > 0).then(|| "a part of the primary cannot be read".to_owned());
         let error = last.error.or(unreadable);
-        jobs.push(job(started_ns, if error.is_some() { "failed" } else { "done" }, 0, error));
+        jobs.push(job(started_at, if error.is_some() { "failed" } else { "done" }, 0, error));
     }
-    if let Some(started_ns) = record.started_ns {
+    if let Some(started_at) = record.started_ns {
         let error = (!is_primary).then(|| "it goes on when this side is the primary again".to_owned());
-        jobs.push(job(started_ns, if is_primary { "running" } else { "queued" }, record.offset, error));
+        jobs.push(job(started_at, if is_primary { "running" } else { "queued" }, record.offset, error));
     }
     jobs
 }
@@ -112,7 +113,7 @@ fn of_run(mut run: Run) -> Job {
         State::Interrupted => ("failed", Some(format!("its helper on {} has gone without an outcome", run.host))),
     };
     Job {
-        id: id_of(run.started_ns),
+        id: id_of(Timestamp::from_nanos(run.started_ns)),
         kind: run.operation.name(),
         subject: format!("{}, run by {}", run.operation.title(), run.host),
         volume_id: None,
@@ -143,7 +144,11 @@ mod tests {
 
     #[test]
     fn a_verification_keeps_its_id_when_it_ends() {
-        let running = Verification { started_ns: Some(1_800_000_000_000_000_000), offset: 7, ..Default::default() };
+        let running = Verification {
+            started_ns: Some(Timestamp::from_nanos(1_800_000_000_000_000_000)),
+            offset: 7,
+            ..Default::default()
+        };
         let ended = running.finished(Default::default());
         let shown = |record: Verification| {
             Vec::from_iter(of_verification("vm1", true, record).iter().map(|job| (job.id, job.state, job.done_bytes)))

@@ -15,7 +15,7 @@ fn complete_key(id: &str) -> String {
     format!("{}complete", buckets_prefix(id))
 }
 
-/// Notes of a key that is about to be created that all its uses will be recorded, if that is so.
+/// Marks the list of buckets of a new key as complete, if the cluster's level guarantees that all uses are recorded.
 pub(super) async fn begin(local: &Local, id: &str) -> Result<()> {
     if crate::cluster::level(&local.client).await? >= LEVEL {
         store(local).commit(Batch::new().put(complete_key(id), &Mark {})).await?;
@@ -31,5 +31,5 @@ pub async fn are_buckets_known(store: &Store, id: &str) -> Result<bool, cairn_se
 /// The ids of the buckets that have used the key with this id. Their objects may have been deleted since.
 pub async fn buckets_of(store: &Store, id: &str) -> Result<BTreeSet<u64>, cairn_service::Error> {
     let prefix = buckets_prefix(id);
-    Ok(store.list::<Mark>(&prefix).await?.iter().filter_map(|it| it.key[prefix.len()..].parse().ok()).collect())
+    Ok(store.list::<Mark>(&prefix).await?.iter().filter_map(|mark| mark.key[prefix.len()..].parse().ok()).collect())
 }

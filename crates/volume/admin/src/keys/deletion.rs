@@ -25,8 +25,8 @@ pub(super) fn deleted_key(id: &str) -> String {
     format!("{DELETED_KEYS}{id}")
 }
 
-/// Deletes the key with this name or id, unless something uses it. `among_objects` names a user in the S3 store, which
-/// lies above this crate.
+/// Deletes the key with this name or id, unless something uses it. `among_objects` searches the S3 store, on which this
+/// crate cannot depend.
 pub async fn delete(
     local: &Local,
     name: &str,
@@ -47,8 +47,10 @@ pub async fn delete(
         }
         let mut batch = unmark.clone().expect(&record, revision).delete(&record).delete(format!("{NAMES}{}", key.name));
         for prefix in [format!("encryption/loaded/{}/", key.id), buckets_prefix(&key.id)] {
-            batch =
-                table::all(&local.cluster, &prefix).await?.into_iter().fold(batch, |batch, it| batch.delete(it.key));
+            batch = table::all(&local.cluster, &prefix)
+                .await?
+                .into_iter()
+                .fold(batch, |batch, stored| batch.delete(stored.key));
         }
         let batch = batch.delete(imported::record_key(&key.id)).put(deleted_key(&key.id), &KeyRecord(key.clone()));
         let event = format!("key {} with id {} was deleted", key.name, key.id);
@@ -60,7 +62,7 @@ pub async fn delete(
         }
     };
     if let Err(error) = deleted.await {
-        // It also ends with the session.
+        // The mark is ephemeral, so it ends with the session if this fails.
         let _ = store.commit(unmark).await;
         return Err(error);
     }
@@ -101,5 +103,5 @@ pub async fn export(local: &Local, name: &str) -> Result<WrappedKey> {
 
 /// The key with this id, if this cluster has deleted it.
 pub async fn find_deleted(local: &Local, id: &str) -> Result<Option<WrappedKey>> {
-    Ok(store(local).get::<KeyRecord>(&deleted_key(id)).await?.map(|it| it.value.0))
+    Ok(store(local).get::<KeyRecord>(&deleted_key(id)).await?.map(|stored| stored.value.0))
 }

@@ -1,6 +1,6 @@
 //! Searches the file system for what is encrypted.
 
-use crate::directories::{entries, is};
+use crate::directories::{entries, has_errno};
 use crate::{Local, Result};
 use cairn_types::InodeId;
 use cairn_wire::mds::{DirEntry, InodeKind, MdsError, MdsReply, MdsRequest};
@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::io::ErrorKind;
 
 /// Files whose attributes are asked for at once.
-const QUESTIONS_MAX: usize = 64;
+const REQUESTS_IN_FLIGHT_MAX: usize = 64;
 
 /// What a search has found.
 #[derive(Default)]
@@ -28,23 +28,27 @@ pub(super) async fn search(local: &Local, ids: &[&str], mut count_max: usize) ->
     let mut pages = VecDeque::from([(InodeId::ROOT, String::new(), 0)]);
     while let Some((directory, path, cookie)) = pages.pop_front().filter(|_| !is_done(&found)) {
         let (mut page, end) = match entries(local, directory, cookie).await {
-            Err(error) if is(&error, ErrorKind::NotFound) => continue,
+            Err(error) if has_errno(&error, ErrorKind::NotFound) => continue,
             page => page?,
         };
         pages.extend(page.last().filter(|_| !end).map(|last| (directory, path.clone(), last.cookie)));
         page.retain(|entry| matches!(entry.kind, InodeKind::File | InodeKind::Directory));
         let path_of = |entry: &DirEntry| format!("{path}/{}", String::from_utf8_lossy(&entry.name));
-        for some in page.chunks(QUESTIONS_MAX) {
-            let Some(left) = count_max.checked_sub(some.len()) else {
+        for batch in page.chunks(REQUESTS_IN_FLIGHT_MAX) {
+            let Some(left) = count_max.checked_sub(batch.len()) else {
                 return Ok(Found { is_partial: true, ..found });
             };
             count_max = left;
-            let keys = futures::future::try_join_all(some.iter().map(|it| key_of(local, it.inode))).await?;
-            for (entry, id) in some.iter().zip(keys).filter_map(|(entry, id)| Some((entry, id?))) {
+            let keys = futures::future::try_join_all(batch.iter().map(|entry| key_of(local, entry.inode))).await?;
+            for (entry, id) in batch.iter().zip(keys).filter_map(|(entry, id)| Some((entry, id?))) {
                 found.paths.entry(id).or_insert_with(|| path_of(entry));
             }
         }
-        pages.extend(page.iter().filter(|it| it.kind == InodeKind::Directory).map(|it| (it.inode, path_of(it), 0)));
+        pages.extend(
+            page.iter()
+                .filter(|entry| entry.kind == InodeKind::Directory)
+                .map(|entry| (entry.inode, path_of(entry), 0)),
+        );
     }
     Ok(found)
 }
@@ -54,7 +58,7 @@ async fn key_of(local: &Local, inode: InodeId) -> Result<Option<String>> {
     match reply {
         Ok(MdsReply::Pairs(pairs)) => Ok(pairs.into_iter().find(|(name, _)| name == "encryption").map(|(_, id)| id)),
         Ok(other) => Err(crate::Error::unexpected(&other)),
-        Err(error) if is(&error, ErrorKind::NotFound) => Ok(None),
+        Err(error) if has_errno(&error, ErrorKind::NotFound) => Ok(None),
         Err(error) => Err(error.into()),
     }
 }

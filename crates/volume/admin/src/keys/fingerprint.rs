@@ -30,7 +30,7 @@ fn record_key(id: &str) -> String {
 }
 
 pub(super) async fn read(store: &Store, id: &str) -> Result<Option<Fingerprint>> {
-    Ok(store.get(&record_key(id)).await?.map(|it| it.value))
+    Ok(store.get(&record_key(id)).await?.map(|stored| stored.value))
 }
 
 /// A batch that notes that a key is new to this cluster, if it is.
@@ -46,7 +46,7 @@ pub(super) fn put(batch: Batch, id: &str, master: &MasterKey) -> Batch {
     batch.put(record_key(id), &Fingerprint::of(master))
 }
 
-/// Refuses another master key than the one that this id has had. Returns false if that is not recorded yet.
+/// Refuses a master key that differs from the one recorded for this id. Returns false if none is recorded yet.
 pub(super) async fn check(store: &Store, key: &WrappedKey, master: &MasterKey) -> Result<bool> {
     match read(store, &key.id).await?.filter(|known| known.value.is_some()) {
         Some(known) if known != Fingerprint::of(master) => Err(mismatch(key)),

@@ -1,4 +1,5 @@
-//! Creates and rotates keys with secrets that a request carries. Nothing stores those, so no host gets the key loaded.
+//! Creates and rotates keys with secrets from an API request. They are not stored, so the key is not loaded on any
+//! host.
 
 use super::{KeyRecord, WrappedKey, find_stored, generate, imported, insert_generated, replace, rewrap, store};
 use crate::access::check_name;

@@ -25,7 +25,7 @@ pub(super) async fn store(store: &Store, current: &Stored<KeyRecord>, key: &Wrap
 
 /// The wrapping of a key that `secret` opens, its own or the imported one, under the name that the key has here.
 pub(super) async fn open(store: &Store, key: &WrappedKey, secret: &[u8]) -> Result<Option<(WrappedKey, MasterKey)>> {
-    let imported = store.get::<KeyRecord>(&record_key(&key.id)).await?.map(|it| it.value.0);
+    let imported = store.get::<KeyRecord>(&record_key(&key.id)).await?.map(|stored| stored.value.0);
     Ok(choose(key, imported, secret))
 }
 
@@ -43,12 +43,14 @@ pub(super) fn unwrap(key: &WrappedKey, secret: &[u8]) -> Option<MasterKey> {
 
 /// Refuses an imported wrapping that must not replace the current one.
 pub(super) fn check_change(
-    (current, known): (&WrappedKey, Option<Fingerprint>),
-    (imported, master): (&WrappedKey, &MasterKey),
+    current: &WrappedKey,
+    known: Option<Fingerprint>,
+    imported: &WrappedKey,
+    master: &MasterKey,
     force: bool,
 ) -> Result<()> {
     let name = &current.name;
-    let doubt = match known {
+    let objection = match known {
         // No secret has opened the key here, so none is the current one.
         Some(Fingerprint { value: None }) => return Ok(()),
         Some(known) if known != Fingerprint::of(master) => return Err(fingerprint::mismatch(current)),
@@ -63,7 +65,7 @@ pub(super) fn check_change(
              with it; add --force if you made that export yourself"
         ),
     };
-    if force { Ok(()) } else { Err(Error::Refused(doubt)) }
+    if force { Ok(()) } else { Err(Error::Refused(objection)) }
 }
 
 #[cfg(test)]
@@ -88,7 +90,7 @@ mod tests {
             (Some(&damaged), old, Some(&first)),
             (Some(&damaged), new, None),
         ] {
-            assert_eq!(choose(&first, imported.cloned(), &secret).map(|it| it.0).as_ref(), expected);
+            assert_eq!(choose(&first, imported.cloned(), &secret).map(|stored| stored.0).as_ref(), expected);
         }
     }
 
@@ -99,14 +101,15 @@ mod tests {
         let later = rewrap(first.clone(), &master, &[2; 32]).unwrap();
         let known = Some(Fingerprint::of(&master));
         let unopened = Some(Fingerprint::default());
-        for (case, current, imported, unasked, forced) in [
+        for (case, (current, known), (imported, master), unasked, forced) in [
             ("after a recovery", (&first, known.clone()), (&later, &master), true, true),
             ("stale", (&later, known.clone()), (&first, &master), false, true),
             ("forged", (&first, known), (&later, &other), false, false),
             ("taken from a target", (&later, unopened), (&first, &master), true, true),
             ("of release 0.3.0", (&first, None), (&later, &master), false, true),
         ] {
-            let accepted = [false, true].map(|force| check_change(current.clone(), imported, force).is_ok());
+            let accepted =
+                [false, true].map(|force| check_change(current, known.clone(), imported, master, force).is_ok());
             assert_eq!(accepted, [unasked, forced], "{case}");
         }
     }

@@ -16,11 +16,13 @@ pub async fn add_users(local: &Local, keys: &mut [EncryptionKey], files_max: usi
     let store = store(local);
     let targets = store.list::<BackupTarget>(backups::TARGETS).await?;
     let tokens = tokens::list(&store).await?;
-    let found = files::search(local, &Vec::from_iter(keys.iter().map(|it| it.id.as_str())), files_max).await?;
+    let found = files::search(local, &Vec::from_iter(keys.iter().map(|key| key.id.as_str())), files_max).await?;
     for EncryptionKey { id, name, used_by, may_have_files, .. } in keys {
-        let targets = targets.iter().filter(|it| it.value.encryption_key.as_ref() == Some(&*name));
-        used_by.extend(targets.map(|it| format!("backup target {}", it.value.name)));
-        used_by.extend(tokens.iter().filter(|it| it.keys.contains(name)).map(|it| format!("token {}", it.name)));
+        let targets = targets.iter().filter(|stored| stored.value.encryption_key.as_ref() == Some(&*name));
+        used_by.extend(targets.map(|stored| format!("backup target {}", stored.value.name)));
+        used_by.extend(
+            tokens.iter().filter(|token| token.keys.contains(name)).map(|token| format!("token {}", token.name)),
+        );
         used_by.extend(found.paths.get(id).map(|path| format!("files such as {path:?}")));
         used_by.extend(root_that_needs(local, id).await?.map(|path| format!("snapshots of {path:?}")));
         *may_have_files = found.is_partial && !found.paths.contains_key(id);
@@ -28,7 +30,7 @@ pub async fn add_users(local: &Local, keys: &mut [EncryptionKey], files_max: usi
     Ok(())
 }
 
-/// One thing that needs the key, as a sentence. The slow searches come last.
+/// Describes the first user of the key that is found. The slow searches come last.
 pub(super) async fn first(local: &Local, key: &WrappedKey) -> Result<Option<String>> {
     if let Some(user) = among_records(local, key).await? {
         return Ok(Some(user));
@@ -36,7 +38,8 @@ pub(super) async fn first(local: &Local, key: &WrappedKey) -> Result<Option<Stri
     if let Some(user) = among_volumes(local, &key.id).await? {
         return Ok(Some(user));
     }
-    // A restore moves a user from the snapshots to the live files, and a removal the other way. So these come twice.
+    // A restore moves a file from the snapshots to the live tree, and a deletion moves it back. So the snapshots are
+    // searched both before and after the live tree.
     if let Some(user) = among_snapshots(local, &key.id).await? {
         return Ok(Some(user));
     }
@@ -54,13 +57,13 @@ async fn among_snapshots(local: &Local, id: &str) -> Result<Option<String>> {
 
 async fn among_records(local: &Local, key: &WrappedKey) -> Result<Option<String>> {
     let store = store(local);
-    if store.get::<Reference>(S3_KEY).await?.is_some_and(|it| it.value.0.id == key.id) {
+    if store.get::<Reference>(S3_KEY).await?.is_some_and(|stored| stored.value.0.id == key.id) {
         return Ok(Some("the S3 store is encrypted with it".to_owned()));
     }
-    if store.get::<Wrapping>(WRAPPING).await?.is_some_and(|it| it.value.id == key.id) {
+    if store.get::<Wrapping>(WRAPPING).await?.is_some_and(|stored| stored.value.id == key.id) {
         return Ok(Some("it wraps the secrets of services; see `cairn key unwrap-secrets`".to_owned()));
     }
-    let is_wrapped = |value: &[u8]| serde_json::from_slice::<Value>(value).is_ok_and(|it| it["key"] == key.id);
+    let is_wrapped = |value: &[u8]| serde_json::from_slice::<Value>(value).is_ok_and(|record| record["key"] == key.id);
     for prefix in PREFIXES {
         if table::all(&local.cluster, prefix).await?.iter().any(|entry| is_wrapped(&entry.value)) {
             let advice = "repeat the `cairn key wrap-secrets` or `unwrap-secrets` that was interrupted";
@@ -72,10 +75,10 @@ async fn among_records(local: &Local, key: &WrappedKey) -> Result<Option<String>
         return Ok(Some(format!("backup target {} encrypts with it", target.name)));
     }
     let jobs = backup_jobs::queued(&store).await?;
-    if let Some(job) = jobs.iter().find(|it| it.value.encryption_key() == Some(&key.id)) {
+    if let Some(job) = jobs.iter().find(|stored| stored.value.encryption_key() == Some(&key.id)) {
         return Ok(Some(format!("job {} encrypts a backup with it; wait for it, or cancel it", job.value.id)));
     }
-    // A token names its keys, so it would pass to the next key of that name.
+    // Tokens refer to keys by name, so the grant would apply to a later key of the same name.
     let token = tokens::list(&store).await?.into_iter().find(|token| token.keys.contains(&key.name));
     Ok(token.map(|token| format!("token {} was given it; see `cairn token set`", token.name)))
 }
@@ -84,7 +87,8 @@ async fn among_records(local: &Local, key: &WrappedKey) -> Result<Option<String>
 async fn among_volumes(local: &Local, id: &str) -> Result<Option<String>> {
     let volumes = local.cluster.volumes().await?;
     let details = local.cluster.details(&Vec::from_iter(volumes.iter().map(|info| info.volume))).await?;
-    let found = volumes.iter().zip(details).find(|(_, details)| details.tags.get(KEY_TAG).is_some_and(|it| it == id));
+    let found =
+        volumes.iter().zip(details).find(|(_, details)| details.tags.get(KEY_TAG).is_some_and(|key_id| key_id == id));
     Ok(found.map(|(info, _)| {
         if trash::contains(info) {
             format!("the volume with id {} in the trash is encrypted with it", info.volume.0)

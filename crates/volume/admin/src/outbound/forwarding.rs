@@ -103,7 +103,8 @@ mod tests {
         let serve = move || {
             let mut stream = BufReader::new(listener.accept().unwrap().0);
             [(); 2].map(|()| {
-                let head = Vec::from_iter((&mut stream).lines().map(Result::unwrap).take_while(|it| !it.is_empty()));
+                let head =
+                    Vec::from_iter((&mut stream).lines().map(Result::unwrap).take_while(|line| !line.is_empty()));
                 let mut body = vec![0; 300_000];
                 stream.read_exact(&mut body).unwrap();
                 stream.get_mut().write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nok").unwrap();

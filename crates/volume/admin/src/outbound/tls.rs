@@ -40,7 +40,7 @@ impl ServerCertVerifier for Verifier {
         ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let is_given = self.given.iter().any(|it| it[..] == certificate[..]);
+        let is_given = self.given.iter().any(|given| given[..] == certificate[..]);
         match self.chains.verify_server_cert(certificate, intermediates, name, ocsp, now) {
             // The refusal of an authority has no variant of its own. The dates have been checked before it.
             Err(Error::InvalidCertificate(CertificateError::Other(_))) if is_given => {}

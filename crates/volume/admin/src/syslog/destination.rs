@@ -2,6 +2,7 @@
 
 use crate::{Error, Result};
 use cairn_env_real::runtime;
+use cairn_types::Timestamp;
 use cairn_wire::mds::{ClusterEvent, Severity};
 use std::io;
 use std::net::Ipv6Addr;
@@ -66,7 +67,7 @@ impl Destination {
         let ClusterEvent { number, code, text, .. } = event;
         let severity = if event.severity == Severity::Info { SEVERITY_NOTICE } else { SEVERITY_WARNING };
         let priority = FACILITY_AUTHPRIV * 8 + severity;
-        let time = cairn_env_real::log::utc(event.wall_ns);
+        let time = Timestamp::from_nanos(event.wall_ns).to_rfc3339();
         let body = format!("cluster={cluster} event={number} code={code} {text}");
         if matches!(self, Self::Local) {
             // journald does not parse the header of RFC 5424.

@@ -85,7 +85,7 @@ struct Sender<'a> {
 }
 
 impl Sender<'_> {
-    /// A failure gives up the lead, so that an agent on another host can try.
+    /// Waits to become the leader, and then sends. A failure releases the leadership, so that another agent can try.
     async fn lead(&self, handle: &Handle) -> Result<()> {
         let mut changes = handle.subscribe_keys(&[KEY]).await?;
         while self.store.get::<SyslogRecord>(KEY).await?.is_none() {
@@ -133,7 +133,7 @@ impl Sender<'_> {
                 runtime::sleep(PERIOD).await;
             }
         }
-        // The old server should learn who has ended its log, and that event follows the change.
+        // The audit event of this change is logged just after it, and the old server should receive that too.
         runtime::sleep(PERIOD).await;
         if let Err(error) = self.send_next(&mut record).await {
             tracing::warn!("the former syslog server has not got its last events: {error}");

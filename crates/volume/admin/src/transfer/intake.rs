@@ -23,7 +23,7 @@ const BUFFER_SIZE_MAX: u64 = 8 << 20;
 /// The progress is stored after this many bytes.
 const CHECKPOINT_SIZE: u64 = 64 << 20;
 
-/// The head of a volume durably holds a snapshot up to an offset.
+/// A checkpoint: the head (the writable layer) of the volume durably holds the snapshot up to `offset`.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Progress {
     snapshot: String,
@@ -40,7 +40,7 @@ pub fn progress_key(volume: VolumeId) -> String {
     format!("transfer/{}", volume.0)
 }
 
-/// One snapshot on its way into a volume.
+/// Receives one snapshot into a volume.
 pub struct Intake {
     cluster: Cluster,
     store: Store,
@@ -48,9 +48,9 @@ pub struct Intake {
     label: SnapshotLabel,
     size: u64,
     base: Option<SnapshotInfo>,
-    /// Present when an earlier attempt has written everything.
+    /// The staging snapshot, if an earlier attempt has already written everything.
     staged: Option<SnapshotInfo>,
-    /// Present until the head is needed.
+    /// The pieces of a small difference. `None` once writes go to the head.
     buffer: Option<Vec<Piece>>,
     is_resumed: bool,
     head: Option<Volume>,
@@ -64,7 +64,8 @@ pub struct Intake {
 impl Intake {
     /// Begins or resumes a snapshot of `size` bytes, as a difference to the snapshot `base` of the volume or to zeros.
     pub async fn begin(
-        (cluster, store): (&Cluster, &Store),
+        cluster: &Cluster,
+        store: &Store,
         volume: VolumeId,
         label: SnapshotLabel,
         size: u64,
@@ -72,11 +73,12 @@ impl Intake {
     ) -> Result<Self> {
         volumes::check_size(size)?;
         let snapshots = cluster.snapshots(Some(volume)).await?;
-        if label.name.starts_with(STAGING_PREFIX) || snapshots.iter().any(|it| it.label.name == label.name) {
+        if label.name.starts_with(STAGING_PREFIX) || snapshots.iter().any(|snapshot| snapshot.label.name == label.name)
+        {
             return Err(Error::Exists(format!("the destination has another snapshot named `{}`", label.name)));
         }
         let find = |id| {
-            let found = snapshots.iter().find(|it| it.label.id == id).cloned();
+            let found = snapshots.iter().find(|snapshot| snapshot.label.id == id).cloned();
             found.ok_or_else(|| Error::NotFound(format!("the destination no longer has the base snapshot {id}")))
         };
         let mut intake = Self {
@@ -85,7 +87,7 @@ impl Intake {
             volume,
             size,
             base: base.map(find).transpose()?,
-            staged: snapshots.iter().find(|it| it.label.name == staging_name(&label)).cloned(),
+            staged: snapshots.iter().find(|snapshot| snapshot.label.name == staging_name(&label)).cloned(),
             label,
             buffer: None,
             is_resumed: false,
@@ -158,7 +160,8 @@ impl Intake {
         if !fits || !(offset | len).is_multiple_of(BLOCK_SIZE_U64) {
             return Err(Error::Invalid(format!("the {len} bytes at {offset} are out of order or out of range")));
         }
-        (self.offset, self.unsaved) = (offset + len, self.unsaved + cost);
+        self.offset = offset + len;
+        self.unsaved += cost;
         if let Some(buffer) = self.buffer.as_mut().filter(|_| self.unsaved <= BUFFER_SIZE_MAX) {
             buffer.push(piece);
             return Ok(());
@@ -236,7 +239,7 @@ impl Intake {
         locks::enter(&self.store, self.volume).await?;
         let name = self.volume.0.to_string();
         let snapshot = self.cluster.receive(&name, &stream[..], ReceiveOptions { force: true }, |_, _| ()).await?;
-        for staged in self.cluster.snapshots(Some(self.volume)).await?.iter().filter(|it| is_staging(it)) {
+        for staged in self.cluster.snapshots(Some(self.volume)).await?.iter().filter(|snapshot| is_staging(snapshot)) {
             self.cluster.delete_snapshot(staged.layer).await?;
         }
         self.store.commit(locks::leave(Batch::new(), self.volume).delete(progress_key(self.volume))).await?;

@@ -18,7 +18,7 @@ pub async fn changed_size(cluster: &Cluster, from: Option<ChainOf>, to: ChainOf)
     changed_size_after(cluster, from, to, 0).await
 }
 
-/// The same from the byte `start` on.
+/// As [`changed_size`], from the byte offset `start` on.
 pub async fn changed_size_after(cluster: &Cluster, from: Option<ChainOf>, to: ChainOf, start: u64) -> Result<u64> {
     let mut diff = Diff::new(cluster, from, to).await?;
     let mut size = 0;
@@ -58,7 +58,7 @@ pub async fn read_changes(
     Ok(())
 }
 
-/// The part of an extent from `start` to `end`, with data cut into reads.
+/// Clips an extent to `start..end`, and splits data into parts that one read can fetch.
 pub(crate) fn split(extent: Extent, start: u64, end: u64) -> impl Iterator<Item = Extent> {
     let start = start.max(extent.offset);
     let end = end.min(extent.offset + extent.len);

@@ -1,23 +1,22 @@
 //! Purges the volumes whose time in the trash is up. Every agent and management instance runs this.
 
-use super::{PREFIX, SECOND_NS, TrashRecord, contains, purge, store};
+use super::{PREFIX, TrashRecord, contains, purge, store};
 use crate::locks::Mark;
 use crate::{Error, Local, Result, volumes};
-use cairn_env_real::clock::wall_ns;
-use cairn_env_real::runtime;
+use cairn_env_real::{clock, runtime};
 use cairn_service::{Backoff, Batch, Duty, Handle, Stored};
-use cairn_types::VolumeId;
+use cairn_types::{Timestamp, VolumeId};
 use cairn_wire::mds::Severity;
 use cairn_wire::mds::safeguards::{PROTECTIONS, purge_key};
 use std::time::Duration;
 
-/// The wall clock may be set meanwhile, so no wait is longer.
+/// Waits are capped, because the wall clock may be stepped meanwhile.
 const WAIT_MAX: Duration = Duration::from_secs(60);
 const RETRY_PAUSE_MIN: Duration = Duration::from_secs(1);
-/// The pauses between attempts at what is overdue.
+/// The backoff between attempts to purge overdue volumes.
 const SWEEP_BACKOFF: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(60));
-/// The record of a volume outside the trash stays so long, because the rename that follows it may be on its way.
-const RENAME_TIME_NS: u64 = 600 * SECOND_NS;
+/// How long the record of a volume outside the trash is kept, because its rename may still be in flight.
+const RENAME_GRACE: Duration = Duration::from_secs(600);
 
 /// The subject under which failures to purge are noted.
 const PURGING: &str = "purge";
@@ -25,13 +24,14 @@ const PURGING: &str = "purge";
 /// Expires the trash for as long as it is polled. An empty trash causes it no work.
 pub async fn run_expiry(handle: Handle) {
     let duty = Duty::new("trash", "could not expire the trash", Backoff::fixed(RETRY_PAUSE_MIN)).uninterruptible();
-    match duty.run(|| follow(&handle, &duty)).await {}
+    match duty.run(|| watch(&handle, &duty)).await {}
 }
 
-/// Sweeps if a volume is overdue. Returns the time until the first one expires, and what the sweep has returned.
-async fn look(handle: &Handle, duty: &Duty) -> Result<(Option<Duration>, Option<u64>)> {
-    let first = handle.store().list::<TrashRecord>(PREFIX).await?.iter().map(|it| it.value.expires_ns).min();
-    match first.map(|end| Duration::from_nanos(end.saturating_sub(wall_ns()))) {
+/// Sweeps if a volume is overdue. Returns either the time left until the first expiry or, after a sweep, the next
+/// expiry.
+async fn sweep_if_due(handle: &Handle, duty: &Duty) -> Result<(Option<Duration>, Option<Timestamp>)> {
+    let first = handle.store().list::<TrashRecord>(PREFIX).await?.iter().map(|stored| stored.value.expires_ns).min();
+    match first.map(|end| end.saturating_since(clock::wall())) {
         Some(Duration::ZERO) => {
             let (next, purged) = handle.run(async |local: Local| sweep(&local).await).await?;
             duty.note(PURGING, &purged);
@@ -44,16 +44,16 @@ async fn look(handle: &Handle, duty: &Duty) -> Result<(Option<Duration>, Option<
     }
 }
 
-async fn follow(handle: &Handle, duty: &Duty) -> Result<()> {
+async fn watch(handle: &Handle, duty: &Duty) -> Result<()> {
     let mut changes = handle.subscribe_keys(&[PREFIX, PROTECTIONS]).await?;
     let mut sweeps = 0_u32;
     loop {
-        let wait = match duty.step(look(handle, duty)).await? {
+        let wait = match duty.step(sweep_if_due(handle, duty)).await? {
             (_, Some(next)) => {
                 // Changes of the records do not start the next attempt any sooner.
                 runtime::sleep(RETRY_PAUSE_MIN).await;
                 sweeps = sweeps.saturating_add(1);
-                Some(SWEEP_BACKOFF.pause(sweeps).min(Duration::from_nanos(next.saturating_sub(wall_ns()))))
+                Some(SWEEP_BACKOFF.pause(sweeps).min(next.saturating_since(clock::wall())))
             }
             (left, None) => {
                 sweeps = 0;
@@ -75,16 +75,19 @@ async fn follow(handle: &Handle, duty: &Duty) -> Result<()> {
     }
 }
 
-/// Works on all that is overdue. Returns the next time at which a volume expires, and the last failure that is not a
-/// refusal, such as that of a protected snapshot.
-async fn sweep(local: &Local) -> Result<(u64, Result<()>)> {
+/// Purges all overdue volumes. Returns the next expiry time, and the last failure. A refusal, as for a protected
+/// snapshot, is not a failure.
+async fn sweep(local: &Local) -> Result<(Timestamp, Result<()>)> {
     let mut purged = Ok(());
     let records = store(local).list::<TrashRecord>(PREFIX).await?;
     let clock = local.clock().await?;
-    let now = wall_ns();
-    let (overdue, later): (Vec<_>, Vec<_>) = records.iter().partition(|it| it.value.expires_ns <= now);
+    let now = clock::wall();
+    let (overdue, later): (Vec<_>, Vec<_>) = records.iter().partition(|stored| stored.value.expires_ns <= now);
     if clock.allows_expiry("the expiry of the trash") {
-        for stored in overdue.into_iter().filter(|it| clock.expiry_ns().is_ok_and(|now| it.value.expires_ns <= now)) {
+        for stored in overdue
+            .into_iter()
+            .filter(|stored| clock.expiry_ns().is_ok_and(|now| stored.value.expires_ns <= Timestamp::from_nanos(now)))
+        {
             if let Err(error) = expire(local, stored).await {
                 tracing::info!("volume {} stays in the trash for now: {error}", stored.value.name);
                 if !matches!(error, Error::Refused(_) | Error::InUse { .. }) {
@@ -93,7 +96,7 @@ async fn sweep(local: &Local) -> Result<(u64, Result<()>)> {
             }
         }
     }
-    Ok((later.iter().map(|it| it.value.expires_ns).min().unwrap_or(u64::MAX), purged))
+    Ok((later.iter().map(|stored| stored.value.expires_ns).min().unwrap_or(Timestamp::MAX), purged))
 }
 
 async fn expire(local: &Local, stored: &Stored<TrashRecord>) -> Result<()> {
@@ -102,9 +105,9 @@ async fn expire(local: &Local, stored: &Stored<TrashRecord>) -> Result<()> {
     let record = &stored.value;
     match local.cluster.volume(&volume.0.to_string()).await {
         Ok(info) if contains(&info) => {
-            purge::run(local, &store, &info, (record, stored.revision), "because its time was up").await
+            purge::run(local, &store, &info, record, stored.revision, "because its time was up").await
         }
-        Ok(_) if wall_ns().abs_diff(record.deleted_ns) < RENAME_TIME_NS => Ok(()),
+        Ok(_) if clock::wall().abs_diff(record.deleted_ns) < RENAME_GRACE => Ok(()),
         Ok(_) => purge::forget(&store, volume, stored.revision, Batch::new()).await,
         Err(error) if error.is_not_found() => {
             let mut batch = Batch::new();

@@ -1,24 +1,27 @@
 //! Lists the trash, and finds one volume in it.
 
-use super::{PREFIX, SECOND_NS, TrashRecord, contains, key, store};
+use super::{PREFIX, TrashRecord, contains, key, store};
 use crate::access::Scope;
 use crate::snapshot_protection::Protected;
 use crate::volumes::Volume;
 use crate::{Error, Local, Result, table};
-use cairn_env_real::clock::wall_ns;
+use cairn_env_real::clock;
 use cairn_records::locks::Mark;
 use cairn_service::Stored;
+use cairn_stdx::ColdSort;
+use cairn_types::Timestamp;
 use cairn_wire::mds::safeguards::{TRASH_PREFIX, purge_key};
 use cairn_wire::mds::{MdsReply, MdsRequest, VolumeInfo};
 use futures::{StreamExt, TryStreamExt};
 use serde::Serialize;
 use std::collections::BTreeMap;
+use std::time::Duration;
 use utoipa::ToSchema;
 
 const PAGE_SIZE: u32 = 256;
 /// Volumes that are described at a time.
 const LOOKUPS_MAX: usize = 16;
-/// Volumes of one name that a refusal lists.
+/// The most volumes that the error for an ambiguous name lists.
 const CHOICES_MAX: usize = 10;
 
 /// A volume in the trash, as it was found.
@@ -27,23 +30,23 @@ pub struct Entry {
     /// The volume, under its name in the trash.
     pub info: VolumeInfo,
     volume: Volume,
-    /// A recovery of the metadata can lose it.
+    /// `None` if a recovery of the metadata has lost the record.
     pub(super) record: Option<Stored<TrashRecord>>,
 }
 
 impl Entry {
     /// The name that the volume had, or else its name in the trash.
     pub fn name(&self) -> &str {
-        self.record.as_ref().map_or(&self.info.name, |it| &it.value.name)
+        self.record.as_ref().map_or(&self.info.name, |stored| &stored.value.name)
     }
 
-    /// When it was deleted, in nanoseconds since 1970.
-    pub fn deleted_ns(&self) -> Option<u64> {
-        self.record.as_ref().map(|it| it.value.deleted_ns)
+    /// When it was deleted.
+    pub fn deleted_ns(&self) -> Option<Timestamp> {
+        self.record.as_ref().map(|stored| stored.value.deleted_ns)
     }
 
     pub(super) fn revision(&self) -> u64 {
-        self.record.as_ref().map_or(0, |it| it.revision)
+        self.record.as_ref().map_or(0, |stored| stored.revision)
     }
 }
 
@@ -97,7 +100,7 @@ pub async fn list(local: &Local, scope: &Scope) -> Result<Vec<Entry>> {
     }
     let details = crate::usage::with_details(&local.cluster, &infos).await?;
     let records = store(local).list::<TrashRecord>(PREFIX).await?;
-    let mut records: BTreeMap<_, _> = records.into_iter().map(|it| (it.key.clone(), it)).collect();
+    let mut records: BTreeMap<_, _> = records.into_iter().map(|stored| (stored.key.clone(), stored)).collect();
     let mut entries = Vec::new();
     for (info, (details, used)) in infos.into_iter().zip(details) {
         if scope.allows(|key| details.tags.get(key).map(String::as_str)) {
@@ -105,7 +108,7 @@ pub async fn list(local: &Local, scope: &Scope) -> Result<Vec<Entry>> {
             entries.push(Entry { record: records.remove(&key(info.volume)), info, volume });
         }
     }
-    entries.sort_by_key(|it| (it.deleted_ns(), it.info.volume));
+    entries.cold_sort_by_key(|entry| (entry.deleted_ns(), entry.info.volume));
     Ok(entries)
 }
 
@@ -127,15 +130,17 @@ async fn trashed_volumes(local: &Local) -> Result<Vec<VolumeInfo>> {
 /// The volume in the trash with this former name, id or global id. A name that several have is refused.
 pub async fn find(local: &Local, scope: &Scope, name: &str) -> Result<Entry> {
     let mut entries = list(local, scope).await?;
-    if entries.iter().any(|it| it.name() == name) {
-        entries.retain(|it| it.name() == name);
+    if entries.iter().any(|entry| entry.name() == name) {
+        entries.retain(|entry| entry.name() == name);
     } else {
-        entries.retain(|it| it.volume.id.to_string() == name || it.volume.global_id == name || it.info.name == name);
+        entries.retain(|entry| {
+            entry.volume.id.to_string() == name || entry.volume.global_id == name || entry.info.name == name
+        });
     }
     if entries.len() > 1 {
-        let choice = |it: &Entry| {
-            let time = cairn_env_real::log::utc(it.deleted_ns().unwrap_or_default());
-            format!("{} (deleted {}Z)", it.volume.id, &time[..19])
+        let choice = |entry: &Entry| {
+            let time = entry.deleted_ns().unwrap_or_default().to_rfc3339();
+            format!("{} (deleted {}Z)", entry.volume.id, &time[..19])
         };
         let choices: Vec<String> = entries.iter().rev().take(CHOICES_MAX).map(choice).collect();
         let count = entries.len();
@@ -152,6 +157,10 @@ pub async fn describe(local: &Local, entries: Vec<Entry>) -> Result<Vec<TrashedV
     futures::stream::iter(entries).map(|entry| describe_one(local, entry)).buffered(LOOKUPS_MAX).try_collect().await
 }
 
+fn seconds_rounded_up(time: Duration) -> u64 {
+    time.as_secs() + u64::from(time.subsec_nanos() > 0)
+}
+
 async fn describe_one(local: &Local, entry: Entry) -> Result<TrashedVolume> {
     let cluster = &local.cluster;
     let id = entry.info.volume;
@@ -162,10 +171,10 @@ async fn describe_one(local: &Local, entry: Entry) -> Result<TrashedVolume> {
     let protected = Protected::read(cluster, Some(id)).await?;
     let state = match table::get::<Mark>(cluster, purge_key(id)).await? {
         Some(_) => TrashState::Purging,
-        None if snapshots.iter().any(|it| protected.contains(it)) => TrashState::Protected,
+        None if snapshots.iter().any(|snapshot| protected.contains(snapshot)) => TrashState::Protected,
         None => TrashState::Kept,
     };
-    let expires_ns = entry.record.as_ref().map(|it| it.value.expires_ns);
+    let expires_at = entry.record.as_ref().map(|stored| stored.value.expires_ns);
     Ok(TrashedVolume {
         id: id.0,
         name: entry.name().to_owned(),
@@ -173,9 +182,9 @@ async fn describe_one(local: &Local, entry: Entry) -> Result<TrashedVolume> {
         allocated: entry.info.chunks.saturating_mul(entry.info.chunk_size),
         used: entry.volume.used,
         snapshots: snapshots.len() as u64,
-        deleted_ns: entry.deleted_ns(),
-        expires_ns,
-        seconds_left: expires_ns.map(|end| end.saturating_sub(wall_ns()).div_ceil(SECOND_NS)),
+        deleted_ns: entry.deleted_ns().map(Timestamp::as_nanos),
+        expires_ns: expires_at.map(Timestamp::as_nanos),
+        seconds_left: expires_at.map(|end| seconds_rounded_up(end.saturating_since(clock::wall()))),
         state,
         global_id: entry.volume.global_id,
         tags: entry.volume.tags,

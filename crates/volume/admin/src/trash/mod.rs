@@ -1,7 +1,7 @@
 //! The trash: deleted volumes that can still be restored. Design: `docs/design/trash.md`.
 //!
-//! One rename moves a volume in or out, and the metadata servers keep everyone away from it in between. The record
-//! beside it is written before the first rename and deleted after the second, and has no effect outside the trash.
+//! One rename moves a volume in or out, and the metadata servers deny access to it in between. Its record is written
+//! before the first rename and deleted after the second, and has no effect outside the trash.
 
 mod expiry;
 mod listing;
@@ -17,21 +17,21 @@ use crate::dependents::{self, Operation};
 use crate::{Error, Local, Result, config, locks, snapshot_protection, table, volumes};
 use cairn_records::moves::{self, Move, MoveState};
 use cairn_service::{Batch, Handle, Record, Store};
-use cairn_types::VolumeId;
+use cairn_types::{Timestamp, VolumeId};
 use cairn_wire::mds::layers::SnapshotInfo;
 use cairn_wire::mds::safeguards::{purge_key, trash_name};
 use cairn_wire::mds::{MdsError, MdsRequest, Severity, VolumeInfo};
 use serde::{Deserialize, Serialize};
+use std::time::Duration;
 
 const PREFIX: &str = "trash/";
-const SECOND_NS: u64 = 1_000_000_000;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct TrashRecord {
     /// The name that the volume had.
     name: String,
-    deleted_ns: u64,
-    expires_ns: u64,
+    deleted_ns: Timestamp,
+    expires_ns: Timestamp,
 }
 
 impl Record for TrashRecord {}
@@ -49,7 +49,7 @@ pub fn contains(info: &VolumeInfo) -> bool {
     holds(info.volume, &info.name)
 }
 
-/// What a user has said about the trash when deleting a volume.
+/// The trash options of a request to delete a volume.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Choice {
     /// Whether to use the trash. Without it and without a retention, the cluster's default decides.
@@ -61,11 +61,11 @@ pub struct Choice {
 /// What the deletion of a volume will do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Plan {
-    /// It goes to the trash for so many seconds.
+    /// The volume goes to the trash for this number of seconds.
     Trash(u64),
     /// It is deleted at once.
     Delete,
-    /// The same although the trash is the default, because it is a replica, a copy or a stand-in.
+    /// It is deleted at once although the trash is the default, because it is a replica, a copy or a stand-in.
     DeleteCopy,
 }
 
@@ -81,7 +81,8 @@ pub async fn plan(local: &Local, info: &VolumeInfo, choice: Choice) -> Result<Pl
     check_deletable(local, info).await?;
     let wanted = choice.trash.or(choice.retention_seconds.map(|_| true));
     let values = config::values(&local.client).await?;
-    let value = |key: &str| values.iter().find(|(other, _)| other == key).and_then(|(_, it)| it.parse::<u64>().ok());
+    let value =
+        |key: &str| values.iter().find(|(other, _)| other == key).and_then(|(_, text)| text.parse::<u64>().ok());
     if !wanted.unwrap_or(value(TRASH_DEFAULT) == Some(1)) {
         return Ok(Plan::Delete);
     }
@@ -89,11 +90,11 @@ pub async fn plan(local: &Local, info: &VolumeInfo, choice: Choice) -> Result<Pl
         return Ok(Plan::DeleteCopy);
     }
     let retention = value(TRASH_RETENTION).ok_or(cairn_export::Error::NeedsUpgrade)?;
-    check_keepable(local, info).await?;
+    check_trashable(local, info).await?;
     Ok(Plan::Trash(choice.retention_seconds.unwrap_or(retention)))
 }
 
-/// Refuses a time that no volume stays in the trash.
+/// Refuses a retention that is out of range.
 pub fn check_retention(seconds: u64) -> Result<()> {
     if !(1..=RETENTION_SECONDS_MAX).contains(&seconds) {
         let days = RETENTION_SECONDS_MAX / 86_400;
@@ -108,7 +109,7 @@ async fn check_deletable(local: &Local, info: &VolumeInfo) -> Result<()> {
 }
 
 /// Refuses a volume that a service would go on working with.
-async fn check_keepable(local: &Local, info: &VolumeInfo) -> Result<()> {
+async fn check_trashable(local: &Local, info: &VolumeInfo) -> Result<()> {
     let cluster = &local.cluster;
     let name = &info.name;
     volumes::check_not_internal(name, "moved to the trash")?;
@@ -122,7 +123,7 @@ async fn check_keepable(local: &Local, info: &VolumeInfo) -> Result<()> {
         return Err(Error::Refused(format!("volume {name} is being rolled back or handed to a peer; try again")));
     }
     let last_move = table::get::<Move>(cluster, moves::key(info.volume)).await?;
-    if last_move.is_some_and(|it| it.state == MoveState::Copying) {
+    if last_move.is_some_and(|record| record.state == MoveState::Copying) {
         return Err(Error::Refused(format!("volume {name} is being moved to another cluster; cancel that first")));
     }
     Ok(())
@@ -133,14 +134,17 @@ pub async fn put(local: &Local, volume: VolumeId, retention_seconds: u64) -> Res
     let cluster = &local.cluster;
     let store = store(local);
     let key = key(volume);
-    // Before the name, so that the commit fails if the volume has entered the trash since.
-    let left_over = store.get::<TrashRecord>(&key).await?.map_or(0, |it| it.revision);
-    // A confirmation can take long.
+    // Read the record before the volume, so that the commit fails if the volume has entered the trash since.
+    let left_over = store.get::<TrashRecord>(&key).await?.map_or(0, |stored| stored.revision);
+    // Check again, since the user may have taken long to confirm.
     let info = cluster.volume(&volume.0.to_string()).await?;
     plan(local, &info, Choice { trash: Some(true), retention_seconds: Some(retention_seconds) }).await?;
-    let now = local.clock().await?.creation_ns();
-    let record =
-        TrashRecord { name: info.name.clone(), deleted_ns: now, expires_ns: now + retention_seconds * SECOND_NS };
+    let now = Timestamp::from_nanos(local.clock().await?.creation_ns());
+    let record = TrashRecord {
+        name: info.name.clone(),
+        deleted_ns: now,
+        expires_ns: now + Duration::from_secs(retention_seconds),
+    };
     store.commit(Batch::new().expect(&key, left_over).put(&key, &record).delete(purge_key(volume))).await?;
     // After a refusal the record stays until it expires: another caller may be about to rename the volume.
     let renamed = cluster.call_when_released(MdsRequest::VolumeRename { volume, name: trash_name(volume) }).await;
@@ -151,11 +155,11 @@ pub async fn put(local: &Local, volume: VolumeId, retention_seconds: u64) -> Res
     Ok(())
 }
 
-/// Takes a volume out of the trash, under the name that it had or under a new one. `option` names the way to give one.
+/// Takes a volume out of the trash, under its former name or a new one. Errors suggest `option` for giving a name.
 pub async fn restore(local: &Local, entry: &Entry, new_name: Option<String>, option: &str) -> Result<()> {
     let volume = entry.info.volume;
     let unknown = || Error::Refused(format!("the former name of volume {} is not known; give {option}", volume.0));
-    let name = new_name.or(entry.record.as_ref().map(|it| it.value.name.clone())).ok_or_else(unknown)?;
+    let name = new_name.or(entry.record.as_ref().map(|stored| stored.value.name.clone())).ok_or_else(unknown)?;
     volumes::check_not_reserved(Some(&name))?;
     match local.cluster.call(MdsRequest::VolumeRename { volume, name: name.clone() }).await {
         Err(cairn_export::Error::Mds(MdsError::Exists(_))) => {

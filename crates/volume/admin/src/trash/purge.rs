@@ -1,27 +1,28 @@
-//! Deletes a volume of the trash for good.
+//! Permanently deletes a volume that is in the trash.
 //!
 //! That takes a step for each snapshot. A durable mark comes first: with it the metadata servers refuse a restore, and
 //! the expiry finishes what was interrupted.
 
-use super::{Entry, SECOND_NS, TrashRecord, contains, key, store};
+use super::{Entry, TrashRecord, contains, key, store};
 use crate::dependents::{self, Operation};
 use crate::locks::Mark;
 use crate::{Error, Local, Result, snapshot_protection, volumes};
-use cairn_env_real::clock::wall_ns;
+use cairn_env_real::clock;
 use cairn_service::{Batch, Store};
-use cairn_types::VolumeId;
+use cairn_types::{Timestamp, VolumeId};
 use cairn_wire::mds::safeguards::purge_key;
 use cairn_wire::mds::{Severity, VolumeInfo};
+use std::time::Duration;
 
-/// A purge that has begun is left alone for so long. Then the expiry takes it over.
-const TAKE_OVER_NS: u64 = 10 * SECOND_NS;
+/// The expiry takes over an unfinished purge after this time.
+const TAKEOVER_DELAY: Duration = Duration::from_secs(10);
 
 /// Deletes a volume of the trash with its snapshots. It is refused while one of them is protected.
 pub async fn purge(local: &Local, entry: &Entry) -> Result<()> {
-    let now = wall_ns();
+    let now = clock::wall();
     let unknown = || TrashRecord { name: entry.info.name.clone(), deleted_ns: now, expires_ns: now };
-    let record = entry.record.as_ref().map_or_else(unknown, |it| it.value.clone());
-    run(local, &store(local), &entry.info, (&record, entry.revision()), "on request").await
+    let record = entry.record.as_ref().map_or_else(unknown, |stored| stored.value.clone());
+    run(local, &store(local), &entry.info, &record, entry.revision(), "on request").await
 }
 
 /// `revision` is that of `record`, and `why` ends the text of the event.
@@ -29,15 +30,16 @@ pub(super) async fn run(
     local: &Local,
     store: &Store,
     info: &VolumeInfo,
-    (record, revision): (&TrashRecord, u64),
+    record: &TrashRecord,
+    revision: u64,
     why: &str,
 ) -> Result<()> {
     let volume = info.volume;
     let key = key(info.volume);
     check(local, info).await?;
     let was_marked = store.get::<Mark>(&purge_key(volume)).await?.is_some();
-    let now = local.clock().await?.creation_ns();
-    let due = TrashRecord { expires_ns: now + TAKE_OVER_NS, ..record.clone() };
+    let now = Timestamp::from_nanos(local.clock().await?.creation_ns());
+    let due = TrashRecord { expires_ns: now + TAKEOVER_DELAY, ..record.clone() };
     let mark = Batch::new().expect(&key, revision).put(&key, &due).put(purge_key(volume), &Mark {});
     let marked = match store.commit(mark).await {
         Err(cairn_service::Error::Conflict { .. }) => {
@@ -71,7 +73,7 @@ async fn check(local: &Local, info: &VolumeInfo) -> Result<()> {
     snapshot_protection::check_none(&local.cluster, info, "purged").await
 }
 
-/// From the mark on, the volume cannot leave the trash and no snapshot can be protected. Either may have come first.
+/// Checks again after the mark is set. The mark blocks restores and new protections, but one may have preceded it.
 async fn confirm(local: &Local, store: &Store, volume: VolumeId, marked: u64) -> Result<()> {
     let info = local.cluster.volume(&volume.0.to_string()).await?;
     if !contains(&info) {

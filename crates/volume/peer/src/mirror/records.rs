@@ -2,7 +2,7 @@
 
 use crate::peers;
 use crate::site::{Site, optional};
-use cairn_env_real::clock::wall_ns;
+use cairn_env_real::clock;
 use cairn_mirror::{Log, Standing};
 pub use cairn_records::mirrors::*;
 use cairn_records::recovery::TransferProgress;
@@ -221,7 +221,7 @@ pub async fn list(store: &Store) -> Result<Vec<Mirror>> {
             group: pair.group,
             transfer: progress.transfer,
             queued: progress.is_queued,
-            verifying: pair.side.is_primary() && verification.is_due(wall_ns()),
+            verifying: pair.side.is_primary() && verification.is_due(clock::wall()),
             verify_every_seconds: Some(verification.every_seconds).filter(|every| *every > 0),
             last_verification: verification.last,
             warnings: Vec::new(),

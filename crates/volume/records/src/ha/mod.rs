@@ -2,7 +2,7 @@
 
 mod resource;
 
-pub use resource::{Address, Kind, Protocol, Resource, check_interface, check_name, check_unit};
+pub use resource::{Address, DefinitionError, Kind, Protocol, Resource, check_interface, check_name, check_unit};
 
 use cairn_service::Record;
 use serde::{Deserialize, Serialize};
@@ -15,7 +15,6 @@ pub const GROUPS: &str = "ha/state/group/";
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Phase {
-    /// Nothing runs.
     #[default]
     Stopped,
     /// Its resources are being started.
@@ -34,7 +33,7 @@ pub enum Phase {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Group {
-    /// In starting order.
+    /// The resources in the order in which they start.
     pub resources: Vec<Resource>,
     /// Resources that are deleted once they have stopped.
     pub removed: Vec<String>,
@@ -56,7 +55,7 @@ pub struct Group {
     pub migrated: bool,
     /// Only an operator moves it: an operator placed it, or its migration failed.
     pub pinned: bool,
-    /// The owner gives it up once it has stopped.
+    /// The owner releases the group once it has stopped.
     pub evicted: bool,
     /// Raised for each restart after a failure.
     pub generation: u64,
@@ -64,11 +63,11 @@ pub struct Group {
     pub phase: Phase,
     /// Recent failures on the present owner.
     pub failures: u32,
-    /// The nodes that gave it up after failures.
+    /// The nodes from which it was evicted after failures.
     pub failed_on: Vec<String>,
     /// It has failed too often, and is not tried again.
     pub failed: bool,
-    /// The last failure.
+    /// The message of the last failure.
     pub error: Option<String>,
     /// Why no node can take it.
     pub unplaced: Option<String>,
@@ -77,13 +76,13 @@ pub struct Group {
     pub recovery: Recovery,
 }
 
-/// What ties a group to volumes that a peer has too.
+/// The disaster recovery state of a group whose volumes are replicated to or from a peer.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Recovery {
     /// The ids of those volumes. It runs only while all are writable in this cluster.
     pub volumes: BTreeSet<u64>,
-    /// It was not defined by an administrator of this cluster.
+    /// The group was copied from a peer, not defined by an administrator of this cluster.
     pub is_copy: bool,
     /// The fingerprint of the peer from which a copy came.
     pub source: Option<String>,
@@ -107,9 +106,9 @@ impl Recovery {
 /// A group that waits for its volumes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Standby {
-    /// It starts when they are here.
+    /// Whether the group starts once its volumes are writable in this cluster.
     pub starts: bool,
-    /// They are gone already, so its guests cannot shut down.
+    /// The volumes are already unavailable, so guests cannot shut down cleanly.
     pub is_abrupt: bool,
 }
 
@@ -123,7 +122,9 @@ impl Group {
 
     /// The names of its domains.
     pub fn domains(&self) -> impl Iterator<Item = &String> {
-        self.resources.iter().filter_map(|it| if let Kind::Domain { domain } = &it.kind { Some(domain) } else { None })
+        self.resources
+            .iter()
+            .filter_map(|resource| if let Kind::Domain { domain } = &resource.kind { Some(domain) } else { None })
     }
 
     /// The resources that are not being removed.
@@ -156,16 +157,23 @@ impl Group {
         self.target.as_deref().or(self.owner.as_deref())
     }
 
-    /// Passes it on. The caller knows that the present owner does not run it.
+    /// Assigns the group to a new owner. The caller must know that the current owner does not run it.
     pub fn hand_over(&mut self, owner: Option<String>) {
         self.previous = std::mem::replace(&mut self.owner, owner).or(self.previous.take());
-        (self.target, self.unplaced, self.phase, self.failures) = (None, None, Phase::Stopped, 0);
-        (self.restart, self.migrated, self.evicted) = (false, false, false);
+        self.target = None;
+        self.unplaced = None;
+        self.phase = Phase::Stopped;
+        self.failures = 0;
+        self.restart = false;
+        self.migrated = false;
+        self.evicted = false;
     }
 
-    /// Forgets its failures.
+    /// Resets the failure count and state, so that the group is tried again on all nodes.
     pub fn forgive(&mut self) {
-        (self.failures, self.failed, self.error) = (0, false, None);
+        self.failures = 0;
+        self.failed = false;
+        self.error = None;
         self.failed_on.clear();
     }
 
@@ -174,13 +182,14 @@ impl Group {
         let starts = std::mem::take(&mut self.enabled);
         self.recovery.standby.get_or_insert(Standby { starts, is_abrupt }).is_abrupt |= is_abrupt;
         self.recovery.peers.clear();
-        (self.failed, self.unplaced) = (false, None);
+        self.failed = false;
+        self.unplaced = None;
     }
 
     /// Starts it, unless it was stopped in the cluster that had its volumes.
     pub fn take_over(&mut self) {
         assert!(self.is_down(), "a guest would go on over disks that another one has written");
-        self.enabled = self.recovery.standby.take().is_some_and(|it| it.starts);
+        self.enabled = self.recovery.standby.take().is_some_and(|standby| standby.starts);
         self.generation += 1;
         self.forgive();
     }

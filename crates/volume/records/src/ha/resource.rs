@@ -13,6 +13,17 @@ const TIMEOUT_SECONDS_MAX: u64 = 3600;
 /// The options that a portal passes on. Others could select another cluster, or listen on another address.
 const S3_OPTIONS: [&str; 5] = ["--domain", "--tls-cert", "--tls-key", "--shards", "--template"];
 
+/// Why the definition of a resource, or a name or address in it, is invalid.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct DefinitionError(String);
+
+impl From<DefinitionError> for cairn_service::operation::Error {
+    fn from(error: DefinitionError) -> Self {
+        Self::Invalid(error.0)
+    }
+}
+
 /// An address with its prefix length, written as `10.0.0.9/24`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
@@ -23,31 +34,31 @@ pub struct Address {
 }
 
 impl std::str::FromStr for Address {
-    type Err = String;
+    type Err = DefinitionError;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, DefinitionError> {
         let network = Network::parse(text).filter(|network| text.contains('/') && network.prefix() > 0);
-        let network =
-            network.ok_or_else(|| format!("{text:?} is not an address with a prefix, such as 10.0.0.9/24"))?;
+        let network = network
+            .ok_or_else(|| DefinitionError(format!("{text:?} is not an address with a prefix, such as 10.0.0.9/24")))?;
         let address = Self { ip: network.ip(), prefix: network.prefix() };
         let is_special = match address.ip {
             IpAddr::V4(ip) => ip.is_broadcast(),
             IpAddr::V6(ip) => ip.is_unicast_link_local(),
         };
         if is_special || address.ip.is_unspecified() || address.ip.is_multicast() || address.ip.is_loopback() {
-            return Err(format!(
+            return Err(DefinitionError(format!(
                 "{} cannot be a floating address; choose a unicast address of your network",
                 address.ip
-            ));
+            )));
         }
         Ok(address)
     }
 }
 
 impl TryFrom<String> for Address {
-    type Error = String;
+    type Error = DefinitionError;
 
-    fn try_from(text: String) -> Result<Self, String> {
+    fn try_from(text: String) -> Result<Self, DefinitionError> {
         text.parse()
     }
 }
@@ -160,8 +171,8 @@ impl Kind {
         }
     }
 
-    /// True when a host can tell for certain that it runs, so that finding it on one node holds back its start on
-    /// another. A script may answer for another host, and an address has a check of its own.
+    /// True when a host can reliably detect that the resource runs, so that finding it on one node blocks its start on
+    /// another. A script may report the state of another host, and an address has its own check.
     pub fn is_exclusive(&self) -> bool {
         matches!(self, Self::Domain { .. } | Self::Unit { .. })
     }
@@ -203,31 +214,29 @@ pub struct Resource {
 ///
 /// # Errors
 /// A message that calls the name `what`.
-pub fn check_name(what: &str, name: &str) -> Result<(), String> {
+pub fn check_name(what: &str, name: &str) -> Result<(), DefinitionError> {
     if NameRule::new(NAME_SIZE_MAX, "-_.").allows(name) {
         return Ok(());
     }
     let shown: String = name.chars().take(2 * NAME_SIZE_MAX).collect();
-    Err(format!(
+    Err(DefinitionError(format!(
         "{shown:?} is not a valid {what} name: use 1 to {NAME_SIZE_MAX} of a-z A-Z 0-9 - _ . and begin with a letter \
          or digit"
-    ))
+    )))
 }
 
 /// As [`check_name`], for a network interface.
-///
-/// # Errors
-/// The reason.
-pub fn check_interface(name: &str) -> Result<(), String> {
+pub fn check_interface(name: &str) -> Result<(), DefinitionError> {
     check_name("interface", name)?;
-    if name.len() < libc::IFNAMSIZ { Ok(()) } else { Err(format!("the interface name {name} is too long")) }
+    if name.len() < libc::IFNAMSIZ {
+        Ok(())
+    } else {
+        Err(DefinitionError(format!("the interface name {name} is too long")))
+    }
 }
 
 /// Accepts only the full name of one systemd service, which can be neither an option nor a pattern.
-///
-/// # Errors
-/// The reason.
-pub fn check_unit(name: &str) -> Result<(), String> {
+pub fn check_unit(name: &str) -> Result<(), DefinitionError> {
     let is_plain = |stem: &str| {
         stem.starts_with(|c: char| c.is_ascii_alphanumeric())
             && !stem.ends_with('@')
@@ -237,17 +246,20 @@ pub fn check_unit(name: &str) -> Result<(), String> {
         return Ok(());
     }
     let shown: String = name.chars().take(2 * NAME_SIZE_MAX).collect();
-    Err(format!("{shown:?} is not the full name of a systemd service, such as nginx.service"))
+    Err(DefinitionError(format!("{shown:?} is not the full name of a systemd service, such as nginx.service")))
 }
 
-fn check_portal_args(protocol: Protocol, args: &[String]) -> Result<(), String> {
+fn check_portal_args(protocol: Protocol, args: &[String]) -> Result<(), DefinitionError> {
     for arg in args {
         let option = arg.split_once('=').map_or(arg.as_str(), |(option, _)| option);
         if protocol != Protocol::S3 {
-            return Err(format!("an {} portal takes no arguments", protocol.name()));
+            return Err(DefinitionError(format!("an {} portal takes no arguments", protocol.name())));
         }
         if option.starts_with('-') && !S3_OPTIONS.contains(&option) {
-            return Err(format!("an s3 portal does not take {option:?}; its options are {}", S3_OPTIONS.join(", ")));
+            return Err(DefinitionError(format!(
+                "an s3 portal does not take {option:?}; its options are {}",
+                S3_OPTIONS.join(", ")
+            )));
         }
     }
     Ok(())
@@ -259,13 +271,10 @@ fn is_uuid(text: &str) -> bool {
 
 impl Resource {
     /// Checks the definition. Hosts check it again before they act on it.
-    ///
-    /// # Errors
-    /// The reason.
-    pub fn check(&self) -> Result<(), String> {
+    pub fn check(&self) -> Result<(), DefinitionError> {
         check_name("resource", &self.name)?;
         if !(1..=TIMEOUT_SECONDS_MAX).contains(&self.timeout_seconds) {
-            return Err(format!("the timeout is from 1 to {TIMEOUT_SECONDS_MAX} seconds"));
+            return Err(DefinitionError(format!("the timeout is from 1 to {TIMEOUT_SECONDS_MAX} seconds")));
         }
         if let Some((_, Some(interface))) = self.kind.address() {
             check_interface(interface)?;
@@ -273,20 +282,22 @@ impl Resource {
         if let Kind::Script { args, .. } | Kind::Portal { args, .. } = &self.kind
             && (args.len() > ARGUMENTS_MAX || args.iter().any(|arg| arg.contains('\0')))
         {
-            return Err(format!("a resource has at most {ARGUMENTS_MAX} arguments, without zero bytes"));
+            return Err(DefinitionError(format!(
+                "a resource has at most {ARGUMENTS_MAX} arguments, without zero bytes"
+            )));
         }
         match &self.kind {
             Kind::Script { script, .. } => check_name("script", script),
             // virsh would take a number for the id of whichever domain has it on that host.
             Kind::Domain { domain } if domain.parse::<u64>().is_ok() => {
-                Err(format!("{domain} is a number; give the name of the domain"))
+                Err(DefinitionError(format!("{domain} is a number; give the name of the domain")))
             }
             // One domain could otherwise be two resources.
             Kind::Domain { domain } if is_uuid(domain) => {
-                Err(format!("{domain} is a UUID; give the name of the domain"))
+                Err(DefinitionError(format!("{domain} is a UUID; give the name of the domain")))
             }
             Kind::Domain { domain } => check_name("domain", domain),
-            Kind::Portal { port: Some(0), .. } => Err("the port of a portal cannot be 0".to_owned()),
+            Kind::Portal { port: Some(0), .. } => Err(DefinitionError("the port of a portal cannot be 0".to_owned())),
             Kind::Portal { protocol, args, .. } => check_portal_args(*protocol, args),
             Kind::Address { .. } => Ok(()),
             Kind::Unit { unit } => check_unit(unit),

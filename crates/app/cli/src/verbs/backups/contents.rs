@@ -13,6 +13,7 @@ use anyhow::Result;
 use cairn_backup::browse::{BackupEntry, OpenArchive, PAGE_MAX};
 use cairn_backup::catalog::Filter;
 use cairn_backup::targets::BackupTarget;
+use cairn_types::Timestamp;
 use clap::Args;
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
@@ -42,7 +43,10 @@ pub struct LsArgs {
 pub(super) fn ls(context: &Context, args: &LsArgs) -> Result<Report> {
     let key = args.key.read()?;
     let Some(url) = &args.url else {
-        let filter = Filter { cluster: args.filter.from_cluster.clone(), before_ns: args.filter.before };
+        let filter = Filter {
+            cluster: args.filter.from_cluster.clone(),
+            before_ns: args.filter.before.map(Timestamp::from_nanos),
+        };
         return context.with_local(async |local| {
             let target = args.target.resolve(local).await?;
             print(context, &OpenArchive::open(local, &target, &args.backup, &filter, &key).await?, args).await

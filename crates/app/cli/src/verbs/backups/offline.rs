@@ -185,7 +185,7 @@ pub(super) fn extract(context: &Context, args: &ExtractArgs) -> Result<Report> {
         let (image_size, holes) = tokio::select! {
             biased;
             () = stopped() => bail!("interrupted"),
-            extracted = backup.extract((output, format), args.salvage, &show) => extracted?,
+            extracted = backup.extract(output,format, args.salvage, &show) => extracted?,
         };
         drop(meter);
         let id = backup.id();

@@ -11,6 +11,7 @@ use cairn_backup::catalog::Filter;
 use cairn_backup::requests::{self, NewRestore};
 use cairn_command::facts::Mark;
 use cairn_command::lists;
+use cairn_types::Timestamp;
 use clap::Args;
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
@@ -30,7 +31,7 @@ impl FilterArgs {
     /// No cluster is used, so `--cluster` can only mean the one that has made the backup.
     pub(super) fn offline(&self, context: &Context) -> Filter {
         let cluster = self.from_cluster.as_deref().or(context.typed_name()).map(str::to_owned);
-        Filter { cluster, before_ns: self.before }
+        Filter { cluster, before_ns: self.before.map(Timestamp::from_nanos) }
     }
 }
 

@@ -2,7 +2,7 @@ use crate::verbs::fixtures::{cluster, cs};
 use cairn_admin::clocks::{ClockReport, WrongClock};
 use cairn_admin::network::{NetworkFault, NetworkReport, ProbeResult, WaitingClient};
 use cairn_alerts::{FailingChannel, Figures, Finding, Latency, RULES, Shortfall, Subject, Timeline, View};
-use cairn_types::{CsId, HostId, LayerId, Level, MdsId, VolumeId};
+use cairn_types::{CsId, HostId, LayerId, Level, MdsId, Timestamp, VolumeId};
 use cairn_wire::mds::damage::{Loss, LossCause};
 use cairn_wire::mds::jobs::{JobInfo, JobKind, JobState};
 use cairn_wire::mds::layers::LongChain;
@@ -134,8 +134,8 @@ fn troubled() -> View {
             unreachable_peers: vec![("b".into(), "why".into())],
             failing_policies: vec![("gold".into(), "why".into())],
             backups: cairn_backup::health::Health {
-                deadlines: vec![(0, "vm 1".into())],
-                failures: vec![(u64::MAX, "vm 1".into())],
+                deadlines: vec![(Timestamp::EPOCH, "vm 1".into())],
+                failures: vec![(Timestamp::MAX, "vm 1".into())],
             },
         },
         unserved: cairn_alerts::Unserved {
@@ -173,7 +173,7 @@ fn all_findings() -> Vec<Finding> {
     empty.stat.cs.clear();
     let mut behind = troubled();
     behind.jobs = vec![JobInfo { error: None, ..behind.jobs[1].clone() }; 20];
-    behind.timeline.now_ns = 3_600_000_000_000;
+    behind.timeline.now_ns = Timestamp::from_secs(3600);
     let conditions: Vec<_> = [troubled(), suspended, empty, behind].iter().flat_map(cairn_alerts::evaluate).collect();
     let outage = cairn_alerts::outage_alert("-test", "a", "why", 0);
     let seen: BTreeSet<&str> = conditions.iter().map(|it| it.rule).chain([outage.rule.as_str()]).collect();

@@ -117,7 +117,7 @@ async fn inspect_here(host: &Host, new: &mut NewResource) -> Result<()> {
             Host::check_local_unit(&settings, unit).await.map_err(|why| anyhow!(why))?;
         }
         Kind::Domain { domain } if settings.libvirt_uri.is_some() => {
-            check_name("domain", domain).map_err(usage)?;
+            check_name("domain", domain).map_err(|error| usage(error.to_string()))?;
             let local = match Host::local_domain(&settings, domain).await {
                 Ok(local) => local,
                 // A node that may not run it needs neither its definition nor a running libvirt.

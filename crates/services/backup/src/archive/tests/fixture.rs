@@ -170,7 +170,7 @@ fn the_bucket_in_the_fixture_of_version_2_needs_its_key_and_has_all_its_versions
         assert_eq!(extract(&archive, Member::Object("dog.jpg", None)).await.unwrap(), b"dog");
         let manifest = target.repository.manifest(&draft(SourceKind::Bucket, 3).id).await.unwrap();
         let objects = target.objects(&manifest).await;
-        crate::archive::verify(&Notes::default(), (&objects, &manifest), Default::default()).await.unwrap();
+        crate::archive::verify(&Notes::default(), &objects, &manifest, Default::default()).await.unwrap();
         let catalogue = crate::archive::catalogue::Catalogue::new(&objects, Some(manifest.root));
         let rows = super::all_rows(&catalogue, b"o").await.unwrap();
         let stored = Vec::from_iter(rows.iter().map(|(key, row)| crate::archive::versions::decode(key, row).unwrap()));

@@ -217,7 +217,7 @@ impl Journal for Notes {
 /// A manifest without content.
 pub fn draft(kind: SourceKind, second: u64) -> Manifest {
     let name = if kind == SourceKind::Bucket { "bucket/photos" } else { "/data" };
-    let mut manifest = backup('a', (ROOT, name), second, &[]).1.unwrap();
+    let mut manifest = backup('a', ROOT, name, second, &[]).1.unwrap();
     (manifest.version, manifest.id.series.kind) = (kind.version(), kind);
     manifest.snapshot.take_if(|_| kind == SourceKind::Bucket);
     Manifest { settings: VolumeSettings::default(), ..manifest }
@@ -327,7 +327,7 @@ impl Target {
     ) -> Result<(BTreeMap<String, u64>, Option<Losses>)> {
         let objects = self.objects(backup).await;
         let catalogue = Catalogue::new(&objects, Some(backup.root));
-        let reading = Reading::new(&objects, notes, notes.last().unwrap_or_default(), (salvage, 0));
+        let reading = Reading::new(&objects, notes, notes.last().unwrap_or_default(), salvage, 0);
         let tree = Tree::read(&reading, &catalogue, &files::find(&catalogue, &[]).await?, &backup.name).await?;
         reading.copy(&mut Files::new(&tree), output).await?;
         let mut files = Files::new(&tree);

@@ -163,11 +163,13 @@ impl Source for BucketSource {
         Ok(None)
     }
 
-    async fn read(&self, (key, export): &Self::Reader, range: Range<u64>) -> Result<Vec<u8>> {
+    async fn read(&self, reader: &Self::Reader, range: Range<u64>) -> Result<Vec<u8>> {
+        let (key, export) = reader;
         export.read(range).await.map_err(|error| self.read_failed(key, error))
     }
 
-    async fn data_from(&self, (_, export): &Self::Reader, offset: u64) -> Result<Option<Range<u64>>> {
+    async fn data_from(&self, reader: &Self::Reader, offset: u64) -> Result<Option<Range<u64>>> {
+        let (_, export) = reader;
         Ok(Some(offset..export.version.portable_size()))
     }
 }

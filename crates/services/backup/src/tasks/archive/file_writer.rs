@@ -4,7 +4,7 @@
 //! names is completed in a directory of its own and linked from there, so nothing has to be remembered about it. So is
 //! an encrypted file whose directory is not.
 
-use super::namespace::{Namespace, PRIVATE_MODE, Spot, attributes_of};
+use super::namespace::{EntryName, Namespace, PRIVATE_MODE, attributes_of};
 use super::placement::Placer;
 use crate::access::{FileSession, OpenFile};
 use crate::archive::files::{Files, LOOKUPS_MAX, Tree, flags_of};
@@ -155,7 +155,7 @@ impl<'a> FileWriter<'a> {
     async fn make_folder(&self, index: usize) -> Result<Directory> {
         let folder = &self.tree.folders[index];
         let parent = self.folders[folder.parent];
-        let made = self.namespace().directory((parent.inode, &folder.name[..])).await?;
+        let made = self.namespace().directory(EntryName { parent: parent.inode, name: &folder.name[..] }).await?;
         self.encrypt(&made, folder.key.filter(|_| !parent.is_encrypted)).await?;
         let storage = self.set_storage(made.inode, folder.storage, parent.storage).await?;
         Ok(Directory { inode: made.inode, is_encrypted: parent.is_encrypted || folder.key.is_some(), storage })
@@ -202,15 +202,17 @@ impl<'a> FileWriter<'a> {
             return Ok(*directory);
         }
         let name = key.map_or_else(|| "plain".to_owned(), |key| key.to_string());
-        let parent = self.namespace().directory((staging.inode, LINKS.as_bytes())).await?.inode;
-        let made = self.namespace().directory((parent, name.as_bytes())).await?;
+        let parent =
+            self.namespace().directory(EntryName { parent: staging.inode, name: LINKS.as_bytes() }).await?.inode;
+        let made = self.namespace().directory(EntryName { parent, name: name.as_bytes() }).await?;
         self.encrypt(&made, key.filter(|_| !staging.is_encrypted)).await?;
         known.insert(key, made.inode);
         Ok(made.inode)
     }
 
-    fn spot<'n>(&self, (folder, name): &'n (usize, Vec<u8>)) -> Spot<'n> {
-        (self.folders[*folder].inode, &name[..])
+    fn entry_name<'n>(&self, link: &'n (usize, Vec<u8>)) -> EntryName<'n> {
+        let (folder, name) = link;
+        EntryName { parent: self.folders[*folder].inode, name }
     }
 
     fn is_linked(&self, item: &Item, node: &Node) -> bool {
@@ -220,34 +222,49 @@ impl<'a> FileWriter<'a> {
     /// Makes one inode with all its names.
     async fn place(&self, item: &Item, node: &Node, data: Data<'_>) -> Result<()> {
         if !self.is_linked(item, node) {
-            return self.make(self.spot(&item.names[0]), self.parent(item).storage, node, data).await.map(drop);
+            return self.make(self.entry_name(&item.names[0]), self.parent(item).storage, node, data).await.map(drop);
         }
         let namespace = self.namespace();
         let directory = self.links_directory(node.key).await?;
         let name = number_of(&item.key).ok_or_else(|| malformed(&item.key))?.to_string();
-        let complete = (directory, name.as_bytes());
+        let complete = EntryName { parent: directory, name: name.as_bytes() };
         let unfinished = format!("{name}.new");
         let inode = match namespace.lookup(complete).await? {
             Some(attr) => attr.inode,
             None => {
-                let inode = self.make((directory, unfinished.as_bytes()), self.folders[0].storage, node, data).await?;
-                namespace.rename((directory, unfinished.as_bytes()), complete, RenameMode::Replace).await?;
+                let inode = self
+                    .make(
+                        EntryName { parent: directory, name: unfinished.as_bytes() },
+                        self.folders[0].storage,
+                        node,
+                        data,
+                    )
+                    .await?;
+                namespace
+                    .rename(EntryName { parent: directory, name: unfinished.as_bytes() }, complete, RenameMode::Replace)
+                    .await?;
                 inode
             }
         };
-        let links = stream::iter(&item.names).map(|name| namespace.link(inode, self.spot(name)));
+        let links = stream::iter(&item.names).map(|name| namespace.link(inode, self.entry_name(name)));
         links.buffer_unordered(FILES_MAX).try_collect().await
     }
 
-    async fn make(&self, spot: Spot<'_>, inherited: StorageAttributes, node: &Node, data: Data<'_>) -> Result<InodeId> {
+    async fn make(
+        &self,
+        entry_name: EntryName<'_>,
+        inherited: StorageAttributes,
+        node: &Node,
+        data: Data<'_>,
+    ) -> Result<InodeId> {
         let (size, start) = match data {
             Data::Bytes(bytes) => (bytes.len() as u64, 0),
             Data::Feed(feed) => (feed.size, feed.start),
         };
-        let begun = if start > 0 { self.namespace().lookup(spot).await? } else { None };
+        let begun = if start > 0 { self.namespace().lookup(entry_name).await? } else { None };
         let (inode, start) = match begun {
             Some(attr) => (attr.inode, start),
-            None => (self.namespace().create(spot, node).await?, 0),
+            None => (self.namespace().create(entry_name, node).await?, 0),
         };
         if node.kind == InodeKind::File && start == 0 {
             self.set_storage(inode, node.storage, inherited).await?;
@@ -312,7 +329,7 @@ impl<'a> FileWriter<'a> {
         let placed = try_join_all(numbered().map(|(file, inode)| self.append(class, inode, file.bytes))).await?;
         let mut steps = Vec::new();
         for ((file, inode), placed) in numbered().zip(&placed) {
-            let (parent, name) = self.spot(&file.item.names[0]);
+            let EntryName { parent, name } = self.entry_name(&file.item.names[0]);
             let kind = InodeKind::File;
             let allocated = Some((file.bytes.len() as u64).next_multiple_of(BLOCK_SIZE_U64));
             let set = SetAttr { allocated, ..attributes_of(&file.node) };
@@ -354,7 +371,8 @@ impl<'a> FileWriter<'a> {
             let refused = self.pack(class, some).await?;
             if !refused.is_empty() {
                 // An earlier attempt has made them. Any other cause shows when they are written one by one.
-                try_join_all(refused.iter().map(|it| self.namespace().unlink(self.spot(&it.item.names[0])))).await?;
+                try_join_all(refused.iter().map(|it| self.namespace().unlink(self.entry_name(&it.item.names[0]))))
+                    .await?;
                 left.extend(self.pack(class, &refused).await?);
             }
         }
@@ -365,8 +383,8 @@ impl<'a> FileWriter<'a> {
     pub async fn finish(&self, reading: &Reading<'_>) -> Result<()> {
         let namespace = self.namespace();
         let staging = self.folders[0].inode;
-        if let Some(links) = namespace.lookup((staging, LINKS.as_bytes())).await? {
-            directories::remove_by_inode(&self.session.local, (staging, LINKS), links.inode).await?;
+        if let Some(links) = namespace.lookup(EntryName { parent: staging, name: LINKS.as_bytes() }).await? {
+            directories::remove_by_inode(&self.session.local, staging, LINKS, links.inode).await?;
         }
         for first in (1..self.folders.len()).step_by(LOOKUPS_MAX) {
             let nodes = self.tree.folder_nodes(reading, first).await?;
@@ -411,8 +429,11 @@ impl<'a> FileWriter<'a> {
     async fn flag_file(&self, item: &Item) -> Result<()> {
         let node = node_of(item)?;
         // A salvage may have left it out.
-        let found =
-            if flags_of(&node).is_some() { self.namespace().lookup(self.spot(&item.names[0])).await? } else { None };
+        let found = if flags_of(&node).is_some() {
+            self.namespace().lookup(self.entry_name(&item.names[0])).await?
+        } else {
+            None
+        };
         match found {
             Some(attr) => self.namespace().set_flags(attr.inode, &node).await,
             None => Ok(()),

@@ -11,7 +11,11 @@ use cairn_wire::mds::encryption::KeyId;
 use cairn_wire::mds::{Attr, InodeKind, MdsError, MdsReply, MdsRequest, RenameMode, SetAttr};
 
 /// A directory, and a name in it.
-pub(super) type Spot<'a> = (InodeId, &'a [u8]);
+#[derive(Clone, Copy)]
+pub(super) struct EntryName<'a> {
+    pub parent: InodeId,
+    pub name: &'a [u8],
+}
 
 /// Until it has its own attributes, only root can use what a restore has made.
 pub(super) const PRIVATE_MODE: u32 = 0o700;
@@ -26,7 +30,8 @@ fn failed(name: &[u8], error: MdsError) -> Error {
     }
 }
 
-fn creation((parent, name): Spot<'_>, kind: InodeKind, rdev: u32) -> MdsRequest {
+fn creation(entry_name: EntryName<'_>, kind: InodeKind, rdev: u32) -> MdsRequest {
+    let EntryName { parent, name } = entry_name;
     MdsRequest::Create { parent, name: name.to_vec(), kind, mode: PRIVATE_MODE, uid: 0, gid: 0, rdev, lease: false }
 }
 
@@ -46,7 +51,8 @@ impl Namespace<'_> {
         })
     }
 
-    pub async fn lookup(self, (parent, name): Spot<'_>) -> Result<Option<Attr>> {
+    pub async fn lookup(self, entry_name: EntryName<'_>) -> Result<Option<Attr>> {
+        let EntryName { parent, name } = entry_name;
         match self.call(MdsRequest::Lookup { parent, name: name.to_vec() }).await {
             Err(MdsError::Posix(libc::ENOENT)) => Ok(None),
             found => found.map_err(|error| failed(name, error)),
@@ -54,13 +60,13 @@ impl Namespace<'_> {
     }
 
     /// Creates a directory, or finds that of an earlier attempt.
-    pub async fn directory(self, spot: Spot<'_>) -> Result<Attr> {
-        let (found, error) = match self.call(creation(spot, InodeKind::Directory, 0)).await {
+    pub async fn directory(self, entry_name: EntryName<'_>) -> Result<Attr> {
+        let (found, error) = match self.call(creation(entry_name, InodeKind::Directory, 0)).await {
             // Its parent may be immutable by now.
-            Err(error @ MdsError::Posix(libc::EEXIST | libc::EPERM)) => (self.lookup(spot).await?, error),
-            made => (made.map_err(|error| failed(spot.1, error))?, MdsError::Unknown),
+            Err(error @ MdsError::Posix(libc::EEXIST | libc::EPERM)) => (self.lookup(entry_name).await?, error),
+            made => (made.map_err(|error| failed(entry_name.name, error))?, MdsError::Unknown),
         };
-        found.filter(|attr| attr.kind == InodeKind::Directory).ok_or_else(|| failed(spot.1, error))
+        found.filter(|attr| attr.kind == InodeKind::Directory).ok_or_else(|| failed(entry_name.name, error))
     }
 
     /// The directories above one, from the outermost, without the root of the cluster.
@@ -77,7 +83,7 @@ impl Namespace<'_> {
 
     /// As [`Namespace::directory`], for an empty one with a name that whoever may write to its parent can guess.
     pub async fn private_directory(self, parent: InodeId, name: &str) -> Result<InodeId> {
-        let made = self.directory((parent, name.as_bytes())).await?;
+        let made = self.directory(EntryName { parent, name: name.as_bytes() }).await?;
         if made.uid != 0 || made.mode & 0o777 != PRIVATE_MODE || made.size > 0 {
             return Err(Error::refused(format!("somebody else has made the temporary directory {name}")));
         }
@@ -85,7 +91,8 @@ impl Namespace<'_> {
     }
 
     /// Removes an empty directory, if it exists.
-    pub async fn rmdir(self, (parent, name): Spot<'_>) -> Result<()> {
+    pub async fn rmdir(self, entry_name: EntryName<'_>) -> Result<()> {
+        let EntryName { parent, name } = entry_name;
         match self.call(MdsRequest::Rmdir { parent, name: name.to_vec() }).await {
             Ok(_) | Err(MdsError::Posix(libc::ENOENT)) => Ok(()),
             Err(error) => Err(failed(name, error)),
@@ -122,11 +129,12 @@ impl Namespace<'_> {
             found => found?.name,
         };
         let pairs = vec![("encryption".to_owned(), name)];
-        let subject = (directory, "a restored directory");
-        Ok(attributes::set(self.0, subject, pairs, false, &mut AttributeChange::default()).await?)
+        let subject = "a restored directory";
+        Ok(attributes::set(self.0, directory, subject, pairs, false, &mut AttributeChange::default()).await?)
     }
 
-    pub async fn unlink(self, (parent, name): Spot<'_>) -> Result<()> {
+    pub async fn unlink(self, entry_name: EntryName<'_>) -> Result<()> {
+        let EntryName { parent, name } = entry_name;
         match self.call(MdsRequest::Unlink { parent, name: name.to_vec() }).await {
             Ok(_) | Err(MdsError::Posix(libc::ENOENT)) => Ok(()),
             Err(error) => Err(failed(name, error)),
@@ -134,42 +142,50 @@ impl Namespace<'_> {
     }
 
     /// Makes a name, in the place of what an earlier attempt has left.
-    async fn replace(self, spot: Spot<'_>, request: MdsRequest) -> Result<InodeId> {
+    async fn replace(self, entry_name: EntryName<'_>, request: MdsRequest) -> Result<InodeId> {
         let mut made = self.call(request.clone()).await;
         if matches!(made, Err(MdsError::Posix(libc::EEXIST))) {
-            self.unlink(spot).await?;
+            self.unlink(entry_name).await?;
             made = self.call(request).await;
         }
-        made.and_then(|attr| attr.ok_or(MdsError::Unknown)).map(|attr| attr.inode).map_err(|it| failed(spot.1, it))
+        made.and_then(|attr| attr.ok_or(MdsError::Unknown))
+            .map(|attr| attr.inode)
+            .map_err(|it| failed(entry_name.name, it))
     }
 
     /// Creates anything but a directory, without its content and attributes.
-    pub async fn create(self, spot: Spot<'_>, node: &Node) -> Result<InodeId> {
+    pub async fn create(self, entry_name: EntryName<'_>, node: &Node) -> Result<InodeId> {
         let request = match node.kind {
             InodeKind::Symlink => MdsRequest::Symlink {
-                parent: spot.0,
-                name: spot.1.to_vec(),
+                parent: entry_name.parent,
+                name: entry_name.name.to_vec(),
                 target: node.target.clone(),
                 uid: 0,
                 gid: 0,
             },
-            kind => creation(spot, kind, node.rdev),
+            kind => creation(entry_name, kind, node.rdev),
         };
-        self.replace(spot, request).await
+        self.replace(entry_name, request).await
     }
 
-    pub async fn link(self, inode: InodeId, spot: Spot<'_>) -> Result<()> {
-        self.replace(spot, MdsRequest::Link { inode, parent: spot.0, name: spot.1.to_vec() }).await.map(drop)
+    pub async fn link(self, inode: InodeId, entry_name: EntryName<'_>) -> Result<()> {
+        self.replace(entry_name, MdsRequest::Link { inode, parent: entry_name.parent, name: entry_name.name.to_vec() })
+            .await
+            .map(drop)
     }
 
     /// Returns false if the new name is taken.
-    pub async fn rename(self, (parent, name): Spot<'_>, (new_parent, to): Spot<'_>, mode: RenameMode) -> Result<bool> {
-        match self
-            .call(MdsRequest::Rename { parent, name: name.to_vec(), new_parent, new_name: to.to_vec(), mode })
-            .await
-        {
+    pub async fn rename(self, from: EntryName<'_>, to: EntryName<'_>, mode: RenameMode) -> Result<bool> {
+        let request = MdsRequest::Rename {
+            parent: from.parent,
+            name: from.name.to_vec(),
+            new_parent: to.parent,
+            new_name: to.name.to_vec(),
+            mode,
+        };
+        match self.call(request).await {
             Err(MdsError::Posix(libc::EEXIST | libc::EISDIR)) => Ok(false),
-            renamed => renamed.map(|_| true).map_err(|error| failed(to, error)),
+            renamed => renamed.map(|_| true).map_err(|error| failed(to.name, error)),
         }
     }
 

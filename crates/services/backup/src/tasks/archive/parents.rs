@@ -1,7 +1,7 @@
 //! The directories above a restored file or tree, which may be all that guards it. One that is missing is completed
 //! under a temporary name, so neither a crash nor another restore finds it without its ACL or its key.
 
-use super::namespace::{Namespace, PRIVATE_MODE};
+use super::namespace::{EntryName, Namespace, PRIVATE_MODE};
 use super::placement::Placer;
 use crate::archive::catalogue::Catalogue;
 use crate::archive::files::{self, FLAGS, flags_of};
@@ -180,16 +180,19 @@ impl Parents<'_> {
         remove_temporary(self.placer.attempt, &self.names).await?;
         for (depth, former) in self.former.iter().enumerate() {
             let above = directories::walk(self.local(), &self.names[..depth], false).await?.inode;
-            let spot = (above, self.names[depth]);
-            if namespace.lookup(spot).await?.is_some() {
+            let entry_name = EntryName { parent: above, name: self.names[depth] };
+            if namespace.lookup(entry_name).await?.is_some() {
                 continue;
             }
             let inode = namespace.private_directory(above, &temporary).await?;
             self.protect(inode, &former.node).await?;
             self.reading.checkpoint.borrow_mut().parents.push((depth, inode.0));
             self.reading.save().await?;
-            if !namespace.rename((above, temporary.as_bytes()), spot, RenameMode::NoReplace).await? {
-                namespace.rmdir((above, temporary.as_bytes())).await?;
+            if !namespace
+                .rename(EntryName { parent: above, name: temporary.as_bytes() }, entry_name, RenameMode::NoReplace)
+                .await?
+            {
+                namespace.rmdir(EntryName { parent: above, name: temporary.as_bytes() }).await?;
             }
         }
         Ok(directories::walk(self.local(), &self.names, true).await?.inode)
@@ -218,7 +221,11 @@ impl Parents<'_> {
     pub async fn finish(&self) -> Result<()> {
         let mut above = InodeId::ROOT;
         for (depth, former) in self.former.iter().enumerate() {
-            let Some(attr) = Namespace(self.local()).lookup((above, self.names[depth])).await? else { break };
+            let Some(attr) =
+                Namespace(self.local()).lookup(EntryName { parent: above, name: self.names[depth] }).await?
+            else {
+                break;
+            };
             let present = present_node(self.local(), &attr).await?;
             let lost = differences(&former.node, &present);
             if former.is_known && !lost.is_empty() {
@@ -261,8 +268,8 @@ pub(super) async fn remove_temporary(attempt: &Attempt, names: &[&[u8]]) -> Resu
     let temporary = attempt.unique_name(TEMPORARY_PREFIX);
     let mut above = InodeId::ROOT;
     for name in names {
-        namespace.rmdir((above, temporary.as_bytes())).await?;
-        match namespace.lookup((above, name)).await? {
+        namespace.rmdir(EntryName { parent: above, name: temporary.as_bytes() }).await?;
+        match namespace.lookup(EntryName { parent: above, name }).await? {
             Some(next) if next.kind == InodeKind::Directory => above = next.inode,
             _ => break,
         }

@@ -230,7 +230,7 @@ impl BucketWriter<'_> {
     }
 
     /// Appends so many zeros, and then the bytes.
-    async fn push(&self, (key, import): (&str, &mut Import), mut zeros: u64, bytes: &[u8]) -> Result<()> {
+    async fn push(&self, key: &str, import: &mut Import, mut zeros: u64, bytes: &[u8]) -> Result<()> {
         while zeros > 0 {
             let count = zeros.min(ZEROS.len() as u64);
             import.push(&ZEROS[..count as usize]).await.map_err(|error| self.failed(key, error))?;
@@ -241,7 +241,7 @@ impl BucketWriter<'_> {
 
     async fn write_one(&self, item: &Item, bytes: &[u8]) -> Result<()> {
         let Some((key, mut import)) = self.begin(item).await? else { return Ok(()) };
-        self.push((key.as_str(), &mut import), 0, bytes).await?;
+        self.push(key.as_str(), &mut import, 0, bytes).await?;
         self.end(&key, import).await
     }
 }
@@ -260,14 +260,14 @@ impl Destination for BucketWriter<'_> {
         let mut end = 0;
         while let Some(piece) = pieces.try_next().await? {
             for (offset, bytes) in &piece.runs {
-                self.push((key.as_str(), &mut import), offset - end, bytes).await?;
+                self.push(key.as_str(), &mut import, offset - end, bytes).await?;
                 end = offset + bytes.len() as u64;
             }
             if feed.is_checkpoint_due() {
                 feed.save(end).await?;
             }
         }
-        self.push((key.as_str(), &mut import), feed.size - end, &[]).await?;
+        self.push(key.as_str(), &mut import, feed.size - end, &[]).await?;
         self.end(&key, import).await
     }
 }
@@ -300,8 +300,8 @@ pub(crate) async fn run(attempt: &Attempt, task: &Restore) -> Result<()> {
     let objects = attempt.access.objects(local).await?;
     let original = header::<Bucket>(&catalogue).await?;
     let is_whole = task.selection == Selection::default();
-    let options = (task.salvage, if is_whole { manifest.size } else { 0 });
-    let reading = Reading::new(&stored, attempt, attempt.checkpoint().unwrap_or_default(), options);
+    let total = if is_whole { manifest.size } else { 0 };
+    let reading = Reading::new(&stored, attempt, attempt.checkpoint().unwrap_or_default(), task.salvage, total);
     let known = objects.catalog().refresh().await?.users().await?.iter().map(|user| user.id.clone()).collect();
     let users = Users { known, former_owner: original.owner.clone() };
     let bucket = find(attempt, task, &reading, objects.catalog()).await?;

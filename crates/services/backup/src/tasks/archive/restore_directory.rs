@@ -2,7 +2,7 @@
 //! which only root can enter, and gets its name when it is complete.
 
 use super::file_writer::FileWriter;
-use super::namespace::Namespace;
+use super::namespace::{EntryName, Namespace};
 use super::parents::{self, Parents, former_parents};
 use super::placement::Placer;
 use super::{key_name, open, outcome};
@@ -52,7 +52,7 @@ impl Restore {
         let (above, name) = self.destination()?;
         let present = match directories::walk(local, &above, false).await {
             Err(error) if error.is_not_found() => None,
-            parent => Namespace(local).lookup((parent?.inode, name)).await?,
+            parent => Namespace(local).lookup(EntryName { parent: parent?.inode, name }).await?,
         };
         let advice = match present {
             Some(present) if is_directory || present.kind == InodeKind::Directory => {
@@ -73,7 +73,7 @@ impl Restore {
         };
         let mut directory = InodeId::ROOT;
         for name in names_within(&self.to)? {
-            match namespace.lookup((directory, name)).await? {
+            match namespace.lookup(EntryName { parent: directory, name }).await? {
                 Some(found) if found.kind == InodeKind::Directory => directory = found.inode,
                 Some(file) if namespace.has_flags(file.inode).await? => {
                     return refusal("it is append-only or immutable; clear that with chattr(1)");
@@ -101,7 +101,7 @@ pub(crate) async fn run(attempt: &Attempt, task: &Restore) -> Result<()> {
     let within = names_within(&task.within)?;
     let top = files::find(&catalogue, &within).await?;
     let total = if within.is_empty() { manifest.size } else { top.value.content.size() };
-    let reading = Reading::new(&objects, attempt, attempt.checkpoint().unwrap_or_default(), (task.salvage, total));
+    let reading = Reading::new(&objects, attempt, attempt.checkpoint().unwrap_or_default(), task.salvage, total);
     let spare_key = key_name(local, &manifest).await?;
     let above = task.destination()?.0;
     let parents = Parents {
@@ -112,14 +112,17 @@ pub(crate) async fn run(attempt: &Attempt, task: &Restore) -> Result<()> {
         spare_key: spare_key.as_deref(),
     };
     let (parent, staging) = stage(attempt, task, &reading, &top, &parents).await?;
-    if reading.result().is_none() || namespace.lookup((staging, TOP)).await?.is_some() {
+    if reading.result().is_none() || namespace.lookup(EntryName { parent: staging, name: TOP }).await?.is_some() {
         let former =
             String::from_utf8_lossy(&[&[manifest.name.as_bytes()][..], &within[..]].concat().join(&b'/')).into_owned();
         let tree = Tree::read(&reading, &catalogue, &top, &former).await?;
-        Box::pin(build(attempt, task, &reading, (&tree, staging), spare_key.clone())).await?;
+        Box::pin(build(attempt, task, &reading, &tree, staging, spare_key.clone())).await?;
         let replaces = task.overwrite && top.node.kind != InodeKind::Directory;
         let mode = if replaces { RenameMode::Replace } else { RenameMode::NoReplace };
-        if !namespace.rename((staging, TOP), (parent, task.destination()?.1), mode).await? {
+        if !namespace
+            .rename(EntryName { parent: staging, name: TOP }, EntryName { parent, name: task.destination()?.1 }, mode)
+            .await?
+        {
             let path = &attempt.job.volume;
             let other = spare_name(attempt);
             return Err(Error::refused(format!("{path:?} was taken meanwhile; the result is {other} beside it")));
@@ -127,7 +130,7 @@ pub(crate) async fn run(attempt: &Attempt, task: &Restore) -> Result<()> {
     }
     let result = InodeId(reading.result().expect("only a complete result has left its temporary directory"));
     namespace.set_flags(result, &top.node).await?;
-    directories::remove_by_inode(local, (parent, attempt.unique_name(STAGING_PREFIX).as_str()), staging).await?;
+    directories::remove_by_inode(local, parent, attempt.unique_name(STAGING_PREFIX).as_str(), staging).await?;
     Box::pin(parents.finish()).await?;
     outcome(attempt, &reading)
 }
@@ -162,7 +165,8 @@ async fn build(
     attempt: &Attempt,
     task: &Restore,
     reading: &Reading<'_>,
-    (tree, staging): (&Tree<'_>, InodeId),
+    tree: &Tree<'_>,
+    staging: InodeId,
     spare_key: Option<String>,
 ) -> Result<()> {
     let overrides = restore::placement(&task.overrides)?;
@@ -178,7 +182,7 @@ async fn build(
         reading.copy(&mut files, &writer).await?;
         has_flags = files.has_flags;
         writer.finish(reading).await?;
-        let Some(result) = Namespace(&session.local).lookup((staging, TOP)).await? else {
+        let Some(result) = Namespace(&session.local).lookup(EntryName { parent: staging, name: TOP }).await? else {
             return Err(match reading.losses() {
                 Some(losses) => Error::Damaged(format!("nothing could be salvaged: {losses}")),
                 None => Error::refused("the unfinished result was deleted"),
@@ -210,11 +214,18 @@ pub(crate) async fn abandon(attempt: &Attempt, task: &Restore) -> Result<()> {
         };
     };
     // A complete result may have immutable files, and stays.
-    if checkpoint.result.is_some() && namespace.lookup((staging, TOP)).await?.is_some() {
+    if checkpoint.result.is_some() && namespace.lookup(EntryName { parent: staging, name: TOP }).await?.is_some() {
         let spare = spare_name(attempt);
-        if !namespace.rename((staging, TOP), (parent, spare.as_bytes()), RenameMode::NoReplace).await? {
+        if !namespace
+            .rename(
+                EntryName { parent: staging, name: TOP },
+                EntryName { parent, name: spare.as_bytes() },
+                RenameMode::NoReplace,
+            )
+            .await?
+        {
             return Err(Error::refused(format!("the complete result stays in {name}, since {spare} exists")));
         }
     }
-    Ok(directories::remove_by_inode(local, (parent, name.as_str()), staging).await.map(drop)?)
+    Ok(directories::remove_by_inode(local, parent, name.as_str(), staging).await.map(drop)?)
 }

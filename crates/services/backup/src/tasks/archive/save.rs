@@ -12,15 +12,16 @@ use crate::tasks::{Attempt, Task, prune};
 use crate::tree::Uploader;
 use crate::{Error, Result, keys, newest};
 use cairn_admin::{Local, backup_jobs, directory_snapshots};
-use cairn_env_real::clock::wall_ns;
+use cairn_env_real::clock;
 use cairn_objects::catalog::Bucket;
-use cairn_types::InodeId;
+use cairn_types::{InodeId, Timestamp};
 use cairn_wire::mds::directory_snapshots::DirectorySnapshot;
 use cairn_wire::mds::{MdsError, MdsRequest};
 use serde::{Deserialize, Serialize};
+use std::time::Duration;
 
 /// For so long, other agents can take a backup whose agent lacks the key of an item.
-const KEY_WAIT_MAX_NS: u64 = 60_000_000_000;
+const KEY_WAIT_MAX: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Save {
@@ -85,7 +86,7 @@ async fn find_bucket(local: &Local, id: u64, name: &str) -> Result<Bucket> {
 
 /// A recovery of the metadata can give the id of a snapshot to another.
 fn is_same(snapshot: &DirectorySnapshot, record: &SnapshotRecord) -> bool {
-    snapshot.id.0.to_string() == record.id && snapshot.created_ns == record.created_ns
+    snapshot.id.0.to_string() == record.id && Timestamp::from_nanos(snapshot.created_ns) == record.created_ns
 }
 
 struct Saving<'a> {
@@ -129,17 +130,19 @@ impl Saving<'_> {
     async fn start(&self, is_full: bool, may_resume: bool) -> Result<(State, Option<Manifest>)> {
         if let Some(earlier) = self.attempt.checkpoint::<State>() {
             let base = match earlier.base_ns {
-                Some(time_ns) => self.lineage.base(time_ns).await?.filter(|base| self.is_comparable(base)),
+                Some(time) => self.lineage.base(time).await?.filter(|base| self.is_comparable(base)),
                 None => None,
             };
             if may_resume && base.is_some() == earlier.base_ns.is_some() {
                 return Ok((earlier, base));
             }
-            self.lineage.discard(earlier.time_ns, &State { base_ns: Some(0), ..earlier.clone() }).await?;
+            self.lineage
+                .discard(earlier.time_ns, &State { base_ns: Some(Timestamp::EPOCH), ..earlier.clone() })
+                .await?;
         }
-        let (time_ns, base) = self.lineage.begin(is_full, |base| self.is_comparable(base)).await?;
-        let state = State { increments: increments_after(base.as_ref()), ..State::new(time_ns, base.as_ref()) };
-        self.attempt.save((0, 0), &state).await?;
+        let (time, base) = self.lineage.begin(is_full, |base| self.is_comparable(base)).await?;
+        let state = State { increments: increments_after(base.as_ref()), ..State::new(time, base.as_ref()) };
+        self.attempt.save(0, 0, &state).await?;
         Ok((state, base))
     }
 
@@ -148,7 +151,7 @@ impl Saving<'_> {
         let storage = &lineage.repository.storage;
         let series = &lineage.series;
         let limit = attempt.job.bandwidth_limit;
-        let objects = keys::objects(&attempt.local, (storage, series), task.key.as_deref(), limit).await?;
+        let objects = keys::objects(&attempt.local, storage, series, task.key.as_deref(), limit).await?;
         if let Some(id) = &task.key {
             keys::publish(attempt, storage, series, id).await?;
         }
@@ -168,7 +171,7 @@ impl Saving<'_> {
         };
         let state = builder.state;
         lineage.publish(&self.manifest(&state).await?).await?;
-        attempt.save((state.total, state.total), &State { is_published: true, ..state.clone() }).await?;
+        attempt.save(state.total, state.total, &State { is_published: true, ..state.clone() }).await?;
         newest::record(attempt, state.time_ns).await
     }
 
@@ -176,27 +179,27 @@ impl Saving<'_> {
         if !crate::has_level_6(&self.attempt.local).await? {
             return Ok(Tolerance::Nothing);
         }
-        let has_waited = state.key_missed_ns.is_some_and(|since_ns| wall_ns().abs_diff(since_ns) >= KEY_WAIT_MAX_NS);
+        let has_waited = state.key_missed_ns.is_some_and(|since| clock::wall().abs_diff(since) >= KEY_WAIT_MAX);
         Ok(if has_waited { Tolerance::DamageAndMissingKeys } else { Tolerance::Damage })
     }
 
     async fn start_key_wait(&self) -> Result<()> {
         let Some(mut state) = self.attempt.checkpoint::<State>() else { return Ok(()) };
-        state.key_missed_ns.get_or_insert_with(wall_ns);
-        self.attempt.save((self.attempt.done(), state.total), &state).await
+        state.key_missed_ns.get_or_insert_with(clock::wall);
+        self.attempt.save(self.attempt.done(), state.total, &state).await
     }
 
     /// Says what the published backup lacks. The job of a partial one fails, and the backup stays.
     async fn report_gaps(&self) -> Result<()> {
         let Self { attempt, lineage, .. } = self;
-        let State { time_ns, left_out, vanished, .. } = attempt.checkpoint().unwrap_or_default();
+        let State { time_ns: time, left_out, vanished, .. } = attempt.checkpoint().unwrap_or_default();
         if vanished > 0 {
             attempt.remark(format!("it lacks {vanished} version(s) that were deleted or moved while it ran"));
         }
         if left_out == 0 {
             return Ok(());
         }
-        let backup = lineage.repository.manifest(&lineage.series.backup(time_ns)).await?;
+        let backup = lineage.repository.manifest(&lineage.series.backup(time)).await?;
         let objects = keys::objects_of(&attempt.local, &lineage.repository.storage, &backup, 0).await?;
         // Most of a large file may have been sent before its bad block was met.
         if let Err(error) = prune::sweep_own(&lineage.repository, &objects, &backup).await {
@@ -306,8 +309,8 @@ pub(crate) async fn forget_target(local: &Local, target: &str) -> cairn_admin::R
 
 pub(crate) async fn abandon(attempt: &Attempt, task: &Save) -> Result<()> {
     let local = &attempt.local;
-    if let Some(State { time_ns, stage, .. }) = attempt.checkpoint::<State>() {
-        let id = task.origin.series(local).backup(time_ns);
+    if let Some(State { time_ns: time, stage, .. }) = attempt.checkpoint::<State>() {
+        let id = task.origin.series(local).backup(time);
         prune::abandon(attempt, &id).await?;
         // With a manifest it is a backup after all, and its snapshot is the next base.
         if stage == Stage::Complete && attempt.repository().await?.has(&id).await.unwrap_or(true) {

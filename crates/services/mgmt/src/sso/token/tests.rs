@@ -2,11 +2,12 @@
 
 use super::*;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
+use cairn_types::Timestamp;
 use ring::hmac;
 use serde_json::json;
 
 pub const SECRET: &str = "s3:cr t";
-const NOW_NS: u64 = 1_000_000_000_000;
+const NOW: Timestamp = Timestamp::from_secs(1000);
 
 pub fn samples() -> Value {
     serde_json::from_str(include_str!("samples.json")).unwrap()
@@ -52,7 +53,7 @@ fn claims() -> Value {
 }
 
 fn verdict(verifier: &Verifier, token: &str) -> Result<(), TokenError> {
-    verifier.id_token(token, "n", NOW_NS).map(drop)
+    verifier.id_token(token, "n", NOW).map(drop)
 }
 
 fn with_claims(changes: Value) -> Result<(), TokenError> {
@@ -78,7 +79,7 @@ fn each_algorithm_accepts_its_signature_and_no_other() {
     assert_eq!(samples["tokens"].as_object().unwrap().len(), 13);
     for (name, token) in samples["tokens"].as_object().unwrap() {
         let token = token.as_str().unwrap();
-        assert_eq!(verifier.id_token(token, "n", NOW_NS).map(Value::Object), Ok(claims()), "{name}");
+        assert_eq!(verifier.id_token(token, "n", NOW).map(Value::Object), Ok(claims()), "{name}");
         let [header, payload, signature] = token.split('.').collect::<Vec<_>>()[..] else { panic!("{name}") };
         let short = &signature[..8];
         for bad in [[header, &forged, signature], [header, payload, ""], [header, payload, short]] {

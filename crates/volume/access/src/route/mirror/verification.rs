@@ -1,7 +1,7 @@
 //! Runs the verification of a mirror when its record says that one is due, and stores how far that has come.
 
 use super::Session;
-use cairn_env_real::clock::wall_ns;
+use cairn_env_real::clock;
 use cairn_env_real::runtime::{sleep, timeout};
 use cairn_mirror::Verified;
 use cairn_peer::mirror::records::{MirrorVerification, Verification};
@@ -57,7 +57,7 @@ impl Session {
             let core = self.core.borrow();
             (core.verified(), core.can_verify(), core.size())
         };
-        let Some(stored) = stored.filter(|stored| stored.value.is_due(wall_ns())) else {
+        let Some(stored) = stored.filter(|stored| stored.value.is_due(clock::wall())) else {
             self.apply(|core, now| core.verify(now, None));
             return Ok(false);
         };
@@ -74,11 +74,12 @@ impl Session {
         };
         let mut batch = Batch::new().expect(&self.keys.holder, self.term).expect(&stored.key, stored.revision);
         let is_over = offset >= size || !can_verify;
-        let started_ns = old.started_ns.or(Some(wall_ns()));
+        let started_ns = old.started_ns.or(Some(clock::wall()));
         let mut new = Verification { offset, repaired_bytes, unreadable_bytes, started_ns, ..old.clone() };
         if is_over {
             let error = (offset < size).then(|| "the other cluster must run release 0.4 or later".to_owned());
-            let outcome = MirrorVerification { finished_ns: wall_ns(), repaired_bytes, unreadable_bytes, error };
+            let outcome =
+                MirrorVerification { finished_ns: clock::wall().as_nanos(), repaired_bytes, unreadable_bytes, error };
             let (severity, text) = event(&self.pair.name, &outcome);
             batch = batch.event(severity, "BRG-4005", text);
             new = new.finished(outcome);

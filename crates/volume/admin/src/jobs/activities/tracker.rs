@@ -11,7 +11,7 @@ use std::rc::Rc;
 use std::time::Duration;
 use tokio::sync::{oneshot, watch};
 
-/// How often the progress is stored. An operation that ends within the first period is no job, and writes nothing.
+/// How often the progress is stored. An operation that ends within the first period is never recorded.
 const PERIOD: Duration = Duration::from_secs(2);
 /// How long the caller waits until the outcome is stored.
 const END_TIME_MAX: Duration = Duration::from_secs(5);
@@ -26,11 +26,11 @@ pub struct Tracker {
 }
 
 impl Tracker {
-    /// `subject` is what the operation works on, for people.
+    /// `subject` is a human-readable description of what the operation works on.
     pub fn new(local: &Local, kind: Kind, subject: String) -> Self {
         let state = State::Running;
-        let created_ns = clock::wall_ns();
-        let activity = Activity { id: 0, kind, subject, state, created_ns, step: None, done: 0, total: 0 };
+        let created_at = clock::wall();
+        let activity = Activity { id: 0, kind, subject, state, created_ns: created_at, step: None, done: 0, total: 0 };
         Self {
             local: local.clone(),
             activity: Rc::new(RefCell::new(activity)),
@@ -41,13 +41,14 @@ impl Tracker {
     /// Notes the bytes that a step has done, and those that it has in all, if they are known.
     pub fn set_progress(&self, step: &str, done: u64, total: Option<u64>) {
         let mut activity = self.activity.borrow_mut();
-        (activity.done, activity.total) = (done, total.unwrap_or(0));
+        activity.done = done;
+        activity.total = total.unwrap_or(0);
         if activity.step.as_deref() != Some(step) {
             activity.step = Some(step.to_owned());
         }
     }
 
-    /// Ends with `stop`, or when the job is cancelled.
+    /// Completes when `stop` does, or when the job is cancelled.
     pub async fn stopped(&self, stop: impl Future<Output = ()>) {
         let mut is_cancelled = self.is_cancelled.subscribe();
         tokio::select! {
@@ -60,20 +61,20 @@ impl Tracker {
     /// Runs the operation, and stores its progress and its outcome.
     ///
     /// # Errors
-    /// That of `work`.
+    /// Passes on the error of `work`.
     pub async fn run<T, E: Display>(&self, work: impl Future<Output = Result<T, E>>) -> Result<T, E> {
-        let (tell_end, ended) = oneshot::channel();
-        let (tell_stored, stored) = oneshot::channel::<()>();
+        let (end_sender, ended) = oneshot::channel();
+        let (stored_sender, stored) = oneshot::channel::<()>();
         let activity = Rc::clone(&self.activity);
         let is_cancelled = self.is_cancelled.clone();
         let writer = Writer { local: self.local.clone(), activity, is_cancelled };
         // A task of its own, because a commit that is dropped halfway could leave a job that never ends.
         runtime::spawn(async move {
             writer.run(ended).await;
-            drop(tell_stored);
+            drop(stored_sender);
         });
         let outcome = work.await;
-        let _ = tell_end.send(match &outcome {
+        let _ = end_sender.send(match &outcome {
             Ok(_) => State::Done,
             Err(_) if *self.is_cancelled.borrow() => State::Cancelled,
             Err(error) => State::Failed(error.to_string().chars().take(ERROR_LENGTH_MAX).collect()),
@@ -124,7 +125,8 @@ impl Writer {
             finish_abandoned(&self.local, store).await?;
             // A commit that was reported as failed may have taken effect.
             let running = store.list::<Activity>(Activity::UNFINISHED).await?;
-            let is_own = |it: &&Activity| (it.created_ns, &it.subject) == (activity.created_ns, &activity.subject);
+            let is_own =
+                |other: &&Activity| (other.created_ns, &other.subject) == (activity.created_ns, &activity.subject);
             match running.iter().map(|stored| &stored.value).find(is_own) {
                 Some(own) => activity.id = own.id,
                 None => queue::submit(store, std::slice::from_mut(&mut activity), claim).await?,
@@ -159,7 +161,7 @@ async fn finish_abandoned(local: &Local, store: &Store) -> Result<()> {
     let owners = queue::owners::<Activity>(&local.cluster).await?;
     for stored in running.into_iter().filter(|stored| !owners.contains_key(&stored.value.id)) {
         let batch = Batch::new().expect(stored.key, stored.revision).expect(stored.value.claim_key(), 0);
-        match store.commit(queue::finish(batch, &stored.value.without_process())).await {
+        match store.commit(queue::finish(batch, &stored.value.abandoned())).await {
             Ok(_) | Err(cairn_service::Error::Conflict { .. }) => {}
             Err(error) => return Err(error.into()),
         }
