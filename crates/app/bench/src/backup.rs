@@ -15,7 +15,7 @@ use cairn_command::exit::usage;
 use cairn_command::report::Report;
 use cairn_env::BufMut;
 use cairn_env::block::BlockOp;
-use cairn_stdx::Rng;
+use cairn_stdx::{ColdSort, Rng};
 use cairn_types::format_size;
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -98,7 +98,7 @@ fn variable(name: &str) -> Result<String> {
 }
 
 fn median(mut values: Vec<f64>) -> f64 {
-    values.sort_by(f64::total_cmp);
+    values.cold_sort_by(f64::total_cmp);
     values[values.len() / 2]
 }
 

@@ -17,6 +17,7 @@ use cairn_command::report::Report;
 use cairn_env::Buf;
 use cairn_env::block::BlockOp;
 use cairn_export::Cluster;
+use cairn_stdx::ColdSort;
 use cairn_types::VolumeId;
 use cairn_wire::mds::SessionKind;
 use cairn_wire::mds::layers::ChainOf;
@@ -83,7 +84,7 @@ async fn open(site: &cairn_access::Site, name: &str) -> Result<Volume> {
 }
 
 fn median(mut values: Vec<f64>) -> f64 {
-    values.sort_by(f64::total_cmp);
+    values.cold_sort_by(f64::total_cmp);
     values[values.len() / 2]
 }
 

@@ -28,7 +28,7 @@ pub enum Request {
 
 /// A connection with one slot for each request in flight.
 pub trait Client {
-    /// Queues a request.
+    /// Queues a request without waiting for it.
     fn start(&mut self, slot: usize, request: Request) -> Result<()>;
     /// Sends what is queued, and waits for one completion or more.
     fn wait(&mut self, completed: &mut Vec<usize>) -> Result<()>;

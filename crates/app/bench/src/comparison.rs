@@ -61,11 +61,11 @@ pub fn run(cluster: &Cluster, args: &BenchArgs) -> Result<Report> {
             // The first topology has the names of a run with only one.
             let suffix = if rows.is_empty() { String::new() } else { format!(", {}", topology.word()) };
             let tmpfs = Some(statfs(&raw_dir(args))?.filesystem_type() == TMPFS_MAGIC);
-            let measured = compare(cluster, args, (size, duration), hosts.as_ref(), &suffix)?;
+            let measured = compare(cluster, args, size, duration, hosts.as_ref(), &suffix)?;
             rows.extend(measured.into_iter().map(|row| Row { topology: Some(topology), tmpfs, ..row }));
         }
     } else if args.topology.is_empty() {
-        rows = compare(cluster, args, (size, duration), None, "")?;
+        rows = compare(cluster, args, size, duration, None, "")?;
     } else {
         return Err(usage("--topology needs a temporary cluster; leave out -c, and unset CAIRN_CLUSTER"));
     }
@@ -75,7 +75,8 @@ pub fn run(cluster: &Cluster, args: &BenchArgs) -> Result<Report> {
 fn compare(
     cluster: &Cluster,
     args: &BenchArgs,
-    (size, duration): (u64, Duration),
+    size: u64,
+    duration: Duration,
     hosts: Option<&Hosts>,
     suffix: &str,
 ) -> Result<Vec<Row>> {
@@ -85,7 +86,7 @@ fn compare(
             let shape = Shape { duration, ..shape };
             eprintln!("{load}");
             let measure = |path: Path, label: &str| {
-                let measured = paths::measure(cluster, path, names, (&shape, span), hosts);
+                let measured = paths::measure(cluster, path, names, &shape, span, hosts);
                 let measured = measured.with_context(|| format!("{load}: {label}"))?;
                 eprintln!("  {label:<8}{}   wake-ups {:.2}/op", measured.figures, measured.wakeups);
                 anyhow::Ok(measured)

@@ -25,17 +25,25 @@ const MIB: u64 = 1 << 20;
 /// How long requests are submitted. Those in flight then are waited for.
 const SUBMIT_FOR: Duration = Duration::from_secs(5);
 
-/// Mbit/s, volumes, direction, bytes of a request, and requests in flight for each volume.
-const LOADS: [(u64, usize, Direction, u64, u32); 9] = [
-    (2, 1, Direction::Write, MIB, 1),
-    (2, 1, Direction::Read, MIB, 2),
-    (10, 4, Direction::Write, 4096, 32),
-    (10, 2, Direction::Read, 4 * MIB, 1),
-    (100, 1, Direction::Write, 16 * MIB, 4),
-    (300, 2, Direction::Write, 14 * MIB, 4),
-    (300, 2, Direction::Read, 14 * MIB, 4),
-    (1000, 4, Direction::Write, MIB, 32),
-    (1000, 4, Direction::Read, MIB, 32),
+/// On a link of `mbit` Mbit/s, each of `count` volumes has `depth` requests of `size` bytes in flight.
+struct LinkLoad {
+    mbit: u64,
+    count: usize,
+    direction: Direction,
+    size: u64,
+    depth: u32,
+}
+
+const LOADS: [LinkLoad; 9] = [
+    LinkLoad { mbit: 2, count: 1, direction: Direction::Write, size: MIB, depth: 1 },
+    LinkLoad { mbit: 2, count: 1, direction: Direction::Read, size: MIB, depth: 2 },
+    LinkLoad { mbit: 10, count: 4, direction: Direction::Write, size: 4096, depth: 32 },
+    LinkLoad { mbit: 10, count: 2, direction: Direction::Read, size: 4 * MIB, depth: 1 },
+    LinkLoad { mbit: 100, count: 1, direction: Direction::Write, size: 16 * MIB, depth: 4 },
+    LinkLoad { mbit: 300, count: 2, direction: Direction::Write, size: 14 * MIB, depth: 4 },
+    LinkLoad { mbit: 300, count: 2, direction: Direction::Read, size: 14 * MIB, depth: 4 },
+    LinkLoad { mbit: 1000, count: 4, direction: Direction::Write, size: MIB, depth: 32 },
+    LinkLoad { mbit: 1000, count: 4, direction: Direction::Read, size: MIB, depth: 32 },
 ];
 
 /// Runs the suite. It starts itself again three times: in the namespace, in the cluster, and with TCP.
@@ -101,11 +109,8 @@ fn bytes_on_link() -> Result<u64> {
     counters.and_then(|it| it.split_whitespace().next()?.parse().ok()).context("the kernel has no counters for lo")
 }
 
-async fn busy_link(
-    client: &LocalClient,
-    (mbit, count, direction, size, depth): (u64, usize, Direction, u64, u32),
-    lines: &mut Vec<Line>,
-) -> Result<()> {
+async fn busy_link(client: &LocalClient, load: LinkLoad, lines: &mut Vec<Line>) -> Result<()> {
+    let LinkLoad { mbit, count, direction, size, depth } = load;
     let names: Vec<String> = (0..count).map(|index| format!("bench-congestion-{index}")).collect();
     let span = (size * u64::from(depth)).next_multiple_of(MIB);
     let mut volumes = Vec::new();

@@ -1,5 +1,6 @@
 //! CPU time and memory of processes, from `/proc`.
 
+use cairn_stdx::ColdSort;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
@@ -7,7 +8,6 @@ use std::path::{Path, PathBuf};
 /// A server process of a cluster on this machine.
 #[derive(Clone, Debug)]
 pub struct ServerProcess {
-    /// Its process id.
     pub pid: u32,
     /// `mds`, `cs`, `mount` or `nbd`.
     pub role: String,
@@ -32,7 +32,7 @@ pub fn servers(roles: &[&str]) -> Vec<ServerProcess> {
             (config_dir(&entry.path()) == config).then(|| ServerProcess { pid, role: (*role).to_owned() })
         })
         .collect();
-    found.sort_by_key(|server| server.pid);
+    found.cold_sort_by_key(|server| server.pid);
     found
 }
 

@@ -244,7 +244,6 @@ fn raw_dir(args: &BenchArgs) -> PathBuf {
     args.raw_dir.clone().or(from_quickstart).unwrap_or_else(|| PathBuf::from("."))
 }
 
-/// Runs the benchmark.
 pub fn run(cluster: &Cluster, args: &BenchArgs) -> Result<Report> {
     cairn_command::optimization::note_if_unoptimized();
     if !args.topology.is_empty() && args.suite.as_deref() != Some("paths") {
@@ -360,7 +359,8 @@ async fn measure(volume: &(impl BlockDevice + Clone + 'static), shape: &Shape, s
     let client = client.used_us();
     let servers = servers.used_us();
     let operations = figures.operations.max(1) as f64;
-    (figures.cpu_us, figures.cpu_client_us) = (Some((client + servers) / operations), Some(client / operations));
+    figures.cpu_us = Some((client + servers) / operations);
+    figures.cpu_client_us = Some(client / operations);
     Ok(figures)
 }
 

@@ -15,9 +15,7 @@ use tokio::sync::Notify;
 /// Reads, writes or both.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Direction {
-    /// Only reads.
     Read,
-    /// Only writes.
     Write,
     /// This many reads in a hundred.
     Mixed(u8),
@@ -26,17 +24,14 @@ pub enum Direction {
 /// What to do to a device.
 #[derive(Clone, Debug)]
 pub struct Shape {
-    /// Reads or writes.
     pub direction: Direction,
     /// Uniformly random offsets, or one after the other.
     pub random: bool,
-    /// Bytes per operation.
     pub block_size: usize,
     /// Operations in flight, of all jobs together.
     pub depth: u32,
     /// Jobs, each with a part of the device for itself.
     pub jobs: u32,
-    /// For how long.
     pub duration: Duration,
     /// Flushes after this many writes; 0 never flushes.
     pub fsync_every: u32,
@@ -56,7 +51,6 @@ impl Shape {
         }
     }
 
-    /// Sequential operations.
     pub fn sequential(direction: Direction, block_size: usize, depth: u32) -> Self {
         Self { direction, random: false, block_size, depth, jobs: 1, duration: Duration::from_secs(3), fsync_every: 0 }
     }
@@ -79,7 +73,6 @@ impl Shape {
     }
 }
 
-/// Generator of offsets.
 pub struct Offsets {
     random: Option<Rng>,
     /// Blocks of one job.
@@ -137,7 +130,7 @@ pub async fn drive_until(
 
 /// What one run recorded, in a form that can be added to that of others.
 pub(super) struct Samples {
-    /// In nanoseconds.
+    /// Latencies are recorded in nanoseconds.
     pub latency: hdrhistogram::Histogram<u64>,
     pub operations: u64,
     pub elapsed: Duration,

@@ -133,7 +133,8 @@ async fn simulate_host(
     addr: SocketAddr,
     busy: &[VolumeId],
 ) -> Result<()> {
-    (config.host, config.host_name) = (HostId(cairn_env_real::random_bytes()), format!("host{number:02}"));
+    config.host = HostId(cairn_env_real::random_bytes());
+    config.host_name = format!("host{number:02}");
     let host = config.host;
     let host_name = config.host_name.clone();
     let rack = format!("rack{}", number / 16);

@@ -60,7 +60,7 @@ impl Costs {
         Self(Meter::start(pids.iter().copied()), WakeUps::start(pids))
     }
 
-    /// Microseconds and wake-ups.
+    /// Returns the CPU time in microseconds and the number of wake-ups.
     fn read(&self) -> [f64; 2] {
         [self.0.used_us(), self.1.count() as f64]
     }
@@ -82,7 +82,7 @@ pub fn check(args: &BenchArgs, shape: &Shape) -> Result<()> {
 /// Measures all threads together.
 pub fn run(cluster: &Cluster, args: &BenchArgs, shape: &Shape, size: u64) -> Result<Figures> {
     with_volumes(cluster, args, size, None, |names, span| {
-        Ok(measure(cluster, args.path, names, (shape, span), None)?.figures)
+        Ok(measure(cluster, args.path, names, shape, span, None)?.figures)
     })
 }
 
@@ -144,7 +144,8 @@ pub fn measure(
     cluster: &Cluster,
     path: Path,
     names: &[String],
-    (shape, span): (&Shape, u64),
+    shape: &Shape,
+    span: u64,
     hosts: Option<&Hosts>,
 ) -> Result<Measurement> {
     let servers = Servers::start(cluster, path, names)?;

@@ -77,7 +77,7 @@ pub fn run(cluster: &Cluster, args: &BenchArgs) -> Result<Report> {
     let mut lab = Lab::new(dir)?;
     let away = Duration::from_secs(args.runtime.unwrap_or(AWAY_DEFAULT));
     let mut lines = Vec::new();
-    let outcome = cluster.block_on(async |client| scenes(&client, &mut lab, (held, away), &disk, &mut lines).await);
+    let outcome = cluster.block_on(async |client| scenes(&client, &mut lab, held, away, &disk, &mut lines).await);
     lab.stop();
     outcome?;
     report_of(&lines)
@@ -86,7 +86,8 @@ pub fn run(cluster: &Cluster, args: &BenchArgs) -> Result<Report> {
 async fn scenes(
     client: &LocalClient,
     lab: &mut Lab,
-    (held, absence): (u64, Duration),
+    held: u64,
+    absence: Duration,
     disk: &(Figures, Figures),
     lines: &mut Vec<Line>,
 ) -> Result<()> {
@@ -98,8 +99,8 @@ async fn scenes(
     tokio::task::spawn_blocking(super::suite::wait_until_settled).await?;
     lost_while_idle(client, lab, disk, lines).await?;
     for (number, (name, shape)) in loads().into_iter().enumerate() {
-        lost_under_load(client, lab, (&volume, span), (QUICKSTART_SERVERS + 1 + number, name, shape), disk, lines)
-            .await?;
+        let workload = Workload { name, volume: &volume, span, shape };
+        lost_under_load(client, lab, workload, QUICKSTART_SERVERS + 1 + number, disk, lines).await?;
     }
     away(client, lab, &volume, span, absence, lines).await?;
     load::release(volume).await;
@@ -144,15 +145,24 @@ async fn lost_while_idle(
     Ok(())
 }
 
+/// Client I/O on the first `span` bytes of a volume.
+struct Workload<'a> {
+    name: &'a str,
+    volume: &'a LocalVolume,
+    span: u64,
+    shape: Shape,
+}
+
 /// A server dies with its directory under load; a new, empty one takes all its copies.
 async fn lost_under_load(
     client: &LocalClient,
     lab: &mut Lab,
-    (volume, span): (&LocalVolume, u64),
-    (new, load, shape): (usize, &str, Shape),
+    workload: Workload<'_>,
+    new: usize,
     disk: &(Figures, Figures),
     lines: &mut Vec<Line>,
 ) -> Result<()> {
+    let Workload { name: load, volume, span, shape } = workload;
     let old = lab.active(client).await?;
     let victim = old.iter().max_by_key(|info| info.stats.used).context("servers are there")?.clone();
     lab.make_server(new)?;
@@ -396,7 +406,7 @@ pub(super) async fn wait_until_whole(client: &LocalClient) -> Result<()> {
 
 /// The servers of one role in the quickstart cluster, and those this suite makes.
 pub(super) struct Lab {
-    /// `cs` or `mds`.
+    /// The kind of server: `cs` or `mds`.
     role: &'static str,
     dir: PathBuf,
     exe: PathBuf,

@@ -12,20 +12,13 @@ pub fn histogram() -> anyhow::Result<Histogram<u64>> {
 /// What one run measured. Latencies in microseconds.
 #[derive(Clone, Copy, Debug, Default, Serialize)]
 pub struct Figures {
-    /// Operations done.
     pub operations: u64,
-    /// Per second.
     pub iops: f64,
     pub bytes_per_second: f64,
-    /// Mean latency.
     pub mean_us: f64,
-    /// Median latency.
     pub p50_us: f64,
-    /// 99th percentile.
     pub p99_us: f64,
-    /// 99.9th percentile.
     pub p999_us: f64,
-    /// Worst.
     pub max_us: f64,
     /// CPU of client and all servers together, per operation.
     pub cpu_us: Option<f64>,

@@ -8,6 +8,7 @@ use cairn_command::exit::usage;
 use cairn_command::report::Report;
 use cairn_objects::now_ms;
 use cairn_s3::signer::Signer;
+use cairn_stdx::ColdSort;
 use cairn_types::format_size;
 use std::io::Read;
 use std::net::{TcpListener, TcpStream};
@@ -30,13 +31,11 @@ pub(super) const KEYS_MIN: u32 = 1000;
 /// Each measurement of a rate writes at most this many bytes.
 const WRITTEN_MAX: u64 = 1 << 30;
 
-/// An S3 server.
 struct Server {
     host: String,
     signer: Signer,
 }
 
-/// One connection.
 struct Client<'a>(&'a Server, ureq::Agent);
 
 impl Server {
@@ -203,7 +202,7 @@ fn bucket_lines(cairn: &Server, count: u64) -> Result<[Line; 2]> {
         client.get(&format!("/many?list-type=2&start-after={:02x}", n * 6)).map(|_| begun.elapsed().as_secs_f64() * 1e3)
     };
     let mut times = (0..21).map(time_page).collect::<Result<Vec<f64>>>()?;
-    times.sort_by(f64::total_cmp);
+    times.cold_sort_by(f64::total_cmp);
     let page_note = format!("median of 21; longest {:.0} ms", times[20]);
     let put_note = format!("{late:.0}/s and {early:.0}/s");
     Ok([

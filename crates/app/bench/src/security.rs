@@ -11,6 +11,7 @@ use cairn_command::context::Context;
 use cairn_command::report::Report;
 use cairn_env_real::trust::{Roster, Trust};
 use cairn_export::{Cluster, Volume};
+use cairn_stdx::ColdSort;
 use cairn_types::VolumeId;
 use cairn_wire::auth::ClusterKey;
 use cairn_wire::mds::SessionKind;
@@ -55,13 +56,13 @@ pub fn run(context: &Context, args: &BenchArgs) -> Result<Report> {
             ("1M writes", Shape::sequential(Direction::Write, 1 << 20, 8), 65.0),
         ] {
             let shape = Shape { duration: Duration::from_secs(seconds) / ROUNDS, ..shape };
-            lines.extend(compare(&volumes, (name, &shape, target), span).await?);
+            lines.extend(compare(&volumes, name, &shape, target, span).await?);
         }
         for volume in volumes {
             volume.close().await?;
         }
         secured.close().await?;
-        lines.sort_by_key(|line| !line.name.starts_with("TLS"));
+        lines.cold_sort_by_key(|line| !line.name.starts_with("TLS"));
         Ok(lines)
     })?;
     report_of(&lines)
@@ -98,7 +99,7 @@ async fn open_volumes(local: &Local, secured: &Cluster, span: u64, args: &BenchA
     Ok([plain, open(secured, create("tls").await?).await?, open(&local.cluster, encrypted).await?])
 }
 
-async fn compare(volumes: &[Volume; 3], (name, shape, target): (&str, &Shape, f64), span: u64) -> Result<[Line; 2]> {
+async fn compare(volumes: &[Volume; 3], name: &str, shape: &Shape, target: f64, span: u64) -> Result<[Line; 2]> {
     let mut rounds = Vec::new();
     for round in 0..=ROUNDS as usize {
         let mut rates = [0.0; 3];
@@ -110,7 +111,7 @@ async fn compare(volumes: &[Volume; 3], (name, shape, target): (&str, &Shape, f6
     let sorted = |figure: &dyn Fn(&[f64; 3]) -> f64| {
         // The first round only warms up.
         let mut figures: Vec<f64> = rounds[1..].iter().map(figure).collect();
-        figures.sort_by(f64::total_cmp);
+        figures.cold_sort_by(f64::total_cmp);
         [1, 2, 3].map(|quartile| figures[figures.len() * quartile / 4])
     };
     let plain = sorted(&|rates| rates[0])[1];

@@ -16,6 +16,7 @@ use cairn_nvme::initiator::{Host, Options, block_command};
 use cairn_nvme::proto::Status;
 use cairn_nvme::proto::command::nvm;
 use cairn_nvme::proto::pdu::Digests;
+use cairn_stdx::ColdSort;
 use cairn_types::format_size;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
 use std::path::Path;
@@ -46,7 +47,6 @@ const LOADS: [Load; 4] = [
     Load { name: "4K reads", is_write: false, size: 4096, depth: 32, passes: 1 },
 ];
 
-/// An exported volume.
 enum Export {
     /// A URL for QEMU.
     Url(String),
@@ -79,7 +79,8 @@ pub fn run(context: &Context, args: &BenchArgs) -> Result<Report> {
             output(Command::new("qemu-img").arg("--version"))
                 .context("this suite needs qemu-img, with iSCSI support")?;
         }
-        let (size, cs_size) = (size.to_string(), (7 * size + (512 << 20)).to_string());
+        let cs_size = (7 * size + (512 << 20)).to_string();
+        let size = size.to_string();
         let scale = args.scale.to_string();
         let words =
             [vec!["bench", "--suite", "targets", "--size", &size, "--scale", &scale], args.part_words()].concat();
@@ -150,7 +151,7 @@ fn block_lines(dir: &Path, size: u64) -> Result<Vec<Line>> {
 /// The pair of samples, baseline first, with the median ratio.
 fn median<T: Copy>(mut pairs: Vec<(T, T)>, figure: fn(&T) -> f64) -> (T, T, f64) {
     let ratio = |(baseline, ours): &(T, T)| figure(ours) / figure(baseline);
-    pairs.sort_by(|a, b| ratio(a).total_cmp(&ratio(b)));
+    pairs.cold_sort_by(|a, b| ratio(a).total_cmp(&ratio(b)));
     let pair = pairs[pairs.len() / 2];
     (pair.0, pair.1, ratio(&pair))
 }

@@ -33,7 +33,8 @@ impl Invocation {
         let mut command = &root;
         let mut arguments = &matches;
         while let Some((name, inner)) = arguments.subcommand() {
-            (command, arguments) = (command.find_subcommand(name).expect("the parser has found it"), inner);
+            command = command.find_subcommand(name).expect("the parser has found it");
+            arguments = inner;
         }
         let facts = command.get::<Facts>().copied().unwrap_or_default();
         Ok(Self {

@@ -6,7 +6,8 @@ use crate::report::Report;
 use crate::table;
 use crate::units::{format_seconds, format_time};
 use anyhow::{Result, bail};
-use cairn_types::format_size;
+use cairn_stdx::ColdSort;
+use cairn_types::{Timestamp, format_size};
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -97,7 +98,7 @@ impl Thing {
         let mut fields = Vec::new();
         flatten("", item, &mut fields);
         let first = self.keys.iter().copied().chain(self.columns.iter().map(|(_, key)| *key));
-        fields.sort_by_key(|(path, _)| first.clone().position(|key| key == path).unwrap_or(usize::MAX));
+        fields.cold_sort_by_key(|(path, _)| first.clone().position(|key| key == path).unwrap_or(usize::MAX));
         let width = fields.iter().map(|(path, _)| title(path).chars().count()).max().unwrap_or(0);
         let line = |(path, text): &(String, String)| escape(&format!("{:width$}  {text}", title(path))).into_owned();
         fields.iter().map(line).collect::<Vec<_>>().join("\n")
@@ -159,7 +160,9 @@ fn cell(path: &str, value: &Value) -> String {
     let is_time = path.ends_with("_ns") || TIMES.contains(&path);
     let text = match (value, value.as_u64()) {
         (_, Some(0)) if is_time => String::new(),
-        (_, Some(time)) if is_time => format_time(if time < TIME_SECONDS_MAX { time * 1_000_000_000 } else { time }),
+        (_, Some(time)) if is_time => {
+            format_time(if time < TIME_SECONDS_MAX { Timestamp::from_secs(time) } else { Timestamp::from_nanos(time) })
+        }
         (_, Some(size)) if path.ends_with("_bytes") || SIZES.contains(&path) => format_size(size).to_string(),
         (Value::Null | Value::Object(_), _) => String::new(),
         (Value::Bool(is_true), _) => if *is_true { "yes" } else { "no" }.to_owned(),

@@ -21,11 +21,8 @@ const PATIENCE: Duration = Duration::from_secs(5);
 
 /// The options that every command takes.
 pub trait GlobalOptions {
-    /// `--cluster`.
     fn cluster(&self) -> Option<&str>;
-    /// `--mds-addr`.
     fn mds_addr(&self) -> &[String];
-    /// `--output`.
     fn output(&self) -> Output;
 }
 

@@ -29,7 +29,6 @@ struct Usage(String);
 pub struct Ended {
     /// What it said last.
     pub reason: String,
-    /// Its exit code.
     pub code: i32,
 }
 

@@ -85,7 +85,6 @@ impl Facts {
         writes_data: |_| false,
         ends_cluster: false,
     };
-    /// A server.
     pub const DAEMON: Self = Self { life: Life::Daemon, ..Self::READS };
 
     /// A command that makes the same change as `route`, such as `POST /volumes`.
@@ -108,22 +107,18 @@ impl Facts {
         Self { remote_role: Some(Role::Operator), ..self }
     }
 
-    /// Sets [`Facts::life`].
     pub const fn life(self, life: Life) -> Self {
         Self { life, ..self }
     }
 
-    /// Sets [`Facts::stdout`].
     pub const fn stdout(self, stdout: Stdout) -> Self {
         Self { stdout, ..self }
     }
 
-    /// Sets [`Facts::writes_data`].
     pub const fn data_if(self, writes_data: fn(&ArgMatches) -> bool) -> Self {
         Self { writes_data, ..self }
     }
 
-    /// Sets [`Facts::ends_cluster`].
     pub const fn ending_cluster(self) -> Self {
         Self { ends_cluster: true, ..self }
     }

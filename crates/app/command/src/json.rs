@@ -25,7 +25,6 @@ pub enum Mode {
 /// Why a command has failed.
 #[derive(Clone, Debug)]
 pub struct Failure {
-    /// The exit code.
     pub code: i32,
     /// What standard error says.
     pub message: String,

@@ -48,12 +48,12 @@ fn end_on_failure(written: std::io::Result<()>) {
     std::process::exit(128 + libc::SIGPIPE);
 }
 
-/// See `eprintln!` above.
+/// Implements this crate's `eprintln!`.
 pub fn err(line: Arguments<'_>) {
     let _ = writeln!(std::io::stderr().lock(), "{}", escape(&line.to_string()));
 }
 
-/// See `tell!` above.
+/// Implements this crate's `tell!`.
 pub fn tell(line: Arguments<'_>) {
     let _ = write(format_args!("{}", escape(&line.to_string())));
 }

@@ -4,26 +4,34 @@
 //! command line accepts more spellings and sends plain numbers. A spelling with two readings is refused, or gets a
 //! warning where a script may rightly mean the one that is taken.
 
-use cairn_types::{BLOCK_SIZE_U64, parse_size};
+use cairn_types::{BLOCK_SIZE_U64, Timestamp, parse_size};
 
-/// The shortest month.
+/// The length of the shortest month.
 const MONTH_SECONDS: u64 = 28 * 86_400;
 /// A bare number below this is more likely a count of minutes, hours or days than of seconds.
 const BARE_PERIOD_MIN: u64 = 60;
 /// A bare number up to this may be a count of days.
 const BARE_DAYS_MAX: u64 = 366;
 
+/// Why a size, a rate, a duration or a time is refused, in words for the person who typed it.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct UnitError(String);
+
 /// Parses a size in bytes: `4096`, `10G`, `10Gi`, `10 GiB`, `1.5T`. All units are binary.
-pub fn size(text: &str) -> Result<u64, String> {
+pub fn size(text: &str) -> Result<u64, UnitError> {
     if text.contains(',') {
-        return Err(format!("`{text}` contains a comma; write a decimal point and no digit grouping, as in 1.5G"));
+        return Err(UnitError(format!(
+            "`{text}` contains a comma; write a decimal point and no digit grouping, as in 1.5G"
+        )));
     }
     let trimmed = text.trim();
     let number = trimmed.trim_end_matches(|c: char| c.is_ascii_alphabetic());
     let unit = &trimmed[number.len()..];
     let unit = unit.strip_suffix(['i', 'I']).filter(|letter| letter.len() == 1).unwrap_or(unit);
-    let bytes = parse_size(&format!("{}{unit}", number.trim_end()))
-        .map_err(|_| format!("`{text}` is not a size; write bytes or a number with K, M, G, T or P, as in 10G"))?;
+    let bytes = parse_size(&format!("{}{unit}", number.trim_end())).map_err(|_| {
+        UnitError(format!("`{text}` is not a size; write bytes or a number with K, M, G, T or P, as in 10G"))
+    })?;
     if let Some((whole, fraction)) = number.trim_end().split_once('.')
         && fraction.len() == 3
         && (1..=3).contains(&whole.len())
@@ -36,7 +44,7 @@ pub fn size(text: &str) -> Result<u64, String> {
 }
 
 /// As [`size`], for a quota. A bare number of less than one block gets a warning, because it stops all writes.
-pub fn quota(text: &str) -> Result<u64, String> {
+pub fn quota(text: &str) -> Result<u64, UnitError> {
     if let Ok(count @ 1..BLOCK_SIZE_U64) = text.trim().parse::<u64>() {
         eprintln!("warning: `{text}` is taken as bytes; write {count}B for that, or {count}M, {count}G or {count}T");
     }
@@ -44,13 +52,13 @@ pub fn quota(text: &str) -> Result<u64, String> {
 }
 
 /// Parses bytes per second: `200M`, `200MB/s`, or `0`, `none`, `off` or `unlimited` for no limit. Bits are refused.
-pub fn rate(text: &str) -> Result<u64, String> {
+pub fn rate(text: &str) -> Result<u64, UnitError> {
     let trimmed = text.trim();
     if ["none", "unlimited", "off"].iter().any(|word| trimmed.eq_ignore_ascii_case(word)) {
         return Ok(0);
     }
     if trimmed.starts_with(['-', '\u{2212}']) {
-        return Err("a limit cannot be negative; 0 removes it".to_owned());
+        return Err(UnitError("a limit cannot be negative; 0 removes it".to_owned()));
     }
     let per_second = ["/s", "/S", "/sec", "ps"].iter().find_map(|end| trimmed.strip_suffix(end));
     let amount = per_second.unwrap_or(trimmed).trim_end();
@@ -70,7 +78,7 @@ pub fn rate(text: &str) -> Result<u64, String> {
     let is_careless =
         bits.is_none() && !trimmed.ends_with("ps") && (per_second.is_none() || amount == amount.to_lowercase());
     if !is_careless {
-        return Err(format!("`{text}` reads as bits per second, and limits are in bytes; {choices}"));
+        return Err(UnitError(format!("`{text}` reads as bits per second, and limits are in bytes; {choices}")));
     }
     eprintln!("warning: `{text}` is taken as bytes per second; {choices}");
     Ok(bytes)
@@ -93,7 +101,7 @@ enum Sign {
 
 impl VolumeSize {
     /// Parses `10G`, `+10G` or `-10G`.
-    pub fn parse(text: &str) -> Result<Self, String> {
+    pub fn parse(text: &str) -> Result<Self, UnitError> {
         let text = text.trim();
         // U+2212 and U+2013 are what a minus becomes in typeset text.
         let (sign, rest) = match (text.strip_prefix('+'), text.strip_prefix(['-', '\u{2212}', '\u{2013}'])) {
@@ -102,36 +110,36 @@ impl VolumeSize {
             _ => (None, text),
         };
         if rest.trim_start().starts_with(['+', '-']) {
-            return Err(format!("`{text}` is not a size; write 10G, +10G or -10G"));
+            return Err(UnitError(format!("`{text}` is not a size; write 10G, +10G or -10G")));
         }
         Ok(Self { sign, bytes: size(rest)?, approximate: rest.contains('.') })
     }
 
     /// The new size of a volume that has `current` bytes, and whether it was rounded up to a whole block.
-    pub fn resolve(self, current: u64) -> Result<(u64, bool), String> {
-        let too_large = || "the size is too large".to_owned();
+    pub fn resolve(self, current: u64) -> Result<(u64, bool), UnitError> {
+        let too_large = || UnitError("the size is too large".to_owned());
         let wanted = match self.sign {
             None => self.bytes,
             Some(Sign::Plus) => current.checked_add(self.bytes).ok_or_else(too_large)?,
             Some(Sign::Minus) => current.checked_sub(self.bytes).filter(|left| *left > 0).ok_or_else(|| {
                 let less = cairn_types::format_size(self.bytes);
                 let current = cairn_types::format_size(current);
-                format!("cannot take {less} from a volume of {current}")
+                UnitError(format!("cannot take {less} from a volume of {current}"))
             })?,
         };
         let rounded = wanted.checked_next_multiple_of(BLOCK_SIZE_U64).ok_or_else(too_large)?;
         if rounded == 0 || (rounded != wanted && !self.approximate) {
             let next = rounded.max(BLOCK_SIZE_U64);
-            return Err(format!(
+            return Err(UnitError(format!(
                 "a volume's size is a positive multiple of {BLOCK_SIZE_U64} bytes; the next one after {wanted} is {next}"
-            ));
+            )));
         }
         Ok((rounded, rounded != wanted))
     }
 }
 
 /// Parses a duration in whole seconds: `300`, `300s`, `5m`, `5 min`, `1h30m`, `2d`. `5M` is minutes, with a warning.
-pub fn seconds(text: &str) -> Result<u64, String> {
+pub fn seconds(text: &str) -> Result<u64, UnitError> {
     let seconds = plain_seconds(text)?;
     if let Some(count) = minutes_or_months(text) {
         eprintln!("warning: in `{text}`, M is taken as minutes; write {count}m for that, or {count}months");
@@ -141,11 +149,11 @@ pub fn seconds(text: &str) -> Result<u64, String> {
 
 /// As [`seconds`], for a time that decides how much history is kept, and that is `longest` seconds at most. `1M` is
 /// refused if that many months are possible.
-pub fn period(text: &str, longest: u64) -> Result<u64, String> {
+pub fn period(text: &str, longest: u64) -> Result<u64, UnitError> {
     if let Some(count) =
         minutes_or_months(text).filter(|count| count.parse().unwrap_or(0.0) <= (longest / MONTH_SECONDS) as f64)
     {
-        return Err(format!("in `{text}`, M may be minutes or months; write {count}m or {count}months"));
+        return Err(UnitError(format!("in `{text}`, M may be minutes or months; write {count}m or {count}months")));
     }
     if let Ok(count @ 1..BARE_PERIOD_MIN) = text.trim().parse::<u64>() {
         eprintln!("warning: `{text}` is taken as seconds; write {count}s for that, or {count}m, {count}h or {count}d");
@@ -154,7 +162,7 @@ pub fn period(text: &str, longest: u64) -> Result<u64, String> {
 }
 
 /// As [`seconds`], for the lifetime of a token. A bare number that may be a count of days gets a warning.
-pub fn lifetime(text: &str) -> Result<u64, String> {
+pub fn lifetime(text: &str) -> Result<u64, UnitError> {
     if let Ok(count @ 1..=BARE_DAYS_MAX) = text.trim().parse::<u64>() {
         eprintln!("warning: `{text}` is taken as seconds; write {count}s for that, or {count}d");
     }
@@ -171,7 +179,7 @@ fn minutes_or_months(text: &str) -> Option<&str> {
     Some(count).filter(|count| !count.is_empty() && !is_clear)
 }
 
-fn plain_seconds(text: &str) -> Result<u64, String> {
+fn plain_seconds(text: &str) -> Result<u64, UnitError> {
     let trimmed = text.trim();
     if let Ok(seconds) = trimmed.parse() {
         return Ok(seconds);
@@ -179,8 +187,10 @@ fn plain_seconds(text: &str) -> Result<u64, String> {
     // In lower case, because the library reads `M` as months.
     match humantime::parse_duration(&trimmed.to_lowercase()) {
         Ok(duration) if duration.subsec_nanos() == 0 => Ok(duration.as_secs()),
-        Ok(_) => Err(format!("`{text}` is not a whole number of seconds")),
-        Err(_) => Err(format!("`{text}` is not a duration; write seconds or a number with s, m, h or d, as in 5m")),
+        Ok(_) => Err(UnitError(format!("`{text}` is not a whole number of seconds"))),
+        Err(_) => {
+            Err(UnitError(format!("`{text}` is not a duration; write seconds or a number with s, m, h or d, as in 5m")))
+        }
     }
 }
 
@@ -192,19 +202,21 @@ pub fn format_seconds(seconds: u64) -> String {
     if words.is_empty() { "0 s".to_owned() } else { words.join(" ") }
 }
 
-/// Parses a time in UTC into nanoseconds since 1970: `2026-12-29`, `2026-12-29 14:30` or `2026-12-29T14:30:00Z`.
-pub fn time(text: &str) -> Result<u64, String> {
+/// Parses a time in UTC: `2026-12-29`, `2026-12-29 14:30` or `2026-12-29T14:30:00Z`.
+pub fn time(text: &str) -> Result<Timestamp, UnitError> {
     let start = text.trim().trim_end_matches('Z');
     let whole = format!("{start}{}", "0000-00-00T00:00:00".get(start.len().max(10)..).unwrap_or_default());
     let since = humantime::parse_rfc3339_weak(&whole).ok().and_then(|it| it.duration_since(std::time::UNIX_EPOCH).ok());
     let is_complete = matches!(start.len(), 10 | 16 | 19..);
-    let time_ns = since.filter(|_| is_complete).and_then(|since| since.as_nanos().try_into().ok());
-    time_ns.ok_or_else(|| format!("`{text}` is not a time; write it in UTC, as in 2026-12-29 or 2026-12-29T14:30"))
+    let nanos = since.filter(|_| is_complete).and_then(|since| since.as_nanos().try_into().ok());
+    nanos.map(Timestamp::from_nanos).ok_or_else(|| {
+        UnitError(format!("`{text}` is not a time; write it in UTC, as in 2026-12-29 or 2026-12-29T14:30"))
+    })
 }
 
-/// Prints nanoseconds since 1970 as a time in UTC, to the second.
-pub fn format_time(wall_ns: u64) -> String {
-    humantime::format_rfc3339_seconds(std::time::UNIX_EPOCH + std::time::Duration::from_nanos(wall_ns)).to_string()
+/// Prints a time in UTC, to the second.
+pub fn format_time(time: Timestamp) -> String {
+    humantime::format_rfc3339_seconds(std::time::UNIX_EPOCH + time.saturating_since(Timestamp::EPOCH)).to_string()
 }
 
 #[cfg(test)]
@@ -216,7 +228,7 @@ mod tests {
     #[test]
     fn a_time_is_read_in_utc_with_or_without_its_end() {
         for (text, seconds) in [("1970-01-02", 86_400), ("1970-01-01 01:02", 3720), ("1970-01-01T01:02:03Z", 3723)] {
-            assert_eq!(time(text), Ok(seconds * 1_000_000_000), "{text}");
+            assert_eq!(time(text), Ok(Timestamp::from_secs(seconds)), "{text}");
         }
         for text in ["", "yesterday", "1970-01", "1970-01-01T1", "1970-01-01T01:02:03+02:00"] {
             assert!(time(text).is_err(), "{text}");
@@ -230,9 +242,9 @@ mod tests {
             assert_eq!(size(text), Ok(10 * GIB), "{text}");
         }
         for text in ["", "G", "10i", "10ii", "1 0G", "10 G B", "10 gigs", "-1G", "1.5", "99999999P"] {
-            assert!(size(text).unwrap_err().contains("is not a size"), "{text}");
+            assert!(size(text).unwrap_err().to_string().contains("is not a size"), "{text}");
         }
-        assert!(size("1,5G").unwrap_err().contains("contains a comma"));
+        assert!(size("1,5G").unwrap_err().to_string().contains("contains a comma"));
     }
 
     #[test]
@@ -252,7 +264,7 @@ mod tests {
             ("-+1G", "not a size"),
             ("+18446744073709551615", "too large"),
         ] {
-            assert!(of_100_gib(text).unwrap_err().contains(cause), "{text}");
+            assert!(of_100_gib(text).unwrap_err().to_string().contains(cause), "{text}");
         }
     }
 
@@ -263,19 +275,19 @@ mod tests {
         }
         for text in ["1Gb/s", "1 Gbit/s", "1Gbit", "1Gbps", "1GBit/s"] {
             assert!(
-                rate(text).unwrap_err().ends_with("write 119M for so many bits, or 1G for so many bytes"),
+                rate(text).unwrap_err().to_string().ends_with("write 119M for so many bits, or 1G for so many bytes"),
                 "{text}"
             );
         }
-        assert!(rate("80Mib/s").unwrap_err().contains("write 10M for"));
-        assert!(rate("100mbps").unwrap_err().contains("bits per second"));
+        assert!(rate("80Mib/s").unwrap_err().to_string().contains("write 10M for"));
+        assert!(rate("100mbps").unwrap_err().to_string().contains("bits per second"));
     }
 
     #[test]
     fn a_capital_m_is_refused_where_months_are_possible() {
         let within_a_year = |text| period(text, 366 * 86_400);
         for text in ["1M", " 12 M", "1Y6M", "1.5M", "1M15d"] {
-            assert!(within_a_year(text).unwrap_err().contains("minutes or months"), "{text}");
+            assert!(within_a_year(text).unwrap_err().to_string().contains("minutes or months"), "{text}");
         }
         for (text, seconds) in [("15M", 900), ("1H5M", 3900), ("5M30S", 330), ("5MIN", 300), ("1months", 2_630_016)] {
             assert_eq!(within_a_year(text), Ok(seconds), "{text}");

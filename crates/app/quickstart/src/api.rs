@@ -11,7 +11,7 @@ use cairn_command::operations::with_store;
 
 /// Where the API is, and an admin token for it.
 pub struct Api {
-    /// `http://127.0.0.1:PORT`.
+    /// Has the form `http://127.0.0.1:PORT`.
     pub url: String,
     pub token: String,
 }

@@ -19,11 +19,9 @@ const FRONT_END_DEADLINE: Duration = Duration::from_secs(120);
 /// How much of the end of a log is searched for the reason why a daemon ended.
 const LOG_TAIL_SIZE: u64 = 64 << 10;
 
-/// A running daemon.
 pub struct Running {
     /// `mds1`, `cs3`, `mount`, `nbd`.
     pub label: String,
-    /// Its process id.
     pub pid: u32,
     /// Where it works: a directory or a URI.
     pub place: String,
@@ -35,7 +33,6 @@ pub struct Running {
 
 /// A daemon that ended by itself.
 pub struct Ended {
-    /// As in [`Running`].
     pub label: String,
     /// Why it ended, from its log.
     pub reason: String,
@@ -120,7 +117,6 @@ fn reason_in(log: &str, failed: bool) -> Option<String> {
 }
 
 impl<'a> Children<'a> {
-    /// No daemons yet.
     pub fn new(layout: &'a Layout) -> Result<Self> {
         Ok(Self { layout, exe: std::env::current_exe()?, running: Vec::new(), ended: Vec::new() })
     }

@@ -38,7 +38,7 @@ const METADATA_SIZE: u64 = 410 << 20;
 /// There while the first start is under way.
 const INCOMPLETE: &str = ".quickstart-incomplete";
 
-/// What `quickstart.json` says.
+/// The contents of `quickstart.json`.
 #[derive(Clone, Serialize, Deserialize, Debug)]
 #[serde(deny_unknown_fields)]
 pub struct State {
@@ -72,15 +72,10 @@ pub struct State {
 /// Where the services listen.
 #[derive(Clone, Copy)]
 pub struct ServicePorts {
-    /// The management service.
     pub api: u16,
-    /// The iSCSI target.
     pub iscsi: u16,
-    /// The NVMe/TCP target.
     pub nvme: u16,
-    /// The S3 gateway.
     pub s3: u16,
-    /// The NFS server.
     pub nfs: u16,
 }
 
@@ -147,9 +142,8 @@ impl State {
     }
 }
 
-/// A quickstart directory.
 pub struct Layout {
-    /// The directory, absolute.
+    /// This path is absolute.
     pub dir: PathBuf,
     pub state: State,
     service_ports: std::cell::OnceCell<ServicePorts>,
@@ -332,7 +326,7 @@ impl Layout {
         Ok(())
     }
 
-    /// Stands for /etc/cairn.
+    /// The directory that takes the place of /etc/cairn.
     pub fn config_dir(&self) -> PathBuf {
         self.dir.join("etc")
     }
@@ -347,7 +341,6 @@ impl Layout {
         self.dir.join(format!("cs{n}"))
     }
 
-    /// The mount point.
     pub fn mount_dir(&self) -> PathBuf {
         self.dir.join("mnt")
     }
@@ -387,7 +380,6 @@ impl Layout {
         self.dir.join("env")
     }
 
-    /// Writes that file.
     pub fn write_environment(
         &self,
         nbd_uri: &str,

@@ -108,11 +108,10 @@ pub fn run(args: &QuickstartArgs) -> Result<i32> {
         eprintln!("note: --mds-count is ignored; this cluster was created with --mds-count {}", layout.mds_count());
     }
     layout.check_ports()?;
-    let context = Context::of(&layout.state.cluster, &layout.config_dir());
     let others = members::layouts(args, &layout)?;
     let mut members = members::Members::new(&others)?;
     let mut children = Children::new(&layout)?;
-    let outcome = start_and_serve(args, &layout, &context, (&mut children, &mut members), &stop, fresh, begun);
+    let outcome = start_and_serve(args, &layout, &mut children, &mut members, &stop, fresh, begun);
     let stopped = children.stop_all().and(members.stop_all());
     let code = outcome?;
     match stopped {
@@ -131,12 +130,13 @@ fn now() -> Instant {
 fn start_and_serve(
     args: &QuickstartArgs,
     layout: &Layout,
-    context: &Context,
-    (children, members): (&mut Children<'_>, &mut members::Members<'_>),
+    children: &mut Children<'_>,
+    members: &mut members::Members<'_>,
     stop: &children::StopFlag,
     fresh: bool,
     begun: Instant,
 ) -> Result<i32> {
+    let context = &Context::of(&layout.state.cluster, &layout.config_dir());
     let mount = !args.no_mount && can_open_fuse();
     layout.write_environment(&nbd_uri(layout), mount, None, &[])?;
     let stat = Startup { layout, context, children, stop, fresh, has_demo: true }.run()?;

@@ -51,7 +51,6 @@ struct Member<'a> {
 pub struct Members<'a>(Vec<Member<'a>>);
 
 impl<'a> Members<'a> {
-    /// Nothing runs yet.
     pub fn new(layouts: &'a [(Layout, bool)]) -> Result<Self> {
         let member = |(layout, fresh): &'a (Layout, bool)| {
             Ok(Member { layout, fresh: *fresh, children: Children::new(layout)?, api: None })

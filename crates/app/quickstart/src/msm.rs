@@ -21,7 +21,6 @@ pub fn token_file(layout: &Layout) -> Option<PathBuf> {
     Some(dir(layout).join(cairn_msm::ADMIN_TOKEN_FILE)).filter(|file| file.exists())
 }
 
-/// That token.
 pub fn token(layout: &Layout) -> Option<String> {
     read(token_file(layout)?).ok()
 }

@@ -37,8 +37,7 @@ async fn update(handle: &Handle, latest: &watch::Sender<Latest>) -> Infallible {
 }
 
 fn problem(latest: &Latest) -> Option<String> {
-    let age = (clock::wall_ns() / 1_000_000_000)
-        .saturating_sub(latest.status.as_ref().map_or(u64::MAX, |it| it.figures.time));
+    let age = clock::wall().as_secs().saturating_sub(latest.status.as_ref().map_or(u64::MAX, |it| it.figures.time));
     let why = latest.error.as_deref().or((age > STALE.as_secs()).then_some("the metadata servers do not answer"))?;
     Some(format!("Not updated for {age} s: {why}"))
 }

@@ -8,7 +8,8 @@ fn digits(value: f64) -> String {
 fn scaled(mut value: f64, base: f64, units: [&str; 7]) -> String {
     let mut unit = 0;
     while value >= 999.5 && unit + 1 < units.len() {
-        (value, unit) = (value / base, unit + 1);
+        value /= base;
+        unit += 1;
     }
     format!("{}{}", digits(value), units[unit])
 }

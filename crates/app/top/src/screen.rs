@@ -3,6 +3,7 @@
 use crate::tables::{self, Table};
 use crate::{Status, drives, summary};
 use cairn_admin::cluster::health_word;
+use cairn_types::Timestamp;
 use cairn_types::text::escape;
 use cairn_wire::mds::{CsFlags, Severity};
 use ratatui::Frame;
@@ -102,7 +103,7 @@ impl Section {
                 Severity::Warning => ("WRN", Color::Yellow),
                 Severity::Error => ("ERR", Color::Red),
             };
-            let time = cairn_env_real::log::utc(event.wall_ns);
+            let time = Timestamp::from_nanos(event.wall_ns).to_rfc3339();
             let code = escape(&event.code);
             let text = escape(&event.text);
             Line::from(format!("{} {} {word} {code:<8} {text}", &time[5..10], &time[11..19])).fg(color)
@@ -129,7 +130,8 @@ fn share(wanted: &[usize], mut available: usize) -> Vec<usize> {
     while available > 0 && shares != wanted {
         for (share, wanted) in shares.iter_mut().zip(wanted) {
             if *share < *wanted && available > 0 {
-                (*share, available) = (*share + 1, available - 1);
+                *share += 1;
+                available -= 1;
             }
         }
     }
@@ -144,7 +146,7 @@ fn title(status: &Status) -> Line<'static> {
         _ => Color::Yellow,
     };
     let leader = status.stat.leader.map(|leader| format!("Connected to {leader}   ")).unwrap_or_default();
-    let time = cairn_env_real::log::utc(status.figures.time.saturating_mul(1_000_000_000));
+    let time = Timestamp::from_secs(status.figures.time).to_rfc3339();
     let name = format!("{leader}Cluster {}: ", escape(&status.stat.name));
     let time = format!("   {} UTC", &time[11..19]);
     Line::from(vec![name.into(), Span::styled(health, Style::new().fg(color).bold()), time.into()])

@@ -17,19 +17,15 @@ const NAMES_UPDATES: u32 = 10;
 /// The cluster at one moment.
 #[derive(Clone, Debug)]
 pub struct Status {
-    /// States and space.
     pub stat: ClusterStat,
-    /// I/O figures.
     pub figures: Snapshot,
     /// Space for user data; none if it could not be read.
     pub allocatable: Option<Allocatable>,
     /// The newest events, oldest first.
     pub events: Vec<ClusterEvent>,
-    /// High availability.
     pub ha: cairn_ha::status::Status,
-    /// Physical drives.
     pub drives: Vec<Drive>,
-    /// The capacity quota.
+    /// The capacity quota of the cluster, in bytes.
     pub quota: Option<u64>,
 }
 
@@ -42,7 +38,7 @@ fn unexpected() -> Error {
 pub(crate) struct Source {
     collector: Collector,
     events: Vec<ClusterEvent>,
-    /// Name and size.
+    /// The name and the size of each volume.
     volumes: BTreeMap<String, (String, u64)>,
     updates: u32,
     quota: Option<u64>,
@@ -95,7 +91,8 @@ impl Source {
                 self.volumes.insert(item.id.clone(), known);
             }
             let (name, size) = &self.volumes[&item.id];
-            (item.name, item.capacity_bytes) = (name.clone(), Some(*size));
+            item.name = name.clone();
+            item.capacity_bytes = Some(*size);
         }
         Ok(())
     }

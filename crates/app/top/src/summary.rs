@@ -66,7 +66,7 @@ pub fn chunk_servers(stat: &ClusterStat) -> String {
     )
 }
 
-/// Users' I/O.
+/// Summarizes the I/O of clients.
 pub fn io(figures: &Snapshot) -> String {
     if figures.cluster.age_ms.is_none() {
         return "IO: no reports".to_owned();
@@ -78,7 +78,6 @@ pub fn io(figures: &Snapshot) -> String {
     format!("IO: read {read}, write {write}")
 }
 
-/// Rebuilds and flushes.
 pub fn repair_and_sync(figures: &Snapshot) -> [String; 2] {
     let Rates { repair_read_bytes_per_s: read, repair_write_bytes_per_s: write, flush_iops, .. } = figures.all_disks();
     let users = format::count(figures.cluster.window.flush_iops);

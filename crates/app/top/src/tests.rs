@@ -62,7 +62,8 @@ fn status(disks: u32) -> Status {
     let lists =
         [&mut figures.disks[..disks as usize - 1], &mut figures.mds, &mut figures.clients, &mut figures.volumes];
     for item in lists.into_iter().flatten().chain([&mut figures.cluster]) {
-        (item.age_ms, item.process) = (Some(0), Some(Box::new(process.clone())));
+        item.age_ms = Some(0);
+        item.process = Some(Box::new(process.clone()));
         item.window = Rates { busy: 1.0, queue_depth: 30.75, ..window };
     }
     let event = |number| {
@@ -84,7 +85,7 @@ fn status(disks: u32) -> Status {
     }
 }
 
-fn draw(screen: &mut Screen, status: &Status, (width, height): (u16, u16)) -> String {
+fn draw(screen: &mut Screen, status: &Status, width: u16, height: u16) -> String {
     let mut terminal = Terminal::new(TestBackend::new(width, height)).unwrap();
     terminal.draw(|frame| screen.draw(frame, Some(status), None)).unwrap();
     let row = |cells: &[ratatui::buffer::Cell]| cells.iter().map(|cell| cell.symbol()).collect::<String>();
@@ -95,7 +96,7 @@ fn draw(screen: &mut Screen, status: &Status, (width, height): (u16, u16)) -> St
 fn after(keys: &str, status: &Status, size: (u16, u16)) -> String {
     let mut screen = Screen::default();
     assert!(keys.chars().all(|key| screen.press(KeyCode::Char(key))));
-    draw(&mut screen, status, size)
+    draw(&mut screen, status, size.0, size.1)
 }
 
 fn has_row(screen: &str, words: &str) -> bool {
@@ -148,9 +149,9 @@ fn a_long_table_scrolls_to_its_end_and_no_further() {
     for key in [KeyCode::Char('c'), KeyCode::End, KeyCode::Down] {
         screen.press(key);
     }
-    assert!(has_row(&draw(&mut screen, &status, (80, 24)), "1779 active"));
+    assert!(has_row(&draw(&mut screen, &status, 80, 24), "1779 active"));
     screen.press(KeyCode::Up);
-    assert!(!has_row(&draw(&mut screen, &status, (80, 24)), "1779 active"));
+    assert!(!has_row(&draw(&mut screen, &status, 80, 24), "1779 active"));
 }
 
 #[test]

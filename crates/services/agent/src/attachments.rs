@@ -3,24 +3,21 @@
 use cairn_admin::attachments::{self, Action, Attachment};
 use cairn_service::{Backoff, Duty, Handle, Local};
 use std::convert::Infallible;
+use std::io;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
 const BACKOFF: Backoff = Backoff::fixed(Duration::from_secs(5));
 
 /// Serves the requests for this host, also across outages and the upgrade of the cluster.
-pub(crate) async fn run(local: &Local, command: &dyn Fn() -> Result<Command, String>) -> Infallible {
+pub(crate) async fn run(local: &Local, command: &dyn Fn() -> io::Result<Command>) -> Infallible {
     let handle = Handle::attach(&local.client, &local.cluster);
     let host = cairn_client::cluster::host_name();
     let duty = Duty::new("attachments", "could not read the requests to attach volumes", BACKOFF).uninterruptible();
     duty.run(|| attachments::serve(&handle, &host, &duty, |action, volume| execute(command(), action, volume))).await
 }
 
-async fn execute(
-    command: Result<Command, String>,
-    action: Action,
-    volume: String,
-) -> Result<Option<Attachment>, String> {
+async fn execute(command: io::Result<Command>, action: Action, volume: String) -> Result<Option<Attachment>, String> {
     if std::env::var_os("CAIRN_SANDBOXED").is_some() {
         return Err("the sandbox of cairn-agent@ has no block devices; run cairn-ha-agent@ instead".to_owned());
     }
@@ -29,7 +26,8 @@ async fn execute(
         Action::AttachReadOnly => &["attach", "--read-only"],
         Action::Detach => &["detach"],
     };
-    let mut command = tokio::process::Command::from(command?);
+    let command = command.map_err(|error| error.to_string())?;
+    let mut command = tokio::process::Command::from(command);
     command.args(["--output=json", "volume"]).args(words).arg("--").arg(&volume).stdin(Stdio::null());
     let output = command.output().await.map_err(|error| format!("run cairn: {error}"))?;
     tracing::info!("volume {} {volume}: {}", words.join(" "), output.status);

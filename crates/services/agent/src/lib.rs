@@ -30,7 +30,7 @@ pub struct Options {
     /// Gives the address of this host that leads to the cluster.
     pub route: Box<dyn Fn() -> Option<IpAddr>>,
     /// Gives this executable as a command for the same cluster.
-    pub command: Box<dyn Fn() -> Result<std::process::Command, String>>,
+    pub command: Box<dyn Fn() -> std::io::Result<std::process::Command>>,
     /// Does the tasks about disks on a host without systemd.
     pub disk_worker: cairn_hosts::disk_tasks::Worker,
     /// Stops, starts and upgrades the cluster from a host without systemd.

@@ -5,16 +5,17 @@ pub(crate) use cairn_peer::peers::{Identity, PEERS, Peer, all, name_of, peer_key
 use crate::net::link::{IfBusy, Link};
 use crate::net::message::{Introduction, Reply, Request, expect_reply};
 use crate::net::tls::{RELEASE, sha256};
-use crate::site::{SECOND_NS, Site};
+use crate::site::Site;
 use cairn_admin::access::{hex, unhex};
 use cairn_admin::locks::Mark;
 use cairn_admin::{Error, Result};
-use cairn_env_real::clock::{monotonic, wall_ns};
+use cairn_env_real::clock::{monotonic, wall};
 use cairn_env_real::runtime::{since, timeout};
 use cairn_peer::net::share::{LinkSettings, SETTINGS};
 use cairn_peer::peers::ADDRESSES_MAX;
 use cairn_policy::peer_name_key;
 use cairn_service::{Batch, Record, Store};
+use cairn_types::Timestamp;
 use cairn_wire::mds::Severity;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
@@ -44,7 +45,7 @@ impl Record for PeerState {}
 pub(crate) struct Invitation {
     name: Option<String>,
     is_member: bool,
-    expires_ns: u64,
+    expires_ns: Timestamp,
 }
 
 impl Record for Invitation {}
@@ -252,7 +253,7 @@ impl Site {
     pub(crate) async fn admit(&self, fingerprint: &str, secret: &str, cluster: Introduction) -> Result<Reply> {
         let invitation = self.store.get::<Invitation>(&format!("{INVITATIONS}{}", sha256(secret.as_bytes()))).await?;
         let spent = || Error::Forbidden("the token was used already or has expired; ask for a new one".to_owned());
-        let invitation = invitation.filter(|it| wall_ns() < it.value.expires_ns).ok_or_else(spent)?;
+        let invitation = invitation.filter(|it| wall() < it.value.expires_ns).ok_or_else(spent)?;
         cluster.check()?;
         let Introduction { name, cluster_id, location, addresses } = cluster;
         let name = invitation.value.name.unwrap_or(name);
@@ -307,10 +308,11 @@ pub async fn invite(site: &Site, new: NewInvitation) -> Result<CreatedInvitation
     new.name.as_deref().map_or(Ok(()), check_name)?;
     let identity = Identity::read(&site.store).await?;
     let secret = hex(&cairn_env_real::random_bytes::<32>());
-    let now = wall_ns();
+    let now = wall();
     let old = site.store.list::<Invitation>(INVITATIONS).await?;
     let expired = old.iter().filter(|it| it.value.expires_ns < now).take(100);
-    let invitation = Invitation { name: new.name, is_member: new.member, expires_ns: now + seconds * SECOND_NS };
+    let invitation =
+        Invitation { name: new.name, is_member: new.member, expires_ns: now + Duration::from_secs(seconds) };
     let batch = expired.fold(Batch::new(), |batch, it| batch.delete(&it.key));
     site.store.commit(batch.put(format!("{INVITATIONS}{}", sha256(secret.as_bytes())), &invitation)).await?;
     let token = Token {
@@ -322,7 +324,7 @@ pub async fn invite(site: &Site, new: NewInvitation) -> Result<CreatedInvitation
         is_member: new.member,
     };
     let token = format!("{TOKEN_PREFIX}{}", hex(&serde_json::to_vec(&token).expect("a token is JSON")));
-    Ok(CreatedInvitation { token, expires_ns: invitation.expires_ns })
+    Ok(CreatedInvitation { token, expires_ns: invitation.expires_ns.as_nanos() })
 }
 
 fn parse_token(text: &str) -> Result<Token> {

@@ -92,7 +92,8 @@ mod tests {
         for is_home in [false, true] {
             let mut pair = Pair::new(&volume(5), "id".to_owned(), "peer".to_owned(), is_home, None);
             let mut backup = Marks::default();
-            (pair.side.round, pair.is_switching) = (Some(3), true);
+            pair.side.round = Some(3);
+            pair.is_switching = true;
             backup.put(pair.keys().pair, &pair);
             let new: Pair = written(&Marks::of(&backup.written, |_| false), &pair.keys().pair);
             assert_eq!((new.side.is_primary(), new.side.may_serve(), new.may_rejoin()), (is_home, false, is_home));

@@ -1,6 +1,6 @@
 //! This cluster, as the operations of this crate see it.
 
-pub(crate) use cairn_peer::site::{SECOND_NS, optional, unavailable};
+pub(crate) use cairn_peer::site::{optional, unavailable};
 
 /// A client of this cluster. It lives on the client's thread.
 #[derive(Clone)]

@@ -22,10 +22,8 @@ const TEXT: &str = "text/plain; charset=utf-8";
 /// Content codings and the suffixes of their files, best first.
 const CODINGS: [(&str, &str); 2] = [("br", ".br"), ("gzip", ".gz")];
 
-/// An HTTP response.
 #[derive(Debug)]
 pub struct Response {
-    /// The status code.
     pub status: u16,
     /// Lowercase names, and values.
     pub headers: Vec<(&'static str, &'static str)>,

@@ -17,7 +17,7 @@ macro_rules! messages {
     )*};
 }
 
-/// `VolumeCapability.AccessMode.Mode`.
+/// The values of `VolumeCapability.AccessMode.Mode` in the CSI specification.
 pub mod access_mode {
     pub const SINGLE_NODE_WRITER: i32 = 1;
     pub const SINGLE_NODE_READER_ONLY: i32 = 2;
@@ -28,13 +28,13 @@ pub mod access_mode {
     pub const SINGLE_NODE_MULTI_WRITER: i32 = 7;
 }
 
-/// `PluginCapability.Service.Type` and `PluginCapability.VolumeExpansion.Type`.
+/// The values of `PluginCapability.Service.Type` and `PluginCapability.VolumeExpansion.Type` in the CSI specification.
 pub mod plugin {
     pub const CONTROLLER_SERVICE: i32 = 1;
     pub const ONLINE: i32 = 1;
 }
 
-/// `ControllerServiceCapability.RPC.Type`.
+/// The values of `ControllerServiceCapability.RPC.Type` in the CSI specification.
 pub mod controller_rpc {
     pub const CREATE_DELETE_VOLUME: i32 = 1;
     pub const PUBLISH_UNPUBLISH_VOLUME: i32 = 2;
@@ -46,7 +46,7 @@ pub mod controller_rpc {
     pub const MODIFY_VOLUME: i32 = 14;
 }
 
-/// `NodeServiceCapability.RPC.Type`.
+/// The values of `NodeServiceCapability.RPC.Type` in the CSI specification.
 pub mod node_rpc {
     pub const STAGE_UNSTAGE_VOLUME: i32 = 1;
     pub const GET_VOLUME_STATS: i32 = 2;
@@ -54,7 +54,7 @@ pub mod node_rpc {
     pub const VOLUME_CONDITION: i32 = 4;
 }
 
-/// `VolumeUsage.Unit`.
+/// The values of `VolumeUsage.Unit` in the CSI specification.
 pub mod unit {
     pub const BYTES: i32 = 1;
     pub const INODES: i32 = 2;

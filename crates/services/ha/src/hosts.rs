@@ -44,7 +44,8 @@ pub async fn follow(store: &Store, host_id: &str, name: &str, address: Option<Ip
     }
     update(store, |_, change| {
         for member in change.state.members.values_mut().filter(|member| member.host_id == host_id) {
-            (member.host_name, member.address) = (name.to_owned(), address.or(member.address));
+            member.host_name = name.to_owned();
+            member.address = address.or(member.address);
         }
         Ok(())
     })

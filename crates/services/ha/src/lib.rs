@@ -7,6 +7,7 @@
 //! - [`operations`], [`maintenance`] and [`status`] serve the command line and the REST API.
 
 mod cores;
+mod error;
 pub mod host;
 pub mod hosts;
 pub mod maintenance;
@@ -33,5 +34,5 @@ use sim::planted;
 
 /// Seconds since 1970. No decision about ownership depends on it.
 fn wall_seconds() -> u64 {
-    cairn_env_real::clock::wall_ns() / 1_000_000_000
+    cairn_env_real::clock::wall().as_secs()
 }

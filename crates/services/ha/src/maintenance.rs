@@ -207,7 +207,8 @@ pub async fn drain(local: &Local, node: &str, seconds: u64, force: bool) -> Resu
     update(&store(local), |_, change| {
         change.state.members.get_mut(node).into_iter().for_each(|member| member.draining = true);
         for group in change.state.groups.values_mut().filter(|group| group.owner.as_deref() == Some(node)) {
-            (group.pinned, group.unplaced) = (false, None);
+            group.pinned = false;
+            group.unplaced = None;
         }
         change.event(Info, MAINTENANCE, format!("{node} is drained; rebuilds are held back for {seconds} s"));
         Ok(())

@@ -63,7 +63,9 @@ pub async fn join(store: &Store, node: &str, new: &Member) -> Result<()> {
     check_name("node", node)?;
     new.interfaces.iter().try_for_each(|name| check_interface(name))?;
     new.units.iter().try_for_each(|name| check_unit(name))?;
-    new.migration_uri.iter().try_for_each(|uri| crate::host::check_migration_uri(uri)).map_err(Error::Invalid)?;
+    if let Some(uri) = &new.migration_uri {
+        crate::host::check_migration_uri(uri).map_err(|error| Error::Invalid(error.to_string()))?;
+    }
     update(store, |_, change| {
         let members = &mut change.state.members;
         if let Some((name, _)) = members.iter().find(|(name, it)| (*name == node) != (it.host_id == new.host_id)) {
@@ -114,7 +116,8 @@ pub async fn leave(store: &Store, node: &str) -> Result<()> {
 /// Changes all of these settings, or none.
 pub async fn set_config(store: &Store, pairs: &BTreeMap<String, String>) -> Result<()> {
     update(store, |snapshot, change| {
-        change.state.cluster.config = snapshot.state.cluster.config.with(pairs).map_err(Error::Invalid)?;
+        change.state.cluster.config =
+            snapshot.state.cluster.config.with(pairs).map_err(|error| Error::Invalid(error.to_string()))?;
         let words: Vec<String> = pairs.iter().map(|(key, value)| format!("{key}={value}")).collect();
         change.event(Info, CONFIGURED, format!("the HA settings were changed: {}", words.join(" ")));
         Ok(())
@@ -221,7 +224,7 @@ fn check_fit(snapshot: &Snapshot, name: &str, group: &Group) -> Result<()> {
             let resources = group.resources.iter().map(|it| Resource { memory_bytes: 0, ..it.clone() }).collect();
             scheduler.obstacle(state, name, &Group { resources, ..group.clone() }, node)
         }
-        None if group.enabled => scheduler.choose(state, name, group).err(),
+        None if group.enabled => scheduler.choose(state, name, group).err().map(|error| error.to_string()),
         None => None,
     };
     obstacle.map_or(Ok(()), |why| Err(Error::Refused(format!("{name} cannot be placed: {why}"))))
@@ -270,7 +273,8 @@ pub(crate) fn enable_in(snapshot: &Snapshot, change: &mut Change, name: &str, en
         }
         standby.starts = false;
     }
-    (group.enabled, group.unplaced) = (enabled, None);
+    group.enabled = enabled;
+    group.unplaced = None;
     if enabled {
         group.generation += 1;
         group.forgive();
@@ -311,11 +315,14 @@ pub(crate) fn move_in(snapshot: &Snapshot, change: &mut Change, name: &str, to: 
         Some(node) => {
             member(state, node).map(|_| scheduler.obstacle(state, &name, &group, node))?.map_or(Ok(node.clone()), Err)
         }
-        None => scheduler.choose(state, &name, &group),
+        None => scheduler.choose(state, &name, &group).map_err(|error| error.to_string()),
     };
     let node = chosen.map_err(|why| Error::Refused(format!("{name} cannot move: {why}")))?;
     match group.owner {
-        Some(_) => (group.target, group.restart) = (Some(node.clone()), to.restart),
+        Some(_) => {
+            group.target = Some(node.clone());
+            group.restart = to.restart;
+        }
         None => group.hand_over(Some(node.clone())),
     }
     group.pinned = to.node.is_some();

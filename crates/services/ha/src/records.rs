@@ -54,14 +54,16 @@ pub async fn refresh(store: &Store, snapshot: &mut Snapshot) -> Result<(), Error
         let mut state = State::default();
         for stored in store.list::<Any>(STATE).await? {
             if stored.key == CLUSTER {
-                (version, state.cluster) = (stored.revision, typed(&stored)?);
+                state.cluster = typed(&stored)?;
+                version = stored.revision;
             } else if let Some(name) = stored.key.strip_prefix(GROUP) {
                 state.groups.insert(name.to_owned(), typed(&stored)?);
             } else if let Some(name) = stored.key.strip_prefix(MEMBER) {
                 state.members.insert(name.to_owned(), typed(&stored)?);
             }
         }
-        (snapshot.version, snapshot.state) = (version, state);
+        snapshot.version = version;
+        snapshot.state = state;
     }
     snapshot.leases =
         leases.into_iter().map(|it| (it.key[LEASE.len()..].to_owned(), (it.revision, it.value))).collect();

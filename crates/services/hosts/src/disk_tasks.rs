@@ -181,7 +181,6 @@ pub enum DiskTask {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum DiskAnswer {
-    /// Its unused drives.
     Drives(Vec<UnusedDrive>),
     /// The plan that it has made or carried out. The drain of a replaced disk goes on.
     Plan(DiskPlan),
@@ -194,7 +193,7 @@ pub enum DiskAnswer {
 }
 
 /// Does a task on a thread of its own. It answers once, with the cause if it refuses, and may work on after that.
-pub type Worker = Arc<dyn Fn(DiskTask, &dyn Fn(Result<DiskAnswer, String>)) + Send + Sync>;
+pub type Worker = Arc<dyn Fn(DiskTask, &dyn Fn(Result<DiskAnswer>)) + Send + Sync>;
 
 async fn ask(local: &Local, host: &str, work: DiskTask) -> Result<DiskAnswer> {
     ask_host(local, Inventory::read(local).await?.find(host)?, work).await
@@ -304,11 +303,9 @@ pub async fn set_address(local: &Local, host: &str, address: &str, dry_run: bool
 
 /// Has a host become an HA node, or change its options, within what `cairn ha join` has allowed there.
 pub async fn join_ha(local: &Local, host: &str, options: HaNodeOptions) -> Result<HostSteps> {
-    options
-        .migration_uri
-        .iter()
-        .try_for_each(|uri| cairn_ha::host::check_migration_uri(uri))
-        .map_err(Error::Invalid)?;
+    if let Some(uri) = &options.migration_uri {
+        cairn_ha::host::check_migration_uri(uri).map_err(|error| Error::Invalid(error.to_string()))?;
+    }
     ask_for_steps(local, host, DiskTask::JoinHa(options)).await
 }
 
@@ -325,7 +322,7 @@ pub(crate) async fn work(worker: &Worker, task: DiskTask) -> (Result<Reply>, Opt
     let (sender, mut answers) = tokio::sync::mpsc::unbounded_channel();
     let thread = std::thread::Builder::new().spawn(move || worker(task, &|answer| drop(sender.send(answer))));
     let reply = match answers.recv().await {
-        Some(answer) => answer.map(|answer| Reply { disk: Some(answer), ..Reply::default() }).map_err(Error::Refused),
+        Some(answer) => answer.map(|answer| Reply { disk: Some(answer), ..Reply::default() }),
         None => Err(failed("the task has ended without an answer; the log of the host has the cause")),
     };
     (reply, thread.ok())

@@ -9,6 +9,7 @@ use cairn_admin::servers::has_store;
 use cairn_client::LocalClient;
 use cairn_cs::device::{self, StoreLabel};
 use cairn_cs::{CsIdentity, RepositoryError};
+use cairn_stdx::ColdSort;
 use cairn_types::CsId;
 use cairn_wire::mds::{ClusterStat, CsInfo, CsState};
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
@@ -69,7 +70,7 @@ pub enum Use {
 
 fn subdirectories(dir: &Path) -> Vec<PathBuf> {
     let mut all: Vec<PathBuf> = std::fs::read_dir(dir).into_iter().flatten().flatten().map(|it| it.path()).collect();
-    all.sort();
+    all.cold_sort();
     all
 }
 
@@ -221,12 +222,13 @@ impl Disk {
         // A recovery of the metadata may need a store that the cluster no longer lists.
         let on_hold =
             config::values(client).await?.iter().any(|(key, value)| key == "mds.recovery.hold" && value == "1");
-        match is_known && !on_hold && !stat.counting && stat.chunks.offline == 0 {
-            true if self.is_unused() => Ok(Use::Format(Some("what an interrupted attempt has left".to_owned()))),
-            true => Ok(Use::Format(Some("a store that the cluster no longer uses".to_owned()))),
-            false => {
-                self.erase("a store that the cluster does not list, which may have missing data".to_owned(), force)
-            }
+        let is_dispensable = is_known && !on_hold && !stat.counting && stat.chunks.offline == 0;
+        if !is_dispensable {
+            self.erase("a store that the cluster does not list, which may have missing data".to_owned(), force)
+        } else if self.is_unused() {
+            Ok(Use::Format(Some("what an interrupted attempt has left".to_owned())))
+        } else {
+            Ok(Use::Format(Some("a store that the cluster no longer uses".to_owned())))
         }
     }
 }

@@ -6,6 +6,7 @@ use cairn_admin::cluster::{self, mds_word};
 use cairn_admin::nodes::records::{KNOWN, KnownHost};
 use cairn_client::roster;
 use cairn_service::Local;
+use cairn_stdx::ColdSort;
 use cairn_wire::mds::{ClusterStat, CsInfo, CsState, MdsInfo};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -81,12 +82,11 @@ pub struct Inventory {
 }
 
 impl Inventory {
-    /// Asks the cluster.
     pub async fn read(local: &Local) -> Result<Self> {
         let stat = cluster::stat(&local.client).await?;
         let roster = roster::read(&local.client).await?;
         let mut nodes: Vec<_> = roster.nodes.into_values().filter(|node| node.expelled_ns.is_none()).collect();
-        nodes.sort_by_key(|node| node.joined_ns);
+        nodes.cold_sort_by_key(|node| node.joined_ns);
         let mut known = Vec::new();
         let mut agents = Vec::new();
         let mut ha_nodes = BTreeMap::new();
@@ -158,7 +158,7 @@ impl Inventory {
                 }
             }
         }
-        hosts.sort_by(|a, b| a.name.cmp(&b.name));
+        hosts.cold_sort_by(|a, b| a.name.cmp(&b.name));
         Self { stat, hosts }
     }
 

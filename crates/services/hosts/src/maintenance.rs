@@ -44,7 +44,6 @@ pub struct Order {
 pub enum MaintenanceTask {
     /// One that this release knows.
     Order(Order),
-    /// Any other.
     Unknown(serde_json::Value),
 }
 

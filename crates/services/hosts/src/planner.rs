@@ -7,7 +7,7 @@ mod notice;
 mod replacement;
 
 pub use notice::until_noticed;
-pub use replacement::plan_disk_removal;
+pub use replacement::{ServerName, plan_disk_removal};
 
 use crate::disks::{Disk, Use};
 use crate::inventory::Inventory;
@@ -29,10 +29,10 @@ const PICKED_PORT_MIN: u16 = 32_768;
 /// Whether the operator is asked.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Consent {
-    /// No.
+    /// The operator is not asked.
     #[default]
     Given,
-    /// On a terminal.
+    /// The operator is asked only on a terminal.
     Wanted,
     /// On a terminal, and elsewhere the command fails without `--yes`.
     Needed,

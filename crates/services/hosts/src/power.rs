@@ -133,7 +133,8 @@ pub(crate) fn prepare_stop(units: &Units, request: &str, mds: Vec<SocketAddr>) -
         return Ok(Vec::new());
     }
     let started = note(units, [Role::MetadataServer, Role::ChunkServer], &mut stopped.servers)?;
-    (stopped.request, stopped.watched) = (request.to_owned(), mds.into_iter().map(|addr| (addr, false)).collect());
+    stopped.request = request.to_owned();
+    stopped.watched = mds.into_iter().map(|addr| (addr, false)).collect();
     stopped.write(units)?;
     Ok(started)
 }
@@ -236,10 +237,12 @@ pub(crate) fn watch(units: &Units) {
             continue;
         }
         let mut stopped = before.clone();
-        let outcome = match stopped.observe(&before.probe()) {
-            true => start_servers(units).map(|_| tracing::info!("a metadata server is back; starting the servers")),
-            false if stopped != before && Stopped::read(units) == before => stopped.write(units),
-            false => Ok(()),
+        let outcome = if stopped.observe(&before.probe()) {
+            start_servers(units).map(|_| tracing::info!("a metadata server is back; starting the servers"))
+        } else if stopped != before && Stopped::read(units) == before {
+            stopped.write(units)
+        } else {
+            Ok(())
         };
         duty.note("", &outcome);
     }

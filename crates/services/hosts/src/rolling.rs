@@ -8,6 +8,7 @@ use cairn_admin::upgrade::UpgradeMember;
 use cairn_env_real::release_level;
 use cairn_ha::maintenance;
 use cairn_service::{Local, Store};
+use cairn_stdx::ColdSort;
 use cairn_types::Level;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
@@ -205,7 +206,7 @@ impl<'a> Rollout<'a> {
             }
         }
         let leads = |host: &Host| host.metadata_servers.iter().any(|it| Some(it.mds) == inventory.stat.leader);
-        replies.sort_by_key(|reply| (inventory.get(&reply.host_id).is_some_and(leads), reply.name.clone()));
+        replies.cold_sort_by_key(|reply| (inventory.get(&reply.host_id).is_some_and(leads), reply.name.clone()));
         Ok(replies)
     }
 

@@ -86,13 +86,9 @@ pub struct ServerJournal {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum ServerChange {
-    /// See [`set`].
     Set(SettingsUpdate),
-    /// See [`grow`].
     Grow(Option<u64>),
-    /// See [`locate`].
     Locate(ServerLocation),
-    /// See [`set_journal`].
     Journal {
         /// Where the new journal is.
         directory: Option<PathBuf>,

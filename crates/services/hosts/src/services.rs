@@ -7,6 +7,7 @@ use crate::inventory::{Host, Inventory};
 use crate::network;
 use crate::{Error, Result};
 use cairn_service::{Batch, Local, Record, Store};
+use cairn_stdx::ColdSort;
 use cairn_types::NameRule;
 use cairn_wire::mds::Severity;
 use serde::{Deserialize, Serialize};
@@ -39,7 +40,6 @@ pub enum Kind {
 }
 
 impl Kind {
-    /// All of them.
     pub const ALL: [Self; 6] = [Self::Console, Self::S3, Self::Iscsi, Self::Nvme, Self::Nfs, Self::Bridge];
 
     /// Its name, the template of its unit, and its default port.
@@ -153,7 +153,6 @@ pub enum State {
 }
 
 impl State {
-    /// All of them.
     pub const ALL: [Self; 7] =
         [Self::Running, Self::Starting, Self::Failed, Self::Manual, Self::Stopped, Self::Removing, Self::Unknown];
 
@@ -197,7 +196,7 @@ fn key(host_id: &str, kind: Kind) -> String {
     format!("{PREFIX}{host_id}/{kind}")
 }
 
-/// A stored wish.
+/// The stored desired state of a service on a host.
 pub(crate) struct Wish {
     pub host_id: String,
     pub kind: Kind,
@@ -237,14 +236,16 @@ pub async fn list(local: &Local, inventory: &Inventory) -> Result<Vec<Placed>> {
     for (host, agent) in inventory.hosts.iter().flat_map(|host| host.agents.iter().map(move |agent| (host, agent))) {
         for (service, report) in agent.services.iter().filter_map(|(kind, it)| Some((kind.parse().ok()?, it.clone()))) {
             if !all.iter().any(|it| it.host_id == host.id && it.service == service) {
-                let (host, host_id, Report { endpoint, detail, .. }) = (host.name.clone(), host.id.clone(), report);
+                let Report { endpoint, detail, .. } = report;
+                let host_id = host.id.clone();
+                let host = host.name.clone();
                 let state = State::Removing;
                 let options = Options::default();
                 all.push(Placed { service, host, host_id, state, endpoint, detail, options });
             }
         }
     }
-    all.sort_by(|a, b| (a.service, &a.host).cmp(&(b.service, &b.host)));
+    all.cold_sort_by(|a, b| (a.service, &a.host).cmp(&(b.service, &b.host)));
     Ok(all)
 }
 
@@ -264,7 +265,7 @@ fn choose<'a>(inventory: &'a Inventory, words: &[String]) -> Result<Vec<&'a Host
             found => hosts.push(found?),
         }
     }
-    hosts.sort_by_key(|host| (&host.name, &host.id));
+    hosts.cold_sort_by_key(|host| (&host.name, &host.id));
     hosts.dedup_by_key(|host| host.id.clone());
     match hosts.len() {
         1..=HOSTS_MAX => Ok(hosts),

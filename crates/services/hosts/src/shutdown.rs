@@ -33,7 +33,7 @@ pub struct Shutdown<'a> {
     pub timeout_seconds: u64,
     /// Goes on to the next step when the time is over or a hook has failed.
     pub force: bool,
-    /// Takes the progress.
+    /// Receives each line of progress.
     pub say: Say<'a>,
 }
 
@@ -149,15 +149,18 @@ impl Shutdown<'_> {
                 }
                 left => escape(&left?.join(", ")).into_owned(),
             };
-            match Instant::now() >= deadline {
-                _ if left.is_empty() => return Ok(()),
-                true if self.force => {
+            if left.is_empty() {
+                return Ok(());
+            }
+            if Instant::now() >= deadline {
+                if self.force {
                     (self.say)(&format!("warning: going on without {left}"));
                     return Ok(());
                 }
-                true => return refuse(format!("still waiting for {left}; run the command again, or with --force")),
-                false if left != named => (self.say)(&format!("  waiting for {left}")),
-                false => {}
+                return refuse(format!("still waiting for {left}; run the command again, or with --force"));
+            }
+            if left != named {
+                (self.say)(&format!("  waiting for {left}"));
             }
             named = left;
             tokio::time::sleep(LOOK_EVERY).await;
@@ -195,14 +198,13 @@ impl Shutdown<'_> {
         let limit = Duration::from_secs(self.timeout_seconds.min(WITNESS_SECONDS_MAX));
         let guarded = manager::pause_witness(&Site::new(local), limit).await?;
         let trouble = format!("these mirrors may fail over to the other cluster: {}", escape(&guarded.join(", ")));
-        match guarded.is_empty() {
-            true => {}
-            false if self.force => (self.say)(&format!("warning: {trouble}")),
-            false => {
+        if !guarded.is_empty() {
+            if !self.force {
                 return refuse(format!(
                     "{trouble}; see that the bridge runs, and run the command again, or with --force"
                 ));
             }
+            (self.say)(&format!("warning: {trouble}"));
         }
         Ok(())
     }

@@ -4,9 +4,10 @@ use crate::Result;
 use crate::disk_tasks::{DiskAnswer, DiskTask};
 use crate::maintenance::{MaintenanceTask, Run};
 use crate::rolling::Restarts;
-use cairn_env_real::clock::wall_ns;
+use cairn_env_real::clock::wall;
 use cairn_service::mailbox::{self, Mailbox};
 use cairn_service::{Record, Store};
+use cairn_types::Timestamp;
 use serde::{Deserialize, Serialize};
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -84,8 +85,8 @@ pub struct Reply {
     pub run: Option<Run>,
     /// The plan of a rolling upgrade.
     pub restarts: Vec<Restarts>,
-    /// Its clock, in nanoseconds since 1970.
-    pub clock_ns: u64,
+    /// The time of its clock when it replied.
+    pub clock_ns: Timestamp,
     /// By how many seconds its clock is at least ahead of the asking host's; negative when behind.
     #[serde(skip)]
     pub clock_offset_seconds: i64,
@@ -101,7 +102,7 @@ pub async fn ask(
     patience: Duration,
     is_enough: impl Fn(&[Reply]) -> bool,
 ) -> Result<Vec<Reply>> {
-    let asked_ns = wall_ns();
+    let asked_at = wall();
     let deadline = Instant::now() + patience;
     let mut replies = Vec::new();
     let mut request = MAILBOX.post(store, Request { host: host.map(str::to_owned), task }).await?;
@@ -113,9 +114,10 @@ pub async fn ask(
             found => found?,
         };
         for stored in found {
-            let seconds = |ns: u64| (ns / 1_000_000_000) as i64;
             let clock = stored.value.clock_ns;
-            let offset = seconds(clock.saturating_sub(wall_ns())) - seconds(asked_ns.saturating_sub(clock));
+            let ahead = clock.saturating_since(wall());
+            let behind = asked_at.saturating_since(clock);
+            let offset = ahead.as_secs() as i64 - behind.as_secs() as i64;
             replies.push(Reply { clock_offset_seconds: offset, ..stored.value });
         }
     }
@@ -157,7 +159,7 @@ impl Inbox {
             host_id: self.host_id.clone(),
             name: cairn_client::cluster::host_name(),
             release: env!("CARGO_PKG_VERSION").to_owned(),
-            clock_ns: wall_ns(),
+            clock_ns: wall(),
             ..outcome.unwrap_or_else(|error| Reply { error: Some(error.to_string()), ..Reply::default() })
         };
         Ok(self.requests.answer(store, request, reply).await?)

@@ -2,6 +2,7 @@
 
 use crate::{Result, failed, mounts};
 use cairn_client::cluster::{config_dir, known_clusters};
+use cairn_stdx::ColdSort;
 use std::ffi::OsString;
 use std::net::SocketAddr;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
@@ -30,10 +31,10 @@ pub enum Role {
 /// A unit that systemd has loaded.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Unit {
-    /// Its full name.
+    /// The full name of the unit, as systemd lists it.
     pub name: String,
     pub role: Role,
-    /// `ActiveState`.
+    /// The value of systemd's property `ActiveState`.
     pub state: String,
     /// It starts at boot.
     pub is_enabled: bool,
@@ -150,7 +151,7 @@ impl Units {
         let mut units = parse(&run(&["show", "--all", PROPERTIES], &patterns)?);
         let is_only = known_clusters(CONFIG_DIR.as_ref()) == [self.cluster.clone()];
         units.retain(|unit| (unit.is_enabled || unit.state != "inactive") && self.owns(unit).unwrap_or(is_only));
-        units.sort_by(|a, b| (a.role, &a.name).cmp(&(b.role, &b.name)));
+        units.cold_sort_by(|a, b| (a.role, &a.name).cmp(&(b.role, &b.name)));
         Ok(units)
     }
 

@@ -23,7 +23,7 @@ pub struct SparseDevice {
 }
 
 impl SparseDevice {
-    /// `file` is empty.
+    /// The file must be empty.
     pub fn new(file: File, size: u64) -> Self {
         Self { size, file, offsets: FixedMap::default(), file_size: 0, appended: Vec::with_capacity(APPEND_BYTES) }
     }

@@ -20,7 +20,6 @@ const UNSETTLED_WRITES_MAX: u64 = 8192;
 const UPKEEP_TOKEN: u64 = 0;
 pub const EPOCH: Epoch = Epoch(1);
 
-/// Running totals.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Counts {
     pub requests: u64,

@@ -159,7 +159,8 @@ fn through_iscsi(shared: &Shared, places: &Places, own: usize) -> impl FnMut(u64
     move |offset, is_write| {
         let current = shared.lock().round;
         if std::mem::replace(&mut round, current) != current && portal != own {
-            (session, portal) = (None, own);
+            session = None;
+            portal = own;
         }
         let log_in = || Initiator::log_in(places.portals[portal], &format!("guest{own}"));
         let outcome = session.take().map_or_else(log_in, Ok).and_then(|mut initiator| {

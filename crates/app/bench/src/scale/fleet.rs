@@ -220,7 +220,8 @@ impl Fleet {
         match &mut call.request {
             MdsRequest::CsJoin { server, .. } => server.capacity = self.capacity,
             MdsRequest::CsHeartbeat { stats, .. } => {
-                (stats.capacity, stats.used) = (self.capacity, stats.chunks * CHUNK_SIZE);
+                stats.capacity = self.capacity;
+                stats.used = stats.chunks * CHUNK_SIZE;
             }
             _ => return prefix,
         }

@@ -14,7 +14,6 @@ const USER: u32 = 1000;
 const DIRECTORY_RIGHTS: u32 = 0x1f;
 const FILE_RIGHTS: u32 = 0x2d;
 
-/// A mounted directory.
 pub trait Mounted: Sized {
     type File;
 

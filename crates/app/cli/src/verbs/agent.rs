@@ -70,7 +70,7 @@ fn serve(context: &Context) -> Result<()> {
         host_id: context.host()?,
         client: config.clone(),
         route: Box::new(move || for_route.own_ip().ok()),
-        command: Box::new(move || for_command.command().map_err(|error| format!("{error:#}"))),
+        command: Box::new(move || for_command.command().map_err(|error| std::io::Error::other(format!("{error:#}")))),
         disk_worker: cairn_hosts::procedures::requested::worker(context, false),
         maintenance_helper: super::hosts::maintenance::helper(context),
     });

@@ -32,7 +32,7 @@ pub struct Details {
     shortfalls: Vec<String>,
     /// Set when jobs wait and no agent runs.
     missing_agent: Option<String>,
-    /// The capacity quota.
+    /// The capacity quota of the cluster, in bytes.
     pub quota: Option<u64>,
     /// Set when the cluster lacks the space to repair the loss of a failure domain.
     repair_warning: Option<String>,
@@ -151,9 +151,7 @@ impl Details {
     }
 
     fn since(&self, time: Option<Timestamp>) -> String {
-        time.map_or_else(String::new, |at| {
-            format!(" since {} UTC ({})", super::cluster::utc(at.as_nanos()), self.ago(at))
-        })
+        time.map_or_else(String::new, |at| format!(" since {} UTC ({})", super::cluster::utc(at), self.ago(at)))
     }
 
     fn ago(&self, time: Timestamp) -> String {

@@ -72,9 +72,7 @@ pub struct SetAttrArgs {
 pub fn parse(words: &[String]) -> Result<Vec<(String, String)>> {
     let pair = |word: &String| match word.split_once('=') {
         // The guide also writes the path and the attribute as one word: `file set -p /failure-domain=host`.
-        Some((key, value)) => {
-            Ok(super::placement::normalize((key.trim_start_matches('/').to_owned(), value.to_owned())))
-        }
+        Some((key, value)) => Ok(super::placement::normalize(key.trim_start_matches('/'), value.to_owned())),
         None => Err(usage(format!("`{word}` is not key=value, as in replicas=3:2"))),
     };
     cairn_command::lists::warn_of_repeats(words);
@@ -150,7 +148,6 @@ fn get(context: &Context, args: &GetAttrArgs) -> Result<Report> {
     }))
 }
 
-/// Runs `directory set`.
 pub(super) fn set_in_cluster(context: &Context, path: PathBuf, pairs: Vec<String>, recursive: bool) -> Result<Report> {
     Ok(Report::json(json!(set_all(context, &SetAttrArgs { recursive, in_cluster: true, path, pairs })?)))
 }

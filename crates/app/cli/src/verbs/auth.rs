@@ -17,7 +17,6 @@ pub struct AuthNodeArgs {
     bootstrap: Vec<String>,
 }
 
-/// Runs `node auth`.
 pub fn run(context: &Context, args: &AuthNodeArgs) -> Result<()> {
     let name = context.name()?;
     let context = &context.with_bootstrap(&args.bootstrap)?;

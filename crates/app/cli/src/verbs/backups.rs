@@ -25,7 +25,7 @@ use cairn_backup::{protection, targets};
 use cairn_command::facts::{Facts, Life, Mark, Stdout, file_is_dash, file_is_stdout};
 use cairn_command::lists;
 use cairn_service::Handle;
-use cairn_types::format_size;
+use cairn_types::{Timestamp, format_size};
 use cairn_wire::mds::layers::CUT_MEMBERS_MAX;
 use clap::{Args, Subcommand};
 
@@ -287,7 +287,7 @@ fn print(all: &[Backup], has_cluster: bool) {
                 (None, None) => it.volume.clone(),
             },
             if it.own || !has_cluster { it.cluster.clone() } else { format!("{} (other)", it.cluster) },
-            format_time(it.created_ns),
+            format_time(Timestamp::from_nanos(it.created_ns)),
             size(it.size),
             size(it.sent_bytes),
             or_dash(it.encryption_key.as_ref().map(|_| "yes")),

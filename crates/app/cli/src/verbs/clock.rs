@@ -8,6 +8,7 @@ use crate::table::print_table;
 use anyhow::{Result, bail};
 use cairn_admin::clocks::{self, ClockReport, WrongClock, describe_offset};
 use cairn_command::facts::Facts;
+use cairn_types::Timestamp;
 
 /// What is done about the clocks.
 #[derive(clap::Subcommand, Debug)]
@@ -31,7 +32,7 @@ pub fn run(context: &Context, command: &ClockCommand) -> Result<Report> {
         if report.step_seconds.is_none() {
             return Ok(Report::done().notes(["the clocks have not stepped, so there is nothing to confirm".to_owned()]));
         }
-        let time = utc(agreed_ns);
+        let time = utc(Timestamp::from_nanos(agreed_ns));
         let question = format!("Is it {time}, so that all that is overdue by then may be deleted?");
         match if *yes { Some(true) } else { confirm::ask(&question)? } {
             Some(true) => {}
@@ -45,7 +46,7 @@ pub fn run(context: &Context, command: &ClockCommand) -> Result<Report> {
 
 fn print(report: ClockReport) {
     if let Some(agreed_ns) = report.agreed_ns {
-        println!("the agreed time is {}", utc(agreed_ns));
+        println!("the agreed time is {}", utc(Timestamp::from_nanos(agreed_ns)));
     }
     if let Some(hold) = &report.hold {
         println!("nothing expires, because {hold}");

@@ -30,7 +30,6 @@ pub struct CloneArgs {
     target: PathBuf,
 }
 
-/// Runs `file clone`.
 pub fn run(context: &Context, args: &CloneArgs) -> Result<Report> {
     let (Some(directory), Some(name)) = (args.target.parent(), args.target.file_name()) else {
         return Err(usage(format!("{} does not end in the name of the clone", shown(&args.target))));

@@ -8,7 +8,7 @@ use crate::context::Context;
 use crate::table::print_table;
 use anyhow::Result;
 use cairn_admin::cluster::{MetadataServer, Server};
-use cairn_types::HostId;
+use cairn_types::{HostId, Timestamp};
 use cairn_wire::mds::{ClusterStat, CsInfo, MdsInfo};
 use clap::Args;
 use serde_json::json;
@@ -47,7 +47,6 @@ fn services<'a>(stat: &'a ClusterStat, args: &ListServicesArgs, host: HostId) ->
     (mds, cs)
 }
 
-/// Runs `list-services`.
 pub fn list_services(context: &Context, args: &ListServicesArgs) -> Result<Report> {
     let stat = stat_of(context)?;
     let (mds, cs) = services(&stat, args, context.host()?);
@@ -65,8 +64,8 @@ pub fn list_services(context: &Context, args: &ListServicesArgs) -> Result<Repor
 }
 
 /// `YYYY-MM-DD hh:mm:ss` in UTC.
-pub(super) fn utc(wall_ns: u64) -> String {
-    let text = cairn_env_real::log::utc(wall_ns);
+pub(super) fn utc(time: Timestamp) -> String {
+    let text = time.to_rfc3339();
     format!("{} {}", &text[..10], &text[11..19])
 }
 
@@ -118,7 +117,7 @@ mod tests {
 
     #[test]
     fn times_are_printed_in_utc() {
-        assert_eq!(utc(0), "1970-01-01 00:00:00");
-        assert_eq!(utc(1_709_210_096_000_000_000), "2024-02-29 12:34:56");
+        assert_eq!(utc(Timestamp::from_nanos(0)), "1970-01-01 00:00:00");
+        assert_eq!(utc(Timestamp::from_nanos(1_709_210_096_000_000_000)), "2024-02-29 12:34:56");
     }
 }

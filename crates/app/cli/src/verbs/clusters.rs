@@ -15,6 +15,7 @@ use cairn_bridge::exports::{self, NewPeerExport, PeerExport};
 use cairn_bridge::peers::{self, NewInvitation, NewPeer, PeerChange, PeerInfo};
 use cairn_command::facts::{Facts, Mark, Stdout};
 pub(crate) use cairn_command::operations::with_site;
+use cairn_types::Timestamp;
 use clap::Subcommand;
 use std::io::Read;
 
@@ -177,7 +178,7 @@ pub fn peer(context: &Context, command: &PeerCommand) -> Result<Report> {
             let flag = if *member { " --member" } else { "" };
             Ok(Report::new(invitation, move |invitation| {
                 println!("{}", invitation.token);
-                let until = format_time(invitation.expires_ns);
+                let until = format_time(Timestamp::from_nanos(invitation.expires_ns));
                 eprintln!(
                     "In the other cluster, run `cairn peer create{flag} TOKEN`. The token works once, \
                      until {until}."

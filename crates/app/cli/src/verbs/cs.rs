@@ -260,7 +260,6 @@ pub enum CsVerb {
     Scan(super::recover::ScanArgs),
 }
 
-/// Runs `cs create`.
 pub fn make(context: &Context, args: &MakeCsArgs) -> Result<Report> {
     create(context, args)?;
     eprintln!("run it with: cairn cs run -r {}", quote::shell(&args.store.repository));

@@ -71,7 +71,7 @@ fn days(text: &str) -> Result<u32, &'static str> {
 }
 
 fn budget(text: &str) -> Result<u64, String> {
-    let bytes = crate::size(text)?;
+    let bytes = crate::size(text).map_err(|error| error.to_string())?;
     if (1..1 << 20).contains(&bytes) {
         return Err("give 0, or at least 1M with its unit, such as 100G".to_owned());
     }
@@ -82,10 +82,9 @@ fn new_size(text: &str) -> Result<u64, String> {
     if text.trim_start().starts_with('+') {
         return Err("give the new size of the store, not the difference".to_owned());
     }
-    crate::size(text)
+    crate::size(text).map_err(|error| error.to_string())
 }
 
-/// Runs `cs set`.
 pub fn set(context: &Context, args: &SetArgs) -> Result<Report> {
     let update = SettingsUpdate {
         memory_bytes: args.memory,
@@ -109,7 +108,6 @@ pub fn set(context: &Context, args: &SetArgs) -> Result<Report> {
     }))
 }
 
-/// Runs `cs grow`.
 pub fn grow(context: &Context, args: &GrowArgs) -> Result<Report> {
     let StoreGrowth { old_size: old, size: new } = args.target.change(context, ServerChange::Grow(args.size))?;
     eprintln!(

@@ -165,8 +165,8 @@ async fn or_revoked(signal: impl Future<Output = ()>, client: &LocalClient) {
     }
 }
 
-fn parse_settings(words: &[String]) -> Result<VolumeChange, String> {
-    super::volume::settings::parse(words).map_err(|error| error.to_string())
+fn parse_settings(words: &[String]) -> Result<VolumeChange, Box<dyn std::error::Error + Send + Sync>> {
+    Ok(super::volume::settings::parse(words)?)
 }
 
 fn serve_devices(

@@ -152,7 +152,6 @@ fn advise(it: &Damaged) {
     }
 }
 
-/// Runs `cs salvage`.
 pub fn salvage(context: &Context, args: &SalvageArgs) -> Result<Report> {
     let dir = args.repository.display();
     let mut repository = Repository::open(&args.repository, context.name()?).map_err(|error| match error {

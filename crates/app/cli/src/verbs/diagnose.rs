@@ -39,7 +39,6 @@ fn outage_error() -> anyhow::Error {
     exit::Ended { reason: "the metadata servers do not answer".to_owned(), code: exit::UNREACHABLE }.into()
 }
 
-/// Runs `explain`.
 pub fn explain(context: &Context, args: &ExplainArgs) -> Result<Report> {
     let thing = args.thing.as_deref();
     let report = |it: Explanation| Report::new(it, |it| it.lines().iter().for_each(|line| println!("{line}")));

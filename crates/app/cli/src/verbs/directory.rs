@@ -157,7 +157,7 @@ fn limit(text: &str, parse: fn(&str) -> Result<u64, String>) -> Result<u64, Stri
 }
 
 fn bytes_limit(text: &str) -> Result<u64, String> {
-    limit(text, units::size)
+    limit(text, |text| units::size(text).map_err(|error| error.to_string()))
 }
 
 fn files_limit(text: &str) -> Result<u64, String> {

@@ -4,6 +4,7 @@ use crate::report::Report;
 use anyhow::{Result, anyhow, bail};
 use cairn_client::cluster;
 use cairn_discovery::{Announcement, Method, Settings};
+use cairn_types::Timestamp;
 use serde_json::json;
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -11,7 +12,6 @@ use std::net::SocketAddr;
 const ZEROCONF_WARNING: &str =
     "warning: zeroconf is on; any host on this network can answer it, so use DNS in production";
 
-/// Runs `discover`.
 pub fn run() -> Result<Report> {
     let root = cluster::config_dir();
     let settings = Settings::load(&root)?;
@@ -32,7 +32,7 @@ pub fn run() -> Result<Report> {
         let found = cairn_discovery::cluster_names(&settings, *method);
         let error = found.as_ref().err().map(ToString::to_string);
         let verdict = error.as_ref().map_or("OK".to_owned(), |error| format!("FAIL ({error})"));
-        eprintln!("{} Discovering using {label}: {verdict}", timestamp(cairn_env_real::clock::wall_ns()));
+        eprintln!("{} Discovering using {label}: {verdict}", timestamp(cairn_env_real::clock::wall()));
         let found = found.unwrap_or_default();
         methods.push(json!({"method": method.name(), "clusters": found, "error": error}));
         names.extend(found);
@@ -43,9 +43,9 @@ pub fn run() -> Result<Report> {
 }
 
 /// `dd-mm-yy hh:mm:ss.mmm` in UTC.
-fn timestamp(wall_ns: u64) -> String {
-    let text = super::cluster::utc(wall_ns);
-    format!("{}-{}-{} {}.{:03}", &text[8..10], &text[5..7], &text[2..4], &text[11..], wall_ns / 1_000_000 % 1000)
+fn timestamp(time: Timestamp) -> String {
+    let text = super::cluster::utc(time);
+    format!("{}-{}-{} {}.{:03}", &text[8..10], &text[5..7], &text[2..4], &text[11..], time.as_millis() % 1000)
 }
 
 /// Announces a metadata server if zeroconf is on. The server runs even if that fails.
@@ -60,6 +60,6 @@ pub(super) fn announce(cluster: &str, addr: SocketAddr) -> Option<Announcement> 
 mod tests {
     #[test]
     fn a_timestamp_has_the_day_first() {
-        assert_eq!(super::timestamp(1_709_210_096_007_000_000), "29-02-24 12:34:56.007");
+        assert_eq!(super::timestamp(super::Timestamp::from_nanos(1_709_210_096_007_000_000)), "29-02-24 12:34:56.007");
     }
 }

@@ -10,6 +10,7 @@ use cairn_admin::events::{self, severity_word};
 use cairn_admin::syslog::{self, AuditSyslog};
 use cairn_client::LocalClient;
 use cairn_command::facts::{Api, Facts, Mark, Stdout};
+use cairn_types::Timestamp;
 use cairn_wire::mds::{ClusterEvent, MdsError, MdsReply, MdsRequest, SessionKind};
 use clap::{Args, Subcommand};
 use serde_json::json;
@@ -88,7 +89,7 @@ fn print_syslog(status: AuditSyslog) {
     };
     println!("Destination: {destination}");
     if let Some(since_ns) = status.waiting_since_ns {
-        println!("Not sent yet: the events since {} UTC; an agent sends them", utc(since_ns));
+        println!("Not sent yet: the events since {} UTC; an agent sends them", utc(Timestamp::from_nanos(since_ns)));
     }
     if let Some(error) = status.error {
         println!("Last error: {}", escape(&error));
@@ -163,7 +164,12 @@ fn describe(event: &ClusterEvent) -> serde_json::Value {
 fn row(event: &ClusterEvent) -> String {
     let sys = system(event);
     let severity = severity_word(event.severity);
-    format!("{} {sys:<3} {severity:<7} {:<8} {}", utc(event.wall_ns), event.code, escape(&event.text))
+    format!(
+        "{} {sys:<3} {severity:<7} {:<8} {}",
+        utc(Timestamp::from_nanos(event.wall_ns)),
+        event.code,
+        escape(&event.text)
+    )
 }
 
 async fn page(client: &LocalClient, after: u64) -> Result<Vec<ClusterEvent>> {

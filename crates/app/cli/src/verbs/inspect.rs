@@ -10,6 +10,7 @@ use cairn_hardware::facts::{Facts, Role, Storage};
 use cairn_hardware::preflight::{self, CLUSTER_CHECKS, DISK_CHECKS, Finding, Level, Policy};
 use cairn_hardware::survey::Survey;
 use cairn_hosts::report::{self, Report as Bundle};
+use cairn_stdx::ColdSort;
 use clap::Args;
 use serde_json::json;
 use std::fs::File;
@@ -77,7 +78,7 @@ pub fn preflight(context: &Context, args: &PreflightArgs) -> Result<Report> {
         None if is_cluster => inspect_cluster(context, false, args.timeout)?,
         None => inspect_paths(&args.paths)?,
     };
-    found.sort_by_key(|finding| std::cmp::Reverse(finding.level));
+    found.cold_sort_by_key(|finding| std::cmp::Reverse(finding.level));
     let checks = DISK_CHECKS.into_iter().chain(CLUSTER_CHECKS.into_iter().filter(|_| is_cluster));
     let passed: Vec<&str> = checks.filter(|check| is_complete && found.iter().all(|it| it.check != *check)).collect();
     let limit = if args.strict { Level::Warning } else { Level::Error };
@@ -99,7 +100,7 @@ pub fn preflight(context: &Context, args: &PreflightArgs) -> Result<Report> {
 /// Runs `make-report`. It also works without a quorum, with what this host knows.
 pub fn make_report(context: &Context, args: &ReportArgs) -> Result<Report> {
     context.key()?;
-    let date = super::cluster::utc(cairn_env_real::clock::wall_ns())[..10].replace('-', "");
+    let date = super::cluster::utc(cairn_env_real::clock::wall())[..10].replace('-', "");
     let mut names = (1..).map(|number: u32| PathBuf::from(format!("cairn-report-{date}-{number}.tgz")));
     let path = args.file.clone().or_else(|| names.find(|name| !name.exists())).context("choose a file name")?;
     let created = File::options().write(true).create_new(true).mode(0o600).open(&path);

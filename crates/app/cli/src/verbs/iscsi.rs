@@ -295,7 +295,7 @@ fn with_handle<T>(context: &Context, work: impl AsyncFnOnce(&Handle) -> Result<T
 }
 
 fn bytes(size: VolumeSize, current: u64) -> Result<u64> {
-    size.resolve(current).map(|(bytes, _)| bytes).map_err(usage)
+    size.resolve(current).map(|(bytes, _)| bytes).map_err(|error| usage(error.to_string()))
 }
 
 impl Set {

@@ -11,7 +11,7 @@ use cairn_admin::{Local, backup_jobs};
 use cairn_client::LocalClient;
 use cairn_command::facts::Facts;
 use cairn_export::Cluster;
-use cairn_types::{ClientId, format_size};
+use cairn_types::{ClientId, Timestamp, format_size};
 use cairn_wire::mds::ClusterStat;
 use cairn_wire::mds::jobs::AGENT_PURPOSE;
 use clap::Subcommand;
@@ -275,7 +275,7 @@ fn print_one(job: Job) {
     println!("progress  {}", progress(&job));
     job.step.iter().for_each(|step| println!("step      {}", escape(step)));
     time_left(&job).iter().for_each(|time| println!("left      {time}"));
-    println!("created   {}", format_time(job.created_ns));
+    println!("created   {}", format_time(Timestamp::from_nanos(job.created_ns)));
     job.agent.iter().for_each(|agent| println!("agent     {}", ClientId(*agent)));
     job.error.iter().for_each(|error| println!("error     {}", escape(error)));
 }

@@ -15,6 +15,7 @@ use cairn_hosts::procedures::joining::{Host, Servers, StartConsole};
 use cairn_hosts::procedures::membership;
 use cairn_hosts::services::{Kind, Options, State};
 use cairn_hosts::units::Units;
+use cairn_types::Timestamp;
 use clap::{Args, Subcommand};
 use std::path::PathBuf;
 
@@ -164,7 +165,7 @@ fn start_console(context: &Context, units: &Units) -> Result<Option<String>> {
 async fn warn_about_clock(local: &cairn_admin::Local) {
     let found = cairn_admin::events::search(&local.client, None, true, 1, |event| event.code == "SEC-1005").await;
     let Some(event) = found.ok().and_then(|(mut events, _)| events.pop()) else { return };
-    let seconds = event.wall_ns.abs_diff(cairn_env_real::clock::wall_ns()) / 1_000_000_000;
+    let seconds = Timestamp::from_nanos(event.wall_ns).abs_diff(cairn_env_real::clock::wall()).as_secs();
     if seconds > CLOCK_SECONDS_MAX {
         eprintln!(
             "warning: the clocks of this host and of the metadata leader differ by {seconds} s, so the tokens expire \
@@ -181,7 +182,7 @@ fn invite(context: &Context, count: usize, seconds: u64) -> Result<Report> {
     })?;
     Ok(Report::new(tokens, |tokens| {
         tokens.iter().for_each(|it| println!("{}", it.token));
-        let until = format_time(tokens[0].expires_ns);
+        let until = format_time(Timestamp::from_nanos(tokens[0].expires_ns));
         eprintln!(
             "a token admits one host until {until}; keep it secret, and run there: cairn node join TOKEN --disk DEV"
         );

@@ -63,13 +63,12 @@ pub struct ConfigureCsArgs {
 fn size(text: &str) -> Result<u64, String> {
     let size = match text.trim().parse::<u64>() {
         Ok(mebibytes) => mebibytes.checked_mul(1 << 20).ok_or("the size is too large")?,
-        Err(_) => crate::size(text)?,
+        Err(_) => crate::size(text).map_err(|error| error.to_string())?,
     };
     server_changes::check_journal_size(size).map_err(|error| error.to_string())?;
     Ok(size)
 }
 
-/// Runs `cs set-journal`.
 pub fn configure(args: &ConfigureCsArgs) -> Result<()> {
     let dir = args.repository.display();
     let journal = server_changes::set_journal(&args.repository, args.add.as_deref(), args.size, &super::hosts::say)?;

@@ -13,6 +13,7 @@ use cairn_command::facts::{Facts, Mark};
 use cairn_objects::Node;
 use cairn_objects::catalog::Catalog;
 use cairn_service::Handle;
+use cairn_types::Timestamp;
 use cairn_wire::mds::SessionKind;
 use clap::{Args, Subcommand};
 use serde_json::json;
@@ -275,7 +276,7 @@ async fn list(context: &Context, local: &Local, files_max: usize) -> Result<Repo
             _ => "no",
         };
         let s3 = word(key.s3);
-        let set = format_time(key.rotated_ns.unwrap_or(key.created_ns));
+        let set = format_time(Timestamp::from_nanos(key.rotated_ns.unwrap_or(key.created_ns)));
         let users = if key.used_by.is_empty() { "-".to_owned() } else { key.used_by.join(", ") };
         let name = key.name.clone();
         let id = key.id.clone();

@@ -60,7 +60,6 @@ pub fn run(context: &Context, command: &LicenseCommand) -> Result<Report> {
     Ok(Report::done())
 }
 
-/// Runs `stat --license-hwid`.
 pub fn hwid(context: &Context) -> Result<Report> {
     let hwid = fetch(context)?.hwid;
     Ok(Report::text(serde_json::json!({"hwid": hwid}), hwid))
@@ -103,8 +102,10 @@ fn parse_quota(text: &str) -> Result<u64, String> {
     let value = text.lines().filter_map(|line| line.split_once('=')).find(|(key, _)| key.trim() == "capacity");
     match value.ok_or("there is no line `capacity=SIZE`")?.1.trim().trim_matches('"') {
         "unlimited" => Ok(0),
-        value if value.ends_with(|c: char| c.is_ascii_digit()) => crate::size(&format!("{value}G")),
-        value => crate::size(value),
+        value if value.ends_with(|c: char| c.is_ascii_digit()) => {
+            crate::size(&format!("{value}G")).map_err(|error| error.to_string())
+        }
+        value => crate::size(value).map_err(|error| error.to_string()),
     }
 }
 

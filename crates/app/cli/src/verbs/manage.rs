@@ -53,7 +53,6 @@ pub struct MgmtArgs {
     print_openapi: bool,
 }
 
-/// Runs `mgmt`.
 pub fn run(context: &Context, args: &MgmtArgs) -> Result<Report> {
     if args.print_openapi {
         return Ok(Report::new(cairn_mgmt::openapi(), |document| println!("{document:#}")));
@@ -102,7 +101,6 @@ fn listen(addr: SocketAddr) -> std::io::Result<tokio::net::TcpListener> {
     socket.listen(BACKLOG)
 }
 
-/// Runs `usage`.
 pub fn sum_usage(context: &Context, args: &UsageArgs) -> Result<Report> {
     let sums = context.with_cluster(async |_, cluster| {
         let (volumes, details) = cairn_admin::volumes::list_with_trash(cluster).await?;

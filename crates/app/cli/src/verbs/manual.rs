@@ -12,7 +12,6 @@ pub struct ManPagesArgs {
     dir: PathBuf,
 }
 
-/// Runs `man-pages`.
 pub fn man_pages(args: &ManPagesArgs) -> Result<()> {
     std::fs::create_dir_all(&args.dir)
         .and_then(|()| clap_mangen::generate_to(aliases::graft(help::tree(), false), &args.dir))

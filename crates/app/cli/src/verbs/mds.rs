@@ -115,7 +115,6 @@ pub fn run(context: &Context, verb: &MdsVerb) -> Result<Report> {
     }
 }
 
-/// Runs `mds create`.
 pub fn make(context: &Context, args: &MakeMdsArgs) -> Result<Report> {
     let dir = create(context, args)?;
     eprintln!("run it with: cairn mds run -r {}", quote::shell(&dir));
@@ -132,10 +131,12 @@ fn create(context: &Context, args: &MakeMdsArgs) -> Result<PathBuf> {
     let addr = metadata_server::check_new(context, &args.addr, args.init)?;
     let dir = &args.repository;
     let context = &context.with_bootstrap(&args.bootstrap)?;
-    let key = match args.init || args.password || args.password_file.is_some() {
-        true if args.init => Password::ask(args.password_file.as_deref(), true)?.key(name)?,
-        true => Password::ask(args.password_file.as_deref(), false)?.verified_key(context, "make-mds")?,
-        false => context.key()?,
+    let key = if args.init {
+        Password::ask(args.password_file.as_deref(), true)?.key(name)?
+    } else if args.password || args.password_file.is_some() {
+        Password::ask(args.password_file.as_deref(), false)?.verified_key(context, "make-mds")?
+    } else {
+        context.key()?
     };
     let new = NewServer { addr, dir, is_first: args.init, little_space: args.little_space };
     metadata_server::create(context, &key, &new)
@@ -162,14 +163,12 @@ pub fn configure(context: &Context, args: &ConfigureMdsArgs) -> Result<Report> {
     Ok(Report::json(json!({"mds": Vec::from_iter(servers)})))
 }
 
-/// Runs `mds delete`.
 pub fn remove(context: &Context, args: &RmMdsArgs) -> Result<Report> {
     metadata_server::remove(context, MdsId(args.id))?;
     eprintln!("metadata server {} has left the cluster; its process exits by itself", args.id);
     Ok(Report::json(json!({"id": args.id, "removed": true})))
 }
 
-/// Runs `mds run`.
 fn serve(repository: &Path) -> Result<()> {
     let identity = cairn_mds::repository::Repository::open(repository)?.identity;
     let key = key_of(&cairn_client::cluster::ClusterFiles::new(&identity.cluster_name)?)?;

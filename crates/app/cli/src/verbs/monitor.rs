@@ -11,12 +11,11 @@ use cairn_telemetry::Scope;
 use cairn_telemetry::history::{History, POINTS_MAX, Query, Settings};
 use cairn_top::format;
 use cairn_top::tables::Table;
-use cairn_types::format_size;
+use cairn_types::{Timestamp, format_size};
 use clap::{Args, Subcommand, ValueEnum};
 use serde_json::json;
 use std::io::IsTerminal;
 
-const SECOND_NS: u64 = 1_000_000_000;
 const CHANGES_RETENTION: Mark = Mark::Changes(Api::Route("PATCH /metrics/retention"));
 
 /// The subcommands of `metrics`.
@@ -88,7 +87,6 @@ pub fn run(context: &Context, command: &MetricsCommand) -> Result<Report> {
     }
 }
 
-/// Runs `top`.
 pub fn top(context: &Context) -> Result<()> {
     if context.json() || !std::io::stdout().is_terminal() || !std::io::stdin().is_terminal() {
         return Err(usage("`top` needs a terminal; `cairn stat` prints the same figures once, also as JSON"));
@@ -115,7 +113,7 @@ async fn subject(cluster: &cairn_export::Cluster, args: &HistoryArgs) -> Result<
 fn history(context: &Context, args: &HistoryArgs) -> Result<Report> {
     let graph = context.with_cluster(async |client, cluster| {
         let (scope, id) = subject(cluster, args).await?;
-        let to = cairn_env_real::clock::wall_ns() / SECOND_NS;
+        let to = cairn_env_real::clock::wall().as_secs();
         let query = Query { scope, id, from: to.saturating_sub(args.last), to, points: args.points };
         Ok(History::new(Handle::attach(client, cluster)).query(&query).await?)
     })?;
@@ -137,7 +135,7 @@ fn history(context: &Context, args: &HistoryArgs) -> Result<Report> {
     ];
     let row = |(at, time): (usize, &u64)| {
         let cells = columns.iter().map(|(_, values, show)| values[at].map_or("-".to_owned(), |it| show(it.into())));
-        [format_time(time * SECOND_NS)].into_iter().chain(cells).collect()
+        [format_time(Timestamp::from_secs(*time))].into_iter().chain(cells).collect()
     };
     let titles = ["TIME"].into_iter().chain(columns.map(|(title, ..)| title)).collect();
     let table = Table { titles, rows: graph.times.iter().enumerate().map(row).collect(), troubled: Vec::new() };
@@ -155,7 +153,7 @@ async fn change_settings(handle: &Handle, args: &RetentionArgs) -> Result<Settin
 }
 
 /// A shorter time deletes samples, and any number of months is possible.
-fn retention_time(text: &str) -> Result<u64, String> {
+fn retention_time(text: &str) -> Result<u64, units::UnitError> {
     units::period(text, u64::MAX)
 }
 
@@ -174,7 +172,10 @@ fn retention(context: &Context, args: &RetentionArgs) -> Result<Report> {
         println!("Space: at most {}{note}", format_size(space));
         println!("Retention: {} per second, {} per minute", format_seconds(seconds), format_seconds(minutes));
         for tier in tiers {
-            let since = tier.oldest.map(|time| format!(" since {}", format_time(time * SECOND_NS))).unwrap_or_default();
+            let since = tier
+                .oldest
+                .map(|time| format!(" since {}", format_time(Timestamp::from_secs(time))))
+                .unwrap_or_default();
             println!("Stored in steps of {}: {}{since}", format_seconds(tier.step), format_size(tier.bytes));
         }
     }))

@@ -98,7 +98,6 @@ pub(super) fn reports_to_parent() -> bool {
     std::env::var_os(BACKGROUND).is_some()
 }
 
-/// Runs `mount`.
 pub fn run(context: &Context, args: &MountArgs) -> Result<()> {
     let mut probe = MountOptions::new("", &args.dir);
     apply(args, &mut probe)?;

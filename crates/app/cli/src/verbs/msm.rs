@@ -17,7 +17,7 @@ use cairn_bridge::manager::{
 use cairn_command::facts::{Facts, Mark};
 use cairn_mgmt::http::server::Tls;
 use cairn_msm::{ADMIN_TOKEN_FILE, JOIN_TOKEN_FILE, Manager};
-use cairn_types::format_size;
+use cairn_types::{Timestamp, format_size};
 use clap::{Args, Subcommand};
 use std::io::Read;
 use std::path::PathBuf;
@@ -258,7 +258,7 @@ struct ManagerUser {
 }
 
 fn log_table(log: Vec<WitnessEvent>) -> Report {
-    Report::table(log, ["TIME", "EVENT"], |it| [format_time(it.time_ns), it.text.clone()])
+    Report::table(log, ["TIME", "EVENT"], |it| [format_time(Timestamp::from_nanos(it.time_ns)), it.text.clone()])
 }
 
 /// The text leaves the mirrors out, because they have yet to follow the change.

@@ -9,6 +9,7 @@ use anyhow::{Context as _, Result, bail};
 use cairn_command::facts::Facts;
 use cairn_nfs::clients::{self, Client, ClientState, HeldLock};
 use cairn_service::Handle;
+use cairn_types::Timestamp;
 use clap::Subcommand;
 
 /// What `cairn nfs client` does.
@@ -72,7 +73,7 @@ fn print_clients(clients: &[Client]) {
             ClientState::ServerDown => "server down",
         };
         let state = state.to_owned();
-        let since = format_time(it.since.saturating_mul(1_000_000_000));
+        let since = format_time(Timestamp::from_secs(it.since));
         [
             it.id.clone(),
             it.address.clone(),

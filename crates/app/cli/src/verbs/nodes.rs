@@ -12,7 +12,8 @@ use cairn_admin::nodes::{self, LinkSecurity};
 use cairn_client::cluster::{self, ClusterFiles};
 use cairn_client::{ClientConfig, OnNoSpace, PATIENCE_MAX, roster};
 use cairn_command::facts::Facts;
-use cairn_types::HostId;
+use cairn_stdx::ColdSort;
+use cairn_types::{HostId, Timestamp};
 use cairn_wire::auth::ClusterKey;
 use cairn_wire::mds::SessionKind;
 use clap::{Subcommand, ValueEnum};
@@ -117,7 +118,7 @@ fn show(state: &LinkSecurity) {
     let rows = state.nodes.iter().map(|node| {
         let joined = if node.removed { "removed; joined" } else { "joined" };
         let (word, time) = node.expelled_ns.map_or((joined, node.joined_ns), |time| ("expelled", time));
-        let time = format_time(time);
+        let time = format_time(Timestamp::from_nanos(time));
         let this = if node.local { " (this host)" } else { "" };
         [node.name.clone(), format!("{:.16}", node.key), node.host_id.clone(), format!("{word} {time}{this}")]
     });
@@ -130,7 +131,7 @@ pub(super) fn follow(name: &str, key: ClusterKey, known: impl Fn() -> Vec<Socket
     let host = cluster::host_id().unwrap_or(HostId([0; 16]));
     let config = move || {
         let mut mds = [known(), cluster_files.all_servers().unwrap_or_default()].concat();
-        mds.sort();
+        mds.cold_sort();
         mds.dedup();
         ClientConfig {
             cluster_name: cluster_files.name().to_owned(),

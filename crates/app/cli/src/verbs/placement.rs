@@ -14,7 +14,7 @@ pub async fn warn_if_unmet(client: &LocalClient, inode: InodeId) {
 /// Rewrites an attribute as it was typed into the one spelling that the metadata servers accept.
 ///
 /// What cannot be read is passed on, so that the metadata servers refuse it with their own message.
-pub fn normalize((key, value): (String, String)) -> (String, String) {
+pub fn normalize(key: &str, value: String) -> (String, String) {
     let key = key.trim().to_lowercase().replace('_', "-");
     let value = match key.as_str() {
         "chunk-size" => crate::units::size(&value).map_or(value, |size| size.to_string()),
@@ -30,7 +30,7 @@ mod tests {
     #[test]
     fn attributes_are_sent_in_the_spelling_of_the_log() {
         let sent = |key: &str, value: &str| {
-            let (key, value) = normalize((key.to_owned(), value.to_owned()));
+            let (key, value) = normalize(key, value.to_owned());
             format!("{key}={value}")
         };
         assert_eq!(sent("chunk-size", "4 Mi"), "chunk-size=4194304");

@@ -11,6 +11,7 @@ use crate::units::format_time;
 use anyhow::{Result, anyhow};
 use cairn_command::facts::{Facts, Mark};
 use cairn_policy::{Policy, PolicyCopy, PolicyInfo, Retention};
+use cairn_types::Timestamp;
 use cairn_wire::mds::CsState;
 use clap::{Args, Subcommand};
 
@@ -209,8 +210,8 @@ fn print(all: &[PolicyInfo]) {
             if chosen.is_empty() { "nothing".to_owned() } else { chosen.join(", ") },
             or_dash(copy),
             or_dash(status.as_ref().map(|it| it.volumes)),
-            or_dash(status.as_ref().map(|it| format_time(it.run_ns))),
-            format_time(*next_run_ns),
+            or_dash(status.as_ref().map(|it| format_time(Timestamp::from_nanos(it.run_ns)))),
+            format_time(Timestamp::from_nanos(*next_run_ns)),
         ]
     };
     print_table(

@@ -20,6 +20,7 @@ use cairn_mds::{
 };
 use cairn_meta::recover::{Options, Report as Findings, recover_with_layers};
 use cairn_meta::{BaseKv, MemKv, Pairs};
+use cairn_stdx::ColdSort;
 use cairn_types::{ClusterId, CsId, Redundancy, VolumeId};
 use cairn_wire::auth::ClusterKey;
 use cairn_wire::mds::MdsRequest;
@@ -97,12 +98,11 @@ pub struct ScanArgs {
     salvage: bool,
 }
 
-/// Runs `cs scan`.
 pub fn scan(context: &Context, args: &ScanArgs) -> Result<()> {
     let name = context.name()?;
     let scanned = args.dirs.iter().map(|dir| scan::scan_remains(dir, name, args.salvage));
     let scanned = scan::join(scanned.collect::<Result<_>>()?);
-    let listings = &scanned.0;
+    let listings = &scanned.listings;
     std::fs::write(&args.file, scan::encode(name, &scanned))
         .with_context(|| format!("write {}", args.file.display()))?;
     let copies: usize = listings.iter().map(|listing| listing.copies.len()).sum();
@@ -122,7 +122,7 @@ pub fn run(context: &Context, args: &RecoverArgs) -> Result<Report> {
     if !args.dry_run {
         fresh = Some(FreshDir::prepare(&args.repository)?);
     }
-    let (listings, headers, records) = read_sources(&args.sources, name)?;
+    let scan::Scanned { listings, headers, records } = read_sources(&args.sources, name)?;
     let (term, backup) = read_backup(args, name)?;
     let options = Options {
         name: name.to_owned(),
@@ -204,7 +204,7 @@ fn find_alive(context: &Context, sources: &[PathBuf]) -> Result<Option<SocketAdd
     if known.is_empty() {
         eprintln!("warning: no metadata server of the cluster is known on this host; make sure that none is running");
     }
-    known.sort();
+    known.cold_sort();
     known.dedup();
     Ok(known.into_iter().find(|addr| TcpStream::connect_timeout(addr, PROBE_LIMIT).is_ok()))
 }

@@ -22,7 +22,7 @@ use cairn_objects::Scheme;
 use cairn_objects::admin::{BucketInfo, Credentials, KeyInfo, QuotaChange, Status, UserInfo};
 use cairn_objects::catalog::{Catalog, Quota};
 use cairn_objects::model::Versioning;
-use cairn_types::{InodeId, Redundancy};
+use cairn_types::{InodeId, Redundancy, Timestamp};
 use cairn_wire::mds::catalog::Settings;
 use cairn_wire::mds::stripes::Encoding;
 use clap::{Args, Subcommand};
@@ -366,7 +366,7 @@ fn size_text(bytes: u64) -> String {
 }
 
 fn time_text(seconds: u64) -> String {
-    format_time(seconds * 1_000_000_000)
+    format_time(Timestamp::from_secs(seconds))
 }
 
 fn versioning_text(versioning: Versioning) -> String {

@@ -17,6 +17,7 @@ use cairn_command::facts::{Facts, Mark, Stdout};
 use cairn_env::block::Extent;
 use cairn_export::Cluster;
 use cairn_layers::admin::Diff;
+use cairn_stdx::ColdSort;
 use cairn_wire::mds::layers::SnapshotInfo;
 use clap::Subcommand;
 use serde_json::json;
@@ -221,7 +222,7 @@ fn delete(context: &Context, names: &[String], yes: bool) -> Result<()> {
         snapshots.iter().try_for_each(|snapshot| protected.check(snapshot))?;
         Ok(snapshots)
     })?;
-    snapshots.sort_by_key(|snapshot| snapshot.layer);
+    snapshots.cold_sort_by_key(|snapshot| snapshot.layer);
     snapshots.dedup_by_key(|snapshot| snapshot.layer);
     if !yes && confirm::ask(&format!("Delete {}?", names.join(", ")))? == Some(false) {
         bail!("nothing was deleted");

@@ -46,7 +46,6 @@ pub(super) fn fetch(context: &Context) -> Result<(Status, Details)> {
     Ok((status, details))
 }
 
-/// Runs `stat`.
 pub fn stat(context: &Context) -> Result<Report> {
     let (status, details) = fetch(context)?;
     Ok(Report::new(stat_json(&status, &details), move |_| {
@@ -326,9 +325,11 @@ mod tests {
         assert_eq!((health_word(&stat), chunks_line(&stat).as_str()), ("degraded", "Chunks: 0 total"));
         stat.cs.push(cs(1025, "127.0.0.1", HostId([1; 16])));
         assert_eq!(health_word(&stat), "healthy");
-        (stat.chunks.total, stat.chunks.blocked) = (2, 2);
+        stat.chunks.total = 2;
+        stat.chunks.blocked = 2;
         assert_eq!(chunks_line(&stat), "Chunks: 2 total; healthy 0 (0 %) [WARN], blocked 2 (100 %) [ERR]");
-        (stat.chunks.total, stat.chunks.healthy) = (1000, 998);
+        stat.chunks.total = 1000;
+        stat.chunks.healthy = 998;
         assert_eq!(chunks_line(&stat), "Chunks: 1000 total; healthy 998 (99 %) [WARN], blocked 2 (<1 %) [ERR]");
     }
 }

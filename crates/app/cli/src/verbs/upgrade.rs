@@ -31,7 +31,6 @@ pub struct UpgradeArgs {
     helper: bool,
 }
 
-/// Runs `upgrade`.
 pub fn run(context: &Context, args: &UpgradeArgs) -> Result<Report> {
     if args.helper {
         return rolling::help(context).map(Report::from);

@@ -152,8 +152,8 @@ async fn serve(
     let mut stopped = stop.subscribe();
     let work = async {
         let site = Site::new(&Local { cluster: cairn_export::attach(&client), client: client.clone() });
-        for export in exports {
-            start(&site, args, export, &mut served).await?;
+        for (name, path) in exports {
+            start(&site, args, name, path, &mut served).await?;
         }
         if threads_starting.fetch_sub(1, Ordering::AcqRel) == 1 {
             crate::readiness::report_serving();
@@ -195,7 +195,7 @@ fn listen(args: &ServeArgs, name: &str, path: &Path, served: &mut Served) -> Res
     Ok(listener)
 }
 
-async fn start(site: &Site, args: &ServeArgs, (name, path): &Export<'_>, served: &mut Served) -> Result<()> {
+async fn start(site: &Site, args: &ServeArgs, name: &str, path: &Path, served: &mut Served) -> Result<()> {
     let opening = || format!("open volume {name}");
     let target = site.cluster.resolve(name).await.with_context(opening)?;
     // One client's lease would not keep two guests apart.
@@ -208,7 +208,7 @@ async fn start(site: &Site, args: &ServeArgs, (name, path): &Export<'_>, served:
         Target::Volume(info) => format!("cairn-{}", info.volume.0),
         Target::Snapshot(snapshot) => format!("cairn-s{}", snapshot.layer.0),
     };
-    let disk = |device: Rc<dyn BlockDevice>| cairn_vhost::Disk { name: name.to_string(), serial, sector_size, device };
+    let disk = |device: Rc<dyn BlockDevice>| cairn_vhost::Disk { name: name.to_owned(), serial, sector_size, device };
     let client = site.local.client.clone();
     if args.migratable {
         let volume = Rc::new(MigratableVolume::new(site, &target, name, args.read_only).await.with_context(opening)?);

@@ -299,7 +299,6 @@ pub fn run(context: &Context, verb: &VolumeVerb) -> Result<Report> {
     })
 }
 
-/// Prints warnings.
 pub(crate) fn warn(warnings: impl IntoIterator<Item = String>) {
     warnings.into_iter().for_each(|warning| eprintln!("warning: {warning}"));
 }
@@ -357,7 +356,7 @@ async fn flatten(client: &LocalClient, cluster: &Cluster, name: &str, no_wait: b
 
 /// The size in bytes that `size` means for a volume of `current` bytes. Prints a note when it is rounded.
 fn new_size(size: VolumeSize, current: u64) -> Result<u64> {
-    let (bytes, rounded) = size.resolve(current).map_err(usage)?;
+    let (bytes, rounded) = size.resolve(current).map_err(|error| usage(error.to_string()))?;
     if rounded {
         eprintln!("note: the size is rounded up to {bytes} bytes, a multiple of the block size ({BLOCK_SIZE_U64})");
     }

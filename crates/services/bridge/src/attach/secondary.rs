@@ -11,7 +11,7 @@ use crate::site::{Site, optional, unavailable};
 use cairn_admin::{Error, Result, locks, volumes};
 use cairn_env::Buf;
 use cairn_env::block::{BlockDevice, BlockOp, BlockReply, BlockResult};
-use cairn_env_real::clock::monotonic;
+use cairn_env_real::clock::{monotonic, wall};
 use cairn_env_real::runtime::{since, sleep};
 use cairn_export::Volume;
 use cairn_forward::peer::{Ask, Control, Outcome, Tell};
@@ -31,6 +31,21 @@ use tokio::sync::{Mutex, MutexGuard, Semaphore, mpsc, watch};
 const CURRENT_TIME_MAX: Duration = Duration::from_secs(3);
 /// A primary whose heartbeats wait behind a large write hears this often that its bytes are arriving.
 const PROGRESS_EVERY: Duration = Duration::from_secs(1);
+
+/// The volume to which the requests of a link are applied.
+struct Target<'a> {
+    site: &'a Site,
+    disks: &'a Disks,
+    volume_id: VolumeId,
+    volume: &'a Volume,
+}
+
+/// A round that the primary has announced in the request `id`, which is answered once the round is stored.
+struct Announcement {
+    id: u64,
+    round: u64,
+    has_witness: bool,
+}
 
 /// What the link, the watch and an operator's orders share.
 pub(crate) struct Secondary {
@@ -96,22 +111,20 @@ impl Site {
     /// A recovered side that is forced may be half copied. Then this snapshot is its only consistent state.
     pub(crate) async fn keep_resync_snapshot(&self, volume: VolumeId) -> Result<()> {
         if let Some(old) = optional(self.cluster.snapshot_of(volume, BEFORE_RESYNC).await)? {
-            self.cluster
-                .rename_snapshot(old.layer, &format!("diverged-{}", cairn_policy::stamp(cairn_env_real::clock::wall())))
-                .await?;
+            self.cluster.rename_snapshot(old.layer, &format!("diverged-{}", cairn_policy::stamp(wall()))).await?;
         }
         Ok(())
     }
 
     /// Keeps what volumes have now in a snapshot that nothing deletes, and returns its name.
     pub(crate) async fn keep_as_diverged(&self, volumes: &[VolumeId]) -> Result<String> {
-        let name = format!("diverged-{}", cairn_policy::stamp(cairn_env_real::clock::wall()));
+        let name = format!("diverged-{}", cairn_policy::stamp(wall()));
         self.cluster.create_snapshots(volumes, &name).await?;
         Ok(name)
     }
 
     /// Keeps the consistent state of a secondary before regions are copied over it.
-    async fn preserve(&self, pair: &Pair, is_forced: bool, (disks, cutting): (&Disks, &Cutting)) -> Result<()> {
+    async fn preserve(&self, pair: &Pair, is_forced: bool, disks: &Disks, cutting: &Cutting) -> Result<()> {
         let volume = pair.volume();
         if pair.content == Content::Partial {
             return Ok(());
@@ -199,7 +212,7 @@ impl Site {
         let dirty = pair.log(&self.store).await?.0.dirty;
         let now = self.pair(id).await?;
         if hello.has_dirty || !dirty.is_empty() {
-            self.preserve(&now, is_forced, (disks, &cutting)).await?;
+            self.preserve(&now, is_forced, disks, &cutting).await?;
         }
         Box::pin(self.shrink_secondary(&now, hello.size)).await?;
         Ok((volumes::open(&self.local, id, false).await?, dirty))
@@ -248,7 +261,8 @@ impl Secondary {
     /// Fails if the link is refused. Otherwise it returns when the link has ended.
     pub(crate) async fn serve(
         &self,
-        (site, disks): (&Site, &Disks),
+        site: &Site,
+        disks: &Disks,
         pair: Pair,
         hello: Hello,
         link: &mut Link,
@@ -296,13 +310,14 @@ impl Secondary {
                 .await?;
             let (outbox, queued) = mpsc::unbounded_channel();
             let (rounds, announced) = mpsc::channel(1);
+            let target = Target { site, disks, volume_id: id, volume: &volume };
             let evicted = async { drop(tickets.wait_for(|count| *count != seat.ticket).await) };
             tokio::select! {
                 biased;
                 () = evicted => Err(unavailable("the volume is needed for something else")),
                 ended = follow_records(site, &pair, &witness, changes) => ended,
-                ended = store_rounds((site, disks), &pair, &witness, announced, &outbox) => ended,
-                ended = self.read((site, disks), &mut link.reader, (id, &volume), &window, (&outbox, rounds)) => ended,
+                ended = store_rounds(site, disks, &pair, &witness, announced, &outbox) => ended,
+                ended = self.read(target, &mut link.reader, &window, &outbox, rounds) => ended,
                 () = self.tell_progress(&received, &outbox) => Ok(()),
                 ended = link.writer.send_all(queued) => ended,
             }
@@ -333,12 +348,13 @@ impl Secondary {
 
     async fn read(
         &self,
-        (site, disks): (&Site, &Disks),
+        target: Target<'_>,
         reader: &mut Reader,
-        (volume_id, volume): (VolumeId, &Volume),
         window: &Arc<Semaphore>,
-        (outbox, rounds): (&Outbox, mpsc::Sender<(u64, u64, bool)>),
+        outbox: &Outbox,
+        rounds: mpsc::Sender<Announcement>,
     ) -> Result<()> {
+        let Target { site, disks, volume_id, volume } = target;
         loop {
             let ((id, ask), data): ((u64, Ask), Buf) = reader.read((1024, PAYLOAD_MAX)).await?;
             self.current_at.set((self.is_clean.take() || self.current_at.get().is_some()).then(monotonic));
@@ -352,14 +368,14 @@ impl Secondary {
                 }
                 Ask::Mirror(Control::Round { round, has_witness }) => {
                     self.current_at.set(Some(monotonic()));
-                    let _ = rounds.send((id, round, has_witness)).await;
+                    let _ = rounds.send(Announcement { id, round, has_witness }).await;
                     continue;
                 }
                 Ask::Mirror(Control::Compare { offset, len }) if len <= checksums::RANGE_SIZE_MAX => {
                     let permit = Arc::clone(window).acquire_many_owned(len.max(cost)).await.ok();
                     let outbox = outbox.clone();
                     let answer = move |read| {
-                        let outcome = Outcome::of(Ok(differences((offset, len), read, &data))).0;
+                        let outcome = Outcome::of(Ok(differences(offset, len, read, &data))).0;
                         drop(outbox.send((Tell::Answer(id, outcome), Vec::new(), permit)));
                     };
                     volume.submit(BlockOp::Read { offset, len }, Box::new(answer));
@@ -398,12 +414,11 @@ fn check_may_revoke(side: &Side, hello: Hello, has_witness: bool) -> Result<()> 
 }
 
 /// What the secondary cannot read differs, so that the primary writes it again.
-fn differences(range: (u64, u32), read: BlockResult, theirs: &[u8]) -> BlockReply {
+fn differences(offset: u64, len: u32, read: BlockResult, theirs: &[u8]) -> BlockReply {
     let own = match read {
         Ok(BlockReply::Data(parts)) => Some(Vec::from_iter(parts.iter().map(|part| &part[..])).concat()),
         _ => None,
     };
-    let (offset, len) = range;
     BlockReply::Extents(checksums::differences(offset, len, own.as_deref(), theirs))
 }
 
@@ -422,13 +437,14 @@ async fn follow_records(site: &Site, pair: &Pair, witness: &Option<String>, mut 
 
 /// Stores each round that the primary announces, while writes go on.
 async fn store_rounds(
-    (site, disks): (&Site, &Disks),
+    site: &Site,
+    disks: &Disks,
     pair: &Pair,
     witness: &Option<String>,
-    mut announced: mpsc::Receiver<(u64, u64, bool)>,
+    mut announced: mpsc::Receiver<Announcement>,
     outbox: &Outbox,
 ) -> Result<()> {
-    while let Some((id, round, has_witness)) = announced.recv().await {
+    while let Some(Announcement { id, round, has_witness }) = announced.recv().await {
         let side = Side { round: Some(round), witness: witness.clone().filter(|_| has_witness), ..pair.side.clone() };
         loop {
             let now = site.pair(pair.volume()).await?;

@@ -111,7 +111,9 @@ impl Server {
         &self,
         peer: &Peer,
         global_id: &str,
-        (read_only, resumes, shares): (bool, Option<Baseline>, bool),
+        read_only: bool,
+        resumes: Option<Baseline>,
+        shares: bool,
         link: &mut Link,
     ) -> Result<()> {
         let changes = self.site.handle.subscribe().await?;

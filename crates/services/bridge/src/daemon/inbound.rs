@@ -167,7 +167,8 @@ impl Bridge {
             if std::mem::take(&mut new.is_recovered) {
                 Box::pin(self.keep_own_writes(&old)).await?;
             }
-            (new.schedule, new.succession) = (schedule, volume.succession.clone());
+            new.schedule = schedule;
+            new.succession = volume.succession.clone();
             new.generation = new.generation.max(volume.succession.as_ref().map(|it| it.generation));
             Box::pin(self.follow_name(&mut new, peer, volume)).await?;
         }
@@ -297,7 +298,8 @@ impl Bridge {
         peer: &Peer,
         link: &mut Link,
         global_id: &str,
-        (label, size): (Label, u64),
+        label: Label,
+        size: u64,
         base: Option<String>,
     ) -> Result<()> {
         let site = &self.site;

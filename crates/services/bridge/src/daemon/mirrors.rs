@@ -6,26 +6,24 @@ mod hand_over;
 mod rejoin;
 mod watch;
 
-use super::inbound::not_shared;
-use super::{Bridge, RETRY_PAUSE};
+use super::{BACKOFF, RETRY_PAUSE};
 use crate::attach::{Disks, Secondary};
 use crate::manager::{PairReport, Registration, WitnessQueue};
-use crate::mirror::message::{Action, MirrorReply, MirrorRequest};
+use crate::mirror::message::{Action, Hello};
 use crate::mirror::records::{Content, Cover, Holder, Keys, LunIdentity, PAIRS, Pair};
 use crate::net::link::Link;
-use crate::net::message::{Description, Purpose, Reply, parse_id};
-use crate::peers::Peer;
 use crate::replication::Schedule;
-use crate::site::optional;
+use crate::site::{Site, optional};
 use crate::tracked::Role;
 use cairn_access::route::{Claim, Primary};
 use cairn_admin::locks::{self, Mark};
 use cairn_admin::{Error, Result};
+use cairn_env_real::clock::wall;
 use cairn_env_real::runtime::{Tasks, sleep, timeout};
 use cairn_mirror::{Report, Side, Stance, Standing, Verdict};
 use cairn_peer::mirror::storage::Stalls;
 use cairn_policy::GROUP_TAG;
-use cairn_service::{Batch, Change};
+use cairn_service::{Batch, Change, Duty};
 use cairn_types::{ClusterId, GlobalId, VolumeId};
 use cairn_wire::mds::Severity;
 use std::cell::RefCell;
@@ -36,55 +34,57 @@ use std::time::Duration;
 const REPORT_EVERY: Duration = Duration::from_millis(500);
 const COMPARE_TIME_MAX: Duration = Duration::from_secs(5);
 
-#[derive(Default)]
+/// This cluster's side of all mirrors. It shares no state with replications and moves.
 pub(super) struct Mirrors {
+    site: Site,
     disks: Disks,
     witness: WitnessQueue,
     stalls: RefCell<Stalls>,
     descriptions: describe::Descriptions,
+    duty: Duty,
 }
 
 /// Runs while this bridge is the active one.
-pub(super) async fn run(bridge: &Rc<Bridge>) -> Result<()> {
+pub(super) async fn run(mirrors: &Rc<Mirrors>) -> Result<()> {
     // Another bridge may have granted a lease meanwhile.
-    bridge.mirrors.disks.secondaries.borrow_mut().clear();
+    mirrors.disks.secondaries.borrow_mut().clear();
     tokio::select! {
         biased;
-        () = bridge.mirrors.witness.run(&bridge.site) => Ok(()),
-        failed = run_tasks(bridge) => failed,
-        () = bridge.follow_stalls() => Ok(()),
-        failed = bridge.keep_describing() => failed,
+        () = mirrors.witness.run(&mirrors.site) => Ok(()),
+        failed = run_tasks(mirrors) => failed,
+        () = mirrors.follow_stalls() => Ok(()),
+        failed = mirrors.keep_describing() => failed,
     }
 }
 
 /// Runs one task for each mirror, and one for each group of secondaries.
-async fn run_tasks(bridge: &Rc<Bridge>) -> Result<()> {
-    let mut changes = bridge.site.handle.subscribe().await?;
+async fn run_tasks(mirrors: &Rc<Mirrors>) -> Result<()> {
+    let mut changes = mirrors.site.handle.subscribe().await?;
     let mut tasks = Tasks::default();
     let mut running = BTreeSet::new();
     let mut watches = Tasks::<Vec<VolumeId>>::default();
     let mut watched = BTreeSet::new();
     loop {
-        let listed = Pair::all(&bridge.site.store).await?;
-        bridge.mirrors.disks.listed.replace(listed.clone());
-        bridge.mirrors.descriptions.are_due.notify_one();
+        let listed = Pair::all(&mirrors.site.store).await?;
+        mirrors.disks.listed.replace(listed.clone());
+        mirrors.descriptions.are_due.notify_one();
         for volume in listed.iter().map(Pair::volume).filter(|volume| running.insert(*volume)) {
-            let bridge = Rc::clone(bridge);
+            let mirrors = Rc::clone(mirrors);
             tasks.spawn(async move {
-                while let Err(error) = bridge.run_mirror(volume).await {
-                    bridge.mirrors_duty.note_failure(&format!("the mirror of {volume}"), &error);
+                while let Err(error) = mirrors.run_mirror(volume).await {
+                    mirrors.duty.note_failure(&format!("the mirror of {volume}"), &error);
                     sleep(REPORT_EVERY).await;
                 }
                 volume
             });
         }
         for pair in listed.iter().filter(|it| !it.side.is_primary()) {
-            let group = bridge.mirrors.group_of(pair.volume()).1;
-            let bridge = Rc::clone(bridge);
+            let group = mirrors.group_of(pair.volume()).1;
+            let mirrors = Rc::clone(mirrors);
             // A group that has changed waits for the watches of its members to end.
             if group.iter().all(|volume| !watched.contains(volume)) {
                 watched.extend(group.iter().copied());
-                watches.spawn(async move { bridge.watch_group(group).await });
+                watches.spawn(async move { mirrors.watch_group(group).await });
             }
         }
         tokio::select! {
@@ -101,18 +101,6 @@ async fn run_tasks(bridge: &Rc<Bridge>) -> Result<()> {
     }
 }
 
-impl Mirrors {
-    /// The primaries and the secondaries in the group of a volume.
-    fn group_of(&self, volume: VolumeId) -> (Vec<VolumeId>, Vec<VolumeId>) {
-        let listed = self.disks.listed.borrow();
-        let own = listed.iter().find(|it| it.volume() == volume);
-        let group = listed.iter().filter(|it| own.is_some_and(|own| own.is_grouped_with(it)));
-        let sides =
-            |is_primary| group.clone().filter(|it| it.side.is_primary() == is_primary).map(Pair::volume).collect();
-        (sides(true), sides(false))
-    }
-}
-
 /// Why the witness would not fail a volume over now.
 fn obstacle(answer: Result<Option<&Verdict>, &Error>) -> Option<String> {
     let text = match answer {
@@ -125,9 +113,30 @@ fn obstacle(answer: Result<Option<&Verdict>, &Error>) -> Option<String> {
     Some(text.to_owned())
 }
 
-impl Bridge {
+impl Mirrors {
+    pub(super) fn new(site: Site) -> Self {
+        Self {
+            site,
+            disks: Disks::default(),
+            witness: WitnessQueue::default(),
+            stalls: RefCell::default(),
+            descriptions: describe::Descriptions::default(),
+            duty: Duty::new("mirrors", "a mirror tries again", BACKOFF),
+        }
+    }
+
+    /// The primaries and the secondaries in the group of a volume.
+    fn group_of(&self, volume: VolumeId) -> (Vec<VolumeId>, Vec<VolumeId>) {
+        let listed = self.disks.listed.borrow();
+        let own = listed.iter().find(|it| it.volume() == volume);
+        let group = listed.iter().filter(|it| own.is_some_and(|own| own.is_grouped_with(it)));
+        let sides =
+            |is_primary| group.clone().filter(|it| it.side.is_primary() == is_primary).map(Pair::volume).collect();
+        (sides(true), sides(false))
+    }
+
     fn secondary(&self, volume: VolumeId) -> Rc<Secondary> {
-        self.mirrors.disks.secondary(volume)
+        self.disks.secondary(volume)
     }
 
     /// Returns when the generation or the mirror has ended.
@@ -176,12 +185,12 @@ impl Bridge {
 
     async fn follow_stalls(&self) {
         loop {
-            let listed = self.mirrors.disks.listed.borrow().clone();
+            let listed = self.disks.listed.borrow().clone();
             if !listed.is_empty()
                 && let Ok(stalled) = self.site.stalled(&listed).await
-                && self.mirrors.stalls.borrow_mut().note(&stalled)
+                && self.stalls.borrow_mut().note(&stalled)
             {
-                self.mirrors.descriptions.are_due.notify_one();
+                self.descriptions.are_due.notify_one();
             }
             sleep(2 * REPORT_EVERY).await;
         }
@@ -189,7 +198,7 @@ impl Bridge {
 
     fn is_primary_stalled(&self, pair: &Pair) -> bool {
         if pair.side.is_primary() {
-            return self.mirrors.stalls.borrow().contains(pair);
+            return self.stalls.borrow().contains(pair);
         }
         let secondary = self.secondary(pair.volume());
         secondary.is_primary_stalled.get() || secondary.watch.borrow().is_primary_stalled()
@@ -199,13 +208,14 @@ impl Bridge {
     /// Without an answer there are no verdicts.
     async fn report(
         &self,
-        (group, reports): (&[Pair], Vec<Report>),
+        group: &[Pair],
+        reports: Vec<Report>,
         witness: Option<&str>,
         covers: &mut BTreeMap<u64, Cover>,
     ) -> Vec<Verdict> {
         let reports = group.iter().zip(reports).map(|(pair, report)| PairReport::of(pair, report)).collect();
         let answer = match witness {
-            Some(witness) => self.mirrors.witness.ask(witness, reports).await,
+            Some(witness) => self.witness.ask(witness, reports).await,
             None => Ok(Vec::new()),
         };
         for (index, pair) in group.iter().enumerate() {
@@ -239,10 +249,10 @@ impl Bridge {
                 |it: &Registration| it.is_witness_enabled || (log.standing != Standing::Alone && log.witness.is_some());
             let witness = registration.filter(is_needed).map(|it| it.fingerprint);
             let stance = Stance::Primary { revoked: log.revoked() };
-            let is_stalled = self.mirrors.stalls.borrow().is_lasting(&now);
+            let is_stalled = self.stalls.borrow().is_lasting(&now);
             let reports =
                 vec![Report { generation: now.side.generation, token: now.side.vouching(token), stance, is_stalled }];
-            for verdict in self.report((std::slice::from_ref(&now), reports), witness.as_deref(), &mut covers).await {
+            for verdict in self.report(std::slice::from_ref(&now), reports, witness.as_deref(), &mut covers).await {
                 token = Some(verdict.token);
                 site.adopt(&now, verdict.generation, "the other side has taken over").await?;
             }
@@ -256,7 +266,7 @@ impl Bridge {
             && !pair.side.is_recovered
             && let Err(error) = self.site.delete_resync_snapshot(pair.volume()).await
         {
-            self.mirrors_duty.note_failure(&format!("the snapshots of {}", pair.name), &error);
+            self.duty.note_failure(&format!("the snapshots of {}", pair.name), &error);
         }
         let mut said = String::new();
         loop {
@@ -320,14 +330,14 @@ impl Bridge {
                     timeout(COMPARE_TIME_MAX, self.site.ask_other_side(pair, Action::Compare)).await
                 && let Err(error) = self.adopt(pair.volume(), generation).await
             {
-                self.mirrors_duty.note_failure(&format!("the generation of {}", pair.name), &error);
+                self.duty.note_failure(&format!("the generation of {}", pair.name), &error);
             }
             sleep(RETRY_PAUSE).await;
         }
     }
 
     /// Follows the other side to its generation, if that is later.
-    async fn adopt(&self, volume: VolumeId, generation: u64) -> Result<()> {
+    pub(super) async fn adopt(&self, volume: VolumeId, generation: u64) -> Result<()> {
         let secondary = self.secondary(volume);
         if generation > self.site.pair(volume).await?.side.generation {
             let _seat = secondary.seat().await;
@@ -339,69 +349,13 @@ impl Bridge {
         Ok(())
     }
 
-    /// A request of the other side.
-    pub(super) async fn answer_mirror(&self, peer: &Peer, request: MirrorRequest, link: &mut Link) -> Result<Reply> {
-        let site = &self.site;
-        let reply = |generation| Reply::Mirror(MirrorReply::Generation(generation));
-        if let Action::Create { volume, identity } = request.action {
-            return self.create_secondary(peer, request.pair, &volume, identity).await.map(|()| reply(1));
-        }
-        let volume = site.find(&request.global_id).await?.ok_or_else(not_shared)?.id();
-        let is_theirs = |it: &Pair| it.id == request.pair && it.peer == peer.fingerprint;
-        Pair::read(&site.store, volume).await?.filter(is_theirs).ok_or_else(not_shared)?;
-        if request.generation > u64::from(u32::MAX) {
-            return Err(Error::Invalid("a generation is out of range".to_owned()));
-        }
-        self.adopt(volume, request.generation).await?;
-        let pair = site.pair(volume).await?;
-        let generation = pair.side.generation;
-        match request.action {
-            Action::Link(_) if generation > request.generation => link.writer.send(&reply(generation)).await?,
-            Action::Link(hello) => self.secondary(volume).serve((site, &self.mirrors.disks), pair, hello, link).await?,
-            _ if generation > request.generation => {}
-            Action::Switch => {
-                let mut group = Pair::all(&site.store).await?;
-                group.retain(|it| it.peer == pair.peer && (it.id == pair.id || request.with.contains(&it.id)));
-                site.begin_switchover(&group).await?;
-            }
-            Action::Describe { volume, unmirrored, is_stalled, verify_every_seconds } => {
-                if let Some(every_seconds) = verify_every_seconds.filter(|_| !pair.side.is_primary()) {
-                    site.schedule_verification(&pair, every_seconds).await?;
-                }
-                self.follow_primary(peer, &pair, &volume, (unmirrored, is_stalled)).await?;
-            }
-            Action::Inspect => {
-                self.describe_now(&pair.peer).await;
-                return site.inspected(&pair).await.map(Reply::Mirror);
-            }
-            Action::Revoke(_) if request.rejoins => {
-                return self.let_rejoin(volume, generation).await.map(Reply::Mirror);
-            }
-            Action::Revoke(round) => self.secondary(volume).revoke(site, &pair, round).await?,
-            Action::End => self.end_secondary(volume).await?,
-            Action::Create { .. } | Action::Compare => {}
-        }
-        Ok(reply(generation))
+    /// Applies the writes of a primary to its secondary here, until the link ends.
+    pub(super) async fn serve_link(&self, pair: Pair, hello: Hello, link: &mut Link) -> Result<()> {
+        self.secondary(pair.volume()).serve(&self.site, &self.disks, pair, hello, link).await
     }
 
-    async fn create_secondary(&self, peer: &Peer, id: String, volume: &Description, identity: String) -> Result<()> {
-        let site = &self.site;
-        parse_id(&identity)?;
-        if id.len() != 16 || !id.bytes().all(|byte| byte.is_ascii_hexdigit()) {
-            return Err(Error::Invalid("the id of a mirror is malformed".to_owned()));
-        }
-        if let Some(encryption) = volume.encryption {
-            // As after a move, this bridge opens the volume with its key.
-            self.check_key(encryption.key, Purpose::Move).await?;
-        }
-        self.prepare(peer, volume, Purpose::Replica(Schedule::default())).await?;
-        let tracked = site.find(&volume.global_id).await?.filter(|it| it.is_replica_of(&peer.fingerprint));
-        let mut tracked = tracked.ok_or_else(not_shared)?;
-        let pair = Pair::new(&tracked, id, peer.fingerprint.clone(), false, volume.tags.get(GROUP_TAG).cloned());
-        tracked.role = Role::Mirrored;
-        let batch = pair.write(Batch::new()).put(pair.keys().identity, &LunIdentity { global_id: identity });
-        let text = format!("volume {} is mirrored from cluster {}", pair.name, peer.name);
-        site.save_one(batch.event(Severity::Info, "BRG-4001", text), &mut tracked).await
+    pub(super) async fn revoke_round(&self, pair: &Pair, round: u64) -> Result<()> {
+        self.secondary(pair.volume()).revoke(&self.site, pair, round).await
     }
 
     /// Makes a secondary a stopped replica, whose recovery point is its last consistent state.
@@ -415,13 +369,12 @@ impl Bridge {
         }
         if !pair.is_half_copied() || (pair.side.is_recovered && pair.content != Content::Partial) {
             locks::enter(&site.store, volume).await?;
-            site.cluster
-                .create_snapshots(&[volume], &format!("mirror-{}", cairn_policy::stamp(cairn_env_real::clock::wall())))
-                .await?;
+            site.cluster.create_snapshots(&[volume], &format!("mirror-{}", cairn_policy::stamp(wall()))).await?;
         }
         let mut tracked = site.tracked_by_id(volume).await?;
         let keys = pair.keys();
-        (tracked.role, tracked.home) = (Role::Replica { peer: pair.peer.clone() }, Some(pair.peer.clone()));
+        tracked.role = Role::Replica { peer: pair.peer.clone() };
+        tracked.home = Some(pair.peer.clone());
         tracked.schedule = Schedule::default();
         // An initiator must no longer take it for a path to the primary, whichever side had the identity first.
         let global_id = GlobalId { cluster: ClusterId(cairn_env_real::random_bytes()), id: volume.0 }.to_string();

@@ -1,7 +1,11 @@
 //! `cairn bridge`: it answers peers, and does the work of replication and moves. One bridge of a cluster is active.
+//!
+//! `Bridge` dispatches the requests, and runs replications and moves under the `Claims` on their volumes. `Mirrors`,
+//! `Machines` and the server of attachments each own their state.
 
 mod claims;
 mod inbound;
+mod mirror_requests;
 mod mirrors;
 mod monitor;
 mod mover;
@@ -79,10 +83,9 @@ pub(crate) struct Bridge {
     placing: tokio::sync::Mutex<()>,
     /// Held while rules and policies are applied.
     reconciling: tokio::sync::Mutex<()>,
-    mirrors: mirrors::Mirrors,
+    mirrors: Rc<mirrors::Mirrors>,
     /// Has the failures of the work that the scheduler starts.
     replication_duty: Duty,
-    mirrors_duty: Duty,
     runner: Runner,
     router: Router,
     /// Told when a peer may have been removed.
@@ -124,14 +127,13 @@ async fn run(mut options: Options<Listener>) -> Result<()> {
     let acceptor = Identity::read(&site.store).await?.key()?.acceptor();
     let bridge = Rc::new(Bridge {
         machines: crate::machines::Machines::new(site.clone(), options.host.as_ref().map(|it| it.files.clone())),
-        site,
         attachments: crate::attach::Server::new(Site::new(&options.attachments), options.host),
         claims: claims::Claims::default(),
         placing: tokio::sync::Mutex::default(),
         reconciling: tokio::sync::Mutex::default(),
-        mirrors: mirrors::Mirrors::default(),
         replication_duty: Duty::new("replication", "the bridge tries again", BACKOFF),
-        mirrors_duty: Duty::new("mirrors", "a mirror tries again", BACKOFF),
+        mirrors: Rc::new(mirrors::Mirrors::new(site.clone())),
+        site,
         runner: options.runner,
         router: options.router,
         peers_changed: watch::Sender::new(()),
@@ -148,7 +150,7 @@ async fn run(mut options: Options<Listener>) -> Result<()> {
                 () = server::accept(&bridge, &mut options.listener, &acceptor) => Ok(()),
                 outcome = Box::pin(bridge.machines.run()) => outcome,
                 outcome = scheduler::run(&bridge) => outcome,
-                outcome = mirrors::run(&bridge) => outcome,
+                outcome = mirrors::run(&bridge.mirrors) => outcome,
             }
         };
         duty.attempt(async {

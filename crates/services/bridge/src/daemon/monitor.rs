@@ -46,7 +46,8 @@ pub(super) struct Monitor<'a> {
 impl<'a> Monitor<'a> {
     pub(super) fn new(
         bridge: &'a Bridge,
-        (out, blamed): (&'a Outgoing, &'a [String]),
+        out: &'a Outgoing,
+        blamed: &'a [String],
         flow: &'a Flow,
         link_limit: u64,
     ) -> Self {

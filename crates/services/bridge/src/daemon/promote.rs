@@ -160,8 +160,13 @@ impl Bridge {
             tracked.generation = Some(tracked.generation.unwrap_or(0).saturating_add(1).max(wall_ns()));
         }
         tracked.home = tracked.home.take().filter(|_| has_source);
-        (tracked.role, tracked.succession, tracked.is_recovered) = (Role::Primary, None, false);
-        (tracked.handover, tracked.forked_at, tracked.taken_at, tracked.newest) = (None, None, None, None);
+        tracked.role = Role::Primary;
+        tracked.succession = None;
+        tracked.is_recovered = false;
+        tracked.handover = None;
+        tracked.forked_at = None;
+        tracked.taken_at = None;
+        tracked.newest = None;
         Ok(())
     }
 }

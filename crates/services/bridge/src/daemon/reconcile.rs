@@ -16,6 +16,13 @@ use std::collections::BTreeMap;
 /// Names this work in the failures of its duty.
 pub(super) const RULES_SUBJECT: &str = "the rules";
 
+/// The settings that the rules and policies ask for in one replication.
+struct Desired<'a> {
+    schedule: Schedule,
+    origin: Origin,
+    policy: Option<&'a cairn_policy::Policy>,
+}
+
 impl Bridge {
     /// Lets an operator's command see a volume that was tagged or renamed a moment ago.
     pub(super) async fn catch_up(&self) {
@@ -73,7 +80,7 @@ impl Bridge {
             for peer in &peers {
                 let policy =
                     policy.filter(|it| it.copy.as_ref().is_some_and(|it| it.peer.as_ref() == Some(&peer.name)));
-                let matching = rules.iter().filter(|it| selects(&it.value, peer, (info.volume.0, details), &known));
+                let matching = rules.iter().filter(|it| selects(&it.value, peer, info.volume.0, details, &known));
                 let rule = matching.map(|it| &it.value).min_by_key(|it| std::cmp::Reverse(it.schedule.keep));
                 let old = existing.remove(&(info.volume.0, peer.fingerprint.clone()));
                 let wanted = match (&old, rule, policy) {
@@ -92,7 +99,9 @@ impl Bridge {
                 match (old, wanted) {
                     (None, None) => {}
                     (Some(old), None) => drop(self.site.stop_replicating(&old, true).await?),
-                    (old, Some(wanted)) => self.set_up(old, (info, details), &peer.fingerprint, wanted, policy).await?,
+                    (old, Some((schedule, origin))) => {
+                        self.set_up(old, info, details, &peer.fingerprint, Desired { schedule, origin, policy }).await?
+                    }
                 }
             }
         }
@@ -102,19 +111,22 @@ impl Bridge {
     async fn set_up(
         &self,
         old: Option<Outgoing>,
-        (info, details): (&cairn_wire::mds::VolumeInfo, &VolumeDetails),
+        info: &cairn_wire::mds::VolumeInfo,
+        details: &VolumeDetails,
         peer: &str,
-        (schedule, origin): (Schedule, Origin),
-        policy: Option<&cairn_policy::Policy>,
+        desired: Desired<'_>,
     ) -> Result<()> {
+        let Desired { schedule, origin, policy } = desired;
         let seen = old.as_ref().map(|it| (it.schedule, it.origin.clone()));
         let change = |out: &mut Outgoing| {
-            (out.name, out.group) = (info.name.clone(), details.tags.get(GROUP_TAG).cloned());
+            out.name = info.name.clone();
+            out.group = details.tags.get(GROUP_TAG).cloned();
             out.set_policy(policy);
             out.tags_digest = sha256(format!("{:?}", details.tags).as_bytes());
             // An operator may have just changed the settings.
             if seen.as_ref().is_none_or(|(schedule, origin)| out.schedule == *schedule && out.origin == *origin) {
-                (out.schedule, out.origin) = (schedule, origin.clone());
+                out.schedule = schedule;
+                out.origin = origin.clone();
             }
         };
         let mut new = match &old {
@@ -138,7 +150,7 @@ fn has_set_up(rule: &Rule, out: &Outgoing) -> bool {
 
 /// A reversed rule was chosen in another cluster, so it must not send away what this cluster has had all along.
 /// It keeps the volumes that came with it. For a member it also takes new volumes, and those that join their groups.
-fn selects(rule: &Rule, peer: &Peer, (volume, details): (u64, &VolumeDetails), known: &[Outgoing]) -> bool {
+fn selects(rule: &Rule, peer: &Peer, volume: u64, details: &VolumeDetails, known: &[Outgoing]) -> bool {
     if rule.peer != peer.fingerprint || !has_tag(details, &rule.tag) {
         return false;
     }

@@ -157,7 +157,8 @@ impl Bridge {
             self.unlock(&mut inherited, &mut tracked, point, Some(UNLOCKED.to_owned())).await?;
         }
         // This is no new failover, so it must not outrank one in a cluster that the backup does not know.
-        (tracked.generation, tracked.is_recovered) = (known.max(Some(generation).filter(|it| *it > 0)), false);
+        tracked.generation = known.max(Some(generation).filter(|it| *it > 0));
+        tracked.is_recovered = false;
         let text = format!("volume {} is the primary again, as it was before the metadata was recovered", tracked.name);
         let batch = inherited.write(Batch::new().delete(progress_key(tracked.id())));
         self.site.save_one(batch.event(Severity::Info, "BRG-2005", text), &mut tracked).await
@@ -167,7 +168,9 @@ impl Bridge {
     async fn forget_rivals(&self, sent: &[Outgoing]) -> Result<()> {
         for out in sent {
             let forget = |it: &mut Outgoing| {
-                (it.is_diverged, it.is_outranked, it.error) = (false, None, Some(UNLOCKED.to_owned()));
+                it.is_diverged = false;
+                it.is_outranked = None;
+                it.error = Some(UNLOCKED.to_owned());
             };
             self.update(&out.key(), forget).await?;
         }
@@ -182,7 +185,8 @@ impl Bridge {
             self.forget_rivals(&outgoing(&site.store, Some(tracked.id())).await?).await?;
             tracked.forked_at = site.snapshots(tracked.id()).await?.last().map(|it| it.label.id.to_string());
             tracked.generation = Some(tracked.generation.unwrap_or(0).saturating_add(1).max(wall_ns()));
-            (tracked.taken_at, tracked.is_recovered) = (None, false);
+            tracked.taken_at = None;
+            tracked.is_recovered = false;
         }
         let text = format!("{} took over by force after a recovery of the metadata", names(&group));
         site.save(Batch::new().event(Severity::Warning, "BRG-2002", text), &mut group).await?;

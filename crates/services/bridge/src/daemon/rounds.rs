@@ -10,7 +10,7 @@ use crate::replication::{
     Outgoing, PointNames, check_confirmed, is_point_of_any_pair, mixed_intervals, outgoing, outgoing_key, retained,
     transfer_key, with_groups,
 };
-use crate::site::{SECOND_NS, Site, optional, unavailable};
+use crate::site::{Site, optional, unavailable};
 use crate::tracked::{Role, Tracked};
 use cairn_admin::locks::Mark;
 use cairn_admin::transfer::changed_size;
@@ -18,11 +18,13 @@ use cairn_admin::{Error, Result};
 use cairn_peer::net::share::LinkSettings;
 use cairn_policy::{Hold, hold_key};
 use cairn_service::Batch;
-use cairn_types::VolumeId;
+use cairn_stdx::ColdSort;
+use cairn_types::{Timestamp, VolumeId};
 use cairn_wire::mds::layers::ChainOf;
 use futures::StreamExt;
 use std::collections::BTreeMap;
 use std::rc::Rc;
+use std::time::Duration;
 
 /// Groups that one order of an operator works on at a time.
 pub(super) const GROUPS_AT_ONCE_MAX: usize = 16;
@@ -39,11 +41,11 @@ pub(super) struct Round<'a> {
     pub members: Vec<(Outgoing, Sender<'a>)>,
 }
 
-/// True when the newest recovery point is an interval old. The metadata leader dates the points, so `now_ns` is its
+/// True when the newest recovery point is an interval old. The metadata leader dates the points, so `now` is its
 /// time: by a clock that is off, points would be taken without a pause, and would push out the older ones.
-pub(super) fn is_due(out: &Outgoing, now_ns: u64) -> bool {
-    let every_ns = out.schedule.every_seconds.saturating_mul(SECOND_NS);
-    every_ns > 0 && out.newest.as_ref().is_none_or(|newest| now_ns.abs_diff(newest.created_ns.as_nanos()) >= every_ns)
+pub(super) fn is_due(out: &Outgoing, now: Timestamp) -> bool {
+    let interval = Duration::from_secs(out.schedule.every_seconds);
+    !interval.is_zero() && out.newest.as_ref().is_none_or(|newest| now.abs_diff(newest.created_ns) >= interval)
 }
 
 fn awaits_first_point(out: &Outgoing) -> bool {
@@ -141,7 +143,7 @@ impl<'a> Round<'a> {
             let sending = sender.send_newer(&mut self.link, |name| self.points.is_point(name) || is_policys(name));
             let (outcome, counted) = match self.link_limit {
                 Some(link_limit) => {
-                    let mut monitor = Monitor::new(self.bridge, (out, &blamed), &flow, link_limit);
+                    let mut monitor = Monitor::new(self.bridge, out, &blamed, &flow, link_limit);
                     let outcome = tokio::select! {
                         biased;
                         never = Box::pin(monitor.run()) => match never {},
@@ -162,7 +164,8 @@ impl<'a> Round<'a> {
                 let note = |it: &mut Outgoing| {
                     it.total_bytes += sent - counted;
                     if let Some(newest) = &newest {
-                        (it.newest, it.last_bytes) = (newest.clone(), sent);
+                        it.newest = newest.clone();
+                        it.last_bytes = sent;
                     }
                 };
                 self.bridge.update(&out.key(), note).await?;
@@ -182,16 +185,16 @@ impl<'a> Round<'a> {
                 sender.remote.snapshots.iter().filter(|it| test(&it.name)).cloned().collect()
             };
             let mut expired = of(&is_point_of_any_pair);
-            let theirs: Vec<u64> = expired.iter().map(|it| it.created_ns.as_nanos()).collect();
+            let theirs: Vec<Timestamp> = expired.iter().map(|it| it.created_ns).collect();
             let kept = retained(&[&theirs], out.schedule.keep, spacing);
             // The point that has arrived last is the base of the next, even if a clock was set back.
             expired.pop();
-            expired.retain(|it| !kept.contains(&it.created_ns.as_nanos()));
+            expired.retain(|it| !kept.contains(&it.created_ns));
             if let Some(policy) = &out.policy {
                 let copies = of(&|name| cairn_policy::owns(&policy.name, name));
                 expired.extend(policy.keep.expired(policy.time_zone.as_deref(), copies, |it| it.created_ns));
             }
-            expired.sort_by_key(|label| label.created_ns);
+            expired.cold_sort_by_key(|label| label.created_ns);
             let expired = clock.deletable("the retention of recovery points", expired);
             sender.prune(&mut self.link, expired.into_iter().map(|it| it.name).collect()).await?;
             let mut ours = site.snapshots(out.id()).await?;
@@ -199,11 +202,13 @@ impl<'a> Round<'a> {
             let inherited = sender.promoted_at(&ours).map_or(0, |at| at + 1);
             let inherited: Vec<_> = ours[..inherited].iter().map(|it| it.layer).collect();
             ours.retain(|it| self.points.is_point(&it.label.name));
-            let own_times: Vec<u64> = ours.iter().map(|point| point.label.created_ns).collect();
+            let own_times: Vec<Timestamp> =
+                ours.iter().map(|point| Timestamp::from_nanos(point.label.created_ns)).collect();
             let kept = retained(&[&theirs, &own_times], out.schedule.keep, spacing);
             for old in &ours[..ours.iter().rposition(|it| sender.has(it)).unwrap_or(0)] {
                 let is_new = old.label.id.cluster == site.id() && !inherited.contains(&old.layer);
-                let has_expired = !kept.contains(&old.label.created_ns) && clock.expiry_ns().is_ok();
+                let has_expired =
+                    !kept.contains(&Timestamp::from_nanos(old.label.created_ns)) && clock.expiry_ns().is_ok();
                 if (is_new && sender.has(old) && clock.allows_replacement()) || has_expired {
                     optional(site.cluster.delete_snapshot(old.layer).await)?;
                 }
@@ -246,8 +251,9 @@ impl Bridge {
                 .iter()
                 .any(|(out, sender)| awaits_first_point(out) && sender.tracked.generation.is_some());
             claim.yielding(Box::pin(round.send())).await?;
-            let now_ns = cairn_service::AgreedClock::read(&self.site.cluster).await?.status().believed_ns;
-            let is_any_due = round.members.iter().any(|(out, _)| force || is_due(out, now_ns));
+            let clock = cairn_service::AgreedClock::read(&self.site.cluster).await?;
+            let now = Timestamp::from_nanos(clock.status().believed_ns);
+            let is_any_due = round.members.iter().any(|(out, _)| force || is_due(out, now));
             if is_new_source || !joining.is_empty() || is_any_due {
                 // A cut is short, and one that is interrupted would hold up the command that interrupted it.
                 round.cut().await?;

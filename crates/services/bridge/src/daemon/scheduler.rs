@@ -5,7 +5,7 @@ use crate::exports;
 use crate::moves::{self, MoveState};
 use crate::peers;
 use crate::replication::{Outgoing, RULES, outgoing};
-use crate::site::{SECOND_NS, optional};
+use crate::site::optional;
 use crate::tracked::{self, Role, Tracked};
 use cairn_admin::{Result, trash, volumes};
 use cairn_env_real::clock::{self, monotonic};
@@ -26,7 +26,7 @@ const RECONCILE_EVERY: Duration = Duration::from_secs(2);
 const CHECK_POINTS_EVERY: Duration = Duration::from_secs(15);
 const CONFIRM_EVERY: Duration = Duration::from_secs(300);
 const TRANSFERS_MAX: usize = 32;
-const MOVE_KEPT_NS: u64 = 86_400 * SECOND_NS;
+const MOVE_KEPT_FOR: Duration = Duration::from_secs(86_400);
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Work {
@@ -62,7 +62,7 @@ impl Work {
 struct Planned {
     work: Work,
     /// For a replication: when the newest recovery point of its first volume was taken.
-    newest_ns: Option<u64>,
+    newest_at: Option<Timestamp>,
     /// False for a replication that has nothing to send yet.
     is_wanted: bool,
 }
@@ -77,7 +77,7 @@ impl Entry for Planned {
     }
 
     fn waits_since_ns(&self) -> Option<Timestamp> {
-        self.newest_ns.map(Timestamp::from_nanos)
+        self.newest_at
     }
 
     fn is_limited(&self) -> bool {
@@ -92,7 +92,7 @@ struct Known {
     tracked: Vec<Tracked>,
     outgoing: Vec<Outgoing>,
     moves: Vec<moves::Move>,
-    /// None without replications.
+    /// The clock is read only if there are replications.
     clock: Option<cairn_service::AgreedClock>,
 }
 
@@ -221,9 +221,9 @@ impl Scheduler {
         due.extend(
             moves.iter().filter(|it| it.state == MoveState::Copying).map(|it| Work::Move(VolumeId(it.volume_id))),
         );
-        let mut plan = Vec::from_iter(due.into_iter().map(|work| Planned { work, newest_ns: None, is_wanted: true }));
-        let newest: BTreeMap<VolumeId, u64> =
-            outgoing.iter().filter_map(|out| Some((out.id(), out.newest.as_ref()?.created_ns.as_nanos()))).collect();
+        let mut plan = Vec::from_iter(due.into_iter().map(|work| Planned { work, newest_at: None, is_wanted: true }));
+        let newest: BTreeMap<VolumeId, Timestamp> =
+            outgoing.iter().filter_map(|out| Some((out.id(), out.newest.as_ref()?.created_ns))).collect();
         let dormant: BTreeSet<u64> =
             tracked.iter().filter(|it| it.role != Role::Primary || it.is_recovered).map(|it| it.volume).collect();
         let mut groups: BTreeMap<_, Vec<&Outgoing>> = BTreeMap::new();
@@ -233,7 +233,7 @@ impl Scheduler {
             groups.entry((&out.peer, group.ok_or(out.volume))).or_default().push(out);
         }
         let Some(clock) = clock else { return plan };
-        let now_ns = clock.status().believed_ns;
+        let now = Timestamp::from_nanos(clock.status().believed_ns);
         for ((peer, _), group) in groups {
             let work = Work::Replicate(peer.clone(), group.iter().map(|out| out.id()).collect());
             let has_news = |out: &Outgoing| {
@@ -241,12 +241,12 @@ impl Scheduler {
                     || self.outdated.contains(&(out.id(), out.peer.clone()))
             };
             let is_wanted = group.iter().any(|out| {
-                rounds::is_due(out, now_ns)
+                rounds::is_due(out, now)
                     || (out.is_joining && out.newest.is_some())
                     || out.error.is_some()
                     || has_news(out)
             });
-            plan.push(Planned { work, newest_ns: newest.get(&group[0].id()).copied(), is_wanted });
+            plan.push(Planned { work, newest_at: newest.get(&group[0].id()).copied(), is_wanted });
         }
         plan
     }
@@ -323,7 +323,7 @@ impl Bridge {
     /// Deletes the records of deleted volumes and of old moves, and names a volume whose creation was interrupted.
     async fn sweep(&self) -> Result<()> {
         let site = &self.site;
-        let now = cairn_env_real::clock::wall_ns();
+        let now = clock::wall();
         let tracked = tracked::all(&site.store).await?;
         let exports = exports::all(&site.store).await?;
         let outgoing = outgoing(&site.store, None).await?;
@@ -357,7 +357,8 @@ impl Bridge {
             }
         }
         for old in site.store.list::<moves::Move>(moves::PREFIX).await? {
-            if old.value.state != MoveState::Copying && now.saturating_sub(old.value.started_ns) > MOVE_KEPT_NS {
+            let age = now.saturating_since(Timestamp::from_nanos(old.value.started_ns));
+            if old.value.state != MoveState::Copying && age > MOVE_KEPT_FOR {
                 site.store.commit(Batch::new().expect(&old.key, old.revision).delete(&old.key)).await?;
             }
         }

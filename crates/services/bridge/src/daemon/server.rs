@@ -123,7 +123,7 @@ impl Bridge {
             Request::Prepare { volume, purpose } => self.prepare(peer, &volume, purpose).await.map(Reply::Volume),
             Request::Inspect { global_id } => self.inspect(peer, &global_id).await.map(Reply::Volume),
             Request::Receive { global_id, snapshot, base, size } => {
-                self.receive(peer, link, &global_id, (snapshot, size), base).await.map(done)
+                self.receive(peer, link, &global_id, snapshot, size, base).await.map(done)
             }
             Request::Prune { global_id, snapshots } => self.prune(peer, &global_id, &snapshots).await.map(done),
             Request::StopReplica { global_id } => self.stop_replica(peer, &global_id).await.map(done),
@@ -135,7 +135,7 @@ impl Bridge {
                 self.withdraw(peer, &global_id, is_exported).await.map(done)
             }
             Request::Attach { global_id, read_only, resumes, shares } => {
-                self.attachments.serve(peer, &global_id, (read_only, resumes, shares), link).await.map(done)
+                self.attachments.serve(peer, &global_id, read_only, resumes, shares, link).await.map(done)
             }
             Request::Machines(offers) => Box::pin(crate::machines::receive(site, peer, offers)).await,
             request if peer.is_member => self.administer(&format!("member {}", peer.name), request).await,
@@ -155,10 +155,14 @@ impl Bridge {
             }
             Request::Route(request) => (self.router)(who.to_owned(), request).await.map(Reply::Routed),
             Request::Order(Order::Sync { volumes }) => self.sync(&volumes).await.map(|()| Reply::Done),
-            Request::Order(Order::ForceMirror { volume }) => self.force_mirrors(&[volume]).await.map(|()| Reply::Done),
-            Request::Order(Order::ForceMirrors { volumes }) => self.force_mirrors(&volumes).await.map(|()| Reply::Done),
+            Request::Order(Order::ForceMirror { volume }) => {
+                self.mirrors.force_mirrors(&[volume]).await.map(|()| Reply::Done)
+            }
+            Request::Order(Order::ForceMirrors { volumes }) => {
+                self.mirrors.force_mirrors(&volumes).await.map(|()| Reply::Done)
+            }
             Request::Order(Order::EndMirror { volume }) => {
-                self.end_secondary(VolumeId(volume)).await.map(|()| Reply::Done)
+                self.mirrors.end_secondary(VolumeId(volume)).await.map(|()| Reply::Done)
             }
             Request::Order(Order::Failover(order)) => self.failover(&order).await.map(Reply::Switched),
             Request::Order(Order::Failback(order)) => self.failback(&order).await.map(Reply::Switched),

@@ -6,7 +6,7 @@ use crate::peers::{self, Peer};
 use crate::replication::{Origin, Outgoing, Rule, outgoing, outgoing_key};
 use crate::tracked::Tracked;
 use cairn_admin::{Error, Result};
-use cairn_env_real::clock::wall_ns;
+use cairn_env_real::clock::wall;
 use cairn_peer::recovery::{Sibling, Succession};
 use cairn_service::Batch;
 use std::collections::BTreeMap;
@@ -145,7 +145,7 @@ impl Bridge {
                 self.site.store.get::<Outgoing>(&outgoing_key(replica.id(), &sibling.peer)).await?.map(|it| it.value)
             };
             // It lies dormant until the promotion, whose transaction has no room for every peer of a large group.
-            if let Some(out) = out.map(|out| Outgoing { newest: None, since_ns: wall_ns(), error: None, ..out }) {
+            if let Some(out) = out.map(|out| Outgoing { newest: None, since_ns: wall(), error: None, ..out }) {
                 self.site.store.commit(Batch::new().put(out.key(), &out)).await?;
             }
         }
@@ -161,13 +161,16 @@ impl Bridge {
     ) -> Result<Outgoing> {
         let old = self.site.store.get::<Outgoing>(&outgoing_key(replica.id(), &to.peer)).await?;
         let mut out = old.map_or_else(|| Outgoing::new(replica, &to.peer, to.schedule, Origin::Volume), |it| it.value);
-        (out.name, out.group, out.is_diverged) = (replica.name.clone(), replica.group.clone(), false);
+        out.name = replica.name.clone();
+        out.group = replica.group.clone();
+        out.is_diverged = false;
         let is_unchanged = to.schedule.every_seconds == 0 || out.effective() == to.schedule;
         if is_unchanged && out.origin == Origin::Policy {
             return Ok(out);
         }
         let tag = to.rule.clone().or(out.origin.tag().filter(|_| is_unchanged));
-        (out.schedule, out.origin) = (if is_unchanged { out.schedule } else { to.schedule }, Origin::Volume);
+        out.schedule = if is_unchanged { out.schedule } else { to.schedule };
+        out.origin = Origin::Volume;
         let Some(tag) = tag else { return Ok(out) };
         let wanted = Rule { tag, peer: to.peer.clone(), schedule: out.schedule, reversed_after: None };
         let rule = match rules.get(&wanted.key()) {

@@ -15,7 +15,7 @@ use crate::tracked::{self, Role, Tracked};
 use cairn_admin::dependents::{self, Operation};
 use cairn_admin::transfer::{differs, progress_key};
 use cairn_admin::{Error, Result, locks};
-use cairn_env_real::clock::monotonic;
+use cairn_env_real::clock::{monotonic, wall};
 use cairn_env_real::runtime::sleep;
 use cairn_peer::recovery::Scope;
 use cairn_service::Batch;
@@ -128,7 +128,9 @@ impl Bridge {
             let snapshot = last.id.clone();
             tracked.handover = Some(Promotion { global_id, snapshot, export_back: false, baseline: None });
             tracked.role = Role::Replica { peer: peer.fingerprint.clone() };
-            (tracked.newest, tracked.schedule, tracked.group) = (Some(last), schedule, out.group);
+            tracked.newest = Some(last);
+            tracked.schedule = schedule;
+            tracked.group = out.group;
         }
         self.site.save(Batch::new(), group).await
     }
@@ -379,9 +381,12 @@ impl Bridge {
             for (it, state) in group.iter_mut().zip(&states) {
                 it.role = Role::Replica { peer: peer.fingerprint.clone() };
                 // The next failover here is then the later one, whatever the clocks say.
-                (it.generation, it.is_recovered) = (it.generation.max(state.generation), false);
-                (it.newest, it.since_ns, it.schedule, it.group) =
-                    (None, cairn_env_real::clock::wall(), out.effective(), out.group.clone());
+                it.generation = it.generation.max(state.generation);
+                it.is_recovered = false;
+                it.newest = None;
+                it.since_ns = wall();
+                it.schedule = out.effective();
+                it.group = out.group.clone();
                 batch = batch.delete(progress_key(it.id()));
             }
             let text = format!("{} now follows cluster {}, which took over by force", names(&group), peer.name);

@@ -98,7 +98,8 @@ impl Receiver<'_> {
         };
         let mut definitions = BTreeMap::new();
         if old.is_none() || group.recovery.is_copy {
-            (group.recovery.is_copy, group.recovery.source) = (true, Some(self.peer.fingerprint.clone()));
+            group.recovery.is_copy = true;
+            group.recovery.source = Some(self.peer.fingerprint.clone());
             group.after = after;
             for (domain, it) in &offer.domains {
                 let disks = it.volumes.iter().map(|(disk, id)| Ok((disk.clone(), self.volume(id)?)));
@@ -106,7 +107,8 @@ impl Receiver<'_> {
                 definitions.insert(domain.clone(), Definition { xml: it.xml.clone(), volumes, is_test: false });
             }
         }
-        (group.resources, group.recovery.volumes) = (offer.resources(), volumes);
+        group.resources = offer.resources();
+        group.recovery.volumes = volumes;
         group.recovery.standby = Some(Standby { starts: offer.starts, is_abrupt: true });
         // The peer runs it, so it gives way to a forced failover there even if no offer gets back before that.
         group.recovery.was_accepted = true;
@@ -115,11 +117,8 @@ impl Receiver<'_> {
             .await?;
         for domain in group.domains().filter(|_| group.recovery.is_copy) {
             let missing = || format!("the definition of the domain {domain} is copied once it has run");
-            definitions
-                .get(domain)
-                .ok_or_else(missing)
-                .and_then(|it| it.localized(domain, ""))
-                .map_err(Error::Refused)?;
+            let definition = definitions.get(domain).ok_or_else(missing).map_err(Error::Refused)?;
+            definition.localized(domain, "").map_err(|error| Error::Refused(error.to_string()))?;
         }
         placed(&group)
     }

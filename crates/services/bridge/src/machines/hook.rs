@@ -55,10 +55,12 @@ pub(super) fn by_machine(survey: &Survey, is_meant: impl Fn(u64) -> bool) -> Vec
 
 /// Returns whether the hook is installed.
 pub(super) async fn call(
-    (site, host): (&Site, &Host),
+    site: &Site,
+    host: &Host,
     survey: &Survey,
     step: Step,
-    (machine, volumes): (&str, &[u64]),
+    machine: &str,
+    volumes: &[u64],
 ) -> Result<bool> {
     let step = format!("{step:?}").to_lowercase();
     let known = peers::all(&site.store).await?;
@@ -71,7 +73,7 @@ pub(super) async fn call(
         ("CAIRN_PEERS", names(volumes.iter().flat_map(|it| &it.peers).collect())),
     ];
     let args = Vec::from_iter([step.as_str(), machine].into_iter().chain(volumes.iter().map(|it| it.name.as_str())));
-    host.run_hook_with(NAME, &args, &variables).await.map_err(Error::Refused)
+    host.run_hook_with(NAME, &args, &variables).await.map_err(|error| Error::Refused(error.to_string()))
 }
 
 /// Calls the hook at least once for each change of sides, until it succeeds.
@@ -98,7 +100,7 @@ impl Hook {
             calls.extend(changed.into_iter().map(|(machine, volumes)| (step, machine, volumes)));
         }
         let calls = futures::stream::iter(calls).map(|(step, machine, volumes)| async move {
-            let outcome = match call((site, host), survey, step, (machine, &volumes)).await {
+            let outcome = match call(site, host, survey, step, machine, &volumes).await {
                 Ok(_) => note(site, &volumes, Some(step)).await,
                 Err(error) => Err(error),
             };

@@ -56,7 +56,8 @@ impl Placement {
                     Some("was removed with its volumes")
                 }
                 (None, _) => {
-                    (group.recovery.standby, group.recovery.was_accepted) = (None, false);
+                    group.recovery.standby = None;
+                    group.recovery.was_accepted = false;
                     None
                 }
                 _ => None,

@@ -102,7 +102,7 @@ impl Machines {
         if let Some(host) = self.host.as_ref().filter(|it| it.hook(hook::NAME) != Ok(None)) {
             for (machine, volumes) in hook::by_machine(&survey, |id| hold.volumes.contains(&id)) {
                 hook::note(site, &volumes, Some(Step::Stop)).await?;
-                has_stopped |= hook::call((site, host), &survey, Step::Stop, (machine, &volumes)).await?;
+                has_stopped |= hook::call(site, host, &survey, Step::Stop, machine, &volumes).await?;
             }
         }
         self.stop_groups(&leaving).await?;

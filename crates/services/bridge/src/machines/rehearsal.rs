@@ -33,7 +33,7 @@ impl Rehearsal {
                 let missing = || Error::Refused(format!("the definition of the domain {domain} has not been copied"));
                 let mut definition = Definition { is_test: true, ..known.remove(domain).ok_or_else(missing)? };
                 definition.volumes.retain(|_, id| replicas.contains(id));
-                definition.localized(domain, "").map_err(Error::Refused)?;
+                definition.localized(domain, "").map_err(|error| Error::Refused(error.to_string()))?;
                 definitions.insert(renamed(domain), definition);
                 let kind = Kind::Domain { domain: renamed(domain) };
                 group.resources.push(Resource { name: renamed(&resource.name), kind, ..resource.clone() });

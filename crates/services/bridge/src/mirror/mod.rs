@@ -165,7 +165,9 @@ pub async fn delete(site: &Site, name: &str) -> Result<Vec<String>> {
         }
     }
     let mut tracked = site.tracked_by_id(pair.volume()).await?;
-    (tracked.role, tracked.home, tracked.limits) = (Role::Primary, None, None);
+    tracked.role = Role::Primary;
+    tracked.home = None;
+    tracked.limits = None;
     let batch = keys.delete(batch.expect(&keys.pair, pair.revision));
     let text = format!("the mirror of volume {name} has ended");
     site.save_one(batch.event(Severity::Info, "BRG-4001", text), &mut tracked).await?;

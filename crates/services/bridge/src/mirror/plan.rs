@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 pub struct Switch {
     /// The volumes. Each brings the other mirrors of its machine along.
     pub volumes: Vec<String>,
-    /// Leaves those out.
+    /// Switches only the named volumes, without the other mirrors of their machines.
     pub alone: bool,
     /// This side serves without the other side and the witness.
     pub force: bool,
@@ -51,7 +51,8 @@ impl Switch {
         let catalog = volumes::list(&site.cluster).await?;
         for pair in &mut all {
             if let Some((info, details)) = catalog.0.iter().zip(&catalog.1).find(|it| it.0.volume == pair.volume()) {
-                (pair.name, pair.group) = (info.name.clone(), details.tags.get(GROUP_TAG).cloned());
+                pair.name = info.name.clone();
+                pair.group = details.tags.get(GROUP_TAG).cloned();
             }
         }
         let mut named: Vec<&Pair> = Vec::new();
@@ -66,10 +67,12 @@ impl Switch {
         let mut plan = Plan { groups: Vec::new(), is_forced: self.force, left_behind: BTreeSet::new() };
         for own in &named {
             if !plan.groups.iter().any(|group| group[0].is_grouped_with(own)) {
-                let elsewhere = match own.side.is_primary() {
-                    true if self.force => Vec::new(),
-                    true => unmirrored(own, &all, &catalog),
-                    false => own.unmirrored.clone(),
+                let elsewhere = if !own.side.is_primary() {
+                    own.unmirrored.clone()
+                } else if self.force {
+                    Vec::new()
+                } else {
+                    unmirrored(own, &all, &catalog)
                 };
                 plan.left_behind.extend(elsewhere.iter().map(|name| format!("{name} (not mirrored between the two)")));
                 self.add_group(&mut plan, own, &named, &all)?;

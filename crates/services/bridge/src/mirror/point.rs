@@ -10,6 +10,7 @@ use crate::net::message::{Reply, expect_reply};
 use crate::replication::{LastTest, test_key};
 use crate::site::{Site, optional, unavailable};
 use cairn_admin::{Error, Result};
+use cairn_env_real::clock::wall;
 use cairn_env_real::runtime::sleep;
 use cairn_mirror::Standing;
 use cairn_peer::mirror::message::PairRequests;
@@ -68,7 +69,7 @@ impl Site {
             self.await_sync_for(group, "a test").await?;
             let before = self.pairs(volumes.iter().copied()).await?;
             if before.iter().all(|it| it.side.round.is_some()) {
-                let name = format!("test-{}", cairn_policy::stamp(cairn_env_real::clock::wall()));
+                let name = format!("test-{}", cairn_policy::stamp(wall()));
                 let point = self.cut_in_rounds(&before, &name).await;
                 if let Ok(Some(point)) = point {
                     return Ok(point);

@@ -110,7 +110,7 @@ impl Site {
         }
     }
 
-    pub(crate) async fn set_switching(&self, group: &[Pair], (is_switching, is_urgent): (bool, bool)) -> Result<()> {
+    pub(crate) async fn set_switching(&self, group: &[Pair], is_switching: bool, is_urgent: bool) -> Result<()> {
         let add = |batch, pair: &Pair| Pair { is_switching, is_urgent, ..pair.clone() }.write(batch);
         Ok(self.store.commit(group.iter().fold(Batch::new(), add)).await.map(drop)?)
     }
@@ -144,7 +144,7 @@ impl Site {
         let mut group = self.pairs(old.iter().map(Pair::volume)).await?;
         let is_unchanged = |now: &Pair| old.iter().any(|it| (&it.id, &it.side) == (&now.id, &now.side));
         group.retain(|it| it.side.is_primary() && !it.is_switching && is_unchanged(it));
-        if group.is_empty() { Ok(()) } else { self.set_switching(&group, (true, is_urgent)).await }
+        if group.is_empty() { Ok(()) } else { self.set_switching(&group, true, is_urgent).await }
     }
 
     /// Asks the other side to hand its primaries over.
@@ -221,8 +221,9 @@ impl Site {
         Ok(self.store.commit(Batch::new().event(Severity::Warning, "BRG-4004", text)).await.map(drop)?)
     }
 
-    async fn release_if_blocked(&self, pair: &Pair) -> Result<bool> {
-        let (pair, (log, _)) = (self.pair(pair.volume()).await?, pair.log(&self.store).await?);
+    async fn release_if_blocked(&self, old: &Pair) -> Result<bool> {
+        let pair = self.pair(old.volume()).await?;
+        let (log, _) = old.log(&self.store).await?;
         if pair.side.is_recovered {
             return self.force_recovered(pair).await.map(|()| true);
         } else if log.standing != Standing::Leaving {

@@ -4,7 +4,7 @@ use super::records::{Pair, Verification};
 use super::{Mirror, POLL};
 use crate::site::{Site, unavailable};
 use cairn_admin::{Error, Result};
-use cairn_env_real::clock::monotonic;
+use cairn_env_real::clock::{monotonic, wall};
 use cairn_env_real::runtime::{since, sleep};
 use cairn_service::Batch;
 use cairn_types::Timestamp;
@@ -51,11 +51,7 @@ impl Site {
             ));
         }
         let change = |old: Verification| {
-            if old.every_seconds == every_seconds {
-                old
-            } else {
-                old.scheduled(every_seconds, cairn_env_real::clock::wall())
-            }
+            if old.every_seconds == every_seconds { old } else { old.scheduled(every_seconds, wall()) }
         };
         self.change_verification(pair, change).await
     }

@@ -8,6 +8,7 @@ use crate::tracked;
 use cairn_admin::{Error, Result, locks, volumes};
 use cairn_env_real::runtime::timeout;
 use cairn_policy::GROUP_TAG;
+use cairn_stdx::ColdSort;
 use cairn_types::VolumeId;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
@@ -124,7 +125,7 @@ impl ProtectedGroup {
         self.lag_seconds = disks.iter().try_fold(0, |lag: u64, it| Some(lag.max(it.lag_seconds?)));
         self.target_seconds = disks.iter().filter_map(|it| Some(it.schedule?.every_seconds)).max().unwrap_or(0);
         self.unprotected.retain(|name| disks.iter().all(|it| it.volume != *name));
-        self.unprotected.sort();
+        self.unprotected.cold_sort();
         self.unprotected.dedup();
         self
     }
@@ -197,7 +198,7 @@ pub async fn group(site: &Site, name: &str) -> Result<GroupDetails> {
             Err(error) => details.notes.push(format!("the points and tests of cluster {peer} are not shown: {error}")),
         }
     }
-    details.points.sort_by_key(|it| std::cmp::Reverse(it.point_ns));
+    details.points.cold_sort_by_key(|it| std::cmp::Reverse(it.point_ns));
     Ok(details)
 }
 

@@ -3,15 +3,16 @@
 use super::{Schedule, TransferProgress};
 use crate::net::message::Label;
 use crate::peers;
-use crate::site::SECOND_NS;
 use crate::tracked::{self, Role, Tracked};
 use cairn_admin::Result;
-use cairn_env_real::clock::wall_ns;
+use cairn_env_real::clock::wall;
 use cairn_policy::Retention;
 use cairn_service::{Record, Store};
-use cairn_types::VolumeId;
+use cairn_stdx::ColdSort;
+use cairn_types::{Timestamp, VolumeId};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 use utoipa::ToSchema;
 
 pub(crate) const OUTGOING: &str = "bridge/out/";
@@ -57,7 +58,7 @@ pub(crate) struct Outgoing {
     pub schedule: Schedule,
     pub origin: Origin,
     pub policy: Option<SentPolicy>,
-    pub since_ns: u64,
+    pub since_ns: Timestamp,
     /// The newest snapshot that the peer has confirmed.
     pub newest: Option<Label>,
     pub last_bytes: u64,
@@ -112,7 +113,7 @@ impl Outgoing {
             schedule,
             origin,
             policy: None,
-            since_ns: wall_ns(),
+            since_ns: wall(),
             newest: None,
             last_bytes: 0,
             total_bytes: 0,
@@ -223,16 +224,18 @@ pub struct Replication {
 
 impl Replication {
     /// Fills in what depends on the time. A state that is set already stays.
-    fn at(mut self, now_ns: u64, newest: Option<Label>, since_ns: u64) -> Self {
-        (self.point_ns, self.point) = newest.map(|label| (label.created_ns.as_nanos(), label.name)).unzip();
-        self.age_seconds = self.point_ns.map(|time| now_ns.saturating_sub(time) / SECOND_NS);
-        let allowed = self.schedule.every_seconds.saturating_mul(2).saturating_add(GRACE_SECONDS);
-        let late_ns = self.point_ns.unwrap_or(since_ns).saturating_add(allowed.saturating_mul(SECOND_NS));
-        self.late_ns = (self.schedule.every_seconds > 0).then_some(late_ns);
-        self.state = match self.late_ns {
+    fn at(mut self, now: Timestamp, newest: Option<Label>, since: Timestamp) -> Self {
+        let point_at = newest.as_ref().map(|label| label.created_ns);
+        self.point = newest.map(|label| label.name);
+        self.point_ns = point_at.map(Timestamp::as_nanos);
+        self.age_seconds = point_at.map(|time| now.saturating_since(time).as_secs());
+        let allowed = Duration::from_secs(self.schedule.every_seconds.saturating_mul(2).saturating_add(GRACE_SECONDS));
+        let late_at = (self.schedule.every_seconds > 0).then(|| point_at.unwrap_or(since) + allowed);
+        self.late_ns = late_at.map(Timestamp::as_nanos);
+        self.state = match late_at {
             _ if !self.state.is_empty() => self.state,
             None => "stopped",
-            Some(late_ns) if now_ns > late_ns => "late",
+            Some(late_at) if now > late_at => "late",
             _ if self.error.is_some() => "failing",
             _ if self.point.is_none() => "initial",
             _ => "ok",
@@ -245,7 +248,7 @@ impl Replication {
 pub async fn list(store: &Store) -> Result<Vec<Replication>> {
     let peers = peers::all(store).await?;
     let tracked = tracked::all(store).await?;
-    let now = wall_ns();
+    let now = wall();
     let dormant: BTreeSet<u64> = tracked.iter().filter(|it| it.source().is_some()).map(|it| it.volume).collect();
     let transfers = store.list::<TransferProgress>(TRANSFERS).await?;
     let mut all = Vec::new();
@@ -286,18 +289,17 @@ pub async fn list(store: &Store) -> Result<Vec<Replication>> {
             schedule: if is_removed { Schedule::default() } else { replica.schedule },
             ..Replication::default()
         };
-        let replication = replication.at(now, replica.newest, replica.since_ns.as_nanos());
+        let replication = replication.at(now, replica.newest, replica.since_ns);
         let error = (replica.is_recovered && replication.state != "stopped").then(|| tracked::RECOVERED.to_owned());
         all.push(Replication { error, ..replication });
     }
-    all.sort_by(|a, b| (&a.volume, &a.peer).cmp(&(&b.volume, &b.peer)));
+    all.cold_sort_by(|a, b| (&a.volume, &a.peer).cmp(&(&b.volume, &b.peer)));
     Ok(all)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use cairn_types::Timestamp;
 
     #[test]
     fn a_recovery_point_is_late_after_two_intervals_and_a_grace() {
@@ -305,7 +307,9 @@ mod tests {
             let label =
                 point.map(|at| Label { name: "p".into(), id: String::new(), created_ns: Timestamp::from_secs(at) });
             let schedule = Schedule { every_seconds, ..Schedule::default() };
-            Replication { schedule, ..Replication::default() }.at(now * SECOND_NS, label, 0).state
+            Replication { schedule, ..Replication::default() }
+                .at(Timestamp::from_secs(now), label, Timestamp::EPOCH)
+                .state
         };
         assert_eq!([state(60, None, 130), state(60, None, 131)], ["initial", "late"]);
         assert_eq!([state(60, Some(100), 230), state(60, Some(100), 231)], ["ok", "late"]);

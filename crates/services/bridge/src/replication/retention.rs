@@ -1,8 +1,9 @@
 //! Which recovery points of a volume outlive its retention.
 
 use super::Schedule;
-use crate::site::SECOND_NS;
+use cairn_types::Timestamp;
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 /// The shortest and the longest interval of a group, in seconds, if they differ.
 pub(crate) fn mixed_intervals(group: impl IntoIterator<Item = Schedule>) -> Option<(u64, u64)> {
@@ -13,29 +14,33 @@ pub(crate) fn mixed_intervals(group: impl IntoIterator<Item = Schedule>) -> Opti
 /// The times of the `keep` points that stay. Each history has the times of its points in the order of their creation.
 ///
 /// A point from a clock that was ahead counts as just older than its successor. By its date it would stay the newest.
-pub(crate) fn retained(histories: &[&[u64]], keep: u16, spacing_seconds: u64) -> BTreeSet<u64> {
+pub(crate) fn retained(histories: &[&[Timestamp]], keep: u16, spacing_seconds: u64) -> BTreeSet<Timestamp> {
     let mut corrected = BTreeMap::new();
     for history in histories {
-        let mut latest_ns = u64::MAX;
-        for &dated_ns in history.iter().rev() {
-            let time_ns = corrected.entry(dated_ns).or_insert(dated_ns.min(latest_ns));
-            latest_ns = time_ns.saturating_sub(1);
+        let mut latest = Timestamp::MAX;
+        for &dated in history.iter().rev() {
+            let time = corrected.entry(dated).or_insert(dated.min(latest));
+            latest = *time - Duration::from_nanos(1);
         }
     }
     let kept = retained_by_time(corrected.values().copied(), keep, spacing_seconds);
-    corrected.retain(|_, time_ns| kept.contains(time_ns));
+    corrected.retain(|_, time| kept.contains(time));
     corrected.into_keys().collect()
 }
 
-/// The times of the `keep` points that stay, among `times_ns`. The newest always does.
+/// The times of the `keep` points that stay, among `times`. The newest always does.
 ///
 /// The oldest points go first, but before them those that are less than `spacing_seconds` after their predecessor. A
 /// group gets its points at its shortest interval, and these would otherwise push out the history of all its disks.
-fn retained_by_time(times_ns: impl IntoIterator<Item = u64>, keep: u16, spacing_seconds: u64) -> BTreeSet<u64> {
-    let mut times = Vec::from_iter(BTreeSet::from_iter(times_ns));
-    let spacing_ns = spacing_seconds.saturating_mul(SECOND_NS);
+fn retained_by_time(
+    times: impl IntoIterator<Item = Timestamp>,
+    keep: u16,
+    spacing_seconds: u64,
+) -> BTreeSet<Timestamp> {
+    let mut times = Vec::from_iter(BTreeSet::from_iter(times));
+    let spacing = Duration::from_secs(spacing_seconds);
     while times.len() > usize::from(keep.max(1)) {
-        let crowded = (1..times.len() - 1).rfind(|at| times[*at] - times[at - 1] < spacing_ns);
+        let crowded = (1..times.len() - 1).rfind(|at| times[*at].saturating_since(times[at - 1]) < spacing);
         times.remove(crowded.unwrap_or(0));
     }
     BTreeSet::from_iter(times)
@@ -47,11 +52,11 @@ mod tests {
 
     /// The seconds of the points that are left after each of `new` has arrived in turn.
     fn after(old: &[u64], new: impl Iterator<Item = u64>, keep: u16, spacing_seconds: u64) -> Vec<u64> {
-        let arrive = |times: BTreeSet<u64>, second: u64| {
-            retained_by_time(times.into_iter().chain([second * SECOND_NS]), keep, spacing_seconds)
+        let arrive = |times: BTreeSet<Timestamp>, second: u64| {
+            retained_by_time(times.into_iter().chain([Timestamp::from_secs(second)]), keep, spacing_seconds)
         };
-        let left = new.fold(old.iter().map(|it| it * SECOND_NS).collect(), arrive);
-        left.into_iter().map(|it| it / SECOND_NS).collect()
+        let left = new.fold(old.iter().copied().map(Timestamp::from_secs).collect(), arrive);
+        left.into_iter().map(Timestamp::as_secs).collect()
     }
 
     #[test]
@@ -71,8 +76,9 @@ mod tests {
 
     #[test]
     fn points_from_a_clock_that_was_ahead_expire_in_their_turn() {
-        assert_eq!(retained(&[&[10, 9010, 9020, 9030, 50, 60]], 3, 0), [50, 60, 9030].into());
-        assert_eq!(retained(&[&[9030, 50, 60, 70], &[5, 70]], 3, 0), [50, 60, 70].into());
+        let at = Timestamp::from_nanos;
+        assert_eq!(retained(&[&[10, 9010, 9020, 9030, 50, 60].map(at)], 3, 0), [50, 60, 9030].map(at).into());
+        assert_eq!(retained(&[&[9030, 50, 60, 70].map(at), &[5, 70].map(at)], 3, 0), [50, 60, 70].map(at).into());
     }
 
     #[test]

@@ -56,7 +56,7 @@ impl Controller {
         let source = Source::new(request.volume_content_source.as_ref())?;
         let _claim = self.busy.claim("volume", &name)?;
         if needs.is_directory {
-            return self.create_directory(&name, &request, (needs, range), source).await;
+            return self.create_directory(&name, &request, needs, range, source).await;
         }
         let outcome = self.find_or_create(&name, &request, needs, range, source).await;
         if let Source::Volume(origin) = source
@@ -94,7 +94,7 @@ impl Controller {
                 self.check_placement(InodeId::ROOT, &change).await?;
                 let created = match source {
                     Source::Empty => self.create_empty(name, needs, range, key, change).await,
-                    _ => self.create_clone(name, needs, range, (source, key), change).await,
+                    _ => self.create_clone(name, needs, range, source, key, change).await,
                 };
                 match created {
                     // Another controller, or an earlier call whose outcome was unknown, was faster.
@@ -140,7 +140,8 @@ impl Controller {
         name: &str,
         needs: Needs<'_>,
         range: Range,
-        (source, key): (Source<'_>, Option<String>),
+        source: Source<'_>,
+        key: Option<String>,
         mut change: VolumeChange,
     ) -> Result<VolumeId> {
         let (snapshot, was_in_use) = match source {

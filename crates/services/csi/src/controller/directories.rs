@@ -103,7 +103,8 @@ impl Controller {
         &self,
         name: &str,
         request: &CreateVolumeRequest,
-        (needs, range): (Needs<'_>, Range),
+        needs: Needs<'_>,
+        range: Range,
         source: Source<'_>,
     ) -> Result<CreateVolumeResponse> {
         let source = match source {
@@ -143,7 +144,7 @@ impl Controller {
                     least => range.at_least(least)?,
                 };
                 let words = [words, parameters::words(&request.mutable_parameters)].concat();
-                self.make_directory(&path, (digest, words), size, source).await?;
+                self.make_directory(&path, digest, words, size, source).await?;
                 size
             }
         };
@@ -156,7 +157,8 @@ impl Controller {
     async fn make_directory(
         &self,
         path: &str,
-        (request, mut words): (String, Vec<String>),
+        request: String,
+        mut words: Vec<String>,
         size: u64,
         source: Option<&str>,
     ) -> Result<()> {

@@ -6,7 +6,7 @@ use crate::error::if_found;
 use crate::proto::Snapshot;
 use crate::{Error, Result, names};
 use cairn_admin::directory_snapshots::{self, DirectorySnapshot, RestoreRequest};
-use cairn_types::InodeId;
+use cairn_types::{InodeId, Timestamp};
 use cairn_wire::mds::directory_snapshots::SnapshotId;
 use tonic::Code;
 
@@ -42,7 +42,12 @@ impl Controller {
         }
         let gone = || Error::new(Code::Aborted, format!("snapshot {name} was deleted meanwhile"));
         let taken = self.directory_snapshot(path, name).await?.ok_or_else(gone)?;
-        Ok(described(volume, name, taken.created_ns, self.restore_size(&format!("{volume}@{name}")).await?))
+        Ok(described(
+            volume,
+            name,
+            Timestamp::from_nanos(taken.created_ns),
+            self.restore_size(&format!("{volume}@{name}")).await?,
+        ))
     }
 
     /// Deletes a snapshot, if it exists.

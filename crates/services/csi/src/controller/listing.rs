@@ -6,7 +6,8 @@ use crate::error::if_found;
 use crate::proto::{ListSnapshotsRequest, ListSnapshotsResponse, Snapshot, SnapshotEntry};
 use crate::{Error, Result, names};
 use cairn_admin::{directories, directory_snapshots, locks, trash, volumes};
-use cairn_types::GlobalId;
+use cairn_stdx::ColdSort;
+use cairn_types::{GlobalId, Timestamp};
 use std::collections::BTreeMap;
 use tonic::Code;
 
@@ -36,7 +37,10 @@ impl Controller {
     async fn snapshots_of(&self, volume: &str) -> Result<Vec<Snapshot>> {
         if let Some(path) = names::directory(volume) {
             let all = self.directory_snapshots(path).await?;
-            return Ok(all.iter().map(|it| described(volume, &it.name, it.created_ns, 0)).collect());
+            return Ok(all
+                .iter()
+                .map(|it| described(volume, &it.name, Timestamp::from_nanos(it.created_ns), 0))
+                .collect());
         }
         let cluster = &self.local.cluster;
         let Some(info) = if_found(cluster.volume(volume).await)?.filter(|info| !trash::contains(info)) else {
@@ -65,7 +69,7 @@ impl Controller {
             let path_of = |handle: &str| directories::normalized(names::directory(handle)?).ok();
             let handle = handles.get(&it.name).filter(|handle| path_of(handle).as_ref() == Some(&it.path));
             let volume = handle.cloned().unwrap_or_else(|| format!("{}{}", names::DIRECTORY_PREFIX, it.path));
-            all.push(described(&volume, &it.name, it.created_ns, 0));
+            all.push(described(&volume, &it.name, Timestamp::from_nanos(it.created_ns), 0));
         }
         Ok(all)
     }
@@ -84,7 +88,7 @@ fn page(mut all: Vec<Snapshot>, request: &ListSnapshotsRequest) -> Result<(Vec<S
             && fits(&request.snapshot_id, &it.snapshot_id)
             && fits(&request.source_volume_id, &it.source_volume_id)
     });
-    all.sort_by(|one, other| one.snapshot_id.cmp(&other.snapshot_id));
+    all.cold_sort_by(|one, other| one.snapshot_id.cmp(&other.snapshot_id));
     if limit == 0 || all.len() <= limit {
         return Ok((all, String::new()));
     }
@@ -98,7 +102,8 @@ mod tests {
     use super::*;
 
     fn ids(request: &ListSnapshotsRequest) -> Result<(String, String), Code> {
-        let all = [("b", "1"), ("a", "2"), ("a", "1")].map(|(volume, name)| described(volume, name, 0, 0));
+        let all =
+            [("b", "1"), ("a", "2"), ("a", "1")].map(|(volume, name)| described(volume, name, Timestamp::EPOCH, 0));
         let (snapshots, token) = page(all.into(), request).map_err(|error| error.code())?;
         Ok((Vec::from_iter(snapshots.into_iter().map(|it| it.snapshot_id)).join(" "), token))
     }

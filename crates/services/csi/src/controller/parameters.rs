@@ -7,7 +7,7 @@ use crate::{Error, Result, names};
 use cairn_wire::mds::catalog::VolumeChange;
 
 /// Reads `key=value` words as the command line does, or says what is wrong with them.
-pub type ParseSettings = fn(&[String]) -> Result<VolumeChange, String>;
+pub type ParseSettings = fn(&[String]) -> Result<VolumeChange, Box<dyn std::error::Error + Send + Sync>>;
 
 /// The start of the keys that Kubernetes adds.
 const KUBERNETES_PREFIX: &str = "csi.storage.k8s.io/";
@@ -54,7 +54,7 @@ impl Controller {
         if take(&mut words.to_vec(), "quota-files").is_some() {
             return Err(Error::invalid("quota-files applies only to a ReadWriteMany file system"));
         }
-        let change = (self.settings.parse)(words).map_err(Error::invalid)?;
+        let change = (self.settings.parse)(words).map_err(|error| Error::invalid(error.to_string()))?;
         if let Some((key, _)) = change.tags.iter().find(|(key, _)| key.starts_with(names::TAG_PREFIX)) {
             return Err(Error::invalid(format!("the tag {key} is reserved for the driver")));
         }

@@ -3,12 +3,12 @@
 use super::{Controller, parameters};
 use crate::error::if_found;
 use crate::names::{self, required};
-use crate::proto::{CreateSnapshotRequest, CreateSnapshotResponse, DeleteSnapshotRequest, Snapshot, Timestamp};
+use crate::proto::{self, CreateSnapshotRequest, CreateSnapshotResponse, DeleteSnapshotRequest, Snapshot};
 use crate::{Error, Result, publication};
 use cairn_admin::access::Scope;
 use cairn_admin::snapshots;
 use cairn_service::{Batch, Record};
-use cairn_types::VolumeId;
+use cairn_types::{Timestamp, VolumeId};
 use cairn_wire::mds::layers::SnapshotInfo;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -35,19 +35,25 @@ fn owner_key(name: &str) -> String {
 }
 
 /// The snapshot `name` of the volume with the id `volume`. `size` is in bytes, or 0 if it is unknown.
-pub(super) fn described(volume: &str, name: &str, created_ns: u64, size: u64) -> Snapshot {
-    let created = std::time::Duration::from_nanos(created_ns);
+pub(super) fn described(volume: &str, name: &str, created_at: Timestamp, size: u64) -> Snapshot {
+    let created = created_at.saturating_since(Timestamp::EPOCH);
     Snapshot {
         size_bytes: size as i64,
         snapshot_id: format!("{volume}@{name}"),
         source_volume_id: volume.to_owned(),
-        creation_time: Some(Timestamp { seconds: created.as_secs() as i64, nanos: created.subsec_nanos() as i32 }),
+        creation_time: Some(proto::Timestamp {
+            seconds: created.as_secs() as i64,
+            nanos: created.subsec_nanos() as i32,
+        }),
         ready_to_use: true,
     }
 }
 
 pub(super) fn of_block_volume(volume: &str, info: &SnapshotInfo) -> Snapshot {
-    Snapshot { ready_to_use: info.frozen, ..described(volume, &info.label.name, info.label.created_ns, info.size) }
+    Snapshot {
+        ready_to_use: info.frozen,
+        ..described(volume, &info.label.name, Timestamp::from_nanos(info.label.created_ns), info.size)
+    }
 }
 
 impl Controller {

@@ -53,7 +53,7 @@ pub type Reply = Result<Option<Device>>;
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Action {
-    /// Nothing.
+    /// Looks the device up and changes nothing.
     Find,
     /// Creates the device unless there is one. The volume must be published to this node.
     Attach,

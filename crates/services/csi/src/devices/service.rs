@@ -103,7 +103,7 @@ pub async fn serve(local: &Local, options: Options, mounter: Mounter, stop: impl
     Ok(())
 }
 
-/// It never returns.
+/// Accepts connections until the future is dropped.
 async fn accept(service: &Arc<Service>, listener: &UnixListener, requests: &mut JoinSet<io::Result<()>>) {
     loop {
         match listener.accept().await.and_then(|(stream, _)| stream.into_std()) {

@@ -182,8 +182,10 @@ impl Worker {
             let info = site.cluster.volume(&self.name).await?;
             let access = publication::access(&site.store, &self.name, &node, &[]).await?;
             self.journal.update(|saved| {
-                (saved.id, saved.size) = (info.volume.0, info.size);
-                (saved.read_only, saved.multi_writer) = (access.read_only, access.multi_writer);
+                saved.id = info.volume.0;
+                saved.size = info.size;
+                saved.read_only = access.read_only;
+                saved.multi_writer = access.multi_writer;
             })?;
             self.shared.read_only.store(access.read_only, Ordering::SeqCst);
         }

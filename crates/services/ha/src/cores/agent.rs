@@ -13,6 +13,7 @@ use super::owner::Owner;
 use super::prober::{Probe, Prober, Sighting};
 use super::scheduler::Scheduler;
 use super::{Orders, Policy, Report};
+use crate::error::HostError;
 use crate::model::{Facts, Lease, LeaseState, Snapshot, Stage, Timing};
 use crate::{Millis, planted};
 use cairn_wire::mds::Severity;
@@ -105,7 +106,7 @@ impl Agent {
     }
 
     /// Takes the outcome of a probe. Returns true when the next round should begin early, to tell the other nodes.
-    pub fn probed(&mut self, now: Millis, probe: &Probe, outcome: Result<Sighting, String>) -> bool {
+    pub fn probed(&mut self, now: Millis, probe: &Probe, outcome: Result<Sighting, HostError>) -> bool {
         self.prober.done(now, probe, outcome)
     }
 
@@ -135,7 +136,8 @@ impl Agent {
 
     /// Begins a round. A node without a working supervisor lets its lease expire.
     pub fn renewal(&mut self, now: Millis, facts: Facts) -> Option<Renewal> {
-        (self.renewed, self.next_expiry) = (None, None);
+        self.renewed = None;
+        self.next_expiry = None;
         let expected = self.expected.filter(|_| self.report.as_ref().is_some_and(|report| !report.tripped))?;
         let promised = self.promised_until.filter(|_| !planted("shorter_timeout_applies_at_once")).unwrap_or(0);
         let until = promised.max(now + self.timing.lock_ms);

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 /// Groups that an agent changes in one transaction. The others wait for its next round.
 const GROUPS_MAX: usize = 64;
 
-/// Event codes.
+// The codes of events.
 pub const CONFIGURED: &str = "HAM-1001";
 pub const PLACED: &str = "HAM-1002";
 pub const MAINTENANCE: &str = "HAM-1003";
@@ -22,7 +22,7 @@ pub const LINK_LOST: &str = "HAM-2006";
 #[derive(Clone, Debug)]
 pub struct Change {
     pub version: u64,
-    /// The new state.
+    /// The state with this change applied.
     pub state: State,
     /// The revisions that leases must still have.
     pub expected: BTreeMap<String, u64>,

@@ -23,7 +23,8 @@ impl Links {
         for (name, &has_carrier) in carriers {
             let link = self.0.entry(name.clone()).or_insert(Link { has_carrier, since: now, is_dead: false });
             if link.has_carrier != has_carrier {
-                (link.has_carrier, link.since) = (has_carrier, now);
+                link.has_carrier = has_carrier;
+                link.since = now;
             }
             let patience_ms = if has_carrier { ALIVE_AFTER_MS } else { DEAD_AFTER_MS };
             if now - link.since >= patience_ms {

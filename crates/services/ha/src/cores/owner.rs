@@ -94,7 +94,9 @@ impl Owner {
                     let target = group.target.take().unwrap_or_default();
                     let text = format!("the migration from {node} to {target} failed: {error}");
                     change.event(Severity::Warning, FAILED, format!("{name}: {text}"));
-                    (group.phase, group.pinned, group.error) = (Phase::Running, true, Some(text));
+                    group.phase = Phase::Running;
+                    group.pinned = true;
+                    group.error = Some(text);
                 }
                 Progress::Blocked(error) => {
                     let text = format!("cannot be stopped on {}: {error}", self.node);
@@ -108,7 +110,8 @@ impl Owner {
     }
 
     fn running(&mut self, now: Millis, name: &str, group: &mut Group) {
-        (group.phase, group.migrated) = (Phase::Running, false);
+        group.phase = Phase::Running;
+        group.migrated = false;
         purge(group);
         let since = *self.running_since.entry(name.to_owned()).or_insert(now);
         if now - since >= FORGIVE_AFTER_MS {
@@ -133,7 +136,9 @@ impl Owner {
         let node = &self.node;
         let config = change.state.cluster.config.clone();
         change.event(Severity::Warning, FAILED, format!("{name} failed on {node}: {error}"));
-        (group.phase, group.migrated, group.error) = (Phase::Stopped, false, Some(format!("on {node}: {error}")));
+        group.phase = Phase::Stopped;
+        group.migrated = false;
+        group.error = Some(format!("on {node}: {error}"));
         group.generation += 1;
         group.failures += 1;
         if group.failures <= config.max_restarts {

@@ -7,8 +7,10 @@
 //! it running, or while this node is stopping it.
 
 use super::{Order, Progress, Report, Want};
+use crate::error::HostError;
 use crate::model::{Facts, Kind, Resource, Snapshot, Stray};
 use crate::{Millis, planted};
+use cairn_stdx::ColdSort;
 use std::collections::{BTreeMap, BTreeSet};
 
 const PERIOD_MS: u64 = 30_000;
@@ -38,7 +40,7 @@ pub enum Remedy {
     Kill,
 }
 
-/// Answered by [`Prober::done`].
+/// The caller runs the probe and passes its outcome to [`Prober::done`].
 #[derive(Clone, Debug)]
 pub struct Probe {
     pub id: u64,
@@ -104,7 +106,7 @@ impl Watch {
 
 pub struct Prober {
     node: String,
-    /// By resource.
+    /// Keyed by the name of the resource.
     watches: BTreeMap<String, Watch>,
     /// The version of the state that `watches` follows.
     version: u64,
@@ -148,7 +150,9 @@ impl Prober {
             if watch.is_ordered != ordered.contains(name) {
                 watch.is_ordered = !watch.is_ordered;
                 // A probe that is under way may see the supervisor's start, or asks the wrong question.
-                (watch.pending, watch.due, watch.is_own_enabled) = (None, 0, false);
+                watch.pending = None;
+                watch.due = 0;
+                watch.is_own_enabled = false;
             }
             if watch.is_ordered {
                 watch.sighting.get_or_insert(Sighting::Absent);
@@ -204,7 +208,8 @@ impl Prober {
             for resource in group.wanted() {
                 let Some(watch) = self.watches.get_mut(&resource.name) else { continue };
                 if watch.is_ordered && is_running {
-                    (watch.sighting, watch.stop_error) = (Some(Sighting::Absent), None);
+                    watch.sighting = Some(Sighting::Absent);
+                    watch.stop_error = None;
                 }
                 let remedy = watch.remedy(self.wanted_here.contains(name));
                 let is_due = now >= watch.due || remedy == Remedy::Stop;
@@ -215,7 +220,7 @@ impl Prober {
                 }
             }
         }
-        due.sort_by_key(|(rank, ..)| *rank);
+        due.cold_sort_by_key(|(rank, ..)| *rank);
         let room = PENDING_MAX.saturating_sub(self.watches.values().filter(|it| it.pending.is_some()).count());
         let mut probes = Vec::new();
         for ((is_routine, ..), resource, remedy, is_allowed) in due.into_iter().take(room) {
@@ -235,21 +240,25 @@ impl Prober {
     }
 
     /// Returns true when other nodes may be waiting for this outcome. A probe that fails changes no earlier sighting.
-    pub fn done(&mut self, now: Millis, probe: &Probe, outcome: Result<Sighting, String>) -> bool {
+    pub fn done(&mut self, now: Millis, probe: &Probe, outcome: Result<Sighting, HostError>) -> bool {
         let is_awaited = |watch: &&mut Watch| watch.pending.is_some_and(|(id, _)| id == probe.id);
         let Some(watch) = self.watches.get_mut(&probe.resource.name).filter(is_awaited) else { return false };
         let before = watch.sighting;
         match (probe.remedy, outcome) {
             (_, Ok(sighting)) if probe.is_own => watch.is_own_enabled = sighting == Sighting::Enabled,
             (Remedy::None, Err(_)) => watch.sighting = before.or(Some(Sighting::Absent)),
-            (_, Err(error)) => watch.stop_error = Some(error),
+            (_, Err(error)) => watch.stop_error = Some(error.to_string()),
             (Remedy::Stop | Remedy::Kill, Ok(Sighting::Running)) => {
                 watch.stop_error = Some("something starts it again".to_owned());
             }
-            (_, Ok(sighting)) => (watch.sighting, watch.stop_error) = (Some(sighting), None),
+            (_, Ok(sighting)) => {
+                watch.sighting = Some(sighting);
+                watch.stop_error = None;
+            }
         }
         let period_ms = if watch.stray().is_none() { PERIOD_MS } else { STRAY_PERIOD_MS };
-        (watch.pending, watch.due) = (None, now + period_ms);
+        watch.pending = None;
+        watch.due = now + period_ms;
         watch.sighting != before && watch.resource.kind.is_exclusive()
     }
 
@@ -261,7 +270,7 @@ impl Prober {
     /// If there are too many, those that hold back a start are kept.
     pub fn strays(&self) -> BTreeMap<String, Stray> {
         let mut all: Vec<_> = self.watches.values().filter_map(|it| Some((&it.resource, it.stray()?))).collect();
-        all.sort_by_key(|(resource, stray)| !(stray.runs && resource.kind.is_exclusive()));
+        all.cold_sort_by_key(|(resource, stray)| !(stray.runs && resource.kind.is_exclusive()));
         all.into_iter().take(STRAYS_MAX).map(|(resource, stray)| (resource.name.clone(), stray)).collect()
     }
 }

@@ -12,6 +12,15 @@ use std::collections::{BTreeMap, BTreeSet};
 /// Nodes that a refusal names.
 const REASONS_MAX: usize = 6;
 
+/// Why no node can take a group.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum PlacementError {
+    #[error("no other node has joined")]
+    NoOtherNode,
+    #[error("{}", .0.join("; "))]
+    Obstacles(Vec<String>),
+}
+
 /// What a node has, or is about to get.
 #[derive(Clone, Default)]
 struct Load<'a> {
@@ -96,7 +105,7 @@ impl<'a> Scheduler<'a> {
     }
 
     /// The node that the modes choose for a group, or why there is none.
-    pub fn choose(&self, state: &State, name: &str, group: &Group) -> Result<String, String> {
+    pub fn choose(&self, state: &State, name: &str, group: &Group) -> Result<String, PlacementError> {
         let loads = loads(state, name);
         let from = group.owner.as_deref().or(group.previous.as_deref());
         let mut fitting = Vec::new();
@@ -127,7 +136,7 @@ impl<'a> Scheduler<'a> {
         }
         reasons.extend(fitting.iter().map(|(node, _)| format!("{node} is excluded by RESOURCE_RELOCATION_MODE")));
         reasons.truncate(REASONS_MAX);
-        Err(if reasons.is_empty() { "no other node has joined".to_owned() } else { reasons.join("; ") })
+        Err(if reasons.is_empty() { PlacementError::NoOtherNode } else { PlacementError::Obstacles(reasons) })
     }
 
     /// Takes groups from nodes that are down, places those without an owner, and moves those of drained nodes and
@@ -174,7 +183,8 @@ impl<'a> Scheduler<'a> {
         let mut failed_on = group.failed_on.clone();
         failed_on.retain(|node| self.snapshot.dead_link(node, group).is_none());
         if failed_on.len() < group.failed_on.len() {
-            (group.failed_on, group.failed) = (failed_on, false);
+            group.failed_on = failed_on;
+            group.failed = false;
         }
     }
 
@@ -184,7 +194,8 @@ impl<'a> Scheduler<'a> {
         let Some(interface) = self.snapshot.dead_link(&owner, group).map(str::to_owned) else { return };
         if let Ok(node) = self.choose(&change.state, name, group) {
             change.event(Severity::Warning, LINK_LOST, format!("{name} leaves {owner}, whose {interface} has no link"));
-            (group.target, group.pinned) = (Some(node), false);
+            group.target = Some(node);
+            group.pinned = false;
         }
     }
 
@@ -196,7 +207,7 @@ impl<'a> Scheduler<'a> {
                 change.event(Severity::Info, PLACED, format!("{name} is placed on {node}{from}"));
                 group.hand_over(Some(node));
             }
-            Err(why) => group.unplaced = Some(why),
+            Err(why) => group.unplaced = Some(why.to_string()),
         }
     }
 

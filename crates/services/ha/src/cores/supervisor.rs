@@ -5,6 +5,7 @@
 
 use super::unit::{Context, Unit};
 use super::{Orders, Policy, Report};
+use crate::error::HostError;
 use crate::model::Resource;
 use crate::{Millis, planted};
 use serde::{Deserialize, Serialize};
@@ -31,7 +32,7 @@ pub enum Action {
 pub enum Effect {
     /// Must be stored before any later start.
     Save(Journal),
-    /// Answered by [`Supervisor::done`].
+    /// The caller runs the action and passes its outcome to [`Supervisor::done`].
     Run { id: u64, resource: Resource, action: Action },
     /// Ends an action early. It is still answered.
     Cancel { id: u64 },
@@ -87,7 +88,8 @@ impl Supervisor {
         // A lease that has run out is not revived by the next one.
         self.tick(now, effects);
         let timing = orders.policy.timing;
-        (self.stop_at, self.trip_at) = (orders.renewed_at + timing.stop_ms, orders.renewed_at + timing.watchdog_ms);
+        self.stop_at = orders.renewed_at + timing.stop_ms;
+        self.trip_at = orders.renewed_at + timing.watchdog_ms;
         self.feed_until = self.stop_at;
         for name in orders.groups.keys() {
             self.units.entry(name.clone()).or_default();
@@ -102,7 +104,7 @@ impl Supervisor {
         self.tick(now, effects);
     }
 
-    pub fn done(&mut self, now: Millis, id: u64, outcome: Result<(), String>, effects: &mut Vec<Effect>) {
+    pub fn done(&mut self, now: Millis, id: u64, outcome: Result<(), HostError>, effects: &mut Vec<Effect>) {
         let timing = self.orders.policy.timing;
         self.units.values_mut().for_each(|unit| unit.done(now, id, &outcome, timing));
         self.tick(now, effects);
@@ -210,7 +212,7 @@ mod tests {
         assert!(!effects.contains(&Effect::Cancel { id: 3 }));
         core.ordered(0, migrate("c"), &mut effects);
         assert_eq!(effects.last(), Some(&Effect::Cancel { id: 3 }));
-        core.done(0, 3, Err("cancelled".to_owned()), &mut effects);
+        core.done(0, 3, Err(HostError::Failed("cancelled".to_owned())), &mut effects);
         assert!(
             matches!(effects.last(), Some(Effect::Run { action: Action::Migrate { node, .. }, .. }) if node == "c")
         );

@@ -2,6 +2,7 @@
 
 use super::supervisor::{Action, Effect};
 use super::{Order, Progress, Want};
+use crate::error::HostError;
 use crate::model::{Resource, Timing};
 use crate::{Millis, planted};
 
@@ -191,14 +192,18 @@ impl Unit {
         }
     }
 
-    pub fn done(&mut self, now: Millis, id: u64, outcome: &Result<(), String>, timing: Timing) {
+    pub fn done(&mut self, now: Millis, id: u64, outcome: &Result<(), HostError>, timing: Timing) {
         let is_it = |slot: &Slot| slot.operation.as_ref().is_some_and(|operation| operation.id == id);
         let Some(index) = self.slots.iter().position(is_it) else { return };
         let slot = &mut self.slots[index];
         let Operation { action, deadline, is_cancelled, .. } = slot.operation.take().expect("just found");
         let is_late = now >= deadline;
         let outcome = outcome.clone().map_err(|error| {
-            let why = if is_late { format!("timed out after {} s", slot.resource.timeout_seconds) } else { error };
+            let why = if is_late {
+                format!("timed out after {} s", slot.resource.timeout_seconds)
+            } else {
+                error.to_string()
+            };
             format!("{} of {}: {why}", verb(&action), slot.resource.name)
         });
         // Monitoring an address also extends its lifetime in the kernel.
@@ -211,7 +216,10 @@ impl Unit {
             (Action::Stop | Action::Kill, Ok(())) => drop(self.slots.remove(index)),
             (Action::Stop, Err(_)) if planted("failed_stop_counts_as_stopped") => drop(self.slots.remove(index)),
             (Action::Stop, Err(_)) => {}
-            (Action::Kill, Err(error)) => (slot.kill_error, slot.due) = (Some(error), now + KILL_RETRY_MS),
+            (Action::Kill, Err(error)) => {
+                slot.kill_error = Some(error);
+                slot.due = now + KILL_RETRY_MS;
+            }
             (Action::Migrate { node, .. }, Ok(())) => {
                 self.slots.remove(index);
                 self.migration = Some(Ok(node));

@@ -1,6 +1,7 @@
 //! Floating addresses, through `ip`. Each has a lifetime that ends with the lease, so the kernel removes it even if
 //! both the agent and the supervisor are killed.
 
+use super::HostError;
 use super::announce::{Arp, Mac, advertise};
 use super::drivers::Job;
 use super::process::{self, Runner};
@@ -8,9 +9,12 @@ use crate::model::Address;
 use serde::Deserialize;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::time::Duration;
 
+/// How often to look whether the kernel's duplicate address detection has ended.
+const DAD_POLL_PERIOD: Duration = Duration::from_millis(200);
 const PROBES: u32 = 3;
-const PROBE_PERIOD_MS: u64 = 100;
+const PROBE_PERIOD: Duration = Duration::from_millis(100);
 
 #[derive(Deserialize)]
 struct Link {
@@ -49,9 +53,9 @@ impl Link {
 }
 
 /// `object` is `link`, or `address` for the links with their addresses.
-async fn links(runner: &Runner, object: &str) -> Result<Vec<Link>, String> {
+async fn links(runner: &Runner, object: &str) -> Result<Vec<Link>, HostError> {
     let json = runner.output(process::command("ip").args(["-json", object, "show"])).await?;
-    serde_json::from_str(&json).map_err(|error| format!("read the output of ip: {error}"))
+    serde_json::from_str(&json).map_err(|error| HostError::Failed(format!("read the output of ip: {error}")))
 }
 
 /// The ports of its guests give a bridge a carrier. So if it has other ports, one of those must have one too.
@@ -63,7 +67,7 @@ fn is_connected(links: &[Link], name: &str, is_tap: impl Fn(&str) -> bool) -> bo
 }
 
 /// For each of these interfaces, whether it exists, is up and has a carrier.
-pub async fn carriers(runner: &Runner, interfaces: &[String]) -> Result<BTreeMap<String, bool>, String> {
+pub async fn carriers(runner: &Runner, interfaces: &[String]) -> Result<BTreeMap<String, bool>, HostError> {
     let links = if interfaces.is_empty() { Vec::new() } else { links(runner, "link").await? };
     let is_tap = |name: &str| std::path::Path::new("/sys/class/net").join(name).join("tun_flags").exists();
     Ok(interfaces.iter().map(|name| (name.clone(), is_connected(&links, name, is_tap))).collect())
@@ -76,35 +80,39 @@ pub struct Floating<'a> {
 }
 
 impl Floating<'_> {
-    async fn links(&self) -> Result<Vec<Link>, String> {
+    async fn links(&self) -> Result<Vec<Link>, HostError> {
         links(&self.job.runner, "address").await
     }
 
     /// Where this host has the address.
-    async fn find(&self) -> Result<Option<(Link, Assigned)>, String> {
+    async fn find(&self) -> Result<Option<(Link, Assigned)>, HostError> {
         Ok(self.links().await?.into_iter().find_map(|link| {
             let assigned = link.addr_info.iter().find(|it| it.local == Some(self.address.ip))?.clone();
             Some((link, assigned))
         }))
     }
 
-    pub async fn is_here(&self) -> Result<bool, String> {
+    pub async fn is_here(&self) -> Result<bool, HostError> {
         Ok(self.find().await?.is_some())
     }
 
-    async fn owning_link(&self) -> Result<Link, String> {
-        self.find().await?.map(|(link, _)| link).ok_or_else(|| format!("{} has disappeared", self.address.ip))
+    async fn owning_link(&self) -> Result<Link, HostError> {
+        self.find()
+            .await?
+            .map(|(link, _)| link)
+            .ok_or_else(|| HostError::Failed(format!("{} has disappeared", self.address.ip)))
     }
 
     /// The interface that is to get the address.
-    async fn link(&self) -> Result<Link, String> {
+    async fn link(&self) -> Result<Link, HostError> {
         let allowed = self.job.settings.interfaces.iter().find(|it| self.interface.is_none_or(|name| name == *it));
-        let name = allowed.ok_or("this host did not join with that --interface")?;
+        let name =
+            allowed.ok_or_else(|| HostError::NotAllowed("this host did not join with that --interface".to_owned()))?;
         let link = self.links().await?.into_iter().find(|link| link.ifname == *name);
-        link.ok_or_else(|| format!("the interface {name} does not exist"))
+        link.ok_or_else(|| HostError::Failed(format!("the interface {name} does not exist")))
     }
 
-    async fn assign(&self, verb: &str, link: &Link) -> Result<(), String> {
+    async fn assign(&self, verb: &str, link: &Link) -> Result<(), HostError> {
         let seconds = (self.job.trip_at.get().saturating_sub(process::now()) / 1000).max(1).to_string();
         // A deprecated IPv6 address is not chosen as the source of this host's own connections.
         let preferred = if self.address.ip.is_ipv6() { "0" } else { &seconds };
@@ -113,44 +121,50 @@ impl Floating<'_> {
         self.job.runner.output(ip.args(["valid_lft", &seconds, "preferred_lft", preferred])).await.map(drop)
     }
 
-    fn announce(&self, link: &Link) -> Result<(), String> {
+    fn announce(&self, link: &Link) -> Result<(), HostError> {
         let Some(mac) = link.mac() else { return Ok(()) };
         let sent = match self.address.ip {
             IpAddr::V4(ip) => Arp::open(link.ifindex, mac).and_then(|arp| arp.announce(ip)),
             IpAddr::V6(ip) => advertise(link.ifindex, mac, ip),
         };
-        sent.map_err(|error| format!("announce {} on {}: {error}", self.address.ip, link.ifname))
+        sent.map_err(|error| HostError::Failed(format!("announce {} on {}: {error}", self.address.ip, link.ifname)))
     }
 
-    async fn hook(&self, event: &str) -> Result<(), String> {
+    async fn hook(&self, event: &str) -> Result<(), HostError> {
         let Some(hook) = self.job.host.hook("address")? else { return Ok(()) };
         let mut command = self.job.command(hook);
         command.args([event, &self.address.to_string()]);
         let outcome = self.job.runner.run(&mut command, &self.job.log("hook")).await;
-        outcome.map_err(|error| format!("the hook `address {event}`: {error}"))
+        outcome.map_err(|error| HostError::Failed(format!("the hook `address {event}`: {error}")))
     }
 
-    pub async fn check(&self) -> Result<(), String> {
+    pub async fn check(&self) -> Result<(), HostError> {
         let link = self.link().await?;
         self.job.host.hook("address")?;
         if let Some((other, _)) = self.find().await? {
-            return Err(format!("{} is already in use on {} of this host", self.address.ip, other.ifname));
+            return Err(HostError::Failed(format!(
+                "{} is already in use on {} of this host",
+                self.address.ip, other.ifname
+            )));
         }
         // For IPv6 the kernel detects a duplicate when the address is added.
         let (IpAddr::V4(ip), Some(mac)) = (self.address.ip, link.mac()) else { return Ok(()) };
-        let failed = |error| format!("probe for {ip} on {}: {error}", link.ifname);
+        let failed = |error| HostError::Failed(format!("probe for {ip} on {}: {error}", link.ifname));
         let arp = Arp::open(link.ifindex, mac).map_err(failed)?;
         for _ in 0..PROBES {
             arp.probe(ip).map_err(failed)?;
-            self.job.runner.sleep(PROBE_PERIOD_MS).await?;
+            self.job.runner.sleep(PROBE_PERIOD).await?;
             if let Some(other) = arp.conflict(ip) {
-                return Err(format!("{ip} is already in use by {}", other.map(|byte| format!("{byte:02x}")).join(":")));
+                return Err(HostError::Failed(format!(
+                    "{ip} is already in use by {}",
+                    other.map(|byte| format!("{byte:02x}")).join(":")
+                )));
             }
         }
         Ok(())
     }
 
-    pub async fn add(&self) -> Result<(), String> {
+    pub async fn add(&self) -> Result<(), HostError> {
         let link = self.link().await?;
         if self.address.ip.is_ipv4() {
             // Otherwise, deleting the first address of a subnet deletes all others in it.
@@ -162,33 +176,35 @@ impl Floating<'_> {
         self.assign("add", &link).await?;
         loop {
             match self.find().await? {
-                Some((_, Assigned { dadfailed: false, tentative: true, .. })) => self.job.runner.sleep(200).await?,
+                Some((_, Assigned { dadfailed: false, tentative: true, .. })) => {
+                    self.job.runner.sleep(DAD_POLL_PERIOD).await?
+                }
                 Some((_, Assigned { dadfailed: false, .. })) => return Ok(()),
                 // The kernel deletes a duplicate that has a lifetime.
-                _ => return Err(format!("{} is already in use by another host", self.address.ip)),
+                _ => return Err(HostError::Failed(format!("{} is already in use by another host", self.address.ip))),
             }
         }
     }
 
     /// Tells the network about an address that was added.
-    pub async fn publish(&self) -> Result<(), String> {
+    pub async fn publish(&self) -> Result<(), HostError> {
         self.announce(&self.owning_link().await?)?;
         self.hook("up").await
     }
 
     /// Extends the lifetime to the present watchdog deadline.
-    pub async fn extend(&self) -> Result<(), String> {
+    pub async fn extend(&self) -> Result<(), HostError> {
         self.assign("change", &self.owning_link().await?).await
     }
 
     /// Also repeats the announcement, for neighbors that missed it.
-    pub async fn refresh(&self) -> Result<(), String> {
+    pub async fn refresh(&self) -> Result<(), HostError> {
         let link = self.owning_link().await?;
         self.assign("change", &link).await?;
         self.announce(&link)
     }
 
-    pub async fn remove(&self) -> Result<(), String> {
+    pub async fn remove(&self) -> Result<(), HostError> {
         // An address without a lifetime was added by someone else.
         if let Some((link, _)) = self.find().await?.filter(|(_, assigned)| assigned.dynamic) {
             let mut ip = process::command("ip");
@@ -197,7 +213,7 @@ impl Floating<'_> {
         Ok(())
     }
 
-    pub async fn withdraw(&self) -> Result<(), String> {
+    pub async fn withdraw(&self) -> Result<(), HostError> {
         self.hook("down").await
     }
 }

@@ -1,18 +1,15 @@
 //! libvirt domains, through `virsh`. A domain is defined on each host; the cluster holds only its name.
 
 use super::process::{self, Runner};
-use super::{Host, Settings};
+use super::{Host, HostError, Settings};
 use crate::cores::supervisor::Action;
 use std::time::Duration;
 
-const LOOK_PERIOD_MS: u64 = 500;
+const POLL_PERIOD: Duration = Duration::from_millis(500);
 const QUERY_TIME_MAX: Duration = Duration::from_secs(20);
 
 /// Accepts only URIs of remote QEMU hosts without parameters, because a parameter can name a program to run.
-///
-/// # Errors
-/// The reason.
-pub fn check_migration_uri(uri: &str) -> Result<(), String> {
+pub fn check_migration_uri(uri: &str) -> Result<(), HostError> {
     let rest = ["qemu+ssh://", "qemu+tls://", "qemu+tcp://"].iter().find_map(|scheme| uri.strip_prefix(scheme));
     let is_plain = |rest: &str| {
         rest.starts_with(|c: char| c.is_ascii_alphanumeric() || c == '[')
@@ -22,7 +19,7 @@ pub fn check_migration_uri(uri: &str) -> Result<(), String> {
     if rest.is_some_and(is_plain) && uri.len() <= 255 {
         return Ok(());
     }
-    Err(format!("{uri:?} is not a migration URI: use qemu+ssh, qemu+tls or qemu+tcp, as in qemu+ssh://HOST/system"))
+    Err(HostError::MigrationUri(uri.to_owned()))
 }
 
 pub struct Domain<'a> {
@@ -32,18 +29,22 @@ pub struct Domain<'a> {
 }
 
 impl Domain<'_> {
-    pub async fn run_virsh(&self, command: &[&str], options: &[&str]) -> Result<String, String> {
-        let uri = self.settings.libvirt_uri.as_deref().ok_or("this host did not join with --libvirt")?;
+    pub async fn run_virsh(&self, command: &[&str], options: &[&str]) -> Result<String, HostError> {
+        let uri = self
+            .settings
+            .libvirt_uri
+            .as_deref()
+            .ok_or_else(|| HostError::NotAllowed("this host did not join with --libvirt".to_owned()))?;
         let mut virsh = process::command("virsh");
         virsh.args(["--quiet", "--connect", uri]).args(command).args(options);
         Ok(self.runner.output(&mut virsh).await?.trim().to_owned())
     }
 
-    pub async fn virsh(&self, command: &str, options: &[&str]) -> Result<String, String> {
+    pub async fn virsh(&self, command: &str, options: &[&str]) -> Result<String, HostError> {
         self.run_virsh(&[command, "--domain", self.name], options).await
     }
 
-    pub async fn state(&self) -> Result<String, String> {
+    pub async fn state(&self) -> Result<String, HostError> {
         match self.virsh("domstate", &[]).await {
             // A lookup also fails when libvirt restarts during the call, so the list decides.
             Err(error) => match self.is_listed(&["--name"]).await {
@@ -54,42 +55,46 @@ impl Domain<'_> {
         }
     }
 
-    async fn is_listed(&self, options: &[&str]) -> Result<bool, String> {
+    async fn is_listed(&self, options: &[&str]) -> Result<bool, HostError> {
         Ok(self.run_virsh(&["list"], options).await?.lines().any(|name| name.trim() == self.name))
     }
 
-    async fn is_off(&self) -> Result<bool, String> {
+    async fn is_off(&self) -> Result<bool, HostError> {
         Ok(matches!(&self.state().await?[..], "shut off" | "undefined"))
     }
 
     /// A paused domain writes nothing, and is what an incoming migration looks like.
-    pub async fn is_running(&self) -> Result<bool, String> {
+    pub async fn is_running(&self) -> Result<bool, HostError> {
         Ok(matches!(&self.state().await?[..], "running" | "idle" | "in shutdown"))
     }
 
     /// Discards a managed save, because the domain may have run on another host since.
-    async fn boot(&self) -> Result<(), String> {
+    async fn boot(&self) -> Result<(), HostError> {
         self.virsh("start", &["--force-boot"]).await.map(drop)
     }
 
-    async fn destroy(&self) -> Result<(), String> {
+    async fn destroy(&self) -> Result<(), HostError> {
         // This waits for a start that was cancelled but still runs inside libvirt.
         let destroyed = self.virsh("destroy", &[]).await;
-        if self.is_off().await? { Ok(()) } else { destroyed.and(Err("the domain is still active".to_owned())) }
+        if self.is_off().await? {
+            Ok(())
+        } else {
+            destroyed.and(Err(HostError::Failed("the domain is still active".to_owned())))
+        }
     }
 
     /// The outer error says that libvirt cannot be asked, and the inner one that the domain has failed.
-    pub async fn monitor(&self) -> Result<Result<(), String>, String> {
+    pub async fn monitor(&self) -> Result<Result<(), HostError>, HostError> {
         Ok(match self.state().await?.as_str() {
-            state @ ("shut off" | "crashed" | "undefined") => Err(format!("the domain is {state}")),
+            state @ ("shut off" | "crashed" | "undefined") => Err(HostError::Failed(format!("the domain is {state}"))),
             _ => Ok(()),
         })
     }
 
-    pub async fn run(&self, action: &Action) -> Result<(), String> {
+    pub async fn run(&self, action: &Action) -> Result<(), HostError> {
         match action {
             Action::Check if self.state().await? == "undefined" => {
-                Err(format!("the domain {} is not defined on this host", self.name))
+                Err(HostError::Failed(format!("the domain {} is not defined on this host", self.name)))
             }
             Action::Check => Ok(()),
             Action::Start { resume } => match &self.state().await?[..] {
@@ -108,7 +113,7 @@ impl Domain<'_> {
                     self.virsh("shutdown", &[]).await?;
                 }
                 while !self.is_off().await? {
-                    self.runner.sleep(LOOK_PERIOD_MS).await?;
+                    self.runner.sleep(POLL_PERIOD).await?;
                 }
                 Ok(())
             }
@@ -125,26 +130,24 @@ impl Domain<'_> {
 /// What libvirt on this host says about a domain.
 #[derive(Clone, Copy, Debug)]
 pub struct LocalDomain {
-    /// It runs here.
     pub is_running: bool,
     pub memory_bytes: u64,
 }
 
 impl Host {
     /// Looks a domain up, and refuses one that libvirt would start by itself or that is neither running nor shut off.
-    ///
-    /// # Errors
-    /// The reason.
-    pub async fn local_domain(settings: &Settings, name: &str) -> Result<LocalDomain, String> {
+    pub async fn local_domain(settings: &Settings, name: &str) -> Result<LocalDomain, HostError> {
         let ask = async |runner: Runner| Domain { runner: &runner, settings, name }.virsh("dominfo", &[]).await;
         let info = Runner::within(QUERY_TIME_MAX, ask).await?;
         let field = |key: &str| info.lines().find_map(|line| line.strip_prefix(key)).unwrap_or_default().trim();
         if field("Autostart:") == "enable" {
-            return Err(format!("libvirt starts {name} at boot; run `virsh autostart --disable {name}` on each host"));
+            return Err(HostError::Failed(format!(
+                "libvirt starts {name} at boot; run `virsh autostart --disable {name}` on each host"
+            )));
         }
         let state = field("State:");
         if !matches!(state, "running" | "shut off") {
-            return Err(format!("{name} is {state} on this host; resume it or shut it down first"));
+            return Err(HostError::Failed(format!("{name} is {state} on this host; resume it or shut it down first")));
         }
         let kib: u64 = field("Max memory:").trim_end_matches(" KiB").parse().unwrap_or(0);
         Ok(LocalDomain { is_running: state == "running", memory_bytes: kib.saturating_mul(1024) })
@@ -160,10 +163,7 @@ impl Host {
     }
 
     /// The sources of the disks of a domain: paths, and the names of network exports.
-    ///
-    /// # Errors
-    /// The reason.
-    pub async fn disk_sources(settings: &Settings, name: &str) -> Result<Vec<String>, String> {
+    pub async fn disk_sources(settings: &Settings, name: &str) -> Result<Vec<String>, HostError> {
         let ask = async |runner: Runner| Domain { runner: &runner, settings, name }.virsh("domblklist", &[]).await;
         let source = |line: &str| Some(line.trim().split_once(char::is_whitespace)?.1.trim().to_owned());
         Ok(Runner::within(QUERY_TIME_MAX, ask).await?.lines().filter_map(source).collect())

@@ -5,7 +5,7 @@ use super::domain::Domain;
 use super::guests::Readiness;
 use super::process::{self, Runner};
 use super::systemd::Service;
-use super::{Host, Settings};
+use super::{Host, HostError, Settings};
 use crate::Millis;
 use crate::cores::monitors::Monitors;
 use crate::cores::prober::{Remedy, Sighting};
@@ -16,12 +16,13 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::rc::Rc;
+use std::time::Duration;
 use tokio::process::{Child, Command};
 
-const LISTEN_LOOK_MS: u64 = 100;
+const LISTEN_POLL_PERIOD: Duration = Duration::from_millis(100);
 /// How long a migration waits for the agent of its target to serve the disks.
-const TARGET_WAIT_MS: u64 = 40_000;
-const TARGET_LOOK_MS: u64 = 1000;
+const TARGET_WAIT_MAX: Duration = Duration::from_secs(40);
+const TARGET_POLL_PERIOD: Duration = Duration::from_secs(1);
 const PORT_MAPPER_PORT: u16 = 111;
 
 /// The gateways of portals, by resource. They are children of the supervisor, and die with it.
@@ -49,12 +50,12 @@ impl Job {
     }
 
     /// Carries out an action. A monitor that gets no answer succeeds, and is noted in `monitors`.
-    pub async fn perform(&self, action: &Action, monitors: &RefCell<Monitors>) -> Result<(), String> {
+    pub async fn perform(&self, action: &Action, monitors: &RefCell<Monitors>) -> Result<(), HostError> {
         let begun = process::now();
         let answer = match (action, &self.resource.kind) {
             (Action::Monitor, Kind::Unit { unit }) => self.service(unit).monitor().await,
             (Action::Monitor, Kind::Domain { domain }) => match Readiness::read(&self.host, domain) {
-                Readiness::Failed(why) => Ok(Err(why)),
+                Readiness::Failed(why) => Ok(Err(HostError::Failed(why))),
                 _ => Domain { runner: &self.runner, settings: &self.settings, name: domain }.monitor().await,
             },
             _ => Ok(self.run(action).await),
@@ -67,15 +68,15 @@ impl Job {
             }
             Err(error) => {
                 tracing::warn!("the state of {name} is unknown: {error}");
-                monitors.borrow_mut().note_unknown(name, begun, process::now(), error);
+                monitors.borrow_mut().note_unknown(name, begun, process::now(), error.to_string());
                 Ok(())
             }
         }
     }
 
-    async fn run(&self, action: &Action) -> Result<(), String> {
+    async fn run(&self, action: &Action) -> Result<(), HostError> {
         if *action == Action::Check {
-            self.resource.check().map_err(|error| error.to_string())?;
+            self.resource.check()?;
         }
         match &self.resource.kind {
             Kind::Script { script, args } => self.script(script, args, action).await,
@@ -87,13 +88,13 @@ impl Job {
             Kind::Portal { protocol, address, interface, port, args } => {
                 let floating = Floating { job: self, address: *address, interface: interface.as_deref() };
                 let listen = SocketAddr::new(address.ip, port.unwrap_or(protocol.default_port()));
-                self.portal(&floating, (*protocol, listen, &args[..]), action).await
+                self.portal(&floating, *protocol, listen, args, action).await
             }
         }
     }
 
     /// Finds out whether the resource runs here. What this host has not allowed is none of the cluster's business.
-    pub async fn probe(&self, remedy: Remedy, is_own: bool) -> Result<Sighting, String> {
+    pub async fn probe(&self, remedy: Remedy, is_own: bool) -> Result<Sighting, HostError> {
         let runs = match &self.resource.kind {
             Kind::Unit { unit } if self.service(unit).is_allowed() => {
                 let service = self.service(unit);
@@ -116,7 +117,7 @@ impl Job {
         Ok(if runs { Sighting::Running } else { Sighting::Absent })
     }
 
-    async fn probe_script(&self, script: &str, args: &[String]) -> Result<bool, String> {
+    async fn probe_script(&self, script: &str, args: &[String]) -> Result<bool, HostError> {
         let Ok(program) = self.host.script(script) else { return Ok(false) };
         let mut command = self.command(program);
         command.arg("monitor").args(args).env("CAIRN_HA_PROBE", "1");
@@ -128,14 +129,15 @@ impl Job {
         Service { runner: &self.runner, settings: &self.settings, name }
     }
 
-    async fn domain(&self, name: &str, action: &Action) -> Result<(), String> {
+    async fn domain(&self, name: &str, action: &Action) -> Result<(), HostError> {
         let domain = Domain { runner: &self.runner, settings: &self.settings, name };
         let begun = process::now();
+        let waited = || Duration::from_millis(process::now() - begun);
         let sockets = self.settings.socket_dir().display().to_string();
         loop {
             match (action, Readiness::read(&self.host, name)) {
-                (Action::Check, Readiness::Pending) => self.runner.sleep(LISTEN_LOOK_MS).await?,
-                (Action::Check | Action::Start { .. }, Readiness::Failed(why)) => return Err(why),
+                (Action::Check, Readiness::Pending) => self.runner.sleep(LISTEN_POLL_PERIOD).await?,
+                (Action::Check | Action::Start { .. }, Readiness::Failed(why)) => return Err(HostError::Failed(why)),
                 // A guest cannot shut down without its disks.
                 (Action::Stop, Readiness::Failed(_)) => return domain.run(&Action::Kill).await,
                 (Action::Kill, _) => {
@@ -143,8 +145,9 @@ impl Job {
                     return domain.run(action).await;
                 }
                 (Action::Migrate { .. }, _) => match domain.run(action).await {
-                    Err(why) if why.contains(&sockets) && process::now() - begun < TARGET_WAIT_MS => {
-                        self.runner.sleep(TARGET_LOOK_MS).await?;
+                    // libvirt names the socket that the target does not serve yet.
+                    Err(HostError::Tool { stderr, .. }) if stderr.contains(&sockets) && waited() < TARGET_WAIT_MAX => {
+                        self.runner.sleep(TARGET_POLL_PERIOD).await?;
                     }
                     outcome => return outcome,
                 },
@@ -153,7 +156,7 @@ impl Job {
         }
     }
 
-    async fn script(&self, script: &str, args: &[String], action: &Action) -> Result<(), String> {
+    async fn script(&self, script: &str, args: &[String], action: &Action) -> Result<(), HostError> {
         let mut command = self.command(self.host.script(script)?);
         match action {
             Action::Check => return Ok(()),
@@ -161,12 +164,12 @@ impl Job {
             Action::Monitor => command.arg("monitor"),
             Action::Stop => command.arg("stop"),
             Action::Kill => command.arg("stop").env("CAIRN_HA_FORCE", "1"),
-            Action::Migrate { .. } => return Err("only domains migrate".to_owned()),
+            Action::Migrate { .. } => return Err(HostError::NotMigratable),
         };
         self.runner.run(command.args(args), &self.log("out")).await
     }
 
-    async fn address(&self, floating: &Floating<'_>, action: &Action) -> Result<(), String> {
+    async fn address(&self, floating: &Floating<'_>, action: &Action) -> Result<(), HostError> {
         match action {
             Action::Check => floating.check().await,
             Action::Start { .. } => {
@@ -178,23 +181,25 @@ impl Job {
                 floating.remove().await?;
                 floating.withdraw().await
             }
-            Action::Migrate { .. } => Err("only domains migrate".to_owned()),
+            Action::Migrate { .. } => Err(HostError::NotMigratable),
         }
     }
 
     async fn portal(
         &self,
         floating: &Floating<'_>,
-        (protocol, listen, args): (Protocol, SocketAddr, &[String]),
+        protocol: Protocol,
+        listen: SocketAddr,
+        args: &[String],
         action: &Action,
-    ) -> Result<(), String> {
+    ) -> Result<(), HostError> {
         match action {
             Action::Start { .. } => {
                 floating.add().await?;
                 // Another gateway that listens on all addresses would answer in place of this one.
                 std::net::TcpListener::bind(listen)
                     .map(drop)
-                    .map_err(|error| format!("listen on {listen}: {error}"))?;
+                    .map_err(|error| HostError::Failed(format!("listen on {listen}: {error}")))?;
                 let mut command = self.host.cairn();
                 command.args([protocol.name(), "serve", "--listen", &listen.to_string()]);
                 if protocol == Protocol::Nfs {
@@ -217,7 +222,7 @@ impl Job {
                 self.gateways.borrow_mut().insert(self.resource.name.clone(), process::spawn(&mut command)?);
                 while self.runner.or_cancelled(tokio::net::TcpStream::connect(listen)).await?.is_err() {
                     self.check_gateway()?;
-                    self.runner.sleep(LISTEN_LOOK_MS).await?;
+                    self.runner.sleep(LISTEN_POLL_PERIOD).await?;
                     floating.extend().await?;
                 }
                 floating.publish().await
@@ -241,14 +246,14 @@ impl Job {
         }
     }
 
-    fn check_gateway(&self) -> Result<(), String> {
+    fn check_gateway(&self) -> Result<(), HostError> {
         match self.gateways.borrow_mut().get_mut(&self.resource.name).map(Child::try_wait) {
             Some(Ok(None)) => Ok(()),
             Some(Ok(Some(status))) => {
-                Err(format!("the gateway ended with {}", process::failure(status, &self.log("out"))))
+                Err(HostError::Failed(format!("the gateway ended with {}", process::failure(status, &self.log("out")))))
             }
-            Some(Err(error)) => Err(error.to_string()),
-            None => Err("the gateway is not running".to_owned()),
+            Some(Err(error)) => Err(HostError::Failed(error.to_string())),
+            None => Err(HostError::Failed("the gateway is not running".to_owned())),
         }
     }
 }

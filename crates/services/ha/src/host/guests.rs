@@ -4,7 +4,7 @@
 
 use super::domain::Domain;
 use super::process::{self, Runner};
-use super::{Host, Settings};
+use super::{Host, HostError, Settings};
 use crate::model::{Phase, State};
 use crate::recovery::{Definition, Origin};
 use cairn_service::{Backoff, Batch, Duty, Store};
@@ -17,9 +17,9 @@ use tokio::process::Child;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-const START_LOOK_MS: u64 = 100;
-const WATCH_PERIOD_MS: u64 = 1000;
-const PUBLISH_PERIOD_MS: u64 = 60_000;
+const START_POLL_PERIOD: Duration = Duration::from_millis(100);
+const WATCH_PERIOD: Duration = Duration::from_secs(1);
+const PUBLISH_PERIOD: Duration = Duration::from_secs(60);
 const STOP_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// What the agent tells the supervisor about a domain, through a file.
@@ -44,7 +44,9 @@ impl Readiness {
         for socket in sockets {
             Self::Pending.write(host, domain);
             let server = tokio::net::UnixStream::connect(socket).await.and_then(|it| it.peer_cred());
-            server.ok().and_then(|it| it.pid()).into_iter().for_each(process::terminate);
+            if let Some(pid) = server.ok().and_then(|credentials| credentials.pid()) {
+                process::terminate(pid);
+            }
         }
     }
 
@@ -141,7 +143,7 @@ impl Guest {
             let _ = previous.await;
         }
         if let Err(why) = self.keep(is_copy).await {
-            self.tell(&Readiness::Failed(why)).await;
+            self.tell(&Readiness::Failed(why.to_string())).await;
         }
         self.servers.iter().for_each(|(child, _)| process::signal(child, libc::SIGTERM));
         let end = async |runner: Runner| {
@@ -171,21 +173,21 @@ impl Guest {
     }
 
     /// Returns when the supervisor has withdrawn the servers.
-    async fn keep(&mut self, is_copy: bool) -> Result<(), String> {
+    async fn keep(&mut self, is_copy: bool) -> Result<(), HostError> {
         if is_copy {
             self.define().await?;
         }
         // The supervisor reports a domain that libvirt does not know.
         let sockets = self.serve(&self.dump().await.unwrap_or_default()).await?;
         self.tell(&Readiness::Ready(sockets)).await;
-        let backoff = Backoff::fixed(Duration::from_millis(PUBLISH_PERIOD_MS));
+        let backoff = Backoff::fixed(PUBLISH_PERIOD);
         let duty = Duty::new("ha-definitions", "could not store the definition of a domain", backoff).uninterruptible();
         loop {
             if let Ok(definition) = self.dump().await {
                 duty.note(&self.name, &self.runner.or_cancelled(duty.step(self.publish(&definition))).await?);
             }
-            for _ in 0..PUBLISH_PERIOD_MS / WATCH_PERIOD_MS {
-                self.runner.sleep(WATCH_PERIOD_MS).await?;
+            for _ in 0..PUBLISH_PERIOD.as_millis() / WATCH_PERIOD.as_millis() {
+                self.runner.sleep(WATCH_PERIOD).await?;
                 if matches!(Readiness::read(&self.host, &self.name), Readiness::Pending) {
                     return Ok(());
                 }
@@ -194,7 +196,7 @@ impl Guest {
         }
     }
 
-    async fn dump(&self) -> Result<Definition, String> {
+    async fn dump(&self) -> Result<Definition, HostError> {
         // `--migratable` would include passwords.
         Ok(Definition { xml: self.domain().virsh("dumpxml", &["--inactive"]).await?, ..Definition::default() })
     }
@@ -207,22 +209,25 @@ impl Guest {
     }
 
     /// Never replaces a definition that an administrator of this host has made.
-    async fn define(&mut self) -> Result<(), String> {
+    async fn define(&mut self) -> Result<(), HostError> {
         let name = &self.name;
         let path = self.defined_path();
         let copy = self.runner.or_cancelled(Definition::read(&self.store, Origin::Copied, name)).await?;
-        let copy = copy.map_err(|error| error.to_string())?;
-        let copy = copy.ok_or_else(|| format!("the definition of the domain {name} has not been copied"))?;
+        let copy = copy.map_err(|error| HostError::Failed(error.to_string()))?;
+        let copy =
+            copy.ok_or_else(|| HostError::Failed(format!("the definition of the domain {name} has not been copied")))?;
         let exists = self.domain().state().await? != "undefined";
         let last = std::fs::read_to_string(&path).ok();
         if exists && if copy.is_test { last.is_none() } else { self.dump().await?.uuid() != copy.uuid() } {
-            return Err(format!("this host has another domain with the name {name}"));
+            return Err(HostError::Failed(format!("this host has another domain with the name {name}")));
         }
         if exists && last.is_none() {
             return Ok(());
         }
         if !self.settings.define_domains {
-            return Err(format!("this host joined without --define-domains; allow that, or define {name} yourself"));
+            return Err(HostError::NotAllowed(format!(
+                "this host joined without --define-domains; allow that, or define {name} yourself"
+            )));
         }
         let socket = self.settings.socket_dir().join(format!("{name}.sock"));
         let xml = copy.localized(name, &socket.to_string_lossy())?;
@@ -230,8 +235,10 @@ impl Guest {
             if exists && copy.is_test {
                 self.domain().virsh("undefine", &["--nvram"]).await?;
             }
-            let write =
-                |text: &str| std::fs::write(&path, text).map_err(|error| format!("write {}: {error}", path.display()));
+            let write = |text: &str| {
+                std::fs::write(&path, text)
+                    .map_err(|error| HostError::Failed(format!("write {}: {error}", path.display())))
+            };
             write(&xml)?;
             if let Err(why) = self.domain().run_virsh(&["define", "--file"], &[&path.to_string_lossy()]).await {
                 match last {
@@ -245,7 +252,7 @@ impl Guest {
         Ok(())
     }
 
-    async fn serve(&mut self, definition: &Definition) -> Result<Vec<String>, String> {
+    async fn serve(&mut self, definition: &Definition) -> Result<Vec<String>, HostError> {
         let dir = self.settings.socket_dir().to_owned();
         let mut sockets = BTreeMap::<_, BTreeSet<_>>::new();
         for (socket, volume) in definition.disks().into_iter().filter_map(|it| it.socket.zip(it.volume)) {
@@ -255,10 +262,12 @@ impl Guest {
         }
         for (index, (socket, volumes)) in sockets.clone().into_iter().enumerate() {
             if tokio::net::UnixStream::connect(&socket).await.is_ok() {
-                return Err(format!("another server listens on {socket}; give each domain a socket of its own"));
+                return Err(HostError::Failed(format!(
+                    "another server listens on {socket}; give each domain a socket of its own"
+                )));
             }
             let created = std::fs::DirBuilder::new().recursive(true).mode(0o755).create(&dir);
-            created.map_err(|error| format!("create {}: {error}", dir.display()))?;
+            created.map_err(|error| HostError::Failed(format!("create {}: {error}", dir.display())))?;
             let mut command = self.host.cairn();
             let log = self.host.path(&format!("run/{}.nbd{index}", self.name));
             let access =
@@ -268,15 +277,17 @@ impl Guest {
             self.servers.push((process::spawn(&mut command)?, log));
             while tokio::net::UnixStream::connect(&socket).await.is_err() {
                 self.check_servers()?;
-                self.runner.sleep(START_LOOK_MS).await?;
+                self.runner.sleep(START_POLL_PERIOD).await?;
             }
         }
         Ok(sockets.into_keys().collect())
     }
 
-    fn check_servers(&mut self) -> Result<(), String> {
+    fn check_servers(&mut self) -> Result<(), HostError> {
         self.servers.iter_mut().try_for_each(|(child, log)| match child.try_wait() {
-            Ok(Some(status)) => Err(format!("the server of its disks ended with {}", process::failure(status, log))),
+            Ok(Some(status)) => {
+                Err(HostError::Failed(format!("the server of its disks ended with {}", process::failure(status, log))))
+            }
             _ => Ok(()),
         })
     }

@@ -16,6 +16,7 @@ mod supervisor;
 mod systemd;
 mod watchdog;
 
+pub use crate::error::HostError;
 pub use agent::end_holds;
 pub use domain::{LocalDomain, check_migration_uri};
 
@@ -139,8 +140,8 @@ impl Host {
     ///
     /// # Errors
     /// Why it does not.
-    pub fn script(&self, name: &str) -> Result<PathBuf, String> {
-        check_name("script", name).map_err(|error| error.to_string())?;
+    pub fn script(&self, name: &str) -> Result<PathBuf, HostError> {
+        check_name("script", name)?;
         trusted_program(&self.path("scripts").join(name))
     }
 
@@ -148,7 +149,7 @@ impl Host {
     ///
     /// # Errors
     /// As [`trusted_program`].
-    pub fn hook(&self, name: &str) -> Result<Option<PathBuf>, String> {
+    pub fn hook(&self, name: &str) -> Result<Option<PathBuf>, HostError> {
         let path = self.path("hooks").join(name);
         path.symlink_metadata().ok().map(|_| trusted_program(&path)).transpose()
     }
@@ -173,17 +174,17 @@ impl Host {
 ///
 /// # Errors
 /// Names the file or directory at fault.
-pub fn trusted_program(path: &Path) -> Result<PathBuf, String> {
+pub fn trusted_program(path: &Path) -> Result<PathBuf, HostError> {
     let resolve = |path: &Path| {
         std::fs::canonicalize(path).map_err(|error| match error.kind() {
-            io::ErrorKind::NotFound => format!("{} is missing", path.display()),
-            _ => format!("{}: {error}", path.display()),
+            io::ErrorKind::NotFound => HostError::Failed(format!("{} is missing", path.display())),
+            _ => HostError::Failed(format!("{}: {error}", path.display())),
         })
     };
     let program = resolve(path)?;
     let dir = resolve(path.parent().unwrap_or(path))?;
     for part in program.ancestors().chain(dir.ancestors()) {
-        let known = part.metadata().map_err(|error| format!("{}: {error}", part.display()))?;
+        let known = part.metadata().map_err(|error| HostError::Failed(format!("{}: {error}", part.display())))?;
         let is_sticky = known.is_dir() && known.mode() & 0o1000 != 0 && part != dir;
         let fault = if part == program && !(known.is_file() && known.mode() & 0o111 != 0) {
             "is not an executable file"
@@ -194,7 +195,11 @@ pub fn trusted_program(path: &Path) -> Result<PathBuf, String> {
         } else {
             continue;
         };
-        return Err(format!("{} is not run, because {} {fault}", path.display(), part.display()));
+        return Err(HostError::NotAllowed(format!(
+            "{} is not run, because {} {fault}",
+            path.display(),
+            part.display()
+        )));
     }
     Ok(program)
 }
@@ -212,15 +217,15 @@ mod tests {
         let host = Host::new(root.path(), "c");
         host.join(&Settings::default()).unwrap();
         let path = host.path("scripts/web");
-        assert!(host.script("web").unwrap_err().ends_with("scripts/web is missing"));
+        assert!(host.script("web").unwrap_err().to_string().ends_with("scripts/web is missing"));
         std::fs::write(&path, "").unwrap();
         for (mode, fault) in [(0o644, "not an executable"), (0o775, "writable"), (0o757, "writable")] {
             set_mode(&path, mode);
-            assert!(host.script("web").unwrap_err().contains(fault), "{mode:o}");
+            assert!(host.script("web").unwrap_err().to_string().contains(fault), "{mode:o}");
         }
         set_mode(&path, 0o755);
         assert!(host.script("web").is_ok() && host.script("../scripts/web").is_err());
         set_mode(&host.path("scripts"), 0o1777);
-        assert!(host.script("web").unwrap_err().contains("scripts is writable"));
+        assert!(host.script("web").unwrap_err().to_string().contains("scripts is writable"));
     }
 }

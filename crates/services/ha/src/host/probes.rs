@@ -1,8 +1,8 @@
 //! Carries out the agent's probes, each in a task of its own, so that none delays the lease.
 
-use super::Host;
 use super::drivers::{Gateways, Job};
 use super::process::Runner;
+use super::{Host, HostError};
 use crate::cores::change::STRAY_STOPPED;
 use crate::cores::prober::{Probe, Remedy, Sighting};
 use crate::model::State;
@@ -13,7 +13,7 @@ use std::rc::Rc;
 use std::time::Duration;
 use tokio::task::JoinSet;
 
-type Outcome = Result<Sighting, String>;
+type Outcome = Result<Sighting, HostError>;
 
 /// The probes that are under way.
 pub struct Probes {
@@ -67,12 +67,13 @@ impl Probes {
 }
 
 async fn run(host: Host, store: &Store, probe: &Probe) -> Outcome {
-    let settings = host.settings().map_err(|error| error.to_string())?.ok_or("this host has left")?;
+    let settings = host.settings().map_err(|error| HostError::Failed(error.to_string()))?;
+    let settings = settings.ok_or_else(|| HostError::NotAllowed("this host has left".to_owned()))?;
     let node = settings.node.clone();
     let resource = probe.resource.clone();
     let remedy = probe.remedy;
     let is_own = probe.is_own;
-    resource.check().map_err(|error| error.to_string())?;
+    resource.check()?;
     let work = async move |runner: Runner| {
         let job = Job { host, settings, resource, runner, trip_at: Rc::default(), gateways: Gateways::default() };
         job.probe(remedy, is_own).await

@@ -1,5 +1,6 @@
 //! Runs other programs, without a shell, so that they can be cancelled.
 
+use super::HostError;
 use crate::Millis;
 use std::ffi::OsStr;
 use std::fs::File;
@@ -57,7 +58,7 @@ pub fn command(program: impl AsRef<OsStr>) -> Command {
 
 /// Starts a child that is killed when this thread ends. Processes that the child starts are not.
 #[expect(unsafe_code, reason = "prctl(2) between fork and exec")]
-pub fn spawn(command: &mut Command) -> Result<Child, String> {
+pub fn spawn(command: &mut Command) -> Result<Child, HostError> {
     // SAFETY: prctl is async-signal-safe and touches no memory.
     unsafe {
         command.pre_exec(|| {
@@ -65,7 +66,10 @@ pub fn spawn(command: &mut Command) -> Result<Child, String> {
             Ok(())
         });
     }
-    command.spawn().map_err(|error| format!("run {}: {error}", command.as_std().get_program().display()))
+    command.spawn().map_err(|error| {
+        let program = command.as_std().get_program().display();
+        HostError::Failed(format!("run {program}: {error}"))
+    })
 }
 
 /// Sends a command's output to a file, which is emptied first. A pipe would break daemons that inherit it.
@@ -80,10 +84,11 @@ pub fn log_to(command: &mut Command, path: &Path) {
     command.stdout(stdout).stderr(stderr);
 }
 
+/// The end of a program's output, on one line.
 fn quote(output: &[u8]) -> String {
     let text = String::from_utf8_lossy(&output[output.len().saturating_sub(QUOTE_SIZE_MAX)..]);
     let words: Vec<&str> = text.split_whitespace().collect();
-    if words.is_empty() { String::new() } else { format!(": {}", words.join(" ")) }
+    words.join(" ")
 }
 
 /// Describes the end of a program that wrote to `log`.
@@ -93,7 +98,8 @@ pub fn failure(status: ExitStatus, log: &Path) -> String {
         let _ = file.seek(SeekFrom::End(-(QUOTE_SIZE_MAX as i64)));
         let _ = file.take(QUOTE_SIZE_MAX as u64).read_to_end(&mut tail);
     }
-    format!("{status}{}", quote(&tail))
+    let output = quote(&tail);
+    if output.is_empty() { status.to_string() } else { format!("{status}: {output}") }
 }
 
 /// The waits of one action. Each fails once the action is cancelled.
@@ -121,23 +127,23 @@ impl Runner {
         }
     }
 
-    pub async fn or_cancelled<T>(&self, work: impl Future<Output = T>) -> Result<T, String> {
+    pub async fn or_cancelled<T>(&self, work: impl Future<Output = T>) -> Result<T, HostError> {
         let mut receiver = self.0.clone();
         tokio::select! {
             biased;
-            _ = receiver.changed() => Err("it did not end in time".to_owned()),
+            _ = receiver.changed() => Err(HostError::Cancelled),
             outcome = work => Ok(outcome),
         }
     }
 
-    pub async fn sleep(&self, millis: u64) -> Result<(), String> {
-        self.or_cancelled(tokio::time::sleep(Duration::from_millis(millis))).await
+    pub async fn sleep(&self, duration: Duration) -> Result<(), HostError> {
+        self.or_cancelled(tokio::time::sleep(duration)).await
     }
 
     /// Waits for a child. If the action is cancelled, it kills the child's group and still waits for the child.
-    pub async fn wait(&self, child: &mut Child) -> Result<ExitStatus, String> {
+    pub async fn wait(&self, child: &mut Child) -> Result<ExitStatus, HostError> {
         match self.or_cancelled(child.wait()).await {
-            Ok(status) => status.map_err(|error| error.to_string()),
+            Ok(status) => status.map_err(|error| HostError::Failed(error.to_string())),
             Err(cancelled) => {
                 signal(child, libc::SIGKILL);
                 let _ = child.wait().await;
@@ -147,15 +153,15 @@ impl Runner {
     }
 
     /// Runs a script or hook.
-    pub async fn run(&self, command: &mut Command, log: &Path) -> Result<(), String> {
+    pub async fn run(&self, command: &mut Command, log: &Path) -> Result<(), HostError> {
         self.or_cancelled(async {}).await?;
         log_to(command, log);
         let status = self.wait(&mut spawn(command)?).await?;
-        if status.success() { Ok(()) } else { Err(failure(status, log)) }
+        if status.success() { Ok(()) } else { Err(HostError::Failed(failure(status, log))) }
     }
 
     /// Runs a system tool and returns what it printed.
-    pub async fn output(&self, command: &mut Command) -> Result<String, String> {
+    pub async fn output(&self, command: &mut Command) -> Result<String, HostError> {
         use tokio::io::AsyncReadExt;
         self.or_cancelled(async {}).await?;
         let mut child = spawn(command.env("LC_ALL", "C").stdout(Stdio::piped()).stderr(Stdio::piped()))?;
@@ -168,6 +174,7 @@ impl Runner {
         if self.wait(&mut child).await?.success() {
             return Ok(String::from_utf8_lossy(&printed).into_owned());
         }
-        Err(format!("{} failed{}", command.as_std().get_program().display(), quote(&errors)))
+        let program = command.as_std().get_program().display().to_string();
+        Err(HostError::Tool { program, stderr: quote(&errors) })
     }
 }

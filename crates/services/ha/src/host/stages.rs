@@ -1,7 +1,7 @@
 //! A node's part in `cluster stop` and `cluster start`: it runs the hook `services` for each stage.
 
-use super::Host;
 use super::process::Runner;
+use super::{Host, HostError};
 use crate::model::Stage;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -18,7 +18,7 @@ impl Host {
     ///
     /// # Errors
     /// Why it was refused or has failed.
-    pub async fn run_hook(&self, name: &str, args: &[&str]) -> Result<bool, String> {
+    pub async fn run_hook(&self, name: &str, args: &[&str]) -> Result<bool, HostError> {
         self.run_hook_with(name, args, &[]).await
     }
 
@@ -26,13 +26,20 @@ impl Host {
     ///
     /// # Errors
     /// As [`Host::run_hook`].
-    pub async fn run_hook_with(&self, name: &str, args: &[&str], variables: &[(&str, String)]) -> Result<bool, String> {
+    pub async fn run_hook_with(
+        &self,
+        name: &str,
+        args: &[&str],
+        variables: &[(&str, String)],
+    ) -> Result<bool, HostError> {
         let Some(hook) = self.hook(name)? else { return Ok(false) };
         let mut command = self.command(hook);
         let log = self.path(&format!("run/{name}.log"));
         command.envs(variables.iter().cloned());
         let outcome = Runner::within(HOOK_TIME_MAX, async |runner| runner.run(command.args(args), &log).await).await;
-        outcome.map(|()| true).map_err(|error| format!("the hook `{name} {}`: {error}", args.join(" ")))
+        outcome
+            .map(|()| true)
+            .map_err(|error| HostError::Failed(format!("the hook `{name} {}`: {error}", args.join(" "))))
     }
 }
 
@@ -47,7 +54,7 @@ pub async fn follow(host: &Host, mut stages: watch::Receiver<Option<Stage>>, com
             _ => None,
         };
         let error = match action {
-            Some(action) => host.run_hook("services", &[action]).await.err(),
+            Some(action) => host.run_hook("services", &[action]).await.err().map(|error| error.to_string()),
             None => None,
         };
         completed.send_replace((stage, error));

@@ -5,7 +5,7 @@
 use super::device::{IdleDevices, Timer, lock_memory};
 use super::drivers::{Gateways, Job};
 use super::process::{Runner, now};
-use super::{Host, Settings, boot_id, watchdog};
+use super::{Host, HostError, Settings, boot_id, watchdog};
 use crate::Millis;
 use crate::cores::monitors::Monitors;
 use crate::cores::supervisor::{Action, Device, Effect, Journal, Supervisor};
@@ -35,7 +35,7 @@ struct Saved {
 enum Event {
     Orders(Orders),
     Orphaned,
-    Done(u64, Result<(), String>),
+    Done(u64, Result<(), HostError>),
 }
 
 struct Shell {
@@ -217,9 +217,9 @@ impl Shell {
         }
     }
 
-    fn save(&mut self) -> Result<(), String> {
+    fn save(&mut self) -> Result<(), HostError> {
         if let Some(saved) = &self.unsaved {
-            let failed = |error| format!("write {}: {error}", self.host.path(JOURNAL).display());
+            let failed = |error| HostError::Failed(format!("write {}: {error}", self.host.path(JOURNAL).display()));
             self.host.write(JOURNAL, saved).map_err(failed)?;
             self.unsaved = None;
         }
@@ -231,7 +231,9 @@ impl Shell {
         let Ok(Some(mut settings)) = self.host.settings() else { return };
         lock_memory_for(&settings);
         if !settings.watchdog || settings.watchdog_device != self.settings.watchdog_device {
-            self.timer.take().into_iter().for_each(|timer| self.idle.release(timer));
+            if let Some(timer) = self.timer.take() {
+                self.idle.release(timer);
+            }
         }
         if *action == Action::Check {
             settings.libvirt_uri = settings.libvirt_uri.or(self.settings.libvirt_uri.take());
@@ -299,14 +301,14 @@ impl Shell {
         }));
     }
 
-    fn drive_device(&mut self) -> Result<(), String> {
+    fn drive_device(&mut self) -> Result<(), HostError> {
         let device = self.core.device(now());
         let has_inherited = device == Device::Disarm && std::mem::take(&mut self.has_inherited);
         if has_inherited {
             self.watchdog(None);
         }
         let path = self.settings.watchdog_device.as_deref().filter(|_| self.settings.watchdog);
-        let failed = |error: io::Error| format!("the watchdog device: {error}");
+        let failed = |error: io::Error| HostError::Failed(format!("the watchdog device: {error}"));
         if let Some(path) = path.filter(|_| self.timer.is_none())
             && (has_inherited || matches!(device, Device::Feed { .. }))
         {
@@ -319,7 +321,9 @@ impl Shell {
             }
             (Device::Starve, Some(timer)) if self.is_isolated.get() => timer.keep().map_err(failed),
             (Device::Disarm, timer) => {
-                timer.take().into_iter().for_each(|timer| self.idle.release(timer));
+                if let Some(timer) = timer.take() {
+                    self.idle.release(timer);
+                }
                 Ok(())
             }
             _ => Ok(()),

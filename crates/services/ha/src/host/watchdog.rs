@@ -1,7 +1,7 @@
 //! The watchdog's actions. Each needs the host's consent in its [`Settings`].
 
 use super::process::{self, Runner};
-use super::{Host, Settings, trusted_program};
+use super::{Host, HostError, Settings, trusted_program};
 use crate::cores::Policy;
 use crate::model::WatchdogAction;
 use std::path::Path;
@@ -28,24 +28,27 @@ fn filter_rules(ports: &[u16]) -> String {
     format!("table inet {TABLE} {{\n{input}{output}{forward}}}\ntable bridge {TABLE} {{\n{forward}}}\n")
 }
 
-async fn nft(limit: Duration, script: &str) -> Result<(), String> {
+async fn nft(limit: Duration, script: &str) -> Result<(), HostError> {
     Runner::within(limit, async |runner| runner.output(process::command("nft").arg(script)).await.map(drop)).await
 }
 
-async fn run_command(host: &Host, command: &Path, word: &str) -> Result<(), String> {
+async fn run_command(host: &Host, command: &Path, word: &str) -> Result<(), HostError> {
     let mut command = host.command(trusted_program(command)?);
     let log = host.path("run/watchdog.log");
     Runner::within(COMMAND_TIME_MAX, async |runner| runner.run(command.arg(word), &log).await).await
 }
 
-async fn apply(host: &Host, settings: &Settings, action: WatchdogAction, policy: &Policy) -> Result<(), String> {
+async fn apply(host: &Host, settings: &Settings, action: WatchdogAction, policy: &Policy) -> Result<(), HostError> {
     // A filter that takes longer gives way to the next action, before another node takes over.
     let limit = Duration::from_millis((policy.timing.lock_ms - policy.timing.watchdog_ms) / 2);
-    let sysrq = |key| std::fs::write("/proc/sysrq-trigger", key).map_err(|it| format!("/proc/sysrq-trigger: {it}"));
+    let sysrq = |key| {
+        std::fs::write("/proc/sysrq-trigger", key)
+            .map_err(|error| HostError::Failed(format!("/proc/sysrq-trigger: {error}")))
+    };
     match (action, &settings.watchdog_command) {
         (WatchdogAction::None, _) => Ok(()),
         (_, Some(command)) => run_command(host, command, &action.name()).await,
-        _ if !settings.watchdog => Err("this host joined without --watchdog".to_owned()),
+        _ if !settings.watchdog => Err(HostError::NotAllowed("this host joined without --watchdog".to_owned())),
         (WatchdogAction::Netfilter, _) => nft(limit, &filter_rules(&policy.ports)).await,
         (WatchdogAction::Reboot, _) => sysrq("b"),
         (WatchdogAction::Crash, _) => sysrq("c"),
@@ -65,7 +68,7 @@ pub async fn trip(host: &Host, settings: &Settings, policy: &Policy) -> bool {
     false
 }
 
-/// Undoes `netfilter`.
+/// Ends the isolation that the action `netfilter` has set up.
 pub async fn recover(host: &Host, settings: &Settings) {
     let outcome = match &settings.watchdog_command {
         Some(command) => run_command(host, command, "recover").await,

@@ -9,13 +9,12 @@ use std::collections::BTreeMap;
 pub enum WatchdogAction {
     /// Drops all traffic but SSH and that of the cluster.
     Netfilter,
-    /// Resets the host.
+    /// Resets the host at once, without a shutdown.
     Reboot,
-    /// Crashes the kernel.
+    /// Crashes the kernel through SysRq.
     Crash,
     /// Powers the host off.
     Halt,
-    /// Does nothing.
     None,
 }
 
@@ -72,7 +71,7 @@ pub struct Timing {
 }
 
 impl Timing {
-    /// Time between renewals.
+    /// The time between two renewals of the lease.
     pub fn period_ms(self) -> u64 {
         (self.stop_ms / 8).clamp(200, 1000)
     }
@@ -95,15 +94,22 @@ impl WatchdogAction {
     }
 }
 
-fn list<T: serde::de::DeserializeOwned>(key: &str, value: &str, choices: &str) -> Result<Vec<T>, String> {
+/// Why a setting, or a combination of settings, is invalid.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct ConfigError(String);
+
+fn list<T: serde::de::DeserializeOwned>(key: &str, value: &str, choices: &str) -> Result<Vec<T>, ConfigError> {
     let one = |word: &str| serde_json::from_value(word.trim().to_ascii_lowercase().into()).ok();
     let parsed: Option<Vec<T>> = value.split(',').map(one).collect();
-    parsed.filter(|all| all.len() <= 8).ok_or_else(|| format!("{key} is a list of {choices}, separated by commas"))
+    parsed
+        .filter(|all| all.len() <= 8)
+        .ok_or_else(|| ConfigError(format!("{key} is a list of {choices}, separated by commas")))
 }
 
-fn number(key: &str, value: &str, min: u64, max: u64) -> Result<u64, String> {
+fn number(key: &str, value: &str, min: u64, max: u64) -> Result<u64, ConfigError> {
     let parsed = value.parse().ok().filter(|number| (min..=max).contains(number));
-    parsed.ok_or_else(|| format!("{key} is a number from {min} to {max}"))
+    parsed.ok_or_else(|| ConfigError(format!("{key} is a number from {min} to {max}")))
 }
 
 impl Config {
@@ -135,7 +141,7 @@ impl Config {
     ///
     /// # Errors
     /// The reason why a key, a value or the combination is invalid.
-    pub fn with(&self, pairs: &BTreeMap<String, String>) -> Result<Self, String> {
+    pub fn with(&self, pairs: &BTreeMap<String, String>) -> Result<Self, ConfigError> {
         let mut new = self.clone();
         for (key, value) in pairs {
             let key = &key.trim().to_ascii_uppercase()[..];
@@ -154,17 +160,20 @@ impl Config {
                 "REBALANCE_PORTALS" => new.rebalance_portals = number(key, value, 0, 1)? == 1,
                 _ => {
                     let known: Vec<String> = self.pairs().into_keys().collect();
-                    return Err(format!("there is no setting {key:?}; the settings are {}", known.join(", ")));
+                    return Err(ConfigError(format!(
+                        "there is no setting {key:?}; the settings are {}",
+                        known.join(", ")
+                    )));
                 }
             }
         }
         let lock = new.lock_timeout;
         let latest = new.lock_timeout * 13 / 15;
         if new.watchdog_timeout.is_some_and(|seconds| seconds > latest) {
-            return Err(format!(
+            return Err(ConfigError(format!(
                 "WATCHDOG_TIMEOUT is at most {latest} while LOCK_TIMEOUT is {lock}: the watchdog must act before \
                  another node takes over"
-            ));
+            )));
         }
         Ok(new)
     }
@@ -174,7 +183,7 @@ impl Config {
 mod tests {
     use super::*;
 
-    fn set(key: &str, value: &str) -> Result<Config, String> {
+    fn set(key: &str, value: &str) -> Result<Config, ConfigError> {
         Config::default().with(&[(key.to_owned(), value.to_owned())].into())
     }
 
@@ -201,7 +210,7 @@ mod tests {
             ("LOCK_TIMEOUT", "1", "from 6"),
             ("COLOR", "red", "no setting \"COLOR\""),
         ] {
-            assert!(set(key, value).unwrap_err().contains(cause), "{key}={value}");
+            assert!(set(key, value).unwrap_err().to_string().contains(cause), "{key}={value}");
         }
     }
 }

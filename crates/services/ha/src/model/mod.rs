@@ -5,7 +5,7 @@ mod config;
 pub use cairn_records::ha::{
     Address, Group, Kind, Phase, Protocol, Recovery, Resource, Standby, check_interface, check_name, check_unit,
 };
-pub use config::{Config, Mode, Timing, WatchdogAction};
+pub use config::{Config, ConfigError, Mode, Timing, WatchdogAction};
 
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -70,7 +70,6 @@ pub struct Lease {
 pub struct Facts {
     /// The host's time in seconds since 1970, for display.
     pub time: u64,
-    /// All its memory.
     pub memory_total_bytes: u64,
     pub memory_available_bytes: u64,
     /// The last stage of a cluster stop or start that it has completed.
@@ -127,7 +126,6 @@ pub struct Hold {
     pub until: BTreeMap<String, u64>,
 }
 
-/// The cluster-wide record.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Cluster {
@@ -141,7 +139,6 @@ pub struct Cluster {
 /// All records but the leases. They change together, under one version.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct State {
-    /// The cluster-wide record.
     pub cluster: Cluster,
     /// The nodes, by name.
     pub members: BTreeMap<String, Member>,

@@ -68,6 +68,15 @@ impl Disk {
     }
 }
 
+/// Why the copied definition of a domain cannot be used in this cluster.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum LocalizeError {
+    #[error("the definition of the domain {domain} is malformed or too long")]
+    Malformed { domain: String },
+    #[error("the disk {target} of the domain {domain} is not among its protected volumes")]
+    UnprotectedDisk { domain: String, target: String },
+}
+
 impl Definition {
     /// The stored definition of a domain.
     pub async fn read(store: &Store, origin: Origin, domain: &str) -> Result<Option<Self>, Error> {
@@ -97,9 +106,8 @@ impl Definition {
     ///
     /// # Errors
     /// When the XML is malformed, or a disk has no volume here.
-    pub fn localized(&self, name: &str, socket: &str) -> Result<String, String> {
-        let root =
-            self.root().ok_or_else(|| format!("the definition of the domain {name} is malformed or too long"))?;
+    pub fn localized(&self, name: &str, socket: &str) -> Result<String, LocalizeError> {
+        let root = self.root().ok_or_else(|| LocalizeError::Malformed { domain: name.to_owned() })?;
         let mut edits = Vec::new();
         for element in root.children.iter().chain(root.below("os")) {
             let is_identity = matches!(&element.name[..], "uuid" | "genid" | "sysinfo" | "smbios" | "nvram");
@@ -125,7 +133,7 @@ impl Definition {
         Ok(xml::replace(&self.xml, edits))
     }
 
-    fn local_disk(&self, disk: &Element, domain: &str, socket: &str) -> Result<String, String> {
+    fn local_disk(&self, disk: &Element, domain: &str, socket: &str) -> Result<String, LocalizeError> {
         let target = disk.child("target").and_then(|it| it.attribute("dev")).unwrap_or_default();
         let kept = disk.children.iter().filter(|it| !matches!(&it.name[..], "source" | "auth" | "backingStore"));
         let kept: String = kept.map(|it| &self.xml[it.span.clone()]).collect();
@@ -138,7 +146,9 @@ impl Definition {
                 escape(socket)
             )),
             (None, Some(device)) => Ok(format!("<disk type='file' device='{device}'>{kept}</disk>")),
-            (None, None) => Err(format!("the disk {target} of the domain {domain} is not among its protected volumes")),
+            (None, None) => {
+                Err(LocalizeError::UnprotectedDisk { domain: domain.to_owned(), target: target.to_owned() })
+            }
         }
     }
 }
@@ -174,7 +184,9 @@ mod tests {
 
     #[test]
     fn an_unprotected_disk_and_malformed_text_are_refused() {
-        assert!(copy(&XML.replace("vdb", "vdc"), false).localized("a", "s").unwrap_err().contains("disk vdc"));
+        assert!(
+            copy(&XML.replace("vdb", "vdc"), false).localized("a", "s").unwrap_err().to_string().contains("disk vdc")
+        );
         let odd = ["<a>".repeat(9999), format!("<!DOCTYPE a>{XML}"), format!("\u{feff}{XML}")];
         for text in (0..XML.len()).map(|end| &XML[..end]).chain(odd.iter().map(String::as_str)) {
             assert!(copy(text, true).localized("a", "s").is_err(), "{text}");

@@ -3,7 +3,7 @@
 mod definition;
 mod xml;
 
-pub use definition::{Definition, Disk, Origin};
+pub use definition::{Definition, Disk, LocalizeError, Origin};
 
 use crate::cores::change::{Change, RECOVERY};
 use crate::cores::scheduler::Scheduler;
@@ -26,7 +26,6 @@ pub struct Groups {
 }
 
 impl Groups {
-    /// Reads them.
     pub async fn read(store: &Store) -> Result<Self> {
         Ok(Self { store: store.clone(), snapshot: records::load(store).await? })
     }
@@ -36,7 +35,6 @@ impl Groups {
         self.snapshot.version != 0
     }
 
-    /// All, by name.
     pub fn all(&self) -> &BTreeMap<String, Group> {
         &self.snapshot.state.groups
     }
@@ -47,7 +45,10 @@ impl Groups {
             return Some("no host has run `cairn ha join`".to_owned());
         }
         let unplaced = Group { owner: None, previous: None, failed_on: Vec::new(), ..group.clone() };
-        Scheduler::trusting(&self.snapshot).choose(&self.snapshot.state, name, &unplaced).err()
+        Scheduler::trusting(&self.snapshot)
+            .choose(&self.snapshot.state, name, &unplaced)
+            .err()
+            .map(|error| error.to_string())
     }
 
     /// Fails unless a group can be added and started.
@@ -79,7 +80,8 @@ impl Groups {
         let mut has_changed = self.all().get(name) != Some(&group);
         for (domain, definition) in group.domains().filter_map(|it| definitions.get_key_value(it)) {
             if Definition::read(&self.store, Origin::Copied, domain).await?.as_ref() != Some(definition) {
-                (batch, has_changed) = (batch.put(Origin::Copied.key(domain), definition), true);
+                batch = batch.put(Origin::Copied.key(domain), definition);
+                has_changed = true;
             }
         }
         if !has_changed {

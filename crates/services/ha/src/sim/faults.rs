@@ -56,12 +56,12 @@ fn kinds(world: &mut World, count: u64) -> Vec<u64> {
 }
 
 /// Returns the world after the last fault has begun, or the first violation.
-pub fn chaos(seed: u64) -> Result<World, String> {
+pub(super) fn chaos(seed: u64) -> Result<World, String> {
     chaos_in(World::new(seed), |_| {})
 }
 
 /// The same in a given world, with further faults that `more` injects each second.
-pub fn chaos_in(mut world: World, more: impl Fn(&mut World)) -> Result<World, String> {
+pub(super) fn chaos_in(mut world: World, more: impl Fn(&mut World)) -> Result<World, String> {
     world.store.state.cluster.config.outage_grace = world.rng.below(2) * 30;
     if world.rng.chance(1, 8) {
         world.machines.push(Machine::new(NODES[0], "clone".to_owned(), Guard::Device, 1000));
@@ -89,12 +89,12 @@ pub fn chaos_in(mut world: World, more: impl Fn(&mut World)) -> Result<World, St
 }
 
 /// As [`chaos`], and then everything must run again.
-pub fn run(seed: u64) -> Result<World, String> {
+pub(super) fn run(seed: u64) -> Result<World, String> {
     calm(chaos(seed)?)
 }
 
 /// Lets the faults end, after which everything must run again.
-pub fn calm(mut world: World) -> Result<World, String> {
+pub(super) fn calm(mut world: World) -> Result<World, String> {
     world.run(CALM_MS / 2)?;
     world.administer(|_, change| {
         change.state.cluster.stage = None;

@@ -5,6 +5,7 @@ use crate::Millis;
 use crate::cores::prober::{Probe, Remedy, Sighting};
 use crate::cores::supervisor::{Action, Device, Effect, Journal, Supervisor};
 use crate::cores::{Orders, Report};
+use crate::error::HostError;
 use cairn_stdx::Rng;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,7 +17,7 @@ const TICK_MS: u64 = 500;
 pub enum Guard {
     /// Its resources always stop in time.
     None,
-    /// Stops may fail.
+    /// With this guard, the simulation lets stops fail.
     Software,
     /// The supervisor may also be killed or paused.
     Device,
@@ -117,15 +118,21 @@ impl Machine {
     }
 
     pub fn kill_agent(&mut self, until: Millis) {
-        (self.agent, self.is_attached, self.no_agent_until, self.orders, self.report) =
-            (None, false, until, None, None);
+        self.agent = None;
+        self.is_attached = false;
+        self.no_agent_until = until;
+        self.orders = None;
+        self.report = None;
     }
 
     /// Its children die with it, but a start may have taken effect.
     pub fn kill_supervisor(&mut self, until: Millis) {
         let operations = std::mem::take(&mut self.operations).into_values();
         self.running.extend(operations.filter(|it| matches!(it.action, Action::Start { .. })).map(|it| it.resource));
-        (self.supervisor, self.report, self.no_supervisor_until, self.paused_until) = (None, None, until, 0);
+        self.supervisor = None;
+        self.report = None;
+        self.no_supervisor_until = until;
+        self.paused_until = 0;
     }
 
     pub fn step(&mut self, time: Millis, rng: &mut Rng, outside: &mut Outside) {
@@ -134,7 +141,8 @@ impl Machine {
             return self.crash(time + 20_000);
         }
         if self.supervisor.is_none() && self.agent.is_some() && time >= self.no_supervisor_until {
-            (self.supervisor, self.is_attached) = (Some(Supervisor::new(now, self.journal.clone())), true);
+            self.supervisor = Some(Supervisor::new(now, self.journal.clone()));
+            self.is_attached = true;
             self.orders = self.agent.as_ref().and_then(|agent| agent.last_orders.clone());
         }
         let has_news = self.orders.is_some() || self.operations.values().any(|it| time >= it.ends_at);
@@ -174,7 +182,10 @@ impl Machine {
             }
         }
         match core.device(now) {
-            Device::Disarm => (self.resets_at, self.is_isolated) = (None, false),
+            Device::Disarm => {
+                self.resets_at = None;
+                self.is_isolated = false;
+            }
             Device::Feed { seconds } if self.guard == Guard::Device => self.resets_at = Some(now + seconds * 1000),
             Device::Starve if self.is_isolated => self.resets_at = self.resets_at.map(|_| now + 1000),
             Device::Feed { .. } | Device::Starve => {}
@@ -213,7 +224,7 @@ impl Machine {
         self.operations.insert(id, Operation { resource, action, ends_at: time + millis, succeeds });
     }
 
-    fn finish(&mut self, operation: Operation, outside: &mut Outside) -> Result<(), String> {
+    fn finish(&mut self, operation: Operation, outside: &mut Outside) -> Result<(), HostError> {
         let Operation { resource, action, mut succeeds, .. } = operation;
         let starts = outside.starts.entry(resource.clone()).or_default();
         match action {
@@ -245,6 +256,6 @@ impl Machine {
                 }
             }
         }
-        if succeeds { Ok(()) } else { Err("exit status: 1".to_owned()) }
+        if succeeds { Ok(()) } else { Err(HostError::Failed("exit status: 1".to_owned())) }
     }
 }

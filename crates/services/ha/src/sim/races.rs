@@ -77,7 +77,9 @@ fn a_group_is_started_and_moved_while_reports_are_late() {
         world.administer(|store, change| enable_in(store, change, "work", false));
         world.run(5000)?;
         let machine = &mut world.machines[owner];
-        (machine.guard, machine.lag_until, machine.stuck_until) = (Guard::Software, FOREVER, FOREVER);
+        machine.guard = Guard::Software;
+        machine.lag_until = FOREVER;
+        machine.stuck_until = FOREVER;
         world.administer(|store, change| enable_in(store, change, "work", true));
         world.run(7000)?;
         world.administer(|store, change| move_in(store, change, "work", &Move::default()));

@@ -48,7 +48,8 @@ fn no_resource_ever_runs_on_two_hosts_and_all_run_in_the_end() {
     for seed in (0..size(25, 3000)).map(|offset| first.wrapping_add(offset)) {
         let world = faults::run(seed).unwrap_or_else(|violation| panic!("seed {seed}: {violation}"));
         fences += world.events.iter().filter(|(code, _)| *code == FENCED).count();
-        (trips, resumes) = (trips + world.outside.trips, resumes + world.outside.resumes);
+        trips += world.outside.trips;
+        resumes += world.outside.resumes;
     }
     assert!(fences > 0 && trips > 0 && resumes > 0, "{fences} fences, {trips} trips, {resumes} migrations");
 }

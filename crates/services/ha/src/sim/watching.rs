@@ -41,7 +41,8 @@ fn expose(bug: &'static str, kind: &str, play: impl Fn() -> Result<World, String
 /// Adds a resource on `a` that runs on `b` already. Probes are slower than a start.
 fn add_beside_a_stray(name: &str) -> Result<World, String> {
     let mut world = settled(1);
-    (world.counts_strays, world.probe_ms) = (true, 7000);
+    world.counts_strays = true;
+    world.probe_ms = 7000;
     world.machines[1].strays.insert(name.to_owned());
     add_on(&mut world, name, "a");
     world.run(30_000)?;

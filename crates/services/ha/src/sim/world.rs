@@ -29,7 +29,6 @@ enum Reply {
     Committed,
 }
 
-/// A running agent.
 pub struct Process {
     pub core: Agent,
     pub last_orders: Option<Orders>,
@@ -138,7 +137,8 @@ impl World {
             return;
         }
         self.revision += 1;
-        (self.store.version, self.store.state) = (self.revision, change.state);
+        self.store.version = self.revision;
+        self.store.state = change.state;
         for (node, lease) in change.leases {
             self.store.leases.insert(node, (self.revision, lease.expect("no node leaves")));
         }
@@ -275,13 +275,13 @@ impl World {
     }
 
     /// Never two owners, and no domain resumes with memory that is older than its disks.
-    pub fn check(&self) -> Result<(), String> {
+    pub(super) fn check(&self) -> Result<(), String> {
         let twice = self.outside.starts.keys().map(|it| (it, self.hosts_of(it))).find(|(_, hosts)| hosts.len() > 1);
         let violation = twice.map(|(resource, hosts)| format!("two owners: {resource} runs on {hosts:?}"));
         violation.or(self.outside.violation.clone()).map_or(Ok(()), |why| Err(format!("{why} at {} ms", self.time)))
     }
 
-    pub fn run(&mut self, millis: u64) -> Result<(), String> {
+    pub(super) fn run(&mut self, millis: u64) -> Result<(), String> {
         (0..millis / STEP_MS).try_for_each(|_| {
             self.step();
             self.check()
@@ -289,7 +289,7 @@ impl World {
     }
 
     /// Where each group runs, if all its resources run on its owner.
-    pub fn placement(&self) -> Result<Vec<String>, String> {
+    pub(super) fn placement(&self) -> Result<Vec<String>, String> {
         let place = |(name, group): (&String, &crate::model::Group)| {
             let is_there = |node: &&String| group.resources.iter().all(|it| self.hosts_of(&it.name) == [node.as_str()]);
             group.owner.as_ref().filter(is_there).cloned().ok_or_else(|| format!("{name} does not run: {group:?}"))

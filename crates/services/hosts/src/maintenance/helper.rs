@@ -58,7 +58,7 @@ pub async fn help(local: &Local, host_id: String, say: Say<'_>) -> Result<()> {
     }
 }
 
-/// One order.
+/// The execution of one maintenance order.
 struct Job<'a> {
     local: &'a Local,
     request: &'a str,
@@ -208,8 +208,8 @@ impl<'a> RunRecord<'a> {
         {
             let mut run = self.run.borrow_mut();
             run.error = outcome.as_ref().err().map(|error| error.to_string().chars().take(LINE_LENGTH_MAX).collect());
-            (run.state, run.ended_ns) =
-                (if outcome.is_ok() { State::Succeeded } else { State::Failed }, Some(wall_ns()));
+            run.state = if outcome.is_ok() { State::Succeeded } else { State::Failed };
+            run.ended_ns = Some(wall_ns());
         }
         let is_saved = async || Ok::<_, Infallible>(self.save().await.ok());
         if poll(OUTCOME_SECONDS_MAX, is_saved).await == Ok(None) {

@@ -10,14 +10,19 @@ use cairn_wire::mds::{CsInfo, CsState};
 use std::path::{Path, PathBuf};
 
 /// A chunk server as the operator has named it: the word, and the id if the word is one.
-type Named<'a> = (&'a str, Option<u32>);
+#[derive(Clone, Copy)]
+pub struct ServerName<'a> {
+    pub word: &'a str,
+    pub id: Option<u32>,
+}
 
 impl Planner {
     /// Plans to put `disk` in the place of the server or disk that `old` names. A dry run waits for nothing.
     pub async fn plan_replacement(
         &self,
         view: &View<'_>,
-        (old, disk): (Named<'_>, Disk),
+        old: ServerName<'_>,
+        disk: Disk,
         lose_data: bool,
         dry_run: bool,
     ) -> Result<Steps> {
@@ -27,8 +32,8 @@ impl Planner {
         let was_replaced = disk.directory.join(REPLACED).exists();
         let old = match (find(view, old), &usage) {
             // The old name leads nowhere once the replacement is done.
-            (Err(_), Use::Keep(Some(server))) if was_replaced && old.1.is_none() => server.clone(),
-            (Err(error), Use::Format(_)) if disk.is_raw && mounts::resolve(Path::new(old.0)) == disk.path => {
+            (Err(_), Use::Keep(Some(server))) if was_replaced && old.id.is_none() => server.clone(),
+            (Err(error), Use::Format(_)) if disk.is_raw && mounts::resolve(Path::new(old.word)) == disk.path => {
                 vacancy(view, &disk).ok_or(error)?
             }
             (found, _) => found?,
@@ -79,7 +84,7 @@ impl Planner {
 }
 
 /// Plans to move the data off a disk, or to drop a lost one, and to disable its unit. A dry run waits for nothing.
-pub async fn plan_disk_removal(view: &View<'_>, old: Named<'_>, lose_data: bool, dry_run: bool) -> Result<Steps> {
+pub async fn plan_disk_removal(view: &View<'_>, old: ServerName<'_>, lose_data: bool, dry_run: bool) -> Result<Steps> {
     let (server, is_working) = condition(view, find(view, old)?, dry_run).await?;
     let mut plan = Steps::default();
     if server.state == CsState::Dropped {
@@ -94,7 +99,8 @@ pub async fn plan_disk_removal(view: &View<'_>, old: Named<'_>, lose_data: bool,
 }
 
 /// The server with this id, or on this disk of this host.
-fn find(view: &View<'_>, (word, id): Named<'_>) -> Result<CsInfo> {
+fn find(view: &View<'_>, server: ServerName<'_>) -> Result<CsInfo> {
+    let ServerName { word, id } = server;
     let all = &view.inventory.stat.cs;
     let found: Vec<&CsInfo> = match id {
         Some(id) => all.iter().filter(|cs| cs.cs.0 == id).collect(),

@@ -61,7 +61,8 @@ fn plan_steps<'a>(
     let marker = pending.clone();
     if let Some((name, ip)) = twin {
         plan.step(format!("give this host an id and a key that differ from those of {name} at {ip}"), move || {
-            replace_identity(context, choose_identity(&marker, context.host()?)?)
+            let (id, key) = choose_identity(&marker, context.host()?)?;
+            replace_identity(context, id, key)
         });
     }
     // After the new id: these units show a repeated command that this host is a clone.
@@ -123,7 +124,7 @@ fn choose_identity(marker: &Path, old: HostId) -> Result<(HostId, NodeKey)> {
 }
 
 /// The id is written last: until then this host is still found to be a clone.
-fn replace_identity(context: &dyn HostContext, (id, fresh): (HostId, NodeKey)) -> Result<()> {
+fn replace_identity(context: &dyn HostContext, id: HostId, fresh: NodeKey) -> Result<()> {
     let dir = context.files()?.dir().to_owned();
     let name = host_name().chars().take(64).collect();
     let node = Node { name, host: id.to_string(), joined_ns: 0, expelled_ns: None };

@@ -148,7 +148,7 @@ impl<'a> Host<'a> {
                 context.files()?.add_servers(&[found.addr])?;
                 self.start_mds().and_then(|()| run_for_now())?;
                 if !self.disks.is_empty() {
-                    self.site.plan_disks(&mut plan, self.disks.clone(), self.args.tier, (&inventory(context)?, &[]))?;
+                    self.site.plan_disks(&mut plan, self.disks.clone(), self.args.tier, &inventory(context)?, &[])?;
                 }
             }
             None => {
@@ -196,7 +196,7 @@ impl<'a> Host<'a> {
         }
         self.plan_mds(&mut plan, &found, &predecessors, wants_mds)?;
         let ids: Vec<String> = predecessors.iter().map(|host| host.id.clone()).collect();
-        self.site.plan_disks(&mut plan, self.disks.clone(), self.args.tier, (&found, &ids))?;
+        self.site.plan_disks(&mut plan, self.disks.clone(), self.args.tier, &found, &ids)?;
         for old in predecessors.iter().filter(|host| !host.id.is_empty()) {
             plan.ask(Consent::Wanted);
             plan.step(format!("take the place and the services of the earlier installation of {}", old.name), || {

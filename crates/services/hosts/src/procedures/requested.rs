@@ -10,14 +10,14 @@ use super::{HostContext, inventory_of_member, joining, membership};
 use crate::disk_tasks::{DiskAnswer, DiskPlan, DiskTask, HaNodeOptions, HostSteps, NewDisk, ServerTask, Worker};
 use crate::disks::{Disk, Use};
 use crate::drives::{self, UnusedDrive};
-use crate::planner::Options;
+use crate::planner::{Options, ServerName};
 use anyhow::{Result, anyhow, bail};
 use cairn_client::cluster::config_dir;
 use cairn_types::CsId;
 use std::path::Path;
 use std::sync::Arc;
 
-type Answer<'a> = &'a dyn Fn(Result<DiskAnswer, String>);
+type Answer<'a> = &'a dyn Fn(cairn_admin::Result<DiskAnswer>);
 
 /// Without units, a new server is created and not started.
 pub fn worker(context: &dyn HostContext, has_units: bool) -> Worker {
@@ -26,8 +26,8 @@ pub fn worker(context: &dyn HostContext, has_units: bool) -> Worker {
         let context = &*context;
         let outcome = match task {
             DiskTask::List => unused(context, has_units).map(|drives| answer(Ok(DiskAnswer::Drives(drives)))),
-            DiskTask::Plan(new) => add(context, has_units, (&new, true), answer),
-            DiskTask::Add(new) => add(context, has_units, (&new, false), answer),
+            DiskTask::Plan(new) => add(context, has_units, &new, true, answer),
+            DiskTask::Add(new) => add(context, has_units, &new, false, answer),
             DiskTask::Change(task) => change(context, &task).map(|it| answer(Ok(DiskAnswer::Changed(it)))),
             DiskTask::AddMetadataServer(new) => inventory_of_member(context)
                 .and_then(|found| joining::add_metadata_server(context, &found, &new, options(None, false, has_units)))
@@ -38,7 +38,7 @@ pub fn worker(context: &dyn HostContext, has_units: bool) -> Worker {
             DiskTask::Unknown(_) => Err(anyhow!("its release does not know this request; upgrade it")),
         };
         if let Err(error) = outcome {
-            answer(Err(context.in_words(&error)));
+            answer(Err(cairn_admin::Error::Refused(context.in_words(&error))));
         }
     })
 }
@@ -90,7 +90,7 @@ fn unused(context: &dyn HostContext, has_units: bool) -> Result<Vec<UnusedDrive>
     })
 }
 
-fn add(context: &dyn HostContext, has_units: bool, (new, dry_run): (&NewDisk, bool), answer: Answer<'_>) -> Result<()> {
+fn add(context: &dyn HostContext, has_units: bool, new: &NewDisk, dry_run: bool, answer: Answer<'_>) -> Result<()> {
     new.check()?;
     let options = options(new.size, new.force, has_units);
     let mut site = Site::new(context, options)?;
@@ -108,8 +108,14 @@ fn add(context: &dyn HostContext, has_units: bool, (new, dry_run): (&NewDisk, bo
     }
     let mut plan = Plan::default();
     match new.replaces {
-        Some(old) => site.plan_replacement(&mut plan, ((&old.to_string(), Some(old)), disk.clone()), false, dry_run)?,
-        None => site.plan_disks(&mut plan, vec![disk.clone()], new.tier.unwrap_or(0), (&inventory, &[]))?,
+        Some(old) => site.plan_replacement(
+            &mut plan,
+            ServerName { word: &old.to_string(), id: Some(old) },
+            disk.clone(),
+            false,
+            dry_run,
+        )?,
+        None => site.plan_disks(&mut plan, vec![disk.clone()], new.tier.unwrap_or(0), &inventory, &[])?,
     }
     if disk.would_fill_root() {
         plan.note(format!("{} is on the root file system; is the disk mounted?", new.path));

@@ -6,7 +6,7 @@ use super::stores::{self, Role, StoreSpec};
 use super::{HostContext, inventory_of_member, leaving};
 use crate::disks::{self, Disk};
 use crate::inventory::Inventory;
-use crate::planner::{NewStore, Options, Planner, REPLACED, Step, Steps, View, plan_disk_removal};
+use crate::planner::{NewStore, Options, Planner, REPLACED, ServerName, Step, Steps, View, plan_disk_removal};
 use crate::units::Units;
 use crate::{drives, poll, removal};
 use anyhow::{Context as _, Result, bail};
@@ -30,10 +30,9 @@ fn with_view<T>(
     context.with_local(async |local| Ok(ask(&View { local, inventory, host, say: context.say() }).await?))
 }
 
-/// See [`plan_disk_removal`].
 pub fn plan_removal<'a>(
     context: &'a dyn HostContext,
-    old: (&str, Option<u32>),
+    old: ServerName<'_>,
     lose_data: bool,
     dry_run: bool,
 ) -> Result<Plan<'a>> {
@@ -65,7 +64,6 @@ pub struct Site<'a> {
 }
 
 impl<'a> Site<'a> {
-    /// See [`Planner::new`].
     pub fn new(context: &'a dyn HostContext, options: Options) -> Result<Self> {
         Ok(Self { context, size: options.size, planner: Planner::new(context.name()?, options)?, fingerprint: None })
     }
@@ -80,29 +78,29 @@ impl<'a> Site<'a> {
         plan.append(self.context, steps, move |step| self.run(step));
     }
 
-    /// See [`Planner::plan_disks`].
     pub fn plan_disks(
         &'a self,
         plan: &mut Plan<'a>,
         disks: Vec<Disk>,
         tier: u8,
-        (inventory, predecessors): (&Inventory, &[String]),
+        inventory: &Inventory,
+        predecessors: &[String],
     ) -> Result<()> {
         let ask = async |view: &View<'_>| self.planner.plan_disks(view, disks, tier, predecessors).await;
         self.append(plan, with_view(self.context, inventory, ask)?);
         Ok(())
     }
 
-    /// See [`Planner::plan_replacement`].
     pub fn plan_replacement(
         &'a self,
         plan: &mut Plan<'a>,
-        (old, disk): ((&str, Option<u32>), Disk),
+        old: ServerName<'_>,
+        disk: Disk,
         lose_data: bool,
         dry_run: bool,
     ) -> Result<()> {
         let inventory = inventory_of_member(self.context)?;
-        let ask = async |view: &View<'_>| self.planner.plan_replacement(view, (old, disk), lose_data, dry_run).await;
+        let ask = async |view: &View<'_>| self.planner.plan_replacement(view, old, disk, lose_data, dry_run).await;
         self.append(plan, with_view(self.context, &inventory, ask)?);
         Ok(())
     }
@@ -112,7 +110,7 @@ impl<'a> Site<'a> {
         match step {
             Step::Create(new) => self.create(*new),
             Step::Adopt { disk, server, store, port } => {
-                stores::adopt(context, &disk.directory, &disk.path, (&server, store), SocketAddr::new(self.ip()?, port))
+                stores::adopt(context, &disk.directory, &disk.path, &server, store, SocketAddr::new(self.ip()?, port))
             }
             Step::Readdress(dir) => {
                 let mut options = CsOptions::read(&dir)?;

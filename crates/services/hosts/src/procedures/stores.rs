@@ -80,7 +80,8 @@ pub(super) fn adopt(
     context: &dyn HostContext,
     dir: &Path,
     device: &Path,
-    (server, store): (&CsInfo, [u8; 16]),
+    server: &CsInfo,
+    store: [u8; 16],
     listen: SocketAddr,
 ) -> Result<()> {
     let options = CsOptions { listen, durable_always: false, place: Role::like(server, true).place };
@@ -231,7 +232,6 @@ fn kept_host(old: &CsInfo, servers: &[CsInfo], machine: HostId) -> Option<HostId
     plays_another.then_some(host)
 }
 
-/// One chunk server.
 pub fn server(context: &dyn HostContext, cs: CsId) -> Result<CsInfo> {
     context.block_on(async |client| Ok(servers::find(&client, cs).await?))
 }

@@ -259,7 +259,9 @@ mod tests {
     /// A server that is being emptied, in some state, with so many chunks by its last word.
     fn server(state: CsState, chunks: u64) -> CsInfo {
         let mut info = cs(1025, "127.0.0.1", HostId([1; 16]));
-        (info.state, info.draining, info.stats.chunks) = (state, true, chunks);
+        info.state = state;
+        info.draining = true;
+        info.stats.chunks = chunks;
         info
     }
 
@@ -347,7 +349,8 @@ mod tests {
         // It takes a while to find the two chunks that lack a copy.
         stat.counting = true;
         (0..2 * STUCK_LOOKS).for_each(|_| assert_eq!(copies.look(&stat), CopyNews::Same));
-        (stat.counting, stat.chunks.degraded) = (false, 2);
+        stat.counting = false;
+        stat.chunks.degraded = 2;
         assert_eq!(copies.look(&stat), CopyNews::Lacking(2));
         let why = "3 replicas are needed and 2 can be placed".to_owned();
         stat.stuck = Some(why.clone());
@@ -358,7 +361,8 @@ mod tests {
         (1..STUCK_LOOKS).for_each(|_| assert_eq!(copies.look(&stat), CopyNews::Same));
         assert_eq!(copies.look(&stat), CopyNews::Never { lacking: 2, why });
         // Chunks of which no server is left were given up: nobody waits for them.
-        (stat.chunks.degraded, stat.chunks.offline) = (0, 5);
+        stat.chunks.degraded = 0;
+        stat.chunks.offline = 5;
         assert_eq!(copies.look(&stat), CopyNews::All);
     }
 

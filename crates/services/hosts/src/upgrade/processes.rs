@@ -1,5 +1,6 @@
 //! Finds the processes that run a replaced executable, and that are not the main process of a packaged unit.
 
+use cairn_stdx::ColdSort;
 use std::path::Path;
 
 /// Processes that one host names.
@@ -18,7 +19,7 @@ pub(super) fn outdated(installed: &Path, known: &[String]) -> Vec<String> {
         (!is_known).then(|| describe(pid, unit, &String::from_utf8_lossy(&line)))
     };
     let mut all: Vec<String> = std::fs::read_dir("/proc").into_iter().flatten().flatten().filter_map(name).collect();
-    all.sort();
+    all.cold_sort();
     all.dedup();
     if all.len() > NAMED_MAX {
         let more = all.split_off(NAMED_MAX).len();

@@ -8,6 +8,7 @@ use crate::units::format_time;
 use anyhow::Result;
 use cairn_backup::configuration::{self, ConfigurationBackup};
 use cairn_command::facts::Facts;
+use cairn_types::Timestamp;
 use clap::Subcommand;
 
 const BACKUP: Thing = Thing::new("backup of the configuration", "backup configuration").by(&["id"]);
@@ -49,5 +50,5 @@ pub(super) fn run(context: &Context, command: &ConfigurationCommand) -> Result<R
 
 fn row(backup: &ConfigurationBackup) -> [String; 3] {
     let cluster = if backup.own { "this" } else { "other" };
-    [backup.id.clone(), cluster.to_owned(), format_time(backup.created_ns)]
+    [backup.id.clone(), cluster.to_owned(), format_time(Timestamp::from_nanos(backup.created_ns))]
 }

@@ -43,10 +43,7 @@ pub struct LsArgs {
 pub(super) fn ls(context: &Context, args: &LsArgs) -> Result<Report> {
     let key = args.key.read()?;
     let Some(url) = &args.url else {
-        let filter = Filter {
-            cluster: args.filter.from_cluster.clone(),
-            before_ns: args.filter.before.map(Timestamp::from_nanos),
-        };
+        let filter = Filter { cluster: args.filter.from_cluster.clone(), before_ns: args.filter.before };
         return context.with_local(async |local| {
             let target = args.target.resolve(local).await?;
             print(context, &OpenArchive::open(local, &target, &args.backup, &filter, &key).await?, args).await
@@ -63,14 +60,14 @@ fn file_row(it: &BackupEntry) -> String {
     let mode = it.mode.as_deref().unwrap_or("-");
     let owner = format!("{}:{}", it.uid.unwrap_or(0), it.gid.unwrap_or(0));
     let target = it.target.as_ref().map(|target| format!(" -> {}", escape(target))).unwrap_or_default();
-    let time = format_time(it.modified_ns);
+    let time = format_time(Timestamp::from_nanos(it.modified_ns));
     let name = escape(&it.name);
     format!("{:<9}  {mode:<4}  {owner:<11}  {:>14}  {time:<20}  {name}{target}", it.kind, it.size)
 }
 
 fn version_row(it: &BackupEntry) -> String {
     let version = it.version_id.as_deref().unwrap_or("-");
-    let time = format_time(it.modified_ns);
+    let time = format_time(Timestamp::from_nanos(it.modified_ns));
     format!("{:<13}  {version:<16}  {:>14}  {time:<20}  {}", it.kind, it.size, escape(&it.name))
 }
 

@@ -7,6 +7,7 @@ use crate::units::format_time;
 use crate::verbs::clusters::or_dash;
 use anyhow::{Result, anyhow};
 use cairn_backup::coverage::{self, Coverage, CoverageKind, CoverageState};
+use cairn_types::Timestamp;
 use clap::Args;
 
 /// Options of `backup coverage`.
@@ -44,6 +45,6 @@ fn row(item: &Coverage) -> [String; 6] {
         item.state.name().to_owned(),
         joined(&item.policies),
         joined(&Vec::from_iter(item.targets.iter().cloned())),
-        or_dash(item.last_backup_ns.map(format_time)),
+        or_dash(item.last_backup_ns.map(Timestamp::from_nanos).map(format_time)),
     ]
 }

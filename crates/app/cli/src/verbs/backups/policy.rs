@@ -16,6 +16,7 @@ use crate::verbs::policy_schedule::{PolicyScheduleArgs, schedule_text, selectors
 use anyhow::{Result, bail};
 use cairn_backup::policies::{self, BackupPolicy, BackupPolicyInfo};
 use cairn_command::facts::{Facts, Mark};
+use cairn_types::Timestamp;
 use clap::{Args, Subcommand};
 
 const POLICY: Thing = Thing::new("backup policy", "backup policy").by(&["policy.name"]);
@@ -201,7 +202,7 @@ fn print(all: &[BackupPolicyInfo]) {
             policy.keep.to_string(),
             chosen.join(", "),
             or_dash(status.run_ns.map(|_| status.volumes)),
-            or_dash(status.run_ns.map(format_time)),
+            or_dash(status.run_ns.map(Timestamp::from_nanos).map(format_time)),
         ]
     };
     print_table(["NAME", "TARGET", "EVERY", "KEEP", "APPLIES TO", "VOLUMES", "LAST RUN"], all.iter().map(row));

@@ -24,14 +24,14 @@ pub struct FilterArgs {
     pub from_cluster: Option<String>,
     /// Takes only backups from before this time in UTC, such as 2026-12-29T14:30.
     #[arg(long, value_name = "TIME", value_parser = crate::units::time)]
-    pub before: Option<u64>,
+    pub before: Option<Timestamp>,
 }
 
 impl FilterArgs {
     /// No cluster is used, so `--cluster` can only mean the one that has made the backup.
     pub(super) fn offline(&self, context: &Context) -> Filter {
         let cluster = self.from_cluster.as_deref().or(context.typed_name()).map(str::to_owned);
-        Filter { cluster, before_ns: self.before.map(Timestamp::from_nanos) }
+        Filter { cluster, before_ns: self.before }
     }
 }
 
@@ -100,7 +100,7 @@ pub(super) fn run(context: &Context, args: &RestoreArgs) -> Result<Report> {
         tags: args.tag.clone(),
         all: args.all,
         cluster: args.filter.from_cluster.clone(),
-        before_ns: args.filter.before,
+        before_ns: args.filter.before.map(Timestamp::as_nanos),
         name: args.name.clone(),
         suffix: args.suffix.clone(),
         salvage: args.salvage,

@@ -14,6 +14,7 @@ use cairn_admin::keys::SecretSource;
 use cairn_backup::requests::NewRestore;
 use cairn_backup::site::{Item, ItemState, NewRecovery, PARTS, Recovered, Recovery};
 use cairn_command::facts::Mark;
+use cairn_types::Timestamp;
 use clap::Args;
 use std::path::PathBuf;
 
@@ -72,7 +73,7 @@ impl RecoverArgs {
             force: self.force,
             data: NewRestore {
                 cluster: self.filter.from_cluster.clone(),
-                before_ns: self.filter.before,
+                before_ns: self.filter.before.map(Timestamp::as_nanos),
                 replicas: self.replicas.clone(),
                 failure_domain: self.failure_domain.clone(),
                 tier: self.tier,
@@ -91,7 +92,7 @@ pub(super) fn run(context: &Context, args: &RecoverArgs) -> Result<Report> {
         eprintln!(
             "cluster {}, as configured at {} ({})",
             escape(cluster),
-            format_time(configuration.created_ns),
+            format_time(Timestamp::from_nanos(configuration.created_ns)),
             configuration.id
         );
         warnings.iter().for_each(|text| eprintln!("warning: {}", escape(text)));

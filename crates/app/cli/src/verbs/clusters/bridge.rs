@@ -70,10 +70,12 @@ pub fn run(context: &Context, args: &BridgeArgs) -> Result<()> {
         let files = crate::verbs::ha::host(context)?;
         let host = Some(HostOptions { client: config.clone(), link_ip, files });
         let second = LocalClient::connect(config).await?;
-        let local = |client: &LocalClient| Local { client: client.clone(), cluster: cairn_export::attach(client) };
+        let attach = |client: &LocalClient| Local { client: client.clone(), cluster: cairn_export::attach(client) };
         let location = args.location.clone();
-        let runner = runner(context.name()?.to_owned(), local(&client));
-        let (local, attachments, router) = (local(&client), local(&second), router(&api));
+        let runner = runner(context.name()?.to_owned(), attach(&client));
+        let local = attach(&client);
+        let attachments = attach(&second);
+        let router = router(&api);
         let published = cairn_service::duty::publish(cairn_hosts::store(&local), "bridge");
         let options = Options { local, attachments, listener, address, location, runner, router, host };
         let revoked = async {

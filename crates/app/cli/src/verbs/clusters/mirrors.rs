@@ -8,7 +8,7 @@ use crate::report::Report;
 use crate::units::{format_seconds, format_time};
 use anyhow::{Result, anyhow, bail};
 use cairn_bridge::mirror::{self, Mirror, Switch, VerifyMirror};
-use cairn_types::format_size;
+use cairn_types::{Timestamp, format_size};
 
 /// True when the volumes are mirrored. A mixture is refused.
 pub(super) fn are_mirrored(context: &Context, volumes: &[String]) -> Result<bool> {
@@ -92,7 +92,7 @@ pub(super) fn verify(context: &Context, name: &str, every_seconds: Option<u64>, 
             it.volume.clone(),
             if it.verifying { "running" } else { "idle" }.to_owned(),
             or_dash(it.verify_every_seconds.map(format_seconds)),
-            or_dash(last.map(|it| format_time(it.finished_ns))),
+            or_dash(last.map(|it| format_time(Timestamp::from_nanos(it.finished_ns)))),
             or_dash(last.map(|it| format_size(it.repaired_bytes))),
         ]
     };

@@ -7,7 +7,7 @@ use crate::units::format_time;
 use anyhow::{Result, anyhow};
 use cairn_bridge::moves::{self, Move, MoveState, NewMove};
 use cairn_command::facts::Mark;
-use cairn_types::{VolumeId, format_size};
+use cairn_types::{Timestamp, VolumeId, format_size};
 use clap::Args;
 
 /// Options of `volume move`.
@@ -34,7 +34,13 @@ const HEADER: [&str; 5] = ["VOLUME", "TO", "STATE", "SENT", "STARTED"];
 
 fn row(it: &Move) -> [String; 5] {
     let state = format!("{:?}", it.state).to_lowercase();
-    [it.volume.clone(), it.to.clone(), state, format_size(it.sent_bytes).to_string(), format_time(it.started_ns)]
+    [
+        it.volume.clone(),
+        it.to.clone(),
+        state,
+        format_size(it.sent_bytes).to_string(),
+        format_time(Timestamp::from_nanos(it.started_ns)),
+    ]
 }
 
 fn note(it: &Move) -> Option<String> {

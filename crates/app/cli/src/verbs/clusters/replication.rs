@@ -6,7 +6,7 @@ use crate::context::Context;
 use crate::exit::usage;
 use crate::report::Report;
 use crate::table::print_table;
-use crate::units::{format_seconds, format_time, period, rate};
+use crate::units::{UnitError, format_seconds, format_time, period, rate};
 use anyhow::{Result, anyhow, bail};
 use cairn_bridge::mirror::{self, NewMirror};
 use cairn_bridge::replication::{
@@ -14,7 +14,7 @@ use cairn_bridge::replication::{
     ReplicationRule, ReplicationSubject, Switched, TestClone, TransferProgress,
 };
 use cairn_command::facts::{Facts, Mark};
-use cairn_types::{VolumeId, format_size};
+use cairn_types::{Timestamp, VolumeId, format_size};
 use clap::{Args, Subcommand, ValueEnum};
 
 const EVERY_SECONDS_MAX: u64 = 31 * 86_400;
@@ -123,7 +123,7 @@ pub enum ReplicationCommand {
     },
 }
 
-fn verify_period(text: &str) -> Result<u64, String> {
+fn verify_period(text: &str) -> Result<u64, UnitError> {
     if text == "0" { Ok(0) } else { period(text, VERIFY_EVERY_SECONDS_MAX) }
 }
 
@@ -249,7 +249,8 @@ pub fn run(context: &Context, command: &ReplicationCommand) -> Result<Report> {
                 let volumes = if let Some(names) = mirrored { names } else { group.names(site).await? };
                 replication::test(site, RecoveryTest { volumes, alone, point, suffix, start: *start }).await
             })?;
-            let row = |it: &TestClone| [it.volume.clone(), it.point.clone(), format_time(it.point_ns)];
+            let row =
+                |it: &TestClone| [it.volume.clone(), it.point.clone(), format_time(Timestamp::from_nanos(it.point_ns))];
             Ok(Report::table(clones, ["CLONE", "RECOVERY POINT", "TAKEN"], row))
         }
         C::Failover { group, to, force, point } => switch(group.yes, |whole| {
@@ -304,7 +305,9 @@ fn show_group(context: &Context, name: &str) -> Result<Report> {
 fn print_group(GroupDetails { group, points, last_test, notes }: GroupDetails) {
     let lag = or_dash(group.lag_seconds.map(format_seconds));
     let target = format_seconds(group.target_seconds);
-    let tested = last_test.map_or("never".to_owned(), |it| format!("{}, of {}", format_time(it.tested_ns), it.point));
+    let tested = last_test.map_or("never".to_owned(), |it| {
+        format!("{}, of {}", format_time(Timestamp::from_nanos(it.tested_ns)), it.point)
+    });
     println!("Group:     {}\nState:     {}", group.name, group.state);
     println!("Lag:       {lag} (target {target})\nLast test: {tested}\n");
     let row = |it: &GroupDisk| {
@@ -316,7 +319,7 @@ fn print_group(GroupDetails { group, points, last_test, notes }: GroupDetails) {
     if !points.is_empty() {
         let row = |it: &GroupPoint| {
             let places = it.is_local.then_some("this cluster").into_iter().chain(it.peers.iter().map(String::as_str));
-            [it.name.clone(), format_time(it.point_ns), places.collect::<Vec<_>>().join(", ")]
+            [it.name.clone(), format_time(Timestamp::from_nanos(it.point_ns)), places.collect::<Vec<_>>().join(", ")]
         };
         println!();
         print_table(["RECOVERY POINT", "TAKEN", "KEPT IN"], points.iter().map(row));
@@ -434,12 +437,12 @@ fn print(all: &[Replication]) {
 }
 
 fn switched(all: Vec<Switched>) -> Report {
-    let now = cairn_env_real::clock::wall_ns();
+    let now = cairn_env_real::clock::wall();
     let row = move |it: &Switched| {
-        let outcome = match (&it.error, it.lost_after_ns, &it.diverged) {
+        let outcome = match (&it.error, it.lost_after_ns.map(Timestamp::from_nanos), &it.diverged) {
             (Some(error), ..) => format!("failed: {error}"),
             (_, Some(time), _) => {
-                let age = format_seconds(now.saturating_sub(time) / 1_000_000_000);
+                let age = format_seconds(now.saturating_since(time).as_secs());
                 format!("writes after {} ({age} ago) are lost here", format_time(time))
             }
             (_, _, Some(snapshot)) => format!("diverged data is kept in snapshot {snapshot}"),

@@ -60,14 +60,22 @@ fn troubled() -> View {
     let servers = (1025..1030).map(|id| cs(id, "127.0.0.1", HostId([1; 16])));
     let mut stat = cluster((1..=3).map(mds).collect(), servers.collect());
     for server in &mut stat.cs {
-        (server.repository, server.stats.used, server.stats.capacity, server.stats.chunks) =
-            (DIRECTORY.into(), 9, 10, 1);
+        server.repository = DIRECTORY.into();
+        server.stats.used = 9;
+        server.stats.capacity = 10;
+        server.stats.chunks = 1;
     }
     (stat.cs[0].state, stat.cs[0].stats.flags) = (CsState::Failed, CsFlags(0x1f));
     (stat.cs[1].state, stat.cs[1].draining, stat.cs[2].state) = (CsState::Inactive, true, CsState::Draining);
     stat.cs[3].stats.flags = CsFlags::SLOW;
-    (stat.chunks.offline, stat.chunks.blocked, stat.chunks.degraded, stat.damaged) = (1, 1, 1, 1);
-    (stat.used, stat.capacity, stat.health, stat.stuck) = (9, 10, ClusterHealth::Unknown, Some("why".into()));
+    stat.chunks.offline = 1;
+    stat.chunks.blocked = 1;
+    stat.chunks.degraded = 1;
+    stat.damaged = 1;
+    stat.used = 9;
+    stat.capacity = 10;
+    stat.health = ClusterHealth::Unknown;
+    stat.stuck = Some("why".into());
     stat.mds_silent = vec![MdsId(2)];
     stat.mds_ill = vec![(MdsId(3), MdsCondition { no_room: true, lag: MdsLag::Behind })];
     let event = |(code, text): (&str, &str)| ClusterEvent {

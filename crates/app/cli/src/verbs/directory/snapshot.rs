@@ -10,7 +10,7 @@ use crate::verbs::volume::images::stopped;
 use anyhow::{Result, bail};
 use cairn_admin::directory_snapshots::{self as snapshots, DirectorySnapshot, Restoration, RestoreRequest};
 use cairn_command::facts::{Facts, Mark};
-use cairn_types::format_size;
+use cairn_types::{Timestamp, format_size};
 use clap::{Args, Subcommand};
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
@@ -116,7 +116,7 @@ fn show(snapshot: DirectorySnapshot) -> Report {
         println!("directory       {}", escape(&snapshot.path));
         println!("snapshot        {}", escape(&snapshot.name));
         println!("id              {}", snapshot.id);
-        println!("created         {}", format_time(snapshot.created_ns));
+        println!("created         {}", format_time(Timestamp::from_nanos(snapshot.created_ns)));
         println!("state           {}", state(&snapshot));
         if let Some((files, bytes)) = snapshot.kept_files.zip(snapshot.kept_bytes) {
             println!("keeps           {files} changed files and directories, with up to {}", format_size(bytes));
@@ -130,7 +130,7 @@ fn list(all: Vec<DirectorySnapshot>) -> Report {
     let row = |snapshot: &DirectorySnapshot| {
         let files = snapshot.kept_files.map_or("-".to_owned(), |files| files.to_string());
         let bytes = snapshot.kept_bytes.map_or("-".to_owned(), |bytes| format_size(bytes).to_string());
-        let created = format_time(snapshot.created_ns);
+        let created = format_time(Timestamp::from_nanos(snapshot.created_ns));
         [snapshot.path.clone(), snapshot.name.clone(), created, state(snapshot).to_owned(), files, bytes]
     };
     Report::table(all, ["DIRECTORY", "SNAPSHOT", "CREATED", "STATE", "CHANGED", "KEEPS"], row).remarks("note", note)
@@ -139,7 +139,8 @@ fn list(all: Vec<DirectorySnapshot>) -> Report {
 fn delete(context: &Context, named: &Named, yes: bool) -> Result<Report> {
     let DirectorySnapshot { id, path, name, created_ns, .. } =
         context.with_local(async |local| Ok(snapshots::find(local, &named.path, &named.name).await?))?;
-    let question = format!("Delete the snapshot {name} of {path}, from {}?", format_time(created_ns));
+    let question =
+        format!("Delete the snapshot {name} of {path}, from {}?", format_time(Timestamp::from_nanos(created_ns)));
     if !yes && confirm::ask(&question)? == Some(false) {
         bail!("nothing was deleted");
     }

@@ -112,9 +112,9 @@ async fn inspect_here(host: &Host, new: &mut NewResource) -> Result<()> {
     let Ok(Some(settings)) = host.settings() else { return Ok(()) };
     let is_allowed = new.allowed_nodes.is_empty() || new.allowed_nodes.contains(&settings.node);
     match &new.kind {
-        Kind::Script { script, .. } if is_allowed => drop(host.script(script).map_err(|why| anyhow!(why))?),
+        Kind::Script { script, .. } if is_allowed => drop(host.script(script)?),
         Kind::Unit { unit } if settings.units.contains(unit) => {
-            Host::check_local_unit(&settings, unit).await.map_err(|why| anyhow!(why))?;
+            Host::check_local_unit(&settings, unit).await?;
         }
         Kind::Domain { domain } if settings.libvirt_uri.is_some() => {
             check_name("domain", domain).map_err(|error| usage(error.to_string()))?;
@@ -122,7 +122,7 @@ async fn inspect_here(host: &Host, new: &mut NewResource) -> Result<()> {
                 Ok(local) => local,
                 // A node that may not run it needs neither its definition nor a running libvirt.
                 Err(_) if !is_allowed && Host::lacks_domain(&settings, domain).await => return Ok(()),
-                Err(why) => return Err(anyhow!(why)),
+                Err(error) => return Err(error.into()),
             };
             // While its group waits or is stopped, no supervisor would know that it runs.
             if local.is_running && (!new.after.is_empty() || new.group.is_some()) {

@@ -5,7 +5,7 @@ use crate::context::Context;
 use crate::exit::{UNREACHABLE, code_of, usage};
 use crate::units;
 use crate::verbs::hosts::say;
-use anyhow::{Result, anyhow, bail};
+use anyhow::{Result, bail};
 use cairn_command::facts::Facts;
 use cairn_hosts::power;
 use cairn_hosts::shutdown::Shutdown;
@@ -86,7 +86,7 @@ fn stop(context: &Context, patience: &Patience, yes: bool) -> Result<()> {
 fn start(context: &Context, patience: &Patience) -> Result<()> {
     let host = host(context)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let has_hook = runtime.block_on(host.run_hook("services", &["start-servers"])).map_err(|why| anyhow!(why))?;
+    let has_hook = runtime.block_on(host.run_hook("services", &["start-servers"]))?;
     let units = Units::find(context.name()?).filter(|_| !has_hook);
     if let Some(units) = &units {
         power::signal_start(units)?.iter().for_each(|name| eprintln!("started {name}"));
@@ -102,7 +102,8 @@ fn start(context: &Context, patience: &Patience) -> Result<()> {
         if let Some(units) = units.as_ref().filter(|_| signalled.elapsed() >= follow_time) {
             for name in power::signal_again(units)? {
                 eprintln!("restarted {name}, because the other hosts have not started their servers");
-                (signalled, follow_time) = (Instant::now(), 2 * follow_time);
+                signalled = Instant::now();
+                follow_time *= 2;
             }
         }
         runtime.block_on(async { tokio::time::sleep(LOOK_PERIOD).await });

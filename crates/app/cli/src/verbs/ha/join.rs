@@ -82,7 +82,9 @@ pub fn join(context: &Context, args: &JoinArgs) -> Result<Report> {
         socket_dir: absolute(&args.socket_dir)?,
         socket_group: args.socket_group.or_else(|| args.libvirt.as_ref().and_then(|_| group_id("kvm").ok())),
     };
-    settings.watchdog_command.as_deref().map(trusted_program).transpose().map_err(usage)?;
+    if let Some(command) = &settings.watchdog_command {
+        trusted_program(command).map_err(|error| usage(error.to_string()))?;
+    }
     let member = membership::join_ha(context, &settings, args.spare, args.migration_uri.clone())?;
     host.join(&settings).with_context(|| format!("write {}", host.path("node.json").display()))?;
     eprintln!("joined as {}; `cairn agent` runs its resources", settings.node);

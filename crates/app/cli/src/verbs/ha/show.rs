@@ -5,6 +5,7 @@ use crate::table::print_screen_table;
 use crate::units::format_time;
 use cairn_ha::status::{GroupStatus, Status};
 use cairn_top::ha::{nodes, resources};
+use cairn_types::Timestamp;
 
 pub fn groups(groups: &[GroupStatus]) {
     print_screen_table(resources(groups));
@@ -33,11 +34,7 @@ pub fn status(status: Status) {
         println!("The cluster is stopped; `cairn cluster start` starts it.");
     }
     for (host, until) in &status.maintenance {
-        println!(
-            "Rebuilds are held back for {} until {}.",
-            escape(host),
-            format_time(until.saturating_mul(1_000_000_000))
-        );
+        println!("Rebuilds are held back for {} until {}.", escape(host), format_time(Timestamp::from_secs(*until)));
     }
     if status.nodes.is_empty() {
         println!("No host has joined; run `cairn ha join` on each.")

@@ -10,7 +10,7 @@ use crate::verbs::cs;
 use anyhow::Result;
 use cairn_admin::cluster::Server;
 use cairn_command::facts::Facts;
-use cairn_hosts::planner::Options;
+use cairn_hosts::planner::{Options, ServerName};
 use cairn_hosts::procedures::plan::Plan;
 use cairn_hosts::procedures::site::{self, STATE_DIR, Site};
 use cairn_hosts::procedures::{inventory, inventory_of_member};
@@ -136,7 +136,7 @@ pub fn run(context: &Context, command: &DiskCommand) -> Result<Report> {
             let mut site = Site::new(context, new.store.with_ip(new.ip))?;
             let disks = site.planner.examine(disks)?;
             let mut plan = Plan::default();
-            site.plan_disks(&mut plan, disks, *tier, (&inventory_of_member(context)?, &[]))?;
+            site.plan_disks(&mut plan, disks, *tier, &inventory_of_member(context)?, &[])?;
             plan::run(context, new.plan.dry_run, new.store.yes, plan)
         }
         DiskCommand::Replace { old, disk, lose_data, new } => {
@@ -147,11 +147,11 @@ pub fn run(context: &Context, command: &DiskCommand) -> Result<Report> {
             let mut site = Site::new(context, new.store.with_ip(new.ip))?;
             let disk = site.planner.examine(&[path])?.remove(0);
             let mut plan = Plan::default();
-            site.plan_replacement(&mut plan, ((old, cs::server_id(old).ok()), disk), *lose_data, new.plan.dry_run)?;
+            site.plan_replacement(&mut plan, server_name(old), disk, *lose_data, new.plan.dry_run)?;
             plan::run(context, new.plan.dry_run, new.store.yes, plan)
         }
         DiskCommand::Delete { old, how } => {
-            let plan = site::plan_removal(context, (old, cs::server_id(old).ok()), how.lose_data, how.plan.dry_run)?;
+            let plan = site::plan_removal(context, server_name(old), how.lose_data, how.plan.dry_run)?;
             plan::run(context, how.plan.dry_run, how.yes, plan)
         }
     }
@@ -182,4 +182,8 @@ fn row(Disk { server: it, device }: &Disk) -> [String; 8] {
     let device = device.clone().unwrap_or_else(|| "-".to_owned());
     let state = it.probation.map_or_else(|| it.state.to_owned(), |cause| format!("{},{cause}", it.state));
     [it.id.to_string(), it.host.clone(), state, it.tier.to_string(), used, size, device, it.repository.clone()]
+}
+
+fn server_name(word: &str) -> ServerName<'_> {
+    ServerName { word, id: cs::server_id(word).ok() }
 }

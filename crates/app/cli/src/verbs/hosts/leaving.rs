@@ -29,7 +29,6 @@ pub struct RemoveArgs {
     how: LeaveOptions,
 }
 
-/// Runs `node delete`.
 pub fn remove_host(context: &Context, RemoveArgs { host, how }: &RemoveArgs) -> Result<Report> {
     let forget = |name: &str| {
         context.with_local(async |local| {

@@ -7,7 +7,6 @@ use cairn_hosts::maintenance::{Helper, help};
 use cairn_wire::mds::SessionKind;
 use std::sync::Arc;
 
-/// Runs `cluster serve`.
 pub fn serve(context: &Context) -> Result<()> {
     let config = context.patient().client_config(SessionKind::Client, "maintenance helper")?;
     let mut has_ended = false;

@@ -8,7 +8,6 @@ use cairn_hosts::units::Units;
 use cairn_service::Handle;
 use cairn_wire::mds::SessionKind;
 
-/// Runs `disk serve`.
 pub fn serve(context: &Context) -> Result<()> {
     let worker = worker(context, Units::find(context.name()?).is_some());
     let outcome = block_on_config(context.client_config(SessionKind::Client, "disk helper")?, async |client| {

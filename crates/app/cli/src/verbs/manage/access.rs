@@ -14,6 +14,7 @@ use cairn_admin::access::users::{self, User};
 use cairn_command::facts::Facts;
 pub(crate) use cairn_command::operations::with_store;
 use cairn_service::{Batch, Store};
+use cairn_types::Timestamp;
 use clap::{Args, Subcommand};
 use std::path::{Path, PathBuf};
 
@@ -228,7 +229,8 @@ async fn id_of(store: &Store, word: &str) -> cairn_admin::Result<String> {
 }
 
 fn print_users(users: &[User]) {
-    let row = |user: &User| [user.name.clone(), user.role.to_string(), format_time(user.created_ns)];
+    let row =
+        |user: &User| [user.name.clone(), user.role.to_string(), format_time(Timestamp::from_nanos(user.created_ns))];
     print_table(["NAME", "ROLE", "CREATED"], users.iter().map(row));
 }
 
@@ -239,7 +241,7 @@ fn print_tokens(tokens: &[Token]) {
         let given: String = given.collect();
         let user = user.as_deref().unwrap_or("-");
         let tag = tag.as_deref().unwrap_or("-");
-        let expires = expires_ns.map_or("never".to_owned(), format_time);
+        let expires = expires_ns.map(Timestamp::from_nanos).map_or("never".to_owned(), format_time);
         [id.clone(), name.clone(), role.to_string(), user.to_owned(), expires, format!("{tag}{given}")]
     };
     print_table(["ID", "NAME", "ROLE", "USER", "EXPIRES", "TAG"], tokens.iter().map(row));

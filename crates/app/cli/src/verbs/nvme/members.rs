@@ -127,7 +127,7 @@ pub(super) async fn namespace(handle: &Handle, cluster: &Cluster, command: &Name
         NamespaceCommand::Grow { name, id, size } => {
             let volume = config::get(handle, name).await?.namespace(*id)?.volume_id;
             let info = cluster.volume(&volume.to_string()).await?;
-            let (size, _) = size.resolve(info.size).map_err(usage)?;
+            let (size, _) = size.resolve(info.size).map_err(|error| usage(error.to_string()))?;
             if size < info.size {
                 bail!("namespace {id} has {}, and `grow` does not shrink it", format_size(info.size));
             }

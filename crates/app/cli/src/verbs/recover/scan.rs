@@ -28,22 +28,27 @@ const CACHE_BYTES: u64 = 64 << 20;
 /// # Errors
 /// What cannot be read, and why.
 pub fn read_source(source: &Path, cluster_name: &str) -> Result<Vec<Listing>> {
-    Ok(read_scanned(source, cluster_name)?.0)
+    Ok(read_scanned(source, cluster_name)?.listings)
 }
 
 /// Listings, and the layer headers and records of packs that were found with them.
-pub type Scanned = (Vec<Listing>, Vec<FoundHeader>, Vec<FoundRecord>);
+#[derive(Debug, Default)]
+pub struct Scanned {
+    pub listings: Vec<Listing>,
+    pub headers: Vec<FoundHeader>,
+    pub records: Vec<FoundRecord>,
+}
 
 /// Joins what was found in several places.
 pub fn join(parts: Vec<Scanned>) -> Scanned {
     let mut all = Scanned::default();
-    for (listings, headers, records) in parts {
-        all.0.extend(listings);
-        all.1.extend(headers);
-        all.2.extend(records);
+    for Scanned { listings, headers, records } in parts {
+        all.listings.extend(listings);
+        all.headers.extend(headers);
+        all.records.extend(records);
     }
-    all.2.sort_unstable();
-    all.2.dedup();
+    all.records.sort_unstable();
+    all.records.dedup();
     all
 }
 
@@ -64,7 +69,7 @@ pub fn read_scanned(source: &Path, cluster_name: &str) -> Result<Scanned> {
 /// # Errors
 /// What is wrong with them.
 pub fn from_file(bytes: &[u8], cluster_name: &str) -> Result<Vec<Listing>> {
-    Ok(decode(bytes, cluster_name)?.0)
+    Ok(decode(bytes, cluster_name)?.listings)
 }
 
 /// As [`from_file`], with the layer headers.
@@ -81,7 +86,7 @@ pub fn decode(bytes: &[u8], cluster_name: &str) -> Result<Scanned> {
     }
     let body = rest.split_first_chunk::<8>().filter(|(crc, body)| crc64(body).to_le_bytes() == **crc);
     let Some((_, body)) = body else { bail!("it is damaged; create it again") };
-    let (name, scanned): (String, Scanned) = match version {
+    let (name, (listings, headers, records)): (String, _) = match version {
         1 => cairn_wire::decode("listing", body).map(|(name, listings)| (name, (listings, Vec::new(), Vec::new())))?,
         2 => {
             cairn_wire::decode("listing", body).map(|(name, listings, headers)| (name, (listings, headers, vec![])))?
@@ -91,16 +96,17 @@ pub fn decode(bytes: &[u8], cluster_name: &str) -> Result<Scanned> {
     if name != cluster_name {
         bail!("it belongs to cluster {name}, not {cluster_name}");
     }
-    Ok(scanned)
+    Ok(Scanned { listings, headers, records })
 }
 
 /// The bytes of a file of listings.
 pub fn to_file(cluster_name: &str, listings: &[Listing]) -> Vec<u8> {
-    encode(cluster_name, &(listings.to_vec(), Vec::new(), Vec::new()))
+    encode(cluster_name, &Scanned { listings: listings.to_vec(), ..Scanned::default() })
 }
 
 /// As [`to_file`], with all that was found. The file has the lowest version that can hold it, for older releases.
-pub fn encode(cluster_name: &str, (listings, headers, records): &Scanned) -> Vec<u8> {
+pub fn encode(cluster_name: &str, scanned: &Scanned) -> Vec<u8> {
+    let Scanned { listings, headers, records } = scanned;
     let (version, body) = match (&headers[..], &records[..]) {
         ([], []) => (1, cairn_wire::encode(&(cluster_name, listings))),
         (_, []) => (2, cairn_wire::encode(&(cluster_name, listings, headers))),
@@ -134,7 +140,7 @@ pub fn scan(dir: &Path, cluster_name: &str) -> Result<Listing> {
 /// # Errors
 /// What cannot be read, and why.
 pub fn scan_with_layers(dir: &Path, cluster_name: &str) -> Result<(Listing, Vec<FoundHeader>)> {
-    scan_remains(dir, cluster_name, false).map(|(mut listings, headers, _)| (listings.remove(0), headers))
+    scan_remains(dir, cluster_name, false).map(|mut scanned| (scanned.listings.remove(0), scanned.headers))
 }
 
 /// The same. A damaged journal is read as far as it goes, and `is_journal_gone` accepts one that cannot be opened.
@@ -196,7 +202,7 @@ pub fn scan_remains(dir: &Path, cluster_name: &str, is_journal_gone: bool) -> Re
         mentioned: held.mentioned,
         disks,
     };
-    Ok((vec![listing], headers, records))
+    Ok(Scanned { listings: vec![listing], headers, records })
 }
 
 #[cfg(test)]
@@ -209,7 +215,7 @@ mod tests {
         let file = [&b"CAIRNSC\x03"[..], &crc64(&body).to_le_bytes(), &body].concat();
         let scanned = decode(&file, "c").unwrap();
         assert_eq!(
-            scanned.2,
+            scanned.records,
             [FoundRecord {
                 file: cairn_types::InodeId(7),
                 stamp_ns: Timestamp::from_nanos(9),

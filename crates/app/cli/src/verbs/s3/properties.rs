@@ -7,6 +7,7 @@ use crate::report::Report;
 use crate::verbs::clusters::or_dash;
 use anyhow::Result;
 use cairn_s3::direct::{Encryption, ObjectChange, ObjectDetails, ObjectRetention, RetentionMode, RuleTag};
+use cairn_types::Timestamp;
 use cairn_types::text::escape;
 use clap::Args;
 
@@ -19,10 +20,10 @@ pub struct ChangeArgs {
     tag: Option<Vec<String>>,
     /// Retains it until this time in UTC. An S3 client with the right to can end that early.
     #[arg(long, value_name = "TIME", value_parser = crate::units::time)]
-    governance_until: Option<u64>,
+    governance_until: Option<Timestamp>,
     /// Retains it until this time in UTC. Nobody can end that early.
     #[arg(long, value_name = "TIME", value_parser = crate::units::time)]
-    compliance_until: Option<u64>,
+    compliance_until: Option<Timestamp>,
     /// Places or lifts a legal hold.
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     legal_hold: Option<bool>,
@@ -34,8 +35,8 @@ impl ChangeArgs {
             let (key, value) = text.split_once('=').unwrap_or((text.as_str(), ""));
             RuleTag { key: key.to_owned(), value: value.to_owned() }
         };
-        let retention = |mode: RetentionMode, until_ns: Option<u64>| {
-            until_ns.map(|ns| ObjectRetention { mode, until: ns / 1_000_000_000 })
+        let retention = |mode: RetentionMode, until: Option<Timestamp>| {
+            until.map(|time| ObjectRetention { mode, until: time.as_secs() })
         };
         ObjectChange {
             tags: self.tag.as_ref().map(|all| all.iter().filter(|it| !it.is_empty()).map(tag).collect()),

@@ -81,7 +81,8 @@ pub fn run(context: &Context, args: &ServeArgs) -> Result<()> {
     let listener = TcpListener::bind(addr).with_context(|| format!("listen on {addr}"))?;
     let endpoint = format!("{}://{}", if tls.is_some() { "https" } else { "http" }, listener.local_addr()?);
     // As a service it may start together with the whole cluster.
-    (config.patience, config.purpose) = (PATIENCE_MAX, format!("s3 {endpoint}"));
+    config.patience = PATIENCE_MAX;
+    config.purpose = format!("s3 {endpoint}");
     let http = tokio::runtime::Builder::new_multi_thread().thread_name("s3-http").enable_all().build();
     let http = http.context("start the runtime")?;
     let options = cairn_s3::Options {

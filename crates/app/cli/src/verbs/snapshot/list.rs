@@ -11,7 +11,8 @@ use cairn_admin::snapshot_protection::Protected;
 use cairn_admin::snapshots::Snapshot;
 use cairn_admin::trash;
 use cairn_export::Cluster;
-use cairn_types::{LayerId, VolumeId, format_size};
+use cairn_stdx::ColdSort;
+use cairn_types::{LayerId, Timestamp, VolumeId, format_size};
 use cairn_wire::mds::layers::{ChainOf, SnapshotInfo};
 use std::collections::BTreeMap;
 
@@ -28,7 +29,7 @@ pub(super) fn print_one(snapshot: &SnapshotInfo, is_protected: bool) {
     println!("snapshot        {}", full_name(snapshot));
     println!("global id       {}", snapshot.label.id);
     println!("size            {} ({} bytes)", format_size(snapshot.size), snapshot.size);
-    println!("created         {}", format_time(snapshot.label.created_ns));
+    println!("created         {}", format_time(Timestamp::from_nanos(snapshot.label.created_ns)));
     println!("state           {}", Snapshot::from(snapshot).state);
     if is_protected {
         println!("protected       yes");
@@ -42,7 +43,7 @@ fn print_many(snapshots: &[SnapshotInfo], protected: &Protected) {
         let parent =
             snapshot.parent.map_or("-", |parent| names.get(&parent).map_or("(another volume)", String::as_str));
         let size = format_size(snapshot.size).to_string();
-        let created = format_time(snapshot.label.created_ns);
+        let created = format_time(Timestamp::from_nanos(snapshot.label.created_ns));
         let state = if protected.contains(snapshot) { "protected" } else { Snapshot::from(snapshot).state };
         [names[&snapshot.layer].clone(), size, created, state.to_owned(), parent.to_owned()]
     };
@@ -116,7 +117,9 @@ fn tree_lines(snapshots: &[SnapshotInfo], heads: &[(LayerId, String)], volume: O
     // Each child: whether it continues the line of its parent's volume, its layer, and its text.
     let mut children: BTreeMap<LayerId, Vec<(bool, Option<LayerId>, String)>> = BTreeMap::new();
     let mut pending = Vec::new();
-    let line = |snapshot: &SnapshotInfo| format!("{}  {}", full_name(snapshot), format_time(snapshot.label.created_ns));
+    let line = |snapshot: &SnapshotInfo| {
+        format!("{}  {}", full_name(snapshot), format_time(Timestamp::from_nanos(snapshot.label.created_ns)))
+    };
     for snapshot in snapshots {
         let parent = snapshot.parent.and_then(|parent| by_id.get(&parent));
         let continues = parent.is_some_and(|parent| parent.volume == snapshot.volume);
@@ -135,7 +138,7 @@ fn tree_lines(snapshots: &[SnapshotInfo], heads: &[(LayerId, String)], volume: O
     while let Some((lead, indent, layer, text)) = pending.pop() {
         lines.push(format!("{lead}{text}"));
         let mut below = layer.and_then(|layer| children.remove(&layer)).unwrap_or_default();
-        below.sort_by_key(|(continues, ..)| *continues);
+        below.cold_sort_by_key(|(continues, ..)| *continues);
         if let Some((_, layer, text)) = below.pop_if(|(continues, ..)| *continues) {
             pending.push((indent.clone(), indent.clone(), layer, text));
         }

@@ -114,10 +114,13 @@ impl OutputArgs {
 }
 
 pub(super) fn import(context: &Context, args: &ImportArgs) -> Result<Report> {
-    let file: File = match is_standard(&args.file) {
-        true if std::io::stdin().is_terminal() => return Err(usage("redirect an image to standard input")),
-        true => std::io::stdin().as_fd().try_clone_to_owned()?.into(),
-        false => File::open(&args.file).with_context(|| format!("open {}", shown(&args.file)))?,
+    let file: File = if is_standard(&args.file) {
+        if std::io::stdin().is_terminal() {
+            return Err(usage("redirect an image to standard input"));
+        }
+        std::io::stdin().as_fd().try_clone_to_owned()?.into()
+    } else {
+        File::open(&args.file).with_context(|| format!("open {}", shown(&args.file)))?
     };
     let input = Input::of_file(file, args.input_size).with_context(|| format!("read {}", shown(&args.file)))?;
     let request = Import {

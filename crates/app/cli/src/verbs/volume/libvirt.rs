@@ -48,7 +48,6 @@ struct Source {
     read_only: bool,
 }
 
-/// Writes the element.
 pub(super) fn run(context: &Context, args: &DiskArgs) -> Result<Report> {
     let xml = match &args.vhost_user {
         Some(socket) => vhost_user_disk(context, args, socket)?,

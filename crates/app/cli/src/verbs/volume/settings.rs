@@ -77,13 +77,13 @@ fn iops_limit(text: &str) -> Result<u64, String> {
 }
 
 fn bandwidth_limit(text: &str) -> Result<u64, String> {
-    match crate::units::rate(text)? {
+    match crate::units::rate(text).map_err(|error| error.to_string())? {
         1..BANDWIDTH_MIN => Err(format!("`{text}` is below 4K per second; give a unit, as in 200M")),
         bytes => Ok(bytes),
     }
 }
 
-/// Reads `key=value` words.
+/// Parses words of the form `key=value`.
 pub(crate) fn parse(words: &[String]) -> Result<VolumeChange> {
     let mut change = VolumeChange::default();
     lists::warn_of_repeats(words);
@@ -104,7 +104,7 @@ pub(crate) fn parse(words: &[String]) -> Result<VolumeChange> {
             }
             "failure-domain" => settings.failure_domain = Some(failure_domain(value).map_err(invalid)?),
             "tier" => settings.tier = Some(value.trim().parse().map_err(|_| invalid("tier is 0 to 3".into()))?),
-            "chunk-size" => settings.chunk_size = Some(crate::size(value).map_err(invalid)?),
+            "chunk-size" => settings.chunk_size = Some(crate::size(value).map_err(|error| invalid(error.to_string()))?),
             "iops-limit" => settings.iops_limit = Some(iops_limit(value).map_err(invalid)?),
             "bandwidth-limit" => settings.bandwidth_limit = Some(bandwidth_limit(value).map_err(invalid)?),
             "template" => change.template = Some(value.trim().to_owned()),

@@ -9,7 +9,8 @@ use crate::units::{self, format_seconds, format_time};
 use anyhow::{Result, bail};
 use cairn_admin::access::Scope;
 use cairn_admin::trash::{self, Choice, Entry, RETENTION_SECONDS_MAX, TrashState, TrashedVolume};
-use cairn_types::format_size;
+use cairn_stdx::ColdSort;
+use cairn_types::{Timestamp, format_size};
 use cairn_wire::mds::VolumeInfo;
 use serde_json::json;
 
@@ -38,7 +39,7 @@ impl TrashArgs {
 }
 
 fn retention(text: &str) -> Result<u64, String> {
-    let seconds = units::period(text, RETENTION_SECONDS_MAX)?;
+    let seconds = units::period(text, RETENTION_SECONDS_MAX).map_err(|error| error.to_string())?;
     trash::check_retention(seconds).map(|()| seconds).map_err(|error| error.to_string())
 }
 
@@ -67,7 +68,7 @@ pub(super) fn list(context: &Context) -> Result<Report> {
 
     let row = |it: &TrashedVolume| {
         let [size, used] = [it.size, it.used].map(|bytes| format_size(bytes).to_string());
-        let deleted = it.deleted_ns.map_or("-".to_owned(), format_time);
+        let deleted = it.deleted_ns.map(Timestamp::from_nanos).map_or("-".to_owned(), format_time);
         [it.name.clone(), it.id.to_string(), size, used, it.snapshots.to_string(), deleted, time_left(it)]
     };
     Ok(Report::table(all, ["NAME", "ID", "SIZE", "USED", "SNAPSHOTS", "DELETED", "TIME LEFT"], row))
@@ -100,7 +101,7 @@ pub(super) fn purge(context: &Context, names: &[String], yes: bool) -> Result<Re
         [] => Ok(trash::list(local, &Scope::ALL).await?),
         _ => Ok(futures::future::try_join_all(names.iter().map(|it| trash::find(local, &Scope::ALL, it))).await?),
     })?;
-    entries.sort_by_key(|it| it.info.volume);
+    entries.cold_sort_by_key(|it| it.info.volume);
     entries.dedup_by_key(|it| it.info.volume);
     if !yes && !entries.is_empty() {
         confirm_purge(&entries)?;

@@ -1,11 +1,9 @@
 //! Has secondaries follow the names and tags of their primaries.
 
-use super::Bridge;
+use super::Mirrors;
 use crate::mirror::message::Action;
 use crate::mirror::records::{Pair, Verification};
 use crate::mirror::unmirrored;
-use crate::net::message::Description;
-use crate::peers::Peer;
 use cairn_admin::{Error, Result, volumes};
 use cairn_env_real::clock::monotonic;
 use cairn_env_real::runtime::{since, sleep, timeout};
@@ -48,12 +46,12 @@ pub(super) struct Descriptions {
     pub are_due: Notify,
 }
 
-impl Bridge {
+impl Mirrors {
     pub(super) async fn keep_describing(&self) -> Result<()> {
         let mut changes = self.site.handle.subscribe().await?;
         loop {
             sleep(PAUSE).await;
-            let listed = self.mirrors.disks.listed.borrow().clone();
+            let listed = self.disks.listed.borrow().clone();
             let peers: BTreeSet<_> = listed.iter().filter(|it| it.side.is_primary()).map(|it| &it.peer).collect();
             // This pass sees all that has changed so far.
             while let Some(changed) = futures::FutureExt::now_or_never(changes.next()) {
@@ -63,7 +61,7 @@ impl Bridge {
             let outcomes = futures::future::join_all(peers.iter().map(|peer| self.describe_to(peer))).await;
             for (peer, outcome) in peers.iter().zip(outcomes) {
                 if let Err(error) = outcome {
-                    self.mirrors_duty.note_failure(&format!("the secondaries in peer {peer}"), &error);
+                    self.duty.note_failure(&format!("the secondaries in peer {peer}"), &error);
                     wait = RETRY_PAUSE;
                 }
             }
@@ -77,19 +75,19 @@ impl Bridge {
             };
             tokio::select! {
                 biased;
-                () = self.mirrors.descriptions.are_due.notified() => {}
+                () = self.descriptions.are_due.notified() => {}
                 changed = timeout(wait, changed) => changed.unwrap_or(Ok(()))?,
             }
         }
     }
 
     /// Brings a peer up to date before the roles change. A failure does not keep them from changing.
-    pub(super) async fn describe_now(&self, peer: &str) {
+    pub(in crate::daemon) async fn describe_now(&self, peer: &str) {
         let _ = timeout(WAIT_MAX, self.describe_to(peer)).await;
     }
 
     async fn describe_to(&self, peer: &str) -> Result<()> {
-        let accepted = Rc::clone(self.mirrors.descriptions.peers.borrow_mut().entry(peer.to_owned()).or_default());
+        let accepted = Rc::clone(self.descriptions.peers.borrow_mut().entry(peer.to_owned()).or_default());
         let site = &self.site;
         let mut accepted = accepted.lock().await;
         let pairs = Pair::all(&site.store).await?;
@@ -137,12 +135,12 @@ impl Bridge {
         outcome
     }
 
-    pub(super) async fn follow_primary(
+    /// Records what a primary has told its secondary about its machine and its storage.
+    pub(in crate::daemon) async fn note_description(
         &self,
-        peer: &Peer,
         pair: &Pair,
-        source: &Description,
-        (mut unmirrored, is_stalled): (Vec<String>, bool),
+        mut unmirrored: Vec<String>,
+        is_stalled: bool,
     ) -> Result<()> {
         if pair.side.is_primary() {
             return Err(Error::Refused(format!("volume {} is the primary", pair.name)));
@@ -155,8 +153,6 @@ impl Bridge {
                 |now: Option<Pair>| Ok::<_, Error>(now.map(|now| Pair { unmirrored: unmirrored.clone(), ..now }));
             self.site.store.update(&pair.keys().pair, change).await?;
         }
-        let tracked = self.site.tracked_by_id(pair.volume()).await?;
-        self.follow(&tracked, source, false).await?;
-        self.follow_primary_name(&tracked, peer, source).await
+        Ok(())
     }
 }

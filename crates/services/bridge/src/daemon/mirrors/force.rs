@@ -1,6 +1,6 @@
 //! Promotes secondaries on an operator's word that their primaries do not serve.
 
-use super::{Bridge, COMPARE_TIME_MAX};
+use super::{COMPARE_TIME_MAX, Mirrors};
 use crate::attach::Secondary;
 use crate::manager::{PairReport, Registration};
 use crate::mirror::message::Action;
@@ -15,7 +15,7 @@ use cairn_wire::mds::Severity;
 use futures::future::join_all;
 use std::collections::BTreeSet;
 
-impl Bridge {
+impl Mirrors {
     pub(in crate::daemon) async fn force_mirrors(&self, volumes: &[u64]) -> Result<()> {
         let site = &self.site;
         let volumes = volumes.iter().copied().map(VolumeId).collect::<BTreeSet<_>>();
@@ -77,7 +77,8 @@ impl Bridge {
         let site = &self.site;
         let keys = pair.keys();
         let point = site.cluster.snapshot_of(pair.volume(), BEFORE_RESYNC).await?;
-        (pair.content, pair.side) = (Content::Resyncing, Side { round: None, witness: None, ..pair.side.clone() });
+        pair.content = Content::Resyncing;
+        pair.side = Side { round: None, witness: None, ..pair.side.clone() };
         // The primary has cleaned the regions that the rollback undoes.
         let log = StoredLog(Log { dirty: DirtyMap::everything(), ..Log::default() });
         let batch = Batch::new().expect(&keys.pair, pair.revision).put(&keys.pair, pair).put(&keys.log, &log);
@@ -93,7 +94,8 @@ impl Bridge {
         site.keep_resync_snapshot(pair.volume()).await?;
         let (side, log) = pair.side.resumed(pair.side.generation + FORCED_RECOVERY_GENERATIONS);
         site.store.commit(Batch::new().put(pair.keys().log, &StoredLog(log))).await?;
-        (pair.side, pair.may_lack_data) = (side, false);
+        pair.side = side;
+        pair.may_lack_data = false;
         Ok(())
     }
 
@@ -115,9 +117,7 @@ impl Bridge {
         };
         let witness = Registration::witness(&site.store).await?;
         let verdicts = match &witness {
-            Some(witness) => {
-                self.mirrors.witness.ask(witness, group.iter().map(report).collect()).await.unwrap_or_default()
-            }
+            Some(witness) => self.witness.ask(witness, group.iter().map(report).collect()).await.unwrap_or_default(),
             None => Vec::new(),
         };
         let is_in_sync = !verdicts.is_empty()

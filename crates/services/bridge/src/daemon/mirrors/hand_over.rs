@@ -1,6 +1,6 @@
 //! The primary's part in a switchover: each disk comes to rest, and then one commit gives the whole group up.
 
-use super::Bridge;
+use super::Mirrors;
 use crate::mirror::records::{Pair, Yielded};
 use crate::mirror::{POLL, SWITCH_TIME_MAX};
 use cairn_access::route::{Claim, Primary};
@@ -9,7 +9,7 @@ use cairn_env_real::clock::monotonic;
 use cairn_env_real::runtime::{sleep, timeout};
 use cairn_service::Batch;
 
-impl Bridge {
+impl Mirrors {
     /// While the record says so, no front end opens the volume, and the one that has it closes it.
     pub(super) async fn hand_mirror_over(&self, pair: &Pair, mut held: Option<Primary>) -> Result<()> {
         let site = &self.site;
@@ -33,7 +33,7 @@ impl Bridge {
                 }
                 if monotonic() >= deadline {
                     tracing::warn!("volume {}: its switchover is given up: the sides did not get in sync", pair.name);
-                    return site.set_switching(&group, (false, false)).await;
+                    return site.set_switching(&group, false, false).await;
                 }
             }
             sleep(POLL).await;

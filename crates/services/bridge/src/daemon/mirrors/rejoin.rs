@@ -1,7 +1,7 @@
 //! Brings a primary whose metadata was recovered from a backup back to its secondary. It serves nothing until then,
 //! because the other side may have taken over since that backup.
 
-use super::Bridge;
+use super::Mirrors;
 use crate::mirror::message::{Action, MirrorReply, MirrorRequest};
 use crate::mirror::records::{Pair, why_recovered_side_waits};
 use crate::net::message::{Reply, Request};
@@ -11,7 +11,7 @@ use cairn_service::Batch;
 use cairn_stdx::planted;
 use cairn_types::VolumeId;
 
-impl Bridge {
+impl Mirrors {
     pub(super) async fn rejoin(&self, pair: &Pair) -> Result<()> {
         let site = &self.site;
         let generation = pair.side.generation;
@@ -57,8 +57,8 @@ impl Bridge {
         Ok(())
     }
 
-    /// The secondary's part.
-    pub(super) async fn let_rejoin(&self, volume: VolumeId, generation: u64) -> Result<MirrorReply> {
+    /// Answers a recovered primary that asks to rejoin this secondary.
+    pub(in crate::daemon) async fn let_rejoin(&self, volume: VolumeId, generation: u64) -> Result<MirrorReply> {
         let secondary = self.secondary(volume);
         let _seat = secondary.seat().await;
         let pair = self.site.pair(volume).await?;

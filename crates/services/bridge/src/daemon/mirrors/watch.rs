@@ -1,6 +1,6 @@
 //! Asks the witness for a group of secondaries when their primaries are silent or stalled, and takes it over.
 
-use super::{Bridge, REPORT_EVERY};
+use super::{Mirrors, REPORT_EVERY};
 use crate::attach::Secondary;
 use crate::manager::Registration;
 use crate::mirror::records::Pair;
@@ -21,14 +21,14 @@ fn with_watches<T>(
     work(&mut watches.iter_mut().zip(group).map(|(watch, pair)| (&mut **watch, &pair.side)).collect::<Vec<_>>())
 }
 
-impl Bridge {
+impl Mirrors {
     /// Returns the volumes when they are no longer the secondaries of one group, or after a failure.
     pub(super) async fn watch_group(&self, volumes: Vec<VolumeId>) -> Vec<VolumeId> {
         let secondaries: Vec<_> = volumes.iter().map(|it| self.secondary(*it)).collect();
         let reset = || secondaries.iter().for_each(|it| *it.watch.borrow_mut() = Watch::new(monotonic()));
         reset();
         if let Err(error) = self.watch_primaries(&volumes, &secondaries).await {
-            self.mirrors_duty.note_failure(&format!("the watch of {}", volumes[0]), &error);
+            self.duty.note_failure(&format!("the watch of {}", volumes[0]), &error);
             sleep(REPORT_EVERY).await;
         }
         reset();
@@ -40,7 +40,7 @@ impl Bridge {
         let mut covers = BTreeMap::new();
         loop {
             let group = site.pairs(volumes.iter().copied()).await?;
-            let (primaries, members) = self.mirrors.group_of(volumes[0]);
+            let (primaries, members) = self.group_of(volumes[0]);
             if members != volumes || group.iter().any(|it| it.side.is_primary()) {
                 return Ok(());
             }
@@ -48,7 +48,7 @@ impl Bridge {
             let own = self.readiness(&group, primaries).await?;
             let reports =
                 with_watches(secondaries, &group, |all| Watch::report(monotonic(), all, witness.as_deref(), own));
-            let verdicts = self.report((&group, reports), witness.as_deref(), &mut covers).await;
+            let verdicts = self.report(&group, reports, witness.as_deref(), &mut covers).await;
             let steps = if verdicts.is_empty() {
                 Vec::new()
             } else {
@@ -62,9 +62,9 @@ impl Bridge {
                     Step::Adopt(generation) => return self.adopt(pair.volume(), *generation).await,
                 }
             }
-            let released = self.mirrors.disks.release_common_point(site, &group).await;
+            let released = self.disks.release_common_point(site, &group).await;
             if !matches!(released, Ok(false)) {
-                self.mirrors_duty.note(&format!("the common point of {}", volumes[0]), &released);
+                self.duty.note(&format!("the common point of {}", volumes[0]), &released);
             }
             // A grant that was not taken changes the token each time.
             if !steps.contains(&Step::Fence) || verdicts.iter().any(|it| it.is_granted) {
@@ -81,7 +81,7 @@ impl Bridge {
             has_undecided_primary |= pair.log(&site.store).await?.0.standing != Standing::Alone
                 || !site.pair(pair.volume()).await?.side.is_primary();
         }
-        let can_write = !group.iter().any(|it| self.mirrors.stalls.borrow().contains(it));
+        let can_write = !group.iter().any(|it| self.stalls.borrow().contains(it));
         Ok(Readiness { can_write, has_undecided_primary })
     }
 

@@ -100,7 +100,8 @@ fn failures_on_a_node_whose_link_is_dead_do_not_count_when_it_is_back() {
     run_on(&mut snapshot, "b", &[0]);
     let group = snapshot.state.groups.get_mut("g0").unwrap();
     group.hand_over(None);
-    (group.failed, group.failed_on) = (true, ["b", "c", "d"].map(str::to_owned).into());
+    group.failed = true;
+    group.failed_on = ["b", "c", "d"].map(str::to_owned).into();
     assert_eq!(schedule(&mut snapshot), "-");
     snapshot.leases.get_mut("c").unwrap().1.facts.dead_links.insert("eth0".to_owned());
     assert_eq!(schedule(&mut snapshot), "-");

@@ -62,7 +62,7 @@ pub(super) fn serve(context: &Context, id: &str) -> Result<()> {
             let mut signalled = Ok(());
             let signal = async { signalled = stop_signal().await };
             if state.shared {
-                serve_shared(context, (client, &config), (&slot, &mut state), &key, signal).await?;
+                serve_shared(context, client, &config, &slot, &mut state, &key, signal).await?;
             } else {
                 cairn_device::serve(client, (&slot, &mut state), (&key, describe), signal).await?;
             }
@@ -81,8 +81,10 @@ pub(super) fn serve(context: &Context, id: &str) -> Result<()> {
 /// Serves the device through a gateway, as `nbd serve --shared` does.
 async fn serve_shared(
     context: &Context,
-    (client, config): (LocalClient, &ClientConfig),
-    (slot, state): (&Slot, &mut State),
+    client: LocalClient,
+    config: &ClientConfig,
+    slot: &Slot,
+    state: &mut State,
     key: &str,
     signal: impl Future<Output = ()>,
 ) -> Result<()> {
