@@ -44,8 +44,10 @@ pub enum ServeError {
 /// [`ServeError`]. After any but [`ServeError::Lost`], another server may take the device over.
 pub async fn serve<R: Record>(
     client: LocalClient,
-    (slot, state): (&Slot, &mut State),
-    (key, describe): (&str, impl Fn(&State) -> R),
+    slot: &Slot,
+    state: &mut State,
+    key: &str,
+    describe: impl Fn(&State) -> R,
     signal: impl Future<Output = ()>,
 ) -> Result<()> {
     let site = Site::new(&Local { cluster: cairn_export::attach(&client), client });
@@ -58,10 +60,10 @@ pub async fn serve<R: Record>(
     };
     store_baseline(&device, slot, state)?;
     let record = |state: &State| Batch::new().put_ephemeral(key, &describe(state));
-    let presented: (Rc<dyn BlockDevice>, _) = (Rc::new(device.clone()), Some(&device));
+    let backend = Backend { device: Rc::new(device.clone()), exclusive: Some(&device) };
     let outcome = tokio::select! {
         error = device.failed() => Err(ServeError::Lost(error)),
-        outcome = present(&site.local.client, store, record, presented, (slot, state), stop) => outcome,
+        outcome = present(&site.local.client, store, record, backend, slot, state, stop) => outcome,
     };
     device.suspend();
     unpublish(store, key).await;
@@ -112,14 +114,22 @@ async fn open(site: &Site, state: &State) -> Result<Attachment> {
     Attachment::resume(site, chain_of(state), options, baseline).await.map_err(ServeError::Lost)
 }
 
+/// The volume behind a kernel device.
+pub(crate) struct Backend<'a> {
+    pub device: Rc<dyn BlockDevice>,
+    /// A shared volume has no attachment of its own.
+    pub exclusive: Option<&'a Attachment>,
+}
+
 /// Creates or takes over the kernel's device, and keeps it, the state and the record up to date until `stop`.
 /// `exclusive` is the same volume as `device`, unless that is shared.
 pub(crate) async fn present(
     client: &LocalClient,
     store: &Store,
     record: impl Fn(&State) -> Batch,
-    (device, exclusive): (Rc<dyn BlockDevice>, Option<&Attachment>),
-    (slot, state): (&Slot, &mut State),
+    Backend { device, exclusive }: Backend<'_>,
+    slot: &Slot,
+    state: &mut State,
     mut stop: impl Future<Output = ()> + Unpin,
 ) -> Result<()> {
     // A file system handles a stall better than a failed write.

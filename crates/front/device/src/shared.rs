@@ -1,6 +1,6 @@
 //! Serves a volume that other hosts serve too, as the device of an attachment.
 
-use crate::serving::{ServeError, present, stop_requested, unpublish};
+use crate::serving::{Backend, ServeError, present, stop_requested, unpublish};
 use crate::state::{Phase, Slot, State};
 use cairn_access::Site;
 use cairn_env::block::{BlockDevice, BlockDone, BlockOp};
@@ -17,9 +17,12 @@ use std::rc::Rc;
 /// # Errors
 /// As [`serve`](crate::serve).
 pub async fn serve_shared<R: Record>(
-    (local, volume): (&Local, Rc<dyn BlockDevice>),
-    (slot, state): (&Slot, &mut State),
-    (key, describe): (&str, impl Fn(&State) -> R),
+    local: &Local,
+    volume: Rc<dyn BlockDevice>,
+    slot: &Slot,
+    state: &mut State,
+    key: &str,
+    describe: impl Fn(&State) -> R,
     signal: impl Future<Output = ()>,
 ) -> Result<(), ServeError> {
     if state.phase != Phase::Starting && state.node().is_none() {
@@ -30,9 +33,10 @@ pub async fn serve_shared<R: Record>(
     let gate = Rc::new(Gate::default());
     let device: Rc<dyn BlockDevice> = Rc::new(Gated { volume, gate: Rc::clone(&gate) });
     let record = |state: &State| Batch::new().put_ephemeral(key, &describe(state));
+    let backend = Backend { device, exclusive: None };
     let outcome = tokio::select! {
         session = cairn_access::revoked(&local.client) => Err(ServeError::Lost(MdsError::SessionRevoked(session).into())),
-        outcome = present(&local.client, &store, record, (device, None), (slot, state), stop) => outcome,
+        outcome = present(&local.client, &store, record, backend, slot, state, stop) => outcome,
     };
     gate.is_closed.set(true);
     unpublish(&store, key).await;

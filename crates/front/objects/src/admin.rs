@@ -5,6 +5,7 @@ use crate::catalog::{BUCKETS, Bucket, Catalog, KEYS, Key, KeyOwner, Quota, USERS
 use crate::model::{Grant, Grantee, Permission, Usage, Versioning};
 use crate::{NewKey, Scheme, node, now_ms, random_u64};
 use cairn_service::{Batch, Error};
+use cairn_stdx::ColdSort;
 use cairn_types::name::{NameRule, is_plain};
 use cairn_wire::mds::{MdsError, MdsReply, MdsRequest};
 use serde::Serialize;
@@ -134,9 +135,7 @@ pub struct Status {
 /// A change of limits. An absent field stays as it is, and zero removes the limit.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct QuotaChange {
-    /// Most bytes.
     pub bytes: Option<u64>,
-    /// Most objects.
     pub objects: Option<u64>,
 }
 
@@ -226,13 +225,14 @@ impl Catalog {
         quota: QuotaChange,
         key: Key,
     ) -> Result<Credentials, Error> {
-        self.create_user_with_id((name, None), email, quota, key).await
+        self.create_user_with_id(name, None, email, quota, key).await
     }
 
     /// As [`Self::create_user`]. With the id that the user had in another cluster, restored grants and policies apply.
     pub async fn create_user_with_id(
         &self,
-        (name, id): (&str, Option<&str>),
+        name: &str,
+        id: Option<&str>,
         email: Option<&str>,
         quota: QuotaChange,
         key: Key,
@@ -392,7 +392,7 @@ impl Catalog {
             }
         };
         let mut all: Vec<UserInfo> = users.iter().map(describe).collect();
-        all.sort_by(|a, b| a.name.cmp(&b.name));
+        all.cold_sort_by(|a, b| a.name.cmp(&b.name));
         Ok(all)
     }
 

@@ -4,6 +4,7 @@
 
 use cairn_service::clock::ExpiryHold;
 use cairn_service::{AgreedClock, Handle};
+use cairn_types::Timestamp;
 use std::sync::{PoisonError, RwLock};
 use std::time::Duration;
 
@@ -11,7 +12,6 @@ use std::time::Duration;
 const PERIOD: Duration = Duration::from_secs(20);
 /// The period while expiry is held.
 const PERIOD_HELD: Duration = Duration::from_secs(1);
-const MILLISECOND_NS: u64 = 1_000_000;
 
 /// None until the process has joined a store.
 static READING: RwLock<Option<AgreedClock>> = RwLock::new(None);
@@ -45,8 +45,8 @@ pub(crate) async fn follow(handle: Handle) {
 /// # Errors
 /// Why nothing may expire now.
 pub fn expiry_ms() -> Result<u64, ExpiryHold> {
-    let time_ns = with_reading(AgreedClock::expiry_ns).unwrap_or(Err(ExpiryHold::NoMajority))?;
-    Ok(time_ns / MILLISECOND_NS)
+    let nanos = with_reading(AgreedClock::expiry_ns).unwrap_or(Err(ExpiryHold::NoMajority))?;
+    Ok(Timestamp::from_nanos(nanos).as_millis())
 }
 
 /// The time against which a retention is checked. While expiry is held, none has ended.
@@ -56,10 +56,10 @@ pub fn lock_ms() -> u64 {
 
 /// Returns [`AgreedClock::creation_ns`] in milliseconds, or this host's time before the first reading.
 pub fn creation_ms() -> u64 {
-    with_reading(AgreedClock::creation_ns).map_or_else(crate::now_ms, |time_ns| time_ns / MILLISECOND_NS)
+    with_reading(AgreedClock::creation_ns).map_or_else(crate::now_ms, |nanos| Timestamp::from_nanos(nanos).as_millis())
 }
 
 /// Returns [`AgreedClock::present_ns`] in milliseconds, or this host's time before the first reading.
 pub fn present_ms() -> u64 {
-    with_reading(AgreedClock::present_ns).map_or_else(crate::now_ms, |time_ns| time_ns / MILLISECOND_NS)
+    with_reading(AgreedClock::present_ns).map_or_else(crate::now_ms, |nanos| Timestamp::from_nanos(nanos).as_millis())
 }

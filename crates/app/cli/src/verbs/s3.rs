@@ -297,7 +297,7 @@ fn user(context: &Context, command: &UserCommand) -> Result<Report> {
         UserCommand::Create { user, email, id, pair, quota } => {
             let key = pair.request()?.build()?;
             let create = async |it: &Catalog| {
-                it.create_user_with_id((user, id.as_deref()), email.as_deref(), (*quota).into(), key).await
+                it.create_user_with_id(user, id.as_deref(), email.as_deref(), (*quota).into(), key).await
             };
             Ok(Report::new(with_catalog(context, create)?, print_credentials))
         }

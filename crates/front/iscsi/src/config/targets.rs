@@ -8,6 +8,7 @@ use cairn_admin::volumes::check_not_internal;
 use cairn_admin::{inheritance, sectors};
 use cairn_records::iscsi::{Allowed, is_iscsi_name};
 use cairn_service::{Error, Handle, Local};
+use cairn_stdx::ColdSort;
 use cairn_types::{BLOCK_SIZE_U64, NameRule, VolumeId, format_size};
 use cairn_wire::mds::catalog::VolumeChange;
 use cairn_wire::mds::layers::ChainOf;
@@ -92,7 +93,9 @@ pub struct NewLun {
 /// Edits a list that is switched off when it is `None`.
 fn edit_list<T: PartialEq + std::fmt::Display>(
     list: &mut Option<Vec<T>>,
-    (add, remove, switch_off): (Vec<T>, Vec<T>, bool),
+    add: Vec<T>,
+    remove: Vec<T>,
+    switch_off: bool,
     what: &str,
 ) -> Result<(), Error> {
     if switch_off && !add.is_empty() {
@@ -134,12 +137,13 @@ impl Configuration {
         if let Some(portals) = &edit.portals {
             let mut list = None;
             let portals = portals.iter().map(|it| parse_portal(it)).collect::<Result<_, _>>()?;
-            edit_list(&mut list, (portals, Vec::new(), false), "portals")?;
+            edit_list(&mut list, portals, Vec::new(), false, "portals")?;
             target.portals = list.unwrap_or_default();
         }
-        edit_list(&mut target.users, (edit.add_users.clone(), edit.remove_users.clone(), edit.no_chap), "CHAP users")?;
-        let allowed = (parse(&edit.add_allowed)?, parse(&edit.remove_allowed)?, edit.no_allow_list);
-        edit_list(&mut target.allow, allowed, "allow-list")?;
+        edit_list(&mut target.users, edit.add_users.clone(), edit.remove_users.clone(), edit.no_chap, "CHAP users")?;
+        let added = parse(&edit.add_allowed)?;
+        let removed = parse(&edit.remove_allowed)?;
+        edit_list(&mut target.allow, added, removed, edit.no_allow_list, "allow-list")?;
         target.insecure_allow_any = edit.insecure_allow_any.unwrap_or(target.insecure_allow_any);
         Ok(())
     }
@@ -184,7 +188,7 @@ impl Configuration {
             sector_size: new.sector_size.unwrap_or_default(),
             read_only: new.read_only,
         });
-        luns.sort_by_key(|it| it.lun);
+        luns.cold_sort_by_key(|entry| entry.lun);
         Ok(lun)
     }
 }

@@ -29,7 +29,7 @@ const SEQUENCE_MAX: u64 = 1 << 63;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Version {
     pub object: Object,
-    /// Its parts, ascending.
+    /// In ascending order of part number.
     pub parts: Vec<Part>,
 }
 
@@ -263,13 +263,15 @@ impl Objects {
         version: Version,
         spare_key: Option<&str>,
     ) -> Result<Import, Error> {
-        self.import_with_default(place, version, spare_key, None).await
+        let (bucket, key) = place;
+        self.import_with_default(bucket, key, version, spare_key, None).await
     }
 
     /// As [`Objects::import`]. `default_key` encrypts a version that has neither a named key nor a customer's.
     pub async fn import_with_default(
         &self,
-        (bucket, key): (&Bucket, &str),
+        bucket: &Bucket,
+        key: &str,
         mut version: Version,
         spare_key: Option<&str>,
         default_key: Option<KeySource>,

@@ -157,7 +157,7 @@ async fn create_s3_user(_: Admin, app: App, Json(new): Json<NewS3User>) -> ApiRe
     let key = NewKey { access_key: new.access_key, secret_key: new.secret_key, ..NewKey::default() };
     let key = key.build().map_err(cairn_service::Error::from)?;
     let created =
-        catalog(&app).create_user_with_id((&new.name, new.id.as_deref()), new.email.as_deref(), quota, key).await?;
+        catalog(&app).create_user_with_id(&new.name, new.id.as_deref(), new.email.as_deref(), quota, key).await?;
     Ok((StatusCode::CREATED, Json(created)))
 }
 

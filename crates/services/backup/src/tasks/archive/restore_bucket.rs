@@ -212,8 +212,8 @@ impl BucketWriter<'_> {
             default_key = self.admit(&mut version.object.attributes).await?;
         }
         self.quota.charge(self.objects, self.bucket, &key, &version.object).await?;
-        let place = (self.bucket, key.as_str());
-        let import = self.objects.import_with_default(place, version, self.spare_key.as_deref(), default_key).await;
+        let import =
+            self.objects.import_with_default(self.bucket, &key, version, self.spare_key.as_deref(), default_key).await;
         let import = import.map_err(|error| self.failed(&key, error))?;
         Ok(Some((key, import)))
     }

@@ -64,7 +64,7 @@ pub(super) fn serve(context: &Context, id: &str) -> Result<()> {
             if state.shared {
                 serve_shared(context, client, &config, &slot, &mut state, &key, signal).await?;
             } else {
-                cairn_device::serve(client, (&slot, &mut state), (&key, describe), signal).await?;
+                cairn_device::serve(client, &slot, &mut state, &key, describe, signal).await?;
             }
             signalled
         })
@@ -93,7 +93,7 @@ async fn serve_shared(
     let served = async {
         let opened = shared::open(&gateway, VolumeId(state.volume), state.read_only).await;
         let volume = opened.map_err(lost_if_deleted).with_context(|| format!("open volume {}", state.name))?;
-        Ok(cairn_device::serve_shared((&local, volume), (slot, state), (key, describe), signal).await?)
+        Ok(cairn_device::serve_shared(&local, volume, slot, state, key, describe, signal).await?)
     };
     let outcome = served.await;
     gateway.stop().await;
