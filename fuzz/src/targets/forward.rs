@@ -7,7 +7,7 @@ use cairn_env::block::{BlockOp, BlockReply};
 use cairn_forward::Nexus;
 use cairn_forward::message::{Action, ForwardAction, ForwardAnswer, ForwardReply, ForwardRequest, Output, sealed};
 use cairn_forward::reservations::{Command, Kind, Reservations};
-use cairn_types::InodeId;
+use cairn_types::{InodeId, Instant};
 use cairn_vfs::sharing::message::{FileAction, FileAnswer, FileRequest};
 use cairn_wire::frame::FRAME_PAYLOAD_MAX;
 use cairn_wire::{decode, encode};
@@ -77,8 +77,8 @@ fn reserve(sender: &Nexus, command: Command) {
 }
 
 fn seeds() -> Seeds {
-    let command = |action| encode(&ForwardRequest::Run { nexus: nexus(), sent_ns: 5, action, checksum: 0 });
-    let reply = |answer| encode(&ForwardReply { now_ns: 5, answer });
+    let command = |action| encode(&ForwardRequest::Run { nexus: nexus(), sent_ns: Instant(5), action, checksum: 0 });
+    let reply = |answer| encode(&ForwardReply { now_ns: Instant(5), answer });
     let file = FileRequest { inode: InodeId(9), action: FileAction::Write { offset: 4 }, checksum: 0 };
     vec![
         seed("read", command(ASKED[1])),

@@ -5,7 +5,7 @@ use crate::{Nexus, UnitError};
 use cairn_env::block::{BlockError, BlockOp, BlockReply, Extent};
 use cairn_env::{Buf, BufMut};
 use cairn_stdx::checksum::crc32c;
-use cairn_types::VolumeId;
+use cairn_types::{Instant, VolumeId};
 use cairn_wire::frame::FRAME_PAYLOAD_MAX;
 use serde::{Deserialize, Serialize};
 
@@ -19,7 +19,7 @@ pub enum ForwardRequest {
     /// earlier links of this `gateway`.
     Attach { volume: VolumeId, term: u64, gateway: u64, generation: u64 },
     /// A command. `sent_ns` is no later than the time of sending by the holder's clock; `checksum` covers the payload.
-    Run { nexus: Nexus, sent_ns: u64, action: ForwardAction, checksum: u32 },
+    Run { nexus: Nexus, sent_ns: Instant, action: ForwardAction, checksum: u32 },
     /// Asks for a sign of life.
     Ping,
 }
@@ -59,7 +59,7 @@ pub enum ForwardAction {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ForwardReply {
     /// The holder's monotonic clock.
-    pub now_ns: u64,
+    pub now_ns: Instant,
     pub answer: ForwardAnswer,
 }
 

@@ -114,14 +114,14 @@ impl Forwarder {
     pub fn send(&self, pending: Pending) {
         let (action, payload) = pending.action.encode();
         let (heard, clock) = self.heard.get();
-        let sent_ns = clock.saturating_add(monotonic().saturating_since(heard).as_nanos() as u64);
+        let sent_at = Instant(clock.saturating_add(monotonic().saturating_since(heard).as_nanos() as u64));
         let nexus = Nexus::clone(&pending.nexus);
         let (payload, checksum) = sealed(&payload);
         assert!(self.is_attached.get(), "a command is forwarded before the holder has ended the earlier link");
         self.gateway.links.send(
             self.link,
             pending.id,
-            &ForwardRequest::Run { nexus, sent_ns, action, checksum },
+            &ForwardRequest::Run { nexus, sent_ns: sent_at, action, checksum },
             payload,
         );
         let at = monotonic();
@@ -147,7 +147,7 @@ impl Forwarder {
     fn receive(&self, frame: Frame) -> Result<Option<(Nexus, Attention)>, LinkFailure> {
         let reply: ForwardReply = cairn_wire::decode("reply", &frame.prefix)?;
         let now = monotonic();
-        self.heard.set((now, reply.now_ns));
+        self.heard.set((now, reply.now_ns.0));
         self.quiet_since.set(now);
         match reply.answer {
             ForwardAnswer::Attached => self.is_attached.set(true),

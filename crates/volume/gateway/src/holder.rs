@@ -242,7 +242,7 @@ impl Holder {
     }
 
     fn reply(&self, link: LinkId, id: u64, answer: ForwardAnswer, payload: Buf) {
-        self.gateway.links.send(link, id, &ForwardReply { now_ns: monotonic().0, answer }, payload);
+        self.gateway.links.send(link, id, &ForwardReply { now_ns: monotonic(), answer }, payload);
     }
 
     /// Admits the link of another gateway in place of its earlier one. False when the link is to be closed.
@@ -267,7 +267,7 @@ impl Holder {
 
     /// Handles a frame of an attached link. False when the link is to be closed.
     pub fn receive(self: &Rc<Self>, link: LinkId, frame: Frame) -> bool {
-        let (nexus, sent_ns, action, checksum) = match cairn_wire::decode("forwarded command", &frame.prefix) {
+        let (nexus, sent_at, action, checksum) = match cairn_wire::decode("forwarded command", &frame.prefix) {
             Ok(ForwardRequest::Run { nexus, sent_ns, action, checksum }) => (nexus, sent_ns, action, checksum),
             Ok(ForwardRequest::Ping) => {
                 self.reply(link, 0, ForwardAnswer::Pong, Buf::default());
@@ -279,7 +279,7 @@ impl Holder {
             // The link is closed once the commands in progress are answered, and this one goes to the next holder.
             return true;
         }
-        let is_late = monotonic().saturating_since(cairn_types::Instant(sent_ns)) > TRANSIT_MAX;
+        let is_late = monotonic().saturating_since(sent_at) > TRANSIT_MAX;
         let Some(action) = ForwardRequest::action(action, frame.payload, checksum) else { return false };
         if is_late && !planted!("holder_runs_late_commands") {
             return false;
