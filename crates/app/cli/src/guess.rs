@@ -6,6 +6,7 @@ use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Command, CommandFactory};
 use std::ffi::OsString;
 
+/// A word that matches more commands than this gets no suggestion.
 const GUESSES_MAX: usize = 4;
 /// Our word, and the words of other tools for it. The first one that gives a command counts.
 const SYNONYMS: &[(&str, &[&str])] = &[
@@ -63,14 +64,15 @@ fn guesses(root: &Command, words: &[&str]) -> Vec<String> {
         return vec![completed(path)];
     }
     // `list volumes`
-    let turned = rest.first().and_then(|other| below(root, &below(root, &noun, other)?, word));
-    if let Some(path) = turned {
+    let swapped = rest.first().and_then(|other| below(root, &below(root, &noun, other)?, word));
+    if let Some(path) = swapped {
         return vec![path];
     }
-    // `volume restore` is about the trash.
+    // `snapshot restore` must not lead to `volume restore`, which takes a volume out of the trash.
     let word = if (noun.as_str(), *word) == ("snapshot", "restore") { &"rollback" } else { word };
     // `bucket list`, `snapshot rollback`
-    let is_meant = |command: &Command| readings(word).any(|it| it == command.get_name()) && !command.is_hide_set();
+    let is_meant =
+        |command: &Command| candidate_names(word).any(|it| it == command.get_name()) && !command.is_hide_set();
     let mut paths: Vec<String> = walk(root).into_iter().filter(|(_, it)| is_meant(it)).map(|(path, _)| path).collect();
     // A verb of an unrelated noun does something else. Only those of volumes also act on snapshots, and the reverse.
     let is_related = |path: &String| match noun.as_str() {
@@ -85,12 +87,12 @@ fn guesses(root: &Command, words: &[&str]) -> Vec<String> {
 /// The words of the command below `noun` that `word` stands for.
 fn below(root: &Command, noun: &str, word: &str) -> Option<String> {
     let parent = find(root, noun)?;
-    let name = readings(word).find(|it| parent.find_subcommand(it).is_some_and(|it| !it.is_hide_set()))?;
+    let name = candidate_names(word).find(|it| parent.find_subcommand(it).is_some_and(|it| !it.is_hide_set()))?;
     Some(format!("{noun} {name}").trim_start().to_owned())
 }
 
 /// The word itself, its singular, and our words for either.
-fn readings(word: &str) -> impl Iterator<Item = &str> {
+fn candidate_names(word: &str) -> impl Iterator<Item = &str> {
     let forms = [word, word.strip_suffix('s').unwrap_or(word)];
     let synonyms = SYNONYMS.iter().filter(move |(_, others)| forms.iter().any(|form| others.contains(form)));
     forms.into_iter().chain(synonyms.map(|(ours, _)| *ours))

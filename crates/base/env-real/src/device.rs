@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 
 /// Links to devices whose names come from the device itself, best first, not from the order in which disks were found.
 const STABLE_LINKS: [&str; 2] = ["/dev/disk/by-id", "/dev/disk/by-partuuid"];
-/// Names in `by-id` that come from what is on the device, or that an operator changes; a store would take them away.
-const PASSING_NAMES: [&str; 3] = ["lvm-pv-uuid-", "dm-name-", "md-name-"];
+/// Prefixes of `by-id` names that do not last: formatting the device removes them, or an operator can rename them.
+const UNSTABLE_NAMES: [&str; 3] = ["lvm-pv-uuid-", "dm-name-", "md-name-"];
 /// World-wide names of disks: a serial number alone may be missing or shared.
 const WORLD_WIDE_NAMES: [&str; 4] = ["wwn-", "nvme-eui.", "dm-uuid-", "md-uuid-"];
 
@@ -27,7 +27,7 @@ fn best_link(links: &Path, device: &Path) -> Option<PathBuf> {
     };
     let leads_there = |path: &PathBuf| std::fs::canonicalize(path).is_ok_and(|target| target == real);
     let found = std::fs::read_dir(links).ok()?.flatten().map(|entry| entry.path());
-    let found = found.filter(|path| !begins(path, &PASSING_NAMES)).filter(leads_there);
+    let found = found.filter(|path| !begins(path, &UNSTABLE_NAMES)).filter(leads_there);
     found.min_by_key(|path| (path != device, !begins(path, &WORLD_WIDE_NAMES), path.clone()))
 }
 
@@ -35,7 +35,7 @@ fn best_link(links: &Path, device: &Path) -> Option<PathBuf> {
 pub(crate) fn users(device: &Path) -> String {
     let parts = std::fs::metadata(device).map(|found| with_partitions(found.rdev())).unwrap_or_default();
     let mut users = BTreeSet::new();
-    // A process may live among mounts of its own; the first one sees those of the machine.
+    // This process may have its own mount namespace. Process 1 sees the mounts of the host.
     for list in ["/proc/1/mountinfo", "/proc/self/mountinfo"] {
         users.extend(mounts(&std::fs::read_to_string(list).unwrap_or_default(), &parts));
     }
@@ -67,6 +67,7 @@ pub(crate) fn users(device: &Path) -> String {
 /// A block device with its place in `/sys`.
 #[derive(Debug)]
 struct Part {
+    /// The device number, as `MAJOR:MINOR`.
     number: String,
     sys: PathBuf,
 }

@@ -121,7 +121,7 @@ impl Rules {
         self.rules.iter().filter(move |rule| Filter::of(rule).selects(key, object))
     }
 
-    /// So many days later, and then the next midnight.
+    /// Adds `days` to the time `ms`, and rounds up to midnight UTC.
     fn after(&self, ms: u64, days: i32) -> u64 {
         (ms + u64::from(days.unsigned_abs()) * self.day_ms).next_multiple_of(self.day_ms)
     }
@@ -137,18 +137,18 @@ impl Rules {
         self.selecting(key, object).filter_map(time).min()
     }
 
-    fn is_due(&self, key: &str, object: &Object, age: Age, now: u64) -> bool {
+    fn is_due(&self, key: &str, object: &Object, role: Role, now: u64) -> bool {
         let is_over = |since, days: Option<i32>| days.is_some_and(|days| self.after(since, days) <= now);
         let mut rules = self.selecting(key, object);
-        match age {
-            Age::Latest => self.expiry(key, object).is_some_and(|(time, _)| time <= now),
-            Age::LoneMarker => rules
+        match role {
+            Role::Latest => self.expiry(key, object).is_some_and(|(time, _)| time <= now),
+            Role::LoneMarker => rules
                 .filter_map(|rule| rule.expiration.as_ref())
                 .any(|it| it.expired_object_delete_marker == Some(true) || is_over(object.modified_ms, it.days)),
-            Age::Noncurrent { since_ms, newer } => rules
+            Role::Noncurrent { since_ms, newer } => rules
                 .filter_map(|rule| rule.noncurrent_version_expiration.as_ref())
                 .any(|it| is_over(since_ms, it.noncurrent_days) && newer >= it.newer_noncurrent_versions.unwrap_or(0)),
-            Age::Upload => rules.any(|rule| {
+            Role::Upload => rules.any(|rule| {
                 is_over(
                     object.modified_ms,
                     rule.abort_incomplete_multipart_upload.as_ref().and_then(|it| it.days_after_initiation),
@@ -160,11 +160,11 @@ impl Rules {
 
 /// Which actions of a rule apply to an entry.
 #[derive(Clone, Copy, PartialEq)]
-enum Age {
+enum Role {
     Latest,
     /// A delete marker that is the only version of its key.
     LoneMarker,
-    /// It was replaced at `since_ms`, and so many noncurrent versions are newer.
+    /// It was replaced at `since_ms`, and `newer` noncurrent versions are newer.
     Noncurrent {
         since_ms: u64,
         newer: i32,
@@ -202,33 +202,33 @@ struct Pass<'a> {
 }
 
 impl Pass<'_> {
-    async fn apply(&self, key: &str, listed: &Object, age: Age) -> std::result::Result<(), Error> {
+    async fn apply(&self, key: &str, listed: &Object, role: Role) -> std::result::Result<(), Error> {
         let objects = self.objects;
         let bucket = self.bucket;
         let version = if listed.is_null { Which::Null } else { Which::Id(listed.sequence) };
         let mut object = listed.clone();
-        if age != Age::Upload && self.rules.rules.iter().any(|rule| !Filter::of(rule).tags.is_empty()) {
+        if role != Role::Upload && self.rules.rules.iter().any(|rule| !Filter::of(rule).tags.is_empty()) {
             object.attributes.tags = objects.get(bucket, key, version, false).await?.object.attributes.tags;
         }
-        if !clock::expiry_ms().is_ok_and(|now| self.rules.is_due(key, &object, age, now)) {
+        if !clock::expiry_ms().is_ok_and(|now| self.rules.is_due(key, &object, role, now)) {
             return Ok(());
         }
-        if age == Age::Upload {
+        if role == Role::Upload {
             return objects.abort(bucket, key, object.sequence).await;
         }
         let condition = Condition {
             unchanged: Some((object.sequence, object.revision)),
-            is_noncurrent: matches!(age, Age::Noncurrent { .. }),
+            is_noncurrent: matches!(role, Role::Noncurrent { .. }),
             ..Condition::default()
         };
-        let which = if age == Age::Latest { Which::Latest } else { version };
+        let which = if role == Role::Latest { Which::Latest } else { version };
         objects.delete(bucket, key, which, Grantee::BucketOwner, condition, false).await.map(drop)
     }
 
     async fn run(&self, kind: Kind) -> Result {
         let mut listing = Listing { kind, prefix: String::new(), delimiter: String::new(), after: None, limit: 1000 };
-        // When the previous entry of the same key was written, and how many noncurrent versions preceded this one.
-        let mut newer: Option<(String, u64, i32)> = None;
+        // The previous entry's key and modification time, and the count of that key's noncurrent versions so far.
+        let mut previous_entry: Option<(String, u64, i32)> = None;
         loop {
             // The rules or the versioning state may have changed during a long pass.
             if self.objects.catalog().refresh().await?.bucket(&self.bucket.name).await?.as_deref() != Some(self.bucket)
@@ -241,17 +241,17 @@ impl Pass<'_> {
             for (n, Entry { key, object, is_latest }) in page.entries[..count].iter().enumerate() {
                 let Some(object) = object else { continue };
                 let is_oldest = page.entries.get(n + 1).is_none_or(|next| next.key != *key);
-                let age = match newer.take().filter(|(previous, ..)| previous == key) {
-                    _ if kind == Kind::Uploads => Some(Age::Upload),
-                    _ if *is_latest && object.is_delete_marker => is_oldest.then_some(Age::LoneMarker),
-                    _ if *is_latest => Some(Age::Latest),
-                    previous => previous.map(|(_, since_ms, newer)| Age::Noncurrent { since_ms, newer }),
+                let role = match previous_entry.take().filter(|(previous, ..)| previous == key) {
+                    _ if kind == Kind::Uploads => Some(Role::Upload),
+                    _ if *is_latest && object.is_delete_marker => is_oldest.then_some(Role::LoneMarker),
+                    _ if *is_latest => Some(Role::Latest),
+                    previous => previous.map(|(_, since_ms, newer)| Role::Noncurrent { since_ms, newer }),
                 };
-                let count = if let Some(Age::Noncurrent { newer, .. }) = age { newer + 1 } else { 0 };
-                newer = Some((key.clone(), object.modified_ms, count));
+                let noncurrent_count = if let Some(Role::Noncurrent { newer, .. }) = role { newer + 1 } else { 0 };
+                previous_entry = Some((key.clone(), object.modified_ms, noncurrent_count));
                 listing.after = Some(After { key: key.clone(), sequence: Some(object.sequence) });
-                let Some(age) = age else { continue };
-                match self.apply(key, object, age).await {
+                let Some(role) = role else { continue };
+                match self.apply(key, object, role).await {
                     Err(Error::PreconditionFailed | Error::Locked | Error::NoSuchVersion | Error::NoSuchUpload) => {}
                     outcome => outcome?,
                 }
@@ -272,7 +272,7 @@ async fn apply_to_bucket(objects: &Objects, bucket: &Bucket, day_ms: u64) -> Res
     Ok(())
 }
 
-/// A bucket that fails keeps no other from its turn.
+/// Applies the rules of every bucket. A failure in one bucket does not stop the others.
 async fn apply_to_all(objects: &Objects, day: Duration) -> std::result::Result<(), String> {
     clock::refresh(objects.catalog().handle()).await.map_err(|error| error.to_string())?;
     if let Err(hold) = clock::expiry_ms() {

@@ -81,7 +81,7 @@ pub(super) struct Queue {
     requests: Requests,
     file: File,
     device: Rc<dyn BlockDevice>,
-    task: RefCell<Waker>,
+    waker: RefCell<Waker>,
     failures: Cell<u32>,
 }
 
@@ -100,7 +100,7 @@ impl Queue {
             requests: Requests::map(&file)?,
             file,
             device,
-            task: RefCell::new(Waker::noop().clone()),
+            waker: RefCell::new(Waker::noop().clone()),
             failures: Cell::new(0),
         });
         (0..DEPTH).for_each(|tag| queue.push(FETCH_REQ, tag, 0));
@@ -125,7 +125,7 @@ impl Queue {
         // SAFETY: the command refers to no memory, and the file is open as long as the ring.
         unsafe { self.ring.borrow_mut().submission().push(&entry.user_data(tag.into())) }
             .expect("the ring has an entry for each tag");
-        self.task.borrow().wake_by_ref();
+        self.waker.borrow().wake_by_ref();
     }
 
     /// Commits the results, and starts the requests that have arrived.
@@ -135,7 +135,7 @@ impl Queue {
         ready: &AsyncFd<RawFd>,
         arrived: &mut Vec<(u16, i32)>,
     ) -> io::Result<()> {
-        self.task.borrow_mut().clone_from(cx.waker());
+        self.waker.borrow_mut().clone_from(cx.waker());
         while let Poll::Ready(guard) = ready.poll_read_ready(cx) {
             guard?.clear_ready();
         }
@@ -183,14 +183,15 @@ impl Queue {
         };
         let queue = Rc::clone(self);
         let done = move |result: BlockResult| {
-            let code = queue.deliver(tag, result).map_or_else(|error| queue.errno(&error), |()| transferred as i32);
+            let code =
+                queue.copy_read_data(tag, result).map_or_else(|error| queue.errno(&error), |()| transferred as i32);
             queue.push(COMMIT_AND_FETCH_REQ, tag, code);
         };
         self.device.submit(op, Box::new(done));
         Ok(())
     }
 
-    fn deliver(&self, tag: u16, result: BlockResult) -> Result<(), BlockError> {
+    fn copy_read_data(&self, tag: u16, result: BlockResult) -> Result<(), BlockError> {
         let BlockReply::Data(pieces) = result? else { return Ok(()) };
         let mut offset = data_offset(tag);
         for piece in pieces {

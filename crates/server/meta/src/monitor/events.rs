@@ -12,11 +12,11 @@ use cairn_wire::mds::facts::EventFact;
 use cairn_wire::mds::services::{Change, ServiceReply};
 use cairn_wire::mds::{ClusterEvent, LIST_MAX, MdsReply, Severity};
 
-/// Most facts in one reply. That of an audit event may have 8 KiB.
+/// The maximum number of facts in one reply. The fact of an audit event can take 8 KiB.
 const FACTS_MAX: usize = 256;
 
 impl Tx {
-    /// Adds an event. Events may come with a refusal, so they do not count as a change.
+    /// Adds an event. A refused command may log one too, so `in_steps` keeps these writes out of its count of changes.
     pub(crate) fn event(&mut self, severity: Severity, code: &str, text: String) {
         let number = self.globals.last_event + 1;
         let event =
@@ -25,7 +25,7 @@ impl Tx {
         self.in_steps(|tx| {
             tx.put_record(&keys::one(keys::EVENT, number), &event);
             audit_log::note(tx, &event);
-            // Two at a time, so that a lowered limit is reached in the end.
+            // Each new event drops up to two old ones, so that the log shrinks after its limit is lowered.
             for _ in 0..2 {
                 if number - tx.globals.first_event >= tx.config("mds.events.kept") {
                     let oldest = tx.globals.first_event;
@@ -40,7 +40,7 @@ impl Tx {
         self.effect(MetaEffect::Event(event));
     }
 
-    /// Adds an event that programs act on.
+    /// Adds an event with a *fact*: its details in a typed form that programs can act on.
     pub(crate) fn event_with_fact(&mut self, severity: Severity, code: &str, text: String, fact: EventFact) {
         self.event(severity, code, text);
         if self.level() >= Level::FACTS {

@@ -1,4 +1,5 @@
-//! Offers each group to the peers that have its volumes, and notes whether it would start there.
+//! Sends the definition of each high-availability group to the peer clusters that replicate its volumes (an *offer*).
+//! Records why the group could not start there after a failover (an *obstacle*). See docs/design/machines.md.
 
 use super::survey::{Place, Survey};
 use crate::net::message::{Reply, Request, expect_reply};
@@ -37,12 +38,15 @@ pub(super) struct Offer {
     /// The names of the resources that are units, with their units.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     units: BTreeMap<String, String>,
+    /// The groups that must run before this one starts.
     pub after: Vec<String>,
+    /// Whether the peer starts the group after a failover.
     pub starts: bool,
     pub volumes: BTreeSet<String>,
     pub domains: BTreeMap<String, OfferedDomain>,
-    /// A key that is not loaded in the peer is an obstacle. It may be loaded after a disaster, so it must not keep the
-    /// group from being accepted: only then does that give way to a forced failover.
+    /// Whether the peer reports an encryption key that it has not loaded as an obstacle. Set for a planned failover,
+    /// and once a peer has accepted the group. An earlier check would reject a group whose key is loaded only after a
+    /// disaster, and only an accepted group is stopped here when a peer forces a failover.
     #[serde(default)]
     pub checks_keys: bool,
 }
@@ -110,7 +114,7 @@ impl Offers {
     pub(super) async fn send(&self, site: &Site, peer: &Peer) -> Obstacles {
         let sent = async {
             let mut link = site.connect(peer).await?;
-            // No definition travels to a peer that has no use for it.
+            // An empty request goes first, so that no definition is sent to a peer that does not accept offers.
             link.call(&Request::Machines(serde_json::Value::Null)).await.map_err(|error| match error {
                 Error::Forbidden(_) => error,
                 _ => unavailable("its bridge does not answer offers; release 0.2 takes none"),

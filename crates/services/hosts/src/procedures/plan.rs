@@ -5,7 +5,7 @@ use crate::planner::{Consent, Step, Steps};
 use anyhow::Result;
 use serde_json::{Map, Value};
 
-/// Does a plan in the way of its caller, who may ask first or only show it.
+/// Runs a plan. The caller of a procedure supplies it, and may ask for confirmation or only print the plan.
 pub type Runner<'a> = &'a dyn Fn(Plan<'_>) -> Result<()>;
 
 type Action<'a> = Box<dyn FnOnce() -> Result<()> + 'a>;
@@ -16,6 +16,7 @@ const CLUSTER_FILES: [&str; 8] = ["bs", "mds", "auth_digest", "node", "nodes", "
 /// Deletes the temporary files that a killed command has left among the files of this host.
 pub(super) fn remove_unfinished(context: &dyn HostContext) {
     let Ok(files) = context.files() else { return };
+    // The cluster's directory is `ROOT/clusters/NAME`, and the host id is in `ROOT`.
     let host_files = files.dir().ancestors().nth(2).map(|root| (root, &["host_id"][..]));
     for (dir, stems) in host_files.into_iter().chain([(files.dir(), &CLUSTER_FILES[..])]) {
         if let Err(error) = cairn_env_real::remove_unfinished(dir, stems) {
@@ -32,7 +33,7 @@ pub struct Plan<'a> {
     consent: Consent,
     /// What the steps erase, in words.
     pub erases: Option<String>,
-    /// On a host without units, the command that runs the new chunk server.
+    /// On a host without systemd units, the command that runs the new chunk server.
     pub start_command: Option<String>,
     /// The index of the first step that may take hours.
     slow: Option<usize>,
@@ -92,12 +93,12 @@ impl<'a> Plan<'a> {
         (self.steps.iter().map(|(text, _)| text.clone()).collect(), self.notes.clone())
     }
 
-    /// Does the plan without asking.
+    /// Prints and runs the plan on this thread, without confirmation. Discards the results of its steps.
     pub fn run_aside(self, context: &dyn HostContext) -> Result<()> {
         self.execute(context, false, &|_| Ok(())).map(drop)
     }
 
-    /// Says the plan and, unless it is a dry run or `confirm` fails, does it. Returns the results of its steps.
+    /// Prints the plan and, unless it is a dry run or `confirm` fails, runs it. Returns the results of its steps.
     pub fn execute(
         self,
         context: &dyn HostContext,

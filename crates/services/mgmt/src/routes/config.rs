@@ -1,4 +1,4 @@
-//! Configuration parameters.
+//! Routes for the configuration parameters. Other clusters of a multi-cluster may list them (`for_members`).
 
 use crate::prelude::*;
 use cairn_admin::config::{self, Parameter};

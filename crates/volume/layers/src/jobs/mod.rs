@@ -37,7 +37,7 @@ const POLL_EVERY: Duration = Duration::from_millis(500);
 /// A failed attempt is reported after this time, which spaces the attempts.
 const FAILURE_PAUSE: Duration = Duration::from_secs(3);
 
-/// After a job has found no space, the agent leaves the jobs that wait alone for this long.
+/// After a job has run out of space, the agent skips the jobs that wait for space for this long.
 const SPACE_PAUSE: Duration = Duration::from_secs(5);
 
 /// Bytes copied and to copy.
@@ -72,7 +72,7 @@ impl Progress {
     }
 }
 
-/// The bytes in which the first layer of a chain differs from its parent.
+/// The bytes in which the newest layer of a chain differs from its parent.
 pub(crate) async fn touched(cluster: &Cluster, chain: &Chain) -> Result<u64, Error> {
     rewrite::Sources::new(cluster, &chain.layers[..1], chain.chunk_size).touched().await
 }
@@ -111,10 +111,12 @@ async fn run_job(cluster: &Cluster, job: &JobInfo, space_retry_at: &Cell<Instant
         JobKind::Compact { pack } => Box::pin(compact::run(cluster, pack, &progress)).await,
         JobKind::Index => Box::pin(crate::packs::index_packs(cluster)).await,
     };
+    // This depends on the cluster's feature level, not on its free space.
+    let can_wait_for_space = async || cluster.has_reserve().await.unwrap_or(false);
     let work = async {
         loop {
             let Err(error) = attempt().await else { return Ok(()) };
-            if !error.lacks_space() || !cluster.has_reserve().await.unwrap_or(false) {
+            if !error.lacks_space() || !can_wait_for_space().await {
                 cluster.backend().sleep(FAILURE_PAUSE).await;
             }
             // An outage of the metadata servers is no failure of the job.
@@ -144,14 +146,16 @@ async fn run_job(cluster: &Cluster, job: &JobInfo, space_retry_at: &Cell<Instant
     if progress.total.get() > 0 {
         let _ = report().await;
     }
-    if let (Err(_), JobKind::Flatten { volume }, 1..) = (&outcome, job.kind, progress.done.get())
+    if outcome.is_err()
+        && progress.done.get() > 0
+        && let JobKind::Flatten { volume } = job.kind
         && let Err(error) = Box::pin(flatten::undo(cluster, volume)).await
     {
         cluster.backend().log(&format!("{title} could not free what it had copied: {error}"));
     }
     let (line, request) = match outcome {
         Ok(()) => (Some("finished".to_owned()), JobRequest::Finish { id, error: None }),
-        Err(error) if error.lacks_space() && cluster.has_reserve().await.unwrap_or(false) => {
+        Err(error) if error.lacks_space() && can_wait_for_space().await => {
             space_retry_at.set(cluster.backend().now() + SPACE_PAUSE);
             let line = job.error.is_none().then(|| format!("waits: {error}"));
             (line, JobRequest::Wait { id, reason: error.to_string() })
