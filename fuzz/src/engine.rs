@@ -185,7 +185,8 @@ impl Run<'_> {
                 (self.target.seal)(&mut less);
                 match execute(self.target, &less).0 {
                     Some(found) if less.len() < best.len() && kind_of(&found) == kind_of(&text) => {
-                        (best, text) = (less, found);
+                        best = less;
+                        text = found;
                     }
                     _ => at += width,
                 }

@@ -138,7 +138,8 @@ impl State {
 
     fn unlink(&mut self, index: usize) {
         let side = &mut self.sides[index];
-        (side.is_linked, side.has_lease) = (false, false);
+        side.is_linked = false;
+        side.has_lease = false;
         if side.standing == Standing::Mirrored {
             side.standing = Standing::Leaving;
         }
@@ -170,7 +171,8 @@ impl Mirror {
             state.step(out, "link", is_peer && !side.is_linked, |next| {
                 next.sides[peer] = Side { round: 0, is_claiming: false, is_linked: true, ..other };
                 if is_answered {
-                    (next.sides[own].is_linked, next.sides[own].standing) = (true, Standing::Alone);
+                    next.sides[own].is_linked = true;
+                    next.sides[own].standing = Standing::Alone;
                 }
             });
         }
@@ -217,7 +219,8 @@ impl Mirror {
         });
         if let Message::Verdict { round, is_granted, token } = state.messages[own] {
             state.step(out, "the primary is judged", true, |next| {
-                (next.messages[own], next.sides[own].token) = (Message::None, token);
+                next.messages[own] = Message::None;
+                next.sides[own].token = token;
                 if is_granted && is_leaving && round == side.round {
                     next.sides[own].standing = Standing::Alone;
                 }

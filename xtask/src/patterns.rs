@@ -22,7 +22,8 @@ struct Pattern {
     find: fn(&str) -> Vec<usize>,
 }
 
-const PATTERNS: [Pattern; 8] = [
+const PATTERNS: [Pattern; 9] = [
+    Pattern { name: "joined-assignments", is_allowed_in_tests: false, find: statements::joined_assignments },
     Pattern { name: "joined-lets", is_allowed_in_tests: false, find: statements::joined_lets },
     Pattern { name: "tuple-parameters", is_allowed_in_tests: false, find: statements::tuple_parameters },
     Pattern { name: "bool-matches", is_allowed_in_tests: false, find: statements::bool_matches },

@@ -66,7 +66,10 @@ fn run(bytes: &[u8]) {
                     peer.send(&[&[*byte; 16 << 10][..], &[APPLICATION_DATA]].concat());
                 }
             }
-            _ => (peer.key, peer.sequence) = (peer.key.updated(), 0),
+            _ => {
+                peer.key = peer.key.updated();
+                peer.sequence = 0;
+            }
         }
     }
     let [alone, shared] = [Workers::default(), *WORKERS].map(|workers| {

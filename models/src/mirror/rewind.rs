@@ -89,7 +89,8 @@ impl Rewind {
     }
 
     fn resume(self, state: &mut State, own: usize) {
-        (state.sides[own].is_recovered, state.is_logged) = (false, self.0 != Mistake::TrustLog);
+        state.sides[own].is_recovered = false;
+        state.is_logged = self.0 != Mistake::TrustLog;
     }
 
     /// Returns whether the witness may grant what the side asks for.
@@ -122,14 +123,17 @@ impl Rewind {
         }
         let may_revoke = !other.is_recovered || is_alone || self.0 == Mistake::RevokeByLink;
         state.step(out, "link", is_peer && !state.is_linked && may_revoke, |next| {
-            (next.is_linked, next.sides[own].standing, next.sides[peer].has_round) = (true, Standing::Alone, false);
+            next.is_linked = true;
+            next.sides[own].standing = Standing::Alone;
+            next.sides[peer].has_round = false;
             if other.is_recovered {
                 self.resume(next, peer);
             }
         });
         state.step(out, "copy and begin a round", state.is_linked && is_alone, |next| {
             next.sides[peer].has_all = if state.is_logged { side.has_all } else { other.has_all };
-            (next.sides[own].standing, next.sides[peer].has_round) = (Standing::Mirrored, true);
+            next.sides[own].standing = Standing::Mirrored;
+            next.sides[peer].has_round = true;
             next.witness.is_revoked &= state.witness.generation != side.generation;
         });
         state.step(out, "write alone", is_alone, |next| next.sides[peer].has_all = false);
@@ -173,7 +177,8 @@ impl Model for Rewind {
             for generation in 1..=side.generation {
                 state.step(out, "recover the metadata", may_recover, |next| {
                     next.adopt(own, generation);
-                    (next.sides[own].is_recovered, next.is_logged) = (true, false);
+                    next.sides[own].is_recovered = true;
+                    next.is_logged = false;
                     next.recoveries += 1;
                 });
             }

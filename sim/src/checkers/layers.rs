@@ -109,7 +109,8 @@ impl History {
     /// A write or a rollback has succeeded.
     pub fn acknowledge(&mut self, id: WriteId, at: u64, is_durable: bool) {
         let write = &mut self.writes[id.0];
-        (write.acknowledged, write.is_flushed) = (at, is_durable);
+        write.acknowledged = at;
+        write.is_flushed = is_durable;
         if let Some(session) = write.session.map(|session| &mut self.sessions[session.0]) {
             session.alive_at = session.alive_at.max(write.start);
             session.unflushed.push(id);

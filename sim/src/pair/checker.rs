@@ -67,11 +67,13 @@ impl Checker {
     }
 
     pub(super) fn lost_power(&mut self, site: usize) {
-        (self.floors[site], self.is_behind[site]) = (self.flushed, true);
+        self.floors[site] = self.flushed;
+        self.is_behind[site] = true;
     }
 
     /// A secondary gets the data of its primary.
     pub(super) fn follows(&mut self, secondary: usize) {
-        (self.floors[secondary], self.is_behind[secondary]) = (self.floors[1 - secondary], false);
+        self.floors[secondary] = self.floors[1 - secondary];
+        self.is_behind[secondary] = false;
     }
 }

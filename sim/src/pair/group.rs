@@ -132,7 +132,10 @@ impl World {
         for ((site, side), step) in sides.iter().zip(steps) {
             let it = &mut self.sites[*site];
             match step {
-                Step::Promote => (it.promoted, it.link) = (Some(side.clone()), None),
+                Step::Promote => {
+                    it.promoted = Some(side.clone());
+                    it.link = None;
+                }
                 Step::Adopt(generation) => it.adopt(generation),
                 Step::Wait | Step::Fence => {}
             }
@@ -182,7 +185,8 @@ impl World {
 /// trip of 1 s to the witness.
 pub fn stall_failover_time_ms(seed: u64) -> Result<u64, String> {
     let mut world = World::new(seed, 2);
-    (world.witness_delay_ms, world.pause_ms) = ((500, 500), 40);
+    world.witness_delay_ms = (500, 500);
+    world.pause_ms = 40;
     let pause = world.rng.range(10 * SECOND, 12 * SECOND);
     world.run_for(pause);
     world.lose_storage(0, 3600 * SECOND);

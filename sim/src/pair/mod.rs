@@ -263,7 +263,8 @@ impl World {
             *durable = if self.rng.chance(1, 2) { *cached } else { *durable };
             *cached = *durable;
         }
-        (it.holder, it.down_until) = (None, self.now + time);
+        it.holder = None;
+        it.down_until = self.now + time;
         it.lose_bridge();
         self.checkers[site / 2].lost_power(site % 2);
         self.excuse(site, self.now + time);
@@ -334,7 +335,8 @@ pub fn run(seed: u64) -> Outcome {
 /// The milliseconds from the death of a primary site until the other serves, with a round trip of 1 s to the witness.
 pub fn failover_time_ms(seed: u64) -> Result<u64, String> {
     let mut world = World::new(seed, 1);
-    (world.witness_delay_ms, world.pause_ms) = ((500, 500), 40);
+    world.witness_delay_ms = (500, 500);
+    world.pause_ms = 40;
     let pause = world.rng.range(10 * SECOND, 12 * SECOND);
     world.run_for(pause);
     world.lose_power(0, 3600 * SECOND);

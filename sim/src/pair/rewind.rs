@@ -19,7 +19,8 @@ impl World {
     fn recover(&mut self, site: usize, side: &Side, log: &Log) {
         let time = self.rng.range(RECOVERY_TIME_MIN, 20 * SECOND);
         self.lose_power(site, time);
-        (self.sites[site].side, self.sites[site].log) = (Some(side.recovered()), log.clone());
+        self.sites[site].side = Some(side.recovered());
+        self.sites[site].log = log.clone();
     }
 
     /// True when nobody knows which side has the newest data: both were recovered, or the secondary was and the

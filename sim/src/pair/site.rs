@@ -101,13 +101,18 @@ impl Site {
 
     /// Ends the bridge's process.
     pub(super) fn lose_bridge(&mut self) {
-        (self.watch, self.link, self.token, self.asked, self.promoted) = (None, None, None, None, None);
+        self.watch = None;
+        self.link = None;
+        self.token = None;
+        self.asked = None;
+        self.promoted = None;
     }
 
     pub(super) fn adopt(&mut self, generation: u64) {
         if generation > self.side().generation {
             self.side = Some(self.side().adopted(generation));
-            (self.log, self.holder) = (Log { dirty: self.log.dirty.clone(), ..Log::default() }, None);
+            self.log = Log { dirty: self.log.dirty.clone(), ..Log::default() };
+            self.holder = None;
             self.lose_bridge();
         }
     }
@@ -122,7 +127,9 @@ impl Site {
 
     fn resume(&mut self, generation: u64) {
         let (side, log) = self.side().resumed(generation);
-        (self.side, self.log, self.holder) = (Some(side), log, None);
+        self.side = Some(side);
+        self.log = log;
+        self.holder = None;
         self.resumptions += 1;
         self.lose_bridge();
     }
@@ -242,7 +249,8 @@ impl World {
         };
         for (site, _) in &reports {
             let it = &mut self.sites[*site];
-            (it.asked, it.next_report) = (Some((number, time, it.side().clone())), time + 500 * MS);
+            it.asked = Some((number, time, it.side().clone()));
+            it.next_report = time + 500 * MS;
         }
         if !reports.is_empty() {
             self.carry(site % 2, WITNESS, Event::Report { site, number, reports: reports.clone() });
@@ -302,7 +310,8 @@ impl World {
                     it.resume(generation);
                     it.watch = Some(Watch::new(now));
                 }
-                (it.side, it.link) = (it.side().linked(generation, term), Some(link));
+                it.side = it.side().linked(generation, term);
+                it.link = Some(link);
                 Message::Linked(it.log.dirty.clone())
             }
             Message::Op(..) | Message::Compare(..) | Message::Heartbeat(_) | Message::Round(_)

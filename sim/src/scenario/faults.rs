@@ -405,7 +405,8 @@ impl Scenario {
 
     fn free_disk(&mut self, node: NodeIndex) {
         let state = &mut self.cluster.world.nodes[node.0];
-        (state.disk_delay_ns, state.disk_stuck) = (0, false);
+        state.disk_delay_ns = 0;
+        state.disk_stuck = false;
     }
 
     /// A disk of a server begins to fail, or one of its next flushes fails.
@@ -556,7 +557,8 @@ impl Scenario {
             self.power_is_lost(&[copy.index])?;
             self.cluster.world.kill(node);
             std::mem::swap(&mut self.cluster.world.nodes[node.0].disks, &mut copy.other);
-            (copy.is_in, copy.since) = (true, now);
+            copy.is_in = true;
+            copy.since = now;
             self.cluster.world.note(format_args!("{node:?} starts from an older copy of its disk"));
             self.kill_witnesses()?;
             self.delay_the_truth(&mut copy)?;

@@ -229,7 +229,8 @@ impl Scenario {
         let client = file.client;
         let inode = file.inode;
         self.pending.insert(token, Pending { client, since: now, kind: Kind::File { file: at, op: op.clone() } });
-        (file.busy, file.asked) = (Some(token), Some(op.clone()));
+        file.busy = Some(token);
+        file.asked = Some(op.clone());
         self.cluster.world.note(format_args!("file {at}, client {client}: {op:?}"));
         let name = file.names[0].clone();
         fsx.mounts.resize_with(fsx.mounts.len().max(client + 1), || None);
@@ -406,7 +407,8 @@ impl Scenario {
         }
         for file in fsx.files.iter_mut().filter(|file| file.client == client) {
             file.model.writer_gone();
-            (file.busy, file.handle) = (None, None);
+            file.busy = None;
+            file.handle = None;
             file.generation += 1;
             file.queue.clear();
             if let Some(op) = file.asked.take() {
@@ -426,9 +428,12 @@ impl Scenario {
     pub(super) fn verify_files(&mut self, reader: usize) -> Verdict {
         let Some(fsx) = self.fsx.as_mut() else { return Ok(()) };
         for file in &mut fsx.files {
-            (file.at_rest, file.client) = (true, reader);
+            file.at_rest = true;
+            file.client = reader;
             file.generation += 1;
-            (file.busy, file.asked, file.handle) = (None, None, None);
+            file.busy = None;
+            file.asked = None;
+            file.handle = None;
             file.read_at_last();
         }
         self.cluster.world.wake_driver(1, TOKEN_NAMES + reader as u64);

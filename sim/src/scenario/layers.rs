@@ -64,7 +64,8 @@ impl Scenario {
         let model = volumes[0].info.clone();
         let has_faults = !self.plan.faults.is_empty();
         let mut state = State::new(rng.split(1), &ids, model.size, has_faults, self.cluster.world.verbose);
-        (state.encoding, state.ballast) = (self.plan.encoding, ballast);
+        state.encoding = self.plan.encoding;
+        state.ballast = ballast;
         let state = Rc::new(RefCell::new(state));
         let hosts = (0..CLIENTS).map(|_| None).collect();
         self.cluster.world.sent.agent = Some(self.cluster.clients[AGENT]);

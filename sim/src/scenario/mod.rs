@@ -253,7 +253,8 @@ impl Scenario {
         self.run_until(half, |_| false)?;
         self.back_metadata_up();
         self.run_until(until, |_| false)?;
-        (self.chaos, self.draining) = (self.plan.full, self.plan.full);
+        self.chaos = self.plan.full;
+        self.draining = self.plan.full;
         self.heal()?;
         self.judge_wrong_disk()?;
         self.judge_wrong_log()?;

@@ -350,8 +350,11 @@ impl Plan {
     /// Two small volumes for the workload of [`crate::layers`]. Clients die in most seeds.
     pub fn draw_layers(seed: u64, rng: &mut Rng, faultless: bool) -> Self {
         let mut plan = Self::draw(seed, &mut rng.split(1), true);
-        (plan.layers, plan.keeper, plan.keeps_disks) = (true, false, true);
-        (plan.shape.clients, plan.shape.level) = (crate::layers::CLIENTS, plan.shape.newer);
+        plan.layers = true;
+        plan.keeper = false;
+        plan.keeps_disks = true;
+        plan.shape.clients = crate::layers::CLIENTS;
+        plan.shape.level = plan.shape.newer;
         plan.shape.mds = plan.shape.mds.min(3);
         let size = *rng.choose(&crate::layers::SIZES).expect("not empty");
         plan.volumes = vec![VolumePlan { size, unit: 512, ..plan.volumes[0] }; 2];
@@ -382,10 +385,12 @@ impl Plan {
         self.encoding = Some(encoding);
         self.shape.cs = (encoding.shards() + rng.below(3) as usize).max(3);
         for volume in &mut self.volumes {
-            (volume.replicas, volume.minimum) = (parity + 1, encoding.redundancy().minimum());
+            volume.replicas = parity + 1;
+            volume.minimum = encoding.redundancy().minimum();
         }
         if !self.faults.is_empty() && rng.chance(1, 2) {
-            (self.offline_after, self.has_outage) = (Some(10), true);
+            self.offline_after = Some(10);
+            self.has_outage = true;
             self.shape.cs = self.shape.cs.max(encoding.shards() + 1);
             self.chaos_ns = self.chaos_ns.max(35 * SECOND);
         }
@@ -566,7 +571,8 @@ impl Plan {
     /// One chunk server has a disk that does wrong; nothing else takes copies away.
     fn draw_wrong(&mut self, wrong: Option<SilentFault>, rng: &mut Rng) {
         let Some(wrong) = wrong else { return };
-        (self.wrong, self.witnesses_die) = (Some(wrong), true);
+        self.wrong = Some(wrong);
+        self.witnesses_die = true;
         self.faults = BESIDE_WRONG.to_vec();
         rng.shuffle(&mut self.faults);
         self.faults.truncate(rng.below(3) as usize);
@@ -683,7 +689,8 @@ impl Plan {
             // Enough servers to drain one, and a volume with one copy: others would make up for what an old disk took.
             self.shape.cs = self.shape.cs.max(4);
             let volume = &mut self.volumes[0];
-            (volume.replicas, volume.minimum) = (1, 1);
+            volume.replicas = 1;
+            volume.minimum = 1;
             volume.size += NEW_GROUND;
         }
     }

@@ -37,7 +37,8 @@ impl Sites {
         let recent = std::mem::take(&mut self.world.recent);
         let verbose = std::mem::take(&mut self.world.verbose);
         change(self);
-        (self.world.recent, self.world.verbose) = (recent, verbose);
+        self.world.recent = recent;
+        self.world.verbose = verbose;
     }
 
     fn block(&mut self, from: &[NodeIndex], to: &[NodeIndex], is_blocked: bool) {

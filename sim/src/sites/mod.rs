@@ -475,7 +475,8 @@ impl Sites {
     ) -> (Outcome, Option<T>) {
         let mut sites = Self::new(seed, kind);
         let mut output = None;
-        (sites.world.verbose, sites.world.frames) = (options.verbose, options.frames);
+        sites.world.verbose = options.verbose;
+        sites.world.frames = options.frames;
         let begun = sites.world.now();
         let log = sites.log.clone();
         let play = || script(&mut sites).map(|it| output = Some(it));

@@ -119,7 +119,8 @@ impl Costs {
 impl World {
     /// From now on work has costs, and effects wait for the end of the turn as they do in the real reactor.
     pub(crate) fn charge_costs(&mut self) {
-        (self.costs, self.by_turns) = (Some(Costs::default()), true);
+        self.costs = Some(Costs::default());
+        self.by_turns = true;
     }
 
     /// The host of a node, in a world with costs.

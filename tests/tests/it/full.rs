@@ -73,7 +73,11 @@ fn a_full_cluster_refuses_or_waits_and_goes_on_after_a_delete() {
     let mut last_room = process::now();
     while refusals < 8 || last_room.elapsed() < FIGURES_LAG || !is_at_rest(&cluster) {
         match write_file(&failing.join(name(count)), &content(count)) {
-            Ok(()) => (count, refusals, last_room) = (count + 1, 0, process::now()),
+            Ok(()) => {
+                count = count + 1;
+                refusals = 0;
+                last_room = process::now();
+            }
             Err(refused) => {
                 assert_eq!(refused.kind(), ErrorKind::StorageFull, "{refused}");
                 fs::remove_file(failing.join(name(count))).expect("remove the file there was no room for");

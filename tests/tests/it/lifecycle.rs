@@ -100,7 +100,8 @@ fn with_store<T>(root: &std::path::Path, work: impl AsyncFnOnce(Store) -> T) -> 
 /// Waits for a request with this task, and answers in the place of `cairn-upgrade@`, which needs systemd.
 fn answer(root: &std::path::Path, task: &str, mut reply: Value) {
     reply["host_id"] = client_config(&root.join("etc"), "hand").host.to_string().into();
-    (reply["name"], reply["release"]) = ("node1".into(), env!("CARGO_PKG_VERSION").into());
+    reply["name"] = "node1".into();
+    reply["release"] = env!("CARGO_PKG_VERSION").into();
     poll(task, HANGS, || {
         with_store(root, async |store| {
             for request in store.list::<Json>(REQUESTS).await.expect("list the requests") {

@@ -339,7 +339,8 @@ fn only_administrators_download_the_metadata_and_the_bundle_and_use_the_stores()
     cluster.cairn(&["key", "create", "k", "--file", &secret]).must_succeed("key create");
     let mut exported = cluster.json(&["key", "export", "k"]).expect("key export");
     api.post("/keys", exported.clone()).expect(409);
-    (exported["name"], exported["id"]) = ("other".into(), "0123456789abcdef".into());
+    exported["name"] = "other".into();
+    exported["id"] = "0123456789abcdef".into();
     api.post("/keys", exported).expect(204);
     api.put("/security/secrets-key", json!({"name": "k"})).expect(200);
     let wraps = || Vec::from_iter(api.list("/keys").iter().map(|key| key["secrets"] == true));

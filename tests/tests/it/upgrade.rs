@@ -42,7 +42,8 @@ impl Release {
 
     /// Makes `node` start this release from now on.
     fn install(&self, node: &mut Node) {
-        (node.program, node.level) = (self.program.clone(), self.is_emulated.then_some(self.level));
+        node.program = self.program.clone();
+        node.level = self.is_emulated.then_some(self.level);
     }
 }
 

@@ -13,6 +13,12 @@ pub fn joined_lets(text: &str) -> Vec<usize> {
     in_code(text, "let (").filter(|&offset| is_joined(&text[offset..]) == Some(true)).collect()
 }
 
+/// `(a, b) = (x, y);`.
+pub fn joined_assignments(text: &str) -> Vec<usize> {
+    let is_joined = |line: &str| line.starts_with('(') && line.ends_with(");");
+    in_code(text, ") = (").filter(|&offset| is_joined(line_at(text, offset))).collect()
+}
+
 /// Functions with a parameter such as `(a, b): (A, B)`.
 pub fn tuple_parameters(text: &str) -> Vec<usize> {
     let has_tuple = |signature: &str| {
@@ -73,6 +79,11 @@ mod tests {
     fn a_tuple_counts_as_a_pattern_but_not_as_a_type() {
         assert_eq!(tuple_parameters("fn f(\n    &self,\n    (a, b): (u8, u8),\n) {}"), [0]);
         assert!(tuple_parameters("fn f(map: Map<u8, (u8, u8)>) { g(|(a, b): Pair| a) }").is_empty());
+    }
+
+    #[test]
+    fn an_assignment_counts_if_both_sides_are_tuples() {
+        assert_eq!(joined_assignments("    (a, b) = (1, 2);\n    (a, b) = pair();\n").len(), 1);
     }
 
     #[test]

@@ -142,7 +142,8 @@ impl Filler {
 
     /// The piece under way has ended. After a failure no more is filled: it only costs speed.
     pub fn piece_done(&mut self, good: bool) {
-        (self.busy, self.ended) = (None, true);
+        self.busy = None;
+        self.ended = true;
         if !good {
             self.unwritten = RangeSet::default();
         }

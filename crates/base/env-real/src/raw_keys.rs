@@ -67,7 +67,8 @@ impl KeyPair {
             .with_client_cert_verifier(Arc::new(Verifier { algorithms, pinned: None }))
             .with_cert_resolver(Arc::new(AlwaysResolvesServerRawPublicKeys::new(Arc::clone(&self.0))));
         // Without tickets every connection proves its key, and no record follows the handshake.
-        (config.alpn_protocols, config.send_tls13_tickets) = (vec![protocol.to_vec()], 0);
+        config.alpn_protocols = vec![protocol.to_vec()];
+        config.send_tls13_tickets = 0;
         config
     }
 }

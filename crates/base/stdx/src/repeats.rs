@@ -39,7 +39,8 @@ impl Repeats {
             return (line.times <= TIMES_MAX).then(|| text.to_owned());
         }
         let held_back = line.times.saturating_sub(TIMES_MAX);
-        (line.since, line.times) = (now, 1);
+        line.since = now;
+        line.times = 1;
         Some(if held_back == 0 { text.to_owned() } else { format!("{text} (said {held_back} times more since)") })
     }
 }

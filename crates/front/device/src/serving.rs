@@ -142,7 +142,8 @@ pub(crate) async fn present(
         existing => Server::start(state.driver, &state.id, existing, Rc::clone(&device), slot.dir()),
     };
     let mut server = starting.await?;
-    (state.driver, state.index) = (server.driver(), Some(server.index()));
+    state.driver = server.driver();
+    state.index = Some(server.index());
     slot.write(state)?;
     slot.link(state, &state.driver.node(server.index()))?;
     let record = record(state);

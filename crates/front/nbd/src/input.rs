@@ -32,7 +32,8 @@ impl Input {
         self.start += count;
         assert!(self.start <= self.end, "the session took more than there was");
         if self.start == self.end {
-            (self.start, self.end) = (0, 0);
+            self.start = 0;
+            self.end = 0;
         }
     }
 
@@ -40,7 +41,8 @@ impl Input {
     pub(crate) fn space(&mut self) -> &mut [u8] {
         if self.end == self.bytes.len() && self.start > 0 {
             self.bytes.copy_within(self.start..self.end, 0);
-            (self.start, self.end) = (0, self.end - self.start);
+            self.end -= self.start;
+            self.start = 0;
         }
         &mut self.bytes[self.end..]
     }
@@ -53,7 +55,8 @@ impl Input {
 
     pub(crate) fn take_all(&mut self) -> Vec<u8> {
         let all = self.bytes().to_vec();
-        (self.start, self.end) = (0, 0);
+        self.start = 0;
+        self.end = 0;
         all
     }
 }

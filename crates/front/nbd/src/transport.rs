@@ -92,7 +92,8 @@ impl TlsPipe {
             } else {
                 self.early_taken += self.session.read_tls(&mut &early[..])?;
                 if self.early_taken == self.early.len() {
-                    (self.early, self.early_taken) = (Vec::new(), 0);
+                    self.early = Vec::new();
+                    self.early_taken = 0;
                 }
             }
             if let Err(error) = self.session.process_new_packets() {

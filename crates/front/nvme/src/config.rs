@@ -270,8 +270,9 @@ pub async fn unserved(store: &Store) -> Result<Vec<String>, Error> {
 pub async fn create(handle: &Handle, new: &NewSubsystem) -> Result<Subsystem, Error> {
     check_name(&new.name)?;
     let mut record = new_subsystem(&new.name);
-    (record.hosts, record.allow_any_host, record.running) =
-        (checked_hosts(&new.hosts)?, new.allow_any_host, new.running);
+    record.hosts = checked_hosts(&new.hosts)?;
+    record.allow_any_host = new.allow_any_host;
+    record.running = new.running;
     check_access(&record)?;
     let exists = || Error::from(MdsError::Exists(format!("NVMe subsystem `{}`", new.name)));
     // Its name may be the generated NQN of another.

@@ -70,7 +70,8 @@ impl Input {
     pub fn space(&mut self) -> &mut [u8] {
         if self.start > 0 && self.end - self.start <= RECEIVE_BUFFER_MIN {
             self.bytes.copy_within(self.start..self.end, 0);
-            (self.start, self.end) = (0, self.end - self.start);
+            self.end -= self.start;
+            self.start = 0;
         }
         &mut self.bytes[self.end..]
     }

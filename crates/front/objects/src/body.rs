@@ -133,7 +133,8 @@ impl BodyWriter {
             let buffer = self.buffer.get_or_insert_with(|| BufMut::recycled(size));
             let (now, later) = bytes.split_at(bytes.len().min(buffer.len() - at));
             buffer[at..at + now.len()].copy_from_slice(now);
-            (bytes, self.body.size) = (later, self.body.size + now.len() as u64);
+            bytes = later;
+            self.body.size = self.body.size + now.len() as u64;
         }
         Ok(())
     }

@@ -51,7 +51,8 @@ pub fn matches(pattern: &str, text: &str) -> bool {
                 if rest.next().is_none() {
                     return false;
                 }
-                (pattern, text) = (after_star.clone(), rest.clone());
+                pattern = after_star.clone();
+                text = rest.clone();
             }
         }
     }

@@ -31,7 +31,8 @@ pub(crate) async fn read_layout(store: &Store) -> Result<Option<Layout>, Error> 
     let Some(mut layout) = store.get::<Layout>(LAYOUT).await?.map(|it| it.value) else { return Ok(None) };
     let none = Splits { wanted: layout.indexes.len() as u16, indexes: Vec::new() };
     let splits = store.get::<Splits>(SPLITS).await?.map_or(none, |it| it.value);
-    (layout.added, layout.wanted) = (splits.indexes.len() as u16, splits.wanted);
+    layout.added = splits.indexes.len() as u16;
+    layout.wanted = splits.wanted;
     layout.indexes.extend(splits.indexes);
     Ok(Some(layout))
 }

@@ -83,7 +83,8 @@ impl Router {
     pub async fn run(&self, method: Method, mut call: Call, mut document: String) -> Result<Response<Body>> {
         call.elements = NewElements::extract(&call.uri, &mut document)?;
         let mut request = Request::new(Body::from(document));
-        (*request.method_mut(), *request.uri_mut()) = (method, plain_target(&call.uri)?);
+        *request.uri_mut() = plain_target(&call.uri)?;
+        *request.method_mut() = method;
         for (name, value) in call.headers.iter().filter(|(name, _)| !is_hidden(name.as_str())) {
             request.headers_mut().append(name, value.clone());
         }

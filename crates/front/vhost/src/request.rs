@@ -165,7 +165,8 @@ impl Response {
                 require(copied == part.len(), "a buffer is outside the shared memory")?;
                 let count = part.len() as u32;
                 room = Segment { address: room.address + u64::from(count), len: room.len - count };
-                (rest, written) = (after, written + count);
+                rest = after;
+                written = written + count;
             }
         }
         Ok(written)

@@ -244,7 +244,10 @@ impl Ring {
             let next = rest >> 48;
             if flags & VRING_DESC_F_INDIRECT != 0 {
                 require(!is_indirect, "an indirect table refers to another")?;
-                (table, count, index, is_indirect) = (address, u64::from(len) / DESCRIPTOR_SIZE, 0, true);
+                table = address;
+                count = u64::from(len) / DESCRIPTOR_SIZE;
+                index = 0;
+                is_indirect = true;
                 continue;
             }
             require(address.checked_add(len.into()).is_some(), "a buffer ends beyond the address space")?;

@@ -297,7 +297,8 @@ impl Session {
             }
             _ => {
                 vring.stop(migratable.as_deref()).await;
-                (vring.kick, vring.is_disabled) = (None, false);
+                vring.kick = None;
+                vring.is_disabled = false;
                 let state = [index, vring.base].map(|it| u32::from(it).to_ne_bytes()).concat();
                 if let Some(volume) = self.migratable.as_ref().filter(|_| self.queues().next().is_none()) {
                     volume.stopped(self.shared.log.is_enabled()).await;

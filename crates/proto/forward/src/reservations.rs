@@ -195,7 +195,8 @@ impl Reservations {
             Release { kind, .. } => return self.release(nexus, kind),
             Clear { .. } => {
                 let attentions = self.tell_others(nexus, Attention::ReservationPreempted);
-                (self.registrations, self.reservation) = (Vec::new(), None);
+                self.registrations = Vec::new();
+                self.reservation = None;
                 attentions
             }
             Preempt { victim, kind, .. } => self.preempt(nexus, victim, kind)?,

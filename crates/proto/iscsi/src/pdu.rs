@@ -66,7 +66,8 @@ impl Header {
     /// A header whose other fields are zero.
     pub fn new(opcode: u8, flags: u8, tag: u32) -> Self {
         let mut bytes = [0; HEADER_SIZE];
-        (bytes[0], bytes[1]) = (opcode, flags);
+        bytes[0] = opcode;
+        bytes[1] = flags;
         Self(bytes).with(field::TASK_TAG, tag)
     }
 

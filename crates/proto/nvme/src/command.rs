@@ -66,7 +66,9 @@ impl Command {
     /// A command without data or arguments. For a Fabrics command, `namespace` is its type.
     pub fn new(opcode: u8, namespace: u32) -> Self {
         let mut bytes = [0; 64];
-        (bytes[0], bytes[1], bytes[39]) = (opcode, PSDT_SGL, SGL_TRANSPORT);
+        bytes[0] = opcode;
+        bytes[1] = PSDT_SGL;
+        bytes[39] = SGL_TRANSPORT;
         Self(bytes).with(1, namespace)
     }
 

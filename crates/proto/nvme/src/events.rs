@@ -114,7 +114,8 @@ impl Events {
         let mut log = vec![0; 64];
         if let Some((count, namespace, kind)) = self.notifications.pop_front() {
             put(&mut log, 0, &count.to_le_bytes());
-            (log[8], log[9]) = (kind as u8, self.notifications.len() as u8);
+            log[8] = kind as u8;
+            log[9] = self.notifications.len() as u8;
             put(&mut log, 12, &namespace.to_le_bytes());
         }
         log

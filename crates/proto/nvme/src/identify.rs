@@ -117,7 +117,8 @@ fn controller(info: &ControllerInfo) -> Vec<u8> {
     data[343] = 0b0100_0111; // ANACAP: optimized, non-optimized, inaccessible, fixed groups
     // ANAGRPMAX, NANAGRPID, NN, MNAN
     [344, 348, 516, 540].into_iter().for_each(|offset| put(&mut data, offset, &NAMESPACE_ID_MAX.to_le_bytes()));
-    (data[512], data[513]) = (0x66, 0x44); // SQES, CQES
+    data[512] = 0x66;
+    data[513] = 0x44; // SQES, CQES
     data[520] = 0b10_1101; // ONCS: Compare, Dataset Management, Write Zeroes, reservations
     data[522] = 1; // FUSES: Compare and Write
     data[525] = 0b101; // VWC: a write cache, flushed one namespace at a time

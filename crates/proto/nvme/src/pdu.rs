@@ -126,7 +126,10 @@ impl Encoder {
     /// An ICReq or ICResp. `limit` is MAXR2T or MAXH2CDATA.
     pub fn greeting(self, output: &mut Output, kind: u8, limit: u32) {
         let mut pdu = [0; GREETING_SIZE];
-        (pdu[0], pdu[2], pdu[4], pdu[11]) = (kind, GREETING_SIZE as u8, GREETING_SIZE as u8, self.digests.bits());
+        pdu[0] = kind;
+        pdu[2] = GREETING_SIZE as u8;
+        pdu[4] = GREETING_SIZE as u8;
+        pdu[11] = self.digests.bits();
         put(&mut pdu, 12, &limit.to_le_bytes());
         output.put(&pdu);
     }
@@ -197,7 +200,9 @@ fn data_digest(data: &[Buf]) -> u32 {
 pub(crate) fn terminate(output: &mut Output, status: u16, information: u32, offending: &[u8]) {
     let offending = &offending[..offending.len().min(GREETING_SIZE)];
     let mut header = [0; HEADER_SIZE];
-    (header[0], header[2], header[4]) = (kind::C2H_TERMINATE, HEADER_SIZE as u8, (HEADER_SIZE + offending.len()) as u8);
+    header[0] = kind::C2H_TERMINATE;
+    header[2] = HEADER_SIZE as u8;
+    header[4] = (HEADER_SIZE + offending.len()) as u8;
     put(&mut header, 8, &status.to_le_bytes());
     put(&mut header, 10, &information.to_le_bytes());
     output.put(&header);

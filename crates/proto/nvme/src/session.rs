@@ -353,7 +353,8 @@ impl Session {
         }
         let encoder = Encoder { digests: Digests::from_bits(greeting[11]), alignment: greeting[10] };
         encoder.greeting(&mut self.output, kind::IC_RESPONSE, TRANSFER_SIZE_MAX as u32);
-        (self.encoder, *input) = (Some(encoder), rest);
+        self.encoder = Some(encoder);
+        *input = rest;
         Ok(Step::Progress)
     }
 

@@ -86,7 +86,8 @@ fn main() {
     };
     let open = bench.encode(open);
     let MdsReply::Session { client, .. } = bench.apply(&open).unwrap() else { unreachable!() };
-    (bench.session, bench.sequence) = (client, 0);
+    bench.session = client;
+    bench.sequence = 0;
     for host in 0..12u8 {
         let server = CsProfile {
             cs: None,

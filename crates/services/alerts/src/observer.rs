@@ -217,7 +217,8 @@ impl Observer {
                 _ => break,
             }
         }
-        (self.groups, self.has_current_groups) = (groups.into_values().collect(), true);
+        self.groups = groups.into_values().collect();
+        self.has_current_groups = true;
         self.next_scan = Some(Instant::now() + SCAN_PERIOD * pages);
         Ok(())
     }

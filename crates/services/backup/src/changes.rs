@@ -64,7 +64,8 @@ impl<'a> Changes<'a> {
             let mut is_stored = true;
             while let Some((segment, size, parts)) = sent.try_next().await? {
                 page.0.insert(segment, parts);
-                (done, is_stored) = (done + size, is_due());
+                done = done + size;
+                is_stored = is_due();
                 if is_stored {
                     tree.set_page(uploader, number, &page).await?;
                     save(&mut *tree, (segment + 1) * SEGMENT_SIZE, done).await?;

@@ -30,7 +30,8 @@ pub(crate) fn separate_password(target: &mut BackupTarget) -> Result<()> {
         let (scheme, credentials) = start.split_once("://")?;
         Some(format!("{scheme}://{}@{host}", credentials.split(':').next()?))
     };
-    (target.proxy, target.proxy_password) = (target.proxy.as_deref().and_then(without), Some(password));
+    target.proxy = target.proxy.as_deref().and_then(without);
+    target.proxy_password = Some(password);
     Ok(())
 }
 

@@ -294,7 +294,8 @@ impl Manager {
             for mut side in summary.as_mut().map(|it| std::mem::take(&mut it.sides)).unwrap_or_default() {
                 side.cluster.clone_from(name);
                 if !connected {
-                    (side.state, side.automatic_failover) = ("unknown".to_owned(), false);
+                    side.state = "unknown".to_owned();
+                    side.automatic_failover = false;
                 }
                 pairs.entry(side.global_id.clone()).or_default().push(side);
             }

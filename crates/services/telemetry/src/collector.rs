@@ -217,7 +217,8 @@ impl Collector {
             let sum = self.hosts.entry(name.to_owned()).or_default();
             self.sources.get_mut(&source).into_iter().for_each(|entry| entry.sum_into(sum));
             let mut disk = self.item(now, source, Item::new(Scope::Disk, cs.cs.0, name));
-            (disk.used_bytes, disk.capacity_bytes) = (Some(cs.stats.used), Some(cs.stats.capacity));
+            disk.used_bytes = Some(cs.stats.used);
+            disk.capacity_bytes = Some(cs.stats.capacity);
             let host = hosts.entry(name).or_insert_with(|| Item::new(Scope::Host, name, name));
             host.add(disk.age_ms, disk.second, disk.window);
             host.used_bytes = Some(host.used_bytes.unwrap_or(0).saturating_add(cs.stats.used));

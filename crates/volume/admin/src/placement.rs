@@ -311,7 +311,8 @@ mod tests {
         let strict = Layout { strict_tier: true, ..layout() };
         assert!(check(&strict, "3", "host", 1).contains("3 hosts in tier 1, but the cluster has 0"));
         let mut leaving = layout();
-        (leaving.servers[0].state, leaving.servers[1].draining) = (CsState::Dropped, true);
+        leaving.servers[0].state = CsState::Dropped;
+        leaving.servers[1].draining = true;
         leaving.servers[2].state = CsState::Inactive;
         assert!(check(&leaving, "3", "host", 0).contains("the cluster has 2"));
     }

@@ -43,7 +43,8 @@ impl Disk {
 impl Run {
     /// A new client begins to open the volume.
     pub(super) fn begin_open(&mut self) {
-        (self.disk.client, self.disk.handle) = (self.scenario.add_load(), Slot::default());
+        self.disk.client = self.scenario.add_load();
+        self.disk.handle = Slot::default();
         let volume = self.scenario.volumes[0].info.volume;
         let slot = Rc::clone(&self.disk.handle);
         let node = self.scenario.cluster.clients[self.disk.client];

@@ -113,10 +113,19 @@ pub(crate) fn run(seed: u64, options: &Options) -> Outcome {
 fn plan(Layout { servers, replicas, minimum, has_journals }: Layout) -> Plan {
     let mut plan = Plan::draw(PLAIN_SEED, &mut Rng::new(PLAIN_SEED), true);
     let shape = &mut plan.shape;
-    (shape.mds, shape.cs, shape.clients, shape.cs_disk, shape.scrub) = (1, servers, 1, 256 << 20, 0);
-    (shape.level, shape.older, shape.newer) = (Level::CURRENT, Level::CURRENT, Level::CURRENT);
-    (shape.chain_groups_max, shape.journal_size) = (8192, has_journals.then_some(16 << 20));
-    (plan.keeper, plan.offline_after, plan.slow_one_in) = (false, None, u64::MAX);
+    shape.mds = 1;
+    shape.cs = servers;
+    shape.clients = 1;
+    shape.cs_disk = 256 << 20;
+    shape.scrub = 0;
+    shape.level = Level::CURRENT;
+    shape.older = Level::CURRENT;
+    shape.newer = Level::CURRENT;
+    shape.chain_groups_max = 8192;
+    shape.journal_size = has_journals.then_some(16 << 20);
+    plan.keeper = false;
+    plan.offline_after = None;
+    plan.slow_one_in = u64::MAX;
     let size = CHUNKS * CHUNK_BLOCKS * BLOCK_SIZE_U64;
     let unit = BLOCK_SIZE_U64;
     plan.volumes = vec![VolumePlan { size, replicas, minimum, unit }];

@@ -175,12 +175,22 @@ fn perform(mut scenario: Scenario, rng: Rng, name: String, play: Play) -> Outcom
 fn plan(layout: Layout) -> Plan {
     let mut plan = Plan::draw(PLAIN_SEED, &mut Rng::new(PLAIN_SEED), true);
     let shape = &mut plan.shape;
-    (shape.mds, shape.cs, shape.clients, shape.cs_disk, shape.scrub) = (3, layout.servers, 1, 256 * MIB, 0);
-    (shape.level, shape.older, shape.newer) = (Level::CURRENT, Level::CURRENT, Level::CURRENT);
-    (shape.chain_groups_max, shape.checkpoint_bytes) = (8192, 4 << 20);
-    (plan.keeper, plan.offline_after, plan.slow_one_in) = (false, None, u64::MAX);
+    shape.mds = 3;
+    shape.cs = layout.servers;
+    shape.clients = 1;
+    shape.cs_disk = 256 * MIB;
+    shape.scrub = 0;
+    shape.level = Level::CURRENT;
+    shape.older = Level::CURRENT;
+    shape.newer = Level::CURRENT;
+    shape.chain_groups_max = 8192;
+    shape.checkpoint_bytes = 4 << 20;
+    plan.keeper = false;
+    plan.offline_after = None;
+    plan.slow_one_in = u64::MAX;
     let volume = || VolumePlan { size: layout.volume_size, replicas: 3, minimum: 2, unit: BLOCK_SIZE_U64 };
-    (plan.volumes, plan.chunk_size) = ((0..layout.volumes).map(|_| volume()).collect(), Some(layout.chunk_size));
+    plan.volumes = (0..layout.volumes).map(|_| volume()).collect();
+    plan.chunk_size = Some(layout.chunk_size);
     plan
 }
 

@@ -66,7 +66,9 @@ impl Watch {
         }
         if self.is_vacant {
             if let Some(next) = scenario.leader() {
-                (self.leader, self.may_elect, self.is_vacant) = (Some(next), false, false);
+                self.leader = Some(next);
+                self.may_elect = false;
+                self.is_vacant = false;
             }
             return Ok(());
         }

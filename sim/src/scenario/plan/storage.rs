@@ -47,7 +47,8 @@ impl Plan {
             1 => self.faults.extend([FaultKind::DiskFails, FaultKind::DiskFails, FaultKind::FlushFails]),
             2 => self.draw_corruption(&[FaultKind::Rot; 8], 600 * MS, rng),
             _ => {
-                (self.wrong, self.witnesses_die) = (rng.choose(&SILENT_FAULTS).copied(), true);
+                self.wrong = rng.choose(&SILENT_FAULTS).copied();
+                self.witnesses_die = true;
                 let faults = [[FaultKind::FaultyDisk; 4].as_slice(), &[FaultKind::RestartWrong]].concat();
                 self.draw_corruption(&faults, 3 * SECOND, rng);
             }
@@ -56,7 +57,9 @@ impl Plan {
 
     /// No server joins or is drained: one would end the shortage, and the other would never end.
     fn draw_ballast(&mut self, rng: &mut Rng) {
-        (self.has_ballast, self.shape.fail_when_full, self.shape.cs_disk) = (true, true, SMALL_DISK);
+        self.has_ballast = true;
+        self.shape.fail_when_full = true;
+        self.shape.cs_disk = SMALL_DISK;
         if self.encoding.is_none() {
             self.shape.cs = self.shape.cs.min(4);
         }
@@ -68,7 +71,9 @@ impl Plan {
     /// One server corrupts data. Every block has a sound replica, or enough sound shards, on the others.
     fn draw_corruption(&mut self, faults: &[FaultKind], every: u64, rng: &mut Rng) {
         self.faults = faults.iter().chain(rng.choose(&BESIDE_CORRUPTION)).copied().collect();
-        (self.fault_every, self.has_outage, self.shape.scrub) = (every, false, 600);
+        self.fault_every = every;
+        self.has_outage = false;
+        self.shape.scrub = 600;
         self.volumes.iter_mut().for_each(|volume| volume.replicas = volume.replicas.max(2));
     }
 

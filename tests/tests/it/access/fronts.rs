@@ -80,7 +80,8 @@ impl Server {
         let is_new = |port: &u16| std::fs::create_dir(sites.root.join(port.to_string())).is_ok();
         let port = std::iter::repeat_with(cairn_testkit::reserve_port).find(is_new).expect("a port");
         let mut node = Node::new(&sites.root, "etc");
-        (node.cluster, node.program) = (like.cluster, like.program.clone());
+        node.cluster = like.cluster;
+        node.program = like.program.clone();
         let address = (Ipv4Addr::LOCALHOST, port).into();
         let dir = sites.root.join(port.to_string());
         let mut server = Self { front, disks: Vec::new(), names, node, address, dir, processes: Processes::Stopped };

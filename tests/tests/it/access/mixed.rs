@@ -109,7 +109,8 @@ fn upgrade_beside_peer(peer: Release) {
     }
     let mut old = Sites::at(scratch.path());
     let mut new = Sites::at(scratch.path());
-    (old.home.program, new.peer.program) = (servers.home.program.clone(), servers.peer.program.clone());
+    old.home.program = servers.home.program.clone();
+    new.peer.program = servers.peer.program.clone();
     new.wait_for_bridges();
     let mut rows = start_rows(&new);
 

@@ -26,7 +26,8 @@ impl Peers {
     /// Makes the following commands run in `cluster`, with its release.
     fn select(&mut self, cluster: &'static str) {
         let program = if cluster == OLD { &self.old_program } else { &self.new_program };
-        (self.script.node.cluster, self.script.node.program) = (cluster, program.clone());
+        self.script.node.cluster = cluster;
+        self.script.node.program = program.clone();
     }
 
     fn attempt(&mut self, cluster: &'static str, line: &str) -> Outcome {

@@ -86,7 +86,8 @@ fn gateways_are_killed_in_turn_and_then_everything() {
     for round in 0..3 {
         let gateways = [survivor.start(&mut cluster, &format!("s3-{round}"), &[]), survivor];
         kill_under_load(&cluster, &gateways, &label, &gateways[0]);
-        (survivor, label) = (gateways[0].clone(), format!("s3-{round}"));
+        survivor = gateways[0].clone();
+        label = format!("s3-{round}");
     }
     let before = survivor.get("/load").ok();
     cluster.kill_everything();

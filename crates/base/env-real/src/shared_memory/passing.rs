@@ -42,7 +42,8 @@ pub fn send(socket: &UnixStream, slices: &[IoSlice<'_>], fd: Option<BorrowedFd<'
     message.msg_iovlen = slices.len() as _;
     if let Some(fd) = fd {
         control.header.cmsg_len = CONTROL_LEN as _;
-        (control.header.cmsg_level, control.header.cmsg_type) = (libc::SOL_SOCKET, libc::SCM_RIGHTS);
+        control.header.cmsg_level = libc::SOL_SOCKET;
+        control.header.cmsg_type = libc::SCM_RIGHTS;
         control.fd = fd.as_raw_fd();
         message.msg_control = (&raw mut control).cast();
         message.msg_controllen = CONTROL_LEN as _;
@@ -59,7 +60,8 @@ pub fn send(socket: &UnixStream, slices: &[IoSlice<'_>], fd: Option<BorrowedFd<'
 pub fn receive(socket: &UnixStream, out: &mut [u8]) -> io::Result<Received> {
     let (mut message, mut control) = blank();
     let mut part = libc::iovec { iov_base: out.as_mut_ptr().cast(), iov_len: out.len() };
-    (message.msg_iov, message.msg_iovlen) = (&raw mut part, 1);
+    message.msg_iov = &raw mut part;
+    message.msg_iovlen = 1;
     message.msg_control = (&raw mut control).cast();
     message.msg_controllen = CONTROL_LEN as _;
     // SAFETY: the message describes `out` and `control`, which live through the call.

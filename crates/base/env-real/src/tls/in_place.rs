@@ -95,7 +95,8 @@ impl InPlace {
             self.envelopes[index] = seal_record(key, first + index as u64, &mut area[index * CONTENT_SIZE_MAX..]);
         }
         self.behind = (end == last).then(|| sealer.seal(&[IoSlice::new(&self.payload[last..])]).1);
-        (self.sealed, self.sent_size) = (start..end, 0);
+        self.sealed = start..end;
+        self.sent_size = 0;
     }
 }
 

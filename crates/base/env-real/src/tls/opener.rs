@@ -125,7 +125,8 @@ impl Opener {
             match self.message[..] {
                 [KEY_UPDATE, 0, 0, 1, request @ (0 | 1)] => {
                     self.is_update_due.fetch_or(request == 1, Ordering::Relaxed);
-                    (self.key, self.sequence) = (self.key.updated(), 0);
+                    self.key = self.key.updated();
+                    self.sequence = 0;
                     self.message.clear();
                 }
                 // Sessions are never resumed.
@@ -176,7 +177,8 @@ impl Opener {
             let head = head.ok_or(RecordError::NotAuthentic)?;
             area[data_size + index * PIECE_RECORDS * CONTENT_SIZE_MAX..][..head.len()].copy_from_slice(&head);
         }
-        (self.sequence, self.idle_records) = (first + count as u64, 0);
+        self.sequence = first + count as u64;
+        self.idle_records = 0;
         Ok(Opened { data_size: data_size + count * CONTENT_SIZE_MAX, used_size: used_size + count * RECORD_SIZE_MAX })
     }
 }

@@ -69,7 +69,8 @@ impl Sealer {
             let mut record = [0; UPDATE_SIZE];
             record[HEADER_SIZE..][..UPDATE_MESSAGE.len()].copy_from_slice(&UPDATE_MESSAGE);
             self.key.seal(self.sequence, HANDSHAKE, &mut record);
-            (self.key, self.sequence) = (self.key.updated(), 0);
+            self.key = self.key.updated();
+            self.sequence = 0;
             record
         });
         let first = self.sequence;

@@ -96,7 +96,9 @@ impl Roster {
             return self;
         }
         if copy.generation > self.generation {
-            (self.generation, self.tls, self.password) = (copy.generation, copy.tls, copy.password.clone());
+            self.generation = copy.generation;
+            self.tls = copy.tls;
+            self.password = copy.password.clone();
             self.invitations.clear();
         }
         self.retired.extend(copy.retired.iter().cloned());

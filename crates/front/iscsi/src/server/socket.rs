@@ -77,7 +77,8 @@ impl Input {
             return Err(ErrorKind::UnexpectedEof.into());
         }
         self.bytes.copy_within(self.start..self.end, 0);
-        (self.start, self.end) = (0, self.end - self.start);
+        self.end -= self.start;
+        self.start = 0;
         let limit = if session.is_bulk() { INPUT_SIZE.min(self.end + BULK_READ_AHEAD) } else { INPUT_SIZE };
         let payload = if self.end == 0 { session.payload_mut() } else { &mut [] };
         let awaited = payload.len();

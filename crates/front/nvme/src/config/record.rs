@@ -36,7 +36,8 @@ pub(crate) fn free_namespace_id(record: &SubsystemRecord) -> Option<u32> {
 /// The form of NQN that needs no domain name (NVMe, section 7.9), with a version 4 UUID.
 fn random_nqn() -> String {
     let mut bytes: [u8; 16] = cairn_env_real::random_bytes();
-    (bytes[6], bytes[8]) = (bytes[6] & 0x0f | 0x40, bytes[8] & 0x3f | 0x80);
+    bytes[6] = bytes[6] & 0x0f | 0x40;
+    bytes[8] = bytes[8] & 0x3f | 0x80;
     let hex = format!("{:032x}", u128::from_be_bytes(bytes));
     format!("nqn.2014-08.org.nvmexpress:uuid:{}", [0..8, 8..12, 12..16, 16..20, 20..32].map(|it| &hex[it]).join("-"))
 }

@@ -315,7 +315,8 @@ impl Index {
             save(&self.database, &Overlay::new())?;
         }
         let (table, salt) = load(&self.database)?;
-        (self.table, self.salt) = (Some(table), salt);
+        self.table = Some(table);
+        self.salt = salt;
         match planned {
             Some(written) => written.keys().for_each(|key| drop(self.overlay.remove(key))),
             None => self.overlay.clear(),

@@ -58,7 +58,8 @@ impl Index {
         let is_due =
             removed >= REMOVED_SIZE_MIN.max(size / 4) && size.saturating_sub(2 * removed) <= COMPACTED_SIZE_MAX;
         if is_due {
-            (self.table, self.space.removed_size) = (None, 0);
+            self.table = None;
+            self.space.removed_size = 0;
             self.database.compact().map_err(failed)?;
         }
         Ok(is_due)

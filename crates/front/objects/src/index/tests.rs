@@ -127,7 +127,8 @@ fn a_failed_transaction_changes_nothing() {
 fn work_deferring(device: Arc<dyn Device>, committed: &mut Model, attempted: &mut Model) -> Result<(), Error> {
     let mut index = Index::open(device)?;
     let mut rng = cairn_stdx::Rng::new(1);
-    (index.deferred.bytes_max, index.deferred.swept_max) = (500, 2);
+    index.deferred.bytes_max = 500;
+    index.deferred.swept_max = 2;
     for round in 0..24 {
         if round == 2 {
             index.raise_format()?;

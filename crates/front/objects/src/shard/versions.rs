@@ -254,7 +254,8 @@ pub fn apply(index: &mut Index, at: &Target, request: KeyRequest) -> Result<Repl
         }
         KeyRequest::CreateUpload { mut object } => {
             check_open(index, at)?;
-            (object.sequence, object.modified_ms) = (next_sequence(index)?, creation_ms());
+            object.sequence = next_sequence(index)?;
+            object.modified_ms = creation_ms();
             index.put(keys::entry(UPLOADS, at.bucket, &at.key, object.sequence), &object);
             Ok(described(*object))
         }

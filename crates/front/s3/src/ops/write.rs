@@ -110,6 +110,7 @@ pub async fn post_object(mut call: Call, bucket: &str, sizes: RangeInclusive<u64
     };
     call.set("location", location);
     let mut response = Response::new(Body::from(xml));
-    (*response.status_mut(), *response.headers_mut()) = (status, call.reply);
+    *response.status_mut() = status;
+    *response.headers_mut() = call.reply;
     Ok(response)
 }

@@ -146,11 +146,16 @@ impl Sense {
     /// Sense data in the fixed format.
     pub fn encode(self) -> [u8; 18] {
         let mut bytes = [0; 18];
-        (bytes[0], bytes[2], bytes[7]) = (CURRENT_FIXED_FORMAT, self.key, 10);
+        bytes[0] = CURRENT_FIXED_FORMAT;
+        bytes[2] = self.key;
+        bytes[7] = 10;
         bytes[12..14].copy_from_slice(&self.code.to_be_bytes());
         match self.detail {
             Detail::None => {}
-            Detail::Field(byte) => (bytes[15], bytes[17]) = (FIELD_POINTER_IN_CDB, byte),
+            Detail::Field(byte) => {
+                bytes[15] = FIELD_POINTER_IN_CDB;
+                bytes[17] = byte;
+            }
             Detail::Information(value) => {
                 bytes[0] |= VALID;
                 bytes[3..7].copy_from_slice(&value.to_be_bytes());

@@ -341,7 +341,8 @@ impl Session {
     fn log_out(&mut self, request: &Header) {
         const RECOVERY_NOT_SUPPORTED: u8 = 2;
         if request.0[1] & REASON_CODE_MASK <= CLOSE_CONNECTION {
-            (self.pending, self.is_closed) = (Some(Event::Logout(request.tag())), true);
+            self.pending = Some(Event::Logout(request.tag()));
+            self.is_closed = true;
         } else {
             let response = Header::new(opcode::LOGOUT_RESPONSE, FINAL, request.tag());
             self.sender.respond(response.with_bytes(2, &[RECOVERY_NOT_SUPPORTED]), &[]);

@@ -116,7 +116,8 @@ impl Sender {
                 let mut piece =
                     if rest.is_empty() { pieces.next().unwrap_or_default() } else { std::mem::take(&mut rest) };
                 if piece.len() > missing {
-                    (piece, rest) = (piece.slice(0, missing), piece.slice(missing, piece.len() - missing));
+                    rest = piece.slice(missing, piece.len() - missing);
+                    piece = piece.slice(0, missing);
                 }
                 missing -= piece.len();
                 self.segment.push(piece);
@@ -133,7 +134,8 @@ impl Sender {
                 .with(field::BUFFER_OFFSET, offset as u32);
             self.parameters.digests.put_shared(&mut self.output, header, &self.segment);
             self.segment.clear();
-            (offset, data_sn) = (end, data_sn + 1);
+            offset = end;
+            data_sn = data_sn + 1;
         }
     }
 }

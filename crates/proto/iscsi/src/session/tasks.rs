@@ -219,7 +219,8 @@ impl Tasks {
     /// A command PDU or Data-Out PDU has arrived whole.
     pub fn end_pdu(&mut self, tag: u32, buffer: Option<BufMut>, sender: &mut Sender) {
         let Some(task) = self.all.get_mut(&tag).filter(|task| task.is_receiving) else { return };
-        (task.is_receiving, task.buffer) = (false, buffer);
+        task.is_receiving = false;
+        task.buffer = buffer;
         self.advance(tag, sender);
         self.admit_waiting(sender);
     }
@@ -239,7 +240,9 @@ impl Tasks {
         self.held = self.held - task.held + cost;
         self.working += cost;
         self.is_exclusive = task.is_ordered();
-        (task.phase, task.is_admitted, task.held) = (Phase::Admitted, true, cost);
+        task.phase = Phase::Admitted;
+        task.is_admitted = true;
+        task.held = cost;
     }
 
     /// Updates the shared budget, and admits the commands that fit now.

@@ -313,7 +313,10 @@ pub fn a_copy_has_the_highest_unsettled_writes_of_all_its_sources() {
         }
         assert_eq!(world.status(second, &op(DataOp::Unmap, 2, 5, 106, 39), Buf::default()), DataStatus::Ok);
         let mut expected = world.read_all(first, 2, 5).unwrap();
-        (expected[26], expected[402], expected[404], expected[39]) = (101, 103, 105, 0);
+        expected[26] = 101;
+        expected[402] = 103;
+        expected[404] = 105;
+        expected[39] = 0;
         raise(&mut world, first, 1, 3);
         world.order(1, rebuild(1, 3, 3, &sources));
         world.pass(Duration::from_secs(1));
@@ -451,7 +454,8 @@ fn a_whole_copy_tells_the_set_of_the_version_it_adopted() {
 #[test]
 fn a_version_adopted_while_a_rebuild_begins_does_not_make_the_copy_whole_again() {
     let (mut world, _, target) = with_a_whole_copy(37);
-    (world.nodes[0].hold_disk, world.nodes[1].hold_disk) = (true, true);
+    world.nodes[0].hold_disk = true;
+    world.nodes[1].hold_disk = true;
     world.order(1, rebuild(1, 4, 4, &[0]));
     world.pass(Duration::from_millis(1500));
     world.post_call(target, &raising(1, 5, 5));
@@ -720,7 +724,9 @@ fn chunk_beside(world: &mut World, client: usize, chunk: ChunkId, blocks: u32) {
 fn order_copy(world: &mut World, chunk: ChunkId, urgency: u8) {
     let mut order = rebuild(1, 1, 1, &[0]);
     if let CsOrder::Rebuild { entry, priority, .. } = &mut order {
-        (entry.chunk, entry.index, *priority) = (chunk, chunk.0 - CHUNK.0, urgency);
+        entry.chunk = chunk;
+        entry.index = chunk.0 - CHUNK.0;
+        *priority = urgency;
     }
     world.order(1, order);
     world.pass(Duration::from_millis(1));

@@ -190,7 +190,10 @@ impl Journal {
     pub(super) fn write_back_log_flushed(&mut self, out: &mut Output) {
         match self.back.phase {
             Phase::FlushHeader if self.back.copies_left > 0 => self.write_header(out),
-            Phase::FlushHeader => (self.back.tail, self.back.phase) = (self.back.end, Phase::Idle),
+            Phase::FlushHeader => {
+                self.back.tail = self.back.end;
+                self.back.phase = Phase::Idle;
+            }
             _ => {}
         }
     }

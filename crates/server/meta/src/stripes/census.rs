@@ -116,7 +116,8 @@ impl GroupCensus {
         let Some(row) = self.row(id) else { return };
         self.tally(id.0, row, -1);
         let rows = self.layers.get_mut(&id.0).expect("it has the row");
-        (rows.health[row], rows.used) = (None, rows.used - 1);
+        rows.health[row] = None;
+        rows.used -= 1;
         if rows.used == 0 {
             self.layers.remove(&id.0);
         }
@@ -140,9 +141,11 @@ impl GroupCensus {
             rows.servers.resize((row + 1) * width, 0);
             rows.states.resize((row + 1) * width, ChunkState::Healthy);
         }
-        (rows.health[row], rows.used) = (Some(group.record.health), rows.used + 1);
+        rows.health[row] = Some(group.record.health);
+        rows.used += 1;
         for ((at, cs), shard) in (row * width..).zip(servers).zip(&group.members) {
-            (rows.servers[at], rows.states[at]) = (*cs, shard.chunk.state);
+            rows.servers[at] = *cs;
+            rows.states[at] = shard.chunk.state;
         }
         self.tally(data, row, 1);
     }

@@ -252,7 +252,9 @@ fn the_rebalancer_fills_new_disks_with_other_replicas_than_the_local_ones() {
     let mut cluster = fill(cluster, 80);
     let leases = vec![(cluster.volume, cluster.epoch)];
     cluster.world.call(cluster.session, MdsRequest::LeaseRelease { leases }).unwrap();
-    (cluster.volume, cluster.epoch, cluster.written) = (volume, epoch, written);
+    cluster.volume = volume;
+    cluster.epoch = epoch;
+    cluster.written = written;
     assert_eq!(local(&cluster, FIRST), CHUNKS);
     (4..8).for_each(|host| _ = add(&mut cluster, "", host, 0));
     for _ in 0..120 {

@@ -537,7 +537,8 @@ fn a_repeated_recovery_tells_what_the_one_before_brought_back_from_what_had_been
         // What is in use gets the new version. The third chunk, which the first recovery had missed, gets another copy.
         let version = chunks[0].version;
         found[1].copies = vec![copy(5, volume, 0, version.0), copy(7, volume, 2, version.0)];
-        (found[0].copies[0].version, found[2].copies[0].version) = (version, version);
+        found[0].copies[0].version = version;
+        found[2].copies[0].version = version;
     }
 }
 
@@ -653,7 +654,8 @@ fn a_copy_that_was_being_made_tells_that_the_chunk_went_on_without_those_that_ar
     found.remove(1);
     let joined = found[0].copies[0].version;
     let copy = &mut found[1].copies[0];
-    (copy.version.0, copy.whole) = (joined.0 + 2, false);
+    copy.version.0 = joined.0 + 2;
+    copy.whole = false;
     copy.set_version = copy.version;
     let options = Options { removed: BTreeSet::from([CsId(1026)]), ..options() };
     let outdated = |problem: &Problem| matches!(problem, Problem::Outdated { servers, .. } if *servers == [CsId(1025)]);
@@ -762,7 +764,8 @@ fn a_chunk_with_a_block_that_no_copy_could_give_counts_after_a_recovery_as_befor
     let counts = world.meta.chunk_counts();
     let version = world.chunks(VolumeId(17))[0].version;
     for copy in servers.iter_mut().flat_map(|server| &mut server.copies) {
-        (copy.version, copy.lost) = (version, None);
+        copy.version = version;
+        copy.lost = None;
     }
     let (recovered, _) = must(&options(), &servers, Some(state(&mut world)));
     assert_eq!(tidied(recovered, &servers).meta.chunk_counts(), counts);

@@ -176,7 +176,8 @@ impl Watcher<'_> {
     }
 
     fn answered(&mut self) {
-        (self.unanswered_seconds, self.reason) = (0, String::new());
+        self.unanswered_seconds = 0;
+        self.reason = String::new();
         let since = *self.answered_since.get_or_insert_with(tokio::time::Instant::now);
         let has_settled =
             since.elapsed().as_secs() >= self.memory.settings.hold_seconds(OUTAGE).min(SETTLE_SECONDS_MAX);
@@ -249,7 +250,8 @@ impl Sending {
         match deliver::send(&self.channel, Message::new(&engine.cluster, &name, vec![alert.clone()])).await {
             Ok(receipt) => {
                 engine.note_sent(&name, receipt.error.as_deref());
-                (self.has_reached_some, self.channel.to) = (true, receipt.deferred);
+                self.has_reached_some = true;
+                self.channel.to = receipt.deferred;
                 (!self.channel.to.is_empty()).then_some(pause)
             }
             Err(failure) => {

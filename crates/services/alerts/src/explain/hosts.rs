@@ -69,7 +69,8 @@ impl Hosts {
                     self.amend_down(view, host, excuse, alert);
                 } else if let Some(excuse) = excuse.filter(|_| alert.rule == "gateway-down") {
                     let finding = as_planned(&alert.summary, alert.explanation.effect.clone(), excuse);
-                    (alert.severity, alert.explanation) = (finding.severity, finding.for_cluster(&view.stat.name));
+                    alert.severity = finding.severity;
+                    alert.explanation = finding.for_cluster(&view.stat.name);
                 }
             }
             let placed = self.services.iter().filter(|placed| placed.host_id == host.id);
@@ -189,7 +190,8 @@ impl Hosts {
         } else {
             return;
         };
-        (alert.severity, alert.explanation) = (finding.severity, finding.for_cluster(&view.stat.name));
+        alert.severity = finding.severity;
+        alert.explanation = finding.for_cluster(&view.stat.name);
     }
 }
 
@@ -326,7 +328,8 @@ mod tests {
     }
 
     fn switch_off(view: &mut View) {
-        (view.stat.cs[1].state, view.stat.mds_silent) = (CsState::Inactive, vec![cairn_types::MdsId(2)]);
+        view.stat.cs[1].state = CsState::Inactive;
+        view.stat.mds_silent = vec![cairn_types::MdsId(2)];
     }
 
     #[test]
@@ -373,7 +376,8 @@ mod tests {
     fn a_stopped_cluster_is_to_be_started_and_none_of_its_hosts_removed() {
         let text = explained(|view, _, _| {
             switch_off(view);
-            (view.ha.stage, view.unserved.s3) = (Some(cairn_ha::model::Stage::StopServers), true);
+            view.ha.stage = Some(cairn_ha::model::Stage::StopServers);
+            view.unserved.s3 = true;
         });
         assert!(text.contains("cairn -c stor1 cluster start"), "{text}");
         assert!(!text.contains("node delete") && !text.contains("service create"), "{text}");

@@ -425,7 +425,8 @@ fn a_server_that_is_down_is_explained_with_its_times_and_its_neighbors() {
     let finding = |neighbor: CsState| {
         let mut found = conditions(|view| {
             view.stat.cs[1].location = view.stat.cs[0].location.clone();
-            (view.stat.cs[0].state, view.stat.cs[1].state) = (CsState::Inactive, neighbor);
+            view.stat.cs[0].state = CsState::Inactive;
+            view.stat.cs[1].state = neighbor;
             event(view, 900, "MON-4013", "CS#1025 on node0 was stopped");
         });
         found.remove(0).finding
@@ -441,7 +442,9 @@ fn what_a_planned_stop_causes_is_no_emergency_and_lost_data_still_is() {
     let severities = |stage: Option<Stage>| {
         let found = conditions(|view| {
             lose(view);
-            (view.ha.stage, view.unserved.s3, view.stat.chunks.offline) = (stage, true, 1);
+            view.ha.stage = stage;
+            view.unserved.s3 = true;
+            view.stat.chunks.offline = 1;
         });
         let of = |rule: &str| found.iter().find(|it| it.rule == rule).expect(rule).finding.severity;
         let outage = outage_alert_in(stage, "stor1", "node1", "why", 0);

@@ -76,7 +76,8 @@ impl Cache {
 
     fn insert(&mut self, object: Reference, page: Rc<CataloguePage>) -> Rc<CataloguePage> {
         if self.recent_size > CACHE_SIZE_MAX / 2 {
-            (self.older, self.recent_size) = (std::mem::take(&mut self.recent), 0);
+            self.older = std::mem::take(&mut self.recent);
+            self.recent_size = 0;
         }
         self.recent_size += page.memory_size();
         self.recent.insert((object.time_ns, object.number), Rc::clone(&page));
@@ -113,7 +114,8 @@ fn divide<'r, 'a>(rows: &'r [RowRef<'a>], page_size: usize) -> Vec<&'r [RowRef<'
         // With two rows in a page, each level has fewer pages than the one below.
         if (size >= share && index > start) || index + 1 == rows.len() {
             pages.push(&rows[start..=index]);
-            (start, size) = (index + 1, 0);
+            start = index + 1;
+            size = 0;
         }
     }
     pages

@@ -47,7 +47,8 @@ pub(crate) async fn find(catalogue: &Catalogue<'_>, names: &[&[u8]]) -> Result<L
         let row = catalogue.get(key.clone()).await?;
         let row = row.ok_or_else(|| NotFound(format!("{:?} does not exist in the backup", path(depth + 1))))?;
         let entry = Entry::decode(&key, &row.bytes).ok_or_else(|| malformed(&key))?;
-        (inode, is_directory) = (entry.inode, entry.is_directory);
+        inode = entry.inode;
+        is_directory = entry.is_directory;
     }
     let key = numbered(INODES, inode);
     let row = catalogue.get(key.clone()).await?;
@@ -206,7 +207,8 @@ impl Cursor {
                 break chunk;
             }
             let Some(next) = tree.folders.get(self.folder + 1) else { return Ok(None) };
-            (self.folder, self.scan) = (self.folder + 1, Some(Scan::prefix(Entry::key(next.inode, b""))));
+            self.folder = self.folder + 1;
+            self.scan = Some(Scan::prefix(Entry::key(next.inode, b"")));
         };
         let index = self.folder;
         let folder = &tree.folders[self.folder];

@@ -248,7 +248,8 @@ impl<'a> Reading<'a> {
         let mut digest = 0;
         while let Some(mut items) = batches.next(self).await? {
             items.sort_by_key(order_of);
-            (batch, digest) = (batch + 1, items.iter().fold(digest, digest_of));
+            batch = batch + 1;
+            digest = items.iter().fold(digest, digest_of);
             let at = self.position();
             if batch > at.batch {
                 self.move_to(Position { batch, digest, items: 0, offset: 0, bytes: at.bytes });

@@ -125,7 +125,8 @@ fn divide<T>(items: &[T], size_of: impl Fn(&T) -> u64) -> Vec<&[T]> {
         let is_last = items.get(index + 1).is_none_or(|next| size_of(next) >= Bundle::SIZE);
         if is_last || size >= Bundle::SIZE || index + 1 - start == GROUP_ITEMS_MAX {
             groups.push(&items[start..=index]);
-            (start, size) = (index + 1, 0);
+            start = index + 1;
+            size = 0;
         }
     }
     groups
@@ -138,7 +139,8 @@ pub(crate) async fn finish(builder: &mut Builder<'_>, source: &impl Source) -> R
     while let Some(rows) = scan.rows(&builder.catalogue).await? {
         total = rows.iter().filter_map(|(_, value)| Reader(&value.bytes).number()).fold(total, u64::saturating_add);
     }
-    (builder.state.total, scan) = (total, Scan::prefix(vec![PENDING]));
+    builder.state.total = total;
+    scan = Scan::prefix(vec![PENDING]);
     while let Some(rows) = scan.rows(&builder.catalogue).await? {
         let queued = rows.into_iter().map(Pending::decode).collect::<Result<Vec<_>>>()?;
         send_queued(builder, source, &queued).await?;

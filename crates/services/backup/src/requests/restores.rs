@@ -156,7 +156,8 @@ impl NewRestore {
     /// These settings with the replicas, the failure domain and the tier of the request, where it has them.
     pub(crate) fn overriding(&self, mut settings: VolumeSettings) -> VolumeSettings {
         if self.replicas.is_some() {
-            (settings.replicas, settings.encoding) = (self.replicas.clone(), None);
+            settings.replicas = self.replicas.clone();
+            settings.encoding = None;
         }
         settings.failure_domain = self.failure_domain.clone().or(settings.failure_domain);
         settings.tier = self.tier.or(settings.tier);

@@ -180,7 +180,8 @@ async fn fill(
     while let Some((content, size)) = written.try_next().await? {
         content.damage.iter().for_each(|why| tracing::warn!("backup {}: {why}", manifest.id));
         checkpoint.holes.add(&content, manifest.size);
-        (checkpoint.offset, done) = (content.end, done + size);
+        checkpoint.offset = content.end;
+        done = done + size;
         if attempt.is_checkpoint_due() {
             volume.run(BlockOp::Flush).await?;
             attempt.save(done, total, &*checkpoint).await?;

@@ -202,7 +202,8 @@ impl Saving<'_> {
         let source = attempt.local.cluster.open(ChainOf::Layer(self.snapshot.layer), true).await?;
         let before = attempt.done();
         let mut save = async |tree: &mut Tree, offset: u64, done: u64| {
-            (checkpoint.root, checkpoint.offset) = (Some(tree.store(uploader).await?), offset);
+            checkpoint.root = Some(tree.store(uploader).await?);
+            checkpoint.offset = offset;
             checkpoint.sent = uploader.sent.get();
             attempt.save((before + done).min(total), total, &*checkpoint).await?;
             tree.tidy(uploader).await;

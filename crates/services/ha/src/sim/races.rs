@@ -50,7 +50,8 @@ fn a_node_is_cut_off_while_the_timeout_is_shortened() {
 fn a_node_returns_briefly_while_it_is_being_fenced() {
     sweep("fence_is_unconditional", |world, owner, timing| {
         let millis = 14_000 + timing * 200;
-        (world.commit_delay_ms, world.machines[owner].cut_until) = (1800, world.time + millis);
+        world.commit_delay_ms = 1800;
+        world.machines[owner].cut_until = world.time + millis;
         world.run(millis + 1000)?;
         world.machines[owner].cut_until = FOREVER;
         Ok(())
@@ -64,7 +65,8 @@ fn an_agent_restarts_briefly_while_its_groups_are_being_taken() {
         while world.machines[owner].agent.is_some() {
             world.run(100)?;
         }
-        (world.commit_delay_ms, world.machines[owner].no_agent_until) = (1800, world.time + timing % 8 * 100);
+        world.commit_delay_ms = 1800;
+        world.machines[owner].no_agent_until = world.time + timing % 8 * 100;
         world.run(1600 + timing / 8 * 400)?;
         world.machines[owner].cut_until = FOREVER;
         Ok(())

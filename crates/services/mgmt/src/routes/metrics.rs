@@ -139,7 +139,8 @@ async fn collect(app: &App) -> Infallible {
 
 fn describe(item: &mut Item, volume: &CachedVolume) {
     item.name.clone_from(&volume.info.name);
-    (item.used_bytes, item.capacity_bytes) = (Some(volume.used), Some(volume.info.size));
+    item.used_bytes = Some(volume.used);
+    item.capacity_bytes = Some(volume.info.size);
 }
 
 /// The routes below /api/v1.

@@ -151,7 +151,8 @@ fn the_hundred_busiest_volumes_have_seconds_and_the_others_a_minute() {
 fn expired_seconds_and_minutes_are_answered_from_the_coarser_tiers() {
     let device = Memory::default();
     let mut limits = UNLIMITED;
-    (limits[0].bytes, limits[1].bytes) = (8 * BLOCK, 26 * BLOCK);
+    limits[0].bytes = 8 * BLOCK;
+    limits[1].bytes = 26 * BLOCK;
     device.fill((0..=50 * 60).step_by(30), limits);
     let hours: Vec<_> = (0..=50u8).map(|hour| Some(f32::from(hour))).collect();
     assert_eq!(device.iops(START..START + 50 * HOUR + 1, 50), (HOUR, hours), "from all three tiers");

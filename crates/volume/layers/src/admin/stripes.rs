@@ -55,7 +55,10 @@ impl Cluster {
         let mut next = Some(VolumeId(0));
         while let Some(after) = next {
             match self.stripe_call(StripeRequest::Volumes { after }).await? {
-                StripeReply::Volumes(page, rest) => (all, next) = ([all, page].concat(), rest),
+                StripeReply::Volumes(page, rest) => {
+                    all = [all, page].concat();
+                    next = rest;
+                }
                 other => return Err(Error::unexpected_stripe(other)),
             }
         }

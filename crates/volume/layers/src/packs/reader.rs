@@ -98,7 +98,10 @@ impl PackReader {
                 continue;
             }
             match self.locate(file).await?.filter(|now| now.has_content_of(&pointer)).ok_or(Error::Stale)? {
-                now if now != pointer => (pointer, mismatches) = (now, 0),
+                now if now != pointer => {
+                    pointer = now;
+                    mismatches = 0;
+                }
                 _ if mismatches > 2 => break,
                 _ => backoff.pause(&self.cluster).await,
             }

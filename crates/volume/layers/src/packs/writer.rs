@@ -168,7 +168,10 @@ async fn serve(
             None => OpenPack::take(&cluster, class, reserve).await.map(Some),
         };
         match outcome {
-            Ok(pack) => (open, failures) = (pack, if waiting.is_empty() { 0 } else { failures }),
+            Ok(pack) => {
+                open = pack;
+                failures = if waiting.is_empty() { 0 } else { failures };
+            }
             Err(BlockError::Fenced | BlockError::LostWrites) if failures < ATTEMPTS_MAX => failures += 1,
             Err(error) => {
                 waiting.drain(..).for_each(|(_, done)| drop(done.send(Err(error.clone()))));

@@ -65,8 +65,11 @@ fn troubled() -> View {
         server.stats.capacity = 10;
         server.stats.chunks = 1;
     }
-    (stat.cs[0].state, stat.cs[0].stats.flags) = (CsState::Failed, CsFlags(0x1f));
-    (stat.cs[1].state, stat.cs[1].draining, stat.cs[2].state) = (CsState::Inactive, true, CsState::Draining);
+    stat.cs[0].state = CsState::Failed;
+    stat.cs[0].stats.flags = CsFlags(0x1f);
+    stat.cs[1].state = CsState::Inactive;
+    stat.cs[1].draining = true;
+    stat.cs[2].state = CsState::Draining;
     stat.cs[3].stats.flags = CsFlags::SLOW;
     stat.chunks.offline = 1;
     stat.chunks.blocked = 1;

@@ -67,7 +67,8 @@ pub(super) fn info(context: &Context, name: &str, wait: bool) -> Result<Report> 
         Ok((Protected::read(cluster, Some(snapshot.volume)).await?, snapshot, ancestors, usage))
     })?;
     let mut json = serde_json::to_value(protected.describe(&snapshot))?;
-    (json["ancestors"], json["space"]) = (ancestors.clone().into(), show::usage_json(usage.as_ref()));
+    json["ancestors"] = ancestors.clone().into();
+    json["space"] = show::usage_json(usage.as_ref());
     Ok(Report::new(json, move |_| {
         print_one(&snapshot, protected.contains(&snapshot));
         println!(

@@ -120,8 +120,10 @@ fn crash(operations: u64, loses_cache: bool) -> Result<bool, Error> {
     drop((parent, child));
     cut_power();
 
-    (parent, child) = (Owner::open(&disks[0], None)?, Owner::open(&disks[1], None)?);
-    (parent.1, child.1) = (AFTER.address(0), AFTER.address(1));
+    parent = Owner::open(&disks[0], None)?;
+    child = Owner::open(&disks[1], None)?;
+    parent.1 = AFTER.address(0);
+    child.1 = AFTER.address(1);
     let parts = vec![(1, 1)];
     let etag = String::new();
     let condition = Condition::default();

@@ -212,10 +212,12 @@ fn sources_that_all_take_long_the_first_time_are_asked_once_more() {
     source(&mut world, 2);
     world.order(2, rebuild(2, 2, 2, &[0]));
     world.pass(Duration::from_secs(2));
-    (world.nodes[0].hold_disk, world.nodes[2].hold_disk) = (true, true);
+    world.nodes[0].hold_disk = true;
+    world.nodes[2].hold_disk = true;
     world.order(1, rebuild(1, 2, 2, &[0, 2]));
     world.pass(Duration::from_secs(14));
-    (world.nodes[0].hold_disk, world.nodes[2].hold_disk) = (false, false);
+    world.nodes[0].hold_disk = false;
+    world.nodes[2].hold_disk = false;
     world.pass(Duration::from_secs(5));
     assert!(world.nodes[1].done.iter().all(|done| done.error.is_none()), "{:?}", world.nodes[1].done);
     same(&mut world, 2);

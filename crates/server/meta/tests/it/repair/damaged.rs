@@ -232,7 +232,9 @@ impl Model {
         }
         let sources = sources.iter().map(|(source, _)| *source).collect();
         let done = OrderDone { lost, sources, ..done(None) };
-        (copy.joined, copy.anew, copy.rebuilt) = (None, false, Some((joined, done.clone())));
+        copy.joined = None;
+        copy.anew = false;
+        copy.rebuilt = Some((joined, done.clone()));
         self.servers.get_mut(&cs).unwrap().copy = Some(copy);
         Some(done)
     }
@@ -382,7 +384,8 @@ impl Model {
     fn rest(&mut self) {
         for cs in self.in_use() {
             let server = self.servers.get_mut(&cs).unwrap();
-            (server.up, server.full) = (true, false);
+            server.up = true;
+            server.full = false;
         }
         self.log.push("all are back".into());
         self.run(300, SECOND);

@@ -213,7 +213,8 @@ fn a_copy_with_the_lost_block_stays_when_it_cannot_be_brought_up_to_date() {
     // As if it had not been.
     cluster.lacking.remove(&(away, chunk));
     for done in &mut cluster.servers.get_mut(&away).unwrap().done {
-        (done.error, done.lost) = (Some("no space".to_owned()), None);
+        done.error = Some("no space".to_owned());
+        done.lost = None;
     }
     for _ in 0..60 {
         cluster.run(1);

@@ -218,7 +218,8 @@ impl Journal for Notes {
 pub fn draft(kind: SourceKind, second: u64) -> Manifest {
     let name = if kind == SourceKind::Bucket { "bucket/photos" } else { "/data" };
     let mut manifest = backup('a', ROOT, name, second, &[]).1.unwrap();
-    (manifest.version, manifest.id.series.kind) = (kind.version(), kind);
+    manifest.version = kind.version();
+    manifest.id.series.kind = kind;
     manifest.snapshot.take_if(|_| kind == SourceKind::Bucket);
     Manifest { settings: VolumeSettings::default(), ..manifest }
 }

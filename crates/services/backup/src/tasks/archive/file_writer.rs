@@ -78,7 +78,8 @@ impl Allowance {
     fn take(&mut self, size: u64) -> bool {
         let bytes = size.next_multiple_of(BLOCK_SIZE_U64);
         let fits = bytes <= self.bytes && self.files > 0;
-        (self.bytes, self.files) = (self.bytes.saturating_sub(bytes), self.files.saturating_sub(1));
+        self.bytes = self.bytes.saturating_sub(bytes);
+        self.files = self.files.saturating_sub(1);
         fits
     }
 }
@@ -491,7 +492,8 @@ mod tests {
     #[test]
     fn zeros_stay_holes_in_a_file_that_is_not_packed() {
         let mut bytes = vec![0; 30 * BLOCK_SIZE + 5];
-        (bytes[BLOCK_SIZE], bytes[30 * BLOCK_SIZE]) = (1, 1);
+        bytes[BLOCK_SIZE] = 1;
+        bytes[30 * BLOCK_SIZE] = 1;
         assert_eq!(ranges_of(&bytes), [BLOCK_SIZE..2 * BLOCK_SIZE, 30 * BLOCK_SIZE..bytes.len()]);
         assert_eq!(ranges_of(&bytes[..9000]).pop(), Some(0..9000));
     }

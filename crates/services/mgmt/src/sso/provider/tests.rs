@@ -52,7 +52,8 @@ impl Mock {
 
     fn head(mut self, path: &str, status: u16, content_type: Option<&'static str>) -> Self {
         let response = self.responses.get_mut(path).unwrap();
-        (response.0, response.1) = (status, content_type);
+        response.0 = status;
+        response.1 = content_type;
         self
     }
 
