@@ -40,13 +40,13 @@ pub(crate) async fn follow(handle: Handle) {
     }
 }
 
-/// See [`AgreedClock::expiry_ns`].
+/// See [`AgreedClock::expiry_time`].
 ///
 /// # Errors
 /// Why nothing may expire now.
 pub fn expiry_ms() -> Result<u64, ExpiryHold> {
-    let nanos = with_reading(AgreedClock::expiry_ns).unwrap_or(Err(ExpiryHold::NoMajority))?;
-    Ok(Timestamp::from_nanos(nanos).as_millis())
+    let now = with_reading(AgreedClock::expiry_time).unwrap_or(Err(ExpiryHold::NoMajority))?;
+    Ok(now.as_millis())
 }
 
 /// The time against which a retention is checked. While expiry is held, none has ended.
@@ -54,12 +54,12 @@ pub fn lock_ms() -> u64 {
     expiry_ms().unwrap_or(0)
 }
 
-/// Returns [`AgreedClock::creation_ns`] in milliseconds, or this host's time before the first reading.
+/// Returns [`AgreedClock::creation_time`] in milliseconds, or this host's time before the first reading.
 pub fn creation_ms() -> u64 {
-    with_reading(AgreedClock::creation_ns).map_or_else(crate::now_ms, |nanos| Timestamp::from_nanos(nanos).as_millis())
+    with_reading(AgreedClock::creation_time).map_or_else(crate::now_ms, Timestamp::as_millis)
 }
 
-/// Returns [`AgreedClock::present_ns`] in milliseconds, or this host's time before the first reading.
+/// Returns [`AgreedClock::present_time`] in milliseconds, or this host's time before the first reading.
 pub fn present_ms() -> u64 {
-    with_reading(AgreedClock::present_ns).map_or_else(crate::now_ms, |nanos| Timestamp::from_nanos(nanos).as_millis())
+    with_reading(AgreedClock::present_time).map_or_else(crate::now_ms, Timestamp::as_millis)
 }

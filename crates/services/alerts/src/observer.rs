@@ -137,12 +137,7 @@ impl Observer {
         Ok(View {
             shortfalls: self.shortfalls(client, &layout, root).await?,
             repair_warning: layout.lacks_rebuild_space(root),
-            timeline: Timeline {
-                now_ns: Timestamp::from_nanos(local.clock().await?.present_ns()),
-                events,
-                facts,
-                offline_after_ns,
-            },
+            timeline: Timeline { now_ns: local.clock().await?.present_time(), events, facts, offline_after_ns },
             recovery_hold: number("mds.recovery.hold") == Some(1),
             losses: if cairn_admin::health::is_flawless(&stat) {
                 Vec::new()

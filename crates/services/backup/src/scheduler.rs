@@ -136,7 +136,7 @@ impl Entry for Scheduled {
 
     /// By their own clocks, two agents that disagree would undo each other's status without end.
     fn is_due(&self, _: Timestamp) -> bool {
-        self.0.is_due(&self.1.value, Timestamp::from_nanos(self.2.present_ns()))
+        self.0.is_due(&self.1.value, self.2.present_time())
     }
 }
 
@@ -170,7 +170,7 @@ async fn follow(local: &Local, duty: &Duty) -> Result<Infallible> {
 
 async fn run_once(local: &Local, store: &Store, schedule: &Schedule, old: &Stored<BackupPolicyStatus>) -> Result<()> {
     let key = &old.key;
-    let now = Timestamp::from_nanos(local.clock().await?.present_ns());
+    let now = local.clock().await?.present_time();
     let status = BackupPolicyStatus {
         run_ns: Some(now.as_nanos()),
         checked_ns: now.as_nanos(),
@@ -214,7 +214,7 @@ async fn pending(local: &Local, order: &Order<'_>) -> Result<BTreeSet<String>> {
 
 async fn run_metadata(local: &Local, target: &BackupTarget) -> Result<()> {
     if !pending(local, &Order::new(target)).await?.contains(&Series::METADATA.to_string()) {
-        let late_at = Some(deadline(METADATA_EVERY_SECONDS, Timestamp::from_nanos(local.clock().await?.present_ns())));
+        let late_at = Some(deadline(METADATA_EVERY_SECONDS, local.clock().await?.present_time()));
         Order { late_at, ..Order::new(target) }.submit_metadata(local).await?;
     }
     Ok(())
@@ -224,7 +224,7 @@ async fn run_metadata(local: &Local, target: &BackupTarget) -> Result<()> {
 pub(crate) async fn run_policy(local: &Local, policy: &BackupPolicy, force: bool) -> Result<Run> {
     let store = crate::store(local);
     let timing = policy.schedule();
-    let now = Timestamp::from_nanos(local.clock().await?.present_ns());
+    let now = local.clock().await?.present_time();
     let target = targets::get(&store, Some(&policy.target)).await?;
     let late_at = Some(deadline(timing.period_seconds(), now));
     let order = Order { policy: Some(&policy.name), late_at, ..Order::new(&target) };

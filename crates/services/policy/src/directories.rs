@@ -163,7 +163,7 @@ pub(crate) async fn run(
 ) -> Result<PolicyRun> {
     let policy = &stored.value;
     let run_at = clock::wall();
-    let now = Timestamp::from_nanos(local.clock().await?.present_ns());
+    let now = local.clock().await?.present_time();
     let mut outcome = PolicyRun::default();
     let path = &policy.directories[position];
     let steps = match snapshots(local, policy, path).await {

@@ -213,7 +213,7 @@ impl Run<'_> {
 
     async fn cut(&self, group: &[VolumeInfo], force: bool) -> Result<()> {
         let policy = self.policy;
-        let now = Timestamp::from_nanos(self.clock.present_ns());
+        let now = self.clock.present_time();
         let mut is_due = force;
         for volume in group {
             let snapshots = self.snapshots(volume.volume).await?;

@@ -119,7 +119,7 @@ pub async fn invite(local: &Local, count: usize, seconds: u64) -> Result<Vec<Joi
         return Err(Error::Refused("no metadata server has registered its key yet; try again in a moment".to_owned()));
     }
     let cluster_key = local.client.trust().cluster_key().to_hex();
-    let now = Timestamp::from_nanos(local.clock().await?.present_ns());
+    let now = local.clock().await?.present_time();
     let expires_at = now + Duration::from_secs(seconds);
     let new = |_| Token {
         cluster_name: stat.name.clone(),

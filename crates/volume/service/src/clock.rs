@@ -5,7 +5,7 @@
 use crate::Error;
 use cairn_env_real::clock;
 use cairn_export::Cluster;
-use cairn_types::Instant;
+use cairn_types::{Instant, Timestamp};
 pub use cairn_wire::mds::clocks::ExpiryHold;
 use cairn_wire::mds::clocks::{ClockRequest, ClockStatus};
 use cairn_wire::mds::parameters::RECOVERY_HOLD;
@@ -48,17 +48,17 @@ impl AgreedClock {
         ClockStatus { agreed_ns, believed_ns: self.status.believed_ns + age_ns, wrong: Vec::new(), ..self.status }
     }
 
-    /// The present time for whatever deletes or unlocks, in nanoseconds since 1970.
+    /// The present time for whatever deletes or unlocks.
     ///
     /// # Errors
     /// Why that has to wait.
-    pub fn expiry_ns(&self) -> Result<u64, ExpiryHold> {
-        self.brief_status().expiry_time(clock::wall_ns())
+    pub fn expiry_time(&self) -> Result<Timestamp, ExpiryHold> {
+        self.brief_status().expiry_time(clock::wall_ns()).map(Timestamp::from_nanos)
     }
 
     /// True when a retention may delete now. Otherwise it logs why `what` waits; an alert says the same.
     pub fn allows_expiry(&self, what: &str) -> bool {
-        self.expiry_ns().inspect_err(|hold| tracing::info!("{what} waits, because {hold}")).is_ok()
+        self.expiry_time().inspect_err(|hold| tracing::info!("{what} waits, because {hold}")).is_ok()
     }
 
     /// True when a snapshot may go because a newer one has replaced it as the base of a transfer. That depends on no
@@ -80,13 +80,13 @@ impl AgreedClock {
     }
 
     /// The best guess of the present time.
-    pub fn present_ns(&self) -> u64 {
-        self.brief_status().present_time(clock::wall_ns())
+    pub fn present_time(&self) -> Timestamp {
+        Timestamp::from_nanos(self.brief_status().present_time(clock::wall_ns()))
     }
 
     /// The present time for dating something that expires later.
-    pub fn creation_ns(&self) -> u64 {
-        self.brief_status().creation_time(clock::wall_ns())
+    pub fn creation_time(&self) -> Timestamp {
+        Timestamp::from_nanos(self.brief_status().creation_time(clock::wall_ns()))
     }
 }
 

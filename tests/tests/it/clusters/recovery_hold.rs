@@ -19,7 +19,7 @@ const GUARDED: [(&str, &str, &str); 15] = [
     ("the files of the metadata's timer", "app/cli/src/verbs/backup.rs", ".allows_replacement("),
     ("the trash", "volume/admin/src/trash/expiry.rs", ".allows_expiry("),
     ("S3 lifecycle rules", "front/s3/src/lifecycle.rs", "clock::expiry_ms("),
-    ("S3 object lock", "front/objects/src/clock.rs", "AgreedClock::expiry_ns"),
+    ("S3 object lock", "front/objects/src/clock.rs", "AgreedClock::expiry_time"),
     ("sessions and idempotency keys", "services/mgmt/src/app.rs", ".allows_expiry("),
 ];
 

@@ -76,7 +76,7 @@ impl Writer<'_> {
             {
                 tracing::warn!("could not back up the configuration to {}: {error}", self.target.name);
                 self.saved = None;
-                let now = Timestamp::from_nanos(self.local.clock().await?.present_ns());
+                let now = self.local.clock().await?.present_time();
                 status::record_failure(&self.store, &self.target.name, error.to_string(), now).await?;
                 self.store.commit(Batch::new().delete(&claim)).await?;
                 sleep(FAILURE_PAUSE).await;

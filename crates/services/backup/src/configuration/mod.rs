@@ -108,7 +108,7 @@ async fn ensure_stored(local: &Local, target: &BackupTarget, configuration: &Con
         newest => {
             // The order of the names must be that of the backups, also after a clock that was ahead.
             let earliest = newest.map_or(Timestamp::EPOCH, |id| id.time_ns + Duration::from_millis(1));
-            let now = Timestamp::from_nanos(clock.present_ns());
+            let now = clock.present_time();
             let time = earliest.max(whole_millis(now));
             let id = ConfigurationId { time_ns: time, cluster };
             let header = Header::new(cairn_admin::cluster::stat(&local.client).await?.name, key.id);
@@ -117,7 +117,7 @@ async fn ensure_stored(local: &Local, target: &BackupTarget, configuration: &Con
             id
         }
     };
-    status::record_success(&store, &target.name, &id, Timestamp::from_nanos(clock.present_ns())).await?;
+    status::record_success(&store, &target.name, &id, clock.present_time()).await?;
     expire(local, &storage, own).await?;
     Ok(id)
 }
@@ -131,7 +131,7 @@ async fn expire(local: &Local, storage: &Storage, own: Vec<ConfigurationId>) -> 
     if expired.is_empty() || !clock.allows_expiry("the retention of the configuration") {
         return Ok(());
     }
-    crate::recovered::spare(&crate::store(local), &mut expired, Timestamp::from_nanos(clock.present_ns())).await?;
+    crate::recovered::spare(&crate::store(local), &mut expired, clock.present_time()).await?;
     for old in expired {
         storage.delete(ConfigurationId { time_ns: old.time_ns, cluster: old.series.cluster }.path()).await?;
     }

@@ -76,7 +76,7 @@ pub(crate) async fn expire(
     if expired.is_empty() || !clock.allows_expiry("the retention of backups") {
         return Ok(());
     }
-    crate::recovered::spare(store, &mut expired, Timestamp::from_nanos(clock.present_ns())).await?;
+    crate::recovered::spare(store, &mut expired, clock.present_time()).await?;
     let in_use = backups_in_use(store, &ours.target).await?;
     let expired = Vec::from_iter(expired.into_iter().filter(|id| !in_use.contains_key(id)).take(EXPIRED_MAX));
     if !expired.is_empty() {

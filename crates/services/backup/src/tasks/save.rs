@@ -79,7 +79,7 @@ pub(crate) async fn delete_snapshots(
 /// The time for a new backup of a series that has these.
 pub(crate) async fn next_time(local: &Local, ids: &[BackupId]) -> Result<Timestamp> {
     // Names hold no more than milliseconds.
-    let now = whole_millis(Timestamp::from_nanos(local.clock().await?.present_ns()));
+    let now = whole_millis(local.clock().await?.present_time());
     Ok(now.max(ids.last().map_or(Timestamp::EPOCH, |last| last.time_ns + Duration::from_millis(1))))
 }
 

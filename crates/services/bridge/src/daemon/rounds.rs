@@ -208,7 +208,7 @@ impl<'a> Round<'a> {
             for old in &ours[..ours.iter().rposition(|it| sender.has(it)).unwrap_or(0)] {
                 let is_new = old.label.id.cluster == site.id() && !inherited.contains(&old.layer);
                 let has_expired =
-                    !kept.contains(&Timestamp::from_nanos(old.label.created_ns)) && clock.expiry_ns().is_ok();
+                    !kept.contains(&Timestamp::from_nanos(old.label.created_ns)) && clock.expiry_time().is_ok();
                 if (is_new && sender.has(old) && clock.allows_replacement()) || has_expired {
                     optional(site.cluster.delete_snapshot(old.layer).await)?;
                 }

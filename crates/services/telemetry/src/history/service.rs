@@ -153,7 +153,7 @@ impl History {
             return Ok(());
         }
         // Samples with a wrong date would push the others out. The limits count segments, so no other hold matters.
-        if let Err(hold @ ExpiryHold::WrongClock(_)) = self.handle.clock().await?.expiry_ns() {
+        if let Err(hold @ ExpiryHold::WrongClock(_)) = self.handle.clock().await?.expiry_time() {
             return Err(failed(hold));
         }
         let now = cairn_env_real::clock::wall().as_secs();

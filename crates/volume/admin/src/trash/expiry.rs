@@ -84,9 +84,8 @@ async fn sweep(local: &Local) -> Result<(Timestamp, Result<()>)> {
     let now = clock::wall();
     let (overdue, later): (Vec<_>, Vec<_>) = records.iter().partition(|stored| stored.value.expires_ns <= now);
     if clock.allows_expiry("the expiry of the trash") {
-        for stored in overdue
-            .into_iter()
-            .filter(|stored| clock.expiry_ns().is_ok_and(|now| stored.value.expires_ns <= Timestamp::from_nanos(now)))
+        for stored in
+            overdue.into_iter().filter(|stored| clock.expiry_time().is_ok_and(|now| stored.value.expires_ns <= now))
         {
             if let Err(error) = expire(local, stored).await {
                 tracing::info!("volume {} stays in the trash for now: {error}", stored.value.name);

@@ -139,7 +139,7 @@ pub async fn put(local: &Local, volume: VolumeId, retention_seconds: u64) -> Res
     // Check again, since the user may have taken long to confirm.
     let info = cluster.volume(&volume.0.to_string()).await?;
     plan(local, &info, Choice { trash: Some(true), retention_seconds: Some(retention_seconds) }).await?;
-    let now = Timestamp::from_nanos(local.clock().await?.creation_ns());
+    let now = local.clock().await?.creation_time();
     let record = TrashRecord {
         name: info.name.clone(),
         deleted_ns: now,

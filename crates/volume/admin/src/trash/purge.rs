@@ -38,7 +38,7 @@ pub(super) async fn run(
     let key = key(info.volume);
     check(local, info).await?;
     let was_marked = store.get::<Mark>(&purge_key(volume)).await?.is_some();
-    let now = Timestamp::from_nanos(local.clock().await?.creation_ns());
+    let now = local.clock().await?.creation_time();
     let due = TrashRecord { expires_ns: now + TAKEOVER_DELAY, ..record.clone() };
     let mark = Batch::new().expect(&key, revision).put(&key, &due).put(purge_key(volume), &Mark {});
     let marked = match store.commit(mark).await {
