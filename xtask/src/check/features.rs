@@ -18,6 +18,7 @@ const FEATURES: &[(&str, &[&str])] = &[
     ("crates/base/metrics", &["compat::metrics", "metrics"]),
     ("crates/base/reload", &["security"]),
     ("crates/base/stdx", &["simulator"]),
+    ("crates/base/macros", &["quickstart"]),
     ("crates/base/testkit", &["quickstart"]),
     ("crates/base/types", &["compat::schema", "upgrade"]),
     ("crates/base/wire", &["compat::schema", "security", "simulator"]),

@@ -2,6 +2,11 @@
 //! planted-bug switch, logs that do not repeat themselves. Nothing here does IO, reads a clock or depends on another
 //! crate of ours.
 
+// The code that `#[boxed]` generates names this crate.
+#[cfg(test)]
+extern crate self as cairn_stdx;
+
+mod boxed_future;
 pub mod checksum;
 pub mod hash;
 pub mod panics;
@@ -12,6 +17,7 @@ pub mod rng;
 mod slab;
 mod sort;
 
+pub use boxed_future::BoxedFuture;
 pub use hash::{FixedMap, FixedSet};
 pub use range_locks::RangeLocks;
 pub use rng::Rng;

@@ -9,6 +9,7 @@ pub(crate) use cairn_records::nvme::{SUBSYSTEMS as PREFIX, SubsystemRecord};
 pub(crate) use record::access_of;
 
 use crate::Access;
+use cairn_macros::boxed;
 use cairn_nvme_proto::limits::NAMESPACE_ID_MAX;
 use cairn_nvme_proto::{DISCOVERY_NQN, check_nqn};
 use cairn_records::nvme::NamespaceRecord;
@@ -231,6 +232,7 @@ async fn edit(
 }
 
 /// All subsystems, by name.
+#[boxed]
 pub async fn list(handle: &Handle) -> Result<Vec<Subsystem>, Error> {
     let mut subsystems = Vec::new();
     for stored in handle.store().list::<SubsystemRecord>(PREFIX).await? {
@@ -239,11 +241,13 @@ pub async fn list(handle: &Handle) -> Result<Vec<Subsystem>, Error> {
     Ok(subsystems)
 }
 
+#[boxed]
 pub async fn get(handle: &Handle, name: &str) -> Result<Subsystem, Error> {
     describe(handle, find(handle, name).await?.value).await
 }
 
 /// The gateways that run or are expected back, by port id.
+#[boxed]
 pub async fn gateways(handle: &Handle) -> Result<Vec<Gateway>, Error> {
     let gateway = |port: cairn_target::Port| {
         let addresses = port.portals.iter().map(ToString::to_string).collect();
@@ -253,11 +257,13 @@ pub async fn gateways(handle: &Handle) -> Result<Vec<Gateway>, Error> {
 }
 
 /// Removes a stopped gateway and its portals from all listings, until it starts again.
+#[boxed]
 pub async fn delete_gateway(handle: &Handle, port: u16) -> Result<(), Error> {
     cairn_target::retire_port(&handle.store(), "nvme", port).await
 }
 
 /// The names of the running subsystems, if no gateway runs.
+#[boxed]
 pub async fn unserved(store: &Store) -> Result<Vec<String>, Error> {
     if cairn_target::ports(store, "nvme").await?.iter().any(|port| port.is_up) {
         return Ok(Vec::new());
@@ -267,6 +273,7 @@ pub async fn unserved(store: &Store) -> Result<Vec<String>, Error> {
 }
 
 /// Creates a subsystem without namespaces.
+#[boxed]
 pub async fn create(handle: &Handle, new: &NewSubsystem) -> Result<Subsystem, Error> {
     check_name(&new.name)?;
     let mut record = new_subsystem(&new.name);
@@ -290,6 +297,7 @@ pub async fn create(handle: &Handle, new: &NewSubsystem) -> Result<Subsystem, Er
 }
 
 /// Starts or stops a subsystem, or changes who may use it.
+#[boxed]
 pub async fn update(handle: &Handle, name: &str, change: &SubsystemChange) -> Result<Subsystem, Error> {
     let hosts = change.hosts.as_deref().map(checked_hosts).transpose()?;
     edit(handle, name, |record| {
@@ -302,6 +310,7 @@ pub async fn update(handle: &Handle, name: &str, change: &SubsystemChange) -> Re
 }
 
 /// Deletes a subsystem, and none of its volumes. A running one is refused without `force`.
+#[boxed]
 pub async fn delete(handle: &Handle, name: &str, force: bool) -> Result<(), Error> {
     let Stored { key, value, revision, .. } = find(handle, name).await?;
     if value.running && !force {
@@ -313,6 +322,7 @@ pub async fn delete(handle: &Handle, name: &str, force: bool) -> Result<(), Erro
 }
 
 /// Allows hosts to connect.
+#[boxed]
 pub async fn add_hosts(handle: &Handle, name: &str, hosts: &[String]) -> Result<Subsystem, Error> {
     let hosts = checked_hosts(hosts)?;
     edit(handle, name, |record| {
@@ -323,6 +333,7 @@ pub async fn add_hosts(handle: &Handle, name: &str, hosts: &[String]) -> Result<
 }
 
 /// Removes allowed hosts, which disconnects them.
+#[boxed]
 pub async fn remove_hosts(handle: &Handle, name: &str, hosts: &[String]) -> Result<Subsystem, Error> {
     edit(handle, name, |record| {
         if let Some(host) = hosts.iter().find(|host| !record.hosts.contains(*host)) {
@@ -336,6 +347,7 @@ pub async fn remove_hosts(handle: &Handle, name: &str, hosts: &[String]) -> Resu
 }
 
 /// Adds a volume to a subsystem.
+#[boxed]
 pub async fn add_namespace(handle: &Handle, name: &str, new: &NewNamespace) -> Result<Namespace, Error> {
     if let Some(block_size) = new.block_size.filter(|size| ![512, 4096].contains(size)) {
         return Err(invalid(format!("the block size is 512 or 4096, not {block_size}")));
@@ -396,6 +408,7 @@ async fn keep_block_sizes(handle: &Handle, namespaces: Vec<NamespaceRecord>) -> 
 }
 
 /// Removes a namespace, and keeps its volume.
+#[boxed]
 pub async fn remove_namespace(handle: &Handle, name: &str, id: u32) -> Result<Subsystem, Error> {
     let namespaces = find(handle, name).await?.value.namespaces;
     keep_block_sizes(handle, namespaces.into_iter().filter(|it| it.id == id).collect()).await?;
@@ -409,6 +422,7 @@ pub async fn remove_namespace(handle: &Handle, name: &str, id: u32) -> Result<Su
 
 /// Creates a running subsystem with a volume as namespace 1, and returns its NQN. Whatever exists already is kept, so
 /// a second call changes nothing.
+#[boxed]
 pub async fn ensure_exported(handle: &Handle, name: &str, volume: &str) -> Result<String, Error> {
     let subsystem = match get(handle, name).await {
         Err(error) if is_not_found(&error) => {

@@ -4,6 +4,7 @@
 use crate::catalog::{BUCKETS, Bucket, Catalog, KEYS, Key, KeyOwner, Quota, USERS, User, View, check_bucket_name};
 use crate::model::{Grant, Grantee, Permission, Usage, Versioning};
 use crate::{NewKey, Scheme, node, now_ms, random_u64};
+use cairn_macros::boxed;
 use cairn_service::{Batch, Error};
 use cairn_stdx::ColdSort;
 use cairn_types::name::{NameRule, is_plain};
@@ -218,6 +219,7 @@ fn save(batch: Batch, user: &User) -> Option<Batch> {
 /// These fail with the [`MdsError`] that fits: `NotFound`, `Exists`, `Invalid` or `Refused`.
 impl Catalog {
     /// Creates a user with one key pair.
+    #[boxed]
     pub async fn create_user(
         &self,
         name: &str,
@@ -229,6 +231,7 @@ impl Catalog {
     }
 
     /// As [`Self::create_user`]. With the id that the user had in another cluster, restored grants and policies apply.
+    #[boxed]
     pub async fn create_user_with_id(
         &self,
         name: &str,
@@ -271,6 +274,7 @@ impl Catalog {
 
     /// Stores a user from a backup with all keys and limits, in one step. It replaces the user with that id, or one
     /// with that name who owns no bucket. Returns true if it has replaced one.
+    #[boxed]
     pub async fn restore_user(&self, user: &User) -> Result<bool, Error> {
         check_user(&user.name, user.email.as_deref())?;
         let has_key = &|key: &Key| user.keys.iter().any(|own| own.access_key == key.access_key);
@@ -303,6 +307,7 @@ impl Catalog {
     }
 
     /// Disables or enables a user, or changes the user's limits.
+    #[boxed]
     pub async fn update_user(&self, name: &str, disabled: Option<bool>, quota: QuotaChange) -> Result<(), Error> {
         let plan = move |view: Arc<View>| async move {
             let old = user_named(&view, name).await?;
@@ -313,6 +318,7 @@ impl Catalog {
     }
 
     /// Deletes a user who owns no bucket. With `id`, only that one.
+    #[boxed]
     pub async fn delete_user(&self, name: &str, id: Option<&str>) -> Result<(), Error> {
         let plan = move |view: Arc<View>| async move {
             let user = user_named(&view, name).await?;
@@ -330,6 +336,7 @@ impl Catalog {
     }
 
     /// Gives a user another key pair.
+    #[boxed]
     pub async fn create_key(&self, name: &str, new: &NewKey) -> Result<Credentials, Error> {
         let key = &new.build()?;
         if key.is_limited() {
@@ -353,6 +360,7 @@ impl Catalog {
     }
 
     /// Revokes a key pair. Requests that arrive afterwards are refused by every gateway.
+    #[boxed]
     pub async fn revoke_key(&self, access_key: &str) -> Result<(), Error> {
         let plan = move |view: Arc<View>| async move {
             let owner = view.user_of_key(access_key).await?;
@@ -366,6 +374,7 @@ impl Catalog {
     }
 
     /// All users, by name.
+    #[boxed]
     pub async fn list_users(&self) -> Result<Vec<UserInfo>, Error> {
         let view = self.refresh().await?;
         let users = view.users().await?;
@@ -396,11 +405,13 @@ impl Catalog {
         Ok(all)
     }
 
+    #[boxed]
     pub async fn user_info(&self, name: &str) -> Result<UserInfo, Error> {
         Ok(self.list_users().await?.into_iter().find(|user| user.name == name).ok_or_else(|| no_user(name))?)
     }
 
     /// All buckets, or those of one user, by name.
+    #[boxed]
     pub async fn list_buckets(&self, owner: Option<&str>) -> Result<Vec<BucketInfo>, Error> {
         let view = self.refresh().await?;
         let users = view.users().await?;
@@ -439,6 +450,7 @@ impl Catalog {
     }
 
     /// Creates a private bucket for a user. If it is the first, the first request for it creates the store.
+    #[boxed]
     pub async fn create_bucket_for(
         &self,
         owner: &str,
@@ -464,11 +476,13 @@ impl Catalog {
         }
     }
 
+    #[boxed]
     pub async fn bucket_info(&self, name: &str) -> Result<BucketInfo, Error> {
         Ok(self.list_buckets(None).await?.into_iter().find(|it| it.name == name).ok_or_else(|| no_bucket(name))?)
     }
 
     /// Gives a bucket, with the objects of its owner, to another user, or changes its limits.
+    #[boxed]
     pub async fn configure_bucket(&self, name: &str, owner: Option<&str>, quota: QuotaChange) -> Result<(), Error> {
         let plan = move |view: Arc<View>| async move {
             let mut bucket = Bucket::clone(&*view.bucket(name).await?.ok_or_else(|| no_bucket(name))?);
@@ -482,6 +496,7 @@ impl Catalog {
     }
 
     /// Deletes a bucket with all its objects, versions and uploads, including locked ones. With `id`, only that one.
+    #[boxed]
     pub async fn delete_bucket(&self, name: &str, id: Option<&str>) -> Result<(), Error> {
         let bucket = self.refresh().await?.bucket(name).await?.ok_or_else(|| no_bucket(name))?;
         if id.is_some_and(|id| id != id_of(&bucket)) || !self.remove_bucket(&bucket, None).await? {
@@ -491,6 +506,7 @@ impl Catalog {
     }
 
     /// The gateways, and the sums of the store.
+    #[boxed]
     pub async fn status(&self) -> Result<Status, Error> {
         let view = self.refresh().await?;
         let gateways = self.gateways().await?;

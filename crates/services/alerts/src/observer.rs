@@ -8,6 +8,7 @@ use crate::{Error, FailingChannel, Figures, Shortfall, Timeline, View};
 use cairn_admin::placement::{Layout, Placement};
 use cairn_client::LocalClient;
 use cairn_hardware::health::{self, Drive};
+use cairn_macros::boxed;
 use cairn_service::{Change, Changes, Handle, Local, Store};
 use cairn_types::{InodeId, Timestamp};
 use cairn_wire::mds::{ClusterEvent, CsState, LIST_MAX, MdsReply, MdsRequest};
@@ -256,6 +257,7 @@ async fn events_after(client: &LocalClient, mut after: u64) -> Result<Vec<Cluste
 ///
 /// # Errors
 /// Those of the metadata servers.
+#[boxed]
 pub async fn newest_events(client: &LocalClient, count: u64) -> Result<Vec<ClusterEvent>, Error> {
     // An exponential search for a number within `count` of the last event.
     let mut reached = 0;

@@ -10,6 +10,7 @@ use crate::{
     Service, Severity, Silence, Subject,
 };
 use cairn_hardware::health::{self, Drive};
+use cairn_macros::boxed;
 use cairn_service::{Batch, Handle, Store, Stored};
 use cairn_stdx::ColdSort;
 use cairn_wire::mds::services::TRANSACTION_ITEMS_MAX;
@@ -79,6 +80,7 @@ impl Alerts {
         Ok(Some(records::by_name(&self.store, ACTIVE).await?.into_values().collect()))
     }
 
+    #[boxed]
     pub async fn list(&self) -> Result<AlertList, Error> {
         let raised = self.raised().await?;
         let now = crate::now();
@@ -100,6 +102,7 @@ impl Alerts {
     ///
     /// # Errors
     /// Those of the metadata servers.
+    #[boxed]
     pub async fn forget_stopped(&self, host: &str, kind: Option<&str>) -> Result<(), Error> {
         for service in Service::list(&self.store).await? {
             if !service.is_up && service.host == host && kind.is_none_or(|kind| kind == service.kind) {
@@ -110,6 +113,7 @@ impl Alerts {
     }
 
     /// Forgets the drive or the stopped service that the alert with this id is about, so that its alerts end.
+    #[boxed]
     pub async fn forget(&self, id: &str) -> Result<(), Error> {
         let (rule, name) = id.split_once(':').unwrap_or((id, ""));
         let unknown = || Error::NotFound(format!("`{id}` is about no known drive or service; see `cairn alert list`"));
@@ -136,12 +140,14 @@ impl Alerts {
     }
 
     /// All rules with the hold times that apply in this cluster.
+    #[boxed]
     pub async fn catalogue(&self) -> Result<Vec<RuleInfo>, Error> {
         let holds = or_empty(records::by_name::<Hold>(&self.store, HOLDS).await)?;
         Ok(RULES.iter().map(|rule| rule.info(holds.get(rule.name).map(|hold| hold.seconds))).collect())
     }
 
     /// Sets the hold time of a rule, or restores its default.
+    #[boxed]
     pub async fn set_hold(&self, name: &str, seconds: Option<u64>) -> Result<RuleInfo, Error> {
         let unknown = || Error::NotFound(format!("`{name}` is not an alert rule; `cairn alert catalogue` lists them"));
         let rule = Rule::named(name).ok_or_else(unknown)?;
@@ -156,6 +162,7 @@ impl Alerts {
     }
 
     /// The silences that have not ended, the oldest first.
+    #[boxed]
     pub async fn silences(&self) -> Result<Vec<Silence>, Error> {
         let all = or_empty(self.store.list::<Silence>(SILENCES).await)?;
         let now = crate::now();
@@ -164,6 +171,7 @@ impl Alerts {
         Ok(all)
     }
 
+    #[boxed]
     pub async fn silence(&self, request: NewSilence, created_by: &str) -> Result<Silence, Error> {
         let silence = Silence::new(request, crate::random_id(), created_by, crate::now())?;
         let all = self.store.list::<Silence>(SILENCES).await?;
@@ -178,6 +186,7 @@ impl Alerts {
         Ok(silence)
     }
 
+    #[boxed]
     pub async fn unsilence(&self, id: &str) -> Result<(), Error> {
         if !self.silences().await?.iter().any(|silence| silence.id == id) {
             return Err(Error::NotFound(format!("silence `{id}` does not exist or has ended")));
@@ -187,6 +196,7 @@ impl Alerts {
     }
 
     /// All channels, by name.
+    #[boxed]
     pub async fn channels(&self) -> Result<Vec<ChannelInfo>, Error> {
         let channels: BTreeMap<String, Channel> = or_empty(records::by_name(&self.store, CHANNELS).await)?;
         let mut deliveries: BTreeMap<String, Delivery> = or_empty(records::by_name(&self.store, DELIVERY).await)?;
@@ -199,6 +209,7 @@ impl Alerts {
     }
 
     /// Creates a channel. It is told of the alerts that are active.
+    #[boxed]
     pub async fn add_channel(
         &self,
         name: &str,
@@ -218,6 +229,7 @@ impl Alerts {
         }
     }
 
+    #[boxed]
     pub async fn change_channel(&self, name: &str, change: ChannelChange) -> Result<ChannelInfo, Error> {
         let old = self.channel(name).await?;
         let new = old.value.changed(change)?;
@@ -235,6 +247,7 @@ impl Alerts {
     }
 
     /// Deletes a channel and its delivery state.
+    #[boxed]
     pub async fn remove_channel(&self, name: &str) -> Result<(), Error> {
         let channel = self.channel(name).await?;
         self.store.commit(self.audit.clone().delete(channel.key).delete(format!("{DELIVERY}{name}"))).await?;
@@ -247,6 +260,7 @@ impl Alerts {
     }
 
     /// Sends a test message from this process, even if the channel is disabled.
+    #[boxed]
     pub async fn test_channel(&self, cluster: &str, name: &str) -> Result<TestOutcome, Error> {
         let channel = self.channel(name).await?.value;
         let now = crate::now();

@@ -2,6 +2,7 @@
 
 use crate::channel::Channel;
 use crate::{Alert, Rule, Severity, Silence};
+use cairn_macros::boxed;
 use cairn_service::{Error, Record, Store, Stored};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -90,6 +91,7 @@ pub struct Settings {
 impl Settings {
     pub const PREFIXES: [&str; 3] = [CHANNELS, SILENCES, HOLDS];
 
+    #[boxed]
     pub async fn load(store: &Store) -> Result<Self, Error> {
         Ok(Self {
             channels: store.list(CHANNELS).await?,

@@ -9,6 +9,7 @@ pub use port_start::PortStart;
 
 use crate::records::{Presence, by_name};
 use cairn_admin::nodes::records::{self as hosts, KnownHost, Renames};
+use cairn_macros::boxed;
 pub(crate) use cairn_records::ports::Forgotten;
 use cairn_records::ports::PortRecord;
 use cairn_service::{Backoff, Batch, Changes, Duty, Error, Record, Store};
@@ -159,6 +160,7 @@ async fn ports_of(store: &Store, kind: &str) -> Result<Vec<KnownPort>, Error> {
 
 /// Tells the cluster that this process serves `kind` at `address`, and with which certificate, until it is dropped or
 /// the client stops.
+#[boxed]
 pub async fn announce(store: Store, kind: &str, address: SocketAddr) {
     let host = cairn_client::cluster::host_name();
     let mut announced = None;

@@ -18,6 +18,7 @@ use crate::targets::{self, BackupTarget};
 use cairn_admin::directory_snapshots::names_within;
 use cairn_admin::images::{self, Format, OnProgress, Output};
 use cairn_admin::{Error, Local, Result};
+use cairn_macros::boxed;
 use cairn_types::hex;
 use cairn_wire::mds::InodeKind;
 use futures::stream;
@@ -131,6 +132,7 @@ async fn choose_archive(repository: &Repository, word: &str, filter: &Filter) ->
 impl OpenArchive {
     /// Opens the backup that `word` means on a target of this cluster: an id, or for the newest the path of a directory
     /// or `bucket/NAME`. Without a secret in `key`, its key must be loaded on this host.
+    #[boxed]
     pub async fn open(local: &Local, target: &str, word: &str, filter: &Filter, key: &KeyMaterial) -> Result<Self> {
         let repository = targets::open(&crate::store(local), target).await?;
         let manifest = choose_archive(&repository, word, filter).await?;
@@ -151,6 +153,7 @@ impl OpenArchive {
     }
 
     /// As [`OpenArchive::open`], without a cluster. `target` has its secret key.
+    #[boxed]
     pub async fn open_offline(target: &BackupTarget, word: &str, filter: &Filter, key: &KeyMaterial) -> Result<Self> {
         let repository = Repository::new(target)?;
         let manifest = choose_archive(&repository, word, filter).await?;
@@ -172,6 +175,7 @@ impl OpenArchive {
 
     /// A page of the directory with the path `within`, or of the versions whose keys begin with it. The path of another
     /// file lists that file. `after` is empty at first, and then the position that came with the page before.
+    #[boxed]
     pub async fn list(&self, within: &[u8], after: &str, limit: usize) -> Result<(Vec<BackupEntry>, Option<String>)> {
         let after =
             hex::decode(after).ok_or_else(|| Error::Invalid("the position is not that of a page".to_owned()))?;
@@ -205,6 +209,7 @@ impl OpenArchive {
     }
 
     /// Finds a regular file or an object.
+    #[boxed]
     pub async fn member(&self, member: Member<'_>) -> Result<OpenMember<'_>> {
         let content = match (member, self.is_bucket()) {
             (Member::File(path), false) => {
@@ -258,6 +263,7 @@ impl OpenMember<'_> {
     }
 
     /// Writes its content. With `salvage`, what is damaged of 1 MiB or more becomes zeros.
+    #[boxed]
     pub async fn extract(&self, output: Output, salvage: bool, on_progress: OnProgress<'_>) -> images::Result<Holes> {
         let objects = self.objects;
         let size = self.size();

@@ -6,6 +6,7 @@ use crate::repository::{Listed, Repository};
 use crate::targets;
 use cairn_admin::settings::{has_tags, split_tag};
 use cairn_admin::{Error, Local, Result};
+use cairn_macros::boxed;
 use cairn_types::Timestamp;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
@@ -114,6 +115,7 @@ pub(crate) fn describe(local: Option<&Local>, listed: Listed, protected: bool, c
 }
 
 /// The backups of all clusters on a target, or those of one volume of this cluster, oldest first.
+#[boxed]
 pub async fn list(local: &Local, target: &str, volume: Option<u64>) -> Result<Vec<Backup>> {
     let listing = Listing::read(local, target, volume).await?;
     listing.describe(local, &listing.keys()).await
@@ -129,6 +131,7 @@ pub struct Listing {
 
 impl Listing {
     /// Lists the ids of the backups without reading their manifests.
+    #[boxed]
     pub async fn read(local: &Local, target: &str, volume: Option<u64>) -> Result<Self> {
         let repository = targets::open(&crate::store(local), target).await?;
         let (ids, protected) = repository.ids_and_protected(volume.map(|it| Series::own(local, it)).as_ref()).await?;
@@ -142,6 +145,7 @@ impl Listing {
     }
 
     /// Reads the backups with these keys.
+    #[boxed]
     pub async fn describe(&self, local: &Local, keys: &[(Timestamp, String)]) -> Result<Vec<Backup>> {
         let chosen = keys.iter().filter_map(|key| self.ids.get(key).cloned()).collect();
         let describe = |it: Listed| {

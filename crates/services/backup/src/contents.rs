@@ -4,6 +4,7 @@ use crate::format::{PAGE_SPAN, Page, Part, Root, SEGMENT_SIZE};
 use crate::objects::Objects;
 use crate::tree::PAGES_AHEAD_MAX;
 use crate::{Error, Result};
+use cairn_macros::boxed;
 use cairn_types::BLOCK_SIZE;
 use futures::{Stream, StreamExt};
 use serde::{Deserialize, Serialize};
@@ -27,6 +28,7 @@ pub(crate) struct Content {
 
 impl Content {
     /// Reads a segment. Damage is no error.
+    #[boxed]
     pub async fn read(objects: &Objects, segment: u64, parts: Vec<Part>) -> Result<Self> {
         let mut content = Self { end: (segment + 1) * SEGMENT_SIZE, ..Self::default() };
         let byte = |block: usize| segment * SEGMENT_SIZE + (block * BLOCK_SIZE) as u64;

@@ -7,6 +7,7 @@ use crate::tasks::archive::{buckets, restore_bucket};
 use crate::{configuration, targets};
 use cairn_admin::backup_jobs::Kind;
 use cairn_admin::{Error, Local, Result, directories, files};
+use cairn_macros::boxed;
 use cairn_policy::Policy;
 use cairn_records::backups::OUTCOMES;
 use cairn_stdx::ColdSort;
@@ -147,6 +148,7 @@ impl Coverage {
 }
 
 /// The configuration and all volumes, directories and buckets. Replicas and the volumes of services are left out.
+#[boxed]
 pub async fn list(local: &Local) -> Result<Vec<Coverage>> {
     let store = crate::store(local);
     let targets = targets::list(&store).await?;

@@ -7,6 +7,7 @@ use cairn_admin::Result;
 use cairn_admin::backup_jobs::{self, BackupJob, Kind, PROGRESS, Progress, State};
 use cairn_admin::keys::WrappedKey;
 use cairn_env_real::clock;
+use cairn_macros::boxed;
 use cairn_records::backups::{DAMAGE, OUTCOMES};
 use cairn_service::{Batch, Record, Store};
 use cairn_types::Timestamp;
@@ -62,6 +63,7 @@ pub(crate) fn outcome_key(job: &BackupJob) -> String {
 }
 
 /// The outcomes of all volumes.
+#[boxed]
 pub async fn outcomes(store: &Store) -> Result<Vec<Outcome>> {
     Ok(store.list(OUTCOMES).await?.into_iter().map(|it| it.value).collect())
 }
@@ -206,6 +208,7 @@ pub(crate) async fn forget(store: &Store, target: &str) -> Result<()> {
 }
 
 /// Reads the state of all backups.
+#[boxed]
 pub async fn read(store: &Store) -> Result<Health> {
     let mut health = Health { failures: failures(&outcomes(store).await?), deadlines: Vec::new() };
     for (schedule, status) in scheduler::schedules(store).await? {

@@ -10,6 +10,7 @@ use crate::tree::{self, Tree, Uploader};
 use crate::{Error, Result, keys, newest};
 use cairn_admin::Error::{Invalid, NotFound};
 use cairn_client::LocalClient;
+use cairn_macros::boxed;
 use cairn_mds::backup_file::{BackupHeader, BackupWriter};
 use cairn_policy::Retention;
 use cairn_types::BLOCK_SIZE;
@@ -49,6 +50,7 @@ impl<'a> StatePages<'a> {
     ///
     /// # Errors
     /// After a change of the leader, among others. Begin again then.
+    #[boxed]
     pub async fn read(&mut self) -> Result<StatePage, MdsError> {
         for _ in 0..LOOKS_MAX {
             match self.client.call(MdsRequest::StatePage { token: self.token, page: self.page }).await? {
@@ -174,6 +176,7 @@ pub(crate) async fn save(attempt: &Attempt, key: Option<String>) -> Result<()> {
 /// Writes a backup of the metadata to an empty file, without a cluster. Returns its id.
 ///
 /// `wanted` is an id, or the name of a cluster for its newest. Without one the target must have only one cluster's.
+#[boxed]
 pub async fn fetch(
     target: &BackupTarget,
     wanted: Option<&str>,

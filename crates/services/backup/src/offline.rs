@@ -16,10 +16,12 @@ use crate::storage::REQUESTS_MAX;
 use crate::targets::BackupTarget;
 use cairn_admin::images::{self, Format, OnProgress, Output, Progress};
 use cairn_admin::{Error, Result};
+use cairn_macros::boxed;
 use futures::{Stream, StreamExt, TryStreamExt};
 use std::cell::RefCell;
 
 /// The backups on a target, oldest first. `target` has its secret key.
+#[boxed]
 pub async fn list(target: &BackupTarget) -> Result<Vec<Backup>> {
     let repository = Repository::new(target)?;
     let (ids, protected) = repository.ids_and_protected(None).await?;
@@ -55,6 +57,7 @@ pub struct OpenBackup {
 
 impl OpenBackup {
     /// Opens the backup that `word` means: an id, `VOLUME@SNAPSHOT`, or a volume for its newest.
+    #[boxed]
     pub async fn open(target: &BackupTarget, word: &str, filter: &Filter, key: &KeyMaterial) -> Result<Self> {
         let repository = Repository::new(target)?;
         let (manifest, warning) = choose(&repository, word, filter).await?;
@@ -82,6 +85,7 @@ impl OpenBackup {
     }
 
     /// Writes it as an image, and returns the size of that. With `salvage`, what is damaged becomes zeros.
+    #[boxed]
     pub async fn extract(
         &self,
         output: Output,

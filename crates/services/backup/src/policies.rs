@@ -7,6 +7,7 @@ use crate::targets;
 use crate::tasks::prune;
 use cairn_admin::jobs::Job;
 use cairn_admin::{Error, Local, Result};
+use cairn_macros::boxed;
 use cairn_objects::catalog::check_bucket_name;
 use cairn_policy::{Policy, Retention};
 use cairn_service::{Batch, Record, Store};
@@ -169,6 +170,7 @@ fn missing(name: &str) -> Error {
 }
 
 /// All policies, by name.
+#[boxed]
 pub async fn list(store: &Store) -> Result<Vec<BackupPolicyInfo>> {
     let mut all = Vec::new();
     for policy in store.list::<BackupPolicy>(POLICIES).await?.into_iter().map(|it| it.value) {
@@ -179,6 +181,7 @@ pub async fn list(store: &Store) -> Result<Vec<BackupPolicyInfo>> {
     Ok(all)
 }
 
+#[boxed]
 pub async fn get(store: &Store, name: &str) -> Result<BackupPolicyInfo> {
     list(store).await?.into_iter().find(|it| it.policy.name == name).ok_or_else(|| missing(name))
 }
@@ -189,6 +192,7 @@ pub(crate) async fn find(store: &Store, name: &str) -> Result<Option<BackupPolic
 
 /// Checks the settings of a policy, and counts the backups that they doom. That reads the target, so unless it is
 /// `always` wanted, it is left out if the stored policy keeps the same backups.
+#[boxed]
 pub async fn impact(local: &Local, policy: &BackupPolicy, always: bool) -> Result<Option<RetentionImpact>> {
     policy.check(local).await?;
     let store = crate::store(local);
@@ -222,6 +226,7 @@ async fn write(store: &Store, policy: BackupPolicy, revision: u64) -> Result<Bac
 }
 
 /// Creates a policy. It runs at once.
+#[boxed]
 pub async fn create(local: &Local, policy: BackupPolicy) -> Result<BackupPolicyInfo> {
     policy.check(local).await?;
     let store = &crate::store(local);
@@ -232,6 +237,7 @@ pub async fn create(local: &Local, policy: BackupPolicy) -> Result<BackupPolicyI
 }
 
 /// Replaces the settings of a policy. A shorter retention applies to a volume after its next backup.
+#[boxed]
 pub async fn update(local: &Local, name: &str, policy: BackupPolicy) -> Result<BackupPolicyInfo> {
     policy.check(local).await?;
     let store = &crate::store(local);
@@ -243,6 +249,7 @@ pub async fn update(local: &Local, name: &str, policy: BackupPolicy) -> Result<B
 }
 
 /// Deletes a policy. Its backups stay.
+#[boxed]
 pub async fn delete(store: &Store, name: &str) -> Result<()> {
     get(store, name).await?;
     store.commit(scheduler::reset(Batch::new().delete(key(name)), &scheduler::policy_key(name), false)).await?;
@@ -250,6 +257,7 @@ pub async fn delete(store: &Store, name: &str) -> Result<()> {
 }
 
 /// Queues the backups of a policy now.
+#[boxed]
 pub async fn run(local: &Local, name: &str) -> Result<Vec<Job>> {
     let policy = get(&crate::store(local), name).await?.policy;
     let run = scheduler::run_policy(local, &policy, true).await?;

@@ -4,6 +4,7 @@ use crate::format::Series;
 use crate::storage::Depth;
 use crate::targets;
 use cairn_admin::{Local, Result};
+use cairn_macros::boxed;
 use cairn_service::{Backoff, Batch, Duty, Handle, Record, Store};
 use cairn_stdx::ColdSort;
 use cairn_wire::mds::jobs::AGENT_PURPOSE;
@@ -48,6 +49,7 @@ struct Probe {
 impl Record for Probe {}
 
 /// Asks the running agents, and waits for their answers.
+#[boxed]
 pub async fn check(local: &Local, target: &str) -> Result<TargetCheck> {
     let store = crate::store(local);
     let key = format!("{PREFIX}{target}");

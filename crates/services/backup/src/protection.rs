@@ -4,8 +4,10 @@ use crate::catalog::{self, Several};
 use crate::targets;
 use crate::tasks::Task;
 use cairn_admin::{Error, Local, Result, backup_jobs};
+use cairn_macros::boxed;
 
 /// Protects the backup that a word means, or ends its protection. Returns its id.
+#[boxed]
 pub async fn set(local: &Local, target: &str, backup: &str, is_protected: bool) -> Result<String> {
     if is_protected {
         crate::require_level(local, "the protection of a backup").await?;

@@ -21,6 +21,7 @@ use cairn_admin::jobs::Job;
 use cairn_admin::settings::{has_tags, split_tag};
 use cairn_admin::{Error, Local, Result, keys, volumes};
 use cairn_layers::admin::Target;
+use cairn_macros::boxed;
 use cairn_types::Timestamp;
 use cairn_wire::mds::VolumeInfo;
 use cairn_wire::mds::encryption::KEY_TAG;
@@ -172,6 +173,7 @@ pub(crate) fn check_counts(lists: [&[String]; 2]) -> Result<()> {
 }
 
 /// Takes the snapshots, and queues a job for each volume, directory and bucket.
+#[boxed]
 pub async fn create(local: &Local, target: &str, new: &NewBackup) -> Result<Vec<Job>> {
     let cluster = &local.cluster;
     let target = targets::get(&crate::store(local), Some(target)).await?;
@@ -248,6 +250,7 @@ pub struct NewVerification {
 }
 
 /// Queues a job for each backup.
+#[boxed]
 pub async fn verify(local: &Local, target: &str, new: &NewVerification) -> Result<Vec<Job>> {
     targets::check_bandwidth(new.bandwidth_limit)?;
     let store = crate::store(local);
@@ -276,6 +279,7 @@ pub struct Deletion {
 
 impl Deletion {
     /// Finds the backups. Those of other clusters are refused unless `foreign` is set.
+    #[boxed]
     pub async fn plan(local: &Local, target: &str, backups: &[String], foreign: bool) -> Result<Self> {
         let backups = select(local, target, Wanted { words: backups, tags: &[] }, Several::Refuse).await?;
         if let Some((id, _)) = backups.iter().find(|(id, _)| !foreign && !id.series.is_own(local)) {
@@ -295,6 +299,7 @@ impl Deletion {
     }
 
     /// Queues a job for each volume.
+    #[boxed]
     pub async fn submit(self, local: &Local) -> Result<Vec<Job>> {
         let store = crate::store(local);
         let mut by_series = BTreeMap::<_, (String, Vec<BackupId>)>::new();

@@ -4,6 +4,7 @@ use crate::repository::Repository;
 use crate::{checks, configuration, health, policies, proxy, scheduler};
 use cairn_admin::settings::BANDWIDTH_MIN;
 use cairn_admin::{Error, Local, Result, backup_jobs, keys};
+use cairn_macros::boxed;
 pub use cairn_records::backups::BackupTarget;
 use cairn_records::backups::TARGETS;
 use cairn_service::{Batch, Record, Store, Stored};
@@ -117,6 +118,7 @@ pub(crate) fn key(name: &str) -> String {
 }
 
 /// All targets by name, without their secrets.
+#[boxed]
 pub async fn list(store: &Store) -> Result<Vec<BackupTarget>> {
     Ok(store.list(TARGETS).await?.into_iter().map(|it| it.value).collect())
 }
@@ -128,6 +130,7 @@ pub(crate) async fn stored(store: &Store, name: &str) -> Result<Stored<BackupTar
 }
 
 /// The target with this name, or else the only one, without its secret.
+#[boxed]
 pub async fn get(store: &Store, name: Option<&str>) -> Result<BackupTarget> {
     if let Some(name) = name {
         return Ok(stored(store, name).await?.value);
@@ -176,6 +179,7 @@ pub(crate) async fn open(store: &Store, name: &str) -> crate::Result<Repository>
 }
 
 /// Adds a target, after it has been reached from this host.
+#[boxed]
 pub async fn add(local: &Local, mut target: BackupTarget) -> Result<BackupTarget> {
     proxy::separate_password(&mut target)?;
     check(&target)?;
@@ -186,6 +190,7 @@ pub async fn add(local: &Local, mut target: BackupTarget) -> Result<BackupTarget
 }
 
 /// Changes the settings of a target. It keeps its name.
+#[boxed]
 pub async fn update(local: &Local, name: &str, mut target: BackupTarget) -> Result<BackupTarget> {
     let store = crate::store(local);
     let old = stored(&store, name).await?;
@@ -253,6 +258,7 @@ async fn write(local: &Local, mut target: BackupTarget, old: Option<Stored<Backu
 
 /// Stores the present wrapping of a key on the targets that have an earlier one, and has the metadata sent again to
 /// those that take it. Returns what failed, which also raises an alert.
+#[boxed]
 pub async fn refresh_key(local: &Local, name: &str) -> Result<Vec<String>> {
     let store = &crate::store(local);
     let key = &keys::find(local, name).await?;
@@ -272,6 +278,7 @@ pub async fn refresh_key(local: &Local, name: &str) -> Result<Vec<String>> {
 }
 
 /// Forgets a target. Its backups stay on it. The snapshots that were kept for its next backups are deleted.
+#[boxed]
 pub async fn remove(local: &Local, name: &str) -> Result<()> {
     let store = crate::store(local);
     let old = stored(&store, name).await?;

@@ -7,6 +7,7 @@ use crate::site::{Site, optional};
 use crate::tracked::{self, Role};
 use cairn_admin::{Error, Result, sectors};
 use cairn_layers::admin::Target;
+use cairn_macros::boxed;
 pub(crate) use cairn_records::exports::{Export, PREFIX, key};
 use cairn_service::{Batch, Store};
 use cairn_stdx::ColdSort;
@@ -56,6 +57,7 @@ fn show(export: Export, peer: String) -> PeerExport {
 }
 
 /// Lets a peer attach a volume or snapshot. It appears there as a volume of the same name.
+#[boxed]
 pub async fn create(site: &Site, new: NewPeerExport) -> Result<PeerExport> {
     let peer = site.peer_named(&new.to).await?;
     let (export, size) = match site.cluster.resolve(&new.name).await? {
@@ -103,6 +105,7 @@ pub async fn create(site: &Site, new: NewPeerExport) -> Result<PeerExport> {
 }
 
 /// The exports of this cluster and those to it, by name.
+#[boxed]
 pub async fn list(site: &Site) -> Result<Vec<PeerExport>> {
     let peers = peers::all(&site.store).await?;
     let mut found = Vec::new();
@@ -126,6 +129,7 @@ pub async fn list(site: &Site) -> Result<Vec<PeerExport>> {
 }
 
 /// Withdraws the exports of a volume or snapshot at once, also from clients that use them. Returns notes for the user.
+#[boxed]
 pub async fn delete(site: &Site, name: &str, to: Option<&str>) -> Result<Vec<String>> {
     let target = optional(site.cluster.resolve(name).await)?.map(|target| target.chain_of());
     let mut exports = all(&site.store).await?;

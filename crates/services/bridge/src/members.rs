@@ -6,6 +6,7 @@ use crate::peers;
 use crate::site::{Site, optional};
 use cairn_admin::{Error, Result};
 use cairn_env_real::runtime::timeout;
+use cairn_macros::boxed;
 use std::time::Duration;
 
 /// How long the members are asked about a name that this cluster has too. Unreachable ones are not asked at all.
@@ -26,6 +27,7 @@ impl Site {
 }
 
 /// The names of the other members that the bridge has not found unreachable, and of those that it has.
+#[boxed]
 pub async fn names(site: &Site) -> Result<(Vec<String>, Vec<String>)> {
     let members = peers::last_seen(&site.store).await?.into_iter().filter(|peer| peer.member);
     let (up, down): (Vec<_>, Vec<_>) = members.partition(|peer| peer.error.is_none());
@@ -33,6 +35,7 @@ pub async fn names(site: &Site) -> Result<(Vec<String>, Vec<String>)> {
 }
 
 /// The member in which a volume is writable; this cluster is preferred. A number is an id of this cluster only.
+#[boxed]
 pub async fn locate(site: &Site, name: &str) -> Result<Location> {
     let here = site.locate_here(name).await?;
     let (up, down) = names(site).await?;
@@ -74,6 +77,7 @@ pub async fn locate(site: &Site, name: &str) -> Result<Location> {
 }
 
 /// Runs a `cairn` command in a member, or through the bridge of this cluster if that is named.
+#[boxed]
 pub async fn command(site: &Site, cluster: &str, words: Vec<String>) -> Result<CommandOutput> {
     let mut link = if cluster == site.name().await? {
         site.connect_home().await?
@@ -85,6 +89,7 @@ pub async fn command(site: &Site, cluster: &str, words: Vec<String>) -> Result<C
 
 /// Starts to move a volume here, or has a snapshot exported. Either can be attached when this returns. Returns the
 /// member that it comes from; none if it is here already.
+#[boxed]
 pub async fn bring_here(site: &Site, name: &str) -> Result<Option<String>> {
     let here = site.name().await?;
     let from = locate(site, name).await?.cluster;
@@ -101,6 +106,7 @@ pub async fn bring_here(site: &Site, name: &str) -> Result<Option<String>> {
 }
 
 /// Has a member answer a request to the API.
+#[boxed]
 pub async fn route(site: &Site, cluster: &str, request: RouteRequest) -> Result<RouteResponse> {
     let mut link = site.connect_with(&site.peer_named(cluster).await?, IfBusy::Wait).await?;
     expect_reply!(link.call_and_wait(&Request::Route(request)).await?, Reply::Routed(it) => it)

@@ -9,6 +9,7 @@ use crate::site::Site;
 use crate::tracked::Tracked;
 use cairn_admin::dependents::{self, Operation};
 use cairn_admin::{Error, Result, jobs};
+use cairn_macros::boxed;
 pub use cairn_records::moves::{Move, MoveState};
 pub(crate) use cairn_records::moves::{PREFIX, key};
 use cairn_service::{Batch, Store};
@@ -34,11 +35,13 @@ pub struct NewMove {
 }
 
 /// The last move of a volume.
+#[boxed]
 pub async fn get(store: &Store, volume: VolumeId) -> Result<Option<Move>> {
     Ok(store.get(&key(volume)).await?.map(|stored| stored.value))
 }
 
 /// The moves in progress, and those that began within the last day.
+#[boxed]
 pub async fn list(store: &Store) -> Result<Vec<Move>> {
     Ok(store.list(PREFIX).await?.into_iter().map(|stored| stored.value).collect())
 }
@@ -51,6 +54,7 @@ pub(crate) async fn refuse_if_moving(site: &Site, volume: &Tracked) -> Result<()
 }
 
 /// Starts a move, or returns the same one if it is in progress. From then on the destination can attach the volume.
+#[boxed]
 pub async fn start(site: &Site, new: NewMove) -> Result<Move> {
     check_bandwidth(new.bandwidth_limit)?;
     let peer = site.peer_named(&new.to).await?;
@@ -114,6 +118,7 @@ pub async fn wait(site: &Site, volume: VolumeId, mut report: impl FnMut(&Move)) 
 }
 
 /// Cancels a move that has not switched yet. The volume stays here, with all that was written through either cluster.
+#[boxed]
 pub async fn cancel(site: &Site, name: &str) -> Result<Move> {
     let volume = site.cluster.volume(name).await?.volume;
     let none = || Error::NotFound(format!("volume {name} is not moving out of this cluster"));
@@ -123,6 +128,7 @@ pub async fn cancel(site: &Site, name: &str) -> Result<Move> {
 }
 
 /// Cancels a job of any kind. It is here because the cancellation of a move needs the bridge.
+#[boxed]
 pub async fn cancel_job(local: &cairn_admin::Local, id: u64) -> Result<jobs::Job> {
     let Some(volume) = jobs::moving_volume(&local.cluster, id).await? else {
         return jobs::cancel_any(local, id).await;

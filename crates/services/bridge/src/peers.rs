@@ -11,6 +11,7 @@ use cairn_admin::locks::Mark;
 use cairn_admin::{Error, Result};
 use cairn_env_real::clock::{monotonic, wall};
 use cairn_env_real::runtime::{since, timeout};
+use cairn_macros::boxed;
 use cairn_peer::net::share::{LinkSettings, SETTINGS};
 use cairn_peer::peers::ADDRESSES_MAX;
 use cairn_policy::peer_name_key;
@@ -295,11 +296,13 @@ impl Site {
 }
 
 /// Succeeds when a bridge of this cluster is active.
+#[boxed]
 pub async fn check_bridge(site: &Site) -> Result<()> {
     site.connect_home().await?.call(&Request::Ping).await.map(drop)
 }
 
 /// Creates a token with which one other cluster can become a peer.
+#[boxed]
 pub async fn invite(site: &Site, new: NewInvitation) -> Result<CreatedInvitation> {
     let seconds = new.expires_in_seconds.unwrap_or(3600);
     if !INVITATION_SECONDS.contains(&seconds) {
@@ -343,6 +346,7 @@ fn parse_token(text: &str) -> Result<Token> {
 }
 
 /// Accepts an invitation. Both clusters then know each other.
+#[boxed]
 pub async fn add(site: &Site, new: NewPeer) -> Result<PeerInfo> {
     let token = parse_token(&new.token)?;
     let name = new.name.unwrap_or(token.name);
@@ -366,6 +370,7 @@ pub async fn add(site: &Site, new: NewPeer) -> Result<PeerInfo> {
 }
 
 /// The peers by name, each probed now. One that is silent takes 5 s.
+#[boxed]
 pub async fn list(site: &Site) -> Result<Vec<PeerInfo>> {
     futures::future::try_join_all(all(&site.store).await?.into_iter().map(|peer| site.probed(peer))).await
 }
@@ -381,6 +386,7 @@ pub async fn set(site: &Site, name: &str, PeerChange { bandwidth_limit }: PeerCh
 }
 
 /// The peers by name, as the bridge last saw them. It does not use the network between the clusters.
+#[boxed]
 pub async fn last_seen(store: &Store) -> Result<Vec<PeerInfo>> {
     let peers = all(store).await?;
     if peers.is_empty() {
@@ -397,6 +403,7 @@ pub async fn last_seen(store: &Store) -> Result<Vec<PeerInfo>> {
 }
 
 /// Revokes a peer at once, whether it is reachable or not. Replicas stay on both sides. Returns a note for the user.
+#[boxed]
 pub async fn remove(site: &Site, name: &str) -> Result<Option<String>> {
     let peer = site.peer_named(name).await?;
     site.forget(&peer).await?;

@@ -3,6 +3,7 @@
 use crate::proto::ProbeResponse;
 use crate::{Error, Result};
 use bytes::Bytes;
+use cairn_macros::boxed;
 use prost::Message;
 use std::path::Path;
 use tonic::Code;
@@ -15,6 +16,7 @@ const PREFIX_SIZE: usize = 5;
 ///
 /// # Errors
 /// When it does not answer.
+#[boxed]
 pub async fn probe(socket: &Path) -> Result<bool> {
     let silent = |error| Error::new(Code::Unavailable, format!("no answer on {}: {error}", socket.display()));
     call(socket).await.map_err(silent)

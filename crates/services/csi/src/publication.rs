@@ -6,6 +6,7 @@
 use crate::error::if_found;
 use crate::{Error, Result};
 use cairn_client::LocalClient;
+use cairn_macros::boxed;
 pub(crate) use cairn_records::csi::Access;
 use cairn_records::csi::{Grant, Publication, key};
 use cairn_service::Store;
@@ -64,6 +65,7 @@ pub(crate) async fn unpublish(client: &LocalClient, store: &Store, volume: &str,
 ///
 /// # Errors
 /// When nothing is published under that handle, or the cluster does not answer.
+#[boxed]
 pub async fn release(client: &LocalClient, store: &Store, volume: &str) -> Result<()> {
     if any_node(store, volume).await?.is_none() {
         return Err(Error::refused(format!("nothing is published under the volume handle {volume}")));

@@ -3,6 +3,7 @@
 use crate::Result;
 use crate::model::{Cluster, Stage};
 use crate::records::{self, update};
+use cairn_macros::boxed;
 use cairn_service::Store;
 use std::net::IpAddr;
 
@@ -10,6 +11,7 @@ use std::net::IpAddr;
 pub const STAGE_KEY: &str = records::CLUSTER;
 
 /// The names of the nodes, by the ids of their hosts.
+#[boxed]
 pub async fn nodes(store: &Store) -> Result<std::collections::BTreeMap<String, String>> {
     let members = store.list::<crate::model::Member>(records::MEMBER).await?;
     Ok(members.into_iter().map(|it| (it.value.host_id, it.key[records::MEMBER.len()..].to_owned())).collect())
@@ -26,16 +28,19 @@ pub async fn node_called(store: &Store, name: &str) -> Result<String> {
 }
 
 /// How far `cluster stop` or `cluster start` has come.
+#[boxed]
 pub async fn stage(store: &Store) -> Result<Option<Stage>, cairn_service::Error> {
     Ok(store.get::<Cluster>(STAGE_KEY).await?.and_then(|it| it.value.stage))
 }
 
 /// True from the step of `cluster stop` that stops the clients until `cluster start` starts them.
+#[boxed]
 pub async fn are_clients_stopped(store: &Store) -> Result<bool> {
     Ok(stage(store).await?.is_some_and(|stage| stage != Stage::StartClients))
 }
 
 /// Records the name and the address of a host, if it is a node and they have changed.
+#[boxed]
 pub async fn follow(store: &Store, host_id: &str, name: &str, address: Option<IpAddr>) -> Result<()> {
     let members = records::load(store).await?.state.members;
     let is_current = |it: &crate::model::Member| it.host_name == name && (address.is_none() || it.address == address);

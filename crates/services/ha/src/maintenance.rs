@@ -11,6 +11,7 @@ use crate::records::{self, update};
 use crate::{Error, Result, wall_seconds};
 use cairn_admin::servers::Removal;
 use cairn_admin::{Local, cluster, config, risks};
+use cairn_macros::boxed;
 use cairn_service::{Handle, Store};
 use cairn_types::{CsId, FailureDomain};
 use cairn_wire::mds::{ClusterStat, CsInfo, CsState, LIST_MAX, MdsInfo, MdsReply, MdsRequest, Severity::Info};
@@ -98,6 +99,7 @@ fn plan_moves(snapshot: &Snapshot, plan: &mut DrainPlan) {
 }
 
 /// Says whether a host can be stopped safely. It changes nothing.
+#[boxed]
 pub async fn plan_drain(local: &Local, node: &str) -> Result<DrainPlan> {
     let snapshot = records::load(&store(local)).await?;
     let stat = cluster::stat(&local.client).await?;
@@ -160,6 +162,7 @@ async fn hold(local: &Local, name: &str, seconds: u64, until: u64) -> Result<()>
 }
 
 /// Ends the holds whose time is over, and after the last one restores the timeout unless an operator has changed it.
+#[boxed]
 pub async fn apply_hold(local: &Local) -> Result<()> {
     let store = store(local);
     let now = wall_seconds();
@@ -182,6 +185,7 @@ pub async fn apply_hold(local: &Local) -> Result<()> {
 }
 
 /// Stops holding rebuilds back for a node or a host, which need not exist any more.
+#[boxed]
 pub async fn end_hold(local: &Local, name: &str) -> Result<()> {
     update(&store(local), |_, change| {
         change.state.cluster.hold.iter_mut().for_each(|hold| hold.until.retain(|other, _| other != name));
@@ -192,6 +196,7 @@ pub async fn end_hold(local: &Local, name: &str) -> Result<()> {
 }
 
 /// Begins to evacuate a host, and holds rebuilds back for `seconds`. Without `force` it refuses an unsafe stop.
+#[boxed]
 pub async fn drain(local: &Local, node: &str, seconds: u64, force: bool) -> Result<DrainPlan> {
     if seconds > HOLD_SECONDS_MAX {
         return Err(Error::Invalid("rebuilds can be held back for at most a day".to_owned()));
@@ -218,6 +223,7 @@ pub async fn drain(local: &Local, node: &str, seconds: u64, force: bool) -> Resu
 }
 
 /// The groups that are still on a drained node. It fails when all that are left need an operator.
+#[boxed]
 pub async fn evacuation(store: &Store, node: &str) -> Result<Vec<String>> {
     let snapshot = records::load(store).await?;
     let mut left = Vec::new();
@@ -236,6 +242,7 @@ pub async fn evacuation(store: &Store, node: &str) -> Result<Vec<String>> {
 }
 
 /// Ends the maintenance of a host.
+#[boxed]
 pub async fn resume(local: &Local, node: &str) -> Result<()> {
     let stat = cluster::stat(&local.client).await?;
     let state = records::load(&store(local)).await?.state;
@@ -256,6 +263,7 @@ pub async fn resume(local: &Local, node: &str) -> Result<()> {
 }
 
 /// Enters a stage of `cluster stop` or `cluster start`, or with `None` returns to normal operation.
+#[boxed]
 pub async fn enter(local: &Local, stage: Option<Stage>) -> Result<()> {
     if stage == Some(Stage::StopServers) {
         hold(local, WHOLE_CLUSTER, HOLD_SECONDS_MAX, u64::MAX).await?;
@@ -277,6 +285,7 @@ pub async fn enter(local: &Local, stage: Option<Stage>) -> Result<()> {
 }
 
 /// What a stage still waits for. It fails when the hook of a node has failed.
+#[boxed]
 pub async fn pending(local: &Local, stage: Stage) -> Result<Vec<String>> {
     let snapshot = records::load(&store(local)).await?;
     let mut pending = Vec::new();
@@ -299,6 +308,7 @@ pub async fn pending(local: &Local, stage: Stage) -> Result<Vec<String>> {
 }
 
 /// The servers and agents that have not come back after `cluster stop`.
+#[boxed]
 pub async fn absent(local: &Local) -> Result<Vec<String>> {
     let snapshot = records::load(&store(local)).await?;
     let stat = cluster::stat(&local.client).await?;

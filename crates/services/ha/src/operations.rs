@@ -5,6 +5,7 @@ use crate::cores::scheduler::Scheduler;
 use crate::model::{Group, Kind, Member, Protocol, Resource, Snapshot, State, check_interface, check_name, check_unit};
 use crate::records::update;
 use crate::{Error, Result};
+use cairn_macros::boxed;
 use cairn_service::Store;
 use cairn_wire::mds::Severity::Info;
 use serde::Deserialize;
@@ -59,6 +60,7 @@ fn find(state: &State, name: &str) -> Result<(String, Group)> {
 }
 
 /// Makes a host a node, or changes what it offers.
+#[boxed]
 pub async fn join(store: &Store, node: &str, new: &Member) -> Result<()> {
     check_name("node", node)?;
     new.interfaces.iter().try_for_each(|name| check_interface(name))?;
@@ -87,6 +89,7 @@ pub async fn join(store: &Store, node: &str, new: &Member) -> Result<()> {
 }
 
 /// Removes a node that runs nothing.
+#[boxed]
 pub async fn leave(store: &Store, node: &str) -> Result<()> {
     update(store, |snapshot, change| {
         member(&snapshot.state, node)?;
@@ -114,6 +117,7 @@ pub async fn leave(store: &Store, node: &str) -> Result<()> {
 }
 
 /// Changes all of these settings, or none.
+#[boxed]
 pub async fn set_config(store: &Store, pairs: &BTreeMap<String, String>) -> Result<()> {
     update(store, |snapshot, change| {
         change.state.cluster.config =
@@ -231,6 +235,7 @@ fn check_fit(snapshot: &Snapshot, name: &str, group: &Group) -> Result<()> {
 }
 
 /// Adds a resource, and returns the name of its group.
+#[boxed]
 pub async fn add(store: &Store, new: &NewResource) -> Result<String> {
     if let Kind::Portal { protocol: protocol @ (Protocol::Iscsi | Protocol::Nvme), .. } = new.kind {
         let snapshot = crate::records::load(store).await?;
@@ -241,6 +246,7 @@ pub async fn add(store: &Store, new: &NewResource) -> Result<String> {
 }
 
 /// Stops and deletes a resource, or all resources of a group.
+#[boxed]
 pub async fn remove(store: &Store, name: &str) -> Result<()> {
     update(store, |snapshot, change| {
         let (own, mut group) = find(&snapshot.state, name)?;
@@ -287,6 +293,7 @@ pub(crate) fn enable_in(snapshot: &Snapshot, change: &mut Change, name: &str, en
 }
 
 /// Starts a group and forgets its failures, or stops it. Returns the name of the group.
+#[boxed]
 pub async fn set_enabled(store: &Store, name: &str, enabled: bool) -> Result<String> {
     update(store, |snapshot, change| enable_in(snapshot, change, name, enabled)).await
 }
@@ -332,6 +339,7 @@ pub(crate) fn move_in(snapshot: &Snapshot, change: &mut Change, name: &str, to: 
 }
 
 /// Moves a group. Returns its name and that of its new node.
+#[boxed]
 pub async fn move_group(store: &Store, name: &str, to: &Move) -> Result<(String, String)> {
     update(store, |snapshot, change| move_in(snapshot, change, name, to)).await
 }

@@ -3,6 +3,7 @@
 use crate::cores::change::Change;
 use crate::model::{Cluster, Group, Lease, Member, Protocol, Snapshot, State};
 use crate::recovery::Origin;
+use cairn_macros::boxed;
 use cairn_records::ha::GROUPS as GROUP;
 use cairn_records::ports::{self, PortRecord};
 use cairn_service::{Batch, Error, Record, Store, Stored};
@@ -47,6 +48,7 @@ pub fn node_of_lease(key: &str) -> Option<&str> {
 }
 
 /// Brings a snapshot up to date. The state is read only if its version has changed.
+#[boxed]
 pub async fn refresh(store: &Store, snapshot: &mut Snapshot) -> Result<(), Error> {
     let leases = store.list::<Lease>(LEASE).await?;
     if store.get::<Any>(CLUSTER).await?.map_or(0, |it| it.revision) != snapshot.version {
@@ -70,6 +72,7 @@ pub async fn refresh(store: &Store, snapshot: &mut Snapshot) -> Result<(), Error
     Ok(())
 }
 
+#[boxed]
 pub async fn load(store: &Store) -> Result<Snapshot, Error> {
     let mut snapshot = Snapshot::default();
     refresh(store, &mut snapshot).await?;
@@ -89,6 +92,7 @@ fn write_differences<T: Record + PartialEq>(
 }
 
 /// Commits a change that was made from `snapshot`.
+#[boxed]
 pub async fn commit(store: &Store, snapshot: &Snapshot, change: &Change) -> Result<(), Error> {
     commit_with(store, snapshot, change, Batch::new()).await
 }

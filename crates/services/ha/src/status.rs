@@ -1,6 +1,7 @@
 //! The state of high availability as the command line, `top`, the alerts and the API show it.
 
 use crate::model::{Group, Kind, LeaseState, Member, Phase, Snapshot, Stage, Stray};
+use cairn_macros::boxed;
 use cairn_service::{Error, Store};
 use serde::Serialize;
 use std::collections::BTreeMap;
@@ -289,6 +290,7 @@ impl Status {
     ///
     /// # Errors
     /// Those of the store.
+    #[boxed]
     pub async fn read(store: &Store) -> Result<Self, Error> {
         let snapshot = crate::records::load(store).await?;
         let now = crate::wall_seconds();
@@ -307,6 +309,7 @@ impl Status {
     ///
     /// # Errors
     /// Those of the store.
+    #[boxed]
     pub async fn read_if_used(store: &Store) -> Result<Self, Error> {
         match store.get::<crate::model::Cluster>(crate::records::CLUSTER).await {
             Ok(Some(_)) => Self::read(store).await,

@@ -1,6 +1,7 @@
 //! The health of all drives of a cluster: each host stores its latest readings in the services' table.
 
 use crate::smart::Reading;
+use cairn_macros::boxed;
 use cairn_service::{Batch, Error, Record, Store};
 use cairn_types::HostId;
 use serde::{Deserialize, Serialize};
@@ -68,6 +69,7 @@ fn now() -> u64 {
 ///
 /// # Errors
 /// Those of the store.
+#[boxed]
 pub async fn report(store: &Store, id: HostId, host: String, drives: Vec<Reading>) -> Result<(), Error> {
     let replace = |old: Option<HostDrives>| {
         let drives = merge(&old.map(|old| old.drives).unwrap_or_default(), drives.clone());
@@ -105,6 +107,7 @@ fn merge(before: &[Reading], mut readings: Vec<Reading>) -> Vec<Reading> {
 ///
 /// # Errors
 /// Those of the store.
+#[boxed]
 pub async fn forget(store: &Store, batch: Batch, drive: &Drive) -> Result<(), Error> {
     let Some(mut report) = store.get::<HostDrives>(&format!("{PREFIX}{}", drive.host_id)).await? else { return Ok(()) };
     report.value.drives.retain(|it| (&it.name, &it.serial) != (&drive.name, &drive.serial));
@@ -115,6 +118,7 @@ pub async fn forget(store: &Store, batch: Batch, drive: &Drive) -> Result<(), Er
 ///
 /// # Errors
 /// Those of the store. A cluster that is not finalized has no drives.
+#[boxed]
 pub async fn list(store: &Store) -> Result<Vec<Drive>, Error> {
     let reports = match store.list::<HostDrives>(PREFIX).await {
         Err(Error::Cluster(cairn_export::Error::NeedsUpgrade)) => Vec::new(),

@@ -1,6 +1,7 @@
 //! Asks the agents for the [`Facts`] of their hosts, through ephemeral records of the services' table.
 
 use crate::facts::Facts;
+use cairn_macros::boxed;
 use cairn_service::mailbox::{Inbox, Mailbox};
 use cairn_service::{Backoff, Duty, Error, Handle, Record, Stored};
 use cairn_types::{ClientId, HostId, Timestamp};
@@ -42,6 +43,7 @@ async fn collect(host: HostId, stat: ClusterStat, with_files: bool) -> Result<Fa
 ///
 /// # Errors
 /// Those of the cluster.
+#[boxed]
 pub async fn ask(
     handle: &Handle,
     host: HostId,
@@ -99,6 +101,7 @@ fn clock_offset_ms(facts: &Facts, asked_at: Timestamp, answered_at: Timestamp) -
 }
 
 /// Answers surveys for as long as it is polled, also through outages and before the cluster is finalized.
+#[boxed]
 pub async fn answer(handle: Handle, host: HostId) {
     let duty = Duty::new("surveys", "could not answer surveys", BACKOFF);
     let mut inbox = MAILBOX.inbox();

@@ -8,6 +8,7 @@ use crate::maintenance::Operation;
 use crate::server_changes::{ServerChange, refused};
 use crate::tasks::{self, Inbox, REQUESTS, Reply, Task};
 use crate::{Error, Result, Say, blocking, failed, network, refuse};
+use cairn_macros::boxed;
 use cairn_service::{Handle, Local};
 use cairn_types::{ClusterId, CsId};
 use cairn_wire::mds::CsState;
@@ -230,6 +231,7 @@ async fn ask_host(local: &Local, host: &Host, work: DiskTask) -> Result<DiskAnsw
 }
 
 /// The unused drives of a host, which is given by its name, address or id.
+#[boxed]
 pub async fn unused_drives(local: &Local, host: &str) -> Result<Vec<UnusedDrive>> {
     match ask(local, host, DiskTask::List).await? {
         DiskAnswer::Drives(drives) => Ok(drives),
@@ -238,6 +240,7 @@ pub async fn unused_drives(local: &Local, host: &str) -> Result<Vec<UnusedDrive>
 }
 
 /// Has a host plan a new disk, and unless it is a dry run carry the plan out.
+#[boxed]
 pub async fn add(local: &Local, host: &str, new: NewDisk, dry_run: bool) -> Result<DiskPlan> {
     new.check()?;
     if !dry_run && new.fingerprint.is_none() {
@@ -283,6 +286,7 @@ pub async fn change_server<T: DeserializeOwned>(
 }
 
 /// Has a host add a metadata server, as `cairn node join --mds` does there.
+#[boxed]
 pub async fn add_metadata_server(local: &Local, new: NewMetadataServer) -> Result<HostSteps> {
     if new.port == Some(0) {
         return Err(Error::Invalid("a port is 1 to 65535".to_owned()));
@@ -292,6 +296,7 @@ pub async fn add_metadata_server(local: &Local, new: NewMetadataServer) -> Resul
 
 /// Has a host plan the move of its servers and services to `address`, which it has. Unless it is a dry run, the host
 /// carries the plan out after it has answered; [`crate::maintenance::runs`] has the outcome.
+#[boxed]
 pub async fn set_address(local: &Local, host: &str, address: &str, dry_run: bool) -> Result<HostSteps> {
     let ip = address.parse().ok().map(|ip: IpAddr| ip.to_canonical());
     let Some(ip) = ip.filter(|ip| !ip.is_unspecified() && !ip.is_multicast()) else {
@@ -302,6 +307,7 @@ pub async fn set_address(local: &Local, host: &str, address: &str, dry_run: bool
 }
 
 /// Has a host become an HA node, or change its options, within what `cairn ha join` has allowed there.
+#[boxed]
 pub async fn join_ha(local: &Local, host: &str, options: HaNodeOptions) -> Result<HostSteps> {
     if let Some(uri) = &options.migration_uri {
         cairn_ha::host::check_migration_uri(uri).map_err(|error| Error::Invalid(error.to_string()))?;
@@ -329,6 +335,7 @@ pub(crate) async fn work(worker: &Worker, task: DiskTask) -> (Result<Reply>, Opt
 }
 
 /// The helper. It answers one task after the other, and returns when it has had nothing to do for a while.
+#[boxed]
 pub async fn help(handle: &Handle, host_id: String, worker: &Worker) -> Result<()> {
     let store = handle.store();
     let mut changes = handle.subscribe_keys(&[REQUESTS]).await?;

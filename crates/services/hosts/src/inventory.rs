@@ -5,6 +5,7 @@ use crate::{Error, Result, network};
 use cairn_admin::cluster::{self, mds_word};
 use cairn_admin::nodes::records::{KNOWN, KnownHost};
 use cairn_client::roster;
+use cairn_macros::boxed;
 use cairn_service::Local;
 use cairn_stdx::ColdSort;
 use cairn_wire::mds::{ClusterStat, CsInfo, CsState, MdsInfo};
@@ -82,6 +83,7 @@ pub struct Inventory {
 }
 
 impl Inventory {
+    #[boxed]
     pub async fn read(local: &Local) -> Result<Self> {
         let stat = cluster::stat(&local.client).await?;
         let roster = roster::read(&local.client).await?;

@@ -14,6 +14,7 @@ use crate::rolling::Restarts;
 use crate::shutdown::STEP_SECONDS_MAX;
 use crate::tasks::{self, Reply, Task};
 use crate::{Error, Result, failed, refuse, upgrade};
+use cairn_macros::boxed;
 use cairn_records::maintenance::{RUNNING, Running};
 use cairn_service::{Local, Store};
 use serde::{Deserialize, Serialize};
@@ -48,6 +49,7 @@ pub enum MaintenanceTask {
 }
 
 /// The last run of each operation that has had one.
+#[boxed]
 pub async fn runs(store: &Store) -> Result<Vec<Run>> {
     let mut runs = Vec::new();
     for operation in [Operation::Stop, Operation::Start, Operation::Upgrade, Operation::Address] {
@@ -70,11 +72,13 @@ async fn last_run(store: &Store, operation: Operation) -> Result<Option<Run>> {
 }
 
 /// Has a host begin a sequence, and returns when it has passed its guards. Without `host`, any agent's host does it.
+#[boxed]
 pub async fn begin(local: &Local, host: Option<&str>, order: Order) -> Result<Run> {
     ask(local, host, Order { dry_run: false, ..order }).await?.run.ok_or_else(|| failed("the host has begun nothing"))
 }
 
 /// What a rolling upgrade would restart. It is refused for the same reasons as the upgrade.
+#[boxed]
 pub async fn plan_upgrade(local: &Local, host: Option<&str>) -> Result<Vec<Restarts>> {
     let order = Order { operation: Operation::Upgrade, timeout_seconds: 1, force: false, dry_run: true };
     Ok(ask(local, host, order).await?.restarts)

@@ -11,6 +11,7 @@ use cairn_admin::cluster::accepts;
 use cairn_admin::nodes::records::{KNOWN, KnownHost};
 use cairn_admin::placement::Placement;
 use cairn_admin::servers::{Lost, Removal};
+use cairn_macros::boxed;
 use cairn_service::{Local, Store};
 use cairn_types::{CsId, FailureDomain, InodeId};
 use cairn_wire::mds::Severity;
@@ -33,6 +34,7 @@ pub struct HostRemoval {
 
 impl HostRemoval {
     /// Refuses a removal that could not end. It changes nothing.
+    #[boxed]
     pub async fn examine(local: &Local, inventory: &Inventory, host: &Host) -> Result<Self> {
         let name = &host.name;
         let stat = &inventory.stat;
@@ -121,6 +123,7 @@ async fn check_places(local: &Local, inventory: &Inventory, host: &Host, chunks:
 
 /// Does the steps of a removal that need no waiting. Returns what the next ones wait for, or nothing at the end. The
 /// agent of the host then disables its units.
+#[boxed]
 pub async fn advance(local: &Local, inventory: &Inventory, host: &Host, lose_data: bool) -> Result<Vec<String>> {
     let found = HostRemoval::examine(local, inventory, host).await?;
     check_loss(&found.lost, lose_data)?;
@@ -138,6 +141,7 @@ pub async fn advance(local: &Local, inventory: &Inventory, host: &Host, lose_dat
 }
 
 /// The hosts, once the cluster has noticed which servers of the host `word` have just died.
+#[boxed]
 pub async fn settled_inventory(local: &Local, word: &str) -> Result<Inventory> {
     let is_settled = async || {
         let inventory = Inventory::read(local).await?;
@@ -150,6 +154,7 @@ pub async fn settled_inventory(local: &Local, word: &str) -> Result<Inventory> {
 }
 
 /// Records that a host was removed, which makes its agent disable its units. Its services pass to `heir`, if any.
+#[boxed]
 pub async fn record(store: &Store, host: &Host, heir: Option<&str>) -> Result<()> {
     let known = KnownHost { address: host.addresses.last().copied(), removed: true, ..KnownHost::default() };
     let how = if heir.is_some() { "was replaced by a new installation" } else { "was removed" };
@@ -182,6 +187,7 @@ pub async fn is_retired(store: &Store, host_id: &str) -> Result<bool> {
 }
 
 /// Takes the removal of a host back, because it joins again.
+#[boxed]
 pub async fn readmit(store: &Store, host_id: &str) -> Result<()> {
     let key = format!("{KNOWN}{host_id}");
     if store.get::<KnownHost>(&key).await?.is_some_and(|it| it.value.removed) {

@@ -6,6 +6,7 @@ use cairn_hardware::facts::Facts;
 use cairn_hardware::health;
 use cairn_hardware::preflight::{self, Finding, Level, Policy};
 use cairn_hardware::survey::{self, Survey};
+use cairn_macros::boxed;
 use cairn_service::{Handle, Local};
 use cairn_types::{FailureDomain, HostId, InodeId};
 use std::fs::File;
@@ -30,6 +31,7 @@ const REPORTED: [&str; 9] = [
 const TOP: &str = "cairn-report";
 
 /// Examines `host`, which is this one, and the hosts whose agents answer within `patience`.
+#[boxed]
 pub async fn inspect(
     local: &Local,
     host: HostId,

@@ -7,6 +7,7 @@ use crate::{Error, Result, Say, poll, refuse};
 use cairn_admin::upgrade::UpgradeMember;
 use cairn_env_real::release_level;
 use cairn_ha::maintenance;
+use cairn_macros::boxed;
 use cairn_service::{Local, Store};
 use cairn_stdx::ColdSort;
 use cairn_types::Level;
@@ -88,6 +89,7 @@ fn within(place: String) -> impl FnOnce(Error) -> Error {
 
 impl<'a> Rollout<'a> {
     /// Refuses while another one runs. `seconds` is the time limit of each restart, and of each wait.
+    #[boxed]
     pub async fn lock(local: &'a Local, seconds: u64, say: Say<'a>) -> Result<Self> {
         let store = crate::store(local);
         match poll(ANSWER_SECONDS_MAX, async || upgrade::lock(&store).await.map(|won| won.then_some(()))).await? {
@@ -102,6 +104,7 @@ impl<'a> Rollout<'a> {
     }
 
     /// Asks the hosts what they have to restart, and says it. It changes nothing.
+    #[boxed]
     pub async fn plan(&self) -> Result<Vec<Reply>> {
         let hosts = self.survey().await?;
         let work = work(&hosts);
@@ -120,6 +123,7 @@ impl<'a> Rollout<'a> {
     }
 
     /// Refuses at once what [`Rollout::run`] would refuse before its first restart.
+    #[boxed]
     pub async fn check(&self, hosts: &[Reply]) -> Result<()> {
         if work(hosts).is_empty() {
             return Ok(());
@@ -133,6 +137,7 @@ impl<'a> Rollout<'a> {
     }
 
     /// Carries the plan out.
+    #[boxed]
     pub async fn run(&self, hosts: &[Reply]) -> Result<()> {
         let work = work(hosts);
         // Agents of release 0.2 do not tell the witness that the cluster is alive while its bridge restarts.

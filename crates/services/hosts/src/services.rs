@@ -6,6 +6,7 @@ pub(crate) mod runner;
 use crate::inventory::{Host, Inventory};
 use crate::network;
 use crate::{Error, Result};
+use cairn_macros::boxed;
 use cairn_service::{Batch, Local, Record, Store};
 use cairn_stdx::ColdSort;
 use cairn_types::NameRule;
@@ -215,6 +216,7 @@ pub(crate) async fn wishes(store: &Store, host_id: Option<&str>) -> Result<Vec<W
 }
 
 /// All placed services, by kind and host.
+#[boxed]
 pub async fn list(local: &Local, inventory: &Inventory) -> Result<Vec<Placed>> {
     if !local.cluster.has_layers().await? {
         return Ok(Vec::new());
@@ -291,6 +293,7 @@ async fn commit(local: &Local, batch: Batch, text: String) -> Result<()> {
 }
 
 /// Places a service on hosts, or replaces its options there. Returns the ids of the hosts.
+#[boxed]
 pub async fn add(local: &Local, kind: Kind, hosts: &[String], options: &Options) -> Result<Vec<String>> {
     options.check(kind)?;
     let inventory = Inventory::read(local).await?;
@@ -306,6 +309,7 @@ pub async fn add(local: &Local, kind: Kind, hosts: &[String], options: &Options)
 }
 
 /// Takes a service off these hosts, or without any off all. Returns what was placed there.
+#[boxed]
 pub async fn remove(local: &Local, kind: Kind, hosts: &[String]) -> Result<Vec<Placed>> {
     let inventory = Inventory::read(local).await?;
     let mut placed = list(local, &inventory).await?;

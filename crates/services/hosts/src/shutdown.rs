@@ -8,6 +8,7 @@ use cairn_admin::cluster::accepts;
 use cairn_bridge::{Site, manager};
 use cairn_ha::maintenance::{absent, apply_hold, enter, pending};
 use cairn_ha::model::Stage;
+use cairn_macros::boxed;
 use cairn_service::Local;
 use cairn_types::text::escape;
 use std::net::SocketAddr;
@@ -48,6 +49,7 @@ pub struct Stopping {
 impl Shutdown<'_> {
     /// True when an earlier stop has reached its last step, and the metadata servers have ended, so that no cluster is
     /// left to ask. It waits for those that are about to end.
+    #[boxed]
     pub async fn has_stopped(&self, units: &Units) -> Result<bool> {
         let mds = power::stopped_metadata_servers(units);
         let is_ending = power::is_stopped(units);
@@ -67,6 +69,7 @@ impl Shutdown<'_> {
     }
 
     /// Stops the HA resources and the clients, and tells the servers to stop. The cluster ends some seconds later.
+    #[boxed]
     pub async fn stop(&self, local: &Local) -> Result<Stopping> {
         self.pass(local, Stage::StopResources, "stopping the HA resources", None).await?;
         let stopped = async {
@@ -114,6 +117,7 @@ impl Shutdown<'_> {
     }
 
     /// Once the metadata servers run, waits for the other servers, and starts the clients and the HA resources.
+    #[boxed]
     pub async fn start(&self, local: &Local) -> Result<()> {
         if !is_stopped(local).await? {
             (self.say)("the cluster is not stopped");
@@ -227,6 +231,7 @@ impl Shutdown<'_> {
 }
 
 /// True from the first step of a stop until the last step of a start.
+#[boxed]
 pub async fn is_stopped(local: &Local) -> Result<bool> {
     Ok(cairn_ha::status::Status::read(&crate::store(local)).await?.stage.is_some())
 }

@@ -9,6 +9,7 @@ use crate::tasks::{Inbox, REQUESTS, Reply, Task};
 use crate::units::{Role, Units, names};
 use crate::{Error, Result, blocking, failed};
 use cairn_admin::cluster::{health_word, mds_label, state_word};
+use cairn_macros::boxed;
 use cairn_service::{Batch, Handle, Record, Store};
 use cairn_wire::mds::{ClusterStat, CsState};
 use serde::{Deserialize, Serialize};
@@ -37,6 +38,7 @@ pub struct Restarting {
 impl Record for Restarting {}
 
 /// Keeps other upgrades out for as long as this session lasts. False when one runs.
+#[boxed]
 pub async fn lock(store: &Store) -> Result<bool> {
     let holder = Restarting { host: cairn_client::cluster::host_name(), ..Restarting::default() };
     match store.commit(Batch::new().expect(LOCK, 0).put_ephemeral(LOCK, &holder)).await {
@@ -51,11 +53,13 @@ pub(crate) async fn unlock(store: &Store) -> Result<()> {
 }
 
 /// True while a command runs.
+#[boxed]
 pub async fn is_running(store: &Store) -> Result<bool> {
     Ok(store.get::<Restarting>(LOCK).await?.is_some())
 }
 
 /// The host that is being restarted, or was when the command ended early.
+#[boxed]
 pub async fn current(store: &Store) -> Result<Option<Restarting>> {
     Ok(store.get(CURRENT).await?.map(|it| it.value))
 }
@@ -119,6 +123,7 @@ fn restart(units: &Units, name: &str) -> Result<Reply> {
 }
 
 /// Serves `cairn upgrade --rolling` until none runs and no unit of this host is outdated.
+#[boxed]
 pub async fn help(handle: &Handle, units: &Units, host_id: String) -> Result<()> {
     let store = handle.store();
     let mut inbox = Inbox::new(host_id);

@@ -6,8 +6,10 @@ use axum::extract::Request;
 use axum::http::Method;
 use axum::http::header::{ACCEPT_ENCODING, HeaderValue};
 use axum::response::{IntoResponse, Response};
+use cairn_macros::boxed;
 
 /// Answers a request that no route of the API matches. It needs no login.
+#[boxed]
 pub async fn serve(request: Request) -> Response {
     if !matches!(*request.method(), Method::GET | Method::HEAD) {
         return Problem::not_found("the API is at /api/v1").into_response();

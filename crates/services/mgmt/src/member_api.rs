@@ -11,6 +11,7 @@ use cairn_admin::access::Caller;
 use cairn_admin::{Error, Result};
 use cairn_bridge::{RouteRequest, RouteResponse};
 use cairn_client::ClientConfig;
+use cairn_macros::boxed;
 use cairn_service::Handle;
 use hyper::service::Service;
 use hyper_util::service::TowerToHyperService;
@@ -91,6 +92,7 @@ impl MemberApi {
     ///
     /// # Errors
     /// When the request is malformed, or the metadata servers do not answer. The errors of a route are responses.
+    #[boxed]
     pub async fn answer(&self, member: &str, request: RouteRequest) -> Result<RouteResponse> {
         let RouteRequest { user, role, method, target, content_type, body } = request;
         if !target.starts_with(&format!("{BASE}/")) {
@@ -110,6 +112,7 @@ impl MemberApi {
     }
 
     /// Closes its client, if it has one.
+    #[boxed]
     pub async fn stop(&self) {
         if let Some(instance) = self.instance.lock().await.take() {
             instance.stop().await;

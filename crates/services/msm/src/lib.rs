@@ -17,6 +17,7 @@ pub use manager::Manager;
 
 use cairn_bridge::manager::{ALPN, Connection};
 use cairn_env_real::panics::isolate_future;
+use cairn_macros::boxed;
 use cairn_mgmt::http::server::Tls;
 use cairn_service::{Backoff, Duty};
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -44,6 +45,7 @@ struct Server {
 }
 
 /// Serves until it is dropped. Call it inside a `LocalSet`.
+#[boxed]
 pub async fn serve(manager: Manager, listener: TcpListener, tls: Tls) {
     let manager = Arc::new(manager);
     let for_clusters = manager.key.server_config();

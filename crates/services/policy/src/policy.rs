@@ -6,6 +6,7 @@ use crate::{Retention, stamp, time_of};
 use cairn_admin::locks::Mark;
 use cairn_admin::settings::{has_tags, split_tag};
 use cairn_admin::{Error, Result};
+use cairn_macros::boxed;
 pub use cairn_records::peers::peer_name_key;
 use cairn_service::{Batch, Record, Store, Stored};
 use cairn_types::{NameRule, Timestamp};
@@ -244,6 +245,7 @@ pub fn choose<'a>(policies: &'a [PolicyInfo], volume: &VolumeDetails) -> Option<
 }
 
 /// All policies, by name.
+#[boxed]
 pub async fn list(store: &Store) -> Result<Vec<PolicyInfo>> {
     Ok(list_stored(store).await?.into_iter().map(PolicyInfo::with_failed_directory).collect())
 }
@@ -279,6 +281,7 @@ pub(crate) fn missing(name: &str) -> Error {
     Error::NotFound(format!("there is no policy `{name}`"))
 }
 
+#[boxed]
 pub async fn get(store: &Store, name: &str) -> Result<PolicyInfo> {
     list(store).await?.into_iter().find(|it| it.policy.name == name).ok_or_else(|| missing(name))
 }
@@ -301,6 +304,7 @@ async fn write(store: &Store, policy: Policy, old: Option<&Stored<Policy>>) -> R
     Ok(PolicyInfo::new(policy, None))
 }
 
+#[boxed]
 pub async fn create(store: &Store, policy: Policy) -> Result<PolicyInfo> {
     policy.check()?;
     if store.get::<Policy>(&key(&policy.name)).await?.is_some() {
@@ -320,6 +324,7 @@ pub async fn update(store: &Store, name: &str, change: impl FnOnce(Policy) -> Re
 }
 
 /// Deletes a policy. Its snapshots and their copies stay.
+#[boxed]
 pub async fn delete(store: &Store, name: &str) -> Result<()> {
     let old = store.get::<Policy>(&key(name)).await?.ok_or_else(|| missing(name))?;
     store.commit(forget_runs(&old.value).delete(key(name))).await?;

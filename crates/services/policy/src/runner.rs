@@ -5,6 +5,7 @@ use crate::{copy, directories};
 use cairn_admin::snapshot_protection::Protected;
 use cairn_admin::{Local, Result, locks, volumes};
 use cairn_env_real::clock;
+use cairn_macros::boxed;
 use cairn_records::mirrors::Mirrored;
 pub use cairn_records::volumes::{Hold, hold_key};
 use cairn_service::{AgreedClock, Batch, Handle, Record, Store, Stored};
@@ -58,6 +59,7 @@ pub(crate) enum Part {
 }
 
 /// Runs a policy. With `force` every volume and directory gets a snapshot, due or not.
+#[boxed]
 pub async fn run(local: &Local, name: &str, force: bool) -> Result<PolicyRun> {
     run_parts(local, name, None, force).await
 }
@@ -156,11 +158,13 @@ fn is_internal(info: &VolumeInfo) -> bool {
 }
 
 /// True for a volume that no policy applies to, such as a replica.
+#[boxed]
 pub async fn is_exempt(store: &Store, info: &VolumeInfo) -> Result<bool> {
     Ok(is_internal(info) || locked(store).await?.contains(&info.volume))
 }
 
 /// The volumes that a policy selects if no other competes with it, in the groups that are cut at one instant.
+#[boxed]
 pub async fn select(local: &Local, policy: &Policy) -> Result<Vec<Vec<VolumeInfo>>> {
     let store = Handle::attach(&local.client, &local.cluster).store();
     groups(local, &store, &[PolicyInfo::new(policy.clone(), None)], &policy.name).await
@@ -169,6 +173,7 @@ pub async fn select(local: &Local, policy: &Policy) -> Result<Vec<Vec<VolumeInfo
 /// Counts the existing snapshots that a policy would delete if it had these settings: those of its volumes and
 /// directories, and the copies on a tier. Copies in a peer are not counted. It precedes every change by a user, and
 /// refuses settings that cannot work in this cluster.
+#[boxed]
 pub async fn count_expired(local: &Local, policy: &Policy) -> Result<u64> {
     policy.check()?;
     if policy.at.is_some() || policy.time_zone.is_some() {

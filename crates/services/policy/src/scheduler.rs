@@ -4,6 +4,7 @@ use crate::policy::list_stored;
 use crate::runner::{Part, run_parts};
 use crate::{PREFIX, Policy, PolicyInfo, list};
 use cairn_admin::{Local, Result};
+use cairn_macros::boxed;
 use cairn_service::schedule::{self, Entry};
 use cairn_service::{Backoff, Duty, Handle, Store};
 use cairn_types::Timestamp;
@@ -16,6 +17,7 @@ const RUN_MAX: Duration = Duration::from_secs(6 * 3600);
 const RETRY_AFTER: Duration = Duration::from_secs(60);
 
 /// Schedules the policies for as long as it is polled. A cluster without policies causes it no work.
+#[boxed]
 pub async fn schedule(handle: Handle) {
     let duty =
         Duty::new("snapshot-schedule", "could not schedule the snapshot policies", BACKOFF).with_step_limit(RUN_MAX);

@@ -3,6 +3,7 @@
 use crate::Rates;
 use crate::snapshot::{Item, Process, Scope, Snapshot, VolumeTotals};
 use cairn_env_real::clock;
+use cairn_macros::boxed;
 use cairn_metrics::{Report, Source, Totals, gauge};
 use cairn_service::{Error, Handle};
 use cairn_types::{Duration, Instant, VolumeId};
@@ -67,6 +68,7 @@ impl Collector {
     ///
     /// # Errors
     /// As [`Handle::call`]. A cluster that takes no reports yet is no error.
+    #[boxed]
     pub async fn poll(&mut self, handle: &Handle) -> Result<(), Error> {
         for _ in 0..PAGES_MAX {
             let (reports, cursor, end) = match handle.service_call(ServiceRequest::Reports { after: self.cursor }).await

@@ -1,6 +1,7 @@
 //! The figures of the whole cluster at one moment.
 
 use crate::{Collector, Rates};
+use cairn_macros::boxed;
 use cairn_metrics::Totals;
 use cairn_service::{Error, Handle};
 use cairn_types::{ClientId, CsId, MdsId, VolumeId};
@@ -162,6 +163,7 @@ impl Snapshot {
     ///
     /// # Errors
     /// As [`Handle::call`].
+    #[boxed]
     pub async fn fetch(handle: &Handle, stat: &ClusterStat) -> Result<Self, Error> {
         let mut collector = Collector::default();
         collector.poll(handle).await?;

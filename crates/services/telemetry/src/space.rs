@@ -1,6 +1,7 @@
 //! Allocatable space: how much user data fits, given replicas and failure domains.
 
 use cairn_export::{Cluster, Error};
+use cairn_macros::boxed;
 use cairn_types::{InodeId, Redundancy};
 use cairn_wire::mds::stripes::StripeCounts;
 use cairn_wire::mds::{MdsReply, MdsRequest};
@@ -24,6 +25,7 @@ pub struct Allocatable {
 ///
 /// # Errors
 /// [`Error::Mds`].
+#[boxed]
 pub async fn allocatable(cluster: &Cluster) -> Result<Allocatable, Error> {
     let attributes = cluster.call(MdsRequest::AttributesGet { inode: InodeId::ROOT });
     if let (MdsReply::StatFs { capacity, free, .. }, MdsReply::Pairs(pairs), stripes) =

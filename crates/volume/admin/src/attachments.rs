@@ -3,6 +3,7 @@
 //! All records are ephemeral. Format: `docs/formats/devices.md`.
 
 use crate::{Error, Local, Result, cluster};
+use cairn_macros::boxed;
 use cairn_records::attachments::ATTACHMENTS;
 pub use cairn_records::attachments::{Attachment, key};
 use cairn_service::{Batch, Duty, Handle, Record, Store, Stored};
@@ -21,6 +22,7 @@ const FINISH_POLLS_MAX: u32 = 3000;
 const RESULT_RETENTION: Duration = Duration::from_secs(60);
 
 /// The attachments of all hosts, by volume and host.
+#[boxed]
 pub async fn list(store: &Store) -> Result<Vec<Attachment>> {
     let mut all: Vec<Attachment> = store.list(ATTACHMENTS).await?.into_iter().map(|stored| stored.value).collect();
     all.cold_sort_by(|a, b| (&a.volume, &a.host).cmp(&(&b.volume, &b.host)));
@@ -28,6 +30,7 @@ pub async fn list(store: &Store) -> Result<Vec<Attachment>> {
 }
 
 /// Refuses to attach `id` while another host has it, unless both only read. `host` is the id of this host.
+#[boxed]
 pub async fn check_free(store: &Store, id: &str, host: &str, read_only: bool) -> Result<()> {
     let all = store.list::<Attachment>(&key(id, "")).await?;
     match all.iter().find(|stored| stored.key != key(id, host) && !(read_only && stored.value.read_only)) {
@@ -70,6 +73,7 @@ fn requests_of(host: &str) -> String {
 }
 
 /// Asks the agent of `host` to attach a volume or snapshot.
+#[boxed]
 pub async fn attach(local: &Local, host: &str, volume: &str, read_only: bool) -> Result<Attachment> {
     local.cluster.resolve(volume).await?;
     let action = if read_only { Action::AttachReadOnly } else { Action::Attach };
@@ -79,6 +83,7 @@ pub async fn attach(local: &Local, host: &str, volume: &str, read_only: bool) ->
 }
 
 /// Asks the agent of `host` to detach a volume or snapshot, if it is attached there.
+#[boxed]
 pub async fn detach(local: &Local, host: &str, volume: &str) -> Result<()> {
     send_request(local, host, Action::Detach, volume).await.map(drop)
 }

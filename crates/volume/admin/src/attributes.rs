@@ -5,6 +5,7 @@ use crate::files::all_entries;
 use crate::placement::unmet;
 use crate::protection::Protection;
 use crate::{Local, Result, config, directory_snapshots, keys, quotas, volumes};
+use cairn_macros::boxed;
 use cairn_types::InodeId;
 use cairn_wire::mds::{InodeKind, MdsReply, MdsRequest};
 use serde::Serialize;
@@ -36,6 +37,7 @@ impl AttributeChange {
 }
 
 /// The attributes of a file or directory, and the innermost quota that applies to it.
+#[boxed]
 pub async fn get(local: &Local, inode: InodeId) -> Result<Vec<(String, String)>> {
     let mut pairs = config::pairs(&local.client, MdsRequest::AttributesGet { inode }).await?;
     for (_, value) in pairs.iter_mut().filter(|(key, _)| key == "encryption") {
@@ -52,6 +54,7 @@ pub async fn get(local: &Local, inode: InodeId) -> Result<Vec<(String, String)>>
 
 /// Sets attributes of `top`, and with `recursive` of everything below it. Messages call it `name`. The value of
 /// `encryption` is the name of a key, or `none`.
+#[boxed]
 pub async fn set(
     local: &Local,
     top: InodeId,

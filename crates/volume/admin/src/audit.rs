@@ -6,6 +6,7 @@
 
 use crate::access::new_id;
 use crate::events::{AUDIT_DENIED, AUDIT_DONE, AUDIT_REFUSED, AUDIT_UNCERTAIN};
+use cairn_macros::boxed;
 use cairn_service::{Batch, Error, Record, Store};
 use cairn_wire::mds::Severity;
 pub use cairn_wire::mds::facts::{Audit, AuditRequest};
@@ -63,6 +64,7 @@ impl Outcome {
     }
 
     /// Adds the event for a request to the log.
+    #[boxed]
     pub async fn record(&self, store: &Store, request: &Audit) -> Result<(), Error> {
         store.commit(self.add_to(Batch::new(), request)).await.map(drop)
     }
@@ -101,6 +103,7 @@ impl Intent {
     }
 
     /// What to commit for a request that never ran, if its record exists.
+    #[boxed]
     pub async fn abandon(&self, store: &Store) -> Result<Option<Batch>, Error> {
         Ok(store.get::<IntentRecord>(&self.key).await?.map(|stored| self.withdraw(stored.revision)))
     }
@@ -111,6 +114,7 @@ fn remove(key: &str, revision: u64) -> Batch {
 }
 
 /// Adds an event for each request whose process died while it ran.
+#[boxed]
 pub async fn recover(store: &Store) -> Result<(), Error> {
     let records = store.list::<IntentRecord>(PREFIX).await?;
     for record in records.iter().filter(|record| !record.key.ends_with(RUNNING)) {

@@ -4,6 +4,7 @@
 use crate::jobs::Job;
 use crate::{Error, Result, table};
 use cairn_export::Cluster;
+use cairn_macros::boxed;
 pub use cairn_service::queue::Claim;
 use cairn_service::queue::{self, Queued};
 use cairn_service::{Batch, Record, Store, Stored};
@@ -174,17 +175,20 @@ pub fn target_of_snapshot(name: &str) -> Option<&str> {
 }
 
 /// Gives the jobs their ids, and queues them.
+#[boxed]
 pub async fn submit(store: &Store, mut jobs: Vec<BackupJob>) -> Result<Vec<Job>> {
     queue::submit(store, &mut jobs, |batch, _| batch).await?;
     Ok(jobs.iter().map(|job| job.describe(None, None)).collect())
 }
 
 /// The unfinished jobs, oldest first.
+#[boxed]
 pub async fn queued(store: &Store) -> Result<Vec<Stored<BackupJob>>> {
     Ok(store.list(QUEUE).await?)
 }
 
 /// The jobs that have ended and are still kept, oldest first.
+#[boxed]
 pub async fn finished(store: &Store) -> Result<Vec<Stored<BackupJob>>> {
     Ok(store.list(BackupJob::FINISHED).await?)
 }
@@ -224,6 +228,7 @@ pub(crate) async fn get(cluster: &Cluster, id: u64) -> Result<Option<Job>> {
 }
 
 /// Puts the keys of objects back into the errors of these jobs, for an admin of this cluster.
+#[boxed]
 pub async fn reveal_keys(cluster: &Cluster, jobs: &mut [Job]) -> Result<()> {
     for job in jobs.iter_mut().filter(|job| job.error.as_ref().is_some_and(|error| error.contains(REDACTED))) {
         let whole = match queue::get::<BackupJob>(cluster, job.id).await?.map(|stored| stored.state) {

@@ -3,6 +3,7 @@
 use crate::{Error, Result, cluster};
 pub use cairn_access::clients::{describe, describe_wait};
 use cairn_client::LocalClient;
+use cairn_macros::boxed;
 use cairn_service::{Batch, Record, Store};
 use cairn_types::{ClientId, CsId, Duration};
 use cairn_wire::mds::layers::ChainOf;
@@ -24,6 +25,7 @@ impl Record for Served {}
 
 /// Records what the session of `store` serves, until it ends. The metadata know only the holder of a volume, and not a
 /// server that reads or forwards.
+#[boxed]
 pub async fn record_served(store: &Store, chains: &[ChainOf]) -> Result<()> {
     let volume = |chain: &ChainOf| if let ChainOf::Volume(volume) = chain { Some(volume.0) } else { None };
     let served = Served { volumes: chains.iter().filter_map(volume).collect() };
@@ -34,6 +36,7 @@ pub async fn record_served(store: &Store, chains: &[ChainOf]) -> Result<()> {
 }
 
 /// The clients among `sessions` that serve `volume` by NBD or vhost-user-blk.
+#[boxed]
 pub async fn serving(store: &Store, sessions: &[SessionInfo], volume: &VolumeInfo) -> Result<Vec<ClientId>> {
     let records = store.list::<Served>(SERVED).await?;
     let serves = |session: &&SessionInfo| match records.iter().find(|record| record.owner == Some(session.client)) {

@@ -1,6 +1,7 @@
 //! The clocks of the hosts, and whether anything may expire. Guide: `docs/guide/network.md`.
 
 use crate::{Error, Local, Result};
+use cairn_macros::boxed;
 use cairn_records::hosts::Renames;
 use cairn_wire::mds::clocks::{ClockRequest, ClockStatus};
 use cairn_wire::mds::{MdsReply, MdsRequest};
@@ -33,6 +34,7 @@ pub struct WrongClock {
     pub offset_seconds: i64,
 }
 
+#[boxed]
 pub async fn report(local: &Local) -> Result<ClockReport> {
     let mut status = local.clock().await?.status();
     if !status.wrong.is_empty() {
@@ -57,6 +59,7 @@ fn describe(status: ClockStatus) -> ClockReport {
 }
 
 /// Confirms the agreed time, which resumes expiry after a clock step. Everything overdue by that time is then deleted.
+#[boxed]
 pub async fn confirm(local: &Local) -> Result<()> {
     if local.clock().await?.status().agreed_ns.is_none() {
         let why = "no majority of the metadata servers agrees on the time; correct their clocks first";

@@ -2,6 +2,7 @@
 
 use crate::{Error, Result};
 use cairn_client::LocalClient;
+use cairn_macros::boxed;
 pub use cairn_records::hosts::{stat, topology};
 use cairn_types::{HostId, Level};
 use cairn_wire::mds::stripes::StripeCounts;
@@ -173,6 +174,7 @@ pub fn hosts(stat: &ClusterStat) -> Vec<Host> {
 }
 
 /// Asks for the level of the cluster.
+#[boxed]
 pub async fn level(client: &LocalClient) -> Result<Level> {
     match client.call(MdsRequest::Levels).await? {
         MdsReply::Levels { cluster, .. } => Ok(cluster),
@@ -181,6 +183,7 @@ pub async fn level(client: &LocalClient) -> Result<Level> {
 }
 
 /// True when a connection to `addr` is accepted now. The cluster's view of a server lags by some seconds.
+#[boxed]
 pub async fn accepts(addr: std::net::SocketAddr) -> bool {
     let connected = tokio::time::timeout(CONNECT_TIMEOUT, tokio::net::TcpStream::connect(addr)).await;
     connected.is_ok_and(|stream| stream.is_ok())

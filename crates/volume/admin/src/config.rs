@@ -2,6 +2,7 @@
 
 use crate::{Error, Result};
 use cairn_client::LocalClient;
+use cairn_macros::boxed;
 use cairn_wire::mds::parameters::{self, PARAMETERS};
 use cairn_wire::mds::{MdsReply, MdsRequest};
 use serde::Serialize;
@@ -28,11 +29,13 @@ pub struct Parameter {
 }
 
 /// The names and values of all parameters, including those that only a later release knows.
+#[boxed]
 pub async fn values(client: &LocalClient) -> Result<Vec<(String, String)>> {
     pairs(client, MdsRequest::ConfigList).await
 }
 
 /// The parameters with their defaults and descriptions, by name.
+#[boxed]
 pub async fn list(client: &LocalClient) -> Result<Vec<Parameter>> {
     let describe = |(key, value): (String, String)| {
         let known = PARAMETERS.iter().find(|known| known.key == key)?;
@@ -43,6 +46,7 @@ pub async fn list(client: &LocalClient) -> Result<Vec<Parameter>> {
 }
 
 /// Sets all of the parameters, or none if one of them is invalid.
+#[boxed]
 pub async fn set(client: &LocalClient, pairs: Vec<(String, String)>) -> Result<()> {
     if pairs.is_empty() {
         return Err(Error::Invalid("name at least one parameter".to_owned()));
@@ -52,6 +56,7 @@ pub async fn set(client: &LocalClient, pairs: Vec<(String, String)>) -> Result<(
 }
 
 /// Sends a request that is answered with keys and values.
+#[boxed]
 pub async fn pairs(client: &LocalClient, request: MdsRequest) -> Result<Vec<(String, String)>> {
     match client.call(request).await? {
         MdsReply::Pairs(pairs) => Ok(pairs),

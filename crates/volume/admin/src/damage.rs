@@ -3,6 +3,7 @@
 use crate::servers::resolve_names;
 use crate::{Error, Local, Result};
 use cairn_client::LocalClient;
+use cairn_macros::boxed;
 use cairn_types::{CsId, InodeId, VolumeId};
 use cairn_wire::mds::damage::{DamageReply, DamageRequest, LOST_RUNS_MAX, Loss, LossCause, Place};
 use cairn_wire::mds::layers::LAYER_HEADER_OFFSET;
@@ -108,11 +109,13 @@ async fn read_losses(client: &LocalClient, count_max: usize) -> Result<Vec<Loss>
 }
 
 /// Everything that is lost, by chunk.
+#[boxed]
 pub async fn losses(client: &LocalClient) -> Result<Vec<Loss>> {
     read_losses(client, usize::MAX).await
 }
 
 /// As [`losses`], but reads a bounded number of pages. A cluster below level 5 records none.
+#[boxed]
 pub async fn known_losses(client: &LocalClient) -> Result<Vec<Loss>> {
     match read_losses(client, QUICK_SCAN_PAGES_MAX).await {
         Err(Error::Service(cairn_service::Error::Cluster(cairn_export::Error::Mds(MdsError::Refused(_))))) => {
@@ -123,6 +126,7 @@ pub async fn known_losses(client: &LocalClient) -> Result<Vec<Loss>> {
 }
 
 /// As [`known_losses`], but skips the scan if no chunk of the cluster lacks a replica.
+#[boxed]
 pub async fn current_losses(client: &LocalClient) -> Result<Vec<Loss>> {
     match client.call(MdsRequest::Stat).await? {
         MdsReply::Stat(stat) if crate::health::is_flawless(&stat) => Ok(Vec::new()),
@@ -180,6 +184,7 @@ async fn affected_members(client: &LocalClient, pack: &Damaged) -> Vec<u64> {
 }
 
 /// As [`summarize`], with the paths of files, and the names of clones and of the small files in packs.
+#[boxed]
 pub async fn describe(client: &LocalClient, losses: &[Loss]) -> Vec<Damaged> {
     let unnamed = |id: u64| LostChunks { volume: VolumeId(id), name: String::new(), only: 0, unreachable: 0 };
     let mut all = summarize(losses);
@@ -231,6 +236,7 @@ pub enum Remedy {
 impl Remedy {
     /// The losses that this remedy applies to in the volume or file with this name or id, including a volume's
     /// snapshots.
+    #[boxed]
     pub async fn plan(self, client: &LocalClient, name: &str) -> Result<Vec<Loss>> {
         let mut losses = losses(client).await?;
         let all = describe(client, &losses).await;
@@ -256,6 +262,7 @@ impl Remedy {
     }
 
     /// Carries out a plan. Older blocks are copied in the background.
+    #[boxed]
     pub async fn apply(self, local: &Local, losses: &[Loss]) -> Result<()> {
         for loss in losses {
             match self {
@@ -271,6 +278,7 @@ impl Remedy {
 
 /// Makes the cluster stop relying on a stopped server wherever it can, and rejects that server until [`readmit`].
 /// Returns the number of replicas that will be resynchronized, and the names of the data that only this server has.
+#[boxed]
 pub async fn distrust(client: &LocalClient, cs: CsId) -> Result<(u64, Vec<String>)> {
     let mut count = 0;
     let mut names = Vec::new();
@@ -290,6 +298,7 @@ pub async fn distrust(client: &LocalClient, cs: CsId) -> Result<(u64, Vec<String
 }
 
 /// Admits the next start of a server that was salvaged.
+#[boxed]
 pub async fn readmit(client: &LocalClient, cs: CsId) -> Result<()> {
     client.call(MdsRequest::Damage(DamageRequest::Readmit { cs })).await?;
     Ok(())

@@ -5,6 +5,7 @@
 
 use crate::quotas::{self, Quota, QuotaChange};
 use crate::{Error, Local, Result, directory_snapshots};
+use cairn_macros::boxed;
 use cairn_types::InodeId;
 use cairn_wire::mds::quotas::QUOTA_PATH_MAX;
 use cairn_wire::mds::{Attr, DirEntry, InodeKind, MdsError, MdsReply, MdsRequest, NAME_MAX};
@@ -172,6 +173,7 @@ fn parse_mode(text: &str) -> Result<u32> {
 }
 
 /// One directory, with its quota and usage.
+#[boxed]
 pub async fn get(local: &Local, path: &str) -> Result<Directory> {
     let names = names_of(path)?;
     let attr = walk(local, &names, false).await?;
@@ -181,6 +183,7 @@ pub async fn get(local: &Local, path: &str) -> Result<Directory> {
 }
 
 /// Creates a directory. Fails with [`Error::Exists`] if the name is taken, and then changes nothing.
+#[boxed]
 pub async fn create(local: &Local, new: &NewDirectory) -> Result<Directory> {
     let names = names_of(&new.path)?;
     let mode = new.mode.as_deref().map_or(Ok(DEFAULT_MODE), parse_mode)?;
@@ -207,6 +210,7 @@ pub async fn create(local: &Local, new: &NewDirectory) -> Result<Directory> {
 }
 
 /// Changes the limits of a directory. A limit may be lower than the usage.
+#[boxed]
 pub async fn set_quota(local: &Local, path: &str, change: QuotaChange) -> Result<Directory> {
     let names = names_of(path)?;
     let attr = walk(local, &names, false).await?;
@@ -216,6 +220,7 @@ pub async fn set_quota(local: &Local, path: &str, change: QuotaChange) -> Result
 }
 
 /// Removes an empty directory.
+#[boxed]
 pub async fn remove(local: &Local, path: &str) -> Result<RemovedTree> {
     let PendingDirectory { parent, name, path, .. } = prepare_removal(local, path, false).await?;
     match local.client.call(MdsRequest::Rmdir { parent, name }).await {
@@ -263,11 +268,13 @@ async fn pending_at(local: &Local, path: &str) -> Result<PendingDirectory> {
 /// Removes a directory with everything below it. If that is interrupted, it can be repeated.
 ///
 /// It is refused before anything is removed if a directory in it has snapshots, other than those of finished backups.
+#[boxed]
 pub async fn remove_tree(local: &Local, path: &str) -> Result<RemovedTree> {
     remove_from(local, prepare_removal(local, path, true).await?).await
 }
 
 /// Removes everything below a directory that has snapshots, and so has to stay. It can be repeated.
+#[boxed]
 pub async fn clear(local: &Local, path: &str) -> Result<()> {
     let mut stack = vec![pending_at(local, path).await?];
     let mut removed = 0;
@@ -283,6 +290,7 @@ pub async fn clear(local: &Local, path: &str) -> Result<()> {
 }
 
 /// As [`remove_tree`], for the directory `inode`, which is `name` in `parent` unless it is gone.
+#[boxed]
 pub async fn remove_by_inode(local: &Local, parent: InodeId, name: &str, inode: InodeId) -> Result<RemovedTree> {
     remove_from(local, PendingDirectory { parent, name: name.into(), inode, path: name.to_owned(), refills: 0 }).await
 }

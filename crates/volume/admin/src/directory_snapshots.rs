@@ -15,6 +15,7 @@ use crate::directories::{attr, check_path, has_errno, join_path, names_of, walk}
 use crate::files::FileEntry;
 use crate::{Error, Local, Result, keys, quotas};
 use cairn_export::Error::{Mds, NeedsUpgrade};
+use cairn_macros::boxed;
 use cairn_stdx::ColdSort;
 use cairn_types::{InodeId, hex};
 use cairn_wire::mds::directory_snapshots::{
@@ -90,6 +91,7 @@ pub struct SnapshotFile {
 }
 
 /// Takes a snapshot. The first one of a directory waits until its files are counted.
+#[boxed]
 pub async fn create(local: &Local, path: &str, name: &str) -> Result<DirectorySnapshot> {
     let (inode, path) = directory(local, path).await?;
     await_index(local).await?;
@@ -103,6 +105,7 @@ pub async fn create(local: &Local, path: &str, name: &str) -> Result<DirectorySn
 ///
 /// A lost pack must not block snapshots forever, so an indexing error is ignored once the operator releases the
 /// recovery hold.
+#[boxed]
 pub async fn await_index(local: &Local) -> Result<()> {
     let indexing = Box::pin(cairn_export::packs::index_packs(&local.cluster));
     let why = match local.cluster.within(INDEX_WAIT_MAX, indexing).await {
@@ -114,6 +117,7 @@ pub async fn await_index(local: &Local) -> Result<()> {
 }
 
 /// Warns if the directory of a snapshot has a real `.snapshots`, which mounts show in the place of its snapshots.
+#[boxed]
 pub async fn warning_if_hidden(local: &Local, snapshot: &DirectorySnapshot) -> Option<String> {
     let lookup = MdsRequest::Lookup { parent: InodeId(snapshot.inode), name: SNAPSHOTS_DIRECTORY.to_vec() };
     let path = former_path(snapshot, &[SNAPSHOTS_DIRECTORY]);
@@ -125,6 +129,7 @@ pub async fn warning_if_hidden(local: &Local, snapshot: &DirectorySnapshot) -> O
 }
 
 /// The directories that have snapshots, by path. A cluster that is not upgraded has none.
+#[boxed]
 pub async fn roots(local: &Local) -> Result<Vec<Root>> {
     let infos = match local.cluster.snapshot_roots().await {
         Err(NeedsUpgrade) => Vec::new(),
@@ -141,6 +146,7 @@ pub async fn roots(local: &Local) -> Result<Vec<Root>> {
 }
 
 /// The snapshots of one directory or of all, by path and then the oldest first, without their space usage.
+#[boxed]
 pub async fn list(local: &Local, path: Option<&str>) -> Result<Vec<DirectorySnapshot>> {
     let directories: Vec<(InodeId, String)> = match path {
         Some(path) => vec![directory(local, path).await?],
@@ -152,6 +158,7 @@ pub async fn list(local: &Local, path: Option<&str>) -> Result<Vec<DirectorySnap
 
 /// Fills in `kept_files` and `kept_bytes`, and omits snapshots that were deleted meanwhile. The cost grows with the
 /// number of changed files.
+#[boxed]
 pub async fn with_kept(local: &Local, snapshots: Vec<DirectorySnapshot>) -> Result<Vec<DirectorySnapshot>> {
     let counts = stream::iter(snapshots).map(|snapshot| count_kept(local, snapshot));
     let counted: Vec<Option<DirectorySnapshot>> = counts.buffered(REQUESTS_IN_FLIGHT_MAX).try_collect().await?;
@@ -159,6 +166,7 @@ pub async fn with_kept(local: &Local, snapshots: Vec<DirectorySnapshot>) -> Resu
 }
 
 /// Finds a snapshot by name, without its space usage.
+#[boxed]
 pub async fn find(local: &Local, path: &str, name: &str) -> Result<DirectorySnapshot> {
     let found = list(local, Some(path)).await?.into_iter().find(|snapshot| snapshot.name == name);
     found.ok_or_else(|| missing(path, name))
@@ -173,12 +181,14 @@ pub async fn find_by_id(local: &Local, id: u64) -> Result<DirectorySnapshot> {
 }
 
 /// Finds a snapshot by name, and counts its space usage.
+#[boxed]
 pub async fn show(local: &Local, path: &str, name: &str) -> Result<DirectorySnapshot> {
     count_kept(local, find(local, path, name).await?).await?.ok_or_else(|| missing(path, name))
 }
 
 /// Deletes the snapshot with this id, and so never another that has taken its name. Its space returns in the
 /// background.
+#[boxed]
 pub async fn delete(local: &Local, id: u64) -> Result<()> {
     local.cluster.call_snapshots(Request::Delete { snapshot: SnapshotId(id) }).await?;
     Ok(())
@@ -186,6 +196,7 @@ pub async fn delete(local: &Local, id: u64) -> Result<()> {
 
 /// At most `limit` entries of the directory `file` of a snapshot after the position `cookie`, and the position of the
 /// next page, if any. `file` is relative to the directory of the snapshot.
+#[boxed]
 pub async fn browse(
     local: &Local,
     snapshot: &DirectorySnapshot,
@@ -214,6 +225,7 @@ pub async fn browse(
 
 /// Refuses the deletion of a directory that has snapshots, or that has such a directory below it. Those of finished
 /// backups do not count.
+#[boxed]
 pub async fn check_none_within(local: &Local, path: &str) -> Result<()> {
     bases_within(local, path).await.map(drop)
 }

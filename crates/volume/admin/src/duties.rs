@@ -2,6 +2,7 @@
 
 use crate::{Result, table};
 use cairn_export::Cluster;
+use cairn_macros::boxed;
 use cairn_service::duty::{DutyState, DutyStatus, PREFIX, Report};
 use cairn_stdx::ColdSort;
 use cairn_types::Timestamp;
@@ -41,6 +42,7 @@ impl Duty {
 }
 
 /// The duties of all running processes, by host, service, process and name. Those of release 0.3.0 report none.
+#[boxed]
 pub async fn list(cluster: &Cluster) -> Result<Vec<Duty>> {
     let mut all = Vec::new();
     for entry in table::all(cluster, PREFIX).await? {

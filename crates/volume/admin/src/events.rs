@@ -2,6 +2,7 @@
 
 use crate::{Error, Result};
 use cairn_client::LocalClient;
+use cairn_macros::boxed;
 use cairn_stdx::ColdSort;
 use cairn_types::Level;
 use cairn_wire::mds::facts::{Audit, AuditRequest, EventFact};
@@ -111,6 +112,7 @@ pub fn is_audit(event: &ClusterEvent) -> bool {
 }
 
 /// At most `limit` events with numbers above `after`, oldest first.
+#[boxed]
 pub async fn after(client: &LocalClient, after: u64, limit: u32) -> Result<Vec<ClusterEvent>> {
     match client.call(MdsRequest::Events { after, limit }).await? {
         MdsReply::Events(events) => Ok(events),
@@ -120,6 +122,7 @@ pub async fn after(client: &LocalClient, after: u64, limit: u32) -> Result<Vec<C
 
 /// The stored facts of these events, which are in the order of their numbers. Those from below [`Level::FACTS`] have
 /// none.
+#[boxed]
 pub async fn facts(client: &LocalClient, events: &[ClusterEvent]) -> Result<BTreeMap<u64, EventFact>> {
     let mut all = BTreeMap::new();
     let Some((first, last)) = events.first().zip(events.last()) else { return Ok(all) };
@@ -141,6 +144,7 @@ pub async fn facts(client: &LocalClient, events: &[ClusterEvent]) -> Result<BTre
 }
 
 /// The stored facts of the audit events among these, by the number of the event.
+#[boxed]
 pub async fn audits(client: &LocalClient, events: &[ClusterEvent]) -> Result<BTreeMap<u64, Audit>> {
     let mut audited: Vec<ClusterEvent> = events.iter().filter(|event| is_audit(event)).cloned().collect();
     audited.cold_sort_by_key(|event| event.number);
@@ -152,6 +156,7 @@ pub async fn audits(client: &LocalClient, events: &[ClusterEvent]) -> Result<BTr
 }
 
 /// The number of the newest event, found by bisection.
+#[boxed]
 pub async fn newest_number(client: &LocalClient) -> Result<u64> {
     let mut known = 0_u64;
     let mut step = u64::from(PAGE_SIZE);

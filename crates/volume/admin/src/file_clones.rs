@@ -5,6 +5,7 @@ pub(crate) mod tree;
 use crate::directories::{attr, has_errno};
 use crate::{Error, Local, Result};
 use cairn_export::Error::Mds;
+use cairn_macros::boxed;
 use cairn_types::InodeId;
 use cairn_types::text::escape;
 use cairn_wire::mds::{Attr, InodeKind, MdsError, MdsRequest};
@@ -38,6 +39,7 @@ pub struct FileClone {
 }
 
 /// Clones a file, or the files of a tree, each at an instant of its own. A tree that fails midway stays incomplete.
+#[boxed]
 pub async fn create(local: &Local, request: CloneRequest<'_>) -> Result<FileClone> {
     let CloneRequest { target: (parent, name), source_path, target_path, .. } = request;
     let source = attr(local, MdsRequest::GetAttr { inode: request.source }).await?;

@@ -2,6 +2,7 @@
 
 use crate::directories::{attr, has_errno, join_path, names_of, path_error, walk};
 use crate::{Error, Local, Result};
+use cairn_macros::boxed;
 use cairn_types::InodeId;
 use cairn_wire::mds::{Attr, DirEntry, InodeKind, MdsReply, MdsRequest};
 use serde::Serialize;
@@ -55,6 +56,7 @@ pub fn kind_name(kind: InodeKind) -> &'static str {
 }
 
 /// The directory that has or would have `path`, and the last name of the path. None for the root.
+#[boxed]
 pub async fn place_of<'a>(local: &Local, path: &'a str) -> Result<Option<(InodeId, &'a str)>> {
     let names = names_of(path)?;
     let Some((name, above)) = names.split_last() else { return Ok(None) };
@@ -62,6 +64,7 @@ pub async fn place_of<'a>(local: &Local, path: &'a str) -> Result<Option<(InodeI
 }
 
 /// The regular file or the directory at `path`.
+#[boxed]
 pub async fn find(local: &Local, path: &str) -> Result<InodeId> {
     let Some((parent, name)) = place_of(local, path).await? else { return Ok(InodeId::ROOT) };
     match attr(local, MdsRequest::Lookup { parent, name: name.into() }).await {
@@ -75,6 +78,7 @@ pub async fn find(local: &Local, path: &str) -> Result<InodeId> {
 }
 
 /// At most `limit` entries of a directory after the position `cookie`, and the position of the next page, if any.
+#[boxed]
 pub async fn list(local: &Local, path: &str, cookie: u64, limit: u32) -> Result<(Vec<FileEntry>, Option<u64>)> {
     let names = names_of(path)?;
     let request =

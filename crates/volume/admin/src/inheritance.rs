@@ -5,6 +5,7 @@ use crate::placement::value;
 use crate::{Local, Result, keys, templates, volumes};
 use cairn_export::Cluster;
 use cairn_export::keys::S3_KEY;
+use cairn_macros::boxed;
 use cairn_records::locks::Mark;
 use cairn_types::text::shell_quote;
 use cairn_types::{InodeId, VolumeId};
@@ -32,6 +33,7 @@ impl RootDefaults {
 
 /// Creates an empty volume for a user. It has the encoding and the key of the root directory, unless `change`, its
 /// template or `key` says otherwise.
+#[boxed]
 pub async fn create(
     local: &Local,
     name: Option<String>,
@@ -65,6 +67,7 @@ pub async fn create(
 }
 
 /// For a volume that [`create`] did not make, notes on the attributes of the root directory that it lacks.
+#[boxed]
 pub async fn missed_defaults(local: &Local, volume: &VolumeInfo) -> Result<Vec<String>> {
     let root = RootDefaults::read(local).await?;
     let details = local.cluster.details(&[volume.volume]).await?.remove(0);
@@ -81,6 +84,7 @@ pub async fn missed_defaults(local: &Local, volume: &VolumeInfo) -> Result<Vec<S
 }
 
 /// A note for the user if the root directory is encrypted and the S3 store is not, or will not be.
+#[boxed]
 pub async fn s3_note(local: &Local) -> Result<Option<String>> {
     let is_plain = crate::table::get::<Mark>(&local.cluster, S3_KEY.to_owned()).await?.is_none();
     let note = "the S3 store is not encrypted, although the root directory is; that takes --encrypt before the first \

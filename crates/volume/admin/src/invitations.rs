@@ -7,6 +7,7 @@ use crate::{Error, Local, Result, cluster};
 use base64_simd::URL_SAFE_NO_PAD;
 use cairn_client::{LocalClient, roster};
 use cairn_env_real::trust::{Invitation, Node, NodeKey, Roster, Trust};
+use cairn_macros::boxed;
 use cairn_types::{ClusterId, Timestamp};
 use cairn_wire::auth::{ClusterKey, is_cluster_name};
 use cairn_wire::hex;
@@ -89,6 +90,7 @@ impl Token {
 
     /// Uses the invitation up and registers `host_key` instead, through a client that has [`Token::trust`]. Returns the
     /// roster, which the host must store.
+    #[boxed]
     pub async fn redeem(&self, client: &LocalClient, host_key: &str, node: &Node) -> Result<Roster> {
         let change = |roster: &mut Roster| {
             roster.invitations.remove(self.key.fingerprint()).ok_or_else(spent)?;
@@ -106,6 +108,7 @@ pub fn spent() -> Error {
 }
 
 /// Creates `count` tokens, each of which lets one host join within `seconds`.
+#[boxed]
 pub async fn invite(local: &Local, count: usize, seconds: u64) -> Result<Vec<JoinToken>> {
     if !(1..=LIFETIME_SECONDS_MAX).contains(&seconds) || !(1..=OPEN_MAX).contains(&count) {
         return Err(Error::Invalid(format!("invite 1 to {OPEN_MAX} hosts, for 1 second to 7 days")));

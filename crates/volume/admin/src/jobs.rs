@@ -11,6 +11,7 @@ pub use derived::moving_volume;
 
 use crate::{Error, Local, Result, backup_jobs, keys};
 use cairn_export::Cluster;
+use cairn_macros::boxed;
 use cairn_records::maintenance::Operation;
 use cairn_service::queue::Queued;
 use cairn_stdx::ColdSort;
@@ -120,6 +121,7 @@ impl Source {
 }
 
 /// All jobs that are kept, or only the unfinished ones, by id.
+#[boxed]
 pub async fn list(cluster: &Cluster, unfinished: bool) -> Result<Vec<Job>> {
     let (jobs, moves) = futures::try_join!(cluster.jobs(unfinished), cluster.moves(unfinished))?;
     let mut all: Vec<Job> = jobs.iter().map(Job::from).chain(moves.iter().map(Job::from)).collect();
@@ -135,6 +137,7 @@ pub async fn list(cluster: &Cluster, unfinished: bool) -> Result<Vec<Job>> {
 }
 
 /// The ids of the unfinished jobs that need an agent.
+#[boxed]
 pub async fn for_agents(cluster: &Cluster) -> Result<Vec<u64>> {
     let jobs = cluster.jobs(true).await?;
     let backups = backup_jobs::list(cluster, true).await?;
@@ -142,6 +145,7 @@ pub async fn for_agents(cluster: &Cluster) -> Result<Vec<u64>> {
 }
 
 /// One job of any kind.
+#[boxed]
 pub async fn get(cluster: &Cluster, id: u64) -> Result<Job> {
     let of_service = match Source::of(id) {
         Source::Metadata => None,
@@ -159,6 +163,7 @@ pub async fn get(cluster: &Cluster, id: u64) -> Result<Job> {
 }
 
 /// Fails for a maintenance run as for a job that does not exist.
+#[boxed]
 pub async fn hide_maintenance(cluster: &Cluster, id: u64) -> Result<()> {
     if matches!(Source::of(id), Source::Derived) && get(cluster, id).await?.is_maintenance() {
         return Err(MdsError::NotFound(format!("job {id}")).into());
@@ -188,21 +193,25 @@ async fn control(cluster: &Cluster, id: u64, request: JobRequest) -> Result<Vec<
 }
 
 /// The jobs with these ids, in their order.
+#[boxed]
 pub async fn get_all(cluster: &Cluster, ids: &[u64]) -> Result<Vec<JobInfo>> {
     Ok(futures::future::try_join_all(ids.iter().map(|id| cluster.job(*id))).await?)
 }
 
 /// Cancels a job and returns it. No data is lost.
+#[boxed]
 pub async fn cancel(cluster: &Cluster, id: u64) -> Result<JobInfo> {
     Ok(control(cluster, id, JobRequest::Cancel { id }).await?.pop().ok_or(cairn_export::Error::Stale)?)
 }
 
 /// Queues the work of a failed or cancelled job again. Returns the new jobs; none if the work is no longer needed.
+#[boxed]
 pub async fn retry(cluster: &Cluster, id: u64) -> Result<Vec<JobInfo>> {
     control(cluster, id, JobRequest::Retry { id }).await
 }
 
 /// As [`cancel`], for a job of any kind but a move to another cluster, which needs the bridge.
+#[boxed]
 pub async fn cancel_any(local: &Local, id: u64) -> Result<Job> {
     let source = Source::of(id);
     if matches!(source, Source::Metadata) {
@@ -219,6 +228,7 @@ pub async fn cancel_any(local: &Local, id: u64) -> Result<Job> {
 }
 
 /// As [`retry`], for a job of any kind.
+#[boxed]
 pub async fn retry_any(local: &Local, id: u64) -> Result<Vec<Job>> {
     let source = Source::of(id);
     if matches!(source, Source::Metadata) {

@@ -20,6 +20,7 @@ use cairn_cipher::MasterKey;
 use cairn_env_real::{clock, random_bytes};
 use cairn_export::keys::{KEYS, KeyReference, S3_KEY};
 pub use cairn_export::keys::{SecretSource, WrappedKey, new_encryption};
+use cairn_macros::boxed;
 use cairn_records::keys::{KeyRecord, NAMES, Reference, find_stored};
 pub use cairn_records::keys::{find, id_of};
 use cairn_records::s3::LAYOUT as S3_LAYOUT;
@@ -81,6 +82,7 @@ pub async fn list(store: &Store, count: impl Fn(&str) -> usize) -> Result<Vec<En
 }
 
 /// As [`list`] and [`add_users`], for a caller that has no list of the volumes.
+#[boxed]
 pub async fn list_counted(local: &Local, files_max: usize) -> Result<Vec<EncryptionKey>> {
     let (_, details) = crate::volumes::list_with_trash(&local.cluster).await?;
     let count =
@@ -137,6 +139,7 @@ async fn replace(store: &Store, key: &WrappedKey, master: &MasterKey, revision: 
 }
 
 /// Generates a key, wraps it with the secret of `source`, and loads it on this host.
+#[boxed]
 pub async fn create(local: &Local, name: &str, source: &SecretSource) -> Result<WrappedKey> {
     check_name("key", name)?;
     let (key, master) = generate(name, &source.read().await?);
@@ -154,11 +157,13 @@ async fn check_repeatable(key: &WrappedKey, source: &SecretSource) -> Result<()>
 
 /// Checks that `source` unwraps a key, and makes it this host's source for that key. Returns true if the secret is that
 /// of an imported wrapping, which has then replaced the cluster's.
+#[boxed]
 pub async fn load(local: &Local, name: &str, source: &SecretSource) -> Result<bool> {
     load_with(local, name, source, false).await
 }
 
 /// As [`load`]. With `force`, the imported wrapping may be an earlier one, or one that cannot be compared with the key.
+#[boxed]
 pub async fn load_with(local: &Local, name: &str, source: &SecretSource, force: bool) -> Result<bool> {
     let store = store(local);
     let Stored { value: KeyRecord(current), revision, .. } = find_stored(&store, name).await?;
@@ -189,6 +194,7 @@ async fn save(local: &Local, key: &WrappedKey, source: &SecretSource) -> Result<
 }
 
 /// Wraps a key, which must be loaded on this host, with the secret of `source`. No data is rewritten.
+#[boxed]
 pub async fn rotate(local: &Local, name: &str, source: &SecretSource) -> Result<()> {
     let store = store(local);
     let Stored { value: KeyRecord(old), revision, .. } = find_stored(&store, name).await?;
@@ -207,6 +213,7 @@ pub async fn rotate(local: &Local, name: &str, source: &SecretSource) -> Result<
 
 /// Adds a key that was exported from this cluster or another one. If the cluster has it under another secret, this
 /// returns its name here, and the export takes effect when [`load`] is given its secret.
+#[boxed]
 pub async fn import(local: &Local, key: &WrappedKey) -> Result<Option<String>> {
     check_name("key", &key.name)?;
     key.parts()?;
@@ -219,6 +226,7 @@ pub async fn import(local: &Local, key: &WrappedKey) -> Result<Option<String>> {
 
 /// Prepares the start of an S3 gateway. With `wanted`, a store that does not exist yet will be encrypted with that key,
 /// and an existing one must be. The key of an encrypted store must be loaded on this host.
+#[boxed]
 pub async fn prepare_s3(local: &Local, wanted: Option<&str>) -> Result<()> {
     let store = store(local);
     if let Some(name) = wanted {

@@ -2,9 +2,11 @@
 
 use crate::{Error, Result};
 use cairn_client::LocalClient;
+use cairn_macros::boxed;
 use cairn_wire::mds::{MdsReply, MdsRequest};
 
 /// The value of a key, and its revision.
+#[boxed]
 pub async fn get(client: &LocalClient, key: &str) -> Result<(Vec<u8>, u64)> {
     match client.call(MdsRequest::KvGet { key: key.into() }).await? {
         MdsReply::Kv { value } => value.ok_or_else(|| Error::NotFound(format!("there is no key `{key}`"))),
@@ -13,6 +15,7 @@ pub async fn get(client: &LocalClient, key: &str) -> Result<(Vec<u8>, u64)> {
 }
 
 /// Sets a key if it is at the `expected` revision, where 0 means that it does not exist. Returns the new revision.
+#[boxed]
 pub async fn put(client: &LocalClient, key: &str, value: Vec<u8>, expected: Option<u64>) -> Result<u64> {
     match client.call(MdsRequest::KvPut { key: key.into(), value, expected }).await? {
         MdsReply::Kv { value: Some((_, revision)) } => Ok(revision),
@@ -21,6 +24,7 @@ pub async fn put(client: &LocalClient, key: &str, value: Vec<u8>, expected: Opti
 }
 
 /// Deletes a key if it is at the `expected` revision.
+#[boxed]
 pub async fn delete(client: &LocalClient, key: &str, expected: Option<u64>) -> Result<()> {
     // Deleting what is not there would look like success to whoever mistyped the key.
     let (_, found) = get(client, key).await?;

@@ -3,6 +3,7 @@
 use crate::cluster::{accepts, topology};
 use crate::{Error, Result};
 use cairn_client::LocalClient;
+use cairn_macros::boxed;
 use cairn_types::{ClusterId, MdsId};
 use cairn_wire::mds::{MdsError, MdsInfo, MdsReply, MdsRequest};
 use std::net::SocketAddr;
@@ -25,6 +26,7 @@ pub struct Admission {
 }
 
 /// Admits the server that will listen at `addr`. `instance` distinguishes it from earlier servers at that address.
+#[boxed]
 pub async fn admit(client: &LocalClient, addr: SocketAddr, dir: &std::path::Path, instance: u64) -> Result<Admission> {
     match client.call(MdsRequest::MdsAdd { addr, repository: dir.display().to_string(), nonce: instance }).await? {
         MdsReply::MdsAdmitted { mds: id, cluster, name, servers } => Ok(Admission { id, cluster, name, servers }),
@@ -34,6 +36,7 @@ pub async fn admit(client: &LocalClient, addr: SocketAddr, dir: &std::path::Path
 
 /// Removes a metadata server, and waits until it has left. The leader refuses the last voter, and a removal that would
 /// leave no quorum.
+#[boxed]
 pub async fn remove(client: &LocalClient, id: MdsId) -> Result<()> {
     begin_removal(client, id).await?;
     // Until it has left, its address is taken and its vote counts.

@@ -2,6 +2,7 @@
 
 use crate::{Error, Result};
 use cairn_client::LocalClient;
+use cairn_macros::boxed;
 use cairn_records::hosts::Renames;
 use cairn_stdx::ColdSort;
 use cairn_types::NodeId;
@@ -120,6 +121,7 @@ impl From<ProbeOutcome> for ProbeResult {
     }
 }
 
+#[boxed]
 pub async fn report(client: &LocalClient) -> Result<NetworkReport> {
     let mut status = match client.call(MdsRequest::Network(NetworkRequest::Status)).await {
         Ok(MdsReply::Network(NetworkReply::Status(status))) => status,

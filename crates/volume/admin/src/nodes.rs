@@ -6,6 +6,7 @@ use crate::{Error, Local, Result, cluster};
 use cairn_client::{LocalClient, roster};
 use cairn_env_real::clock;
 use cairn_env_real::trust::{Fingerprint, Node, Password, Roster, key_at};
+use cairn_macros::boxed;
 use cairn_stdx::ColdSort;
 use cairn_types::Timestamp;
 use cairn_wire::auth::ClusterKey;
@@ -78,6 +79,7 @@ fn describe(local: &Local, roster: Roster) -> LinkSecurity {
     LinkSecurity { tls: roster.tls, password, invitations, nodes }
 }
 
+#[boxed]
 pub async fn status(local: &Local) -> Result<LinkSecurity> {
     let mut state = describe(local, roster::read(&local.client).await?);
     if local.cluster.has_layers().await? {
@@ -104,6 +106,7 @@ pub(crate) fn event(severity: Severity, code: &str, text: impl Into<String>) -> 
 }
 
 /// Requires TLS, or stops requiring it. Each process follows within seconds, and reconnects its plain links.
+#[boxed]
 pub async fn set_tls(local: &Local, is_on: bool) -> Result<LinkSecurity> {
     current(local).await?;
     let change = |roster: &mut Roster| {
@@ -172,6 +175,7 @@ fn replace_password(local: &Local, roster: &mut Roster, new: Password) {
 }
 
 /// Sets the password with which new hosts get in. Hosts that have joined are not affected.
+#[boxed]
 pub async fn set_password(local: &Local, password: String) -> Result<LinkSecurity> {
     let name = cluster::stat(&local.client).await?.name;
     let key = tokio::task::spawn_blocking(move || ClusterKey::derive(&name, &password)).await;
@@ -196,6 +200,7 @@ pub async fn set_password(local: &Local, password: String) -> Result<LinkSecurit
 
 /// Lists this host, which is a clone, as `node`. Returns true if it has the key of the original, and so must use the
 /// new `key` from now on.
+#[boxed]
 pub async fn separate_clone(client: &LocalClient, key: &str, node: &Node) -> Result<bool> {
     let trust = client.trust();
     let mut is_shared = true;
@@ -226,6 +231,7 @@ pub async fn separate_clone(client: &LocalClient, key: &str, node: &Node) -> Res
 }
 
 /// The host with this name, host id or start of its key. An expelled one is found only by its key.
+#[boxed]
 pub async fn find(local: &Local, name: &str) -> Result<ClusterNode> {
     let is_match = |node: &ClusterNode| {
         (name.len() >= KEY_PREFIX_MIN && node.key.starts_with(name))
@@ -241,6 +247,7 @@ pub async fn find(local: &Local, name: &str) -> Result<ClusterNode> {
 
 /// Locks a host out. It also disables the password and cancels the invitations, since the host may know them.
 /// Without `force`, a host that runs a server of the cluster is refused.
+#[boxed]
 pub async fn expel(local: &Local, node: &ClusterNode, force: bool) -> Result<LinkSecurity> {
     if node.expelled_ns.is_some() {
         return status(local).await;

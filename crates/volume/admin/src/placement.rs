@@ -8,6 +8,7 @@ use crate::cluster::topology;
 use crate::config::pairs;
 use cairn_client::LocalClient;
 use cairn_layers::jobs::domain_of;
+use cairn_macros::boxed;
 use cairn_stdx::ColdSort;
 use cairn_types::reserve::upkeep_fill_percent;
 use cairn_types::{FailureDomain, InodeId, Redundancy, format_size};
@@ -49,6 +50,7 @@ impl Placement {
     }
 
     /// The placement of a file, a directory or a volume.
+    #[boxed]
     pub async fn of_inode(client: &LocalClient, inode: InodeId) -> Result<Self> {
         let pairs = pairs(client, MdsRequest::AttributesGet { inode }).await?;
         Ok(Self {
@@ -68,6 +70,7 @@ pub struct Layout {
 }
 
 impl Layout {
+    #[boxed]
     pub async fn fetch(client: &LocalClient) -> Result<Self> {
         let (_, servers) = topology(client).await?;
         let config = pairs(client, MdsRequest::ConfigList).await?;
@@ -224,6 +227,7 @@ impl Layout {
 }
 
 /// A warning if the placement of `inode` cannot be met. It follows a change that is already made, so it never fails.
+#[boxed]
 pub async fn unmet(client: &LocalClient, inode: InodeId) -> Option<String> {
     let check = async { Result::Ok(Layout::fetch(client).await?.shortfall(Placement::of_inode(client, inode).await?)) };
     check.await.unwrap_or_else(|error: crate::Error| {

@@ -5,6 +5,7 @@ use crate::config::pairs;
 use crate::placement::value;
 use cairn_client::LocalClient;
 use cairn_export::Cluster;
+use cairn_macros::boxed;
 use cairn_types::{FailureDomain, InodeId, Redundancy};
 use cairn_wire::mds::catalog::Settings;
 use cairn_wire::mds::stripes::Encoding;
@@ -22,11 +23,13 @@ pub struct Protection {
 }
 
 impl Protection {
+    #[boxed]
     pub async fn of_volume(cluster: &Cluster, info: &VolumeInfo) -> Result<Self> {
         let encoding = cluster.details(&[info.volume]).await?.remove(0).encoding;
         Ok(Self { redundancy: info.redundancy, encoding, domain: info.failure_domain })
     }
 
+    #[boxed]
     pub async fn of_inode(client: &LocalClient, inode: InodeId) -> Result<Self> {
         let pairs = pairs(client, MdsRequest::AttributesGet { inode }).await?;
         let redundancy = value(&pairs, "replicas")?;

@@ -2,6 +2,7 @@
 
 use crate::directories::{attr, entries, has_errno, path_error};
 use crate::{Error, Local, Result};
+use cairn_macros::boxed;
 use cairn_stdx::ColdSort;
 use cairn_types::{BLOCK_SIZE_U64, InodeId, Level};
 use cairn_wire::mds::quotas::{QUOTA_PAGE_MAX, QUOTA_PATH_MAX, QuotaInfo, QuotaReply, QuotaRequest};
@@ -78,6 +79,7 @@ async fn is_available(local: &Local) -> Result<bool> {
 }
 
 /// Refuses limits that are out of range, and a cluster that cannot have quotas yet.
+#[boxed]
 pub async fn check(local: &Local, change: QuotaChange) -> Result<()> {
     if let Some(bytes @ 1..BLOCK_SIZE_U64) = change.quota_bytes {
         let text = format!("a quota of {bytes} bytes holds no file; the least is {BLOCK_SIZE_U64}, and 0 removes it");
@@ -115,6 +117,7 @@ pub(crate) async fn own(local: &Local, inode: InodeId, path: &str) -> Result<Opt
 }
 
 /// Changes the limits of the directory `inode`, which is at `path`, and returns its quota.
+#[boxed]
 pub async fn set(local: &Local, inode: InodeId, path: &str, change: QuotaChange) -> Result<Option<Quota>> {
     check(local, change).await?;
     let stored = path.bytes().take(QUOTA_PATH_MAX).collect();
@@ -125,6 +128,7 @@ pub async fn set(local: &Local, inode: InodeId, path: &str, change: QuotaChange)
 }
 
 /// The quotas that apply to a file or directory, innermost first, each with the inode of its directory.
+#[boxed]
 pub async fn covering(local: &Local, inode: InodeId) -> Result<Vec<(InodeId, Quota)>> {
     if !is_available(local).await? {
         return Ok(Vec::new());
@@ -133,6 +137,7 @@ pub async fn covering(local: &Local, inode: InodeId) -> Result<Vec<(InodeId, Quo
 }
 
 /// All quotas, by path.
+#[boxed]
 pub async fn list(local: &Local) -> Result<Vec<Quota>> {
     let mut infos = Vec::<QuotaInfo>::new();
     let mut has_more = is_available(local).await?;
@@ -148,6 +153,7 @@ pub async fn list(local: &Local) -> Result<Vec<Quota>> {
 }
 
 /// The path of a directory from the root of the cluster.
+#[boxed]
 pub async fn path_of(local: &Local, directory: InodeId) -> Result<String> {
     Paths::default().find(local, directory).await.map_err(|error| match error {
         _ if has_errno(&error, ErrorKind::NotADirectory) => Error::Invalid("it is not a directory".into()),

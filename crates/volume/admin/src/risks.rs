@@ -2,6 +2,7 @@
 
 use crate::{Error, Result};
 use cairn_client::LocalClient;
+use cairn_macros::boxed;
 use cairn_types::{CsId, VolumeId};
 use cairn_wire::mds::risks::{RiskReply, RiskRequest, Risks};
 use cairn_wire::mds::{ClusterStat, MdsError, MdsReply, MdsRequest};
@@ -19,6 +20,7 @@ async fn ask(client: &LocalClient, request: RiskRequest) -> Result<Option<RiskRe
 }
 
 /// The risks of the whole cluster.
+#[boxed]
 pub async fn status(client: &LocalClient) -> Result<Risks> {
     match ask(client, RiskRequest::Status).await? {
         Some(RiskReply::Status(risks)) => Ok(risks),
@@ -37,6 +39,7 @@ pub(crate) async fn colocated_chunks(client: &LocalClient, data: VolumeId) -> Re
 }
 
 /// The first few volumes and files whose reads or writes would wait if these servers stopped together.
+#[boxed]
 pub async fn blocked_without(client: &LocalClient, stopped: &[CsId]) -> Result<Vec<String>> {
     let mut names = BTreeSet::new();
     for cs in stopped {

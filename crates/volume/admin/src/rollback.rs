@@ -4,6 +4,7 @@ use crate::access::Scope;
 use crate::dependents::{self, Operation};
 use crate::{Error, Local, Result, clients, locks, snapshots, volumes};
 use cairn_env_real::runtime;
+use cairn_macros::boxed;
 use cairn_service::Handle;
 use cairn_wire::mds::layers::{ChainOf, SnapshotInfo};
 use std::time::Duration;
@@ -19,6 +20,7 @@ pub fn default_name() -> String {
 }
 
 /// As [`volumes::rollback`], but the present content of the volume becomes the snapshot `name` first.
+#[boxed]
 pub async fn keeping(local: &Local, scope: &Scope, target: &SnapshotInfo, name: &str) -> Result<()> {
     let info = local.cluster.volume(&target.volume.0.to_string()).await?;
     dependents::check(local, &info, Operation::Rollback).await?;

@@ -3,6 +3,7 @@
 use crate::keys::{self, WrappedKey, store};
 use crate::{Error, Local, Result, cluster, table};
 use cairn_client::cluster::host_name;
+use cairn_macros::boxed;
 use cairn_service::secrets::{PREFIXES, WRAPPING, Wrapping};
 use cairn_service::{Batch, Record};
 use cairn_types::Timestamp;
@@ -30,6 +31,7 @@ pub(crate) async fn note_loaded(local: &Local, key: &WrappedKey) -> Result<()> {
 }
 
 /// Names the hosts that have loaded an earlier secret of a key, if there are any.
+#[boxed]
 pub async fn describe_stale_hosts(local: &Local, key: &WrappedKey) -> Result<Option<String>> {
     let prefix = loaded_key(key, "");
     let all = store(local).list::<Loaded>(&prefix).await?;
@@ -62,6 +64,7 @@ async fn check_hosts(local: &Local, key: &WrappedKey) -> Result<()> {
 }
 
 /// Wraps all present and future secrets with a key. Returns the number of their records.
+#[boxed]
 pub async fn wrap(local: &Local, name: &str, force: bool) -> Result<usize> {
     if !local.cluster.has_continuity().await? {
         let why = "services of release 0.2 cannot read wrapped secrets; run `cairn upgrade --finalize` first";
@@ -78,6 +81,7 @@ pub async fn wrap(local: &Local, name: &str, force: bool) -> Result<usize> {
 }
 
 /// Stores all secrets in plain again. Returns the number of their records.
+#[boxed]
 pub async fn unwrap(local: &Local) -> Result<usize> {
     change(local, None, "stored secrets are no longer wrapped").await
 }

@@ -3,6 +3,7 @@
 use crate::directory_snapshots::search;
 use crate::{Error, Result, cluster, config};
 use cairn_client::LocalClient;
+use cairn_macros::boxed;
 use cairn_types::{CsId, HostId, InodeId, VolumeId};
 use cairn_wire::mds::parameters::RECOVERY_HOLD as HOLD;
 use cairn_wire::mds::small_files::{PACK_BIT, SmallFileReply, SmallFileRequest, is_pack};
@@ -88,6 +89,7 @@ pub struct Removal {
 }
 
 impl Removal {
+    #[boxed]
     pub async fn examine(client: &LocalClient, cs: CsId) -> Result<Self> {
         let mut all = Self { cs, chunks: 0, lost: Vec::new(), drain_refusal: None, force_refusal: None, hold: None };
         let mut found: Vec<LostChunks> = Vec::new();
@@ -178,6 +180,7 @@ impl Removal {
     }
 
     /// Drops the server at once. Without `lose_data` it is refused as by [`Removal::check_drop`].
+    #[boxed]
     pub async fn drop_server(&self, client: &LocalClient, lose_data: bool) -> Result<()> {
         if lose_data {
             return Ok(client.call(MdsRequest::CsAbandon { cs: self.cs }).await.map(drop)?);
@@ -187,12 +190,14 @@ impl Removal {
     }
 }
 
+#[boxed]
 pub async fn find(client: &LocalClient, cs: CsId) -> Result<CsInfo> {
     let found = cluster::topology(client).await?.1.into_iter().find(|info| info.cs == cs);
     found.ok_or_else(|| Error::NotFound(format!("{cs} does not exist; `cairn list-services` shows those that do")))
 }
 
 /// Starts to drain a server, and returns what the drain will wait for. A drain in progress is not checked again.
+#[boxed]
 pub async fn drain(client: &LocalClient, cs: CsId) -> Result<Vec<String>> {
     let info = find(client, cs).await?;
     if info.draining && info.state != CsState::Dropped {
@@ -205,6 +210,7 @@ pub async fn drain(client: &LocalClient, cs: CsId) -> Result<Vec<String>> {
 }
 
 /// How far the drain of a server has come.
+#[boxed]
 pub async fn drain_job(client: &LocalClient, cs: CsId) -> Result<DrainJob> {
     let info = find(client, cs).await?;
     let job = |state, chunks_left, waits_for| Ok(DrainJob { cs: cs.0, state, chunks_left, waits_for });
@@ -231,22 +237,26 @@ pub async fn drain_job(client: &LocalClient, cs: CsId) -> Result<DrainJob> {
 }
 
 /// Stops a drain. The server keeps its remaining replicas.
+#[boxed]
 pub async fn cancel_drain(client: &LocalClient, cs: CsId) -> Result<()> {
     client.call(MdsRequest::CsRemove { cs, force: false, cancel: true }).await?;
     Ok(())
 }
 
 /// Drops a server that does not serve. The cluster refuses that while it has the only usable replica of a chunk.
+#[boxed]
 pub async fn drop_unreachable(client: &LocalClient, cs: CsId) -> Result<(), MdsError> {
     client.call(MdsRequest::CsRemove { cs, force: true, cancel: false }).await.map(drop)
 }
 
 /// Tells the cluster that a host lacks the directory of a server, or a file in it.
+#[boxed]
 pub async fn report_missing(client: &LocalClient, host: HostId, path: &std::path::Path) -> Result<(), MdsError> {
     client.call(MdsRequest::CsMissing { host, repository: path.display().to_string() }).await.map(drop)
 }
 
 /// True when a server that was not dropped has this store. The probe is a replacement with the same store, a no-op.
+#[boxed]
 pub async fn has_store(client: &LocalClient, cs: CsId, store: [u8; 16]) -> Result<bool> {
     match client.call(MdsRequest::CsReplace { cs, store }).await {
         Err(MdsError::Refused(_)) => Ok(false),
@@ -269,6 +279,7 @@ pub async fn replace_store(client: &LocalClient, cs: CsId, store: [u8; 16], wait
 
 /// Drains several servers, and returns what they will wait for. If one cannot start, the drains that this call has
 /// started are cancelled.
+#[boxed]
 pub async fn drain_all(client: &LocalClient, all: &[CsId]) -> Result<Vec<String>> {
     let mut begun = Vec::new();
     let mut waits_for = Vec::new();

@@ -6,6 +6,7 @@ use crate::snapshots::Snapshot;
 use crate::trash::TRASH_RETENTION;
 use crate::{Error, Local, Result, config, table, volumes};
 use cairn_export::Cluster;
+use cairn_macros::boxed;
 use cairn_service::{Batch, Handle};
 use cairn_types::{LayerId, VolumeId};
 use cairn_wire::mds::layers::SnapshotInfo;
@@ -23,6 +24,7 @@ pub struct Protected(BTreeSet<LayerId>);
 
 impl Protected {
     /// Reads the protected snapshots of one volume, or of all.
+    #[boxed]
     pub async fn read(cluster: &Cluster, volume: Option<VolumeId>) -> Result<Self> {
         let prefix = volume.map_or(PROTECTIONS.to_owned(), |volume| format!("{PROTECTIONS}{}/", volume.0));
         let layer = |key: &str| key.rsplit('/').next()?.parse().ok().map(LayerId);
@@ -54,6 +56,7 @@ fn full_name(snapshot: &SnapshotInfo) -> String {
 }
 
 /// Refuses a volume that has a protected snapshot. `action` says what was asked for, as in `deleted`.
+#[boxed]
 pub async fn check_none(cluster: &Cluster, info: &VolumeInfo, action: &str) -> Result<()> {
     let protected = Protected::read(cluster, Some(info.volume)).await?;
     if protected.0.is_empty() {
@@ -78,6 +81,7 @@ pub(crate) fn check_name(name: &str) -> Result<()> {
 }
 
 /// The snapshot `name` of a volume within `scope`, also of one in the trash.
+#[boxed]
 pub async fn find(cluster: &Cluster, scope: &Scope, volume: &str, name: &str) -> Result<SnapshotInfo> {
     let info = volumes::find_with_trash(cluster, scope, volume).await?;
     let found = cluster.snapshots(Some(info.volume)).await?.into_iter().find(|snapshot| snapshot.label.name == name);
@@ -85,6 +89,7 @@ pub async fn find(cluster: &Cluster, scope: &Scope, volume: &str, name: &str) ->
 }
 
 /// Protects a snapshot, unless it is protected already.
+#[boxed]
 pub async fn protect(local: &Local, snapshot: &SnapshotInfo) -> Result<()> {
     check_name(&snapshot.label.name)?;
     // The parameters of the trash come with the same level. Below it nothing would enforce the protection.
@@ -113,6 +118,7 @@ pub async fn protect(local: &Local, snapshot: &SnapshotInfo) -> Result<()> {
 }
 
 /// Lifts the protection of a snapshot, if it has one.
+#[boxed]
 pub async fn unprotect(local: &Local, snapshot: &SnapshotInfo) -> Result<()> {
     if Protected::read(&local.cluster, Some(snapshot.volume)).await?.contains(snapshot) {
         let text = format!("the protection of snapshot {} was lifted", full_name(snapshot));

@@ -4,6 +4,7 @@ use crate::access::Scope;
 use crate::snapshot_protection::{self, Protected};
 use crate::{Error, Result, volumes};
 use cairn_export::Cluster;
+use cairn_macros::boxed;
 use cairn_records::mirrors::{Keys, Pair};
 use cairn_service::table;
 use cairn_types::{LayerId, VolumeId};
@@ -57,11 +58,13 @@ impl From<&SnapshotInfo> for Snapshot {
 }
 
 /// The snapshot `name` of a volume within `scope`.
+#[boxed]
 pub async fn find(cluster: &Cluster, scope: &Scope, volume: &str, name: &str) -> Result<SnapshotInfo> {
     Ok(cluster.snapshot_of(volumes::find(cluster, scope, volume).await?.volume, name).await?)
 }
 
 /// Finishes a snapshot whose creation was interrupted, so that it can be read.
+#[boxed]
 pub async fn finish(cluster: &Cluster, snapshot: &SnapshotInfo) -> Result<()> {
     if !snapshot.frozen {
         cluster.finish_closing(snapshot.volume).await?;
@@ -70,6 +73,7 @@ pub async fn finish(cluster: &Cluster, snapshot: &SnapshotInfo) -> Result<()> {
 }
 
 /// Takes a snapshot of each volume at one instant.
+#[boxed]
 pub async fn create(cluster: &Cluster, scope: &Scope, volumes: &[String], name: &str) -> Result<Vec<SnapshotInfo>> {
     scope.check_snapshot_name(name)?;
     let mut ids = Vec::new();
@@ -114,6 +118,7 @@ async fn check_secondaries(cluster: &Cluster, volumes: &[VolumeId]) -> Result<bo
 }
 
 /// Renames a snapshot. The new name may be written as `VOLUME@NAME`.
+#[boxed]
 pub async fn rename(cluster: &Cluster, snapshot: &SnapshotInfo, name: &str) -> Result<SnapshotInfo> {
     let name = name.strip_prefix(&format!("{}@", snapshot.volume_name)).unwrap_or(name);
     if Protected::read(cluster, Some(snapshot.volume)).await?.contains(snapshot) {
@@ -124,6 +129,7 @@ pub async fn rename(cluster: &Cluster, snapshot: &SnapshotInfo, name: &str) -> R
 }
 
 /// Snapshots of all volumes by volume id and name, from after a position, and whether they are the last.
+#[boxed]
 pub async fn page(
     cluster: &Cluster,
     after: Option<(VolumeId, String)>,
@@ -136,6 +142,7 @@ pub async fn page(
 }
 
 /// The volumes that were cloned from a snapshot, or from a deleted snapshot that followed it.
+#[boxed]
 pub async fn clones(cluster: &Cluster, snapshot: &SnapshotInfo) -> Result<Vec<VolumeId>> {
     let mut clones = Vec::new();
     let mut pending = vec![snapshot.layer];

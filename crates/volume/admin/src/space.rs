@@ -6,6 +6,7 @@
 use crate::placement::{Layout, Placement};
 use crate::{Local, Result, cluster, trash, volumes};
 use cairn_layers::admin::Held;
+use cairn_macros::boxed;
 use cairn_stdx::ColdSort;
 use cairn_types::{Duration, InodeId, VolumeId, format_size};
 use cairn_wire::mds::VolumeInfo;
@@ -99,6 +100,7 @@ pub async fn repair_warning(client: &cairn_client::LocalClient) -> Result<Option
 }
 
 /// Counts for at most `limit`.
+#[boxed]
 pub async fn report(local: &Local, limit: Duration) -> Result<SpaceReport> {
     let stat = cluster::stat(&local.client).await?;
     let mut all = local.cluster.volumes().await?;

@@ -4,6 +4,7 @@ use crate::protection::Protection;
 use crate::settings::with_settings;
 use crate::{Local, Result, volumes};
 use cairn_export::Cluster;
+use cairn_macros::boxed;
 use cairn_types::InodeId;
 use cairn_wire::mds::catalog::{CatalogRequest, Settings};
 use cairn_wire::mds::{MdsError, MdsRequest};
@@ -66,12 +67,14 @@ with_settings! {
     TemplateUpdate {}
 }
 
+#[boxed]
 pub async fn get(cluster: &Cluster, name: &str) -> Result<(String, Settings)> {
     let found = cluster.templates().await?.into_iter().find(|(other, _)| other == name);
     Ok(found.ok_or_else(|| MdsError::NotFound(format!("template `{name}`")))?)
 }
 
 /// Creates a template or changes an existing one, and returns it. Existing volumes keep their settings.
+#[boxed]
 pub async fn set(cluster: &Cluster, name: &str, settings: Settings, create: bool) -> Result<(String, Settings)> {
     cluster.call(MdsRequest::Catalog(CatalogRequest::TemplateSet { name: name.to_owned(), settings, create })).await?;
     get(cluster, name).await
@@ -79,6 +82,7 @@ pub async fn set(cluster: &Cluster, name: &str, settings: Settings, create: bool
 
 /// Changes a template for a user. Also returns warnings: that the redundancy is lower now, and which volumes stay as
 /// they are.
+#[boxed]
 pub async fn update(local: &Local, name: &str, settings: Settings) -> Result<((String, Settings), Vec<String>)> {
     let cluster = &local.cluster;
     let root = Protection::of_inode(&local.client, InodeId::ROOT).await?;
@@ -97,6 +101,7 @@ pub async fn update(local: &Local, name: &str, settings: Settings) -> Result<((S
 }
 
 /// Deletes a template. Volumes keep their settings.
+#[boxed]
 pub async fn delete(cluster: &Cluster, name: &str) -> Result<()> {
     cluster.call(MdsRequest::Catalog(CatalogRequest::TemplateDelete { name: name.to_owned() })).await?;
     Ok(())

@@ -2,6 +2,7 @@
 
 use crate::{Error, Result, cluster};
 use cairn_client::LocalClient;
+use cairn_macros::boxed;
 use cairn_types::{Level, NodeId};
 use cairn_wire::mds::{MdsReply, MdsRequest, MemberLevel, SESSION_TERM};
 use serde::Serialize;
@@ -51,6 +52,7 @@ pub struct UpgradeStatus {
     pub members: Vec<UpgradeMember>,
 }
 
+#[boxed]
 pub async fn status(client: &LocalClient) -> Result<UpgradeStatus> {
     let (level, leader_level, members) = match client.call(MdsRequest::Levels).await? {
         MdsReply::Levels { cluster, leader, members } => (cluster, leader, members),
@@ -93,6 +95,7 @@ async fn wait_for_dead_sessions(client: &LocalClient, mut latest: UpgradeStatus)
 }
 
 /// Raises the cluster from `status`, one level at a time, to the highest level that every process has. Returns that.
+#[boxed]
 pub async fn finalize(client: &LocalClient, status: &UpgradeStatus) -> Result<Level> {
     let status = wait_for_dead_sessions(client, status.clone()).await?;
     let cluster = Level(status.level);

@@ -2,6 +2,7 @@
 
 use crate::Result;
 use cairn_export::Cluster;
+use cairn_macros::boxed;
 use cairn_wire::mds::VolumeInfo;
 use cairn_wire::mds::catalog::VolumeDetails;
 use serde::Serialize;
@@ -25,6 +26,7 @@ pub struct TagUsage {
 
 /// The details of these volumes, each with the bytes that it and its snapshots use at most, before replication. Only
 /// chunk servers know the exact figure.
+#[boxed]
 pub async fn with_details(cluster: &Cluster, volumes: &[VolumeInfo]) -> Result<Vec<(VolumeDetails, u64)>> {
     let all = cluster.details_and_use(&volumes.iter().map(|info| info.volume).collect::<Vec<_>>()).await?;
     let complete = |(info, (details, used)): (&VolumeInfo, (VolumeDetails, Option<u64>))| {

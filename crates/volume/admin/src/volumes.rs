@@ -10,6 +10,7 @@ pub use cairn_access::clients::explain_open;
 use cairn_client::LocalClient;
 use cairn_env::block::{BlockDevice, BlockOp};
 use cairn_export::Cluster;
+use cairn_macros::boxed;
 use cairn_records::s3::VOLUME_PREFIX as S3_PREFIX;
 pub use cairn_records::volumes::{check_not_internal, is_internal, is_of_s3};
 use cairn_records::volumes::{keys_of, prefixes_of};
@@ -156,6 +157,7 @@ with_settings! {
 }
 
 /// The volume with this name, id or global id. One outside `scope` is reported exactly as one that does not exist.
+#[boxed]
 pub async fn find(cluster: &Cluster, scope: &Scope, name: &str) -> Result<VolumeInfo> {
     let info = find_with_trash(cluster, scope, name).await?;
     if trash::contains(&info) { Err(Error::NotFound(in_trash_text(info.volume))) } else { Ok(info) }
@@ -174,12 +176,14 @@ pub(crate) async fn find_with_trash(cluster: &Cluster, scope: &Scope, name: &str
 }
 
 /// All volumes by name, and their details in the same order. The metrics history and the trash are left out.
+#[boxed]
 pub async fn list(cluster: &Cluster) -> Result<(Vec<VolumeInfo>, Vec<VolumeDetails>)> {
     let (volumes, details) = list_with_trash(cluster).await?;
     Ok(volumes.into_iter().zip(details).filter(|(info, _)| !trash::contains(info)).unzip())
 }
 
 /// As [`list`], without the details.
+#[boxed]
 pub async fn infos(cluster: &Cluster) -> Result<Vec<VolumeInfo>> {
     let mut volumes = cluster.volumes().await?;
     volumes.retain(|info| info.name != cairn_metrics::HISTORY_VOLUME && !trash::contains(info));
@@ -187,6 +191,7 @@ pub async fn infos(cluster: &Cluster) -> Result<Vec<VolumeInfo>> {
 }
 
 /// As [`list`], with the volumes in the trash, which still use space and keys.
+#[boxed]
 pub async fn list_with_trash(cluster: &Cluster) -> Result<(Vec<VolumeInfo>, Vec<VolumeDetails>)> {
     let mut volumes = cluster.volumes().await?;
     volumes.retain(|info| info.name != cairn_metrics::HISTORY_VOLUME);
@@ -195,6 +200,7 @@ pub async fn list_with_trash(cluster: &Cluster) -> Result<(Vec<VolumeInfo>, Vec<
 }
 
 /// The present state of a volume.
+#[boxed]
 pub async fn get(local: &Local, volume: VolumeId) -> Result<Volume> {
     let info = local.cluster.volume(&volume.0.to_string()).await?;
     let (details, used) = crate::usage::with_details(&local.cluster, std::slice::from_ref(&info)).await?.remove(0);
@@ -207,6 +213,7 @@ pub fn is_listed(info: &VolumeInfo) -> bool {
 }
 
 /// The number of volumes that are not [listed](is_listed). Their names follow each other, so no others are read.
+#[boxed]
 pub async fn count_unlisted(cluster: &Cluster) -> Result<u64> {
     let mut count = 0;
     for prefix in [S3_PREFIX, TRASH_PREFIX] {
@@ -257,6 +264,7 @@ pub(crate) fn check_not_reserved(name: Option<&str>) -> Result<()> {
 
 /// Creates an empty volume with exactly these settings; see [`inheritance::create`] for the defaults that users get.
 /// Without a name it is listed under its global id.
+#[boxed]
 pub async fn create(cluster: &Cluster, name: Option<String>, size: u64, change: VolumeChange) -> Result<VolumeId> {
     check_size(size)?;
     check_not_reserved(name.as_deref())?;
@@ -273,6 +281,7 @@ pub async fn create(cluster: &Cluster, name: Option<String>, size: u64, change: 
 }
 
 /// As [`create`], for a copy of a volume that has this encryption.
+#[boxed]
 pub async fn create_copy(
     cluster: &Cluster,
     name: Option<String>,
@@ -289,6 +298,7 @@ pub async fn create_copy(
 }
 
 /// As [`create`], for a volume that is encrypted with the key of this name or id. The key need not be loaded here.
+#[boxed]
 pub async fn create_encrypted(
     local: &Local,
     name: Option<String>,
@@ -303,6 +313,7 @@ pub async fn create_encrypted(
 }
 
 /// Creates a volume with the content of a snapshot.
+#[boxed]
 pub async fn clone(
     cluster: &Cluster,
     name: Option<String>,
@@ -320,6 +331,7 @@ pub async fn clone(
 }
 
 /// What a user should know about a new clone of `snapshot`.
+#[boxed]
 pub async fn clone_warnings(local: &Local, snapshot: &SnapshotInfo, clone: VolumeId) -> Result<Vec<String>> {
     let cluster = &local.cluster;
     let origin = info(cluster, snapshot.volume).await?;
@@ -346,6 +358,7 @@ fn created(reply: MdsReply) -> Result<VolumeId> {
 }
 
 /// Changes the placement, limits or tags of a volume, all or nothing.
+#[boxed]
 pub async fn set(cluster: &Cluster, volume: VolumeId, change: VolumeChange) -> Result<()> {
     sectors::check(&change)?;
     let request = if is_placement_only(&change) {
@@ -366,6 +379,7 @@ pub async fn set(cluster: &Cluster, volume: VolumeId, change: VolumeChange) -> R
 }
 
 /// As [`set`], for a user. Returns warnings: that the redundancy is lower now, or that some data keeps its placement.
+#[boxed]
 pub async fn set_and_warn(cluster: &Cluster, old: &VolumeInfo, change: VolumeChange) -> Result<Vec<String>> {
     trash::check_outside(&old.name)?;
     let before = Protection::of_volume(cluster, old).await?;
@@ -384,6 +398,7 @@ pub async fn set_and_warn(cluster: &Cluster, old: &VolumeInfo, change: VolumeCha
     compare.await.map_err(|error| Error::Partial(error.into()))
 }
 
+#[boxed]
 pub async fn rename(cluster: &Cluster, volume: VolumeId, name: String) -> Result<()> {
     check_not_reserved(Some(&name))?;
     let info = info(cluster, volume).await?;
@@ -402,6 +417,7 @@ pub fn shrink_plan(info: &VolumeInfo, size: u64) -> String {
 }
 
 /// Grows a volume. It is refused if the volume has meanwhile grown beyond `size`.
+#[boxed]
 pub async fn grow(cluster: &Cluster, volume: VolumeId, size: u64) -> Result<()> {
     check_size(size)?;
     cluster.call(MdsRequest::VolumeResize { volume, size, shrink: false }).await?;
@@ -412,6 +428,7 @@ pub async fn grow(cluster: &Cluster, volume: VolumeId, size: u64) -> Result<()> 
 }
 
 /// Opens a volume, and waits for its holder to give it back.
+#[boxed]
 pub async fn open(local: &Local, volume: VolumeId, read_only: bool) -> Result<cairn_export::Volume> {
     match local.cluster.open(ChainOf::Volume(volume), read_only).await {
         Ok(open) => Ok(open),
@@ -424,6 +441,7 @@ pub async fn open(local: &Local, volume: VolumeId, read_only: bool) -> Result<ca
 ///
 /// Data past the new end is discarded first, so that it does not reappear when the volume grows again. The exclusive
 /// lease keeps other clients out in between.
+#[boxed]
 pub async fn shrink(
     cluster: &Cluster,
     info: &VolumeInfo,
@@ -453,6 +471,7 @@ pub async fn shrink(
 
 /// The snapshots that would be deleted with a volume. If there are any, the caller must have allowed that with
 /// `with_snapshots`; `option` names the way to do so.
+#[boxed]
 pub async fn plan_delete(
     cluster: &Cluster,
     info: &VolumeInfo,
@@ -484,6 +503,7 @@ pub fn check_no_snapshots(info: &VolumeInfo, snapshots: &[SnapshotInfo], option:
 }
 
 /// Deletes a volume and the snapshots that [`plan_delete`] returned. It is refused while anything depends on it.
+#[boxed]
 pub async fn delete(local: &Local, volume: &VolumeInfo, snapshots: &[SnapshotInfo]) -> Result<()> {
     // Check again, since the user may have taken long to confirm.
     let info = info(&local.cluster, volume.volume).await?;
@@ -493,6 +513,7 @@ pub async fn delete(local: &Local, volume: &VolumeInfo, snapshots: &[SnapshotInf
 
 /// As [`delete`], but only a lease or a protected snapshot stops it. It is for a volume whose data has moved away or
 /// was withdrawn.
+#[boxed]
 pub async fn remove(local: &Local, info: &VolumeInfo, snapshots: &[SnapshotInfo]) -> Result<()> {
     let cluster = &local.cluster;
     // The snapshots must not be deleted if the volume then cannot be.
@@ -537,12 +558,14 @@ pub(crate) async fn delete_records(local: &Local, volume: VolumeId) -> Result<()
 }
 
 /// Returns a volume that is not in use to one of its snapshots. What was written since its last snapshot is lost.
+#[boxed]
 pub async fn rollback(local: &Local, snapshot: &SnapshotInfo) -> Result<()> {
     dependents::check(local, &info(&local.cluster, snapshot.volume).await?, Operation::Rollback).await?;
     name_holder(&local.client, &snapshot.volume_name, local.cluster.rollback(snapshot).await).await
 }
 
 /// Refuses to receive a stream into the volume `name` while anything depends on it. Returns whether it exists.
+#[boxed]
 pub async fn check_receive(local: &Local, name: &str) -> Result<bool> {
     match local.cluster.volume(name).await {
         Ok(info) => dependents::check(local, &info, Operation::Overwrite).await.map(|()| true),

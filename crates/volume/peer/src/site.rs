@@ -1,6 +1,7 @@
 //! This cluster, as the operations of this crate see it.
 
 use cairn_export::Cluster;
+use cairn_macros::boxed;
 use cairn_service::Local;
 use cairn_service::operation::{Error, Result};
 use cairn_service::{Handle, Store};
@@ -35,17 +36,20 @@ impl Site {
         self.local.client.cluster().unwrap_or_default()
     }
 
+    #[boxed]
     pub async fn info(&self, volume: VolumeId) -> Result<VolumeInfo> {
         Ok(self.cluster.volume(&volume.0.to_string()).await?)
     }
 
     /// The snapshots of a volume, oldest first, without those that a transfer has left.
+    #[boxed]
     pub async fn snapshots(&self, volume: VolumeId) -> Result<Vec<SnapshotInfo>> {
         let mut all = self.cluster.snapshots(Some(volume)).await?;
         all.retain(|snapshot| !cairn_records::volumes::is_staging(snapshot));
         Ok(all)
     }
 
+    #[boxed]
     pub async fn is_held(&self, volume: VolumeId) -> Result<bool> {
         Ok(self.cluster.chain(ChainOf::Volume(volume)).await?.layers[0].held)
     }

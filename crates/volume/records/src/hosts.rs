@@ -1,6 +1,7 @@
 //! What the cluster remembers of a host beyond its key. Format: `docs/formats/hosts.md`.
 
 use cairn_client::LocalClient;
+use cairn_macros::boxed;
 use cairn_service::operation::{Error, Result};
 use cairn_service::{Record, table};
 use cairn_wire::mds::services::{ServiceReply, ServiceRequest};
@@ -45,6 +46,7 @@ impl Record for Renames {}
 
 impl Renames {
     /// Reads the record. Any failure counts as no renames.
+    #[boxed]
     pub async fn read(client: &LocalClient) -> Self {
         let reply = client.call(MdsRequest::Service(ServiceRequest::Get { key: RENAMES.to_owned() })).await;
         let Ok(MdsReply::Service(ServiceReply::Entries { entries, .. })) = reply else { return Self::default() };
@@ -86,6 +88,7 @@ impl Renames {
 }
 
 /// Asks for the summary of the cluster. A renamed host has its present name in it.
+#[boxed]
 pub async fn stat(client: &LocalClient) -> Result<ClusterStat> {
     match futures::join!(client.call(MdsRequest::Stat), Renames::read(client)) {
         (Ok(MdsReply::Stat(mut stat)), renames) => {
@@ -97,6 +100,7 @@ pub async fn stat(client: &LocalClient) -> Result<ClusterStat> {
 }
 
 /// Asks for all metadata servers and all chunk servers.
+#[boxed]
 pub async fn topology(client: &LocalClient) -> Result<(Vec<MdsInfo>, Vec<CsInfo>)> {
     match futures::join!(client.call(MdsRequest::Topology), Renames::read(client)) {
         (Ok(MdsReply::Topology { mds, mut cs, .. }), renames) => {

@@ -3,6 +3,7 @@
 use crate::locks::Mark;
 use crate::users::check_name;
 use cairn_export::keys::{KEYS, KeyReference, WrappedKey};
+use cairn_macros::boxed;
 use cairn_service::operation::{Error, Result};
 use cairn_service::{Batch, Handle, Local, Record, Store, Stored};
 use cairn_wire::mds::encryption::KeyId;
@@ -28,6 +29,7 @@ impl Record for KeyRecord {}
 impl Record for Reference {}
 
 /// The record of the key with this name or id.
+#[boxed]
 pub async fn find_stored(store: &Store, name: &str) -> Result<Stored<KeyRecord>> {
     let missing = || Error::NotFound(format!("there is no key `{name}`; see `cairn key list`"));
     check_name("key", name)?;
@@ -37,11 +39,13 @@ pub async fn find_stored(store: &Store, name: &str) -> Result<Stored<KeyRecord>>
 }
 
 /// The key with this name or id.
+#[boxed]
 pub async fn find(local: &Local, name: &str) -> Result<WrappedKey> {
     Ok(find_stored(&Handle::attach(&local.client, &local.cluster).store(), name).await?.value.0)
 }
 
 /// The id of the key with this name or id.
+#[boxed]
 pub async fn id_of(local: &Local, name: &str) -> Result<KeyId> {
     Ok(find(local, name).await?.parts()?.0)
 }
@@ -58,6 +62,7 @@ pub fn buckets_prefix(id: &str) -> String {
 
 /// Records that the key with this name or id is about to encrypt objects of a bucket, and returns its id. A deletion
 /// of the key that has begun either fails, or makes this fail.
+#[boxed]
 pub async fn use_in_bucket(local: &Local, name: &str, bucket: u64) -> Result<KeyId> {
     let store = Handle::attach(&local.client, &local.cluster).store();
     let id = find_stored(&store, name).await?.value.0.id;

@@ -7,6 +7,7 @@ use crate::mirrors::Mirrored;
 use crate::tracked::{self, Role, Tracked};
 use crate::volumes::check_outside_trash;
 use cairn_export::Cluster;
+use cairn_macros::boxed;
 use cairn_service::operation::{Error, Result};
 use cairn_service::table::{self, entries};
 use cairn_service::{Batch, Record, Store};
@@ -35,6 +36,7 @@ pub fn set(batch: Batch, volume: VolumeId, is_locked: bool) -> Batch {
 }
 
 /// Lets this client open a locked volume, until it [leaves](leave), its session ends or another client enters.
+#[boxed]
 pub async fn enter(store: &Store, volume: VolumeId) -> Result<()> {
     let lock = store.get::<Mark>(&lock_key(volume)).await?;
     let lock = lock.ok_or_else(|| Error::Refused(format!("{volume} is not locked, so it is not overwritten")))?;
@@ -54,6 +56,7 @@ pub struct Reservation {
 }
 
 /// Keeps other clients from opening a volume during a rollback.
+#[boxed]
 pub async fn reserve(store: &Store, info: &VolumeInfo) -> Result<Reservation> {
     let volume = info.volume;
     let batch = Batch::new().expect(lock_key(volume), 0).put_ephemeral(lock_key(volume), &Mark {});
@@ -68,6 +71,7 @@ pub async fn reserve(store: &Store, info: &VolumeInfo) -> Result<Reservation> {
 
 impl Reservation {
     /// Unlocks the volume, unless a service has changed the lock meanwhile.
+    #[boxed]
     pub async fn release(self, store: &Store) {
         for key in [lock_key(self.volume), unlock_key(self.volume)] {
             let batch = Batch::new().expect(&key, self.revision).delete(&key);
@@ -80,17 +84,20 @@ impl Reservation {
     }
 }
 
+#[boxed]
 pub async fn locked(store: &Store) -> Result<BTreeSet<VolumeId>> {
     let keys = store.list::<Mark>(LOCKS).await?;
     Ok(keys.iter().filter_map(|lock| lock.key[LOCKS.len()..].parse().ok().map(VolumeId)).collect())
 }
 
 /// True for a replica, a copy on another tier, and a stand-in for a volume of a peer.
+#[boxed]
 pub async fn is_locked(cluster: &Cluster, volume: VolumeId) -> Result<bool, cairn_export::Error> {
     Ok(!entries(cluster, ServiceRequest::Get { key: lock_key(volume) }).await?.0.is_empty())
 }
 
 /// As [`is_locked`], but false for an original that is locked for a while, as by a rollback or a planned failover.
+#[boxed]
 pub async fn is_copy(cluster: &Cluster, volume: VolumeId) -> Result<bool> {
     let (locks, _) = entries(cluster, ServiceRequest::Get { key: lock_key(volume) }).await?;
     if locks.iter().all(|lock| lock.owner.is_some()) {
@@ -102,12 +109,14 @@ pub async fn is_copy(cluster: &Cluster, volume: VolumeId) -> Result<bool> {
 }
 
 /// The primary of a mirror is locked too, but it is the original, and its secondary grows with it.
+#[boxed]
 pub async fn is_mirror_primary(cluster: &Cluster, volume: VolumeId) -> Result<bool, cairn_export::Error> {
     let (mut sides, _) = entries(cluster, ServiceRequest::Get { key: mirror_key(volume) }).await?;
     Ok(sides.pop().is_some_and(|side| table::decode::<Mirrored>(side).is_ok_and(|(_, side)| side.is_primary)))
 }
 
 /// Refuses to resize a locked volume for a user. It takes the size of its original.
+#[boxed]
 pub async fn check_resizable(cluster: &Cluster, info: &VolumeInfo) -> Result<(), cairn_export::Error> {
     check_outside_trash(&info.name)?;
     if is_locked(cluster, info.volume).await? && !is_mirror_primary(cluster, info.volume).await? {
@@ -123,6 +132,7 @@ pub fn forwarder_key(volume: VolumeId, id: &str) -> String {
 }
 
 /// The stand-ins that are in use, each with one of its clients.
+#[boxed]
 pub async fn forwarders(cluster: &Cluster) -> Result<BTreeMap<VolumeId, ClientId>> {
     let volume = |key: &str| key[FORWARDERS.len()..].split('/').next()?.parse().ok().map(VolumeId);
     Ok(table::all(cluster, FORWARDERS).await?.iter().filter_map(|entry| volume(&entry.key).zip(entry.owner)).collect())

@@ -3,6 +3,7 @@
 use crate::recovery::TransferProgress;
 use crate::tracked::Tracked;
 use crate::volumes::identity_key;
+use cairn_macros::boxed;
 use cairn_mirror::{Log, Side};
 use cairn_service::operation::Result;
 use cairn_service::{Batch, Record, Store};
@@ -266,6 +267,7 @@ impl Pair {
     }
 
     /// All sides in this cluster, by volume id.
+    #[boxed]
     pub async fn all(store: &Store) -> Result<Vec<Self>> {
         let stored = store.list::<Self>(PAIRS).await?;
         let mut all: Vec<Self> =
@@ -291,6 +293,7 @@ impl Pair {
         self.side.is_primary() && self.side.is_recovered && !self.may_lack_data
     }
 
+    #[boxed]
     pub async fn read(store: &Store, volume: VolumeId) -> Result<Option<Self>> {
         let stored = store.get::<Self>(&Keys::of(volume).pair).await?;
         Ok(stored.map(|stored| Self { revision: stored.revision, ..stored.value }))
@@ -312,6 +315,7 @@ impl Pair {
     }
 
     /// The log and its revision.
+    #[boxed]
     pub async fn log(&self, store: &Store) -> Result<(Log, u64)> {
         let stored = store.get::<StoredLog>(&self.keys().log).await?;
         Ok(stored.map_or_else(Default::default, |stored| (stored.value.0, stored.revision)))

@@ -5,6 +5,7 @@
 use crate::iscsi::{TARGETS, Target};
 use crate::nvme::{SUBSYSTEMS, SubsystemRecord};
 use cairn_export::Cluster;
+use cairn_macros::boxed;
 use cairn_service::operation::{Error, Result};
 use cairn_service::table;
 use cairn_types::VolumeId;
@@ -33,6 +34,7 @@ async fn recorded(cluster: &Cluster, volume: VolumeId) -> Result<Option<&'static
 }
 
 /// The sector size of a volume, if it has one. Exports of release 0.2.0 have it only in their own record.
+#[boxed]
 pub async fn of(cluster: &Cluster, volume: VolumeId) -> Result<Option<&'static str>> {
     if let Some(size) = recorded(cluster, volume).await? {
         return Ok(Some(size));
@@ -49,6 +51,7 @@ pub async fn of(cluster: &Cluster, volume: VolumeId) -> Result<Option<&'static s
 
 /// The sector size for a new export: the one that is wanted, or else the volume's own. One that would make the
 /// volume's data unreadable is refused.
+#[boxed]
 pub async fn choose(cluster: &Cluster, info: &VolumeInfo, wanted: Option<&str>) -> Result<&'static str> {
     let own = of(cluster, info.volume).await?;
     let wanted = wanted.and_then(parse_size);
@@ -66,6 +69,7 @@ pub async fn choose(cluster: &Cluster, info: &VolumeInfo, wanted: Option<&str>) 
 }
 
 /// Records the sector size with which a volume is exported.
+#[boxed]
 pub async fn record(cluster: &Cluster, info: &VolumeInfo, size: &str) -> Result<()> {
     if recorded(cluster, info.volume).await? == Some(size) {
         return Ok(());
@@ -77,6 +81,7 @@ pub async fn record(cluster: &Cluster, info: &VolumeInfo, size: &str) -> Result<
 }
 
 /// Records the sector size of an export that is about to be removed, unless the volume has one, or is gone.
+#[boxed]
 pub async fn keep(cluster: &Cluster, volume: u64, size: &str) -> Result<()> {
     match cluster.volume(&volume.to_string()).await {
         Ok(info) if size != DEFAULT && recorded(cluster, info.volume).await?.is_none() => {
@@ -88,6 +93,7 @@ pub async fn keep(cluster: &Cluster, volume: u64, size: &str) -> Result<()> {
 }
 
 /// Gives a new clone or copy of `origin` its sector size, unless `change` has another.
+#[boxed]
 pub async fn inherit(cluster: &Cluster, origin: &VolumeInfo, change: &mut VolumeChange) -> Result<()> {
     if let Some(size) = of(cluster, origin.volume).await? {
         change.tags.insert(0, (TAG.to_owned(), Some(size.to_owned())));

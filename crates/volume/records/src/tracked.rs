@@ -2,6 +2,7 @@
 
 use crate::locks;
 use crate::recovery::{Baseline, Label, Promotion, Schedule, Succession};
+use cairn_macros::boxed;
 use cairn_service::operation::Result;
 use cairn_service::{Batch, Record, Store};
 use cairn_stdx::planted;
@@ -84,10 +85,12 @@ pub fn key(volume: VolumeId) -> String {
     format!("{PREFIX}{}", volume.0)
 }
 
+#[boxed]
 pub async fn get(store: &Store, volume: VolumeId) -> Result<Option<Tracked>> {
     Ok(store.get::<Tracked>(&key(volume)).await?.map(|stored| Tracked { revision: stored.revision, ..stored.value }))
 }
 
+#[boxed]
 pub async fn all(store: &Store) -> Result<Vec<Tracked>> {
     let stored = store.list::<Tracked>(PREFIX).await?;
     Ok(stored.into_iter().map(|stored| Tracked { revision: stored.revision, ..stored.value }).collect())

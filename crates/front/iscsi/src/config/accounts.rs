@@ -3,6 +3,7 @@
 use super::records::{Account, Mutual, Secret};
 use super::{Configuration, change, exists, invalid, not_found, refused};
 use cairn_iscsi_proto::limits::NAME_SIZE_MAX;
+use cairn_macros::boxed;
 use cairn_service::{Error, Handle};
 use cairn_types::NameRule;
 use serde::{Deserialize, Serialize};
@@ -68,6 +69,7 @@ impl Configuration {
 }
 
 /// All accounts, or the one of `user`.
+#[boxed]
 pub async fn accounts(handle: &Handle, user: Option<&str>) -> Result<Vec<AccountInfo>, Error> {
     let config = Configuration::load(&handle.store()).await?;
     match user {
@@ -76,6 +78,7 @@ pub async fn accounts(handle: &Handle, user: Option<&str>) -> Result<Vec<Account
     }
 }
 
+#[boxed]
 pub async fn create_account(handle: &Handle, account: &Account) -> Result<AccountInfo, Error> {
     check(account)?;
     change(handle, |config| match config.accounts.insert(account.user.clone(), account.clone()) {
@@ -86,6 +89,7 @@ pub async fn create_account(handle: &Handle, account: &Account) -> Result<Accoun
 }
 
 /// Changes the secrets of an account.
+#[boxed]
 pub async fn set_account(handle: &Handle, user: &str, edit: &AccountChange) -> Result<AccountInfo, Error> {
     if edit.no_mutual && edit.mutual.is_some() {
         return Err(invalid("mutual CHAP cannot be both set and removed"));
@@ -102,6 +106,7 @@ pub async fn set_account(handle: &Handle, user: &str, edit: &AccountChange) -> R
 }
 
 /// Deletes an account. One that targets accept needs `force`, which ends its sessions; the targets still require CHAP.
+#[boxed]
 pub async fn delete_account(handle: &Handle, user: &str, force: bool) -> Result<(), Error> {
     change(handle, |config| {
         let targets = config.account_info(user)?.targets.join(", ");

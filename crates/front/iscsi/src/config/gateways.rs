@@ -1,5 +1,6 @@
 //! The gateways as users see them.
 
+use cairn_macros::boxed;
 use cairn_service::{Error, Handle};
 use cairn_target::Port;
 use serde::Serialize;
@@ -20,6 +21,7 @@ pub struct GatewayInfo {
 }
 
 /// The gateways that run or are expected back, by port id.
+#[boxed]
 pub async fn gateways(handle: &Handle) -> Result<Vec<GatewayInfo>, Error> {
     let describe = |port: Port| {
         let addresses = port.portals.iter().map(ToString::to_string).collect();
@@ -29,6 +31,7 @@ pub async fn gateways(handle: &Handle) -> Result<Vec<GatewayInfo>, Error> {
 }
 
 /// Removes a stopped gateway and its portals from all listings, until it starts again.
+#[boxed]
 pub async fn delete_gateway(handle: &Handle, port: u16) -> Result<(), Error> {
     cairn_target::retire_port(&handle.store(), crate::PROTOCOL, port).await
 }

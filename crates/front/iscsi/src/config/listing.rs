@@ -3,6 +3,7 @@
 use super::records::{GATEWAYS, GatewayStatus, Lun, TARGETS, Target};
 use super::targets::find_volume;
 use super::{Configuration, Scope, SectorFormat, SessionInfo, not_found, read_all};
+use cairn_macros::boxed;
 use cairn_service::{Error, Handle, Local, Store};
 use cairn_target::Port;
 use cairn_types::VolumeId;
@@ -96,6 +97,7 @@ pub struct TargetInfo {
 }
 
 /// All targets, by name.
+#[boxed]
 pub async fn targets(handle: &Handle) -> Result<Vec<TargetInfo>, Error> {
     let config = Configuration::read(&handle.store(), Scope::All).await?;
     let gateways = Gateways::load(handle).await?;
@@ -103,6 +105,7 @@ pub async fn targets(handle: &Handle) -> Result<Vec<TargetInfo>, Error> {
 }
 
 /// One target. With `count_space`, the used space of its LUNs is counted, which asks the chunk servers.
+#[boxed]
 pub async fn target(handle: &Handle, name: &str, count_space: bool) -> Result<TargetInfo, Error> {
     let mut config = Configuration::read(&handle.store(), Scope::Target(name)).await?;
     let mut info = Gateways::load(handle).await?.describe(handle, config.target(name)?).await?;
@@ -114,6 +117,7 @@ pub async fn target(handle: &Handle, name: &str, count_space: bool) -> Result<Ta
 }
 
 /// The names of the started targets that no running gateway offers.
+#[boxed]
 pub async fn unserved(store: &Store) -> Result<Vec<String>, Error> {
     let targets = read_all::<Target>(store, TARGETS).await?;
     let ports = cairn_target::ports(store, crate::PROTOCOL).await?;
@@ -123,6 +127,7 @@ pub async fn unserved(store: &Store) -> Result<Vec<String>, Error> {
     Ok(targets.into_values().filter(is_unserved).map(|target| target.name).collect())
 }
 
+#[boxed]
 pub async fn lun(handle: &Handle, name: &str, number: u8) -> Result<LunInfo, Error> {
     let TargetInfo { name, luns, .. } = target(handle, name, false).await?;
     luns.into_iter().find(|it| it.lun == number).ok_or_else(|| not_found(format!("LUN {number} of target {name}")))

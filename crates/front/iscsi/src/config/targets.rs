@@ -6,6 +6,7 @@ use super::{
 };
 use cairn_admin::volumes::check_not_internal;
 use cairn_admin::{inheritance, sectors};
+use cairn_macros::boxed;
 use cairn_records::iscsi::{Allowed, is_iscsi_name};
 use cairn_service::{Error, Handle, Local};
 use cairn_stdx::ColdSort;
@@ -218,6 +219,7 @@ async fn iqn_of(handle: &Handle, name: &str, iqn: Option<&str>) -> Result<String
 }
 
 /// Creates a target and returns its IQN.
+#[boxed]
 pub async fn create_target(handle: &Handle, new: &NewTarget) -> Result<String, Error> {
     let iqn = iqn_of(handle, &new.name, new.iqn.as_deref()).await?;
     let edit = TargetChange {
@@ -233,16 +235,19 @@ pub async fn create_target(handle: &Handle, new: &NewTarget) -> Result<String, E
 }
 
 /// Changes the access rules of a target, which may be running.
+#[boxed]
 pub async fn set_target(handle: &Handle, name: &str, edit: &TargetChange) -> Result<(), Error> {
     change_in(handle, Scope::Target(name), |config| config.edit_target(name, edit)).await
 }
 
 /// Makes all gateways offer a target.
+#[boxed]
 pub async fn start_target(handle: &Handle, name: &str) -> Result<(), Error> {
     change_in(handle, Scope::Target(name), |config| config.target(name).map(|target| target.started = true)).await
 }
 
 /// Withdraws a target. While initiators are connected this needs `force`, which disconnects them.
+#[boxed]
 pub async fn stop_target(handle: &Handle, name: &str, force: bool) -> Result<(), Error> {
     let store = handle.store();
     let target = Configuration::read(&store, Scope::Target(name)).await?.target(name)?.clone();
@@ -259,6 +264,7 @@ pub async fn stop_target(handle: &Handle, name: &str, force: bool) -> Result<(),
 }
 
 /// Deletes a target, which must be stopped unless `force` is given. Its volumes are kept.
+#[boxed]
 pub async fn delete_target(handle: &Handle, name: &str, force: bool) -> Result<(), Error> {
     keep_sector_sizes(handle, name, None).await?;
     change_in(handle, Scope::Target(name), |config| {
@@ -281,6 +287,7 @@ fn check_size(size: u64) -> Result<(), Error> {
 }
 
 /// Adds a LUN and returns its number.
+#[boxed]
 pub async fn add_lun(handle: &Handle, name: &str, new: &NewLun) -> Result<u8, Error> {
     let volume = match (new.volume.clone(), new.size) {
         (None, None) => return Err(invalid("a LUN needs an existing volume, or the size of a new one")),
@@ -332,6 +339,7 @@ async fn keep_sector_sizes(handle: &Handle, name: &str, only: Option<u8>) -> Res
 }
 
 /// Grows the volume of a LUN. Connected initiators get a unit attention.
+#[boxed]
 pub async fn grow_lun(handle: &Handle, name: &str, lun: u8, size: u64) -> Result<(), Error> {
     check_size(size)?;
     let volume =
@@ -353,6 +361,7 @@ pub async fn grow_lun(handle: &Handle, name: &str, lun: u8, size: u64) -> Result
 }
 
 /// Removes a LUN from its target, also while initiators use it. Its volume is kept.
+#[boxed]
 pub async fn delete_lun(handle: &Handle, name: &str, lun: u8) -> Result<(), Error> {
     keep_sector_sizes(handle, name, Some(lun)).await?;
     change_in(handle, Scope::Target(name), |config| {
@@ -364,6 +373,7 @@ pub async fn delete_lun(handle: &Handle, name: &str, lun: u8) -> Result<(), Erro
 
 /// Makes sure that a started target of this name has the volume as LUN 1, and returns its IQN. A new target has no
 /// access rules, so it is offered only on loopback.
+#[boxed]
 pub async fn ensure_exported(handle: &Handle, name: &str, volume: &str) -> Result<String, Error> {
     let iqn = iqn_of(handle, name, None).await?;
     let volume = find_volume(handle, volume.to_owned()).await?;

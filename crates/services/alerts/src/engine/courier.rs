@@ -17,6 +17,7 @@ use crate::channel::Channel;
 use crate::deliver::{self, Failure, Message, RETRY_AFTER_MAX, SEND_TIMEOUT};
 use crate::records::{self, DELIVERY, Deferred, Delivery, deferred_prefix, notified_prefix};
 use crate::{Alert, Severity};
+use cairn_macros::boxed;
 use cairn_service::{Batch, Error, Stored};
 use cairn_stdx::ColdSort;
 use std::collections::BTreeMap;
@@ -49,6 +50,7 @@ pub struct Courier {
 }
 
 impl Courier {
+    #[boxed]
     pub async fn run(self, mut situation: watch::Receiver<Situation>) {
         let mut repetitions = 0;
         loop {

@@ -6,6 +6,7 @@ use super::tracker::{Moment, Tracker, Transition};
 use crate::observer::Observer;
 use crate::records::{self, ACTIVE, SILENCES, Settings};
 use crate::{Alert, Severity};
+use cairn_macros::boxed;
 use cairn_service::{Batch, Changes, Duty, Error, Store};
 use cairn_wire::mds::Severity as EventSeverity;
 use std::collections::BTreeMap;
@@ -23,6 +24,7 @@ const PERIOD_MAX: Duration = Duration::from_secs(5);
 const TRANSITIONS_MAX: usize = 64;
 
 /// Runs for one term. `fence` commits only during that term.
+#[boxed]
 pub async fn run(engine: &Engine, duty: &Duty, fence: Batch) -> Result<(), Error> {
     let store = engine.handle.store();
     let start = Instant::now();

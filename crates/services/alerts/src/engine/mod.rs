@@ -10,6 +10,7 @@ mod tracker;
 
 use crate::Figures;
 use crate::records::{Instance, LEADERSHIP};
+use cairn_macros::boxed;
 use cairn_service::duty::Outage;
 use cairn_service::{Backoff, Duty, Error, Handle};
 use std::net::SocketAddr;
@@ -48,6 +49,7 @@ impl Engine {
     }
 
     /// Runs until it is dropped or the client stops.
+    #[boxed]
     pub async fn run(self) {
         tokio::select! {
             () = self.lead() => {}
@@ -57,6 +59,7 @@ impl Engine {
 
     /// Waits briefly until messages in flight are recorded, so that the next leader does not repeat them. No message
     /// is started afterwards.
+    #[boxed]
     pub async fn finish(&self) {
         std::mem::forget(tokio::time::timeout(FINISH_TIMEOUT, Arc::clone(&self.sends).write_owned()).await);
     }

@@ -12,6 +12,7 @@ use crate::records::{self, INSTANCES, Instance, Settings};
 use crate::rules::{OUTAGE, outage_alert_in};
 use cairn_ha::hosts::{STAGE_KEY, stage};
 use cairn_ha::model::Stage;
+use cairn_macros::boxed;
 use cairn_service::{Backoff, Batch, Duty, Error, Subscription};
 use cairn_wire::mds::Severity;
 use std::collections::BTreeMap;
@@ -51,6 +52,7 @@ struct Watcher<'a> {
 }
 
 /// Runs until the client stops.
+#[boxed]
 pub async fn watch(engine: &Engine) {
     let id = crate::random_id();
     let memory = Memory::default();

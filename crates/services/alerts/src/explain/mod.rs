@@ -12,6 +12,7 @@ use crate::finding::count;
 use crate::observer::Observer;
 use crate::{Alert, Alerts, Error, Finding, Rule, Severity, Subject, View};
 use cairn_admin::space;
+use cairn_macros::boxed;
 use cairn_service::Local;
 use cairn_stdx::ColdSort;
 use cairn_types::text::escape;
@@ -107,6 +108,7 @@ impl Alerts {
     ///
     /// # Errors
     /// [`Error::NotFound`] when nothing has this name, or those of the metadata servers.
+    #[boxed]
     pub async fn explain(&self, thing: Option<&str>) -> Result<Explanation, Error> {
         let thing = thing.map(str::trim).filter(|thing| !thing.is_empty()).unwrap_or("cluster").to_owned();
         if thing.len() > THING_SIZE_MAX {

@@ -2,6 +2,7 @@
 
 use super::successor::{Known, Successor};
 use super::{Forgotten, KnownPort, PERIOD, ports_of};
+use cairn_macros::boxed;
 use cairn_service::{Batch, Error, Store};
 use cairn_types::HostId;
 use std::net::SocketAddr;
@@ -20,12 +21,14 @@ impl PortStart {
     ///
     /// # Errors
     /// Those of the metadata servers.
+    #[boxed]
     pub async fn prepare(store: Store, kind: &'static str, host: HostId) -> Result<Self, Error> {
         let watched = ports_of(&store, kind).await?.into_iter().filter(|port| !port.is_marked);
         Ok(Self { before: watched.map(|port| port.known.key).collect(), store, kind, host })
     }
 
     /// Call it once the gateway has its port, whose first portal is `address`. It runs until the client stops.
+    #[boxed]
     pub async fn announce(self, address: SocketAddr) {
         let mut own_key = None;
         let duty = super::registration_duty();

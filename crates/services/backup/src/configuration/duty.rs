@@ -11,7 +11,6 @@ use cairn_admin::Local;
 use cairn_admin::locks::Mark;
 use cairn_records::backups::TARGETS;
 use cairn_service::{Backoff, Batch, Duty, Handle, Store};
-use cairn_types::Timestamp;
 use futures::FutureExt;
 use std::convert::Infallible;
 use std::time::Duration;

@@ -22,6 +22,7 @@ use crate::targets::{self, BackupTarget};
 use crate::{Error, Result, keys};
 use cairn_admin::Local;
 use cairn_export::keys::MasterKey;
+use cairn_macros::boxed;
 use cairn_policy::Retention;
 use cairn_types::{Level, Timestamp};
 use document::Configuration;
@@ -74,12 +75,14 @@ pub(crate) fn needs_key(target: &str) -> cairn_admin::Error {
 }
 
 /// The backups of all clusters on a target, oldest first.
+#[boxed]
 pub async fn list(local: &Local, target: &str) -> cairn_admin::Result<Vec<ConfigurationBackup>> {
     let storage = targets::open(&crate::store(local), target).await?.storage;
     Ok(file::ids(&storage).await?.iter().map(|id| ConfigurationBackup::of(local, id)).collect())
 }
 
 /// Backs up the configuration from this host, unless the target has it as it is now. Returns the backup that holds it.
+#[boxed]
 pub async fn save(local: &Local, target: &str) -> cairn_admin::Result<ConfigurationBackup> {
     require_level(local).await?;
     let target = targets::get(&crate::store(local), Some(target)).await?;

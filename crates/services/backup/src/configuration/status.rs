@@ -3,6 +3,7 @@
 use super::file::ConfigurationId;
 use crate::targets;
 use cairn_admin::Result;
+use cairn_macros::boxed;
 use cairn_service::{Batch, Record, Store};
 use cairn_types::Timestamp;
 use serde::{Deserialize, Serialize};
@@ -54,6 +55,7 @@ pub(super) async fn read(store: &Store, target: &str) -> Result<Status> {
 }
 
 /// The names of the targets that take the configuration, each with its status.
+#[boxed]
 pub async fn statuses(store: &Store) -> Result<Vec<(String, Status)>> {
     let mut all = Vec::new();
     for target in targets::list(store).await?.into_iter().filter(|target| target.takes_configuration()) {

@@ -12,6 +12,7 @@ use crate::{omissions, targets};
 use cairn_admin::jobs::Job;
 use cairn_admin::settings::{has_tags, split_tag};
 use cairn_admin::{Error, Local, Result};
+use cairn_macros::boxed;
 use cairn_types::Timestamp;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -172,6 +173,7 @@ impl NewRestore {
 }
 
 /// Queues a job for each backup. Nothing that exists is changed, except with `overwrite`.
+#[boxed]
 pub async fn restore(local: &Local, target: &str, new: &NewRestore) -> Result<Restoring> {
     restore_where(local, target, new, &LaterNames::default(), &|_| true).await
 }

@@ -23,6 +23,7 @@ use crate::targets::{self, BackupTarget};
 use apply::Applier;
 use cairn_admin::keys::{SecretSource, WrappedKey};
 use cairn_admin::{Error, Local, Result};
+use cairn_macros::boxed;
 use holdings::Holdings;
 use keyring::Keyring;
 use plan::Stage;
@@ -124,6 +125,7 @@ pub struct Recovery<'a> {
 
 impl<'a> Recovery<'a> {
     /// Chooses and decrypts a backup of the configuration. It changes nothing.
+    #[boxed]
     pub async fn open(local: &'a Local, request: &'a NewRecovery) -> Result<Self> {
         configuration::require_level(local).await?;
         request.data.check()?;
@@ -154,6 +156,7 @@ impl<'a> Recovery<'a> {
     }
 
     /// Lists what it would restore.
+    #[boxed]
     pub async fn rehearse(mut self) -> Result<Recovered> {
         self.report.items.extend(self.keyring.items(ItemState::Planned));
         for stage in [Stage::Encryption, Stage::BeforeData, Stage::AfterData] {
@@ -169,6 +172,7 @@ impl<'a> Recovery<'a> {
     }
 
     /// Restores the keys, the target, and the settings on which the data depends.
+    #[boxed]
     pub async fn begin(&mut self) -> Result<()> {
         journal::begin(self.local, &self.id, self.request.force).await?;
         self.keyring.install(self.local).await?;
@@ -187,6 +191,7 @@ impl<'a> Recovery<'a> {
     }
 
     /// Queues the restores of the data that is not back yet.
+    #[boxed]
     pub async fn queue_data(&self) -> Result<Restoring> {
         if !self.has_data || self.skips("data") {
             return Ok(Restoring { jobs: Vec::new(), skipped: Vec::new(), warnings: Vec::new() });
@@ -234,6 +239,7 @@ impl<'a> Recovery<'a> {
     }
 
     /// Checks that the data is back, and restores the settings that name it.
+    #[boxed]
     pub async fn finish(mut self) -> Result<Recovered> {
         self.holdings = Holdings::read(self.local, &self.content, &self.id.cluster).await?;
         if !self.skips("data") {

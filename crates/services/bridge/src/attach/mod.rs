@@ -12,11 +12,13 @@ pub(crate) use server::Server;
 use cairn_admin::Error;
 use cairn_client::LocalClient;
 use cairn_export::Cluster;
+use cairn_macros::boxed;
 
 /// As [`cairn_export::attach`]. To follow a volume between clusters, open it with [`cairn_access::open`].
 ///
 /// # Errors
 /// None.
+#[boxed]
 pub async fn attach(client: &LocalClient) -> Result<Cluster, Error> {
     Ok(cairn_export::attach(client))
 }

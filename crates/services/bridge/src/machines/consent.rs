@@ -6,6 +6,7 @@ use cairn_admin::Result;
 use cairn_admin::locks::Mark;
 use cairn_ha::model::Group;
 use cairn_ha::recovery::Groups;
+use cairn_macros::boxed;
 use cairn_service::Batch;
 use cairn_wire::mds::Severity;
 
@@ -25,6 +26,7 @@ pub(super) async fn fingerprints(site: &Site) -> Result<Vec<String>> {
 }
 
 /// Lets a peer define HA groups for the volumes that it protects here.
+#[boxed]
 pub async fn accept(site: &Site, peer: &str) -> Result<()> {
     let peer = site.peer_named(peer).await?;
     let text = format!("the HA resources of cluster {} are accepted", peer.name);
@@ -33,6 +35,7 @@ pub async fn accept(site: &Site, peer: &str) -> Result<()> {
 }
 
 /// Takes that back, and removes the copies that stand by. Those that have taken over stay.
+#[boxed]
 pub async fn revoke(site: &Site, peer: &str) -> Result<()> {
     let peer = site.peer_named(peer).await?;
     let text = format!("the HA resources of cluster {} are no longer accepted", peer.name);
@@ -41,6 +44,7 @@ pub async fn revoke(site: &Site, peer: &str) -> Result<()> {
 }
 
 /// The names of the accepted peers.
+#[boxed]
 pub async fn accepted(site: &Site) -> Result<Vec<String>> {
     let given = site.store.list::<Mark>(PREFIX).await?;
     let peers = peers::all(&site.store).await?;

@@ -6,6 +6,7 @@ use cairn_admin::dependents::HA_RESOURCE_TAG;
 use cairn_admin::{Error, Result, volumes};
 use cairn_ha::model::{Group, Kind, Resource};
 use cairn_ha::recovery::{Definition, Groups};
+use cairn_macros::boxed;
 use cairn_types::VolumeId;
 use cairn_wire::mds::catalog::VolumeChange;
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,6 +16,7 @@ pub struct Rehearsal(Vec<(String, Group, BTreeMap<String, Definition>)>);
 
 impl Rehearsal {
     /// Checks that the machines of these replicas can start, before anything is cloned.
+    #[boxed]
     pub async fn plan(site: &Site, replicas: &BTreeSet<u64>, suffix: &str) -> Result<Self> {
         let survey = Survey::read(site).await?;
         let mut planned = Vec::new();
@@ -49,6 +51,7 @@ impl Rehearsal {
     }
 
     /// Adds the groups. Each replica of the plan now has a clone with this suffix.
+    #[boxed]
     pub async fn start(mut self, site: &Site, suffix: &str) -> Result<()> {
         while !self.0.is_empty() {
             // A group does not wait for one that has yet to be added.

@@ -17,6 +17,7 @@ use crate::mirror::{self, Mirror};
 use crate::site::Site;
 use cairn_admin::access::Role;
 use cairn_admin::{Error, Result};
+use cairn_macros::boxed;
 use cairn_service::Batch;
 use cairn_wire::mds::Severity;
 use serde::{Deserialize, Serialize};
@@ -68,6 +69,7 @@ pub fn address(text: &str) -> Result<String> {
 }
 
 /// Registers this cluster. With the same manager again it changes the address.
+#[boxed]
 pub async fn register(site: &Site, new: NewRegistration) -> Result<ManagerStatus> {
     let address = address(&new.address)?;
     let ManagerToken { fingerprint, secret } = ManagerToken::parse(&new.token)?;
@@ -93,6 +95,7 @@ pub async fn register(site: &Site, new: NewRegistration) -> Result<ManagerStatus
 }
 
 /// Ends the registration, whether the manager is reachable or not. Returns a note for the user.
+#[boxed]
 pub async fn unregister(site: &Site) -> Result<Option<String>> {
     let registration = Registration::require(&site.store).await?;
     let text = format!("this cluster has left the manager at {}", registration.address);
@@ -104,6 +107,7 @@ pub async fn unregister(site: &Site) -> Result<Option<String>> {
 }
 
 /// The registration, and the manager's overview if it answers.
+#[boxed]
 pub async fn status(site: &Site) -> Result<ManagerStatus> {
     let mirrors = mirror::list(&site.store).await?;
     let Some(registration) = Registration::read(&site.store).await? else {
@@ -119,6 +123,7 @@ pub async fn status(site: &Site) -> Result<ManagerStatus> {
 }
 
 /// Enables or disables automatic failover. A mirror has it when both of its clusters have enabled the same witness.
+#[boxed]
 pub async fn set_witness(site: &Site, is_witness_enabled: bool) -> Result<ManagerStatus> {
     let old = site.store.get::<Registration>(REGISTRATION).await?.ok_or_else(not_registered)?;
     let text = format!("the witness is {}", if is_witness_enabled { "enabled" } else { "disabled" });
@@ -129,6 +134,7 @@ pub async fn set_witness(site: &Site, is_witness_enabled: bool) -> Result<Manage
 }
 
 /// The log of the witness, oldest first.
+#[boxed]
 pub async fn witness_log(site: &Site) -> Result<Vec<WitnessEvent>> {
     let request = ManagerRequest::Ask { secret: None, question: Question::WitnessLog };
     match Registration::require(&site.store).await?.call(site, request).await? {
@@ -138,6 +144,7 @@ pub async fn witness_log(site: &Site) -> Result<Vec<WitnessEvent>> {
 }
 
 /// Runs a `cairn` command in this cluster for a user of the manager.
+#[boxed]
 pub async fn command(site: &Site, user: &str, role: Role, mut words: Vec<String>) -> Result<crate::CommandOutput> {
     let quoted: Vec<String> = words.iter().map(cairn_types::text::shell_quote).collect();
     let text: String =

@@ -8,6 +8,7 @@ use cairn_admin::Result;
 use cairn_admin::locks::Mark;
 use cairn_env_real::clock::monotonic;
 use cairn_env_real::runtime::sleep;
+use cairn_macros::boxed;
 use cairn_mirror::Standing;
 use cairn_service::Batch;
 use cairn_wire::mds::Severity;
@@ -18,6 +19,7 @@ pub(super) const PAUSED: &str = "bridge/witness-paused";
 
 /// Disables the witness until [`resume_witness`], and waits until it can move no primary away. Returns the volumes that
 /// it still could after `limit`.
+#[boxed]
 pub async fn pause_witness(site: &Site, limit: Duration) -> Result<Vec<String>> {
     let Some(old) = site.store.get::<Registration>(REGISTRATION).await? else { return Ok(Vec::new()) };
     if old.value.is_witness_enabled {
@@ -40,6 +42,7 @@ pub async fn pause_witness(site: &Site, limit: Duration) -> Result<Vec<String>> 
 }
 
 /// Enables the witness if [`pause_witness`] has disabled it, and says whether it has.
+#[boxed]
 pub async fn resume_witness(site: &Site) -> Result<bool> {
     let is_paused = site.store.get::<Mark>(PAUSED).await?.is_some() && Registration::read(&site.store).await?.is_some();
     if is_paused {

@@ -24,6 +24,7 @@ use crate::tracked::Role;
 use cairn_admin::{Error, Result};
 use cairn_env_real::clock::monotonic;
 use cairn_env_real::runtime::sleep;
+use cairn_macros::boxed;
 use cairn_mirror::{DirtyMap, Log, Standing};
 use cairn_peer::mirror::message::PairRequests;
 use cairn_service::Batch;
@@ -101,11 +102,13 @@ impl Site {
 }
 
 /// True when a volume of this name exists and is replicated synchronously.
+#[boxed]
 pub async fn exists(site: &Site, name: &str) -> Result<bool> {
     Ok(site.pair_named(name).await?.is_some())
 }
 
 /// Mirrors a volume to a peer. The first copy runs in the background.
+#[boxed]
 pub async fn create(site: &Site, new: NewMirror) -> Result<Mirror> {
     if exists(site, &new.volume).await? {
         return Err(Error::Exists(format!("volume {} has a mirror already", new.volume)));
@@ -142,6 +145,7 @@ pub async fn create(site: &Site, new: NewMirror) -> Result<Mirror> {
 }
 
 /// Ends a mirror. The primary becomes an ordinary volume, and the secondary a stopped replica. Returns notes.
+#[boxed]
 pub async fn delete(site: &Site, name: &str) -> Result<Vec<String>> {
     let pair = site.pair_of(name).await?;
     if !pair.side.is_primary() {

@@ -3,6 +3,7 @@
 use super::records::{Content, Pair};
 use crate::site::Site;
 use cairn_admin::{Error, Result, volumes};
+use cairn_macros::boxed;
 use cairn_policy::GROUP_TAG;
 use cairn_wire::mds::VolumeInfo;
 use cairn_wire::mds::catalog::VolumeDetails;
@@ -39,6 +40,7 @@ pub(crate) fn unmirrored(own: &Pair, pairs: &[Pair], catalog: &(Vec<VolumeInfo>,
 
 impl Switch {
     /// Finds the groups. It changes no role.
+    #[boxed]
     pub async fn plan(&self, site: &Site) -> Result<Plan> {
         // A name must mean here what it means in the primary's cluster.
         let mut secondaries = BTreeMap::new();

@@ -9,6 +9,7 @@ use cairn_admin::dependents::{self, Operation};
 use cairn_admin::{Error, Result};
 use cairn_env_real::clock::monotonic;
 use cairn_env_real::runtime::{since, sleep, timeout};
+use cairn_macros::boxed;
 use cairn_mirror::Standing;
 use cairn_peer::mirror::message::PairRequests;
 use cairn_service::Batch;
@@ -24,6 +25,7 @@ const ANSWER_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// Makes the secondaries of a volume's machine the primaries, with nothing lost. Clients of the old primaries lose
 /// the volumes.
+#[boxed]
 pub async fn switchover(site: &Site, name: &str) -> Result<Mirror> {
     Switch { volumes: vec![name.to_owned()], ..Switch::default() }.run(site, false).await
 }
@@ -40,6 +42,7 @@ pub(crate) fn not_forced(pair: &Pair, why: &str) -> Error {
 
 impl Switch {
     /// Returns the first volume's mirror. Without `partial` it refuses to leave a part of a machine behind.
+    #[boxed]
     pub async fn run(&self, site: &Site, partial: bool) -> Result<Mirror> {
         let plan = self.plan(site).await?;
         if let Some(warning) = plan.warning().filter(|_| !partial) {
@@ -51,6 +54,7 @@ impl Switch {
 
 impl Plan {
     /// Switches one group after the other, and stops at the first that fails.
+    #[boxed]
     pub async fn run(&self, site: &Site) -> Result<Vec<Mirror>> {
         for group in &self.groups {
             if self.is_forced {

@@ -6,6 +6,7 @@ use crate::site::{Site, unavailable};
 use cairn_admin::{Error, Result};
 use cairn_env_real::clock::{monotonic, wall};
 use cairn_env_real::runtime::{since, sleep};
+use cairn_macros::boxed;
 use cairn_service::Batch;
 use cairn_types::Timestamp;
 use serde::Deserialize;
@@ -59,6 +60,7 @@ impl Site {
 
 /// Has both sides of a mirror compared by checksums and the secondary repaired, or sets the schedule for that. It
 /// returns at once. A verification that is running goes on.
+#[boxed]
 pub async fn verify(site: &Site, name: &str, verify: VerifyMirror) -> Result<Mirror> {
     let pair = site.pair_of(name).await?;
     if !pair.side.is_primary() {
@@ -76,6 +78,7 @@ pub async fn verify(site: &Site, name: &str, verify: VerifyMirror) -> Result<Mir
 }
 
 /// Waits for the verification that [`verify`] has begun.
+#[boxed]
 pub async fn await_verification(site: &Site, name: &str) -> Result<Mirror> {
     let pair = site.pair_of(name).await?;
     let mut active_at = monotonic();

@@ -7,6 +7,7 @@ use crate::site::{Site, unavailable};
 use crate::tracked;
 use cairn_admin::{Error, Result, locks, volumes};
 use cairn_env_real::runtime::timeout;
+use cairn_macros::boxed;
 use cairn_policy::GROUP_TAG;
 use cairn_stdx::ColdSort;
 use cairn_types::VolumeId;
@@ -132,6 +133,7 @@ impl ProtectedGroup {
 }
 
 /// All groups that have a replicated or mirrored volume.
+#[boxed]
 pub async fn groups(site: &Site) -> Result<Vec<ProtectedGroup>> {
     let store = &site.store;
     let mut disks = BTreeMap::<u64, Vec<GroupDisk>>::new();
@@ -164,6 +166,7 @@ pub async fn groups(site: &Site) -> Result<Vec<ProtectedGroup>> {
 }
 
 /// The group with this id or name, or that of the volume with this name or id.
+#[boxed]
 pub async fn group(site: &Site, name: &str) -> Result<GroupDetails> {
     let all = groups(site).await?;
     let tag = format!("{GROUP_TAG}={name}");

@@ -25,6 +25,7 @@ use crate::tracked::{RECOVERED, Role, Tracked};
 use cairn_admin::settings::{has_tags, split_tag};
 use cairn_admin::transfer::changed_size;
 use cairn_admin::{Error, Result, locks, volumes};
+use cairn_macros::boxed;
 use cairn_policy::GROUP_TAG;
 use cairn_service::Batch;
 use cairn_wire::mds::catalog::VolumeDetails;
@@ -148,6 +149,7 @@ impl Site {
 }
 
 /// Starts a replication, or changes the settings of one. Returns those that it covers now.
+#[boxed]
 pub async fn create(site: &Site, new: NewReplication) -> Result<Vec<Replication>> {
     if new.every_seconds.is_some_and(|every| !EVERY_SECONDS.contains(&every))
         || new.keep.is_some_and(|keep| !KEEP.contains(&keep))
@@ -273,6 +275,7 @@ async fn tagged(site: &Site, tag: &str) -> Result<Vec<Tracked>> {
 }
 
 /// The rules that replicate by tag.
+#[boxed]
 pub async fn rules(site: &Site) -> Result<Vec<ReplicationRule>> {
     let peers = peers::all(&site.store).await?;
     let show = |Rule { tag, peer, schedule, reversed_after }| ReplicationRule {
@@ -285,6 +288,7 @@ pub async fn rules(site: &Site) -> Result<Vec<ReplicationRule>> {
 }
 
 /// Stops replications. The replicas stay where they are, locked. Returns notes for the user.
+#[boxed]
 pub async fn delete(site: &Site, subject: ReplicationSubject) -> Result<Vec<String>> {
     let only = match &subject.to {
         Some(name) => Some(site.peer_named(name).await?.fingerprint),
@@ -369,6 +373,7 @@ pub(crate) fn is_point_of_any_pair(name: &str) -> bool {
 }
 
 /// Takes a recovery point of these volumes and of their groups now, and returns when it has arrived.
+#[boxed]
 pub async fn sync(site: &Site, volumes: Vec<String>) -> Result<Vec<Replication>> {
     let mut ids = Vec::new();
     for name in &volumes {

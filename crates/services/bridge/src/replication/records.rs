@@ -6,6 +6,7 @@ use crate::peers;
 use crate::tracked::{self, Role, Tracked};
 use cairn_admin::Result;
 use cairn_env_real::clock::wall;
+use cairn_macros::boxed;
 use cairn_policy::Retention;
 use cairn_service::{Record, Store};
 use cairn_stdx::ColdSort;
@@ -245,6 +246,7 @@ impl Replication {
 }
 
 /// All replications to and from this cluster, by volume name. It reads only records.
+#[boxed]
 pub async fn list(store: &Store) -> Result<Vec<Replication>> {
     let peers = peers::all(store).await?;
     let tracked = tracked::all(store).await?;

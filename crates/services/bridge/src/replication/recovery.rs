@@ -6,6 +6,7 @@ use crate::site::{Site, optional};
 use crate::tracked::{self, Role, Tracked};
 use cairn_admin::{Error, Result, Split, volumes};
 use cairn_env_real::clock::wall_ns;
+use cairn_macros::boxed;
 use cairn_service::Batch;
 use cairn_types::VolumeId;
 use cairn_wire::mds::catalog::VolumeChange;
@@ -133,6 +134,7 @@ pub(crate) async fn without_new_disks(site: &Site, group: &mut Vec<Tracked>, wan
 
 /// Clones a recovery point of each replica, and the present state of each secondary. Replication goes on, and the
 /// clones are ordinary volumes.
+#[boxed]
 pub async fn test(site: &Site, test: RecoveryTest) -> Result<Vec<TestClone>> {
     let mut replicated = Vec::new();
     let mut mirrored = Vec::new();
@@ -213,6 +215,7 @@ async fn order(site: &Site, order: Order) -> Result<Vec<Switched>> {
 }
 
 /// Makes the replicas writable and the primaries replicas. It fails only if no group has switched.
+#[boxed]
 pub async fn failover(site: &Site, failover: Failover) -> Result<Vec<Switched>> {
     if failover.point.is_some() && !failover.force {
         return Err(Error::Invalid("only a forced failover goes back to a recovery point".to_owned()));
@@ -223,6 +226,7 @@ pub async fn failover(site: &Site, failover: Failover) -> Result<Vec<Switched>> 
 }
 
 /// Returns volumes to the cluster that they came from. It fails only if no group has switched.
+#[boxed]
 pub async fn failback(site: &Site, failback: Failback) -> Result<Vec<Switched>> {
     let whole = failback.whole && site.cluster.has_continuity().await?;
     order(site, Order::Failback(Failback { whole, ..failback })).await

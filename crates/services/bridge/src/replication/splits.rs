@@ -4,6 +4,7 @@ use super::Replication;
 use crate::mirror::Mirror;
 use crate::tracked;
 use cairn_admin::Result;
+use cairn_macros::boxed;
 use cairn_service::Store;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,6 +24,7 @@ pub struct SplitMachine {
 }
 
 /// The split machines among the disks that [`super::list`] and [`crate::mirror::list`] have returned.
+#[boxed]
 pub async fn split_machines(
     store: &Store,
     replicated: &[Replication],

@@ -6,6 +6,7 @@ use super::announce::{Arp, Mac, advertise};
 use super::drivers::Job;
 use super::process::{self, Runner};
 use crate::model::Address;
+use cairn_macros::boxed;
 use serde::Deserialize;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -92,6 +93,7 @@ impl Floating<'_> {
         }))
     }
 
+    #[boxed]
     pub async fn is_here(&self) -> Result<bool, HostError> {
         Ok(self.find().await?.is_some())
     }
@@ -138,6 +140,7 @@ impl Floating<'_> {
         outcome.map_err(|error| HostError::Failed(format!("the hook `address {event}`: {error}")))
     }
 
+    #[boxed]
     pub async fn check(&self) -> Result<(), HostError> {
         let link = self.link().await?;
         self.job.host.hook("address")?;
@@ -164,6 +167,7 @@ impl Floating<'_> {
         Ok(())
     }
 
+    #[boxed]
     pub async fn add(&self) -> Result<(), HostError> {
         let link = self.link().await?;
         if self.address.ip.is_ipv4() {
@@ -187,23 +191,27 @@ impl Floating<'_> {
     }
 
     /// Tells the network about an address that was added.
+    #[boxed]
     pub async fn publish(&self) -> Result<(), HostError> {
         self.announce(&self.owning_link().await?)?;
         self.hook("up").await
     }
 
     /// Extends the lifetime to the present watchdog deadline.
+    #[boxed]
     pub async fn extend(&self) -> Result<(), HostError> {
         self.assign("change", &self.owning_link().await?).await
     }
 
     /// Also repeats the announcement, for neighbors that missed it.
+    #[boxed]
     pub async fn refresh(&self) -> Result<(), HostError> {
         let link = self.owning_link().await?;
         self.assign("change", &link).await?;
         self.announce(&link)
     }
 
+    #[boxed]
     pub async fn remove(&self) -> Result<(), HostError> {
         // An address without a lifetime was added by someone else.
         if let Some((link, _)) = self.find().await?.filter(|(_, assigned)| assigned.dynamic) {
@@ -213,6 +221,7 @@ impl Floating<'_> {
         Ok(())
     }
 
+    #[boxed]
     pub async fn withdraw(&self) -> Result<(), HostError> {
         self.hook("down").await
     }

@@ -10,6 +10,7 @@ use crate::cores::change::Change;
 use crate::cores::{Orders, Progress, Report};
 use crate::model::{Facts, Snapshot, Stage};
 use crate::{Millis, maintenance, records};
+use cairn_macros::boxed;
 use cairn_service::{Backoff, Batch, Duty, Error, Handle, Local, Store};
 use cairn_wire::mds::MdsRequest;
 use cairn_wire::mds::jobs::AGENT_PURPOSE;
@@ -150,6 +151,7 @@ impl Host {
 }
 
 /// Ends the holds of drains, for as long as it is polled. Every agent does, since a drained host need not have joined.
+#[boxed]
 pub async fn end_holds(local: &Local) -> Infallible {
     let duty = Duty::new("drain-holds", "could not end the hold of a drain", BACKOFF).uninterruptible();
     sleep(UPKEEP_PERIOD).await;

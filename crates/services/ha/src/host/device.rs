@@ -2,6 +2,7 @@
 
 use super::Host;
 use super::process::user;
+use cairn_macros::boxed;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -82,6 +83,7 @@ impl IdleDevices {
     }
 
     /// Takes over the devices of the previous supervisor, which closes them once this one has the lock.
+    #[boxed]
     pub async fn inherit(&mut self) {
         let saved = self.host.read::<Saved>(IDLE_FILE).ok().flatten().filter(|it| it.boot_id == self.boot_id);
         for path in saved.into_iter().flat_map(|it| it.devices) {

@@ -3,6 +3,7 @@
 use super::process::{self, Runner};
 use super::{Host, HostError, Settings};
 use crate::cores::supervisor::Action;
+use cairn_macros::boxed;
 use std::time::Duration;
 
 const POLL_PERIOD: Duration = Duration::from_millis(500);
@@ -44,6 +45,7 @@ impl Domain<'_> {
         self.run_virsh(&[command, "--domain", self.name], options).await
     }
 
+    #[boxed]
     pub async fn state(&self) -> Result<String, HostError> {
         match self.virsh("domstate", &[]).await {
             // A lookup also fails when libvirt restarts during the call, so the list decides.
@@ -64,6 +66,7 @@ impl Domain<'_> {
     }
 
     /// A paused domain writes nothing, and is what an incoming migration looks like.
+    #[boxed]
     pub async fn is_running(&self) -> Result<bool, HostError> {
         Ok(matches!(&self.state().await?[..], "running" | "idle" | "in shutdown"))
     }
@@ -91,6 +94,7 @@ impl Domain<'_> {
         })
     }
 
+    #[boxed]
     pub async fn run(&self, action: &Action) -> Result<(), HostError> {
         match action {
             Action::Check if self.state().await? == "undefined" => {
@@ -136,6 +140,7 @@ pub struct LocalDomain {
 
 impl Host {
     /// Looks a domain up, and refuses one that libvirt would start by itself or that is neither running nor shut off.
+    #[boxed]
     pub async fn local_domain(settings: &Settings, name: &str) -> Result<LocalDomain, HostError> {
         let ask = async |runner: Runner| Domain { runner: &runner, settings, name }.virsh("dominfo", &[]).await;
         let info = Runner::within(QUERY_TIME_MAX, ask).await?;
@@ -154,6 +159,7 @@ impl Host {
     }
 
     /// True when libvirt on this host does not know a domain, or does not run. False if it does not answer in time.
+    #[boxed]
     pub async fn lacks_domain(settings: &Settings, name: &str) -> bool {
         let ask = async |runner: Runner| {
             let listed = Domain { runner: &runner, settings, name }.is_listed(&["--all", "--name"]).await;
@@ -163,6 +169,7 @@ impl Host {
     }
 
     /// The sources of the disks of a domain: paths, and the names of network exports.
+    #[boxed]
     pub async fn disk_sources(settings: &Settings, name: &str) -> Result<Vec<String>, HostError> {
         let ask = async |runner: Runner| Domain { runner: &runner, settings, name }.virsh("domblklist", &[]).await;
         let source = |line: &str| Some(line.trim().split_once(char::is_whitespace)?.1.trim().to_owned());

@@ -11,6 +11,7 @@ use crate::cores::monitors::Monitors;
 use crate::cores::prober::{Remedy, Sighting};
 use crate::cores::supervisor::Action;
 use crate::model::{Kind, Protocol, Resource};
+use cairn_macros::boxed;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -94,6 +95,7 @@ impl Job {
     }
 
     /// Finds out whether the resource runs here. What this host has not allowed is none of the cluster's business.
+    #[boxed]
     pub async fn probe(&self, remedy: Remedy, is_own: bool) -> Result<Sighting, HostError> {
         let runs = match &self.resource.kind {
             Kind::Unit { unit } if self.service(unit).is_allowed() => {

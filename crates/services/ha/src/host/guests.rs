@@ -7,6 +7,7 @@ use super::process::{self, Runner};
 use super::{Host, HostError, Settings};
 use crate::model::{Phase, State};
 use crate::recovery::{Definition, Origin};
+use cairn_macros::boxed;
 use cairn_service::{Backoff, Batch, Duty, Store};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -39,6 +40,7 @@ impl Readiness {
 
     /// Ends the servers of a guest that is destroyed. On a node that is cut off they hold its last writes, and would
     /// deliver those after the guest has started elsewhere. The supervisor does it, because the agent may hang.
+    #[boxed]
     pub async fn withdraw(host: &Host, domain: &str) {
         let Self::Ready(sockets) = Self::read(host, domain) else { return };
         for socket in sockets {
@@ -119,6 +121,7 @@ impl Guests {
     }
 
     /// Stops the servers, so that the next node need not wait for their leases.
+    #[boxed]
     pub async fn end(self) {
         for handle in Vec::from_iter(self.0.into_values().map(|it| it.handle)) {
             let _ = handle.await;

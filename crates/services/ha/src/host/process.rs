@@ -2,6 +2,7 @@
 
 use super::HostError;
 use crate::Millis;
+use cairn_macros::boxed;
 use std::ffi::OsStr;
 use std::fs::File;
 use std::io::{Read, Seek, SeekFrom};
@@ -136,11 +137,13 @@ impl Runner {
         }
     }
 
+    #[boxed]
     pub async fn sleep(&self, duration: Duration) -> Result<(), HostError> {
         self.or_cancelled(tokio::time::sleep(duration)).await
     }
 
     /// Waits for a child. If the action is cancelled, it kills the child's group and still waits for the child.
+    #[boxed]
     pub async fn wait(&self, child: &mut Child) -> Result<ExitStatus, HostError> {
         match self.or_cancelled(child.wait()).await {
             Ok(status) => status.map_err(|error| HostError::Failed(error.to_string())),
@@ -153,6 +156,7 @@ impl Runner {
     }
 
     /// Runs a script or hook.
+    #[boxed]
     pub async fn run(&self, command: &mut Command, log: &Path) -> Result<(), HostError> {
         self.or_cancelled(async {}).await?;
         log_to(command, log);
@@ -161,6 +165,7 @@ impl Runner {
     }
 
     /// Runs a system tool and returns what it printed.
+    #[boxed]
     pub async fn output(&self, command: &mut Command) -> Result<String, HostError> {
         use tokio::io::AsyncReadExt;
         self.or_cancelled(async {}).await?;

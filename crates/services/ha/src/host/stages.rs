@@ -3,6 +3,7 @@
 use super::process::Runner;
 use super::{Host, HostError};
 use crate::model::Stage;
+use cairn_macros::boxed;
 use std::time::Duration;
 use tokio::sync::watch;
 
@@ -18,6 +19,7 @@ impl Host {
     ///
     /// # Errors
     /// Why it was refused or has failed.
+    #[boxed]
     pub async fn run_hook(&self, name: &str, args: &[&str]) -> Result<bool, HostError> {
         self.run_hook_with(name, args, &[]).await
     }
@@ -26,6 +28,7 @@ impl Host {
     ///
     /// # Errors
     /// As [`Host::run_hook`].
+    #[boxed]
     pub async fn run_hook_with(
         &self,
         name: &str,
@@ -44,6 +47,7 @@ impl Host {
 }
 
 /// The stage that an agent finds at its start is only acknowledged, or a host would stop again when it is powered on.
+#[boxed]
 pub async fn follow(host: &Host, mut stages: watch::Receiver<Option<Stage>>, completed: &watch::Sender<Completed>) {
     let mut is_first = true;
     while stages.changed().await.is_ok() {

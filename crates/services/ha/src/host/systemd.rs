@@ -4,6 +4,7 @@ use super::process::{self, Runner};
 use super::{Host, HostError, Settings};
 use crate::cores::prober::Sighting;
 use crate::cores::supervisor::Action;
+use cairn_macros::boxed;
 use std::time::Duration;
 
 const KILL_PERIOD: Duration = Duration::from_millis(100);
@@ -88,6 +89,7 @@ impl Service<'_> {
         }
     }
 
+    #[boxed]
     pub async fn look(&self, is_own: bool) -> Result<Sighting, HostError> {
         Ok(self.show().await?.sighting(is_own))
     }
@@ -113,6 +115,7 @@ impl Service<'_> {
         Ok(self.show().await?.check_active())
     }
 
+    #[boxed]
     pub async fn run(&self, action: &Action) -> Result<(), HostError> {
         match action {
             Action::Check if !self.is_allowed() => {
@@ -139,6 +142,7 @@ impl Service<'_> {
 
 impl Host {
     /// Refuses a unit that this host lacks, or that systemd would start by itself.
+    #[boxed]
     pub async fn check_local_unit(settings: &Settings, name: &str) -> Result<(), HostError> {
         let ask = async |runner: Runner| Service { runner: &runner, settings, name }.run(&Action::Check).await;
         Runner::within(QUERY_TIME_MAX, ask).await

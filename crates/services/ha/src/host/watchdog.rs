@@ -4,6 +4,7 @@ use super::process::{self, Runner};
 use super::{Host, HostError, Settings, trusted_program};
 use crate::cores::Policy;
 use crate::model::WatchdogAction;
+use cairn_macros::boxed;
 use std::path::Path;
 use std::time::Duration;
 
@@ -69,6 +70,7 @@ pub async fn trip(host: &Host, settings: &Settings, policy: &Policy) -> bool {
 }
 
 /// Ends the isolation that the action `netfilter` has set up.
+#[boxed]
 pub async fn recover(host: &Host, settings: &Settings) {
     let outcome = match &settings.watchdog_command {
         Some(command) => run_command(host, command, "recover").await,

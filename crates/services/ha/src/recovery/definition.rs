@@ -1,6 +1,7 @@
 //! The libvirt definition of a domain, and what it becomes in another cluster.
 
 use super::xml::{self, Element};
+use cairn_macros::boxed;
 use cairn_service::{Error, Record, Store};
 use quick_xml::escape::escape;
 use serde::{Deserialize, Serialize};
@@ -79,6 +80,7 @@ pub enum LocalizeError {
 
 impl Definition {
     /// The stored definition of a domain.
+    #[boxed]
     pub async fn read(store: &Store, origin: Origin, domain: &str) -> Result<Option<Self>, Error> {
         Ok(store.get(&origin.key(domain)).await?.map(|it| it.value))
     }

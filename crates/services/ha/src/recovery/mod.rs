@@ -10,6 +10,7 @@ use crate::cores::scheduler::Scheduler;
 use crate::model::{Group, Kind, Protocol, Snapshot, check_name};
 use crate::operations::{GROUP_SIZE_MAX, GROUPS_MAX, check_allowed, check_unique, depends_on};
 use crate::{Error, Result, records};
+use cairn_macros::boxed;
 use cairn_service::{Batch, Store};
 use cairn_wire::mds::Severity;
 use std::collections::BTreeMap;
@@ -26,6 +27,7 @@ pub struct Groups {
 }
 
 impl Groups {
+    #[boxed]
     pub async fn read(store: &Store) -> Result<Self> {
         Ok(Self { store: store.clone(), snapshot: records::load(store).await? })
     }
@@ -61,6 +63,7 @@ impl Groups {
     }
 
     /// Replaces a group, or deletes it if it has no resources. `news` follows its name in the event log.
+    #[boxed]
     pub async fn put(&self, name: &str, group: Group, news: Option<&str>) -> Result<()> {
         if self.all().get(name) == Some(&group) {
             return Ok(());
@@ -69,6 +72,7 @@ impl Groups {
     }
 
     /// Stores a group that no administrator of this cluster has defined, with the definitions of its domains.
+    #[boxed]
     pub async fn put_copy(
         &self,
         name: &str,

@@ -4,6 +4,7 @@ use crate::{Error, Result, network};
 use cairn_admin::nodes::records::{RENAMES, Rename, Renames};
 use cairn_client::roster;
 use cairn_env_real::trust::Roster;
+use cairn_macros::boxed;
 use cairn_records::ports::PortRecord;
 use cairn_service::{Batch, Local, Store};
 use cairn_stdx::ColdSort;
@@ -15,6 +16,7 @@ use std::net::IpAddr;
 const NAME_LENGTH_MAX: usize = 64;
 
 /// Returns false while processes give a former name, so that it must be called again.
+#[boxed]
 pub async fn follow(local: &Local, store: &Store, id: &str, name: &str, address: Option<IpAddr>) -> Result<bool> {
     // The summary as the processes gave it.
     let stat = match local.client.call(MdsRequest::Stat).await? {

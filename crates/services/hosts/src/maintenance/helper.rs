@@ -6,6 +6,7 @@ use crate::shutdown::{self, Shutdown};
 use crate::tasks::{Inbox, REQUESTS, Reply, Task};
 use crate::{Error, LOOK_EVERY, Result, Say, poll, refuse};
 use cairn_env_real::clock::wall_ns;
+use cairn_macros::boxed;
 use cairn_service::{Batch, Handle, Local, Store};
 use cairn_wire::mds::Severity;
 use std::cell::RefCell;
@@ -23,6 +24,7 @@ const LINES_MAX: usize = 200;
 const LINE_LENGTH_MAX: usize = 500;
 
 /// Does the orders for this host, and returns when none has come for a while, or when it has stopped the cluster.
+#[boxed]
 pub async fn help(local: &Local, host_id: String, say: Say<'_>) -> Result<()> {
     let handle = Handle::attach(&local.client, &local.cluster);
     let store = handle.store();

@@ -4,6 +4,7 @@ use super::{Consent, NewStore, Planner, Step, Steps, View, root_warning};
 use crate::disks::{self, Content, Disk, Use};
 use crate::units::{self, Units};
 use crate::{Result, network, refuse, removal};
+use cairn_macros::boxed;
 use cairn_types::CsId;
 use cairn_types::text::shell_quote;
 use cairn_wire::mds::{CsInfo, CsState};
@@ -33,6 +34,7 @@ impl Planner {
 
     /// Plans new disks. One that is where a missing disk was takes over its server, and so does one on a host that was
     /// installed again, whose earlier ids are `predecessors`.
+    #[boxed]
     pub async fn plan_disks(
         &self,
         view: &View<'_>,

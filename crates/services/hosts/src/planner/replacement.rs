@@ -6,6 +6,7 @@ use crate::disks::{self, Content, Disk, Use};
 use crate::units::Units;
 use crate::{Error, Result, blocking, mounts, refuse, removal};
 use cairn_admin::servers::Removal;
+use cairn_macros::boxed;
 use cairn_wire::mds::{CsInfo, CsState};
 use std::path::{Path, PathBuf};
 
@@ -18,6 +19,7 @@ pub struct ServerName<'a> {
 
 impl Planner {
     /// Plans to put `disk` in the place of the server or disk that `old` names. A dry run waits for nothing.
+    #[boxed]
     pub async fn plan_replacement(
         &self,
         view: &View<'_>,

@@ -6,6 +6,7 @@ use crate::tasks::{self, Task};
 use crate::{Error, Result, Say, poll, refuse};
 use cairn_admin::servers::{self, Lost, Removal};
 use cairn_ha::maintenance;
+use cairn_macros::boxed;
 use cairn_service::Local;
 use cairn_types::{CsId, MdsId};
 use cairn_wire::mds::{CsInfo, CsState};
@@ -69,6 +70,7 @@ impl Step {
     }
 
     /// Does the step, or begins it if it moves data or resources. Returns what holds that move up.
+    #[boxed]
     pub async fn begin(&self, local: &Local, say: Say<'_>) -> Result<Vec<String>> {
         match self {
             Self::LeaveHa(node) => {
@@ -94,6 +96,7 @@ impl Step {
     }
 
     /// What a step that has begun waits for. When that is nothing, the step is complete.
+    #[boxed]
     pub async fn pending(&self, local: &Local) -> Result<Vec<String>> {
         match self {
             Self::LeaveHa(node) => {

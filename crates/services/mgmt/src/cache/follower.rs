@@ -4,6 +4,7 @@ use super::notice::{self, Distinct, LOOKUPS_MAX, Notices};
 use super::{Cache, CachedVolume, Volumes};
 use crate::Core;
 use cairn_admin::{Error, Local, Result};
+use cairn_macros::boxed;
 use cairn_service::{Backoff, Change, Duty, Subscription};
 use cairn_types::{ClientId, VolumeId};
 use cairn_wire::mds::{ClusterStat, MdsError, VolumeInfo};
@@ -27,6 +28,7 @@ struct Step {
 }
 
 /// Follows the feed until the client stops or is revoked, and returns the reason.
+#[boxed]
 pub async fn follow(core: &Core, feed: Subscription) -> Error {
     let error = tokio::select! {
         error = apply_changes(core, feed) => error.err(),

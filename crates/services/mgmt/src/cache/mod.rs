@@ -15,6 +15,7 @@ pub use volumes::{CachedVolume, Volumes};
 use crate::http::problem::{ApiResult, Problem};
 use cairn_admin::health::{VolumeHealth, is_empty, is_flawless};
 use cairn_admin::volumes::Volume;
+use cairn_macros::boxed;
 use cairn_service::{Handle, Local, Subscription};
 use cairn_telemetry::Allocatable;
 use cairn_types::{ClusterId, VolumeId};
@@ -97,6 +98,7 @@ impl Cache {
     ///
     /// # Errors
     /// When the metadata servers do not answer.
+    #[boxed]
     pub async fn stat(&self) -> ApiResult<Arc<ClusterStat>> {
         Ok(self.stat_and_space().await?.0)
     }

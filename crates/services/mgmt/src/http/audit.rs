@@ -10,6 +10,7 @@ use axum::response::Response;
 use cairn_admin::access::{Caller, users};
 use cairn_admin::audit::{Audit, AuditRequest, Outcome};
 pub use cairn_admin::audit::{Intent, recover};
+use cairn_macros::boxed;
 use cairn_service::Batch;
 use cairn_types::Instant;
 use serde_json::{Map, Value};
@@ -103,6 +104,7 @@ impl AuditedRead {
     }
 
     /// Adds the event. The result of the read may reach the caller only after that.
+    #[boxed]
     pub async fn record(&self, core: &Core, failure: Option<String>) -> ApiResult<()> {
         let outcome = failure.map_or(Outcome::Done, |why| Outcome::Refused(format!("was refused or failed: {why}")));
         tracing::info!("audit: {}", outcome.of(&self.0));
@@ -184,6 +186,7 @@ impl Attempt {
     }
 
     /// Adds the event of a denial.
+    #[boxed]
     pub async fn record(self, core: &Core, how: String) {
         let _ = tokio::time::timeout(RECORD_TIME_MAX, self.commit(core, how)).await;
     }

@@ -8,6 +8,7 @@ use super::rules::{Login, Rules};
 use crate::Core;
 use axum::http::{HeaderMap, Method};
 use cairn_admin::access::{Caller, Role, Scope, sessions, tokens};
+use cairn_macros::boxed;
 use cairn_wire::mds::encryption::KEY_TAG;
 use std::collections::BTreeSet;
 
@@ -25,6 +26,7 @@ pub(crate) fn cookies<'a>(core: &Core, headers: &'a HeaderMap) -> SessionCookie<
 }
 
 /// Returns the caller, and the secret that the caller has presented.
+#[boxed]
 pub async fn authenticate(core: &Core, method: &Method, headers: &HeaderMap) -> ApiResult<(Caller, String)> {
     tokio::select! {
         caller = read_credential(core, method, headers) => caller,

@@ -10,6 +10,7 @@ use axum::http::{HeaderValue, Method, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use cairn_admin::access::{hex, unhex};
 use cairn_env_real::clock;
+use cairn_macros::boxed;
 use cairn_service::{Batch, Error, Record, Store};
 use cairn_types::Timestamp;
 use ring::{aead, hmac};
@@ -82,6 +83,7 @@ impl Idempotency {
         Problem::new(StatusCode::CONFLICT, "in_progress", detail).retry_after(1)
     }
 
+    #[boxed]
     pub async fn claim(&self, store: &Store, batch: Batch) -> ApiResult<Claim> {
         let stored = store.get::<RequestRecord>(&self.key).await?;
         let revision = stored.as_ref().map_or(0, |stored| stored.revision);
@@ -102,6 +104,7 @@ impl Idempotency {
     }
 
     /// Stores a successful response. After an error the request may be tried again with the same key.
+    #[boxed]
     pub async fn store(&self, batch: Batch, response: Response) -> (Batch, Response) {
         if !response.status().is_success() {
             return (self.release(batch), response);

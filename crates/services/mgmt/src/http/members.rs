@@ -13,6 +13,7 @@ use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use cairn_admin::access::Caller;
 use cairn_bridge::{RouteRequest, RouteResponse, Site, members};
+use cairn_macros::boxed;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -66,6 +67,7 @@ pub fn add_parameters(path: &str, operation: &mut Value) {
     }
 }
 
+#[boxed]
 pub async fn dispatch(app: App, request: Request, next: Next) -> ApiResult<Response> {
     let (mut parts, body) = request.into_parts();
     let Query(Choice { cluster, multi_cluster }) = Query::from_request_parts(&mut parts, &app).await?;

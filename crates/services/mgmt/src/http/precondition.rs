@@ -16,6 +16,7 @@ use axum::middleware::Next;
 use axum::response::Response;
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
 use cairn_admin::access::hex;
+use cairn_macros::boxed;
 use hyper::service::Service;
 use hyper_util::service::TowerToHyperService;
 use ring::digest::{SHA256, digest};
@@ -78,6 +79,7 @@ impl Selection {
 
 impl Reader {
     /// The response to a `GET` of the selection by the caller of `parts`. It is null if there is no such object.
+    #[boxed]
     pub async fn read(&self, parts: &Parts, selection: &Selection) -> ApiResult<Value> {
         if !selection.path.starts_with('/') || !(1..=FIELDS_MAX).contains(&selection.fields.len()) {
             return Err(Problem::invalid(format!("give a path such as /volumes/7, and 1 to {FIELDS_MAX} fields")));

@@ -5,6 +5,7 @@ use cairn_alerts::{
     ActiveAlert, Alerts, ChannelChange, ChannelInfo, ChannelKind, Engine, Explanation, Figures, Latency, NewSilence,
     RuleInfo, Silence, TestOutcome,
 };
+use cairn_macros::boxed;
 use cairn_service::duty::Outage;
 use cairn_service::{Backoff, Duty};
 use cairn_telemetry::Rates;
@@ -31,6 +32,7 @@ impl State {
     }
 }
 
+#[boxed]
 pub async fn run(app: App) {
     let stat = loop {
         match app.cache.stat().await {

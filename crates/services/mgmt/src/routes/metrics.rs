@@ -5,6 +5,7 @@ use crate::prelude::*;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::IntoResponse;
 use axum::response::sse::{Event, KeepAlive, Sse};
+use cairn_macros::boxed;
 use cairn_service::{Backoff, Duty};
 use cairn_telemetry::history::{self, Graph, History, POINTS_MAX};
 use cairn_telemetry::{Allocatable, Collector, DiskLayout, Forecast, Io, Item, Scope, Snapshot, prometheus};
@@ -100,6 +101,7 @@ impl State {
 }
 
 /// Collects the figures each second and keeps their history.
+#[boxed]
 pub async fn run(app: App) {
     tokio::select! {
         () = app.metrics.history.run(app.stopping()) => {}

@@ -2,9 +2,11 @@
 
 use crate::prelude::*;
 use cairn_admin::access::{Caller, Role};
+use cairn_macros::boxed;
 use cairn_nfs::clients::{self, Client};
 use cairn_nfs::config::{self, Export, NewExport};
 
+#[boxed]
 pub async fn run(app: App) {
     tokio::select! {
         never = cairn_nfs::run_reaper(app.handle.clone()) => match never {},

@@ -1,8 +1,10 @@
 //! Snapshot policies, and the task that runs them.
 
 use crate::prelude::*;
+use cairn_macros::boxed;
 use cairn_policy::{Policy, PolicyInfo, PolicyRun};
 
+#[boxed]
 pub async fn run(app: App) {
     tokio::select! {
         () = cairn_policy::schedule(app.handle.clone()) => {}

@@ -5,7 +5,9 @@ use crate::http::checked::{Checked, Kind};
 use crate::prelude::*;
 use cairn_admin::trash::{self, TrashedVolume};
 use cairn_admin::volumes::Volume;
+use cairn_macros::boxed;
 
+#[boxed]
 pub async fn run(app: App) {
     tokio::select! {
         () = trash::run_expiry(app.handle.clone()) => {}

@@ -13,6 +13,7 @@ pub mod token;
 use cairn_admin::access::sso::{self, Provider, Sso, SsoChange};
 use cairn_admin::access::{Caller, hex};
 use cairn_admin::{Error, Local, Result};
+use cairn_macros::boxed;
 use cairn_service::{Batch, Store};
 use identity::Identity;
 use provider::Connection;
@@ -63,6 +64,7 @@ async fn with_provider<T: Send + 'static>(
 ///
 /// # Errors
 /// When the settings are malformed, or the provider does not describe itself.
+#[boxed]
 pub async fn set(local: &Local, change: SsoChange) -> Result<Sso> {
     if !local.cluster.has_continuity().await? {
         let why = "release 0.2 cannot read the sessions of single sign-on; run `cairn upgrade --finalize` first";

@@ -8,6 +8,7 @@ use super::sample::Key;
 use super::segment::{Directory, Segment, Series, Tier};
 use cairn_env::Buf;
 use cairn_env::block::{BlockDevice, BlockError, BlockOp, BlockReply};
+use cairn_macros::boxed;
 use cairn_stdx::checksum::crc32c;
 use cairn_types::{BLOCK_SIZE, BLOCK_SIZE_U64};
 use serde::{Deserialize, Serialize};
@@ -106,6 +107,7 @@ pub struct Archive<'a> {
 
 impl<'a> Archive<'a> {
     /// Reads the header. A volume that begins with zeros is an empty archive; anything else is refused.
+    #[boxed]
     pub async fn open(device: &'a dyn BlockDevice) -> Result<Self> {
         let mut archive = Self { device, rings: Default::default() };
         let foreign = || BlockError::Other("it does not hold a history that this release can read".to_owned());
@@ -198,6 +200,7 @@ impl<'a> Archive<'a> {
     }
 
     /// Stores a segment, together with the samples that a stored one of the same number has besides.
+    #[boxed]
     pub async fn store(&mut self, segment: &Segment) -> Result<()> {
         let tier = segment.tier;
         let number = segment.number;
@@ -297,6 +300,7 @@ impl<'a> Archive<'a> {
     }
 
     /// Stores `segments`, averages what is due, and applies the limits.
+    #[boxed]
     pub async fn update(&mut self, now: u64, segments: &[std::sync::Arc<Segment>], limits: [Limit; 3]) -> Result<()> {
         for segment in segments {
             self.store(segment).await?;
@@ -312,6 +316,7 @@ impl<'a> Archive<'a> {
         Ok(())
     }
 
+    #[boxed]
     pub async fn usage(&self) -> Result<Vec<Usage>> {
         let mut usage = Vec::new();
         for tier in Tier::ALL {

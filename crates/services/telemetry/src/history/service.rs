@@ -12,6 +12,7 @@ use super::settings::Settings;
 use crate::Snapshot;
 use cairn_client::{LocalVolume, SizeRule};
 use cairn_env::block::BlockError;
+use cairn_macros::boxed;
 use cairn_metrics::HISTORY_VOLUME;
 use cairn_service::clock::ExpiryHold;
 use cairn_service::{Backoff, Duty, Error, Handle, Local};
@@ -111,6 +112,7 @@ impl History {
     ///
     /// # Errors
     /// When the stored history cannot be read within ten seconds; see [`History::query_recent`].
+    #[boxed]
     pub async fn query(&self, query: &Query) -> Result<Graph, Error> {
         let recent = Reading::new(query, &self.recent(Some(query.key())));
         if recent.is_in_memory() {
@@ -133,6 +135,7 @@ impl History {
     ///
     /// # Errors
     /// When the stored history cannot be read.
+    #[boxed]
     pub async fn usage(&self) -> Result<Vec<Usage>, Error> {
         let usage = async |archive: &mut Archive<'_>| archive.usage().await;
         Ok(self.with_archive(LeaseMode::Shared, usage).await?.unwrap_or_default())

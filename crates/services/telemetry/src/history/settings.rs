@@ -2,6 +2,7 @@
 
 use super::archive::{INDEX_SLOTS, Limit, RING_SIZE};
 use super::segment::Tier;
+use cairn_macros::boxed;
 use cairn_service::{Error, Record, Store};
 use cairn_types::format_size;
 use serde::{Deserialize, Serialize};
@@ -42,6 +43,7 @@ impl Settings {
     ///
     /// # Errors
     /// As [`Store::get`].
+    #[boxed]
     pub async fn load(store: &Store) -> Result<Self, Error> {
         Ok(store.get(Self::KEY).await?.map(|stored| stored.value).unwrap_or_default())
     }

@@ -3,6 +3,7 @@
 use super::{hex, unhex};
 use crate::{Error, Result};
 use argon2::{Algorithm, Argon2, Params, Version};
+use cairn_macros::boxed;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
 
@@ -24,6 +25,7 @@ pub struct PasswordHash {
 
 impl PasswordHash {
     /// Hashes a new password.
+    #[boxed]
     pub async fn new(password: &str) -> Result<Self> {
         if !LENGTH.contains(&password.chars().count()) {
             return Err(Error::Invalid(format!("a password has {} to {} characters", LENGTH.start(), LENGTH.end())));

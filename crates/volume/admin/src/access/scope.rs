@@ -2,6 +2,7 @@
 
 use crate::settings::split_tag;
 use crate::{Error, Local, Result, keys};
+use cairn_macros::boxed;
 use cairn_wire::mds::MdsError;
 use cairn_wire::mds::catalog::{TAG_SIZE_MAX, VolumeChange};
 
@@ -67,6 +68,7 @@ impl Scope {
     }
 
     /// Refuses a key, by name or id, that the caller was not granted. The error does not reveal whether it exists.
+    #[boxed]
     pub async fn check_key(&self, local: &Local, name: &str) -> Result<()> {
         if self.allows_key(name) {
             return Ok(());

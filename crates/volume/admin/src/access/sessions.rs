@@ -3,6 +3,7 @@
 use super::{Caller, digest, is_id, new_secret, sso, tokens, users};
 use crate::Result;
 use cairn_env_real::clock;
+use cairn_macros::boxed;
 use cairn_service::{Batch, Record, Store};
 use cairn_stdx::ColdSort;
 use cairn_types::Timestamp;
@@ -37,6 +38,7 @@ fn key_of(presented: &str) -> Option<String> {
 }
 
 /// Opens a session for a caller who has just proved who it is, and returns its secret value.
+#[boxed]
 pub async fn open(store: &Store, caller: &mut Caller) -> Result<String> {
     let login = match (caller.user.clone(), caller.salt.clone()) {
         (Some(user), Some(salt)) => Login::Password { user, salt },
@@ -58,6 +60,7 @@ pub async fn open(store: &Store, caller: &mut Caller) -> Result<String> {
 }
 
 /// Checks a session as a browser presents it.
+#[boxed]
 pub async fn authenticate(store: &Store, presented: &str) -> Result<Option<Caller>> {
     let Some(key) = key_of(presented) else { return Ok(None) };
     let session = store.get::<SessionRecord>(&key).await?.filter(|session| session.value.expires_ns > clock::wall());
@@ -79,6 +82,7 @@ pub async fn authenticate(store: &Store, presented: &str) -> Result<Option<Calle
     }))
 }
 
+#[boxed]
 pub async fn close(store: &Store, presented: &str) -> Result<()> {
     if let Some(key) = key_of(presented) {
         store.commit(Batch::new().delete(key)).await?;
@@ -87,6 +91,7 @@ pub async fn close(store: &Store, presented: &str) -> Result<()> {
 }
 
 /// Deletes the records of expired sessions.
+#[boxed]
 pub async fn delete_expired(store: &Store) -> Result<()> {
     for session in store.list::<SessionRecord>(PREFIX).await? {
         if session.value.expires_ns <= clock::wall() {

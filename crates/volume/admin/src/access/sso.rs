@@ -2,6 +2,7 @@
 
 use super::{Caller, Role, Scope, digest, new_id};
 use crate::{Error, Result, outbound};
+use cairn_macros::boxed;
 use cairn_service::{Batch, Record, Store, Stored};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -197,15 +198,18 @@ impl SsoChange {
 }
 
 /// The settings, if single sign-on is set up.
+#[boxed]
 pub async fn read(store: &Store) -> Result<Option<Stored<Provider>>> {
     Ok(store.get(KEY).await?)
 }
 
+#[boxed]
 pub async fn require(store: &Store) -> Result<Stored<Provider>> {
     read(store).await?.ok_or_else(|| Error::NotFound("single sign-on is not set up; see `cairn sso set --help`".into()))
 }
 
 /// Switches single sign-on off. The sessions of all who came from the provider end with that.
+#[boxed]
 pub async fn delete(store: &Store, batch: Batch) -> Result<()> {
     store.commit(batch.delete(require(store).await?.key)).await?;
     Ok(())

@@ -3,6 +3,7 @@
 use super::{Caller, Role, Scope, check_name, digest, is_id, new_id, new_secret, users};
 use crate::{Error, Local, Result, keys, templates};
 use cairn_env_real::clock;
+use cairn_macros::boxed;
 use cairn_service::{Batch, Record, Store, Stored};
 use cairn_types::Timestamp;
 use serde::{Deserialize, Serialize};
@@ -133,6 +134,7 @@ pub(super) async fn read(store: &Store, id: &str) -> Result<Option<Stored<TokenR
 }
 
 /// Checks a token as a client presents it.
+#[boxed]
 pub async fn authenticate(store: &Store, presented: &str) -> Result<Option<Caller>> {
     let Some((id, secret)) = presented.strip_prefix("cairn_").and_then(|rest| rest.split_once('_')) else {
         return Ok(None);
@@ -173,11 +175,13 @@ pub(super) async fn caller(store: &Store, stored: Stored<TokenRecord>) -> Result
 }
 
 /// All tokens, by id.
+#[boxed]
 pub async fn list(store: &Store) -> Result<Vec<Token>> {
     Ok(store.list::<TokenRecord>(PREFIX).await?.into_iter().map(|stored| describe(&stored.key, stored.value)).collect())
 }
 
 /// Checks that the keys and templates to be granted to a token exist. Keys must be given by name, not by id.
+#[boxed]
 pub async fn check_given(local: &Local, keys: &[String], templates: &[String]) -> Result<()> {
     if keys.len() + templates.len() > GRANTS_MAX {
         return Err(Error::Invalid(format!("a token is given at most {GRANTS_MAX} keys and templates at a time")));
@@ -199,6 +203,7 @@ fn needs_tag() -> Error {
 }
 
 /// Changes the keys or the templates of a token, after [`check_given`].
+#[boxed]
 pub async fn update(store: &Store, batch: Batch, id: &str, change: TokenUpdate) -> Result<Token> {
     let Stored { key, value: old, revision, .. } = require(store, id).await?;
     if old.tag.is_none() {
@@ -217,6 +222,7 @@ async fn require(store: &Store, id: &str) -> Result<Stored<TokenRecord>> {
 }
 
 /// Creates a token, after [`check_given`]. Without `new.user` it belongs to no user.
+#[boxed]
 pub async fn create(store: &Store, mut batch: Batch, new: NewToken) -> Result<CreatedToken> {
     check_name("token", &new.name)?;
     let tag = Scope::parse(new.tag.as_deref())?.tag();
@@ -268,6 +274,7 @@ pub async fn create(store: &Store, mut batch: Batch, new: NewToken) -> Result<Cr
 }
 
 /// Deletes a token. The sessions that were opened with it end with that.
+#[boxed]
 pub async fn delete(store: &Store, batch: Batch, id: &str) -> Result<()> {
     store.commit(batch.delete(require(store, id).await?.key)).await?;
     Ok(())

@@ -3,6 +3,7 @@
 use super::{Caller, PasswordHash, Role, Scope, check_name, new_id, tokens};
 use crate::{Error, Result};
 use cairn_env_real::clock;
+use cairn_macros::boxed;
 use cairn_service::{Batch, Record, Store, Stored};
 use cairn_types::Timestamp;
 use serde::{Deserialize, Serialize};
@@ -67,6 +68,7 @@ pub(super) fn caller(Stored { key, value: user, revision, .. }: Stored<UserRecor
 }
 
 /// Checks a password. An unknown user takes as long as a wrong password.
+#[boxed]
 pub async fn authenticate(store: &Store, name: &str, password: &str) -> Result<Option<Caller>> {
     let user = read(store, name).await?;
     let hash = user.as_ref().map_or_else(PasswordHash::unmatchable, |user| user.value.password.clone());
@@ -75,15 +77,18 @@ pub async fn authenticate(store: &Store, name: &str, password: &str) -> Result<O
 }
 
 /// True when a user has this name.
+#[boxed]
 pub async fn exists(store: &Store, name: &str) -> Result<bool> {
     Ok(read(store, name).await?.is_some())
 }
 
 /// All users, by name.
+#[boxed]
 pub async fn list(store: &Store) -> Result<Vec<User>> {
     Ok(store.list::<UserRecord>(PREFIX).await?.into_iter().map(|user| user.value.into()).collect())
 }
 
+#[boxed]
 pub async fn create(store: &Store, batch: Batch, name: &str, role: Role, password: &str) -> Result<User> {
     check_name("user", name)?;
     let password = PasswordHash::new(password).await?;
@@ -96,6 +101,7 @@ pub async fn create(store: &Store, batch: Batch, name: &str, role: Role, passwor
 }
 
 /// Changes the role or the password of a user. A new password ends the user's sessions.
+#[boxed]
 pub async fn update(
     store: &Store,
     batch: Batch,
@@ -113,6 +119,7 @@ pub async fn update(
 }
 
 /// Deletes a user. The user's tokens and sessions end with that.
+#[boxed]
 pub async fn delete(store: &Store, batch: Batch, name: &str) -> Result<()> {
     let user = require(store, name).await?;
     store.commit(batch.expect(&user.key, user.revision).delete(&user.key)).await?;

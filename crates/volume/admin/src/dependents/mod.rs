@@ -10,6 +10,7 @@ pub use records::of;
 
 use crate::{Error, Local, Result, clients, sectors, snapshot_protection, trash};
 use cairn_export::Cluster;
+use cairn_macros::boxed;
 use cairn_types::ClientId;
 use cairn_types::text::shell_quote;
 use cairn_wire::mds::VolumeInfo;
@@ -161,6 +162,7 @@ impl Dependent {
 }
 
 /// Refuses an operation that would break a dependent of the volume. The error names each one, and how to remove it.
+#[boxed]
 pub async fn check(local: &Local, info: &VolumeInfo, operation: Operation) -> Result<()> {
     trash::check_outside(&info.name)?;
     check_obstacles(local, info, operation).await?;
@@ -206,6 +208,7 @@ pub(crate) async fn check_obstacles(local: &Local, info: &VolumeInfo, operation:
 }
 
 /// Warnings for a user who has just exported a volume as a LUN or a namespace.
+#[boxed]
 pub async fn export_warnings(cluster: &Cluster, volume: &str) -> Result<Vec<String>> {
     let info = cluster.volume(volume).await?;
     let all = of(cluster, &info).await?;

@@ -3,6 +3,7 @@
 use super::{Dependent, HA_RESOURCE_TAG, VM_TAG};
 use crate::{Result, volumes};
 use cairn_export::Cluster;
+use cairn_macros::boxed;
 use cairn_records::attachments::{ATTACHMENTS, Attachment};
 use cairn_records::csi::{PUBLICATIONS, Publication};
 use cairn_records::exports::{self, Export};
@@ -18,6 +19,7 @@ use cairn_wire::mds::VolumeInfo;
 use std::collections::BTreeMap;
 
 /// Everything that depends on a volume, apart from the client that holds its lease.
+#[boxed]
 pub async fn of(cluster: &Cluster, info: &VolumeInfo) -> Result<Vec<Dependent>> {
     let tags = cluster.details(&[info.volume]).await?.remove(0).tags;
     let (targets, devices, resources, peers) = futures::try_join!(

@@ -8,6 +8,7 @@ use crate::file_clones::with_action;
 use crate::files::kind_name;
 use crate::jobs::activities::{Kind, Tracker};
 use crate::{Error, Local, Result, config};
+use cairn_macros::boxed;
 use cairn_types::InodeId;
 use cairn_types::text::escape;
 use cairn_wire::mds::directory_snapshots::{SNAPSHOTS_DIRECTORY, SnapshotId, SnapshotNode};
@@ -56,11 +57,13 @@ struct Resolved {
 }
 
 /// Fails where [`restore`] would because of a path, and changes nothing.
+#[boxed]
 pub async fn plan_restore(local: &Local, request: RestoreRequest<'_>) -> Result<Restoration> {
     Resolved::new(local, request).await?.plan(local).await
 }
 
 /// True while [`restore`] would wait for another one to the same path, or for the session of one that has died.
+#[boxed]
 pub async fn is_restoring(local: &Local, request: RestoreRequest<'_>) -> Result<bool> {
     let Resolved { parent, name, .. } = Resolved::new(local, request).await?;
     staging::has_claim(local, parent, &name).await

@@ -8,6 +8,7 @@ use crate::directories::{attr, has_errno, mkdir, path_error, remove_by_inode};
 use crate::locks::Mark;
 use crate::{Error, Local, Result, keys, table};
 use cairn_env_real::runtime;
+use cairn_macros::boxed;
 use cairn_service::{Batch, Record, Store};
 use cairn_types::InodeId;
 use cairn_wire::mds::{MdsError, MdsRequest, RenameMode};
@@ -176,6 +177,7 @@ pub fn is_record(key: &str) -> bool {
 }
 
 /// Removes the temporary directories of the restores whose process has died.
+#[boxed]
 pub async fn sweep(local: &Local) -> Result<()> {
     let entries = table::all(&local.cluster, PREFIX).await?;
     let mut outcome = Ok(());

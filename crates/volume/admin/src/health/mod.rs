@@ -11,6 +11,7 @@ pub use survey::Survey;
 
 use crate::volumes::Volume;
 use crate::{Local, Result, cluster};
+use cairn_macros::boxed;
 use cairn_types::{Duration, VolumeId};
 use cairn_wire::mds::ClusterStat;
 use serde::Serialize;
@@ -64,6 +65,7 @@ pub fn is_empty(volume: &Volume) -> bool {
 }
 
 /// Sets the health of each volume. It is unknown for those that are not examined within `limit`.
+#[boxed]
 pub async fn fill(local: &Local, volumes: &mut [Volume], limit: Duration) -> Result<()> {
     let stat = cluster::stat(&local.client).await?;
     let mut found = BTreeMap::new();

@@ -4,6 +4,7 @@ use super::{Census, VolumeHealth};
 use crate::{Error, Local, Result, risks};
 use cairn_client::LocalClient;
 use cairn_export::Cluster;
+use cairn_macros::boxed;
 use cairn_types::{CsId, VolumeId};
 use cairn_wire::mds::layers::{ChainOf, LayerInfo};
 use cairn_wire::mds::stripes::SealedInfo;
@@ -40,6 +41,7 @@ impl<'a> Survey<'a> {
     }
 
     /// Counts what a volume and its snapshots read, also from the origin of a clone.
+    #[boxed]
     pub async fn census(&self, info: &VolumeInfo) -> Result<Census> {
         let mut census = Census::default();
         let own = Some(info.redundancy.replicas());

@@ -11,6 +11,7 @@ use cairn_export::Volume;
 use cairn_image::Format;
 use cairn_image::qcow2::{ClusterCount, Layout};
 use cairn_layers::admin::Diff;
+use cairn_macros::boxed;
 use cairn_wire::mds::VolumeInfo;
 use cairn_wire::mds::layers::{ChainOf, SnapshotInfo};
 use futures::stream::LocalBoxStream;
@@ -39,6 +40,7 @@ impl Subject {
     }
 
     /// Refuses what cannot be exported, or not from this host, which needs the secret of an encrypted volume.
+    #[boxed]
     pub async fn check(&self, local: &Local) -> Result<()> {
         let cluster = &local.cluster;
         let of = match self {
@@ -133,6 +135,7 @@ impl Snapshot {
 
     /// Finds out how large the image will be. For qcow2 this reads data for up to ten seconds. Zeros that were written
     /// beyond that point leave unused space in the image.
+    #[boxed]
     pub async fn plan(&self, format: Format) -> Result<Plan> {
         if format == Format::Raw {
             return Ok(Plan { layout: None, size: self.size() });

@@ -8,6 +8,7 @@ use crate::jobs::activities::{self, Tracker};
 use crate::{Error, Local, inheritance, volumes};
 use cairn_image::qcow2::{Header, Reader, Source};
 use cairn_image::{Format, detect};
+use cairn_macros::boxed;
 use cairn_types::{BLOCK_SIZE_U64, VolumeId};
 use cairn_wire::mds::MdsError;
 use cairn_wire::mds::catalog::{Settings, VolumeChange, check_name};
@@ -94,6 +95,7 @@ async fn run(
 }
 
 /// Fails where [`import`] would before it copies anything. `input` needs only the start of the image.
+#[boxed]
 pub async fn check_import(local: &Local, request: &Import, mut input: Input) -> Result<()> {
     let (_, disk_size) = inspect(local, request, &mut input).await?;
     let importer = Importer { local, request, on_progress: &|_| (), transfer: Transfer::begin(local, None).await? };

@@ -5,6 +5,7 @@
 use crate::access::new_id;
 use crate::locks::Mark;
 use crate::{Error, Local, Result, volumes};
+use cairn_macros::boxed;
 pub use cairn_records::volumes::EXPORT_PREFIX as SNAPSHOT_PREFIX;
 use cairn_service::{Batch, Handle, Record, Store};
 use cairn_types::VolumeId;
@@ -111,6 +112,7 @@ pub fn is_record(key: &str) -> bool {
 }
 
 /// Removes the temporary volumes and snapshots of the transfers whose process has died.
+#[boxed]
 pub async fn sweep(local: &Local) -> Result<()> {
     let records = crate::table::list::<TransferRecord>(&local.cluster, PREFIX).await?;
     let mut outcome = Ok(());

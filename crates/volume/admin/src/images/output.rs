@@ -5,6 +5,7 @@ use super::{ImageTransferError, OnProgress, PIECE_SIZE, Result, Snapshot};
 use crate::Error;
 use blocking::unblock;
 use cairn_image::Format;
+use cairn_macros::boxed;
 use futures::{Stream, TryStreamExt};
 use rustix::fs::OFlags;
 use std::fs::File;
@@ -85,6 +86,7 @@ impl Output {
     }
 
     /// Writes the image durably, and returns its size in bytes.
+    #[boxed]
     pub async fn write(self, snapshot: &Snapshot, format: Format, on_progress: OnProgress<'_>) -> Result<u64> {
         if matches!(self.kind, Kind::File { .. }) {
             let put = async |offset: u64, bytes: Vec<u8>| self.run(move |file| file.write_all_at(&bytes, offset)).await;

@@ -5,6 +5,7 @@
 use super::Job;
 use crate::{Result, table};
 use cairn_export::Cluster;
+use cairn_macros::boxed;
 use cairn_records::maintenance::{self, RUNNING, Run, Running, State};
 use cairn_records::mirrors::{PAIRS, Pair, VERIFICATIONS, Verification};
 use cairn_records::moves::{self, Move, MoveState};
@@ -29,6 +30,7 @@ pub(super) async fn list(cluster: &Cluster) -> Result<Vec<Job>> {
 }
 
 /// The volume of a job, if that is an unfinished move to another cluster.
+#[boxed]
 pub async fn moving_volume(cluster: &Cluster, id: u64) -> Result<Option<VolumeId>> {
     if id < FIRST_ID {
         return Ok(None);

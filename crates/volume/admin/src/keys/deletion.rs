@@ -10,6 +10,7 @@
 use super::{KeyRecord, NAMES, WrappedKey, find, find_stored, imported, insert, store, users};
 use crate::{Error, Local, Result, table};
 use cairn_export::keys::{DELETED_KEYS, KEYS};
+use cairn_macros::boxed;
 use cairn_records::keys::{buckets_prefix, mark_key};
 use cairn_service::{Batch, Record, Stored};
 use cairn_wire::mds::Severity;
@@ -94,6 +95,7 @@ pub(crate) async fn confirm_use(local: &Local, id: KeyId) -> Result<()> {
 }
 
 /// The key with this name or id, or the deleted key with this id.
+#[boxed]
 pub async fn export(local: &Local, name: &str) -> Result<WrappedKey> {
     match find(local, name).await {
         Err(error) if error.is_not_found() => find_deleted(local, name).await?.ok_or(error),
@@ -102,6 +104,7 @@ pub async fn export(local: &Local, name: &str) -> Result<WrappedKey> {
 }
 
 /// The key with this id, if this cluster has deleted it.
+#[boxed]
 pub async fn find_deleted(local: &Local, id: &str) -> Result<Option<WrappedKey>> {
     Ok(store(local).get::<KeyRecord>(&deleted_key(id)).await?.map(|stored| stored.value.0))
 }

@@ -5,6 +5,7 @@ use super::{KeyRecord, WrappedKey, find_stored, generate, imported, insert_gener
 use crate::access::check_name;
 use crate::{Error, Local, Result};
 use cairn_export::keys::checked_secret;
+use cairn_macros::boxed;
 use cairn_service::Stored;
 
 /// A secret that wraps a key. It has no `Debug`, so that no log can show it.
@@ -21,6 +22,7 @@ impl Secret {
 }
 
 /// Generates a key, and wraps it with `secret`.
+#[boxed]
 pub async fn create_with(local: &Local, name: &str, secret: &Secret) -> Result<WrappedKey> {
     check_name("key", name)?;
     let (key, master) = generate(name, &secret.0);
@@ -30,6 +32,7 @@ pub async fn create_with(local: &Local, name: &str, secret: &Secret) -> Result<W
 
 /// Wraps a key with a new secret. The current one is needed even if this host has loaded it: whoever chooses the new
 /// secret can read all data of the key.
+#[boxed]
 pub async fn rotate_with(local: &Local, name: &str, current: &Secret, new: &Secret) -> Result<WrappedKey> {
     let store = store(local);
     let Stored { value: KeyRecord(old), revision, .. } = find_stored(&store, name).await?;

@@ -5,6 +5,7 @@ use crate::access::tokens;
 use crate::directory_snapshots::search::root_that_needs;
 use crate::{Local, Result, backup_jobs, table, trash};
 use cairn_export::keys::S3_KEY;
+use cairn_macros::boxed;
 use cairn_records::backups::{self, BackupTarget};
 use cairn_service::secrets::{PREFIXES, WRAPPING, Wrapping};
 use cairn_wire::mds::encryption::KEY_TAG;
@@ -12,6 +13,7 @@ use serde_json::Value;
 
 /// Adds the backup targets, the tokens, a file and a directory's snapshots to the `used_by` of each key. It examines at
 /// most `files_max` live files and directories.
+#[boxed]
 pub async fn add_users(local: &Local, keys: &mut [EncryptionKey], files_max: usize) -> Result<()> {
     let store = store(local);
     let targets = store.list::<BackupTarget>(backups::TARGETS).await?;

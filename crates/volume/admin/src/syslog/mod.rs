@@ -5,6 +5,7 @@ mod destination;
 
 use crate::{Error, Local, Result, events, keys};
 use cairn_env_real::runtime;
+use cairn_macros::boxed;
 use cairn_service::{Backoff, Batch, Duty, Handle, Leadership, Record, Store};
 use cairn_types::Level;
 use destination::Destination;
@@ -42,6 +43,7 @@ pub struct AuditSyslog {
 }
 
 /// Reads the destination, and looks for an event that waits.
+#[boxed]
 pub async fn status(local: &Local) -> Result<AuditSyslog> {
     let Some(stored) = keys::store(local).get::<SyslogRecord>(KEY).await? else { return Ok(AuditSyslog::default()) };
     let SyslogRecord { destination, position, error } = stored.value;
@@ -52,6 +54,7 @@ pub async fn status(local: &Local) -> Result<AuditSyslog> {
 
 /// Sends the events from now on to `destination`, and those that still wait for an earlier one. `off` stops
 /// sending.
+#[boxed]
 pub async fn set(local: &Local, destination: &str) -> Result<()> {
     let store = keys::store(local);
     if destination.trim().eq_ignore_ascii_case("off") {
@@ -71,6 +74,7 @@ pub async fn set(local: &Local, destination: &str) -> Result<()> {
 }
 
 /// Sends the audit log of `cluster` for as long as it is polled. Without a destination it causes no work.
+#[boxed]
 pub async fn run(local: &Local, handle: Handle, cluster: &str) {
     let duty = Duty::new("syslog", "could not send the audit log", BACKOFF);
     let sender = Sender { local, store: handle.store(), cluster, duty: &duty };

@@ -8,6 +8,7 @@ use cairn_env::block::{BlockDevice, BlockError, BlockOp, BlockResult};
 use cairn_export::{Cluster, Volume};
 use cairn_layers::stream::ReceiveOptions;
 use cairn_layers::stream::format::{Begin, PAYLOAD_MAX, Writer};
+use cairn_macros::boxed;
 use cairn_records::volumes::STAGING_PREFIX;
 pub use cairn_records::volumes::is_staging;
 use cairn_service::{Batch, Record, Store};
@@ -63,6 +64,7 @@ pub struct Intake {
 
 impl Intake {
     /// Begins or resumes a snapshot of `size` bytes, as a difference to the snapshot `base` of the volume or to zeros.
+    #[boxed]
     pub async fn begin(
         cluster: &Cluster,
         store: &Store,
@@ -149,6 +151,7 @@ impl Intake {
     }
 
     /// Writes the next piece. Pieces are whole blocks in ascending order, with 1 MiB of data at most.
+    #[boxed]
     pub async fn write(&mut self, piece: Piece) -> Result<()> {
         let (offset, len, cost) = match &piece {
             Piece::Data(offset, data) => (*offset, data.len() as u64, data.len() as u64),
@@ -205,6 +208,7 @@ impl Intake {
     }
 
     /// Stops, and keeps what has arrived for the next attempt.
+    #[boxed]
     pub async fn suspend(mut self) -> Result<()> {
         let saved = self.checkpoint().await;
         if let Some(head) = self.head.take() {
@@ -214,6 +218,7 @@ impl Intake {
     }
 
     /// Makes what was written a snapshot with the label of its source.
+    #[boxed]
     pub async fn finish(mut self) -> Result<SnapshotInfo> {
         let content = match (self.staged.take(), &self.base) {
             (Some(staged), _) => staged,

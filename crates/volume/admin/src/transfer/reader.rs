@@ -6,6 +6,7 @@ use cairn_env::Buf;
 use cairn_env::block::{BlockOp, BlockReply, Extent};
 use cairn_export::{Cluster, Volume};
 use cairn_layers::admin::Diff;
+use cairn_macros::boxed;
 use cairn_types::BLOCK_SIZE;
 use cairn_wire::mds::layers::{ChainOf, SnapshotInfo};
 use futures::{StreamExt, TryStreamExt};
@@ -14,11 +15,13 @@ const READ_SIZE_MAX: u64 = 256 << 10;
 const READS_IN_FLIGHT_MAX: usize = 32;
 
 /// An upper bound of the bytes of data in which `to` differs from `from`, or from zeros.
+#[boxed]
 pub async fn changed_size(cluster: &Cluster, from: Option<ChainOf>, to: ChainOf) -> Result<u64> {
     changed_size_after(cluster, from, to, 0).await
 }
 
 /// As [`changed_size`], from the byte offset `start` on.
+#[boxed]
 pub async fn changed_size_after(cluster: &Cluster, from: Option<ChainOf>, to: ChainOf, start: u64) -> Result<u64> {
     let mut diff = Diff::new(cluster, from, to).await?;
     let mut size = 0;
@@ -30,6 +33,7 @@ pub async fn changed_size_after(cluster: &Cluster, from: Option<ChainOf>, to: Ch
 }
 
 /// True when anything was written or discarded between the two.
+#[boxed]
 pub async fn differs(cluster: &Cluster, from: ChainOf, to: ChainOf) -> Result<bool> {
     Ok(Diff::new(cluster, Some(from), to).await?.next().await?.is_some())
 }

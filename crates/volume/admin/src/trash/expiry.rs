@@ -4,6 +4,7 @@ use super::{PREFIX, TrashRecord, contains, purge, store};
 use crate::locks::Mark;
 use crate::{Error, Local, Result, volumes};
 use cairn_env_real::{clock, runtime};
+use cairn_macros::boxed;
 use cairn_service::{Backoff, Batch, Duty, Handle, Stored};
 use cairn_types::{Timestamp, VolumeId};
 use cairn_wire::mds::Severity;
@@ -22,6 +23,7 @@ const RENAME_GRACE: Duration = Duration::from_secs(600);
 const PURGING: &str = "purge";
 
 /// Expires the trash for as long as it is polled. An empty trash causes it no work.
+#[boxed]
 pub async fn run_expiry(handle: Handle) {
     let duty = Duty::new("trash", "could not expire the trash", Backoff::fixed(RETRY_PAUSE_MIN)).uninterruptible();
     match duty.run(|| watch(&handle, &duty)).await {}

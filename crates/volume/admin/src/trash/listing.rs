@@ -6,6 +6,7 @@ use crate::snapshot_protection::Protected;
 use crate::volumes::Volume;
 use crate::{Error, Local, Result, table};
 use cairn_env_real::clock;
+use cairn_macros::boxed;
 use cairn_records::locks::Mark;
 use cairn_service::Stored;
 use cairn_stdx::ColdSort;
@@ -93,6 +94,7 @@ pub struct TrashedVolume {
 }
 
 /// The volumes in the trash that lie within `scope`, in the order of their deletion.
+#[boxed]
 pub async fn list(local: &Local, scope: &Scope) -> Result<Vec<Entry>> {
     let infos = trashed_volumes(local).await?;
     if infos.is_empty() {
@@ -128,6 +130,7 @@ async fn trashed_volumes(local: &Local) -> Result<Vec<VolumeInfo>> {
 }
 
 /// The volume in the trash with this former name, id or global id. A name that several have is refused.
+#[boxed]
 pub async fn find(local: &Local, scope: &Scope, name: &str) -> Result<Entry> {
     let mut entries = list(local, scope).await?;
     if entries.iter().any(|entry| entry.name() == name) {
@@ -153,6 +156,7 @@ pub async fn find(local: &Local, scope: &Scope, name: &str) -> Result<Entry> {
 }
 
 /// Adds the snapshots and the state to each entry.
+#[boxed]
 pub async fn describe(local: &Local, entries: Vec<Entry>) -> Result<Vec<TrashedVolume>> {
     futures::stream::iter(entries).map(|entry| describe_one(local, entry)).buffered(LOOKUPS_MAX).try_collect().await
 }

@@ -15,6 +15,7 @@ pub use purge::purge;
 
 use crate::dependents::{self, Operation};
 use crate::{Error, Local, Result, config, locks, snapshot_protection, table, volumes};
+use cairn_macros::boxed;
 use cairn_records::moves::{self, Move, MoveState};
 use cairn_service::{Batch, Handle, Record, Store};
 use cairn_types::{Timestamp, VolumeId};
@@ -70,6 +71,7 @@ pub enum Plan {
 }
 
 /// Applies the guards of a deletion, and decides whether it uses the trash. It changes nothing.
+#[boxed]
 pub async fn plan(local: &Local, info: &VolumeInfo, choice: Choice) -> Result<Plan> {
     match (choice.trash, choice.retention_seconds) {
         (Some(false), Some(_)) => {
@@ -130,6 +132,7 @@ async fn check_trashable(local: &Local, info: &VolumeInfo) -> Result<()> {
 }
 
 /// Moves a volume with its snapshots to the trash, for the time of a [`Plan::Trash`].
+#[boxed]
 pub async fn put(local: &Local, volume: VolumeId, retention_seconds: u64) -> Result<()> {
     let cluster = &local.cluster;
     let store = store(local);
@@ -156,6 +159,7 @@ pub async fn put(local: &Local, volume: VolumeId, retention_seconds: u64) -> Res
 }
 
 /// Takes a volume out of the trash, under its former name or a new one. Errors suggest `option` for giving a name.
+#[boxed]
 pub async fn restore(local: &Local, entry: &Entry, new_name: Option<String>, option: &str) -> Result<()> {
     let volume = entry.info.volume;
     let unknown = || Error::Refused(format!("the former name of volume {} is not known; give {option}", volume.0));

@@ -8,8 +8,9 @@ use crate::dependents::{self, Operation};
 use crate::locks::Mark;
 use crate::{Error, Local, Result, snapshot_protection, volumes};
 use cairn_env_real::clock;
+use cairn_macros::boxed;
 use cairn_service::{Batch, Store};
-use cairn_types::{Timestamp, VolumeId};
+use cairn_types::VolumeId;
 use cairn_wire::mds::safeguards::purge_key;
 use cairn_wire::mds::{Severity, VolumeInfo};
 use std::time::Duration;
@@ -18,6 +19,7 @@ use std::time::Duration;
 const TAKEOVER_DELAY: Duration = Duration::from_secs(10);
 
 /// Deletes a volume of the trash with its snapshots. It is refused while one of them is protected.
+#[boxed]
 pub async fn purge(local: &Local, entry: &Entry) -> Result<()> {
     let now = clock::wall();
     let unknown = || TrashRecord { name: entry.info.name.clone(), deleted_ns: now, expires_ns: now };

@@ -1,6 +1,7 @@
 //! Finding and listing volumes, snapshots, templates and jobs.
 
 use crate::{Cluster, Error};
+use cairn_macros::boxed;
 use cairn_stdx::ColdSort;
 use cairn_types::{Duration, Level, VolumeId};
 use cairn_wire::mds::catalog::{CatalogReply, CatalogRequest, Settings, VolumeDetails};
@@ -29,6 +30,7 @@ impl Target {
 /// about something that the cluster does not have yet.
 impl Cluster {
     /// The volume with this name, id or global id.
+    #[boxed]
     pub async fn volume(&self, name: &str) -> Result<VolumeInfo, Error> {
         match self.call(MdsRequest::VolumeGet { name: name.to_owned() }).await {
             Ok(MdsReply::Volume(info)) => Ok(info),
@@ -41,6 +43,7 @@ impl Cluster {
     }
 
     /// Looks up a snapshot by a name of the form `VOLUME@NAME`.
+    #[boxed]
     pub async fn snapshot(&self, name: &str) -> Result<SnapshotInfo, Error> {
         let malformed = || MdsError::Invalid(format!("`{name}` does not name a snapshot; write VOLUME@NAME"));
         let (volume, name) = name.rsplit_once('@').ok_or_else(malformed)?;
@@ -48,12 +51,14 @@ impl Cluster {
     }
 
     /// The snapshot of a volume with this name.
+    #[boxed]
     pub async fn snapshot_of(&self, volume: VolumeId, name: &str) -> Result<SnapshotInfo, Error> {
         let (mut found, _) = self.snapshot_page(LayerRequest::SnapshotGet { volume, name: name.to_owned() }).await?;
         found.pop().ok_or(Error::Stale)
     }
 
     /// A volume, or else a snapshot: the exact name of a volume wins over `VOLUME@NAME`.
+    #[boxed]
     pub async fn resolve(&self, name: &str) -> Result<Target, Error> {
         match self.volume(name).await {
             Err(error) if error.is_not_found() && name.contains('@') => match self.snapshot(name).await {
@@ -73,6 +78,7 @@ impl Cluster {
     }
 
     /// The snapshots of one volume or of all, by volume name and age.
+    #[boxed]
     pub async fn snapshots(&self, volume: Option<VolumeId>) -> Result<Vec<SnapshotInfo>, Error> {
         let mut all: Vec<SnapshotInfo> = Vec::new();
         let mut end = !self.has_layers().await?;
@@ -87,6 +93,7 @@ impl Cluster {
     }
 
     /// All volumes, by name.
+    #[boxed]
     pub async fn volumes(&self) -> Result<Vec<VolumeInfo>, Error> {
         let mut all: Vec<VolumeInfo> = Vec::new();
         loop {
@@ -100,6 +107,7 @@ impl Cluster {
     }
 
     /// The details of these volumes, in their order.
+    #[boxed]
     pub async fn details(&self, volumes: &[VolumeId]) -> Result<Vec<VolumeDetails>, Error> {
         if !self.has_layers().await? {
             return Ok(vec![VolumeDetails::default(); volumes.len()]);
@@ -118,6 +126,7 @@ impl Cluster {
     }
 
     /// As [`Cluster::details`], with the bytes that each volume uses. Those are unknown below [`Level::USED_SPACE`].
+    #[boxed]
     pub async fn details_and_use(&self, volumes: &[VolumeId]) -> Result<Vec<(VolumeDetails, Option<u64>)>, Error> {
         if !self.reaches(Level::USED_SPACE, Duration::ZERO).await? {
             return Ok(self.details(volumes).await?.into_iter().map(|details| (details, None)).collect());
@@ -136,6 +145,7 @@ impl Cluster {
     }
 
     /// All templates, by name.
+    #[boxed]
     pub async fn templates(&self) -> Result<Vec<(String, Settings)>, Error> {
         match self.call(MdsRequest::Catalog(CatalogRequest::Templates)).await? {
             MdsReply::Catalog(CatalogReply::Templates(templates)) => Ok(templates),
@@ -144,6 +154,7 @@ impl Cluster {
     }
 
     /// Sends a request about jobs.
+    #[boxed]
     pub async fn job_call(&self, request: JobRequest) -> Result<Vec<JobInfo>, Error> {
         match self.call(MdsRequest::Job(request)).await? {
             MdsReply::Job(JobReply::Jobs(jobs)) => Ok(jobs),
@@ -151,11 +162,13 @@ impl Cluster {
         }
     }
 
+    #[boxed]
     pub async fn job(&self, id: u64) -> Result<JobInfo, Error> {
         self.job_call(JobRequest::Get { id }).await?.pop().ok_or(Error::Stale)
     }
 
     /// The jobs that move replicas, or only the unfinished ones.
+    #[boxed]
     pub async fn moves(&self, unfinished: bool) -> Result<Vec<MoveInfo>, Error> {
         if !self.reaches(cairn_types::Level::MOVE_JOBS, std::time::Duration::ZERO).await? {
             return Ok(Vec::new());
@@ -167,6 +180,7 @@ impl Cluster {
     }
 
     /// All jobs of agents that are kept, or only the unfinished ones.
+    #[boxed]
     pub async fn jobs(&self, unfinished: bool) -> Result<Vec<JobInfo>, Error> {
         let mut all: Vec<JobInfo> = Vec::new();
         while self.has_layers().await? {

@@ -3,6 +3,7 @@
 use crate::open_layer::OpenLayer;
 use crate::{Cluster, Error};
 use cairn_env::block::BlockOp;
+use cairn_macros::boxed;
 use cairn_wire::layer_header::LayerHeader;
 use cairn_wire::mds::damage::Loss;
 use cairn_wire::mds::layers::{ChainOf, LAYER_HEADER_OFFSET};
@@ -11,6 +12,7 @@ use cairn_wire::mds::{LeaseMode, MdsError};
 impl Cluster {
     /// Empties what is lost behind the data of a layer, and writes its header again unless it is sealed. Whiteouts
     /// that were there are gone, so what they hid shows again.
+    #[boxed]
     pub async fn reset_header(&self, loss: &Loss) -> Result<(), Error> {
         let of = loss.layer.filter(|_| loss.is_frozen).map_or(ChainOf::Volume(loss.owner), ChainOf::Layer);
         let chain = self.chain(of).await?;

@@ -5,6 +5,7 @@ use crate::cluster::Backoff;
 use crate::read::{Cancel, FrozenLayer, FrozenStack, Windows};
 use crate::{Cluster, Error};
 use cairn_env::block::Extent;
+use cairn_macros::boxed;
 use cairn_types::{BLOCK_SIZE_U64, Duration};
 use cairn_wire::mds::MdsError;
 use cairn_wire::mds::layers::{Chain, ChainOf, LayerInfo, LayerState};
@@ -30,6 +31,7 @@ impl Diff {
     ///
     /// # Errors
     /// [`Error::Mds`] when one of them does not exist.
+    #[boxed]
     pub async fn new(cluster: &Cluster, from: Option<ChainOf>, to: ChainOf) -> Result<Self, Error> {
         let target = FrozenStack::empty();
         let mut diff = Self { cluster: cluster.clone(), from, to, apart: Vec::new(), target, rest: 0..0 };
@@ -70,6 +72,7 @@ impl Diff {
     ///
     /// # Errors
     /// [`Error::Mds`] when a snapshot was deleted meanwhile, [`Error::Block`] when a layer is damaged.
+    #[boxed]
     pub async fn next(&mut self) -> Result<Option<Vec<Extent>>, Error> {
         let mut backoff = Backoff::up_to(Duration::from_millis(500));
         let mut attempts = 0;

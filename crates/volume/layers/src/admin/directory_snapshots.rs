@@ -2,6 +2,7 @@
 
 use crate::cluster::Backoff;
 use crate::{Cluster, Error};
+use cairn_macros::boxed;
 use cairn_types::{Duration, InodeId, LayerId, Level, VolumeId};
 use cairn_wire::mds::directory_snapshots::{
     DirectorySnapshot, DirectorySnapshotReply as Reply, DirectorySnapshotRequest as Request, ENTRIES_MAX, Progress,
@@ -31,6 +32,7 @@ impl Cluster {
     ///
     /// # Errors
     /// [`Error::NeedsUpgrade`] below their level, [`Error::Mds`] when it is refused.
+    #[boxed]
     pub async fn call_snapshots(&self, request: Request) -> Result<MdsReply, Error> {
         if !self.reaches(Level::DIRECTORY_SNAPSHOTS, Duration::ZERO).await? {
             return Err(Error::NeedsUpgrade);
@@ -59,6 +61,7 @@ impl Cluster {
     ///
     /// # Errors
     /// [`Error::Mds`] when it is refused, [`Error::Failed`] when a writer does not pause.
+    #[boxed]
     pub async fn snapshot_directory(
         &self,
         directory: InodeId,
@@ -138,6 +141,7 @@ impl Cluster {
     ///
     /// # Errors
     /// As [`Cluster::clone_inode`]. [`Error::lacks_space`] holds if the cut has failed for that reason.
+    #[boxed]
     pub async fn preserve_file(&self, file: InodeId) -> Result<(), Error> {
         let volume = VolumeId::of_inode(file);
         let request = |cut| MdsRequest::DirectorySnapshot(Request::Preserve { file, cut });
@@ -169,6 +173,7 @@ impl Cluster {
     ///
     /// # Errors
     /// As [`Cluster::clone_inode`].
+    #[boxed]
     pub async fn clone_from_snapshot(
         &self,
         snapshot: SnapshotId,
@@ -201,6 +206,7 @@ impl Cluster {
     ///
     /// # Errors
     /// As [`Cluster::call_snapshots`].
+    #[boxed]
     pub async fn directory_snapshots(&self, directory: InodeId) -> Result<Vec<DirectorySnapshot>, Error> {
         let pick = |reply| if let Reply::Snapshots(all) = reply { Ok(all) } else { Err(reply) };
         self.ask_snapshots(Request::List { directory }, pick).await
@@ -210,6 +216,7 @@ impl Cluster {
     ///
     /// # Errors
     /// As [`Cluster::call_snapshots`].
+    #[boxed]
     pub async fn snapshot_roots(&self) -> Result<Vec<RootInfo>, Error> {
         let mut roots: Vec<RootInfo> = Vec::new();
         loop {
@@ -228,6 +235,7 @@ impl Cluster {
     ///
     /// # Errors
     /// As [`Cluster::call_snapshots`].
+    #[boxed]
     pub async fn snapshot_node(&self, snapshot: SnapshotId, inode: InodeId) -> Result<SnapshotNode, Error> {
         self.ask_snapshots(Request::Node { snapshot, inode }, pick_node).await
     }
@@ -236,6 +244,7 @@ impl Cluster {
     ///
     /// # Errors
     /// As [`Cluster::call_snapshots`].
+    #[boxed]
     pub async fn snapshot_lookup(
         &self,
         snapshot: SnapshotId,
@@ -249,6 +258,7 @@ impl Cluster {
     ///
     /// # Errors
     /// As [`Cluster::call_snapshots`].
+    #[boxed]
     pub async fn snapshot_entries(
         &self,
         snapshot: SnapshotId,
@@ -263,6 +273,7 @@ impl Cluster {
     ///
     /// # Errors
     /// As [`Cluster::call_snapshots`].
+    #[boxed]
     pub async fn kept_by_snapshot(&self, snapshot: SnapshotId) -> Result<(u64, u64), Error> {
         let mut sums = (0, 0u64);
         let mut from = Some(InodeId(0));

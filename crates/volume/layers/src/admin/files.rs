@@ -3,6 +3,7 @@
 use crate::jobs::touched;
 use crate::packs::{NewRecord, PackReader, ask};
 use crate::{Cluster, Error};
+use cairn_macros::boxed;
 use cairn_types::{Duration, InodeId, LayerId, VolumeId};
 use cairn_wire::mds::file_layers::{CloneBasis, FileLayerRequest};
 use cairn_wire::mds::layers::{ChainOf, LayerReply, LayerRequest};
@@ -17,6 +18,7 @@ impl Cluster {
     ///
     /// # Errors
     /// [`Error::Mds`] when the metadata servers refuse, [`Error::Failed`] when the holder does not make the cut.
+    #[boxed]
     pub async fn clone_inode(&self, source: &Attr, parent: InodeId, name: &[u8]) -> Result<Attr, Error> {
         let request = |basis: CloneBasis| {
             let clone = FileLayerRequest::Clone { source: source.inode, parent, name: name.to_vec(), basis };

@@ -2,6 +2,7 @@
 
 use crate::cluster::{Backoff, CallOnDrop};
 use crate::{Cluster, Error, Volume};
+use cairn_macros::boxed;
 use cairn_types::{Duration, LayerId, VolumeId};
 use cairn_wire::mds::layers::{ChainOf, CutStatus, LayerReply, LayerRequest, LayerState, SnapshotInfo};
 use cairn_wire::mds::{MdsError, MdsReply, MdsRequest};
@@ -77,6 +78,7 @@ impl Drop for StandIn {
 /// Every function fails with [`Error::Mds`] when the metadata servers refuse, and then nothing was changed.
 impl Cluster {
     /// Takes a snapshot of each volume at one instant, whoever holds them.
+    #[boxed]
     pub async fn create_snapshots(&self, volumes: &[VolumeId], name: &str) -> Result<Vec<SnapshotInfo>, Error> {
         self.cut(volumes.iter().map(|volume| (*volume, Some(name.to_owned()))).collect()).await?;
         futures::future::try_join_all(volumes.iter().map(|volume| self.snapshot_of(*volume, name))).await
@@ -174,6 +176,7 @@ impl Cluster {
 
     /// Opens and closes a volume that nobody holds. That finishes a snapshot whose holder died, reconciles the head,
     /// and writes its header.
+    #[boxed]
     pub async fn settle(&self, volume: VolumeId) -> Result<(), Error> {
         if self.chain(ChainOf::Volume(volume)).await?.layers[0].held {
             return Ok(());
@@ -183,6 +186,7 @@ impl Cluster {
     }
 
     /// Settles a volume if a snapshot of it was left unfinished.
+    #[boxed]
     pub async fn finish_closing(&self, volume: VolumeId) -> Result<(), Error> {
         match self.chain(ChainOf::Volume(volume)).await?.layers.get(1) {
             Some(below) if below.state == LayerState::Closing => self.settle(volume).await,
@@ -191,6 +195,7 @@ impl Cluster {
     }
 
     /// Gives a new head its header now, so that a recovery of the metadata finds it. The first open does it otherwise.
+    #[boxed]
     pub async fn record_head(&self, volume: VolumeId) {
         if let Some(Err(error)) = self.within(Duration::from_secs(5), self.settle(volume)).await {
             self.backend().log(&format!("{volume}: its header was not written: {error}"));
@@ -199,6 +204,7 @@ impl Cluster {
 
     /// Sends a request that is refused while the volume is open, and waits a moment for a lease that is on its way
     /// back.
+    #[boxed]
     pub async fn call_when_released(&self, request: MdsRequest) -> Result<MdsReply, Error> {
         let deadline = self.backend().now() + RELEASE_WAIT;
         let mut backoff = Backoff::up_to(RELEASE_WAIT / 4);
@@ -210,16 +216,19 @@ impl Cluster {
         }
     }
 
+    #[boxed]
     pub async fn rename_snapshot(&self, layer: LayerId, name: &str) -> Result<(), Error> {
         self.change(LayerRequest::SnapshotRename { layer, name: name.to_owned() }).await
     }
 
     /// Deletes a snapshot. Its space returns when an agent has merged it.
+    #[boxed]
     pub async fn delete_snapshot(&self, layer: LayerId) -> Result<(), Error> {
         self.change(LayerRequest::SnapshotDelete { layer }).await
     }
 
     /// Discards what was written to a volume since its last snapshot, and gives it the content of `snapshot`.
+    #[boxed]
     pub async fn rollback(&self, snapshot: &SnapshotInfo) -> Result<(), Error> {
         self.finish_closing(snapshot.volume).await?;
         self.call_when_released(MdsRequest::Layer(LayerRequest::Rollback { layer: snapshot.layer })).await?;
@@ -228,6 +237,7 @@ impl Cluster {
     }
 
     /// Queues the jobs that make a clone independent and merge the unnamed layers of a volume; returns their ids.
+    #[boxed]
     pub async fn flatten(&self, volume: VolumeId) -> Result<Vec<u64>, Error> {
         let pick = |reply| if let LayerReply::Jobs(jobs) = reply { Ok(jobs) } else { Err(reply) };
         self.ask(LayerRequest::Flatten { volume }, pick).await

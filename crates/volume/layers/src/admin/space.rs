@@ -8,6 +8,7 @@ use crate::blocks::{self, BlockSet};
 use crate::cluster::yield_now;
 use crate::read::Windows;
 use crate::{Cluster, Error};
+use cairn_macros::boxed;
 use cairn_types::{BLOCK_SIZE_U64, LayerId, VolumeId};
 use cairn_wire::mds::VolumeInfo;
 use cairn_wire::mds::layers::{LayerInfo, LayerState};
@@ -49,6 +50,7 @@ impl Cluster {
     ///
     /// # Errors
     /// [`Error::Mds`] when there is no such volume.
+    #[boxed]
     pub async fn space(&self, volume: VolumeId) -> Result<Space, Error> {
         for _ in 1..ATTEMPTS_MAX {
             match self.count_space(volume).await {

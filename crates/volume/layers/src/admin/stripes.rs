@@ -1,6 +1,7 @@
 //! Requests about erasure coding.
 
 use crate::{Cluster, Error};
+use cairn_macros::boxed;
 use cairn_types::VolumeId;
 use cairn_wire::mds::stripes::{SealEffort, SealPlan, ShardEntry, StripeCounts, StripeReply, StripeRequest};
 use cairn_wire::mds::{MdsReply, MdsRequest};
@@ -16,6 +17,7 @@ impl Cluster {
     }
 
     /// Queues the sealing job of a volume, unless it has one, and returns its id.
+    #[boxed]
     pub async fn seal(&self, volume: VolumeId, effort: SealEffort) -> Result<u64, Error> {
         match self.stripe_call(StripeRequest::Seal { volume, effort }).await? {
             StripeReply::Job(job) => Ok(job),
@@ -24,6 +26,7 @@ impl Cluster {
     }
 
     /// The frozen layers of a volume, and the form that it wants for them.
+    #[boxed]
     pub async fn seal_plan(&self, volume: VolumeId) -> Result<SealPlan, Error> {
         match self.stripe_call(StripeRequest::Plan { volume }).await? {
             StripeReply::Plan(plan) => Ok(plan),
@@ -32,6 +35,7 @@ impl Cluster {
     }
 
     /// Sums over all sealed layers; zeros in a cluster that is not upgraded.
+    #[boxed]
     pub async fn stripe_counts(&self) -> Result<StripeCounts, Error> {
         match self.stripe_call(StripeRequest::Counts).await {
             Ok(StripeReply::Counts(counts)) => Ok(counts),
@@ -42,6 +46,7 @@ impl Cluster {
     }
 
     /// The shards of a group of the sealed layer with this data volume; [`Error::Stale`] if the layer was replaced.
+    #[boxed]
     pub async fn stripe_group(&self, data: VolumeId, group: u64) -> Result<Vec<Option<ShardEntry>>, Error> {
         match self.stripe_call(StripeRequest::Group { data, group }).await? {
             StripeReply::Group(shards) => shards.ok_or(Error::Stale),

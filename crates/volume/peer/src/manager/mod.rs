@@ -8,6 +8,7 @@ pub use witness::{WitnessLink, WitnessQueue};
 
 use crate::peers::Identity;
 use crate::site::Site;
+use cairn_macros::boxed;
 use cairn_service::operation::{Error, Result};
 use cairn_service::{Record, Store};
 use serde::{Deserialize, Serialize};
@@ -39,15 +40,18 @@ pub fn unexpected() -> Error {
 
 impl Registration {
     /// The registration of this cluster, if it has one.
+    #[boxed]
     pub async fn read(store: &Store) -> Result<Option<Self>> {
         Ok(store.get::<Self>(REGISTRATION).await?.map(|stored| stored.value))
     }
 
+    #[boxed]
     pub async fn require(store: &Store) -> Result<Self> {
         Self::read(store).await?.ok_or_else(not_registered)
     }
 
     /// The fingerprint of the witness, if it is enabled.
+    #[boxed]
     pub async fn witness(store: &Store) -> Result<Option<String>> {
         Ok(Self::read(store)
             .await?
@@ -56,6 +60,7 @@ impl Registration {
     }
 
     /// Connects with the key of this cluster.
+    #[boxed]
     pub async fn connect(&self, site: &Site) -> Result<Connection> {
         let key = Identity::read(&site.store).await?.key_for(protocol::VERSION)?;
         let new_key = "it has a new key; if it has lost its directory, unregister and register again";
@@ -64,6 +69,7 @@ impl Registration {
         Connection::open(&key, &self.address, &self.fingerprint, mismatch).await
     }
 
+    #[boxed]
     pub async fn call(&self, site: &Site, request: ManagerRequest) -> Result<ManagerReply> {
         self.connect(site).await?.call(&request, CALL_TIME_MAX).await
     }

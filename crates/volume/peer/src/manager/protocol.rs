@@ -7,6 +7,7 @@ use crate::net::tls::{Key, sha256};
 use crate::site::unavailable;
 use cairn_env::Buf;
 use cairn_env_real::runtime::timeout;
+use cairn_macros::boxed;
 use cairn_mirror::{Report, Verdict};
 use cairn_records::users::Role;
 use cairn_service::operation::{Error, Result};
@@ -304,6 +305,7 @@ impl Sender {
         self.0.flush().await
     }
 
+    #[boxed]
     pub async fn answer(&mut self, outcome: Result<ManagerReply>) -> Result<()> {
         self.0.send(&outcome.map_err(|error| Failure::of(&error))).await
     }
@@ -323,6 +325,7 @@ impl Connection {
     }
 
     /// `mismatch` is the reason that is given if the manager has another key.
+    #[boxed]
     pub async fn open(key: &Key, address: &str, fingerprint: &str, mismatch: &str) -> Result<Self> {
         let link = Link::dial(key, fingerprint, &[address.to_owned()], IfBusy::Fail, mismatch).await;
         link.map(Self::over).map_err(|why| unavailable(format!("the multi-system manager is unreachable ({why})")))
@@ -340,11 +343,13 @@ impl Connection {
     }
 
     /// The same for a connection that has yet to make its handshake.
+    #[boxed]
     pub async fn accept(key: &ManagerKey, socket: Socket) -> Result<(Self, String)> {
         Link::accept(&key.0.acceptor(), socket).await.map(|(link, fingerprint)| (Self::over(link), fingerprint))
     }
 
     /// Sends a request and waits for its answer.
+    #[boxed]
     pub async fn call(&mut self, request: &ManagerRequest, limit: Duration) -> Result<ManagerReply> {
         let answered = async {
             self.sender.0.send(request).await?;

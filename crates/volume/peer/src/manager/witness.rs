@@ -5,6 +5,7 @@ use crate::mirror::records::Pair;
 use crate::site::{Site, unavailable};
 use cairn_env_real::clock::monotonic;
 use cairn_env_real::runtime::{since, timeout};
+use cairn_macros::boxed;
 use cairn_mirror::{Report, Verdict};
 use cairn_service::operation::{Error, Result};
 use std::cell::RefCell;
@@ -32,6 +33,7 @@ pub struct WitnessLink {
 
 impl WitnessLink {
     /// Returns the fingerprint of the witness and one verdict for each report.
+    #[boxed]
     pub async fn ask(
         &mut self,
         site: &Site,
@@ -67,6 +69,7 @@ pub struct WitnessQueue {
 
 impl WitnessQueue {
     /// The verdicts of the witness with this fingerprint on the reports of one group.
+    #[boxed]
     pub async fn ask(&self, witness: &str, mut reports: Vec<PairReport>) -> Result<Vec<Verdict>> {
         let group = reports.get(1).map(|report| report.pair.clone());
         reports.iter_mut().for_each(|report| report.group.clone_from(&group));
@@ -80,6 +83,7 @@ impl WitnessQueue {
     }
 
     /// Sends the queued reports in batches. It never returns.
+    #[boxed]
     pub async fn run(&self, site: &Site) {
         let mut link = WitnessLink::default();
         loop {
