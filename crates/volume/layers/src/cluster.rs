@@ -164,16 +164,16 @@ impl Cluster {
     }
 
     /// Whether jobs can wait for space, and merges can free as they go.
-    pub(crate) async fn has_reserve(&self) -> Result<bool, Error> {
+    pub(crate) async fn supports_reserve(&self) -> Result<bool, Error> {
         self.reaches(Level::RESERVE, Duration::ZERO).await
     }
 
-    /// As [`Cluster::has_reserve`], but cached: it may be false for some minutes after an upgrade.
+    /// As [`Cluster::supports_reserve`], but cached: it may be false for some minutes after an upgrade.
     pub(crate) async fn had_reserve(&self) -> Result<bool, Error> {
         self.reaches(Level::RESERVE, LEVEL_AGE_MAX).await
     }
 
-    /// As [`Cluster::has_reserve`], by the last answer of the metadata servers.
+    /// As [`Cluster::supports_reserve`], by the last answer of the metadata servers.
     pub(crate) fn knows_reserve(&self) -> bool {
         self.0.level.get().0 >= Level::RESERVE
     }

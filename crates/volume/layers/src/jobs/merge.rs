@@ -141,7 +141,7 @@ impl<'a> Merge<'a> {
         }
         let demand = Demand::of(self.cluster, self.child.info.data, None, stored.max(BLOCK_SIZE_U64)).await?;
         let has_plenty = FreeSpace::read(self.cluster).await?.has_plenty_for(demand);
-        if has_plenty || !self.cluster.has_reserve().await? {
+        if has_plenty || !self.cluster.supports_reserve().await? {
             return Ok(has_plenty);
         }
         let reason = match self.cluster.live_merge(self.child.info.volume).await? {
@@ -210,7 +210,7 @@ impl<'a> Merge<'a> {
         if !has_run_out && (added <= space.batch_size() || space.has_plenty_for(demand)) {
             return Ok(None);
         }
-        if self.cluster.has_reserve().await? {
+        if self.cluster.supports_reserve().await? {
             return Ok(Some(space.batch_size()));
         }
         space.require(Demand::of(self.cluster, self.parent.data, None, added).await?, u64::MAX).map(|()| None)

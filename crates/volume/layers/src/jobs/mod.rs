@@ -112,7 +112,7 @@ async fn run_job(cluster: &Cluster, job: &JobInfo, space_retry_at: &Cell<Instant
         JobKind::Index => Box::pin(crate::packs::index_packs(cluster)).await,
     };
     // This depends on the cluster's feature level, not on its free space.
-    let can_wait_for_space = async || cluster.has_reserve().await.unwrap_or(false);
+    let can_wait_for_space = async || cluster.supports_reserve().await.unwrap_or(false);
     let work = async {
         loop {
             let Err(error) = attempt().await else { return Ok(()) };

@@ -43,7 +43,7 @@ impl Shared {
             return Ok(());
         }
         self.reclaim.asked_at.set(Some(self.cluster.backend().now()));
-        if below.is_none_or(|below| below.snapshot.is_some()) || !self.cluster.has_reserve().await? {
+        if below.is_none_or(|below| below.snapshot.is_some()) || !self.cluster.supports_reserve().await? {
             return Ok(());
         }
         // Over an empty head, a sealing job would have nothing to do.
