@@ -197,7 +197,7 @@ impl Tx {
 
     /// Runs a step that is valid by itself, and does not count as a change. A call that is too large for one command
     /// does one such step, and is then refused so that the caller retries.
-    pub(crate) fn in_steps<R>(&mut self, step: impl FnOnce(&mut Self) -> R) -> R {
+    pub(crate) fn uncounted<R>(&mut self, step: impl FnOnce(&mut Self) -> R) -> R {
         let writes = self.writes;
         let result = step(self);
         self.forget_writes_since(writes);

@@ -10,7 +10,7 @@ use cairn_client::LocalClient;
 use cairn_hardware::health::{self, Drive};
 use cairn_macros::boxed;
 use cairn_service::{Change, Changes, Handle, Local, Store};
-use cairn_types::{InodeId, Timestamp};
+use cairn_types::InodeId;
 use cairn_wire::mds::{ClusterEvent, CsState, LIST_MAX, MdsReply, MdsRequest};
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -16,13 +16,13 @@ use cairn_wire::mds::{ClusterEvent, LIST_MAX, MdsReply, Severity};
 const FACTS_MAX: usize = 256;
 
 impl Tx {
-    /// Adds an event. A refused command may log one too, so `in_steps` keeps these writes out of its count of changes.
+    /// Adds an event. A refused command may log one too, so `uncounted` keeps these writes out of its count of changes.
     pub(crate) fn event(&mut self, severity: Severity, code: &str, text: String) {
         let number = self.globals.last_event + 1;
         let event =
             ClusterEvent { number, wall_ns: self.globals.wall_ns.as_nanos(), severity, code: code.to_owned(), text };
         self.globals.last_event = number;
-        self.in_steps(|tx| {
+        self.uncounted(|tx| {
             tx.put_record(&keys::one(keys::EVENT, number), &event);
             audit_log::note(tx, &event);
             // Each new event drops up to two old ones, so that the log shrinks after its limit is lowered.
@@ -45,7 +45,7 @@ impl Tx {
         self.event(severity, code, text);
         if self.level() >= Level::FACTS {
             let key = keys::one(keys::EVENT_FACT, self.globals.last_event);
-            self.in_steps(|tx| tx.put_row(&key, &fact));
+            self.uncounted(|tx| tx.put_row(&key, &fact));
         }
     }
 }

@@ -230,11 +230,11 @@ impl NodeHandler<'_> {
         let survey =
             advance_survey(self.tx, self.fleet, &self.upkeep, cs, begun.unwrap_or_else(new), replicas_per_call());
         if survey.next.is_some() {
-            self.tx.in_steps(|tx| tx.put_record(&key, &survey));
+            self.tx.uncounted(|tx| tx.put_record(&key, &survey));
             return Err(MdsError::Unavailable(format!("the replicas on {cs} are being checked")));
         }
         if is_begun {
-            self.tx.in_steps(|tx| tx.delete(&key));
+            self.tx.uncounted(|tx| tx.delete(&key));
         }
         Ok(survey.lost)
     }

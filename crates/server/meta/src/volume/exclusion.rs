@@ -119,7 +119,7 @@ impl VolumeHandler<'_> {
             self.tx.push_map_changed(volume, inode, Some(client).filter(|_| is_told));
         }
         if exclusion.next.is_some() {
-            self.tx.in_steps(|tx| tx.put_record(&key, &exclusion));
+            self.tx.uncounted(|tx| tx.put_record(&key, &exclusion));
             return Err(MdsError::Unavailable(format!("{cs} is being removed from the replica sets of {volume}")));
         }
         if was_begun {
@@ -128,7 +128,7 @@ impl VolumeHandler<'_> {
         Ok(MdsReply::Excluded { entries: step.entries, needed: exclusion.needed.into_iter().collect() })
     }
 
-    /// As [`Tx::in_steps`](crate::tx::Tx::in_steps), for a step that needs more than the transaction.
+    /// As [`Tx::uncounted`](crate::tx::Tx::in_steps), for a step that needs more than the transaction.
     fn own_step<R>(&mut self, step: impl FnOnce(&mut Self) -> R) -> R {
         let writes = self.tx.writes();
         let result = step(self);
