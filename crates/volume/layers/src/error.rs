@@ -1,3 +1,5 @@
+//! Why an operation on a layered volume fails.
+
 use cairn_client::OpenError;
 use cairn_env::block::BlockError;
 use cairn_wire::mds::stripes::StripeReply;
