@@ -74,7 +74,7 @@ fn a_full_cluster_refuses_or_waits_and_goes_on_after_a_delete() {
     while refusals < 8 || last_room.elapsed() < FIGURES_LAG || !is_at_rest(&cluster) {
         match write_file(&failing.join(name(count)), &content(count)) {
             Ok(()) => {
-                count = count + 1;
+                count += 1;
                 refusals = 0;
                 last_room = process::now();
             }

@@ -9,8 +9,8 @@ fn run_seeds(seeds: std::ops::Range<u64>) {
     for seed in seeds.clone() {
         let outcome = pair::run(seed);
         assert_eq!(outcome.broken, None, "cairn sim --pair --seed {seed}");
-        answered = answered + outcome.answered;
-        failovers = failovers + outcome.failovers;
+        answered += outcome.answered;
+        failovers += outcome.failovers;
     }
     println!("{answered} operations, {failovers} failovers");
     assert!(answered > 100 * (seeds.end - seeds.start) && failovers > (seeds.end - seeds.start) / 4);

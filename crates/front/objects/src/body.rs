@@ -134,7 +134,7 @@ impl BodyWriter {
             let (now, later) = bytes.split_at(bytes.len().min(buffer.len() - at));
             buffer[at..at + now.len()].copy_from_slice(now);
             bytes = later;
-            self.body.size = self.body.size + now.len() as u64;
+            self.body.size += now.len() as u64;
         }
         Ok(())
     }

@@ -166,7 +166,7 @@ impl Response {
                 let count = part.len() as u32;
                 room = Segment { address: room.address + u64::from(count), len: room.len - count };
                 rest = after;
-                written = written + count;
+                written += count;
             }
         }
         Ok(written)

@@ -80,7 +80,7 @@ impl Lineage {
     }
 
     /// The form that the registration carries.
-    pub(crate) fn to_message(&self, boot: u64) -> mds::Lineage {
+    pub(crate) fn to_message(self, boot: u64) -> mds::Lineage {
         let (generation, nonce) = match self.pending {
             0 => (u64::from(self.generation), self.acknowledged),
             pending => (u64::from(self.generation) + 1, pending),
@@ -101,23 +101,17 @@ mod tests {
         assert_eq!(again, lineage);
         // A second attempt of the same start keeps nonce and mark.
         assert!(!again.begin(8, 101));
-        let to_message = again.to_message(5);
-        assert_eq!(
-            (to_message.generation, to_message.previous, to_message.nonce, to_message.recovered),
-            (1, 0, 7, 100)
-        );
+        let message = again.to_message(5);
+        assert_eq!((message.generation, message.previous, message.nonce, message.recovered), (1, 0, 7, 100));
         assert_eq!(again.disk(), None);
         let done = again.acknowledge(1_700_000_000);
         assert!(done.is_acknowledged());
-        let to_message = done.to_message(5);
-        assert_eq!((to_message.generation, to_message.previous, to_message.nonce), (1, 7, 7));
+        let message = done.to_message(5);
+        assert_eq!((message.generation, message.previous, message.nonce), (1, 7, 7));
         let mut next = Lineage::decode(&done.encode());
         assert!(next.begin(9, 140));
         assert_eq!(next.disk(), Some(1_700_000_000));
-        let to_message = next.to_message(6);
-        assert_eq!(
-            (to_message.generation, to_message.previous, to_message.nonce, to_message.recovered),
-            (2, 7, 9, 140)
-        );
+        let message = next.to_message(6);
+        assert_eq!((message.generation, message.previous, message.nonce, message.recovered), (2, 7, 9, 140));
     }
 }

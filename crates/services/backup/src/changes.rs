@@ -64,7 +64,7 @@ impl<'a> Changes<'a> {
             let mut is_stored = true;
             while let Some((segment, size, parts)) = sent.try_next().await? {
                 page.0.insert(segment, parts);
-                done = done + size;
+                done += size;
                 is_stored = is_due();
                 if is_stored {
                     tree.set_page(uploader, number, &page).await?;

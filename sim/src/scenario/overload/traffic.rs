@@ -68,7 +68,7 @@ impl Traffic {
         if scenario.pending.len() != self.pending_count || scenario.pending.len() != self.in_flight.len() {
             for (_, (index, begun)) in self.in_flight.extract_if(.., |token, _| !scenario.pending.contains_key(token)) {
                 let running = &mut self.flows[index];
-                running.in_flight = running.in_flight - 1;
+                running.in_flight -= 1;
                 running.resumes_at = now + running.flow.think;
                 if running.flow.think > 0 {
                     scenario.cluster.world.wake_driver(running.flow.think, TOKEN_TASKS);
@@ -91,8 +91,8 @@ impl Traffic {
                 );
                 self.in_flight.insert(scenario.next_token, (index, now));
                 *offset = (*offset + flow.stride) % scenario.volumes[flow.volume].info.size;
-                flow.requests = flow.requests - 1;
-                *in_flight = *in_flight + 1;
+                flow.requests -= 1;
+                *in_flight += 1;
             }
         }
         self.pending_count = scenario.pending.len();

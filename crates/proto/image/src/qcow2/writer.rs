@@ -136,7 +136,7 @@ impl Writer {
             let (_, cluster) = self.cluster.get_or_insert_with(|| (index, vec![0; CLUSTER_SIZE as usize]));
             let (part, rest) = bytes.split_at(bytes.len().min(cluster.len() - start));
             cluster[start..start + part.len()].copy_from_slice(part);
-            offset = offset + part.len() as u64;
+            offset += part.len() as u64;
             bytes = rest;
         }
     }

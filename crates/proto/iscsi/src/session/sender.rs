@@ -135,7 +135,7 @@ impl Sender {
             self.parameters.digests.put_shared(&mut self.output, header, &self.segment);
             self.segment.clear();
             offset = end;
-            data_sn = data_sn + 1;
+            data_sn += 1;
         }
     }
 }

@@ -200,7 +200,7 @@ impl Volumes {
     pub(super) fn load_if_fenced(&mut self, store: &Store, now: Now, id: VolumeId) -> Option<&mut Volume> {
         if !self.states.contains_key(&id) {
             store.fence(id).filter(|epoch| epoch.0 > 0)?;
-            self.states.insert(id, Volume::load(store, id, now.mono));
+            self.load(store, now, id);
         }
         self.states.get_mut(&id).filter(|volume| volume.floor.0 > 0)
     }
@@ -227,10 +227,7 @@ impl Volumes {
 
     /// The state of a volume, from the store when it was idle for long.
     pub(super) fn load(&mut self, store: &Store, now: Now, id: VolumeId) -> &mut Volume {
-        if !self.states.contains_key(&id) {
-            self.states.insert(id, Volume::load(store, id, now.mono));
-        }
-        let volume = self.states.get_mut(&id).expect("inserted above");
+        let volume = self.states.entry(id).or_insert_with(|| Volume::load(store, id, now.mono));
         volume.touched = now.mono;
         volume
     }

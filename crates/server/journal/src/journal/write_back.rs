@@ -182,7 +182,7 @@ impl Journal {
         };
         let write = DiskOp::Write { offset: back.older_copy * BLOCK_U64, bufs: vec![header.encode()] };
         back.older_copy = 1 - back.older_copy;
-        back.copies_left = back.copies_left - 1;
+        back.copies_left -= 1;
         back.phase = Phase::WriteHeader;
         self.issue(Device::Log, write, Purpose::WriteBack, out);
     }

@@ -65,8 +65,8 @@ fn check_tree(tx: &Tx, of: &DirectorySnapshot) {
             for entry in page {
                 let inode = find(entry.inode);
                 let seen = names.entry(entry.inode).or_default();
-                count = count + 1;
-                *seen = *seen + 1;
+                count += 1;
+                *seen += 1;
                 assert!(inode.kind == entry.kind && *seen <= inode.nlink, "N1: {} in {}", entry.inode, of.name);
                 if entry.kind == InodeKind::Directory {
                     assert_eq!(inode.parent, directory, "N1: parent of {} in {}", entry.inode, of.name);

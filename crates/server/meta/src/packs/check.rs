@@ -22,7 +22,7 @@ pub(crate) fn check(tx: &Tx, inodes: &BTreeMap<InodeId, Inode>) {
         assert_eq!(inodes.get(&file).map(|inode| inode.size), Some(pointer.len.into()), "P1: size of {file}");
         assert_eq!(pointer.key, namespace::storage::key_of(tx, file), "P7: key of {file}");
         let (size, end) = live.entry(pointer.pack).or_default();
-        *size = *size + pointer.record_size();
+        *size += pointer.record_size();
         *end = pointer.end().max(*end);
         members.insert(keys::two(keys::MEMBER, pointer.pack.0, file.0).to_vec());
     }

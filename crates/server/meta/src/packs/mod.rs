@@ -107,7 +107,7 @@ pub(crate) fn pointer(tx: &Tx, file: InodeId) -> Option<Pointer> {
 /// Points a file without a pointer to a record.
 pub(crate) fn add_pointer(tx: &mut Tx, file: InodeId, new: Pointer) {
     let mut row = pack(tx, new.pack).expect("P3: a pointer leads into a pack");
-    row.live_size = row.live_size + new.record_size();
+    row.live_size += new.record_size();
     row.end = row.end.max(new.end());
     put_pack(tx, new.pack, &row);
     tx.put(&keys::two(keys::MEMBER, new.pack.0, file.0), Vec::new());

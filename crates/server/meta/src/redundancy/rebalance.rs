@@ -107,7 +107,7 @@ impl RedundancyHandler<'_> {
         if round.begun > 0 {
             // While only local replicas move, it stays stalled.
             let stalled_for = if round.begun == round.evicted { STALLED_AFTER } else { Duration::ZERO };
-            moved = moved + round.begun;
+            moved += round.begun;
             last_ns = now - stalled_for;
         }
         if now.saturating_since(last_ns) > GIVE_UP_AFTER && counts.replicating == 0 {

@@ -128,7 +128,7 @@ impl VolumeHandler<'_> {
         Ok(MdsReply::Excluded { entries: step.entries, needed: exclusion.needed.into_iter().collect() })
     }
 
-    /// As [`Tx::uncounted`](crate::tx::Tx::in_steps), for a step that needs more than the transaction.
+    /// As [`Tx::uncounted`](crate::tx::Tx::uncounted), for a step that needs more than the transaction.
     fn own_step<R>(&mut self, step: impl FnOnce(&mut Self) -> R) -> R {
         let writes = self.tx.writes();
         let result = step(self);

@@ -207,7 +207,7 @@ impl Cursor {
                 break chunk;
             }
             let Some(next) = tree.folders.get(self.folder + 1) else { return Ok(None) };
-            self.folder = self.folder + 1;
+            self.folder += 1;
             self.scan = Some(Scan::prefix(Entry::key(next.inode, b"")));
         };
         let index = self.folder;

@@ -248,7 +248,7 @@ impl<'a> Reading<'a> {
         let mut digest = 0;
         while let Some(mut items) = batches.next(self).await? {
             items.sort_by_key(order_of);
-            batch = batch + 1;
+            batch += 1;
             digest = items.iter().fold(digest, digest_of);
             let at = self.position();
             if batch > at.batch {

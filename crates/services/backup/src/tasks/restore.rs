@@ -181,7 +181,7 @@ async fn fill(
         content.damage.iter().for_each(|why| tracing::warn!("backup {}: {why}", manifest.id));
         checkpoint.holes.add(&content, manifest.size);
         checkpoint.offset = content.end;
-        done = done + size;
+        done += size;
         if attempt.is_checkpoint_due() {
             volume.run(BlockOp::Flush).await?;
             attempt.save(done, total, &*checkpoint).await?;

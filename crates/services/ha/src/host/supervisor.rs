@@ -230,10 +230,10 @@ impl Shell {
     fn reload_settings(&mut self, action: &Action) {
         let Ok(Some(mut settings)) = self.host.settings() else { return };
         lock_memory_for(&settings);
-        if !settings.watchdog || settings.watchdog_device != self.settings.watchdog_device {
-            if let Some(timer) = self.timer.take() {
-                self.idle.release(timer);
-            }
+        if (!settings.watchdog || settings.watchdog_device != self.settings.watchdog_device)
+            && let Some(timer) = self.timer.take()
+        {
+            self.idle.release(timer);
         }
         if *action == Action::Check {
             settings.libvirt_uri = settings.libvirt_uri.or(self.settings.libvirt_uri.take());

@@ -73,10 +73,11 @@ impl Packer {
         let mut parity: Vec<BufMut> = (0..self.geometry.encoding.parity).map(|_| BufMut::recycled(size)).collect();
         let inputs: Vec<&[u8]> = stripe.chunks_exact(size).collect();
         self.encoder.apply(&inputs, &mut parity.iter_mut().map(|strip| &mut strip[..]).collect::<Vec<_>>());
-        if planted!("last_stripe_lacks_parity") && filled < stripe.len() {
-            if let Some(strip) = parity.iter_mut().last() {
-                strip.fill(0);
-            }
+        if planted!("last_stripe_lacks_parity")
+            && filled < stripe.len()
+            && let Some(strip) = parity.iter_mut().last()
+        {
+            strip.fill(0);
         }
         let strips = (0..inputs.len()).map(|position| stripe.slice(position * size, size));
         for (shard, strip) in self.shards.iter_mut().zip(strips.chain(parity.into_iter().map(BufMut::freeze))) {

@@ -358,10 +358,10 @@ impl Mirror {
         for task in found.into_iter().chain([rest]).filter(|task| !task.rest.is_empty()).rev() {
             self.resync.tasks.push_front(task);
         }
-        if self.resync.begun().all(|task| task.region != region) {
-            if let Some(region) = self.regions.get_mut(&region) {
-                region.is_stale = false;
-            }
+        if self.resync.begun().all(|task| task.region != region)
+            && let Some(region) = self.regions.get_mut(&region)
+        {
+            region.is_stale = false;
         }
     }
 }

@@ -140,10 +140,10 @@ impl Volume for SmallFile {
 
     fn keep_despite_recall(&self) {
         self.0.enqueue(async |content| {
-            if content.unpack().await.is_ok() {
-                if let Some(volume) = content.own_volume() {
-                    volume.keep_despite_recall();
-                }
+            if content.unpack().await.is_ok()
+                && let Some(volume) = content.own_volume()
+            {
+                volume.keep_despite_recall();
             }
         });
     }
