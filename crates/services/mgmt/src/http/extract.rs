@@ -31,15 +31,19 @@ impl<T: DeserializeOwned> FromRequest<App> for Json<T> {
     type Rejection = Problem;
 
     async fn from_request(request: Request, app: &App) -> Result<Self, Problem> {
-        match axum::Json::from_request(request, app).await {
-            Ok(axum::Json(value)) => Ok(Self(value)),
-            Err(JsonRejection::MissingJsonContentType(_)) => Err(Problem::new(
-                StatusCode::UNSUPPORTED_MEDIA_TYPE,
-                "unsupported_media_type",
-                "send the body with `Content-Type: application/json`",
-            )),
-            Err(rejection) => Err(Problem::invalid(rejection.body_text())),
-        }
+        let axum::Json(value) = axum::Json::from_request(request, app).await.map_err(problem_of_body)?;
+        Ok(Self(value))
+    }
+}
+
+fn problem_of_body(rejection: JsonRejection) -> Problem {
+    match rejection {
+        JsonRejection::MissingJsonContentType(_) => Problem::new(
+            StatusCode::UNSUPPORTED_MEDIA_TYPE,
+            "unsupported_media_type",
+            "send the body with `Content-Type: application/json`",
+        ),
+        rejection => Problem::invalid(rejection.body_text()),
     }
 }
 
