@@ -129,8 +129,8 @@ impl Node {
         let key = (raft.term, raft.state, raft.leader_id);
         if key != self.election_key {
             self.election_key = key;
-            let patience = config.patience_ticks();
-            self.election_timeout = (patience + rng.below(u64::from(patience)) as u32) as usize;
+            let timeout_min = config.patience_ticks();
+            self.election_timeout = (timeout_min + rng.below(u64::from(timeout_min)) as u32) as usize;
         }
         let is_gone = raft.leader_id == INVALID_ID || self.lost_link_to == Some(MdsId(raft.leader_id));
         if raft.state != StateRole::Leader && is_gone {
@@ -151,9 +151,9 @@ impl Node {
         self.tick_startup_check(out);
         self.tick_hang(config, out);
         self.answered.retain(|_, tick| *tick + u64::from(config.patience_ticks()) >= self.ticks);
-        let patience = u64::from(config.election_ticks);
-        self.reads.retry_before(self.ticks.saturating_sub(patience));
-        self.reads.expire_before(self.ticks.saturating_sub(4 * patience), &mut out.read_dropped);
+        let read_timeout = u64::from(config.election_ticks);
+        self.reads.retry_before(self.ticks.saturating_sub(read_timeout));
+        self.reads.expire_before(self.ticks.saturating_sub(4 * read_timeout), &mut out.read_dropped);
         // An idle node brings its commit index to disk too. The group proves the one before it, so a torn tail then
         // never hides acknowledged entries.
         let lags = self.raw.store().hard.commit != self.wal.commit_written;

@@ -349,7 +349,7 @@ impl Node {
     /// Decides whether enough peers have answered, and how far this log is behind theirs.
     fn evaluate_answers(&mut self) {
         let Some(others) = self.other_voters() else { return };
-        let patience = self.startup_check.timeout_ticks();
+        let timeout = self.startup_check.timeout_ticks();
         let settled = self.startup_check.settled_ticks();
         let now = self.ticks;
         let since = self.startup_check.since;
@@ -359,7 +359,7 @@ impl Node {
         // This many peers intersect every majority that included this node.
         let enough = others.len() + 1 - quorum + 1;
         let all = answers.len() == others.len();
-        let in_time = late >= enough || (now >= since + patience && late + 1 >= quorum);
+        let in_time = late >= enough || (now >= since + timeout && late + 1 >= quorum);
         if !all && !in_time {
             return;
         }

@@ -537,10 +537,10 @@ impl Session {
     /// Checks the timeouts. The server is not blamed if this process has `slept`, or if this host's port
     /// `is_congested`.
     pub(crate) fn tick(&mut self, io: &mut Io<'_>, slept: bool, is_congested: bool) {
-        let patience = if is_congested { 2 } else { 1 };
+        let timeout_factor = if is_congested { 2 } else { 1 };
         match self.link {
             Link::Connecting { link, since }
-                if io.now.saturating_since(since) > patience * self.connect_timeout(since) =>
+                if io.now.saturating_since(since) > timeout_factor * self.connect_timeout(since) =>
             {
                 io.close(link);
                 self.has_timed_out = true;
@@ -552,12 +552,9 @@ impl Session {
             Link::Up { link, peer, .. } if slept => self.link = Link::Up { link, peer, heard: io.now },
             Link::Up { link, heard, .. } => {
                 let owed = self.in_flight > 0
-                    && self
-                        .calls
-                        .values()
-                        .filter_map(|call| call.sent_at)
-                        .min()
-                        .is_some_and(|oldest| io.now.saturating_since(oldest.max(heard)) > patience * SILENCE_MAX);
+                    && self.calls.values().filter_map(|call| call.sent_at).min().is_some_and(|oldest| {
+                        io.now.saturating_since(oldest.max(heard)) > timeout_factor * SILENCE_MAX
+                    });
                 if owed {
                     io.close(link);
                     self.has_timed_out = true;

@@ -257,14 +257,14 @@ fn a_start_votes_for_nobody_until_the_others_said_what_it_may_have_promised() {
 fn a_start_waits_a_bounded_time_for_a_server_that_is_away() {
     let mut lone = Lone::new(6);
     lone.open();
-    let patience = 6 * config().election_ticks;
-    for tick in 1..=patience {
+    let timeout = 6 * config().election_ticks;
+    for tick in 1..=timeout {
         lone.tick();
         lone.answer_startup_check(2, 1, Position { term: 1, index: 3 });
-        assert_eq!(lone.core.status().sound, tick == patience, "after {tick} ticks");
+        assert_eq!(lone.core.status().sound, tick == timeout, "after {tick} ticks");
     }
     lone.open();
-    (0..2 * patience).for_each(|_| drop(lone.tick()));
+    (0..2 * timeout).for_each(|_| drop(lone.tick()));
     assert!(!lone.core.status().sound, "alone it could not do anything either");
 }
 
@@ -280,8 +280,8 @@ fn a_start_does_not_wait_for_ever_for_a_log_that_nobody_can_lead_with() {
         lone.tick();
         ticks += 1;
     }
-    let patience = 6 * config().election_ticks;
-    assert!((3 * patience..4 * patience).contains(&ticks), "after {ticks} ticks");
+    let timeout = 6 * config().election_ticks;
+    assert!((3 * timeout..4 * timeout).contains(&ticks), "after {ticks} ticks");
 }
 
 #[test]

@@ -86,12 +86,12 @@ impl Chunk {
 
     /// Updates [`Chunk::anew`] after a change from `old`.
     fn note_empty_rebuilds(&mut self, old: Option<&Chunk>) {
-        let is_anew = |cs: &CsId| {
+        let started_empty = |cs: &CsId| {
             let known = old.filter(|old| old.servers().any(|other| other == *cs));
             known.is_none_or(|old| old.anew.contains(cs))
         };
         let being_made = self.replicas.iter().filter(|replica| replica.role == ReplicaRole::Rebuilding);
-        self.anew = being_made.map(|replica| replica.cs).filter(is_anew).collect();
+        self.anew = being_made.map(|replica| replica.cs).filter(started_empty).collect();
     }
 
     /// True when a server has a stale replica that can be resynchronized.
