@@ -386,7 +386,7 @@ pub fn volume_of(reply: MdsReply) -> Result<VolumeInfo> {
 
 /// The answer was not of the kind the request promises: a version mix-up.
 pub fn unexpected(reply: &MdsReply) -> anyhow::Error {
-    anyhow::anyhow!("unexpected reply {reply:?}; do all nodes run the same release?")
+    anyhow::anyhow!("unexpected reply {}; do all nodes run the same release?", reply.debug_text())
 }
 
 #[cfg(test)]

@@ -22,11 +22,14 @@ use crate::socket::{self, Listener, ReadHalf, Socket, WriteHalf};
 use crate::sys;
 use crate::tls::Session;
 use crate::trust::Admission;
+use crate::trust::Trust;
 use cairn_env::{Buf, Output};
+use cairn_macros::boxed;
 use cairn_wire::auth::{AuthError, Challenge, Initiator, Peer, Responder, Verdict};
 use cairn_wire::flow::Transfer;
 use cairn_wire::frame::{Frame, FrameKind, write_frame, write_frame_head};
 use cairn_wire::{Event, LinkError, LinkId, NetEffect, NetEvent, Now, Process};
+use std::cell::RefMut;
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::future::poll_fn;
@@ -314,11 +317,12 @@ impl Shaker {
     }
 
     /// The side that connected.
-    async fn initiate<P: Process + 'static>(&mut self, inner: &Rc<Inner<P>>) -> Result<Peer, LinkError> {
-        let Identity { key, cluster_name, cluster, node } = inner.state().identity.clone();
+    #[boxed]
+    async fn initiate(&mut self, local: &dyn LocalNode) -> Result<Peer, LinkError> {
+        let Identity { key, cluster_name, cluster, node } = local.identity().clone();
         let us = Peer { node, level: crate::release_level() };
-        let trust = &inner.trust;
-        let password = inner.trust.password();
+        let trust = local.trust();
+        let password = trust.password();
         if self.session.as_ref().is_some_and(|session| trust.roster().is_expelled(&session.peer)) {
             return Err(admission::expelled());
         }
@@ -337,7 +341,7 @@ impl Shaker {
             }
         };
         // Another link may have taught us a cluster meanwhile; two of one name must not mix.
-        let ours = *inner.state().identity.cluster.get_or_insert(theirs);
+        let ours = *local.identity().cluster.get_or_insert(theirs);
         if ours != theirs {
             return Err(AuthError::ClusterId { theirs, ours }.into());
         }
@@ -345,10 +349,11 @@ impl Shaker {
     }
 
     /// The side that listens.
-    async fn respond<P: Process + 'static>(&mut self, inner: &Rc<Inner<P>>) -> Result<Peer, LinkError> {
+    #[boxed]
+    async fn respond(&mut self, local: &dyn LocalNode) -> Result<Peer, LinkError> {
         let hello = self.receive().await?;
-        self.require_tls(&inner.trust).await?;
-        let Identity { key, cluster_name, cluster, node } = inner.state().identity.clone();
+        self.require_tls(local.trust()).await?;
+        let Identity { key, cluster_name, cluster, node } = local.identity().clone();
         let Some(cluster) = cluster else {
             let error = AuthError::Malformed("this node has not joined its cluster yet".to_owned());
             self.refuse(&cairn_wire::encode(&Challenge::Refuse(error.clone()))).await;
@@ -370,7 +375,7 @@ impl Shaker {
                 let (verdict, judged) = responder.judge(&proof);
                 (verdict, judged.map_err(LinkError::from))
             }
-            Some(session) => match admission::admit_initiator(&inner.trust, session, &mut responder, &proof).await {
+            Some(session) => match admission::admit_initiator(local.trust(), session, &mut responder, &proof).await {
                 Ok(admission) => {
                     self.admission = admission;
                     let (verdict, peer) = responder.accept();
@@ -386,6 +391,22 @@ impl Shaker {
                 Err(error)
             }
         }
+    }
+}
+
+/// What a handshake needs of a reactor, so that it is not compiled for each type of process.
+trait LocalNode {
+    fn identity(&self) -> RefMut<'_, Identity>;
+    fn trust(&self) -> &Trust;
+}
+
+impl<P: Process + 'static> LocalNode for Inner<P> {
+    fn identity(&self) -> RefMut<'_, Identity> {
+        RefMut::map(self.state(), |state| &mut state.identity)
+    }
+
+    fn trust(&self) -> &Trust {
+        &self.trust
     }
 }
 
@@ -438,7 +459,7 @@ impl<P: Process + 'static> Inner<P> {
         let limit = self.state().options.handshake_deadline;
         let handshake = async {
             let mut shaker = Shaker::accepted(socket, &self.trust).await?;
-            match shaker.respond(self).await {
+            match shaker.respond(&**self).await {
                 // Somebody only looked whether this port is open, as `cs create` does: not worth a line.
                 Err(_) if shaker.knocked => Ok(None),
                 answered => Ok(Some((answered?, shaker))),
@@ -476,7 +497,7 @@ impl<P: Process + 'static> Inner<P> {
                 let socket = within(connect_limit, "connecting", connecting).await?;
                 let handshake = async {
                     let mut shaker = Shaker::connected(socket, &inner.trust, with_tls).await?;
-                    let peer = shaker.initiate(&inner).await?;
+                    let peer = shaker.initiate(&*inner).await?;
                     inner.check_admission(&shaker).map(|()| (peer, shaker))
                 };
                 within(shake_limit, "the handshake", Box::pin(handshake)).await

@@ -75,7 +75,7 @@ async fn name_in(handle: &Handle, parent: InodeId, child: InodeId) -> Result<Opt
 async fn attr(handle: &Handle, request: MdsRequest) -> Result<Option<Attr>, Error> {
     match call(handle, request).await? {
         Some(MdsReply::Attr(attr)) => Ok(Some(attr)),
-        Some(other) => Err(MdsError::Unavailable(format!("unexpected reply: {other:?}")).into()),
+        Some(other) => Err(MdsError::Unavailable(format!("unexpected reply: {}", other.debug_text())).into()),
         None => Ok(None),
     }
 }

@@ -231,7 +231,7 @@ pub(crate) async fn create_volume(
     let create = CatalogRequest::Create { name: Some(name), source, change };
     match cluster.call(MdsRequest::Catalog(create)).await? {
         MdsReply::Volume(info) => Ok(info.volume),
-        other => Err(cairn_export::Error::Failed(format!("unexpected answer {other:?}"))),
+        other => Err(cairn_export::Error::Failed(format!("unexpected answer {}", other.debug_text()))),
     }
 }
 

@@ -96,7 +96,7 @@ impl Context {
 
     /// Errno for an answer of the wrong kind.
     pub fn unexpected(&self, reply: &MdsReply) -> Errno {
-        self.log.line(format_args!("unexpected reply from the metadata servers: {reply:?}"));
+        self.log.line(format_args!("unexpected reply from the metadata servers: {}", reply.debug_text()));
         Errno::EIO
     }
 

@@ -1,8 +1,7 @@
 //! The basic header segment, padding and digests (RFC 7143, section 11.2).
 
 use cairn_env::{Buf, Output};
-use cairn_stdx::checksum::crc32c;
-use crc_fast::{CrcAlgorithm, Digest};
+use cairn_stdx::checksum::{crc32c, crc32c_of_pieces};
 
 const OPCODE_MASK: u8 = 0x3f;
 
@@ -187,11 +186,8 @@ pub fn padding(size: usize) -> usize {
     size.next_multiple_of(4) - size
 }
 
-pub(crate) fn data_digest<'a>(pieces: impl IntoIterator<Item = &'a [u8]>, padding: &[u8]) -> [u8; 4] {
-    let mut digest = Digest::new(CrcAlgorithm::Crc32Iscsi);
-    pieces.into_iter().for_each(|piece| digest.update(piece));
-    digest.update(padding);
-    (digest.finalize() as u32).to_le_bytes()
+pub(crate) fn data_digest<'a>(pieces: impl IntoIterator<Item = &'a [u8]>, padding: &'a [u8]) -> [u8; 4] {
+    crc32c_of_pieces(&mut pieces.into_iter().chain([padding])).to_le_bytes()
 }
 
 #[cfg(test)]

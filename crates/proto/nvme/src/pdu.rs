@@ -3,8 +3,7 @@
 use crate::command::{put, u32_at};
 use crate::{Command, Status};
 use cairn_env::{Buf, Output};
-use cairn_stdx::checksum::crc32c;
-use crc_fast::{CrcAlgorithm, Digest};
+use cairn_stdx::checksum::{crc32c, crc32c_of_pieces};
 
 // Bits of the DGST field.
 const HDGST_ENABLE: u8 = 1;
@@ -191,9 +190,7 @@ fn data_digest(data: &[Buf]) -> u32 {
     if let [piece] = data {
         return crc32c(piece);
     }
-    let mut digest = Digest::new(CrcAlgorithm::Crc32Iscsi);
-    data.iter().for_each(|piece| digest.update(piece));
-    digest.finalize() as u32
+    crc32c_of_pieces(&mut data.iter().map(|piece| &piece[..]))
 }
 
 /// A C2HTermReq, which quotes the header of the offending PDU and never has digests.

@@ -123,7 +123,7 @@ pub(crate) fn path_error(error: MdsError, path: &str) -> Error {
 pub(crate) async fn attr(local: &Local, request: MdsRequest) -> Result<Attr, MdsError> {
     match local.client.call(request).await? {
         MdsReply::Attr(attr) | MdsReply::CreatedIn { attr, .. } => Ok(attr),
-        other => Err(MdsError::Unavailable(format!("unexpected reply {other:?}"))),
+        other => Err(MdsError::Unavailable(format!("unexpected reply {}", other.debug_text()))),
     }
 }
 
@@ -131,7 +131,7 @@ pub(crate) async fn attr(local: &Local, request: MdsRequest) -> Result<Attr, Mds
 pub(crate) async fn entries(local: &Local, inode: InodeId, cookie: u64) -> Result<(Vec<DirEntry>, bool), MdsError> {
     match local.client.call(MdsRequest::ReadDir { inode, cookie, limit: PAGE_MAX, attributes: false }).await? {
         MdsReply::Entries { entries, end } => Ok((entries, end)),
-        other => Err(MdsError::Unavailable(format!("unexpected reply {other:?}"))),
+        other => Err(MdsError::Unavailable(format!("unexpected reply {}", other.debug_text()))),
     }
 }
 

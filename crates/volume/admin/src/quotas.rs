@@ -99,7 +99,7 @@ async fn ask(local: &Local, request: QuotaRequest) -> Result<Vec<QuotaInfo>, Mds
     match local.client.call(MdsRequest::Quota(request)).await? {
         MdsReply::Quota(QuotaReply::Covering(covering)) => Ok(covering.quotas),
         MdsReply::Quota(QuotaReply::List(page)) => Ok(page),
-        other => Err(MdsError::Unavailable(format!("unexpected reply {other:?}"))),
+        other => Err(MdsError::Unavailable(format!("unexpected reply {}", other.debug_text()))),
     }
 }
 

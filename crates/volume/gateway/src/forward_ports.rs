@@ -30,7 +30,7 @@ impl ForwardPorts {
         }
         match client.call(MdsRequest::ConfigList).await.map_err(io::Error::other)? {
             MdsReply::Pairs(pairs) => Ok(Self::of_parameters(&pairs)),
-            other => Err(io::Error::other(format!("unexpected answer {other:?}"))),
+            other => Err(io::Error::other(format!("unexpected answer {}", other.debug_text()))),
         }
     }
 

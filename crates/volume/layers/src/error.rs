@@ -36,7 +36,7 @@ pub enum Error {
 
 impl Error {
     pub(crate) fn unexpected(reply: &MdsReply) -> Self {
-        Self::Failed(format!("unexpected answer {reply:?}; do all nodes run the same release?"))
+        Self::Failed(format!("unexpected answer {}; do all nodes run the same release?", reply.debug_text()))
     }
 
     pub(crate) fn unexpected_stripe(reply: StripeReply) -> Self {

@@ -5,6 +5,7 @@
 use crate::Error;
 use cairn_env_real::clock;
 use cairn_export::Cluster;
+use cairn_macros::boxed;
 use cairn_types::{Instant, Timestamp};
 pub use cairn_wire::mds::clocks::ExpiryHold;
 use cairn_wire::mds::clocks::{ClockRequest, ClockStatus};
@@ -27,6 +28,7 @@ impl AgreedClock {
     ///
     /// # Errors
     /// When the metadata servers do not answer.
+    #[boxed]
     pub async fn read(cluster: &Cluster) -> Result<Self, Error> {
         let status = match cluster.call(MdsRequest::Clock(ClockRequest::Status)).await {
             Ok(MdsReply::Clocks(status)) => status,

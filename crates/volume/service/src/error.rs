@@ -30,7 +30,11 @@ pub enum Error {
 
 impl Error {
     pub(crate) fn unexpected(reply: &MdsReply) -> Self {
-        cairn_export::Error::Failed(format!("unexpected answer {reply:?}; do all nodes run the same release?")).into()
+        cairn_export::Error::Failed(format!(
+            "unexpected answer {}; do all nodes run the same release?",
+            reply.debug_text()
+        ))
+        .into()
     }
 
     /// True when the metadata servers did not answer. A change may or may not have taken effect.

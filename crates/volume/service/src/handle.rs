@@ -6,6 +6,7 @@ use cairn_client::{Client, ClientConfig, CloseError, ConnectError, LocalClient};
 use cairn_env_real::runtime;
 use cairn_export::Cluster;
 use cairn_export::keys::{self, MasterKey};
+use cairn_macros::boxed;
 use cairn_wire::mds::encryption::KeyId;
 use cairn_wire::mds::services::{ServiceReply, ServiceRequest};
 use cairn_wire::mds::{MdsReply, MdsRequest};
@@ -68,6 +69,11 @@ fn serve(local: Local, mut jobs: mpsc::UnboundedReceiver<Job>) {
     });
 }
 
+/// A function of its own, so that all work with the same type of result shares it.
+async fn downcast_output<T: 'static, E: From<Error> + 'static>(output: Pending) -> Result<T, E> {
+    *output.await?.downcast::<Result<T, E>>().expect("the output of this work")
+}
+
 impl Handle {
     /// Connects a client on a thread of its own, and blocks until it is connected. It runs until [`Handle::shutdown`].
     ///
@@ -108,8 +114,7 @@ impl Handle {
         W: AsyncFnOnce(Local) -> Result<T, E> + Send + 'static,
     {
         let work = |local| -> LocalTask { Box::pin(async move { Box::new(work(local).await) as Output }) };
-        let output = self.clone().run_erased(Box::new(work));
-        async move { *output.await?.downcast::<Result<T, E>>().expect("the output of this work") }
+        downcast_output(self.clone().run_erased(Box::new(work)))
     }
 
     /// The part of [`Handle::run`] that is compiled once, and not for each of its many callers.
@@ -137,6 +142,7 @@ impl Handle {
     ///
     /// # Errors
     /// [`Error::Cluster`] or [`Error::Stopped`].
+    #[boxed]
     pub async fn call(&self, request: MdsRequest) -> Result<MdsReply, Error> {
         self.run(async move |local: Local| Ok(local.cluster.call(request).await?)).await
     }
@@ -145,6 +151,7 @@ impl Handle {
     ///
     /// # Errors
     /// As [`Handle::call`].
+    #[boxed]
     pub async fn clock(&self) -> Result<AgreedClock, Error> {
         self.run(async |local: Local| local.clock().await).await
     }
@@ -153,6 +160,7 @@ impl Handle {
     ///
     /// # Errors
     /// As [`Handle::call`].
+    #[boxed]
     pub async fn service_call(&self, request: ServiceRequest) -> Result<ServiceReply, Error> {
         match self.call(MdsRequest::Service(request)).await? {
             MdsReply::Service(reply) => Ok(reply),
@@ -164,6 +172,7 @@ impl Handle {
     ///
     /// # Errors
     /// As [`keys::master_key`].
+    #[boxed]
     pub async fn master_key(&self, id: KeyId) -> Result<MasterKey, Error> {
         let mut known = self.0.master_keys.lock().await;
         if let Some((_, key)) = known.iter().find(|(other, _)| *other == id) {

@@ -2,6 +2,7 @@
 
 use crate::{Batch, Error, Handle, Local, Record, Stored};
 use cairn_env_real::runtime;
+use cairn_macros::boxed;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
@@ -33,6 +34,7 @@ impl Handle {
     ///
     /// # Errors
     /// As [`Handle::call`].
+    #[boxed]
     pub async fn lead(&self, name: &str) -> Result<Leadership, Error> {
         let key = format!("leader/{name}");
         let store = self.store();

@@ -62,7 +62,11 @@ impl Split {
 impl Error {
     /// The reply is not of the kind that the request promises.
     pub fn unexpected(reply: &MdsReply) -> Self {
-        cairn_export::Error::Failed(format!("unexpected reply {reply:?}; do all nodes run the same release?")).into()
+        cairn_export::Error::Failed(format!(
+            "unexpected reply {}; do all nodes run the same release?",
+            reply.debug_text()
+        ))
+        .into()
     }
 
     /// The same for an operation that fails with the errors of the metadata servers.

@@ -1,6 +1,7 @@
 //! The records of services: versioned JSON in the services' key-value table. Format: `docs/formats/services.md`.
 
 use crate::{Error, Handle, Local, secrets};
+use cairn_macros::boxed;
 use cairn_types::ClientId;
 use cairn_wire::envelope;
 use cairn_wire::mds::facts::Audit;
@@ -165,30 +166,23 @@ impl Store {
 
     /// Commits a batch and returns the revision of the records that it wrote. Fails with [`Error::Conflict`] when a
     /// condition does not hold.
+    #[boxed]
     pub async fn commit(&self, batch: Batch) -> Result<u64, Error> {
-        self.commit_boxed(batch.0, batch.1).await
-    }
-
-    fn commit_boxed(&self, transaction: Transaction, audits: Audits) -> Pending<'_, u64> {
-        if secrets::has_secrets(&transaction) {
-            self.commit_secrets(transaction, audits)
-        } else {
-            Box::pin(self.send(transaction, audits))
+        let Batch(transaction, audits) = batch;
+        if !secrets::has_secrets(&transaction) {
+            return self.send(transaction, audits).await;
+        }
+        loop {
+            let wrapped = secrets::wrap(self, &self.0, transaction.clone()).await?;
+            match self.send(wrapped, audits.clone()).await {
+                Err(Error::Conflict { key, .. }) if key == secrets::WRAPPING => {}
+                outcome => return outcome,
+            }
         }
     }
 
-    fn commit_secrets(&self, transaction: Transaction, audits: Audits) -> Pending<'_, u64> {
-        Box::pin(async move {
-            loop {
-                match self.send(secrets::wrap(self, &self.0, transaction.clone()).await?, audits.clone()).await {
-                    Err(Error::Conflict { key, .. }) if key == secrets::WRAPPING => {}
-                    outcome => return outcome,
-                }
-            }
-        })
-    }
-
     /// Writes a record again unchanged, so that it gets the current [`secrets::Wrapping`].
+    #[boxed]
     pub async fn rewrite(&self, key: String) -> Result<(), Error> {
         let Some(Entry { key, value, revision, .. }) = self.entries(ServiceRequest::Get { key }).await?.0.pop() else {
             return Ok(());

@@ -3,20 +3,23 @@
 use crate::operation::Result;
 use crate::{Record, store};
 use cairn_export::Cluster;
+use cairn_macros::boxed;
 use cairn_wire::mds::services::{Entry, ServiceReply, ServiceRequest};
 use cairn_wire::mds::{LIST_MAX, MdsReply, MdsRequest};
 
 /// A page, and whether it is the last.
+#[boxed]
 pub async fn entries(cluster: &Cluster, request: ServiceRequest) -> Result<(Vec<Entry>, bool), cairn_export::Error> {
     match cluster.call(MdsRequest::Service(request)).await {
         Ok(MdsReply::Service(ServiceReply::Entries { entries, end })) => Ok((entries, end)),
-        Ok(other) => Err(cairn_export::Error::Failed(format!("unexpected reply {other:?}"))),
+        Ok(other) => Err(cairn_export::Error::Failed(format!("unexpected reply {}", other.debug_text()))),
         Err(cairn_export::Error::NeedsUpgrade) => Ok((Vec::new(), true)),
         Err(error) => Err(error),
     }
 }
 
 /// All entries with a prefix.
+#[boxed]
 pub async fn all(cluster: &Cluster, prefix: &str) -> Result<Vec<Entry>> {
     let mut all: Vec<Entry> = Vec::new();
     loop {

@@ -147,7 +147,7 @@ async fn serve(
         let address = addrs.first().copied().unwrap_or(([0, 0, 0, 0], 0).into());
         let store = site.store.clone();
         tokio::task::spawn_local(cairn_service::duty::publish(store.clone(), "nbd"));
-        tokio::task::spawn_local(cairn_alerts::announce(store, "nbd", address));
+        cairn_env_real::spawn_local(cairn_alerts::announce(store, "nbd", address));
     }
     let server = NbdServer::with_config(exports, config);
     // The first poll installs the handlers: whoever sees the server listen can stop it cleanly.
@@ -160,14 +160,14 @@ async fn serve(
         let addr = listener.local_addr()?;
         volumes.iter().for_each(|name| eprintln!("serving nbd://{addr}/{}", quote::uri(name)));
         let server = server.clone();
-        tokio::task::spawn_local(async move { server.serve_tcp(listener).await });
+        cairn_env_real::spawn_local(async move { server.serve_tcp(listener).await });
     }
     if let Some(path) = unix {
         let listener = bind_unix(path, SocketAccess { mode: *unix_mode, group: *unix_group })?;
         let socket = quote::uri(path);
         volumes.iter().for_each(|name| eprintln!("serving nbd+unix:///{}?socket={socket}", quote::uri(name)));
         let server = server.clone();
-        tokio::task::spawn_local(async move { server.serve_unix(listener).await });
+        cairn_env_real::spawn_local(async move { server.serve_unix(listener).await });
     }
     crate::readiness::report_serving();
     let revoked = tokio::select! {

@@ -191,7 +191,7 @@ async fn serve(
     let mut server = Server::start_named(&handle, Rc::new(backend), main.port(), &name_at(main)).await?;
     tokio::task::spawn_local(cairn_nfs::run_reaper(handle.clone()));
     tokio::task::spawn_local(cairn_service::duty::publish(handle.store(), "nfs"));
-    tokio::task::spawn_local(cairn_alerts::announce(handle.store(), "nfs", main));
+    cairn_env_real::spawn_local(cairn_alerts::announce(handle.store(), "nfs", main));
     for listener in &listeners {
         eprintln!("serving NFS on {}", listener.local_addr()?);
     }

@@ -222,14 +222,14 @@ async fn serve(
     let options = GatewayOptions { protocol: "nvme", portals, link_ip: own_ip };
     let gateway = cairn_target::Gateway::start(&local, config, options).await?.with_threads(threads, config).await?;
     if let Some(address) = first {
-        tokio::task::spawn_local(start.announce(address));
+        cairn_env_real::spawn_local(start.announce(address));
     }
     tokio::task::spawn_local(cairn_service::duty::publish(handle.store(), "nvme"));
     let server = Server::new(ServerConfig { port: gateway.port(), ..ServerConfig::default() });
     let follower = Follower::start(server.clone(), gateway.clone(), &handle).await?;
     for listener in listeners {
         eprintln!("serving NVMe/TCP on {}", listener.local_addr()?);
-        tokio::task::spawn_local(server.clone().serve(listener));
+        cairn_env_real::spawn_local(server.clone().serve(listener));
     }
     crate::readiness::report_serving();
     let stopped = tokio::select! {

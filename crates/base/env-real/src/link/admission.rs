@@ -7,6 +7,7 @@ use super::{Inner, Shaker};
 use crate::socket::Socket;
 use crate::tls::{self, OPENING_SIZE, Session};
 use crate::trust::{Admission, Trust};
+use cairn_macros::boxed;
 use cairn_wire::auth::{AuthError, Challenge, ClusterKey, Proven, Responder};
 use cairn_wire::{LinkError, Process};
 use std::rc::Rc;
@@ -40,12 +41,14 @@ impl Shaker {
     }
 
     /// Prepares the socket of the side that connected.
+    #[boxed]
     pub(super) async fn connected(socket: Socket, trust: &Trust, with_tls: bool) -> Result<Self, LinkError> {
         let shaker = Self::new(socket)?;
         if with_tls { shaker.secured(trust, None).await } else { Ok(shaker) }
     }
 
     /// Prepares an accepted socket. TLS and plain links share the port, and their first bytes tell them apart.
+    #[boxed]
     pub(super) async fn accepted(socket: Socket, trust: &Trust) -> Result<Self, LinkError> {
         let mut shaker = Self::new(socket)?;
         let mut opening = [0; OPENING_SIZE];

@@ -187,3 +187,10 @@ pub enum MdsReply {
     Clocks(super::clocks::ClockStatus),
     Risk(super::risks::RiskReply),
 }
+
+impl MdsReply {
+    /// The text of `{:?}`. Each crate that formats a reply itself compiles `Debug` for all the types within it.
+    pub fn debug_text(&self) -> String {
+        format!("{self:?}")
+    }
+}

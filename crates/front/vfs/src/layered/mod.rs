@@ -42,7 +42,7 @@ fn failure(error: Error) -> OpenFailure {
 fn file_layers(reply: MdsReply) -> Result<FileLayers, Error> {
     match reply {
         MdsReply::Layer(LayerReply::File(layers)) => Ok(layers),
-        other => Err(Error::Failed(format!("unexpected reply from the metadata servers: {other:?}"))),
+        other => Err(Error::Failed(format!("unexpected reply from the metadata servers: {}", other.debug_text()))),
     }
 }
 

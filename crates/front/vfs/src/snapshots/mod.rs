@@ -102,7 +102,7 @@ async fn call(snapshots: &Snapshots, request: MdsRequest) -> Result<MdsReply, Md
 }
 
 fn unexpected(reply: &MdsReply) -> MdsError {
-    MdsError::Unavailable(format!("unexpected reply: {reply:?}"))
+    MdsError::Unavailable(format!("unexpected reply: {}", reply.debug_text()))
 }
 
 /// Makes a request that is answered by yes or no.

@@ -11,6 +11,7 @@ use crate::open_layer::OpenLayer;
 use crate::read::View;
 use crate::{Cluster, Error};
 use cairn_env::block::{BlockError, BlockOp};
+use cairn_macros::boxed;
 use cairn_stdx::planted;
 use cairn_types::{Duration, LayerId, VolumeId};
 use cairn_wire::layer_header::LayerHeader;
@@ -18,7 +19,6 @@ use cairn_wire::mds::LeaseMode;
 use cairn_wire::mds::layers::{Chain, ChainOf, CutStatus, LayerReply, LayerRequest, LayerState, PendingCut};
 use futures::StreamExt;
 use futures::channel::mpsc;
-use futures::future::LocalBoxFuture;
 use std::rc::{Rc, Weak};
 
 const LOOK_EVERY: Duration = Duration::from_secs(10);
@@ -47,11 +47,8 @@ pub(super) async fn run(cluster: Cluster, volume: Weak<Shared>, mut woken: mpsc:
 }
 
 impl Shared {
-    pub(super) fn upkeep(self: &Rc<Self>) -> LocalBoxFuture<'_, Result<(), Error>> {
-        Box::pin(self.upkeep_unboxed())
-    }
-
-    async fn upkeep_unboxed(self: &Rc<Self>) -> Result<(), Error> {
+    #[boxed]
+    pub(super) async fn upkeep(self: &Rc<Self>) -> Result<(), Error> {
         let _working = self.working.lock().await;
         self.ended()?;
         if !self.cluster.has_layers().await? {

@@ -8,6 +8,7 @@ use crate::site::unavailable;
 use cairn_env::{Buf, BufMut};
 use cairn_env_real::clock::monotonic;
 use cairn_env_real::runtime::{since, timeout};
+use cairn_macros::boxed;
 use cairn_service::operation::{Error, Result};
 use futures::FutureExt;
 use rustls::pki_types::ServerName;
@@ -175,6 +176,7 @@ impl Link {
     }
 
     /// Connects to whichever address first proves the key with this fingerprint. `name` is for messages.
+    #[boxed]
     pub async fn connect(
         key: &Key,
         name: &str,
@@ -190,6 +192,7 @@ impl Link {
     }
 
     /// As [`Self::connect`], but the error is only the reason. That is `mismatch` if the other side has another key.
+    #[boxed]
     pub(crate) async fn dial(
         key: &Key,
         fingerprint: &str,
@@ -232,6 +235,7 @@ impl Link {
     }
 
     /// Waits for a reply, however long it takes.
+    #[boxed]
     pub async fn reply(&mut self) -> Result<Reply> {
         match self.reader.read(LIMITS).await?.0 {
             Reply::Failed(failure) => Err(failure.into_error(&self.origin)),

@@ -3,6 +3,7 @@
 use super::{Backoff, Duty, statuses};
 use crate::{Batch, Error, Record, Store};
 use cairn_env_real::{clock, runtime};
+use cairn_macros::boxed;
 use cairn_types::{Instant, Timestamp};
 use serde::{Deserialize, Serialize};
 use std::convert::Infallible;
@@ -77,6 +78,7 @@ pub struct Report {
 impl Record for Report {}
 
 /// Keeps the [`Report`] of this process current for as long as it is polled. It writes nothing while nothing changes.
+#[boxed]
 pub async fn publish(store: Store, service: &'static str) -> Infallible {
     let key = format!("{PREFIX}{}", cairn_types::hex::encode(&cairn_env_real::random_bytes::<8>()));
     let duty = Duty::new("status", "could not store the state of the duties", Backoff::fixed(PERIOD));

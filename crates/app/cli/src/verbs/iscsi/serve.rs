@@ -38,7 +38,7 @@ pub(super) fn run(context: &Context, listen: &[String], threads: Threads) -> Res
             bound.iter().for_each(|address| eprintln!("serving iSCSI on {address}"));
             crate::readiness::report_serving();
             if let Some(&address) = bound.first() {
-                tokio::task::spawn_local(start.announce(address));
+                cairn_env_real::spawn_local(start.announce(address));
             }
         };
         let mut revoked = None;

@@ -117,7 +117,7 @@ pub fn run(context: &Context, args: &ServeArgs) -> Result<()> {
         .await?;
         let store = node.objects().catalog().handle().store();
         tokio::task::spawn_local(cairn_service::duty::publish(store.clone(), "s3"));
-        tokio::task::spawn_local(cairn_alerts::announce(store, "s3", listener.local_addr()?));
+        cairn_env_real::spawn_local(cairn_alerts::announce(store, "s3", listener.local_addr()?));
         let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
         let mut server = http.spawn(cairn_s3::serve(node.objects(), listener, options, async { _ = stopped.await }));
         eprintln!("the S3 gateway of cluster {} listens on {endpoint}", context.name()?);
