@@ -76,6 +76,8 @@ pub(crate) struct Inner {
     /// The number of routes that were closed before the current one.
     pub closed_count: Cell<u64>,
     pub baseline: Cell<Option<Baseline>>,
+    /// The open in progress fails unless it continues the baseline, whatever [`OnLoss`] says.
+    pub must_continue: Cell<bool>,
     /// In bytes, as it was when the last route ended.
     pub size: Cell<u64>,
     /// Operations that wait for a route, keyed by their order of arrival.
@@ -157,6 +159,7 @@ impl Attachment {
             route: RefCell::default(),
             closed_count: Cell::new(0),
             baseline: Cell::new(None),
+            must_continue: Cell::new(false),
             size: Cell::new(0),
             waiting: RefCell::default(),
             last_number: Cell::new(0),
@@ -220,6 +223,42 @@ impl Attachment {
             self.inner().baseline.set(next.baseline());
             opened.map(|()| next.start())
         })
+    }
+
+    /// As [`open`], but only if no other client has written since `baseline`. The unflushed writes of `lost`, an
+    /// earlier attachment, are written again.
+    ///
+    /// # Errors
+    /// As [`open`], or [`Error::Forbidden`] when another client may have written.
+    pub fn open_unchanged(
+        site: &Site,
+        of: ChainOf,
+        options: Options,
+        baseline: Baseline,
+        lost: Option<&Self>,
+    ) -> LocalBoxFuture<'static, Result<Self>> {
+        let this = Self::new(site, of, options);
+        this.inner().baseline.set(Some(baseline));
+        if let Some(lost) = lost {
+            assert!(lost.inner().is_finished.get(), "A1: a volume is opened again before it is closed");
+            this.inner().unflushed.replace(lost.inner().unflushed.borrow().clone());
+        }
+        Box::pin(async move {
+            this.inner().must_continue.set(true);
+            this.inner().open().await?;
+            this.inner().must_continue.set(false);
+            Ok(this.start())
+        })
+    }
+
+    /// True when it has acknowledged writes that no flush has covered. [`OnLoss::Disconnect`] does not track them.
+    pub fn has_unflushed_writes(&self) -> bool {
+        !self.inner().unflushed.borrow().is_empty() || self.inner().flush_error.borrow().is_some()
+    }
+
+    /// True while the volume is open, and its data is in this cluster.
+    pub fn is_open_here(&self) -> bool {
+        matches!(*self.inner().route.borrow(), Some(Route::Local(_) | Route::Mirror(_)))
     }
 
     /// Reopens the volume after [`Attachment::close`], as [`open_when_free`] does. With [`OnLoss::Resume`], operations

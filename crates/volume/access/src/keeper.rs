@@ -262,7 +262,8 @@ impl Inner {
             let begun = monotonic();
             let mut logged = String::new();
             // Only a user that reconnects can go on after a foreign write.
-            let is_strict = cause == Cause::Switch || self.options.on_loss == OnLoss::Resume;
+            let is_strict =
+                cause == Cause::Switch || self.options.on_loss == OnLoss::Resume || self.must_continue.get();
             loop {
                 let holder = if is_strict || cause != Cause::Loss { None } else { self.other_holder().await };
                 let obstacle = match holder {
@@ -336,7 +337,8 @@ impl Inner {
         let Opened { route, baseline, is_continuous } =
             route::open(&self.site, self.of, &self.options, previous).await?;
         // A switch leaves no time for a foreign write, unless this client stalls. A peer of release 0.2 cannot tell.
-        let may_serve = is_continuous || !is_strict || cause != Cause::Loss || planted!("resume_ignores_continuity");
+        let needs_proof = self.must_continue.get() || (is_strict && cause == Cause::Loss);
+        let may_serve = is_continuous || !needs_proof || planted!("resume_ignores_continuity");
         let prepared = async {
             if !may_serve {
                 return Err(route::broken_continuity());

@@ -108,6 +108,10 @@ impl Unflushed {
         }
     }
 
+    pub fn is_empty(&self) -> bool {
+        self.operations.is_empty()
+    }
+
     pub fn is_full(&self) -> bool {
         self.size > cairn_stdx::limit!(SIZE_MAX, 64 << 10)
     }

@@ -6,7 +6,7 @@ use crate::message::ForwardRequest;
 use crate::path::{Path, PathUnit};
 use crate::ports::{OwnPort, PortIdentity, prefix};
 use crate::remote::{RemoteUnit, Reports, Served};
-use crate::{Port, Unit};
+use crate::{Migratable, Port, Unit};
 use cairn_access::{Guard, Site};
 use cairn_client::ClientConfig;
 use cairn_env_real::clock::monotonic;
@@ -132,6 +132,10 @@ impl Shared {
 
     pub fn route(&self, link: LinkId, path: &Rc<Path>) {
         self.routes.borrow_mut().insert(link, Some(Rc::downgrade(path)));
+    }
+
+    pub fn is_open(&self, link: LinkId) -> bool {
+        self.routes.borrow().contains_key(&link)
     }
 
     pub fn close(&self, link: LinkId) {
@@ -350,8 +354,23 @@ impl Gateway {
     pub async fn open(&self, volume: VolumeId, read_only: bool) -> Result<Rc<dyn Unit>, Error> {
         match self.threads.index_of(volume) {
             Some(index) => self.open_remote(&self.workers[index], volume, read_only).await,
-            None => self.open_here(volume, read_only).await,
+            None => self.open_here(volume, read_only, None).await,
         }
+    }
+
+    /// Opens a volume for one guest, which may migrate. Writes are cached while no other gateway has the volume open.
+    ///
+    /// # Errors
+    /// As [`Gateway::open`], or when this gateway has the volume open already.
+    pub fn open_migratable(
+        &self,
+        volume: VolumeId,
+        read_only: bool,
+        migratable: Rc<Migratable>,
+    ) -> LocalBoxFuture<'_, Result<Rc<dyn Unit>, Error>> {
+        assert!(self.workers.is_empty(), "the state of a migratable volume does not reach other threads");
+        assert_eq!(self.port(), 0, "rule 2: the initiators of this protocol may have other paths");
+        Box::pin(self.open_here(volume, read_only, Some(migratable)))
     }
 
     fn open_remote<'a>(
@@ -366,9 +385,9 @@ impl Gateway {
             let reported = remote.clone();
             let opened = worker.run(move |gateway| {
                 let gateway = gateway.clone();
-                Box::pin(
-                    async move { gateway.open_here(volume, read_only).await.map(|unit| Served::start(unit, remote)) },
-                )
+                Box::pin(async move {
+                    gateway.open_here(volume, read_only, None).await.map(|unit| Served::start(unit, remote))
+                })
             });
             let served = opened.await??;
             // The first status is ahead of this in the queue.
@@ -377,12 +396,25 @@ impl Gateway {
         })
     }
 
-    async fn open_here(&self, volume: VolumeId, read_only: bool) -> Result<Rc<dyn Unit>, Error> {
+    async fn open_here(
+        &self,
+        volume: VolumeId,
+        read_only: bool,
+        migratable: Option<Rc<Migratable>>,
+    ) -> Result<Rc<dyn Unit>, Error> {
         let size = self.shared.site.cluster.volume(&volume.0.to_string()).await?.size;
         let identity = self.shared.identity(volume).await?;
         let is_standby = self.shared.is_primary(volume).await? == Some(false);
+        let conflicts = |path: &&Rc<Path>| migratable.is_some() || path.migratable.is_some();
+        let conflicting_path = || self.shared.paths.borrow().get(&volume).filter(conflicts).cloned();
+        while let Some(path) = conflicting_path() {
+            if path.is_wanted() {
+                return Err(cairn_export::Error::Failed(format!("this process serves {volume} already")).into());
+            }
+            sleep(Duration::from_millis(5)).await;
+        }
         let start = || {
-            let path = Rc::new(Path::new(Rc::clone(&self.shared), volume, size, identity));
+            let path = Rc::new(Path::new(Rc::clone(&self.shared), volume, size, identity, migratable));
             path.is_standby.set(is_standby);
             spawn(crate::roles::run(Rc::clone(&path)));
             path

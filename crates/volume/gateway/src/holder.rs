@@ -4,8 +4,8 @@ use crate::gateway::Shared;
 use crate::message::{Action, ForwardAnswer, ForwardReply, ForwardRequest, Output};
 use crate::reservations::{Attention, Command, Refusal, Reservations};
 use crate::unit::is_write;
-use crate::{Nexus, UnitError};
-use cairn_access::Attachment;
+use crate::{Migratable, Nexus, UnitError};
+use cairn_access::{Attachment, Baseline};
 use cairn_env::Buf;
 use cairn_env::block::{BlockDevice, BlockError, BlockOp, BlockResult};
 use cairn_env_real::clock::monotonic;
@@ -68,8 +68,12 @@ pub(crate) struct Holder {
     in_flight: RefCell<Rc<InFlight>>,
     /// The latest generation and link of each gateway that has attached in this term.
     forwarders: RefCell<BTreeMap<u64, (u64, LinkId)>>,
-    /// Writes were acknowledged that are not durable.
-    is_dirty: Cell<bool>,
+    migratable: Option<Rc<Migratable>>,
+    /// Set while a migratable volume may cache writes.
+    cache_baseline: Cell<Option<Baseline>>,
+    /// The number of writes that began without FUA, and how many of them this holder itself has flushed.
+    cached_count: Cell<u64>,
+    flushed_count: Cell<u64>,
     /// A flush of this gateway's own was told that writes may be lost; the next flush of an initiator fails for it.
     has_lost_writes: Cell<bool>,
     is_serving: Cell<bool>,
@@ -83,7 +87,9 @@ impl Holder {
         term: u64,
         volume: Attachment,
         reservations: Reservations,
+        migratable: Option<Rc<Migratable>>,
     ) -> Rc<Self> {
+        let has_replayed_writes = volume.has_unflushed_writes();
         Rc::new(Self {
             gateway,
             events,
@@ -94,7 +100,10 @@ impl Holder {
             reserving: futures::lock::Mutex::new(()),
             in_flight: RefCell::default(),
             forwarders: RefCell::default(),
-            is_dirty: Cell::new(false),
+            migratable,
+            cache_baseline: Cell::new(None),
+            cached_count: Cell::new(u64::from(has_replayed_writes)),
+            flushed_count: Cell::new(0),
             has_lost_writes: Cell::new(false),
             is_serving: Cell::new(true),
         })
@@ -106,7 +115,42 @@ impl Holder {
 
     /// True when another gateway would serve the volume if this one did not.
     pub fn has_successor(&self) -> bool {
+        if self.migratable.is_some() {
+            return self.has_linked_forwarder();
+        }
         self.gateway.has_other_paths() || !self.forwarders.borrow().is_empty()
+    }
+
+    fn has_linked_forwarder(&self) -> bool {
+        self.forwarders.borrow().values().any(|(_, link)| self.gateway.is_open(*link))
+    }
+
+    /// Turns the cache of a migratable volume on or off. Returns true if [`Holder::flush_if_shared`] has work.
+    pub fn update_cache(&self) -> bool {
+        if self.migratable.is_none() {
+            return false;
+        }
+        // The gateways of a peer do not forward to this one, and epochs change with each snapshot.
+        let is_alone = self.volume.is_open_here() && !self.has_linked_forwarder();
+        let baseline = self.volume.baseline().filter(|baseline| matches!(baseline, Baseline::Recorded(..)));
+        self.cache_baseline.set(baseline.filter(|_| is_alone));
+        self.is_dirty() && self.writes_through()
+    }
+
+    fn is_dirty(&self) -> bool {
+        self.flushed_count.get() < self.cached_count.get()
+    }
+
+    /// A successor must know of cached writes before the first is acknowledged.
+    fn announce_caching(&self) {
+        let Some(migratable) = &self.migratable else { return };
+        if let Some(baseline) = self.cache_baseline.get()
+            && migratable.unflushed_since() != Some(baseline)
+            && let Err(error) = migratable.begin_caching(baseline)
+        {
+            tracing::warn!("{}: writes are not cached, because that cannot be recorded: {error}", self.id);
+            self.cache_baseline.set(None);
+        }
     }
 
     fn give_up(&self) {
@@ -124,6 +168,9 @@ impl Holder {
 
     /// A successor cannot know what this holder left unflushed, so where there may be one nothing is left unflushed.
     fn writes_through(&self) -> bool {
+        if self.migratable.is_some() {
+            return self.cache_baseline.get().is_none();
+        }
         self.gateway.is_multipath() || !self.forwarders.borrow().is_empty()
     }
 
@@ -141,13 +188,24 @@ impl Holder {
 
     /// Flushes what was written while this gateway was the only one.
     pub async fn flush_if_shared(&self) -> Result<(), BlockError> {
-        if self.is_dirty.get() && self.writes_through() {
-            self.drain().await;
-            match self.volume.run(BlockOp::Flush).await {
-                Err(BlockError::LostWrites) => self.has_lost_writes.set(true),
-                flushed => drop(flushed?),
+        if !self.is_dirty() || !self.writes_through() {
+            return Ok(());
+        }
+        let covered = self.cached_count.get();
+        self.drain().await;
+        match (self.volume.run(BlockOp::Flush).await, &self.migratable) {
+            (Err(BlockError::LostWrites), None) => self.has_lost_writes.set(true),
+            // The next flush may come from the other host, so the error might never reach the guest.
+            (Err(BlockError::LostWrites), Some(migratable)) => {
+                migratable.fail(BlockError::LostWrites.to_string());
+                self.give_up();
+                return Err(BlockError::LostWrites);
             }
-            self.is_dirty.set(false);
+            (flushed, _) => drop(flushed?),
+        }
+        self.flushed_count.set(self.flushed_count.get().max(covered));
+        if let Some(migratable) = self.migratable.as_ref().filter(|_| self.is_serving() && !self.is_dirty()) {
+            migratable.note_flushed();
         }
         Ok(())
     }
@@ -174,6 +232,10 @@ impl Holder {
     }
 
     fn submit(self: &Rc<Self>, mut op: BlockOp, done: impl FnOnce(Attempt) + 'static) {
+        let is_change = is_write(&op) && !matches!(op, BlockOp::Flush);
+        if is_change {
+            self.announce_caching();
+        }
         let writes_through = self.writes_through();
         // A discard has no FUA flag.
         let needs_flush = writes_through && matches!(op, BlockOp::Discard { .. });
@@ -182,7 +244,9 @@ impl Holder {
         {
             *fua |= writes_through;
         }
-        self.is_dirty.set(self.is_dirty.get() || (!writes_through && is_write(&op)));
+        if is_change && !writes_through {
+            self.cached_count.set(self.cached_count.get() + 1);
+        }
         let holder = Rc::clone(self);
         let batch = Rc::clone(&self.in_flight.borrow());
         let finish = move |result: BlockResult| {
@@ -255,6 +319,7 @@ impl Holder {
             self.gateway.close(link);
         }
         self.forwarders.borrow_mut().insert(gateway, (generation, link));
+        self.cache_baseline.set(None);
         let holder = Rc::clone(self);
         cairn_env_real::runtime::spawn(async move {
             match holder.flush_if_shared().await {
@@ -303,6 +368,11 @@ impl Holder {
         self.drain().await;
         if let Err(error) = self.volume.close().await {
             tracing::warn!("{}: {error}", self.id);
+        }
+        if let Some(migratable) = &self.migratable
+            && (!self.volume.has_unflushed_writes() || planted!("migratable_drops_unflushed_writes"))
+        {
+            migratable.note_flushed();
         }
         self.forwarders.take().into_values().for_each(|(_, link)| self.gateway.close(link));
     }

@@ -8,9 +8,9 @@ use crate::pending::{ID_STEP, Pending, Waiter};
 use crate::reach::{Prober, Reach};
 use crate::reservations::{Attention, Command, Reservations};
 use crate::unit::Watchers;
-use crate::{Abort, Nexus, Notice, Unit, UnitDone, UnitError, Watcher};
+use crate::{Abort, Migratable, Nexus, Notice, Unit, UnitDone, UnitError, Watcher};
 use cairn_env::block::{BlockError, BlockOp};
-use cairn_types::{Duration, Instant, VolumeId};
+use cairn_types::{ClientId, Duration, Instant, VolumeId};
 use cairn_wire::NetEvent;
 use cairn_wire::frame::FRAME_PAYLOAD_MAX;
 use futures::FutureExt;
@@ -40,6 +40,9 @@ pub(crate) struct Path {
     pub wake: Notify,
     /// The attachment from when this gateway last held the volume, with its unflushed writes.
     pub previous: RefCell<Option<cairn_access::Attachment>>,
+    pub migratable: Option<Rc<Migratable>>,
+    /// The session under which the guard of a migratable volume has allowed forwarding.
+    pub guarded_session: Cell<Option<ClientId>>,
     prober: Prober,
     size: Cell<u64>,
     optimized_port: Cell<Option<u16>>,
@@ -53,7 +56,13 @@ pub(crate) struct Path {
 }
 
 impl Path {
-    pub fn new(gateway: Rc<Shared>, volume: VolumeId, size: u64, identity: [u8; 16]) -> Self {
+    pub fn new(
+        gateway: Rc<Shared>,
+        volume: VolumeId,
+        size: u64,
+        identity: [u8; 16],
+        migratable: Option<Rc<Migratable>>,
+    ) -> Self {
         Self {
             gateway,
             volume,
@@ -63,6 +72,8 @@ impl Path {
             obstacle: RefCell::default(),
             wake: Notify::new(),
             previous: RefCell::default(),
+            migratable,
+            guarded_session: Cell::new(None),
             prober: Prober::default(),
             size: Cell::new(size),
             optimized_port: Cell::new(None),
@@ -75,7 +86,17 @@ impl Path {
     }
 
     pub fn is_wanted(&self) -> bool {
-        self.users.get() > 0 && !self.gateway.is_stopping()
+        self.users.get() > 0 && !self.gateway.is_stopping() && !self.is_failed()
+    }
+
+    fn is_failed(&self) -> bool {
+        self.migratable.as_ref().is_some_and(|migratable| migratable.is_failed())
+    }
+
+    /// A lease ends with its session, but a link to a holder would outlast a fence.
+    fn may_forward(&self) -> bool {
+        let client = &self.gateway.site.local.client;
+        self.guarded_session.get().is_none_or(|session| client.is_served() && client.session() == Some(session))
     }
 
     pub fn set_size(&self, size: u64) {
@@ -104,6 +125,9 @@ impl Path {
         let nexus = Rc::clone(nexus);
         let arrived = self.gateway.now();
         let pending = Pending { id, nexus, action, abort, arrived, interrupted: None, waiter };
+        if self.is_failed() {
+            return self.fail(pending);
+        }
         // Flushes and reservations need no space in the window, and depend on no unanswered command.
         let may_overtake = !matches!(&pending.action, Action::Block(op) if !matches!(op, BlockOp::Flush));
         let overtaking = self.forwarder().filter(|forwarder| may_overtake && forwarder.is_attached());
@@ -119,7 +143,7 @@ impl Path {
     fn open_route(&self) -> Option<Route> {
         self.route.borrow().clone().filter(|route| match route {
             Route::Local(holder) => holder.is_serving(),
-            Route::Remote(forwarder) => forwarder.has_room(),
+            Route::Remote(forwarder) => forwarder.has_room() && self.may_forward(),
         })
     }
 
@@ -197,7 +221,15 @@ impl Path {
     pub fn tick(self: &Rc<Self>, now: Instant) {
         if self.forwarder().is_some_and(|forwarder| !forwarder.is_alive(now)) {
             self.stop_forwarding("it does not answer");
+        } else if !self.may_forward() && self.forwarder().is_some() {
+            self.stop_forwarding("this gateway has lost the metadata servers");
         } else if self.forwarder().is_some_and(|forwarder| forwarder.is_overdue(now)) {
+            self.wake.notify_one();
+        }
+        if self.guarded_session.get().is_some() {
+            self.start_waiting();
+        }
+        if self.holder().is_some_and(|holder| holder.update_cache()) {
             self.wake.notify_one();
         }
         // Other initiators time a command out by themselves, and must get its error before that.
@@ -258,6 +290,9 @@ impl Path {
     }
 
     fn fail(&self, pending: Pending) {
+        if self.is_failed() {
+            return pending.finish(Err(BlockError::Fenced.into()));
+        }
         let unavailable = UnitError::Unavailable(self.obstacle.borrow().clone());
         let error = if pending.abort.is_aborted() { UnitError::Aborted } else { unavailable };
         pending.finish(Err(error));

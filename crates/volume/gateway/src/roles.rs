@@ -5,10 +5,12 @@
 use crate::forwarder::Forwarder;
 use crate::holder::{Holder, holder_key, read_reservations};
 use crate::path::{Path, Route};
-use cairn_access::{OnLoss, Options, Stage};
+use cairn_access::{Attachment, Baseline, OnLoss, Options, Stage};
+use cairn_env::block::{BlockError, BlockOp};
 use cairn_env_real::clock::monotonic;
 use cairn_env_real::runtime::{since, sleep, timeout};
 use cairn_peer::mirror::records::{Keys, Progress};
+use cairn_service::operation;
 use cairn_service::{Batch, Error, Record, Stored};
 use cairn_types::Duration;
 use cairn_wire::mds::VolumeInfo;
@@ -43,6 +45,31 @@ enum Turn {
 
 fn failed(text: String) -> Error {
     cairn_export::Error::Failed(text).into()
+}
+
+const LOST_WITH_UNFLUSHED_WRITES: &str = "another client took the volume while writes were unflushed";
+
+/// Ends a migratable path for good.
+fn give_up(path: &Path, why: &str) -> Error {
+    if let Some(migratable) = &path.migratable {
+        migratable.fail(why.to_owned());
+    }
+    failed(why.to_owned())
+}
+
+fn unflushed_since(path: &Path) -> Option<Baseline> {
+    path.migratable.as_ref()?.unflushed_since()
+}
+
+/// Asks the guard of a migratable volume.
+async fn ask_guard(path: &Path, stage: Stage) -> Result<(), Error> {
+    let Some(guard) = path.migratable.as_ref().and_then(|migratable| migratable.guard.as_ref()) else { return Ok(()) };
+    let session = path.gateway.site.local.client.session().ok_or_else(|| failed("it has no session".to_owned()))?;
+    path.guarded_session.set(Some(session));
+    guard(stage).await.map_err(|error| match error {
+        operation::Error::Forbidden(why) => give_up(path, &why),
+        other => failed(other.to_string()),
+    })
 }
 
 pub(crate) async fn run(path: Rc<Path>) {
@@ -104,8 +131,22 @@ async fn take_role(path: &Rc<Path>) -> Result<Turn, Error> {
     if let Some(guard) = guard {
         guard(Stage::After).await.map_err(|error| failed(error.to_string()))?;
     }
+    if let Some(baseline) = unflushed_since(path)
+        && let Some(now) = gateway.site.baseline(path.volume).await.map_err(|error| failed(error.to_string()))?
+        && baseline.is_continued_by(now, false) == Some(false)
+    {
+        return Err(give_up(path, LOST_WITH_UNFLUSHED_WRITES));
+    }
     let revision = match held {
+        // Only a holder can make its unflushed writes durable. The record may be that of this gateway's predecessor.
+        Some(held) if held.value.gateway != gateway.id && unflushed_since(path).is_some() => {
+            if let Some((holder, _)) = info.holder {
+                gateway.site.local.client.contest(holder, false);
+            }
+            return Ok(Turn::Held(failed("the lease of the previous server has yet to end".to_owned())));
+        }
         Some(held) if held.value.gateway != gateway.id => {
+            ask_guard(path, Stage::After).await?;
             let Err(error) = forward(path, &held).await else { return Ok(Turn::Over) };
             // The link has failed, or could not be opened.
             contest(path, &info);
@@ -130,6 +171,7 @@ async fn take_role(path: &Rc<Path>) -> Result<Turn, Error> {
         gateway.site.local.client.contest(client, false);
         return Ok(Turn::Held(failed(format!("it is in use by {client}, which does not share it"))));
     }
+    ask_guard(path, Stage::Before).await?;
     let protocol = gateway.protocol.to_owned();
     let port = gateway.port();
     let record = HolderRecord { gateway: gateway.id, addr: gateway.links.addr, protocol, port };
@@ -167,12 +209,15 @@ async fn hold(path: &Rc<Path>, term: u64) -> Result<(), Error> {
     let shares = gateway.protocol == "nbd";
     let options = Options { name: path.volume.to_string(), shares, on_loss: OnLoss::Retry, ..Options::default() };
     let previous = path.previous.borrow().clone();
-    let opened = match previous {
-        Some(previous) => previous.open_again().await,
-        None => cairn_access::open(&gateway.site, ChainOf::Volume(path.volume), options).await,
+    let of = ChainOf::Volume(path.volume);
+    let opened = match (unflushed_since(path), previous) {
+        (Some(baseline), lost) => Attachment::open_unchanged(&gateway.site, of, options, baseline, lost.as_ref()).await,
+        (None, Some(previous)) => previous.open_again().await,
+        (None, None) => cairn_access::open(&gateway.site, of, options).await,
     };
     let volume = opened.map_err(|error| match error {
-        cairn_service::operation::Error::Service(error) => error,
+        operation::Error::Service(error) => error,
+        operation::Error::Forbidden(_) if unflushed_since(path).is_some() => give_up(path, LOST_WITH_UNFLUSHED_WRITES),
         other => failed(other.to_string()),
     })?;
     path.previous.replace(Some(volume.clone()));
@@ -183,11 +228,24 @@ async fn hold(path: &Rc<Path>, term: u64) -> Result<(), Error> {
     served
 }
 
-async fn serve(path: &Rc<Path>, term: u64, volume: cairn_access::Attachment) -> Result<(), Error> {
+/// Makes durable what an earlier holder of the same guest has cached, so that each holder starts clean.
+async fn flush_inherited_writes(path: &Path, volume: &Attachment) -> Result<(), Error> {
+    let Some(migratable) = path.migratable.as_ref().filter(|_| unflushed_since(path).is_some()) else { return Ok(()) };
+    volume.run(BlockOp::Flush).await.map_err(|error| match error {
+        BlockError::LostWrites => give_up(path, &error.to_string()),
+        other => failed(other.to_string()),
+    })?;
+    migratable.note_flushed();
+    Ok(())
+}
+
+async fn serve(path: &Rc<Path>, term: u64, volume: Attachment) -> Result<(), Error> {
     let gateway = &path.gateway;
     let key = holder_key(path.volume);
     // The lease may have been granted to a later session than the record belongs to.
     gateway.store.commit(Batch::new().expect(&key, term)).await?;
+    ask_guard(path, Stage::After).await?;
+    flush_inherited_writes(path, &volume).await?;
     let reservations = read_reservations(&gateway.store, path.volume).await?;
     let woken = Rc::downgrade(path);
     volume.on_lost(move || {
@@ -196,7 +254,9 @@ async fn serve(path: &Rc<Path>, term: u64, volume: cairn_access::Attachment) -> 
         }
     });
     let events = Rc::clone(path);
-    let holder = Holder::new(Rc::clone(gateway), events, path.volume, term, volume, reservations);
+    let holder =
+        Holder::new(Rc::clone(gateway), events, path.volume, term, volume, reservations, path.migratable.clone());
+    holder.update_cache();
     path.route.replace(Some(Route::Local(Rc::clone(&holder))));
     path.set_optimized_port(Some(gateway.port()));
     path.start_waiting();
@@ -220,6 +280,7 @@ async fn serve(path: &Rc<Path>, term: u64, volume: cairn_access::Attachment) -> 
 
 async fn forward(path: &Rc<Path>, held: &Stored<HolderRecord>) -> Result<(), Error> {
     let gateway = &path.gateway;
+    assert!(unflushed_since(path).is_none(), "rule 2: a gateway forwards while it has unflushed writes");
     let holder = &held.value;
     let forwarder = Rc::new(Forwarder::connect(Rc::clone(gateway), path.volume, holder, held.revision));
     path.previous.take();
