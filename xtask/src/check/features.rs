@@ -16,6 +16,7 @@ const FEATURES: &[(&str, &[&str])] = &[
     ("crates/base/env-sim", &["simulator"]),
     ("crates/base/erasure", &["snapshots::encoding"]),
     ("crates/base/metrics", &["compat::metrics", "metrics"]),
+    ("crates/base/handover", &["nbd", "mounting"]),
     ("crates/base/reload", &["security"]),
     ("crates/base/stdx", &["simulator"]),
     ("crates/base/macros", &["quickstart"]),

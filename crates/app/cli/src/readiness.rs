@@ -3,11 +3,6 @@
 use crate::report::Report;
 use cairn_client::ConnectError;
 use cairn_command::facts::Life;
-use std::ffi::OsStr;
-use std::io;
-use std::os::linux::net::SocketAddrExt;
-use std::os::unix::ffi::OsStrExt;
-use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::sync::{Condvar, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -64,17 +59,7 @@ fn limit_wait(seconds: u64) {
 }
 
 fn notify(message: &str) {
-    if let Some(socket) = std::env::var_os("NOTIFY_SOCKET")
-        && let Err(error) = send(&socket, message)
-    {
-        eprintln!("warning: could not notify systemd at {}: {error}", socket.display());
+    if let Err(error) = cairn_handover::systemd::notify(message) {
+        eprintln!("warning: {error}");
     }
-}
-
-fn send(socket: &OsStr, message: &str) -> io::Result<()> {
-    let address = match socket.as_bytes().strip_prefix(b"@") {
-        Some(name) => SocketAddr::from_abstract_name(name)?,
-        None => SocketAddr::from_pathname(socket)?,
-    };
-    UnixDatagram::unbound()?.send_to_addr(message.as_bytes(), &address).map(drop)
 }

@@ -1,5 +1,7 @@
 //! One client: the task that reads, and the completions that answer.
 
+mod pause;
+
 use crate::execute::execute;
 use crate::exports::Exports;
 use crate::input::Input;
@@ -47,6 +49,8 @@ struct State {
     /// The peer takes nothing any more.
     write_closed: bool,
     killed: bool,
+    /// No further request is read from the socket.
+    is_pausing: bool,
 }
 
 #[derive(Clone)]
@@ -79,6 +83,7 @@ impl Connection {
             ending: None,
             write_closed: false,
             killed: false,
+            is_pausing: false,
         };
         Rc::new(Self { stream, peer, exports, tls, notices, state: RefCell::new(state), ended: Cell::new(false) })
     }
@@ -98,8 +103,10 @@ impl Connection {
         self.ended.set(true);
         let (export, ending) = {
             let state = &mut *self.state.borrow_mut();
-            state.transport.close(&self.stream);
-            self.stream.shut_down(); // Operations of a client that was cut off still hold this connection.
+            if !matches!(state.ending, Some(Ending::HandedOver)) {
+                state.transport.close(&self.stream);
+                self.stream.shut_down(); // Operations of a client that was cut off still hold this connection.
+            }
             state.output.clear();
             (state.export.take().map(|export| export.name), state.ending.take().unwrap_or(Ending::Closed))
         };
@@ -158,7 +165,7 @@ impl Connection {
             state.send(&self.stream); // Nothing will come that could share this send.
         }
         let has_unsent = !state.output.is_empty() || state.transport.wants_write();
-        if has_unsent || !state.input.is_empty() || state.is_closing() {
+        if has_unsent || !state.input.is_empty() || state.is_closing() || state.is_pausing {
             state.wake();
         }
     }
@@ -287,8 +294,11 @@ impl Connection {
             return false;
         }
         loop {
+            let read_ahead = state.read_ahead_max();
             let payload = if state.input.is_empty() { state.session.payload_mut() } else { &mut [] };
             let space = state.input.space();
+            let space_size = space.len().min(read_ahead);
+            let space = &mut space[..space_size];
             if payload.is_empty() && space.is_empty() {
                 return false; // Full: the client waits until requests are answered and replies are sent.
             }

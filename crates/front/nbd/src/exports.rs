@@ -1,7 +1,8 @@
 //! Which devices are served under which names. May change at any time.
 
 use crate::connection::Connection;
-use cairn_env::block::BlockDevice;
+use crate::hand_over::DetachError;
+use cairn_env::block::{BlockDevice, BlockError, BlockOp};
 use cairn_nbd_proto::limits::STRING_MAX;
 use cairn_nbd_proto::{Catalog, ExportInfo};
 use std::cell::RefCell;
@@ -119,6 +120,36 @@ impl Exports {
         entry.connections.retain(|other| other.upgrade().is_some_and(|other| !other.has_ended()));
         entry.connections.push(Rc::downgrade(connection));
         Some(Rc::clone(&entry.device))
+    }
+
+    /// Flushes the exports that have clients. A flush reports lost writes only once, so the clients of an export
+    /// whose flush fails are disconnected, as after the loss of its lease.
+    pub(crate) async fn flush(&self) -> Result<(), DetachError> {
+        let mut flushes = Vec::new();
+        for name in self.names().into_iter().filter(|name| self.connection_count(name) > Some(0)) {
+            let device = self.0.entries.borrow().get(&name).map(|entry| Rc::clone(&entry.device));
+            let Some(device) = device.filter(|device| !device.read_only()) else { continue };
+            let (sender, outcome) = tokio::sync::oneshot::channel();
+            flushes.push((name.clone(), outcome));
+            let exports = self.clone();
+            let done = move |result: Result<_, BlockError>| {
+                if result.is_err() {
+                    exports.disconnect(&name);
+                }
+                let _ = sender.send(result);
+            };
+            device.submit(BlockOp::Flush, Box::new(done));
+        }
+        for (export, outcome) in flushes {
+            outcome.await.unwrap_or(Err(BlockError::Closed)).map_err(|error| DetachError::Flush { export, error })?;
+        }
+        Ok(())
+    }
+
+    fn disconnect(&self, name: &str) {
+        if let Some(entry) = self.0.entries.borrow().get(name) {
+            entry.connections.iter().filter_map(Weak::upgrade).for_each(|connection| connection.begin_shutdown());
+        }
     }
 
     pub(crate) fn notify_ended(&self) {

@@ -4,7 +4,7 @@ use crate::{ExportOptions, Exports, Gate};
 use cairn_access::{Attachment, Obstacle};
 use cairn_env::block::BlockDevice;
 use cairn_env_real::log::write_line;
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 
 /// The changes that [`keep`] makes to the [`Exports`], which may be on another thread.
@@ -35,6 +35,22 @@ impl ExportTable for Exports {
     }
 }
 
+/// The attachment behind an export, which [`keep`] replaces after each loss. Clones share it.
+#[derive(Clone)]
+pub struct CurrentVolume(Rc<RefCell<Attachment>>);
+
+impl CurrentVolume {
+    pub fn get(&self) -> Attachment {
+        self.0.borrow().clone()
+    }
+}
+
+impl From<Attachment> for CurrentVolume {
+    fn from(volume: Attachment) -> Self {
+        Self(Rc::new(RefCell::new(volume)))
+    }
+}
+
 /// Whenever the lease is lost, all clients of the export `name` are disconnected, because their unflushed writes may be
 /// lost with it. Clients that connect then wait for the volume. Once another client is seen to have that, the export is
 /// withdrawn until it is free.
@@ -44,9 +60,11 @@ pub async fn keep(
     exports: impl ExportTable,
     name: String,
     options: ExportOptions,
-    mut volume: Attachment,
+    volume: impl Into<CurrentVolume>,
 ) -> cairn_service::operation::Error {
+    let current: CurrentVolume = volume.into();
     loop {
+        let volume = current.get();
         let (sender, placed) = tokio::sync::oneshot::channel();
         let lost = volume.clone();
         let theirs = exports.clone();
@@ -96,6 +114,6 @@ pub async fn keep(
         } else {
             exports.offer(&name, Rc::new(next.clone()), options.clone());
         }
-        volume = next;
+        current.0.replace(next);
     }
 }

@@ -20,6 +20,7 @@ mod connection;
 mod execute;
 mod exports;
 mod gate;
+mod hand_over;
 mod input;
 mod keep;
 mod local;
@@ -33,7 +34,8 @@ mod unix;
 
 pub use exports::{Drained, ExportOptions, Exports, InsertError};
 pub use gate::Gate;
-pub use keep::{ExportTable, keep};
+pub use hand_over::{ConnectionState, DetachError, Detached};
+pub use keep::{CurrentVolume, ExportTable, keep};
 pub use notice::{Ending, Notice};
 pub use remote::RemoteVolume;
 pub use server::{NbdServer, ServerConfig};

@@ -45,6 +45,8 @@ pub enum Ending {
     ShutDown,
     /// The grace period of a shutdown ended before the requests under way.
     Killed,
+    /// The socket was passed to another server.
+    HandedOver,
     /// The client did not choose an export in time.
     HandshakeTimeout,
     /// The client broke the protocol.
@@ -59,6 +61,7 @@ impl fmt::Display for Ending {
             Ending::Left => f.write_str("the client left"),
             Ending::Closed => f.write_str("the client closed the connection"),
             Ending::ShutDown => f.write_str("the export was shut down or lost its volume"),
+            Ending::HandedOver => f.write_str("the connection is being handed over"),
             Ending::Killed => f.write_str("cut off with requests under way"),
             Ending::HandshakeTimeout => f.write_str("no export was chosen in time"),
             Ending::Protocol(error) => write!(f, "protocol error: {error}"),

@@ -3,7 +3,7 @@
 //! Replies and changes of the export come through one queue. So when a lease is lost, the clients are disconnected
 //! before the first failure reaches them, as on a single thread.
 
-use crate::keep::{ExportTable, keep};
+use crate::keep::{CurrentVolume, ExportTable, keep};
 use crate::{ExportOptions, Exports, InsertError};
 use cairn_access::Attachment;
 use cairn_env::block::{BlockDevice, BlockDone, BlockOp, BlockResult};
@@ -22,14 +22,18 @@ const SIZE_POLL: Duration = Duration::from_millis(200);
 
 /// A volume that is open on another thread.
 pub struct RemoteVolume {
-    attachment: Remote<Attachment>,
+    attachment: Remote<CurrentVolume>,
     device: SharedDevice,
 }
 
 impl RemoteVolume {
     /// Call it on the volume's thread.
     pub fn new(attachment: Attachment) -> Self {
-        Self { device: SharedDevice::new(Rc::new(attachment.clone())), attachment: Remote::new(attachment) }
+        Self { device: SharedDevice::new(Rc::new(attachment.clone())), attachment: Remote::new(attachment.into()) }
+    }
+
+    pub fn current(&self) -> Remote<CurrentVolume> {
+        self.attachment.clone()
     }
 
     /// Exports it, on the server's thread. The future is that of [`keep`].

@@ -1,5 +1,7 @@
 //! Listeners and the life of a server.
 
+mod detach;
+
 use crate::connection::Connection;
 use crate::exports::Exports;
 use crate::local::LocalStream;
@@ -13,7 +15,7 @@ use std::io::{self, Write as _};
 use std::rc::Rc;
 use std::time::Duration;
 use tokio::net::{TcpListener, UnixListener};
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 
 /// Pause after a failed accept: the usual cause is a lack of file descriptors.
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
@@ -54,6 +56,8 @@ struct Inner {
     connection_next: Cell<u64>,
     stopping: Cell<bool>,
     stop: Notify,
+    /// While it is false, new clients wait in the backlog of their listener.
+    is_accepting: watch::Sender<bool>,
 }
 
 impl NbdServer {
@@ -71,13 +75,14 @@ impl NbdServer {
             connection_next: Cell::new(0),
             stopping: Cell::new(false),
             stop: Notify::new(),
+            is_accepting: watch::Sender::new(true),
         }))
     }
 
     /// Accepts TCP clients until [`shutdown`](Self::shutdown). A server may have several listeners.
     pub fn serve_tcp(&self, listener: TcpListener) -> LocalBoxFuture<'_, ()> {
         Box::pin(async move {
-            while let Some(accepted) = self.unless_stopped(listener.accept()).await {
+            while let Some(accepted) = self.unless_stopped(self.while_accepting(listener.accept())).await {
                 let admitted = accepted.and_then(|(stream, peer)| Ok((Stream::tcp(stream)?, peer.to_string())));
                 self.admit(admitted).await;
             }
@@ -87,7 +92,7 @@ impl NbdServer {
     /// Accepts clients of a unix socket until [`shutdown`](Self::shutdown).
     pub fn serve_unix(&self, listener: UnixListener) -> LocalBoxFuture<'_, ()> {
         Box::pin(async move {
-            while let Some(accepted) = self.unless_stopped(listener.accept()).await {
+            while let Some(accepted) = self.unless_stopped(self.while_accepting(listener.accept())).await {
                 let admitted = accepted.and_then(|(stream, _)| {
                     let pid = stream.peer_cred().ok().and_then(|credentials| credentials.pid());
                     let peer = pid.map_or("unix socket".to_owned(), |pid| format!("process {pid}"));
@@ -96,6 +101,19 @@ impl NbdServer {
                 self.admit(admitted).await;
             }
         })
+    }
+
+    async fn while_accepting<T>(&self, accept: impl Future<Output = T>) -> T {
+        let mut is_accepting = self.0.is_accepting.subscribe();
+        tokio::pin!(accept);
+        loop {
+            let may_accept = *is_accepting.borrow_and_update();
+            tokio::select! {
+                biased;
+                _ = is_accepting.changed() => {}
+                accepted = &mut accept, if may_accept => return accepted,
+            }
+        }
     }
 
     async fn unless_stopped<T>(&self, work: impl Future<Output = T>) -> Option<T> {
@@ -126,7 +144,10 @@ impl NbdServer {
             return (config.notices)(&Notice::TooMany { peer, connections_max: config.connections_max });
         }
         let exports = self.0.exports.clone();
-        let connection = Connection::new(stream, peer, exports, config.tls.clone(), Rc::clone(&config.notices));
+        self.spawn(Connection::new(stream, peer, exports, config.tls.clone(), Rc::clone(&config.notices)));
+    }
+
+    fn spawn(&self, connection: Rc<Connection>) {
         let id = self.0.connection_next.replace(self.0.connection_next.get() + 1);
         self.0.connections.borrow_mut().insert(id, Rc::clone(&connection));
         let inner = Rc::clone(&self.0);

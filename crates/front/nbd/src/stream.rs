@@ -4,6 +4,7 @@ use crate::local::LocalStream;
 use socket2::{SockRef, TcpKeepalive};
 use std::io::{self, IoSlice, IoSliceMut};
 use std::net::Shutdown;
+use std::os::fd::{AsFd, OwnedFd};
 use std::task::{Context, Poll};
 use std::time::Duration;
 use tokio::net::TcpStream;
@@ -28,6 +29,21 @@ impl Stream {
             .with_retries(KEEPALIVE_PROBES);
         SockRef::from(&stream).set_tcp_keepalive(&keepalive)?;
         Ok(Stream::Tcp(stream))
+    }
+
+    /// Takes over a socket that another server has set up.
+    pub(crate) fn adopt(socket: OwnedFd) -> io::Result<Self> {
+        if SockRef::from(&socket).local_addr()?.is_unix() {
+            return Ok(Stream::Unix(LocalStream::new(tokio::net::UnixStream::from_std(socket.into())?)?));
+        }
+        Ok(Stream::Tcp(TcpStream::from_std(socket.into())?))
+    }
+
+    pub(crate) fn duplicate(&self) -> io::Result<OwnedFd> {
+        match self {
+            Stream::Tcp(stream) => stream.as_fd().try_clone_to_owned(),
+            Stream::Unix(stream) => stream.socket().as_fd().try_clone_to_owned(),
+        }
     }
 
     /// Ends the connection for the peer, even while something still holds this end of it.

@@ -26,6 +26,8 @@ pub mod wire;
 
 pub use cairn_env::Output;
 pub use catalog::{Catalog, ExportInfo, resolve};
+pub use reply::Style;
 pub use request::{Command, Request, Ticket};
 pub use session::{Event, ProtocolError, Session, TlsMode};
+pub use transmission::Agreement;
 pub use wire::Errno;

@@ -14,7 +14,7 @@ const COPIED_MAX: usize = 16 << 10;
 
 /// How replies are framed; chosen in the handshake.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Style {
+pub enum Style {
     /// The specification's "Simple reply message".
     Simple,
     /// "Structured reply chunk message"; success without data is still a simple reply, as that section allows.

@@ -4,7 +4,7 @@ use crate::catalog::Catalog;
 use crate::fields::Fields;
 use crate::handshake::{Handshake, HandshakeStep};
 use crate::request::{Request, Ticket};
-use crate::transmission::{Transmission, TransmissionStep};
+use crate::transmission::{Agreement, Transmission, TransmissionStep};
 use crate::wire::Errno;
 use cairn_env::Output;
 use cairn_env::block::BlockResult;
@@ -96,6 +96,19 @@ impl Session {
         let handshake = Handshake::new(tls);
         handshake.greet(output);
         Self { phase: Phase::Handshake(handshake), shutting_down: false, ended: false }
+    }
+
+    /// Continues a connection from the [`idle_agreement`](Self::idle_agreement) of another session.
+    pub fn resume(agreement: Agreement) -> Self {
+        Self { phase: Phase::Transmission(Transmission::new(agreement)), shutting_down: false, ended: false }
+    }
+
+    /// The outcome of the handshake, if every request that was begun is finished. The session then has no other state.
+    pub fn idle_agreement(&self) -> Option<Agreement> {
+        match &self.phase {
+            Phase::Transmission(transmission) if !self.ended => transmission.idle_agreement(),
+            _ => None,
+        }
     }
 
     /// Takes what it can from the front of `input` and returns how many bytes that was; the caller keeps the rest and

@@ -16,7 +16,8 @@ use cairn_env::{BufMut, Output};
 use cairn_stdx::planted;
 
 /// What the handshake agreed on.
-pub(crate) struct Agreement {
+#[derive(Clone, Copy, Debug)]
+pub struct Agreement {
     pub style: Style,
     pub size: u64,
     pub read_only: bool,
@@ -95,6 +96,10 @@ impl Transmission {
 
     pub(crate) fn in_flight_bytes(&self) -> u64 {
         self.in_flight_bytes
+    }
+
+    pub(crate) fn idle_agreement(&self) -> Option<Agreement> {
+        (self.in_flight == 0 && matches!(self.state, State::Header)).then_some(self.agreement)
     }
 
     pub(crate) fn set_size(&mut self, size: u64) {

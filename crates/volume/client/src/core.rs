@@ -4,6 +4,7 @@
 //! [`ClientCore::take_completions`] after the step, so that a callback may use the core again.
 
 mod forwarding_stalls;
+pub(crate) mod hand_over;
 mod idle_leases;
 mod network;
 

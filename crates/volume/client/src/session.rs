@@ -7,7 +7,10 @@
 //!
 //! [`Session::renewed_at`] is when the last answered renewal was *sent*. The lease lasts at least one term from then.
 
+mod hand_over;
 mod link_watch;
+
+pub use hand_over::SessionState;
 
 use crate::config::{CALLS_MAX, CoreConfig, DRIFT_SHARE, RENEW_EVERY, SILENCE_MAX};
 use crate::io::{Io, LinkUse};

@@ -5,6 +5,7 @@
 
 mod borrowed;
 mod gateways;
+mod hand_over;
 mod take_over;
 
 use crate::close_report::CloseError;

@@ -8,6 +8,7 @@ mod dead_servers;
 mod faults;
 mod full;
 mod given_up;
+mod hand_over;
 mod lost_lease;
 mod moved_chunks;
 mod pauses;

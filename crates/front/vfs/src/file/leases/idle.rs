@@ -100,7 +100,10 @@ impl Leases {
         } else if unused && !file.pages.is_valid() {
             self.invalidate_stale_pages(file);
         } else if unused {
-            self.dirty.remove(file.inode);
+            // The table may have a newer entry of this inode, whose changes still have to be reported.
+            if self.files.get(file.inode).is_none_or(|known| Rc::ptr_eq(&known, file)) {
+                self.dirty.remove(file.inode);
+            }
             self.files.remove(file);
         }
     }

@@ -432,6 +432,19 @@ mod tests {
     use crate::snapshots::tests::{FILE, mount_with, open, run};
 
     #[test]
+    fn dropping_a_replaced_entry_leaves_the_newer_one_dirty() {
+        run(async {
+            let (_world, core) = mount_with(Settings::default());
+            let replaced = core.files.get_or_insert(FILE);
+            core.leases.drop_if_unused(&replaced);
+            open(&core, FILE, libc::O_WRONLY).await;
+            core.dirty.insert(FILE);
+            core.leases.drop_if_unused(&replaced);
+            assert_eq!(core.dirty.count(), 1);
+        });
+    }
+
+    #[test]
     fn times_that_were_read_before_a_lease_are_not_served_under_it() {
         run(async {
             let (world, core) = mount_with(Settings::default());
