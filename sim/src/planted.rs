@@ -16,8 +16,8 @@ use crate::scenario::{
     SEEDS_STRIPES_OF, SEEDS_STUCK, SEEDS_TAMPERED_OF, SEEDS_WRONG_LOG_OF, SEEDS_WRONG_OF,
 };
 use crate::sites::{
-    Kind, SEEDS_BRIM_FROM, SEEDS_COUNTERS_FROM, SEEDS_MIRROR_SIZES_FROM, SEEDS_NFS_FROM, SEEDS_RECOVERY_FROM,
-    SEEDS_SNAPSHOTS_FROM,
+    Kind, SEEDS_BRIM_FROM, SEEDS_COUNTERS_FROM, SEEDS_MIGRATION_FROM, SEEDS_MIRROR_SIZES_FROM, SEEDS_NFS_FROM,
+    SEEDS_RECOVERY_FROM, SEEDS_SNAPSHOTS_FROM,
 };
 use cairn_stdx::planted;
 
@@ -291,6 +291,7 @@ pub const PLANTED: &[Planted] = &[
     among((SEEDS_RECOVERY_FROM, 1), bug("recovery_misses_merges", Invariant::I21, 60)),
     among((SEEDS_MIRROR_SIZES_FROM, 1), bug("secondary_keeps_its_tail", Invariant::I14, 60)),
     among((SEEDS_MIRROR_SIZES_FROM, 1), bug("recovered_primary_keeps_its_size", Invariant::I14, 60)),
+    among((SEEDS_MIGRATION_FROM, 1), exactly(bug("migratable_drops_unflushed_writes", Invariant::Multipath, 1_000))),
     among((SEEDS_NFS_FROM, 1), exactly(bug("nfs_grace_forgets_locks", Invariant::Locks, 100))),
     among((SEEDS_NFS_FROM, 1), exactly(bug("nfs_reclaim_unchecked", Invariant::Locks, 200))),
 ];

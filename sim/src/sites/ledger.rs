@@ -124,6 +124,10 @@ impl Ledger {
         self.state.borrow_mut().cuts.0 += 1;
     }
 
+    pub fn power_cuts(&self) -> u64 {
+        self.state.borrow().cuts.0
+    }
+
     pub fn begin(&self, session: usize, kind: Kind) -> Begun {
         let state = self.state.borrow();
         let tick = self.tick();

@@ -5,6 +5,7 @@ mod faults;
 mod ledger;
 mod log;
 mod machine;
+mod migration;
 mod mirror_sizes;
 mod mounts;
 mod nfs;
@@ -53,6 +54,8 @@ pub const SEEDS_NFS_FROM: u64 = SEEDS_SNAPSHOTS_FROM + (1 << 52);
 pub const SEEDS_RECOVERY_FROM: u64 = SEEDS_NFS_FROM + (1 << 51);
 /// From here on, a mirrored volume is shrunk and grown, and one side is recovered.
 pub const SEEDS_MIRROR_SIZES_FROM: u64 = SEEDS_RECOVERY_FROM + (1 << 50);
+/// From here on, a guest with a write cache migrates between two hosts. Every eighth seed has no faults.
+pub const SEEDS_MIGRATION_FROM: u64 = SEEDS_MIRROR_SIZES_FROM + (1 << 49);
 /// The kinds of the seeds below those.
 pub const KINDS: [Kind; 6] = [Kind::Reopen, Kind::Multipath, Kind::Replication, Kind::Move, Kind::Mirror, Kind::Locks];
 
@@ -410,6 +413,10 @@ impl Sites {
         let delay_ms = [1, 50, 400][self.rng.below(3) as usize];
         self.set_up(Duration::from_millis(delay_ms))?;
         self.add_users();
+        self.run_users(has_faults, Self::inject_fault)
+    }
+
+    fn run_users(&mut self, has_faults: bool, inject_fault: impl Fn(&mut Self)) -> Verdict {
         let end = self.world.now() + FAULTS_TIME;
         let calm_max = [10, 20, 35][self.rng.below(3) as usize] * SECOND;
         while self.world.now() < end {
@@ -417,7 +424,7 @@ impl Sites {
             self.run_for(calm);
             self.verdict()?;
             if has_faults {
-                self.inject_fault();
+                inject_fault(self);
             }
         }
         let healed = self.repairs.iter().map(|(at, _)| *at).max().unwrap_or(0).saturating_sub(self.world.now());
@@ -505,6 +512,10 @@ impl Sites {
 
 /// Runs a seed from [`SEEDS_FROM`] on.
 pub(crate) fn run(seed: u64, options: &Options) -> Outcome {
+    if seed >= SEEDS_MIGRATION_FROM {
+        let has_faults = !options.faultless && !seed.is_multiple_of(8);
+        return Sites::play(seed, Kind::Multipath, options, |sites| sites.run_migrations(has_faults)).0;
+    }
     if seed >= SEEDS_MIRROR_SIZES_FROM {
         return Sites::play(seed, Kind::Mirror, options, Sites::run_mirror_sizes).0;
     }

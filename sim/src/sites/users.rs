@@ -42,7 +42,7 @@ fn draw(shared: &Shared, lane: u64) -> Kind {
 }
 
 /// Works until `length` is over, or until an operation fails.
-async fn work<E>(
+pub(super) async fn work<E>(
     shared: &Shared,
     length: Duration,
     run: impl AsyncFn(BlockOp) -> Result<BlockReply, E>,

@@ -189,6 +189,13 @@ fn recoveries_falsify_no_file_and_mirrors_stay_equal_in_size() {
 }
 
 #[test]
+fn a_guest_with_a_write_cache_migrates_and_never_reads_old_data() {
+    let first = (sites::SEEDS_MIGRATION_FROM + cairn_testkit::seed(0) % (1 << 48)).to_string();
+    let count = size(8, 400);
+    assert_eq!(simulate(&["--first", &first, "--seeds", &count.to_string()]).0, count);
+}
+
+#[test]
 fn clusters_that_are_full_to_the_brim_are_emptied() {
     let first = (sites::SEEDS_BRIM_FROM + cairn_testkit::seed(0) % (1 << 48)).to_string();
     let count = size(6, 400);
