@@ -96,6 +96,7 @@ impl Agent {
                 () = cairn_hardware::survey::answer(handle.clone(), host_id) => {}
                 () = cairn_admin::trash::run_expiry(handle.clone()) => {}
                 () = cairn_admin::syslog::run(&local, handle.clone(), &cluster) => {}
+                never = cairn_admin::freeze::serve(handle.clone()) => match never {},
                 never = cairn_nfs::run_reaper(handle.clone()) => match never {},
                 () = host.run(&local, route, forget) => {}
                 never = attachments::run(&local, &command) => match never {},

@@ -63,6 +63,9 @@ pub struct BackupPolicy {
     /// It applies to all buckets.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub all_buckets: bool,
+    /// Freezes the file systems of each running guest while its snapshot is taken.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub freeze: bool,
 }
 
 impl Record for BackupPolicy {}
@@ -105,15 +108,15 @@ impl BackupPolicyInfo {
 impl BackupPolicy {
     /// The snapshot policy with the same schedule and volumes.
     pub fn schedule(&self) -> Policy {
-        let Self { name, every_seconds, at, time_zone, keep, tags, templates, all, .. } = self.clone();
-        Policy { name, every_seconds, at, time_zone, keep, tags, templates, default: all, ..Policy::default() }
+        let Self { name, every_seconds, at, time_zone, keep, freeze, tags, templates, all, .. } = self.clone();
+        Policy { name, every_seconds, at, time_zone, keep, freeze, tags, templates, default: all, ..Policy::default() }
     }
 
     /// This policy with another [schedule](BackupPolicy::schedule).
     #[must_use]
     pub fn with_schedule(self, schedule: Policy) -> Self {
-        let Policy { name, every_seconds, at, time_zone, keep, tags, templates, default, .. } = schedule;
-        Self { name, every_seconds, at, time_zone, keep, tags, templates, all: default, ..self }
+        let Policy { name, every_seconds, at, time_zone, keep, freeze, tags, templates, default, .. } = schedule;
+        Self { name, every_seconds, at, time_zone, keep, freeze, tags, templates, all: default, ..self }
     }
 
     /// True when its tags, templates or `all` select a volume.
@@ -135,7 +138,14 @@ impl BackupPolicy {
 
     /// The settings that decide which backups it deletes.
     fn retention(&self) -> Self {
-        Self { every_seconds: None, at: None, full_every: None, verify_every_seconds: None, ..self.clone() }
+        Self {
+            every_seconds: None,
+            at: None,
+            freeze: false,
+            full_every: None,
+            verify_every_seconds: None,
+            ..self.clone()
+        }
     }
 
     async fn check(&self, local: &Local) -> Result<()> {
@@ -144,6 +154,9 @@ impl BackupPolicy {
         }
         if self.full_every.is_some() || self.verify_every_seconds.is_some() {
             crate::require_level(local, "a policy with full backups or verifications").await?;
+        }
+        if self.freeze {
+            cairn_admin::freeze::require_level(local).await?;
         }
         self.schedule().check_for("backups")?;
         requests::check_counts([&self.directories, &self.buckets])?;

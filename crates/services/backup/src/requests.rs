@@ -17,6 +17,7 @@ use crate::tasks::{self, Task, save};
 use cairn_admin::access::Scope;
 use cairn_admin::backup_jobs::{self, BackupJob};
 use cairn_admin::dependents::VM_TAG;
+use cairn_admin::freeze;
 use cairn_admin::jobs::Job;
 use cairn_admin::settings::{has_tags, split_tag};
 use cairn_admin::{Error, Local, Result, keys, volumes};
@@ -27,6 +28,7 @@ use cairn_wire::mds::VolumeInfo;
 use cairn_wire::mds::encryption::KEY_TAG;
 use cairn_wire::mds::layers::SnapshotInfo;
 use serde::Deserialize;
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 use utoipa::ToSchema;
 
@@ -56,6 +58,8 @@ pub struct NewBackup {
     pub encryption_key: Option<String>,
     /// Most bytes per second; 0 for no limit. The default is that of the target.
     pub bandwidth_limit: Option<u64>,
+    /// Freezes the file systems of each running guest while its snapshot is taken.
+    pub freeze: bool,
 }
 
 /// What the backups of one request or one run of a policy have in common.
@@ -66,13 +70,29 @@ pub(crate) struct Order<'a> {
     pub full: bool,
     pub policy: Option<&'a str>,
     pub late_at: Option<Timestamp>,
+    pub freeze: bool,
+    /// These do not keep anything from being queued.
+    pub freeze_failures: RefCell<Vec<String>>,
 }
 
 impl<'a> Order<'a> {
     pub fn new(target: &'a BackupTarget) -> Self {
         let key = target.encryption_key.as_deref();
         let bandwidth_limit = target.bandwidth_limit;
-        Self { target, key, bandwidth_limit, full: false, policy: None, late_at: None }
+        Self {
+            target,
+            key,
+            bandwidth_limit,
+            full: false,
+            policy: None,
+            late_at: None,
+            freeze: false,
+            freeze_failures: RefCell::default(),
+        }
+    }
+
+    pub fn check_freezes(&self) -> Result<()> {
+        freeze::check("the backups were queued", &self.freeze_failures.borrow())
     }
 
     pub async fn key_id(&self, local: &Local) -> Result<Option<String>> {
@@ -120,7 +140,9 @@ impl<'a> Order<'a> {
     async fn cut(&self, local: &Local, key: Option<&String>, volumes: &[String]) -> Result<Vec<Job>> {
         let target = &self.target.name;
         let name = save::snapshot_name(&self.target.name);
-        let taken = cairn_admin::snapshots::create(&local.cluster, &Scope::default(), volumes, &name).await?;
+        let taken = freeze::snapshot(local, &Scope::default(), volumes, &name, self.freeze).await?;
+        self.freeze_failures.borrow_mut().extend(taken.failures);
+        let taken = taken.snapshots;
         let queued = self.queue(local, key, &taken, true).await;
         for snapshot in taken.iter().filter(|_| queued.is_err()) {
             // What stays is deleted by the next backup of its volume.
@@ -186,7 +208,7 @@ pub async fn create(local: &Local, target: &str, new: &NewBackup) -> Result<Vec<
     } else if new.volumes.is_empty() && new.tags.is_empty() && !new.metadata {
         return Err(Error::Invalid("name a volume, a snapshot, a tag, a directory or a bucket".to_owned()));
     }
-    let mut order = Order { full: new.full, ..Order::new(&target) };
+    let mut order = Order { full: new.full, freeze: new.freeze, ..Order::new(&target) };
     order.key = new.encryption_key.as_deref().or(order.key).filter(|key| *key != cairn_admin::inheritance::NO_KEY);
     order.bandwidth_limit = new.bandwidth_limit.unwrap_or(order.bandwidth_limit);
     targets::check_bandwidth(order.bandwidth_limit)?;
@@ -229,6 +251,7 @@ pub async fn create(local: &Local, target: &str, new: &NewBackup) -> Result<Vec<
     if new.metadata {
         jobs.extend(order.submit_metadata(local).await?);
     }
+    order.check_freezes()?;
     Ok(jobs)
 }
 

@@ -48,6 +48,9 @@ pub struct BackupPolicyStatus {
     pub volumes: u64,
     /// Why a volume got no job.
     pub error: Option<String>,
+    /// Why a guest was not frozen for the last backups. It is also in `error`, unless something else failed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub freeze_error: Option<String>,
 }
 
 impl Record for BackupPolicyStatus {}
@@ -182,9 +185,14 @@ async fn run_once(local: &Local, store: &Store, schedule: &Schedule, old: &Store
         Schedule::Policy(policy) => run_policy(local, policy, false).await,
         Schedule::Metadata(target) => run_metadata(local, target).await.map(|()| Run::default()),
     };
-    let Run { volumes, error, .. } =
+    let Run { volumes, error, jobs, mut freeze_error } =
         run.unwrap_or_else(|error| Run { error: Some(error.to_string()), ..Run::default() });
-    let status = BackupPolicyStatus { running: false, volumes, error, ..status };
+    // A retry finds the backups made, and must not hide how they were made.
+    if jobs.is_empty() && matches!(schedule, Schedule::Policy(policy) if policy.freeze) {
+        freeze_error.clone_from(&status.freeze_error);
+    }
+    let error = error.or_else(|| freeze_error.clone());
+    let status = BackupPolicyStatus { running: false, volumes, error, freeze_error, ..status };
     store.commit(Batch::new().expect(key, revision).put(key, &status)).await?;
     Ok(())
 }
@@ -194,6 +202,7 @@ async fn run_once(local: &Local, store: &Store, schedule: &Schedule, old: &Store
 pub(crate) struct Run {
     pub jobs: Vec<Job>,
     volumes: u64,
+    freeze_error: Option<String>,
     pub error: Option<String>,
 }
 
@@ -227,7 +236,7 @@ pub(crate) async fn run_policy(local: &Local, policy: &BackupPolicy, force: bool
     let now = local.clock().await?.present_time();
     let target = targets::get(&store, Some(&policy.target)).await?;
     let late_at = Some(deadline(timing.period_seconds(), now));
-    let order = Order { policy: Some(&policy.name), late_at, ..Order::new(&target) };
+    let order = Order { policy: Some(&policy.name), late_at, freeze: policy.freeze, ..Order::new(&target) };
     let pending = pending(local, &order).await?;
     let mut run = Run::default();
     let is_wanted = async |series: &[String]| {
@@ -258,6 +267,10 @@ pub(crate) async fn run_policy(local: &Local, policy: &BackupPolicy, force: bool
             Ok(jobs) => run.jobs.extend(jobs),
             Err(why) => drop(run.error.get_or_insert(why)),
         }
+    }
+    if let Err(error) = order.check_freezes() {
+        run.error.get_or_insert(error.to_string());
+        run.freeze_error = Some(error.to_string());
     }
     Ok(run)
 }

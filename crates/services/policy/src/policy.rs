@@ -58,6 +58,9 @@ pub struct Policy {
     pub directories: Vec<String>,
     /// Where its snapshots are copied.
     pub copy: Option<PolicyCopy>,
+    /// Freezes the file systems of each running guest while its snapshot is taken.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub freeze: bool,
 }
 
 impl Record for Policy {}

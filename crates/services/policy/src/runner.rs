@@ -2,6 +2,7 @@
 
 use crate::policy::{self, Policy, PolicyInfo, PolicyStatus, choose};
 use crate::{copy, directories};
+use cairn_admin::freeze::{self, FrozenGuests};
 use cairn_admin::snapshot_protection::Protected;
 use cairn_admin::{Local, Result, locks, volumes};
 use cairn_env_real::clock;
@@ -176,6 +177,9 @@ pub async fn select(local: &Local, policy: &Policy) -> Result<Vec<Vec<VolumeInfo
 #[boxed]
 pub async fn count_expired(local: &Local, policy: &Policy) -> Result<u64> {
     policy.check()?;
+    if policy.freeze {
+        freeze::require_level(local).await?;
+    }
     if policy.at.is_some() || policy.time_zone.is_some() {
         // Release 0.2.0 refuses a record with a field that it does not know, and would then run no policy at all.
         let levels = local.cluster.call(MdsRequest::Levels).await?;
@@ -227,14 +231,17 @@ impl Run<'_> {
         if is_due {
             let ids: Vec<VolumeId> = group.iter().map(|volume| volume.volume).collect();
             let name = policy.snapshot_name(now);
+            let guests = FrozenGuests::freeze(self.local, if policy.freeze { &ids } else { &[] }).await?;
             let created = match self.local.cluster.create_snapshots(&ids, &name).await {
                 // Another run has taken it in the same millisecond.
-                Err(cairn_export::Error::Mds(MdsError::Exists(_))) => Vec::new(),
+                Err(cairn_export::Error::Mds(MdsError::Exists(_))) => Ok(Vec::new()),
                 // Another run has taken a newer one, and has pruned this one already.
-                Err(error) if error.is_not_found() && self.has_cut_since(group, now).await? => Vec::new(),
-                created => created?,
+                Err(error) if error.is_not_found() && self.has_cut_since(group, now).await? => Ok(Vec::new()),
+                created => created.map_err(Into::into),
             };
-            self.outcome.borrow_mut().created.extend(created.iter().map(full_name));
+            let taken = guests.thaw(self.local, created).await?;
+            self.outcome.borrow_mut().created.extend(taken.snapshots.iter().map(full_name));
+            freeze::check("the snapshot was taken", &taken.failures)?;
         }
         Ok(())
     }

@@ -21,6 +21,7 @@ pub mod duties;
 pub mod events;
 pub mod file_clones;
 pub mod files;
+pub mod freeze;
 pub mod health;
 pub mod images;
 pub mod inheritance;

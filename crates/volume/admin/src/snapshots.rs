@@ -37,6 +37,9 @@ pub struct Snapshot {
     /// Whether it is protected from deletion.
     #[schema(required = false)]
     pub protected: bool,
+    /// Whether the file systems of its guest were frozen while it was taken.
+    #[schema(required = false)]
+    pub guest_frozen: bool,
 }
 
 /// For a new snapshot. [`Protected::describe`] also knows whether it is protected.
@@ -53,6 +56,7 @@ impl From<&SnapshotInfo> for Snapshot {
             parent_id: snapshot.parent.map(|parent| parent.0),
             state: if snapshot.frozen { "ready" } else { "creating" },
             protected: false,
+            guest_frozen: false,
         }
     }
 }

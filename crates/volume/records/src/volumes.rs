@@ -52,9 +52,17 @@ pub fn copies_prefix(volume: VolumeId) -> String {
     format!("policy/copy/{}/", volume.0)
 }
 
+/// The prefix of [`frozen_snapshots_key`].
+pub const FROZEN_SNAPSHOTS: &str = "frozen-snapshots/";
+
+/// Lists the snapshots that were taken of a frozen guest. It is no prefix of another volume's key.
+pub fn frozen_snapshots_key(volume: VolumeId) -> String {
+    format!("{FROZEN_SNAPSHOTS}{}/", volume.0)
+}
+
 /// The keys that are deleted with a volume.
-pub fn keys_of(volume: VolumeId) -> [String; 3] {
-    [reservations_key(volume), identity_key(volume), ticket_key(volume)]
+pub fn keys_of(volume: VolumeId) -> [String; 4] {
+    [reservations_key(volume), identity_key(volume), ticket_key(volume), frozen_snapshots_key(volume)]
 }
 
 /// The prefixes of the further keys that are deleted with it.

@@ -6,6 +6,7 @@ mod commands;
 mod encoding;
 mod encryption;
 mod faults;
+mod freeze;
 mod schedules;
 mod sparse;
 mod streams;

@@ -199,9 +199,11 @@ function CreateBackup({ targets, first }: { targets: string[]; first: string }) 
   const tagged = useField("");
   const sources = useSources();
   const full = useField(false);
-  const body = { volumes: parseList(names.value), tags: parseList(tagged.value), ...sources.body, full: full.value };
+  const freeze = useField(false);
+  const flags = { full: full.value, freeze: freeze.value || undefined };
+  const body = { volumes: parseList(names.value), tags: parseList(tagged.value), ...sources.body, ...flags };
   const isEmpty = body.volumes.length + body.tags.length === 0 && !body.directories && !body.buckets;
-  const options = { tag: body.tags, ...sources.options, target: target.value, full: full.value };
+  const options = { tag: body.tags, ...sources.options, target: target.value, ...flags };
   return (
     <ActionDialog
       title="Make backups"
@@ -221,6 +223,7 @@ function CreateBackup({ targets, first }: { targets: string[]; first: string }) 
       </Fields>
       {sources.fields}
       <Checkbox label="Send all data, not only what has changed" {...full} />
+      <Checkbox label="Freeze running guests" {...freeze} />
     </ActionDialog>
   );
 }

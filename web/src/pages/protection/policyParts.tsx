@@ -140,11 +140,13 @@ function useSchedule(policy: Policy | undefined, keep: Retention) {
   ];
   // A policy without a zone counts in UTC. Editing it in another zone must not change what it keeps.
   const zone = useField(policy ? (policy.time_zone ?? "UTC") : Intl.DateTimeFormat().resolvedOptions().timeZone);
+  const freeze = useField(policy?.freeze ?? false);
   const every = unit.value && count.value.trim() + unit.value;
   const body = {
     every_seconds: parseInterval(every),
     at: at.value.trim().replace(/^\d:/, "0$&") || undefined,
     time_zone: ["", "UTC"].includes(zone.value.trim()) ? undefined : zone.value.trim(),
+    freeze: freeze.value || undefined,
   };
   const everyError = every !== "" && !body.every_seconds && "Enter the interval as a whole number.";
   const atError = body.at !== undefined && !TIME_OF_DAY.test(body.at) && "Enter a time such as 02:30.";
@@ -155,6 +157,8 @@ function useSchedule(policy: Policy | undefined, keep: Retention) {
       every: every || (before && "0"),
       at: body.at ?? (policy?.at ? [""] : undefined),
       "time-zone": body.time_zone ?? (policy?.time_zone ? [""] : undefined),
+      freeze: freeze.value,
+      "freeze=false": policy?.freeze && !freeze.value,
     },
     problem: everyError || atError || (!every && !rhythmOf(keep) && "Choose how often it runs."),
     fields: (
@@ -182,6 +186,7 @@ function useSchedule(policy: Policy | undefined, keep: Retention) {
             {...zone}
           />
         </Fields>
+        <Checkbox label="Freeze running guests" {...freeze} />
         {policy && body.time_zone !== (policy.time_zone ?? undefined) && (
           <Notice tone="warn">
             Days, weeks and months will end at another time. Of two kept copies that then share one, the older is

@@ -141,6 +141,7 @@ function Name({ row: { thing, lane, above, below, passing } }: { row: Row }) {
         <>
           {thing.snapshot.name} {thing.snapshot.state !== "ready" && <Badge>Being created</Badge>}
           {thing.snapshot.protected && <Badge>Protected</Badge>}
+          {thing.snapshot.guest_frozen && <Badge>Guest frozen</Badge>}
         </>
       ) : thing.kind === "clone" ? (
         <>
@@ -155,21 +156,26 @@ function Name({ row: { thing, lane, above, below, passing } }: { row: Row }) {
 
 export function CreateSnapshot({ volume }: { volume: Volume }) {
   const name = useField(timeStamp());
+  const freeze = useField(false);
   return (
     <ActionDialog
       title={`Take a snapshot of ${volume.name}`}
       submit="Take snapshot"
       blocked={name.value === "" && "Enter a name."}
-      command={cairn("snapshot create", [volume.name, name.value || "NAME"])}
+      command={cairn("snapshot create", [volume.name, name.value || "NAME"], { freeze: freeze.value })}
       run={async () => {
-        await call(api.POST("/volumes/{volume}/snapshots", { ...at(volume), body: { name: name.value } }));
+        const body = { name: name.value };
+        if (freeze.value) {
+          await call(api.POST("/snapshots", { body: { ...body, volumes: [String(volume.id)], freeze: true } }));
+        } else {
+          await call(api.POST("/volumes/{volume}/snapshots", { ...at(volume), body }));
+        }
         return `Took snapshot ${name.value}.`;
       }}
     >
-      <p>
-        The snapshot is as consistent as a disk after a power loss. For a cleaner image, freeze the file system first.
-      </p>
+      <p>The snapshot is as consistent as a disk after a power loss, unless the guest is frozen.</p>
       <TextField label="Name" {...name} />
+      <Checkbox label="Freeze the guest" {...freeze} />
     </ActionDialog>
   );
 }

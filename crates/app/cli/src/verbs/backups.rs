@@ -57,6 +57,9 @@ pub enum BackupCommand {
         /// Sends all data, and shares nothing with earlier backups.
         #[arg(long)]
         full: bool,
+        /// Freezes the file systems of each running guest while its snapshot is taken.
+        #[arg(long)]
+        freeze: bool,
         /// Encrypts with this key. Default: that of the target, or else that of the volume, directory or bucket.
         #[arg(long, value_name = "KEY")]
         encrypt: Option<String>,
@@ -216,13 +219,14 @@ pub fn run(context: &Context, command: &BackupCommand) -> Result<Report> {
         }
         BackupCommand::Show { id, target } => BACKUP.show(list(context, target)?, id),
         BackupCommand::Ls(args) => contents::ls(context, args),
-        BackupCommand::Create { volumes, tag, directory, bucket, metadata, full, encrypt, run } => {
+        BackupCommand::Create { volumes, tag, directory, bucket, metadata, full, freeze, encrypt, run } => {
             let new = NewBackup {
                 volumes: volumes.clone(),
                 tags: tag.clone(),
                 directories: directory.clone(),
                 buckets: bucket.clone(),
                 metadata: *metadata,
+                freeze: *freeze,
                 full: *full,
                 encryption_key: encrypt.clone(),
                 bandwidth_limit: run.bandwidth_limit,

@@ -28,6 +28,9 @@ pub struct PolicyScheduleArgs {
     /// Applies to volumes of this template; may be repeated. An empty value removes all.
     #[arg(long, value_name = "NAME")]
     template: Vec<String>,
+    /// Freezes the file systems of each running guest while its snapshot is taken.
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    freeze: Option<bool>,
 }
 
 impl PolicyScheduleArgs {
@@ -51,6 +54,7 @@ impl PolicyScheduleArgs {
             keep: self.keep.unwrap_or(old.keep),
             tags: list(&self.tag, old.tags),
             templates: list(&self.template, old.templates),
+            freeze: self.freeze.unwrap_or(old.freeze),
             ..old
         }
     }
@@ -59,10 +63,11 @@ impl PolicyScheduleArgs {
 /// The interval, with the time of day and the zone if the policy has either.
 pub(super) fn schedule_text(policy: &Policy) -> String {
     let every = format_seconds(policy.period_seconds());
-    match (policy.at.as_deref(), policy.time_zone.as_deref()) {
+    let schedule = match (policy.at.as_deref(), policy.time_zone.as_deref()) {
         (None, None) => every,
         (at, zone) => format!("{every} at {} {}", at.unwrap_or("00:00"), zone.unwrap_or("UTC")),
-    }
+    };
+    if policy.freeze { format!("{schedule}, freezing") } else { schedule }
 }
 
 /// The tags and templates that a policy names.

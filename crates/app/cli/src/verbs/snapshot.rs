@@ -11,6 +11,7 @@ use crate::quote::shell;
 use crate::report::{Listing, Report};
 use anyhow::{Context as _, Result, bail};
 use cairn_admin::access::Scope;
+use cairn_admin::freeze::{self, SnapshotMarks};
 use cairn_admin::snapshot_protection::{self, Protected};
 use cairn_admin::snapshots;
 use cairn_command::facts::{Facts, Mark, Stdout};
@@ -41,6 +42,9 @@ pub enum SnapshotVerb {
         /// The name of the snapshot. All other words are then volumes.
         #[arg(long)]
         name: Option<String>,
+        /// Freezes the file systems of each running guest while its snapshot is taken.
+        #[arg(long)]
+        freeze: bool,
     },
     /// Lists the snapshots of one volume or of all.
     #[command(add = Facts::READS.for_viewers())]
@@ -135,13 +139,13 @@ pub enum SnapshotVerb {
 
 pub fn run(context: &Context, verb: &SnapshotVerb) -> Result<Report> {
     match verb {
-        SnapshotVerb::Create { words, group, name } => create(context, words, *group, name.as_deref()),
+        SnapshotVerb::Create { words, group, name, freeze } => create(context, words, *group, name.as_deref(), *freeze),
         SnapshotVerb::List { volume, tree } => list::run(context, volume.as_deref(), *tree),
         SnapshotVerb::Show { snapshot, wait } => list::info(context, snapshot, *wait),
         SnapshotVerb::Rename { snapshot, new_name } => context.with_cluster(async |_, cluster| {
             let old = cluster.snapshot(snapshot).await?;
-            let protected = Protected::read(cluster, Some(old.volume)).await?;
-            Ok(list::one(snapshots::rename(cluster, &old, new_name).await?, &protected))
+            let marks = SnapshotMarks::read(cluster, Some(old.volume)).await?;
+            Ok(list::one(marks.describe(&snapshots::rename(cluster, &old, new_name).await?)))
         }),
         SnapshotVerb::Delete { snapshots, yes } => delete(context, snapshots, *yes).map(Report::from),
         SnapshotVerb::Protect { snapshots } => set_protection(context, snapshots, true).map(Report::from),
@@ -163,7 +167,7 @@ pub(super) async fn finished(cluster: &Cluster, name: &str) -> Result<SnapshotIn
     Ok(snapshot)
 }
 
-fn create(context: &Context, words: &[String], group: bool, named: Option<&str>) -> Result<Report> {
+fn create(context: &Context, words: &[String], group: bool, named: Option<&str>, freeze: bool) -> Result<Report> {
     let may_be_volume = named.is_none() && words.len() > 1;
     let words: Vec<&str> = match (words, named) {
         ([one], None) => one.rsplit_once('@').map_or(vec![one], |(volume, name)| vec![volume, name]),
@@ -176,7 +180,8 @@ fn create(context: &Context, words: &[String], group: bool, named: Option<&str>)
         Some((_, [_, _, ..])) if !group => return Err(usage("add --group to take several volumes at one instant")),
         Some(split) => split,
     };
-    context.with_cluster(async |_, cluster| {
+    context.with_local(async |local| {
+        let cluster = &local.cluster;
         if may_be_volume {
             check_name_is_no_volume(cluster, names, name, group).await?;
         }
@@ -187,13 +192,11 @@ fn create(context: &Context, words: &[String], group: bool, named: Option<&str>)
                 volumes.push(name.to_owned());
             }
         }
-        let snapshots = snapshots::create(cluster, &Scope::ALL, &volumes, name).await?;
-        let print = |snapshot: &SnapshotInfo| list::print_one(snapshot, false);
-        let described = Vec::from_iter(snapshots.iter().map(|it| Protected::default().describe(it)));
+        let snapshots = freeze::snapshot(local, &Scope::ALL, &volumes, name, freeze).await?.describe()?;
         Ok(if group {
-            Report::new(described, move |_| snapshots.iter().for_each(print))
+            Report::new(snapshots, |snapshots| snapshots.iter().for_each(list::print_one))
         } else {
-            list::one(snapshots.into_iter().next().context("no snapshot was taken")?, &Protected::default())
+            list::one(snapshots.into_iter().next().context("no snapshot was taken")?)
         })
     })
 }

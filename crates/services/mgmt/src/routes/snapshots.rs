@@ -6,7 +6,8 @@ use crate::http::page::cursor;
 use crate::http::rules::Subject;
 use crate::prelude::*;
 use cairn_admin::access::Scope;
-use cairn_admin::snapshot_protection::{self, Protected};
+use cairn_admin::freeze::{self, SnapshotMarks};
+use cairn_admin::snapshot_protection;
 use cairn_admin::snapshots::{self, Snapshot};
 use cairn_admin::trash;
 use cairn_types::VolumeId;
@@ -49,6 +50,9 @@ struct NewGroupSnapshot {
     volumes: Vec<String>,
     /// The name that each of the snapshots gets.
     name: String,
+    /// Freezes the file systems of each running guest while its snapshot is taken.
+    #[serde(default)]
+    freeze: bool,
 }
 
 #[derive(Serialize, ToSchema)]
@@ -76,20 +80,20 @@ async fn with_clones(app: &App, scope: &Scope, found: Vec<SnapshotInfo>) -> ApiR
     let looked_up = app.run(async move |local| {
         let lookups = futures::stream::iter(&found).map(|snapshot| snapshots::clones(&local.cluster, snapshot));
         let clones: Vec<Vec<VolumeId>> = lookups.buffered(LOOKUPS_MAX).try_collect().await?;
-        let protected = match found.first() {
-            Some(first) => Protected::read(&local.cluster, Some(first.volume)).await?,
-            None => Protected::default(),
+        let marks = match found.first() {
+            Some(first) => SnapshotMarks::read(&local.cluster, Some(first.volume)).await?,
+            None => SnapshotMarks::default(),
         };
-        Ok((found, clones, protected))
+        Ok((found, clones, marks))
     });
-    let (found, clones, protected) = looked_up.await?;
+    let (found, clones, marks) = looked_up.await?;
     app.cache.catch_up().await?;
     let volumes = app.cache.volumes();
     let node = |(snapshot, clones): (&SnapshotInfo, Vec<VolumeId>)| {
         let visible = clones.into_iter().filter_map(|id| volumes.get(id)).filter(|it| it.is_in(scope));
         let visible = visible.filter(|it| !trash::contains(&it.info));
         let clones = visible.map(|it| VolumeRef { id: it.info.volume.0, name: it.info.name.clone() }).collect();
-        SnapshotNode { snapshot: protected.describe(snapshot), clones }
+        SnapshotNode { snapshot: marks.describe(snapshot), clones }
     };
     Ok(found.iter().zip(clones).map(node).collect())
 }
@@ -109,7 +113,7 @@ async fn list_snapshots(
     let mut after = page.after::<(u64, String)>()?.map(|(volume, name)| (VolumeId(volume), name));
     let step = if scope.is_limited() { LIST_MAX } else { limit + 1 } as u32;
     app.cache.catch_up().await?;
-    let protected = app.run(async |local| Protected::read(&local.cluster, None).await).await?;
+    let marks = app.run(async |local| SnapshotMarks::read(&local.cluster, None).await).await?;
     while items.len() <= limit {
         let from = after.take();
         let (found, end) = app.run(async move |local| snapshots::page(&local.cluster, from, step).await).await?;
@@ -117,7 +121,7 @@ async fn list_snapshots(
         let volumes = app.cache.volumes();
         let is_visible =
             |it: &&SnapshotInfo| !scope.is_limited() || volumes.get(it.volume).is_some_and(|it| it.is_in(&scope));
-        items.extend(found.iter().filter(is_visible).filter(|it| !trash::hides(it)).map(|it| protected.describe(it)));
+        items.extend(found.iter().filter(is_visible).filter(|it| !trash::hides(it)).map(|it| marks.describe(it)));
         if end || after.is_none() {
             break;
         }
@@ -140,9 +144,10 @@ async fn create_group_snapshot(
     if !(1..=CUT_MEMBERS_MAX).contains(&new.volumes.len()) {
         return Err(Problem::invalid(format!("a group has 1 to {CUT_MEMBERS_MAX} volumes")));
     }
-    let created =
-        app.run(async move |local| snapshots::create(&local.cluster, &caller.scope, &new.volumes, &new.name).await);
-    Ok((StatusCode::CREATED, Json(GroupSnapshot { snapshots: created.await?.iter().map(Snapshot::from).collect() })))
+    let created = app.run(async move |local| {
+        freeze::snapshot(&local, &caller.scope, &new.volumes, &new.name, new.freeze).await?.describe()
+    });
+    Ok((StatusCode::CREATED, Json(GroupSnapshot { snapshots: created.await? })))
 }
 
 /// Lists the snapshots of a volume, oldest first, with their parents and clones.
@@ -207,8 +212,8 @@ async fn rename_snapshot(
         caller
             .scope
             .check_snapshot_name(new.name.strip_prefix(&format!("{}@", old.volume_name)).unwrap_or(&new.name))?;
-        let protected = Protected::read(&local.cluster, Some(old.volume)).await?;
-        Ok(Json(protected.describe(&snapshots::rename(&local.cluster, &old, &new.name).await?)))
+        let marks = SnapshotMarks::read(&local.cluster, Some(old.volume)).await?;
+        Ok(Json(marks.describe(&snapshots::rename(&local.cluster, &old, &new.name).await?)))
     })
     .await
 }

@@ -7,7 +7,7 @@ use crate::table::print_table;
 use crate::units::format_time;
 use crate::verbs::volume::show;
 use anyhow::Result;
-use cairn_admin::snapshot_protection::Protected;
+use cairn_admin::freeze::SnapshotMarks;
 use cairn_admin::snapshots::Snapshot;
 use cairn_admin::trash;
 use cairn_export::Cluster;
@@ -20,23 +20,25 @@ fn full_name(snapshot: &SnapshotInfo) -> String {
     escape(&format!("{}@{}", snapshot.volume_name, snapshot.label.name)).into_owned()
 }
 
-pub(super) fn one(snapshot: SnapshotInfo, protected: &Protected) -> Report {
-    let is_protected = protected.contains(&snapshot);
-    Report::new(protected.describe(&snapshot), move |_| print_one(&snapshot, is_protected))
+pub(super) fn one(snapshot: Snapshot) -> Report {
+    Report::new(snapshot, |snapshot| print_one(&snapshot))
 }
 
-pub(super) fn print_one(snapshot: &SnapshotInfo, is_protected: bool) {
-    println!("snapshot        {}", full_name(snapshot));
-    println!("global id       {}", snapshot.label.id);
+pub(super) fn print_one(snapshot: &Snapshot) {
+    println!("snapshot        {}", escape(&format!("{}@{}", snapshot.volume, snapshot.name)));
+    println!("global id       {}", snapshot.global_id);
     println!("size            {} ({} bytes)", format_size(snapshot.size), snapshot.size);
-    println!("created         {}", format_time(Timestamp::from_nanos(snapshot.label.created_ns)));
-    println!("state           {}", Snapshot::from(snapshot).state);
-    if is_protected {
+    println!("created         {}", format_time(Timestamp::from_nanos(snapshot.created_ns)));
+    println!("state           {}", snapshot.state);
+    if snapshot.protected {
         println!("protected       yes");
+    }
+    if snapshot.guest_frozen {
+        println!("guest frozen    yes");
     }
 }
 
-fn print_many(snapshots: &[SnapshotInfo], protected: &Protected) {
+fn print_many(snapshots: &[SnapshotInfo], marks: &SnapshotMarks) {
     let names: BTreeMap<LayerId, String> =
         snapshots.iter().map(|snapshot| (snapshot.layer, full_name(snapshot))).collect();
     let row = |snapshot: &SnapshotInfo| {
@@ -44,14 +46,14 @@ fn print_many(snapshots: &[SnapshotInfo], protected: &Protected) {
             snapshot.parent.map_or("-", |parent| names.get(&parent).map_or("(another volume)", String::as_str));
         let size = format_size(snapshot.size).to_string();
         let created = format_time(Timestamp::from_nanos(snapshot.label.created_ns));
-        let state = if protected.contains(snapshot) { "protected" } else { Snapshot::from(snapshot).state };
+        let state = if marks.describe(snapshot).protected { "protected" } else { Snapshot::from(snapshot).state };
         [names[&snapshot.layer].clone(), size, created, state.to_owned(), parent.to_owned()]
     };
     print_table(["SNAPSHOT", "SIZE", "CREATED", "STATE", "PARENT"], snapshots.iter().map(row));
 }
 
 pub(super) fn info(context: &Context, name: &str, wait: bool) -> Result<Report> {
-    let (protected, snapshot, ancestors, usage) = context.with_cluster(async |_, cluster| {
+    let (marks, snapshot, ancestors, usage) = context.with_cluster(async |_, cluster| {
         let snapshot = cluster.snapshot(name).await?;
         let mut ancestors: Vec<String> = Vec::new();
         let mut volume = (snapshot.volume, snapshot.volume_name.clone());
@@ -64,13 +66,13 @@ pub(super) fn info(context: &Context, name: &str, wait: bool) -> Result<Report> 
         }
         let space = show::space(cluster, snapshot.volume, wait).await;
         let usage = space.and_then(|space| space.snapshots.get(&snapshot.layer).copied());
-        Ok((Protected::read(cluster, Some(snapshot.volume)).await?, snapshot, ancestors, usage))
+        Ok((SnapshotMarks::read(cluster, Some(snapshot.volume)).await?, snapshot, ancestors, usage))
     })?;
-    let mut json = serde_json::to_value(protected.describe(&snapshot))?;
+    let mut json = serde_json::to_value(marks.describe(&snapshot))?;
     json["ancestors"] = ancestors.clone().into();
     json["space"] = show::usage_json(usage.as_ref());
     Ok(Report::new(json, move |_| {
-        print_one(&snapshot, protected.contains(&snapshot));
+        print_one(&marks.describe(&snapshot));
         println!(
             "ancestors       {}",
             if ancestors.is_empty() { "none".into() } else { escape(&ancestors.join(", ")).into_owned() }
@@ -81,7 +83,7 @@ pub(super) fn info(context: &Context, name: &str, wait: bool) -> Result<Report> 
 
 pub(super) fn run(context: &Context, volume: Option<&str>, tree: bool) -> Result<Report> {
     let is_tree = tree && !context.json();
-    let (volume, snapshots, protected, heads) = context.with_cluster(async |_, cluster| {
+    let (volume, snapshots, marks, heads) = context.with_cluster(async |_, cluster| {
         let volume = match volume {
             Some(name) => Some(cluster.volume(name).await?.volume),
             None => None,
@@ -92,16 +94,16 @@ pub(super) fn run(context: &Context, volume: Option<&str>, tree: bool) -> Result
         Ok((
             volume,
             snapshots,
-            Protected::read(cluster, volume).await?,
+            SnapshotMarks::read(cluster, volume).await?,
             if is_tree { heads(cluster).await? } else { Vec::new() },
         ))
     })?;
-    let described = Vec::from_iter(snapshots.iter().map(|it| protected.describe(it)));
+    let described = Vec::from_iter(snapshots.iter().map(|it| marks.describe(it)));
     Ok(Report::new(described, move |_| {
         if is_tree {
             tree_lines(&snapshots, &heads, volume).iter().for_each(|line| println!("{line}"))
         } else {
-            print_many(&snapshots, &protected)
+            print_many(&snapshots, &marks)
         }
     }))
 }

@@ -93,6 +93,6 @@ pub(super) fn receive(context: &Context, volume: &str, force: bool, path: Option
             let info = cluster.volume(&snapshot.volume.0.to_string()).await?;
             crate::verbs::volume::warn(inheritance::missed_defaults(local, &info).await?);
         }
-        Ok(super::list::one(snapshot, &Default::default()))
+        Ok(super::list::one((&snapshot).into()))
     })
 }

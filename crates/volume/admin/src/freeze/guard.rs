@@ -1,0 +1,75 @@
+//! The process that freezes a guest. It outlives its parent, so the guest is thawed whatever happens to that.
+
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+use std::process::Stdio;
+use std::time::Duration;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::process::{Child, Command};
+
+/// Counts from the start of the hook, and leaves two of the promised ten seconds for the thaw.
+pub(super) const FROZEN_TIME_MAX: Duration = Duration::from_secs(8);
+const OUTPUT_SIZE_MAX: usize = 500;
+const EXIT_FREEZE_FAILED: i32 = 4;
+const EXIT_THAW_FAILED: i32 = 5;
+
+#[derive(Debug, thiserror::Error)]
+pub(super) enum GuardError {
+    #[error("the hook could not be run: {0}")]
+    Io(#[from] io::Error),
+    #[error("it could not be frozen: {0:?}")]
+    Freeze(String),
+    #[error("it was thawed before the snapshot was complete; the limit is {FROZEN_TIME_MAX:?}")]
+    ThawedEarly,
+    #[error("it could not be thawed, and may still be frozen: {0:?}")]
+    Thaw(String),
+}
+
+/// Dropping it thaws the guest in the background.
+pub(super) struct FreezeGuard {
+    child: Child,
+    /// A pipe would break with this process, and the hook might fail for that.
+    output: File,
+}
+
+impl FreezeGuard {
+    /// Returns when the guest is frozen. `hook` is used if it exists.
+    pub async fn freeze(hook: &Path, guest: &str, volumes: &[String], limit: Duration) -> Result<Self, GuardError> {
+        let output = rustix::fs::memfd_create("freeze-hook", rustix::fs::MemfdFlags::CLOEXEC);
+        let output = File::from(output.map_err(io::Error::from)?);
+        let mut command = Command::new("/bin/sh");
+        command.args(["-c", include_str!("guard.sh"), "cairn-freeze"]);
+        command.arg(limit.as_secs_f64().to_string()).arg(include_str!("hook.sh")).arg(guest).args(volumes);
+        command.env("CAIRN_FREEZE_HOOK", hook).process_group(0);
+        let child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(output.try_clone()?).spawn()?;
+        let mut guard = Self { child, output };
+        if guard.child.stdout.as_mut().expect("it is piped").read_u8().await.is_ok() {
+            return Ok(guard);
+        }
+        match guard.thaw().await {
+            Ok(()) | Err(GuardError::ThawedEarly) => Err(GuardError::Freeze(format!("no answer within {limit:?}"))),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Succeeds only if the guest was still frozen.
+    pub async fn thaw(mut self) -> Result<(), GuardError> {
+        // If the process has ended, its exit code says why.
+        let _ = self.child.stdin.as_mut().expect("it is piped").write_all(b"\n").await;
+        match self.child.wait().await?.code() {
+            Some(0) => Ok(()),
+            Some(EXIT_FREEZE_FAILED) => Err(GuardError::Freeze(self.read_output()?)),
+            Some(EXIT_THAW_FAILED) | None => Err(GuardError::Thaw(self.read_output()?)),
+            Some(_) => Err(GuardError::ThawedEarly),
+        }
+    }
+
+    fn read_output(&self) -> io::Result<String> {
+        let mut tail = [0; OUTPUT_SIZE_MAX];
+        let offset = self.output.metadata()?.len().saturating_sub(OUTPUT_SIZE_MAX as u64);
+        let size = self.output.read_at(&mut tail, offset)?;
+        Ok(String::from_utf8_lossy(&tail[..size]).trim().to_owned())
+    }
+}
