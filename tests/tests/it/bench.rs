@@ -60,7 +60,7 @@ fn the_paths_suite_measures_with_and_without_a_local_replica_and_checks_its_link
     assert_eq!(rows[0]["name"], "4k random write depth 1: vhost");
     assert_eq!(rows[7]["name"], "4k random write depth 1: vhost, remote");
     for row in &rows {
-        for path in ["library", "vhost", "nbd"] {
+        for path in ["library", "vhost", "nbd", "attached"] {
             let figure = |name: &str| row[path][name].as_f64().expect("a number");
             assert!(figure("cpu_us") > figure("cpu_client_us") && figure("cpu_client_us") > 0.0, "{row}");
             assert!(figure("wakeups") > figure("wakeups_client") && figure("wakeups_client") > 0.0, "{row}");

@@ -1,4 +1,4 @@
-//! The suite `paths`: the library, vhost-user-blk and NBD in the shapes of the core suite, for each topology.
+//! The suite `paths`: the library, vhost-user-blk, NBD and attachments in the shapes of the core suite, for each topology.
 
 use super::load::Shape;
 use super::paths::{self, Measurement, Path};
@@ -29,6 +29,7 @@ struct Row {
     library: Measurement,
     vhost: Measurement,
     nbd: Measurement,
+    attached: Measurement,
 }
 
 /// Runs the suite, in a quickstart cluster of its own when no cluster is named.
@@ -94,11 +95,12 @@ fn compare(
             let library = measure(Path::Library, "library")?;
             let vhost = measure(Path::Vhost, "vhost")?;
             let nbd = measure(Path::Nbd, "NBD")?;
+            let attached = measure(Path::Attached, "attach")?;
             let rates = [&library, &vhost, &nbd].map(|measured| measured.figures.iops);
             let note = format!("op/s: library {:.0}, vhost {:.0}, NBD {:.0}", rates[0], rates[1], rates[2]);
             let share = 100.0 * rates[1] / rates[0];
             let line = Line::new(&format!("{load}: vhost{suffix}"), share, "%", Goal::AtLeast, 85.0, note);
-            Ok(Row { line, keep_awake, load, topology: None, tmpfs: None, library, vhost, nbd })
+            Ok(Row { line, keep_awake, load, topology: None, tmpfs: None, library, vhost, nbd, attached })
         };
         suite::shapes().into_iter().map(row).collect()
     })
@@ -118,7 +120,9 @@ fn print(rows: &[Row]) {
             "load", "path"
         );
         for row in group {
-            for (path, measured) in [("library", &row.library), ("vhost", &row.vhost), ("NBD", &row.nbd)] {
+            for (path, measured) in
+                [("library", &row.library), ("vhost", &row.vhost), ("NBD", &row.nbd), ("attach", &row.attached)]
+            {
                 let Measurement { figures, wakeups, wakeups_client } = measured;
                 println!(
                     "{:<26}{path:<8}{:>10.0}{:>10.1}{:>10.1}{:>11.1}{:>10.1}{wakeups:>13.2}{wakeups_client:>10.2}",

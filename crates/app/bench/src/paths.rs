@@ -20,7 +20,7 @@ use serde::Serialize;
 use std::io::{BufRead, BufReader};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::PathBuf;
-use std::process::{Child, ChildStderr, Stdio};
+use std::process::{Child, ChildStderr, Command, Stdio};
 use std::sync::OnceLock;
 use std::time::Duration;
 
@@ -39,6 +39,8 @@ pub enum Path {
     Vhost,
     /// `cairn nbd serve`, over a Unix socket.
     Nbd,
+    /// A migratable NBD socket of `cairn attach serve`: the plug-ins' path without the kernel's device.
+    Attached,
 }
 
 /// What one run measured.
@@ -74,7 +76,9 @@ pub fn check(args: &BenchArgs, shape: &Shape) -> Result<()> {
     let bytes = shape.depth as usize * shape.block_size;
     let fits = shape.depth <= DEPTH_MAX && shape.block_size <= BLOCK_SIZE_MAX && bytes <= BYTES_IN_FLIGHT_MAX;
     if args.path != Path::Library && !fits {
-        return Err(usage("--path vhost and nbd take up to 256 operations in flight, of 16M each and 64M together"));
+        return Err(usage(
+            "--path attached, vhost and nbd take up to 256 operations in flight, of 16M each and 64M together",
+        ));
     }
     Ok(())
 }
@@ -166,7 +170,7 @@ pub fn measure(
         let socket = servers.socket(&names[index]);
         let mut client: Box<dyn Client> = match path {
             Path::Vhost => Box::new(Vhost::connect(&socket, shape)?),
-            Path::Nbd => Box::new(Nbd::connect(&socket, name, shape)?),
+            Path::Nbd | Path::Attached => Box::new(Nbd::connect(&socket, name, shape)?),
             Path::Library => {
                 return cluster.block_on(async |client| {
                     let volume = open(&client, name).await?;
@@ -222,6 +226,7 @@ impl Servers {
         match path {
             Path::Library => {}
             Path::Vhost => servers.spawn(cluster, &["vhost", "serve", &threads, &dir], names)?,
+            Path::Attached => servers.attach(cluster, &threads, names)?,
             Path::Nbd => {
                 for name in names {
                     let socket = format!("--unix={}", servers.socket(name).display());
@@ -236,9 +241,29 @@ impl Servers {
         self.dir.join(format!("{name}.sock"))
     }
 
+    /// The service has a directory and a host name of its own, so that it takes no work from the host's real one.
+    fn attach(&mut self, cluster: &Cluster, threads: &str, names: &[String]) -> Result<()> {
+        let host_name = format!("--host-name=bench-{}", std::process::id());
+        self.spawn(cluster, &["attach", "serve", threads, &host_name], &[])?;
+        for name in names {
+            let words = ["--output=json", "volume", "attach", "--as=nbd", "--migratable", "--", name];
+            let output = self.command(cluster)?.args(words).output().context("run `volume attach`")?;
+            let answer: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
+            let socket = answer["device"].as_str().with_context(|| format!("attach {name}: {answer}"))?;
+            std::os::unix::fs::symlink(socket, self.socket(name)).context("link the socket")?;
+        }
+        Ok(())
+    }
+
+    fn command(&self, cluster: &Cluster) -> Result<Command> {
+        let mut command = cluster.command()?;
+        command.env("CAIRN_ATTACH_DIR", &self.dir);
+        Ok(command)
+    }
+
     /// Starts a server and waits until it serves the volumes.
     fn spawn(&mut self, cluster: &Cluster, words: &[&str], names: &[String]) -> Result<()> {
-        let mut command = cluster.command()?;
+        let mut command = self.command(cluster)?;
         command.args(words).arg("--").args(names).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped());
         let mut child = command.spawn().context("start the front end")?;
         let log = BufReader::new(child.stderr.take().context("the child has a pipe")?);
@@ -246,10 +271,10 @@ impl Servers {
         let (_, log) = self.children.last_mut().expect("pushed above");
         let mut serving = 0;
         let mut last = String::new();
-        while serving < names.len() {
+        while serving < names.len().max(1) {
             let mut line = String::new();
             ensure!(log.read_line(&mut line)? > 0, "the front end has ended: {}", last.trim());
-            serving += usize::from(line.starts_with("serving "));
+            serving += usize::from(line.starts_with("serving ") || line.contains("serving the attachments"));
             last = line;
         }
         Ok(())

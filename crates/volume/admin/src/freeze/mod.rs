@@ -33,7 +33,7 @@ const ACCEPT_TIME_MAX: Duration = Duration::from_secs(5);
 const THAW_TIME_MAX: Duration = Duration::from_secs(35);
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
-/// New snapshots.
+/// New snapshots, and how the freezes of their guests went.
 pub struct Taken {
     pub snapshots: Vec<SnapshotInfo>,
     /// The volumes whose guests were frozen.
