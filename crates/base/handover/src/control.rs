@@ -12,7 +12,9 @@ use std::os::linux::net::SocketAddrExt;
 use std::os::unix::fs::MetadataExt;
 use std::os::unix::net::{SocketAddr, UnixListener, UnixStream};
 use std::os::unix::process::CommandExt;
+use std::path::PathBuf;
 use std::process::Command;
+use std::sync::Once;
 use std::time::Duration;
 use tokio::sync::mpsc;
 
@@ -35,8 +37,8 @@ impl Requests {
 }
 
 /// Offers [`Method::HandOver`]. Call it once, when the process serves.
-pub fn listen(format: Format, cluster: &str) -> io::Result<Requests> {
-    let executable = std::env::current_exe()?;
+pub fn listen(format: Format, cluster: &str) -> Requests {
+    let executable = installed();
     let (sender, receiver) = mpsc::channel(1);
     let start = move |request: Request| {
         if std::process::id() == 1 {
@@ -53,23 +55,35 @@ pub fn listen(format: Format, cluster: &str) -> io::Result<Requests> {
         }
     };
     serve(Method::HandOver, format.kind, cluster, Box::new(start));
-    Ok(Requests(receiver))
+    Requests(receiver)
 }
 
-/// Offers [`Method::Restart`] or [`Method::Exit`]. Call it once.
+/// The path from which this process was started. It may have been replaced while the process waited for its cluster.
+fn installed() -> PathBuf {
+    // Without it, a request fails with the error of the start.
+    let path = std::env::current_exe().unwrap_or_default();
+    path.to_str().and_then(|path| path.strip_suffix(" (deleted)")).map_or_else(|| path.clone(), PathBuf::from)
+}
+
+/// Offers [`Method::Restart`] or [`Method::Exit`]. Only the first call counts.
 pub fn offer(method: Method, kind: &str, cluster: &str) {
     let exit = move |request: Request| {
         if method != Method::Exit {
             return request.refuse(&"it has nothing to hand over; restart it");
         }
         request.grant(None);
-        // SAFETY: plain system calls.
-        #[expect(unsafe_code, reason = "the standard library sends no signals")]
-        unsafe {
-            libc::kill(libc::getpid(), libc::SIGTERM);
-        }
+        terminate(std::process::id()).expect("a process may signal itself");
     };
-    serve(method, kind, cluster, Box::new(exit));
+    // A command may start over while it waits for its cluster.
+    static OFFERED: Once = Once::new();
+    OFFERED.call_once(|| serve(method, kind, cluster, Box::new(exit)));
+}
+
+/// Sends SIGTERM. A process that was told to stop during its hand-over passes that on to its successor.
+#[expect(unsafe_code, reason = "the standard library sends no SIGTERM")]
+pub fn terminate(pid: u32) -> io::Result<()> {
+    // SAFETY: a plain system call.
+    if unsafe { libc::kill(pid.cast_signed(), libc::SIGTERM) } == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
 /// Containers may share the abstract sockets of the host, and have process ids of their own.

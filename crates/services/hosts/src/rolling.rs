@@ -28,9 +28,9 @@ const STOPPED: &str = "the cluster is stopped; run `cairn cluster start` first";
 pub struct Restarts {
     /// The name of the host.
     pub host: String,
-    /// The units that are restarted, in order.
+    /// The units and processes that are restarted or handed over, in order.
     pub units: Vec<String>,
-    /// Outdated mounts, NBD and vhost-user servers, and other processes. They are left running: a restart ends I/O.
+    /// Outdated processes that cannot be handed over. They are left running: a restart ends I/O.
     pub left: Vec<String>,
 }
 
@@ -160,7 +160,11 @@ impl<'a> Rollout<'a> {
         let is_enough = |all: &[Reply]| hosts.iter().all(|host| find(host, all).is_some());
         let patience = Duration::from_secs(ANSWER_SECONDS_MAX);
         let replies = tasks::ask(&self.store, None, Task::ListOutdated, patience, is_enough).await?;
-        Ok(hosts.iter().map(|host| find(host, &replies).unwrap_or_else(|| host.clone())).collect())
+        let with_refusals = |mut reply: Reply| {
+            reply.attachments.extend(reply.units.take().unwrap_or_default());
+            reply
+        };
+        Ok(hosts.iter().map(|host| find(host, &replies).map_or_else(|| host.clone(), with_refusals)).collect())
     }
 
     /// The processes below this release's level, and whether the cluster is.
@@ -281,6 +285,9 @@ impl<'a> Rollout<'a> {
             &replies.first().ok_or_else(|| Error::Refused(format!("{unit} was not restarted in time")))?.error
         {
             return refuse(why.as_str());
+        }
+        for refusal in replies.iter().flat_map(|reply| &reply.attachments) {
+            (self.say)(&format!("  note: {}", cairn_types::text::escape(refusal)));
         }
         self.wait_for_health(self.seconds).await.map_err(within(format!("after the restart of {unit}")))?;
         let mut has_told = false;

@@ -22,7 +22,7 @@ pub enum Role {
     ChunkServer,
     /// A gateway, bridge or management service. Its clients reconnect after a restart.
     Service,
-    /// A mount, or an NBD or vhost-user server. Its users lose their disks when it stops.
+    /// A mount, an NBD or vhost-user server, or the attach service. Its users lose their disks when it stops.
     Attachment,
     Timer,
     Agent,
@@ -58,6 +58,11 @@ impl Unit {
     /// True for a metadata server or a chunk server.
     pub fn is_server(&self) -> bool {
         self.role <= Role::ChunkServer
+    }
+
+    /// True when a restart fails no request. The attach service keeps its disks through one.
+    pub(crate) fn is_restartable(&self) -> bool {
+        self.role != Role::Attachment || parts(&self.name).is_some_and(|(template, _)| template == "attach")
     }
 
     /// True when its process runs another executable than the installed one.
@@ -216,6 +221,14 @@ pub fn names<'a>(units: impl IntoIterator<Item = &'a Unit>) -> Vec<String> {
     units.into_iter().map(|unit| unit.name.clone()).collect()
 }
 
+/// The main process of any unit, also of one that is not Cairn's.
+pub(crate) fn main_pid(name: &str) -> Result<Option<u32>> {
+    if !Path::new("/run/systemd/system").exists() {
+        return Ok(None);
+    }
+    Ok(run(&["show", "--value", "--property=MainPID", "--"], &[name])?.trim().parse().ok())
+}
+
 fn run(words: &[&str], names: &[impl AsRef<str>]) -> Result<String> {
     if names.is_empty() {
         return Ok(String::new());
@@ -252,7 +265,7 @@ fn role(name: &str) -> Option<Role> {
         Some("mdsd") => Role::MetadataServer,
         Some("csd") => Role::ChunkServer,
         Some("mgmt" | "s3" | "iscsi" | "nvme" | "nfs" | "bridge") => Role::Service,
-        Some("nbd" | "vhost" | "mount") => Role::Attachment,
+        Some("nbd" | "vhost" | "mount" | "attach") => Role::Attachment,
         Some("agent" | "ha-agent") => Role::Agent,
         _ => return None,
     })

@@ -3,15 +3,20 @@
 //! The helper is a process of its own, which the package starts. The agent cannot do it: it may still be of a release
 //! that knows no tasks, and it is among the units to restart.
 
+mod attachments;
 mod processes;
 
+pub use attachments::hand_over;
+
 use crate::tasks::{Inbox, REQUESTS, Reply, Task};
-use crate::units::{Role, Units, names};
+use crate::units::{Unit, Units, names};
 use crate::{Error, Result, blocking, failed};
+use attachments::Replaceable;
 use cairn_admin::cluster::{health_word, mds_label, state_word};
 use cairn_macros::boxed;
 use cairn_service::{Batch, Handle, Record, Store};
 use cairn_wire::mds::{ClusterStat, CsState};
+use processes::Running;
 use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
 use std::time::Duration;
@@ -87,14 +92,25 @@ pub fn trouble(stat: &ClusterStat) -> Option<String> {
     mds.chain(down).chain(others.into_iter().flatten()).next()
 }
 
-/// The outdated units that can be restarted, and the units and processes that only their users can.
+/// The outdated units and processes that can be restarted or handed over, and those that only their users can restart.
 fn outdated(units: &Units) -> Result<Reply> {
     let installed = installed()?;
-    let (attachments, others): (Vec<_>, Vec<_>) =
-        units.list()?.into_iter().filter(|it| it.is_outdated(&installed)).partition(|it| it.role == Role::Attachment);
-    let mut left = names(&attachments);
-    left.extend(processes::outdated(&installed, &names(others.iter().chain(&attachments))));
-    Ok(Reply { units: Some(names(&others)), attachments: left, ..Reply::default() })
+    let mut all = units.list()?;
+    all.retain(|unit| unit.is_outdated(&installed));
+    let mut work = names(all.iter().filter(|unit| unit.is_restartable()));
+    let replaceable = Replaceable::all(&installed, units.cluster());
+    for process in &replaceable {
+        if !work.contains(&process.name) {
+            work.push(process.name.clone());
+        }
+    }
+    let is_known = |process: &Running| {
+        all.iter().any(|unit| process.unit.as_ref() == Some(&unit.name))
+            || replaceable.iter().any(|other| other.includes(process.pid))
+    };
+    let mut left = names(all.iter().filter(|unit| !work.contains(&unit.name)));
+    left.extend(processes::outdated(&installed, &is_known));
+    Ok(Reply { units: Some(work), attachments: left, ..Reply::default() })
 }
 
 fn installed() -> Result<PathBuf> {
@@ -102,16 +118,25 @@ fn installed() -> Result<PathBuf> {
     if path.exists() { Ok(path) } else { Err(failed("another executable was installed meanwhile")) }
 }
 
+fn restart_unit(units: &Units, name: &str) -> Result<()> {
+    let explain = |error| failed(format!("{name} does not start: {} ({error})", units.failure(name)));
+    units.run(&["restart"], &[name]).map_err(explain)
+}
+
 #[expect(clippy::disallowed_methods, reason = "watches a process that was just started")]
 fn restart(units: &Units, name: &str) -> Result<Reply> {
-    if units.get(name)?.is_none_or(|unit| !unit.is_enabled && !unit.is_started()) {
-        // An operator has disabled it meanwhile.
+    let installed = installed()?;
+    if let Some(process) = Replaceable::all(&installed, units.cluster()).iter().find(|process| process.name == name) {
+        let refusal = process.replace(units)?.map(|reason| format!("{name} is left running: {reason}"));
+        return Ok(Reply { attachments: Vec::from_iter(refusal), ..Reply::default() });
+    }
+    if !name.ends_with(".service") || units.get(name)?.is_none_or(|unit| !unit.is_enabled && !unit.is_started()) {
+        // The process has ended meanwhile, or an operator has disabled the unit.
         return Ok(Reply::default());
     }
-    if outdated(units)?.units.is_some_and(|all| all.iter().any(|it| it == name)) {
-        units
-            .run(&["restart"], &[name])
-            .map_err(|error| failed(format!("{name} does not start: {} ({error})", units.failure(name))))?;
+    let is_due = |unit: &Unit| unit.name == name && unit.is_restartable() && unit.is_outdated(&installed);
+    if units.list()?.iter().any(is_due) {
+        restart_unit(units, name)?;
     }
     let pid = || Ok::<_, Error>(units.get(name)?.map_or(0, |unit| unit.pid));
     let first = pid()?;

@@ -1,32 +1,26 @@
 //! `cairn nbd serve`: volumes over the Network Block Device protocol.
 
+mod serving;
 pub(super) mod shared;
+mod state;
 pub mod threads;
+mod volumes;
 
 use crate::context::Context;
 use crate::exit::usage;
-use crate::quote;
 use anyhow::{Context as _, Result, bail};
-use cairn_access::{Options, Site};
-use cairn_client::{ClientConfig, LocalClient, PATIENCE_MAX};
+use cairn_client::PATIENCE_MAX;
 pub use cairn_command::address::UNIX_PATH_MAX;
 use cairn_command::facts::{Facts, Mark};
-use cairn_layers::admin::Target;
-use cairn_nbd::{ExportOptions, Exports, NbdServer, RemoteVolume, ServerConfig, SocketAccess, Tls};
-use cairn_service::{Local, Remote, Store, VolumeThreads};
+use cairn_nbd::{SocketAccess, Tls};
+use cairn_service::{Local, Store};
 use cairn_wire::mds::SessionKind;
 use cairn_wire::mds::layers::ChainOf;
 use clap::Subcommand;
 use std::net::SocketAddr;
 use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
-use std::rc::Rc;
-use std::time::Duration;
 use threads::Threads;
-use tokio::task::JoinSet;
-
-/// Requests under way may take so long to end when the server is told to stop.
-const STOP_GRACE: Duration = Duration::from_secs(2);
 
 /// Verbs of NBD.
 #[derive(Subcommand, Debug)]
@@ -61,6 +55,9 @@ pub enum NbdVerb {
         /// Serve the volumes together with other `--shared` servers, as live migration needs. Every write is durable.
         #[arg(long)]
         shared: bool,
+        /// As --shared, for one guest that migrates: writes are cached while no other server has the volume open.
+        #[arg(long, conflicts_with_all = ["shared", "threads"])]
+        migratable: bool,
         /// Certificate for TLS, PEM.
         #[arg(long, requires = "tls_key")]
         tls_cert: Option<PathBuf>,
@@ -97,7 +94,10 @@ pub fn run(context: &Context, verb: &NbdVerb) -> Result<()> {
     // As a service it may start together with the whole cluster.
     config.patience = PATIENCE_MAX;
     let threads = threads.at_most(volumes.len());
-    threads.run(&config, async |client, threads| serve(context, &config, &client, threads, verb, &addrs).await)
+    threads.run(&config, async |client, threads| {
+        let local = Local { cluster: cairn_export::attach(&client), client };
+        serving::Setup { context, config: &config, local, threads, verb, addrs: &addrs }.serve().await
+    })
 }
 
 /// A failure does not keep the volumes from being served.
@@ -118,148 +118,6 @@ fn refuse_open_port(verb: &NbdVerb, addrs: &[SocketAddr]) -> Result<()> {
              you trust, --insecure-listen"
         ))),
         _ => Ok(()),
-    }
-}
-
-async fn serve(
-    context: &Context,
-    config: &ClientConfig,
-    client: &LocalClient,
-    threads: &VolumeThreads,
-    verb: &NbdVerb,
-    addrs: &[SocketAddr],
-) -> Result<()> {
-    let NbdVerb::Serve { volumes, unix, unix_mode, unix_group, read_only, shared, .. } = verb;
-    let local = Local { client: client.clone(), cluster: cairn_export::attach(client) };
-    let mut gateway = None;
-    if *shared {
-        gateway = Some(shared::start(&local, config, context.own_ip()?).await?.with_threads(threads, config).await?);
-    }
-    let mut opened = Opened::new(&local, threads).await?;
-    for name in volumes {
-        opened.add(name, *read_only, gateway.as_ref()).await?;
-    }
-    opened.record().await;
-    let Opened { site, exports, mut keepers, .. } = opened;
-    let config = ServerConfig { tls: tls_of(verb)?, ..ServerConfig::default() };
-    if config.tls.is_some() {
-        // For the alert about its certificate.
-        let address = addrs.first().copied().unwrap_or(([0, 0, 0, 0], 0).into());
-        let store = site.store.clone();
-        tokio::task::spawn_local(cairn_service::duty::publish(store.clone(), "nbd"));
-        cairn_env_real::spawn_local(cairn_alerts::announce(store, "nbd", address));
-    }
-    let server = NbdServer::with_config(exports, config);
-    // The first poll installs the handlers: whoever sees the server listen can stop it cleanly.
-    let mut stop = std::pin::pin!(stop_signal());
-    if let std::task::Poll::Ready(stopped) = futures::poll!(&mut stop) {
-        return stopped;
-    }
-    for addr in addrs {
-        let listener = tokio::net::TcpListener::bind(addr).await.with_context(|| format!("listen on {addr}"))?;
-        let addr = listener.local_addr()?;
-        volumes.iter().for_each(|name| eprintln!("serving nbd://{addr}/{}", quote::uri(name)));
-        let server = server.clone();
-        cairn_env_real::spawn_local(async move { server.serve_tcp(listener).await });
-    }
-    if let Some(path) = unix {
-        let listener = bind_unix(path, SocketAccess { mode: *unix_mode, group: *unix_group })?;
-        let socket = quote::uri(path);
-        volumes.iter().for_each(|name| eprintln!("serving nbd+unix:///{}?socket={socket}", quote::uri(name)));
-        let server = server.clone();
-        cairn_env_real::spawn_local(async move { server.serve_unix(listener).await });
-    }
-    crate::readiness::report_serving();
-    let revoked = tokio::select! {
-        biased;
-        stopped = stop => {
-            stopped?;
-            // The client flushes and gives the leases back as it closes, and knows when to give up: nobody else waits
-            // here for a cluster that may be gone.
-            keepers.abort_all();
-            None
-        }
-        // The others withdraw their exports, too, while the server ends.
-        Some(Ok(error)) = keepers.join_next() => Some(error.into()),
-        error = threads::revoked(client, threads), if *shared || !threads.handles().is_empty() => Some(error),
-    };
-    server.shutdown(STOP_GRACE).await;
-    if let Some(gateway) = gateway {
-        gateway.stop().await;
-    }
-    if let Some(path) = unix.as_ref().filter(|path| is_socket(path)) {
-        let _ = std::fs::remove_file(path);
-    }
-    revoked.map_or(Ok(()), Err)
-}
-
-/// The volumes of a server, each open on its thread.
-struct Opened<'a> {
-    site: Site,
-    threads: &'a VolumeThreads,
-    /// The site of each thread.
-    sites: Vec<Remote<Site>>,
-    exports: Exports,
-    keepers: JoinSet<cairn_service::operation::Error>,
-    /// With the index of their thread.
-    chains: Vec<(Option<usize>, ChainOf)>,
-}
-
-impl<'a> Opened<'a> {
-    async fn new(local: &Local, threads: &'a VolumeThreads) -> Result<Self> {
-        let mut sites = Vec::new();
-        for handle in threads.handles() {
-            let site = async |local: Local| Ok::<_, cairn_service::Error>(Remote::new(Site::new(&local)));
-            sites.push(handle.run(site).await?);
-        }
-        let site = Site::new(local);
-        Ok(Self { site, threads, sites, exports: Exports::new(), keepers: JoinSet::new(), chains: Vec::new() })
-    }
-
-    async fn add(&mut self, name: &str, read_only: bool, gateway: Option<&cairn_target::Gateway>) -> Result<()> {
-        let opening = || format!("open volume {name}");
-        let target = self.site.cluster.resolve(name).await.with_context(opening)?;
-        let thread = self.threads.index_of(match &target {
-            Target::Volume(info) => info.volume,
-            Target::Snapshot(snapshot) => snapshot.volume,
-        });
-        self.chains.push((thread, target.chain_of()));
-        if let Ok(size @ 4096) = super::volume::logical_sector_size(&self.site.cluster, &target).await {
-            eprintln!(
-                "warning: {name} has sectors of {size} bytes, which NBD does not pass on; set that in the client"
-            );
-        }
-        let options = ExportOptions { read_only, ..ExportOptions::default() };
-        if let (Some(gateway), Target::Volume(info)) = (gateway, &target) {
-            let device = shared::open(gateway, info.volume, read_only).await.with_context(opening)?;
-            return Ok(self.exports.insert(name, device, options)?);
-        }
-        let wanted = move |name: String| Options { name, read_only, ..Options::default() };
-        let owned_name = name.to_owned();
-        let Some(thread) = thread else {
-            let volume = cairn_access::open_target(&self.site, &target, wanted(owned_name)).await;
-            let volume = volume.with_context(opening)?;
-            self.exports.insert(name, Rc::new(volume.clone()), options.clone())?;
-            self.keepers.spawn_local(cairn_nbd::keep(self.exports.clone(), name.to_owned(), options, volume));
-            return Ok(());
-        };
-        let volume = self.sites[thread].run(move |site| {
-            let site = site.clone();
-            let wanted = wanted(owned_name);
-            Box::pin(async move { cairn_access::open_target(&site, &target, wanted).await.map(RemoteVolume::new) })
-        });
-        let volume = volume.await?.with_context(opening)?;
-        self.keepers.spawn_local(volume.export(&self.exports, name.to_owned(), options)?);
-        Ok(())
-    }
-
-    /// Each session says which volumes it serves.
-    async fn record(&self) {
-        let stores = self.threads.handles().iter().enumerate().map(|(index, handle)| (Some(index), handle.store()));
-        for (thread, store) in stores.chain([(None, self.site.store.clone())]) {
-            let own = self.chains.iter().filter(|(other, _)| *other == thread);
-            record_served(&store, &own.map(|(_, chain)| *chain).collect::<Vec<_>>()).await;
-        }
     }
 }
 

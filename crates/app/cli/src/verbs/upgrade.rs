@@ -26,6 +26,13 @@ pub struct UpgradeArgs {
     /// Time limit of each restart, and of each wait for health, at most a day.
     #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = crate::units::seconds, requires = "rolling")]
     timeout: u64,
+    /// Replaces one mount, NBD server or device server of this host with the installed executable, while it serves.
+    #[arg(long, value_name = "PID", conflicts_with_all = ["finalize", "rolling", "helper"])]
+    #[arg(add = Mark::Changes(Api::Lacks("it names a process of this host")))]
+    hand_over: Option<u32>,
+    /// Lets --hand-over close the NBD connections that use TLS. Their clients must reconnect.
+    #[arg(long, requires = "hand_over")]
+    disconnect_tls: bool,
     /// Restarts this host's units for --rolling. The unit cairn-upgrade@ runs it.
     #[arg(long, hide = true, conflicts_with_all = ["finalize", "rolling"])]
     helper: bool,
@@ -36,6 +43,13 @@ pub fn run(context: &Context, args: &UpgradeArgs) -> Result<Report> {
         return rolling::help(context).map(Report::from);
     } else if args.rolling {
         return rolling::run(context, args.dry_run, args.timeout.min(86_400));
+    } else if let Some(pid) = args.hand_over {
+        let successor = cairn_hosts::upgrade::hand_over(pid, args.disconnect_tls)?;
+        let text = match successor {
+            Some(successor) => format!("Process {successor} has taken over from process {pid}."),
+            None => format!("Process {pid} has ended, and its supervisor starts the next."),
+        };
+        return Ok(Report::text(json!({"pid": successor}), text).compact());
     }
     let status = context.block_on(async |client| Ok(upgrade::status(&client).await?))?;
     if args.finalize {

@@ -96,6 +96,7 @@ impl ServeArgs {
 pub fn run(context: &Context, verb: &VhostVerb) -> Result<()> {
     let VhostVerb::Serve(args) = verb;
     let exports = args.exports()?;
+    cairn_handover::offer(cairn_handover::Method::Restart, "vhost", context.name()?);
     let thread_count = usize::from(args.threads).min(exports.len());
     let stop = watch::Sender::new(false);
     let threads_starting = AtomicUsize::new(thread_count);

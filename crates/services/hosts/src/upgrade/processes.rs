@@ -6,19 +6,45 @@ use std::path::Path;
 /// Processes that one host names.
 const NAMED_MAX: usize = 200;
 
-/// Names the processes that run an earlier file at the path `installed`, but for those in the `known` units.
-pub(super) fn outdated(installed: &Path, known: &[String]) -> Vec<String> {
-    let name = |entry: std::fs::DirEntry| {
-        let dir = entry.path();
-        let pid = entry.file_name().to_str()?.parse::<u32>().ok()?;
-        std::fs::read_link(dir.join("exe")).ok().filter(|executable| is_replaced(executable, installed))?;
-        let cgroups = std::fs::read_to_string(dir.join("cgroup")).ok()?;
+/// A process of this host.
+pub(super) struct Running {
+    pub pid: u32,
+    pub parent: u32,
+    pub unit: Option<String>,
+    pub description: String,
+}
+
+impl Running {
+    pub fn read(pid: u32) -> Option<Self> {
+        let cgroups = std::fs::read_to_string(format!("/proc/{pid}/cgroup")).unwrap_or_default();
         let unit = unit_of(&cgroups);
-        let line = std::fs::read(dir.join("cmdline")).ok()?;
-        let is_known = unit.is_some_and(|unit| known.iter().any(|it| it == unit));
-        (!is_known).then(|| describe(pid, unit, &String::from_utf8_lossy(&line)))
-    };
-    let mut all: Vec<String> = std::fs::read_dir("/proc").into_iter().flatten().flatten().filter_map(name).collect();
+        let line = std::fs::read(format!("/proc/{pid}/cmdline")).ok()?;
+        let description = describe(pid, unit, &String::from_utf8_lossy(&line));
+        Some(Self { pid, parent: parent_of(pid)?, unit: unit.map(str::to_owned), description })
+    }
+}
+
+pub(super) fn pids() -> impl Iterator<Item = u32> {
+    let entries = std::fs::read_dir("/proc").into_iter().flatten().flatten();
+    entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok())
+}
+
+pub(super) fn parent_of(pid: u32) -> Option<u32> {
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
+    status.lines().find_map(|line| line.strip_prefix("PPid:"))?.trim().parse().ok()
+}
+
+/// The processes that run an earlier file at the path `installed`.
+pub(super) fn replaced(installed: &Path) -> Vec<Running> {
+    let is_outdated =
+        |pid: &u32| std::fs::read_link(format!("/proc/{pid}/exe")).is_ok_and(|path| is_replaced(&path, installed));
+    pids().filter(is_outdated).filter_map(Running::read).collect()
+}
+
+/// Names those of them that are not known otherwise.
+pub(super) fn outdated(installed: &Path, is_known: &dyn Fn(&Running) -> bool) -> Vec<String> {
+    let unknown = replaced(installed).into_iter().filter(|process| !is_known(process));
+    let mut all: Vec<String> = unknown.map(|process| process.description).collect();
     all.cold_sort();
     all.dedup();
     if all.len() > NAMED_MAX {

@@ -4,7 +4,7 @@ use anyhow::{Result, bail};
 use cairn_client::ClientConfig;
 use cairn_env::block::BlockDevice;
 use cairn_service::Local;
-use cairn_target::{Gateway, GatewayOptions, UnitDevice};
+use cairn_target::{Gateway, GatewayOptions, Unit, UnitDevice};
 use cairn_types::VolumeId;
 use std::net::IpAddr;
 use std::rc::Rc;
@@ -19,7 +19,10 @@ pub(crate) async fn start(local: &Local, config: &ClientConfig, link_ip: IpAddr)
 
 /// Opens a volume and waits until it can be used.
 pub(crate) async fn open(gateway: &Gateway, volume: VolumeId, read_only: bool) -> Result<Rc<dyn BlockDevice>> {
-    let unit = gateway.open(volume, read_only).await?;
+    wait_until_usable(gateway.open(volume, read_only).await?).await
+}
+
+pub(super) async fn wait_until_usable(unit: Rc<dyn Unit>) -> Result<Rc<dyn BlockDevice>> {
     let Ok(reached) = tokio::time::timeout(OPEN_MAX, unit.reservations()).await else {
         bail!("it is in use by a client that does not share it or cannot be reached; `cairn volume show` names that")
     };
