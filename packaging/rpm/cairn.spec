@@ -46,6 +46,7 @@ if [ -d /run/systemd/system ]; then systemctl daemon-reload || :; fi
 /usr/sbin/mount.fuse.cairn
 /usr/sbin/umount.fuse.cairn
 /usr/lib/systemd/system/cairn-*
+/usr/lib/udev/rules.d/61-cairn-guest.rules
 /usr/share/bash-completion/completions/cairn
 /usr/share/fish/vendor_completions.d/cairn.fish
 /usr/share/zsh/site-functions/_cairn

@@ -1,5 +1,7 @@
 //! `cairn volume attach`, `detach` and `attachments`. Kernel devices are made only in a virtual machine.
 
+mod service;
+
 use crate::virtual_machine;
 use cairn_tests::api::Api;
 use cairn_tests::cluster::Cluster;
@@ -36,10 +38,7 @@ fn a_mounted_device_grows_survives_its_processes_and_is_attached_through_the_api
     let Some(program) = virtual_machine::find_program() else { return };
     let cluster = Cluster::start(HANGS);
     let api = Api::of(&cluster);
-    let share = cluster.beside("share");
-    std::fs::create_dir(&share).expect("make a directory");
-    std::fs::copy(process::binary(), share.join("cairn")).expect("copy the executable");
-    cluster.tool("cp", &["-r", &cluster.dir().join("etc").display().to_string(), &share.display().to_string()], HANGS);
+    let share = share_with_guest(&cluster);
     std::thread::scope(|scope| {
         let guest = scope.spawn(|| virtual_machine::guest(&program, &share, include_str!("attach.sh")));
         let is_ready = || (share.join("agent").exists() || guest.is_finished()).then_some(());
@@ -56,4 +55,26 @@ fn a_mounted_device_grows_survives_its_processes_and_is_attached_through_the_api
         }
         eprintln!("{}", guest.join().expect("the guest has ended").must_succeed("the guest"));
     });
+}
+
+fn share_with_guest(cluster: &Cluster) -> std::path::PathBuf {
+    let share = cluster.beside("share");
+    std::fs::create_dir(&share).expect("make a directory");
+    std::fs::copy(process::binary(), share.join("cairn")).expect("copy the executable");
+    cluster.tool("cp", &["-r", &cluster.dir().join("etc").display().to_string(), &share.display().to_string()], HANGS);
+    share
+}
+
+#[test]
+#[ignore = "soak"]
+fn the_service_adopts_restarts_grows_fences_and_restores_kernel_devices() {
+    let Some(program) = virtual_machine::find_program() else { return };
+    let cluster = Cluster::start(HANGS);
+    let share = share_with_guest(&cluster);
+    let rules = include_str!("../../../packaging/udev/61-cairn-guest.rules");
+    std::fs::write(share.join("61-cairn-guest.rules"), rules).expect("write a file");
+    eprintln!(
+        "{}",
+        virtual_machine::guest(&program, &share, include_str!("attach/service.sh")).must_succeed("the guest")
+    );
 }

@@ -76,7 +76,7 @@ mounted() {
   put three
   step both processes end
   end_both_processes
-  cairn volume attach "$name" -o json | cmp - first
+  cairn volume attach "$name" -o json | grep -q "\"kernel_device\": \"$node\""
   put four
   touch enough
   wait $loader

@@ -21,7 +21,7 @@ fn the_chunk_server_unit_does_not_restrict_devices() {
 
 #[test]
 fn the_units_that_serve_guests_restart_well_within_a_second() {
-    for name in ["vhost", "nbd", "iscsi", "nvme"] {
+    for name in ["attach", "vhost", "nbd", "iscsi", "nvme"] {
         assert_eq!(settings(&format!("cairn-{name}@.service"), "RestartSec"), ["300ms"], "{name}");
     }
 }
@@ -63,7 +63,7 @@ fn the_nbd_socket_gets_its_mode_and_group() {
 
 #[test]
 fn gateways_are_ready_before_the_mounts_of_their_host() {
-    for name in ["nfs", "iscsi", "nvme", "nbd", "s3"] {
+    for name in ["attach", "nfs", "iscsi", "nvme", "nbd", "s3"] {
         let unit = format!("cairn-{name}@.service");
         assert_eq!(settings(&unit, "Type"), ["notify"], "{name}");
         for relation in ["Wants", "Before"] {

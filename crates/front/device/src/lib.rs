@@ -1,24 +1,23 @@
 //! Presents a block device to the kernel of this host, by ublk or NBD. Design: `docs/design/devices.md`.
 //!
-//! [`serve`] runs the device of a volume. [`Server`] creates a kernel device, or takes over one whose server has ended.
-//! [`state`] keeps what the processes of a host must know about it.
+//! [`Server`] creates a kernel device, or takes over one whose server has ended. [`Gate`] and [`socket`] are common to
+//! the attachment service and the device service of CSI.
 //!
 //! Invariants:
 //! - A kernel device outlives its server: requests wait, and those in flight are repeated.
 //! - A kernel device is taken over or removed only if it carries the id of the attachment. Numbers are reused.
 //! - No call that may wait for the device's own requests runs on the thread that serves them.
 
+mod gate;
 mod nbd;
-mod serving;
-mod shared;
-pub mod state;
+pub mod socket;
 mod ublk;
 
+pub use gate::Gate;
 pub use nbd::{abandon, negotiate as negotiate_nbd};
-pub use serving::{ServeError, serve};
-pub use shared::serve_shared;
 
 use cairn_env::block::BlockDevice;
+use cairn_nbd::NbdServer;
 use futures::future::LocalBoxFuture;
 use serde::{Deserialize, Serialize};
 use std::io;
@@ -122,6 +121,7 @@ pub struct Server {
     id: String,
     index: u32,
     task: JoinHandle<io::Error>,
+    nbd: Option<NbdServer>,
 }
 
 impl Server {
@@ -165,11 +165,27 @@ impl Server {
         device: Rc<dyn BlockDevice>,
         dir: &Path,
     ) -> io::Result<Self> {
-        let (index, task) = match driver {
-            Driver::Ublk => ublk::start(id, existing, device).await?,
-            Driver::Nbd => nbd::start(id, existing, device, dir).await?,
-        };
-        Ok(Self { driver, id: id.to_owned(), index, task })
+        if driver == Driver::Ublk {
+            let (index, task) = ublk::start(id, existing, device).await?;
+            return Ok(Self { driver, id: id.to_owned(), index, task, nbd: None });
+        }
+        let (server, task) = nbd::server(device)?;
+        let index = nbd::start(&server, id, existing, dir).await?;
+        Ok(Self { driver, id: id.to_owned(), index, task, nbd: Some(server) })
+    }
+
+    /// The server of an NBD device whose connection has outlived its previous server. [`Server::nbd`] adopts that.
+    ///
+    /// # Errors
+    /// When `device` cannot be exported.
+    pub fn without_connection(id: &str, index: u32, device: Rc<dyn BlockDevice>) -> io::Result<Self> {
+        let (server, task) = nbd::server(device)?;
+        Ok(Self { driver: Driver::Nbd, id: id.to_owned(), index, task, nbd: Some(server) })
+    }
+
+    /// The server of the kernel's connection, if the driver is NBD.
+    pub fn nbd(&self) -> Option<&NbdServer> {
+        self.nbd.as_ref()
     }
 
     /// The driver of the kernel's device.
@@ -191,6 +207,26 @@ impl Server {
         let index = self.index;
         let id = self.id.clone();
         off_thread(move || driver.resize(index, &id, size)).await
+    }
+
+    /// Stops fetching requests, which then wait for the next server.
+    pub fn abort(self) {
+        self.task.abort();
+    }
+
+    /// Makes the kernel's device fail all requests. Those in flight are served meanwhile. [`Driver::remove`] follows.
+    ///
+    /// # Errors
+    /// Those of the kernel.
+    pub async fn stop(self) -> io::Result<()> {
+        let Self { driver, id, index, task, .. } = self;
+        let stopped = off_thread(move || match driver {
+            Driver::Ublk if ublk::owns(index, &id) => ublk::stop(index),
+            _ => driver.remove(index, &id),
+        });
+        let outcome = stopped.await;
+        task.abort();
+        outcome
     }
 
     /// Waits until the kernel no longer sends requests to this server. It is safe to cancel.
@@ -234,7 +270,7 @@ fn load<T>(module: &str, probe: fn() -> io::Result<T>) -> io::Result<T> {
 }
 
 /// Puts what was tried in front of an error.
-fn failed(what: &str) -> impl FnOnce(io::Error) -> io::Error {
+pub fn failed(what: &str) -> impl FnOnce(io::Error) -> io::Error {
     move |error| io::Error::new(error.kind(), format!("{what}: {error}"))
 }
 

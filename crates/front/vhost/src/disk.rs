@@ -1,6 +1,7 @@
 //! The disk as the guest sees it: features and configuration space (virtio 1.2, sections 5.2.3 and 5.2.4).
 
 use cairn_env::block::BlockDevice;
+use cairn_wire::mds::layers::ChainOf;
 use std::rc::Rc;
 use virtio_bindings::virtio_blk::{
     VIRTIO_BLK_F_BLK_SIZE, VIRTIO_BLK_F_DISCARD, VIRTIO_BLK_F_FLUSH, VIRTIO_BLK_F_MQ, VIRTIO_BLK_F_RO,
@@ -37,6 +38,14 @@ pub struct Disk {
 }
 
 impl Disk {
+    /// The serial number of a volume or snapshot, which is the same on all hosts.
+    pub fn serial_of(chain: ChainOf) -> String {
+        match chain {
+            ChainOf::Volume(volume) => format!("cairn-{}", volume.0),
+            ChainOf::Layer(layer) => format!("cairn-s{}", layer.0),
+        }
+    }
+
     /// The virtio feature bits that are offered.
     pub(crate) fn features(&self) -> u64 {
         let always = [

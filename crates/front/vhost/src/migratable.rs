@@ -2,7 +2,7 @@
 
 use crate::ticket::Arrival;
 use crate::{ring, ticket};
-use cairn_access::{Attachment, OnLoss, Options, Site};
+use cairn_access::{Attachment, Guard, OnLoss, Options, Site};
 use cairn_env::block::{BlockDevice, BlockDone, BlockError, BlockOp};
 use cairn_layers::admin::Target;
 use cairn_types::{Level, VolumeId};
@@ -85,6 +85,29 @@ impl MigratableVolume {
             is_issued: Cell::new(false),
             arrival: Cell::new(None),
         })
+    }
+
+    /// Adds a condition that is asked whenever the volume is opened.
+    pub fn with_guard(mut self, guard: Guard) -> Self {
+        self.options.guard = Some(guard);
+        self
+    }
+
+    /// True while a guest of this server uses the volume.
+    pub fn is_held(&self) -> bool {
+        self.held().is_some()
+    }
+
+    /// Flushes and gives the volume back, after the server has been dropped.
+    ///
+    /// # Errors
+    /// Those of the flush.
+    pub async fn close(&self) -> cairn_service::operation::Result<()> {
+        let (State::Held(attachment, _) | State::Released(attachment)) = self.state.replace(State::Idle) else {
+            return Ok(());
+        };
+        self.state.replace(State::Released(attachment.clone()));
+        attachment.close().await
     }
 
     /// Leaves every operation unanswered from now on, so that the next process gets it again.

@@ -3,7 +3,6 @@
 //! The duties share one thread and one session. High availability has a thread and a session of its own, so that no
 //! other duty can delay its lease. Start at [`Agent::run`].
 
-mod attachments;
 mod ha;
 mod jobs;
 
@@ -99,7 +98,7 @@ impl Agent {
                 never = cairn_admin::freeze::serve(handle.clone()) => match never {},
                 never = cairn_nfs::run_reaper(handle.clone()) => match never {},
                 () = host.run(&local, route, forget) => {}
-                never = attachments::run(&local, &command) => match never {},
+                never = serve_attach_requests(&local, &command) => match never {},
                 never = cairn_bridge::manager::attest(cairn_bridge::Site::new(&local)) => match never {},
                 never = cairn_backup::run(local.clone(), config) => match never {},
                 () = jobs::run(&local.cluster) => {}
@@ -117,4 +116,13 @@ async fn revoked(client: &LocalClient) -> MdsError {
             None => cairn_env_real::runtime::poll_pause(REVOCATION_POLL).await,
         }
     }
+}
+
+async fn serve_attach_requests(
+    local: &cairn_service::Local,
+    command: &dyn Fn() -> std::io::Result<std::process::Command>,
+) -> std::convert::Infallible {
+    use cairn_admin::attachments::{self, Executor};
+    let handle = cairn_service::Handle::attach(&local.client, &local.cluster);
+    attachments::serve(&handle, &cairn_client::cluster::host_name(), Executor::Agent, command).await
 }

@@ -2,6 +2,7 @@
 //! the network and the clocks, and the catalogue of all metrics.
 
 use crate::App;
+use cairn_admin::attachments::Attachment;
 use cairn_admin::clocks::ClockReport;
 use cairn_admin::damage::{self, Damaged};
 use cairn_admin::directory_snapshots::Root;
@@ -44,6 +45,7 @@ pub fn metric_catalogue() -> Families {
     duties(&mut out, &[]);
     network(&mut out, None);
     clocks(&mut out, None);
+    attachments(&mut out, &[]);
     out
 }
 
@@ -71,6 +73,7 @@ pub(crate) async fn render(app: &App, deadline: Duration) -> String {
         within(deadline, app.run(async |local| cairn_admin::clocks::report(&local).await)),
         within(deadline, app.run(async |local| coverage::list(&local).await)),
         within(deadline, configuration::statuses(&app.store)),
+        within(deadline, cairn_admin::attachments::list(&app.store)),
     );
     alerts(&mut out, found.0.as_ref().map(|list| &list.alerts[..]));
     buckets(&mut out, found.1);
@@ -91,6 +94,7 @@ pub(crate) async fn render(app: &App, deadline: Duration) -> String {
     duties(&mut out, &found.8.unwrap_or_default());
     network(&mut out, found.12.filter(|report| report.is_probed));
     clocks(&mut out, found.13);
+    attachments(&mut out, &found.16.unwrap_or_default());
     let volumes = app.cache.volumes();
     let trashed = volumes.iter().map(|it| &it.info).filter(|it| cairn_admin::trash::contains(it));
     trash(&mut out, Some(trashed.map(|it| it.chunks.saturating_mul(it.chunk_size)).collect()));
@@ -135,6 +139,15 @@ fn network(out: &mut Families, report: Option<NetworkReport>) {
     if let Some(report) = &report {
         family.set(Vec::new(), report.waiting.len() as f64);
     }
+}
+
+fn attachments(out: &mut Families, all: &[Attachment]) {
+    let mut counts = std::collections::BTreeMap::<_, u32>::new();
+    for attachment in all {
+        *counts.entry(vec![attachment.host.clone(), attachment.kind.name().to_owned()]).or_default() += 1;
+    }
+    let family = out.gauge("attachments", &["host", "kind"], "Volumes and snapshots that are attached to the host.");
+    counts.into_iter().for_each(|(labels, count)| family.set(labels, count.into()));
 }
 
 fn clocks(out: &mut Families, report: Option<ClockReport>) {

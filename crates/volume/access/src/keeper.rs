@@ -324,7 +324,7 @@ impl Inner {
     }
 
     async fn ask_guard(&self, cause: Cause, stage: Stage) -> Result<()> {
-        match self.options.guard.as_ref().filter(|_| matches!(cause, Cause::Switch | Cause::Loss)) {
+        match self.options.guard.as_ref().filter(|_| cause != Cause::First) {
             Some(guard) => guard(stage).await,
             None => Ok(()),
         }

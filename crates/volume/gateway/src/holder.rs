@@ -127,7 +127,7 @@ impl Holder {
 
     /// Turns the cache of a migratable volume on or off. Returns true if [`Holder::flush_if_shared`] has work.
     pub fn update_cache(&self) -> bool {
-        if self.migratable.is_none() {
+        if self.migratable.as_ref().is_none_or(|migratable| !migratable.may_cache) {
             return false;
         }
         // The gateways of a peer do not forward to this one, and epochs change with each snapshot.

@@ -26,6 +26,7 @@ pub struct Migratable {
     unflushed_since: Cell<Option<Baseline>>,
     save: Option<SaveBaseline>,
     pub(crate) guard: Option<Guard>,
+    pub(crate) may_cache: bool,
     failure: RefCell<Option<String>>,
     has_failed: Notify,
 }
@@ -33,7 +34,12 @@ pub struct Migratable {
 impl Migratable {
     pub fn new(MigratableOptions { unflushed_since, save, guard }: MigratableOptions) -> Self {
         let unflushed_since = Cell::new(unflushed_since);
-        Self { unflushed_since, save, guard, failure: RefCell::default(), has_failed: Notify::new() }
+        Self { unflushed_since, save, guard, may_cache: true, failure: RefCell::default(), has_failed: Notify::new() }
+    }
+
+    /// Makes every write durable, for a shared volume that needs only the guard.
+    pub fn without_cache(self) -> Self {
+        Self { may_cache: false, ..self }
     }
 
     /// `None` when every acknowledged write is durable, as after a clean stop.

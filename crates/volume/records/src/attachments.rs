@@ -6,8 +6,31 @@ use utoipa::ToSchema;
 
 /// The prefix of [`key`].
 pub const ATTACHMENTS: &str = "attachments/";
+/// The purpose of the sessions of `cairn attach serve`.
+pub const SERVICE_PURPOSE: &str = "attach";
 
-/// A volume or snapshot that is a block device of a host.
+/// How a volume appears on its host: as a kernel device, a vhost-user-blk socket or an NBD socket.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum AttachmentKind {
+    #[default]
+    Device,
+    Vhost,
+    Nbd,
+}
+
+impl AttachmentKind {
+    /// Its name in commands and records.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Device => "device",
+            Self::Vhost => "vhost",
+            Self::Nbd => "nbd",
+        }
+    }
+}
+
+/// A volume or snapshot that is a block device or a socket of a host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Attachment {
     /// Name of the volume when it was attached, or a snapshot as `VOLUME@NAME`.
@@ -16,16 +39,31 @@ pub struct Attachment {
     pub volume_id: u64,
     /// Name of the host.
     pub host: String,
-    /// The link to the device by name: `/dev/cairn/NAME`.
+    /// The link to the device or socket by name: `/dev/cairn/NAME`.
     pub device: String,
     /// The link to the device by global id.
     pub by_id: String,
-    /// The device of the kernel, such as `/dev/nbd0`.
+    /// The device of the kernel, such as `/dev/nbd0`. Empty for a socket.
     pub kernel_device: String,
-    /// `ublk` or `nbd`.
+    /// `ublk` or `nbd`. Empty for a socket.
     pub driver: String,
     /// Whether writes are refused.
     pub read_only: bool,
+    #[serde(default, rename = "as")]
+    pub kind: AttachmentKind,
+    /// Whether its guest can migrate live.
+    #[serde(default)]
+    pub migratable: bool,
+    /// Whether it comes back after a reboot.
+    #[serde(default)]
+    pub persistent: bool,
+    /// Whether the host's attachment service serves it, and not a process of its own.
+    #[serde(default)]
+    pub in_service: bool,
+    /// The size in bytes that the host presents, if it is known.
+    pub size: Option<u64>,
+    /// Why it is not served, or has not followed a resize.
+    pub error: Option<String>,
 }
 
 impl Record for Attachment {}
@@ -33,4 +71,18 @@ impl Record for Attachment {}
 /// The key of the attachment with the id `id` on the host with the id `host`.
 pub fn key(id: &str, host: &str) -> String {
     format!("{ATTACHMENTS}{id}/{host}")
+}
+
+/// Keeps a host from using an attachment that it had. It outlasts all sessions.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Fence {
+    /// Name of the volume, for messages.
+    pub volume: String,
+}
+
+impl Record for Fence {}
+
+/// The key of the fence of the attachment with the id `id` on the host with the name `host`.
+pub fn fence_key(host: &str, id: &str) -> String {
+    format!("attach-fences/{host}/{id}")
 }

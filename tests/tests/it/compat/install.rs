@@ -67,6 +67,7 @@ fn the_debian_package_has_everything_and_runs_quickstart() {
         assert!(root.join("usr/lib/systemd/system").join(unit.expect("a unit").file_name()).is_file());
     }
     assert!(root.join("etc/needrestart/conf.d/cairn.conf").is_file());
+    assert!(root.join("usr/lib/udev/rules.d/61-cairn-guest.rules").is_file());
     for file in ["man/man1/cairn.1.gz", "bash-completion/completions/cairn", "doc/cairn/guide/mount.md"] {
         assert!(root.join("usr/share").join(file).is_file(), "{file}");
     }

@@ -2,6 +2,7 @@
 
 pub mod agent;
 mod alerts;
+pub mod attach;
 pub mod attr;
 pub mod auth;
 pub mod backup;

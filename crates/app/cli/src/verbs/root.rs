@@ -99,6 +99,9 @@ pub enum Verb {
     /// Serves volumes to virtual machines on this host over vhost-user-blk.
     #[command(subcommand, add = PROTOCOLS)]
     Vhost(vhost::VhostVerb),
+    /// Serves the attached volumes of this host.
+    #[command(subcommand, add = PROTOCOLS)]
+    Attach(attach::AttachVerb),
     /// Exports directories through NFS, and manages its clients.
     #[command(subcommand, add = PROTOCOLS)]
     Nfs(nfs::NfsCommand),
@@ -251,6 +254,7 @@ pub fn run(context: &Context, verb: &Verb) -> Result<Report> {
         Verb::Iscsi(it) => iscsi::run(context, it),
         Verb::Nvme(it) => nvme::run(context, it),
         Verb::Nbd(it) => nbd::run(context, it).map(Report::from),
+        Verb::Attach(verb) => attach::run(context, verb),
         Verb::Vhost(it) => vhost::run(context, it).map(Report::from),
         Verb::Nfs(it) => nfs::run(context, it),
         Verb::S3(it) => s3::run(context, it),

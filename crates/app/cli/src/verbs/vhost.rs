@@ -205,10 +205,7 @@ async fn start(site: &Site, args: &ServeArgs, name: &str, path: &Path, served: &
     }
     served.chains.push(target.chain_of());
     let sector_size = super::volume::logical_sector_size(&site.cluster, &target).await.with_context(opening)?;
-    let serial = match &target {
-        Target::Volume(info) => format!("cairn-{}", info.volume.0),
-        Target::Snapshot(snapshot) => format!("cairn-s{}", snapshot.layer.0),
-    };
+    let serial = cairn_vhost::Disk::serial_of(target.chain_of());
     let disk = |device: Rc<dyn BlockDevice>| cairn_vhost::Disk { name: name.to_owned(), serial, sector_size, device };
     let client = site.local.client.clone();
     if args.migratable {

@@ -89,6 +89,9 @@ pub enum VolumeVerb {
         /// Does not ask for confirmation.
         #[arg(short = 'y', long)]
         yes: bool,
+        /// Returns when every attachment has the new size.
+        #[arg(long)]
+        wait: bool,
     },
     /// Changes the placement, limits or tags of a volume, also while it is in use. Data moves in the background.
     #[command(add = Facts::changes("PATCH /volumes/{volume}").for_operators())]
@@ -229,7 +232,9 @@ pub fn run(context: &Context, verb: &VolumeVerb) -> Result<Report> {
         _ => Default::default(),
     };
     match verb {
-        VolumeVerb::Resize { name, size, shrink, yes } => return resize(context, name, *size, *shrink, *yes),
+        VolumeVerb::Resize { name, size, shrink, yes, wait } => {
+            return resize(context, name, *size, *shrink, *yes, *wait);
+        }
         VolumeVerb::Delete { name, snapshots, trash, yes } => return delete(context, name, *snapshots, trash, *yes),
         VolumeVerb::Trash => return trash::list(context),
         VolumeVerb::Restore { name, new_name } => return trash::restore(context, name, new_name.clone()),
@@ -321,6 +326,9 @@ pub(crate) async fn warn_of_export(handle: &cairn_service::Handle, volume: Strin
 /// A local device has sectors of 512 bytes. It exists already, so this never fails.
 fn warn_of_sectors(context: &Context, command: &attach::AttachCommand) {
     let attach::AttachCommand::Attach(args) = command else { return };
+    if args.kind == attach::KindArg::Vhost {
+        return;
+    }
     let size = context
         .with_cluster(async |_, cluster| logical_sector_size(cluster, &cluster.resolve(&args.name).await?).await);
     if let Ok(size @ 4096) = size {
@@ -363,7 +371,7 @@ fn new_size(size: VolumeSize, current: u64) -> Result<u64> {
     Ok(bytes)
 }
 
-fn resize(context: &Context, name: &str, size: VolumeSize, shrink: bool, yes: bool) -> Result<Report> {
+fn resize(context: &Context, name: &str, size: VolumeSize, shrink: bool, yes: bool, wait: bool) -> Result<Report> {
     let info = find(context, name)?;
     let size = new_size(size, info.size)?;
     if size < info.size {
@@ -385,6 +393,9 @@ fn resize(context: &Context, name: &str, size: VolumeSize, shrink: bool, yes: bo
         } else {
             cairn_admin::locks::check_resizable(cluster, &info).await?;
             volumes::grow(cluster, info.volume, size).await?;
+        }
+        if wait {
+            cairn_admin::attachments::await_size(local, info.volume).await?;
         }
         show::one(local, info.volume, None).await
     })

@@ -99,12 +99,8 @@ fn scan_partitions(index: u32) {
     let _ = std::fs::File::open(Driver::Nbd.node(index));
 }
 
-pub(crate) async fn start(
-    id: &str,
-    existing: Option<u32>,
-    device: Rc<dyn BlockDevice>,
-    dir: &Path,
-) -> io::Result<(u32, JoinHandle<io::Error>)> {
+/// A server for the one connection of the kernel, and a task that ends with that.
+pub(crate) fn server(device: Rc<dyn BlockDevice>) -> io::Result<(NbdServer, JoinHandle<io::Error>)> {
     let exports = Exports::new();
     exports.insert(EXPORT, device, ExportOptions::default()).map_err(io::Error::other)?;
     let (sender, mut endings) = tokio::sync::mpsc::unbounded_channel();
@@ -114,21 +110,25 @@ pub(crate) async fn start(
         }
     });
     let server = NbdServer::with_config(exports, ServerConfig { notices, ..ServerConfig::default() });
+    let task = tokio::task::spawn_local(async move {
+        io::Error::other(format!("the kernel's NBD connection ended: {}", endings.recv().await.unwrap_or_default()))
+    });
+    Ok((server, task))
+}
+
+/// Connects the kernel to `server`, and returns the number of the device.
+pub(crate) async fn start(server: &NbdServer, id: &str, existing: Option<u32>, dir: &Path) -> io::Result<u32> {
     let path = dir.join(format!("{:016x}.sock", cairn_stdx::checksum::crc64(id.as_bytes())));
     let _ = std::fs::remove_file(&path);
     let listener = tokio::net::UnixListener::bind(&path)?;
     let stream = UnixStream::connect(&path)?;
     std::fs::remove_file(&path)?;
-    let task = tokio::task::spawn_local(async move {
-        let ending = tokio::select! {
-            ending = endings.recv() => ending,
-            () = server.serve_unix(listener) => None,
-        };
-        io::Error::other(format!("the kernel's NBD connection ended: {}", ending.unwrap_or_default()))
-    });
     let id = id.to_owned();
-    let index = off_thread(move || connect(stream, &id, existing)).await.map_err(failed("connect the NBD device"))?;
-    Ok((index, task))
+    tokio::select! {
+        biased;
+        index = off_thread(move || connect(stream, &id, existing)) => index.map_err(failed("connect the NBD device")),
+        () = server.serve_unix(listener) => Err(io::Error::other("the NBD server has stopped")),
+    }
 }
 
 /// Negotiates the export, and hands the socket to the kernel. Returns the number of the device.

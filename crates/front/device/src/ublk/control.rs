@@ -212,9 +212,13 @@ impl Control {
         self.call(UPDATE_SIZE, index, sectors, &mut [])
     }
 
+    pub fn stop(&mut self, index: u32) -> io::Result<()> {
+        self.call(STOP_DEV, index, 0, &mut [])
+    }
+
     #[expect(unsafe_code, reason = "a command that is not awaited to its end")]
     pub fn remove(mut self, index: u32) -> io::Result<()> {
-        self.call(STOP_DEV, index, 0, &mut [])?;
+        self.stop(index)?;
         // SAFETY: the command has no buffer.
         unsafe { self.push(DEL_DEV, index, 0, &mut []) };
         let limit = types::Timespec::new().sec(DELETE_WAIT_SECONDS);

@@ -52,6 +52,10 @@ pub(crate) fn owns(index: u32, id: &str) -> bool {
     Control::open().and_then(|mut control| control.info(index)).is_ok_and(|info| info.server_flags == mark(id))
 }
 
+pub(crate) fn stop(index: u32) -> io::Result<()> {
+    Control::open()?.stop(index)
+}
+
 pub(crate) fn remove(index: u32) -> io::Result<()> {
     Control::open()?.remove(index)
 }

@@ -3,7 +3,6 @@
 //! The service outlives the plug-in, so the two may be of different releases. Format: `docs/formats/csi.md`.
 
 mod attachment;
-mod gate;
 mod grant;
 mod journal;
 mod keys;
@@ -19,8 +18,6 @@ pub use service::{Options, serve};
 
 use crate::{Error, Result};
 use serde::{Deserialize, Serialize};
-use std::io::Write;
-use std::net::Shutdown;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use tonic::Code;
@@ -94,13 +91,10 @@ pub fn probe(state_dir: &Path) -> Result<()> {
 /// Sends one request to the service, and blocks until it is answered.
 pub(crate) fn ask(state_dir: &Path, volume: &str, action: Action) -> Reply {
     let socket = socket_in(state_dir);
-    let exchange = || -> std::io::Result<Reply> {
-        let mut stream = UnixStream::connect(&socket)?;
-        stream.write_all(&serde_json::to_vec(&Request { volume: volume.to_owned(), action })?)?;
-        stream.shutdown(Shutdown::Write)?;
-        Ok(serde_json::from_str(&std::io::read_to_string(stream)?)?)
-    };
-    exchange().map_err(|error| {
+    let request = Request { volume: volume.to_owned(), action };
+    let reply =
+        UnixStream::connect(&socket).and_then(|stream| cairn_device::socket::exchange::<Reply>(stream, &request));
+    reply.map_err(|error| {
         let text = format!("`cairn csi devices` does not answer on {}: {error}", socket.display());
         Error::new(Code::Unavailable, text)
     })?

@@ -12,18 +12,14 @@ use cairn_client::ClientConfig;
 use cairn_device::Driver;
 use cairn_service::{Backoff, Duty, Handle, Local, Store, duty};
 use std::collections::BTreeMap;
-use std::io::{self, Read, Write};
+use std::io;
 use std::net::IpAddr;
 use std::os::unix::fs::OpenOptionsExt;
-use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
-use tokio::net::UnixListener;
 use tokio::task::JoinSet;
 
-/// Longest request, in bytes.
-const REQUEST_SIZE_MAX: u64 = 16 << 10;
 /// A removed device goes away with its last opener, which may be udev.
 const RELEASE_POLL_PERIOD: Duration = Duration::from_millis(50);
 const RELEASE_POLLS_MAX: u32 = 200;
@@ -85,11 +81,13 @@ pub async fn serve(local: &Local, options: Options, mounter: Mounter, stop: impl
             duty.note("", &duty.step(announce(false)).await);
         }
     };
+    let answering = Arc::clone(&service);
+    let handler = Arc::new(move |text: &str| answering.answer(text));
     let mut requests = JoinSet::new();
     tokio::select! {
         biased;
         () = stop => {}
-        () = accept(&service, &listener, &mut requests) => {}
+        never = cairn_device::socket::serve(&listener, &mut requests, handler) => match never {},
         () = announcing => {}
         never = duty::publish(service.store.clone(), "csi") => match never {},
     }
@@ -101,24 +99,6 @@ pub async fn serve(local: &Local, options: Options, mounter: Mounter, stop: impl
     });
     futures::future::join_all(closing).await;
     Ok(())
-}
-
-/// Accepts connections until the future is dropped.
-async fn accept(service: &Arc<Service>, listener: &UnixListener, requests: &mut JoinSet<io::Result<()>>) {
-    loop {
-        match listener.accept().await.and_then(|(stream, _)| stream.into_std()) {
-            Ok(stream) => {
-                while requests.try_join_next().is_some() {}
-                let service = Arc::clone(service);
-                requests.spawn_blocking(move || service.answer(stream));
-            }
-            Err(error) => {
-                // Ending would stall all devices.
-                tracing::warn!("could not accept a connection: {error}");
-                tokio::time::sleep(Duration::from_secs(1)).await;
-            }
-        }
-    }
 }
 
 impl Service {
@@ -143,14 +123,12 @@ impl Service {
         Ok(())
     }
 
-    fn answer(&self, mut stream: UnixStream) -> io::Result<()> {
-        stream.set_nonblocking(false)?;
-        let text = io::read_to_string((&stream).take(REQUEST_SIZE_MAX))?;
-        let reply = match serde_json::from_str::<Request>(&text) {
+    fn answer(&self, text: &str) -> serde_json::Result<Vec<u8>> {
+        let reply = match serde_json::from_str::<Request>(text) {
             Ok(request) => self.carry_out(&request.volume, request.action),
             Err(error) => Err(Error::invalid(format!("the device service cannot read the request: {error}"))),
         };
-        stream.write_all(&serde_json::to_vec(&reply)?)
+        serde_json::to_vec(&reply)
     }
 
     fn carry_out(&self, volume: &str, action: Action) -> Reply {

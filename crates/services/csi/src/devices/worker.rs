@@ -1,7 +1,6 @@
 //! The thread of one volume. It has a client session of its own, because fencing revokes a session.
 
 use super::attachment::{Command, Job, Shared};
-use super::gate::Gate;
 use super::grant::Grant;
 use super::journal::{Journal, Saved};
 use super::volume::Volume;
@@ -10,7 +9,7 @@ use crate::{Error, Result, names, publication};
 use cairn_access::Site;
 use cairn_admin::volumes;
 use cairn_client::{ClientConfig, LocalClient};
-use cairn_device::{Driver, Server};
+use cairn_device::{Driver, Gate, Server};
 use cairn_env::block::BlockDevice;
 use cairn_nbd::{ExportOptions, Exports, NbdServer};
 use cairn_service::{Backoff, Duty, Local};

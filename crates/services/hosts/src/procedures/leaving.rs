@@ -58,7 +58,7 @@ pub fn remove_host(
         plan.note(format!("{left} metadata servers are left; add one with `cairn node join --mds` on a host without"));
     }
     for client in inventory.stat.clients.iter().filter(|it| it.host_name == *name) {
-        if ["mount", "nbd", "vhost", "device"].iter().any(|kind| client.purpose.starts_with(kind)) {
+        if ["mount", "nbd", "vhost", "device", "attach"].iter().any(|kind| client.purpose.starts_with(kind)) {
             plan.note(format!("`{}` on {name} is left running", client.purpose));
         }
     }

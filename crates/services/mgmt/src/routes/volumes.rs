@@ -61,6 +61,8 @@ struct Resize {
     size: u64,
     /// Allows a smaller size. Data past the new end is lost.
     shrink: Option<bool>,
+    /// Answers when every attachment has the new size, and fails after a minute.
+    wait: Option<bool>,
 }
 
 #[derive(Deserialize, ToSchema)]
@@ -306,13 +308,13 @@ async fn delete_volume(
 /// Grows or shrinks a volume. Shrinking asks its holder to give it back.
 #[utoipa::path(post, path = "/volumes/{volume}/resize", tag = "volumes", params(VolumePath), request_body = Resize,
     responses((status = 200, body = Volume)),
-    extensions(("x-cairn" = json!(Rules::NONE.scoped().for_members().records("shrink size")))))]
+    extensions(("x-cairn" = json!(Rules::NONE.scoped().for_members().records("shrink size wait")))))]
 async fn resize_volume(
     Operator(caller): Operator,
     app: App,
     Path(path): Path<VolumePath>,
     checked: Checked,
-    Json(Resize { size, shrink }): Json<Resize>,
+    Json(Resize { size, shrink, wait }): Json<Resize>,
 ) -> ApiResult<Json<Volume>> {
     volumes::check_size(size)?;
     let volume = checked.id_or_name(Kind::Volume, path.volume);
@@ -327,6 +329,9 @@ async fn resize_volume(
         } else {
             let plan = volumes::shrink_plan(&info, size);
             return Err(Error::Refused(format!("this would shrink {plan}; set `shrink` to do that")));
+        }
+        if wait == Some(true) {
+            cairn_admin::attachments::await_size(&local, info.volume).await?;
         }
         changed(&local, info.volume).await
     });

@@ -3,20 +3,24 @@
 //! The state is in `/dev` because it must last exactly as long as the devices, also for containers that share them.
 //! Format: `docs/formats/devices.md`.
 
-use crate::{Driver, failed};
+use crate::commands::NewAttachment;
+use cairn_admin::attachments::{AttachmentKind, Subject};
+use cairn_device::{Driver, failed};
+use cairn_types::{LayerId, VolumeId};
+use cairn_wire::mds::layers::ChainOf;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, File, TryLockError};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
-/// The directory of the links.
-pub const ROOT: &str = "/dev/cairn";
 const BY_ID: &str = "by-id";
 const STATES: &str = ".state";
 const STATE: &str = "state.json";
 const RUNNING: &str = "running";
 const STOP: &str = "stop";
+const ADOPT: &str = "adopt";
 
 /// How far an attachment is.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -29,11 +33,16 @@ pub enum Phase {
     /// The device exists, and `attach` waits for its new server.
     Resuming,
     /// The server has given up.
-    Failed {
-        reason: String,
-        /// The exit code for `attach`.
-        code: i32,
-    },
+    Failed(Failure),
+}
+
+/// An error as one process passes it to another.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[error("{reason}")]
+pub struct Failure {
+    pub reason: String,
+    /// The exit code for the command.
+    pub code: i32,
 }
 
 /// One attachment. Its server writes it while there is one, and otherwise the command that holds its lock.
@@ -54,6 +63,11 @@ pub struct State {
     /// Whether other hosts may write to the volume too.
     #[serde(default)]
     pub shared: bool,
+    #[serde(default)]
+    pub migratable: bool,
+    #[serde(default, rename = "as")]
+    pub kind: AttachmentKind,
+    /// It has no meaning for a socket.
     pub driver: Driver,
     /// No driver was asked for, so a new device may get NBD in place of ublk.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -65,34 +79,105 @@ pub struct State {
     /// What tells the next server whether anybody else has written to the volume.
     #[serde(default)]
     pub baseline: Option<cairn_access::Baseline>,
+    /// Set while a migratable volume may have writes that are not durable.
+    pub unflushed_since: Option<cairn_access::Baseline>,
+    /// In bytes, as it is presented.
+    pub size: Option<u64>,
+    /// Why the last attempt to serve or to resize it has failed.
+    pub error: Option<String>,
+    #[serde(default)]
+    pub in_service: bool,
+    /// It is created again after a reboot, so no command waits for it, and errors are retried.
+    #[serde(default)]
+    pub is_restored: bool,
     /// How far it is.
     pub phase: Phase,
 }
 
 impl State {
+    /// The state that a new attachment begins with, apart from its driver.
+    pub fn new(cluster: &str, Subject { id, name, volume, snapshot }: Subject, new: &NewAttachment<'_>) -> Self {
+        Self {
+            cluster: cluster.to_owned(),
+            id,
+            name,
+            volume,
+            snapshot,
+            read_only: new.read_only || snapshot.is_some(),
+            shared: new.shared && snapshot.is_none(),
+            migratable: new.options.migratable,
+            kind: new.options.kind,
+            driver: Driver::Nbd,
+            may_fall_back: new.driver.is_none(),
+            index: None,
+            lease: None,
+            baseline: None,
+            unflushed_since: None,
+            size: None,
+            error: None,
+            in_service: false,
+            is_restored: false,
+            phase: Phase::Starting,
+        }
+    }
+
+    pub fn is_device(&self) -> bool {
+        self.kind == AttachmentKind::Device
+    }
+
+    /// True when no other host may write to the volume meanwhile.
+    pub fn is_exclusive(&self) -> bool {
+        self.snapshot.is_some() || !(self.shared || self.migratable)
+    }
+
+    /// True when its user may be waiting for the next server.
+    pub fn is_resumable(&self) -> bool {
+        matches!(self.phase, Phase::Serving | Phase::Resuming) && (!self.is_device() || self.node().is_some())
+    }
+
+    pub fn failure(&self) -> Option<&Failure> {
+        if let Phase::Failed(failure) = &self.phase { Some(failure) } else { None }
+    }
+
+    pub fn chain_of(&self) -> ChainOf {
+        self.snapshot.map_or(ChainOf::Volume(VolumeId(self.volume)), |layer| ChainOf::Layer(LayerId(layer)))
+    }
+
     /// The kernel's device file, if the device still belongs to this attachment.
     pub fn node(&self) -> Option<PathBuf> {
         self.index.filter(|index| self.driver.owns(*index, &self.id)).map(|index| self.driver.node(index))
     }
 }
 
-/// True if a link in [`ROOT`] can have this name.
+/// True if a link in `/dev/cairn` can have this name.
 pub fn is_link_name(name: &str) -> bool {
     !name.contains('/') && !["", ".", "..", BY_ID, STATES].contains(&name)
 }
 
-/// The attachments of a host, of all clusters.
-///
-/// # Errors
-/// Those of the file system.
+/// The attachments of a host, of all clusters. One whose state cannot be read is logged and left out.
 pub fn list(root: &Path) -> io::Result<Vec<State>> {
-    let dir = root.join(STATES);
-    let entries = unless_missing(fs::read_dir(&dir)).map_err(failed(&format!("read {}", dir.display())))?;
-    let read = |entry: io::Result<fs::DirEntry>| Slot::new(root, &entry?.file_name().to_string_lossy()).read();
-    entries.into_iter().flatten().map(read).filter_map(Result::transpose).collect()
+    let read = |id: &String| Slot::new(root, id).read().inspect_err(|error| tracing::warn!("{error}")).ok().flatten();
+    Ok(ids(root)?.iter().filter_map(read).collect())
 }
 
-fn unless_missing<T>(outcome: io::Result<T>) -> io::Result<Option<T>> {
+pub fn ids(root: &Path) -> io::Result<BTreeSet<String>> {
+    file_names(&root.join(STATES))
+}
+
+pub fn file_names(dir: &Path) -> io::Result<BTreeSet<String>> {
+    let entries = unless_missing(fs::read_dir(dir)).map_err(failed(&format!("read {}", dir.display())))?;
+    entries.into_iter().flatten().map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect()
+}
+
+fn try_lock(file: File) -> io::Result<Option<File>> {
+    match file.try_lock() {
+        Ok(()) => Ok(Some(file)),
+        Err(TryLockError::WouldBlock) => Ok(None),
+        Err(TryLockError::Error(error)) => Err(error),
+    }
+}
+
+pub fn unless_missing<T>(outcome: io::Result<T>) -> io::Result<Option<T>> {
     match outcome {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
         other => other.map(Some),
@@ -118,15 +203,24 @@ impl Slot {
 
     /// Creates the directory, and waits until no other command works on this attachment. The file holds the lock.
     pub fn lock(&self) -> io::Result<File> {
-        let lock = || -> io::Result<File> {
+        Ok(self.lock_with(|dir| dir.lock().map(|()| Some(dir)))?.expect("it has waited for the lock"))
+    }
+
+    /// As [`Slot::lock`], but returns none instead of waiting.
+    pub fn try_lock(&self) -> io::Result<Option<File>> {
+        self.lock_with(try_lock)
+    }
+
+    fn lock_with(&self, take: fn(File) -> io::Result<Option<File>>) -> io::Result<Option<File>> {
+        let lock = || -> io::Result<Option<File>> {
             fs::create_dir_all(self.root.join(BY_ID))?;
             loop {
                 DirBuilder::new().recursive(true).mode(0o700).create(&self.dir)?;
                 let Some(dir) = unless_missing(File::open(&self.dir))? else { continue };
-                dir.lock()?;
+                let Some(dir) = take(dir)? else { return Ok(None) };
                 // The command before may have removed the directory.
                 if unless_missing(fs::metadata(&self.dir))?.map(|now| now.ino()) == Some(dir.metadata()?.ino()) {
-                    return Ok(dir);
+                    return Ok(Some(dir));
                 }
             }
         };
@@ -135,12 +229,7 @@ impl Slot {
 
     /// The lock that the processes of the attachment inherit; none while one of them lives.
     pub fn try_run(&self) -> io::Result<Option<File>> {
-        let file = File::options().read(true).append(true).create(true).open(self.dir.join(RUNNING))?;
-        match file.try_lock() {
-            Ok(()) => Ok(Some(file)),
-            Err(TryLockError::WouldBlock) => Ok(None),
-            Err(TryLockError::Error(error)) => Err(error),
-        }
+        try_lock(File::options().read(true).append(true).create(true).open(self.dir.join(RUNNING))?)
     }
 
     /// The state, if there is one.
@@ -162,10 +251,25 @@ impl Slot {
 
     /// Asks the processes of the attachment to end. A file reaches them in any PID namespace.
     pub fn ask_to_stop(&self) -> io::Result<()> {
+        unless_missing(fs::remove_file(self.dir.join(ADOPT)))?;
         fs::write(self.dir.join(STOP), "")
     }
 
-    /// True once [`Slot::ask_to_stop`] has been called.
+    /// Asks a supervisor of any release to end and to leave its device.
+    pub fn begin_adoption(&self) -> io::Result<()> {
+        [ADOPT, STOP].iter().try_for_each(|name| fs::write(self.dir.join(name), ""))
+    }
+
+    /// Lets the next server run. The attachment is not being detached.
+    pub fn finish_adoption(&self) -> io::Result<()> {
+        [STOP, ADOPT].iter().try_for_each(|name| unless_missing(fs::remove_file(self.dir.join(name))).map(drop))
+    }
+
+    pub fn is_detaching(&self) -> bool {
+        self.is_stopping() && !self.dir.join(ADOPT).exists()
+    }
+
+    /// True once the server has been asked to end.
     pub fn is_stopping(&self) -> bool {
         self.dir.join(STOP).exists()
     }
@@ -177,18 +281,30 @@ impl Slot {
 
     /// Creates the links to `node`, unless they are there.
     pub fn link(&self, state: &State, node: &Path) -> io::Result<()> {
-        for link in self.links(state).iter().filter(|link| !leads_to(link, node)) {
+        for link in self.links(state).iter().filter(|link| *link != node && !leads_to(link, node)) {
             std::os::unix::fs::symlink(node, link).map_err(failed(&format!("create {}", link.display())))?;
         }
         Ok(())
     }
 
-    /// Removes the links and the kernel's device, which has no server.
-    pub fn remove_device(&self, state: &mut State) -> io::Result<()> {
-        let Some(index) = state.index else { return Ok(()) };
-        let node = state.driver.node(index);
+    /// The socket of an attachment that is no device. It takes the place of the link by id.
+    pub fn socket(&self, state: &State) -> PathBuf {
+        self.root.join(BY_ID).join(&state.id)
+    }
+
+    /// Removes the links, and the socket or the kernel's device, which has no server.
+    pub fn unlink_and_remove(&self, state: &State) -> io::Result<()> {
+        let node = state.index.map_or_else(|| self.socket(state), |index| state.driver.node(index));
         self.links(state).iter().filter(|link| leads_to(link, &node)).try_for_each(fs::remove_file)?;
-        state.driver.remove(index, &state.id)?;
+        match state.index {
+            Some(index) => state.driver.remove(index, &state.id),
+            None => unless_missing(fs::remove_file(node)).map(drop),
+        }
+    }
+
+    /// As [`Slot::unlink_and_remove`], and notes that in the state.
+    pub fn remove_device(&self, state: &mut State) -> io::Result<()> {
+        self.unlink_and_remove(state)?;
         state.index = None;
         self.write(state)
     }
@@ -240,7 +356,10 @@ mod tests {
         fs::remove_file(&by_name).unwrap();
         std::os::unix::fs::symlink("/dev/other", &by_name).unwrap();
         assert_eq!(slot.link(&state, &node).unwrap_err().kind(), ErrorKind::AlreadyExists);
+        slot.begin_adoption().unwrap();
+        assert!(slot.is_stopping() && !slot.is_detaching());
         slot.ask_to_stop().unwrap();
+        assert!(slot.is_detaching());
         slot.remove().unwrap();
         assert!(by_name.is_symlink() && !by_id.is_symlink() && !slot.dir().exists());
     }

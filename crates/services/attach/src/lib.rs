@@ -1,0 +1,40 @@
+//! The volumes that are attached to a host, as kernel devices or as sockets. Design: `docs/design/devices.md`.
+//!
+//! [`commands`] attach and detach. [`service`] serves all attachments of a cluster on a few threads, and without it
+//! each device has a [`supervisor`]. Both run `runner.rs`, which is the place to start.
+//!
+//! Invariants:
+//! - Whoever serves an attachment holds its run lock, and alone writes its state.
+//! - No I/O begins in a session before the attachment's record is written in it, which a fence prevents.
+//! - The record is deleted only after the volume is closed.
+//! - No thread waits for one volume, and no volume's error ends a thread.
+
+pub mod commands;
+pub mod control;
+mod frontend;
+mod host;
+mod parking;
+mod persistent;
+mod record;
+mod runner;
+pub mod service;
+mod state;
+pub mod supervisor;
+mod table;
+mod users;
+mod volume;
+mod worker;
+
+pub use host::{Host, Identity, guest_volume};
+pub use parking::hold;
+pub use state::Failure;
+pub use worker::Config;
+
+use std::time::Duration;
+
+const POLL_PERIOD: Duration = Duration::from_millis(50);
+
+#[expect(clippy::disallowed_methods, reason = "processes wait for each other's files and locks")]
+fn pause(duration: Duration) {
+    std::thread::sleep(duration);
+}

@@ -1,0 +1,152 @@
+//! The state of a served attachment on the host, and its record in the cluster, by which it is fenced.
+
+use crate::state::{Slot, State};
+use crate::worker::{RETRY_PAUSE, Worker};
+use cairn_access::Guard;
+use cairn_admin::{Error, Result};
+use cairn_records::attachments::{self, Attachment, fence_key};
+use cairn_service::Batch;
+use cairn_types::ClientId;
+use std::cell::{Cell, Ref, RefCell};
+use std::io;
+use std::rc::Rc;
+
+pub(crate) struct Record {
+    pub worker: Rc<Worker>,
+    pub slot: Slot,
+    state: RefCell<State>,
+    key: String,
+    fence_key: String,
+    /// What the cluster has, and the session with which that ends.
+    published: RefCell<Option<(ClientId, Attachment)>>,
+    is_fenced: Cell<bool>,
+    owns_files: Cell<bool>,
+}
+
+pub(crate) fn fenced() -> Error {
+    Error::Forbidden("this host was fenced from the volume".to_owned())
+}
+
+impl Record {
+    pub fn new(worker: &Rc<Worker>, state: State) -> Rc<Self> {
+        let host = &worker.config.host;
+        Rc::new(Self {
+            worker: Rc::clone(worker),
+            slot: host.slot(&state.id),
+            key: attachments::key(&state.id, &host.identity.id),
+            fence_key: fence_key(&host.identity.name, &state.id),
+            state: RefCell::new(state),
+            published: RefCell::default(),
+            is_fenced: Cell::new(false),
+            owns_files: Cell::new(true),
+        })
+    }
+
+    pub fn state(&self) -> Ref<'_, State> {
+        self.state.borrow()
+    }
+
+    /// Changes the state and its file, or neither.
+    pub fn update(&self, change: impl FnOnce(&mut State)) -> io::Result<()> {
+        let mut state = self.state().clone();
+        change(&mut state);
+        if self.owns_files.get() {
+            self.slot.write(&state)?;
+        }
+        self.state.replace(state);
+        Ok(())
+    }
+
+    /// A close that ends after the run lock is released must not overwrite the state of a later attachment.
+    pub fn leave_files(&self) {
+        self.owns_files.set(false);
+    }
+
+    pub fn is_fenced(&self) -> bool {
+        self.is_fenced.get()
+    }
+
+    fn session(&self) -> Option<ClientId> {
+        self.worker.site.local.client.session()
+    }
+
+    fn describe(&self) -> Attachment {
+        self.worker.config.host.describe(&self.state())
+    }
+
+    fn is_entered(&self) -> bool {
+        self.published.borrow().as_ref().is_some_and(|(session, _)| Some(*session) == self.session())
+    }
+
+    async fn write(&self) -> Result<()> {
+        let session = self.session();
+        let record = self.describe();
+        let batch = Batch::new().expect(&self.fence_key, 0).put_ephemeral(&self.key, &record);
+        let written = self.worker.site.store.commit(batch).await;
+        if matches!(written, Err(cairn_service::Error::Conflict { .. })) {
+            self.is_fenced.set(true);
+            return Err(fenced());
+        }
+        written?;
+        self.published.replace(session.map(|session| (session, record)));
+        Ok(())
+    }
+
+    /// Succeeds only if the present session has the record, so that a fence waits for this host.
+    pub async fn enter(&self) -> Result<()> {
+        while !self.is_fenced() {
+            if self.is_entered() {
+                return Ok(());
+            }
+            self.write().await?;
+        }
+        Err(fenced())
+    }
+
+    pub fn guard(self: &Rc<Self>) -> Guard {
+        let record = Rc::clone(self);
+        Rc::new(move |_| {
+            let record = Rc::clone(&record);
+            Box::pin(async move { record.enter().await })
+        })
+    }
+
+    /// Writes the record if it is out of date, or to verify a fence.
+    pub async fn publish(&self) -> Result<()> {
+        let is_current = self.published.borrow().as_ref().is_some_and(|(_, record)| *record == self.describe());
+        if is_current && self.is_entered() && !self.worker.has_seen_fence(&self.fence_key) {
+            return Ok(());
+        }
+        self.write().await
+    }
+
+    /// Keeps the record up to date once it was written. Returns when the attachment is fenced.
+    pub async fn maintain(&self) {
+        let mut is_failing = false;
+        while !self.is_fenced() {
+            self.worker.tick().await;
+            if self.published.borrow().is_none() {
+                continue;
+            }
+            match self.publish().await {
+                Err(error) if !self.is_fenced() => {
+                    if !std::mem::replace(&mut is_failing, true) {
+                        tracing::warn!("{}: could not record the attachment: {error}", self.state().name);
+                    }
+                    tokio::time::sleep(RETRY_PAUSE).await;
+                }
+                _ => is_failing = false,
+            }
+        }
+    }
+
+    /// Deletes the record, which would otherwise last as long as the session.
+    pub async fn withdraw(&self) {
+        let site = &self.worker.site;
+        while site.local.client.revoked().is_none() {
+            let Err(error) = site.store.commit(Batch::new().delete(&self.key)).await else { return };
+            tracing::warn!("{}: could not record the detach: {error}", self.state().name);
+            tokio::time::sleep(RETRY_PAUSE).await;
+        }
+    }
+}

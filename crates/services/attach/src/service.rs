@@ -1,0 +1,163 @@
+//! `cairn attach serve`. This thread has no session: it answers commands, and gives attachments to the others.
+
+use crate::control::{self, Reply, Request};
+use crate::state::unless_missing;
+use crate::table::Table;
+use crate::worker::{RETRY_PAUSE, Worker};
+use crate::{Config, POLL_PERIOD};
+use anyhow::{Context as _, Result, bail};
+use cairn_admin::Error;
+use cairn_admin::attachments::{self, Executor};
+use cairn_device::socket;
+use cairn_nbd::SocketAccess;
+use cairn_records::attachments::{Fence, SERVICE_PURPOSE, fence_key};
+use cairn_service::{Backoff, Batch, Duty, Handle, Local, Store, VolumeThreads, duty};
+use futures::StreamExt;
+use futures::future::LocalBoxFuture;
+use futures::stream::FuturesUnordered;
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::net::UnixListener;
+use tokio::sync::mpsc;
+use tokio::task::{JoinSet, spawn_blocking};
+
+const SWEEP_PERIOD: Duration = Duration::from_secs(2);
+/// It is no multiple of the sweep's, whose attempts hold the locks that this work needs.
+const FORGET_PERIOD: Duration = Duration::from_millis(4700);
+const PROBLEMS_SHOWN_MAX: usize = 3;
+
+/// Serves the attachments of this host until `stop` completes, and leaves their requests to the next service.
+/// `on_ready` is called when the persistent attachments exist or have failed.
+pub async fn serve(
+    mut config: Config,
+    thread_count: usize,
+    mut stop: LocalBoxFuture<'_, ()>,
+    on_ready: fn(),
+) -> Result<()> {
+    let slot = config.host.service_slot();
+    let _lock = slot.try_lock()?.context("the attachment service of this cluster runs on this host already")?;
+    let listener = listen(&config)?;
+    cairn_device::protect_from_memory_pressure();
+    config.client.purpose = SERVICE_PURPOSE.to_owned();
+    config.client.host_name.clone_from(&config.host.identity.name);
+    let client = config.client.clone();
+    let threads = tokio::select! {
+        biased;
+        () = &mut stop => return Ok(()),
+        threads = spawn_blocking(move || VolumeThreads::spawn(&client, thread_count)) => threads??,
+    };
+    let mut senders = Vec::new();
+    let mut workers = FuturesUnordered::new();
+    for handle in threads.handles() {
+        let (sender, jobs) = mpsc::unbounded_channel();
+        let config = config.clone();
+        senders.push(sender);
+        workers.push(handle.run(async move |local: Local| {
+            Worker::new(&local, config).serve(jobs).await;
+            Ok::<_, cairn_service::Error>(())
+        }));
+    }
+    let table = Arc::new(Table::new(config.host.clone(), senders));
+    let is_revoked = tokio::select! {
+        biased;
+        () = stop => false,
+        _ = workers.next() => true,
+        never = sweep(&table, on_ready) => match never {},
+        never = answer(&table, &config, listener) => match never {},
+        never = run_duties(&table, &config, &threads.handles()[0]) => match never {},
+    };
+    table.close();
+    while workers.next().await.is_some() {}
+    let closed = spawn_blocking(move || threads.shutdown()).await?;
+    if is_revoked {
+        bail!("a session was revoked, and its attachments are removed; the others wait for the next service");
+    }
+    Ok(closed?)
+}
+
+/// The socket is replaced in one step, because commands take its absence to mean that the host has no service.
+fn listen(config: &Config) -> Result<UnixListener> {
+    let path = control::socket(&config.host);
+    let new = path.with_file_name("new");
+    let listen = || {
+        unless_missing(std::fs::remove_file(&new))?;
+        let listener = SocketAccess { mode: Some(0o600), group: None }.listen(&new)?;
+        std::fs::rename(&new, &path).map(|()| listener)
+    };
+    listen().with_context(|| format!("listen on {}", path.display()))
+}
+
+async fn answer(table: &Arc<Table>, config: &Config, listener: UnixListener) -> Infallible {
+    let table = Arc::clone(table);
+    let describe_error = config.describe_error;
+    let handler = move |text: &str| {
+        let outcome = match serde_json::from_str(text) {
+            Ok(Request::Identify) => Ok(()),
+            Ok(Request::Serve(id)) => table.serve(&id),
+            Err(error) => Err(error).context("the attachment service cannot read the request"),
+        };
+        let reply: Reply = outcome.map(|()| table.host.identity.clone()).map_err(|error| describe_error(&error));
+        serde_json::to_vec(&reply)
+    };
+    socket::serve(&listener, &mut JoinSet::new(), Arc::new(handler)).await
+}
+
+async fn sweep(table: &Arc<Table>, on_ready: fn()) -> Infallible {
+    let duty = Duty::new("attach-volumes", "attachments have errors", Backoff::fixed(SWEEP_PERIOD));
+    let mut is_ready = false;
+    loop {
+        let step = duty.begin_step();
+        let swept = Arc::clone(table);
+        let mut found = spawn_blocking(move || swept.sweep()).await.expect("a panic stops the process");
+        drop(step);
+        let count = found.problems.len();
+        found.problems.truncate(PROBLEMS_SHOWN_MAX);
+        if count == 0 {
+            duty.note_success("");
+        } else {
+            duty.note_failure(
+                "",
+                &format!("{} ({count} in all; see `cairn attach status`)", found.problems.join("; ")),
+            );
+        }
+        if !is_ready && !found.is_restoring {
+            is_ready = true;
+            tracing::info!("serving the attachments of {}", table.host.identity.name);
+            on_ready();
+        }
+        tokio::time::sleep(if found.is_adopting { POLL_PERIOD } else { SWEEP_PERIOD }).await;
+    }
+}
+
+async fn run_duties(table: &Arc<Table>, config: &Config, handle: &Handle) -> Infallible {
+    let store = handle.store();
+    let forgetting = Duty::new("attach-forget", "could not remove a fenced attachment", Backoff::fixed(RETRY_PAUSE));
+    tokio::select! {
+        biased;
+        never = attachments::serve(handle, &config.host.identity.name, Executor::Service, &*config.command) => never,
+        never = forgetting.every(FORGET_PERIOD, || forget_fenced(table, &store)) => never,
+        never = duty::publish(store.clone(), "attach") => never,
+        never = cairn_admin::freeze::serve(handle.clone()) => never,
+    }
+}
+
+/// A fence is needed only while the host has something that could come back.
+async fn forget_fenced(table: &Arc<Table>, store: &Store) -> Result<(), Error> {
+    let prefix = fence_key(&table.host.identity.name, "");
+    for fence in store.list::<Fence>(&prefix).await? {
+        let id = fence.key[prefix.len()..].to_owned();
+        let key = attachments::key(&id, &table.host.identity.id);
+        let table = Arc::clone(table);
+        let forgotten = spawn_blocking(move || table.forget(&id)).await.expect("a panic stops the process");
+        if forgotten.map_err(|error| Error::Refused(format!("{}: {error:#}", fence.value.volume)))? {
+            // The record of a service that was killed lasts until its session ends.
+            let batch = Batch::new().expect(key, 0).expect(&fence.key, fence.revision).delete(&fence.key);
+            match store.commit(batch).await {
+                Ok(_) | Err(cairn_service::Error::Conflict { .. }) => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
+    }
+    Ok(())
+}

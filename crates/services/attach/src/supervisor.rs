@@ -1,0 +1,90 @@
+//! The two background processes of a device on a host without the service: its server, and a supervisor that restarts
+//! the server.
+//!
+//! Both have the slot's run lock as their standard input, so it is held until the last of them has ended.
+
+use crate::runner::Runner;
+use crate::state::{Phase, State};
+use crate::worker::Worker;
+use crate::{Config, Host, pause};
+use anyhow::{Context as _, Result};
+use cairn_client::LocalClient;
+use cairn_service::Local;
+use futures::future::LocalBoxFuture;
+use std::fs::File;
+use std::os::unix::process::CommandExt;
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+pub(crate) const LOG_DIR: &str = "/var/log/cairn";
+const RESTART_PAUSE: Duration = Duration::from_secs(1);
+
+/// Starts the supervisor in the background.
+pub(crate) fn start(command: &mut Command, id: &str, running: File) -> Result<()> {
+    let log = std::fs::create_dir_all(LOG_DIR)
+        .and_then(|()| File::options().create(true).append(true).open(format!("{LOG_DIR}/device-{id}.log")));
+    command.args(["volume", "supervise-device", id]).current_dir("/").process_group(0);
+    command.stdin(running).stdout(Stdio::null()).stderr(log.map_or_else(|_| Stdio::null(), Stdio::from));
+    let started = command.spawn();
+    // The command would otherwise keep the lock.
+    command.stdin(Stdio::null());
+    started.map(drop).context("start the process of the device")
+}
+
+/// Runs the server until the device is detached, lost or adopted by the service. `command` gives this executable.
+pub fn supervise(host: &Host, id: &str, command: &dyn Fn() -> Result<Command>) -> Result<()> {
+    let slot = host.slot(id);
+    let mut successor = command()?;
+    successor.args(["volume", "supervise-device", id]);
+    let mut server = command()?;
+    server.args(["volume", "serve-device", id]);
+    while !slot.is_stopping() {
+        let status = server.status();
+        let Some(mut state) = slot.read()?.filter(|_| !slot.is_stopping()) else { break };
+        if matches!(state.phase, Phase::Starting | Phase::Failed(_)) {
+            return Ok(slot.remove_device(&mut state)?);
+        }
+        if status.as_ref().is_ok_and(|status| status.success()) {
+            // After an upgrade this process is outdated too.
+            let error = successor.exec();
+            tracing::warn!("the supervisor of {} keeps its executable: {error}", state.name);
+            continue;
+        }
+        let ended = status.map_or_else(|error| error.to_string(), |status| status.to_string());
+        tracing::warn!("the server of {} has ended ({ended}); requests wait for the next", state.name);
+        pause(RESTART_PAUSE);
+    }
+    Ok(())
+}
+
+/// Serves the device until it is detached, or until `signal` asks for a restart.
+pub async fn serve(mut config: Config, id: &str, signal: LocalBoxFuture<'_, ()>) -> Result<()> {
+    let slot = config.host.slot(id);
+    let state = slot.read()?.with_context(|| format!("{id} is not attached"))?;
+    cairn_device::protect_from_memory_pressure();
+    cairn_handover::offer(cairn_handover::Method::Exit, "device", &config.host.cluster);
+    config.client.purpose = format!("device {}", state.name);
+    let client = match LocalClient::connect(config.client.clone()).await.map_err(anyhow::Error::from) {
+        Err(error) if state.phase == Phase::Starting => {
+            slot.write(&State { phase: Phase::Failed((config.describe_error)(&error)), ..state })?;
+            return Err(error);
+        }
+        connected => connected?,
+    };
+    let worker = Worker::new(&Local { cluster: cairn_export::attach(&client), client: client.clone() }, config);
+    let mut runner = Runner::new(&worker, State { in_service: false, ..state });
+    let restart = async {
+        signal.await;
+        worker.stop();
+        std::future::pending().await
+    };
+    let outcome = tokio::select! {
+        biased;
+        outcome = runner.run() => outcome,
+        outcome = restart => outcome,
+        never = worker.watch() => match never {},
+    };
+    worker.close().await;
+    let closed = client.close().await;
+    outcome.and(closed.map_err(Into::into))
+}
