@@ -6,6 +6,7 @@
 mod ha;
 mod jobs;
 
+use cairn_admin::attachments::{self, Executor};
 use cairn_client::cluster::{config_dir, host_name};
 use cairn_client::{ClientConfig, LocalClient};
 use cairn_hosts::services::Kind;
@@ -87,6 +88,7 @@ impl Agent {
         let Self { options: Options { cluster, host_id, client: config, route, command, .. }, host, .. } = self;
         Box::pin(async move {
             let handle = Handle::attach(&local.client, &local.cluster);
+            let name = host_name();
             let alerts = cairn_alerts::Alerts::new(&handle);
             let forget = async |kind: Kind| alerts.forget_stopped(&host_name(), Some(kind.template())).await;
             tokio::select! {
@@ -95,10 +97,10 @@ impl Agent {
                 () = cairn_hardware::survey::answer(handle.clone(), host_id) => {}
                 () = cairn_admin::trash::run_expiry(handle.clone()) => {}
                 () = cairn_admin::syslog::run(&local, handle.clone(), &cluster) => {}
-                never = cairn_admin::freeze::serve(handle.clone()) => match never {},
+                never = cairn_admin::freeze::serve(handle.clone(), name.clone()) => match never {},
                 never = cairn_nfs::run_reaper(handle.clone()) => match never {},
                 () = host.run(&local, route, forget) => {}
-                never = serve_attach_requests(&local, &command) => match never {},
+                never = attachments::serve(&handle, &name, Executor::Agent, &*command) => match never {},
                 never = cairn_bridge::manager::attest(cairn_bridge::Site::new(&local)) => match never {},
                 never = cairn_backup::run(local.clone(), config) => match never {},
                 () = jobs::run(&local.cluster) => {}
@@ -116,13 +118,4 @@ async fn revoked(client: &LocalClient) -> MdsError {
             None => cairn_env_real::runtime::poll_pause(REVOCATION_POLL).await,
         }
     }
-}
-
-async fn serve_attach_requests(
-    local: &cairn_service::Local,
-    command: &dyn Fn() -> std::io::Result<std::process::Command>,
-) -> std::convert::Infallible {
-    use cairn_admin::attachments::{self, Executor};
-    let handle = cairn_service::Handle::attach(&local.client, &local.cluster);
-    attachments::serve(&handle, &cairn_client::cluster::host_name(), Executor::Agent, command).await
 }

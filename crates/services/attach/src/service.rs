@@ -138,7 +138,7 @@ async fn run_duties(table: &Arc<Table>, config: &Config, handle: &Handle) -> Inf
         never = attachments::serve(handle, &config.host.identity.name, Executor::Service, &*config.command) => never,
         never = forgetting.every(FORGET_PERIOD, || forget_fenced(table, &store)) => never,
         never = duty::publish(store.clone(), "attach") => never,
-        never = cairn_admin::freeze::serve(handle.clone()) => never,
+        never = cairn_admin::freeze::serve(handle.clone(), config.host.identity.name.clone()) => never,
     }
 }
 

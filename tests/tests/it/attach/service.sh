@@ -99,14 +99,11 @@ step adoption
 start
 await are_adopted
 each has_data old
-if command -v udevadm > /dev/null; then
-  step udev
-  install -D -t /etc/udev/rules.d /share/61-cairn-guest.rules
-  /lib/systemd/systemd-udevd --daemon
-  each attach_guest
-  each is_left_alone
-fi
+step udev
+install -D -m 644 -t /etc/udev/rules.d /share/61-cairn-guest.rules
+udev-up
 each attach_guest
+each is_left_alone
 step restart
 under_load restart
 step kill

@@ -52,7 +52,9 @@ const CONSUMERS: Record<string, [kind: string, href?: string]> = {
   ha: ["HA resource", "/ha"],
   peer: ["Peer", "/peers"],
 };
-const CLIENTS = new Map(Object.entries({ nbd: "NBD", vhost: "vhost-user", device: "Local device", csi: "Kubernetes" }));
+const CLIENTS = new Map(
+  Object.entries({ nbd: "NBD", vhost: "vhost-user", device: "Local device", attach: "Host", csi: "Kubernetes" }),
+);
 
 function targetRow(target: Schemas["IscsiTarget"]): Row {
   const { name, users, allow, sessions, luns } = target;

@@ -3,7 +3,7 @@
 use super::guard::{FROZEN_TIME_MAX, FreezeGuard};
 use super::request::{Progress, Request, Ticket, prefix_of};
 use crate::Result;
-use cairn_client::cluster::{config_dir, host_name};
+use cairn_client::cluster::config_dir;
 use cairn_env_real::runtime::{sleep, spawn};
 use cairn_macros::boxed;
 use cairn_service::{Backoff, Duty, Handle, Store};
@@ -16,18 +16,18 @@ const RESULT_RETENTION: Duration = Duration::from_secs(15);
 
 /// Serves the requests for this host. Of several processes that do so, the first to accept a request carries it out.
 #[boxed]
-pub async fn serve(handle: Handle) -> Infallible {
+pub async fn serve(handle: Handle, host: String) -> Infallible {
     // That sandbox hides the hypervisor, and its unit kills the guard together with the agent.
     if std::env::var_os("CAIRN_SANDBOXED").is_some() {
         return std::future::pending().await;
     }
     let duty = Duty::new("freezes", "could not read the requests to freeze guests", BACKOFF).uninterruptible();
-    duty.run(|| follow(&handle, &duty)).await
+    duty.run(|| follow(&handle, &host, &duty)).await
 }
 
-async fn follow(handle: &Handle, duty: &Duty) -> Result<()> {
+async fn follow(handle: &Handle, host: &str, duty: &Duty) -> Result<()> {
     let store = handle.store();
-    let prefix = prefix_of(&host_name());
+    let prefix = prefix_of(host);
     let mut changes = handle.subscribe_keys(&[&prefix]).await?;
     loop {
         duty.step(accept(&store, &prefix)).await?;
