@@ -79,6 +79,13 @@ subtest 'adding and changing a storage' => sub {
     is($update->({ 'cairn-cluster' => 'absent' }, disable => 1), 'no error', 'a storage can always be disabled');
 };
 
+subtest 'the transport' => sub {
+    my $read = $plugin->check_config('old', $scfg, 1, 1);
+    like(scalar $plugin->path($read, $disk, 'fast'), qr/^nbd/, 'an existing storage keeps NBD');
+    $plugin->on_add_hook('new', $read);
+    is(scalar $plugin->path($read, $disk, 'fast'), "/dev/cairn/pve:fast:$disk", 'a new one gets devices');
+};
+
 subtest 'concurrent activations' => sub {
     my $activate = sub { error_of(sub { $plugin->activate_volume('fast', $scfg, $disk) }) ne 'no error' };
     my @children = map { fork || _exit($activate->() ? 1 : 0) } 1 .. 3;

@@ -13,7 +13,19 @@ const USAGE: &str = "usage: cargo xtask dist [--binary FILE] [--out DIR] [--tag 
 /// The programs that the packages need, and the Debian package of each.
 const TOOLS: [(&str, &str); 3] = [("objcopy", "binutils"), ("dpkg-shlibdeps", "dpkg-dev"), ("rpmbuild", "rpm")];
 const CHART: &str = "integrations/kubernetes/chart";
-const PLUGIN: &str = "PVE/Storage/Custom/CairnPlugin.pm";
+/// The files of `integrations/proxmox`, each with the directory below which it is installed, and its mode.
+const PLUGIN_FILES: [(&str, &str, u32); 10] = [
+    ("PVE/Storage/Custom/CairnPlugin.pm", "usr/share/perl5", 0o644),
+    ("Cairn/PVE/Guest.pm", "usr/share/perl5", 0o644),
+    ("Cairn/PVE/Programs.pm", "usr/share/perl5", 0o644),
+    ("Cairn/PVE/Record.pm", "usr/share/perl5", 0o644),
+    ("Cairn/PVE/Recovery.pm", "usr/share/perl5", 0o644),
+    ("Cairn/PVE/Site.pm", "usr/share/perl5", 0o644),
+    ("cairn-pve", "usr/sbin", 0o755),
+    ("failover", "usr/share/cairn-pve", 0o755),
+    ("systemd/system/cairn-pve-save.service", "usr/lib", 0o644),
+    ("systemd/system/cairn-pve-save.timer", "usr/lib", 0o644),
+];
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 /// Builds the files and prints their paths.
@@ -92,7 +104,9 @@ fn build(root: &Path, binary: &Path, work: &Path) -> Result<PathBuf> {
 }
 
 fn pack_proxmox_plugin(root: &Path, tree: &Path, out: &Path) -> Result<()> {
-    install(&root.join("integrations/proxmox").join(PLUGIN), &tree.join("usr/share/perl5").join(PLUGIN), 0o644)?;
+    for (file, dir, mode) in PLUGIN_FILES {
+        install(&root.join("integrations/proxmox").join(file), &tree.join(dir).join(file), mode)?;
+    }
     install(&root.join("LICENSE"), &tree.join("usr/share/doc/cairn-pve/copyright"), 0o644)?;
     // Proxmox VE reloads its daemons at this trigger.
     write(&tree.join("DEBIAN/triggers"), "activate-noawait pve-api-updates\n")?;

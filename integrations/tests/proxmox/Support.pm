@@ -10,13 +10,12 @@ use File::Temp     qw(tempdir);
 use FindBin        qw($Bin);
 use JSON::PP       qw(decode_json);
 
+use PVE::Storage;
 use PVE::Storage::Custom::CairnPlugin;
 
 our @EXPORT_OK = qw($MIB $plugin $scfg $scratch cairn error_of io on_node units);
 
 ## no critic (ProhibitPackageVars)
-
-sub PVE::Storage::APIVER () { return 13 }
 
 our $MIB     = 1 << 20;
 our $plugin  = 'PVE::Storage::Custom::CairnPlugin';

@@ -22,7 +22,7 @@ sub run_command ($command, %options) {
     return 0;
 }
 
-sub file_get_contents ($path) {
+sub file_get_contents ($path, @) {
     open my $file, '<', $path or die "$path: $!\n";
     my $text = do { local $/ = undef; <$file> };
     close $file or die "$!\n";

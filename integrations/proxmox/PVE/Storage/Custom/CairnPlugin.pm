@@ -1,8 +1,13 @@
 package PVE::Storage::Custom::CairnPlugin;
 
-# The Proxmox VE storage plug-in for Cairn. It manages volumes with the `cairn` command. Each active disk has a
-# `cairn nbd serve --shared` in a transient systemd unit, which QEMU reaches through a Unix socket. Containers
-# and TPM state also get a block device from `cairn volume attach --shared`, in a second unit.
+# The Proxmox VE storage plug-in for Cairn. It manages volumes with the `cairn` command.
+#
+# With the transport `device`, each active disk is a block device of the node's attachment service.
+#
+# With `nbd`, each has a `cairn nbd serve --shared` in a transient systemd unit, which QEMU reaches through a Unix
+# socket. Containers and TPM state also get a block device from `cairn volume attach --shared`, in a second unit.
+#
+# The transport can change while guests run. So the files in $RUN_DIR, and not the setting, say what a disk has.
 
 use 5.036;
 
@@ -84,6 +89,11 @@ sub properties (@) {
             type        => 'string',
             pattern     => '[a-zA-Z0-9_./:-]{1,128}',
         },
+        'cairn-transport' => {
+            description => 'How QEMU reaches a disk. A new storage gets device, and one without this option uses nbd.',
+            type        => 'string',
+            enum        => [qw(device nbd)],
+        },
     };
 }
 
@@ -92,7 +102,7 @@ sub options (@) {
         'cairn-cluster'  => { fixed => 1 },
         'cairn-prefix'   => { fixed => 1, optional => 1 },
         'cairn-template' => { optional => 1 },
-        map { $_ => { optional => 1 } } qw(bwlimit content disable format nodes shared),
+        map { $_ => { optional => 1 } } qw(bwlimit cairn-transport content disable format nodes shared),
     };
 }
 
@@ -119,6 +129,8 @@ sub _check_settings ($storeid, $scfg) {
 
 sub on_add_hook ($class, $storeid, $scfg, @) {
     _check_settings($storeid, $scfg);
+    # Proxmox VE saves this change. In `check_config`, it would also apply to every storage that is read.
+    $scfg->{'cairn-transport'} //= 'device';
     return;
 }
 
@@ -230,15 +242,25 @@ sub _server ($scfg, $export) {
     return { unit => "cairn-pve-$key.service", map { $_ => "$RUN_DIR/$key.$_" } qw(socket id lock) };
 }
 
-# The block device of an export. The file `mapped` exists while this node may have it.
+# The block device of an export. The file `mapped` exists while this node may have it in a unit of its own.
+# The file `attached` does so for the attachment service.
 sub _device ($scfg, $export) {
     my $server = _server($scfg, $export);
     return {
-        unit   => $server->{unit} =~ s/[.]service\z/-device.service/r,
-        mapped => $server->{id}   =~ s/id\z/mapped/r,
-        lock   => $server->{lock},
-        path   => "$DEVICE_DIR/$export",
+        unit     => $server->{unit} =~ s/[.]service\z/-device.service/r,
+        mapped   => $server->{id}   =~ s/id\z/mapped/r,
+        attached => $server->{id}   =~ s/id\z/attached/r,
+        lock     => $server->{lock},
+        path     => "$DEVICE_DIR/$export",
     };
+}
+
+sub _uses_devices ($scfg) {
+    return ($scfg->{'cairn-transport'} // 'nbd') eq 'device';
+}
+
+sub _is_mapped ($device) {
+    return -e $device->{mapped} && -b $device->{path} && _is_running($device);
 }
 
 sub _locked ($server, $work) {
@@ -326,13 +348,13 @@ sub _stop_if_idle ($scfg, $export) {
 # Removes this node's block device of an export. Cairn refuses that while the device is mounted or open.
 sub _unmap ($scfg, $export) {
     my $device = _device($scfg, $export);
-    return if !-e $device->{mapped};
+    return if !-e $device->{mapped} && !-e $device->{attached};
     _locked(
         $device,
         sub {
             _cairn($scfg, 'volume', 'detach', $export);
-            _stop_unit($device);
-            unlink $device->{mapped};
+            _stop_unit($device) if -e $device->{mapped};
+            unlink $device->{mapped}, $device->{attached};
         }
     );
     return;
@@ -351,8 +373,33 @@ sub _source ($scfg, $storeid, $volname, $export) {
     return _snapshots($scfg, $storeid, $volname)->{$snap} // die "snapshot '$export' does not exist in Cairn\n";
 }
 
+sub _attach ($scfg, $storeid, $volname, $export) {
+    my $device = _device($scfg, $export);
+    # A guest from before the change of the transport may have this one open.
+    return $device->{path} if _is_mapped($device);
+    my $id = join q{/}, _source($scfg, $storeid, $volname, $export)->@{qw(global_id id)};
+    # Another node may have deleted what is attached, and used the name again.
+    my $is_stale = -e $device->{attached} && file_get_contents($device->{attached}) ne $id;
+    _unmap($scfg, $export) if $is_stale || -e $device->{mapped};
+    _stop_if_idle($scfg, $export);
+    # Without the service, `volume attach` would leave its processes in the unit of the caller.
+    _run('systemctl', 'start', "cairn-attach\@$scfg->{'cairn-cluster'}.service");
+    _locked(
+        $device,
+        sub {
+            file_set_contents($device->{attached}, $id);
+            _cairn($scfg, 'volume', 'attach', '--migratable', $export);
+        }
+    );
+    return $device->{path};
+}
+
 sub activate_volume ($class, $storeid, $scfg, $volname, $snap = undef, @) {
     my $export = _export_name($scfg, $storeid, $volname, $snap);
+    if (_uses_devices($scfg)) {
+        _attach($scfg, $storeid, $volname, $export);
+        return 1;
+    }
     my $source = _source($scfg, $storeid, $volname, $export);
     my ($server, $id) = (_server($scfg, $export), "$source->{global_id}/$source->{id}");
     _locked(
@@ -379,12 +426,14 @@ sub deactivate_volume ($class, $storeid, $scfg, $volname, $snap = undef, @) {
 sub path ($class, $scfg, $volname, $storeid, $snap = undef) {
     my ($type, undef, $vmid) = $class->parse_volname($volname);
     my $export = _export_name($scfg, $storeid, $volname, $snap);
-    my $path   = "nbd+unix:///$export?socket=" . _server($scfg, $export)->{socket};
+    my $socket = _server($scfg, $export)->{socket};
+    my $path   = _uses_devices($scfg) ? _device($scfg, $export)->{path} : "nbd+unix:///$export?socket=$socket";
     return wantarray ? ($path, $vmid, $type) : $path;
 }
 
 sub qemu_blockdev_options ($class, $scfg, $storeid, $volname, $machine = undef, $options = undef, @) {
     my $export = _export_name($scfg, $storeid, $volname, $options && $options->{'snapshot-name'});
+    return { driver => 'host_device', filename => _device($scfg, $export)->{path} } if _uses_devices($scfg);
     return {
         driver            => 'nbd',
         server            => { type => 'unix', path => _server($scfg, $export)->{socket} },
@@ -398,15 +447,15 @@ sub qemu_blockdev_options ($class, $scfg, $storeid, $volname, $machine = undef, 
 sub map_volume ($class, $storeid, $scfg, $volname, $snap = undef, @) {
     my $export = _export_name($scfg, $storeid, $volname, $snap);
     my $device = _device($scfg, $export);
-    my $is_up  = sub { -e $device->{mapped} && -b $device->{path} && _is_running($device) };
-    return $device->{path} if $is_up->();
+    return _attach($scfg, $storeid, $volname, $export) if _uses_devices($scfg) || -e $device->{attached};
+    return $device->{path} if _is_mapped($device);
     _source($scfg, $storeid, $volname, $export);
     # The first to open a volume gets its lease, and the others forward to that. So the server steps back.
     _stop_if_idle($scfg, $export);
     _locked(
         $device,
         sub {
-            return if $is_up->();
+            return if _is_mapped($device);
             _stop_unit($device);
             file_set_contents($device->{mapped}, q{});
             # The processes of the device stay in the unit, and so outlive the task and the guest's own unit.
@@ -570,7 +619,7 @@ sub volume_resize ($class, $scfg, $storeid, $volname, $bytes, $running = 0, $sna
     die "a snapshot cannot be resized\n" if $snap;
     my ($name, $size) = (_volume_name($scfg, $storeid, $volname), _whole_blocks($bytes));
     my ($server, $device) = (_server($scfg, $name), _device($scfg, $name));
-    _cairn($scfg, 'volume', 'resize', $name, $size);
+    _cairn($scfg, 'volume', 'resize', $name, $size, -e $device->{attached} ? '--wait' : ());
     _grow_in_qemu(($class->parse_volname($volname))[2], $server, $size) if $running && _has_clients($server);
     if (-e $device->{mapped} && -b $device->{path}) {
         _wait_until($RESIZE_SECONDS, sub { _device_size($device) >= $size })
@@ -592,6 +641,11 @@ sub volume_export_formats ($class, $scfg, $storeid, $volname, $snap = undef, $ba
 
 sub volume_import_formats ($class, @arguments) {
     return $class->volume_export_formats(@arguments);
+}
+
+# A stream needs no device, and would only fill the page cache of one.
+sub _over_nbd ($scfg) {
+    return { $scfg->%*, 'cairn-transport' => 'nbd' };
 }
 
 sub _check_stream ($format, $base, $with_snapshots) {
@@ -636,6 +690,7 @@ sub _copy ($mode, $stream, $size, @arguments) {
 
 sub volume_export ($class, $scfg, $storeid, $stream, $volname, $format, $snap = undef, $base = undef, $all = 0, @) {
     _check_stream($format, $base, $all);
+    $scfg = _over_nbd($scfg);
     my $export     = _export_name($scfg, $storeid, $volname, $snap);
     my $was_active = -e _server($scfg, $export)->{id};
     $class->activate_volume($storeid, $scfg, $volname, $snap);
@@ -654,6 +709,7 @@ sub volume_export ($class, $scfg, $storeid, $stream, $volname, $format, $snap = 
 sub volume_import ($class, $scfg, $storeid, $stream, $volname, $format, @rest) {
     my (undef, $base, $all, $may_rename) = @rest;
     _check_stream($format, $base, $all);
+    $scfg = _over_nbd($scfg);
     my ($vmid, $is_base) = ($class->parse_volname($volname))[2, 5];
     my $is_taken = _find_volume($scfg, $storeid, $volname);
     die "volume '$storeid:$volname' exists already\n" if $is_taken && !$may_rename;
@@ -701,8 +757,14 @@ sub _other_clients ($scfg, $name, $volume) {
     my $holder = $volume->{holder} ? $volume->{holder}{client} : -1;
     my %own = ("nbd $name" => _server($scfg, $name), "device $name" => _device($scfg, $name));
     my (%clients, @others);
+    my @hosts = map { $_->{host} }
+        grep { $_->{migratable} && $_->{volume} eq $name } _query($scfg, 'volume', 'attachments')->@*;
+    my $device      = _device($scfg, $name);
+    my $is_attached = -e $device->{attached} && -b $device->{path};
+    return map { "a device on $_" } @hosts if @hosts > ($is_attached ? 1 : 0);
     # Only one of the servers that share a volume holds it. The others take over when that one stops.
     for my $client (_query($scfg, 'stat')->{clients}->@*) {
+        next if $is_attached && $client->{purpose} eq 'attach';
         push $clients{ $client->{purpose} }->@*, $client if $own{ $client->{purpose} } || $client->{id} == $holder;
     }
     for my $purpose (sort keys %clients) {
