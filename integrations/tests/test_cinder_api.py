@@ -34,7 +34,7 @@ STEADY = ("available", "in-use", "error", "error_managing", "error_extending", "
 Object = dict[str, Any]
 
 
-def configuration() -> str:
+def configuration(backends: str) -> str:
     common = (
         f"volume_driver = cairn_cinder.driver.CairnDriver\ncairn_api_urls = {URL}\ncairn_api_token = {new_token()[1]}"
     )
@@ -50,7 +50,7 @@ api_paste_config = {sys.prefix}/etc/cinder/api-paste.ini
 state_path = {SCRATCH}
 image_conversion_dir = {SCRATCH}
 log_file = {SCRATCH}/cinder.log
-enabled_backends = iscsi,nvme
+enabled_backends = {backends}
 scheduler_driver_init_wait_time = 1
 [database]
 connection = sqlite:///{SCRATCH}/cinder.db
@@ -71,19 +71,28 @@ chap_password = {CHAP_SECRET}
 {common}
 volume_backend_name = nvme
 cairn_protocol = nvme-tcp
+[native]
+{common}
+volume_backend_name = native
+cairn_protocol = native
 """
 
 
 def setUpModule() -> None:
+    start_cinder({"iscsi": "iSCSI", "nvme": "NVMe-TCP"})
+
+
+def start_cinder(protocols: dict[str, str]) -> None:
+    """Starts the back ends that `protocols` names, and gives each a volume type."""
     global CINDER
-    (SCRATCH / "cinder.conf").write_text(configuration())
+    (SCRATCH / "cinder.conf").write_text(configuration(",".join(protocols)))
     command = [sys.executable, "-Wignore", PROGRAMS / "services.py", "--config-file", SCRATCH / "cinder.conf"]
     services = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
     port = int(unittest.enterModuleContext(services).stdout.readline())
     headers = {"OpenStack-API-Version": "volume 3.70"}
     CINDER = httpx.Client(base_url=f"http://127.0.0.1:{port}/v3", headers=headers, timeout=None, trust_env=False)
-    wait("both back ends report", lambda: len(cinder("GET", "/scheduler-stats/get_pools")["pools"]) == 2)
-    for name, protocol in (("iscsi", "iSCSI"), ("nvme", "NVMe-TCP")):
+    wait("all back ends report", lambda: len(cinder("GET", "/scheduler-stats/get_pools")["pools"]) == len(protocols))
+    for name, protocol in protocols.items():
         cinder("POST", "/types", volume_type={"name": name, "extra_specs": {"storage_protocol": protocol}})
 
 

@@ -112,6 +112,19 @@ class DriverTest(unittest.TestCase):
         self.assertNotIn("cinder-nvme", names("/nvme/subsystems"))
         driver.delete_volume(volume)
 
+    def test_a_group_snapshot_has_all_members_or_none(self):
+        driver = new_driver(URL)
+        snapshots = [SimpleNamespace(id=name, volume=new_volume(name, 1)) for name in ("data", "log")]
+        driver.create_volume(snapshots[0].volume)
+        with self.assertRaisesRegex(BackendError, "not_found"):
+            driver.create_group_snapshot(None, None, snapshots)
+        self.assertEqual(names("/volumes/cinder-data/snapshots"), set())
+        driver.create_volume(snapshots[1].volume)
+        driver.create_group_snapshot(None, None, snapshots)
+        for snapshot in snapshots:
+            self.assertEqual(names(f"/volumes/cinder-{snapshot.id}/snapshots"), {f"snapshot-{snapshot.id}"})
+            driver.delete_volume(snapshot.volume)
+
     def test_an_unreachable_api_is_an_error_of_cinder(self):
         with self.assertRaisesRegex(BackendError, "does not answer"):
             new_driver(DEAD_URL).create_volume(new_volume("never", 1))

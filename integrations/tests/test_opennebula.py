@@ -23,7 +23,7 @@ def elements(**fields):
     return "".join(f"<{key}><![CDATA[{value}]]></{key}>" for key, value in fields.items())
 
 
-class DriversTest(unittest.TestCase):
+class Installation(unittest.TestCase):
     def setUp(self):
         self.root = Path(self.enterContext(tempfile.TemporaryDirectory())).resolve()
         environment = {"PATH": f"{STAND_INS}:{os.environ['PATH']}", "FAKE_ROOT": str(self.root)}
@@ -97,6 +97,8 @@ class DriversTest(unittest.TestCase):
         subprocess.run(["qemu-img", "create", "-q", "-f", "qcow2", *options, path, "8M"], check=True)
         return path
 
+
+class DriversTest(Installation):
     def test_a_machine_gets_a_clone_that_migrates_and_is_saved(self):
         file = self.image_file("image")
         subprocess.run(["qemu-io", "-c", "write -q -P 1 0 1M", file], check=True)
@@ -113,11 +115,14 @@ class DriversTest(unittest.TestCase):
         def hosts():
             return [it[-1] for it in api("GET", "/iscsi/targets/one-1-7-0")["allow"]]
 
+        # An attached disk keeps its transport, whatever the setting says.
+        self.configure(URL, "transport = native")
         for ending, remaining in (("failmigrate", "a"), ("postmigrate", "b")):
             self.tm("premigrate", "a", "b", self.directory("b", 7), 7)
             self.assertEqual(hosts(), ["a", "b"])
             self.tm(ending, "a", "b", self.directory("b", 7), 7)
             self.assertEqual(hosts(), [remaining])
+        self.configure(URL)
         self.assertTrue(self.can("b", self.target("b", 7), "read -P 2 0 4k"))
         self.tm("resize", self.place("b", 7), 32, 7)
         self.tm("snap_create_live", self.place("b", 7), 0, 7)
@@ -282,6 +287,8 @@ class DriversTest(unittest.TestCase):
         self.ds("cp", 5, PATH=plain, error="qemu-img failed")
         self.configure(DEAD_URL)
         self.ds("monitor", 0, error="does not answer")
+        self.configure(URL, extra="transport = nfs")
+        self.ds("monitor", 0, error="either iscsi or native")
         self.configure(URL, extra=self.token)
         self.ds("monitor", 0, error="malformed")
         self.configure(URL)

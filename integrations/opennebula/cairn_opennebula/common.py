@@ -40,6 +40,10 @@ class Site:
         self.prefix = conf.get("prefix", "one")
         if not re.fullmatch(r"[a-z][a-z0-9]{0,15}", self.prefix):
             raise DriverError(f"{path}: prefix is a letter followed by up to 15 of a-z and 0-9")
+        transport = conf.get("transport", "iscsi")
+        if transport not in ("iscsi", "native"):
+            raise DriverError(f"{path}: transport is either iscsi or native")
+        self.is_native = transport == "native"
         self.chap_user, self.chap_secret = conf.get("chap_user"), conf.get("chap_secret", "")
         self.lock_dir = Path(conf.get("lock_dir", "/var/lock/one"))
         self.client = connect(urls, token, ca_file=conf.get("api_ca_file"), retries=retries)

@@ -4,12 +4,13 @@ import base64
 import binascii
 import contextlib
 import json
+import socket
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from cairn_client import CairnError, exports, unwrap, volumes
+from cairn_client import CairnError, attachments, exports, unwrap, volumes
 from cairn_client.generated.api.cluster import get_cluster
 from cairn_client.generated.models import NewVolume
 
@@ -121,6 +122,7 @@ class Datastore:
             except Exception as error:
                 try:
                     exports.withdraw(self._client, name, force=True)
+                    attachments.withdraw(self._client, name)
                     volumes.remove(self._client, name)
                 except CairnError:
                     raise DriverError(f"{error}; delete the volume {name} if it exists") from None
@@ -162,10 +164,16 @@ class Datastore:
         return path
 
     def _upload(self, file: Path, image_format: str, name: str) -> None:
+        command = ["qemu-img", "convert", "-n", "-W", "-t", "writethrough", "--target-is-zero", "--target-image-opts"]
+        if self._site.is_native:
+            # A socket keeps the front-end's kernel from reading the partitions of a user's image.
+            with attachments.nbd_socket(self._client, name, socket.gethostname()) as path:
+                target = f"driver=nbd,server.type=unix,server.path={path},export={name}"
+                run(*command, "-f", image_format, file, target)
+            return
         export = exports.grant(self._client, name, FRONT_END_INITIATOR, self._site.chap_user)
         target = f"driver=iscsi,transport=tcp,portal={export.portals[0]},target={export.iqn},lun={exports.LUN}"
         target += f",initiator-name={FRONT_END_INITIATOR}"
-        command = ["qemu-img", "convert", "-n", "-W", "-t", "writethrough", "--target-is-zero", "--target-image-opts"]
         if self._site.chap_user:
             target += f",user={self._site.chap_user},password-secret=chap"
             command += ["--object", "secret,id=chap,file=/dev/stdin"]

@@ -34,6 +34,12 @@ initiator() {
   echo "$names" | sed -n 's/^InitiatorName=//p'
 }
 
+# link_disk DEVICE LINK
+link_disk() {
+  mkdir -p "$(dirname "$2")"
+  ln -sfn "$1" "$2"
+}
+
 # attach IQN LINK single|multipath PORTAL...
 attach() {
   iqn=$1 link=$2 paths=$3 connected=
@@ -55,8 +61,7 @@ attach() {
   for _ in $(seq 300); do
     device=/dev/disk/by-id/$prefix$(lun_id "$iqn")
     if [ -e "$device" ]; then
-      mkdir -p "$(dirname "$link")"
-      ln -sfn "$device" "$link"
+      link_disk "$device" "$link"
       return
     fi
     sleep 0.1
@@ -81,7 +86,9 @@ rescan() {
 
 # Standard input is this script, which no command may consume.
 case $1 in
-  initiator | attach | detach | rescan) "$@" ;;
+  initiator | attach | detach | rescan | link_disk) "$@" ;;
+  unlink_disk) rm -f "$2" ;;
+  name) uname -n ;;
   freeze | thaw) timeout 60 virsh --connect qemu:///system "domfs$1" "$2" ;;
   domains) timeout 60 virsh --connect qemu:///system list --uuid --name ;;
   *) fail "unknown command $1" ;;

@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path, PurePosixPath
 from xml.etree.ElementTree import Element
 
-from cairn_client import CairnError, exports, ignoring, volumes
+from cairn_client import CairnError, attachments, exports, ignoring, volumes
 from cairn_client.generated.models import NewVolume, NewVolumeTags
 
 from .common import BASE_SNAPSHOT, MIB, DriverError, Site, number, parse_xml, run, snapshot_name
@@ -89,7 +89,7 @@ class Transfer:
             if state not in WITHOUT_SOURCE_HOST:
                 self._log_out(old_host, disk.volume)
             if state in LEAVING_ALL_HOSTS:
-                exports.withdraw(self._client, disk.volume, force=True)
+                self._withdraw(disk.volume)
             else:
                 self._log_out(disk.host, disk.volume)
                 self._attach(disk, exclusive=True)
@@ -135,7 +135,7 @@ class Transfer:
 
     def resize(self, place: str, size_mib: str, vm_id: str, *_: str) -> None:
         with self._disk(place, vm_id) as disk:
-            volumes.grow(self._client, disk.volume, number(size_mib) * MIB)
+            attachments.grow(self._client, disk.volume, number(size_mib) * MIB)
             if export := exports.find(self._client, disk.volume):
                 _on_host(disk.host, "rescan", export.iqn)
 
@@ -166,7 +166,7 @@ class Transfer:
             if export := exports.find(self._client, disk.volume):
                 _on_host(disk.host, "detach", export.iqn)
             try:
-                exports.withdraw(self._client, disk.volume, force=True)
+                self._withdraw(disk.volume)
                 volumes.roll_back(self._client, disk.volume, snapshot)
             finally:
                 # OpenNebula reverts only disks of machines that are powered off or suspended, and so have a host.
@@ -195,7 +195,7 @@ class Transfer:
     def _admit(self, disk: Disk, old_host: str) -> None:
         """Gives the new host of a migration a disk, and takes it from the host of an earlier attempt."""
         if self._forget_migration(disk.volume, old_host, disk.host):
-            self._grant(replace(disk, host=old_host), exclusive=True)
+            self._fence_others(replace(disk, host=old_host))
         volumes.tag(self._client, disk.volume, dict(zip(MIGRATION_TAGS, (old_host, disk.host), strict=True)))
         # A session from an earlier attempt may have been cut off, or show the size from before a resize.
         self._log_out(disk.host, disk.volume)
@@ -208,7 +208,7 @@ class Transfer:
             try:
                 with self._site.lock(disk.volume):
                     self._log_out(other_host, disk.volume)
-                    self._grant(disk, exclusive=True)
+                    self._fence_others(disk)
                     self._forget_migration(disk.volume, host, other_host)
             except (CairnError, DriverError) as error:
                 errors.append(f"{disk.volume}: {error}")
@@ -238,7 +238,31 @@ class Transfer:
         initiator = _on_host(disk.host, "initiator").strip()
         return exports.grant(self._client, disk.volume, initiator, self._site.chap_user, exclusive=exclusive)
 
+    def _is_native(self, volume: str) -> bool:
+        """A disk keeps its transport until it leaves all hosts, because a running machine may be using that."""
+        if attachments.hosts(self._client, volume):
+            return True
+        return self._site.is_native and not exports.find(self._client, volume)
+
+    def _grant_device(self, disk: Disk, *, exclusive: bool) -> str:
+        # OpenNebula may know the host by an address or an alias.
+        host = _on_host(disk.host, "name").strip()
+        return attachments.grant(self._client, disk.volume, host, exclusive=exclusive)
+
+    def _fence_others(self, disk: Disk) -> None:
+        if self._is_native(disk.volume):
+            self._grant_device(disk, exclusive=True)
+        else:
+            self._grant(disk, exclusive=True)
+
+    def _withdraw(self, volume: str) -> None:
+        exports.withdraw(self._client, volume, force=True)
+        attachments.withdraw(self._client, volume)
+
     def _attach(self, disk: Disk, *, exclusive: bool) -> None:
+        if self._is_native(disk.volume):
+            _on_host(disk.host, "link_disk", self._grant_device(disk, exclusive=exclusive), disk.link)
+            return
         export = self._grant(disk, exclusive=exclusive)
         paths = "multipath" if self._site.multipath else "single"
         _on_host(disk.host, "attach", export.iqn, disk.link, paths, *export.portals)
@@ -248,11 +272,14 @@ class Transfer:
         if export := exports.find(self._client, volume):
             with _optional(f"{host} was not logged out of {export.iqn}"):
                 _on_host(host, "detach", export.iqn, *links)
+        elif links and attachments.hosts(self._client, volume):
+            with _optional(f"{host} keeps its link to {volume}"):
+                _on_host(host, "unlink_disk", *links)
 
     def _release(self, disk: Disk) -> None:
         self._forget_migration(disk.volume, disk.host)
         self._log_out(disk.host, disk.volume, disk.link)
-        exports.withdraw(self._client, disk.volume, force=True)
+        self._withdraw(disk.volume)
 
 
 @contextlib.contextmanager

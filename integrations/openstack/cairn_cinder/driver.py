@@ -1,4 +1,4 @@
-"""A Cinder volume driver that manages volumes through Cairn's REST API and attaches them over iSCSI or NVMe/TCP."""
+"""A Cinder volume driver that uses Cairn's REST API, and attaches volumes natively or over iSCSI or NVMe/TCP."""
 
 import contextlib
 from collections.abc import Iterator
@@ -10,7 +10,7 @@ from cinder.volume import configuration, driver, volume_types, volume_utils
 from oslo_config import cfg
 from oslo_log import log
 
-from cairn_client import CairnError, Client, connect, exports, ignoring, pages, subsystems, unwrap, volumes
+from cairn_client import CairnError, Client, attachments, connect, exports, ignoring, pages, subsystems, unwrap, volumes
 from cairn_client.generated.api.cluster import get_cluster
 from cairn_client.generated.api.iscsi import list_iscsi_accounts
 from cairn_client.generated.api.snapshots import list_snapshots, list_volume_snapshots, rename_snapshot
@@ -27,13 +27,17 @@ TEMPLATE_SPEC = "cairn:template"
 QOS_KEYS = {"total_iops_sec": "iops_limit", "total_bytes_sec": "bandwidth_limit"}
 VOLUME_LOCK = "cairn-{volume.id}"
 NVME = "nvme-tcp"
+NATIVE = "native"
+# By `cairn_protocol`: its name for the scheduler, and the field of a connector that names the host.
+PROTOCOLS = {"iscsi": "iSCSI", NVME: "NVMe-TCP", NATIVE: "cairn"}
+CONNECTOR_KEYS = {"iscsi": "initiator", NVME: "nqn", NATIVE: "host"}
 
 OPTIONS = [
     cfg.ListOpt("cairn_api_urls", default=[], help="Instances of `cairn mgmt`, such as https://10.0.0.11:2580."),
     cfg.StrOpt("cairn_api_token", default="", secret=True, help="A token with the role operator and without a tag."),
     cfg.StrOpt("cairn_api_ca_file", help="The certificates to trust instead of those of the system."),
     cfg.IntOpt("cairn_api_retries", default=5, min=0, help="How often a request is repeated after a transient error."),
-    cfg.StrOpt("cairn_protocol", default="iscsi", choices=["iscsi", NVME], help="How hosts attach volumes."),
+    cfg.StrOpt("cairn_protocol", default="iscsi", choices=list(PROTOCOLS), help="How hosts attach volumes."),
 ]
 cfg.CONF.register_opts(OPTIONS, group=configuration.SHARED_CONF_GROUP)
 
@@ -42,9 +46,9 @@ Entry = dict[str, Any]
 
 
 class CairnDriver(driver.VolumeDriver):
-    """Each Cinder volume is the Cairn volume `cinder-ID`, and has a target or a subsystem while it is attached."""
+    """Each Cinder volume is the Cairn volume `cinder-ID`, and has a target, subsystem or device while attached."""
 
-    VERSION = "1.1.0"
+    VERSION = "1.2.0"
     SUPPORTS_ACTIVE_ACTIVE = True
 
     _client: Client
@@ -92,7 +96,7 @@ class CairnDriver(driver.VolumeDriver):
             "volume_backend_name": self.configuration.safe_get("volume_backend_name") or "cairn",
             "vendor_name": "Cairn",
             "driver_version": self.VERSION,
-            "storage_protocol": "NVMe-TCP" if self._uses_nvme else "iSCSI",
+            "storage_protocol": PROTOCOLS[self.configuration.cairn_protocol],
             "total_capacity_gb": round(cluster.allocatable_capacity / GIB, 2),
             "free_capacity_gb": round(cluster.allocatable / GIB, 2),
             "provisioned_capacity_gb": round(cluster.provisioned / GIB, 2),
@@ -101,6 +105,7 @@ class CairnDriver(driver.VolumeDriver):
             "thin_provisioning_support": True,
             "thick_provisioning_support": False,
             "QoS_support": True,
+            "consistent_group_snapshot_enabled": True,
             "multiattach": True,
             "online_extend_support": True,
             "shared_targets": False,
@@ -124,7 +129,7 @@ class CairnDriver(driver.VolumeDriver):
 
     def extend_volume(self, volume: Any, new_size: int) -> None:
         with _reporting(f"extend {_name(volume)}"):
-            volumes.grow(self._client, _name(volume), new_size * GIB)
+            attachments.grow(self._client, _name(volume), new_size * GIB)
 
     def retype(self, context: Any, volume: Any, new_type: Any, diff: Any, host: dict[str, Any]) -> bool:
         """Applies the template and the limits of the new type. Cinder calls this only within one back end."""
@@ -233,6 +238,15 @@ class CairnDriver(driver.VolumeDriver):
         with _reporting(f"delete a snapshot of {_name(snapshot.volume)}"):
             volumes.remove_snapshot(self._client, _name(snapshot.volume), _snapshot_name(snapshot))
 
+    def create_group_snapshot(self, context: Any, group_snapshot: Any, snapshots: list[Any]) -> tuple[None, None]:
+        """Takes all snapshots at one instant. A group exists only in Cinder, whose generic code does the rest."""
+        members = [_name(snapshot.volume) for snapshot in snapshots]
+        with _reporting("take a group snapshot"), volumes.group_snapshot(self._client, members) as temporary:
+            for snapshot in snapshots:
+                new = SnapshotName(name=_snapshot_name(snapshot))
+                rename_snapshot.sync(_name(snapshot.volume), temporary, client=self._client, body=new)
+        return None, None
+
     def snapshot_revert_use_temp_snapshot(self) -> bool:
         """A rollback is atomic, so it needs no backup."""
         return False
@@ -254,7 +268,7 @@ class CairnDriver(driver.VolumeDriver):
         """The target is deleted with the last connection."""
 
     def validate_connector(self, connector: Connector) -> None:
-        key = "nqn" if self._uses_nvme else "initiator"
+        key = CONNECTOR_KEYS[self.configuration.cairn_protocol]
         if not connector.get(key):
             raise exception.InvalidConnectorException(missing=key)
 
@@ -263,16 +277,24 @@ class CairnDriver(driver.VolumeDriver):
         self.validate_connector(connector)
         with _reporting(f"attach {_name(volume)}"):
             overlaps = self._overlaps(volume)
-            host = connector["nqn" if self._uses_nvme else "initiator"]
+            host = connector[CONNECTOR_KEYS[self.configuration.cairn_protocol]]
             overlaps.attach(connector, host, lambda: self._admitted_hosts(volume))
             self._settle(volume, overlaps)
+            if self.configuration.cairn_protocol == NATIVE:
+                return self._connect_native(volume, host)
             return self._connect_nvme(volume, connector) if self._uses_nvme else self._connect_iscsi(volume, connector)
 
     def _admitted_hosts(self, volume: Any) -> list[str]:
+        if self.configuration.cairn_protocol == NATIVE:
+            return attachments.hosts(self._client, _name(volume))
         if not self._uses_nvme:
             return exports.initiators(self._client, _name(volume))
         subsystem = subsystems.find(self._client, _name(volume))
         return subsystem.hosts if subsystem else []
+
+    def _connect_native(self, volume: Any, host: str) -> dict[str, Any]:
+        path = attachments.grant(self._client, _name(volume), host)
+        return {"driver_volume_type": "local", "data": {"volume_id": volume.id, "device_path": path, "discard": True}}
 
     def _connect_nvme(self, volume: Any, connector: Connector) -> dict[str, Any]:
         export = subsystems.grant(self._client, _name(volume), connector["nqn"])
@@ -316,6 +338,7 @@ class CairnDriver(driver.VolumeDriver):
             else:
                 exports.withdraw(self._client, _name(volume), force=True)
                 subsystems.withdraw(self._client, _name(volume))
+                attachments.withdraw(self._client, _name(volume))
                 overlaps.forget()
             self._settle(volume, overlaps)
 
@@ -344,6 +367,8 @@ class CairnDriver(driver.VolumeDriver):
             subsystem = subsystems.find(self._client, name)
             for nqn in filter(overlaps.is_released, subsystem.hosts if subsystem else []):
                 subsystems.revoke(self._client, name, nqn)
+            for host in filter(overlaps.is_released, attachments.hosts(self._client, name)):
+                attachments.revoke(self._client, name, host)
         instance = next((row.instance_uuid for row in overlaps.live_rows if row.instance_uuid), None)
         with ignoring("not_found"):
             volumes.tag(self._client, name, {volumes.VM_TAG: instance, **overlaps.tag_changes()})
@@ -362,6 +387,8 @@ class CairnDriver(driver.VolumeDriver):
         """Deletes a target that is left over. Cairn does not tell whether the hosts of a subsystem are connected."""
         self._settle_if_outdated(volume)
         name = _name(volume)
+        if hosts := ", ".join(attachments.hosts(self._client, name)):
+            raise CairnError("in_use", f"it is attached to {hosts}; detach it by force if Cinder has lost track")
         if subsystem := subsystems.find(self._client, name):
             if subsystem.running:
                 hosts = ", ".join(subsystem.hosts)

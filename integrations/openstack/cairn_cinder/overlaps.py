@@ -12,7 +12,7 @@ from typing import Any
 
 TAG_PREFIX = "cinder.overlap."
 TAG_SIZE_MAX = 128
-HOST_KEYS = ("initiator", "nqn")
+HOST_KEYS = ("initiator", "nqn", "host")
 
 
 def has_notes(tags: Mapping[str, str]) -> bool:

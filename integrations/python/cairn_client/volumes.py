@@ -1,11 +1,12 @@
 """Steps on volumes and snapshots. Repeating one that has already succeeded, wholly or in part, is harmless."""
 
+import contextlib
 import uuid
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 
 from .connection import CairnError, ignoring, pages, unwrap
 from .generated import AuthenticatedClient as Client
-from .generated.api.snapshots import create_snapshot, delete_snapshot, list_volume_snapshots
+from .generated.api.snapshots import create_group_snapshot, create_snapshot, delete_snapshot, list_volume_snapshots
 from .generated.api.volumes import (
     create_volume,
     delete_volume,
@@ -14,7 +15,16 @@ from .generated.api.volumes import (
     roll_back_volume,
     update_volume,
 )
-from .generated.models import NewVolume, Resize, Rollback, SnapshotName, Volume, VolumeUpdate, VolumeUpdateTags
+from .generated.models import (
+    NewGroupSnapshot,
+    NewVolume,
+    Resize,
+    Rollback,
+    SnapshotName,
+    Volume,
+    VolumeUpdate,
+    VolumeUpdateTags,
+)
 
 VM_TAG = "vm"
 """The tag that names the virtual machine of a disk."""
@@ -72,6 +82,19 @@ def remove(client: Client, name: str) -> None:
 def snapshot(client: Client, volume: str, name: str) -> None:
     with ignoring("exists"):
         create_snapshot.sync(volume, client=client, body=SnapshotName(name=name))
+
+
+@contextlib.contextmanager
+def group_snapshot(client: Client, members: list[str]) -> Iterator[str]:
+    """Takes snapshots at one instant, and yields their name. Those that still have it afterwards are deleted."""
+    temporary = f"group-{uuid.uuid4()}"
+    try:
+        if members:
+            create_group_snapshot.sync(client=client, body=NewGroupSnapshot(volumes=members, name=temporary))
+        yield temporary
+    finally:
+        for member in members:
+            remove_snapshot(client, member, temporary)
 
 
 def snapshot_names(client: Client, volume: str) -> list[str]:

@@ -25,8 +25,13 @@ def main() -> None:
     migration.db_sync()
 
     from cinder import service
+    from cinder.compute import nova
+    from cinder.volume import api
     from cinder.wsgi import wsgi
 
+    # The tests act as Nova. Only that may detach the volume of an instance, and it is told about growth.
+    api.API.is_service_request = staticmethod(lambda context: True)
+    nova.API.extend_volume = lambda *arguments: True
     application = wsgi.initialize_application()
     service.Service.create(binary="cinder-scheduler").start()
     for backend in config.CONF.enabled_backends:

@@ -78,6 +78,26 @@ fn a_gateway_serves_two_thousand_attachments_of_cinder() {
     run_suite(&cluster_with_both_gateways(), "capacity");
 }
 
+/// Runs a suite whose hypervisors are in a virtual machine, in a cluster without a gateway.
+fn run_native_suite(name: &str) {
+    needs!("python3", "qemu-io", "qemu-img");
+    let Some(program) = virtual_machine::find_program() else { return };
+    let cluster = Cluster::start_sized(4 * HANGS, "512M");
+    process::run(suite(&cluster, name).env("CAIRN_VMLAB", program), 4 * HANGS).must_succeed(name);
+}
+
+#[test]
+#[ignore = "soak"]
+fn cinder_attaches_grows_migrates_and_fences_without_a_gateway() {
+    run_native_suite("cinder_native");
+}
+
+#[test]
+#[ignore = "soak"]
+fn opennebula_attaches_grows_migrates_and_fences_without_a_gateway() {
+    run_native_suite("opennebula_native");
+}
+
 #[test]
 fn the_opennebula_drivers_clone_migrate_and_snapshot_disks() {
     needs!("python3", "qemu-io", "qemu-img", "mkfs.ext4");
@@ -100,6 +120,29 @@ fn the_proxmox_plug_in_grows_the_disk_of_a_running_guest() {
 #[test]
 #[ignore = "soak"]
 fn the_proxmox_plug_in_maps_shared_devices_for_containers_and_tpm_state() {
+    run_proxmox_in_guest("proxmox_devices");
+}
+
+#[test]
+#[ignore = "soak"]
+fn a_proxmox_guest_on_a_device_grows_without_a_pause_and_is_backed_up() {
+    run_proxmox_in_guest("proxmox_transport");
+}
+
+#[test]
+#[ignore = "soak"]
+fn a_proxmox_guest_comes_back_at_the_other_site_with_consent_and_a_free_vmid() {
+    needs!("prove", "qemu-io");
+    let scratch = cairn_tests::cluster::scratch();
+    let mut command = Command::new(process::binary());
+    command.args(["quickstart", "--no-mount", "--no-targets", "--cs-size=512M", "--clusters=2"]);
+    command.arg(format!("--first-port={}", cairn_testkit::reserve_ports(32)));
+    command.arg("--dir").arg(scratch.path().join("q"));
+    command.arg("--").arg(integrations_dir().join("dev")).args(["test", "proxmox_recovery"]);
+    process::run(&mut command, 4 * HANGS).must_succeed("proxmox_recovery");
+}
+
+fn run_proxmox_in_guest(name: &str) {
     needs!("perl");
     let Some(program) = virtual_machine::find_program() else { return };
     let cluster = Cluster::start_sized(4 * HANGS, "512M");
@@ -109,7 +152,8 @@ fn the_proxmox_plug_in_maps_shared_devices_for_containers_and_tpm_state() {
         HANGS,
     );
     let commands = format!(
-        "mount -o remount,ro /share && CAIRN_CLUSTER=quickstart '/share{}' '{}' '{}' {perl}",
+        "umount /share && mount -t 9p -o ro,cache=loose,trans=virtio,version=9p2000.L,msize=262144 share /share && \
+         CAIRN_CLUSTER=quickstart '/share{}' {name} '{}' '{}' {perl}",
         integrations_dir().join("tests/proxmox_devices.sh").display(),
         process::binary().display(),
         cluster.dir().join("etc").display(),
