@@ -34,6 +34,7 @@ mod full_mds;
 mod guards;
 mod guide;
 mod ha;
+mod hand_over;
 mod hosts;
 mod idle;
 mod images;

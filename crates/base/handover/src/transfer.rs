@@ -162,11 +162,15 @@ async fn unblock<T: Send + 'static>(work: Box<dyn FnOnce() -> Result<T> + Send>)
 pub struct Predecessor(Arc<Channel>);
 
 impl Predecessor {
+    /// True in a successor, until its predecessor has ended.
+    pub fn exists() -> bool {
+        // The children of a successor inherit the variable too.
+        std::env::var(PREDECESSOR_VARIABLE).is_ok_and(|pid| pid == std::os::unix::process::parent_id().to_string())
+    }
+
     /// `None` if this process was started in another way.
     pub fn inherit() -> Result<Option<Self>> {
-        // The children of a successor inherit the variable too.
-        let parent = std::os::unix::process::parent_id().to_string();
-        if !std::env::var(PREDECESSOR_VARIABLE).is_ok_and(|pid| pid == parent) {
+        if !Self::exists() {
             return Ok(None);
         }
         let socket = io::stdin().as_fd().try_clone_to_owned()?;

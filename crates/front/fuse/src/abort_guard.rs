@@ -4,21 +4,24 @@
 //! and that needs the end of all threads. So another process must end it. It has nothing else to do, and is a shell.
 
 use std::fs::File;
-use std::io;
+use std::io::{self, Write};
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 use std::os::unix::process::CommandExt;
 use std::process::{ChildStdin, Command, Stdio};
-use std::sync::{Once, mpsc};
+use std::sync::{Mutex, Once, mpsc};
+use std::thread::JoinHandle;
 
 /// Signals for the whole process group are the mount's to handle.
-const SCRIPT: &str = "trap 'echo 1; exit' USR1; trap '' HUP INT TERM; read line; echo 1";
+const SCRIPT: &str = "trap 'echo 1; exit' USR1; trap '' HUP INT TERM; read line || echo 1";
 /// The value comes from `linux/mount.h`.
 const CLOEXEC: libc::c_uint = 1;
 const FSCONFIG_CMD_CREATE: libc::c_uint = 6;
 
 /// The connection is aborted when this is dropped, or when the process ends.
 pub(crate) struct AbortGuard {
-    _input: Option<ChildStdin>,
+    input: Option<ChildStdin>,
+    /// The thread that waits for the shell.
+    parent: Mutex<Option<JoinHandle<()>>>,
 }
 
 impl AbortGuard {
@@ -40,13 +43,25 @@ impl AbortGuard {
         }
         // That signal comes when the thread ends that has started the child. The pipe would stay open.
         let (tell, told) = mpsc::channel();
-        std::thread::Builder::new().name("cairn-fuse-guard".to_owned()).spawn(move || match command.spawn() {
-            Ok(mut child) => drop((tell.send(Ok(child.stdin.take())), child.wait())),
-            Err(error) => drop(tell.send(Err(error))),
-        })?;
+        let parent =
+            std::thread::Builder::new().name("cairn-fuse-guard".to_owned()).spawn(move || match command.spawn() {
+                Ok(mut child) => drop((tell.send(Ok(child.stdin.take())), child.wait())),
+                Err(error) => drop(tell.send(Err(error))),
+            })?;
         let input = told.recv().map_err(io::Error::other)??;
         forbid_core_dump_at_panic();
-        Ok(Self { _input: input })
+        Ok(Self { input, parent: Mutex::new(Some(parent)) })
+    }
+
+    /// Lets the connection outlive this process. Returns when the shell has ended.
+    pub fn disarm(&self) {
+        if let Some(mut input) = self.input.as_ref() {
+            // It fails only if the shell has ended already.
+            let _ = input.write_all(b"\n");
+        }
+        if let Some(parent) = self.parent.lock().expect("a panic stops the process").take() {
+            parent.join().expect("a panic stops the process");
+        }
     }
 }
 

@@ -1,6 +1,9 @@
 //! Mounting, unmounting, and who keeps a mount busy.
 
+pub mod hand_over;
+
 use crate::abort_guard::AbortGuard;
+use crate::kernel::connection::Connection;
 use crate::kernel::dispatch::Kernel;
 use crate::mount_table::MountEntry;
 use crate::options::MountOptions;
@@ -20,7 +23,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, mpsc};
+use std::sync::{Arc, Weak, mpsc};
 use std::time::Duration;
 
 /// Kibibytes the kernel reads ahead of a sequential reader.
@@ -103,7 +106,8 @@ pub struct Mounted {
     id: u64,
     runner: Arc<dyn Runner>,
     session: Option<BackgroundSession>,
-    guard: Option<AbortGuard>,
+    connection: Weak<Connection>,
+    guard: Option<Arc<AbortGuard>>,
     mountpoint: PathBuf,
     log: Log,
 }
@@ -113,25 +117,13 @@ pub struct Mounted {
 /// # Errors
 /// [`MountError::Log`], [`MountError::Subdirectory`], [`MountError::Mount`].
 pub fn mount_with(runner: Arc<dyn Runner>, options: &MountOptions) -> Result<Mounted, MountError> {
-    static NEXT: AtomicU64 = AtomicU64::new(1);
-    let id = NEXT.fetch_add(1, Ordering::Relaxed);
-    let log = Log::open(options.log_file.as_deref())
-        .map_err(|source| MountError::Log { path: options.log_file.clone().unwrap_or_default(), source })?;
     let mount_error = |source| MountError::Mount { mountpoint: options.mountpoint.clone(), source };
     if let Some(option) = options.selinux.first().filter(|_| !Path::new("/sys/fs/selinux/enforce").exists()) {
         let reason = format!("the option {option} needs SELinux, which is not enabled on this host");
         return Err(mount_error(io::Error::new(io::ErrorKind::Unsupported, reason)));
     }
-    let (notices, notices_received) = mpsc::channel();
-    let core_log = log.clone();
-    let settings = Settings { counts_blocks: true, ..options.settings(writes_before_it_forgets()) };
-    let async_metadata = options.async_metadata;
-    let fail_on_no_space = options.fail_on_no_space;
-    let small = cairn_vfs::small::Options { async_metadata, fail_on_no_space, is_stateless: false, log: log.clone() };
-    runner.start(Box::new(move |backend| {
-        let backend = Rc::clone(&backend).with_small_files(small).unwrap_or(backend);
-        install(id, Core::new(backend, core_log, settings, notices));
-    }));
+    let Started { id, log, notices } =
+        start_core(&*runner, options, u64::from_le_bytes(cairn_env_real::random_bytes()))?;
     let root = enter_subdirectory(&*runner, id, &options.subdir).map_err(|error| {
         runner.run(Box::new(move || remove(id)));
         // Nothing was written, and the session is not to be left to expire.
@@ -139,10 +131,10 @@ pub fn mount_with(runner: Arc<dyn Runner>, options: &MountOptions) -> Result<Mou
         MountError::Subdirectory(error)
     })?;
     let kernel = Kernel::new(id, Arc::clone(&runner), log.clone(), options);
-    let device = kernel.device();
+    let connection = kernel.connection();
     let started = Session::new(kernel, &options.mountpoint, &session_config(options)).and_then(|session| {
-        device.attach(session.as_fd())?;
-        start_notifier(id, root, Arc::clone(&runner), session.notifier(), notices_received)?;
+        connection.device.attach(session.as_fd())?;
+        start_notifier(id, root, Arc::clone(&runner), session.notifier(), notices)?;
         session.spawn()
     });
     let session = match started {
@@ -153,16 +145,48 @@ pub fn mount_with(runner: Arc<dyn Runner>, options: &MountOptions) -> Result<Mou
         }
     };
     let mountpoint = fs::canonicalize(&options.mountpoint).unwrap_or_else(|_| options.mountpoint.clone());
-    // Asking the file system itself for its device would wait for the cluster.
-    let entry = MountEntry::named(&mountpoint);
-    let device = || entry.as_ref().map(|entry| &entry.device[..]).ok_or(io::Error::from(io::ErrorKind::NotFound));
-    if let Err(error) = device().and_then(raise_read_ahead) {
+    if let Err(error) = device_of(&mountpoint).and_then(|device| raise_read_ahead(&device)) {
         log.line(format_args!("read-ahead stays at the kernel's default: {error}"));
     }
-    let guard = device().and_then(AbortGuard::start).inspect_err(|error| {
+    let guard = start_guard(&mountpoint, &log);
+    Ok(Mounted { id, runner, session: Some(session), connection: Arc::downgrade(&connection), guard, mountpoint, log })
+}
+
+/// A core on the client's thread that has no kernel yet.
+struct Started {
+    id: u64,
+    log: Log,
+    notices: mpsc::Receiver<Notice>,
+}
+
+fn start_core(runner: &dyn Runner, options: &MountOptions, mount_id: u64) -> Result<Started, MountError> {
+    static NEXT: AtomicU64 = AtomicU64::new(1);
+    let id = NEXT.fetch_add(1, Ordering::Relaxed);
+    let log = Log::open(options.log_file.as_deref())
+        .map_err(|source| MountError::Log { path: options.log_file.clone().unwrap_or_default(), source })?;
+    let (notices, notices_received) = mpsc::channel();
+    let core_log = log.clone();
+    let settings = Settings { counts_blocks: true, ..options.settings(writes_before_it_forgets()) };
+    let async_metadata = options.async_metadata;
+    let fail_on_no_space = options.fail_on_no_space;
+    let small = cairn_vfs::small::Options { async_metadata, fail_on_no_space, is_stateless: false, log: log.clone() };
+    runner.start(Box::new(move |backend| {
+        let backend = Rc::clone(&backend).with_small_files(small).unwrap_or(backend);
+        install(id, Core::with_id(mount_id, backend, core_log, settings, notices));
+    }));
+    Ok(Started { id, log, notices: notices_received })
+}
+
+/// Asking the file system itself for its device would wait for the cluster.
+fn device_of(mountpoint: &Path) -> io::Result<String> {
+    Ok(MountEntry::named(mountpoint).ok_or(io::ErrorKind::NotFound)?.device)
+}
+
+fn start_guard(mountpoint: &Path, log: &Log) -> Option<Arc<AbortGuard>> {
+    let guard = device_of(mountpoint).and_then(|device| AbortGuard::start(&device)).inspect_err(|error| {
         log.line(format_args!("if this mount is killed during an outage, it may need `umount -f`: {error}"));
     });
-    Ok(Mounted { id, runner, session: Some(session), guard: guard.ok(), mountpoint, log })
+    guard.ok().map(Arc::new)
 }
 
 /// Makes the directory at `path` the root of mount `id`, and returns it.

@@ -4,7 +4,8 @@
 //! traits live on that thread only. Completions may come before the call that asked for them returns.
 
 use crate::core::Done;
-use cairn_client::CloseError;
+use crate::hand_over::Obstacle;
+use cairn_client::{CloseError, LocalClient};
 use cairn_env::Buf;
 use cairn_env::block::{BlockDone, BlockOp};
 use cairn_service::{Handle, Store};
@@ -139,6 +140,21 @@ pub trait Backend {
 
     /// Acquires a lease, waiting for a recall when somebody else holds it.
     fn open(&self, volume: VolumeId, mode: LeaseMode, done: OpenDone);
+
+    /// As [`Backend::open`], but even a small file that is only read gets a lease.
+    fn open_leased(&self, volume: VolumeId, mode: LeaseMode, done: OpenDone) {
+        self.open(volume, mode, done);
+    }
+
+    /// Starts to give up the state that a hand-over does not pass on. Succeeds when none is left.
+    fn come_to_rest(&self) -> Result<(), Obstacle> {
+        Ok(())
+    }
+
+    /// The client whose session a hand-over passes on.
+    fn local_client(&self) -> Option<LocalClient> {
+        None
+    }
 
     /// Takes over a lease that came with the answer to a create.
     fn adopt(&self, grant: LeaseGrant) -> Rc<dyn Volume>;

@@ -1,6 +1,7 @@
 //! The real client as a [`Backend`].
 
 use crate::backend::{Backend, CallDone, Job, LayersDone, Listening, OpenDone, Runner, Volume};
+use crate::hand_over::Obstacle;
 use crate::layered::{FileContent, Files};
 use crate::small::{Options, SmallFiles};
 use cairn_client::{Client, ClientConfig, CloseError, LocalClient, SizeRule};
@@ -171,6 +172,14 @@ impl Backend for ClientBackend {
 
     fn open(&self, volume: VolumeId, mode: LeaseMode, done: OpenDone) {
         self.files.open(volume, mode, done);
+    }
+
+    fn come_to_rest(&self) -> Result<(), Obstacle> {
+        if self.files.has_doubts() { Err(Obstacle::UnreportedLoss) } else { Ok(()) }
+    }
+
+    fn local_client(&self) -> Option<LocalClient> {
+        Some(self.client.clone())
     }
 
     fn may_forward(&self, volume: VolumeId, done: Box<dyn FnOnce(bool)>) {

@@ -22,12 +22,12 @@ pub(crate) struct Context {
 }
 
 impl Context {
-    pub(crate) fn new(backend: Rc<dyn Backend>, log: Log, settings: Settings) -> Rc<Self> {
+    pub(crate) fn new(id: u64, backend: Rc<dyn Backend>, log: Log, settings: Settings) -> Rc<Self> {
         Rc::new(Self {
             backend,
             log,
             settings,
-            id: u64::from_le_bytes(cairn_env_real::random_bytes()),
+            id,
             now_tick: Cell::default(),
             write_losses: Cell::default(),
             is_read_only: Cell::default(),

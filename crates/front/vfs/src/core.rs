@@ -67,7 +67,7 @@ pub struct Notice {
 }
 
 /// The attributes that were last sent to the kernel, kept for at least [`TTL_SHARED`].
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, serde::Serialize, serde::Deserialize)]
 pub struct Told {
     pub size: u64,
     pub mode: u32,
@@ -194,7 +194,18 @@ impl Drop for Core {
 impl Core {
     /// A mount without open files. A front end that caches nothing drops the receiver of `notices`.
     pub fn new(backend: Rc<dyn Backend>, log: Log, options: Settings, notices: mpsc::Sender<Notice>) -> Rc<Self> {
-        let core = Rc::new_cyclic(|weak| Self::assemble(Weak::clone(weak), backend, log, options, notices));
+        Self::with_id(u64::from_le_bytes(cairn_env_real::random_bytes()), backend, log, options, notices)
+    }
+
+    /// As [`Core::new`]. `id` names the mount in the records that other mounts read, and a successor inherits it.
+    pub fn with_id(
+        id: u64,
+        backend: Rc<dyn Backend>,
+        log: Log,
+        options: Settings,
+        notices: mpsc::Sender<Notice>,
+    ) -> Rc<Self> {
+        let core = Rc::new_cyclic(|weak| Self::assemble(Weak::clone(weak), id, backend, log, options, notices));
         let weak = Rc::downgrade(&core);
         core.backend.on_quota_news(Box::new(move |news| {
             if let Some(core) = weak.upgrade() {
@@ -221,6 +232,7 @@ impl Core {
     /// Builds the parts from the bottom up. Only the requests of other mounts lead from a part back to the core.
     fn assemble(
         weak: Weak<Self>,
+        id: u64,
         backend: Rc<dyn Backend>,
         log: Log,
         settings: Settings,
@@ -234,7 +246,7 @@ impl Core {
         let root = Rc::new(Cell::new(InodeId::ROOT));
         let lock_files = Rc::new(LockFiles::default());
         let locked_files = Rc::new(LockedFiles::default());
-        let context = Context::new(Rc::clone(&backend), log.clone(), settings);
+        let context = Context::new(id, Rc::clone(&backend), log.clone(), settings);
         let files = FileTable::new();
         let kernel_inodes = KernelInodes::new(&context, &files);
         let handles = HandleTable::new(&kernel_inodes);

@@ -25,6 +25,7 @@ mod context;
 pub mod convert;
 pub mod core;
 pub mod file;
+pub mod hand_over;
 pub mod invariants;
 pub mod kernel;
 mod layered;

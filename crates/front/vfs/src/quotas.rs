@@ -98,6 +98,10 @@ impl Quotas {
         );
     }
 
+    pub fn note_in_use(&self) {
+        self.is_in_use.set(true);
+    }
+
     pub fn is_in_use(&self) -> bool {
         self.is_in_use.get()
     }

@@ -1,5 +1,6 @@
 //! `cairn mount`: the namespace of a cluster as a file system. Also what mount(8) runs for `mount -t fuse.cairn`.
 
+mod hand_over;
 mod helper;
 
 pub use helper::run_as_mount_helper;
@@ -9,7 +10,9 @@ use crate::exit;
 use crate::quote::escape;
 use anyhow::{Context as _, Result, bail};
 use cairn_client::{Client, ConnectError, OnNoSpace, PATIENCE_MAX};
+use cairn_fuse::backend::Runner;
 use cairn_fuse::{ClientRunner, Ender, MountEntry, MountOptions, SharingRunner};
+use cairn_handover::Predecessor;
 use cairn_wire::mds::SessionKind;
 use clap::Args;
 use serde::{Deserialize, Serialize};
@@ -114,6 +117,9 @@ fn start(context: &Context, options: &MountOptions) -> Result<()> {
         return Err(exit::usage("the mount options `shared` and `writeback` exclude each other"));
     }
     context.key()?;
+    if let Some(predecessor) = Predecessor::inherit()? {
+        return serve_until_unmounted(context, options, Some(predecessor));
+    }
     prepare(&options.mountpoint)?;
     if options.foreground { serve(context, options) } else { go_to_background(options, std::env::args_os().skip(1)) }
 }
@@ -203,7 +209,7 @@ fn apply(args: &MountArgs, options: &mut MountOptions) -> Result<()> {
 }
 
 fn serve(context: &Context, options: &MountOptions) -> Result<()> {
-    let outcome = serve_until_unmounted(context, options);
+    let outcome = serve_until_unmounted(context, options, None);
     if let (Err(error), true) = (&outcome, reports_to_parent()) {
         tell!("{}", Progress::Failed(exit::in_words(error)).line());
     }
@@ -223,7 +229,7 @@ fn connect(context: &Context, options: &MountOptions) -> Result<Client> {
         config.on_no_space = OnNoSpace::Fail;
         config.patience = PATIENCE_MAX;
         let outcome = Client::spawn(config);
-        if is_abandoned() {
+        if is_abandoned() && !Predecessor::exists() {
             outcome.map(Client::shutdown).ok();
             bail!("the mount command was interrupted; not mounting");
         }
@@ -254,21 +260,34 @@ fn is_abandoned() -> bool {
     std::env::var(BACKGROUND).is_ok_and(|parent| parent != std::os::unix::process::parent_id().to_string())
 }
 
-fn serve_until_unmounted(context: &Context, options: &MountOptions) -> Result<()> {
-    cairn_target::ForwardPorts::of_process()?;
-    let runner = ClientRunner(connect(context, options)?);
-    let mounted = match context.own_ip() {
+fn start_runner(context: &Context, client: Client) -> Result<Arc<dyn Runner>> {
+    let runner = ClientRunner(client);
+    match context.own_ip() {
         Ok(ip) => {
             let config = context.client_config(SessionKind::Client, "mount")?;
-            cairn_fuse::mount_with(Arc::new(SharingRunner { runner, config, ip }), options)?
+            Ok(Arc::new(SharingRunner { runner, config, ip }))
         }
         Err(error) => {
             eprintln!("note: this mount cannot share open files with others: {error:#}");
-            cairn_fuse::mount(runner.0, options)?
+            Ok(Arc::new(runner))
         }
+    }
+}
+
+fn serve_until_unmounted(context: &Context, options: &MountOptions, predecessor: Option<Predecessor>) -> Result<()> {
+    cairn_target::ForwardPorts::of_process()?;
+    let runner = start_runner(context, connect(context, options)?)?;
+    let is_new = predecessor.is_none();
+    let requests = cairn_handover::listen(cairn_fuse::mount::hand_over::FORMAT, &options.cluster);
+    let mounted = match predecessor {
+        Some(predecessor) => hand_over::take_over(predecessor, runner, options)?,
+        None => cairn_fuse::mount_with(runner, options)?,
     };
     unmount_on_signal(mounted.mountpoint().to_owned(), mounted.ender())?;
-    tell!("{}", if reports_to_parent() { Progress::Mounted.line() } else { READY.to_owned() });
+    hand_over::offer(mounted.pauser(), requests)?;
+    if is_new {
+        tell!("{}", if reports_to_parent() { Progress::Mounted.line() } else { READY.to_owned() });
+    }
     Ok(mounted.wait()?)
 }
 

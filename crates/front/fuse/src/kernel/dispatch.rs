@@ -3,13 +3,12 @@
 //! This module holds no file system logic. Requests from all session threads run concurrently, and none waits for
 //! another.
 
+use crate::kernel::connection::Connection;
 use crate::kernel::convert::{
     BLOCK_SIZE, absent_attr, code, file_attr, file_type, kind_of_mode, open_flags, time_or_now,
 };
 use crate::kernel::lock_bursts::LockBursts;
 use crate::kernel::lock_requests::{lock_of, recognizes_flock};
-use crate::kernel::removed_dirs::Removed;
-use crate::kernel::snapshot_entries::Device;
 use crate::mount_table::{CLUSTER_ATTRIBUTE, COMMIT_ATTRIBUTE, SUBDIR_ATTRIBUTE};
 use crate::options::MountOptions;
 use cairn_env::Buf;
@@ -20,6 +19,7 @@ use cairn_vfs::backend::{Commit, Runner};
 use cairn_vfs::convert::TTL_EXCLUSIVE;
 use cairn_vfs::core::{Core, Done, Stat, with_core};
 use cairn_vfs::file::concat::join;
+use cairn_vfs::hand_over::WaitingLock;
 use cairn_vfs::kernel::credentials::Credentials;
 use cairn_vfs::kernel::dirty_pages;
 use cairn_vfs::kernel::interrupts::{Caller, process_of};
@@ -45,7 +45,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::SystemTime;
 
 /// Largest write in one request; larger ones arrive as several.
@@ -69,14 +69,9 @@ pub(crate) struct Kernel {
     /// The kernel keeps its page cache in line with direct I/O that goes past it (since Linux 6.6).
     coherent: bool,
     local_locks: bool,
-    /// An fcntl(2) lock was requested. From then on the kernel reports each close of a newly opened file, since any
-    /// close releases such locks. Until then, closing a file that was only read costs nothing.
-    has_record_locks: AtomicBool,
-    next_directory: AtomicU64,
-    removed: Arc<Removed>,
     read_locks: ReadLocks,
     lock_bursts: LockBursts,
-    device: Device,
+    connection: Arc<Connection>,
 }
 
 impl Kernel {
@@ -94,23 +89,26 @@ impl Kernel {
             shared: options.shared,
             coherent: false,
             local_locks: options.local_locks,
-            has_record_locks: AtomicBool::new(false),
-            next_directory: AtomicU64::new(1),
-            removed: Arc::default(),
             read_locks: ReadLocks::default(),
             lock_bursts: LockBursts::default(),
-            device: Device::default(),
+            connection: Arc::new(Connection::new(options.threads.max(1))),
         }
     }
 
-    /// To be attached to the session before that runs.
-    pub fn device(&self) -> Device {
-        self.device.clone()
+    /// Its device is to be attached to the session before that runs.
+    pub fn connection(&self) -> Arc<Connection> {
+        Arc::clone(&self.connection)
+    }
+
+    /// Passes a request on. It must be the last step of its dispatch, because a hand-over stops the thread here.
+    fn run(&self, f: impl FnOnce(&Rc<Core>) + Send + 'static) {
+        self.post(f);
+        self.connection.readers.stop_if_asked();
     }
 
     /// Runs `f` on the client's thread. When the mount has gone there, the reply inside `f` is dropped, which answers
     /// EIO.
-    fn run(&self, f: impl FnOnce(&Rc<Core>) + Send + 'static) {
+    fn post(&self, f: impl FnOnce(&Rc<Core>) + Send + 'static) {
         let id = self.id;
         self.runner.run(Box::new(move || with_core(id, f)));
     }
@@ -152,7 +150,7 @@ impl Kernel {
         let caller = caller_of(request);
         let opener = self.opener(request, flags);
         let flags = self.effective_flags(flags);
-        let reports_close = self.has_record_locks.load(Ordering::Relaxed);
+        let reports_close = self.connection.has_record_locks.load(Ordering::Relaxed);
         self.run(move |core| {
             let owner = Rc::clone(core);
             let reply = move |result: Result<(Stat, Opened), Errno>| match result {
@@ -291,6 +289,7 @@ impl Filesystem for Kernel {
             self.log.line(format_args!("cannot open /proc/self/mem, so flock locks apply only within this mount"));
         }
         let wanted = if self.local_locks { wanted } else { wanted | locks };
+        self.connection.note_init(config, wanted);
         if let Err(missing) = config.add_capabilities(wanted) {
             self.log.line(format_args!("this kernel lacks {missing:?}; continuing without it"));
             let _ = config.add_capabilities(wanted & !missing);
@@ -315,7 +314,7 @@ impl Filesystem for Kernel {
     fn lookup(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
         let name = bytes(name);
         let caller = caller_of(request);
-        let direct_reply = self.device.reply_to(request);
+        let direct_reply = self.connection.device.reply_to(request);
         self.run(move |core| {
             let owner = Rc::clone(core);
             let asked = name.clone();
@@ -332,14 +331,15 @@ impl Filesystem for Kernel {
     }
 
     fn forget(&self, _request: &Request, inode: INodeNo, lookups: u64) {
-        self.removed.forget(inode);
+        self.connection.removed.forget(inode);
         if self.writeback {
-            self.run(move |core| core.kernel_inodes.forget(id(core, inode), lookups));
+            // One request may forget many inodes.
+            self.post(move |core| core.kernel_inodes.forget(id(core, inode), lookups));
         }
     }
 
     fn getattr(&self, request: &Request, inode: INodeNo, _handle: Option<FileHandle>, reply: ReplyAttr) {
-        if let Some(attr) = self.removed.attr(inode) {
+        if let Some(attr) = self.connection.removed.attr(inode) {
             return reply.attr(&TTL_EXCLUSIVE, &attr);
         }
         let caller = caller_of(request);
@@ -452,7 +452,7 @@ impl Filesystem for Kernel {
 
     fn rmdir(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
         let name = bytes(name);
-        let removed = Arc::clone(&self.removed);
+        let removed = Arc::clone(&self.connection.removed);
         let reply = move |result: Result<Attr, Errno>| match result {
             Ok(attr) => {
                 removed.enter(file_attr(&attr));
@@ -528,7 +528,7 @@ impl Filesystem for Kernel {
         let caller = caller_of(request);
         let opener = self.opener(request, flags.0);
         let flags = self.effective_flags(flags.0);
-        let reports_close = self.has_record_locks.load(Ordering::Relaxed);
+        let reports_close = self.connection.has_record_locks.load(Ordering::Relaxed);
         self.run(move |core| {
             let owner = Rc::clone(core);
             let reply = move |result: Result<Opened, Errno>| match result {
@@ -681,16 +681,24 @@ impl Filesystem for Kernel {
     ) {
         let caller = caller_of(request);
         let wanted = lock_of(request, handle, owner, pid, start, end, kind);
-        self.has_record_locks.fetch_or(!wanted.span.flock, Ordering::Relaxed);
+        self.connection.has_record_locks.fetch_or(!wanted.span.flock, Ordering::Relaxed);
         let attempt = if kind == libc::F_UNLCK { ReadLocks::try_unlock } else { ReadLocks::try_lock };
         if attempt(&self.read_locks, InodeId(inode.0), wanted) {
             reply.ok();
-            return self.lock_bursts.note_answer(&self.device);
+            return self.lock_bursts.note_answer(&self.connection.device);
         }
-        let waiter = waits.then(|| request.pid());
+        if waits && kind != libc::F_UNLCK {
+            let waiting = WaitingLock {
+                request: request.unique().0,
+                inode: InodeId(inode.0),
+                lock: wanted,
+                thread: request.pid(),
+            };
+            return self.run(move |core| core.wait_for_lock(waiting, empty_reply(reply)));
+        }
         self.run(move |core| match core.answer_to(caller, empty_reply(reply)) {
             done if kind == libc::F_UNLCK => core.unlock(id(core, inode), Unlock::Range(wanted), done),
-            done => core.lock(id(core, inode), wanted, waiter, done),
+            done => core.lock(id(core, inode), wanted, None, done),
         });
     }
 
@@ -714,7 +722,7 @@ impl Filesystem for Kernel {
     }
 
     fn opendir(&self, _request: &Request, _inode: INodeNo, _flags: OpenFlags, reply: ReplyOpen) {
-        let handle = self.next_directory.fetch_add(1, Ordering::Relaxed);
+        let handle = self.connection.next_directory.fetch_add(1, Ordering::Relaxed);
         reply.opened(FileHandle(handle), FopenFlags::empty());
     }
 
@@ -745,7 +753,7 @@ impl Filesystem for Kernel {
         position: u64,
         mut reply: ReplyDirectoryPlus,
     ) {
-        let direct_reply = self.device.reply_to(request);
+        let direct_reply = self.connection.device.reply_to(request);
         let caller = caller_of(request);
         self.run(move |core| {
             let owner = Rc::clone(core);

@@ -4,13 +4,29 @@
 //! files need no such cache, because the metadata servers keep them while they are open (see
 //! [`cairn_vfs::file::table`]).
 
+use super::convert::{BLOCK_SIZE, absent_attr};
 use cairn_stdx::FixedMap;
-use fuser::{FileAttr, INodeNo};
+use fuser::{FileAttr, FileType, INodeNo};
+use serde::{Deserialize, Serialize};
 use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::SystemTime;
 
 /// The last attributes of each, until the kernel forgets it.
 #[derive(Default)]
 pub(crate) struct Removed(Mutex<FixedMap<u64, FileAttr>>);
+
+/// An entry in the state of a hand-over.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct RemovedDirectory {
+    inode: u64,
+    mode: u16,
+    uid: u32,
+    gid: u32,
+    size: u64,
+    nlink: u32,
+    /// The times of the last access, modification and change.
+    times: [SystemTime; 3],
+}
 
 impl Removed {
     fn map(&self) -> MutexGuard<'_, FixedMap<u64, FileAttr>> {
@@ -24,6 +40,32 @@ impl Removed {
 
     pub fn attr(&self, inode: INodeNo) -> Option<FileAttr> {
         self.map().get(&inode.0).copied()
+    }
+
+    pub fn describe(&self) -> Vec<RemovedDirectory> {
+        let describe = |attr: &FileAttr| {
+            let FileAttr { ino, perm, uid, gid, size, nlink, atime, mtime, ctime, .. } = *attr;
+            RemovedDirectory { inode: ino.0, mode: perm, uid, gid, size, nlink, times: [atime, mtime, ctime] }
+        };
+        self.map().values().map(describe).collect()
+    }
+
+    pub fn restore(&self, all: &[RemovedDirectory]) {
+        let blank = FileAttr { kind: FileType::Directory, blksize: BLOCK_SIZE, ..absent_attr() };
+        for &RemovedDirectory { inode, mode, uid, gid, size, nlink, times: [atime, mtime, ctime] } in all {
+            self.enter(FileAttr {
+                ino: INodeNo(inode),
+                perm: mode,
+                uid,
+                gid,
+                size,
+                nlink,
+                atime,
+                mtime,
+                ctime,
+                ..blank
+            });
+        }
     }
 
     /// The kernel has no use of it any more.

@@ -7,7 +7,7 @@
 use crate::kernel::convert::{BLOCK_SIZE, S_BLKSIZE, absent_attr};
 use cairn_types::InodeId;
 use cairn_vfs::convert::split_time;
-use cairn_vfs::core::{Core, Stat};
+use cairn_vfs::core::{Core, Done, Stat};
 use cairn_vfs::ops::dir::Line;
 use cairn_vfs::snapshots::{shown_attr, shown_number};
 use cairn_wire::mds::InodeKind;
@@ -42,6 +42,23 @@ impl Device {
     pub fn is_idle(&self) -> bool {
         let Some(file) = self.0.get() else { return false };
         poll(&mut [PollFd::new(file.as_fd(), PollFlags::POLLIN)], PollTimeout::ZERO) == Ok(0)
+    }
+
+    pub fn file(&self) -> &File {
+        self.0.get().expect("it is attached before the first request")
+    }
+
+    /// The completion of a request that a predecessor has read.
+    pub fn empty_reply(&self, unique: u64) -> Done<()> {
+        let device = self.clone();
+        Box::new(move |result| device.send(unique, result.err().map_or(0, |errno| -(errno as i32)), &[]))
+    }
+
+    /// It fails if the request or the connection has ended.
+    fn send(&self, unique: u64, error: i32, body: &[u8]) {
+        let size = (HEADER_SIZE + body.len()) as u32;
+        let message = [&size.to_ne_bytes()[..], &error.to_ne_bytes(), &unique.to_ne_bytes(), body].concat();
+        let _ = self.file().write_all(&message);
     }
 
     pub fn reply_to(&self, request: &fuser::Request) -> EntryReply {
@@ -113,10 +130,7 @@ impl EntryReply {
 
     /// Returns the error with which the reply of `fuser` is to end.
     fn send(self) -> fuser::Errno {
-        let size = (HEADER_SIZE + self.body.len()) as u32;
-        let message = [&size.to_ne_bytes()[..], &0i32.to_ne_bytes(), &self.unique.to_ne_bytes(), &self.body].concat();
-        let mut device = self.device.0.get().expect("it is attached before the first request");
-        let _ = device.write_all(&message);
+        self.device.send(self.unique, 0, &self.body);
         fuser::Errno::EIO
     }
 

@@ -3,6 +3,7 @@
 mod behaviour;
 mod client;
 mod device;
+mod hand_over;
 mod tools;
 
 use cairn_nbd::{ExportOptions, Exports, NbdServer, Notice, ServerConfig};

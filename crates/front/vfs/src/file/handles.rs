@@ -97,9 +97,18 @@ impl HandleTable {
             generation,
             has_lost_locks: Cell::new(false),
         };
-        file.handles.note_opened(&handle);
-        self.by_number.borrow_mut().insert(number, Rc::new(handle));
+        self.insert_as(number, handle);
         number
+    }
+
+    pub(crate) fn insert_as(&self, number: u64, handle: Handle) {
+        handle.file.handles.note_opened(&handle);
+        self.by_number.borrow_mut().insert(number, Rc::new(handle));
+    }
+
+    /// Skips the numbers that a predecessor has issued.
+    pub(crate) fn continue_from(&self, number: u64) {
+        self.next_handle.set(number);
     }
 
     /// Records the process that opened a handle. Zero stands for an unknown one.

@@ -190,6 +190,10 @@ impl Waits {
         })
     }
 
+    pub(crate) fn count(&self) -> usize {
+        self.waiting.borrow().len()
+    }
+
     /// Seconds since the oldest request without an answer came.
     pub(crate) fn longest_wait(&self) -> u64 {
         let oldest = self.waiting.borrow().values().map(|request| request.since_tick).min();

@@ -55,6 +55,10 @@ impl Notifier {
         self.pending.take();
     }
 
+    pub fn is_idle(&self) -> bool {
+        self.pending.borrow().is_empty()
+    }
+
     pub fn note_local_locks(&self) {
         self.has_local_locks.set(true);
     }

@@ -17,6 +17,7 @@ use crate::context::Context;
 use crate::core::{Core, Done, Later, Stat};
 use crate::file::concat::join;
 use crate::file::table::{File, FileTable};
+use crate::hand_over::KernelInodeState;
 use crate::invariants::CHECKED_MAX;
 use cairn_env::Buf;
 use cairn_stdx::FixedMap;
@@ -93,6 +94,46 @@ impl KernelInodes {
         for (inode, known) in self.inodes.borrow().iter().take(CHECKED_MAX) {
             assert!(self.context.settings.writeback, "{inode} is tracked although the kernel caches no writes");
             assert!(known.lookups > 0, "{inode} is tracked although the kernel has forgotten it");
+        }
+    }
+
+    pub(crate) fn count(&self) -> usize {
+        self.inodes.borrow().len()
+    }
+
+    /// No change and no notification may be in flight.
+    pub(crate) fn describe(&self) -> Vec<KernelInodeState> {
+        let mut all = Vec::new();
+        for (inode, known) in self.inodes.borrow().iter() {
+            all.push(KernelInodeState {
+                inode: *inode,
+                lookups: known.lookups,
+                generation: known.generation,
+                size: known.size,
+                mtime: Timestamp::from_nanos(known.mtime_ns),
+                ctime: known.ctime,
+                must_replace: known.must_replace,
+                has_old_mtime: known.has_old_mtime,
+                is_replacing: self.is_replacing(known),
+            });
+        }
+        all
+    }
+
+    pub(crate) fn restore(&self, all: Vec<KernelInodeState>) {
+        for saved in all {
+            let known = KernelInode {
+                lookups: saved.lookups,
+                generation: saved.generation,
+                size: saved.size,
+                mtime_ns: saved.mtime.as_nanos(),
+                ctime: saved.ctime,
+                must_replace: saved.must_replace,
+                has_old_mtime: saved.has_old_mtime,
+                replacing_until: if saved.is_replacing { self.context.now_tick() + REPLACE_WAIT_TICKS } else { 0 },
+                ..KernelInode::default()
+            };
+            self.inodes.borrow_mut().insert(saved.inode, known);
         }
     }
 

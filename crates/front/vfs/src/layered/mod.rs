@@ -59,6 +59,10 @@ impl Files {
         self.doubts.borrow().contains_key(&file)
     }
 
+    pub(crate) fn has_doubts(&self) -> bool {
+        !self.doubts.borrow().is_empty()
+    }
+
     async fn layers(&self, file: VolumeId) -> Result<FileLayers, Error> {
         file_layers(self.cluster().call(MdsRequest::Layer(LayerRequest::File(FileLayerRequest::Get { file }))).await?)
     }

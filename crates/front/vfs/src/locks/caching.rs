@@ -140,7 +140,7 @@ impl Locks {
     }
 
     /// Reduces the record to the locks that are held.
-    fn drop_cached_locks(self: &Rc<Self>, inode: InodeId) {
+    pub(super) fn drop_cached_locks(self: &Rc<Self>, inode: InodeId) {
         if self.of_file(inode).is_dropping_cache.replace(true) {
             return;
         }

@@ -7,6 +7,7 @@
 mod cache;
 mod caching;
 mod cluster;
+mod hand_over;
 mod read_locks;
 mod recall;
 mod table;
@@ -70,6 +71,7 @@ pub(crate) struct Locks {
     session: Cell<u64>,
     listener: Cell<Listener>,
     read_locks: RefCell<ReadLocks>,
+    waiters: hand_over::Waiters,
 
     context: Rc<Context>,
     files: Rc<FileTable>,
@@ -96,6 +98,7 @@ impl Locks {
             session: Cell::default(),
             listener: Cell::default(),
             read_locks: RefCell::default(),
+            waiters: hand_over::Waiters::default(),
             context: Rc::clone(context),
             files: Rc::clone(files),
             handles: Rc::clone(handles),
@@ -202,6 +205,10 @@ impl Locks {
         let mut pause = PAUSE_MIN;
         let mut recalls = 0;
         while let Some(conflict) = self.try_lock(inode, locks, wanted).await? {
+            if signals.is_some() && self.waiters.is_paused() {
+                self.waiters.wait_while_paused().await;
+                continue;
+            }
             if let Conflict::OtherHost(Obstacle::Cached(recall)) = &conflict
                 && (signals.is_some() || recalls < RECALLS_MAX)
             {

@@ -28,7 +28,7 @@ impl Span {
 }
 
 /// A lock, or a request for one.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Lock {
     pub span: Span,
     /// The kernel's id of the process or open file description that owns it.

@@ -89,6 +89,16 @@ impl AttrCache {
         self.sent_this_tick.borrow().get(&inode).or(self.sent_last_tick.borrow().get(&inode)).copied()
     }
 
+    /// All that [`Self::last_sent`] knows, the newest last.
+    pub fn all_sent(&self) -> Vec<(InodeId, Told)> {
+        let older = self.sent_last_tick.borrow();
+        older.iter().chain(self.sent_this_tick.borrow().iter()).map(|(inode, told)| (*inode, *told)).collect()
+    }
+
+    pub fn restore_sent(&self, sent: Vec<(InodeId, Told)>) {
+        self.sent_this_tick.borrow_mut().extend(sent);
+    }
+
     /// Drops the cached attributes if `attr`, from the metadata servers, shows that the inode has changed since.
     fn observe(&self, file: &File, attr: &Attr) {
         file.attributes.observe(attr);

@@ -14,6 +14,7 @@
 mod cache;
 mod changes;
 mod content;
+mod hand_over;
 mod leases;
 mod names;
 mod opening;
@@ -23,6 +24,7 @@ mod queue;
 use crate::backend::{Backend, CallDone, Commit, LayersDone, Listening, OpenDone, Volume};
 use crate::client::ClientBackend;
 use crate::core::Done;
+use crate::hand_over::Obstacle;
 use crate::log::Log;
 use cache::Cache;
 use cairn_env::Buf;
@@ -79,7 +81,8 @@ struct Shared {
     queue: RefCell<Queue>,
     reserved: RefCell<Reserved>,
     reader: PackReader,
-    writer: PackWriter,
+    /// Dropping it closes the open packs.
+    writer: RefCell<Option<Rc<PackWriter>>>,
     /// An entry for each change of attributes that is not deferred and has no answer yet.
     updating: RefCell<Vec<InodeId>>,
     /// The change times that were set with [`Backend::date_updates`].
@@ -106,7 +109,7 @@ impl SmallFiles {
         let inner: Rc<ClientBackend> = inner.into();
         let shared = Rc::new(Shared {
             reader: PackReader::new(inner.cluster()),
-            writer: PackWriter::new(inner.cluster()),
+            writer: RefCell::default(),
             inner,
             options,
             has_packs: Cell::new(false),
@@ -171,6 +174,10 @@ impl Shared {
         then(self);
     }
 
+    fn writer(&self) -> Rc<PackWriter> {
+        Rc::clone(self.writer.borrow_mut().get_or_insert_with(|| Rc::new(PackWriter::new(self.inner.cluster()))))
+    }
+
     fn content(&self, inode: InodeId) -> Option<Rc<Content>> {
         self.contents.borrow().get(&inode)?.upgrade()
     }
@@ -217,6 +224,21 @@ impl Backend for SmallFiles {
 
     fn open(&self, volume: VolumeId, mode: LeaseMode, done: OpenDone) {
         self.0.when_started(move |shared| opening::open(shared, InodeId(volume.0), mode, done));
+    }
+
+    fn open_leased(&self, volume: VolumeId, mode: LeaseMode, done: OpenDone) {
+        self.0.when_started(move |shared| {
+            let shared = Rc::clone(shared);
+            runtime::spawn(async move { done(opening::with_lease(&shared, InodeId(volume.0), mode).await) });
+        });
+    }
+
+    fn come_to_rest(&self) -> Result<(), Obstacle> {
+        hand_over::come_to_rest(&self.0)
+    }
+
+    fn local_client(&self) -> Option<cairn_client::LocalClient> {
+        self.0.inner.local_client()
     }
 
     fn adopt(&self, grant: LeaseGrant) -> Rc<dyn Volume> {

@@ -35,6 +35,10 @@ impl KernelNames {
         self.given_at.get(&parent).is_some_and(|at| now.saturating_since(*at) < NAME_LINGER_TIME)
     }
 
+    pub fn may_any_linger(&self, now: Instant) -> bool {
+        self.given_at.keys().any(|parent| self.may_linger(*parent, now))
+    }
+
     /// A lease was refused, or one that was not exclusive was recalled.
     pub fn note_change(&mut self, parent: InodeId, now: Instant) {
         if self.contended_at.len() >= CONTENDED_MAX {

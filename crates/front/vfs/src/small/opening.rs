@@ -81,7 +81,11 @@ pub(super) async fn acquire(shared: &Shared, file: InodeId, mode: LeaseMode) -> 
     callback(|done| shared.send(request, move |answer| done(adopt(answer)))).await.unwrap_or(Err(MdsError::Unknown))
 }
 
-async fn with_lease(shared: &Rc<Shared>, inode: InodeId, mode: LeaseMode) -> Result<Rc<dyn Volume>, OpenFailure> {
+pub(super) async fn with_lease(
+    shared: &Rc<Shared>,
+    inode: InodeId,
+    mode: LeaseMode,
+) -> Result<Rc<dyn Volume>, OpenFailure> {
     let is_pointer = |(_, node): (InodeId, small_files::Node)| matches!(node.content, small_files::Content::Packed(_));
     let mut is_packed = queries::node(shared, inode).is_some_and(is_pointer);
     let mut pause = Duration::from_millis(1);

@@ -117,6 +117,10 @@ fn count_down(counts: &mut FixedMap<InodeId, u32>, inode: InodeId) {
 }
 
 impl Queue {
+    pub fn owes_error(&self) -> bool {
+        self.unreported.is_some() || !self.errors.is_empty()
+    }
+
     pub fn is_empty(&self) -> bool {
         self.ended == self.queued
     }
@@ -286,7 +290,7 @@ fn schedule_batch(shared: &Rc<Shared>) {
 async fn place(shared: &Shared, records: &RefCell<Vec<Option<Record>>>) -> Option<BlockError> {
     loop {
         let append = |record: &Option<Record>| match record {
-            Some(Record::New(class, new)) => Some(shared.writer.append(*class, new.clone())),
+            Some(Record::New(class, new)) => Some(shared.writer().append(*class, new.clone())),
             _ => None,
         };
         let appends: Vec<_> = records.borrow().iter().map(append).collect();

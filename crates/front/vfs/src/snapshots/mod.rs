@@ -68,6 +68,11 @@ impl Snapshots {
         );
     }
 
+    /// True if the kernel may have inode numbers that another process could not resolve.
+    pub fn has_private_numbers(&self) -> bool {
+        self.numbers.has_slots()
+    }
+
     /// Call it once a second, so that a deleted snapshot is not served for longer.
     pub fn expire(&self) {
         self.nodes.clear();

@@ -59,6 +59,10 @@ impl Numbers {
         Some(InodeId(IN_SNAPSHOT + WIDE + slot * WIDE_END + inode.0))
     }
 
+    pub fn has_slots(&self) -> bool {
+        !self.0.borrow().is_empty()
+    }
+
     pub fn place(&self, number: InodeId) -> Option<Place> {
         let rest = number.0.checked_sub(IN_SNAPSHOT)?;
         let Some(wide) = rest.checked_sub(WIDE) else {

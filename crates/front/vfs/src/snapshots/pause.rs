@@ -40,11 +40,19 @@ impl Attempts {
         self.failures.borrow_mut().remove(&file)
     }
 
+    pub fn has_failures(&self) -> bool {
+        !self.failures.borrow().is_empty()
+    }
+
+    pub fn is_idle(&self) -> bool {
+        self.preparing.borrow().is_empty() && self.pausing.borrow().is_empty()
+    }
+
     pub(super) fn pausing_count(&self) -> usize {
         self.pausing.borrow().len()
     }
 
-    pub(super) fn note_failure(&self, file: InodeId, errno: Errno) {
+    pub fn note_failure(&self, file: InodeId, errno: Errno) {
         let mut failures = self.failures.borrow_mut();
         failures.insert(file, errno);
         if failures.len() > FAILURES_MAX {

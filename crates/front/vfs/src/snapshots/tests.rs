@@ -166,6 +166,10 @@ impl Backend for Fake {
         }
     }
 
+    fn session(&self) -> Option<ClientId> {
+        Some(ClientId(1))
+    }
+
     fn open(&self, volume: VolumeId, mode: LeaseMode, done: OpenDone) {
         let content: Rc<dyn Volume> = Rc::new(Content { world: Rc::clone(&self.0), inode: InodeId(volume.0), mode });
         done(Ok(content));

@@ -119,7 +119,8 @@ fn run(own_name: &str, arguments: &[String]) -> Result<()> {
     // `mount -a` skips a line only if its source equals that in the mount table. That is not so for `cairn#NAME` or
     // with `fsname=`, so it calls the helper again.
     let dir = options.mountpoint.display();
-    let mounted = MountEntry::at(&options.mountpoint).filter(|_| options.mountpoint.is_dir());
+    let is_new = !cairn_handover::Predecessor::exists();
+    let mounted = MountEntry::at(&options.mountpoint).filter(|_| is_new && options.mountpoint.is_dir());
     if let Some(entry) = mounted.filter(|entry| entry.cluster(&entry.mountpoint).as_ref() == Some(&cluster)) {
         check_restrictions(&entry, &options)?;
         eprintln!("{own_name}: cluster {cluster} is already mounted on {dir}; its options are unchanged");

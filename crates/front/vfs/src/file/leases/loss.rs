@@ -1,10 +1,12 @@
 //! Handles a lease that was lost instead of released.
 
-use crate::backend::Volume;
+use crate::Errno;
+use crate::backend::{OpenFailure, Volume};
+use crate::core::Later;
 use crate::file::leases::Leases;
 use crate::file::table::File;
-use cairn_types::InodeId;
-use cairn_wire::mds::{MdsError, MdsRequest, SetAttr};
+use cairn_types::{ClientId, InodeId, VolumeId};
+use cairn_wire::mds::{LeaseMode, MdsError, MdsRequest, SetAttr};
 use std::rc::Rc;
 
 /// The most files for which a lease loss with unflushed writes is remembered.
@@ -61,6 +63,35 @@ impl Leases {
         }
     }
 
+    /// Asks again for a lease that a predecessor has left in `session`. If it does not come in that session, another
+    /// mount may have had it, and it counts as lost (H3).
+    pub fn reacquire(self: &Rc<Self>, file: &Rc<File>, session: ClientId, then: Later) {
+        let mode = file.lease.needed_mode(&file.handles);
+        let volume = VolumeId::of_inode(file.inode);
+        file.lease.begin_open();
+        let this = Rc::clone(self);
+        let file = Rc::clone(file);
+        let finish = move |result: Result<Rc<dyn Volume>, OpenFailure>| {
+            if result.is_err() || this.context.backend.session() != Some(session) {
+                this.lose_inherited(&file);
+            }
+            this.finish_acquire(&file, mode, result);
+            then();
+        };
+        self.context.backend.open_leased(volume, mode, Box::new(finish));
+    }
+
+    fn lose_inherited(&self, file: &File) {
+        self.context.log.line(format_args!("{}: its lease was lost during the hand-over", file.inode));
+        file.fences.set(file.fences.get() + 1);
+        file.handles.note_lease_lost();
+        file.pages.mark_stale();
+        self.notifier.invalidate(file.inode, true, Box::new(|| ()));
+        for writer in file.lease.take_waiters(&|waiter| !waiter.opens && waiter.need == LeaseMode::Exclusive) {
+            (writer.then)(Err(Errno::EIO));
+        }
+    }
+
     /// Without the lease, this mount no longer owns the size and times (F2).
     pub fn drop_local_attributes(self: &Rc<Self>, file: &Rc<File>) {
         self.forwarder.withdraw(file);
@@ -82,6 +113,10 @@ impl Leases {
         if doubtful.len() > DOUBTFUL_MAX {
             doubtful.pop_first();
         }
+    }
+
+    pub fn has_doubts(&self) -> bool {
+        !self.doubtful.borrow().is_empty()
     }
 
     pub fn is_in_doubt(&self, inode: InodeId) -> bool {

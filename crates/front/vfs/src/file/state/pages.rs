@@ -152,6 +152,25 @@ impl PageCache {
         self.dirtying_handles.borrow_mut().remove(&number);
     }
 
+    pub fn is_dirtied_by(&self, number: u64) -> bool {
+        self.dirtying_handles.borrow().contains(&number)
+    }
+
+    pub fn may_refill(&self) -> bool {
+        self.refill.get() != RefillState::None
+    }
+
+    /// Assumes the worst of the pages that the kernel has got from a predecessor.
+    pub fn note_inherited(&self, may_refill: bool) {
+        self.fills.update(|count| count + 1);
+        if self.may_be_dirty() {
+            self.defer_write_back();
+        }
+        if may_refill {
+            self.refill.set(RefillState::Refilled { start: 0, end: u64::MAX });
+        }
+    }
+
     pub fn may_be_dirty(&self) -> bool {
         !self.dirtying_handles.borrow().is_empty()
     }

@@ -13,6 +13,7 @@ mod volume;
 use super::Shared;
 use super::opening::Acquired;
 use crate::backend::{CloseDone, Volume};
+use crate::hand_over::Obstacle;
 use cairn_env::Buf;
 use cairn_env_real::runtime;
 use cairn_types::InodeId;
@@ -204,6 +205,18 @@ impl Content {
     /// The attributes of a file that only this reader still has.
     pub fn attr_if_deleted(&self) -> Option<Attr> {
         self.opened_as.clone().filter(|_| self.is_deleted.get()).map(|attr| Attr { nlink: 0, ..attr })
+    }
+
+    /// Succeeds if the cluster has all of the content, and this session its lease.
+    pub fn check_at_rest(&self) -> Result<(), Obstacle> {
+        if self.is_deleted.get() {
+            return Err(Obstacle::Deleted(self.inode));
+        }
+        let is_buffered = matches!(&*self.form.borrow(), Form::Buffered(data) if !data.is_empty());
+        if is_buffered || !self.is_idle() || self.own_volume().is_none() {
+            return Err(Obstacle::Busy("a small file is being stored or leased"));
+        }
+        Ok(())
     }
 
     fn own_volume(&self) -> Option<Rc<dyn Volume>> {

@@ -201,7 +201,7 @@ impl Content {
         let record = if self.shared.options.async_metadata && changes::may_defer(&self.shared, self.inode) {
             Record::New(class, new)
         } else {
-            Record::Placed(self.shared.writer.append(class, new).await.ok()?)
+            Record::Placed(self.shared.writer().append(class, new).await.ok()?)
         };
         let answer = self.commit(set, Some(record)).await;
         if answer.is_ok() {
@@ -222,7 +222,7 @@ impl Content {
             else {
                 return None;
             };
-            self.shared.writer.append(class, self.new_record(Buf::copy_from(&join(pieces))).await?).await.ok()
+            self.shared.writer().append(class, self.new_record(Buf::copy_from(&join(pieces))).await?).await.ok()
         };
         let placed = runtime::timeout(REPACK_TIME_MAX, place).await.ok()??;
         self.own_volume()?;
