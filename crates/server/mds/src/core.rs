@@ -614,9 +614,10 @@ impl Process for MdsCore {
         self.drain(now, effects);
         if ends_turn {
             self.applying.end_turn();
-        }
-        if self.applying.last().is_some() || self.calls.has_ready(self.applied) {
-            effects.wake_at(now.mono);
+            // Before the end of the turn, a timer would find the slice used up, and only ask for another timer.
+            if self.applying.last().is_some() || self.calls.has_ready(self.applied) {
+                effects.wake_at(now.mono);
+            }
         }
         if !self.open {
             // Disk completions wake the core while the log is read. The periodic tasks are overdue, so a timer would
