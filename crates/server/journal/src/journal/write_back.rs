@@ -53,6 +53,10 @@ impl WriteBack {
         Self { tail: header.tail, generation: header.generation, older_copy, ..Self::default() }
     }
 
+    pub fn is_idle(&self) -> bool {
+        self.phase == Phase::Idle
+    }
+
     pub fn log_flush_begins(&mut self) {
         if self.phase == Phase::AwaitFlush {
             self.phase = Phase::FlushHeader;
@@ -65,6 +69,10 @@ impl Journal {
     pub(super) fn advance_write_back(&mut self, out: &mut Output) -> bool {
         if self.back.phase != Phase::Idle {
             return self.back.phase == Phase::AwaitFlush;
+        }
+        self.begin_waiting_reads(out);
+        if self.reads.holds_up_write_back() {
+            return false;
         }
         let tail = self.back.tail.position;
         let has_gathered = self.written - tail >= BATCH_BLOCKS_MAX.min(self.ring.block_count / 4);

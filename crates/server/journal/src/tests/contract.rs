@@ -183,3 +183,25 @@ fn the_planted_bugs_of_the_journal_are_found() {
         run(found.unwrap_or_else(|| panic!("{bug} was not found")));
     }
 }
+
+/// The disk panics if write-back overlaps the read.
+#[test]
+fn a_long_read_takes_one_read_of_the_main_disk_at_any_moment_of_write_back() {
+    for steps in 0..24 {
+        let mut rig = Rig::new(steps, 300, 256);
+        let mut expected = vec![0; 300 * BLOCK];
+        for (write, stride) in [(1, 20), (2, 30)] {
+            rig.drain();
+            for block in (0..300).step_by(stride) {
+                rig.write(block, &content(write, block));
+                expected[block as usize * BLOCK..][..BLOCK].copy_from_slice(&content(write, block));
+            }
+        }
+        rig.journal.write_back(&mut rig.out);
+        for _ in 0..steps {
+            rig.step();
+        }
+        assert!(rig.read(0, 300).result.unwrap()[..] == expected[..]);
+        assert_eq!((rig.main_reads, rig.journal.used_bytes()), (1, 0));
+    }
+}

@@ -16,6 +16,7 @@ pub struct Rig {
     pub rng: Rng,
     /// While true, the main disk completes nothing.
     pub main_stalls: bool,
+    pub main_reads: u64,
 }
 
 /// Runs the requests that format a device.
@@ -41,7 +42,7 @@ impl Rig {
 
     pub fn over(seed: u64, main: SimDisk, log: SimDisk) -> Self {
         let (journal, out) = open(&main, &log, seed);
-        Self { main, log, journal, out, rng: Rng::new(seed), main_stalls: false }
+        Self { main, log, journal, out, rng: Rng::new(seed), main_stalls: false, main_reads: 0 }
     }
 
     pub fn submit(&mut self, io: u64, op: DiskOp) {
@@ -50,6 +51,7 @@ impl Rig {
 
     fn dispatch(&mut self) {
         for (device, request) in self.out.disk.drain(..) {
+            self.main_reads += u64::from(device == Device::Main && matches!(request.op, DiskOp::Read { .. }));
             if device == Device::Main { &mut self.main } else { &mut self.log }.submit(request);
         }
     }
