@@ -11,9 +11,44 @@ use std::path::Path;
 
 /// The name of the link, and the extension of the file.
 pub(crate) const LINK: &str = "index";
-/// The file takes at most the free space divided by this, which leaves space for the journals of other servers.
+/// The file takes at most what copies may still take, divided by this, which leaves space for the copies of other servers.
 const FREE_PARTS: u64 = 4;
 const SIZE_UNIT: u64 = 1 << 20;
+/// Journals are sized to leave the space divided by this. All copies together may always take that much.
+const SPARE_PARTS: u64 = 5;
+/// Beyond that share, copies leave space for this many journals in all, and at least for another one.
+const PLANNED_JOURNALS: u64 = 12;
+
+/// The space of a directory of journals.
+#[derive(Default)]
+struct Usage {
+    free_bytes: u64,
+    copy_bytes: u64,
+    journal_sizes: Vec<u64>,
+}
+
+impl Usage {
+    fn beside(journal: &Path) -> std::io::Result<Self> {
+        let mut usage = Self { free_bytes: cairn_env_real::free_bytes(journal)?, ..Self::default() };
+        for entry in std::fs::read_dir(journal.parent().unwrap_or(journal))? {
+            let path = entry?.path();
+            match path.extension().and_then(|extension| extension.to_str()) {
+                Some(LINK) => usage.copy_bytes += path.metadata()?.len(),
+                Some("journal") => usage.journal_sizes.push(path.metadata()?.len()),
+                _ => {}
+            }
+        }
+        Ok(usage)
+    }
+
+    fn copy_size_max(&self) -> u64 {
+        let total = self.free_bytes + self.copy_bytes + self.journal_sizes.iter().sum::<u64>();
+        let spare = (total / SPARE_PARTS).saturating_sub(self.copy_bytes).min(self.free_bytes);
+        let later_count = PLANNED_JOURNALS.saturating_sub(self.journal_sizes.len() as u64).max(1);
+        let later_bytes = later_count * self.journal_sizes.iter().max().unwrap_or(&0);
+        spare.max(self.free_bytes.saturating_sub(later_bytes)) / FREE_PARTS / SIZE_UNIT * SIZE_UNIT
+    }
+}
 
 /// Creates an empty copy for the server in `dir`, whose journal is the file `journal`.
 pub(crate) fn create(dir: &Path, journal: &Path) {
@@ -27,12 +62,12 @@ pub(crate) fn create(dir: &Path, journal: &Path) {
 fn try_create(dir: &Path, journal: &Path) -> Result<(), RepositoryError> {
     let store = OfflineDisk::open(&dir.join("store")).map_err(system("open the store in", dir))?;
     let wanted = cairn_store::index_copy_size(store.size());
-    let free = cairn_env_real::free_bytes(journal).map_err(system("measure", journal))?;
-    let size = wanted.min(free / FREE_PARTS / SIZE_UNIT * SIZE_UNIT);
+    let usage = Usage::beside(journal).map_err(system("measure", journal))?;
+    let size = wanted.min(usage.copy_size_max());
     if size < wanted {
         write_line(&format!(
             "warning: the copy of the index gets {} of the {} that a full store needs; the journal's device has too \
-             little free space",
+             little free space for it and for later journals",
             format_size(size),
             format_size(wanted)
         ));
@@ -76,4 +111,24 @@ pub(crate) fn open(dir: &Path) -> Option<Disk> {
          with the journal's size creates one"
     ));
     None
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn copies_leave_space_for_later_journals() {
+        for (count, journal_gib) in [(2, 400), (4, 200), (8, 100), (12, 66), (12, 30)] {
+            let mut usage = Usage { free_bytes: 1000 << 30, ..Usage::default() };
+            for _ in 0..count {
+                usage.free_bytes = usage.free_bytes.checked_sub(journal_gib << 30).expect("the journal fits");
+                usage.journal_sizes.push(journal_gib << 30);
+                let size = usage.copy_size_max();
+                assert!(size > 1 << 30);
+                usage.free_bytes -= size;
+                usage.copy_bytes += size;
+            }
+        }
+    }
 }

@@ -133,6 +133,9 @@ pub enum RepositoryError {
     /// The requested size is below the minimum.
     #[error("a store of {} is too small; use {} or more", format_size(*.size), format_size(STORE_BYTES_MIN))]
     SizeTooSmall { size: u64 },
+    #[error("a store of {} does not fit {}, which has {}; omit `--size` to use the whole device",
+            format_size(*.size), .device.display(), format_size(*.device_size))]
+    SizeTooLarge { size: u64, device: PathBuf, device_size: u64 },
     /// The device has a known signature, such as that of a file system.
     #[error("{} holds {what}; check the device name. If nothing on it is needed, `--force` uses it and destroys its \
          contents",
@@ -535,6 +538,15 @@ fn make_store(make: &MakeCs, progress: &mut dyn FnMut(u64)) -> Result<CsIdentity
     let options = cairn_env_real::DiskOptions { fill_ahead: 0, ..Default::default() };
     let disk = cairn_env_real::Disk::open_file(place, options)?;
     let file = OpenOptions::new().read(true).write(true).open(place).map_err(system("open", place))?;
+    if let Some(size) = make.size.filter(|size| make.device.is_some() && *size != disk.size()) {
+        if size > disk.size() {
+            return Err(RepositoryError::SizeTooLarge { size, device: place.clone(), device_size: disk.size() });
+        }
+        let whole = format_size(disk.size());
+        cairn_env_real::log::write_line(&format!(
+            "warning: `--size` is ignored; a store takes all {whole} of a device"
+        ));
+    }
     if make.device.is_some() && !make.force {
         let found = signature::find(&file).map_err(system("read", place))?;
         if let Some(what) = found {
@@ -726,7 +738,9 @@ mod tests {
         assert!(refused.starts_with("a store of 1.00 MiB is too small"), "{refused}");
         assert!(!dir.exists());
         std::fs::write(&device, vec![0; 1 << 20]).unwrap();
-        make_cs(&MakeCs { device: Some(device.clone()), ..make(&dir) }, |_| {}).unwrap_err();
+        let on_device = |size| make_cs(&MakeCs { device: Some(device.clone()), size, ..make(&dir) }, |_| {});
+        assert!(matches!(on_device(None), Err(RepositoryError::TooSmall { .. })));
+        assert!(matches!(on_device(Some(1 << 30)), Err(RepositoryError::SizeTooLarge { .. })));
         assert!(!dir.exists() && device.exists());
     }
 
