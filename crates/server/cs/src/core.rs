@@ -268,6 +268,24 @@ impl CsCore {
             Notice::IndexCopyFailed(error) => {
                 out.log.push(format!("the copy of the index is out of use until the next start: {error}"));
             }
+            Notice::PageRepaired { structure, offset } => {
+                self.health.count_corruption();
+                out.log.push(format!("the {structure} is damaged at byte {offset}; repairing it from its other copy"));
+            }
+            Notice::PageLost { structure, offset } => {
+                self.health.count_corruption();
+                self.health.raise_flags(CsFlags::DAMAGED);
+                out.log.push(format!(
+                    "the {structure} is damaged at byte {offset}, and so is its other copy. The store may not open \
+                     again: replace this server before it restarts"
+                ));
+            }
+            Notice::RegionsDiffer { count, offset } => out.log.push(format!(
+                "the scrub searches for damaged blocks in {count} regions of the disk, the first at byte {offset}"
+            )),
+            Notice::FormatChanged { version } => {
+                out.log.push(format!("the chunk store has format {version} now; earlier releases cannot open it"));
+            }
             Notice::ReadFailed(error) => out.log.push(format!("the disk failed to read: {error}")),
         }
     }
@@ -321,6 +339,7 @@ impl CsCore {
                     self.note_damaged(chunk, block, out);
                 }
             }
+            Pending::Scrub => self.scrub.on_scrubbed(self.storage.store(), result, out),
             Pending::Compact => self.upkeep.on_compacted(self.storage.store(), now.mono, &result),
             Pending::Search => self.scrub.on_searched(),
             Pending::Check { chunk, first_block } => {

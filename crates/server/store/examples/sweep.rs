@@ -8,7 +8,9 @@
 use cairn_env::{Buf, BufMut, DiskDone, DiskOp, DiskRequest};
 use cairn_stdx::{FixedMap, Rng};
 use cairn_store::aged::{AgedStore, CHUNK_LEAVES, VERSION, VOLUME};
-use cairn_store::{LEAF_BLOCKS, Store, StoreConfig, StoreOptions, StoreOutput, StoreRequest, ZERO_BLOCK_CHECKSUM};
+use cairn_store::{
+    LEAF_BLOCKS, Notice, Store, StoreConfig, StoreOptions, StoreOutput, StoreRequest, ZERO_BLOCK_CHECKSUM,
+};
 use cairn_types::{BLOCK_SIZE, ChunkId, ClusterId, Epoch, Sequence};
 use std::collections::VecDeque;
 
@@ -129,6 +131,7 @@ impl Bench {
             self.answered += u64::from(token == WRITE_TOKEN);
             self.is_compacting &= token != COMPACTION_TOKEN;
         }
+        self.out.notices.retain(|notice| !matches!(notice, Notice::FormatChanged { .. }));
         assert_eq!(self.out.notices, []);
     }
 

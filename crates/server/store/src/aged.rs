@@ -140,7 +140,11 @@ impl<'a> Writer<'a> {
             self.free_cursor += 1;
         }
         (self.write)(self.free_cursor * SLOT_U64, bytes);
-        Pointer { slot: self.free_cursor, checksum: bound_checksum(bytes, PageKind::Tree, tree as u64, number) }
+        Pointer {
+            slot: self.free_cursor,
+            checksum: bound_checksum(bytes, PageKind::Tree, tree as u64, number),
+            mirror: 0,
+        }
     }
 
     fn bitmap_page(&mut self, page: u64) -> Pointer {
@@ -192,7 +196,7 @@ impl<'a> Writer<'a> {
         let mut depth = 0;
         while level.len() > 1 {
             depth += 1;
-            let above = |index| self.page(tree, page_number(depth, index), &pointer_page(&level, index));
+            let above = |index| self.page(tree, page_number(depth, index), &pointer_page(tree as u64, &level, index));
             level = (0..level.len().div_ceil(FANOUT)).map(above).collect();
         }
         TreeRoot { pages, top: level.first().copied().unwrap_or_default() }

@@ -8,6 +8,8 @@ use cairn_types::{ChunkId, ChunkVersion, ClusterId, Epoch, HostId, LayerId, Sequ
 
 /// Most blocks of one [`StoreRequest::Write`] or [`StoreRequest::Read`]: 1 MiB.
 pub const REQUEST_BLOCKS_MAX: u32 = 256;
+/// The `work` of [`StoreReply::Scrubbed`] for visiting a leaf is its mapped blocks divided by this.
+pub const LEAF_WORK_DIVISOR: u32 = 8;
 /// Blocks between two checkpoints on an SSD: 1 GiB.
 const LONG_CHAIN_BLOCKS_MAX: u64 = 262_144;
 /// Deltas on an SSD. Opening reads them all.
@@ -56,6 +58,11 @@ pub struct StoreOptions {
 }
 
 impl StoreOptions {
+    /// Virtual disks also claim to rotate, but only a slow disk gets an SSD beside it.
+    pub(crate) fn has_dense_log(&self) -> bool {
+        self.is_rotational && self.index_copy_bytes > 0
+    }
+
     /// Longer intervals between checkpoints, for a device of `device_size` bytes that does not seek. Each page is then
     /// written for more changes, and a crash leaves more to replay. A full leaf cache ends an interval sooner.
     pub fn for_solid_state(self, device_size: u64) -> Self {
@@ -230,6 +237,11 @@ pub enum StoreRequest {
     },
     /// Takes one step of compaction, which moves at most 1 MiB, or joins the step in progress. Durable when answered.
     Compact,
+    /// Verifies the next pages of the delta logs and the patches, and repairs a damaged copy. One step at a time.
+    ScrubMirrors,
+    /// Takes a step of a pass over all blocks and leaves in the disk's order, one at a time. Damage causes notices. A
+    /// step that examines a suspect block is answered as [`StoreRequest::Verify`] is.
+    ScrubDisk { begins_pass: bool },
 }
 
 /// The preferred location of data. Without such space, any free slots are used.
@@ -280,6 +292,8 @@ impl StoreRequest {
             | Self::SetLabel { .. }
             | Self::Checkpoint
             | Self::Compact
+            | Self::ScrubMirrors
+            | Self::ScrubDisk { .. }
             | Self::Grow { .. } => None,
         }
     }
@@ -319,6 +333,12 @@ pub enum StoreReply {
     },
     /// Answer to [`StoreRequest::Locate`], in the order of the blocks.
     Located(Vec<BlockLocation>),
+    Scrubbed {
+        /// What the step has cost, in blocks.
+        work: u32,
+        /// It was the last of its pass.
+        has_ended: bool,
+    },
     Compacted {
         /// Bytes of data that this step has moved.
         moved_bytes: u64,
@@ -386,6 +406,25 @@ pub enum Notice {
         blocks: Vec<u32>,
     },
     ReadFailed(DiskError),
+    /// One copy of a page is damaged, and is overwritten with the other. Nothing is lost.
+    PageRepaired {
+        structure: &'static str,
+        offset: u64,
+    },
+    /// Both copies of a page are damaged. The store works, but does not open again until the page is replaced.
+    PageLost {
+        structure: &'static str,
+        offset: u64,
+    },
+    /// Regions of the disk, the first at byte `offset`, do not hold what the index says. Their blocks are verified.
+    RegionsDiffer {
+        count: u64,
+        offset: u64,
+    },
+    /// The first checkpoint of a newer format is durable.
+    FormatChanged {
+        version: u16,
+    },
     /// The copy of the index is out of use until the store is opened again. Nothing is lost.
     IndexCopyFailed(DiskError),
     /// The store has stopped and answers everything with [`StoreError::Failed`].
@@ -524,6 +563,8 @@ pub struct StoreStats {
     pub leaf_misses: u64,
     /// Times that a request has waited for a page of the chunk table to be read.
     pub page_misses: u64,
+    /// Device reads of data for [`StoreRequest::Verify`].
+    pub verify_reads: u64,
     /// Index entries that are not merged into their leaves yet.
     pub deltas: u64,
     /// Rounds that the sweep has made through the delta logs since the store was opened.

@@ -7,13 +7,13 @@
 //! A store grows with a checkpoint whose superblock names more slots. They are used only when that has ended, so no
 //! root that recovery may choose is followed by a group outside of it.
 
-use crate::api::StoreOutput;
+use crate::api::{Notice, StoreOutput};
 use crate::chunks::NOT_CACHED;
 use crate::engine::{Engine, Io};
 use crate::layout::superblock::{Superblock, TreeRoot};
 use crate::layout::{FORMAT_VERSION, SLOT, SLOT_U64, SUPERBLOCK_SLOTS};
 use crate::snapshot::{PageWrite, Snapshot};
-use crate::tree::{DIRECTORY_TREE, PATCH_TREE, Tree};
+use crate::tree::{COPIES, DIRECTORY_TREE, PATCH_TREE, Tree};
 use cairn_env::{Buf, DiskOp};
 use cairn_stdx::planted;
 use cairn_types::ChunkId;
@@ -68,7 +68,7 @@ impl Engine {
         let tails = state.volumes.tail_page_count();
         let bitmap = state.live.page_count();
         let patches = state.live.patches.page_count();
-        let patch_cost = if patches > 1 { Tree::update_cost(patches, patches) } else { patches };
+        let patch_cost = if patches > 1 { Tree::mirrored_update_cost(patches, patches) } else { COPIES * patches };
         state.dirty_leaf_count
             + patch_cost
             + state.deltas.logs.checkpoint_cost()
@@ -245,6 +245,9 @@ impl Engine {
         state.space.checkpoint_durable();
         state.chunks.written();
         state.deltas.logs.checkpoint_durable();
+        if checkpoint.superblock.version > state.format_version {
+            out.notices.push(Notice::FormatChanged { version: checkpoint.superblock.version });
+        }
         state.format_version = checkpoint.superblock.version;
         if checkpoint.superblock.slot_count > state.slot_count {
             state.grow(checkpoint.superblock.slot_count);
@@ -253,5 +256,6 @@ impl Engine {
         out.done.extend(checkpoint.tokens.into_iter().map(|token| (token, Ok(crate::api::StoreReply::Done))));
         // Each one writes two of the four copies.
         self.superblocks_bad = self.superblocks_bad.saturating_sub(1);
+        self.resume_scrubs(out);
     }
 }

@@ -11,7 +11,7 @@ use crate::layout::{LEAF_BLOCKS, PageKind, SLOT, SLOT_U64, SUPERBLOCK_SLOTS, bou
 use crate::leaf::{Entry, parse_leaf};
 use crate::recovery::{choose_superblock, data_matches, load_tree_page, tree_load};
 use crate::state::State;
-use crate::tree::{FIRST_LOG_TREE, load_order, tree_name};
+use crate::tree::{FIRST_LOG_TREE, TreeLoad, load_order, tree_name};
 use cairn_env::{Buf, DiskError};
 use cairn_stdx::ColdSort;
 use cairn_stdx::checksum::crc64;
@@ -240,23 +240,11 @@ impl Doctor<'_, '_> {
         loop {
             let mut pages: Vec<Option<Buf>> = Vec::new();
             for index in 0..load.wanted().len() {
-                let slot = load.wanted()[index].slot;
-                if slot == 0 {
-                    pages.push(None);
-                    continue;
-                }
-                let wrong = match self.slot(slot) {
-                    Ok(page) if load.check(index, &page) => {
-                        pages.push(Some(page));
-                        (!owners.set(slot)).then(|| "the slot has two owners".to_owned())
-                    }
-                    Ok(_) => Some("checksum mismatch".to_owned()),
-                    Err(error) => Some(error.to_string()),
-                };
-                if let Some(detail) = wrong {
-                    self.report.add(Severity::Fatal, name, slot, detail);
+                let page = self.tree_page(&load, index, owners);
+                if page.is_none() && load.wanted()[index].slot != 0 {
                     return false;
                 }
+                pages.push(page);
             }
             if load.at_pages() {
                 for (page_number, page) in pages.iter().enumerate() {
@@ -274,6 +262,33 @@ impl Doctor<'_, '_> {
                 return false;
             }
         }
+    }
+
+    /// Checks all copies of a page, and returns an intact one.
+    fn tree_page(&mut self, load: &TreeLoad, index: usize, owners: &mut BusyMap) -> Option<Buf> {
+        let name = tree_name(load.number as usize);
+        let mut intact = None;
+        let mut faults = Vec::new();
+        for slot in load.slots(index) {
+            if !owners.set(slot) {
+                self.report.add(Severity::Fatal, name, slot, "the slot has two owners");
+                return None;
+            }
+            match self.slot(slot) {
+                Ok(page) if load.check(index, &page) => intact = Some(page),
+                Ok(_) => faults.push((slot, "checksum mismatch".to_owned())),
+                Err(error) => faults.push((slot, error.to_string())),
+            }
+        }
+        for (slot, detail) in faults {
+            if intact.is_some() {
+                let detail = format!("{detail}; the server's scrub repairs it from the page's other copy");
+                self.report.add(Severity::Damage, name, slot, detail);
+            } else {
+                self.report.add(Severity::Fatal, name, slot, detail);
+            }
+        }
+        intact
     }
 
     fn leaves(&mut self, state: &State, metadata: &BusyMap, owners: &mut BusyMap) {

@@ -12,6 +12,8 @@ use crate::layout::superblock::ChainPosition;
 use crate::layout::{GROWTH_BYTES_MIN, LEAF_BLOCKS, SLOT, SLOT_U64, SLOTS_MAX, SUPERBLOCK_SLOTS};
 use crate::paging::PageLoad;
 use crate::read::{ReadKind, ReadOp};
+use crate::scrub::disk_order::DiskScrub;
+use crate::scrub::mirrors::MirrorScrub;
 use crate::settling::Settling;
 use crate::stage::Mutation;
 use crate::state::State;
@@ -52,6 +54,16 @@ pub(crate) enum Io {
     },
     /// A dummy read whose completion gives the checkpoint another turn.
     Resume,
+    /// One copy of a page that the scrub verifies.
+    MirroredPage {
+        page: usize,
+        slot: u64,
+    },
+    PageRepair,
+    /// A run of the region that the scrub verifies.
+    Region {
+        first_slot: u64,
+    },
 }
 
 /// The operation that waits for a leaf.
@@ -59,6 +71,7 @@ pub(crate) enum Waiter {
     Mutation(u64),
     Read(u64),
     Sweep,
+    Scrub,
 }
 
 struct FlushInFlight {
@@ -144,6 +157,9 @@ pub(crate) struct Engine {
     /// Blocks of the deferred writes that are not answered yet. Their slots are reserved.
     pub(crate) deferred_blocks: u64,
     pub(crate) sweep: Sweep,
+    pub(crate) mirror_scrub: MirrorScrub,
+    pub(crate) disk_scrub: DiskScrub,
+    pub(crate) verify_reads: u64,
     /// Groups and blocks since the last checkpoint snapshot.
     pub(crate) chain_groups: u64,
     pub(crate) chain_blocks: u64,
@@ -211,6 +227,9 @@ impl Engine {
             inflight_leaves: 0,
             deferred_blocks: 0,
             sweep: Sweep::default(),
+            mirror_scrub: MirrorScrub::default(),
+            disk_scrub: DiskScrub::default(),
+            verify_reads: 0,
             chain_groups: seed.chain_groups,
             chain_blocks: seed.chain_blocks,
             durable: 0,
@@ -276,6 +295,8 @@ impl Engine {
             StoreRequest::Locate { chunk, first_block } => {
                 self.submit_read(token, chunk, first_block, LEAF_BLOCKS, ReadKind::Locate, out);
             }
+            StoreRequest::ScrubMirrors => self.scrub_mirrors(token, out),
+            StoreRequest::ScrubDisk { begins_pass } => self.scrub_disk(token, begins_pass, out),
             StoreRequest::Flush => self.request_flush(token, out),
             StoreRequest::Settle { volume, epoch, sequence } => {
                 self.settling.add(volume, (epoch, sequence), &mut self.state);
@@ -384,7 +405,12 @@ impl Engine {
             (Io::Flush, Err(_)) if planted!("store_retry_fsync") => {
                 self.flush_done(out);
             }
-            (Io::Group { .. } | Io::Flush | Io::Checkpoint { .. }, Err(error)) => self.stop(error.to_string(), out),
+            (Io::MirroredPage { page, slot }, result) => self.mirrored_page_read(page, slot, result, out),
+            (Io::Region { first_slot }, result) => self.region_run_read(first_slot, result, out),
+            (Io::PageRepair, Ok(_)) => self.mirror_request_done(out),
+            (Io::Group { .. } | Io::Flush | Io::PageRepair | Io::Checkpoint { .. }, Err(error)) => {
+                self.stop(error.to_string(), out)
+            }
             (Io::Leaf { chunk, number }, result) => self.leaf_loaded(chunk, number, result, out),
             (Io::Page { number }, result) => self.page_read(number, result, out),
             (Io::Probe { chunk, number }, result) => self.probe_read(chunk, number, result, out),
@@ -409,6 +435,8 @@ impl Engine {
         tokens.extend(std::mem::take(&mut self.staged).into_values().flatten().map(|mutation| mutation.token));
         tokens.extend(std::mem::take(&mut self.reads).into_values().map(|read| read.token));
         tokens.extend(std::mem::take(&mut self.page_loads).into_values().flat_map(PageLoad::into_tokens));
+        tokens.extend(self.mirror_scrub.token.take());
+        tokens.extend(self.disk_scrub.token.take());
         tokens.append(&mut self.checkpoint_waiters);
         tokens.extend(self.checkpoint.take().into_iter().flat_map(|checkpoint| checkpoint.tokens));
         out.done.extend(tokens.into_iter().map(|token| (token, Err(error.clone()))));
@@ -521,6 +549,7 @@ impl Engine {
         let load = self.loads.get_mut(&(chunk, number)).expect("a load has waiters");
         let is_needed = load.waiters.iter().any(|waiter| match waiter {
             Waiter::Mutation(_) | Waiter::Sweep => true,
+            Waiter::Scrub => false,
             // Without a listing, a rebuild could copy nothing from this replica.
             Waiter::Read(read) => self.reads.get(read).is_some_and(ReadOp::is_list),
         });
@@ -573,6 +602,7 @@ impl Engine {
             match waiter {
                 Waiter::Read(read) => self.read_leaf_ready(read, number, error.clone(), out),
                 Waiter::Sweep => self.sweep_leaf_ready(chunk, number, error.is_none()),
+                Waiter::Scrub => self.scrub_leaf_ready(chunk, number, error.as_ref(), out),
                 Waiter::Mutation(id) => {
                     self.mutation_leaf_ready(chunk, id, number, error.clone());
                     pump = true;

@@ -100,10 +100,14 @@ impl IndexCopy {
             }
             out.disk.push(request);
         }
-        if std::mem::replace(&mut self.flushed_generation, generation) != generation {
+        let has_checkpointed = std::mem::replace(&mut self.flushed_generation, generation) != generation;
+        // A replay needs the leaves that were copied since the last checkpoint.
+        if has_checkpointed || (self.queue.is_empty() && self.in_flight.is_empty()) {
             while let Some((slot, bytes)) = self.table.next_dirty_page() {
                 self.queue.push_back((slot, Task::Write(bytes)));
             }
+        }
+        if has_checkpointed {
             self.queue.push_back((0, Task::Flush));
         }
         self.issue(out);

@@ -92,6 +92,8 @@ pub(crate) struct Pointer {
     /// Zero: no slot; the page reads as zeros.
     pub slot: u64,
     pub checksum: u64,
+    /// The slot of the second copy in a mirrored tree, and otherwise zero.
+    pub mirror: u64,
 }
 
 /// What kind of page a checksum belongs to; part of the binding.
@@ -103,8 +105,16 @@ pub(crate) enum PageKind {
 
 /// Mixes a page's identity into its checksum, so that a misdirected write is detected.
 pub(crate) fn bound_checksum(content: &[u8], kind: PageKind, owner: u64, number: u64) -> u64 {
-    let mut x = (kind as u64) ^ owner.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ number.rotate_left(32);
+    cairn_stdx::checksum::crc64(content) ^ binding(kind, owner, number)
+}
+
+pub(crate) fn binding(kind: PageKind, owner: u64, number: u64) -> u64 {
+    mix((kind as u64) ^ owner.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ number.rotate_left(32))
+}
+
+/// The finalizer of SplitMix64.
+pub(crate) fn mix(mut x: u64) -> u64 {
     x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     x = (x ^ (x >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    cairn_stdx::checksum::crc64(content) ^ x ^ (x >> 31)
+    x ^ (x >> 31)
 }

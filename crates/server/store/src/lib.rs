@@ -39,6 +39,7 @@ mod reader;
 mod recovery;
 mod relocation;
 mod rewriter;
+mod scrub;
 mod segments;
 mod settling;
 mod snapshot;
@@ -52,8 +53,9 @@ mod volumes;
 mod write;
 
 pub use api::{
-    BlockLocation, ChangedRange, FormatError, Notice, OpenError, OpenReport, Placement, REQUEST_BLOCKS_MAX, ReadData,
-    StoreConfig, StoreError, StoreOptions, StoreOutput, StoreReply, StoreRequest, StoreStats,
+    BlockLocation, ChangedRange, FormatError, LEAF_WORK_DIVISOR, Notice, OpenError, OpenReport, Placement,
+    REQUEST_BLOCKS_MAX, ReadData, StoreConfig, StoreError, StoreOptions, StoreOutput, StoreReply, StoreRequest,
+    StoreStats,
 };
 pub use chunks::{ChunkInfo, IDLE_CHUNK_BYTES};
 pub use discard::DiscardStep;

@@ -53,7 +53,10 @@ impl Engine {
     fn read_page(&mut self, number: u32, out: &mut StoreOutput) {
         let slot = self.trees[CHUNK_TREE].levels[0][number as usize].slot;
         self.issue(Io::Page { number }, DiskOp::Read { offset: slot * SLOT_U64, len: SLOT as u32 }, out);
-        let is_for_scrub = matches!(self.page_loads[&number].waiting.first(), Some((_, StoreRequest::Verify { .. })));
+        let is_for_scrub = matches!(
+            self.page_loads[&number].waiting.first(),
+            Some((_, StoreRequest::Verify { .. } | StoreRequest::ScrubDisk { .. }))
+        );
         self.name_pages(&[self.trees[CHUNK_TREE].page(0, number as usize)], is_for_scrub, out);
     }
 
@@ -110,7 +113,8 @@ impl Engine {
 
     /// Leaves get the memory that nothing else takes.
     pub(crate) fn enforce_memory_limit(&mut self) {
-        let taken = self.fixed_bytes() + self.state.chunks.open_count() * OPEN_CHUNK_BYTES;
+        let taken =
+            self.fixed_bytes() + self.state.sums.memory_bytes() + self.state.chunks.open_count() * OPEN_CHUNK_BYTES;
         self.state.cache.available_bytes = self.options.memory_bytes_max.saturating_sub(taken);
         self.state.cache.lent_bytes = self.state.deltas.memory_bytes();
     }

@@ -164,6 +164,9 @@ impl Engine {
         }
         read.ordinal = Some(self.state.space.read_begins());
         read.outstanding = read.runs.len() as u32;
+        if read.kind == ReadKind::Verify {
+            self.verify_reads += read.runs.len() as u64;
+        }
         read.pieces = vec![None; read.runs.len()];
         let issued = out.disk.len();
         for piece in 0..read.outstanding {

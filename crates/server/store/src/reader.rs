@@ -7,8 +7,6 @@ use cairn_env::{Buf, DiskError, DiskErrorKind, DiskOp, DiskRequest, IoId};
 use cairn_stdx::FixedMap;
 
 const READ_SLOTS_MAX: usize = 64;
-/// Longest read that includes slots which are not wanted: 2 MiB.
-const SPAN_SLOTS_MAX: u64 = 512;
 const SPANS_IN_FLIGHT_MAX: usize = 2;
 const READS_IN_FLIGHT_MAX: usize = 16;
 
@@ -17,7 +15,9 @@ enum Joining {
     Never,
     #[default]
     Neighbours,
-    AcrossGaps,
+    AcrossGaps {
+        slots_max: u64,
+    },
 }
 
 #[derive(Default)]
@@ -45,9 +45,9 @@ impl Reader {
         Self { joining: Joining::Never, ..Self::new(slots) }
     }
 
-    /// Also reads what lies between the slots. Nothing may be written meanwhile.
-    pub(crate) fn across_gaps(slots: Vec<u64>) -> Self {
-        Self { joining: Joining::AcrossGaps, ..Self::new(slots) }
+    /// Also reads what lies between the slots, up to `slots_max` in a request. Nothing may be written meanwhile.
+    pub(crate) fn across_gaps(slots: Vec<u64>, slots_max: u64) -> Self {
+        Self { joining: Joining::AcrossGaps { slots_max }, ..Self::new(slots) }
     }
 
     /// Bytes of the read that covers `count` slots from index `start`.
@@ -60,14 +60,15 @@ impl Reader {
     }
 
     pub(crate) fn issue(&mut self, next_io: &mut u64, out: &mut StoreOutput) {
-        let in_flight_max = if self.joining == Joining::AcrossGaps { SPANS_IN_FLIGHT_MAX } else { READS_IN_FLIGHT_MAX };
+        let in_flight_max =
+            if matches!(self.joining, Joining::AcrossGaps { .. }) { SPANS_IN_FLIGHT_MAX } else { READS_IN_FLIGHT_MAX };
         while self.next < self.slots.len() && self.in_flight.len() < in_flight_max {
             let start = self.next;
             let first = self.slots[start];
             let joins = |pair: &&[u64]| match self.joining {
                 Joining::Never => false,
                 Joining::Neighbours => pair[1] == pair[0] + 1 && pair[1] < first + READ_SLOTS_MAX as u64,
-                Joining::AcrossGaps => pair[1] > pair[0] && pair[1] < first + SPAN_SLOTS_MAX,
+                Joining::AcrossGaps { slots_max } => pair[1] > pair[0] && pair[1] < first + slots_max,
             };
             let count = 1 + self.slots[start..].windows(2).take_while(joins).count();
             self.next += count;

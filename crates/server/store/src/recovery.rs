@@ -28,10 +28,11 @@ use crate::layout::superblock::{ChainPosition, LABEL_BYTES, Superblock, Superblo
 use crate::layout::{SLOT, SLOT_U64, SLOTS_MIN, SUPERBLOCK_SLOTS, leaves_of};
 use crate::reader::Reader;
 use crate::rewriter::Rewriter;
+use crate::scrub::mirrors::PageRepair;
 use crate::state::State;
 use crate::tree::{
     BITMAP_TREE, CHUNK_TREE, DIRECTORY_TREE, FIRST_LOG_TREE, PATCH_TREE, TAIL_TREE, Tree, TreeLoad, VOLUME_TREE,
-    load_order, tree_name,
+    is_mirrored, load_order, tree_name,
 };
 use crate::volumes::{TailEntry, parse_tail_page};
 use cairn_env::{Buf, BufMut, DiskDone, DiskErrorKind};
@@ -43,6 +44,9 @@ use std::ops::Range;
 
 /// Slots read ahead while walking the chain.
 const WALK_SLOTS: u64 = 16;
+/// Longest read that includes slots which are not wanted: 2 MiB, and 8 MiB in a dense log.
+const SPAN_SLOTS_MAX: u64 = 512;
+const DENSE_SPAN_SLOTS_MAX: u64 = 2048;
 /// Data slots verified at once: 8 MiB.
 const VERIFY_SLOTS_MAX: usize = 2048;
 /// Leaves read at once: 4 MiB.
@@ -56,6 +60,8 @@ enum Phase {
     Superblocks,
     /// Reading the current level of a tree from this page on.
     Tree(TreeLoad, usize),
+    /// Reading both copies of the pages that are missing in that batch.
+    Mirrors(TreeLoad, usize, Vec<Option<Buf>>),
     Walk,
     Scan,
     /// Verifying the data of the groups between these two indexes.
@@ -93,6 +99,8 @@ pub(crate) struct Recovery {
     root: Option<Superblock>,
     state: State,
     trees: Vec<Tree>,
+    /// They wait for the replay, which shows that nothing newer is in their slots.
+    repairs: Vec<PageRepair>,
     /// The entries of the tail tree with the slots of their pages, until their chunks are open.
     tails: Vec<(u64, TailEntry)>,
     groups: Vec<WalkedGroup>,
@@ -141,6 +149,7 @@ impl Recovery {
             root: None,
             state: State::new(SLOTS_MIN, 0),
             trees: Vec::with_capacity(load_order().count()),
+            repairs: Vec::new(),
             tails: Vec::new(),
             groups: Vec::new(),
             position: ChainPosition::default(),
@@ -156,8 +165,11 @@ impl Recovery {
 
     fn read(&mut self, slots: Vec<u64>, out: &mut StoreOutput) {
         self.reader = match self.phase {
-            Phase::RetryLeaves(..) | Phase::RetryLog(..) => Reader::one_by_one(slots),
-            Phase::Scan if self.options.is_rotational => Reader::across_gaps(slots),
+            Phase::RetryLeaves(..) | Phase::RetryLog(..) | Phase::Mirrors(..) => Reader::one_by_one(slots),
+            Phase::Walk | Phase::Scan | Phase::Verify(..) if self.options.has_dense_log() => {
+                Reader::across_gaps(slots, DENSE_SPAN_SLOTS_MAX)
+            }
+            Phase::Scan if self.options.is_rotational => Reader::across_gaps(slots, SPAN_SLOTS_MAX),
             _ => Reader::new(slots),
         };
         if self.options.index_copy_bytes > 0 {
@@ -179,6 +191,7 @@ impl Recovery {
             match std::mem::replace(&mut self.phase, Phase::Superblocks) {
                 Phase::Superblocks => self.superblocks_read(reader)?,
                 Phase::Tree(load, from) => self.tree_read(load, from, reader)?,
+                Phase::Mirrors(load, from, pages) => self.mirrors_read(load, from, pages, reader)?,
                 Phase::ChunkPages(pages) => self.chunk_pages_read(pages, reader)?,
                 phase @ (Phase::Walk | Phase::Scan | Phase::Verify(..)) => {
                     let error = reader.error.clone();
@@ -246,6 +259,7 @@ impl Recovery {
         let newest = copies.into_iter().filter_map(|(slot, page)| Some((slot, page.filter(is_newest)?))).collect();
         self.rewrite(newest);
         self.state = State::new(root.slot_count, self.options.cache_bytes);
+        self.state.space.is_stream_dense = self.options.has_dense_log();
         self.state.label = root.label;
         self.state.load_format(root.version);
         if root.trees[0].pages > self.state.live.page_count() {
@@ -269,29 +283,59 @@ impl Recovery {
         self.root.as_ref().expect("the superblock is read first")
     }
 
-    fn tree_read(&mut self, mut load: TreeLoad, from: usize, reader: Reader) -> Result<(), OpenError> {
-        let number = load.number as usize;
-        let name = tree_name(number);
-        if let Some(error) = reader.error {
+    fn tree_read(&mut self, load: TreeLoad, from: usize, mut reader: Reader) -> Result<(), OpenError> {
+        let has_mirrors = is_mirrored(load.number);
+        if let Some(error) = reader.error.take().filter(|error| !has_mirrors || error.kind != DiskErrorKind::Io) {
             return Err(OpenError::Io(error));
         }
-        let mut read = reader.finish();
-        let batch = batch_of(&load, from);
-        let mut pages: Vec<Option<Buf>> = Vec::with_capacity(batch.len());
-        for index in batch.clone() {
-            if load.wanted()[index].slot == 0 {
-                pages.push(None);
-                continue;
+        let mut pages = vec![None; batch_of(&load, from).len()];
+        for (index, (_, page)) in missing_pages(&load, from, &pages).into_iter().zip(reader.finish()) {
+            pages[index - from] = page.filter(|page| load.check(index, page));
+        }
+        if has_mirrors && !missing_pages(&load, from, &pages).is_empty() {
+            self.phase = Phase::Mirrors(load, from, pages);
+            return Ok(());
+        }
+        self.install_batch(load, from, pages)
+    }
+
+    fn mirrors_read(
+        &mut self,
+        load: TreeLoad,
+        from: usize,
+        mut pages: Vec<Option<Buf>>,
+        mut reader: Reader,
+    ) -> Result<(), OpenError> {
+        let error = reader.error.take();
+        let read: Vec<Page> = reader.finish().collect();
+        for (index, copies) in missing_pages(&load, from, &pages).into_iter().zip(read.chunks(2)) {
+            let is_intact = |bytes: &Buf| load.check(index, bytes) || planted!("store_trusts_mirror");
+            let intact = copies.iter().filter_map(|(_, page)| page.clone()).rfind(is_intact);
+            if let Some(bytes) = &intact {
+                for (slot, _) in copies.iter().filter(|(_, page)| *page != intact) {
+                    self.repairs.push(PageRepair { tree: load.number as usize, slot: *slot, bytes: bytes.clone() });
+                }
+            } else if let Some(error) = error {
+                return Err(OpenError::Io(error));
             }
-            let (slot, page) = read.next().expect("every present page was read");
-            let page = page.filter(|page| load.check(index, page));
-            let page = page.ok_or_else(|| damaged(name, slot, "checksum mismatch"))?;
+            pages[index - from] = intact;
+        }
+        self.install_batch(load, from, pages)
+    }
+
+    /// Takes the verified pages of a level from `from` on.
+    fn install_batch(&mut self, mut load: TreeLoad, from: usize, mut pages: Vec<Option<Buf>>) -> Result<(), OpenError> {
+        let number = load.number as usize;
+        let name = tree_name(number);
+        let batch = batch_of(&load, from);
+        if let Some(index) = missing_pages(&load, from, &pages).first() {
+            return Err(damaged(name, load.wanted()[*index].slot, "checksum mismatch"));
+        }
+        for slot in batch.clone().flat_map(|index| load.slots(index)) {
             if !self.state.space.busy.set(slot) {
                 return Err(damaged(name, slot, "the slot is used twice"));
             }
-            pages.push(Some(page));
         }
-        drop(read);
         if !load.at_pages() {
             if !load.descend(&mut |index| pages[index].take()) {
                 return Err(damaged(name, 0, "a pointer leads outside the disk"));
@@ -394,6 +438,14 @@ impl Recovery {
             Phase::ChunkPages(pages) => {
                 let pointers = &self.trees[CHUNK_TREE].levels[0];
                 pages.iter().take(PAGES_AT_ONCE_MAX).map(|page| pointers[*page as usize].slot).collect()
+            }
+            Phase::Mirrors(load, from, pages) => {
+                missing_pages(load, *from, pages).into_iter().flat_map(|index| load.slots(index)).collect()
+            }
+            Phase::Walk if self.options.has_dense_log() => {
+                // The reads grow with the chain, so that a short one costs little.
+                let count = (WALK_SLOTS * (1 + self.groups.len() as u64)).min(DENSE_SPAN_SLOTS_MAX);
+                (self.position.current.start..self.state.slot_count).take(count as usize).collect()
             }
             Phase::Walk => {
                 let run = self.position.current;
@@ -679,6 +731,9 @@ impl Recovery {
         };
         let mut engine = Engine::new(seed, report);
         engine.start_session(label, out);
+        for repair in self.repairs.drain(..) {
+            engine.repair_page(repair, out);
+        }
         Ok(engine)
     }
 
@@ -706,6 +761,11 @@ impl Recovery {
 fn batch_of(load: &TreeLoad, from: usize) -> Range<usize> {
     let count = load.wanted().len();
     from..if load.at_pages() { count.min(from + PAGES_AT_ONCE_MAX) } else { count }
+}
+
+/// The indexes of the pages that exist, and that `pages` lacks. It begins with page `from`.
+fn missing_pages(load: &TreeLoad, from: usize, pages: &[Option<Buf>]) -> Vec<usize> {
+    batch_of(load, from).filter(|index| load.wanted()[*index].slot != 0 && pages[index - from].is_none()).collect()
 }
 
 /// Installs one page of a metadata tree; an absent page has no bytes.

@@ -42,7 +42,11 @@ impl Settling {
     pub(crate) fn finish_before(&mut self, request: &StoreRequest, state: &mut State) {
         use StoreRequest::{CreateChunk, Flush, Locate, Placed, Read, Settle, Verify, Write};
         let is_write = matches!(request, Write { copied: false, .. } | CreateChunk { .. } | Placed(..));
-        if is_write || matches!(request, Read { .. } | Verify { .. } | Locate { .. } | Flush | Settle { .. }) {
+        let is_scrub = matches!(request, StoreRequest::ScrubMirrors | StoreRequest::ScrubDisk { .. });
+        if is_write
+            || is_scrub
+            || matches!(request, Read { .. } | Verify { .. } | Locate { .. } | Flush | Settle { .. })
+        {
             return;
         }
         while let Some((volume, goal)) = self.goals.pop_first() {

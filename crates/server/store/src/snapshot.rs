@@ -8,16 +8,19 @@
 use crate::chunks::NOT_CACHED;
 use crate::deltas::logs::directory_of;
 use crate::index_page::IndexPage;
-use crate::layout::{PageKind, SLOT, bound_checksum};
+use crate::layout::{PageKind, Pointer, SLOT, bound_checksum};
 use crate::leaf::Leaf;
 use crate::state::State;
 use crate::tree::{BITMAP_TREE, CHUNK_TREE, DIRECTORY_TREE, FIRST_LOG_TREE, PATCH_TREE, TAIL_TREE, Tree, VOLUME_TREE};
 use cairn_env::{Buf, BufMut};
 use cairn_stdx::planted;
 use cairn_types::ChunkId;
+use std::collections::VecDeque;
 
 /// Chunks that the sweep visits in one slice.
 const SLICE_CHUNKS_MAX: usize = 512;
+/// Second copies that are collected, so that neighbors share a write.
+const MIRROR_BATCH_PAGES: usize = 32;
 
 /// A captured leaf. It is shared with the cache until either changes or drops it.
 pub(crate) struct SnapshotLeaf {
@@ -67,6 +70,8 @@ pub(crate) struct Snapshot {
     /// Empty if no delta log has changed.
     logs: Vec<EncodedTree>,
     directory: EncodedTree,
+    collected_mirrors: VecDeque<PageWrite>,
+    due_mirrors: VecDeque<PageWrite>,
 }
 
 impl Snapshot {
@@ -88,6 +93,8 @@ impl Snapshot {
             },
             logs: state.deltas.logs.snapshot(),
             directory: EncodedTree::default(),
+            collected_mirrors: VecDeque::new(),
+            due_mirrors: VecDeque::new(),
         }
     }
 
@@ -96,7 +103,7 @@ impl Snapshot {
     }
 
     pub(crate) fn is_serialized(&self) -> bool {
-        self.stage == Stage::Serialized
+        self.stage == Stage::Serialized && self.collected_mirrors.is_empty() && self.due_mirrors.is_empty()
     }
 
     /// None after the last page, and when the sweep has used up this slice.
@@ -115,12 +122,34 @@ impl Snapshot {
             state.chunks.trim_pages();
             self.begin_tree(BITMAP_TREE, state, trees);
         }
+        if self.collected_mirrors.len() >= MIRROR_BATCH_PAGES {
+            self.due_mirrors.append(&mut self.collected_mirrors);
+        }
+        if let Some(mirror) = self.due_mirrors.pop_front() {
+            return Some(mirror);
+        }
         let mut bytes = BufMut::recycled(SLOT);
-        let (slot, name) = self.next_tree_page(&mut bytes, state, trees)?;
-        Some(PageWrite { slot, name, bytes: bytes.freeze(), leaf: None })
+        let Some((pointer, name)) = self.next_tree_page(&mut bytes, state, trees) else {
+            return self.collected_mirrors.pop_front();
+        };
+        let bytes = bytes.freeze();
+        if pointer.mirror != 0 && !planted!("store_mirror_not_written") {
+            self.collected_mirrors.push_back(PageWrite {
+                slot: pointer.mirror,
+                name,
+                bytes: bytes.clone(),
+                leaf: None,
+            });
+        }
+        Some(PageWrite { slot: pointer.slot, name, bytes, leaf: None })
     }
 
-    fn next_tree_page(&mut self, out: &mut [u8], state: &mut State, trees: &mut [Tree]) -> Option<(u64, IndexPage)> {
+    fn next_tree_page(
+        &mut self,
+        out: &mut [u8],
+        state: &mut State,
+        trees: &mut [Tree],
+    ) -> Option<(Pointer, IndexPage)> {
         loop {
             match self.stage {
                 Stage::Pages { tree } => {
@@ -184,7 +213,9 @@ impl State {
         for (number, slot) in numbers.into_iter().zip(slots) {
             let reference = &mut references[number];
             assert!(self.live.change_with_snapshot(slot, true), "a free slot is not live");
+            self.sums.toggle_leaf(chunk, number as u32, reference);
             let old = std::mem::replace(&mut reference.slot, slot);
+            self.sums.toggle_leaf(chunk, number as u32, reference);
             self.unplaced_leaves -= u64::from(old == 0);
             // A slot that is not live here belongs to two leaves on a forged disk: it is left alone.
             if old != 0 && !planted!("store_leaks_slots") && self.live.change_with_snapshot(old, false) {
@@ -202,7 +233,13 @@ impl State {
         leaf.encode(&mut bytes);
         self.cache.release_snapshot(leaf);
         let reference = self.chunks.snapshot_leaf(chunk, number);
+        let before = *reference;
         reference.checksum = bound_checksum(&bytes, PageKind::Leaf, chunk.0, u64::from(number));
+        // The chunk may have been deleted since the snapshot.
+        if self.sums.is_active() && self.live.get(reference.slot) {
+            self.sums.toggle_leaf(chunk, number, &before);
+            self.sums.toggle_leaf(chunk, number, reference);
+        }
         let name = IndexPage::leaf(chunk, number, reference.checksum);
         PageWrite { slot: reference.slot, name, bytes: bytes.freeze(), leaf: Some((chunk, number)) }
     }

@@ -34,6 +34,9 @@ pub(crate) struct Space {
     slot_count: u64,
     cursor: u64,
     meta_cursor: u64,
+    mirror_cursor: u64,
+    /// The stream takes the nearest hole instead of the longest, so that few long reads cover the log.
+    pub(crate) is_stream_dense: bool,
     extent_cursor: u64,
     hole_cursor: u64,
     pub(crate) current: Run,
@@ -62,6 +65,8 @@ impl Space {
             slot_count,
             cursor: 0,
             meta_cursor: slot_count / 2,
+            mirror_cursor: slot_count / 4 * 3,
+            is_stream_dense: false,
             extent_cursor: 0,
             hole_cursor: 0,
             current: Run::default(),
@@ -119,7 +124,11 @@ impl Space {
     fn reserve_after(&mut self) {
         let target = self.run_target();
         self.reclaim_for(target);
-        self.after = match self.busy.find(self.cursor, SEARCH_WINDOW, target) {
+        let mut found = self.busy.find(self.cursor, SEARCH_WINDOW, target);
+        if self.is_stream_dense && found.is_some_and(|run| run.len() < target.min(LONG_RUN)) {
+            found = self.busy.find(self.cursor, 0, target);
+        }
+        self.after = match found {
             Some(run) => {
                 self.busy.set_run(run);
                 self.cursor = run.end;
@@ -222,6 +231,14 @@ impl Space {
         slots
     }
 
+    /// Allocates the slot for the second copy of a page. With a cursor of its own, it is rarely near the first.
+    pub(crate) fn allocate_mirror(&mut self) -> u64 {
+        std::mem::swap(&mut self.meta_cursor, &mut self.mirror_cursor);
+        let slot = self.allocate(1)[0];
+        std::mem::swap(&mut self.meta_cursor, &mut self.mirror_cursor);
+        slot
+    }
+
     /// `slot` lost its last reference.
     pub(crate) fn release(&mut self, slot: u64) {
         assert!(self.busy.get(slot), "slot {slot} released while free");
@@ -238,7 +255,7 @@ impl Space {
         if planted!("store_free_before_checkpoint") {
             self.checkpoint_durable();
         }
-        // Only data slots are read without a pin, so this batch of metadata slots waits for no read.
+        // From now on only data is read without a pin, so this batch of metadata slots waits for no later read.
         self.batches.push_back(Batch { slots: Segments::default(), reads_before: 0, durable: false });
     }
 

@@ -10,6 +10,7 @@ use crate::layout::group::{Record, records};
 use crate::layout::superblock::LABEL_BYTES;
 use crate::layout::{FORMAT_FIRST, LEAF_BLOCKS, PageKind, bound_checksum, segments};
 use crate::leaf::{Entry, LEAF_ENTRIES, Leaf, parse_leaf};
+use crate::scrub::sums::RegionSums;
 use crate::snapshot::SnapshotLeaf;
 use crate::space::Space;
 use crate::volumes::{TailEntry, Volumes};
@@ -26,6 +27,7 @@ pub(crate) struct State {
     pub cache: Cache,
     pub deltas: Deltas,
     pub space: Space,
+    pub sums: RegionSums,
     /// Leaves that the running checkpoint has captured, and not serialized yet.
     pub captured_leaves: VecDeque<SnapshotLeaf>,
     /// Leaves that it has yet to capture.
@@ -53,6 +55,7 @@ impl State {
             cache: Cache::new(cache_bytes),
             deltas: Deltas::new(),
             space: Space::new(slot_count),
+            sums: RegionSums::default(),
             captured_leaves: VecDeque::new(),
             frozen_leaf_count: 0,
             dirty_leaf_count: 0,
@@ -145,7 +148,7 @@ impl State {
         self.space.grow(slot_count);
     }
 
-    /// Marks a leaf as changed and returns its handle; none when it is not in memory. Only for `merged_leaf`.
+    /// Marks a leaf as changed and returns its handle; none when it is not in memory. Edits need `merged_leaf`.
     pub(crate) fn dirty_leaf(&mut self, chunk: ChunkId, number: u32) -> Option<u32> {
         let owner = self.chunks.get(chunk)?;
         let reference = *owner.open().leaves.get(number as usize)?;
@@ -273,6 +276,8 @@ impl State {
                     Content::Data(next) => next().ok_or("fewer data slots than checksums")?,
                 };
                 let old = leaf.update(place, |_| new);
+                self.sums.toggle_entry(chunk, number, old);
+                self.sums.toggle_entry(chunk, number, new);
                 was_damaged |= old.is_damaged();
                 if let Some(slot) = new.slot() {
                     if !self.live.set(slot) {
@@ -337,6 +342,7 @@ impl State {
             // The block was mapped in the other replicas.
             None => self.count_mapped(chunk, 1),
         }
+        self.sums.toggle_entry(chunk, block / LEAF_BLOCKS, old);
         Ok(false)
     }
 
@@ -384,7 +390,7 @@ impl State {
         if owner.open().tail_entries > 0 {
             self.volumes.tail_drop_chunk(owner.info.volume, chunk);
         }
-        for reference in &owner.open().leaves {
+        for (number, reference) in (0..).zip(&owner.open().leaves) {
             if reference.cached == NOT_CACHED {
                 if reference.slot != 0 {
                     return Err("a delete with a leaf that is not loaded");
@@ -395,6 +401,12 @@ impl State {
             if cached.is_dirty() {
                 self.dirty_leaf_count -= 1;
                 self.unplaced_leaves -= u64::from(reference.slot == 0);
+            }
+            if self.sums.is_active() {
+                self.sums.toggle_leaf(chunk, number, reference);
+                for place in 0..LEAF_ENTRIES {
+                    self.sums.toggle_entry(chunk, number, cached.leaf.get(place));
+                }
             }
             for slot in cached.leaf.slots() {
                 if !self.live.clear(slot) {
@@ -411,7 +423,9 @@ impl State {
             }
         }
         self.chunks.vacate(chunk, owner);
-        self.drop_deltas(chunk)
+        self.drop_deltas(chunk)?;
+        self.sums.forget(chunk);
+        Ok(())
     }
 
     /// Sets the version of a chunk and of its unsettled blocks. They count as written in the new version, so that a
@@ -435,7 +449,7 @@ impl State {
 
     /// Slots that hold data or will after the next checkpoint.
     pub(crate) fn occupied(&self) -> u64 {
-        self.live.ones() + self.unplaced_leaves + self.chunks.page_count() + self.deltas.logs.page_count()
+        self.live.ones() + self.unplaced_leaves + self.chunks.page_count() + self.deltas.logs.slot_count()
     }
 }
 

@@ -333,7 +333,7 @@ impl Store {
         let busy = &state.space.busy;
         let has_copy = self.index_copy.as_ref().is_some_and(|copy| !copy.has_failed);
         let capacity = engine.capacity();
-        let transient = state.deltas.count() + state.deltas.logs.page_count();
+        let transient = state.deltas.count() + state.deltas.logs.slot_count();
         let used = state.occupied().saturating_sub(transient).min(capacity);
         StoreStats {
             capacity_bytes: capacity * SLOT_U64,
@@ -348,6 +348,7 @@ impl Store {
             leaf_hits: engine.leaf_hits,
             leaf_misses: engine.leaf_misses,
             page_misses: engine.page_misses,
+            verify_reads: engine.verify_reads,
             deltas: state.deltas.count(),
             sweep_rounds: engine.sweep.restart_count / LOG_COUNT as u64,
             format_version: state.format_version,

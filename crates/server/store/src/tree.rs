@@ -1,7 +1,9 @@
 //! Metadata trees: an array of 4 KiB pages reached through pages of checksummed pointers, all copy-on-write.
 //!
 //! Each checkpoint writes the pages that changed and the pointer pages above them, and the superblock points to the
-//! top. The pointers of all levels stay in memory (16 bytes a page).
+//! top. The pointers of all levels stay in memory (24 bytes a page).
+//!
+//! The trees of format 2 are *mirrored*: each of their pages is in two slots, and its pointer names both.
 
 use crate::deltas::logs::LOG_COUNT;
 use crate::index_page::IndexPage;
@@ -13,6 +15,9 @@ use std::collections::BTreeSet;
 
 /// Pointers a pointer page holds.
 pub(crate) const FANOUT: usize = 256;
+pub(crate) const MIRRORED_FANOUT: usize = 170;
+/// Slots that a page of a mirrored tree takes.
+pub(crate) const COPIES: u64 = 2;
 pub(crate) const BITMAP_TREE: usize = 0;
 pub(crate) const CHUNK_TREE: usize = 1;
 pub(crate) const VOLUME_TREE: usize = 2;
@@ -27,6 +32,14 @@ pub(crate) const DIRECTORY_TREE: usize = FIRST_LOG_TREE + LOG_COUNT;
 /// The numbers of all trees. The directory leads to the logs, the bitmap needs its patches, and chunks their deltas.
 pub(crate) fn load_order() -> impl Iterator<Item = usize> {
     std::iter::once(DIRECTORY_TREE).chain(PATCH_TREE..DIRECTORY_TREE).chain(BITMAP_TREE..=TAIL_TREE)
+}
+
+pub(crate) fn is_mirrored(tree: u64) -> bool {
+    tree >= PATCH_TREE as u64
+}
+
+fn fanout(tree: u64) -> usize {
+    if is_mirrored(tree) { MIRRORED_FANOUT } else { FANOUT }
 }
 
 pub(crate) fn tree_name(number: usize) -> &'static str {
@@ -51,11 +64,11 @@ pub(crate) struct Tree {
 }
 
 /// Sizes of the levels of a tree of `pages` pages, lowest first.
-fn level_sizes(pages: usize) -> Vec<usize> {
+fn level_sizes(tree: u64, pages: usize) -> Vec<usize> {
     let mut sizes = vec![pages];
     let mut size = pages;
     while size > 1 {
-        size = size.div_ceil(FANOUT);
+        size = size.div_ceil(fanout(tree));
         sizes.push(size);
     }
     sizes
@@ -65,6 +78,11 @@ impl Tree {
     /// Upper bound of the pages an update of `dirty` pages writes when the tree has `pages` pages.
     pub(crate) fn update_cost(dirty: u64, pages: u64) -> u64 {
         dirty + pages / FANOUT as u64 + pages / (FANOUT * FANOUT) as u64 + 4
+    }
+
+    /// The same for a mirrored tree, in slots.
+    pub(crate) fn mirrored_update_cost(dirty: u64, pages: u64) -> u64 {
+        COPIES * (dirty + pages / (MIRRORED_FANOUT as u64 - 1) + 4)
     }
 
     /// True if these bytes have the checksum that the tree has for page `index`.
@@ -87,10 +105,10 @@ impl Tree {
         if pages == self.levels[0].len() {
             return;
         }
-        let sizes = level_sizes(pages);
+        let sizes = level_sizes(self.number, pages);
         let mut resize = |level: &mut Vec<Pointer>, size: usize| {
-            for pointer in level.iter().skip(size).filter(|pointer| pointer.slot != 0) {
-                space.release_replaced(pointer.slot);
+            for pointer in level.iter().skip(size) {
+                release(*pointer, space);
             }
             level.resize(size, Pointer::default());
         };
@@ -110,30 +128,35 @@ impl Tree {
         self.stale.extend((first_stale..pointer_pages).map(|index| (1, index)));
     }
 
-    /// Gives page `index` new content, and returns the slot to write that to.
-    pub(crate) fn replace_page(&mut self, index: usize, bytes: &[u8], space: &mut Space) -> (u64, IndexPage) {
+    /// Gives page `index` new content, and returns where to write that to.
+    pub(crate) fn replace_page(&mut self, index: usize, bytes: &[u8], space: &mut Space) -> (Pointer, IndexPage) {
         self.replace(0, index, bytes, space)
     }
 
-    /// Puts the next pointer page into `out`, from the bottom up, and returns its slot. Call it after the last
+    /// Puts the next pointer page into `out`, from the bottom up, and returns its place. Call it after the last
     /// [`replace_page`](Self::replace_page).
-    pub(crate) fn next_pointer_page(&mut self, out: &mut [u8], space: &mut Space) -> Option<(u64, IndexPage)> {
+    pub(crate) fn next_pointer_page(&mut self, out: &mut [u8], space: &mut Space) -> Option<(Pointer, IndexPage)> {
         let (depth, index) = self.stale.pop_first()?;
-        out.copy_from_slice(&pointer_page(&self.levels[depth - 1], index));
+        out.copy_from_slice(&pointer_page(self.number, &self.levels[depth - 1], index));
         Some(self.replace(depth, index, out, space))
     }
 
-    fn replace(&mut self, depth: usize, index: usize, bytes: &[u8], space: &mut Space) -> (u64, IndexPage) {
+    fn replace(&mut self, depth: usize, index: usize, bytes: &[u8], space: &mut Space) -> (Pointer, IndexPage) {
         let slot = space.allocate(1)[0];
         let checksum = bound_checksum(bytes, PageKind::Tree, self.number, page_number(depth, index));
-        let old = std::mem::replace(&mut self.levels[depth][index], Pointer { slot, checksum });
-        if old.slot != 0 {
-            space.release_replaced(old.slot);
-        }
+        let mirror = if is_mirrored(self.number) { space.allocate_mirror() } else { 0 };
+        let pointer = Pointer { slot, checksum, mirror };
+        release(std::mem::replace(&mut self.levels[depth][index], pointer), space);
         if depth + 1 < self.levels.len() {
-            self.stale.insert((depth + 1, index / FANOUT));
+            self.stale.insert((depth + 1, index / fanout(self.number)));
         }
-        (slot, self.page(depth, index))
+        (pointer, self.page(depth, index))
+    }
+}
+
+fn release(pointer: Pointer, space: &mut Space) {
+    for slot in [pointer.slot, pointer.mirror].into_iter().take_while(|slot| *slot != 0) {
+        space.release_replaced(slot);
     }
 }
 
@@ -142,12 +165,15 @@ pub(crate) fn page_number(depth: usize, index: usize) -> u64 {
     ((depth as u64) << 56) | index as u64
 }
 
-pub(crate) fn pointer_page(below: &[Pointer], index: usize) -> Vec<u8> {
+pub(crate) fn pointer_page(tree: u64, below: &[Pointer], index: usize) -> Vec<u8> {
     let mut bytes = vec![0; SLOT];
     let mut put = Put::new(&mut bytes);
-    for pointer in below.iter().skip(index * FANOUT).take(FANOUT) {
+    for pointer in below.iter().skip(index * fanout(tree)).take(fanout(tree)) {
         put.u64(pointer.slot);
         put.u64(pointer.checksum);
+        if is_mirrored(tree) {
+            put.u64(pointer.mirror);
+        }
     }
     bytes
 }
@@ -164,7 +190,7 @@ pub(crate) struct TreeLoad {
 
 impl TreeLoad {
     pub(crate) fn new(number: u64, root: TreeRoot, slot_count: u64) -> Self {
-        let sizes = level_sizes(root.pages as usize);
+        let sizes = level_sizes(number, root.pages as usize);
         let mut levels: Vec<Vec<Pointer>> = vec![Vec::new(); sizes.len()];
         let depth = sizes.len() - 1;
         if root.pages > 0 {
@@ -188,6 +214,13 @@ impl TreeLoad {
         IndexPage::of_tree(self.number, page_number(self.depth, index), self.wanted()[index].checksum)
     }
 
+    /// The slots that hold the page at `index` of the current level.
+    pub(crate) fn slots(&self, index: usize) -> impl Iterator<Item = u64> + use<> {
+        let Pointer { slot, mirror, .. } = self.wanted()[index];
+        let count = if slot == 0 { 0 } else { 1 + usize::from(is_mirrored(self.number)) };
+        [slot, mirror].into_iter().take(count)
+    }
+
     /// Checks the page at `index` of the current level.
     pub(crate) fn check(&self, index: usize, bytes: &[u8]) -> bool {
         let pointer = self.levels[self.depth][index];
@@ -203,13 +236,14 @@ impl TreeLoad {
         for index in 0..self.levels[self.depth].len() {
             let bytes = pages(index);
             let mut take = Take::new(bytes.as_deref().unwrap_or(&[]));
-            for _ in 0..FANOUT.min(below - pointers.len()) {
+            for _ in 0..fanout(self.number).min(below - pointers.len()) {
                 let slot = take.u64().unwrap_or(0);
                 let checksum = take.u64().unwrap_or(0);
-                if slot >= self.slot_count {
+                let mirror = if is_mirrored(self.number) { take.u64().unwrap_or(0) } else { 0 };
+                if slot.max(mirror) >= self.slot_count {
                     return false;
                 }
-                pointers.push(Pointer { slot, checksum });
+                pointers.push(Pointer { slot, checksum, mirror });
             }
         }
         self.depth -= 1;

@@ -7,7 +7,7 @@ use super::device::SparseDevice;
 use crate::cpu::thread_time;
 use cairn_env::{Buf, DiskDone, DiskOp, DiskRequest};
 use cairn_store::aged::VOLUME;
-use cairn_store::{Store, StoreOptions, StoreOutput, StoreRequest};
+use cairn_store::{Notice, Store, StoreOptions, StoreOutput, StoreRequest};
 use cairn_types::{Epoch, Sequence};
 use std::collections::VecDeque;
 use std::io::{Error, Result};
@@ -89,6 +89,12 @@ impl<'a> Driver<'a> {
         Ok((driver, counts))
     }
 
+    /// Gives the store the newest format, as a chunk server does.
+    pub fn upgrade_format(&mut self) -> Result<()> {
+        self.store.upgrade_format();
+        self.run(2, 1, &mut || StoreRequest::Checkpoint).map(drop)
+    }
+
     /// Carries out `count` requests, `depth` at a time. Writes get their sequence here.
     pub fn run(&mut self, count: u64, depth: u64, next: &mut dyn FnMut() -> StoreRequest) -> Result<Cost> {
         let before = self.counts;
@@ -160,6 +166,7 @@ impl<'a> Driver<'a> {
             answer.map_err(Error::other)?;
             self.counts.requests += u64::from(token != UPKEEP_TOKEN);
         }
+        self.out.notices.retain(|notice| !matches!(notice, Notice::FormatChanged { .. }));
         self.out.notices.pop().map_or(Ok(()), |notice| Err(Error::other(format!("the store reports {notice:?}"))))
     }
 

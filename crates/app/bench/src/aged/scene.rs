@@ -76,6 +76,7 @@ impl Scene {
         let (mut driver, open) = self.open(device)?;
         let open_peak_bytes = peak_rss_bytes(std::process::id()).saturating_sub(device_bytes);
         let memory_bytes_min = driver.store.stats().memory_bytes_min;
+        driver.upgrade_format()?;
         if !matches!(self.kind, Kind::Cold { .. }) {
             run(&mut driver, Load { count: leaf_count, ..SMALL_READS }, &mut (0..leaf_count))?;
         }

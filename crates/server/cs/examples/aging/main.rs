@@ -119,6 +119,43 @@ impl Trial {
         format!("{mean:.1} (at most {})", counts.iter().max().expect("there are leaves"))
     }
 
+    fn percent(&self, time: Duration) -> f64 {
+        100.0 * self.rate(time) / self.model.bytes_per_us as f64
+    }
+
+    fn scrub_in_disk_order(&mut self) -> f64 {
+        self.rig.restart();
+        self.rig.out.notices.clear();
+        let began = self.rig.now;
+        let mut reply = self.rig.call(StoreRequest::ScrubDisk { begins_pass: true });
+        while !matches!(reply, StoreReply::Scrubbed { has_ended: true, .. }) {
+            reply = self.rig.call(StoreRequest::ScrubDisk { begins_pass: false });
+        }
+        assert_eq!(self.rig.out.notices, []);
+        self.percent(self.rig.now.saturating_since(began))
+    }
+
+    /// What a rebuild would reach if it read `leaf_count` leaves at a time in the disk's order.
+    fn sorted_rebuild(&mut self, leaf_count: u64) -> f64 {
+        let mut places = Vec::new();
+        for first in (0..leaf_count * LEAF).step_by(LEAF as usize) {
+            let (chunk, first_block) = place_of(first);
+            if let StoreReply::Located(found) = self.rig.call(StoreRequest::Locate { chunk, first_block }) {
+                places.extend(found.iter().map(|location| location.slot).zip(first..));
+            }
+        }
+        places.sort_unstable();
+        let mut reads = places.iter().map(|(_, block)| read(*block, 1));
+        let time = self.rig.run(1, 32, |_| reads.next());
+        self.percent(time) * places.len() as f64 / self.blocks as f64
+    }
+
+    fn report_disk_order(&mut self) {
+        let scrub = self.scrub_in_disk_order();
+        let [window, chunk] = [16, CHUNK_LEAVES].map(|leaf_count| self.sorted_rebuild(leaf_count));
+        println!("  in the disk's order: scrub at {scrub:.1} %, 16 MiB at {window:.1} %, a chunk at {chunk:.1} %");
+    }
+
     fn report(&mut self, state: &str) {
         self.rig.restart();
         let mut steps = (0..self.blocks).step_by(LEAF as usize).map(place_of);
@@ -132,7 +169,7 @@ impl Trial {
         let mut streams: Vec<_> = (0..REBUILDS).map(of_stream).collect();
         let next = |stream: u64| streams[stream as usize].next();
         let rebuild = self.rig.run(REBUILDS, REBUILD_READS, next);
-        let [scrub, rebuild] = [scrub, rebuild].map(|time| 100.0 * self.rate(time) / self.model.bytes_per_us as f64);
+        let [scrub, rebuild] = [scrub, rebuild].map(|time| self.percent(time));
         let reads = self.requests(self.blocks / LEAF, read);
         // Too few to start a checkpoint.
         let writes = self.requests(self.blocks / LEAF / 32, write);
@@ -212,12 +249,35 @@ fn report_opening(name: &str, size: u64, options: StoreOptions) {
     for leaf in 0..LEAVES {
         rig.call(read(leaf * LEAF + 1, 1));
     }
+    let cold_reads = (rig.main.reads - before) as f64 / LEAVES as f64;
+    // Just too few to start a checkpoint.
+    for group in 0..8000 {
+        rig.call(write(group % LEAVES * LEAF, 8));
+    }
+    rig.call(StoreRequest::Flush);
+    rig.call(write(0, 1));
+    let with_full_log = rig.reopen();
     println!(
         "{name}, {}: opening reads it {after_stop} times after a stop, and {after_kill} after a kill with {LEAVES} \
-         groups in the log; a cold 4 KiB read {:.2} times",
+         groups in the log, {with_full_log} with a full log; a cold 4 KiB read {cold_reads:.2} times",
         format_size(size),
-        (rig.main.reads - before) as f64 / LEAVES as f64
     );
+}
+
+/// In a generated store the leaves are scattered too, as on a large disk. The first pass fills the copy of the index.
+fn report_scattered_index(name: &str, size: u64, options: StoreOptions) {
+    let mut drive = Drive::new(HARD_DISK);
+    let plan = AgedStore::new(size);
+    plan.write(&CONFIG, &|_| true, &mut |offset, page| drive.put(offset, page));
+    let mut rig = Rig::new(drive, size, options);
+    let leaf_count = plan.chunk_count() * CHUNK_LEAVES;
+    let mut time = Duration::ZERO;
+    for _ in 0..2 {
+        rig.restart();
+        let mut steps = 0..leaf_count + plan.chunk_count();
+        time = rig.run(1, 1, |_| steps.next().map(|step| StoreRequest::ScrubDisk { begins_pass: step == 0 }));
+    }
+    println!("{name}: with scattered leaves, counting takes {:?} for each MiB", time / leaf_count as u32);
 }
 
 fn main() {
@@ -232,12 +292,15 @@ fn main() {
         let mut trial = Trial::new(model, size, options);
         trial.report("fresh");
         trial.age();
+        trial.report_disk_order();
         trial.report("aged");
         trial.compact();
         trial.report("compacted");
         trial.age();
         trial.report_latency();
     }
+    report_scattered_index("hard disk", size, StoreOptions::default());
+    report_scattered_index("hard disk with an SSD", size, with_copy(size));
     let size = argument(2).unwrap_or(1024) << 30;
     report_opening("hard disk", size, StoreOptions::default());
     report_opening("hard disk with an SSD", size, with_copy(size));

@@ -18,6 +18,8 @@ impl Rig {
         let store = Store::new(size, options);
         let mut rig = Self { store, out: StoreOutput::default(), main, copy: Drive::new(SSD), size, now: Instant(0) };
         rig.reopen();
+        rig.store.upgrade_format();
+        while rig.step(None) {}
         rig
     }
 

@@ -1,12 +1,13 @@
 //! The scrub: verifies every replica in the background, and yields while clients are busy.
+//! Design: `docs/design/store-scrub.md`.
 
 use super::health::Health;
 use super::storage::{Pending, Storage};
 use super::traffic::Traffic;
 use cairn_env::DiskErrorKind;
 use cairn_stdx::Rng;
-use cairn_store::{REQUEST_BLOCKS_MAX, Store, StoreError, StoreReply, StoreRequest};
-use cairn_types::{ChunkId, Duration, Instant, saturating_nanos};
+use cairn_store::{LEAF_WORK_DIVISOR, REQUEST_BLOCKS_MAX, Store, StoreError, StoreReply, StoreRequest};
+use cairn_types::{BLOCK_SIZE_U64, ChunkId, Duration, Instant, saturating_nanos};
 use cairn_wire::mds::CsFlags;
 use cairn_wire::{Effects, Now};
 
@@ -23,6 +24,26 @@ pub const SCRUB_RATE_DEFAULT: u32 = 2;
 const RATE_MAX: u64 = 10_000;
 /// A pass is planned for this share of the period. The rest allows for yielding to clients.
 const PLANNED_PERCENT: u64 = 80;
+const MIRRORS_PAUSE: Duration = Duration::from_millis(10);
+/// A hard disk is scattered once a round has taken this many device reads, and `ORDERLY_READS` more for each step.
+const SCATTERED_READS: u64 = 4096;
+const ORDERLY_READS: u64 = 8;
+
+/// What the steps of a round verify.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Stage {
+    Mirrors,
+    #[default]
+    Replicas,
+    /// Everything, in the disk's order. It has the work done so far, and none before the first step.
+    Disk(Option<u64>),
+}
+
+/// The work of a whole pass in the disk's order.
+fn disk_work(store: &Store) -> u64 {
+    let blocks = store.stats().used_bytes / BLOCK_SIZE_U64;
+    (blocks + blocks / u64::from(LEAF_WORK_DIVISOR)).max(1)
+}
 
 #[derive(Debug, Default)]
 pub(super) struct Scrub {
@@ -33,6 +54,9 @@ pub(super) struct Scrub {
     at: Option<(ChunkId, u32)>,
     /// Replicas left in this round, in reverse.
     round: Vec<ChunkId>,
+    stage: Stage,
+    /// When the store's count of reads exceeds this, the round goes on in the disk's order. None: it does not.
+    verify_reads_max: Option<u64>,
     running: bool,
     /// A [search](Self::search) is in flight.
     searching: bool,
@@ -64,7 +88,10 @@ impl Scrub {
     }
 
     pub(super) fn check(&self) {
-        assert!(!self.running || self.at.is_some(), "the scrub runs without a position");
+        assert!(
+            !self.running || self.stage != Stage::Replicas || self.at.is_some(),
+            "the scrub runs without a position"
+        );
         assert!(self.yields <= YIELDS_MAX, "clients starve the scrub");
     }
 
@@ -94,10 +121,24 @@ impl Scrub {
             return;
         }
         self.yields = 0;
+        if self.verify_reads_max.take_if(|max| storage.store().stats().verify_reads > *max).is_some() {
+            self.stage = Stage::Disk(None);
+        }
+        if let Stage::Disk(work) = self.stage {
+            self.next_at = Some(now.mono);
+            self.running = true;
+            return storage.submit(Pending::Scrub, StoreRequest::ScrubDisk { begins_pass: work.is_none() });
+        }
         let Some((chunk, from_block)) = self.next_position(storage.store(), rng, now.mono) else {
             self.next_at = Some(now.mono + IDLE);
             return;
         };
+        if self.stage == Stage::Mirrors {
+            self.next_at = Some(now.mono);
+            self.running = true;
+            return storage.submit(Pending::Scrub, StoreRequest::ScrubMirrors);
+        }
+        self.verify_reads_max = self.verify_reads_max.map(|max| max + ORDERLY_READS);
         let block_count = storage.store().chunk(chunk).map_or(1, |info| info.block_count);
         let steps = u64::from(block_count.div_ceil(REQUEST_BLOCKS_MAX)) * u64::from(self.current_rate(storage.store()));
         self.next_at = Some(now.mono + Duration::from_nanos(saturating_nanos(Duration::from_secs(60)) / steps.max(1)));
@@ -128,6 +169,9 @@ impl Scrub {
                 let first = rng.below(self.round.len().max(1) as u64);
                 self.round.rotate_left(first as usize);
             }
+            let stats = store.stats();
+            self.stage = if stats.format_version > 1 { Stage::Mirrors } else { Stage::Replicas };
+            self.verify_reads_max = store.options().is_rotational.then_some(stats.verify_reads + SCATTERED_READS);
             self.rounds += 1;
             self.round_began = Some(now);
         }
@@ -144,6 +188,40 @@ impl Scrub {
 
     pub(super) fn on_searched(&mut self) {
         self.searching = false;
+    }
+
+    /// The store has sent notices for what the step has found.
+    pub(super) fn on_scrubbed(&mut self, store: &Store, result: Result<StoreReply, StoreError>, out: &mut Effects) {
+        self.running = false;
+        let work = match result {
+            Ok(StoreReply::Scrubbed { has_ended: true, .. }) => {
+                if std::mem::take(&mut self.stage) != Stage::Mirrors {
+                    self.at = None;
+                    self.round.clear();
+                }
+                return;
+            }
+            Ok(StoreReply::Scrubbed { work, .. }) => u64::from(work),
+            Ok(StoreReply::Verified { .. }) | Err(StoreError::NoChunk { .. }) => 1,
+            Ok(other) => panic!("the store answers a step of the scrub with {other:?}"),
+            Err(error) => {
+                if let StoreError::Io(error) = error {
+                    out.log.push(format!("the scrub cannot read the index, and goes on replica by replica: {error}"));
+                }
+                self.stage = Stage::Replicas;
+                return;
+            }
+        };
+        let mut pause = MIRRORS_PAUSE;
+        if let Stage::Disk(done) = self.stage {
+            if done.is_none() {
+                out.log.push("the blocks are scattered, so this pass of the scrub follows the disk's order".to_owned());
+            }
+            self.stage = Stage::Disk(Some(done.unwrap_or(0) + work));
+            let pass = Duration::from_secs(60 * store.stats().chunks) / self.current_rate(store).max(1);
+            pause = pass.mul_f64((work as f64 / disk_work(store) as f64).min(1.0));
+        }
+        self.next_at = self.next_at.map(|began| began + pause);
     }
 
     /// Returns the first damaged block that the step has found.
@@ -192,9 +270,11 @@ impl Scrub {
 
     pub(super) fn pass_duration(&self, store: &Store, now: Instant) -> Option<Duration> {
         let chunks = store.stats().chunks;
-        let (spent, left) = match self.round_began {
-            Some(began) => (now.saturating_since(began), chunks.min(self.round.len() as u64)),
-            None => (Duration::ZERO, chunks),
+        let spent = self.round_began.map_or(Duration::ZERO, |began| now.saturating_since(began));
+        let left = match self.stage {
+            Stage::Disk(done) => chunks.saturating_sub(chunks.saturating_mul(done.unwrap_or(0)) / disk_work(store)),
+            _ if self.round_began.is_some() => chunks.min(self.round.len() as u64),
+            _ => chunks,
         };
         Some(spent + Duration::from_secs((left * 60).checked_div(self.current_rate(store).into())?))
     }

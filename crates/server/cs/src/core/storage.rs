@@ -47,6 +47,8 @@ pub(super) enum Pending {
     Verify {
         chunk: ChunkId,
     },
+    /// A step of the scrub that belongs to no replica.
+    Scrub,
     /// The search for the bad blocks in a range that a client could not read.
     Search,
     /// A read for an ordered check or repair.

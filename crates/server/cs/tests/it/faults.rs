@@ -116,6 +116,51 @@ fn a_rotten_block_is_never_served_and_a_write_heals_it() {
 }
 
 #[test]
+fn the_scrub_repairs_a_mirror_and_follows_the_order_of_a_scattered_disk() {
+    let has_logged = |world: &World, text| world.nodes[0].log.iter().any(|line| line.contains(text));
+    let mut world = World::new(2, 1);
+    let client = world.client(0, 1, 1);
+    world.fence(client, 5).unwrap();
+    let value = 0x5eed_f00d_cafe_0000;
+    let mut sequence = 0;
+    for chunk in (CHUNK.0..CHUNK.0 + 10).map(ChunkId) {
+        world.call(client, create(chunk, 1, 5)).unwrap();
+        for block in 0..BLOCKS {
+            sequence += 1;
+            let (mut request, data) = write(1, 5, sequence, block, 1, value + sequence);
+            request.chunk = chunk;
+            assert_eq!(world.status(client, &request, data), DataStatus::Ok);
+        }
+    }
+    world.order(0, CsOrder::Level(cairn_store::FORMAT_LEVEL));
+    world.pass(Duration::from_secs(2));
+    assert!(has_logged(&world, "the chunk store has format 2 now"));
+    // One more block gives the bitmap a patch.
+    let (request, data) = write(1, 5, sequence + 1, 0, 1, 7);
+    assert_eq!(world.status(client, &request, data), DataStatus::Ok);
+    world.kill(0);
+    world.change_store(0, cairn_store::StoreRequest::Checkpoint);
+    world.start(0);
+    world.settle();
+    let superblock = world.nodes[0].disk.peek(world.core(0).store().stats().generation % 2 * 4096, 4096);
+    let mirror = u64::from_le_bytes(superblock[304..312].try_into().unwrap());
+    world.nodes[0].disk.rot(mirror * 4096, 0);
+    world.order(0, CsOrder::VerifyRate { chunks_per_minute: 30 });
+    while !has_logged(&world, "follows the disk's order") {
+        assert!(world.core(0).scrub_rounds() <= 1);
+        world.pass(Duration::from_secs(1));
+    }
+    assert!(has_logged(&world, "the patch tree is damaged"));
+    let at = world.pages_with(0, value + 10)[0];
+    world.nodes[0].disk.rot(at + 100, 3);
+    world.pass(Duration::from_secs(15));
+    assert_eq!(world.core(0).scrub_rounds(), 1, "ten chunks take 20 s");
+    world.pass(Duration::from_secs(15));
+    assert_eq!(world.core(0).scrub_rounds(), 2);
+    assert!(has_logged(&world, "the scrub searches") && world.nodes[0].damaged.contains(&(CHUNK, 9)));
+}
+
+#[test]
 fn a_block_that_the_disk_cannot_read_is_named_and_none_beside_it() {
     let mut world = World::new(7, 1);
     let client = world.client(0, 1, 1);

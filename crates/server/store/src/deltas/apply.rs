@@ -45,8 +45,9 @@ impl State {
             if !entry.slot().is_some_and(|slot| self.live.set(slot)) {
                 return Err("a data slot is used twice");
             }
+            self.sums.toggle_entry(chunk, block / LEAF_BLOCKS, entry);
             if let Some(old) = self.deltas.set(chunk, block, entry) {
-                self.free_block(old)?;
+                self.free_block(chunk, block / LEAF_BLOCKS, old)?;
             }
         }
         self.count_mapped(chunk, 0);
@@ -68,7 +69,7 @@ impl State {
         for (block, entry) in self.deltas.take_leaf(chunk, number) {
             let old = self.cache.edit(handle, 1).update((block % LEAF_BLOCKS) as usize, |_| entry);
             filled_holes += i64::from(old.slot().is_none() && !old.is_damaged());
-            self.free_block(old)?;
+            self.free_block(chunk, number, old)?;
         }
         self.count_mapped(chunk, filled_holes);
         Ok(())
@@ -79,18 +80,19 @@ impl State {
         for number in self.deltas.leaves_of(chunk) {
             for (_, entry) in self.deltas.take_leaf(chunk, number) {
                 if !planted!("store_delete_leaks_deltas") {
-                    self.free_block(entry)?;
+                    self.free_block(chunk, number, entry)?;
                 }
             }
         }
         Ok(())
     }
 
-    fn free_block(&mut self, entry: Entry) -> Result<(), &'static str> {
+    fn free_block(&mut self, chunk: ChunkId, number: u32, entry: Entry) -> Result<(), &'static str> {
         let Some(slot) = entry.slot() else { return Ok(()) };
         if !self.live.clear(slot) {
             return Err("an overwritten slot was not in use");
         }
+        self.sums.toggle_entry(chunk, number, entry);
         self.space.release(slot);
         Ok(())
     }

@@ -5,14 +5,14 @@ use crate::layout::superblock::TreeRoot;
 use crate::layout::{LEAF_BLOCKS, SLOT};
 use crate::leaf::Entry;
 use crate::snapshot::EncodedTree;
-use crate::tree::{FANOUT, Tree};
+use crate::tree::{COPIES, MIRRORED_FANOUT, Tree};
 use cairn_stdx::planted;
 use cairn_types::ChunkId;
 
 /// A prime, so that chunk ids with a common stride still spread over all logs.
 pub(crate) const LOG_COUNT: usize = 61;
 /// What the first change of a log adds to a checkpoint: a pointer page of each level, and the directory.
-pub(super) const FIRST_CHANGE_PAGES: u64 = 4;
+pub(super) const FIRST_CHANGE_PAGES: u64 = 4 * COPIES;
 const RECORD_BYTES: usize = 26;
 const PAGE_HEADER_BYTES: usize = 8;
 const RECORDS_PER_PAGE: usize = (SLOT - PAGE_HEADER_BYTES) / RECORD_BYTES;
@@ -108,6 +108,10 @@ impl Logs {
         self.page_count
     }
 
+    pub(crate) fn slot_count(&self) -> u64 {
+        COPIES * self.page_count
+    }
+
     pub(super) fn record_count(&self) -> u64 {
         self.record_count
     }
@@ -132,8 +136,8 @@ impl Logs {
         self.mark_changed(number);
         let log = &mut self.logs[number];
         if log.new_pages.last().is_none_or(|(_, page)| usize::from(page[0]) == RECORDS_PER_PAGE) {
-            let adds_pointer_page = log.page_count > 0 && log.page_count.is_multiple_of(FANOUT as u64);
-            self.cost += if adds_pointer_page { Tree::update_cost(1, log.page_count) } else { 1 };
+            let adds_pointer_page = log.page_count > 0 && log.page_count.is_multiple_of(MIRRORED_FANOUT as u64);
+            self.cost += if adds_pointer_page { Tree::mirrored_update_cost(1, log.page_count) } else { COPIES };
             log.new_pages.push((log.page_count, vec![0; SLOT]));
             log.page_count += 1;
             self.page_count += 1;
@@ -192,6 +196,9 @@ impl Logs {
             let root = TreeRoot::decode(&mut take).filter(|root| root.is_valid(slot_count));
             self.directory.push(root.ok_or("a root out of range")?);
         }
+        for root in &mut self.directory {
+            root.top.mirror = take.u64().filter(|slot| *slot < slot_count).ok_or("a root out of range")?;
+        }
         Ok(())
     }
 
@@ -206,8 +213,15 @@ pub(crate) fn directory_of(logs: &[Tree]) -> EncodedTree {
     if logs.iter().any(|log| log.root().pages > 0) {
         let mut page = vec![0; SLOT];
         let mut put = Put::new(&mut page);
-        for log in logs.iter().take(LOG_COUNT - usize::from(planted!("store_directory_lacks_last_log"))) {
-            log.root().encode(&mut put);
+        let mut roots: Vec<TreeRoot> = logs.iter().map(Tree::root).collect();
+        if planted!("store_directory_lacks_last_log") {
+            roots[LOG_COUNT - 1] = TreeRoot::default();
+        }
+        for root in &roots {
+            root.encode(&mut put);
+        }
+        for root in &roots {
+            put.u64(root.top.mirror);
         }
         pages.push((0, page));
     }

@@ -5,6 +5,7 @@ use crate::chunks::{LeafRef, NOT_CACHED};
 use crate::engine::Engine;
 use crate::layout::{LEAF_BLOCKS, leaves_of};
 use crate::stage::{Change, Mutation};
+use crate::tree::COPIES;
 
 /// One record for this many slots lets a merge find about four deltas in a leaf.
 const SLOTS_PER_RECORD: u64 = 128;
@@ -18,7 +19,7 @@ const ROTATIONAL_FREE_SLOTS_PER_RECORD: u64 = 1024;
 /// A larger write is worth a write of its leaf.
 const SMALL_BLOCKS_MAX: u32 = 16;
 /// A change counts at least two dirty pages, and may add two pages and four pointer pages to a log.
-const LOG_PAGES_PER_DIRTY_PAGE: u64 = 3;
+const LOG_PAGES_PER_DIRTY_PAGE: u64 = 3 * COPIES;
 
 impl Engine {
     /// The bound of [`Deltas::weight`](super::Deltas::weight).

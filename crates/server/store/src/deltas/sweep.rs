@@ -6,6 +6,7 @@ use super::logs::FIRST_CHANGE_PAGES;
 use crate::api::StoreOutput;
 use crate::chunks::NOT_CACHED;
 use crate::engine::{Engine, Waiter};
+use crate::tree::COPIES;
 use cairn_stdx::planted;
 use cairn_types::{ChunkId, Duration, Instant};
 use std::collections::BTreeSet;
@@ -145,8 +146,9 @@ impl Engine {
         }
     }
 
-    fn has_slots_to_merge(&self, log_pages: u64) -> bool {
-        let changes = self.cost_of_changes(self.inflight_leaves) + MERGE_PAGES + FIRST_CHANGE_PAGES + 1 + log_pages;
+    pub(crate) fn has_slots_to_merge(&self, log_pages: u64) -> bool {
+        let log_slots = FIRST_CHANGE_PAGES + COPIES * (1 + log_pages);
+        let changes = self.cost_of_changes(self.inflight_leaves) + MERGE_PAGES + log_slots;
         self.state.space.free() >= self.checkpoint_cost() + changes + self.privileged_reserve() / 2
     }
 

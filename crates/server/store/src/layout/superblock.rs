@@ -62,11 +62,11 @@ impl TreeRoot {
     }
 
     pub(crate) fn decode(take: &mut Take<'_>) -> Option<Self> {
-        Some(Self { pages: take.u64()?, top: Pointer { slot: take.u64()?, checksum: take.u64()? } })
+        Some(Self { pages: take.u64()?, top: Pointer { slot: take.u64()?, checksum: take.u64()?, mirror: 0 } })
     }
 
     pub(crate) fn is_valid(self, slot_count: u64) -> bool {
-        self.pages <= slot_count && self.top.slot < slot_count
+        self.pages <= slot_count && self.top.slot < slot_count && self.top.mirror < slot_count
     }
 }
 
@@ -126,6 +126,8 @@ impl Superblock {
         assert!(self.version >= FORMAT_DELTAS || !has_new_trees, "format 1 has no patches and no deltas");
         self.patches.encode(&mut put);
         self.delta_directory.encode(&mut put);
+        put.u64(self.patches.top.mirror);
+        put.u64(self.delta_directory.top.mirror);
         let checksum = crc64(&slot[16..]);
         slot[8..16].copy_from_slice(&checksum.to_le_bytes());
         slot
@@ -163,8 +165,10 @@ impl Superblock {
             *tree = TreeRoot::decode(take)?;
         }
         let label = take.array()?;
-        let patches = TreeRoot::decode(take)?;
-        let delta_directory = TreeRoot::decode(take)?;
+        let mut patches = TreeRoot::decode(take)?;
+        let mut delta_directory = TreeRoot::decode(take)?;
+        patches.top.mirror = take.u64()?;
+        delta_directory.top.mirror = take.u64()?;
         let field = |field| Some(Err(SuperblockError::Field { field }));
         if !(SLOTS_MIN..=SLOTS_MAX).contains(&slot_count) {
             return field("slot_count");

@@ -45,6 +45,13 @@ fn with_a_copy_of_the_index_opening_takes_fewer_than_100_requests_to_the_disk() 
     world.disk_requests = 0;
     world.open().unwrap();
     assert!(world.disk_requests < 100, "{}", world.disk_requests);
+    for stamp in 4..1004 {
+        world.call(write(1, 0, 1, stamp, true)).unwrap();
+    }
+    world.disk_requests = 0;
+    assert!(world.open().unwrap().groups_replayed > 1000);
+    assert!(world.disk_requests < 100, "{} after a kill", world.disk_requests);
+    assert_eq!(world.read_stamps(ChunkId(1), 0, 2), Ok(vec![1003, 3]));
 }
 
 #[test]

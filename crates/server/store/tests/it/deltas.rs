@@ -2,6 +2,7 @@
 
 pub mod crashes;
 pub mod damage;
+pub mod mirrors;
 
 use crate::harness::*;
 use crate::model::*;
@@ -183,6 +184,7 @@ fn a_store_keeps_format_one_until_it_is_upgraded_and_then_changes_all_superblock
         world.step();
         world.turn();
     }
+    assert_eq!(world.notices, [Notice::FormatChanged { version: 2 }]);
     let mut killed = World::on(world.disk.clone(), 1, uncached());
     killed.disk.kill(&mut killed.rng);
     assert!(versions(&killed).contains(&1));

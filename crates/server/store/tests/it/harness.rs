@@ -127,6 +127,7 @@ impl World {
         self.store.upgrade_format();
         self.settle();
         assert_eq!(self.store.stats().format_version, FORMAT_VERSION);
+        self.notices.retain(|notice| !matches!(notice, Notice::FormatChanged { .. }));
     }
 
     /// Opens `store`, which is new.
@@ -241,6 +242,11 @@ impl World {
         let token = self.submit(request);
         self.settle();
         self.answers.remove(&token).expect("every request is answered")
+    }
+
+    /// A whole pass over the mirrored trees.
+    pub fn scrub_mirrors(&mut self) {
+        while !matches!(self.call(StoreRequest::ScrubMirrors).unwrap(), StoreReply::Scrubbed { has_ended: true, .. }) {}
     }
 
     pub fn create(&mut self, chunk: u64, volume: u64, block_count: u32) -> Answer {

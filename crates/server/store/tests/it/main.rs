@@ -21,6 +21,7 @@ mod model;
 mod paging;
 #[cfg(feature = "planted")]
 mod planted;
+mod scrub;
 mod semantics;
 mod slices;
 mod smoke;

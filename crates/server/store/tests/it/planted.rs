@@ -1,6 +1,6 @@
 //! Each planted bug is caught by the checks above: a checker that never fired is not trusted.
 
-use crate::{compaction, crash, deltas, faults, growth, index_copy, paging, semantics, slices};
+use crate::{compaction, crash, deltas, faults, growth, index_copy, paging, scrub, semantics, slices};
 use cairn_env_sim::OpKind;
 use cairn_stdx::planted::activate;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -33,6 +33,10 @@ fn every_planted_bug_is_caught() {
         ("store_patch_outlives_page", 20, scattered),
         ("store_upgrade_forgets_flips", 1, |_| deltas::crashes::enumerate_upgrade()),
         ("store_full_ignores_deltas", 1, |_| deltas::deltas_cost_no_capacity()),
+        ("store_mirror_not_written", 1, |_| deltas::mirrors::damage_each_copy()),
+        ("store_scrub_skips_mirror", 1, |_| deltas::mirrors::damage_each_copy()),
+        ("store_trusts_mirror", 1, |_| deltas::mirrors::damage_both_copies()),
+        ("store_scrub_ignores_sum", 1, |_| scrub::find_damaged_blocks()),
         ("store_session_reused", 1, |_| semantics::lost_group_stays_lost()),
         ("store_retry_fsync", 60, |seed| assert!(faults::fail_nth(seed % 7, OpKind::Flush, seed / 4, false))),
         ("store_read_unverified", 1, |_| faults::rot_everywhere(1)),

@@ -7,7 +7,6 @@ use crate::harness::*;
 use cairn_env_sim::SimDisk;
 use cairn_stdx::Rng;
 use cairn_stdx::checksum::crc64;
-use cairn_store::doctor::Severity;
 use cairn_store::*;
 use cairn_types::*;
 
@@ -16,7 +15,7 @@ const PATHS: [(&str, &[usize]); 3] =
     [("patch tree", &[256]), ("delta directory", &[280]), ("delta log", &[280, 24 * CHUNK as usize])];
 
 /// Blocks 1 and 2 are deltas of the checkpoint, with stamp 2.
-fn with_logged_deltas() -> World {
+pub fn with_logged_deltas() -> World {
     let mut world = with_cold_leaves(16 << 20, uncached());
     world.call(write(CHUNK, 1, 2, 2, false)).unwrap();
     world.call(StoreRequest::Checkpoint).unwrap();
@@ -31,20 +30,6 @@ fn newest_superblock(world: &World) -> u64 {
 fn slot_of(disk: &SimDisk, block: u32, stamp: u64) -> u64 {
     let wanted = block_of(ChunkId(CHUNK), block, stamp);
     disk.written_pages().into_iter().find(|slot| page(disk, *slot) == wanted).unwrap()
-}
-
-#[test]
-fn a_damaged_page_of_a_new_tree_is_named_by_opening_by_salvage_and_by_the_doctor() {
-    for (name, path) in PATHS {
-        let mut world = with_logged_deltas();
-        let slot = path.iter().fold(newest_superblock(&world), |slot, root| word(&page(&world.disk, slot), root + 8));
-        world.disk.rot(slot * 4096 + 9, 0);
-        let finding = world.doctor(false).findings.remove(0);
-        assert_eq!((finding.severity, finding.structure, finding.offset), (Severity::Fatal, name, slot * 4096));
-        let refusal = OpenError::Damaged { structure: name, offset: slot * 4096, detail: finding.detail };
-        assert_eq!(world.open(), Err(refusal.clone()));
-        assert_eq!(world.salvage(), Err(refusal));
-    }
 }
 
 #[test]
