@@ -1,7 +1,7 @@
 //! Presents a block device to the kernel of this host, by ublk or NBD. Design: `docs/design/devices.md`.
 //!
 //! [`Server`] creates a kernel device, or takes over one whose server has ended. [`Gate`] and [`socket`] are common to
-//! the attachment service and the device service of CSI.
+//! the attachment service and the device service of CSI. [`state`] has the files of attachments.
 //!
 //! Invariants:
 //! - A kernel device outlives its server: requests wait, and those in flight are repeated.
@@ -11,6 +11,7 @@
 mod gate;
 mod nbd;
 pub mod socket;
+pub mod state;
 mod ublk;
 
 pub use gate::Gate;

@@ -1,12 +1,12 @@
 //! Attaches and detaches volumes on this host, with the service or with supervisors.
 
 use crate::control::{self, Request};
-use crate::state::{self, Phase, Slot, State};
 use crate::{Host, POLL_PERIOD, pause, supervisor, users};
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
-use cairn_admin::attachments::{self, AttachOptions, Attachment, AttachmentKind};
+use cairn_admin::attachments::{self, AttachOptions, Attachment, AttachmentKind, Subject};
 use cairn_admin::{Error, Local};
 use cairn_device::Driver;
+use cairn_device::state::{self, Phase, Slot, State};
 use cairn_macros::boxed;
 use cairn_records::attachments::{Fence, fence_key};
 use cairn_service::{Batch, Handle};
@@ -37,7 +37,7 @@ pub struct Plan {
 #[boxed]
 pub async fn plan(local: &Local, host: &Host, new: &NewAttachment<'_>) -> Result<Plan> {
     let mut host = host.clone();
-    let mut state = State::new(&host.cluster, attachments::identify(local, new.volume).await?, new);
+    let mut state = initial_state(&host.cluster, attachments::identify(local, new.volume).await?, new);
     check_arguments(&host, &state, new)?;
     let asked = host.clone();
     if let Some(identity) = tokio::task::spawn_blocking(move || control::ask(&asked, &Request::Identify)).await?? {
@@ -56,6 +56,32 @@ pub async fn plan(local: &Local, host: &Host, new: &NewAttachment<'_>) -> Result
         attachments::check_free(&store, &state.id, &host.identity.id, state.read_only).await?;
     }
     Ok(Plan { host, state, driver: new.driver, is_persistent: new.options.persistent })
+}
+
+/// The state that a new attachment begins with, apart from its driver.
+fn initial_state(cluster: &str, Subject { id, name, volume, snapshot }: Subject, new: &NewAttachment<'_>) -> State {
+    State {
+        cluster: cluster.to_owned(),
+        id,
+        name,
+        volume,
+        snapshot,
+        read_only: new.read_only || snapshot.is_some(),
+        shared: new.shared && snapshot.is_none(),
+        migratable: new.options.migratable,
+        kind: new.options.kind,
+        driver: Driver::Nbd,
+        may_fall_back: new.driver.is_none(),
+        index: None,
+        lease: None,
+        baseline: None,
+        unflushed_since: None,
+        size: None,
+        error: None,
+        in_service: false,
+        is_restored: false,
+        phase: Phase::Starting,
+    }
 }
 
 fn check_arguments(host: &Host, state: &State, new: &NewAttachment<'_>) -> Result<(), Error> {
@@ -178,7 +204,7 @@ fn prepare(slot: &Slot, old: Option<State>, new: &State) -> Result<()> {
 fn failure(slot: &Slot, state: &State) -> Result<anyhow::Error> {
     if let Some(failure) = state.failure() {
         slot.remove()?;
-        return Ok(failure.clone().into());
+        return Ok(failure.into());
     }
     Ok(anyhow!("the server of the attachment has ended; see {}", log_of(state)))
 }
@@ -236,7 +262,7 @@ pub fn detach(host: &Host, id: &str, force: bool) -> Result<()> {
     host.persistent.remove(id)?;
     stop(&slot, &state)?;
     drop(claim);
-    let failure = slot.read()?.and_then(|state| state.failure().cloned());
+    let failure = slot.read()?.and_then(|state| state.failure());
     slot.remove()?;
     match failure.filter(|_| is_careful) {
         Some(failure) => Err(failure).context(format!("volume {name} is detached, but its last writes may be lost")),

@@ -2,10 +2,10 @@
 
 use crate::parking::{self, Parked};
 use crate::record::Record;
-use crate::state::{Phase, State, unless_missing};
 use crate::volume::Volume;
 use anyhow::{Context as _, Result};
 use cairn_device::Server;
+use cairn_device::state::{Phase, State, unless_missing};
 use cairn_nbd::{ExportOptions, Exports, NbdServer};
 use cairn_records::attachments::AttachmentKind;
 use cairn_records::sectors;

@@ -1,7 +1,7 @@
 //! Where a host keeps the attachments of one cluster, and under which name the cluster knows them.
 
 use crate::persistent::Persistent;
-use crate::state::{self, Slot, State};
+use cairn_device::state::{self, Slot, State};
 use cairn_records::attachments::Attachment;
 use serde::{Deserialize, Serialize};
 use std::io;
@@ -31,7 +31,7 @@ fn directory(default: &str, name: &str) -> io::Result<PathBuf> {
 }
 
 fn root() -> io::Result<PathBuf> {
-    directory("/dev/cairn", "dev")
+    directory(state::ROOT, "dev")
 }
 
 /// The volume behind the kernel's device `node`, if that is a guest's disk. It also works while the device is created.
@@ -81,7 +81,7 @@ impl Host {
             persistent: self.persistent.contains(&state.id),
             in_service: state.in_service,
             size: state.size,
-            error: state.failure().map(|failure| failure.reason.clone()).or_else(|| state.error.clone()),
+            error: state.failure().map(|failure| failure.reason).or_else(|| state.error.clone()),
         }
     }
 }

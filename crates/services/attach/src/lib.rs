@@ -18,16 +18,15 @@ mod persistent;
 mod record;
 mod runner;
 pub mod service;
-mod state;
 pub mod supervisor;
 mod table;
 mod users;
 mod volume;
 mod worker;
 
+pub use cairn_device::state::Failure;
 pub use host::{Host, Identity, guest_volume};
 pub use parking::hold;
-pub use state::Failure;
 pub use worker::Config;
 
 use std::time::Duration;

@@ -3,7 +3,7 @@
 //! The old server cannot pass them to the new one, because ublk and systemd need it to end first.
 
 use crate::Config;
-use crate::state::{Slot, unless_missing};
+use cairn_device::state::{Slot, unless_missing};
 use cairn_env_real::clock::monotonic;
 use cairn_env_real::shared_memory::passing;
 use cairn_handover::Descriptors;

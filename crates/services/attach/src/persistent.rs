@@ -1,7 +1,7 @@
 //! The attachments that the service creates again after a reboot. Format: `docs/formats/devices.md`.
 
-use crate::state::{State, file_names, unless_missing};
 use cairn_device::failed;
+use cairn_device::state::{State, file_names, unless_missing};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::fs::{self, File};

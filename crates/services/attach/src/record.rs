@@ -1,9 +1,9 @@
 //! The state of a served attachment on the host, and its record in the cluster, by which it is fenced.
 
-use crate::state::{Slot, State};
 use crate::worker::{RETRY_PAUSE, Worker};
 use cairn_access::Guard;
 use cairn_admin::{Error, Result};
+use cairn_device::state::{Slot, State};
 use cairn_records::attachments::{self, Attachment, fence_key};
 use cairn_service::Batch;
 use cairn_types::ClientId;

@@ -2,12 +2,12 @@
 
 use crate::frontend::Frontend;
 use crate::record::{Record, fenced};
-use crate::state::{Phase, State};
 use crate::volume::Volume;
 use crate::worker::Worker;
 use anyhow::{Context as _, Result, anyhow};
 use cairn_admin::{Error, attachments};
 use cairn_client::PATIENCE_MAX;
+use cairn_device::state::{Phase, State};
 use cairn_wire::mds::MdsError;
 use std::pin::pin;
 use std::rc::Rc;
@@ -167,7 +167,7 @@ impl Runner {
 
     fn mark_failed(&self, error: &anyhow::Error) -> Result<()> {
         let failure = (self.record.worker.config.describe_error)(error);
-        Ok(self.record.update(|state| state.phase = Phase::Failed(failure))?)
+        Ok(self.record.update(|state| state.phase = failure.into())?)
     }
 }
 

@@ -1,7 +1,6 @@
 //! `cairn attach serve`. This thread has no session: it answers commands, and gives attachments to the others.
 
 use crate::control::{self, Reply, Request};
-use crate::state::unless_missing;
 use crate::table::Table;
 use crate::worker::{RETRY_PAUSE, Worker};
 use crate::{Config, POLL_PERIOD};
@@ -9,6 +8,7 @@ use anyhow::{Context as _, Result, bail};
 use cairn_admin::Error;
 use cairn_admin::attachments::{self, Executor};
 use cairn_device::socket;
+use cairn_device::state::unless_missing;
 use cairn_nbd::SocketAccess;
 use cairn_records::attachments::{Fence, SERVICE_PURPOSE, fence_key};
 use cairn_service::{Backoff, Batch, Duty, Handle, Local, Store, VolumeThreads, duty};

@@ -4,11 +4,11 @@
 //! Both have the slot's run lock as their standard input, so it is held until the last of them has ended.
 
 use crate::runner::Runner;
-use crate::state::{Phase, State};
 use crate::worker::Worker;
 use crate::{Config, Host, pause};
 use anyhow::{Context as _, Result};
 use cairn_client::LocalClient;
+use cairn_device::state::{Phase, State};
 use cairn_service::Local;
 use futures::future::LocalBoxFuture;
 use std::fs::File;
@@ -41,7 +41,7 @@ pub fn supervise(host: &Host, id: &str, command: &dyn Fn() -> Result<Command>) -
     while !slot.is_stopping() {
         let status = server.status();
         let Some(mut state) = slot.read()?.filter(|_| !slot.is_stopping()) else { break };
-        if matches!(state.phase, Phase::Starting | Phase::Failed(_)) {
+        if matches!(state.phase, Phase::Starting | Phase::Failed { .. }) {
             return Ok(slot.remove_device(&mut state)?);
         }
         if status.as_ref().is_ok_and(|status| status.success()) {
@@ -66,7 +66,7 @@ pub async fn serve(mut config: Config, id: &str, signal: LocalBoxFuture<'_, ()>)
     config.client.purpose = format!("device {}", state.name);
     let client = match LocalClient::connect(config.client.clone()).await.map_err(anyhow::Error::from) {
         Err(error) if state.phase == Phase::Starting => {
-            slot.write(&State { phase: Phase::Failed((config.describe_error)(&error)), ..state })?;
+            slot.write(&State { phase: Phase::from((config.describe_error)(&error)), ..state })?;
             return Err(error);
         }
         connected => connected?,

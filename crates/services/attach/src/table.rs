@@ -1,10 +1,10 @@
 //! Which thread of the service has which attachment, and the sweep that finds those without a server.
 
-use crate::state::{self, Phase, Slot, State};
 use crate::worker::Job;
 use crate::{Host, POLL_PERIOD, pause};
 use anyhow::{Context as _, Result, bail};
 use cairn_device::Driver;
+use cairn_device::state::{self, Phase, Slot, State};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};

@@ -1,10 +1,10 @@
 //! The volume behind an attachment: held alone, opened through the gateway, or following a vhost-user guest.
 
 use crate::record::Record;
-use crate::state::{Phase, State};
 use cairn_access::{Attachment, Baseline, OnLoss, Options, Site};
 use cairn_admin::{Error, Result};
 use cairn_device::Gate;
+use cairn_device::state::{Phase, State};
 use cairn_env::block::BlockDevice;
 use cairn_layers::admin::Target;
 use cairn_records::attachments::AttachmentKind;

@@ -2,11 +2,11 @@
 
 use crate::parking::{self, Parked};
 use crate::runner::Runner;
-use crate::state::State;
 use crate::{Failure, Host};
 use anyhow::Result;
 use cairn_access::Site;
 use cairn_client::ClientConfig;
+use cairn_device::state::State;
 use cairn_nbd::SocketAccess;
 use cairn_records::attachments::{Fence, fence_key};
 use cairn_service::{Backoff, Duty, Local};

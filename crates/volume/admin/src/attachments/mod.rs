@@ -5,7 +5,7 @@ mod requests;
 
 pub use cairn_records::attachments::{Attachment, AttachmentKind, key};
 pub use fence::fence;
-pub use requests::{Executor, attach, detach, serve};
+pub use requests::{Action, Executor, attach, detach, serve};
 
 use crate::{Error, Local, Result, volumes};
 use cairn_layers::admin::Target;

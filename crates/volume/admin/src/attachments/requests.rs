@@ -23,7 +23,7 @@ const RESULT_RETENTION: Duration = Duration::from_secs(60);
 /// What an agent is asked to do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-enum Action {
+pub enum Action {
     Attach,
     AttachReadOnly,
     Detach,

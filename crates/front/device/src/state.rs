@@ -3,9 +3,8 @@
 //! The state is in `/dev` because it must last exactly as long as the devices, also for containers that share them.
 //! Format: `docs/formats/devices.md`.
 
-use crate::commands::NewAttachment;
-use cairn_admin::attachments::{AttachmentKind, Subject};
-use cairn_device::{Driver, failed};
+use crate::{Driver, failed};
+use cairn_records::attachments::AttachmentKind;
 use cairn_types::{LayerId, VolumeId};
 use cairn_wire::mds::layers::ChainOf;
 use serde::{Deserialize, Serialize};
@@ -15,6 +14,8 @@ use std::io::{self, ErrorKind};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
+/// The default directory of the links.
+pub const ROOT: &str = "/dev/cairn";
 const BY_ID: &str = "by-id";
 const STATES: &str = ".state";
 const STATE: &str = "state.json";
@@ -33,7 +34,13 @@ pub enum Phase {
     /// The device exists, and `attach` waits for its new server.
     Resuming,
     /// The server has given up.
-    Failed(Failure),
+    Failed { reason: String, code: i32 },
+}
+
+impl From<Failure> for Phase {
+    fn from(Failure { reason, code }: Failure) -> Self {
+        Self::Failed { reason, code }
+    }
 }
 
 /// An error as one process passes it to another.
@@ -95,32 +102,6 @@ pub struct State {
 }
 
 impl State {
-    /// The state that a new attachment begins with, apart from its driver.
-    pub fn new(cluster: &str, Subject { id, name, volume, snapshot }: Subject, new: &NewAttachment<'_>) -> Self {
-        Self {
-            cluster: cluster.to_owned(),
-            id,
-            name,
-            volume,
-            snapshot,
-            read_only: new.read_only || snapshot.is_some(),
-            shared: new.shared && snapshot.is_none(),
-            migratable: new.options.migratable,
-            kind: new.options.kind,
-            driver: Driver::Nbd,
-            may_fall_back: new.driver.is_none(),
-            index: None,
-            lease: None,
-            baseline: None,
-            unflushed_since: None,
-            size: None,
-            error: None,
-            in_service: false,
-            is_restored: false,
-            phase: Phase::Starting,
-        }
-    }
-
     pub fn is_device(&self) -> bool {
         self.kind == AttachmentKind::Device
     }
@@ -135,8 +116,9 @@ impl State {
         matches!(self.phase, Phase::Serving | Phase::Resuming) && (!self.is_device() || self.node().is_some())
     }
 
-    pub fn failure(&self) -> Option<&Failure> {
-        if let Phase::Failed(failure) = &self.phase { Some(failure) } else { None }
+    pub fn failure(&self) -> Option<Failure> {
+        let Phase::Failed { reason, code } = &self.phase else { return None };
+        Some(Failure { reason: reason.clone(), code: *code })
     }
 
     pub fn chain_of(&self) -> ChainOf {
