@@ -183,7 +183,7 @@ def upgrade(site: Site) -> None:
     for host in site.members:
         host.install(site.package)
     said = site.node[1].run("cairn upgrade --rolling")
-    assert "previous executable: on node1, " in said and "mnt" in said.split("previous executable")[1], said
+    assert "node1: restart mnt-stor1.mount" in said and "previous executable" not in said, said
 
 
 def planned_stop(site: Site) -> None:

@@ -382,6 +382,12 @@ fn a_stop_a_start_and_an_upgrade_with_systemd_go_on_after_a_kill_at_each_step() 
 
 #[test]
 #[ignore = "soak"]
+fn a_rolling_upgrade_between_two_builds_leaves_nothing_old() {
+    run_in_lab("hand_over.py", &[]);
+}
+
+#[test]
+#[ignore = "soak"]
 fn a_rolling_upgrade_from_the_last_release_keeps_a_writer_going() {
     run_in_lab("procedures.py", &["--from".as_ref(), V0_4_0.binary().as_os_str(), V0_4_0.commit.as_ref()]);
 }

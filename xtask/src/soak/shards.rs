@@ -59,7 +59,7 @@ pub const ALL: &[Shard] = &[
     matching("lab-procedures", "test(the_procedures_of_the_guide_work_on_hosts_with_systemd)"),
     matching("lab-watching", "test(high_availability_watches_its_hosts)"),
     matching("lab-interrupted", "test(a_stop_a_start_and_an_upgrade_with_systemd)"),
-    matching("lab-upgrade", "test(a_rolling_upgrade_from_the_last_release)"),
+    matching("lab-upgrade", "test(/a_rolling_upgrade_(from_the_last_release|between_two_builds)/)"),
     modules("vm-targets", &["ha::initiators", "iscsi::linux", "nvme::linux", "clusters::mirrors::paths"]),
     modules("vm-devices", &["attach", "csi::linux", "virtual_machine"]),
     modules("vhost", &["vhost"]),

@@ -14,7 +14,7 @@ use std::os::unix::net::{SocketAddr, UnixListener, UnixStream};
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::Command;
-use std::sync::Once;
+use std::sync::{Mutex, MutexGuard, Once, PoisonError};
 use std::time::Duration;
 use tokio::sync::mpsc;
 
@@ -79,6 +79,30 @@ pub fn offer(method: Method, kind: &str, cluster: &str) {
     OFFERED.call_once(|| serve(method, kind, cluster, Box::new(exit)));
 }
 
+/// While it exists, this process answers every caller with a refusal.
+pub struct Veto(String);
+
+impl Veto {
+    pub fn new(reason: String) -> Self {
+        vetoes().push(reason.clone());
+        Self(reason)
+    }
+}
+
+impl Drop for Veto {
+    fn drop(&mut self) {
+        let mut vetoes = vetoes();
+        if let Some(index) = vetoes.iter().position(|reason| *reason == self.0) {
+            vetoes.remove(index);
+        }
+    }
+}
+
+fn vetoes() -> MutexGuard<'static, Vec<String>> {
+    static REASONS: Mutex<Vec<String>> = Mutex::new(Vec::new());
+    REASONS.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
 /// Sends SIGTERM. A process that was told to stop during its hand-over passes that on to its successor.
 #[expect(unsafe_code, reason = "the standard library sends no SIGTERM")]
 pub fn terminate(pid: u32) -> io::Result<()> {
@@ -119,8 +143,12 @@ fn greet(caller: Channel, offer: &Message) -> Result<Request> {
     // SAFETY: geteuid has no preconditions.
     #[expect(unsafe_code, reason = "the standard library does not tell the user id")]
     let owner = unsafe { libc::geteuid() };
-    if ![0, owner].contains(&caller.peer()?.uid) {
-        let reason = "only root and its own user may replace it".to_owned();
+    let refusal = if [0, owner].contains(&caller.peer()?.uid) {
+        vetoes().first().cloned()
+    } else {
+        Some("only root and its own user may replace it".to_owned())
+    };
+    if let Some(reason) = refusal {
         caller.send(&Message::Refused { reason: reason.clone() })?;
         return Err(Error::Refused(reason));
     }
@@ -173,5 +201,21 @@ fn connect(pid: u32) -> Result<(Channel, Offer)> {
     match channel.receive()? {
         Message::Offer(offer) => Ok((channel, offer)),
         _ => Err(Error::Unexpected),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_process_is_found_only_after_its_offer_and_not_during_a_veto() {
+        let find = || Process::find(std::process::id());
+        assert!(find().unwrap().is_none());
+        offer(Method::Restart, "vhost", "stor1");
+        let veto = Veto::new("a guest is fenced".to_owned());
+        assert!(matches!(find(), Err(Error::Refused(_))));
+        drop(veto);
+        assert_eq!(find().unwrap().unwrap().offer.method, Method::Restart);
     }
 }

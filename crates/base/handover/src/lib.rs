@@ -14,7 +14,7 @@ mod message;
 pub mod systemd;
 mod transfer;
 
-pub use control::{Process, Requests, listen, offer, terminate};
+pub use control::{Process, Requests, Veto, listen, offer, terminate};
 pub use descriptors::Descriptors;
 pub use message::{Method, Offer};
 pub use transfer::{Predecessor, Successor};

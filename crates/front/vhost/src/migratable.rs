@@ -98,6 +98,12 @@ impl MigratableVolume {
         self.held().is_some()
     }
 
+    /// True if the guest is owed errors of which a restarted server would know nothing.
+    pub fn is_fenced(&self) -> bool {
+        let is_refused = matches!(*self.state.borrow(), State::Refused(_));
+        is_refused || self.held().is_some_and(|held| held.is_lost()) || self.flush_error.borrow().is_some()
+    }
+
     /// Flushes and gives the volume back, after the server has been dropped.
     ///
     /// # Errors

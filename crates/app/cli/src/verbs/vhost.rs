@@ -8,6 +8,7 @@ use cairn_access::{Attachment, OnLoss, Options, Site};
 use cairn_client::{LocalClient, PATIENCE_MAX};
 use cairn_command::facts::{Facts, Mark};
 use cairn_env::block::BlockDevice;
+use cairn_handover::Veto;
 use cairn_layers::admin::Target;
 use cairn_nbd::SocketAccess;
 use cairn_service::Local;
@@ -28,6 +29,7 @@ use tokio::task::JoinSet;
 /// How long a server waits for the socket of one that still holds its volume.
 const SOCKET_WAIT_MAX: Duration = Duration::from_secs(60);
 const SOCKET_POLL: Duration = Duration::from_millis(20);
+const FENCE_POLL: Duration = Duration::from_millis(200);
 
 /// Commands for vhost-user-blk.
 #[derive(Subcommand, Debug)]
@@ -196,6 +198,21 @@ fn listen(args: &ServeArgs, name: &str, path: &Path, served: &mut Served) -> Res
     Ok(listener)
 }
 
+/// A restarted server would let a fenced guest write again, so an upgrade must leave this one running.
+fn veto_restart(name: &str) -> Veto {
+    Veto::new(format!("the guest of {name} is fenced; stop it before you restart this server"))
+}
+
+async fn veto_restart_while_fenced(name: String, volume: Rc<MigratableVolume>) -> anyhow::Error {
+    loop {
+        let _veto = volume.is_fenced().then(|| veto_restart(&name));
+        let was_fenced = volume.is_fenced();
+        while volume.is_fenced() == was_fenced {
+            tokio::time::sleep(FENCE_POLL).await;
+        }
+    }
+}
+
 async fn start(site: &Site, args: &ServeArgs, name: &str, path: &Path, served: &mut Served) -> Result<()> {
     let opening = || format!("open volume {name}");
     let target = site.cluster.resolve(name).await.with_context(opening)?;
@@ -212,6 +229,7 @@ async fn start(site: &Site, args: &ServeArgs, name: &str, path: &Path, served: &
         let volume = Rc::new(MigratableVolume::new(site, &target, name, args.read_only).await.with_context(opening)?);
         let listener = listen(args, name, path, served)?;
         let disk = disk(volume.clone());
+        served.tasks.spawn_local(veto_restart_while_fenced(name.to_owned(), Rc::clone(&volume)));
         served.migratable.push(Rc::clone(&volume));
         served.tasks.spawn_local(async move {
             tokio::select! {
@@ -237,6 +255,7 @@ async fn start(site: &Site, args: &ServeArgs, name: &str, path: &Path, served: &
             if client.revoked().is_none() {
                 // The other volumes are not affected.
                 tracing::error!("{name}: all requests fail until this server is restarted: {error:#}");
+                let _veto = veto_restart(&name);
                 std::future::pending::<()>().await;
             }
             error

@@ -31,7 +31,7 @@ pub(crate) struct Connection {
     init: OnceLock<Init>,
 }
 
-/// Format: `docs/formats/hand-over.md`.
+/// What a successor receives. Format: `docs/formats/hand-over.md`.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct ConnectionState {
     init: Init,

@@ -28,7 +28,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(500);
 /// After this time requests are served, and only those for files without their lease still wait.
 const REOPEN_MAX: Duration = Duration::from_millis(300);
 
-/// Format: `docs/formats/hand-over.md`.
+/// What a successor receives. Format: `docs/formats/hand-over.md`.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct MountState {
     /// The index of `/dev/fuse` among the descriptors.

@@ -14,7 +14,7 @@ mod tests;
 
 pub use pause::{lend, prepare};
 pub use resume::resume;
-pub(crate) use state::{FileLockState, KernelInodeState};
+pub(crate) use state::{FileLockState, KernelInodeState, WalkState};
 pub use state::{FilesState, WaitingLock};
 
 use cairn_client::SessionBusy;

@@ -125,7 +125,8 @@ pub(super) fn come_to_rest(core: &Rc<Core>, flushes: &Rc<()>) -> Result<(), Obst
     let files = core.files.all();
     require(files.values().all(|file| is_at_rest(file)), "a file is being written, or its lease is changing")?;
     let uses: usize = files.values().map(|file| file.handles.count() as usize).sum();
-    require(uses == core.handles.all().len(), "a file is being opened")
+    let walks = core.retries.describe().iter().filter(|walk| walk.pinned.is_some()).count();
+    require(uses == core.handles.all().len() + walks, "a file is being opened")
 }
 
 fn is_at_rest(file: &File) -> bool {
@@ -138,8 +139,11 @@ fn is_at_rest(file: &File) -> bool {
 
 pub(super) fn describe(core: &Core, session: SessionState) -> FilesState {
     let mut files = BTreeMap::new();
+    for file in core.files.all().values().filter(|file| file.is_open()) {
+        files.insert(file.inode, describe_file(file));
+    }
     for (number, handle) in core.handles.all().iter() {
-        let file = files.entry(handle.file.inode).or_insert_with(|| describe_file(&handle.file));
+        let file = files.get_mut(&handle.file.inode).expect("a file with a handle is in the table");
         file.handles.push(describe_handle(core, *number, handle));
     }
     FilesState {
@@ -153,6 +157,7 @@ pub(super) fn describe(core: &Core, session: SessionState) -> FilesState {
         locks: core.locks.describe(),
         waiting_locks: core.locks.waiting(),
         kernel_inodes: core.kernel_inodes.describe(),
+        walks: core.retries.describe(),
         sent_attributes: core.attrs.all_sent(),
     }
 }

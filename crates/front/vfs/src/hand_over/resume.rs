@@ -25,6 +25,7 @@ pub fn resume(core: &Rc<Core>, state: FilesState, reply_to: &dyn Fn(u64) -> Done
     core.kernel_inodes.restore(state.kernel_inodes);
     core.attrs.restore_sent(state.sent_attributes);
     core.handles.continue_from(state.next_handle);
+    core.retries.restore(state.walks);
     let (pending, mut all_ended) = tokio::sync::mpsc::channel::<()>(1);
     for saved in &state.files {
         let file = restore_file(core, saved);

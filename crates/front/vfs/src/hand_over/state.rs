@@ -20,6 +20,8 @@ pub struct FilesState {
     pub(super) locks: Vec<FileLockState>,
     pub(super) waiting_locks: Vec<WaitingLock>,
     pub(super) kernel_inodes: Vec<KernelInodeState>,
+    #[serde(default)]
+    pub(super) walks: Vec<WalkState>,
     pub(super) sent_attributes: Vec<(InodeId, Told)>,
 }
 
@@ -39,7 +41,7 @@ pub(super) struct FileState {
     pub has_lease: bool,
     pub is_pinned: bool,
     pub fences: u64,
-    /// Those of chattr(1).
+    /// The flags of chattr(1), as they were last read.
     pub flags: u32,
     pub has_stale_pages: bool,
     /// Pages were invalidated since the last write through the cache (F4).
@@ -93,4 +95,12 @@ pub(crate) struct KernelInodeState {
     pub must_replace: bool,
     pub has_old_mtime: bool,
     pub is_replacing: bool,
+}
+
+/// A thread that has got `ESTALE`, and walks its path again.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct WalkState {
+    pub thread: u32,
+    pub name: Option<(InodeId, Vec<u8>)>,
+    pub pinned: Option<InodeId>,
 }

@@ -97,3 +97,16 @@ fn an_unanswered_request_or_an_unreported_loss_keeps_a_mount_where_it_is() {
         assert_eq!(rest(&core).await, Err(Obstacle::UnreportedLoss));
     });
 }
+
+#[test]
+fn the_file_of_a_repeated_path_walk_stays_in_use_until_the_walk_ends() {
+    run(async {
+        let (_world, old) = mount_with(Settings::default());
+        old.retries.restore(vec![WalkState { thread: 5, name: None, pinned: Some(FILE) }]);
+        let (state, new) = stop(&old, ClientId(1)).await;
+        resume(&new, state, &|_| unreachable!("no lock waits"), Box::new(|| ()));
+        assert!(new.files.get(FILE).unwrap().is_open());
+        new.retries.end_all();
+        assert!(new.files.get(FILE).is_none());
+    });
+}

@@ -11,6 +11,7 @@ use crate::context::Context;
 use crate::core::{Done, Stat};
 use crate::file::leases::Leases;
 use crate::file::table::{File, FileTable};
+use crate::hand_over::WalkState;
 use crate::invariants::CHECKED_MAX;
 use crate::kernel::interrupts::Caller;
 use crate::metadata::MetadataCalls;
@@ -71,6 +72,29 @@ impl Retries {
         for retry in self.by_caller.borrow().values().take(CHECKED_MAX) {
             assert!(retry.age <= WALK_TICKS, "a file stays pinned after its walk");
             assert!(retry.pinned.as_ref().is_none_or(|file| file.is_open()), "a file is pinned without a handle");
+        }
+    }
+
+    /// The page cache walks no paths, so only threads are listed.
+    pub(crate) fn describe(&self) -> Vec<WalkState> {
+        let mut all = Vec::new();
+        for (caller, retry) in self.by_caller.borrow().iter() {
+            if let Caller::Thread(thread) = *caller {
+                let name = retry.name.as_ref().map(|entry| (entry.parent, entry.name.clone()));
+                all.push(WalkState { thread, name, pinned: retry.pinned.as_ref().map(|file| file.inode) });
+            }
+        }
+        all
+    }
+
+    pub(crate) fn restore(&self, all: Vec<WalkState>) {
+        for WalkState { thread, name, pinned } in all {
+            let name = name.map(|(parent, name)| EntryName { parent, name });
+            let pinned = pinned.map(|inode| self.files.get_or_insert(inode));
+            if let Some(file) = &pinned {
+                self.leases.add_handle(file, false);
+            }
+            self.by_caller.borrow_mut().insert(Caller::Thread(thread), Retry { name, pinned, age: 0 });
         }
     }
 

@@ -45,8 +45,6 @@ impl Replaceable {
     /// Whoever waits for a process takes its end for that of the service, unless it learns of the successor.
     fn is_safe_unattended(&self) -> bool {
         match self.method() {
-            // A mount is handed over only by `upgrade --hand-over`.
-            Method::HandOver if self.process.offer.kind == "mount" => false,
             Method::HandOver if self.is_main => self.process.offer.notifies_systemd,
             Method::HandOver => self.parent == INIT,
             Method::Restart => self.is_main,
