@@ -1,4 +1,4 @@
-//! The suite `paths`: the library, vhost-user-blk, NBD and attachments in the shapes of the core suite, for each topology.
+//! The suite `paths`: each way to a volume in the shapes of the core suite, for each topology.
 
 use super::load::Shape;
 use super::paths::{self, Measurement, Path};

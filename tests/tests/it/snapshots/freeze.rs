@@ -24,6 +24,8 @@ fn a_guest_is_frozen_for_snapshots_and_backups_and_is_thawed_whatever_happens() 
     cluster.nbd().write_at(&[1; 4096], 0).unwrap();
     done(&cluster, "volume set demo tag.vm=web");
     done(&cluster, &format!("backup target add nas {}", cluster.beside("nas").display()));
+    let has_agent = || cluster.stat()["clients"].as_array().unwrap().iter().any(|client| client["purpose"] == "agent");
+    poll("the agent runs", HANGS, || has_agent().then_some(()));
     let round = "freeze web demo\nthaw web demo\n";
     let is_frozen = |name: &str| json(&cluster, &format!("snapshot show {name}"))["guest_frozen"] == true;
 
