@@ -143,10 +143,10 @@ fn a_host_that_hangs_is_fenced_as_holder_and_as_forwarder_and_keeps_its_other_vo
     hung.cairn("volume detach kept").must_fail("connected", 1, "has the socket of volume kept open");
     kept.write_at(&[3; 4096], 0).expect("write");
     hung.signal(libc::SIGSTOP);
+    other.done("volume detach held --host hung --fence");
+    other.done("volume detach forwarded --host hung --fence");
     std::thread::scope(|scope| {
         let late = [held, forwarded].map(|mut client| scope.spawn(move || client.write_durable_at(&[9; 4096], 0)));
-        other.done("volume detach held --host hung --fence");
-        other.done("volume detach forwarded --host hung --fence");
         other.done("volume attach taken --as nbd");
         other.done("volume detach taken");
         hung.signal(libc::SIGCONT);

@@ -1,15 +1,19 @@
 //! Takes one volume from one host, whatever state that is in.
 //!
 //! In each session, a host writes the record of an attachment before any I/O, on condition that there is no fence. It
-//! deletes the record after it has closed the volume. So once there is a fence and no record, the host cannot write.
+//! deletes the record after it has closed the volume. So once there is a fence and no record, the host takes no new
+//! lease, and a new epoch ends the one that it may have had.
 
 use super::{Attachment, POLL_PERIOD, identify, key};
 use crate::{Error, Local, Result, clients};
+use cairn_client::OpenError;
 use cairn_macros::boxed;
 use cairn_records::attachments::{Fence, fence_key};
 use cairn_records::locks::Mark;
 use cairn_records::volumes::HOLDERS;
 use cairn_service::{Batch, Handle, Store};
+use cairn_types::VolumeId;
+use cairn_wire::mds::layers::ChainOf;
 use std::time::Duration;
 
 /// A host must confirm, or its session must end, within this many periods: 1 minute.
@@ -30,10 +34,26 @@ pub async fn fence(local: &Local, host: &str, volume: &str) -> Result<bool> {
         store.list::<Attachment>(&key(&subject.id, "")).await?.iter().any(|record| record.value.host == host);
     store.commit(Batch::new().put(fence_key(host, &subject.id), &Fence { volume: subject.name })).await?;
     await_release(local, &store, host, &subject.id).await.map_err(|error| Error::Partial(error.into()))?;
+    if subject.snapshot.is_none() {
+        raise_epoch(local, VolumeId(subject.volume)).await.map_err(|error| Error::Partial(error.into()))?;
+    }
     if store.get::<Mark>(&format!("{HOLDERS}{}", subject.volume)).await?.is_some() {
         tokio::time::sleep(TRANSIT_MAX).await;
     }
     Ok(was_attached)
+}
+
+/// Chunk servers accept the writes of an expired lease until the volume is opened again. This open does not count as a
+/// writer, so other attachments can still resume.
+async fn raise_epoch(local: &Local, volume: VolumeId) -> Result<()> {
+    if local.cluster.chain(ChainOf::Volume(volume)).await?.layers.iter().all(|layer| layer.clean) {
+        return Ok(());
+    }
+    match local.cluster.settle(volume).await {
+        // The new holder has raised it.
+        Ok(()) | Err(cairn_layers::Error::Open(OpenError::Held { .. })) => Ok(()),
+        Err(error) => Err(error.into()),
+    }
 }
 
 async fn await_release(local: &Local, store: &Store, host: &str, id: &str) -> Result<()> {
