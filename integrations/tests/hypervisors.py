@@ -8,7 +8,7 @@ import subprocess
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-from support import QUICKSTART, api
+from support import CACHE_SHARE, QUICKSTART, api
 
 WAIT_SECONDS_MAX = 600
 
@@ -20,7 +20,7 @@ def hypervisors(*hosts: str) -> Iterator[Callable[..., str]]:
         listener.settimeout(WAIT_SECONDS_MAX)
         script = f"/share{Path(__file__).resolve().with_suffix('.sh')}"
         words = [script, str(listener.getsockname()[1]), os.environ["CAIRN_BIN"], str(QUICKSTART / "etc")]
-        commands = f"mount -o remount,ro /share && CAIRN_CLUSTER=quickstart {shlex.join(words)}"
+        commands = f"{CACHE_SHARE} && CAIRN_CLUSTER=quickstart {shlex.join(words)}"
         guest = [os.environ["CAIRN_VMLAB"], "--share", "/", "--", commands]
         with subprocess.Popen(guest), listener.accept()[0] as connection, connection.makefile("rw") as stream:
 

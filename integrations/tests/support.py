@@ -12,6 +12,8 @@ QUICKSTART = Path(os.environ["CAIRN_QUICKSTART_DIR"])
 URL = f"http://127.0.0.1:{json.loads((QUICKSTART / 'quickstart.json').read_text())['api_port']}"
 ADMIN = cairn_client.connect(URL, (QUICKSTART / "etc/api-token").read_text().strip())
 CHAP_SECRET = "chap-secret-of-the-tests"
+# Without the cache, the machine of `tests/guest` takes minutes to read a program from its share.
+CACHE_SHARE = "umount /share && mount -t 9p -o ro,cache=loose,trans=virtio,version=9p2000.L,msize=262144 share /share"
 
 # A port that is bound but does not listen refuses connections, and nobody else can take it.
 _closed = socket.socket()

@@ -18,7 +18,7 @@ from typing import Any
 
 import httpx
 
-from support import CHAP_SECRET, URL, api, cinder_io, names, new_chap_user, new_token
+from support import CACHE_SHARE, CHAP_SECRET, URL, api, cinder_io, names, new_chap_user, new_token
 
 GIB = 1 << 30
 WAIT_SECONDS_MAX = 600
@@ -159,8 +159,7 @@ def on_compute_node(connection_info: Object, text: str) -> str:
         f"PYTHONPATH=/share{Path(sysconfig.get_path('purelib')).resolve()}",
         *(f"/share{Path(sys.executable).resolve()}", "-BWignore", f"/share{PROGRAMS}/compute_node.py", info, text),
     ]
-    share = "umount /share && mount -t 9p -o ro,cache=loose,trans=virtio,version=9p2000.L,msize=262144 share /share"
-    script = f"{share} && modprobe nvme-tcp && {shlex.join(command)}"
+    script = f"{CACHE_SHARE} && modprobe nvme-tcp && {shlex.join(command)}"
     guest = [os.environ["CAIRN_VMLAB"], "--share", "/", "--", script]
     return subprocess.run(guest, stdout=subprocess.PIPE, text=True, check=True).stdout.strip()
 
