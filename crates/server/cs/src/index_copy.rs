@@ -11,7 +11,7 @@ use std::path::Path;
 
 /// The name of the link, and the extension of the file.
 pub(crate) const LINK: &str = "index";
-/// The file takes at most what copies may still take, divided by this, which leaves space for the copies of other servers.
+/// The file takes at most the space that is left for copies divided by this, so that other servers get some too.
 const FREE_PARTS: u64 = 4;
 const SIZE_UNIT: u64 = 1 << 20;
 /// Journals are sized to leave the space divided by this. All copies together may always take that much.

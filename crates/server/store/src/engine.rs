@@ -407,7 +407,7 @@ impl Engine {
             }
             (Io::MirroredPage { page, slot }, result) => self.mirrored_page_read(page, slot, result, out),
             (Io::Region { first_slot }, result) => self.region_run_read(first_slot, result, out),
-            (Io::PageRepair, Ok(_)) => self.mirror_request_done(out),
+            (Io::PageRepair, Ok(_)) => self.mirror_scrub.request_done(&mut self.state.space, out),
             (Io::Group { .. } | Io::Flush | Io::PageRepair | Io::Checkpoint { .. }, Err(error)) => {
                 self.stop(error.to_string(), out)
             }

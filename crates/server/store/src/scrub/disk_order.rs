@@ -46,6 +46,17 @@ pub(crate) struct DiskScrub {
     has_dirtied_leaves: bool,
 }
 
+impl DiskScrub {
+    fn end_step(&mut self, sums: &RegionSums, work: u32, out: &mut StoreOutput) {
+        let reply = StoreReply::Scrubbed { work, has_ended: !sums.is_active() };
+        out.done.extend(self.token.take().map(|token| (token, Ok(reply))));
+    }
+
+    fn walk<'a>(&'a mut self, sums: &'a mut RegionSums) -> &'a mut Walk {
+        if self.regions_read == 0 { &mut sums.uncounted } else { &mut self.unsearched }
+    }
+}
+
 fn walk_of(chunks: &ChunkTable) -> Walk {
     chunks.iter().map(|(chunk, _)| (chunk, 0)).collect()
 }
@@ -65,7 +76,7 @@ impl Engine {
         if let Some((chunk, from_block)) = self.disk_scrub.suspect_blocks.pop() {
             return self.submit(token, StoreRequest::Verify { chunk, from_block, limit: 1 }, out);
         }
-        if let Some((&chunk, &first_leaf)) = self.scrub_walk().first_key_value() {
+        if let Some((&chunk, &first_leaf)) = self.disk_scrub.walk(&mut self.state.sums).first_key_value() {
             return self.load_next_leaf(token, chunk, first_leaf, out);
         }
         let region_count = self.state.sums.sums.len() as u64;
@@ -80,23 +91,14 @@ impl Engine {
             scrub.next_search_at = scrub.regions_read + region_count.div_ceil(SEARCHES_MAX - 1);
             scrub.searched_regions = std::mem::take(&mut scrub.mismatches);
             scrub.unsearched = walk_of(&self.state.chunks);
-            self.end_scrub_step(0, out);
+            self.disk_scrub.end_step(&self.state.sums, 0, out);
         } else if scrub.regions_read < region_count {
             scrub.wants_region = true;
             self.resume_scrubs(out);
         } else {
             self.state.sums = RegionSums::default();
-            self.end_scrub_step(0, out);
+            self.disk_scrub.end_step(&self.state.sums, 0, out);
         }
-    }
-
-    fn end_scrub_step(&mut self, work: u32, out: &mut StoreOutput) {
-        let reply = StoreReply::Scrubbed { work, has_ended: !self.state.sums.is_active() };
-        out.done.extend(self.disk_scrub.token.take().map(|token| (token, Ok(reply))));
-    }
-
-    fn scrub_walk(&mut self) -> &mut Walk {
-        if self.disk_scrub.regions_read == 0 { &mut self.state.sums.uncounted } else { &mut self.disk_scrub.unsearched }
     }
 
     fn load_next_leaf(&mut self, token: u64, chunk: ChunkId, first_leaf: u32, out: &mut StoreOutput) {
@@ -106,11 +108,11 @@ impl Engine {
         self.disk_scrub.token = Some(token);
         let leaf_count = self.state.chunks.get(chunk).map_or(0, |owner| owner.open().leaves.len() as u32);
         let Some(number) = (first_leaf..leaf_count).find(|number| self.state.has_leaf(chunk, *number)) else {
-            self.scrub_walk().remove(&chunk);
-            return self.end_scrub_step(0, out);
+            self.disk_scrub.walk(&mut self.state.sums).remove(&chunk);
+            return self.disk_scrub.end_step(&self.state.sums, 0, out);
         };
         // The blank leaves before it may be written while it loads.
-        self.scrub_walk().insert(chunk, number);
+        self.disk_scrub.walk(&mut self.state.sums).insert(chunk, number);
         // A copy will do, because the original is read with its region.
         if self.options.index_copy_bytes == 0 {
             self.load_for_scrub(chunk, number, out);
@@ -128,13 +130,13 @@ impl Engine {
         error: Option<&DiskError>,
         out: &mut StoreOutput,
     ) {
-        self.scrub_walk().insert(chunk, number + 1);
+        self.disk_scrub.walk(&mut self.state.sums).insert(chunk, number + 1);
         let first = number * LEAF_BLOCKS;
         if let Some(error) = error {
             if error.kind == DiskErrorKind::Io {
                 out.notices.push(Notice::Corrupt { chunk, blocks: vec![first] });
             }
-            return self.end_scrub_step(LEAF_BLOCKS, out);
+            return self.disk_scrub.end_step(&self.state.sums, LEAF_BLOCKS, out);
         }
         let state = &mut self.state;
         let scrub = &mut self.disk_scrub;
@@ -169,7 +171,7 @@ impl Engine {
             self.state.dirty_leaf(chunk, number);
         }
         let mapped = entries.iter().filter(|entry| entry.slot().is_some()).count() as u32;
-        self.end_scrub_step(mapped / LEAF_WORK_DIVISOR, out);
+        self.disk_scrub.end_step(&self.state.sums, mapped / LEAF_WORK_DIVISOR, out);
     }
 
     pub(super) fn read_region(&mut self, out: &mut StoreOutput) {
@@ -183,7 +185,7 @@ impl Engine {
         let slots = region * REGION_SLOTS..(region + 1) * REGION_SLOTS;
         let live: Vec<u64> = slots.filter(|slot| self.state.live.get(*slot)).collect();
         if live.is_empty() {
-            return self.end_scrub_step(0, out);
+            return self.disk_scrub.end_step(&self.state.sums, 0, out);
         }
         let runs = || live.chunk_by(|a, b| a + 1 == *b).flat_map(|run| run.chunks(REQUEST_BLOCKS_MAX as usize));
         scrub.read = Some(RegionRead {
@@ -216,6 +218,6 @@ impl Engine {
         if read.difference != 0 && !planted!("store_scrub_ignores_sum") {
             self.disk_scrub.mismatches.insert(read.region);
         }
-        self.end_scrub_step(read.slot_count, out);
+        self.disk_scrub.end_step(&self.state.sums, read.slot_count, out);
     }
 }

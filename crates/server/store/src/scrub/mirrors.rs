@@ -4,6 +4,7 @@ use crate::api::{Notice, StoreOutput, StoreReply};
 use crate::engine::{Engine, Io};
 use crate::index_page::IndexPage;
 use crate::layout::{SLOT, SLOT_U64};
+use crate::space::Space;
 use crate::tree::{PATCH_TREE, Tree, tree_name};
 use cairn_env::{Buf, DiskError, DiskErrorKind, DiskOp};
 use cairn_stdx::planted;
@@ -64,6 +65,18 @@ pub(crate) struct MirrorScrub {
     ordinal: Option<u64>,
 }
 
+impl MirrorScrub {
+    pub(crate) fn request_done(&mut self, space: &mut Space, out: &mut StoreOutput) {
+        self.in_flight -= 1;
+        if self.in_flight > 0 {
+            return;
+        }
+        space.read_ends(self.ordinal.take().expect("requests in flight have an ordinal"));
+        let work = 2 * std::mem::take(&mut self.pages).len() as u32;
+        out.done.extend(self.token.take().map(|token| (token, Ok(StoreReply::Scrubbed { work, has_ended: false }))));
+    }
+}
+
 impl Engine {
     pub(crate) fn scrub_mirrors(&mut self, token: u64, out: &mut StoreOutput) {
         if self.mirror_scrub.token.is_some() {
@@ -115,7 +128,7 @@ impl Engine {
             }
             _ => {}
         }
-        self.mirror_request_done(out);
+        self.mirror_scrub.request_done(&mut self.state.space, out);
     }
 
     /// A crash can tear only the copy that is damaged already. Outside a step, no checkpoint may be running.
@@ -125,16 +138,5 @@ impl Engine {
         self.mirror_scrub.in_flight += 1;
         out.notices.push(Notice::PageRepaired { structure: tree_name(repair.tree), offset });
         self.issue(Io::PageRepair, DiskOp::Write { offset, bufs: vec![repair.bytes] }, out);
-    }
-
-    pub(crate) fn mirror_request_done(&mut self, out: &mut StoreOutput) {
-        let scrub = &mut self.mirror_scrub;
-        scrub.in_flight -= 1;
-        if scrub.in_flight > 0 {
-            return;
-        }
-        self.state.space.read_ends(scrub.ordinal.take().expect("requests in flight have an ordinal"));
-        let work = 2 * std::mem::take(&mut scrub.pages).len() as u32;
-        out.done.extend(scrub.token.take().map(|token| (token, Ok(StoreReply::Scrubbed { work, has_ended: false }))));
     }
 }
