@@ -13,7 +13,7 @@ pub(super) fn come_to_rest(shared: &Rc<Shared>) -> Result<(), Obstacle> {
     }
     // Files that are read without a lease get their own (S4).
     leases::give_up_all(shared);
-    if shared.queue.borrow().len() > 0 {
+    if !shared.queue.borrow().is_empty() {
         queue::after_commit(shared, |_| ());
         return Err(Obstacle::Busy("changes are being committed"));
     }
