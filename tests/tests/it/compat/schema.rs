@@ -41,6 +41,7 @@ const JSON_FILES: &[&str] = &[
     "objects/src/catalog.rs",
     "objects/src/scheme.rs",
     "objects/src/splits.rs",
+    "vfs/src/hand_over/state.rs",
     "vfs/src/locks/cluster.rs",
     "vfs/src/locks/recall.rs",
     "vfs/src/locks/table.rs",
