@@ -16,7 +16,7 @@ const FREE_PARTS: u64 = 4;
 const SIZE_UNIT: u64 = 1 << 20;
 /// Journals are sized to leave the space divided by this. All copies together may always take that much.
 const SPARE_PARTS: u64 = 5;
-/// Beyond that share, copies leave space for this many journals in all, and at least for another one.
+/// Beyond that share, copies leave space for this many journals in all, and always for one more.
 const PLANNED_JOURNALS: u64 = 12;
 
 /// The space of a directory of journals.
@@ -44,7 +44,7 @@ impl Usage {
     fn copy_size_max(&self) -> u64 {
         let total = self.free_bytes + self.copy_bytes + self.journal_sizes.iter().sum::<u64>();
         let spare = (total / SPARE_PARTS).saturating_sub(self.copy_bytes).min(self.free_bytes);
-        let later_count = PLANNED_JOURNALS.saturating_sub(self.journal_sizes.len() as u64).max(1);
+        let later_count = PLANNED_JOURNALS.saturating_sub(self.journal_sizes.len() as u64) + 1;
         let later_bytes = later_count * self.journal_sizes.iter().max().unwrap_or(&0);
         spare.max(self.free_bytes.saturating_sub(later_bytes)) / FREE_PARTS / SIZE_UNIT * SIZE_UNIT
     }
