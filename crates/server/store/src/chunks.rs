@@ -130,7 +130,8 @@ impl Chunk {
 
 #[derive(Default)]
 struct HomePage {
-    members: Vec<ChunkId>,
+    /// No `Vec`, because few pages change, and each of them stays in memory.
+    members: Box<[ChunkId]>,
     bytes: u32,
     /// The page is in [`ChunkTable::clock`].
     is_listed: bool,
@@ -226,7 +227,7 @@ impl ChunkTable {
         }
         let page = &mut self.pages[home as usize];
         self.room.remove(&(PAGE_ROOM - page.bytes, home));
-        page.members.retain(|member| *member != id);
+        page.members = page.members.iter().copied().filter(|member| *member != id).collect();
         page.bytes -= bytes;
         self.room.insert((PAGE_ROOM - page.bytes, home));
         self.dirty_pages.insert(home);
@@ -247,7 +248,7 @@ impl ChunkTable {
     fn join_home(&mut self, id: ChunkId, home: u32, bytes: u32) {
         let page = &mut self.pages[home as usize];
         self.room.remove(&(PAGE_ROOM - page.bytes, home));
-        page.members.push(id);
+        page.members = page.members.iter().copied().chain([id]).collect();
         page.bytes += bytes;
         self.room.insert((PAGE_ROOM - page.bytes, home));
         self.dirty_pages.insert(home);
@@ -343,7 +344,6 @@ impl ChunkTable {
             let open = self.map.get_mut(id).and_then(|chunk| chunk.open.take()).expect("a page is closed once");
             assert!(open.inflight == 0 && open.tail_entries == 0, "{id} is closed while in use");
         }
-        page.members.shrink_to_fit();
         self.open_count -= page.members.len() as u64;
         self.room.remove(&(PAGE_ROOM - page.bytes, number));
         if self.clock.pop_back_if(|last| *last == number).is_some() {
