@@ -101,7 +101,7 @@ mod tests {
     #[test]
     fn a_change_selects_its_crate_and_the_dependants() {
         let source = filter(&["crates/front/nbd/src/deleted.rs", "README.md"]).unwrap();
-        assert!(source.contains("rdeps(=cairn-nbd)") && source.contains("(nbd|resize|tools)::"), "{source}");
+        assert!(source.contains("rdeps(=cairn-nbd)") && source.contains("(hand_over|nbd|resize|tools)::"), "{source}");
         let tests = filter(&["crates/server/store/tests/it/main.rs", "models/src/lib.rs"]).unwrap();
         assert_eq!(tests, "((rdeps(=cairn-models) | rdeps(=cairn-store)) - package(=cairn-tests))");
     }
