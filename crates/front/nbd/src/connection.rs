@@ -21,6 +21,9 @@ use std::time::Duration;
 
 /// Rounds of reading and answering in one turn of the task; then others get theirs.
 const ROUNDS_MAX: usize = 16;
+/// A large write is mostly followed by another, and what is read ahead of its buffer must be copied there.
+const LARGE_PAYLOAD_SIZE: usize = 64 << 10;
+const READ_BEHIND_LARGE_PAYLOAD: usize = 512;
 
 pub(crate) struct Connection {
     stream: Stream,
@@ -294,8 +297,11 @@ impl Connection {
             return false;
         }
         loop {
-            let read_ahead = state.read_ahead_max();
+            let mut read_ahead = state.read_ahead_max();
             let payload = if state.input.is_empty() { state.session.payload_mut() } else { &mut [] };
+            if payload.len() >= LARGE_PAYLOAD_SIZE {
+                read_ahead = read_ahead.min(READ_BEHIND_LARGE_PAYLOAD);
+            }
             let space = state.input.space();
             let space_size = space.len().min(read_ahead);
             let space = &mut space[..space_size];

@@ -156,7 +156,7 @@ impl Transmission {
         assert!(*filled <= buf.len(), "{filled} bytes filled of {}", buf.len());
         if *filled < *size {
             if *filled == buf.len() {
-                let mut larger = BufMut::zeroed((buf.len() * 4).min(*size));
+                let mut larger = BufMut::recycled((buf.len() * 4).min(*size));
                 larger[..*filled].copy_from_slice(buf);
                 *buf = larger;
             }
@@ -206,7 +206,7 @@ impl Transmission {
             Ok(Verdict::AwaitPayload { fua }) => {
                 self.admit(cost);
                 let size = usize::try_from(header.len).expect("checked against PAYLOAD_MAX");
-                let buf = BufMut::zeroed(size.min(PAYLOAD_AT_ONCE));
+                let buf = BufMut::recycled(size.min(PAYLOAD_AT_ONCE));
                 self.state = State::Payload { ticket, fua, buf, filled: 0, size };
             }
             Ok(Verdict::Run(command)) => {
