@@ -6,6 +6,7 @@ use crate::{Driver, failed, off_thread};
 use cairn_env::block::BlockDevice;
 use cairn_nbd::{ExportOptions, Exports, NbdServer, Notice, ServerConfig};
 use netlink::{Attributes, Family};
+use nix::sys::socket::{setsockopt, sockopt};
 use std::io::{self, Read, Write};
 use std::os::fd::AsRawFd;
 use std::os::unix::net::UnixStream;
@@ -37,6 +38,8 @@ const RECONNECT_WAIT_SECONDS: u64 = 7 * 24 * 3600;
 const REQUEST_TIMER_MS: u32 = 5000;
 /// The kernel's default. The device keeps it as the period of its timer when another program uses it.
 const ABANDONED_TIMEOUT_SECONDS: u64 = 30;
+/// With the default of 208 KiB, a write of 1 MiB takes five or more wake-ups on each side.
+const SEND_BUFFER_SIZE: usize = 1 << 20;
 const EXPORT: &str = "device";
 /// The backend identifier of a device is this and the id of its attachment.
 const BACKEND: &str = "cairn-";
@@ -170,6 +173,10 @@ fn connect(mut stream: UnixStream, id: &str, existing: Option<u32>) -> io::Resul
 pub fn negotiate(stream: &mut UnixStream, export: &str) -> io::Result<(u64, u16)> {
     const FIXED_NEWSTYLE_NO_ZEROES: u32 = 3;
     const OPT_EXPORT_NAME: u32 = 1;
+    // Only a privileged process may exceed `net.core.wmem_max`.
+    if setsockopt(stream, sockopt::SndBufForce, &SEND_BUFFER_SIZE).is_err() {
+        setsockopt(stream, sockopt::SndBuf, &SEND_BUFFER_SIZE)?;
+    }
     let mut greeting = [0; 18];
     let mut size = [0; 8];
     let mut flags = [0; 2];
