@@ -40,6 +40,9 @@ impl Discarder {
             let index = self.next_zone;
             let Some(zone) = space.busy.zones().get(index) else {
                 self.next_zone = 0;
+                // Only writes start checkpoints, so deleted data would stay in the quarantine of an idle store.
+                let deleted = space.quarantined().saturating_sub(engine.chain_blocks);
+                engine.checkpoint_requested |= deleted >= zone_slots && engine.checkpoint.is_none();
                 return DiscardStep::PassEnded;
             };
             self.next_zone += 1;

@@ -281,6 +281,27 @@ fn a_zone_is_discarded_once_when_it_has_left_the_quarantine_and_stayed_empty() {
     assert_eq!(discard_pass(&mut world), 2 << 20);
 }
 
+#[test]
+fn an_idle_store_discards_a_deleted_chunk() {
+    let mut world = World::new(16 << 20, 1, options());
+    world.create(1, 1, 1024).unwrap();
+    for first in (0..1024).step_by(256) {
+        world.call(write(1, first, 256, 1, true)).unwrap();
+    }
+    world.call(StoreRequest::Checkpoint).unwrap();
+    discard_pass(&mut world);
+    discard_pass(&mut world);
+    world.call(StoreRequest::DeleteChunk { chunk: CHUNK }).unwrap();
+    let generation = world.store.stats().generation;
+    let mut discarded = 0;
+    for _ in 0..4 {
+        discarded += discard_pass(&mut world);
+        world.settle();
+    }
+    assert_eq!(discarded, 2 << 20);
+    assert_eq!(world.store.stats().generation, generation + 1);
+}
+
 /// The store is filled and overwritten before the device carries out a discard.
 pub fn slow_discard() {
     let mut world = World::new(16 << 20, 1, options());
