@@ -4,7 +4,7 @@
 //! session that [`unpublish`] finds after it has set `fencing` is the last one that the node can have.
 
 use crate::error::if_found;
-use crate::{Error, Result};
+use crate::{Error, Result, names};
 use cairn_client::LocalClient;
 use cairn_macros::boxed;
 pub(crate) use cairn_records::csi::Access;
@@ -45,9 +45,11 @@ pub(crate) async fn unpublish(client: &LocalClient, store: &Store, volume: &str,
     let Some(marked) = store.update(&key(volume), mark).await? else { return Ok(()) };
     for (name, grant) in marked.nodes.iter().filter(|(name, _)| is_meant(name)) {
         let Some(session) = grant.session.map(ClientId) else { continue };
-        // A session that is not found has ended and holds no lease.
+        // A session that is not found has ended, but its node may only hang.
         if if_found(cairn_admin::clients::revoke(client, session, || ()).await)?.is_some() {
             tracing::warn!("node {name} still had volume {volume} open, so its session {session} was revoked");
+        } else if !grant.access.read_only && names::directory(volume).is_none() {
+            if_found(raise_epoch(client, volume).await)?;
         }
     }
     let remove = |record: Option<Publication>| -> Result<Option<Publication>> {
@@ -59,6 +61,11 @@ pub(crate) async fn unpublish(client: &LocalClient, store: &Store, volume: &str,
         Ok(Some(record).filter(|record| !record.nodes.is_empty()))
     };
     store.update(&key(volume), remove).await.map(drop)
+}
+
+async fn raise_epoch(client: &LocalClient, volume: &str) -> cairn_admin::Result<()> {
+    let cluster = cairn_export::attach(client);
+    cairn_admin::attachments::raise_epoch(&cluster, cluster.volume(volume).await?.volume).await
 }
 
 /// Takes a volume from all nodes in place of a Kubernetes that is gone. `volume` is the handle that Kubernetes used.

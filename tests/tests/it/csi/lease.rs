@@ -92,10 +92,18 @@ fn a_paused_node_resumes_unless_it_was_unpublished_meanwhile() {
         node.log().contains("pvc-paused: the volume is open again").then_some(())
     });
 
+    let epoch = || cluster.json(&["volume", "show", "pvc-paused"])?["holder"]["epoch"].as_u64();
+    let epoch_of_node = epoch().expect("the node holds the volume");
     // The volume may have been on another node, although the record ends as it began.
     pause();
     controller.unpublish("pvc-paused", "worker1");
     controller.publish("pvc-paused", "worker1", SINGLE_NODE_WRITER);
     process::signal(pid, libc::SIGCONT);
     assert_eq!(node.wait(), Some(0), "the node gives the volume up");
+    let _next = start_node(&cluster.command(process::binary()), &dir, "pvc-paused");
+    assert_eq!(
+        poll("the volume is held again", HANGS, epoch),
+        epoch_of_node + 2,
+        "the controller has raised the epoch"
+    );
 }

@@ -7,6 +7,7 @@
 use super::{Attachment, POLL_PERIOD, identify, key};
 use crate::{Error, Local, Result, clients};
 use cairn_client::OpenError;
+use cairn_export::Cluster;
 use cairn_macros::boxed;
 use cairn_records::attachments::{Fence, fence_key};
 use cairn_records::locks::Mark;
@@ -35,7 +36,7 @@ pub async fn fence(local: &Local, host: &str, volume: &str) -> Result<bool> {
     store.commit(Batch::new().put(fence_key(host, &subject.id), &Fence { volume: subject.name })).await?;
     await_release(local, &store, host, &subject.id).await.map_err(|error| Error::Partial(error.into()))?;
     if subject.snapshot.is_none() {
-        raise_epoch(local, VolumeId(subject.volume)).await.map_err(|error| Error::Partial(error.into()))?;
+        raise_epoch(&local.cluster, VolumeId(subject.volume)).await.map_err(|error| Error::Partial(error.into()))?;
     }
     if store.get::<Mark>(&format!("{HOLDERS}{}", subject.volume)).await?.is_some() {
         tokio::time::sleep(TRANSIT_MAX).await;
@@ -45,11 +46,12 @@ pub async fn fence(local: &Local, host: &str, volume: &str) -> Result<bool> {
 
 /// Chunk servers accept the writes of an expired lease until the volume is opened again. This open does not count as a
 /// writer, so other attachments can still resume.
-async fn raise_epoch(local: &Local, volume: VolumeId) -> Result<()> {
-    if local.cluster.chain(ChainOf::Volume(volume)).await?.layers.iter().all(|layer| layer.clean) {
+#[boxed]
+pub async fn raise_epoch(cluster: &Cluster, volume: VolumeId) -> Result<()> {
+    if cluster.chain(ChainOf::Volume(volume)).await?.layers.iter().all(|layer| layer.clean) {
         return Ok(());
     }
-    match local.cluster.settle(volume).await {
+    match cluster.settle(volume).await {
         // The new holder has raised it.
         Ok(()) | Err(cairn_layers::Error::Open(OpenError::Held { .. })) => Ok(()),
         Err(error) => Err(error.into()),

@@ -4,7 +4,7 @@ mod fence;
 mod requests;
 
 pub use cairn_records::attachments::{Attachment, AttachmentKind, key};
-pub use fence::fence;
+pub use fence::{fence, raise_epoch};
 pub use requests::{Action, Executor, attach, detach, serve};
 
 use crate::{Error, Local, Result, volumes};
