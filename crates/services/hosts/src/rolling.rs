@@ -75,6 +75,14 @@ fn check_levels(members: &[UpgradeMember], level: Level) -> Result<()> {
     ))
 }
 
+/// The plan has promised these hand-overs, so the command fails without them.
+fn check_handed_over(refusals: &[String]) -> Result<()> {
+    if refusals.is_empty() {
+        return Ok(());
+    }
+    refuse(format!("the upgrade is not complete; remove the cause, and run it again: {}", refusals.join("; ")))
+}
+
 fn name(member: &UpgradeMember) -> String {
     format!("{} {} ({})", member.kind, member.id, member.place)
 }
@@ -145,11 +153,12 @@ impl<'a> Rollout<'a> {
             restarted = self.restart_all(hosts, &work) => restarted,
             never = cairn_bridge::manager::attest_always(cairn_bridge::Site::new(self.local)) => match never {},
         };
-        restarted.inspect_err(|_| {
+        let refusals = restarted.inspect_err(|_| {
             (self.say)("the upgrade has stopped; when the cause is fixed, the same command continues from there");
         })?;
         let left = if work.is_empty() { left_running(hosts) } else { left_running(&self.ask_again(hosts).await?) };
-        self.conclude(&left).await
+        self.conclude(&left).await?;
+        check_handed_over(&refusals)
     }
 
     /// A process may outlive the restart of its unit. A host that does not answer keeps its earlier list.
@@ -219,7 +228,8 @@ impl<'a> Rollout<'a> {
         Ok(replies)
     }
 
-    async fn restart_all(&self, hosts: &[Reply], work: &[(&Reply, &[String])]) -> Result<()> {
+    /// Returns the refusals of hand-overs, which hold no other process up.
+    async fn restart_all(&self, hosts: &[Reply], work: &[(&Reply, &[String])]) -> Result<Vec<String>> {
         if let Some(left) = upgrade::current(&self.store).await? {
             self.wait_for_health(self.seconds).await?;
             // A unit that fails with the new release is no longer outdated, and would fail on the next host too.
@@ -232,6 +242,7 @@ impl<'a> Rollout<'a> {
         if ha.stage.is_some() && !work.is_empty() {
             return refuse(STOPPED);
         }
+        let mut refusals = Vec::new();
         for (number, (host, units)) in (1u32..).zip(work) {
             let patience = if number == 1 { self.seconds.min(ANSWER_SECONDS_MAX) } else { self.seconds };
             self.wait_for_health(patience).await.map_err(within(format!("{} was not restarted", host.name)))?;
@@ -250,11 +261,11 @@ impl<'a> Rollout<'a> {
                 current.unit = Some(unit.clone());
                 upgrade::set_current(&self.store, Some(&current)).await?;
                 (self.say)(&format!("[{number}/{}] {}: restart {unit}", work.len(), host.name));
-                self.restart(host, unit).await.map_err(within(format!("on {}", host.name)))?;
+                refusals.extend(self.restart(host, unit).await.map_err(within(format!("on {}", host.name)))?);
             }
             self.release(&current).await?;
         }
-        Ok(())
+        Ok(refusals)
     }
 
     async fn evacuate(&self, node: &str) -> Result<()> {
@@ -275,7 +286,8 @@ impl<'a> Rollout<'a> {
         upgrade::set_current(&self.store, None).await
     }
 
-    async fn restart(&self, host: &Reply, unit: &str) -> Result<()> {
+    /// Returns the reason if the process refuses its hand-over.
+    async fn restart(&self, host: &Reply, unit: &str) -> Result<Option<String>> {
         let in_sync: Vec<u64> =
             self.mirrors().await?.iter().filter(|it| it.is_in_sync).map(|it| it.volume_id).collect();
         let task = Task::Restart { unit: unit.to_owned() };
@@ -286,8 +298,10 @@ impl<'a> Rollout<'a> {
         {
             return refuse(why.as_str());
         }
-        for refusal in replies.iter().flat_map(|reply| &reply.attachments) {
-            (self.say)(&format!("  note: {}", cairn_types::text::escape(refusal)));
+        if let Some(refusal) = replies.iter().find_map(|reply| reply.attachments.first()) {
+            let refusal = cairn_types::text::escape(refusal);
+            (self.say)(&format!("  note: {refusal}"));
+            return Ok(Some(format!("on {}, {refusal}", host.name)));
         }
         self.wait_for_health(self.seconds).await.map_err(within(format!("after the restart of {unit}")))?;
         let mut has_told = false;
@@ -303,7 +317,7 @@ impl<'a> Rollout<'a> {
             Ok::<_, Error>(behind.is_none().then_some(()))
         };
         let caught_up = poll(self.seconds, have_caught_up).await?;
-        caught_up.ok_or_else(|| {
+        caught_up.map(|()| None).ok_or_else(|| {
             Error::Refused(format!("a mirror is not in sync after the restart of {unit}; see `cairn explain`"))
         })
     }
