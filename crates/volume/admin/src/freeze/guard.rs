@@ -73,3 +73,20 @@ impl FreezeGuard {
         Ok(String::from_utf8_lossy(&tail[..size]).trim().to_owned())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_guest_that_answers_only_after_the_failure_was_reported_is_still_thawed() {
+        // A thaw fails for as long as the guard's first process runs.
+        let hook = r#"echo "$1"; [ "$1" = freeze ] || [ ! -e "/proc/$GUARD/fd/0" ]"#;
+        let script = format!("export GUARD=$$\n{}", include_str!("guard.sh"));
+        let mut command = Command::new("/bin/sh");
+        let output = command.args(["-c", &script, "guard", "60", hook, "web"]).stdin(Stdio::null()).output();
+        let output = output.await.unwrap();
+        assert_eq!(output.status.code(), Some(EXIT_THAW_FAILED));
+        assert!(output.stderr.starts_with(b"freeze\nthaw\nthaw\nthaw\nthaw\n"), "{output:?}");
+    }
+}

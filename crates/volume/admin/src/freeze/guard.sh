@@ -19,8 +19,20 @@ status=$?
 # Nothing was frozen, or somebody else has frozen the guest and will thaw it.
 [ $status != 3 ] || exit 4
 
+thaw() {
+    timeout --signal=KILL 10 sh -c "$hook" hook thaw "$@" </dev/null >&2
+}
+
 for _ in 1 2 3; do
-    timeout --signal=KILL 10 sh -c "$hook" hook thaw "$@" </dev/null >&2 && exit $status
+    thaw "$@" && exit $status
     sleep 0.5
 done
+# A guest's agent answers nothing until it has finished a slow freeze, and the guest would then stay frozen.
+(
+    exec >/dev/null
+    for _ in $(seq 300); do
+        thaw "$@" && break
+        sleep 2
+    done
+) &
 exit 5
