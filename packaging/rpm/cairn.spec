@@ -48,6 +48,7 @@ if [ -d /run/systemd/system ]; then systemctl daemon-reload || :; fi
 /usr/lib/systemd/system/cairn-*
 /usr/lib/udev/rules.d/61-cairn-guest.rules
 /usr/share/bash-completion/completions/cairn
+/usr/share/cairn
 /usr/share/fish/vendor_completions.d/cairn.fish
 /usr/share/zsh/site-functions/_cairn
 %doc /usr/share/doc/cairn

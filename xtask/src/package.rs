@@ -236,7 +236,7 @@ fn install_files(root: &Path, tree: &Path) -> Result<()> {
     install(&root.join("packaging/needrestart/cairn.conf"), &tree.join(NEEDRESTART_FILE), 0o644)?;
     let rules = tree.join("usr/lib/udev/rules.d/61-cairn-guest.rules");
     install(&root.join("packaging/udev/61-cairn-guest.rules"), &rules, 0o644)?;
-    install(&root.join("packaging/lvm/lvm-filter.conf"), &tree.join("usr/share/doc/cairn/lvm-filter.conf"), 0o644)?;
+    install(&root.join("packaging/lvm/add-lvm-filter"), &tree.join("usr/share/cairn/add-lvm-filter"), 0o755)?;
     let helpers = ["mount", "umount"].map(|verb| tree.join(format!("usr/sbin/{verb}.fuse.cairn")));
     helpers.iter().try_for_each(|helper| symlink("../bin/cairn", helper).map_err(failed("create", helper)))
 }
