@@ -1,7 +1,7 @@
 //! `cairn vhost serve`, with libblkio as the front end and with Linux in QEMU.
 
 mod batch;
-mod front_end;
+pub mod front_end;
 mod migration;
 mod qemu;
 

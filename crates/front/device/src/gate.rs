@@ -7,7 +7,9 @@ use std::rc::Rc;
 /// The requests without an answer. The front end's queue limits their number.
 #[derive(Default)]
 struct Unanswered {
-    requests: Vec<Option<BlockDone>>,
+    /// Each with the number of those that came before it.
+    requests: Vec<Option<(u64, BlockDone)>>,
+    submitted_count: u64,
     free: Vec<usize>,
     /// They are left to the next process. Dropping one could answer it with an error.
     is_holding: bool,
@@ -19,7 +21,8 @@ impl Unanswered {
             self.requests.push(None);
             self.requests.len() - 1
         });
-        self.requests[index] = Some(done);
+        self.requests[index] = Some((self.submitted_count, done));
+        self.submitted_count += 1;
         index
     }
 
@@ -28,7 +31,7 @@ impl Unanswered {
             return None;
         }
         self.free.push(index);
-        self.requests[index].take()
+        self.requests[index].take().map(|(_, done)| done)
     }
 }
 
@@ -46,6 +49,15 @@ impl Gate {
         Rc::new(Self { volume: RefCell::new(volume), size: Cell::new(size), read_only, unanswered: Rc::default() })
     }
 
+    pub fn submitted_count(&self) -> u64 {
+        self.unanswered.borrow().submitted_count
+    }
+
+    /// True when the first `count` requests are answered.
+    pub fn has_answered(&self, count: u64) -> bool {
+        self.unanswered.borrow().requests.iter().flatten().all(|(number, _)| *number >= count)
+    }
+
     fn drop_volume(&self) {
         self.size.set(self.size());
         self.volume.take();
@@ -56,7 +68,7 @@ impl Gate {
         self.drop_volume();
         self.unanswered.borrow_mut().is_holding = false;
         let requests: Vec<_> = self.unanswered.borrow_mut().requests.iter_mut().filter_map(Option::take).collect();
-        requests.into_iter().for_each(|done| done(Err(BlockError::Fenced)));
+        requests.into_iter().for_each(|(_, done)| done(Err(BlockError::Fenced)));
     }
 
     /// Answers no request from now on, so that the kernel gives it to the next process.

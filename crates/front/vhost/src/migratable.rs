@@ -2,7 +2,7 @@
 
 use crate::ticket::Arrival;
 use crate::{ring, ticket};
-use cairn_access::{Attachment, Guard, OnLoss, Options, Site};
+use cairn_access::{Attachment, Baseline, Guard, OnLoss, Options, Site};
 use cairn_env::block::{BlockDevice, BlockDone, BlockError, BlockOp};
 use cairn_layers::admin::Target;
 use cairn_types::{Level, VolumeId};
@@ -50,6 +50,8 @@ pub struct MigratableVolume {
     is_issued: Cell<bool>,
     /// The last one of a guest that had not run here.
     arrival: Cell<Option<Arrival>>,
+    /// What the previous process has saved, until the first guest starts.
+    inherited: Cell<Option<Baseline>>,
 }
 
 impl MigratableVolume {
@@ -84,6 +86,7 @@ impl MigratableVolume {
             is_stopped: Cell::new(false),
             is_issued: Cell::new(false),
             arrival: Cell::new(None),
+            inherited: Cell::new(None),
         })
     }
 
@@ -91,6 +94,22 @@ impl MigratableVolume {
     pub fn with_guard(mut self, guard: Guard) -> Self {
         self.options.guard = Some(guard);
         self
+    }
+
+    /// Takes the [`Self::baseline`] of the previous process, whose guest then goes on only if nobody else has written.
+    pub fn with_baseline(self, baseline: Option<Baseline>) -> Self {
+        self.inherited.set(baseline);
+        self
+    }
+
+    /// The state of the volume that the last guest of this server knows.
+    pub fn baseline(&self) -> Option<Baseline> {
+        match &*self.state.borrow() {
+            State::Held(attachment, _) | State::Released(attachment) | State::Arriving(_, _, Some(attachment)) => {
+                attachment.baseline()
+            }
+            State::Idle | State::Arriving(..) | State::Refused(_) => self.inherited.get(),
+        }
     }
 
     /// True while a guest of this server uses the volume.
@@ -190,6 +209,7 @@ impl MigratableVolume {
             let state = match (admitted, earlier) {
                 (Ok(_), Some(earlier)) => this.hold(earlier.take_back()),
                 (Ok(baseline), None) => {
+                    let baseline = baseline.or(this.inherited.take().filter(|_| !arrival.has_moved));
                     this.hold(cairn_access::resume_when_free(&this.site, this.of, this.options.clone(), baseline))
                 }
                 (Err(why), _) => {

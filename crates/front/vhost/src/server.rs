@@ -20,13 +20,13 @@ pub fn serve(listener: UnixListener, disk: Disk) -> LocalBoxFuture<'static, Infa
     run(listener, disk, None)
 }
 
-/// As [`serve`], and the guest can migrate live. `volume` takes the place of the device of `disk`.
+/// As [`serve`], and the guest can migrate live. The device of `disk` must pass its requests to `volume`.
 pub fn serve_migratable(
     listener: UnixListener,
     disk: Disk,
     volume: Rc<MigratableVolume>,
 ) -> LocalBoxFuture<'static, Infallible> {
-    run(listener, Disk { device: volume.clone(), ..disk }, Some(volume))
+    run(listener, disk, Some(volume))
 }
 
 fn run(

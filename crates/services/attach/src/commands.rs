@@ -144,7 +144,7 @@ fn bring_up(host: &Host, slot: &Slot, new: &State, mut command: Command) -> Resu
             (None, _) => pause(POLL_PERIOD),
             (Some(_), old) if has_started => return Err(failure(slot, old.as_ref().unwrap_or(new))?),
             (Some(running), old) => {
-                prepare(slot, old, new)?;
+                prepare(host, slot, old, new)?;
                 if new.in_service {
                     drop(running);
                     control::ask(host, &Request::Serve(new.id.clone()))?.with_context(|| control::not_running(host))?;
@@ -185,7 +185,7 @@ fn check_same(old: &State, new: &State) -> Result<()> {
 }
 
 /// Writes the state for the server that is about to start: that of the attachment which has lost its own, or a new one.
-fn prepare(slot: &Slot, old: Option<State>, new: &State) -> Result<()> {
+fn prepare(host: &Host, slot: &Slot, old: Option<State>, new: &State) -> Result<()> {
     slot.finish_adoption()?;
     match old {
         Some(old) if old.is_resumable() => return Ok(slot.write(&State { phase: Phase::Resuming, ..old })?),
@@ -193,11 +193,19 @@ fn prepare(slot: &Slot, old: Option<State>, new: &State) -> Result<()> {
         None => {}
     }
     let [link, _] = slot.links(new);
+    // Another program has replaced the link of an earlier attachment, and has removed its target since.
+    if link.is_symlink() && !link.try_exists()? && !is_name_taken(host, new)? {
+        std::fs::remove_file(&link).with_context(|| format!("remove {}", link.display()))?;
+    }
     if link.is_symlink() {
         slot.remove()?;
         bail!("{} is the device of another volume; detach that, or rename this volume", link.display());
     }
     Ok(slot.write(new)?)
+}
+
+fn is_name_taken(host: &Host, new: &State) -> Result<bool> {
+    Ok(state::list(&host.root)?.iter().any(|other| other.name == new.name && other.id != new.id))
 }
 
 /// Why the server has ended before the attachment was ready.

@@ -91,8 +91,7 @@ impl Frontend {
     }
 
     async fn start_device(record: &Record, state: &State, volume: &Volume, is_connected: bool) -> Result<Self> {
-        // A file system handles a stall better than a failed write.
-        let device = cairn_access::waiting_for_space(volume.gate.clone());
+        let device = Rc::clone(&volume.gate);
         let dir = record.slot.dir();
         let starting = match state.index {
             Some(index) if is_connected => {
@@ -134,14 +133,23 @@ impl Frontend {
 
     /// Notes the number of the kernel's device, and creates the links.
     pub fn link(&self, record: &Record) -> io::Result<()> {
-        let Self::Device(server) = self else {
-            return record.slot.link(&record.state(), &record.slot.socket(&record.state()));
-        };
-        record.update(|state| {
-            state.driver = server.driver();
-            state.index = Some(server.index());
-        })?;
-        record.slot.link(&record.state(), &server.driver().node(server.index()))
+        let mut target = record.slot.socket(&record.state());
+        if let Self::Device(server) = self {
+            record.update(|state| {
+                state.driver = server.driver();
+                state.index = Some(server.index());
+            })?;
+            target = server.driver().node(server.index());
+        }
+        let state = record.state();
+        match record.slot.link(&state, &target) {
+            // Another program may have replaced a link, and the user has the device open already.
+            Err(error) if state.phase != Phase::Starting => {
+                tracing::warn!("{}: {error}", state.name);
+                Ok(())
+            }
+            linked => linked,
+        }
     }
 
     /// The servers of sockets read the size themselves.

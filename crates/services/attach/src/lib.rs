@@ -16,6 +16,7 @@ mod host;
 mod parking;
 mod persistent;
 mod record;
+mod restart;
 mod runner;
 pub mod service;
 pub mod supervisor;

@@ -2,9 +2,10 @@
 
 use crate::frontend::Frontend;
 use crate::record::{Record, fenced};
+use crate::restart::{self, Participant};
 use crate::volume::Volume;
 use crate::worker::Worker;
-use anyhow::{Context as _, Result, anyhow};
+use anyhow::{Context as _, Result, anyhow, ensure};
 use cairn_admin::{Error, attachments};
 use cairn_client::PATIENCE_MAX;
 use cairn_device::state::{Phase, State};
@@ -17,8 +18,14 @@ use tokio::time::timeout;
 
 /// How long a stop waits for the kernel to create or resize a device.
 const KERNEL_WAIT_MAX: Duration = Duration::from_secs(10);
-/// How long a restart waits for one volume. The client then goes on flushing as it closes.
-const RESTART_CLOSE_MAX: Duration = Duration::from_secs(1);
+/// A volume whose requests take longer, as under a rate limit, closes while the others are still served.
+const DRAIN_MAX: Duration = Duration::from_secs(1);
+/// A volume that has not flushed within this time counts as hung. All are served meanwhile.
+const FLUSH_MAX: Duration = Duration::from_secs(10);
+/// How long a restart waits for the close of a volume that has just flushed.
+const CLOSE_MAX: Duration = Duration::from_secs(5);
+/// The same for one that hangs or has failed.
+const FAULTY_CLOSE_MAX: Duration = Duration::from_secs(1);
 
 enum Ending {
     /// Another process goes on.
@@ -44,16 +51,18 @@ impl Runner {
     }
 
     /// Serves the attachment. When it returns, its files are left to others.
-    pub async fn run(&mut self) -> Result<()> {
+    pub async fn run(&mut self, participant: Participant) -> Result<()> {
         let outcome = match self.serve().await {
-            Ending::Restart => self.suspend().await,
+            Ending::Restart => self.restart(participant).await,
             Ending::Interrupted(error) => self.interrupt(error).await,
             Ending::Detached => self.remove(None).await,
-            Ending::Lost(error) => self.remove(Some(error)).await,
+            Ending::Lost(error) => self.lose(error).await,
             Ending::Fenced => {
-                let outcome = self.remove(Some(fenced().into())).await;
+                // The plug-ins detach this way, so it is no error.
+                tracing::info!("{}: {}", self.record.state().name, fenced());
                 // The service or the next command removes the rest.
-                self.record.slot.ask_to_stop().map_err(Into::into).and(outcome)
+                let marked = self.record.slot.ask_to_stop();
+                self.remove(Some(&fenced().into())).await.and(marked.map_err(Into::into))
             }
         };
         self.record.leave_files();
@@ -67,6 +76,10 @@ impl Runner {
         {
             tracing::warn!("{}: close the volume: {error}", self.record.state().name);
         }
+    }
+
+    pub fn is_closed(&self) -> bool {
+        self.volume.as_ref().is_none_or(Volume::is_closed)
     }
 
     async fn serve(&mut self) -> Ending {
@@ -98,20 +111,38 @@ impl Runner {
         ending
     }
 
-    async fn suspend(&mut self) -> Result<()> {
+    async fn restart(&mut self, participant: Participant) -> Result<()> {
+        let Some(volume) = &self.volume else { return Ok(()) };
+        let is_slow = timeout(DRAIN_MAX, restart::drain(&volume.gate)).await.is_err();
+        match timeout(FLUSH_MAX, volume.prepare_restart()).await {
+            Ok(Ok(())) if is_slow => self.suspend(CLOSE_MAX).await,
+            Ok(Ok(())) => {
+                participant.wait_for_others().await;
+                self.suspend(CLOSE_MAX).await
+            }
+            Ok(Err(error)) => self.lose(error).await,
+            Err(_) => {
+                self.suspend(FAULTY_CLOSE_MAX).await?;
+                ensure!(self.is_closed(), "the volume hangs, and is left to the next server without a flush");
+                Ok(())
+            }
+        }
+    }
+
+    async fn suspend(&mut self, close_max: Duration) -> Result<()> {
         let Some(volume) = &self.volume else { return Ok(()) };
         if let Some(frontend) = self.frontend.take() {
             frontend.suspend(&self.record, volume).await;
         }
         volume.suspend();
-        let closed = timeout(RESTART_CLOSE_MAX, volume.close()).await.unwrap_or(Ok(()));
+        let closed = timeout(close_max, volume.close()).await.unwrap_or(Ok(()));
         volume.save_baseline(&self.record)?;
         closed.context("close the volume")
     }
 
     async fn interrupt(&mut self, error: anyhow::Error) -> Result<()> {
         let reason = (self.record.worker.config.describe_error)(&error).reason;
-        let suspended = self.suspend().await;
+        let suspended = self.suspend(FAULTY_CLOSE_MAX).await;
         self.record.worker.park_connections().await;
         if let Some(volume) = &self.volume {
             // No answer reaches the user any longer, but the requests keep the kernel's queue open.
@@ -127,23 +158,45 @@ impl Runner {
             None => Ok(()),
         };
         self.record.withdraw().await;
+        if self.record.state().failure().is_some() || closed.is_err() {
+            self.report_unflushed_writes().await;
+        }
         self.is_released = true;
         closed
     }
 
+    /// The client outlives the attachment, and would fail the first flush of the next one for these writes.
+    async fn report_unflushed_writes(&self) {
+        let site = &self.record.worker.site;
+        let of = self.record.state().chain_of();
+        for layer in site.cluster.chain(of).await.map(|chain| chain.layers).unwrap_or_default() {
+            if site.local.client.take_doubt(layer.data) {
+                tracing::warn!("{}: writes that were not flushed may be lost", self.record.state().name);
+            }
+        }
+    }
+
+    async fn lose(&mut self, cause: anyhow::Error) -> Result<()> {
+        self.remove(Some(&cause)).await?;
+        Err(cause.context("the attachment is removed"))
+    }
+
     /// Ends the attachment for good. Without a `cause`, a command is waiting, and removes the device.
-    async fn remove(&mut self, cause: Option<anyhow::Error>) -> Result<()> {
+    async fn remove(&mut self, cause: Option<&anyhow::Error>) -> Result<()> {
         if let Some(volume) = &self.volume {
             volume.gate.fail();
         }
-        let marked = cause.as_ref().map_or(Ok(()), |error| self.mark_failed(error));
+        let marked = cause.map_or(Ok(()), |error| self.mark_failed(error));
         let removed = self.disconnect(cause.is_some()).await;
         let released = match timeout(PATIENCE_MAX, self.release()).await {
             Ok(closed) => closed.context("close the volume"),
             Err(_) => Err(anyhow!("the volume is not closed yet, because the cluster does not answer")),
         };
-        if let Some(error) = cause {
-            return marked.and(removed).and(Err(error.context("the attachment is removed")));
+        if cause.is_some() {
+            if let Err(error) = released {
+                tracing::warn!("{}: {error:#}", self.record.state().name);
+            }
+            return marked.and(removed);
         }
         if let Err(error) = &released {
             self.mark_failed(error)?;

@@ -2,16 +2,17 @@
 
 use crate::control::{self, Reply, Request};
 use crate::table::Table;
-use crate::worker::{RETRY_PAUSE, Worker};
+use crate::worker::{Job, RETRY_PAUSE, Worker};
 use crate::{Config, POLL_PERIOD};
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result, bail, ensure};
 use cairn_admin::Error;
 use cairn_admin::attachments::{self, Executor};
+use cairn_client::CloseError;
 use cairn_device::socket;
 use cairn_device::state::unless_missing;
 use cairn_nbd::SocketAccess;
 use cairn_records::attachments::{Fence, SERVICE_PURPOSE, fence_key};
-use cairn_service::{Backoff, Batch, Duty, Handle, Local, Store, VolumeThreads, duty};
+use cairn_service::{Backoff, Batch, Duty, Handle, Local, Store, duty};
 use futures::StreamExt;
 use futures::future::LocalBoxFuture;
 use futures::stream::FuturesUnordered;
@@ -41,22 +42,17 @@ pub async fn serve(
     cairn_device::protect_from_memory_pressure();
     config.client.purpose = SERVICE_PURPOSE.to_owned();
     config.client.host_name.clone_from(&config.host.identity.name);
-    let client = config.client.clone();
     let threads = tokio::select! {
         biased;
         () = &mut stop => return Ok(()),
-        threads = spawn_blocking(move || VolumeThreads::spawn(&client, thread_count)) => threads??,
+        threads = connect(&config, thread_count) => threads?,
     };
     let mut senders = Vec::new();
     let mut workers = FuturesUnordered::new();
-    for handle in threads.handles() {
+    for handle in &threads {
         let (sender, jobs) = mpsc::unbounded_channel();
-        let config = config.clone();
         senders.push(sender);
-        workers.push(handle.run(async move |local: Local| {
-            Worker::new(&local, config).serve(jobs).await;
-            Ok::<_, cairn_service::Error>(())
-        }));
+        workers.push(run_thread(handle.clone(), config.clone(), jobs));
     }
     let table = Arc::new(Table::new(config.host.clone(), senders));
     let is_revoked = tokio::select! {
@@ -65,15 +61,49 @@ pub async fn serve(
         _ = workers.next() => true,
         never = sweep(&table, on_ready) => match never {},
         never = answer(&table, &config, listener) => match never {},
-        never = run_duties(&table, &config, &threads.handles()[0]) => match never {},
+        never = run_duties(&table, &config, &threads[0]) => match never {},
     };
     table.close();
-    while workers.next().await.is_some() {}
-    let closed = spawn_blocking(move || threads.shutdown()).await?;
+    let mut stopped = Ok(());
+    while let Some(outcome) = workers.next().await {
+        stopped = stopped.and(outcome);
+    }
     if is_revoked {
         bail!("a session was revoked, and its attachments are removed; the others wait for the next service");
     }
-    Ok(closed?)
+    stopped
+}
+
+/// Starts all threads at once, because guests wait meanwhile.
+async fn connect(config: &Config, count: usize) -> Result<Vec<Handle>> {
+    let mut connecting = JoinSet::new();
+    for _ in 0..count {
+        let client = config.client.clone();
+        connecting.spawn_blocking(move || Handle::spawn(client));
+    }
+    let outcomes = connecting.join_all().await;
+    if outcomes.iter().any(Result::is_err) {
+        // The command may start over. These sessions have nothing to flush.
+        for handle in outcomes.iter().flatten() {
+            let _ = handle.shutdown();
+        }
+    }
+    Ok(outcomes.into_iter().collect::<Result<_, _>>()?)
+}
+
+async fn run_thread(handle: Handle, config: Config, jobs: mpsc::UnboundedReceiver<Job>) -> Result<()> {
+    let work = async move |local: Local| Ok::<_, cairn_service::Error>(Worker::new(&local, config).serve(jobs).await);
+    let unfinished = handle.run(work).await?;
+    // The client would wait for them once more. The end of this process frees their leases at once.
+    if !unfinished.has_open_volumes {
+        match spawn_blocking(move || handle.shutdown()).await? {
+            // Each attachment has reported its own writes, perhaps long ago.
+            Ok(()) | Err(CloseError::Unflushed { .. }) => {}
+            Err(error) => return Err(error.into()),
+        }
+    }
+    ensure!(!unfinished.has_errors, "not every volume was flushed and closed; the log names them");
+    Ok(())
 }
 
 /// The socket is replaced in one step, because commands take its absence to mean that the host has no service.

@@ -3,6 +3,7 @@
 //!
 //! Both have the slot's run lock as their standard input, so it is held until the last of them has ended.
 
+use crate::restart::Barrier;
 use crate::runner::Runner;
 use crate::worker::Worker;
 use crate::{Config, Host, pause};
@@ -80,7 +81,7 @@ pub async fn serve(mut config: Config, id: &str, signal: LocalBoxFuture<'_, ()>)
     };
     let outcome = tokio::select! {
         biased;
-        outcome = runner.run() => outcome,
+        outcome = runner.run(Barrier::default().join()) => outcome,
         outcome = restart => outcome,
         never = worker.watch() => match never {},
     };

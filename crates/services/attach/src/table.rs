@@ -1,5 +1,6 @@
 //! Which thread of the service has which attachment, and the sweep that finds those without a server.
 
+use crate::restart::Barrier;
 use crate::worker::Job;
 use crate::{Host, POLL_PERIOD, pause};
 use anyhow::{Context as _, Result, bail};
@@ -33,12 +34,13 @@ pub(crate) struct Sweep {
 pub(crate) struct Table {
     pub host: Host,
     threads: Mutex<Vec<Thread>>,
+    barrier: Barrier,
 }
 
 impl Table {
     pub fn new(host: Host, threads: Vec<UnboundedSender<Job>>) -> Self {
         let threads = threads.into_iter().map(|jobs| Thread { jobs, attachments: BTreeMap::new() });
-        Self { host, threads: Mutex::new(threads.collect()) }
+        Self { host, threads: Mutex::new(threads.collect()), barrier: Barrier::default() }
     }
 
     fn threads(&self) -> MutexGuard<'_, Vec<Thread>> {
@@ -62,7 +64,7 @@ impl Table {
         let thread = threads.iter_mut().min_by_key(|thread| thread.attachments.len()).context(stopping)?;
         let alive = Arc::new(());
         thread.attachments.insert(state.id.clone(), Arc::downgrade(&alive));
-        thread.jobs.send(Job { state, run_lock, alive }).ok().context(stopping)
+        thread.jobs.send(Job { state, run_lock, alive, participant: self.barrier.join() }).ok().context(stopping)
     }
 
     /// Starts an attachment for a command, which holds the lock of its slot.

@@ -11,6 +11,7 @@ use cairn_records::attachments::AttachmentKind;
 use cairn_target::{Gateway, Migratable, MigratableOptions, UnitDevice};
 use cairn_types::VolumeId;
 use cairn_vhost::MigratableVolume;
+use std::cell::Cell;
 use std::io;
 use std::rc::Rc;
 use std::time::Duration;
@@ -27,6 +28,7 @@ enum Access {
 pub(crate) struct Volume {
     pub gate: Rc<Gate>,
     access: Access,
+    is_closed: Cell<bool>,
 }
 
 /// A volume is found by its id, because its name may have passed to another.
@@ -40,9 +42,11 @@ async fn resolve(site: &Site, state: &State) -> Result<Target> {
 }
 
 impl Volume {
-    fn new(device: Rc<dyn BlockDevice>, access: Access) -> Self {
+    fn new(state: &State, device: Rc<dyn BlockDevice>, access: Access) -> Self {
         let read_only = device.read_only();
-        Self { gate: Gate::new(Some(device), 0, read_only), access }
+        // A file system handles a stall better than a failed write.
+        let device = if state.is_device() { cairn_access::waiting_for_space(device) } else { device };
+        Self { gate: Gate::new(Some(device), 0, read_only), access, is_closed: Cell::new(false) }
     }
 
     pub async fn open(record: &Rc<Record>) -> Result<Self> {
@@ -51,8 +55,8 @@ impl Volume {
         if state.migratable && state.kind == AttachmentKind::Vhost {
             let volume =
                 MigratableVolume::new(site, &resolve(site, &state).await?, &state.name, state.read_only).await?;
-            let volume = Rc::new(volume.with_guard(record.guard()));
-            return Ok(Self::new(volume.clone(), Access::FollowsGuest(volume)));
+            let volume = Rc::new(volume.with_guard(record.guard()).with_baseline(state.baseline));
+            return Ok(Self::new(&state, volume.clone(), Access::FollowsGuest(volume)));
         }
         if !state.is_exclusive() {
             return Self::open_through_gateway(record, &state).await;
@@ -74,7 +78,7 @@ impl Volume {
         };
         // A first open does not ask the guard, and may have outlasted the session.
         record.enter().await?;
-        Ok(Self::new(Rc::new(volume.clone()), Access::Exclusive(volume)))
+        Ok(Self::new(&state, Rc::new(volume.clone()), Access::Exclusive(volume)))
     }
 
     async fn open_through_gateway(record: &Rc<Record>, state: &State) -> Result<Self> {
@@ -93,7 +97,7 @@ impl Volume {
             let reached = tokio::time::timeout(REACH_WAIT_MAX, unit.reservations()).await;
             reached.map_err(|_| Error::Refused(held.to_owned()))?.map_err(|error| Error::Refused(error.to_string()))?;
         }
-        Ok(Self::new(Rc::new(UnitDevice::new(unit)), Access::Gateway { gateway, id, cache }))
+        Ok(Self::new(state, Rc::new(UnitDevice::new(unit)), Access::Gateway { gateway, id, cache }))
     }
 
     pub fn following_guest(&self) -> Option<&Rc<MigratableVolume>> {
@@ -107,12 +111,16 @@ impl Volume {
 
     /// Stores what tells the next server whether anybody else has written.
     pub fn save_baseline(&self, record: &Record) -> io::Result<()> {
-        let Access::Exclusive(volume) = &self.access else { return Ok(()) };
-        if record.state().baseline == volume.baseline() {
+        let baseline = match &self.access {
+            Access::Exclusive(volume) => volume.baseline(),
+            Access::FollowsGuest(volume) => volume.baseline(),
+            Access::Gateway { .. } => return Ok(()),
+        };
+        if record.state().baseline == baseline {
             return Ok(());
         }
         record.update(|state| {
-            state.baseline = volume.baseline();
+            state.baseline = baseline;
             // Until an upgrade is finalized the next server may be of release 0.2, which checks only this.
             state.lease = match state.baseline {
                 Some(Baseline::Epoch(_, data, epoch)) if !state.read_only => Some((data, epoch)),
@@ -131,6 +139,21 @@ impl Volume {
         }
     }
 
+    /// Flushes while requests are served. It fails if the user is owed errors that the next server would not give.
+    pub async fn prepare_restart(&self) -> anyhow::Result<()> {
+        let is_fenced = self.following_guest().is_some_and(|volume| volume.is_fenced());
+        anyhow::ensure!(
+            !is_fenced,
+            "its guest has lost the volume or some writes; stop the guest, and attach it again"
+        );
+        Ok(crate::restart::flush(&self.gate).await?)
+    }
+
+    /// True when [`Volume::close`] has ended, even with an error.
+    pub fn is_closed(&self) -> bool {
+        self.is_closed.get()
+    }
+
     /// Leaves all requests to the next server.
     pub fn suspend(&self) {
         self.gate.hold();
@@ -141,13 +164,15 @@ impl Volume {
 
     /// Flushes, and gives the lease back. The gate has been closed. It is safe to cancel and to repeat.
     pub async fn close(&self) -> Result<()> {
-        match &self.access {
+        let closed = match &self.access {
             Access::Exclusive(volume) => volume.close().await,
             Access::FollowsGuest(volume) => volume.close().await,
             Access::Gateway { gateway, id, cache } => {
                 gateway.closed(*id).await;
                 cache.unflushed_since().map_or(Ok(()), |_| Err(Error::Refused("the last flush has failed".to_owned())))
             }
-        }
+        };
+        self.is_closed.set(true);
+        closed
     }
 }

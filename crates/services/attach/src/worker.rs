@@ -1,6 +1,7 @@
 //! What the attachments of one thread share: a session, a gateway, a timer and the list of fences.
 
 use crate::parking::{self, Parked};
+use crate::restart::Participant;
 use crate::runner::Runner;
 use crate::{Failure, Host};
 use anyhow::Result;
@@ -45,6 +46,14 @@ pub(crate) struct Job {
     pub run_lock: File,
     /// Is dropped when the volume is closed.
     pub alive: Arc<()>,
+    pub participant: Participant,
+}
+
+/// What the stop of a thread has left undone.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Unfinished {
+    pub has_errors: bool,
+    pub has_open_volumes: bool,
 }
 
 pub(crate) struct Worker {
@@ -58,6 +67,7 @@ pub(crate) struct Worker {
     connections: RefCell<Vec<Parked>>,
     tick: Notify,
     is_stopping: Cell<bool>,
+    unfinished: RefCell<Unfinished>,
 }
 
 impl Worker {
@@ -70,6 +80,7 @@ impl Worker {
             connections: RefCell::default(),
             tick: Notify::new(),
             is_stopping: Cell::new(false),
+            unfinished: RefCell::default(),
         })
     }
 
@@ -145,7 +156,7 @@ impl Worker {
     }
 
     /// Runs each job in a task of its own, until there can be no more or the session is revoked.
-    pub async fn serve(self: &Rc<Self>, mut jobs: mpsc::UnboundedReceiver<Job>) {
+    pub async fn serve(self: &Rc<Self>, mut jobs: mpsc::UnboundedReceiver<Job>) -> Unfinished {
         let mut tasks = JoinSet::new();
         let accepting = async {
             while let Some(job) = jobs.recv().await {
@@ -159,16 +170,20 @@ impl Worker {
             _ = cairn_access::revoked(&self.site.local.client) => {}
             never = self.watch() => match never {},
         }
+        drop(jobs);
         self.stop();
         tasks.join_all().await;
-        self.close().await;
+        // The gateway is not stopped, because it has only volumes left that hang.
+        self.park_connections().await;
+        self.unfinished.take()
     }
 
-    async fn run(self: Rc<Self>, Job { state, run_lock, alive }: Job) {
+    async fn run(self: Rc<Self>, Job { state, run_lock, alive, participant }: Job) {
         let name = state.name.clone();
         let previous_error = state.error.clone();
         let mut runner = Runner::new(&self, State { in_service: true, ..state });
-        if let Err(error) = runner.run().await {
+        if let Err(error) = runner.run(participant).await {
+            self.unfinished.borrow_mut().has_errors |= self.is_stopping();
             let reason = (self.config.describe_error)(&error).reason;
             if previous_error.as_ref() != Some(&reason) {
                 tracing::error!("{name}: {reason}");
@@ -184,6 +199,10 @@ impl Worker {
             biased;
             () = stopped => {}
             () = runner.finish() => {}
+        }
+        if !runner.is_closed() {
+            tracing::warn!("{name}: the volume is not closed; the next server takes its lease over");
+            self.unfinished.borrow_mut().has_open_volumes = true;
         }
         drop(alive);
     }

@@ -1,5 +1,7 @@
 //! `cairn attach serve` with sockets. Each host has a name and a directory of its own.
 
+mod restarts;
+
 use crate::vhost::Driver;
 use cairn_tests::api::Api;
 use cairn_tests::cluster::Cluster;

@@ -132,6 +132,11 @@ impl FrontEnd {
         Self { socket, kick: None, log: None, inflight: file_of(2 * PAGE) }
     }
 
+    /// Connects to a restarted server, with the same inflight region.
+    pub fn reconnect(self, path: &Path) -> Self {
+        Self { inflight: self.inflight, ..Self::connect(path) }
+    }
+
     fn send(&self, request: u32, body: &[u8], files: &[RawFd]) {
         let header = [request, FLAGS, body.len() as u32].map(u32::to_le_bytes).concat();
         let parts = [IoSlice::new(&header), IoSlice::new(body)];
