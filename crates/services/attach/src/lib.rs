@@ -19,6 +19,7 @@ mod record;
 mod restart;
 mod runner;
 pub mod service;
+mod shutdown;
 pub mod supervisor;
 mod table;
 mod users;

@@ -3,6 +3,7 @@
 use crate::frontend::Frontend;
 use crate::record::{Record, fenced};
 use crate::restart::{self, Participant};
+use crate::shutdown;
 use crate::volume::Volume;
 use crate::worker::Worker;
 use anyhow::{Context as _, Result, anyhow, ensure};
@@ -111,7 +112,18 @@ impl Runner {
         ending
     }
 
+    async fn shut_down(&mut self) -> Result<()> {
+        let closed = self.remove(None).await;
+        self.disconnect(true).await?;
+        self.record.update(|state| shutdown::reset(&self.record.worker.config.host, state))?;
+        closed
+    }
+
     async fn restart(&mut self, participant: Participant) -> Result<()> {
+        let is_device = self.record.state().is_device();
+        if is_device && shutdown::sync_if_begun().await {
+            return self.shut_down().await;
+        }
         let Some(volume) = &self.volume else { return Ok(()) };
         let is_slow = timeout(DRAIN_MAX, restart::drain(&volume.gate)).await.is_err();
         match timeout(FLUSH_MAX, volume.prepare_restart()).await {
@@ -181,7 +193,7 @@ impl Runner {
         Err(cause.context("the attachment is removed"))
     }
 
-    /// Ends the attachment for good. Without a `cause`, a command is waiting, and removes the device.
+    /// Ends the attachment for good. Without a `cause`, the device is left to a command or the caller.
     async fn remove(&mut self, cause: Option<&anyhow::Error>) -> Result<()> {
         if let Some(volume) = &self.volume {
             volume.gate.fail();

@@ -3,7 +3,7 @@
 use crate::control::{self, Reply, Request};
 use crate::table::Table;
 use crate::worker::{Job, RETRY_PAUSE, Worker};
-use crate::{Config, POLL_PERIOD};
+use crate::{Config, POLL_PERIOD, shutdown};
 use anyhow::{Context as _, Result, bail, ensure};
 use cairn_admin::Error;
 use cairn_admin::attachments::{self, Executor};
@@ -44,7 +44,7 @@ pub async fn serve(
     config.client.host_name.clone_from(&config.host.identity.name);
     let threads = tokio::select! {
         biased;
-        () = &mut stop => return Ok(()),
+        () = &mut stop => return Ok(shutdown::remove_unserved(&config.host).await?),
         threads = connect(&config, thread_count) => threads?,
     };
     let mut senders = Vec::new();
@@ -68,6 +68,7 @@ pub async fn serve(
     while let Some(outcome) = workers.next().await {
         stopped = stopped.and(outcome);
     }
+    shutdown::remove_unserved(&config.host).await?;
     if is_revoked {
         bail!("a session was revoked, and its attachments are removed; the others wait for the next service");
     }
