@@ -33,8 +33,9 @@ sub set_up ($cluster, $etc) {
         END
     file_set_contents("$dir/cairn-pve",  qq{${start}exec cairn-pve "\$@"\n});
     file_set_contents("$hooks/failover", qq{${start}exec failover "\$@" 2>>$dir/errors\n});
-    chmod oct 755, "$dir/cairn-pve", "$hooks/failover";
-    return;
+    file_set_contents("$dir/check",      qq{${start}exec failover "\$@"\n});
+    chmod oct 755, "$dir/cairn-pve", "$hooks/failover", "$dir/check";
+    return $hooks;
 }
 
 sub put ($cluster, $file, $text) {
@@ -78,8 +79,18 @@ sub move ($cluster, $verb, $vmid, @options) {
 }
 
 on_node('a');
-set_up($HOME, "$ENV{CAIRN_QUICKSTART_DIR}/etc");
-set_up($AWAY, "$ENV{CAIRN_QUICKSTART_DIR}/$AWAY/etc");
+my %hooks = (
+    $HOME => set_up($HOME, "$ENV{CAIRN_QUICKSTART_DIR}/etc"),
+    $AWAY => set_up($AWAY, "$ENV{CAIRN_QUICKSTART_DIR}/$AWAY/etc"),
+);
+
+sub install_check ($cluster) {
+    return run('cp', "$scratch/$cluster/check", "$hooks{$cluster}/failover-check");
+}
+
+sub refuses ($pattern, $what) {
+    return like(error_of(sub { move($HOME, 'failover', 100) }), qr/nothing was stopped.*$pattern/, $what);
+}
 
 subtest 'a planned failover' => sub {
     my $disk = $plugin->alloc_image('fast', $scfg, 100, 'raw', undef, 1024);
@@ -98,7 +109,19 @@ subtest 'a planned failover' => sub {
     put($HOME, $VM, $CONFIG . $SNAPSHOTS);
 
     like(error_of(sub { cairn_pve($AWAY, 'accept', $AWAY, $HOME) }), qr/ha accept/, 'Cairn must accept the peer');
+    install_check($HOME);
+    refuses(qr/ha accept/, 'the check needs that too');
     cairn($AWAY, qw(ha accept), $HOME);
+    refuses(qr/lacks the hook/, 'and the hook at both sites');
+    install_check($AWAY);
+    refuses(qr/without consent/, 'it finds a missing consent');
+    put($AWAY, $VM, "memory: 1\n");
+    refuses(qr/VMID 100 is taken/, 'and a taken VMID');
+    unlink "$scratch/$AWAY/$VM";
+    is(get($HOME, 'stops'), undef, 'the guest has kept running');
+
+    # A forced failover has no check either.
+    unlink "$hooks{$HOME}/failover-check";
     move($HOME, 'failover', 100);
     shows($HOME, $VM, qr/^lock:/m, 'the original is locked');
     is(get($HOME, 'stops'), "shutdown 100\n", 'after a clean shutdown');
@@ -119,6 +142,7 @@ subtest 'a planned failover' => sub {
     $plugin->deactivate_volume('fast', $scfg, $disk);
 };
 
+install_check($HOME);
 subtest 'a failback without consent' => sub {
     put($AWAY, $VM, "${CONFIG}hookscript: local:snippets/other\n");
     move($HOME, 'failback', 100);

@@ -17,7 +17,7 @@ use Cairn::PVE::Site;
 use PVE::INotify;
 use PVE::Tools qw(file_get_contents file_set_contents);
 
-my %STEPS = (start => \&_start, stop => \&_stop, standby => \&_stand_by);
+my %STEPS = (check => \&_check_consent, start => \&_start, stop => \&_stop, standby => \&_stand_by);
 
 # A mark is an empty file that all nodes see, and that only root can create.
 sub _mark (@names) {
@@ -86,7 +86,7 @@ sub save () {
     return;
 }
 
-# The hook `failover`. It ignores the machines of other platforms, and templates.
+# The hooks `failover` and `failover-check`. They ignore the machines of other platforms, and templates.
 sub failover ($step, $machine, @volumes) {
     my $act     = $STEPS{$step}       // die "unknown step '$step'\n";
     my $cluster = $ENV{CAIRN_CLUSTER} // die "CAIRN_CLUSTER is not set; the bridge runs this command\n";
@@ -94,14 +94,15 @@ sub failover ($step, $machine, @volumes) {
     return if !any { /\A$prefix:(?:[^:]+:)?vm-$vmid-/ } @volumes;
     return if any { /\A$prefix:[^:]+:base-$vmid-/ } @volumes;
     my $site = first { $_->{cluster} eq $cluster && $_->{prefix} eq $prefix } Cairn::PVE::Site->list;
-    return if !$site && $step ne 'start';
+    my $arrives = $step eq 'check' || $step eq 'start';
+    return if !$site && !$arrives;
     die "no storage has the Cairn cluster $cluster and the prefix $prefix\n" if !$site;
 
     # A VMID alone proves nothing. The guest is this machine only if it uses one of the volumes.
     my %is_switched = map { $_ => 1 } @volumes;
     my ($guest) = Cairn::PVE::Guest->find(q{*}, $vmid);
     my $is_same = $guest && any { $is_switched{$_} } $site->volumes_of($guest->disks);
-    return if !$is_same && $step ne 'start';
+    return if !$is_same && !$arrives;
     die "the VMID $vmid is taken by another guest on $guest->{node}\n" if $guest && !$is_same;
     return $act->($site, $guest, $vmid, \%is_switched);
 }
@@ -139,7 +140,8 @@ sub _check_disks ($site, $is_switched, @volids) {
     return;
 }
 
-sub _take_over ($site, $guest, $vmid, $is_switched) {
+# Returns whether the stored configuration may be applied. Without that, only a guest that comes home can start.
+sub _check_consent ($site, $guest, $vmid, @) {
     my $cluster = $site->{cluster};
     # At home, any peer may have written the stored configuration.
     my @peers       = split q{ }, $ENV{CAIRN_HOME_PEER} || $ENV{CAIRN_PEERS} // q{};
@@ -147,9 +149,14 @@ sub _take_over ($site, $guest, $vmid, $is_switched) {
     if (!$has_consent && ($ENV{CAIRN_HOME_PEER} || !$guest)) {
         die "guest $vmid is not recovered without consent; run `cairn-pve accept $cluster PEER` for: @peers\n";
     }
-    my $name = $site->record_name($vmid);
+    return $has_consent;
+}
+
+sub _take_over ($site, $guest, $vmid, $is_switched) {
+    my $has_consent = _check_consent($site, $guest, $vmid);
+    my $name        = $site->record_name($vmid);
     die "the volume $name, which holds the configuration, has not failed over\n" if !$is_switched->{$name};
-    my $saved = Cairn::PVE::Record::load($cluster, $name);
+    my $saved = Cairn::PVE::Record::load($site->{cluster}, $name);
     my @disks = $has_consent ? Cairn::PVE::Guest::disks_in($saved->{config}) : $guest->disks;
     _check_disks($site, $is_switched, @disks);
     $guest //= Cairn::PVE::Guest->create($site->choose_node($vmid, @disks), $vmid, $saved);

@@ -137,7 +137,7 @@ impl Bridge {
             Request::Attach { global_id, read_only, resumes, shares } => {
                 self.attachments.serve(peer, &global_id, read_only, resumes, shares, link).await.map(done)
             }
-            Request::Machines(offers) => Box::pin(crate::machines::receive(site, peer, offers)).await,
+            Request::Machines(request) => Box::pin(self.machines.answer(peer, request)).await,
             request if peer.is_member => self.administer(&format!("member {}", peer.name), request).await,
             _ => Err(Error::Forbidden("this cluster is a peer there, but not a member".to_owned())),
         }

@@ -20,7 +20,7 @@ struct Receiver<'a> {
 }
 
 /// Null in place of offers asks whether they are of any use.
-pub(crate) async fn receive(site: &Site, peer: &Peer, offers: serde_json::Value) -> Result<Reply> {
+pub(super) async fn receive(site: &Site, peer: &Peer, offers: serde_json::Value) -> Result<Reply> {
     let offers: Option<Offers> =
         serde_json::from_value(offers).map_err(|error| Error::Invalid(format!("malformed offers: {error}")))?;
     let survey = &Survey::read(site).await?;

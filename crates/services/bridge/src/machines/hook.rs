@@ -63,6 +63,18 @@ pub(super) async fn call(
     volumes: &[u64],
 ) -> Result<bool> {
     let step = format!("{step:?}").to_lowercase();
+    run(site, host, survey, NAME, &[step.as_str(), machine], volumes).await
+}
+
+/// Runs a hook with these words, and the names of the volumes after them.
+pub(super) async fn run(
+    site: &Site,
+    host: &Host,
+    survey: &Survey,
+    name: &str,
+    words: &[&str],
+    volumes: &[u64],
+) -> Result<bool> {
     let known = peers::all(&site.store).await?;
     let volumes = Vec::from_iter(volumes.iter().map(|id| &survey.volumes[id]));
     let names = |fingerprints: BTreeSet<&String>| {
@@ -72,8 +84,8 @@ pub(super) async fn call(
         ("CAIRN_HOME_PEER", names(volumes.iter().flat_map(|it| &it.home).collect())),
         ("CAIRN_PEERS", names(volumes.iter().flat_map(|it| &it.peers).collect())),
     ];
-    let args = Vec::from_iter([step.as_str(), machine].into_iter().chain(volumes.iter().map(|it| it.name.as_str())));
-    host.run_hook_with(NAME, &args, &variables).await.map_err(|error| Error::Refused(error.to_string()))
+    let args = Vec::from_iter(words.iter().copied().chain(volumes.iter().map(|it| it.name.as_str())));
+    host.run_hook_with(name, &args, &variables).await.map_err(|error| Error::Refused(error.to_string()))
 }
 
 /// Calls the hook at least once for each change of sides, until it succeeds.

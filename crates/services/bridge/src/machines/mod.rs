@@ -10,11 +10,11 @@ mod hook;
 mod offers;
 mod placement;
 mod planned;
+mod readiness;
 mod rehearsal;
 mod survey;
 
 pub use consent::{accept, accepted, revoke};
-pub(crate) use copies::receive;
 pub use rehearsal::Rehearsal;
 
 use crate::site::Site;

@@ -99,6 +99,9 @@ impl Machines {
         if has_stopped {
             self.check_peer(&survey, &hold, &leaving).await?;
         }
+        if let Some(peer) = &hold.peer {
+            self.check_readiness(&survey, &hold.volumes, peer).await?;
+        }
         if let Some(host) = self.host.as_ref().filter(|it| it.hook(hook::NAME) != Ok(None)) {
             for (machine, volumes) in hook::by_machine(&survey, |id| hold.volumes.contains(&id)) {
                 hook::note(site, &volumes, Some(Step::Stop)).await?;
