@@ -79,6 +79,10 @@ subtest 'a container from before the change of the transport' => sub {
     $plugin->on_add_hook('fast', $scfg);
     open my $used, '<', $device or die "$!\n";
     is($plugin->map_volume('fast', $scfg, $disk), $device, 'keeps its device');
+    shell('systemctl start "cairn-attach@$CAIRN_CLUSTER.service"');
+    sleep 0.5 until grep { $_->{in_service} } cairn(qw(volume attachments))->@*;
+    $plugin->volume_snapshot($scfg, 'fast', $disk, 'old');
+    ok($plugin->volume_rollback_is_possible($scfg, 'fast', $disk, 'old'), 'which is its own after an adoption');
     close $used or die "$!\n";
     PVE::Storage::deactivate_volumes($CONFIG, ["fast:$disk"]);
     $plugin->map_volume('fast', $scfg, $disk);

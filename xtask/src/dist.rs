@@ -14,7 +14,7 @@ const USAGE: &str = "usage: cargo xtask dist [--binary FILE] [--out DIR] [--tag 
 const TOOLS: [(&str, &str); 3] = [("objcopy", "binutils"), ("dpkg-shlibdeps", "dpkg-dev"), ("rpmbuild", "rpm")];
 const CHART: &str = "integrations/kubernetes/chart";
 /// The files of `integrations/proxmox`, each with the directory below which it is installed, and its mode.
-const PLUGIN_FILES: [(&str, &str, u32); 10] = [
+const PLUGIN_FILES: [(&str, &str, u32); 11] = [
     ("PVE/Storage/Custom/CairnPlugin.pm", "usr/share/perl5", 0o644),
     ("Cairn/PVE/Guest.pm", "usr/share/perl5", 0o644),
     ("Cairn/PVE/Programs.pm", "usr/share/perl5", 0o644),
@@ -23,6 +23,7 @@ const PLUGIN_FILES: [(&str, &str, u32); 10] = [
     ("Cairn/PVE/Site.pm", "usr/share/perl5", 0o644),
     ("cairn-pve", "usr/sbin", 0o755),
     ("failover", "usr/share/cairn-pve", 0o755),
+    ("stop-server", "usr/share/cairn-pve", 0o755),
     ("systemd/system/cairn-pve-save.service", "usr/lib", 0o644),
     ("systemd/system/cairn-pve-save.timer", "usr/lib", 0o644),
 ];

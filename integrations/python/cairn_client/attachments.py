@@ -77,9 +77,12 @@ def _attach(client: Client, new: NewAttachment, *, exclusive: bool) -> str:
     volumes.tag(client, new.volume, {_tag(new.host): new.host})
     try:
         return unwrap(attach_volume.sync(client=client, body=new)).device
-    except CairnError:
+    except CairnError as error:
         if new.host not in known:
-            revoke(client, new.volume, new.host)
+            try:
+                revoke(client, new.volume, new.host)
+            except CairnError as failure:
+                raise CairnError(error.code, f"{error.detail}; the fence failed too: {failure.detail}") from error
         raise
 
 

@@ -322,6 +322,8 @@ sub _start ($scfg, $server, $export, $id) {
         'RestartSec=300ms',
         'StartLimitIntervalSec=0',
         'OOMScoreAdjust=-500',
+        'NotifyAccess=all',              # An upgrade hands the server over to a new main process.
+        'ExecStop=-/usr/share/cairn-pve/stop-server',
     );
     my @serve = ('nbd', 'serve', $export, '--no-tcp', "--unix=$server->{socket}", $export =~ /\@/ ? () : '--shared');
     file_set_contents($server->{id}, $id);
@@ -381,7 +383,7 @@ sub _attach ($scfg, $storeid, $volname, $export) {
     # Another node may have deleted what is attached, and used the name again.
     my $is_stale = -e $device->{attached} && file_get_contents($device->{attached}) ne $id;
     _unmap($scfg, $export) if $is_stale || -e $device->{mapped};
-    _stop_if_idle($scfg, $export);
+    _stop_if_idle($scfg, $export) if !_has_clients(_server($scfg, $export));
     # Without the service, `volume attach` would leave its processes in the unit of the caller.
     _run('systemctl', 'start', "cairn-attach\@$scfg->{'cairn-cluster'}.service");
     _locked(
@@ -757,10 +759,10 @@ sub _other_clients ($scfg, $name, $volume) {
     my $holder = $volume->{holder} ? $volume->{holder}{client} : -1;
     my %own = ("nbd $name" => _server($scfg, $name), "device $name" => _device($scfg, $name));
     my (%clients, @others);
-    my @hosts = map { $_->{host} }
-        grep { $_->{migratable} && $_->{volume} eq $name } _query($scfg, 'volume', 'attachments')->@*;
-    my $device      = _device($scfg, $name);
-    my $is_attached = -e $device->{attached} && -b $device->{path};
+    my @hosts  = map { $_->{host} } grep { $_->{volume} eq $name } _query($scfg, 'volume', 'attachments')->@*;
+    my $device = _device($scfg, $name);
+    # The attachment service also adopts a device that was mapped without it.
+    my $is_attached = (-e $device->{attached} || -e $device->{mapped}) && -b $device->{path};
     return map { "a device on $_" } @hosts if @hosts > ($is_attached ? 1 : 0);
     # Only one of the servers that share a volume holds it. The others take over when that one stops.
     for my $client (_query($scfg, 'stat')->{clients}->@*) {
