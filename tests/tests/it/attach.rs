@@ -1,6 +1,6 @@
 //! `cairn volume attach`, `detach` and `attachments`. Kernel devices are made only in a virtual machine.
 
-mod service;
+pub mod service;
 
 use crate::virtual_machine;
 use cairn_tests::api::Api;

@@ -11,7 +11,7 @@ use serde_json::json;
 use std::path::PathBuf;
 use std::process::{Child, Command};
 
-struct Host<'a> {
+pub struct Host<'a> {
     cluster: &'a Cluster,
     name: &'static str,
     threads: &'static str,
@@ -20,7 +20,7 @@ struct Host<'a> {
 }
 
 impl<'a> Host<'a> {
-    fn new(cluster: &'a Cluster, name: &'static str, threads: &'static str) -> Self {
+    pub fn new(cluster: &'a Cluster, name: &'static str, threads: &'static str) -> Self {
         Self { cluster, name, threads, dir: tempfile::tempdir().expect("make a directory"), service: None }
     }
 
@@ -34,11 +34,11 @@ impl<'a> Host<'a> {
         process::run_verb(&mut self.command(words), "")
     }
 
-    fn done(&self, words: &str) -> String {
+    pub fn done(&self, words: &str) -> String {
         self.cairn(words).must_succeed(words)
     }
 
-    fn start(&mut self) {
+    pub fn start(&mut self) {
         let mut command = self.command(&format!("attach serve --host-name {} --threads {}", self.name, self.threads));
         process::die_with_test(&mut command, libc::SIGKILL);
         self.service = Some(command.spawn().expect("start the service"));
@@ -49,7 +49,7 @@ impl<'a> Host<'a> {
         process::signal(self.service.as_ref().expect("the service runs").id(), signal);
     }
 
-    fn stop(&mut self, signal: libc::c_int) {
+    pub fn stop(&mut self, signal: libc::c_int) {
         self.signal(signal);
         let status = self.service.take().expect("the service runs").wait().expect("wait");
         assert_eq!(status.success(), signal == libc::SIGTERM);
@@ -61,8 +61,28 @@ impl<'a> Host<'a> {
         std::fs::remove_dir_all(self.path("")).expect("remove the links");
     }
 
-    fn path(&self, volume: &str) -> PathBuf {
+    pub fn path(&self, volume: &str) -> PathBuf {
         self.dir.path().join("dev").join(volume)
+    }
+
+    /// Whether the service has noted that it caches the writes of a migratable volume.
+    pub fn caches_writes(&self, volume: &str) -> bool {
+        let socket = self.path(volume).read_link().expect("the volume is attached");
+        let slot = self.path(".state").join(socket.file_name().expect("it is named after the id"));
+        let text = std::fs::read(slot.join("state.json")).expect("read the state");
+        !serde_json::from_slice::<serde_json::Value>(&text).expect("JSON")["unflushed_since"].is_null()
+    }
+
+    fn listening_port_count(&self) -> usize {
+        const LISTEN: &str = "0A";
+        let pid = self.service.as_ref().expect("the service runs").id();
+        let descriptors = std::fs::read_dir(format!("/proc/{pid}/fd")).expect("list the descriptors");
+        let open: Vec<PathBuf> = descriptors.filter_map(|entry| entry.ok()?.path().read_link().ok()).collect();
+        let is_own_listener = |line: &&str| {
+            let fields: Vec<&str> = line.split_whitespace().collect();
+            fields[3] == LISTEN && open.contains(&format!("socket:[{}]", fields[9]).into())
+        };
+        std::fs::read_to_string("/proc/net/tcp").expect("list the sockets").lines().filter(is_own_listener).count()
     }
 
     fn nbd(&self, volume: &str) -> NbdClient {
@@ -173,7 +193,7 @@ fn four_sessions_serve_200_volumes_through_a_restart_and_a_kill() {
     let mut clients = Vec::new();
     for number in 0..200 {
         let kind = if number < 150 { "nbd" } else { "vhost" };
-        let option = if number % 2 == 0 { "--migratable" } else { "--persistent" };
+        let option = if number % 3 > 0 { "--migratable" } else { "--persistent" };
         host.done(&format!("volume create v{number} 4M"));
         host.done(&format!("volume attach v{number} --as {kind} {option}"));
         if kind == "nbd" {
@@ -186,6 +206,7 @@ fn four_sessions_serve_200_volumes_through_a_restart_and_a_kill() {
     }
     assert_eq!(api.list("/attachments").len(), 200);
     assert_eq!(api.list("/clients").iter().filter(|client| client["host"] == "many").count(), 4);
+    assert_eq!(host.listening_port_count(), 4);
     let begun = process::now();
     host.stop(libc::SIGTERM);
     host.start();

@@ -1,6 +1,7 @@
 //! Linux migrates between QEMU processes, each with a server of its own, while it verifies its disk.
 
 use super::migration::{holder, start_server, two_servers};
+use crate::attach::service::Host;
 use crate::virtual_machine;
 use cairn_tests::cluster::Cluster;
 use cairn_tests::process::{self, HANGS};
@@ -21,15 +22,38 @@ const PAGE_SIZE: usize = 4096;
 /// dirty bitmap coherency with TCG memory access" fixes that.
 const MEMORY_SIZE: usize = (256 << 20) + 2 * PAGE_SIZE;
 
+#[derive(Clone, Copy)]
+enum Transport {
+    Vhost,
+    Nbd,
+}
+
+impl Transport {
+    fn add_disk(self, command: &mut Command, socket: &Path) {
+        let socket = socket.display();
+        match self {
+            Self::Vhost => {
+                command.args(["-chardev", &format!("socket,id=disk,path={socket},reconnect=1")]);
+                command.args(["-device", "vhost-user-blk-pci,chardev=disk,num-queues=2,addr=0x10"]);
+            }
+            Self::Nbd => {
+                command.args(["-blockdev", &format!("nbd,node-name=disk,server.type=unix,server.path={socket}")]);
+                command.args(["-device", "virtio-blk-pci,drive=disk,werror=report,addr=0x10"]);
+            }
+        }
+    }
+}
+
 /// Starts machines from the files of `tests/guest`. That script cannot do it, because 9p prevents a migration.
 struct Hypervisor {
     cache: PathBuf,
     dir: PathBuf,
+    transport: Transport,
     started_count: usize,
 }
 
 impl Hypervisor {
-    fn new(dir: PathBuf) -> Self {
+    fn new(dir: PathBuf, transport: Transport) -> Self {
         let variable = |name| std::env::var_os(name).map(PathBuf::from);
         let caches = || variable("XDG_CACHE_HOME").unwrap_or_else(|| variable("HOME").expect("HOME").join(".cache"));
         let cache = variable("CAIRN_GUEST_CACHE").unwrap_or_else(|| caches().join("cairn/guest"));
@@ -37,7 +61,7 @@ impl Hypervisor {
         command.current_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/it/vhost"));
         command.args(["-c", "{ cat \"$0\" && echo verify.sh | busybox cpio -o -H newc; } > \"$1\""]);
         process::run(command.arg(cache.join("initramfs")).arg(dir.join("initramfs")), HANGS).must_succeed("cpio");
-        Self { cache, dir, started_count: 0 }
+        Self { cache, dir, transport, started_count: 0 }
     }
 
     fn start(&mut self, disk: &Path, options: &[&str]) -> Machine {
@@ -52,8 +76,7 @@ impl Hypervisor {
         command.current_dir(&self.cache).args(["-kernel", "kernel", "-initrd"]).arg(self.dir.join("initramfs"));
         command.args(["-append", "console=ttyS0 quiet mitigations=off init_on_alloc=0 rdinit=/verify.sh"]);
         command.args(["-drive", "file=root.img,format=raw,if=virtio,readonly=on"]);
-        command.args(["-chardev", &format!("socket,id=disk,path={},reconnect=1", disk.display())]);
-        command.args(["-device", "vhost-user-blk-pci,chardev=disk,num-queues=2,addr=0x10"]);
+        self.transport.add_disk(&mut command, disk);
         command.args(["-serial", &format!("file:{}", console.display())]);
         command.args(["-qmp", &format!("unix:{},server=on,wait=off", monitor.display())]);
         process::die_with_test(&mut command, libc::SIGKILL);
@@ -153,16 +176,75 @@ impl Drop for Machine {
     }
 }
 
+fn has_guest_files() -> bool {
+    if std::env::var_os("CAIRN_VMLAB").is_some() {
+        process::skip("a migration needs the files of tests/guest");
+        return false;
+    }
+    virtual_machine::find_program().is_some()
+}
+
+/// The guest goes to a second host and returns. As in the plug-ins, both have the volume only around a migration.
+fn migrate_between_services(transport: Transport, kind: &str) {
+    if !has_guest_files() {
+        return;
+    }
+    let cluster = Cluster::start(HANGS);
+    let mut hosts = ["a", "b"].map(|name| Host::new(&cluster, name, "1"));
+    hosts.iter_mut().for_each(Host::start);
+    let attach = format!("volume attach {VOLUME} --as {kind} --migratable");
+    hosts[0].done(&format!("volume create {VOLUME} 32M"));
+    hosts[0].done(&attach);
+    let mut hypervisor = Hypervisor::new(cluster.beside(""), transport);
+    let mut machine = hypervisor.start(&hosts[0].path(VOLUME), &[]);
+    // A vhost-user disk is never shared, and so always has its cache.
+    let await_cache = |host: &Host<'_>, is_wanted: bool| {
+        let is_so = || (matches!(transport, Transport::Vhost) || host.caches_writes(VOLUME) == is_wanted).then_some(());
+        process::poll("writes are cached only on a single host", HANGS, is_so);
+    };
+    machine.await_rounds();
+    await_cache(&hosts[0], true);
+    for _ in 0..2 {
+        let [source, target] = &hosts;
+        let before = holder(&cluster, VOLUME).expect("the source has the volume");
+        target.done(&attach);
+        await_cache(source, false);
+        let mut destination = hypervisor.migrate(&mut machine, &target.path(VOLUME), FAST);
+        machine.await_arrival(&mut destination);
+        destination.resume();
+        machine = destination;
+        source.done(&format!("volume detach {VOLUME}"));
+        machine.await_rounds();
+        await_cache(target, true);
+        assert_ne!(holder(&cluster, VOLUME).expect("the destination has the volume"), before);
+        hosts.reverse();
+    }
+    hosts[0].stop(libc::SIGTERM);
+    hosts[0].start();
+    machine.await_rounds();
+}
+
+#[test]
+#[ignore = "soak"]
+fn linux_migrates_between_two_attachment_services_over_nbd_and_has_a_write_cache_on_each() {
+    migrate_between_services(Transport::Nbd, "nbd");
+}
+
+#[test]
+#[ignore = "soak"]
+fn linux_migrates_between_two_attachment_services_over_vhost_user() {
+    migrate_between_services(Transport::Vhost, "vhost");
+}
+
 #[test]
 #[ignore = "soak"]
 fn linux_verifies_its_vhost_user_disk_through_migrations_that_succeed_fail_and_are_cancelled() {
-    if std::env::var_os("CAIRN_VMLAB").is_some() {
-        return process::skip("a migration needs the files of tests/guest");
+    if !has_guest_files() {
+        return;
     }
-    let Some(_) = virtual_machine::find_program() else { return };
     let mut cluster = Cluster::start(HANGS);
     let disks = two_servers(&mut cluster, VOLUME, "32M");
-    let mut hypervisor = Hypervisor::new(cluster.beside(""));
+    let mut hypervisor = Hypervisor::new(cluster.beside(""), Transport::Vhost);
     let mut machine = hypervisor.start(&disks[0], &[]);
     machine.await_rounds();
 
