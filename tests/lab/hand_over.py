@@ -1,138 +1,159 @@
 #!/usr/bin/env python3
-"""Upgrades a host between two builds of this release, under clients that never reconnect or reopen a file.
+"""Upgrades between two builds of this release, under every kind of disk and mount, and finalizes at once.
 
-CAIRN_BIN_NEXT names the second build. Without it, the first is installed again, as a new file. The hosts have no ublk
-and no NBD driver. The clients run on the machine, because the hosts have no Python.
+The first build acts as the previous level, so that there is something to finalize. CAIRN_BIN_NEXT names the second,
+which is otherwise the same executable at its own level. The clients of node1 run on the machine, because the containers
+have no Python. The kernel devices are on an emulated host.
 """
 
-import fcntl
 import os
-import socket
-import struct
-import threading
+import re
+import tempfile
 import time
-from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
-from lab import Host
+import clients
+import devices
+from clients import Client, MountClient, NbdClient, TreeClient, VhostGuest
+from lab import SOURCES, Host, call, wait
 from procedures import MOUNT, Site
 from watching import play
 
+FIRST_LEVEL = 5
+SECOND_PACKAGE = "cairn-second.deb"
 UNIT_MOUNT = "/mnt/unit"
+BUSY_MOUNT = "/mnt/busy"
+MOUNTS = [MOUNT, UNIT_MOUNT, BUSY_MOUNT]
 UNITS = "cairn-attach@stor1 cairn-nbd@disk cairn-vhost@guest cairn-mount@mnt-unit"
-BLOCK_SIZE = 4096
-BLOCK_COUNT = 256
-NBD_REQUEST_MAGIC = 0x25609513
-NBD_READ = 0
-NBD_WRITE = 1
+NBD_SOCKETS = ["/run/cairn/disk.sock", "/run/pve.sock", "/dev/cairn/attached", "/dev/cairn/migratable"]
+VHOST_SOCKETS = ["/run/cairn/guest.sock", "/dev/cairn/attached-guest"]
 
 
-def block(number: int) -> bytes:
-    return struct.pack("<Q", number) * (BLOCK_SIZE // 8)
+def set_up(site: Site) -> None:
+    """A successor inherits the environment, so the first build reads its level from a variable of its own."""
+    original = site.package.read_bytes()
+    second_build = os.environ.get("CAIRN_BIN_NEXT")
+    second = site.lab.package(Path(second_build)) if second_build else site.package
+    second.rename(site.lab.dir / SECOND_PACKAGE)
+    site.package.write_bytes(original.replace(b"CAIRN_RELEASE_LEVEL", b"CAIRN_INITIAL_LEVEL"))
+    site.lab.variables.append(f"CAIRN_INITIAL_LEVEL={FIRST_LEVEL}")
+    site.set_up()
+    assert site.ask("upgrade")["level"] == FIRST_LEVEL
 
 
-def offset(number: int) -> int:
-    return number % BLOCK_COUNT * BLOCK_SIZE
+def boot_disk() -> bytes:
+    with tempfile.TemporaryDirectory() as scratch:
+        call("as", "--32", "-o", f"{scratch}/o", SOURCES / "tests/tests/it/clusters/machines/guest.s")
+        call("ld", "-m", "elf_i386", "-Ttext", "0x7c00", "--oformat", "binary", "-o", f"{scratch}/boot", f"{scratch}/o")
+        return Path(scratch, "boot").read_bytes()[:512].ljust(1 << 20, b"\0")
 
 
-class NbdClient:
-    def __init__(self, host: Host, path: str) -> None:
-        connection = socket.socket(socket.AF_UNIX)
-        connection.settimeout(120)
-        connection.connect(str(host.path(host.run(f"realpath {path}").strip())))
-        self.connection = connection
-        self.replies = connection.makefile("rb")
-        assert self.replies.read(18).startswith(b"NBDMAGIC")
-        # No zeroes, and NBD_OPT_EXPORT_NAME for the only export.
-        connection.sendall(struct.pack(">I8sII", 3, b"IHAVEOPT", 1, 0))
-        assert len(self.replies.read(10)) == 10
-
-    def call(self, command: int, number: int, data: bytes = b"") -> None:
-        header = struct.pack(">IIQQI", NBD_REQUEST_MAGIC, command, number, offset(number), BLOCK_SIZE)
-        self.connection.sendall(header + data)
-        assert struct.unpack(">4xIQ", self.replies.read(16)) == (0, number)
-
-    def step(self, number: int) -> None:
-        self.call(NBD_WRITE, number + 1, block(number + 1))
-        self.call(NBD_READ, number)
-        assert self.replies.read(BLOCK_SIZE) == block(number)
-
-
-class MountClient:
-    """Holds a lock, and writes to a file without a name."""
-
-    def __init__(self, host: Host, mount: str) -> None:
-        self.lock_name = f"{Path(mount).name}.lock"
-        host.run(f"touch {mount}/{self.lock_name}")
-        self.lock = os.open(host.path(f"{mount}/{self.lock_name}"), os.O_RDONLY)
-        fcntl.flock(self.lock, fcntl.LOCK_EX)
-        path = host.path(f"{mount}/{Path(mount).name}.unlinked")
-        self.file = os.open(path, os.O_RDWR | os.O_CREAT | os.O_DIRECT)
-        path.unlink()
-
-    def step(self, number: int) -> None:
-        os.pwrite(self.file, block(number + 1), offset(number + 1))
-        assert os.pread(self.file, BLOCK_SIZE, offset(number)) == block(number)
-
-
-def longest_pause(step: Callable[[int], None], stop: threading.Event) -> float:
-    longest = 0.0
-    number = 1
-    while not stop.wait(0.02):
-        begun = time.monotonic()
-        step(number)
-        longest = max(longest, time.monotonic() - begun)
-        number += 1
-    return longest
+def start_as_proxmox(host: Host) -> None:
+    """An NBD server in a transient unit, as the plug-in starts it for the transport `nbd`."""
+    host.put("/usr/share/cairn-pve/stop-server", (SOURCES / "integrations/proxmox/stop-server").read_text(), "755")
+    plugin = (SOURCES / "integrations/proxmox/PVE/Storage/Custom/CairnPlugin.pm").read_text()
+    options = " ".join(f"-p {quoted}" for quoted in re.findall(r"'(?:NotifyAccess|ExecStop|Restart)=.*'", plugin))
+    host.run(f"systemd-run --unit=cairn-pve {options} cairn nbd serve pve --no-tcp --unix=/run/pve.sock --shared")
 
 
 def start_servers(site: Site) -> None:
     host = site.node[1]
-    for volume in ("disk", "guest", "attached"):
+    for volume in ("disk", "pve", "attached", "migratable"):
         host.run(f"cairn volume create {volume} 1M")
+    host.path("/root/boot").write_bytes(boot_disk())
+    for volume in ("guest", "attached-guest"):
+        host.run(f"cairn volume import --format=raw boot {volume}")
     cluster = "CAIRN_CLUSTER=stor1\n"
     host.put("/etc/cairn/nbd-disk.conf", f"{cluster}ARGUMENTS=disk --no-tcp --unix /run/cairn/disk.sock\n")
-    host.put("/etc/cairn/vhost-guest.conf", f"{cluster}ARGUMENTS=guest --unix-dir /run/cairn\n")
+    host.put("/etc/cairn/vhost-guest.conf", f"{cluster}ARGUMENTS=guest --unix /run/cairn/guest.sock\n")
     host.put("/etc/cairn/mount-mnt-unit.conf", cluster)
-    host.run(f"mkdir {UNIT_MOUNT} && systemctl enable --now {UNITS} && cairn volume attach attached --as nbd")
+    host.run(f"echo cairn://stor1 {BUSY_MOUNT} fuse.cairn _netdev,writeback,async-metadata >>/etc/fstab")
+    host.run(f"mkdir {UNIT_MOUNT} && systemctl enable --now {UNITS} && systemctl start {BUSY_MOUNT}")
+    start_as_proxmox(host)
+    for words in ("attached --as nbd", "migratable --as nbd --migratable", "attached-guest --as vhost --migratable"):
+        host.run(f"cairn volume attach {words}")
+
+
+def attach_devices(site: Site) -> None:
+    host = devices.hypervisor(site)
+    host.put("/root/clients.py", Path(clients.__file__).read_text())
+    for driver in devices.DRIVERS:
+        site.node[1].run(f"cairn volume create {driver} 1M")
+        host.run(f"cairn volume attach {driver} --driver {driver} --migratable")
+
+
+@contextmanager
+def using_devices(host: Host) -> Iterator[None]:
+    paths = " ".join(f"/dev/cairn/{driver}" for driver in devices.DRIVERS)
+    host.run(f"rm -f log status; (python3 clients.py {paths} & echo $! >pid; wait $!; echo $? >status) &>log &")
+    wait("the devices are in use", lambda: host.attempt("test -s log")[0] == 0)
+    try:
+        yield
+    finally:
+        print(host.run("kill $(<pid); until test -s status; do sleep 0.5; done; cat log"), flush=True)
+    assert host.run("cat status") == "0\n"
+    assert "I/O error" not in host.run("dmesg")
+
+
+@contextmanager
+def using_sockets_and_mounts(host: Host) -> Iterator[None]:
+    def resolve(path: str) -> Path:
+        return host.path(host.run(f"realpath {path}").strip())
+
+    tree = TreeClient(host.path(f"{BUSY_MOUNT}/tree"))
+    users: dict[str, Client] = {f"{BUSY_MOUNT}/tree": tree}
+    users |= {mount: MountClient(host.path(mount)) for mount in MOUNTS}
+    users |= {path: NbdClient(resolve(path)) for path in NBD_SOCKETS}
+    users |= {path: VhostGuest(resolve(path)) for path in VHOST_SOCKETS}
+    with clients.running(users, gap_seconds=0.05):
+        yield
+        for index, mount in enumerate(MOUNTS):
+            lock = f"{MOUNTS[index - 1]}/{Path(mount).name}.lock"
+            assert host.attempt(f"flock --nonblock --conflict-exit-code 9 {lock} true")[0] == 9, lock
+    tree.check(host.path(f"{MOUNT}/tree"))
+    host.run(f"rm -r {BUSY_MOUNT}/tree")
+
+
+@contextmanager
+def upgraded(site: Site, hosts: list[Host]) -> Iterator[None]:
+    """The clients go on until the end of the block."""
+    node = site.node[1]
+    for host in hosts:
+        host.install(site.lab.dir / SECOND_PACKAGE)
+    with using_devices(devices.hypervisor(site)), using_sockets_and_mounts(node):
+        stamp = """while IFS= read -r line; do printf '%(%T)T %s\\n' -1 "$line"; done"""
+        said = node.run(f"set -o pipefail; cairn upgrade --rolling 2>&1 | {stamp}")
+        print(said, flush=True)
+        assert "previous" not in said
+        yield
+        for host in hosts:
+            assert "cairn" not in host.run("ls -l /proc/[0-9]*/exe 2>/dev/null | grep deleted || true")
+    states = node.run(f"systemctl show --value --property=NRestarts,ActiveState {UNITS} cairn-pve")
+    assert set(states.split()) == {"0", "active"}, states
 
 
 def upgrade(site: Site) -> None:
+    with upgraded(site, [*site.members, devices.hypervisor(site)]):
+        begun = time.monotonic()
+        site.node[1].run("cairn upgrade --finalize")
+        print(f"    finalizing took {time.monotonic() - begun:.2f} s", flush=True)
+        assert site.ask("upgrade")["level"] == FIRST_LEVEL + 1
+
+
+def upgrade_successors(site: Site) -> None:
+    """systemd has not started the processes that hand over this time."""
+    with upgraded(site, [site.node[1], devices.hypervisor(site)]):
+        site.settle(disks=4)
+
+
+def stop_servers(site: Site) -> None:
     host = site.node[1]
-    second_build = os.environ.get("CAIRN_BIN_NEXT")
-    package = site.lab.package(Path(second_build)) if second_build else site.package
-    for member in site.members:
-        member.install(package)
-    mounts = {mount: MountClient(host, mount) for mount in (MOUNT, UNIT_MOUNT)}
-    steps = {mount: client.step for mount, client in mounts.items()}
-    steps |= {path: NbdClient(host, path).step for path in ("/run/cairn/disk.sock", "/dev/cairn/attached")}
-    for step in steps.values():
-        step(0)
-    stop = threading.Event()
-    with ThreadPoolExecutor(len(steps)) as pool:
-        pauses = {name: pool.submit(longest_pause, step, stop) for name, step in steps.items()}
-        try:
-            said = host.run("cairn upgrade --rolling")
-        finally:
-            stop.set()
-        print(said, flush=True)
-        for name, pause in pauses.items():
-            print(f"    the longest pause of {name} was {pause.result():.2f} s", flush=True)
-    assert "previous executable" not in said
-    assert "cairn" not in host.run("ls -l /proc/[0-9]*/exe 2>/dev/null | grep deleted || true")
-    # A session that has outlived its process has no level, and would hold `--finalize` up.
-    levels = site.ask("upgrade")
-    assert all(member["level"] == levels["leader_level"] for member in levels["members"]), levels
-    states = host.run(f"systemctl show --value --property=NRestarts,ActiveState {UNITS}")
-    assert set(states.split()) == {"0", "active"}, states
-    for client, other in zip(mounts.values(), reversed(mounts)):
-        assert host.attempt(f"flock --nonblock --conflict-exit-code 9 {other}/{client.lock_name} true")[0] == 9
-        os.close(client.lock)
-        os.close(client.file)
-    host.run(f"systemctl stop {UNITS} && ! mountpoint {UNIT_MOUNT} && test ! -e /run/cairn/disk.sock")
+    host.run(f"systemctl stop {UNITS} {BUSY_MOUNT} && ! mountpoint {UNIT_MOUNT} && test ! -e /run/cairn/disk.sock")
+    host.run("systemctl stop cairn-pve && test ! -e /run/pve.sock")
     site.settle(disks=4)
 
 
 if __name__ == "__main__":
-    play(__doc__, Site.set_up, start_servers, upgrade)
+    play(__doc__, set_up, start_servers, devices.join, attach_devices, upgrade, upgrade_successors, stop_servers)

@@ -23,6 +23,7 @@ from pathlib import Path
 
 SOURCES = Path(__file__).resolve().parents[2]
 PACKAGES = "systemd,systemd-sysv,dbus,fuse3,e2fsprogs,iproute2,procps,curl,libiscsi-bin"
+VARIABLES = ["PATH=/usr/sbin:/usr/bin", "HOME=/root", "SHELL=/bin/bash", "LANG=C.UTF-8", "CAIRN_KEEP_AWAKE=0"]
 DENIED = ["sys_boot", "sys_time", "sys_module", "sys_rawio", "mknod"]
 # EXT4_IOC_SHUTDOWN with EXT4_GOING_FLAGS_NOLOGFLUSH: nothing that was not flushed reaches the disk any more.
 SHUTDOWN, WITHOUT_FLUSH = 0x8004587D, 2
@@ -65,17 +66,19 @@ class Lab:
         self.name = f"cairn-lab-{zlib.crc32(bytes(self.dir)):08x}"
         self.cgroups = Path(call("findmnt", "--first-only", "--noheadings", "--types=cgroup2", "--output=TARGET"))
         self.dir.mkdir(parents=True, exist_ok=True)
+        # For commands, and for the units that start after a boot has ended.
+        self.variables: list[str] = []
 
-    def image(self) -> Path:
+    def image(self, packages: str = PACKAGES) -> Path:
         """The system disk that each host starts from. The first call takes some minutes."""
-        image = self.dir / f"debian-{zlib.crc32(PACKAGES.encode()):08x}.img"
+        image = self.dir / f"debian-{zlib.crc32(packages.encode()):08x}.img"
         if image.exists():
             return image
         indexes = ["apt-get", "indextargets", "--format", "$(REPO_URI)", "Label: Debian", "Identifier: Packages"]
         mirror = call(*indexes).split()[:1]
         with tempfile.TemporaryDirectory(dir=self.dir) as scratch:
             tree, fresh = Path(scratch, "tree"), Path(scratch, "image")
-            options = ["--variant=minbase", f"--include={PACKAGES}", "bookworm", tree, *mirror]
+            options = ["--variant=minbase", f"--include={packages}", "bookworm", tree, *mirror]
             call("unshare", "--mount", "debootstrap", *options)
             shutil.rmtree(tree / "var/cache/apt/archives")
             (tree / "var/cache/apt/archives/partial").mkdir(parents=True)
@@ -106,6 +109,9 @@ class Lab:
             call("strip", "-o", tree / "usr/bin/cairn", binary)
             (tree / "usr/sbin/mount.fuse.cairn").symlink_to("../bin/cairn")
             shutil.copytree(sources / "systemd", tree / "usr/lib/systemd/system")
+            if (sources / "udev").exists():
+                shutil.copytree(sources / "udev", tree / "usr/lib/udev/rules.d")
+                shutil.copytree(sources / "lvm", tree / "usr/share/cairn")
             version, architecture = call(binary, "--version").split()[1], call("dpkg", "--print-architecture")
             control = (sources / "debian/control").read_text()
             (tree / "DEBIAN/control").write_text(f"{control}Version: {version}\nArchitecture: {architecture}\n")
@@ -176,8 +182,7 @@ class Host:
 
     def command(self, line: str) -> list[str]:
         limit = ["setpriv", "--bounding-set", ",".join(f"-{it}" for it in DENIED)]
-        variables = ["PATH=/usr/sbin:/usr/bin", "HOME=/root", "SHELL=/bin/bash", "LANG=C.UTF-8", "CAIRN_KEEP_AWAKE=0"]
-        shell = ["env", "-i", "-C", "/root", *variables, "bash", "-c", line]
+        shell = ["env", "-i", "-C", "/root", *VARIABLES, *self.lab.variables, "bash", "-c", line]
         return ["nsenter", "--all", f"--target={self.init()}", *limit, *shell]
 
     def attempt(self, line: str, typed: str = "") -> tuple[int, str]:
@@ -222,7 +227,12 @@ class Host:
         with open(self.dir / "console.log", "w") as log:
             words = ["setsid", "--fork", "unshare", "--mount", sys.executable, __file__, "contain", self.name[4:]]
             subprocess.run(words, stdin=subprocess.DEVNULL, stdout=log, stderr=log, check=True)
+        self.await_boot()
+
+    def await_boot(self) -> None:
         wait(f"{self.name} boots; see {self.dir}/console.log", self.has_booted)
+        if self.lab.variables:
+            self.run(f"systemctl set-environment {shlex.join(self.lab.variables)}")
 
     def has_booted(self) -> bool:
         try:
@@ -337,6 +347,8 @@ class Host:
 
     def shut_disk(self, image: Path) -> None:
         devices = loop_devices(image)
+        if not devices:
+            return
         numbers = [os.stat(device).st_rdev for device in devices]
         for line in Path(f"/proc/{self.init()}/mountinfo").read_text().splitlines():
             fields = line.split()

@@ -383,7 +383,15 @@ fn a_stop_a_start_and_an_upgrade_with_systemd_go_on_after_a_kill_at_each_step() 
 #[test]
 #[ignore = "soak"]
 fn a_rolling_upgrade_between_two_builds_leaves_nothing_old() {
+    needs!("qemu-system-x86_64", "busybox", "as", "ld");
     run_in_lab("hand_over.py", &[]);
+}
+
+#[test]
+#[ignore = "soak"]
+fn a_hypervisor_leaves_the_disks_of_guests_alone_and_attaches_them_at_boot() {
+    needs!("qemu-system-x86_64", "busybox");
+    run_in_lab("devices.py", &[]);
 }
 
 #[test]
