@@ -504,6 +504,7 @@ const PAGES = [
   ["Jobs"],
   ["Events and audit"],
   ["Events and audit", "Audit"],
+  ["Usage"],
   ["Users and tokens"],
   ["Users and tokens", "Tokens"],
   ["Users and tokens", "Single sign-on"],

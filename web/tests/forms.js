@@ -51,6 +51,7 @@ const FORMS = [
   ["/settings", ["Change mds.wd.offline_tout"]],
   ["/s3", ["Set redundancy"]],
   ["/s3/users", ["Quota of odd"]],
+  ["/s3/users", ["Limits of odd"]],
   ["/s3/buckets", ["Quota of odd"]],
   ["/s3/buckets", ["Owner of odd"]],
   [`${BUCKET}/settings`, ["Edit odd"], { "Days until objects expire": "31" }, `${BUCKET}/settings`],

@@ -1,6 +1,7 @@
 //! The S3 gateway. Buckets create volumes, so these tests do not use the shared cluster for them.
 
 mod access;
+mod billing;
 mod encoding;
 mod encryption;
 mod failover;

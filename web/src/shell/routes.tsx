@@ -36,6 +36,7 @@ import { Replication } from "../pages/protection/Replication";
 import { Security } from "../pages/security/Security";
 import { Settings } from "../pages/Settings";
 import { Space } from "../pages/Space";
+import { Usage } from "../pages/Usage";
 import { Attachments } from "../pages/volumes/Attachments";
 import { Damage } from "../pages/volumes/Damage";
 import { Quotas } from "../pages/volumes/Quotas";
@@ -78,6 +79,7 @@ export const SECTIONS: Section[][] = [
     { href: "/alerts", title: "Alerts", key: "a" },
     { href: "/jobs", title: "Jobs", key: "j", audience: "anyone" },
     { href: "/events", title: "Events and audit", key: "e", also: ["/audit"] },
+    { href: "/usage", title: "Usage", key: "i", audience: "anyone" },
   ],
   [
     { href: "/users", title: "Users and tokens", key: "u", also: ["/tokens", "/sso"], audience: "admins" },
@@ -108,6 +110,7 @@ export function Routes() {
       <Route path="/volumes" component={Volumes} />
       <Route path="/volumes/:id">{() => <VolumePage id={lastSegment()} />}</Route>
       <Route path="/space" component={Space} />
+      <Route path="/usage" component={Usage} />
       <Route path="/trash" component={Trash} />
       <Route path="/templates" component={Templates} />
       <Route path="/attachments" component={Attachments} />

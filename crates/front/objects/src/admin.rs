@@ -1,7 +1,10 @@
 //! What operators do to users, keys and buckets. The command line and the API print the same types. No gateway needs
 //! to run.
 
-use crate::catalog::{BUCKETS, Bucket, Catalog, KEYS, Key, KeyOwner, Quota, USERS, User, View, check_bucket_name};
+use crate::catalog::{
+    BUCKETS, Bucket, Catalog, GatewaySettings, KEYS, Key, KeyOwner, Quota, RateLimits, SETTINGS, USERS, User, View,
+    check_bucket_name,
+};
 use crate::model::{Grant, Grantee, Permission, Usage, Versioning};
 use crate::{NewKey, Scheme, node, now_ms, random_u64};
 use cairn_macros::boxed;
@@ -17,6 +20,8 @@ use utoipa::ToSchema;
 const FULL_KEYS_MAX: usize = 2;
 /// Including imported and limited keys.
 const KEYS_MAX: usize = 64;
+/// Bytes per second. With less, the connections of a user would time out.
+const BANDWIDTH_MIN: u64 = 64 << 10;
 
 /// An S3 user.
 #[derive(Clone, Debug, Serialize, ToSchema)]
@@ -40,6 +45,9 @@ pub struct UserInfo {
     pub usage: Usage,
     /// The limits of that sum.
     pub quota: Quota,
+    /// The limits of the user's requests and bandwidth.
+    #[schema(required = false)]
+    pub limits: RateLimits,
 }
 
 /// An access key.
@@ -131,6 +139,9 @@ pub struct Status {
     pub buckets: usize,
     /// The sum of all buckets.
     pub usage: Usage,
+    /// Whether the gateways log each request.
+    #[schema(required = false)]
+    pub access_log: bool,
 }
 
 /// A change of limits. An absent field stays as it is, and zero removes the limit.
@@ -142,9 +153,29 @@ pub struct QuotaChange {
 
 impl QuotaChange {
     fn apply(self, old: Quota) -> Quota {
-        let limit = |new: Option<u64>, old| new.or(old).filter(|limit| *limit > 0);
-        Quota { bytes: limit(self.bytes, old.bytes), objects: limit(self.objects, old.objects) }
+        Quota { bytes: changed_limit(self.bytes, old.bytes), objects: changed_limit(self.objects, old.objects) }
     }
+}
+
+/// A change of a user. An absent field stays as it is, and zero removes a limit.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct UserChange {
+    pub disabled: Option<bool>,
+    pub quota: QuotaChange,
+    pub requests: Option<u64>,
+    pub bandwidth: Option<u64>,
+}
+
+impl UserChange {
+    fn apply(self, old: User) -> User {
+        let requests = changed_limit(self.requests, old.limits.requests);
+        let limits = RateLimits { requests, bandwidth: changed_limit(self.bandwidth, old.limits.bandwidth) };
+        User { disabled: self.disabled.unwrap_or(old.disabled), quota: self.quota.apply(old.quota), limits, ..old }
+    }
+}
+
+fn changed_limit(new: Option<u64>, old: Option<u64>) -> Option<u64> {
+    new.or(old).filter(|limit| *limit > 0)
 }
 
 impl Key {
@@ -198,7 +229,7 @@ fn no_user(name: &str) -> MdsError {
     MdsError::NotFound(format!("S3 user `{name}`"))
 }
 
-fn id_of(bucket: &Bucket) -> String {
+pub(crate) fn id_of(bucket: &Bucket) -> String {
     format!("{:016x}", bucket.id)
 }
 
@@ -252,6 +283,7 @@ impl Catalog {
             created_ms: now_ms(),
             quota: quota.apply(Quota::default()),
             keys: vec![key],
+            limits: RateLimits::default(),
         };
         let plan = move |view: Arc<View>| async move {
             let users = view.users().await?;
@@ -308,13 +340,33 @@ impl Catalog {
 
     /// Disables or enables a user, or changes the user's limits.
     #[boxed]
-    pub async fn update_user(&self, name: &str, disabled: Option<bool>, quota: QuotaChange) -> Result<(), Error> {
+    pub async fn update_user(&self, name: &str, change: UserChange) -> Result<(), Error> {
+        if change.bandwidth.is_some_and(|limit| (1..BANDWIDTH_MIN).contains(&limit)) {
+            let rule = format!("a bandwidth limit is at least {BANDWIDTH_MIN} bytes per second; 0 removes it");
+            return Err(MdsError::Invalid(rule).into());
+        }
+        if change.requests.max(change.bandwidth) > Some(0) {
+            self.require_metering("a limit of requests or bandwidth").await?;
+        }
         let plan = move |view: Arc<View>| async move {
-            let old = user_named(&view, name).await?;
-            let user = User { disabled: disabled.unwrap_or(old.disabled), quota: quota.apply(old.quota), ..old };
+            let user = change.apply(user_named(&view, name).await?);
             Ok((save(self.audit.clone(), &user), ()))
         };
         self.change(plan).await
+    }
+
+    /// Switches the access log of all gateways, from their next request on.
+    #[boxed]
+    pub async fn set_access_log(&self, access_log: bool) -> Result<(), Error> {
+        self.require_metering("the access log").await?;
+        let batch = &self.audit.clone().put(SETTINGS, &GatewaySettings { access_log });
+        self.change(move |_| async move { Ok((Some(batch.clone()), ())) }).await
+    }
+
+    /// Refuses a feature that a gateway of the previous release would ignore.
+    async fn require_metering(&self, feature: &str) -> Result<(), Error> {
+        let refusal = || MdsError::Refused(format!("{feature} needs cluster level 6; run `cairn upgrade --finalize`"));
+        if self.has_level(crate::billing::LEVEL).await? { Ok(()) } else { Err(refusal().into()) }
     }
 
     /// Deletes a user who owns no bucket. With `id`, only that one.
@@ -398,6 +450,7 @@ impl Catalog {
                 buckets: owned.clone().map(|bucket| bucket.name.clone()).collect(),
                 usage: owned.filter_map(|bucket| usage.get(&bucket.id).copied()).sum(),
                 quota: user.quota,
+                limits: user.limits,
             }
         };
         let mut all: Vec<UserInfo> = users.iter().map(describe).collect();
@@ -519,6 +572,7 @@ impl Catalog {
         }
         let users = view.users().await?.len();
         let buckets = view.buckets().await?;
+        let access_log = view.settings().await?.access_log;
         let owners = node::assign(indexes.len(), &gateways);
         let describe = |gateway: &crate::catalog::Gateway| GatewayInfo {
             host: gateway.host.clone(),
@@ -535,6 +589,7 @@ impl Catalog {
             encoding: settings.encoding.map(|it| it.to_string()),
             replicas: settings.redundancy.map(|it| it.to_string()),
             shards_converting,
+            access_log,
             users,
             buckets: buckets.len(),
             usage: buckets.iter().filter_map(|bucket| usage.get(&bucket.id).copied()).sum(),

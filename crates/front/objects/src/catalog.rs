@@ -22,7 +22,7 @@ use std::any::Any;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -33,6 +33,8 @@ pub const BUCKETS_MAX: usize = 1000;
 pub(crate) const USERS: &str = "s3/users/";
 pub(crate) const KEYS: &str = "s3/keys/";
 const USAGE: &str = "s3/usage/";
+/// The key of the [`GatewaySettings`].
+pub const SETTINGS: &str = "s3/settings";
 const GENERATION: &str = "s3/generation";
 const ATTEMPTS_MAX: usize = 64;
 /// No stored name is longer.
@@ -114,6 +116,28 @@ impl Quota {
     }
 }
 
+/// Limits of a user over all gateways; an absent one is unlimited.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[schema(as = S3RateLimits)]
+pub struct RateLimits {
+    /// Most requests per second.
+    pub requests: Option<u64>,
+    /// Most bytes per second, for uploads and downloads together.
+    pub bandwidth: Option<u64>,
+}
+
+impl RateLimits {
+    pub fn is_unlimited(&self) -> bool {
+        *self == Self::default()
+    }
+}
+
+/// The settings that all gateways share.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+pub struct GatewaySettings {
+    pub access_log: bool,
+}
+
 /// A key pair. Signatures are verified with the secret itself, so it cannot be stored as a hash.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Key {
@@ -145,6 +169,8 @@ pub struct User {
     pub created_ms: u64,
     pub quota: Quota,
     pub keys: Vec<Key>,
+    #[serde(default, skip_serializing_if = "RateLimits::is_unlimited")]
+    pub limits: RateLimits,
 }
 
 /// Leads from an access key to its user.
@@ -187,6 +213,7 @@ struct Generation {}
 
 impl Record for Layout {}
 impl Record for Gateway {}
+impl Record for GatewaySettings {}
 impl Record for User {}
 impl Record for KeyOwner {}
 impl Record for RootKey {}
@@ -240,11 +267,12 @@ pub struct View {
     store: Store,
     generation: u64,
     cache: Mutex<BTreeMap<String, Arc<dyn Any + Send + Sync>>>,
+    settings: OnceLock<GatewaySettings>,
 }
 
 impl View {
     fn new(store: Store, generation: u64) -> Arc<Self> {
-        Arc::new(Self { store, generation, cache: Mutex::default() })
+        Arc::new(Self { store, generation, cache: Mutex::default(), settings: OnceLock::new() })
     }
 
     fn cached<T: Send + Sync + 'static>(&self, key: &str) -> Option<Arc<T>> {
@@ -276,6 +304,14 @@ impl View {
         }
         let all: Vec<T> = self.store.list(prefix).await?.into_iter().map(|it| it.value).collect();
         Ok(self.remember(prefix.to_owned(), all))
+    }
+
+    pub async fn settings(&self) -> Result<GatewaySettings, Error> {
+        if let Some(settings) = self.settings.get() {
+            return Ok(*settings);
+        }
+        let stored = self.store.get::<GatewaySettings>(SETTINGS).await?;
+        Ok(*self.settings.get_or_init(|| stored.map(|stored| stored.value).unwrap_or_default()))
     }
 
     /// The bucket with this name.
@@ -641,6 +677,8 @@ mod tests {
         keeps::<crate::scheme::Converted>(r#"{"revision":41,"next":7}"#);
         keeps::<Key>(r#"{"access_key":"A","secret_key":"S","created_ms":1,"policy":"{}","expires_ms":2}"#);
         keeps::<RootKey>(&format!(r#"{{"key":[{}7]}}"#, "7,".repeat(31)));
+        keeps::<RateLimits>(r#"{"requests":100,"bandwidth":null}"#);
+        keeps::<GatewaySettings>(r#"{"access_log":true}"#);
         keeps::<KeyOwner>(r#"{"user":"02"}"#);
         keeps::<Purge>(r#"{"bucket":3}"#);
         keeps::<Usage>(r#"{"objects":1,"bytes":2}"#);

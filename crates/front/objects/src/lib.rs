@@ -8,6 +8,7 @@
 mod access_keys;
 pub mod admin;
 pub mod audit;
+pub mod billing;
 mod body;
 pub mod catalog;
 pub mod clock;
@@ -26,6 +27,7 @@ mod objects;
 pub mod policy;
 #[doc(hidden)] // Public for the schema lock and a fuzz target.
 pub mod protocol;
+pub mod rates;
 mod recency;
 mod scheme;
 mod shard;

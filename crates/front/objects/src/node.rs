@@ -4,7 +4,8 @@
 
 use crate::catalog::{Catalog, GATEWAYS, Gateway, LAYOUT, Layout, NewStore};
 use crate::links::{Incoming, Links};
-use crate::protocol::{Call, Outcome};
+use crate::protocol::{Call, Outcome, Reply, Request};
+use crate::rates::Allowances;
 use crate::shard::Shard;
 use crate::splits::{SPLITS, read_layout};
 use crate::{Error, Objects, random_u64};
@@ -81,6 +82,7 @@ struct Inner {
     shards: RefCell<BTreeMap<u16, Rc<Shard>>>,
     /// One task for each shard, once the store exists.
     keepers: RefCell<Vec<JoinHandle<()>>>,
+    allowances: RefCell<Allowances>,
     is_stopping: Cell<bool>,
     /// It has left its shards to the other gateways, because it does not reach the chunk servers.
     is_withdrawn: Cell<bool>,
@@ -144,6 +146,7 @@ impl Node {
                 plan: watch::Sender::default(),
                 shards: RefCell::default(),
                 keepers: RefCell::default(),
+                allowances: RefCell::default(),
                 is_stopping: Cell::new(false),
                 is_withdrawn: Cell::new(false),
             });
@@ -310,6 +313,10 @@ impl Inner {
     }
 
     async fn execute(&self, call: Call, data: Buf) -> Outcome {
+        if let Request::Charge(account, charge) = call.request {
+            let wait = self.allowances.borrow_mut().charge(cairn_env_real::clock::monotonic(), account, charge);
+            return Ok((Reply::Charged(wait.map(|wait| wait.as_micros() as u64)), Buf::default()));
+        }
         let shard = self.shards.borrow().get(&call.number()).cloned();
         let shard = shard.ok_or_else(|| Error::NotOwner(format!("{} has not opened it", self.me.host)))?;
         shard.execute(call, data).await

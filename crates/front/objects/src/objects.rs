@@ -31,6 +31,7 @@ pub(crate) struct Shared {
     map: Mutex<Option<ShardMap>>,
     sending: Arc<Semaphore>,
     pub in_use: InUse,
+    pub fallback: Mutex<crate::rates::Fallback>,
 }
 
 /// The objects of all buckets. Clones are handles to the same node. Every method fails with [`Error`].
@@ -74,7 +75,17 @@ impl Objects {
         let is_created = OnceCell::new();
         let map = Mutex::default();
         let sending = Arc::new(Semaphore::new(SENDING_MAX));
-        Self(Arc::new(Shared { calls, catalog, gateway, defaults, is_created, map, sending, in_use: InUse::default() }))
+        Self(Arc::new(Shared {
+            calls,
+            catalog,
+            gateway,
+            defaults,
+            is_created,
+            map,
+            sending,
+            in_use: InUse::default(),
+            fallback: Mutex::default(),
+        }))
     }
 
     pub fn catalog(&self) -> &Catalog {

@@ -166,6 +166,16 @@ pub enum Request {
         bodies: Vec<u128>,
         from: Vec<u8>,
     },
+    /// Charges an account whose rate limits the shard's gateway keeps. From level 6.
+    Charge(u64, Charge),
+}
+
+/// What an account uses, with its limit for each second. Zero is no limit.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+#[serde(rename = "S3Charge")]
+pub enum Charge {
+    Request { rate: u64 },
+    Bytes { count: u32, rate: u64 },
 }
 
 impl Request {
@@ -175,6 +185,7 @@ impl Request {
             Self::Key(_, request) => {
                 matches!(request, KeyRequest::Get { .. } | KeyRequest::GetUpload { .. } | KeyRequest::Reserve { .. })
             }
+            Self::Charge(..) => false,
             _ => true,
         }
     }
@@ -215,6 +226,8 @@ pub enum Reply {
     Bodies(Vec<u128>, Option<u64>),
     /// Buckets and keys, and the first index key that was not examined.
     Keys(Vec<(u64, String)>, Option<Vec<u8>>),
+    /// The microseconds to wait, or nothing for a request that is refused.
+    Charged(Option<u64>),
 }
 
 /// A reply and its data.

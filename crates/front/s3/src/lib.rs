@@ -22,6 +22,7 @@ mod health;
 mod history;
 mod keepalive;
 mod lifecycle;
+mod metering;
 mod metrics;
 mod ops;
 mod permissions;

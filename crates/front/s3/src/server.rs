@@ -2,6 +2,7 @@
 
 use crate::call::Peer;
 use crate::lifecycle;
+use crate::metering::AccessLog;
 use crate::metrics::Requests;
 use crate::service::Service;
 use cairn_env_real::panics::isolate_future;
@@ -29,6 +30,8 @@ const SEND_DEADLINE: Duration = Duration::from_secs(120);
 const LINGER_MAX: Duration = Duration::from_secs(5);
 /// How long requests in progress may take when the gateway stops.
 const DRAIN_MAX: Duration = Duration::from_secs(5);
+/// How long the last counts and lines of the access log may then take.
+const FLUSH_MAX: Duration = Duration::from_secs(10);
 
 /// How the gateway serves.
 pub struct Options {
@@ -38,6 +41,8 @@ pub struct Options {
     pub tls: Option<TlsAcceptor>,
     /// The length of a day in lifecycle rules. Only tests shorten it.
     pub lifecycle_day: Duration,
+    /// The file of the access log, while that is switched on.
+    pub access_log: std::path::PathBuf,
 }
 
 async fn serve_http(
@@ -110,7 +115,11 @@ async fn accept(
     let expiry = tokio::spawn(lifecycle::run(objects.clone(), options.lifecycle_day));
     let requests = Requests::start();
     let reports = tokio::spawn(requests.clone().report(objects.catalog().handle().clone()));
-    let service = Arc::new(Service::new(objects, options.domains, requests));
+    let service =
+        Arc::new(Service::new(objects.clone(), options.domains, requests, AccessLog::new(options.access_log)));
+    let logging = tokio::spawn(Arc::clone(&service.access_log).run());
+    let (stop_counting, counting_stopped) = tokio::sync::oneshot::channel();
+    let counting = tokio::spawn(Arc::clone(&service.accounts).run(objects, counting_stopped));
     let tls = options.tls;
     let mut connections = JoinSet::new();
     let stopping = watch::Sender::new(());
@@ -145,6 +154,12 @@ async fn accept(
     drop((listener, stopping));
     expiry.abort();
     reports.abort();
-    let _ = timeout(DRAIN_MAX, connections.join_all()).await;
+    let _ = timeout(DRAIN_MAX, async { while connections.join_next().await.is_some() {} }).await;
+    connections.shutdown().await;
+    logging.abort();
+    drop(stop_counting);
+    if timeout(FLUSH_MAX, futures::future::join(counting, service.access_log.flush())).await.is_err() {
+        tracing::warn!("the last requests may be missing from the usage or from the access log");
+    }
     Ok(())
 }

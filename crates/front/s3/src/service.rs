@@ -3,6 +3,7 @@
 use crate::call::{Call, Peer, header};
 use crate::error::{Failure, Result};
 use crate::health::Health;
+use crate::metering::{AccessLog, Accounts, Direction, Exchange, MeteredBody};
 use crate::metrics::Requests;
 use crate::request::body::Payload;
 use crate::request::shares::Shares;
@@ -19,6 +20,7 @@ use hyper::{Method, Request, Response, StatusCode};
 use s3s::Body;
 use s3s::dto::CORSConfiguration;
 use std::pin::pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 /// The sum of the documents in memory.
@@ -48,6 +50,8 @@ pub struct Service {
     objects: Objects,
     router: Router,
     requests: Requests,
+    pub accounts: Arc<Accounts>,
+    pub access_log: Arc<AccessLog>,
     domains: Domains,
     /// The connections on which a body is being received.
     uploads: Shares,
@@ -57,12 +61,14 @@ pub struct Service {
 }
 
 impl Service {
-    pub fn new(objects: Objects, domains: Vec<String>, requests: Requests) -> Self {
+    pub fn new(objects: Objects, domains: Vec<String>, requests: Requests, access_log: Arc<AccessLog>) -> Self {
         let domains = Domains(domains.iter().map(|domain| domain.to_ascii_lowercase()).collect());
         Self {
             objects,
             router: Router::new(domains.clone()),
             requests,
+            accounts: Arc::default(),
+            access_log,
             domains,
             uploads: Shares::new(CONNECTIONS_MAX),
             document_memory: Shares::new(DOCUMENTS_SIZE_MAX),
@@ -71,7 +77,14 @@ impl Service {
         }
     }
 
-    pub async fn answer(&self, request: Request<Incoming>, peer: Peer) -> Response<Body> {
+    pub async fn answer(&self, request: Request<Incoming>, peer: Peer) -> Response<MeteredBody> {
+        let exchange = Exchange::new(self.next_request.fetch_add(1, Ordering::Relaxed), request.method());
+        let response = self.respond(request, peer, &exchange).await;
+        exchange.answer(response.status());
+        response.map(|body| MeteredBody::new(body, exchange, Direction::Sent))
+    }
+
+    async fn respond(&self, request: Request<Incoming>, peer: Peer, exchange: &Arc<Exchange>) -> Response<Body> {
         let bucket_in_host = || header(request.headers(), "host").and_then(|host| self.domains.bucket_of(host));
         if Health::is_asked(&request) && bucket_in_host().is_none() {
             return self.health.answer(&self.objects).await;
@@ -82,7 +95,8 @@ impl Service {
         let expects_continue = request.headers().contains_key(names::EXPECT);
         let has_body = !hyper::body::Body::is_end_stream(request.body());
         let mut extra = hyper::HeaderMap::new();
-        let answered = isolate_future("an S3 request", pin!(self.try_answer(request, peer, &mut extra))).await;
+        let answered =
+            isolate_future("an S3 request", pin!(self.try_answer(request, peer, exchange, &mut extra))).await;
         let answered =
             answered.unwrap_or_else(|| Err(fail!(InternalError, "the gateway failed; its log has the cause")));
         let mut response = answered.unwrap_or_else(Failure::into_response);
@@ -91,6 +105,7 @@ impl Service {
             *response.status_mut() = StatusCode::PARTIAL_CONTENT;
         }
         timer.bytes = match (response.status().as_u16(), method) {
+            _ if exchange.is_throttled() => Some(0),
             (500 | 503 | 507, _) => None,
             (200..300, Method::GET) => {
                 Some(hyper::body::Body::size_hint(response.body()).lower().max(content_length(response.headers())))
@@ -104,7 +119,7 @@ impl Service {
         if closes {
             extra.insert(names::CONNECTION, HeaderValue::from_static("close"));
         }
-        let id = format!("{:016X}", self.next_request.fetch_add(1, Ordering::Relaxed));
+        let id = format!("{:016X}", exchange.id);
         if response.status().as_u16() >= 400
             && let Some(start) = text_of(&response).strip_suffix("</Error>")
         {
@@ -128,15 +143,20 @@ impl Service {
         &self,
         request: Request<Incoming>,
         peer: Peer,
+        exchange: &Arc<Exchange>,
         extra: &mut hyper::HeaderMap,
     ) -> Result<Response<Body>> {
-        // From here on the request sees every change of users and buckets that preceded it.
-        let view = self.objects.catalog().recent().await?;
         let (request, body) = request.into_parts();
+        let body = Body::http_body_unsync(MeteredBody::new(body.into(), Arc::clone(exchange), Direction::Received));
         let in_host = header(&request.headers, "host").and_then(|host| self.domains.bucket_of(host));
         let path = percent_encoding::percent_decode_str(request.uri.path()).decode_utf8_lossy().into_owned();
         let path = path.get(1..).unwrap_or_default();
         let (bucket, key) = in_host.as_deref().map(|it| (it, path)).or(path.split_once('/')).unwrap_or((path, ""));
+        // From here on the request sees every change of users and buckets that preceded it.
+        let view = self.objects.catalog().recent().await?;
+        if view.settings().await?.access_log {
+            exchange.log(self.access_log.begin(&request, peer, bucket, key));
+        }
         if request.method == Method::OPTIONS || request.headers.contains_key(names::ORIGIN) {
             let rules = view.bucket(bucket).await?.map(|it| documents::get::<CORSConfiguration>(&it)).transpose()?;
             *extra = cors::headers(&rules.flatten().unwrap_or_default().cors_rules, &request.method, &request.headers)?;
@@ -145,9 +165,10 @@ impl Service {
             }
         }
         if is_form(&request) && key.is_empty() {
-            return Box::pin(self.answer_form(request, body, peer, bucket)).await;
+            return Box::pin(self.answer_form(request, body, peer, bucket, exchange)).await;
         }
         let (sender, chain) = signatures::verify(&view, &request, in_host.as_deref()).await?;
+        exchange.admit(&self.objects, &self.accounts, sender.user.clone(), bucket).await?;
         let [mut upload, mut memory] = [&self.uploads, &self.document_memory].map(|it| it.open(sender.user.as_deref()));
         if !hyper::body::Body::is_end_stream(&body) {
             upload.grow(1)?;
@@ -163,11 +184,20 @@ impl Service {
         self.router.run(method, call, document).await
     }
 
-    async fn answer_form(&self, request: Parts, body: Incoming, peer: Peer, bucket: &str) -> Result<Response<Body>> {
+    async fn answer_form(
+        &self,
+        request: Parts,
+        body: Body,
+        peer: Peer,
+        bucket: &str,
+        exchange: &Exchange,
+    ) -> Result<Response<Body>> {
         let (fields, file) =
             Payload::of_form(body, header(&request.headers, "content-type").unwrap_or_default()).await?;
+        exchange.log_form_key(header(&fields, "key").unwrap_or_default());
         let sender = signatures::verify_form(&self.objects.catalog().view(), &fields).await?;
         let sizes = form_policy::check(&fields, bucket)?;
+        exchange.admit(&self.objects, &self.accounts, sender.user.clone(), bucket).await?;
         let mut upload = self.uploads.open(sender.user.as_deref());
         upload.grow(1)?;
         let call = Call::new(&self.objects, request, peer, sender, Some(fields))?;

@@ -96,6 +96,7 @@ impl Agent {
                 never = cairn_ha::host::end_holds(&local) => match never {},
                 () = cairn_hardware::survey::answer(handle.clone(), host_id) => {}
                 () = cairn_admin::trash::run_expiry(handle.clone()) => {}
+                () = cairn_admin::billing::VOLUMES.run(&local) => {}
                 () = cairn_admin::syslog::run(&local, handle.clone(), &cluster) => {}
                 never = cairn_admin::freeze::serve(handle.clone(), name.clone()) => match never {},
                 never = cairn_nfs::run_reaper(handle.clone()) => match never {},

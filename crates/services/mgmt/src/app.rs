@@ -170,6 +170,7 @@ pub async fn serve_behind(
     tasks.spawn(alerts::run(app.clone()));
     tasks.spawn(routes::policies::run(app.clone()));
     tasks.spawn(routes::trash::run(app.clone()));
+    tasks.spawn(routes::billing::run(app.clone()));
     tasks.spawn(routes::nfs::run(app.clone()));
     tasks.spawn(iscsi::run(app.clone()));
     tasks.spawn(nvme::run(app.clone()));

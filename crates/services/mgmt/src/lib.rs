@@ -4,6 +4,7 @@
 //! at [`serve`]; `http::guard` is what every API request passes, and `routes` holds the handlers.
 
 mod app;
+mod billing_metrics;
 pub mod cache;
 pub mod console;
 pub mod exports;

@@ -2,6 +2,7 @@
 //! the network and the clocks, and the catalogue of all metrics.
 
 use crate::App;
+use crate::billing_metrics::BillingMetrics;
 use cairn_admin::attachments::Attachment;
 use cairn_admin::clocks::ClockReport;
 use cairn_admin::damage::{self, Damaged};
@@ -29,6 +30,7 @@ pub fn metric_catalogue() -> Families {
     let mut out = Page::default().families();
     alerts(&mut out, None);
     buckets(&mut out, None);
+    BillingMetrics::default().add_to(&mut out);
     policies(&mut out, &[]);
     peers(&mut out, &[]);
     replications(&mut out, &[]);
@@ -74,9 +76,11 @@ pub(crate) async fn render(app: &App, deadline: Duration) -> String {
         within(deadline, app.run(async |local| coverage::list(&local).await)),
         within(deadline, configuration::statuses(&app.store)),
         within(deadline, cairn_admin::attachments::list(&app.store)),
+        within(deadline, BillingMetrics::read(&catalog)),
     );
     alerts(&mut out, found.0.as_ref().map(|list| &list.alerts[..]));
     buckets(&mut out, found.1);
+    found.17.unwrap_or_default().add_to(&mut out);
     policies(&mut out, &found.2.unwrap_or_default());
     peers(&mut out, &found.3.unwrap_or_default());
     let replicated = found.4.unwrap_or_default();

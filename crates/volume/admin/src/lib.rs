@@ -9,6 +9,7 @@ pub mod attachments;
 pub mod attributes;
 pub mod audit;
 pub mod backup_jobs;
+pub mod billing;
 pub mod clients;
 pub mod clocks;
 pub mod cluster;

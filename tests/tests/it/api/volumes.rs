@@ -162,6 +162,7 @@ fn a_tag_limited_token_neither_sees_nor_touches_other_volumes() {
         let reply = blue.send(&method, &path, (method != "GET").then(|| body.to_string()).as_deref());
         let expected = match (method.as_str(), &route["/api/v1/".len()..]) {
             ("GET", "volumes" | "snapshots" | "jobs" | "templates" | "trash") => 200,
+            ("GET", "usage/monthly" | "usage/monthly/csv") => 200,
             ("POST", "volumes" | "snapshots") | ("GET", "preconditions") => 400,
             ("GET", "templates/{name}") => 404,
             ("POST", "volume-imports") => 400,

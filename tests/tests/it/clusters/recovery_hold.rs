@@ -5,7 +5,7 @@ use cairn_tests::process::{HANGS, poll};
 use std::path::Path;
 
 /// All that deletes or unlocks by itself, each with the file below `crates` that asks the guard, and its question.
-const GUARDED: [(&str, &str, &str); 15] = [
+const GUARDED: [(&str, &str, &str); 16] = [
     ("snapshots of volumes", "services/policy/src/runner.rs", ".deletable("),
     ("copies on a tier", "services/policy/src/copy.rs", "run.delete("),
     ("snapshots of directories", "services/policy/src/directories.rs", ".deletable("),
@@ -20,6 +20,7 @@ const GUARDED: [(&str, &str, &str); 15] = [
     ("the trash", "volume/admin/src/trash/expiry.rs", ".allows_expiry("),
     ("S3 lifecycle rules", "front/s3/src/lifecycle.rs", "clock::expiry_ms("),
     ("S3 object lock", "front/objects/src/clock.rs", "AgreedClock::expiry_time"),
+    ("monthly usage", "volume/admin/src/billing/sampler.rs", ".expiry_time("),
     ("sessions and idempotency keys", "services/mgmt/src/app.rs", ".allows_expiry("),
 ];
 

@@ -76,6 +76,7 @@ fn trace_all(schema: &mut Schema) {
         cairn_objects::model::Versioning,
         cairn_objects::model::Which,
         cairn_objects::protocol::Call,
+        cairn_objects::protocol::Charge,
         cairn_objects::protocol::KeyRequest,
         cairn_objects::protocol::Place,
         cairn_objects::protocol::Reply,

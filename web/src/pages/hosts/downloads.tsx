@@ -7,15 +7,18 @@ import { bytes } from "../../lib/format";
 import { Action, ActionDialog } from "../../ui/dialogs";
 import { Notice } from "../../ui/display";
 
-const THROUGH_MANAGER =
+export const THROUGH_MANAGER =
   managedCluster !== null && "Downloads do not pass through a manager. Use the cluster’s console.";
 /** How long the browser may take to begin to save a file. */
 const SAVE_MS = 60_000;
 
-/** Reads the file first, because a browser does not say why a link was refused. */
-async function download(path: "/support-bundle" | "/metadata-backup"): Promise<string> {
+function download(path: "/support-bundle" | "/metadata-backup"): Promise<string> {
   // Its own `fetch` has no time limit.
-  const request = api.GET(path, { parseAs: "blob", fetch: (request) => fetch(request) });
+  return save(api.GET(path, { parseAs: "blob", fetch: (request) => fetch(request) }));
+}
+
+/** Reads the file first, because a browser does not say why a link was refused. */
+export async function save(request: Promise<{ data?: Blob; error?: unknown; response: Response }>): Promise<string> {
   const file = await call(request);
   const name = /filename="([^"]+)"/.exec((await request).response.headers.get("content-disposition") ?? "")?.[1];
   const href = URL.createObjectURL(file);

@@ -62,6 +62,25 @@ function SplitShards({ before }: { before: number }) {
   );
 }
 
+function SwitchAccessLog({ isOn }: { isOn: boolean }) {
+  const wanted = isOn ? "off" : "on";
+  return (
+    <ActionDialog
+      title={`Switch the access log ${wanted}`}
+      submit={`Switch ${wanted}`}
+      command={cairn("s3 set", [], { "access-log": wanted })}
+      run={async () => {
+        await call(api.PATCH("/s3", { body: { access_log: !isOn } }));
+        return `The access log is ${wanted}.`;
+      }}
+    >
+      <p>
+        While it is on, each gateway logs its requests in <code>/var/log/cairn/s3</code> on its host, and keeps 1 GiB.
+      </p>
+    </ActionDialog>
+  );
+}
+
 type Scheme = Pick<Schemas["S3Status"], "encoding" | "replicas" | "shards_converting">;
 
 function Redundancy({ encoding, replicas, shards_converting: converting }: Scheme) {
@@ -89,6 +108,11 @@ export function S3Status() {
           Split shards
         </Action>
       )}
+      {status.data?.access_log !== undefined && (
+        <Action needs="admin" dialog={<SwitchAccessLog isOn={status.data.access_log} />}>
+          Access log
+        </Action>
+      )}
       <Action needs="admin" dialog={<SetRedundancy before={before} />}>
         Set redundancy
       </Action>
@@ -99,7 +123,7 @@ export function S3Status() {
       <S3Tabs />
       <Panel title="Store">
         <Loaded query={status}>
-          {({ shards, shards_served: served, shards_wanted: wanted, users, buckets, usage, ...scheme }) => (
+          {({ shards, shards_served: served, shards_wanted: wanted, users, buckets, usage, access_log, ...scheme }) => (
             <div className="body">
               <Figures>
                 {{
@@ -117,6 +141,7 @@ export function S3Status() {
                   Buckets: count(buckets),
                   Objects: count(usage.objects),
                   Size: bytes(usage.bytes),
+                  "Access log": access_log ? "On" : "Off",
                 }}
               </Figures>
             </div>

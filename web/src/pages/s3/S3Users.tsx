@@ -3,7 +3,7 @@
 import { type Schemas, api, call } from "../../api/client";
 import { route, seenAt } from "../../api/seen";
 import { cairn } from "../../lib/command";
-import { count } from "../../lib/format";
+import { bandwidth, count, exactSize, parseCount, parseRate } from "../../lib/format";
 import { Action, ActionDialog, Dialog, openDialog } from "../../ui/dialogs";
 import { Copyable, None, Status, When } from "../../ui/display";
 import { Fields, TextField, useField } from "../../ui/fields";
@@ -28,7 +28,8 @@ const USER_COLUMNS: Columns<User> = [
   },
   { title: "Buckets", kind: "number", width: 80, cell: ({ buckets }) => count(buckets.length) },
   ...USAGE_COLUMNS,
-  { title: "Actions", kind: "actions", width: 300, cell: (user) => <UserActions user={user} /> },
+  { title: "Rate limits", kind: "wrap", cell: (user) => limitsText(user) || <None /> },
+  { title: "Actions", kind: "actions", width: 360, cell: (user) => <UserActions user={user} /> },
 ];
 
 const KEY_COLUMNS: Columns<Key> = [
@@ -114,6 +115,9 @@ function UserActions({ user }: { user: User }) {
       </Action>
       <Action needs="admin" label={`Quota of ${name}`} dialog={<SetQuota user={user} />}>
         Quota
+      </Action>
+      <Action needs="admin" label={`Limits of ${name}`} dialog={<SetLimits user={user} />}>
+        Limits
       </Action>
       <Action needs="admin" label={`${toggle} ${name}`} dialog={<ToggleUser user={user} />}>
         {toggle}
@@ -221,6 +225,46 @@ function SetQuota({ user: { name, quota: before } }: { user: User }) {
     >
       {quota.fields}
       <p className="muted">The limits apply to the sum of the user’s buckets.</p>
+    </ActionDialog>
+  );
+}
+
+function limitsText({ limits }: User): string {
+  const requests = limits?.requests && `${count(limits.requests)} requests/s`;
+  return [requests, limits?.bandwidth && bandwidth(limits.bandwidth)].filter(Boolean).join(", ");
+}
+
+function SetLimits({ user: { name, limits } }: { user: User }) {
+  const requests = useField(limits?.requests ? String(limits.requests) : "");
+  const rate = useField(limits?.bandwidth ? exactSize(limits.bandwidth) : "");
+  const requestLimit = requests.value.trim() === "" ? 0 : parseCount(requests.value);
+  const bandwidthLimit = rate.value.trim() === "" ? 0 : parseRate(rate.value);
+  const requestsError = requestLimit === undefined && "Enter a whole number.";
+  const rateError = bandwidthLimit === undefined && "Enter bytes per second, such as 50M.";
+  const body = {
+    request_limit: requestLimit === (limits?.requests ?? 0) ? undefined : requestLimit,
+    bandwidth_limit: bandwidthLimit === (limits?.bandwidth ?? 0) ? undefined : bandwidthLimit,
+  };
+  const isUnchanged = (body.request_limit ?? body.bandwidth_limit) === undefined;
+  return (
+    <ActionDialog
+      title={`Limits of ${name}`}
+      submit="Save"
+      blocked={requestsError || rateError || (isUnchanged && "Nothing is changed yet.")}
+      command={cairn("s3 user set", [name], {
+        "request-limit": body.request_limit,
+        "bandwidth-limit": body.bandwidth_limit && exactSize(body.bandwidth_limit),
+      })}
+      run={async () => {
+        await call(api.PATCH("/s3/users/{name}", { params: { path: { name } }, body }));
+        return `Changed the limits of ${name}.`;
+      }}
+    >
+      <Fields>
+        <TextField label="Requests per second" placeholder="Unlimited" error={requestsError} {...requests} />
+        <TextField label="Bytes per second" placeholder="Unlimited" error={rateError} {...rate} />
+      </Fields>
+      <p className="muted">The limits apply to all gateways together.</p>
     </ActionDialog>
   );
 }

@@ -6,8 +6,10 @@ pub mod sso;
 use crate::context::Context;
 use crate::exit::usage;
 use crate::report::Report;
-use crate::table::print_table;
+use crate::table::{print_rows, print_table};
 use anyhow::{Context as _, Result};
+use cairn_admin::access::Scope;
+use cairn_admin::billing::{self, MonthlyUsage, Sheet, UsageRequest};
 use cairn_admin::usage::TagUsage;
 use cairn_client::PATIENCE_MAX;
 use cairn_mgmt::http::server::Tls;
@@ -25,9 +27,18 @@ const BACKLOG: u32 = 4096;
 /// Options of `usage`.
 #[derive(Args, Debug)]
 pub struct UsageArgs {
-    /// The key of the tag, such as `customer`.
-    #[arg(long, value_name = "KEY")]
-    tag: String,
+    /// The key of the tag, such as `customer`. Without --month, sums the present volumes by its value.
+    #[arg(long, value_name = "KEY", required_unless_present = "month")]
+    tag: Option<String>,
+    /// Shows the usage of a calendar month in UTC: `YYYY-MM`, `last`, or without a value `current`.
+    #[arg(long, num_args = 0..=1, default_missing_value = "current")]
+    month: Option<String>,
+    /// What the rows stand for; `user` and `bucket` are of S3. Default: `tag` with --tag, and otherwise `volume`.
+    #[arg(long, requires = "month", value_parser = ["volume", "tag", "tier", "user", "bucket"])]
+    by: Option<String>,
+    /// Prints CSV, in bytes and byte-hours.
+    #[arg(long, requires = "month")]
+    csv: bool,
 }
 
 /// Options of `mgmt`.
@@ -101,10 +112,36 @@ fn listen(addr: SocketAddr) -> std::io::Result<tokio::net::TcpListener> {
     socket.listen(BACKLOG)
 }
 
+fn monthly_usage(context: &Context, args: &UsageArgs, month: &str) -> Result<Report> {
+    if args.csv && context.json() {
+        return Err(usage("give either --csv or --output json"));
+    }
+    let request = UsageRequest { month, by: args.by.as_deref(), tag: args.tag.as_deref() };
+    let monthly = context.with_cluster(async |client, cluster| {
+        Ok(billing::report(&Handle::attach(client, cluster), &Scope::ALL, request).await?)
+    })?;
+    let warning = monthly.warning();
+    let note = (!monthly.is_final).then(|| format!("the usage of {} is not final", monthly.month));
+    let is_csv = args.csv;
+    let print = move |monthly: MonthlyUsage| {
+        let sheet = Sheet::of(&monthly);
+        if is_csv {
+            print!("{}", sheet.csv());
+        } else {
+            print_rows(sheet.titles(), monthly.rows.iter().map(|row| sheet.cells(row)));
+        }
+    };
+    Ok(Report::new(monthly, print).remarks("warning", warning).remarks("note", note))
+}
+
 pub fn sum_usage(context: &Context, args: &UsageArgs) -> Result<Report> {
+    if let Some(month) = &args.month {
+        return monthly_usage(context, args, month);
+    }
+    let tag = args.tag.as_ref().expect("clap requires a tag or a month");
     let sums = context.with_cluster(async |_, cluster| {
         let (volumes, details) = cairn_admin::volumes::list_with_trash(cluster).await?;
-        let values = details.iter().map(|details| details.tags.get(&args.tag).map(String::as_str));
+        let values = details.iter().map(|details| details.tags.get(tag).map(String::as_str));
         Ok(cairn_admin::usage::by_tag(volumes.iter().zip(values)))
     })?;
 

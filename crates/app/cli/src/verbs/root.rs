@@ -84,7 +84,7 @@ pub enum Verb {
     /// Reads and writes the cluster's key-value store.
     #[command(subcommand, add = DATA)]
     Kv(kv::KvVerb),
-    /// Sums the volumes by the value of a tag, for billing.
+    /// Shows the usage of volumes and S3, for billing.
     #[command(add = DATA, add = Facts::READS)]
     Usage(manage::UsageArgs),
     /// Manages iSCSI targets, and serves them.

@@ -19,8 +19,8 @@ use cairn_admin::protection::Protection;
 use cairn_command::facts::Facts;
 pub use cairn_command::operations::with_catalog;
 use cairn_objects::Scheme;
-use cairn_objects::admin::{BucketInfo, Credentials, KeyInfo, QuotaChange, Status, UserInfo};
-use cairn_objects::catalog::{Catalog, Quota};
+use cairn_objects::admin::{BucketInfo, Credentials, KeyInfo, QuotaChange, Status, UserChange, UserInfo};
+use cairn_objects::catalog::{Catalog, Quota, RateLimits};
 use cairn_objects::model::Versioning;
 use cairn_types::{InodeId, Redundancy, Timestamp};
 use cairn_wire::mds::catalog::Settings;
@@ -43,7 +43,7 @@ pub enum S3Command {
     /// Shows the gateways, their shards and the sums of the store.
     #[command(add = Facts::READS)]
     Status,
-    /// Sets how objects are protected. The gateways convert existing ones while they are in use.
+    /// Sets how objects are protected, or switches the access log. Existing objects are converted while in use.
     #[command(group(clap::ArgGroup::new("scheme").required(true)))]
     #[command(add = Facts::changes("PATCH /s3"))]
     Set {
@@ -53,6 +53,9 @@ pub enum S3Command {
         /// Number of replicas, optionally with the minimum needed for writes: 3 or 3:2.
         #[arg(long, group = "scheme")]
         replicas: Option<Redundancy>,
+        /// Whether each gateway logs its requests to a file on its host.
+        #[arg(long, value_name = "SWITCH", group = "scheme", value_parser = ["on", "off"])]
+        access_log: Option<String>,
     },
     /// Raises the number of shards, so that more gateways have one. They split one at a time while they are in use.
     #[command(add = Facts::changes("PATCH /s3"))]
@@ -126,7 +129,7 @@ pub enum UserCommand {
     /// Shows a user with keys, buckets and usage.
     #[command(add = Facts::READS)]
     Show(UserName),
-    /// Sets the limits for the sum of a user's buckets.
+    /// Sets the limits for the sum of a user's buckets, and for the user's requests.
     #[command(add = Facts::changes("PATCH /s3/users/{name}"))]
     Set {
         /// The name of the user.
@@ -134,6 +137,12 @@ pub enum UserCommand {
         /// The limits.
         #[command(flatten)]
         quota: QuotaArgs,
+        /// Most requests per second, over all gateways; 0 removes the limit.
+        #[arg(long, value_name = "COUNT")]
+        request_limit: Option<u64>,
+        /// Most bytes per second for uploads and downloads together, such as 50M; 0 removes the limit.
+        #[arg(long, value_name = "RATE", value_parser = crate::units::rate)]
+        bandwidth_limit: Option<u64>,
     },
     /// Refuses the user's keys from now on. The buckets stay.
     #[command(add = Facts::changes("PATCH /s3/users/{name}"))]
@@ -245,7 +254,14 @@ pub fn run(context: &Context, command: &S3Command) -> Result<Report> {
             };
             Ok(Report::new(with_catalog(context, split)?, print_status))
         }
-        S3Command::Set { encoding, replicas } => {
+        S3Command::Set { access_log: Some(switch), .. } => {
+            let set = async |catalog: &Catalog| {
+                catalog.set_access_log(switch == "on").await?;
+                catalog.status().await
+            };
+            Ok(Report::new(with_catalog(context, set)?, print_status))
+        }
+        S3Command::Set { encoding, replicas, access_log: None } => {
             let scheme = encoding.map(Scheme::Encoding).or(replicas.map(Scheme::Replicas)).expect("clap requires one");
             let root = context.block_on(async |client| Ok(Protection::of_inode(&client, InodeId::ROOT).await?))?;
             let set = async |it: &Catalog| {
@@ -290,8 +306,8 @@ fn checked(quota: QuotaArgs) -> Result<QuotaChange> {
 }
 
 fn user(context: &Context, command: &UserCommand) -> Result<Report> {
-    let update = |user: &str, disabled, quota: QuotaChange| {
-        with_catalog(context, async |it| it.update_user(user, disabled, quota).await).map(Report::from)
+    let update = |user: &str, change: UserChange| {
+        with_catalog(context, async |it| it.update_user(user, change).await).map(Report::from)
     };
     match command {
         UserCommand::Create { user, email, id, pair, quota } => {
@@ -305,9 +321,19 @@ fn user(context: &Context, command: &UserCommand) -> Result<Report> {
         UserCommand::Show(UserName { user }) => {
             Ok(Report::new(with_catalog(context, async |it| it.user_info(user).await)?, print_user))
         }
-        UserCommand::Set { user, quota } => update(user, None, checked(*quota)?),
-        UserCommand::Disable(UserName { user }) => update(user, Some(true), QuotaChange::default()),
-        UserCommand::Enable(UserName { user }) => update(user, Some(false), QuotaChange::default()),
+        UserCommand::Set { user, quota, request_limit, bandwidth_limit } => {
+            if quota.max_size.or(quota.max_objects).or(*request_limit).or(*bandwidth_limit).is_none() {
+                return Err(usage("give --max-size or --max-objects, or --request-limit or --bandwidth-limit"));
+            }
+            let quota = (*quota).into();
+            update(user, UserChange { disabled: None, quota, requests: *request_limit, bandwidth: *bandwidth_limit })
+        }
+        UserCommand::Disable(UserName { user }) => {
+            update(user, UserChange { disabled: Some(true), ..UserChange::default() })
+        }
+        UserCommand::Enable(UserName { user }) => {
+            update(user, UserChange { disabled: Some(false), ..UserChange::default() })
+        }
         UserCommand::Delete(UserName { user }) => {
             with_catalog(context, async |it| it.delete_user(user, None).await).map(Report::from)
         }
@@ -357,6 +383,12 @@ fn quota_text(quota: Quota) -> String {
     list_text(limits.into_iter().flatten())
 }
 
+fn limits_text(limits: RateLimits) -> String {
+    let requests = limits.requests.map(|count| format!("{count} requests/s"));
+    let bandwidth = limits.bandwidth.map(|bytes| format!("{}/s", size_text(bytes)));
+    list_text([requests, bandwidth].into_iter().flatten())
+}
+
 fn list_text(items: impl IntoIterator<Item = String>) -> String {
     items.into_iter().reduce(|all, item| format!("{all}, {item}")).unwrap_or_else(|| "-".to_owned())
 }
@@ -399,9 +431,18 @@ fn print_users(users: Vec<UserInfo>) {
         let objects = user.usage.objects;
         let size = size_text(user.usage.bytes);
         let quota = quota_text(user.quota);
-        [user.name, state, keys.to_string(), buckets.to_string(), objects.to_string(), size, quota]
+        [
+            user.name,
+            state,
+            keys.to_string(),
+            buckets.to_string(),
+            objects.to_string(),
+            size,
+            quota,
+            limits_text(user.limits),
+        ]
     };
-    print_table(["NAME", "STATE", "KEYS", "BUCKETS", "OBJECTS", "SIZE", "QUOTA"], users.into_iter().map(row));
+    print_table(["NAME", "STATE", "KEYS", "BUCKETS", "OBJECTS", "SIZE", "QUOTA", "LIMITS"], users.into_iter().map(row));
 }
 
 fn print_user(user: UserInfo) {
@@ -416,6 +457,7 @@ fn print_user(user: UserInfo) {
         ("objects", user.usage.objects.to_string()),
         ("size", size_text(user.usage.bytes)),
         ("quota", quota_text(user.quota)),
+        ("limits", limits_text(user.limits)),
     ]);
 }
 
@@ -464,6 +506,7 @@ fn print_status(status: Status) {
         ("buckets", status.buckets.to_string()),
         ("objects", status.usage.objects.to_string()),
         ("size", size_text(status.usage.bytes)),
+        ("access log", if status.access_log { "on" } else { "off" }.to_owned()),
     ]);
     println!();
     if status.gateways.is_empty() {

@@ -63,7 +63,7 @@ fn apply(index: &mut Index, request: Request, modulus: u16) -> Result<Reply, Err
         Request::Close { bucket, epoch } => versions::close(index, bucket, epoch).map(|()| Reply::Done),
         Request::BodiesIn { segment, start, end } => damage::bodies_in(index, segment, start..end),
         Request::KeysWith { bodies, from } => damage::keys_with(index, &bodies, &from),
-        Request::Append | Request::Read { .. } | Request::Keep(_) => Ok(Reply::Done),
+        Request::Append | Request::Read { .. } | Request::Keep(_) | Request::Charge(..) => Ok(Reply::Done),
     }
 }
 

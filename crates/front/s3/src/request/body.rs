@@ -8,7 +8,7 @@ use crate::error::{Failure, Result};
 use crate::signatures::v4::Chain;
 use bytes::Bytes;
 use hyper::HeaderMap;
-use hyper::body::{Body, Incoming};
+use hyper::body::Body;
 use sha2::{Digest, Sha256};
 use std::pin::Pin;
 use std::time::Duration;
@@ -51,8 +51,7 @@ pub struct Payload {
 }
 
 impl Payload {
-    fn with(body: impl Into<s3s::Body>, size: Option<u64>, encoding: Encoding) -> Self {
-        let body = body.into();
+    fn with(body: s3s::Body, size: Option<u64>, encoding: Encoding) -> Self {
         Self {
             size,
             trailers: Vec::new(),
@@ -69,7 +68,7 @@ impl Payload {
         Self { patience: None, ..Self::with(body, size, Encoding::Plain) }
     }
 
-    pub fn new(body: Incoming, headers: &HeaderMap, chain: Option<Chain>) -> Result<Self> {
+    pub fn new(body: s3s::Body, headers: &HeaderMap, chain: Option<Chain>) -> Result<Self> {
         let encoding = match header(headers, "x-amz-content-sha256") {
             None | Some("UNSIGNED-PAYLOAD") => Encoding::Plain,
             Some("STREAMING-UNSIGNED-PAYLOAD-TRAILER") => Encoding::Chunked(Box::default()),
@@ -89,7 +88,7 @@ impl Payload {
     }
 
     /// Reads the fields of a form. The payload is its file.
-    pub async fn of_form(body: Incoming, content_type: &str) -> Result<(HeaderMap, Self)> {
+    pub async fn of_form(body: s3s::Body, content_type: &str) -> Result<(HeaderMap, Self)> {
         let mut this = Self::with(body, None, Encoding::Plain);
         let mut reader = FormReader::new(content_type)?;
         let read = async move {

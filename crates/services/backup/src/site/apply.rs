@@ -17,7 +17,7 @@ use cairn_admin::placement::{Layout, Placement};
 use cairn_admin::{Error, Local, Result, config, keys, secrets, templates};
 use cairn_ha::operations::NewResource;
 use cairn_objects::Scheme;
-use cairn_objects::admin::QuotaChange;
+use cairn_objects::admin::{QuotaChange, UserChange};
 use cairn_objects::catalog::{Quota, User};
 use cairn_records::ha::{GROUPS, Group};
 use cairn_records::peers::{PEERS, Peer, peer_name_key};
@@ -75,6 +75,11 @@ impl Applier<'_> {
             }
             Action::Template => self.template(key).await,
             Action::StoreScheme => self.store_scheme(typed(record)?).await,
+            Action::S3Settings => {
+                let settings: cairn_objects::catalog::GatewaySettings = typed(record)?;
+                buckets(local).set_access_log(settings.access_log).await?;
+                Ok(None)
+            }
             Action::S3User => {
                 let user = User { quota: Quota::default(), ..typed(record)? };
                 Ok(replaced(buckets(local).restore_user(&user).await?))
@@ -192,7 +197,13 @@ impl Applier<'_> {
             return Err(Error::NotFound("the user is not back".to_owned()));
         }
         catalog
-            .update_user(&user.name, None, QuotaChange { bytes: user.quota.bytes, objects: user.quota.objects })
+            .update_user(
+                &user.name,
+                UserChange {
+                    quota: QuotaChange { bytes: user.quota.bytes, objects: user.quota.objects },
+                    ..UserChange::default()
+                },
+            )
             .await?;
         Ok(None)
     }

@@ -42,7 +42,7 @@ pub fn routes() -> OpenApiRouter<App> {
 #[derive(ToSchema)]
 #[schema(value_type = String, format = Binary)]
 #[expect(dead_code, reason = "it only describes a body")]
-struct FileBytes(Vec<u8>);
+pub(super) struct FileBytes(Vec<u8>);
 
 /// Shows the release level of the cluster, and of each server and client.
 #[utoipa::path(get, path = "/upgrade", tag = "cluster", responses((status = 200, body = UpgradeStatus)))]

@@ -5,6 +5,7 @@ mod attachments;
 mod backup_contents;
 mod backup_coverage;
 mod backups;
+pub(crate) mod billing;
 mod cluster;
 mod config;
 mod csi;
@@ -89,6 +90,7 @@ fn api() -> OpenApiRouter<App> {
         csi::routes,
         services::routes,
         volume_list::routes,
+        billing::routes,
         volumes::routes,
         volume_disks::routes,
         volume_relations::routes,

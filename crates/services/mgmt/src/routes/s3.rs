@@ -2,7 +2,7 @@
 
 use crate::http::checked::{Checked, Kind};
 use crate::prelude::*;
-use cairn_objects::admin::{BucketInfo, Credentials, QuotaChange, Status, UserInfo};
+use cairn_objects::admin::{BucketInfo, Credentials, QuotaChange, Status, UserChange, UserInfo};
 use cairn_objects::catalog::Catalog;
 use cairn_objects::{NewKey, Scheme};
 
@@ -22,7 +22,7 @@ fn catalog(app: &App) -> Catalog {
     Catalog::new(app.handle.clone())
 }
 
-/// Give one of the three.
+/// Give one of the fields.
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct S3StoreUpdate {
@@ -35,6 +35,9 @@ struct S3StoreUpdate {
     /// Splits shards until there are so many, at most 128.
     #[schema(example = json!(null))]
     shards: Option<u16>,
+    /// Whether each gateway logs its requests to a file on its host.
+    #[schema(example = json!(null))]
+    access_log: Option<bool>,
 }
 
 #[derive(Deserialize, ToSchema)]
@@ -101,6 +104,10 @@ struct NewS3Bucket {
 #[serde(deny_unknown_fields)]
 struct S3UserUpdate {
     disabled: Option<bool>,
+    /// Most requests per second, over all gateways.
+    request_limit: Option<u64>,
+    /// Most bytes per second, for uploads and downloads together; at least 65536.
+    bandwidth_limit: Option<u64>,
     max_bytes: Option<u64>,
     max_objects: Option<u64>,
 }
@@ -123,19 +130,28 @@ async fn get_s3_status(_: Viewer, app: App) -> ApiResult<Json<Status>> {
 
 /// Sets how objects are protected. The gateways convert existing ones; `shards_converting` falls to zero.
 ///
-/// Or has the gateways split shards; `shards` rises to `shards_wanted`.
+/// Or has the gateways split shards; `shards` rises to `shards_wanted`. Or switches the access log.
 #[utoipa::path(patch, path = "/s3", tag = "s3", request_body = S3StoreUpdate, responses((status = 200, body = Status)),
-    extensions(("x-cairn" = json!(Rules::NONE.records("encoding replicas").deed("change", "the S3 store")))))]
+    extensions(("x-cairn" = json!(Rules::NONE.records("access_log encoding replicas")
+        .deed("change", "the S3 store")))))]
 async fn update_s3_store(_: Admin, app: App, Json(new): Json<S3StoreUpdate>) -> ApiResult<Json<Status>> {
     let catalog = catalog(&app);
-    let scheme = match (new.encoding, new.replicas, new.shards) {
-        (None, None, Some(shards)) => {
+    let scheme = match (new.encoding, new.replicas, new.shards, new.access_log) {
+        (None, None, None, Some(is_on)) => {
+            catalog.set_access_log(is_on).await?;
+            return Ok(Json(catalog.status().await?));
+        }
+        (None, None, Some(shards), None) => {
             catalog.set_shards(shards).await?;
             return Ok(Json(catalog.status().await?));
         }
-        (Some(text), None, None) => text.parse().map(Scheme::Encoding).map_err(|error| format!("encoding: {error}")),
-        (None, Some(text), None) => text.parse().map(Scheme::Replicas).map_err(|error| format!("replicas: {error}")),
-        _ => Err("give either `encoding` or `replicas`, or `shards` alone".to_owned()),
+        (Some(text), None, None, None) => {
+            text.parse().map(Scheme::Encoding).map_err(|error| format!("encoding: {error}"))
+        }
+        (None, Some(text), None, None) => {
+            text.parse().map(Scheme::Replicas).map_err(|error| format!("replicas: {error}"))
+        }
+        _ => Err("give either `encoding` or `replicas`, or `shards` alone, or `access_log` alone".to_owned()),
     };
     catalog.set_scheme(scheme.map_err(Problem::invalid)?).await?;
     Ok(Json(catalog.status().await?))
@@ -168,9 +184,10 @@ async fn get_s3_user(_: Viewer, app: App, Path(name): Path<String>) -> ApiResult
     Ok(Json(catalog(&app).user_info(&name).await?))
 }
 
-/// Disables or enables an S3 user, or changes the user's quota.
+/// Disables or enables an S3 user, or changes the user's quota and rate limits.
 #[utoipa::path(patch, path = "/s3/users/{name}", tag = "s3", params(("name" = String, Path)),
-    request_body = S3UserUpdate, responses((status = 200, body = UserInfo)))]
+    request_body = S3UserUpdate, responses((status = 200, body = UserInfo)),
+    extensions(("x-cairn" = json!(Rules::NONE.records("bandwidth_limit request_limit")))))]
 async fn update_s3_user(
     _: Admin,
     app: App,
@@ -178,7 +195,10 @@ async fn update_s3_user(
     Json(new): Json<S3UserUpdate>,
 ) -> ApiResult<Json<UserInfo>> {
     let catalog = catalog(&app);
-    catalog.update_user(&name, new.disabled, QuotaChange { bytes: new.max_bytes, objects: new.max_objects }).await?;
+    let quota = QuotaChange { bytes: new.max_bytes, objects: new.max_objects };
+    let change =
+        UserChange { disabled: new.disabled, quota, requests: new.request_limit, bandwidth: new.bandwidth_limit };
+    catalog.update_user(&name, change).await?;
     Ok(Json(catalog.user_info(&name).await?))
 }
 

@@ -44,6 +44,10 @@ pub struct ServeArgs {
     /// Encrypts the store with this key, if it does not exist yet; see `cairn key`.
     #[arg(long, value_name = "KEY")]
     encrypt: Option<String>,
+    /// File for the log that `s3 set --access-log` switches on. Default: `s3/access-IP-PORT.log` in /var/log/cairn, or
+    /// without root in ~/.local/state/cairn.
+    #[arg(long, value_name = "FILE")]
+    access_log_file: Option<PathBuf>,
     /// Length of a day in lifecycle rules, in seconds, for tests.
     #[arg(long, hide = true, default_value_t = 86_400, value_parser = clap::value_parser!(u64).range(1..=86_400))]
     lifecycle_day: u64,
@@ -53,6 +57,12 @@ fn domain(text: &str) -> Result<String, String> {
     let is_label =
         |label: &str| !label.is_empty() && label.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
     if text.split('.').all(is_label) { Ok(text.to_owned()) } else { Err("give a host name without a port".into()) }
+}
+
+fn default_access_log(addr: SocketAddr) -> PathBuf {
+    let home = std::env::home_dir().filter(|_| !nix::unistd::geteuid().is_root());
+    let dir = home.map_or_else(|| "/var/log/cairn".into(), |home| home.join(".local/state/cairn"));
+    dir.join(format!("s3/access-{}-{}.log", addr.ip(), addr.port()))
 }
 
 async fn revoked(client: &LocalClient) -> MdsError {
@@ -89,6 +99,7 @@ pub fn run(context: &Context, args: &ServeArgs) -> Result<()> {
         domains: args.domain.clone(),
         tls: tls.map(Tls::into_acceptor),
         lifecycle_day: Duration::from_secs(args.lifecycle_day),
+        access_log: args.access_log_file.clone().unwrap_or(default_access_log(listener.local_addr()?)),
     };
     let outcome = block_on_config(config.clone(), async |client| {
         let mut signal = std::pin::pin!(crate::verbs::nbd::stop_signal());
@@ -125,6 +136,7 @@ pub fn run(context: &Context, args: &ServeArgs) -> Result<()> {
         let outcome = tokio::select! {
             outcome = signal => outcome,
             error = revoked(&client) => Err(error.into()),
+            () = cairn_objects::billing::BUCKETS.run(&local) => unreachable!("a duty never ends"),
             served = &mut server => return Ok(served??),
         };
         drop(stop);

@@ -1,0 +1,106 @@
+//! The traffic that this gateway has not added to the ledger yet.
+
+use super::lock;
+use cairn_objects::billing::traffic::{COUNTER_COUNT, Counter, Counts, Traffic, TrafficWriter};
+use cairn_objects::billing::{self, Item, Month};
+use cairn_objects::catalog::Bucket;
+use cairn_objects::{Objects, clock};
+use cairn_service::{Backoff, Duty, Error};
+use cairn_types::Timestamp;
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+use tokio::sync::oneshot;
+use tokio::time::timeout;
+
+/// A killed gateway loses the counts of this time.
+const FLUSH_PERIOD: Duration = Duration::from_secs(20);
+
+/// The traffic of one user in one bucket.
+pub struct Counters {
+    item: Item,
+    counts: [AtomicU64; COUNTER_COUNT],
+}
+
+impl Counters {
+    pub fn add(&self, counter: Counter, amount: u64) {
+        self.counts[counter as usize].fetch_add(amount, Ordering::Relaxed);
+    }
+}
+
+/// The ids of a bucket and of a user. Both exist, which bounds the number of accounts.
+type AccountKey = (Option<u64>, String);
+
+#[derive(Default)]
+pub struct Accounts(Mutex<BTreeMap<AccountKey, Arc<Counters>>>);
+
+fn now() -> Timestamp {
+    Timestamp::from_millis(clock::present_ms())
+}
+
+impl Accounts {
+    pub(super) fn counters(&self, bucket: Option<&Bucket>, user_id: &str, user_name: &str) -> Arc<Counters> {
+        let key = (bucket.map(|bucket| bucket.id), user_id.to_owned());
+        let new = || Arc::new(Counters { item: billing::item(bucket, user_id, user_name), counts: Default::default() });
+        Arc::clone(lock(&self.0).entry(key).or_insert_with(new))
+    }
+
+    fn take(&self) -> Vec<Traffic> {
+        let mut traffic = Vec::new();
+        lock(&self.0).retain(|_, counters| {
+            // Asked first, because a request may add its last bytes and end at any moment.
+            let is_in_use = Arc::get_mut(counters).is_none();
+            let counts = counters.counts.each_ref().map(|count| count.swap(0, Ordering::Relaxed));
+            if counts != Counts::default() {
+                traffic.push(Traffic { item: counters.item.clone(), counts });
+            }
+            is_in_use
+        });
+        traffic
+    }
+
+    /// Flushes periodically, at the end of a month, and once more after `stop`.
+    pub async fn run(self: Arc<Self>, objects: Objects, mut stop: oneshot::Receiver<()>) {
+        let duty = Duty::new("s3-traffic", "could not record the traffic for billing", Backoff::fixed(FLUSH_PERIOD));
+        let mut writer = TrafficWriter::new(objects.catalog().handle().store());
+        let mut is_stopping = false;
+        while !is_stopping {
+            let month = Month::of(now());
+            is_stopping = timeout(FLUSH_PERIOD.min(month.end().saturating_since(now())), &mut stop).await.is_ok();
+            duty.note("", &duty.step(self.flush(&objects, &mut writer, month)).await);
+        }
+    }
+
+    async fn flush(&self, objects: &Objects, writer: &mut TrafficWriter, month: Month) -> Result<(), Error> {
+        writer.flush().await?;
+        if lock(&self.0).is_empty() {
+            return Ok(());
+        }
+        let is_billing = objects.catalog().has_level(billing::LEVEL).await?;
+        let traffic = self.take();
+        if is_billing {
+            writer.stage(month, traffic);
+        }
+        writer.flush().await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_long_download_is_counted_as_it_goes_and_each_byte_once() {
+        let accounts = Accounts::default();
+        let take = || Vec::from_iter(accounts.take().iter().map(|traffic| traffic.counts[Counter::SentBytes as usize]));
+        let download = accounts.counters(None, "01", "ann");
+        download.add(Counter::SentBytes, 5);
+        assert_eq!(take(), [5]);
+        assert!(take().is_empty());
+        download.add(Counter::SentBytes, 7);
+        drop(download);
+        assert_eq!(take(), [7]);
+        assert!(lock(&accounts.0).is_empty());
+    }
+}

@@ -1,0 +1,24 @@
+//! The usage of each month, for billing. Design: `docs/design/billing.md`. Format: `docs/formats/billing.md`.
+//!
+//! A [`Sampler`] keeps the byte-hours of volumes or of buckets in a [`Ledger`]. S3 gateways add their [`traffic`].
+//! [`report`] sums both.
+
+mod ledger;
+mod month;
+mod report;
+mod sampler;
+mod sheet;
+#[cfg(test)]
+mod tests;
+pub mod traffic;
+mod volumes;
+
+pub use ledger::{Item, Ledger, Sizes};
+pub use month::Month;
+pub use report::{Grouping, MonthlyUsage, UsageRequest, UsageRow, last_sample, report};
+pub use sampler::{Sample, Sampler, Source};
+pub use sheet::Sheet;
+pub use volumes::VOLUMES;
+
+/// Below it the cluster has no agreed time, and some gateways may neither count nor limit.
+pub const LEVEL: cairn_types::Level = cairn_types::Level(6);
