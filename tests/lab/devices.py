@@ -31,6 +31,8 @@ def join(site: Site) -> None:
     host.install(site.package)
     # So few devices show that the service is not limited to those that the driver starts with.
     host.put("/etc/modprobe.d/nbd.conf", "options nbd nbds_max=1\n")
+    # Emulated handshakes take seconds.
+    site.node[1].run("cairn node tls off")
     token = re.findall(r"cairn-join-1-\S+", site.node[1].run("cairn node invite"))[0]
     host.run(f"cairn node join {token} --no-mds && systemctl enable --now cairn-attach@stor1")
 

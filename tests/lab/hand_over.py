@@ -148,6 +148,19 @@ def upgrade_successors(site: Site) -> None:
         site.settle(disks=4)
 
 
+def refusal(site: Site) -> None:
+    host = site.node[2]
+    for place in ("/mnt/a", "/mnt/b"):
+        host.run(f"mkdir {place} && mount -t fuse.cairn -o allow-shared cairn://stor1 {place}")
+    host.install(site.lab.dir / SECOND_PACKAGE)
+    write = "echo a >&3 && echo b >&4"
+    writing = f"exec 3>>/mnt/a/both 4>>/mnt/b/both && {write} && trap '{write}' EXIT"
+    code, said = host.attempt(f"{writing} && cairn upgrade --rolling")
+    assert code == 1 and "in use on another mount" in said, said
+    assert "previous" not in host.run("cairn upgrade --rolling")
+    assert host.run("cat /mnt/a/both && umount /mnt/a /mnt/b").split() == ["a", "b"] * 2
+
+
 def stop_servers(site: Site) -> None:
     host = site.node[1]
     host.run(f"systemctl stop {UNITS} {BUSY_MOUNT} && ! mountpoint {UNIT_MOUNT} && test ! -e /run/cairn/disk.sock")
@@ -156,4 +169,5 @@ def stop_servers(site: Site) -> None:
 
 
 if __name__ == "__main__":
-    play(__doc__, set_up, start_servers, devices.join, attach_devices, upgrade, upgrade_successors, stop_servers)
+    preparation = [set_up, start_servers, devices.join, attach_devices]
+    play(__doc__, *preparation, upgrade, upgrade_successors, stop_servers, refusal)

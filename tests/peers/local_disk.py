@@ -3,7 +3,7 @@
 
 The attachment service and fio run on the emulated processor. A cluster with three replicas runs outside, and so does
 the local disk, which is a file beside the stores that QEMU opens with O_DIRECT. The three disks take turns in each
-round. It needs root, and stays in a network namespace of its own.
+round. TLS is off, because AES would be emulated. It needs root, and stays in a network namespace of its own.
 """
 
 import argparse
@@ -16,7 +16,7 @@ import tempfile
 from pathlib import Path
 
 SOURCES = Path(__file__).resolve().parents[2]
-SIZE = "32M"
+SIZE = "16M"
 DISKS = {"local": "/dev/vdb", "ublk": "/dev/cairn/ublk", "nbd": "/dev/cairn/nbd"}
 SHAPES = {
     "4 KiB random reads, depth 1": "rw=randread bs=4k iodepth=1",
@@ -40,6 +40,7 @@ GUEST = f"""
 set -e
 export CAIRN_CLUSTER=quickstart
 /share/join_cluster.sh /cairn /cluster/etc
+cairn node tls off
 cairn attach serve &
 until cairn attach status &>/dev/null; do kill -0 $!; sleep 0.5; done
 for driver in ublk nbd; do
@@ -98,7 +99,7 @@ def main() -> None:
     parser.add_argument("binary", type=Path, help="a release build")
     parser.add_argument("--dir", default="/var/tmp", help="a directory on the disk to use")
     parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--seconds", type=float, default=1.5, help="for each load on each disk")
+    parser.add_argument("--seconds", type=float, default=1.0, help="for each load on each disk")
     args = parser.parse_args()
     if args.rounds < 1 or args.seconds < 0.1:
         parser.error("it needs at least one round of 0.1 seconds")
