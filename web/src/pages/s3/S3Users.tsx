@@ -20,7 +20,16 @@ const KEYS_MAX = 64;
 const seenUser = (user: User, ...more: (keyof User)[]) => seenAt(route`/s3/users/${user.name}`, user, "id", ...more);
 
 const USER_COLUMNS: Columns<User> = [
-  { title: "Name", cell: ({ name }) => name },
+  {
+    title: "Name",
+    kind: "wrap",
+    cell: (user) => (
+      <>
+        {user.name}
+        {limitsText(user) && <div className="muted">{limitsText(user)}</div>}
+      </>
+    ),
+  },
   {
     title: "State",
     width: 100,
@@ -28,8 +37,7 @@ const USER_COLUMNS: Columns<User> = [
   },
   { title: "Buckets", kind: "number", width: 80, cell: ({ buckets }) => count(buckets.length) },
   ...USAGE_COLUMNS,
-  { title: "Rate limits", kind: "wrap", cell: (user) => limitsText(user) || <None /> },
-  { title: "Actions", kind: "actions", width: 360, cell: (user) => <UserActions user={user} /> },
+  { title: "Actions", kind: "actions", width: 330, cell: (user) => <UserActions user={user} /> },
 ];
 
 const KEY_COLUMNS: Columns<Key> = [
