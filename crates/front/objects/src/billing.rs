@@ -1,7 +1,7 @@
 //! The stored bytes of buckets, for the monthly usage. Design: `docs/design/billing.md`.
 
 use crate::catalog::{Bucket, Catalog};
-pub use cairn_admin::billing::*;
+pub use cairn_records::billing::*;
 use cairn_service::{Handle, Local};
 use std::collections::BTreeMap;
 
@@ -20,7 +20,7 @@ pub fn item(bucket: Option<&Bucket>, user_id: &str, user_name: &str) -> Item {
     }
 }
 
-async fn observe(local: &Local, sample: &mut Sample) -> cairn_admin::Result<()> {
+async fn observe(local: &Local, sample: &mut Sample) -> cairn_service::operation::Result<()> {
     let catalog = Catalog::new(Handle::attach(&local.client, &local.cluster));
     let view = catalog.refresh().await?;
     let buckets = view.buckets().await?;

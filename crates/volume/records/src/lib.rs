@@ -2,10 +2,12 @@
 //! `docs/design/services.md`.
 //!
 //! A record that only one crate reads stays in that crate. So does everything that a service does with these: this
-//! crate has their types, their keys, and the few reads and guards that the data path shares with `cairn-admin`.
+//! crate has their types, their keys, and the few reads, guards and meters that the data path shares with
+//! `cairn-admin`.
 
 pub mod attachments;
 pub mod backups;
+pub mod billing;
 pub mod csi;
 pub mod exports;
 pub mod ha;

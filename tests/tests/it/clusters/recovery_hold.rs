@@ -20,7 +20,7 @@ const GUARDED: [(&str, &str, &str); 16] = [
     ("the trash", "volume/admin/src/trash/expiry.rs", ".allows_expiry("),
     ("S3 lifecycle rules", "front/s3/src/lifecycle.rs", "clock::expiry_ms("),
     ("S3 object lock", "front/objects/src/clock.rs", "AgreedClock::expiry_time"),
-    ("monthly usage", "volume/admin/src/billing/sampler.rs", ".expiry_time("),
+    ("monthly usage", "volume/records/src/billing/sampler.rs", ".expiry_time("),
     ("sessions and idempotency keys", "services/mgmt/src/app.rs", ".allows_expiry("),
 ];
 

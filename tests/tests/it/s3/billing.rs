@@ -1,8 +1,9 @@
 //! The monthly usage of volumes and of S3, the limits of users, and the access log.
 
 use super::*;
+use cairn_admin::billing::VOLUMES;
 use cairn_objects::billing::traffic::{Traffic, TrafficWriter};
-use cairn_objects::billing::{self, BUCKETS, Month, Sampler, Source, VOLUMES};
+use cairn_objects::billing::{self, BUCKETS, Month, Sampler, Source};
 use cairn_service::{Handle, Local, operation};
 use cairn_tests::api::Api;
 use cairn_tests::process::now;

@@ -1,24 +1,12 @@
-//! The usage of each month, for billing. Design: `docs/design/billing.md`. Format: `docs/formats/billing.md`.
-//!
-//! A [`Sampler`] keeps the byte-hours of volumes or of buckets in a [`Ledger`]. S3 gateways add their [`traffic`].
-//! [`report`] sums both.
+//! Samples the volumes for the ledgers of [`cairn_records::billing`], and sums those into monthly reports.
 
-mod ledger;
-mod month;
 mod report;
-mod sampler;
 mod sheet;
 #[cfg(test)]
 mod tests;
-pub mod traffic;
 mod volumes;
 
-pub use ledger::{Item, Ledger, Sizes};
-pub use month::Month;
+pub use cairn_records::billing::*;
 pub use report::{Grouping, MonthlyUsage, UsageRequest, UsageRow, last_sample, report};
-pub use sampler::{Sample, Sampler, Source};
 pub use sheet::Sheet;
 pub use volumes::VOLUMES;
-
-/// Below it the cluster has no agreed time, and some gateways may neither count nor limit.
-pub const LEVEL: cairn_types::Level = cairn_types::Level(6);

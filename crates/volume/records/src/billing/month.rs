@@ -1,6 +1,6 @@
 //! Calendar months in UTC.
 
-use crate::{Error, Result};
+use cairn_service::operation::{Error, Result};
 use cairn_types::Timestamp;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;

@@ -2,12 +2,13 @@
 
 use super::ledger::{Head, Item, Ledger, Line, PAGE_SIZE, Sizes};
 use super::{LEVEL, Month};
-use crate::{Error, Local, Result, table};
 use cairn_env_real::runtime;
 use cairn_macros::boxed;
-use cairn_service::{Backoff, Batch, Duty, Handle, Store};
+use cairn_service::operation::{Error, Result};
+use cairn_service::{Backoff, Batch, Duty, Handle, Local, Store, table};
 use cairn_types::Timestamp;
 use cairn_wire::mds::services::{ServiceRequest, TRANSACTION_ITEMS_MAX};
+use cairn_wire::mds::{MdsReply, MdsRequest};
 use futures::future::LocalBoxFuture;
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -66,7 +67,7 @@ impl Sample {
     }
 
     /// The ids of the items that the last sample had, and this one lacks so far.
-    pub(super) fn unseen_ids(&self) -> Vec<String> {
+    pub fn unseen_ids(&self) -> Vec<String> {
         self.unseen.keys().filter_map(|key| Some(key.split_once('/')?.0.to_owned())).collect()
     }
 }
@@ -94,7 +95,11 @@ impl Source {
 
     /// A failure ends the leadership, because another host may do better.
     async fn lead(self, local: &Local, handle: &Handle, duty: &Duty) -> Result<()> {
-        if crate::cluster::level(&local.client).await? < LEVEL {
+        let level = match local.client.call(MdsRequest::Levels).await? {
+            MdsReply::Levels { cluster, .. } => cluster,
+            other => return Err(Error::unexpected(&other)),
+        };
+        if level < LEVEL {
             return Err(cairn_export::Error::NeedsUpgrade.into());
         }
         let _leadership = handle.lead(self.duty).await?;

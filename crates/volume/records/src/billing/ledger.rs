@@ -4,7 +4,7 @@
 //! it is written only when they change.
 
 use super::Month;
-use crate::Result;
+use cairn_service::operation::Result;
 use cairn_service::{Record, Store};
 use cairn_types::{Timestamp, hex};
 use serde::{Deserialize, Serialize};
@@ -12,7 +12,7 @@ use sha2::{Digest, Sha256};
 use std::time::Duration;
 
 /// The time between two samples that are further apart is not billed.
-pub(super) const GAP_MAX: Duration = Duration::from_secs(1800);
+pub const GAP_MAX: Duration = Duration::from_secs(1800);
 /// Three years and the current month.
 const MONTHS_MAX: usize = 37;
 /// Beyond this many lines the oldest months expire early.
@@ -20,7 +20,7 @@ const LINES_MAX: u64 = 1_500_000;
 /// Finished months that stay whatever their size.
 const MONTHS_MIN: u32 = 2;
 /// Records that are read at a time.
-pub(super) const PAGE_SIZE: u32 = 1024;
+pub const PAGE_SIZE: u32 = 1024;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ledger {
@@ -36,21 +36,21 @@ impl Ledger {
         }
     }
 
-    pub(super) fn head_key(self) -> String {
+    pub fn head_key(self) -> String {
         format!("usage/heads/{}", self.name())
     }
 
     /// The keys below it sort by month.
-    pub(super) fn prefix(self) -> String {
+    pub fn prefix(self) -> String {
         format!("usage/{}/", self.name())
     }
 
-    pub(super) fn lines_prefix(self, month: Month) -> String {
+    pub fn lines_prefix(self, month: Month) -> String {
         format!("{}{month}/lines/", self.prefix())
     }
 
     /// The head and its revision, which is zero before the first sample.
-    pub(super) async fn head(self, store: &Store) -> Result<(Head, u64)> {
+    pub async fn head(self, store: &Store) -> Result<(Head, u64)> {
         let stored = store.get::<Head>(&self.head_key()).await?;
         Ok(stored.map(|stored| (stored.value, stored.revision)).unwrap_or_default())
     }
@@ -58,7 +58,7 @@ impl Ledger {
 
 /// Every change of a ledger's lines rewrites this record, on the condition that nobody else has.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub(super) struct Head {
+pub struct Head {
     pub sampled_ns: Timestamp,
     /// Earlier months have expired.
     pub kept_from: Month,
@@ -67,7 +67,7 @@ pub(super) struct Head {
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub(super) struct Meter {
+pub struct Meter {
     pub month: Month,
     pub seconds: u64,
     pub lines: u64,
@@ -151,7 +151,7 @@ pub struct Item {
 
 impl Item {
     /// The end of its key. Names are not part of it, so a renamed item keeps its line.
-    pub(super) fn key(&self) -> String {
+    pub fn key(&self) -> String {
         let mut hash = Sha256::new();
         hash.update([self.tier.unwrap_or(u8::MAX), self.in_trash.into()]);
         for text in self.tags.iter().flat_map(|(key, value)| [key, value]).chain([&self.user_id]) {
@@ -161,13 +161,13 @@ impl Item {
         format!("{}/{}", self.id, hex::encode(&hash.finalize()[..8]))
     }
 
-    pub(super) fn tag(&self, key: &str) -> Option<&str> {
+    pub fn tag(&self, key: &str) -> Option<&str> {
         self.tags.iter().find(|(other, _)| other == key).map(|(_, value)| value.as_str())
     }
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub(super) struct Line {
+pub struct Line {
     pub item: Item,
     /// None while the item does not exist.
     pub sizes: Option<Sizes>,

@@ -32,14 +32,14 @@ pub struct Traffic {
 
 /// Is committed with each batch of a gateway, and so tells whether a commit without an answer has taken effect.
 #[derive(Serialize, Deserialize)]
-pub(super) struct Receipt {
+pub struct Receipt {
     batches: u64,
 }
 
 impl Record for Traffic {}
 impl Record for Receipt {}
 
-pub(super) fn prefix(month: Month) -> String {
+pub fn prefix(month: Month) -> String {
     format!("{}{month}/traffic/", Ledger::S3.prefix())
 }
 
@@ -57,7 +57,7 @@ pub struct TrafficWriter {
 
 impl TrafficWriter {
     pub fn new(store: Store) -> Self {
-        Self { store, id: cairn_records::new_id(), batches: 0, month: Month::default(), pending: Vec::new() }
+        Self { store, id: crate::new_id(), batches: 0, month: Month::default(), pending: Vec::new() }
     }
 
     /// Takes the counts for the next flush. Each is of another item.
