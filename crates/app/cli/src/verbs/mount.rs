@@ -21,6 +21,7 @@ use std::io::{BufRead, BufReader, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::Arc;
+use std::sync::mpsc::{RecvTimeoutError, Sender};
 use std::time::{Duration, Instant};
 
 /// Printed by a process in the foreground once the mount works.
@@ -279,11 +280,13 @@ fn serve_until_unmounted(context: &Context, options: &MountOptions, predecessor:
     let runner = start_runner(context, connect(context, options)?)?;
     let is_new = predecessor.is_none();
     let requests = cairn_handover::listen(cairn_fuse::mount::hand_over::FORMAT, &options.cluster);
+    // Whoever sees the mount may stop it at once.
+    let signals = unmount_on_signal()?;
     let mounted = match predecessor {
         Some(predecessor) => hand_over::take_over(predecessor, runner, options)?,
         None => cairn_fuse::mount_with(runner, options)?,
     };
-    unmount_on_signal(mounted.mountpoint().to_owned(), mounted.ender())?;
+    signals.send((mounted.mountpoint().to_owned(), mounted.ender())).ok().context("catch signals")?;
     hand_over::offer(mounted.pauser(), requests)?;
     if is_new {
         tell!("{}", if reports_to_parent() { Progress::Mounted.line() } else { READY.to_owned() });
@@ -293,7 +296,12 @@ fn serve_until_unmounted(context: &Context, options: &MountOptions, predecessor:
 
 /// SIGTERM and SIGINT unmount; [`cairn_fuse::Mounted::wait`] then cleans up. A mount that is in use is detached: it
 /// disappears for everybody else and ends with its last user, or when the cluster does not answer.
-fn unmount_on_signal(mountpoint: PathBuf, ender: Ender) -> Result<()> {
+///
+/// The caller sends the mount when it exists. An earlier signal waits for that.
+fn unmount_on_signal() -> Result<Sender<(PathBuf, Ender)>> {
+    /// Mounting may wait for the cluster, and must stay interruptible.
+    const MOUNT_WAIT_MAX: Duration = Duration::from_secs(5);
+    let (sender, mounted) = std::sync::mpsc::channel::<(PathBuf, Ender)>();
     let (ready, is_ready) = std::sync::mpsc::channel();
     let wait = move || -> Result<()> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
@@ -302,28 +310,44 @@ fn unmount_on_signal(mountpoint: PathBuf, ender: Ender) -> Result<()> {
             let mut terminate = signal(SignalKind::terminate())?;
             let mut interrupt = signal(SignalKind::interrupt())?;
             let _ = ready.send(());
-            let mut told = false;
+            tokio::select! {
+                biased;
+                _ = terminate.recv() => {}
+                _ = interrupt.recv() => {}
+            }
+            let (mountpoint, ender) = match mounted.recv_timeout(MOUNT_WAIT_MAX) {
+                Ok(mount) => mount,
+                Err(RecvTimeoutError::Disconnected) => return Ok(()),
+                Err(RecvTimeoutError::Timeout) => {
+                    eprintln!("cairn: interrupted while mounting");
+                    std::process::exit(1);
+                }
+            };
+            // Not here: the kernel may write out what it has gathered first, and that may take for ever.
+            let start_unmount = || {
+                let mountpoint = mountpoint.clone();
+                std::thread::Builder::new().name("unmount".to_owned()).spawn(move || take_away(&mountpoint))
+            };
+            start_unmount()?;
             loop {
                 tokio::select! {
                     biased;
                     _ = terminate.recv() => {}
                     _ = interrupt.recv() => {}
-                    () = tokio::time::sleep(LOOK_AGAIN), if told => {
+                    () = tokio::time::sleep(LOOK_AGAIN) => {
                         if ender.is_stuck() {
                             end_at_once(&ender);
                         }
                         continue;
                     }
                 }
-                told = true;
-                // Not here: the kernel may write out what it has gathered first, and that may take for ever.
-                let mountpoint = mountpoint.clone();
-                std::thread::Builder::new().name("unmount".to_owned()).spawn(move || take_away(&mountpoint))?;
+                start_unmount()?;
             }
         })
     };
     std::thread::Builder::new().name("signals".to_owned()).spawn(wait).context("start a thread for signals")?;
-    is_ready.recv().context("catch signals")
+    is_ready.recv().context("catch signals")?;
+    Ok(sender)
 }
 
 fn take_away(mountpoint: &Path) {
