@@ -81,6 +81,9 @@ class EmulatedHost(Host):
         words += ["-drive", "file=system.img,format=raw,if=virtio,cache=unsafe"]
         words += ["-nic", f"tap,ifname={self.name},script=no,downscript=no,model=virtio-net-pci"]
         words += ["-virtfs", "local,path=share,mount_tag=share,security_model=none,readonly=on"]
+        if os.environ.get("CAIRN_LAB_ICOUNT"):
+            # An instruction takes 1 ns by the host's clock, however slow the emulator is.
+            words += ["-icount", "shift=0"]
         (self.cgroup / "payload").mkdir(parents=True)
         with open(self.dir / "console.log", "a") as log:
             qemu = subprocess.Popen(words, cwd=self.dir, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
