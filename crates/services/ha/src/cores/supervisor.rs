@@ -6,7 +6,7 @@
 use super::unit::{Context, Unit};
 use super::{Orders, Policy, Report};
 use crate::error::HostError;
-use crate::model::Resource;
+use crate::model::{Kind, Resource};
 use crate::{Millis, planted};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -154,6 +154,11 @@ impl Supervisor {
         self.units.values().all(Unit::is_empty)
     }
 
+    /// True while a libvirt domain may be running.
+    pub fn has_domain(&self) -> bool {
+        self.journal.groups.values().flatten().any(|resource| matches!(resource.kind, Kind::Domain { .. }))
+    }
+
     /// The time by which all resources must be gone, unless the lease is renewed.
     pub fn trip_at(&self) -> Millis {
         self.trip_at
@@ -174,7 +179,7 @@ impl Supervisor {
 mod tests {
     use super::*;
     use crate::cores::{Order, Progress, Want};
-    use crate::model::{Config, Kind};
+    use crate::model::Config;
 
     fn orders(want: Want) -> Orders {
         let kind = Kind::Domain { domain: "vm".to_owned() };
@@ -200,6 +205,16 @@ mod tests {
         let mut core = running();
         core.orphaned(1000, &mut Vec::new());
         assert_eq!([core.device(9999), core.device(10_000)], [Device::Feed { seconds: 4 }, Device::Starve]);
+    }
+
+    #[test]
+    fn the_watchdog_learns_of_a_domain_that_does_not_stop() {
+        let mut core = running();
+        let mut effects = Vec::new();
+        core.tick(13_000, &mut effects);
+        assert!(effects.iter().any(|effect| matches!(effect, Effect::Trip(_))));
+        assert!(core.has_domain());
+        assert!(!Supervisor::default().has_domain());
     }
 
     #[test]

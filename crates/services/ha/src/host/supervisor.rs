@@ -285,6 +285,7 @@ impl Shell {
     fn watchdog(&mut self, trip: Option<Policy>) {
         let host = self.host.clone();
         let settings = self.settings.clone();
+        let has_domain = self.core.has_domain();
         let previous = self.watchdog_task.take();
         let is_isolated = Rc::clone(&self.is_isolated);
         self.watchdog_task = Some(spawn_local(async move {
@@ -292,7 +293,7 @@ impl Shell {
                 let _ = previous.await;
             }
             match trip {
-                Some(policy) => is_isolated.set(watchdog::trip(&host, &settings, &policy).await),
+                Some(policy) => is_isolated.set(watchdog::trip(&host, &settings, &policy, has_domain).await),
                 None => {
                     is_isolated.set(false);
                     watchdog::recover(&host, &settings).await;

@@ -33,22 +33,26 @@ async fn nft(limit: Duration, script: &str) -> Result<(), HostError> {
     Runner::within(limit, async |runner| runner.output(process::command("nft").arg(script)).await.map(drop)).await
 }
 
-async fn run_command(host: &Host, command: &Path, word: &str) -> Result<(), HostError> {
+async fn run_command(host: &Host, command: &Path, word: &str, limit: Duration) -> Result<(), HostError> {
     let mut command = host.command(trusted_program(command)?);
     let log = host.path("run/watchdog.log");
-    Runner::within(COMMAND_TIME_MAX, async |runner| runner.run(command.arg(word), &log).await).await
+    Runner::within(limit, async |runner| runner.run(command.arg(word), &log).await).await
 }
 
-async fn apply(host: &Host, settings: &Settings, action: WatchdogAction, policy: &Policy) -> Result<(), HostError> {
-    // A filter that takes longer gives way to the next action, before another node takes over.
-    let limit = Duration::from_millis((policy.timing.lock_ms - policy.timing.watchdog_ms) / 2);
+async fn apply(
+    host: &Host,
+    settings: &Settings,
+    action: WatchdogAction,
+    policy: &Policy,
+    limit: Duration,
+) -> Result<(), HostError> {
     let sysrq = |key| {
         std::fs::write("/proc/sysrq-trigger", key)
             .map_err(|error| HostError::Failed(format!("/proc/sysrq-trigger: {error}")))
     };
     match (action, &settings.watchdog_command) {
         (WatchdogAction::None, _) => Ok(()),
-        (_, Some(command)) => run_command(host, command, &action.name()).await,
+        (_, Some(command)) => run_command(host, command, &action.name(), limit).await,
         _ if !settings.watchdog => Err(HostError::NotAllowed("this host joined without --watchdog".to_owned())),
         (WatchdogAction::Netfilter, _) => nft(limit, &filter_rules(&policy.ports)).await,
         (WatchdogAction::Reboot, _) => sysrq("b"),
@@ -58,11 +62,30 @@ async fn apply(host: &Host, settings: &Settings, action: WatchdogAction, policy:
 }
 
 /// Applies the first action that works. Returns true when the host is isolated, and so needs no reset.
-pub async fn trip(host: &Host, settings: &Settings, policy: &Policy) -> bool {
-    for action in &policy.actions {
+///
+/// The filter does not isolate a host that `has_domain`: a guest can bypass it, or write when the network returns.
+pub async fn trip(host: &Host, settings: &Settings, policy: &Policy, has_domain: bool) -> bool {
+    // A filter that takes longer gives way to the next action, before another node takes over.
+    let filter_limit = Duration::from_millis((policy.timing.lock_ms - policy.timing.watchdog_ms) / 2);
+    let attempt = async |action| {
+        let is_filter = action == WatchdogAction::Netfilter;
+        let is_urgent = is_filter && (has_domain || settings.watchdog_command.is_none());
+        apply(host, settings, action, policy, if is_urgent { filter_limit } else { COMMAND_TIME_MAX }).await
+    };
+    escalate(&policy.actions, has_domain, attempt).await
+}
+
+async fn escalate(
+    actions: &[WatchdogAction],
+    has_domain: bool,
+    mut attempt: impl AsyncFnMut(WatchdogAction) -> Result<(), HostError>,
+) -> bool {
+    for &action in actions {
         tracing::error!("resources have not stopped in time; the watchdog applies {}", action.name());
-        match apply(host, settings, *action, policy).await {
-            Ok(()) => return *action == WatchdogAction::Netfilter,
+        let is_filter = action == WatchdogAction::Netfilter;
+        match attempt(action).await {
+            Ok(()) if is_filter && has_domain => tracing::error!("a domain is left, which the filter does not stop"),
+            Ok(()) => return is_filter,
             Err(error) => tracing::error!("the watchdog action {} failed: {error}", action.name()),
         }
     }
@@ -73,7 +96,7 @@ pub async fn trip(host: &Host, settings: &Settings, policy: &Policy) -> bool {
 #[boxed]
 pub async fn recover(host: &Host, settings: &Settings) {
     let outcome = match &settings.watchdog_command {
-        Some(command) => run_command(host, command, "recover").await,
+        Some(command) => run_command(host, command, "recover", COMMAND_TIME_MAX).await,
         None if settings.watchdog => {
             let delete = |family| format!("add table {family} {TABLE}\ndelete table {family} {TABLE}\n");
             nft(COMMAND_TIME_MAX, &(delete("inet") + &delete("bridge"))).await
@@ -82,5 +105,28 @@ pub async fn recover(host: &Host, settings: &Settings) {
     };
     if let Err(error) = outcome {
         tracing::warn!("could not undo the watchdog's action: {error}");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use WatchdogAction::{Halt, Netfilter, Reboot};
+
+    fn outcome(actions: &[WatchdogAction], has_domain: bool) -> (Vec<WatchdogAction>, bool) {
+        let mut applied = Vec::new();
+        let record = async |action| {
+            applied.push(action);
+            Ok(())
+        };
+        let is_isolated = cairn_env_real::block_on_local(escalate(actions, has_domain, record)).unwrap();
+        (applied, is_isolated)
+    }
+
+    #[test]
+    fn the_filter_is_enough_only_without_a_domain() {
+        assert_eq!(outcome(&[Netfilter, Reboot, Halt], false), (vec![Netfilter], true));
+        assert_eq!(outcome(&[Netfilter, Reboot, Halt], true), (vec![Netfilter, Reboot], false));
+        assert_eq!(outcome(&[Netfilter], true), (vec![Netfilter], false), "the device must reset the host");
     }
 }
