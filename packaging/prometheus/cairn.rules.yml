@@ -452,6 +452,12 @@ groups:
         annotations:
           summary: "The metadata leader runs a newer release, and the upgrade is not finalized."
           command: "cairn -c {{ $labels.cluster }} explain {{ $labels.alert }}"
+      # unsafe-setting
+      - alert: CairnUnsafeSetting
+        expr: max by (cluster, alert, severity, subject, host) (cairn_alert_active{rule="unsafe-setting"})
+        annotations:
+          summary: "A setting is unsafe, or the metadata has not been backed up for a day."
+          command: "cairn -c {{ $labels.cluster }} explain {{ $labels.alert }}"
       # channel-failing
       - alert: CairnChannelFailing
         expr: max by (cluster, alert, severity, subject, host) (cairn_alert_active{rule="channel-failing"})

@@ -1220,6 +1220,24 @@ tests:
             exp_annotations:
               summary: "The metadata leader runs a newer release, and the upgrade is not finalized."
               command: "cairn -c bad explain upgrade-unfinished"
+  - name: CairnUnsafeSetting
+    interval: 1m
+    input_series:
+      - series: 'cairn_alert_active{cluster="bad",instance="a",alert="unsafe-setting",rule="unsafe-setting",severity="warning"}'
+        values: _ 1+0x5
+      - series: 'cairn_alert_active{cluster="bad",instance="b",alert="unsafe-setting",rule="unsafe-setting",severity="warning"}'
+        values: _ 1+0x5
+      - series: 'cairn_alert_active{cluster="good",instance="c",alert="other",rule="other",severity="warning"}'
+        values: _ 1+0x5
+    alert_rule_test:
+      - {alertname: CairnUnsafeSetting, eval_time: 0m, exp_alerts: []}
+      - alertname: CairnUnsafeSetting
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: "bad", alert: "unsafe-setting"}
+            exp_annotations:
+              summary: "A setting is unsafe, or the metadata has not been backed up for a day."
+              command: "cairn -c bad explain unsafe-setting"
   - name: CairnChannelFailing
     interval: 1m
     input_series:

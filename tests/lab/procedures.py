@@ -60,6 +60,8 @@ class Site:
 
     def __init__(self, lab: Lab, package: Path) -> None:
         self.lab, self.package, self.flushed = lab, package, 0
+        # Most scenes need the password or links without TLS, and earlier releases lack the option.
+        self.is_hardened = False
         self.node = {number: lab.host(number) for number in range(1, 6)}
         self.members = [self.node[number] for number in (1, 2, 3)]
 
@@ -74,6 +76,7 @@ class Site:
             named = {"each host": self.members, "any host": self.members[:1]}
             for host in named.get(place) or [self.node[int(place[4:])]]:
                 if "node init" in command:
+                    command = command if self.is_hardened else command.replace(" --hardened", "")
                     output = host.run(command, "a password\n")
                 else:
                     output = host.run_confirmed(command)
@@ -171,7 +174,8 @@ def services(site: Site, link: str) -> None:
     login = f"""-H 'content-type: application/json' -d '{{"token": "{token}"}}' {url}/api/v1/session"""
     assert '"admin"' in node[1].run(f"curl --silent --fail --cacert /etc/cairn/clusters/stor1/console.crt {login}")
     site.follow("services.md", "Placing services")
-    assert "AccessDenied" in node[1].run("curl --silent http://10.0.0.13:9000/")
+    assert "AccessDenied" in node[3].run("curl -s --cacert /etc/cairn/clusters/stor1/s3.crt https://10.0.0.13:9000/")
+    assert "does not apply" in node[1].run("cairn explain unsafe-setting")
     node[1].run("iscsi-ls iscsi://10.0.0.12")
     site.follow("services.md", "Removing a service")
     assert node[3].attempt("systemctl is-enabled cairn-iscsi@stor1 || systemctl is-active cairn-iscsi@stor1")[0] != 0
@@ -404,6 +408,7 @@ def main() -> None:
         try:
             package = lab.package(args.binary.resolve())
             site = Site(lab, lab.package(Path(args.old[0]), args.old[1]) if args.old else package)
+            site.is_hardened = not args.old
             said = site.set_up()
             if args.old:
                 upgrade(site, package)

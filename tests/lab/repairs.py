@@ -109,6 +109,11 @@ def settings(site: Site) -> None:
     limits = ["mds.wd.max_offline_cs=3", "mds.wd.max_offline_cs_hosts=3"]
     for pair in [*limits, "gen.capacity_quota=100G", "mds.rebalance.gap=100"]:
         changes(host, f"cairn config set {pair}", "cairn config list")
+    accept = printed(host, "accept-unsafe", "unsafe-setting")
+    for setting in ("no-trash", "s3-http", "iscsi-no-chap", "nvme", "nbd-tcp"):
+        follow(host, accept.replace("SETTING", setting))
+    follow(host, printed(host, "node harden", "unsafe-setting"))
+    ends(host, "unsafe-setting")
     follow(host, "cairn node password", "another password\n")
     assert "SEC-1003" in follow(host, "cairn event list --code SEC-1003")
     follow(host, "cairn metadata backup /root/metadata.cairn")

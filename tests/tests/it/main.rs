@@ -35,6 +35,7 @@ mod guards;
 mod guide;
 mod ha;
 mod hand_over;
+mod hardening;
 mod hosts;
 mod idle;
 mod images;

@@ -12,6 +12,7 @@ use crate::Access;
 use cairn_macros::boxed;
 use cairn_nvme_proto::limits::NAMESPACE_ID_MAX;
 use cairn_nvme_proto::{DISCOVERY_NQN, check_nqn};
+use cairn_records::hardening::{Hardening, UnsafeSetting};
 use cairn_records::nvme::NamespaceRecord;
 use cairn_records::sectors;
 use cairn_service::operation;
@@ -276,6 +277,7 @@ pub async fn unserved(store: &Store) -> Result<Vec<String>, Error> {
 #[boxed]
 pub async fn create(handle: &Handle, new: &NewSubsystem) -> Result<Subsystem, Error> {
     check_name(&new.name)?;
+    Hardening::read(&handle.store()).await?.check(UnsafeSetting::NVME)?;
     let mut record = new_subsystem(&new.name);
     record.hosts = checked_hosts(&new.hosts)?;
     record.allow_any_host = new.allow_any_host;

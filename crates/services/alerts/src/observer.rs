@@ -5,6 +5,7 @@ use crate::error::or_empty;
 use crate::records::{self, CHANNELS, DELIVERY, Delivery};
 use crate::timeline::CODES;
 use crate::{Error, FailingChannel, Figures, Shortfall, Timeline, View};
+use cairn_admin::hardening::{self, Audit};
 use cairn_admin::placement::{Layout, Placement};
 use cairn_client::LocalClient;
 use cairn_hardware::health::{self, Drive};
@@ -22,6 +23,7 @@ const EVENTS_OTHERWISE: u64 = 256;
 /// After a change of volumes, their placements are read again, but at most this often for each page of volumes.
 const SCAN_PERIOD: Duration = Duration::from_secs(10);
 const VOLUMES_NAMED_MAX: usize = 3;
+const AUDIT_PERIOD: Duration = Duration::from_secs(30);
 const DRIVES_PERIOD: Duration = Duration::from_secs(300);
 
 /// The volumes that share a placement.
@@ -43,6 +45,8 @@ pub struct Observer {
     services: Option<Vec<crate::Service>>,
     /// With the time at which they are read again, because old reports expire.
     drives: Option<(Vec<Drive>, Instant)>,
+    /// With the time at which it is made again.
+    audit: Option<(Option<Audit>, Instant)>,
     groups: Vec<Group>,
     next_scan: Option<Instant>,
     /// Checks the placement of the first page of volumes only.
@@ -146,6 +150,7 @@ impl Observer {
                 cairn_admin::damage::known_losses(client).await?
             },
             quota: cairn_admin::license::quota(&config),
+            audit: self.audit(local).await?,
             stat,
             jobs,
             long_chains: local.cluster.long_chains().await?,
@@ -163,6 +168,17 @@ impl Observer {
             risks: cairn_admin::risks::status(client).await?,
             figures: None,
         })
+    }
+
+    async fn audit(&mut self, local: &Local) -> Result<Option<Audit>, Error> {
+        if let Some((known, until)) = &self.audit
+            && Instant::now() < *until
+        {
+            return Ok(known.clone());
+        }
+        let audit = hardening::audit(local).await?;
+        self.audit = Some((audit.clone(), Instant::now() + AUDIT_PERIOD));
+        Ok(audit)
     }
 
     async fn shortfalls(

@@ -89,7 +89,9 @@ impl Alerts {
             Some(alerts) => alerts,
             None => {
                 let view = Observer::once(&self.handle).await?;
-                crate::evaluate(&view).into_iter().map(|condition| condition.into_alert(now, now)).collect()
+                let mut conditions = crate::evaluate(&view);
+                conditions.retain(|condition| condition.rule != crate::rules::UNSAFE_SETTING);
+                conditions.into_iter().map(|condition| condition.into_alert(now, now)).collect()
             }
         };
         alerts.cold_sort_by_key(|alert| std::cmp::Reverse(alert.severity));

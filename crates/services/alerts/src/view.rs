@@ -27,6 +27,8 @@ pub struct View {
     pub losses: Vec<cairn_wire::mds::damage::Loss>,
     /// The capacity quota in bytes.
     pub quota: Option<u64>,
+    /// The unsafe settings, from level 6.
+    pub audit: Option<cairn_admin::hardening::Audit>,
     /// Placements that cannot be met.
     pub shortfalls: Vec<Shortfall>,
     /// Why the loss of one failure domain could not be repaired, for lack of space.

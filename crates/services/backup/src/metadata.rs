@@ -170,6 +170,7 @@ pub(crate) async fn save(attempt: &Attempt, key: Option<String>) -> Result<()> {
     };
     repository.publish(&manifest).await?;
     newest::record(attempt, manifest.id.time_ns).await?;
+    cairn_admin::hardening::note_backup(local).await?;
     prune::expire(attempt, &repository, &series, (None, KEEP, None)).await
 }
 

@@ -7,6 +7,7 @@ use crate::inventory::{Host, Inventory};
 use crate::network;
 use crate::{Error, Result};
 use cairn_macros::boxed;
+use cairn_records::hardening::{Hardening, UnsafeSetting};
 use cairn_service::{Batch, Local, Record, Store};
 use cairn_stdx::ColdSort;
 use cairn_types::NameRule;
@@ -103,6 +104,12 @@ pub struct Options {
 impl Record for Options {}
 
 impl Options {
+    /// True for S3 without TLS, unless only a proxy on the same host can reach it.
+    pub fn exposes_http(&self, kind: Kind) -> bool {
+        let address = self.listen.as_ref().and_then(|text| network::parse(text).ok()?.single());
+        kind == Kind::S3 && !self.tls && self.tls_cert.is_none() && !address.is_some_and(|ip| ip.is_loopback())
+    }
+
     /// The agent checks them again, because they become the arguments of a process.
     fn check(&self, kind: Kind) -> Result<()> {
         let invalid = |text: String| Err(Error::Invalid(text));
@@ -302,7 +309,11 @@ pub async fn add(local: &Local, kind: Kind, hosts: &[String], options: &Options)
     if let Some(ip) = single.filter(|ip| hosts.len() > 1 && !ip.is_unspecified() && !ip.is_loopback()) {
         return Err(Error::Invalid(format!("only one host can listen on {ip}; give its network, such as {ip}/24")));
     }
-    let batch = hosts.iter().fold(Batch::new(), |batch, host| batch.put(key(&host.id, kind), options));
+    let mut options = options.clone();
+    if options.exposes_http(kind) {
+        options.tls = Hardening::read(&crate::store(local)).await?.refuses(UnsafeSetting::S3_HTTP);
+    }
+    let batch = hosts.iter().fold(Batch::new(), |batch, host| batch.put(key(&host.id, kind), &options));
     let names: Vec<&str> = hosts.iter().map(|host| host.name.as_str()).collect();
     commit(local, batch, format!("{kind} was placed on {}", names.join(", "))).await?;
     Ok(hosts.iter().map(|host| host.id.clone()).collect())

@@ -23,6 +23,7 @@ pub mod events;
 pub mod file_clones;
 pub mod files;
 pub mod freeze;
+pub mod hardening;
 pub mod health;
 pub mod images;
 pub mod inheritance;

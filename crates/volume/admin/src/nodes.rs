@@ -29,7 +29,7 @@ const KEY_PREFIX_MIN: usize = 8;
 pub struct LinkSecurity {
     /// Whether connections without TLS are refused.
     pub tls: bool,
-    /// The state of the cluster password: `initial`, `changed`, or `disabled` after a host was expelled.
+    /// The state of the cluster password: `initial`, `changed` or `disabled`.
     pub password: &'static str,
     /// Number of invitations that can still be used.
     pub invitations: u64,
@@ -72,7 +72,7 @@ fn describe(local: &Local, roster: Roster) -> LinkSecurity {
     nodes.cold_sort_by(|a, b| (&a.name, a.joined_ns).cmp(&(&b.name, b.joined_ns)));
     let password = match roster.password {
         Password::Initial => "initial",
-        Password::Changed(_) => "changed",
+        Password::Changed(_) | Password::Sealed(_) => "changed",
         Password::Disabled => "disabled",
     };
     let invitations = roster.invitations.values().filter(|invitation| now < invitation.expires_ns).count() as u64;
@@ -114,7 +114,7 @@ pub async fn set_tls(local: &Local, is_on: bool) -> Result<LinkSecurity> {
             return Ok(None);
         }
         if roster.password != Password::Initial {
-            let text = "TLS cannot be switched off after the password was changed or a host was expelled";
+            let text = "TLS cannot be switched off after the password was changed or disabled";
             return Err(Error::Refused(text.to_owned()));
         }
         roster.tls = is_on;
@@ -165,11 +165,8 @@ fn retired_hash(key: &ClusterKey) -> String {
 
 /// Every host has had the key of the outgoing password, so it must never become valid again.
 fn replace_password(local: &Local, roster: &mut Roster, new: Password) {
-    let old = match std::mem::replace(&mut roster.password, new) {
-        Password::Initial => Some(local.client.trust().cluster_key().clone()),
-        Password::Changed(key) => ClusterKey::from_hex(&key),
-        Password::Disabled => None,
-    };
+    let old = roster.password_key(local.client.trust().cluster_key());
+    roster.password = new;
     roster.retired.extend(old.as_ref().map(retired_hash));
     roster.generation += 1;
 }
@@ -189,11 +186,29 @@ pub async fn set_password(local: &Local, password: String) -> Result<LinkSecurit
     tokio::time::sleep((roster::PERIOD * 3 / 2).saturating_sub(since)).await;
     let change = |roster: &mut Roster| {
         require_tls(roster)?;
-        replace_password(local, roster, Password::Changed(key.to_hex()));
+        let Some(stored) = roster.enroll_password(local.client.trust().cluster_key(), &key) else {
+            return Err(Error::Refused("this host cannot open the stored secrets; use another one".to_owned()));
+        };
+        replace_password(local, roster, stored);
         if roster.retired.contains(&retired_hash(&key)) {
             return Err(Error::Refused("the cluster has had that password; choose a new one".to_owned()));
         }
         Ok::<_, Error>(event(Severity::Info, "SEC-1003", "the cluster password was changed"))
+    };
+    Ok(describe(local, roster::update(&local.client, change).await?))
+}
+
+/// From now on new hosts need an invitation. Hosts that have joined are not affected.
+#[boxed]
+pub async fn disable_password(local: &Local) -> Result<LinkSecurity> {
+    check_password_is_unneeded(local, false).await?;
+    let change = |roster: &mut Roster| {
+        require_tls(roster)?;
+        if roster.password == Password::Disabled {
+            return Ok(None);
+        }
+        replace_password(local, roster, Password::Disabled);
+        Ok::<_, Error>(event(Severity::Info, "SEC-1003", "the cluster password was disabled"))
     };
     Ok(describe(local, roster::update(&local.client, change).await?))
 }

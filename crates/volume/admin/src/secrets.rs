@@ -1,10 +1,11 @@
 //! Chooses the key that wraps the stored secrets of services. Format: `docs/formats/security.md`.
 
 use crate::keys::{self, WrappedKey, store};
-use crate::{Error, Local, Result, cluster, table};
+use crate::{Error, Local, Result, cluster, hardening, table};
 use cairn_client::cluster::host_name;
+use cairn_client::roster;
 use cairn_macros::boxed;
-use cairn_service::secrets::{PREFIXES, WRAPPING, Wrapping};
+use cairn_service::secrets::{CLUSTER_SECRET, PREFIXES, WRAPPING, Wrapping, open_key};
 use cairn_service::{Batch, Record};
 use cairn_types::Timestamp;
 use cairn_wire::mds::Severity;
@@ -57,7 +58,7 @@ async fn check_hosts(local: &Local, key: &WrappedKey) -> Result<()> {
     }
     Err(Error::Refused(format!(
         "key {0} is not known to be loaded on {1}; run `cairn key load {0}` there, or give --force if they run no \
-         console, bridge, iSCSI or S3 gateway, and open no mirrored or exported volume",
+         console, bridge, NFS, iSCSI or S3 gateway, and open no mirrored or exported volume",
         key.name,
         lacking.join(", ")
     )))
@@ -70,6 +71,9 @@ pub async fn wrap(local: &Local, name: &str, force: bool) -> Result<usize> {
         let why = "services of release 0.2 cannot read wrapped secrets; run `cairn upgrade --finalize` first";
         return Err(Error::Refused(why.to_owned()));
     }
+    if name == CLUSTER_SECRET.to_string() {
+        return wrap_with_password(local).await;
+    }
     let key = keys::find(local, name).await?;
     key.open(&local.client).await?;
     note_loaded(local, &key).await?;
@@ -80,6 +84,42 @@ pub async fn wrap(local: &Local, name: &str, force: bool) -> Result<usize> {
     change(local, Some(key.parts()?.0), &event).await
 }
 
+/// As [`wrap`], with the key that was chosen before, or else with the cluster's password.
+#[boxed]
+pub async fn wrap_all(local: &Local, force: bool) -> Result<usize> {
+    match store(local).get::<Wrapping>(WRAPPING).await? {
+        Some(chosen) => wrap(local, &chosen.value.id, force || chosen.value.nfs_exports).await,
+        None => wrap_with_password(local).await,
+    }
+}
+
+/// Wraps the secrets of a cluster that no second host has joined yet, unless a key was chosen for them.
+#[boxed]
+pub async fn wrap_if_new(local: &Local) -> Result<()> {
+    if !hardening::has_level(local).await? || store(local).get::<Wrapping>(WRAPPING).await?.is_some() {
+        return Ok(());
+    }
+    let roster = roster::read(&local.client).await?;
+    if roster.nodes.len() <= 1 && roster.retired.is_empty() {
+        wrap_with_password(local).await?;
+    }
+    Ok(())
+}
+
+#[boxed]
+async fn wrap_with_password(local: &Local) -> Result<usize> {
+    hardening::require_level(local).await?;
+    let trust = local.client.trust();
+    let refusal = "the hosts may have the keys of different passwords, because it was changed; create a key, and give \
+                   its name to `cairn key wrap-secrets`";
+    let created = roster::update(&local.client, |roster| {
+        if roster.create_secret(trust.cluster_key()) { Ok(None) } else { Err(Error::Refused(refusal.to_owned())) }
+    });
+    created.await?;
+    open_key(&local.client, CLUSTER_SECRET).await?;
+    change(local, Some(CLUSTER_SECRET), "stored secrets are wrapped with the cluster password").await
+}
+
 /// Stores all secrets in plain again. Returns the number of their records.
 #[boxed]
 pub async fn unwrap(local: &Local) -> Result<usize> {
@@ -88,15 +128,16 @@ pub async fn unwrap(local: &Local) -> Result<usize> {
 
 async fn change(local: &Local, key: Option<KeyId>, event: &str) -> Result<usize> {
     let store = store(local);
-    if let Some(old) = store.get::<Wrapping>(WRAPPING).await? {
-        keys::find(local, &old.value.id).await?.open(&local.client).await?;
+    if let Some(old) = store.get::<Wrapping>(WRAPPING).await?.and_then(|old| KeyId::parse(&old.value.id)) {
+        open_key(&local.client, old).await?;
     }
+    let nfs_exports = hardening::has_level(local).await?;
     let choice = match key {
-        Some(id) => Batch::new().put(WRAPPING, &Wrapping { id: id.to_string() }),
+        Some(id) => Batch::new().put(WRAPPING, &Wrapping { id: id.to_string(), nfs_exports }),
         None => Batch::new().delete(WRAPPING),
     };
     store.commit(choice.event(Severity::Info, "SEC-2003", event)).await?;
-    if let Some(id) = key {
+    if let Some(id) = key.filter(|id| *id != CLUSTER_SECRET) {
         keys::confirm_use(local, id).await?;
     }
     let mut count = 0;

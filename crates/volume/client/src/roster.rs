@@ -9,7 +9,8 @@ use cairn_wire::mds::services::{Entry, NewEvent, ServiceReply, ServiceRequest, T
 use cairn_wire::mds::{MdsError, MdsReply, MdsRequest, SessionKind, Severity};
 use std::sync::Arc;
 
-const ROSTER: &str = "security/roster";
+/// The key of its record.
+pub const ROSTER: &str = "security/roster";
 /// Rewritten with each change of the roster, so that followers poll only a few bytes.
 const REVISION: &str = "security/revision";
 /// How often a follower looks for a change.

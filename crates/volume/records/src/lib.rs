@@ -11,6 +11,7 @@ pub mod billing;
 pub mod csi;
 pub mod exports;
 pub mod ha;
+pub mod hardening;
 pub mod hosts;
 pub mod iscsi;
 pub mod keys;

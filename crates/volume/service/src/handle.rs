@@ -5,7 +5,7 @@ use crate::{AgreedClock, Error, Store};
 use cairn_client::{Client, ClientConfig, CloseError, ConnectError, LocalClient};
 use cairn_env_real::runtime;
 use cairn_export::Cluster;
-use cairn_export::keys::{self, MasterKey};
+use cairn_export::keys::MasterKey;
 use cairn_macros::boxed;
 use cairn_wire::mds::encryption::KeyId;
 use cairn_wire::mds::services::{ServiceReply, ServiceRequest};
@@ -178,8 +178,7 @@ impl Handle {
         if let Some((_, key)) = known.iter().find(|(other, _)| *other == id) {
             return Ok(key.clone());
         }
-        let key =
-            self.run(async move |local: Local| Ok::<_, Error>(keys::master_key(&local.client, id).await?)).await?;
+        let key = self.run(async move |local: Local| crate::secrets::open_key(&local.client, id).await).await?;
         known.push((id, key.clone()));
         Ok(key)
     }

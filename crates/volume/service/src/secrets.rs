@@ -4,17 +4,21 @@
 //! Each write of such a record is conditional on that choice, so none is stored in plain after it was made.
 
 use crate::{Error, Handle, Record, Store};
-use cairn_wire::hex;
+use cairn_client::LocalClient;
+use cairn_export::keys::{self, MasterKey};
+use cairn_wire::mds::MdsError;
 use cairn_wire::mds::encryption::KeyId;
 use cairn_wire::mds::services::{Entry, Transaction, Write};
+use cairn_wire::{envelope, hex};
 use serde::{Deserialize, Serialize};
 
 /// The prefixes of the records that hold secrets.
-pub const PREFIXES: [&str; 8] = [
+pub const PREFIXES: [&str; 9] = [
     "alerts/channels/",
     "backup/credentials/",
     "bridge/identity",
     "iscsi/accounts/",
+    NFS_EXPORTS,
     "s3/keys/",
     "s3/secrets/",
     "s3/users/",
@@ -22,6 +26,9 @@ pub const PREFIXES: [&str; 8] = [
 ];
 /// The key of the [`Wrapping`].
 pub const WRAPPING: &str = "encryption/secrets";
+/// Stands for the key that is derived from the cluster secret, which each password opens.
+pub const CLUSTER_SECRET: KeyId = KeyId([0; 8]);
+const NFS_EXPORTS: &str = "nfs/exports/";
 const VERSION: u32 = 1;
 
 /// Names the master key that wraps secrets.
@@ -29,6 +36,9 @@ const VERSION: u32 = 1;
 pub struct Wrapping {
     /// The [`KeyId`] as hexadecimal digits.
     pub id: String,
+    /// False if the key was chosen below level 6, when the hosts of NFS servers did not need it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub nfs_exports: bool,
 }
 
 impl Record for Wrapping {}
@@ -48,6 +58,27 @@ fn damaged(key: &str) -> Error {
     Error::Record { key: key.to_owned(), reason: "its wrapping is damaged, or that of a later release".to_owned() }
 }
 
+/// True for a stored record that is wrapped with [`CLUSTER_SECRET`], and for the [`Wrapping`] that names it.
+pub fn needs_cluster_secret(value: &[u8]) -> bool {
+    let id = CLUSTER_SECRET.to_string();
+    serde_json::from_slice::<Wrapped>(value).is_ok_and(|stored| stored.key == id)
+        || envelope::decode::<Wrapping>(value, VERSION).is_ok_and(|wrapping| wrapping.id == id)
+}
+
+/// Opens a master key on this host.
+#[cairn_macros::boxed]
+pub async fn open_key(client: &LocalClient, id: KeyId) -> Result<MasterKey, Error> {
+    if id != CLUSTER_SECRET {
+        return Ok(keys::master_key(client, id).await?);
+    }
+    let roster = cairn_client::roster::read(client).await?;
+    let Some(key) = roster.wrapping_key(client.trust().cluster_key()) else {
+        let text = "this host's auth_digest.key does not open the stored secrets; copy that file from another host";
+        return Err(MdsError::Refused(text.to_owned()).into());
+    };
+    Ok(MasterKey::new(key))
+}
+
 pub(crate) fn has_secrets(transaction: &Transaction) -> bool {
     transaction.writes.iter().any(|write| matches!(write, Write::Put { key, .. } if is_secret(key)))
 }
@@ -55,12 +86,13 @@ pub(crate) fn has_secrets(transaction: &Transaction) -> bool {
 pub(crate) async fn wrap(store: &Store, handle: &Handle, mut transaction: Transaction) -> Result<Transaction, Error> {
     let wrapping = store.get::<Wrapping>(WRAPPING).await?;
     transaction.conditions.push((WRAPPING.to_owned(), wrapping.as_ref().map_or(0, |stored| stored.revision)));
-    let Some(Wrapping { id }) = wrapping.map(|stored| stored.value) else { return Ok(transaction) };
-    let master = handle.master_key(KeyId::parse(&id).ok_or_else(|| damaged(WRAPPING))?).await?;
+    let Some(Wrapping { id, nfs_exports }) = wrapping.map(|stored| stored.value) else { return Ok(transaction) };
     for write in &mut transaction.writes {
         if let Write::Put { key, value, .. } = write
             && is_secret(key)
+            && (nfs_exports || !key.starts_with(NFS_EXPORTS))
         {
+            let master = handle.master_key(KeyId::parse(&id).ok_or_else(|| damaged(WRAPPING))?).await?;
             let wrapped = hex::encode(&master.seal(key.as_bytes(), value, cairn_env_real::random_bytes()));
             *value = serde_json::to_vec(&Wrapped { version: VERSION, key: id.clone(), wrapped }).expect("it is JSON");
         }
@@ -86,7 +118,6 @@ impl Wrapped {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use cairn_export::keys::MasterKey;
 
     /// The record was computed independently, from the format page.
     #[test]

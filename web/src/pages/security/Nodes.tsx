@@ -18,7 +18,7 @@ type State = Schemas["LinkSecurity"];
 const PASSWORD_STATES: Record<string, string> = {
   initial: "As set when the cluster was created",
   changed: "Changed",
-  disabled: "Disabled, because a host was expelled",
+  disabled: "Disabled",
 };
 
 const shortKey = ({ key }: Node) => key.slice(0, 16);
@@ -94,6 +94,11 @@ function Actions({ state: { tls, password } }: { state: State }) {
           Change the password
         </Action>
       )}
+      {tls && password !== "disabled" && (
+        <Action needs="admin" dialog={<DisablePassword />}>
+          Disable the password
+        </Action>
+      )}
     </>
   );
 }
@@ -132,6 +137,22 @@ function ChangePassword() {
     >
       <p>Hosts that have joined are not affected. TLS cannot be switched off afterwards.</p>
       {password.fields}
+    </ActionDialog>
+  );
+}
+
+function DisablePassword() {
+  return (
+    <ActionDialog
+      title="Disable the cluster password"
+      submit="Disable"
+      command={cairn("node password", [], { disable: true })}
+      run={async () => {
+        await call(api.DELETE("/security/password"));
+        return "Disabled the cluster password.";
+      }}
+    >
+      <p>New hosts then need an invitation. Keep the password, because a recovery of the metadata may need it.</p>
     </ActionDialog>
   );
 }

@@ -2,6 +2,7 @@
 
 import { Action } from "../../ui/dialogs";
 import { Page } from "../../ui/layout";
+import { Hardening } from "./Hardening";
 import { Invite } from "./Invite";
 import { Keys } from "./Keys";
 import { Nodes } from "./Nodes";
@@ -15,6 +16,7 @@ export function Security() {
   return (
     <Page title="Security" actions={invite}>
       <Nodes />
+      <Hardening />
       <Keys />
     </Page>
   );

@@ -63,6 +63,11 @@ fn back_up(context: &Context, args: &BackupArgs) -> Result<Report> {
         let placed = cairn_env_real::put_in_place(&temporary, &file);
         placed.with_context(|| format!("write {}", args.file.display())).map(|()| made)
     });
+    if outcome.is_ok()
+        && let Err(error) = context.with_local(async |local| Ok(cairn_admin::hardening::note_backup(local).await?))
+    {
+        eprintln!("warning: the backup is whole, but the cluster has not recorded it: {error:#}");
+    }
     let (index, count) = outcome.inspect_err(|_| {
         let _ = std::fs::remove_file(&temporary);
     })?;

@@ -12,6 +12,7 @@ use crate::thing::Thing;
 use crate::thing::with_field;
 use crate::units::VolumeSize;
 use anyhow::Result;
+use cairn_admin::hardening::UnsafeSetting;
 use cairn_command::facts::{Facts, Mark};
 use cairn_iscsi::config::{self, NewLun, NewTarget, SectorFormat, TargetChange};
 use cairn_service::Handle;
@@ -254,7 +255,11 @@ async fn target(handle: &Handle, command: &Iscsi) -> Result<Report> {
         }
         Iscsi::Serve { .. } | Iscsi::Account(_) | Iscsi::Gateway(_) | Iscsi::Lun(_) => unreachable!("`run` does these"),
     };
-    Ok(Report::new(config::target(handle, name, false).await?, show::target))
+    let target = config::target(handle, name, false).await?;
+    if target.status != config::TargetStatus::Stopped && target.users.is_none() {
+        super::hardening::warn(&handle.store(), UnsafeSetting::ISCSI_NO_CHAP).await;
+    }
+    Ok(Report::new(target, show::target))
 }
 
 async fn lun(handle: &Handle, command: &LunCommand) -> Result<Report> {

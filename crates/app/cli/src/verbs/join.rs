@@ -37,6 +37,9 @@ pub enum JoinCommand {
         /// Does not start the console.
         #[arg(long)]
         no_console: bool,
+        /// Also runs `node harden`, and backs the metadata up every hour.
+        #[arg(long)]
+        hardened: bool,
         /// The servers of this host.
         #[command(flatten)]
         host: HostArgs,
@@ -103,7 +106,7 @@ impl HostArgs {
 
 pub fn run(context: &Context, command: &JoinCommand) -> Result<Report> {
     match command {
-        JoinCommand::Init { addr, password_file, no_console, host } => {
+        JoinCommand::Init { addr, password_file, no_console, hardened, host } => {
             if !context.is_named() {
                 return Err(usage("name the new cluster with -c NAME or CAIRN_CLUSTER"));
             }
@@ -111,7 +114,7 @@ pub fn run(context: &Context, command: &JoinCommand) -> Result<Report> {
             let new_key = || Password::ask(password_file.as_deref(), true)?.key(context.name()?);
             let console: StartConsole<'_> = &|units| start_console(context, units);
             let yes = host.store.yes;
-            let host = Host::check(context, host.servers(), Some(addr))?;
+            let host = Host::check(context, host.servers(), Some(addr))?.hardened(*hardened);
             run_procedure(context, false, yes, |run| {
                 host.create_cluster(&new_key, (!no_console).then_some(console), run)
             })

@@ -129,8 +129,8 @@ pub enum KeyCommand {
     /// Stores S3 keys, CHAP secrets, alert channels and the key for links to peers wrapped by a key.
     #[command(add = Facts::changes("PUT /security/secrets-key"))]
     WrapSecrets {
-        /// Name of the key.
-        name: String,
+        /// Name of the key. Default: the key that was chosen before, or else the cluster password.
+        name: Option<String>,
         /// Goes on although some hosts have not loaded the key.
         #[arg(long)]
         force: bool,
@@ -206,7 +206,12 @@ pub fn run(context: &Context, command: &KeyCommand) -> Result<Report> {
                 Report::done()
             }
             KeyCommand::WrapSecrets { name, force } => {
-                let report = report(secrets::wrap(local, name, *force).await?, &format!("wrapped with key {name}"));
+                let report = match name {
+                    Some(name) => {
+                        report(secrets::wrap(local, name, *force).await?, &format!("wrapped with key {name}"))
+                    }
+                    None => report(secrets::wrap_all(local, *force).await?, "wrapped"),
+                };
                 eprintln!("earlier backups of the metadata have them as they were; replace those that may have leaked");
                 report
             }

@@ -25,6 +25,7 @@ pub mod doctor;
 pub mod drives;
 mod events;
 pub mod ha;
+pub mod hardening;
 pub mod hosts;
 pub mod inspect;
 pub mod iscsi;

@@ -9,6 +9,7 @@ mod volumes;
 use crate::context::Context;
 use crate::exit::usage;
 use anyhow::{Context as _, Result, bail};
+use cairn_admin::hardening::{Hardening, UnsafeSetting};
 use cairn_client::PATIENCE_MAX;
 pub use cairn_command::address::UNIX_PATH_MAX;
 use cairn_command::facts::{Facts, Mark};
@@ -77,7 +78,7 @@ pub enum NbdVerb {
 }
 
 pub fn run(context: &Context, verb: &NbdVerb) -> Result<()> {
-    let NbdVerb::Serve { volumes, listen, no_tcp, unix, threads, .. } = verb;
+    let NbdVerb::Serve { volumes, listen, no_tcp, unix, threads, insecure_listen, .. } = verb;
     if *no_tcp && unix.is_none() {
         return Err(usage("nothing to listen on: give --unix PATH or drop --no-tcp"));
     }
@@ -96,6 +97,13 @@ pub fn run(context: &Context, verb: &NbdVerb) -> Result<()> {
     let threads = threads.at_most(volumes.len());
     threads.run(&config, async |client, threads| {
         let local = Local { cluster: cairn_export::attach(&client), client };
+        if !addrs.is_empty() && !requires_certificates(verb) {
+            let store = cairn_hosts::store(&local);
+            if !insecure_listen {
+                Hardening::read(&store).await?.check(UnsafeSetting::NBD_TCP)?;
+            }
+            super::hardening::warn(&store, UnsafeSetting::NBD_TCP).await;
+        }
         serving::Setup { context, config: &config, local, threads, verb, addrs: &addrs }.serve().await
     })
 }
@@ -107,10 +115,15 @@ pub(super) async fn record_served(store: &Store, chains: &[ChainOf]) {
     }
 }
 
+fn requires_certificates(verb: &NbdVerb) -> bool {
+    let NbdVerb::Serve { tls_client_ca, tls_required, .. } = verb;
+    tls_client_ca.is_some() && *tls_required
+}
+
 /// NBD itself knows no users: beyond this machine only certificates tell who may have a volume.
 fn refuse_open_port(verb: &NbdVerb, addrs: &[SocketAddr]) -> Result<()> {
-    let NbdVerb::Serve { tls_client_ca, tls_required, insecure_listen, .. } = verb;
-    let is_guarded = tls_client_ca.is_some() && *tls_required;
+    let NbdVerb::Serve { insecure_listen, .. } = verb;
+    let is_guarded = requires_certificates(verb);
     match addrs.iter().find(|addr| !addr.ip().to_canonical().is_loopback()) {
         Some(addr) if !is_guarded && !*insecure_listen => Err(usage(format!(
             "--listen {addr}: whoever reaches that port could read and write the volumes. Give --tls-cert, --tls-key, \

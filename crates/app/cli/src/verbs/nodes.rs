@@ -56,7 +56,12 @@ pub enum TrustCommand {
         /// Reads the new password from the first line of a file instead of prompting.
         #[arg(long)]
         password_file: Option<PathBuf>,
+        /// Sets no new password, so that hosts can join only by invitation.
+        #[arg(long, conflicts_with = "password_file")]
+        disable: bool,
     },
+    #[command(flatten)]
+    Hardening(super::hardening::HardeningCommand),
     /// Locks a host out. The cluster password is disabled, because that host knows its key.
     #[command(add = Facts::changes("POST /security/nodes/{node}/expel"))]
     Expel {
@@ -85,7 +90,12 @@ pub fn run(context: &Context, command: &TrustCommand) -> Result<Report> {
             };
             (context.with_local(async |local| Ok(nodes::set_tls(local, is_on).await?))?, note)
         }
-        TrustCommand::Password { password_file } => {
+        TrustCommand::Hardening(command) => return super::hardening::run(context, command),
+        TrustCommand::Password { disable: true, .. } => {
+            let state = context.with_local(async |local| Ok(nodes::disable_password(local).await?))?;
+            (state, "the password admits no more hosts; keep it, because a recovery of the metadata may need it")
+        }
+        TrustCommand::Password { password_file, .. } => {
             let password = Password::ask_with("New cluster password: ", password_file.as_deref(), true)?;
             let state = context.with_local(async |local| Ok(nodes::set_password(local, password.text().into()).await?));
             (state?, "the password was changed; hosts that have joined need not know it")

@@ -4,6 +4,7 @@ mod gateway;
 mod members;
 
 use crate::report::Report;
+use cairn_admin::hardening::UnsafeSetting;
 use cairn_command::facts::Facts;
 pub use members::{HostCommand, NamespaceCommand};
 
@@ -152,6 +153,9 @@ async fn configure(handle: &Handle, cluster: &Cluster, command: &Action) -> Resu
         Action::Gateway(command) => return gateway::run(handle, command).await,
         Action::Serve { .. } => unreachable!("`run` serves"),
     };
+    if matches!(command, Action::Start { .. } | Action::Create { start: true, .. }) {
+        super::hardening::warn(&handle.store(), UnsafeSetting::NVME).await;
+    }
     Ok(report(subsystem))
 }
 

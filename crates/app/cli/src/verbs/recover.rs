@@ -2,6 +2,7 @@
 //! server was lost. What comes back and why: `docs/design/metadata.md`, "Disaster"; for operators:
 //! `docs/guide/disaster.md`.
 
+mod access;
 pub mod scan;
 
 use crate::context::Context;
@@ -60,6 +61,9 @@ pub struct RecoverArgs {
     /// as zeros.
     #[arg(long)]
     accept_gone: bool,
+    /// Goes on if the password does not open the secrets of services. S3 users, NFS exports and the like are then lost.
+    #[arg(long)]
+    accept_lost_secrets: bool,
     /// Ids of chunk servers that `cs delete` removed, so that they do not count as missing.
     #[arg(long, value_name = "ID", value_delimiter = ',', value_parser = super::cs::server_id)]
     removed: Vec<u32>,
@@ -124,6 +128,7 @@ pub fn run(context: &Context, args: &RecoverArgs) -> Result<Report> {
     }
     let scan::Scanned { listings, headers, records } = read_sources(&args.sources, name)?;
     let (term, backup) = read_backup(args, name)?;
+    let backup = backup.map(|old| access::check_secrets(context, old, &key, args.accept_lost_secrets)).transpose()?;
     let options = Options {
         name: name.to_owned(),
         addr,
@@ -162,9 +167,13 @@ pub fn run(context: &Context, args: &RecoverArgs) -> Result<Report> {
     mark_roles(&mut state, &report);
     let recovery = cairn_backup::recovered::value(options.wall_ns);
     cairn_meta::put_service_value(&mut state, cairn_backup::recovered::KEY, recovery, report.index);
+    let roster = access::read_roster(context, &state)?;
     make(&dir, addr, name, &report, term, &state)?;
     fresh.keep();
     keep_on_this_node(context, &key, addr)?;
+    if let Some(roster) = roster {
+        access::admit_this_host(context, roster)?;
+    }
     eprintln!("created metadata server {} of cluster {name} in {}", report.mds.0, dir.display());
     eprintln!("start it with `cairn mds run -r {}`, then start the chunk servers.", quote::shell(&dir));
     eprintln!(

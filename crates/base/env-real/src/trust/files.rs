@@ -50,7 +50,8 @@ pub(super) fn read_key(dir: &Path) -> io::Result<Option<NodeKey>> {
     })
 }
 
-pub(super) fn read_roster(dir: &Path) -> io::Result<Option<Roster>> {
+/// This host's copy of the roster.
+pub fn read_roster(dir: &Path) -> io::Result<Option<Roster>> {
     read(dir, ROSTER, Roster::decode)
 }
 

@@ -3,6 +3,7 @@
 //! All reactors of a process that use the same cluster files share one [`Trust`]. A *follower* (in `cairn-client`)
 //! keeps its roster current.
 
+mod escrow;
 pub mod files;
 mod roster;
 
@@ -135,11 +136,7 @@ impl Trust {
 
     /// The key of the current password.
     pub(crate) fn password(&self) -> Option<ClusterKey> {
-        match &self.roster().password {
-            Password::Initial => Some(self.cluster_key.clone()),
-            Password::Changed(key) => ClusterKey::from_hex(key),
-            Password::Disabled => None,
-        }
+        self.roster().password_key(&self.cluster_key)
     }
 
     pub(crate) fn still_admits(&self, admission: &Admission) -> bool {

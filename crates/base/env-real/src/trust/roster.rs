@@ -20,8 +20,10 @@ pub enum Password {
     Initial,
     /// A later one, by its key as hexadecimal digits.
     Changed(String),
-    /// None, because an expelled host knew the last one.
+    /// None, by choice or because an expelled host knew the last one.
     Disabled,
+    /// A later one, by its key under the cluster secret.
+    Sealed(String),
 }
 
 /// A host that has joined.
@@ -62,6 +64,9 @@ pub struct Roster {
     /// Hashes of the keys of earlier passwords, which an expelled host may know.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub retired: BTreeSet<String>,
+    /// The cluster secret under the key of each password, by a hash of that key.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub escrow: BTreeMap<String, String>,
 }
 
 impl Roster {
@@ -102,6 +107,9 @@ impl Roster {
             self.invitations.clear();
         }
         self.retired.extend(copy.retired.iter().cloned());
+        for (name, sealed) in &copy.escrow {
+            self.escrow.entry(name.clone()).or_insert_with(|| sealed.clone());
+        }
         for (key, known) in &copy.nodes {
             let node = self.nodes.entry(key.clone()).or_insert_with(|| known.clone());
             node.expelled_ns = node.expelled_ns.or(known.expelled_ns);

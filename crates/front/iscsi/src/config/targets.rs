@@ -7,6 +7,7 @@ use super::{
 use cairn_admin::volumes::check_not_internal;
 use cairn_admin::{inheritance, sectors};
 use cairn_macros::boxed;
+use cairn_records::hardening::{Hardening, UnsafeSetting};
 use cairn_records::iscsi::{Allowed, is_iscsi_name};
 use cairn_service::{Error, Handle, Local};
 use cairn_stdx::ColdSort;
@@ -237,13 +238,25 @@ pub async fn create_target(handle: &Handle, new: &NewTarget) -> Result<String, E
 /// Changes the access rules of a target, which may be running.
 #[boxed]
 pub async fn set_target(handle: &Handle, name: &str, edit: &TargetChange) -> Result<(), Error> {
+    if edit.no_chap {
+        Hardening::read(&handle.store()).await?.check(UnsafeSetting::ISCSI_NO_CHAP)?;
+    }
     change_in(handle, Scope::Target(name), |config| config.edit_target(name, edit)).await
 }
 
 /// Makes all gateways offer a target.
 #[boxed]
 pub async fn start_target(handle: &Handle, name: &str) -> Result<(), Error> {
-    change_in(handle, Scope::Target(name), |config| config.target(name).map(|target| target.started = true)).await
+    let hardening = Hardening::read(&handle.store()).await?;
+    change_in(handle, Scope::Target(name), |config| {
+        let target = config.target(name)?;
+        if target.users.is_none() && !target.started {
+            hardening.check(UnsafeSetting::ISCSI_NO_CHAP)?;
+        }
+        target.started = true;
+        Ok(())
+    })
+    .await
 }
 
 /// Withdraws a target. While initiators are connected this needs `force`, which disconnects them.

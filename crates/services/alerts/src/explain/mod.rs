@@ -10,6 +10,7 @@ mod volume;
 
 use crate::finding::count;
 use crate::observer::Observer;
+use crate::rules::UNSAFE_SETTING;
 use crate::{Alert, Alerts, Error, Finding, Rule, Severity, Subject, View};
 use cairn_admin::space;
 use cairn_macros::boxed;
@@ -80,7 +81,9 @@ pub fn explain_offline(thing: &str) -> Option<Explanation> {
 
 /// Explains the cluster, a server or a job from a view alone. `None` when the view has no such subject.
 pub fn explain_subject(view: &View, subject: &Subject) -> Option<Explanation> {
-    things::explain(subject, view, &conditions(view))
+    let mut alerts = conditions(view);
+    alerts.retain(|alert| alert.rule != UNSAFE_SETTING);
+    things::explain(subject, view, &alerts)
 }
 
 fn conditions(view: &View) -> Vec<Alert> {
@@ -115,7 +118,7 @@ impl Alerts {
             return Err(Error::Invalid(format!("a name has at most {THING_SIZE_MAX} bytes")));
         }
         let view = Observer::once(&self.handle).await?;
-        let mut alerts = self.current(&view).await?;
+        let mut alerts = self.current(&view, &thing).await?;
         if events::explain(&thing, None).is_some() {
             let log =
                 self.handle.run(async |local: Local| crate::newest_events(&local.client, EVENTS_MAX).await).await?;
@@ -165,9 +168,13 @@ impl Alerts {
     }
 
     /// Every condition that holds now, and the raised alerts that a single view cannot show.
-    async fn current(&self, view: &View) -> Result<Vec<Alert>, Error> {
+    async fn current(&self, view: &View, thing: &str) -> Result<Vec<Alert>, Error> {
         let mut all = conditions(view);
-        for alert in self.raised().await?.unwrap_or_default() {
+        let raised = self.raised().await?.unwrap_or_default();
+        if thing != UNSAFE_SETTING && raised.iter().all(|alert| alert.rule != UNSAFE_SETTING) {
+            all.retain(|alert| alert.rule != UNSAFE_SETTING);
+        }
+        for alert in raised {
             let is_unseen = alert.rule == "placement-unmet" || Rule::named(&alert.rule).is_none_or(Rule::needs_figures);
             if is_unseen && all.iter().all(|seen| seen.id != alert.id) {
                 all.push(alert);

@@ -16,6 +16,7 @@ mod protection;
 mod risks;
 mod servers;
 mod services;
+mod settings;
 mod upkeep;
 
 use crate::Severity::{Critical, SuperCritical, Unknown, Warning};
@@ -31,6 +32,7 @@ pub(crate) use ha::agent_unit;
 pub(crate) use masked::is_masked;
 pub(crate) use planned::{is_planned, stopped};
 pub use protection::Protection;
+pub(crate) use settings::UNSAFE_SETTING;
 pub(crate) use upkeep::{failed_job, is_same_work};
 
 /// The rule that no [`View`] can show, because there is none without the metadata servers.
@@ -317,6 +319,8 @@ pub static RULES: &[Rule] = &[
         "The hold that a metadata recovery sets is still in place."),
     rule("upgrade-unfinished", &[Warning], 24 * 60 * MINUTE, Check::State(upkeep::upgrade),
         "The metadata leader runs a newer release, and the upgrade is not finalized."),
+    rule(UNSAFE_SETTING, &[Warning], 60 * MINUTE, Check::State(settings::unsafe_settings),
+        "A setting is unsafe, or the metadata has not been backed up for a day."),
     rule("channel-failing", &[Warning], 5 * MINUTE, Check::State(upkeep::channels),
         "Messages to a channel, or to one of its recipients, cannot be delivered."),
     rule("health-unknown", &[Unknown], 30, Check::State(servers::health_unknown),

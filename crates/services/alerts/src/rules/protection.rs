@@ -55,7 +55,7 @@ impl Protection {
     }
 }
 
-fn some_of(all: Vec<String>) -> String {
+pub(super) fn some_of(all: Vec<String>) -> String {
     let more = all.len().saturating_sub(NAMED_MAX);
     let named = all[..all.len() - more].join("; ");
     if more == 0 { named } else { format!("{named}; and {more} more") }

@@ -27,6 +27,13 @@ fn queue(view: &mut View, count: usize, waited_seconds: u64) {
     view.timeline.now_ns = Timestamp::from_secs(waited_seconds);
 }
 
+fn unfenced_hypervisor(view: &mut View, accepted: &str) {
+    view.ha = cairn_ha::status::example("up", "running");
+    view.ha.nodes[0].libvirt_uri = Some("qemu:///system".into());
+    view.ha.nodes[0].watchdog = "none".into();
+    view.audit.get_or_insert_default().hardening.accepted.insert(accepted.into());
+}
+
 fn long_chain(view: &mut View, depth: u32) {
     let volume = cairn_types::VolumeId(5);
     view.long_chains.push(cairn_wire::mds::layers::LongChain { volume, name: "vm1".to_owned(), depth });
@@ -296,6 +303,8 @@ const CASES: &[Case] = &[
     ),
     (|v| v.recovery_hold = true, "recovery-hold WARNING"),
     (|v| v.level = Level::OLDEST_PEER, "upgrade-unfinished WARNING"),
+    (|v| unfenced_hypervisor(v, "nvme"), "unsafe-setting WARNING"),
+    (|v| unfenced_hypervisor(v, "no-watchdog"), ""),
     (|v| v.failing_channels.push(FailingChannel { name: "a".into(), error: "b".into() }), "channel-failing:a WARNING"),
     (|v| v.ha = cairn_ha::status::example("up", "failed"), "ha-resource-down:web CRITICAL"),
     (|v| v.ha = cairn_ha::status::example("fenced", "running"), "ha-node-down:node1 WARNING"),

@@ -68,6 +68,7 @@ pub(crate) const ENCRYPTION: &[Kind] = &[
 pub(crate) const BEFORE_DATA: &[Kind] = &[
     kind("metrics/history", "parameters", "retention of metrics", Action::Copy),
     kind(cairn_objects::catalog::SETTINGS, "parameters", "settings of the S3 gateways", Action::S3Settings),
+    kind(cairn_records::hardening::KEY, "parameters", "hardening", Action::Copy),
     kind("s3/scheme", "redundancy", "redundancy of the S3 store", Action::StoreScheme),
     kind(cairn_admin::access::users::PREFIX, "users", "user", Action::Copy),
     kind(cairn_admin::access::tokens::PREFIX, "users", "token", Action::Copy),

@@ -51,6 +51,7 @@ pub struct Host<'a> {
     addr: Option<SocketAddr>,
     mds_dir: PathBuf,
     disks: Vec<Disk>,
+    is_hardened: bool,
 }
 
 /// A metadata server that runs only while chunk servers are created.
@@ -109,7 +110,13 @@ impl<'a> Host<'a> {
         let addr = addr.map(|text| advertised(text, MDS_PORT_DEFAULT)).transpose()?;
         let mut site = Site::new(context, Options { ip: addr.map(|addr| addr.ip()), ..args.options.clone() })?;
         let disks = site.planner.examine(&args.disks)?;
-        Ok(Self { mds_dir: site.planner.state_dir.join("mds"), site, args, addr, disks })
+        Ok(Self { mds_dir: site.planner.state_dir.join("mds"), site, args, addr, disks, is_hardened: false })
+    }
+
+    /// Chooses whether [`Host::create_cluster`] hardens the cluster.
+    #[must_use]
+    pub fn hardened(self, is_hardened: bool) -> Self {
+        Self { is_hardened, ..self }
     }
 
     /// Creates the cluster, or what this host lacks of it.
@@ -121,9 +128,9 @@ impl<'a> Host<'a> {
     ) -> Result<()> {
         let context = self.site.context;
         let temporary = std::cell::OnceCell::new();
-        // `cs create` asks the cluster.
+        // The later steps ask the cluster.
         let run_for_now = || {
-            if self.site.planner.units.is_none() && !self.disks.is_empty() {
+            if self.site.planner.units.is_none() {
                 let _ = temporary.set(Temporary::start(&self.mds_dir)?);
             }
             anyhow::Ok(())
@@ -161,6 +168,7 @@ impl<'a> Host<'a> {
                 }
             }
         }
+        self.plan_security(&mut plan);
         self.plan_agent(&mut plan)?;
         if let Some((units, start)) = self.site.planner.units.as_ref().zip(console) {
             plan.step_with_result("start the console", "console", move || start(units));
@@ -362,6 +370,27 @@ impl<'a> Host<'a> {
             let voter = topology(client).await?.0.into_iter().find(|mds| mds.mds.0 == id && mds.voter);
             Ok(voter.map(|mds| format!("{} votes at {}", mds.mds, mds.addr)))
         })
+    }
+
+    fn plan_security<'p>(&'p self, plan: &mut Plan<'p>) {
+        let context = self.site.context;
+        if !self.is_hardened {
+            plan.step("wrap the secrets of a new cluster with its password", move || {
+                context.with_local(async |local| Ok(cairn_admin::secrets::wrap_if_new(local).await?))
+            });
+            plan.note("some defaults are unsafe; see `cairn explain unsafe-setting`".to_owned());
+            return;
+        }
+        plan.step("harden the cluster", move || {
+            context.with_local(async |local| Ok(cairn_admin::hardening::harden(local).await?)).map(drop)
+        });
+        match &self.site.planner.units {
+            Some(units) => {
+                let timer = format!("cairn-backup@{}.timer", units.cluster());
+                plan.step(format!("enable and start {timer}"), move || Ok(units.enable(&[&timer])?));
+            }
+            None => plan.note("run `cairn metadata backup FILE` at least once a day".to_owned()),
+        }
     }
 
     fn plan_agent<'p>(&'p self, plan: &mut Plan<'p>) -> Result<()> {

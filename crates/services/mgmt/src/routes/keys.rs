@@ -160,8 +160,10 @@ async fn delete_encryption_key(
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct SecretsKey {
-    /// Name of the key. The host of this instance must have loaded it.
-    name: String,
+    /// Name of the key. The host of this instance must have loaded it. Default: the key that was chosen before, or else
+    /// the cluster password.
+    #[schema(value_type = String, required = false)]
+    name: Option<String>,
     /// Goes on although other hosts have not loaded it.
     #[serde(default)]
     force: bool,
@@ -178,7 +180,11 @@ struct RewrittenSecrets {
     responses((status = 200, body = RewrittenSecrets)),
     extensions(("x-cairn" = json!(Rules::NONE.records("force name")))))]
 async fn wrap_secrets(_: Admin, app: App, Json(key): Json<SecretsKey>) -> ApiResult<Json<RewrittenSecrets>> {
-    let records = app.run(async move |local| secrets::wrap(&local, &key.name, key.force).await).await?;
+    let wrap = async move |local: cairn_admin::Local| match &key.name {
+        Some(name) => secrets::wrap(&local, name, key.force).await,
+        None => secrets::wrap_all(&local, key.force).await,
+    };
+    let records = app.run(wrap).await?;
     Ok(Json(RewrittenSecrets { records }))
 }
 

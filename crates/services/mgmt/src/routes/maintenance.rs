@@ -104,6 +104,9 @@ async fn download_metadata_backup(
         WriteMetadataError::Cluster(error) => error.into(),
         WriteMetadataError::File(error) => spool_failed(error),
     })?;
+    if app.run(async |local| cairn_admin::hardening::note_backup(&local).await).await.is_err() {
+        tracing::warn!("the cluster has not recorded a backup of its metadata, and may raise an alert");
+    }
     download.send(&app, &format!("{}-{}.cairn", stat.name, today()), "application/octet-stream").await
 }
 

@@ -1,6 +1,7 @@
 //! The hosts of the cluster by their keys, TLS between them, and the cluster password.
 
 use crate::prelude::*;
+use cairn_admin::hardening::{self, HardeningState};
 use cairn_admin::invitations::{self, JoinToken};
 use cairn_admin::nodes::{self, LinkSecurity};
 
@@ -8,7 +9,9 @@ pub fn routes() -> OpenApiRouter<App> {
     OpenApiRouter::new()
         .routes(routes!(get_link_security))
         .routes(routes!(set_link_tls))
-        .routes(routes!(set_cluster_password))
+        .routes(routes!(set_cluster_password, disable_cluster_password))
+        .routes(routes!(get_hardening, harden_cluster))
+        .routes(routes!(accept_unsafe_setting))
         .routes(routes!(expel_node))
         .routes(routes!(invite_node))
 }
@@ -54,6 +57,45 @@ async fn set_link_tls(_: Admin, app: App, Json(setting): Json<TlsSetting>) -> Ap
     responses((status = 200, body = LinkSecurity)))]
 async fn set_cluster_password(_: Admin, app: App, Json(new): Json<ClusterPassword>) -> ApiResult<Json<LinkSecurity>> {
     Ok(Json(app.run(async move |local| nodes::set_password(&local, new.password).await).await?))
+}
+
+/// Disables the cluster password, so that new hosts need an invitation.
+#[utoipa::path(delete, path = "/security/password", tag = "security", responses((status = 200, body = LinkSecurity)))]
+async fn disable_cluster_password(_: Admin, app: App) -> ApiResult<Json<LinkSecurity>> {
+    Ok(Json(app.run(async |local| nodes::disable_password(&local).await).await?))
+}
+
+/// Shows whether the cluster is hardened, and the unsafe settings that are accepted.
+#[utoipa::path(get, path = "/security/hardening", tag = "security", responses((status = 200, body = HardeningState)))]
+async fn get_hardening(_: Viewer, app: App) -> ApiResult<Json<HardeningState>> {
+    Ok(Json(app.run(async |local| hardening::state(&local).await).await?))
+}
+
+/// Switches on TLS and the trash, wraps the secrets, disables the password, and refuses new unsafe exports.
+#[utoipa::path(put, path = "/security/hardening", tag = "security", responses((status = 200, body = HardeningState)))]
+async fn harden_cluster(_: Admin, app: App) -> ApiResult<Json<HardeningState>> {
+    Ok(Json(app.run(async |local| hardening::harden(&local).await).await?))
+}
+
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct UnsafeSettingChange {
+    /// Whether the setting is allowed, without a warning or an alert.
+    accepted: bool,
+}
+
+/// Accepts an unsafe setting, or takes that back.
+#[utoipa::path(put, path = "/security/hardening/{setting}", tag = "security", request_body = UnsafeSettingChange,
+    params(("setting" = String, Path, description = "Its name, as the alert `unsafe-setting` gives it")),
+    responses((status = 200, body = HardeningState)),
+    extensions(("x-cairn" = json!(Rules::NONE.records("accepted")))))]
+async fn accept_unsafe_setting(
+    _: Admin,
+    app: App,
+    Path(setting): Path<String>,
+    Json(change): Json<UnsafeSettingChange>,
+) -> ApiResult<Json<HardeningState>> {
+    Ok(Json(app.run(async move |local| hardening::set_accepted(&local, &setting, change.accepted).await).await?))
 }
 
 /// Locks a host out, disables the cluster password, and cancels all invitations.

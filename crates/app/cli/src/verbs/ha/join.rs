@@ -6,6 +6,7 @@ use crate::exit::usage;
 use crate::report::Report;
 use crate::verbs::nbd::group_id;
 use anyhow::{Context as _, Result, anyhow, bail};
+use cairn_admin::hardening::{Hardening, UnsafeSetting};
 use cairn_client::cluster::host_name;
 use cairn_ha::host::{Settings, trusted_program};
 use cairn_ha::operations;
@@ -53,6 +54,9 @@ pub struct JoinArgs {
     /// Runs this program with the name of each watchdog action, instead of the action.
     #[arg(long, value_name = "PATH")]
     watchdog_command: Option<PathBuf>,
+    /// Allows domains without a watchdog, although the cluster is hardened.
+    #[arg(long, conflicts_with_all = ["watchdog", "watchdog_command"])]
+    no_watchdog: bool,
 }
 
 pub fn join(context: &Context, args: &JoinArgs) -> Result<Report> {
@@ -84,6 +88,13 @@ pub fn join(context: &Context, args: &JoinArgs) -> Result<Report> {
     };
     if let Some(command) = &settings.watchdog_command {
         trusted_program(command).map_err(|error| usage(error.to_string()))?;
+    }
+    if args.libvirt.is_some() && !args.watchdog && args.watchdog_command.is_none() && !args.no_watchdog {
+        let hardening = context.with_local(async |local| Ok(Hardening::read(&cairn_hosts::store(local)).await?))?;
+        let setting = UnsafeSetting::NO_WATCHDOG;
+        if hardening.refuses(setting) {
+            bail!("the cluster is hardened, and {}; give --watchdog, or --no-watchdog", setting.risk);
+        }
     }
     let member = membership::join_ha(context, &settings, args.spare, args.migration_uri.clone())?;
     host.join(&settings).with_context(|| format!("write {}", host.path("node.json").display()))?;

@@ -8,6 +8,7 @@ use anyhow::{Context as _, Result, bail};
 use cairn_admin::Local;
 use cairn_admin::access::Role;
 use cairn_admin::access::tokens::{self, NewToken};
+use cairn_admin::hardening::UnsafeSetting;
 use cairn_command::facts::Facts;
 use cairn_command::operations::with_store;
 use cairn_hosts::inventory::Inventory;
@@ -133,6 +134,9 @@ pub(crate) fn add(context: &Context, kind: Kind, hosts: &[String], options: &Opt
                 anyhow::Ok(placed.iter().all(|it| it.state != awaited).then_some(()))
             };
             poll(seconds, look).await?;
+        }
+        if placed.iter().any(|service| service.options.exposes_http(kind)) {
+            crate::verbs::hardening::warn(&cairn_hosts::store(local), UnsafeSetting::S3_HTTP).await;
         }
         Ok(placed)
     })

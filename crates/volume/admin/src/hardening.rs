@@ -1,0 +1,176 @@
+//! Finds the unsafe settings of a cluster, and replaces them. Guide: `docs/guide/security.md`.
+
+use crate::keys::store;
+use crate::{Error, Local, Result, cluster, config, nodes, secrets};
+use cairn_client::roster;
+use cairn_env_real::trust::{Password, Roster};
+use cairn_macros::boxed;
+pub use cairn_records::hardening::{Hardening, UnsafeSetting};
+use cairn_records::hardening::{KEY, LEVEL};
+use cairn_records::{iscsi, nvme};
+use cairn_service::secrets::{WRAPPING, Wrapping};
+use cairn_service::{Batch, Record, Store};
+use cairn_types::{Duration, Timestamp};
+use cairn_wire::mds::Severity;
+use cairn_wire::mds::safeguards::TRASH_DEFAULT;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+const LAST_BACKUP: &str = "security/metadata-backup";
+const BACKUP_AGE_MAX: Duration = Duration::from_secs(86_400);
+
+#[derive(Serialize, Deserialize)]
+struct LastBackup {
+    made_ns: Timestamp,
+}
+
+impl Record for LastBackup {}
+
+/// How a cluster treats unsafe settings.
+#[derive(Clone, Debug, Serialize, ToSchema)]
+pub struct HardeningState {
+    /// Whether it refuses new exports and HA nodes with an unsafe setting that is not accepted.
+    pub hardened: bool,
+    /// The unsafe settings that raise no warning, alert or refusal.
+    pub accepted: Vec<String>,
+}
+
+impl From<Hardening> for HardeningState {
+    fn from(stored: Hardening) -> Self {
+        Self { hardened: stored.hardened, accepted: Vec::from_iter(stored.accepted) }
+    }
+}
+
+/// The unsafe settings that the metadata shows, whether they are accepted or not.
+#[derive(Clone, Debug, Default)]
+pub struct Audit {
+    pub hardening: Hardening,
+    /// Each with the names of the things that have it, unless it is one of the cluster.
+    pub found: Vec<(UnsafeSetting, Vec<String>)>,
+}
+
+impl Audit {
+    /// Notes a setting, if anything has it.
+    pub fn add(&mut self, setting: UnsafeSetting, names: Vec<String>) {
+        if !names.is_empty() {
+            self.found.push((setting, names));
+        }
+    }
+}
+
+pub(crate) async fn has_level(local: &Local) -> Result<bool> {
+    Ok(cluster::level(&local.client).await? >= LEVEL)
+}
+
+pub(crate) async fn require_level(local: &Local) -> Result<()> {
+    if has_level(local).await? {
+        return Ok(());
+    }
+    Err(Error::Refused(format!("this needs level {}; run `cairn upgrade --finalize` first", LEVEL.0)))
+}
+
+/// `None` below the level that has the remedies.
+#[boxed]
+pub async fn audit(local: &Local) -> Result<Option<Audit>> {
+    if !has_level(local).await? {
+        return Ok(None);
+    }
+    let store = store(local);
+    let roster = roster::read(&local.client).await?;
+    let parameters = config::values(&local.client).await?;
+    let has_trash = parameters.iter().any(|(name, value)| name == TRASH_DEFAULT && value == "1");
+    let checks = [
+        (UnsafeSetting::NO_TLS, roster.tls),
+        (UnsafeSetting::PASSWORD, roster.password == Password::Disabled),
+        (UnsafeSetting::PLAIN_SECRETS, wraps_all(&store).await?),
+        (UnsafeSetting::NO_TRASH, has_trash),
+        (UnsafeSetting::NO_BACKUP, time_without_backup(local, &roster).await? <= BACKUP_AGE_MAX),
+    ];
+    let found = checks.into_iter().filter(|(_, is_safe)| !is_safe).map(|(setting, _)| (setting, Vec::new()));
+    let mut audit = Audit { hardening: Hardening::read(&store).await?, found: found.collect() };
+
+    let mut targets = store.list::<iscsi::Target>(iscsi::TARGETS).await?;
+    targets.retain(|target| target.value.started && target.value.users.is_none());
+    audit.add(UnsafeSetting::ISCSI_NO_CHAP, targets.into_iter().map(|target| target.value.name).collect());
+    let mut subsystems = store.list::<nvme::SubsystemRecord>(nvme::SUBSYSTEMS).await?;
+    subsystems.retain(|subsystem| subsystem.value.running);
+    audit.add(UnsafeSetting::NVME, subsystems.into_iter().map(|subsystem| subsystem.value.name).collect());
+    Ok(Some(audit))
+}
+
+async fn wraps_all(store: &Store) -> Result<bool> {
+    Ok(store.get::<Wrapping>(WRAPPING).await?.is_some_and(|stored| stored.value.nfs_exports))
+}
+
+async fn time_without_backup(local: &Local, roster: &Roster) -> Result<Duration> {
+    let now = local.clock().await?.present_time();
+    let created = roster.nodes.values().map(|node| Timestamp::from_nanos(node.joined_ns)).min();
+    let last = store(local).get::<LastBackup>(LAST_BACKUP).await?.map(|stored| stored.value.made_ns);
+    Ok(now.saturating_since(last.or(created).unwrap_or(now)))
+}
+
+/// Records that a whole backup of the metadata was written.
+#[boxed]
+pub async fn note_backup(local: &Local) -> Result<()> {
+    if has_level(local).await? {
+        let made_ns = local.clock().await?.present_time();
+        store(local).commit(Batch::new().put(LAST_BACKUP, &LastBackup { made_ns })).await?;
+    }
+    Ok(())
+}
+
+#[boxed]
+pub async fn state(local: &Local) -> Result<HardeningState> {
+    Ok(Hardening::read(&store(local)).await?.into())
+}
+
+/// Replaces the unsafe settings of the cluster itself, except the accepted ones. It can be repeated.
+#[boxed]
+pub async fn harden(local: &Local) -> Result<HardeningState> {
+    require_level(local).await?;
+    let store = store(local);
+    let hardening = Hardening::read(&store).await?;
+    if !hardening.accepts(UnsafeSetting::PLAIN_SECRETS) {
+        secrets::wrap_all(local, false).await?;
+    }
+    if !hardening.accepts(UnsafeSetting::NO_TLS) {
+        nodes::set_tls(local, true).await?;
+    }
+    if !hardening.accepts(UnsafeSetting::PASSWORD) {
+        nodes::disable_password(local).await?;
+    }
+    if !hardening.accepts(UnsafeSetting::NO_TRASH) {
+        config::set(&local.client, vec![(TRASH_DEFAULT.to_owned(), "1".to_owned())]).await?;
+    }
+    change(&store, "the cluster was hardened", &|hardening| hardening.hardened = true).await
+}
+
+/// Accepts an unsafe setting, or takes that back.
+#[boxed]
+pub async fn set_accepted(local: &Local, name: &str, is_accepted: bool) -> Result<HardeningState> {
+    let names = UnsafeSetting::ALL.map(|setting| setting.name);
+    if !names.contains(&name) {
+        return Err(Error::Invalid(format!("{name:?} is no unsafe setting; those are {}", names.join(", "))));
+    }
+    require_level(local).await?;
+    let event = format!("the unsafe setting {name} is {}accepted", if is_accepted { "" } else { "no longer " });
+    let edit = |hardening: &mut Hardening| {
+        hardening.accepted.remove(name);
+        hardening.accepted.extend(is_accepted.then(|| name.to_owned()));
+    };
+    change(&store(local), &event, &edit).await
+}
+
+async fn change(store: &Store, event: &str, edit: &dyn Fn(&mut Hardening)) -> Result<HardeningState> {
+    loop {
+        let stored = store.get::<Hardening>(KEY).await?;
+        let batch = Batch::new().expect(KEY, stored.as_ref().map_or(0, |stored| stored.revision));
+        let mut hardening = stored.map(|stored| stored.value).unwrap_or_default();
+        edit(&mut hardening);
+        match store.commit(batch.put(KEY, &hardening).event(Severity::Info, "SEC-1020", event)).await {
+            Ok(_) => return Ok(hardening.into()),
+            Err(cairn_service::Error::Conflict { .. }) => {}
+            Err(error) => return Err(error.into()),
+        }
+    }
+}
