@@ -157,6 +157,7 @@ impl Connection {
 
     fn answer(&self, encode: impl FnOnce(&mut Session, &mut Output)) {
         let state = &mut *self.state.borrow_mut();
+        let was_drained = state.output.is_empty();
         encode(&mut state.session, &mut state.output);
         if self.ended.get() || state.write_closed {
             state.output.clear();
@@ -164,8 +165,10 @@ impl Connection {
         if self.ended.get() || state.in_turn {
             return;
         }
-        if state.session.in_flight() == 0 {
-            state.send(&self.stream); // Nothing will come that could share this send.
+        // Replies wait to share a send, unless none can follow. A large one would leave the processor's cache.
+        let is_large = was_drained && state.output.len() >= LARGE_PAYLOAD_SIZE;
+        if is_large || state.session.in_flight() == 0 {
+            state.send(&self.stream);
         }
         let has_unsent = !state.output.is_empty() || state.transport.wants_write();
         if has_unsent || !state.input.is_empty() || state.is_closing() || state.is_pausing {
