@@ -4,11 +4,11 @@ use cairn_service::operation::{Error, Result};
 use cairn_types::Timestamp;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
+use time::{Date, OffsetDateTime};
 
 const YEAR_FIRST: u32 = 1970;
 /// A [`Timestamp`] ends soon after.
 const YEAR_MAX: u32 = 2500;
-const DAY_SECONDS: u64 = 86_400;
 
 /// A month, counted from January 1970.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -17,13 +17,13 @@ pub struct Month(u32);
 
 impl Month {
     pub fn of(time: Timestamp) -> Self {
-        let mut month = Self(0);
-        let mut left = time.saturating_since(Timestamp::default());
-        while let Some(rest) = left.checked_sub(month.length()) {
-            left = rest;
-            month = month.plus(1);
-        }
-        month
+        let date = OffsetDateTime::from_unix_timestamp(time.as_secs().cast_signed());
+        let date = date.expect("a timestamp ends before the year 2600");
+        Self::new(date.year().cast_unsigned(), date.month() as u32)
+    }
+
+    fn new(year: u32, number: u32) -> Self {
+        Self((year - YEAR_FIRST) * 12 + number - 1)
     }
 
     /// Parses `2027-01`, `current` or `last`.
@@ -41,7 +41,7 @@ impl Month {
         let (year, month) = text.split_once('-')?;
         let year: u32 = year.parse().ok().filter(|year| (YEAR_FIRST..=YEAR_MAX).contains(year))?;
         let month: u32 = month.parse().ok().filter(|month| (1..=12).contains(month))?;
-        Some(Self((year - YEAR_FIRST) * 12 + month - 1))
+        Some(Self::new(year, month))
     }
 
     #[must_use]
@@ -50,7 +50,9 @@ impl Month {
     }
 
     pub fn start(self) -> Timestamp {
-        Timestamp::default() + (0..self.0).map(|earlier| Self(earlier).length()).sum::<Duration>()
+        let month = time::Month::January.nth_next((self.0 % 12) as u8);
+        let first_day = Date::from_calendar_date(self.year().cast_signed(), month, 1).unwrap_or(Date::MAX);
+        Timestamp::from_secs(first_day.midnight().assume_utc().unix_timestamp().cast_unsigned())
     }
 
     pub fn end(self) -> Timestamp {
@@ -58,14 +60,7 @@ impl Month {
     }
 
     pub fn length(self) -> Duration {
-        let year = self.year();
-        let is_leap_year = year.is_multiple_of(4) && (!year.is_multiple_of(100) || year.is_multiple_of(400));
-        let days = match self.number() {
-            2 => 28 + u64::from(is_leap_year),
-            4 | 6 | 9 | 11 => 30,
-            _ => 31,
-        };
-        Duration::from_secs(days * DAY_SECONDS)
+        self.end().saturating_since(self.start())
     }
 
     fn year(self) -> u32 {
