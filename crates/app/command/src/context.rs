@@ -12,7 +12,7 @@ use cairn_types::{Duration, HostId};
 use cairn_wire::auth::{AuthError, ClusterKey, is_cluster_name};
 use cairn_wire::mds::{ClusterStat, CsInfo, MdsInfo, MdsReply, MdsRequest, SessionKind, VolumeInfo};
 use std::io::ErrorKind;
-use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::pin::pin;
 
@@ -168,14 +168,12 @@ impl Context {
 
     /// The address of this machine from which the metadata servers are reached.
     pub fn own_ip(&self) -> Result<IpAddr> {
-        let source = |mds: &SocketAddr| {
-            let socket = UdpSocket::bind(if mds.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" })?;
-            socket.connect(mds).and_then(|()| socket.local_addr())
-        };
+        cairn_env_real::networks::load(self.files().ok().as_ref().map(ClusterFiles::dir));
+        let source = |mds: &SocketAddr| cairn_env_real::networks::own_address_toward(*mds);
         // The list may begin with an address in a network that is gone.
         let all = self.mds()?;
         let found = all.iter().find_map(|mds| source(mds).ok()).map_or_else(|| source(&all[0]), Ok);
-        Ok(found.with_context(|| format!("find the route to {}", all[0]))?.ip())
+        found.with_context(|| format!("find the route to {}", all[0]))
     }
 
     /// This executable, as a command that uses the same cluster from any directory.
@@ -300,6 +298,7 @@ impl HostContext for Context {
 
 /// The key of a cluster, as this node has it.
 pub fn key_of(files: &ClusterFiles) -> Result<ClusterKey> {
+    cairn_env_real::networks::load(Some(files.dir()));
     files.key().map_err(|error| with_advice(files, error))
 }
 

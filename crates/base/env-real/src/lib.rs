@@ -26,6 +26,7 @@ pub mod life_lock;
 mod link;
 pub mod log;
 pub mod metrics;
+pub mod networks;
 pub mod offline;
 pub mod panics;
 mod polling;

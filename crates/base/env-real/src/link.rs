@@ -9,6 +9,7 @@
 
 mod admission;
 mod local;
+mod networks;
 mod offload;
 mod receive;
 
@@ -16,6 +17,7 @@ pub(crate) use offload::{offloaded_frames, offloaded_links};
 
 use crate::clock;
 use crate::cutter::Cutter;
+use crate::networks::{KeeperTask, LinkEnd, accept_spare, first_success, is_spare};
 use crate::polling::Poller;
 use crate::reactor::{Identity, Inner, State};
 use crate::socket::{self, Listener, ReadHalf, Socket, WriteHalf};
@@ -73,10 +75,12 @@ struct Link {
     traffic: offload::Traffic,
     /// Set while a link thread drives the socket. It then has the output, and there is no writer.
     offloaded: Option<offload::Offloaded>,
+    keeper: Option<KeeperTask>,
 }
 
 impl Link {
     fn end(&mut self) {
+        self.keeper = None;
         self.reader.take().inspect(AbortHandle::abort);
         self.writer.take().inspect(AbortHandle::abort);
     }
@@ -270,6 +274,9 @@ struct Shaker {
     heard: bool,
     /// It has closed the link without a word.
     knocked: bool,
+    /// It has a nonce, which tells this link from all others.
+    challenge: Vec<u8>,
+    end: LinkEnd,
 }
 
 impl Shaker {
@@ -277,7 +284,17 @@ impl Shaker {
         let (read, write) = socket.prepare().map_err(|error| format!("prepare the socket: {error}"))?;
         let cutter = Cutter::default();
         let admission = Admission::Plain;
-        Ok(Self { read, write, cutter, session: None, admission, heard: false, knocked: false })
+        Ok(Self {
+            read,
+            write,
+            cutter,
+            session: None,
+            admission,
+            heard: false,
+            knocked: false,
+            challenge: Vec::new(),
+            end: LinkEnd::Acceptor,
+        })
     }
 
     async fn send(&mut self, prefix: &[u8]) -> Result<(), LinkError> {
@@ -331,6 +348,7 @@ impl Shaker {
         self.send(&initiator.hello()).await?;
         let challenge = self.receive().await?;
         let (proof, proven) = initiator.challenged(&challenge)?;
+        self.challenge = challenge;
         self.send(&proof).await?;
         let verdict = self.receive().await?;
         let (peer, theirs) = match &self.session {
@@ -369,6 +387,7 @@ impl Shaker {
             }
         };
         self.send(&challenge).await?;
+        self.challenge = challenge;
         let proof = self.receive().await?;
         let (verdict, judged) = match &self.session {
             None => {
@@ -458,6 +477,13 @@ impl<P: Process + 'static> Inner<P> {
     async fn accept_link(self: &Rc<Self>, socket: Socket, counted: Handshaking<P>) -> Result<(), LinkError> {
         let limit = self.state().options.handshake_deadline;
         let handshake = async {
+            let socket = match socket {
+                Socket::Tcp(socket) if is_spare(&socket).await => {
+                    accept_spare(socket).await.map_err(|error| format!("spare connection: {error}"))?;
+                    return Ok(None);
+                }
+                other => other,
+            };
             let mut shaker = Shaker::accepted(socket, &self.trust).await?;
             match shaker.respond(&**self).await {
                 // Somebody only looked whether this port is open, as `cs create` does: not worth a line.
@@ -498,11 +524,13 @@ impl<P: Process + 'static> Inner<P> {
                 let handshake = async {
                     let mut shaker = Shaker::connected(socket, &inner.trust, with_tls).await?;
                     let peer = shaker.initiate(&*inner).await?;
+                    shaker.end = inner.dialer_of(addr, &peer);
                     inner.check_admission(&shaker).map(|()| (peer, shaker))
                 };
                 within(shake_limit, "the handshake", Box::pin(handshake)).await
             };
-            let mut outcome = attempt(inner.trust.roster().tls).await;
+            let delay = networks::second_attempt_after(addr);
+            let mut outcome = first_success(delay, async || attempt(inner.trust.roster().tls).await).await;
             if outcome.as_ref().is_err_and(|error| *error == LinkError::Auth(admission::tls_required())) {
                 outcome = attempt(true).await;
             }
@@ -525,6 +553,7 @@ impl<P: Process + 'static> Inner<P> {
 
     /// Steps `Up` and starts reading, unless the process has closed the link meanwhile.
     fn link_up(self: &Rc<Self>, link: LinkId, peer: Peer, shaker: Shaker) {
+        let keeper = shaker.start_keeper(&self.trust, peer.level);
         let Shaker { read, write, mut cutter, admission, .. } = shaker;
         cutter.set_authenticated();
         let state = &mut *self.state();
@@ -535,6 +564,7 @@ impl<P: Process + 'static> Inner<P> {
             let Err(reason) = inner.read_link(link, read, cutter).await;
             inner.link_down(link, reason);
         });
+        entry.keeper = keeper;
         entry.socket = Some(Rc::new(write));
         entry.admission = Some(admission);
         entry.reader = Some(reader.abort_handle());

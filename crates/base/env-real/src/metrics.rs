@@ -53,12 +53,11 @@ impl Reporter {
             (gauge::OFFLOADED_FRAMES, crate::link::offloaded_frames()),
             (gauge::ISOLATED_PANICS, crate::panics::isolated_count()),
         ];
-        Report {
-            build: env!("CARGO_PKG_VERSION").to_owned(),
-            gauges: gauges.map(|(name, value)| (name.to_owned(), value)).into(),
-            figures: meter.sample(now),
-            volumes: Vec::new(),
+        let mut gauges = gauges.map(|(name, value)| (name.to_owned(), value)).into();
+        if let Some(status) = crate::networks::ProcessStatus::of_this_process() {
+            status.write_gauges(&mut gauges);
         }
+        Report { build: env!("CARGO_PKG_VERSION").to_owned(), gauges, figures: meter.sample(now), volumes: Vec::new() }
     }
 }
 

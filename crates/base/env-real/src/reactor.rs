@@ -65,6 +65,8 @@ pub struct ReactorOptions {
     /// In each turn writes the links before it submits to the disks: for a process whose peers have more to do with a
     /// message than its own disk, such as the leader of a consensus group.
     pub send_first: bool,
+    /// Its links to chunk servers belong on the repair network, as those between chunk servers do.
+    pub repairs: bool,
     /// Where log lines go.
     pub log: LogSink,
 }
@@ -77,6 +79,7 @@ impl Default for ReactorOptions {
             connect_deadline: Duration::from_secs(3),
             output_max: cairn_wire::flow::OUTPUT_MAX,
             send_first: false,
+            repairs: false,
             log: stderr_sink(),
         }
     }
@@ -271,6 +274,7 @@ impl<P: Process + 'static> Reactor<P> {
             listener.set_nonblocking(true)?;
             sys::widen_backlog(std::os::fd::AsFd::as_fd(&listener))?;
             let listener = tokio::net::TcpListener::from_std(listener)?;
+            reactor.0.spawn(Rc::clone(&reactor.0).accept_on_other_network(listener.local_addr()?));
             match Listener::beside(&listener) {
                 Ok(near) => reactor.0.spawn(Rc::clone(&reactor.0).accept_links(near)),
                 Err(error) => reactor.0.state().log(&format!("links on this host will use TCP: {error}")),

@@ -87,7 +87,7 @@ pub async fn connect(addr: SocketAddr) -> io::Result<Socket> {
     {
         return Ok(Socket::Unix(stream));
     }
-    TcpStream::connect(addr).await.map(Socket::Tcp)
+    crate::networks::connect(addr).await.map(Socket::Tcp)
 }
 
 /// Waits until a Unix socket takes something again.

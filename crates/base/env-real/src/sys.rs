@@ -1,6 +1,8 @@
 //! System calls the standard library has no name for. Each wrapper is safe: it checks what the kernel trusts.
 #![allow(unsafe_code, reason = "thin wrappers around libc; no pointer leaves a function")]
 
+pub mod tcp;
+
 use cairn_types::Instant;
 use std::ffi::CString;
 use std::fs::{File, TryLockError};
@@ -115,35 +117,6 @@ fn set_option(fd: BorrowedFd<'_>, level: libc::c_int, name: libc::c_int, value: 
 pub fn widen_backlog(fd: BorrowedFd<'_>) -> io::Result<()> {
     // SAFETY: the call takes no pointer, and the descriptor is open.
     check(unsafe { libc::listen(fd.as_raw_fd(), libc::c_int::MAX) })
-}
-
-/// The kernel's counters of a TCP socket. None before Linux 4.1.
-pub fn tcp_transfer(fd: BorrowedFd<'_>) -> Option<cairn_wire::flow::Transfer> {
-    /// `struct tcp_info` as far as `tcpi_bytes_received`; that of libc may end earlier.
-    #[repr(C)]
-    #[derive(Default)]
-    struct TcpInfo {
-        earlier: [u64; 15],
-        bytes_acked: u64,
-        bytes_received: u64,
-    }
-    let mut info = TcpInfo::default();
-    let mut size = size_of::<TcpInfo>() as libc::socklen_t;
-    let mut queued = 0 as libc::c_int;
-    let fd = fd.as_raw_fd();
-    // SAFETY: the pointers and the size describe `info` and `size`, which live through the call.
-    check(unsafe { libc::getsockopt(fd, libc::IPPROTO_TCP, libc::TCP_INFO, (&raw mut info).cast(), &raw mut size) })
-        .ok()?;
-    // SAFETY: on a socket this request is SIOCOUTQ, which writes one int.
-    check(unsafe { libc::ioctl(fd, libc::TIOCOUTQ, &raw mut queued) }).ok()?;
-    let acknowledged = info.bytes_acked;
-    let unacknowledged = u64::try_from(queued).ok()?;
-    let received = info.bytes_received;
-    (size as usize == size_of::<TcpInfo>()).then_some(cairn_wire::flow::Transfer {
-        acknowledged,
-        unacknowledged,
-        received,
-    })
 }
 
 /// Reads a range of a file if all of it is in the page cache; never waits for the disk.

@@ -4,6 +4,7 @@
 //! that one.
 
 use cairn_env_real::log::write_line;
+use cairn_env_real::networks;
 use std::io;
 use std::net::{SocketAddr, TcpListener};
 use std::path::Path;
@@ -17,7 +18,7 @@ const ATTEMPT_PAUSE: Duration = Duration::from_millis(25);
 /// Listens on `wanted`. For port 0 it prefers the ports that are recorded in `dir`.
 pub(crate) async fn listen(dir: &Path, wanted: SocketAddr) -> io::Result<TcpListener> {
     if wanted.port() != 0 {
-        return TcpListener::bind(wanted);
+        return networks::listen(wanted);
     }
     let path = dir.join(FILE);
     let text = std::fs::read_to_string(&path).unwrap_or_default();
@@ -29,7 +30,7 @@ pub(crate) async fn listen(dir: &Path, wanted: SocketAddr) -> io::Result<TcpList
             Err(error) => write_line(&format!("cannot listen on port {port} as before: {error}")),
         }
     }
-    let listener = TcpListener::bind(wanted)?;
+    let listener = networks::listen(wanted)?;
     let first = recorded.first().map(|port| format!("{port}\n")).unwrap_or_default();
     let text = format!("{first}{}\n", listener.local_addr()?.port());
     // A full disk must not keep the server from starting.
@@ -41,12 +42,12 @@ pub(crate) async fn listen(dir: &Path, wanted: SocketAddr) -> io::Result<TcpList
 
 async fn bind_when_free(addr: SocketAddr) -> io::Result<TcpListener> {
     for _ in 1..ATTEMPTS_MAX {
-        match TcpListener::bind(addr) {
+        match networks::listen(addr) {
             Err(error) if error.kind() == io::ErrorKind::AddrInUse => tokio::time::sleep(ATTEMPT_PAUSE).await,
             outcome => return outcome,
         }
     }
-    TcpListener::bind(addr)
+    networks::listen(addr)
 }
 
 #[cfg(test)]

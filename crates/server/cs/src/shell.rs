@@ -21,7 +21,7 @@ use cairn_wire::mds::Location;
 use std::cell::{Cell, RefCell};
 use std::fs::File;
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, UdpSocket};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -146,6 +146,7 @@ pub async fn start(config: &CsRunConfig) -> Result<RunningCs, CsRunError> {
     };
     let journal = identity.journal.zip(log.as_ref()).map(|(id, log)| journal::config(id, log.size(), disk.size()));
     let wanted = config.listen.unwrap_or((Ipv4Addr::UNSPECIFIED, 0).into());
+    cairn_env_real::networks::load(config.key.dir());
     let listener = crate::port::listen(&config.dir, wanted).await;
     let listener = listener.map_err(|source| CsRunError::Listen { addr: wanted, source })?;
     let some_mds = *config.mds.first().or(mds_known.first()).expect("looked at above");
@@ -336,11 +337,7 @@ fn save_cluster_state(reactor: &Reactor<CsServer>, repository: Repository) {
 fn announced_address(listener: &TcpListener, mds: SocketAddr) -> io::Result<SocketAddr> {
     let mut addr = listener.local_addr()?;
     if addr.ip().is_unspecified() {
-        let any: IpAddr = if mds.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-        let probe = UdpSocket::bind((any, 0))?;
-        // Connecting a datagram socket sends nothing; it only asks the routing table.
-        probe.connect(mds)?;
-        addr.set_ip(probe.local_addr()?.ip());
+        addr.set_ip(cairn_env_real::networks::own_address_toward(mds)?);
     }
     Ok(addr)
 }

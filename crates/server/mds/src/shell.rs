@@ -16,7 +16,7 @@ use cairn_types::{ClusterId, Duration, Instant, MdsId, NodeId};
 use cairn_wire::auth::ClusterKey;
 use cairn_wire::{Effects, Event, NetEffect, Now, Process};
 use std::cell::RefCell;
-use std::net::{SocketAddr, TcpListener};
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::rc::Rc;
 
@@ -194,8 +194,9 @@ fn run_core(
         Err(error) if error.damaged => return Ok(Ended::Damaged(error.what)),
         Err(error) => return Err(RunError::Image(error)),
     };
+    cairn_env_real::networks::load(key.dir());
     // Only now: the check of a large image takes long, and a caller who is refused tries the next server at once.
-    let listener = TcpListener::bind(addr).map_err(|source| RunError::Listen { addr, source })?;
+    let listener = cairn_env_real::networks::listen(addr).map_err(|source| RunError::Listen { addr, source })?;
     let reactor_config = ReactorConfig {
         identity: Identity {
             key: key.clone(),

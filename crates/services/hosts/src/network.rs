@@ -1,11 +1,17 @@
 //! The addresses of this host, and changes of addresses.
 
 use crate::{Error, Result};
+use cairn_env_real::networks::other_address;
 pub use cairn_types::Network;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 
-/// True when this host has an address, or it is the wildcard.
+/// True for an address of this host, also while the host has only its address on the other network.
 pub fn is_own(ip: IpAddr) -> bool {
+    is_assigned(ip) || other_address(ip).is_some_and(is_assigned)
+}
+
+/// True when this host has an address, or it is the wildcard.
+pub fn is_assigned(ip: IpAddr) -> bool {
     let ip = ip.to_canonical();
     let is_listed = || if_addrs::get_if_addrs().ok().is_none_or(|all| all.iter().any(|found| found.ip() == ip));
     can_bind(ip) && (ip.is_loopback() || ip.is_unspecified() || is_listed())
@@ -13,7 +19,7 @@ pub fn is_own(ip: IpAddr) -> bool {
 
 /// True when a server can listen on an address. With `ip_nonlocal_bind`, that includes those of other hosts.
 pub fn can_bind(ip: IpAddr) -> bool {
-    UdpSocket::bind((ip, 0)).is_ok()
+    [ip].into_iter().chain(other_address(ip)).any(|ip| UdpSocket::bind((ip, 0)).is_ok())
 }
 
 /// The addresses of this host that other hosts may reach.

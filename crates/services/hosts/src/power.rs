@@ -12,7 +12,7 @@ use cairn_service::{Backoff, Duty};
 use serde::{Deserialize, Serialize};
 use std::fs::File;
 use std::io::ErrorKind;
-use std::net::{SocketAddr, TcpStream};
+use std::net::SocketAddr;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -49,7 +49,7 @@ impl Stopped {
 
     /// Looks at the ports of the metadata servers: whether each is open, or `None` when its host does not answer.
     fn probe(&self) -> Vec<Option<bool>> {
-        let is_open = |addr: SocketAddr| match TcpStream::connect_timeout(&addr, WATCH_PERIOD) {
+        let is_open = |addr: SocketAddr| match cairn_env_real::networks::connect_blocking(&addr, WATCH_PERIOD) {
             Ok(_) => Some(true),
             Err(error) => (error.kind() == ErrorKind::ConnectionRefused).then_some(false),
         };

@@ -1,7 +1,7 @@
 //! Whether servers accept connections from this machine.
 
 use std::io::ErrorKind;
-use std::net::{SocketAddr, TcpStream};
+use std::net::SocketAddr;
 use std::time::Duration;
 
 /// How long a server may take to accept a connection.
@@ -17,7 +17,7 @@ pub use cairn_admin::cluster::accepts;
 /// A line for each address that does not accept a connection.
 pub fn unreachable(servers: &[Named]) -> Vec<String> {
     let try_one = |(name, addr): &Named| {
-        let error = TcpStream::connect_timeout(addr, CONNECT_PATIENCE).err()?;
+        let error = cairn_env_real::networks::connect_blocking(addr, CONNECT_PATIENCE).err()?;
         let why = match error.kind() {
             ErrorKind::ConnectionRefused => "nothing listens there: the server is stopped, or has another address",
             ErrorKind::NetworkUnreachable => "this host has no route to that network",

@@ -185,7 +185,7 @@ pub async fn level(client: &LocalClient) -> Result<Level> {
 /// True when a connection to `addr` is accepted now. The cluster's view of a server lags by some seconds.
 #[boxed]
 pub async fn accepts(addr: std::net::SocketAddr) -> bool {
-    let connected = tokio::time::timeout(CONNECT_TIMEOUT, tokio::net::TcpStream::connect(addr)).await;
+    let connected = tokio::time::timeout(CONNECT_TIMEOUT, cairn_env_real::networks::connect(addr)).await;
     connected.is_ok_and(|stream| stream.is_ok())
 }
 

@@ -239,7 +239,8 @@ impl LocalClient {
             cluster: config.cluster,
             node: NodeId::Client(ClientId(0)),
         };
-        let mut options = ReactorOptions::default();
+        let repairs = config.purpose == cairn_wire::mds::jobs::AGENT_PURPOSE;
+        let mut options = ReactorOptions { repairs, ..ReactorOptions::default() };
         if serves_roster {
             options.log = Box::new(|_| ());
         }

@@ -3,7 +3,6 @@
 
 use std::net::SocketAddr;
 use std::time::Duration;
-use tokio::net::TcpStream;
 
 /// How long a client waits for stalled servers: as long as a call does.
 pub(crate) const WAIT_MAX: Duration = Duration::from_secs(60);
@@ -23,7 +22,7 @@ pub(crate) fn notice() -> String {
 pub(crate) async fn majority_accepts(servers: Vec<SocketAddr>) -> bool {
     let mut probes = tokio::task::JoinSet::new();
     for addr in &servers {
-        probes.spawn(tokio::time::timeout(PROBE_TIME_MAX, TcpStream::connect(*addr)));
+        probes.spawn(tokio::time::timeout(PROBE_TIME_MAX, cairn_env_real::networks::connect(*addr)));
     }
     2 * probes.join_all().await.iter().filter(|probe| matches!(probe, Ok(Ok(_)))).count() > servers.len()
 }

@@ -81,7 +81,7 @@ impl ForwardPorts {
 }
 
 pub(crate) fn bind(addr: SocketAddr) -> io::Result<TcpListener> {
-    TcpListener::bind(addr)
+    cairn_env_real::networks::listen(addr)
         .map_err(|error| io::Error::new(error.kind(), format!("listen for other gateways on {addr}: {error}")))
 }
 

@@ -26,7 +26,7 @@ use cairn_types::{ClusterId, CsId, Redundancy, VolumeId};
 use cairn_wire::auth::ClusterKey;
 use cairn_wire::mds::MdsRequest;
 use clap::Args;
-use std::net::{SocketAddr, TcpStream};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -215,7 +215,7 @@ fn find_alive(context: &Context, sources: &[PathBuf]) -> Result<Option<SocketAdd
     }
     known.cold_sort();
     known.dedup();
-    Ok(known.into_iter().find(|addr| TcpStream::connect_timeout(addr, PROBE_LIMIT).is_ok()))
+    Ok(known.into_iter().find(|addr| cairn_env_real::networks::connect_blocking(addr, PROBE_LIMIT).is_ok()))
 }
 
 fn read_sources(sources: &[PathBuf], name: &str) -> Result<scan::Scanned> {

@@ -84,6 +84,7 @@ impl Trust {
     }
 
     fn new(cluster_key: ClusterKey, node_key: NodeKey, is_stored: bool, roster: Roster) -> Arc<Self> {
+        crate::networks::remember(&roster);
         Arc::new(Self {
             cluster_key,
             node_key,
@@ -124,8 +125,15 @@ impl Trust {
         self.roster.subscribe()
     }
 
+    /// Ends when the networks have another revision than this.
+    pub(crate) async fn networks_changed(&self, revision: u64) {
+        // It cannot fail, because `self` has the sender.
+        let _ = self.changes().wait_for(|roster| roster.networks.revision != revision).await;
+    }
+
     /// Merges the cluster's roster into this process's, and returns whether that changed it.
     pub fn learn(&self, roster: &Roster) -> bool {
+        crate::networks::remember(roster);
         self.roster.send_if_modified(|known| {
             let merged = roster.clone().merged_with(known);
             let is_new = merged != **known;

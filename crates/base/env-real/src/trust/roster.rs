@@ -1,6 +1,7 @@
 //! The roster: the hosts of a cluster by their keys, and the rules for everyone else. Format:
 //! `docs/formats/security.md`.
 
+use crate::networks::Networks;
 use cairn_wire::envelope;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -61,6 +62,9 @@ pub struct Roster {
     pub nodes: BTreeMap<Fingerprint, Node>,
     /// Invitations that were not used yet.
     pub invitations: BTreeMap<Fingerprint, Invitation>,
+    /// It is here because a process needs it before it has reached the cluster.
+    #[serde(default, skip_serializing_if = "Networks::was_never_set")]
+    pub networks: Networks,
     /// Hashes of the keys of earlier passwords, which an expelled host may know.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub retired: BTreeSet<String>,
@@ -100,6 +104,7 @@ impl Roster {
         if copy.cluster != self.cluster {
             return self;
         }
+        self.networks.merge(&copy.networks);
         if copy.generation > self.generation {
             self.generation = copy.generation;
             self.tls = copy.tls;

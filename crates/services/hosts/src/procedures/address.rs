@@ -48,14 +48,14 @@ impl Server {
             bail!("two metadata servers would have the address {twice}; nothing was changed");
         }
         match moves.of(self.addr) {
-            Some(new) if !network::is_own(new.ip()) => {
+            Some(new) if !network::is_assigned(new.ip()) => {
                 bail!("{}; configure the network first, then repeat this command", network::lacking(new.ip()))
             }
             Some(new) if new.ip().is_loopback() && all.iter().any(|addr| !addr.ip().is_loopback()) => {
                 bail!("{} is a loopback address, which the other hosts cannot reach", new.ip())
             }
             Some(_) if self.peers.is_some() => refuse_clone(&self.name, self.addr),
-            None if !network::is_own(self.addr.ip()) => {
+            None if !network::is_assigned(self.addr.ip()) => {
                 bail!(
                     "{} is set to an address that is not among the old ones: {}",
                     self.name,
@@ -81,7 +81,7 @@ impl Server {
 }
 
 fn refuse_clone(name: &str, old: SocketAddr) -> Result<()> {
-    if !network::is_own(old.ip()) && answers(old) {
+    if !network::is_assigned(old.ip()) && answers(old) {
         bail!("{name} still answers at {old}, on another machine; if this host is a clone, run `cairn node new-id`");
     }
     Ok(())
@@ -110,12 +110,12 @@ fn rewrite(path: &Path, moves: &Moves) -> Result<()> {
 fn own_move(context: &dyn HostContext, word: &str, servers: &[Server], is_pending: bool) -> Result<Moves> {
     let new = network::parse(word)?.single().filter(|ip| !ip.is_unspecified());
     let new = new.ok_or_else(|| usage(format!("`{word}` is not the address of one host")))?;
-    if !network::is_own(new) {
+    if !network::is_assigned(new) {
         bail!("{}; configure the network first, then repeat this command", network::lacking(new));
     }
     let mut old: BTreeSet<IpAddr> = servers.iter().map(|it| it.addr.ip()).filter(|ip| !ip.is_unspecified()).collect();
-    if (old.remove(&new) && !is_pending) || old.iter().any(|ip| !network::is_own(*ip)) {
-        old.retain(|ip| !network::is_own(*ip));
+    if (old.remove(&new) && !is_pending) || old.iter().any(|ip| !network::is_assigned(*ip)) {
+        old.retain(|ip| !network::is_assigned(*ip));
     }
     if old.len() > 1 {
         return Err(usage(format!("the servers of this host have the addresses {}; give OLD=NEW", list(&old))));
@@ -185,7 +185,8 @@ impl Change {
         }
         self.plan_steps(&mut plan);
         let mds = context.mds()?;
-        let is_renumbering = self.has_pairs && mds.iter().any(|it| !network::is_own(moves.of(*it).unwrap_or(*it).ip()));
+        let is_renumbering =
+            self.has_pairs && mds.iter().any(|it| !network::is_assigned(moves.of(*it).unwrap_or(*it).ip()));
         if self.servers.iter().any(|it| it.peers.as_ref().is_some_and(|all| all.len() == 1)) && !self.has_pairs {
             plan.note("this host has the only metadata server, so each other host needs `cairn node address OLD=NEW`");
         }

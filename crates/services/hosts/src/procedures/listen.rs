@@ -47,7 +47,7 @@ pub fn own_address(context: &dyn HostContext, text: &str) -> Result<SocketAddr> 
 /// Refuses an address on which the server could not listen.
 pub(super) fn check_address(addr: SocketAddr) -> Result<()> {
     use std::io::ErrorKind;
-    match std::net::TcpListener::bind(addr).map_err(|error| error.kind()) {
+    match cairn_env_real::networks::listen(addr).map_err(|error| error.kind()) {
         Err(ErrorKind::AddrInUse) => {
             bail!("-a {addr}: another process listens there; stop it or choose another address")
         }

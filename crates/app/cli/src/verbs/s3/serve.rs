@@ -86,7 +86,7 @@ pub fn run(context: &Context, args: &ServeArgs) -> Result<()> {
     if link.ip().is_unspecified() {
         return Err(usage("--link needs an address that other hosts can connect to"));
     }
-    let own_link = (link.port() != 0).then(|| TcpListener::bind(link)).transpose();
+    let own_link = (link.port() != 0).then(|| cairn_env_real::networks::listen(link)).transpose();
     let own_link = own_link.with_context(|| format!("listen on {link}"))?;
     let listener = TcpListener::bind(addr).with_context(|| format!("listen on {addr}"))?;
     let endpoint = format!("{}://{}", if tls.is_some() { "https" } else { "http" }, listener.local_addr()?);

@@ -9,7 +9,7 @@ use cairn_env_real::{Identity, Reactor, ReactorConfig, ReactorOptions};
 use cairn_types::{ClusterId, CsId, NodeId};
 use cairn_wire::mds::{MdsReply, MdsRequest, SessionKind};
 use cairn_wire::{Effects, Event, Now, Process};
-use std::net::{SocketAddr, TcpListener};
+use std::net::SocketAddr;
 use std::time::Duration;
 
 /// How long a metadata server may take to say whether it reaches this machine.
@@ -78,7 +78,7 @@ impl Process for Door {
 /// # Errors
 /// When something listens there already, as the server that is replaced may.
 fn shut_out(context: &dyn HostContext, cluster: ClusterId, addr: SocketAddr, mds: &[Named]) -> Result<Vec<String>> {
-    let listener = TcpListener::bind(addr)?;
+    let listener = cairn_env_real::networks::listen(addr)?;
     let mut addr = listener.local_addr()?;
     if addr.ip().is_unspecified() {
         // The server will tell the others the same.
