@@ -416,6 +416,12 @@ groups:
         annotations:
           summary: "The probes between two hosts keep failing."
           command: "cairn -c {{ $labels.cluster }} explain {{ $labels.alert }}"
+      # network-path-lost
+      - alert: CairnNetworkPathLost
+        expr: max by (cluster, alert, severity, subject, host) (cairn_alert_active{rule="network-path-lost"})
+        annotations:
+          summary: "A host with two networks reaches others over only one."
+          command: "cairn -c {{ $labels.cluster }} explain {{ $labels.alert }}"
       # clock-wrong
       - alert: CairnClockWrong
         expr: max by (cluster, alert, severity, subject, host) (cairn_alert_active{rule="clock-wrong"})

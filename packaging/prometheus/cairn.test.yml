@@ -1112,6 +1112,24 @@ tests:
             exp_annotations:
               summary: "The probes between two hosts keep failing."
               command: "cairn -c bad explain network-fault"
+  - name: CairnNetworkPathLost
+    interval: 1m
+    input_series:
+      - series: 'cairn_alert_active{cluster="bad",instance="a",alert="network-path-lost",rule="network-path-lost",severity="warning"}'
+        values: _ 1+0x5
+      - series: 'cairn_alert_active{cluster="bad",instance="b",alert="network-path-lost",rule="network-path-lost",severity="warning"}'
+        values: _ 1+0x5
+      - series: 'cairn_alert_active{cluster="good",instance="c",alert="other",rule="other",severity="warning"}'
+        values: _ 1+0x5
+    alert_rule_test:
+      - {alertname: CairnNetworkPathLost, eval_time: 0m, exp_alerts: []}
+      - alertname: CairnNetworkPathLost
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: "bad", alert: "network-path-lost"}
+            exp_annotations:
+              summary: "A host with two networks reaches others over only one."
+              command: "cairn -c bad explain network-path-lost"
   - name: CairnClockWrong
     interval: 1m
     input_series:

@@ -353,6 +353,10 @@ fn the_cluster_keeps_a_placed_service_and_says_why_it_does_not_run() {
 /// Runs a script of `tests/lab`.
 fn run_in_lab(script: &str, more: &[&std::ffi::OsStr]) {
     needs!("python3", "debootstrap", "systemd-nspawn", "dpkg-deb", "strip");
+    run_lab_script(script, more);
+}
+
+fn run_lab_script(script: &str, more: &[&std::ffi::OsStr]) {
     if !process::is_root() {
         return process::skip("the lab needs root");
     }
@@ -372,6 +376,13 @@ fn the_procedures_of_the_guide_work_on_hosts_with_systemd() {
 fn high_availability_watches_its_hosts_and_the_commands_of_explain_repair_them() {
     needs!("openssl", "virsh");
     run_in_lab("watching.py", &[]);
+}
+
+#[test]
+#[ignore = "soak"]
+fn hosts_on_two_switches_use_both_and_outlast_either() {
+    needs!("python3", "ip", "unshare", "hostname");
+    run_lab_script("two_networks.py", &[]);
 }
 
 #[test]

@@ -4,6 +4,7 @@ use crate::devices::{self, Device};
 use crate::path::{self, PathLimits};
 use crate::read_value;
 use crate::tool::Tool;
+use cairn_env_real::networks::{Networks, Side};
 use cairn_types::{HostId, Timestamp};
 use cairn_wire::mds::{ClusterStat, CsState};
 use serde::{Deserialize, Serialize};
@@ -46,7 +47,7 @@ pub struct Storage {
 }
 
 /// A network interface on which a server listens.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Link {
     pub name: String,
@@ -55,6 +56,7 @@ pub struct Link {
     pub mtu: Option<u64>,
     /// True when it runs at half duplex.
     pub is_half_duplex: bool,
+    pub is_on_second_network: bool,
 }
 
 /// The time that it takes to connect to a server on another host.
@@ -90,6 +92,10 @@ pub struct Facts {
     pub storage: Vec<Storage>,
     /// The network interfaces that its servers use.
     pub links: Vec<Link>,
+    /// Addresses that its servers should have on one of two networks, and that no interface has.
+    pub missing_addresses: Vec<String>,
+    /// Addresses of its servers for which the cluster's second network has no pair.
+    pub unpaired_addresses: Vec<String>,
     /// Its round trips to the other hosts.
     pub round_trips: Vec<RoundTrip>,
     /// Logs and system files by name, if they were asked for.
@@ -123,11 +129,18 @@ impl Facts {
     }
 
     /// Examines this host and its servers. It blocks for up to half a minute.
-    pub fn collect(host: HostId, stat: &ClusterStat, with_files: bool) -> Self {
+    pub fn collect(host: HostId, stat: &ClusterStat, networks: &Networks, with_files: bool) -> Self {
         let mut facts = Self::of_this_host(host.to_string());
         let interfaces = if_addrs::get_if_addrs().unwrap_or_default();
         let interface = |addr: SocketAddr| interfaces.iter().find(|it| it.ip() == addr.ip().to_canonical());
-        let is_local = |addr: SocketAddr| addr.ip().is_loopback() || interface(addr).is_some();
+        let other = |addr: SocketAddr| networks.locate(addr.ip()).map(|(_, ip)| SocketAddr::new(ip, addr.port()));
+        let is_local = |addr: SocketAddr| {
+            addr.ip().is_loopback() || interface(addr).is_some() || other(addr).and_then(interface).is_some()
+        };
+        // Only hosts with chunk servers need to be on a repair network.
+        let has_store = |addr: SocketAddr| stat.cs.iter().any(|cs| cs.state.serves() && cs.addr.ip() == addr.ip());
+        let needs_both = |addr: SocketAddr| !networks.pairs.is_empty() && (!networks.is_for_repair || has_store(addr));
+        let on_both = |addr: SocketAddr| [addr].into_iter().chain(other(addr).filter(|_| needs_both(addr)));
         let mut add = |owner: String, role, path: &Path| {
             facts.storage.push(Storage { owner, role, devices: devices::below(path) });
         };
@@ -143,13 +156,24 @@ impl Facts {
             add(mds.mds.to_string(), Role::Metadata, Path::new(&mds.repository));
         }
         let all = chunk_servers().map(|cs| cs.addr).chain(stat.mds.iter().map(|mds| mds.addr));
-        let used: BTreeSet<&str> =
-            all.filter_map(interface).filter(|it| !it.is_loopback()).map(|it| it.name.as_str()).collect();
-        facts.links = used.into_iter().map(link).collect();
+        let own: BTreeSet<IpAddr> = all.filter(|addr| is_local(*addr)).map(|addr| addr.ip()).collect();
+        for addr in own.into_iter().filter(|ip| !ip.is_loopback()).flat_map(|ip| on_both(SocketAddr::new(ip, 0))) {
+            let side = networks.locate(addr.ip()).map(|(side, _)| side);
+            if side.is_none() && needs_both(addr) {
+                facts.unpaired_addresses.push(addr.ip().to_string());
+            }
+            match interface(addr).map(|found| link(&found.name, side == Some(Side::Second))) {
+                Some(link) if facts.links.contains(&link) => {}
+                Some(link) => facts.links.push(link),
+                None => facts.missing_addresses.push(addr.ip().to_string()),
+            }
+        }
         let running_mds = stat.mds.iter().filter(|mds| !stat.mds_silent.contains(&mds.mds)).map(|mds| mds.addr);
         let running = running_mds.chain(chunk_servers().filter(|cs| cs.state.serves()).map(|cs| cs.addr));
         let peers: BTreeMap<IpAddr, SocketAddr> = running.filter(|it| !is_local(*it)).map(|it| (it.ip(), it)).collect();
-        facts.round_trips = round_trips(peers.into_values());
+        let mut paired = interfaces.iter().filter_map(|found| networks.address_on(Side::First, found.ip()));
+        let network_count = if paired.any(|ip| needs_both(SocketAddr::new(ip, 0))) { 2 } else { 1 };
+        facts.round_trips = round_trips(peers.into_values().flat_map(|addr| on_both(addr).take(network_count)));
         if with_files {
             facts = facts.with_files();
         }
@@ -158,7 +182,7 @@ impl Facts {
     }
 }
 
-fn link(name: &str) -> Link {
+fn link(name: &str, is_on_second_network: bool) -> Link {
     // An address may have a label, such as `eth0:1`.
     let name = name.split(':').next().unwrap_or(name);
     let value = |file: &str| read_value(format!("/sys/class/net/{name}/{file}"));
@@ -167,6 +191,7 @@ fn link(name: &str) -> Link {
         speed_mbits: value("speed").and_then(|it| it.parse().ok()),
         mtu: value("mtu").and_then(|it| it.parse().ok()),
         is_half_duplex: value("duplex").is_some_and(|it| it == "half"),
+        is_on_second_network,
     }
 }
 

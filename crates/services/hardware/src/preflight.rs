@@ -17,7 +17,7 @@ const MBITS_ENOUGH: u64 = 10_000;
 /// The checks of a drive that no server uses yet.
 pub const DISK_CHECKS: [&str; 4] = ["write-cache", "raid", "system-disk", "shared-disk"];
 /// The further checks of a cluster.
-pub const CLUSTER_CHECKS: [&str; 12] = [
+pub const CLUSTER_CHECKS: [&str; 13] = [
     "shared-journal",
     "shared-enclosure",
     "drive-health",
@@ -25,6 +25,7 @@ pub const CLUSTER_CHECKS: [&str; 12] = [
     "link-speed",
     "mtu",
     "round-trip",
+    "second-network",
     "clock",
     "host-id",
     "failure-domains",
@@ -78,6 +79,7 @@ pub fn check(hosts: &[Facts], drives: Option<&[Drive]>, policy: Policy) -> Vec<F
         disks(host, policy, &mut found);
         network(host, &mut found);
         paths(host, &mut found);
+        second_network(host, &mut found);
         if let Some(drives) = drives {
             health(host, drives, &mut found);
         }
@@ -216,6 +218,24 @@ fn paths(host: &Facts, found: &mut Findings) {
     }
 }
 
+fn second_network(host: &Facts, found: &mut Findings) {
+    let name = &host.name;
+    for address in &host.missing_addresses {
+        let text = format!("No interface of {name} has {address}, so that host has only one network.");
+        found.add("second-network", Level::Error, text);
+    }
+    for address in &host.unpaired_addresses {
+        let text = format!("{name} has no second address. Run `cairn network set --add {address}=ADDRESS`.");
+        found.add("second-network", Level::Warning, text);
+    }
+    for link in host.links.iter().filter(|link| link.is_on_second_network) {
+        if host.links.iter().any(|first| !first.is_on_second_network && first.name == link.name) {
+            let text = format!("{} on {name} carries both networks, so they will fail together.", link.name);
+            found.add("second-network", Level::Warning, text);
+        }
+    }
+}
+
 fn health(host: &Facts, drives: &[Drive], found: &mut Findings) {
     let drives: Vec<&Drive> = drives.iter().filter(|drive| drive.host_id == host.host_id).collect();
     if !host.storage.is_empty() && drives.iter().all(|drive| drive.health == "stale") {
@@ -266,11 +286,18 @@ fn between_hosts(hosts: &[Facts], found: &mut Findings) {
         let text = format!("The enclosure {id} is a single point of failure for {}.", list(machines.values()));
         found.add("shared-enclosure", Level::Error, text);
     }
-    let mtus = machines_by(&|host| host.links.iter().filter_map(|link| Some(link.mtu?.to_string())).collect());
-    if mtus.len() > 1 {
-        let each: Vec<String> =
-            mtus.iter().map(|(mtu, machines)| format!("{mtu} on {}", list(machines.values()))).collect();
-        found.add("mtu", Level::Error, format!("The MTU differs: {}. Large packets may be lost.", each.join("; ")));
+    for is_second in [false, true] {
+        let mtus = machines_by(&|host| {
+            let links = host.links.iter().filter(|link| link.is_on_second_network == is_second);
+            links.filter_map(|link| Some(link.mtu?.to_string())).collect()
+        });
+        if mtus.len() > 1 {
+            let each: Vec<String> =
+                mtus.iter().map(|(mtu, machines)| format!("{mtu} on {}", list(machines.values()))).collect();
+            let place = if is_second { " on the second network" } else { "" };
+            let text = format!("The MTU differs{place}: {}. Large packets may be lost.", each.join("; "));
+            found.add("mtu", Level::Error, text);
+        }
     }
 }
 
@@ -295,6 +322,11 @@ mod tests {
             self.hosts[0].storage.push(Storage { owner: owner.into(), role, devices });
         }
 
+        fn add_second_link(&mut self, host: usize, name: &str, mtu: u64) {
+            let links = &mut self.hosts[host].links;
+            links.push(Link { name: name.into(), mtu: Some(mtu), is_on_second_network: true, ..links[0].clone() });
+        }
+
         fn share_a_journal_disk(&mut self) {
             ["CS#1", "CS#2"].into_iter().for_each(|owner| self.add(owner, Role::Journal, "ssd"));
         }
@@ -310,7 +342,7 @@ mod tests {
                 role: Role::Store,
                 devices: vec![Device { name: "sdb".into(), is_rotational: true, ..Device::default() }],
             }],
-            links: vec![Link { name: "eth0".into(), speed_mbits: Some(1000), mtu: Some(1500), is_half_duplex: false }],
+            links: vec![Link { name: "eth0".into(), speed_mbits: Some(1000), mtu: Some(1500), ..Link::default() }],
             round_trips: vec![RoundTrip { to: "peer".into(), micros: Some(200), ..RoundTrip::default() }],
             ..Facts::default()
         };
@@ -346,6 +378,11 @@ mod tests {
         (|s| s.hosts[0].round_trips[0].lost_segment_bytes = Some(1448), "mtu Error"),
         (|s| s.hosts[0].round_trips[0].micros = Some(5000), "round-trip Warning"),
         (|s| s.hosts[0].round_trips[0].micros = None, "round-trip Error"),
+        (|s| { s.add_second_link(0, "eth1", 9000); s.add_second_link(1, "eth1", 9000) }, ""),
+        (|s| { s.add_second_link(0, "eth1", 9000); s.add_second_link(1, "eth1", 1500) }, "mtu Error"),
+        (|s| s.add_second_link(0, "eth0", 1500), "second-network Warning"),
+        (|s| s.hosts[0].missing_addresses.push("10.0.1.1".into()), "second-network Error"),
+        (|s| s.hosts[0].unpaired_addresses.push("10.0.0.1".into()), "second-network Warning"),
         (|s| s.hosts[1].clock_offset_ms = -1500, "clock Warning"),
         (|s| s.hosts[1].host_id = "a".into(), "host-id Error"),
         (|s| s.drives[0].health = "warning", "drive-health Error"),

@@ -35,8 +35,11 @@ pub struct Survey {
     pub missing: Vec<String>,
 }
 
-async fn collect(host: HostId, stat: ClusterStat, with_files: bool) -> Result<Facts, Error> {
-    tokio::task::spawn_blocking(move || Facts::collect(host, &stat, with_files)).await.map_err(|_| Error::Stopped)
+async fn collect(handle: &Handle, host: HostId, stat: ClusterStat, with_files: bool) -> Result<Facts, Error> {
+    let networks = handle.run(async |local| Ok::<_, Error>(local.client.trust().roster().networks.clone())).await?;
+    tokio::task::spawn_blocking(move || Facts::collect(host, &stat, &networks, with_files))
+        .await
+        .map_err(|_| Error::Stopped)
 }
 
 /// Examines this host, and waits up to `patience` for the agents. A cluster that is not finalized has no answers.
@@ -57,7 +60,7 @@ pub async fn ask(
         Ok(Err(Error::Cluster(cairn_export::Error::NeedsUpgrade))) | Err(_) => {}
         Ok(outcome) => outcome?,
     }
-    let own = collect(host, stat.clone(), with_files).await?;
+    let own = collect(handle, host, stat.clone(), with_files).await?;
     let mut survey = Survey { hosts: vec![own], answers: replies.len(), missing: Vec::new() };
     for facts in replies.into_values() {
         if !survey.hosts.iter().any(|it| (&it.boot_id, &it.host_id) == (&facts.boot_id, &facts.host_id)) {
@@ -122,7 +125,7 @@ async fn answer_open(handle: &Handle, host: HostId, inbox: &mut Inbox<Request, F
     let store = handle.store();
     for Stored { key, value, .. } in inbox.open(&store).await? {
         if let MdsReply::Stat(stat) = handle.call(MdsRequest::Stat).await? {
-            inbox.answer(&store, &key, collect(host, *stat, value.with_files).await?).await?;
+            inbox.answer(&store, &key, collect(handle, host, *stat, value.with_files).await?).await?;
         }
     }
     Ok(())

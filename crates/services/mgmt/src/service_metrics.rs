@@ -7,6 +7,7 @@ use cairn_admin::attachments::Attachment;
 use cairn_admin::clocks::ClockReport;
 use cairn_admin::damage::{self, Damaged};
 use cairn_admin::directory_snapshots::Root;
+use cairn_admin::network::paths::HostInterface;
 use cairn_admin::network::{NetworkReport, ProbeResult};
 use cairn_admin::quotas::Quota;
 use cairn_alerts::{ActiveAlert, Severity};
@@ -138,6 +139,18 @@ fn network(out: &mut Families, report: Option<NetworkReport>) {
     let family = out.gauge("network_faults", &[], "Hosts and pairs of hosts whose probes keep failing.");
     if let Some(report) = &report {
         family.set(Vec::new(), report.faults.len() as f64);
+    }
+    let second = report.as_ref().and_then(|report| report.second.clone()).unwrap_or_default();
+    let labels = |on: &HostInterface| vec![on.host.clone(), on.network.to_owned(), on.address.clone()];
+    let help = "Bytes a second that a host sends and receives on one of two networks.";
+    let family = out.gauge("network_bytes_per_second", &["host", "network", "address"], help);
+    for interface in &second.interfaces {
+        family.set(labels(interface), interface.bytes_per_second as f64);
+    }
+    let help = "1 while a host reaches others only over its other network.";
+    let family = out.gauge("network_path_lost", &["host", "network", "address"], help);
+    for interface in &second.interfaces {
+        family.set(labels(interface), f64::from(second.lost.iter().any(|path| path.address == interface.address)));
     }
     let family = out.gauge("waiting_clients", &[], "Clients with a request that has waited for 30 seconds.");
     if let Some(report) = &report {

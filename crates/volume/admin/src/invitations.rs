@@ -2,10 +2,12 @@
 //!
 //! An invitation is a temporary host key. The new host connects with it, and replaces it with its own in one commit.
 
+use crate::network::second::{format_pair, parse_pair};
 use crate::nodes::{current, event, keys_of};
 use crate::{Error, Local, Result, cluster};
 use base64_simd::URL_SAFE_NO_PAD;
 use cairn_client::{LocalClient, roster};
+use cairn_env_real::networks::{AddressPair, Networks};
 use cairn_env_real::trust::{Invitation, Node, NodeKey, Roster, Trust};
 use cairn_macros::boxed;
 use cairn_types::{ClusterId, Timestamp};
@@ -31,6 +33,8 @@ pub struct Token {
     pub cluster: ClusterId,
     /// Metadata servers, with the fingerprints of their hosts.
     pub servers: Vec<(SocketAddr, [u8; 32])>,
+    /// The second addresses of those servers, so that a host can join while the first network is down.
+    pairs: Vec<AddressPair>,
     key: NodeKey,
 }
 
@@ -46,15 +50,22 @@ pub struct JoinToken {
 impl Token {
     fn encode(&self) -> String {
         let fields = (&self.cluster_name, self.cluster, &self.servers, self.key.seed());
-        format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode_to_string(cairn_wire::encode(&fields)))
+        let mut text = format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode_to_string(cairn_wire::encode(&fields)));
+        for pair in &self.pairs {
+            text.push('.');
+            text += &URL_SAFE_NO_PAD.encode_to_string(cairn_wire::encode(&format_pair(pair)));
+        }
+        text
     }
 
     /// Reads what [`invite`] has returned.
     pub fn parse(text: &str) -> Result<Self> {
         let read = || {
-            let bytes = URL_SAFE_NO_PAD.decode_to_vec(text.trim().strip_prefix(PREFIX)?).ok()?;
+            let mut parts = text.trim().strip_prefix(PREFIX)?.split('.');
+            let bytes = URL_SAFE_NO_PAD.decode_to_vec(parts.next()?).ok()?;
+            let pairs = parts.map(decode_pair).collect::<Option<_>>()?;
             let (cluster_name, cluster, servers, seed) = cairn_wire::decode("token", &bytes).ok()?;
-            Some(Self { cluster_name, cluster, servers, key: NodeKey::from_seed(seed) })
+            Some(Self { cluster_name, cluster, servers, pairs, key: NodeKey::from_seed(seed) })
         };
         let token = read().filter(|token| is_cluster_name(&token.cluster_name) && !token.servers.is_empty());
         token
@@ -70,8 +81,9 @@ impl Token {
     pub fn trust_as(&self, key: NodeKey) -> Arc<Trust> {
         let server = Node { name: String::new(), host: String::new(), joined_ns: 0, expelled_ns: None };
         let nodes = self.servers.iter().map(|(_, key)| (hex::encode(key), server.clone())).collect();
+        let networks = Networks { revision: 1, pairs: self.pairs.clone(), is_for_repair: false };
         // It names no cluster, so that nothing of it is merged into the real roster.
-        Trust::temporary(key, Roster { tls: true, nodes, ..Roster::default() })
+        Trust::temporary(key, Roster { tls: true, nodes, networks, ..Roster::default() })
     }
 
     /// Encrypts or decrypts a cluster key, as hexadecimal digits, with a pad that is used for nothing else.
@@ -102,6 +114,11 @@ impl Token {
     }
 }
 
+fn decode_pair(text: &str) -> Option<AddressPair> {
+    let pair: String = cairn_wire::decode("token", &URL_SAFE_NO_PAD.decode_to_vec(text).ok()?).ok()?;
+    parse_pair(&pair).ok()
+}
+
 /// The refusal of a token that is no longer valid.
 pub fn spent() -> Error {
     Error::Forbidden("the token was used, has expired or was cancelled; get a new one with `cairn node invite`".into())
@@ -124,10 +141,13 @@ pub async fn invite(local: &Local, count: usize, seconds: u64) -> Result<Vec<Joi
     let cluster_key = local.client.trust().cluster_key().to_hex();
     let now = local.clock().await?.present_time();
     let expires_at = now + Duration::from_secs(seconds);
+    let mut pairs = known.networks.pairs.clone();
+    pairs.retain(|pair| stat.mds.iter().any(|server| pair.first.contains(server.addr.ip())));
     let new = |_| Token {
         cluster_name: stat.name.clone(),
         cluster: stat.cluster,
         servers: servers.clone(),
+        pairs: pairs.clone(),
         key: NodeKey::generate(),
     };
     let tokens: Vec<Token> = (0..count).map(new).collect();
@@ -157,11 +177,14 @@ mod tests {
     fn a_token_is_read_back_and_a_truncated_one_is_refused() {
         let servers = vec![(SocketAddr::from(([10, 0, 0, 1], 2510)), [3; 32])];
         let key = NodeKey::from_seed([9; 32]);
-        let token = Token { cluster_name: "stor1".to_owned(), cluster: ClusterId([7; 16]), servers, key };
+        let token =
+            Token { cluster_name: "stor1".to_owned(), cluster: ClusterId([7; 16]), servers, pairs: Vec::new(), key };
         let text = token.encode();
         let read = Token::parse(&format!(" {text}\r\n")).unwrap();
         assert_eq!((&read.servers, read.key.fingerprint()), (&token.servers, token.key.fingerprint()));
         assert!((0..text.len()).all(|len| Token::parse(&text[..len]).is_err()));
         assert!(Token::parse(&Token { cluster_name: "../x".to_owned(), ..read }.encode()).is_err());
+        let paired = Token { pairs: vec![parse_pair("10.0.0.0/24=10.0.1.0/24").unwrap()], ..token };
+        assert_eq!(Token::parse(&paired.encode()).unwrap().pairs, paired.pairs);
     }
 }

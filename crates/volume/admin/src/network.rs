@@ -1,5 +1,8 @@
 //! Which hosts reach which, as the probes have found. Guide: `docs/guide/network.md`.
 
+pub mod paths;
+pub mod second;
+
 use crate::{Error, Result};
 use cairn_client::LocalClient;
 use cairn_macros::boxed;
@@ -8,6 +11,7 @@ use cairn_stdx::ColdSort;
 use cairn_types::NodeId;
 use cairn_wire::mds::network::{self, NetworkReply, NetworkRequest, NetworkStatus, ProbeOutcome};
 use cairn_wire::mds::{MdsError, MdsReply, MdsRequest};
+use paths::SecondNetwork;
 use serde::Serialize;
 use utoipa::ToSchema;
 
@@ -29,6 +33,8 @@ pub struct NetworkReport {
     pub faults: Vec<NetworkFault>,
     /// Clients with a request that has waited for 30 seconds, the oldest first.
     pub waiting: Vec<WaitingClient>,
+    /// Null for a cluster with one network.
+    pub second: Option<SecondNetwork>,
 }
 
 /// A host in a report on the network.
@@ -131,7 +137,7 @@ pub async fn report(client: &LocalClient) -> Result<NetworkReport> {
     };
     let renames = Renames::read(client).await;
     renames.apply_to_names(status.hosts.iter_mut().map(|host| &mut host.name).collect());
-    Ok(describe(&status))
+    Ok(NetworkReport { second: paths::report(client).await?, ..describe(&status) })
 }
 
 /// The status with the names of its hosts.
@@ -157,6 +163,7 @@ pub fn describe(status: &NetworkStatus) -> NetworkReport {
         is_truncated: status.is_truncated,
         faults: status.faults.iter().map(|fault| describe_fault(fault, &name)).collect(),
         waiting: status.stalls.iter().map(waiting).collect(),
+        second: None,
     }
 }
 

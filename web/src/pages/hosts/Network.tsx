@@ -7,6 +7,7 @@ import { Action, ActionDialog } from "../../ui/dialogs";
 import { None, Notice, Status, type Tone } from "../../ui/display";
 import { Empty, Loaded, Panel } from "../../ui/layout";
 import { type Columns, Table } from "../../ui/Table";
+import { SecondNetwork } from "./SecondNetwork";
 
 type Report = Schemas["NetworkReport"];
 type Host = Schemas["NetworkHost"];
@@ -106,6 +107,7 @@ export function Network() {
       <Panel title="Network">
         <Loaded query={query}>{(report) => <Matrix report={report} />}</Loaded>
       </Panel>
+      {query.data?.is_probed && <SecondNetwork second={query.data.second ?? undefined} />}
     </>
   );
 }

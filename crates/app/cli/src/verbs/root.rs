@@ -111,7 +111,7 @@ pub enum Verb {
     /// Runs the processes of the Kubernetes CSI driver.
     #[command(subcommand, add = PROTOCOLS)]
     Csi(csi::CsiCommand),
-    /// Shows which hosts reach which.
+    /// Shows which hosts reach which, and sets a second network.
     #[command(subcommand, add = MONITORING)]
     Network(network::NetworkCommand),
     /// Shows the time by which things expire, and confirms it after a step.

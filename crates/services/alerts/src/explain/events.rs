@@ -249,6 +249,8 @@ static EVENTS: &[Entry] = &[
         "It has all its data, and is replicated as before.", &[REPLICATIONS]),
     ("BRG-3001", Ok, "The move of a volume to another cluster has ended, or was cancelled.",
         "The volume is writable in one cluster.", &[("cairn volume moves", "List the moves")]),
+    ("NET-1001", Ok, "The second network was set or removed.",
+        "Every process follows within seconds, and keeps its links.", &[("cairn network show", "Show both networks")]),
     ("SEC-1001", Ok, "A host has registered its key, with the cluster password or an invitation.",
         "It has full access to the cluster. If you do not know it, expel it.", &[NODES]),
     ("SEC-1002", Warning, "A host was expelled.",

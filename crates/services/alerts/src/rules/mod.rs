@@ -213,6 +213,8 @@ pub static RULES: &[Rule] = &[
         "A read, write or flush of a client has waited for 30 seconds."),
     rule("network-fault", &[Warning, Critical], 5, Check::State(network::faults),
         "The probes between two hosts keep failing. Critical if one host fails with several others."),
+    rule("network-path-lost", &[Warning], 15, Check::State(network::lost_paths),
+        "A host with two networks reaches others over only one."),
     rule("allocation-failing", &[Critical], 5, Check::State(data::allocation),
         "A new chunk could not be placed within the last 75 seconds."),
     rule("repair-suspended", &[Warning, Critical], 10, Check::State(data::suspended),

@@ -6,6 +6,7 @@ use crate::alert::typable;
 use crate::finding::count;
 use crate::{Finding, Subject, View};
 use cairn_admin::clocks::{WrongClock, describe_offset};
+use cairn_admin::network::paths::LostPath;
 use cairn_admin::network::{NetworkFault, ProbeResult, WaitingClient};
 use cairn_types::NodeId;
 use std::collections::BTreeMap;
@@ -72,6 +73,23 @@ pub(super) fn faults(view: &View) -> Vec<Condition> {
         }
     };
     view.network.faults.iter().map(condition).collect()
+}
+
+pub(super) fn lost_paths(view: &View) -> Vec<Condition> {
+    let mut conditions: Vec<Condition> = Vec::new();
+    for LostPath { host, network, address, cause } in view.network.second.iter().flat_map(|second| &second.lost) {
+        if let Some(earlier) = conditions.iter_mut().find(|earlier| earlier.host.as_ref() == Some(host)) {
+            earlier.finding.cause += &format!(" {cause}");
+            continue;
+        }
+        let effect = "I/O goes on over the other network, with less bandwidth. It stops if that fails too.";
+        let finding = Finding::new(Warning, cause.clone(), effect)
+            .run("cairn network show", "Show both networks; if all hosts have lost one, suspect its switch")
+            .run("ip address", format!("On {host}, check that the interface with {address} is up"))
+            .run("cairn preflight", "Look for a firewall or a wrong MTU");
+        conditions.push(of_host(host, format!("{host} has lost a path on the {network} network ({address})"), finding));
+    }
+    conditions
 }
 
 pub(super) fn waiting(view: &View) -> Vec<Condition> {

@@ -130,6 +130,16 @@ fn lose_large_packets(view: &mut View, peers: &[u32]) {
     view.network = cairn_admin::network::describe(&NetworkStatus { hosts, faults: vec![fault], ..Default::default() });
 }
 
+fn lose_paths(view: &mut View) {
+    let lost = ["first", "second"].map(|network| cairn_admin::network::paths::LostPath {
+        host: "node0".into(),
+        network,
+        address: "10.0.1.1".into(),
+        cause: format!("The {network} network fails."),
+    });
+    view.network.second.get_or_insert_default().lost = lost.into();
+}
+
 fn wait(view: &mut View) {
     let client = cairn_admin::network::WaitingClient {
         host: "node0".into(),
@@ -182,6 +192,7 @@ const CASES: &[Case] = &[
     (|v| replication(v, "diverged", Some(1)), "replication-diverged WARNING"),
     (|v| lose_large_packets(v, &[1]), "network-fault:node0_node1 WARNING"),
     (|v| lose_large_packets(v, &[1, 2]), "network-fault:node0 CRITICAL"),
+    (lose_paths, "network-path-lost:node0 WARNING"),
     (wait, "io-waiting:node0 CRITICAL"),
     (|v| wrong_clock(v, Some(1)), "clock-wrong:node1 WARNING"),
     (|v| wrong_clock(v, None), "clock-wrong:node1 CRITICAL"),
