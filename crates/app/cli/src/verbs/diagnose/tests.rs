@@ -96,6 +96,7 @@ fn troubled() -> View {
     };
     let slow = Latency { read_us: 2e6, write_us: 0.0 };
     View {
+        audit: None,
         repair_warning: Some("why".into()),
         stat,
         timeline: Timeline { events, ..Timeline::default() },
