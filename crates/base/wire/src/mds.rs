@@ -21,6 +21,7 @@ pub mod layers;
 pub mod locality;
 pub mod network;
 pub mod parameters;
+pub mod qos;
 pub mod quotas;
 pub mod replicas;
 mod reply;

@@ -61,6 +61,6 @@ pub use redundancy::reach::FailingPaths;
 pub use services::{put_service_value, service_key, service_values};
 pub use state::Meta;
 pub use storage::kv::{BaseKv, Kv, MemKv, Memtable, Overlay, Pairs};
-pub use storage::{record, schema, versioned};
+pub use storage::{record, schema, tiers, versioned};
 pub use userkv::KV_KEY_MAX;
 pub use volume::minimum::MinimumCheck;

@@ -9,7 +9,7 @@ use crate::nodes::fleet::Fleet;
 use crate::nodes::servers;
 use crate::nodes::sessions::Sessions;
 use crate::redundancy::placement::domain_of;
-use crate::redundancy::{rebalance, relocate};
+use crate::redundancy::rebalance;
 use crate::storage::keys;
 use crate::storage::record::{Balance, Inode, Server, Standing};
 use crate::storage::versioned::{DataRole, decode_row};
@@ -216,9 +216,17 @@ fn count_misplaced(tx: &Tx, fleet: &Fleet, volume: VolumeId, job: &mut Move, mut
             }
             step -= 1;
             let chunk = chunks::chunk(tx, data, index).expect("listed above");
-            let on_tier = chunk.currents().filter(|cs| !relocate::is_off_tier(tx, fleet, *cs, &policy));
-            let placed: BTreeSet<_> =
-                on_tier.map(|cs| domain_of(servers::slots(tx, fleet), cs, policy.domain as usize)).collect();
+            let mut placed = BTreeSet::new();
+            for (tier, share) in policy.shares() {
+                let on_tier = chunk.currents().filter(|cs| fleet.servers[cs].tier == tier);
+                let domains = on_tier.map(|cs| domain_of(servers::slots(tx, fleet), cs, policy.domain as usize));
+                let count_max = placed.len() + share;
+                for domain in domains {
+                    if placed.len() < count_max {
+                        placed.insert(domain);
+                    }
+                }
+            }
             let wanted = chunk.currents().count().min(policy.replicas.into());
             found += wanted.saturating_sub(placed.len()) as u64 * policy.chunk_size();
         }

@@ -33,6 +33,7 @@ use crate::state::{Meta, decode_record};
 use crate::storage::keys;
 use crate::storage::kv::{BaseKv, MemKv};
 use crate::storage::record::{Chunk, ChunkState, Dentry, Inode, Member, Presence, Server, StaleCopy};
+use crate::storage::tiers::Tiers;
 use crate::tx::Tx;
 use crate::volume::chunks::{self, chunks_end};
 use cairn_stdx::{ColdSort, planted};
@@ -533,11 +534,11 @@ impl Recovery<'_> {
             };
             policy.replicas = redundancy.replicas();
             policy.minimum = redundancy.minimum();
-            policy.tier = copies()
+            policy.tiers = copies()
                 .filter_map(|(cs, _)| self.meta.fleet.servers.get(cs))
                 .map(|server| server.tier)
                 .min()
-                .unwrap_or(policy.tier);
+                .map_or(policy.tiers, Tiers::only);
             if self.is_of_layer(volume) {
                 let inode = Inode::new(InodeKind::Volume, 0o600, 0, 0, policy, self.options.wall_ns);
                 self.inodes.insert(InodeId(volume.0), inode);
@@ -798,6 +799,7 @@ impl Recovery<'_> {
             let now = self.inodes[&InodeId(volume.0)].size;
             self.report.problems.push(Problem::Grown { volume, before, now });
         }
+        self.restore_fast_replicas();
         // A snapshot saves a file that has grown, and must then see its layers and its key.
         for (&volume, &head) in &self.heads {
             self.meta.layers().change_extras(volume, |extras| extras.head = Some(head));

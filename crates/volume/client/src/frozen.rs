@@ -149,6 +149,11 @@ impl FrozenReads {
         let owner = Owner { volume: OWNER, slot, ask: Ask::Read { part: id } };
         ctx.servers.send(&mut ctx.io, number, Rc::new(pending.packet()), owner);
         local.into_iter().for_each(|number| ctx.servers.preconnect(&mut ctx.io, number));
+        for replica in &pending.read.entry.replicas {
+            if let Some(other) = ctx.servers.known(replica.cs) {
+                ctx.servers.preconnect_if_faster(&mut ctx.io, other, number);
+            }
+        }
     }
 
     fn finish(&mut self, ctx: &mut Ctx<'_>, id: u64, reply: FrozenReply) {

@@ -21,6 +21,7 @@ mod lag;
 mod late_reads;
 mod progress;
 mod read_lag;
+mod read_tiers;
 mod request;
 mod second_link;
 
@@ -45,6 +46,7 @@ use lag::Lag;
 use late_reads::{LateReads, ReadLatency};
 use progress::{Congestion, LinkSample};
 use read_lag::ReadCost;
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
 use std::rc::Rc;
@@ -428,18 +430,19 @@ impl Servers {
         self.hosts.contains(&host)
     }
 
-    /// A sort key among servers at the same [`Servers::distance`] for a read on `host`; the lowest wins. That is a
-    /// local server while it answers promptly, and otherwise the least loaded. One that was late or is known to be slow
-    /// comes last.
-    pub(crate) fn read_cost(&self, number: u32, host: HostId, now: Instant) -> (bool, bool, usize) {
+    /// A sort key among servers at the same [`Servers::distance`] for a read on `host`; the lowest wins. Within the
+    /// highest tier, that is a local server while it answers promptly, and otherwise the least loaded. One that was
+    /// late or is known to be slow comes last.
+    pub(crate) fn read_cost(&self, number: u32, host: HostId, now: Instant) -> (bool, Reverse<u8>, bool, usize) {
         let server = &self.servers[number as usize];
         let is_avoided = server.is_slow || server.read_latency.is_avoided(now);
+        let tier = Reverse(server.tier);
         if !self.is_on(number, host) {
-            return (is_avoided, true, self.load(number) + 2);
+            return (is_avoided, tier, true, self.load(number) + 2);
         }
         let oldest = server.window.iter().flatten().next().map(|sent| Asked(sent.at, sent.delivered));
         let is_behind = !server.waiting.is_empty() || !server.reads.is_prompt(now, oldest);
-        (is_avoided, is_behind, self.load(number) + if server.reads.is_sluggish(now) { 4 } else { 0 })
+        (is_avoided, tier, is_behind, self.load(number) + if server.reads.is_sluggish(now) { 4 } else { 0 })
     }
 
     /// Opens the link to a server that nobody needs yet. Reads go to servers that have one.

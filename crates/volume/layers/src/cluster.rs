@@ -7,6 +7,7 @@ use crate::{Backend, Error};
 use cairn_env::block::BlockError;
 use cairn_types::{Duration, Instant, LayerId, Level, VolumeId};
 use cairn_wire::mds::layers::{Chain, ChainOf, LayerInfo, LayerReply, LayerRequest, LiveMerge, LongChain};
+use cairn_wire::mds::qos::Qos;
 use cairn_wire::mds::services::{Change, ServiceReply, ServiceRequest};
 use cairn_wire::mds::{MdsReply, MdsRequest};
 use futures::FutureExt;
@@ -249,8 +250,14 @@ impl Cluster {
     /// # Errors
     /// As [`Cluster::call`].
     pub async fn chain(&self, of: ChainOf) -> Result<Chain, Error> {
+        Ok(self.chain_and_qos(of).await?.0)
+    }
+
+    #[cairn_macros::boxed]
+    pub(crate) async fn chain_and_qos(&self, of: ChainOf) -> Result<(Chain, Qos), Error> {
         let pick = |reply| match reply {
-            LayerReply::Chain(chain) if !chain.layers.is_empty() => Ok(*chain),
+            LayerReply::Chain(chain) if !chain.layers.is_empty() => Ok((*chain, Qos::default())),
+            LayerReply::ChainWithQos(chain, qos) if !chain.layers.is_empty() => Ok((*chain, qos)),
             other => Err(other),
         };
         self.ask(LayerRequest::Chain(of), pick).await

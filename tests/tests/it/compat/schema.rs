@@ -30,6 +30,7 @@ const NOT_POSTCARD: &[&str] = &[
     "Report",
     "Scope",
     "StoredReservations",
+    "Tiers",
     "Timestamp",
     "Versioned",
 ];

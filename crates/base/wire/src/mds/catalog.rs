@@ -1,6 +1,7 @@
 //! Tags, limits, templates and clones of block volumes.
 
 use super::MdsError;
+use super::qos::Qos;
 use super::stripes::Encoding;
 use cairn_types::{FailureDomain, LayerId, Redundancy, VolumeId};
 use serde::{Deserialize, Serialize};
@@ -148,6 +149,15 @@ pub enum CatalogRequest {
     DetailsAndUse {
         volumes: Vec<VolumeId>,
     },
+    /// As `TemplateSet`, with further settings. Of [`super::qos::LEVEL`].
+    TemplateSetWithQos {
+        name: String,
+        settings: Settings,
+        qos: Qos,
+        create: bool,
+    },
+    /// The reply is [`CatalogReply::TemplateQos`]. Of [`super::qos::LEVEL`].
+    TemplateQos,
 }
 
 /// Replies to [`CatalogRequest`]. New variants go at the end.
@@ -159,11 +169,13 @@ pub enum CatalogReply {
     Templates(Vec<(String, Settings)>),
     /// Details, each with the bytes that the volume and its snapshots use at most, before replication and parity.
     DetailsAndUse(Vec<(VolumeDetails, u64)>),
+    /// The templates that have such settings, by name.
+    TemplateQos(Vec<(String, Qos)>),
 }
 
 impl CatalogRequest {
     /// True when the request changes nothing.
     pub fn is_read(&self) -> bool {
-        matches!(self, Self::Details { .. } | Self::DetailsAndUse { .. } | Self::Templates)
+        matches!(self, Self::Details { .. } | Self::DetailsAndUse { .. } | Self::Templates | Self::TemplateQos)
     }
 }

@@ -148,7 +148,7 @@ pub enum CutStatus {
 #[expect(missing_docs, reason = "each variant describes its fields")]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LayerRequest {
-    /// The reply is [`LayerReply::Chain`].
+    /// The reply is [`LayerReply::Chain`] or [`LayerReply::ChainWithQos`].
     Chain(ChainOf),
     /// Children of a layer with ids above `after`; answered by [`LayerReply::Layers`], empty at the end.
     Children {
@@ -364,6 +364,8 @@ pub enum LayerReply {
     LiveMerge(LiveMerge),
     /// A few long chains, the longest first.
     LongChains(Vec<LongChain>),
+    /// In place of `Chain` for a block volume with further limits. Of [`super::qos::LEVEL`].
+    ChainWithQos(Box<Chain>, super::qos::Qos),
 }
 
 /// The start of the keys by which readers keep their place while they step aside for a snapshot of a volume.

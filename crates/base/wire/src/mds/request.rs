@@ -636,6 +636,9 @@ impl MdsRequest {
                 services::ServiceRequest::EventFacts { .. } | services::ServiceRequest::CommitAudited { .. },
             ) => Level::FACTS,
             Self::Catalog(catalog::CatalogRequest::DetailsAndUse { .. }) => Level::USED_SPACE,
+            Self::Catalog(
+                catalog::CatalogRequest::TemplateSetWithQos { .. } | catalog::CatalogRequest::TemplateQos,
+            ) => qos::LEVEL,
             Self::Layer(_) | Self::Catalog(_) | Self::Job(_) | Self::Service(_) | Self::Stripe(_) => Level::SERVICES,
             Self::UnlinkIn { .. } => Level::SERVICES,
             Self::CreateUnnamed(_) => Level::UNNAMED_FILES,

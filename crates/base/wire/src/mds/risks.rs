@@ -50,4 +50,8 @@ pub struct Risks {
     /// The metadata servers that have found acknowledged writes missing, each with the last such time in nanoseconds
     /// since 1970.
     pub lost_writes: Vec<(MdsId, u64)>,
+    /// Chunks of hybrid volumes that lack a fast replica, and for which the fast tier has no room.
+    pub slow_chunks: u64,
+    /// The volume of one of them, for people.
+    pub slow_example: Option<String>,
 }

@@ -9,7 +9,7 @@ use crate::storage::keys;
 use crate::storage::versioned::{Layer, decode_row};
 use crate::stripes;
 use crate::tx::Tx;
-use crate::volume::{catalog, chunks, leases};
+use crate::volume::{catalog, chunks, leases, qos};
 use cairn_types::{Epoch, LayerId, VolumeId};
 use cairn_wire::mds::file_layers::FileLayerRequest;
 use cairn_wire::mds::layers::{Chain, ChainOf, LayerInfo, LayerReply, LayerRequest, LayerState, SnapshotInfo};
@@ -22,7 +22,12 @@ const SNAPSHOTS_MAX: usize = LIST_MAX / 2;
 
 pub(crate) fn layer_query(tx: &Tx, sessions: &Sessions, fleet: &Fleet, request: &LayerRequest) -> Answer {
     match request {
-        LayerRequest::Chain(of) => reply(LayerReply::Chain(Box::new(chain(tx, sessions, fleet, *of)?))),
+        LayerRequest::Chain(of) => {
+            let chain = Box::new(chain(tx, sessions, fleet, *of)?);
+            let ChainOf::Volume(volume) = of else { return reply(LayerReply::Chain(chain)) };
+            let qos = qos::limits(tx, &layers::extras(tx, *volume));
+            reply(if qos.is_empty() { LayerReply::Chain(chain) } else { LayerReply::ChainWithQos(chain, qos) })
+        }
         LayerRequest::Children { layer, after } => {
             let ids = tx.index_of(keys::CHILD, layer.0, after.0, CHILDREN_MAX).into_iter().map(LayerId);
             let infos = ids.map(|id| Ok(layer_info(tx, sessions, id, layers::layer(tx, id)?)));

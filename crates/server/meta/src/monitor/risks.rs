@@ -3,6 +3,7 @@
 use crate::monitor::health_events;
 use crate::nodes::fleet::Fleet;
 use crate::nodes::lost_writes;
+use crate::redundancy::hybrid::{Pass, Shortfall};
 use crate::redundancy::upkeep::Upkeep;
 use crate::redundancy::{colocation, damaged, repair};
 use crate::storage::record::Chunk;
@@ -24,7 +25,14 @@ pub(crate) fn query(tx: &Tx, fleet: &Fleet, upkeep: &Upkeep, request: &RiskReque
         RiskRequest::Status => {
             let first = colocation::list(tx, Place::default(), VolumeId(u64::MAX), usize::from(colocated_chunks > 0));
             let colocated_example = first.first().map(|(volume, _)| health_events::describe_volume(tx, *volume));
-            RiskReply::Status(Risks { colocated_chunks, colocated_example, lost_writes: lost_writes::list(tx) })
+            let slow = Shortfall::load(tx, Pass::Finished);
+            RiskReply::Status(Risks {
+                colocated_chunks,
+                colocated_example,
+                lost_writes: lost_writes::list(tx),
+                slow_chunks: slow.chunk_count,
+                slow_example: (slow.chunk_count > 0).then(|| health_events::describe_volume(tx, slow.example)),
+            })
         }
         RiskRequest::Colocated(volume) => {
             let own = colocation::list(tx, (*volume, 0), VolumeId(volume.0.saturating_add(1)), CHUNKS_MAX);

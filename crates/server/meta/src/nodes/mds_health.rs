@@ -200,6 +200,7 @@ fn grows(tx: &Tx, sessions: &Sessions, request: &MdsRequest) -> bool {
         }
         SetXattr { .. } | Layer(LayerRequest::File(FileLayerRequest::Clone { .. })) => true,
         Catalog(CatalogRequest::Create { .. } | CatalogRequest::TemplateSet { .. }) => true,
+        Catalog(CatalogRequest::TemplateSetWithQos { .. }) => true,
         Layer(LayerRequest::CutBegin { .. } | LayerRequest::ReceiveBegin { .. }) => true,
         Stripe(StripeRequest::DraftBegin { .. } | StripeRequest::DraftGroup { .. }) => true,
         _ => false,

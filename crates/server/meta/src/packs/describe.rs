@@ -26,12 +26,12 @@ const QUOTA_LEFT_MIN: u64 = 64 << 20;
 
 /// The class in which a file, or the new files of a directory, are to be stored.
 pub(super) fn class_of(tx: &Tx, id: InodeId) -> Option<StorageClass> {
-    let Policy { replicas, minimum, domain, tier, .. } = tx.inode(id).ok()?.policy;
+    let Policy { replicas, minimum, domain, tiers, .. } = tx.inode(id).ok()?.policy;
     Some(StorageClass {
         replicas,
         minimum,
         domain,
-        tier,
+        tier: tiers.base(),
         encoding: layers::extras(tx, VolumeId::of_inode(id)).encoding,
     })
 }

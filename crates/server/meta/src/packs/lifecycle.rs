@@ -10,6 +10,7 @@ use crate::jobs;
 use crate::layers::{self, lease};
 use crate::storage::keys;
 use crate::storage::record::{ChunkState, Inode, Policy};
+use crate::storage::tiers::Tiers;
 use crate::storage::versioned::DataRole;
 use crate::stripes::own_family;
 use crate::tx::Tx;
@@ -39,7 +40,7 @@ fn pack_size() -> u64 {
 /// The inode of an empty pack.
 pub(crate) fn new_inode(class: StorageClass, now: Timestamp) -> Inode {
     let StorageClass { replicas, minimum, domain, tier, .. } = class;
-    let policy = Policy { replicas, minimum, domain, tier, ..Policy::default() };
+    let policy = Policy { replicas, minimum, domain, tiers: Tiers::only(tier), ..Policy::default() };
     let mut inode = Inode::new(InodeKind::File, 0, 0, 0, policy, now);
     inode.size = pack_size();
     inode

@@ -372,6 +372,19 @@ impl Recovery<'_> {
         self.inodes.insert(InodeId(volume.0), inode);
     }
 
+    /// Gives the layers that are newer than the backup the tiers of their hybrid volume.
+    pub(super) fn restore_fast_replicas(&mut self) {
+        for volume in self.heads.keys() {
+            let tiers = self.inodes.get(&InodeId(volume.0)).map(|inode| inode.policy.tiers);
+            let Some(tiers) = tiers.filter(|tiers| tiers.fast().is_some()) else { continue };
+            for (_, layer) in layers::layers_of(&self.meta.tx, *volume) {
+                if let Some(data) = self.inodes.get_mut(&InodeId(layer.data.0)) {
+                    data.policy.tiers = tiers;
+                }
+            }
+        }
+    }
+
     /// Frees the data volumes that hold no layer. A volume of the old state that has none left is reported as gone.
     fn retire_volumes(&mut self, old: &Layers, alive: &BTreeMap<VolumeId, LayerId>, plain: &BTreeSet<VolumeId>) {
         let heads = old.values().filter(|layer| layer.state == LayerState::Head).map(|layer| layer.volume);

@@ -39,7 +39,8 @@ impl Recovery<'_> {
                 continue;
             }
             let root = self.meta.tx.inode(InodeId::ROOT).expect("a state has its root").policy;
-            let Policy { mut replicas, mut minimum, domain, mut tier, .. } = root;
+            let Policy { mut replicas, mut minimum, domain, tiers, .. } = root;
+            let mut tier = tiers.base();
             if let Some(claims) = places.get(&(id, 0)).filter(|claims| !claims.is_empty()) {
                 replicas = usual_replica_count(&[(&0, claims)]);
                 minimum = Redundancy::derived_minimum(replicas);

@@ -3,6 +3,7 @@
 
 use super::{Claims, FoundHeader, Place, Problem, Recovery};
 use crate::layers;
+use crate::placement::TIER_MAX;
 use crate::storage::keys;
 use crate::storage::versioned::{DataRole, Sealed, StripeGroup, decode_row};
 use crate::stripes::{GroupId, group_id};
@@ -152,7 +153,10 @@ impl Recovery<'_> {
             if let Some(inode) = inode.filter(|_| !self.stripes.known.contains(&data)) {
                 inode.policy.set_redundancy(info.form.encoding.redundancy());
                 inode.policy.domain = info.form.domain;
-                inode.policy.tier = info.form.tier;
+                inode.policy.tiers.set_base(info.form.tier.min(TIER_MAX));
+                if inode.policy.check_fast_replicas().is_err() {
+                    inode.policy.tiers.set_fast(None);
+                }
                 self.meta.layers().change_extras(layer.volume, |extras| extras.encoding = Some(info.form.encoding));
             }
         }

@@ -193,7 +193,7 @@ impl RedundancyHandler<'_> {
         let is_colocated = review(self.tx, self.fleet, place, chunk.as_ref());
         let Some(chunk) = chunk.filter(|_| is_colocated && may_move) else { return Step::InPlace };
         let step = self.relocate(place.0, place.1, &chunk);
-        if step == Step::Unsettled && !is_strict(self.tx) {
+        if step.is_unsettled() && !is_strict(self.tx) {
             // It has no better place, and may stay where it is.
             let is_idle =
                 |now: Chunk| now.state == ChunkState::Healthy && now.queued.is_none() && !now.is_replicating();

@@ -121,7 +121,8 @@ impl Home {
         policy: &Policy,
         coming: impl Fn(CsId) -> Option<u64>,
     ) -> Option<CsId> {
-        let Ceiling { takes, tier: (all_replicas, all_capacity), .. } = Ceiling::of(tx, fleet, policy.tier);
+        let tier = policy.tiers.fastest();
+        let Ceiling { takes, tier: (all_replicas, all_capacity), .. } = Ceiling::of(tx, fleet, tier);
         let has_space = |cs: CsId| {
             let server = &fleet.servers[&cs];
             let size = |count: u64| policy.chunk_size().saturating_mul(count + u64::from(server.rebuilding) + 1);
@@ -137,8 +138,10 @@ impl Home {
             coming(cs).is_some_and(|count| fits(count) && can_grow(count))
         };
         let slots = servers::slots(tx, fleet).iter().filter(|slot| self.has(fleet, slot.cs) && has_space(slot.cs));
+        let scarce = request.scarce_domains(request.members, servers::slots(tx, fleet));
         let slots = slots.filter(|slot| !fleet.is_avoided(slot.cs));
-        let request = PlacementRequest { count: 1, strict_tier: true, ..*request };
+        let slots = slots.filter(|slot| !scarce.contains(&slot.domains[policy.domain as usize]));
+        let request = PlacementRequest { count: 1, ..request.only_on(tier) };
         placement::choose(&request, &slots.copied().collect::<Vec<_>>()).pop()
     }
 }
@@ -193,6 +196,15 @@ fn unshared_data(tx: &Tx, volume: VolumeId) -> BTreeSet<VolumeId> {
     own.map(|(_, layer)| layer.data).collect()
 }
 
+/// A fast replica at home would then be surplus on its tier and in its domain, and be dropped again.
+fn shares_domain_with_slow_replica(tx: &Tx, fleet: &Fleet, home: Home, chunk: &Chunk, policy: &Policy) -> bool {
+    let Some(fast) = policy.tiers.fast() else { return false };
+    let slots = servers::slots(tx, fleet);
+    let level = policy.domain as usize;
+    let at_home = slots.iter().find(|slot| home.has(fleet, slot.cs)).map(|slot| slot.domains[level]);
+    chunk.currents().any(|cs| fleet.servers[&cs].tier != fast.tier && placement::domain_of(slots, cs, level) == at_home)
+}
+
 /// Adds a replica at home. Repair drops another one when it is current.
 fn bring(redundancy: &mut RedundancyHandler<'_>, home: Home, data: VolumeId, index: u64) -> Step {
     let Some(chunk) = chunks::chunk(redundancy.tx, data, index) else { return Step::Declined };
@@ -206,6 +218,9 @@ fn bring(redundancy: &mut RedundancyHandler<'_>, home: Home, data: VolumeId, ind
         return Step::Declined;
     }
     let Inode { policy, .. } = redundancy.tx.record(&keys::inode(InodeId(data.0))).expect("a chunk has a volume");
+    if shares_domain_with_slow_replica(redundancy.tx, redundancy.fleet, home, &chunk, &policy) {
+        return Step::Declined;
+    }
     // No domain is taken: a replica in the domain of the home is the one that is dropped.
     let request = chunks::placement_request(redundancy.tx, chunk.id, &policy, false);
     let is_free = |cs: CsId| u64::from(redundancy.fleet.servers[&cs].rebuilding) < redundancy.tx.config(MOVES);

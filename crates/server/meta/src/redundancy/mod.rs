@@ -3,6 +3,7 @@
 pub(crate) mod background;
 pub(crate) mod colocation;
 pub(crate) mod damaged;
+pub(crate) mod hybrid;
 pub(crate) mod load_balance;
 pub(crate) mod locality;
 pub(crate) mod old_copies;

@@ -6,6 +6,7 @@
 //! advisory and there are too few, replicas may share a domain but never a server.
 
 use crate::storage::record::{Server, Standing};
+use crate::storage::tiers::FastReplicas;
 use cairn_types::{ChunkId, CsId, FailureDomain};
 use std::collections::BTreeMap;
 
@@ -41,9 +42,11 @@ pub struct PlacementRequest<'a> {
     /// The kind of failure domain in which the replicas must differ.
     pub domain: FailureDomain,
     pub tier: u8,
+    /// The replicas of a hybrid chunk that belong on another tier. The members count towards them.
+    pub fast: Option<FastReplicas>,
     /// Never two replicas in one domain.
     pub strict_domain: bool,
-    /// Never fall back to another tier.
+    /// Never fall back to a tier that the request does not name.
     pub strict_tier: bool,
     /// For repair, which may use space that new data may not.
     pub repair: bool,
@@ -61,14 +64,51 @@ impl PlacementRequest<'_> {
     fn level(&self) -> usize {
         self.domain as usize
     }
+
+    /// The same request for servers of one tier only.
+    pub(crate) fn only_on(self, tier: u8) -> Self {
+        Self { tier, fast: None, strict_tier: true, ..self }
+    }
+
+    /// How many more fast replicas a chunk on these servers wants.
+    fn fast_lacking(&self, servers: &[CsId], slots: &[Slot]) -> usize {
+        let Some(fast) = self.fast else { return 0 };
+        let present = slots.iter().filter(|slot| slot.tier == fast.tier && servers.contains(&slot.cs));
+        usize::from(fast.count).saturating_sub(present.count())
+    }
+
+    /// The domains that a fast replica should leave to the others, which have none to spare. `taken` are the members
+    /// and the servers that are chosen already.
+    pub(crate) fn scarce_domains(&self, taken: &[CsId], slots: &[Slot]) -> Vec<u32> {
+        let fast_count = self.fast_lacking(taken, slots);
+        if fast_count == 0 {
+            return Vec::new();
+        }
+        let needed = (self.members.len() + self.count).saturating_sub(taken.len() + fast_count);
+        let mut open = Vec::new();
+        for slot in slots.iter().filter(|slot| slot.tier == self.tier && self.weight(slot) > 0) {
+            let domain = slot.domains[self.level()];
+            if !open.contains(&domain) && taken.iter().all(|cs| domain_of(slots, *cs, self.level()) != Some(domain)) {
+                open.push(domain);
+            }
+            if open.len() > needed {
+                return Vec::new();
+            }
+        }
+        open
+    }
 }
 
 /// The tiers to try, in order.
-fn tiers(request: &PlacementRequest<'_>) -> impl Iterator<Item = u8> {
+fn tiers(request: &PlacementRequest<'_>, fast_lacking: usize) -> impl Iterator<Item = u8> {
     let tier = request.tier;
     let strict = request.strict_tier;
     let spill = (0..tier).rev().chain(tier + 1..=TIER_MAX).filter(move |_| !strict);
-    std::iter::once(tier).chain(spill)
+    let fast = request.fast.map(|fast| fast.tier);
+    let first = fast.filter(|_| fast_lacking > 0);
+    // The last free domain may have only a fast disk. Relocation then moves the other fast replica down.
+    let last = fast.filter(|_| request.repair);
+    first.into_iter().chain([tier]).chain(spill).chain(last)
 }
 
 /// The domain of a server on a level of [`FailureDomain::ALL`].
@@ -84,6 +124,8 @@ pub fn choose(request: &PlacementRequest<'_>, slots: &[Slot]) -> Vec<CsId> {
     excluded.sort_unstable();
     while chosen.len() < request.count {
         let taken: Vec<CsId> = request.members.iter().chain(&chosen).copied().collect();
+        let fast_lacking = request.fast_lacking(&taken, slots);
+        let scarce = request.scarce_domains(&taken, slots);
         // With advisory domains, try from the requested level down to the narrowest.
         let levels = if request.strict_domain { request.level()..=request.level() } else { 0..=request.level() };
         let found = levels.rev().find_map(|level| {
@@ -94,9 +136,11 @@ pub fn choose(request: &PlacementRequest<'_>, slots: &[Slot]) -> Vec<CsId> {
                     && excluded.binary_search(&slot.cs).is_err()
                     && !domains.contains(&slot.domains[level])
             };
-            tiers(request).find_map(|tier| {
+            tiers(request, fast_lacking).find_map(|tier| {
                 let candidates = || slots.iter().filter(|slot| slot.tier == tier).filter(eligible);
-                draw(candidates, request, taken.len() as u64)
+                let is_spare = |slot: &&Slot| !scarce.contains(&slot.domains[request.level()]);
+                let has_spare = !scarce.is_empty() && candidates().any(|slot| is_spare(&slot));
+                draw(|| candidates().filter(|slot| !has_spare || is_spare(slot)), request, taken.len() as u64)
             })
         });
         match found {

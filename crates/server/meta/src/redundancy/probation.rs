@@ -289,7 +289,7 @@ pub(crate) fn spare_for(
     let excluded: Vec<CsId> = fleet.avoided().chain(stripes::health::barred_for(tx, fleet, chunk)).collect();
     let tier = fleet.servers[&slow].tier;
     let usual = chunks::placement_request(tx, chunk.id, policy, false);
-    let request = PlacementRequest { count: 1, tier, strict_tier: true, strict_domain: true, members, ..usual };
+    let request = PlacementRequest { count: 1, strict_domain: true, members, ..usual.only_on(tier) };
     placement::choose(&PlacementRequest { excluded: &excluded, ..request }, servers::slots(tx, fleet)).pop()
 }
 

@@ -5,13 +5,13 @@
 //! scanned in turn, so that those that spilled to another tier return.
 
 use crate::handlers::RedundancyHandler;
-use crate::nodes::fleet::Fleet;
 use crate::nodes::servers;
 use crate::redundancy::colocation;
+use crate::redundancy::hybrid::{self, Pass, Shortfall, TierFit};
 use crate::redundancy::placement::{self, PlacementRequest};
 use crate::redundancy::rebalance::{self, MOVES};
 use crate::storage::keys;
-use crate::storage::record::{Chunk, ChunkState, Inode, Policy};
+use crate::storage::record::{Chunk, ChunkState, Inode};
 use crate::storage::versioned::decode_row;
 use crate::stripes;
 use crate::tx::Tx;
@@ -36,6 +36,14 @@ pub(super) enum Step {
     Unsettled,
     /// The servers that could take it are making other replicas.
     Busy,
+    /// It lacks a fast replica, which no server can take.
+    NoFastServer,
+}
+
+impl Step {
+    pub(super) fn is_unsettled(&self) -> bool {
+        matches!(self, Self::Unsettled | Self::NoFastServer)
+    }
 }
 
 impl RedundancyHandler<'_> {
@@ -61,7 +69,7 @@ impl RedundancyHandler<'_> {
             self.relocate_some(VolumeId(keys::number(&key, 1)), decode_row(&value));
         }
         let mut tiers = self.fleet.servers.values().filter(|server| !server.dropped).map(|server| server.tier);
-        if tiers.next().is_some_and(|first| tiers.any(|tier| tier != first)) {
+        if tiers.next().is_some_and(|first| tiers.any(|tier| tier != first)) || hybrid::was_used(self.tx) {
             self.relocate_some(ALL, self.tx.row(&keys::one(keys::RELOCATE, ALL.0)).unwrap_or_default());
         }
     }
@@ -71,6 +79,7 @@ impl RedundancyHandler<'_> {
         let chunks = self.tx.kv().scan(&keys::chunk(before.0, before.1), &end, STEP_CHUNKS + 1);
         let mut unsettled = before.2;
         let mut stop = None;
+        let mut shortfall = Shortfall::load(self.tx, Pass::Running);
         for (position, (key, _)) in chunks.iter().enumerate() {
             let volume = VolumeId(keys::number(key, 1));
             let index = keys::number(key, 9);
@@ -84,7 +93,15 @@ impl RedundancyHandler<'_> {
                 stop = Some((volume, index, unsettled));
                 break;
             }
-            unsettled |= step == Step::Unsettled;
+            unsettled |= step.is_unsettled();
+            if step == Step::NoFastServer {
+                shortfall = Shortfall { example: volume, chunk_count: shortfall.chunk_count + 1 };
+            }
+        }
+        match (scan, stop) {
+            (ALL, None) => shortfall.finish_pass(self.tx),
+            (ALL, Some(_)) => shortfall.store(self.tx, Pass::Running),
+            _ => {}
         }
         let key = keys::one(keys::RELOCATE, scan.0);
         match stop.unwrap_or((scan, 0, false)) {
@@ -100,16 +117,19 @@ impl RedundancyHandler<'_> {
         let servers = chunk.currents().collect::<Vec<_>>();
         let domain = |cs: CsId| placement::domain_of(servers::slots(self.tx, self.fleet), cs, policy.domain as usize);
         let shares = |cs: CsId| servers.iter().any(|other| *other != cs && domain(*other) == domain(cs));
-        let misplaced: Vec<CsId> = servers
-            .iter()
-            .copied()
-            .filter(|cs| shares(*cs) || is_off_tier(self.tx, self.fleet, *cs, &policy))
-            .collect();
+        let fit = |cs: CsId| hybrid::tier_fit(self.tx, self.fleet, cs, &servers, &policy);
+        let mut misplaced: Vec<CsId> =
+            servers.iter().copied().filter(|cs| shares(*cs) || fit(*cs) != TierFit::Wanted).collect();
         if misplaced.is_empty() || is_being_deleted(self.tx, volume, &inode) {
             return Step::InPlace;
         }
         if chunk.state != ChunkState::Healthy || chunk.queued.is_some() || chunk.is_replicating() {
             return Step::Unsettled;
+        }
+        if policy.tiers.fast().is_some() {
+            // Only some of them move. Always taking the first would fill the fast disks of its host alone.
+            let first = placement::scramble(chunk.id.0) % misplaced.len() as u64;
+            misplaced.rotate_left(first as usize);
         }
         let too_full = super::reserve::too_full(
             self.tx,
@@ -127,21 +147,27 @@ impl RedundancyHandler<'_> {
             misplaced.iter().find_map(|source| {
                 let members: Vec<CsId> = servers.iter().copied().filter(|cs| cs != source).collect();
                 let usual = chunks::placement_request(self.tx, chunk.id, &policy, false);
+                let apart = PlacementRequest { strict_domain: true, members: &members, excluded, ..usual };
+                let slots = servers::slots(self.tx, self.fleet);
+                let tiers = hybrid::destinations(self.fleet, fit(*source), &members, &policy);
+                let on_right_tier = |request: PlacementRequest<'_>| {
+                    tiers.iter().find_map(|tier| placement::choose(&request.only_on(*tier), slots).pop())
+                };
+                if !shares(*source) {
+                    return on_right_tier(apart);
+                }
                 // Separate domains matter more than the tier.
-                let strict_tier = usual.strict_tier || !shares(*source);
-                let request =
-                    PlacementRequest { strict_domain: true, strict_tier, members: &members, excluded, ..usual };
+                let separate = placement::choose(&apart, slots).pop();
                 // Where domains may be shared, a replica that shares one already can still change its tier.
-                let may_share =
-                    !usual.strict_domain && shares(*source) && is_off_tier(self.tx, self.fleet, *source, &policy);
-                let sharing = PlacementRequest { strict_domain: false, strict_tier: true, ..request };
-                let choose = |request| placement::choose(request, servers::slots(self.tx, self.fleet)).pop();
-                choose(&request).or_else(|| may_share.then(|| choose(&sharing))?)
+                let may_share = !usual.strict_domain && fit(*source) != TierFit::Wanted;
+                let sharing = PlacementRequest { strict_domain: false, ..apart };
+                separate.or_else(|| may_share.then(|| on_right_tier(sharing))?)
             })
         };
         match target(&unavailable) {
             Some(cs) => self.add_replica(volume, index, chunk, cs),
             None if target(&holders).is_some() => return Step::Busy,
+            None if hybrid::lacks_fast_replica(self.fleet, &servers, &policy) => return Step::NoFastServer,
             None => {}
         }
         Step::Unsettled
@@ -151,9 +177,4 @@ impl RedundancyHandler<'_> {
 /// True for deleted data, which is not worth a move.
 pub(super) fn is_being_deleted(tx: &Tx, volume: VolumeId, inode: &Inode) -> bool {
     inode.nlink == 0 && !crate::directory_snapshots::has_borrowers(tx, InodeId(volume.0))
-}
-
-/// True for a replica that is dropped before those on the tier of the policy.
-pub(crate) fn is_off_tier(tx: &Tx, fleet: &Fleet, cs: CsId, policy: &Policy) -> bool {
-    tx.level() >= Level::SERVICES && fleet.servers[&cs].tier != policy.tier
 }

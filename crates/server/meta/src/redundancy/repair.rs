@@ -16,7 +16,7 @@ use crate::nodes::sessions::Sessions;
 use crate::redundancy::locality::Home;
 use crate::redundancy::placement::{self, PlacementRequest};
 use crate::redundancy::upkeep::Upkeep;
-use crate::redundancy::{damaged, old_copies, out_of_space, probation, queue, reach, rebalance, relocate};
+use crate::redundancy::{damaged, hybrid, old_copies, out_of_space, probation, queue, reach, rebalance};
 use crate::redundancy::{reserve, unwritten};
 use crate::state::truncated;
 use crate::storage::keys;
@@ -560,7 +560,11 @@ pub(crate) fn targets(
         excluded: &excluded,
         ..chunks::placement_request(tx, chunk.id, policy, true)
     };
-    let found = probation::choose(tx, fleet, &request);
+    let mut found = probation::choose(tx, fleet, &request);
+    if request.fast.is_some() && any_busy && (may_wait || priority == PRIORITY_MOVE) {
+        let passed_over: Vec<CsId> = excluded[..unavailable].iter().copied().chain(fleet.avoided()).collect();
+        hybrid::wait_for_busy_tier(fleet, slots, &PlacementRequest { excluded: &passed_over, ..request }, &mut found);
+    }
     targets.extend(&found);
     members.extend(&found);
     // As a last resort, try a full server or one that failed before. Below the minimum, clients cannot even discard
@@ -700,7 +704,7 @@ pub(crate) fn least_wanted(
             shares,
             standing(fleet, *cs) == Standing::Silent,
             (unreachable.contains(cs), fleet.probation.has(*cs)),
-            relocate::is_off_tier(tx, fleet, *cs, policy),
+            hybrid::tier_fit(tx, fleet, *cs, kept, policy),
             Some(*cs) != local,
             fill / slack,
             server.busy,

@@ -101,7 +101,9 @@ pub const LONG_CHAIN: u8 = b'\'';
 pub const AUDIT: u8 = b'"';
 /// Template for block volumes: name.
 pub const TEMPLATE: u8 = b'm';
-/// Scan for misplaced replicas: volume, or 0 for all; 0, 0: whose turn it is.
+/// The QoS settings of a template: name.
+pub const TEMPLATE_QOS: u8 = b'}';
+/// Scan for misplaced replicas: volume, or 0 for all; 0, 0: whose turn it is; 0, 1 and 0, 2: counts of slow chunks.
 pub const RELOCATE: u8 = b'g';
 /// Key of the services' table: key.
 pub const SERVICE: u8 = b'y';

@@ -4,4 +4,5 @@ pub(crate) mod keys;
 pub(crate) mod kv;
 pub mod record;
 pub mod schema;
+pub mod tiers;
 pub mod versioned;

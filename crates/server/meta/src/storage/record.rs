@@ -1,5 +1,6 @@
 //! The records of the metadata state, stored under the keys of [`crate::storage::keys`] and encoded with postcard.
 
+use crate::storage::tiers::Tiers;
 use cairn_types::{
     ChunkId, ChunkVersion, ClientId, ClusterId, CsId, Epoch, FailureDomain, HostId, InodeId, Instant, Level, MdsId,
     Redundancy, Timestamp, VolumeId,
@@ -20,7 +21,8 @@ pub struct Policy {
     pub minimum: u8,
     /// The kind of failure domain in which the replicas must differ.
     pub domain: FailureDomain,
-    pub tier: u8,
+    #[serde(rename = "tier")]
+    pub tiers: Tiers,
     /// Binary logarithm of the chunk size.
     pub chunk_shift: u8,
 }
@@ -32,7 +34,7 @@ impl Default for Policy {
             replicas: redundancy.replicas(),
             minimum: redundancy.minimum(),
             domain: FailureDomain::default(),
-            tier: 0,
+            tiers: Tiers::default(),
             chunk_shift: cairn_types::CHUNK_SIZE_DEFAULT.trailing_zeros() as u8,
         }
     }

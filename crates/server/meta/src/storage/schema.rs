@@ -21,6 +21,7 @@ use cairn_wire::mds::catalog::Settings;
 use cairn_wire::mds::directory_snapshots::DirectorySnapshot;
 use cairn_wire::mds::facts::EventFact;
 use cairn_wire::mds::layers::Continuity;
+use cairn_wire::mds::qos::Qos;
 use cairn_wire::mds::small_files::Pointer;
 use cairn_wire::mds::stripes::StripeCounts;
 use cairn_wire::mds::{ClusterEvent, MdsCondition};
@@ -97,6 +98,7 @@ records! {
     Sealed,
     ServiceValue,
     Settings,
+    Qos,
     StripeCounts,
     StripeGroup,
     VolumeExtras,

@@ -13,6 +13,7 @@ use crate::redundancy::placement::PlacementRequest;
 use crate::redundancy::upkeep::Upkeep;
 use crate::redundancy::{probation, reserve};
 use crate::storage::keys;
+use crate::storage::tiers::Tiers;
 use crate::storage::versioned::{DataRole, Draft, Layer, Sealed, StripeGroup, decode_row};
 use crate::stripes::{self, sealing};
 use crate::tx::Tx;
@@ -158,7 +159,7 @@ fn unchanged(tx: &Tx, sessions: &Sessions, sources: &[(LayerId, VolumeId, Epoch)
 
 /// Servers for the shards of a new group, each in a failure domain of its own whatever the parameters allow.
 pub(super) fn place_group(tx: &Tx, fleet: &Fleet, form: SealedForm) -> Result<Vec<CsId>, String> {
-    let policy = crate::record::Policy { domain: form.domain, tier: form.tier, ..Default::default() };
+    let policy = crate::record::Policy { domain: form.domain, tiers: Tiers::only(form.tier), ..Default::default() };
     let usual = chunks::placement_request(tx, ChunkId(tx.globals.next_chunk), &policy, false);
     let count = form.encoding.shards();
     let request = PlacementRequest { count, strict_domain: true, ..usual };

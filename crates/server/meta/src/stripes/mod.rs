@@ -23,6 +23,7 @@ use crate::redundancy::upkeep::Upkeep;
 use crate::state::Meta;
 use crate::storage::keys;
 use crate::storage::record::{Chunk, ChunkState, Policy};
+use crate::storage::tiers::Tiers;
 use crate::storage::versioned::{DataRole, GroupHealth, Sealed, StripeGroup, decode_row};
 use crate::tx::Tx;
 use crate::volume::chunks;
@@ -67,7 +68,13 @@ impl Sealed {
 
     pub(crate) fn shard_policy(&self) -> Policy {
         let form = self.info.form;
-        Policy { replicas: 1, minimum: 1, domain: form.domain, tier: form.tier, chunk_shift: self.chunk_shift }
+        Policy {
+            replicas: 1,
+            minimum: 1,
+            domain: form.domain,
+            tiers: Tiers::only(form.tier),
+            chunk_shift: self.chunk_shift,
+        }
     }
 }
 

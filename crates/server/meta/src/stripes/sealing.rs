@@ -26,7 +26,7 @@ const SAVED_KEYS_LEVEL: Level = Level(6);
 
 impl Policy {
     pub(crate) fn form(&self, encoding: Option<Encoding>) -> Option<SealedForm> {
-        encoding.map(|encoding| SealedForm { encoding, domain: self.domain, tier: self.tier })
+        encoding.map(|encoding| SealedForm { encoding, domain: self.domain, tier: self.tiers.base() })
     }
 }
 

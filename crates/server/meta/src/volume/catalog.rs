@@ -62,7 +62,7 @@ impl Policy {
         match key {
             "replicas" => self.set_redundancy(value.parse().map_err(|error| invalid(&error))?),
             "failure-domain" => self.domain = value.parse().map_err(|error: String| invalid(&error))?,
-            "tier" => self.tier = check_tier(value.parse().map_err(|_| invalid(&"tier is 0 to 3"))?)?,
+            "tier" => self.tiers.set_base(check_tier(value.parse().map_err(|_| invalid(&"tier is 0 to 3"))?)?),
             "chunk-size" => self.chunk_shift = chunk_shift(parse_size(value).map_err(|error| invalid(&error))?)?,
             "encoding" => {
                 return Err(MdsError::Refused(
@@ -81,12 +81,17 @@ impl Policy {
 
     fn pairs(&self) -> Vec<(String, String)> {
         let pair = |key: &str, value: String| (key.to_owned(), value);
-        vec![
+        let mut pairs = vec![
             pair("chunk-size", self.chunk_size().to_string()),
             pair("failure-domain", self.domain.to_string()),
             pair("replicas", self.redundancy().to_string()),
-            pair("tier", self.tier.to_string()),
-        ]
+            pair("tier", self.tiers.base().to_string()),
+        ];
+        if let Some(fast) = self.tiers.fast() {
+            pairs.push(pair("fast-tier", fast.tier.to_string()));
+            pairs.push(pair("fast-replicas", fast.count.to_string()));
+        }
+        pairs
     }
 }
 
@@ -111,6 +116,7 @@ impl VolumeHandler<'_> {
             // Paths on the command line come with a slash: `-p /failure-domain=disk`.
             policy.set(key.strip_prefix('/').unwrap_or(key), &truncated(value))?;
         }
+        policy.check_fast_replicas()?;
         let mut extras = layers::extras(self.tx, volume);
         match extras.encoding {
             Some(_) => {
@@ -164,7 +170,7 @@ impl VolumeHandler<'_> {
         if record.chunks > 0 && (policy.replicas, policy.minimum) != (before.replicas, before.minimum) {
             self.redundancy().retarget_start(id);
         }
-        if record.chunks > 0 && (policy.tier, policy.domain) != (before.tier, before.domain) {
+        if record.chunks > 0 && (policy.tiers, policy.domain) != (before.tiers, before.domain) {
             self.redundancy().relocate_start(VolumeId::of_inode(id));
         }
     }
@@ -180,7 +186,7 @@ impl VolumeHandler<'_> {
         }
         policy.domain = options.failure_domain.unwrap_or(policy.domain);
         if let Some(tier) = options.tier {
-            policy.tier = check_tier(tier)?;
+            policy.tiers.set_base(check_tier(tier)?);
         }
         if let Some(size) = options.chunk_size {
             policy.chunk_shift = chunk_shift(size)?;
@@ -251,6 +257,10 @@ impl VolumeHandler<'_> {
         self.tx.put_inode(InodeId(volume.0), &inode);
         if shrinks {
             super::continuity::raise(self.tx, volume);
+        }
+        // Limits for each GiB follow the size.
+        if !super::qos::limits(self.tx, &layers::extras(self.tx, volume)).is_empty() {
+            self.layers().notify_holders(volume);
         }
         Ok(MdsReply::Volume(volume_info(self.tx, &self.sessions, volume, &inode)))
     }
@@ -338,7 +348,7 @@ pub(super) fn volume_info(tx: &Tx, sessions: &Sessions, volume: VolumeId, inode:
         chunk_size: inode.policy.chunk_size(),
         redundancy: inode.policy.redundancy(),
         failure_domain: inode.policy.domain,
-        tier: inode.policy.tier,
+        tier: inode.policy.tiers.base(),
         chunks,
         holder: lease.exclusive.map(|client| (client, lease.epoch)),
         created_ns: inode.birth_ns.as_nanos(),

@@ -571,7 +571,8 @@ pub(crate) fn placement_request(tx: &Tx, chunk: ChunkId, policy: &Policy, repair
         chunk,
         count: 1,
         domain: policy.domain,
-        tier: policy.tier,
+        tier: policy.tiers.base(),
+        fast: policy.tiers.fast(),
         strict_domain: tx.config("mds.alloc.strict_failure_domain") != 0,
         strict_tier: tx.config("mds.alloc.strict_tier") != 0,
         repair,
@@ -593,7 +594,7 @@ pub(crate) fn report_no_space(
     let now = tx.globals.clock_ns;
     if tx.globals.no_space_reported_ns.is_none_or(|last| now >= last + NO_SPACE_REPORT_PAUSE) {
         tx.globals.no_space_reported_ns = Some(now);
-        let tier = tx.inode(InodeId(volume.0)).map_or(0, |inode| inode.policy.tier);
+        let tier = tx.inode(InodeId(volume.0)).map_or(0, |inode| inode.policy.tiers.base());
         let what = health_events::describe_volume(tx, volume);
         let who = health_events::requester(sessions, client);
         let request = format!("{needed} replicas at tier {tier} for {what} by request of {who}");

@@ -1,11 +1,12 @@
 //! Tags, limits and templates of block volumes, and the creation of volumes that have them or are clones.
 
 use super::catalog::{check_size, check_tier, chunk_shift};
-use super::used;
+use super::{qos, used};
 use crate::command::Answer;
 use crate::handlers::VolumeHandler;
 use crate::layers::{self, snapshots};
 use crate::nodes::sessions::Sessions;
+use crate::redundancy::hybrid;
 use crate::state::truncated;
 use crate::storage::keys;
 use crate::storage::record::Policy;
@@ -20,6 +21,7 @@ use cairn_wire::mds::catalog::{
 };
 use cairn_wire::mds::encryption::{Encryption, KEY_TAG};
 use cairn_wire::mds::layers::LAYERED_SIZE_MAX;
+use cairn_wire::mds::qos::Qos;
 use cairn_wire::mds::{LIST_MAX, MdsError, MdsReply};
 
 /// A page of details ends when it has about this many bytes; the caller asks for the rest.
@@ -59,7 +61,7 @@ impl Policy {
             self.set_redundancy(encoding.redundancy());
         }
         self.domain = settings.failure_domain.unwrap_or(self.domain);
-        self.tier = check_tier(settings.tier.unwrap_or(self.tier))?;
+        self.tiers.set_base(check_tier(settings.tier.unwrap_or(self.tiers.base()))?);
         self.chunk_shift = settings.chunk_size.map_or(Ok(self.chunk_shift), chunk_shift)?;
         Ok(self)
     }
@@ -73,22 +75,30 @@ impl VolumeHandler<'_> {
                 let inode = catalog::block_volume(self.tx, volume)?;
                 let (policy, extras) = changed_by(self.tx, &change, inode.policy, layers::extras(self.tx, volume))?;
                 self.stripes().change_volume(volume, inode, policy, extras, now)?;
+                hybrid::note_policy(self.tx, &policy);
                 self.layers().notify_holders(volume);
                 Ok(MdsReply::Done)
             }
-            CatalogRequest::TemplateSet { name, settings, create } => self.template_set(&name, settings, create),
+            CatalogRequest::TemplateSet { name, settings, create } => {
+                self.template_set(&name, settings, &Qos::default(), create)
+            }
+            CatalogRequest::TemplateSetWithQos { name, settings, qos, create } => {
+                self.template_set(&name, settings, &qos, create)
+            }
             CatalogRequest::TemplateDelete { name } => {
                 template(self.tx, &name)?;
                 self.tx.delete(&keys::bytes(keys::TEMPLATE, name.as_bytes()));
+                qos::store_template(self.tx, &name, &Qos::default());
                 Ok(MdsReply::Done)
             }
-            CatalogRequest::Details { .. } | CatalogRequest::DetailsAndUse { .. } | CatalogRequest::Templates => {
-                catalog_query(self.tx, &self.sessions, &request)
-            }
+            CatalogRequest::Details { .. }
+            | CatalogRequest::DetailsAndUse { .. }
+            | CatalogRequest::Templates
+            | CatalogRequest::TemplateQos => catalog_query(self.tx, &self.sessions, &request),
         }
     }
 
-    fn template_set(&mut self, name: &str, settings: Settings, create: bool) -> Answer {
+    fn template_set(&mut self, name: &str, settings: Settings, qos: &Qos, create: bool) -> Answer {
         check_word("a template name", name)?;
         Policy::default().with(&settings)?;
         let settings = match (template(self.tx, name), create) {
@@ -99,6 +109,11 @@ impl VolumeHandler<'_> {
             (Err(_), true) => settings,
             (old, false) => settings.or(old?),
         };
+        qos.check()?;
+        let qos = qos.or(qos::of_template(self.tx, name));
+        // A template without replicas may be applied to a volume with any number of them.
+        Policy { replicas: u8::MAX, ..Policy::default() }.with(&settings)?.with_qos(&qos)?;
+        qos::store_template(self.tx, name, &qos);
         self.tx.put_row(&keys::bytes(keys::TEMPLATE, name.as_bytes()), &settings);
         Ok(MdsReply::Done)
     }
@@ -138,6 +153,7 @@ impl VolumeHandler<'_> {
         catalog::check_volume_name(self.tx, &name)?;
         let volume = VolumeId(self.layers().fresh_id());
         let inode = self.insert_volume(volume, name, size, policy, now);
+        hybrid::note_policy(self.tx, &policy);
         self.layers().change_extras(volume, |old| *old = extras);
         match source {
             VolumeSource::Empty(_) => {}
@@ -161,6 +177,7 @@ pub(crate) fn catalog_query(tx: &Tx, sessions: &Sessions, request: &CatalogReque
             (details(tx, volume), used::bytes(tx, sessions, volume))
         })),
         CatalogRequest::Templates => CatalogReply::Templates(templates(tx)),
+        CatalogRequest::TemplateQos => CatalogReply::TemplateQos(qos::of_templates(tx)),
         other => return Err(MdsError::Invalid(format!("not a query: {other:?}"))),
     };
     Ok(MdsReply::Catalog(reply))
@@ -170,6 +187,9 @@ fn details(tx: &Tx, volume: VolumeId) -> VolumeDetails {
     let VolumeExtras { head, mut tags, limits, template, encoding, .. } = layers::extras(tx, volume);
     let encryption = head.and_then(|head| Encryption::of_marker(&layers::layer(tx, head).ok()?.marker));
     tags.extend(encryption.map(|encryption| (KEY_TAG.to_owned(), encryption.key.to_string())));
+    if let Ok(inode) = tx.inode(InodeId(volume.0)) {
+        qos::write_tags(&inode.policy.qos(), &mut tags);
+    }
     let (parent, layer) = layers::query::nearest_snapshot(tx, head).unzip();
     let parent_name = layer.map(|layer| layers::layer_name(tx, &layer));
     let layers = head.into_iter().flat_map(|_| layers::layers_of(tx, volume));
@@ -201,7 +221,9 @@ fn changed_by(
     extras.encoding = settings.encoding.or(extras.encoding.filter(|_| settings.redundancy.is_none()));
     extras.limits.iops = settings.iops_limit.unwrap_or(extras.limits.iops);
     extras.limits.bandwidth = settings.bandwidth_limit.unwrap_or(extras.limits.bandwidth);
-    for (key, value) in &change.tags {
+    let qos = qos::of_change(tx, change)?;
+    qos::write_tags(&qos.limits(), &mut extras.tags);
+    for (key, value) in change.tags.iter().filter(|(key, _)| !qos::is_setting(tx, key)) {
         check_word("the key of a tag", key)?;
         if key == KEY_TAG {
             let text = format!("the tag {KEY_TAG} is read-only; encryption is chosen when a volume is created");
@@ -216,8 +238,8 @@ fn changed_by(
             None => extras.tags.remove(key),
         };
     }
-    if extras.tags.len() > TAGS_MAX {
+    if extras.tags.keys().filter(|key| !qos::is_setting(tx, key)).count() > TAGS_MAX {
         return Err(MdsError::Invalid(format!("a volume has at most {TAGS_MAX} tags")));
     }
-    Ok((policy.with(&settings)?, extras))
+    Ok((policy.with(&settings)?.with_qos(&qos)?, extras))
 }

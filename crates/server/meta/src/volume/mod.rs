@@ -8,4 +8,5 @@ pub(crate) mod exclusion;
 pub(crate) mod leases;
 pub(crate) mod locks;
 pub(crate) mod minimum;
+pub(crate) mod qos;
 pub(crate) mod used;

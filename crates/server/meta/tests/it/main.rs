@@ -7,6 +7,7 @@ mod colocation;
 mod directory_quotas;
 mod directory_snapshots;
 mod health_events;
+mod hybrid;
 mod jobs;
 mod leases;
 mod live_merge;

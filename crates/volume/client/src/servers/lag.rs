@@ -26,6 +26,7 @@ pub(super) struct ReplyTiming {
     /// The latency, divided by the number of requests that were outstanding there.
     pub cost: Duration,
     pub is_remote: bool,
+    pub tier: u8,
 }
 
 /// The answers of the replicas to one write or flush.
@@ -58,11 +59,13 @@ impl ReplicaTimings {
             if let Some(others) = others {
                 slowest.cost = own.cost.max(others.cost);
                 slowest.is_remote |= others.is_remote;
+                slowest.tier = own.tier.min(others.tier);
             }
             self.slowest_other.set(Some(slowest));
             return None;
         }
-        let others = others?;
+        // The hard disk of a hybrid chunk is expected to trail its SSDs.
+        let others = others.filter(|others| others.tier <= own.tier)?;
         if is_congested && own.is_remote && !others.is_remote {
             return None;
         }
@@ -152,7 +155,7 @@ impl Servers {
                 self.held_up.push_back(HeldUp { write: None, cs, lag });
             }
         } else if timings.has_several_replicas() {
-            let own = ReplyTiming { at: now, cost, is_remote: server.host != self.host };
+            let own = ReplyTiming { at: now, cost, is_remote: server.host != self.host, tier: server.tier };
             let lag =
                 timings.finish(own, self.is_congested(now)).filter(|_| !planted!("slow_server_holds_every_write"));
             if let (true, Some(lag), Some(owner)) = (self.at(number).write_lag.note(now, lag), lag, sent.owner) {
@@ -208,13 +211,29 @@ mod tests {
     }
 
     #[test]
+    fn a_replica_is_not_blamed_for_trailing_higher_tiers() {
+        let blames_last = |tiers: [u8; 3]| {
+            let timings = ReplicaTimings::default();
+            (0..3).for_each(|_| timings.enter());
+            let finish = |tier, cost| {
+                timings.finish(ReplyTiming { at: Instant(0) + cost, cost, is_remote: true, tier }, false).is_some()
+            };
+            !finish(tiers[0], ms(5)) && !finish(tiers[1], ms(5)) && finish(tiers[2], ms(400))
+        };
+        assert_eq!([[1, 1, 0], [0, 1, 0], [0, 0, 1]].map(blames_last), [false, true, true]);
+    }
+
+    #[test]
     fn only_the_last_replica_is_blamed_and_not_for_its_queue_or_the_port_of_the_client() {
         let last = |cost_ms: u64, others_are_remote: bool, is_congested: bool| {
             let timings = ReplicaTimings::default();
             (0..3).for_each(|_| timings.enter());
-            let early = ReplyTiming { at: Instant(0) + ms(5), cost: ms(5), is_remote: others_are_remote };
+            let early = ReplyTiming { at: Instant(0) + ms(5), cost: ms(5), is_remote: others_are_remote, tier: 0 };
             (0..2).for_each(|_| assert_eq!(timings.finish(early, is_congested), None));
-            timings.finish(ReplyTiming { at: Instant(0) + ms(400), cost: ms(cost_ms), is_remote: true }, is_congested)
+            timings.finish(
+                ReplyTiming { at: Instant(0) + ms(400), cost: ms(cost_ms), is_remote: true, tier: 0 },
+                is_congested,
+            )
         };
         assert_eq!([last(400, true, true), last(400, false, false)], [Some(ms(395)); 2]);
         assert_eq!([last(6, true, false), last(400, false, true)], [None; 2]);

@@ -222,6 +222,10 @@ impl Reader<'_> {
             checksums: Vec::new(),
         };
         self.servers.send_data(ctx, self.lease, slot, &request, Ask::Read { part: id });
+        let chosen = self.servers.server(slot).number;
+        for other in entry.current() {
+            ctx.servers.preconnect_if_faster(&mut ctx.io, self.servers.server(other).number, chosen);
+        }
         if let Some((read, ..)) = self.parts.read_part(id) {
             read.at = Some(slot);
             read.version = entry.version;

@@ -7,6 +7,7 @@ use cairn_types::{Duration, Level, VolumeId};
 use cairn_wire::mds::catalog::{CatalogReply, CatalogRequest, Settings, VolumeDetails};
 use cairn_wire::mds::jobs::{JobInfo, JobReply, JobRequest, MoveInfo};
 use cairn_wire::mds::layers::{ChainOf, LayerReply, LayerRequest, SnapshotInfo};
+use cairn_wire::mds::qos::{self, Qos};
 use cairn_wire::mds::{LIST_MAX, MdsError, MdsReply, MdsRequest, VolumeInfo};
 
 /// What a name stands for.
@@ -149,6 +150,24 @@ impl Cluster {
     pub async fn templates(&self) -> Result<Vec<(String, Settings)>, Error> {
         match self.call(MdsRequest::Catalog(CatalogRequest::Templates)).await? {
             MdsReply::Catalog(CatalogReply::Templates(templates)) => Ok(templates),
+            other => Err(Error::unexpected(&other)),
+        }
+    }
+
+    /// Whether the cluster is at the level that has [`Qos`] settings.
+    #[boxed]
+    pub async fn has_qos(&self) -> Result<bool, Error> {
+        self.reaches(qos::LEVEL, Duration::ZERO).await
+    }
+
+    /// The templates that have such settings, by name.
+    #[boxed]
+    pub async fn template_qos(&self) -> Result<Vec<(String, Qos)>, Error> {
+        if !self.has_qos().await? {
+            return Ok(Vec::new());
+        }
+        match self.call(MdsRequest::Catalog(CatalogRequest::TemplateQos)).await? {
+            MdsReply::Catalog(CatalogReply::TemplateQos(templates)) => Ok(templates),
             other => Err(Error::unexpected(&other)),
         }
     }

@@ -10,6 +10,7 @@ use cairn_client::OpenError;
 use cairn_env::block::BlockError;
 use cairn_types::{Duration, VolumeId};
 use cairn_wire::mds::layers::{Chain, ChainOf, LayerState};
+use cairn_wire::mds::qos::Qos;
 use cairn_wire::mds::{LeaseMode, MdsError};
 use futures::channel::mpsc;
 use futures::future::LocalBoxFuture;
@@ -142,7 +143,7 @@ impl Shared {
     async fn try_acquire(self: &Rc<Self>, head: VolumeId, mode: LeaseMode) -> Result<(), Error> {
         let mut layers = vec![OpenLayer::open(&self.cluster, head, mode).await?];
         // Only under the lease is the top of the chain certain.
-        let chain = self.cluster.chain(self.of).await?;
+        let (chain, qos) = self.cluster.chain_and_qos(self.of).await?;
         if chain.layers[0].data != head {
             return Err(Error::Stale);
         }
@@ -155,7 +156,7 @@ impl Shared {
         if let Some(marker) = chain.marker.as_ref().map(marker_block) {
             layers.iter().zip(&chain.layers).for_each(|(layer, info)| layer.join_chain(info.parent.and(Some(&marker))));
         }
-        self.install(layers.into_iter().map(|layer| self.watch(layer)).collect(), &chain);
+        self.install(layers.into_iter().map(|layer| self.watch(layer)).collect(), &chain, &qos);
         Ok(())
     }
 
@@ -177,14 +178,14 @@ impl Shared {
     }
 
     /// Replaces the view by `open` over the layers that `chain` has below them.
-    fn install(&self, open: Vec<Rc<OpenLayer>>, chain: &Chain) {
+    fn install(&self, open: Vec<Rc<OpenLayer>>, chain: &Chain, qos: &Qos) {
         let lowest = open.last().and_then(|last| chain.layers.iter().position(|info| info.data == last.data));
         let below = &chain.layers[lowest.map_or(0, |position| position + 1)..];
         let old = self.view();
         let frozen = old.frozen.updated(&self.cluster, below, chain.chunk_size, &self.cancel);
         // The capacity of a file may have been raised since the chain was read.
         self.size.set(chain.layers[0].size.max(self.file.get().map_or(0, |_| self.size.get())));
-        self.limiter.set(chain.limits);
+        self.limiter.set(&qos.effective(chain.limits, chain.layers[0].size));
         let is_same = |a: &[Rc<OpenLayer>]| a.len() == open.len() && a.iter().zip(&open).all(|(a, b)| Rc::ptr_eq(a, b));
         if !(Rc::ptr_eq(&frozen, &old.frozen) && is_same(&old.open)) {
             *self.view.borrow_mut() = Rc::new(View { open, frozen, marker: chain.marker.as_ref().map(marker_block) });
@@ -206,7 +207,7 @@ impl Shared {
     }
 
     pub(super) async fn reload_locked(self: &Rc<Self>) -> Result<Chain, Error> {
-        let chain = match self.cluster.chain(self.of).await {
+        let chain = match self.cluster.chain_and_qos(self.of).await {
             Err(error) if error.is_not_found() => None,
             other => Some(other?),
         };
@@ -216,7 +217,7 @@ impl Shared {
             // Without its name a layer may be overwritten by a merge.
             None => chain.layers[0].snapshot.is_some(),
         };
-        let Some(chain) = chain.filter(is_ours) else {
+        let Some((chain, qos)) = chain.filter(|(chain, _)| is_ours(chain)) else {
             let deleted = MdsError::NotFound("the snapshot".into());
             self.finish(if open.is_empty() { BlockError::Other(deleted.to_string()) } else { BlockError::Fenced });
             return Err(if open.is_empty() { deleted.into() } else { BlockError::Fenced.into() });
@@ -227,7 +228,7 @@ impl Shared {
         if chain.layers.get(1).is_none_or(|below| below.state != LayerState::Closing) {
             open.truncate(1);
         }
-        self.install(open, &chain);
+        self.install(open, &chain, &qos);
         Ok(chain)
     }
 }

@@ -167,7 +167,13 @@ fn troubled() -> View {
         duties: vec![cairn_admin::duties::Duty { state: "failing", since_ns: Some(0), ..Default::default() }],
         network: troubled_network(),
         long_chains: vec![LongChain { volume: VolumeId(7), name: "vm 1".into(), depth: 990 }],
-        risks: Risks { colocated_chunks: 1, colocated_example: Some("vm 1".into()), lost_writes: vec![(MdsId(3), 0)] },
+        risks: Risks {
+            colocated_chunks: 1,
+            colocated_example: Some("vm 1".into()),
+            lost_writes: vec![(MdsId(3), 0)],
+            slow_chunks: 1,
+            slow_example: Some("vm 1".into()),
+        },
         clocks: ClockReport {
             step_seconds: Some(90_000),
             wrong: vec![WrongClock { host: "a b".into(), offset_seconds: 600 }],

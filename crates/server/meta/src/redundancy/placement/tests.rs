@@ -13,6 +13,7 @@ fn placement_request(chunk: u64, count: usize) -> PlacementRequest<'static> {
         count,
         domain: FailureDomain::Host,
         tier: 0,
+        fast: None,
         strict_domain: true,
         strict_tier: false,
         repair: false,
