@@ -196,12 +196,14 @@ class ManagerTest(unittest.TestCase):
 
         api("POST", "/templates", {"name": "two", "replicas": "2:1"})
         self.addCleanup(api, "DELETE", "/templates/two")
-        limited = new_type({"cairn:template": "two"}, consumer="back-end", total_iops_sec="500")
+        limited = new_type({"cairn:template": "two"}, consumer="back-end", total_iops_sec="500", read_iops_sec="90")
         volume = self.create(volume_type_id=limited)
         self.assertEqual(settings(), ("2:1", 500, 0))
-        other = new_type(consumer="both", total_bytes_sec="1048576")
+        self.assertEqual(in_cairn(volume)["qos"], {"read_iops_limit": 90})
+        other = new_type(consumer="both", total_bytes_sec="1048576", write_iops_sec_per_gb="30")
         self.manager.retype(ADMIN, volume, other, {"host": volume.host})
         self.assertEqual((volume.volume_type_id, settings()), (other, ("2:1", 0, 1 << 20)))
+        self.assertEqual(in_cairn(volume)["qos"], {"write_iops_per_gib": 30})
         for bad_type in (new_type({"cairn:template": "missing"}), new_type(consumer="both", total_iops_sec="many")):
             with self.assertRaises(exception.CinderException):
                 self.create(volume_type_id=bad_type)

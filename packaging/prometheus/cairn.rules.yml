@@ -440,6 +440,12 @@ groups:
         annotations:
           summary: "Some chunks have several replicas in one failure domain, as after a disk has moved to another host."
           command: "cairn -c {{ $labels.cluster }} explain {{ $labels.alert }}"
+      # fast-replicas-missing
+      - alert: CairnFastReplicasMissing
+        expr: max by (cluster, alert, severity, subject, host) (cairn_alert_active{rule="fast-replicas-missing"})
+        annotations:
+          summary: "Some chunks of hybrid volumes lack a fast replica, and no server can take one."
+          command: "cairn -c {{ $labels.cluster }} explain {{ $labels.alert }}"
       # metadata-writes-lost
       - alert: CairnMetadataWritesLost
         expr: max by (cluster, alert, severity, subject, host) (cairn_alert_active{rule="metadata-writes-lost"})

@@ -1184,6 +1184,24 @@ tests:
             exp_annotations:
               summary: "Some chunks have several replicas in one failure domain, as after a disk has moved to another host."
               command: "cairn -c bad explain replicas-colocated"
+  - name: CairnFastReplicasMissing
+    interval: 1m
+    input_series:
+      - series: 'cairn_alert_active{cluster="bad",instance="a",alert="fast-replicas-missing",rule="fast-replicas-missing",severity="warning"}'
+        values: _ 1+0x5
+      - series: 'cairn_alert_active{cluster="bad",instance="b",alert="fast-replicas-missing",rule="fast-replicas-missing",severity="warning"}'
+        values: _ 1+0x5
+      - series: 'cairn_alert_active{cluster="good",instance="c",alert="other",rule="other",severity="warning"}'
+        values: _ 1+0x5
+    alert_rule_test:
+      - {alertname: CairnFastReplicasMissing, eval_time: 0m, exp_alerts: []}
+      - alertname: CairnFastReplicasMissing
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: "bad", alert: "fast-replicas-missing"}
+            exp_annotations:
+              summary: "Some chunks of hybrid volumes lack a fast replica, and no server can take one."
+              command: "cairn -c bad explain fast-replicas-missing"
   - name: CairnMetadataWritesLost
     interval: 1m
     input_series:

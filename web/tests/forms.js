@@ -13,7 +13,7 @@ const RULE = { id: "odd", prefix: ` ${ODD} `, tags: [{ key: "customer", value: O
 Object.assign(process.env, { ODD, RULES: JSON.stringify([RULE]) });
 await shell(`set -e
   cairn volume create odd 1M --tag "customer=$ODD"
-  cairn template create odd iops-limit=1234 bandwidth-limit=1234567
+  cairn template create odd iops-limit=1234 bandwidth-limit=1234567 fast-tier=1 bandwidth-per-gib=1234567
   cairn backup target create odd "$CAIRN_QUICKSTART_DIR/$ODD"
   cairn directory create -p "/$ODD" --quota-bytes 123456789
   cairn backup policy create odd --keep daily=7 --tag "customer=$ODD" --directory "/$ODD" --bucket odd --all-buckets

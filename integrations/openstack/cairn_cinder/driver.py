@@ -25,6 +25,22 @@ LOG = log.getLogger(__name__)
 GIB = 1 << 30
 TEMPLATE_SPEC = "cairn:template"
 QOS_KEYS = {"total_iops_sec": "iops_limit", "total_bytes_sec": "bandwidth_limit"}
+# These go into the field `qos`.
+FURTHER_QOS_KEYS = {
+    "read_iops_sec": "read_iops_limit",
+    "write_iops_sec": "write_iops_limit",
+    "read_bytes_sec": "read_bandwidth_limit",
+    "write_bytes_sec": "write_bandwidth_limit",
+    "total_iops_sec_per_gb": "iops_per_gib",
+    "read_iops_sec_per_gb": "read_iops_per_gib",
+    "write_iops_sec_per_gb": "write_iops_per_gib",
+    "total_bytes_sec_per_gb": "bandwidth_per_gib",
+    "read_bytes_sec_per_gb": "read_bandwidth_per_gib",
+    "write_bytes_sec_per_gb": "write_bandwidth_per_gib",
+    "total_iops_sec_max": "burst_iops",
+    "total_bytes_sec_max": "burst_bandwidth",
+    "burst_seconds": "burst_seconds",
+}
 VOLUME_LOCK = "cairn-{volume.id}"
 NVME = "nvme-tcp"
 NATIVE = "native"
@@ -136,7 +152,11 @@ class CairnDriver(driver.VolumeDriver):
         settings = _settings(new_type["id"])
         # Limits that are not reset would outlive the old type. A template may set its own afterwards.
         with _reporting(f"retype {_name(volume)}"):
-            for change in (dict.fromkeys(QOS_KEYS.values(), 0), settings):
+            reset: dict[str, Any] = dict.fromkeys(QOS_KEYS.values(), 0)
+            present = volumes.get(self._client, _name(volume)).to_dict().get("qos", {})
+            if limits := present.keys() & FURTHER_QOS_KEYS.values():
+                reset["qos"] = dict.fromkeys(limits, 0)
+            for change in (reset, settings):
                 self._update(_name(volume), change)
         return True
 
@@ -469,17 +489,19 @@ def _new_volume(volume: Any, **source: int | str) -> NewVolume:
     return NewVolume.from_dict({"name": _name(volume), "tags": tags, **source, **_settings(volume.volume_type_id)})
 
 
-def _settings(type_id: str | None) -> dict[str, int | str]:
+def _settings(type_id: str | None) -> dict[str, Any]:
     """The template and the back-end limits of a volume type."""
     if not type_id:
         return {}
-    settings: dict[str, int | str] = {}
+    settings: dict[str, Any] = {}
     if template := volume_types.get_volume_type_extra_specs(type_id).get(TEMPLATE_SPEC):
         settings["template"] = template
     qos = volume_types.get_volume_type_qos_specs(type_id)["qos_specs"]
     for key, value in qos["specs"].items() if qos and qos["consumer"] != "front-end" else ():
-        if key not in QOS_KEYS:
-            LOG.warning("Cairn ignores the QoS key %s; it supports %s", key, " and ".join(QOS_KEYS))
+        if key not in QOS_KEYS | FURTHER_QOS_KEYS:
+            LOG.warning("Cairn ignores the QoS key %s; it supports %s", key, ", ".join(QOS_KEYS | FURTHER_QOS_KEYS))
+        elif str(value).isdecimal() and key in FURTHER_QOS_KEYS:
+            settings.setdefault("qos", {})[FURTHER_QOS_KEYS[key]] = int(value)
         elif str(value).isdecimal():
             settings[QOS_KEYS[key]] = int(value)
         else:

@@ -401,6 +401,12 @@ impl Cluster {
         self.start_cs(index);
     }
 
+    /// The server has this tier from its next start on.
+    #[cfg(test)]
+    pub fn set_tier(&mut self, index: usize, tier: u8) {
+        self.cs[index].config.tier = tier;
+    }
+
     /// How the stores of this cluster are opened.
     pub fn store_options(&self, index: usize) -> StoreOptions {
         StoreOptions {

@@ -29,6 +29,8 @@ const DRIVES_PERIOD: Duration = Duration::from_secs(300);
 /// The volumes that share a placement.
 struct Group {
     placement: Placement,
+    /// The scan had no reason to look for fast replicas.
+    was_met: bool,
     count: u64,
     names: Vec<String>,
 }
@@ -187,8 +189,12 @@ impl Observer {
         layout: &Layout,
         root: Placement,
     ) -> Result<Vec<Shortfall>, Error> {
+        let is_newly_unmet = |group: &Group| group.was_met && layout.shortfall(group.placement).is_some();
+        if layout.has_strict_tiers() && self.groups.iter().any(is_newly_unmet) {
+            self.has_current_groups = false;
+        }
         if !self.has_current_groups && self.next_scan.is_none_or(|at| Instant::now() >= at) {
-            self.scan(client).await?;
+            self.scan(client, layout).await?;
         }
         let root = layout.shortfall(root);
         let mut all: Vec<Shortfall> =
@@ -207,8 +213,9 @@ impl Observer {
         Ok(all)
     }
 
-    async fn scan(&mut self, client: &LocalClient) -> Result<(), Error> {
+    async fn scan(&mut self, client: &LocalClient, layout: &Layout) -> Result<(), Error> {
         let mut groups = BTreeMap::new();
+        let mut met = BTreeMap::new();
         let mut after = String::new();
         let mut pages = 0;
         loop {
@@ -219,8 +226,11 @@ impl Observer {
             pages += 1;
             for info in volumes.iter().filter(|info| info.name != cairn_metrics::HISTORY_VOLUME) {
                 let key = (info.redundancy.replicas(), info.redundancy.minimum(), info.failure_domain as u8, info.tier);
-                let empty = || Group { placement: Placement::of_volume(info), count: 0, names: Vec::new() };
-                let group = groups.entry(key).or_insert_with(empty);
+                let is_met = *met.entry(key).or_insert_with(|| layout.shortfall(Placement::of_volume(info)).is_none());
+                let placement =
+                    if is_met { Placement::of_volume(info) } else { layout.placement_of(client, info).await? };
+                let empty = || Group { placement, was_met: is_met, count: 0, names: Vec::new() };
+                let group = groups.entry((key, placement.fast())).or_insert_with(empty);
                 group.count += 1;
                 group.names.extend((group.names.len() < VOLUMES_NAMED_MAX).then(|| info.name.clone()));
             }

@@ -93,6 +93,7 @@ pub async fn create(site: &Site, new: NewPeerExport) -> Result<PeerExport> {
         size,
         template: None,
         settings,
+        qos: Default::default(),
         tags,
         is_home: true,
         encryption,

@@ -3,6 +3,7 @@
 
 use crate::App;
 use crate::billing_metrics::BillingMetrics;
+use crate::qos_metrics;
 use cairn_admin::attachments::Attachment;
 use cairn_admin::clocks::ClockReport;
 use cairn_admin::damage::{self, Damaged};
@@ -44,6 +45,7 @@ pub fn metric_catalogue() -> Families {
     backup_coverage(&mut out, None);
     configuration_backups(&mut out, &[]);
     trash(&mut out, None);
+    qos_metrics::add(&mut out, &mut std::iter::empty(), None);
     lost(&mut out, None);
     duties(&mut out, &[]);
     network(&mut out, None);
@@ -78,6 +80,7 @@ pub(crate) async fn render(app: &App, deadline: Duration) -> String {
         within(deadline, configuration::statuses(&app.store)),
         within(deadline, cairn_admin::attachments::list(&app.store)),
         within(deadline, BillingMetrics::read(&catalog)),
+        within(deadline, app.run(async |local| cairn_admin::risks::status(&local.client).await)),
     );
     alerts(&mut out, found.0.as_ref().map(|list| &list.alerts[..]));
     buckets(&mut out, found.1);
@@ -103,6 +106,7 @@ pub(crate) async fn render(app: &App, deadline: Duration) -> String {
     let volumes = app.cache.volumes();
     let trashed = volumes.iter().map(|it| &it.info).filter(|it| cairn_admin::trash::contains(it));
     trash(&mut out, Some(trashed.map(|it| it.chunks.saturating_mul(it.chunk_size)).collect()));
+    qos_metrics::add(&mut out, &mut volumes.iter(), found.18.map(|risks| risks.slow_chunks));
     out.into_text()
 }
 

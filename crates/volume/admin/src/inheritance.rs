@@ -2,6 +2,7 @@
 
 use crate::config::pairs;
 use crate::placement::value;
+use crate::qos::Qos;
 use crate::{Local, Result, keys, templates, volumes};
 use cairn_export::Cluster;
 use cairn_export::keys::S3_KEY;
@@ -44,7 +45,7 @@ pub async fn create(
     let root = RootDefaults::read(local).await?;
     if root.encoding.is_some() {
         let template = match &change.template {
-            Some(name) => templates::get(&local.cluster, name).await?.1,
+            Some(name) => templates::get(&local.cluster, name).await?.settings,
             None => Settings::default(),
         };
         let Settings { redundancy, encoding, .. } = change.settings.or(template);
@@ -98,10 +99,13 @@ pub async fn clone_notes(cluster: &Cluster, origin: &VolumeInfo, clone: &VolumeI
     let theirs = &details[0];
     let ours = &details[1];
     let mut notes = Vec::new();
+    let their_qos = Qos::of_tags(&theirs.tags);
+    let our_qos = Qos::of_tags(&ours.tags);
     let is_missing = |key: &String| !ours.tags.contains_key(key) && !key.starts_with("cairn.");
     let missed = [
         ("IOPS limit", theirs.limits.iops > 0 && ours.limits.iops == 0),
         ("bandwidth limit", theirs.limits.bandwidth > 0 && ours.limits.bandwidth == 0),
+        ("QoS limits", their_qos.limits().0.keys().any(|key| our_qos.get(key).is_none())),
         ("template", theirs.template.is_some() && ours.template.is_none()),
         ("tags", theirs.tags.keys().any(is_missing)),
     ];
@@ -110,7 +114,9 @@ pub async fn clone_notes(cluster: &Cluster, origin: &VolumeInfo, clone: &VolumeI
         notes.push(format!("the clone does not take these from {}: {}", origin.name, missed.join(", ")));
     }
     let placement = |info: &VolumeInfo| (info.redundancy, info.failure_domain, info.tier);
-    if (placement(origin), theirs.encoding) != (placement(clone), ours.encoding) {
+    if (placement(origin), theirs.encoding, their_qos.placement())
+        != (placement(clone), ours.encoding, our_qos.placement())
+    {
         notes.push(shared_data_note(&clone.name));
     }
     Ok(notes)

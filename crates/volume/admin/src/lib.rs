@@ -38,6 +38,7 @@ pub mod nodes;
 pub mod outbound;
 pub mod placement;
 pub mod protection;
+pub mod qos;
 pub mod quotas;
 pub mod risks;
 pub mod rollback;

@@ -13,7 +13,7 @@ use cairn_stdx::ColdSort;
 use cairn_types::reserve::upkeep_fill_percent;
 use cairn_types::{FailureDomain, InodeId, Redundancy, format_size};
 use cairn_wire::mds::catalog::Settings;
-use cairn_wire::mds::{CsInfo, CsState, MdsError, MdsRequest, VolumeInfo};
+use cairn_wire::mds::{CsInfo, CsState, MdsError, MdsReply, MdsRequest, VolumeInfo};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The attributes that decide where replicas go.
@@ -22,6 +22,8 @@ pub struct Placement {
     redundancy: Redundancy,
     domain: FailureDomain,
     tier: u8,
+    /// The fast tier of a hybrid volume, and its number of replicas.
+    fast: Option<(u8, usize)>,
 }
 
 impl Placement {
@@ -29,14 +31,18 @@ impl Placement {
         self.redundancy.replicas()
     }
 
+    pub fn fast(self) -> Option<(u8, usize)> {
+        self.fast
+    }
+
     /// The level on which replicas are kept apart.
     pub fn domain(self) -> FailureDomain {
         self.domain
     }
 
-    /// The placement of a block volume.
+    /// The placement of a block volume, without its fast replicas; see [`Layout::placement_of`].
     pub fn of_volume(info: &VolumeInfo) -> Self {
-        Self { redundancy: info.redundancy, domain: info.failure_domain, tier: info.tier }
+        Self { redundancy: info.redundancy, domain: info.failure_domain, tier: info.tier, fast: None }
     }
 
     /// Overrides the failure domain and the tier with those of `settings`, where they are set.
@@ -57,6 +63,7 @@ impl Placement {
             redundancy: value(&pairs, "replicas")?,
             domain: value(&pairs, "failure-domain")?,
             tier: value(&pairs, "tier")?,
+            fast: fast_replicas(&pairs),
         })
     }
 }
@@ -82,13 +89,31 @@ impl Layout {
         })
     }
 
-    fn usable(&self, tier: u8) -> impl Iterator<Item = &CsInfo> {
+    /// The placement of a volume. Its fast replicas cost a call, so they are read only if they could end a shortfall.
+    #[boxed]
+    pub async fn placement_of(&self, client: &LocalClient, info: &VolumeInfo) -> Result<Placement> {
+        let placement = Placement::of_volume(info);
+        let has_higher_tier = self.strict_tier && self.servers.iter().any(|cs| cs.tier > info.tier);
+        if !has_higher_tier || self.domain_count(placement) >= usize::from(placement.replicas()) {
+            return Ok(placement);
+        }
+        match client.call(MdsRequest::AttributesGet { inode: InodeId(info.volume.0) }).await {
+            // It was deleted meanwhile.
+            Err(MdsError::Posix(_)) => Ok(placement),
+            Err(error) => Err(error.into()),
+            Ok(MdsReply::Pairs(pairs)) => Ok(Placement { fast: fast_replicas(&pairs), ..placement }),
+            Ok(other) => Err(crate::Error::unexpected(&other)),
+        }
+    }
+
+    fn usable(&self, placement: Placement) -> impl Iterator<Item = &CsInfo> {
         let staying = self.servers.iter().filter(|cs| cs.state != CsState::Dropped && !cs.draining);
-        staying.filter(move |cs| !self.strict_tier || cs.tier == tier)
+        let fast_tier = placement.fast.map(|(tier, _)| tier);
+        staying.filter(move |cs| !self.strict_tier || cs.tier == placement.tier || Some(cs.tier) == fast_tier)
     }
 
     fn domain_count(&self, placement: Placement) -> usize {
-        self.usable(placement.tier).map(|cs| domain_of(cs, placement.domain)).collect::<BTreeSet<_>>().len()
+        self.usable(placement).map(|cs| domain_of(cs, placement.domain)).collect::<BTreeSet<_>>().len()
     }
 
     /// Refuses `scheme`, as in `encoding=3+2`, unless the cluster has `needed` failure domains for `placement`.
@@ -115,13 +140,13 @@ impl Layout {
 
     /// The most replicas that a chunk can get.
     fn replicas_max(&self, placement: Placement) -> usize {
-        if self.strict_domain { self.domain_count(placement) } else { self.usable(placement.tier).count() }
+        if self.strict_domain { self.domain_count(placement) } else { self.usable(placement).count() }
     }
 
     /// Bytes in use, and bytes that repair may still fill, in each failure domain that `placement` may use.
     fn space_by_domain(&self, placement: Placement) -> Vec<(u64, u64)> {
         let mut domains: BTreeMap<Vec<String>, (u64, u64)> = BTreeMap::new();
-        for cs in self.usable(placement.tier).filter(|cs| !matches!(cs.state, CsState::Offline | CsState::Failed)) {
+        for cs in self.usable(placement).filter(|cs| !matches!(cs.state, CsState::Offline | CsState::Failed)) {
             let (used, free) = domains.entry(domain_of(cs, placement.domain)).or_default();
             *used += cs.stats.used;
             *free += (cs.stats.capacity / 100 * upkeep_fill_percent(self.fill_margin)).saturating_sub(cs.stats.used);
@@ -191,14 +216,30 @@ impl Layout {
         ))
     }
 
+    fn hybrid_shortfall(&self, placement: Placement) -> Option<String> {
+        let (fast_tier, fast_count) = placement.fast?;
+        let domain = if self.strict_domain { placement.domain } else { FailureDomain::Disk };
+        let other_count = usize::from(placement.replicas()).saturating_sub(fast_count);
+        [(fast_tier, fast_count), (placement.tier, other_count)].into_iter().find_map(|(tier, needed)| {
+            let servers = self.usable(placement).filter(|cs| cs.tier == tier);
+            let found = servers.map(|cs| domain_of(cs, domain)).collect::<BTreeSet<_>>().len();
+            (found < needed).then(|| {
+                format!(
+                    "a hybrid volume needs {needed} {domain}(s) in tier {tier}, but the cluster has {found}: its \
+                     replicas will be on another tier. Add disks with `cairn disk create --tier {tier}`"
+                )
+            })
+        })
+    }
+
     /// Says why `placement` cannot be met, what follows from that, and what helps. `None` when it can be met.
     pub fn shortfall(&self, placement: Placement) -> Option<String> {
-        let Placement { redundancy, domain, tier } = placement;
+        let Placement { redundancy, domain, tier, .. } = placement;
         let domains = self.domain_count(placement);
         let replicas = usize::from(redundancy.replicas());
         let minimum = usize::from(redundancy.minimum());
         if domains >= replicas {
-            return None;
+            return self.hybrid_shortfall(placement);
         }
         let replicas_max = self.replicas_max(placement);
         let effect = if replicas_max < minimum {
@@ -235,6 +276,10 @@ pub async fn unmet(client: &LocalClient, inode: InodeId) -> Option<String> {
     })
 }
 
+fn fast_replicas(pairs: &[(String, String)]) -> Option<(u8, usize)> {
+    value(pairs, "fast-tier").ok().zip(value(pairs, "fast-replicas").ok())
+}
+
 /// The value of `key` among `pairs`.
 pub fn value<T: std::str::FromStr>(pairs: &[(String, String)], key: &str) -> Result<T> {
     let found = pairs.iter().find(|(other, _)| other == key).and_then(|(_, value)| value.parse().ok());
@@ -267,7 +312,8 @@ mod tests {
     }
 
     fn check(layout: &Layout, replicas: &str, domain: &str, tier: u8) -> String {
-        let placement = Placement { redundancy: replicas.parse().unwrap(), domain: domain.parse().unwrap(), tier };
+        let placement =
+            Placement { redundancy: replicas.parse().unwrap(), domain: domain.parse().unwrap(), tier, fast: None };
         layout.shortfall(placement).unwrap_or_default()
     }
 
@@ -286,8 +332,18 @@ mod tests {
     }
 
     #[test]
+    fn a_hybrid_volume_needs_failure_domains_on_both_tiers() {
+        let mut layout = Layout { strict_tier: true, ..layout() };
+        let hybrid =
+            Placement { redundancy: "3".parse().unwrap(), domain: FailureDomain::Host, tier: 0, fast: Some((1, 1)) };
+        assert!(layout.shortfall(hybrid).unwrap().contains("1 host(s) in tier 1, but the cluster has 0"));
+        layout.servers[..2].iter_mut().for_each(|cs| cs.tier = 1);
+        assert_eq!(layout.shortfall(hybrid), None);
+    }
+
+    #[test]
     fn only_a_volume_that_could_not_be_written_is_refused() {
-        let root = Placement { redundancy: "3".parse().unwrap(), domain: FailureDomain::Host, tier: 0 };
+        let root = Placement { redundancy: "3".parse().unwrap(), domain: FailureDomain::Host, tier: 0, fast: None };
         let is_accepted = |replicas: &str| {
             let settings = Settings { redundancy: replicas.parse().ok(), ..Settings::default() };
             layout().require_writable(root, &settings).is_ok()
@@ -323,7 +379,8 @@ mod tests {
 
     #[test]
     fn a_rebuild_needs_a_spare_domain_and_free_space_in_the_others() {
-        let placement = Placement { redundancy: "2".parse().unwrap(), domain: FailureDomain::Host, tier: 0 };
+        let placement =
+            Placement { redundancy: "2".parse().unwrap(), domain: FailureDomain::Host, tier: 0, fast: None };
         let lacks = |used: &[u64]| {
             let server = |(number, used): (u8, &u64)| {
                 let mut server = cs(number.into(), HostId([number; 16]));

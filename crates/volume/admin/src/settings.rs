@@ -32,6 +32,12 @@ macro_rules! with_settings {
             pub iops_limit: Option<u64>,
             /// Most bytes read and written per second, at least 4096; 0 for no limit.
             pub bandwidth_limit: Option<u64>,
+            /// Further settings; 0 removes one. For a hybrid volume: `fast_tier` and `fast_replicas`. Limits:
+            /// `iops_per_gib` and `bandwidth_per_gib`; those two, `iops_limit` and `bandwidth_limit` after `read_` or
+            /// `write_`; `burst_iops`, `burst_bandwidth` and `burst_seconds`.
+            #[serde(default)]
+            #[schema(value_type = std::collections::BTreeMap<String, u64>, example = json!({}))]
+            pub qos: $crate::qos::Qos,
         }
 
         impl $name {

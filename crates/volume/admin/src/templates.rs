@@ -1,6 +1,7 @@
 //! Templates: named sets of volume settings.
 
 use crate::protection::Protection;
+use crate::qos::{self, Qos};
 use crate::settings::with_settings;
 use crate::{Local, Result, volumes};
 use cairn_export::Cluster;
@@ -30,15 +31,27 @@ pub struct Template {
     pub iops_limit: Option<u64>,
     /// Most bytes read and written per second.
     pub bandwidth_limit: Option<u64>,
+    /// Fast replicas and further limits, with the keys of a change.
+    #[serde(skip_serializing_if = "Qos::is_empty")]
+    #[schema(value_type = BTreeMap<String, u64>, required = false)]
+    pub qos: Qos,
     /// In the response to a change: what it does not apply to, and what it puts at risk.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     #[schema(required = false)]
     pub warnings: Vec<String>,
 }
 
-impl From<&(String, Settings)> for Template {
-    fn from(template: &(String, Settings)) -> Self {
-        let (name, settings) = template;
+/// A template as the metadata servers keep it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Definition {
+    pub name: String,
+    pub settings: Settings,
+    pub qos: Qos,
+}
+
+impl From<&Definition> for Template {
+    fn from(template: &Definition) -> Self {
+        let Definition { name, settings, qos } = template;
         Self {
             name: name.clone(),
             replicas: settings.redundancy.map(|redundancy| redundancy.to_string()),
@@ -48,6 +61,7 @@ impl From<&(String, Settings)> for Template {
             chunk_size: settings.chunk_size,
             iops_limit: settings.iops_limit,
             bandwidth_limit: settings.bandwidth_limit,
+            qos: qos.clone(),
             warnings: Vec::new(),
         }
     }
@@ -68,30 +82,51 @@ with_settings! {
 }
 
 #[boxed]
-pub async fn get(cluster: &Cluster, name: &str) -> Result<(String, Settings)> {
-    let found = cluster.templates().await?.into_iter().find(|(other, _)| other == name);
+pub async fn list(cluster: &Cluster) -> Result<Vec<Definition>> {
+    let templates = cluster.templates().await?;
+    let with_qos = cluster.template_qos().await?;
+    let define = |(name, settings): (String, Settings)| {
+        let qos = with_qos.iter().find(|(other, _)| *other == name).map(|(_, qos)| qos.clone());
+        Definition { name, settings, qos: qos.unwrap_or_default() }
+    };
+    Ok(templates.into_iter().map(define).collect())
+}
+
+#[boxed]
+pub async fn get(cluster: &Cluster, name: &str) -> Result<Definition> {
+    let found = list(cluster).await?.into_iter().find(|template| template.name == name);
     Ok(found.ok_or_else(|| MdsError::NotFound(format!("template `{name}`")))?)
 }
 
 /// Creates a template or changes an existing one, and returns it. Existing volumes keep their settings.
 #[boxed]
-pub async fn set(cluster: &Cluster, name: &str, settings: Settings, create: bool) -> Result<(String, Settings)> {
-    cluster.call(MdsRequest::Catalog(CatalogRequest::TemplateSet { name: name.to_owned(), settings, create })).await?;
-    get(cluster, name).await
+pub async fn set(cluster: &Cluster, change: Definition, create: bool) -> Result<Definition> {
+    let Definition { name, settings, qos } = change;
+    qos.check()?;
+    qos::check_level(cluster, &qos).await?;
+    let request = if qos.is_empty() {
+        CatalogRequest::TemplateSet { name: name.clone(), settings, create }
+    } else {
+        CatalogRequest::TemplateSetWithQos { name: name.clone(), settings, qos, create }
+    };
+    cluster.call(MdsRequest::Catalog(request)).await?;
+    get(cluster, &name).await
 }
 
 /// Changes a template for a user. Also returns warnings: that the redundancy is lower now, and which volumes stay as
 /// they are.
 #[boxed]
-pub async fn update(local: &Local, name: &str, settings: Settings) -> Result<((String, Settings), Vec<String>)> {
+pub async fn update(local: &Local, change: Definition) -> Result<(Definition, Vec<String>)> {
     let cluster = &local.cluster;
     let root = Protection::of_inode(&local.client, InodeId::ROOT).await?;
-    let (_, old) = get(cluster, name).await?;
+    let old = get(cluster, &change.name).await?;
+    let name = old.name.as_str();
     let (_, details) = volumes::list(cluster).await?;
-    let new = set(cluster, name, settings, false).await?;
-    let mut warnings = root.with(&new.1).warnings(root.with(&old), &format!("new volumes of template {name}"));
+    let new = set(cluster, change, false).await?;
+    let mut warnings =
+        root.with(&new.settings).warnings(root.with(&old.settings), &format!("new volumes of template {name}"));
     let count = details.iter().filter(|volume| volume.template.as_deref() == Some(name)).count();
-    if count > 0 && new.1 != old {
+    if count > 0 && new != old {
         warnings.push(format!(
             "{count} existing volume(s) of this template keep their settings until `cairn volume set VOLUME \
              template={name}`"

@@ -4,6 +4,7 @@ use crate::access::Scope;
 use crate::dependents::{self, Operation};
 use crate::health::VolumeHealth;
 use crate::protection::Protection;
+use crate::qos::{self, Qos};
 use crate::settings::{is_placement_only, with_settings};
 use crate::{Error, Local, Result, clients, inheritance, keys, sectors, snapshot_protection, snapshots, trash};
 pub use cairn_access::clients::explain_open;
@@ -73,6 +74,14 @@ pub struct Volume {
     pub iops_limit: u64,
     /// Most bytes read and written per second; 0 for no limit.
     pub bandwidth_limit: u64,
+    /// Its fast replicas and further limits, with the keys of a change.
+    #[serde(skip_serializing_if = "Qos::is_empty")]
+    #[schema(value_type = BTreeMap<String, u64>, required = false)]
+    pub qos: Qos,
+    /// The limits at its present size: `iops` and `bandwidth` after `total_`, `read_`, `write_` or `burst_`.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    #[schema(required = false)]
+    pub effective_limits: BTreeMap<String, u64>,
     /// Its tags.
     pub tags: BTreeMap<String, String>,
     /// In the response to a change: settings that were not applied, and what the change has put at risk.
@@ -93,6 +102,7 @@ pub struct Holder {
 impl Volume {
     /// Joins what the metadata servers report about a volume. See [`crate::usage::with_details`].
     pub fn new(cluster: ClusterId, info: &VolumeInfo, mut details: VolumeDetails, used: u64) -> Self {
+        let qos = Qos::take(&mut details.tags);
         Self {
             id: info.volume.0,
             global_id: crate::locks::global_id(GlobalId { cluster, id: info.volume.0 }, &details.tags),
@@ -114,6 +124,8 @@ impl Volume {
             template: details.template,
             iops_limit: details.limits.iops,
             bandwidth_limit: details.limits.bandwidth,
+            effective_limits: qos::by_key(&qos.effective(details.limits, info.size)),
+            qos,
             tags: details.tags,
             warnings: Vec::new(),
         }
@@ -269,6 +281,7 @@ pub async fn create(cluster: &Cluster, name: Option<String>, size: u64, change: 
     check_size(size)?;
     check_not_reserved(name.as_deref())?;
     sectors::check(&change)?;
+    qos::check_change(cluster, &change).await?;
     let request = match name {
         Some(name) if is_placement_only(&change) => {
             let Settings { redundancy, failure_domain, tier, chunk_size, .. } = change.settings;
@@ -293,6 +306,7 @@ pub async fn create_copy(
     check_size(size)?;
     check_not_reserved(name.as_deref())?;
     sectors::check(&change)?;
+    qos::check_change(cluster, &change).await?;
     let source = VolumeSource::Encrypted(size, encryption);
     created(cluster.call(MdsRequest::Catalog(CatalogRequest::Create { name, source, change })).await?)
 }
@@ -322,6 +336,7 @@ pub async fn clone(
 ) -> Result<VolumeId> {
     check_not_reserved(name.as_deref())?;
     sectors::check(&change)?;
+    qos::check_change(cluster, &change).await?;
     sectors::inherit(cluster, &info(cluster, snapshot.volume).await?, &mut change).await?;
     snapshots::finish(cluster, snapshot).await?;
     let request = CatalogRequest::Create { name, source: VolumeSource::Clone(snapshot.layer), change };
@@ -361,6 +376,7 @@ fn created(reply: MdsReply) -> Result<VolumeId> {
 #[boxed]
 pub async fn set(cluster: &Cluster, volume: VolumeId, change: VolumeChange) -> Result<()> {
     sectors::check(&change)?;
+    qos::check_change(cluster, &change).await?;
     let request = if is_placement_only(&change) {
         let Settings { redundancy, failure_domain, tier, chunk_size, .. } = change.settings;
         let pairs = [
@@ -383,12 +399,13 @@ pub async fn set(cluster: &Cluster, volume: VolumeId, change: VolumeChange) -> R
 pub async fn set_and_warn(cluster: &Cluster, old: &VolumeInfo, change: VolumeChange) -> Result<Vec<String>> {
     trash::check_outside(&old.name)?;
     let before = Protection::of_volume(cluster, old).await?;
+    let sets_fast_replicas = !Qos::of_change(&change.tags)?.placement().is_empty();
     set(cluster, old.volume, change).await?;
     let compare = async {
         let new = info(cluster, old.volume).await?;
         let after = Protection::of_volume(cluster, &new).await?;
         let mut warnings = after.warnings(before, &format!("volume {}", new.name));
-        if (after, new.tier) != (before, old.tier) && cluster.has_layers().await? {
+        if (sets_fast_replicas || (after, new.tier) != (before, old.tier)) && cluster.has_layers().await? {
             let chain = cluster.chain(ChainOf::Volume(new.volume)).await?;
             let is_shared = chain.layers.iter().any(|layer| layer.volume != new.volume);
             warnings.extend(is_shared.then(|| inheritance::shared_data_note(&new.name)));

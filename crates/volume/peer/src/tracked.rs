@@ -10,6 +10,7 @@ use cairn_service::operation::Result;
 use cairn_types::{GlobalId, VolumeId};
 use cairn_wire::mds::VolumeInfo;
 use cairn_wire::mds::catalog::Settings;
+use cairn_wire::mds::qos::Qos;
 
 impl Site {
     /// Commits a batch together with records, which fails if any of them has changed since it was read.
@@ -81,6 +82,7 @@ impl Site {
         };
         let global_id = tracked.global_id.clone();
         let template = details.template;
+        let qos = Qos::take(&mut details.tags);
         let tags = details.tags;
         let is_home = tracked.home.is_none();
         Ok(Description {
@@ -89,6 +91,7 @@ impl Site {
             size: info.size,
             template,
             settings,
+            qos,
             tags,
             is_home,
             encryption,

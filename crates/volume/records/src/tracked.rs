@@ -8,6 +8,7 @@ use cairn_service::{Batch, Record, Store};
 use cairn_stdx::planted;
 use cairn_types::{Timestamp, VolumeId};
 use cairn_wire::mds::catalog::Limits;
+use cairn_wire::mds::qos::Qos;
 use serde::{Deserialize, Serialize};
 
 pub const PREFIX: &str = "bridge/volume/";
@@ -51,6 +52,9 @@ pub struct Tracked {
     pub home: Option<String>,
     /// The limits of its source. They apply when it is promoted, so that they do not slow its transfers.
     pub limits: Option<Limits>,
+    /// Its further limits, which apply with those.
+    #[serde(default, skip_serializing_if = "Qos::is_empty")]
+    pub qos: Qos,
     /// On a replica: the schedule of its source, which applies in reverse after a failover.
     pub schedule: Schedule,
     /// On a replica: its newest recovery point. Without one, the lag counts from `since_ns`.
@@ -111,6 +115,7 @@ impl Tracked {
             role: Role::Primary,
             home: None,
             limits: None,
+            qos: Qos::default(),
             schedule: Schedule::default(),
             newest: None,
             since_ns: cairn_env_real::clock::wall(),

@@ -5,6 +5,8 @@
 
 pub mod bad_networks;
 mod crowds;
+#[cfg(test)]
+mod hybrid;
 mod links;
 mod liveness;
 mod slow_servers;

@@ -181,3 +181,26 @@ fn a_tag_limited_token_neither_sees_nor_touches_other_volumes() {
         assert!(event.name == "templates" || event.data.to_string().contains("\"blue-"), "{event:?}");
     }
 }
+
+#[test]
+fn qos_comes_from_a_template_and_its_limits_follow_the_size() {
+    let cluster = Cluster::shared();
+    let api = Api::of(&cluster).with_role("operator");
+    let sold = json!({"iops_per_gib": 30, "burst_iops": 500});
+    assert_eq!(api.post("/templates", json!({"name": "api-qos", "qos": sold})).expect(201)["qos"], sold);
+    let new =
+        json!({"name": "api-qos", "size": 2048 * MIB, "replicas": "2", "template": "api-qos", "qos": {"fast_tier": 3}});
+    let volume = api.post("/volumes", new).expect(201);
+    assert_eq!((&volume["qos"]["fast_replicas"], &volume["tags"]), (&json!(1), &json!({})));
+    assert_eq!(volume["effective_limits"], json!({"total_iops": 60, "burst_iops": 500}));
+    assert!(volume["warnings"].to_string().contains("in tier 3"), "{volume}");
+    for wrong in [json!({"tier": 3}), json!({"qos": {"iops": 1}}), json!({"qos": {"fast_replicas": 2}})] {
+        api.patch("/volumes/api-qos", wrong).expect(400);
+    }
+    api.post("/volumes/api-qos/resize", json!({"size": 4096 * MIB})).expect(200);
+    let changed = cluster.json(&["volume", "set", "api-qos", "fast-tier=0", "burst-iops=0"]).expect("a volume");
+    assert_eq!(changed["qos"], json!({"iops_per_gib": 30}));
+    assert_eq!(changed["effective_limits"], json!({"total_iops": 120}));
+    api.delete("/volumes/api-qos").expect(204);
+    api.delete("/templates/api-qos").expect(204);
+}

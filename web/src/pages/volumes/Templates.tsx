@@ -10,6 +10,7 @@ import { None } from "../../ui/display";
 import { TextField, useField } from "../../ui/fields";
 import { Empty, Loaded, Page, Panel } from "../../ui/layout";
 import { type Columns, Table } from "../../ui/Table";
+import { describeFastReplicas } from "./qos";
 import { describeLimits, useSettings } from "./settings";
 import { VolumeTabs } from "./Volumes";
 
@@ -22,6 +23,7 @@ const COLUMNS: Columns<Template> = [
   { title: "Replicas", width: 110, cell: ({ replicas, encoding }) => encoding ?? replicas ?? UNSET },
   { title: "Failure domain", width: 140, cell: (row) => row.failure_domain ?? UNSET },
   { title: "Tier", width: 100, cell: ({ tier }) => tier ?? UNSET },
+  { title: "Fast replicas", width: 120, cell: ({ qos }) => describeFastReplicas(qos) ?? <None /> },
   { title: "Limits", cell: (row) => describeLimits(row) || <None /> },
   {
     title: "Actions",

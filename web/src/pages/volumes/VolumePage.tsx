@@ -23,6 +23,7 @@ import {
 import { VolumeDisks, useDisks } from "./Disks";
 import { Health } from "./Health";
 import { ExportAction } from "./images";
+import { describeEffective, describeFastReplicas, describeQos } from "./qos";
 import { describeLimits } from "./settings";
 import { CreateSnapshot, SnapshotTree } from "./Snapshots";
 import { VolumeExports } from "./VolumeExports";
@@ -134,6 +135,7 @@ function Details({ volume }: { volume: Volume }) {
               (holder ?? <None>Nobody</None>)
             ),
             Limits: describeLimits(volume) || <None>None</None>,
+            "In effect": describeQos(volume.qos).length > 0 && describeEffective(volume.effective_limits),
             Tags: Object.keys(volume.tags).length > 0 ? <Tags tags={volume.tags} /> : <None>None</None>,
             "Clone of":
               isClone &&
@@ -149,6 +151,7 @@ function Details({ volume }: { volume: Volume }) {
             Encoding: volume.encoding && `${volume.encoding}, ${bytes(volume.sealed_bytes)} sealed`,
             Replicas: volume.replicas.replace(/:(\d+)/, ", at least $1 for writes"),
             Placement: `One ${volume.encoding ? "shard" : "replica"} per ${volume.failure_domain}, tier ${volume.tier}`,
+            "Fast replicas": describeFastReplicas(volume.qos),
             Encryption: volume.encryption_key && `AES-256-XTS, key ${volume.encryption_key}`,
             "Chunk size": bytes(volume.chunk_size),
             Template: volume.template,

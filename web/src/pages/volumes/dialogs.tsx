@@ -126,8 +126,8 @@ export function SetLimits({ volume }: { volume: Volume }) {
       blocked={problem || (pairs.length === 0 && NO_CHANGE)}
       command={cairn("volume set", [volume.name, ...(pairs.length > 0 ? pairs : ["KEY=VALUE"])])}
       run={async () => {
-        await call(api.PATCH("/volumes/{volume}", { ...at(volume), body: changes }));
-        return `Changed the limits of ${volume.name}.`;
+        const changed = await call(api.PATCH("/volumes/{volume}", { ...at(volume), body: changes }));
+        return withWarnings(`Changed the limits of ${volume.name}.`, changed);
       }}
     >
       <p>Limits apply at once, also while the volume is in use.</p>

@@ -72,7 +72,7 @@ function ImportVolume() {
   const run = async () => {
     if (!file) return;
     const own = { name: name.value, format: format.value, encryption_key: key.value, template: template.value, tag };
-    const parameters = { ...own, ...settings.changes };
+    const parameters = { ...own, ...settings.changes, qos: JSON.stringify(settings.changes.qos) };
     // A browser reads no answer until it has sent the whole file.
     await post({ ...parameters, dry_run: true }, file.slice(0, HEAD_SIZE));
     const [page, ask] = [location.href, askBeforeLeaving.bind(null)];

@@ -2,6 +2,7 @@
 
 import { bandwidth, count, dateTime, exactSize, parseCount, parseList, parseRate, parseSize } from "../../lib/format";
 import { Fields, SelectField, TextField, useField } from "../../ui/fields";
+import { type Qos, describeQos, useQos } from "./qos";
 
 export interface Settings {
   replicas?: string | null;
@@ -10,6 +11,7 @@ export interface Settings {
   tier?: number | null;
   iops_limit?: number | null;
   bandwidth_limit?: number | null;
+  qos?: Qos;
 }
 
 const DOMAINS = ["disk", "host", "rack", "row", "room", "site"];
@@ -34,6 +36,7 @@ export function useSettings(initial: Settings = {}, blank?: string) {
   const tier = useField(String(initial.tier ?? ""));
   const iops = useField(initial.iops_limit ? String(initial.iops_limit) : "");
   const bytes = useField(initial.bandwidth_limit ? exactSize(initial.bandwidth_limit) : "");
+  const qos = useQos(initial.qos, blank);
 
   // A limit that is cleared becomes 0, which removes it.
   const limit = (text: string, parse: typeof parseCount, before?: number | null) =>
@@ -47,6 +50,7 @@ export function useSettings(initial: Settings = {}, blank?: string) {
     tier: ifChanged(parseCount(tier.value), initial.tier),
     iops_limit: ifChanged(limit(iops.value, parseCount, initial.iops_limit), initial.iops_limit),
     bandwidth_limit: ifChanged(limit(bytes.value, parseRate, initial.bandwidth_limit), initial.bandwidth_limit),
+    qos: qos.changes,
   };
   const options = {
     replicas: changes.replicas,
@@ -67,40 +71,48 @@ export function useSettings(initial: Settings = {}, blank?: string) {
   return {
     changes,
     /** As options of `volume create`. */
-    options,
+    options: { ...options, qos: qos.pairs },
     /** As operands of `volume set` and the template commands. */
-    pairs: Object.entries(options).flatMap(([key, value]) => (value === undefined ? [] : `${key}=${value}`)),
-    problem: errors.replicas || errors.iops || errors.bytes,
+    pairs: Object.entries(options)
+      .flatMap(([key, value]) => (value === undefined ? [] : `${key}=${value}`))
+      .concat(qos.pairs),
+    problem: errors.replicas || errors.iops || errors.bytes || qos.problem,
     placementFields: (
-      <Fields>
-        <TextField
-          label="Replicas"
-          placeholder={blank ?? "Default"}
-          hint="3, 3:2 with a minimum, or 3+2 for erasure coding"
-          error={errors.replicas}
-          {...replicas}
-        />
-        <SelectField label="Failure domain" options={orDefault(DOMAINS, initial.failure_domain)} {...domain} />
-        <SelectField label="Tier" options={orDefault(TIERS, initial.tier)} {...tier} />
-      </Fields>
+      <>
+        <Fields>
+          <TextField
+            label="Replicas"
+            placeholder={blank ?? "Default"}
+            hint="3, 3:2 with a minimum, or 3+2 for erasure coding"
+            error={errors.replicas}
+            {...replicas}
+          />
+          <SelectField label="Failure domain" options={orDefault(DOMAINS, initial.failure_domain)} {...domain} />
+          <SelectField label="Tier" options={orDefault(TIERS, initial.tier)} {...tier} />
+        </Fields>
+        {qos.placementFields}
+      </>
     ),
     limitFields: (
-      <Fields>
-        <TextField
-          label="IOPS limit"
-          placeholder={blank ?? "No limit"}
-          hint="Operations per second"
-          error={errors.iops}
-          {...iops}
-        />
-        <TextField
-          label="Bandwidth limit"
-          placeholder={blank ?? "No limit"}
-          hint="Bytes per second, such as 200M"
-          error={errors.bytes}
-          {...bytes}
-        />
-      </Fields>
+      <>
+        <Fields>
+          <TextField
+            label="IOPS limit"
+            placeholder={blank ?? "No limit"}
+            hint="Operations per second"
+            error={errors.iops}
+            {...iops}
+          />
+          <TextField
+            label="Bandwidth limit"
+            placeholder={blank ?? "No limit"}
+            hint="Bytes per second, such as 200M"
+            error={errors.bytes}
+            {...bytes}
+          />
+        </Fields>
+        {qos.limitFields}
+      </>
     ),
   };
 }
@@ -112,8 +124,8 @@ export function timeStamp(): string {
     .replaceAll(":", "");
 }
 
-export function describeLimits({ iops_limit: iops, bandwidth_limit: bytes }: Settings): string {
-  return [iops && `${count(iops)} IOPS`, bytes && bandwidth(bytes)].filter(Boolean).join(", ");
+export function describeLimits({ iops_limit: iops, bandwidth_limit: bytes, qos }: Settings): string {
+  return [iops && `${count(iops)} IOPS`, bytes && bandwidth(bytes), ...describeQos(qos)].filter(Boolean).join(", ");
 }
 
 export function tagText([key, value]: [string, string]): string {

@@ -186,7 +186,11 @@ async fn shortfalls(client: &LocalClient, layout: &Layout, root: Placement) -> R
         MdsReply::Volumes { volumes, .. } => volumes,
         other => return Err(unexpected(&other)),
     };
-    let mut unmet = volumes.iter().filter_map(|info| Some((&info.name, layout.shortfall(Placement::of_volume(info))?)));
+    let mut unmet = Vec::new();
+    for info in &volumes {
+        unmet.extend(layout.shortfall(layout.placement_of(client, info).await?).map(|why| (&info.name, why)));
+    }
+    let mut unmet = unmet.into_iter();
     let mut lines: Vec<String> = root.iter().map(|why| format!("Placement of /: {why}")).collect();
     lines
         .extend(unmet.by_ref().take(VOLUMES_NAMED_MAX).map(|(name, why)| format!("Placement of volume {name}: {why}")));

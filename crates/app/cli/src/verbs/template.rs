@@ -6,8 +6,10 @@ use crate::exit::usage;
 use crate::report::Report;
 use crate::table::print_table;
 use anyhow::Result;
-use cairn_admin::templates::{self, Template};
+use cairn_admin::qos::{self, Qos};
+use cairn_admin::templates::{self, Definition, Template};
 use cairn_command::facts::Facts;
+use cairn_wire::mds::qos::TAG_PREFIX;
 use clap::Subcommand;
 use serde_json::json;
 
@@ -20,7 +22,7 @@ pub enum TemplateVerb {
         /// Name of the template.
         name: String,
         /// `replicas=N[:M]` or `encoding=M+N`, `failure-domain=LEVEL`, `tier=0..3`, `chunk-size=SIZE`,
-        /// `iops-limit=N`, `bandwidth-limit=SIZE`.
+        /// `iops-limit=N`, `bandwidth-limit=SIZE`, and the fast replicas and further limits of `volume set`.
         pairs: Vec<String>,
     },
     /// Changes a template. Existing volumes keep their settings until `volume set VOLUME template=NAME`.
@@ -53,14 +55,16 @@ pub fn run(context: &Context, verb: &TemplateVerb) -> Result<Report> {
     let templates = match verb {
         TemplateVerb::Create { name, pairs } | TemplateVerb::Set { name, pairs } => {
             let change = settings::parse(pairs)?;
-            if change.template.is_some() || !change.tags.is_empty() {
+            if change.template.is_some() || change.tags.iter().any(|(key, _)| !key.starts_with(TAG_PREFIX)) {
                 return Err(usage("a template holds neither tags nor another template"));
             }
+            let change =
+                Definition { name: name.clone(), settings: change.settings, qos: Qos::of_change(&change.tags)? };
             context.with_local(async |local| {
                 if matches!(verb, TemplateVerb::Create { .. }) {
-                    return Ok(vec![templates::set(&local.cluster, name, change.settings, true).await?]);
+                    return Ok(vec![templates::set(&local.cluster, change, true).await?]);
                 }
-                let (template, warnings) = templates::update(local, name, change.settings).await?;
+                let (template, warnings) = templates::update(local, change).await?;
                 super::volume::warn(warnings);
                 Ok(vec![template])
             })?
@@ -71,16 +75,16 @@ pub fn run(context: &Context, verb: &TemplateVerb) -> Result<Report> {
         TemplateVerb::Show { name } => {
             context.with_cluster(async |_, cluster| Ok(vec![templates::get(cluster, name).await?]))?
         }
-        TemplateVerb::List => context.with_cluster(async |_, cluster| Ok(cluster.templates().await?))?,
+        TemplateVerb::List => context.with_cluster(async |_, cluster| Ok(templates::list(cluster).await?))?,
     };
     let value = match verb {
         TemplateVerb::List => json!(templates.iter().map(Template::from).collect::<Vec<_>>()),
         _ => json!(Template::from(&templates[0])),
     };
-    let rows = templates.into_iter().map(|(name, settings)| {
+    let rows = templates.into_iter().map(|Definition { name, settings, qos }| {
         let words: Vec<String> =
             settings::words(&settings).iter().map(|(key, value)| format!("{key}={value}")).collect();
-        [name, words.join(" ")]
+        [name, [words, qos::words(&qos)].concat().join(" ")]
     });
     Ok(Report::new(value, |_| print_table(["NAME", "SETTINGS"], rows)))
 }

@@ -101,7 +101,9 @@ pub enum VolumeVerb {
         name: String,
         /// `replicas=N[:M]` or `encoding=M+N`, `failure-domain=disk|host|rack|row|room|site`, `tier=0..3`,
         /// `iops-limit=N`, `bandwidth-limit=SIZE`, `template=NAME`, `tag.KEY=VALUE`. A limit of 0 or an empty tag
-        /// removes it.
+        /// removes it. For a hybrid volume: `fast-tier=0..3`, `fast-replicas=N`. Further limits: `iops-per-gib=N` and
+        /// `bandwidth-per-gib=SIZE`; any of the four limits after `read-` or `write-`; `burst-iops=N`,
+        /// `burst-bandwidth=SIZE` and `burst-seconds=N`.
         #[arg(required = true)]
         pairs: Vec<String>,
     },

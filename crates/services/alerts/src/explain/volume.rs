@@ -4,7 +4,8 @@ use super::{Explanation, findings, note};
 use crate::Severity::{SuperCritical, Warning};
 use crate::finding::count;
 use crate::{Alert, Error, Finding, View};
-use cairn_admin::placement::{Layout, Placement};
+use cairn_admin::placement::Layout;
+use cairn_admin::qos::{self, Qos};
 use cairn_service::Local;
 use cairn_types::text::shell_quote;
 use cairn_types::{CsId, VolumeId, format_size};
@@ -117,11 +118,13 @@ pub(super) async fn explain(local: &Local, name: &str, view: &View, alerts: &[Al
     let mut found = Vec::from_iter((!damaged.is_empty()).then(|| crate::rules::data::lost_finding(&damaged)));
     found.extend(census.findings());
     found.extend(groups.findings());
-    if let Some(why) = Layout::fetch(&local.client).await?.shortfall(Placement::of_volume(&info)) {
+    let layout = Layout::fetch(&local.client).await?;
+    if let Some(why) = layout.shortfall(layout.placement_of(&local.client, &info).await?) {
         let finding = Finding::new(Warning, format!("{why}."), "It does not get the redundancy that was configured.");
         found.push(finding.run(format!("cairn volume set {word} replicas=NUMBER"), "Lower its replica count"));
     }
-    let VolumeDetails { limits, encoding, .. } = local.cluster.details(&[info.volume]).await?.pop().unwrap_or_default();
+    let VolumeDetails { limits, encoding, tags, .. } =
+        local.cluster.details(&[info.volume]).await?.pop().unwrap_or_default();
     for (limit, what, key) in [
         (limits.iops, format!("{} IOPS", limits.iops), "iops"),
         (limits.bandwidth, format!("{}/s", format_size(limits.bandwidth)), "bandwidth"),
@@ -130,6 +133,11 @@ pub(super) async fn explain(local: &Local, name: &str, view: &View, alerts: &[Al
         found.extend(
             (limit > 0).then(|| finding.run(format!("cairn volume set {word} {key}-limit=0"), "Remove the limit")),
         );
+    }
+    let qos = Qos::of_tags(&tags);
+    if let Some(rates) = qos::describe(&qos.effective(limits, info.size)).filter(|_| !qos.limits().is_empty()) {
+        let finding = note(format!("Its limits are: {rates}."), "Requests above a limit are delayed.");
+        found.push(finding.run(format!("cairn volume show {word}"), "See the settings behind them"));
     }
     if let Some((holder, _)) = info.holder {
         let session = view.stat.clients.iter().find(|session| session.client == holder);
@@ -153,6 +161,7 @@ pub(super) async fn explain(local: &Local, name: &str, view: &View, alerts: &[Al
     found.extend(findings(alerts, |alert| match alert.rule.as_str() {
         "allocation-failing" | "io-latency" => true,
         "repair-suspended" | "repair-stuck" => lacks_replicas,
+        "fast-replicas-missing" => !qos.placement().is_empty(),
         "agent-missing" => jobs.iter().any(|job| !job.state.is_final()),
         "job-failed" => jobs.iter().any(|job| alert.subject == crate::Subject::Job(job.id).to_string()),
         _ => false,

@@ -269,6 +269,8 @@ pub static RULES: &[Rule] = &[
         "Replicas with corrupt blocks have not been replaced."),
     rule("replicas-colocated", &[Warning], 5 * MINUTE, Check::State(risks::colocated),
         "Some chunks have several replicas in one failure domain, as after a disk has moved to another host."),
+    rule("fast-replicas-missing", &[Warning], 5 * MINUTE, Check::State(risks::slow_chunks),
+        "Some chunks of hybrid volumes lack a fast replica, and no server can take one."),
     rule("placement-unmet", &[Warning], 5 * MINUTE, Check::State(data::placement),
         "The root directory or a volume needs more failure domains than the cluster has."),
     rule("no-chunk-servers", &[Warning], 5 * MINUTE, Check::State(servers::none),

@@ -27,6 +27,20 @@ pub(super) fn colocated(view: &View) -> Vec<Condition> {
     Condition::of_cluster(format!("Replicas of {chunks} share a failure domain"), finding)
 }
 
+pub(super) fn slow_chunks(view: &View) -> Vec<Condition> {
+    let Some(example) = &view.risks.slow_example else { return Vec::new() };
+    let chunks = count(view.risks.slow_chunks, "chunk");
+    let cause = format!(
+        "No server can take a fast replica of {chunks}, for example in {example}. The fast tier is full, or has too \
+         few working disks."
+    );
+    let effect = "They have all their replicas, but are read from slower disks until the fast tier has space.";
+    let finding = Finding::new(Warning, cause, effect)
+        .run("cairn stat", "Check the disks of the fast tier")
+        .run("cairn disk create DEVICE_OR_MOUNT_POINT", "Add a disk, and name the fast tier with --tier");
+    Condition::of_cluster(format!("Fast replicas of {chunks} are missing"), finding)
+}
+
 pub(super) fn lost_writes(view: &View) -> Vec<Condition> {
     let recent_loss = |mds: &MdsInfo| {
         let (_, nanos) = view.risks.lost_writes.iter().find(|(id, _)| *id == mds.mds)?;

@@ -8,6 +8,7 @@ use cairn_records::{exports, ha, mirrors, peers};
 use cairn_service::{Handle, Store};
 use cairn_wire::mds::catalog::Settings;
 use cairn_wire::mds::parameters::RECOVERY_HOLD;
+use cairn_wire::mds::qos::Qos;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,6 +26,8 @@ pub(crate) struct Configuration {
     /// Those that differ from their defaults.
     pub parameters: BTreeMap<String, u64>,
     pub templates: BTreeMap<String, Settings>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub template_qos: Vec<(String, Qos)>,
     pub root: Root,
     /// A recovery compares what is back with this.
     pub inventory: Vec<Holding>,
@@ -62,6 +65,7 @@ impl Configuration {
         this.drop_ha_state();
         this.update_export_paths(local).await?;
         this.templates.extend(local.cluster.templates().await?);
+        this.template_qos = local.cluster.template_qos().await?;
         for item in Box::pin(coverage::inventory(local)).await? {
             this.inventory.push(Holding { kind: item.kind, name: item.name, id: item.id, targets: item.targets });
         }

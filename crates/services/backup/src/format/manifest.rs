@@ -5,6 +5,7 @@ use cairn_admin::Local;
 use cairn_policy::{stamp, time_of};
 use cairn_stdx::checksum::crc64;
 use cairn_types::Timestamp;
+use cairn_wire::mds::qos::Qos;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;
@@ -164,6 +165,8 @@ pub(crate) struct VolumeSettings {
     pub chunk_size: Option<u64>,
     pub iops_limit: u64,
     pub bandwidth_limit: u64,
+    #[serde(default, skip_serializing_if = "Qos::is_empty")]
+    pub qos: Qos,
     pub template: Option<String>,
     pub encryption_key: Option<String>,
     pub tags: BTreeMap<String, String>,

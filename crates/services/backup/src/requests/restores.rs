@@ -161,6 +161,10 @@ impl NewRestore {
             settings.encoding = None;
         }
         settings.failure_domain = self.failure_domain.clone().or(settings.failure_domain);
+        if self.replicas.is_some() || self.tier.is_some() {
+            // The fast replicas were chosen for the former placement.
+            settings.qos = settings.qos.limits();
+        }
         settings.tier = self.tier.or(settings.tier);
         settings
     }

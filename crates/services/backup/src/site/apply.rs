@@ -176,13 +176,16 @@ impl Applier<'_> {
     async fn template(&self, name: &str) -> Result<Note> {
         let cluster = &self.local.cluster;
         let settings = self.content.templates[name];
-        let present = cluster.templates().await?.into_iter().find(|(other, _)| other == name);
+        let qos = self.content.template_qos.iter().find(|(other, _)| other == name).map(|(_, qos)| qos.clone());
+        let former = templates::Definition { name: name.to_owned(), settings, qos: qos.unwrap_or_default() };
+        cairn_admin::qos::check_level(cluster, &former.qos).await?;
+        let present = templates::list(cluster).await?.into_iter().find(|template| template.name == name);
         // A change would keep the settings that the former template left open.
         if present.is_some() {
             templates::delete(cluster, name).await?;
         }
-        templates::set(cluster, name, settings, true).await?;
-        Ok(replaced(present.is_some_and(|(_, other)| other != settings)))
+        let restored = templates::set(cluster, former, true).await?;
+        Ok(replaced(present.is_some_and(|other| other != restored)))
     }
 
     async fn store_scheme(&self, former: Scheme) -> Result<Note> {

@@ -8,7 +8,7 @@ use crate::storage::REQUESTS_MAX;
 use crate::{Error, Result, keys};
 use cairn_admin::Error::{Exists, Invalid};
 use cairn_admin::dependents::VM_TAG;
-use cairn_admin::{Local, inheritance, sectors, settings, templates, trash, volumes};
+use cairn_admin::{Local, inheritance, qos, sectors, settings, templates, trash, volumes};
 use cairn_env::Buf;
 use cairn_env::block::BlockOp;
 use cairn_types::{InodeId, VolumeId};
@@ -146,13 +146,23 @@ async fn create(local: &Local, name: &str, size: u64, stored: &VolumeSettings) -
     if let Some(left) = find(local, name).await? {
         return Ok(left.volume);
     }
+    let mut wanted = stored.qos.placement();
     let mut change = VolumeChange { settings: placement(stored)?, ..VolumeChange::default() };
     if let Some(template) = &stored.template {
         match templates::get(&local.cluster, template).await {
             Err(error) if error.is_not_found() => {}
-            found => change.template = found.map(|_| Some(template.clone()))?,
+            found => {
+                let found = found?;
+                // As with the other settings, the backup decides and the limits come last.
+                wanted = wanted.or(found.qos.lifted());
+                if !found.qos.placement().is_empty() && wanted.get(qos::FAST_TIER).is_none() {
+                    wanted.set(qos::FAST_TIER, 0);
+                }
+                change.template = Some(found.name);
+            }
         }
     }
+    change.tags = qos::tags_if_supported(&local.cluster, name, &wanted).await?;
     Ok(inheritance::create(local, Some(name.to_owned()), size, stored.encryption_key.as_deref(), change).await?)
 }
 
@@ -217,7 +227,8 @@ async fn reveal(
     if let Some((machine, suffix)) = settings.tags.get(VM_TAG).zip(suffix.as_ref()) {
         tags.insert(VM_TAG.to_owned(), Some(format!("{machine}{suffix}")));
     }
-    let tags = tags.into_iter().collect();
+    let limits = qos::tags_if_supported(&local.cluster, &job.volume, &settings.qos.limits()).await?;
+    let tags = tags.into_iter().chain(limits).collect();
     let iops_limit = Some(settings.iops_limit);
     let bandwidth_limit = Some(settings.bandwidth_limit);
     let settings = Settings { iops_limit, bandwidth_limit, ..Settings::default() };

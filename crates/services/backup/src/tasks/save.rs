@@ -241,6 +241,7 @@ impl Saving<'_> {
                 chunk_size: Some(volume.chunk_size),
                 iops_limit: volume.iops_limit,
                 bandwidth_limit: volume.bandwidth_limit,
+                qos: volume.qos,
                 template: volume.template,
                 encryption_key: volume.encryption_key,
                 tags: volume.tags,

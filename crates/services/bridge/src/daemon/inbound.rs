@@ -13,6 +13,7 @@ use crate::site::{optional, unavailable};
 use crate::tracked::{self, Role, Tracked};
 use cairn_admin::locks::{self, GLOBAL_ID_TAG, Mark};
 use cairn_admin::placement::{Layout, Placement};
+use cairn_admin::qos::{self, FAST_TIER, Qos};
 use cairn_admin::snapshot_protection::Protected;
 use cairn_admin::transfer::{Intake, Piece, progress_key};
 use cairn_admin::{Error, Result, config, keys, license, sectors, volumes};
@@ -175,6 +176,8 @@ impl Bridge {
         if !matches!(purpose, Purpose::Export { .. }) {
             let Settings { iops_limit, bandwidth_limit, .. } = volume.settings;
             new.limits = Some(Limits { iops: iops_limit.unwrap_or(0), bandwidth: bandwidth_limit.unwrap_or(0) });
+            volume.qos.check()?;
+            new.qos = volume.qos.limits();
             new.group = volume.tags.get(GROUP_TAG).cloned();
             self.follow(&new, volume, purpose == Purpose::Move && old.role != new.role).await?;
         }
@@ -204,14 +207,26 @@ impl Bridge {
         tags.remove(GLOBAL_ID_TAG);
         tags.remove(IDENTITY_TAG);
         tags.extend(old.get_key_value(GLOBAL_ID_TAG).map(|(key, value)| (key.clone(), value.clone())));
-        if tags == old && !place {
+        Qos::take(&mut tags);
+        let present = Qos::take(&mut old);
+        // Limits would slow the transfers. Each side of a mirror keeps its own.
+        let mut resets = if tracked.role == Role::Mirrored { Qos::default() } else { present.lifted() };
+        if place && source.template.is_none() && source.qos.placement().is_empty() && !present.placement().is_empty() {
+            resets.set(FAST_TIER, 0);
+        }
+        if tags == old && !place && resets.is_empty() {
             return Ok(());
         }
         let mut change = if place { placement(source, Purpose::Move) } else { VolumeChange::default() };
         change.settings.chunk_size = place.then_some(self.site.info(tracked.id()).await?.chunk_size);
-        change.tags = old.keys().filter(|key| !tags.contains_key(*key)).map(|key| (key.clone(), None)).collect();
+        change.tags.extend(resets.to_tags());
+        change.tags.extend(old.keys().filter(|key| !tags.contains_key(*key)).map(|key| (key.clone(), None)));
         change.tags.extend(tags.into_iter().map(|(key, value)| (key, Some(value))));
-        volumes::set(cluster, tracked.id(), change).await
+        volumes::set(cluster, tracked.id(), change).await?;
+        if place && source.template.is_some() {
+            qos::lift_limits(cluster, tracked.id()).await?;
+        }
+        Ok(())
     }
 
     /// The volume gets its name only when it is locked.
@@ -437,10 +452,11 @@ fn role_for(peer: &Peer, purpose: Purpose) -> Role {
 
 /// This cluster's template of the same name decides. Without one, a move keeps its placement and a replica does not.
 fn placement(source: &Description, purpose: Purpose) -> VolumeChange {
-    let kept =
-        if source.template.is_none() && purpose == Purpose::Move { source.settings } else { Settings::default() };
+    let is_kept = source.template.is_none() && purpose == Purpose::Move;
+    let kept = if is_kept { source.settings } else { Settings::default() };
+    let tags = if is_kept { source.qos.placement().to_tags() } else { Vec::new() };
     let chunk_size = source.settings.chunk_size;
     let none = Some(0);
     let settings = Settings { chunk_size, iops_limit: none, bandwidth_limit: none, ..kept };
-    VolumeChange { template: source.template.clone(), settings, tags: Vec::new() }
+    VolumeChange { template: source.template.clone(), settings, tags }
 }

@@ -150,7 +150,9 @@ impl Bridge {
             let iops_limit = Some(limits.iops);
             let bandwidth_limit = Some(limits.bandwidth);
             let settings = Settings { iops_limit, bandwidth_limit, ..Settings::default() };
-            volumes::set(&self.site.cluster, tracked.id(), VolumeChange { settings, ..Default::default() }).await?;
+            let qos = std::mem::take(&mut tracked.qos);
+            let tags = cairn_admin::qos::tags_if_supported(&self.site.cluster, &tracked.name, &qos).await?;
+            volumes::set(&self.site.cluster, tracked.id(), VolumeChange { template: None, settings, tags }).await?;
         }
         let mut has_source = false;
         if let Role::Replica { peer } = &tracked.role {

@@ -172,6 +172,7 @@ pub async fn delete(site: &Site, name: &str) -> Result<Vec<String>> {
     tracked.role = Role::Primary;
     tracked.home = None;
     tracked.limits = None;
+    tracked.qos = Default::default();
     let batch = keys.delete(batch.expect(&keys.pair, pair.revision));
     let text = format!("the mirror of volume {name} has ended");
     site.save_one(batch.event(Severity::Info, "BRG-4001", text), &mut tracked).await?;

@@ -79,7 +79,7 @@ impl Controller {
     /// Refuses settings under which every write would wait. `parent` supplies the defaults.
     pub(super) async fn check_placement(&self, parent: InodeId, change: &VolumeChange) -> Result<()> {
         let template = match &change.template {
-            Some(name) => templates::get(&self.local.cluster, name).await?.1,
+            Some(name) => templates::get(&self.local.cluster, name).await?.settings,
             None => Settings::default(),
         };
         let client = &self.local.client;

@@ -86,7 +86,7 @@ impl Controller {
         let Settings { iops_limit, bandwidth_limit, .. } = change.settings;
         if iops_limit.max(bandwidth_limit) > Some(0) || change.template.is_some() || !change.tags.is_empty() {
             let text = "a ReadWriteMany file system is a directory, which has no iops-limit, bandwidth-limit, template \
-                        or tags; use a class without them";
+                        or tags, and no other limits or fast replicas; use a class without them";
             return Err(Error::invalid(text));
         }
         Ok(Wanted { change, quota_files: quota_files.transpose()? })

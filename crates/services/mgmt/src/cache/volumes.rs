@@ -5,6 +5,7 @@ use cairn_admin::volumes::{Volume, is_listed};
 use cairn_admin::{Error, Local};
 use cairn_types::{ClusterId, VolumeId};
 use cairn_wire::mds::catalog::{Limits, VolumeDetails};
+use cairn_wire::mds::qos::{Qos, TAG_PREFIX};
 use cairn_wire::mds::stripes::Encoding;
 use cairn_wire::mds::{LIST_MAX, MdsReply, MdsRequest, VolumeInfo};
 use std::collections::BTreeMap;
@@ -42,6 +43,14 @@ impl CachedVolume {
     /// The value of a tag.
     pub fn tag(&self, key: &str) -> Option<&str> {
         self.tags.iter().find(|(other, _)| **other == *key).map(|(_, value)| &**value)
+    }
+
+    pub(crate) fn qos(&self) -> Qos {
+        let mut settings = BTreeMap::new();
+        for (key, value) in self.tags.iter().filter(|(key, _)| key.starts_with(TAG_PREFIX)) {
+            settings.insert(key.to_string(), value.to_string());
+        }
+        Qos::of_tags(&settings)
     }
 
     /// The name of its template.

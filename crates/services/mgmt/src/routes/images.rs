@@ -12,6 +12,7 @@ use axum::http::{HeaderValue, Method, header};
 use axum::response::{IntoResponse, Response};
 use cairn_admin::audit::Outcome;
 use cairn_admin::images::{self, Format, ImageTransferError, Import, Input, Snapshot, Subject};
+use cairn_admin::qos::Qos;
 use cairn_admin::settings::split_tag;
 use cairn_admin::snapshots;
 use cairn_admin::volumes::{self, NewVolume, Volume};
@@ -84,6 +85,8 @@ struct ImportQuery {
     iops_limit: Option<u64>,
     /// Most bytes read and written per second after the import, at least 4096; 0 for no limit.
     bandwidth_limit: Option<u64>,
+    /// The `qos` of a new volume, as JSON text.
+    qos: Option<String>,
 }
 
 #[derive(Deserialize, IntoParams)]
@@ -118,7 +121,9 @@ impl ImportQuery {
             return Err(Problem::invalid(format!("unknown parameter `{key}`")));
         }
         let tags = pairs.iter().filter(|(key, _)| key == "tag").map(|(_, tag)| split_tag(tag));
-        let tags = tags.map(|(key, value)| (key, Some(value.unwrap_or_default()))).collect();
+        let qos = serde_json::from_str::<Qos>(self.qos.as_deref().unwrap_or("{}"));
+        let qos = qos.map_err(|error| Problem::invalid(format!("qos: {error}")))?;
+        let tags = tags.map(|(key, value)| (key, Some(value.unwrap_or_default()))).chain(qos.to_tags()).collect();
         let new = NewVolume {
             name: self.name,
             size: None,
@@ -133,6 +138,7 @@ impl ImportQuery {
             chunk_size: self.chunk_size,
             iops_limit: self.iops_limit,
             bandwidth_limit: self.bandwidth_limit,
+            qos,
         };
         let change = VolumeChange { settings: new.settings()?, template: new.template, tags };
         let format = self.format.map(Format::from);

@@ -31,10 +31,11 @@ async fn list_templates(
     app: App,
     Query(page): Query<PageQuery>,
 ) -> ApiResult<Json<Page<Template>>> {
-    let all = app.run(async |local| Ok(local.cluster.templates().await?)).await?;
-    page.of(all.iter().filter(|(name, _)| caller.scope.allows_template(name)).map(Template::from).collect(), |it| {
-        it.name.clone()
-    })
+    let all = app.run(async |local| templates::list(&local.cluster).await).await?;
+    page.of(
+        all.iter().filter(|template| caller.scope.allows_template(&template.name)).map(Template::from).collect(),
+        |it| it.name.clone(),
+    )
     .map(Json)
 }
 
@@ -42,14 +43,14 @@ async fn list_templates(
 #[utoipa::path(post, path = "/templates", tag = "templates", request_body = NewTemplate,
     responses((status = 201, body = Template)),
     extensions(("x-cairn" = json!(Rules::NONE.for_members()
-        .records("bandwidth_limit chunk_size encoding failure_domain iops_limit name replicas tier")))))]
+        .records("bandwidth_limit chunk_size encoding failure_domain iops_limit name qos replicas tier")))))]
 async fn create_template(
     _: Operator,
     app: App,
     Json(new): Json<NewTemplate>,
 ) -> ApiResult<(StatusCode, Json<Template>)> {
-    let created =
-        app.run(async move |local| templates::set(&local.cluster, &new.name, new.settings()?, true).await).await?;
+    let new = templates::Definition { settings: new.settings()?, name: new.name, qos: new.qos };
+    let created = app.run(async move |local| templates::set(&local.cluster, new, true).await).await?;
     Ok((StatusCode::CREATED, Json(Template::from(&created))))
 }
 
@@ -66,7 +67,7 @@ async fn get_template(Viewer(caller): Viewer, app: App, Path(name): Path<String>
 #[utoipa::path(patch, path = "/templates/{name}", tag = "templates", params(("name" = String, Path)),
     request_body = TemplateUpdate, responses((status = 200, body = Template)),
     extensions(("x-cairn" = json!(Rules::NONE.for_members()
-        .records("bandwidth_limit chunk_size encoding failure_domain iops_limit replicas tier")))))]
+        .records("bandwidth_limit chunk_size encoding failure_domain iops_limit qos replicas tier")))))]
 async fn update_template(
     Operator(caller): Operator,
     app: App,
@@ -74,8 +75,8 @@ async fn update_template(
     Json(update): Json<TemplateUpdate>,
 ) -> ApiResult<Json<Template>> {
     check_not_of_s3(&app, &caller, &name).await?;
-    let (changed, warnings) =
-        app.run(async move |local| templates::update(&local, &name, update.settings()?).await).await?;
+    let change = templates::Definition { name, settings: update.settings()?, qos: update.qos };
+    let (changed, warnings) = app.run(async move |local| templates::update(&local, change).await).await?;
     Ok(Json(Template { warnings, ..Template::from(&changed) }))
 }
 

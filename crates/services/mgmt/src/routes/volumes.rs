@@ -178,12 +178,15 @@ pub(super) async fn warned(
         let (layout, placement) = both.map_err(|error| Error::Partial(error.into()))?;
         warnings.extend(layout.shortfall(placement));
     }
-    Ok(Volume { warnings, ..changed(local, volume).await? })
+    let volume = changed(local, volume).await?;
+    warnings.extend(cairn_admin::qos::idle_bursts(&volume));
+    Ok(Volume { warnings, ..volume })
 }
 
 /// True when a change chooses a placement, for a caller who may know about the chunk servers.
 pub(super) fn is_placing(scope: &Scope, change: &VolumeChange) -> bool {
-    !scope.is_limited() && (change.template.is_some() || change.settings != Settings::default())
+    let sets_qos = change.tags.iter().any(|(key, _)| key.starts_with(cairn_wire::mds::qos::TAG_PREFIX));
+    !scope.is_limited() && (sets_qos || change.template.is_some() || change.settings != Settings::default())
 }
 
 /// Creates a thin-provisioned volume, or clones a snapshot. A tag-limited token gives the volume its tag.
@@ -191,7 +194,7 @@ pub(super) fn is_placing(scope: &Scope, change: &VolumeChange) -> bool {
     responses((status = 201, body = Volume)),
     extensions(("x-cairn" = json!(Rules::NONE.scoped().for_members().subject(Subject::InField("snapshot".into()))
         .records("bandwidth_limit chunk_size encoding encryption_key failure_domain iops_limit name replicas size")
-        .records("snapshot tags template tier")))))]
+        .records("qos snapshot tags template tier")))))]
 async fn create_volume(
     Operator(caller): Operator,
     app: App,
@@ -199,7 +202,7 @@ async fn create_volume(
 ) -> ApiResult<(StatusCode, Json<Volume>)> {
     let scope = caller.scope.clone();
     let settings = new.settings()?;
-    let tags = new.tags.into_iter().map(|(key, value)| (key, Some(value))).collect();
+    let tags = new.tags.into_iter().map(|(key, value)| (key, Some(value))).chain(new.qos.to_tags()).collect();
     let mut change = VolumeChange { template: new.template, settings, tags };
     check_foreign_tags(&app, &scope, &change).await?;
     scope.apply(&mut change)?;
@@ -247,7 +250,8 @@ async fn get_volume(Viewer(caller): Viewer, app: App, Path(path): Path<VolumePat
 #[utoipa::path(patch, path = "/volumes/{volume}", tag = "volumes", params(VolumePath), request_body = VolumeUpdate,
     responses((status = 200, body = Volume)),
     extensions(("x-cairn" = json!(Rules::NONE.scoped().for_members()
-        .records("bandwidth_limit chunk_size encoding failure_domain iops_limit name replicas tags template tier")))))]
+        .records("bandwidth_limit chunk_size encoding failure_domain iops_limit name qos replicas tags")
+        .records("template tier")))))]
 async fn update_volume(
     Operator(caller): Operator,
     app: App,
@@ -257,7 +261,8 @@ async fn update_volume(
 ) -> ApiResult<Json<Volume>> {
     let settings = update.settings()?;
     let name = update.name;
-    let change = VolumeChange { template: update.template, settings, tags: update.tags.into_iter().collect() };
+    let tags = update.tags.into_iter().chain(update.qos.to_tags()).collect();
+    let change = VolumeChange { template: update.template, settings, tags };
     caller.scope.check(&change)?;
     let is_placing = is_placing(&caller.scope, &change);
     check_foreign_tags(&app, &caller.scope, &change).await?;

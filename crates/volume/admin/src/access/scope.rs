@@ -125,6 +125,10 @@ impl Scope {
     pub fn check(&self, change: &VolumeChange) -> Result<()> {
         let Some((own_key, own_value)) = &self.tag else { return Ok(()) };
         for (key, value) in &change.tags {
+            if key.starts_with(cairn_wire::mds::qos::TAG_PREFIX) {
+                let text = "a token that is limited to a tag sets `qos` only through the templates that it was given";
+                return Err(Error::Forbidden(text.to_owned()));
+            }
             let is_reserved = RESERVED_TAGS.iter().any(|start| key.starts_with(start))
                 || (key == "service" && value.as_deref() == Some("s3"));
             if key == own_key && value.as_ref() != Some(own_value) {

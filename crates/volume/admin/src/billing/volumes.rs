@@ -2,6 +2,7 @@
 
 use super::{Item, Ledger, Sample, Source};
 use crate::access::Scope;
+use crate::qos::{FAST_REPLICAS, FAST_TIER, Qos};
 use crate::{Error, Local, Result, trash, usage, volumes};
 use cairn_types::VolumeId;
 use cairn_wire::mds::catalog::VolumeDetails;
@@ -50,8 +51,12 @@ impl Walk<'_> {
     async fn add(&mut self, mut page: Vec<VolumeInfo>) -> Result<()> {
         page.retain(|info| !volumes::is_internal(&info.name) && self.seen.insert(info.volume));
         let described = usage::with_details(&self.local.cluster, &page).await?;
-        for (info, (details, used)) in page.into_iter().zip(described) {
+        for (info, (mut details, used)) in page.into_iter().zip(described) {
+            let qos = Qos::take(&mut details.tags);
             let sizes = [info.size, used, raw_size(&info, &details, used)];
+            let replicated = used.saturating_sub(details.sealed_size);
+            let fast =
+                fast_share(info.size, replicated, qos.get(FAST_REPLICAS).unwrap_or(0), info.redundancy.replicas());
             let item = Item {
                 id: info.volume.0.to_string(),
                 tags: details.tags.into_iter().collect(),
@@ -60,7 +65,10 @@ impl Walk<'_> {
                 name: self.names_before_trash.remove(&info.volume).unwrap_or(info.name),
                 ..Item::default()
             };
-            self.sample.add(item, sizes);
+            if let Some(tier) = qos.get(FAST_TIER) {
+                self.sample.add(Item { tier: Some(tier as u8), ..item.clone() }, fast);
+            }
+            self.sample.add(item, std::array::from_fn(|index| sizes[index].saturating_sub(fast[index])));
         }
         Ok(())
     }
@@ -73,4 +81,20 @@ fn raw_size(info: &VolumeInfo, details: &VolumeDetails, used: u64) -> u64 {
     let sealed = details.sealed_size.min(used);
     let encoded = sealed.saturating_mul(encoding.shards() as u64) / u64::from(encoding.data).max(1);
     (used - sealed).saturating_mul(replicas).saturating_add(encoded)
+}
+
+/// The part of a hybrid volume's sizes that its fast tier bills, so that the rows of both tiers add up to the volume.
+fn fast_share(size: u64, replicated: u64, fast_count: u64, replicas: u8) -> [u64; 3] {
+    let share = |bytes: u64| (bytes / u64::from(replicas)).saturating_mul(fast_count);
+    [share(size), share(replicated), replicated.saturating_mul(fast_count)]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_fast_tier_bills_its_share_of_the_replicas() {
+        assert_eq!([0, 1, 2].map(|count| fast_share(900, 60, count, 3)), [[0; 3], [300, 20, 60], [600, 40, 120]]);
+    }
 }

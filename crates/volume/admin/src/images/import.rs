@@ -154,13 +154,15 @@ impl Importer<'_> {
         let limits = cluster.details(&[volume]).await?.remove(0).limits;
         let [iops_limit, bandwidth_limit] = [limits.iops, limits.bandwidth].map(|limit| (limit > 0).then_some(limit));
         let settings = Settings { iops_limit, bandwidth_limit, ..Settings::default() };
-        let deferred = VolumeChange { template: None, settings, tags: change.tags.clone() };
+        let labels = change.tags.iter().filter(|(key, _)| !key.starts_with(cairn_wire::mds::qos::TAG_PREFIX));
+        let mut deferred = VolumeChange { template: None, settings, tags: labels.cloned().collect() };
         if deferred != VolumeChange::default() {
             let [iops_limit, bandwidth_limit] = [iops_limit, bandwidth_limit].map(|limit| limit.and(Some(0)));
             let settings = Settings { iops_limit, bandwidth_limit, ..Settings::default() };
-            let tags = change.tags.iter().map(|(key, _)| (key.clone(), None)).collect();
+            let tags = deferred.tags.iter().map(|(key, _)| (key.clone(), None)).collect();
             volumes::set(cluster, volume, VolumeChange { template: None, settings, tags }).await?;
         }
+        deferred.tags.extend(crate::qos::lift_limits(cluster, volume).await?.to_tags());
         Ok((volume, deferred))
     }
 

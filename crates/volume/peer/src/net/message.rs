@@ -10,6 +10,7 @@ use cairn_types::GlobalId;
 use cairn_wire::mds::MdsError;
 use cairn_wire::mds::catalog::Settings;
 use cairn_wire::mds::encryption::Encryption;
+use cairn_wire::mds::qos::Qos;
 use cairn_wire::prose_fallback;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -37,6 +38,8 @@ pub struct Description {
     pub size: u64,
     pub template: Option<String>,
     pub settings: Settings,
+    #[serde(default, skip_serializing_if = "Qos::is_empty")]
+    pub qos: Qos,
     pub tags: BTreeMap<String, String>,
     /// The volume belongs in the sender's cluster, wherever it was created.
     pub is_home: bool,

@@ -6,6 +6,7 @@ use cairn_admin::settings::{BANDWIDTH_MIN, split_tag};
 use cairn_command::lists;
 use cairn_types::{FailureDomain, Redundancy, format_size};
 use cairn_wire::mds::catalog::{Settings, VolumeChange};
+use cairn_wire::mds::qos::{FAST_TIER, KEYS, Qos, Unit, unit_of};
 use cairn_wire::mds::stripes::Encoding;
 use clap::Args;
 
@@ -33,6 +34,12 @@ pub struct NewVolumeArgs {
     /// Most bytes read and written per second, such as 200M; 0 for no limit.
     #[arg(long, value_name = "SIZE", value_parser = bandwidth_limit, allow_hyphen_values = true)]
     bandwidth_limit: Option<u64>,
+    /// A higher tier for one of the replicas, which then serves the reads.
+    #[arg(long, value_name = "TIER")]
+    fast_tier: Option<u8>,
+    /// A further limit as `volume set` takes it, such as iops-per-gib=30, or fast-replicas=N; may be repeated.
+    #[arg(long, value_name = "KEY=VALUE", value_parser = qos_word)]
+    qos: Vec<String>,
     /// Template that supplies the settings not given here.
     #[arg(long, value_name = "NAME")]
     template: Option<String>,
@@ -55,7 +62,15 @@ impl NewVolumeArgs {
         lists::warn_of_repeats(&self.tag.iter().map(|tag| format!("tag.{tag}")).collect::<Vec<_>>());
         let tags =
             self.tag.iter().map(|word| split_tag(word)).map(|(key, value)| (key, Some(value.unwrap_or_default())));
-        VolumeChange { template: self.template.clone(), settings, tags: tags.collect() }
+        lists::warn_of_repeats(&self.qos);
+        let mut qos = Qos::default();
+        if let Some(tier) = self.fast_tier {
+            qos.set(FAST_TIER, tier.into());
+        }
+        for word in &self.qos {
+            qos = qos_setting(word).expect("the flag's parser has checked it").or(qos);
+        }
+        VolumeChange { template: self.template.clone(), settings, tags: tags.chain(qos.to_tags()).collect() }
     }
 }
 
@@ -81,6 +96,30 @@ fn bandwidth_limit(text: &str) -> Result<u64, String> {
         1..BANDWIDTH_MIN => Err(format!("`{text}` is below 4K per second; give a unit, as in 200M")),
         bytes => Ok(bytes),
     }
+}
+
+fn qos_keys() -> String {
+    KEYS.iter().map(|(key, _)| key.replace('_', "-")).collect::<Vec<_>>().join(", ")
+}
+
+fn qos_word(word: &str) -> Result<String> {
+    qos_setting(word).map(|_| word.to_owned())
+}
+
+fn qos_setting(word: &str) -> Result<Qos> {
+    let (typed, text) = word.split_once('=').ok_or_else(|| usage(format!("`{word}` is not key=value")))?;
+    let key = typed.trim().trim_start_matches('/').to_lowercase().replace('-', "_");
+    let value = match unit_of(&key) {
+        None => return Err(usage(format!("there is no QoS setting `{typed}`; choose one of {}", qos_keys()))),
+        Some(Unit::OperationsPerSecond) => iops_limit(text),
+        Some(Unit::BytesPerSecond) => bandwidth_limit(text),
+        Some(Unit::Tier) if text.trim().eq_ignore_ascii_case("none") => Ok(0),
+        Some(_) => text.trim().parse().map_err(|_| format!("`{text}` is not a whole number")),
+    };
+    let mut qos = Qos::default();
+    qos.set(&key, value.map_err(|why| usage(format!("{typed}: {why}")))?);
+    qos.check().map_err(|error| usage(error.to_string()))?;
+    Ok(qos)
 }
 
 /// Parses words of the form `key=value`.
@@ -109,10 +148,12 @@ pub(crate) fn parse(words: &[String]) -> Result<VolumeChange> {
             "bandwidth-limit" => settings.bandwidth_limit = Some(bandwidth_limit(value).map_err(invalid)?),
             "template" => change.template = Some(value.trim().to_owned()),
             "encoding" => settings.encoding = Some(value.parse().map_err(|error| invalid(format!("{error}")))?),
+            key if unit_of(&key.replace('-', "_")).is_some() => change.tags.extend(qos_setting(word)?.to_tags()),
             _ => {
                 return Err(usage(format!(
                     "there is no attribute `{typed}`; choose one of replicas, failure-domain, tier, chunk-size, \
-                     encoding, iops-limit, bandwidth-limit, template, tag.KEY"
+                     encoding, iops-limit, bandwidth-limit, template, tag.KEY, {}",
+                    qos_keys()
                 )));
             }
         }
@@ -150,6 +191,17 @@ mod tests {
         assert!(iops_limit("-5").unwrap_err().contains("cannot be negative"));
         assert!(bandwidth_limit("-1M").unwrap_err().contains("cannot be negative"));
         assert!(bandwidth_limit("200").unwrap_err().contains("give a unit"));
+    }
+
+    #[test]
+    fn qos_settings_are_read_in_their_units() {
+        let words = ["Read_IOPS-limit=2k", "bandwidth-per-gib=1M", "fast-tier=none"].map(str::to_owned);
+        let qos = Qos::of_change(&parse(&words).unwrap().tags).unwrap();
+        let values = ["read_iops_limit", "bandwidth_per_gib", FAST_TIER].map(|key| qos.get(key));
+        assert_eq!(values, [2000, 1 << 20, 0].map(Some));
+        for word in ["fast-tier=4", "burst-bandwidth=200", "burst-seconds=-1", "burst", "tier=1"] {
+            assert!(qos_word(word).is_err(), "{word}");
+        }
     }
 
     #[test]

@@ -7,6 +7,7 @@ use crate::table::print_table;
 use anyhow::Result;
 use cairn_admin::dependents::{self, Dependent, Operation};
 use cairn_admin::health::{self, VolumeHealth};
+use cairn_admin::qos::{self, FAST_REPLICAS, FAST_TIER, Qos};
 use cairn_admin::settings::{has_tags, split_tag};
 use cairn_admin::usage::with_details;
 use cairn_admin::volumes::{Volume, is_of_s3};
@@ -73,7 +74,11 @@ pub(super) async fn one(local: &Local, volume: VolumeId, count_space: Option<boo
     let usage_of = |it: &SnapshotInfo| space.as_ref().and_then(|space| space.snapshots.get(&it.layer)).copied();
     let snapshots = Vec::from_iter(snapshots.iter().map(|it| (it.label.name.clone(), usage_of(it))));
     let usage = space.map(|space| space.volume);
-    let mut json = serde_json::to_value(Volume::new(cluster_id, &info, details.clone(), used))?;
+    let shown = Volume::new(cluster_id, &info, details.clone(), used);
+    if count_space.is_none() {
+        super::warn(qos::idle_bursts(&shown));
+    }
+    let mut json = serde_json::to_value(shown)?;
     if count_space.is_some() {
         json["space"] = usage_json(usage.as_ref());
         json["snapshots"] =
@@ -113,6 +118,11 @@ fn print_settings(
     }
     row("failure domain", &info.failure_domain);
     row("tier", &info.tier);
+    let qos = Qos::take(&mut details.tags);
+    if let (Some(tier), Some(count)) = (qos.get(FAST_TIER), qos.get(FAST_REPLICAS)) {
+        row("fast tier", &format!("{tier}, for {count} of the {} replicas", info.redundancy.replicas()));
+    }
+    let limits = Some(qos.limits()).filter(|limits| !limits.is_empty());
     row("chunks", &format!("{} of {} each", info.chunks, format_size(info.chunk_size)));
     row("used", &format!("at most {}", format_size(used)));
     let key = details.tags.remove(cairn_wire::mds::encryption::KEY_TAG);
@@ -131,6 +141,8 @@ fn print_settings(
             "bandwidth limit",
             (details.limits.bandwidth > 0).then(|| format!("{}/s", format_size(details.limits.bandwidth))),
         ),
+        ("further limits", limits.as_ref().map(|limits| qos::words(limits).join(" "))),
+        ("in effect", limits.and_then(|limits| qos::describe(&limits.effective(details.limits, info.size)))),
         ("tags", (!tags.is_empty()).then(|| tags.join(" "))),
         ("space", usage.as_ref().map(usage_text)),
     ] {
@@ -195,7 +207,8 @@ pub(super) async fn list(context: &Context, local: &Local, tags: &[String], all:
         let holder = volume.holder.map(|it| ClientId(it.client)).or(forwarders.get(&VolumeId(volume.id)).copied());
         let holder = holder.map_or("-".to_owned(), |client| client.to_string());
         let health = volume.health.map_or("-", VolumeHealth::name).to_owned();
-        [volume.name.clone(), size, replicas, volume.chunks.to_string(), volume.tier.to_string(), used, health, holder]
+        let tier = volume.qos.get(FAST_TIER).map_or(volume.tier.to_string(), |fast| format!("{}+{fast}", volume.tier));
+        [volume.name.clone(), size, replicas, volume.chunks.to_string(), tier, used, health, holder]
     };
     Ok(Report::table(listed, ["NAME", "SIZE", "REPLICAS", "CHUNKS", "TIER", "USED", "HEALTH", "IN USE BY"], row))
 }
