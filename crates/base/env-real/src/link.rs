@@ -30,6 +30,7 @@ use cairn_macros::boxed;
 use cairn_wire::auth::{AuthError, Challenge, Initiator, Peer, Responder, Verdict};
 use cairn_wire::flow::Transfer;
 use cairn_wire::frame::{Frame, FrameKind, write_frame, write_frame_head};
+use cairn_wire::pass::HostKey;
 use cairn_wire::{Event, LinkError, LinkId, NetEffect, NetEvent, Now, Process};
 use std::cell::RefMut;
 use std::collections::{BTreeMap, BTreeSet};
@@ -349,7 +350,8 @@ impl Shaker {
         let challenge = self.receive().await?;
         let (proof, proven) = initiator.challenged(&challenge)?;
         self.challenge = challenge;
-        self.send(&proof).await?;
+        let decoy = self.session.as_ref().and_then(|session| admission::decoy_proof(trust, session));
+        self.send(&decoy.unwrap_or(proof)).await?;
         let verdict = self.receive().await?;
         let (peer, theirs) = match &self.session {
             None => proven.judged(&verdict)?,
@@ -398,6 +400,7 @@ impl Shaker {
                 Ok(admission) => {
                     self.admission = admission;
                     let (verdict, peer) = responder.accept();
+                    admission::check_roles(&self.admission, node, peer.node)?;
                     (verdict, Ok(peer))
                 }
                 Err(error) => (cairn_wire::encode(&Verdict { proof: Err(AuthError::Password) }), Err(error)),
@@ -566,9 +569,16 @@ impl<P: Process + 'static> Inner<P> {
         });
         entry.keeper = keeper;
         entry.socket = Some(Rc::new(write));
+        let limited_key = match &admission {
+            Admission::Limited(key, _) => Some(HostKey::parse(key).expect("a fingerprint has 64 digits")),
+            _ => None,
+        };
         entry.admission = Some(admission);
         entry.reader = Some(reader.abort_handle());
         state.step(clock::now(), Event::Net(NetEvent::Up { link, peer: peer.node, level: peer.level }));
+        if let Some(key) = limited_key {
+            state.step(clock::now(), Event::Net(key.announce(link)));
+        }
         self.schedule_turn();
     }
 

@@ -123,6 +123,8 @@ pub enum CsRequest {
         /// The reply repeats it unchanged.
         padding: String,
     },
+    /// A limited host shows a pass ahead of the first request that needs it, with the id [`crate::pass::PASS_ID`].
+    Present(crate::pass::Pass),
 }
 
 /// A write that is not yet settled.
@@ -191,6 +193,8 @@ pub enum CsReply {
         /// That of the request.
         padding: String,
     },
+    /// It answers no call, and has the id [`crate::pass::PASS_ID`].
+    Pass(crate::pass::PassNotice),
 }
 
 /// Why a call was refused.

@@ -21,6 +21,7 @@ pub mod frame;
 pub mod hex;
 pub mod layer_header;
 pub mod mds;
+pub mod pass;
 pub mod process;
 pub mod prose_fallback;
 pub mod reach;

@@ -21,6 +21,7 @@ pub mod layers;
 pub mod locality;
 pub mod network;
 pub mod parameters;
+pub mod projects;
 pub mod qos;
 pub mod quotas;
 pub mod replicas;
@@ -139,6 +140,8 @@ pub enum Push {
     DirectorySnapshot(directory_snapshots::SnapshotNews),
     /// Another client waits for this one, which is to probe its own network. Of [`network::LEVEL`].
     CheckNetwork,
+    /// Tells a chunk server which passes are valid. Of [`projects::LEVEL`].
+    PassRules(Box<crate::pass::PassRules>),
 }
 
 /// A piece of a state image, streamed to a metadata server that lags behind the log.

@@ -53,8 +53,10 @@ use admission::Admission;
 use cairn_stdx::Rng;
 use cairn_store::{Notice, OpenError, OpenReport, Store, StoreError, StoreReply};
 use cairn_types::{ChunkId, ClusterId, CsId, Duration, Instant, Level, format_size};
+use cairn_wire::data::DataStatus;
 use cairn_wire::flow::Transfer;
 use cairn_wire::mds::{CsFlags, Location};
+use cairn_wire::pass::{Claim, HostKey};
 use cairn_wire::reach::ECHO_ID;
 use cairn_wire::{DiskIndex, Effects, Event, Frame, FrameKind, LinkId, NetEvent, Now, Process};
 use check::Checks;
@@ -309,7 +311,7 @@ impl CsCore {
         }
         self.rebuilds.cancel_all();
         for waiter in self.flushes.take_waiters() {
-            self.links.refuse(waiter.caller, cairn_wire::data::DataStatus::DiskFailed, 0, out);
+            self.links.refuse(waiter.caller, DataStatus::DiskFailed, 0, out);
         }
     }
 
@@ -382,6 +384,9 @@ impl CsCore {
         if !self.links.is_up(link) {
             return;
         }
+        if let Some(host) = HostKey::announced_by(&frame) {
+            return self.links.limit(link, host, self.admission.boot(), out);
+        }
         if frame.id == ECHO_ID {
             return self.links.echo(link, &frame, out);
         }
@@ -393,6 +398,9 @@ impl CsCore {
             FrameKind::Data => match cairn_wire::data::DataRequest::decode(&frame.prefix, frame.payload.len()) {
                 Ok(request) => {
                     if self.links.admit(caller, out) {
+                        if !self.links.allows(link, Some(Claim::of_data(&request))) {
+                            return self.links.refuse(caller, DataStatus::StaleEpoch, 0, out);
+                        }
                         let call = DataCall { caller, request, payload: frame.payload, arrived: now.mono };
                         self.data_call(now, call, out);
                     }

@@ -16,6 +16,7 @@ pub mod journal;
 mod lineage;
 mod links;
 mod marks;
+mod passes;
 mod port;
 pub mod repository;
 pub mod salvage;

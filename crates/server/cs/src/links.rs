@@ -5,13 +5,15 @@
 //! bounds the number of links.
 
 use crate::core::CHECKED_MAX;
+use crate::passes::{self, LinkPasses};
 use cairn_env::Buf;
 use cairn_stdx::FixedMap;
 use cairn_types::{BLOCK_SIZE, NodeId};
 use cairn_wire::cs::{CsError, CsReply, CsRequest};
 use cairn_wire::data::{DATA_BLOCKS_MAX, DataReply, DataStatus, LINK_WINDOW};
+use cairn_wire::pass::{Claim, HostKey, PassNotice, PassRules};
 use cairn_wire::{Effects, Frame, FrameKind, LinkId, NetEffect};
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// Unsent bytes at which a link is closed: above the answers to a whole window of reads, which clients of release 0.3
 /// ask for at once.
@@ -30,8 +32,13 @@ struct Link {
     /// Requests not answered yet.
     outstanding: usize,
     /// The session named in the link's hello.
-    session: Option<u64>,
+    session: Option<SessionId>,
+    /// Present if the peer is a limited host.
+    passes: Option<Box<LinkPasses>>,
 }
+
+/// The sessions of each limited host are kept apart, or it could close the links of others.
+type SessionId = (u64, Option<HostKey>);
 
 /// Where the reply to a request goes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -51,7 +58,8 @@ struct Session {
 #[derive(Default)]
 pub(crate) struct Links {
     links: FixedMap<u64, Link>,
-    sessions: BTreeMap<u64, Session>,
+    sessions: BTreeMap<SessionId, Session>,
+    pass_rules: Option<PassRules>,
     stamp: u64,
     /// Frames that arrived before the server was ready to serve.
     early: BTreeMap<LinkId, VecDeque<Frame>>,
@@ -80,7 +88,53 @@ enum Hello {
 
 impl Links {
     pub(crate) fn up(&mut self, link: LinkId, peer: NodeId) {
-        self.links.insert(link.0, Link { peer, outstanding: 0, session: None });
+        self.links.insert(link.0, Link { peer, outstanding: 0, session: None, passes: None });
+    }
+
+    /// The peer of a link that has just come up is a limited host.
+    pub(crate) fn limit(&mut self, link: LinkId, host: HostKey, boot: u64, out: &mut Effects) {
+        let Some(state) = self.get_mut(link).filter(|state| matches!(state.peer, NodeId::Client(_))) else {
+            return self.close(link, "a limited host claims to be a server", out);
+        };
+        state.passes = Some(Box::new(LinkPasses::new(host, boot)));
+        passes::notify(link, PassNotice::Required, out);
+    }
+
+    /// False when the peer is a limited host, and has shown no pass for this claim.
+    #[inline]
+    pub(crate) fn allows(&self, link: LinkId, claim: Option<Claim>) -> bool {
+        let passes = self.get(link).and_then(|state| state.passes.as_ref());
+        passes.is_none_or(|passes| claim.is_some_and(|claim| passes.allows(claim)))
+    }
+
+    pub(crate) fn present(&mut self, link: LinkId, pass: &cairn_wire::pass::Pass, out: &mut Effects) {
+        let passes = self.links.get_mut(&link.0).and_then(|state| state.passes.as_mut());
+        if !passes.zip(self.pass_rules.as_ref()).is_some_and(|(passes, rules)| passes.accept(rules, pass)) {
+            self.close_outdated(link, out);
+        }
+    }
+
+    /// Closes the links that rely on a pass which has ended. Their queued requests are dropped.
+    pub(crate) fn set_pass_rules(&mut self, rules: PassRules, out: &mut Effects) {
+        // After a recovery the key is new, and the generations have gone back.
+        let is_new_key = self.pass_rules.as_ref().is_some_and(|old| old.key != rules.key);
+        // A leader that was cut off may not know of its successor yet.
+        if !is_new_key && self.pass_rules.as_ref().is_some_and(|old| old.generation > rules.generation) {
+            return;
+        }
+        let is_outdated =
+            |state: &Link| state.passes.as_ref().is_some_and(|passes| is_new_key || passes.is_outdated(&rules));
+        let outdated: BTreeSet<u64> =
+            self.links.iter().filter(|(_, state)| is_outdated(state)).map(|(link, _)| *link).collect();
+        for link in outdated {
+            self.close_outdated(LinkId(link), out);
+        }
+        self.pass_rules = Some(rules);
+    }
+
+    fn close_outdated(&mut self, link: LinkId, out: &mut Effects) {
+        passes::notify(link, PassNotice::Outdated, out);
+        self.close(link, "a pass of its host is not valid", out);
     }
 
     /// The current link of each client that has said hello.
@@ -124,6 +178,8 @@ impl Links {
 
     /// Registers the link with its session, unless the session has a newer one.
     fn hello(&mut self, link: LinkId, session: u64, generation: u64) -> Hello {
+        let host = self.get(link).and_then(|state| Some(state.passes.as_ref()?.host()));
+        let session = (session, host.filter(|_| !cairn_stdx::planted!("cs_hello_ignores_key")));
         self.stamp += 1;
         let stamp = self.stamp;
         let known = self.sessions.get(&session).map(|known| (known.generation, known.link));
@@ -249,6 +305,13 @@ impl Links {
     pub(crate) fn reply(&mut self, caller: Caller, reply: DataReply, payload: Vec<Buf>, out: &mut Effects) {
         if !self.answered(caller.link) {
             return;
+        }
+        if let Some(rules) = &self.pass_rules
+            && reply.status == DataStatus::Ok
+            && let Some(passes) = self.links.get_mut(&caller.link.0).and_then(|state| state.passes.as_mut())
+            && let Some(receipt) = passes.receipt(rules, reply.detail)
+        {
+            passes::notify(caller.link, receipt, out);
         }
         let behind = 8 * reply.checksums.len() + 16 * reply.labels.len();
         let mut prefix = Vec::with_capacity(cairn_wire::data::DATA_REPLY_HEADER_SIZE + behind);

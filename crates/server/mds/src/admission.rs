@@ -2,6 +2,7 @@
 
 use cairn_types::{Duration, Instant};
 use cairn_wire::mds::directory_snapshots::DirectorySnapshotRequest;
+use cairn_wire::mds::projects::ProjectRequest;
 use cairn_wire::mds::small_files::SmallFileRequest;
 use cairn_wire::mds::{MdsError, MdsRequest};
 use std::collections::VecDeque;
@@ -16,7 +17,7 @@ fn refused_from(request: &MdsRequest) -> Option<Duration> {
         Replicas(_) | CsReport { .. } | CsHot { .. } => 1,
         CsHeartbeat { done, damaged, failed: None, .. } if !done.is_empty() && damaged.is_empty() => 2,
         SessionOpen { .. } | SessionRenew | SessionClose | SessionRevoke { .. } | LeaseRelease { .. } => return None,
-        SessionDead { .. } | ChunkWrite { .. } => return None,
+        SessionDead { .. } | ChunkWrite { .. } | Project(ProjectRequest::Heard { .. }) => return None,
         CsJoin { .. } | CsHeartbeat { .. } | CsMark { .. } | CsDurable { .. } | CsHeard { .. } | CsBusy { .. } => {
             return None;
         }

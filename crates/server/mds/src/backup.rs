@@ -72,9 +72,10 @@ impl Backups {
         let pairs = match known {
             Some(pairs) => pairs,
             None if page == next => {
-                let pairs = reader.next_pairs(PAGE_BYTES).map_err(|error| {
+                let mut pairs = reader.next_pairs(PAGE_BYTES).map_err(|error| {
                     if error.damaged { crate::base::abandon_image(error) } else { MdsError::Refused(error.to_string()) }
                 })?;
+                cairn_meta::hide_pass_key(&mut pairs);
                 backup.last = Some((page, pairs.clone()));
                 pairs
             }

@@ -6,6 +6,7 @@ use cairn_meta::{Answer, Recipient};
 use cairn_stdx::FixedMap;
 use cairn_types::{ClientId, CsId, Level, MdsId, NodeId};
 use cairn_wire::mds::{Call, MdsError, MdsReply, MdsRequest, Push};
+use cairn_wire::pass::{HostKey, PassRules};
 use cairn_wire::{Effects, FrameKind, LinkId};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -25,6 +26,14 @@ pub(crate) struct ReplyTo {
     pub id: u64,
 }
 
+struct Peer {
+    node: NodeId,
+    level: Level,
+    limited_key: Option<HostKey>,
+    /// The generation of the rules for passes that a chunk server was last told on this link.
+    told_generation: u64,
+}
+
 /// Calls in progress and the links they came by.
 #[derive(Default)]
 pub(crate) struct Calls {
@@ -36,7 +45,7 @@ pub(crate) struct Calls {
     /// Reads whose index is known, until it is applied.
     ready: VecDeque<(u64, u64)>,
     removals: VecDeque<Removal>,
-    peers: BTreeMap<LinkId, (NodeId, Level)>,
+    peers: BTreeMap<LinkId, Peer>,
     sessions: BTreeMap<ClientId, LinkId>,
     servers: BTreeMap<CsId, LinkId>,
     /// The inverse of `servers`.
@@ -52,16 +61,43 @@ impl Calls {
     }
 
     pub fn link_up(&mut self, link: LinkId, peer: NodeId, level: Level) {
-        self.peers.insert(link, (peer, level));
+        self.peers.insert(link, Peer { node: peer, level, limited_key: None, told_generation: 0 });
+    }
+
+    pub fn limit(&mut self, link: LinkId, key: HostKey) {
+        self.peers.get_mut(&link).expect("the link is up").limited_key = Some(key);
+    }
+
+    /// The key of the peer, if that is a limited host.
+    pub fn limited_key(&self, link: LinkId) -> Option<HostKey> {
+        self.peers.get(&link)?.limited_key
+    }
+
+    /// Sends the rules to the peer, if it is a chunk server and does not have them.
+    pub fn tell_pass_rules(&mut self, link: LinkId, rules: &PassRules, effects: &mut Effects) {
+        if let Some(peer) = self.peers.get_mut(&link)
+            && matches!(peer.node, NodeId::Cs(_))
+            && peer.level >= cairn_wire::mds::projects::LEVEL
+            && peer.told_generation != rules.generation
+        {
+            peer.told_generation = rules.generation;
+            effects.send(link, FrameKind::MdsPush, 0, cairn_wire::encode(&Push::PassRules(Box::new(rules.clone()))));
+        }
+    }
+
+    pub fn tell_all_pass_rules(&mut self, rules: &PassRules, effects: &mut Effects) {
+        for link in Vec::from_iter(self.servers.values().copied()) {
+            self.tell_pass_rules(link, rules, effects);
+        }
     }
 
     pub fn peer(&self, link: LinkId) -> Option<NodeId> {
-        self.peers.get(&link).map(|(peer, _)| *peer)
+        self.peers.get(&link).map(|peer| peer.node)
     }
 
     /// The release level of whoever is at the other end.
     pub fn level(&self, link: LinkId) -> Option<Level> {
-        self.peers.get(&link).map(|(_, level)| *level)
+        self.peers.get(&link).map(|peer| peer.level)
     }
 
     /// The link that a session used last.

@@ -279,7 +279,7 @@ impl MdsCore {
             self.images.image_prepared(&mut self.meta, &meta, effects);
         }
         self.answer_reads(now, effects);
-        self.feed.wake(now.mono, self.applied, effects);
+        self.feed.wake(&self.meta, now.mono, self.applied, effects);
         self.out = out;
     }
 
@@ -409,6 +409,7 @@ impl MdsCore {
                 if !matches!(command, Command::Tick { .. }) {
                     self.idle.note_activity(now);
                 }
+                let pass_generation = self.meta.pass_rules().map(|rules| rules.generation);
                 let mut applied = match committed.token {
                     Some(token) => {
                         self.admission.applied(token);
@@ -420,6 +421,11 @@ impl MdsCore {
                     None => self.meta.apply_unanswered(committed.index, level, command),
                 };
                 self.feed.record(committed.index, self.meta.take_changes());
+                if let Some(rules) = self.meta.pass_rules().filter(|rules| Some(rules.generation) != pass_generation)
+                    && self.has_current_state()
+                {
+                    self.calls.tell_all_pass_rules(rules, effects);
+                }
                 if moves {
                     // After a restart, the image and the earlier entries have told the old address.
                     self.group.refresh(&self.meta);
@@ -527,6 +533,7 @@ impl MdsCore {
                 self.calls.link_up(link, peer, level);
             }
             NetEvent::Down { link, .. } => self.link_down(now, link),
+            NetEvent::Frame { link, ref frame } if self.intercept_limited(link, frame, effects) => {}
             NetEvent::Frame { link, frame } => match frame.kind {
                 FrameKind::MdsCall => self.call(now, link, frame.id, &frame.prefix, effects),
                 FrameKind::Raft => self.raft_frame(link, &frame.prefix, effects),

@@ -5,7 +5,7 @@ use crate::base::store;
 use crate::calls::{Removal, ReplyTo, send_answer};
 use crate::context::context;
 use crate::core::MdsCore;
-use crate::feed::LogBounds;
+use crate::feed::{Audience, LogBounds};
 use crate::lost_writes;
 use cairn_consensus::ProposeError;
 use cairn_meta::{Answer, Command};
@@ -14,7 +14,7 @@ use cairn_types::{ClientId, Level, MdsId, NodeId, Timestamp};
 use cairn_wire::mds::clocks::ClockRequest;
 use cairn_wire::mds::network;
 use cairn_wire::mds::quotas::QuotaNews;
-use cairn_wire::mds::services::ServiceRequest;
+use cairn_wire::mds::services::{Filter, ServiceRequest};
 use cairn_wire::mds::{Call, ClusterHealth, CsOrder, CsProfile, MdsError, MdsReply, MdsRequest, ORDERS_MAX, Push};
 use cairn_wire::{Effects, FrameKind, LinkId, Now};
 
@@ -24,7 +24,7 @@ const CALLS_MAX: usize = 65_536;
 impl MdsCore {
     pub(crate) fn call(&mut self, now: Now, link: LinkId, id: u64, bytes: &[u8], effects: &mut Effects) {
         let reply_to = ReplyTo { link, id };
-        let call: Call = match cairn_wire::decode("call", bytes) {
+        let mut call: Call = match cairn_wire::decode("call", bytes) {
             Ok(call) => call,
             Err(error) => {
                 effects.log.push(format!("link {link:?}: {error}"));
@@ -32,6 +32,15 @@ impl MdsCore {
                 return;
             }
         };
+        if !self.screen_limited(reply_to, &mut call, effects) {
+            return;
+        }
+        if let Some(rules) = self.meta.pass_rules()
+            && matches!(self.calls.peer(link), Some(NodeId::Cs(_)))
+            && self.has_current_state()
+        {
+            self.calls.tell_pass_rules(link, rules, effects);
+        }
         self.note_caller(now, link, &call);
         // Reports come before any refusal. Their sender expects no reply, and would close its only link to this server.
         if let MdsRequest::MdsReport { mds, short, free, state_wanted, stopping, repository } = call.request {
@@ -78,6 +87,10 @@ impl MdsCore {
             self.refused += 1;
             return send_answer(reply_to, &Err(busy), effects);
         }
+        if self.calls.limited_key(link).is_some() {
+            // It reaches no file, so it must not recall a directory lease. Nor may its call outlast its link.
+            return self.start_call(now, reply_to, call, effects);
+        }
         self.admit_call(now, reply_to, call, effects);
     }
 
@@ -112,7 +125,10 @@ impl MdsCore {
     /// Carries out a call that no directory lease holds back.
     pub(crate) fn start_call(&mut self, now: Now, reply_to: ReplyTo, call: Call, effects: &mut Effects) {
         match &call.request {
-            MdsRequest::Levels => send_answer(reply_to, &self.levels(call.session), effects),
+            MdsRequest::Levels => {
+                let answer = self.levels(call.session).map(|reply| self.trim_for_limited(reply_to.link, reply));
+                send_answer(reply_to, &answer, effects);
+            }
             MdsRequest::MdsStatus => send_answer(reply_to, &Ok(self.own_status()), effects),
             &MdsRequest::Probe { addr } => self.probes.probe(&mut self.group, now, reply_to, addr, effects),
             &MdsRequest::StatePage { token, page } => {
@@ -185,10 +201,10 @@ impl MdsCore {
                 return self.marks.queue_mark(&self.meta, reply_to, (cs, boot, durable), effects);
             }
             MdsRequest::Service(ServiceRequest::Changes { after }) => {
-                return self.feed.subscribe(now.mono, reply_to, after, None, self.log_bounds(), effects);
+                return self.subscribe(now, reply_to, after, None, effects);
             }
             MdsRequest::Service(ServiceRequest::Watch { after, filter }) => {
-                return self.feed.subscribe(now.mono, reply_to, Some(after), Some(filter), self.log_bounds(), effects);
+                return self.subscribe(now, reply_to, Some(after), Some(filter), effects);
             }
             MdsRequest::Service(ServiceRequest::Report { source, body }) => {
                 self.reports.put(now.mono, self.consensus.status().term, source, body).map(|()| MdsReply::Done)
@@ -198,7 +214,7 @@ impl MdsCore {
             }
             _ => unreachable!("only unlogged requests come here"),
         };
-        send_answer(reply_to, &answer, effects);
+        send_answer(reply_to, &answer.map(|reply| self.trim_for_limited(reply_to.link, reply)), effects);
     }
 
     /// Refuses removals that would cost the majority. A refusal tells the operator that the server stays, but the call
@@ -248,6 +264,13 @@ impl MdsCore {
                 effects,
             );
         }
+        let opens = matches!(call.request, MdsRequest::SessionOpen { .. });
+        let limited_key = self.calls.limited_key(reply_to.link).filter(|_| opens);
+        // Hosts still know a limited key after metadata of an earlier level were restored.
+        if limited_key.is_some() && self.meta.level() < cairn_wire::mds::projects::LEVEL {
+            let error = MdsError::Unavailable("the metadata know no limited host".to_owned());
+            return send_answer(reply_to, &Err(error), effects);
+        }
         let session = call.session;
         self.calls.bind_session(session, reply_to.link);
         let refusal =
@@ -273,7 +296,10 @@ impl MdsCore {
             return send_answer(reply_to, &answer, effects);
         }
         let token = self.calls.next_token();
-        let command = Command::Call { call, wall_ns: now.wall() };
+        let command = match limited_key {
+            Some(key) => Command::OpenLimited { key, call, wall_ns: now.wall() },
+            None => Command::Call { call, wall_ns: now.wall() },
+        };
         self.calls.add_write(token, reply_to);
         let error = match self.consensus.propose(token, command.encode()) {
             // Only a leader tracks sessions and servers, and a successful proposal shows that this is one.
@@ -387,7 +413,11 @@ impl MdsCore {
                     ref request => {
                         self.work.reads += 1;
                         let before = store(&self.meta).operations();
-                        let mut answer = self.meta.query(request);
+                        // A link that is forgotten is closed, and carries no answer.
+                        let mut answer = match self.calls.limited_key(reply_to.link) {
+                            Some(key) => self.meta.view_of(key).query(request),
+                            None => self.meta.query(request),
+                        };
                         let listed = match &answer {
                             Ok(MdsReply::Stat(stat)) => stat.cs.len() + stat.clients.len(),
                             Ok(MdsReply::Topology { cs, .. }) => cs.len(),
@@ -481,7 +511,16 @@ impl MdsCore {
         self.images.link_down(link);
     }
 
-    fn log_bounds(&self) -> LogBounds {
-        LogBounds { applied: self.applied, last: self.consensus.status().last }
+    fn subscribe(
+        &mut self,
+        now: Now,
+        reply_to: ReplyTo,
+        after: Option<u64>,
+        filter: Option<Filter>,
+        effects: &mut Effects,
+    ) {
+        let log = LogBounds { applied: self.applied, last: self.consensus.status().last };
+        let audience = Audience { reply_to, filter, host: self.calls.limited_key(reply_to.link) };
+        self.feed.subscribe(&self.meta, now.mono, audience, after, log, effects);
     }
 }

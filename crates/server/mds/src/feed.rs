@@ -3,10 +3,12 @@
 //! A position is a log index, so it means the same on every metadata server and survives a change of leader.
 
 use crate::calls::{ReplyTo, send_answer};
+use cairn_meta::Meta;
 use cairn_types::{Duration, Instant};
 use cairn_wire::Effects;
 use cairn_wire::mds::services::{Change, FILTER_PREFIXES_MAX, Filter, KEY_SIZE_MAX, ServiceReply};
 use cairn_wire::mds::{MdsError, MdsReply};
+use cairn_wire::pass::HostKey;
 use std::collections::VecDeque;
 
 /// Changes kept. A subscriber that falls further behind reads everything again.
@@ -28,12 +30,29 @@ pub(crate) struct LogBounds {
     pub last: u64,
 }
 
+/// Who asks for changes, and for which.
+pub(crate) struct Audience {
+    pub reply_to: ReplyTo,
+    pub filter: Option<Filter>,
+    /// A limited host hears only of what it may read.
+    pub host: Option<HostKey>,
+}
+
+impl Audience {
+    fn send(&self, meta: &Meta, mut reply: ServiceReply, effects: &mut Effects) {
+        if let (Some(host), ServiceReply::Changes { changes, .. }) = (self.host, &mut reply) {
+            let view = meta.view_of(host);
+            changes.retain(|(_, change)| view.sees(change));
+        }
+        send_answer(self.reply_to, &Ok(MdsReply::Service(reply)), effects);
+    }
+}
+
 struct Subscriber {
     deadline: Instant,
-    reply_to: ReplyTo,
+    audience: Audience,
     /// No change up to here is for it.
     after: u64,
-    filter: Option<Filter>,
 }
 
 pub(crate) struct Feed {
@@ -71,14 +90,15 @@ impl Feed {
     /// Answers a subscriber or lets it wait.
     pub fn subscribe(
         &mut self,
+        meta: &Meta,
         now: Instant,
-        reply_to: ReplyTo,
+        audience: Audience,
         after: Option<u64>,
-        filter: Option<Filter>,
         log: LogBounds,
         effects: &mut Effects,
     ) {
         let LogBounds { applied, last } = log;
+        let Audience { reply_to, ref filter, .. } = audience;
         let prefixes = filter.as_ref().map_or(&[][..], |filter| &filter.prefixes);
         if prefixes.len() > FILTER_PREFIXES_MAX || prefixes.iter().any(|prefix| prefix.len() > KEY_SIZE_MAX) {
             let text = format!("a filter has at most {FILTER_PREFIXES_MAX} prefixes of {KEY_SIZE_MAX} bytes");
@@ -93,31 +113,31 @@ impl Feed {
             }
             Some(after) => {
                 let after = after.max(applied);
-                return self.waiting.push_back(Subscriber { deadline: now + WAIT_MAX, reply_to, after, filter });
+                return self.waiting.push_back(Subscriber { deadline: now + WAIT_MAX, audience, after });
             }
         };
-        send_answer(reply_to, &Ok(MdsReply::Service(reply)), effects);
+        audience.send(meta, reply, effects);
     }
 
     /// Answers the subscribers for which there are changes, and those that have waited long enough.
-    pub fn wake(&mut self, now: Instant, applied: u64, effects: &mut Effects) {
+    pub fn wake(&mut self, meta: &Meta, now: Instant, applied: u64, effects: &mut Effects) {
         if std::mem::take(&mut self.has_news) {
             for subscriber in std::mem::take(&mut self.waiting) {
-                if self.has_after(subscriber.after, subscriber.filter.as_ref()) {
-                    self.answer(&subscriber, applied, effects)
+                if self.has_after(subscriber.after, subscriber.audience.filter.as_ref()) {
+                    self.answer(meta, &subscriber, applied, effects)
                 } else {
                     self.waiting.push_back(Subscriber { after: subscriber.after.max(applied), ..subscriber })
                 }
             }
         }
         while let Some(subscriber) = self.waiting.pop_front_if(|subscriber| subscriber.deadline <= now) {
-            self.answer(&subscriber, applied, effects);
+            self.answer(meta, &subscriber, applied, effects);
         }
     }
 
-    fn answer(&self, subscriber: &Subscriber, applied: u64, effects: &mut Effects) {
-        let page = self.page(subscriber.after, applied, subscriber.filter.as_ref());
-        send_answer(subscriber.reply_to, &Ok(MdsReply::Service(page)), effects);
+    fn answer(&self, meta: &Meta, subscriber: &Subscriber, applied: u64, effects: &mut Effects) {
+        let page = self.page(subscriber.after, applied, subscriber.audience.filter.as_ref());
+        subscriber.audience.send(meta, page, effects);
     }
 
     fn has_after(&self, after: u64, filter: Option<&Filter>) -> bool {

@@ -44,6 +44,7 @@ pub mod image_file;
 mod image_sender;
 mod leader_tasks;
 mod levels;
+mod limited;
 mod liveness;
 mod lost_writes;
 mod marks;

@@ -88,6 +88,8 @@ pub enum Command {
         loss: crate::LostWrites,
         wall_ns: Timestamp,
     },
+    /// A limited host opens a session. All calls of that session are checked against the grants of this key.
+    OpenLimited { key: cairn_wire::pass::HostKey, call: Call, wall_ns: Timestamp },
 }
 
 /// Why a log entry cannot be decoded.
@@ -118,6 +120,7 @@ impl Command {
             Self::MdsMoved { .. } => Level::MDS_MOVES,
             Self::CsMarks { .. } | Self::ShortTick { .. } => Level::COMPARISON,
             Self::MassSilence { .. } => Level::BRAKES,
+            Self::OpenLimited { .. } => cairn_wire::mds::projects::LEVEL,
             Self::FailingPaths(_) | Self::ReplaceReplicas { .. } => cairn_wire::mds::network::LEVEL,
             Self::MdsLostWrites { .. } => cairn_wire::mds::risks::LEVEL,
             Self::Bootstrap { .. }

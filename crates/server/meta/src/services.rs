@@ -53,7 +53,7 @@ fn owner_key(owner: ClientId, key: &str) -> Vec<u8> {
     [&keys::one(keys::EPHEMERAL, owner.0), key.as_bytes()].concat()
 }
 
-fn check(transaction: &Transaction, audits: &[(u32, Audit)]) -> Result<(), MdsError> {
+pub(crate) fn check(transaction: &Transaction, audits: &[(u32, Audit)]) -> Result<(), MdsError> {
     let Transaction { conditions, writes, events } = transaction;
     let invalid = |text: String| Err(MdsError::Invalid(text));
     if conditions.len().max(writes.len()).max(events.len()) > TRANSACTION_ITEMS_MAX {
@@ -166,9 +166,18 @@ pub(crate) fn service_commit(
     reply(ServiceReply::Committed { revision })
 }
 
+/// Writes or deletes a key that the state machine itself maintains.
+pub(crate) fn publish(tx: &mut Tx, key: &str, value: Option<Vec<u8>>) {
+    service_delete(tx, key);
+    if let Some(value) = value {
+        tx.put_row(&row_key(key), &ServiceValue { value, revision: tx.globals.applied, owner: None });
+    }
+}
+
 fn service_delete(tx: &mut Tx, key: &str) {
     if let Some(ServiceValue { owner, .. }) = tx.row(&row_key(key)) {
         tx.delete(&row_key(key));
+        crate::projects::table::forget_writer(tx, key);
         if let Some(owner) = owner {
             tx.delete(&owner_key(owner, key));
         }

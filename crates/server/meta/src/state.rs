@@ -16,6 +16,7 @@ use crate::nodes::mds_health::{self, UnhealthyMds};
 use crate::nodes::removal;
 use crate::nodes::sessions::Sessions;
 use crate::nodes::topology::TopologyChanges;
+use crate::projects;
 use crate::redundancy::background::{self, Budget};
 use crate::redundancy::colocation::{self, Colocation};
 use crate::redundancy::orders;
@@ -169,6 +170,7 @@ impl Meta {
         for (key, value) in self.tx.kv().scan_table(keys::SESSION, usize::MAX) {
             self.sessions.insert(ClientId(keys::number(&key, 1)), decode_record(&value));
         }
+        projects::table::load(&mut self.tx, &mut self.sessions);
         self.upkeep.census = Default::default();
         self.topology_changes = TopologyChanges::default();
         self.topology_changes.note(self.tx.globals.topology_revision, &self.fleet.servers, &self.fleet.probation);
@@ -215,6 +217,13 @@ impl Meta {
             Command::Call { call, wall_ns } => {
                 self.tx.globals.wall_ns = wall_ns;
                 return self.call(call);
+            }
+            Command::OpenLimited { key, call, wall_ns } => {
+                self.tx.globals.wall_ns = wall_ns;
+                let MdsRequest::SessionOpen { kind, host, host_name, purpose, nonce } = call.request else {
+                    return Err(MdsError::Invalid("the command opens no session".into()));
+                };
+                return self.session_handler().session_open(kind, host, host_name, purpose, nonce, Some(key));
             }
             Command::SessionExpired { client } => self.session_handler().session_end(client, "ended without closing"),
             Command::LeasesFree { client } => self.session_handler().session_free(client),
@@ -286,7 +295,7 @@ impl Meta {
         }
         match call.request {
             MdsRequest::SessionOpen { kind, host, host_name, purpose, nonce } => {
-                self.session_handler().session_open(kind, host, host_name, purpose, nonce)
+                self.session_handler().session_open(kind, host, host_name, purpose, nonce, None)
             }
             MdsRequest::CsJoin { .. }
             | MdsRequest::CsMark { .. }
@@ -372,6 +381,7 @@ impl Meta {
             }
             VolumeRename { volume, name } => self.volumes().volume_rename(volume, name, now),
             SmallFile(request) => crate::packs::call(self, client, request),
+            Project(request) => projects::call(self, client, request),
             Quota(request) => directory_quotas::call(&mut self.tx, &self.sessions, request),
             DirectorySnapshot(request) => directory_snapshots::call(self, client, request),
             LeaseAcquire { volume, mode } => {
@@ -490,6 +500,7 @@ impl Meta {
             Service(request) => services::service_query(&self.tx, &self.sessions, request),
             SmallFile(request) => crate::packs::query(&self.tx, &self.sessions, &self.fleet, request),
             Quota(request) => directory_quotas::query(&self.tx, request),
+            Project(request) => projects::query(&self.tx, request),
             DirectorySnapshot(request) => directory_snapshots::query(&self.tx, &self.sessions, request),
             VolumeList { after, limit } => Ok(catalog::volume_list(&self.tx, &self.sessions, after, *limit)),
             ChunkMap { volume, index, limit } => chunks::chunk_map(&self.tx, &self.fleet, *volume, *index, *limit),

@@ -26,6 +26,8 @@ pub(crate) struct Tx {
     pub quotas: DirectoryQuotas,
     /// Here because such a write may first save the row.
     pub snapshots: DirectorySnapshots,
+    /// A copy of their row. None until the cluster gets its first project.
+    pub pass_rules: Option<cairn_wire::pass::PassRules>,
     /// Somebody waits for the answer to the command being applied.
     pub is_answering: bool,
     effects: Vec<MetaEffect>,
@@ -47,6 +49,7 @@ impl Tx {
             globals: Globals::default(),
             quotas: DirectoryQuotas::default(),
             snapshots: DirectorySnapshots::default(),
+            pass_rules: None,
             is_answering: true,
             effects: Vec::new(),
             changes: BTreeSet::new(),

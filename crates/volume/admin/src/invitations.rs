@@ -3,17 +3,19 @@
 //! An invitation is a temporary host key. The new host connects with it, and replaces it with its own in one commit.
 
 use crate::network::second::{format_pair, parse_pair};
-use crate::nodes::{current, event, keys_of};
+use crate::nodes::{current, event, keys_of, require_tls};
+use crate::projects::{self, Grants};
 use crate::{Error, Local, Result, cluster};
 use base64_simd::URL_SAFE_NO_PAD;
 use cairn_client::{LocalClient, roster};
 use cairn_env_real::networks::{AddressPair, Networks};
 use cairn_env_real::trust::{Invitation, Node, NodeKey, Roster, Trust};
 use cairn_macros::boxed;
-use cairn_types::{ClusterId, Timestamp};
+use cairn_types::{ClusterId, HostId, Timestamp};
 use cairn_wire::auth::{ClusterKey, is_cluster_name};
 use cairn_wire::hex;
 use cairn_wire::mds::Severity;
+use cairn_wire::mds::projects::{KeyState, LimitedHost, ProjectRequest};
 use serde::Serialize;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -21,6 +23,8 @@ use std::time::Duration;
 use utoipa::ToSchema;
 
 const PREFIX: &str = "cairn-join-1-";
+/// Precedes the token of a client, which earlier releases then refuse.
+const CLIENT_PREFIX: &str = "client-";
 /// Most invitations that are open at a time.
 pub const OPEN_MAX: usize = 256;
 /// Longest lifetime of an invitation, in seconds.
@@ -28,6 +32,8 @@ const LIFETIME_SECONDS_MAX: u64 = 7 * 86_400;
 
 /// What a token holds.
 pub struct Token {
+    /// It admits a host that is limited to projects.
+    pub is_for_client: bool,
     /// The name of the cluster.
     pub cluster_name: String,
     pub cluster: ClusterId,
@@ -49,8 +55,9 @@ pub struct JoinToken {
 
 impl Token {
     fn encode(&self) -> String {
+        let role = if self.is_for_client { CLIENT_PREFIX } else { "" };
         let fields = (&self.cluster_name, self.cluster, &self.servers, self.key.seed());
-        let mut text = format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode_to_string(cairn_wire::encode(&fields)));
+        let mut text = format!("{role}{PREFIX}{}", URL_SAFE_NO_PAD.encode_to_string(cairn_wire::encode(&fields)));
         for pair in &self.pairs {
             text.push('.');
             text += &URL_SAFE_NO_PAD.encode_to_string(cairn_wire::encode(&format_pair(pair)));
@@ -60,12 +67,14 @@ impl Token {
 
     /// Reads what [`invite`] has returned.
     pub fn parse(text: &str) -> Result<Self> {
+        let is_for_client = text.trim().starts_with(CLIENT_PREFIX);
+        let text = text.trim().trim_start_matches(CLIENT_PREFIX);
         let read = || {
             let mut parts = text.trim().strip_prefix(PREFIX)?.split('.');
             let bytes = URL_SAFE_NO_PAD.decode_to_vec(parts.next()?).ok()?;
             let pairs = parts.map(decode_pair).collect::<Option<_>>()?;
             let (cluster_name, cluster, servers, seed) = cairn_wire::decode("token", &bytes).ok()?;
-            Some(Self { cluster_name, cluster, servers, pairs, key: NodeKey::from_seed(seed) })
+            Some(Self { is_for_client, cluster_name, cluster, servers, pairs, key: NodeKey::from_seed(seed) })
         };
         let token = read().filter(|token| is_cluster_name(&token.cluster_name) && !token.servers.is_empty());
         token
@@ -119,14 +128,24 @@ fn decode_pair(text: &str) -> Option<AddressPair> {
     parse_pair(&pair).ok()
 }
 
+/// As [`Token::redeem`], for the token of a client. The metadata servers make the exchange.
+#[boxed]
+pub async fn redeem_as_client(client: &LocalClient, host_key: &str, name: String, host: HostId) -> Result<Roster> {
+    let request = ProjectRequest::Redeem { key: projects::host_key(host_key), name, host };
+    projects::call(client, request).await.map_err(|error| if error.is_not_found() { spent() } else { error })?;
+    let (mut roster, _) = roster::read_stored(client).await?;
+    roster.limited.insert(host_key.to_owned(), KeyState::Joined);
+    Ok(roster)
+}
+
 /// The refusal of a token that is no longer valid.
 pub fn spent() -> Error {
     Error::Forbidden("the token was used, has expired or was cancelled; get a new one with `cairn node invite`".into())
 }
 
-/// Creates `count` tokens, each of which lets one host join within `seconds`.
+/// Creates `count` tokens, each of which lets one host join within `seconds`. With `grants`, it joins as a client.
 #[boxed]
-pub async fn invite(local: &Local, count: usize, seconds: u64) -> Result<Vec<JoinToken>> {
+pub async fn invite(local: &Local, count: usize, seconds: u64, grants: Option<Grants>) -> Result<Vec<JoinToken>> {
     if !(1..=LIFETIME_SECONDS_MAX).contains(&seconds) || !(1..=OPEN_MAX).contains(&count) {
         return Err(Error::Invalid(format!("invite 1 to {OPEN_MAX} hosts, for 1 second to 7 days")));
     }
@@ -144,6 +163,7 @@ pub async fn invite(local: &Local, count: usize, seconds: u64) -> Result<Vec<Joi
     let mut pairs = known.networks.pairs.clone();
     pairs.retain(|pair| stat.mds.iter().any(|server| pair.first.contains(server.addr.ip())));
     let new = |_| Token {
+        is_for_client: grants.is_some(),
         cluster_name: stat.name.clone(),
         cluster: stat.cluster,
         servers: servers.clone(),
@@ -151,6 +171,18 @@ pub async fn invite(local: &Local, count: usize, seconds: u64) -> Result<Vec<Joi
         key: NodeKey::generate(),
     };
     let tokens: Vec<Token> = (0..count).map(new).collect();
+    if let Some(grants) = &grants {
+        require_tls(&known)?;
+        let invited = |token: &Token| LimitedHost {
+            key: projects::host_key(token.key.fingerprint()),
+            state: KeyState::Invited(expires_at),
+            name: String::new(),
+            host: HostId::default(),
+            joined: now,
+            grants: grants.clone(),
+        };
+        projects::call(&local.client, ProjectRequest::Add { hosts: tokens.iter().map(invited).collect() }).await?;
+    }
     let change = |roster: &mut Roster| {
         roster.invitations.retain(|_, invitation| now < Timestamp::from_nanos(invitation.expires_ns));
         if roster.invitations.len() + count > OPEN_MAX {
@@ -165,7 +197,9 @@ pub async fn invite(local: &Local, count: usize, seconds: u64) -> Result<Vec<Joi
         }
         Ok(event(Severity::Info, "SEC-1005", format!("{count} host(s) were invited to join")))
     };
-    roster::update(&local.client, change).await?;
+    if grants.is_none() {
+        roster::update(&local.client, change).await?;
+    }
     Ok(tokens.iter().map(|token| JoinToken { token: token.encode(), expires_ns: expires_at.as_nanos() }).collect())
 }
 
@@ -177,8 +211,14 @@ mod tests {
     fn a_token_is_read_back_and_a_truncated_one_is_refused() {
         let servers = vec![(SocketAddr::from(([10, 0, 0, 1], 2510)), [3; 32])];
         let key = NodeKey::from_seed([9; 32]);
-        let token =
-            Token { cluster_name: "stor1".to_owned(), cluster: ClusterId([7; 16]), servers, pairs: Vec::new(), key };
+        let token = Token {
+            is_for_client: false,
+            cluster_name: "stor1".to_owned(),
+            cluster: ClusterId([7; 16]),
+            servers,
+            pairs: Vec::new(),
+            key,
+        };
         let text = token.encode();
         let read = Token::parse(&format!(" {text}\r\n")).unwrap();
         assert_eq!((&read.servers, read.key.fingerprint()), (&token.servers, token.key.fingerprint()));

@@ -37,6 +37,7 @@ pub mod network;
 pub mod nodes;
 pub mod outbound;
 pub mod placement;
+pub mod projects;
 pub mod protection;
 pub mod qos;
 pub mod quotas;

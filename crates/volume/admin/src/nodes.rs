@@ -2,7 +2,7 @@
 
 pub use cairn_records::hosts as records;
 
-use crate::{Error, Local, Result, cluster};
+use crate::{Error, Local, Result, cluster, projects};
 use cairn_client::{LocalClient, roster};
 use cairn_env_real::clock;
 use cairn_env_real::trust::{Fingerprint, Node, Password, Roster, key_at};
@@ -10,10 +10,13 @@ use cairn_macros::boxed;
 use cairn_stdx::ColdSort;
 use cairn_types::Timestamp;
 use cairn_wire::auth::ClusterKey;
+use cairn_wire::mds::projects::{KeyState, LimitedHost, ProjectRequest};
 use cairn_wire::mds::services::NewEvent;
 use cairn_wire::mds::{CsState, Severity};
+use cairn_wire::pass::HostKey;
 use futures::StreamExt;
 use serde::Serialize;
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 use utoipa::ToSchema;
@@ -33,7 +36,7 @@ pub struct LinkSecurity {
     pub password: &'static str,
     /// Number of invitations that can still be used.
     pub invitations: u64,
-    /// The hosts that have joined, by name.
+    /// The hosts that have joined: the administrators by name, and then the clients.
     pub nodes: Vec<ClusterNode>,
 }
 
@@ -54,6 +57,32 @@ pub struct ClusterNode {
     pub removed: bool,
     /// Whether it is the host that answers this request.
     pub local: bool,
+    /// `admin`, or `client` for a host that is limited to projects.
+    pub role: &'static str,
+    /// The rights of a client by project: `read`, `use` or `manage`.
+    pub grants: BTreeMap<String, String>,
+}
+
+impl ClusterNode {
+    /// The key of a client; none for an administrator.
+    pub fn limited_key(&self) -> Option<HostKey> {
+        HostKey::parse(&self.key).filter(|_| self.role == "client")
+    }
+
+    fn of_client(host: LimitedHost, own_key: Option<&str>) -> Self {
+        let key = host.key.to_string();
+        Self {
+            local: own_key == Some(&key),
+            key,
+            name: host.name,
+            host_id: host.host.to_string(),
+            joined_ns: host.joined.as_nanos(),
+            expelled_ns: if let KeyState::Expelled(time) = host.state { Some(time.as_nanos()) } else { None },
+            removed: false,
+            role: "client",
+            grants: host.grants.into_iter().map(|(project, right)| (project, right.name().to_owned())).collect(),
+        }
+    }
 }
 
 fn describe(local: &Local, roster: Roster) -> LinkSecurity {
@@ -67,6 +96,8 @@ fn describe(local: &Local, roster: Roster) -> LinkSecurity {
         joined_ns: node.joined_ns,
         expelled_ns: node.expelled_ns,
         removed: false,
+        role: "admin",
+        grants: BTreeMap::new(),
     });
     let mut nodes: Vec<_> = nodes.collect();
     nodes.cold_sort_by(|a, b| (&a.name, a.joined_ns).cmp(&(&b.name, b.joined_ns)));
@@ -81,13 +112,24 @@ fn describe(local: &Local, roster: Roster) -> LinkSecurity {
 
 #[boxed]
 pub async fn status(local: &Local) -> Result<LinkSecurity> {
-    let mut state = describe(local, roster::read(&local.client).await?);
-    if local.cluster.has_layers().await? {
+    let trust = local.client.trust();
+    let roster = roster::read(&local.client).await?;
+    let clients = if roster.limited.is_empty() { Vec::new() } else { projects::hosts(local).await? };
+    let mut state = describe(local, roster);
+    if !trust.is_limited() && local.cluster.has_layers().await? {
         let store = cairn_service::Handle::attach(&local.client, &local.cluster).store();
         let mut known = store.list::<records::KnownHost>(records::KNOWN).await?;
         known.retain(|host| host.value.removed);
         for node in &mut state.nodes {
             node.removed = known.iter().any(|host| host.key[records::KNOWN.len()..] == node.host_id);
+        }
+    }
+    for host in clients {
+        match host.state {
+            KeyState::Invited(expires) => state.invitations += u64::from(clock::wall() < expires),
+            // A client that has named the key of an administrator must not make that one ambiguous.
+            _ if state.nodes.iter().any(|node| HostKey::parse(&node.key) == Some(host.key)) => {}
+            _ => state.nodes.push(ClusterNode::of_client(host, trust.host_key())),
         }
     }
     Ok(state)
@@ -116,6 +158,9 @@ pub async fn set_tls(local: &Local, is_on: bool) -> Result<LinkSecurity> {
         if roster.password != Password::Initial {
             let text = "TLS cannot be switched off after the password was changed or disabled";
             return Err(Error::Refused(text.to_owned()));
+        }
+        if !is_on && !roster.limited.is_empty() {
+            return Err(Error::Refused("TLS cannot be switched off after a client host was invited".to_owned()));
         }
         roster.tls = is_on;
         roster.generation += 1;
@@ -154,7 +199,7 @@ async fn check_password_is_unneeded(local: &Local, force: bool) -> Result<Vec<(S
     }
 }
 
-fn require_tls(roster: &Roster) -> Result<()> {
+pub(crate) fn require_tls(roster: &Roster) -> Result<()> {
     let refusal = || Error::Refused("this needs TLS between nodes; run `cairn node tls on` first".to_owned());
     roster.tls.then_some(()).ok_or_else(refusal)
 }
@@ -253,6 +298,10 @@ pub async fn find(local: &Local, name: &str) -> Result<ClusterNode> {
             || (node.expelled_ns.is_none() && (node.name == name || node.host_id == name))
     };
     let mut found: Vec<_> = status(local).await?.nodes.into_iter().filter(is_match).collect();
+    // A client chooses its name, and may choose the key of another host.
+    if found.iter().any(|node| node.key == name) {
+        found.retain(|node| node.key == name);
+    }
     match found.len() {
         0 => Err(Error::NotFound(format!("no host `{name}` has joined; see `cairn node list`"))),
         1 => Ok(found.remove(0)),
@@ -269,6 +318,11 @@ pub async fn expel(local: &Local, node: &ClusterNode, force: bool) -> Result<Lin
     }
     if node.local {
         return Err(Error::Refused("a host cannot expel itself; do it from another one".to_owned()));
+    }
+    if let Some(key) = node.limited_key() {
+        // It knows nothing of the password.
+        projects::call(&local.client, ProjectRequest::Expel { key }).await?;
+        return status(local).await;
     }
     let servers = check_password_is_unneeded(local, force).await?;
     let own: Vec<&str> = servers.iter().filter(|(_, key)| *key == node.key).map(|(name, _)| name.as_str()).collect();
@@ -294,5 +348,7 @@ pub async fn expel(local: &Local, node: &ClusterNode, force: bool) -> Result<Lin
         let text = format!("host {} with key {:.16} was expelled, and the password is disabled", node.name, node.key);
         Ok::<_, Error>(event(Severity::Warning, "SEC-1002", text))
     };
-    Ok(describe(local, roster::update(&local.client, change).await?))
+    let roster = roster::update(&local.client, change).await?;
+    projects::replace_secrets(local).await.map_err(|error| Error::Partial(error.into()))?;
+    Ok(describe(local, roster))
 }

@@ -727,7 +727,7 @@ impl ClientCore {
                 }
             }
             Push::DirectorySnapshot(news) => snapshots::hear(&mut self.ctx(now, out).0, *news),
-            Push::OrdersWaiting | Push::DirectoryRecall { .. } | Push::Quota(_) => {}
+            Push::OrdersWaiting | Push::DirectoryRecall { .. } | Push::Quota(_) | Push::PassRules(_) => {}
         }
         self.done.push(Completion::Notice(Notice::Push(push)));
     }
@@ -768,6 +768,7 @@ impl ClientCore {
             }
             Waiter::Locality => self.locality.answered(now.mono, result),
             Waiter::Slow => self.slow_reports.answered(),
+            Waiter::Passes => self.on_passes(now, result, out),
             Waiter::Network => self.on_network_answer(now, result, out),
             Waiter::AtLevel(call) => {
                 let (mut ctx, _) = self.ctx(now, out);
@@ -787,6 +788,8 @@ impl ClientCore {
                 self.session_ended(now, client, out);
             } else if let Some((waiter, result)) = self.session.answers.pop_front() {
                 self.on_answer(now, waiter, result, out);
+            } else if let Some(request) = self.servers.ask_for_passes() {
+                self.ctx(now, out).0.call(request, Waiter::Passes);
             } else if let Some(push) = self.session.pushes.pop_front() {
                 self.on_push(now, push, out);
             } else if let Some(event) = self.servers.events.pop_front() {
@@ -893,7 +896,7 @@ impl ClientCore {
             return self.on_reported(now, marks, true, out);
         }
         let (mut ctx, _) = self.ctx(now, out);
-        ctx.call(MdsRequest::CsHeard { logs: logs.clone() }, Waiter::Reported(logs, marks));
+        ctx.call(ctx.servers.report_of(logs.clone()), Waiter::Reported(logs, marks));
     }
 
     fn on_reported(&mut self, now: Now, marks: Vec<(u64, u64)>, is_heard: bool, out: &mut Effects) {
@@ -911,7 +914,7 @@ impl ClientCore {
         if let ServerEvent::Heard(number, process) = event {
             let log = HeardLog { now: process.unwrap_or(0), ..self.servers.heard(number) };
             let (mut ctx, _) = self.ctx(now, out);
-            return ctx.call(MdsRequest::CsHeard { logs: vec![log] }, Waiter::Heard(log));
+            return ctx.call(ctx.servers.report_of(vec![log]), Waiter::Heard(log));
         }
         for key in self.volumes.keys() {
             self.with_volume(now, out, key, |volume, ctx| volume.on_server(ctx, event));

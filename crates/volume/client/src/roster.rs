@@ -5,14 +5,14 @@ use crate::{ClientConfig, LocalClient};
 use cairn_env_real::trust::{Node, Roster, Trust, files};
 use cairn_env_real::{clock, log};
 use cairn_types::{Duration, Level};
+use cairn_wire::mds::projects::{KeyState, LIMITED_KEYS, ROSTER_REVISION as REVISION};
 use cairn_wire::mds::services::{Entry, NewEvent, ServiceReply, ServiceRequest, Transaction, Write};
 use cairn_wire::mds::{MdsError, MdsReply, MdsRequest, SessionKind, Severity};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// The key of its record.
-pub const ROSTER: &str = "security/roster";
-/// Rewritten with each change of the roster, so that followers poll only a few bytes.
-const REVISION: &str = "security/revision";
+pub use cairn_wire::mds::projects::ROSTER;
+
 /// How often a follower looks for a change.
 pub const PERIOD: Duration = Duration::from_secs(2);
 /// How often it asks a cluster that has no roster yet for its level.
@@ -56,7 +56,32 @@ fn empty(client: &LocalClient) -> Roster {
 pub async fn read_stored(client: &LocalClient) -> Result<(Roster, u64), MdsError> {
     let Some(entry) = get(client, ROSTER).await? else { return Ok((empty(client), 0)) };
     let unreadable = |error| MdsError::Refused(format!("the record `{ROSTER}` cannot be read: {error}"));
-    Ok((Roster::decode(&entry.value).map_err(unreadable)?, entry.revision))
+    let roster = Roster::decode(&entry.value).map_err(unreadable)?;
+    Ok((Roster { limited: read_limited(client).await?, ..roster }, entry.revision))
+}
+
+async fn read_limited(client: &LocalClient) -> Result<BTreeMap<String, KeyState>, MdsError> {
+    let mut keys = BTreeMap::new();
+    let mut after = String::new();
+    loop {
+        let request = ServiceRequest::List { prefix: LIMITED_KEYS.to_owned(), after: after.clone(), limit: u32::MAX };
+        let reply = client.call(MdsRequest::Service(request)).await?;
+        let MdsReply::Service(ServiceReply::Entries { entries, end }) = reply else { return Err(unexpected(&reply)) };
+        for Entry { key, value, .. } in entries {
+            let unreadable = |error| MdsError::Refused(format!("the record `{key}` cannot be read: {error}"));
+            let state = cairn_wire::envelope::decode(&value, 1).map_err(unreadable)?;
+            keys.insert(key.trim_start_matches(LIMITED_KEYS).to_owned(), state);
+            after = key;
+        }
+        if end {
+            return Ok(keys);
+        }
+    }
+}
+
+/// The part of a roster that its record holds.
+fn record_of(roster: &Roster) -> Roster {
+    Roster { limited: BTreeMap::new(), ..roster.clone() }
 }
 
 /// The current roster. That of a cluster below level 3 is empty.
@@ -99,9 +124,10 @@ pub async fn update<E: From<MdsError>>(
         let (stored, revision) = read_stored(client).await?;
         let mut roster = stored.clone().merged_with(&client.trust().roster());
         let events = change(&mut roster)?.into_iter().collect();
-        if roster != stored {
+        let record = record_of(&roster);
+        if record != record_of(&stored) {
             let put = |key: &str, value| Write::Put { key: key.to_owned(), value, ephemeral: false };
-            let writes = vec![put(ROSTER, roster.encode()), put(REVISION, br#"{"version":1,"data":{}}"#.to_vec())];
+            let writes = vec![put(ROSTER, record.encode()), put(REVISION, br#"{"version":1,"data":{}}"#.to_vec())];
             let transaction = Transaction { conditions: vec![(ROSTER.to_owned(), revision)], writes, events };
             match client.call(MdsRequest::Service(ServiceRequest::Commit(transaction))).await? {
                 MdsReply::Service(ServiceReply::Committed { .. }) => {}
@@ -117,7 +143,7 @@ pub async fn update<E: From<MdsError>>(
 
 /// Adds a host to a roster, unless its key is listed or the roster is full.
 pub fn register(roster: &mut Roster, key: &str, node: &Node) -> Option<NewEvent> {
-    if roster.nodes.contains_key(key) || roster.nodes.len() >= NODES_MAX {
+    if roster.nodes.contains_key(key) || roster.limited.contains_key(key) || roster.nodes.len() >= NODES_MAX {
         return None;
     }
     roster.nodes.insert(key.to_owned(), Node { joined_ns: clock::wall_ns(), ..node.clone() });
@@ -162,6 +188,7 @@ pub(crate) struct Follower {
 impl Follower {
     pub fn new(trust: &Arc<Trust>, node: Node, may_write: bool) -> Self {
         let _registration = trust.register_follower();
+        let may_write = may_write && !trust.is_limited();
         // Only the leader tells the level, and it may be on a host that this one has yet to learn of.
         let has_roster = !trust.roster().nodes.is_empty();
         Self { trust: Arc::clone(trust), node, may_write, has_roster, revision: None, _registration }
@@ -180,15 +207,19 @@ impl Follower {
 
     async fn synchronize(&mut self, client: &LocalClient) -> Result<(), MdsError> {
         self.has_roster = self.has_roster || has_roster(client).await?;
-        if !self.has_roster || self.revision == Some(get(client, REVISION).await?.map_or(0, |entry| entry.revision)) {
+        if !self.has_roster {
             return Ok(());
         }
-        let (stored, revision) = read_stored(client).await?;
+        let revision = get(client, REVISION).await?.map_or(0, |entry| entry.revision);
+        if self.revision == Some(revision) {
+            return Ok(());
+        }
+        let (stored, _) = read_stored(client).await?;
         learn(client, &stored).await;
         let add_host = |roster: &mut Roster| self.trust.host_key().and_then(|key| register(roster, key, &self.node));
         let mut wanted = Roster::clone(&self.trust.roster());
         add_host(&mut wanted);
-        if wanted == stored {
+        if record_of(&wanted) == record_of(&stored) || self.trust.is_limited() {
             self.revision = Some(revision);
         } else if self.may_write {
             update(client, |roster| Ok::<_, MdsError>(add_host(roster))).await?;

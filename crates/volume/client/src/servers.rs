@@ -17,8 +17,10 @@
 
 mod event;
 mod goodbye;
+mod heard_logs;
 mod lag;
 mod late_reads;
+mod passes;
 mod progress;
 mod read_lag;
 mod read_tiers;
@@ -39,7 +41,7 @@ use cairn_wire::cs::{CsError, CsReply, CsRequest, GOODBYE_ID};
 use cairn_wire::data::{DataReply, DataStatus, LINK_WINDOW};
 use cairn_wire::flow::{Ticket, Window};
 use cairn_wire::frame::FRAME_HEADER_SIZE;
-use cairn_wire::mds::{CsFlags, CsInfo, CsState, HeardLog, MdsError, MdsReply};
+use cairn_wire::mds::{CsFlags, CsInfo, CsState};
 use cairn_wire::reach::{ECHO_ID, Redial};
 use cairn_wire::{Frame, FrameKind, LinkId, NetEffect};
 use lag::Lag;
@@ -148,6 +150,7 @@ struct Server {
     silent_before_switch: Option<Instant>,
     /// It runs a release that answers pings.
     knows_echo: bool,
+    passes: passes::ServerPasses,
     /// When the oldest request became the oldest, or was last seen in transit.
     oldest_since: Instant,
     heard: Instant,
@@ -267,6 +270,7 @@ pub(crate) struct Servers {
     host: Option<HostId>,
     congestion: Congestion,
     late_reads: LateReads,
+    passes: passes::Passes,
     /// Drained by the core.
     pub(crate) held_up: VecDeque<HeldUp>,
     /// Servers that have kept this client waiting, until the leader is told.
@@ -308,6 +312,7 @@ impl Servers {
             redial: Redial::default(),
             silent_before_switch: None,
             knows_echo: false,
+            passes: Default::default(),
             oldest_since: Instant(0),
             heard: Instant(0),
             last_frame: Instant(0),
@@ -558,10 +563,10 @@ impl Servers {
     }
 
     fn fill(&mut self, io: &mut Io<'_>, number: u32) {
-        let server = self.at(number);
+        let server = &mut self.servers[number as usize];
         let State::Up { link } = server.state else { return };
         while server.in_flight < LINK_WINDOW && server.window.len() < SPAN_MAX && server.bytes.is_open() {
-            let Some(mut sent) = server.waiting.pop_front() else { break };
+            let Some(mut sent) = self.passes.next(io, server, link) else { break };
             let Packet { ref prefix, reply_size, .. } = *sent.packet;
             let payload_size = sent.packet.payload_size();
             server.sent_bytes += (FRAME_HEADER_SIZE + prefix.len() + payload_size) as u64;
@@ -820,6 +825,10 @@ impl Servers {
                 server.goodbye = Some(io.now);
                 return None;
             }
+            _ if frame.id == cairn_wire::pass::PASS_ID && server.state.link() == Some(link) => {
+                self.on_pass_notice(io, number, &frame);
+                return None;
+            }
             State::Up { link: expected } if expected == link => {}
             State::Greeting { link: expected, .. } if expected == link && frame.id == HELLO => {
                 self.on_hello(io, number, link, &frame);
@@ -848,7 +857,7 @@ impl Servers {
             Answer::Data(reply, _) if reply.status == DataStatus::Ok => Some(reply.detail),
             _ => None,
         };
-        server.heard_lsn = server.heard_lsn.max(durable.unwrap_or(0));
+        server.hear_log(durable.unwrap_or(0));
         let place = usize::try_from(frame.id.checked_sub(server.base)?).ok()?;
         let mut sent = server.window.get_mut(place)?.take()?;
         server.bytes.answered(io.now, sent.ticket.take().expect("what is in the window was sent"));
@@ -916,42 +925,6 @@ impl Servers {
     /// The number of a server that was ever needed.
     pub(crate) fn known(&self, cs: CsId) -> Option<u32> {
         self.numbers.get(&cs).copied()
-    }
-
-    /// The last log position that a server has sent; zero if none.
-    pub(crate) fn heard(&self, number: u32) -> HeardLog {
-        let Server { cs, boot, heard_lsn: durable, written, .. } = self.servers[number as usize];
-        HeardLog { cs, boot, durable, written, now: 0 }
-    }
-
-    /// As [`Servers::heard`], if this client has not reported it to the metadata servers yet.
-    pub(crate) fn news(&self, number: u32) -> Option<HeardLog> {
-        Some(self.heard(number)).filter(|log| log.durable > self.servers[number as usize].reported_lsn)
-    }
-
-    /// As [`Servers::news`], of all servers.
-    pub(crate) fn unreported_logs(&self) -> Vec<HeardLog> {
-        (0..self.servers.len() as u32).filter_map(|number| self.news(number)).collect()
-    }
-
-    /// Handles the answer to a log report, which also admits or rejects the server's current process.
-    pub(crate) fn on_heard(&mut self, io: &mut Io<'_>, log: &HeardLog, result: &Result<MdsReply, MdsError>) {
-        let number = self.number(log.cs);
-        let server = self.at(number);
-        if log.boot == server.boot && result.is_ok() {
-            server.reported_lsn = server.reported_lsn.max(log.durable);
-        }
-        let State::Judged { link, boot } = server.state else { return };
-        if log.now != boot {
-            return;
-        }
-        match result {
-            Ok(MdsReply::Done) => {
-                server.expected_boot = boot;
-                self.greeted(number, link, boot);
-            }
-            other => self.cut(io, number, &format!("it must not be used: {other:?}")),
-        }
     }
 
     /// Sends the unanswered and the queued requests, after the volumes have checked the boot id.

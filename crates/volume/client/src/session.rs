@@ -69,6 +69,8 @@ pub(crate) enum Waiter {
     Locality,
     /// A report of a slow server, or the query of the cluster's level before it.
     Slow,
+    /// Requests to chunk servers wait for passes.
+    Passes,
     /// A report on the network.
     Network,
     Nobody,

@@ -61,6 +61,7 @@ impl Site {
         let info = self.info(tracked.id()).await?;
         let mut details = self.cluster.details(&[info.volume]).await?.remove(0);
         details.tags.remove(GLOBAL_ID_TAG);
+        details.tags.remove(cairn_wire::mds::projects::PROJECT_TAG);
         // An export of release 0.2.0 has left no tag.
         if !details.tags.contains_key(sectors::TAG)
             && let Some(size) = sectors::of(&self.cluster, info.volume).await?.filter(|size| *size != sectors::DEFAULT)

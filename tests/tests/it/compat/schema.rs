@@ -38,6 +38,7 @@ const NOT_POSTCARD: &[&str] = &[
 /// Files of such crates whose types are all stored or sent as JSON.
 const JSON_FILES: &[&str] = &[
     "forward/src/peer.rs",
+    "meta/src/projects/records/shapes.rs",
     "objects/src/admin.rs",
     "objects/src/catalog.rs",
     "objects/src/scheme.rs",
@@ -135,6 +136,12 @@ fn trace_all(schema: &mut Schema) {
         cairn_wire::mds::layers::LayerRequest,
         cairn_wire::mds::layers::LayerState,
         cairn_wire::mds::layers::LiveMerge,
+        cairn_wire::pass::Claim,
+        cairn_wire::pass::PassNotice,
+        cairn_wire::mds::projects::KeyState,
+        cairn_wire::mds::projects::ProjectReply,
+        cairn_wire::mds::projects::ProjectRequest,
+        cairn_wire::mds::projects::Right,
         cairn_wire::mds::quotas::QuotaNews,
         cairn_wire::mds::quotas::QuotaReply,
         cairn_wire::mds::quotas::QuotaRequest,

@@ -3,20 +3,23 @@
 use super::hosts::disk::StoreOptions;
 use super::hosts::plan::run_procedure;
 use super::hosts::service;
+use super::project::GrantArgs;
 use crate::context::Context;
 use crate::exit::{self, usage};
 use crate::password::Password;
 use crate::report::Report;
 use crate::units::{format_time, seconds};
-use anyhow::Result;
+use anyhow::{Result, bail};
 use cairn_admin::invitations::{self, Token};
+use cairn_admin::projects::Grants;
 use cairn_command::facts::{Facts, Mark};
+use cairn_env_real::trust::Trust;
 use cairn_hosts::procedures::joining::{Host, Servers, StartConsole};
 use cairn_hosts::procedures::membership;
 use cairn_hosts::services::{Kind, Options, State};
 use cairn_hosts::units::Units;
 use cairn_types::Timestamp;
-use clap::{Args, Subcommand};
+use clap::{Args, Subcommand, ValueEnum};
 use std::path::PathBuf;
 
 /// Clocks that differ by more than this many seconds get a warning.
@@ -53,6 +56,11 @@ pub enum JoinCommand {
         /// How long a token is valid, at most 7 days.
         #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = seconds)]
         expires_in: u64,
+        /// What the host may do, for the life of its key.
+        #[arg(long, default_value = "admin")]
+        role: Role,
+        #[command(flatten)]
+        rights: GrantArgs,
     },
     /// Authenticates this host with a token, creates its servers, and enables their units.
     ///
@@ -79,6 +87,14 @@ pub enum JoinCommand {
         #[command(flatten)]
         host: HostArgs,
     },
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum Role {
+    /// May do everything, and run servers.
+    Admin,
+    /// Reaches only the volumes of its projects.
+    Client,
 }
 
 /// Options for the servers of a host.
@@ -119,7 +135,13 @@ pub fn run(context: &Context, command: &JoinCommand) -> Result<Report> {
                 host.create_cluster(&new_key, (!no_console).then_some(console), run)
             })
         }
-        JoinCommand::Invite { count, expires_in } => invite(context, *count, *expires_in),
+        JoinCommand::Invite { count, expires_in, role, rights } => {
+            let grants = rights.grants();
+            if (*role == Role::Client) == grants.is_empty() {
+                return Err(usage("--role client needs --read, --use or --manage, and these need --role client"));
+            }
+            invite(context, *count, *expires_in, (*role == Role::Client).then_some(grants))
+        }
         JoinCommand::Join { token, addr, mds, no_mds, replaces, host } => {
             let token = match token.as_deref() {
                 Some("-") => {
@@ -133,6 +155,17 @@ pub fn run(context: &Context, command: &JoinCommand) -> Result<Report> {
             let context = &token.as_ref().map_or(context.clone(), |token| context.or_cluster(&token.cluster_name));
             if let Some(token) = token.as_ref().filter(|it| context.name().ok() != Some(&it.cluster_name)) {
                 return Err(usage(format!("the token is for cluster {}, not {}", token.cluster_name, context.name()?)));
+            }
+            if token.as_ref().map_or_else(|| is_client(context), |token| token.is_for_client) {
+                if *mds || replaces.is_some() || !host.disk.is_empty() {
+                    return Err(usage("a client runs no server; leave out --mds, --disk and --replaces"));
+                }
+                return token.iter().try_for_each(|token| authenticate(context, token)).map(Report::from);
+            }
+            if *no_mds && host.disk.is_empty() {
+                eprintln!(
+                    "warning: this host may read and delete everything; `node invite --role client` limits a host"
+                );
             }
             // A mistake in the options must not use the token up.
             let patient = context.patient();
@@ -177,19 +210,24 @@ async fn warn_about_clock(local: &cairn_admin::Local) {
     }
 }
 
-fn invite(context: &Context, count: usize, seconds: u64) -> Result<Report> {
+fn invite(context: &Context, count: usize, seconds: u64, grants: Option<Grants>) -> Result<Report> {
+    let options = if grants.is_some() { "" } else { " --disk DEV" };
     let tokens = context.with_local(async |local| {
-        let tokens = invitations::invite(local, count, seconds).await?;
+        let tokens = invitations::invite(local, count, seconds, grants.clone()).await?;
         warn_about_clock(local).await;
         Ok(tokens)
     })?;
-    Ok(Report::new(tokens, |tokens| {
+    Ok(Report::new(tokens, move |tokens| {
         tokens.iter().for_each(|it| println!("{}", it.token));
         let until = format_time(Timestamp::from_nanos(tokens[0].expires_ns));
         eprintln!(
-            "a token admits one host until {until}; keep it secret, and run there: cairn node join TOKEN --disk DEV"
+            "a token admits one host until {until}; keep it secret, and run there: cairn node join TOKEN{options}"
         );
     }))
+}
+
+fn is_client(context: &Context) -> bool {
+    context.key().is_ok_and(|key| Trust::of(&key).is_ok_and(|trust| trust.is_limited()))
 }
 
 /// Gives this host its cluster files, unless it is a member already.
@@ -197,6 +235,9 @@ fn authenticate(context: &Context, token: &Token) -> Result<()> {
     let addrs: Vec<String> = token.servers.iter().map(|(addr, _)| addr.to_string()).collect();
     let context = &context.with_bootstrap(&addrs)?;
     if membership::has_joined(context, token)? {
+        if is_client(context) != token.is_for_client {
+            bail!("this host has joined with another role; run `cairn node expel` for it on an administrator's host");
+        }
         return context.keep_bootstrap();
     }
     let joined = membership::redeem(context, token);

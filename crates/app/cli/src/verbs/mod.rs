@@ -50,6 +50,7 @@ pub mod nvme;
 pub mod placement;
 pub mod policy;
 mod policy_schedule;
+pub mod project;
 pub mod recover;
 pub mod removal;
 mod root;

@@ -1,14 +1,17 @@
 //! `cairn node list`, `tls`, `password` and `expel`, and the key of this host.
 
+use super::project::GrantArgs;
 use crate::confirm;
 use crate::context::Context;
+use crate::exit::usage;
 use crate::password::Password;
 use crate::report::Report;
 use crate::table::print_table;
 use crate::thing::Thing;
 use crate::units::format_time;
 use anyhow::{Context as _, Result, bail};
-use cairn_admin::nodes::{self, LinkSecurity};
+use cairn_admin::nodes::{self, ClusterNode, LinkSecurity};
+use cairn_admin::projects::{self, Right};
 use cairn_client::cluster::{self, ClusterFiles};
 use cairn_client::{ClientConfig, OnNoSpace, PATIENCE_MAX, roster};
 use cairn_command::facts::Facts;
@@ -62,7 +65,24 @@ pub enum TrustCommand {
     },
     #[command(flatten)]
     Hardening(super::hardening::HardeningCommand),
-    /// Locks a host out. The cluster password is disabled, because that host knows its key.
+    /// Sets rights of a client host. Its other rights stay.
+    #[command(add = Facts::changes("PATCH /security/nodes/{node}"))]
+    Grant {
+        /// Name, host id or key of the host, as `cairn node list` shows them.
+        node: String,
+        #[command(flatten)]
+        rights: GrantArgs,
+    },
+    /// Takes projects away from a client host. Its I/O to their volumes fails within seconds.
+    #[command(add = Facts::changes("PATCH /security/nodes/{node}"))]
+    Ungrant {
+        /// Name, host id or key of the host, as `cairn node list` shows them.
+        node: String,
+        /// Names of projects.
+        #[arg(value_name = "PROJECT", required = true)]
+        projects: Vec<String>,
+    },
+    /// Locks a host out. Unless it is a client, the cluster password is disabled, because that host knows its key.
     #[command(add = Facts::changes("POST /security/nodes/{node}/expel"))]
     Expel {
         /// Name, host id or key of the host, as `cairn node list` shows them.
@@ -100,26 +120,58 @@ pub fn run(context: &Context, command: &TrustCommand) -> Result<Report> {
             let state = context.with_local(async |local| Ok(nodes::set_password(local, password.text().into()).await?));
             (state?, "the password was changed; hosts that have joined need not know it")
         }
+        TrustCommand::Grant { node, rights } => {
+            return grant(
+                context,
+                node,
+                rights.grants().into_iter().map(|(name, right)| (name, Some(right))).collect(),
+            );
+        }
+        TrustCommand::Ungrant { node, projects } => {
+            return grant(context, node, projects.iter().map(|name| (name.clone(), None)).collect());
+        }
         TrustCommand::Expel { node, force, yes } => {
-            let note = "the host is locked out, and the password is disabled; set a new one with `cairn node password`";
-            (expel(context, node, *force, *yes)?, note)
+            let node = context.with_local(async |local| Ok(nodes::find(local, node).await?))?;
+            let note = match node.limited_key() {
+                Some(_) => "the host is locked out",
+                None => {
+                    "the host is locked out, and the password is disabled; set a new one with `cairn node password`"
+                }
+            };
+            (expel(context, &node, *force, *yes)?, note)
         }
     };
     eprintln!("{note}");
     Ok(Report::json(state))
 }
 
-fn expel(context: &Context, name: &str, force: bool, yes: bool) -> Result<LinkSecurity> {
-    let node = context.with_local(async |local| Ok(nodes::find(local, name).await?))?;
+fn grant(context: &Context, node: &str, changes: Vec<(String, Option<Right>)>) -> Result<Report> {
+    if changes.is_empty() {
+        return Err(usage("give --read, --use or --manage"));
+    }
+    let node = context.with_local(async |local| Ok(projects::grant(local, node, changes.clone()).await?))?;
+    Ok(Report::new(node, |node| print_table(["NAME", "ROLE"], [[node.name.clone(), role_of(&node)]])))
+}
+
+fn role_of(node: &ClusterNode) -> String {
+    let mut text = node.role.to_owned();
+    for (project, right) in &node.grants {
+        text += &format!(", {right} {project}");
+    }
+    text
+}
+
+fn expel(context: &Context, node: &ClusterNode, force: bool, yes: bool) -> Result<LinkSecurity> {
     if !yes {
         let what = format!("host {} (key {:.16})", node.name, node.key);
-        match confirm::ask(&format!("Expel {what} and disable the cluster password?"))? {
+        let more = if node.limited_key().is_some() { "" } else { " and disables the cluster password" };
+        match confirm::ask(&format!("Expel {what}? That ends its I/O{more}."))? {
             Some(true) => {}
             Some(false) => bail!("nothing was changed"),
-            None => bail!("expelling {what} ends its I/O and disables the cluster password; confirm with --yes"),
+            None => bail!("expelling {what} ends its I/O{more}; confirm with --yes"),
         }
     }
-    context.with_local(async |local| Ok(nodes::expel(local, &node, force).await?))
+    context.with_local(async |local| Ok(nodes::expel(local, node, force).await?))
 }
 
 fn show(state: &LinkSecurity) {
@@ -130,9 +182,15 @@ fn show(state: &LinkSecurity) {
         let (word, time) = node.expelled_ns.map_or((joined, node.joined_ns), |time| ("expelled", time));
         let time = format_time(Timestamp::from_nanos(time));
         let this = if node.local { " (this host)" } else { "" };
-        [node.name.clone(), format!("{:.16}", node.key), node.host_id.clone(), format!("{word} {time}{this}")]
+        [
+            node.name.clone(),
+            format!("{:.16}", node.key),
+            node.host_id.clone(),
+            role_of(node),
+            format!("{word} {time}{this}"),
+        ]
     });
-    print_table(["NAME", "KEY", "HOST ID", "STATE"], rows);
+    print_table(["NAME", "KEY", "HOST ID", "ROLE", "STATE"], rows);
 }
 
 /// Keeps a server's view of the cluster's hosts current. `known` gives metadata servers beyond the cluster files.

@@ -166,6 +166,7 @@ pub fn run(context: &Context, args: &RecoverArgs) -> Result<Report> {
     let dir = std::fs::canonicalize(&args.repository).context("resolve the server directory")?;
     mark_roles(&mut state, &report);
     let recovery = cairn_backup::recovered::value(options.wall_ns);
+    cairn_meta::renew_pass_key(&mut state, cairn_wire::pass::PassKey(cairn_env_real::random_bytes()));
     cairn_meta::put_service_value(&mut state, cairn_backup::recovered::KEY, recovery, report.index);
     let roster = access::read_roster(context, &state)?;
     make(&dir, addr, name, &report, term, &state)?;

@@ -186,6 +186,9 @@ pub enum Verb {
     /// Manages the users of the API and the console.
     #[command(subcommand, add = ACCESS)]
     User(manage::access::UserCommand),
+    /// Manages projects: sets of volumes to which hosts and tokens are limited.
+    #[command(subcommand, add = ACCESS)]
+    Project(project::ProjectVerb),
     /// Manages the tokens of the API.
     #[command(subcommand, add = ACCESS)]
     Token(manage::access::TokenCommand),
@@ -284,6 +287,7 @@ pub fn run(context: &Context, verb: &Verb) -> Result<Report> {
         Verb::ListServices(it) => cluster::list_services(context, it),
         Verb::Doctor(it) => doctor::run(it),
         Verb::User(it) => manage::access::user(context, it),
+        Verb::Project(verb) => project::run(context, verb),
         Verb::Token(it) => manage::access::token(context, it),
         Verb::Sso(it) => manage::sso::run(context, it),
         Verb::Peer(it) => clusters::peer(context, it),

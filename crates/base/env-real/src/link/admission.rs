@@ -8,7 +8,9 @@ use crate::socket::Socket;
 use crate::tls::{self, OPENING_SIZE, Session};
 use crate::trust::{Admission, Trust};
 use cairn_macros::boxed;
-use cairn_wire::auth::{AuthError, Challenge, ClusterKey, Proven, Responder};
+use cairn_types::NodeId;
+use cairn_wire::auth::{AuthError, Challenge, ClusterKey, Proof, Proven, Responder};
+use cairn_wire::mds::projects::KeyState;
 use cairn_wire::{LinkError, Process};
 use std::rc::Rc;
 use std::time::Duration;
@@ -30,6 +32,29 @@ pub(super) fn session_key(password: Option<&ClusterKey>, session: &Session) -> C
 
 pub(super) fn expelled() -> LinkError {
     "its host was expelled from the cluster".into()
+}
+
+/// The processes of a limited host have nothing to keep from each other.
+fn is_same_limited_host(trust: &Trust, key: &str) -> bool {
+    key == trust.node_key().fingerprint() && trust.is_limited()
+}
+
+/// A node id is the peer's own claim, and that of a server opens Raft and repair reads. Only servers check rights.
+pub(super) fn check_roles(admission: &Admission, us: NodeId, peer: NodeId) -> Result<(), LinkError> {
+    let is_client_of_server = matches!((peer, us), (NodeId::Client(_), NodeId::Mds(_) | NodeId::Cs(_)));
+    if matches!(admission, Admission::Limited(..)) && !is_client_of_server {
+        return Err("its host is limited to projects, and may only be a client of the servers".into());
+    }
+    Ok(())
+}
+
+/// The proof that an initiator sends instead of its own, if any. A limited host can name an address at which it
+/// answers with an unknown key, and would then guess the password from the proof. A member needs none.
+pub(super) fn decoy_proof(trust: &Trust, session: &Session) -> Option<Vec<u8>> {
+    let roster = trust.roster();
+    let is_suspect = !roster.limited.is_empty() && !roster.is_member(&session.peer);
+    let is_needless = roster.is_member(trust.node_key().fingerprint()) || roster.limited.contains_key(&session.peer);
+    (is_suspect && is_needless).then(|| cairn_wire::encode(&Proof { proof: crate::random_bytes() }))
 }
 
 impl Shaker {
@@ -90,11 +115,18 @@ pub(super) async fn admit_initiator(
         let roster = trust.roster();
         let password = trust.password();
         let key = &session.peer;
-        responder.set_key(session_key(password.as_ref(), session));
+        let limited = roster.limited_state(key);
+        // A limited host could guess the password from a proof.
+        responder.set_key(session_key(password.as_ref().filter(|_| limited.is_none()), session));
         if roster.is_expelled(key) {
             Some(Err(expelled()))
-        } else if roster.is_member(key) {
+        } else if roster.is_member(key) || is_same_limited_host(trust, key) {
             Some(Ok(Admission::Member(key.clone())))
+        } else if let Some(KeyState::Invited(expires)) = limited {
+            let until = crate::clock::monotonic() + INVITED_FOR;
+            (crate::clock::wall() < expires).then(|| Ok(Admission::Limited(key.clone(), Some(until))))
+        } else if limited.is_some() {
+            Some(Ok(Admission::Limited(key.clone(), None)))
         } else if roster.invitations.get(key).is_some_and(|it| crate::clock::wall_ns() < it.expires_ns) {
             Some(Ok(Admission::Invited(roster.generation, crate::clock::monotonic() + INVITED_FOR)))
         } else {
@@ -119,6 +151,12 @@ pub(super) async fn admit_responder(
 ) -> Result<Admission, LinkError> {
     let key = &session.peer;
     let is_proven = proven.is_proven_by(verdict)?;
+    if is_same_limited_host(trust, key) {
+        return Ok(Admission::Member(key.clone()));
+    }
+    if trust.roster().limited_state(key).is_some() {
+        return Err("its host is limited to projects, and serves no other host".into());
+    }
     if let Some(password) = password.filter(|_| is_proven && !trust.roster().is_member(key)) {
         return Ok(Admission::Password(key.clone(), password));
     }

@@ -34,6 +34,8 @@ pub(crate) enum Admission {
     Password(Fingerprint, ClusterKey),
     /// Its key was an invitation in this generation of the roster. It has until this time to join.
     Invited(u64, cairn_types::Instant),
+    /// Its key is limited to projects. An invitation has until this time to be redeemed.
+    Limited(Fingerprint, Option<cairn_types::Instant>),
 }
 
 pub struct Trust {
@@ -112,6 +114,11 @@ impl Trust {
         self.is_stored.then(|| self.node_key.fingerprint())
     }
 
+    /// True when the key of this process is limited to projects.
+    pub fn is_limited(&self) -> bool {
+        self.roster().limited_state(self.node_key.fingerprint()).is_some()
+    }
+
     pub(crate) fn node_key(&self) -> &NodeKey {
         &self.node_key
     }
@@ -152,6 +159,9 @@ impl Trust {
         match admission {
             Admission::Plain => !roster.tls,
             Admission::Member(key) => !roster.is_expelled(key),
+            Admission::Limited(key, until) => {
+                !roster.is_expelled(key) && until.is_none_or(|until| crate::clock::monotonic() < until)
+            }
             Admission::Password(key, password) => {
                 roster.is_member(key) || (!roster.is_expelled(key) && self.password().as_ref() == Some(password))
             }

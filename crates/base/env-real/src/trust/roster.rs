@@ -3,6 +3,7 @@
 
 use crate::networks::Networks;
 use cairn_wire::envelope;
+use cairn_wire::mds::projects::KeyState;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -71,6 +72,10 @@ pub struct Roster {
     /// The cluster secret under the key of each password, by a hash of that key.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub escrow: BTreeMap<String, String>,
+    /// The keys of limited hosts and of their invitations. They are never among `nodes`, which all have full access.
+    /// Only a host's copy stores this field: the cluster has a record for each key.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub limited: BTreeMap<Fingerprint, KeyState>,
 }
 
 impl Roster {
@@ -95,6 +100,12 @@ impl Roster {
     /// True for a host that was expelled.
     pub fn is_expelled(&self, key: &str) -> bool {
         self.nodes.get(key).is_some_and(|node| node.expelled_ns.is_some())
+            || matches!(self.limited_state(key), Some(KeyState::Expelled(_)))
+    }
+
+    /// The state of a limited key. Whoever redeems an invitation names any key, so that of a member does not count.
+    pub fn limited_state(&self, key: &str) -> Option<KeyState> {
+        self.limited.get(key).copied().filter(|_| !self.nodes.contains_key(key))
     }
 
     /// This roster, with what a host's copy knows beyond it. So metadata that is restored from a backup neither locks
@@ -114,6 +125,10 @@ impl Roster {
         self.retired.extend(copy.retired.iter().cloned());
         for (name, sealed) in &copy.escrow {
             self.escrow.entry(name.clone()).or_insert_with(|| sealed.clone());
+        }
+        for (key, known) in copy.limited.iter().filter(|(_, state)| !matches!(state, KeyState::Invited(_))) {
+            let state = self.limited.entry(key.clone()).or_insert(*known);
+            *state = (*state).max(*known);
         }
         for (key, known) in &copy.nodes {
             let node = self.nodes.entry(key.clone()).or_insert_with(|| known.clone());

@@ -186,6 +186,7 @@ pub enum MdsReply {
     Network(super::network::NetworkReply),
     Clocks(super::clocks::ClockStatus),
     Risk(super::risks::RiskReply),
+    Project(super::projects::ProjectReply),
 }
 
 impl MdsReply {

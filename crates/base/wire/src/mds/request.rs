@@ -577,6 +577,8 @@ pub enum MdsRequest {
     },
     /// Risks that the counts of replicas do not show. Of [`super::risks::LEVEL`].
     Risk(super::risks::RiskRequest),
+    /// Projects, limited hosts and their passes. Of [`projects::LEVEL`].
+    Project(projects::ProjectRequest),
 }
 
 /// What [`MdsRequest::CreateWith`] gives its inode, which is never seen without them.
@@ -651,6 +653,7 @@ impl MdsRequest {
             Self::CreateWith { .. } => Level::PRESETS,
             Self::Network(_) | Self::ChunkWrite { .. } => network::LEVEL,
             Self::Clock(_) => clocks::LEVEL,
+            Self::Project(_) => projects::LEVEL,
             Self::Risk(_) => super::risks::LEVEL,
             Self::TopologySince { .. } => Level::BRAKES,
             Self::SessionDead { .. } | Self::SessionContest { .. } => Level::TAKE_OVER,
@@ -776,6 +779,7 @@ impl MdsRequest {
             Stripe(request) => return request.is_read(),
             SmallFile(request) => return request.is_read(),
             Quota(request) => return request.is_read(),
+            Project(request) => return request.is_read(),
             Damage(request) => return request.is_read(),
             DirectorySnapshot(request) => return request.is_read(),
             Clock(request) => return *request != clocks::ClockRequest::Confirm,

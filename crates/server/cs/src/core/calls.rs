@@ -9,6 +9,7 @@ use cairn_stdx::{limit, planted};
 use cairn_store::{ChangedRange, Store, StoreError, StoreReply, StoreRequest};
 use cairn_types::{ChunkId, ChunkVersion, Epoch, VolumeId};
 use cairn_wire::cs::{BlockRange, CS_LIST_MAX, CsError, CsReply, CsRequest, TailEntry};
+use cairn_wire::pass::Claim;
 use cairn_wire::{Effects, Now};
 
 /// Unsettled writes in one page of a tail.
@@ -32,15 +33,22 @@ impl CsCore {
             let welcome = CsReply::Hello { boot: self.admission.boot(), disk: self.mds.disk() };
             return self.links.answer_hello(caller, session, generation, welcome, out);
         }
+        if let CsRequest::Present(pass) = &request {
+            return self.links.present(caller.link, pass, out);
+        }
         if !self.links.admit(caller, out) {
             return;
+        }
+        let claim = Claim::of_call(&request);
+        if !self.links.allows(caller.link, claim) {
+            return self.links.answer_call(caller, Err(crate::passes::refusal(claim)), out);
         }
         if let Some(what) = self.health.failure() {
             let error = CsError::DiskFailed(what.to_owned());
             return self.links.answer_call(caller, Err(error), out);
         }
         match request {
-            CsRequest::Hello { .. } => unreachable!("taken above"),
+            CsRequest::Hello { .. } | CsRequest::Present(_) => unreachable!("taken above"),
             CsRequest::Echo { padding } => self.links.answer_call(caller, Ok(CsReply::Echo { padding }), out),
             CsRequest::Fence { volume, epoch } => self.fence(now, caller, volume, epoch, out),
             CsRequest::Tail { volume, epoch, skip } => {

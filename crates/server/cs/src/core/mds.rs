@@ -147,6 +147,7 @@ pub(super) struct MdsContext<'a> {
 /// What a reply asks of the rest of the server.
 pub(super) enum MdsWork {
     Orders(Vec<CsOrder>),
+    PassRules(Box<cairn_wire::pass::PassRules>),
     DeletedVolumes(Vec<VolumeId>),
 }
 
@@ -646,6 +647,10 @@ impl MdsLink {
             FrameKind::MdsPush => match cairn_wire::decode::<Push>("push", &frame.prefix) {
                 Ok(Push::OrdersWaiting) => {
                     self.urgent = true;
+                    None
+                }
+                Ok(Push::PassRules(rules)) => {
+                    work = Some(MdsWork::PassRules(rules));
                     None
                 }
                 Ok(Push::TopologyChanged) => {

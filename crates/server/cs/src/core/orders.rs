@@ -107,6 +107,7 @@ impl CsCore {
         let (mds, mut context) = self.mds_with_context();
         match mds.on_frame(&mut context, now, frame, out) {
             Some(MdsWork::Orders(orders)) => self.take_orders(now, orders, out),
+            Some(MdsWork::PassRules(rules)) => self.links.set_pass_rules(*rules, out),
             Some(MdsWork::DeletedVolumes(volumes)) => {
                 for volume in volumes {
                     self.control(now, volume, Control::Forget, out);

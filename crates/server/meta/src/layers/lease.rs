@@ -78,6 +78,7 @@ impl LayerHandler<'_> {
             let mut inode = layers::data_inode(self.tx, &self.sessions, data);
             inode.lease.epoch = Epoch(inode.lease.epoch.0 + 1);
             grant.epoch = inode.lease.epoch;
+            crate::projects::end_if_handed_over(self.tx, data);
             self.tx.put_inode(InodeId(data.0), &inode);
         }
         Ok(answer)

@@ -6,6 +6,7 @@
 use super::replies;
 use crate::command::{Answer, MetaEffect};
 use crate::handlers::SessionHandler;
+use crate::projects;
 use crate::services;
 use crate::state::{Meta, truncated};
 use crate::storage::keys;
@@ -16,6 +17,7 @@ use cairn_types::{ClientId, HostId, InodeId, Timestamp, VolumeId};
 use cairn_wire::mds::services::Change;
 use cairn_wire::mds::small_files::SmallFileRequest;
 use cairn_wire::mds::{CALL_WINDOW, Call, MdsError, MdsReply, MdsRequest, SESSION_TERM, SessionKind, Severity};
+use cairn_wire::pass::HostKey;
 use std::collections::BTreeMap;
 
 /// Leases and handles of an ended session cleared in one step.
@@ -73,7 +75,7 @@ impl Meta {
         if kept > REPLIES_BYTES_MAX && call.sequence > session.acknowledged + 1 {
             return Err(MdsError::Unavailable("too many replies are not acknowledged yet".into()));
         }
-        let answer = self.execute(client, Timestamp::from_nanos(call.wall_ns), call.request);
+        let answer = projects::execute(self, client, Timestamp::from_nanos(call.wall_ns), call.request);
         if matches!(answer, Err(MdsError::Unavailable(_))) {
             // Nothing was done, and a retry may succeed, so the reply is not cached.
             return answer;
@@ -120,12 +122,13 @@ impl SessionHandler<'_> {
         host_name: String,
         purpose: String,
         nonce: u64,
+        key: Option<HostKey>,
     ) -> Answer {
         let cluster = self.tx.globals.identity.as_ref().expect("checked before dispatch").cluster;
-        let known = self
-            .sessions
-            .iter()
-            .find(|(_, session)| session.nonce == nonce && session.host == host && session.state == SessionState::Live);
+        let known =
+            self.sessions.iter().filter(|(_, session)| session.key == key).find(|(_, session)| {
+                session.nonce == nonce && session.host == host && session.state == SessionState::Live
+            });
         let client = match known {
             Some((client, _)) => *client,
             None => {
@@ -142,8 +145,12 @@ impl SessionHandler<'_> {
                     leases: 0,
                     replies: BTreeMap::new(),
                     dirty: true,
+                    key,
                 };
                 self.sessions.insert(client, session);
+                if let Some(key) = key {
+                    self.tx.put_row(&projects::table::session_key(client), &key);
+                }
                 self.tx.note(Change::Clients);
                 self.tx.changed();
                 self.tx.digest(&client.0.to_le_bytes());
@@ -252,7 +259,9 @@ impl SessionHandler<'_> {
         cleared += services::clear_ephemeral_keys(self.tx, client, limit - cleared);
         cleared += crate::directory_snapshots::forget_session(self.tx, client, limit - cleared);
         if cleared < limit {
-            self.sessions.remove(&client);
+            if self.sessions.remove(&client).is_some_and(|session| session.key.is_some()) {
+                self.tx.delete(&projects::table::session_key(client));
+            }
             self.tx.changed();
             self.tx.kv_mut().delete(&keys::one(keys::SESSION, client.0));
         }

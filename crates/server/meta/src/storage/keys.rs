@@ -143,6 +143,8 @@ pub const QUOTA: u8 = b'(';
 pub const CHARGE: u8 = b')';
 /// Directory that the first count of a quota has not finished: generation of the quota, inode.
 pub const QUOTA_COUNT: u8 = b'*';
+/// Projects, limited hosts and what belongs to them: see `projects/table.rs`.
+pub const PROJECTS: u8 = b'|';
 /// The fields of an event: its number.
 pub const EVENT_FACT: u8 = b'^';
 /// Points and probation of a chunk server: its id.

@@ -490,6 +490,9 @@ pub struct Session {
     /// Changed since the last checkpoint.
     #[serde(skip)]
     pub dirty: bool,
+    /// The limited key that has opened it. That has a row of its own.
+    #[serde(skip)]
+    pub key: Option<cairn_wire::pass::HostKey>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

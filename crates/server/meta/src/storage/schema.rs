@@ -21,10 +21,12 @@ use cairn_wire::mds::catalog::Settings;
 use cairn_wire::mds::directory_snapshots::DirectorySnapshot;
 use cairn_wire::mds::facts::EventFact;
 use cairn_wire::mds::layers::Continuity;
+use cairn_wire::mds::projects::{LimitedHost, Project};
 use cairn_wire::mds::qos::Qos;
 use cairn_wire::mds::small_files::Pointer;
 use cairn_wire::mds::stripes::StripeCounts;
 use cairn_wire::mds::{ClusterEvent, MdsCondition};
+use cairn_wire::pass::{HostKey, PassRules};
 use serde::{Serialize, de::DeserializeOwned};
 use std::ops::Range;
 
@@ -116,6 +118,12 @@ records! {
     Saved,
     // The root and the original of a saved inode.
     (InodeId, InodeId),
+    HostKey,
+    LimitedHost,
+    PassRules,
+    Project,
+    // The project of a volume.
+    String,
     Backoff,
     ClockAnchor,
     Colocation,

@@ -327,7 +327,7 @@ pub(crate) fn block_volume(tx: &Tx, volume: VolumeId) -> Result<Inode, MdsError>
     }
 }
 
-pub(super) fn volume_info(tx: &Tx, sessions: &Sessions, volume: VolumeId, inode: &Inode) -> VolumeInfo {
+pub(crate) fn volume_info(tx: &Tx, sessions: &Sessions, volume: VolumeId, inode: &Inode) -> VolumeInfo {
     let head = layers::head(tx, volume).map(|(_, head)| layers::data_inode(tx, sessions, head.data));
     let chunks = match head {
         Some(_) => {

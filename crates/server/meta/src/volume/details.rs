@@ -21,6 +21,7 @@ use cairn_wire::mds::catalog::{
 };
 use cairn_wire::mds::encryption::{Encryption, KEY_TAG};
 use cairn_wire::mds::layers::LAYERED_SIZE_MAX;
+use cairn_wire::mds::projects::PROJECT_TAG;
 use cairn_wire::mds::qos::Qos;
 use cairn_wire::mds::{LIST_MAX, MdsError, MdsReply};
 
@@ -190,6 +191,7 @@ fn details(tx: &Tx, volume: VolumeId) -> VolumeDetails {
     if let Ok(inode) = tx.inode(InodeId(volume.0)) {
         qos::write_tags(&inode.policy.qos(), &mut tags);
     }
+    tags.extend(crate::projects::table::project_of(tx, volume).map(|project| (PROJECT_TAG.to_owned(), project)));
     let (parent, layer) = layers::query::nearest_snapshot(tx, head).unzip();
     let parent_name = layer.map(|layer| layers::layer_name(tx, &layer));
     let layers = head.into_iter().flat_map(|_| layers::layers_of(tx, volume));

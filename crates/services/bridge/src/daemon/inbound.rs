@@ -24,6 +24,7 @@ use cairn_types::{InodeId, VolumeId, format_size};
 use cairn_wire::mds::catalog::{Limits, Settings, VolumeChange};
 use cairn_wire::mds::encryption::{KEY_TAG, KeyId};
 use cairn_wire::mds::layers::{ChainOf, SnapshotLabel};
+use cairn_wire::mds::projects::PROJECT_TAG;
 
 /// Largest header and payload of a part of a snapshot.
 const PART_LIMITS: (usize, usize) = (256, 1 << 20);
@@ -204,6 +205,9 @@ impl Bridge {
         let mut tags = source.tags.clone();
         let mut old = cluster.details(&[tracked.id()]).await?.remove(0).tags;
         old.remove(KEY_TAG);
+        // Each cluster has its own projects.
+        old.remove(PROJECT_TAG);
+        tags.remove(PROJECT_TAG);
         tags.remove(GLOBAL_ID_TAG);
         tags.remove(IDENTITY_TAG);
         tags.extend(old.get_key_value(GLOBAL_ID_TAG).map(|(key, value)| (key.clone(), value.clone())));

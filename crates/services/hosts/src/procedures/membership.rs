@@ -2,10 +2,10 @@
 
 use super::HostContext;
 use anyhow::{Context as _, Result, bail};
-use cairn_admin::invitations::Token;
+use cairn_admin::invitations::{self, Token};
 use cairn_client::cluster::host_name;
 use cairn_client::{ClientConfig, LocalClient, roster};
-use cairn_env_real::trust::{Roster, Trust, files};
+use cairn_env_real::trust::{NodeKey, Roster, Trust, files};
 use cairn_ha::host::Settings;
 use cairn_ha::model::Member;
 use cairn_types::Level;
@@ -77,13 +77,21 @@ fn spend(context: &dyn HostContext, token: &Token, dir: &Path) -> Result<Roster>
     let trust = token.trust();
     let config = token_config(context, token, &trust)?;
     let node = roster::node_of(&config);
+    let host = config.host;
     context.block_on_config(config, async |client| {
         let current = learn_roster(&client, &trust).await?;
-        let host_key = files::usable_key(dir, &current);
-        let cluster_key = token.cluster_key(&current)?;
+        // A key keeps its role for life. A client gets no cluster key, and stores one that opens nothing.
+        let (host_key, cluster_key) = if token.is_for_client {
+            (NodeKey::generate(), ClusterKey::from_bytes(cairn_env_real::random_bytes()))
+        } else {
+            (files::usable_key(dir, &current), token.cluster_key(&current)?)
+        };
         files::write_key(dir, &host_key).context("save the key of this host")?;
         cairn_env_real::replace_file(&dir.join(PENDING_KEY), format!("{}\n", cluster_key.to_hex()).as_bytes(), 0o600)
             .context("save the key of the cluster")?;
+        if token.is_for_client {
+            return Ok(invitations::redeem_as_client(&client, host_key.fingerprint(), node.name.clone(), host).await?);
+        }
         Ok(token.redeem(&client, host_key.fingerprint(), &node).await?)
     })
 }
@@ -94,7 +102,10 @@ fn earlier_admission(context: &dyn HostContext, token: &Token, dir: &Path) -> Re
     let trust = token.trust_as(host_key.clone());
     let config = token_config(context, token, &trust)?;
     match context.block_on_config(config, async |client| learn_roster(&client, &trust).await) {
-        Ok(current) => Ok(Some(current).filter(|it| it.is_member(host_key.fingerprint()))),
+        Ok(current) => {
+            let key = host_key.fingerprint();
+            Ok(Some(current).filter(|roster| roster.is_member(key) || roster.limited.contains_key(key)))
+        }
         Err(error) if context.is_unreachable(&error) => Err(error),
         // The servers refuse a key that they do not know.
         Err(_) => Ok(None),

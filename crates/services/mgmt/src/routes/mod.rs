@@ -35,6 +35,7 @@ pub(crate) mod nvme;
 mod peers;
 pub(crate) mod policies;
 mod preconditions;
+mod projects;
 pub(crate) mod replication;
 mod retention;
 mod s3;
@@ -104,6 +105,7 @@ fn api() -> OpenApiRouter<App> {
         directory_snapshots::routes,
         keys::routes,
         nodes::routes,
+        projects::routes,
         attachments::routes,
         policies::routes,
         backups::routes,

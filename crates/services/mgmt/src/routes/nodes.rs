@@ -4,6 +4,8 @@ use crate::prelude::*;
 use cairn_admin::hardening::{self, HardeningState};
 use cairn_admin::invitations::{self, JoinToken};
 use cairn_admin::nodes::{self, LinkSecurity};
+use cairn_admin::projects::{self, Grants};
+use std::collections::BTreeMap;
 
 pub fn routes() -> OpenApiRouter<App> {
     OpenApiRouter::new()
@@ -117,14 +119,21 @@ async fn expel_node(
 struct NewJoinToken {
     /// How long the token is valid: an hour by default, and at most 7 days.
     expires_in_seconds: Option<u64>,
+    /// Makes the host a client with these rights by project: `read`, `use` or `manage`. Otherwise it may do everything.
+    #[schema(example = json!(null))]
+    grants: Option<BTreeMap<String, String>>,
 }
 
 /// Creates a one-time token for `cairn node join`.
 #[utoipa::path(post, path = "/security/invitations", tag = "security", request_body = NewJoinToken,
     responses((status = 201, body = JoinToken)),
-    extensions(("x-cairn" = json!(Rules::NONE.records("expires_in_seconds")))))]
+    extensions(("x-cairn" = json!(Rules::NONE.records("expires_in_seconds grants")))))]
 async fn invite_node(_: Admin, app: App, Json(new): Json<NewJoinToken>) -> ApiResult<(StatusCode, Json<JoinToken>)> {
     let seconds = new.expires_in_seconds.unwrap_or(3600);
-    let mut tokens = app.run(async move |local| invitations::invite(&local, 1, seconds).await).await?;
+    let mut grants = new.grants.as_ref().map(|_| Grants::new());
+    for (project, right) in new.grants.into_iter().flatten() {
+        grants.get_or_insert_default().insert(project, projects::parse_right(&right)?);
+    }
+    let mut tokens = app.run(async move |local| invitations::invite(&local, 1, seconds, grants).await).await?;
     Ok((StatusCode::CREATED, Json(tokens.remove(0))))
 }

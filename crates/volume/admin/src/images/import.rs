@@ -12,6 +12,7 @@ use cairn_macros::boxed;
 use cairn_types::{BLOCK_SIZE_U64, VolumeId};
 use cairn_wire::mds::MdsError;
 use cairn_wire::mds::catalog::{Settings, VolumeChange, check_name};
+use cairn_wire::mds::projects::PROJECT_TAG;
 
 /// The first size of a volume for a stream of unknown size.
 const STREAM_SIZE_INITIAL: u64 = 16 << 20;
@@ -159,7 +160,13 @@ impl Importer<'_> {
         if deferred != VolumeChange::default() {
             let [iops_limit, bandwidth_limit] = [iops_limit, bandwidth_limit].map(|limit| limit.and(Some(0)));
             let settings = Settings { iops_limit, bandwidth_limit, ..Settings::default() };
-            let tags = deferred.tags.iter().map(|(key, _)| (key.clone(), None)).collect();
+            // Its project stays, so that the quota applies and a client host reaches it.
+            let tags = deferred
+                .tags
+                .iter()
+                .filter(|(key, _)| key != PROJECT_TAG)
+                .map(|(key, _)| (key.clone(), None))
+                .collect();
             volumes::set(cluster, volume, VolumeChange { template: None, settings, tags }).await?;
         }
         deferred.tags.extend(crate::qos::lift_limits(cluster, volume).await?.to_tags());

@@ -67,6 +67,11 @@ impl ClientCore {
         }
     }
 
+    pub(super) fn on_passes(&mut self, now: Now, answer: Result<MdsReply, MdsError>, out: &mut Effects) {
+        let (mut ctx, _) = self.ctx(now, out);
+        ctx.servers.on_passes(&mut ctx.io, answer);
+    }
+
     fn oldest_request(&self, now: Instant) -> Option<Waiting> {
         let of_volumes =
             self.volumes.iter().filter_map(|(_, volume)| Some((volume.ops.waiting_since()?, volume.lease.id())));

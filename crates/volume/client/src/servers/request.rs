@@ -6,6 +6,7 @@ use cairn_types::BLOCK_SIZE;
 use cairn_wire::FrameKind;
 use cairn_wire::cs::{CsError, CsReply, CsRequest};
 use cairn_wire::data::{DATA_HEADER_SIZE, DataOp, DataReply, DataRequest};
+use cairn_wire::pass::Claim;
 
 /// An encoded request, shared by all replicas that it goes to.
 pub(crate) struct Packet {
@@ -15,6 +16,8 @@ pub(crate) struct Packet {
     /// Bytes of data that the answer may have.
     pub reply_size: usize,
     pub timings: ReplicaTimings,
+    /// What a limited host needs a pass for.
+    pub claim: Option<Claim>,
 }
 
 impl Packet {
@@ -24,6 +27,7 @@ impl Packet {
             prefix: cairn_wire::encode(request),
             payload: Vec::new(),
             reply_size: 0,
+            claim: Claim::of_call(request),
             timings: ReplicaTimings::default(),
         }
     }
@@ -32,7 +36,8 @@ impl Packet {
         let mut prefix = Vec::with_capacity(DATA_HEADER_SIZE + 8 * request.checksums.len());
         request.encode(&mut prefix);
         let reply_size = if request.op == DataOp::Read { request.block_count as usize * BLOCK_SIZE } else { 0 };
-        Self { kind: FrameKind::Data, prefix, payload, reply_size, timings: ReplicaTimings::default() }
+        let claim = Some(Claim::of_data(request));
+        Self { kind: FrameKind::Data, prefix, payload, reply_size, claim, timings: ReplicaTimings::default() }
     }
 
     pub(super) fn payload_size(&self) -> usize {

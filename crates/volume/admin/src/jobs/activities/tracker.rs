@@ -92,7 +92,8 @@ struct Writer {
 
 impl Writer {
     async fn run(self, mut ended: oneshot::Receiver<State>) {
-        if runtime::timeout(PERIOD, &mut ended).await.is_ok() {
+        // The list of jobs is closed to a limited host.
+        if runtime::timeout(PERIOD, &mut ended).await.is_ok() || self.local.client.trust().is_limited() {
             return;
         }
         let store = keys::store(&self.local);

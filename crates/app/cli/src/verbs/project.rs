@@ -1,0 +1,143 @@
+//! `cairn project …`, and the rights that `cairn node invite` and `grant` give.
+
+use crate::context::Context;
+use crate::exit::usage;
+use crate::report::Report;
+use crate::table::print_table;
+use crate::units;
+use anyhow::Result;
+use cairn_admin::projects::{self, Grants, Project, ProjectUpdate, Right};
+use cairn_command::facts::{Facts, Mark};
+use cairn_types::format_size;
+use clap::{Args, Subcommand};
+
+/// Commands for projects. A client host reaches only the volumes of its projects.
+#[derive(Subcommand, Debug)]
+pub enum ProjectVerb {
+    /// Creates a project.
+    #[command(add = Facts::changes("POST /projects"))]
+    Create(ProjectArgs),
+    /// Changes the quota, the keys or the templates of a project.
+    #[command(add = Facts::changes("PATCH /projects/{name}"))]
+    Set(ProjectArgs),
+    /// Lists the projects.
+    #[command(add = Facts::READS)]
+    List,
+    /// Shows one project.
+    #[command(add = Facts::READS)]
+    Show {
+        /// Name of the project.
+        name: String,
+    },
+    /// Moves volumes, with their snapshots, into a project. The hosts of their former project lose them.
+    #[command(add = Facts::changes("PATCH /volumes/{volume}"))]
+    Assign {
+        /// Name of the project.
+        name: String,
+        #[command(flatten)]
+        selection: Selection,
+    },
+    /// Takes volumes out of their project. Only administrators reach them then.
+    #[command(add = Facts::changes("PATCH /volumes/{volume}"))]
+    Unassign(Selection),
+    /// Deletes a project that has no volumes, and the rights in it.
+    #[command(add = Facts::changes("DELETE /projects/{name}"))]
+    Delete {
+        /// Name of the project.
+        name: String,
+    },
+}
+
+#[derive(Args, Debug)]
+pub struct ProjectArgs {
+    /// Name of the project.
+    name: String,
+    /// Limits the sum of the sizes of its volumes. 0 removes the limit.
+    #[arg(long, value_name = "SIZE", value_parser = units::quota)]
+    quota: Option<u64>,
+    /// An encryption key that its hosts may use. May be repeated, and replaces the list; '' empties it.
+    #[arg(long, value_name = "NAME")]
+    key: Option<Vec<String>>,
+    /// A template that its hosts may use. May be repeated, and replaces the list; '' empties it.
+    #[arg(long, value_name = "NAME")]
+    template: Option<Vec<String>>,
+}
+
+#[derive(Args, Debug)]
+pub struct Selection {
+    /// Names or ids of volumes.
+    #[arg(value_name = "VOLUME", required_unless_present = "tag", add = Mark::Volume)]
+    volumes: Vec<String>,
+    /// Also the volumes that have this tag now. If it is repeated, they must have all.
+    #[arg(long, value_name = "KEY[=VALUE]")]
+    tag: Vec<String>,
+}
+
+#[derive(Args, Debug)]
+pub struct GrantArgs {
+    /// Lets a client list the volumes of this project, and read and clone their snapshots. May be repeated.
+    #[arg(long, value_name = "PROJECT")]
+    read: Vec<String>,
+    /// Also lets it open and write these volumes. May be repeated.
+    #[arg(long = "use", value_name = "PROJECT")]
+    used: Vec<String>,
+    /// Also lets it create, change and delete volumes and snapshots. May be repeated.
+    #[arg(long, value_name = "PROJECT")]
+    manage: Vec<String>,
+}
+
+impl GrantArgs {
+    /// A project that is named twice gets the higher right.
+    pub fn grants(&self) -> Grants {
+        let mut grants = Grants::new();
+        for (names, right) in [(&self.read, Right::Read), (&self.used, Right::Use), (&self.manage, Right::Manage)] {
+            grants.extend(names.iter().map(|name| (name.clone(), right)));
+        }
+        grants
+    }
+}
+
+impl ProjectArgs {
+    fn update(&self) -> ProjectUpdate {
+        let listed = |names: &Vec<String>| names.iter().filter(|name| !name.is_empty()).cloned().collect();
+        ProjectUpdate {
+            quota: self.quota,
+            keys: self.key.as_ref().map(listed),
+            templates: self.template.as_ref().map(listed),
+        }
+    }
+}
+
+pub fn run(context: &Context, verb: &ProjectVerb) -> Result<Report> {
+    if let ProjectVerb::Set(ProjectArgs { quota: None, key: None, template: None, .. }) = verb {
+        return Err(usage("give --quota, --key or --template"));
+    }
+    context.with_local(async |local| {
+        let project = match verb {
+            ProjectVerb::Create(args) => projects::create(local, &args.name, args.update()).await?,
+            ProjectVerb::Set(args) => projects::update(local, &args.name, args.update()).await?,
+            ProjectVerb::Show { name } => projects::get(local, name).await?,
+            ProjectVerb::List => return Ok(Report::new(projects::list(local).await?, print)),
+            ProjectVerb::Delete { name } => return Ok(projects::delete(local, name).await?.into()),
+            ProjectVerb::Assign { name, selection: Selection { volumes, tag } } => {
+                return Ok(moved(projects::assign(local, Some(name), volumes, tag).await?));
+            }
+            ProjectVerb::Unassign(Selection { volumes, tag }) => {
+                return Ok(moved(projects::assign(local, None, volumes, tag).await?));
+            }
+        };
+        Ok(Report::new(project, |project| print(vec![project])))
+    })
+}
+
+fn moved(names: Vec<String>) -> Report {
+    Report::new(names, |names| print_table(["VOLUME"], names.into_iter().map(|name| [name])))
+}
+
+fn print(projects: Vec<Project>) {
+    let rows = projects.into_iter().map(|Project { name, quota, volumes, size, keys, templates }| {
+        let quota = quota.map_or("none".to_owned(), |quota| format_size(quota).to_string());
+        [name, volumes.to_string(), format_size(size).to_string(), quota, keys.join(", "), templates.join(", ")]
+    });
+    print_table(["NAME", "VOLUMES", "SIZE", "QUOTA", "KEYS", "TEMPLATES"], rows);
+}

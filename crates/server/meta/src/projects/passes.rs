@@ -1,0 +1,120 @@
+//! Issues passes, ends them, and checks the receipts of chunk servers.
+
+use super::caller::{Caller, writer_of};
+use super::table;
+use crate::command::Answer;
+use crate::layers;
+use crate::storage::kv::{Kv, Pairs};
+use crate::storage::versioned::{DataRole, VERSION, decode_row};
+use crate::tx::Tx;
+use crate::volume::{chunks, leases};
+use cairn_stdx::planted;
+use cairn_types::{BLOCK_SIZE_U64, VolumeId};
+use cairn_wire::mds::projects::ProjectReply;
+use cairn_wire::mds::{HeardLog, MdsError, MdsReply};
+use cairn_wire::pass::{CLAIMS_MAX, Claim, HostKey, PassKey, PassRules, Signature};
+
+/// With more floors of single hosts, the passes of all hosts end instead.
+const HOST_FLOORS_MAX: usize = 256;
+/// Stands for the key in a backup. It signs nothing.
+const HIDDEN_KEY: PassKey = PassKey([0; 32]);
+
+/// Takes the key of the passes out of a page of a backup.
+pub fn hide_pass_key(page: &mut Pairs) {
+    for (_, row) in page.iter_mut().filter(|(key, _)| *key == table::PASS_RULES) {
+        *row = with_key(row, HIDDEN_KEY);
+    }
+}
+
+/// Gives a recovered state a new key for passes, if it had one.
+pub fn renew_pass_key(state: &mut dyn Kv, key: PassKey) {
+    if let Some(row) = state.get(&table::PASS_RULES) {
+        let row = with_key(&row, key);
+        state.put(&table::PASS_RULES, row);
+    }
+}
+
+fn with_key(row: &[u8], key: PassKey) -> Vec<u8> {
+    [vec![VERSION], cairn_wire::encode(&PassRules { key, ..decode_row(row) })].concat()
+}
+
+pub(super) fn rules(tx: &Tx) -> Option<&PassRules> {
+    tx.pass_rules.as_ref().filter(|rules| rules.key != HIDDEN_KEY)
+}
+
+pub(super) fn issue(caller: &Caller<'_>, claims: &[Claim]) -> Answer {
+    if claims.len() > CLAIMS_MAX {
+        return Err(MdsError::Invalid(format!("a call asks for at most {CLAIMS_MAX} passes")));
+    }
+    let valid = claims.iter().filter(|claim| holds(caller, **claim) || planted!("pass_for_any_claim"));
+    let passes = valid.filter_map(|claim| Some(caller.meta.pass_rules()?.issue(caller.key, *claim)));
+    Ok(MdsReply::Project(ProjectReply::Passes(passes.collect())))
+}
+
+fn holds(caller: &Caller<'_>, claim: Claim) -> bool {
+    let data = claim.volume();
+    let Ok(inode) = leases::volume_inode(caller.tx(), data) else { return false };
+    let lease = &inode.lease;
+    let is_holder = || {
+        lease.epoch == claim.epoch() && lease.holders().any(|holder| caller.owns(holder)) && caller.writes_data(data)
+    };
+    match claim {
+        Claim::Lease { .. } => is_holder(),
+        // Readers tolerate one epoch above the one they know. A writer of a frozen layer skips that one.
+        Claim::Frozen { epoch, .. } => epoch.0 <= lease.epoch.0 + 1 && caller.reads_data(data),
+        Claim::Create { chunk, layer, index, block_count, .. } => {
+            let map = chunks::chunk_map(caller.tx(), &caller.meta.fleet, data, index, 1);
+            let Ok(MdsReply::Chunks(entries)) = map else { return false };
+            entries.iter().any(|entry| entry.index == index && entry.chunk == chunk && entry.layer == layer)
+                && u64::from(block_count) * BLOCK_SIZE_U64 == inode.policy.chunk_size()
+                && is_holder()
+        }
+    }
+}
+
+pub(super) fn set_key(tx: &mut Tx, key: PassKey, replace: bool) {
+    if replace || tx.pass_rules.is_none() {
+        tx.pass_rules.get_or_insert(PassRules { key, generation: 0, floor: 0, host_floors: Vec::new() }).key = key;
+        end(tx, None);
+    }
+}
+
+/// Ends the passes of one host, or of all. Those that still hold are issued again on request.
+pub(super) fn end(tx: &mut Tx, host: Option<HostKey>) {
+    let Some(mut rules) = tx.pass_rules.take() else { return };
+    rules.generation += 1;
+    if let Some(host) = host.filter(|_| rules.host_floors.len() < HOST_FLOORS_MAX) {
+        rules.host_floors.retain(|(other, _)| *other != host);
+        rules.host_floors.push((host, rules.generation));
+    } else {
+        rules.floor = rules.generation;
+        rules.host_floors.clear();
+    }
+    tx.put_row(&table::PASS_RULES, &rules);
+    tx.pass_rules = Some(rules);
+}
+
+/// A frozen layer is about to be written. If it gets the blocks of a clone, those who have read it must not go on.
+/// The fence alone would not do: a replica may later move to a server that has never been fenced.
+pub(crate) fn end_if_handed_over(tx: &mut Tx, data: VolumeId) {
+    if tx.pass_rules.is_some()
+        && let Some(DataRole::Layer(id)) = layers::role(tx, data)
+        && layers::layer(tx, id).is_ok_and(|layer| writer_of(tx, data) != Some(layer.volume))
+    {
+        end(tx, None);
+    }
+}
+
+/// Empties the logs that have no valid receipt. A refusal would be repeated for ever once the key has changed.
+pub(super) fn receipted(tx: &Tx, logs: Vec<(HeardLog, Signature)>) -> Vec<HeardLog> {
+    let mut checked = Vec::new();
+    for (log, receipt) in logs {
+        let is_valid = rules(tx).is_some_and(|rules| rules.key.is_receipt(log.boot, log.durable, &receipt));
+        checked.push(if is_valid || planted!("receipt_unchecked") {
+            log
+        } else {
+            HeardLog { boot: 0, durable: 0, written: false, ..log }
+        });
+    }
+    checked
+}

@@ -1,0 +1,265 @@
+//! The keys of the services' table that a limited host may read and write. All others are refused.
+
+mod shapes;
+
+use super::caller::Caller;
+use super::{table, volumes};
+use crate::command::Answer;
+use crate::layers;
+use crate::services;
+use crate::state::truncated;
+use crate::tx::Tx;
+use crate::volume::{details, locks};
+use cairn_types::{GlobalId, LayerId, VolumeId};
+use cairn_wire::mds::encryption::KeyId;
+use cairn_wire::mds::projects::Right::{self, Manage, Read, Use};
+use cairn_wire::mds::projects::{LIMITED_KEYS, ROSTER, ROSTER_REVISION, public_roster};
+use cairn_wire::mds::services::{Entry, ServiceReply, ServiceRequest, Transaction, Write};
+use cairn_wire::mds::volume_keys::{LOCKS, MIRRORS, lock_key};
+use cairn_wire::mds::{MdsError, MdsReply, MdsRequest, Severity};
+use cairn_wire::pass::HostKey;
+use shapes::Shape;
+
+pub(super) const EMPTY: &[u8] = br#"{"version":1,"data":{}}"#;
+pub(super) const IMAGES: &str = "images/";
+const AUDIT: &str = "audit/";
+/// Alerts act on other events.
+const EVENT_CODES: [&str; 2] = ["API-100", "VOL-100"];
+
+/// What follows a prefix, and so decides who sees the record.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Subject {
+    Public,
+    OwnKey,
+    VolumeId,
+    /// That of a volume or snapshot of this cluster.
+    GlobalId,
+    HostAndGlobalId,
+    KeyId,
+    KeyName,
+    /// A random id. The record belongs to the host that has written it.
+    Writer,
+    /// The guards of volume operations list these records, and find none.
+    Hidden,
+}
+
+/// A prefix, what follows it, and the right and the form that a write needs.
+type Rule = (&'static str, Subject, Option<(Right, Shape)>);
+
+const RULES: &[Rule] = &[
+    (ROSTER, Subject::Public, None),
+    (ROSTER_REVISION, Subject::Public, None),
+    ("security/hardening", Subject::Public, None),
+    (LIMITED_KEYS, Subject::OwnKey, None),
+    ("holders/", Subject::VolumeId, Some((Use, Shape::Ephemeral))),
+    ("volume-reader/", Subject::VolumeId, Some((Use, Shape::Ephemeral))),
+    ("reservations/", Subject::VolumeId, Some((Use, Shape::Any))),
+    ("migrations/", Subject::VolumeId, Some((Use, Shape::Any))),
+    (LOCKS, Subject::VolumeId, Some((Manage, Shape::Lock))),
+    ("volume-unlock/", Subject::VolumeId, Some((Manage, Shape::Lock))),
+    ("volume-purge/", Subject::VolumeId, Some((Manage, Shape::Empty))),
+    ("trash/", Subject::VolumeId, Some((Manage, Shape::Trash))),
+    ("frozen-snapshots/", Subject::VolumeId, Some((Manage, Shape::FrozenSnapshots))),
+    (MIRRORS, Subject::VolumeId, None),
+    ("volume-identity/", Subject::VolumeId, None),
+    ("volume-forwarder/", Subject::VolumeId, None),
+    ("snapshot-protection/", Subject::VolumeId, None),
+    ("snapshot-hold/", Subject::VolumeId, None),
+    ("policy/copy/", Subject::VolumeId, None),
+    ("bridge/volume/", Subject::VolumeId, None),
+    ("bridge/mirror/", Subject::VolumeId, None),
+    ("bridge/move/", Subject::VolumeId, None),
+    ("attachments/", Subject::GlobalId, Some((Use, Shape::Attachment))),
+    ("attach-fences/", Subject::HostAndGlobalId, Some((Use, Shape::Fence))),
+    ("csi/publication/", Subject::GlobalId, None),
+    ("encryption/keys/", Subject::KeyId, None),
+    ("encryption/names/", Subject::KeyName, None),
+    ("encryption/deleting/", Subject::KeyId, Some((Manage, Shape::Absent))),
+    ("encryption/loaded/", Subject::KeyId, Some((Read, Shape::Loaded))),
+    (AUDIT, Subject::Writer, Some((Read, Shape::Intent))),
+    ("served/", Subject::Writer, Some((Read, Shape::Served))),
+    (IMAGES, Subject::Writer, Some((Read, Shape::Transfer))),
+    ("encryption/deleted/", Subject::Hidden, None),
+    ("iscsi/targets/", Subject::Hidden, None),
+    ("nvme/subsystems/", Subject::Hidden, None),
+    ("ha/state/group/", Subject::Hidden, None),
+    ("bridge/export/", Subject::Hidden, None),
+    ("bridge/peer/", Subject::Hidden, None),
+    ("backup/outcomes/", Subject::Hidden, None),
+    ("backup-log/damage/", Subject::Hidden, None),
+    ("backup-log/newest/", Subject::Hidden, None),
+];
+
+/// A key that has a rule.
+struct Record<'a> {
+    key: &'a str,
+    rest: &'a str,
+    subject: Subject,
+    write: Option<(Right, Shape)>,
+}
+
+impl<'a> Record<'a> {
+    fn of(key: &'a str) -> Option<Self> {
+        RULES
+            .iter()
+            .find_map(|&(prefix, subject, write)| Some(Self { key, rest: key.strip_prefix(prefix)?, subject, write }))
+    }
+
+    fn volume(&self, tx: &Tx) -> Option<VolumeId> {
+        let mut parts = self.rest.split('/');
+        let global = match self.subject {
+            Subject::VolumeId => return parts.next()?.parse().ok().map(VolumeId),
+            Subject::GlobalId => parts.next()?,
+            Subject::HostAndGlobalId => parts.nth(1)?,
+            _ => return None,
+        };
+        let id = GlobalId::parse(global).filter(|global| *global == details::global_id(tx, global.id))?.id;
+        Some(layers::layer(tx, LayerId(id)).map_or(VolumeId(id), |layer| layer.volume))
+    }
+
+    fn allows(&self, caller: &Caller<'_>, right: Right) -> bool {
+        let has_key = |id: KeyId| caller.projects(right).iter().any(|project| project.keys.contains(&id));
+        match self.subject {
+            Subject::Public => self.rest.is_empty(),
+            Subject::OwnKey => self.rest == caller.key.to_string(),
+            Subject::VolumeId | Subject::GlobalId | Subject::HostAndGlobalId => {
+                self.volume(caller.tx()).is_some_and(|volume| caller.may(volume, right))
+            }
+            Subject::KeyId => self.rest.split('/').next().and_then(KeyId::parse).is_some_and(has_key),
+            Subject::KeyName => {
+                stored(caller, self.key).and_then(|entry| shapes::key_id(&entry.value)).is_some_and(has_key)
+            }
+            Subject::Writer => has_written(caller, self.key),
+            Subject::Hidden => false,
+        }
+    }
+
+    /// Whoever deletes a volume clears its records afterwards, when it has no project any more.
+    fn is_left_over(&self, caller: &Caller<'_>) -> bool {
+        self.volume(caller.tx()).is_some_and(|volume| volumes::is_gone(caller.tx(), volume))
+            && (self.write.is_some() || stored(caller, self.key).is_none())
+    }
+
+    fn is_writable(&self, caller: &Caller<'_>) -> bool {
+        let Some((right, shape)) = self.write else { return false };
+        if self.subject == Subject::Writer && stored(caller, self.key).is_none() {
+            return true;
+        }
+        // The lock of a replica or a mirror is not the project's to lift or to pass.
+        let is_foreign = |lock: Entry| !lock.owner.is_some_and(|owner| caller.owns(owner));
+        let is_locked = |volume| stored(caller, &lock_key(volume)).is_some_and(is_foreign);
+        self.allows(caller, right) && !(shape == Shape::Lock && self.volume(caller.tx()).is_some_and(is_locked))
+    }
+}
+
+fn stored(caller: &Caller<'_>, key: &str) -> Option<Entry> {
+    locks::service_entries(caller.tx(), &caller.meta.sessions, ServiceRequest::Get { key: key.to_owned() }).pop()
+}
+
+fn refusal(key: &str) -> MdsError {
+    let key = truncated(key);
+    MdsError::Refused(format!(
+        "this host is limited to the volumes of its projects, and may not use the record `{key}`"
+    ))
+}
+
+pub(super) fn has_written(caller: &Caller<'_>, key: &str) -> bool {
+    caller.tx().row(&table::writer_key(key)) == Some(caller.key)
+}
+
+pub(super) fn is_visible(caller: &Caller<'_>, key: &str) -> bool {
+    Record::of(key).is_some_and(|record| record.allows(caller, Read))
+}
+
+/// True when the host could still write or delete this ephemeral key.
+pub(super) fn may_keep(caller: &Caller<'_>, key: &str) -> bool {
+    Record::of(key).is_some_and(|record| record.is_writable(caller) || record.is_left_over(caller))
+}
+
+pub(super) fn read(caller: &Caller<'_>, request: &ServiceRequest) -> Answer {
+    if let ServiceRequest::Get { key } | ServiceRequest::List { prefix: key, .. } = request {
+        Record::of(key).ok_or_else(|| refusal(key))?;
+    }
+    let mut request = request.clone();
+    loop {
+        let reply = services::service_query(caller.tx(), &caller.meta.sessions, &request)?;
+        let MdsReply::Service(ServiceReply::Entries { mut entries, end }) = reply else {
+            return Err(super::rules::denied());
+        };
+        if let (ServiceRequest::List { after, .. }, Some(last)) = (&mut request, entries.last()) {
+            after.clone_from(&last.key);
+        }
+        let end = end || entries.is_empty();
+        entries.retain(|entry| is_visible(caller, &entry.key));
+        for entry in entries.iter_mut().filter(|entry| entry.key == ROSTER) {
+            entry.value = public_roster(&entry.value).ok_or_else(|| refusal(ROSTER))?;
+        }
+        if end || !entries.is_empty() {
+            return Ok(MdsReply::Service(ServiceReply::Entries { entries, end }));
+        }
+    }
+}
+
+pub(super) fn check(caller: &Caller<'_>, transaction: &Transaction) -> Result<(), MdsError> {
+    services::check(transaction, &[])?;
+    if let Some((key, _)) =
+        transaction.conditions.iter().find(|(key, _)| !is_visible(caller, key) && !may_keep(caller, key))
+    {
+        return Err(refusal(key));
+    }
+    for write in &transaction.writes {
+        let is_allowed = match write {
+            Write::Delete { key } => may_keep(caller, key),
+            Write::Put { key, value, ephemeral } => Record::of(key).is_some_and(|record| {
+                let volume = record.volume(caller.tx());
+                record.is_writable(caller)
+                    && record.write.is_some_and(|(_, shape)| shape.fits(caller, volume, value, *ephemeral))
+            }),
+        };
+        if !is_allowed {
+            return Err(refusal(write.key()));
+        }
+    }
+    let is_open = |code: &str| EVENT_CODES.iter().any(|start| code.starts_with(start));
+    match transaction.events.iter().find(|event| !is_open(&event.code) || event.severity == Severity::Error) {
+        Some(event) => Err(MdsError::Refused(format!("a limited host may not log the event {}", event.code))),
+        None => Ok(()),
+    }
+}
+
+/// Puts the key of the host before the events of a checked transaction, so that it cannot pass for another user.
+/// Returns the records that will belong to it.
+pub(super) fn stamp(host: HostKey, request: &mut MdsRequest) -> Vec<String> {
+    let (transaction, audits) = match request {
+        MdsRequest::Service(ServiceRequest::Commit(transaction)) => (transaction, &mut [][..]),
+        MdsRequest::Service(ServiceRequest::CommitAudited { transaction, audits }) => (transaction, &mut audits[..]),
+        _ => return Vec::new(),
+    };
+    let stamp = format!("client:{host:.16}/");
+    for event in &mut transaction.events {
+        event.text.insert_str(0, &stamp);
+    }
+    for (_, audit) in audits {
+        audit.user.insert_str(0, &stamp);
+    }
+    let mut own = Vec::new();
+    for write in &mut transaction.writes {
+        own.retain(|key| key != write.key());
+        let Write::Put { key, value, .. } = write else { continue };
+        if key.starts_with(AUDIT) {
+            *value = shapes::stamped_intent(&stamp, value);
+        }
+        if Record::of(key).is_some_and(|record| record.subject == Subject::Writer) {
+            own.push(key.clone());
+        }
+    }
+    own
+}
+
+pub(super) fn note_writer(tx: &mut Tx, host: HostKey, records: &[String], reply: &MdsReply) {
+    if matches!(reply, MdsReply::Service(ServiceReply::Committed { .. })) {
+        for key in records {
+            tx.put_row(&table::writer_key(key), &host);
+        }
+    }
+}

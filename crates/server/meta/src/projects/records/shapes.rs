@@ -1,0 +1,120 @@
+//! The forms of the records that a limited host writes.
+//!
+//! Administrators list these records and act on them. One that is malformed would fail the whole list, and one that
+//! names a foreign volume would keep that from being deleted. The forms are part of the state machine: a field that a
+//! record gains is refused until a level adds it here.
+
+use super::super::caller::Caller;
+use super::EMPTY;
+use crate::layers;
+use cairn_types::{LayerId, VolumeId};
+use cairn_wire::envelope;
+use cairn_wire::mds::encryption::KeyId;
+use cairn_wire::mds::projects::Right;
+use serde::de::IgnoredAny;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+const VALUE_SIZE_MAX: usize = 64 << 10;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Shape {
+    /// Only the users of its volume read it.
+    Any,
+    /// The same, and it ends with its session.
+    Ephemeral,
+    /// It may only be deleted.
+    Absent,
+    Empty,
+    Lock,
+    Trash,
+    FrozenSnapshots,
+    Attachment,
+    Fence,
+    Loaded,
+    Intent,
+    Served,
+    Transfer,
+}
+
+#[derive(Deserialize)]
+#[serde(untagged)]
+enum Field {
+    Null,
+    Flag(#[expect(dead_code, reason = "only its type matters")] bool),
+    Number(u64),
+    Text(String),
+    Numbers(Vec<u64>),
+    Other(IgnoredAny),
+}
+
+type Fields = BTreeMap<String, Field>;
+
+fn fields(value: &[u8]) -> Option<Fields> {
+    envelope::decode(value, 1).ok()
+}
+
+impl Shape {
+    /// `volume` is the one that the key of the record names.
+    pub(super) fn fits(self, caller: &Caller<'_>, volume: Option<VolumeId>, value: &[u8], is_ephemeral: bool) -> bool {
+        let must_end = matches!(self, Self::Ephemeral | Self::Lock | Self::Served | Self::Attachment);
+        if value.len() > VALUE_SIZE_MAX || (must_end && !is_ephemeral) {
+            return false;
+        }
+        let required: &[&str] = match self {
+            Self::Any | Self::Ephemeral | Self::Intent => return true,
+            Self::Absent => return false,
+            Self::Empty | Self::Lock => return value == EMPTY,
+            Self::Trash => &["name", "deleted_ns", "expires_ns"],
+            Self::FrozenSnapshots => &["snapshots"],
+            Self::Attachment => {
+                &["volume", "volume_id", "host", "device", "by_id", "kernel_device", "driver", "read_only"]
+            }
+            Self::Served => &["volumes"],
+            Self::Fence => &["volume"],
+            Self::Loaded | Self::Transfer => &[],
+        };
+        let Some(fields) = fields(value) else { return false };
+        required.iter().all(|name| fields.contains_key(*name))
+            && fields.iter().all(|(name, field)| self.allows(caller, volume, name, field))
+    }
+
+    fn allows(self, caller: &Caller<'_>, volume: Option<VolumeId>, name: &str, field: &Field) -> bool {
+        use Field::{Flag, Null, Number, Numbers, Text};
+        match (self, name, field) {
+            (Self::Trash, "name", Text(name)) => super::volumes::check_name(caller, name, volume).is_ok(),
+            (Self::Trash, "deleted_ns" | "expires_ns", Number(_)) => true,
+            (Self::FrozenSnapshots, "snapshots", Numbers(ids)) => ids.iter().all(|id| {
+                layers::layer(caller.tx(), LayerId(*id)).ok().is_none_or(|layer| Some(layer.volume) == volume)
+            }),
+            (Self::Attachment, "volume_id", Number(id)) => volume == Some(VolumeId(*id)),
+            (Self::Attachment, "volume" | "host" | "device" | "by_id" | "kernel_device" | "driver", Text(_)) => true,
+            (Self::Attachment, "read_only" | "migratable" | "persistent" | "in_service", Flag(_)) => true,
+            (Self::Attachment, "as", Text(kind)) => matches!(kind.as_str(), "device" | "vhost" | "nbd"),
+            (Self::Attachment, "size", Null | Number(_)) | (Self::Attachment, "error", Null | Text(_)) => true,
+            (Self::Loaded, "rotated_ns", Null | Number(_)) | (Self::Transfer, "volume", Null) => true,
+            (Self::Fence, "volume", Text(_)) => true,
+            (Self::Served, "volumes", Numbers(ids)) => ids.iter().all(|id| caller.may(VolumeId(*id), Right::Read)),
+            (Self::Transfer, "volume", Number(id)) => caller.may(VolumeId(*id), Right::Read),
+            _ => false,
+        }
+    }
+}
+
+fn text_field(value: &[u8], name: &str) -> Option<String> {
+    if let Field::Text(text) = fields(value)?.remove(name)? { Some(text) } else { None }
+}
+
+/// The id in a reference to a master key.
+pub(super) fn key_id(value: &[u8]) -> Option<KeyId> {
+    KeyId::parse(&text_field(value, "id")?)
+}
+
+/// The record of a command that has begun becomes an event if its process dies. Only its text is kept.
+pub(super) fn stamped_intent(stamp: &str, value: &[u8]) -> Vec<u8> {
+    #[derive(Serialize)]
+    struct Intent {
+        text: String,
+    }
+    envelope::encode(1, &Intent { text: format!("{stamp}{}", text_field(value, "text").unwrap_or_default()) })
+}

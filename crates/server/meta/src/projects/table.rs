@@ -1,0 +1,102 @@
+//! The rows of projects. They share one table, and their second byte tells them apart. Format:
+//! `docs/formats/metadata.md`.
+
+use crate::nodes::sessions::Sessions;
+use crate::storage::keys;
+use crate::storage::versioned::decode_row;
+use crate::tx::Tx;
+use cairn_types::{ClientId, VolumeId};
+use cairn_wire::mds::MdsError;
+use cairn_wire::mds::projects::{LimitedHost, Project};
+use cairn_wire::mds::services::Change;
+use cairn_wire::pass::HostKey;
+
+pub(super) const PASS_RULES: [u8; 2] = [keys::PROJECTS, b'r'];
+const PROJECT: u8 = b'p';
+const HOST: u8 = b'h';
+const SESSION: u8 = b's';
+const VOLUME: u8 = b'v';
+const MEMBER: u8 = b'm';
+const WRITER: u8 = b'w';
+
+fn row_key(kind: u8, rest: &[u8]) -> Vec<u8> {
+    [&[keys::PROJECTS, kind], rest].concat()
+}
+
+pub(super) fn project_key(name: &str) -> Vec<u8> {
+    row_key(PROJECT, name.as_bytes())
+}
+
+pub(super) fn host_key(key: HostKey) -> Vec<u8> {
+    row_key(HOST, &key.0)
+}
+
+/// The row with the limited key that has opened a session.
+pub(crate) fn session_key(client: ClientId) -> Vec<u8> {
+    row_key(SESSION, &client.0.to_be_bytes())
+}
+
+/// The row with the limited key that has written a record of the services.
+pub(super) fn writer_key(record: &str) -> Vec<u8> {
+    row_key(WRITER, record.as_bytes())
+}
+
+fn members_prefix(name: &str) -> Vec<u8> {
+    row_key(MEMBER, &[name.as_bytes(), &[0]].concat())
+}
+
+/// Reads what stays in memory.
+pub(crate) fn load(tx: &mut Tx, sessions: &mut Sessions) {
+    tx.pass_rules = tx.row(&PASS_RULES);
+    for (key, value) in tx.kv().scan_prefix(&row_key(SESSION, &[]), usize::MAX) {
+        if let Some(session) = sessions.get_mut(&ClientId(keys::number(&key, 2))) {
+            session.key = Some(decode_row(&value));
+        }
+    }
+}
+
+pub(crate) fn forget_writer(tx: &mut Tx, record: &str) {
+    if tx.pass_rules.is_some() && tx.kv().contains(&writer_key(record)) {
+        tx.delete(&writer_key(record));
+    }
+}
+
+pub(super) fn project(tx: &Tx, name: &str) -> Result<Project, MdsError> {
+    tx.row(&project_key(name)).ok_or_else(|| super::no_project(name))
+}
+
+pub(super) fn projects(tx: &Tx) -> Vec<Project> {
+    tx.kv().scan_prefix(&row_key(PROJECT, &[]), usize::MAX).iter().map(|(_, value)| decode_row(value)).collect()
+}
+
+pub(super) fn host(tx: &Tx, key: HostKey) -> Option<LimitedHost> {
+    tx.row(&host_key(key))
+}
+
+pub(super) fn hosts(tx: &Tx) -> Vec<LimitedHost> {
+    tx.kv().scan_prefix(&row_key(HOST, &[]), usize::MAX).iter().map(|(_, value)| decode_row(value)).collect()
+}
+
+pub(crate) fn project_of(tx: &Tx, volume: VolumeId) -> Option<String> {
+    tx.pass_rules.as_ref()?;
+    tx.row(&row_key(VOLUME, &volume.0.to_be_bytes()))
+}
+
+/// After a recovery, some of them may be gone.
+pub(super) fn members(tx: &Tx, name: &str) -> Vec<VolumeId> {
+    tx.kv().scan_prefix(&members_prefix(name), usize::MAX).iter().map(|(_, value)| decode_row(value)).collect()
+}
+
+pub(super) fn set_project_of(tx: &mut Tx, volume: VolumeId, project: Option<&String>) {
+    let id = volume.0.to_be_bytes();
+    let member_key = |name: &str| [&members_prefix(name)[..], &id].concat();
+    if let Some(old) = project_of(tx, volume) {
+        tx.delete(&member_key(&old));
+        tx.delete(&row_key(VOLUME, &id));
+    }
+    if let Some(name) = project {
+        tx.put_row(&member_key(name), &volume);
+        tx.put_row(&row_key(VOLUME, &id), name);
+    }
+    tx.note(Change::Volume(volume));
+}

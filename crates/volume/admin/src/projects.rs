@@ -1,0 +1,213 @@
+//! Projects, and the rights of client hosts in them. Design: `docs/design/projects.md`.
+
+use crate::nodes::{self, ClusterNode};
+use crate::{Error, Local, Result, keys, settings, templates, volumes};
+use cairn_client::LocalClient;
+use cairn_macros::boxed;
+use cairn_wire::mds::catalog::VolumeChange;
+pub use cairn_wire::mds::projects::Right;
+use cairn_wire::mds::projects::{
+    self as wire, KeyState, LimitedHost, PROJECT_TAG, ProjectReply, ProjectRequest, ProjectUsage,
+};
+use cairn_wire::mds::{MdsError, MdsReply, MdsRequest};
+use cairn_wire::pass::{HostKey, PassKey};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use utoipa::ToSchema;
+
+/// The rights of a host, by the name of the project.
+pub type Grants = BTreeMap<String, Right>;
+
+/// A set of volumes to which hosts and tokens can be limited. Its volumes have the tag `cairn.project`.
+#[derive(Clone, Debug, Serialize, ToSchema)]
+pub struct Project {
+    pub name: String,
+    /// The limit of `size`, in bytes.
+    pub quota: Option<u64>,
+    /// The number of its volumes, with those in the trash.
+    pub volumes: u64,
+    /// The sum of their sizes, in bytes.
+    pub size: u64,
+    /// The names of the encryption keys that its hosts may use. A deleted key is shown by its id.
+    pub keys: Vec<String>,
+    /// The templates that its hosts may use.
+    pub templates: Vec<String>,
+}
+
+/// A change to a project. Absent fields stay as they are.
+#[derive(Clone, Debug, Default, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct ProjectUpdate {
+    /// The limit of the sum of its volumes' sizes in bytes, or 0 for none.
+    pub quota: Option<u64>,
+    /// The encryption keys that its hosts may use.
+    pub keys: Option<Vec<String>>,
+    /// The templates that its hosts may use.
+    pub templates: Option<Vec<String>>,
+}
+
+#[boxed]
+pub(crate) async fn call(client: &LocalClient, request: ProjectRequest) -> Result<MdsReply> {
+    Ok(client.call(MdsRequest::Project(request)).await?)
+}
+
+async fn stored(local: &Local) -> Result<Vec<(wire::Project, ProjectUsage)>> {
+    if crate::cluster::level(&local.client).await? < wire::LEVEL {
+        return Ok(Vec::new());
+    }
+    match call(&local.client, ProjectRequest::List).await? {
+        MdsReply::Project(ProjectReply::Projects(projects)) => Ok(projects),
+        other => Err(Error::unexpected(&other)),
+    }
+}
+
+fn missing(name: &str) -> Error {
+    MdsError::NotFound(format!("project `{name}`")).into()
+}
+
+/// All projects by name. A client host gets those in which it has a right.
+#[boxed]
+pub async fn list(local: &Local) -> Result<Vec<Project>> {
+    let mut all = Vec::new();
+    for (wire::Project { name, quota, keys: ids, templates }, ProjectUsage { volumes, size }) in stored(local).await? {
+        let mut keys = Vec::new();
+        for id in ids.iter().map(ToString::to_string) {
+            keys.push(match keys::find(local, &id).await {
+                Err(error) if error.is_not_found() => id,
+                found => found?.name,
+            });
+        }
+        all.push(Project { name, quota, volumes, size, keys, templates });
+    }
+    Ok(all)
+}
+
+#[boxed]
+pub async fn get(local: &Local, name: &str) -> Result<Project> {
+    list(local).await?.into_iter().find(|project| project.name == name).ok_or_else(|| missing(name))
+}
+
+#[boxed]
+pub async fn create(local: &Local, name: &str, settings: ProjectUpdate) -> Result<Project> {
+    set_pass_key(local, stored(local).await?.is_empty()).await?;
+    save(local, wire::Project { name: name.to_owned(), ..Default::default() }, settings, true).await
+}
+
+#[boxed]
+pub async fn update(local: &Local, name: &str, update: ProjectUpdate) -> Result<Project> {
+    let found = stored(local).await?.into_iter().find(|(project, _)| project.name == name);
+    save(local, found.ok_or_else(|| missing(name))?.0, update, false).await
+}
+
+#[boxed]
+async fn save(local: &Local, mut project: wire::Project, update: ProjectUpdate, create: bool) -> Result<Project> {
+    project.quota = update.quota.or(project.quota).filter(|quota| *quota > 0);
+    if let Some(names) = update.keys {
+        project.keys.clear();
+        for name in names {
+            project.keys.push(keys::id_of(local, &name).await?);
+        }
+    }
+    if let Some(names) = update.templates {
+        for name in &names {
+            templates::get(&local.cluster, name).await?;
+        }
+        project.templates = names;
+    }
+    let name = project.name.clone();
+    call(&local.client, ProjectRequest::Set { project, create }).await?;
+    get(local, &name).await
+}
+
+/// Deletes a project that has no volumes, and the rights in it.
+#[boxed]
+pub async fn delete(local: &Local, name: &str) -> Result<()> {
+    call(&local.client, ProjectRequest::Delete { name: name.to_owned() }).await.map(drop)
+}
+
+/// Moves the named volumes, and those that have all `tags`, into a project or out of theirs. Returns their names.
+#[boxed]
+pub async fn assign(local: &Local, project: Option<&str>, names: &[String], tags: &[String]) -> Result<Vec<String>> {
+    let cluster = &local.cluster;
+    if let Some(name) = project {
+        get(local, name).await?;
+    }
+    let mut chosen = Vec::new();
+    for name in names {
+        chosen.push(cluster.volume(name).await?);
+    }
+    if !tags.is_empty() {
+        let wanted = Vec::from_iter(tags.iter().map(|tag| settings::split_tag(tag)));
+        let (infos, details) = volumes::list(cluster).await?;
+        for (info, details) in infos.into_iter().zip(details) {
+            if settings::has_tags(&wanted, |key| details.tags.get(key).map(String::as_str)) {
+                chosen.push(info);
+            }
+        }
+        if chosen.len() == names.len() {
+            return Err(Error::NotFound(format!("no volume has the tag {}", tags.join(" and "))));
+        }
+    }
+    let mut done = Vec::new();
+    for info in chosen {
+        let tags = vec![(PROJECT_TAG.to_owned(), project.map(str::to_owned))];
+        let changed = volumes::set(cluster, info.volume, VolumeChange { tags, ..VolumeChange::default() }).await;
+        changed.map_err(|error| if done.is_empty() { error } else { Error::Partial(error.into()) })?;
+        done.push(info.name);
+    }
+    Ok(done)
+}
+
+pub fn parse_right(name: &str) -> Result<Right> {
+    let known = [Right::Read, Right::Use, Right::Manage].into_iter().find(|right| right.name() == name);
+    known.ok_or_else(|| Error::Invalid(format!("`{name}` is not a right; choose read, use or manage")))
+}
+
+/// Sets rights of a client host, or takes them away. Its I/O follows within seconds.
+#[boxed]
+pub async fn grant(local: &Local, node: &str, changes: Vec<(String, Option<Right>)>) -> Result<ClusterNode> {
+    let node = nodes::find(local, node).await?;
+    let Some(key) = node.limited_key() else {
+        return Err(Error::Refused(format!(
+            "host {} is an administrator for the life of its key; expel it, and invite it with --role client",
+            node.name
+        )));
+    };
+    for (project, _) in &changes {
+        get(local, project).await?;
+    }
+    for (project, right) in changes {
+        call(&local.client, ProjectRequest::Grant { key, project, right }).await?;
+    }
+    nodes::find(local, &node.key).await
+}
+
+pub(crate) async fn hosts(local: &Local) -> Result<Vec<LimitedHost>> {
+    match call(&local.client, ProjectRequest::Hosts).await? {
+        MdsReply::Project(ProjectReply::Hosts(hosts)) => Ok(hosts),
+        other => Err(Error::unexpected(&other)),
+    }
+}
+
+pub(crate) fn host_key(fingerprint: &str) -> HostKey {
+    HostKey::parse(fingerprint).expect("a fingerprint has 64 digits")
+}
+
+/// An expelled administrator may know the key of the passes, and the tokens of open invitations.
+pub(crate) async fn replace_secrets(local: &Local) -> Result<()> {
+    if stored(local).await?.is_empty() {
+        return Ok(());
+    }
+    // Its links must be closed before the new key is sent.
+    tokio::time::sleep(cairn_client::roster::PERIOD * 3 / 2).await;
+    set_pass_key(local, true).await?;
+    for host in hosts(local).await?.into_iter().filter(|host| matches!(host.state, KeyState::Invited(_))) {
+        call(&local.client, ProjectRequest::Expel { key: host.key }).await?;
+    }
+    Ok(())
+}
+
+async fn set_pass_key(local: &Local, replace: bool) -> Result<()> {
+    let key = PassKey(cairn_env_real::random_bytes());
+    call(&local.client, ProjectRequest::SetPassKey { key, replace }).await.map(drop)
+}
