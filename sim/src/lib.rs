@@ -15,7 +15,7 @@ pub mod sites;
 pub mod stamp;
 pub mod world;
 
-pub use scenario::{damage, overload};
+pub use scenario::{damage, overload, projects};
 
 /// Where a run of fresh seeds begins, by a random number: among those that draw every kind of fault there is,
 /// at the current release level.

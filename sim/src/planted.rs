@@ -91,6 +91,7 @@ const fn on_files(bug: Planted) -> Planted {
 
 /// A client and a chunk server lose power together.
 const CUT_HOSTS: (u64, u64) = (SEEDS_CUT_HOST, SEEDS_OF);
+const PROJECTS: (u64, u64) = (crate::projects::SEEDS_FROM, 1);
 /// Flushes fail, and power is cut later.
 const FAILING_FLUSHES: (u64, u64) = (SEEDS_FLUSH_FAILS, SEEDS_OF);
 /// Chunk servers are started from older copies of their disks.
@@ -291,6 +292,17 @@ pub const PLANTED: &[Planted] = &[
     among((SEEDS_RECOVERY_FROM, 1), bug("recovery_misses_merges", Invariant::I21, 60)),
     among((SEEDS_MIRROR_SIZES_FROM, 1), bug("secondary_keeps_its_tail", Invariant::I14, 60)),
     among((SEEDS_MIRROR_SIZES_FROM, 1), bug("recovered_primary_keeps_its_size", Invariant::I14, 60)),
+    among(PROJECTS, exactly(bug("limited_changes_unchecked", Invariant::I22, 60))),
+    among(PROJECTS, exactly(bug("limited_reads_unchecked", Invariant::I22, 60))),
+    among(PROJECTS, exactly(bug("limited_list_unfiltered", Invariant::I22, 60))),
+    among(PROJECTS, exactly(bug("pass_for_any_claim", Invariant::I22, 60))),
+    among(PROJECTS, exactly(bug("foreign_session_accepted", Invariant::I22, 60))),
+    among(PROJECTS, exactly(bug("cs_needs_no_pass", Invariant::I22, 60))),
+    among(PROJECTS, exactly(bug("cs_accepts_forged_pass", Invariant::I22, 60))),
+    among(PROJECTS, exactly(bug("cs_accepts_ended_pass", Invariant::I22, 60))),
+    among(PROJECTS, bug("receipt_unchecked", Invariant::I17, 100)),
+    among(PROJECTS, bug("cs_hello_ignores_key", Invariant::I17, 100)),
+    among(PROJECTS, bug("client_keeps_ended_passes", Invariant::I17, 100)),
     among((SEEDS_MIGRATION_FROM, 1), exactly(bug("migratable_drops_unflushed_writes", Invariant::Multipath, 1_000))),
     among((SEEDS_NFS_FROM, 1), exactly(bug("nfs_grace_forgets_locks", Invariant::Locks, 100))),
     among((SEEDS_NFS_FROM, 1), exactly(bug("nfs_reclaim_unchecked", Invariant::Locks, 200))),
@@ -419,7 +431,7 @@ mod tests {
     #[test]
     fn each_verdict_has_a_planted_bug_that_counts_only_with_it() {
         use Invariant::*;
-        let numbered = [I1, I2, I3, I4, I5, I6, I7, I8, I9, I10, I11, I12, I13, I14, I15, I16, I17, I18, I20, I21];
+        let numbered = [I1, I2, I3, I4, I5, I6, I7, I8, I9, I10, I11, I12, I13, I14, I15, I16, I17, I18, I20, I21, I22];
         let named = [Files, Volumes, Names, Continuity, Multipath, Locks, Accounting, Assertion, Overload];
         for invariant in numbered.into_iter().chain(named) {
             assert!(PLANTED.iter().any(|bug| bug.exact && bug.breaks == invariant), "{invariant:?}");

@@ -105,6 +105,8 @@ pub struct Node {
     pub addr: SocketAddr,
     /// Who it is, as its peers learn after the handshake.
     pub identity: NodeId,
+    /// Its key, if it is a limited host.
+    pub limited_key: Option<cairn_wire::pass::HostKey>,
     /// Release level of its process, as its peers learn too.
     pub level: Level,
     /// Its disks; they outlive the process.
@@ -207,6 +209,7 @@ impl World {
         self.nodes.push(Node {
             addr,
             identity,
+            limited_key: None,
             level: Level::FIRST,
             disks,
             process: None,
@@ -487,6 +490,9 @@ impl World {
         let from_level = self.nodes[from.0].level;
         let to_level = self.nodes[to.0].level;
         self.deliver(to, Event::Net(NetEvent::Up { link: accepted, peer: from_identity, level: from_level }));
+        if let Some(key) = self.nodes[from.0].limited_key {
+            self.deliver(to, Event::Net(key.announce(accepted)));
+        }
         self.deliver(from, Event::Net(NetEvent::Up { link, peer: to_identity, level: to_level }));
     }
 

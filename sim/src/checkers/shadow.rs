@@ -52,6 +52,8 @@ pub enum Invariant {
     I20,
     /// Findable: metadata made anew from the chunk servers serve every acknowledged, flushed byte.
     I21,
+    /// Confined: a limited host gets and changes nothing outside its grants.
+    I22,
     /// Files hold what was written to them, and end where they were made to end.
     Files,
     /// Volumes are there until they are deleted, and end where they were made to end.

@@ -175,7 +175,7 @@ impl Task {
         self.log(&format!("clones {layer} as {name}"));
         let name = Some(name);
         let source = VolumeSource::Clone(layer);
-        let change = VolumeChange::default();
+        let change = if self.state().has_projects { super::into_project() } else { VolumeChange::default() };
         self.cluster.call(MdsRequest::Catalog(CatalogRequest::Create { name, source, change })).await?;
         self.discover().await
     }

@@ -5,12 +5,14 @@ mod admin;
 mod ballast;
 mod finish;
 mod host;
+mod rights;
 mod stripes;
 mod users;
 
 pub(crate) use admin::create_encrypted;
 pub(crate) use ballast::{BALLAST, BALLAST_CLIENT};
 pub(crate) use host::{Host, Step};
+pub(crate) use rights::{PROJECT, SPARE_PROJECT, into_project, key_of};
 pub(crate) use stripes::set_scheme;
 
 use crate::checkers::layers::{Content, Cut, History};
@@ -59,6 +61,8 @@ struct Snapshot {
 
 pub(crate) struct State {
     pub history: History,
+    /// The volumes are in a project, and most clients are limited to it.
+    pub has_projects: bool,
     /// The widest scheme, in seeds with erasure coding.
     pub encoding: Option<Encoding>,
     /// The volume that keeps the cluster full, until it is deleted.
@@ -102,6 +106,7 @@ impl State {
     pub fn new(rng: Rng, volumes: &[VolumeId], size: u64, has_faults: bool, verbose: bool) -> Self {
         let mut state = Self {
             history: History::default(),
+            has_projects: false,
             encoding: None,
             ballast: None,
             brim_size: None,
@@ -191,6 +196,9 @@ pub(crate) fn start(host: &Host, client: usize, state: &Rc<RefCell<State>>) {
     }
     if let Some(ballast) = state.borrow().ballast.filter(|_| client == BALLAST_CLIENT) {
         backend.spawn(Box::pin(task().keep_full(ballast)));
+    }
+    if client == AGENT && state.borrow().has_projects {
+        backend.spawn(Box::pin(task().change_rights()));
     }
     let encoding = state.borrow().encoding;
     match (encoding, client) {

@@ -57,6 +57,10 @@ impl Layers {
 impl Scenario {
     /// Hands the volumes over to the workload, which has its own checker.
     pub(super) fn start_layers(&mut self) -> Verdict {
+        let has_projects = super::projects::has_projects(self.seed);
+        if has_projects {
+            self.set_up_projects()?;
+        }
         let ballast = self.plan.has_ballast.then(|| self.create_ballast()).transpose()?;
         let rng = Rng::new(self.seed).split(22);
         let volumes = std::mem::take(&mut self.volumes);
@@ -66,6 +70,7 @@ impl Scenario {
         let mut state = State::new(rng.split(1), &ids, model.size, has_faults, self.cluster.world.verbose);
         state.encoding = self.plan.encoding;
         state.ballast = ballast;
+        state.has_projects = has_projects;
         let state = Rc::new(RefCell::new(state));
         let hosts = (0..CLIENTS).map(|_| None).collect();
         self.cluster.world.sent.agent = Some(self.cluster.clients[AGENT]);
@@ -191,6 +196,7 @@ impl Scenario {
         self.cluster.all_fail_when_full = self.plan.has_ballast && self.cluster.shape.level >= Level::RESERVE;
         state.borrow_mut().brim_size = self.cluster.all_fail_when_full.then(|| self.ballast_size());
         let reader = self.add_load();
+        self.limit_client(reader);
         self.cluster.all_fail_when_full = false;
         self.layers_mut().hosts.push(None);
         self.wait("the final checks", 2 * END_WITHIN, |_| state.borrow().remaining.is_some())

@@ -24,6 +24,7 @@ mod members;
 mod names;
 pub mod overload;
 mod plan;
+pub mod projects;
 mod setup;
 mod skew;
 mod stuck;
@@ -154,6 +155,7 @@ pub(crate) struct Scenario {
     fsx: Option<Fsx>,
     /// The work with snapshots and clones, in runs of that kind.
     layers: Option<Layers>,
+    intrusion: Option<projects::Intrusion>,
     chaos: bool,
     /// The faults are over, and clients make room.
     draining: bool,
@@ -173,7 +175,7 @@ impl Scenario {
         } else {
             Plan::draw(seed, &mut rng.split(11), options.faultless)
         };
-        plan.draw_storage(seed, &mut rng.split(24), options.faultless);
+        plan.draw_storage(seed, &mut rng.split(24), options.faultless || projects::has_projects(seed));
         Self::with_plan(seed, plan, options)
     }
 
@@ -219,6 +221,7 @@ impl Scenario {
             keeper,
             fsx: options.fsx.then(|| Fsx::new(rng.split(17))),
             layers: None,
+            intrusion: None,
             chaos: false,
             draining: false,
             digests: BTreeMap::new(),
@@ -401,6 +404,7 @@ impl Scenario {
         }
         self.follow_heirs();
         self.check_layer_metadata()?;
+        self.tend_intruder()?;
         self.begin_outage();
         self.check_levels()?;
         self.tend_members()?;

@@ -316,7 +316,9 @@ fn levels(seed: u64) -> (Level, Level) {
 
 /// True when the clients of a seed work with snapshots and clones.
 pub(super) fn has_layers(seed: u64) -> bool {
-    seed.checked_sub(SEEDS_LAYERS).is_some_and(|nth| nth.is_multiple_of(SEEDS_LAYERS_OF)) || has_disk_faults(seed)
+    seed.checked_sub(SEEDS_LAYERS).is_some_and(|nth| nth.is_multiple_of(SEEDS_LAYERS_OF))
+        || has_disk_faults(seed)
+        || super::projects::has_projects(seed)
 }
 
 /// Virtual time for which files are worked on.
@@ -372,7 +374,8 @@ impl Plan {
             plan.down_max = plan.down_max.min(3 * SECOND);
         }
         plan.fault_every = *rng.choose(&[2 * SECOND, 6 * SECOND, 12 * SECOND]).expect("not empty");
-        if seed.checked_sub(SEEDS_STRIPES).is_some_and(|nth| nth.is_multiple_of(SEEDS_STRIPES_OF)) {
+        let stripes_of = if super::projects::has_projects(seed) { 4 } else { SEEDS_STRIPES_OF };
+        if seed.checked_sub(SEEDS_STRIPES).is_some_and(|nth| nth.is_multiple_of(stripes_of)) {
             plan.draw_stripes(rng);
         }
         plan

@@ -24,7 +24,8 @@ impl Scenario {
     pub(super) fn set_up(&mut self) -> Verdict {
         self.cluster.create_first_mds();
         for _ in 0..self.plan.shape.clients {
-            self.cluster.create_client();
+            let client = self.cluster.create_client();
+            self.limit_client(client);
         }
         for nth in 1..self.plan.shape.mds {
             let addr = self.cluster.next_mds_addr();

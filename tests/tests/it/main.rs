@@ -63,6 +63,7 @@ mod pair;
 mod panics;
 mod polling;
 mod postgres;
+mod projects;
 mod quickstart;
 mod readme;
 mod replaced;

@@ -100,6 +100,10 @@ fn regression_seeds_on_files_hold() {
 #[test]
 fn seeds_with_faults_hold() {
     simulate_range(100, size(20, 200), &[]);
+    // Limited hosts, beside one that sends anything.
+    let first = (cairn_sim::projects::SEEDS_FROM + cairn_testkit::seed(0) % (1 << 48)).to_string();
+    let count = size(2, 40);
+    assert_eq!(simulate(&["--first", &first, "--seeds", &count.to_string()]).0, count);
 }
 
 /// What only fresh seeds draw. Each seed must still draw what it stands for.

@@ -674,6 +674,8 @@ mod image_tests;
 #[cfg(test)]
 mod leader_tests;
 #[cfg(test)]
+mod limited_tests;
+#[cfg(test)]
 mod scale_tests;
 #[cfg(test)]
 mod tests;

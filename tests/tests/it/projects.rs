@@ -1,0 +1,52 @@
+//! A host that joins as a client of a project, against real servers.
+
+use crate::by_hand::{Node, active, add_cs, first_mds, free_addrs};
+use cairn_tests::cluster::scratch;
+use cairn_tests::nbd::NbdClient;
+use cairn_tests::process::{HANGS, poll};
+use std::path::Path;
+
+fn serve(node: &mut Node, dir: &Path, volume: &str) -> NbdClient {
+    let socket = dir.join(format!("{volume}.sock"));
+    node.start(volume, &["nbd", "serve", volume, "--no-tcp", "--unix", socket.to_str().expect("a plain path")]);
+    poll("the NBD server serves", HANGS, || NbdClient::connect_unix(&socket, volume).ok())
+}
+
+#[test]
+#[ignore = "soak"]
+fn a_client_joins_with_one_command_and_reaches_only_its_project() {
+    let scratch = scratch();
+    let addrs = free_addrs(2);
+    let [mut admin, mut client] = ["admin", "client"].map(|name| Node::new(scratch.path(), name));
+    first_mds(&mut admin, &addrs[0]);
+    add_cs(&mut admin, 1, &addrs[1]);
+    admin.wait_for("the chunk server is active", |stat| active(stat) == 1);
+    admin.done(&["volume", "create", "foreign", "16M", "--replicas", "1"]);
+    admin.done(&["project", "create", "pve", "--quota", "32M"]);
+    let token = admin.done(&["node", "invite", "--role", "client", "--manage", "pve"]);
+    client.done(&["node", "join", token.trim()]);
+    let cluster_key = |name: &str| std::fs::read(scratch.path().join(name).join("clusters/hand/auth_digest.key"));
+    assert_ne!(cluster_key("admin").expect("read a key"), cluster_key("client").expect("read a key"));
+
+    client.done(&["volume", "create", "disk", "16M", "--replicas", "1"]);
+    let mut disk = serve(&mut client, scratch.path(), "disk");
+    disk.write_durable_at(&[1; 4096], 0).expect("write");
+    client.done(&["snapshot", "create", "disk", "first"]);
+    disk.write_durable_at(&[2; 4096], 0).expect("write after the snapshot");
+    client.done(&["volume", "clone", "disk@first", "copy"]);
+    let mut block = [0; 4096];
+    serve(&mut client, scratch.path(), "copy").read_at(&mut block, 0).expect("read the clone");
+    assert_eq!(block, [1; 4096]);
+
+    client.cairn(&["volume", "create", "more", "16M", "--replicas", "1"]).must_fail("too large", 1, "quota");
+    client.cairn(&["volume", "show", "foreign"]).must_fail("a foreign volume", 1, "does not exist");
+    client.cairn(&["user", "list"]).must_fail("the users", 1, "limited");
+    admin.cairn(&["node", "tls", "off"]).must_fail("with a client", 1, "client host");
+
+    let hosts = admin.json(&["node", "list"]);
+    assert_eq!(hosts["nodes"][1]["grants"]["pve"], "manage");
+    let key = hosts["nodes"][1]["key"].as_str().expect("a key");
+    admin.done(&["node", "ungrant", key, "pve"]);
+    poll("its writes fail", HANGS, || disk.write_durable_at(&[3; 4096], 0).err());
+    assert_eq!(admin.json(&["node", "expel", key, "--yes"])["password"], "initial");
+}
