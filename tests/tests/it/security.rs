@@ -46,6 +46,7 @@ fn tls_is_switched_on_in_an_old_cluster_while_it_serves_and_a_capture_shows_no_d
     servers.run("mds", "mds1");
     servers.wait_for("the new release serves", |stat| voters(stat) == 1);
     servers.cairn(&["node", "tls", "on"]).must_fail("before the upgrade", 1, "--finalize");
+    servers.cairn(&["usage", "--month"]).must_fail("nothing is recorded yet", 1, "needs cluster level 6");
     cairn_tests::process::until_accepted("the upgrade is finalized", || servers.cairn(&["upgrade", "--finalize"]));
     add_cs(&mut servers, 1, &cs);
     servers.wait_for("the chunk server is active", |stat| active(stat) == 1);
