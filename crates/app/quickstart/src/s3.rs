@@ -22,7 +22,9 @@ pub const VARIABLES: [&str; 3] = [URL, ACCESS_KEY, SECRET_KEY];
 pub fn start(layout: &Layout, context: &Context, children: &mut Children<'_>) -> Result<Vec<(&'static str, String)>> {
     let listen = format!("127.0.0.1:{}", layout.service_ports()?.s3);
     let url = format!("http://{listen}");
-    let words = ["s3", "serve", "--listen", &listen, "--domain", "localhost", "--shards", "2"];
+    let log = layout.log_file("s3-access").display().to_string();
+    let words =
+        ["s3", "serve", "--listen", &listen, "--domain", "localhost", "--shards", "2", "--access-log-file", &log];
     children.start_front_end("s3", &url, &words)?;
 
     // Everybody may read the environment file, so the keys are in a file of their own.
