@@ -176,6 +176,7 @@ pub enum Request {
 pub enum Charge {
     Request { rate: u64 },
     Bytes { count: u32, rate: u64 },
+    Retry { rate: u64 },
 }
 
 impl Request {

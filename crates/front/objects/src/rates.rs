@@ -17,6 +17,9 @@ const REQUEST_BURST: Duration = Duration::from_secs(1);
 const BYTE_BURST: Duration = Duration::from_millis(250);
 /// New requests are refused while the bytes of an account wait for longer.
 const BACKLOG_MAX: Duration = Duration::from_secs(4);
+/// Retries wait for their turn, because the AWS SDKs give up after two. Each holds a connection meanwhile.
+const RETRY_WAIT_MAX: Duration = Duration::from_secs(10);
+const WAITING_RETRIES_MAX: u32 = 128;
 const SWEEP_PERIOD: Duration = Duration::from_secs(60);
 /// If the keeper of an account takes longer, this gateway limits the account alone for [`FALLBACK_TIME`].
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(1);
@@ -48,19 +51,20 @@ impl Allowances {
         }
         let Allowance { requests_full_at, bytes_full_at } =
             self.accounts.entry(account).or_insert(Allowance { requests_full_at: now, bytes_full_at: now });
-        match charge {
-            Charge::Request { rate } => {
-                if *requests_full_at >= now + REQUEST_BURST || *bytes_full_at > now + BACKLOG_MAX {
-                    return None;
-                }
-                *requests_full_at = now.max(*requests_full_at) + time_for(1, rate);
-                Some(Duration::ZERO)
-            }
+        let (rate, wait_max) = match charge {
+            Charge::Request { rate } => (rate, Duration::ZERO),
+            Charge::Retry { rate } => (rate, time_for(WAITING_RETRIES_MAX, rate).min(RETRY_WAIT_MAX)),
             Charge::Bytes { count, rate } => {
                 *bytes_full_at = now.max(*bytes_full_at) + time_for(count, rate);
-                Some(bytes_full_at.saturating_since(now + BYTE_BURST))
+                return Some(bytes_full_at.saturating_since(now + BYTE_BURST));
             }
+        };
+        if *requests_full_at >= now + REQUEST_BURST + wait_max || *bytes_full_at > now + BACKLOG_MAX {
+            return None;
         }
+        let wait = requests_full_at.saturating_since(now + REQUEST_BURST);
+        *requests_full_at = now.max(*requests_full_at) + time_for(1, rate);
+        Some(wait)
     }
 }
 
@@ -94,20 +98,27 @@ impl Limiter {
         self.limits
     }
 
-    pub async fn admit_request(&self) -> bool {
-        self.charge(Charge::Request { rate: self.limits.requests.unwrap_or(0) }).await.is_some()
+    pub async fn admit_request(&self, is_retry: bool) -> bool {
+        let rate = self.limits.requests.unwrap_or(0);
+        self.wait_for(if is_retry { Charge::Retry { rate } } else { Charge::Request { rate } }).await
     }
 
     /// Waits until so many bytes may pass.
     pub async fn pace(&self, count: u32) {
         let Some(rate) = self.limits.bandwidth.filter(|_| count > 0) else { return };
-        let wait = self.charge(Charge::Bytes { count, rate }).await.unwrap_or_default();
+        self.wait_for(Charge::Bytes { count, rate }).await;
+    }
+
+    /// Returns false at once if the charge is refused.
+    #[boxed]
+    async fn wait_for(&self, charge: Charge) -> bool {
+        let Some(wait) = self.charge(charge).await else { return false };
         if !wait.is_zero() {
             tokio::time::sleep(wait).await;
         }
+        true
     }
 
-    #[boxed]
     async fn charge(&self, charge: Charge) -> Option<Duration> {
         match self.ask_keeper(charge).await {
             Some(Reply::Charged(wait_us)) => wait_us.map(Duration::from_micros),
@@ -149,6 +160,19 @@ mod tests {
             let admitted = times.filter_map(|now| allowances.charge(now, 1, Charge::Request { rate })).count();
             assert!((admitted as u64).abs_diff(rate * 101) <= 1, "{admitted} at {rate}");
             assert!(allowances.charge(start + RUN, 2, Charge::Request { rate }).is_some());
+        }
+    }
+
+    #[test]
+    fn a_bounded_number_of_retries_wait_and_pass_at_the_rate() {
+        for (rate, queue_length) in [(2, 20), (200, WAITING_RETRIES_MAX)] {
+            let now = monotonic();
+            let mut allowances = Allowances::default();
+            while allowances.charge(now, 1, Charge::Request { rate }).is_some() {}
+            for position in 0..queue_length {
+                assert_eq!(allowances.charge(now, 1, Charge::Retry { rate }), Some(time_for(position, rate)));
+            }
+            assert_eq!(allowances.charge(now, 1, Charge::Retry { rate }), None);
         }
     }
 

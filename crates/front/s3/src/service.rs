@@ -78,7 +78,8 @@ impl Service {
     }
 
     pub async fn answer(&self, request: Request<Incoming>, peer: Peer) -> Response<MeteredBody> {
-        let exchange = Exchange::new(self.next_request.fetch_add(1, Ordering::Relaxed), request.method());
+        let id = self.next_request.fetch_add(1, Ordering::Relaxed);
+        let exchange = Exchange::new(id, request.method(), request.headers());
         let response = self.respond(request, peer, &exchange).await;
         exchange.answer(response.status());
         response.map(|body| MeteredBody::new(body, exchange, Direction::Sent))

@@ -123,7 +123,8 @@ fn check_limits(cluster: &Cluster, gateways: [&S3; 2]) -> u64 {
     let bob = gateways.map(|gateway| gateway.with_key(&key));
     bob[0].put("/limited", "").ok();
     cluster.cairn(&["s3", "user", "set", "bob", "--bandwidth-limit", "50"]).must_fail("too low", 2, "at least 65536");
-    done(cluster, "s3 user set bob --bandwidth-limit 1M");
+    let low = cluster.cairn(&["s3", "user", "set", "bob", "--bandwidth-limit", "1M"]);
+    assert!(low.stderr.contains("more parts at once than 8"), "{}", low.text());
     let body = pattern(1, MIB as usize / 2);
     let begun = now();
     bob[0].put("/limited/a", &body).ok();
@@ -134,7 +135,7 @@ fn check_limits(cluster: &Cluster, gateways: [&S3; 2]) -> u64 {
     let begun = now();
     let mut refused = 0;
     for turn in 0..20 {
-        let reply = bob[turn % 2].get("/limited");
+        let reply = bob[turn % 2].send("GET", "/limited", &[("amz-sdk-request", "attempt=1; max=3")], "");
         if reply.status != 200 {
             reply.fails(503, "SlowDown");
             refused += 1;
@@ -142,6 +143,10 @@ fn check_limits(cluster: &Cluster, gateways: [&S3; 2]) -> u64 {
     }
     // A gateway that waits a second for the other one limits alone.
     assert!(20 - refused <= 2 + 4 * (now() - begun).as_secs(), "only {refused} were refused");
+    done(cluster, "s3 user set bob --request-limit 20");
+    for gateway in &bob {
+        gateway.send("GET", "/limited", &[("amz-sdk-request", "ttl=20270102T080000Z; attempt=2; max=3")], "").ok();
+    }
     done(cluster, "s3 user set bob --request-limit 0");
     bob[1].get("/limited").ok();
     refused

@@ -305,6 +305,19 @@ fn checked(quota: QuotaArgs) -> Result<QuotaChange> {
     quota.max_size.or(quota.max_objects).map(|_| quota.into()).ok_or_else(|| usage("give --max-size or --max-objects"))
 }
 
+/// A client's timeout runs while the last megabytes of an upload are still in the sockets.
+fn low_bandwidth_warning(limit: u64) -> Option<String> {
+    const UPLOAD_RATE_MIN: u64 = 128 << 10;
+    const AWSCLI_UPLOADS: u64 = 10;
+    let uploads = (limit / UPLOAD_RATE_MIN).max(1);
+    (limit > 0 && uploads < AWSCLI_UPLOADS).then(|| {
+        format!(
+            "at this limit a client may time out if it uploads more parts at once than {uploads}; \
+             awscli uploads {AWSCLI_UPLOADS} unless `max_concurrent_requests` is set"
+        )
+    })
+}
+
 fn user(context: &Context, command: &UserCommand) -> Result<Report> {
     let update = |user: &str, change: UserChange| {
         with_catalog(context, async |it| it.update_user(user, change).await).map(Report::from)
@@ -326,7 +339,8 @@ fn user(context: &Context, command: &UserCommand) -> Result<Report> {
                 return Err(usage("give --max-size or --max-objects, or --request-limit or --bandwidth-limit"));
             }
             let quota = (*quota).into();
-            update(user, UserChange { disabled: None, quota, requests: *request_limit, bandwidth: *bandwidth_limit })
+            let change = UserChange { disabled: None, quota, requests: *request_limit, bandwidth: *bandwidth_limit };
+            Ok(update(user, change)?.remarks("warning", bandwidth_limit.and_then(low_bandwidth_warning)))
         }
         UserCommand::Disable(UserName { user }) => {
             update(user, UserChange { disabled: Some(true), ..UserChange::default() })

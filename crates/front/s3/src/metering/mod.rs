@@ -10,6 +10,7 @@ pub use access_log::AccessLog;
 pub use body::{Direction, MeteredBody};
 pub use counters::Accounts;
 
+use crate::call::header;
 use crate::error::Result;
 use access_log::Entry;
 use cairn_objects::Objects;
@@ -17,12 +18,18 @@ use cairn_objects::billing::traffic::Counter;
 use cairn_objects::catalog::User;
 use cairn_objects::rates::Limiter;
 use counters::Counters;
-use hyper::{Method, StatusCode};
+use hyper::{HeaderMap, Method, StatusCode};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// The AWS SDKs number their attempts, as in `attempt=2; max=3`.
+fn is_retry(headers: &HeaderMap) -> bool {
+    let mut fields = header(headers, "amz-sdk-request").unwrap_or_default().split(';');
+    fields.any(|field| field.trim().strip_prefix("attempt=").is_some_and(|number| number != "1"))
 }
 
 /// Who is billed for a request.
@@ -37,6 +44,7 @@ struct Payer {
 pub struct Exchange {
     pub id: u64,
     kind: Counter,
+    is_retry: bool,
     payer: OnceLock<Payer>,
     entry: OnceLock<Entry>,
     status: OnceLock<StatusCode>,
@@ -46,7 +54,7 @@ pub struct Exchange {
 }
 
 impl Exchange {
-    pub fn new(id: u64, method: &Method) -> Arc<Self> {
+    pub fn new(id: u64, method: &Method, headers: &HeaderMap) -> Arc<Self> {
         let kind = match *method {
             Method::PUT | Method::POST => Counter::Writes,
             Method::DELETE => Counter::Deletes,
@@ -55,6 +63,7 @@ impl Exchange {
         Arc::new(Self {
             id,
             kind,
+            is_retry: is_retry(headers),
             payer: OnceLock::new(),
             entry: OnceLock::new(),
             status: OnceLock::new(),
@@ -97,7 +106,7 @@ impl Exchange {
         let Some(limiter) = &self.payer.get_or_init(|| Payer { signer, counters, limiter }).limiter else {
             return Ok(());
         };
-        if !limiter.admit_request().await {
+        if !limiter.admit_request(self.is_retry).await {
             self.is_throttled.store(true, Relaxed);
             return Err(fail!(SlowDown, "the user's limit of requests or bandwidth is reached; reduce the rate"));
         }
