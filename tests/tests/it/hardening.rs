@@ -33,7 +33,7 @@ fn a_hardened_cluster_raises_nothing_and_its_backup_needs_the_password() {
     let auth = format!("auth-node -b {addr}");
     typed(&later, &auth, PASSWORD).must_fail("the password is disabled", 4, "wrong password");
     done(&first, "iscsi create -n open");
-    for line in ["iscsi start open", "nvme create open --start", "ha join --libvirt", "nbd serve any"] {
+    for line in ["iscsi start -t open", "nvme create open --start", "ha join --libvirt", "nbd serve any"] {
         typed(&first, line, "").must_fail(line, 1, "the cluster is hardened");
     }
     done(&first, "node accept-unsafe nvme");
