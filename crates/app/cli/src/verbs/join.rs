@@ -16,6 +16,7 @@ use cairn_command::facts::{Facts, Mark};
 use cairn_env_real::trust::Trust;
 use cairn_hosts::procedures::joining::{Host, Servers, StartConsole};
 use cairn_hosts::procedures::membership;
+use cairn_hosts::procedures::plan::Runner;
 use cairn_hosts::services::{Kind, Options, State};
 use cairn_hosts::units::Units;
 use cairn_types::Timestamp;
@@ -132,7 +133,9 @@ pub fn run(context: &Context, command: &JoinCommand) -> Result<Report> {
             let yes = host.store.yes;
             let host = Host::check(context, host.servers(), Some(addr))?.hardened(*hardened);
             run_procedure(context, false, yes, |run| {
-                host.create_cluster(&new_key, (!no_console).then_some(console), run)
+                // Without units the metadata server ends with the plan, and could not take the audit event later.
+                let audited: Runner<'_> = &|plan| run(plan).inspect(|()| cairn_command::audit::finish(&Ok(exit::DONE)));
+                host.create_cluster(&new_key, (!no_console).then_some(console), audited)
             })
         }
         JoinCommand::Invite { count, expires_in, role, rights } => {
