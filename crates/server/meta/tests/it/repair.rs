@@ -112,6 +112,11 @@ impl Cluster {
                 expected.disks.pop();
                 expected.version.0 += 1;
             }
+            if self.world.meta.level() >= network::LEVEL {
+                // The disks of unwritten copies follow those of the set.
+                expected.disks.truncate(expected.replicas.len());
+                expected.disks.extend(&new.disks[new.replicas.len()..]);
+            }
             assert_eq!(new, expected);
         }
         assert_eq!(needed, kept.into_iter().collect::<Vec<_>>());
@@ -132,6 +137,11 @@ impl Cluster {
             let current = entry.replicas.iter().filter(|replica| replica.role == ReplicaRole::Current).count();
             if current < usize::from(entry.minimum) {
                 return;
+            }
+            if entry.has_unwritten_copies() {
+                let request = MdsRequest::ChunkWrite { volume: self.volume, epoch: self.epoch, index };
+                self.world.call(self.session, request).unwrap();
+                continue;
             }
             let Some((cs, all)) = entry.replicas.iter().find_map(|replica| self.refusal(&entry, replica, index)) else {
                 let value = self.next_value;
