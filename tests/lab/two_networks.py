@@ -189,7 +189,8 @@ class Site:
         wait("the cluster is healthy", lambda: "healthy" in self.admin.run("stat").splitlines()[0])
 
     def alerts(self) -> list[str]:
-        return [alert["summary"] for alert in self.admin.read("alert list") if alert["rule"].startswith("network-")]
+        alerts = self.admin.read("alert list")["alerts"]
+        return [alert["summary"] for alert in alerts if alert["rule"].startswith("network-")]
 
     def preflight(self) -> list[str]:
         findings = json.loads(self.admin.attempt("-o json preflight").stdout)["findings"]
@@ -295,7 +296,7 @@ def repair(site: Site) -> None:
         time.sleep(15)
     rebuilt_size = len(site.guests[0].blocks) * BLOCK_SIZE
     before = sum(host.traffic("second") for host in site.hosts)
-    site.admin.run("volume set direct --replicas 4:2")
+    site.admin.run("volume set direct replicas=4:2")
 
     def has_rebuilt() -> bool:
         # Each byte counts at both ends.
