@@ -257,11 +257,15 @@ def ports(site: Site) -> None:
 
 
 def mtu(site: Site) -> None:
-    with site.undisturbed("with a wrong MTU at a port of node3"):
-        site.ip("link set node3second mtu 1000")
-        wait("an alert names node3", lambda: any("node3" in alert for alert in site.alerts()), 60)
-        site.ip("link set node3second mtu 1500")
-        wait("the alert ends", lambda: site.alerts() == [], 30)
+    for network in NETWORKS:
+        # A virtual port passes a batch of segments whatever its MTU.
+        for host in site.hosts:
+            host.ip(f"link set {network} gso_max_segs 1")
+        with site.undisturbed(f"with a wrong MTU at the {network} port of node3"):
+            site.ip(f"link set node3{network} mtu 1000")
+            wait("an alert names node3", lambda: any("node3" in alert for alert in site.alerts()), 60)
+            site.ip(f"link set node3{network} mtu 1500")
+            wait("the alert ends", lambda: site.alerts() == [], 30)
 
 
 def starts(site: Site) -> None:
