@@ -290,6 +290,18 @@ def starts(site: Site) -> None:
     print("servers, gateways and new hosts have started without the first network")
 
 
+def typos(site: Site) -> None:
+    swapped = "10.0.0.11=10.0.1.11 10.0.0.12=10.0.1.12 10.0.0.13=10.0.1.14 10.0.0.14=10.0.1.13 10.0.0.15=10.0.1.15"
+    for pairs in [swapped, "10.0.0.0/24=10.0.9.0/24"]:
+        with site.undisturbed("with wrong pairs"):
+            site.admin.run(f"network set {pairs}")
+            time.sleep(15)
+            alerts = site.alerts()
+            assert alerts and all(alert.startswith("node") and "second network" in alert for alert in alerts), alerts
+            site.admin.run(f"network set {PAIR}")
+            wait("the alerts end", lambda: site.alerts() == [], 30)
+
+
 def repair(site: Site) -> None:
     with site.undisturbed("with a repair network"):
         site.admin.run(f"network set {PAIR} --repair")
@@ -314,7 +326,7 @@ def repair(site: Site) -> None:
 
 
 def main() -> None:
-    parts = {part.__name__: part for part in [switches, ports, mtu, starts, repair]}
+    parts = {part.__name__: part for part in [switches, ports, mtu, starts, typos, repair]}
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("binary", type=Path)
     parser.add_argument("parts", nargs="*", default=list(parts), help=", ".join(parts))

@@ -10,7 +10,7 @@ pub(crate) use acceptor::accept_spare;
 
 use super::Side;
 use super::spare::StreamKey;
-use super::status::{Entry, SpareState};
+use super::status::{Entry, Hosts, SpareState};
 use crate::clock;
 use crate::tcp::{self, Stream};
 use crate::trust::Trust;
@@ -54,6 +54,7 @@ struct Keeper {
     trust: Arc<Trust>,
     key: StreamKey,
     ends: Cell<Ends>,
+    hosts: Cell<Hosts>,
     status: Entry,
     /// Notified again and again for as long as the link needs another connection.
     stalled: Notify,
@@ -76,19 +77,33 @@ impl Ends {
     fn of(socket: &std::net::TcpStream) -> io::Result<Self> {
         Ok(Self { own: socket.local_addr()?, peer: socket.peer_addr()? })
     }
+
+    fn hosts(self, trust: &Trust) -> Hosts {
+        let networks = &trust.roster().networks;
+        let first = |end: SocketAddr| networks.address_on(Side::First, end.ip()).unwrap_or(end.ip()).to_canonical();
+        Hosts { own: first(self.own), peer: first(self.peer) }
+    }
 }
 
 impl KeeperTask {
     /// Only the two ends of the link know `secret`. None for a link within one host, and for one that has ended.
     pub fn start(stream: &Arc<Stream>, trust: &Arc<Trust>, secret: &[u8], end: LinkEnd) -> Option<Self> {
         let ends = Ends::of(&stream.socket()).ok().filter(|ends| ends.own.ip() != ends.peer.ip())?;
+        let mut hosts = ends.hosts(trust);
+        if let LinkEnd::Dialer { addr, .. } = end
+            && addr.ip() != ends.peer.ip()
+        {
+            // If the pairs are wrong, the routing table still knows this host's first address.
+            hosts.own = super::own_address_toward(addr).unwrap_or(hosts.own);
+        }
         let is_dialer = matches!(end, LinkEnd::Dialer { .. });
         let keeper = Rc::new(Keeper {
             stream: Arc::clone(stream),
             trust: Arc::clone(trust),
             key: StreamKey::new(secret),
             ends: Cell::new(ends),
-            status: Entry::new(ends.own.ip().to_canonical(), ends.peer.ip().to_canonical(), is_dialer),
+            hosts: Cell::new(hosts),
+            status: Entry::new(hosts, is_dialer),
             stalled: Notify::new(),
             rated: Notify::new(),
             last_number: Cell::new(0),
@@ -161,17 +176,22 @@ impl Keeper {
         !info.is_window_closed() && waited >= STALL_TIME + info.round_trip() * STALL_ROUND_TRIPS
     }
 
-    /// The network that the link uses, if both hosts have two.
+    /// The network that the link uses, if both hosts have two and the pairs still have its addresses.
     fn side(&self) -> Option<Side> {
         let networks = &self.trust.roster().networks;
         let ends = self.ends.get();
-        networks.locate(ends.own.ip()).and(networks.locate(ends.peer.ip())).map(|(side, _)| side)
+        let hosts = self.hosts.get();
+        Side::BOTH.into_iter().find(|side| {
+            networks.address_on(*side, hosts.own) == Some(ends.own.ip().to_canonical())
+                && networks.address_on(*side, hosts.peer) == Some(ends.peer.ip().to_canonical())
+        })
     }
 
     fn set_spare(&self, spare: SpareState) {
         let side = self.side();
         self.stream.set_movable(side.is_some() || spare == SpareState::Ready);
         self.status.with(|link| {
+            link.hosts = self.hosts.get();
             link.side = side;
             link.spare = spare;
         });
@@ -184,7 +204,11 @@ impl Keeper {
             outcome => outcome?,
         };
         let socket = spare.into_std()?;
-        self.ends.set(Ends::of(&socket)?);
+        let ends = Ends::of(&socket)?;
+        self.ends.set(ends);
+        if matches!(self.trust.roster().networks.locate(ends.own.ip()), Some((Side::First, _))) {
+            self.hosts.set(ends.hosts(&self.trust));
+        }
         self.stream.resume(socket, peer_received)?;
         self.stream.resend();
         self.abandoned.borrow_mut().clear();

@@ -1,7 +1,7 @@
 //! What the links of this process see of both networks. It travels as gauges; format: `docs/formats/metrics.md`.
 
+use super::Side;
 use super::balance::{Balance, RATE_MIN};
-use super::{Side, first_address};
 use crate::clock;
 use cairn_types::{Duration, Instant};
 use std::collections::BTreeMap;
@@ -44,9 +44,15 @@ pub(super) enum SpareState {
     Lost,
 }
 
+/// The first addresses of both ends of a link. They outlast a change of the pairs.
+#[derive(Clone, Copy)]
+pub(super) struct Hosts {
+    pub own: IpAddr,
+    pub peer: IpAddr,
+}
+
 pub(super) struct LinkStatus {
-    own: IpAddr,
-    peer: IpAddr,
+    pub hosts: Hosts,
     is_dialer: bool,
     /// None for a link that has only one network.
     pub side: Option<Side>,
@@ -75,11 +81,10 @@ impl LinkStatus {
 }
 
 impl Entry {
-    pub fn new(own: IpAddr, peer: IpAddr, is_dialer: bool) -> Self {
+    pub fn new(hosts: Hosts, is_dialer: bool) -> Self {
         let table = &mut *table();
         table.last_key += 1;
-        let link =
-            LinkStatus { own, peer, is_dialer, side: None, spare: SpareState::Absent, rate: 0, rated: Instant(0) };
+        let link = LinkStatus { hosts, is_dialer, side: None, spare: SpareState::Absent, rate: 0, rated: Instant(0) };
         table.links.insert(table.last_key, link);
         Self(table.last_key)
     }
@@ -127,19 +132,19 @@ impl ProcessStatus {
         let mut own = None;
         for link in table().links.values() {
             let Some(side) = link.side else { continue };
-            own = Some(link.own);
+            own = Some(link.hosts.own);
             networks[side as usize].connections += 1;
             networks[side as usize].bytes_per_second += link.rate(now);
             let other = &mut networks[side.other() as usize];
             other.connections += u64::from(link.spare == SpareState::Ready);
             if link.spare == SpareState::Lost && other.lost_peers.len() < LOST_PEERS_MAX {
-                let peer = first_address(link.peer);
+                let peer = link.hosts.peer;
                 if !other.lost_peers.contains(&peer) {
                     other.lost_peers.push(peer);
                 }
             }
         }
-        Some(Self { process: *PROCESS, address: first_address(own?), networks })
+        Some(Self { process: *PROCESS, address: own?, networks })
     }
 
     pub(crate) fn write_gauges(&self, gauges: &mut BTreeMap<String, u64>) {

@@ -189,6 +189,21 @@ fn a_rebuild_moves_to_the_repair_network_and_returns_when_that_is_removed() {
 }
 
 #[test]
+fn a_link_returns_to_the_first_network_when_its_address_is_paired_with_another_host() {
+    run(async {
+        let mut link = Link::open(78, true).await;
+        link.add_network().await;
+        link.converse_until_on(Side::Second).await;
+        let pair = |first, second| AddressPair {
+            first: address(78, Side::First, first).into(),
+            second: address(78, Side::Second, second).into(),
+        };
+        link.configure(vec![pair(1, 1), pair(2, 3), pair(3, 2)]);
+        link.converse_until_on(Side::First).await;
+    });
+}
+
+#[test]
 fn a_greeting_is_accepted_once_and_only_with_the_key_of_its_link() {
     run(async {
         let mut link = Link::open(75, false).await;
