@@ -9,12 +9,9 @@ export type Qos = Record<string, number>;
 const LIMIT_ROWS: Record<string, string>[] = [
   { read_iops_limit: "Read IOPS", write_iops_limit: "Write IOPS" },
   { read_bandwidth_limit: "Read bandwidth", write_bandwidth_limit: "Write bandwidth" },
-  { iops_per_gib: "IOPS per GiB", read_iops_per_gib: "Read IOPS per GiB", write_iops_per_gib: "Write IOPS per GiB" },
-  {
-    bandwidth_per_gib: "Bandwidth per GiB",
-    read_bandwidth_per_gib: "Read bandwidth per GiB",
-    write_bandwidth_per_gib: "Write bandwidth per GiB",
-  },
+  { iops_per_gib: "IOPS per GiB", bandwidth_per_gib: "Bandwidth per GiB" },
+  { read_iops_per_gib: "Read IOPS per GiB", write_iops_per_gib: "Write IOPS per GiB" },
+  { read_bandwidth_per_gib: "Read bandwidth per GiB", write_bandwidth_per_gib: "Write bandwidth per GiB" },
   { burst_iops: "Burst IOPS", burst_bandwidth: "Burst bandwidth", burst_seconds: "Burst seconds" },
 ];
 const LIMITS = LIMIT_ROWS.flatMap((row) => Object.entries(row));
