@@ -14,6 +14,7 @@ Object.assign(process.env, { ODD, RULES: JSON.stringify([RULE]) });
 await shell(`set -e
   cairn volume create odd 1M --tag "customer=$ODD"
   cairn template create odd iops-limit=1234 bandwidth-limit=1234567 fast-tier=1 bandwidth-per-gib=1234567
+  cairn project create odd --quota 123456789 --template odd
   cairn backup target create odd "$CAIRN_QUICKSTART_DIR/$ODD"
   cairn directory create -p "/$ODD" --quota-bytes 123456789
   cairn backup policy create odd --keep daily=7 --tag "customer=$ODD" --directory "/$ODD" --bucket odd --all-buckets
@@ -47,6 +48,7 @@ const FORMS = [
   ["/exports/iscsi/odd", ["Access"]],
   ["/exports/nvme/odd", ["Access"]],
   ["/alerts/channels", ["Edit odd"]],
+  ["/security", ["Edit project odd"]],
   ["/users", ["Edit odd"]],
   ["/settings", ["Change mds.wd.offline_tout"]],
   ["/s3", ["Set redundancy"]],

@@ -11,6 +11,7 @@ import { Checkbox, useField } from "../../ui/fields";
 import { Empty, Loaded, Panel } from "../../ui/layout";
 import { type Columns, Table } from "../../ui/Table";
 import { useNewPassword } from "../access/Users";
+import { EditRights, describeAccess } from "./Rights";
 
 type Node = Schemas["ClusterNode"];
 type State = Schemas["LinkSecurity"];
@@ -26,6 +27,7 @@ const shortKey = ({ key }: Node) => key.slice(0, 16);
 const COLUMNS: Columns<Node> = [
   { title: "Host", cell: ({ name }) => name },
   { title: "Key", width: 170, cell: (node) => <code>{shortKey(node)}</code> },
+  { title: "Access", cell: describeAccess },
   {
     title: "State",
     width: 120,
@@ -40,13 +42,20 @@ const COLUMNS: Columns<Node> = [
   {
     title: "Actions",
     kind: "actions",
-    width: 90,
+    width: 150,
     cell: (node) =>
       !node.expelled_ns &&
       !node.local && (
-        <Action needs="admin" danger label={`Expel ${node.name}`} dialog={<Expel node={node} />}>
-          Expel
-        </Action>
+        <>
+          {node.role === "client" && (
+            <Action needs="admin" label={`Rights of ${node.name}`} dialog={<EditRights node={node} />}>
+              Rights
+            </Action>
+          )}
+          <Action needs="admin" danger label={`Expel ${node.name}`} dialog={<Expel node={node} />}>
+            Expel
+          </Action>
+        </>
       ),
   },
 ];
@@ -159,11 +168,16 @@ function DisablePassword() {
 
 function Expel({ node }: { node: Node }) {
   const force = useField(false);
+  const isClient = node.role === "client";
   return (
     <ActionDialog
       title={`Expel ${node.name}`}
       submit="Expel"
-      loses="All I/O of this host ends. The cluster password is disabled, and open invitations are cancelled."
+      loses={
+        isClient
+          ? "All I/O of this host ends."
+          : "All I/O of this host ends. The cluster password is disabled, and open invitations are cancelled."
+      }
       confirmWord={node.name}
       command={cairn("node expel", [shortKey(node)], { force: force.value })}
       seen={seenAt("/security#nodes", node, "key", "name", "expelled_ns")}
@@ -173,7 +187,7 @@ function Expel({ node }: { node: Node }) {
         return `Expelled ${node.name}.`;
       }}
     >
-      <Checkbox label="Expel it even if it runs servers" {...force} />
+      {!isClient && <Checkbox label="Expel it even if it runs servers" {...force} />}
     </ActionDialog>
   );
 }

@@ -6,6 +6,7 @@ import { Hardening } from "./Hardening";
 import { Invite } from "./Invite";
 import { Keys } from "./Keys";
 import { Nodes } from "./Nodes";
+import { Projects } from "./Projects";
 
 export function Security() {
   const invite = (
@@ -16,6 +17,7 @@ export function Security() {
   return (
     <Page title="Security" actions={invite}>
       <Nodes />
+      <Projects />
       <Hardening />
       <Keys />
     </Page>

@@ -1,0 +1,120 @@
+// Projects: the sets of volumes to which client hosts are limited.
+
+import { type Schemas, api, call, everything, useLive } from "../../api/client";
+import { route, seenAt } from "../../api/seen";
+import { cairn } from "../../lib/command";
+import { bytes, count, exactSize, listText, parseList, parseSize } from "../../lib/format";
+import { Action, ActionDialog } from "../../ui/dialogs";
+import { None } from "../../ui/display";
+import { TextField, useField } from "../../ui/fields";
+import { Empty, Loaded, Panel } from "../../ui/layout";
+import { type Columns, Table } from "../../ui/Table";
+
+type Project = Schemas["Project"];
+
+const COLUMNS: Columns<Project> = [
+  { title: "Name", cell: ({ name }) => name },
+  { title: "Volumes", width: 100, cell: ({ volumes }) => count(volumes) },
+  { title: "Size", width: 110, cell: ({ size }) => bytes(size) },
+  { title: "Quota", width: 110, cell: ({ quota }) => (quota ? bytes(quota) : <None />) },
+  {
+    title: "Actions",
+    kind: "actions",
+    width: 130,
+    cell: (project) => (
+      <>
+        <Action needs="admin" label={`Edit project ${project.name}`} dialog={<EditProject project={project} />}>
+          Edit
+        </Action>
+        <Action needs="admin" danger label={`Delete project ${project.name}`} dialog={<Delete project={project} />}>
+          Delete
+        </Action>
+      </>
+    ),
+  },
+];
+
+export const useProjects = () =>
+  useLive(["projects"], ["events", "volumes"], () => everything((page) => api.GET("/projects", page)));
+
+const seenProject = (project: Project) =>
+  seenAt(route`/projects/${project.name}`, project, "name", "quota", "keys", "templates");
+
+export function Projects() {
+  const create = (
+    <Action needs="admin" dialog={<EditProject />}>
+      Create project
+    </Action>
+  );
+  const empty = <Empty title="No projects">A client host reaches only the volumes of its projects.</Empty>;
+  return (
+    <Panel title="Projects" aside={create}>
+      <Loaded query={useProjects()}>
+        {(rows) => <Table label="Projects" columns={COLUMNS} rows={rows} rowKey={({ name }) => name} empty={empty} />}
+      </Loaded>
+    </Panel>
+  );
+}
+
+/** The values of an option that replaces a list. An empty name empties it. */
+function replacing(old: string[] | undefined, names: string[]): string[] {
+  return old?.length && names.length === 0 ? [""] : names;
+}
+
+function EditProject({ project }: { project?: Project }) {
+  const field = useField(project?.name ?? "");
+  const quota = useField(project?.quota ? exactSize(project.quota) : "");
+  const keys = useField(listText(project?.keys));
+  const templates = useField(listText(project?.templates));
+  const name = field.value;
+  const body = {
+    quota: parseSize(quota.value || "0"),
+    keys: parseList(keys.value),
+    templates: parseList(templates.value),
+  };
+  return (
+    <ActionDialog
+      title={project ? `Edit project ${name}` : "Create a project"}
+      submit={project ? "Save" : "Create"}
+      blocked={(name === "" && "Enter a name.") || (body.quota === undefined && "Enter a size such as 10T.")}
+      command={cairn(project ? "project set" : "project create", [name || "NAME"], {
+        quota: body.quota ? exactSize(body.quota) : project && "0",
+        key: replacing(project?.keys, body.keys),
+        template: replacing(project?.templates, body.templates),
+      })}
+      seen={project && seenProject(project)}
+      edits={project && body}
+      run={async (headers) => {
+        if (project) await call(api.PATCH("/projects/{name}", { params: { path: { name } }, body, headers }));
+        else await call(api.POST("/projects", { body: { name, ...body } }));
+        return `Saved project ${name}.`;
+      }}
+    >
+      {!project && <TextField label="Name" {...field} />}
+      <TextField label="Quota" hint="For the sum of its volumes' sizes. Empty for no limit." {...quota} />
+      <TextField label="Encryption keys" hint="Those that its hosts may use, separated by commas." {...keys} />
+      <TextField label="Templates" hint="Those that its hosts may use, separated by commas." {...templates} />
+      <p>
+        The tag <code>cairn.project={name || "NAME"}</code> puts a volume into this project.
+      </p>
+    </ActionDialog>
+  );
+}
+
+function Delete({ project }: { project: Project }) {
+  const { name } = project;
+  return (
+    <ActionDialog
+      title={`Delete project ${name}`}
+      submit="Delete"
+      loses="Client hosts lose their rights in this project."
+      blocked={project.volumes > 0 && "It still has volumes."}
+      command={cairn("project delete", [name])}
+      seen={seenProject(project)}
+      run={async (headers) => {
+        await call(api.DELETE("/projects/{name}", { params: { path: { name } }, headers }));
+        return `Deleted project ${name}.`;
+      }}
+    />
+  );
+}
