@@ -24,7 +24,8 @@ fn a_client_joins_with_one_command_and_reaches_only_its_project() {
     admin.done(&["volume", "create", "foreign", "16M", "--replicas", "1"]);
     admin.done(&["project", "create", "pve", "--quota", "32M"]);
     let token = admin.done(&["node", "invite", "--role", "client", "--manage", "pve"]);
-    client.done(&["node", "join", token.trim()]);
+    let joined = client.cairn(&["node", "join", token.trim()]);
+    assert_eq!(joined.text().trim(), "this host has joined cluster hand");
     let cluster_key = |name: &str| std::fs::read(scratch.path().join(name).join("clusters/hand/auth_digest.key"));
     assert_ne!(cluster_key("admin").expect("read a key"), cluster_key("client").expect("read a key"));
 
@@ -37,6 +38,14 @@ fn a_client_joins_with_one_command_and_reaches_only_its_project() {
     let mut block = [0; 4096];
     serve(&mut client, scratch.path(), "copy").read_at(&mut block, 0).expect("read the clone");
     assert_eq!(block, [1; 4096]);
+    client.done(&["snapshot", "delete", "disk@first", "--yes"]);
+    client.done(&["job", "list"]);
+
+    let secret = "echo 0123456789abcdefghijklmnopqrstuvwxyz";
+    admin.done(&["key", "create", "k", "--command", secret]);
+    assert_eq!(client.json(&["key", "list"]), serde_json::json!([]));
+    admin.done(&["project", "set", "pve", "--key", "k"]);
+    client.done(&["key", "load", "k", "--command", secret]);
 
     client.cairn(&["volume", "create", "more", "16M", "--replicas", "1"]).must_fail("too large", 1, "quota");
     client.cairn(&["volume", "show", "foreign"]).must_fail("a foreign volume", 1, "does not exist");
@@ -49,4 +58,7 @@ fn a_client_joins_with_one_command_and_reaches_only_its_project() {
     admin.done(&["node", "ungrant", key, "pve"]);
     poll("its writes fail", HANGS, || disk.write_durable_at(&[3; 4096], 0).err());
     assert_eq!(admin.json(&["node", "expel", key, "--yes"])["password"], "initial");
+    let token = admin.done(&["node", "invite", "--role", "client", "--read", "pve"]);
+    client.done(&["node", "join", token.trim()]);
+    client.done(&["volume", "show", "disk"]);
 }

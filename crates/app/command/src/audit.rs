@@ -56,6 +56,11 @@ pub fn arm(change: Change) {
     state().armed = Some(change);
 }
 
+/// Leaves the event of this command to the metadata servers.
+pub fn disarm() {
+    state().armed = None;
+}
+
 /// Adds an effect that the words of the command do not show to its event. `text` continues the sentence about it.
 pub fn note(text: String) {
     state().note = Some(text);

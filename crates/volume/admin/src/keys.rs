@@ -88,7 +88,10 @@ pub async fn list_counted(local: &Local, files_max: usize) -> Result<Vec<Encrypt
     let count =
         |id: &str| details.iter().filter(|volume| volume.tags.get(KEY_TAG).is_some_and(|key| key == id)).count();
     let mut keys = list(&store(local), count).await?;
-    add_users(local, &mut keys, files_max).await.map(|()| keys)
+    if !local.client.trust().is_limited() {
+        add_users(local, &mut keys, files_max).await?;
+    }
+    Ok(keys)
 }
 
 /// Commits `batch` together with a new key.
@@ -182,7 +185,7 @@ pub async fn load_with(local: &Local, name: &str, source: &SecretSource, force: 
         }
         imported::check_change(&current, known, &key, &master, force)?;
         replace(&store, &key, &master, revision).await?;
-    } else if !fingerprint::check(&store, &key, &master).await? {
+    } else if !fingerprint::check(&store, &key, &master).await? && !local.client.trust().is_limited() {
         store.commit(fingerprint::put(Batch::new(), &key.id, &master)).await?;
     }
     save(local, &key, source).await.map(|()| is_replaced)

@@ -32,7 +32,7 @@ const KEY_PREFIX_MIN: usize = 8;
 pub struct LinkSecurity {
     /// Whether connections without TLS are refused.
     pub tls: bool,
-    /// The state of the cluster password: `initial`, `changed` or `disabled`.
+    /// The state of the cluster password: `initial`, `changed` or `disabled`. A client host gets `unknown`.
     pub password: &'static str,
     /// Number of invitations that can still be used.
     pub invitations: u64,
@@ -116,7 +116,9 @@ pub async fn status(local: &Local) -> Result<LinkSecurity> {
     let roster = roster::read(&local.client).await?;
     let clients = if roster.limited.is_empty() { Vec::new() } else { projects::hosts(local).await? };
     let mut state = describe(local, roster);
-    if !trust.is_limited() && local.cluster.has_layers().await? {
+    if trust.is_limited() {
+        state.password = "unknown";
+    } else if local.cluster.has_layers().await? {
         let store = cairn_service::Handle::attach(&local.client, &local.cluster).store();
         let mut known = store.list::<records::KnownHost>(records::KNOWN).await?;
         known.retain(|host| host.value.removed);

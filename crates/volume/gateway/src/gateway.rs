@@ -290,6 +290,11 @@ impl Gateway {
         port: Option<PortIdentity>,
     ) -> LocalBoxFuture<'a, Result<Self, Error>> {
         Box::pin(async move {
+            // Other gateways would refuse its links, and their I/O would wait for ever.
+            if local.client.trust().is_limited() {
+                let text = "this host is limited to projects, so it cannot share a volume with other hosts";
+                return Err(cairn_wire::mds::MdsError::Refused(text.to_owned()).into());
+            }
             let GatewayOptions { protocol, portals, link_ip } = options;
             let site = Site::new(local);
             let store = site.store.clone();

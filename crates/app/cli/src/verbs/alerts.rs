@@ -45,6 +45,10 @@ pub struct Details {
 impl Details {
     /// Asks the cluster. If it stops answering, the summary is still shown, without the details.
     pub async fn fetch(client: &LocalClient, stat: &ClusterStat) -> Self {
+        if client.trust().is_limited() {
+            eprintln!("note: a client host sees no events, quota or I/O figures of the cluster");
+            return Self::default();
+        }
         Self::try_fetch(client, stat).await.unwrap_or_else(|error| {
             eprintln!("warning: could not read events and placements: {error:#}");
             Self::default()

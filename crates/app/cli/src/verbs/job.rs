@@ -78,6 +78,10 @@ pub fn run(context: &Context, verb: &JobVerb) -> Result<Report> {
 
 async fn carry_out(local @ Local { client, cluster }: &Local, verb: &JobVerb, is_remote: bool) -> Result<Report> {
     match verb {
+        JobVerb::List { unfinished } if client.trust().is_limited() => {
+            let jobs = Vec::from_iter(cluster.jobs(*unfinished).await?.iter().map(Job::from));
+            Ok(Report::new(jobs, |jobs| print_many(&jobs)))
+        }
         JobVerb::List { unfinished } => {
             let mut jobs = jobs::list(cluster, *unfinished).await?;
             jobs.retain(|job| !(is_remote && job.is_maintenance()));
@@ -243,7 +247,10 @@ pub(super) async fn missing_agent(cluster: &Cluster, stat: &ClusterStat) -> Resu
 }
 
 pub(super) async fn warn_without_agent(client: &LocalClient, cluster: &Cluster) -> Result<()> {
-    if let Some(line) = missing_agent(cluster, &crate::context::stat(client).await?).await? {
+    // A client host does not see the sessions of agents.
+    if !client.trust().is_limited()
+        && let Some(line) = missing_agent(cluster, &crate::context::stat(client).await?).await?
+    {
         eprintln!("note: {line}");
     }
     Ok(())

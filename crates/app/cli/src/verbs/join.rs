@@ -163,6 +163,8 @@ pub fn run(context: &Context, command: &JoinCommand) -> Result<Report> {
                 if *mds || replaces.is_some() || !host.disk.is_empty() {
                     return Err(usage("a client runs no server; leave out --mds, --disk and --replaces"));
                 }
+                // An invitation may not write to the audit log.
+                cairn_command::audit::disarm();
                 return token.iter().try_for_each(|token| authenticate(context, token)).map(Report::from);
             }
             if *no_mds && host.disk.is_empty() {

@@ -243,7 +243,9 @@ async fn list_with_users(local: &Local, files_max: usize) -> Result<Vec<Encrypti
     if keys.iter().any(|key| key.may_have_files) {
         eprintln!("note: not all files were examined for their keys; `cairn key list --all-files` does that");
     }
-    catalog(local).add_key_users(&mut keys).await?;
+    if !local.client.trust().is_limited() {
+        catalog(local).add_key_users(&mut keys).await?;
+    }
     Ok(keys)
 }
 

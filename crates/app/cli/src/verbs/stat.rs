@@ -20,6 +20,9 @@ use std::collections::BTreeMap;
 /// The figures besides the summary. If the cluster stops answering, the summary is still shown without them.
 async fn status(client: &LocalClient, cluster: &Cluster, mut stat: ClusterStat) -> Status {
     let fetch = async {
+        if client.trust().is_limited() {
+            return Ok((Collector::default().snapshot(&stat), None, 0));
+        }
         let figures = Snapshot::fetch(&Handle::attach(client, cluster), &stat).await?;
         let history = client.call(MdsRequest::VolumeGet { name: cairn_metrics::HISTORY_VOLUME.to_owned() }).await;
         let unlisted = cairn_admin::volumes::count_unlisted(cluster).await? + u64::from(history.is_ok());

@@ -270,6 +270,21 @@ fn a_limited_host_has_neither_the_session_of_another_nor_the_id_of_a_server() {
 }
 
 #[test]
+fn a_limited_host_does_not_pass_for_an_agent() {
+    let mut site = Site::new();
+    let open = MdsRequest::SessionOpen {
+        kind: SessionKind::Client,
+        host: HostId([2; 16]),
+        host_name: String::new(),
+        purpose: cairn_wire::mds::jobs::AGENT_PURPOSE.into(),
+        nonce: 1,
+    };
+    let Ok(MdsReply::Session { client, .. }) = site.by_client(open) else { panic!("no session") };
+    let MdsReply::Stat(stat) = site.by_admin(MdsRequest::Stat) else { panic!("no summary") };
+    assert_eq!(stat.clients.iter().find(|session| session.client == client).unwrap().purpose, "limited agent");
+}
+
+#[test]
 fn an_invitation_has_no_right_and_is_redeemed_once() {
     let mut site = Site::new();
     let link = LinkId(LIMITED.0 + 1);

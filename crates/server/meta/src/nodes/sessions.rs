@@ -134,6 +134,8 @@ impl SessionHandler<'_> {
             None => {
                 let client = ClientId(self.tx.globals.next_client);
                 self.tx.globals.next_client += 1;
+                // Agents and other services are recognized by their purpose, and some may exceed the capacity quota.
+                let purpose = if key.is_some() { format!("limited {purpose}") } else { purpose };
                 let session = Session {
                     kind,
                     host,

@@ -39,7 +39,7 @@ enum Subject {
     KeyName,
     /// A random id. The record belongs to the host that has written it.
     Writer,
-    /// The guards of volume operations list these records, and find none.
+    /// Operations on volumes and keys look for these records, and find none.
     Hidden,
 }
 
@@ -73,6 +73,7 @@ const RULES: &[Rule] = &[
     ("attach-fences/", Subject::HostAndGlobalId, Some((Use, Shape::Fence))),
     ("csi/publication/", Subject::GlobalId, None),
     ("encryption/keys/", Subject::KeyId, None),
+    ("encryption/fingerprints/", Subject::KeyId, None),
     ("encryption/names/", Subject::KeyName, None),
     ("encryption/deleting/", Subject::KeyId, Some((Manage, Shape::Absent))),
     ("encryption/loaded/", Subject::KeyId, Some((Read, Shape::Loaded))),
@@ -80,11 +81,15 @@ const RULES: &[Rule] = &[
     ("served/", Subject::Writer, Some((Read, Shape::Served))),
     (IMAGES, Subject::Writer, Some((Read, Shape::Transfer))),
     ("encryption/deleted/", Subject::Hidden, None),
+    ("encryption/imported/", Subject::Hidden, None),
+    ("encryption/s3", Subject::Hidden, None),
+    ("encryption/secrets", Subject::Hidden, None),
     ("iscsi/targets/", Subject::Hidden, None),
     ("nvme/subsystems/", Subject::Hidden, None),
     ("ha/state/group/", Subject::Hidden, None),
     ("bridge/export/", Subject::Hidden, None),
     ("bridge/peer/", Subject::Hidden, None),
+    ("backup/jobs/", Subject::Hidden, None),
     ("backup/outcomes/", Subject::Hidden, None),
     ("backup-log/damage/", Subject::Hidden, None),
     ("backup-log/newest/", Subject::Hidden, None),

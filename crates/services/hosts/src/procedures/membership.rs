@@ -35,7 +35,14 @@ pub fn has_joined(context: &dyn HostContext, token: &Token) -> Result<bool> {
         return Ok(false);
     }
     let known = Trust::of(&context.key()?)?.roster().cluster.clone();
-    match context.block_on(async |client| Ok(client.cluster())) {
+    let reached = context.block_on(async |client| {
+        // The handshakes learn of an expulsion a moment later than the calls.
+        if client.trust().is_limited() {
+            cairn_admin::cluster::stat(&client).await?;
+        }
+        Ok(client.cluster())
+    });
+    match reached {
         Ok(cluster) if cluster == Some(token.cluster) => Ok(true),
         Err(_) if known == token.cluster.to_string() => Ok(false),
         _ => bail!(
