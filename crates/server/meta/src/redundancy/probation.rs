@@ -286,7 +286,9 @@ pub(crate) fn spare_for(
     members: &[CsId],
     policy: &Policy,
 ) -> Option<CsId> {
-    let excluded: Vec<CsId> = fleet.avoided().chain(stripes::health::barred_for(tx, fleet, chunk)).collect();
+    let mut excluded: Vec<CsId> = fleet.avoided().chain(stripes::health::barred_for(tx, fleet, chunk)).collect();
+    // A server that a client does not reach may be replaced before it is recorded as one to avoid.
+    excluded.push(slow);
     let tier = fleet.servers[&slow].tier;
     let usual = chunks::placement_request(tx, chunk.id, policy, false);
     let request = PlacementRequest { count: 1, strict_domain: true, members, ..usual.only_on(tier) };
