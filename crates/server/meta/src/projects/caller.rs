@@ -7,6 +7,7 @@ use crate::state::Meta;
 use crate::storage::keys;
 use crate::storage::versioned::{Cut, DataRole, Layer};
 use crate::tx::Tx;
+use crate::volume::leases;
 use cairn_types::{ClientId, LayerId, VolumeId};
 use cairn_wire::mds::MdsError;
 use cairn_wire::mds::layers::LayerState;
@@ -41,6 +42,7 @@ impl<'a> Caller<'a> {
             _ if self.host.is_none() => Err(MdsError::Refused("this host has not joined, or was expelled".into())),
             Need::Host => Ok(()),
             Need::Volume(volume, right) => self.check_right(Some(volume), right, &volume),
+            Need::Data(data) if self.holds_freed(data) => Ok(()),
             Need::Data(data) => self.check_right(writer_of(tx, data), Right::Use, &data),
             Need::Snapshot(id, right) => {
                 self.check_right(layers::layer(tx, id).ok().map(|layer| layer.volume), right, &"the snapshot")
@@ -103,7 +105,17 @@ impl<'a> Caller<'a> {
     }
 
     pub fn writes_data(&self, data: VolumeId) -> bool {
-        writer_of(self.tx(), data).is_some_and(|volume| self.may(volume, Right::Use))
+        writer_of(self.tx(), data).is_some_and(|volume| self.may(volume, Right::Use)) || self.holds_freed(data)
+    }
+
+    /// An aborted cut or a merge frees a data volume under its holder, and it is then in no project. A holder that was
+    /// refused would take its lease for lost and never release it, so the chunks would stay.
+    fn holds_freed(&self, data: VolumeId) -> bool {
+        let Ok(inode) = leases::volume_inode(self.tx(), data) else { return false };
+        inode.is_hidden()
+            && inode.nlink == 0
+            && inode.lease.holders().any(|holder| self.owns(holder))
+            && !self.projects(Right::Use).is_empty()
     }
 
     pub fn reads_data(&self, data: VolumeId) -> bool {
