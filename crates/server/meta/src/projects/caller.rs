@@ -120,7 +120,7 @@ impl<'a> Caller<'a> {
 
     pub fn reads_data(&self, data: VolumeId) -> bool {
         match layers::role(self.tx(), data) {
-            None => self.may(data, Right::Read),
+            None => self.may(data, Right::Read) || self.holds_freed(data),
             Some(DataRole::NextHead(volume)) => self.may(volume, Right::Read),
             Some(DataRole::Layer(layer)) => self.reads_layer(layer),
             Some(DataRole::Shard(sealed, _)) => self.reads_data(sealed),
