@@ -109,9 +109,8 @@ def settings(site: Site) -> None:
     limits = ["mds.wd.max_offline_cs=3", "mds.wd.max_offline_cs_hosts=3"]
     for pair in [*limits, "gen.capacity_quota=100G", "mds.rebalance.gap=100"]:
         changes(host, f"cairn config set {pair}", "cairn config list")
-    accept = printed(host, "accept-unsafe", "unsafe-setting")
     for setting in ("no-trash", "s3-http", "iscsi-no-chap", "nvme", "nbd-tcp"):
-        follow(host, accept.replace("SETTING", setting))
+        follow(host, f"cairn node accept-unsafe {setting}")
     follow(host, printed(host, "node harden", "unsafe-setting"))
     ends(host, "unsafe-setting")
     follow(host, "cairn node password", "another password\n")

@@ -69,7 +69,7 @@ function Accept() {
         return undo.value ? `No longer accepts ${setting}.` : `Accepted ${setting}.`;
       }}
     >
-      <TextField label="Setting" required hint="As the alert or the refusal names it, such as nvme" {...name} />
+      <TextField label="Setting" hint="As the alert or the refusal names it, such as nvme" {...name} />
       <Checkbox label="No longer accept it" {...undo} />
     </ActionDialog>
   );

@@ -17,9 +17,7 @@ pub(super) fn unsafe_settings(view: &View) -> Vec<Condition> {
     let plain = gateways.filter(|gateway| gateway.certificate.is_none() && !gateway.address.ip().is_loopback());
     audit.add(UnsafeSetting::S3_HTTP, plain.map(|gateway| gateway.host.clone()).collect());
     audit.found.retain(|(setting, _)| !audit.hardening.accepts(*setting));
-    if audit.found.is_empty() {
-        return Vec::new();
-    }
+    let Some(example) = audit.found.last().map(|(setting, _)| setting.name) else { return Vec::new() };
 
     let names = Vec::from_iter(audit.found.iter().map(|(setting, _)| setting.name)).join(", ");
     let sentences = audit.found.into_iter().map(|(setting, things)| {
@@ -29,6 +27,6 @@ pub(super) fn unsafe_settings(view: &View) -> Vec<Condition> {
     let cause = Vec::from_iter(sentences).join(" ");
     let finding = Finding::new(Warning, cause, "Nothing has failed, but an intruder or a mistake can do more harm.")
         .run("cairn node harden", "Switch on TLS and the trash, wrap the secrets, and disable the password")
-        .run("cairn node accept-unsafe SETTING", "Keep a setting, without this alert");
+        .run(format!("cairn node accept-unsafe {example}"), "Or keep a setting, such as this one, without the alert");
     Condition::of_cluster(format!("The cluster has unsafe settings: {names}"), finding)
 }

@@ -1,5 +1,7 @@
 use crate::verbs::fixtures::{cluster, cs};
 use cairn_admin::clocks::{ClockReport, WrongClock};
+use cairn_admin::hardening::{Audit, UnsafeSetting};
+use cairn_admin::network::paths::LostPath;
 use cairn_admin::network::{NetworkFault, NetworkReport, ProbeResult, WaitingClient};
 use cairn_alerts::{FailingChannel, Figures, Finding, Latency, RULES, Shortfall, Subject, Timeline, View};
 use cairn_types::{CsId, HostId, LayerId, Level, MdsId, Timestamp, VolumeId};
@@ -24,7 +26,10 @@ fn troubled_network() -> NetworkReport {
     };
     let faults = vec![fault(&["a b"], ProbeResult::LargePacketsLost), fault(&["c", "d"], ProbeResult::Refused)];
     let client = WaitingClient { host: "a b".into(), purpose: "nbd".into(), subject: "vm 1".into(), seconds: 31 };
-    NetworkReport { faults, waiting: vec![client], ..NetworkReport::default() }
+    let path = LostPath { host: "a b".into(), network: "second", address: "10.0.1.1".into(), cause: "why".into() };
+    let mut report = NetworkReport { faults, waiting: vec![client], ..NetworkReport::default() };
+    report.second.get_or_insert_default().lost.push(path);
+    report
 }
 
 /// A fenced node with a dead link, and a failed group with a stray of each kind.
@@ -96,7 +101,7 @@ fn troubled() -> View {
     };
     let slow = Latency { read_us: 2e6, write_us: 0.0 };
     View {
-        audit: None,
+        audit: Some(Audit { found: vec![(UnsafeSetting::NVME, vec!["a b".into()])], ..Audit::default() }),
         repair_warning: Some("why".into()),
         stat,
         timeline: Timeline { events, ..Timeline::default() },
