@@ -36,7 +36,7 @@ use crate::io::{Io, LinkUse};
 use crate::read_pace::{Asked, ReadPace};
 use crate::timers::Timer;
 use cairn_stdx::{limit, planted};
-use cairn_types::{ClientId, CsId, Duration, HostId, Instant, Level};
+use cairn_types::{ClientId, CsId, Duration, HostId, Instant, Level, NodeId};
 use cairn_wire::cs::{CsError, CsReply, CsRequest, GOODBYE_ID};
 use cairn_wire::data::{DataReply, DataStatus, LINK_WINDOW};
 use cairn_wire::flow::{Ticket, Window};
@@ -643,7 +643,19 @@ impl Servers {
     }
 
     /// The link is authenticated: say hello.
-    pub(crate) fn on_up(&mut self, io: &mut Io<'_>, number: u32, link: LinkId, level: Level) {
+    pub(crate) fn on_up(&mut self, io: &mut Io<'_>, number: u32, link: LinkId, peer: NodeId, level: Level) {
+        let wanted = self.at(number).cs;
+        // An outdated address or a wrong address pair can lead to another server. A new one names itself as zero.
+        if let NodeId::Cs(found) = peer
+            && found != wanted
+            && found != CsId(0)
+        {
+            if (self.at(number).attempts + 1).is_power_of_two() {
+                io.out.log.push(format!("{found} answers at an address of {wanted}"));
+            }
+            io.close(link);
+            return self.on_link_down(io, number, link, "another server has its address");
+        }
         if self.at(number).redial.take(link).is_some() {
             self.on_second_link(io, number, link);
         }

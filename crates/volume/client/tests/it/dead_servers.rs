@@ -135,3 +135,19 @@ fn writes_go_on_within_five_seconds_whichever_server_freezes() {
         check(&mut world, client, handle, 2);
     }
 }
+
+#[test]
+fn a_server_that_answers_at_the_address_of_another_gets_none_of_its_replicas() {
+    let mut world = World::new(239, 3);
+    world.misrouted.insert(1, 2);
+    let client = world.add_client();
+    let volume = world.create_volume(client, "disk", 16 << 20, "3:3");
+    let handle = world.open(client, volume);
+    let write = world.submit(client, handle, BlockOp::Write { offset: 0, data: Buf::copy_from(&[9; 4096]), fua: true });
+    world.until(5 * SECOND, |world| world.log.iter().any(|line| line.contains("answers at an address of")));
+    world.run_for(100 * MS);
+    assert!(!world.is_done(write), "only two of three servers are reached");
+    world.misrouted.clear();
+    world.finish(write, 40 * SECOND).unwrap();
+    assert_eq!(world.read(client, handle, 0, 4096).unwrap(), [9; 4096]);
+}

@@ -213,6 +213,8 @@ pub struct World {
     pub reads_nothing: Option<usize>,
     /// So many answers without data of the chunk server there say the same.
     pub misreads: BTreeMap<usize, u32>,
+    /// New connections to the first place arrive at the second.
+    pub misrouted: BTreeMap<usize, usize>,
     next_conn: u64,
     pub outcomes: Rc<RefCell<Outcomes>>,
     pub notices: Vec<(usize, Notice)>,
@@ -253,6 +255,7 @@ impl World {
             flips: BTreeMap::new(),
             reads_nothing: None,
             misreads: BTreeMap::new(),
+            misrouted: BTreeMap::new(),
             next_conn: 0,
             outcomes: Rc::default(),
             notices: Vec::new(),
@@ -479,6 +482,7 @@ impl World {
                     self.log.push(format!("{:.6} {place} connects to {addr}", self.now as f64 / 1e9));
                 }
                 let to = self.places.iter().position(|p| p.addr == addr).expect("an address of the world");
+                let to = self.misrouted.get(&to).copied().unwrap_or(to);
                 let blocked = self.cut.contains(&(place, to)) || self.cut.contains(&(to, place));
                 let incarnation = self.places[place].incarnation;
                 if blocked || self.places[to].process.is_none() {
