@@ -52,13 +52,13 @@ use crate::links::{Caller, LinkIds, Links};
 use admission::Admission;
 use cairn_stdx::Rng;
 use cairn_store::{Notice, OpenError, OpenReport, Store, StoreError, StoreReply};
-use cairn_types::{ChunkId, ClusterId, CsId, Duration, Instant, Level, format_size};
+use cairn_types::{ChunkId, ClusterId, CsId, Duration, Instant, Level, NodeId, format_size};
 use cairn_wire::data::DataStatus;
 use cairn_wire::flow::Transfer;
 use cairn_wire::mds::{CsFlags, Location};
 use cairn_wire::pass::{Claim, HostKey};
 use cairn_wire::reach::ECHO_ID;
-use cairn_wire::{DiskIndex, Effects, Event, Frame, FrameKind, LinkId, NetEvent, Now, Process};
+use cairn_wire::{DiskIndex, Effects, Event, Frame, FrameKind, LinkId, NetEffect, NetEvent, Now, Process};
 use check::Checks;
 use data::DataCall;
 use flush::Flushes;
@@ -356,6 +356,10 @@ impl CsCore {
         match event {
             _ if self.mds.is_probe(event.link()) => self.mds.on_probe_event(now.mono, &event, out),
             NetEvent::Up { link, peer, .. } if link.is_accepted() => self.links.up(link, peer),
+            NetEvent::Up { link, peer: NodeId::Cs(found), .. } if self.peers.is_misrouted(link, found) => {
+                out.net.push(NetEffect::Close { link });
+                self.on_peer_down(now, link, &format!("{found} answers at its address"), out);
+            }
             NetEvent::Up { link, level, .. } => {
                 if !self.mds.on_link_up(now, link, level, out) {
                     self.on_peer_up(now, link, level, out);

@@ -3,7 +3,7 @@
 use super::CHECKED_MAX;
 use crate::links::LinkIds;
 use cairn_stdx::planted;
-use cairn_types::{BLOCK_SIZE, ChunkId, ChunkVersion, Duration, Epoch, Instant, Level, Sequence, VolumeId};
+use cairn_types::{BLOCK_SIZE, ChunkId, ChunkVersion, CsId, Duration, Epoch, Instant, Level, Sequence, VolumeId};
 use cairn_wire::cs::CsRequest;
 use cairn_wire::data::{DataOp, DataRequest, FLAG_REPAIR, LINK_WINDOW};
 use cairn_wire::flow::{Ticket, Transfer, Window};
@@ -62,6 +62,8 @@ pub(super) enum Incoming {
 }
 
 struct Peer {
+    /// The server for which the link was opened.
+    cs: CsId,
     addr: SocketAddr,
     begun: Instant,
     up: bool,
@@ -146,6 +148,7 @@ impl Peers {
         &mut self,
         link_ids: &mut LinkIds,
         now: Now,
+        cs: CsId,
         addr: SocketAddr,
         out: &mut Effects,
     ) -> Option<LinkId> {
@@ -156,9 +159,14 @@ impl Peers {
         }
         let link = link_ids.allocate();
         self.by_addr.insert(addr, link);
-        self.links.insert(link, Peer::new(now.mono, addr));
+        self.links.insert(link, Peer::new(now.mono, cs, addr));
         out.net.push(NetEffect::Connect { link, addr });
         None
+    }
+
+    /// True if `link` was opened to another server than the one that has answered. A new one names itself as zero.
+    pub(super) fn is_misrouted(&self, link: LinkId, found: CsId) -> bool {
+        found != CsId(0) && self.links.get(&link).is_some_and(|peer| peer.cs != found)
     }
 
     fn register_call(&mut self, link: LinkId, chunk: ChunkId, attempt: u64, asked: PeerCall) -> u64 {
@@ -235,9 +243,9 @@ impl Peers {
         }
         peer.stop_redial(out);
         out.net.push(NetEffect::Close { link: first });
-        let Peer { addr, redial, supports_echo, .. } = self.links.remove(&first).expect("found above");
+        let Peer { cs, addr, redial, supports_echo, .. } = self.links.remove(&first).expect("found above");
         self.by_addr.insert(addr, second);
-        self.links.insert(second, Peer { up: true, redial, supports_echo, ..Peer::new(now.mono, addr) });
+        self.links.insert(second, Peer { up: true, redial, supports_echo, ..Peer::new(now.mono, cs, addr) });
         Some(Connected::Replacement(addr))
     }
 
@@ -303,8 +311,9 @@ impl Peers {
 }
 
 impl Peer {
-    fn new(now: Instant, addr: SocketAddr) -> Self {
+    fn new(now: Instant, cs: CsId, addr: SocketAddr) -> Self {
         Self {
+            cs,
             addr,
             begun: now,
             up: false,

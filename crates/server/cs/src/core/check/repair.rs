@@ -99,7 +99,7 @@ impl Checks {
             fetch.since = now.mono;
             return None;
         }
-        let (Some(&(_, addr)), Some(info)) = (sources.get(fetch.source), info) else {
+        let (Some(&(cs, addr)), Some(info)) = (sources.get(fetch.source), info) else {
             // Reading the piece again brings its checksums back into memory.
             let is_retried = std::mem::take(&mut pass.was_evicted) && pass.retries < RETRIES_MAX;
             pass.retries += u32::from(is_retried);
@@ -120,7 +120,7 @@ impl Checks {
         let volume = info.volume;
         let version = fetch.version.unwrap_or(info.version);
         let &(first_block, block_count) = fetch.wanted.front().filter(|_| fetch.asked.is_none())?;
-        let link = peers.link_to(link_ids, now, addr, out).filter(|_| peers.has_room(addr))?;
+        let link = peers.link_to(link_ids, now, cs, addr, out).filter(|_| peers.has_room(addr))?;
         self.asked += 1;
         if let Some(fetch) = &mut self.pass.fetch {
             fetch.asked = Some((self.asked, version));

@@ -43,7 +43,7 @@ impl Rebuilds {
             return;
         }
         let is_comparing = job.tails.is_comparing();
-        let Some(addr) = job.order.sources.get(job.source).map(|source| source.1) else {
+        let Some(&(cs, addr)) = job.order.sources.get(job.source) else {
             return if is_comparing {
                 self.begin_copying(context, now, chunk, out)
             } else {
@@ -57,7 +57,7 @@ impl Rebuilds {
         if self.finish_copying(context.incomplete, chunk) {
             return self.source_done(context, now, chunk, out);
         }
-        let Some(link) = context.peers.link_to(context.link_ids, now, addr, out) else {
+        let Some(link) = context.peers.link_to(context.link_ids, now, cs, addr, out) else {
             // Otherwise one unreachable server would delay every rebuild that has it as a source.
             if is_comparing && context.peers.is_unreachable(now, addr) {
                 self.next_source(context, now, chunk, None, out);
@@ -133,9 +133,9 @@ impl Rebuilds {
         job.absent = 0;
         job.listing = true;
         let attempt = job.attempt;
-        let addr = job.order.sources[0].1;
+        let (cs, addr) = job.order.sources[0];
         let order = job.order.clone();
-        let Some(link) = context.peers.link_to(context.link_ids, now, addr, out) else {
+        let Some(link) = context.peers.link_to(context.link_ids, now, cs, addr, out) else {
             // The round begins again when the link is up.
             self.jobs.get_mut(&chunk).expect("found above").listing = false;
             return;
