@@ -525,6 +525,10 @@ impl MdsCore {
             NetEvent::Down { link, reason } if self.probes.has(link) => {
                 self.probes.failed(link, reason.to_string(), effects);
             }
+            NetEvent::Up { link, peer: NodeId::Mds(found), .. } if self.group.is_misrouted(link, found) => {
+                effects.log.push(format!("{found} answers at an address of another metadata server"));
+                self.close(link, effects);
+            }
             NetEvent::Up { link, peer, level } => {
                 self.group.link_up(link);
                 if !link.is_accepted() {

@@ -122,6 +122,12 @@ impl Group {
         LinkId(self.next_link - 1)
     }
 
+    /// True if `link` was opened to one member, and has reached one that has another address.
+    pub fn is_misrouted(&self, link: LinkId, found: MdsId) -> bool {
+        let Some(found_addr) = self.addr(found) else { return false };
+        self.peers.iter().any(|(mds, peer)| peer.link == Some(link) && *mds != found && peer.addr != found_addr)
+    }
+
     pub fn link_up(&mut self, link: LinkId) {
         if let Some(peer) = self.peers.values_mut().find(|peer| peer.link == Some(link)) {
             peer.up = true;
@@ -345,6 +351,14 @@ mod tests {
         assert!(group.forget_wrong_move(LinkId(3)));
         group.set_address(&info(2));
         assert_eq!((group.addr(MdsId(2)), group.awaits_move(MdsId(2))), (Some(info(2).addr), false));
+    }
+
+    #[test]
+    fn a_link_that_reaches_another_member_is_misrouted() {
+        let mut group = Group::new(MdsId(1), &[info(1), info(2), info(3)], &[]);
+        group.reconnect(Instant(1), &mut Effects::default());
+        assert_eq!([1, 2, 3, 7].map(|found| group.is_misrouted(LinkId(1), MdsId(found))), [true, false, true, false]);
+        assert!(!group.is_misrouted(LinkId(LinkId::ACCEPTED | 1), MdsId(3)));
     }
 
     #[test]
