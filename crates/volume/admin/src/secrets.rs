@@ -44,7 +44,11 @@ pub async fn describe_stale_hosts(local: &Local, key: &WrappedKey) -> Result<Opt
 
 /// Services on a host without the key would stop working.
 async fn check_hosts(local: &Local, key: &WrappedKey) -> Result<()> {
-    let clients = cluster::stat(&local.client).await?.clients;
+    let mut clients = cluster::stat(&local.client).await?.clients;
+    // A limited host reads no secrets, and cannot load this key.
+    let nodes = crate::nodes::status(local).await?.nodes;
+    let has_role = |host: &str, role| nodes.iter().any(|node| node.name == host && node.role == role);
+    clients.retain(|client| has_role(&client.host_name, "admin") || !has_role(&client.host_name, "client"));
     let store = store(local);
     let mut lacking = Vec::new();
     for host in clients.into_iter().map(|client| client.host_name).collect::<BTreeSet<_>>() {
