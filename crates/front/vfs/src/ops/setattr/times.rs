@@ -10,6 +10,7 @@ use crate::ops::attr::ChangedBy;
 use crate::ops::setattr::AttrChanges;
 use crate::sharing::message::FileAction;
 use crate::{Errno, completion, spawn_operation};
+use cairn_env_real::clock::monotonic;
 use cairn_env_real::runtime;
 use cairn_types::{InodeId, Timestamp, VolumeId};
 use cairn_wire::mds::layers::{ChainOf, LayerReply, LayerRequest};
@@ -19,6 +20,9 @@ use std::time::Duration;
 
 /// A holder that neither yields nor answers has had two periodic reports by then.
 const HOLDER_WAIT_MAX: Duration = Duration::from_secs(2);
+/// A busy holder announces itself late, and its dirty pages would undo the time. So it is asked again for this long.
+const RETRY_TIME_MAX: Duration = Duration::from_secs(6);
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 impl AttrChanges {
     /// Changes attributes once no earlier write can undo their modification time.
@@ -49,19 +53,34 @@ impl AttrChanges {
         }
         let losses = self.context.write_losses();
         spawn_operation(self, done, async move |this: Rc<Self>| {
-            let is_kept = this.has_writer(inode).await && !this.recall_writer(inode).await;
-            if is_kept && !this.context.may_be_superseded(losses) && !this.context.is_read_only() {
+            let begun = monotonic();
+            while this.has_writer(inode).await && !this.recall_writer(inode).await {
+                let may_ask = !this.context.may_be_superseded(losses) && !this.context.is_read_only();
                 let action = FileAction::SetTimes { atime_ns: set.atime_ns, mtime_ns };
-                if this.forwarder.ask_holders(inode, action).await.is_none() {
-                    // Release 0.4 knows only this request.
-                    this.forwarder.ask_holders(inode, FileAction::Report).await;
+                if !may_ask || this.tell_holder(inode, action).await || runtime::since(begun) >= RETRY_TIME_MAX {
+                    break;
                 }
+                runtime::sleep(RETRY_PAUSE).await;
             }
             if this.context.may_be_superseded(losses) {
                 return Err(Errno::EBUSY);
             }
             completion(|done| this.setattr_now(inode, set, by, done)).await
         });
+    }
+
+    /// Returns true when a holder has answered.
+    async fn tell_holder(&self, inode: InodeId, action: FileAction) -> bool {
+        if self.forwarder.ask_holders(inode, action).await.is_some() {
+            return true;
+        }
+        // Release 0.4 knows only this request.
+        if self.forwarder.ask_holders(inode, FileAction::Report).await.is_none() {
+            return false;
+        }
+        // A later release was only slow.
+        self.forwarder.ask_holders(inode, action).await;
+        true
     }
 
     /// True for a regular file whose exclusive lease some client holds.
