@@ -336,6 +336,9 @@ fn told_once(error: ConnectError) -> ConnectError {
             );
             ConnectError::Unreachable { cluster, reason, refused }
         }
+        ConnectError::Unreachable { cluster, refused: refused @ Some(AuthError::Expelled), .. } => {
+            ConnectError::Unreachable { cluster, reason: AuthError::Expelled.to_string(), refused }
+        }
         other => other,
     }
 }

@@ -44,7 +44,9 @@ pub fn code_of(error: &anyhow::Error) -> i32 {
             return *code;
         }
         match cause.downcast_ref::<ConnectError>() {
-            Some(ConnectError::Unreachable { refused: Some(AuthError::Password), .. }) => return REFUSED,
+            Some(ConnectError::Unreachable { refused: Some(AuthError::Password | AuthError::Expelled), .. }) => {
+                return REFUSED;
+            }
             Some(_) => return UNREACHABLE,
             None => {}
         }

@@ -348,13 +348,13 @@ impl Shaker {
         let initiator = Initiator::new(key, &cluster_name, cluster, us, sys::random_bytes());
         self.send(&initiator.hello()).await?;
         let challenge = self.receive().await?;
-        let (proof, proven) = initiator.challenged(&challenge)?;
+        let (proof, proven) = initiator.challenged(&challenge).map_err(admission::from_stranger)?;
         self.challenge = challenge;
         let decoy = self.session.as_ref().and_then(|session| admission::decoy_proof(local, session));
         self.send(&decoy.unwrap_or(proof)).await?;
         let verdict = self.receive().await?;
         let (peer, theirs) = match &self.session {
-            None => proven.judged(&verdict)?,
+            None => proven.judged(&verdict).map_err(admission::from_stranger)?,
             Some(session) => {
                 self.admission = admission::admit_responder(trust, session, password, &proven, &verdict).await?;
                 proven.responder()
@@ -404,7 +404,10 @@ impl Shaker {
                     admission::check_initiator(&self.admission, local, peer.node)?;
                     (verdict, Ok(peer))
                 }
-                Err(error) => (cairn_wire::encode(&Verdict { proof: Err(AuthError::Password) }), Err(error)),
+                Err(error) => {
+                    let refusal = admission::refusal_for(local.trust(), session);
+                    (cairn_wire::encode(&Verdict { proof: Err(refusal) }), Err(error))
+                }
             },
         };
         match judged {

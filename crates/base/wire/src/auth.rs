@@ -211,13 +211,16 @@ pub enum AuthError {
         /// Of the side that answered.
         answers: Level,
     },
+    /// Only a limited host is told, because another may run a release that cannot decode this.
+    #[error("this host was expelled from the cluster; it needs `cairn node join` with a new token")]
+    Expelled,
 }
 
 impl AuthError {
     /// True when no further attempt will change it.
     pub fn is_final(&self) -> bool {
         use AuthError::*;
-        matches!(self, Password | ClusterName { .. } | ClusterId { .. } | Protocol { .. })
+        matches!(self, Password | Expelled | ClusterName { .. } | ClusterId { .. } | Protocol { .. })
     }
 }
 

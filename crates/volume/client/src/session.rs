@@ -174,6 +174,8 @@ pub(crate) struct Session {
     pub(crate) ended: Option<ClientId>,
     /// The ended session until the user has processed its notice, and whether that notice is being delivered.
     unheard: Option<(ClientId, bool)>,
+    /// The last session that has ended.
+    previous: Option<ClientId>,
     /// The session that an operator revoked: there is no other after it.
     revoked: Option<ClientId>,
     /// How the last attempt at each server ended, since one of them last served this client.
@@ -232,6 +234,7 @@ impl Session {
             removed_recalls: Vec::new(),
             ended: None,
             unheard: None,
+            previous: None,
             revoked: None,
             failures: BTreeMap::new(),
             failed_attempts: 0,
@@ -608,7 +611,8 @@ impl Session {
 
     /// True when the last attempt at any server failed because of the password, also while others let this client in.
     pub(crate) fn is_password_refused(&self) -> bool {
-        self.failures.values().any(|failure| matches!(failure, Failure::Link(LinkError::Auth(AuthError::Password))))
+        use AuthError::{Expelled, Password};
+        self.failures.values().any(|failure| matches!(failure, Failure::Link(LinkError::Auth(Password | Expelled))))
     }
 
     /// How many servers answered when they were last tried, and did not lead.
@@ -651,8 +655,20 @@ impl Session {
         if let (Link::Connecting { .. }, Some(addr)) = (self.link, self.present_addr()) {
             self.detour.note_refused(io.now, addr);
         }
+        if reason == LinkError::Auth(AuthError::Expelled) && self.revoked.is_none() {
+            self.on_expelled(io);
+        }
         self.unlinked(io, reason);
         self.pump(io);
+    }
+
+    /// No server will take a call again, so waiting would hang. The expulsion may already have ended the session.
+    fn on_expelled(&mut self, io: &mut Io<'_>) {
+        self.client = self.client.or(self.previous);
+        if let Some(client) = self.client {
+            io.out.log.push(AuthError::Expelled.to_string());
+            self.on_revoked(io, client);
+        }
     }
 
     fn unlinked(&mut self, io: &mut Io<'_>, reason: LinkError) {
@@ -856,6 +872,7 @@ impl Session {
     fn lost_session(&mut self, io: &mut Io<'_>) {
         let client = self.client.take().expect("only an open session ends");
         self.ended = Some(client);
+        self.previous = Some(client);
         self.unheard = Some((client, false));
         self.renewed_at = None;
         self.nonce = io.rng.next_u64();

@@ -34,6 +34,19 @@ pub(super) fn expelled() -> LinkError {
     "its host was expelled from the cluster".into()
 }
 
+/// What a peer is told that is not admitted.
+pub(super) fn refusal_for(trust: &Trust, session: &Session) -> AuthError {
+    match trust.roster().limited_state(&session.peer) {
+        Some(KeyState::Expelled(_)) => AuthError::Expelled,
+        _ => AuthError::Password,
+    }
+}
+
+/// An expelled client gives up its volumes for good, so it takes only a member's word for that.
+pub(super) fn from_stranger(refusal: AuthError) -> AuthError {
+    if refusal == AuthError::Expelled { AuthError::Password } else { refusal }
+}
+
 /// The processes of a limited host have nothing to keep from each other.
 fn is_same_limited_host(trust: &Trust, key: &str) -> bool {
     key == trust.node_key().fingerprint() && trust.is_limited()
@@ -163,7 +176,10 @@ pub(super) async fn admit_responder(
     verdict: &[u8],
 ) -> Result<Admission, LinkError> {
     let key = &session.peer;
-    let is_proven = proven.is_proven_by(verdict)?;
+    let is_proven = match proven.is_proven_by(verdict) {
+        Err(refusal) if !trust.roster().is_member(key) => return Err(from_stranger(refusal).into()),
+        outcome => outcome?,
+    };
     if is_same_limited_host(trust, key) {
         return Ok(Admission::Member(key.clone()));
     }

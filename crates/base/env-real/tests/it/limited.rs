@@ -77,3 +77,15 @@ fn a_forwarder_refuses_keys_that_have_not_joined_and_false_servers() {
         }
     });
 }
+
+#[test]
+fn an_expelled_host_takes_only_a_members_word_for_it() {
+    run(async {
+        let expelled = forwarder(EXPELLED, CLIENT);
+        for seed in [ADMIN, LIMITED, STRANGER] {
+            let server = forwarder(seed, SERVER);
+            let reason = expelled.down(expelled.connect(server.addr)).await;
+            assert_eq!(reason.contains("this host was expelled"), seed == ADMIN, "{reason}");
+        }
+    });
+}
