@@ -20,6 +20,8 @@ use utoipa::ToSchema;
 
 const ENFORCEMENT_PAUSE: std::time::Duration = std::time::Duration::from_millis(100);
 const ENFORCEMENT_POLLS_MAX: usize = 100;
+/// The passes of all hosts end when a volume leaves its project, so any key has that floor.
+const ANY_HOST: HostKey = HostKey([0; 32]);
 
 /// The metadata servers put this before the purpose of each session of a client host.
 pub(crate) const LIMITED_PURPOSE: &str = "limited ";
@@ -229,12 +231,33 @@ pub async fn assign(
         done.push(info.name);
     }
     if takes_away {
-        // The passes of all hosts have ended, so any key has that floor.
-        await_enforcement(local, HostKey([0; 32])).await?;
+        await_enforcement(local, ANY_HOST).await?;
     }
     Ok(done)
 }
 
+/// As [`volumes::set_and_warn`]. A change of the project's tag gets the checks of [`assign`].
+#[boxed]
+pub async fn change_volume(local: &Local, info: &VolumeInfo, change: VolumeChange) -> Result<Vec<String>> {
+    let takes_away = leaves_project(local, info, &change).await?;
+    if takes_away {
+        check_no_client_holds(local, info).await?;
+    }
+    let warnings = volumes::set_and_warn(&local.cluster, info, change).await?;
+    if takes_away {
+        await_enforcement(local, ANY_HOST).await?;
+    }
+    Ok(warnings)
+}
+
+async fn leaves_project(local: &Local, info: &VolumeInfo, change: &VolumeChange) -> Result<bool> {
+    let Some((_, wanted)) = change.tags.iter().rfind(|(key, _)| key == PROJECT_TAG) else { return Ok(false) };
+    let details = local.cluster.details(&[info.volume]).await?;
+    let present = details.first().and_then(|details| details.tags.get(PROJECT_TAG));
+    Ok(present.is_some() && present != wanted.as_ref())
+}
+
+#[boxed]
 async fn check_no_client_holds(local: &Local, info: &VolumeInfo) -> Result<()> {
     let Some((holder, _)) = info.holder else { return Ok(()) };
     let sessions = crate::cluster::stat(&local.client).await?.clients;
@@ -243,7 +266,7 @@ async fn check_no_client_holds(local: &Local, info: &VolumeInfo) -> Result<()> {
     }
     let text = format!(
         "volume {} is in use by {}, which would lose all its volumes unless it may still use this one; close it \
-         there, or give --force",
+         there, or give --force to `cairn project assign` or `unassign`",
         info.name,
         crate::clients::describe(&local.client, holder).await
     );

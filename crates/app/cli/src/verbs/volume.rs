@@ -287,7 +287,7 @@ pub fn run(context: &Context, verb: &VolumeVerb) -> Result<Report> {
             }
             (VolumeVerb::Set { name, .. }, _) => {
                 let info = cluster.volume(name).await?;
-                warn(volumes::set_and_warn(cluster, &info, change).await?);
+                warn(cairn_admin::projects::change_volume(local, &info, change).await?);
                 info.volume
             }
             (VolumeVerb::Clone { snapshot, name, .. }, _) => {

@@ -275,7 +275,7 @@ async fn update_volume(
         }
         let mut warnings = Vec::new();
         if change != VolumeChange::default() {
-            let outcome = volumes::set_and_warn(&local.cluster, &info, change).await;
+            let outcome = cairn_admin::projects::change_volume(&local, &info, change).await;
             warnings = outcome.map_err(|error| if name.is_some() { Error::Partial(error.into()) } else { error })?;
         }
         warned(&local, info.volume, warnings, is_placing).await
