@@ -55,10 +55,33 @@ fn a_client_joins_with_one_command_and_reaches_only_its_project() {
     let hosts = admin.json(&["node", "list"]);
     assert_eq!(hosts["nodes"][1]["grants"]["pve"], "manage");
     let key = hosts["nodes"][1]["key"].as_str().expect("a key");
+    admin.cairn(&["volume", "set", "disk", "tag.cairn.project="]).must_fail("an open volume", 1, "in use");
+    disk.write_durable_at(&[2; 4096], 0).expect("write after the refusal");
     admin.done(&["node", "ungrant", key, "pve"]);
     poll("its writes fail", HANGS, || disk.write_durable_at(&[3; 4096], 0).err());
+    admin.done(&["node", "grant", key, "--manage", "pve"]);
+    admin.done(&["project", "set", "pve", "--quota", "48M"]);
+    client.done(&["volume", "create", "last", "16M", "--replicas", "1"]);
+    let mut last = serve(&mut client, scratch.path(), "last");
     assert_eq!(admin.json(&["node", "expel", key, "--yes"])["password"], "initial");
+    poll("its writes fail", HANGS, || last.write_durable_at(&[3; 4096], 0).err());
+    poll("it is told why", HANGS, || {
+        client.cairn(&["volume", "list"]).stderr.contains("needs `cairn node join`").then_some(())
+    });
     let token = admin.done(&["node", "invite", "--role", "client", "--read", "pve"]);
     client.done(&["node", "join", token.trim()]);
+    client.done(&["volume", "show", "disk"]);
+
+    admin.done(&["metadata", "backup", "backup"]);
+    admin.stop("cs1");
+    admin.stop("mds1");
+    let recovery =
+        admin.cairn(&["metadata", "recover", "-r", "new", "-a", &addrs[0], "--from-backup", "backup", "cs1"]);
+    let offered = recovery.stderr.lines().find_map(|line| line.strip_prefix("  cairn ")?.split(" #").next());
+    let offered = Vec::from_iter(offered.expect(&recovery.stderr).split_whitespace());
+    admin.start("new", &["mds", "run", "-r", "new"]);
+    admin.wait_for("the new server leads", |_| true);
+    client.cairn(&["volume", "show", "disk"]).must_fail("after a recovery", 1, "does not exist");
+    admin.done(&offered);
     client.done(&["volume", "show", "disk"]);
 }

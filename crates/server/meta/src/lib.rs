@@ -57,7 +57,7 @@ pub use namespace::inodes::SIZE_MAX;
 pub use nodes::comparison::Expected;
 pub use nodes::lost_writes::LostWrites;
 pub use nodes::servers::REPORT_MAX;
-pub use projects::{HostView, hide_pass_key, limited_hosts, refusal_for_limited_hosts, renew_pass_key};
+pub use projects::{HostView, clear_grants, hide_pass_key, limited_hosts, refusal_for_limited_hosts, renew_pass_key};
 pub use redundancy::placement;
 pub use redundancy::reach::FailingPaths;
 pub use services::{put_service_value, service_key, service_values};

@@ -25,7 +25,6 @@ use cairn_stdx::ColdSort;
 use cairn_types::{ClusterId, CsId, Redundancy, VolumeId};
 use cairn_wire::auth::ClusterKey;
 use cairn_wire::mds::MdsRequest;
-use cairn_wire::mds::projects::{KeyState, LimitedHost};
 use clap::Args;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -65,6 +64,9 @@ pub struct RecoverArgs {
     /// Goes on if the password does not open the secrets of services. S3 users, NFS exports and the like are then lost.
     #[arg(long)]
     accept_lost_secrets: bool,
+    /// Gives client hosts the rights that they have in the old metadata, also those that were taken away since.
+    #[arg(long)]
+    keep_grants: bool,
     /// Ids of chunk servers that `cs delete` removed, so that they do not count as missing.
     #[arg(long, value_name = "ID", value_delimiter = ',', value_parser = super::cs::server_id)]
     removed: Vec<u32>,
@@ -169,6 +171,10 @@ pub fn run(context: &Context, args: &RecoverArgs) -> Result<Report> {
     let recovery = cairn_backup::recovered::value(options.wall_ns);
     cairn_meta::renew_pass_key(&mut state, cairn_wire::pass::PassKey(cairn_env_real::random_bytes()));
     cairn_meta::put_service_value(&mut state, cairn_backup::recovered::KEY, recovery, report.index);
+    let clients = cairn_meta::limited_hosts(&state);
+    if !args.keep_grants {
+        cairn_meta::clear_grants(&mut state);
+    }
     let roster = access::read_roster(context, &state)?;
     make(&dir, addr, name, &report, term, &state)?;
     fresh.keep();
@@ -189,22 +195,8 @@ pub fn run(context: &Context, args: &RecoverArgs) -> Result<Report> {
              `cairn node invite` here, and `cairn node join TOKEN --no-mds` on each of them."
         );
     }
-    print_grants(&cairn_meta::limited_hosts(&state));
+    access::print_grants(&clients, args.keep_grants);
     Ok(Report::done())
-}
-
-fn print_grants(hosts: &[LimitedHost]) {
-    if !hosts.is_empty() {
-        eprintln!(
-            "Projects are as in the backup. Repeat any later `node ungrant`, `node expel` and `project assign` before \
-             you start the chunk servers. Clients that have joined since must join again."
-        );
-    }
-    for host in hosts.iter().filter(|host| host.state == KeyState::Joined) {
-        for (project, right) in &host.grants {
-            eprintln!("  client {} may {} {project}", cairn_types::text::escape(&host.name), right.name());
-        }
-    }
 }
 
 /// Two groups of one cluster would be the end of its data: there must be nobody left who could serve.

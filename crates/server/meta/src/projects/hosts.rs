@@ -5,6 +5,8 @@ use super::{passes, records, table};
 use crate::services;
 use crate::state::Meta;
 use crate::storage::keys;
+use crate::storage::kv::Kv;
+use crate::storage::versioned::VERSION;
 use crate::tx::Tx;
 use cairn_types::{ClientId, HostId};
 use cairn_wire::envelope;
@@ -118,6 +120,14 @@ fn holds_too_much(caller: &Caller<'_>, client: ClientId) -> bool {
     caller.host.is_none()
         || super::leases::exceed_rights(caller, client)
         || ephemeral.iter().any(|(key, _)| !records::may_keep(caller, &String::from_utf8_lossy(&key[prefix.len()..])))
+}
+
+/// Takes the rights of all limited hosts and invitations out of a recovered state.
+pub fn clear_grants(state: &mut dyn Kv) {
+    for mut host in table::limited_hosts(state) {
+        host.grants.clear();
+        state.put(&table::host_key(host.key), [vec![VERSION], cairn_wire::encode(&host)].concat());
+    }
 }
 
 fn find(tx: &Tx, key: HostKey) -> Result<LimitedHost, MdsError> {

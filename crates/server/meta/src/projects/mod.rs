@@ -26,6 +26,7 @@ pub(crate) mod table;
 pub(crate) mod trees;
 mod volumes;
 
+pub use hosts::clear_grants;
 pub(crate) use leases::{Holding, is_reconciling, queue_reconcile};
 pub(crate) use passes::end_if_handed_over;
 pub use passes::{hide_pass_key, renew_pass_key};

@@ -9,6 +9,7 @@ use cairn_env_real::trust::{Node, Password, Roster, files};
 use cairn_meta::{BaseKv, MemKv};
 use cairn_service::secrets;
 use cairn_wire::auth::ClusterKey;
+use cairn_wire::mds::projects::{KeyState, LimitedHost};
 use std::collections::BTreeSet;
 
 /// The roster of the old metadata, with what this host's copy adds, such as a later password.
@@ -58,4 +59,21 @@ pub(super) fn admit_this_host(context: &Context, mut roster: Roster) -> Result<(
     }
     files::write_key(&dir, &host_key).context("save the key of this host")?;
     files::write_roster(&dir, &roster).context("save the keys of the other hosts")
+}
+
+/// Prints the rights that client hosts have in the old metadata, as commands.
+pub(super) fn print_grants(hosts: &[LimitedHost], are_kept: bool) {
+    if hosts.is_empty() {
+        return;
+    }
+    eprintln!("Repeat any later `node expel` and `project assign`. Clients that have joined since must join again.");
+    if are_kept {
+        eprintln!("Clients have these rights. Repeat any later `node ungrant` before you start the chunk servers.");
+    } else {
+        eprintln!("Clients have no rights, because they may have lost some since. Give back those that still hold:");
+    }
+    for host in hosts.iter().filter(|host| host.state == KeyState::Joined && !host.grants.is_empty()) {
+        let flags: String = host.grants.iter().map(|(name, right)| format!(" --{} {name}", right.name())).collect();
+        eprintln!("  cairn node grant {}{flags}  # {}", host.key, crate::quote::shell(&host.name));
+    }
 }
