@@ -18,10 +18,13 @@ const USAGE: &str = "usage: cargo xtask image [--tag NAME:TAG] [--binary FILE] [
   --add PROGRAM   also put this program into /usr/bin, such as a debugger
   --out FILE      the archive; TARGET/image/cairn-VERSION.tar by default";
 
-/// What the node plug-in, a mount and the file `env` of quickstart run, and the Debian package of each.
-const TOOLS: [(&str, &str); 9] = [
+/// What the node plug-in, a mount, a storage pod and the file `env` of quickstart run, and the Debian package of each.
+const TOOLS: [(&str, &str); 12] = [
     ("sh", "dash"),
     ("cat", "coreutils"),
+    ("timeout", "coreutils"),
+    ("tar", "tar"),
+    ("gzip", "gzip"),
     ("blkid", "util-linux"),
     ("mount", "mount"),
     ("e2fsck", "e2fsprogs"),
@@ -81,6 +84,11 @@ fn build(root: &Path, options: Options) -> Result<PathBuf> {
     let mut programs = Vec::new();
     for (tool, package) in TOOLS {
         programs.push(find(tool).ok_or_else(|| format!("{tool} is not installed; the package {package} has it"))?);
+    }
+    // Its package starts a daemon, which a machine that only tests should not need.
+    match find("smartctl") {
+        Some(smartctl) => programs.push(smartctl),
+        None => eprintln!("warning: smartmontools is not installed, so this image cannot watch the health of drives"),
     }
     for program in &options.added {
         programs.push(find(program).ok_or_else(|| format!("the program {program} was not found"))?);
