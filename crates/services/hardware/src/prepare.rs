@@ -3,6 +3,7 @@
 use crate::tool::Tool;
 use crate::{ToolError, entries, file_name, read_value};
 use cairn_env_real::{Disk, DiskOptions, OpenDiskError};
+use std::ffi::CString;
 use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -58,16 +59,30 @@ fn partitions(sys: &Path) -> Vec<PathBuf> {
     parts.map(|part| Path::new("/dev").join(file_name(&part))).collect()
 }
 
+/// The number of a block device, under any name. Unlike stat(2), it does not wait for the server of a mount.
+#[expect(unsafe_code, reason = "statx(2)")]
+fn device_number(path: &Path) -> Option<u64> {
+    let path = CString::new(path.as_os_str().as_encoded_bytes()).ok()?;
+    // SAFETY: the struct has only integers.
+    let mut found: libc::statx = unsafe { std::mem::zeroed() };
+    let flags = libc::AT_STATX_DONT_SYNC;
+    // SAFETY: both pointers are valid for the call, and the path ends with a zero.
+    let result = unsafe { libc::statx(libc::AT_FDCWD, path.as_ptr(), flags, libc::STATX_TYPE, &raw mut found) };
+    let is_device = result == 0 && u32::from(found.stx_mode) & libc::S_IFMT == libc::S_IFBLK;
+    is_device.then(|| libc::makedev(found.stx_rdev_major, found.stx_rdev_minor))
+}
+
+fn is_one_of(nodes: &[PathBuf], path: &Path) -> bool {
+    device_number(path).is_some_and(|number| nodes.iter().any(|node| device_number(node) == Some(number)))
+}
+
 /// Another process that has one of the nodes open. The kernel's exclusive open does not notice a virtual machine or dd.
 fn opener(nodes: &[PathBuf]) -> Option<String> {
     let is_other = |dir: &PathBuf| file_name(dir).parse::<u32>().is_ok_and(|pid| pid != std::process::id());
-    let number = |path: &Path| Some(path.metadata().ok().filter(|found| found.file_type().is_block_device())?.rdev());
-    let numbers: Vec<u64> = nodes.iter().filter_map(|node| number(node)).collect();
     let is_one = |fd: &PathBuf| {
         let Ok(target) = std::fs::read_link(fd) else { return false };
-        // A container may have the device under another name. A file elsewhere may be on a mount that hangs.
-        nodes.contains(&target)
-            || (target.starts_with("/dev") && number(fd).is_some_and(|found| numbers.contains(&found)))
+        // A container may have the device under any other name.
+        nodes.contains(&target) || (target.is_absolute() && is_one_of(nodes, fd))
     };
     let has_open = |dir: &PathBuf| entries(dir.join("fd")).iter().any(is_one);
     let process = entries("/proc").into_iter().filter(is_other).find(has_open)?;
@@ -76,8 +91,16 @@ fn opener(nodes: &[PathBuf]) -> Option<String> {
 
 /// A loop device that is backed by one of the nodes. It does not hold them exclusively either.
 fn loop_over(nodes: &[PathBuf]) -> Option<String> {
-    let is_over =
-        |dir: &PathBuf| read_value(dir.join("loop/backing_file")).is_some_and(|it| nodes.contains(&it.into()));
+    let size_of = |number| read_value(format!("/sys/dev/block/{}:{}/size", libc::major(number), libc::minor(number)));
+    let sizes: Vec<String> = nodes.iter().filter_map(|node| size_of(device_number(node)?)).collect();
+    let is_over = |dir: &PathBuf| {
+        let Some(backing) = read_value(dir.join("loop/backing_file")) else { return false };
+        // The kubelet gives the device another name, which a container finds under the root of the first process.
+        let names = [PathBuf::from(&backing), PathBuf::from(format!("/proc/1/root{backing}"))];
+        // The files of other loop devices are not looked up, since their mounts may hang.
+        let has_same_size = read_value(dir.join("size")).is_some_and(|size| sizes.contains(&size));
+        nodes.contains(&names[0]) || (has_same_size && names.iter().any(|name| is_one_of(nodes, name)))
+    };
     entries("/sys/block").into_iter().find(is_over).map(|dir| format!("/dev/{}", file_name(&dir)))
 }
 
@@ -178,4 +201,34 @@ fn wait_for_partition(sys: &Path) -> Option<PathBuf> {
         std::thread::sleep(LOOK_EVERY);
         <[PathBuf; 1]>::try_from(partitions(sys)).ok().map(|[node]| node).filter(|node| node.exists())
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::os::unix::fs::OpenOptionsExt;
+    use std::process::Command;
+
+    #[test]
+    fn a_process_that_has_a_device_under_another_name_is_found() {
+        let scratch = tempfile::tempdir().unwrap();
+        // Major 60 is reserved for experiments, and O_PATH reaches no driver.
+        for (name, minor) in [("disk", "1"), ("alias", "1"), ("other", "2")] {
+            if !Command::new("mknod")
+                .arg(scratch.path().join(name))
+                .args(["b", "60", minor])
+                .status()
+                .unwrap()
+                .success()
+            {
+                return cairn_testkit::skip("making a device node takes root");
+            }
+        }
+        let alias = std::fs::File::options().read(true).custom_flags(libc::O_PATH).open(scratch.path().join("alias"));
+        let mut user = Command::new("sleep").arg("600").stdin(alias.unwrap()).spawn().unwrap();
+        let found = ["disk", "other"].map(|name| opener(&[scratch.path().join(name)]).is_some());
+        user.kill().unwrap();
+        user.wait().unwrap();
+        assert_eq!(found, [true, false]);
+    }
 }
