@@ -31,6 +31,16 @@ def timestamp() -> str:
     return time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())
 
 
+def attach_loop(path: Path) -> str:
+    device = call("losetup", "--find", "--show", path)
+    # Linux frees the device when the test ends. A descriptor in flight is one that no process has open.
+    descriptor = os.open(device, os.O_RDONLY)
+    socket.send_fds(PARKING[0], [b"."], [descriptor])
+    os.close(descriptor)
+    call("losetup", "--detach", device)
+    return device
+
+
 class Node:
     def __init__(self, plane: ControlPlane, number: int) -> None:
         self.plane = plane
@@ -61,12 +71,7 @@ class Node:
     def add_disk(self, name: str, size: int) -> Path:
         image = self.plane.dir / f"{self.name}-{name}.img"
         call("truncate", "--size", size, image)
-        device = call("losetup", "--find", "--show", image)
-        # Linux frees the device when the test ends. A descriptor in flight is one that no process has open.
-        descriptor = os.open(device, os.O_RDONLY)
-        socket.send_fds(PARKING[0], [b"."], [descriptor])
-        os.close(descriptor)
-        call("losetup", "--detach", device)
+        device = attach_loop(image)
         os.mknod(self.root / "dev" / name, stat.S_IFBLK | 0o600, os.stat(device).st_rdev)
         return self.root / "dev" / name
 

@@ -24,7 +24,7 @@ from typing import Any
 
 from claims import ATTACHMENTS, Claims
 from control_plane import NAMESPACE, ControlPlane
-from kubelet import Kubelets, Node
+from kubelet import Kubelets, Node, attach_loop
 from two_networks import BLOCK_SIZE, NBD_READ, Guest
 
 from lab import call, wait
@@ -58,6 +58,12 @@ class Site:
         call("mkfs.ext4", "-q", self.used[0])
         for path in self.used[1:]:
             path.write_bytes(b"data without a signature")
+        # Two blank disks are in use under other names, as the block volumes of pods are.
+        for node in [self.n1, self.n2]:
+            self.used.append(node.add_disk("sdd", 1 << 30))
+            call("cp", "--archive", self.used[-1], node.root / "alias")
+        self.open_disk = open(self.n1.root / "alias", "rb")
+        attach_loop(self.n2.root / "alias")
         self.used_before = self.read_used()
         self.plane.run("kubectl annotate node n3 csi.cairn/disks=/mnt/*")
         self.plane.run("kubectl label node n2 topology.kubernetes.io/zone=east")
@@ -170,6 +176,8 @@ def install(site: Site) -> None:
     assert {cs["host"]: cs["site"] for cs in site.cairn("stat")["cs"]} == {"n1": "", "n2": "east", "n3": ""}
     for text in ["/dev/sdc is skipped: it holds an ext2", "/dev/sdc is skipped: it holds unknown", 'it holds "photo"']:
         assert site.has_event(text), text
+    for user in ["process 1 ", "/dev/loop"]:
+        assert site.has_event(f"/dev/sdd is in use: {user}"), user
     for name, volume_mode, access in [("files", "Filesystem", "ReadWriteMany"), ("block", "Block", "ReadWriteOnce")]:
         spec = {"storageClassName": "cairn", "volumeMode": volume_mode, "accessModes": [access]}
         claim = {"metadata": {"name": name}, "spec": {**spec, "resources": {"requests": {"storage": "32Mi"}}}}
@@ -245,6 +253,8 @@ def drain(site: Site) -> None:
     site.plane.must_fail(f"{command} n2 --timeout 8s", "disruption budget")
     site.plane.must_fail("helm upgrade cairn ./chart --reuse-values --set image=cairn:2", "pre-upgrade")
     assert "n1 is cordoned" in site.log("*-pre-upgrade-*")
+    site.plane.must_fail("helm rollback cairn 1", "pre-rollback")
+    assert "n1 is cordoned" in site.log("*-pre-rollback-*")
     site.n1.switch(False)
     site.plane.run("kubectl uncordon n1 n2")
     wait("n1 is missed", lambda: any(cs["state"] != "active" for cs in site.cairn("stat")["cs"]))
@@ -297,16 +307,64 @@ def wipe(site: Site) -> None:
     site.check_writer()
 
 
+def secrets(site: Site) -> None:
+    """A Secret with only a password keeps it, and a replaced key is expelled when the writer no longer needs it."""
+
+    def valid_keys() -> set[str]:
+        time.sleep(2)
+        nodes = site.cairn("node list")["nodes"]
+        return {node["key"] for node in nodes if node["name"] == "cairn-devices-key" and not node["expelled_ns"]}
+
+    for password in [site.secret("password"), "chosen by the administrator"]:
+        removed = dict.fromkeys(["cluster", "servers", "owner", "place"])
+        site.plane.request("PATCH", SECRET, {"data": removed, "stringData": {"password": password}})
+        wait("the Secret is complete", lambda: site.secret("cluster"))
+        assert site.secret("password") == password
+    old = valid_keys()
+    site.plane.run("kubectl delete secret cairn-devices-key")
+    wait("there is a new key", lambda: valid_keys() > old)
+    wait("the writer's node is named", lambda: site.has_event("until you drain n3"))
+    site.stop_writer()
+    wait("the old keys are expelled", lambda: not valid_keys() & old)
+    wait("the driver runs", lambda: len(site.kubelets.ready("devices")) == 4)
+    site.start_writer(site.n3)
+
+
+def change_address(site: Site, node: Node, address: str) -> None:
+    node.switch(False)
+    site.plane.run(f"kubectl delete pods --field-selector spec.nodeName={node.name}")
+    node.address = address
+    for line in ["address flush dev eth0", f"address add {address}/24 dev eth0"]:
+        call("ip", "-n", node.name, *line.split())
+
+
 def readdress(site: Site) -> None:
-    site.n2.switch(False)
-    site.plane.run("kubectl delete pods --field-selector spec.nodeName=n2")
-    site.n2.address = "10.0.0.22"
-    for line in ["address flush dev eth0", "address add 10.0.0.22/24 dev eth0"]:
-        call("ip", "-n", "n2", *line.split())
+    change_address(site, site.n2, "10.0.0.22")
     site.n2.switch(True)
     site.await_health()
     assert "10.0.0.22" in site.secret("servers")
     site.check_writer()
+
+
+def renumber(site: Site) -> None:
+    """All metadata servers move at once. The driver on n4 can learn of that only from its Secret."""
+    site.stop_writer()
+    nodes = [site.n1, site.n2, site.n3]
+    old = site.kubelets.running("devices") + site.kubelets.running("controller")
+    moves = {node.address: f"10.0.0.3{node.name[1]}" for node in nodes}
+    for node in nodes:
+        change_address(site, node, moves[node.address])
+    for node in nodes:
+        node.switch(True)
+    wait("the pods run", lambda: len(site.kubelets.running("storage")) == 3)
+    pods = site.kubelets.running("storage")
+    wait("they have tried alone", lambda: all("cairn node address:" in pod.main.log.read_text() for pod in pods))
+    words = ["cairn", "node", "address", *map("=".join, moves.items())]
+    commands = [subprocess.Popen(pod.main.command(words)) for pod in pods]
+    assert [command.wait() for command in commands] == [0] * 3
+    site.await_health()
+    wait("the driver restarts", lambda: not any(pod.is_alive() for pod in old))
+    site.start_writer(site.n4)
 
 
 def power_cut(site: Site) -> None:
@@ -363,7 +421,13 @@ def reinstall(site: Site) -> None:
     site.plane.must_fail("helm uninstall cairn", "pre-delete")
     assert "volumes are attached" in site.log("*-pre-delete-*")
     uninstall(site)
+    site.n1.switch(False)
     site.plane.run(f"helm install cairn ./chart {VALUES}")
+    wait("the pods run", lambda: len(site.kubelets.running("storage")) == 2)
+    site.plane.must_fail("helm upgrade cairn ./chart --reuse-values --set image=cairn:2", "pre-upgrade")
+    assert "would restart at once" in site.log("*-pre-upgrade-*")
+    wait("two pods are ready without the third", lambda: len(site.kubelets.ready("storage")) == 2)
+    site.n1.switch(True)
     site.await_health()
     site.start_writer(site.n2)
 
@@ -380,6 +444,11 @@ def erase(site: Site) -> None:
     uninstall(site)
     run_jobs("f" * 32, [site.n1], "failed")
     assert "nothing was erased" in site.log("n1-cairn-erase-*")
+    disk = site.n1.root / "dev/sdb"
+    unplugged = disk.rename(site.n1.root / "unplugged")
+    run_jobs(site.cluster_id, [site.n1], "failed")
+    assert "was not erased" in site.log("n1-cairn-erase-*")
+    unplugged.rename(disk)
     run_jobs(site.cluster_id, [node for node in site.kubelets.nodes.values() if node.is_on], "complete")
     site.plane.run("kubectl delete secret cairn-password cairn-controller-key cairn-devices-key")
     site.plane.run(f"helm install cairn ./chart {VALUES}")
@@ -391,7 +460,7 @@ def erase(site: Site) -> None:
     wait("the driver has joined it", lambda: site.kubelets.ready("devices", site.n4))
 
 
-PARTS = [services, locality, api_outage, drain, upgrade, rollback, wipe, readdress]
+PARTS = [services, locality, api_outage, drain, upgrade, rollback, wipe, secrets, readdress, renumber]
 PARTS += [power_cut, removal, loss, reinstall, erase]
 
 

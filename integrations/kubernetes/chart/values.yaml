@@ -63,6 +63,8 @@ storage:
   erase:
     clusterId: ""
     nodes: []
+    # Lets a job complete although the disk of a server is missing or cannot be read.
+    skipLostDisks: false
 
 storageClass:
   create: true
@@ -86,7 +88,7 @@ node:
   tolerations:
     - operator: Exists
   # Whether an upgrade restarts the `devices` pods: RollingUpdate or OnDelete. The default is RollingUpdate if Helm can
-  # see that no pod of release 0.2 is left, whose restart would fail its volumes.
+  # see that no pod of release 0.2 is left, whose restart would fail its volumes, and with storage.enabled.
   devicesUpdate: ""
 
 resources:

@@ -43,22 +43,8 @@
 {{- $_ := set $settings "nodesMin" (include "cairn.nodesMin" . | int) }}
 {{- $_ := set $settings "guards" (include "cairn.hasGuards" . | empty | not) }}
 {{- $_ := set $settings "stateDir" (include "cairn.storageDir" .) }}
+{{- if (.Values.storage.erase).skipLostDisks }}{{ $_ := set $settings "skipLostDisks" true }}{{ end }}
 {{- toJson $settings }}
-{{- end }}
-
-{{/* What Kubernetes knows against restarting the storage pods. The hook reports it, so that --no-hooks overrides it. */}}
-{{- define "cairn.upgradeObstacle" -}}
-{{- $found := list }}
-{{- if ((lookup "v1" "Secret" .Release.Namespace .Values.cluster.passwordSecret).data).cluster }}
-{{- $unready := ((lookup "apps/v1" "DaemonSet" .Release.Namespace (print .Release.Name "-storage")).status).numberUnavailable | int }}
-{{- if gt $unready 1 }}{{ $found = append $found (printf "%d storage pods are not ready" $unready) }}{{ end }}
-{{- range (lookup "v1" "Node" "" "").items }}
-{{- if and (.spec).unschedulable (eq (get (.metadata.labels | default dict) (include "cairn.storageLabel" $)) "true") }}
-{{- $found = append $found (print .metadata.name " is cordoned") }}
-{{- end }}
-{{- end }}
-{{- end }}
-{{- join ", " $found }}
 {{- end }}
 
 {{/* What the storage pods, the hooks and the jobs that erase have in common. */}}
@@ -87,12 +73,16 @@ volumes:
   hostPath: {path: /run/cairn-guard{{ include "cairn.suffix" . }}, type: DirectoryOrCreate}
 {{- end }}
 
-{{- define "cairn.storageContainer" -}}
-{{ include "cairn.nodeContainer" . }}
+{{- define "cairn.storageVariables" }}
   - {name: NODE_IP, valueFrom: {fieldRef: {fieldPath: status.hostIP}}}
   - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
   - {name: CAIRN_CLUSTER, value: {{ .Values.cluster.name | default "cairn" | quote }}}
   - {name: CAIRN_STORAGE, value: {{ include "cairn.storageSettings" . | quote }}}
+{{- end }}
+
+{{- define "cairn.storageContainer" -}}
+{{ include "cairn.nodeContainer" . }}
+{{- include "cairn.storageVariables" . }}
 terminationMessagePolicy: FallbackToLogsOnError
 volumeMounts:
   - {name: etc, mountPath: /etc/cairn}

@@ -34,7 +34,7 @@ pub enum Note {
 pub struct Secret {
     pub version: String,
     pub password: String,
-    /// The node that is to set the password.
+    /// The node that is to set the password. It is empty if an administrator has written the Secret.
     pub owner: String,
     /// The id of the cluster. It is written once the password works.
     pub cluster: String,
@@ -59,6 +59,7 @@ pub trait World {
     /// Creates the cluster, or goes on with that. Returns its id and its servers.
     fn create_cluster(&self, password: &str) -> Result<(String, String)>;
     fn authenticate(&self, secret: &Secret) -> Result<()>;
+    /// Does nothing if the cluster has this password, and fails if it has had it earlier.
     fn set_password(&self, password: &str) -> Result<()>;
     /// True when this node may have set a password that is not in the Secret.
     fn is_password_pending(&self) -> bool;
@@ -144,9 +145,14 @@ pub fn keep_secret(world: &dyn World, is_leader: bool, cluster: String, servers:
             world.write_secret(&Secret { servers, ..secret }).map(drop)
         };
     }
-    let owner = world.node().to_owned();
-    let claim = Secret { version: secret.version, password: world.new_password(), owner, ..Secret::default() };
-    let claim = world.write_secret(&claim)?;
+    // Whoever has written a password may have a copy. One of a pod is given up only after a failure.
+    let claim = if secret.password.is_empty() || (is_pending && !secret.owner.is_empty()) {
+        let owner = world.node().to_owned();
+        let password = world.new_password();
+        world.write_secret(&Secret { version: secret.version, password, owner, ..Secret::default() })?
+    } else {
+        secret
+    };
     // Another member may complete the Secret before this password is set. This one then starts over.
     world.set_password_pending(true)?;
     world.set_password(&claim.password)?;

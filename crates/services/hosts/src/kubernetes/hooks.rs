@@ -1,8 +1,8 @@
 //! The probes, hooks and jobs of the chart.
 
-use super::host::StorageHost;
+use super::host::{Marker, StorageHost};
 use super::objects::Objects;
-use super::{Settings, disks, pod};
+use super::{Settings, disks, pod, rules};
 use crate::disks::{Disk, erase_directory};
 use crate::procedures::{self, HostContext};
 use crate::{drives, supervisor, units, upgrade};
@@ -11,7 +11,7 @@ use cairn_admin::upgrade::UpgradeStatus;
 use cairn_client::cluster::{ClusterFiles, config_dir, host_id_under};
 use cairn_env_real::trust::files::read_roster;
 use cairn_types::Level;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// A guard is not ready if its storage pod has not confirmed it for this long.
@@ -59,13 +59,25 @@ pub fn check_rollback(context: &dyn HostContext) -> Result<()> {
             context.say()(&format!("warning: the level of the cluster was not checked: {error:#}"));
             Ok(())
         }
-        outcome => outcome,
+        outcome => outcome.and_then(|()| check_roll(context)),
     }
 }
 
-/// Refuses to restart the storage pods unless the cluster can spare one. The chart may have found an `obstacle`.
-pub fn check_upgrade(context: &dyn HostContext, obstacle: &str) -> Result<()> {
-    ensure!(obstacle.is_empty(), "{obstacle}; change that first, or give Helm --no-hooks");
+/// Refuses a roll that might have two storage pods down.
+fn check_roll(context: &dyn HostContext) -> Result<()> {
+    let objects = Objects::new()?;
+    let pods = objects.pods("storage")?;
+    // The values of an install that has not come up must be open to correction.
+    let has_cluster = context.files()?.key_path().exists() || pods.iter().any(|pod| pod.is_ready);
+    if has_cluster && let Some(obstacle) = rules::roll_obstacle(&pods, &objects.cordoned_storage_nodes()?) {
+        bail!("{obstacle}; change that first, or give Helm --no-hooks");
+    }
+    Ok(())
+}
+
+/// Refuses to restart the storage pods unless the cluster can spare one.
+pub fn check_upgrade(context: &dyn HostContext) -> Result<()> {
+    check_roll(context)?;
     check_level(context)?;
     if context.files()?.key_path().exists()
         && let Some(trouble) = upgrade::trouble(&procedures::inventory(context)?.stat)
@@ -87,7 +99,8 @@ pub fn finalize(context: Box<dyn HostContext>) -> Result<()> {
 }
 
 pub fn check_uninstall() -> Result<()> {
-    let attached = Objects::new()?.attachments()?;
+    let attachments = Objects::new()?.attachments()?;
+    let attached: Vec<_> = attachments.iter().map(|found| format!("{} on {}", found.volume, found.node)).collect();
     ensure!(attached.is_empty(), "volumes are attached; stop their pods first: {}", attached.join(", "));
     Ok(())
 }
@@ -105,7 +118,7 @@ pub fn erase(context: Box<dyn HostContext>, cluster: &str) -> Result<()> {
     }
     let mut all = host.listed_disks(&host.objects.own_node()?)?;
     let known = host.chunk_servers()?;
-    for dir in &known {
+    for dir in known.iter().filter(|dir| !erased_marker(&host.cluster_dir, dir).is_set()) {
         let mut examine = || {
             let device = cairn_cs::device::find(dir, &cairn_cs::read_identity(dir)?)?;
             let disk = Disk::examine(device.as_ref().unwrap_or(dir), &host.state_dir, &known)?;
@@ -122,7 +135,13 @@ pub fn erase(context: Box<dyn HostContext>, cluster: &str) -> Result<()> {
         } else {
             erase_directory(&disk.directory)?;
         }
+        if known.contains(&disk.directory) {
+            erased_marker(&host.cluster_dir, &disk.directory).set(true)?;
+        }
         say(&format!("erased {}", disk.path.display()));
+    }
+    if !host.settings().is_on("skipLostDisks") {
+        check_erased(&host.cluster_dir, &known)?;
     }
     for component in ["controller", "devices"] {
         let files = ClusterFiles::under(&Path::new(DRIVER_DIR).join(component), host.context.name()?)?;
@@ -141,6 +160,39 @@ pub fn erase(context: Box<dyn HostContext>, cluster: &str) -> Result<()> {
     Ok(())
 }
 
+/// Lets a repeated job tell a disk that it has erased from one that is missing.
+fn erased_marker(cluster_dir: &Path, server: &Path) -> Marker {
+    Marker(cluster_dir.join("kubernetes/erased").join(units::Units::of_directory("csd", server)))
+}
+
+fn check_erased(cluster_dir: &Path, servers: &[PathBuf]) -> Result<()> {
+    for server in servers {
+        ensure!(
+            erased_marker(cluster_dir, server).is_set(),
+            "the disk of {} was not erased; bring it back, or set storage.erase.skipLostDisks",
+            server.display()
+        );
+    }
+    Ok(())
+}
+
 fn remove_directory(dir: &Path) -> Result<()> {
     std::fs::remove_dir_all(dir).with_context(|| format!("delete {}", dir.display()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_erasure_is_complete_only_with_the_disk_of_every_server() {
+        let scratch = tempfile::tempdir().unwrap();
+        let servers = ["/host/mnt/a/cs", "/host/mnt/b/cs"].map(PathBuf::from);
+        for server in &servers {
+            let refusal = check_erased(scratch.path(), &servers).unwrap_err().to_string();
+            assert!(refusal.contains(server.to_str().unwrap()), "{refusal}");
+            erased_marker(scratch.path(), server).set(true).unwrap();
+        }
+        check_erased(scratch.path(), &servers).unwrap();
+    }
 }

@@ -11,6 +11,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use cairn_admin::outbound::kubernetes::secret_field;
 use cairn_client::cluster::{config_dir, known_clusters};
 use cairn_types::{Duration, Instant};
+use cairn_wire::auth::ClusterKey;
 use cairn_wire::mds::ClusterStat;
 use serde_json::Value;
 use std::cell::{Cell, RefCell};
@@ -270,13 +271,25 @@ impl World for StorageHost {
     fn authenticate(&self, secret: &Secret) -> Result<()> {
         // With other values every node would look wiped, and have its disks rebuilt.
         let place = secret_field(&self.objects.secret(self.settings().text("secret"))?, "place");
-        ensure!(place == self.place()?, "the cluster is {place}; restore cluster.name and storage.stateDir");
+        ensure!(
+            place.is_empty() || place == self.place()?,
+            "the cluster is {place}; restore cluster.name and storage.stateDir"
+        );
         let joined = self.run_with_password("node auth", vec![format!("-b={}", secret.servers)], &secret.password);
         joined.with_context(|| format!("join the cluster of the Secret {}", self.settings().text("secret")))
     }
 
     fn set_password(&self, password: &str) -> Result<()> {
-        self.run_with_password("node password", Vec::new(), password)
+        let advice = || format!("use the password of the Secret {}", self.settings().text("secret"));
+        let key = ClusterKey::derive(self.context.name()?, password).with_context(advice)?;
+        let current = self.context.with_local(async |local| {
+            let roster = cairn_client::roster::read(&local.client).await?;
+            Ok(roster.password_key(local.client.trust().cluster_key()))
+        })?;
+        if current == Some(key) {
+            return Ok(());
+        }
+        self.run_with_password("node password", Vec::new(), password).with_context(advice)
     }
 
     fn is_password_pending(&self) -> bool {

@@ -10,7 +10,7 @@ const NOTES: [(Note, &str); 4] =
     [(Note::Empty, "empty"), (Note::Used, "used"), (Note::Needed, "needed"), (Note::Full, "full")];
 const EVENT_LENGTH_MAX: usize = 1000;
 
-/// A storage pod or a guard.
+/// A pod of the release.
 #[derive(Default)]
 pub struct Peer {
     pub name: String,
@@ -18,6 +18,18 @@ pub struct Peer {
     pub ip: Option<std::net::IpAddr>,
     pub note: Option<Note>,
     pub is_ending: bool,
+    pub is_ready: bool,
+    /// The hash of the template from which a DaemonSet has made it.
+    pub revision: String,
+    /// By the clock of the API server, in a form that sorts as text.
+    pub created: String,
+}
+
+/// A volume of the driver that is attached to a node.
+pub struct Attachment {
+    pub volume: String,
+    pub node: String,
+    pub created: String,
 }
 
 pub struct Objects {
@@ -46,7 +58,16 @@ impl Objects {
     }
 
     pub fn storage_nodes(&self) -> Result<Vec<String>> {
-        let nodes = self.api.list(&format!("/api/v1/nodes?labelSelector={}%3Dtrue", self.settings.key("storage")))?;
+        self.select_storage_nodes("")
+    }
+
+    pub fn cordoned_storage_nodes(&self) -> Result<Vec<String>> {
+        self.select_storage_nodes("spec.unschedulable%3Dtrue")
+    }
+
+    fn select_storage_nodes(&self, fields: &str) -> Result<Vec<String>> {
+        let label = self.settings.key("storage");
+        let nodes = self.api.list(&format!("/api/v1/nodes?labelSelector={label}%3Dtrue&fieldSelector={fields}"))?;
         Ok(nodes.iter().map(|node| text(&node["metadata"]["name"]).to_owned()).collect())
     }
 
@@ -56,15 +77,27 @@ impl Objects {
         let mut peers = Vec::new();
         for pod in &self.api.list(&self.path("pods?labelSelector=", &selector))? {
             let note = text(&pod["metadata"]["annotations"][self.settings.key("state").as_str()]);
+            let mut conditions = pod["status"]["conditions"].as_array().into_iter().flatten();
             peers.push(Peer {
                 name: text(&pod["metadata"]["name"]).to_owned(),
                 node: text(&pod["spec"]["nodeName"]).to_owned(),
                 ip: text(&pod["status"]["hostIP"]).parse().ok(),
                 note: NOTES.iter().find(|(_, word)| *word == note).map(|(note, _)| *note),
                 is_ending: !pod["metadata"]["deletionTimestamp"].is_null(),
+                is_ready: conditions.any(|condition| condition["type"] == "Ready" && condition["status"] == "True"),
+                revision: text(&pod["metadata"]["labels"]["controller-revision-hash"]).to_owned(),
+                created: text(&pod["metadata"]["creationTimestamp"]).to_owned(),
             });
         }
         Ok(peers)
+    }
+
+    pub fn delete_pod(&self, pod: &Peer) -> Result<()> {
+        if !pod.is_ending {
+            tracing::info!("deleting the pod {}", pod.name);
+            self.api.call("DELETE", &self.path("pods/", &pod.name), &Value::Null)?;
+        }
+        Ok(())
     }
 
     pub fn set_note(&self, note: Note) -> Result<()> {
@@ -105,8 +138,8 @@ impl Objects {
         let nodes = self.storage_nodes()?;
         // A pod stays on a node that loses its label, and the ReplicaSet might delete another one in its place.
         for guard in &self.pods("guard")? {
-            if !guard.is_ending && !guard.node.is_empty() && !nodes.contains(&guard.node) {
-                self.api.call("DELETE", &self.path("pods/", &guard.name), &Value::Null)?;
+            if !guard.node.is_empty() && !nodes.contains(&guard.node) {
+                self.delete_pod(guard)?;
             }
         }
         let count = nodes.len();
@@ -123,12 +156,14 @@ impl Objects {
         Ok(found.map(|volume| text(&volume["metadata"]["name"]).to_owned()))
     }
 
-    /// The attached volumes of the driver, each with its node.
-    pub fn attachments(&self) -> Result<Vec<String>> {
+    pub fn attachments(&self) -> Result<Vec<Attachment>> {
         let all = self.api.list("/apis/storage.k8s.io/v1/volumeattachments")?;
-        let ours = all.iter().map(|item| &item["spec"]).filter(|spec| spec["attacher"] == self.settings.text("driver"));
-        let describe =
-            |spec: &Value| format!("{} on {}", text(&spec["source"]["persistentVolumeName"]), text(&spec["nodeName"]));
+        let ours = all.iter().filter(|item| item["spec"]["attacher"] == self.settings.text("driver"));
+        let describe = |item: &Value| Attachment {
+            volume: text(&item["spec"]["source"]["persistentVolumeName"]).to_owned(),
+            node: text(&item["spec"]["nodeName"]).to_owned(),
+            created: text(&item["metadata"]["creationTimestamp"]).to_owned(),
+        };
         Ok(ours.map(describe).collect())
     }
 

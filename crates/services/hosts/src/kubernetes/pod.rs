@@ -101,9 +101,10 @@ impl State {
             }
         }
         let has_changed = servers.add_metadata_server()?;
-        let is_healthy = host.report("Unhealthy", check_health(&servers)) && !has_changed;
+        let is_serving = host.report("Unhealthy", check_services(&servers)) && !has_changed;
+        let is_healthy = host.report("Unhealthy", check_health(&servers)) && is_serving;
         self.readiness.observe(is_healthy);
-        if self.readiness.is_ready() {
+        if self.readiness.observe_serving(is_serving, &pods) || self.readiness.is_ready() {
             set_ready(host.settings())?;
         }
         if is_slow_round && self.can_stop {
@@ -124,7 +125,9 @@ fn keep_objects(servers: &Servers<'_>, may_have_changed: bool) {
     host.report("Failed", bootstrap::keep_secret(host, is_leader, stat.cluster.to_string(), servers_of(stat)));
     if is_leader {
         host.report("Failed", host.objects.scale_guards());
-        host.report("Failed", driver_keys::keep(host, may_have_changed && upgrade::trouble(stat).is_none()));
+        // A key file names only the servers that answer.
+        let should_refresh = may_have_changed && stat.mds.iter().all(|mds| inventory.is_running(mds));
+        host.report("Failed", driver_keys::keep(host, should_refresh));
     }
 }
 
@@ -132,6 +135,10 @@ fn check_health(servers: &Servers<'_>) -> Result<()> {
     if let Some(trouble) = upgrade::trouble(&servers.inventory.stat) {
         bail!("{trouble}");
     }
+    Ok(())
+}
+
+fn check_services(servers: &Servers<'_>) -> Result<()> {
     if servers.own.agents.is_empty() {
         bail!("the agent has not connected");
     }

@@ -9,11 +9,14 @@ use std::net::IpAddr;
 
 /// The cluster's view lags by some seconds, so one good round says little about servers that have just restarted.
 const HEALTHY_ROUNDS_MIN: u8 = 3;
+/// How long a pod that holds no roll back waits for health: about a minute.
+const DEGRADED_ROUNDS_MAX: u8 = 15;
 
 /// Whether a storage pod is ready. It then stays so, because a DaemonSet replaces all unready old pods at once.
 #[derive(Default)]
 pub struct Readiness {
     healthy_rounds: u8,
+    serving_rounds: u8,
 }
 
 impl Readiness {
@@ -26,6 +29,25 @@ impl Readiness {
     pub fn is_ready(&self) -> bool {
         self.healthy_rounds >= HEALTHY_ROUNDS_MIN
     }
+
+    /// Returns true once the pod is to get ready without health, so that the Services have endpoints although a disk
+    /// or a node is lost. During a roll that would let the next pod stop.
+    pub fn observe_serving(&mut self, is_serving: bool, pods: &[Peer]) -> bool {
+        let mut revisions = pods.iter().filter(|pod| !pod.is_ending).map(|pod| &pod.revision);
+        let first = revisions.next();
+        let is_rolling = revisions.any(|revision| Some(revision) != first);
+        self.serving_rounds = if is_serving && !is_rolling { self.serving_rounds.saturating_add(1) } else { 0 };
+        self.serving_rounds >= DEGRADED_ROUNDS_MAX
+    }
+}
+
+/// Why a roll of the storage pods might have two of them down.
+pub fn roll_obstacle(pods: &[Peer], cordoned: &[String]) -> Option<String> {
+    let unready: Vec<&str> = pods.iter().filter(|pod| !pod.is_ready).map(|pod| pod.name.as_str()).collect();
+    if unready.len() > 1 {
+        return Some(format!("{} are not ready, and would restart at once", unready.join(", ")));
+    }
+    cordoned.first().map(|node| format!("{node} is cordoned, and may stop at any time"))
 }
 
 /// Whether the guard of a node that could be stopped is ready. A budget lets the only unready pod be evicted, so the
@@ -124,6 +146,31 @@ mod tests {
         }
         readiness.observe(false);
         assert!(readiness.is_ready());
+    }
+
+    #[test]
+    fn a_pod_that_serves_gets_ready_without_health_unless_others_wait_to_be_replaced() {
+        let rounds = |is_serving, pods: &[Peer]| {
+            let mut readiness = Readiness::default();
+            (1..=u8::MAX).find(|_| readiness.observe_serving(is_serving, pods))
+        };
+        let mut pods = pods();
+        assert_eq!(rounds(true, &pods), Some(DEGRADED_ROUNDS_MAX));
+        assert_eq!(rounds(false, &pods), None);
+        pods[2].revision = "old".to_owned();
+        assert_eq!(rounds(true, &pods), None);
+        pods[2].is_ending = true;
+        assert_eq!(rounds(true, &pods), Some(DEGRADED_ROUNDS_MAX));
+    }
+
+    #[test]
+    fn a_roll_may_replace_one_unready_pod_but_not_two_and_waits_for_a_cordoned_node() {
+        let mut pods = pods().map(|pod| Peer { is_ready: true, ..pod });
+        pods[0].is_ready = false;
+        assert_eq!(roll_obstacle(&pods, &[]), None);
+        assert!(roll_obstacle(&pods, &["n2".to_owned()]).unwrap().starts_with("n2 is cordoned"));
+        pods[3].is_ready = false;
+        assert!(roll_obstacle(&pods, &[]).unwrap().contains("restart at once"));
     }
 
     #[test]

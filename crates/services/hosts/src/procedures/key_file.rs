@@ -25,6 +25,8 @@ pub fn install(context: &dyn HostContext, token: &Token) -> Result<bool> {
         if own.fingerprint() == token.key().fingerprint() {
             // The file may name newer metadata servers.
             context.keep_bootstrap()?;
+            let roster = with_servers(known, &token.trust().roster());
+            files::write_roster(dir, &roster).context("save the keys of the metadata servers")?;
             return Ok(false);
         }
     }
@@ -43,4 +45,28 @@ pub fn install(context: &dyn HostContext, token: &Token) -> Result<bool> {
     // This one opens nothing. It comes last, because it marks the files as complete.
     cluster_files.write_key(&ClusterKey::from_bytes(cairn_env_real::random_bytes()))?;
     Ok(true)
+}
+
+/// Adds the hosts that a key file names. The cluster's entries replace these at the next connection.
+fn with_servers(known: Roster, named: &Roster) -> Roster {
+    let servers = Roster { cluster: known.cluster.clone(), nodes: named.nodes.clone(), ..Roster::default() };
+    known.merged_with(&servers)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use cairn_env_real::trust::Node;
+
+    #[test]
+    fn a_key_file_adds_new_servers_and_takes_no_expulsion_back() {
+        let node = |key: &str, expelled_ns| {
+            (key.to_owned(), Node { name: String::new(), host: String::new(), joined_ns: 0, expelled_ns })
+        };
+        let nodes = [node("old", None), node("expelled", Some(1))].into();
+        let known = Roster { cluster: "07".to_owned(), tls: true, nodes, ..Roster::default() };
+        let named = Roster { nodes: [node("new", None), node("expelled", None)].into(), ..Roster::default() };
+        let roster = with_servers(known, &named);
+        assert!(roster.tls && roster.is_member("old") && roster.is_member("new") && roster.is_expelled("expelled"));
+    }
 }

@@ -27,7 +27,7 @@ pub enum SupervisorCommand {
     Pod {
         /// The probe, hook or job to run.
         task: PodTask,
-        /// The directory for `copy-host-id`, an obstacle for `pre-upgrade`, or the id of the cluster for `erase`.
+        /// The directory for `copy-host-id`, or the id of the cluster for `erase`.
         #[arg(required_if_eq_any = [("task", "copy-host-id"), ("task", "erase")])]
         argument: Option<String>,
     },
@@ -57,7 +57,7 @@ pub fn run(context: &Context, command: &SupervisorCommand) -> Result<()> {
         PodTask::ProbeGuard => hooks::probe_guard(),
         PodTask::Guard => wait_for_stop_signal(),
         PodTask::CopyHostId => hooks::copy_host_id(argument.as_ref()),
-        PodTask::PreUpgrade => hooks::check_upgrade(&*context, argument),
+        PodTask::PreUpgrade => hooks::check_upgrade(&*context),
         PodTask::PreRollback => hooks::check_rollback(&*context),
         PodTask::PostUpgrade => hooks::finalize(context),
         PodTask::PreDelete => hooks::check_uninstall(),

@@ -33,6 +33,7 @@ struct Model {
     secret: Secret,
     founder: Option<usize>,
     password: String,
+    retired: Vec<String>,
     step: usize,
     faults: Vec<(usize, Fault)>,
 }
@@ -138,7 +139,13 @@ impl World for Pod<'_> {
     }
 
     fn set_password(&self, password: &str) -> Result<()> {
-        self.call(|model| password.clone_into(&mut model.password))
+        self.call(|model| {
+            if model.password != password {
+                ensure!(model.retired.iter().all(|retired| retired != password));
+                model.retired.push(std::mem::replace(&mut model.password, password.to_owned()));
+            }
+            Ok(())
+        })?
     }
 
     fn is_password_pending(&self) -> bool {
@@ -201,4 +208,19 @@ fn a_wiped_founder_joins_even_without_the_secret() {
 fn a_password_that_the_administrator_has_put_in_the_secret_is_used() {
     let secret = Secret { version: "0".to_owned(), password: "chosen".to_owned(), ..Secret::default() };
     assert_eq!(settle(Model { secret, ..Model::default() }).password, "chosen");
+}
+
+#[test]
+fn a_secret_that_is_restored_with_only_a_password_keeps_it_through_a_fault_at_any_step() {
+    for password in [settle(Model::default()).password, "chosen".to_owned()] {
+        for step in 1..12 {
+            for fault in [Fault::KillContainer, Fault::Stall] {
+                let model = settle(Model::default());
+                let secret = Secret { version: "0".to_owned(), password: password.clone(), ..Secret::default() };
+                let model = settle(Model { secret, faults: vec![(model.step + step, fault)], ..model });
+                assert_complete(&model);
+                assert_eq!(model.password, password);
+            }
+        }
+    }
 }
