@@ -42,8 +42,8 @@ pub(super) fn a_group_snapshot_outlives_its_claims(cluster: &Cluster, controller
     let whole = VolumeGroupSnapshotRequest { group_snapshot_id, snapshot_ids };
     let part = VolumeGroupSnapshotRequest { snapshot_ids: vec![of_data.clone()], ..whole.clone() };
     controller.must_fail(DELETE, &part, Code::InvalidArgument, "not those of the group");
-    let alone = DeleteSnapshotRequest { snapshot_id: of_data.clone() };
-    controller.must_fail("Controller/DeleteSnapshot", &alone, Code::InvalidArgument, "part of the group");
+    members_are_imported_and_deleted_alone(controller, &[&data, &log]);
+    run(cluster, "job wait");
 
     controller.delete(&data);
     controller.delete(&log);
@@ -59,7 +59,21 @@ pub(super) fn a_group_snapshot_outlives_its_claims(cluster: &Cluster, controller
     assert_eq!(first_block(cluster, &cloned), [1; 4096]);
 }
 
-/// The project has one volume of 8 MiB.
+fn members_are_imported_and_deleted_alone(controller: &Plugin, volumes: &[&str; 2]) {
+    let taken: VolumeGroupSnapshotResponse = controller.twice(TAKE, &request("backup", volumes));
+    let VolumeGroupSnapshot { group_snapshot_id, snapshots, .. } = taken.group_snapshot.expect("a group");
+    let snapshot_ids = snapshots.into_iter().map(|member| member.snapshot_id).collect();
+    let whole = VolumeGroupSnapshotRequest { group_snapshot_id, snapshot_ids };
+    for (id, cause) in whole.snapshot_ids.iter().zip(["only 1 of the 2", "does not exist"]) {
+        let by_id = ListSnapshotsRequest { snapshot_id: id.clone(), ..ListSnapshotsRequest::default() };
+        let listed: ListSnapshotsResponse = controller.call("Controller/ListSnapshots", &by_id).expect("list");
+        assert_eq!(listed.entries[0].snapshot.as_ref().expect("a snapshot").group_snapshot_id, "");
+        controller.twice::<()>("Controller/DeleteSnapshot", &DeleteSnapshotRequest { snapshot_id: id.clone() });
+        controller.must_fail(GET, &whole, Code::NotFound, cause);
+    }
+}
+
+/// The project has one volume of 8 MiB, with the snapshot `pvc-kept@golden`.
 pub(super) fn capacity_follows_the_class_and_the_quota(cluster: &Cluster, controller: &Plugin) {
     let capacity = |replicas: &str| {
         let parameters = map(&[("replicas", replicas), ("csi.storage.k8s.io/fstype", "ext4")]);
@@ -71,4 +85,9 @@ pub(super) fn capacity_follows_the_class_and_the_quota(cluster: &Cluster, contro
     run(cluster, "project set k8s --quota 48M");
     assert_eq!(capacity("3"), 40 * MIB);
     controller.must_fail(CREATE, &create_request("pvc-large", 41 * MIB), Code::ResourceExhausted, "quota");
+    let restore = clone_request("pvc-large", 41 * MIB, "pvc-kept@golden");
+    controller.must_fail(CREATE, &restore, Code::ResourceExhausted, "quota");
+    assert_eq!(capacity("3"), 40 * MIB, "a refused restore leaves no volume");
+    let growth = ControllerExpandVolumeRequest { volume_id: "pvc-kept".into(), capacity_range: at_least(49 * MIB) };
+    controller.must_fail("Controller/ControllerExpandVolume", &growth, Code::OutOfRange, "quota");
 }

@@ -187,7 +187,7 @@ impl Controller {
     async fn grow_clone(&self, name: &str, id: VolumeId, range: Range) -> Result<u64> {
         let size = range.at_least(1)?;
         match volumes::grow(&self.local.cluster, id, size).await.map_err(Error::from) {
-            Err(error) if matches!(error.code(), Code::InvalidArgument | Code::FailedPrecondition) => {
+            Err(error) if !error.may_pass() => {
                 volumes::delete(&self.local, &self.volume(name).await?, &[]).await?;
                 Err(error)
             }

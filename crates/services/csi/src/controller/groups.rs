@@ -1,6 +1,9 @@
 //! The GroupController service: snapshots of several block volumes at one instant.
 //!
 //! A record lists the volumes before one cut takes all snapshots, and stays until those are deleted.
+//!
+//! Backup tools keep only the ids of the members. Kubernetes neither restores nor deletes an imported snapshot that
+//! names an unknown group, so `ListSnapshots` names none, and a member can be deleted alone.
 
 use super::snapshots::of_block_volume;
 use super::{Controller, parameters};
@@ -136,7 +139,8 @@ impl Controller {
         for volume in volumes {
             if let Some(info) = if_found(self.snapshot(&format!("{volume}@{id}")).await)? {
                 snapshots::finish(&self.local.cluster, &info).await?;
-                members.push(Snapshot { ready_to_use: true, ..of_block_volume(volume, &info) });
+                let group_snapshot_id = id.to_owned();
+                members.push(Snapshot { ready_to_use: true, group_snapshot_id, ..of_block_volume(volume, &info) });
             }
         }
         Ok(members)
@@ -150,6 +154,18 @@ impl Controller {
         let missing = || Error::new(Code::NotFound, format!("group snapshot {id} does not exist"));
         let volumes = listed_volumes(&request, Some(&self.group(id).await?.ok_or_else(missing)?))?;
         response(id, &volumes, self.members(id, &volumes).await?)
+    }
+
+    /// Each call looks for other members after it has deleted its own, so one of them deletes the record.
+    pub(super) async fn delete_member(&self, id: &str, volume: &str) -> Result<()> {
+        let _claim = self.busy.claim("snapshot", &format!("{volume}@{id}"))?;
+        self.remove_snapshot(volume, id).await?;
+        if let Some(group) = self.group(id).await?
+            && self.members(id, &group.volumes.into_keys().collect()).await?.is_empty()
+        {
+            self.store.commit(Batch::new().delete(key(id))).await?;
+        }
+        self.delete_if_retired(volume).await
     }
 
     pub(super) async fn delete_group_snapshot(&self, request: VolumeGroupSnapshotRequest) -> Result<()> {

@@ -200,7 +200,11 @@ impl Controller {
         let info = self.volume(&request.volume_id).await?;
         let size = range.at_least(info.size)?;
         if size > info.size {
-            volumes::grow(&self.local.cluster, info.volume, size).await?;
+            volumes::grow(&self.local.cluster, info.volume, size).await.map_err(|error| match Error::from(error) {
+                // After that code the resizer insists on this size, even when the claim is corrected.
+                error if error.code() == Code::ResourceExhausted => Error::new(Code::OutOfRange, error.to_string()),
+                error => error,
+            })?;
             tracing::info!("grew volume {} to {size} bytes", info.name);
         }
         // A raw block device must learn its new size, too.

@@ -46,7 +46,7 @@ pub(super) fn described(volume: &str, name: &str, created_at: Timestamp, size: u
             nanos: created.subsec_nanos() as i32,
         }),
         ready_to_use: true,
-        group_snapshot_id: if name.starts_with(names::GROUP_SNAPSHOT_PREFIX) { name.to_owned() } else { String::new() },
+        group_snapshot_id: String::new(),
     }
 }
 
@@ -86,10 +86,10 @@ impl Controller {
         let Some((volume, name)) = required("the snapshot id", &request.snapshot_id)?.rsplit_once('@') else {
             return Ok(());
         };
-        let _claim = self.busy.claim("snapshot", name)?;
-        if self.group(name).await?.is_some() {
-            return Err(Error::invalid(format!("this snapshot is part of the group snapshot {name}; delete that")));
+        if name.starts_with(names::GROUP_SNAPSHOT_PREFIX) {
+            return self.delete_member(name, volume).await;
         }
+        let _claim = self.busy.claim("snapshot", name)?;
         match names::directory(volume) {
             Some(path) => self.remove_directory_snapshot(path, name).await?,
             None => self.remove_snapshot(volume, name).await?,
