@@ -10,12 +10,13 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
-from control_plane import NAMESPACE
+from control_plane import NAMESPACE, ControlPlane
 from kubelet import Kubelets, Pod
 
 from lab import wait
 
 ATTACHMENTS = "/apis/storage.k8s.io/v1/volumeattachments"
+CLASSES = "/apis/storage.k8s.io/v1/storageclasses"
 SINGLE_NODE_WRITER = 1
 MULTI_NODE_MULTI_WRITER = 5
 # A protocol buffer, by the numbers of its fields in csi.proto.
@@ -31,6 +32,8 @@ def encode(message: Message) -> bytes:
     for field, value in message.items():
         if isinstance(value, int):
             result += varint(field << 3) + varint(value)
+        elif isinstance(value, list):
+            result += b"".join(encode({field: item}) for item in value)
         else:
             data = value.encode() if isinstance(value, str) else encode(value)
             result += varint(field << 3 | 2) + varint(len(data)) + data
@@ -53,13 +56,13 @@ def field_of(message: bytes, field: int) -> bytes:
             del data[:number]
 
 
-def grpc(pod: Pod, method: str, message: Message) -> bytes | None:
+def grpc(socket_dir: Path, method: str, message: Message) -> bytes | None:
     """None if the call has failed. Its caller repeats it, as Kubernetes does."""
     body = encode(message)
     curl = "curl -sS -m 120 --http2-prior-knowledge --unix-socket csi.sock -D /dev/stderr --data-binary @-".split()
     curl += ["-H", "content-type: application/grpc", "-H", "te: trailers", f"http://localhost/csi.v1.{method}"]
     request = struct.pack(">BI", 0, len(body)) + body
-    done = subprocess.run(curl, input=request, cwd=pod.volumes["socket"], capture_output=True)
+    done = subprocess.run(curl, input=request, cwd=socket_dir, capture_output=True)
     if b"grpc-status: 0" in done.stderr:
         return done.stdout[5:]
     print(f"{method}: {' '.join(done.stderr.decode().replace('%20', ' ').split())}")
@@ -69,30 +72,35 @@ def grpc(pod: Pod, method: str, message: Message) -> bytes | None:
 def capability(spec: Any) -> Message:
     if spec["volumeMode"] == "Block":
         return {1: {}, 3: {1: SINGLE_NODE_WRITER}}
+    if spec["accessModes"] == ["ReadWriteOnce"]:
+        return {2: {}, 3: {1: SINGLE_NODE_WRITER}}
     return {2: {}, 3: {1: MULTI_NODE_MULTI_WRITER}}
 
 
-class Claims:
-    def __init__(self, kubelets: Kubelets) -> None:
-        self.kubelets = kubelets
-        self.plane = kubelets.plane
+class Sidecars:
+    """`controller` is the directory with the socket of the driver's controller."""
+
+    def __init__(self, plane: ControlPlane) -> None:
+        self.plane = plane
 
     def volume(self, name: str) -> Any:
         return self.plane.request("GET", f"/api/v1/persistentvolumes/{name}")
 
-    def reconcile(self) -> None:
-        for controller in self.kubelets.ready("controller")[:1]:
-            for claim in self.plane.items(f"{NAMESPACE}/persistentvolumeclaims"):
-                if "volumeName" not in claim["spec"]:
-                    self.provision(controller, claim)
-            for attachment in self.plane.items(ATTACHMENTS):
-                self.attach_or_detach(controller, attachment)
+    def reconcile(self, controller: Path) -> None:
+        for claim in self.plane.items(f"{NAMESPACE}/persistentvolumeclaims"):
+            if "volumeName" not in claim["spec"]:
+                self.provision(controller, claim)
+        for attachment in self.plane.items(ATTACHMENTS):
+            self.attach_or_detach(controller, attachment)
 
-    def provision(self, controller: Pod, claim: Any) -> None:
+    def provision(self, controller: Path, claim: Any) -> None:
         name = f"pvc-{claim['metadata']['name']}"
         capacity = claim["spec"]["resources"]["requests"]
         size = int(capacity["storage"].removesuffix("Mi")) << 20
-        reply = grpc(controller, "Controller/CreateVolume", {1: name, 2: {1: size}, 3: capability(claim["spec"])})
+        parameters = self.plane.request("GET", f"{CLASSES}/{claim['spec']['storageClassName']}")["parameters"]
+        entries = [{1: key, 2: value} for key, value in parameters.items() if not key.startswith("csi.storage.k8s.io/")]
+        request = {1: name, 2: {1: size}, 3: capability(claim["spec"]), 4: entries}
+        reply = grpc(controller, "Controller/CreateVolume", request)
         if reply and not self.volume(name):
             spec = {key: claim["spec"][key] for key in ["accessModes", "volumeMode", "storageClassName"]}
             spec["capacity"] = capacity
@@ -100,7 +108,7 @@ class Claims:
             spec["csi"] = {"driver": "csi.cairn", "volumeHandle": field_of(field_of(reply, 1), 2).decode()}
             self.plane.request("POST", "/api/v1/persistentvolumes", {"metadata": {"name": name}, "spec": spec})
 
-    def attach_or_detach(self, controller: Pod, attachment: Any) -> None:
+    def attach_or_detach(self, controller: Path, attachment: Any) -> None:
         is_deleted = "deletionTimestamp" in attachment["metadata"]
         if attachment["status"]["attached"] and not is_deleted:
             return
@@ -114,18 +122,29 @@ class Claims:
             self.plane.request("PATCH", path, {"metadata": {"finalizers": ["test.cairn/attacher"]}})
             self.plane.request("PATCH", f"{path}/status", {"status": {"attached": True}})
 
+
+class Claims:
+    def __init__(self, kubelets: Kubelets) -> None:
+        self.kubelets = kubelets
+        self.plane = kubelets.plane
+        self.sidecars = Sidecars(self.plane)
+
+    def reconcile(self) -> None:
+        for controller in self.kubelets.ready("controller")[:1]:
+            self.sidecars.reconcile(controller.volumes["socket"])
+
     def mount(self, pod: Pod, claim: str, path: Path) -> Path | None:
         name = f"pvc-{claim}"
         attached = [item["spec"] for item in self.plane.items(ATTACHMENTS) if item["status"]["attached"]]
         places = [(spec["nodeName"], spec["source"]["persistentVolumeName"]) for spec in attached]
         if (pod.node.name, name) not in places or not self.kubelets.ready("node", pod.node):
             return None
-        spec = self.volume(name)["spec"]
+        spec = self.sidecars.volume(name)["spec"]
         if spec["volumeMode"] == "Block":
             return self.serve(pod, name, pod.cleanup)
 
         def ask(method: str, fields: Message) -> bool:
-            plugins = self.kubelets.running("node", pod.node)
+            plugins = [plugin.volumes["socket"] for plugin in self.kubelets.running("node", pod.node)]
             request = {1: spec["csi"]["volumeHandle"], **fields}
             return any(grpc(plugin, f"Node/Node{method}Volume", request) is not None for plugin in plugins)
 

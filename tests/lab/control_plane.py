@@ -23,7 +23,7 @@ CONTROLLERS = """daemonset deployment replicaset job disruption garbagecollector
 class ControlPlane:
     """Create it only in namespaces for the network and the process ids that end with the test."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, manager_options: str = "--node-monitor-grace-period 2h") -> None:
         self.dir = directory
         self.certificate = directory / "certs/apiserver.crt"
         self.url = f"https://{ADDRESS}:{PORT}"
@@ -33,7 +33,7 @@ class ControlPlane:
         call("ip", "link", "set", "switch", "address", "02:00:00:00:00:01")
         call("openssl", "genrsa", "-out", directory / "accounts.key", 2048)
         (directory / "tokens").write_text(f"{TOKEN},admin,1,system:masters\n")
-        cluster = {"server": self.url, "certificate-authority": str(self.certificate)}
+        cluster = {"server": self.url, "certificate-authority": str(self.certificate.relative_to(directory))}
         config = {
             "current-context": "test",
             "clusters": [{"name": "test", "cluster": cluster}],
@@ -48,7 +48,7 @@ class ControlPlane:
             --advertise-address {ADDRESS} --endpoint-reconciler-type none --cert-dir certs --token-auth-file tokens
             --authorization-mode RBAC --allow-privileged --service-cluster-ip-range 10.96.0.0/24
             --service-account-issuer https://{ADDRESS} --service-account-key-file accounts.key
-            --service-account-signing-key-file accounts.key"""
+            --service-account-signing-key-file accounts.key --kubelet-preferred-address-types InternalIP"""
         )
         wait("the API server has a certificate", self.certificate.with_suffix(".key").exists)
         self.tls = ssl.create_default_context(cafile=self.certificate)
@@ -56,7 +56,7 @@ class ControlPlane:
         common = "--kubeconfig kubeconfig --leader-elect=false --secure-port 0"
         self.start(f"kube-scheduler {common}")
         controllers = ",".join(CONTROLLERS.split())
-        self.start(f"kube-controller-manager {common} --controllers {controllers} --node-monitor-grace-period 2h")
+        self.start(f"kube-controller-manager {common} --controllers {controllers} {manager_options}")
         self.run("kubectl create namespace cairn")
 
     def start(self, line: str) -> "subprocess.Popen[bytes]":

@@ -65,6 +65,7 @@ pub const ALL: &[Shard] = &[
     matching("lab-hypervisor", "test(/a_rolling_upgrade_between_two_builds|a_hypervisor_leaves_the_disks/)"),
     modules("vm-targets", &["ha::initiators", "iscsi::linux", "nvme::linux", "clusters::mirrors::paths"]),
     modules("vm-devices", &["attach", "csi::linux", "virtual_machine"]),
+    matching("vm-lost-node", "test(the_pod_of_a_lost_node_continues)"),
     modules("vhost", &["vhost"]),
     modules("kubernetes", &["csi"]),
     matching("openstack", "test(/^integrations::.*cinder/)"),

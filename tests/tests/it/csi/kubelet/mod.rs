@@ -13,6 +13,7 @@ use cairn_tests::process;
 use platform::Platform;
 use serde_json::json;
 use sidecars::Sidecars;
+use std::process::Command;
 use std::time::Duration;
 use user::User;
 
@@ -49,6 +50,22 @@ fn a_claim_reaches_a_pod_under_a_kubelet_and_outlasts_the_devices_pod() {
     restore(&user, &digest);
     delete(&user);
     assert_eq!(json!(volumes()), json!([]));
+}
+
+#[test]
+#[ignore = "soak"]
+fn the_pod_of_a_lost_node_continues_on_another_with_its_data() {
+    needs!("helm", "kubectl", "kubelet", "kube-apiserver", "kube-controller-manager", "kube-scheduler", "etcd");
+    needs!("openssl", "socat", "busybox", "strip", "mkfs.xfs", "python3", "ip", "unshare", "curl");
+    if virtual_machine::find_program().is_none() {
+        return;
+    }
+    let scratch = scratch();
+    let image = scratch.path().join("cairn.tar");
+    platform::build_image(&image);
+    let mut script = Command::new("python3");
+    script.args(["-B", concat!(env!("CARGO_MANIFEST_DIR"), "/lab/lost_node.py")]).arg(image);
+    process::run(&mut script, Duration::from_secs(3600)).must_succeed("lost_node.py");
 }
 
 /// Installs the chart as the guide says. Returns the address of the controller's pod.

@@ -59,7 +59,7 @@ impl Drop for Platform {
                 let line = format!("--kubeconfig kubeconfig --namespace cairn --request-timeout 1m {line}");
                 eprintln!("{}", process::run(&mut words("kubectl", &self.dir, &line), HANGS).text());
             }
-            for name in ["containerd.log", "kubelet.log"] {
+            for name in ["worker1-containerd.log", "worker1-kubelet.log"] {
                 let log = fs::read_to_string(self.dir.join(name)).unwrap_or_default();
                 let lines: Vec<&str> = log.lines().collect();
                 eprintln!("--- {name}\n{}", lines[lines.len().saturating_sub(LOG_LINES_MAX)..].join("\n"));
@@ -80,9 +80,14 @@ fn gather_files(dir: &Path) {
     std::os::unix::fs::symlink(tests.join("../integrations/kubernetes/chart"), dir.join("chart")).expect("link");
     fs::copy(process::find_tool("kubelet").expect("it is installed"), dir.join("kubelet")).expect("copy the kubelet");
     process::run(&mut words("bash", dir, "tools.sh"), HANGS).must_succeed("tools.sh");
+    build_image(&dir.join("cairn.tar"));
+}
+
+/// Writes the image `cairn:test` of the tested executable.
+pub(super) fn build_image(archive: &Path) {
     let mut image = Command::new("cargo");
     image.args(["xtask", "image", "--tag", "cairn:test", "--binary"]).arg(process::binary());
-    image.arg("--out").arg(dir.join("cairn.tar")).current_dir(tests.join(".."));
+    image.arg("--out").arg(archive).current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/.."));
     process::run(&mut image, HANGS).must_succeed("cargo xtask image");
 }
 
