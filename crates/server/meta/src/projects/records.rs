@@ -29,6 +29,7 @@ use shapes::{Field, Shape};
 pub(super) const EMPTY: &[u8] = br#"{"version":1,"data":{}}"#;
 pub(super) const IMAGES: &str = "images/";
 const AUDIT: &str = "audit/";
+const DUTIES: &str = "duties/";
 /// Alerts act on other events.
 const EVENT_CODES: [&str; 3] = ["API-100", "VOL-100", "VOL-2001"];
 
@@ -88,7 +89,7 @@ const RULES: &[Rule] = &[
     ("csi/snapshot/", Subject::Csi(csi::Kind::Snapshot), Some((Manage, Shape::CsiSnapshot))),
     ("csi/group-snapshot/", Subject::Csi(csi::Kind::Snapshot), Some((Manage, Shape::CsiGroup))),
     ("csi/client-node/", Subject::Csi(csi::Kind::Node), Some((Use, Shape::CsiNode))),
-    ("duties/", Subject::Writer, Some((Read, Shape::Duties))),
+    (DUTIES, Subject::Writer, Some((Read, Shape::Duties))),
     ("encryption/keys/", Subject::KeyId, None),
     ("encryption/fingerprints/", Subject::KeyId, None),
     ("encryption/names/", Subject::KeyName, None),
@@ -294,7 +295,7 @@ fn fits_its_kind(caller: &Caller<'_>, write: &Write) -> bool {
     }
 }
 
-/// Puts the key of the host before the events of a checked transaction, so that it cannot pass for another user.
+/// Puts the key of the host before the events and duties of a checked transaction, so that it cannot pass for another.
 /// Returns the records that will belong to it.
 pub(super) fn stamp(host: HostKey, request: &mut MdsRequest) -> Vec<String> {
     let (transaction, audits) = match request {
@@ -315,6 +316,8 @@ pub(super) fn stamp(host: HostKey, request: &mut MdsRequest) -> Vec<String> {
         let Write::Put { key, value, .. } = write else { continue };
         if key.starts_with(AUDIT) {
             *value = shapes::stamped_intent(&stamp, value);
+        } else if key.starts_with(DUTIES) {
+            *value = shapes::stamped_duties(&stamp, value);
         }
         if Record::of(key).is_some_and(|record| record.subject == Subject::Writer) || key.starts_with(PROTECTIONS) {
             own.push(key.clone());

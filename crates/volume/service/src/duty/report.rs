@@ -130,6 +130,8 @@ impl Report {
     /// True when this is worth a commit in place of a report that was stored `age` ago.
     pub(super) fn replaces(&self, stored: &Self, age: Duration) -> bool {
         let states = |report: &Self| Vec::from_iter(report.duties.iter().map(|duty| (duty.name.clone(), duty.state)));
-        self != stored && (age >= DETAILS_PERIOD || states(self) != states(stored))
+        // The metadata servers put the key of a client host before its name.
+        let has_changed = self.duties != stored.duties || !stored.host.ends_with(&self.host);
+        has_changed && (age >= DETAILS_PERIOD || states(self) != states(stored))
     }
 }

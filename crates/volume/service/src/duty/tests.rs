@@ -109,6 +109,8 @@ fn a_stored_report_is_replaced_at_once_only_for_a_new_state() {
     let stored: Report = serde_json::from_str(stored).unwrap();
     let mut report = stored.clone();
     assert!(!report.replaces(&stored, 600 * SECOND));
+    let stamped = Report { host: "client:0909090909090909/node1".into(), ..stored.clone() };
+    assert!(!report.replaces(&stamped, 600 * SECOND));
     report.duties[0].failures_total += 1;
     assert!(!report.replaces(&stored, SECOND) && report.replaces(&stored, 60 * SECOND));
     report.duties[0].state = DutyState::Ok;

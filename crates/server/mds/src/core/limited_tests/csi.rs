@@ -102,3 +102,22 @@ fn a_controller_does_not_unpublish_a_node_that_it_cannot_fence() {
     site.by_admin(MdsRequest::SessionClose);
     site.by_client(delete(PUBLICATION)).unwrap();
 }
+
+#[test]
+fn a_host_reports_duties_only_as_itself() {
+    let mut site = Site::new();
+    let duties = r#"[{"failures_total":7,"name":"csi-node","reason":null,"state":"failing"}]"#;
+    let report = format!(r#"{{"duties":{duties},"host":"node1","service":"csi"}}"#);
+    for honest in [report.clone(), report.replace(duties, "[]")] {
+        site.by_client(put("duties/a", &honest, true)).unwrap();
+        let stored = site.read("duties/a").unwrap().unwrap();
+        assert!(stored.contains(&honest.replace("node1", "client:0909090909090909/node1")), "{stored}");
+    }
+    for forged in [
+        report.replace(r#""csi""#, r#""agent""#),
+        report.replace("csi-node", "ha of the agent on node2"),
+        report.replace('7', &u64::MAX.to_string()),
+    ] {
+        assert!(matches!(site.by_client(put("duties/a", &forged, true)), Err(MdsError::Refused(_))), "{forged}");
+    }
+}

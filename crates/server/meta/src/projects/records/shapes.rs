@@ -7,7 +7,7 @@
 use super::super::caller::Caller;
 use super::EMPTY;
 use crate::layers;
-use cairn_types::{LayerId, VolumeId};
+use cairn_types::{LayerId, NameRule, VolumeId};
 use cairn_wire::envelope;
 use cairn_wire::mds::encryption::KeyId;
 use cairn_wire::mds::projects::Right;
@@ -16,6 +16,13 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
 const VALUE_SIZE_MAX: usize = 64 << 10;
+/// The services with duties that a limited host can run.
+const SERVICES: [&str; 3] = ["attach", "csi", "nbd"];
+/// An alert begins with the name of the duty, so that must not be a sentence.
+const DUTY_NAME: NameRule = NameRule::new(32, "-");
+const HOST_NAME_SIZE_MAX: usize = 255;
+/// The metrics add these counts up.
+const FAILURES_MAX: u64 = 1 << 40;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Shape {
@@ -46,7 +53,7 @@ pub(super) enum Shape {
     Duty,
 }
 
-#[derive(Deserialize, PartialEq)]
+#[derive(Deserialize, Serialize, PartialEq)]
 #[serde(untagged)]
 pub(super) enum Field {
     Null,
@@ -56,6 +63,7 @@ pub(super) enum Field {
     Numbers(Vec<u64>),
     List(Vec<Field>),
     Object(Fields),
+    #[serde(skip_serializing)]
     Other(IgnoredAny),
 }
 
@@ -139,8 +147,11 @@ impl Shape {
             (Self::Duties, "duties", List(duties)) => {
                 duties.iter().all(|duty| Self::Duty.fits_object(caller, volume, duty))
             }
-            (Self::Duties, "service" | "host", Text(_)) | (Self::Duty, "name" | "state", Text(_)) => true,
-            (Self::Duty, "reason" | "last_error", Null | Text(_)) | (Self::Duty, "failures_total", Number(_)) => true,
+            (Self::Duties, "service", Text(service)) => SERVICES.contains(&service.as_str()),
+            (Self::Duties, "host", Text(host)) => host.len() <= HOST_NAME_SIZE_MAX,
+            (Self::Duty, "name", Text(name)) => DUTY_NAME.allows(name),
+            (Self::Duty, "failures_total", Number(count)) => *count <= FAILURES_MAX,
+            (Self::Duty, "reason" | "last_error", Null | Text(_)) | (Self::Duty, "state", Text(_)) => true,
             (Self::Duty, "since_ns" | "last_error_ns", Null | Number(_)) => true,
             _ => false,
         }
@@ -163,4 +174,13 @@ pub(super) fn stamped_intent(stamp: &str, value: &[u8]) -> Vec<u8> {
         text: String,
     }
     envelope::encode(1, &Intent { text: format!("{stamp}{}", text_field(value, "text").unwrap_or_default()) })
+}
+
+/// Alerts and metrics name the host of a duty. `value` must fit [`Shape::Duties`].
+pub(super) fn stamped_duties(stamp: &str, value: &[u8]) -> Vec<u8> {
+    let mut report = fields(value).unwrap_or_default();
+    if let Some(Field::Text(host)) = report.get_mut("host") {
+        host.insert_str(0, stamp);
+    }
+    envelope::encode(1, &report)
 }
