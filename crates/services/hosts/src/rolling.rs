@@ -4,6 +4,7 @@ use crate::inventory::{Host, Inventory};
 use crate::tasks::{self, Reply, Task};
 use crate::upgrade::{self, Restarting};
 use crate::{Error, Result, Say, poll, refuse};
+use cairn_admin::projects::LIMITED_PURPOSE;
 use cairn_admin::upgrade::UpgradeMember;
 use cairn_env_real::release_level;
 use cairn_ha::maintenance;
@@ -188,7 +189,7 @@ impl<'a> Rollout<'a> {
     async fn survey(&self) -> Result<Vec<Reply>> {
         let inventory = Inventory::read(self.local).await?;
         let has_client = |host: &Host| {
-            inventory.stat.clients.iter().any(|it| it.host_name == host.name && it.purpose != "command line")
+            inventory.stat.clients.iter().any(|it| it.host_name == host.name && is_restarted(&it.purpose))
         };
         let has_servers = |host: &Host| !host.chunk_servers.is_empty() || !host.metadata_servers.is_empty();
         let expected: Vec<&Host> =
@@ -373,9 +374,20 @@ impl<'a> Rollout<'a> {
     }
 }
 
+/// No agent restarts a process with a limited key, and that can give the name of any host.
+fn is_restarted(purpose: &str) -> bool {
+    purpose != "command line" && !purpose.starts_with(LIMITED_PURPOSE)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_upgrade_waits_for_no_limited_session() {
+        let purposes = ["mount /mnt", "command line", "limited mount /mnt", "limited command line"];
+        assert_eq!(purposes.map(is_restarted), [true, false, false, false]);
+    }
 
     #[test]
     fn a_client_that_is_two_levels_behind_holds_the_upgrade_up() {

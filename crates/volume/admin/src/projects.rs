@@ -24,7 +24,7 @@ const ENFORCEMENT_POLLS_MAX: usize = 100;
 const ANY_HOST: HostKey = HostKey([0; 32]);
 
 /// The metadata servers put this before the purpose of each session of a client host.
-pub(crate) const LIMITED_PURPOSE: &str = "limited ";
+pub const LIMITED_PURPOSE: &str = "limited ";
 
 /// The rights of a host, by the name of the project.
 pub type Grants = BTreeMap<String, Right>;

@@ -82,7 +82,8 @@ function Attach() {
   const migratable = useField(false);
   const persistent = useField(false);
   const options = { as: kind.value, migratable: migratable.value, persistent: persistent.value };
-  const agents = useClients().data?.filter(({ purpose }) => purpose === "agent" || purpose === "attach") ?? [];
+  const agents =
+    useClients().data?.filter(({ purpose }) => ["agent", "attach", "limited attach"].includes(purpose)) ?? [];
   const body = { volume: volume.value, host: host.value, read_only: readOnly.value, ...options };
   const flags = { host: body.host, "read-only": body.read_only, ...options };
   return (

@@ -99,7 +99,7 @@ function subsystemRow(subsystem: Schemas["NvmeSubsystem"]): Row {
 function clientRow({ id, host, purpose, holder }: Schemas["VolumeClient"]): Row {
   return {
     key: `client ${id}`,
-    kind: CLIENTS.get(purpose.split(" ")[0] ?? "") ?? "Client",
+    kind: CLIENTS.get(purpose.replace(/^limited /, "").split(" ")[0] ?? "") ?? "Client",
     through: <Link href={clientUrl(id)}>{purpose}</Link>,
     state: <Status tone={holder ? "ok" : "idle"}>{holder ? "Holds it" : "Has no lease"}</Status>,
     to: [`Runs on ${host}`],

@@ -8,6 +8,7 @@ use crate::removal::{self as host_removal, HostRemoval, Step};
 use crate::units::Units;
 use crate::{poll, store};
 use anyhow::{Context as _, Result, bail};
+use cairn_admin::projects::LIMITED_PURPOSE;
 
 /// How long an agent may take to stop units.
 const STOP_SECONDS_MAX: u64 = 180;
@@ -58,7 +59,7 @@ pub fn remove_host(
         plan.note(format!("{left} metadata servers are left; add one with `cairn node join --mds` on a host without"));
     }
     for client in inventory.stat.clients.iter().filter(|it| it.host_name == *name) {
-        if ["mount", "nbd", "vhost", "device", "attach"].iter().any(|kind| client.purpose.starts_with(kind)) {
+        if serves_programs(&client.purpose) {
             plan.note(format!("`{}` on {name} is left running", client.purpose));
         }
     }
@@ -102,4 +103,20 @@ fn plan_retirement<'a>(context: &'a dyn HostContext, plan: &mut Plan<'a>, host: 
         plan.note(format!("no agent with units runs on {name}; if one starts there, it disables the host's units"));
     }
     Ok(())
+}
+
+fn serves_programs(purpose: &str) -> bool {
+    let purpose = purpose.strip_prefix(LIMITED_PURPOSE).unwrap_or(purpose);
+    ["mount", "nbd", "vhost", "device", "attach"].iter().any(|kind| purpose.starts_with(kind))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::serves_programs;
+
+    #[test]
+    fn a_mount_is_noted_whatever_its_key() {
+        let purposes = ["mount /mnt", "limited mount /mnt", "limited command line"];
+        assert_eq!(purposes.map(serves_programs), [true, true, false]);
+    }
 }
