@@ -17,6 +17,9 @@ use std::net::SocketAddr;
 /// The cluster of all samples.
 pub const CLUSTER: ClusterId = ClusterId([7; 16]);
 
+/// The first session that a cluster opens.
+pub const SESSION: ClientId = ClientId(2049);
+
 pub type Named<T> = Vec<(&'static str, T)>;
 
 /// Named messages as bytes.
@@ -205,7 +208,7 @@ pub fn requests() -> Named<MdsRequest> {
         ),
         ("session_renew", SessionRenew),
         ("session_close", SessionClose),
-        ("session_revoke", SessionRevoke { client: ClientId(1) }),
+        ("session_revoke", SessionRevoke { client: SESSION }),
         ("resolve", Resolve { path: b"/dir/../a file".to_vec() }),
         ("lookup", Lookup { parent: root, name: name.clone() }),
         ("get_attr", GetAttr { inode: file }),
@@ -366,9 +369,9 @@ pub fn requests() -> Named<MdsRequest> {
     ]
 }
 
-/// Every call in its envelope, of session 1.
+/// Every call in its envelope, of [`SESSION`].
 pub fn calls() -> Named<Call> {
-    let envelope = |request| Call { session: ClientId(1), sequence: 100, acknowledged: 99, wall_ns: 5, request };
+    let envelope = |request| Call { session: SESSION, sequence: 100, acknowledged: 99, wall_ns: 5, request };
     requests().into_iter().map(|(name, request)| (name, envelope(request))).collect()
 }
 

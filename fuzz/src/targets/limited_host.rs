@@ -3,12 +3,12 @@
 use super::meta_command::{self, World};
 use crate::alloc::measured;
 use crate::{Seeds, Target, samples, script, seed};
-use cairn_meta::{Command, MemKv};
-use cairn_types::{ClientId, HostId, Level, Timestamp, VolumeId};
+use cairn_meta::MemKv;
+use cairn_types::{ClientId, VolumeId};
 use cairn_wire::mds::catalog::CatalogRequest;
-use cairn_wire::mds::projects::{KeyState, LimitedHost, Project, ProjectRequest, Right};
+use cairn_wire::mds::projects::ProjectRequest;
 use cairn_wire::mds::services::{ServiceRequest, Transaction, Write};
-use cairn_wire::mds::{Call, MdsReply, MdsRequest, SessionKind, VolumeOptions};
+use cairn_wire::mds::{MdsReply, MdsRequest, VolumeOptions};
 use cairn_wire::pass::Claim;
 
 pub const TARGET: Target = Target {
@@ -38,27 +38,8 @@ thread_local! {
 
 fn base() -> Base {
     let mut world = World::open(meta_command::good(), 100);
-    let (admin, _) = world.meta.sessions().next().expect("the holder of the foreign volume has a session");
-    while world.meta.level() < Level::CURRENT {
-        world.call(admin.0, MdsRequest::LevelRaise { level: world.meta.level().next() }).expect("the level rises");
-    }
-    let key = samples::LIMITED_KEY;
-    let host = HostId([9; 16]);
-    let joined = Timestamp::from_nanos(1);
-    let grants = [("own".to_owned(), Right::Manage)].into();
-    let hosts = vec![LimitedHost { key, state: KeyState::Joined, name: "kvm".into(), host, joined, grants }];
-    for request in [
-        ProjectRequest::SetPassKey { key: samples::pass_rules().key, replace: false },
-        ProjectRequest::Set { project: Project { name: "own".into(), ..Project::default() }, create: true },
-        ProjectRequest::Add { hosts },
-    ] {
-        world.call(admin.0, MdsRequest::Project(request)).expect("the project is set up");
-    }
-    let kind = SessionKind::Client;
-    let request = MdsRequest::SessionOpen { kind, host, host_name: "kvm".into(), purpose: "test".into(), nonce: 2 };
-    let call = Call { session: ClientId(0), sequence: 0, acknowledged: 0, wall_ns: 1, request };
-    let opened = world.command(&Command::OpenLimited { key, call, wall_ns: joined });
-    let Ok(MdsReply::Session { client, .. }) = opened else { panic!("{opened:?}") };
+    world.join_limited_host();
+    let client = meta_command::LIMITED_SESSION;
     let create = MdsRequest::VolumeCreate { name: "own".into(), size: 1 << 30, options: VolumeOptions::default() };
     let Ok(MdsReply::Volume(own)) = world.call(client.0, create) else { panic!("a volume is made") };
     world.meta.checkpoint();

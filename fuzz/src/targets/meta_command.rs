@@ -4,6 +4,7 @@ use crate::alloc::measured;
 use crate::{Bound, Seeds, Shape, Target, samples, script, seed, unsealed};
 use cairn_meta::{Command, MemKv, Meta};
 use cairn_types::{ClientId, CsId, HostId, InodeId, Level, MdsId, Timestamp};
+use cairn_wire::mds::projects::{KeyState, LimitedHost, Project, ProjectRequest, Right};
 use cairn_wire::mds::*;
 use std::cell::RefCell;
 
@@ -22,6 +23,10 @@ pub const TARGET: Target = Target {
     seal: unsealed,
     seeds,
 };
+
+pub(super) const LIMITED_SESSION: ClientId = ClientId(samples::SESSION.0 + 1);
+/// A bit in the kind of a call: the second session makes it.
+const BY_SECOND_SESSION: u8 = 4;
 
 thread_local! {
     static BASE: RefCell<Option<MemKv>> = const { RefCell::new(None) };
@@ -61,6 +66,39 @@ impl World {
         let call = Call { session: ClientId(session), sequence, acknowledged, wall_ns: 1, request };
         self.command(&Command::Call { call, wall_ns: Timestamp::from_nanos(1) })
     }
+
+    /// Opens [`LIMITED_SESSION`] for a host that manages the project `own`. Returns the script that does the same.
+    pub fn join_limited_host(&mut self) -> Vec<u8> {
+        let mut pieces = Vec::new();
+        let mut call = |world: &mut Self, request: MdsRequest| {
+            script::put(&mut pieces, 2, &cairn_wire::encode(&request));
+            world.call(samples::SESSION.0, request).expect("the project is set up");
+        };
+        while self.meta.level() < Level::CURRENT {
+            let level = self.meta.level().next();
+            call(self, MdsRequest::LevelRaise { level });
+        }
+        let key = samples::LIMITED_KEY;
+        let host = HostId([9; 16]);
+        let joined = Timestamp::from_nanos(1);
+        let grants = [("own".to_owned(), Right::Manage)].into();
+        let hosts = vec![LimitedHost { key, state: KeyState::Joined, name: "kvm".into(), host, joined, grants }];
+        for request in [
+            ProjectRequest::SetPassKey { key: samples::pass_rules().key, replace: false },
+            ProjectRequest::Set { project: Project { name: "own".into(), ..Project::default() }, create: true },
+            ProjectRequest::Add { hosts },
+        ] {
+            call(self, MdsRequest::Project(request));
+        }
+        let kind = SessionKind::Client;
+        let request = MdsRequest::SessionOpen { kind, host, host_name: "kvm".into(), purpose: "test".into(), nonce: 2 };
+        let call = Call { session: ClientId(0), sequence: 0, acknowledged: 0, wall_ns: 1, request };
+        let open = Command::OpenLimited { key, call, wall_ns: joined };
+        script::put(&mut pieces, 0, &open.encode());
+        self.command(&open).expect("a session opens");
+        assert_eq!(self.meta.limited_key_of(LIMITED_SESSION), Some(key));
+        pieces
+    }
 }
 
 /// A cluster with three chunk servers, a session, a file, a directory, a volume with chunks.
@@ -95,6 +133,7 @@ pub fn good() -> MemKv {
         nonce: 1,
     };
     let Ok(MdsReply::Session { client, .. }) = world.call(0, open) else { panic!("a session opens") };
+    assert_eq!(client, samples::SESSION, "the calls of the samples would all be refused");
     let create = |name: &[u8], kind| MdsRequest::Create {
         parent: InodeId::ROOT,
         name: name.to_vec(),
@@ -124,8 +163,8 @@ pub fn good() -> MemKv {
     world.meta.into_kv()
 }
 
-/// Pieces by kind: a command, a query, a call of session 1 with its number in order, a tick.
-fn run(bytes: &[u8]) {
+/// Pieces by kind: a command, a query, a call with its number in order, a tick.
+fn play(bytes: &[u8]) -> World {
     let kv = BASE.with(|base| base.borrow_mut().get_or_insert_with(good).clone());
     let mut world = World::open(kv, 200);
     for (kind, piece) in script::pieces(bytes) {
@@ -152,7 +191,8 @@ fn run(bytes: &[u8]) {
                 if let Ok(request) = cairn_wire::decode::<MdsRequest>("request", piece)
                     && (request.level() <= world.meta.level() || matches!(request, MdsRequest::LevelRaise { .. }))
                 {
-                    let _ = world.call(1, request);
+                    let session = if kind & BY_SECOND_SESSION == 0 { samples::SESSION } else { LIMITED_SESSION };
+                    let _ = world.call(session.0, request);
                 }
             }
             _ => {
@@ -161,6 +201,11 @@ fn run(bytes: &[u8]) {
             }
         }
     }
+    world
+}
+
+fn run(bytes: &[u8]) {
+    let mut world = play(bytes);
     world.meta.check();
     world.meta.checkpoint();
     let hash = world.meta.full_hash();
@@ -183,8 +228,8 @@ fn seeds() -> Seeds {
     let condition =
         Command::MdsCondition { mds: MdsId(1), condition: no_room, free: 1 << 20, lacks: 1001, silent_s: 11, wall_ns };
     let own = [
-        ("own_expired", Command::SessionExpired { client: ClientId(1) }),
-        ("own_free", Command::LeasesFree { client: ClientId(1) }),
+        ("own_expired", Command::SessionExpired { client: samples::SESSION }),
+        ("own_free", Command::LeasesFree { client: samples::SESSION }),
         ("own_silent", Command::CsSilent { cs: CsId(1025), state: CsState::Offline, wall_ns }),
         ("own_voter", Command::MdsVoter { mds: MdsId(1), voter: false, wall_ns }),
         ("own_left", Command::MdsLeft { mds: MdsId(1), wall_ns }),
@@ -202,9 +247,19 @@ fn seeds() -> Seeds {
         let (_, request) = all.iter().find(|(name, _)| *name == wanted).expect("a sample");
         script::put(&mut life, 2, &cairn_wire::encode(request));
     }
-    script::put(&mut life, 0, &Command::SessionExpired { client: ClientId(1) }.encode());
+    script::put(&mut life, 0, &Command::SessionExpired { client: samples::SESSION }.encode());
     script::put(&mut life, 3, &[1, 0, 0, 0, 0, 0]);
     script::put(&mut life, 1, &cairn_wire::encode(&MdsRequest::VolumeGet { name: "vm1".into() }));
     seeds.push(seed("life", life));
+    seeds.push(seed("limited", limited_script()));
     seeds
+}
+
+fn limited_script() -> Vec<u8> {
+    let mut pieces = play(&[]).join_limited_host();
+    let create = MdsRequest::VolumeCreate { name: "own".into(), size: 1 << 30, options: VolumeOptions::default() };
+    script::put(&mut pieces, 2 | BY_SECOND_SESSION, &cairn_wire::encode(&create));
+    let found = play(&pieces).meta.view_of(samples::LIMITED_KEY).query(&MdsRequest::VolumeGet { name: "own".into() });
+    assert!(found.is_ok(), "the calls of a script do not reach the state: {found:?}");
+    pieces
 }
