@@ -452,3 +452,33 @@ fn a_backup_lacks_the_key_of_the_passes() {
     assert!(pairs.iter().any(|(key, _)| key == b"|r"));
     assert!(has_key(&site.rows()) && !has_key(&pairs));
 }
+
+#[test]
+fn a_long_list_is_refused_unread_and_a_long_name_is_not_echoed() {
+    let mut site = Site::new();
+    let members = vec![(site.foreign, None); layers::CUT_MEMBERS_MAX + 1];
+    for request in [
+        MdsRequest::ChunksFollow { chunks: vec![(site.foreign, 0); locality::FOLLOW_MAX + 1] },
+        MdsRequest::Layer(LayerRequest::CutBegin { members, marker: [7; 32] }),
+    ] {
+        let answer = site.by_client(request);
+        assert!(matches!(&answer, Err(MdsError::Invalid(why)) if why.contains("takes at most")), "{answer:?}");
+    }
+    let answer = site.by_client(MdsRequest::VolumeGet { name: "a".repeat(10_000) });
+    assert!(matches!(answer, Err(MdsError::NotFound(what)) if what.len() < 2000));
+}
+
+#[test]
+fn a_chunk_server_lags_until_it_confirms_that_a_volume_has_left_its_project() {
+    let mut site = Site::new();
+    let volume = volume_of(site.by_client(create("v", VolumeSource::Empty(SIZE), "own")).unwrap());
+    let before = site.rules().generation;
+    let change = VolumeChange { tags: vec![(PROJECT_TAG.into(), None)], ..VolumeChange::default() };
+    site.by_admin(MdsRequest::Catalog(CatalogRequest::Change { volume, change }));
+    for (generation, lagging) in [(before, vec![site.cs]), (site.rules().generation, Vec::new())] {
+        let confirmation = MdsRequest::Project(ProjectRequest::Enforced { cs: site.cs, generation });
+        site.lone.call(SERVER, ClientId(0), confirmation).unwrap();
+        let reply = site.by_admin(MdsRequest::Project(ProjectRequest::Lagging { key: KEY }));
+        assert_eq!(reply, MdsReply::Project(ProjectReply::Lagging(lagging)));
+    }
+}

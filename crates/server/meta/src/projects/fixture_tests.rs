@@ -47,6 +47,8 @@ fn the_rows_of_version_1_are_read() {
     assert_eq!(table::members(tx, "acme"), [VolumeId(7)]);
     assert_eq!(tx.row(&table::session_key(ClientId(4))), Some(KEY));
     assert_eq!(tx.row(&table::writer_key("served/a")), Some(KEY));
+    assert_eq!(tx.row(&table::charge_key("served/a")), Some((KEY, 171_u64)));
+    assert_eq!(tx.row(&table::charged_total_key(KEY)), Some(171_u64));
 }
 
 #[test]

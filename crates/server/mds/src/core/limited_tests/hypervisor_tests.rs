@@ -151,3 +151,26 @@ fn a_metric_report_keeps_only_what_is_the_hosts_own() {
     assert_eq!(reports.len(), 1);
     assert_eq!(Report::decode(&reports[0].body), Ok(Report { volumes: vec![own], ..Report::default() }));
 }
+
+#[test]
+fn a_receive_brings_no_foreign_id_and_overwrites_no_started_lun() {
+    let mut site = Site::new();
+    site.grant(SECRET, Some(Right::Read));
+    let volume = volume_of(site.by_client(create("v", VolumeSource::Clone(site.snapshot), "own")).unwrap());
+    site.grant(SECRET, None);
+    let foreign = site.chain().layers[1].snapshot.clone().unwrap();
+    let reply = site.by_admin(MdsRequest::Layer(LayerRequest::Chain(ChainOf::Volume(volume))));
+    let MdsReply::Layer(LayerReply::Chain(chain)) = reply else { panic!("{reply:?}") };
+    let commit = |id| {
+        let mut label = foreign.clone();
+        label.id.id = id;
+        let layer = chain.layers[0].layer;
+        MdsRequest::Layer(LayerRequest::ReceiveCommit { layer, size: SIZE, label, volume_name: "v".into(), head: None })
+    };
+    for id in [site.snapshot.0, site.foreign.0] {
+        assert_refused(site.by_client(commit(id)), "may not read");
+    }
+    let target = format!(r#"{{"started":true,"luns":[{{"lun":1,"volume":{}}}]}}"#, volume.0);
+    site.by_admin(put("iscsi/targets/t", &target, false));
+    assert_refused(site.by_client(commit(chain.layers[0].layer.0)), "LUN");
+}
