@@ -93,7 +93,7 @@ impl StorageHost {
     /// Reports a failure in the log and as an event, unless it was reported lately. Returns true for a success.
     pub fn report(&self, reason: &str, outcome: Result<()>) -> bool {
         let Err(error) = outcome else { return true };
-        let message = format!("{error:#}");
+        let message = self.context.in_words(&error);
         let now = cairn_env_real::clock::monotonic();
         // A count that changes makes no new warning.
         let is_count = |word: &&str| word.parse::<u64>().is_ok();
