@@ -340,7 +340,10 @@ fn refuses_the_release_before(node: &mut Node, old: &Release, new: &Release, loa
         let role = name.trim_end_matches(char::is_numeric);
         restart(node, name, &[role, "run", "-r", name], old);
         let said = node.gives_up(name);
-        assert!(said.contains(part), "{name}: {said}");
+        // The real 0.4.0 stops at a store that has already changed its format, before it asks for the level.
+        let may_lack_format = role == "cs" && !old.is_emulated && old.level == V0_4_0.level;
+        let refuses_format = may_lack_format && said.contains("format version 2, this program reads up to 1");
+        assert!(said.contains(part) || refuses_format, "{name}: {said}");
         node.run(role, name);
         node.wait_for("it goes on with the newer release", |stat: &Value| voters(stat) == 3 && active(stat) == 3);
         load.goes_on();
