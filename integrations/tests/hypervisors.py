@@ -11,11 +11,13 @@ from pathlib import Path
 from support import CACHE_SHARE, QUICKSTART, api
 
 WAIT_SECONDS_MAX = 600
+PROJECT = "cloud"
 
 
 @contextlib.contextmanager
 def hypervisors(*hosts: str) -> Iterator[Callable[..., str]]:
     """Yields a function that runs a program or a function of `hypervisors.sh` there, and returns its output."""
+    assert api("POST", "/projects", {"name": PROJECT})["name"] == PROJECT
     with socket.create_server(("127.0.0.1", 0)) as listener:
         listener.settimeout(WAIT_SECONDS_MAX)
         script = f"/share{Path(__file__).resolve().with_suffix('.sh')}"
@@ -31,7 +33,7 @@ def hypervisors(*hosts: str) -> Iterator[Callable[..., str]]:
                 return output.strip()
 
             for host in hosts:
-                run("boot", host)
+                run("boot", host, PROJECT)
             yield run
 
 

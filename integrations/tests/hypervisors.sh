@@ -5,10 +5,13 @@ set -u
 "$(dirname "$0")/join_cluster.sh" "$2" "$3" || exit
 declare -A services held
 
-# boot HOST: starts an attachment service, with a host id and a directory of devices of its own.
+# boot HOST PROJECT: joins a client of the project, and starts its attachment service.
 boot() {
-  mkdir "/run/$1" && cp -r /etc/cairn "/run/$1/etc" || return
+  local token
+  token=$(cairn node invite --role client --use "$2") && mkdir "/run/$1" || return
   local -x CAIRN_ATTACH_DIR=/run/$1 CAIRN_CONFIG_DIR=/run/$1/etc
+  echo "$1" >/proc/sys/kernel/hostname
+  cairn node join "$token" >&2 || return
   setsid cairn attach serve --threads 1 --host-name "$1" >&2 3>&- &
   services[$1]=$!
   until cairn attach status &>/dev/null; do

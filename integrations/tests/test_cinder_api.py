@@ -18,6 +18,7 @@ from typing import Any
 
 import httpx
 
+from hypervisors import PROJECT
 from support import CACHE_SHARE, CHAP_SECRET, URL, api, cinder_io, names, new_chap_user, new_token
 
 GIB = 1 << 30
@@ -75,6 +76,7 @@ cairn_protocol = nvme-tcp
 {common}
 volume_backend_name = native
 cairn_protocol = native
+cairn_project = {PROJECT}
 """
 
 

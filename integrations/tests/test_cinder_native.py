@@ -95,7 +95,7 @@ class NativeTest(unittest.TestCase):
         self.guest("hold", device(evacuated))
         act(volume, "os-force_detach", {"attachment_id": evacuated["id"]})
         self.assertEqual(self.guest("put_held", device(evacuated), "stale"), "refused")
-        self.assertLessEqual(set(in_cairn(volume)["tags"]), {"cinder.project", "cairn.sector-size"})
+        self.assertLessEqual(set(in_cairn(volume)["tags"]), {"cinder.project", "cairn.project", "cairn.sector-size"})
         cinder("DELETE", f"/volumes/{volume['id']}")
         wait_until_gone(f"/volumes/{volume['id']}")
 

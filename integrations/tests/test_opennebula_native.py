@@ -6,11 +6,12 @@ import tempfile
 import time
 import unittest
 
-from hypervisors import attached_hosts, hypervisors
+from hypervisors import PROJECT, attached_hosts, hypervisors
 from support import URL, api
 from test_opennebula import MIB, Installation
 
 DISK = "one-1-7-0"
+NATIVE = f"transport = native\nproject = {PROJECT}"
 
 
 class NativeTest(Installation):
@@ -18,7 +19,7 @@ class NativeTest(Installation):
         self.guest = self.enterContext(hypervisors("kvm-a", "kvm-b"))
         self.start_front_end()
         super().setUp()
-        self.configure(URL, "transport = native")
+        self.configure(URL, NATIVE)
 
     def start_front_end(self) -> None:
         environment = os.environ | {"CAIRN_ATTACH_DIR": self.enterContext(tempfile.TemporaryDirectory(dir="/tmp"))}
@@ -54,7 +55,7 @@ class NativeTest(Installation):
             self.assertEqual(self.guest("get", self.device("b")), ending)
             self.tm(ending, "a", "b", self.directory("b", 7), 7)
             self.assertEqual(attached_hosts(DISK), [remaining])
-        self.configure(URL, "transport = native")
+        self.configure(URL, NATIVE)
 
         self.guest("put", self.device("b"), "last")
         self.guest("hold", self.device("b"))
