@@ -65,6 +65,8 @@ class ControlPlane:
 
     def is_ready(self) -> bool:
         try:
+            # The controller manager exits if it has to wait for this.
+            urllib.request.urlopen(f"{self.url}/readyz", context=self.tls, timeout=120).close()
             return self.request("GET", "/api/v1/namespaces/kube-system") is not None
         except OSError:
             return False
