@@ -253,8 +253,6 @@ def drain(site: Site) -> None:
     site.plane.must_fail(f"{command} n2 --timeout 8s", "disruption budget")
     site.plane.must_fail("helm upgrade cairn ./chart --reuse-values --set image=cairn:2", "pre-upgrade")
     assert "n1 is cordoned" in site.log("*-pre-upgrade-*")
-    site.plane.must_fail("helm rollback cairn 1", "pre-rollback")
-    assert "n1 is cordoned" in site.log("*-pre-rollback-*")
     site.n1.switch(False)
     site.plane.run("kubectl uncordon n1 n2")
     wait("n1 is missed", lambda: any(cs["state"] != "active" for cs in site.cairn("stat")["cs"]))
@@ -290,7 +288,13 @@ def upgrade(site: Site) -> None:
 
 
 def rollback(site: Site) -> None:
+    """Helm leaves a refused rollback pending, and upgrades nothing until another one has succeeded."""
+    site.plane.run("kubectl cordon n1")
+    site.plane.must_fail("helm rollback cairn 1", "pre-rollback")
+    assert "n1 is cordoned" in site.log("*-pre-rollback-*")
+    site.plane.run("kubectl uncordon n1")
     roll(site, "helm rollback cairn 1", "cairn:1")
+    assert "STATUS: deployed" in site.plane.run("helm status cairn")
 
 
 def wipe(site: Site) -> None:
