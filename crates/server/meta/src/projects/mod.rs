@@ -105,7 +105,7 @@ impl HostView<'_> {
             Change::Volume(volume) | Change::Snapshots(volume) => {
                 self.0.may_open(*volume, Right::Read) || volumes::is_gone(self.0.tx(), *volume)
             }
-            Change::Key(key) => records::is_visible(&self.0, key),
+            Change::Key(key) => records::is_in_feed(&self.0, key),
             Change::Servers | Change::Config => true,
             Change::Job(_) | Change::Templates | Change::Event(_) | Change::Clients | Change::Encoded(_) => false,
         }

@@ -205,6 +205,13 @@ pub(super) fn is_visible(caller: &Caller<'_>, key: &str) -> bool {
     Record::of(key).is_some_and(|record| record.allows(caller, Read))
 }
 
+pub(super) fn is_in_feed(caller: &Caller<'_>, key: &str) -> bool {
+    Record::of(key).is_some_and(|record| match record.subject {
+        Subject::File(kind) => kind.is_in_feed(caller, &record),
+        _ => record.allows(caller, Read),
+    })
+}
+
 /// True when the host could still write or delete this ephemeral key.
 pub(super) fn may_keep(caller: &Caller<'_>, key: &str) -> bool {
     Record::of(key).is_some_and(|record| record.is_writable(caller) || record.is_left_over(caller))

@@ -269,3 +269,24 @@ fn the_records_of_files_are_well_formed_and_name_nothing_foreign() {
     site.grant("own", Some(Right::Read));
     assert!(!site.lone.core.meta().session_alive(site.session), "a reader keeps no exclusive lock");
 }
+
+#[test]
+fn the_feed_names_only_records_of_the_hosts_own_files() {
+    let mut site = Site::new();
+    let own = site.fill("own");
+    let foreign = site.fill(SECRET);
+    let meta = site.lone.core.meta();
+    let view = meta.view_of(meta.limited_key_of(site.session).unwrap());
+    let sees = |key: &str| view.sees(&cairn_wire::mds::services::Change::Key(key.to_owned()));
+    for (inode, is_seen) in [(own.plain.0, true), (foreign.plain.0, false), (1 << 40, false)] {
+        for key in [
+            format!("files/holders/{inode}/00000000000000ab"),
+            format!("files/locks/{inode}/00000000000000ab"),
+            format!("files/lock-recalls/00000000000000ab/{inode}"),
+            format!("restores/{inode}-ab"),
+        ] {
+            assert_eq!(sees(&key), is_seen, "{key}");
+        }
+    }
+    assert!(!sees("files/lock-guards/1"));
+}

@@ -76,6 +76,12 @@ impl Kind {
             || planted!("foreign_file_is_locked")
     }
 
+    /// Narrower than [`Kind::allows`], since guards and the records of deleted files may be those of any project.
+    pub(super) fn is_in_feed(self, caller: &Caller<'_>, record: &Record<'_>) -> bool {
+        let is_readable = self.inode(record).is_some_and(|inode| caller.may_file(inode, Right::Read));
+        is_readable || (self == Self::LockRecall && recalls_own_lock(caller, record))
+    }
+
     /// Checks a write to a record that [`Kind::allows`].
     pub(super) fn allows_write(self, caller: &Caller<'_>, record: &Record<'_>, write: &Write) -> bool {
         let before = stored(caller, record.key);
@@ -101,6 +107,12 @@ impl Kind {
 
 fn is_own(caller: &Caller<'_>, entry: &Entry) -> bool {
     entry.owner.is_some_and(|owner| caller.owns(owner))
+}
+
+/// A mount must hear this even after the file has gone, or the waiter would wait in vain.
+fn recalls_own_lock(caller: &Caller<'_>, recall: &Record<'_>) -> bool {
+    let Some((mount, inode)) = recall.rest.split_once('/') else { return false };
+    stored(caller, &format!("files/locks/{inode}/{mount}")).is_some_and(|locks| is_own(caller, &locks))
 }
 
 /// A host that may only read a file takes only shared locks on it.
