@@ -7,6 +7,7 @@ use anyhow::{Context, Result};
 use cairn_command::facts::{Life, Stdout};
 use cairn_command::json::{self, Failure, Mode};
 use std::ffi::OsString;
+use std::io::ErrorKind;
 
 /// Runs `command`, and returns the exit code.
 pub fn run(invocation: &Invocation, command: impl FnOnce() -> Result<Report>) -> i32 {
@@ -22,9 +23,14 @@ pub fn run(invocation: &Invocation, command: impl FnOnce() -> Result<Report>) ->
 
 /// Prints the help or the usage error with which parsing has ended, and returns the exit code.
 pub fn print_parser_error(error: &clap::Error, words: &[OsString]) -> i32 {
-    let _ = error.print();
+    let printed = error.print();
     if !error.use_stderr() {
-        return exit::DONE;
+        // `cairn --help | head` is no failure.
+        let Some(cause) = printed.err().filter(|cause| cause.kind() != ErrorKind::BrokenPipe) else {
+            return exit::DONE;
+        };
+        eprintln!("cairn: write to standard output: {cause}");
+        return exit::FAILED;
     }
     if asks_for_json(words) && json::begin(Mode::Value).is_ok() {
         json::finish(Some(&Failure { code: exit::USAGE, message: reason(error) }));

@@ -34,6 +34,7 @@ fn an_existing_file_or_volume_is_kept() {
     desk.refused("cairn volume export image-kept out.vmdk", 2, "--format");
     desk.refused("cairn volume export image-kept@none other", 1, "none");
     desk.refused("cairn volume export image-kept /dev/full", 1, "No space left");
+    desk.refused("cairn --version >/dev/full", 1, "No space left");
     desk.refused("trap '' XFSZ; ulimit -f 512; cairn volume export image-kept out --force", 1, "File too large");
     assert_eq!(desk.done("cat out; ls -A"), "precious\ndisk.raw\nout\n");
     desk.done("ln -s out link; cairn volume export image-kept link --force; cmp out disk.raw");

@@ -17,7 +17,7 @@ use cairn_wire::mds::damage::Loss;
 use serde_json::json;
 use std::path::PathBuf;
 
-const DAMAGED: Thing = Thing::new("damage", "lost data of").by(&["name", "id"]).shared();
+const DAMAGED: Thing = Thing::new("damage", "lost data").by(&["name", "id"]).shared();
 
 /// What is done about lost data.
 #[derive(clap::Subcommand, Debug)]
