@@ -7,6 +7,7 @@ use super::{HeldUp, Packet, Sent, Servers};
 use cairn_stdx::planted;
 use cairn_types::{Duration, Instant};
 use std::cell::Cell;
+use std::ops::Range;
 
 /// A server delays a write when it answers at least this much later than all others, and takes `COST_RATIO_MIN` times
 /// as long per request.
@@ -92,6 +93,24 @@ struct Period {
     /// The time for which it held up any request, and when it last did.
     held_for: Duration,
     held_until: Instant,
+    /// The time between the last two stalls.
+    gap: Range<Instant>,
+}
+
+impl Period {
+    /// Adds the part of a delay that no earlier answer has covered.
+    fn add_delay(&mut self, begun: Instant, now: Instant) {
+        if begun > self.held_until {
+            self.gap = self.held_until..begun;
+        }
+        // Answers come in any order, so the stall may have begun earlier than its first answer showed.
+        let gap_end = begun.clamp(self.gap.start, self.gap.end);
+        self.held_for += self.gap.end.saturating_since(gap_end);
+        self.gap.end = gap_end;
+        self.begun = self.begun.min(begun);
+        self.held_for += now.saturating_since(begun.max(self.held_until));
+        self.held_until = now;
+    }
 }
 
 impl Lag {
@@ -124,8 +143,7 @@ impl Lag {
         let Some(begun) = lag.map(|lag| now - lag) else { return false };
         period.held += 1;
         period.stalls += u32::from(begun + LAG_MIN / 2 >= period.held_until);
-        period.held_for += now.saturating_since(begun.max(period.held_until));
-        period.held_until = now;
+        period.add_delay(begun, now);
         let length = now.saturating_since(period.begun);
         let is_mostly_late = 2 * period.held > period.answers || is_excessive(period, length);
         // With a deep queue the writes overlap, and are one long stall. No single request takes that long.
@@ -191,6 +209,17 @@ mod tests {
         assert_eq!(slow_after(20_000, 0, 300), Some(60), "rare writes, all of them late");
         assert_eq!(slow_after(3000, 100, 200), None);
         assert_eq!(slow_after(60_000, 1000, 2900), None);
+    }
+
+    #[test]
+    fn a_stall_counts_once_and_in_full_in_any_order_of_its_answers() {
+        for lags_ms in [[2000, 1000, 500], [500, 1000, 2000], [500, 2000, 2000]] {
+            let mut period = Period::default();
+            for now in [Instant(0) + ms(60_000), Instant(0) + ms(63_000)] {
+                lags_ms.into_iter().for_each(|lag_ms| period.add_delay(now - ms(lag_ms), now));
+            }
+            assert_eq!(period.held_for, ms(4000), "{lags_ms:?}");
+        }
     }
 
     #[test]
