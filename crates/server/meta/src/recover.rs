@@ -159,6 +159,7 @@ fn make(
         gone: BTreeMap::new(),
         vanished: gone::Vanished::default(),
         cuts: BTreeMap::new(),
+        reverted: BTreeSet::new(),
         grown: BTreeMap::new(),
         version,
         past,
@@ -225,6 +226,8 @@ struct Recovery<'a> {
     vanished: gone::Vanished,
     /// The result of [`Self::first_cuts`].
     cuts: BTreeMap<InodeId, LayerId>,
+    /// Volumes and files whose head had data and is lost, so that they read older layers.
+    reverted: BTreeSet<VolumeId>,
     /// Volumes with data beyond their end, with the size they had.
     grown: BTreeMap<VolumeId, u64>,
     /// The new version of all chunks.

@@ -244,7 +244,10 @@ impl Recovery<'_> {
             None => (1, header.parent, data.0),
         });
         for (data, header) in claims {
-            let is_kept = |inode: &Inode| inode.nlink > 0 || has_borrowers(&self.meta.tx, InodeId(data.0));
+            // A file that was removed while it was open can hold a layer of its clones and snapshots.
+            let is_shared =
+                has_borrowers(&self.meta.tx, InodeId(data.0)) || layers::role(&self.meta.tx, *data).is_some();
+            let is_kept = |inode: &Inode| inode.nlink > 0 || is_shared;
             let is_there = self.inodes.get(&InodeId(data.0)).is_some_and(|inode| is_kept(inode) && inode.chunks > 0);
             let LayerHeader { layer: mut id, volume, parent, marker, size, span, .. } = *header;
             let state = if header.is_head { LayerState::Head } else { LayerState::Frozen };

@@ -51,13 +51,26 @@ impl Recovery<'_> {
     /// A head whose chunks are all gone has left no layer, and its volume would read older data or zeros.
     pub(super) fn note_lost_heads(&mut self, old: &Layers, plain: &BTreeSet<VolumeId>) {
         for (id, head) in heads(old).filter(|(_, head)| head.data != head.volume && !plain.contains(&head.volume)) {
-            let Some(chunks) = self.gone.get(&head.data).copied() else { continue };
+            let Some(chunks) = self.lost_chunks(head) else { continue };
             // Nobody writes to the file of a snapshot, so each of its layers reads the same.
             let is_saved = original_of(&self.meta.tx, InodeId(head.volume.0)).is_some();
             if self.heads.get(&head.volume).is_none_or(|top| top < id && !is_saved) {
                 *self.gone.entry(head.volume).or_default() += chunks;
+                let had_data = self.with_data.contains(&head.data) || self.vanished.data.contains(&head.data);
+                if had_data && self.heads.contains_key(&head.volume) {
+                    self.reverted.insert(head.volume);
+                }
             }
         }
+    }
+
+    /// The chunks that an old layer has lost. When a file is removed, a merge can give its head to its last clone.
+    pub(super) fn lost_chunks(&self, layer: &Layer) -> Option<u64> {
+        let has_new_owner = self.headers.get(&layer.data).is_some_and(|header| header.volume != layer.volume);
+        if has_new_owner && layer.state == LayerState::Head && self.is_file(layer.volume) {
+            return Some(self.chunks_of(layer.data));
+        }
+        self.gone.get(&layer.data).copied()
     }
 
     /// Lists the snapshots that have no layer any more. One below a head cannot vanish unnoticed: its child names it

@@ -17,7 +17,8 @@ impl Recovery<'_> {
         if planted!("recovered_snapshot_reads_holes") {
             return;
         }
-        let owners = old.values().filter(|layer| self.gone.contains_key(&layer.data)).map(|layer| layer.volume);
+        let lost = old.values().filter(|layer| self.lost_chunks(layer).is_some());
+        let owners = Vec::from_iter(lost.map(|layer| layer.volume));
         for file in self.vanished.data.iter().copied().chain(owners) {
             save_inode(&mut self.meta.tx, InodeId(file.0));
         }
@@ -47,11 +48,11 @@ impl Recovery<'_> {
         }
     }
 
-    /// The files of which nothing is left, although every known server was given.
+    /// The files of which nothing or only older content is left, although every known server was given.
     pub(super) fn files_without_content(&self) -> Vec<InodeId> {
         let is_empty = |file: &&VolumeId| {
             let has_content = self.with_data.contains(file) || self.heads.contains_key(file);
-            self.is_file(**file) && !has_content && self.is_fully_seen(**file)
+            self.is_file(**file) && (!has_content || self.reverted.contains(file)) && self.is_fully_seen(**file)
         };
         self.gone.keys().filter(is_empty).map(|file| InodeId(file.0)).collect()
     }
@@ -72,7 +73,7 @@ impl Recovery<'_> {
         self.withdraw_loss(&excused);
     }
 
-    /// Makes the reads of these files fail in snapshots, where they would return zeros.
+    /// Makes the reads of these files fail in snapshots, where they would return zeros or older data.
     pub(super) fn fail_in_snapshots(&mut self, files: &[InodeId]) {
         for &file in files {
             let mut copies = borrowers(&self.meta.tx, file, usize::MAX);
