@@ -96,7 +96,9 @@ pub const ALL: &[Shard] = &[
     matching("seeds-overload", "test(/^simulator::(seeds_with_busy_links|dead_holders|clusters_that_are_full)/)"),
     matching("seeds-files", "test(/^simulator::(seeds_of_small_files|snapshots_of_directories)/)"),
     matching("seeds-locks", "test(/^simulator::(counters_under|locks_of_nfs_clients)/)"),
-    modules("seeds", &["pair", "simulator"]),
+    matching("seeds-faults", "test(/^simulator::seeds_with_(faults|damage)/)"),
+    modules("seeds-pairs", &["pair"]),
+    modules("seeds", &["simulator"]),
     matching("system", "package(=cairn-tests)"),
     matching("libraries", "all()"),
 ];
