@@ -1,6 +1,7 @@
 //! Files with layers: their headers and sizes. Rules: `docs/design/file-layers.md`, "Recovery".
 
 use super::{Claims, EPOCH_MARGIN, Place, Problem, Recovery};
+use crate::directory_snapshots::original_of;
 use crate::layers::{self, capacity_for, whole_blocks};
 use crate::storage::versioned::Layer;
 use crate::stripes;
@@ -61,7 +62,10 @@ impl Recovery<'_> {
             LayerState::Head if self.is_untouched(layer.data) => 0,
             _ => self.inodes.get(&InodeId(layer.data.0)).map_or(0, |data| data.size),
         });
-        let now = ends.max().filter(|end| *end > whole_blocks(before) || before == 0).unwrap_or(before);
+        // Nobody writes the file of a snapshot. Its head may be a data volume that has the size of the original.
+        let is_saved = original_of(&self.meta.tx, InodeId(file.0)).is_some();
+        let is_growth = |end: &u64| !is_saved && (*end > whole_blocks(before) || before == 0);
+        let now = ends.max().filter(is_growth).unwrap_or(before);
         if now > before && layers::files::layer_owner(&self.meta.tx, file).is_ok() {
             self.report.problems.push(Problem::Grown { volume: file, before, now });
         }
