@@ -5,7 +5,7 @@ use crate::needs;
 use cairn_tests::api::Api;
 use cairn_tests::cluster::Cluster;
 use cairn_tests::process::{self, HANGS};
-use serde_json::Value;
+use serde_json::{Value, json};
 use std::process::Command;
 
 #[test]
@@ -38,13 +38,36 @@ fn people_log_in_through_a_provider_and_their_groups_give_the_role() {
     process::die_with_test(&mut node, libc::SIGTERM);
     process::run(&mut node, HANGS).must_succeed("sso.js");
 
-    let records: serde_json::Map<String, Value> =
+    let mut records: serde_json::Map<String, Value> =
         serde_json::from_str(include_str!("../../fixtures/sso-1.json")).expect("JSON");
-    crate::api::access::store_records(&cluster, records);
+    crate::api::access::store_records(&cluster, records.clone());
     assert_eq!(api.get("/sso").expect(200)["operator_groups"][0], "storage");
     let cookie = format!("cairn_session=00000000000000c3.{}", "cd".repeat(32));
-    let session = api.anonymous().with_header("cookie", &cookie).get("/session").expect(200);
+    let person = api.anonymous().with_header("cookie", &cookie);
+    let session = person.get("/session").expect(200);
     assert_eq!((&session["user"], &session["role"]), (&"sso:sample".into(), &"operator".into()));
+
+    records["sso/provider"]["settings"]["admin_groups"] = json!(["storage"]);
+    crate::api::access::store_records(&cluster, records);
+    tokens_are_deleted_by_their_creator(&cluster, &person);
+}
+
+fn tokens_are_deleted_by_their_creator(cluster: &Cluster, person: &Api) {
+    let admin = Api::of(cluster);
+    let token_of = |creator: &Api| {
+        let created = creator.post("/tokens", json!({"name": "ci", "role": "admin"})).expect(201);
+        admin.with_token(created["token"].as_str().expect("a token"))
+    };
+    let direct = token_of(person);
+    let indirect = token_of(&direct);
+    let foreign = token_of(&admin);
+
+    let delete = || cluster.cairn(&["token", "delete", "--created-by", "sso:sample"]);
+    delete().must_succeed("token delete");
+    direct.get("/session").expect_problem(401, "unauthenticated");
+    indirect.get("/session").expect_problem(401, "unauthenticated");
+    foreign.get("/session").expect(200);
+    delete().must_fail("token delete", 1, "no token was created by `sso:sample`");
 }
 
 #[test]

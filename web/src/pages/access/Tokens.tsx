@@ -31,6 +31,7 @@ const COLUMNS: Columns<Token> = [
         <None>{tag ? "No key or template" : "All"}</None>
       ),
   },
+  { title: "Creator", width: 120, cell: (token) => token.created_by ?? <None /> },
   { title: "Created", width: 110, cell: (token) => <When seconds={token.created_ns / 1e9} /> },
   {
     title: "Expires",

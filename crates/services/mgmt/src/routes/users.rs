@@ -84,9 +84,10 @@ async fn create_token(
     Json(new): Json<NewToken>,
 ) -> ApiResult<(StatusCode, Json<CreatedToken>)> {
     check_given(&app, new.keys.clone(), new.templates.clone()).await?;
-    let creator = caller.user.clone().filter(|_| !caller.is_from_provider());
-    let new = NewToken { user: new.user.or(creator), ..new };
-    Ok((StatusCode::CREATED, Json(tokens::create(&app.store, Batch::new(), new).await?)))
+    let default_owner = caller.user.clone().filter(|_| !caller.is_from_provider());
+    let new = NewToken { user: new.user.or(default_owner), ..new };
+    let created = tokens::create_by(&app.store, Batch::new(), new, Some(caller.creator())).await?;
+    Ok((StatusCode::CREATED, Json(created)))
 }
 
 async fn check_given(app: &App, keys: Vec<String>, templates: Vec<String>) -> ApiResult<()> {

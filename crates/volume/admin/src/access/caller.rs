@@ -25,6 +25,8 @@ pub struct Caller {
     pub(super) salt: Option<String>,
     /// Set for somebody who came through single sign-on.
     pub(super) person: Option<super::sso::Person>,
+    /// Who created the token, if one was used and that is known.
+    pub(super) token_creator: Option<String>,
 }
 
 impl Caller {
@@ -41,12 +43,18 @@ impl Caller {
             id: String::new(),
             salt: None,
             person: None,
+            token_creator: None,
         }
     }
 
     /// True for somebody who came through single sign-on, and so is no user of the cluster.
     pub fn is_from_provider(&self) -> bool {
         self.person.is_some()
+    }
+
+    /// The creator of the tokens that this caller makes. A token passes on its own, so that a chain hides nobody.
+    pub fn creator(&self) -> String {
+        self.token_creator.clone().unwrap_or_else(|| self.name())
     }
 
     /// The user, or `token:NAME` for a token that belongs to no user.

@@ -276,6 +276,7 @@ pub(super) fn caller(provider: &Stored<Provider>, person: &Person) -> Option<Cal
         id: person.subject.get(..16)?.to_owned(),
         salt: None,
         person: Some(person.clone()),
+        token_creator: None,
     })
 }
 

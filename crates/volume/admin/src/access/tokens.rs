@@ -33,6 +33,9 @@ pub struct Token {
     /// With a tag, the templates that it may use.
     #[schema(required = false)]
     pub templates: Vec<String>,
+    /// Who created it through the API, directly or with another token. Releases before 0.5.0 did not record that.
+    #[schema(required = false)]
+    pub created_by: Option<String>,
     /// Its creation time in nanoseconds since 1970.
     pub created_ns: u64,
     /// When it expires, in nanoseconds since 1970.
@@ -94,6 +97,8 @@ pub(super) struct TokenRecord {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     templates: Option<Vec<String>>,
     sha256: String,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    created_by: Option<String>,
     created_ns: Timestamp,
     expires_ns: Option<Timestamp>,
 }
@@ -121,6 +126,7 @@ fn describe(key: &str, record: TokenRecord) -> Token {
         tag,
         keys,
         templates,
+        created_by: record.created_by,
         created_ns: created_at.as_nanos(),
         expires_ns: expires_at.map(Timestamp::as_nanos),
     }
@@ -163,6 +169,7 @@ pub(super) async fn caller(store: &Store, stored: Stored<TokenRecord>) -> Result
         is_member: false,
         salt: None,
         person: None,
+        token_creator: token.created_by,
     };
     if let Some(owner) = token.owner {
         let user = users::read(store, &owner.name).await?.filter(|user| user.value.id == owner.id);
@@ -222,8 +229,18 @@ async fn require(store: &Store, id: &str) -> Result<Stored<TokenRecord>> {
 }
 
 /// Creates a token, after [`check_given`]. Without `new.user` it belongs to no user.
+pub async fn create(store: &Store, batch: Batch, new: NewToken) -> Result<CreatedToken> {
+    create_by(store, batch, new, None).await
+}
+
+/// Like [`create`], and records the creator.
 #[boxed]
-pub async fn create(store: &Store, mut batch: Batch, new: NewToken) -> Result<CreatedToken> {
+pub async fn create_by(
+    store: &Store,
+    mut batch: Batch,
+    new: NewToken,
+    created_by: Option<String>,
+) -> Result<CreatedToken> {
     check_name("token", &new.name)?;
     let tag = Scope::parse(new.tag.as_deref())?.tag();
     if tag.is_some() && new.role == Role::Admin {
@@ -265,6 +282,7 @@ pub async fn create(store: &Store, mut batch: Batch, new: NewToken) -> Result<Cr
         keys,
         templates,
         sha256: digest(&secret),
+        created_by,
         created_ns: created_at,
         expires_ns: expires_at,
     };
@@ -278,6 +296,30 @@ pub async fn create(store: &Store, mut batch: Batch, new: NewToken) -> Result<Cr
 pub async fn delete(store: &Store, batch: Batch, id: &str) -> Result<()> {
     store.commit(batch.delete(require(store, id).await?.key)).await?;
     Ok(())
+}
+
+/// Deletes the tokens of one creator, and returns them. It is an error if there is none, as the name may be mistyped.
+#[boxed]
+pub async fn delete_created_by(store: &Store, creator: &str) -> Result<Vec<Token>> {
+    let mut deleted = Vec::new();
+    // A token can create others until it is deleted.
+    loop {
+        let mut found = list(store).await?;
+        found.retain(|token| token.created_by.as_deref() == Some(creator));
+        if found.is_empty() {
+            break;
+        }
+        for token in found {
+            store.commit(Batch::new().delete(format!("{PREFIX}{}", token.id))).await?;
+            deleted.push(token);
+        }
+    }
+    if deleted.is_empty() {
+        return Err(Error::NotFound(format!(
+            "no token was created by `{creator}`; `cairn token list` names the creators"
+        )));
+    }
+    Ok(deleted)
 }
 
 pub(super) async fn delete_owned_by(store: &Store, user_id: &str) -> Result<()> {

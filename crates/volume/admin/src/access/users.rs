@@ -64,6 +64,7 @@ pub(super) fn caller(Stored { key, value: user, revision, .. }: Stored<UserRecor
         id: user.id,
         salt: Some(user.password.salt),
         person: None,
+        token_creator: None,
     }
 }
 

@@ -111,11 +111,15 @@ pub enum TokenCommand {
         #[arg(value_name = "ID|NAME")]
         id: String,
     },
-    /// Deletes a token.
+    /// Deletes a token, or all tokens of one creator.
     #[command(add = Facts::changes("DELETE /tokens/{id}"))]
     Delete {
         /// Id of the token, or its name if no other token has it.
-        id: String,
+        #[arg(required_unless_present = "created_by")]
+        id: Option<String>,
+        /// Deletes every token that this person created, such as `sso:ann`, and prints them.
+        #[arg(long, value_name = "NAME", conflicts_with = "id")]
+        created_by: Option<String>,
     },
 }
 
@@ -209,7 +213,12 @@ pub fn token(context: &Context, command: &TokenCommand) -> Result<Report> {
             Ok(Report::new(all, |all| print_tokens(&all)))
         }
         TokenCommand::Show { id } => TOKEN.show(with_store(context, async |store| tokens::list(store).await)?, id),
-        TokenCommand::Delete { id } => {
+        TokenCommand::Delete { created_by: Some(creator), .. } => {
+            let deleted = with_store(context, async |store| tokens::delete_created_by(store, creator).await)?;
+            Ok(Report::new(deleted, |deleted| print_tokens(&deleted)))
+        }
+        TokenCommand::Delete { id: None, .. } => Err(usage("give a token or --created-by")),
+        TokenCommand::Delete { id: Some(id), .. } => {
             with_store(context, async |store| tokens::delete(store, Batch::new(), &id_of(store, id).await?).await)
                 .map(Report::from)
         }
@@ -235,14 +244,15 @@ fn print_users(users: &[User]) {
 }
 
 fn print_tokens(tokens: &[Token]) {
-    let row = |Token { id, name, role, user, tag, keys, templates, expires_ns, .. }: &Token| {
+    let row = |Token { id, name, role, user, tag, keys, templates, created_by, expires_ns, .. }: &Token| {
         let given =
             keys.iter().map(|it| format!(", key {it}")).chain(templates.iter().map(|it| format!(", template {it}")));
         let given: String = given.collect();
         let user = user.as_deref().unwrap_or("-");
         let tag = tag.as_deref().unwrap_or("-");
         let expires = expires_ns.map(Timestamp::from_nanos).map_or("never".to_owned(), format_time);
-        [id.clone(), name.clone(), role.to_string(), user.to_owned(), expires, format!("{tag}{given}")]
+        let creator = created_by.as_deref().unwrap_or("-").to_owned();
+        [id.clone(), name.clone(), role.to_string(), user.to_owned(), expires, format!("{tag}{given}"), creator]
     };
-    print_table(["ID", "NAME", "ROLE", "USER", "EXPIRES", "TAG"], tokens.iter().map(row));
+    print_table(["ID", "NAME", "ROLE", "USER", "EXPIRES", "TAG", "CREATOR"], tokens.iter().map(row));
 }
