@@ -8,7 +8,7 @@ use crate::storage::record::Inode;
 use crate::storage::versioned::DataRole;
 use crate::stripes::{self, pruning};
 use crate::tx::Tx;
-use crate::volume::{catalog, leases};
+use crate::volume::{catalog, leases, locks};
 use cairn_types::{ClientId, Epoch, InodeId, VolumeId};
 use cairn_wire::mds::encryption::Encryption;
 use cairn_wire::mds::layers::LayerState;
@@ -120,6 +120,7 @@ impl LayerHandler<'_> {
             MdsError::Held { holder, alive, .. } => MdsError::Held { volume, holder, alive },
             other => other,
         })?;
+        locks::refuse_if_reader_is_aside(self.tx, &self.sessions, volume)?;
         match layers::extras(self.tx, volume).cut {
             Some(_) => Err(MdsError::Refused(format!(
                 "a snapshot of {} is being taken; try again",

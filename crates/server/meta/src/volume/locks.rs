@@ -18,6 +18,7 @@ use cairn_wire::mds::{LeaseMode, MdsError, MdsReply};
 
 /// Aliases of one global id that are examined. All but one name deleted volumes.
 const ALIASES_MAX: u32 = 64;
+const READERS_IN_USE_LEVEL: Level = Level(6);
 
 impl VolumeHandler<'_> {
     /// A lease was granted to a client that does not say whether it will write.
@@ -91,12 +92,27 @@ pub(crate) fn refuse_if_head_is_locked(
     if mode == LeaseMode::Shared || tx.level() < Level::CONTINUITY || cut::cut_requester(tx, volume) == Some(client) {
         return Ok(());
     }
-    let request = ServiceRequest::List { prefix: readers_prefix(volume), after: String::new(), limit: 2 };
-    match service_entries(tx, sessions, request).iter().filter_map(|entry| entry.owner).find(|reader| *reader != client)
-    {
+    match readers_aside(tx, sessions, volume).into_iter().find(|reader| *reader != client) {
         Some(holder) => Err(MdsError::Held { volume: data, holder, alive: sessions::session_alive(sessions, holder) }),
         None => Ok(()),
     }
+}
+
+/// A reader that has stepped aside for a cut holds no lease, but still has the volume open.
+pub(crate) fn refuse_if_reader_is_aside(tx: &Tx, sessions: &Sessions, volume: VolumeId) -> Result<(), MdsError> {
+    if tx.level() < READERS_IN_USE_LEVEL {
+        return Ok(());
+    }
+    match readers_aside(tx, sessions, volume).first() {
+        Some(&holder) => Err(MdsError::Held { volume, holder, alive: sessions::session_alive(sessions, holder) }),
+        None => Ok(()),
+    }
+}
+
+/// At most two of the readers that have stepped aside.
+fn readers_aside(tx: &Tx, sessions: &Sessions, volume: VolumeId) -> Vec<ClientId> {
+    let request = ServiceRequest::List { prefix: readers_prefix(volume), after: String::new(), limit: 2 };
+    service_entries(tx, sessions, request).iter().filter_map(|entry| entry.owner).collect()
 }
 
 /// The volume that came from another cluster with this global id.
