@@ -102,7 +102,9 @@ class Site:
         for component in ["storage", "guard"]:
             wait(f"each {component} pod is ready", lambda c=component: len(self.kubelets.ready(c)) == count, 600)
         wait("a node may be drained", self.may_drain)
-        files = self.plane.dir.glob("n?/var/lib/cairn-k8s/lib/*/mds*/mds.json")
+        # A lost node keeps the files of its cluster, also after the others were erased.
+        roots = [node.root for node in self.kubelets.nodes.values() if node.is_on]
+        files = [path for root in roots for path in root.glob("var/lib/cairn-k8s/lib/*/mds*/mds.json")]
         assert {json.loads(path.read_text())["cluster"] for path in files} == {self.cluster_id}
         stat = self.cairn("stat")
         assert len(stat["mds"]) == 3 and sum(cs["state"] == "active" for cs in stat["cs"]) == count, stat
