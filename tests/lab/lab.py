@@ -22,7 +22,7 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 
 SOURCES = Path(__file__).resolve().parents[2]
-PACKAGES = "systemd,systemd-sysv,dbus,fuse3,e2fsprogs,iproute2,procps,curl,libiscsi-bin"
+PACKAGES = "systemd,systemd-sysv,dbus,fuse3,e2fsprogs,iproute2,procps,curl,libiscsi-bin,nftables,iputils-ping"
 VARIABLES = ["PATH=/usr/sbin:/usr/bin", "HOME=/root", "SHELL=/bin/bash", "LANG=C.UTF-8", "CAIRN_KEEP_AWAKE=0"]
 DENIED = ["sys_boot", "sys_time", "sys_module", "sys_rawio", "mknod"]
 # EXT4_IOC_SHUTDOWN with EXT4_GOING_FLAGS_NOLOGFLUSH: nothing that was not flushed reaches the disk any more.

@@ -17,7 +17,8 @@ from procedures import Site, ask
 # The kinds that only read. Those that have no variable are run as the source spells them.
 READING = re.compile(
     r"cairn (explain.*|(event|job) list .*|.* (list|status|log|trash|moves|gateways|--help))"
-    r"|cairn (list-services|space|stat|upgrade)|(cat|findmnt|ip|lsblk|vmstat|journalctl -k) .*|timedatectl status"
+    r"|cairn (clock show|event syslog|list-services|network show|space|stat|upgrade)"
+    r"|(cat|findmnt|ip|lsblk|vmstat|journalctl -k|nft list) .*|timedatectl( status)?"
 )
 DISK, STORE = "DEVICE_OR_MOUNT_POINT", "/srv/disk1/cs"
 WEBHOOK = r"""#!/bin/sh
@@ -85,6 +86,9 @@ def jobs(site: Site) -> None:
     follow(host, printed(host, "systemctl start", "agent-missing"))
     follow(host, f"cairn job wait {job}")
 
+    host.run("cairn volume clone data@first three")
+    changes(host, "cairn volume flatten three", "cairn volume show three")
+
 
 def volumes(site: Site) -> None:
     host = site.node[4]
@@ -96,6 +100,8 @@ def volumes(site: Site) -> None:
     follow(host, printed(host, "client delete", "volume:small"))
     wait("the volume is free", lambda: not commands(host, "volume:small"), 60)
     assert not any("limit" in it for it in commands(host, "volume:data"))
+    host.run("cairn volume set small read-iops-limit=321")
+    assert "321" in follow(host, printed(host, "volume show", "volume:small"))
 
     host.run("cairn policy create gold --every 15m --keep last=8 --tag class=gold")
     assert "auto-gold" in follow(host, "cairn policy run gold")
@@ -113,6 +119,8 @@ def settings(site: Site) -> None:
         follow(host, f"cairn node accept-unsafe {setting}")
     follow(host, printed(host, "node harden", "unsafe-setting"))
     ends(host, "unsafe-setting")
+    # The hosts share the machine's clock, so it cannot step here.
+    assert "nothing to confirm" in follow(host, "cairn clock confirm")
     follow(host, "cairn node password", "another password\n")
     assert "SEC-1003" in follow(host, "cairn event list --code SEC-1003")
     follow(host, "cairn metadata backup /root/metadata.cairn")

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from advice import commands, confirm, ends, follow, never_run, printed, start_by_hand
+from advice import commands, confirm, counted, ends, follow, never_run, printed, start_by_hand
 from lab import Host, Lab, wait
 from procedures import MOUNT, Site
 from repairs import REPAIRS
@@ -173,10 +173,13 @@ def path_mtu(site: Site) -> None:
     assert "are lost" not in site.node[1].attempt("cairn preflight")[1]
     for host in site.members:
         host.run("ip link set eth0 mtu 9000")
-    code, said = site.node[1].attempt("cairn preflight")
+    code, said = site.node[1].attempt(counted("cairn preflight"))
+    ping = counted("ping -M do -s 8972 10.0.0.12")
+    pinged = site.node[1].attempt(f"timeout --signal=INT 2 {ping}")[1]
     for host in site.members:
         host.run("ip link set eth0 mtu 1500")
     assert code == 1 and "smaller MTU" in said, said
+    assert "(9000) bytes" in pinged and "100% packet loss" in pinged, pinged
 
 
 def upgrade(site: Site) -> None:
