@@ -35,14 +35,23 @@ pub(super) async fn export(disks: &Disks, cluster: &Cluster) -> Result<()> {
         return Err(Error::Refused("it did not take exactly one job to merge the volume".to_owned()));
     }
 
+    // The job freezes a head that hides blocks below it. Any other head is merged while the guest writes to it.
+    let hides_blocks = below(2) == 0;
+    if !hides_blocks {
+        disks.apply(&volume, IN_USE, false, DURING).await?;
+    }
     disks.snapshot(cluster, IN_USE, "busy").await?;
-    disks.apply(&volume, IN_USE, false, some_of(DISCARDED, 100)).await?;
+    if hides_blocks {
+        disks.apply(&volume, IN_USE, false, some_of(DISCARDED, 100)).await?;
+    }
     disks.squeeze_in(cluster, &volume, IN_USE, DURING).await?;
     disks.delete_snapshot(cluster, "in-use@busy").await?;
     pause(below(2) * 1500).await;
     let is_done = Cell::new(false);
     let in_head = async {
         for block in DURING.cycle().take_while(|_| !is_done.get()) {
+            // The write would hide that a merge has lost the one before.
+            disks.compare(&volume, IN_USE, block..block + 1).await?;
             overwrite(disks, &volume, block..block + 1).await?;
             pause(3).await;
         }
