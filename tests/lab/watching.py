@@ -179,7 +179,7 @@ def path_mtu(site: Site) -> None:
     for host in site.members:
         host.run("ip link set eth0 mtu 1500")
     assert code == 1 and "smaller MTU" in said, said
-    assert "(9000) bytes" in pinged and "100% packet loss" in pinged, pinged
+    assert "(9000) bytes" in pinged and ", 0 received" in pinged, pinged
 
 
 def upgrade(site: Site) -> None:
