@@ -56,12 +56,17 @@ impl Recovery<'_> {
             let is_saved = original_of(&self.meta.tx, InodeId(head.volume.0)).is_some();
             if self.heads.get(&head.volume).is_none_or(|top| top < id && !is_saved) {
                 *self.gone.entry(head.volume).or_default() += chunks;
-                let had_data = self.with_data.contains(&head.data) || self.vanished.data.contains(&head.data);
-                if had_data && self.heads.contains_key(&head.volume) {
+                if self.had_data(head) && self.heads.contains_key(&head.volume) {
                     self.reverted.insert(head.volume);
                 }
             }
         }
+    }
+
+    /// Whether a head had data in the old state. What was written later is in none of its snapshots.
+    fn had_data(&self, head: &Layer) -> bool {
+        let had_more_than_header = self.meta.tx.inode(InodeId(head.data.0)).is_ok_and(|old| old.chunks > 1);
+        (had_more_than_header && self.with_data.contains(&head.data)) || self.vanished.data.contains(&head.data)
     }
 
     /// The chunks that an old layer has lost. When a file is removed, a merge can give its head to its last clone.

@@ -186,8 +186,17 @@ impl Site {
 
     /// Recovers from servers that have only these headers, and the first chunk of a file.
     fn recover(&mut self, backup: MemKv, file: Option<InodeId>, headers: &[FoundHeader]) -> Report {
-        let mut copies =
-            Vec::from_iter((1000..).zip(headers).map(|(id, found)| whole_copy(id, found.data, HEADER_INDEX)));
+        self.recover_with(Vec::new(), backup, file, headers)
+    }
+
+    fn recover_with(
+        &mut self,
+        mut copies: Vec<FoundCopy>,
+        backup: MemKv,
+        file: Option<InodeId>,
+        headers: &[FoundHeader],
+    ) -> Report {
+        copies.extend((1000..).zip(headers).map(|(id, found)| whole_copy(id, found.data, HEADER_INDEX)));
         if let Some(volume) = file.map(VolumeId::of_inode) {
             let end_block = Some((SIZE / BLOCK_SIZE_U64) as u32);
             copies.push(FoundCopy { end_block, ..whole_copy(self.world.chunks(volume)[0].chunk.0, volume, 0) });
@@ -261,6 +270,29 @@ fn a_head_that_is_on_no_server_is_a_loss() {
     let backup = site.back_up();
     let report = site.recover(backup, Some(file), &headers[..1]);
     assert!(matches!(&report.gone[..], [(_, name, _)] if name == "/top/a"), "{report}");
+}
+
+#[test]
+fn a_head_that_a_clone_took_over_fails_a_snapshot_only_if_it_had_data_in_the_backup() {
+    for (indexes, unreadable) in [(vec![HEADER_INDEX], 0), (vec![0, HEADER_INDEX], 1)] {
+        let mut site = Site::new();
+        let file = site.closed("a");
+        let (cut, _) = site.cut(file);
+        site.call(site.admin, MdsRequest::Layer(LayerRequest::CutEnd { cut })).unwrap();
+        let mut headers = site.headers(file);
+        let volume = headers[1].data;
+        let acquire = MdsRequest::Layer(LayerRequest::Acquire { data: volume, mode: LeaseMode::Exclusive });
+        let Ok(cairn_wire::mds::MdsReply::Lease(grant)) = site.call(site.admin, acquire) else { panic!("no lease") };
+        site.call(site.admin, MdsRequest::ChunkAllocate { volume, epoch: grant.epoch, indexes }).unwrap();
+        site.release(site.admin, volume, grant.epoch);
+        site.snapshot("s");
+        let backup = site.back_up();
+        let taken_over = headers[1].header.as_mut().unwrap();
+        taken_over.volume = VolumeId(900);
+        taken_over.layer.0 += 10;
+        let report = site.recover_with(vec![whole_copy(2000, volume, 0)], backup, Some(file), &headers);
+        assert_eq!(report.unreadable_in_snapshots, unreadable, "{report}");
+    }
 }
 
 #[test]
