@@ -31,8 +31,17 @@ const COLUMNS: Columns<Token> = [
         <None>{tag ? "No key or template" : "All"}</None>
       ),
   },
-  { title: "Creator", width: 120, cell: (token) => token.created_by ?? <None /> },
-  { title: "Created", width: 110, cell: (token) => <When seconds={token.created_ns / 1e9} /> },
+  {
+    title: "Created",
+    kind: "wrap",
+    width: 130,
+    cell: (token) => (
+      <>
+        <When seconds={token.created_ns / 1e9} />
+        {token.created_by && <div>by {token.created_by}</div>}
+      </>
+    ),
+  },
   {
     title: "Expires",
     width: 110,
