@@ -2,6 +2,7 @@
 
 use cairn_tests::cluster::{Cluster, scratch};
 use cairn_tests::process::{self, HANGS};
+use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
 use std::process::Command;
 
@@ -28,6 +29,29 @@ fn two_threads_are_measured_through_vhost_user() {
 fn two_threads_are_measured_through_nbd_and_the_library() {
     run("nbd");
     run("library");
+}
+
+#[test]
+#[ignore = "soak"]
+fn a_run_that_is_interrupted_leaves_no_volume_and_no_file() {
+    let cluster = Cluster::shared();
+    let scratch = scratch();
+    let signals = [libc::SIGINT, libc::SIGTERM].into_iter().cycle();
+    for (path, signal) in ["library", "vhost", "nbd", "attached"].into_iter().zip(signals) {
+        let mut command = cluster.command(process::binary());
+        command.args(["bench", "--path", path, "--size", "4M", "--runtime", "8", "--raw-dir"]).arg(scratch.path());
+        let mut bench = command.spawn().expect("start the benchmark");
+        let name = format!("bench-{}", bench.id());
+        let has_volume = || cluster.cairn(&["volume", "list"]).must_succeed("the list").contains(&name);
+        process::poll("the temporary volume", HANGS, || has_volume().then_some(()));
+
+        process::signal(bench.id(), signal);
+        let status = bench.wait().expect("wait for the benchmark");
+
+        assert_eq!(status.signal(), Some(signal), "{path}");
+        assert!(!has_volume(), "{path}");
+        assert_eq!(std::fs::read_dir(scratch.path()).expect("list").count(), 0, "{path}");
+    }
 }
 
 #[test]

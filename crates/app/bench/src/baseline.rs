@@ -20,7 +20,6 @@ use cairn_stdx::Rng;
 /// A file of its own for the raw loops, removed afterwards. Fully written, so that no extent conversion is measured.
 pub struct RawFile {
     file: File,
-    path: std::path::PathBuf,
     size: u64,
 }
 
@@ -35,7 +34,9 @@ impl RawFile {
             .custom_flags(libc::O_DIRECT)
             .open(&path)
             .with_context(|| format!("create {} for the raw baseline", path.display()))?;
-        let mut raw = Self { file, path, size };
+        // Without a name, its space is freed however the process ends.
+        std::fs::remove_file(&path).with_context(|| format!("unlink {}", path.display()))?;
+        let mut raw = Self { file, size };
         let mut block = BufMut::zeroed(1 << 20);
         Rng::new(1).fill(&mut block);
         for _ in 0..size >> 20 {
@@ -91,12 +92,6 @@ impl RawFile {
             }
         }
         Ok(Figures::new(&latency, done, begun.elapsed(), shape.block_size))
-    }
-}
-
-impl Drop for RawFile {
-    fn drop(&mut self) {
-        let _ = std::fs::remove_file(&self.path);
     }
 }
 

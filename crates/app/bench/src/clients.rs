@@ -1,5 +1,6 @@
 //! Clients of the vhost-user-blk and NBD servers, and the loop that drives them as a hypervisor's I/O thread would.
 
+use super::interrupt;
 use super::load::{Samples, Shape};
 use anyhow::{Context, Result, ensure};
 use blkio::{Blkio, Blkioq, Completion, MemoryRegion, ReqFlags};
@@ -46,6 +47,7 @@ pub(super) fn drive(client: &mut dyn Client, shape: &Shape, span: u64) -> Result
     let mut free: Vec<usize> = (0..slots.len()).collect();
     let mut completed = Vec::new();
     loop {
+        interrupt::check()?;
         while begun.elapsed() < shape.duration
             && let Some(slot) = free.pop()
         {

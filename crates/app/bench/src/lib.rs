@@ -21,6 +21,7 @@ mod encoding;
 mod files;
 mod fleet;
 mod growth;
+mod interrupt;
 mod journal;
 pub mod load;
 mod management;
@@ -51,6 +52,7 @@ use cairn_env::block::BlockDevice;
 use cairn_wire::mds::layers::ChainOf;
 use clap::Args;
 use cpu::Meter;
+use interrupt::SignalDelay;
 use load::{Direction, Shape};
 use report::{Figures, print_table};
 use serde::Serialize;
@@ -319,17 +321,23 @@ fn print_outcome(outcome: Outcome) {
 
 /// Measures one volume through the library, on this thread.
 fn run_here(cluster: &Cluster, args: &BenchArgs, shape: &Shape, size: u64) -> Result<Figures> {
-    cluster.block_on(async |client| {
+    let delay = SignalDelay::begin();
+    let mut deleted = Ok(());
+    let figures = cluster.block_on(async |client| {
         let made = args.volume.is_none();
         let name = args.volume.clone().unwrap_or_else(|| format!("bench-{}", std::process::id()));
         if made {
             suite::create_volume(&client, &name, size).await?;
         }
         let figures = run_volume(&client, &name, shape, size).await;
-        let deleted = if made { suite::delete_volume(&client, &name).await } else { Ok(()) };
-        // What went wrong first is told first.
-        figures.and_then(|figures| deleted.map(|()| figures))
-    })
+        if made {
+            deleted = suite::delete_volume(&client, &name).await;
+        }
+        figures
+    });
+    delay.end(&deleted);
+    // What went wrong first is told first.
+    figures.and_then(|figures| deleted.map(|()| figures))
 }
 
 /// Fills what is to be read, warms up, measures with CPU.

@@ -1,5 +1,6 @@
 //! Load shapes, and the loop that drives a volume with one through the client library.
 
+use super::interrupt;
 use super::report::Figures;
 use anyhow::{Context, Result};
 use cairn_client::{LocalClient, LocalVolume, SizeRule};
@@ -163,6 +164,7 @@ pub(super) async fn sample(
         start_one(&run);
     }
     finished.notified().await;
+    interrupt::check()?;
     let run = run.borrow();
     if let Some(error) = &run.error {
         return Err(error.clone()).context("an operation of the benchmark failed");
@@ -173,7 +175,8 @@ pub(super) async fn sample(
 fn start_one(run: &Rc<RefCell<Run>>) {
     let (volume, op, flush) = {
         let mut state = run.borrow_mut();
-        if state.begun.elapsed() >= state.shape.duration || state.over.get() || state.error.is_some() {
+        let is_stopped = state.over.get() || state.error.is_some() || interrupt::check().is_err();
+        if state.begun.elapsed() >= state.shape.duration || is_stopped {
             if state.in_flight == 0 {
                 state.finished.notify_one();
             }
@@ -226,6 +229,7 @@ pub async fn fill(volume: &impl BlockDevice, span: u64) -> Result<()> {
     Rng::new(11).fill(&mut data);
     let data = data.freeze();
     for offset in (0..span).step_by(1 << 20) {
+        interrupt::check()?;
         run(volume, BlockOp::Write { offset, data: data.clone(), fua: false }).await?;
     }
     run(volume, BlockOp::Flush).await?;

@@ -2,6 +2,7 @@
 
 use super::clients::{self, Client, DEPTH_MAX, Nbd, Vhost};
 use super::cpu::{self, Meter};
+use super::interrupt::SignalDelay;
 use super::load::{self, Samples, Shape};
 use super::report::Figures;
 use super::topology::Hosts;
@@ -98,6 +99,7 @@ pub fn with_volumes<T>(
     hosts: Option<&Hosts>,
     work: impl FnOnce(&[String], u64) -> Result<T>,
 ) -> Result<T> {
+    let delay = SignalDelay::begin();
     let mut made = Vec::new();
     let prepared = cluster.block_on(async |client| {
         let mut names = Vec::new();
@@ -134,6 +136,7 @@ pub fn with_volumes<T>(
         }
         Ok(())
     });
+    delay.end(&deleted);
     outcome.and_then(|outcome| deleted.map(|()| outcome))
 }
 
