@@ -210,6 +210,11 @@ impl DamageHandler<'_> {
         if config::on_hold(self.tx) {
             return Err(MdsError::Refused("nothing is replaced during the hold after a recovery".to_owned()));
         }
+        // Release 0.4.0 refills it, and all members of a group must decide alike.
+        let may_refuse = self.tx.level() >= cairn_wire::mds::network::LEVEL;
+        if may_refuse && stripes::health::group_of(self.tx, volume, &old).is_some() {
+            return Err(MdsError::Refused("a lost shard is decoded from the others".to_owned()));
+        }
         let id = ChunkId(self.tx.globals.next_chunk);
         let request =
             PlacementRequest { count: policy.replicas.into(), ..chunks::placement_request(self.tx, id, &policy, true) };

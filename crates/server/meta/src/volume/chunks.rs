@@ -124,17 +124,18 @@ fn still_dropping(volume: VolumeId) -> MdsError {
 
 impl ChunkHandler<'_> {
     /// Replaces a chunk's record (none: it did not or does not exist), with all that follows. `raise` orders the
-    /// current replicas to adopt the version, for changes that no lease holder carries out.
+    /// current replicas to adopt the version, for changes that no lease holder carries out. Afterwards `record` is as
+    /// stored, so it can be the `old` of the next change.
     pub(crate) fn set_chunk(
         &mut self,
         volume: VolumeId,
         index: u64,
         old: Option<&Chunk>,
-        new: Option<&mut Chunk>,
+        mut record: Option<&mut Chunk>,
         raise: bool,
     ) {
-        let Some(id) = old.or(new.as_deref()).map(|chunk| chunk.id) else { return };
-        let new = new.map(|chunk| {
+        let Some(id) = old.or(record.as_deref()).map(|chunk| chunk.id) else { return };
+        let new = record.as_deref_mut().map(|chunk| {
             check_change(old, chunk);
             if self.tx.level() >= cairn_wire::mds::network::LEVEL {
                 chunk.forget_deleted_holders();
@@ -195,9 +196,12 @@ impl ChunkHandler<'_> {
             Some(new) => self.tx.put_record(&keys::chunk(volume, index), new),
             None => self.tx.delete(&keys::chunk(volume, index)),
         }
-        if let Some(group) = new.and_then(|new| stripes::health::group_of(self.tx, volume, new)) {
+        if let Some(record) = record
+            && let Some(group) = stripes::health::group_of(self.tx, volume, record)
+        {
             self.upkeep.census.group_changed(group);
             self.refresh_group(group);
+            *record = chunk(self.tx, volume, index).expect("a refresh deletes no shard");
         }
     }
 

@@ -317,6 +317,31 @@ fn a_draft_with_an_unreachable_shard_is_refused_and_freed() {
 }
 
 #[test]
+fn a_write_to_a_shard_whose_server_was_removed_keeps_the_counts_and_is_refused_from_level_6() {
+    for levels in [&[Level::DAMAGE][..], &[Level::DAMAGE, network::LEVEL]] {
+        let mut cluster = Cluster::with_draft(7);
+        for &level in levels {
+            cluster.world.call(cluster.agent, MdsRequest::LevelRaise { level }).unwrap();
+        }
+        let draft_group = StripeRequest::DraftGroup { data: cluster.data };
+        let Ok(MdsReply::Stripe(StripeReply::Shards { shards, .. })) = cluster.stripe(draft_group) else {
+            panic!("no shards")
+        };
+        let volume = shards[0].1;
+        cluster.layer(LayerRequest::Acquire { data: volume, mode: LeaseMode::Exclusive });
+        let entry = cluster.world.chunks(volume).remove(0);
+        cluster.fail(entry.replicas[0].cs, CsState::Offline);
+        cluster.remove(entry.replicas[0].cs, true).unwrap();
+
+        let refill = damage::DamageRequest::Refill { volume, epoch: Epoch(1), index: entry.index };
+        let answer = cluster.world.call(cluster.agent, MdsRequest::Damage(refill));
+
+        assert_eq!(matches!(answer, Err(MdsError::Refused(_))), levels.contains(&network::LEVEL), "{answer:?}");
+        cluster.world.meta.check();
+    }
+}
+
+#[test]
 fn a_draft_is_refused_once_its_volume_has_another_scheme() {
     let mut cluster = Cluster::with_draft(5);
     let settings = Settings { encoding: "2+3".parse().ok(), ..Settings::default() };
