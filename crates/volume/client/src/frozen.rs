@@ -43,7 +43,7 @@ pub enum FrozenReply {
     Data(Buf),
     /// The mapped blocks, and the block at which to ask for the rest, if any.
     Extents(Vec<Range<u32>>, Option<u32>),
-    /// No current replica has the chunk. It was never created if the map is still the same afterwards.
+    /// No current replica that is left has the chunk. It was never created if the map is still the same afterwards.
     NoChunk,
     /// A writer has changed the layer since this epoch.
     Stale,
@@ -276,7 +276,9 @@ impl Pending {
         if self.failed.is_empty() || failures().any(|failure| failure == Failure::Unavailable) {
             return FrozenReply::Unavailable;
         }
-        if failures().all(|failure| failure == Failure::NoChunk) {
+        // An acknowledged write is on every current replica, so a removed server cannot have had the only copy.
+        let is_absent = failures().any(|failure| failure == Failure::NoChunk);
+        if is_absent && failures().all(|failure| failure != Failure::Corrupt) {
             return FrozenReply::NoChunk;
         }
         let replicas = &self.read.entry.replicas;
