@@ -413,13 +413,16 @@ const steps = {
       async () => {
         const names = await viewer.locator("main .button").allTextContents();
         assert.deepEqual(
-          names.filter((name) => !/^(Copy|Try again|Newest|Older|Limited|[A-Z]+-\d+)$/.test(name)),
+          names.filter((name) => !/^(Copy|Try again|Newest|Older|Limited|Download CSV|[A-Z]+-\d+)$/.test(name)),
           [],
           viewer.url(),
         );
         assert.equal(await viewer.getByRole("link", { name: /^(Users and tokens|Channels)$/ }).count(), 0);
       },
     );
+    await visit(viewer, "Usage");
+    const [file] = await Promise.all([viewer.waitForEvent("download"), button(viewer, "Download CSV").click()]);
+    assert.match(file.suggestedFilename(), /^usage-.*\.csv$/);
     await shell("cairn user delete vera");
     await heading(viewer, "Log in to Cairn").waitFor();
     await viewer.context().close();
