@@ -317,13 +317,19 @@ fn a_draft_with_an_unreachable_shard_is_refused_and_freed() {
 }
 
 #[test]
+#[cfg(feature = "planted")]
 fn a_write_to_a_shard_whose_server_was_removed_keeps_the_counts_and_is_refused_from_level_6() {
-    for levels in [&[Level::DAMAGE][..], &[Level::DAMAGE, network::LEVEL]] {
+    cairn_stdx::planted::set_small_limits(true);
+    for (last_level, is_refused) in [(5, false), (6, true)] {
         let mut cluster = Cluster::with_draft(7);
-        for &level in levels {
+        for level in (4..=last_level).map(Level) {
             cluster.world.call(cluster.agent, MdsRequest::LevelRaise { level }).unwrap();
         }
         let draft_group = StripeRequest::DraftGroup { data: cluster.data };
+        // With many earlier shards on its server, the sweep after the removal does not reach this one at once.
+        for _ in 0..30 {
+            cluster.write_shards(draft_group.clone());
+        }
         let Ok(MdsReply::Stripe(StripeReply::Shards { shards, .. })) = cluster.stripe(draft_group) else {
             panic!("no shards")
         };
@@ -331,12 +337,19 @@ fn a_write_to_a_shard_whose_server_was_removed_keeps_the_counts_and_is_refused_f
         cluster.layer(LayerRequest::Acquire { data: volume, mode: LeaseMode::Exclusive });
         let entry = cluster.world.chunks(volume).remove(0);
         cluster.fail(entry.replicas[0].cs, CsState::Offline);
-        cluster.remove(entry.replicas[0].cs, true).unwrap();
+        while let Err(refusal) = cluster.remove(entry.replicas[0].cs, true) {
+            assert!(matches!(refusal, MdsError::Unavailable(_)), "{refusal:?}");
+            cluster.world.tick(SECOND / 10);
+        }
 
         let refill = damage::DamageRequest::Refill { volume, epoch: Epoch(1), index: entry.index };
         let answer = cluster.world.call(cluster.agent, MdsRequest::Damage(refill));
 
-        assert_eq!(matches!(answer, Err(MdsError::Refused(_))), levels.contains(&network::LEVEL), "{answer:?}");
+        match answer {
+            Err(MdsError::Refused(_)) if is_refused => {}
+            Ok(MdsReply::Chunks(refilled)) if !is_refused => assert_ne!(refilled[0].chunk, entry.chunk),
+            other => panic!("level {last_level}: {other:?}"),
+        }
         cluster.world.meta.check();
     }
 }
