@@ -283,6 +283,7 @@ impl<'a> Children<'a> {
             }
             let begun = now();
             for running in &mut group {
+                let mut has_advised = false;
                 loop {
                     match running.child.try_wait()? {
                         Some(_) => break,
@@ -293,7 +294,12 @@ impl<'a> Children<'a> {
                             break;
                         }
                         None if running.label == "mount" && begun.elapsed() > COPIES_PATIENCE => {
-                            drop_copies(&self.layout.mount_dir());
+                            let mountpoint = self.layout.mount_dir();
+                            let has_dropped = drop_copies(&mountpoint);
+                            if !has_dropped && !has_advised {
+                                advise_to_leave(&mountpoint);
+                                has_advised = true;
+                            }
                             pause(Duration::from_millis(200));
                         }
                         None => pause(Duration::from_millis(5)),
@@ -316,10 +322,18 @@ const COPIES_PATIENCE: Duration = Duration::from_secs(2);
 
 /// A mount namespace that was made meanwhile, such as a container's, has a copy of the mount, which keeps its process
 /// alive. The kernel detaches such copies when the directory is removed. That fails while it is still mounted here.
-fn drop_copies(mountpoint: &Path) {
-    if std::fs::remove_dir(mountpoint).is_ok() {
+fn drop_copies(mountpoint: &Path) -> bool {
+    let is_removed = std::fs::remove_dir(mountpoint).is_ok();
+    if is_removed {
         let _ = std::fs::create_dir(mountpoint);
     }
+    is_removed
+}
+
+fn advise_to_leave(mountpoint: &Path) {
+    let limit = STOP_DEADLINE.as_secs();
+    let dir = mountpoint.display();
+    eprintln!("note: waiting up to {limit} s for the mount; close the files in {dir}, and `cd` out of it");
 }
 
 /// True when something is mounted on `dir`: its device is not that of its parent.

@@ -32,8 +32,8 @@ use super::{CS_COUNT, CS_COUNT_MAX, MDS_COUNT};
 const CS_SIZE_DEFAULT: u64 = 3 << 30;
 /// Least space a chunk server is made with.
 const CS_SIZE_MIN: u64 = 512 << 20;
-/// What the metadata servers take at first, and a little for them to grow.
-const METADATA_SIZE: u64 = 410 << 20;
+/// What a metadata server takes at first, and a little for it to grow.
+const MDS_SIZE: u64 = 208 << 20;
 
 /// There while the first start is under way.
 const INCOMPLETE: &str = ".quickstart-incomplete";
@@ -210,7 +210,8 @@ impl Layout {
                 cairn_types::format_size(CS_SIZE_MIN)
             );
         }
-        let needed = (cs_count as u64).saturating_mul(cs_size).saturating_add(METADATA_SIZE);
+        let metadata_size = mds_count as u64 * MDS_SIZE;
+        let needed = (cs_count as u64).saturating_mul(cs_size).saturating_add(metadata_size);
         if needed > free {
             let needed = cairn_types::format_size(needed);
             let free = cairn_types::format_size(free);
@@ -230,10 +231,7 @@ impl Layout {
             nfs_port: ports.next(),
         };
         let layout = Self::new(dir, state);
-        let exe = std::env::current_exe()?;
-        let link = layout.dir.join("bin/cairn");
-        let _ = std::fs::remove_file(&link);
-        std::os::unix::fs::symlink(exe, link)?;
+        layout.link_executable()?;
         Ok(layout)
     }
 
@@ -252,10 +250,19 @@ impl Layout {
         };
         // Left by a first start that a power cut ended late; without the state it would have all be made anew.
         let _ = std::fs::remove_file(layout.dir.join(INCOMPLETE));
-        let link = layout.dir.join("bin/cairn");
-        let _ = std::fs::remove_file(&link);
-        std::os::unix::fs::symlink(std::env::current_exe()?, link)?;
+        layout.link_executable()?;
         Ok(layout)
+    }
+
+    fn link_executable(&self) -> Result<()> {
+        let link = self.dir.join("bin/cairn");
+        if let Err(error) = std::fs::remove_file(&link)
+            && error.kind() != ErrorKind::NotFound
+        {
+            bail!("replace {}: {error}; run quickstart as the owner of that directory", link.display());
+        }
+        let executable = std::env::current_exe()?;
+        std::os::unix::fs::symlink(executable, &link).with_context(|| format!("create {}", link.display()))
     }
 
     /// The data do not depend on the file with the state, and all that it says can be found out.
@@ -315,13 +322,17 @@ impl Layout {
         Ok(())
     }
 
-    /// Refuses to start while something else listens on one of the ports.
-    pub fn check_ports(&self) -> Result<()> {
-        for port in self.state.ports() {
+    /// Refuses to start while something else listens on one of the ports, apart from the `unused` ones.
+    pub fn check_ports(&self, unused: &[u16]) -> Result<()> {
+        for port in self.state.ports().filter(|port| !unused.contains(port)) {
             let addr = SocketAddr::from(([127, 0, 0, 1], port));
-            TcpListener::bind(addr).with_context(|| {
-                format!("port {port} is in use; is a process of {} still running?", self.dir.display())
-            })?;
+            if let Err(error) = TcpListener::bind(addr) {
+                bail!(
+                    "port {port} is in use: {error}; the cluster in {} keeps its ports, so stop what listens there, \
+                     which may be one of its own processes",
+                    self.dir.display()
+                );
+            }
         }
         Ok(())
     }
@@ -585,6 +596,29 @@ mod tests {
         let text = std::fs::read_to_string(layout.environment_file()).unwrap();
         let second = text.lines().nth(1).unwrap();
         assert!(second.starts_with("export CAIRN_CLUSTER=quickstart"), "{text}");
+    }
+
+    #[test]
+    fn a_taken_port_stops_the_start_only_if_its_service_runs() {
+        let scratch = tempfile::tempdir().unwrap();
+        let stranger = TcpListener::bind("127.0.0.1:0").unwrap();
+        let port = stranger.local_addr().unwrap().port();
+        let mut layout = layout_in(scratch.path());
+        let mut unused: Vec<u16> = layout.state.ports().collect();
+        layout.state.s3_port = Some(port);
+        let refused = layout.check_ports(&unused).unwrap_err().to_string();
+        assert!(refused.starts_with(&format!("port {port} is in use")), "{refused}");
+        unused.push(port);
+        layout.check_ports(&unused).unwrap();
+    }
+
+    #[test]
+    fn a_link_that_cannot_be_replaced_is_named() {
+        let scratch = tempfile::tempdir().unwrap();
+        let layout = layout_in(scratch.path());
+        std::fs::create_dir_all(layout.dir.join("bin/cairn")).unwrap();
+        let refused = layout.link_executable().unwrap_err().to_string();
+        assert!(refused.starts_with("replace ") && refused.contains("bin/cairn"), "{refused}");
     }
 
     #[test]

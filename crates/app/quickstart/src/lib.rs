@@ -93,21 +93,15 @@ pub fn run(args: &QuickstartArgs) -> Result<i32> {
     let stop = children::StopFlag::install()?;
     let _alone = layout::keep_others_out(&args.dir)?;
     let fresh = !Layout::exists(&args.dir);
-    let cs_count = args.cs_count.map(usize::from);
     let layout = if fresh {
         let mds_count = args.mds_count.unwrap_or(MDS_COUNT);
-        let cs_count = cs_count.unwrap_or(CS_COUNT);
+        let cs_count = args.cs_count.map_or(CS_COUNT, usize::from);
         Layout::create(&args.dir, mds_count, cs_count, args.cs_size, args.first_port)?
     } else {
         Layout::open(&args.dir)?
     };
-    if cs_count.is_some_and(|count| count != layout.cs_count()) {
-        eprintln!("note: this cluster was created with {} chunk servers; --cs-count is ignored", layout.cs_count());
-    }
-    if args.mds_count.is_some_and(|count| count != layout.mds_count()) {
-        eprintln!("note: --mds-count is ignored; this cluster was created with --mds-count {}", layout.mds_count());
-    }
-    layout.check_ports()?;
+    note_ignored_options(args, &layout);
+    layout.check_ports(&unused_ports(args, &layout))?;
     let others = members::layouts(args, &layout)?;
     let mut members = members::Members::new(&others)?;
     let mut children = Children::new(&layout)?;
@@ -120,6 +114,33 @@ pub fn run(args: &QuickstartArgs) -> Result<i32> {
         stopped => stopped?,
     }
     Ok(code)
+}
+
+fn note_ignored_options(args: &QuickstartArgs, layout: &Layout) {
+    if args.cs_count.is_some_and(|count| usize::from(count) != layout.cs_count()) {
+        eprintln!("note: this cluster was created with {} chunk servers; --cs-count is ignored", layout.cs_count());
+    }
+    if args.mds_count.is_some_and(|count| count != layout.mds_count()) {
+        eprintln!("note: --mds-count is ignored; this cluster was created with --mds-count {}", layout.mds_count());
+    }
+    // The size of a chunk server is rounded down to MiB.
+    if args.cs_size.is_some_and(|size| size >> 20 != layout.state.cs_size >> 20) {
+        let size = cairn_types::format_size(layout.state.cs_size);
+        eprintln!("note: this cluster was created with chunk servers of {size}; --cs-size is ignored");
+    }
+}
+
+/// The ports of the services that the options turn off.
+fn unused_ports(args: &QuickstartArgs, layout: &Layout) -> Vec<u16> {
+    let state = &layout.state;
+    let mut ports = Vec::new();
+    if args.no_s3 {
+        ports.push(state.s3_port);
+    }
+    if args.no_targets {
+        ports.extend([state.iscsi_port, state.nvme_port, state.nfs_port]);
+    }
+    ports.into_iter().flatten().collect()
 }
 
 #[expect(clippy::disallowed_methods, reason = "the start-up time is shown to the user")]

@@ -3,7 +3,7 @@
 use super::children::{self, Children, StopFlag};
 use super::layout::{Layout, free_ports};
 use super::startup::Startup;
-use super::{QuickstartArgs, api, msm, now};
+use super::{QuickstartArgs, api, msm, now, unused_ports};
 use anyhow::{Context as _, Result, bail};
 use cairn_bridge::Site;
 use cairn_bridge::peers::{self, NewInvitation, NewPeer};
@@ -36,7 +36,7 @@ pub fn layouts(args: &QuickstartArgs, first: &Layout) -> Result<Vec<(Layout, boo
             break;
         }
     }
-    all.iter().try_for_each(|(layout, _)| layout.check_ports())?;
+    all.iter().try_for_each(|(layout, _)| layout.check_ports(&unused_ports(args, layout)))?;
     Ok(all)
 }
 
