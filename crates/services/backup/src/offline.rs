@@ -64,7 +64,9 @@ impl OpenBackup {
         if !manifest.id.series.kind.is_volume() {
             let id = &manifest.id;
             let kind = manifest.id.series.kind.name();
-            return Err(Error::Invalid(format!("{id} holds a {kind}; extract a part of it with --path or --key")));
+            return Err(Error::Invalid(format!(
+                "{id} holds a {kind}; extract one file with --path, or one object with --key"
+            )));
         }
         let objects = key.objects(&repository.storage, &manifest).await?;
         Ok(Self { root: objects.root(manifest.root).await?, objects, manifest, warning })
