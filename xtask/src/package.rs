@@ -233,6 +233,9 @@ fn install_files(root: &Path, tree: &Path) -> Result<()> {
     ] {
         output(Command::new("cp").arg("-R").arg(root.join(from)).arg(tree.join(to)))?;
     }
+    let changelog = root.join("CHANGELOG.md");
+    let changes = fs::read_to_string(&changelog).map_err(failed("read", &changelog))?;
+    write(&tree.join("usr/share/doc/cairn/CHANGELOG.md"), &changes.replace("](docs/", "]("))?;
     install(&root.join("packaging/needrestart/cairn.conf"), &tree.join(NEEDRESTART_FILE), 0o644)?;
     let rules = tree.join("usr/lib/udev/rules.d/61-cairn-guest.rules");
     install(&root.join("packaging/udev/61-cairn-guest.rules"), &rules, 0o644)?;
