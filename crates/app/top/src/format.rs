@@ -2,7 +2,11 @@
 
 /// Three significant digits of a value below 1000.
 fn digits(value: f64) -> String {
-    if value == 0.0 || value >= 9.95 { format!("{value:.0}") } else { format!("{value:.1}") }
+    // The sum of no values is -0.
+    if value == 0.0 {
+        return "0".to_owned();
+    }
+    if value >= 9.95 { format!("{value:.0}") } else { format!("{value:.1}") }
 }
 
 fn scaled(mut value: f64, base: f64, units: [&str; 7]) -> String {
@@ -56,6 +60,7 @@ mod tests {
     fn figures_stay_short_at_the_edges_of_their_units() {
         assert_eq!([0.0, 999.0, 1000.0, 1536.0, 1e19].map(bytes), ["0", "999", "1K", "1.5K", "8.7E"]);
         assert_eq!([0.0, 0.05, 9.96, 999.6, 12_400.0].map(count), ["0", "0.1", "10", "1.0k", "12k"]);
+        assert_eq!(count(std::iter::empty::<f64>().sum()), "0");
         assert_eq!([42.0, 999.0, 12_000.0, 31e6].map(millis), ["0.04", "1.0", "12", "31s"]);
         assert_eq!([59_999, 60_000, 3_660_000, 90_000_000].map(uptime), ["59s", "1m0s", "1h1m", "1d1h"]);
     }
