@@ -295,8 +295,8 @@ impl<'a> Children<'a> {
                         }
                         None if running.label == "mount" && begun.elapsed() > COPIES_PATIENCE => {
                             let mountpoint = self.layout.mount_dir();
-                            let has_dropped = drop_copies(&mountpoint);
-                            if !has_dropped && !has_advised {
+                            drop_copies(&mountpoint);
+                            if !has_advised && begun.elapsed() > USERS_PATIENCE {
                                 advise_to_leave(&mountpoint);
                                 has_advised = true;
                             }
@@ -319,15 +319,15 @@ impl<'a> Children<'a> {
 
 /// How long the mount may take to stop before its copies are dropped.
 const COPIES_PATIENCE: Duration = Duration::from_secs(2);
+/// A mount that is still there after this time probably has users.
+const USERS_PATIENCE: Duration = Duration::from_secs(3);
 
 /// A mount namespace that was made meanwhile, such as a container's, has a copy of the mount, which keeps its process
 /// alive. The kernel detaches such copies when the directory is removed. That fails while it is still mounted here.
-fn drop_copies(mountpoint: &Path) -> bool {
-    let is_removed = std::fs::remove_dir(mountpoint).is_ok();
-    if is_removed {
+fn drop_copies(mountpoint: &Path) {
+    if std::fs::remove_dir(mountpoint).is_ok() {
         let _ = std::fs::create_dir(mountpoint);
     }
-    is_removed
 }
 
 fn advise_to_leave(mountpoint: &Path) {
