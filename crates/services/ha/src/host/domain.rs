@@ -86,6 +86,20 @@ impl Domain<'_> {
         }
     }
 
+    /// Tries until the runner is cancelled.
+    #[boxed]
+    pub async fn undefine(&self) -> Result<(), HostError> {
+        loop {
+            let Err(error) = self.virsh("undefine", &["--nvram"]).await else { return Ok(()) };
+            if self.state().await.is_ok_and(|state| state == "undefined") {
+                return Ok(());
+            }
+            if self.runner.sleep(POLL_PERIOD).await.is_err() {
+                return Err(error);
+            }
+        }
+    }
+
     /// The outer error says that libvirt cannot be asked, and the inner one that the domain has failed.
     pub async fn monitor(&self) -> Result<Result<(), HostError>, HostError> {
         Ok(match self.state().await?.as_str() {

@@ -22,6 +22,8 @@ const START_POLL_PERIOD: Duration = Duration::from_millis(100);
 const WATCH_PERIOD: Duration = Duration::from_secs(1);
 const PUBLISH_PERIOD: Duration = Duration::from_secs(60);
 const STOP_TIME_MAX: Duration = Duration::from_secs(10);
+/// libvirt may still be destroying the domain.
+const UNDEFINE_TIME_MAX: Duration = Duration::from_secs(60);
 
 /// What the agent tells the supervisor about a domain, through a file.
 #[derive(Serialize, Deserialize)]
@@ -153,12 +155,22 @@ impl Guest {
             for (child, _) in &mut self.servers {
                 let _ = runner.wait(child).await;
             }
-            let domain = Domain { runner: &runner, settings: &self.settings, name: &self.name };
-            if self.is_test && domain.virsh("undefine", &["--nvram"]).await.is_ok() {
-                let _ = std::fs::remove_file(self.defined_path());
-            }
         };
         Runner::within(STOP_TIME_MAX, end).await;
+        if self.is_test {
+            self.remove_definition().await;
+        }
+    }
+
+    async fn remove_definition(&self) {
+        let undefine = async |runner: Runner| {
+            let domain = Domain { runner: &runner, settings: &self.settings, name: &self.name };
+            domain.undefine().await
+        };
+        match Runner::within(UNDEFINE_TIME_MAX, undefine).await {
+            Ok(()) => drop(std::fs::remove_file(self.defined_path())),
+            Err(error) => tracing::warn!("the test domain {} is left; run `virsh undefine` on it: {error}", self.name),
+        }
     }
 
     /// A task that was cancelled leaves the file to its successor.
