@@ -50,15 +50,20 @@ if not A.endswith("writeback"):
     assert view[:2] == b"ab" == os.pread(guest, 2, 0)
 
 # An earlier write does not undo a time, wherever that is set.
-for number, setter in enumerate((A, B)):
+for number, (setter, state) in enumerate([(A, "new"), (B, "new"), (B, "packed"), (B, "packed and open")]):
     fd = os.open(f"{A}/timed{number}", os.O_RDWR | os.O_CREAT)
     os.write(fd, b"written")
+    if state != "new":
+        # A close packs the file, and B then reads it without recalling its lease.
+        os.close(os.dup(fd))
     with mmap.mmap(fd, 7) as timed:
         timed[0:1] = b"W"
+        if state == "packed and open":
+            os.open(f"{B}/timed{number}", os.O_RDONLY)
         os.utime(f"{setter}/timed{number}", (OLD, OLD))
     os.close(fd)
     assert get(f"{B}/timed{number}") == b"Written"
-    assert os.stat(f"{B}/timed{number}").st_mtime == OLD, setter
+    assert os.stat(f"{B}/timed{number}").st_mtime == OLD, (setter, state)
 
 if not A.endswith("rw"):
     sys.exit()

@@ -4,7 +4,7 @@ use crate::file::leases::Leases;
 use crate::file::state::lease::Phase;
 use crate::file::table::{File, ReleaseReason};
 use crate::file::turns;
-use cairn_wire::mds::{LeaseMode, MdsRequest};
+use cairn_wire::mds::MdsRequest;
 use std::rc::Rc;
 
 /// Seconds a lease is kept after the last close.
@@ -43,7 +43,7 @@ impl Leases {
             self.drop_if_unused(file);
             return;
         }
-        if self.files.is_closing() || file.held(LeaseMode::Shared).is_some_and(|volume| volume.is_unleased()) {
+        if self.files.is_closing() || file.lease.is_unleased() {
             self.begin_release(file, ReleaseReason::Idle);
             return;
         }

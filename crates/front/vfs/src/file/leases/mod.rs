@@ -242,6 +242,13 @@ impl Leases {
         }
     }
 
+    /// As [`Self::begin_use`], but also recalls the writer of a packed file. An open that is already under way may
+    /// still give `waiter` a volume without a lease.
+    pub fn begin_leased_use(self: &Rc<Self>, file: &Rc<File>, waiter: Waiter) {
+        file.lease.require();
+        if file.lease.is_unleased() { self.wait_for_lease(file, waiter) } else { self.begin_use(file, waiter) }
+    }
+
     /// Queues `waiter` for the next lease, and releases the current one if there is any.
     pub fn wait_for_lease(self: &Rc<Self>, file: &Rc<File>, mut waiter: Waiter) {
         if self.is_forwarded(file, waiter.need) {
@@ -282,8 +289,11 @@ impl Leases {
         let opened = Rc::clone(file);
         let backend = Rc::clone(&self.context.backend);
         let volume = VolumeId::of_inode(file.inode);
-        let ask =
-            move || backend.open(volume, mode, Box::new(move |result| this.finish_acquire(&opened, mode, result)));
+        let is_required = file.lease.take_required();
+        let ask = move || {
+            let finish = Box::new(move |result| this.finish_acquire(&opened, mode, result));
+            if is_required { backend.open_leased(volume, mode, finish) } else { backend.open(volume, mode, finish) }
+        };
         let Some(pause) = pause else { return ask() };
         runtime::spawn(async move {
             runtime::sleep(pause).await;

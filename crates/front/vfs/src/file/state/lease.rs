@@ -39,6 +39,8 @@ pub(crate) struct Lease {
     after_release: RefCell<Vec<Later>>,
     /// Opens that wait for their turn; see [`crate::file::turns`].
     next_writers: RefCell<Vec<Later>>,
+    /// The next open takes a lease even if the file could be read without one.
+    is_required: Cell<bool>,
 }
 
 impl Lease {
@@ -61,6 +63,19 @@ impl Lease {
 
     pub fn is_held(&self) -> bool {
         matches!(self.phase(), Phase::Held | Phase::Invalidating)
+    }
+
+    /// True while a small file is read under the lease of its directory. It may have a writer elsewhere.
+    pub fn is_unleased(&self) -> bool {
+        self.volume_for(LeaseMode::Shared).is_some_and(|volume| volume.is_unleased())
+    }
+
+    pub fn require(&self) {
+        self.is_required.set(true);
+    }
+
+    pub fn take_required(&self) -> bool {
+        self.is_required.take()
     }
 
     pub fn is_invalidating(&self) -> bool {

@@ -2,6 +2,7 @@
 //!
 //! A write sets the time late: when its page is written back, and when the holder of the lease reports it.
 
+use crate::backend::Volume;
 use crate::core::{Done, Stat};
 use crate::file::table::{File, Waiter};
 use crate::kernel::dirty_pages;
@@ -31,7 +32,7 @@ impl AttrChanges {
         let Some(mtime_ns) = set.mtime_ns.filter(|_| set.size.is_none()) else {
             return self.setattr_now(inode, set, by, done);
         };
-        if let Some(file) = self.files.get(inode).filter(|file| file.is_held()) {
+        if let Some(file) = self.files.get(inode).filter(|file| file.is_held() && !file.lease.is_unleased()) {
             // Unlike utimensat(2), a kernel that sends the time of its cached writes names a handle.
             let is_cached_time = self.context.settings.writeback && by.handle.is_some();
             if is_cached_time && file.attributes.were_times_set_since(Timestamp::from_nanos(mtime_ns)) {
@@ -94,13 +95,13 @@ impl AttrChanges {
     /// Returns true when the writer has reported and released its lease.
     async fn recall_writer(&self, inode: InodeId) -> bool {
         let granted = completion(|done| {
-            let then = move |volume: Result<_, Errno>| done(volume.map(drop));
-            self.leases.begin_use(
+            let then = move |volume: Result<Rc<dyn Volume>, Errno>| done(volume.map(|it| !it.is_unleased()));
+            self.leases.begin_leased_use(
                 &self.files.get_or_insert(inode),
                 Waiter { need: LeaseMode::Shared, opens: true, then: Box::new(then) },
             );
         });
-        matches!(runtime::timeout(HOLDER_WAIT_MAX, granted).await, Ok(Ok(())))
+        matches!(runtime::timeout(HOLDER_WAIT_MAX, granted).await, Ok(Ok(true)))
     }
 
     /// The holder's side. Its dirty pages have been written back.
