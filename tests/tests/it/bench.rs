@@ -55,6 +55,24 @@ fn a_run_that_is_interrupted_leaves_no_volume_and_no_file() {
 }
 
 #[test]
+#[ignore = "soak"]
+fn an_interrupted_core_suite_leaves_no_volume() {
+    let cluster = Cluster::start(HANGS);
+    let scratch = scratch();
+    let mut command = cluster.command(process::binary());
+    command.args(["bench", "--suite", "core", "--raw-dir"]).arg(scratch.path());
+    let mut bench = command.spawn().expect("start the benchmark");
+    let has_volume = || cluster.cairn(&["volume", "list"]).must_succeed("the list").contains("bench-");
+    process::poll("the temporary volume", HANGS, || has_volume().then_some(()));
+
+    process::signal(bench.id(), libc::SIGINT);
+    let status = bench.wait().expect("wait for the benchmark");
+
+    assert_eq!(status.signal(), Some(libc::SIGINT));
+    assert!(!has_volume());
+}
+
+#[test]
 fn a_topology_is_refused_where_it_would_not_be_measured() {
     let cluster = Cluster::shared();
     for (suite, list, why) in [

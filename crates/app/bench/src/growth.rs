@@ -1,12 +1,14 @@
 //! Memory of every process while data grows: what leaks shows in minutes.
 
 use super::report::{Goal, Line};
-use super::{cpu, load, suite};
+use super::temporary::Temporaries;
+use super::{cpu, interrupt, load};
 use anyhow::{Context, Result};
 use cairn_command::context::Context as Cluster;
 use cairn_env::BufMut;
 use cairn_env::block::BlockOp;
 use cairn_stdx::Rng;
+use cairn_wire::mds::VolumeOptions;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -22,13 +24,19 @@ const VOLUME: &str = "bench-growth";
 const SLACK_MIB: f64 = 8.0;
 
 /// Writes for some seconds and judges by how much any process was larger in the last third than in the one before.
-pub fn line(cluster: &Cluster, mount: Option<&Path>, seconds: u64, lines: &mut Vec<Line>) -> Result<()> {
+pub fn line(
+    cluster: &Cluster,
+    temporaries: &Temporaries,
+    mount: Option<&Path>,
+    seconds: u64,
+    lines: &mut Vec<Line>,
+) -> Result<()> {
     let processes = cpu::servers(&["mds", "cs", "mount", "nbd"]);
     let mib = |pid: u32| cpu::rss_bytes(pid) as f64 / 1048576.0;
     let dir = mount.map(|mount| mount.join(format!("bench-growth-{}", std::process::id())));
-    dir.iter().try_for_each(std::fs::create_dir_all).context("make a directory on the mount")?;
+    dir.iter().try_for_each(|dir| temporaries.create_dir(dir))?;
     let samples: Vec<Vec<f64>> = cluster.block_on(async |client| {
-        suite::create_volume(&client, VOLUME, SPAN).await?;
+        temporaries.create_volume(&client, VOLUME, SPAN, VolumeOptions::default()).await?;
         let volume = load::open(&client, VOLUME).await?;
         let mut bytes = BufMut::zeroed(FILE_BYTES);
         Rng::new(17).fill(&mut bytes);
@@ -36,6 +44,7 @@ pub fn line(cluster: &Cluster, mount: Option<&Path>, seconds: u64, lines: &mut V
         let begun = Instant::now();
         let mut samples = Vec::new();
         for round in 0..seconds {
+            interrupt::check()?;
             tokio::time::sleep((ROUND * round as u32).saturating_sub(begun.elapsed())).await;
             if let Some(path) = dir.as_ref().map(|dir| dir.join(round.to_string())) {
                 let bytes = bytes.clone();
@@ -50,10 +59,8 @@ pub fn line(cluster: &Cluster, mount: Option<&Path>, seconds: u64, lines: &mut V
             samples.push(processes.iter().map(|process| mib(process.pid)).collect());
         }
         load::release(volume).await;
-        suite::delete_volume(&client, VOLUME).await?;
         Ok(samples)
     })?;
-    dir.iter().try_for_each(std::fs::remove_dir_all).context("remove the files on the mount")?;
     let third = samples.len() / 3;
     let most = |part: &[Vec<f64>], at: usize| part.iter().map(|sample| sample[at]).fold(0.0, f64::max);
     let growth = |at: usize| most(&samples[2 * third..], at) - most(&samples[third..2 * third], at);

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicI32, Ordering};
 
 /// A cluster that does not answer must not keep the process alive.
 const DELAY_SECONDS_MAX: libc::c_uint = 20;
-const LEFT_BEHIND: &str = "cairn: a temporary volume may be left; see `cairn volume list` for names with bench-\n";
+const LEFT_BEHIND: &str = "cairn: temporary volumes or directories may be left; their names begin with bench-\n";
 
 /// The first signal that has come, or zero.
 static PENDING: AtomicI32 = AtomicI32::new(0);

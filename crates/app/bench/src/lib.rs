@@ -38,6 +38,7 @@ mod snapshots;
 mod sockets;
 mod suite;
 mod targets;
+mod temporary;
 mod topology;
 mod wakeups;
 

@@ -2,20 +2,20 @@
 
 use super::clients::{self, Client, DEPTH_MAX, Nbd, Vhost};
 use super::cpu::{self, Meter};
-use super::interrupt::SignalDelay;
 use super::load::{self, Samples, Shape};
 use super::report::Figures;
+use super::temporary::Temporaries;
 use super::topology::Hosts;
 use super::wakeups::WakeUps;
-use super::{BenchArgs, SERVER_ROLES, suite};
+use super::{BenchArgs, SERVER_ROLES};
 use anyhow::{Context, Result, ensure};
 use cairn_client::LocalClient;
 use cairn_command::context::Context as Cluster;
 use cairn_command::exit::usage;
 use cairn_env::block::BlockDevice;
 use cairn_export::Volume;
+use cairn_wire::mds::VolumeOptions;
 use cairn_wire::mds::layers::ChainOf;
-use cairn_wire::mds::{MdsRequest, VolumeOptions};
 use clap::ValueEnum;
 use serde::Serialize;
 use std::io::{BufRead, BufReader};
@@ -99,28 +99,24 @@ pub fn with_volumes<T>(
     hosts: Option<&Hosts>,
     work: impl FnOnce(&[String], u64) -> Result<T>,
 ) -> Result<T> {
-    let delay = SignalDelay::begin();
-    let mut made = Vec::new();
-    let prepared = cluster.block_on(async |client| {
-        let mut names = Vec::new();
-        let mut span = size;
-        for index in 0..args.threads {
-            let name = args.volume.clone().unwrap_or_else(|| format!("bench-{}-{index}", std::process::id()));
-            if args.volume.is_none() {
-                let options = hosts.map_or_else(VolumeOptions::default, Hosts::volume_options);
-                let create = MdsRequest::VolumeCreate { name: name.clone(), size, options };
-                client.call(create).await.with_context(|| format!("create volume {name}"))?;
-                made.push(name.clone());
+    Temporaries::scope(cluster, |temporaries| {
+        let (names, span) = cluster.block_on(async |client| {
+            let mut names = Vec::new();
+            let mut span = size;
+            for index in 0..args.threads {
+                let name = args.volume.clone().unwrap_or_else(|| format!("bench-{}-{index}", std::process::id()));
+                if args.volume.is_none() {
+                    let options = hosts.map_or_else(VolumeOptions::default, Hosts::volume_options);
+                    temporaries.create_volume(&client, &name, size, options).await?;
+                }
+                let volume = open(&client, &name).await?;
+                span = span.min(volume.size());
+                let filled = load::fill(&volume, span & !((1 << 20) - 1)).await.context("fill the volume");
+                filled.and(volume.close().await.map_err(Into::into))?;
+                names.push(name);
             }
-            let volume = open(&client, &name).await?;
-            span = span.min(volume.size());
-            let filled = load::fill(&volume, span & !((1 << 20) - 1)).await.context("fill the volume");
-            filled.and(volume.close().await.map_err(Into::into))?;
-            names.push(name);
-        }
-        Ok((names, span))
-    });
-    let outcome = prepared.and_then(|(names, span)| {
+            Ok((names, span))
+        })?;
         let outcome = work(&names, span)?;
         // Afterwards, because a server that fails under the load would change it.
         if let Some(hosts) = hosts {
@@ -129,15 +125,7 @@ pub fn with_volumes<T>(
                 .try_for_each(|name| cluster.block_on(async |client| hosts.check_placement(&client, name).await))?;
         }
         Ok(outcome)
-    });
-    let deleted = cluster.block_on(async |client| {
-        for name in &made {
-            suite::delete_volume(&client, name).await?;
-        }
-        Ok(())
-    });
-    delay.end(&deleted);
-    outcome.and_then(|outcome| deleted.map(|()| outcome))
+    })
 }
 
 async fn open(client: &LocalClient, name: &str) -> Result<Volume> {

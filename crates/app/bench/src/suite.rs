@@ -3,7 +3,8 @@
 use super::baseline::{self, RawFile};
 use super::load::{self, Direction, Shape};
 use super::report::{Figures, Goal, Line};
-use super::{BenchArgs, SERVER_ROLES, cpu, growth, measure, raw_dir, report_of};
+use super::temporary::Temporaries;
+use super::{BenchArgs, SERVER_ROLES, cpu, growth, interrupt, measure, raw_dir, report_of};
 use anyhow::{Context, Result, anyhow};
 use cairn_client::LocalClient;
 use cairn_command::context::Context as Cluster;
@@ -49,17 +50,23 @@ pub fn run(cluster: &Cluster, args: &BenchArgs) -> Result<Report> {
     wait_until_settled();
     idle_line(&mut lines);
     super::awake::hold();
-    block_lines(cluster, &raw_dir(args), &mut lines)?;
-    let mount = std::env::var_os("CAIRN_MOUNT").map(PathBuf::from);
-    let files = match &mount {
-        Some(mount) => mount_lines(&mount.join(format!("bench-{}", std::process::id())), &mut lines)?,
-        None => {
-            eprintln!("CAIRN_MOUNT is not set: skipping the measurements of the mount");
-            0
-        }
-    };
-    memory_lines(files, &mut lines);
-    growth::line(cluster, mount.as_deref(), growth_seconds, &mut lines)?;
+    Temporaries::scope(cluster, |temporaries| {
+        block_lines(cluster, temporaries, &raw_dir(args), &mut lines)?;
+        let mount = std::env::var_os("CAIRN_MOUNT").map(PathBuf::from);
+        let files = match &mount {
+            Some(mount) => {
+                let dir = mount.join(format!("bench-{}", std::process::id()));
+                temporaries.create_dir(&dir)?;
+                mount_lines(&dir, &mut lines)?
+            }
+            None => {
+                eprintln!("CAIRN_MOUNT is not set: skipping the measurements of the mount");
+                0
+            }
+        };
+        memory_lines(files, &mut lines);
+        growth::line(cluster, temporaries, mount.as_deref(), growth_seconds, &mut lines)
+    })?;
     report_of(&lines)
 }
 
@@ -146,10 +153,10 @@ fn idle_line(lines: &mut Vec<Line>) {
     lines.push(Line::new("idle cluster, share of one core", percent, "%", Goal::AtMost, 3.0, note));
 }
 
-fn block_lines(cluster: &Cluster, dir: &Path, lines: &mut Vec<Line>) -> Result<()> {
+fn block_lines(cluster: &Cluster, temporaries: &Temporaries, dir: &Path, lines: &mut Vec<Line>) -> Result<()> {
     let raw = Arc::new(RawFile::create(dir, SPAN)?);
     let result = cluster.block_on(async |client| {
-        create_volume(&client, VOLUME, SPAN).await?;
+        temporaries.create_volume(&client, VOLUME, SPAN, VolumeOptions::default()).await?;
         let volume = load::open(&client, VOLUME).await?;
         load::fill(&volume, SPAN).await?;
         let mut out = Vec::new();
@@ -163,8 +170,9 @@ fn block_lines(cluster: &Cluster, dir: &Path, lines: &mut Vec<Line>) -> Result<(
             out.push((name, figures, raw_figures, rtt));
         }
         load::release(volume).await;
-        delete_volume(&client, VOLUME).await?;
-        out.push(("volume create", volume_creates(&client).await?, Figures::default(), Figures::default()));
+        temporaries.delete_volumes(&client).await?;
+        let creates = volume_creates(&client, temporaries).await?;
+        out.push(("volume create", creates, Figures::default(), Figures::default()));
         Ok(out)
     })?;
     drop(raw);
@@ -246,15 +254,16 @@ fn judge(name: &str, us: &Figures, raw: &Figures, rtt: &Figures, three: f64, lin
 }
 
 /// Creates volumes for a while with 32 calls in flight on one connection.
-async fn volume_creates(client: &LocalClient) -> Result<Figures> {
+async fn volume_creates(client: &LocalClient, temporaries: &Temporaries) -> Result<Figures> {
     const COUNT: usize = 4000;
     const WINDOW: usize = 32;
     let begun = Instant::now();
     let mut made = 0;
     while made < COUNT {
+        interrupt::check()?;
         let batch = (0..WINDOW.min(COUNT - made)).map(|i| {
             let name = format!("bench-v{}", made + i);
-            async move { create_volume(client, &name, 1 << 30).await }
+            async move { temporaries.create_volume(client, &name, 1 << 30, VolumeOptions::default()).await }
         });
         for outcome in join_all(batch).await {
             outcome?;
@@ -262,9 +271,7 @@ async fn volume_creates(client: &LocalClient) -> Result<Figures> {
         made += WINDOW;
     }
     let elapsed = begun.elapsed();
-    for i in 0..made {
-        delete_volume(client, &format!("bench-v{i}")).await?;
-    }
+    temporaries.delete_volumes(client).await?;
     let operations = made as u64;
     Ok(Figures { operations, iops: operations as f64 / elapsed.as_secs_f64(), ..Figures::default() })
 }
@@ -306,7 +313,7 @@ pub(super) fn rate(
     let run = |thread: usize| -> std::io::Result<usize> {
         let mut done = 0;
         for number in (thread..count).step_by(threads) {
-            if begun.elapsed() >= limit {
+            if begun.elapsed() >= limit || interrupt::check().is_err() {
                 break;
             }
             work(number)?;
@@ -320,6 +327,7 @@ pub(super) fn rate(
         let join = |worker: std::thread::ScopedJoinHandle<'_, _>| worker.join().expect("a bench thread does not panic");
         workers.into_iter().map(|worker| join(worker).context("an operation on the mount failed")).collect()
     })?;
+    interrupt::check()?;
     let per_second = done.iter().sum::<usize>() as f64 / begun.elapsed().as_secs_f64();
     Ok(Rate { done, per_second })
 }
