@@ -1,5 +1,6 @@
 //! The documentation: the gate's checks of its links and its length, and `cargo xtask docs`, which builds the site.
 
+pub mod packaged;
 mod page;
 mod site;
 
@@ -34,8 +35,7 @@ impl Tree {
     fn read(root: &Path) -> Result<Self, String> {
         let mut pages = BTreeMap::new();
         for path in crate::tracked(root, ".md") {
-            let text = std::fs::read_to_string(root.join(&path)).map_err(crate::package::failed("read", &path))?;
-            pages.insert(path.clone(), Page::parse(&path, text));
+            pages.insert(path.clone(), Page::read(root, &path)?);
         }
         if !pages.contains_key(Path::new(GUIDE_INDEX)) {
             return Err(format!("git does not list {GUIDE_INDEX}"));

@@ -1,5 +1,6 @@
 //! `cargo xtask package`: builds a Debian package and an RPM for the architecture and C library of this machine.
 
+use crate::docs::packaged;
 use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::fs::{self, Permissions};
@@ -191,9 +192,7 @@ fn pack_tarball(Staged { root, work, tree, symbols, version }: &Staged<'_>, out:
     create_dir(&top)?;
     fs::rename(tree.join("usr"), &top).map_err(failed("create", &top))?;
     install(&tree.join(NEEDRESTART_FILE), &top.join(NEEDRESTART_FILE), 0o644)?;
-    let page = root.join("packaging/README.md");
-    let text = fs::read_to_string(&page).map_err(failed("read", &page))?;
-    write(&top.join("INSTALL.md"), &text.replace("](../docs/", "](share/doc/cairn/"))?;
+    write(&top.join("INSTALL.md"), &packaged::installation_page(root, Path::new("share/doc/cairn"))?)?;
     let archive = out.join(format!("{name}.tar.gz"));
     tar(&work.join("tarball"), &archive)?;
     let debug = work.join("debug");
@@ -225,17 +224,9 @@ fn install_files(root: &Path, tree: &Path) -> Result<()> {
     for dir in ["etc/cairn", "var/lib/cairn", "usr/sbin", "usr/lib/systemd", "usr/share/doc/cairn"] {
         create_dir(&tree.join(dir))?;
     }
-    for (from, to) in [
-        ("packaging/systemd", "usr/lib/systemd/system"),
-        ("docs/.", "usr/share/doc/cairn"),
-        ("packaging/prometheus", "usr/share/doc/cairn"),
-        ("packaging/grafana", "usr/share/doc/cairn"),
-    ] {
-        output(Command::new("cp").arg("-R").arg(root.join(from)).arg(tree.join(to)))?;
-    }
-    let changelog = root.join("CHANGELOG.md");
-    let changes = fs::read_to_string(&changelog).map_err(failed("read", &changelog))?;
-    write(&tree.join("usr/share/doc/cairn/CHANGELOG.md"), &changes.replace("](docs/", "]("))?;
+    let units = tree.join("usr/lib/systemd/system");
+    output(Command::new("cp").arg("-R").arg(root.join("packaging/systemd")).arg(units))?;
+    packaged::install(root, &tree.join("usr/share/doc/cairn"))?;
     install(&root.join("packaging/needrestart/cairn.conf"), &tree.join(NEEDRESTART_FILE), 0o644)?;
     let rules = tree.join("usr/lib/udev/rules.d/61-cairn-guest.rules");
     install(&root.join("packaging/udev/61-cairn-guest.rules"), &rules, 0o644)?;

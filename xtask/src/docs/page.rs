@@ -27,6 +27,11 @@ pub struct Link {
 }
 
 impl Page {
+    pub fn read(root: &Path, path: &Path) -> Result<Self, String> {
+        let text = std::fs::read_to_string(root.join(path)).map_err(crate::package::failed("read", path))?;
+        Ok(Self::parse(path, text))
+    }
+
     pub fn parse(path: &Path, text: String) -> Self {
         let mut page = Self::default();
         let mut heading = String::new();
