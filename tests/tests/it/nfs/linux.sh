@@ -27,7 +27,11 @@ step space
 # The client rounds to its transfer size of 1 MiB.
 [ $(($(df --output=size . | tail -n 1) - size_kib)) -lt 1024 ]
 [ "$(df --output=size . | tail -n 1)" -ge "$size_kib" ]
-[ "$(df --output=used . | tail -n 1)" -ge 16384 ]
+is_counted() { [ "$(df --output=used . | tail -n 1)" -ge 16384 ]; }
+# A small change of a chunk server's usage is committed only every 20 seconds.
+deadline=$((SECONDS + 30))
+until is_counted || ((SECONDS > deadline)); do sleep 1; done
+is_counted
 
 step a large directory
 find large -type l -printf '%f\n' | sort | cmp - <(seq -f %0100g 1500)
