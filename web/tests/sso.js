@@ -163,7 +163,8 @@ async function tryKeysRefusalsAndCodes() {
 const bob = setting("CAIRN_TEST_STEPS") === "main" ? undefined : await tryKeysRefusalsAndCodes();
 
 // Roles follow the settings at once, also while the provider is down.
-server.close().closeAllConnections();
+server.close();
+server.closeAllConnections();
 await shell("cairn sso set --admin-group '' --operator-group CN=Storage,OU=IT --viewer-group auditors");
 assert.equal((await sessionOf(ann)).role, "operator");
 await bob?.getByRole("heading", { name: "Log in to Cairn" }).waitFor();
