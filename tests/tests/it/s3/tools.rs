@@ -35,7 +35,8 @@ fn what_an_older_gateway_would_ignore_waits_for_level_4() {
 fn boto3_uses_forms_presigned_urls_tags_and_attributes_and_finds_them_after_a_restart() {
     let Some([python, script]) = boto3_client() else { return };
     let scratch = scratch();
-    in_quickstart(scratch.path(), "", &[python, script, "write"]);
+    // Debian's awscli brings a native signer, which boto3 then prefers. It refuses to sign a URL that has expired.
+    in_quickstart(scratch.path(), "", &["env", "BOTO_DISABLE_CRT=true", python, script, "write"]);
     // This time the variables come from the file that a user reads into a shell.
     let from_file = "unset CAIRN_S3 CAIRN_S3_ACCESS_KEY CAIRN_S3_SECRET_KEY; . q/env; exec \"$@\"";
     in_quickstart(scratch.path(), "", &["sh", "-ec", from_file, "sh", python, script, "read"]);
