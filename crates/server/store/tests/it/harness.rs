@@ -94,6 +94,8 @@ impl World {
     }
 
     pub fn on(disk: SimDisk, seed: u64, options: StoreOptions) -> Self {
+        // Each opening reads megabytes, and clearing fresh buffers for them would take most of a test's time.
+        cairn_env::buf::allow_reuse_of(256 << 20);
         let store = Store::new(disk.size(), options.clone());
         Self {
             disk,
