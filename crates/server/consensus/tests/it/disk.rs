@@ -86,7 +86,7 @@ impl SimDisk {
                 Buf::copy_from(&bytes)
             }
             DiskOp::Write { offset, bufs } => {
-                let data = bufs.iter().flat_map(|buf| buf.iter().copied()).collect::<Vec<u8>>();
+                let data = joined(bufs);
                 self.newest = *offset;
                 let offset = match self.stray.take() {
                     None => *offset,
@@ -113,7 +113,7 @@ impl SimDisk {
     /// A write that was in flight when the process died: some of its sectors arrive.
     pub fn tear(&mut self, op: &DiskOp, rng: &mut Rng) {
         if let DiskOp::Write { offset, bufs } = op {
-            let data = bufs.iter().flat_map(|buf| buf.iter().copied()).collect::<Vec<u8>>();
+            let data = joined(bufs);
             let keep = rng.below(5);
             for (i, sector) in data.chunks(SECTOR).enumerate() {
                 if rng.below(4) < keep {
@@ -139,4 +139,9 @@ impl SimDisk {
             }
         }
     }
+}
+
+fn joined(bufs: &[Buf]) -> Vec<u8> {
+    let slices: Vec<&[u8]> = bufs.iter().map(|buf| &buf[..]).collect();
+    slices.concat()
 }

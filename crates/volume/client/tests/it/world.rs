@@ -505,7 +505,7 @@ impl World {
             }
             NetEffect::Send { link, kind, id, mut prefix, payload } => {
                 let Some((conn, side)) = self.links.get(&(place, link)).copied() else { return };
-                let mut bytes: Vec<u8> = payload.iter().flat_map(|piece| piece.to_vec()).collect();
+                let mut bytes = joined(&payload);
                 let (there, to) = self.conns[&conn].ends[1 - side];
                 if let Some(left) = self.flips.get_mut(&(place, there)).filter(|left| **left > 0)
                     && let Some(byte) = bytes.first_mut()
@@ -825,9 +825,14 @@ impl World {
     }
 }
 
+fn joined(pieces: &[Buf]) -> Vec<u8> {
+    let slices: Vec<&[u8]> = pieces.iter().map(|piece| &piece[..]).collect();
+    slices.concat()
+}
+
 pub fn bytes_of(reply: BlockReply) -> Vec<u8> {
     match reply {
-        BlockReply::Data(pieces) => pieces.iter().flat_map(|piece| piece.to_vec()).collect(),
+        BlockReply::Data(pieces) => joined(&pieces),
         other => panic!("{other:?}"),
     }
 }
