@@ -1,7 +1,10 @@
 //! Looks for plaintext in stores, streams and packets.
 
+use rustix::fs::{Advice, SeekFrom, fadvise, seek};
+use rustix::io::Errno;
 use std::fs::File;
 use std::io::Read;
+use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 const BLOCK: usize = 4096;
@@ -16,16 +19,24 @@ pub fn contains(bytes: &[u8], text: &[u8]) -> bool {
 
 /// Whether a file holds `text` within one 4 KiB block.
 pub fn file_contains(path: &Path, text: &[u8]) -> bool {
-    let mut file = File::open(path).expect("open the file");
+    let file = File::open(path).expect("open the file");
+    // Most of a store is unwritten. Pages that were read ahead there would count as data.
+    fadvise(&file, 0, None, Advice::Random).expect("turn off readahead");
     let mut piece = vec![0; 1 << 20];
+    let mut offset = 0;
     loop {
-        let count = file.read(&mut piece).expect("read the file");
+        offset = match seek(&file, SeekFrom::Data(offset)) {
+            Err(Errno::NXIO) => return false,
+            found => found.expect("find the next data") / BLOCK as u64 * BLOCK as u64,
+        };
+        let count = file.read_at(&mut piece, offset).expect("read the file");
         if count == 0 {
             return false;
         }
         if piece[..count].chunks(BLOCK).any(|block| block != [0; BLOCK] && contains(block, text)) {
             return true;
         }
+        offset += count as u64;
     }
 }
 
