@@ -1,7 +1,9 @@
 //! Keeps aliases out of the guide, the console and the messages of all crates.
 
 use super::ALIASES;
+use memchr::memmem::Finder;
 use std::path::Path;
+use std::sync::LazyLock;
 
 const PLACES: [&str; 5] = ["README.md", "packaging/README.md", "docs/guide", "web/src", "crates"];
 /// Tests, and the files that must have the old names.
@@ -13,6 +15,13 @@ const LEADS: [&str; 3] = ["cairn ", "cairn(\"", "`"];
 
 fn is_in_word(c: char) -> bool {
     c.is_alphanumeric() || "-_@".contains(c)
+}
+
+/// Whether an alias occurs anywhere in a text. `str::contains` is slow in an unoptimized test.
+fn mentions_alias(text: &str) -> bool {
+    static FINDERS: LazyLock<Vec<Finder<'static>>> =
+        LazyLock::new(|| ALIASES.iter().map(|(_, alias)| Finder::new(*alias)).collect());
+    FINDERS.iter().any(|finder| finder.find(text.as_bytes()).is_some())
 }
 
 /// The first alias that a line uses as a command.
@@ -44,8 +53,9 @@ fn search(path: &Path, found: &mut Vec<String>) {
         let text = std::fs::read_to_string(path).unwrap();
         let code = text.split("\nmod tests {").next().unwrap_or_default();
         // Most files have none, and one search of each is much faster than one of each line.
-        if ALIASES.iter().any(|(_, alias)| code.contains(alias)) {
-            let uses = code.lines().zip(1..).filter_map(|(line, number)| Some((alias_in(line)?, number)));
+        if mentions_alias(code) {
+            let lines = code.lines().zip(1..).filter(|(line, _)| mentions_alias(line));
+            let uses = lines.filter_map(|(line, number)| Some((alias_in(line)?, number)));
             found.extend(uses.map(|(alias, number)| format!("{}:{number}: {alias}", path.display())));
         }
     }
