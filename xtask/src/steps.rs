@@ -156,6 +156,11 @@ fn require_nextest() -> Outcome {
     }
 }
 
+/// The settings that Cairn's servers give glibc. With its defaults, the simulator spends a fifth of its time faulting
+/// freed buffers in again.
+pub const ALLOCATOR: [(&str, &str); 2] =
+    [("MALLOC_MMAP_THRESHOLD_", "33554432"), ("MALLOC_TRIM_THRESHOLD_", "134217728")];
+
 /// `cargo nextest run` on what has been built, with a profile of `.config/nextest.toml`.
 pub fn nextest(root: &Path, profile: &str, limits: HangLimits) -> Result<Command, String> {
     let waiting = if profile == "soak" { WAITING_SOAK_TESTS } else { WAITING_TESTS };
@@ -164,6 +169,7 @@ pub fn nextest(root: &Path, profile: &str, limits: HangLimits) -> Result<Command
     command.args(["nextest", "run", "--cargo-profile", PROFILE, "--workspace", "--tests", "--features", FEATURES]);
     command.arg("--config-file").arg(crate::order::config(root, limits)?);
     command.args(["--profile", profile]).current_dir(root);
+    command.envs(ALLOCATOR);
     if std::env::var_os("NEXTEST_TEST_THREADS").is_none() {
         command.arg(format!("--test-threads={threads}"));
     }

@@ -55,10 +55,9 @@ impl Soak<'_> {
         let minutes = ((self.time.as_secs() / 5 + 30) / 60).max(1).to_string();
         // It draws its own first seed and prints how to replay each seed that fails.
         let kinds = [None, Some("--processes"), Some("--small-files"), Some("--overload"), Some("--damage")];
-        steps::all(kinds.map(|kind| {
-            let mut cairn = Command::new(steps::built("cairn"));
-            steps::run(cairn.args(["sim", "--minutes", &minutes]).args(kind).current_dir(self.root))
-        }))
+        steps::all(
+            kinds.map(|kind| steps::run(cairn_sim().args(["--minutes", &minutes]).args(kind).current_dir(self.root))),
+        )
     }
 
     /// Searches for planted bugs without their remembered seeds, starting at a different bug in each run.
@@ -69,13 +68,19 @@ impl Soak<'_> {
         let first = self.seed as usize % names.len().max(1);
         let started = steps::now();
         let mut names = names[first..].iter().chain(&names[..first]).take_while(|_| started.elapsed() < self.time);
-        names.try_for_each(|name| steps::run(Command::new(steps::built("cairn")).args(["sim", "--planted", name])))
+        names.try_for_each(|name| steps::run(cairn_sim().args(["--planted", name])))
     }
 
     fn fuzz(&self) -> Outcome {
         let arguments = ["--total", &self.time.as_secs().to_string(), "--seed", &self.seed.to_string()];
         steps::run(Command::new(steps::built("cairn-fuzz")).args(arguments))
     }
+}
+
+fn cairn_sim() -> Command {
+    let mut command = Command::new(steps::built("cairn"));
+    command.arg("sim").envs(steps::ALLOCATOR);
+    command
 }
 
 /// The tests in `source` that are ignored for a reason other than the soak, such as measurements. Nextest cannot select
