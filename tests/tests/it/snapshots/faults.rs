@@ -144,12 +144,12 @@ fn zeros_over_a_parent_stay_zeros_after_repair_and_rebuild() {
         let servers = stat["cs"].as_array().expect("servers").iter().filter(|cs| cs["tier"] == tier);
         servers.map(|cs| cs["chunks"].as_u64().expect("a count")).sum()
     };
-    let before = replicas(&cluster, 0);
     let chunks = json(&cluster, "volume info zeroed")["chunks"].as_u64().expect("a count");
+    assert_eq!(cluster.stat()["chunks"]["total"], chunks, "the cluster holds nothing else");
     done(&cluster, "volume set zeroed tier=1");
     poll("all replicas are on the new tier", HANGS, || {
         disk.check();
-        (replicas(&cluster, 1) == 3 * chunks && replicas(&cluster, 0) == before - 3 * chunks).then_some(())
+        (replicas(&cluster, 1) == 3 * chunks && replicas(&cluster, 0) == 0).then_some(())
     });
     disk.close(&mut cluster);
     CHUNK_SERVERS.iter().for_each(|label| cluster.kill(label));
