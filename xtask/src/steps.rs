@@ -21,6 +21,12 @@ const WAITING_TESTS: usize = 7;
 /// The same at full size, where tests wait less, and one with several clusters takes up to 8 GiB of disk.
 const WAITING_SOAK_TESTS: usize = 2;
 
+/// Huge pages for the compiler's allocator, jemalloc. They spare it seven of eight page faults.
+const COMPILER_HUGE_PAGES: (&str, &str) = ("MALLOC_CONF", "thp:always,metadata_thp:always");
+/// Huge pages for glibc's heap, which must then grow in steps that hold some. The soak does without, because it
+/// measures memory.
+const TEST_HUGE_PAGES: (&str, &str) = ("GLIBC_TUNABLES", "glibc.malloc.hugetlb=1:glibc.malloc.top_pad=8388608");
+
 /// The steps that have ended, with their seconds.
 static TIMES: Mutex<Vec<(String, f64)>> = Mutex::new(Vec::new());
 
@@ -71,6 +77,7 @@ pub fn remove_package_variables(command: &mut Command) {
 pub fn cargo(root: &Path, subcommand: &str) -> Command {
     let mut command = plain_cargo();
     command.args([subcommand, "--profile", PROFILE, "--workspace"]).current_dir(root);
+    command.envs([COMPILER_HUGE_PAGES]);
     command
 }
 
@@ -204,6 +211,7 @@ pub fn gate_tests(root: &Path, arguments: &[String]) -> Result<Run, String> {
     let cluster = SharedCluster::start(&built("cairn"))?;
     nextest.args(arguments).env_remove(cairn_testkit::SOAK_SEED).env(cairn_testkit::SHARED_CLUSTER, cluster.dir());
     nextest.envs((!is_long).then_some((cairn_testkit::WAIT_SECONDS, limits.wait_seconds().to_string())));
+    nextest.envs((!is_long).then_some(TEST_HUGE_PAGES));
     // A test's own cluster would write gigabytes of zeros. The shared cluster and those of the soak still do.
     nextest.env("CAIRN_ZERO_FILL", "off");
     let mut run = None;
