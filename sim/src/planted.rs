@@ -228,6 +228,7 @@ pub const PLANTED: &[Planted] = &[
     among(Kind::Locks.seeds(), exactly(bug("recalled_lock_stays_cached", Invariant::Locks, 1_000))),
     among(Kind::Locks.seeds(), exactly(bug("recall_drops_held_locks", Invariant::Locks, 1_000))),
     among(Kind::Locks.seeds(), exactly(bug("holder_serves_late_changes", Invariant::Locks, 1_000))),
+    among(Kind::Locks.seeds(), exactly(bug("guest_keeps_holder_after_lock", Invariant::Locks, 3_000))),
     among(Kind::SmallFiles.seeds(), exactly(bug("pack_pointer_commits_before_its_data", Invariant::Files, 1_000))),
     among(Kind::SmallFiles.seeds(), exactly(bug("compaction_under_a_reader", Invariant::Files, 1_000))),
     among(Kind::SmallFiles.seeds(), exactly(bug("directory_recall_is_missed", Invariant::Files, 1_000))),

@@ -133,6 +133,8 @@ impl Sites {
         let site = self.processes[index].site.expect("a victim is in a site");
         if self.servers.len() == 2 && self.rng.chance(if self.kind == Kind::Mirror { 3 } else { 1 }, 4) {
             self.break_between_sites(site, length);
+        } else if self.kind == Kind::Locks && self.rng.chance(1, 6) {
+            self.outlast_session(site, index);
         } else {
             self.break_within_site(site, index, length);
         }
@@ -209,6 +211,19 @@ impl Sites {
             12 => self.cut_power_of_servers(site, length / 2),
             _ => self.cut_power_of_site(site, length),
         }
+    }
+
+    /// A process stalls under its lock, and goes on just after its session has ended. Only the metadata server could
+    /// tell it so, and other mounts reach it all the time.
+    fn outlast_session(&mut self, site: usize, index: usize) {
+        let own = self.processes[index].machine.nodes.to_vec();
+        let mds = self.servers[site].nodes[0];
+        let cs = self.servers[site].nodes[1];
+        let stall = self.rng.range(9 * SECOND, 11 * SECOND);
+        let silence = 14 * SECOND;
+        self.note_trouble(index, silence);
+        self.cut_both_ways(own.clone(), vec![cs], stall);
+        self.cut_both_ways(own, vec![mds], silence);
     }
 
     /// An isolated primary reaches the witness again just as that promotes the secondary, which cannot report back.

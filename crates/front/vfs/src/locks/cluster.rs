@@ -104,6 +104,9 @@ impl Locks {
             match commit_guarded(&store, self.lock_batch(inode, &record), guard, revision).await {
                 Ok(revision) => {
                     self.guards.borrow_mut().insert(guard, revision);
+                    if let Some(file) = self.files.get(inode) {
+                        file.sharing.note_stored_lock();
+                    }
                     return Ok(Ok(record));
                 }
                 Err(Error::Conflict { revision, .. }) => _ = self.guards.borrow_mut().insert(guard, revision),

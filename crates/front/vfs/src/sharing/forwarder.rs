@@ -14,6 +14,7 @@ use cairn_env_real::clock::monotonic;
 use cairn_env_real::runtime::{since, sleep};
 use cairn_service::{Batch, Store};
 use cairn_stdx::checksum::crc32c;
+use cairn_stdx::planted;
 use cairn_types::{BLOCK_SIZE, Duration, InodeId, VolumeId};
 use cairn_wire::NetEvent;
 use cairn_wire::mds::MdsRequest;
@@ -121,6 +122,13 @@ impl Forwarder {
     /// The outcome at the holder; none if the operation is to start over.
     pub async fn forward(&self, file: &File, action: FileAction, data: Buf) -> Option<Result<(u64, Buf), Errno>> {
         let inode = file.inode;
+        if file.sharing.unconfirmed_lock_count().is_some() && !planted!("guest_keeps_holder_after_lock") {
+            self.confirm_holder(file).await;
+            if action.changes() {
+                // This writer's own locks may have been lost during the call.
+                return None;
+            }
+        }
         if action.changes() && !self.context.backend.is_served() {
             // The session may have ended, and this writer's locks with it. That is known once a call is answered.
             let answer = completion(|done| self.mds.call_done(MdsRequest::GetAttr { inode }, done)).await;
@@ -164,6 +172,18 @@ impl Forwarder {
             Ok((FileAnswer::Failed(errno), _)) => Some(Err(Errno::from_raw(errno))),
             Err(NoReply::Unknown) if action == FileAction::Append => Some(Err(Errno::EIO)),
             Ok((FileAnswer::NotHolder, _)) | Err(_) => None,
+        }
+    }
+
+    /// Forgets a holder whose record has gone. The last lock may have been free only because that holder's session had
+    /// ended. Its programs then write on under their lost locks, until another mount takes the lease and so fences it.
+    async fn confirm_holder(&self, file: &File) {
+        let Some(holder) = file.sharing.holder() else { return };
+        let Some(lock_count) = file.sharing.unconfirmed_lock_count() else { return };
+        let Some(store) = self.context.backend.store() else { return };
+        match store.get::<Holder>(&key(file.inode, holder.mount)).await {
+            Ok(Some(_)) => file.sharing.confirm_holder(holder, lock_count),
+            Ok(None) | Err(_) => file.sharing.forget_holder(holder),
         }
     }
 

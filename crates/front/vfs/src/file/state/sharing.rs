@@ -30,6 +30,10 @@ pub(crate) struct Sharing {
     is_searching: Cell<bool>,
     /// Unflushed writes were counted as lost, because they cannot be checked without the lease.
     is_doubt_counted: Cell<bool>,
+    /// How often this mount has stored more locks on the file.
+    lock_count: Cell<u64>,
+    /// The `lock_count` after which the holder's record was last seen.
+    confirmed_lock_count: Cell<u64>,
     guest_requests: Cell<u32>,
     guest_writes: RefCell<Vec<Weak<GuestWrite>>>,
 }
@@ -64,6 +68,25 @@ impl Sharing {
 
     pub fn become_guest(&self, holder: Holder) {
         self.role.set(Role::Guest(holder));
+        // The search may have listed the record before the last lock.
+        self.confirmed_lock_count.set(0);
+    }
+
+    pub fn note_stored_lock(&self) {
+        self.lock_count.update(|count| count + 1);
+    }
+
+    /// The count for [`Self::confirm_holder`], unless the holder's record was seen after the last lock.
+    pub fn unconfirmed_lock_count(&self) -> Option<u64> {
+        let count = self.lock_count.get();
+        (count != self.confirmed_lock_count.get()).then_some(count)
+    }
+
+    /// Does nothing if another holder was found since.
+    pub fn confirm_holder(&self, holder: Holder, lock_count: u64) {
+        if self.holder() == Some(holder) {
+            self.confirmed_lock_count.set(lock_count);
+        }
     }
 
     /// Does nothing if another holder was found since.
