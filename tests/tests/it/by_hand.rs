@@ -221,6 +221,14 @@ fn metadata_servers_move_to_other_addresses() {
     node.wait_for("the second metadata server votes", |stat| voters(stat) == 2);
     add_cs(&mut node, 1, &addrs[2]);
     node.wait_for("a chunk server is active", |stat| active(stat) == 1);
+    // A server saves the list of its peers once a second.
+    for dir in ["mds1", "mds2"] {
+        poll("the directory lists both servers", HANGS, || {
+            let text = std::fs::read(scratch.path().join(dir).join("mds.json")).expect("read mds.json");
+            let identity: Value = serde_json::from_slice(&text).expect("parse mds.json");
+            (identity["servers"].as_array()?.len() == 2).then_some(())
+        });
+    }
     let moved = [format!("1@{}", addrs[3]), format!("2@{}", addrs[4])];
     let configure = |dir| ["configure-mds", "-r", dir, "-n", &moved[0], "-n", &moved[1]].map(str::to_owned);
     let configure = |node: &Node, dir| node.cairn(&configure(dir).each_ref().map(String::as_str));
