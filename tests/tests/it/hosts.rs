@@ -145,14 +145,19 @@ fn servers_that_run_are_neither_erased_nor_replaced() {
     assert!(!done(&Node::new(&root, "etc4"), &join).contains("remove MDS"));
     assert_eq!(voters(&site.nodes[0].json(&["stat"])), 3);
 
-    let mut copy = Command::new("cp");
-    process::run(copy.args(["-a", "--sparse=always", "disk3", "copy"]).current_dir(&root), HANGS).must_succeed("cp");
+    for name in ["copy", "moved"] {
+        let mut copy = Command::new("cp");
+        process::run(copy.args(["-a", "--sparse=always", "disk3", name]).current_dir(&root), HANGS).must_succeed("cp");
+    }
     run(&site.nodes[2], &format!("disk add copy {options}")).must_fail("a copy", 1, "a copy of CS#1027");
     std::fs::write(root.join("copy/cs/store.backup"), "mine").expect("write a file");
     run(&site.nodes[2], &format!("disk add copy --force {options}")).must_fail("a foreign file", 1, "store.backup");
     assert!(root.join("copy/cs/store.backup").exists());
 
     site.nodes[2].stop("cs3");
+    // The cluster still lists the server as running, as it does just after a disk has moved.
+    let plan = done(&site.nodes[2], &format!("disk add moved --force --dry-run {options}"));
+    assert!(plan.contains("keeps its chunk server and its data"), "{plan}");
     site.nodes[0].wait_for("its stop is noticed", |stat| active(stat) == 2);
     let replace = format!("disk replace disk3 --force -y {options}");
     site.nodes[2].start("replace", &replace.split(' ').collect::<Vec<_>>());

@@ -2,8 +2,9 @@
 //!
 //! A disk is known by the store on it, never by its name.
 
+use crate::planner::confirm_state;
 use crate::units::Units;
-use crate::{Error, Result, failed, mounts, network};
+use crate::{Error, Result, failed, mounts, network, refuse};
 use cairn_admin::config;
 use cairn_admin::servers::has_store;
 use cairn_client::LocalClient;
@@ -203,21 +204,7 @@ impl Disk {
             if !has_store(client, server.cs, store).await? {
                 continue;
             }
-            let id = server.cs;
-            let host = &server.location.host_name;
-            let is_elsewhere = !network::is_own(server.addr.ip()) || Path::new(&server.repository) != self.directory;
-            let is_copy = !network::is_own(server.addr.ip()) || self.is_local_copy_of(server);
-            return match &self.content {
-                Content::Server(_) if server.state.serves() && is_copy => {
-                    self.erase(format!("a copy of {id}, which runs on {host}"), force)
-                }
-                Content::Store(_) if server.state.serves() && is_elsewhere => Err(Error::Refused(format!(
-                    "{} holds the store of {id}, which runs on {host}; if it is a copy, erase it with `drive prepare`",
-                    self.path.display()
-                ))),
-                Content::Store(_) => Ok(Use::Orphan(server.clone(), store)),
-                _ => Ok(Use::Keep(Some(server.clone()))),
-            };
+            return self.judge_store_of(client, server, store, force).await;
         }
         // A recovery of the metadata may need a store that the cluster no longer lists.
         let on_hold =
@@ -229,6 +216,35 @@ impl Disk {
             Ok(Use::Format(Some("what an interrupted attempt has left".to_owned())))
         } else {
             Ok(Use::Format(Some("a store that the cluster no longer uses".to_owned())))
+        }
+    }
+
+    /// It holds `store`, which is that of `server` or a copy of it.
+    async fn judge_store_of(&self, client: &LocalClient, server: &CsInfo, store: [u8; 16], force: bool) -> Result<Use> {
+        let id = server.cs;
+        let host = &server.location.host_name;
+        let path = self.path.display();
+        let has_directory = matches!(self.content, Content::Server(_));
+        let has_other_directory =
+            if has_directory { self.is_local_copy_of(server) } else { Path::new(&server.repository) != self.directory };
+        let is_elsewhere = !network::is_own(server.addr.ip()) || has_other_directory;
+        // The server of a disk that has just moved is still listed as running.
+        let confirmed = if is_elsewhere { confirm_state(client, server.clone()).await? } else { Some(server.clone()) };
+        let Some(server) = confirmed else {
+            return refuse(format!(
+                "cannot tell whether {path} is the disk of {id} or a copy: that server is listed as running on {host}, \
+                 but does not answer at {}; try again when it answers or is listed as down",
+                server.addr
+            ));
+        };
+        let is_copy = is_elsewhere && server.state.serves();
+        match (has_directory, is_copy) {
+            (true, true) => self.erase(format!("a copy of {id}, which runs on {host}"), force),
+            (true, false) => Ok(Use::Keep(Some(server))),
+            (false, true) => refuse(format!(
+                "{path} holds the store of {id}, which runs on {host}; if it is a copy, erase it with `drive prepare`"
+            )),
+            (false, false) => Ok(Use::Orphan(server, store)),
         }
     }
 }

@@ -6,6 +6,7 @@ mod addition;
 mod notice;
 mod replacement;
 
+pub(crate) use notice::confirm_state;
 pub use notice::until_noticed;
 pub use replacement::{ServerName, plan_disk_removal};
 

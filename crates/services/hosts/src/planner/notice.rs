@@ -1,4 +1,4 @@
-//! Waits until it is clear whether a chunk server that is to be replaced or removed still serves.
+//! Waits until it is clear whether a chunk server that is to be moved, replaced or removed still serves.
 
 use crate::{Result, Say, refuse};
 use cairn_admin::cluster::accepts;
@@ -37,6 +37,19 @@ pub async fn until_noticed(client: &LocalClient, mut info: CsInfo, say: Say<'_>)
         tokio::time::sleep(BETWEEN_LOOKS).await;
         info = servers::find(client, cs).await?;
     }
+}
+
+/// Returns what the cluster knows of the server once it answers or is listed as down. `None` if neither happens.
+pub(crate) async fn confirm_state(client: &LocalClient, mut info: CsInfo) -> Result<Option<CsInfo>> {
+    let begun = tokio::time::Instant::now();
+    while info.state.serves() && !accepts(info.addr).await {
+        if begun.elapsed() >= NOTICED_WITHIN {
+            return Ok(None);
+        }
+        tokio::time::sleep(BETWEEN_LOOKS).await;
+        info = servers::find(client, info.cs).await?;
+    }
+    Ok(Some(info))
 }
 
 /// What a look at a server that may be starting again means.
