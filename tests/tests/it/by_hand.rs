@@ -211,6 +211,23 @@ fn a_cluster_is_set_up_and_used_as_the_guide_says() {
 }
 
 #[test]
+fn a_metadata_server_waits_for_the_lock_of_a_killed_predecessor() {
+    let scratch = scratch();
+    let mut node = Node::new(scratch.path(), "etc1");
+    first_mds(&mut node, &free_addrs(1)[0]);
+    node.stop("mds1");
+    // The lock outlasts the process that took it, as while a killed server finishes a write.
+    let lock = File::open(scratch.path().join("mds1/lock")).expect("open the lock");
+    let locked = Command::new("flock").arg("0").stdin(lock.try_clone().expect("duplicate a descriptor")).status();
+    assert!(locked.expect("run flock").success());
+    node.run("mds", "mds1");
+    let ended = process::try_poll(std::time::Duration::from_millis(500), || node.child("mds1").try_wait().ok()?);
+    assert_eq!(ended, None);
+    lock.unlock().expect("release the lock");
+    node.wait_for("it serves", |stat| voters(stat) == 1);
+}
+
+#[test]
 fn metadata_servers_move_to_other_addresses() {
     let scratch = scratch();
     let addrs = free_addrs(5);

@@ -327,7 +327,11 @@ impl Repository {
         }
     }
 
-    fn read_identity(dir: &Path) -> Result<Identity, RepositoryError> {
+    /// Reads the identity without taking the lock.
+    ///
+    /// # Errors
+    /// [`RepositoryError`] when it is no repository, or is damaged.
+    pub fn read_identity(dir: &Path) -> Result<Identity, RepositoryError> {
         let path = dir.join("mds.json");
         let text = match std::fs::read(&path).and_then(|bytes| cairn_types::text::decode(&bytes)) {
             Ok(text) => text,

@@ -170,7 +170,8 @@ pub fn remove(context: &Context, args: &RmMdsArgs) -> Result<Report> {
 }
 
 fn serve(repository: &Path) -> Result<()> {
-    let identity = cairn_mds::repository::Repository::open(repository)?.identity;
+    // A killed predecessor may still hold the lock. The daemon waits for that.
+    let identity = cairn_mds::repository::Repository::read_identity(repository)?;
     let key = key_of(&cairn_client::cluster::ClusterFiles::new(&identity.cluster_name)?)?;
     let name = identity.cluster_name.clone();
     let id = identity.id;

@@ -4,6 +4,7 @@ use super::listen::{advertised, check_address};
 use super::metadata_server::{self, NewServer};
 use super::plan::{Plan, Runner, remove_unfinished};
 use super::site::Site;
+use super::temporary_mds::Temporary;
 use super::{HostContext, answers, identity, inventory, leaving, usage};
 use crate::disk_tasks::{DiskAnswer, HostSteps, NewMetadataServer};
 use crate::disks::Disk;
@@ -18,9 +19,9 @@ use cairn_mds::repository::{self, Identity};
 use cairn_types::text::shell_quote;
 use cairn_wire::auth::ClusterKey;
 use cairn_wire::mds::MdsInfo;
+use std::cell::OnceCell;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
 
 /// A joining host gets a metadata server until the cluster has this many.
 pub(crate) const MDS_WANTED: usize = 3;
@@ -51,25 +52,6 @@ pub struct Host<'a> {
     mds_dir: PathBuf,
     disks: Vec<Disk>,
     is_hardened: bool,
-}
-
-/// A metadata server that runs only while chunk servers are created.
-struct Temporary(Child);
-
-impl Temporary {
-    /// It also ends when this command is killed.
-    fn start(dir: &Path) -> Result<Self> {
-        let mut command = Command::new(std::env::current_exe()?);
-        command.args(["mds", "run", "-r"]).arg(dir).stdin(Stdio::null()).stderr(Stdio::null());
-        crate::supervisor::end_with_this_thread(&mut command);
-        Ok(Self(command.spawn().context("start the metadata server")?))
-    }
-}
-
-impl Drop for Temporary {
-    fn drop(&mut self) {
-        let _ = self.0.kill().and_then(|()| self.0.wait());
-    }
 }
 
 /// True for an address that only this machine can have.
@@ -118,8 +100,26 @@ impl<'a> Host<'a> {
         console: Option<StartConsole<'_>>,
         run: Runner<'_>,
     ) -> Result<()> {
+        let temporary = OnceCell::new();
+        let outcome = self.create_with(&temporary, new_key, console, run);
+        match temporary.into_inner().and_then(Temporary::stop) {
+            Some(cause) => outcome.with_context(|| format!("the metadata server has ended ({cause})"))?,
+            None => outcome?,
+        }
+        // It was killed, and may have been writing a file.
+        remove_unfinished(self.site.context);
+        cairn_env_real::remove_unfinished(&self.mds_dir, &["mds"]).context("clear the directory of the metadata server")
+    }
+
+    /// Without units, it puts a running metadata server into `temporary`.
+    fn create_with(
+        &self,
+        temporary: &OnceCell<Temporary>,
+        new_key: NewKey<'_>,
+        console: Option<StartConsole<'_>>,
+        run: Runner<'_>,
+    ) -> Result<()> {
         let context = self.site.context;
-        let temporary = std::cell::OnceCell::new();
         // The later steps ask the cluster.
         let run_for_now = || {
             if self.site.planner.units.is_none() {
@@ -165,11 +165,7 @@ impl<'a> Host<'a> {
         if let Some((units, start)) = self.site.planner.units.as_ref().zip(console) {
             plan.step_with_result("start the console", "console", move || start(units));
         }
-        run(plan)?;
-        // It is killed, and may have been writing a file.
-        drop(temporary);
-        remove_unfinished(context);
-        cairn_env_real::remove_unfinished(&self.mds_dir, &["mds"]).context("clear the directory of the metadata server")
+        run(plan)
     }
 
     /// Adds the servers of a host that has its key. `wants_mds` is what the options say, if anything.
