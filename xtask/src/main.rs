@@ -19,6 +19,7 @@ mod patterns;
 mod report;
 mod requirements;
 mod schema;
+mod scratch;
 mod shared_cluster;
 mod soak;
 mod steps;

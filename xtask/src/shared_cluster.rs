@@ -18,8 +18,7 @@ pub struct SharedCluster {
 impl SharedCluster {
     /// Starts a cluster of the executable `cairn` and waits until it serves.
     pub fn start(cairn: &Path) -> Result<Self, String> {
-        let parent = std::env::var_os("CAIRN_TEST_DIR").map_or_else(std::env::temp_dir, PathBuf::from);
-        let scratch = parent.join(format!("cairn-test-shared-{}", std::process::id()));
+        let scratch = crate::scratch::dir().join(format!("cairn-test-shared-{}", std::process::id()));
         std::fs::create_dir(&scratch).map_err(|error| format!("create {}: {error}", scratch.display()))?;
         let first_port = cairn_testkit::reserve_ports(PORT_COUNT).to_string();
         let mut command = Command::new(cairn);

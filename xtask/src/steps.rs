@@ -1,6 +1,7 @@
 //! The steps that the gate, the quick check and the soak have in common.
 
 use crate::hangs::HangLimits;
+use crate::scratch::SpaceNeeded;
 use crate::shared_cluster::SharedCluster;
 use crate::target::{self, Target};
 use std::collections::BTreeSet;
@@ -170,17 +171,24 @@ pub const ALLOCATOR: [(&str, &str); 2] =
 
 /// `cargo nextest run` on what has been built, with a profile of `.config/nextest.toml`.
 pub fn nextest(root: &Path, profile: &str, limits: HangLimits) -> Result<Command, String> {
-    let waiting = if profile == "soak" { WAITING_SOAK_TESTS } else { WAITING_TESTS };
-    let threads = std::thread::available_parallelism().map_or(1, usize::from) + waiting;
     let mut command = plain_cargo();
     command.args(["nextest", "run", "--cargo-profile", PROFILE, "--workspace", "--tests", "--features", FEATURES]);
     command.arg("--config-file").arg(crate::order::config(root, limits)?);
     command.args(["--profile", profile]).current_dir(root);
     command.envs(ALLOCATOR);
     if std::env::var_os("NEXTEST_TEST_THREADS").is_none() {
-        command.arg(format!("--test-threads={threads}"));
+        command.arg(format!("--test-threads={}", test_threads(profile)?));
     }
     Ok(command)
+}
+
+/// How many tests run at once, by the cores and the free disk space.
+fn test_threads(profile: &str) -> Result<usize, String> {
+    let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    match profile {
+        "soak" => SpaceNeeded::SOAK.limit_threads(cores + WAITING_SOAK_TESTS),
+        _ => SpaceNeeded::GATE.limit_threads(cores + WAITING_TESTS),
+    }
 }
 
 /// Runs a [`nextest`] command, then lists the slowest tests and those that could not run on this machine.
