@@ -52,6 +52,8 @@ fn gateways_and_mounts_forward_within_the_range_of_the_cluster() {
     poll("it is mounted", HANGS, || process::is_mounted(&second.0).then_some(()));
     let mut writer = File::create(cluster.mount().join("shared")).expect("create");
     writer.write_all(b"forwarded").expect("write");
+    // Otherwise the next tick packs the file, and it is read without forwarding.
+    writer.sync_all().expect("fsync");
     assert_eq!(fs::read(second.0.join("shared")).expect("read beside the writer"), b"forwarded");
     assert_eq!([2, 3].map(|nth| listens(first + nth)), [true, true]);
 }
